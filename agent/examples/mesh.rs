@@ -34,8 +34,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
 
         let mesh = Arc::new(Mesh::default());
         let limits = Limits { connections_per_source_max: u32::MAX, ..Limits::default() };
-        let mesh_peers = Some(mesh.clone() as Arc<_>);
-        let config = Config { http: vec![listen], workers: 1, limits, neighbours: mesh_peers, ..Config::default() };
+        let neighbours = Some(mesh.clone() as Arc<_>);
+        let config = Config { http: vec![listen], workers: 1, limits, mesh: neighbours, ..Config::default() };
         let plane = DataPlane::start(config, Arc::new(NoModules))?;
 
         let (_, identity) = watch::channel(identity);
@@ -78,7 +78,7 @@ fn route_tables(reach: BackendLocation) -> Result<Tables, Box<dyn std::error::Er
         response_timeout: Duration::from_secs(60),
         response_head_max: None,
         measured: false,
-        follows_deadlines: false,
+        honors_grpc_deadlines: false,
         unready: Vec::new(),
         dotted_aliases: Default::default(),
         rewrites: Default::default(),

@@ -10,28 +10,31 @@
 
 mod cache;
 mod context;
+mod error;
 mod policy;
 mod program;
 
 use std::collections::BTreeMap;
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 use std::{fs, io};
 
 use bytes::Bytes;
 use orca_model::id::ServiceName;
 use orca_wire::Stream;
-use orca_wire::cause::chain;
+use orca_wire::cause::error_chain;
 use orca_wire::message::build::{BuildCleanup, BuildRpc, BuildsCleaned, Job, NodeMessage, TRANSFER_PAUSE_MAX};
 use orca_wire::stream::StreamError;
+use parking_lot::Mutex;
 use tokio::sync::{OwnedMutexGuard, mpsc};
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, timeout};
 use tracing::info;
 
 use self::cache::HistoryFile;
+use self::error::BuildError;
 use self::program::DockerCli;
 use crate::docker::{Docker, cause_message};
 
@@ -73,7 +76,7 @@ impl Builds {
 
         let cli = match DockerCli::find().await {
             Ok(cli) => cli,
-            Err(reason) => return stream.respond(&NodeMessage::Failed { reason }).await,
+            Err(error) => return stream.respond(&NodeMessage::Failed { reason: error_chain(&error) }).await,
         };
 
         stream.send(&NodeMessage::Ready).await?;
@@ -86,26 +89,30 @@ impl Builds {
             result = Box::pin(self.build(docker, &cli, &mut stream)) => result,
             () = closed => return Err(StreamError::Cancelled),
         };
-        stream.respond(&result.map_or_else(|reason| NodeMessage::Failed { reason }, |()| NodeMessage::Done)).await
+
+        match result {
+            Ok(()) => stream.respond(&NodeMessage::Done).await,
+            Err(error) => stream.respond(&NodeMessage::Failed { reason: error_chain(&error) }).await,
+        }
     }
 
-    async fn build(&self, docker: &Docker, cli: &DockerCli, stream: &mut Stream) -> Result<(), String> {
-        let job = Arc::new(stream.next_within::<Job>(TRANSFER_PAUSE_MAX).await.map_err(interrupted_error)?);
+    async fn build(&self, docker: &Docker, cli: &DockerCli, stream: &mut Stream) -> Result<(), BuildError> {
+        let job = Arc::new(stream.next_with_timeout::<Job>(TRANSFER_PAUSE_MAX).await?);
         // The specification is validated, because its names become parts of command-line arguments.
-        job.spec.check()?;
+        job.spec.check().map_err(|error| BuildError::InvalidSpec(error.to_string()))?;
 
         let lock = self.lock_of(&job.service);
         let guard = match Arc::clone(&lock).try_lock_owned() {
             Ok(guard) => guard,
             Err(_) => {
                 let line = format!("Waiting for another build of {}", job.service);
-                stream.send(&NodeMessage::Log { line }).await.map_err(interrupted_error)?;
+                stream.send(&NodeMessage::Log { line }).await?;
                 lock.lock_owned().await
             }
         };
 
         // The other build may have had the same source.
-        if !job.rebuild && docker.has_built(&job.image).await.map_err(|cause| cause_message(&cause))? {
+        if !job.rebuild && docker.has_complete_image(&job.image).await.map_err(BuildError::Engine)? {
             return Ok(());
         }
 
@@ -119,14 +126,12 @@ impl Builds {
             let _recording = self.history.record();
             cli.build(&job, &workspace.directory, docker.socket(), stream).await.map(|()| bytes)
         };
-        let seconds = job.spec.timeout.as_secs();
-        let timeout_error =
-            |_| format!("it exceeded its time limit of {seconds} s; set `timeout_secs` to raise the limit");
-        let bytes = timeout(job.spec.timeout, Box::pin(build)).await.map_err(timeout_error)??;
+        let bytes =
+            timeout(job.spec.timeout, Box::pin(build)).await.map_err(|_| BuildError::TimedOut(job.spec.timeout))??;
 
-        docker.mark_built(&job.image).await.map_err(|cause| cause_message(&cause))?;
-        if !docker.has_built(&job.image).await.map_err(|cause| cause_message(&cause))? {
-            return Err("it produced no image with layers; a Dockerfile must add at least one file".to_owned());
+        docker.mark_built(&job.image).await.map_err(BuildError::Engine)?;
+        if !docker.has_complete_image(&job.image).await.map_err(BuildError::Engine)? {
+            return Err(BuildError::NoLayers);
         }
 
         info!(image = job.image, bytes, millis = started.elapsed().as_millis(), "built an image");
@@ -134,7 +139,7 @@ impl Builds {
     }
 
     fn lock_of(&self, service: &ServiceName) -> ServiceLock {
-        let mut locks = self.locks.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut locks = self.locks.lock();
         locks.retain(|_, lock| Arc::strong_count(lock) > 1);
         Arc::clone(locks.entry(service.clone()).or_default())
     }
@@ -147,6 +152,9 @@ impl Builds {
         let cache = self.history.prune(docker, cleanup.age_min, cleanup.dry_run).await;
         let builds = self.clone();
         let contexts = run_blocking(move || builds.remove_contexts(&cleanup)).await;
+
+        let cache = cache.map_err(|cause| cause_message(&cause));
+        let contexts = contexts.map_err(|error| error.to_string());
 
         let mut cleaned = BuildsCleaned::default();
         for (subject, result) in [("the build cache", cache), ("build contexts", contexts)] {
@@ -181,12 +189,16 @@ impl Builds {
 }
 
 /// Makes the context equal to the manifest, and returns the number of bytes received.
-async fn synchronize_context(workspace: &Arc<Workspace>, job: &Arc<Job>, stream: &mut Stream) -> Result<u64, String> {
+async fn synchronize_context(
+    workspace: &Arc<Workspace>,
+    job: &Arc<Job>,
+    stream: &mut Stream,
+) -> Result<u64, BuildError> {
     let task_workspace = Arc::clone(workspace);
     let task_job = Arc::clone(job);
     let (missing, bytes) =
-        run_blocking(move || prepare_context(&task_workspace, &task_job)).await.map_err(storage_error)?;
-    stream.send(&NodeMessage::Missing { paths: missing.clone() }).await.map_err(interrupted_error)?;
+        run_blocking(move || prepare_context(&task_workspace, &task_job)).await.map_err(BuildError::StoreContext)?;
+    stream.send(&NodeMessage::Missing { paths: missing.clone() }).await?;
 
     let (sender, mut chunks) = mpsc::channel::<Bytes>(CHUNKS_QUEUED);
     let task_workspace = Arc::clone(workspace);
@@ -213,8 +225,8 @@ async fn synchronize_context(workspace: &Arc<Workspace>, job: &Arc<Job>, stream:
     };
 
     let (received, written) = tokio::join!(receiving, writing);
-    received.map_err(interrupted_error)?;
-    written.map_err(storage_error)?;
+    received?;
+    written.map_err(BuildError::StoreContext)?;
     Ok(bytes)
 }
 
@@ -236,26 +248,18 @@ fn prepare_context(workspace: &Workspace, job: &Job) -> io::Result<(Vec<String>,
     Ok((missing, bytes))
 }
 
-async fn read_dockerfile(workspace: &Workspace, job: &Job) -> Result<String, String> {
+async fn read_dockerfile(workspace: &Workspace, job: &Job) -> Result<String, BuildError> {
     if job.manifest.size_of([&job.manifest.dockerfile]) > DOCKERFILE_BYTES_MAX {
-        return Err(format!("the Dockerfile is larger than {} MiB", DOCKERFILE_BYTES_MAX >> 20));
+        return Err(BuildError::DockerfileTooLarge);
     }
 
     let bytes = tokio::fs::read(workspace.directory.join("context").join(&job.manifest.dockerfile)).await;
-    let bytes = bytes.map_err(|error| format!("cannot read the Dockerfile: {error}"))?;
+    let bytes = bytes.map_err(BuildError::ReadDockerfile)?;
     Ok(String::from_utf8_lossy(&bytes).into_owned())
 }
 
-async fn run_blocking<T: Send + 'static>(work: impl FnOnce() -> io::Result<T> + Send + 'static) -> Result<T, String> {
-    spawn_blocking(work).await.map_err(|error| error.to_string())?.map_err(|error| error.to_string())
-}
-
-fn interrupted_error(error: StreamError) -> String {
-    format!("the connection to the leader was interrupted: {}", chain(&error))
-}
-
-fn storage_error(reason: String) -> String {
-    format!("cannot store the build context: {reason}")
+async fn run_blocking<T: Send + 'static>(work: impl FnOnce() -> io::Result<T> + Send + 'static) -> io::Result<T> {
+    spawn_blocking(work).await?
 }
 
 /// The entries of a directory, or none if it cannot be read.

@@ -88,7 +88,7 @@ impl Checkpoint {
 
     /// Returns the last desired state written, if any.
     pub fn read(&self) -> Result<Option<DesiredState>, CheckpointError> {
-        let bytes = match file::read_within(&self.path, LENGTH_MAX) {
+        let bytes = match file::read_with_limit(&self.path, LENGTH_MAX) {
             Ok(bytes) => bytes,
             Err(file::PrivateFileError::Missing { .. }) => return Ok(None),
             Err(error) => return Err(error.into()),
@@ -105,8 +105,8 @@ impl Checkpoint {
     }
 
     /// Reads the file of another process, and leaves it alone if it cannot be decoded.
-    pub fn peek(&self) -> Option<DesiredState> {
-        decode(&file::read_within(&self.path, LENGTH_MAX).ok()?).ok()
+    pub fn read_without_repair(&self) -> Option<DesiredState> {
+        decode(&file::read_with_limit(&self.path, LENGTH_MAX).ok()?).ok()
     }
 
     pub fn writer(&self) -> CheckpointWriter {
@@ -241,7 +241,7 @@ fn decode_first_format(bytes: &[u8]) -> Result<DesiredState, &'static str> {
 mod tests {
     use orca_model::id::{DesiredStateVersion, ServiceName};
     use orca_model::route::RouteKey;
-    use orca_model::secret::{Opaque, Sealed};
+    use orca_model::secret::{NodeSealedValue, OpaqueBytes};
     use proptest::prelude::*;
 
     use super::*;
@@ -276,7 +276,8 @@ mod tests {
     fn a_large_desired_state_is_read_back_before_and_after_a_small_one() {
         let directory = tempfile::tempdir().unwrap();
         let checkpoint = Checkpoint::in_directory(directory.path());
-        let sealed = |number: usize| (format!("A{number}").parse().unwrap(), Sealed(Opaque(vec![7; 64 << 10])));
+        let sealed =
+            |number: usize| (format!("A{number}").parse().unwrap(), NodeSealedValue(OpaqueBytes(vec![7; 64 << 10])));
         let full = DesiredState { secrets: (0..100).map(sealed).collect(), ..desired(8) };
         let mut writer = checkpoint.writer();
         for next in
@@ -391,7 +392,7 @@ mod tests {
             let mut bytes = content.clone();
             bytes[bit / 8] ^= 1 << (bit % 8);
             if let Ok(read) = decode(&bytes) {
-                // Only the case of a hex digit may change without a difference.
+                // A flipped bit goes undetected only if it changes the case of a hex digit.
                 assert_eq!(read, desired(9), "bit {bit}");
             }
         }

@@ -61,9 +61,9 @@ pub use self::events::{ContainerEvent, Events};
 pub use self::exec::{Exec, ExecInput, ExecRequest, ExecResult, Output, RunError, Size, StartErrorFilter, output_tail};
 pub use self::logs::{LogEntry, LogLine, LogRequest, Source};
 pub use self::network::{DnsMode, NetworkMember};
-pub use self::pause::{GUARD_ARGUMENT, Paused, ResumeGuard, guard};
+pub use self::pause::{GUARD_ARGUMENT, PauseError, PausedContainers, ResumeGuard, guard};
 pub use self::running::{RunningContainer, StartedContainer};
-pub use self::secrets::{Open, UnsealError, arguments, concealed, resolve};
+pub use self::secrets::{UnsealError, UnsealSecret, arguments, redact_secrets, resolve};
 pub use self::stats::Measurements;
 pub use self::storage::scan::AnonymousVolumes;
 use crate::clock::now;
@@ -118,13 +118,13 @@ struct Inner {
     address_owners: AddressOwners,
     images: image::ImageCache,
     /// When any pull last made progress.
-    last_pull_progress: std::sync::Mutex<tokio::time::Instant>,
+    last_pull_progress: parking_lot::Mutex<tokio::time::Instant>,
     pause_state: watch::Sender<pause::PauseState>,
     /// The containers that have an attachment for their next start.
     attached: watch::Sender<BTreeSet<ReplicaId>>,
     processes: process::Processes,
     /// Receives each container that this client starts; see [`Docker::started_containers`].
-    started: std::sync::Mutex<Option<mpsc::Sender<StartedContainer>>>,
+    started: parking_lot::Mutex<Option<mpsc::Sender<StartedContainer>>>,
 }
 
 impl Docker {
@@ -147,7 +147,7 @@ impl Docker {
             pause_state: watch::Sender::default(),
             attached: watch::Sender::default(),
             processes: process::Processes::default(),
-            started: std::sync::Mutex::default(),
+            started: parking_lot::Mutex::default(),
         };
         Docker { inner: Arc::new(inner) }
     }
@@ -211,7 +211,7 @@ impl Docker {
     }
 
     /// Whether the replica has a container, in any state.
-    pub async fn has(&self, replica: ReplicaId) -> Result<bool, Cause> {
+    pub async fn has_container(&self, replica: ReplicaId) -> Result<bool, Cause> {
         Ok(self.find(replica).await?.is_some())
     }
 

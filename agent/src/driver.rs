@@ -4,18 +4,18 @@
 //! After a restart, the node lists its containers before the proxy receives the checkpoint's tables, and probes them
 //! before it reports. A leader therefore never mistakes running replicas for missing ones.
 
-mod intake;
+mod checkpoint_queue;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use orca_cluster::inventory::REPORT_PAUSE;
+use orca_cluster::inventory::REPORT_INTERVAL_MIN;
 use orca_cluster::reconciler::{ActionId, ActionResult, Reconciler, RuntimeEvent, Task};
 use orca_dataplane::DataPlane;
 use orca_model::desired::DesiredState;
 use orca_model::report::network::NetworkReport;
-use orca_model::report::replica::{Engine, HostFacts, Observed};
+use orca_model::report::replica::{Engine, HostFacts, NodeReport};
 use orca_model::report::symptoms::Symptoms;
 use orca_model::report::traffic::HandoverCounters;
 use orca_wasm::module_files;
@@ -23,9 +23,9 @@ use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
 
-use self::intake::Intake;
+use self::checkpoint_queue::CheckpointQueue;
 use crate::checkpoint::Checkpoint;
-use crate::clock::{now, steady, until};
+use crate::clock::{monotonic_now, now, sleep_until_deadline};
 use crate::docker::{ContainerEvent, Events, Measurements};
 use crate::executor::Executor;
 use crate::fence::{Fence, empty_desired_state};
@@ -53,7 +53,7 @@ pub struct Driver {
     pub fence: Fence,
     /// The counters of the predecessor proxy during a handover.
     pub handover_counters: Option<watch::Receiver<HandoverCounters>>,
-    pub reports: watch::Sender<Option<Arc<Observed>>>,
+    pub reports: watch::Sender<Option<Arc<NodeReport>>>,
     pub directory: std::path::PathBuf,
     pub mesh: Arc<Mesh>,
     pub tunnel: TunnelHandle,
@@ -68,11 +68,11 @@ impl Driver {
         let mut reported_at = Instant::now();
         let mut has_changes = false;
         // A report sent right after a new desired state would show no progress, and would delay the one that does by
-        // `REPORT_PAUSE`. Until this time, changes are reported only once the resulting operations have finished.
+        // `REPORT_INTERVAL_MIN`. Until this time, changes are reported only once the resulting operations have finished.
         let mut deferred_until: Option<Instant> = None;
         let mut module_digests = BTreeSet::new();
 
-        let mut intake = Intake::new(self.checkpoint.clone());
+        let mut checkpoint_queue = CheckpointQueue::new(self.checkpoint.clone());
         self.configure();
 
         let mut scans = JoinSet::new();
@@ -82,21 +82,21 @@ impl Driver {
         let mut newest_version = self.state_machine.desired().number;
 
         loop {
-            self.state_machine.handle_clock(now(), steady());
+            self.state_machine.handle_clock(now(), monotonic_now());
             while let Some(mut action) = self.state_machine.poll_action() {
                 if let Task::Apply { tables, .. } = &mut action.task {
                     self.tunnel.filter(tables);
                 }
                 self.executor.start(action);
             }
-            if let Some(desired) = self.state_machine.poll_scan(steady()) {
+            if let Some(desired) = self.state_machine.poll_scan(monotonic_now()) {
                 scans.spawn(Arc::clone(&self.executor).scan_volumes(desired));
             }
 
             has_changes |= self.state_machine.take_changed();
             let mut report_due = reported_at + self.state_machine.report_interval();
             if has_changes {
-                let earliest = reported_at + REPORT_PAUSE;
+                let earliest = reported_at + REPORT_INTERVAL_MIN;
                 let limit = deferred_until.filter(|_| self.state_machine.is_busy());
                 report_due = report_due.min(limit.map_or(earliest, |limit| limit.max(earliest)));
             }
@@ -105,7 +105,7 @@ impl Driver {
                 has_changes = false;
                 deferred_until = None;
                 report_due = reported_at + self.state_machine.report_interval();
-                self.report(&engine, intake.error().as_deref());
+                self.report(&engine, checkpoint_queue.error().as_deref());
             }
 
             let wake_at = self.state_machine.poll_timeout().map(|(at, _reason)| at);
@@ -115,28 +115,28 @@ impl Driver {
                         if desired.number > self.state_machine.desired().number && !self.fence.is_fenced() =>
                     {
                         newest_version = newest_version.max(desired.number);
-                        intake.enqueue(desired);
+                        checkpoint_queue.enqueue(desired);
                     }
                     Some(_outdated) => {}
                     None => return,
                 },
-                () = self.fence.fenced(), if !is_fenced => {
+                () = self.fence.wait_until_fenced(), if !is_fenced => {
                     is_fenced = true;
                     // Do not wait for the checkpoint, because an unwritable disk must not keep replicas running.
-                    self.state_machine.handle_desired_state(empty_desired_state(newest_version), steady());
+                    self.state_machine.handle_desired_state(empty_desired_state(newest_version), monotonic_now());
                     self.configure();
-                    intake.enqueue(empty_desired_state(newest_version));
+                    checkpoint_queue.enqueue(empty_desired_state(newest_version));
                 }
-                desired = intake.next_persisted() => {
+                desired = checkpoint_queue.next_persisted() => {
                     // A rollout's baseline needs the counters from before its first replica is ready.
                     let known = &self.state_machine.desired().replicas;
                     let adds_replica = desired.replicas.keys().any(|id| !known.contains_key(id));
-                    deferred_until = (!adds_replica && !has_changes).then(|| Instant::now() + REPORT_PAUSE);
-                    self.state_machine.handle_desired_state(desired, steady());
+                    deferred_until = (!adds_replica && !has_changes).then(|| Instant::now() + REPORT_INTERVAL_MIN);
+                    self.state_machine.handle_desired_state(desired, monotonic_now());
                     self.configure();
                     self.sweep_modules(&mut module_digests);
                 }
-                Some((id, result)) = self.results.recv() => self.state_machine.handle_finished(id, result, steady()),
+                Some((id, result)) = self.results.recv() => self.state_machine.handle_finished(id, result, monotonic_now()),
                 event = self.events.next() => match event {
                     ContainerEvent::Seen(runtime_event) => {
                         if let RuntimeEvent::Running { replica, .. } = &runtime_event {
@@ -144,22 +144,22 @@ impl Driver {
                         } else if matches!(runtime_event, RuntimeEvent::All(_) | RuntimeEvent::Found(_)) {
                             self.tunnel.request_scan(None);
                         }
-                        self.state_machine.handle_seen(runtime_event, steady());
+                        self.state_machine.handle_runtime_event(runtime_event, monotonic_now());
                     }
                     ContainerEvent::Engine(status) => {
                         engine = status;
-                        self.report(&engine, intake.error().as_deref());
+                        self.report(&engine, checkpoint_queue.error().as_deref());
                     }
                 },
                 counters = next_handover_counters(&mut self.handover_counters) => {
-                    self.state_machine.handle_legacy(counters, steady());
+                    self.state_machine.handle_predecessor_counters(counters, monotonic_now());
                 }
-                Some(scan) = scans.join_next() => self.state_machine.handle_scan(scan.ok().flatten(), steady()),
+                Some(scan) = scans.join_next() => self.state_machine.handle_scan(scan.ok().flatten(), monotonic_now()),
                 usage = self.usage.next() => self.state_machine.handle_usage(usage),
                 Ok(()) = links.changed() => has_changes = true,
-                Ok(()) = routing.changed() => self.state_machine.handle_path_change(steady()),
+                Ok(()) = routing.changed() => self.state_machine.handle_path_change(monotonic_now()),
                 () = sleep_until(report_due) => {}
-                () = until(wake_at) => self.state_machine.handle_timeout(steady()),
+                () = sleep_until_deadline(wake_at) => self.state_machine.handle_timeout(monotonic_now()),
             }
         }
     }
@@ -180,8 +180,8 @@ impl Driver {
 
     /// Publishes the observed state, unless the node is still discovering its replicas.
     fn report(&mut self, engine: &Engine, checkpoint_error: Option<&str>) {
-        let now = steady();
-        if !self.state_machine.is_oriented(now) {
+        let now = monotonic_now();
+        if !self.state_machine.is_ready_to_report(now) {
             return;
         }
 
@@ -189,13 +189,13 @@ impl Driver {
         // The acknowledgement is read first, so that the count includes every request that earlier tables admitted.
         let (replicas, acknowledged) = self.state_machine.observed();
         let mut traffic = self.dataplane.traffic(now);
-        if let Some(counters) = self.state_machine.legacy() {
+        if let Some(counters) = self.state_machine.predecessor_counters() {
             traffic.inherit(&counters.traffic);
         }
 
         let facts = self.facts(engine, checkpoint_error);
         let symptoms = self.symptoms.borrow().clone();
-        let mut observed = Observed {
+        let mut observed = NodeReport {
             at: now,
             symptoms,
             replicas,
@@ -206,7 +206,7 @@ impl Driver {
         };
 
         if let Some(previous) = &*self.reports.borrow() {
-            observed.share(previous);
+            observed.share_unchanged_with(previous);
         }
         self.reports.send_replace(Some(Arc::new(observed)));
     }
@@ -223,7 +223,7 @@ impl Driver {
             containers: engine.clone(),
             proxy: self.dataplane.addresses(),
             https: self.dataplane.secure_addresses(),
-            mesh: self.mesh.advertised(),
+            mesh: self.mesh.advertised_address(),
             peers,
             version: self.version.clone(),
             labels: self.labels.clone(),
@@ -239,7 +239,7 @@ impl Driver {
             ports,
             network: NetworkReport {
                 ports: self.executor.exposed_ports().paths(),
-                unstable_names: self.executor.discovery().unstable_names(),
+                unstable_names: self.executor.discovery().unstable_names_reason(),
                 ..self.tunnel.report()
             },
             forwarded: self.executor.log_exporter().statuses(),
@@ -278,7 +278,7 @@ mod tests {
     use crate::network::discovery::Discovery;
     use crate::network::expose::ExposedPorts;
     use crate::session::Session;
-    use crate::testing::control_and_agent;
+    use crate::testing::control_and_agent_endpoints;
 
     const TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -287,7 +287,7 @@ mod tests {
         DesiredState { number, tables: Tables { number, ..Tables::default() }, ..DesiredState::default() }
     }
 
-    type Reports = watch::Receiver<Option<Arc<Observed>>>;
+    type Reports = watch::Receiver<Option<Arc<NodeReport>>>;
 
     /// Returns the event loop of a node without an engine or a control node, and the other ends of its channels.
     fn driver(directory: &std::path::Path) -> (Driver, mpsc::Sender<DesiredState>, Reports) {
@@ -307,7 +307,7 @@ mod tests {
         };
         let dataplane = DataPlane::start(config, Arc::new(NoModules)).unwrap();
 
-        let (_server, _accepted, endpoint) = control_and_agent();
+        let (_server, _accepted, endpoint) = control_and_agent_endpoints();
         let (executor, results) = Executor::new(ExecutorConfig {
             docker: docker.clone(),
             wasm: orca_wasm::Engine::new(
@@ -337,7 +337,7 @@ mod tests {
         let (desired_states, desired_receiver) = mpsc::channel(4);
         let (reports, report_receiver) = watch::channel(None);
         let driver = Driver {
-            state_machine: Reconciler::new(None, steady()),
+            state_machine: Reconciler::new(None, monotonic_now()),
             executor,
             results,
             checkpoint: Checkpoint::in_directory(directory),
@@ -359,7 +359,7 @@ mod tests {
         (driver, desired_states, report_receiver)
     }
 
-    fn acknowledged_version(report: &Option<Arc<Observed>>) -> DesiredStateVersion {
+    fn acknowledged_version(report: &Option<Arc<NodeReport>>) -> DesiredStateVersion {
         report.as_ref().unwrap().acknowledged.0
     }
 

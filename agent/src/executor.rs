@@ -11,7 +11,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::pin::pin;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -24,33 +24,34 @@ use orca_model::certificate::KeyName;
 use orca_model::desired::{DesiredModule, DesiredPhase, DesiredReplica, DesiredState, Workload};
 use orca_model::id::{ClusterId, NodeId, ReplicaId, ServiceName};
 use orca_model::report::module_memory::ModuleMemoryUse;
-use orca_model::report::replica::{Cause, ProbeFailure, Pulling, RunState};
+use orca_model::report::replica::{Cause, ProbeFailure, PullProgress, RunState};
 use orca_model::route::Tables;
-use orca_model::secret::{Sealed, SecretName};
+use orca_model::secret::{NodeSealedValue, SecretName};
 use orca_model::spec::template::Template;
 use orca_model::spec::{Check, HttpRequest, Probe};
 use orca_model::time::Timestamp;
 use orca_model::volume::scan::{DesiredVolumes, VolumeReport};
 use orca_wasm::{KeyedLock, LoadError, module_files};
-use orca_wire::cause::chain;
+use orca_wire::cause::error_chain;
 use orca_wire::identity::{SealingKey, key_context, secret_context};
+use parking_lot::Mutex;
 use tokio::sync::{Semaphore, mpsc};
 use tokio::time::timeout;
-use tracing::{debug, error, info, warn};
+use tracing::{Span, debug, error, field, info, info_span, warn};
 use zeroize::Zeroizing;
 
 use self::proxy_secrets::{ProxySecrets, SealedValues};
 use self::run_once::RunOnceMarkers;
 use self::secret_sets::SecretSets;
-use crate::clock::steady;
-use crate::docker;
-use crate::docker::{Docker, LogRequest, UnsealError, arguments, concealed, resolve};
+use crate::clock::monotonic_now;
+use crate::docker::{Docker, LogRequest, UnsealError, arguments, redact_secrets, resolve};
 use crate::health::{ContainerProbe, Get, ProbeRequest, probe};
-use crate::logs::LogExporter;
+use crate::logs::{HeaderError, LogExporter};
 use crate::mesh::Mesh;
 use crate::network::discovery::Discovery;
 use crate::network::expose::ExposedPorts;
 use crate::session::Session;
+use crate::{docker, in_span, write_error};
 
 /// A module's file name is its digest plus this suffix.
 const MODULE_SUFFIX: &str = ".wasm";
@@ -95,7 +96,7 @@ pub struct Executor {
     /// Limits module transfers, because each holds the whole module in memory.
     transfers: Semaphore,
     /// The progress of each active pull.
-    pulls: Mutex<BTreeMap<ActionId, Pulling>>,
+    pulls: Mutex<BTreeMap<ActionId, PullProgress>>,
     /// Why the last fetched module could not be saved.
     module_save_error: Mutex<Option<String>>,
     /// Limits how many container logs are held in memory.
@@ -133,8 +134,8 @@ impl Executor {
     /// Describes each current write failure on this node. Running replicas are not affected.
     pub fn write_errors(&self) -> Vec<String> {
         let ExecutorConfig { dataplane, logs, wasm, .. } = &self.config;
-        let module_error = self.module_save_error.lock().unwrap_or_else(PoisonError::into_inner).clone();
-        [dataplane.access_log_fault(), logs.write_error(), wasm.cache_error(), module_error]
+        let module_error = self.module_save_error.lock().clone();
+        [dataplane.access_log_error(), logs.write_error(), wasm.cache_error(), module_error]
             .into_iter()
             .flatten()
             .collect()
@@ -169,18 +170,14 @@ impl Executor {
         desired: &DesiredState,
         name: &str,
         template: &Template,
-    ) -> Result<(HeaderName, HeaderValue), String> {
+    ) -> Result<(HeaderName, HeaderValue), HeaderError> {
         let secrets = &desired.forwarding.secrets;
-        let open = |name: &str| Some(self.open_text(&desired.secrets, secrets.get(name)?).ok()?.to_string());
-        let value = template.resolve(open).map_err(|missing| {
-            format!(
-                "secret {missing} is required by the collector's headers but is not set: `orca secrets set \
-                 {missing} --settings`"
-            )
-        })?;
+        let value = template
+            .resolve(|name: &str| Some(self.open_text(&desired.secrets, secrets.get(name)?).ok()?.to_string()))
+            .map_err(|missing| HeaderError::SecretMissing(missing.to_string()))?;
 
-        let name = HeaderName::from_bytes(name.as_bytes()).map_err(|error| error.to_string())?;
-        let mut value = HeaderValue::from_str(&value).map_err(|_| format!("the header {name} has an invalid value"))?;
+        let name = HeaderName::from_bytes(name.as_bytes()).map_err(|_| HeaderError::InvalidName)?;
+        let mut value = HeaderValue::from_str(&value).map_err(|_| HeaderError::InvalidValue(name.clone()))?;
         value.set_sensitive(true);
         Ok((name, value))
     }
@@ -190,13 +187,13 @@ impl Executor {
     }
 
     /// The progress of each active pull.
-    pub fn pulls(&self) -> BTreeMap<ActionId, Pulling> {
-        self.pulls.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    pub fn pulls(&self) -> BTreeMap<ActionId, PullProgress> {
+        self.pulls.lock().clone()
     }
 
     /// The node memory shared by modules; `None` on a node that runs none.
     pub fn module_memory(&self) -> Option<ModuleMemoryUse> {
-        let runs_any = !self.components.lock().unwrap_or_else(PoisonError::into_inner).is_empty();
+        let runs_any = !self.components.lock().is_empty();
         runs_any.then(|| self.config.wasm.memory())
     }
 
@@ -213,8 +210,9 @@ impl Executor {
         let worker = Arc::clone(self);
         let panic_result = result_after_panic(&task);
 
-        tokio::spawn(async move {
-            let result = match tokio::spawn(async move { worker.execute(id, task).await }).await {
+        let _entered = action_span(&task).entered();
+        in_span::spawn(async move {
+            let result = match in_span::spawn(async move { worker.execute(id, task).await }).await {
                 Ok(result) => result,
                 Err(error) => {
                     error!(failed = %error, "an action panicked");
@@ -222,7 +220,7 @@ impl Executor {
                 }
             };
 
-            executor.pulls.lock().unwrap_or_else(PoisonError::into_inner).remove(&id);
+            executor.pulls.lock().remove(&id);
             // Sending fails only if the driver has exited, so the result is no longer needed.
             let _ = executor.results.send((id, result));
         });
@@ -234,7 +232,7 @@ impl Executor {
                 Workload::Container(container) => {
                     let open = |name: &SecretName| self.open(&secrets, name);
                     let progress = |pulling| {
-                        self.pulls.lock().unwrap_or_else(PoisonError::into_inner).insert(action, pulling);
+                        self.pulls.lock().insert(action, pulling);
                     };
                     let docker = &self.config.docker;
                     let session = &self.config.session;
@@ -244,8 +242,8 @@ impl Executor {
             },
             Task::Create { replica, desired, image, secrets } => match &desired.workload {
                 Workload::Container(_) => {
-                    let claimed = match desired.availability {
-                        DesiredPhase::Once => self.config.run_once.claim(&self.config.docker, replica).await,
+                    let claimed = match desired.phase {
+                        DesiredPhase::RunOnce => self.config.run_once.claim(&self.config.docker, replica).await,
                         DesiredPhase::Run | DesiredPhase::Prepare | DesiredPhase::Stop | DesiredPhase::StopAndErase => {
                             Ok(false)
                         }
@@ -286,7 +284,7 @@ impl Executor {
                 };
                 result.map_or(ActionResult::Unprobed, ActionResult::Probed)
             }
-            Task::Inspect { replica } => ActionResult::Listening(self.config.docker.listening(replica).await),
+            Task::Inspect { replica } => ActionResult::Listening(self.config.docker.listening_addresses(replica).await),
             Task::Stop { replica, grace } => match self.config.replicas.remove(replica) {
                 Some(module) => {
                     module.stop();
@@ -325,17 +323,18 @@ impl Executor {
     ) -> ActionResult {
         let ExecutorConfig { docker, secret_sets, .. } = &self.config;
         let stored = secret_sets.read(replica, desired);
-        if stored.is_empty()
-            && let Err(cause) = secret_sets.write(replica, desired, secrets)
-        {
-            return ActionResult::Failed(cause);
+        if stored.is_empty() {
+            let written = write_error::retry(|| secret_sets.write(replica, desired, secrets)).await;
+            if let Err(cause) = written {
+                return ActionResult::Failed(cause);
+            }
         }
 
         let open = |name: &SecretName| self.open_stored_or_current(&stored, secrets, name);
         let created = docker.create(replica, desired, image, &[], &open).await;
         if stored.is_empty()
             && matches!(created, ActionResult::Failed(_))
-            && matches!(docker.has(replica).await, Ok(false))
+            && matches!(docker.has_container(replica).await, Ok(false))
         {
             // A secret's value may have caused the failure, so the next attempt must use the current values.
             secret_sets.remove(replica);
@@ -358,7 +357,7 @@ impl Executor {
         let open = |name: &SecretName| self.open_stored_or_current(&stored, secrets, name);
 
         let resolved = match &spec.check {
-            Check::ImageHealthcheck => return self.config.docker.own_check(replica).await,
+            Check::ImageHealthcheck => return self.config.docker.health_check_result(replica).await,
             Check::Tcp => {
                 Ok(ContainerProbe::Network(match desired.startup_request.clone().zip(startup_response_wait) {
                     Some((request, wait)) => ProbeRequest::Startup { request, wait },
@@ -369,8 +368,10 @@ impl Executor {
             Check::Exec(command) => arguments(command, desired, &open).map(ContainerProbe::Command),
             Check::Http(path) => {
                 let HttpRequest { host, headers, scheme, protocol } = &spec.http;
-                let header = |(name, value): (&String, &Template)| Ok((name.clone(), resolve(value, desired, &open)?));
-                let headers = headers.iter().map(header).collect::<Result<_, Cause>>();
+                let headers = headers
+                    .iter()
+                    .map(|(name, value)| Ok((name.clone(), resolve(value, desired, &open)?)))
+                    .collect::<Result<_, Cause>>();
 
                 headers
                     .map(|headers| {
@@ -410,13 +411,13 @@ impl Executor {
         };
 
         // An error quotes the command, and a command may print its arguments.
-        let open_named = |name: &str| Some((name.to_owned(), open(desired.secrets.get(name)?).ok()?));
-        let secret_values: Vec<_> = spec.secrets().filter_map(open_named).collect();
+        let secret_values: Vec<_> =
+            spec.secrets().filter_map(|name| Some((name.to_owned(), open(desired.secrets.get(name)?).ok()?))).collect();
         Some(result.map_err(|failure| match failure {
             ProbeFailure::Exit { code, output } => {
-                ProbeFailure::Exit { code, output: docker::output_tail(&concealed(output, &secret_values)) }
+                ProbeFailure::Exit { code, output: docker::output_tail(&redact_secrets(output, &secret_values)) }
             }
-            ProbeFailure::Error(reason) => ProbeFailure::Error(concealed(reason, &secret_values)),
+            ProbeFailure::Error(reason) => ProbeFailure::Error(redact_secrets(reason, &secret_values)),
             ProbeFailure::Refused | ProbeFailure::TimedOut | ProbeFailure::Status(_) => failure,
         }))
     }
@@ -426,7 +427,7 @@ impl Executor {
         let sealed = secrets.get(name).ok_or(UnsealError::Absent)?;
         let context = secret_context(self.config.cluster, self.config.node, name);
         let opened = self.config.sealing_key.open(context.as_bytes(), sealed);
-        opened.map_err(|error| UnsealError::Damaged(format!("secret {name}: {error}")))
+        opened.map_err(|error| UnsealError::Undecryptable(format!("secret {name}: {error}")))
     }
 
     /// Decrypts a secret from the replica's stored set, or else its current value. The scope is ignored, because a
@@ -446,7 +447,7 @@ impl Executor {
     fn open_text(&self, secrets: &Secrets, name: &SecretName) -> Result<Zeroizing<String>, UnsealError> {
         let bytes = self.open(secrets, name)?;
         let text = std::str::from_utf8(&bytes)
-            .map_err(|_| UnsealError::Damaged(format!("secret {name} is not valid UTF-8")))?;
+            .map_err(|_| UnsealError::Undecryptable(format!("secret {name} is not valid UTF-8")))?;
         Ok(Zeroizing::new(text.to_owned()))
     }
 
@@ -456,7 +457,7 @@ impl Executor {
         let names = tables.services.values().flat_map(|upstream| upstream.secrets.values()).cloned().collect();
         let sealed = SealedValues { names, secrets: Arc::clone(secrets), keys };
 
-        self.proxy_secrets.lock().unwrap_or_else(PoisonError::into_inner).update(
+        self.proxy_secrets.lock().update(
             sealed,
             |name| self.open_proxy_secret(secrets, name),
             |name, sealed| self.open_proxy_key(name, sealed),
@@ -473,12 +474,12 @@ impl Executor {
         }
     }
 
-    fn open_proxy_key(&self, name: &KeyName, sealed: &Sealed) -> Option<Zeroizing<Vec<u8>>> {
+    fn open_proxy_key(&self, name: &KeyName, sealed: &NodeSealedValue) -> Option<Zeroizing<Vec<u8>>> {
         let context = key_context(self.config.cluster, self.config.node, name);
         match self.config.sealing_key.open(context.as_bytes(), sealed) {
             Ok(key) => Some(key),
             Err(error) => {
-                warn!(key = %name, error = chain(&error), "cannot decrypt a private key that the proxy needs");
+                warn!(key = %name, error = error_chain(&error), "cannot decrypt a private key that the proxy needs");
                 None
             }
         }
@@ -489,7 +490,7 @@ impl Executor {
         let digest = &module.digest;
         match self.load_module(digest).await {
             Ok(component) => {
-                self.components.lock().unwrap_or_else(PoisonError::into_inner).insert(replica, component);
+                self.components.lock().insert(replica, component);
                 let digest = Some(format!("sha256:{digest}"));
                 ActionResult::Fetched { image: module.digest.clone(), digest, pulled: None }
             }
@@ -501,7 +502,7 @@ impl Executor {
     async fn load_module(&self, digest: &str) -> Result<orca_wasm::Component, Cause> {
         // A hexadecimal digest cannot escape the directory; any other digest is invalid.
         if digest.is_empty() || !digest.bytes().all(|byte| byte.is_ascii_hexdigit()) {
-            return Err(Cause::ModuleMissing { digest: digest.to_owned() });
+            return Err(missing_module_cause(digest));
         }
 
         let path = self.config.module_directory.join(format!("{digest}{MODULE_SUFFIX}"));
@@ -523,7 +524,7 @@ impl Executor {
             // blocked.
             drop((bytes, transfer));
             let loaded = self.load_saved(digest, &path).await;
-            return loaded.unwrap_or_else(|| Err(Cause::ModuleMissing { digest: digest.to_owned() }));
+            return loaded.unwrap_or_else(|| Err(missing_module_cause(digest)));
         }
 
         let loading = self.config.wasm.load(digest, || std::future::ready(Ok(bytes.clone())));
@@ -532,12 +533,11 @@ impl Executor {
 
     /// Loads a module from its saved file; `None` if the file is missing or its content has changed.
     async fn load_saved(&self, digest: &str, path: &Path) -> Option<Result<orca_wasm::Component, Cause>> {
-        let read_file = || async { tokio::fs::read(path).await.map(Bytes::from) };
-        match self.config.wasm.load(digest, read_file).await {
+        match self.config.wasm.load(digest, || async { tokio::fs::read(path).await.map(Bytes::from) }).await {
             Err(LoadError::Read(error)) if error.kind() == io::ErrorKind::NotFound => None,
             Err(error @ (LoadError::Read(_) | LoadError::Digest { .. } | LoadError::TooLarge { .. })) => {
                 warn!(
-                    path = %path.display(), error = chain(&error),
+                    path = %path.display(), error = error_chain(&error),
                     "the local copy of a module does not match the deployed digest; fetching it again"
                 );
                 None
@@ -548,22 +548,21 @@ impl Executor {
 
     /// Fetches a module from a control node. Also returns whether it was saved to disk.
     async fn fetch_bytes(&self, digest: &str, path: PathBuf) -> Result<(Bytes, bool), Cause> {
-        let missing = || Cause::ModuleMissing { digest: digest.to_owned() };
         let bytes = self.config.session.fetch_module(digest).await.map_err(|error| {
-            warn!(digest, error = chain(&error), "a module could not be fetched");
-            missing()
+            warn!(digest, error = error_chain(&error), "a module could not be fetched");
+            missing_module_cause(digest)
         })?;
-        let bytes = bytes.ok_or_else(missing)?;
+        let bytes = bytes.ok_or_else(|| missing_module_cause(digest))?;
 
         let received = bytes.clone();
         let expected = digest.to_owned();
-        let saving = tokio::task::spawn_blocking(move || {
+        let saving = in_span::spawn_blocking(move || {
             let found = orca_wasm::module_digest(&received);
             if found != expected {
                 return Err(LoadError::Digest { expected, found });
             }
             let saved = orca_wire::identity::file::replace(&path, &received);
-            let save_error = saved.err().map(|error| format!("the module {}: {}", path.display(), chain(&error)));
+            let save_error = saved.err().map(|error| format!("the module {}: {}", path.display(), error_chain(&error)));
             if let Some(save_error) = &save_error {
                 // The module still runs, and is fetched again after a restart.
                 warn!(fault = save_error, "a module's file could not be saved");
@@ -576,7 +575,7 @@ impl Executor {
             .expect("saving neither panics nor is cancelled")
             .map_err(|error| invalid_module_cause(&error))?;
         let is_saved = save_error.is_none();
-        *self.module_save_error.lock().unwrap_or_else(PoisonError::into_inner) = save_error;
+        *self.module_save_error.lock() = save_error;
         Ok((bytes, is_saved))
     }
 
@@ -598,8 +597,8 @@ impl Executor {
         module: &DesiredModule,
         secrets: &Secrets,
     ) -> Result<ActionResult, Cause> {
-        let component = self.components.lock().unwrap_or_else(PoisonError::into_inner).get(&replica).cloned();
-        let component = component.ok_or_else(|| Cause::ModuleMissing { digest: module.digest.clone() })?;
+        let component = self.components.lock().get(&replica).cloned();
+        let component = component.ok_or_else(|| missing_module_cause(&module.digest))?;
 
         let stored = self.config.secret_sets.read(replica, desired);
         let open = |name: &SecretName| self.open_stored_or_current(&stored, secrets, name);
@@ -643,7 +642,7 @@ impl Executor {
             return self.config.docker.retire((replica, service), None, false, &self.config.anonymous_volumes).await;
         };
 
-        self.components.lock().unwrap_or_else(PoisonError::into_inner).remove(&replica);
+        self.components.lock().remove(&replica);
         match &desired.workload {
             Workload::Container(_) => {
                 self.save_last_log_lines(replica, service).await;
@@ -677,7 +676,7 @@ impl Executor {
             let lines = match self.config.docker.logs(replica, request).await {
                 Ok(lines) => lines,
                 Err(docker::Error::NoReplica(_)) => return Ok(()),
-                Err(error) => return Err(chain(&error)),
+                Err(error) => return Err(error_chain(&error)),
             };
 
             let mut lines = pin!(lines);
@@ -701,7 +700,7 @@ impl Executor {
 
             let logs = self.config.logs.clone();
             let service = service.clone();
-            let written = tokio::task::spawn_blocking(move || logs.keep(&service, replica, &tail)).await;
+            let written = in_span::spawn_blocking(move || logs.keep(&service, replica, &tail)).await;
             written.map_err(|error| error.to_string())?.map_err(|error| error.to_string())
         };
 
@@ -718,17 +717,40 @@ impl Executor {
             return ActionResult::Ran(RunState::NotStarted { reason: "it is not running".to_owned() });
         };
 
-        info!(%replica, cron, due = due.to_minute(), "starting a scheduled run");
-        ActionResult::Ran(match module.run(until.since(steady())).await {
+        info!(%replica, cron, due = due.format_utc_minute(), "starting a scheduled run");
+        ActionResult::Ran(match module.run(until.since(monotonic_now())).await {
             Ok(()) => RunState::Done,
-            Err(error) if error.is_rejected_before_start() => RunState::NotStarted { reason: chain(&error) },
-            Err(error) => RunState::Failed { reason: chain(&error) },
+            Err(error) if error.is_rejected_before_start() => RunState::NotStarted { reason: error_chain(&error) },
+            Err(error) => RunState::Failed { reason: error_chain(&error) },
         })
     }
 }
 
+/// The tracing span of a replica's action. It has only identifiers, because a task also contains secrets.
+fn action_span(task: &Task) -> Span {
+    let (kind, replica, service) = match task {
+        Task::Fetch { replica, desired, .. } => ("fetch", replica, Some(&desired.service)),
+        Task::Create { replica, desired, .. } => ("create", replica, Some(&desired.service)),
+        Task::Start { replica, desired, .. } => ("start", replica, Some(&desired.service)),
+        Task::Probe { replica, desired, .. } => ("probe", replica, Some(&desired.service)),
+        Task::Inspect { replica } => ("inspect", replica, None),
+        Task::Stop { replica, .. } => ("stop", replica, None),
+        Task::Remove { replica, service, .. } => ("remove", replica, Some(service)),
+        Task::Run { replica, .. } => ("run", replica, None),
+        // The tables belong to the node, not to a replica.
+        Task::Apply { .. } => return Span::none(),
+    };
+
+    let service = service.map(field::display);
+    info_span!("action", %kind, %replica, service)
+}
+
+fn missing_module_cause(digest: &str) -> Cause {
+    Cause::ModuleMissing { digest: digest.to_owned() }
+}
+
 fn invalid_module_cause(error: &LoadError) -> Cause {
-    Cause::ModuleInvalid { reason: chain(error), is_transient: error.is_transient() }
+    Cause::ModuleInvalid { reason: error_chain(error), is_transient: error.is_transient() }
 }
 
 /// The result of an action that panicked, so that one replica fails instead of the node. Tables count as not applied,
@@ -760,19 +782,20 @@ mod tests {
     use tempfile::TempDir;
 
     use super::*;
-    use crate::testing::control_and_agent;
+    use crate::testing::control_and_agent_endpoints;
 
     /// A node's executor, and a control node that returns the same bytes for every module.
     struct Fixture {
         directory: TempDir,
         executor: Arc<Executor>,
+        results: mpsc::UnboundedReceiver<(ActionId, ActionResult)>,
         request_count: Arc<AtomicUsize>,
         _server: Endpoint,
     }
 
     async fn start_fixture(module_bytes: Bytes) -> Fixture {
         let directory = tempfile::tempdir().unwrap();
-        let (server, mut listener, agent) = control_and_agent();
+        let (server, mut listener, agent) = control_and_agent_endpoints();
 
         let request_count = Arc::new(AtomicUsize::new(0));
         let counter = Arc::clone(&request_count);
@@ -795,7 +818,7 @@ mod tests {
         let config =
             orca_dataplane::Config { http: vec![(Ipv4Addr::LOCALHOST, 0).into()], workers: 1, ..Default::default() };
         let root = directory.path();
-        let (executor, _results) = Executor::new(ExecutorConfig {
+        let (executor, results) = Executor::new(ExecutorConfig {
             docker: Docker::new(docker::Config {
                 socket: root.join("docker.sock"),
                 cluster: "c".to_owned(),
@@ -828,7 +851,7 @@ mod tests {
         });
         std::fs::create_dir(root.join("modules")).unwrap();
 
-        Fixture { directory, executor, request_count, _server: server }
+        Fixture { directory, executor, results, request_count, _server: server }
     }
 
     impl Fixture {
@@ -865,6 +888,24 @@ mod tests {
         assert!(fetched.iter().all(|result| matches!(result, ActionResult::Fetched { .. })), "{fetched:?}");
         assert!(std::fs::read(fixture.file(&digest)).unwrap() == module, "the file matches the deployed module");
         assert_eq!(fixture.request_count(), 1);
+    }
+
+    #[tokio::test]
+    async fn a_log_event_of_an_action_names_its_kind_replica_and_service() {
+        let log = tempfile::NamedTempFile::new().unwrap();
+        let subscriber = tracing_subscriber::fmt().with_ansi(false).with_writer(log.reopen().unwrap()).finish();
+        let _subscriber = tracing::subscriber::set_default(subscriber);
+        let mut fixture = start_fixture(Bytes::new()).await;
+
+        // The fixture has no engine, so the removal warns that it cannot save the log.
+        let replica = ReplicaId(4);
+        let task = Task::Remove { replica, service: "shop/web".parse().unwrap(), desired: None, erase: false };
+        fixture.executor.start(Action { id: ActionId(1), task });
+        fixture.results.recv().await.unwrap();
+
+        let text = std::fs::read_to_string(log.path()).unwrap();
+        let warning = text.lines().find(|line| line.contains("cannot save the replica's log")).expect(&text);
+        assert!(warning.contains(&format!("action{{kind=remove replica={replica} service=shop/web}}")), "{warning}");
     }
 
     #[tokio::test]

@@ -70,7 +70,7 @@ impl Fence {
     }
 
     /// Completes when the node is fenced.
-    pub async fn fenced(&self) {
+    pub async fn wait_until_fenced(&self) {
         // This handle holds the sender, so the channel stays open.
         let _ = self.is_fenced.subscribe().wait_for(|is_fenced| *is_fenced).await;
     }

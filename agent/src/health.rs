@@ -5,7 +5,6 @@ mod startup;
 
 use std::net::SocketAddr;
 use std::pin::pin;
-use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
@@ -13,15 +12,12 @@ use http::{HeaderName, HeaderValue, Method, Request, StatusCode, Uri, header};
 use http_body_util::{BodyExt as _, Empty, Full};
 use hyper::client::conn::{http1, http2};
 use hyper_util::rt::{TokioExecutor, TokioIo};
+use orca_dataplane::replica_tls_connector;
 use orca_model::report::replica::ProbeFailure;
 use orca_model::spec::{HttpRequest, Protocol, Scheme};
-use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::crypto::{WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature};
-use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
-use rustls::{ClientConfig, DigitallySignedStruct, SignatureScheme};
+use rustls::pki_types::ServerName;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
-use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 use zeroize::Zeroizing;
 
@@ -33,6 +29,9 @@ const GRPC_REQUEST: &[u8] = &[0, 0, 0, 0, 0];
 const GRPC_SERVING: u64 = 1;
 /// The maximum length of a gRPC check response; the expected one has seven bytes.
 const GRPC_RESPONSE_LENGTH_MAX: usize = 4096;
+
+const NO_HTTP2_FOR_H2C: &str = "it does not speak HTTP/2, which `protocol = \"h2c\"` requires";
+const NO_HTTP2_FOR_GRPC: &str = "it does not speak HTTP/2, which gRPC needs";
 
 /// A probe with its secrets resolved.
 #[expect(missing_debug_implementations, reason = "it has secrets in it")]
@@ -156,8 +155,8 @@ async fn send_h2c(stream: TcpStream, mut request: Request<Empty<Bytes>>, host: &
 
     let (mut sender, connection) =
         http2::handshake(TokioExecutor::new(), TokioIo::new(stream)).await.map_err(describe_error)?;
-    let describe = |error| describe_http2_error(error, "it does not speak HTTP/2, which `protocol = \"h2c\"` requires");
-    let response = async { sender.send_request(request).await.map_err(describe) };
+    let response =
+        async { sender.send_request(request).await.map_err(|error| describe_http2_error(error, NO_HTTP2_FOR_H2C)) };
     check_status(drive_connection(connection, response).await?.status())
 }
 
@@ -176,66 +175,17 @@ fn describe_http2_error(error: hyper::Error, unsupported_message: &str) -> Probe
     }
 }
 
-/// Opens a TLS connection to a replica without verifying its identity.
+/// Opens a TLS connection to a replica without verifying its identity, as Kubernetes does: its certificate is not issued for
+/// the probed address, and a probe checks only that it responds.
 async fn connect_tls(stream: TcpStream, host: &str, address: SocketAddr) -> Result<TlsStream<TcpStream>, ProbeFailure> {
-    let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
-    let verifier = Arc::new(AcceptAnyCertificate(provider.signature_verification_algorithms));
-    let mut config = ClientConfig::builder_with_provider(provider)
-        .with_safe_default_protocol_versions()
-        .map_err(|error| ProbeFailure::Error(error.to_string()))?
-        .dangerous()
-        .with_custom_certificate_verifier(verifier)
-        .with_no_client_auth();
-    config.alpn_protocols = vec![b"http/1.1".to_vec()];
-
     let name = host.rsplit_once(':').filter(|(_, port)| !port.contains(']')).map_or(host, |(name, _)| name);
     let name = match ServerName::try_from(name.to_owned()) {
         Ok(name) => name,
         Err(_) => ServerName::from(address.ip()),
     };
 
-    let handshake = TlsConnector::from(Arc::new(config)).connect(name, stream).await;
+    let handshake = replica_tls_connector().connect(name, stream).await;
     handshake.map_err(|error| ProbeFailure::Error(format!("TLS handshake failed: {error}")))
-}
-
-/// Accepts any certificate, as Kubernetes does: a replica's certificate is not issued for the probed address, and a
-/// probe checks only that the replica responds. The handshake signature is still verified.
-#[derive(Debug)]
-struct AcceptAnyCertificate(WebPkiSupportedAlgorithms);
-
-impl ServerCertVerifier for AcceptAnyCertificate {
-    fn verify_server_cert(
-        &self,
-        _end_entity: &CertificateDer<'_>,
-        _intermediates: &[CertificateDer<'_>],
-        _server_name: &ServerName<'_>,
-        _ocsp_response: &[u8],
-        _now: UnixTime,
-    ) -> Result<ServerCertVerified, rustls::Error> {
-        Ok(ServerCertVerified::assertion())
-    }
-
-    fn verify_tls12_signature(
-        &self,
-        message: &[u8],
-        cert: &CertificateDer<'_>,
-        dss: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        verify_tls12_signature(message, cert, dss, &self.0)
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        message: &[u8],
-        cert: &CertificateDer<'_>,
-        dss: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        verify_tls13_signature(message, cert, dss, &self.0)
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.0.supported_schemes()
-    }
 }
 
 async fn probe_grpc(address: SocketAddr) -> Result<(), ProbeFailure> {
@@ -251,10 +201,10 @@ async fn probe_grpc(address: SocketAddr) -> Result<(), ProbeFailure> {
 
     let stream = TokioIo::new(connect(address).await?);
     let (mut sender, connection) = http2::handshake(TokioExecutor::new(), stream).await.map_err(describe_error)?;
-    let describe = |error| describe_http2_error(error, "it does not speak HTTP/2, which gRPC needs");
 
     let exchange = async {
-        let response = sender.send_request(request).await.map_err(describe)?;
+        let response =
+            sender.send_request(request).await.map_err(|error| describe_http2_error(error, NO_HTTP2_FOR_GRPC))?;
         if response.status() != StatusCode::OK {
             return Err(ProbeFailure::Status(response.status().as_u16()));
         }
@@ -375,6 +325,8 @@ fn describe_error(error: hyper::Error) -> ProbeFailure {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
+
     use std::convert::Infallible;
     use std::net::Ipv4Addr;
 

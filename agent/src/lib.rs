@@ -21,6 +21,7 @@ pub mod session;
 
 pub mod mesh;
 
+mod blocking;
 pub mod build;
 pub mod docker;
 pub mod health;
@@ -29,11 +30,13 @@ mod symptoms;
 pub mod logs;
 
 pub mod host;
+mod in_span;
 pub mod network;
 #[cfg(test)]
 mod testing;
 pub mod update;
 pub mod volumes;
+mod write_error;
 
 pub use self::mesh::{Mesh, MeshConfig};
 pub use self::network::expose::EbpfSwitch;

@@ -10,10 +10,10 @@ mod position;
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
-use http::HeaderMap;
+use http::{HeaderMap, HeaderName};
 use orca_logs::Logs;
 use orca_model::desired::{DesiredState, Workload};
 use orca_model::id::{DesiredStateVersion, ReplicaId, ServiceName};
@@ -24,6 +24,7 @@ use orca_model::spec::observability::Collector as Protocol;
 use orca_model::time::Timestamp;
 use orca_outbound::Client;
 use orca_outbound::collector::{self, Collector, Delivery, Group, Label};
+use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 use tokio::task::JoinSet;
 use tokio::time::{MissedTickBehavior, interval};
@@ -31,7 +32,7 @@ use tracing::{info, warn};
 
 use self::follow::Follower;
 use self::position::{Progress, Store};
-use crate::clock::{now, steady, until};
+use crate::clock::{monotonic_now, now, sleep_until_deadline};
 use crate::docker::Docker;
 
 /// The export's memory budget: the lines queued for all collectors, one JSON batch for each, and allocator overhead (a
@@ -42,6 +43,17 @@ const QUEUED_BYTES_MAX: usize = BYTES_MAX / 8 * 5;
 /// The interval between saves of the collectors' positions.
 const SAVE_INTERVAL: Duration = Duration::from_secs(1);
 
+/// Why the headers for the collectors cannot be built.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum HeaderError {
+    #[error("secret {0} is required by the collector's headers but is not set: `orca secrets set {0} --settings`")]
+    SecretMissing(String),
+    #[error("invalid HTTP header name")]
+    InvalidName,
+    #[error("the header {0} has an invalid value")]
+    InvalidValue(HeaderName),
+}
+
 /// The replicas to export and their collectors.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct ExportConfig {
@@ -49,7 +61,7 @@ struct ExportConfig {
     node: String,
     collectors: Vec<(Protocol, String)>,
     /// The headers with secrets resolved, or the reason they are unavailable.
-    headers: Result<HeaderMap, String>,
+    headers: Result<HeaderMap, HeaderError>,
     replicas: BTreeMap<ReplicaId, Source>,
 }
 
@@ -100,12 +112,12 @@ struct QueueState {
     resume_positions: BTreeMap<ReplicaId, ExportPosition>,
     error: Option<String>,
     node: String,
-    headers: Result<HeaderMap, String>,
+    headers: Result<HeaderMap, HeaderError>,
 }
 
 impl LogExporter {
     /// Applies the desired state's export settings. `headers` are the collectors' headers, with secrets resolved.
-    pub fn apply(&self, desired: &DesiredState, headers: Result<HeaderMap, String>) {
+    pub fn apply(&self, desired: &DesiredState, headers: Result<HeaderMap, HeaderError>) {
         if desired.number == DesiredStateVersion::default() {
             return;
         }
@@ -140,9 +152,9 @@ impl LogExporter {
 
     /// The export status of each collector.
     pub fn statuses(&self) -> Vec<ExportStatus> {
-        let queues = lock(&self.0.queues);
+        let queues = self.0.queues.lock();
         let statuses = queues.iter().map(|queue| {
-            let state = lock(&queue.state);
+            let state = queue.state.lock();
             let counts = state.outbox.counts();
             ExportStatus {
                 to: queue.address.clone(),
@@ -168,7 +180,7 @@ impl LogExporter {
             if is_enabled == Some(false) {
                 // If the export is enabled again, it starts with the lines written from then on.
                 store.remove().await;
-                lock(&self.0.queues).clear();
+                self.0.queues.lock().clear();
             }
             if config_updates.changed().await.is_err() {
                 return std::future::pending().await;
@@ -208,7 +220,8 @@ impl LogExporter {
                         continue;
                     }
                     followed.insert(replica, source.service.clone());
-                    let position = progress.earliest(replica).unwrap_or(ExportPosition { at: since, lines: 0 });
+                    let position =
+                        progress.earliest_position(replica).unwrap_or(ExportPosition { at: since, lines: 0 });
                     let docker = docker.clone();
                     let logs = logs.clone();
                     let follower = Follower { log_exporter: self.clone(), docker, logs, replica, source, position };
@@ -241,7 +254,7 @@ impl LogExporter {
 
     /// Opens one queue per collector. Existing collectors keep their queued lines.
     fn open_queues(&self, config: &ExportConfig, progress: &Progress, senders: &mut JoinSet<()>) {
-        let mut queues = lock(&self.0.queues);
+        let mut queues = self.0.queues.lock();
 
         queues.retain(|queue| {
             let is_configured = config.collectors.iter().any(|collector| queue.is_for(collector));
@@ -258,7 +271,7 @@ impl LogExporter {
                 let resume_positions = progress.positions_of(collector).cloned().unwrap_or_default();
                 let bytes_max = QUEUED_BYTES_MAX / config.collectors.len();
                 let state = QueueState {
-                    outbox: Outbox::new(bytes_max, resume_positions.clone(), progress.loss_of(collector)),
+                    outbox: Outbox::new(bytes_max, resume_positions.clone(), progress.loss_for_collector(collector)),
                     resume_positions,
                     error: None,
                     node: String::new(),
@@ -271,7 +284,7 @@ impl LogExporter {
                 queue
             });
 
-            let mut state = lock(&queue.state);
+            let mut state = queue.state.lock();
             state.outbox.set_bytes_max(QUEUED_BYTES_MAX / config.collectors.len());
             state.node = config.node.clone();
             state.headers = config.headers.clone();
@@ -285,7 +298,7 @@ impl LogExporter {
         followed: &mut BTreeMap<ReplicaId, ServiceName>,
         finished: &mut BTreeMap<ReplicaId, ExportPosition>,
     ) -> Progress {
-        let queues = lock(&self.0.queues);
+        let queues = self.0.queues.lock();
         finished.retain(|replica, last_read| {
             let is_finished = is_settled(&queues, *replica, *last_read);
             if is_finished {
@@ -297,7 +310,7 @@ impl LogExporter {
         let mut collectors = BTreeMap::new();
         let mut losses = BTreeMap::new();
         for queue in queues.iter() {
-            let mut state = lock(&queue.state);
+            let mut state = queue.state.lock();
             state.outbox.retain_settled(|replica| followed.contains_key(&replica));
             collectors.insert(queue.key(), state.outbox.settled().clone());
             losses.extend(state.outbox.unreported_loss().map(|loss| (queue.key(), loss)));
@@ -309,8 +322,8 @@ impl LogExporter {
     /// Reports a gap in a replica's log to each collector that had not passed it before a restart.
     fn enqueue_loss(&self, replica: ReplicaId, loss: Loss) {
         warn!(%replica, %loss, "a container's log was rotated before it could be exported");
-        for queue in lock(&self.0.queues).iter() {
-            let mut state = lock(&queue.state);
+        for queue in self.0.queues.lock().iter() {
+            let mut state = queue.state.lock();
             if state.resume_positions.get(&replica).is_none_or(|exported| exported.at < loss.until) {
                 state.outbox.put_loss(loss);
                 queue.wakeup.notify_one();
@@ -320,14 +333,14 @@ impl LogExporter {
 
     /// Queues the line for each collector. `position` is its position in the replica's log.
     fn enqueue_line(&self, line: Line<'_>, position: ExportPosition) {
-        for queue in lock(&self.0.queues).iter() {
-            let mut state = lock(&queue.state);
+        for queue in self.0.queues.lock().iter() {
+            let mut state = queue.state.lock();
             if state.resume_positions.get(&line.replica).is_some_and(|exported| position <= *exported) {
                 continue;
             }
             state.resume_positions.remove(&line.replica);
             let due = state.outbox.poll_timeout();
-            state.outbox.put(line, steady());
+            state.outbox.put(line, monotonic_now());
             if state.outbox.poll_timeout() != due {
                 queue.wakeup.notify_one();
             }
@@ -353,21 +366,21 @@ impl Queue {
 
         while Arc::strong_count(&self) > 1 {
             let (export_batch, due, node, headers) = {
-                let mut state = lock(&self.state);
-                let export_batch = state.outbox.poll(steady());
+                let mut state = self.state.lock();
+                let export_batch = state.outbox.poll(monotonic_now());
                 (export_batch, state.outbox.poll_timeout(), state.node.clone(), state.headers.clone())
             };
             let Some(export_batch) = export_batch else {
                 tokio::select! {
                     () = self.wakeup.notified() => {}
-                    () = until(due) => {}
+                    () = sleep_until_deadline(due) => {}
                 }
                 continue;
             };
 
             let delivery = match headers {
                 Ok(headers) => self.push(&export_batch, &node, headers, &client).await,
-                Err(reason) => Delivery::Retryable { after: None, reason },
+                Err(error) => Delivery::Retryable { after: None, reason: error.to_string() },
             };
             let (result, error) = match delivery {
                 Delivery::Accepted { rejected, reason } => {
@@ -378,11 +391,11 @@ impl Queue {
                     )
                 }
                 Delivery::Refused { reason } => (ExportResult::Refused, Some(reason)),
-                Delivery::Retryable { after, reason } => (ExportResult::Later { after }, Some(reason)),
+                Delivery::Retryable { after, reason } => (ExportResult::RetryLater { after }, Some(reason)),
             };
 
-            let mut state = lock(&self.state);
-            state.outbox.handle_result(result, steady());
+            let mut state = self.state.lock();
+            state.outbox.handle_result(result, monotonic_now());
             match (&state.error, &error) {
                 (None, Some(reason)) => warn!(to = self.address, why = reason, "cannot export logs"),
                 (Some(_), None) => info!(to = self.address, "log export has resumed"),
@@ -441,12 +454,7 @@ impl Queue {
 /// Whether every collector is finished with the replica's log up to `last_read`.
 fn is_settled(queues: &[Arc<Queue>], replica: ReplicaId, last_read: ExportPosition) -> bool {
     queues.iter().all(|queue| {
-        let state = lock(&queue.state);
+        let state = queue.state.lock();
         state.outbox.settled().get(&replica).is_some_and(|settled| *settled >= last_read) || last_read.lines == 0
     })
-}
-
-/// A poisoned lock still holds a consistent value, because every change is a single call.
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

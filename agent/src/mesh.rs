@@ -13,7 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::{SocketAddr, UdpSocket};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError, RwLock, Weak};
+use std::sync::{Arc, Weak};
 
 use orca_dataplane::Services;
 use orca_dataplane::drain::Stage;
@@ -21,11 +21,12 @@ use orca_dataplane::mesh::{Channel, Connecting, Duplex, Lease, MeshConnector, RE
 use orca_model::id::{NodeId, ReplicaId};
 use orca_model::report::peers::PeerLink;
 use orca_model::route::{BackendLocation, Tables};
-use orca_wire::cause::chain;
+use orca_wire::cause::error_chain;
 use orca_wire::endpoint::{Caller, LocalError};
 use orca_wire::identity::{Identity, Peer, ResetKey};
-use orca_wire::message::mesh::{Connect, Connected, Notice, TunnelMode};
+use orca_wire::message::mesh::{Connect, ConnectResponse, Notice, TunnelMode};
 use orca_wire::{Connection, Endpoint, Listener, Path, Rejection, Stream};
+use parking_lot::{Mutex, RwLock};
 use tokio::sync::{oneshot, watch};
 use tokio::task::JoinSet;
 use tracing::{debug, error, info};
@@ -136,17 +137,17 @@ impl Mesh {
         let local =
             endpoint.local_address().map_err(|source| OpenError::Endpoint { address: config.listen, source })?;
         let advertised = SocketAddr::new(config.advertise.ip(), advertised_port(&config, local.port()));
-        *self.stop_sender.lock().unwrap_or_else(PoisonError::into_inner) = Some(stop_sender);
+        *self.stop_sender.lock() = Some(stop_sender);
         info!(address = %local, advertised = %advertised, "the mesh is listening");
 
         runtime.spawn(self.probes.clone().run(endpoint.clone(), local.port()));
         let open = Arc::new(OpenEndpoint { endpoint, advertised, runtime });
-        *self.shared.open.write().unwrap_or_else(PoisonError::into_inner) = Some(open);
+        *self.shared.open.write() = Some(open);
         Ok(advertised)
     }
 
     /// The address that other nodes connect to; `None` if the mesh is not open.
-    pub fn advertised(&self) -> Option<SocketAddr> {
+    pub fn advertised_address(&self) -> Option<SocketAddr> {
         self.shared.open_endpoint().map(|open| open.advertised)
     }
 
@@ -160,7 +161,7 @@ impl Mesh {
             })
             .collect();
 
-        let mut peers = self.shared.peers.write().unwrap_or_else(PoisonError::into_inner);
+        let mut peers = self.shared.peers.write();
         peers.retain(|node, peer| {
             let is_member = tables.mesh_peers.contains_key(node);
             if !is_member {
@@ -190,20 +191,16 @@ impl Mesh {
 
     /// The path statistics of each connected peer.
     pub fn paths(&self) -> BTreeMap<NodeId, Path> {
-        let peers = self.shared.peers.read().unwrap_or_else(PoisonError::into_inner);
+        let peers = self.shared.peers.read();
         peers.iter().filter_map(|(node, peer)| Some((*node, peer.path()?))).collect()
     }
 
     /// Whether a process that starts now finds a free port in the range that begins at `listen`.
     pub fn has_free_port(listen: SocketAddr) -> bool {
-        let is_free = |port| match UdpSocket::bind((listen.ip(), port)) {
-            Ok(_) => true,
-            Err(error) => error.kind() != io::ErrorKind::AddrInUse,
-        };
-        (0..PORT_COUNT).filter_map(|next| listen.port().checked_add(next)).any(is_free)
+        (0..PORT_COUNT).filter_map(|next| listen.port().checked_add(next)).any(|port| is_port_free(listen, port))
     }
 
-    pub fn has_neighbours(&self) -> bool {
+    pub fn has_peers(&self) -> bool {
         !self.shared.members.borrow().is_empty()
     }
 
@@ -214,7 +211,7 @@ impl Mesh {
     }
 
     /// Refuses new streams from other nodes, before anything of their requests is sent.
-    pub fn refuse(&self) {
+    pub fn refuse_new_streams(&self) {
         self.shared.is_refusing.store(true, Ordering::Relaxed);
     }
 
@@ -222,19 +219,26 @@ impl Mesh {
     /// either direction.
     pub fn release(&self) -> bool {
         self.probes.set_targets(&BTreeMap::new());
-        let peers = self.shared.peers.read().unwrap_or_else(PoisonError::into_inner);
+        let peers = self.shared.peers.read();
         peers.values().for_each(|peer| peer.release());
         self.shared.open_endpoint().is_some_and(|open| open.endpoint.connection_count() > 0)
     }
 
     /// Closes all connections with their streams, and frees the port.
     pub async fn close(&self, reason: &str) {
-        let open = self.shared.open.write().unwrap_or_else(PoisonError::into_inner).take();
+        let open = self.shared.open.write().take();
         if let Some(open) = open {
             open.endpoint.close(reason).await;
         }
-        self.shared.peers.write().unwrap_or_else(PoisonError::into_inner).clear();
-        self.stop_sender.lock().unwrap_or_else(PoisonError::into_inner).take();
+        self.shared.peers.write().clear();
+        self.stop_sender.lock().take();
+    }
+}
+
+fn is_port_free(listen: SocketAddr, port: u16) -> bool {
+    match UdpSocket::bind((listen.ip(), port)) {
+        Ok(_) => true,
+        Err(error) => error.kind() != io::ErrorKind::AddrInUse,
     }
 }
 
@@ -258,11 +262,11 @@ impl MeshConnector for Mesh {
 
 impl Shared {
     fn open_endpoint(&self) -> Option<Arc<OpenEndpoint>> {
-        self.open.read().unwrap_or_else(PoisonError::into_inner).clone()
+        self.open.read().clone()
     }
 
     fn peer(&self, node: NodeId) -> Option<Arc<MeshPeer>> {
-        self.peers.read().unwrap_or_else(PoisonError::into_inner).get(&node).cloned()
+        self.peers.read().get(&node).cloned()
     }
 
     async fn connect(&self, node: NodeId, connect: Connect) -> io::Result<Box<dyn Duplex>> {
@@ -274,36 +278,35 @@ impl Shared {
 
     async fn open_stream(&self, node: NodeId, connect: Connect) -> io::Result<Box<dyn Duplex>> {
         let replica = connect.replica;
-        let unreachable = |reason: &str| {
-            let error = format!("replica {replica} on a peer node cannot be reached: {reason}");
-            io::Error::new(io::ErrorKind::HostUnreachable, error)
-        };
 
-        let open = self.open_endpoint().ok_or_else(|| unreachable("the mesh is not running on this node"))?;
-        let peer = self
-            .peer(node)
-            .ok_or_else(|| unreachable("the peer's address is unknown, or the peer has left the cluster"))?;
-        let connection = peer.connection(&open).await.map_err(|reason| unreachable(&reason))?;
+        let open =
+            self.open_endpoint().ok_or_else(|| unreachable_error(replica, "the mesh is not running on this node"))?;
+        let peer = self.peer(node).ok_or_else(|| {
+            unreachable_error(replica, "the peer's address is unknown, or the peer has left the cluster")
+        })?;
+        let connection =
+            peer.connection(&open).await.map_err(|error| unreachable_error(replica, &error_chain(&error)))?;
 
         let exchange = async {
             let mut stream = connection.open(&connect).await?;
-            let response = stream.next::<Connected>().await?;
+            let response = stream.next::<ConnectResponse>().await?;
             Ok((stream, response))
         };
-        let (stream, response) =
-            exchange.await.map_err(|error: orca_wire::stream::StreamError| unreachable(&chain(&error)))?;
+        let (stream, response) = exchange
+            .await
+            .map_err(|error: orca_wire::stream::StreamError| unreachable_error(replica, &error_chain(&error)))?;
 
         match response {
-            Some(Connected::Established) => Ok(Box::new(stream.into_pipe())),
-            Some(Connected::NotFound) => {
+            Some(ConnectResponse::Established) => Ok(Box::new(stream.into_pipe())),
+            Some(ConnectResponse::NotFound) => {
                 let error = format!("replica {replica} was not found on the peer node");
                 Err(io::Error::new(io::ErrorKind::NotFound, error))
             }
-            Some(Connected::Refused { reason }) => {
+            Some(ConnectResponse::Refused { reason }) => {
                 let error = format!("replica {replica} on a peer node refused the connection: {reason}");
                 Err(io::Error::new(io::ErrorKind::ConnectionRefused, error))
             }
-            None => Err(unreachable("the peer closed the stream without a response")),
+            None => Err(unreachable_error(replica, "the peer closed the stream without a response")),
         }
     }
 
@@ -317,6 +320,11 @@ impl Shared {
             }
         }
     }
+}
+
+fn unreachable_error(replica: ReplicaId, reason: &str) -> io::Error {
+    let error = format!("replica {replica} on a peer node cannot be reached: {reason}");
+    io::Error::new(io::ErrorKind::HostUnreachable, error)
 }
 
 fn listen(
@@ -362,7 +370,7 @@ async fn apply_renewed_certificates(endpoint: Endpoint, mut identity: watch::Rec
     while identity.changed().await.is_ok() {
         let newest = identity.borrow_and_update().clone();
         if let Err(error) = endpoint.renew(newest) {
-            error!(error = chain(&error), "the mesh cannot use the node's new certificate");
+            error!(error = error_chain(&error), "the mesh cannot use the node's new certificate");
         }
     }
 }
@@ -401,12 +409,12 @@ async fn serve_connection(connection: Connection, services: Services, shared: We
         async move {
             let Some(active) = active else {
                 // It fails only if the peer has stopped waiting for its probe.
-                let _ = stream.respond(&Connected::NotFound).await;
+                let _ = stream.respond(&ConnectResponse::NotFound).await;
                 return;
             };
             if is_refusing {
                 // Without a response, the other node also knows that nothing was sent.
-                let _ = stream.respond(&Connected::Refused { reason: RESTARTING_REASON.to_owned() }).await;
+                let _ = stream.respond(&ConnectResponse::Refused { reason: RESTARTING_REASON.to_owned() }).await;
             } else {
                 inbound::serve_stream(services, connect, stream, active).await;
             }
@@ -436,5 +444,5 @@ async fn serve_connection(connection: Connection, services: Services, shared: We
             connection.closed().await
         }
     };
-    debug!(peer = %connection.peer(), reason = chain(&close_reason), "a peer's mesh connection closed");
+    debug!(peer = %connection.peer(), reason = error_chain(&close_reason), "a peer's mesh connection closed");
 }

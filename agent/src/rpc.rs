@@ -11,9 +11,9 @@ use bytes::Bytes;
 use futures_util::StreamExt;
 use orca_logs::Logs;
 use orca_model::id::{NodeId, ReplicaId, ServiceName};
-use orca_model::secret::Opaque;
+use orca_model::secret::OpaqueBytes;
 use orca_wire::Stream;
-use orca_wire::cause::chain;
+use orca_wire::cause::error_chain;
 use orca_wire::message::agent::{
     AgentRpc, DataPlaneSwitched, ExecInput, ExecOutput, ExecRpc, Images, LogLine, LogRead, LogStream, LogsRpc, PastLogs,
 };
@@ -67,7 +67,7 @@ impl RpcHandler {
         };
 
         if let Err(error) = result {
-            debug!(error = chain(&error), "a request from a control node was interrupted");
+            debug!(error = error_chain(&error), "a request from a control node was interrupted");
         }
     }
 
@@ -167,7 +167,7 @@ impl RpcHandler {
     async fn images(&self, names: &BTreeSet<String>, stream: Stream) -> Result<(), StreamError> {
         let response = match self.docker.images(names).await {
             Ok(images) => Images::Found(images),
-            Err(error) => Images::Failed { failed: chain(&error) },
+            Err(error) => Images::Failed { failed: error_chain(&error) },
         };
         stream.respond(&response).await
     }
@@ -191,7 +191,7 @@ impl RpcHandler {
         let docker::Exec { control, mut input, mut output } = match self.docker.exec(rpc.replica, request).await {
             Ok(exec) => exec,
             Err(error) => {
-                stream.send(&ExecOutput::Failed { reason: chain(&error) }).await?;
+                stream.send(&ExecOutput::Failed { reason: error_chain(&error) }).await?;
                 return stream.finish().await;
             }
         };
@@ -201,7 +201,7 @@ impl RpcHandler {
         let forward_input = async {
             while let Ok(Some(message)) = receiver.next::<ExecInput>().await {
                 let written = match message {
-                    ExecInput::Bytes(Opaque(bytes)) => input.write_all(&bytes).await,
+                    ExecInput::Bytes(OpaqueBytes(bytes)) => input.write_all(&bytes).await,
                     ExecInput::End => input.shutdown().await,
                     ExecInput::Resize(size) => {
                         // A command that has just exited no longer has a terminal.
@@ -219,7 +219,7 @@ impl RpcHandler {
 
         let forward_output = async {
             while let Some(Ok(chunk)) = output.next().await {
-                if let Some(chunk) = filter.show(chunk) {
+                if let Some(chunk) = filter.filter_chunk(chunk) {
                     sender.send(&exec_output(chunk)).await?;
                 }
             }
@@ -231,7 +231,7 @@ impl RpcHandler {
             }
             let end = match code {
                 Ok(_) => ExecOutput::Exit { code: exit_code },
-                Err(error) => ExecOutput::Failed { reason: chain(&error) },
+                Err(error) => ExecOutput::Failed { reason: error_chain(&error) },
             };
             sender.send(&end).await?;
             sender.finish().await
@@ -256,7 +256,7 @@ impl RpcHandler {
                 Ok(connected) => connected.map_err(|error| format!("port {port} of {replica}: {error}")),
                 Err(_elapsed) => Err(format!("timed out connecting to port {port} of {replica}")),
             },
-            Err(error) => Err(chain(&error)),
+            Err(error) => Err(error_chain(&error)),
         };
         let (mut reader, mut writer) = match connected {
             Ok(connected) => connected.into_split(),
@@ -271,7 +271,7 @@ impl RpcHandler {
         let forward_input = async {
             while let Ok(Some(message)) = receiver.next::<ExecInput>().await {
                 let written = match message {
-                    ExecInput::Bytes(Opaque(bytes)) => writer.write_all(&bytes).await,
+                    ExecInput::Bytes(OpaqueBytes(bytes)) => writer.write_all(&bytes).await,
                     ExecInput::End => writer.shutdown().await,
                     ExecInput::Resize(_) => Ok(()),
                 };
@@ -286,7 +286,7 @@ impl RpcHandler {
         let forward_output = async {
             let mut chunk = vec![0; CHUNK_SIZE];
             while let Ok(length @ 1..) = reader.read(&mut chunk).await {
-                sender.send(&ExecOutput::Stdout(Opaque(chunk[..length].to_vec()))).await?;
+                sender.send(&ExecOutput::Stdout(OpaqueBytes(chunk[..length].to_vec()))).await?;
             }
             sender.send(&ExecOutput::Exit { code: 0 }).await?;
             sender.finish().await
@@ -312,11 +312,11 @@ async fn finish_log(mut stream: Stream, error: &docker::Error) -> Result<(), Str
 }
 
 fn log_failure(error: &dyn std::error::Error) -> LogRead {
-    LogRead::Failed { failed: chain(error) }
+    LogRead::Failed { failed: error_chain(error) }
 }
 
 fn exec_output(output: docker::Output) -> ExecOutput {
-    let bytes = Opaque(Bytes::into(output.bytes));
+    let bytes = OpaqueBytes(Bytes::into(output.bytes));
     match output.source {
         docker::Source::Stdout => ExecOutput::Stdout(bytes),
         docker::Source::Stderr => ExecOutput::Stderr(bytes),
@@ -334,7 +334,7 @@ mod tests {
     use tokio::time::timeout;
 
     use super::*;
-    use crate::testing::control_and_agent;
+    use crate::testing::control_and_agent_endpoints;
 
     const TIMEOUT: Duration = Duration::from_secs(10);
     const REPLICA: ReplicaId = ReplicaId(7);
@@ -359,12 +359,12 @@ mod tests {
         });
         let logs = Logs::open(directory.path().join("logs"));
 
-        let (server, mut listener, agent) = control_and_agent();
+        let (server, mut listener, agent) = control_and_agent_endpoints();
         let dialed = agent.dial(server.local_address().unwrap(), Plane::Agent, ExpectedPeer::Control).await.unwrap();
         let mut control_stream = listener.accept().await.unwrap().open(&()).await.unwrap();
         control_stream.allow_long_pauses();
         let mut agent_stream = dialed.accept().await.unwrap();
-        agent_stream.next_within::<()>(TIMEOUT).await.unwrap();
+        agent_stream.next_with_timeout::<()>(TIMEOUT).await.unwrap();
 
         let rpc_handler = RpcHandler {
             docker,

@@ -9,16 +9,17 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
+use orca_model::backoff::Backoff;
 use orca_model::desired::DesiredState;
 use orca_model::id::NodeId;
 use orca_model::limit::MODULE_BYTES_MAX;
-use orca_model::report::replica::{Observed, ReportDelta};
-use orca_model::secret::Opaque;
-use orca_wire::cause::chain;
+use orca_model::report::replica::{NodeReport, ReportDelta};
+use orca_model::secret::OpaqueBytes;
+use orca_wire::cause::error_chain;
 use orca_wire::endpoint::DialError;
 use orca_wire::identity::{Identity, IdentityError, KeyRequest};
 use orca_wire::message::agent::{
-    AgentRequest, AgentRpc, Attach, Blob, FromAgent, REMOVED_PREFIX, Renewed, RestartAck, ToAgent,
+    AgentRequest, AgentRpc, Attach, Blob, FromAgent, REMOVED_PREFIX, RenewResponse, RestartAck, ToAgent,
 };
 use orca_wire::stream::StreamError;
 use orca_wire::version::RESTART_NOTICE;
@@ -28,6 +29,7 @@ use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{MissedTickBehavior, interval, timeout};
 use tracing::{debug, info, warn};
 
+use crate::blocking::run_in_place;
 use crate::fence::Fence;
 use crate::rpc::RpcHandler;
 
@@ -37,10 +39,8 @@ const CONNECT_DEADLINE: Duration = Duration::from_secs(10);
 const MODULE_LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 /// A module transfer is aborted after stalling for this long.
 const STALL_TIMEOUT: Duration = Duration::from_secs(10);
-/// The initial delay before redialing a server. It doubles up to the maximum while the server does not accept the
-/// agent.
-const REDIAL_DELAY: Duration = Duration::from_millis(100);
-const REDIAL_DELAY_MAX: Duration = Duration::from_secs(1);
+/// The delay before redialing a server. It grows while the server does not accept the agent.
+const REDIAL_BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(1));
 /// The interval between heartbeats to a server.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a server may take to confirm a restart notice. One that is unreachable must not delay the restart much.
@@ -74,11 +74,9 @@ impl Servers {
     }
 
     /// Stores the server addresses for a node that is about to start for the first time.
-    pub fn keep(file: &std::path::Path, addresses: &BTreeMap<NodeId, String>) -> std::io::Result<()> {
+    pub fn save(file: &std::path::Path, addresses: &BTreeMap<NodeId, String>) -> std::io::Result<()> {
         let text = serde_json::to_vec(addresses).expect("a map of strings can be written");
-        let temporary = file.with_extension("new");
-        std::fs::write(&temporary, text)?;
-        std::fs::rename(&temporary, file)
+        run_in_place(|| orca_files::replace(file, orca_files::PRIVATE, &text))
     }
 
     /// Applies the list that a server reported, and saves the result if it has changed.
@@ -91,7 +89,7 @@ impl Servers {
             return;
         }
 
-        if let Err(error) = Servers::keep(&self.file, &addresses) {
+        if let Err(error) = Servers::save(&self.file, &addresses) {
             warn!(%error, file = %self.file.display(), "cannot save the server list; after a restart, this node may not find recently added servers");
         }
         self.addresses = addresses;
@@ -152,6 +150,16 @@ pub enum RenewalError {
     Identity(#[from] IdentityError),
 }
 
+#[derive(Debug, thiserror::Error)]
+enum ConnectError {
+    #[error(transparent)]
+    Lookup(#[from] std::io::Error),
+    #[error("the host name in {0} does not resolve")]
+    Unresolved(String),
+    #[error(transparent)]
+    Dial(#[from] DialError),
+}
+
 /// The server addresses that one server reported.
 #[derive(Debug)]
 struct ServerAddresses {
@@ -163,7 +171,7 @@ struct ServerAddresses {
 /// The channels and handles that a session needs from the rest of the agent.
 #[derive(Debug, Clone)]
 struct SessionChannels {
-    reports: watch::Receiver<Option<Arc<Observed>>>,
+    reports: watch::Receiver<Option<Arc<NodeReport>>>,
     desired_states: mpsc::Sender<DesiredState>,
     rpc_handler: RpcHandler,
     server_lists: mpsc::Sender<ServerAddresses>,
@@ -227,7 +235,7 @@ impl Session {
 
     async fn fetch_module_from(&self, server: &Connection, digest: &str) -> Result<Option<Bytes>, FetchError> {
         let mut stream = server.open(&AgentRequest::Module { digest: digest.to_owned() }).await?;
-        let size = match stream.next_within::<Blob>(MODULE_LOOKUP_TIMEOUT.min(self.stall_timeout)).await? {
+        let size = match stream.next_with_timeout::<Blob>(MODULE_LOOKUP_TIMEOUT.min(self.stall_timeout)).await? {
             Blob::Missing => return Ok(None),
             Blob::Found { size } if size > MODULE_BYTES_MAX => return Err(FetchError::TooLarge(size)),
             Blob::Found { size } => size,
@@ -272,7 +280,7 @@ impl Session {
     pub async fn run(
         self,
         mut servers: Servers,
-        reports: watch::Receiver<Option<Arc<Observed>>>,
+        reports: watch::Receiver<Option<Arc<NodeReport>>>,
         desired_states: mpsc::Sender<DesiredState>,
         rpc_handler: RpcHandler,
     ) {
@@ -323,29 +331,32 @@ impl Session {
 
     /// Keeps a session with one server.
     async fn maintain_session(self, server: NodeId, address: String, mut channels: SessionChannels) {
-        let mut redial_delay = REDIAL_DELAY;
+        let mut failed_dials: u32 = 0;
         loop {
             match self.dial_any_address(server, &address).await {
                 Ok(connection) => {
-                    redial_delay = REDIAL_DELAY;
+                    failed_dials = 0;
                     info!(address, "connected to a server");
                     let reason = self.attach(server, &connection, &mut channels).await;
 
                     self.connected.send_modify(|connected| drop(connected.remove(&server)));
                     self.fence.handle_refusal(&reason);
                     if connection.is_closed() {
-                        self.fence.handle_refusal(&chain(&connection.closed().await));
+                        self.fence.handle_refusal(&error_chain(&connection.closed().await));
                     }
                     connection.close("the session was closed");
                     info!(address, reason, "the connection to a server was lost");
                 }
                 Err(error) => {
+                    let error = error_chain(&error);
                     debug!(address, error, "a server is not responding");
                     self.handle_dial_error(&error);
-                    redial_delay = (redial_delay * 2).min(REDIAL_DELAY_MAX);
+                    failed_dials = failed_dials.saturating_add(1);
                 }
             }
-            tokio::time::sleep(redial_delay).await;
+
+            // The loss of the connection counts as the first failure.
+            tokio::time::sleep(REDIAL_BACKOFF.delay_after(failed_dials.saturating_add(1))).await;
         }
     }
 
@@ -361,7 +372,7 @@ impl Session {
 
     /// Dials the stored address and then the alternatives, without which a node would never find a leader that moved
     /// while the node was off.
-    async fn dial_any_address(&self, server: NodeId, address: &str) -> Result<Connection, String> {
+    async fn dial_any_address(&self, server: NodeId, address: &str) -> Result<Connection, ConnectError> {
         let error = match self.dial(server, address).await {
             Ok(connection) => return Ok(connection),
             Err(error) => error,
@@ -378,11 +389,10 @@ impl Session {
         Err(error)
     }
 
-    async fn dial(&self, server: NodeId, address: &str) -> Result<Connection, String> {
-        let resolved = tokio::net::lookup_host(address).await.map_err(|error| error.to_string())?.next();
-        let resolved = resolved.ok_or_else(|| format!("the host name in {address} does not resolve"))?;
-        let dialed = self.endpoint.dial(resolved, Plane::Agent, ExpectedPeer::Raft(server.0)).await;
-        dialed.map_err(|error: DialError| chain(&error))
+    async fn dial(&self, server: NodeId, address: &str) -> Result<Connection, ConnectError> {
+        let resolved = tokio::net::lookup_host(address).await?.next();
+        let resolved = resolved.ok_or_else(|| ConnectError::Unresolved(address.to_owned()))?;
+        Ok(self.endpoint.dial(resolved, Plane::Agent, ExpectedPeer::Raft(server.0)).await?)
     }
 
     /// Records the connection to a server and whether that server is the leader.
@@ -410,7 +420,7 @@ impl Session {
         let attach = AgentRequest::Attach(Attach { version, address, instance, is_clone });
         let stream = match connection.open(&attach).await {
             Ok(stream) => stream,
-            Err(error) => return chain(&error),
+            Err(error) => return error_chain(&error),
         };
         self.register_connection(server, connection, false);
 
@@ -423,7 +433,7 @@ impl Session {
         let send_reports = async {
             let mut heartbeats = interval(HEARTBEAT_INTERVAL);
             heartbeats.set_missed_tick_behavior(MissedTickBehavior::Delay);
-            let mut last_report: Option<Arc<Observed>> = None;
+            let mut last_report: Option<Arc<NodeReport>> = None;
             loop {
                 let is_leader = leadership_changes.borrow().is_some();
                 let message = tokio::select! {
@@ -439,7 +449,7 @@ impl Session {
                         let Some(report) = reports.borrow_and_update().clone() else { continue };
                         let message = match &last_report {
                             Some(previous) => FromAgent::Changes(Box::new(ReportDelta::between(previous, &report))),
-                            None => FromAgent::Report(Box::new(Observed::clone(&report))),
+                            None => FromAgent::Report(Box::new(NodeReport::clone(&report))),
                         };
                         last_report = Some(report);
                         heartbeats.reset();
@@ -448,7 +458,7 @@ impl Session {
                     _ = heartbeats.tick() => FromAgent::Heartbeat,
                 };
                 if let Err(error) = sender.send(&message).await {
-                    return chain(&error);
+                    return error_chain(&error);
                 }
             }
         };
@@ -488,7 +498,7 @@ impl Session {
                         continue;
                     }
                     Ok(None) => return "the server closed the session".to_owned(),
-                    Err(error) => return chain(&error),
+                    Err(error) => return error_chain(&error),
                 };
                 if desired_states.send(desired.clone()).await.is_err() {
                     return "the agent is stopping".to_owned();
@@ -502,7 +512,7 @@ impl Session {
         tokio::select! {
             reason = send_reports => reason,
             reason = receive_messages => reason,
-            error = serve_requests => chain(&error),
+            error = serve_requests => error_chain(&error),
         }
     }
 }
@@ -510,11 +520,11 @@ impl Session {
 /// Requests a new key and certificate for this node over a connection of the agent plane.
 async fn renew(server: &Connection) -> Result<Identity, RenewalError> {
     let key = KeyRequest::generate();
-    let request = AgentRequest::Renew { request: Opaque(key.request()) };
-    let response: Renewed = server.request(&request, CONNECT_DEADLINE).await.map_err(FetchError::Stream)?;
+    let request = AgentRequest::Renew { request: OpaqueBytes(key.request()) };
+    let response: RenewResponse = server.request(&request, CONNECT_DEADLINE).await.map_err(FetchError::Stream)?;
     match response {
-        Renewed::Certificate(issued) => Ok(key.into_identity(&issued)?),
-        Renewed::Failed { failed } => Err(RenewalError::Refused(failed)),
+        RenewResponse::Certificate(issued) => Ok(key.into_identity(&issued)?),
+        RenewResponse::Failed { failed } => Err(RenewalError::Refused(failed)),
     }
 }
 
@@ -523,7 +533,7 @@ async fn notify_restart(server: Connection, notice: AgentRequest) {
         return;
     }
     if let Err(error) = server.request::<_, RestartAck>(&notice, NOTICE_TIMEOUT).await {
-        info!(server = %server.remote_address(), error = chain(&error), "a server did not confirm the restart notice");
+        info!(server = %server.remote_address(), error = error_chain(&error), "a server did not confirm the restart notice");
     }
 }
 
@@ -538,7 +548,7 @@ mod tests {
 
     use super::*;
     use crate::docker::{self, Docker};
-    use crate::testing::control_and_agent;
+    use crate::testing::control_and_agent_endpoints;
 
     const SERVER: NodeId = NodeId(1);
 
@@ -557,7 +567,7 @@ mod tests {
     /// A running session of an agent with one server, and what it needs to run.
     struct Fixture {
         session: Session,
-        reports: watch::Sender<Option<Arc<Observed>>>,
+        reports: watch::Sender<Option<Arc<NodeReport>>>,
         desired_states: mpsc::Receiver<DesiredState>,
         listener: Listener,
         session_task: tokio::task::JoinHandle<()>,
@@ -567,7 +577,7 @@ mod tests {
 
     fn start_fixture() -> Fixture {
         let directory = tempfile::tempdir().unwrap();
-        let (server, listener, agent) = control_and_agent();
+        let (server, listener, agent) = control_and_agent_endpoints();
         let docker = Docker::new(docker::Config {
             socket: directory.path().join("docker.sock"),
             cluster: "c".to_owned(),
@@ -585,7 +595,7 @@ mod tests {
             builds: crate::build::Builds::new(directory.path()),
         };
 
-        let (reports, reported) = watch::channel(Some(Arc::new(Observed::default())));
+        let (reports, reported) = watch::channel(Some(Arc::new(NodeReport::default())));
         let (desired_states, desired_receiver) = mpsc::channel(1);
         let session = Session::new(agent, None);
         let own = Some((SERVER, server.local_address().unwrap()));
@@ -604,7 +614,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_server_that_moved_is_found_at_the_address_that_a_follower_reports() {
-        let (server, _listener, agent) = control_and_agent();
+        let (server, _listener, agent) = control_and_agent_endpoints();
         let session = Session::new(agent, None);
         let moved = server.local_address().unwrap();
         let reported =
@@ -622,7 +632,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_refusal_does_not_fence_a_node_that_has_a_session_with_the_leader() {
-        let (server, _listener, agent) = control_and_agent();
+        let (server, _listener, agent) = control_and_agent_endpoints();
         let session = Session::connected_to(agent, server.local_address().unwrap()).await;
         session.handle_dial_error(REMOVED_PREFIX);
         assert!(!session.fence.is_fenced());
@@ -759,7 +769,7 @@ mod tests {
         tokio::spawn(async move {
             let connection = listener.accept().await.unwrap();
             let mut stream = connection.accept().await.unwrap();
-            stream.next_within::<AgentRequest>(CONNECT_DEADLINE).await.unwrap();
+            stream.next_with_timeout::<AgentRequest>(CONNECT_DEADLINE).await.unwrap();
             let Stream { mut sender, mut receiver } = stream;
             let send = async {
                 while let Some(message) = to_agent_receiver.recv().await {
@@ -776,7 +786,7 @@ mod tests {
 
         let exchange = async {
             assert!(matches!(from_agent.recv().await.unwrap(), FromAgent::Heartbeat), "there is no leader yet");
-            let mut report = Observed::default();
+            let mut report = NodeReport::default();
             for (round, at) in [1, 2].into_iter().enumerate() {
                 to_agent.send(ToAgent::BecameLeader).unwrap();
 
@@ -785,7 +795,7 @@ mod tests {
                     other => panic!("{other:?}"),
                 }
 
-                let newer = Observed { at: Timestamp(at), ..Observed::default() };
+                let newer = NodeReport { at: Timestamp(at), ..NodeReport::default() };
                 reports.send_replace(Some(Arc::new(newer.clone())));
                 match next_report(&mut from_agent).await {
                     FromAgent::Changes(changes) => changes.apply_to(&mut report),

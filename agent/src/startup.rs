@@ -11,10 +11,10 @@ use orca_cluster::reconciler::Reconciler;
 use orca_dataplane::DataPlane;
 use orca_logs::Logs;
 use orca_model::desired::DesiredState;
-use orca_model::report::replica::{Engine, Observed};
+use orca_model::report::replica::{Engine, NodeReport};
 use orca_model::report::traffic::HandoverCounters;
 use orca_model::resource::Memory;
-use orca_wire::cause::chain;
+use orca_wire::cause::error_chain;
 use orca_wire::endpoint::LocalError;
 use orca_wire::identity::{Identity, Peer, SealError, SealingKey};
 use orca_wire::{Access, Endpoint};
@@ -34,7 +34,7 @@ use crate::fence::Fence;
 use crate::host::gpu::{self, HostGpus};
 use crate::logs::LogExporter;
 use crate::mesh::{Mesh, MeshConfig};
-use crate::network::discovery::{Direct, Discovery, PreviousProcess, SocketStore};
+use crate::network::discovery::{DirectConnections, Discovery, PreviousProcess, SocketStore};
 use crate::network::expose;
 use crate::network::expose::{EbpfSwitch, ExposedPorts, KernelForwarder};
 use crate::network::forward::{ConnectionStore, ForwardedConnections};
@@ -79,7 +79,7 @@ pub struct Config {
     pub is_witness: bool,
     /// The labels that the operator assigned to the node, for `placement.labels`.
     pub labels: BTreeMap<String, String>,
-    /// The node's last desired state, as [loaded](Agent::recall) from the checkpoint.
+    /// The node's last desired state, as [loaded](Agent::load_checkpoint) from the checkpoint.
     pub desired: Option<DesiredState>,
     /// The counters of the predecessor proxy in a handover, from before this proxy accepts connections.
     pub legacy: Option<watch::Receiver<HandoverCounters>>,
@@ -139,7 +139,7 @@ pub struct Resolver {
 
 impl Resolver {
     /// The connections that go through this process.
-    pub fn forwarded(&self) -> ForwardedConnections {
+    pub fn forwarded_connections(&self) -> ForwardedConnections {
         self.forwarded.clone()
     }
 }
@@ -167,10 +167,10 @@ impl Agent {
     }
 
     /// Loads the desired state from the checkpoint, without contacting a server.
-    pub fn recall(directory: &Path) -> Option<DesiredState> {
+    pub fn load_checkpoint(directory: &Path) -> Option<DesiredState> {
         Checkpoint::in_directory(directory).read().unwrap_or_else(|error| {
             error!(
-                error = chain(&error),
+                error = error_chain(&error),
                 "cannot load the local state file; waiting for a control node to send the desired state"
             );
             None
@@ -210,7 +210,7 @@ impl Agent {
         {
             // Local replicas are still served.
             error!(
-                error = chain(&error),
+                error = error_chain(&error),
                 "cannot start the mesh; requests cannot be proxied between this node and other nodes"
             );
         }
@@ -242,7 +242,7 @@ impl Agent {
         let services = dataplane.services();
         let tunnel =
             TunnelHandle::start(&directory, switch.clone(), docker.clone(), handed_over.clone(), &mut network_tasks);
-        let direct = Direct::start(
+        let direct = DirectConnections::start(
             &directory,
             switch.clone(),
             docker.clone(),
@@ -313,10 +313,10 @@ impl Agent {
             symptoms: symptom_sender,
         };
 
-        let now = crate::clock::steady();
+        let now = crate::clock::monotonic_now();
         let mut state_machine = Reconciler::new(desired, now);
         if let Some(legacy) = &mut legacy {
-            state_machine.handle_legacy(legacy.borrow_and_update().clone(), now);
+            state_machine.handle_predecessor_counters(legacy.borrow_and_update().clone(), now);
         }
         let driver = Driver {
             state_machine,
@@ -366,13 +366,13 @@ impl Agent {
     }
 
     /// Completes when this process listens at the virtual addresses. A predecessor must serve them until then.
-    pub fn names_opened(&self) -> impl Future<Output = ()> + use<> {
-        self.resolver.discovery.opened()
+    pub fn listening_at_virtual_addresses(&self) -> impl Future<Output = ()> + use<> {
+        self.resolver.discovery.wait_until_listening()
     }
 
     /// The connections that go through this process.
-    pub fn forwarded(&self) -> ForwardedConnections {
-        self.resolver.forwarded()
+    pub fn forwarded_connections(&self) -> ForwardedConnections {
+        self.resolver.forwarded_connections()
     }
 
     /// Stops the agent, except for service discovery, which continues until the result is dropped.
@@ -382,7 +382,7 @@ impl Agent {
     }
 
     /// Waits until any of the agent's tasks exits, which should never happen.
-    pub async fn ended(&mut self) -> AgentStopped {
+    pub async fn wait_for_task_exit(&mut self) -> AgentStopped {
         let result = tokio::select! {
             result = self.tasks.join_next() => result,
             result = self.resolver.network_tasks.join_next() => result,
@@ -396,8 +396,8 @@ impl Agent {
 
 /// Removes the proxy and the Docker engine from the reports, so that no client of any release relies on them.
 async fn report_as_witness(
-    mut reports: watch::Receiver<Option<Arc<Observed>>>,
-    filtered: watch::Sender<Option<Arc<Observed>>>,
+    mut reports: watch::Receiver<Option<Arc<NodeReport>>>,
+    filtered: watch::Sender<Option<Arc<NodeReport>>>,
 ) {
     while reports.changed().await.is_ok() {
         let mut report = reports.borrow_and_update().clone();
@@ -418,7 +418,7 @@ async fn apply_renewed_certificates(endpoint: Endpoint, mut identity: watch::Rec
     while identity.changed().await.is_ok() {
         let newest = identity.borrow_and_update().clone();
         if let Err(error) = endpoint.renew(newest) {
-            error!(error = chain(&error), "the node's new certificate cannot be used");
+            error!(error = error_chain(&error), "the node's new certificate cannot be used");
         }
     }
     // The certificate is no longer being renewed. This task must not stop the rest of the agent.
@@ -445,7 +445,7 @@ async fn renew_certificate_periodically(session: Session, identity: watch::Sende
                 identity.send_replace(renewed);
             }
             Err(error) => {
-                warn!(error = chain(&error), "the node's certificate could not be renewed; retrying");
+                warn!(error = error_chain(&error), "the node's certificate could not be renewed; retrying");
                 let has_expired = now >= identity.borrow().not_after();
                 tokio::time::sleep(if has_expired { EXPIRED_RETRY_DELAY } else { RENEWAL_RETRY_DELAY }).await;
             }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use orca_dataplane::DataPlane;
-use orca_model::report::replica::Observed;
+use orca_model::report::replica::NodeReport;
 use orca_model::report::symptoms::{NodeCertificate, Observation, Observations, Symptoms, Window};
 use orca_model::report::traffic::Traffic;
 use orca_model::time::Timestamp;
@@ -15,7 +15,7 @@ use orca_wire::identity::Identity;
 use tokio::sync::watch;
 
 use self::replicas::ReplicaMeter;
-use crate::clock::{now, steady};
+use crate::clock::{monotonic_now, now};
 use crate::docker::Docker;
 use crate::network::discovery::Discovery;
 
@@ -30,19 +30,19 @@ pub struct Sampler {
     pub discovery: Discovery,
     pub identity: watch::Receiver<Identity>,
     /// The node's reports, which list the running replicas.
-    pub reports: watch::Receiver<Option<Arc<Observed>>>,
+    pub reports: watch::Receiver<Option<Arc<NodeReport>>>,
     pub symptoms: watch::Sender<Option<Arc<Symptoms>>>,
 }
 
 impl Sampler {
     /// Runs until it is dropped.
     pub async fn run(self) {
-        let mut window = Window::new(steady());
+        let mut window = Window::new(monotonic_now());
         let mut meter = ReplicaMeter::default();
         let mut previous = Totals::new();
         loop {
             let mut observations = self.dataplane.take_observations();
-            let current = totals(&self.dataplane.traffic(steady()));
+            let current = totals(&self.dataplane.traffic(monotonic_now()));
             add_increases(&previous, &current, &mut observations);
             previous = current;
 
@@ -51,11 +51,11 @@ impl Sampler {
                 meter.sample(&self.docker, &report, &mut observations).await;
             }
 
-            let mut symptoms = window.advance(observations, steady());
+            let mut symptoms = window.advance(observations, monotonic_now());
             meter.mark_measured(&mut symptoms.replicas);
             symptoms.resolver = self.discovery.resolver_checks();
             symptoms.certificate = Some(self.certificate());
-            symptoms.wall_ahead_ms = wall_ahead_ms(now(), steady());
+            symptoms.wall_ahead_ms = wall_ahead_ms(now(), monotonic_now());
             self.symptoms.send_replace(Some(Arc::new(symptoms)));
             tokio::time::sleep(SAMPLE_INTERVAL).await;
         }

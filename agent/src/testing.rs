@@ -16,7 +16,7 @@ use crate::docker::{self, Docker};
 
 /// Returns the endpoint of a control node that admits all clients, its listener, and the endpoint of node 2 of its
 /// cluster.
-pub fn control_and_agent() -> (Endpoint, Listener, Endpoint) {
+pub fn control_and_agent_endpoints() -> (Endpoint, Listener, Endpoint) {
     let ca = CertificateAuthority::create(ClusterId(7), now());
     let node = |number, raft| {
         let request = KeyRequest::generate();
@@ -30,7 +30,7 @@ pub fn control_and_agent() -> (Endpoint, Listener, Endpoint) {
 }
 
 /// A Docker client whose engine is unreachable.
-pub fn no_engine() -> Docker {
+pub fn unreachable_docker() -> Docker {
     Docker::new(docker::Config {
         socket: "/nowhere".into(),
         cluster: "c".to_owned(),
@@ -40,23 +40,15 @@ pub fn no_engine() -> Docker {
     })
 }
 
-/// A service with one ready replica for each of `reaches`.
-pub fn upstream(endpoint: route::Endpoint, reaches: &[BackendLocation]) -> Arc<Upstream> {
-    let backend = |(number, reach): (u64, &BackendLocation)| Backend {
-        replica: ReplicaId(number),
-        revision: Revision(1),
-        reach: *reach,
-        routed: None,
-        weight: 1,
-        protocol: Default::default(),
-    };
+/// A service with one ready replica for each of `locations`.
+pub fn upstream(endpoint: route::Endpoint, locations: &[BackendLocation]) -> Arc<Upstream> {
     Arc::new(Upstream {
-        backends: (1..).zip(reaches).map(backend).collect(),
+        backends: (1..).zip(locations).map(|(number, location)| backend(ReplicaId(number), *location)).collect(),
         absence: NoBackendReason::Failing,
         response_timeout: Duration::from_secs(5),
         response_head_max: None,
         measured: false,
-        follows_deadlines: false,
+        honors_grpc_deadlines: false,
         unready: Vec::new(),
         dotted_aliases: Default::default(),
         rewrites: Default::default(),
@@ -67,4 +59,8 @@ pub fn upstream(endpoint: route::Endpoint, reaches: &[BackendLocation]) -> Arc<U
         secrets: BTreeMap::new(),
         endpoint,
     })
+}
+
+fn backend(replica: ReplicaId, location: BackendLocation) -> Backend {
+    Backend { replica, revision: Revision(1), reach: location, routed: None, weight: 1, protocol: Default::default() }
 }

@@ -109,7 +109,12 @@ async fn handle(rpc: UpdateRpc, stream: &mut Stream) -> Result<NodeUpdate, Updat
         }
 
         let installation = after.map(|record| record.installation);
-        Ok(NodeUpdate { target: release::own_target(), running: running_digest, installation, replication_error: None })
+        Ok(NodeUpdate {
+            target: release::current_platform(),
+            running: running_digest,
+            installation,
+            replication_error: None,
+        })
     })
     .await
 }

@@ -28,10 +28,10 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 
 #[allow(dead_code, reason = "most of it is for the proxy's own tests")]
-#[path = "../../dataplane/tests/proxy/world.rs"]
-mod world;
+#[path = "../../dataplane/tests/proxy/fixtures.rs"]
+mod fixtures;
 
-use world::*;
+use fixtures::*;
 
 const ANY_PORT: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(std::net::Ipv4Addr::LOCALHOST), 0);
 
@@ -42,7 +42,7 @@ impl Modules for Echo {
     fn call(&self, replica: ReplicaId, request: http::Request<Body>, _: WhenBusy) -> CallResult {
         Ok(Box::pin(async move {
             let body = request.into_body().collect().await.map_err(|_| ModuleError::Trapped)?.to_bytes();
-            Ok(http::Response::builder().header("x-replica", replica.0).body(Body::whole(body)).unwrap())
+            Ok(http::Response::builder().header("x-replica", replica.0).body(Body::from_bytes(body)).unwrap())
         }))
     }
 }
@@ -78,9 +78,9 @@ impl Node {
 
     fn with_workers(workers: usize, identity: Identity, listen: SocketAddr, reset_key: ResetKey) -> Node {
         let mesh = Arc::new(Mesh::default());
-        let mesh_peers = Some(mesh.clone() as Arc<_>);
+        let neighbours = Some(mesh.clone() as Arc<_>);
         let config =
-            Config { http: vec![ANY_PORT], workers, limits: limits(), neighbours: mesh_peers, ..Default::default() };
+            Config { http: vec![ANY_PORT], workers, limits: test_limits(), mesh: neighbours, ..Default::default() };
         let plane = DataPlane::start(config, Arc::new(Echo)).unwrap();
 
         let (identity_sender, identity_receiver) = watch::channel(identity);
@@ -112,7 +112,7 @@ impl Cluster {
         }
         change(&mut upstream);
 
-        let mut tables = tables_with(upstream);
+        let mut tables = tables_with_upstream(upstream);
         let peers = self.nodes.iter().filter(|(number, _)| **number != node);
         tables.mesh_peers = peers.map(|(number, other)| (NodeId(*number), other.address)).collect();
 
@@ -183,7 +183,7 @@ impl UdpRelay {
 
 /// A server that echoes its input after a protocol upgrade.
 async fn start_upgrade_server() -> SocketAddr {
-    raw(|mut stream: TcpStream| async move {
+    spawn_tcp_server(|mut stream: TcpStream| async move {
         read_head(&mut stream).await.unwrap();
         stream
             .write_all(b"HTTP/1.1 101 Switching Protocols\r\nConnection: upgrade\r\nUpgrade: echo\r\n\r\n")
@@ -200,7 +200,7 @@ const UPGRADE: &str = "GET / HTTP/1.1\r\nHost: a\r\nConnection: upgrade\r\nUpgra
 #[tokio::test]
 async fn a_proxy_reaches_replicas_of_another_node_as_it_does_its_own() {
     let cluster = Cluster::new(2);
-    let address = serve(|request| async move {
+    let address = spawn_http_server(|request| async move {
         let length = request.into_body().collect().await.unwrap().to_bytes().len();
         http::Response::new(http_body_util::Full::new(vec![b'x'; length].into()))
     })
@@ -213,19 +213,23 @@ async fn a_proxy_reaches_replicas_of_another_node_as_it_does_its_own() {
             let sending = async {
                 client.send(format!("POST / HTTP/1.1\r\nHost: a\r\nContent-Length: {length}\r\n\r\n")).await;
                 client.send(vec![b'y'; length]).await;
-                client.reply().await.unwrap()
+                client.read_reply().await.unwrap()
             };
             let reply = timeout(DEADLINE, sending).await.unwrap();
             assert_eq!((reply.status, reply.body.len()), (200, length), "from node {node}");
         }
         client.send("HEAD / HTTP/1.1\r\nHost: a\r\n\r\n").await;
-        assert_eq!(client.reply_to(true).await.unwrap().status, 200);
+        assert_eq!(client.read_reply_with(true).await.unwrap().status, 200);
     }
 
     let node_traffic = traffic(&cluster.nodes[&1].plane);
-    assert_eq!(node_traffic.services[&service()].total().requests, 5, "requests are counted on the ingress node");
-    assert_eq!(traffic(&cluster.nodes[&2].plane).services[&service()].total().requests, 5);
-    until("nothing is in flight", || traffic(&cluster.nodes[&1].plane).in_flight.is_empty()).await;
+    assert_eq!(
+        node_traffic.services[&test_service_name()].total().requests,
+        5,
+        "requests are counted on the ingress node"
+    );
+    assert_eq!(traffic(&cluster.nodes[&2].plane).services[&test_service_name()].total().requests, 5);
+    wait_until("nothing is in flight", || traffic(&cluster.nodes[&1].plane).in_flight.is_empty()).await;
 }
 
 #[tokio::test]
@@ -235,7 +239,7 @@ async fn sixteen_workers_never_send_a_request_to_the_busiest_replica() {
     cluster.nodes.insert(1, Node::with_workers(16, identity, ANY_PORT, SealingKey::generate().reset_key()));
     let mut replicas = Vec::new();
     for number in 1..=3 {
-        replicas.push((number, number, BackendLocation::Local(serve(|_| std::future::pending()).await)));
+        replicas.push((number, number, BackendLocation::Local(spawn_http_server(|_| std::future::pending()).await)));
     }
     cluster.apply_tables_to_all(&replicas).await;
 
@@ -251,7 +255,7 @@ async fn sixteen_workers_never_send_a_request_to_the_busiest_replica() {
         let mut client = cluster.client(1).await;
         client.send("GET / HTTP/1.1\r\nHost: a\r\n\r\n").await;
         clients.push(client);
-        until("the request is in flight", || loads().iter().sum::<u32>() == sent).await;
+        wait_until("the request is in flight", || loads().iter().sum::<u32>() == sent).await;
         let after = loads();
         let chosen = (0..3).find(|index| after[*index] > before[*index]).unwrap();
         let is_busiest = (0..3).all(|other| other == chosen || before[other] < before[chosen]);
@@ -262,8 +266,10 @@ async fn sixteen_workers_never_send_a_request_to_the_busiest_replica() {
 #[tokio::test]
 async fn new_sticky_sessions_go_to_other_nodes_too() {
     let cluster = Cluster::new(2);
-    let replicas =
-        [(1, 1, BackendLocation::Local(named("near").await)), (2, 2, BackendLocation::Local(named("far").await))];
+    let replicas = [
+        (1, 1, BackendLocation::Local(spawn_named_server("near").await)),
+        (2, 2, BackendLocation::Local(spawn_named_server("far").await)),
+    ];
     cluster.apply_tables(2, &replicas, |_| {}).await;
     cluster.apply_tables(1, &replicas, |upstream| upstream.edge.sticky = Sticky::Cookie).await;
 
@@ -278,8 +284,8 @@ async fn new_sticky_sessions_go_to_other_nodes_too() {
 #[tokio::test]
 async fn the_local_of_two_idle_replicas_is_preferred_and_the_remote_one_is_the_fallback() {
     let cluster = Cluster::new(2);
-    let near = named("near").await;
-    let far = named("far").await;
+    let near = spawn_named_server("near").await;
+    let far = spawn_named_server("far").await;
     cluster.apply_tables_to_all(&[(1, 1, BackendLocation::Local(near)), (2, 2, BackendLocation::Local(far))]).await;
 
     let mut client = cluster.client(1).await;
@@ -305,23 +311,23 @@ async fn an_upgraded_connection_crosses_nodes_and_outlives_a_renewed_certificate
     cluster.apply_tables_to_all(&[(1, 2, BackendLocation::Local(start_upgrade_server().await))]).await;
     let mut client = cluster.client(1).await;
     client.send(UPGRADE).await;
-    assert_eq!(client.reply().await.unwrap().status, 101);
+    assert_eq!(client.read_reply().await.unwrap().status, 101);
     client.send("before").await;
-    assert_eq!(client.exactly(6).await.unwrap(), b"before");
+    assert_eq!(client.read_bytes(6).await.unwrap(), b"before");
 
     for (number, node) in &cluster.nodes {
         node.identity.send_replace(issue_identity(&cluster.authority, *number));
     }
     client.send("after").await;
-    assert_eq!(client.exactly(5).await.unwrap(), b"after");
+    assert_eq!(client.read_bytes(5).await.unwrap(), b"after");
     client.stream.shutdown().await.unwrap();
-    assert_eq!(client.rest().await, b"", "the close is forwarded to the other side");
+    assert_eq!(client.read_until_closed().await, b"", "the close is forwarded to the other side");
 }
 
 #[tokio::test]
 async fn an_http2_replica_serves_concurrent_clients_of_another_node() {
     let cluster = Cluster::new(2);
-    let address = raw(|stream| async move {
+    let address = spawn_tcp_server(|stream| async move {
         let service = hyper::service::service_fn(|request: http::Request<hyper::body::Incoming>| async move {
             assert_eq!(request.version(), http::Version::HTTP_2);
             Ok::<_, hyper::Error>(http::Response::new(request.into_body()))
@@ -346,7 +352,7 @@ async fn an_http2_replica_serves_concurrent_clients_of_another_node() {
         client.send("POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 4\r\n\r\nbody").await;
     }
     for client in &mut clients {
-        assert_eq!(client.reply().await.unwrap().text(), "body");
+        assert_eq!(client.read_reply().await.unwrap().text(), "body");
     }
 }
 
@@ -360,7 +366,7 @@ async fn a_module_on_another_node_is_called_on_that_node() {
     let mut client = cluster.client(1).await;
     for _ in 0..3 {
         client.send("POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 4\r\n\r\nbody").await;
-        let reply = client.reply().await.unwrap();
+        let reply = client.read_reply().await.unwrap();
         assert_eq!((reply.text(), reply.header("x-replica")), ("body", Some("5")));
     }
 }
@@ -368,8 +374,8 @@ async fn a_module_on_another_node_is_called_on_that_node() {
 #[tokio::test]
 async fn a_request_for_a_removed_replica_is_refused_and_retried_on_another() {
     let cluster = Cluster::new(3);
-    let old = named("old").await;
-    let new = named("new").await;
+    let old = spawn_named_server("old").await;
+    let new = spawn_named_server("new").await;
     let both = [(1, 2, BackendLocation::Local(old)), (2, 3, BackendLocation::Local(new))];
     cluster.apply_tables(1, &both, |_| {}).await;
     cluster.apply_tables(2, &both[1..], |_| {}).await;
@@ -378,7 +384,7 @@ async fn a_request_for_a_removed_replica_is_refused_and_retried_on_another() {
     let mut client = cluster.client(1).await;
     for _ in 0..20 {
         client.send("POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 4\r\n\r\nbody").await;
-        assert_eq!(client.reply().await.unwrap().text(), "new");
+        assert_eq!(client.read_reply().await.unwrap().text(), "new");
     }
 
     let refused = cluster.nodes[&1].mesh.connect(NodeId(2), ReplicaId(1), Channel::Stream, None).await;
@@ -393,16 +399,17 @@ async fn requests_to_an_unreachable_node_are_served_by_another_node() {
     let relay = UdpRelay::start(cluster.nodes[&2].address).await;
     cluster.nodes.get_mut(&2).unwrap().address = relay.address;
 
-    let requests = Count::default();
+    let requests = Counter::default();
     let hanging = {
         let requests = requests.clone();
-        serve(move |_| {
+        spawn_http_server(move |_| {
             requests.add(1);
             std::future::pending()
         })
         .await
     };
-    let replicas = [(1, 2, BackendLocation::Local(hanging)), (2, 3, BackendLocation::Local(named("other").await))];
+    let replicas =
+        [(1, 2, BackendLocation::Local(hanging)), (2, 3, BackendLocation::Local(spawn_named_server("other").await))];
     cluster.apply_tables(2, &replicas, |_| {}).await;
     cluster.apply_tables(3, &replicas, |_| {}).await;
     cluster.apply_tables(1, &replicas[..1], |_| {}).await;
@@ -410,7 +417,7 @@ async fn requests_to_an_unreachable_node_are_served_by_another_node() {
     // The replica has received the request when its node becomes unreachable.
     let mut waiting = cluster.client(1).await;
     waiting.send("GET / HTTP/1.1\r\nHost: a\r\n\r\n").await;
-    until("the request has arrived", || requests.get() == 1).await;
+    wait_until("the request has arrived", || requests.get() == 1).await;
     relay.cut();
     cluster.apply_tables(1, &replicas, |_| {}).await;
 
@@ -418,12 +425,12 @@ async fn requests_to_an_unreachable_node_are_served_by_another_node() {
     let mut client = cluster.client(1).await;
     for _ in 0..20 {
         client.send("POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 4\r\n\r\nbody").await;
-        assert_eq!(client.reply().await.unwrap().text(), "other");
+        assert_eq!(client.read_reply().await.unwrap().text(), "other");
     }
 
     // The cluster detects the failure and removes the replica.
     cluster.apply_tables(1, &replicas[1..], |_| {}).await;
-    assert_eq!(waiting.reply().await.unwrap().text(), "other");
+    assert_eq!(waiting.read_reply().await.unwrap().text(), "other");
 }
 
 #[tokio::test]
@@ -433,59 +440,59 @@ async fn a_node_that_restarts_after_a_crash_resets_its_previous_connections() {
     cluster.apply_tables_to_all(&replicas).await;
     let mut client = cluster.client(1).await;
     client.send(UPGRADE).await;
-    assert_eq!(client.reply().await.unwrap().status, 101);
+    assert_eq!(client.read_reply().await.unwrap().status, 101);
 
     // The node's mesh stops with its process, without notifying its peers.
     let Node { mesh, plane, reset_key, address, .. } = cluster.nodes.remove(&2).unwrap();
     plane.shutdown(Duration::ZERO).await;
     drop(mesh);
-    until("its port is free", || std::net::UdpSocket::bind(address).is_ok()).await;
+    wait_until("its port is free", || std::net::UdpSocket::bind(address).is_ok()).await;
     cluster.nodes.insert(2, Node::start(issue_identity(&cluster.authority, 2), address, reset_key));
     cluster.apply_tables_to_all(&replicas).await;
 
     client.send("after").await;
-    assert_eq!(client.rest().await, b"", "the connection closes long before the idle timeout");
+    assert_eq!(client.read_until_closed().await, b"", "the connection closes long before the idle timeout");
     let mut client = cluster.client(1).await;
     client.send(UPGRADE).await;
-    assert_eq!(client.reply().await.unwrap().status, 101);
+    assert_eq!(client.read_reply().await.unwrap().status, 101);
 }
 
 #[tokio::test]
 async fn a_write_waits_for_a_node_that_restarts_and_is_never_sent_on_a_pooled_stream() {
     const WRITE: &str = "POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 4\r\n\r\nbody";
     let mut cluster = Cluster::new(2);
-    let replicas = [(1, 2, BackendLocation::Local(named("there").await))];
+    let replicas = [(1, 2, BackendLocation::Local(spawn_named_server("there").await))];
     cluster.apply_tables_to_all(&replicas).await;
     let mut client = cluster.client(1).await;
     client.send(WRITE).await;
-    assert_eq!(client.reply().await.unwrap().text(), "there");
+    assert_eq!(client.read_reply().await.unwrap().text(), "there");
 
     let Node { mesh, plane, reset_key, address, .. } = cluster.nodes.remove(&2).unwrap();
     let lease = cluster.nodes[&1].mesh.lease(NodeId(2)).unwrap();
     mesh.drain();
-    until("the notice has arrived", || lease.is_revoked()).await;
+    wait_until("the notice has arrived", || lease.is_revoked()).await;
     client.send(WRITE).await;
-    assert_eq!(client.reply().await.unwrap().text(), "there", "it serves while it drains");
-    until("no stream is pooled", || plane.unfinished().count == 0).await;
+    assert_eq!(client.read_reply().await.unwrap().text(), "there", "it serves while it drains");
+    wait_until("no stream is pooled", || plane.unfinished().count == 0).await;
 
-    mesh.refuse();
+    mesh.refuse_new_streams();
     client.send(WRITE).await;
-    until("the request is held", || cluster.nodes[&1].plane.held() == 1).await;
+    wait_until("the request is held", || cluster.nodes[&1].plane.held() == 1).await;
     mesh.close("it restarts").await;
-    until("its port is free", || std::net::UdpSocket::bind(address).is_ok()).await;
+    wait_until("its port is free", || std::net::UdpSocket::bind(address).is_ok()).await;
     let refused = cluster.nodes[&1].mesh.connect(NodeId(2), ReplicaId(1), Channel::Stream, None).await;
     assert_eq!(refused.err().map(|error| error.kind()), Some(RESTARTING));
 
     cluster.nodes.insert(2, Node::start(issue_identity(&cluster.authority, 2), address, reset_key));
     cluster.apply_tables_to_all(&replicas).await;
-    assert_eq!(client.reply().await.unwrap().text(), "there");
+    assert_eq!(client.read_reply().await.unwrap().text(), "there");
 }
 
 #[tokio::test]
 async fn stalled_readers_do_not_block_other_clients() {
     const BODY: usize = 8 << 20;
     let cluster = Cluster::new(2);
-    let address = serve(|request| async move {
+    let address = spawn_http_server(|request| async move {
         let length = if request.uri().path() == "/large" { BODY } else { 5 };
         http::Response::new(http_body_util::Full::new(vec![b'x'; length].into()))
     })
@@ -497,7 +504,7 @@ async fn stalled_readers_do_not_block_other_clients() {
         let mut client = cluster.client(1).await;
         client.send("GET /large HTTP/1.1\r\nHost: a\r\n\r\n").await;
         // The first bytes have arrived; the rest fills every buffer on the path.
-        client.exactly(1).await.unwrap();
+        client.read_bytes(1).await.unwrap();
         stalled_clients.push(client);
     }
 
@@ -507,7 +514,7 @@ async fn stalled_readers_do_not_block_other_clients() {
     }
 
     let mut stalled = stalled_clients.pop().unwrap();
-    assert!(stalled.exactly(BODY).await.unwrap().ends_with(b"xxx"), "a stalled response continues when it is read");
+    assert!(stalled.read_bytes(BODY).await.unwrap().ends_with(b"xxx"), "a stalled response continues when it is read");
 }
 
 #[tokio::test]
@@ -538,10 +545,10 @@ async fn probes_detect_a_cut_link_without_any_request() {
     cluster.apply_tables_to_all(&[]).await;
     let links = cluster.nodes[&1].mesh.links();
     let statuses = || links.borrow().iter().map(|link| link.status.clone()).collect::<Vec<_>>();
-    until("both peers respond", || statuses() == [LinkStatus::Reachable, LinkStatus::Reachable]).await;
+    wait_until("both peers respond", || statuses() == [LinkStatus::Reachable, LinkStatus::Reachable]).await;
 
     relay.cut();
-    until("only the cut link fails", || {
+    wait_until("only the cut link fails", || {
         matches!(statuses()[..], [LinkStatus::Unreachable { failure: LinkFailure::Timeout, .. }, LinkStatus::Reachable])
     })
     .await;
@@ -555,12 +562,12 @@ async fn probes_detect_a_cut_link_without_any_request() {
 #[tokio::test]
 async fn a_node_that_is_not_a_member_cannot_connect() {
     let cluster = Cluster::new(2);
-    let replicas = [(1, 2, BackendLocation::Local(named("there").await))];
+    let replicas = [(1, 2, BackendLocation::Local(spawn_named_server("there").await))];
     cluster.apply_tables_to_all(&replicas).await;
     assert_eq!(cluster.client(1).await.get("/").await.text(), "there");
 
     // Node 1 is removed from node 2's tables, but still has a certificate.
-    let mut tables = tables_with(upstream(&[]));
+    let mut tables = tables_with_upstream(upstream(&[]));
     tables.mesh_peers = BTreeMap::new();
     cluster.nodes[&2].mesh.apply(&tables);
 
@@ -580,7 +587,7 @@ async fn a_node_that_is_not_a_member_cannot_connect() {
 #[tokio::test]
 async fn a_replica_without_a_port_is_reached_only_at_a_requested_port() {
     let cluster = Cluster::new(2);
-    let address = named("admin").await;
+    let address = spawn_named_server("admin").await;
     cluster
         .apply_tables_to_all(&[
             (1, 2, BackendLocation::Local(SocketAddr::new(address.ip(), 0))),
@@ -589,7 +596,7 @@ async fn a_replica_without_a_port_is_reached_only_at_a_requested_port() {
         .await;
     let mesh = &cluster.nodes[&1].mesh;
     let stream = mesh.connect(NodeId(2), ReplicaId(1), Channel::Stream, Some(address.port())).await.unwrap();
-    assert_eq!(Client::on(stream).get("/").await.text(), "admin");
+    assert_eq!(Client::from_stream(stream).get("/").await.text(), "admin");
 
     for (replica, channel, port, reason) in [
         (1, Channel::Stream, None, "declares no port"),

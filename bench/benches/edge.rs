@@ -7,7 +7,7 @@ use std::time::Instant;
 
 use criterion::{BatchSize, Criterion, criterion_group, criterion_main};
 use http::{HeaderMap, HeaderName, HeaderValue};
-use orca_dataplane::measured::{FieldRules, Limiter, Quota, Routes, host_name, strip_request};
+use orca_dataplane::bench_support::{FieldRules, Limiter, Quota, Routes, host_name, strip_request};
 use orca_model::network::path::resolve;
 use orca_model::route::RouteKey;
 use orca_model::spec::edge::{HeaderRules, RateLimit};

@@ -20,9 +20,9 @@ use orca_model::command::put::PutServices;
 use orca_model::command::{Command, Entry, NewNode};
 use orca_model::event::Actor;
 use orca_model::id::{Label, NodeId, ReplicaId, Revision};
-use orca_model::report::replica::{Observed, Phase, ReplicaReport};
+use orca_model::report::replica::{NodeReport, Phase, ReplicaReport};
 use orca_model::report::traffic::{Counters, HISTOGRAM_BUCKETS, Histogram, ServiceTraffic, Traffic};
-use orca_model::secret::{Opaque, SealingPublicKey};
+use orca_model::secret::{OpaqueBytes, SealingPublicKey};
 use orca_model::state::State;
 use orca_model::status::metrics::SAMPLES_MAX;
 use orca_model::time::Timestamp;
@@ -89,7 +89,7 @@ fn main() {
 
 fn cluster() -> State {
     let nodes = (1..=NODES).map(|node| {
-        let sealing_key = SealingPublicKey(Opaque(Vec::new()));
+        let sealing_key = SealingPublicKey(OpaqueBytes(Vec::new()));
         Command::Admit(NewNode::server(format!("n{node}"), format!("10.0.0.{node}:6880"), sealing_key))
     });
     let text = (0..SERVICES).map(|index| format!("[[service]]\nname = \"s{index}\"\nimage = \"app:1\"\n")).collect();
@@ -97,14 +97,14 @@ fn cluster() -> State {
     let services = project(&file, &Label::new("many").expect("it is a label")).expect("it is valid");
 
     let mut state = State::default();
-    for command in nodes.chain([Command::PutServices(PutServices::replacing(services))]) {
+    for command in nodes.chain([Command::PutServices(PutServices::replacing_project(services))]) {
         state.apply(state.generation.0 + 1, Entry { at: START, actor: Actor::Orca, source: None, command });
     }
     assert_eq!(state.services.len(), SERVICES);
     state
 }
 
-fn report(state: &State, node: NodeId, round: u64, now: Timestamp) -> Observed {
+fn report(state: &State, node: NodeId, round: u64, now: Timestamp) -> NodeReport {
     let latency = Histogram::from_counts(vec![round; HISTOGRAM_BUCKETS]);
     let counters = Counters { requests: latency.total(), latency, ..Counters::default() };
     let service_traffic =
@@ -117,5 +117,5 @@ fn report(state: &State, node: NodeId, round: u64, now: Timestamp) -> Observed {
     });
 
     let traffic = Traffic { at: now, started: START, services, ..Traffic::default() };
-    Observed { at: now, replicas: replicas.collect(), traffic, ..Observed::default() }
+    NodeReport { at: now, replicas: replicas.collect(), traffic, ..NodeReport::default() }
 }

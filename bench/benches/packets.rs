@@ -251,7 +251,7 @@ fn measure_changes(criterion: &mut Criterion, pins: &Path) -> Result<()> {
     let mut kernel = Kernel::open(&config)?;
     let nodes = BTreeSet::new();
     if let Some(failure) = kernel.apply(&ports, &nodes)?.pop() {
-        return Err(failure.why.into());
+        return Err(failure.reason.into());
     }
     println!("maps and programs at {SERVICES} services: {:.1} MiB", kernel_memory()? as f64 / f64::from(1_u32 << 20));
 
@@ -310,7 +310,7 @@ fn load(pins: &Path, addresses: &[[IpAddr; 4]; 2]) -> Result<Ebpf> {
 
     let mut kernel = Kernel::open(&config)?;
     if let Some(failure) = kernel.apply(&ports, &BTreeSet::from(others))?.pop() {
-        return Err(failure.why.into());
+        return Err(failure.reason.into());
     }
     settle(&mut kernel)?;
 

@@ -18,14 +18,14 @@ use orca_config::toml::{SourceFile, project};
 use orca_diagnose::why::explain_failure;
 use orca_model::command::put::PutServices;
 use orca_model::command::step::Step;
-use orca_model::command::{Applied, Command, Entry, NewNode};
+use orca_model::command::{Command, CommandResult, Entry, NewNode};
 use orca_model::event::Actor;
 use orca_model::id::{DesiredStateVersion, Generation, Label, NodeId, ReplicaId, Revision, ServiceName};
 use orca_model::limit::Limits;
-use orca_model::report::replica::{Engine, HostFacts, Observed, Phase, ReplicaReport, ReplicaUsage};
+use orca_model::report::replica::{Engine, HostFacts, NodeReport, Phase, ReplicaReport, ReplicaUsage};
 use orca_model::report::traffic::Traffic;
 use orca_model::resource::{Cpu, Memory};
-use orca_model::secret::{Opaque, SealingPublicKey};
+use orca_model::secret::{OpaqueBytes, SealingPublicKey};
 use orca_model::state::{Availability, Placement, State};
 use orca_model::time::Timestamp;
 use orca_model::version::ClusterVersion;
@@ -43,7 +43,7 @@ struct World {
     now: Timestamp,
     leader: Leader,
     desired_states: BTreeMap<NodeId, (DesiredStateVersion, Generation)>,
-    last_reports: BTreeMap<NodeId, Observed>,
+    last_reports: BTreeMap<NodeId, NodeReport>,
 }
 
 impl World {
@@ -58,7 +58,7 @@ impl World {
         let mut world = World { state, index, now, leader, desired_states, last_reports };
 
         for node in 1..=NODES {
-            let sealing_key = SealingPublicKey(Opaque(Vec::new()));
+            let sealing_key = SealingPublicKey(OpaqueBytes(Vec::new()));
             let address = format!("10.0.0.{node}:6880");
             world.apply(Command::Admit(NewNode::server(format!("n{node}"), address, sealing_key)));
         }
@@ -78,7 +78,7 @@ impl World {
         world
     }
 
-    fn apply(&mut self, command: Command) -> Applied {
+    fn apply(&mut self, command: Command) -> CommandResult {
         self.index += 1;
         self.state.apply(self.index, Entry { at: self.now, actor: Actor::Orca, source: None, command })
     }
@@ -92,7 +92,7 @@ impl World {
             self.leader.handle_report(node, report, self.now);
         }
 
-        while let Some(action) = self.leader.poll_order() {
+        while let Some(action) = self.leader.poll_action() {
             match action {
                 LeaderAction::Propose(command) => {
                     self.apply(command);
@@ -106,7 +106,7 @@ impl World {
         }
     }
 
-    fn report(&mut self, node: NodeId) -> Observed {
+    fn report(&mut self, node: NodeId) -> NodeReport {
         let facts = HostFacts {
             cpu: Cpu(64_000),
             memory: Memory(256 << 30),
@@ -119,7 +119,7 @@ impl World {
         let replicas = placements.map(|(id, placement)| (*id, Arc::new(ready_report(*id, placement)))).collect();
         let traffic = Traffic { at: self.now, started: START, ..Traffic::default() };
         let acknowledged = self.desired_states.get(&node).copied().unwrap_or_default();
-        let mut observed = Observed {
+        let mut observed = NodeReport {
             at: self.now,
             symptoms: None,
             replicas,
@@ -130,7 +130,7 @@ impl World {
         };
 
         if let Some(previous) = self.last_reports.get(&node) {
-            observed.share(previous);
+            observed.share_unchanged_with(previous);
         }
         self.last_reports.insert(node, observed.clone());
         observed
@@ -163,7 +163,7 @@ fn put_services(number: usize, replicas: u32) -> PutServices {
     let name = Label::new(&format!("p{number}")).expect("a label");
     let text = (0..SERVICES_PER_PROJECT).map(|index| service_toml(number, index, replicas)).collect();
     let services = project(&SourceFile { name: "service.toml".to_owned(), text }, &name).expect("it is valid");
-    PutServices::replacing(services)
+    PutServices::replacing_project(services)
 }
 
 /// The service with this index in the project with this number.
@@ -178,7 +178,7 @@ fn service_toml(number: usize, index: usize, replicas: u32) -> String {
 /// Calls `work` with the leader's view of a state.
 fn with_view(world: &World, state: &State, work: &mut dyn FnMut(View<'_>)) {
     let inventory = world.leader.inventory();
-    let sent = world.leader.sent();
+    let sent = world.leader.sent_versions();
     work(View { state, inventory, sent, recent: &BTreeMap::new(), now: world.now });
 }
 
@@ -228,7 +228,7 @@ fn planning(criterion: &mut Criterion) {
                     for (node, report) in reports {
                         leader.handle_report(node, report, now);
                     }
-                    while let Some(action) = leader.poll_order() {
+                    while let Some(action) = leader.poll_action() {
                         black_box(action);
                     }
                 },
@@ -262,7 +262,7 @@ fn applying(criterion: &mut Criterion) {
                 let command = Limits::IN_ENTRIES.wrap_command(command(&state, index));
                 let entry = Entry { at: world.now, actor: actor.clone(), source: None, command };
                 let applied = Arc::make_mut(&mut state).apply(index, entry);
-                assert!(matches!(applied, Applied::Done { .. }), "{applied:?}");
+                assert!(matches!(applied, CommandResult::Done { .. }), "{applied:?}");
                 drop(reader);
             });
         });
@@ -277,7 +277,11 @@ fn applying(criterion: &mut Criterion) {
     measure("note a replica's image", Actor::Orca, &|state, index| {
         adopt(
             state,
-            vec![Step::Pin { service: service_name(index), revision: Revision(1), digest: format!("sha256:{index}") }],
+            vec![Step::PinImage {
+                service: service_name(index),
+                revision: Revision(1),
+                digest: format!("sha256:{index}"),
+            }],
         )
     });
 
@@ -292,7 +296,7 @@ fn applying(criterion: &mut Criterion) {
 }
 
 fn adopt(state: &State, steps: Vec<Step>) -> Command {
-    Command::Adopt { parent: state.generation, steps, announcements: Vec::new() }
+    Command::ApplyPlan { parent: state.generation, steps, announcements: Vec::new() }
 }
 
 criterion_group!(benches, planning, applying);

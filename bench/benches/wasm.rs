@@ -202,7 +202,7 @@ struct NativeHandler;
 
 impl Modules for NativeHandler {
     fn call(&self, _: ReplicaId, _: Request<Body>, _: WhenBusy) -> CallResult {
-        Ok(Box::pin(async { Ok(Response::new(Body::whole("Hello, /\n"))) }))
+        Ok(Box::pin(async { Ok(Response::new(Body::from_bytes("Hello, /\n"))) }))
     }
 }
 
@@ -222,7 +222,7 @@ fn serve(runtime: &tokio::runtime::Runtime, modules: Arc<dyn Modules>) -> (DataP
         response_timeout: Duration::from_secs(30),
         response_head_max: None,
         measured: false,
-        follows_deadlines: false,
+        honors_grpc_deadlines: false,
         unready: Vec::new(),
         dotted_aliases: Default::default(),
         rewrites: Default::default(),

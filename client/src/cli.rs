@@ -9,35 +9,35 @@ pub mod hints;
 use clap::{CommandFactory as _, Parser, Subcommand};
 
 use crate::commands::client::completions::CompletionsArgs;
-use crate::commands::client::context::Contexts;
+use crate::commands::client::context::ContextCommand;
 use crate::commands::client::man::ManArgs;
 use crate::commands::client::update::UpdateArgs;
 use crate::commands::diagnostics::ask::{AskArgs, GenerateArgs};
 use crate::commands::diagnostics::doctor::DoctorArgs;
 use crate::commands::image::{CleanupArgs, PushArgs};
-use crate::commands::integrations::notifications::Notifications;
-use crate::commands::integrations::webhooks::Webhooks;
-use crate::commands::node::dataplane::DataPlanes;
+use crate::commands::integrations::notifications::NotifyCommand;
+use crate::commands::integrations::webhooks::WebhookCommand;
+use crate::commands::node::dataplane::DataPlaneCommand;
 use crate::commands::node::rebalance::RebalanceArgs;
-use crate::commands::node::{DrainArgs, NodeArgs, Nodes};
+use crate::commands::node::{DrainArgs, NodeArgs, NodeCommand};
 use crate::commands::project::DownArgs;
 use crate::commands::project::deploy::{DeployArgs, PlanArgs};
-use crate::commands::project::import::Imports;
+use crate::commands::project::import::ImportCommand;
 use crate::commands::project::init::InitArgs;
-use crate::commands::project::preview::Envs;
-use crate::commands::security::certs::Certs;
-use crate::commands::security::secrets::Secrets;
-use crate::commands::security::token::Tokens;
+use crate::commands::project::preview::EnvCommand;
+use crate::commands::security::certs::CertsCommand;
+use crate::commands::security::secrets::SecretsCommand;
+use crate::commands::security::token::TokenCommand;
 use crate::commands::service::change::{ChangeArgs, PromoteArgs, RmArgs, RollbackArgs, ScaleArgs};
 use crate::commands::service::exec::ExecArgs;
-use crate::commands::service::job::{Jobs, RunArgs};
+use crate::commands::service::job::{JobCommand, RunArgs};
 use crate::commands::service::logs::{EventsArgs, LogsArgs};
-use crate::commands::service::maintenance::Maintenance;
+use crate::commands::service::maintenance::MaintenanceCommand;
 use crate::commands::service::proxy::ProxyArgs;
 use crate::commands::service::status::{PsArgs, StatusArgs, TopArgs, WhyArgs};
-use crate::commands::storage::backup::Backups;
-use crate::commands::storage::snapshot::Snapshots;
-use crate::commands::storage::volume::Volumes;
+use crate::commands::storage::backup::BackupCommand;
+use crate::commands::storage::snapshot::SnapshotCommand;
+use crate::commands::storage::volume::VolumeCommand;
 use crate::commands::web::WebArgs;
 use crate::host::{InstallArgs, RecoverArgs, ServerCommand, UninstallArgs};
 use crate::options::{GlobalOptions, ServiceArgs};
@@ -75,7 +75,7 @@ pub enum ClientCommand {
     /// Convert the project of another tool to a service.toml
     Import {
         #[command(subcommand)]
-        command: Imports,
+        command: ImportCommand,
     },
     /// Deploy services from configuration files
     Deploy(DeployArgs),
@@ -110,7 +110,7 @@ pub enum ClientCommand {
     /// Run jobs and show their history and logs
     Job {
         #[command(subcommand)]
-        command: Jobs,
+        command: JobCommand,
     },
     /// Change the number of replicas
     Scale(ScaleArgs),
@@ -121,7 +121,7 @@ pub enum ClientCommand {
     /// Show a maintenance page instead of a service
     Maintenance {
         #[command(subcommand)]
-        command: Maintenance,
+        command: MaintenanceCommand,
     },
     /// Replace all replicas with a rolling restart
     Restart(ChangeArgs),
@@ -138,32 +138,32 @@ pub enum ClientCommand {
     /// Manage preview environments (temporary project copies)
     Env {
         #[command(subcommand)]
-        command: Envs,
+        command: EnvCommand,
     },
     /// Manage secrets; their values are never shown
     Secrets {
         #[command(subcommand)]
-        command: Secrets,
+        command: SecretsCommand,
     },
     /// Manage access tokens and join tokens
     Token {
         #[command(subcommand)]
-        command: Tokens,
+        command: TokenCommand,
     },
     /// List TLS certificates and issuance errors
     Certs {
         #[command(subcommand)]
-        command: Option<Certs>,
+        command: Option<CertsCommand>,
     },
     /// Manage webhooks that deploy on a Git push
     Webhooks {
         #[command(subcommand)]
-        command: Webhooks,
+        command: WebhookCommand,
     },
     /// Test notification channels
     Notify {
         #[command(subcommand)]
-        command: Notifications,
+        command: NotifyCommand,
     },
     /// Show the event log of the cluster
     Events(EventsArgs),
@@ -172,7 +172,7 @@ pub enum ClientCommand {
     /// Manage the nodes of the cluster
     Node {
         #[command(subcommand)]
-        command: Nodes,
+        command: NodeCommand,
     },
     /// Move all replicas off a node for maintenance
     Drain(DrainArgs),
@@ -189,22 +189,22 @@ pub enum ClientCommand {
     /// Show, enable or disable eBPF forwarding on a node
     Dataplane {
         #[command(subcommand)]
-        command: Option<DataPlanes>,
+        command: Option<DataPlaneCommand>,
     },
     /// List, move and delete volumes
     Volume {
         #[command(subcommand)]
-        command: Volumes,
+        command: VolumeCommand,
     },
     /// Back up and restore volumes and the cluster state
     Backup {
         #[command(subcommand)]
-        command: Backups,
+        command: BackupCommand,
     },
     /// Save or restore a snapshot of the cluster state
     Snapshot {
         #[command(subcommand)]
-        command: Snapshots,
+        command: SnapshotCommand,
     },
     /// Show live resource usage and traffic
     Top(TopArgs),
@@ -221,7 +221,7 @@ pub enum ClientCommand {
     /// Manage connections to clusters
     Context {
         #[command(subcommand)]
-        command: Contexts,
+        command: ContextCommand,
     },
     /// Install Orca as a systemd service on this machine
     InstallService(Box<InstallArgs>),
@@ -248,7 +248,7 @@ pub enum ClientCommand {
 
 impl Command {
     /// Whether the command supports `--json`.
-    pub fn prints_data(&self) -> bool {
+    pub fn supports_json(&self) -> bool {
         let command = match self {
             Command::Server(ServerCommand::Server(_) | ServerCommand::Join(_) | ServerCommand::Witness(_)) => {
                 return false;
@@ -319,7 +319,7 @@ impl Command {
 
 /// The command tree with its complete help.
 pub fn command() -> clap::Command {
-    help::complete(Cli::command())
+    help::add_help_texts(Cli::command())
 }
 
 #[cfg(test)]
@@ -330,7 +330,7 @@ mod tests {
     use clap::FromArgMatches as _;
 
     use super::examples::EXAMPLES;
-    use super::help::{WITHOUT_DATA, is_runnable, shown_examples, subcommand_path};
+    use super::help::{COMMANDS_WITHOUT_JSON, is_runnable, shown_examples, subcommand_path};
     use super::*;
 
     /// Every command and subcommand with its path, including the top-level command.
@@ -391,7 +391,7 @@ mod tests {
     #[test]
     fn every_runnable_command_documents_its_exit_codes_and_its_json_support() {
         for (path, mut command) in all_commands().into_iter().filter(|(_, command)| is_runnable(command)) {
-            let has_json = !WITHOUT_DATA.contains(&path.as_str());
+            let has_json = !COMMANDS_WITHOUT_JSON.contains(&path.as_str());
             let help = command.render_long_help().to_string();
             assert!(help.contains("Exit codes:\n    0  "), "`{path}` does not list its exit codes");
             assert_eq!(help.contains("--json"), has_json, "{path}: {help}");
@@ -403,7 +403,7 @@ mod tests {
                 };
                 let parsed = parse(&with_json).unwrap_or_else(|error| panic!("{with_json}: {error}"));
                 assert!(parsed.global.json, "`{path}` ignores --json");
-                assert_eq!(parsed.command.prints_data(), has_json, "{path}");
+                assert_eq!(parsed.command.supports_json(), has_json, "{path}");
             }
         }
     }

@@ -20,29 +20,31 @@ use std::time::Duration;
 
 use orca_model::id::{Generation, ServiceName};
 use orca_model::state::Receipt;
-use orca_wire::message::client::{Request, Response, RevisionInfo};
+use orca_wire::message::call;
+use orca_wire::message::client::RevisionInfo;
+use orca_wire::message::output::Change;
 use serde::Serialize;
 
-use crate::context::{ClientEnvironment, ClusterTarget, choose};
+use crate::context::{ClientEnvironment, ClusterTarget, select_cluster};
 use crate::exit::{Exit, Failure};
 use crate::options::GlobalOptions;
 use crate::output::Output;
-use crate::session::{Session, unexpected};
+use crate::session::Session;
 
 /// Connects for a command whose `--timeout` applies to each response.
-async fn session(global: &GlobalOptions) -> Result<Session, Failure> {
+async fn connect_session(global: &GlobalOptions) -> Result<Session, Failure> {
     open_session(global, global.timeout).await
 }
 
 /// Connects for a command whose `--timeout` applies to the wait for a change to complete.
-async fn waiting_session(global: &GlobalOptions) -> Result<Session, Failure> {
+async fn connect_session_for_wait(global: &GlobalOptions) -> Result<Session, Failure> {
     open_session(global, None).await
 }
 
 async fn open_session(global: &GlobalOptions, response_timeout: Option<Duration>) -> Result<Session, Failure> {
     let environment = ClientEnvironment::read();
-    let mut session = Session::open(chosen(global, &environment)?, response_timeout).await?;
-    session.learn_servers(environment);
+    let mut session = Session::open(selected_cluster(global, &environment)?, response_timeout).await?;
+    session.refresh_server_list(environment);
     if let Some(marker) = &global.stale {
         Box::pin(session.allow_stale(marker.clone())).await?;
     }
@@ -50,8 +52,8 @@ async fn open_session(global: &GlobalOptions, response_timeout: Option<Duration>
 }
 
 /// The cluster of the selected context or, if there is no context, the cluster of the server on this machine.
-fn chosen(global: &GlobalOptions, environment: &ClientEnvironment) -> Result<ClusterTarget, Failure> {
-    match choose(global.context.as_deref(), environment) {
+fn selected_cluster(global: &GlobalOptions, environment: &ClientEnvironment) -> Result<ClusterTarget, Failure> {
+    match select_cluster(global.context.as_deref(), environment) {
         Err(failure) if failure.exit == Exit::Unreachable => {
             global.locate_server.and_then(|locate| locate()).ok_or(failure)
         }
@@ -59,39 +61,37 @@ fn chosen(global: &GlobalOptions, environment: &ClientEnvironment) -> Result<Clu
     }
 }
 
-async fn history_of(session: &Session, service: &ServiceName) -> Result<(Vec<RevisionInfo>, Vec<Receipt>), Failure> {
-    match session.request(&Request::History { service: service.clone() }).await? {
-        Response::History { revisions, receipts, .. } => Ok((revisions, receipts)),
-        other => Err(unexpected(&other)),
-    }
+async fn service_history(
+    session: &Session,
+    service: &ServiceName,
+) -> Result<(Vec<RevisionInfo>, Vec<Receipt>), Failure> {
+    let history = session.call(call::History { service: service.clone() }).await?;
+    Ok((history.revisions, history.receipts))
 }
 
 /// Prints the result of a change that the command does not wait for.
-fn changed(output: &Output, response: Response, text: &str) -> Result<ExitCode, Failure> {
+fn report_change(output: &Output, change: Change, text: &str) -> Result<ExitCode, Failure> {
     #[derive(Serialize)]
     struct Changed {
         index: Generation,
         changed: bool,
     }
 
-    let (index, changed) = match response {
-        Response::Done { generation } => (generation, true),
-        Response::Unchanged { generation } => (generation, false),
-        other => return Err(unexpected(&other)),
-    };
+    let index = change.generation();
+    let changed = change.is_changed();
 
     if output.json {
-        output.object("change", &Changed { index, changed });
+        output.print_json("change", &Changed { index, changed });
     } else if changed {
         output.print(&format!("{text}.\n"));
     } else {
         output.print(&format!("Nothing to change (index {index})\n"));
     }
-    done()
+    exit_success()
 }
 
 /// Prints the result of a command that was interrupted, and returns its exit code.
-pub fn stopped(output: &Output) -> ExitCode {
+pub fn report_interrupted(output: &Output) -> ExitCode {
     #[derive(Serialize)]
     struct Stopped {
         outcome: &'static str,
@@ -99,11 +99,11 @@ pub fn stopped(output: &Output) -> ExitCode {
     }
     let exit = Exit::Interrupted;
     if output.json {
-        output.object("result", &Stopped { outcome: "interrupted", exit_code: exit.code() });
+        output.print_json("result", &Stopped { outcome: "interrupted", exit_code: exit.code() });
     }
     exit.into()
 }
 
-pub fn done() -> Result<ExitCode, Failure> {
-    Ok(Exit::Done.into())
+pub fn exit_success() -> Result<ExitCode, Failure> {
+    Ok(Exit::Success.into())
 }

@@ -24,11 +24,11 @@ use orca_wire::identity::{Identity, Token};
 use serde::{Deserialize, Serialize};
 
 use crate::exit::{Exit, Failure};
-use crate::moment;
+use crate::time;
 
 /// The default listen address of a local server.
-pub const LOCAL: &str = "127.0.0.1:6880";
-const IDENTITIES: &str = "identities";
+pub const LOCAL_ADDRESS: &str = "127.0.0.1:6880";
+const IDENTITIES_DIRECTORY: &str = "identities";
 const TOKEN_FILE: &str = "token";
 const SERVERS_FILE: &str = "servers";
 /// A larger file in the same directory is not examined as a context file.
@@ -39,13 +39,13 @@ pub struct Contexts {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub current: Option<String>,
     #[serde(default)]
-    pub contexts: BTreeMap<String, Entry>,
+    pub contexts: BTreeMap<String, ContextEntry>,
     #[serde(flatten)]
     unknown: toml::Table,
 }
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct Entry {
+pub struct ContextEntry {
     /// The `host:port` of some of the cluster's servers, as the user entered them.
     pub addresses: Vec<String>,
     /// The addresses of all servers, as one of them last reported. They are tried after `addresses`, which may be the
@@ -116,13 +116,12 @@ pub struct ClientEnvironment {
 
 impl ClientEnvironment {
     pub fn read() -> ClientEnvironment {
-        let text = |name| env::var(name).ok().filter(|value| !value.is_empty());
         ClientEnvironment {
-            file: text("ORCA_CONTEXT").map(PathBuf::from),
-            home: text("HOME").map(PathBuf::from),
-            config_home: text("XDG_CONFIG_HOME").map(PathBuf::from),
-            address: text("ORCA_ADDRESS"),
-            token: text("ORCA_TOKEN"),
+            file: non_empty_variable("ORCA_CONTEXT").map(PathBuf::from),
+            home: non_empty_variable("HOME").map(PathBuf::from),
+            config_home: non_empty_variable("XDG_CONFIG_HOME").map(PathBuf::from),
+            address: non_empty_variable("ORCA_ADDRESS"),
+            token: non_empty_variable("ORCA_TOKEN"),
         }
     }
 
@@ -134,15 +133,23 @@ impl ClientEnvironment {
         let home = self.config_home.clone().or_else(|| self.home.as_ref().map(|home| home.join(".config")));
         match home {
             Some(home) => Ok(ContextFile { path: home.join("orca").join("contexts.toml") }),
-            None => Err(Failure::input("HOME is not set, so contexts cannot be found")
-                .fix("set HOME, or ORCA_CONTEXT to a file")),
+            None => Err(Failure::invalid_input("HOME is not set, so contexts cannot be found")
+                .with_fix("set HOME, or ORCA_CONTEXT to a file")),
         }
     }
 }
 
+fn non_empty_variable(name: &str) -> Option<String> {
+    env::var(name).ok().filter(|value| !value.is_empty())
+}
+
 /// Writes the context of a cluster that was bootstrapped on this machine and makes it current, because a user who
 /// starts a server intends to use it.
-pub fn write_bootstrapped(name: &str, addresses: Vec<String>, credential: Credential<'_>) -> Result<PathBuf, Failure> {
+pub fn save_bootstrap_context(
+    name: &str,
+    addresses: Vec<String>,
+    credential: Credential<'_>,
+) -> Result<PathBuf, Failure> {
     let file = ClientEnvironment::read().file()?;
     let contexts = file.load()?.contexts;
 
@@ -155,7 +162,7 @@ pub fn write_bootstrapped(name: &str, addresses: Vec<String>, credential: Creden
 }
 
 /// Selects the cluster: the requested context, else the environment variables, else the current context.
-pub fn choose(requested: Option<&str>, environment: &ClientEnvironment) -> Result<ClusterTarget, Failure> {
+pub fn select_cluster(requested: Option<&str>, environment: &ClientEnvironment) -> Result<ClusterTarget, Failure> {
     let from_environment = requested.is_none();
     let token = environment.token.as_deref().filter(|_| from_environment).map(parse_token).transpose()?;
     let address = environment.address.clone().filter(|_| from_environment);
@@ -167,10 +174,10 @@ pub fn choose(requested: Option<&str>, environment: &ClientEnvironment) -> Resul
             Ok(ClusterTarget { origin: Origin::Variable("ORCA_ADDRESS"), addresses, access: Access::Token(token) })
         }
         (None, Some(token)) => {
-            // A pipeline on the machine itself needs the token only.
+            // A CI pipeline on the server machine needs only the token, not an address.
             let current =
                 environment.file().and_then(|file| file.load()).ok().and_then(|contexts| contexts.current_entry());
-            let addresses = current.map_or_else(|| vec![LOCAL.to_owned()], |(_, entry)| entry.all_addresses());
+            let addresses = current.map_or_else(|| vec![LOCAL_ADDRESS.to_owned()], |(_, entry)| entry.all_addresses());
             Ok(ClusterTarget { origin: Origin::Variable("ORCA_TOKEN"), addresses, access: Access::Token(token) })
         }
         (addresses, None) => {
@@ -189,21 +196,22 @@ pub fn choose(requested: Option<&str>, environment: &ClientEnvironment) -> Resul
 
 fn no_cluster_configured(path: &Path) -> Failure {
     Failure::new(Exit::Unreachable, "no cluster is configured")
-        .why(format!("{} has no current context", path.display()))
-        .fix("start a cluster on this machine: orca up DIR")
-        .fix("or add an existing one: orca context add NAME --address HOST:6880")
+        .with_cause(format!("{} has no current context", path.display()))
+        .with_fix("start a cluster on this machine: orca up DIR")
+        .with_fix("or add an existing one: orca context add NAME --address HOST:6880")
 }
 
 pub fn check_name(name: &str) -> Result<(), Failure> {
     if !is_name(name) {
-        return Err(Failure::input(format!("`{name}` is not a valid context name"))
-            .fix("use letters, digits, hyphens, dots and underscores"));
+        return Err(Failure::invalid_input(format!("`{name}` is not a valid context name"))
+            .with_fix("use letters, digits, hyphens, dots and underscores"));
     }
     Ok(())
 }
 
 pub fn parse_token(text: &str) -> Result<Token, Failure> {
-    text.parse().map_err(|error| Failure::new(Exit::Unauthorised, "the token cannot be used").why(format!("{error}")))
+    text.parse()
+        .map_err(|error| Failure::new(Exit::Unauthorised, "the token cannot be used").with_cause(format!("{error}")))
 }
 
 /// Appends the default port to an address that has none.
@@ -219,10 +227,10 @@ pub fn with_port(address: &str) -> String {
     }
 }
 
-impl Entry {
+impl ContextEntry {
     /// Whether its credentials are in a directory that `orca context add` created.
     fn is_managed(&self) -> bool {
-        self.identity.parent() == Some(Path::new(IDENTITIES))
+        self.identity.parent() == Some(Path::new(IDENTITIES_DIRECTORY))
     }
 
     /// All addresses, in the order in which to try them.
@@ -233,19 +241,19 @@ impl Entry {
 }
 
 impl Contexts {
-    fn entry(&self, name: &str) -> Result<(String, Entry), Failure> {
+    fn entry(&self, name: &str) -> Result<(String, ContextEntry), Failure> {
         match self.contexts.get(name) {
             Some(entry) => Ok((name.to_owned(), entry.clone())),
             None => {
                 let known = self.contexts.keys().map(String::as_str);
                 let hint = orca_config::toml::suggestion(name, known);
                 Err(Failure::new(Exit::NotFound, format!("there is no context `{name}`"))
-                    .fix(hint.unwrap_or_else(|| "`orca context list` lists them".to_owned())))
+                    .with_fix(hint.unwrap_or_else(|| "`orca context list` lists them".to_owned())))
             }
         }
     }
 
-    fn current_entry(&self) -> Option<(String, Entry)> {
+    fn current_entry(&self) -> Option<(String, ContextEntry)> {
         let only = || (self.contexts.len() == 1).then(|| self.contexts.keys().next().cloned()).flatten();
         let name = self.current.clone().or_else(only)?;
         let entry = self.contexts.get(&name)?.clone();
@@ -268,14 +276,15 @@ impl ContextFile {
             Ok(text) => text,
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(Contexts::default()),
             Err(error) => {
-                return Err(Failure::input(format!("{} cannot be read", self.path.display())).why(error.to_string()));
+                return Err(Failure::invalid_input(format!("{} cannot be read", self.path.display()))
+                    .with_cause(error.to_string()));
             }
         };
 
         let mut contexts: Contexts = toml::from_str(&text).map_err(|error| {
-            let failure = Failure::input(format!("{} is not a valid context file", self.path.display()));
-            let failure = error.to_string().trim_end().lines().fold(failure, |failure, line| failure.why(line));
-            failure.fix("correct it, or delete it and add the contexts again")
+            let failure = Failure::invalid_input(format!("{} is not a valid context file", self.path.display()));
+            let failure = error.to_string().trim_end().lines().fold(failure, |failure, line| failure.with_cause(line));
+            failure.with_fix("correct it, or delete it and add the contexts again")
         })?;
 
         for (name, entry) in contexts.contexts.iter_mut().filter(|(_, entry)| entry.servers.is_empty()) {
@@ -285,14 +294,15 @@ impl ContextFile {
     }
 
     /// Returns `None` for a name that is not a valid directory name, which a hand-edited file may contain.
-    fn servers_file(&self, name: &str, entry: &Entry) -> Option<PathBuf> {
-        // An identity that was configured by hand can be in a directory that is not ours to write to.
-        let directory = if entry.is_managed() { entry.identity.clone() } else { Path::new(IDENTITIES).join(name) };
+    fn servers_file(&self, name: &str, entry: &ContextEntry) -> Option<PathBuf> {
+        // An identity that was configured by hand can be in a directory that Orca must not write to.
+        let directory =
+            if entry.is_managed() { entry.identity.clone() } else { Path::new(IDENTITIES_DIRECTORY).join(name) };
         is_name(name).then(|| self.directory().join(directory).join(SERVERS_FILE))
     }
 
     /// The list is a cache: if it cannot be read, the next command learns it again.
-    fn servers(&self, name: &str, entry: &Entry) -> Vec<String> {
+    fn servers(&self, name: &str, entry: &ContextEntry) -> Vec<String> {
         let text = self.servers_file(name, entry).and_then(|path| std::fs::read_to_string(path).ok());
         text.unwrap_or_default().lines().map(str::to_owned).collect()
     }
@@ -331,14 +341,14 @@ impl ContextFile {
                 // A leftover token would be used instead.
                 match std::fs::remove_file(directory.join(TOKEN_FILE)) {
                     Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
-                        return Err(Failure::general("an old token cannot be removed").why(error.to_string()));
+                        return Err(Failure::general("an old token cannot be removed").with_cause(error.to_string()));
                     }
                     _ => None,
                 }
             }
         };
 
-        let entry = Entry { addresses, servers: Vec::new(), authority, identity, unknown: toml::Table::new() };
+        let entry = ContextEntry { addresses, servers: Vec::new(), authority, identity, unknown: toml::Table::new() };
         contexts.contexts.insert(name.to_owned(), entry);
         if make_current || contexts.current.is_none() {
             contexts.current = Some(name.to_owned());
@@ -360,7 +370,7 @@ impl ContextFile {
         }
 
         let names = std::iter::once(name.to_owned()).chain((2..).map(|number| format!("{name}@{number}")));
-        let mut candidates = names.map(|name| Path::new(IDENTITIES).join(name));
+        let mut candidates = names.map(|name| Path::new(IDENTITIES_DIRECTORY).join(name));
         let unused = candidates.find(|identity| user_count(identity) == 0 && !self.directory().join(identity).exists());
         unused.expect("there is always another number")
     }
@@ -368,13 +378,12 @@ impl ContextFile {
     /// The other context files in this directory.
     fn other_files(&self) -> Vec<Contexts> {
         let paths = std::fs::read_dir(self.directory()).into_iter().flatten().flatten().map(|entry| entry.path());
-        let is_small = |path: &Path| path.metadata().is_ok_and(|data| data.is_file() && data.len() <= FILE_BYTES_MAX);
-        let others = paths.filter(|path| path.file_name() != self.path.file_name() && is_small(path));
+        let others = paths.filter(|path| path.file_name() != self.path.file_name() && is_small_file(path));
         others.filter_map(|path| toml::from_str(&std::fs::read_to_string(path).ok()?).ok()).collect()
     }
 
     /// Stores the server list that a server reported, if it has changed.
-    pub fn learn(&self, name: &str, servers: Vec<String>) -> Result<(), Failure> {
+    pub fn save_servers(&self, name: &str, servers: Vec<String>) -> Result<(), Failure> {
         let mut contexts = self.load()?;
         match contexts.contexts.get_mut(name) {
             Some(entry) if entry.servers != servers => entry.servers = servers,
@@ -400,30 +409,30 @@ impl ContextFile {
         self.save(&contexts)
     }
 
-    fn access(&self, name: &str, entry: &Entry) -> Result<Access, Failure> {
+    fn access(&self, name: &str, entry: &ContextEntry) -> Result<Access, Failure> {
         let directory = self.directory().join(&entry.identity);
         let add_again_hint =
             || format!("add it again: orca context add {name} --address {}", entry.addresses.join(" --address "));
 
         match file::read(&directory.join(TOKEN_FILE)) {
             Ok(bytes) => {
-                let token =
-                    parse_token(&String::from_utf8_lossy(&bytes)).map_err(|failure| failure.fix(add_again_hint()))?;
+                let token = parse_token(&String::from_utf8_lossy(&bytes))
+                    .map_err(|failure| failure.with_fix(add_again_hint()))?;
                 if entry.authority.as_ref().is_some_and(|authority| *authority != token.authority.to_string()) {
                     return Err(Failure::new(
                         Exit::Unauthorised,
                         format!("the token of context `{name}` belongs to another cluster"),
                     )
-                    .fix(add_again_hint()));
+                    .with_fix(add_again_hint()));
                 }
                 Ok(Access::Token(token))
             }
-            Err(PrivateFileError::Missing { .. }) => match Identity::load(&directory, None, moment::now()) {
+            Err(PrivateFileError::Missing { .. }) => match Identity::load(&directory, None, time::now()) {
                 Ok(identity) => Ok(Access::Certificate(identity)),
                 Err(error) => {
                     Err(Failure::new(Exit::Unauthorised, format!("the identity of context `{name}` cannot be used"))
-                        .why(error.to_string())
-                        .fix(add_again_hint()))
+                        .with_cause(error.to_string())
+                        .with_fix(add_again_hint()))
                 }
             },
             Err(error) => Err(Failure::from_error(Exit::Unauthorised, &error)),
@@ -431,8 +440,12 @@ impl ContextFile {
     }
 }
 
+fn is_small_file(path: &Path) -> bool {
+    path.metadata().is_ok_and(|data| data.is_file() && data.len() <= FILE_BYTES_MAX)
+}
+
 fn write_failure(error: PrivateFileError) -> Failure {
-    Failure::from_error(Exit::General, &error).fix("choose another file with ORCA_CONTEXT")
+    Failure::from_error(Exit::General, &error).with_fix("choose another file with ORCA_CONTEXT")
 }
 
 /// A context name is used as a directory name.
@@ -463,24 +476,24 @@ mod tests {
     fn a_context_is_saved_selected_and_switched() {
         let directory = tempfile::tempdir().unwrap();
         let environment = environment(directory.path());
-        let unconfigured = choose(None, &environment).unwrap_err();
+        let unconfigured = select_cluster(None, &environment).unwrap_err();
         assert_eq!((unconfigured.exit, unconfigured.message.as_str()), (Exit::Unreachable, "no cluster is configured"));
 
         let file = environment.file().unwrap();
         file.add("prod", vec!["10.0.0.5:6880".to_owned()], Credential::Token(&token()), true).unwrap();
         file.add("test", vec!["10.0.1.5:6880".to_owned()], Credential::Token(&token()), false).unwrap();
-        let name = || choose(None, &environment).unwrap().origin.to_string();
+        let name = || select_cluster(None, &environment).unwrap().origin.to_string();
         assert_eq!(name(), "context `prod`");
-        assert_eq!(choose(Some("test"), &environment).unwrap().addresses, ["10.0.1.5:6880"]);
+        assert_eq!(select_cluster(Some("test"), &environment).unwrap().addresses, ["10.0.1.5:6880"]);
         file.make_current("test").unwrap();
         assert_eq!(name(), "context `test`");
-        let unknown = choose(Some("tets"), &environment).unwrap_err();
-        assert_eq!((unknown.exit, unknown.fix[0].as_str()), (Exit::NotFound, "did you mean `test`?"));
+        let unknown = select_cluster(Some("tets"), &environment).unwrap_err();
+        assert_eq!((unknown.exit, unknown.fixes[0].as_str()), (Exit::NotFound, "did you mean `test`?"));
 
         let secret = directory.path().join("identities/test/token");
         assert_eq!(std::fs::metadata(&secret).unwrap().permissions().mode() & 0o777, 0o600);
         std::fs::set_permissions(&secret, std::fs::Permissions::from_mode(0o644)).unwrap();
-        let too_permissive = choose(None, &environment).unwrap_err();
+        let too_permissive = select_cluster(None, &environment).unwrap_err();
         assert_eq!(too_permissive.exit, Exit::Unauthorised);
         assert!(too_permissive.message.contains("chmod 600"), "{}", too_permissive.message);
     }
@@ -492,12 +505,12 @@ mod tests {
         let file = environment.file().unwrap();
         file.add("prod", vec!["gate:1".to_owned()], Credential::Token(&token()), true).unwrap();
         let learn = |servers: &[&str]| {
-            file.learn("prod", servers.iter().map(|server| (*server).to_owned()).collect()).unwrap();
-            choose(None, &environment).unwrap().addresses
+            file.save_servers("prod", servers.iter().map(|server| (*server).to_owned()).collect()).unwrap();
+            select_cluster(None, &environment).unwrap().addresses
         };
         assert_eq!(learn(&["10.0.0.5:6880", "gate:1", "10.0.0.6:6880"]), ["gate:1", "10.0.0.5:6880", "10.0.0.6:6880"]);
         assert_eq!(learn(&["10.0.0.7:6880"]), ["gate:1", "10.0.0.7:6880"], "those that left are forgotten");
-        file.learn("another", vec!["10.0.0.8:6880".to_owned()]).unwrap();
+        file.save_servers("another", vec!["10.0.0.8:6880".to_owned()]).unwrap();
         assert_eq!(file.load().unwrap().contexts.len(), 1);
     }
 
@@ -505,28 +518,31 @@ mod tests {
     fn a_rewrite_keeps_unknown_keys_and_adds_none_that_a_release_refuses() {
         let directory = tempfile::tempdir().unwrap();
         let file = environment(directory.path()).file().unwrap();
-        let table = |text: &str| text.parse::<toml::Table>().unwrap();
-        let written = || table(&std::fs::read_to_string(file.path()).unwrap());
+        let written = || parse_table(&std::fs::read_to_string(file.path()).unwrap());
         let prod = "[contexts.prod]\naddresses = ['a:1']\nidentity = 'identities/prod'\n";
 
-        // As the release that had `servers` wrote it.
+        // One release stored the server list in the `servers` key.
         std::fs::write(file.path(), format!("{prod}servers = ['b:1']\n")).unwrap();
         assert_eq!(file.load().unwrap().contexts["prod"].all_addresses(), ["a:1", "b:1"]);
         file.make_current("prod").unwrap();
         assert_eq!(file.load().unwrap().contexts["prod"].all_addresses(), ["a:1", "b:1"]);
-        file.learn("prod", vec!["c:1".to_owned(), "d:1".to_owned()]).unwrap();
+        file.save_servers("prod", vec!["c:1".to_owned(), "d:1".to_owned()]).unwrap();
         assert_eq!(file.load().unwrap().contexts["prod"].all_addresses(), ["a:1", "c:1", "d:1"]);
-        assert_eq!(written(), table(&format!("current = 'prod'\n{prod}")));
+        assert_eq!(written(), parse_table(&format!("current = 'prod'\n{prod}")));
 
         let later =
             format!("theme = 'dark'\n{prod}used = 2030-01-01\n[contexts.prod.proxy]\nport = 1\n[alias]\nd = ['x']");
         std::fs::write(file.path(), &later).unwrap();
         file.make_current("prod").unwrap();
-        assert_eq!(written(), table(&format!("current = 'prod'\n{later}")));
+        assert_eq!(written(), parse_table(&format!("current = 'prod'\n{later}")));
 
         // A context that is replaced may be another cluster.
         file.add("prod", vec!["e:1".to_owned()], Credential::Token(&token()), true).unwrap();
         assert_eq!(file.load().unwrap().contexts["prod"].all_addresses(), ["e:1"]);
+    }
+
+    fn parse_table(text: &str) -> toml::Table {
+        text.parse::<toml::Table>().unwrap()
     }
 
     #[test]
@@ -539,12 +555,12 @@ mod tests {
             .add("prod", vec!["10.0.0.5:6880".to_owned()], Credential::Token(&token()), true)
             .unwrap();
         environment.token = Some(token().reveal().to_string());
-        assert_eq!(choose(None, &environment).unwrap().addresses, ["10.0.0.5:6880"]);
+        assert_eq!(select_cluster(None, &environment).unwrap().addresses, ["10.0.0.5:6880"]);
         environment.address = Some("a, 10.0.0.9:7000".to_owned());
-        assert_eq!(choose(None, &environment).unwrap().addresses, ["a:6880", "10.0.0.9:7000"]);
-        assert_eq!(choose(Some("prod"), &environment).unwrap().addresses, ["10.0.0.5:6880"]);
+        assert_eq!(select_cluster(None, &environment).unwrap().addresses, ["a:6880", "10.0.0.9:7000"]);
+        assert_eq!(select_cluster(Some("prod"), &environment).unwrap().addresses, ["10.0.0.5:6880"]);
         environment.token = Some("orca1.nonsense".to_owned());
-        assert_eq!(choose(None, &environment).unwrap_err().exit, Exit::Unauthorised);
+        assert_eq!(select_cluster(None, &environment).unwrap_err().exit, Exit::Unauthorised);
     }
 
     #[test]
@@ -554,7 +570,7 @@ mod tests {
         let add = |name: &str| {
             let token = token();
             file(name).add("prod", vec!["a:1".to_owned()], Credential::Token(&token), true).unwrap();
-            file(name).learn("prod", vec![format!("{name}:1")]).unwrap();
+            file(name).save_servers("prod", vec![format!("{name}:1")]).unwrap();
             (token.id.clone(), vec![format!("{name}:1")])
         };
         let read = |name: &str| {
@@ -573,7 +589,7 @@ mod tests {
         assert_eq!((read("admin.toml"), read("copy")), (replaced, admin));
 
         add("copy");
-        let directories = std::fs::read_dir(directory.path().join(IDENTITIES)).unwrap().count();
+        let directories = std::fs::read_dir(directory.path().join(IDENTITIES_DIRECTORY)).unwrap().count();
         assert_eq!(directories, 3, "unshared credentials are replaced in place");
     }
 
@@ -587,9 +603,9 @@ mod tests {
     fn the_error_for_a_corrupt_file_names_it() {
         let directory = tempfile::tempdir().unwrap();
         std::fs::write(directory.path().join("contexts.toml"), "current = 3\n").unwrap();
-        let failure = choose(None, &environment(directory.path())).unwrap_err();
-        assert_eq!(failure.exit, Exit::Input);
+        let failure = select_cluster(None, &environment(directory.path())).unwrap_err();
+        assert_eq!(failure.exit, Exit::InvalidInput);
         assert!(failure.message.contains("contexts.toml"), "{}", failure.message);
-        assert!(failure.why.len() > 1 && failure.why[0].contains("line 1"), "line by line: {:?}", failure.why);
+        assert!(failure.causes.len() > 1 && failure.causes[0].contains("line 1"), "line by line: {:?}", failure.causes);
     }
 }

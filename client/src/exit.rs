@@ -14,9 +14,11 @@ use serde::Serialize;
 #[serde(rename_all = "snake_case")]
 #[repr(u8)]
 pub enum Exit {
-    Done = 0,
+    #[serde(rename = "done")]
+    Success = 0,
     General = 1,
-    Input = 2,
+    #[serde(rename = "input")]
+    InvalidInput = 2,
     Changes = 3,
     Unauthorised = 4,
     NotFound = 5,
@@ -31,9 +33,9 @@ pub enum Exit {
 
 impl Exit {
     pub const ALL: [Exit; 13] = [
-        Exit::Done,
+        Exit::Success,
         Exit::General,
-        Exit::Input,
+        Exit::InvalidInput,
         Exit::Changes,
         Exit::Unauthorised,
         Exit::NotFound,
@@ -51,11 +53,11 @@ impl Exit {
     }
 
     /// The description in `--help`.
-    pub fn meaning(self) -> &'static str {
+    pub fn description(self) -> &'static str {
         match self {
-            Exit::Done => "success",
+            Exit::Success => "success",
             Exit::General => "failed for another reason",
-            Exit::Input => "invalid input or usage",
+            Exit::InvalidInput => "invalid input or usage",
             Exit::Changes => "`plan --exit-code` or `import compose --check` found changes",
             Exit::Unauthorised => "not authorised",
             Exit::NotFound => "not found",
@@ -88,23 +90,23 @@ pub struct FailureDetails {
     #[serde(rename = "code")]
     pub exit: Exit,
     pub message: String,
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub why: Vec<String>,
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub seen: Vec<String>,
+    #[serde(rename = "why", skip_serializing_if = "Vec::is_empty")]
+    pub causes: Vec<String>,
+    #[serde(rename = "seen", skip_serializing_if = "Vec::is_empty")]
+    pub observations: Vec<String>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub logs: Vec<String>,
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub fix: Vec<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub more: Option<String>,
+    #[serde(rename = "fix", skip_serializing_if = "Vec::is_empty")]
+    pub fixes: Vec<String>,
+    #[serde(rename = "more", skip_serializing_if = "Option::is_none")]
+    pub see_also: Option<String>,
     /// The problems in the configuration files, if they are the cause.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub problems: Vec<orca_config::toml::Problem>,
     /// File excerpts with the problems underlined, shown above the message.
     #[serde(skip)]
     pub report: String,
-    /// Other failures that occurred at the same time. Scripts find each with the service that it concerns.
+    /// Other failures that occurred at the same time. The JSON output lists each under its service.
     #[serde(skip)]
     pub others: Vec<Failure>,
     /// The server that responded is not the expected one.
@@ -120,11 +122,11 @@ impl Failure {
         let details = FailureDetails {
             exit,
             message: message.into(),
-            why: Vec::new(),
-            seen: Vec::new(),
+            causes: Vec::new(),
+            observations: Vec::new(),
             logs: Vec::new(),
-            fix: Vec::new(),
-            more: None,
+            fixes: Vec::new(),
+            see_also: None,
             problems: Vec::new(),
             report: String::new(),
             others: Vec::new(),
@@ -134,26 +136,26 @@ impl Failure {
         Failure { details: Box::new(details) }
     }
 
-    pub fn input(message: impl Into<String>) -> Failure {
-        Failure::new(Exit::Input, message)
+    pub fn invalid_input(message: impl Into<String>) -> Failure {
+        Failure::new(Exit::InvalidInput, message)
     }
 
     pub fn general(message: impl Into<String>) -> Failure {
         Failure::new(Exit::General, message)
     }
 
-    pub fn why(mut self, cause: impl Into<String>) -> Failure {
-        self.why.push(cause.into());
+    pub fn with_cause(mut self, cause: impl Into<String>) -> Failure {
+        self.causes.push(cause.into());
         self
     }
 
-    pub fn fix(mut self, step: impl Into<String>) -> Failure {
-        self.fix.push(step.into());
+    pub fn with_fix(mut self, step: impl Into<String>) -> Failure {
+        self.fixes.push(step.into());
         self
     }
 
-    pub fn more(mut self, command: impl Into<String>) -> Failure {
-        self.more = Some(command.into());
+    pub fn with_see_also(mut self, command: impl Into<String>) -> Failure {
+        self.see_also = Some(command.into());
         self
     }
 
@@ -163,7 +165,7 @@ impl Failure {
     }
 
     /// Returns the first failure with the others attached, and the worst exit code of all.
-    pub fn of_all(failures: impl IntoIterator<Item = Failure>) -> Option<Failure> {
+    pub fn combine(failures: impl IntoIterator<Item = Failure>) -> Option<Failure> {
         let mut failures = failures.into_iter();
         let mut first = failures.next()?;
         first.others.extend(failures);
@@ -172,23 +174,23 @@ impl Failure {
         Some(first)
     }
 
-    /// An error of a library, with its causes as the `why`.
+    /// Converts an error. Each of its sources becomes a cause.
     pub fn from_error(exit: Exit, error: &dyn std::error::Error) -> Failure {
         let mut failure = Failure::new(exit, error.to_string());
         let mut cause = error.source();
         while let Some(error) = cause {
-            failure.why.push(error.to_string());
+            failure.causes.push(error.to_string());
             cause = error.source();
         }
         failure
     }
 
     /// Splits the evidence of a diagnosis into observations and replica output.
-    pub fn evidence<'a>(mut self, evidence: impl IntoIterator<Item = &'a Evidence>) -> Failure {
+    pub fn with_evidence<'a>(mut self, evidence: impl IntoIterator<Item = &'a Evidence>) -> Failure {
         for evidence in evidence {
             match evidence {
-                Evidence::Printed(line) => self.logs.push(line.clone()),
-                Evidence::Seen(line) => self.seen.push(line.clone()),
+                Evidence::LogLine(line) => self.logs.push(line.clone()),
+                Evidence::Observation(line) => self.observations.push(line.clone()),
             }
         }
         self
@@ -219,7 +221,7 @@ impl std::error::Error for Failure {}
 impl From<Refused> for Failure {
     fn from(refused: Refused) -> Failure {
         let exit = match refused.reason {
-            Reason::Invalid => Exit::Input,
+            Reason::Invalid => Exit::InvalidInput,
             Reason::Unauthorised => Exit::Unauthorised,
             Reason::NotFound => Exit::NotFound,
             Reason::Conflict => Exit::Conflict,
@@ -228,7 +230,7 @@ impl From<Refused> for Failure {
             Reason::Failed => Exit::General,
         };
         let mut failure = Failure::new(exit, refused.message);
-        failure.fix.extend(refused.hint);
+        failure.fixes.extend(refused.hint);
         failure.conflicts = refused.conflicts;
         failure
     }
@@ -246,12 +248,14 @@ mod tests {
 
     #[test]
     fn a_refusal_becomes_its_exit_code() {
-        let refused = |reason| Refused { reason, message: "no".to_owned(), hint: None, conflicts: Vec::new() };
-        let exit = |reason| Failure::from(refused(reason)).exit;
-        assert_eq!(exit(Reason::Unauthorised), Exit::Unauthorised);
-        assert_eq!(exit(Reason::NotFound), Exit::NotFound);
-        assert_eq!(exit(Reason::Conflict), Exit::Conflict);
-        assert_eq!(exit(Reason::NoQuorum), Exit::NoQuorum);
-        assert_eq!(exit(Reason::Invalid), Exit::Input);
+        assert_eq!(exit_for(Reason::Unauthorised), Exit::Unauthorised);
+        assert_eq!(exit_for(Reason::NotFound), Exit::NotFound);
+        assert_eq!(exit_for(Reason::Conflict), Exit::Conflict);
+        assert_eq!(exit_for(Reason::NoQuorum), Exit::NoQuorum);
+        assert_eq!(exit_for(Reason::Invalid), Exit::InvalidInput);
+    }
+
+    fn exit_for(reason: Reason) -> Exit {
+        Failure::from(Refused { reason, message: "no".to_owned(), hint: None, conflicts: Vec::new() }).exit
     }
 }

@@ -10,8 +10,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::{fs, io};
 
-use orca_cluster::apply::put::faults;
-use orca_compose::Imported;
+use orca_cluster::apply::put::validation_errors_of;
+use orca_compose::ImportResult;
 use orca_config::files::{CLUSTER_FILE, ConfigLoadError, ConfigPaths, ReadOptions, SERVICE_FILE};
 use orca_config::toml;
 use orca_config::toml::{FileReadError, Problem, SourceFile};
@@ -22,14 +22,14 @@ use orca_source::component::not_a_component;
 use crate::exit::{Exit, Failure};
 
 /// A user's files may be at any path.
-const READ_OPTIONS: ReadOptions<'static> = ReadOptions { root: None, not_a_module: not_a_component };
+const READ_OPTIONS: ReadOptions<'static> = ReadOptions { root: None, describe_invalid_module: not_a_component };
 
 /// The parsed contents of the configuration files.
 #[derive(Debug)]
 pub struct ProjectFiles {
     pub projects: Vec<Project>,
     pub settings: Option<Settings>,
-    /// The bytes of their modules, by hex SHA-256.
+    /// The bytes of the Wasm modules, by hex SHA-256.
     pub modules: BTreeMap<String, Vec<u8>>,
     /// The files of the projects, in the same order.
     sources: Vec<SourceFile>,
@@ -42,7 +42,7 @@ pub struct ProjectFiles {
 
 /// The conversion of a Compose project.
 pub struct Converted {
-    pub imported: Imported,
+    pub imported: ImportResult,
 }
 
 impl Converted {
@@ -101,7 +101,7 @@ impl ProjectFiles {
     /// The directory to which the paths of a project are relative.
     pub fn directory(&self, project: &Label) -> PathBuf {
         let file = self.projects.iter().zip(&self.sources).find(|(candidate, _)| candidate.name == *project);
-        compose::directory(Path::new(file.map_or("", |(_, file)| file.name.as_str()))).to_owned()
+        compose::project_directory(Path::new(file.map_or("", |(_, file)| file.name.as_str()))).to_owned()
     }
 
     /// Sets the image that a build has produced or will produce.
@@ -114,21 +114,14 @@ impl ProjectFiles {
 
     /// The variables that each file received from the `.env` next to it, one line each.
     pub fn variables(&self) -> Vec<String> {
-        let describe = |file: &SourceFile| {
-            let variables =
-                toml::used_variables(file, &READ_OPTIONS.read_referenced_file(file, toml::VARIABLES_FILE).ok()?);
-            let assignments: Vec<String> = variables.iter().map(|(name, value)| format!("{name}={value}")).collect();
-            let path = Path::new(&file.name).with_file_name(toml::VARIABLES_FILE);
-            (!assignments.is_empty()).then(|| format!("from {}: {}", path.display(), assignments.join(", ")))
-        };
-        self.sources.iter().filter(|_| self.converted.is_none()).filter_map(describe).collect()
+        self.sources.iter().filter(|_| self.converted.is_none()).filter_map(describe_variables).collect()
     }
 
     /// Converts a refusal by the cluster into problems located in the files, if it concerns them.
-    pub fn place(&self, failure: Failure) -> Failure {
+    pub fn locate_conflicts(&self, failure: Failure) -> Failure {
         let mut problems = Vec::new();
         for (project, file) in self.projects.iter().zip(&self.sources) {
-            let found = toml::locate_conflicts(file, &faults(project, &failure.conflicts));
+            let found = toml::locate_conflicts(file, &validation_errors_of(project, &failure.conflicts));
             problems.extend(found.into_iter().map(|problem| (problem, file.text.as_str().into())));
         }
 
@@ -136,7 +129,7 @@ impl ProjectFiles {
             return failure;
         }
 
-        let mut located = refused(problems, "nothing was deployed", self.colour);
+        let mut located = problems_failure(problems, "nothing was deployed", self.colour);
         located.conflicts.clone_from(&failure.conflicts);
         // A missing permission is not an error in the files.
         if failure.exit == Exit::Unauthorised {
@@ -146,11 +139,19 @@ impl ProjectFiles {
     }
 }
 
+/// Lists the variables that a service file takes from the variables file beside it.
+fn describe_variables(file: &SourceFile) -> Option<String> {
+    let variables = toml::used_variables(file, &READ_OPTIONS.read_referenced_file(file, toml::VARIABLES_FILE).ok()?);
+    let assignments: Vec<String> = variables.iter().map(|(name, value)| format!("{name}={value}")).collect();
+    let path = Path::new(&file.name).with_file_name(toml::VARIABLES_FILE);
+    (!assignments.is_empty()).then(|| format!("from {}: {}", path.display(), assignments.join(", ")))
+}
+
 impl From<ConfigLoadError> for Failure {
     fn from(error: ConfigLoadError) -> Failure {
-        let mut failure = Failure::input(error.message);
-        failure.why = error.why;
-        failure.fix = error.fix;
+        let mut failure = Failure::invalid_input(error.message);
+        failure.causes = error.why;
+        failure.fixes = error.fix;
         failure
     }
 }
@@ -173,10 +174,10 @@ pub fn read(paths: &[PathBuf], colour: bool) -> Result<ProjectFiles, Failure> {
 
     let found = find(paths)?;
     for path in &found.services {
-        let failure = match text(path) {
-            Ok(text) => foreign::refuse(path, Some(&text)),
+        let failure = match read_text(path) {
+            Ok(text) => foreign::foreign_file_failure(path, Some(&text)),
             // A file that is not text may still be recognized by its name.
-            Err(_) => foreign::refuse(path, None),
+            Err(_) => foreign::foreign_file_failure(path, None),
         };
         if let Some(failure) = failure {
             return Err(failure);
@@ -201,7 +202,7 @@ fn read_settings(settings: Option<PathBuf>, colour: bool) -> Result<Option<Setti
 }
 
 fn load_failure(error: ConfigLoadError, colour: bool) -> Failure {
-    if error.problems.is_empty() { error.into() } else { refused(error.problems, "nothing was sent", colour) }
+    if error.problems.is_empty() { error.into() } else { problems_failure(error.problems, "nothing was sent", colour) }
 }
 
 /// Compose files, and the cluster.toml of their directory.
@@ -213,14 +214,17 @@ fn find_compose(paths: &[PathBuf]) -> Result<Option<ComposePaths>, Failure> {
         [] => Path::new("."),
         [path] if path.is_dir() => path.as_path(),
         _ => {
-            let is_compose = |path: &PathBuf| text(path).is_ok_and(|text| foreign::is_compose(path, &text));
-            return Ok(paths.iter().all(is_compose).then(|| (paths.to_vec(), None)));
+            return Ok(paths.iter().all(|path| is_compose_file(path)).then(|| (paths.to_vec(), None)));
         }
     };
 
     let found = orca_config::files::find_in_directory(directory)?;
     let files = if found.services.is_empty() { compose::find(directory) } else { Vec::new() };
     Ok((!files.is_empty()).then_some((files, found.settings)))
+}
+
+fn is_compose_file(path: &Path) -> bool {
+    read_text(path).is_ok_and(|text| foreign::is_compose(path, &text))
 }
 
 /// The assumed project and the cluster.toml of one directory that has source code and no service.toml.
@@ -236,7 +240,7 @@ fn find_source(paths: &[PathBuf]) -> Result<Option<(SourceFile, Option<PathBuf>)
     if !found.services.is_empty() || (found.settings.is_some() && !paths.is_empty()) {
         return Ok(None);
     }
-    Ok(source::assume(directory)?.map(|file| (file, found.settings)))
+    Ok(source::default_service_file(directory)?.map(|file| (file, found.settings)))
 }
 
 /// Parses the service.toml text of converted projects.
@@ -258,16 +262,17 @@ fn parse_converted(
             let text = sources.iter().find(|source| source.name == problem.file).map(|source| source.text.clone());
             (problem, text.unwrap_or_default().into())
         };
-        refused(problems.into_iter().map(with_text).collect(), "nothing was sent", colour)
-            .fix("change the Compose file, or run `orca import compose` and edit the service.toml")
+        problems_failure(problems.into_iter().map(with_text).collect(), "nothing was sent", colour)
+            .with_fix("change the Compose file, or run `orca import compose` and edit the service.toml")
     })?;
 
     Ok(ProjectFiles { projects, settings, modules: BTreeMap::new(), sources, converted: None, assumed: None, colour })
 }
 
 /// A failure that shows each problem in its file. `consequence` ends its message.
-pub fn refused(problems: Vec<(Problem, Arc<str>)>, consequence: &str, colour: bool) -> Failure {
-    let mut failure = Failure::input(format!("{}; {consequence}", orca_config::files::summarize_problems(&problems)));
+pub fn problems_failure(problems: Vec<(Problem, Arc<str>)>, consequence: &str, colour: bool) -> Failure {
+    let mut failure =
+        Failure::invalid_input(format!("{}; {consequence}", orca_config::files::summarize_problems(&problems)));
     for (problem, text) in problems {
         let _ = writeln!(failure.report, "{}", toml::render(&problem, &text, colour)); // Writing to a String cannot fail.
         failure.problems.push(problem);
@@ -279,10 +284,11 @@ fn find(paths: &[PathBuf]) -> Result<ConfigPaths, Failure> {
     if paths.is_empty() {
         let found = orca_config::files::find_in_directory(Path::new("."))?;
         if found.services.is_empty() {
-            let failure = Failure::input("there is no service.toml or services/*/service.toml in this directory");
+            let failure =
+                Failure::invalid_input("there is no service.toml or services/*/service.toml in this directory");
             return Err(add_foreign_file_hints(failure, Path::new("."))
-                .fix("change to the project's directory, or specify a file or directory with -f")
-                .fix("create a project: orca init"));
+                .with_fix("change to the project's directory, or specify a file or directory with -f")
+                .with_fix("create a project: orca init"));
         }
         return Ok(found);
     }
@@ -295,11 +301,15 @@ fn find(paths: &[PathBuf]) -> Result<ConfigPaths, Failure> {
             let found = orca_config::files::find_in_directory(path)?;
             if found.services.is_empty() && found.settings.is_none() {
                 let directory = path.display();
-                let failure =
-                    Failure::input(format!("there is no service.toml or services/*/service.toml in {directory}"));
+                let failure = Failure::invalid_input(format!(
+                    "there is no service.toml or services/*/service.toml in {directory}"
+                ));
                 return Err(add_foreign_file_hints(failure, path)
-                    .fix("specify another file or directory")
-                    .fix(format!("create a project: orca init web --file {}", path.join(SERVICE_FILE).display())));
+                    .with_fix("specify another file or directory")
+                    .with_fix(format!(
+                        "create a project: orca init web --file {}",
+                        path.join(SERVICE_FILE).display()
+                    )));
             }
             all.services.extend(found.services);
             all.settings = all.settings.or(found.settings);
@@ -315,21 +325,21 @@ fn find(paths: &[PathBuf]) -> Result<ConfigPaths, Failure> {
 
 /// Adds a hint about other tools' files in a directory without Orca files.
 fn add_foreign_file_hints(failure: Failure, directory: &Path) -> Failure {
-    foreign::beside(directory).into_iter().fold(failure, Failure::why)
+    foreign::describe_foreign_files(directory).into_iter().fold(failure, Failure::with_cause)
 }
 
 /// Reads a file up to one byte over the size limit, so that an oversized file can be detected.
-pub fn text(path: &Path) -> io::Result<String> {
+pub fn read_text(path: &Path) -> io::Result<String> {
     READ_OPTIONS.text(path)
 }
 
 /// A project without an explicit name is named after its directory.
-pub fn default_name(path: &Path) -> Result<Label, Failure> {
+pub fn default_project_name(path: &Path) -> Result<Label, Failure> {
     Ok(orca_config::files::default_name(path)?)
 }
 
 /// The name of a project in this directory.
-pub fn name_of(directory: &Path) -> Result<Label, Failure> {
+pub fn project_name_from_directory(directory: &Path) -> Result<Label, Failure> {
     Ok(orca_config::files::name_of(directory)?)
 }
 
@@ -349,7 +359,7 @@ mod tests {
     }
 
     #[test]
-    fn a_directory_is_a_lone_file_or_one_directory_for_each_project() {
+    fn a_directory_holds_one_service_file_or_one_subdirectory_per_project() {
         let tree = tempfile::tempdir().unwrap();
         write(tree.path(), "lone/My Shop/service.toml", WEB);
         let read = read(&[tree.path().join("lone/My Shop")], false).unwrap();
@@ -420,7 +430,7 @@ mod tests {
         write(tree.path(), "services/b/service.toml", "[[service]]\nname = \"B\"\nimage = \"x\"\n");
         write(tree.path(), "cluster.toml", "[clutser]\n");
         let failure = read(&[tree.path().to_owned()], false).unwrap_err();
-        assert_eq!(failure.exit, Exit::Input);
+        assert_eq!(failure.exit, Exit::InvalidInput);
         assert!(failure.problems.len() >= 3, "{:?}", failure.problems);
         assert!(failure.message.ends_with("in 3 files; nothing was sent"), "{}", failure.message);
         assert!(
@@ -437,18 +447,17 @@ mod tests {
                     depends_on = [\"db\"]\nenv = { URL = \"${secrets.USER}:${secrets.PASSWORD}\" }\n\
                     [[service]]\nname = \"db\"\nimage = \"b\"\nregistry = { username = \"u\", password = \"${secrets.KEY}\" }\n";
         let read = read(&[write(tree.path(), "service.toml", text)], false).unwrap();
-        let service = |text: &str| -> ServiceName { text.parse().unwrap() };
         let route = orca_model::spec::Route { host: orca_model::spec::Host::Any, path: "/api".to_owned() };
         let missing = [("shop/api", "PASSWORD"), ("shop/api", "USER"), ("shop/db", "KEY"), ("else/where", "KEY")];
-        let missing = missing.map(|(name, secret)| (service(name), secret.to_owned())).to_vec();
+        let missing = missing.map(|(name, secret)| (service_name(name), secret.to_owned())).to_vec();
 
-        let mut failure = Failure::input("refused");
+        let mut failure = Failure::invalid_input("refused");
         failure.conflicts = vec![
-            Refusal::RouteTaken { service: service("shop/api"), route, owner: service("hello/web") },
+            Refusal::RouteTaken { service: service_name("shop/api"), route, owner: service_name("hello/web") },
             Refusal::SecretsMissing { missing },
         ];
 
-        let located = read.place(failure);
+        let located = read.locate_conflicts(failure);
         let messages: Vec<String> = located
             .problems
             .iter()
@@ -462,7 +471,14 @@ mod tests {
         .assert_eq(&messages.join("\n"));
         assert!(located.message.starts_with("4 problems in ") && located.report.contains("^^^"), "{}", located.report);
         assert!(located.report.contains("hint: orca secrets set KEY --project shop"), "{}", located.report);
-        assert_eq!(read.place(Failure::input("of nothing in the files")).message, "of nothing in the files");
+        assert_eq!(
+            read.locate_conflicts(Failure::invalid_input("of nothing in the files")).message,
+            "of nothing in the files"
+        );
+    }
+
+    fn service_name(text: &str) -> ServiceName {
+        text.parse().unwrap()
     }
 
     #[test]
@@ -477,10 +493,10 @@ mod tests {
             let service = "blog/web".parse().unwrap();
             let owner = "shop/web".parse().unwrap();
             let host = |text: &str| Box::new(text.parse().unwrap());
-            let mut failure = Failure::input("refused");
+            let mut failure = Failure::invalid_input("refused");
             failure.conflicts =
                 vec![Refusal::HostTaken { service, host: host("www.a.test"), owner, owner_host: host("*.a.test") }];
-            let located = read.place(failure);
+            let located = read.locate_conflicts(failure);
             let [problem] = &located.problems[..] else { panic!("{located:?}") };
             assert_eq!(format!("{}:{}", problem.line, problem.column), position, "{written}");
         }
@@ -495,14 +511,14 @@ mod tests {
     }
 
     #[test]
-    fn a_module_is_read_beside_its_file_and_known_by_its_digest() {
+    fn a_module_path_is_relative_to_its_file_and_the_module_is_keyed_by_digest() {
         let tree = tempfile::tempdir().unwrap();
         let file = write(tree.path(), "p/service.toml", "[[service]]\nname = \"web\"\nmodule = \"./web.wasm\"\n");
         let missing = read(std::slice::from_ref(&file), false).unwrap_err();
         assert!(missing.message.contains("web.wasm"), "{}", missing.message);
         write(tree.path(), "p/web.wasm", "hello");
         assert!(read(std::slice::from_ref(&file), false).unwrap_err().message.contains("not WebAssembly"));
-        // The largest size that a control node accepts, and one byte more.
+        // This is one byte more than the largest size that a server accepts.
         let large = write(tree.path(), "p/web.wasm", "\0asm");
         fs::File::options().write(true).open(large).unwrap().set_len(64 * 1024 * 1024 + 1).unwrap();
         let refused = read(std::slice::from_ref(&file), false).unwrap_err();

@@ -19,7 +19,7 @@ pub use self::arguments::{
     InstallArgs, JoinArgs, RecoverArgs, SnapshotRestoreArgs, UninstallArgs, UpArgs, WitnessArgs,
 };
 pub use self::defaults::{PORT_PUBLIC, PORT_UNPRIVILEGED, default_https_address, host_name};
-pub use self::server_arguments::{ServerArgs, network};
+pub use self::server_arguments::{ServerArgs, parse_network};
 use crate::context::ClusterTarget;
 use crate::exit::Failure;
 use crate::options::GlobalOptions;
@@ -100,7 +100,7 @@ impl Host for NoHost {
     }
 
     fn set_ebpf(&self, _: Option<PathBuf>, _: bool) -> Result<(), Failure> {
-        Err(server_missing().fix("or specify the node, to send the request through the cluster"))
+        Err(server_missing().with_fix("or specify the node, to send the request through the cluster"))
     }
 
     fn inspect(&self) -> InstallFindings {
@@ -117,6 +117,6 @@ impl Host for NoHost {
 }
 
 fn server_missing() -> Failure {
-    Failure::input("this command needs the server, and this binary contains only the client")
-        .fix("run it with the complete binary on the Linux machine")
+    Failure::invalid_input("this command needs the server, and this binary contains only the client")
+        .with_fix("run it with the complete binary on the Linux machine")
 }

@@ -8,13 +8,13 @@ pub mod exit;
 pub mod files;
 pub mod host;
 pub mod log;
-pub mod moment;
 pub mod options;
 pub mod output;
 pub mod session;
 pub mod shell;
 pub mod signals;
 mod stale;
+pub mod time;
 
 use std::process::ExitCode;
 
@@ -46,18 +46,18 @@ pub fn main(host: &dyn Host) -> ExitCode {
     cli.global.locate_server = host.server_locator();
     let output = Output::new(&cli.global);
 
-    let result = if cli.global.json && !cli.command.prints_data() {
-        Err(Failure::input("this command has no JSON output").fix("run it without --json"))
+    let result = if cli.global.json && !cli.command.supports_json() {
+        Err(Failure::invalid_input("this command has no JSON output").with_fix("run it without --json"))
     } else {
         run(cli, host, &output)
     };
 
     output.warn_if_stale();
-    let result = if output.staleness().is_some() { policy.conclude(result) } else { result };
+    let result = if output.staleness().is_some() { policy.apply_to_result(result) } else { result };
     match result {
         Ok(code) => code,
         Err(failure) => {
-            output.fail(&failure);
+            output.print_failure(&failure);
             failure.exit.into()
         }
     }
@@ -66,12 +66,12 @@ pub fn main(host: &dyn Host) -> ExitCode {
 /// Reports a usage error, with a specific hint if there is one and with clap's message otherwise.
 fn report_usage_error(error: &clap::Error, tree: &clap::Command) -> ExitCode {
     let arguments: Vec<String> = std::env::args_os().map(|word| word.to_string_lossy().into_owned()).collect();
-    let Some(failure) = hints::explain(error, &arguments, tree) else { error.exit() };
+    let Some(failure) = hints::explain_usage_error(error, &arguments, tree) else { error.exit() };
     let before_command = arguments.iter().take_while(|word| *word != "--");
     let global =
         GlobalOptions { json: before_command.into_iter().any(|word| word == "--json"), ..GlobalOptions::default() };
 
-    Output::new(&global).fail(&failure);
+    Output::new(&global).print_failure(&failure);
     failure.exit.into()
 }
 

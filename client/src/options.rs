@@ -7,12 +7,12 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use clap::{ArgAction, Args, ValueEnum};
-use orca_model::id::{Label, ReplicaId, ServiceName};
+use orca_model::id::{Label, LabelError, ReplicaId, ServiceName};
 use orca_model::state::{NodeRole, Role};
 use orca_wire::message::client::Staleness;
 
 use crate::context::ClusterTarget;
-use crate::moment;
+use crate::time;
 
 // No doc comment: clap would use it as the description of the top-level command.
 #[derive(Debug, Clone, Default, Args)]
@@ -34,7 +34,7 @@ pub struct GlobalOptions {
     #[arg(short, long, global = true)]
     pub yes: bool,
     /// Maximum time to wait, such as 30s or 10m
-    #[arg(long, global = true, value_name = "SPAN", value_parser = moment::parse_span)]
+    #[arg(long, global = true, value_name = "SPAN", value_parser = time::parse_duration)]
     pub timeout: Option<Duration>,
     /// Present if the command may read stale data. It is not a command-line option.
     #[arg(skip)]
@@ -103,32 +103,44 @@ pub enum ServiceArg {
     },
 }
 
-impl FromStr for ServiceArg {
-    type Err = String;
-    fn from_str(text: &str) -> Result<ServiceArg, String> {
-        let label = |part: &str| Label::new(part).map_err(|error| error.to_string());
-        let replica = |part: &str| {
-            let digits = part.strip_prefix('r')?;
-            digits.parse().ok().filter(|_| !digits.starts_with('+')).map(ReplicaId)
-        };
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ServiceArgError {
+    #[error(transparent)]
+    Label(#[from] LabelError),
+    #[error("`{0}` is not a replica ID; expected an ID such as r12")]
+    InvalidReplica(String),
+    #[error("expected `service`, `project/service` or `project/service/r12`")]
+    TooManySegments,
+}
 
+impl FromStr for ServiceArg {
+    type Err = ServiceArgError;
+
+    fn from_str(text: &str) -> Result<ServiceArg, ServiceArgError> {
         let parts: Vec<&str> = text.split('/').collect();
         match parts.as_slice() {
-            [service] => Ok(ServiceArg::Bare(label(service)?)),
-            [project, ""] => Ok(ServiceArg::Project(label(project)?)),
-            [first, second] => match replica(second) {
-                Some(replica) => Ok(ServiceArg::Replica { project: None, service: label(first)?, replica }),
-                None => Ok(ServiceArg::Full(ServiceName::new(label(first)?, label(second)?))),
+            [service] => Ok(ServiceArg::Bare(Label::new(service)?)),
+            [project, ""] => Ok(ServiceArg::Project(Label::new(project)?)),
+            [first, second] => match parse_replica_id(second) {
+                Some(replica) => Ok(ServiceArg::Replica { project: None, service: Label::new(first)?, replica }),
+                None => Ok(ServiceArg::Full(ServiceName::new(Label::new(first)?, Label::new(second)?))),
             },
-            [project, service, last] => match replica(last) {
-                Some(replica) => {
-                    Ok(ServiceArg::Replica { project: Some(label(project)?), service: label(service)?, replica })
-                }
-                None => Err(format!("`{last}` is not a replica ID; expected an ID such as r12")),
+            [project, service, last] => match parse_replica_id(last) {
+                Some(replica) => Ok(ServiceArg::Replica {
+                    project: Some(Label::new(project)?),
+                    service: Label::new(service)?,
+                    replica,
+                }),
+                None => Err(ServiceArgError::InvalidReplica((*last).to_owned())),
             },
-            _ => Err("expected `service`, `project/service` or `project/service/r12`".to_owned()),
+            _ => Err(ServiceArgError::TooManySegments),
         }
     }
+}
+
+fn parse_replica_id(part: &str) -> Option<ReplicaId> {
+    let digits = part.strip_prefix('r')?;
+    digits.parse().ok().filter(|_| !digits.starts_with('+')).map(ReplicaId)
 }
 
 impl fmt::Display for ServiceArg {
@@ -160,9 +172,8 @@ mod tests {
 
     #[test]
     fn services_are_named_alone_with_their_project_or_with_a_replica() {
-        let named = |text: &str| text.parse::<ServiceArg>().map(|arg| arg.to_string());
         for text in ["api", "shop/api", "api/r12", "shop/api/r12", "shop/"] {
-            assert_eq!(named(text).as_deref(), Ok(text));
+            assert_eq!(text.parse::<ServiceArg>().unwrap().to_string(), text);
         }
         assert!(matches!("api/r12".parse(), Ok(ServiceArg::Replica { project: None, .. })));
         assert!(matches!("shop/rest".parse(), Ok(ServiceArg::Full(_))));

@@ -3,8 +3,8 @@
 //! data.
 
 pub mod backup;
-pub mod board;
 pub mod history;
+pub mod live_block;
 pub mod progress;
 #[cfg(test)]
 pub mod sample;
@@ -27,9 +27,9 @@ use crate::exit::{Exit, Failure};
 use crate::options::{GlobalOptions, StaleMarker};
 
 /// Incremented when a field is removed or changes its meaning. New fields may be added at any time.
-pub const SCHEMA: u32 = 1;
+pub const SCHEMA_VERSION: u32 = 1;
 /// The width of output that is not a terminal.
-const WIDTH: usize = 100;
+const DEFAULT_WIDTH: usize = 100;
 /// The width of piped status output, unless $COLUMNS overrides it.
 const WIDTH_PIPED: usize = 80;
 
@@ -47,14 +47,14 @@ pub struct Output {
     pub json: bool,
     pub quiet: bool,
     pub verbose: u8,
-    pub yes: bool,
+    pub assume_yes: bool,
     /// Whether a terminal is available for prompts.
     pub is_interactive: bool,
     /// Whether standard error can be redrawn.
-    pub live: bool,
-    pub out_is_terminal: bool,
-    out_colour: bool,
-    err_colour: bool,
+    pub can_redraw: bool,
+    pub stdout_is_terminal: bool,
+    stdout_colour: bool,
+    stderr_colour: bool,
     stale: Option<StaleMarker>,
     stale_warning: Arc<Once>,
 }
@@ -73,7 +73,8 @@ struct Envelope<'a, T: Serialize> {
 
 /// One line of JSON.
 fn json_line<T: Serialize>(kind: &str, stale_source: Option<&Staleness>, value: &T) -> String {
-    let envelope = Envelope { schema: SCHEMA, r#type: kind, stale: stale_source.is_some(), stale_source, value };
+    let envelope =
+        Envelope { schema: SCHEMA_VERSION, r#type: kind, stale: stale_source.is_some(), stale_source, value };
     serde_json::to_string(&envelope).expect("what is printed has text as keys") + "\n"
 }
 
@@ -99,12 +100,12 @@ impl Output {
             json: global.json,
             quiet: global.quiet,
             verbose: global.verbose,
-            yes: global.yes,
+            assume_yes: global.yes,
             is_interactive: io::stdin().is_terminal() && stderr_is_terminal,
-            live: stderr_is_terminal && !is_dumb && !global.quiet && !global.json,
-            out_is_terminal: stdout_is_terminal,
-            out_colour: stdout_is_terminal && allows_colour && !is_dumb,
-            err_colour: stderr_is_terminal && allows_colour && !is_dumb,
+            can_redraw: stderr_is_terminal && !is_dumb && !global.quiet && !global.json,
+            stdout_is_terminal,
+            stdout_colour: stdout_is_terminal && allows_colour && !is_dumb,
+            stderr_colour: stderr_is_terminal && allows_colour && !is_dumb,
             stale: global.stale.clone(),
             stale_warning: Arc::new(Once::new()),
         }
@@ -124,15 +125,14 @@ impl Output {
 
     /// The rendering context for standard output.
     pub fn screen(&self, now: Timestamp) -> Screen {
-        let piped = || std::env::var("COLUMNS").ok().and_then(|columns| columns.parse().ok()).unwrap_or(WIDTH_PIPED);
-        let width = if self.out_is_terminal { columns(io::stdout()) } else { piped() };
-        Screen { width, colour: self.out_colour, now, zone: TimeZone::system() }
+        let width = if self.stdout_is_terminal { terminal_width(io::stdout()) } else { piped_width() };
+        Screen { width, colour: self.stdout_colour, now, zone: TimeZone::system() }
     }
 
     /// The rendering context for standard error.
-    pub fn side_screen(&self, now: Timestamp) -> Screen {
-        let width = if self.live { columns(io::stderr()) } else { WIDTH };
-        Screen { width, colour: self.err_colour, now, zone: TimeZone::system() }
+    pub fn stderr_screen(&self, now: Timestamp) -> Screen {
+        let width = if self.can_redraw { terminal_width(io::stderr()) } else { DEFAULT_WIDTH };
+        Screen { width, colour: self.stderr_colour, now, zone: TimeZone::system() }
     }
 
     /// Prints human-readable results.
@@ -144,36 +144,36 @@ impl Output {
         exit_if_unwritable(&written);
     }
 
-    pub fn lines(&self, lines: &[Text]) {
-        let text: String = lines.iter().map(|line| line.render(self.out_colour) + "\n").collect();
+    pub fn print_lines(&self, lines: &[Text]) {
+        let text: String = lines.iter().map(|line| line.render(self.stdout_colour) + "\n").collect();
         self.print(&text);
     }
 
     /// Prints one machine-readable result on one line.
-    pub fn object<T: Serialize>(&self, kind: &str, value: &T) {
+    pub fn print_json<T: Serialize>(&self, kind: &str, value: &T) {
         self.print(&json_line(kind, self.staleness(), value));
     }
 
-    /// Progress and remarks: nothing is lost if they are not read.
-    pub fn notice(&self, line: &Text) {
+    /// Prints progress and other messages that the user may safely ignore.
+    pub fn print_notice(&self, line: &Text) {
         if !self.quiet && !self.json {
-            self.print_to_stderr(&(line.render(self.err_colour) + "\n"));
+            self.print_to_stderr(&(line.render(self.stderr_colour) + "\n"));
         }
     }
 
     /// Prints a warning, even with `-q`.
     pub fn warn(&self, message: &str) {
-        let line = Text::of(TextStyle::Yellow, "warning:").and(TextStyle::Plain, format!(" {message}"));
-        self.print_to_stderr(&(line.render(self.err_colour) + "\n"));
+        let line = Text::styled(TextStyle::Yellow, "warning:").append(TextStyle::Plain, format!(" {message}"));
+        self.print_to_stderr(&(line.render(self.stderr_colour) + "\n"));
     }
 
-    pub fn fail(&self, failure: &Failure) {
+    pub fn print_failure(&self, failure: &Failure) {
         if self.json {
-            self.print_to_stderr(&json_line("error", self.staleness(), &Failed { error: failure }));
+            self.print_to_stderr(&json_line("error", self.staleness(), &FailureOutput { error: failure }));
             return;
         }
         self.print_to_stderr(&failure.report);
-        let text: String = failed(failure).iter().map(|line| line.render(self.err_colour) + "\n").collect();
+        let text: String = render_failure(failure).iter().map(|line| line.render(self.stderr_colour) + "\n").collect();
         self.print_to_stderr(&text);
     }
 
@@ -186,13 +186,13 @@ impl Output {
 
     /// Prompts for confirmation unless `-y` is set. Without a terminal, fails and names the flag.
     pub fn confirm(&self, question: &str) -> Result<(), Failure> {
-        if self.yes {
+        if self.assume_yes {
             return Ok(());
         }
         if !self.is_interactive {
-            return Err(Failure::input(format!("confirmation is required: {question}"))
-                .why("cannot prompt without a terminal")
-                .fix("pass -y to confirm"));
+            return Err(Failure::invalid_input(format!("confirmation is required: {question}"))
+                .with_cause("cannot prompt without a terminal")
+                .with_fix("pass -y to confirm"));
         }
 
         self.print_to_stderr(&format!("{question} [y/N] "));
@@ -205,8 +205,13 @@ impl Output {
     }
 }
 
+/// The width of output that does not go to a terminal.
+fn piped_width() -> usize {
+    std::env::var("COLUMNS").ok().and_then(|columns| columns.parse().ok()).unwrap_or(WIDTH_PIPED)
+}
+
 #[derive(Serialize)]
-struct Failed<'a> {
+struct FailureOutput<'a> {
     error: &'a Failure,
 }
 
@@ -218,15 +223,15 @@ fn exit_if_unwritable(written: &io::Result<()>) {
     }
 }
 
-fn columns(terminal: impl rustix::fd::AsFd) -> usize {
+fn terminal_width(terminal: impl rustix::fd::AsFd) -> usize {
     match rustix::termios::tcgetwinsize(terminal) {
         Ok(size) if size.ws_col > 0 => usize::from(size.ws_col),
-        _ => WIDTH,
+        _ => DEFAULT_WIDTH,
     }
 }
 
 /// Renders an error and any related failures. The exit status comes last.
-pub fn failed(failure: &Failure) -> Vec<Text> {
+pub fn render_failure(failure: &Failure) -> Vec<Text> {
     let all = std::iter::once(failure).chain(&failure.others);
     let last = failure.others.len();
     all.enumerate()
@@ -236,28 +241,31 @@ pub fn failed(failure: &Failure) -> Vec<Text> {
 
 /// Renders the message, causes, evidence and next step.
 fn failure_lines(failure: &Failure, exit: Option<Exit>) -> Vec<Text> {
-    let mut lines = vec![Text::of(TextStyle::Red, "error:").and(TextStyle::Plain, format!(" {}", failure.message))];
-    let mut push_labelled = |label: &'static str, texts: &[String]| {
-        for (index, text) in texts.iter().enumerate() {
-            let label = if index == 0 { label } else { "" };
-            lines.push(Text::of(TextStyle::Cyan, format!("  {label:<5} ")).and(TextStyle::Plain, text));
-        }
-    };
+    let mut lines =
+        vec![Text::styled(TextStyle::Red, "error:").append(TextStyle::Plain, format!(" {}", failure.message))];
 
-    push_labelled("why", &failure.why);
-    push_labelled("seen", &failure.seen);
-    push_labelled("logs", &failure.logs);
-    push_labelled("fix", &failure.fix);
-    if let Some(more) = &failure.more {
+    push_labelled(&mut lines, "why", &failure.causes);
+    push_labelled(&mut lines, "seen", &failure.observations);
+    push_labelled(&mut lines, "logs", &failure.logs);
+    push_labelled(&mut lines, "fix", &failure.fixes);
+    if let Some(more) = &failure.see_also {
         let code = exit.map(|exit| format!("     exit code {}", exit.code())).unwrap_or_default();
-        push_labelled("more", &[format!("{more}{code}")]);
+        push_labelled(&mut lines, "more", &[format!("{more}{code}")]);
     }
 
     lines
 }
 
+/// Only the first line shows the label.
+fn push_labelled(lines: &mut Vec<Text>, label: &str, texts: &[String]) {
+    for (index, text) in texts.iter().enumerate() {
+        let label = if index == 0 { label } else { "" };
+        lines.push(Text::styled(TextStyle::Cyan, format!("  {label:<5} ")).append(TextStyle::Plain, text));
+    }
+}
+
 /// `12.4 MB`, in the units that registries use.
-pub fn megabytes(bytes: u64) -> String {
+pub fn format_bytes(bytes: u64) -> String {
     match bytes {
         0..=999_999 => format!("{:.0} kB", bytes as f64 / 1e3),
         1_000_000..=999_999_999 => format!("{:.1} MB", bytes as f64 / 1e6),
@@ -266,7 +274,7 @@ pub fn megabytes(bytes: u64) -> String {
 }
 
 impl Screen {
-    pub fn ago(&self, at: Timestamp) -> String {
+    pub fn age_of(&self, at: Timestamp) -> String {
         age(self.now.since(at))
     }
 }
@@ -284,16 +292,16 @@ mod tests {
             Exit::RolledBack,
             "api did not become ready on n1; no traffic was moved, version 1.4.2 still serves all of it",
         )
-        .why("the process listens on 127.0.0.1:8080, but the proxy connects to the container's address")
-        .evidence(&[
-            Evidence::Seen("GET /healthz -> connection refused, 14 tries in 10.0 s".to_owned()),
-            Evidence::Printed("listening on http://127.0.0.1:8080".to_owned()),
+        .with_cause("the process listens on 127.0.0.1:8080, but the proxy connects to the container's address")
+        .with_evidence(&[
+            Evidence::Observation("GET /healthz -> connection refused, 14 tries in 10.0 s".to_owned()),
+            Evidence::LogLine("listening on http://127.0.0.1:8080".to_owned()),
             // Verbatim application output.
-            Evidence::Printed("log: ready".to_owned()),
+            Evidence::LogLine("log: ready".to_owned()),
         ])
-        .fix("bind to 0.0.0.0:8080, or set `port` if the app uses another one")
-        .more("orca logs api/r7");
-        let text: Vec<String> = failed(&failure).iter().map(|line| line.render(false)).collect();
+        .with_fix("bind to 0.0.0.0:8080, or set `port` if the app uses another one")
+        .with_see_also("orca logs api/r7");
+        let text: Vec<String> = render_failure(&failure).iter().map(|line| line.render(false)).collect();
         expect_test::expect![[r#"
             error: api did not become ready on n1; no traffic was moved, version 1.4.2 still serves all of it
               why   the process listens on 127.0.0.1:8080, but the proxy connects to the container's address
@@ -323,6 +331,6 @@ mod tests {
 
     #[test]
     fn sizes_are_formatted_in_decimal_units() {
-        assert_eq!([megabytes(12_400_000), megabytes(900_000)], ["12.4 MB", "900 kB"]);
+        assert_eq!([format_bytes(12_400_000), format_bytes(900_000)], ["12.4 MB", "900 kB"]);
     }
 }

@@ -7,7 +7,7 @@ use std::fmt;
 use std::io::ErrorKind;
 use std::marker::PhantomData;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use orca_model::id::{Label, ReplicaId, ServiceName};
@@ -15,9 +15,12 @@ use orca_model::status::Status;
 use orca_model::version::{ClusterVersion, Requirement};
 use orca_wire::client::ClientError;
 use orca_wire::endpoint::{DialError, UntrustedPeer};
+use orca_wire::message::call::{self, Call};
 use orca_wire::message::client::{Reason, Refused, Request, Response};
+use orca_wire::message::output::FromResponse;
 use orca_wire::stream::{Item, Receiver, StreamError};
 use orca_wire::{Client, Endpoint, Plane, Stream};
+use parking_lot::Mutex;
 use serde::Deserialize;
 use serde::de::value::MapAccessDeserializer;
 use serde::de::{self, DeserializeOwned, DeserializeSeed, IntoDeserializer as _, MapAccess, Visitor};
@@ -25,7 +28,7 @@ use tokio::net::UdpSocket;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
-use self::quorum::{Outcome, Probe};
+use self::quorum::{Outcome, ProbeResult};
 use crate::context::{ClientEnvironment, ClusterTarget, Origin};
 use crate::exit::{Exit, Failure};
 use crate::options::{ServiceArg, StaleMarker};
@@ -121,8 +124,8 @@ impl Session {
                 Ok(found) => resolved.extend(found),
                 Err(error) if addresses.len() == 1 => {
                     return Err(Failure::new(Exit::Unreachable, format!("cannot resolve {address}"))
-                        .why(error.to_string())
-                        .fix(
+                        .with_cause(error.to_string())
+                        .with_fix(
                             "addresses have the form HOST:PORT; correct it with `orca context add`, or set ORCA_ADDRESS",
                         ));
                 }
@@ -143,8 +146,8 @@ impl Session {
     }
 
     /// Requests the list of servers in the background, so that this command can reconnect to any of them and the next
-    /// one finds the cluster when today's servers are gone.
-    pub fn learn_servers(&self, environment: ClientEnvironment) {
+    /// one finds the cluster after the current servers have been replaced.
+    pub fn refresh_server_list(&self, environment: ClientEnvironment) {
         let client = Arc::clone(&self.client);
         let origin = self.origin.clone();
         let known_servers = Arc::clone(&self.servers);
@@ -154,7 +157,7 @@ impl Session {
             let Ok(Response::Whoami { servers, .. }) = response else { return };
             if let Origin::Context(name) = origin
                 && !servers.is_empty()
-                && let Err(failure) = environment.file().and_then(|file| file.learn(&name, servers.clone()))
+                && let Err(failure) = environment.file().and_then(|file| file.save_servers(&name, servers.clone()))
             {
                 tracing::debug!(%failure, "cannot save the cluster's server list");
             }
@@ -166,21 +169,14 @@ impl Session {
             known_servers.get_or_init(|| resolved);
         };
 
-        self.discovery.lock().unwrap_or_else(PoisonError::into_inner).spawn(learn);
+        self.discovery.lock().spawn(learn);
     }
 
     /// For a command that only prints data: switches to a server with a quorum, or to stale reads if there is none.
     pub async fn allow_stale(&mut self, marker: StaleMarker) -> Result<(), Failure> {
-        let others = || -> Vec<Arc<Client>> {
-            let mut addresses = self.addresses.clone();
-            addresses.extend(self.servers.get().into_iter().flatten());
-            addresses.sort_unstable();
-            addresses.dedup();
-            let client = |address| Arc::new(Client::new(self.endpoint.clone(), Plane::Client, vec![address]));
-            addresses.into_iter().map(client).collect()
-        };
-
-        let outcome = quorum::search(Arc::clone(&self.client), others, probe, self.deadline).await;
+        let outcome =
+            quorum::search_for_quorum(Arc::clone(&self.client), || self.client_for_each_server(), probe, self.deadline)
+                .await;
         match outcome {
             Outcome::Quorum(client) => self.client = client,
             Outcome::NoQuorum(client) => {
@@ -189,9 +185,21 @@ impl Session {
             }
             // The command's own request reports the cause.
             Outcome::Failed => {}
-            Outcome::TimedOut => return Err(self.broken(&StreamError::Deadline(self.deadline))),
+            Outcome::TimedOut => return Err(self.stream_failure(&StreamError::Deadline(self.deadline))),
         }
         Ok(())
+    }
+
+    fn client_for_each_server(&self) -> Vec<Arc<Client>> {
+        let mut addresses = self.addresses.clone();
+        addresses.extend(self.servers.get().into_iter().flatten());
+        addresses.sort_unstable();
+        addresses.dedup();
+
+        addresses
+            .into_iter()
+            .map(|address| Arc::new(Client::new(self.endpoint.clone(), Plane::Client, vec![address])))
+            .collect()
     }
 
     /// The marker to set if this request is sent as a stale read.
@@ -203,13 +211,9 @@ impl Session {
     async fn stale_stream(&self, request: &Request, marker: &StaleMarker) -> Result<Stream, Failure> {
         let request = Request::Stale(Box::new(request.clone()));
         let mut stream = self.client.open(&request, CONNECT_TIMEOUT).await.map_err(|error| self.failure(error))?;
-        match self.read_response(&mut stream).await? {
-            Response::Stale(staleness) => {
-                marker.get_or_init(|| staleness);
-                Ok(stream)
-            }
-            other => Err(unexpected(&other)),
-        }
+        let staleness = decode(self.read_response(&mut stream).await?)?;
+        marker.get_or_init(|| staleness);
+        Ok(stream)
     }
 
     /// The server addresses that were tried.
@@ -234,20 +238,31 @@ impl Session {
         sleep(LOCAL_RESPONSE_TIME).await;
         let mut is_absent = !self.addresses.is_empty();
         for address in &self.addresses {
-            is_absent &= address.ip().is_loopback() && is_free(*address).await;
+            is_absent &= address.ip().is_loopback() && is_port_unbound(*address).await;
         }
         if !is_absent {
             std::future::pending::<()>().await;
         }
     }
 
+    /// Sends a request, and returns the output that its type declares.
+    pub async fn call<C: Call>(&self, call: C) -> Result<C::Output, Failure> {
+        decode(self.request(&call.into()).await?)
+    }
+
+    /// Like [`call`](Session::call), for a response that may take longer than the session's timeout.
+    pub async fn call_slow<C: Call>(&self, call: C) -> Result<C::Output, Failure> {
+        decode(self.request_slow(&call.into()).await?)
+    }
+
+    /// Sends a request whose type is chosen at run time. A refusal is returned as a failure.
     pub async fn request(&self, request: &Request) -> Result<Response, Failure> {
         if let Some(marker) = self.stale_marker(request) {
             let mut stream = Box::pin(self.stale_stream(request, marker)).await?;
             return self.read_response(&mut stream).await;
         }
 
-        quorum::outlast_leader_change(self.deadline, || self.request_from_each_server(request)).await
+        quorum::retry_during_leader_change(self.deadline, || self.request_from_each_server(request)).await
     }
 
     async fn request_from_each_server(&self, request: &Request) -> Result<Response, Failure> {
@@ -287,12 +302,12 @@ impl Session {
         }
 
         let address = SocketAddr::new(server.remote_address().ip().to_canonical(), server.remote_address().port());
-        let name = match self.client.request(&Request::Nodes, self.deadline).await {
+        let node = match self.client.request(&Request::Nodes, self.deadline).await {
             Ok(Response::Nodes { nodes }) => nodes.into_iter().find(|node| node.address == address.to_string()),
             // The address alone identifies the server too.
             Ok(_) | Err(_) => None,
         };
-        let server = name.map_or_else(|| format!("the server at {address}"), |node| node.name);
+        let server = node.map_or_else(|| format!("the server at {address}"), |node| node.name);
 
         let message = format!("{subject} needs cluster version {version}, but an older orca runs on {server}");
         let hint = Some("upgrade orca on every node; `orca nodes` shows their versions".to_owned());
@@ -300,7 +315,7 @@ impl Session {
     }
 
     /// Abandons an unresponsive server, so that the next request goes to one that responds.
-    pub fn leave_server(&self) {
+    pub fn abandon_server(&self) {
         self.client.skip_current_server();
     }
 
@@ -314,16 +329,16 @@ impl Session {
         let mut stream = self.follow(request).await?;
         match timeout(SLOW_RESPONSE_TIMEOUT, stream.next::<Response>()).await {
             Ok(Ok(Some(response))) => Ok(response),
-            Ok(Ok(None)) => Err(self.broken(&StreamError::Ended)),
+            Ok(Ok(None)) => Err(self.stream_failure(&StreamError::Ended)),
             Ok(Err(error)) => Err(error.into_failure(self)),
-            Err(_) => Err(self.broken(&StreamError::Deadline(SLOW_RESPONSE_TIMEOUT))),
+            Err(_) => Err(self.stream_failure(&StreamError::Deadline(SLOW_RESPONSE_TIMEOUT))),
         }
     }
 
     /// Sends a request whose response is a stream.
     pub async fn follow(&self, request: &Request) -> Result<ResponseStream, Failure> {
         let mut stream = self.stream(request).await?;
-        stream.finish().await.map_err(|error| self.broken(&error))?;
+        stream.finish().await.map_err(|error| self.stream_failure(&error))?;
         Ok(ResponseStream::new(stream.receiver))
     }
 
@@ -337,18 +352,15 @@ impl Session {
 
     /// Reads the response after the data has been sent on a stream.
     pub async fn read_response(&self, stream: &mut Stream) -> Result<Response, Failure> {
-        match stream.next_within(self.deadline).await {
+        match stream.next_with_timeout(self.deadline).await {
             Ok(Response::Refused(refused)) => Err(refused.into()),
             Ok(response) => Ok(response),
-            Err(error) => Err(self.broken(&error)),
+            Err(error) => Err(self.stream_failure(&error)),
         }
     }
 
     pub async fn status(&self, service: Option<ServiceName>) -> Result<Status, Failure> {
-        match self.request(&Request::Status { service }).await? {
-            Response::Status(status) => Ok(*status),
-            other => Err(unexpected(&other)),
-        }
+        self.call(call::Status { service }).await
     }
 
     /// Resolves the argument to a service, and to a replica if it names one.
@@ -361,7 +373,7 @@ impl Session {
         }
 
         let status = self.status(None).await?;
-        pick(arg, status.services.iter().map(|service| &service.name), "`orca status` lists all services")
+        select_service(arg, status.services.iter().map(|service| &service.name), "`orca status` lists all services")
     }
 
     /// Resolves a name that may refer to a service or a project.
@@ -383,7 +395,7 @@ impl Session {
             ClientError::NoAddress => self.unreachable("the context has no address"),
             ClientError::Deadline(_) => self.unreachable("the connection timed out"),
             ClientError::Dial(error) => self.dial_failure(&error),
-            ClientError::Request(error) => self.broken(&error),
+            ClientError::Request(error) => self.stream_failure(&error),
         }
     }
 
@@ -395,26 +407,26 @@ impl Session {
                 Exit::Unreachable,
                 format!("the control plane at {} is unavailable", self.destination()),
             )
-            .why(reason.clone())
-            .fix(
+            .with_cause(reason.clone())
+            .with_fix(
                 "running services are not affected; try again later: it restarts automatically once the cause is fixed",
             ),
             DialError::Busy { .. } => self.unreachable("it has too many connections; try again in a moment"),
             DialError::Untrusted {
-                untrusted_peer: untimely @ (UntrustedPeer::TooEarly { .. } | UntrustedPeer::TooLate { .. }),
+                untrusted_peer: validity_error @ (UntrustedPeer::TooEarly { .. } | UntrustedPeer::TooLate { .. }),
                 ..
             } => Failure::new(
                 Exit::Unreachable,
                 format!("the certificate of {} is not valid according to this machine's clock", self.destination()),
             )
-            .why(untimely.to_string())
-            .fix("check the clock of this machine with `date`; `timedatectl set-ntp true` keeps it synchronized"),
+            .with_cause(validity_error.to_string())
+            .with_fix("check the clock of this machine with `date`; `timedatectl set-ntp true` keeps it synchronized"),
             DialError::Untrusted { untrusted_peer, .. } => {
                 let mut failure =
                     Failure::new(Exit::Unreachable, format!("the server at {} cannot be trusted", self.destination()))
-                        .why(untrusted_peer.to_string());
+                        .with_cause(untrusted_peer.to_string());
                 failure.untrusted_peer = true;
-                failure.fix(match &self.origin {
+                failure.with_fix(match &self.origin {
                     Origin::Context(name) => {
                         format!(
                             "check the address of context `{name}`, or add it again: orca context add {name} --replace"
@@ -430,11 +442,12 @@ impl Session {
             }
             DialError::Refused { reason, .. } => {
                 Failure::new(Exit::Unauthorised, format!("the cluster of {} denied access", self.origin))
-                    .why(reason.clone())
-                    .fix("ask an administrator for a token: orca token create NAME --role ROLE")
+                    .with_cause(reason.clone())
+                    .with_fix("ask an administrator for a token: orca token create NAME --role ROLE")
             }
             DialError::Incompatible { source, .. } => {
-                Failure::new(Exit::General, "this orca binary is incompatible with the server").why(source.to_string())
+                Failure::new(Exit::General, "this orca binary is incompatible with the server")
+                    .with_cause(source.to_string())
             }
             DialError::Token(_) | DialError::Local { .. } => Failure::from_error(Exit::General, error),
         }
@@ -448,9 +461,9 @@ impl Session {
             "check that a server is running there, and that UDP and TCP to that port are open"
         };
         Failure::new(Exit::Unreachable, format!("no server can be reached at {}", self.destination()))
-            .why(reason.to_string())
-            .fix(fix)
-            .more("orca doctor")
+            .with_cause(reason.to_string())
+            .with_fix(fix)
+            .with_see_also("orca doctor")
     }
 
     fn destination(&self) -> String {
@@ -458,17 +471,18 @@ impl Session {
         format!("{} ({})", addresses.join(", "), self.origin)
     }
 
-    pub fn broken(&self, error: &StreamError) -> Failure {
+    /// The failure for a stream that did not deliver the response.
+    pub fn stream_failure(&self, error: &StreamError) -> Failure {
         match error {
             StreamError::Deadline(deadline) => Failure::new(
                 Exit::TimedOut,
                 format!("no response within {} s; the request may still be carried out", deadline.as_secs()),
             )
-            .fix("check with `orca status` before trying again, or use a longer --timeout"),
+            .with_fix("check with `orca status` before trying again, or use a longer --timeout"),
             StreamError::Lost(_) => Failure::from_error(Exit::Unreachable, error)
-                .fix("check with `orca status`, then try again: the request may have been carried out"),
+                .with_fix("check with `orca status`, then try again: the request may have been carried out"),
             StreamError::Refused(reason) => {
-                Failure::new(Exit::Unreachable, "the server closed the connection").why(reason.clone())
+                Failure::new(Exit::Unreachable, "the server closed the connection").with_cause(reason.clone())
             }
             StreamError::Stalled(_)
             | StreamError::Cancelled
@@ -484,13 +498,13 @@ impl Session {
 }
 
 /// Sends a small request that every release forwards to the leader and that every token may send.
-async fn probe(client: Arc<Client>) -> Probe {
-    let Ok(server) = client.connection(CONNECT_TIMEOUT).await else { return Probe::Failed };
+async fn probe(client: Arc<Client>) -> ProbeResult {
+    let Ok(server) = client.connection(CONNECT_TIMEOUT).await else { return ProbeResult::Failed };
     let serves_stale = server.negotiated().cluster_version() >= ClusterVersion::V2;
     match client.request(&Request::UpdateSource, RESPONSE_TIMEOUT).await {
-        Ok(Response::UpdateSource { .. }) => Probe::Quorum,
-        Ok(Response::Refused(refused)) if refused.reason == Reason::NoQuorum && serves_stale => Probe::NoQuorum,
-        Ok(_) | Err(_) => Probe::Failed,
+        Ok(Response::UpdateSource { .. }) => ProbeResult::Quorum,
+        Ok(Response::Refused(refused)) if refused.reason == Reason::NoQuorum && serves_stale => ProbeResult::NoQuorum,
+        Ok(_) | Err(_) => ProbeResult::Failed,
     }
 }
 
@@ -540,7 +554,7 @@ impl ResponseStreamError {
     pub fn into_failure(self, session: &Session) -> Failure {
         match self {
             ResponseStreamError::Refused(failure) => failure,
-            ResponseStreamError::Lost(error) => session.broken(&error),
+            ResponseStreamError::Lost(error) => session.stream_failure(&error),
         }
     }
 
@@ -583,36 +597,41 @@ fn resolve_target<'a>(
 ) -> Result<CommandTarget, Failure> {
     const LIST_HINT: &str = "`orca status` lists all services";
     let known: Vec<&ServiceName> = known.collect();
-    let of_project = |project: &Label| -> Option<CommandTarget> {
-        let names: Vec<ServiceName> =
-            known.iter().filter(|name| name.project == *project).map(|name| (*name).clone()).collect();
-        (!names.is_empty()).then(|| CommandTarget::Project(project.clone(), names))
-    };
 
     match arg {
-        ServiceArg::Project(project) => of_project(project).ok_or_else(|| {
+        ServiceArg::Project(project) => project_target(&known, project).ok_or_else(|| {
             let failure = Failure::new(Exit::NotFound, format!("no project `{project}` has services"));
             let projects = known.iter().map(|name| name.project.as_str());
             let hint = orca_config::toml::suggestion(project.as_str(), projects);
-            failure.fix(hint.unwrap_or_else(|| LIST_HINT.to_owned()))
+            failure.with_fix(hint.unwrap_or_else(|| LIST_HINT.to_owned()))
         }),
-        ServiceArg::Bare(word) if known.iter().all(|name| name.service != *word) => match of_project(word) {
-            Some(project) => Ok(project),
-            None => {
-                let words = known.iter().flat_map(|name| [name.service.as_str(), name.project.as_str()]);
-                let hint = orca_config::toml::suggestion(word.as_str(), words);
-                Err(Failure::new(Exit::NotFound, format!("there is no service or project `{word}`"))
-                    .fix(hint.unwrap_or_else(|| LIST_HINT.to_owned())))
+        ServiceArg::Bare(word) if known.iter().all(|name| name.service != *word) => {
+            match project_target(&known, word) {
+                Some(project) => Ok(project),
+                None => {
+                    let words = known.iter().flat_map(|name| [name.service.as_str(), name.project.as_str()]);
+                    let hint = orca_config::toml::suggestion(word.as_str(), words);
+                    Err(Failure::new(Exit::NotFound, format!("there is no service or project `{word}`"))
+                        .with_fix(hint.unwrap_or_else(|| LIST_HINT.to_owned())))
+                }
             }
-        },
+        }
         ServiceArg::Bare(_) | ServiceArg::Full(_) | ServiceArg::Replica { .. } => {
-            pick(arg, known.iter().copied(), LIST_HINT).map(|(name, replica)| CommandTarget::Service(name, replica))
+            select_service(arg, known.iter().copied(), LIST_HINT)
+                .map(|(name, replica)| CommandTarget::Service(name, replica))
         }
     }
 }
 
+/// `None` if the project has no services.
+fn project_target(known: &[&ServiceName], project: &Label) -> Option<CommandTarget> {
+    let names: Vec<ServiceName> =
+        known.iter().filter(|name| name.project == *project).map(|name| (*name).clone()).collect();
+    (!names.is_empty()).then(|| CommandTarget::Project(project.clone(), names))
+}
+
 /// Selects the one service that a name refers to. `fallback_hint` is shown if there is none.
-pub fn pick<'a>(
+pub fn select_service<'a>(
     arg: &ServiceArg,
     known: impl Iterator<Item = &'a ServiceName>,
     fallback_hint: &str,
@@ -621,12 +640,12 @@ pub fn pick<'a>(
         ServiceArg::Full(name) => return Ok((name.clone(), None)),
         ServiceArg::Bare(service) => (service, None),
         ServiceArg::Project(project) => {
-            let own: Vec<String> = known.filter(|name| name.project == *project).map(ToString::to_string).collect();
+            let names: Vec<String> = known.filter(|name| name.project == *project).map(ToString::to_string).collect();
             let failure =
-                Failure::input(format!("`{project}/` is a whole project, but this command needs one service"));
-            return Err(match own.is_empty() {
-                true => failure.fix(fallback_hint),
-                false => failure.fix(format!("specify one of {}", own.join(", "))),
+                Failure::invalid_input(format!("`{project}/` is a whole project, but this command needs one service"));
+            return Err(match names.is_empty() {
+                true => failure.with_fix(fallback_hint),
+                false => failure.with_fix(format!("specify one of {}", names.join(", "))),
             });
         }
         ServiceArg::Replica { project: Some(project), service, replica } => {
@@ -650,27 +669,32 @@ pub fn pick<'a>(
             let failure = Failure::new(Exit::NotFound, format!("there is no service `{service_label}`"));
             let names: Vec<&str> = known.iter().map(|name| name.service.as_str()).collect();
             let hint = orca_config::toml::suggestion(service_label.as_str(), names);
-            Err(failure.fix(hint.unwrap_or_else(|| fallback_hint.to_owned())))
+            Err(failure.with_fix(hint.unwrap_or_else(|| fallback_hint.to_owned())))
         }
         several => {
             let names: Vec<String> = several.iter().map(ToString::to_string).collect();
-            Err(Failure::input(format!("several projects have a service `{service_label}`"))
-                .fix(format!("specify one of {}", names.join(", "))))
+            Err(Failure::invalid_input(format!("several projects have a service `{service_label}`"))
+                .with_fix(format!("specify one of {}", names.join(", "))))
         }
     }
 }
 
+/// Converts a response to the output that its request declares.
+pub fn decode<T: FromResponse>(response: Response) -> Result<T, Failure> {
+    T::from_response(response).map_err(|other| unexpected_response(&other))
+}
+
 /// The failure for a response that does not match the request, which indicates a version mismatch or a bug.
-pub fn unexpected(response: &Response) -> Failure {
+pub fn unexpected_response(response: &Response) -> Failure {
     // Do not log the content, which may include a token.
     tracing::debug!(kind = ?std::mem::discriminant(response), "unexpected response");
     Failure::general("the server's response does not match the request")
-        .fix("compare `orca version` with the server's version; if they are the same, report this as a bug")
+        .with_fix("compare `orca version` with the server's version; if they are the same, report this as a bug")
 }
 
 /// Whether a local UDP port is unbound. The kernel reports that to a connected socket (RFC 1122, 4.1.3.3). If the port
 /// is bound, its owner receives one byte that is not a valid packet.
-async fn is_free(address: SocketAddr) -> bool {
+async fn is_port_unbound(address: SocketAddr) -> bool {
     let any: IpAddr = if address.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
     let exchange = async {
         let socket = UdpSocket::bind((any, 0)).await?;
@@ -689,14 +713,14 @@ mod tests {
     async fn a_port_is_free_only_if_the_kernel_reports_it_unbound() {
         for loopback in [IpAddr::from(Ipv4Addr::LOCALHOST), Ipv6Addr::LOCALHOST.into()] {
             // A machine may have no IPv6; the remaining cases are sufficient.
-            let holder = match UdpSocket::bind((loopback, 0)).await {
+            let socket = match UdpSocket::bind((loopback, 0)).await {
                 Err(error) if loopback.is_ipv6() => return eprintln!("without {loopback}: {error}"),
-                holder => holder.unwrap(),
+                socket => socket.unwrap(),
             };
-            let address = holder.local_addr().unwrap();
-            assert!(!is_free(address).await, "{address}");
-            drop(holder);
-            assert!(is_free(address).await, "{address}");
+            let address = socket.local_addr().unwrap();
+            assert!(!is_port_unbound(address).await, "{address}");
+            drop(socket);
+            assert!(is_port_unbound(address).await, "{address}");
         }
     }
 
@@ -744,27 +768,16 @@ mod tests {
 
     fn check(arg: &str, known: &[&str], expected: &str) {
         let known: Vec<ServiceName> = known.iter().map(|name| name.parse().unwrap()).collect();
-        let actual = match pick(&arg.parse().unwrap(), known.iter(), "look elsewhere") {
+        let actual = match select_service(&arg.parse().unwrap(), known.iter(), "look elsewhere") {
             Ok((name, Some(replica))) => format!("{name} {replica}"),
             Ok((name, None)) => name.to_string(),
-            Err(failure) => format!("{}: {} ({})", failure.exit.code(), failure.message, failure.fix.join("; ")),
+            Err(failure) => format!("{}: {} ({})", failure.exit.code(), failure.message, failure.fixes.join("; ")),
         };
         assert_eq!(actual, expected);
     }
 
     #[test]
     fn a_name_refers_to_a_project_if_it_ends_with_a_slash_or_matches_no_service() {
-        let describe_target = |arg: &str, known: &[&str]| {
-            let known: Vec<ServiceName> = known.iter().map(|name| name.parse().unwrap()).collect();
-            match resolve_target(&arg.parse().unwrap(), known.iter()) {
-                Ok(CommandTarget::Service(name, replica)) => format!("{name} {replica:?}"),
-                Ok(CommandTarget::Project(project, names)) => {
-                    format!("{project}: {}", names.iter().map(ToString::to_string).collect::<Vec<_>>().join(" "))
-                }
-                Err(failure) => format!("{}: {} ({})", failure.exit.code(), failure.message, failure.fix.join("; ")),
-            }
-        };
-
         let known = ["blog/web", "shop/api", "shop/blog", "shop/db"];
         assert_eq!(describe_target("shop/", &known), "shop: shop/api shop/blog shop/db");
         assert_eq!(describe_target("shop", &known), "shop: shop/api shop/blog shop/db");
@@ -787,8 +800,19 @@ mod tests {
         check("x/", &[], "2: `x/` is a whole project, but this command needs one service (look elsewhere)");
     }
 
+    fn describe_target(arg: &str, known: &[&str]) -> String {
+        let known: Vec<ServiceName> = known.iter().map(|name| name.parse().unwrap()).collect();
+        match resolve_target(&arg.parse().unwrap(), known.iter()) {
+            Ok(CommandTarget::Service(name, replica)) => format!("{name} {replica:?}"),
+            Ok(CommandTarget::Project(project, names)) => {
+                format!("{project}: {}", names.iter().map(ToString::to_string).collect::<Vec<_>>().join(" "))
+            }
+            Err(failure) => format!("{}: {} ({})", failure.exit.code(), failure.message, failure.fixes.join("; ")),
+        }
+    }
+
     #[test]
-    fn a_bare_name_is_looked_up_in_all_projects() {
+    fn a_bare_name_is_searched_in_all_projects() {
         check("api", &["shop/api", "shop/db"], "shop/api");
         check("api/r3", &["shop/api"], "shop/api r3");
         check("shop/r3", &["shop/r3"], "shop/r3");

@@ -1,13 +1,19 @@
 //! Quotes commands for a POSIX shell, so that each word stays one literal argument.
 
 /// A command as it is typed in a POSIX shell.
-pub fn line(words: &[String]) -> String {
-    let is_plain = |c: char| c.is_ascii_alphanumeric() || "/.,:=_-+@".contains(c);
-    let quoted = |word: &String| match !word.is_empty() && word.chars().all(is_plain) {
-        true => word.clone(),
+pub fn quote_command(words: &[String]) -> String {
+    words.iter().map(|word| quote(word)).collect::<Vec<_>>().join(" ")
+}
+
+fn is_shell_safe(c: char) -> bool {
+    c.is_ascii_alphanumeric() || "/.,:=_-+@".contains(c)
+}
+
+fn quote(word: &str) -> String {
+    match !word.is_empty() && word.chars().all(is_shell_safe) {
+        true => word.to_owned(),
         false => format!("'{}'", word.replace('\'', r"'\''")),
-    };
-    words.iter().map(quoted).collect::<Vec<_>>().join(" ")
+    }
 }
 
 #[cfg(test)]
@@ -18,7 +24,7 @@ mod tests {
     fn a_shell_reads_each_word_literally() {
         let words = ["plain", "", "a b", "it's", "$HOME", "`id`", "a;b", "*", "~", "\\", "\"", "a\nb", "#", "é"];
         let words = words.map(str::to_owned);
-        let script = format!("printf '%s\\0' {}", line(&words));
+        let script = format!("printf '%s\\0' {}", quote_command(&words));
         let output = std::process::Command::new("sh").args(["-c", &script]).output().unwrap();
         assert_eq!(String::from_utf8(output.stdout).unwrap().split_terminator('\0').collect::<Vec<_>>(), words);
     }

@@ -19,13 +19,16 @@ impl Signals {
 
     /// Never completes for a signal whose handler could not be installed.
     pub async fn recv(&mut self) {
-        let next = async |signal: &mut io::Result<Signal>| match signal {
-            Ok(signal) => drop(signal.recv().await),
-            Err(_) => std::future::pending().await,
-        };
         tokio::select! {
-            () = next(&mut self.terminate) => {}
-            () = next(&mut self.interrupt) => {}
+            () = next_signal(&mut self.terminate) => {}
+            () = next_signal(&mut self.interrupt) => {}
         }
+    }
+}
+
+async fn next_signal(signal: &mut io::Result<Signal>) {
+    match signal {
+        Ok(signal) => drop(signal.recv().await),
+        Err(_) => std::future::pending().await,
     }
 }

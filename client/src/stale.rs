@@ -3,14 +3,14 @@
 use std::process::ExitCode;
 
 use crate::cli::{ClientCommand, Command};
-use crate::commands::integrations::webhooks::Webhooks;
-use crate::commands::project::preview::Envs;
-use crate::commands::security::secrets::Secrets;
-use crate::commands::security::token::Tokens;
-use crate::commands::service::job::Jobs;
-use crate::commands::storage::backup::Backups;
-use crate::commands::storage::snapshot::Snapshots;
-use crate::commands::storage::volume::Volumes;
+use crate::commands::integrations::webhooks::WebhookCommand;
+use crate::commands::project::preview::EnvCommand;
+use crate::commands::security::secrets::SecretsCommand;
+use crate::commands::security::token::TokenCommand;
+use crate::commands::service::job::JobCommand;
+use crate::commands::storage::backup::BackupCommand;
+use crate::commands::storage::snapshot::SnapshotCommand;
+use crate::commands::storage::volume::VolumeCommand;
 use crate::exit::{Exit, Failure};
 
 /// The behaviour of a command without quorum.
@@ -28,11 +28,11 @@ impl StalePolicy {
     pub fn of(command: &Command) -> StalePolicy {
         let Command::Client(command) = command else { return StalePolicy::Refuse };
         let only_prints = match command {
-            ClientCommand::Snapshot { command: Snapshots::Save(_) } => return StalePolicy::Accept,
+            ClientCommand::Snapshot { command: SnapshotCommand::Save(_) } => return StalePolicy::Accept,
             ClientCommand::Status(args) => !args.follow,
             ClientCommand::Logs(args) => !args.follow,
             ClientCommand::Events(args) => !args.follow,
-            ClientCommand::Job { command: Jobs::Logs(args) } => !args.follow,
+            ClientCommand::Job { command: JobCommand::Logs(args) } => !args.follow,
             ClientCommand::Top(args) => args.once,
             ClientCommand::Ps(_)
             | ClientCommand::Ls
@@ -40,14 +40,14 @@ impl StalePolicy {
             | ClientCommand::Why(_)
             | ClientCommand::Ask(_)
             | ClientCommand::History(_)
-            | ClientCommand::Job { command: Jobs::Ls | Jobs::History(_) }
-            | ClientCommand::Env { command: Envs::List }
-            | ClientCommand::Secrets { command: Secrets::List(_) }
-            | ClientCommand::Token { command: Tokens::List }
+            | ClientCommand::Job { command: JobCommand::Ls | JobCommand::History(_) }
+            | ClientCommand::Env { command: EnvCommand::List }
+            | ClientCommand::Secrets { command: SecretsCommand::List(_) }
+            | ClientCommand::Token { command: TokenCommand::List }
             | ClientCommand::Certs { command: None }
-            | ClientCommand::Webhooks { command: Webhooks::List }
-            | ClientCommand::Volume { command: Volumes::Ls }
-            | ClientCommand::Backup { command: Backups::List(_) } => true,
+            | ClientCommand::Webhooks { command: WebhookCommand::List }
+            | ClientCommand::Volume { command: VolumeCommand::Ls }
+            | ClientCommand::Backup { command: BackupCommand::List(_) } => true,
             _ => false,
         };
 
@@ -55,16 +55,16 @@ impl StalePolicy {
     }
 
     /// The result of a command that has read stale data.
-    pub fn conclude(self, result: Result<ExitCode, Failure>) -> Result<ExitCode, Failure> {
+    pub fn apply_to_result(self, result: Result<ExitCode, Failure>) -> Result<ExitCode, Failure> {
         match result {
-            Ok(code) if self == StalePolicy::Accept || code != ExitCode::from(Exit::Done) => Ok(code),
+            Ok(code) if self == StalePolicy::Accept || code != ExitCode::from(Exit::Success) => Ok(code),
             Ok(_) => Err(Failure::new(Exit::NoQuorum, "no server with a quorum can be reached; the output is stale")
-                .fix("start the stopped servers, or restore UDP connectivity between the servers")
-                .more("orca doctor")),
+                .with_fix("start the stopped servers, or restore UDP connectivity between the servers")
+                .with_see_also("orca doctor")),
             // The object may exist in the current state.
             Err(mut failure) if failure.exit == Exit::NotFound => {
                 failure.exit = Exit::NoQuorum;
-                Err(failure.why("no server with a quorum can be reached, so this result is stale"))
+                Err(failure.with_cause("no server with a quorum can be reached, so this result is stale"))
             }
             Err(failure) => Err(failure),
         }
@@ -96,11 +96,14 @@ mod tests {
 
     #[test]
     fn a_stale_read_exits_with_11_and_a_stale_snapshot_with_0() {
-        let done = ExitCode::from(Exit::Done);
-        assert_eq!(StalePolicy::Print.conclude(Ok(done)).unwrap_err().exit, Exit::NoQuorum);
-        assert_eq!(StalePolicy::Accept.conclude(Ok(done)).unwrap(), done);
-        let failed = |exit| StalePolicy::Print.conclude(Err(Failure::new(exit, "failed"))).unwrap_err().exit;
-        assert_eq!(failed(Exit::NotFound), Exit::NoQuorum);
-        assert_eq!(failed(Exit::Unauthorised), Exit::Unauthorised);
+        let done = ExitCode::from(Exit::Success);
+        assert_eq!(StalePolicy::Print.apply_to_result(Ok(done)).unwrap_err().exit, Exit::NoQuorum);
+        assert_eq!(StalePolicy::Accept.apply_to_result(Ok(done)).unwrap(), done);
+        assert_eq!(concluded_exit(Exit::NotFound), Exit::NoQuorum);
+        assert_eq!(concluded_exit(Exit::Unauthorised), Exit::Unauthorised);
+    }
+
+    fn concluded_exit(exit: Exit) -> Exit {
+        StalePolicy::Print.apply_to_result(Err(Failure::new(exit, "failed"))).unwrap_err().exit
     }
 }

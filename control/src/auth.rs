@@ -6,7 +6,6 @@ use std::collections::{BTreeMap, HashMap};
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use orca_model::command::Announcement;
@@ -17,6 +16,8 @@ use orca_model::state::{Role, State, Token};
 use orca_model::time::Timestamp;
 use orca_wire::endpoint::network;
 use orca_wire::identity::TokenSecret;
+pub use orca_wire::message::permission::Verb;
+use parking_lot::Mutex;
 use tokio::sync::mpsc;
 
 /// The authenticated sender of a request.
@@ -51,125 +52,34 @@ impl Caller {
     }
 }
 
-/// An action that requires authorization.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum Verb {
-    /// Status, reasons, history, events, nodes, metrics.
-    See,
-    Logs,
-    Plan,
-    Deploy,
-    UploadModule,
-    /// Scale, stop, start, restart, redeploy, promote, roll back.
-    Operate,
-    Remove,
-    /// Run a command inside a replica, with the same access as the workload, including secrets.
-    Exec,
-    /// Put a service with host access; see [`host_demands`](orca_model::spec::Service::host_demands).
-    ReachHost,
-    ListSecrets,
-    ChangeSecrets,
-    ListTokens,
-    ChangeTokens,
-    ChangeSettings,
-    /// Join, drain, rebalance or remove nodes; export the whole cluster state.
-    ChangeNodes,
-    Diagnose,
-    /// Query the caller's own identity.
-    Whoami,
-}
-
-impl Verb {
-    pub const ALL: [Verb; 17] = [
-        Verb::See,
-        Verb::Logs,
-        Verb::Plan,
-        Verb::Deploy,
-        Verb::UploadModule,
-        Verb::Operate,
-        Verb::Remove,
-        Verb::Exec,
-        Verb::ReachHost,
-        Verb::ListSecrets,
-        Verb::ChangeSecrets,
-        Verb::ListTokens,
-        Verb::ChangeTokens,
-        Verb::ChangeSettings,
-        Verb::ChangeNodes,
-        Verb::Diagnose,
-        Verb::Whoami,
-    ];
-
-    /// The lowest role that is allowed this verb.
-    fn minimum_role(self) -> Role {
-        match self {
-            Verb::See | Verb::Logs | Verb::Plan | Verb::Diagnose | Verb::Whoami => Role::Viewer,
-            Verb::Deploy
-            | Verb::UploadModule
-            | Verb::Operate
-            | Verb::Remove
-            | Verb::Exec
-            | Verb::ListSecrets
-            | Verb::ChangeSecrets => Role::Deployer,
-            Verb::ReachHost | Verb::ListTokens | Verb::ChangeTokens | Verb::ChangeSettings | Verb::ChangeNodes => {
-                Role::Admin
-            }
-        }
-    }
-
-    /// The scope of this verb for a token that is limited to a project.
-    fn scope(self) -> Scope {
-        match self {
-            Verb::See
-            | Verb::Logs
-            | Verb::Plan
-            | Verb::Deploy
-            | Verb::Operate
-            | Verb::Remove
-            | Verb::Exec
-            | Verb::ListSecrets
-            | Verb::ChangeSecrets
-            | Verb::ListTokens
-            | Verb::ChangeTokens => Scope::OwnProject,
-            // A module belongs to no project until a service references it, and every caller may query its own
-            // identity.
-            Verb::UploadModule | Verb::Whoami => Scope::AlsoCluster,
-            Verb::ReachHost | Verb::ChangeSettings | Verb::ChangeNodes | Verb::Diagnose => Scope::Nowhere,
-        }
-    }
-}
-
 /// The objects that a token limited to a project may apply a verb to.
 #[derive(Debug, Clone, Copy)]
 enum Scope {
     OwnProject,
     /// Also objects that belong to no project.
     AlsoCluster,
-    /// None: a project's host and settings concern the whole cluster.
+    /// No object, because hosts, nodes and settings concern the whole cluster.
     Nowhere,
 }
 
-impl fmt::Display for Verb {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Verb::See => "see",
-            Verb::Logs => "read logs of",
-            Verb::Plan => "plan",
-            Verb::Deploy => "deploy",
-            Verb::UploadModule => "upload modules to",
-            Verb::Operate => "operate",
-            Verb::Remove => "remove services of",
-            Verb::Exec => "run commands in",
-            Verb::ReachHost => "give a service access to the host of",
-            Verb::ListSecrets => "list secrets of",
-            Verb::ChangeSecrets => "change secrets of",
-            Verb::ListTokens => "list tokens of",
-            Verb::ChangeTokens => "create or revoke tokens of",
-            Verb::ChangeSettings => "change settings of",
-            Verb::ChangeNodes => "change nodes of",
-            Verb::Diagnose => "examine",
-            Verb::Whoami => "identify itself to",
-        })
+/// The scope of a verb for a token that is limited to a project.
+fn scope(verb: Verb) -> Scope {
+    match verb {
+        Verb::See
+        | Verb::Logs
+        | Verb::Plan
+        | Verb::Deploy
+        | Verb::Operate
+        | Verb::Remove
+        | Verb::Exec
+        | Verb::ListSecrets
+        | Verb::ChangeSecrets
+        | Verb::ListTokens
+        | Verb::ChangeTokens => Scope::OwnProject,
+        // A module belongs to no project until a service references it, and every caller may query its own
+        // identity.
+        Verb::UploadModule | Verb::Whoami => Scope::AlsoCluster,
+        Verb::ReachHost | Verb::ChangeSettings | Verb::ChangeNodes | Verb::Diagnose => Scope::Nowhere,
     }
 }
 
@@ -221,12 +131,13 @@ fn role_with_article(role: &Role) -> String {
 pub fn authorize(caller: &Caller, verb: Verb, object: Object<'_>) -> Result<(), Denied> {
     let action = || format!("{verb} {object}");
     let required = verb.minimum_role();
+
     if caller.role < required {
         return Err(Denied::Role { name: caller.display_name(), role: caller.role, required, action: action() });
     }
 
     let Some(own_project) = &caller.project else { return Ok(()) };
-    let is_in_scope = match (verb.scope(), object) {
+    let is_in_scope = match (scope(verb), object) {
         (Scope::OwnProject | Scope::AlsoCluster, Object::Project(project)) => own_project == project,
         (Scope::AlsoCluster, Object::Cluster) => true,
         (Scope::OwnProject, Object::Cluster) | (Scope::Nowhere, Object::Cluster | Object::Project(_)) => false,
@@ -306,7 +217,7 @@ pub struct Refusal {
 }
 
 /// The message for blocked callers.
-pub const SHUT_OUT: &str = "too many attempts with invalid tokens; wait a minute";
+pub const BLOCKED_MESSAGE: &str = "too many attempts with invalid tokens; wait a minute";
 
 /// Counts rejected callers and reports some of them as events.
 #[derive(Debug)]
@@ -332,9 +243,9 @@ impl Refusals {
         (Refusals { window: Mutex::default(), announce, total: AtomicU64::new(0) }, announcements)
     }
 
-    /// Whether this source has failed so often that its further failures are answered with [`SHUT_OUT`] and are not
+    /// Whether this source has failed so often that its further failures are refused as blocked and are not
     /// recorded. Callers check the token first, so a valid token from this source is still accepted.
-    pub fn is_shut_out(&self, source: IpAddr, now: Timestamp) -> bool {
+    pub fn is_blocked(&self, source: IpAddr, now: Timestamp) -> bool {
         self.with_window(now, |window| match window.failures.get(&network(source)) {
             Some(failures) => *failures >= FAILURES_MAX,
             None => window.failures.len() >= SOURCES_MAX && window.untracked_failures >= FAILURES_MAX,
@@ -393,8 +304,7 @@ impl Refusals {
 
     /// Runs `update` on the current window, after starting a new one if it has expired.
     fn with_window<T>(&self, now: Timestamp, update: impl FnOnce(&mut Window) -> T) -> T {
-        // The lock guards only counters, so poisoning is harmless.
-        let mut window = self.window.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut window = self.window.lock();
         // Otherwise, setting the clock back would extend the window, and its blocks, by the same amount.
         if now.since(window.started_at) >= WINDOW || now < window.started_at {
             *window = Window { started_at: now, ..Window::default() };
@@ -519,12 +429,12 @@ mod tests {
         let (refusals, mut announced) = Refusals::new();
         let now = Timestamp(1_000_000);
         for _ in 0..FAILURES_MAX {
-            assert!(!refusals.is_shut_out(SOURCE.ip(), now));
+            assert!(!refusals.is_blocked(SOURCE.ip(), now));
             refusals.unauthenticated(SOURCE, now);
         }
-        assert!(refusals.is_shut_out(SOURCE.ip(), now));
-        assert!(!refusals.is_shut_out("192.0.2.1".parse().unwrap(), now), "others are not affected");
-        assert!(!refusals.is_shut_out(SOURCE.ip(), now + WINDOW));
+        assert!(refusals.is_blocked(SOURCE.ip(), now));
+        assert!(!refusals.is_blocked("192.0.2.1".parse().unwrap(), now), "others are not affected");
+        assert!(!refusals.is_blocked(SOURCE.ip(), now + WINDOW));
         assert!(announced.try_recv().is_ok());
         assert!(announced.try_recv().is_err());
     }

@@ -7,7 +7,6 @@ pub mod drill;
 pub mod restore;
 pub mod state;
 
-use std::sync::PoisonError;
 use std::time::Duration;
 
 use orca_cluster::plan::backup;
@@ -17,35 +16,37 @@ use orca_model::backup::{BackupUpdate, FAILURE_MESSAGE_LENGTH_MAX, Snapshot};
 use orca_model::command::{Announcement, Command, Entry};
 use orca_model::event::{Actor, EventKind};
 use orca_model::id::{NodeId, ServiceName};
-use orca_model::secret::{Opaque, Scope, SealedDataKey};
+use orca_model::secret::{OpaqueBytes, Scope, SealedDataKey};
 use orca_model::spec::BackupSettings;
 use orca_model::spec::template::Template;
 use orca_model::state::State;
 use orca_wire::Stream;
-use orca_wire::cause::chain;
+use orca_wire::cause::error_chain;
 use orca_wire::message::agent::AgentRpc;
 use orca_wire::message::backup::{Access, BackupRpc, BackupStep, BackupTask};
 use orca_wire::message::client::Refused;
+use orca_wire::stream::StreamError;
 use tokio::sync::{MutexGuard, mpsc};
 use tokio::time::timeout;
 use tracing::warn;
 use zeroize::Zeroizing;
 
-use crate::clock::{now, steady};
+use crate::clock::{monotonic_now, now};
 use crate::core::Core;
 use crate::pki::vault::{SealContext, Secret};
-use crate::refusal::{conflict, failed, invalid, not_found};
+use crate::refusal::{conflict, invalid_request, not_found, operation_failed};
+use crate::session::AgentRpcError;
 
 /// The name under which the repository password is sealed.
 const KEY_NAME: &str = "@backup-repository";
-/// 160 bits.
+/// The length of a generated repository password: 160 bits.
 const KEY_BYTES: usize = 20;
 /// The pause after a scheduled operation fails entirely. It is retried when it is next due.
 pub const RETRY_PAUSE: Duration = Duration::from_secs(10);
 
-/// A working node reports more often than this. One that does not is hung and blocks the others.
+/// The longest time without a progress report from a node. After that, it counts as hung, and would block the others.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30 * 60);
-/// A user is waiting at a terminal.
+/// The timeout for checking a repository password. It is short because a user is waiting for the result.
 const KEY_CHECK_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The error for a requested volume that has no result.
@@ -61,15 +62,15 @@ async fn lock_backups<'a>(
     operation: &str,
     progress: &ProgressSender,
 ) -> Result<MutexGuard<'a, ()>, Refused> {
-    let guard = match core.backups.try_lock() {
+    let guard = match core.backup_lock.try_lock() {
         Ok(guard) => guard,
         Err(_) => {
-            let running = core.backup_work.lock().unwrap_or_else(PoisonError::into_inner).clone();
+            let running = core.backup_lock_holder.lock().clone();
             report_step(progress, BackupStep::Note(format!("waiting for another operation to finish: {running}")))
                 .await;
             tokio::select! {
-                guard = core.backups.lock() => guard,
-                () = progress.closed() => return Err(failed("the client disconnected".to_owned())),
+                guard = core.backup_lock.lock() => guard,
+                () = progress.closed() => return Err(operation_failed("the client disconnected".to_owned())),
             }
         }
     };
@@ -80,19 +81,19 @@ async fn lock_backups<'a>(
 
 /// Sets the description of the current operation, which waiting clients see.
 pub fn set_current_operation(core: &Core, operation: String) {
-    *core.backup_work.lock().unwrap_or_else(PoisonError::into_inner) = operation;
+    *core.backup_lock_holder.lock() = operation;
 }
 
 /// Fails before queueing if there is nothing to back up.
 async fn check_has_volumes(core: &Core, only: Option<&ServiceName>) -> Result<(), Refused> {
     let state = core.read().await?;
-    settings(&state)?;
-    batches(core, only).await.map(drop)
+    backup_settings(&state)?;
+    plan_batches(core, only).await.map(drop)
 }
 
 /// Records the repository, so that it is not re-created if it is missing later.
 async fn record_repository(core: &Core, node: NodeId, access: &Access) {
-    if !core.raft.state().backups.expects(node, &access.repository) {
+    if !core.raft.state().backups.expects_repository(node, &access.repository) {
         record_update(core, BackupUpdate::Written { node, repository: access.repository.clone() }).await;
     }
 }
@@ -114,7 +115,7 @@ fn storable_snapshot(core: &Core, snapshot: &Snapshot) -> Snapshot {
 }
 
 /// The backups of volumes that a node can read.
-async fn snapshots_on(core: &Core, node: NodeId, access: &Access) -> Result<Vec<Snapshot>, String> {
+async fn snapshots_on(core: &Core, node: NodeId, access: &Access) -> Result<Vec<Snapshot>, TaskError> {
     let state = core.raft.state();
     let mut all_snapshots = Vec::new();
 
@@ -133,26 +134,26 @@ fn with_current_names(state: &State, snapshots: Vec<Snapshot>) -> impl Iterator<
 }
 
 async fn propose(core: &Core, command: Command) -> bool {
-    let entry = Entry { at: steady(), actor: Actor::Orca, source: None, command };
+    let entry = Entry { at: monotonic_now(), actor: Actor::Orca, source: None, command };
     match core.raft.propose(entry).await {
         Ok(_) => true,
         Err(error) => {
-            warn!(error = chain(&error), "cannot record the backup result");
+            warn!(error = error_chain(&error), "cannot record the backup result");
             false
         }
     }
 }
 
-fn settings(state: &State) -> Result<&BackupSettings, Refused> {
+fn backup_settings(state: &State) -> Result<&BackupSettings, Refused> {
     let hint = "add `[backup]` with `repository = \"/mnt/backups\"` to cluster.toml, and run `orca deploy`";
     state.settings.backup.as_ref().ok_or_else(|| conflict("this cluster has no backup repository".to_owned(), hint))
 }
 
 /// Converts the reason why a backup or restore cannot be planned into a response with a hint.
-fn to_refused(error: BackupBlocker) -> Refused {
+fn blocker_to_error(error: BackupBlocker) -> Refused {
     match error {
         BackupBlocker::NoService(_) => not_found(error.to_string(), Some("`orca status` lists all services")),
-        BackupBlocker::NoVolume(_) => invalid(error.to_string(), None),
+        BackupBlocker::NoVolume(_) => invalid_request(error.to_string(), None),
         BackupBlocker::NoNode(_) => conflict(error.to_string(), "name the node to restore on with `--node`"),
         BackupBlocker::Immovable(_) | BackupBlocker::Shared(_) => conflict(
             error.to_string(),
@@ -166,19 +167,18 @@ fn to_refused(error: BackupBlocker) -> Refused {
 }
 
 /// Plans the backups of one service, or of all.
-pub async fn batches(core: &Core, only: Option<&ServiceName>) -> Result<Vec<Batch>, Refused> {
+pub async fn plan_batches(core: &Core, only: Option<&ServiceName>) -> Result<Vec<Batch>, Refused> {
     let overview = core.overview().await?;
-    backup::batches(overview.view(steady()), only).map_err(to_refused)
+    backup::batches(overview.view(monotonic_now()), only).map_err(blocker_to_error)
 }
 
 /// The password of the repository, if the cluster has one.
-pub fn password(core: &Core, state: &State) -> Result<Option<Zeroizing<String>>, Refused> {
+pub fn repository_password(core: &Core, state: &State) -> Result<Option<Zeroizing<String>>, Refused> {
     let Some(sealed) = &state.backups.key else { return Ok(None) };
-    let key = state.data_keys.get(&sealed.key).ok_or_else(|| {
-        failed("the data key that sealed the key of the backup repository no longer exists".to_owned())
+    let opened = core.vault.open_key(state, KEY_NAME, sealed).map_err(|error| operation_failed(error_chain(&error)))?;
+    let opened = opened.ok_or_else(|| {
+        operation_failed("the data key that sealed the key of the backup repository no longer exists".to_owned())
     })?;
-    let opened = core.vault.open_value(&key.key, &SealContext::key(KEY_NAME, sealed.version), sealed);
-    let opened = opened.map_err(|error| failed(chain(&error)))?;
     Ok(Some(Zeroizing::new(String::from_utf8_lossy(opened.expose()).into_owned())))
 }
 
@@ -186,7 +186,7 @@ pub fn password(core: &Core, state: &State) -> Result<Option<Zeroizing<String>>,
 pub async fn set_password(core: &Core, password: Option<Zeroizing<String>>) -> Result<(), Refused> {
     let password = password.unwrap_or_else(|| {
         let bytes: [u8; KEY_BYTES] = rand::random();
-        Zeroizing::new(bytes.iter().map(|byte| format!("{byte:02x}")).collect())
+        Zeroizing::new(hex::encode(bytes))
     });
 
     let data_key = cluster_key(core).await?;
@@ -194,9 +194,9 @@ pub async fn set_password(core: &Core, password: Option<Zeroizing<String>>) -> R
     let secret = Secret::new(password.as_bytes().to_vec());
     let sealed = core.vault.seal(&data_key, &SealContext::key(KEY_NAME, version), &secret);
 
-    match record_update(core, BackupUpdate::Key(sealed.map_err(|error| failed(chain(&error)))?)).await {
+    match record_update(core, BackupUpdate::Key(sealed.map_err(|error| operation_failed(error_chain(&error)))?)).await {
         true => Ok(()),
-        false => Err(failed("the key of the backup repository could not be saved".to_owned())),
+        false => Err(operation_failed("the key of the backup repository could not be saved".to_owned())),
     }
 }
 
@@ -215,13 +215,14 @@ pub async fn check_password(core: &Core, password: &str) -> Result<(), Refused> 
     let mut failure = None;
     for node in nodes {
         let listing = async { call_node(core, node, &access, BackupTask::List).await.finish().await };
-        let listing = timeout(KEY_CHECK_TIMEOUT, listing).await;
-        match listing.unwrap_or_else(|_| Err(format!("no response within {} s", KEY_CHECK_TIMEOUT.as_secs()))) {
+        let reason = match timeout(KEY_CHECK_TIMEOUT, listing).await {
             // All nodes see the same repository.
-            Ok(()) if !access.repository.is_directory() => return Ok(()),
-            Ok(()) => {}
-            Err(reason) => failure = Some(format!("the key was not changed: {}: {reason}", state.node_name(node))),
-        }
+            Ok(Ok(())) if !access.repository.is_directory() => return Ok(()),
+            Ok(Ok(())) => continue,
+            Ok(Err(error)) => error_chain(&error),
+            Err(_) => format!("no response within {} s", KEY_CHECK_TIMEOUT.as_secs()),
+        };
+        failure = Some(format!("the key was not changed: {}: {reason}", state.node_name(node)));
     }
 
     failure.map_or(Ok(()), |message| Err(conflict(message, hint)))
@@ -237,30 +238,30 @@ async fn cluster_key(core: &Core) -> Result<SealedDataKey, Refused> {
 
     let key = core.vault.new_data_key(Scope::Cluster, state.next_data_key(&Scope::Cluster), now);
     let command = Command::NewDataKey { key, rotates: false };
-    let entry = Entry { at: steady(), actor: Actor::Orca, source: None, command };
-    core.raft.propose(entry).await.map_err(|error| failed(chain(&error)))?;
+    let entry = Entry { at: monotonic_now(), actor: Actor::Orca, source: None, command };
+    core.raft.propose(entry).await.map_err(|error| operation_failed(error_chain(&error)))?;
 
     let state = core.raft.state();
     let key = state.sealing_key(&Scope::Cluster, now).cloned();
-    key.ok_or_else(|| failed("the cluster has no data key, although one was created".to_owned()))
+    key.ok_or_else(|| operation_failed("the cluster has no data key, although one was created".to_owned()))
 }
 
 /// The location and credentials of the repository, for a request to a node.
-fn access(core: &Core, state: &State) -> Result<Access, Refused> {
-    settings(state)?;
+fn repository_access(core: &Core, state: &State) -> Result<Access, Refused> {
+    backup_settings(state)?;
     let hint = "`orca backup create` generates a key; `orca backup key --set` sets the key of an existing repository";
-    let password = password(core, state)?;
+    let password = repository_password(core, state)?;
     let password =
         password.ok_or_else(|| conflict("there is no key for the backup repository yet".to_owned(), hint))?;
     access_with_password(core, state, &password)
 }
 
 fn access_with_password(core: &Core, state: &State, password: &str) -> Result<Access, Refused> {
-    let settings = settings(state)?;
+    let settings = backup_settings(state)?;
     Ok(Access {
         repository: settings.repository.clone(),
         region: settings.region.clone().unwrap_or_else(|| BackupSettings::REGION.to_owned()),
-        password: Opaque(password.as_bytes().to_vec()),
+        password: OpaqueBytes(password.as_bytes().to_vec()),
         access_key: resolve_credential(core, state, settings.access_key.as_ref())?,
         secret_key: resolve_credential(core, state, settings.secret_key.as_ref())?,
         // `call_node` sets this for each node.
@@ -269,18 +270,17 @@ fn access_with_password(core: &Core, state: &State, password: &str) -> Result<Ac
 }
 
 /// The value of the secret that a setting refers to. It is empty if the setting is absent.
-fn resolve_credential(core: &Core, state: &State, template: Option<&Template>) -> Result<Opaque, Refused> {
+fn resolve_credential(core: &Core, state: &State, template: Option<&Template>) -> Result<OpaqueBytes, Refused> {
     match template.and_then(Template::as_secret) {
         Some(name) => settings_secret(core, state, name),
-        None => Ok(Opaque(Vec::new())),
+        None => Ok(OpaqueBytes(Vec::new())),
     }
 }
 
-fn settings_secret(core: &Core, state: &State, name: &str) -> Result<Opaque, Refused> {
-    let (full_name, record) = state.settings_secret(name).ok_or_else(|| secret_not_set(name))?;
-    let key = state.data_keys.get(&record.value.key).ok_or_else(|| secret_not_set(name))?;
-    let opened = core.vault.open_value(&key.key, &SealContext::secret(full_name, record.version), &record.value);
-    Ok(Opaque(opened.map_err(|error| failed(chain(&error)))?.expose().to_vec()))
+fn settings_secret(core: &Core, state: &State, name: &str) -> Result<OpaqueBytes, Refused> {
+    let (full_name, _) = state.settings_secret(name).ok_or_else(|| secret_not_set(name))?;
+    let opened = core.vault.open_secret(state, full_name).map_err(|error| operation_failed(error_chain(&error)))?;
+    Ok(OpaqueBytes(opened.ok_or_else(|| secret_not_set(name))?.expose().to_vec()))
 }
 
 fn secret_not_set(name: &str) -> Refused {
@@ -288,24 +288,41 @@ fn secret_not_set(name: &str) -> Refused {
     conflict(format!("`[backup]` needs secret {name}, which is not set"), &hint)
 }
 
+/// The failure of a task on a node, other than one that concerns a single volume.
+#[derive(Debug, thiserror::Error)]
+enum TaskError {
+    #[error(transparent)]
+    Request(AgentRpcError),
+    /// The node's own error message.
+    #[error("{0}")]
+    Failed(String),
+    #[error("{node} has not responded for {} minutes", IDLE_TIMEOUT.as_secs() / 60)]
+    TimedOut { node: String },
+    #[error("lost the connection to {node}")]
+    ConnectionLost { node: String, source: StreamError },
+    #[error("{node} did not accept the cluster state")]
+    UploadStalled { node: String },
+    #[error("{node} stopped sending the backup")]
+    DownloadStalled { node: String },
+}
+
 /// A request in progress on a node.
 struct BackupCall {
     node: String,
     stream: Option<Stream>,
-    /// A failure that is not specific to a volume.
-    result: Result<(), String>,
+    result: Result<(), TaskError>,
 }
 
 /// Starts a task on a node. A failure to connect is reported by [`BackupCall::finish`].
 async fn call_node(core: &Core, node: NodeId, access: &Access, task: BackupTask) -> BackupCall {
     let state = core.raft.state();
-    let access = Access { expected: state.backups.expects(node, &access.repository), ..access.clone() };
+    let access = Access { expected: state.backups.expects_repository(node, &access.repository), ..access.clone() };
     let rpc = AgentRpc::Backup(Box::new(BackupRpc { access, task }));
     let name = state.node_name(node);
 
     match core.call_agent(node, &rpc).await {
         Ok(stream) => BackupCall { node: name, stream: Some(stream), result: Ok(()) },
-        Err(error) => BackupCall { stream: None, result: Err(chain(&error)), node: name },
+        Err(error) => BackupCall { stream: None, result: Err(TaskError::Request(error)), node: name },
     }
 }
 
@@ -314,20 +331,19 @@ impl BackupCall {
     async fn next(&mut self) -> Option<BackupStep> {
         loop {
             let Ok(received) = timeout(IDLE_TIMEOUT, self.stream.as_mut()?.next::<BackupStep>()).await else {
-                let minutes = IDLE_TIMEOUT.as_secs() / 60;
-                self.result = Err(format!("{} has not responded for {minutes} minutes", self.node));
+                self.result = Err(TaskError::TimedOut { node: self.node.clone() });
                 // Dropping the stream cancels the work on the node.
                 self.stream = None;
                 return None;
             };
 
             match received {
-                Ok(Some(BackupStep::Working)) => {}
-                Ok(Some(BackupStep::Failed { volume: None, reason })) => self.result = Err(reason),
+                Ok(Some(BackupStep::KeepAlive)) => {}
+                Ok(Some(BackupStep::Failed { volume: None, reason })) => self.result = Err(TaskError::Failed(reason)),
                 Ok(Some(step)) => return Some(step),
                 Ok(None) => return None,
-                Err(error) if self.result.is_ok() => {
-                    self.result = Err(format!("lost the connection to {}: {}", self.node, chain(&error)));
+                Err(source) if self.result.is_ok() => {
+                    self.result = Err(TaskError::ConnectionLost { node: self.node.clone(), source });
                     return None;
                 }
                 Err(_) => return None,
@@ -336,7 +352,7 @@ impl BackupCall {
     }
 
     /// Discards the remaining steps, and returns the result of the request.
-    async fn finish(mut self) -> Result<(), String> {
+    async fn finish(mut self) -> Result<(), TaskError> {
         while self.next().await.is_some() {}
         self.result
     }
@@ -367,14 +383,16 @@ pub async fn list(core: &Core) -> Result<RepositoryListing, Refused> {
     if state.settings.backup.is_none() || state.backups.key.is_none() {
         return Ok(RepositoryListing::default());
     }
-    let access = access(core, &state)?;
+    let access = repository_access(core, &state)?;
     let mut listing = RepositoryListing::default();
 
     let mut nodes = core.sessions.workers().await;
     // A disconnected node is reported, so that its backups do not appear to be missing.
-    let may_have_backups = |node: NodeId| nodes.is_empty() || state.backups.expects(node, &access.repository);
     let others = state.nodes.iter().filter(|(id, node)| !node.witness && !nodes.contains(id));
-    let disconnected: Vec<NodeId> = others.map(|(id, _)| *id).filter(|id| may_have_backups(*id)).collect();
+    let disconnected: Vec<NodeId> = others
+        .map(|(id, _)| *id)
+        .filter(|id| nodes.is_empty() || state.backups.expects_repository(*id, &access.repository))
+        .collect();
     nodes.extend(disconnected);
 
     for node in nodes {
@@ -395,7 +413,7 @@ pub async fn list(core: &Core) -> Result<RepositoryListing, Refused> {
                 return Ok(RepositoryListing { read_errors: Vec::new(), ..listing });
             }
             Ok(()) => {}
-            Err(reason) => listing.read_errors.push(format!("{}: {reason}", state.node_name(node))),
+            Err(error) => listing.read_errors.push(format!("{}: {}", state.node_name(node), error_chain(&error))),
         }
     }
 

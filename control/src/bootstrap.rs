@@ -14,14 +14,15 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 use std::{fs, io};
 
-use orca_model::command::{Applied, BootstrapConfig, Command, Detail, Entry, NewNode};
+use orca_files::sync_parent;
+use orca_model::command::{BootstrapConfig, Command, CommandDetail, CommandResult, Entry, NewNode};
 use orca_model::event::Actor;
 use orca_model::id::{ClusterId, Label, NodeId};
 use orca_model::secret::{Scope, TokenId};
 use orca_model::state::{Role, Token as TokenRecord};
 use orca_model::time::Timestamp;
 use orca_model::version::ClusterVersion;
-use orca_wire::cause::chain;
+use orca_wire::cause::error_chain;
 use orca_wire::identity::file::{self, PrivateFileError};
 use orca_wire::identity::{
     CertificateAuthority, CertificateAuthorityError, Identity, IdentityError, KeyRequest, SealError, SealingKey, Token,
@@ -40,13 +41,13 @@ const FIRST_NODE_ID: u64 = 2;
 
 /// A certificate represents a token and is useless without it, so it may last as long as the token, which does not
 /// expire. Ten years is the lifetime of the CA.
-pub(crate) const FIRST_USER_LIFE: Duration = Duration::from_secs(10 * 365 * 24 * 60 * 60 - 24 * 60 * 60);
+pub(crate) const ADMIN_CERTIFICATE_LIFETIME: Duration = Duration::from_secs(10 * 365 * 24 * 60 * 60 - 24 * 60 * 60);
 
 /// The name of the first token.
-pub(crate) const FIRST_USER: &str = "admin";
+pub(crate) const FIRST_TOKEN_NAME: &str = "admin";
 
 /// The name of the token that is created for a restored cluster.
-pub(crate) const RESTORER: &str = "restorer";
+pub(crate) const RESTORE_TOKEN_NAME: &str = "restorer";
 
 /// The information displayed once after a cluster is bootstrapped.
 pub struct BootstrapInfo {
@@ -96,7 +97,7 @@ impl BootstrapInfo {
     }
 
     /// Marks the information as displayed, so that it is not shown again.
-    pub fn told(&self) -> io::Result<()> {
+    pub fn mark_displayed(&self) -> io::Result<()> {
         match fs::remove_file(&self.path) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
             Ok(()) | Err(_) => Ok(()),
@@ -105,8 +106,8 @@ impl BootstrapInfo {
 }
 
 /// The bootstrap information that an earlier start saved but did not display.
-pub fn untold(layout: &Layout) -> Option<BootstrapInfo> {
-    let path = layout.untold();
+pub fn load_pending_info(layout: &Layout) -> Option<BootstrapInfo> {
+    let path = layout.pending_bootstrap_info();
     if !path.exists() {
         return None;
     }
@@ -114,7 +115,7 @@ pub fn untold(layout: &Layout) -> Option<BootstrapInfo> {
     read_pending_info(&path, layout)
         .inspect_err(|error| {
             warn!(
-                path = %path.display(), error,
+                path = %path.display(), error = error_chain(error),
                 "cannot read the saved bootstrap message; `orca up` and `orca status` on this machine use the \
                  identity stored next to it"
             );
@@ -122,10 +123,20 @@ pub fn untold(layout: &Layout) -> Option<BootstrapInfo> {
         .ok()
 }
 
-fn read_pending_info(path: &Path, layout: &Layout) -> Result<BootstrapInfo, String> {
-    let text = file::read(path).map_err(|error| chain(&error))?;
-    let pending: PendingBootstrapInfo = serde_json::from_slice(&text).map_err(|error| error.to_string())?;
-    let user = Identity::load(&layout.admin(), None, Timestamp(0)).map_err(|error| chain(&error))?;
+#[derive(Debug, thiserror::Error)]
+enum PendingInfoError {
+    #[error(transparent)]
+    File(#[from] PrivateFileError),
+    #[error(transparent)]
+    Malformed(#[from] serde_json::Error),
+    #[error(transparent)]
+    Identity(#[from] IdentityError),
+}
+
+fn read_pending_info(path: &Path, layout: &Layout) -> Result<BootstrapInfo, PendingInfoError> {
+    let text = file::read(path)?;
+    let pending: PendingBootstrapInfo = serde_json::from_slice(&text)?;
+    let user = Identity::load(&layout.admin_dir(), None, Timestamp(0))?;
 
     Ok(BootstrapInfo {
         name: pending.name.clone(),
@@ -165,12 +176,12 @@ pub enum BootstrapError {
         "{} contains no cluster, but the unseal key {} exists; mount the disk with the cluster's data, or restore \
          the data; to create a new cluster, move that key away", data.display(), key.display()
     )]
-    OlderKey { data: PathBuf, key: PathBuf },
+    KeyWithoutStore { data: PathBuf, key: PathBuf },
     #[error(
         "this node has an identity in {}, but its store {} is missing; mount or restore the store; to create a new \
          cluster, remove the identity", node.display(), store.display()
     )]
-    OlderNode { node: PathBuf, store: PathBuf },
+    IdentityWithoutStore { node: PathBuf, store: PathBuf },
     #[error("`orca snapshot restore` was interrupted in {}; run it again", .0.display())]
     Restoring(PathBuf),
     #[error(transparent)]
@@ -181,7 +192,7 @@ pub enum BootstrapError {
     Propose(#[from] ProposeError),
     /// The log had an unexpected layout, for example because of an election during bootstrap.
     #[error("creating the cluster was interrupted ({0}); start again")]
-    Disturbed(String),
+    UnexpectedLog(String),
 }
 
 /// There are no peers during bootstrap.
@@ -202,25 +213,25 @@ impl PeerTransport for BootstrapTransport {
 }
 
 /// Bootstraps a cluster in this data directory, which must not contain one.
-pub async fn found(config: &Config, layout: &Layout, now: Timestamp) -> Result<BootstrapInfo, BootstrapError> {
-    if layout.restoring().exists() {
+pub async fn create_cluster(config: &Config, layout: &Layout, now: Timestamp) -> Result<BootstrapInfo, BootstrapError> {
+    if layout.restore_staging_dir().exists() {
         return Err(BootstrapError::Restoring(config.data_dir.clone()));
     }
 
     let advertise = config.advertise.clone();
     let cluster = ClusterId(rand::random());
-    let (unseal, new_key_path) = unseal_key(config, layout)?;
+    let (unseal, new_key_path) = load_or_create_unseal_key(config, layout)?;
     let (vault, root) = Vault::create(cluster, &unseal);
     let data_key = vault.new_data_key(Scope::Cluster, 1, now);
     let authority = CertificateAuthority::create(cluster, now);
     let ca_key = vault.seal(&data_key, &SealContext::authority(1), &authority.key().into())?;
 
-    let (token, user, first_user) = create_administrator(FIRST_USER, &authority, layout, now)?;
+    let (token, user, first_user) = create_administrator(FIRST_TOKEN_NAME, &authority, layout, now)?;
 
     let request = KeyRequest::generate();
     let issued = authority.issue_node(&request.request(), NodeId(FIRST_NODE_ID), Some(FIRST_NODE_ID), now)?;
-    request.into_identity(&issued)?.save(&layout.node())?;
-    let sealing = SealingKey::load_or_create(&layout.node())?;
+    request.into_identity(&issued)?.save(&layout.node_dir())?;
+    let sealing = SealingKey::load_or_create(&layout.node_dir())?;
 
     let ca_certificate = pem::encode(&pem::Pem::new("CERTIFICATE", authority.certificate().to_vec()));
     let bootstrap_config = BootstrapConfig {
@@ -242,7 +253,7 @@ pub async fn found(config: &Config, layout: &Layout, now: Timestamp) -> Result<B
         user,
         unseal_key: new_key_path,
         is_restored: false,
-        path: layout.untold(),
+        path: layout.pending_bootstrap_info(),
     };
     // Saved before the cluster exists, so that there is never a cluster without admin credentials.
     info.save()?;
@@ -259,9 +270,9 @@ fn create_administrator(
 ) -> Result<(Token, Identity, TokenRecord), BootstrapError> {
     let token = Token::create(authority.fingerprint());
     let request = KeyRequest::generate();
-    let issued = authority.issue_user(&request.request(), token.id.clone(), FIRST_USER_LIFE, now)?;
+    let issued = authority.issue_user(&request.request(), token.id.clone(), ADMIN_CERTIFICATE_LIFETIME, now)?;
     let user = request.into_identity(&issued)?;
-    user.save(&layout.admin())?;
+    user.save(&layout.admin_dir())?;
 
     let hash = token.secret.hash();
     let record =
@@ -277,20 +288,28 @@ pub fn grant_restorer_access(
     layout: &Layout,
     now: Timestamp,
 ) -> Result<(TokenId, TokenRecord), BootstrapError> {
-    let (token, user, record) = create_administrator(RESTORER, authority, layout, now)?;
+    let (token, user, record) = create_administrator(RESTORE_TOKEN_NAME, authority, layout, now)?;
     let id = token.id.clone();
     let token = token.reveal();
-    BootstrapInfo { name: cluster, token, user, unseal_key: None, is_restored: true, path: layout.untold() }.save()?;
+    BootstrapInfo {
+        name: cluster,
+        token,
+        user,
+        unseal_key: None,
+        is_restored: true,
+        path: layout.pending_bootstrap_info(),
+    }
+    .save()?;
     Ok((id, record))
 }
 
 /// Returns the key, and its path if it is new. A key that predates any bootstrap here belongs to a cluster whose data
 /// is elsewhere, perhaps on an unmounted disk, and a new cluster would make the old one appear lost. An existing key
 /// must be supplied in the environment variable.
-fn unseal_key(config: &Config, layout: &Layout) -> Result<(UnsealKey, Option<PathBuf>), BootstrapError> {
-    let is_interrupted = layout.founding().exists();
-    if layout.node().exists() && !is_interrupted {
-        return Err(BootstrapError::OlderNode { node: layout.node(), store: layout.raft() });
+fn load_or_create_unseal_key(config: &Config, layout: &Layout) -> Result<(UnsealKey, Option<PathBuf>), BootstrapError> {
+    let is_interrupted = layout.bootstrap_staging_dir().exists();
+    if layout.node_dir().exists() && !is_interrupted {
+        return Err(BootstrapError::IdentityWithoutStore { node: layout.node_dir(), store: layout.raft_dir() });
     }
 
     let path = match &config.unseal {
@@ -298,10 +317,10 @@ fn unseal_key(config: &Config, layout: &Layout) -> Result<(UnsealKey, Option<Pat
         UnsealSource::File(path) => path,
     };
     if path.exists() && !is_interrupted {
-        return Err(BootstrapError::OlderKey { data: config.data_dir.clone(), key: path.clone() });
+        return Err(BootstrapError::KeyWithoutStore { data: config.data_dir.clone(), key: path.clone() });
     }
 
-    create_staging_dir(&layout.founding())?;
+    create_staging_dir(&layout.bootstrap_staging_dir())?;
     match UnsealKey::create(path, &config.data_dir) {
         Ok(key) => Ok((key, Some(path.clone()))),
         // Left by an interrupted bootstrap, which never displayed it.
@@ -339,7 +358,7 @@ async fn write_store(
     bootstrap_config: BootstrapConfig,
     now: Timestamp,
 ) -> Result<(), BootstrapError> {
-    let staging = layout.founding();
+    let staging = layout.bootstrap_staging_dir();
     // Remove the leftovers of an interrupted bootstrap. The directory stays as the marker of this one.
     clear_directory(&staging).map_err(|source| BootstrapError::Directory { path: staging.clone(), source })?;
 
@@ -355,20 +374,15 @@ async fn write_store(
 
     let committed = committed?;
     match committed.applied {
-        Applied::Done { detail: Detail::Node(NodeId(FIRST_NODE_ID)), .. } => {}
-        other => return Err(BootstrapError::Disturbed(format!("entry {}: {other:?}", committed.index))),
+        CommandResult::Done { detail: CommandDetail::Node(NodeId(FIRST_NODE_ID)), .. } => {}
+        other => return Err(BootstrapError::UnexpectedLog(format!("entry {}: {other:?}", committed.index))),
     }
-    install_store(&staging, layout).map_err(|source| BootstrapError::Directory { path: layout.raft(), source })
+    install_store(&staging, layout).map_err(|source| BootstrapError::Directory { path: layout.raft_dir(), source })
 }
 
 /// Installs the prepared store as this server's store.
 pub fn install_store(staging: &Path, layout: &Layout) -> io::Result<()> {
-    let destination = layout.raft();
+    let destination = layout.raft_dir();
     fs::rename(staging, &destination)?;
     sync_parent(&destination)
-}
-
-/// A rename is durable only after its directory is synced.
-fn sync_parent(path: &Path) -> io::Result<()> {
-    path.parent().map_or(Ok(()), |parent| fs::File::open(parent)?.sync_all())
 }

@@ -1,6 +1,7 @@
 //! Serves the QUIC connections of clients: identifies the caller of each request and calls its handler.
 
 pub mod forward;
+mod role;
 mod streaming;
 
 use std::net::SocketAddr;
@@ -8,13 +9,14 @@ use std::sync::Arc;
 
 use orca_model::secret::TokenId;
 use orca_model::version::ClusterVersion;
-use orca_wire::cause::chain;
+use orca_wire::cause::error_chain;
+use orca_wire::message::call::{self, ItemOf};
 use orca_wire::message::client::{Reason, Request, Response};
 use orca_wire::message::downgrade::Downgrade;
 use orca_wire::message::volume::VolumeRequest;
 use orca_wire::stream::StreamError;
 use orca_wire::{Connection, Peer, Stream};
-use tracing::debug;
+use tracing::{Instrument as _, Span, debug, info_span};
 
 use self::streaming::{reply, send_items, send_mapped_items};
 use crate::api::{
@@ -24,7 +26,7 @@ use crate::api::{
 use crate::auth::{self, Caller};
 use crate::clock::now;
 use crate::core::{Core, stale, version};
-use crate::refusal::{blob_refusal, invalid, new_refusal, unauthenticated};
+use crate::refusal::{blob_refusal, invalid_request, new_refusal, unauthenticated};
 use crate::webhook;
 
 /// The token that authenticated a connection of the client plane.
@@ -46,22 +48,29 @@ pub async fn serve(core: Arc<Core>, token: TokenId, connection: Connection) {
     let serving = connection.serve(move |request: Request, stream| {
         let core = handler_core.clone();
         let token = handler_token.clone();
-        let admitted = version::admit(&core, &handler_connection, &request);
+        let admitted = version::check_join_version(&core, &handler_connection, &request);
+        let span = request_span(&request);
         async move {
             let result = match admitted {
                 Ok(()) => forward::route_request(&core, &token, source, client_version, request, stream).await,
                 Err(refused) => reply(stream, Err(refused)).await,
             };
             if let Err(error) = result {
-                debug!(%source, error = chain(&error), "request aborted");
+                debug!(%source, error = error_chain(&error), "request aborted");
             }
         }
+        .instrument(span)
     });
 
     tokio::select! {
         end = serving => debug!(%source, %end, "client connection closed"),
         () = core.wait_for_revocation(&token) => connection.close("the token was revoked or has expired"),
     }
+}
+
+/// The span in which a request is handled. It omits the request's content, which may include secrets.
+fn request_span(request: &Request) -> Span {
+    info_span!("request", kind = request.kind())
 }
 
 /// Executes one request for the holder of a token. The token's current permissions are looked up here for every caller.
@@ -111,6 +120,10 @@ async fn dispatch(
     // Shutdown does not wait for requests that run until the client disconnects.
     let _in_flight = (!request.is_streaming()).then(|| core.in_flight_requests.token());
 
+    if let Err(refused) = role::check(core, caller, &request).await {
+        return reply(stream, Err(refused)).await;
+    }
+
     let result = match request {
         Request::Plan(deploy) => deploy::plan(core, caller, deploy).await,
         Request::Deploy(deploy) => deploy::deploy(core, caller, deploy).await,
@@ -119,14 +132,18 @@ async fn dispatch(
         Request::PushImage { name } => return Box::pin(image::push(core, caller, &name, stream)).await,
         Request::Build(request) => return Box::pin(build::serve(core, caller, *request, stream)).await,
         Request::Cleanup { dry_run, recent } => {
-            return send_items(stream, image::cleanup(core, caller, dry_run, recent).await).await;
+            return send_items::<ItemOf<call::Cleanup>>(stream, image::cleanup(core, caller, dry_run, recent).await)
+                .await;
         }
         Request::PlanSettings(settings) => service::plan_settings(core, caller, settings).await,
         Request::SetSettings(settings) => service::set_settings(core, caller, settings).await,
         Request::Status { service } => status::status(core, caller, service).await,
         Request::Watch { services, changes } => {
             let progress = status::watch(core, caller, services, changes).await;
-            return send_mapped_items(stream, progress, move |progress| progress.for_client(client_version)).await;
+            return send_mapped_items::<ItemOf<call::Watch>>(stream, progress, move |progress| {
+                progress.for_client(client_version)
+            })
+            .await;
         }
         Request::Why { service } => status::why(core, caller, service).await,
         Request::History { service } => status::history(core, caller, service).await,
@@ -134,9 +151,14 @@ async fn dispatch(
         Request::Nodes => status::nodes(core, caller).await,
         Request::Events(query) => {
             let events = status::events::events(core, caller, query).await;
-            return send_mapped_items(stream, events, move |event| event.for_client(client_version)).await;
+            return send_mapped_items::<ItemOf<call::Events>>(stream, events, move |event| {
+                event.for_client(client_version)
+            })
+            .await;
         }
-        Request::Logs(query) => return send_items(stream, logs::logs(core, caller, query).await).await,
+        Request::Logs(query) => {
+            return send_items::<ItemOf<call::Logs>>(stream, logs::logs(core, caller, query).await).await;
+        }
         Request::Exec(exec) => return exec::exec(core, caller, exec, stream).await,
         Request::Connect(connect) => return exec::connect(core, caller, connect, stream).await,
         Request::Scale { service, replicas, allow_empty_volumes } => {
@@ -168,7 +190,7 @@ async fn dispatch(
         Request::CreateToken(create) => token::create(core, caller, create).await,
         Request::ListTokens => token::list(core, caller).await,
         Request::RevokeToken { id } => token::revoke(core, caller, id).await,
-        Request::Join(_) => Err(invalid("joining a machine requires a join token".to_owned(), None)),
+        Request::Join(_) => Err(invalid_request("joining a machine requires a join token".to_owned(), None)),
         Request::CreateJoinToken { role, expires } => node::create_join_token(core, caller, role, expires).await,
         Request::SetNodeAvailability { node, availability } => {
             node::set_availability(core, caller, &node, availability).await
@@ -200,7 +222,7 @@ async fn dispatch(
         Request::RemovePreview { project } => preview::remove(core, caller, project).await,
         Request::TestNotify => notify::test(core, caller).await,
         Request::Stale(_) => {
-            Err(invalid("this request needs a leader".to_owned(), Some("send it as an ordinary request")))
+            Err(invalid_request("this request needs a leader".to_owned(), Some("send it as an ordinary request")))
         }
         Request::Whoami => token::whoami(core, caller),
         Request::Doctor => doctor::doctor(core, caller).await,
@@ -214,22 +236,33 @@ async fn dispatch(
             volume::plan_move(core, caller, &volume, to.as_deref()).await
         }
         Request::Volume(VolumeRequest::Find { names }) => {
-            return send_items(stream, Box::pin(volume::seed::find(core, caller, &names)).await).await;
+            return send_items::<ItemOf<call::FindVolumes>>(
+                stream,
+                Box::pin(volume::seed::find(core, caller, &names)).await,
+            )
+            .await;
         }
         Request::Volume(VolumeRequest::Seed(seed)) => {
             return Box::pin(volume::seed::run(core, caller, &seed, stream)).await;
         }
         Request::Volume(VolumeRequest::Move { volume, to }) => {
-            return send_items(stream, volume::start_move(core, caller, volume, to)).await;
+            return send_items::<ItemOf<call::MoveVolume>>(stream, volume::start_move(core, caller, volume, to)).await;
         }
         Request::Backups => backup::list(core, caller).await,
         Request::CreateBackup { service, exclude } => {
-            return send_items(stream, backup::create(core, caller, service, exclude)).await;
+            return send_items::<ItemOf<call::CreateBackup>>(stream, backup::create(core, caller, service, exclude))
+                .await;
         }
         Request::RestoreBackup { service, snapshot, target } => {
-            return send_items(stream, backup::restore(core, caller, service, snapshot, target)).await;
+            return send_items::<ItemOf<call::RestoreBackup>>(
+                stream,
+                backup::restore(core, caller, service, snapshot, target),
+            )
+            .await;
         }
-        Request::DrillBackups { service } => return send_items(stream, backup::drill(core, caller, service)).await,
+        Request::DrillBackups { service } => {
+            return send_items::<ItemOf<call::DrillBackups>>(stream, backup::drill(core, caller, service)).await;
+        }
         Request::BackupKey { set } => backup::key(core, caller, set).await,
     };
 

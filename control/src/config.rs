@@ -67,47 +67,47 @@ impl Layout {
     }
 
     /// The Raft store.
-    pub fn raft(&self) -> PathBuf {
+    pub fn raft_dir(&self) -> PathBuf {
         self.root.join("raft")
     }
 
-    /// The Raft store during bootstrap. It is renamed to [`raft`](Layout::raft) when complete, so that a store either
+    /// The Raft store during bootstrap. It is renamed to [`raft_dir`](Layout::raft_dir) when complete, so that a store either
     /// contains a whole cluster or does not exist.
-    pub fn founding(&self) -> PathBuf {
+    pub fn bootstrap_staging_dir(&self) -> PathBuf {
         self.root.join("raft.founding")
     }
 
     /// The Raft store while `orca snapshot restore` writes it. No cluster is bootstrapped in a directory that has it.
-    pub fn restoring(&self) -> PathBuf {
+    pub fn restore_staging_dir(&self) -> PathBuf {
         self.root.join("raft.restoring")
     }
 
     /// The checksum of the input of `orca snapshot restore`, by which a repeated command is recognized.
-    pub fn restored_from(&self) -> PathBuf {
-        self.admin().join("restored-from")
+    pub fn restore_checksum_file(&self) -> PathBuf {
+        self.admin_dir().join("restored-from")
     }
 
     /// Exists from when a server joins until it first receives the cluster state.
-    pub fn joining(&self) -> PathBuf {
+    pub fn join_marker_file(&self) -> PathBuf {
         self.root.join("joining")
     }
 
     /// The node's identity and its sealing key, which its agent uses too.
-    pub fn node(&self) -> PathBuf {
+    pub fn node_dir(&self) -> PathBuf {
         self.root.join("node")
     }
 
     /// An administrator's identity, for the owner of this machine.
-    pub fn admin(&self) -> PathBuf {
+    pub fn admin_dir(&self) -> PathBuf {
         self.root.join("admin")
     }
 
     /// Bootstrap information that has not been displayed yet. Deleted once it has.
-    pub fn untold(&self) -> PathBuf {
-        self.admin().join("untold")
+    pub fn pending_bootstrap_info(&self) -> PathBuf {
+        self.admin_dir().join("untold")
     }
 
-    pub fn modules(&self) -> PathBuf {
+    pub fn modules_dir(&self) -> PathBuf {
         self.root.join("modules")
     }
 }

@@ -11,38 +11,39 @@ use std::sync::atomic::AtomicU64;
 
 use orca_cluster::limit::ServiceSizes;
 use orca_cluster::metrics::MetricRecorder;
-use orca_model::command::Detail;
+use orca_model::command::CommandDetail;
 use orca_model::event::Actor;
 use orca_model::id::{ClusterId, Generation, NodeId};
 use orca_model::state::State;
 use orca_wire::identity::Fingerprint;
 use orca_wire::message::client::{Refused, Response};
+use parking_lot::Mutex;
 use tokio::sync::{mpsc, watch};
 use tokio_util::task::TaskTracker;
 
 use crate::auth::Refusals;
 use crate::leader::Overview;
-use crate::pki::vault::{Origin, Vault};
+use crate::pki::vault::{UnsealKeyOrigin, Vault};
 use crate::raft::Raft;
 use crate::raft::peers::Peers;
 use crate::refusal::not_found;
 use crate::session::Sessions;
 use crate::session::inbox::Inbox;
 use crate::store::blob::Blobs;
-use crate::store::disk::Disk;
+use crate::store::disk::DiskMonitor;
 
 /// The number of attempts for a change that conflicts with another.
-pub const TRIES_MAX: usize = 5;
+pub const CONFLICT_ATTEMPTS_MAX: usize = 5;
 
 /// The number of messages queued for a stream's reader.
-pub const STREAM_QUEUE: usize = 256;
+pub const STREAM_QUEUE_CAPACITY: usize = 256;
 
 pub type ApiResult = Result<Response, Refused>;
 
 /// The items of a stream. A final error explains why the stream is incomplete.
-pub type Items<T> = mpsc::Receiver<Result<T, Refused>>;
+pub type ItemStream<T> = mpsc::Receiver<Result<T, Refused>>;
 
-/// The shared state that request handlers use.
+/// The shared state of a running control plane.
 #[derive(Debug)]
 pub struct Core {
     pub raft: Raft,
@@ -54,43 +55,43 @@ pub struct Core {
     pub sessions: Sessions,
     pub inbox: Arc<Inbox>,
     pub overview: watch::Receiver<Arc<Overview>>,
-    pub metrics: std::sync::Mutex<MetricRecorder>,
-    pub service_sizes: std::sync::Mutex<ServiceSizes>,
+    pub metrics: Mutex<MetricRecorder>,
+    pub service_sizes: Mutex<ServiceSizes>,
     pub refusals: Arc<Refusals>,
     pub data_dir: PathBuf,
-    pub disk: Disk,
-    pub unseal: Origin,
+    pub disk: DiskMonitor,
+    pub unseal: UnsealKeyOrigin,
     /// The number of changes proposed so far.
-    pub proposals: AtomicU64,
-    /// Held while a backup is created, restored or tested.
-    pub backups: tokio::sync::Mutex<()>,
-    /// A description of the lock holder's operation, for waiting callers.
-    pub backup_work: std::sync::Mutex<String>,
+    pub proposal_count: AtomicU64,
+    /// Held while a backup is created, restored or tested, and while volumes are moved or copied.
+    pub backup_lock: tokio::sync::Mutex<()>,
+    /// A description of the operation that holds [`backup_lock`](Core::backup_lock), for waiting callers.
+    pub backup_lock_holder: Mutex<String>,
     /// Held by the task that runs a volume move.
-    pub volume_move: tokio::sync::Mutex<()>,
+    pub volume_move_lock: tokio::sync::Mutex<()>,
     /// Held from the check of a change to mounts until the change is applied.
-    pub mount_changes: tokio::sync::Mutex<()>,
+    pub mount_change_lock: tokio::sync::Mutex<()>,
     /// The requests that are awaited when the control plane shuts down.
     pub in_flight_requests: TaskTracker,
 }
 
 /// A change that was applied, or was already in effect.
 #[derive(Debug)]
-pub struct Changed {
+pub struct AppliedChange {
     pub generation: Generation,
     /// Absent if nothing had to change.
-    pub detail: Option<Detail>,
+    pub detail: Option<CommandDetail>,
 }
 
-impl Changed {
+impl AppliedChange {
     /// The response for a change that has no further details.
     pub fn response(self) -> Response {
         let generation = self.generation;
         match self.detail {
             None => Response::Unchanged { generation },
-            Some(Detail::Revision(revision)) => Response::Revised { generation, revision },
-            Some(Detail::Attempt(attempt)) => Response::AttemptRequested { generation, attempt },
-            Some(Detail::None | Detail::Node(_) | Detail::Put(_)) => Response::Done { generation },
+            Some(CommandDetail::Revision(revision)) => Response::Revised { generation, revision },
+            Some(CommandDetail::Attempt(attempt)) => Response::AttemptRequested { generation, attempt },
+            Some(CommandDetail::None | CommandDetail::Node(_) | CommandDetail::Put(_)) => Response::Done { generation },
         }
     }
 }
@@ -103,7 +104,7 @@ pub fn actor_name(actor: &Actor) -> String {
 /// Finds a node by name, or else by ID.
 pub fn find_node(state: &State, text: &str) -> Result<NodeId, Refused> {
     let by_name = state.nodes.iter().find(|(_, node)| node.name == text).map(|(id, _)| *id);
-    let by_id = || text.parse().ok().filter(|id| state.nodes.contains_key(id));
+    let by_id = text.parse().ok().filter(|id| state.nodes.contains_key(id));
     let hint = Some("`orca nodes` lists all nodes");
-    by_name.or_else(by_id).ok_or_else(|| not_found(format!("there is no node {text}"), hint))
+    by_name.or(by_id).ok_or_else(|| not_found(format!("there is no node {text}"), hint))
 }

@@ -19,7 +19,7 @@ use crate::store::blob::BlobError;
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
     #[error("cannot bootstrap the cluster")]
-    Found(#[from] BootstrapError),
+    Bootstrap(#[from] BootstrapError),
     #[error("cannot check whether a store exists at {}", path.display())]
     Store {
         path: PathBuf,
@@ -35,7 +35,7 @@ pub enum StartError {
         source: IdentityError,
     },
     #[error("the identity in {} is {peer}, which is not a control node", path.display())]
-    NoVoter { path: PathBuf, peer: Peer },
+    NotServerIdentity { path: PathBuf, peer: Peer },
     #[error("cannot listen on {address}/udp for nodes and the CLI")]
     Quic {
         address: SocketAddr,
@@ -55,7 +55,7 @@ pub enum StartError {
     PlainHttp { address: SocketAddr },
     #[error(
         "this machine's clock shows {}, but the certificate of this node is valid from {}; set the clock",
-        .clock.to_minute(), .from.to_minute()
+        .clock.format_utc_minute(), .from.format_utc_minute()
     )]
     TooEarly { clock: Timestamp, from: Timestamp },
     #[error(transparent)]
@@ -83,7 +83,7 @@ pub enum StartError {
 impl StartError {
     /// Whether the unseal key differs from the cluster's, which only an operator can cause.
     pub fn is_wrong_key(&self) -> bool {
-        matches!(self, StartError::Vault(VaultError::WrongUnsealKey { .. } | VaultError::UnsealKeyForm { .. }))
+        matches!(self, StartError::Vault(VaultError::WrongUnsealKey { .. } | VaultError::MalformedUnsealKey { .. }))
     }
 }
 

@@ -22,7 +22,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use orca_model::spec::gitops::GitOps;
 use orca_model::time::Timestamp;
-use orca_model::webhook::Relation;
+use orca_model::webhook::CommitRelation;
 use orca_model::webhook::delivery::Commit;
 use orca_model::webhook::repo::{Branch, Repo, Scheme};
 use orca_outbound::is_public;
@@ -44,12 +44,12 @@ const BYTES_MAX: u64 = 200 << 20;
 const FILES_MAX: usize = 50_000;
 /// The maximum length of a quoted Git error.
 const ERROR_LENGTH_MAX: usize = 300;
-/// The version in Ubuntu 22.04.
+/// The oldest supported Git version, which is the one in Ubuntu 22.04.
 const VERSION_MIN: (u32, u32) = (2, 34);
 /// The first version with `http.curloptResolve`. Older ones connect through a [`Tunnel`].
-const VERSION_RESOLVE: (u32, u32) = (2, 37);
+const CURLOPT_RESOLVE_VERSION: (u32, u32) = (2, 37);
 /// The depths at which the last deployed commit is searched. After the last one, the branch counts as rewritten.
-const DEPTHS: [u32; 5] = [4, 32, 256, 2_048, 16_384];
+const SEARCH_DEPTHS: [u32; 5] = [4, 32, 256, 2_048, 16_384];
 /// The depth to which a pushed commit is searched. Only pushes that arrive concurrently separate it from the head.
 const PUSHED_DEPTH_MAX: u32 = 256;
 /// A file in the mirror with the two commits of the last unsuccessful search, so that polls do not repeat it.
@@ -58,13 +58,13 @@ const REWRITTEN_FILE: &str = "rewritten";
 const USER_DEFAULT: &[u8] = b"x-access-token";
 /// The prefix of a symbolic link's line in `git ls-tree`.
 const LINK_MODE: &[u8] = b"120000 ";
-/// The branch's ref in the mirror.
-const REFERENCE: &str = "refs/heads/followed";
+/// The ref under which the mirror stores the branch.
+const BRANCH_REF: &str = "refs/heads/followed";
 
 #[derive(Debug, thiserror::Error)]
 pub enum GitError {
     #[error("`git` cannot be run on this server; install it (Debian: apt-get install git)")]
-    Missing,
+    NotInstalled,
     #[error("git on this server is older than {}.{}; update it", VERSION_MIN.0, VERSION_MIN.1)]
     TooOld,
     #[error("{0}")]
@@ -79,9 +79,9 @@ pub enum GitError {
         "{host} has no public address; if it is your own Git host, an administrator can add it to `allow_hosts` \
          under [gitops] in cluster.toml"
     )]
-    Private { host: String },
-    #[error("{repo} cannot be fetched: {why}")]
-    Fetch { repo: Repo, why: String },
+    PrivateAddress { host: String },
+    #[error("{repo} cannot be fetched: {reason}")]
+    Fetch { repo: Repo, reason: String },
     #[error("{repo} cannot be fetched: its host redirects to another address; use the clone URL that the host shows")]
     Redirected { repo: Repo },
     #[error(
@@ -89,9 +89,9 @@ pub enum GitError {
          on purpose, run this on each server: ssh-keygen -R {host} -f {}",
         .known_hosts.display()
     )]
-    OtherKey { host: String, known_hosts: PathBuf },
+    HostKeyChanged { host: String, known_hosts: PathBuf },
     #[error("fetching {repo} took longer than {} s", FETCH_TIMEOUT.as_secs())]
-    Slow { repo: Repo },
+    TimedOut { repo: Repo },
     #[error("the repository has more than {FILES_MAX} files or is larger than {} MiB", BYTES_MAX >> 20)]
     TooLarge,
     #[error("git failed: {0}")]
@@ -111,10 +111,10 @@ pub struct FetchRequest<'a> {
 
 /// The head of a branch, and its place in the history.
 #[derive(Debug)]
-pub struct Fetched {
+pub struct FetchedHead {
     pub commit: Commit,
     /// The relation to the last deployed commit.
-    pub relation: Relation,
+    pub relation: CommitRelation,
     /// False if a commit was announced, and is neither the head nor one of its ancestors.
     pub has_pushed: bool,
 }
@@ -142,9 +142,9 @@ impl Drop for Tree {
 
 /// A temporary directory that is deleted on drop.
 #[derive(Debug)]
-pub struct Scratch(pub PathBuf);
+pub struct ScratchDir(pub PathBuf);
 
-impl Drop for Scratch {
+impl Drop for ScratchDir {
     fn drop(&mut self) {
         if let Err(error) = std::fs::remove_dir_all(&self.0) {
             debug!(%error, "cannot remove a repository mirror");
@@ -153,12 +153,12 @@ impl Drop for Scratch {
 }
 
 /// The directory that contains all mirrors.
-pub fn directory(core: &Core) -> PathBuf {
+pub fn mirrors_directory(core: &Core) -> PathBuf {
     core.data_dir.join("git")
 }
 
 impl Mirror {
-    pub fn at(directory: PathBuf) -> Mirror {
+    pub fn new(directory: PathBuf) -> Mirror {
         Mirror { directory }
     }
 
@@ -168,7 +168,7 @@ impl Mirror {
         request: FetchRequest<'_>,
         last: Option<&str>,
         pushed: Option<&str>,
-    ) -> Result<Fetched, GitError> {
+    ) -> Result<FetchedHead, GitError> {
         if let Some(reason) = request.rules.rejection_reason(request.repo) {
             return Err(GitError::Refused(reason));
         }
@@ -186,7 +186,7 @@ impl Mirror {
         request: FetchRequest<'_>,
         last: Option<&str>,
         pushed: Option<&str>,
-    ) -> Result<Fetched, GitError> {
+    ) -> Result<FetchedHead, GitError> {
         let version = self.prepare().await?;
         self.fetch_to_depth(request, version, 1).await?;
         let mut fetched = self.locate(last, pushed).await?;
@@ -194,8 +194,8 @@ impl Mirror {
         let marker = self.directory.join(REWRITTEN_FILE);
         let searched = tokio::fs::read_to_string(&marker).await.unwrap_or_default();
         let search_key = |head: &Commit| format!("{} {}", last.unwrap_or_default(), head.id);
-        for depth in DEPTHS {
-            let lacks_last = fetched.relation == Relation::Rewritten && searched != search_key(&fetched.commit);
+        for depth in SEARCH_DEPTHS {
+            let lacks_last = fetched.relation == CommitRelation::Rewritten && searched != search_key(&fetched.commit);
             let lacks_pushed = !fetched.has_pushed && depth <= PUSHED_DEPTH_MAX;
             let is_complete = !self.directory.join("shallow").exists();
             if is_complete || !(lacks_last || lacks_pushed) {
@@ -208,20 +208,20 @@ impl Mirror {
             }
         }
 
-        if fetched.relation == Relation::Rewritten {
+        if fetched.relation == CommitRelation::Rewritten {
             tokio::fs::write(&marker, search_key(&fetched.commit)).await?;
         }
         Ok(fetched)
     }
 
-    async fn locate(&self, last: Option<&str>, pushed: Option<&str>) -> Result<Fetched, GitError> {
-        let commit = self.commit(REFERENCE).await?;
+    async fn locate(&self, last: Option<&str>, pushed: Option<&str>) -> Result<FetchedHead, GitError> {
+        let commit = self.commit(BRANCH_REF).await?;
         let relation = self.relation(last, &commit.id).await?;
         let has_pushed = match self.relation(pushed, &commit.id).await? {
-            Relation::First | Relation::Same | Relation::Follows => true,
-            Relation::Precedes | Relation::Rewritten => false,
+            CommitRelation::First | CommitRelation::Same | CommitRelation::Follows => true,
+            CommitRelation::Precedes | CommitRelation::Rewritten => false,
         };
-        Ok(Fetched { commit, relation, has_pushed })
+        Ok(FetchedHead { commit, relation, has_pushed })
     }
 
     async fn fetch_to_depth(&self, request: FetchRequest<'_>, version: (u32, u32), depth: u32) -> Result<(), GitError> {
@@ -237,7 +237,7 @@ impl Mirror {
                     repo = format!("{}.git", repo.as_str().trim_end_matches('/')).parse::<Repo>().map_err(|_| error)?;
                 }
                 // A plain web server can send only the whole history.
-                Err(GitError::Fetch { why: reason, .. })
+                Err(GitError::Fetch { reason, .. })
                     if depth.is_some() && reason.contains("does not support shallow") =>
                 {
                     depth = None;
@@ -287,7 +287,7 @@ impl Mirror {
         match repo.scheme() {
             Scheme::Https | Scheme::Http => {
                 let is_name = repo.host().parse::<IpAddr>().is_err();
-                if is_name && version >= VERSION_RESOLVE {
+                if is_name && version >= CURLOPT_RESOLVE_VERSION {
                     let address = if address.is_ipv6() { format!("[{address}]") } else { address.to_string() };
                     options.push(format!("http.curloptResolve={}:{}:{address}", repo.host(), repo.port()));
                 } else if is_name && repo.scheme() == Scheme::Https {
@@ -343,7 +343,7 @@ impl Mirror {
         let (mut command, tunnel) = self.fetch_command(request, version).await?;
         command.args(["fetch", "--quiet", "--force", "--no-tags", "--no-recurse-submodules", "--no-auto-maintenance"]);
         command.args(depth.map(|depth| format!("--depth={depth}")));
-        command.args(["--", repo.as_str(), &format!("+refs/heads/{branch}:{REFERENCE}")]);
+        command.args(["--", repo.as_str(), &format!("+refs/heads/{branch}:{BRANCH_REF}")]);
 
         let tunnelling = async {
             match tunnel {
@@ -355,9 +355,9 @@ impl Mirror {
             biased;
             error = tunnelling => {
                 let reason = format!("cannot connect to {} port {}: {error}", repo.host(), repo.port());
-                Err(GitError::Fetch { repo: repo.clone(), why: reason })
+                Err(GitError::Fetch { repo: repo.clone(), reason })
             }
-            result = timeout(FETCH_TIMEOUT, command.output()) => result.map_err(|_| GitError::Slow { repo: repo.clone() }),
+            result = timeout(FETCH_TIMEOUT, command.output()) => result.map_err(|_| GitError::TimedOut { repo: repo.clone() }),
         };
         let _ = tokio::fs::remove_file(self.directory.join("identity")).await;
         let output = result??;
@@ -379,8 +379,8 @@ impl Mirror {
 
     /// The IDs of the branch's latest fetched commits. Each precedes its ancestors, whatever the commit times.
     pub async fn history(&self) -> Result<Vec<String>, GitError> {
-        let count = format!("--max-count={}", DEPTHS[DEPTHS.len() - 1]);
-        let output = self.run(&["rev-list", "--topo-order", &count, REFERENCE, "--"]).await?;
+        let count = format!("--max-count={}", SEARCH_DEPTHS[SEARCH_DEPTHS.len() - 1]);
+        let output = self.run(&["rev-list", "--topo-order", &count, BRANCH_REF, "--"]).await?;
         Ok(String::from_utf8_lossy(&output).lines().map(str::to_owned).collect())
     }
 
@@ -400,18 +400,18 @@ impl Mirror {
     }
 
     /// The relation of `head` to `last` in the part of the history that was fetched.
-    async fn relation(&self, last: Option<&str>, head: &str) -> Result<Relation, GitError> {
-        let Some(last) = last else { return Ok(Relation::First) };
+    async fn relation(&self, last: Option<&str>, head: &str) -> Result<CommitRelation, GitError> {
+        let Some(last) = last else { return Ok(CommitRelation::First) };
         if last == head {
-            return Ok(Relation::Same);
+            return Ok(CommitRelation::Same);
         }
         // A commit that is no longer in the mirror is not an ancestor of any commit.
-        for (old, new, relation) in [(last, head, Relation::Follows), (head, last, Relation::Precedes)] {
+        for (old, new, relation) in [(last, head, CommitRelation::Follows), (head, last, CommitRelation::Precedes)] {
             if self.output(&["merge-base", "--is-ancestor", old, new]).await?.status.success() {
                 return Ok(relation);
             }
         }
-        Ok(Relation::Rewritten)
+        Ok(CommitRelation::Rewritten)
     }
 
     /// Writes the commit's files into a directory named after the repository.
@@ -457,7 +457,7 @@ impl Mirror {
         match output.status.code() {
             Some(0) => Ok(output.stdout),
             // The shell's exit code for a command that is not found.
-            Some(127) => Err(GitError::Missing),
+            Some(127) => Err(GitError::NotInstalled),
             Some(_) | None => Err(GitError::Failed(error_line(&String::from_utf8_lossy(&output.stderr)))),
         }
     }
@@ -532,38 +532,43 @@ async fn resolve_allowed_address(repo: &Repo, rules: &GitOps) -> Result<IpAddr, 
         Err(source) => return Err(GitError::Unresolved { host, source }),
     };
 
-    let is_allowed = |address: &IpAddr| rules.allows(&host) || is_public(*address);
+    let is_listed = rules.allows(&host);
     // Many servers have no IPv6 route, and Git is given only one address.
-    let mut allowed: Vec<IpAddr> = resolved.iter().map(SocketAddr::ip).filter(is_allowed).collect();
+    let mut allowed: Vec<IpAddr> =
+        resolved.iter().map(SocketAddr::ip).filter(|address| is_listed || is_public(*address)).collect();
     allowed.sort_by_key(IpAddr::is_ipv6);
-    allowed.first().copied().ok_or(GitError::Private { host })
+    allowed.first().copied().ok_or(GitError::PrivateAddress { host })
 }
 
 /// Classifies a failed fetch by the output of Git and SSH.
 fn classify_fetch_error(repo: &Repo, stderr: &str, known_hosts: &Path) -> GitError {
-    const LOGIN: &str = "it does not exist, or its host requires authentication; for a private repository, set \
+    const AUTHENTICATION_HINT: &str = "it does not exist, or its host requires authentication; for a private repository, set \
                          `credential` to a secret that contains a token, USER:TOKEN or an SSH key";
-    let contains_any = |texts: &[&str]| texts.iter().any(|text| stderr.contains(text));
 
-    if contains_any(&["HOST IDENTIFICATION HAS CHANGED"]) {
-        return GitError::OtherKey { host: repo.host().to_owned(), known_hosts: known_hosts.to_owned() };
+    if stderr.contains("HOST IDENTIFICATION HAS CHANGED") {
+        return GitError::HostKeyChanged { host: repo.host().to_owned(), known_hosts: known_hosts.to_owned() };
     }
-    if contains_any(&["returned error: 301", "returned error: 302", "returned error: 307", "returned error: 308"]) {
+    if ["301", "302", "307", "308"].iter().any(|status| stderr.contains(&format!("returned error: {status}"))) {
         return GitError::Redirected { repo: repo.clone() };
     }
 
-    let needs_login = contains_any(&["could not read Username", "Authentication failed", "Permission denied"]);
-    GitError::Fetch { repo: repo.clone(), why: if needs_login { LOGIN.to_owned() } else { error_line(stderr) } }
+    let needs_login = ["could not read Username", "Authentication failed", "Permission denied"]
+        .iter()
+        .any(|text| stderr.contains(text));
+    GitError::Fetch {
+        repo: repo.clone(),
+        reason: if needs_login { AUTHENTICATION_HINT.to_owned() } else { error_line(stderr) },
+    }
 }
 
 /// Extracts the line with the cause from Git's output. The elapsed time is removed, so that the same failure always has
 /// the same text.
 fn error_line(text: &str) -> String {
-    let lines = || text.lines().map(str::trim).filter(|line| !line.is_empty());
-    let fatal = lines().find_map(|line| line.strip_prefix("fatal: "));
+    let mut lines = text.lines().map(str::trim).filter(|line| !line.is_empty());
+    let fatal = lines.clone().find_map(|line| line.strip_prefix("fatal: "));
     // After this message of Git, the cause is in SSH's own line.
     let fatal = fatal.filter(|line| !line.starts_with("Could not read from remote repository"));
-    let line = fatal.or_else(|| lines().next()).unwrap_or("no error output");
+    let line = fatal.or_else(|| lines.next()).unwrap_or("no error output");
 
     let timed = line.split_once(" after ").and_then(|(before, rest)| Some((before, rest.split_once(" ms")?)));
     let line = match timed {

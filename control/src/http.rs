@@ -21,7 +21,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Router;
-use axum::response::IntoResponse as _;
+use axum::extract::{MatchedPath, Request};
+use axum::middleware::{Next, from_fn, from_fn_with_state};
+use axum::response::{IntoResponse as _, Response};
 use http_body_util::BodyExt as _;
 use hyper::body::Incoming;
 use hyper::server::conn::http1;
@@ -35,15 +37,15 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
-use tracing::{debug, error, warn};
+use tracing::{Instrument as _, debug, error, info_span, warn};
 
-pub use self::forward::Forwarded;
+pub use self::forward::ForwardedRequestServer;
 use self::problem::Problem;
 use crate::core::Core;
 use crate::listener::limits::{ConnectionLimits, Slot, Slots};
 use crate::listener::{ApiListener, HttpPorts};
 
-/// A request head contains only a method, a path and a token.
+/// The size limit for a request head, which contains only a method, a path and a token.
 const HEAD_BYTES_MAX: usize = 32 << 10;
 
 /// An unauthenticated connection gets one request, after which it is closed or authenticated. The authenticated limits
@@ -55,11 +57,11 @@ const LIMITS: ConnectionLimits =
 /// Timeouts for reading a request.
 #[derive(Debug, Clone, Copy)]
 pub struct Timeouts {
-    /// For the request head. Without it, idle connections would stay open forever.
+    /// The timeout for the request head. Without it, idle connections would stay open forever.
     pub head: Duration,
-    /// Before the first chunk of a body, and between chunks.
+    /// The timeout before the first chunk of a body, and between chunks.
     pub chunk: Duration,
-    /// For a whole body, in addition to its transfer time at [`Timeouts::bytes_per_second`].
+    /// The timeout for a whole body, in addition to its transfer time at [`Timeouts::bytes_per_second`].
     pub body: Duration,
     pub bytes_per_second: u64,
 }
@@ -81,7 +83,7 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 /// The connection a request came on.
 #[derive(Debug, Clone)]
-struct Origin {
+struct ConnectionInfo {
     source: SocketAddr,
     slot: Arc<Slot>,
     timeouts: Timeouts,
@@ -90,9 +92,16 @@ struct Origin {
 }
 
 pub fn router(core: Arc<Core>) -> Router {
-    let forwarding = axum::middleware::from_fn_with_state(core.clone(), forward::forward_to_leader);
-    let router = routes().layer(forwarding);
-    router.layer(axum::middleware::from_fn(problem::check_local_request)).with_state(core)
+    let forwarding = from_fn_with_state(core.clone(), forward::forward_to_leader);
+    let router = routes().layer(forwarding).layer(from_fn(problem::check_local_request));
+    router.layer(from_fn(trace_request)).with_state(core)
+}
+
+/// Serves a request in a span. The span has the route's pattern instead of the URL, which can contain a webhook's secret.
+async fn trace_request(request: Request, next: Next) -> Response {
+    let route = request.extensions().get::<MatchedPath>().map(MatchedPath::as_str);
+    let span = info_span!("request", method = %request.method(), route);
+    next.run(request).instrument(span).await
 }
 
 fn routes() -> Router<Arc<Core>> {
@@ -104,12 +113,12 @@ fn routes() -> Router<Arc<Core>> {
 /// The router used while the control plane is down. It responds to every request with the reason.
 pub fn router_without_control(listener: ApiListener) -> Router {
     let router = Router::new().fallback(problem::control_unavailable);
-    router.layer(axum::middleware::from_fn(problem::check_local_request)).with_state(listener)
+    router.layer(from_fn(problem::check_local_request)).with_state(listener)
 }
 
 impl ApiListener {
     /// Serves HTTP while the control plane is down, until dropped. QUIC clients get the reason in the handshake.
-    pub async fn answer_without_control(&self) -> Infallible {
+    pub async fn serve_without_control(&self) -> Infallible {
         // There is never a graceful shutdown.
         let (_shutdown_sender, shutdown) = watch::channel(None);
         serve(router_without_control(self.clone()), self.http(), shutdown).await;
@@ -149,14 +158,14 @@ async fn serve_with_limits(
             Ok(accepted) => accepted,
             Err(error) => {
                 warn!(%error, "an HTTP connection could not be accepted");
-                slots.shed_one();
+                slots.evict_one_unauthenticated();
                 tokio::time::sleep(ACCEPT_PAUSE).await;
                 continue;
             }
         };
 
         let is_local = socket.local_addr().is_ok_and(|address| address.ip().to_canonical().is_loopback());
-        let origin = Origin { source, slot: Arc::new(slots.enter(source)), timeouts, is_local };
+        let origin = ConnectionInfo { source, slot: Arc::new(slots.allocate(source)), timeouts, is_local };
         let tls = ports.tls();
         let service = service.clone();
         let mut shutdown = connection_shutdown.clone();
@@ -165,7 +174,7 @@ async fn serve_with_limits(
             let mut shutdown_signal = std::pin::pin!(shutdown_signal);
             let negotiated = tokio::select! {
                 negotiated = timeout(timeouts.head, negotiate_tls(socket, tls, is_local)) => negotiated,
-                () = origin.slot.evicted() => return,
+                () = origin.slot.wait_for_eviction() => return,
                 () = &mut shutdown_signal => return,
             };
 
@@ -174,7 +183,8 @@ async fn serve_with_limits(
                     serve_connection(service, socket, origin, shutdown_signal).await
                 }
                 Ok(Ok(AcceptedStream::Tls(stream))) => {
-                    serve_connection(service, *stream, Origin { is_local: false, ..origin }, shutdown_signal).await;
+                    serve_connection(service, *stream, ConnectionInfo { is_local: false, ..origin }, shutdown_signal)
+                        .await;
                 }
                 Ok(Err(error)) => debug!(%source, %error, "cannot establish an HTTP connection"),
                 Err(_) => debug!(%source, "an HTTP connection sent no data"),
@@ -220,7 +230,7 @@ async fn negotiate_tls(mut socket: TcpStream, tls: Option<TlsAcceptor>, is_local
 async fn serve_connection(
     service: TowerToHyperService<Router>,
     socket: impl AsyncRead + AsyncWrite + Unpin,
-    origin: Origin,
+    origin: ConnectionInfo,
     shutdown_signal: impl Future<Output = ()>,
 ) {
     let slot = origin.slot.clone();
@@ -238,7 +248,7 @@ async fn serve_connection(
         .serve_connection(TokioIo::new(socket), service_with_origin);
 
     let mut shutdown_signal = std::pin::pin!(shutdown_signal);
-    let mut evicted = std::pin::pin!(slot.evicted());
+    let mut evicted = std::pin::pin!(slot.wait_for_eviction());
     let mut is_shutting_down = false;
     let mut is_evicted = false;
     let close_deadline = tokio::time::sleep(Duration::MAX);
@@ -253,7 +263,7 @@ async fn serve_connection(
             () = &mut evicted, if !is_evicted => {
                 debug!(%source, "evicting an HTTP connection");
                 is_evicted = true;
-                // An unauthenticated client has no request worth waiting for.
+                // An evicted connection is closed immediately unless it is authenticated.
                 if !slot.is_authenticated() {
                     return;
                 }
@@ -307,7 +317,7 @@ mod tests {
 
     use super::*;
 
-    /// Generous, for a shared two-core machine.
+    /// A timeout that is long enough for a shared two-core machine.
     const LONG_TIMEOUT: Duration = Duration::from_secs(20);
     const LONG_TIMEOUTS: Timeouts =
         Timeouts { head: LONG_TIMEOUT, chunk: LONG_TIMEOUT, body: LONG_TIMEOUT, bytes_per_second: 1 << 20 };

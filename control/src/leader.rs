@@ -14,20 +14,20 @@ use orca_model::command::Entry;
 use orca_model::desired::DesiredState;
 use orca_model::event::Actor;
 use orca_model::id::{ClusterId, DesiredStateVersion, Generation, NodeId, ServiceName};
-use orca_model::report::waiting::Waiting;
-use orca_model::secret::{Opaque, Sealed, SealedValue, SecretName};
+use orca_model::report::waiting::WaitReason;
+use orca_model::secret::{NodeSealedValue, OpaqueBytes, SealedValue, SecretName};
 use orca_model::state::{State, Window};
 use orca_model::time::Timestamp;
-use orca_wire::cause::chain;
-use orca_wire::identity::{key_context, seal, secret_context};
+use orca_wire::cause::error_chain;
+use orca_wire::identity::{SealError, key_context, seal, secret_context};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until};
 use tracing::{debug, error, info, warn};
 
-use crate::clock::{advance, now, steady};
-use crate::pki::vault::{SealContext, Vault};
-use crate::raft::{Committed, ProposeError, Raft, Term};
+use crate::clock::{advance, monotonic_now, now};
+use crate::pki::vault::{Vault, VaultError};
+use crate::raft::{CommittedEntry, ProposeError, Raft, Term};
 use crate::session::Sessions;
 use crate::session::inbox::{Inbox, PendingInput};
 
@@ -43,7 +43,7 @@ pub struct Overview {
     pub at: Timestamp,
     pub state: Arc<State>,
     pub inventory: Arc<Inventory>,
-    pub waiting: Arc<BTreeMap<ServiceName, Vec<Waiting>>>,
+    pub waiting: Arc<BTreeMap<ServiceName, Vec<WaitReason>>>,
     pub sent: Arc<BTreeMap<NodeId, (DesiredStateVersion, Generation)>>,
     /// Each service's traffic in the last minute.
     pub recent: Arc<BTreeMap<ServiceName, Window>>,
@@ -53,24 +53,24 @@ impl Overview {
     fn empty(state: Arc<State>) -> Overview {
         Overview {
             term: None,
-            at: steady(),
+            at: monotonic_now(),
             state,
-            inventory: Arc::new(Inventory::new(steady())),
+            inventory: Arc::new(Inventory::new(monotonic_now())),
             waiting: Arc::default(),
             sent: Arc::default(),
             recent: Arc::default(),
         }
     }
 
-    fn of(term: Term, state_machine: &Leader) -> Overview {
+    fn from_leader(term: Term, state_machine: &Leader) -> Overview {
         Overview {
             term: Some(term),
-            at: steady(),
+            at: monotonic_now(),
             state: state_machine.state().clone(),
             inventory: Arc::new(state_machine.inventory().clone()),
             waiting: Arc::new(state_machine.waiting().clone()),
-            sent: Arc::new(state_machine.sent().clone()),
-            recent: state_machine.recent().clone(),
+            sent: Arc::new(state_machine.sent_versions().clone()),
+            recent: state_machine.recent_traffic().clone(),
         }
     }
 
@@ -80,14 +80,14 @@ impl Overview {
 }
 
 /// The secrets sealed to one node, each with the unique nonce of its source value.
-type SealedSecrets = BTreeMap<SecretName, (Opaque, Sealed)>;
+type SealedSecrets = BTreeMap<SecretName, (OpaqueBytes, NodeSealedValue)>;
 
 /// Like [`SealedSecrets`], for private keys.
-type SealedKeys = BTreeMap<KeyName, (Opaque, Sealed)>;
+type SealedKeys = BTreeMap<KeyName, (OpaqueBytes, NodeSealedValue)>;
 
 /// The resources that the leader needs to execute the instructions of its state machine.
 #[derive(Debug)]
-pub struct Driver {
+pub struct LeaderDriver {
     pub raft: Raft,
     pub vault: Arc<Vault>,
     pub cluster: ClusterId,
@@ -97,9 +97,9 @@ pub struct Driver {
     pub default_min_healthy: Duration,
 }
 
-impl Driver {
+impl LeaderDriver {
     /// Creates the overview channel with an initial value.
-    pub fn overview(raft: &Raft) -> watch::Sender<Arc<Overview>> {
+    pub fn overview_channel(raft: &Raft) -> watch::Sender<Arc<Overview>> {
         watch::Sender::new(Arc::new(Overview::empty(raft.state())))
     }
 
@@ -141,12 +141,13 @@ impl Driver {
         let mut states = self.raft.watch();
         // If the clock was set back before this process started, stored timestamps are in the future.
         advance(states.borrow_and_update().newest());
-        let mut state_machine = Leader::new(term.0, states.borrow_and_update().clone(), steady(), explain_failure);
+        let mut state_machine =
+            Leader::new(term.0, states.borrow_and_update().clone(), monotonic_now(), explain_failure);
         state_machine.set_default_min_healthy(self.default_min_healthy);
         if is_resumed {
             // Desired states were already sent in this term, and nodes reject older versions. Fewer were sent than
             // milliseconds have elapsed.
-            state_machine.number_versions_from(steady().0);
+            state_machine.number_versions_from(monotonic_now().0);
         }
         read_clock(&mut state_machine);
 
@@ -154,14 +155,14 @@ impl Driver {
         let mut sealed: BTreeMap<NodeId, (SealedSecrets, SealedKeys)> = BTreeMap::new();
         // Agents may have learned of the term before this loop did.
         self.handle_inbox(term, &mut state_machine);
-        self.note_voters(&mut state_machine);
-        state_machine.handle_timeout(steady());
+        self.record_voters(&mut state_machine);
+        state_machine.handle_timeout(monotonic_now());
 
         loop {
-            while let Some(action) = state_machine.poll_order() {
+            while let Some(action) = state_machine.poll_action() {
                 match action {
                     LeaderAction::Propose(command) => {
-                        let entry = Entry { at: steady(), actor: Actor::Orca, source: None, command };
+                        let entry = Entry { at: monotonic_now(), actor: Actor::Orca, source: None, command };
                         proposals.spawn(propose(self.raft.clone(), entry));
                     }
                     LeaderAction::SendDesiredState(node, desired) => {
@@ -172,11 +173,12 @@ impl Driver {
                     }
                 }
             }
-            self.published.send_replace(Arc::new(Overview::of(term, &state_machine)));
+            self.published.send_replace(Arc::new(Overview::from_leader(term, &state_machine)));
 
             read_clock(&mut state_machine);
-            let timeout =
-                state_machine.poll_timeout(steady()).map(|(at, reason)| (Instant::now() + at.since(steady()), reason));
+            let timeout = state_machine
+                .poll_timeout(monotonic_now())
+                .map(|(at, reason)| (Instant::now() + at.since(monotonic_now()), reason));
             tokio::select! {
                 // The state of a proposal is published just before its result. One decision handles both.
                 changed = states.changed(), if proposals.is_empty() => {
@@ -185,7 +187,7 @@ impl Driver {
                     }
                     self.handle_state_change(&mut states, &mut state_machine);
                 }
-                () = self.inbox.filled() => {
+                () = self.inbox.wait_for_input() => {
                     self.handle_pending_state(&mut states, &mut state_machine);
                     self.handle_inbox(term, &mut state_machine);
                 }
@@ -193,14 +195,14 @@ impl Driver {
                     result.expect("a proposal neither panics nor is cancelled");
                     // The state machine must see the applied state before it is notified of the result.
                     self.handle_state_change(&mut states, &mut state_machine);
-                    state_machine.handle_proposed(steady());
+                    state_machine.handle_proposed(monotonic_now());
                 }
                 () = wait_for_timeout(timeout) => {
                     self.handle_pending_state(&mut states, &mut state_machine);
                     read_clock(&mut state_machine);
                     // A node that has nothing to report is not unreachable.
                     self.note_contacts(&mut state_machine);
-                    state_machine.handle_timeout(steady());
+                    state_machine.handle_timeout(monotonic_now());
                 }
             }
         }
@@ -216,14 +218,14 @@ impl Driver {
     fn handle_state_change(&self, states: &mut watch::Receiver<Arc<State>>, state_machine: &mut Leader) {
         read_clock(state_machine);
         let state = Arc::clone(&states.borrow_and_update());
-        self.note_voters(state_machine);
-        state_machine.handle_state(state, steady());
+        self.record_voters(state_machine);
+        state_machine.handle_state(state, monotonic_now());
     }
 
     /// A change of voters is a log entry, so it always comes with a new state.
-    fn note_voters(&self, state_machine: &mut Leader) {
+    fn record_voters(&self, state_machine: &mut Leader) {
         let voters = self.raft.metrics().voters;
-        state_machine.handle_voters(voters.into_iter().map(crate::raft::RaftId::node).collect(), steady());
+        state_machine.handle_voters(voters.into_iter().map(crate::raft::RaftId::node).collect(), monotonic_now());
     }
 
     fn note_contacts(&self, state_machine: &mut Leader) {
@@ -243,7 +245,7 @@ impl Driver {
             state_machine.handle_connected(node);
         }
         for (node, observed) in reports {
-            state_machine.handle_report(node, observed, steady());
+            state_machine.handle_report(node, observed, monotonic_now());
         }
     }
 
@@ -263,8 +265,8 @@ impl Driver {
             match reusable.map_or_else(|| self.seal_secret(state, node, name), Ok) {
                 Ok(sealed) => drop(cache.insert(name.clone(), sealed)),
                 // Left out, so that the node reports it missing and `orca why` names it.
-                Err(reason) => {
-                    error!(node = %state.node_name(node), secret = %name, why = reason, "a secret cannot be sent to its replicas")
+                Err(error) => {
+                    error!(node = %state.node_name(node), secret = %name, why = error_chain(&error), "a secret cannot be sent to its replicas")
                 }
             }
         }
@@ -286,8 +288,8 @@ impl Driver {
             let reusable = previous.remove(&name).filter(|(cached_nonce, _)| *cached_nonce == value.value.nonce);
             match reusable.map_or_else(|| self.seal_key(state, node, &name, value), Ok) {
                 Ok(sealed) => drop(cache.insert(name, sealed)),
-                Err(reason) => {
-                    error!(node = %state.node_name(node), key = %name, why = reason, "cannot send a private key to a proxy")
+                Err(error) => {
+                    error!(node = %state.node_name(node), key = %name, why = error_chain(&error), "cannot send a private key to a proxy")
                 }
             }
         }
@@ -302,40 +304,49 @@ impl Driver {
         node: NodeId,
         name: &KeyName,
         value: &SealedValue,
-    ) -> Result<(Opaque, Sealed), String> {
-        let key = state.data_keys.get(&value.key).ok_or("its data key no longer exists")?;
-        let recipient = state.nodes.get(&node).ok_or("the node no longer exists")?;
-
-        let text = name.to_string();
-        let opened = self
-            .vault
-            .open_value(&key.key, &SealContext::key(&text, value.version), value)
-            .map_err(|error| chain(&error))?;
+    ) -> Result<(OpaqueBytes, NodeSealedValue), ResealError> {
+        let key = self.vault.open_key(state, &name.to_string(), value)?.ok_or(ResealError::NoDataKey)?;
+        let recipient = state.nodes.get(&node).ok_or(ResealError::NoNode)?;
 
         let context = key_context(self.cluster, node, name);
-        let sealed =
-            seal(&recipient.sealing_key, context.as_bytes(), opened.expose()).map_err(|error| chain(&error))?;
+        let sealed = seal(&recipient.sealing_key, context.as_bytes(), key.expose())?;
         Ok((value.value.nonce.clone(), sealed))
     }
 
-    fn seal_secret(&self, state: &State, node: NodeId, name: &SecretName) -> Result<(Opaque, Sealed), String> {
-        let record = state.secrets.get(name).ok_or("it no longer exists")?;
-        let key = state.data_keys.get(&record.value.key).ok_or("its data key no longer exists")?;
-        let recipient = state.nodes.get(&node).ok_or("the node no longer exists")?;
-
-        let vault_context = SealContext::secret(name, record.version);
-        let secret = self.vault.open_value(&key.key, &vault_context, &record.value).map_err(|error| chain(&error))?;
+    fn seal_secret(
+        &self,
+        state: &State,
+        node: NodeId,
+        name: &SecretName,
+    ) -> Result<(OpaqueBytes, NodeSealedValue), ResealError> {
+        let record = state.secrets.get(name).ok_or(ResealError::NoSecret)?;
+        let secret = self.vault.open_secret(state, name)?.ok_or(ResealError::NoDataKey)?;
+        let recipient = state.nodes.get(&node).ok_or(ResealError::NoNode)?;
 
         let context = secret_context(self.cluster, node, name);
-        let sealed =
-            seal(&recipient.sealing_key, context.as_bytes(), secret.expose()).map_err(|error| chain(&error))?;
+        let sealed = seal(&recipient.sealing_key, context.as_bytes(), secret.expose())?;
         Ok((record.value.value.nonce.clone(), sealed))
     }
 }
 
+/// The reason that a stored secret or private key cannot be sealed to a node.
+#[derive(Debug, thiserror::Error)]
+enum ResealError {
+    #[error("it no longer exists")]
+    NoSecret,
+    #[error("its data key no longer exists")]
+    NoDataKey,
+    #[error("the node no longer exists")]
+    NoNode,
+    #[error(transparent)]
+    Open(#[from] VaultError),
+    #[error(transparent)]
+    Seal(#[from] SealError),
+}
+
 /// Called before each decision, because the clock may have been set while the loop slept.
 fn read_clock(state_machine: &mut Leader) {
-    state_machine.handle_clock(now(), steady());
+    state_machine.handle_clock(now(), monotonic_now());
 }
 
 async fn wait_for_timeout(timeout: Option<(Instant, &'static str)>) {
@@ -351,13 +362,13 @@ async fn wait_for_timeout(timeout: Option<(Instant, &'static str)>) {
 /// Returns when the outcome is known, or when it is time to re-evaluate.
 async fn propose(raft: Raft, entry: Entry) {
     match raft.propose(entry).await {
-        Ok(Committed { index, applied }) => debug!(index, ?applied, "decided"),
+        Ok(CommittedEntry { index, applied }) => debug!(index, ?applied, "decided"),
         Err(error @ (ProposeError::NotLeader { .. } | ProposeError::NoQuorum | ProposeError::Unknown(_))) => {
-            warn!(error = chain(&error), "cannot commit a leader decision");
+            warn!(error = error_chain(&error), "cannot commit a leader decision");
             sleep(PROPOSAL_PAUSE).await;
         }
         Err(error @ (ProposeError::TooLarge { .. } | ProposeError::Unsupported(_) | ProposeError::Fatal(_))) => {
-            error!(error = chain(&error), "cannot commit a leader decision");
+            error!(error = error_chain(&error), "cannot commit a leader decision");
             sleep(PROPOSAL_PAUSE).await;
         }
     }

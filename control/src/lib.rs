@@ -8,6 +8,18 @@
 //!                                                      └────────── reports ◀──────┘
 //! ```
 //!
+//! The modules that serve requests are layered. Each uses only those below it:
+//!
+//! ```text
+//!   client_plane, http, tasks   the QUIC and HTTP transports, and the background tasks
+//!   webhook                     webhook management, deliveries, and the deploys that follow them
+//!   api                         one handler for each client request
+//!   backup                      backups, restores and drills
+//!   git, llm, volume            repository mirrors, the language model client, and volume transfers
+//!   core                        shared state, authorization, reads and proposals
+//!   refusal                     the errors that clients receive
+//! ```
+//!
 //! [`Control::start`] opens or bootstraps a cluster, [`Control::run`] serves until shutdown, and a [`Handle`] gives
 //! access to the running node. The ports belong to an [`ApiListener`], which keeps them open if the control plane fails.
 

@@ -4,7 +4,7 @@
 pub mod limits;
 
 use std::net::SocketAddr;
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::Arc;
 use std::task::Poll;
 use std::{fmt, io};
 
@@ -13,6 +13,7 @@ use orca_model::time::Timestamp;
 use orca_wire::endpoint::{Caller as Dialer, Rejection};
 use orca_wire::identity::{Identity, Peer, ServerCertificate};
 use orca_wire::{Endpoint, Listener, Plane};
+use parking_lot::RwLock;
 use rustls::ServerConfig;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Mutex, OwnedMutexGuard, watch};
@@ -23,7 +24,7 @@ use crate::clock::now;
 use crate::config::{Config, Layout};
 use crate::error::StartError;
 use crate::raft::Raft;
-use crate::session::REMOVED;
+use crate::session::NODE_REMOVED_MESSAGE;
 
 /// The listening ports of a control node. Cheap to clone; they close when the last clone is dropped.
 #[derive(Debug, Clone)]
@@ -34,7 +35,7 @@ pub struct ApiListener {
 #[derive(Debug)]
 struct Shared {
     endpoint: Endpoint,
-    /// Held by the active control plane.
+    /// The running control plane holds this lock.
     listener: Arc<Mutex<Listener>>,
     http: HttpPorts,
     admission: Arc<AdmissionPolicy>,
@@ -69,8 +70,7 @@ impl HttpPorts {
 
         let mut listeners = Vec::new();
         for address in addresses {
-            let bind_error = |source| StartError::Http { address, source };
-            listeners.push(TcpListener::bind(address).await.map_err(bind_error)?);
+            listeners.push(TcpListener::bind(address).await.map_err(|source| StartError::Http { address, source })?);
         }
 
         let bound = listeners[0].local_addr().map_err(|source| StartError::Http { address: plain, source })?;
@@ -109,16 +109,17 @@ impl ApiListener {
     pub(crate) fn with_http_ports(config: &Config, http: HttpPorts) -> Result<ApiListener, StartError> {
         let layout = Layout::new(&config.data_dir);
         // An expired certificate still identifies this node. It is renewed when the control plane opens.
-        let identity = Identity::load(&layout.node(), None, Timestamp(0))
-            .map_err(|source| StartError::Identity { path: layout.node(), source })?;
+        let identity = Identity::load(&layout.node_dir(), None, Timestamp(0))
+            .map_err(|source| StartError::Identity { path: layout.node_dir(), source })?;
         if !matches!(identity.peer(), Peer::Node { raft: Some(_), .. }) {
-            return Err(StartError::NoVoter { path: layout.node(), peer: identity.peer().clone() });
+            return Err(StartError::NotServerIdentity { path: layout.node_dir(), peer: identity.peer().clone() });
         }
 
-        let admission = Arc::new(AdmissionPolicy(RwLock::new(ControlPlane::Down { reason: STARTING.to_owned() })));
+        let admission =
+            Arc::new(AdmissionPolicy(RwLock::new(ControlPlane::Down { reason: STARTING_MESSAGE.to_owned() })));
         let policy = admission.clone();
-        let admit = move |dialer: &Dialer<'_>| policy.admit(dialer);
-        let quic = Endpoint::server(config.listen_quic, identity.clone(), admit);
+        let quic =
+            Endpoint::server(config.listen_quic, identity.clone(), move |dialer: &Dialer<'_>| policy.admit(dialer));
         let quic_error = |source| StartError::Quic { address: config.listen_quic, source };
         let (endpoint, listener) = quic.map_err(quic_error)?;
         let quic_address = endpoint.local_address().map_err(quic_error)?;
@@ -130,21 +131,25 @@ impl ApiListener {
     }
 
     /// Marks the control plane as down, with this reason.
-    pub fn say(&self, reason: String) {
+    pub fn set_unavailable(&self, reason: String) {
         self.shared.admission.set(ControlPlane::Down { reason });
     }
 
     /// The reason that the control plane is down, if it is.
     pub(crate) fn unavailable_reason(&self) -> Option<String> {
-        match &*self.shared.admission.0.read().unwrap_or_else(PoisonError::into_inner) {
+        match &*self.shared.admission.0.read() {
             ControlPlane::Down { reason } => Some(reason.clone()),
             ControlPlane::Up { .. } => None,
         }
     }
 
-    /// Starts admitting the callers that the cluster state knows.
+    /// Starts admitting the callers that are registered in the cluster state.
     pub(crate) fn start_admitting(&self, raft: &Raft, refusals: Arc<Refusals>) {
-        self.shared.admission.set(ControlPlane::Up { states: raft.watch(), applied: raft.applied(), refusals });
+        self.shared.admission.set(ControlPlane::Up {
+            states: raft.watch(),
+            applied: raft.applied_index_getter(),
+            refusals,
+        });
     }
 
     /// Waits for the previous control plane to release the listener.
@@ -202,7 +207,7 @@ impl ApiListener {
     }
 }
 
-const STARTING: &str = "this control node is starting; try again";
+const STARTING_MESSAGE: &str = "this control node is starting; try again";
 
 /// Returns the index of the last applied Raft entry.
 type AppliedIndex = Box<dyn Fn() -> Option<u64> + Send + Sync>;
@@ -224,11 +229,11 @@ impl fmt::Debug for AdmissionPolicy {
 
 impl AdmissionPolicy {
     fn set(&self, control_plane: ControlPlane) {
-        *self.0.write().unwrap_or_else(PoisonError::into_inner) = control_plane;
+        *self.0.write() = control_plane;
     }
 
     fn admit(&self, dialer: &Dialer<'_>) -> Result<(), Rejection> {
-        let (applied, state, refusals) = match &*self.0.read().unwrap_or_else(PoisonError::into_inner) {
+        let (applied, state, refusals) = match &*self.0.read() {
             ControlPlane::Down { reason } => return Err(Rejection::Unavailable(unavailable_reason(dialer, reason))),
             ControlPlane::Up { states, applied, refusals } => {
                 // Read the index first, so that the state is at least as new as the index.
@@ -237,7 +242,7 @@ impl AdmissionPolicy {
             }
         };
 
-        let starting = || Err(Rejection::Unavailable(STARTING.to_owned()));
+        let starting = || Err(Rejection::Unavailable(STARTING_MESSAGE.to_owned()));
         let has_cluster = state.cluster.is_some();
         match (dialer.plane, dialer.peer) {
             // A server that was offline does not know the nodes that joined meanwhile, and they may be the only ones
@@ -251,7 +256,7 @@ impl AdmissionPolicy {
             (Plane::Agent, Peer::Node { node, .. }) if state.nodes.contains_key(node) => Ok(()),
             // Only a server that has applied the node's admission can know that it was removed. The node stops its replicas.
             (Plane::Agent, Peer::Node { node, .. }) if has_cluster && Some(node.0) <= applied => {
-                Err(Rejection::Denied(format!("{REMOVED} (it is no longer a member)")))
+                Err(Rejection::Denied(format!("{NODE_REMOVED_MESSAGE} (it is no longer a member)")))
             }
             (Plane::Agent, Peer::Node { .. }) if has_cluster => not_a_member(),
             (Plane::Agent, Peer::Node { .. }) => starting(),
@@ -287,8 +292,8 @@ fn admit_user(
         (Peer::Anonymous, Some((token, secret))) if auth::may_join(state, token, secret, now) => return Ok(()),
         (Peer::Anonymous, Some((token, secret))) => {
             let identified = auth::identify_by_secret(state, token, secret, dialer.address, now);
-            if identified.is_err() && refusals.is_shut_out(dialer.address.ip(), now) {
-                return Err(Rejection::Denied(auth::SHUT_OUT.to_owned()));
+            if identified.is_err() && refusals.is_blocked(dialer.address.ip(), now) {
+                return Err(Rejection::Denied(auth::BLOCKED_MESSAGE.to_owned()));
             }
             identified
         }

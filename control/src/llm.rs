@@ -11,33 +11,33 @@ use hyper::{Request, StatusCode};
 use orca_model::spec::ai::Ai;
 use orca_model::state::State;
 use orca_outbound::{Client, Limits, RequestError};
-use orca_wire::cause::chain;
+use orca_wire::cause::error_chain;
 use serde::{Deserialize, Serialize};
 
 pub use self::redact::Redactor;
-use crate::pki::vault::{SealContext, Vault, VaultError};
+use crate::pki::vault::{Vault, VaultError};
 
 /// The limits for one model response. The CLI waits slightly longer than the total for one request.
 const RESPONSE_LIMITS: Limits = Limits { timeout: Duration::from_secs(45), bytes: 1 << 20 };
 /// The maximum length quoted from an endpoint's error message.
-const QUOTED_MAX: usize = 300;
+const QUOTED_LENGTH_MAX: usize = 300;
 
 #[derive(Debug, thiserror::Error)]
 pub enum ModelError {
     #[error("its API key, secret {0}, is not set: orca secrets set {0} --settings")]
     NoKey(String),
     #[error("its API key contains characters that are invalid in an HTTP header")]
-    Key,
+    InvalidKey,
     #[error("cannot redact secrets from the log lines, so nothing was sent: {0}")]
     Sealed(#[from] VaultError),
-    #[error("{}", chain(.0))]
+    #[error("{}", error_chain(.0))]
     Transport(#[from] RequestError),
     #[error("{host} responded with {status}: {body}")]
     Refused { host: String, status: StatusCode, body: String },
     #[error("the response from {host} is not a chat completion: {body}")]
     InvalidResponse { host: String, body: String },
     #[error("the endpoint `{0}` is not a valid URL")]
-    Address(String),
+    InvalidUrl(String),
 }
 
 /// One message of a conversation.
@@ -113,7 +113,7 @@ struct ChoiceMessage {
 impl Model {
     /// Decrypts every secret and holds it for this value's lifetime, so that it can be redacted from requests.
     pub async fn open(ai: &Ai, state: &State, vault: &Vault) -> Result<Model, ModelError> {
-        let redactor = Redactor::of(state, vault)?;
+        let redactor = Redactor::for_cluster(state, vault)?;
         let key = match ai.key.as_ref().and_then(|key| key.as_secret()) {
             Some(name) => Some(authorization_header(name, state, vault)?),
             None => None,
@@ -124,8 +124,8 @@ impl Model {
             tokio::task::spawn_blocking(|| Client::new(None)).await.expect("reading certificates does not panic");
 
         let url = ai.url();
-        let address: hyper::Uri = url.parse().map_err(|_| ModelError::Address(url.clone()))?;
-        let host = address.authority().map(ToString::to_string).ok_or_else(|| ModelError::Address(url.clone()))?;
+        let address: hyper::Uri = url.parse().map_err(|_| ModelError::InvalidUrl(url.clone()))?;
+        let host = address.authority().map(ToString::to_string).ok_or_else(|| ModelError::InvalidUrl(url.clone()))?;
         Ok(Model { client, url, host, name: ai.model.clone(), key, redactor })
     }
 
@@ -143,7 +143,7 @@ impl Model {
         if let Some(key) = &self.key {
             request = request.header(AUTHORIZATION, key);
         }
-        let request = request.body(Bytes::from(body)).map_err(|_| ModelError::Address(self.url.clone()))?;
+        let request = request.body(Bytes::from(body)).map_err(|_| ModelError::InvalidUrl(self.url.clone()))?;
 
         let response = self.client.send(request, RESPONSE_LIMITS).await?;
         if response.status() != StatusCode::OK {
@@ -162,7 +162,7 @@ impl Model {
 
     /// The message without secrets, truncated to its limit.
     fn redact(&self, message: &Message) -> Message {
-        let mut content = self.redactor.clean(&message.content);
+        let mut content = self.redactor.redact(&message.content);
         content.truncate(content.floor_char_boundary(message.length_max));
         Message::new(message.role, content)
     }
@@ -170,20 +170,21 @@ impl Model {
     /// The start of a response body, without secrets, for an error message.
     fn excerpt(&self, body: &[u8]) -> String {
         let text = String::from_utf8_lossy(body);
-        let text = self.redactor.clean(text.trim());
-        text[..text.floor_char_boundary(QUOTED_MAX)].to_owned()
+        let text = self.redactor.redact(text.trim());
+        text[..text.floor_char_boundary(QUOTED_LENGTH_MAX)].to_owned()
     }
 }
 
 /// The header that carries the key. It is never logged.
 fn authorization_header(name: &str, state: &State, vault: &Vault) -> Result<HeaderValue, ModelError> {
-    let missing = || ModelError::NoKey(name.to_owned());
-    let (full_name, record) = state.settings_secret(name).ok_or_else(missing)?;
-    let key = state.data_keys.get(&record.value.key).ok_or_else(missing)?;
-    let opened = vault.open_value(&key.key, &SealContext::secret(full_name, record.version), &record.value)?;
+    let opened = match state.settings_secret(name) {
+        Some((full_name, _)) => vault.open_secret(state, full_name)?,
+        None => None,
+    };
+    let opened = opened.ok_or_else(|| ModelError::NoKey(name.to_owned()))?;
 
     let header = zeroize::Zeroizing::new([b"Bearer ", opened.expose().trim_ascii()].concat());
-    let mut header = HeaderValue::from_bytes(&header).map_err(|_| ModelError::Key)?;
+    let mut header = HeaderValue::from_bytes(&header).map_err(|_| ModelError::InvalidKey)?;
     header.set_sensitive(true);
     Ok(header)
 }

@@ -20,7 +20,7 @@ use orca_model::spec::{Notify, Receiver};
 use orca_model::state::State;
 use orca_outbound::collector::{self, Collector, Group, Label};
 use orca_outbound::{Client, Limits};
-use orca_wire::cause::chain;
+use orca_wire::cause::error_chain;
 use serde_json::json;
 use tokio::sync::watch;
 use tokio::time::timeout;
@@ -28,13 +28,13 @@ use tokio::time::timeout;
 use self::mail::MailMessage;
 use crate::clock::now;
 use crate::leader::Overview;
-use crate::pki::vault::{SealContext, Vault};
+use crate::pki::vault::Vault;
 use crate::raft::Raft;
 
 const LIMITS: Limits = Limits { timeout: Duration::from_secs(30), bytes: 64 << 10 };
 /// The timeout for each receiver of a test. The client is waiting, and its own timeout is not much longer.
 const TEST_TIMEOUT: Duration = Duration::from_secs(10);
-/// The body of an email repeats the subject in full.
+/// The length limit of a subject. The body of an email repeats the subject in full.
 const SUBJECT_BYTES_MAX: usize = 200;
 
 #[derive(Debug, Clone)]
@@ -47,7 +47,13 @@ pub struct Notifier {
 /// The result of one request, and its error message.
 pub(crate) type Outcome = (ExportResult, Option<String>);
 
-const LATER: ExportResult = ExportResult::Later { after: None };
+const RETRY_LATER: ExportResult = ExportResult::RetryLater { after: None };
+
+#[derive(Debug, thiserror::Error)]
+#[error("secret {name} is not set: `orca secrets set {name} --settings`")]
+struct MissingSecret {
+    name: String,
+}
 
 impl Notifier {
     /// Sends a test message to every target and returns the results in the order of [`targets`].
@@ -101,7 +107,7 @@ impl Notifier {
                     (Ok(username), Ok(password), Some(event)) => {
                         mail::send(email, username.zip(password), mail_message(state, event), LIMITS.timeout).await
                     }
-                    (Err(reason), ..) | (_, Err(reason), _) => Err((LATER, reason)),
+                    (Err(error), ..) | (_, Err(error), _) => Err(retry_later(&error)),
                     (.., None) => Ok(()),
                 }
             }
@@ -121,13 +127,13 @@ impl Notifier {
         client: &Client,
     ) -> Result<(), (ExportResult, String)> {
         let Some(event) = events.first() else { return Ok(()) };
-        let address = self.resolve(state, address).map_err(|reason| (LATER, reason))?;
+        let address = self.resolve(state, address).map_err(|error| retry_later(&error))?;
         let cluster = state.cluster.as_ref().map(|cluster| cluster.name.as_str());
         let request = webhook::request(&address, &subject(state, event), cluster, &json!(**event));
         // The URL is usually a secret, so the error omits it.
-        let request = request.ok_or_else(|| (LATER, "its URL is invalid".to_owned()))?;
+        let request = request.ok_or_else(|| (RETRY_LATER, "its URL is invalid".to_owned()))?;
 
-        let response = client.send(request, LIMITS).await.map_err(|error| (LATER, chain(&error)))?;
+        let response = client.send(request, LIMITS).await.map_err(|error| retry_later(&error))?;
         let status = response.status();
         if status.is_success() {
             return Ok(());
@@ -135,7 +141,7 @@ impl Notifier {
 
         let is_final =
             status.is_client_error() && !matches!(status, StatusCode::TOO_MANY_REQUESTS | StatusCode::REQUEST_TIMEOUT);
-        let later = ExportResult::Later { after: collector::retry_after(&response) };
+        let later = ExportResult::RetryLater { after: collector::retry_after(&response) };
         Err((if is_final { ExportResult::Refused } else { later }, collector::describe_response(&response)))
     }
 
@@ -147,7 +153,6 @@ impl Notifier {
         events: &[Arc<Event>],
         client: &Client,
     ) -> Result<(), (ExportResult, String)> {
-        let later = |reason: String| (LATER, reason);
         let protocol = match protocol {
             Protocol::Otlp => collector::Protocol::Otlp,
             Protocol::Loki => collector::Protocol::Loki,
@@ -155,13 +160,13 @@ impl Notifier {
 
         let mut headers = HeaderMap::new();
         for (name, value) in state.settings.observability.iter().flat_map(|observability| &observability.headers) {
-            let name = HeaderName::from_bytes(name.as_bytes()).map_err(|error| later(error.to_string()))?;
-            let value = HeaderValue::from_str(&self.resolve(state, value).map_err(later)?);
-            headers.insert(name, value.map_err(|error| later(error.to_string()))?);
+            let name = HeaderName::from_bytes(name.as_bytes()).map_err(|error| retry_later(&error))?;
+            let value = HeaderValue::from_str(&self.resolve(state, value).map_err(|error| retry_later(&error))?);
+            headers.insert(name, value.map_err(|error| retry_later(&error))?);
         }
 
         let collector = Collector::new(protocol, address, headers, client.clone());
-        let collector = collector.map_err(|error| later(chain(&error)))?;
+        let collector = collector.map_err(|error| retry_later(&error))?;
         let groups: Vec<Group<'_>> = events.iter().map(|event| event_group(event)).collect();
         match collector.push(&groups).await {
             collector::Delivery::Accepted { rejected: 0, .. } => Ok(()),
@@ -173,26 +178,30 @@ impl Notifier {
                 ))
             }
             collector::Delivery::Refused { reason } => Err((ExportResult::Refused, reason)),
-            collector::Delivery::Retryable { after, reason } => Err((ExportResult::Later { after }, reason)),
+            collector::Delivery::Retryable { after, reason } => Err((ExportResult::RetryLater { after }, reason)),
         }
     }
 
     /// Resolves the template's secrets, using those that belong to no project.
-    fn resolve(&self, state: &State, template: &Template) -> Result<String, String> {
+    fn resolve(&self, state: &State, template: &Template) -> Result<String, MissingSecret> {
         let resolved = template.resolve(|name: &str| self.open_secret(state, name));
-        resolved.map_err(|name| format!("secret {name} is not set: `orca secrets set {name} --settings`"))
+        resolved.map_err(|name| MissingSecret { name: name.to_owned() })
     }
 
-    fn resolve_optional(&self, state: &State, template: Option<&Template>) -> Result<Option<String>, String> {
+    fn resolve_optional(&self, state: &State, template: Option<&Template>) -> Result<Option<String>, MissingSecret> {
         template.map(|template| self.resolve(state, template)).transpose()
     }
 
     fn open_secret(&self, state: &State, name: &str) -> Option<String> {
-        let (name, record) = state.settings_secret(name)?;
-        let key = state.data_keys.get(&record.value.key)?;
-        let opened = self.vault.open_value(&key.key, &SealContext::secret(name, record.version), &record.value).ok()?;
+        let (name, _) = state.settings_secret(name)?;
+        let opened = self.vault.open_secret(state, name).ok().flatten()?;
         String::from_utf8(opened.expose().to_vec()).ok()
     }
+}
+
+/// A failure after which the same events are sent again.
+fn retry_later(error: &dyn std::error::Error) -> (ExportResult, String) {
+    (RETRY_LATER, error_chain(error))
 }
 
 pub(crate) async fn new_client() -> Client {
@@ -218,7 +227,12 @@ fn body(state: &State, event: &Event) -> String {
         Some(service) => format!("orca why {service}"),
         None => "orca events".to_owned(),
     };
-    format!("{}\n\nWhen: {}\nWho: {}\nNext: `{next}`\n", subject(state, event), event.at.to_second(), event.actor)
+    format!(
+        "{}\n\nWhen: {}\nWho: {}\nNext: `{next}`\n",
+        subject(state, event),
+        event.at.format_utc_second(),
+        event.actor
+    )
 }
 
 fn event_group(event: &Event) -> Group<'_> {

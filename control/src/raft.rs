@@ -29,7 +29,7 @@ use std::convert::Infallible;
 use std::fmt;
 use std::future::Future;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -37,11 +37,12 @@ use openraft::async_runtime::watch::WatchReceiver as _;
 use openraft::errors::{ClientWriteError, ForwardReason, ForwardToLeader, LinearizableReadError, RaftError};
 use openraft::vote::leader_id_std;
 use openraft::{ChangeMembers, Config, Instant as _, ReadPolicy, ServerState, SnapshotPolicy};
-use orca_model::command::{Applied, Entry, requirement};
+use orca_model::command::{CommandResult, Entry, requirement};
 use orca_model::replication::LAG_MAX;
 use orca_model::state::State;
 use orca_model::version::Unsupported;
-use orca_wire::cause::chain;
+use orca_wire::cause::error_chain;
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::runtime::{Handle, Runtime};
 use tokio::sync::watch;
@@ -53,16 +54,16 @@ use self::codec::{CodecError, Identity};
 use self::fence::{Fence, RETIRED_FILE};
 pub use self::id::RaftId;
 use self::log::Log;
-use self::machine::{AppliedState, Machine};
+use self::machine::{AppliedState, StateMachine};
 pub use self::network::{CallError, Lane, PeerTransport};
-use crate::store::{OpenError, Slot, Store, StoreError, StoredSnapshot};
+use crate::store::{OpenError, RecordKey, Store, StoreError, StoredSnapshot};
 
-/// A follower starts an election after the leader's lease (`ELECTION_MAX`) plus a random election timeout: 1.05 to 1.4 s
-/// without a message. A heartbeat may therefore be 800 ms late, which covers the occasional store write that takes
-/// 200 ms.
-const HEARTBEAT: Duration = Duration::from_millis(250);
-const ELECTION_MIN: Duration = Duration::from_millis(350);
-const ELECTION_MAX: Duration = Duration::from_millis(700);
+/// A follower starts an election after the leader's lease (`ELECTION_TIMEOUT_MAX`) plus a random election timeout: 1.05
+/// to 1.4 s without a message. A heartbeat may therefore be 800 ms late, which covers the occasional store write that
+/// takes 200 ms.
+const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(250);
+const ELECTION_TIMEOUT_MIN: Duration = Duration::from_millis(350);
+const ELECTION_TIMEOUT_MAX: Duration = Duration::from_millis(700);
 
 /// The delay before a failed read or an ignored request is repeated.
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
@@ -76,35 +77,35 @@ const QUORUM_TIMEOUT: Duration = Duration::from_millis(1_500);
 pub const SNAPSHOT_EVERY: u64 = 1_000;
 
 /// How long a whole snapshot may take to reach a peer and be on its disk.
-const SNAPSHOT_DEADLINE: Duration = Duration::from_secs(30);
+const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// How long a proposal or read may take. Two elections, and the write itself.
-const DEADLINE: Duration = Duration::from_secs(5);
+/// How long a proposal or read may take. It covers two elections and the write itself.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How long a stopping leader waits for its successor.
-const TRANSFER_DEADLINE: Duration = Duration::from_secs(2);
+const LEADER_TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The maximum entry size. One oversized entry would burden every peer's memory and every snapshot.
 pub const ENTRY_BYTES_MAX: usize = 4 << 20;
 
 /// How often everything on disk is read and checked.
-const SCRUB_EVERY: Duration = Duration::from_secs(24 * 60 * 60);
+const SCRUB_INTERVAL: Duration = Duration::from_secs(24 * 60 * 60);
 
 /// How long a new member may take to catch up: two snapshot transfers.
-const JOIN_DEADLINE: Duration = Duration::from_secs(60);
+const JOIN_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The number of runtime threads. With one, a long snapshot would delay heartbeats, and more than two are not needed.
 const THREADS: usize = 2;
 
 /// How long tasks may take to exit at shutdown. They wait only for the store.
-const SHUTDOWN_DEADLINE: Duration = Duration::from_secs(5);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 
 openraft::declare_raft_types!(
     /// Leaders are identified by term alone (`leader_id_std`), so that each term has at most one. Desired states are
     /// versioned by term, and two leaders must not produce the same version.
     pub Types:
         D = Change,
-        R = Option<Applied>,
+        R = Option<CommandResult>,
         NodeId = RaftId,
         Node = Peer,
         Term = u64,
@@ -133,7 +134,7 @@ type RaftMetrics = openraft::RaftMetrics<Types>;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Term(pub u64);
 
-/// The contact information of a control node. It is replicated through consensus.
+/// The contact information of a control node. It is replicated through Raft.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Peer {
     pub name: String,
@@ -150,7 +151,7 @@ pub struct Member {
 /// The location of the current leader.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum LeaderLocation {
-    Here,
+    Local,
     At(Member),
 }
 
@@ -162,7 +163,7 @@ pub struct RaftConfig {
     pub cluster: String,
     /// The store's directory.
     pub dir: PathBuf,
-    /// Usually [`SNAPSHOT_EVERY`].
+    /// The number of entries between snapshots, usually [`SNAPSHOT_EVERY`].
     pub snapshot_every: u64,
 }
 
@@ -181,15 +182,15 @@ pub enum StartError {
          directory",
         dir.display(), found.id, found.cluster
     )]
-    Foreign { dir: PathBuf, found: Identity, id: RaftId, cluster: String },
+    IdentityMismatch { dir: PathBuf, found: Identity, id: RaftId, cluster: String },
     #[error(transparent)]
-    Damaged(#[from] CodecError),
+    Corrupt(#[from] CodecError),
     #[error(transparent)]
     Fatal(#[from] Fatal),
     #[error("cannot start the Raft threads")]
     Threads(#[source] std::io::Error),
-    #[error("the store in {} is retired: {why}", dir.display())]
-    Retired { dir: PathBuf, why: String },
+    #[error("the store in {} is retired: {reason}", dir.display())]
+    Retired { dir: PathBuf, reason: String },
     #[error(
         "{cause}; this server rejoins automatically when the other servers have a quorum and the cluster is at \
          version 2; if they cannot form a quorum, run `orca recover` on one of them"
@@ -206,7 +207,7 @@ impl StartError {
             self,
             StartError::Retired { .. }
                 | StartError::Store(OpenError::Corrupt { .. })
-                | StartError::Damaged(CodecError::Damaged { .. } | CodecError::Contradiction { .. })
+                | StartError::Corrupt(CodecError::Corrupt { .. } | CodecError::Contradiction { .. })
                 | StartError::Fatal(Fatal::Store(StoreError::Corrupt(_)))
         )
     }
@@ -225,9 +226,9 @@ pub enum Fatal {
 
 /// The index of a committed entry and the result of applying it.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Committed {
+pub struct CommittedEntry {
     pub index: u64,
-    pub applied: Applied,
+    pub applied: CommandResult,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -235,7 +236,7 @@ pub enum ProposeError {
     /// Nothing was proposed; retry on the leader.
     #[error("{}", NotLeaderText(.leader))]
     NotLeader { leader: Option<Member> },
-    /// Nothing was proposed; it may work later.
+    /// Nothing was proposed; a later attempt may succeed.
     #[error("a majority of the control nodes cannot be reached; nothing was changed")]
     NoQuorum,
     /// The entry may be in the log or may still be added. Check the state before proposing again.
@@ -337,12 +338,13 @@ impl fmt::Debug for Raft {
 
 struct Inner {
     id: RaftId,
-    node: openraft::Raft<Types, Machine>,
+    node: openraft::Raft<Types, StateMachine>,
     state: watch::Receiver<Arc<State>>,
     leadership: watch::Receiver<Option<Term>>,
     store_failure: watch::Receiver<Option<StoreError>>,
     applied: watch::Receiver<AppliedState>,
     fence: Arc<Fence>,
+    /// The servers whose state differed from this one's at the last comparison, with the applied index.
     mismatches: Mutex<BTreeMap<RaftId, u64>>,
     runtime: Mutex<Option<Runtime>>,
     handle: Handle,
@@ -358,7 +360,7 @@ impl Drop for Inner {
 }
 
 fn take_runtime(runtime: &Mutex<Option<Runtime>>) -> Option<Runtime> {
-    runtime.lock().unwrap_or_else(PoisonError::into_inner).take()
+    runtime.lock().take()
 }
 
 impl Raft {
@@ -367,7 +369,7 @@ impl Raft {
     pub async fn start(config: RaftConfig, transport: impl PeerTransport) -> Result<Raft, StartError> {
         let dir = config.dir.clone();
         if let Ok(reason) = std::fs::read(dir.join(RETIRED_FILE)) {
-            return Err(StartError::Retired { dir, why: String::from_utf8_lossy(&reason).into_owned() });
+            return Err(StartError::Retired { dir, reason: String::from_utf8_lossy(&reason).into_owned() });
         }
 
         // Opening reads the whole store, which can be slow.
@@ -389,15 +391,16 @@ impl Raft {
         let fence = Arc::new(Fence::new(&config.dir));
         let started = runtime.spawn(start_node(config, store, transport, fence.clone())).await;
         // The task cannot be cancelled, and its panics are propagated.
-        let Started { id, node, store_failure, state, applied } = match started.expect("starting raft does not panic") {
-            Ok(started) => started,
-            Err(error) => {
-                runtime.shutdown_background();
-                // Release the file before the next attempt. If that times out, the next attempt reports the error.
-                let _ = tokio::time::timeout(SHUTDOWN_DEADLINE, wait_until_released(failures)).await;
-                return Err(error);
-            }
-        };
+        let StartedNode { id, node, store_failure, state, applied } =
+            match started.expect("starting raft does not panic") {
+                Ok(started) => started,
+                Err(error) => {
+                    runtime.shutdown_background();
+                    // Release the file before the next attempt. If that times out, the next attempt reports the error.
+                    let _ = tokio::time::timeout(SHUTDOWN_TIMEOUT, wait_until_released(failures)).await;
+                    return Err(error);
+                }
+            };
 
         let (confirmed, leadership) = watch::channel(None);
         runtime.spawn(confirm_leadership(node.clone(), confirmed));
@@ -443,7 +446,7 @@ impl Raft {
 
     /// Proposes an entry, and returns when it is committed, applied here, and found in [`Raft::state`]. Every proposal
     /// passes through here, so this is where the cluster version is enforced.
-    pub async fn propose(&self, entry: Entry) -> Result<Committed, ProposeError> {
+    pub async fn propose(&self, entry: Entry) -> Result<CommittedEntry, ProposeError> {
         // The cluster version never decreases, so a stale state can only cause a rejection.
         requirement::command(&entry.command).check(self.state().version)?;
 
@@ -453,10 +456,10 @@ impl Raft {
             return Err(ProposeError::TooLarge { bytes });
         }
 
-        match with_timeout(DEADLINE, self.inner.node.client_write(change)).await {
-            Some(Ok(written)) => Ok(Committed {
+        match with_timeout(REQUEST_TIMEOUT, self.inner.node.client_write(change)).await {
+            Some(Ok(written)) => Ok(CommittedEntry {
                 index: written.log_id.index,
-                applied: written.data.expect("applying a change gives an answer"),
+                applied: written.data.expect("applying a change returns a result"),
             }),
             Some(Err(RaftError::APIError(error))) => Err(match error {
                 ClientWriteError::ForwardToLeader(ForwardToLeader { reason: ForwardReason::LeaseExpired, .. }) => {
@@ -477,7 +480,7 @@ impl Raft {
     /// A linearizable read: the state includes every write that was acknowledged on any server before this call.
     /// Requires the leader.
     pub async fn read(&self) -> Result<Arc<State>, ReadError> {
-        let confirmed = with_timeout(DEADLINE, async {
+        let confirmed = with_timeout(REQUEST_TIMEOUT, async {
             loop {
                 match self.inner.node.ensure_linearizable(ReadPolicy::ReadIndex).await {
                     Ok(_) => return Ok(()),
@@ -545,7 +548,7 @@ impl Raft {
             let is_leader = leadership.borrow_and_update().is_some();
             let term_work = async {
                 while let Err(error) = self.read().await {
-                    debug!(error = chain(&error), "the state cannot be read yet");
+                    debug!(error = error_chain(&error), "the state cannot be read yet");
                     tokio::time::sleep(RETRY_PAUSE).await;
                 }
                 work().await;
@@ -568,7 +571,7 @@ impl Raft {
         let mut metrics = self.inner.node.metrics();
         loop {
             if leadership.borrow_and_update().is_some() {
-                return Some(LeaderLocation::Here);
+                return Some(LeaderLocation::Local);
             }
 
             let (leader, is_partitioned) = {
@@ -640,7 +643,7 @@ impl Raft {
     }
 
     /// Returns a getter for the applied index, for callers that must not keep this handle alive.
-    pub fn applied(&self) -> Box<dyn Fn() -> Option<u64> + Send + Sync> {
+    pub fn applied_index_getter(&self) -> Box<dyn Fn() -> Option<u64> + Send + Sync> {
         let metrics = self.inner.node.metrics();
         Box::new(move || metrics.borrow_watched().last_applied.as_ref().map(|last| last.index))
     }
@@ -688,11 +691,11 @@ impl Raft {
     /// Adds a node that receives the log and does not vote. Returns when it has caught up.
     pub async fn add_learner(&self, member: Member) -> Result<(), MembershipError> {
         let peer = Peer { name: member.name, address: member.address };
-        self.membership_result(with_timeout(JOIN_DEADLINE, self.inner.node.add_learner(member.id, peer, true)).await)
+        self.membership_result(with_timeout(JOIN_TIMEOUT, self.inner.node.add_learner(member.id, peer, true)).await)
     }
 
     /// Updates a member's address and nothing else.
-    pub async fn readdress(&self, member: Member) -> Result<(), MembershipError> {
+    pub async fn update_address(&self, member: Member) -> Result<(), MembershipError> {
         let peer = Peer { name: member.name, address: member.address };
         self.change_members(ChangeMembers::SetNodes(BTreeMap::from([(member.id, peer)]))).await
     }
@@ -703,7 +706,7 @@ impl Raft {
     }
 
     async fn change_members(&self, change: ChangeMembers<RaftId, Peer>) -> Result<(), MembershipError> {
-        self.membership_result(with_timeout(DEADLINE, self.inner.node.change_membership(change, true)).await)
+        self.membership_result(with_timeout(REQUEST_TIMEOUT, self.inner.node.change_membership(change, true)).await)
     }
 
     /// Sets the voters, which must already be members. Former voters remain as learners.
@@ -750,18 +753,18 @@ impl Raft {
 
         let others = metrics.voters.iter().filter(|voter| **voter != id);
         match others.max_by_key(|voter| metrics.matched.get(voter).copied().flatten()) {
-            Some(next) => self.hand_over(*next).await,
+            Some(next) => self.transfer_leader_to(*next).await,
             None => Ok(false),
         }
     }
 
     /// If this node leads, transfers leadership to this voter. Returns whether another node leads now.
-    pub async fn hand_over(&self, to: RaftId) -> Result<bool, Fatal> {
+    pub async fn transfer_leader_to(&self, to: RaftId) -> Result<bool, Fatal> {
         let id = self.inner.id;
         self.inner.node.trigger().transfer_leader(to).await.map_err(|fatal| self.convert_fatal(&fatal))?;
 
         let mut metrics = self.inner.node.metrics();
-        let deadline = Instant::now() + TRANSFER_DEADLINE;
+        let deadline = Instant::now() + LEADER_TRANSFER_TIMEOUT;
         loop {
             if metrics.borrow_watched().current_leader.is_some_and(|leader| leader != id) {
                 return Ok(true);
@@ -783,7 +786,7 @@ impl Raft {
         // The only possible error is a task panic, which `fatal` has reported.
         let _ = self.inner.node.shutdown().await;
         if let Some(runtime) = take_runtime(&self.inner.runtime) {
-            let stopped = tokio::task::spawn_blocking(move || runtime.shutdown_timeout(SHUTDOWN_DEADLINE));
+            let stopped = tokio::task::spawn_blocking(move || runtime.shutdown_timeout(SHUTDOWN_TIMEOUT));
             stopped.await.expect("shutting a runtime down does not panic");
         }
 
@@ -806,7 +809,7 @@ impl RestoredStore {
     /// Decodes the output of [`Raft::snapshot`].
     pub fn read(bytes: &[u8]) -> Result<RestoredStore, CodecError> {
         let codec::Snapshot { last, state, .. } = codec::decode::<codec::Snapshot>(bytes)?;
-        let last = last.ok_or(CodecError::Contradiction { what: "snapshot", why: "it covers no entry" })?;
+        let last = last.ok_or(CodecError::Contradiction { subject: "snapshot", reason: "it covers no entry" })?;
         Ok(RestoredStore { state, last })
     }
 
@@ -828,8 +831,8 @@ impl RestoredStore {
         let failures = store.failures();
 
         let vote = codec::Vote { term: last.term, node: member.id, committed: false };
-        store.save(Slot::Vote, codec::encode(&vote)).await?;
-        store.keep(StoredSnapshot { upto: Some(last.index), frame: codec::encode(&snapshot) }).await?;
+        store.save(RecordKey::Vote, codec::encode(&vote)).await?;
+        store.save_snapshot(StoredSnapshot { up_to: Some(last.index), frame: codec::encode(&snapshot) }).await?;
         store.purge(last.index, codec::encode(&codec::Purged(last))).await?;
 
         drop(store);
@@ -846,9 +849,9 @@ pub enum RestoreStoreError {
     Store(#[from] StoreError),
 }
 
-struct Started {
+struct StartedNode {
     id: RaftId,
-    node: openraft::Raft<Types, Machine>,
+    node: openraft::Raft<Types, StateMachine>,
     store_failure: watch::Receiver<Option<StoreError>>,
     state: watch::Receiver<Arc<State>>,
     applied: watch::Receiver<AppliedState>,
@@ -859,7 +862,7 @@ async fn start_node(
     store: Store,
     transport: impl PeerTransport,
     fence: Arc<Fence>,
-) -> Result<Started, StartError> {
+) -> Result<StartedNode, StartError> {
     let failures = store.failures();
     let id = match check_identity(&store, &config).await {
         Ok(id) => id,
@@ -872,7 +875,7 @@ async fn start_node(
 
     fence.load_floors();
     let (published, state) = watch::channel(Arc::default());
-    let machine = Machine::new(store.clone(), published);
+    let machine = StateMachine::new(store.clone(), published);
     let applied = machine.watch_applied();
 
     let network = network::Network::new(id, transport, fence);
@@ -897,12 +900,12 @@ async fn start_node(
         node.trigger().elect(false).await.map_err(|fatal| convert_fatal(&fatal, failures.borrow().clone()))?;
     }
 
-    Ok(Started { id, node, store_failure: failures, state, applied })
+    Ok(StartedNode { id, node, store_failure: failures, state, applied })
 }
 
 /// Corruption in unread pages can go unnoticed for years, until they are needed after the loss of another node.
 async fn scrub_daily(store: Store) {
-    let mut interval = tokio::time::interval(SCRUB_EVERY);
+    let mut interval = tokio::time::interval(SCRUB_INTERVAL);
     // The first tick is now, and opening the store has just read all of it.
     interval.tick().await;
 
@@ -917,10 +920,10 @@ async fn scrub_daily(store: Store) {
 fn openraft_config(config: &RaftConfig) -> Arc<Config> {
     let options = Config {
         cluster_name: config.cluster.clone(),
-        heartbeat_interval: millis(HEARTBEAT),
-        election_timeout_min: millis(ELECTION_MIN),
-        election_timeout_max: millis(ELECTION_MAX),
-        install_snapshot_timeout: millis(SNAPSHOT_DEADLINE),
+        heartbeat_interval: millis(HEARTBEAT_INTERVAL),
+        election_timeout_min: millis(ELECTION_TIMEOUT_MIN),
+        election_timeout_max: millis(ELECTION_TIMEOUT_MAX),
+        install_snapshot_timeout: millis(SNAPSHOT_TIMEOUT),
         snapshot_policy: SnapshotPolicy::LogsSinceLast(config.snapshot_every),
         // Must exceed the snapshot interval, or a snapshot would never resolve a follower's lag.
         replication_lag_threshold: config.snapshot_every * 2,
@@ -931,7 +934,7 @@ fn openraft_config(config: &RaftConfig) -> Arc<Config> {
         allow_log_reversion: Some(false),
         ..Config::default()
     };
-    Arc::new(options.validate().expect("heartbeat < least < most election time"))
+    Arc::new(options.validate().expect("the heartbeat interval is below the election timeout range"))
 }
 
 fn millis(duration: Duration) -> u64 {
@@ -946,11 +949,11 @@ async fn wait_until_released(mut failures: watch::Receiver<Option<StoreError>>) 
 /// Records or verifies the store's identity. Returns the store's ID.
 async fn check_identity(store: &Store, config: &RaftConfig) -> Result<RaftId, StartError> {
     let identity = Identity { cluster: config.cluster.clone(), id: config.id };
-    match store.record(Slot::Identity).map_err(Fatal::from)? {
+    match store.record(RecordKey::Identity).map_err(Fatal::from)? {
         None => {
             // A new or restored store starts a different log.
             replace::remove_floors(&config.dir).map_err(|error| StartError::Replace(error.into()))?;
-            store.save(Slot::Identity, codec::encode(&identity)).await.map_err(Fatal::from)?;
+            store.save(RecordKey::Identity, codec::encode(&identity)).await.map_err(Fatal::from)?;
             Ok(identity.id)
         }
         Some(record) => {
@@ -958,14 +961,19 @@ async fn check_identity(store: &Store, config: &RaftConfig) -> Result<RaftId, St
             if found.cluster == identity.cluster && found.id.node() == identity.id.node() {
                 return Ok(found.id);
             }
-            Err(StartError::Foreign { dir: config.dir.clone(), found, id: identity.id, cluster: identity.cluster })
+            Err(StartError::IdentityMismatch {
+                dir: config.dir.clone(),
+                found,
+                id: identity.id,
+                cluster: identity.cluster,
+            })
         }
     }
 }
 
 /// Openraft's metrics report leadership before a majority confirms it and after that majority is lost. This publishes
 /// leadership once a majority has responded in this term, and withdraws it when none has for a while.
-async fn confirm_leadership(node: openraft::Raft<Types, Machine>, confirmed: watch::Sender<Option<Term>>) {
+async fn confirm_leadership(node: openraft::Raft<Types, StateMachine>, confirmed: watch::Sender<Option<Term>>) {
     let mut metrics = node.metrics();
     loop {
         let (claimed, is_only_member) = {

@@ -1,14 +1,14 @@
-//! Builds the [`Refused`] errors that handlers return. The [`Reason`] determines the CLI's exit code, and the hint names
+//! Builds the [`Refused`] errors that clients receive. The [`Reason`] determines the CLI's exit code, and the hint names
 //! the next step.
 
 use std::io;
 
-use orca_cluster::apply::put::{allow, conflicts_of};
+use orca_cluster::apply::put::{allowance_hint, conflicts_of};
 use orca_model::command::Refusal;
 use orca_model::command::volume::VolumeRefusal;
 use orca_model::id::ServiceName;
 use orca_model::state::preview::PreviewError;
-use orca_wire::cause::chain;
+use orca_wire::cause::error_chain;
 use orca_wire::message::client::{Reason, Refused};
 use tracing::warn;
 
@@ -16,7 +16,7 @@ use crate::auth;
 use crate::raft::Fatal;
 use crate::store::blob::BlobError;
 
-pub fn invalid(message: String, hint: Option<&str>) -> Refused {
+pub fn invalid_request(message: String, hint: Option<&str>) -> Refused {
     new_refusal(Reason::Invalid, message, hint)
 }
 
@@ -28,7 +28,7 @@ pub fn conflict(message: String, hint: &str) -> Refused {
     new_refusal(Reason::Conflict, message, Some(hint))
 }
 
-pub fn failed(message: String) -> Refused {
+pub fn operation_failed(message: String) -> Refused {
     new_refusal(Reason::Failed, message, None)
 }
 
@@ -53,34 +53,35 @@ pub fn unauthenticated(error: auth::Unauthenticated) -> Refused {
 }
 
 pub fn no_service(name: &ServiceName) -> Refused {
-    refused(Refusal::NoService(name.clone()))
+    refusal_to_error(Refusal::NoService(name.clone()))
 }
 
 /// Converts an error of the module store.
 pub fn blob_refusal(error: BlobError) -> Refused {
     match error {
-        BlobError::Digest(_) | BlobError::TooLarge(_) | BlobError::Short { .. } | BlobError::DigestMismatch { .. } => {
-            invalid(error.to_string(), None)
-        }
+        BlobError::InvalidDigest(_)
+        | BlobError::TooLarge(_)
+        | BlobError::Truncated { .. }
+        | BlobError::DigestMismatch { .. } => invalid_request(error.to_string(), None),
         BlobError::Full(_) => new_refusal(Reason::Conflict, error.to_string(), None),
         BlobError::Write { source, .. } if source.kind() == io::ErrorKind::StorageFull => {
             let message = "no space left on the control node's disk; the module was not saved".to_owned();
             new_refusal(Reason::Failed, message, Some("free some space there, and deploy again"))
         }
         BlobError::Write { .. } | BlobError::Read { .. } => {
-            let error = chain(&error);
+            let error = error_chain(&error);
             warn!(error, "the module store failed");
-            failed(error)
+            operation_failed(error)
         }
     }
 }
 
 /// Converts a state refusal to the form that the CLI needs for its exit code. Most messages already name the next step.
-pub fn refused(refusal: Refusal) -> Refused {
+pub fn refusal_to_error(refusal: Refusal) -> Refused {
     let allow_hint;
     let (reason, hint) = match &refusal {
-        Refusal::HostForbidden { required_access: demand, .. } => {
-            allow_hint = allow(demand);
+        Refusal::HostForbidden { required_access, .. } => {
+            allow_hint = allowance_hint(required_access);
             (Reason::Unauthorised, Some(allow_hint.as_str()))
         }
         // If any refusal requires an administrator, that determines the reason, regardless of the others.
@@ -124,7 +125,7 @@ pub fn refused(refusal: Refusal) -> Refused {
         Refusal::NoEarlierRevision(_) => (Reason::Conflict, Some("`orca history` shows its revisions")),
         Refusal::StalePlan { .. } => (Reason::Conflict, Some("plan again")),
         Refusal::NothingToPromote(_) => (Reason::Conflict, Some("`orca status` shows its current state")),
-        Refusal::Busy { .. }
+        Refusal::RolloutInProgress { .. }
         | Refusal::Removing(_)
         | Refusal::SecretVersionConflict { .. }
         | Refusal::SecretInUse { .. }
@@ -139,7 +140,7 @@ pub fn refused(refusal: Refusal) -> Refused {
         | Refusal::CannotRun { .. }
         | Refusal::Several(_)
         | Refusal::LimitExceeded(_) => (Reason::Invalid, None),
-        Refusal::HostTaken { .. } | Refusal::HostOfCluster { .. } => {
+        Refusal::HostTaken { .. } | Refusal::HostReservedForApi { .. } => {
             (Reason::Invalid, Some("or deploy it with a token that is not limited to a project"))
         }
         Refusal::TooLong { .. } | Refusal::NoCertificate { .. } => (Reason::Invalid, None),

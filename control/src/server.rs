@@ -1,7 +1,7 @@
 //! The lifecycle of a control node: start-up, the tasks that run alongside each other, and shutdown.
 
 mod accept;
-pub mod peer_plane;
+pub mod peer_requests;
 pub mod rejoin;
 mod renewal;
 mod start;
@@ -19,7 +19,7 @@ use orca_model::command::{Command, Entry};
 use orca_model::id::ClusterId;
 use orca_model::state::State;
 use orca_wire::Listener;
-use orca_wire::cause::chain;
+use orca_wire::cause::error_chain;
 use orca_wire::message::agent::CLONE_MARKER;
 use tokio::sync::{OwnedMutexGuard, mpsc, watch};
 use tokio::time::timeout;
@@ -34,11 +34,11 @@ use crate::bootstrap::BootstrapInfo;
 use crate::config::Layout;
 use crate::core::Core;
 use crate::error::RunError;
-use crate::leader::{Driver, Overview};
+use crate::leader::{LeaderDriver, Overview};
 use crate::listener::ApiListener;
 use crate::notify::Notifier;
 use crate::raft::{Fatal, health};
-use crate::session::AgentPlane;
+use crate::session::AgentServer;
 use crate::tasks::acme::AcmeIssuer;
 use crate::tasks::{backup, gitops, images, membership, metrics, monitor};
 use crate::{clock, http};
@@ -54,10 +54,10 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 #[derive(Debug)]
 pub struct Control {
     core: Arc<Core>,
-    driver: Driver,
+    driver: LeaderDriver,
     acme_issuer: AcmeIssuer,
     notifier: Notifier,
-    plane: AgentPlane,
+    agent_server: AgentServer,
     api_listener: ApiListener,
     listener: OwnedMutexGuard<Listener>,
     refused: mpsc::Receiver<Refusal>,
@@ -77,7 +77,7 @@ pub struct Handle {
 
 impl Control {
     /// The information to display once, if this start bootstrapped the cluster or an earlier start did not display it.
-    pub fn founded(&mut self) -> Option<BootstrapInfo> {
+    pub fn take_bootstrap_info(&mut self) -> Option<BootstrapInfo> {
         self.bootstrap_info.take()
     }
 
@@ -89,7 +89,7 @@ impl Control {
             driver,
             acme_issuer,
             notifier,
-            plane,
+            agent_server,
             api_listener,
             mut listener,
             refused,
@@ -101,7 +101,8 @@ impl Control {
 
         let raft = core.raft.clone();
         let (stop_sender, stop_reason) = watch::channel(None);
-        let mut connections = std::pin::pin!(accept(core.clone(), plane, &mut listener, stop_reason.clone()).fuse());
+        let mut connections =
+            std::pin::pin!(accept(core.clone(), agent_server, &mut listener, stop_reason.clone()).fuse());
         let mut http = std::pin::pin!(http::serve(http::router(core.clone()), api_listener.http(), stop_reason).fuse());
 
         let result = tokio::select! {
@@ -115,7 +116,7 @@ impl Control {
             never = acme_issuer.run() => match never {},
             never = backup::run(core.clone()) => match never {},
             never = crate::volume::mover::recover(core.clone()) => match never {},
-            () = wait_for_clone_marker(layout.node().join(CLONE_MARKER)) => Err(RunError::Cloned),
+            () = wait_for_clone_marker(layout.node_dir().join(CLONE_MARKER)) => Err(RunError::Cloned),
             never = notifier.run() => match never {},
             never = monitor::run(core.clone()) => match never {},
             never = Box::pin(metrics::run(core.clone())) => match never {},
@@ -131,12 +132,12 @@ impl Control {
         let reason = match &result {
             Ok(()) => "the control node is stopping".to_owned(),
             Err(error) => {
-                let error = chain(error);
+                let error = error_chain(error);
                 error!(error, "the control node cannot continue");
                 error
             }
         };
-        api_listener.say(reason.clone());
+        api_listener.set_unavailable(reason.clone());
 
         if !matches!(result, Err(RunError::Endpoint(_))) {
             // Every accepted request gets a result or an error.
@@ -190,7 +191,7 @@ impl Handle {
     }
 
     /// The ports, which stay open when the control plane fails.
-    pub fn front(&self) -> &ApiListener {
+    pub fn api_listener(&self) -> &ApiListener {
         &self.api_listener
     }
 
@@ -225,12 +226,12 @@ async fn record_refusals(core: Arc<Core>, mut refused: mpsc::Receiver<Refusal>) 
     while let Some(Refusal { actor, source, announcement }) = refused.recv().await {
         warn!(%source, actor = %actor, what = announcement.text, "refused");
         let command = Command::Announce(vec![announcement]);
-        let entry = Entry { at: clock::steady(), actor, source: Some(source.to_string()), command };
+        let entry = Entry { at: clock::monotonic_now(), actor, source: Some(source.to_string()), command };
         // Without a leader, the refusal appears only in the local log.
         if core.wait_for_leadership().await.is_ok()
             && let Err(error) = core.raft.propose(entry).await
         {
-            debug!(error = chain(&error), "a refusal could not be logged as an event");
+            debug!(error = error_chain(&error), "a refusal could not be logged as an event");
         }
     }
     // The sender lives as long as the node.

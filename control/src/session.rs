@@ -1,4 +1,4 @@
-//! The server side of the agent plane: tracks connected agents, sends desired state, receives reports, serves modules
+//! The server side of agent sessions: tracks connected agents, sends desired state, receives reports, serves modules
 //! and opens RPC streams. An agent is identified only by its certificate, and a node's newest session replaces older
 //! ones. There is no queue, because only the newest desired state and the newest report matter.
 
@@ -11,7 +11,7 @@ pub mod reconnect;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -20,21 +20,22 @@ use orca_model::command::{Command, Entry};
 use orca_model::desired::{DesiredState, DesiredStateDelta};
 use orca_model::event::Actor;
 use orca_model::id::NodeId;
-use orca_model::report::replica::Observed;
-use orca_model::secret::Opaque;
+use orca_model::report::replica::NodeReport;
+use orca_model::secret::OpaqueBytes;
 use orca_model::state::{NodeRole, State};
 use orca_model::version::ClusterVersion;
-use orca_wire::cause::chain;
-use orca_wire::message::agent::{AgentRequest, AgentRpc, Attach, Blob, FromAgent, Renewed, RestartAck, ToAgent};
+use orca_wire::cause::error_chain;
+use orca_wire::message::agent::{AgentRequest, AgentRpc, Attach, Blob, FromAgent, RenewResponse, RestartAck, ToAgent};
 use orca_wire::stream::StreamError;
 use orca_wire::{Connection, Peer, Stream};
+use parking_lot::Mutex;
 use tokio::io::AsyncReadExt as _;
 use tokio::sync::watch;
 use tracing::{debug, error, info, warn};
 
 use self::inbox::Inbox;
 use self::reconnect::ExpectedAgents;
-use crate::clock::{now, steady};
+use crate::clock::{monotonic_now, now};
 use crate::pki::cluster_ca::open_authority;
 use crate::pki::vault::Vault;
 use crate::raft::Raft;
@@ -83,7 +84,8 @@ pub enum AgentRpcError {
 }
 
 impl Sessions {
-    /// For a server that starts with this state. Requests wait up to `wait` from now for the agents to connect.
+    /// Creates the table for a server that starts with this state. Requests wait up to `wait` from now for the agents
+    /// to connect.
     pub fn new(state: &State, wait: Duration) -> Sessions {
         let nodes = state.nodes.iter().filter(|(_, node)| !node.dead).map(|(id, _)| *id).collect();
         Sessions { table: Arc::default(), expected: ExpectedAgents::new(nodes, wait) }
@@ -100,7 +102,7 @@ impl Sessions {
     }
 
     /// The nodes whose agents are connected right now.
-    pub fn connected(&self) -> Vec<NodeId> {
+    pub fn connected_nodes(&self) -> Vec<NodeId> {
         self.with_table(|table| table.sessions.keys().copied().collect())
     }
 
@@ -160,14 +162,13 @@ impl Sessions {
     }
 
     fn with_table<T>(&self, action: impl FnOnce(&mut SessionTable) -> T) -> T {
-        // Values are only inserted and removed whole, so poisoning is harmless.
-        action(&mut self.table.lock().unwrap_or_else(PoisonError::into_inner))
+        action(&mut self.table.lock())
     }
 }
 
 /// The resources needed to serve agents.
 #[derive(Debug, Clone)]
-pub struct AgentPlane {
+pub struct AgentServer {
     pub raft: Raft,
     pub vault: Arc<Vault>,
     pub sessions: Sessions,
@@ -175,11 +176,11 @@ pub struct AgentPlane {
     pub blobs: Blobs,
 }
 
-impl AgentPlane {
+impl AgentServer {
     /// Serves one agent's connection until it closes or its node is removed.
     pub async fn serve(self, connection: Connection) {
         let &Peer::Node { node, .. } = connection.peer() else {
-            // The endpoint admits no other callers to this plane.
+            // The endpoint accepts this protocol only from nodes.
             connection.close("the agent plane accepts only nodes");
             return;
         };
@@ -192,7 +193,7 @@ impl AgentPlane {
         if supported < current {
             warn!(node = %name, %supported, %current, "node rejected: its orca does not support the cluster version");
             tokio::time::sleep(REFUSAL_PAUSE).await;
-            connection.close(&format!("{}; install the current orca", too_old(supported, current)));
+            connection.close(&format!("{}; install the current orca", outdated_binary_message(supported, current)));
             return;
         }
 
@@ -201,36 +202,36 @@ impl AgentPlane {
         }
 
         let mut versions = states.clone();
-        let plane = self;
+        let server = self;
         let shared_connection = connection.clone();
         let serving = connection.serve(move |request: AgentRequest, stream| {
-            let plane = plane.clone();
+            let server = server.clone();
             let connection = shared_connection.clone();
             async move {
-                let name = plane.raft.state().node_name(node);
+                let name = server.raft.state().node_name(node);
                 let served = match request {
-                    AgentRequest::Attach(attach) if plane.is_clone(node, &attach).await => {
-                        plane.refuse_clone(node, &attach, &connection).await;
+                    AgentRequest::Attach(attach) if server.is_clone(node, &attach).await => {
+                        server.refuse_clone(node, &attach, &connection).await;
                         Ok(())
                     }
                     AgentRequest::Attach(attach) => {
                         info!(node = %name, version = attach.version, address = %connection.remote_address(), "agent connected");
-                        plane.attach(node, attach, connection, stream).await
+                        server.attach(node, attach, connection, stream).await
                     }
-                    AgentRequest::Module { digest } => send_module(&plane.blobs, &digest, stream).await,
+                    AgentRequest::Module { digest } => send_module(&server.blobs, &digest, stream).await,
                     AgentRequest::Image { content } => {
-                        let state = plane.raft.state();
-                        Box::pin(image::serve(&plane.sessions, &state, &content, stream)).await
+                        let state = server.raft.state();
+                        Box::pin(image::serve(&server.sessions, &state, &content, stream)).await
                     }
-                    AgentRequest::Renew { request } => stream.respond(&plane.renew(node, None, &request)).await,
+                    AgentRequest::Renew { request } => stream.respond(&server.renew(node, None, &request)).await,
                     AgentRequest::Restarting { is_handover } => {
                         info!(node = %name, is_handover, "node is restarting");
-                        plane.inbox.record_restart(node, Restart { announced: steady(), is_handover });
+                        server.inbox.record_restart(node, Restart { announced: monotonic_now(), is_handover });
                         stream.respond(&RestartAck).await
                     }
                 };
                 if let Err(error) = served {
-                    debug!(node = %name, error = chain(&error), "agent request aborted");
+                    debug!(node = %name, error = error_chain(&error), "agent request aborted");
                 }
             }
         });
@@ -238,9 +239,9 @@ impl AgentPlane {
         tokio::select! {
             end = serving => debug!(node = %name, %end, "agent connection closed"),
             // A dropped sender means that Raft has stopped, not that the node was removed.
-            Ok(_) = states.wait_for(|state| !state.nodes.contains_key(&node)) => connection.close(REMOVED),
-            // The node was downgraded while the raise was being committed. Its next connection is refused with the
-            // reason.
+            Ok(_) = states.wait_for(|state| !state.nodes.contains_key(&node)) => connection.close(NODE_REMOVED_MESSAGE),
+            // The node was downgraded while the new cluster version was being committed. Its next connection is refused
+            // with the reason.
             Ok(_) = versions.wait_for(|state| supported < state.version) => connection.close("the cluster version was raised"),
         }
     }
@@ -262,7 +263,7 @@ impl AgentPlane {
             }
         });
 
-        self.inbox.attached(node, steady());
+        self.inbox.record_session_start(node, monotonic_now());
         let name = self.raft.state().node_name(node);
         let _session = SessionGuard {
             sessions: self.sessions.clone(),
@@ -294,7 +295,7 @@ impl AgentPlane {
                         requested_term.send_replace(term);
                         match term {
                             Some(term) => {
-                                self.inbox.connected(term, node);
+                                self.inbox.record_connection(term, node);
                                 self.note_address(node, address.as_deref(), source);
                                 ToAgent::BecameLeader
                             }
@@ -305,7 +306,7 @@ impl AgentPlane {
                         if changed.is_err() {
                             break;
                         }
-                        let current = servers_of(&states.borrow_and_update());
+                        let current = server_addresses(&states.borrow_and_update());
                         if current.is_empty() || current == servers {
                             continue;
                         }
@@ -326,7 +327,7 @@ impl AgentPlane {
                             // Closing the session would make the agent reconnect immediately for the same desired
                             // state, in an endless loop.
                             Err(StreamError::Encode(error)) => {
-                                error!(node = %name, number = ?desired.number, fault = chain(&error), "the desired state is too large to send");
+                                error!(node = %name, number = ?desired.number, fault = error_chain(&error), "the desired state is too large to send");
                             }
                             sent => {
                                 sent?;
@@ -342,9 +343,9 @@ impl AgentPlane {
         };
 
         let receiving = async {
-            let mut last: Option<Observed> = None;
+            let mut last: Option<NodeReport> = None;
             while let Some(message) = receiver.next().await? {
-                self.inbox.contact(node, steady());
+                self.inbox.record_contact(node, monotonic_now());
                 let report = match (message, last.take()) {
                     (FromAgent::Heartbeat, previous) => {
                         last = previous;
@@ -359,7 +360,7 @@ impl AgentPlane {
                 };
                 let term = *requested_term.borrow();
                 if let Some(term) = term {
-                    self.inbox.report(term, node, report.clone());
+                    self.inbox.record_report(term, node, report.clone());
                 }
                 last = Some(report);
             }
@@ -387,42 +388,42 @@ impl AgentPlane {
         let name = record.name.clone();
         info!(node = %name, from = record.address, to = address, "node address changed");
         let command = Command::MoveNode { node, address: address.to_owned() };
-        let entry = Entry { at: steady(), actor: Actor::Orca, source: None, command };
+        let entry = Entry { at: monotonic_now(), actor: Actor::Orca, source: None, command };
         let raft = self.raft.clone();
         tokio::spawn(async move {
             if let Err(error) = raft.propose(entry).await {
                 // The node reports its address again in its next session.
-                warn!(node = %name, error = chain(&error), "the new address of a node could not be saved");
+                warn!(node = %name, error = error_chain(&error), "the new address of a node could not be saved");
             }
         });
     }
 
     /// A certificate for the same node with another key. `raft` must come from the certificate that is being replaced.
-    fn renew(&self, node: NodeId, raft: Option<u64>, request: &Opaque) -> Renewed {
+    fn renew(&self, node: NodeId, raft: Option<u64>, request: &OpaqueBytes) -> RenewResponse {
         let state = self.raft.state();
         let issued = open_authority(&state, &self.vault)
             .and_then(|authority| Ok(authority.issue_node(&request.0, node, raft, now())?));
         match issued {
             Ok(issued) => {
                 info!(node = %state.node_name(node), "node certificate renewed");
-                Renewed::Certificate(issued)
+                RenewResponse::Certificate(issued)
             }
-            Err(error) => Renewed::Failed { failed: chain(&error) },
+            Err(error) => RenewResponse::Failed { failed: error_chain(&error) },
         }
     }
 }
 
 /// The close reason that a removed node receives.
-pub const REMOVED: &str = "this node was removed from the cluster; to add it again, stop Orca there, delete its \
+pub const NODE_REMOVED_MESSAGE: &str = "this node was removed from the cluster; to add it again, stop Orca there, delete its \
                            data directory, and join it with a new token";
 
 /// The message for a machine whose binary cannot be a node of this cluster.
-pub fn too_old(supported: ClusterVersion, current: ClusterVersion) -> String {
+pub fn outdated_binary_message(supported: ClusterVersion, current: ClusterVersion) -> String {
     format!("the cluster is at version {current}, but the orca on this machine supports only version {supported}")
 }
 
 /// `host:port` of each server.
-pub fn servers_of(state: &State) -> BTreeMap<NodeId, String> {
+pub fn server_addresses(state: &State) -> BTreeMap<NodeId, String> {
     let servers = state.nodes.iter().filter(|(_, node)| node.role == NodeRole::Server);
     servers.map(|(id, node)| (*id, node.address.clone())).collect()
 }
@@ -433,7 +434,7 @@ pub async fn send_module(blobs: &Blobs, digest: &str, mut stream: Stream) -> Res
         Ok(Some(found)) => found,
         Ok(None) => return stream.respond(&Blob::Missing).await,
         Err(error) => {
-            warn!(error = chain(&error), "a module cannot be sent to a node");
+            warn!(error = error_chain(&error), "a module cannot be sent to a node");
             return stream.respond(&Blob::Missing).await;
         }
     };
@@ -465,7 +466,7 @@ struct SessionGuard {
 impl Drop for SessionGuard {
     fn drop(&mut self) {
         if self.sessions.close(self.node, self.serial) {
-            self.inbox.disconnected(self.node);
+            self.inbox.record_disconnection(self.node);
             info!(node = %self.name, "agent disconnected");
         }
     }
@@ -484,7 +485,7 @@ pub mod tests {
 
     use super::*;
 
-    pub const SOON: Duration = Duration::from_secs(10);
+    pub const TEST_TIMEOUT: Duration = Duration::from_secs(10);
     const NODE: NodeId = NodeId(2);
 
     fn node_identity(authority: &CertificateAuthority, node: NodeId, raft: Option<u64>) -> Identity {
@@ -535,7 +536,7 @@ pub mod tests {
                 unread.push(sessions.rpc(NODE, "worker", &rpc).await.unwrap());
             }
             for _ in 0..UNREAD_STREAMS {
-                timeout(SOON, sent_rx.recv()).await.expect("the streams block each other").unwrap();
+                timeout(TEST_TIMEOUT, sent_rx.recv()).await.expect("the streams block each other").unwrap();
             }
         };
 

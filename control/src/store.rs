@@ -18,14 +18,15 @@ pub mod frame;
 mod writer;
 
 use std::collections::BTreeMap;
-use std::fs::{self, File, OpenOptions};
+use std::fs::{self, OpenOptions};
 use std::io;
 use std::ops::Range;
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use redb::backends::FileBackend;
 use redb::{Database, ReadOnlyTable, ReadableDatabase, ReadableTable, StorageBackend, TableDefinition};
 use tokio::sync::{mpsc, oneshot, watch};
@@ -53,25 +54,25 @@ const SNAPSHOT: TableDefinition<'static, u64, &'static [u8]> = TableDefinition::
 /// The key of [`SNAPSHOT`] when nothing had been applied yet. Otherwise the key is the last applied index plus 1.
 const EMPTY_SNAPSHOT_KEY: u64 = 0;
 
-/// The single values beside the log. The numbers are on disk: never reuse one.
+/// The keys of the individual records that are stored beside the log. The numbers are on disk: never reuse one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
-pub enum Slot {
+pub enum RecordKey {
     Identity = 1,
     Vote = 2,
     Committed = 3,
     Purged = 4,
 }
 
-impl Slot {
-    const ALL: [Slot; 4] = [Slot::Identity, Slot::Vote, Slot::Committed, Slot::Purged];
+impl RecordKey {
+    const ALL: [RecordKey; 4] = [RecordKey::Identity, RecordKey::Vote, RecordKey::Committed, RecordKey::Purged];
 
     fn kind(self) -> Kind {
         match self {
-            Slot::Identity => Kind::Identity,
-            Slot::Vote => Kind::Vote,
-            Slot::Committed => Kind::Committed,
-            Slot::Purged => Kind::Purged,
+            RecordKey::Identity => Kind::Identity,
+            RecordKey::Vote => Kind::Vote,
+            RecordKey::Committed => Kind::Committed,
+            RecordKey::Purged => Kind::Purged,
         }
     }
 }
@@ -82,10 +83,10 @@ pub enum OpenError {
     #[error("{} is in use by another process; is orca already running?", path.display())]
     InUse { path: PathBuf },
     #[error(
-        "{} is corrupt ({why}); if this is the only server, restore the last cluster snapshot",
+        "{} is corrupt ({reason}); if this is the only server, restore the last cluster snapshot",
         path.display()
     )]
-    Corrupt { path: PathBuf, why: String },
+    Corrupt { path: PathBuf, reason: String },
     #[error("{} was written by a newer orca (format {found}); start that version again", path.display())]
     NewerFormat { path: PathBuf, found: u8 },
     #[error("no space left on the control node's disk, which holds {}; free some space, and Orca resumes \
@@ -155,26 +156,26 @@ pub struct Store {
 struct Shared {
     db: Arc<Database>,
     queue: mpsc::Sender<Job>,
-    pending: Arc<Mutex<Pending>>,
+    pending: Arc<Mutex<PendingWrites>>,
     failure: watch::Sender<Option<StoreError>>,
 }
 
 /// Writes that are queued and may not be in the file yet. Reads check these too, so that an entry is readable as soon
 /// as [`Store::append`] returns.
 #[derive(Debug, Default)]
-struct Pending {
+struct PendingWrites {
     entries: BTreeMap<u64, Arc<[u8]>>,
-    /// The record of [`Slot::Committed`], if it has changed.
+    /// The record of [`RecordKey::Committed`], if it has changed.
     committed: Option<Arc<[u8]>>,
 }
 
-/// Sealed log entries, each with its index.
+/// Log entries as checksummed frames, each with its index.
 pub type Entries = Vec<(u64, Arc<[u8]>)>;
 
-/// A stored snapshot: the last index that it covers (none if nothing had been applied) and its sealed bytes.
+/// A stored snapshot: the last index that it covers (none if nothing had been applied) and its checksummed frame.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StoredSnapshot {
-    pub upto: Option<u64>,
+    pub up_to: Option<u64>,
     pub frame: Vec<u8>,
 }
 
@@ -196,12 +197,12 @@ impl Store {
                 io::ErrorKind::NotFound => Ok(()),
                 _ => Err(io_error(error)),
             })?;
-            drop(open_verified(&new_path, file_backend(&new_path)?, Fresh::Yes)?);
+            drop(open_verified(&new_path, file_backend(&new_path)?, OpenMode::Create)?);
             fs::rename(&new_path, &path).map_err(io_error)?;
-            File::open(dir).and_then(|dir| dir.sync_all()).map_err(io_error)?;
+            orca_files::sync_parent(&path).map_err(io_error)?;
         }
 
-        let mut db = open_verified(&path, file_backend(&path)?, Fresh::No)?;
+        let mut db = open_verified(&path, file_backend(&path)?, OpenMode::Existing)?;
         let length = path.metadata().map_err(io_error)?.len();
         if is_bloated(&db, length).map_err(|failure| failure.into_open_error(&path))? {
             tracing::info!(path = %path.display(), bytes = length, "compacting the store, which is mostly empty");
@@ -211,9 +212,9 @@ impl Store {
         Ok(Store::start(db))
     }
 
-    /// Opens a store on a custom backend, or creates one if `fresh`. `name` identifies it in messages.
-    pub fn open_on(backend: impl StorageBackend, name: &str, fresh: Fresh) -> Result<Store, OpenError> {
-        open_verified(Path::new(name), backend, fresh).map(Store::start)
+    /// Opens a store on a custom backend, or creates one with [`OpenMode::Create`]. `name` identifies it in messages.
+    pub fn open_on(backend: impl StorageBackend, name: &str, mode: OpenMode) -> Result<Store, OpenError> {
+        open_verified(Path::new(name), backend, mode).map(Store::start)
     }
 
     fn start(db: Database) -> Store {
@@ -249,7 +250,7 @@ impl Store {
 
         // Reserve the queue slot first: entries that are visible must also be queued for writing.
         let permit = self.reserve_queue_slot().await?;
-        lock(&self.shared.pending).entries.extend(entries.iter().cloned());
+        self.shared.pending.lock().entries.extend(entries.iter().cloned());
         permit.send(Job { write: Write::Append(entries), done: Box::new(done) });
         Ok(())
     }
@@ -260,13 +261,13 @@ impl Store {
     }
 
     /// Removes all entries up to `upto`, which the snapshot must cover. On disk when this returns.
-    pub async fn purge(&self, upto: u64, record: Vec<u8>) -> Result<(), StoreError> {
-        self.write(Write::Purge { upto, record }).await
+    pub async fn purge(&self, up_to: u64, record: Vec<u8>) -> Result<(), StoreError> {
+        self.write(Write::Purge { up_to, record }).await
     }
 
     /// Replaces a record. On disk when this returns.
-    pub async fn save(&self, slot: Slot, record: Vec<u8>) -> Result<(), StoreError> {
-        self.write(Write::Record { slot, record }).await
+    pub async fn save(&self, record_key: RecordKey, record: Vec<u8>) -> Result<(), StoreError> {
+        self.write(Write::Record { record_key, record }).await
     }
 
     /// Replaces the committed record, which is readable when this returns and is persisted with the next write. It is
@@ -276,12 +277,12 @@ impl Store {
         if let Some(error) = &*self.shared.failure.borrow() {
             return Err(error.clone());
         }
-        lock(&self.shared.pending).committed = Some(record.into());
+        self.shared.pending.lock().committed = Some(record.into());
         Ok(())
     }
 
     /// Replaces the snapshot, unless the stored one covers more. On disk when this returns.
-    pub async fn keep(&self, snapshot: StoredSnapshot) -> Result<(), StoreError> {
+    pub async fn save_snapshot(&self, snapshot: StoredSnapshot) -> Result<(), StoreError> {
         self.write(Write::Snapshot(snapshot)).await
     }
 
@@ -300,16 +301,16 @@ impl Store {
         self.shared.queue.reserve().await.map_err(|_| StoreError::Closed)
     }
 
-    pub fn record(&self, slot: Slot) -> Result<Option<Vec<u8>>, StoreError> {
-        if slot == Slot::Committed
-            && let Some(record) = &lock(&self.shared.pending).committed
+    pub fn record(&self, record_key: RecordKey) -> Result<Option<Vec<u8>>, StoreError> {
+        if record_key == RecordKey::Committed
+            && let Some(record) = &self.shared.pending.lock().committed
         {
             return Ok(Some(record.to_vec()));
         }
 
         self.read(|db| {
             let records = db.begin_read()?.open_table(RECORDS)?;
-            Ok(records.get(slot as u8)?.map(|record| record.value().to_vec()))
+            Ok(records.get(record_key as u8)?.map(|record| record.value().to_vec()))
         })
     }
 
@@ -318,7 +319,7 @@ impl Store {
         // Read pending entries before stored ones, here and below, so that an entry being written is at worst seen
         // twice and never missed.
         let pending = {
-            let pending = lock(&self.shared.pending);
+            let pending = self.shared.pending.lock();
             pending.entries.keys().next().copied().zip(pending.entries.keys().next_back().copied())
         };
 
@@ -341,7 +342,10 @@ impl Store {
             return Ok(Vec::new());
         }
 
-        let pending: Entries = lock(&self.shared.pending)
+        let pending: Entries = self
+            .shared
+            .pending
+            .lock()
             .entries
             .range(range.clone())
             .map(|(index, frame)| (*index, frame.clone()))
@@ -413,9 +417,9 @@ fn fits_in_batch(batch: &Entries, bytes: usize, bytes_max: usize) -> bool {
 
 /// Whether to create a store or require an existing one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Fresh {
-    Yes,
-    No,
+pub enum OpenMode {
+    Create,
+    Existing,
 }
 
 /// An error found while opening or scrubbing a store.
@@ -431,9 +435,9 @@ impl OpenFailure {
         match self {
             OpenFailure::Value { error: FrameError::Newer { found }, .. } => OpenError::NewerFormat { path, found },
             OpenFailure::Value { description, error } => {
-                OpenError::Corrupt { path, why: format!("{description}: {error}") }
+                OpenError::Corrupt { path, reason: format!("{description}: {error}") }
             }
-            OpenFailure::Order(reason) => OpenError::Corrupt { path, why: reason },
+            OpenFailure::Order(reason) => OpenError::Corrupt { path, reason },
             OpenFailure::Database(redb::Error::DatabaseAlreadyOpen | redb::Error::LockProtocolMismatch) => {
                 OpenError::InUse { path }
             }
@@ -442,11 +446,11 @@ impl OpenFailure {
                 io::ErrorKind::StorageFull => OpenError::Full { path },
                 // A short read or a wrong magic number: the file exists but is corrupt.
                 io::ErrorKind::InvalidData | io::ErrorKind::UnexpectedEof => {
-                    OpenError::Corrupt { path, why: source.to_string() }
+                    OpenError::Corrupt { path, reason: source.to_string() }
                 }
                 _ => OpenError::Io { path, source },
             },
-            OpenFailure::Database(other) => OpenError::Corrupt { path, why: other.to_string() },
+            OpenFailure::Database(other) => OpenError::Corrupt { path, reason: other.to_string() },
         }
     }
 }
@@ -483,14 +487,14 @@ fn file_backend(path: &Path) -> Result<FileBackend, OpenError> {
 }
 
 /// Opens the database after reading and verifying all of it.
-fn open_verified(path: &Path, backend: impl StorageBackend, fresh: Fresh) -> Result<Database, OpenError> {
+fn open_verified(path: &Path, backend: impl StorageBackend, mode: OpenMode) -> Result<Database, OpenError> {
     // redb documents that opening an externally corrupted file may panic.
     let checked = catch_unwind(AssertUnwindSafe(|| {
         let db = redb::Builder::new()
             .set_cache_size(CACHE_BYTES)
             .set_check_integrity_on_open(true)
             .create_with_backend(backend)?;
-        if fresh == Fresh::Yes {
+        if mode == OpenMode::Create {
             create_tables(&db)?;
         }
         scrub(&db).map(|()| db)
@@ -498,7 +502,7 @@ fn open_verified(path: &Path, backend: impl StorageBackend, fresh: Fresh) -> Res
 
     match checked {
         Ok(result) => result.map_err(|failure| failure.into_open_error(path)),
-        Err(_panic) => Err(OpenError::Corrupt { path: path.into(), why: "the file is unreadable".into() }),
+        Err(_panic) => Err(OpenError::Corrupt { path: path.into(), reason: "the file is unreadable".into() }),
     }
 }
 
@@ -530,9 +534,9 @@ fn scrub(db: &Database) -> Result<(), OpenFailure> {
     let txn = db.begin_read()?;
 
     let records: ReadOnlyTable<u8, &[u8]> = txn.open_table(RECORDS)?;
-    for slot in Slot::ALL {
-        if let Some(record) = records.get(slot as u8)? {
-            check_frame(|| format!("the record of {slot:?}"), slot.kind(), record.value())?;
+    for record_key in RecordKey::ALL {
+        if let Some(record) = records.get(record_key as u8)? {
+            check_frame(|| format!("the record of {record_key:?}"), record_key.kind(), record.value())?;
         }
     }
 
@@ -543,7 +547,7 @@ fn scrub(db: &Database) -> Result<(), OpenFailure> {
         covered = Some(key.value());
     }
 
-    let purged = records.get(Slot::Purged as u8)?.is_some();
+    let purged = records.get(RecordKey::Purged as u8)?.is_some();
     if purged && covered.is_none() {
         return Err(OpenFailure::Order("the log was purged, but there is no snapshot".into()));
     }
@@ -575,15 +579,15 @@ fn check_frame(describe: impl FnOnce() -> String, kind: Kind, frame: &[u8]) -> R
 }
 
 fn stored_snapshot(key: u64, frame: &[u8]) -> StoredSnapshot {
-    let upto = (key != EMPTY_SNAPSHOT_KEY).then(|| key - 1);
-    StoredSnapshot { upto, frame: frame.to_vec() }
+    let up_to = (key != EMPTY_SNAPSHOT_KEY).then(|| key - 1);
+    StoredSnapshot { up_to, frame: frame.to_vec() }
 }
 
-fn snapshot_key(upto: Option<u64>) -> u64 {
-    upto.map_or(EMPTY_SNAPSHOT_KEY, |index| index + 1)
+fn snapshot_key(up_to: Option<u64>) -> u64 {
+    up_to.map_or(EMPTY_SNAPSHOT_KEY, |index| index + 1)
 }
 
-/// Remembers the first failure; later ones are its consequences.
+/// Records only the first failure, because later ones are its consequences.
 fn record_failure(failure: &watch::Sender<Option<StoreError>>, error: &StoreError) {
     failure.send_if_modified(|current| {
         let is_first = current.is_none();
@@ -593,9 +597,4 @@ fn record_failure(failure: &watch::Sender<Option<StoreError>>, error: &StoreErro
         }
         is_first
     });
-}
-
-/// No holder of this lock can leave the data partially updated, so poisoning is harmless.
-fn lock(pending: &Mutex<Pending>) -> MutexGuard<'_, Pending> {
-    pending.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -1,10 +1,11 @@
-//! Plans and runs the transfer of volumes between nodes.
+//! Transfers volumes between nodes. This module checks that a move or a restore on another node is possible, [`mover`]
+//! runs a move, and [`relay`] carries the data.
 
 pub mod mover;
 pub mod relay;
 
 use orca_cluster::plan::volume_move;
-use orca_cluster::plan::volume_move::{Unsuitable, VolumeMoveBlocker};
+use orca_cluster::plan::volume_move::{UnsuitableTarget, VolumeMoveBlocker};
 use orca_model::backup::VolumeName;
 use orca_model::command::requirement::VOLUME_COMMANDS;
 use orca_model::id::{NodeId, ServiceName};
@@ -14,7 +15,7 @@ use orca_model::volume::VolumeStatus;
 use orca_wire::message::client::Refused;
 use orca_wire::message::volume::RestoreTarget;
 
-use crate::clock::steady;
+use crate::clock::monotonic_now;
 use crate::core::{Core, find_node, version};
 use crate::refusal::{conflict, not_found};
 
@@ -44,7 +45,7 @@ pub async fn restore_node(
 
     if !other_nodes.is_empty() {
         let overview = core.overview().await?;
-        volume_move::check_target(overview.view(steady()), &group, target)
+        volume_move::check_target(overview.view(monotonic_now()), &group, target)
             .map_err(|reason| unsuitable_target(&reason))?;
     }
     Ok(Some(target))
@@ -55,7 +56,7 @@ pub async fn plan(core: &Core, volume: &VolumeName, to: Option<&str>) -> Result<
     VOLUME_COMMANDS.check(state.version).map_err(|error| version::unsupported(core, error))?;
     let to = to.map(|to| find_node(&state, to)).transpose()?;
     let overview = core.overview().await?;
-    volume_move::plan(overview.view(steady()), volume, to).map_err(to_refused)
+    volume_move::plan(overview.view(monotonic_now()), volume, to).map_err(blocker_to_error)
 }
 
 /// Fails if a node's disk has too little free space for a copy of this size.
@@ -72,7 +73,7 @@ pub fn check_space(node: &str, bytes: u64, free_bytes: u64) -> Result<(), Refuse
 }
 
 /// Converts the reason why a move cannot be planned into a response with a hint.
-pub fn to_refused(error: VolumeMoveBlocker) -> Refused {
+pub fn blocker_to_error(error: VolumeMoveBlocker) -> Refused {
     let hint = match &error {
         VolumeMoveBlocker::NoVolume(_) => {
             return not_found(error.to_string(), Some("`orca volume ls` lists all volumes"));
@@ -92,7 +93,7 @@ pub fn to_refused(error: VolumeMoveBlocker) -> Refused {
 }
 
 /// Converts the reason why a node cannot take the volumes into a response with a hint.
-pub fn unsuitable_target(error: &Unsuitable) -> Refused {
+pub fn unsuitable_target(error: &UnsuitableTarget) -> Refused {
     let hint = match &error.reason {
         NodeRejection::Pinned { .. } => "first deploy the service without `node` in `[service.placement]`".to_owned(),
         NodeRejection::ImageElsewhere { .. } => {

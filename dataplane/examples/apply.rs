@@ -41,14 +41,14 @@ fn main() -> Result<(), Box<dyn Error>> {
     Arc::make_mut(unready.services.values_mut().next().ok_or("at least one service is needed")?).backends.pop();
 
     let config = Config { http: vec![local], https: vec![local], workers: 1, ..Config::default() };
-    let plane = DataPlane::start(config, Arc::new(NoModules))?;
+    let dataplane = DataPlane::start(config, Arc::new(NoModules))?;
     let runtime = tokio::runtime::Builder::new_current_thread().build()?;
     let secrets = Arc::new(secrets);
 
     let apply = |tables: &Tables| {
         let tables = Arc::new(tables.clone());
         let started_at = Instant::now();
-        runtime.block_on(plane.apply_with(tables, Arc::clone(&secrets)));
+        runtime.block_on(dataplane.apply_with(tables, Arc::clone(&secrets)));
         started_at.elapsed()
     };
 
@@ -61,21 +61,13 @@ fn main() -> Result<(), Box<dyn Error>> {
 
 /// No request is sent, so nothing listens at the replicas' address.
 fn upstream(number: u64) -> Upstream {
-    let backend = |replica| Backend {
-        replica: ReplicaId(replica),
-        revision: Revision(1),
-        reach: BackendLocation::Local(SocketAddr::from(([127, 0, 0, 1], 1))),
-        routed: None,
-        weight: 1,
-        protocol: Protocol::Http1,
-    };
     Upstream {
-        backends: vec![backend(2 * number + 1), backend(2 * number + 2)],
+        backends: vec![local_backend(2 * number + 1), local_backend(2 * number + 2)],
         absence: NoBackendReason::Starting,
         response_timeout: Duration::from_secs(60),
         response_head_max: None,
         measured: false,
-        follows_deadlines: false,
+        honors_grpc_deadlines: false,
         unready: Vec::new(),
         dotted_aliases: Default::default(),
         rewrites: BTreeMap::new(),
@@ -85,5 +77,16 @@ fn upstream(number: u64) -> Upstream {
         hold: None,
         leaving: BTreeMap::new(),
         endpoint: Default::default(),
+    }
+}
+
+fn local_backend(replica: u64) -> Backend {
+    Backend {
+        replica: ReplicaId(replica),
+        revision: Revision(1),
+        reach: BackendLocation::Local(SocketAddr::from(([127, 0, 0, 1], 1))),
+        routed: None,
+        weight: 1,
+        protocol: Protocol::Http1,
     }
 }

@@ -22,9 +22,9 @@ const SERVICE: SocketAddrV4 = SocketAddrV4::new(Ipv4Addr::new(10, 212, 0, 16), 5
 const SERIES: [&str; 3] = ["own address", "own address again", "service address"];
 
 /// Pinned eBPF programs that are removed after the measurement.
-struct Pinned(PathBuf);
+struct PinGuard(PathBuf);
 
-impl Drop for Pinned {
+impl Drop for PinGuard {
     fn drop(&mut self) {
         if let Err(error) = Direct::remove(&self.0) {
             eprintln!("{} is still there: {error}", self.0.display());
@@ -38,7 +38,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     let address: SocketAddrV4 = address.parse()?;
     let count: usize = count.parse()?;
 
-    let pins = Pinned(format!("/sys/fs/bpf/orca-bench-{}", std::process::id()).into());
+    let pins = PinGuard(format!("/sys/fs/bpf/orca-bench-{}", std::process::id()).into());
     let mut direct = Direct::open(&pins.0)?;
     let network = Ipv4Addr::new(10, 9, 0, 0);
     direct.apply(&[Service {

@@ -30,7 +30,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
 
     let limits = Limits { connections_per_source_max: u32::MAX, ..Limits::default() };
     let config = Config { http: vec![listen], https, workers, limits, ..Config::default() };
-    let plane = DataPlane::start(config, Arc::new(NoModules))?;
+    let dataplane = DataPlane::start(config, Arc::new(NoModules))?;
 
     let name = ServiceName::new(Label::new("example")?, Label::new("server")?);
     let replica = ReplicaId(1);
@@ -43,7 +43,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         response_timeout: Duration::from_secs(60),
         response_head_max: None,
         measured: false,
-        follows_deadlines: false,
+        honors_grpc_deadlines: false,
         unready: Vec::new(),
         dotted_aliases: Default::default(),
         rewrites: Default::default(),
@@ -62,9 +62,9 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
 
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     runtime.block_on(async {
-        plane.apply(Arc::new(tables)).await;
+        dataplane.apply(Arc::new(tables)).await;
         tokio::signal::ctrl_c().await?;
-        plane.shutdown(Duration::from_secs(10)).await;
+        dataplane.shutdown(Duration::from_secs(10)).await;
         Ok(())
     })
 }

@@ -16,7 +16,7 @@ use crate::proxy::tls::handshake::PROVIDER;
 
 /// The result of compiling one set of tables, and its inputs.
 #[derive(Default)]
-pub struct Compiled {
+pub struct CompiledTables {
     tables: Arc<Tables>,
     secrets: Arc<DecryptedSecrets>,
     /// `None` if TLS is not served.
@@ -24,7 +24,7 @@ pub struct Compiled {
     pub rules: Arc<HashMap<ServiceName, Arc<Rules>>>,
 }
 
-impl Compiled {
+impl CompiledTables {
     /// Compiles the next tables.
     pub fn next(
         &self,
@@ -32,7 +32,7 @@ impl Compiled {
         secrets: Arc<DecryptedSecrets>,
         compiler: &RuleCompiler,
         serves_tls: bool,
-    ) -> Compiled {
+    ) -> CompiledTables {
         let has_same_secrets = Arc::ptr_eq(&self.secrets, &secrets)
             || (self.secrets.keys == secrets.keys && self.secrets.secrets == secrets.secrets);
         let certificates = serves_tls.then(|| match &self.certificates {
@@ -51,7 +51,7 @@ impl Compiled {
         }
         rules.extend(compiler.read(&changed, &secrets));
 
-        Compiled { tables, secrets, certificates, rules: Arc::new(rules) }
+        CompiledTables { tables, secrets, certificates, rules: Arc::new(rules) }
     }
 }
 
@@ -63,14 +63,14 @@ fn has_same_certificates(before: &Tables, after: &Tables) -> bool {
 }
 
 fn has_own_certificate(tables: &Tables) -> bool {
-    tables.services.values().any(|upstream| matches!(upstream.edge.tls, Tls::Own { .. }))
+    tables.services.values().any(|upstream| matches!(upstream.edge.tls, Tls::Custom { .. }))
 }
 
 /// The routes of services that supply their own certificate, with the settings that determine it.
 fn own_certificates(tables: &Tables) -> impl Iterator<Item = (&RouteKey, &Tls, &BTreeMap<String, SecretName>)> {
     tables.routes.iter().filter_map(|(route, name)| {
         let upstream = tables.services.get(name)?;
-        matches!(upstream.edge.tls, Tls::Own { .. }).then_some((route, &upstream.edge.tls, &upstream.secrets))
+        matches!(upstream.edge.tls, Tls::Custom { .. }).then_some((route, &upstream.edge.tls, &upstream.secrets))
     })
 }
 
@@ -110,9 +110,9 @@ pub(crate) mod tests {
     }
 
     /// Compiles `tables()` and then `after`. Returns the second result and the names of the parts that it reuses.
-    fn update(after: Tables, secrets: DecryptedSecrets) -> (Compiled, Vec<&'static str>) {
+    fn update(after: Tables, secrets: DecryptedSecrets) -> (CompiledTables, Vec<&'static str>) {
         let compiler = RuleCompiler::new();
-        let before = Compiled::default().next(Arc::new(tables()), Arc::default(), &compiler, true);
+        let before = CompiledTables::default().next(Arc::new(tables()), Arc::default(), &compiler, true);
         let after = before.next(Arc::new(after), Arc::new(secrets), &compiler, true);
 
         let mut reused = Vec::new();

@@ -30,7 +30,7 @@ pub struct Config {
     /// `X-Forwarded-Proto` and `X-Forwarded-Host`. For all other clients, this proxy sets these headers.
     pub trusted_proxies: Vec<IpNet>,
     /// The transport to replicas on other nodes, if there are any.
-    pub neighbours: Option<Arc<dyn MeshConnector>>,
+    pub mesh: Option<Arc<dyn MeshConnector>>,
 }
 
 /// The destination of the access log, which has one line of JSON for each request.
@@ -38,14 +38,14 @@ pub struct Config {
 pub enum AccessLog {
     #[default]
     Off,
-    /// Appended to, and recreated if it was renamed or removed.
+    /// A file that is appended to, and recreated if it was renamed or removed.
     File(PathBuf),
 }
 
 /// Limits and timeouts for clients and replicas. Timeouts that are set in the routing tables take precedence.
 #[derive(Debug, Clone)]
 pub struct Limits {
-    /// From the first byte of a request's head, or from the accept, to the head's end.
+    /// Timeout for receiving a request head, measured from its first byte or from the accept.
     pub head_time_max: Duration,
     pub head_bytes_max: usize,
     pub fields_max: usize,
@@ -60,7 +60,7 @@ pub struct Limits {
     pub body_idle_time_max: Duration,
     /// Timeout for a client that does not read the response.
     pub send_idle_time_max: Duration,
-    /// Client connections, and the requests in progress beyond the first on each of them.
+    /// Maximum client connections. Each additional concurrent request on a connection also counts as one.
     pub connections_max: usize,
     pub connections_per_source_max: u32,
     pub connect_time_max: Duration,

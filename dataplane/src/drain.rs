@@ -6,9 +6,11 @@
 
 use std::collections::BTreeMap;
 use std::ops::Add;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
 
 /// Anything older is expected to run for a while longer.
 const SLOW_AGE: Duration = Duration::from_millis(500);
@@ -23,11 +25,11 @@ pub struct Activity {
     /// Work that started before ages were recorded.
     untimed: AtomicUsize,
     is_timed: AtomicBool,
-    timed: Mutex<Timed>,
+    timed: Mutex<TimedEntries>,
 }
 
 #[derive(Debug, Default)]
-struct Timed {
+struct TimedEntries {
     next_key: u64,
     entries: BTreeMap<u64, (Instant, Stage)>,
 }
@@ -43,7 +45,7 @@ pub enum Stage {
 
 /// Counts as in flight until it is dropped.
 #[derive(Debug)]
-pub struct Active {
+pub struct ActivityGuard {
     activity: Arc<Activity>,
     key: Option<u64>,
 }
@@ -59,9 +61,9 @@ pub struct Unfinished {
 }
 
 impl Activity {
-    pub fn begin(self: &Arc<Activity>, stage: Stage) -> Active {
+    pub fn begin(self: &Arc<Activity>, stage: Stage) -> ActivityGuard {
         let key = if self.is_timed.load(Ordering::Relaxed) {
-            let mut timed = self.timed();
+            let mut timed = self.timed.lock();
             let key = timed.next_key;
             timed.next_key += 1;
             timed.entries.insert(key, (Instant::now(), stage));
@@ -70,7 +72,7 @@ impl Activity {
             self.untimed.fetch_add(1, Ordering::Relaxed);
             None
         };
-        Active { activity: Arc::clone(self), key }
+        ActivityGuard { activity: Arc::clone(self), key }
     }
 
     pub fn unfinished(&self, now: Instant) -> Unfinished {
@@ -78,33 +80,30 @@ impl Activity {
         let count = self.untimed.load(Ordering::Relaxed);
         let untimed = Unfinished { count, has_slow: count > 0, has_ordinary: false };
 
-        self.timed()
+        self.timed
+            .lock()
             .entries
             .values()
             .map(|(started_at, stage)| Unfinished::of(*stage, now.saturating_duration_since(*started_at)))
             .fold(untimed, Add::add)
     }
-
-    fn timed(&self) -> MutexGuard<'_, Timed> {
-        self.timed.lock().unwrap_or_else(PoisonError::into_inner)
-    }
 }
 
-impl Active {
+impl ActivityGuard {
     /// Records that the response has started.
-    pub fn responds(&self) {
+    pub fn record_response_start(&self) {
         if let Some(key) = self.key
-            && let Some((_, stage)) = self.activity.timed().entries.get_mut(&key)
+            && let Some((_, stage)) = self.activity.timed.lock().entries.get_mut(&key)
         {
             *stage = Stage::Response;
         }
     }
 }
 
-impl Drop for Active {
+impl Drop for ActivityGuard {
     fn drop(&mut self) {
         match self.key {
-            Some(key) => _ = self.activity.timed().entries.remove(&key),
+            Some(key) => _ = self.activity.timed.lock().entries.remove(&key),
             None => _ = self.activity.untimed.fetch_sub(1, Ordering::Relaxed),
         }
     }
@@ -153,10 +152,10 @@ mod tests {
 
         let request = activity.begin(Stage::Request);
         assert_eq!(summary_at(start), (1, false, true));
-        let started_at = activity.timed().entries[&0].0;
+        let started_at = activity.timed.lock().entries[&0].0;
         assert_eq!(summary_at(started_at + RESPONSE_AGE_MAX), (1, true, true), "a slow request");
         assert_eq!(summary_at(started_at + REQUEST_AGE_MAX), (1, true, false), "a long poll");
-        request.responds();
+        request.record_response_start();
         assert_eq!(summary_at(started_at + RESPONSE_AGE_MAX), (1, true, false), "a stream");
         drop(request);
 

@@ -2,7 +2,7 @@
 //! them down.
 
 use std::net::{SocketAddr, TcpListener};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 use std::{fmt, io};
 
@@ -10,9 +10,10 @@ use orca_model::report::symptoms::Observations;
 use orca_model::report::traffic::{HandoverCounters, Traffic};
 use orca_model::route::Tables;
 use orca_model::time::Timestamp;
+use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot};
 
-use crate::compiled::Compiled;
+use crate::compiled::CompiledTables;
 use crate::config::{AccessLog, Config, DecryptedSecrets};
 use crate::drain::Unfinished;
 use crate::listeners::{Listeners, StartError, addresses_of, bind, ensure_free, worker_share};
@@ -54,8 +55,8 @@ struct Shared {
     rule_compiler: RuleCompiler,
     connection_limit: Arc<ConnectionLimit>,
     /// Locked during an update, so that all workers receive tables in the same order.
-    compiled: tokio::sync::Mutex<Compiled>,
-    /// Whether the first tables are in use, and connections accepted.
+    compiled: tokio::sync::Mutex<CompiledTables>,
+    /// Whether the first tables have been applied and connections are being accepted.
     serving: tokio::sync::watch::Sender<bool>,
 }
 
@@ -95,9 +96,9 @@ impl DataPlane {
             AccessLog::Off => None,
             AccessLog::File(path) => Some(Log::start(path).map_err(StartError::AccessLog)?),
         };
-        let access_log = log.as_ref().map(Log::fault);
+        let access_log = log.as_ref().map(Log::write_status);
 
-        let neighbours = config.neighbours.unwrap_or_else(|| Arc::new(NoMesh));
+        let mesh = config.mesh.unwrap_or_else(|| Arc::new(NoMesh));
         let routed = RoutedReplicas::default();
         let worker_count = config.workers.max(1);
         let admission = Arc::new(Admission::new(&config.limits));
@@ -120,7 +121,7 @@ impl DataPlane {
                 limits: config.limits.clone(),
                 trusted_proxies: config.trusted_proxies.clone(),
                 modules: Arc::clone(&modules),
-                neighbours: Arc::clone(&neighbours),
+                mesh: Arc::clone(&mesh),
                 routed: routed.clone(),
                 metrics: Arc::clone(&metrics),
                 admission: Arc::clone(&admission),
@@ -146,7 +147,7 @@ impl DataPlane {
             listeners: Mutex::new(listeners),
             services: Services::new(
                 Arc::downgrade(&modules),
-                Arc::downgrade(&neighbours),
+                Arc::downgrade(&mesh),
                 routed,
                 commands,
                 service_metrics,
@@ -203,8 +204,8 @@ impl DataPlane {
     }
 
     /// The current write error of the access log.
-    pub fn access_log_fault(&self) -> Option<String> {
-        self.0.access_log.as_ref()?.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    pub fn access_log_error(&self) -> Option<String> {
+        self.0.access_log.as_ref()?.lock().clone()
     }
 
     /// The traffic counters since the proxy started.
@@ -227,7 +228,7 @@ impl DataPlane {
     }
 
     /// The counters and unfinished work that the successor needs until this proxy has [shut down](DataPlane::shutdown).
-    pub fn legacy(&self, now: Timestamp) -> HandoverCounters {
+    pub fn handover_counters(&self, now: Timestamp) -> HandoverCounters {
         // The order matters: a request routed in between is in flight when that count is read, and a worker that has
         // exited has counted all its requests.
         let is_routing = self.expects_requests();
@@ -263,7 +264,7 @@ impl DataPlane {
     /// The listeners for the successor process. Both processes may accept for a while; queued connections belong to the
     /// listener, and so to the remaining process.
     pub fn listeners(&self) -> io::Result<Listeners> {
-        let Listeners { http, https } = &*self.0.listeners.lock().unwrap_or_else(PoisonError::into_inner);
+        let Listeners { http, https } = &*self.0.listeners.lock();
         Ok(Listeners { http: duplicate_listeners(http)?, https: duplicate_listeners(https)? })
     }
 
@@ -279,7 +280,7 @@ impl DataPlane {
         workers.fold(Unfinished::default(), |total, worker| total + worker)
     }
 
-    /// Whether a listener or a client's connection can still bring a request.
+    /// Whether a request can still arrive on a listener or a client connection.
     pub fn expects_requests(&self) -> bool {
         self.0.workers.iter().any(|worker| worker.metrics.is_routing())
     }
@@ -292,7 +293,7 @@ impl DataPlane {
     /// Stops accepting, closes idle connections, lets requests and upgraded connections finish, and aborts the rest
     /// after the grace period. Another call can shorten that period.
     pub async fn shutdown(self, grace: Duration) {
-        *self.0.listeners.lock().unwrap_or_else(PoisonError::into_inner) = Listeners::default();
+        *self.0.listeners.lock() = Listeners::default();
         self.broadcast(|done| WorkerCommand::Shutdown { grace, done }).await;
     }
 

@@ -46,6 +46,7 @@ use orca_ebpf::{BACKENDS_MAX, Counts, Endpoint, Port, RELAYED_MAX, Service};
 pub use orca_ebpf::{Protocol, Reason};
 pub use orca_model::network::xdp::XdpMode;
 
+use self::hook::NoXdp;
 pub use self::hook::{Hook, TcAttachment};
 use self::host_flows::HostFlows;
 use self::network::{Network, NetworkChanges, ProbeHost};
@@ -65,7 +66,7 @@ const RESTART_TIME_MAX: Duration = Duration::from_secs(8);
 const CHECK_PERIOD: u32 = 5;
 /// Relayed connections are evicted once in this many calls, down to this many entries.
 const EVICTION_PERIOD: u32 = 12 * CHECK_PERIOD;
-const RELAYED_KEPT: u32 = RELAYED_MAX / 16 * 15;
+const RELAYED_ENTRIES_MAX: u32 = RELAYED_MAX / 16 * 15;
 /// After this many calls of [`Kernel::maintain`] without a change, the programs skip the socket lookup on every port that
 /// has no connection on the host.
 pub const CALLS_TO_SETTLE: u32 = 3 * CHECK_PERIOD;
@@ -88,7 +89,7 @@ pub struct Config {
 pub struct Kernel {
     xdp: XdpMode,
     /// The result of loading the XDP program, once a device has needed it.
-    xdp_loaded: Option<Result<(), String>>,
+    xdp_loaded: Option<Result<(), Arc<Unavailable>>>,
     hooks: Vec<Hook>,
     devices: Vec<String>,
     addresses: Vec<IpAddr>,
@@ -104,7 +105,7 @@ pub struct Kernel {
     has_network_changed: bool,
     /// The interfaces to which this process has attached the `limit` program, or tried to.
     limited: BTreeSet<u32>,
-    applied: Option<Applied>,
+    applied: Option<AppliedConfig>,
     /// Whether the maps have changed since the tracked connections were last read.
     needs_cleanup: bool,
     host_flows: HostFlows,
@@ -116,7 +117,7 @@ pub struct Kernel {
 
 /// The input and the result of the last [`Kernel::apply`].
 #[derive(Debug)]
-struct Applied {
+struct AppliedConfig {
     exposed: Vec<Exposed>,
     host: HostNetwork,
     unreachable_backends: Vec<UnreachableBackend>,
@@ -146,18 +147,18 @@ pub struct Exposed {
 /// A container of this node behind an exposed port.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Backend {
-    /// Identical on every node, and stable for the container's lifetime.
+    /// An ID that is identical on every node and stable for the container's lifetime.
     pub id: u64,
     pub address: SocketAddr,
     pub weight: u16,
-    /// It keeps its connections and gets no new ones.
+    /// A draining container keeps its connections and gets no new ones.
     pub draining: bool,
 }
 
 /// Another node that exposes the same port and has containers behind it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Node {
-    /// The same on every node.
+    /// An ID that is identical on every node.
     pub id: u64,
     pub address: IpAddr,
     pub weight: u16,
@@ -168,7 +169,7 @@ pub struct Node {
 pub struct UnreachableBackend {
     pub id: u64,
     pub address: SocketAddr,
-    pub why: String,
+    pub reason: String,
 }
 
 /// The counters of a port since it was exposed.
@@ -187,7 +188,7 @@ pub struct Counters {
 #[derive(Debug, thiserror::Error)]
 pub enum ApplyError {
     #[error("port {port}/{protocol} is exposed twice")]
-    Twice { port: u16, protocol: Protocol },
+    DuplicatePort { port: u16, protocol: Protocol },
     #[error("a node supports at most {max} exposed ports with local containers; IPv4 and IPv6 count separately")]
     TooManyPorts { max: u32 },
     #[error("a node supports at most {max} containers behind exposed ports")]
@@ -221,7 +222,7 @@ impl Kernel {
         let pins = Pins::open(&config.pins)?;
         if let Err(error) = pins.inherit(orca_ebpf::COMPATIBLE_LAYOUT, tables::LAYOUTS.map(|(name, ..)| name)) {
             tracing::warn!(%error, "cannot reuse the eBPF maps of the previous release; some connections may be reset");
-            pins.renew().map_err(refused)?;
+            pins.reset().map_err(refused)?;
         }
 
         let mut programs = load(&pins, object, &tables::LAYOUTS)?;
@@ -308,7 +309,7 @@ impl Kernel {
         let external = self.external_devices(&network);
         self.ensure_attached(&network, &external)?;
         let external: Vec<u32> = external.into_iter().map(|(device, _)| device).collect();
-        self.limit_other_interfaces(&network, &external).map_err(ApplyError::Pins)?;
+        self.rate_limit_other_interfaces(&network, &external).map_err(ApplyError::Pins)?;
 
         let next_hops = self.next_hops(&network, &external, exposed);
         let host = HostNetwork::new(&network, &external, veths).with_nodes(nodes, next_hops);
@@ -335,10 +336,10 @@ impl Kernel {
         for device in attached.difference(&container_devices) {
             self.pins.detach("leave", *device).map_err(ApplyError::Pins)?;
         }
-        self.pins.settle().map_err(ApplyError::Pins)?;
+        self.pins.remove_stale().map_err(ApplyError::Pins)?;
 
         let primary = external.first().copied();
-        self.applied = Some(Applied {
+        self.applied = Some(AppliedConfig {
             exposed: exposed.to_vec(),
             host,
             unreachable_backends: unreachable_backends.clone(),
@@ -355,7 +356,7 @@ impl Kernel {
         let mut has_changed = false;
         self.calls = (self.calls + 1) % EVICTION_PERIOD;
         if self.calls == 0 {
-            self.tables.evict_relayed(RELAYED_KEPT as usize)?;
+            self.tables.evict_relayed(RELAYED_ENTRIES_MAX as usize)?;
         }
         if self.calls.is_multiple_of(CHECK_PERIOD) {
             self.clean_up()?;
@@ -540,7 +541,7 @@ impl Kernel {
     }
 
     /// Attaches the `limit` program to exactly the interfaces that are not external.
-    fn limit_other_interfaces(&mut self, network: &Network, external: &[u32]) -> io::Result<()> {
+    fn rate_limit_other_interfaces(&mut self, network: &Network, external: &[u32]) -> io::Result<()> {
         let mut interfaces = network.interfaces();
         interfaces.retain(|device, _| !external.contains(device));
         for (device, name) in interfaces.iter().filter(|(device, _)| !self.limited.contains(*device)) {
@@ -581,7 +582,7 @@ impl Kernel {
                 self.pins.detach("guard", *device)?;
             }
 
-            let (Ok(reason) | Err(reason)) = choice;
+            let reason = choice.unwrap_or_else(|error| describe(&error));
             self.hooks.push(Hook { device: name.clone(), is_xdp, tc, reason });
         }
 
@@ -604,23 +605,23 @@ impl Kernel {
     }
 
     /// Some drivers accept a program and then lose packets, so a neighbour that responded before must still respond. The
-    /// check is skipped if there is no such neighbour. The error is the reason why XDP cannot be used.
-    fn attach_to_driver(&mut self, device: u32) -> Result<(), String> {
-        let load = || guard_program(&mut self.programs).load().map_err(|error| hook::not_loaded(&load_error(error)));
-        self.xdp_loaded.get_or_insert_with(load).clone()?;
+    /// check is skipped if there is no such neighbour.
+    fn attach_to_driver(&mut self, device: u32) -> Result<(), NoXdp> {
+        let loaded = self
+            .xdp_loaded
+            .get_or_insert_with(|| guard_program(&mut self.programs).load().map_err(load_error).map_err(Arc::new));
+        loaded.clone().map_err(NoXdp::Load)?;
 
-        let attach_error = |error: &dyn std::error::Error| format!("attaching XDP failed: {}", describe(error));
         let is_attached = self.pins.devices("guard").is_ok_and(|devices| devices.contains(&device));
-        let probe_host =
-            if is_attached { None } else { ProbeHost::find(device).map_err(|error| attach_error(&error))? };
-        let is_new = self.pins.attach_to_driver("guard", device, guard_program(&mut self.programs));
-        let is_new = is_new.map_err(|error| attach_error(&error))?;
+        let probe_host = if is_attached { None } else { ProbeHost::find(device).map_err(NoXdp::Probe)? };
+        let program = guard_program(&mut self.programs);
+        let is_new = self.pins.attach_to_driver("guard", device, program).map_err(NoXdp::Attach)?;
 
         let Some(probe_host) = probe_host.filter(|_| is_new) else { return Ok(()) };
         match probe_host.responds(RESTART_TIME_MAX) {
             Ok(true) => Ok(()),
-            Ok(false) => Err("the driver accepted the XDP program but then received no packets".to_owned()),
-            Err(error) => Err(attach_error(&error)),
+            Ok(false) => Err(NoXdp::NoPackets),
+            Err(error) => Err(NoXdp::Probe(error)),
         }
     }
 
@@ -673,7 +674,7 @@ impl Kernel {
 
         let unreachable = backends().filter_map(|backend| {
             let reason = reasons.get(&backend.address.ip())?.clone();
-            Some(UnreachableBackend { id: backend.id, address: backend.address, why: reason })
+            Some(UnreachableBackend { id: backend.id, address: backend.address, reason })
         });
         Ok((veths, unreachable.collect()))
     }
@@ -693,7 +694,7 @@ pub(crate) fn load(pins: &Pins, object: &[u8], layouts: &[Layout]) -> Result<Ebp
     }
 
     drop(programs);
-    pins.renew().map_err(refused)?;
+    pins.reset().map_err(refused)?;
     Ok(load_with_pinned_maps(pins, object, layouts)?.0)
 }
 

@@ -14,12 +14,13 @@ pub mod mesh;
 pub mod netlink;
 mod proxy;
 mod services;
+pub mod splice;
 pub mod tproxy;
 pub mod tunnel;
 
 /// Internals that are exported only for `bench/benches/edge.rs`.
 #[doc(hidden)]
-pub mod measured {
+pub mod bench_support {
     pub use crate::proxy::middleware::headers::FieldRules;
     pub use crate::proxy::middleware::rate_limit::{Limiter, Quota};
     pub use crate::proxy::protocol::header::strip_request;
@@ -28,7 +29,7 @@ pub mod measured {
 
 /// Internals that are exported only for the fuzz targets.
 #[doc(hidden)]
-pub mod fuzzed {
+pub mod fuzz_support {
     pub use crate::proxy::protocol::framing::{Framing, HeadLimits};
 }
 
@@ -45,10 +46,11 @@ pub use self::proxy::routing::retry::Attempts;
 pub use self::proxy::server::client_limit::{ClientLimiter, ClientRate, ConnectionLimit};
 pub use self::proxy::server::listen::Families;
 pub use self::proxy::telemetry::metrics::InFlightGuard;
+pub use self::proxy::upstream::tls::replica_tls_connector;
 pub use self::proxy::upstream::wasm::{CallResult, ModuleError, ModuleResponse, Modules, NoModules, WhenBusy};
 pub use self::services::{LocalTarget, ReplicaStream, SelectedReplica, Services};
 
-/// The wall clock. One set before 1970 reads as 1970.
+/// The wall-clock time. A time before 1970 is clamped to 1970.
 fn now() -> Timestamp {
     Timestamp::default() + SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default()
 }

@@ -94,20 +94,20 @@ pub fn worker_share(
 ) -> io::Result<Vec<TcpListener>> {
     let mut share = Vec::new();
     for address in addresses {
-        let mut bound_here = Vec::new();
+        let mut matching = Vec::new();
         for listener in listeners {
             if listener.local_addr()? == *address {
-                bound_here.push(listener);
+                matching.push(listener);
             }
         }
 
         // Every listener needs a worker, and every worker needs a listener.
-        let positions = (worker..bound_here.len().max(workers)).step_by(workers);
-        let mut chosen: Vec<usize> = positions.map(|position| position % bound_here.len()).collect();
+        let positions = (worker..matching.len().max(workers)).step_by(workers);
+        let mut chosen: Vec<usize> = positions.map(|position| position % matching.len()).collect();
         chosen.dedup();
 
         for index in chosen {
-            share.push(bound_here[index].try_clone()?);
+            share.push(matching[index].try_clone()?);
         }
     }
     Ok(share)

@@ -7,7 +7,7 @@
 
 use std::collections::{BTreeMap, HashMap};
 use std::net::{IpAddr, SocketAddr};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, Weak};
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 use std::{fmt, io};
 
@@ -18,13 +18,14 @@ use orca_model::report::symptoms::{Observation, Observations};
 use orca_model::report::traffic::Traffic;
 use orca_model::route::Tables;
 use orca_model::spec::Protocol;
+use parking_lot::{Mutex, RwLock};
 use tokio::net::TcpStream;
 use tokio::runtime::Handle;
 use tokio::sync::Notify;
 use tokio::sync::futures::Notified;
 use tokio::sync::mpsc::WeakUnboundedSender;
 
-use crate::drain::{Active, Activity, Stage};
+use crate::drain::{Activity, ActivityGuard, Stage};
 use crate::mesh::{Channel, Duplex, MeshConnector, NoMesh, RESTART_WAIT_MAX, RESTARTING};
 use crate::proxy::protocol::body::Body;
 use crate::proxy::routing::backend::{BackendEntry, ReplicaHandle, is_replica_failure};
@@ -63,7 +64,7 @@ pub struct SelectedReplica {
     measured: Option<(Arc<Cell>, Instant)>,
     services: Arc<Shared>,
     _in_flight: InFlightGuard,
-    _active: Active,
+    _active: ActivityGuard,
 }
 
 /// A new connection to a replica.
@@ -146,14 +147,14 @@ struct Service {
     measured: Option<Arc<Cell>>,
 }
 
-/// Its data is the counters of its revision, present while a canary is measured.
+/// A backend whose `data` holds the counters of its revision while a canary is measured.
 type Backend = BackendEntry<Arc<Replica>, Option<Arc<Cell>>>;
 
 #[derive(Debug)]
 struct Replica {
     id: ReplicaId,
     health: Mutex<Health>,
-    flight: Arc<ReplicaTraffic>,
+    replica_traffic: Arc<ReplicaTraffic>,
 }
 
 impl fmt::Debug for Shared {
@@ -226,12 +227,11 @@ impl Services {
 
     /// Whether a service is measured and has a ready replica, of this protocol if one is given.
     fn is_measured(&self, service: &ServiceName, protocol: Option<Protocol>) -> bool {
-        let table = self.0.table.read().unwrap_or_else(PoisonError::into_inner);
-        let has_protocol = |backend: &Backend| protocol.is_none_or(|protocol| backend.protocol == protocol);
-        table
-            .services
-            .get(service)
-            .is_some_and(|service| service.measured.is_some() && service.backends.iter().any(has_protocol))
+        let table = self.0.table.read();
+        let Some(service) = table.services.get(service) else { return false };
+
+        service.measured.is_some()
+            && service.backends.iter().any(|backend| protocol.is_none_or(|protocol| backend.protocol == protocol))
     }
 
     /// Counts work that bypasses the proxy's workers, for use during a stop.
@@ -241,7 +241,7 @@ impl Services {
 
     /// The service that a replica belongs to.
     fn service_of(&self, replica: ReplicaId) -> Option<ServiceName> {
-        let table = self.0.table.read().unwrap_or_else(PoisonError::into_inner);
+        let table = self.0.table.read();
         let (name, _) = table
             .services
             .iter()
@@ -252,7 +252,7 @@ impl Services {
     /// The service with this name or alias, with or without replicas, if this project may use it. A service that it may
     /// not use is counted as a denied call. An alias is valid only within its project.
     pub fn resolve(&self, name: &ServiceName, project: &Label) -> Option<ServiceName> {
-        let table = self.0.table.read().unwrap_or_else(PoisonError::into_inner);
+        let table = self.0.table.read();
         let service = table.aliases.get(name).filter(|_| name.project == *project).unwrap_or(name);
         let is_allowed = table.services.get(service)?.internal || service.project == *project;
         if !is_allowed {
@@ -264,17 +264,17 @@ impl Services {
     /// Whether an address is in the container block of any node. The tunnel lets this process reach every project there.
     pub fn is_container_address(&self, address: IpAddr) -> bool {
         let IpAddr::V4(address) = address.to_canonical() else { return false };
-        let table = self.0.table.read().unwrap_or_else(PoisonError::into_inner);
+        let table = self.0.table.read();
         table.blocks.iter().any(|block| block.contains(&address))
     }
 
     /// Counts an event for the node's report.
     pub fn observe(&self, observation: Observation) {
-        self.0.observations.lock().unwrap_or_else(PoisonError::into_inner).add(observation, 1);
+        self.0.observations.lock().add(observation, 1);
     }
 
     pub(crate) fn take_observations(&self) -> Observations {
-        std::mem::take(&mut *self.0.observations.lock().unwrap_or_else(PoisonError::into_inner))
+        std::mem::take(&mut *self.0.observations.lock())
     }
 
     /// Selects the replica for the next request. A replica in `avoid` is selected only if there is no other. `None` if
@@ -295,7 +295,7 @@ impl Services {
     }
 
     fn choose_for(&self, purpose: Purpose, service: &ServiceName, avoid: &[ReplicaId]) -> Option<SelectedReplica> {
-        let table = self.0.table.read().unwrap_or_else(PoisonError::into_inner);
+        let table = self.0.table.read();
         let mut backends: Vec<&Backend> = table.services.get(service)?.backends.iter().collect();
         if !matches!(purpose, Purpose::L4(_)) {
             backends.retain(|backend| !backend.target.is_portless());
@@ -330,7 +330,7 @@ impl Services {
         let measured = cell.clone().map(|cell| (cell, Instant::now()));
         // This happens under the lock, so that every selection from these tables is visible as in flight once newer
         // tables are applied.
-        let in_flight = replica.flight.board(traffic_kind);
+        let in_flight = replica.replica_traffic.begin_in_flight(traffic_kind);
         let replica = Arc::clone(replica);
         let services = Arc::clone(&self.0);
         let active = self.activity().begin(Stage::Connection);
@@ -360,26 +360,26 @@ impl Services {
     }
 
     /// Counts a TCP connection that the kernel carries to a replica, until the result is dropped.
-    pub fn board(&self, replica: ReplicaId) -> InFlightGuard {
-        self.0.registry.flight(replica).board(TrafficKind::Connection)
+    pub fn begin_in_flight(&self, replica: ReplicaId) -> InFlightGuard {
+        self.0.registry.replica_traffic(replica).begin_in_flight(TrafficKind::Connection)
     }
 
     /// Delays the drain of a replica until the result is dropped. It counts as a flow, because a receipt would report
     /// a connection as cut.
     pub fn delay_drain(&self, replica: ReplicaId) -> InFlightGuard {
-        self.0.registry.flight(replica).board(TrafficKind::Flow)
+        self.0.registry.replica_traffic(replica).begin_in_flight(TrafficKind::Flow)
     }
 
     /// How long a request may wait for a replica of this service, measured from its start. Client requests have the
     /// same limit.
     pub fn hold(&self, service: &ServiceName) -> Duration {
-        let table = self.0.table.read().unwrap_or_else(PoisonError::into_inner);
+        let table = self.0.table.read();
         table.services.get(service).and_then(|service| service.hold).unwrap_or_default()
     }
 
     /// The hold time for a TCP connection, which waits longer while the service's replica is being replaced.
     pub fn hold_connection(&self, service: &ServiceName) -> Duration {
-        let table = self.0.table.read().unwrap_or_else(PoisonError::into_inner);
+        let table = self.0.table.read();
         let Some(Service { hold: Some(hold), is_replaced, .. }) = table.services.get(service) else {
             return Duration::ZERO;
         };
@@ -395,8 +395,8 @@ impl Services {
     pub(crate) fn apply(&self, tables: &Tables) {
         let Shared { table, changed, registry, hold_time_max, routed, .. } = &*self.0;
         routed.apply(tables);
-        let new = Table::new(tables, &table.read().unwrap_or_else(PoisonError::into_inner), registry, *hold_time_max);
-        *table.write().unwrap_or_else(PoisonError::into_inner) = new;
+        let new = Table::new(tables, &table.read(), registry, *hold_time_max);
+        *table.write() = new;
 
         changed.notify_waiters();
         registry.prune();
@@ -433,7 +433,11 @@ impl Table {
                 let replica = replicas.entry(id).or_insert_with(|| match before.replicas.get(&id) {
                     Some(known) if is_ready => Arc::clone(known),
                     // Earlier failures must not count against a replica when it becomes ready again.
-                    Some(_) | None => Arc::new(Replica { id, health: Mutex::default(), flight: registry.flight(id) }),
+                    Some(_) | None => Arc::new(Replica {
+                        id,
+                        health: Mutex::default(),
+                        replica_traffic: registry.replica_traffic(id),
+                    }),
                 });
                 let cell = (is_ready && upstream.measured).then(|| registry.revision(name, backend.revision));
                 backends.push(Backend::new(upstream, backend, Arc::clone(replica), cell));
@@ -549,7 +553,7 @@ impl SelectedReplica {
 
     /// Whether all replicas of the service are on the node of this one.
     fn is_only_node(&self) -> bool {
-        let table = self.services.table.read().unwrap_or_else(PoisonError::into_inner);
+        let table = self.services.table.read();
         table.services.values().any(|Service { backends, .. }| {
             backends.iter().any(|backend| backend.replica.id == self.replica.id)
                 && backends.iter().all(|backend| backend.target.node() == self.target.node())
@@ -558,8 +562,8 @@ impl SelectedReplica {
 
     /// Whether the tables still list the replica at the same location. Checked after connecting, which may take long
     /// enough for another container to get the address.
-    pub fn still_leads_there(&self) -> bool {
-        let table = self.services.table.read().unwrap_or_else(PoisonError::into_inner);
+    pub fn is_still_current(&self) -> bool {
+        let table = self.services.table.read();
         let is_selected = |backend: &Backend| backend.replica.id == self.replica.id && backend.target == self.target;
         table.services.values().any(|service| {
             let may_be_unready = match self.selection {
@@ -590,24 +594,18 @@ impl SelectedReplica {
     }
 
     /// Records that the replica responded.
-    pub fn succeeded(&self) {
-        *self.replica.health() = Health::default();
+    pub fn record_success(&self) {
+        *self.replica.health.lock() = Health::default();
     }
 
     /// Records that the replica did not accept a connection.
-    pub fn refused(&self, error: &io::Error) {
+    pub fn record_connect_failure(&self, error: &io::Error) {
         if !is_replica_failure(error) {
             return;
         }
-        if self.replica.health().failed(millis_since(self.services.started_at)) {
+        if self.replica.health.lock().record_failure(millis_since(self.services.started_at)) {
             tracing::info!(replica = %self.replica.id, "replica ejected from internal load balancing after consecutive connection failures");
         }
-    }
-}
-
-impl Replica {
-    fn health(&self) -> MutexGuard<'_, Health> {
-        self.health.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -617,11 +615,11 @@ impl ReplicaHandle for Arc<Replica> {
     }
 
     fn is_ejected(&self, now: u64) -> bool {
-        !self.health().is_available(now)
+        !self.health.lock().is_available(now)
     }
 
-    fn flight(&self) -> &ReplicaTraffic {
-        &self.flight
+    fn replica_traffic(&self) -> &ReplicaTraffic {
+        &self.replica_traffic
     }
 }
 
@@ -640,7 +638,7 @@ mod tests {
         let services = Services::default();
         let replica = ReplicaId(1);
         let mut traffic = Traffic::default();
-        let _guards = [services.delay_drain(replica), services.board(replica)];
+        let _guards = [services.delay_drain(replica), services.begin_in_flight(replica)];
         services.0.registry.add_to(&mut traffic);
         let busy = traffic.in_flight[&replica];
         assert_eq!((busy.requests, busy.connections), (2, 1));

@@ -211,7 +211,7 @@ impl Tunnel {
             vni: config.vni,
         };
         settings.set(0, Raw(current), 0).map_err(refused)?;
-        pins.settle().map_err(refused)?;
+        pins.remove_stale().map_err(refused)?;
 
         let mut tunnel = Tunnel { config, device, peers, containers, internal, pins, programs };
         // A new device is still down, so no packet passes it unchecked.
@@ -255,7 +255,7 @@ impl Tunnel {
         let key = u32::from(address);
         let previous = self.containers.get(&key, 0).ok().map(|Raw(entry)| entry);
         if let Some(entry) = &previous
-            && veth::leads_to(entry.device, &namespace)?
+            && veth::has_peer_in_namespace(entry.device, &namespace)?
             && self.pins.devices(CONTAINER_EGRESS)?.contains(&entry.device)
         {
             return Ok(());

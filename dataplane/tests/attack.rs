@@ -15,10 +15,10 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
 #[allow(dead_code, reason = "most of it is for the other tests")]
-#[path = "proxy/world.rs"]
-mod world;
+#[path = "proxy/fixtures.rs"]
+mod fixtures;
 
-use world::*;
+use fixtures::*;
 
 /// The memory limit for an attack by one client, including both ends and the replica's responses.
 const BYTES_MAX: usize = 24 << 20;
@@ -26,13 +26,13 @@ const BYTES_MAX: usize = 24 << 20;
 /// at most 64 MiB.
 const HANDSHAKE_BYTES_MAX: usize = (64 << 20) / 4096;
 
-struct Counting;
+struct CountingAllocator;
 
 static ALLOCATED: AtomicUsize = AtomicUsize::new(0);
 static PEAK: AtomicUsize = AtomicUsize::new(0);
 
 // SAFETY: every call is forwarded to the system allocator with unchanged arguments.
-unsafe impl GlobalAlloc for Counting {
+unsafe impl GlobalAlloc for CountingAllocator {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         let now = ALLOCATED.fetch_add(layout.size(), Ordering::Relaxed) + layout.size();
         PEAK.fetch_max(now, Ordering::Relaxed);
@@ -48,7 +48,7 @@ unsafe impl GlobalAlloc for Counting {
 }
 
 #[global_allocator]
-static ALLOCATOR: Counting = Counting;
+static ALLOCATOR: CountingAllocator = CountingAllocator;
 
 const END_STREAM: u8 = 1;
 const END_HEADERS: u8 = 4;
@@ -61,8 +61,8 @@ fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
 }
 
 /// An attacker's connection, after it has sent the preface and these settings.
-async fn attacker(plane: &DataPlane, settings: &[u8]) -> TcpStream {
-    let mut stream = TcpStream::connect(plane.addresses()[0]).await.unwrap();
+async fn attacker(dataplane: &DataPlane, settings: &[u8]) -> TcpStream {
+    let mut stream = TcpStream::connect(dataplane.addresses()[0]).await.unwrap();
     stream.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n").await.unwrap();
     stream.write_all(&frame(4, 0, 0, settings)).await.unwrap();
     stream
@@ -101,12 +101,16 @@ fn reset_peak() -> usize {
     before
 }
 
+fn open_and_reset_stream(number: u32) -> Vec<u8> {
+    [frame(1, END_HEADERS | END_STREAM, 2 * number + 1, GET), frame(3, 0, 2 * number + 1, &[0, 0, 0, 8])].concat()
+}
+
 #[tokio::test]
-async fn no_attack_costs_much_memory_and_others_are_served() {
+async fn attacks_use_bounded_memory_and_other_clients_are_still_served() {
     static LARGE: [u8; 1 << 20] = [7; 1 << 20];
-    let large_responses = Count::default();
+    let large_responses = Counter::default();
     let large = large_responses.clone();
-    let server = serve(move |request| {
+    let server = spawn_http_server(move |request| {
         let is_small = request.uri().path() == "/small";
         large.add(u64::from(!is_small));
         async move { Response::new(Full::new(Bytes::from_static(if is_small { b"ok" } else { &LARGE }))) }
@@ -114,23 +118,20 @@ async fn no_attack_costs_much_memory_and_others_are_served() {
     .await;
 
     let any = "127.0.0.1:0".parse().unwrap();
-    let config = Config { http: vec![any], https: vec![any], workers: 1, limits: limits(), ..Config::default() };
-    let plane = DataPlane::start(config, Arc::new(NoModules)).unwrap();
-    plane.apply(tables(&[(1, server)])).await;
-    let mut other = Client::connect(&plane).await;
+    let config = Config { http: vec![any], https: vec![any], workers: 1, limits: test_limits(), ..Config::default() };
+    let dataplane = DataPlane::start(config, Arc::new(NoModules)).unwrap();
+    dataplane.apply(routing_tables(&[(1, server)])).await;
+    let mut other = Client::connect(&dataplane).await;
     assert_eq!(other.get("/small").await.text(), "ok");
 
     let before = reset_peak();
-    let mut stream = attacker(&plane, &[]).await;
-    let reset = |number| {
-        [frame(1, END_HEADERS | END_STREAM, 2 * number + 1, GET), frame(3, 0, 2 * number + 1, &[0, 0, 0, 8])].concat()
-    };
-    assert!(flood(&mut stream, 100_000, reset).await, "streams that are opened and reset at once");
+    let mut stream = attacker(&dataplane, &[]).await;
+    assert!(flood(&mut stream, 100_000, open_and_reset_stream).await, "streams that are opened and reset at once");
     assert!(peak_above(before) < BYTES_MAX, "resets: {}", peak_above(before));
     assert_eq!(other.get("/small").await.text(), "ok");
 
     let before = reset_peak();
-    let mut stream = attacker(&plane, &[]).await;
+    let mut stream = attacker(&dataplane, &[]).await;
     stream.write_all(&frame(1, END_STREAM, 1, GET)).await.unwrap();
     let more = [0, 1, b'x', 127, 0x81, 0x7c].into_iter().chain([b'y'; 16_000]).collect::<Vec<u8>>();
     assert!(flood(&mut stream, 10_000, |_| frame(9, 0, 1, &more)).await, "a head that does not end");
@@ -141,7 +142,7 @@ async fn no_attack_costs_much_memory_and_others_are_served() {
     // cookies.
     for name in [&b"bomb"[..], b"cookie"] {
         let before = reset_peak();
-        let mut stream = attacker(&plane, &[]).await;
+        let mut stream = attacker(&dataplane, &[]).await;
         let field = [&[0x40, name.len() as u8], name, &[127, 0xa1, 0x1e], &[b'z'; 4000]].concat();
         let heads = |number: u32| {
             let packed = if number == 0 { [GET, &field].concat() } else { [&GET[..3], &[0xbe; 16_000]].concat() };
@@ -155,27 +156,27 @@ async fn no_attack_costs_much_memory_and_others_are_served() {
     let before = reset_peak();
     // The client has no receive window and requests a lot of data.
     let earlier = large_responses.get();
-    let mut stream = attacker(&plane, &[0, 4, 0, 0, 0, 0]).await;
+    let mut stream = attacker(&dataplane, &[0, 4, 0, 0, 0, 0]).await;
     flood(&mut stream, 128, |number| frame(1, END_HEADERS | END_STREAM, 2 * number + 1, GET)).await;
-    until("the replica has responded to all", || large_responses.get() == earlier + 128).await;
+    wait_until("the replica has responded to all", || large_responses.get() == earlier + 128).await;
     flood(&mut stream, 10_000, |number| frame(1, END_HEADERS | END_STREAM, 2 * number + 257, GET)).await;
     assert!(peak_above(before) < BYTES_MAX, "windows that never open: {}", peak_above(before));
     assert_eq!(other.get("/small").await.text(), "ok");
     drop(stream);
 
     let before = reset_peak();
-    let mut stream = attacker(&plane, &[]).await;
+    let mut stream = attacker(&dataplane, &[]).await;
     let priority = frame(2, 0, 1, &[0, 0, 0, 3, 9]);
     flood(&mut stream, 2000, |_| priority.repeat(100)).await;
     assert!(peak_above(before) < BYTES_MAX, "priorities: {}", peak_above(before));
     assert_eq!(other.get("/small").await.text(), "ok");
     drop(stream);
 
-    half_handshakes(&plane).await;
+    send_incomplete_handshakes(&dataplane).await;
     assert_eq!(other.get("/small").await.text(), "ok");
 }
 
-async fn half_handshakes(plane: &DataPlane) {
+async fn send_incomplete_handshakes(dataplane: &DataPlane) {
     const HANDSHAKES: usize = 500;
     let roots = rustls::RootCertStore::empty();
     let trust = Arc::new(rustls::ClientConfig::builder().with_root_certificates(roots).with_no_client_auth());
@@ -186,7 +187,7 @@ async fn half_handshakes(plane: &DataPlane) {
     let mut clients = Vec::with_capacity(HANDSHAKES);
     let before = reset_peak();
     for _ in 0..HANDSHAKES {
-        let mut stream = TcpStream::connect(plane.secure_addresses()[0]).await.unwrap();
+        let mut stream = TcpStream::connect(dataplane.secure_addresses()[0]).await.unwrap();
         stream.write_all(&hello).await.unwrap();
         // The proxy responds and waits.
         assert_eq!(stream.read_u8().await.unwrap(), 22);
@@ -196,5 +197,5 @@ async fn half_handshakes(plane: &DataPlane) {
     let each = ALLOCATED.load(Ordering::Relaxed).saturating_sub(before) / HANDSHAKES;
     assert!(each < HANDSHAKE_BYTES_MAX, "a half handshake: {each}");
     // The handshakes time out and are counted.
-    until("all are given up", || traffic(plane).refused.get("tls_slow") == Some(&(HANDSHAKES as u64))).await;
+    wait_until("all are given up", || traffic(dataplane).refused.get("tls_slow") == Some(&(HANDSHAKES as u64))).await;
 }

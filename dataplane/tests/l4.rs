@@ -1,10 +1,8 @@
-//! The kernel's balancing between network namespaces: clients, a node with a bridge, and two containers on it.
+//! Tests load balancing in the kernel, in network namespaces: clients, a node with a bridge, and two containers on it.
 //! Without root the tests are counted as skipped.
 
 #![allow(clippy::unwrap_used, reason = "a test may")]
 
-#[path = "l4/canary.rs"]
-mod canary;
 #[path = "l4/direct.rs"]
 mod direct;
 #[path = "l4/qemu.rs"]
@@ -13,8 +11,10 @@ mod qemu;
 mod relay;
 #[path = "l4/skip.rs"]
 mod skip;
-#[path = "l4/world.rs"]
-mod world;
+#[path = "l4/topology.rs"]
+mod topology;
+#[path = "l4/xdp_probe.rs"]
+mod xdp_probe;
 
 use std::collections::BTreeSet;
 use std::io::ErrorKind;
@@ -23,25 +23,25 @@ use std::{fs, thread};
 
 use orca_dataplane::l4::{CALLS_TO_SETTLE, Exposed, Kernel, PathKind, Protocol, Reason, XdpMode};
 use orca_ebpf::{COMPATIBLE_LAYOUT, LAYOUT};
-use world::*;
+use topology::*;
 
 #[test]
 fn clients_reach_every_container_and_keep_their_address() {
-    let Some(world) = World::new() else { return };
-    let mut kernel = world.kernel();
-    let exposed = [world.exposed(Protocol::Tcp), world.exposed(Protocol::Udp)];
-    world.apply(&mut kernel, &exposed);
+    let Some(topology) = Topology::new() else { return };
+    let mut kernel = topology.kernel();
+    let exposed = [topology.exposed(Protocol::Tcp), topology.exposed(Protocol::Udp)];
+    topology.apply(&mut kernel, &exposed);
 
     for (node, client) in [(NODE, CLIENT), (NODE_V6, CLIENT_V6)] {
         let mut reached = BTreeSet::new();
         for _ in 0..32 {
-            let (name, seen) = world.connect(client, node).read_greeting();
+            let (name, seen) = topology.connect(client, node).read_greeting();
             assert_eq!(seen, client);
             reached.insert(name);
         }
         assert!(reached.len() == 2, "only {reached:?} of two");
         for _ in 0..8 {
-            assert_eq!(world.observed_source(client, node), client);
+            assert_eq!(topology.observed_source(client, node), client);
         }
     }
 
@@ -50,36 +50,41 @@ fn clients_reach_every_container_and_keep_their_address() {
     assert!(tcp.connections == 64 && tcp.packets >= 3 * 64 && tcp.bytes > 64 * 60, "{tcp:?}");
 }
 
+fn drain_only(exposed: &mut Exposed, id: u64) {
+    exposed.backends.iter_mut().for_each(|backend| backend.draining = backend.id == id);
+}
+
+fn is_served_only_by(topology: &Topology, name: &str) -> bool {
+    (0..16).all(|_| topology.connect(CLIENT, NODE).read_greeting().0 == name)
+}
+
 #[test]
 fn a_connection_outlives_the_draining_of_its_container_and_the_end_of_the_process() {
-    let Some(world) = World::new() else { return };
-    let mut kernel = world.kernel();
-    let mut exposed = world.exposed(Protocol::Tcp);
-    world.apply(&mut kernel, &[exposed.clone()]);
-    let mut old: Vec<_> = (0..16).map(|_| world.connect(CLIENT, NODE)).collect();
+    let Some(topology) = Topology::new() else { return };
+    let mut kernel = topology.kernel();
+    let mut exposed = topology.exposed(Protocol::Tcp);
+    topology.apply(&mut kernel, &[exposed.clone()]);
+    let mut old: Vec<_> = (0..16).map(|_| topology.connect(CLIENT, NODE)).collect();
     let names: Vec<_> = old.iter_mut().map(|connection| connection.read_greeting().0).collect();
     assert!(names.iter().any(|name| name == "a") && names.iter().any(|name| name == "b"), "{names:?}");
 
-    let drain =
-        |exposed: &mut Exposed, id| exposed.backends.iter_mut().for_each(|backend| backend.draining = backend.id == id);
-    drain(&mut exposed, 1);
-    world.apply(&mut kernel, &[exposed.clone()]);
-    let is_only = |name: &str| (0..16).all(|_| world.connect(CLIENT, NODE).read_greeting().0 == name);
-    assert!(is_only("b"));
+    drain_only(&mut exposed, 1);
+    topology.apply(&mut kernel, &[exposed.clone()]);
+    assert!(is_served_only_by(&topology, "b"));
     old.iter_mut().for_each(Connection::echo);
 
     drop(kernel);
     old.iter_mut().for_each(Connection::echo);
-    assert!(is_only("b"));
-    let mut kernel = world.kernel();
+    assert!(is_served_only_by(&topology, "b"));
+    let mut kernel = topology.kernel();
     old.iter_mut().for_each(Connection::echo);
 
     // Now the other container drains, so connections of two generations are in the same slots.
-    let mut newer: Vec<_> = (0..16).map(|_| world.connect(CLIENT, NODE)).collect();
+    let mut newer: Vec<_> = (0..16).map(|_| topology.connect(CLIENT, NODE)).collect();
     newer.iter_mut().for_each(|connection| assert_eq!(connection.read_greeting().0, "b"));
-    drain(&mut exposed, 2);
-    world.apply(&mut kernel, &[exposed]);
-    assert!(is_only("a"));
+    drain_only(&mut exposed, 2);
+    topology.apply(&mut kernel, &[exposed]);
+    assert!(is_served_only_by(&topology, "a"));
     old.iter_mut().chain(&mut newer).for_each(Connection::echo);
 }
 
@@ -94,16 +99,16 @@ impl Drop for StopOnDrop<'_> {
 
 #[test]
 fn no_connection_breaks_while_everything_changes() {
-    let Some(world) = World::new() else { return };
-    let mut kernel = world.kernel();
-    let mut exposed = world.exposed(Protocol::Tcp);
-    world.apply(&mut kernel, &[exposed.clone()]);
+    let Some(topology) = Topology::new() else { return };
+    let mut kernel = topology.kernel();
+    let mut exposed = topology.exposed(Protocol::Tcp);
+    topology.apply(&mut kernel, &[exposed.clone()]);
 
     let is_stopped = AtomicBool::new(false);
     let connections = AtomicUsize::new(0);
     let run_client = || {
         while !is_stopped.load(Ordering::Relaxed) {
-            let mut connection = world.connect(CLIENT, NODE);
+            let mut connection = topology.connect(CLIENT, NODE);
             connection.read_greeting();
             connection.echo();
             connections.fetch_add(1, Ordering::Relaxed);
@@ -116,16 +121,16 @@ fn no_connection_breaks_while_everything_changes() {
         let stop_guard = StopOnDrop(&is_stopped);
         // The draining container: the first, the second or none.
         for draining in [1, 2, 0, 2, 1, 0, 1, 0, 2, 1] {
-            old.extend((0..8).map(|_| world.connect(CLIENT, NODE)));
+            old.extend((0..8).map(|_| topology.connect(CLIENT, NODE)));
             old.iter_mut().rev().take(8).for_each(|connection| drop(connection.read_greeting()));
             exposed.backends.iter_mut().for_each(|backend| backend.draining = backend.id == draining);
-            world.apply(&mut kernel, &[exposed.clone()]);
+            topology.apply(&mut kernel, &[exposed.clone()]);
             for _ in 0..CALLS_TO_SETTLE {
-                world.node.inside(|| kernel.maintain()).unwrap();
+                topology.node.run_in_namespace(|| kernel.maintain()).unwrap();
             }
             if draining == 0 {
                 drop(kernel);
-                kernel = world.kernel();
+                kernel = topology.kernel();
             }
             old.iter_mut().for_each(Connection::echo);
         }
@@ -137,82 +142,82 @@ fn no_connection_breaks_while_everything_changes() {
 
 #[test]
 fn a_flood_is_dropped_and_others_are_served() {
-    let Some(world) = World::new() else { return };
-    let mut kernel = world.kernel();
-    let exposed = Exposed { connections_per_second: Some(1), ..world.exposed(Protocol::Tcp) };
-    world.apply(&mut kernel, &[exposed]);
-    let served = (0..6).filter(|_| world.try_connect(CLIENT, NODE, PORT).is_ok()).count();
+    let Some(topology) = Topology::new() else { return };
+    let mut kernel = topology.kernel();
+    let exposed = Exposed { connections_per_second: Some(1), ..topology.exposed(Protocol::Tcp) };
+    topology.apply(&mut kernel, &[exposed]);
+    let served = (0..6).filter(|_| topology.try_connect(CLIENT, NODE, PORT).is_ok()).count();
     assert!((1..6).contains(&served), "{served} of 6");
-    assert_eq!(world.connect(OTHER_CLIENT, NODE).read_greeting().1, OTHER_CLIENT);
+    assert_eq!(topology.connect(OTHER_CLIENT, NODE).read_greeting().1, OTHER_CLIENT);
     let drops = kernel.counters().unwrap()[0].drops;
     assert!(drops.iter().all(|(reason, count)| (*reason == Reason::TooManyConnections) == (*count > 0)), "{drops:?}");
 }
 
 #[test]
 fn only_clients_on_the_allow_list_can_connect() {
-    let Some(world) = World::new() else { return };
-    let mut kernel = world.kernel();
+    let Some(topology) = Topology::new() else { return };
+    let mut kernel = topology.kernel();
     let from = vec![CLIENT.into()];
-    world.apply(&mut kernel, &[Exposed { from, ..world.exposed(Protocol::Tcp) }]);
-    world.connect(CLIENT, NODE).read_greeting();
-    assert_eq!(world.try_connect(OTHER_CLIENT, NODE, PORT).unwrap_err().kind(), ErrorKind::TimedOut);
+    topology.apply(&mut kernel, &[Exposed { from, ..topology.exposed(Protocol::Tcp) }]);
+    topology.connect(CLIENT, NODE).read_greeting();
+    assert_eq!(topology.try_connect(OTHER_CLIENT, NODE, PORT).unwrap_err().kind(), ErrorKind::TimedOut);
     let from = vec![OTHER_CLIENT.into()];
-    world.apply(&mut kernel, &[Exposed { from, ..world.exposed(Protocol::Tcp) }]);
-    world.connect(OTHER_CLIENT, NODE).read_greeting();
-    assert_eq!(world.try_connect(CLIENT, NODE, PORT).unwrap_err().kind(), ErrorKind::TimedOut);
+    topology.apply(&mut kernel, &[Exposed { from, ..topology.exposed(Protocol::Tcp) }]);
+    topology.connect(OTHER_CLIENT, NODE).read_greeting();
+    assert_eq!(topology.try_connect(CLIENT, NODE, PORT).unwrap_err().kind(), ErrorKind::TimedOut);
 }
 
 #[test]
 fn other_traffic_is_not_affected() {
-    let Some(world) = World::new() else { return };
-    let mut kernel = world.kernel();
-    world.apply(&mut kernel, &[world.exposed(Protocol::Tcp)]);
-    let a = world.containers[0].address;
-    let b = world.containers[1].address;
+    let Some(topology) = Topology::new() else { return };
+    let mut kernel = topology.kernel();
+    topology.apply(&mut kernel, &[topology.exposed(Protocol::Tcp)]);
+    let a = topology.containers[0].address;
+    let b = topology.containers[1].address;
     // Connections from the host's proxy and probes, from a peer, and from the container itself.
-    assert_eq!(world.node.connect(a, INNER_PORT).read_greeting(), ("a".to_owned(), BRIDGE));
-    assert_eq!(world.containers[1].host.connect(a, INNER_PORT).read_greeting(), ("a".to_owned(), b));
+    assert_eq!(topology.node.connect(a, CONTAINER_PORT).read_greeting(), ("a".to_owned(), BRIDGE));
+    assert_eq!(topology.containers[1].host.connect(a, CONTAINER_PORT).read_greeting(), ("a".to_owned(), b));
 
-    let outside = world.client.serve("outside", CLIENT, PORT);
-    assert_eq!(world.containers[0].host.connect(CLIENT, PORT).read_greeting(), ("outside".to_owned(), a));
+    let outside = topology.client.serve("outside", CLIENT, PORT);
+    assert_eq!(topology.containers[0].host.connect(CLIENT, PORT).read_greeting(), ("outside".to_owned(), a));
     drop(outside);
 
     // The host handles ports that are not exposed or have no local container.
-    let _host = world.node.serve("host", NODE, OTHER_PORT);
-    assert_eq!(world.client.connect(NODE, OTHER_PORT).read_greeting().0, "host");
-    let empty = Exposed { port: OTHER_PORT, backends: Vec::new(), ..world.exposed(Protocol::Tcp) };
-    world.apply(&mut kernel, &[empty]);
-    assert_eq!(world.client.connect(NODE, OTHER_PORT).read_greeting().0, "host");
+    let _host = topology.node.serve("host", NODE, OTHER_PORT);
+    assert_eq!(topology.client.connect(NODE, OTHER_PORT).read_greeting().0, "host");
+    let empty = Exposed { port: OTHER_PORT, backends: Vec::new(), ..topology.exposed(Protocol::Tcp) };
+    topology.apply(&mut kernel, &[empty]);
+    assert_eq!(topology.client.connect(NODE, OTHER_PORT).read_greeting().0, "host");
 }
 
 #[test]
 fn connections_that_the_host_accepted_stay_with_it() {
-    let Some(world) = World::new() else { return };
-    let _host = world.node.serve("host", NODE, PORT);
-    let mut kernel = world.kernel();
-    let mut old = world.connect(CLIENT, NODE);
+    let Some(topology) = Topology::new() else { return };
+    let _host = topology.node.serve("host", NODE, PORT);
+    let mut kernel = topology.kernel();
+    let mut old = topology.connect(CLIENT, NODE);
     assert_eq!(old.read_greeting().0, "host");
-    world.apply(&mut kernel, &[world.exposed(Protocol::Tcp)]);
+    topology.apply(&mut kernel, &[topology.exposed(Protocol::Tcp)]);
     old.echo();
-    assert_ne!(world.connect(CLIENT, NODE).read_greeting().0, "host");
+    assert_ne!(topology.connect(CLIENT, NODE).read_greeting().0, "host");
     for _ in 0..2 * CALLS_TO_SETTLE {
-        world.node.inside(|| kernel.maintain()).unwrap();
+        topology.node.run_in_namespace(|| kernel.maintain()).unwrap();
     }
     old.echo();
-    Kernel::remove(&world.config.pins).unwrap();
-    assert_eq!(world.connect(CLIENT, NODE).read_greeting().0, "host");
+    Kernel::remove(&topology.config.pins).unwrap();
+    assert_eq!(topology.connect(CLIENT, NODE).read_greeting().0, "host");
 }
 
 #[test]
 fn replies_come_from_the_address_that_the_client_used() {
-    let Some(world) = World::new() else { return };
-    let mut kernel = world.kernel();
-    world.apply(
+    let Some(topology) = Topology::new() else { return };
+    let mut kernel = topology.kernel();
+    topology.apply(
         &mut kernel,
-        &[world.exposed(Protocol::Tcp), Exposed { port: OTHER_PORT, ..world.exposed(Protocol::Tcp) }],
+        &[topology.exposed(Protocol::Tcp), Exposed { port: OTHER_PORT, ..topology.exposed(Protocol::Tcp) }],
     );
     for (node, port) in [(NODE, PORT), (NODE, OTHER_PORT), (SECOND_NODE, PORT), (SECOND_NODE, OTHER_PORT)] {
-        let mut connection = world.client.connect(node, port);
+        let mut connection = topology.client.connect(node, port);
         assert_eq!(connection.read_greeting().1, CLIENT, "{node}:{port}");
         connection.echo();
     }
@@ -220,38 +225,42 @@ fn replies_come_from_the_address_that_the_client_used() {
 
 #[test]
 fn large_datagrams_pass_in_both_directions() {
-    let Some(world) = World::new() else { return };
-    world.node.set_forwarding(false);
-    let mut kernel = world.kernel();
-    world.apply(&mut kernel, &[world.exposed(Protocol::Udp)]);
+    let Some(topology) = Topology::new() else { return };
+    topology.node.set_forwarding(false);
+    let mut kernel = topology.kernel();
+    topology.apply(&mut kernel, &[topology.exposed(Protocol::Udp)]);
     for (client, node) in [(CLIENT, NODE), (CLIENT, SECOND_NODE), (CLIENT_V6, NODE_V6)] {
-        world.client.echo_fragments(client, node);
+        topology.client.echo_fragments(client, node);
     }
+}
+
+fn dropped_packets(kernel: &Kernel) -> u64 {
+    kernel.counters().unwrap()[0].drops.iter().map(|(_, count)| count).sum::<u64>()
 }
 
 #[test]
 fn a_port_of_the_host_is_limited_on_new_addresses_and_other_interfaces() {
-    let Some(world) = World::new() else { return };
-    let mut kernel = world.kernel();
-    let exposed = [Exposed { backends: Vec::new(), connections_per_second: Some(1), ..world.exposed(Protocol::Tcp) }];
-    world.apply(&mut kernel, &exposed);
-    world.node.inside(|| kernel.maintain()).unwrap();
+    let Some(topology) = Topology::new() else { return };
+    let mut kernel = topology.kernel();
+    let exposed =
+        [Exposed { backends: Vec::new(), connections_per_second: Some(1), ..topology.exposed(Protocol::Tcp) }];
+    topology.apply(&mut kernel, &exposed);
+    topology.node.run_in_namespace(|| kernel.maintain()).unwrap();
 
-    world.node.ip("addr add 192.0.2.5/24 dev eth0");
-    world.node.add_veth("eth1", &world.client, "eth1");
-    world.node.ip("addr add 198.51.100.1/24 dev eth1");
-    world.client.ip("addr add 198.51.100.2/24 dev eth1");
-    assert!(world.node.inside(|| kernel.maintain()).unwrap());
-    world.apply(&mut kernel, &exposed);
+    topology.node.ip("addr add 192.0.2.5/24 dev eth0");
+    topology.node.add_veth("eth1", &topology.client, "eth1");
+    topology.node.ip("addr add 198.51.100.1/24 dev eth1");
+    topology.client.ip("addr add 198.51.100.2/24 dev eth1");
+    assert!(topology.node.run_in_namespace(|| kernel.maintain()).unwrap());
+    topology.apply(&mut kernel, &exposed);
     assert_eq!(kernel.paths()[0].kind, PathKind::Userspace);
 
-    let dropped = |kernel: &Kernel| kernel.counters().unwrap()[0].drops.iter().map(|(_, count)| count).sum::<u64>();
     for (client, node) in [(CLIENT, v4([192, 0, 2, 5])), (v4([198, 51, 100, 2]), v4([198, 51, 100, 1]))] {
-        let _host = world.node.serve("host", node, PORT);
-        let before = dropped(&kernel);
-        assert_eq!(world.connect(client, node).read_greeting().0, "host");
-        assert!((0..6).any(|_| world.try_connect(client, node, PORT).is_err()), "{node}");
-        assert!(dropped(&kernel) > before, "{node}");
+        let _host = topology.node.serve("host", node, PORT);
+        let before = dropped_packets(&kernel);
+        assert_eq!(topology.connect(client, node).read_greeting().0, "host");
+        assert!((0..6).any(|_| topology.try_connect(client, node, PORT).is_err()), "{node}");
+        assert!(dropped_packets(&kernel) > before, "{node}");
     }
 }
 
@@ -264,18 +273,18 @@ fn pin_released_relay_table(path: &std::path::Path) {
 
 #[test]
 fn connections_survive_an_upgrade_from_the_compatible_layout() {
-    let Some(world) = World::new() else { return };
-    let mut kernel = world.kernel();
-    let mut exposed = world.exposed(Protocol::Tcp);
-    world.apply(&mut kernel, &[exposed.clone()]);
-    let mut open: Vec<_> = (0..16).map(|_| world.connect(CLIENT, SECOND_NODE)).collect();
+    let Some(topology) = Topology::new() else { return };
+    let mut kernel = topology.kernel();
+    let mut exposed = topology.exposed(Protocol::Tcp);
+    topology.apply(&mut kernel, &[exposed.clone()]);
+    let mut open: Vec<_> = (0..16).map(|_| topology.connect(CLIENT, SECOND_NODE)).collect();
     open.iter_mut().for_each(|connection| drop(connection.read_greeting()));
     // New maps would send the connections of the draining container to the other one.
     exposed.backends.iter_mut().for_each(|backend| backend.draining = backend.id == 1);
-    world.apply(&mut kernel, &[exposed.clone()]);
+    topology.apply(&mut kernel, &[exposed.clone()]);
     drop(kernel);
 
-    let current = fs::read_dir(&world.config.pins).unwrap().next().unwrap().unwrap().path();
+    let current = fs::read_dir(&topology.config.pins).unwrap().next().unwrap().unwrap().path();
     let namespace = current.file_name().unwrap().to_str().unwrap().strip_prefix(&format!("{LAYOUT}-")).unwrap();
     let earlier = current.with_file_name(format!("{COMPATIBLE_LAYOUT}-{namespace}"));
     fs::rename(&current, &earlier).unwrap();
@@ -287,23 +296,23 @@ fn connections_survive_an_upgrade_from_the_compatible_layout() {
         fs::remove_file(earlier.join(name)).unwrap();
         pin_released_relay_table(&earlier.join(name));
     }
-    let mut kernel = world.kernel();
+    let mut kernel = topology.kernel();
     open.iter_mut().for_each(Connection::echo);
-    world.apply(&mut kernel, &[exposed]);
+    topology.apply(&mut kernel, &[exposed]);
     assert!(!earlier.exists());
     open.iter_mut().for_each(Connection::echo);
-    assert_eq!(world.connect(CLIENT, NODE).read_greeting().0, "b");
+    assert_eq!(topology.connect(CLIENT, NODE).read_greeting().0, "b");
 }
 
 #[test]
 fn bulk_transfers_work_without_ip_forwarding_and_with_a_small_mtu() {
-    let Some(world) = World::new() else { return };
+    let Some(topology) = Topology::new() else { return };
     // As with Docker's firewall, which drops packets from outside that are already addressed to a container.
-    world.node.set_forwarding(false);
-    let mut kernel = world.kernel();
-    world.apply(&mut kernel, &[world.exposed(Protocol::Tcp)]);
+    topology.node.set_forwarding(false);
+    let mut kernel = topology.kernel();
+    topology.apply(&mut kernel, &[topology.exposed(Protocol::Tcp)]);
     let exchange = |client, node, length| {
-        let mut connection = world.connect(client, node);
+        let mut connection = topology.connect(client, node);
         connection.read_greeting();
         connection.exchange(length);
     };
@@ -311,30 +320,30 @@ fn bulk_transfers_work_without_ip_forwarding_and_with_a_small_mtu() {
     exchange(CLIENT_V6, NODE_V6, 8 << 20);
 
     // The host then reports the MTU to the containers, as it does for all other traffic.
-    world.node.set_forwarding(true);
-    world.node.ip("link set dev eth0 mtu 1400");
+    topology.node.set_forwarding(true);
+    topology.node.ip("link set dev eth0 mtu 1400");
     // The client also limits its packet size, without advertising that.
-    world.client.ip("route change 192.0.2.0/24 dev eth0 mtu 1400 advmss 1460");
-    world.client.ip("-6 route change 2001:db8:0:1::/64 dev eth0 metric 256 mtu 1400 advmss 1440");
-    world.apply(&mut kernel, &[world.exposed(Protocol::Tcp)]);
+    topology.client.ip("route change 192.0.2.0/24 dev eth0 mtu 1400 advmss 1460");
+    topology.client.ip("-6 route change 2001:db8:0:1::/64 dev eth0 metric 256 mtu 1400 advmss 1440");
+    topology.apply(&mut kernel, &[topology.exposed(Protocol::Tcp)]);
     exchange(CLIENT, NODE, 1 << 20);
     exchange(CLIENT_V6, NODE_V6, 1 << 20);
 }
 
 #[test]
 fn xdp_is_attached_if_the_driver_supports_it() {
-    let Some(world) = World::new() else { return };
-    let config = world.with_tap();
-    let kernel = world.node.inside(|| Kernel::open(&config)).unwrap();
+    let Some(topology) = Topology::new() else { return };
+    let config = topology.with_tap();
+    let kernel = topology.node.run_in_namespace(|| Kernel::open(&config)).unwrap();
     assert!(kernel.hooks()[0].is_xdp, "{}", kernel.summary());
     drop(kernel);
     // Open again, with the existing pins.
-    let mut kernel = world.node.inside(|| Kernel::open(&config)).unwrap();
+    let mut kernel = topology.node.run_in_namespace(|| Kernel::open(&config)).unwrap();
     assert!(kernel.hooks()[0].is_xdp, "{}", kernel.summary());
     // And again with a device that was removed and re-created.
-    world.node.ip("link del dev tap0");
-    world.with_tap();
-    world.apply(&mut kernel, &[]);
+    topology.node.ip("link del dev tap0");
+    topology.with_tap();
+    topology.apply(&mut kernel, &[]);
     assert!(kernel.hooks()[0].is_xdp, "{}", kernel.summary());
     Kernel::remove(&config.pins).unwrap();
     assert!(!config.pins.exists());
@@ -342,24 +351,24 @@ fn xdp_is_attached_if_the_driver_supports_it() {
 
 #[test]
 fn a_change_of_the_xdp_mode_attaches_and_detaches_immediately() {
-    let Some(world) = World::new() else { return };
-    let config = world.with_tap();
-    let mut kernel = world.node.inside(|| Kernel::open(&config)).unwrap();
+    let Some(topology) = Topology::new() else { return };
+    let config = topology.with_tap();
+    let mut kernel = topology.node.run_in_namespace(|| Kernel::open(&config)).unwrap();
     for (mode, is_xdp, reason) in [
         (XdpMode::Off, false, "xdp = \"off\""),
         (XdpMode::On, true, "xdp = \"on\""),
         (XdpMode::Auto, false, "the tun driver is not known"),
         (XdpMode::On, true, "xdp = \"on\""),
     ] {
-        world.node.inside(|| kernel.set_xdp(mode)).unwrap();
+        topology.node.run_in_namespace(|| kernel.set_xdp(mode)).unwrap();
         let hook = &kernel.hooks()[0];
         assert!(hook.is_xdp == is_xdp && hook.reason.starts_with(reason), "{mode:?}: {hook}");
-        assert_eq!(world.node.output("ip link show dev tap0").contains("prog/xdp"), is_xdp, "{mode:?}");
+        assert_eq!(topology.node.output("ip link show dev tap0").contains("prog/xdp"), is_xdp, "{mode:?}");
     }
     // As after an upgrade from a release that attached XDP wherever the driver accepted it.
     drop(kernel);
     let config = orca_dataplane::l4::Config { xdp: XdpMode::Auto, ..config };
-    world.node.inside(|| Kernel::open(&config)).unwrap();
-    assert!(!world.node.output("ip link show dev tap0").contains("prog/xdp"));
+    topology.node.run_in_namespace(|| Kernel::open(&config)).unwrap();
+    assert!(!topology.node.output("ip link show dev tap0").contains("prog/xdp"));
     Kernel::remove(&config.pins).unwrap();
 }

@@ -8,8 +8,8 @@ mod cluster;
 #[path = "l4/skip.rs"]
 mod skip;
 #[expect(dead_code, reason = "only the namespaces are used, not the topology of the L4 tests")]
-#[path = "l4/world.rs"]
-mod world;
+#[path = "l4/topology.rs"]
+mod topology;
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -20,9 +20,9 @@ use std::process::Command;
 
 use cluster::{Container, Node, TUNNEL_PORT, exchange, peer, udp};
 use orca_dataplane::tunnel::{self, Config, DEVICE, Kind, Peer, Tunnel, Unavailable};
-use world::{Host, REFUSAL_TIME};
+use topology::{Host, REFUSAL_TIME};
 
-/// A datagram of several fragments.
+/// The size of a datagram that needs several fragments.
 const LARGE: usize = 5000;
 
 /// Each node has one container of the project `web` and one of the project `data`.
@@ -35,7 +35,7 @@ struct Cluster {
 
 impl Cluster {
     fn new() -> Option<Cluster> {
-        if skip::unless_root() {
+        if skip::should_skip_without_root() {
             return None;
         }
         let nodes = cluster::nodes(Kind::Vxlan);
@@ -69,7 +69,7 @@ fn send_forbidden(client: &UdpSocket, server: &UdpSocket) {
 }
 
 #[test]
-fn a_project_reaches_every_port_without_the_hosts_forwarding() {
+fn containers_of_one_project_reach_every_port_without_host_ip_forwarding() {
     let Some(Cluster { nodes, web: [client, server], .. }) = Cluster::new() else { return };
     nodes.iter().for_each(|node| node.host.set_forwarding(false));
     for port in [80, 50_000] {
@@ -152,7 +152,7 @@ fn traffic_that_the_host_forwards_does_not_enter_the_tunnel() {
     let to = udp(&server.host, server.address, 53);
     exchange(&from, &to, 1);
     // Without its program, the container's packets take the host's routes.
-    nodes[0].host.inside(|| tunnels[0].retain(&BTreeSet::new())).unwrap();
+    nodes[0].host.run_in_namespace(|| tunnels[0].retain(&BTreeSet::new())).unwrap();
     send_forbidden(&from, &to);
     exchange(&udp(&nodes[0].host, nodes[0].address(), 0), &to, 1);
     nodes[0].attach(&mut tunnels[0], &client);
@@ -200,12 +200,12 @@ fn connections_and_probes_survive_closing_and_reopening() {
 fn the_block_of_a_former_peer_is_unreachable_and_unused_blocks_are_not() {
     let Some(Cluster { mut tunnels, nodes, .. }) = Cluster::new() else { return };
     let [node, other] = &nodes;
-    node.host.inside(|| tunnels[0].set_peers(&[Peer { key: None, ..peer(1) }])).unwrap();
+    node.host.run_in_namespace(|| tunnels[0].set_peers(&[Peer { key: None, ..peer(1) }])).unwrap();
     assert_eq!(node.probe(other).unwrap_err().kind(), ErrorKind::HostUnreachable);
     let reserved = node.host.output("ip route show type unreachable");
     assert_eq!(reserved.lines().map(|route| route.contains("/16 ")).collect::<Vec<_>>(), [true; 2], "{reserved}");
 
-    node.host.inside(|| Tunnel::remove(&node.pins)).unwrap();
+    node.host.run_in_namespace(|| Tunnel::remove(&node.pins)).unwrap();
     let remaining = node.host.output("ip route") + &node.host.output("ip link");
     assert!(
         !remaining.contains("unreachable") && !remaining.contains(&format!("{DEVICE}:")) && !node.pins.exists(),
@@ -213,17 +213,20 @@ fn the_block_of_a_former_peer_is_unreachable_and_unused_blocks_are_not() {
     );
 }
 
+fn underlay_address(number: u8) -> IpAddr {
+    topology::v6(1, 1 + u16::from(number))
+}
+
 #[test]
 fn containers_stay_attached_when_the_port_and_the_underlay_change() {
     let Some(Cluster { mut nodes, web: [client, server], .. }) = Cluster::new() else { return };
-    let underlay = |number: u8| world::v6(1, 1 + u16::from(number));
     for (node, number) in nodes.iter_mut().zip(0..) {
-        node.host.ip(&format!("addr add {}/64 dev eth0 nodad", underlay(number)));
+        node.host.ip(&format!("addr add {}/64 dev eth0 nodad", underlay_address(number)));
         node.config.port += 1;
         node.config.mtu -= 20;
         let mut tunnel = node.open();
-        let other = Peer { underlay: underlay(1 - number), ..peer(1 - number) };
-        node.host.inside(|| tunnel.set_peers(&[other])).unwrap();
+        let other = Peer { underlay: underlay_address(1 - number), ..peer(1 - number) };
+        node.host.run_in_namespace(|| tunnel.set_peers(&[other])).unwrap();
     }
     nodes[0].probe(&nodes[1]).unwrap();
     exchange(&udp(&client.host, client.address, 0), &udp(&server.host, server.address, 53), 1000);
@@ -231,11 +234,11 @@ fn containers_stay_attached_when_the_port_and_the_underlay_change() {
 
 #[test]
 fn programs_are_loaded_only_if_the_kernel_has_wireguard() {
-    if skip::unless_root() {
+    if skip::should_skip_without_root() {
         return;
     }
     let [node, _] = cluster::nodes(Kind::Wireguard);
-    let opened = node.host.inside(|| Tunnel::open(&node.pins, node.config.clone()));
+    let opened = node.host.run_in_namespace(|| Tunnel::open(&node.pins, node.config.clone()));
     let directories = fs::read_dir(&node.pins).unwrap().map(|entry| entry.unwrap().path());
     let pinned = directories.flat_map(|directory| fs::read_dir(directory).unwrap()).count();
 
@@ -250,11 +253,11 @@ fn programs_are_loaded_only_if_the_kernel_has_wireguard() {
 
 #[test]
 fn errors_name_their_cause() {
-    if skip::unless_root() {
+    if skip::should_skip_without_root() {
         return;
     }
     let [node, other] = cluster::nodes(Kind::Vxlan);
-    let open = |pins: &Path, config: &Config| node.host.inside(|| Tunnel::open(pins, config.clone()));
+    let open = |pins: &Path, config: &Config| node.host.run_in_namespace(|| Tunnel::open(pins, config.clone()));
     let outside = Config { block: "10.1.0.0/16".parse().unwrap(), ..node.config.clone() };
     assert!(matches!(open(&node.pins, &outside), Err(Unavailable::InvalidBlock { .. })));
     let socket = udp(&node.host, Ipv4Addr::UNSPECIFIED, TUNNEL_PORT);
@@ -263,12 +266,13 @@ fn errors_name_their_cause() {
 
     let mut tunnel = node.open();
     assert!(matches!(open(&other.pins, &other.config), Err(Unavailable::DeviceInUse { .. })));
-    node.host.inside(|| Tunnel::remove(&other.pins)).unwrap();
+    node.host.run_in_namespace(|| Tunnel::remove(&other.pins)).unwrap();
     assert!(node.host.output("ip route").contains(DEVICE));
 
     // This namespace is not connected to the project's bridge.
     let container = node.container(1);
     let namespace = File::open(other.host.namespace()).unwrap();
-    let attached = node.host.inside(|| tunnel.attach(tunnel::Container { address: container.address, namespace }));
+    let attached =
+        node.host.run_in_namespace(|| tunnel.attach(tunnel::Container { address: container.address, namespace }));
     assert_eq!(attached.unwrap_err().kind(), ErrorKind::NotFound);
 }

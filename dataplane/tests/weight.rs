@@ -6,22 +6,22 @@ use std::alloc::{GlobalAlloc, Layout, System};
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 #[allow(dead_code, reason = "most of it is for the other tests")]
-#[path = "proxy/world.rs"]
-mod world;
+#[path = "proxy/fixtures.rs"]
+mod fixtures;
 
-use world::*;
+use fixtures::*;
 
-/// More connections than may keep hyper's buffers concurrently.
+/// Exceeds the number of connections that may keep hyper's buffers concurrently.
 const CONNECTIONS: usize = 400;
-/// Includes both ends. hyper's two buffers alone take 16 KiB.
+/// The memory limit per connection, including both ends. hyper's two buffers alone take 16 KiB.
 const BYTES_MAX: usize = 4 << 10;
 
-struct Counting;
+struct CountingAllocator;
 
 static ALLOCATED: AtomicUsize = AtomicUsize::new(0);
 
 // SAFETY: every call is forwarded to the system allocator with unchanged arguments.
-unsafe impl GlobalAlloc for Counting {
+unsafe impl GlobalAlloc for CountingAllocator {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         ALLOCATED.fetch_add(layout.size(), Ordering::Relaxed);
         // SAFETY: the caller upholds the contract of `alloc`, which is the same for the system allocator.
@@ -36,32 +36,33 @@ unsafe impl GlobalAlloc for Counting {
 }
 
 #[global_allocator]
-static ALLOCATOR: Counting = Counting;
+static ALLOCATOR: CountingAllocator = CountingAllocator;
 
 /// Waits until the memory use per connection is low.
-async fn settle(before: usize, description: &str) {
-    until(description, || ALLOCATED.load(Ordering::Relaxed).saturating_sub(before) / CONNECTIONS <= BYTES_MAX).await;
+async fn wait_for_low_memory_use(before: usize, description: &str) {
+    wait_until(description, || ALLOCATED.load(Ordering::Relaxed).saturating_sub(before) / CONNECTIONS <= BYTES_MAX)
+        .await;
 }
 
 #[tokio::test]
 async fn an_idle_connection_takes_little_memory_and_serves_again() {
-    let plane = proxy(&[(1, named("one").await)]).await;
+    let dataplane = start_proxy(&[(1, spawn_named_server("one").await)]).await;
     // Warm up: allocations left by the first connection are not per-connection costs.
-    assert_eq!(Client::connect(&plane).await.get("/").await.text(), "one");
+    assert_eq!(Client::connect(&dataplane).await.get("/").await.text(), "one");
 
     let before = ALLOCATED.load(Ordering::Relaxed);
     let mut clients = Vec::with_capacity(CONNECTIONS);
     for _ in 0..CONNECTIONS {
-        clients.push(Client::connect(&plane).await);
+        clients.push(Client::connect(&dataplane).await);
     }
-    settle(before, "little memory before the first request").await;
+    wait_for_low_memory_use(before, "little memory before the first request").await;
 
     for _ in 0..2 {
         for client in &mut clients {
             // A connection that kept a copy of this request would exceed the limit.
             client.send(format!("GET / HTTP/1.1\r\nHost: a\r\nCookie: {}\r\n\r\n", "x".repeat(BYTES_MAX))).await;
-            assert_eq!(client.reply().await.unwrap().text(), "one");
+            assert_eq!(client.read_reply().await.unwrap().text(), "one");
         }
-        settle(before, "little memory between two requests").await;
+        wait_for_low_memory_use(before, "little memory between two requests").await;
     }
 }

@@ -1,7 +1,7 @@
 //! The proxy must find the same request boundaries however the network divides the bytes. The first byte of an input is
 //! the size of the chunks.
 
-use orca_dataplane::fuzzed::{Framing, HeadLimits};
+use orca_dataplane::fuzz_support::{Framing, HeadLimits};
 
 /// The limits are small, so that short inputs reach them.
 const LIMITS: HeadLimits = HeadLimits { head_bytes_max: 256, fields_max: 8 };
@@ -29,10 +29,10 @@ fn read(bytes: &[u8], size: usize) -> Option<Position> {
             let consumed = framing.feed(chunk).ok()?;
             assert!(consumed == chunk.len() || framing.is_paused());
             // The proxy overwrites these ranges of its input.
-            assert!(framing.odd().places.drain(..).all(|range| range.end <= consumed));
+            assert!(framing.raw_targets().ranges.drain(..).all(|range| range.end <= consumed));
             framing.resume();
             chunk = &chunk[consumed..];
         }
     }
-    Some(Position { requests: framing.arrived(), is_in_head: framing.is_in_head(), is_in_body: framing.is_in_body() })
+    Some(Position { requests: framing.progress(), is_in_head: framing.is_in_head(), is_in_body: framing.is_in_body() })
 }

@@ -28,6 +28,11 @@ use std::process::ExitCode;
 use std::sync::Arc;
 
 use orca_agent::{Agent, Mesh};
+use orca_client::exit::{Exit, Failure};
+use orca_client::host::ServerArgs;
+use orca_client::log;
+use orca_client::output::Output;
+use orca_client::signals::Signals;
 use orca_control::BootstrapInfo;
 use orca_dataplane::DataPlane;
 use orca_model::report::traffic::HandoverCounters;
@@ -36,18 +41,13 @@ use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 use tracing::{Level, info, warn};
 
-pub use self::addresses::{advertised, reachable, towards};
-pub use self::bootstrap::introduce;
+pub use self::addresses::{advertised_address, reachable_ip, source_address_for};
+pub use self::bootstrap::show_bootstrap_info;
 pub use self::control_plane::{agent_identity, control_config};
 use self::handover::{HandoverListener, PredecessorProcess};
 use self::runtime::BackgroundRuntime;
 pub use self::runtime::block_on;
 use self::supervisor::{ControlPlaneState, wait_for_open_attempt};
-use orca_client::exit::{Exit, Failure};
-use orca_client::host::ServerArgs;
-use orca_client::log;
-use orca_client::output::Output;
-use orca_client::signals::Signals;
 
 /// A running server. [`stop`](Server::stop) shuts it down gracefully; dropping it does not.
 pub struct Server {
@@ -79,7 +79,7 @@ pub fn run(args: &ServerArgs, output: &Output) -> Result<ExitCode, Failure> {
     block_on(async {
         let mut server = Box::pin(Server::start(args)).await?;
         if let Some(bootstrap_info) = server.bootstrap_info.take() {
-            introduce(&server, &bootstrap_info, output);
+            show_bootstrap_info(&server, &bootstrap_info, output);
         }
 
         for address in server.proxy.iter().filter(|_| !data_dir::is_witness(&server.data)) {
@@ -90,13 +90,13 @@ pub fn run(args: &ServerArgs, output: &Output) -> Result<ExitCode, Failure> {
         }
 
         listeners::store(&server.dataplane);
-        shutdown::report_previous(&server.data);
-        // A reload takes the new socket as the sign that this process serves.
+        shutdown::report_previous_shutdown(&server.data);
+        // A reload detects from the new socket that this process is serving.
         let listener = HandoverListener::open(&server.data);
         if let Err(error) = &listener {
             warn!(%error, "`orca server --take-over` will not find this server; running services are not affected");
         }
-        systemd::ready();
+        systemd::notify_ready();
 
         let handover_request = async {
             match &listener {
@@ -106,7 +106,7 @@ pub fn run(args: &ServerArgs, output: &Output) -> Result<ExitCode, Failure> {
         };
         let outcome = tokio::select! {
             result = server.wait_for_stop() => result.map(|()| None),
-            successor = handover_request => successor.map(Some).map_err(|error| Failure::from_error(Exit::General, &error)),
+            successor = handover_request => successor.map(Some).map_err(|error| general_failure(&error)),
         };
 
         if let Ok(successor) = &outcome {
@@ -115,17 +115,17 @@ pub fn run(args: &ServerArgs, output: &Output) -> Result<ExitCode, Failure> {
         match (outcome, listener) {
             (Ok(Some(successor)), Ok(listener)) => server.hand_over(listener, successor).await,
             (Ok(_), _) => {
-                systemd::stopping();
+                systemd::notify_stopping();
                 server.stop().await;
             }
             (Err(failure), _) => {
-                systemd::stopping();
+                systemd::notify_stopping();
                 server.stop().await;
                 return Err(failure);
             }
         }
 
-        Ok(Exit::Done.into())
+        Ok(Exit::Success.into())
     })
 }
 
@@ -135,7 +135,7 @@ impl Server {
         wait_for_open_attempt(&mut self.control, &mut self.control_state).await?;
         match &*self.control_state.borrow() {
             ControlPlaneState::Failed { reason } => {
-                Err(Failure::general("the control plane cannot be opened").why(reason))
+                Err(Failure::general("the control plane cannot be opened").with_cause(reason))
             }
             ControlPlaneState::Opening | ControlPlaneState::Open => Ok(()),
         }
@@ -143,13 +143,12 @@ impl Server {
 
     /// Waits for a stop signal or a fatal error.
     pub async fn wait_for_stop(&mut self) -> Result<(), Failure> {
-        let to_failure = |error: &dyn std::error::Error| Failure::from_error(Exit::General, error);
         let mut signals = Signals::install();
 
         tokio::select! {
             () = signals.recv() => Ok(()),
-            result = &mut self.control => result.map_err(|panicked| to_failure(&panicked))?,
-            error = self.agent.ended() => Err(to_failure(&error)),
+            result = &mut self.control => result.map_err(|panicked| general_failure(&panicked))?,
+            error = self.agent.wait_for_task_exit() => Err(general_failure(&error)),
         }
     }
 
@@ -157,4 +156,9 @@ impl Server {
     pub fn address(&self) -> Option<String> {
         self.control_address.map(|address| address.to_string())
     }
+}
+
+/// A failure that has neither a specific exit code nor a hint.
+pub fn general_failure(error: &dyn std::error::Error) -> Failure {
+    Failure::from_error(Exit::General, error)
 }

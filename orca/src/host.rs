@@ -46,7 +46,7 @@ impl Host for LinuxHost {
     }
 
     fn inspect(&self) -> InstallFindings {
-        install::check::machine()
+        install::check::check_installation()
     }
 
     fn check_prerequisites(&self, is_witness: bool) -> Vec<Finding> {
@@ -54,6 +54,6 @@ impl Host for LinuxHost {
     }
 
     fn server_locator(&self) -> Option<fn() -> Option<ClusterTarget>> {
-        Some(|| install::installed_server().or_else(up::own_server))
+        Some(|| install::installed_server().or_else(up::default_server))
     }
 }

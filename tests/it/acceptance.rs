@@ -16,14 +16,14 @@ use std::net::{Ipv4Addr, TcpStream};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use clients::{Clients, Request, http, https, trusting};
+use clients::{Clients, Request, http, https, tls_config_with_root};
 use orca_test_bed::Init;
 use orca_tests::knot::{self, Knot};
 use orca_tests::pebble::{self, Pebble};
 use rustls::ClientConfig;
 use serde_json::Value;
 
-use crate::support::{Cluster, CommandOutput, Running, WAIT_TIMEOUT, requires_machines, wait_for, wait_until};
+use crate::support::{Cluster, CommandOutput, RunningCommand, WAIT_TIMEOUT, requires_machines, wait_for, wait_until};
 
 const NODES: [u8; 3] = [1, 2, 3];
 const PROJECT: &str = "/root/shop";
@@ -109,12 +109,12 @@ fn a_real_application_survives_deploys_backups_reloads_restarts_and_a_restore() 
         writers.check("the deploy").bodies.iter().filter(|body| body.starts_with("2 ")).count() == 3
     });
 
-    let before_backup = check_clients(&shop, &readers, &writers, "the rollout").acknowledged;
-    shop.orca(&["backup", "create"]).succeeded();
+    let pre_backup_command = check_clients(&shop, &readers, &writers, "the rollout").acknowledged;
+    shop.orca(&["backup", "create"]).assert_success();
     let snapshot_under_load = shop.only_snapshot();
     check_clients(&shop, &readers, &writers, "a backup");
 
-    shop.orca(&["-y", "restart", "shop/db"]).succeeded();
+    shop.orca(&["-y", "restart", "shop/db"]).assert_success();
     check_clients(&shop, &readers, &writers, "the replacement of the database");
 
     let replicas = shop.replicas();
@@ -122,7 +122,7 @@ fn a_real_application_survives_deploys_backups_reloads_restarts_and_a_restore() 
     for operation in ["reload", "restart"] {
         for node in NODES {
             let before = shop.main_process(node);
-            shop.machines.run(node, &["systemctl", operation, "orca"]).succeeded();
+            shop.machines.run(node, &["systemctl", operation, "orca"]).assert_success();
             assert_ne!(shop.main_process(node), before, "{operation} starts a new process");
             shop.machines.wait_for_voters(node, NODES.len());
             check_clients(&shop, &readers, &writers, &format!("a {operation} of n{node}"));
@@ -137,10 +137,10 @@ fn a_real_application_survives_deploys_backups_reloads_restarts_and_a_restore() 
 
     assert_eq!(shop.rows_of_restored_dump(), stored);
 
-    shop.orca(&["backup", "create", "shop/db"]).succeeded();
+    shop.orca(&["backup", "create", "shop/db"]).assert_success();
     shop.restore(&["--snapshot", &snapshot_under_load]);
     let restored = shop.rows();
-    assert!(restored.is_superset(&before_backup), "the backup has every row that was acknowledged before it");
+    assert!(restored.is_superset(&pre_backup_command), "the backup has every row that was acknowledged before it");
     assert!(restored.len() < stored.len(), "the later rows are not in it");
 
     shop.restore(&[]);
@@ -151,7 +151,7 @@ fn a_real_application_survives_deploys_backups_reloads_restarts_and_a_restore() 
     readers.stop();
     drop(balancer);
 
-    let events = shop.orca(&["events", "--json", "--last", "5000"]).succeeded().stdout;
+    let events = shop.orca(&["events", "--json", "--last", "5000"]).assert_success().stdout;
     assert!(events.contains("node_admitted") && !events.contains("node_dead"), "{events}");
 
     shop.check_connections_survive_crashes(&write);
@@ -170,7 +170,7 @@ impl Shop {
     /// Follows "Several servers" in the README.
     fn install() -> Shop {
         let start_time = Instant::now();
-        let machines = Cluster::machines(3, Init::Systemd);
+        let machines = Cluster::create_machines(3, Init::Systemd);
         machines.load_images(&["orca-test/postgres:15", "orca-test/orders:1"]);
         let setup = pebble::Setup { address: machines.machine(2).address(), http: 80, tls: 443, bad_nonces: 0 };
         let mut pebble = Pebble::start_at(machines.bed().host(), setup);
@@ -178,14 +178,14 @@ impl Shop {
         pebble.use_dns(dns.address());
 
         for node in NODES {
-            machines.run(node, &["ufw", "--force", "enable"]).succeeded();
+            machines.run(node, &["ufw", "--force", "enable"]).assert_success();
             machines.write(node, "/etc/pebble.pem", std::fs::read(pebble.root()).unwrap());
             let environment = "[Service]\nEnvironment=ORCA_ACME_ROOT=/etc/pebble.pem\n";
             machines.write(node, "/etc/systemd/system/orca.service.d/pebble.conf", environment);
             machines.install(node, &["--open-firewall"]);
         }
 
-        let shop = Shop { tls_config: trusting(&pebble.issuing_root()), pebble, dns, machines, start_time };
+        let shop = Shop { tls_config: tls_config_with_root(&pebble.issuing_root()), pebble, dns, machines, start_time };
         shop.machines.wait_for_voters(3, NODES.len());
         shop.log("installed");
         shop
@@ -203,10 +203,10 @@ impl Shop {
         self.machines.write(1, &format!("{PROJECT}/probe.wasm"), include_bytes!("../fixtures/probe.wasm"));
         let mut set_secret = self.machines.machine(1).command("orca").unwrap();
         set_secret.args(["secrets", "set", "DB_PASSWORD", "--project", "shop"]);
-        Running::start(set_secret, b"acceptance-password").wait().succeeded();
+        RunningCommand::start(set_secret, b"acceptance-password").wait().assert_success();
         let mut set_secret = self.machines.machine(1).command("orca").unwrap();
         set_secret.args(["secrets", "set", "TSIG_KEY", "--settings"]);
-        Running::start(set_secret, knot::KEY.as_bytes()).wait().succeeded();
+        RunningCommand::start(set_secret, knot::KEY.as_bytes()).wait().assert_success();
         self.deploy(1);
         self.machines.wait_for_paths("vxlan", "");
 
@@ -219,7 +219,7 @@ impl Shop {
             });
         }
 
-        self.orca(&["status"]).succeeded().assert_stdout_contains(&[&format!("https://{SHOP}")]);
+        self.orca(&["status"]).assert_success().assert_stdout_contains(&[&format!("https://{SHOP}")]);
         let nodes: BTreeSet<String> =
             self.replicas_of("web").iter().map(|replica| replica["node"].to_string()).collect();
         assert_eq!(nodes.len(), 3, "the application reaches `db` from every node");
@@ -228,7 +228,7 @@ impl Shop {
 
     fn deploy(&self, schema: u8) {
         self.machines.write(1, &format!("{PROJECT}/service.toml"), services(schema));
-        self.orca(&["deploy", "-y", "-f", PROJECT]).succeeded();
+        self.orca(&["deploy", "-y", "-f", PROJECT]).assert_success();
     }
 
     /// The port is reachable through every node, and eBPF forwards and limits its connections.
@@ -248,17 +248,17 @@ impl Shop {
     }
 
     fn main_process(&self, node: u8) -> String {
-        self.machines.run(node, &["systemctl", "show", "--value", "--property=MainPID", "orca"]).succeeded().stdout
+        self.machines.run(node, &["systemctl", "show", "--value", "--property=MainPID", "orca"]).assert_success().stdout
     }
 
     fn only_snapshot(&self) -> String {
-        let listed = self.orca(&["backup", "list", "shop/db", "--json"]).succeeded().json();
+        let listed = self.orca(&["backup", "list", "shop/db", "--json"]).assert_success().json();
         listed["volumes"][0]["snapshots"][0]["id"].as_str().unwrap_or_else(|| panic!("{listed}")).to_owned()
     }
 
     /// The command returns when PostgreSQL has recovered.
     fn restore(&self, options: &[&str]) {
-        self.orca(&[&["-y", "backup", "restore", "shop/db"], options].concat()).succeeded();
+        self.orca(&[&["-y", "backup", "restore", "shop/db"], options].concat()).assert_success();
         assert_eq!(self.status("db")["ready"], 1);
         self.log("a restore");
     }
@@ -266,11 +266,11 @@ impl Shop {
     /// Dumps the database as docs/jobs.md describes, and restores the file into another database.
     fn rows_of_restored_dump(&self) -> BTreeSet<u64> {
         let dump = "orca run shop/db -- sh -c 'PGPASSWORD=$POSTGRES_PASSWORD pg_dump -h db -Fc' >/root/shop.dump";
-        let dumped = self.machines.run(1, &["sh", "-c", dump]).succeeded();
+        let dumped = self.machines.run(1, &["sh", "-c", dump]).assert_success();
         assert!(dumped.stderr.contains("a replica uses the volume `data`"), "{dumped}");
-        self.orca(&["exec", "shop/db", "--", "psql", "-c", "CREATE DATABASE dumped"]).succeeded();
+        self.orca(&["exec", "shop/db", "--", "psql", "-c", "CREATE DATABASE dumped"]).assert_success();
         let restore = "orca exec shop/db -- pg_restore --exit-on-error -d dumped </root/shop.dump";
-        self.machines.run(1, &["sh", "-c", restore]).succeeded();
+        self.machines.run(1, &["sh", "-c", restore]).assert_success();
         self.log("a dump");
         self.rows_of("dumped")
     }
@@ -283,7 +283,7 @@ impl Shop {
     fn rows_of(&self, database: &str) -> BTreeSet<u64> {
         let selected = self
             .orca(&["exec", "shop/db", "--", "psql", "-At", "-d", database, "-c", "SELECT id FROM orders"])
-            .succeeded();
+            .assert_success();
         selected.stdout.lines().map(|id| id.parse().unwrap()).collect()
     }
 

@@ -81,5 +81,5 @@ fn a_real_model_responds_to_a_question_and_explains_a_notification() {
 }
 
 fn set_api_key(node: &Node, key: &str) {
-    node.orca_with_input(&["secrets", "set", "AI_KEY", "--settings"], key).succeeded();
+    node.orca_with_input(&["secrets", "set", "AI_KEY", "--settings"], key).assert_success();
 }

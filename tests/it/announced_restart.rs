@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use orca_cluster::inventory::DEAD_AFTER;
 use serde_json::Value;
 
-use crate::support::{Node, WAIT_TIMEOUT, probe, signal, wait_for, wait_until};
+use crate::support::{Node, WAIT_TIMEOUT, probe_module_toml, signal, wait_for, wait_until};
 
 /// The status as the given server's leader sees it; nothing during an election.
 fn status(node: &Node) -> Option<Value> {
@@ -36,7 +36,7 @@ fn a_leader_that_restarts_slowly_is_not_declared_dead_and_keeps_its_replica() {
     let second = first.join("n2", &[]);
     let third = first.join("n3", &[]);
     let mut nodes = [first, second, third];
-    nodes[0].deploy(&probe("web", "replicas = 3")).succeeded();
+    nodes[0].deploy(&probe_module_toml("web", "replicas = 3")).assert_success();
     let before = replicas(&nodes[0]);
     let (leader, _) = wait_for("three voters", WAIT_TIMEOUT, || {
         let status = status(&nodes[0])?;
@@ -74,21 +74,21 @@ fn a_stopping_node_accepts_other_nodes_until_its_last_requests_have_finished() {
     const REQUEST_INTERVAL: Duration = Duration::from_millis(500);
     let first = Node::start();
     let second = first.join("n2", &[]);
-    first.deploy(&probe("web", "[service.placement]\nnode = \"n1\"")).succeeded();
+    first.deploy(&probe_module_toml("web", "[service.placement]\nnode = \"n1\"")).assert_success();
     wait_until("a route through n2", WAIT_TIMEOUT, || {
         second.get("web", "/").is_ok_and(|response| response.status == 200)
     });
 
-    let mut requests = vec![send_slow_request(TcpStream::connect(first.proxy()).unwrap())];
+    let mut requests = vec![send_slow_request(TcpStream::connect(first.proxy_address()).unwrap())];
     signal(first.pid(), "TERM");
     wait_until("the listener to close", WAIT_TIMEOUT, || {
-        let Ok(client) = TcpStream::connect(first.proxy()) else { return true };
+        let Ok(client) = TcpStream::connect(first.proxy_address()) else { return true };
         if requests.last().is_some_and(|(_, sent)| sent.elapsed() >= REQUEST_INTERVAL) {
             requests.push(send_slow_request(client));
         }
         false
     });
-    assert_eq!(second.text("web", "/"), "probe\n");
+    assert_eq!(second.get_body("web", "/"), "probe\n");
 }
 
 /// Sends a request that takes 25 seconds, and returns the connection and the time of sending.

@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use serde_json::{Value, json};
-use support::{Node, Running, Setup, WAIT_TIMEOUT, module, wait_until};
+use support::{Node, NodeSetup, RunningCommand, WAIT_TIMEOUT, module_toml, wait_until};
 
 const GREETING: &str = "Hello from Orca";
 
@@ -36,17 +36,17 @@ fn install(prefix: &Path) -> PathBuf {
         "--prefix",
     ]);
     command.arg(prefix).env("PATH", format!("{}:{}", prefix.display(), std::env::var("PATH").unwrap()));
-    Running::start(command, b"").wait().succeeded();
+    RunningCommand::start(command, b"").wait().assert_success();
     prefix.join("bin/orca")
 }
 
 /// A node without Docker: in a user namespace, it could not configure the engine's networks.
-fn setup(name: &str, binary: Option<&Path>) -> Setup {
-    Setup {
+fn setup(name: &str, binary: Option<&Path>) -> NodeSetup {
+    NodeSetup {
         name: Some(name.to_owned()),
         binary: binary.map(Path::to_owned),
         env: vec![("DOCKER_HOST".to_owned(), "unix:///nonexistent/docker.sock".to_owned())],
-        ..Setup::default()
+        ..NodeSetup::default()
     }
 }
 
@@ -62,14 +62,14 @@ fn name_and_field(pointer: &str, node: &Value) -> (String, Value) {
 
 #[track_caller]
 fn wait_for_greeting(node: &Node, service: &str, greeting: &str) {
-    wait_until(&format!("a response from {service} at {}", node.proxy()), WAIT_TIMEOUT, || {
+    wait_until(&format!("a response from {service} at {}", node.proxy_address()), WAIT_TIMEOUT, || {
         node.get(service, "/").is_ok_and(|response| response.status == 200 && response.body.starts_with(greeting))
     });
 }
 
 fn check_hello_example(binary: &Path) {
-    let node = Node::with(setup("arm", Some(binary)));
-    node.orca(&["deploy", "-y", "-f", hello_directory().join("service.toml").to_str().unwrap()]).succeeded();
+    let node = Node::start_with(setup("arm", Some(binary)));
+    node.orca(&["deploy", "-y", "-f", hello_directory().join("service.toml").to_str().unwrap()]).assert_success();
     wait_for_greeting(&node, "web", GREETING);
     assert_eq!(field_by_node(&node, "/facts/architecture"), json!({"arm": "arm64"}));
 
@@ -85,14 +85,14 @@ fn check_hello_example(binary: &Path) {
 }
 
 fn check_join_of_x86_64_cluster(binary: &Path) {
-    let x86 = Node::with(setup("x86", None));
+    let x86 = Node::start_with(setup("x86", None));
     let arm = x86.join_with(setup("arm", Some(binary)), &[]);
     wait_until("the architecture of both nodes", WAIT_TIMEOUT, || {
         field_by_node(&x86, "/facts/architecture") == json!({"arm": "arm64", "x86": "amd64"})
     });
 
     let architectures = ["amd64", "arm64"];
-    arm.deploy(&architectures.map(module_for_architecture).concat()).succeeded();
+    arm.deploy(&architectures.map(module_for_architecture).concat()).assert_success();
     assert_eq!(field_by_node(&arm, "/replicas"), json!({"arm": 1, "x86": 1}));
 
     // Each proxy reaches one of the two services through the mesh.
@@ -106,7 +106,7 @@ fn check_join_of_x86_64_cluster(binary: &Path) {
 /// A service that is named after an architecture, and runs only on it.
 fn module_for_architecture(name: &str) -> String {
     let keys = format!("env = {{ GREETING = \"{name}\" }}\nplacement = {{ labels = {{ arch = \"{name}\" }} }}");
-    module(name, &hello_directory().join("hello.wasm"), &keys)
+    module_toml(name, &hello_directory().join("hello.wasm"), &keys)
 }
 
 /// One test, because emulated nodes are too slow to run next to each other.

@@ -4,25 +4,27 @@
 use std::io::{Read as _, Write as _};
 use std::process::{Child, Command, Stdio};
 
-use crate::support::{Node, Running, WAIT_TIMEOUT, container, orca_binary, requires_docker, signal, wait_until};
+use crate::support::{
+    Node, RunningCommand, WAIT_TIMEOUT, container_toml, orca_binary, requires_docker, signal, wait_until,
+};
 
 /// Overrides the length of the stream, for `cargo xtask long stream`.
 const LENGTH_VARIABLE: &str = "ORCA_TEST_STREAM_BYTES";
-const GROWTH_MAX: u64 = 32_000_000;
+const MEMORY_GROWTH_BYTES_MAX: u64 = 32_000_000;
 
 /// A node with the service `web`, and a job `slow` that writes one byte and then sleeps.
 fn start_node_with_services() -> Node {
     let node = Node::start();
     let job = "[[job]]\nname = \"slow\"\nimage = \"orca-test/app:1\"\ncommand = [\"bytes\", \"1\", \"600000\"]\n";
-    let web = container("web", "1", "volume = [{ name = \"data\", path = \"/data\" }]");
-    node.deploy(&format!("{web}\n{job}")).succeeded();
+    let web = container_toml("web", "1", "volume = [{ name = \"data\", path = \"/data\" }]");
+    node.deploy(&format!("{web}\n{job}")).assert_success();
     node
 }
 
 /// Starts `orca run web -- bytes LENGTH`, whose output is not read yet.
 fn start_bytes(node: &Node, length: u64) -> Child {
     let mut command = node.command();
-    command.args(["run", &node.name("web"), "--", "bytes", &length.to_string()]);
+    command.args(["run", &node.qualified_name("web"), "--", "bytes", &length.to_string()]);
     command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap()
 }
 
@@ -51,11 +53,11 @@ fn resident_memory(pid: u32) -> Option<u64> {
 }
 
 fn has_finished(node: &Node, service: &str, attempt: usize) -> bool {
-    node.json(&["job", "history", &node.name(service)])["attempts"][attempt - 1]["result"].is_object()
+    node.json(&["job", "history", &node.qualified_name(service)])["attempts"][attempt - 1]["result"].is_object()
 }
 
 /// Starts `orca`, and returns when the container's first byte has arrived.
-fn start_until_first_byte(node: &Node, arguments: &[&str]) -> Running {
+fn start_until_first_byte(node: &Node, arguments: &[&str]) -> RunningCommand {
     let running = node.start_orca(arguments);
     wait_until("the first byte", WAIT_TIMEOUT, || !running.stdout().is_empty());
     running
@@ -83,7 +85,7 @@ fn a_binary_stream_is_exact_and_uses_bounded_memory() {
     });
     let growth = [server_peak.saturating_sub(server_before), client_peak - client_before.unwrap()];
     eprintln!("{length} bytes: the server grew by {} bytes, the client by {}", growth[0], growth[1]);
-    assert!(growth.iter().all(|growth| *growth <= GROWTH_MAX), "{growth:?}");
+    assert!(growth.iter().all(|growth| *growth <= MEMORY_GROWTH_BYTES_MAX), "{growth:?}");
 }
 
 #[test]
@@ -101,7 +103,7 @@ fn a_reader_that_starts_after_the_command_has_exited_gets_every_byte() {
 fn a_command_cannot_write_to_the_volume_of_a_replica() {
     requires_docker!();
     let node = start_node_with_services();
-    let output = node.orca(&["run", &node.name("web"), "--", "write", "/data/file"]);
+    let output = node.orca(&["run", &node.qualified_name("web"), "--", "write", "/data/file"]);
     assert_eq!(output.code, 1, "{output}");
     assert!(
         output.stderr.contains("a replica uses the volume `data`") && output.stderr.contains("Read-only"),
@@ -113,8 +115,8 @@ fn a_command_cannot_write_to_the_volume_of_a_replica() {
 fn a_client_that_stops_waiting_reports_whether_the_work_continues() {
     requires_docker!();
     let node = start_node_with_services();
-    let web = node.name("web");
-    let slow = node.name("slow");
+    let web = node.qualified_name("web");
+    let slow = node.qualified_name("slow");
     let command = start_until_first_byte(&node, &["run", &web, "--", "bytes", "1", "600000"]);
     signal(command.id(), "TERM");
     let output = command.wait();
@@ -135,7 +137,8 @@ fn a_client_that_stops_waiting_reports_whether_the_work_continues() {
 fn output_that_a_restart_of_its_node_interrupts_is_reported_as_incomplete() {
     requires_docker!();
     let mut node = start_node_with_services();
-    let mut command = start_until_first_byte(&node, &["run", &node.name("web"), "--", "bytes", "1", "600000"]);
+    let mut command =
+        start_until_first_byte(&node, &["run", &node.qualified_name("web"), "--", "bytes", "1", "600000"]);
     node.terminate();
     node.boot();
     wait_until("the warning", WAIT_TIMEOUT, || command.stderr().contains("output may be missing from here on"));
@@ -156,7 +159,7 @@ fn a_command_receives_all_of_its_input_and_may_exit_without_reading_it() {
 
 fn run_with_input(node: &Node, words: &[&str], input: Vec<u8>) -> std::process::Output {
     let mut command = node.command();
-    command.args(["run", "-i", &node.name("web"), "--"]).args(words);
+    command.args(["run", "-i", &node.qualified_name("web"), "--"]).args(words);
     let mut client = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
     let mut stdin = client.stdin.take().unwrap();
     // A command may exit before it has read everything.
@@ -174,7 +177,7 @@ fn piped_input_is_left_for_the_calling_script_unless_it_is_requested() {
     // The pipe stays open until the command has exited.
     let output = {
         let mut command = node.command();
-        command.args(["run", "--timeout", "60s", &node.name("web"), "--", "cat"]);
+        command.args(["run", "--timeout", "60s", &node.qualified_name("web"), "--", "cat"]);
         command.stdin(reader.try_clone().unwrap()).stdout(Stdio::piped()).stderr(Stdio::piped()).output().unwrap()
     };
     let stderr = String::from_utf8_lossy(&output.stderr);
@@ -190,7 +193,7 @@ fn a_command_is_stopped_if_its_client_leaves_before_the_end_of_the_input() {
     requires_docker!();
     let node = start_node_with_services();
     let mut command = node.command();
-    command.args(["run", "-i", "--timeout", "1s", &node.name("web"), "--", "cat"]);
+    command.args(["run", "-i", "--timeout", "1s", &node.qualified_name("web"), "--", "cat"]);
     let mut client = command.stdin(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
     let _open = client.stdin.take();
     let output = client.wait_with_output().unwrap();
@@ -206,7 +209,7 @@ fn a_command_gets_a_terminal_and_its_keys() {
     let command = node.command();
     let mut script = Command::new("script");
     script.env_clear().envs(command.get_envs().filter_map(|(name, value)| Some((name, value?))));
-    let run = format!("{} run {}", orca_binary().display(), node.name("web"));
+    let run = format!("{} run {}", orca_binary().display(), node.qualified_name("web"));
     let line = format!("stty cols 91 rows 33; read -r first; {run} -- cat; {run} -- size");
     script.current_dir(node.directory()).args(["--quiet", "--return", "--command", &line, "/dev/null"]);
     let transcript = node.directory().join("terminal");

@@ -11,7 +11,7 @@ use std::process::Command;
 use serde_json::Value;
 
 use crate::support::{
-    CommandOutput, Load, Node, Rates, Running, WAIT_TIMEOUT, container, container_ids, docker, orca_binary,
+    CommandOutput, Load, Node, Rates, RunningCommand, WAIT_TIMEOUT, container_ids, container_toml, docker, orca_binary,
     requires_docker, wait_until,
 };
 
@@ -29,7 +29,7 @@ impl BackupFixture {
         let repository = node.directory().join("backups");
         let settings = node.directory().join("cluster.toml");
         fs::write(&settings, format!("[backup]\nrepository = \"{}\"\n{extra}", repository.display())).unwrap();
-        node.orca(&["deploy", "-y", "-f", settings.to_str().unwrap()]).succeeded();
+        node.orca(&["deploy", "-y", "-f", settings.to_str().unwrap()]).assert_success();
         BackupFixture { node, repository }
     }
 
@@ -39,11 +39,11 @@ impl BackupFixture {
     }
 
     fn restic(&self, arguments: &[&str]) -> CommandOutput {
-        let key = self.node.orca(&["backup", "key"]).succeeded();
+        let key = self.node.orca(&["backup", "key"]).assert_success();
         let mut command = Command::new("restic");
         command.args(["--no-cache", "--repo"]).arg(&self.repository).args(arguments);
         command.env("RESTIC_PASSWORD", key.stdout.trim()).env("HOME", self.node.directory());
-        Running::start(command, b"").wait()
+        RunningCommand::start(command, b"").wait()
     }
 
     fn corrupt_repository(&self) {
@@ -69,14 +69,14 @@ fn orca_and_restic_restore_a_volume_and_a_corrupt_repository_is_never_restored()
     requires_docker!();
     let fixture = BackupFixture::start("keep = { last = 5 }\n");
     let node = &fixture.node;
-    let web = node.name("web");
+    let web = node.qualified_name("web");
     let dump = "[service.backup]\nbefore = [\"/orca-test-app\", \"write\", \"/data/dump\"]\n";
 
-    node.deploy(&container("web", "1", &format!("{VOLUME}{dump}"))).succeeded();
+    node.deploy(&container_toml("web", "1", &format!("{VOLUME}{dump}"))).assert_success();
     let volume = fixture.volume();
     let random: Vec<u8> = (0..20_000_000_u32).map(|index| (index.wrapping_mul(2_654_435_761) >> 11) as u8).collect();
     fs::write(volume.join("random"), &random).unwrap();
-    let created = node.orca(&["backup", "create", &web]).succeeded();
+    let created = node.orca(&["backup", "create", &web]).assert_success();
     for expected in ["orca backup key", "/data"] {
         assert!(
             created.stdout.contains(expected) || created.stderr.contains(expected),
@@ -85,28 +85,30 @@ fn orca_and_restic_restore_a_volume_and_a_corrupt_repository_is_never_restored()
     }
     assert!(volume.join("dump").exists(), "the backup command ran before the copy");
 
-    fixture.restic(&["check", "--read-data"]).succeeded();
+    fixture.restic(&["check", "--read-data"]).assert_success();
     let by_restic = node.directory().join("by-restic");
-    fixture.restic(&["restore", "latest", "--target", by_restic.to_str().unwrap()]).succeeded();
+    fixture.restic(&["restore", "latest", "--target", by_restic.to_str().unwrap()]).assert_success();
     assert_same_files(&by_restic.join(node.project()).join("data"), &volume);
 
     fs::write(volume.join("random"), "overwritten by mistake").unwrap();
     fs::write(volume.join("later"), "").unwrap();
-    node.orca(&["backup", "restore", &web, "-y"]).succeeded();
+    node.orca(&["backup", "restore", &web, "-y"]).assert_success();
     assert_same_files(&by_restic.join(node.project()).join("data"), &volume);
-    node.orca(&["status", &web]).succeeded().assert_stdout_contains(&["copied after the service's backup command"]);
+    node.orca(&["status", &web])
+        .assert_success()
+        .assert_stdout_contains(&["copied after the service's backup command"]);
 
     let before = node.status("web")["replicas"].clone();
     fixture.corrupt_repository();
     fs::write(volume.join("later"), "what is there now").unwrap();
-    node.orca(&["backup", "restore", &web, "-y"]).exited(1).assert_stderr_contains(&["nothing was changed"]);
+    node.orca(&["backup", "restore", &web, "-y"]).assert_exit_code(1).assert_stderr_contains(&["nothing was changed"]);
     assert_eq!(fs::read_to_string(volume.join("later")).unwrap(), "what is there now");
     assert_eq!(node.status("web")["replicas"][0]["id"], before[0]["id"], "the failed restore stopped no replica");
 
-    node.orca(&["backup", "drill"]).exited(1);
-    node.orca(&["backup", "list"]).succeeded().assert_stdout_contains(&["cannot be restored"]);
-    node.orca(&["status", &web]).succeeded().assert_stdout_contains(&["cannot be restored"]);
-    node.orca(&["events", &web]).succeeded();
+    node.orca(&["backup", "drill"]).assert_exit_code(1);
+    node.orca(&["backup", "list"]).assert_success().assert_stdout_contains(&["cannot be restored"]);
+    node.orca(&["status", &web]).assert_success().assert_stdout_contains(&["cannot be restored"]);
+    node.orca(&["events", &web]).assert_success();
 }
 
 #[test]
@@ -114,39 +116,39 @@ fn backup_status_and_failures_are_reported() {
     requires_docker!();
     let fixture = BackupFixture::start("");
     let node = &fixture.node;
-    let web = node.name("web");
-    node.deploy(&container("web", "1", VOLUME)).succeeded();
-    node.orca(&["status", &web]).succeeded().assert_stdout_contains(&["never backed up"]);
+    let web = node.qualified_name("web");
+    node.deploy(&container_toml("web", "1", VOLUME)).assert_success();
+    node.orca(&["status", &web]).assert_success().assert_stdout_contains(&["never backed up"]);
     fs::write(fixture.volume().join("file"), "text").unwrap();
     back_up_frozen(node, &web);
-    node.orca(&["backup", "drill"]).succeeded().assert_stdout_contains(&["restorable as of"]);
+    node.orca(&["backup", "drill"]).assert_success().assert_stdout_contains(&["restorable as of"]);
     let listed = node.json(&["backup", "list"]);
     let volume: &Value = &listed["volumes"][0];
     assert!(!volume["snapshots"].as_array().unwrap().is_empty(), "{listed}");
     assert_eq!(volume["drill"]["why"], Value::Null, "{listed}");
 
-    node.orca(&["stop", &web]).succeeded();
-    node.orca(&["backup", "create"]).succeeded();
+    node.orca(&["stop", &web]).assert_success();
+    node.orca(&["backup", "create"]).assert_success();
     node.orca(&["backup", "restore", &web, "-y", "--snapshot", "ffffffff"])
-        .exited(5)
+        .assert_exit_code(5)
         .assert_stderr_contains(&["no backup ffffffff"]);
     node.orca(&["backup", "restore", &web, "-y", "--snapshot", "latest"])
-        .exited(2)
+        .assert_exit_code(2)
         .assert_stderr_contains(&["`latest` is not"]);
 
     // An unmounted disk leaves an empty mount point.
     fs::rename(&fixture.repository, node.directory().join("elsewhere")).unwrap();
     fs::create_dir(&fixture.repository).unwrap();
-    node.orca(&["backup", "create"]).exited(1).assert_stdout_contains(&["check that its disk is mounted"]);
-    node.orca(&["status"]).succeeded().assert_stdout_contains(&["backups are failing for 1 volume"]);
-    node.orca(&["why", &web]).succeeded().assert_stdout_contains(&["check that its disk is mounted"]);
+    node.orca(&["backup", "create"]).assert_exit_code(1).assert_stdout_contains(&["check that its disk is mounted"]);
+    node.orca(&["status"]).assert_success().assert_stdout_contains(&["backups are failing for 1 volume"]);
+    node.orca(&["why", &web]).assert_success().assert_stdout_contains(&["check that its disk is mounted"]);
 }
 
 /// On a busy machine, a copy may outlast the pause of the service. It is then reported as a copy of a volume in use.
 fn back_up_frozen(node: &Node, service: &str) {
     wait_until("a point-in-time backup", 2 * WAIT_TIMEOUT, || {
-        node.orca(&["backup", "create"]).succeeded();
-        node.orca(&["status", service]).succeeded().stdout.contains("copied at a single point in time")
+        node.orca(&["backup", "create"]).assert_success();
+        node.orca(&["status", service]).assert_success().stdout.contains("copied at a single point in time")
     });
 }
 
@@ -161,8 +163,8 @@ fn a_backup_of_a_volume_in_use_is_point_in_time_and_fails_no_request() {
     requires_docker!();
     let fixture = BackupFixture::start("");
     let node = &fixture.node;
-    let web = node.name("web");
-    node.deploy(&container("web", "1", VOLUME)).succeeded();
+    let web = node.qualified_name("web");
+    node.deploy(&container_toml("web", "1", VOLUME)).assert_success();
     let volume = fixture.volume();
 
     // A large file between the two, so that reading takes time.
@@ -176,15 +178,15 @@ fn a_backup_of_a_volume_in_use_is_point_in_time_and_fails_no_request() {
     let load = Load::start(node.target("web"), Rates { keep_alive: 20, close: 20, ..Rates::default() });
     back_up_frozen(node, &web);
     let tally = load.stop();
-    assert_eq!(tally.failed(), 0, "{tally}");
+    assert_eq!(tally.failure_count(), 0, "{tally}");
 
     let restored = node.directory().join("restored");
     let data = format!("/{}/data", node.project());
-    fixture.restic(&["restore", "latest", "--path", &data, "--target", restored.to_str().unwrap()]).succeeded();
+    fixture.restic(&["restore", "latest", "--path", &data, "--target", restored.to_str().unwrap()]).assert_success();
     let (first, last) = read_counters(&restored.join(node.project()).join("data"));
     assert!(first == last || first == last + 1, "the files are from different instants: {first} and {last}");
 
-    fixture.restic(&["check", "--read-data"]).succeeded();
+    fixture.restic(&["check", "--read-data"]).assert_success();
     // The process has resumed.
     wait_until("the next number", WAIT_TIMEOUT, || read_counters(&volume).0 > first);
 }
@@ -193,9 +195,9 @@ fn a_backup_of_a_volume_in_use_is_point_in_time_and_fails_no_request() {
 fn a_killed_server_leaves_no_container_paused() {
     requires_docker!();
     let mut node = Node::start();
-    let web = node.name("web");
-    let other = node.name("other");
-    node.deploy(&format!("{}{}", container("web", "1", ""), container("other", "1", ""))).succeeded();
+    let web = node.qualified_name("web");
+    let other = node.qualified_name("other");
+    node.deploy(&format!("{}{}", container_toml("web", "1", ""), container_toml("other", "1", ""))).assert_success();
     let [paused_by_orca, paused_by_user] = ["web", "other"].map(|service| container_ids(&node, service).pop().unwrap());
     node.kill9();
 
@@ -219,7 +221,7 @@ fn is_paused(id: &str) -> bool {
 fn the_guard_of_a_killed_server_resumes_the_paused_containers() {
     requires_docker!();
     let mut node = Node::start();
-    node.deploy(&container("web", "1", "")).succeeded();
+    node.deploy(&container_toml("web", "1", "")).assert_success();
     let id = container_ids(&node, "web").pop().unwrap();
     node.kill9();
     let runtime = node.directory().join("runtime");
@@ -232,6 +234,6 @@ fn the_guard_of_a_killed_server_resumes_the_paused_containers() {
     guard.args(["--resume-containers", socket, "c"]).arg(&runtime);
 
     // Its standard input is closed, as after the death of its server.
-    Running::start(guard, b"").wait().succeeded();
+    RunningCommand::start(guard, b"").wait().assert_success();
     assert_eq!(docker(&["inspect", "--format", "{{.State.Paused}}", &id]), "false");
 }

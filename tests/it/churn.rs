@@ -6,10 +6,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use orca_test_bed::Part;
+use orca_test_bed::MachinePart;
 
 use crate::expose::{Client, PORT};
-use crate::support::{Cluster, WAIT_TIMEOUT, container, requires_machines, wait_until};
+use crate::support::{Cluster, WAIT_TIMEOUT, container_toml, requires_machines, wait_until};
 
 /// Threads that send requests over the long-lived connections in turn.
 const PERSISTENT_THREADS: usize = 8;
@@ -104,7 +104,7 @@ fn clients_of_an_exposed_port_survive_updates_kills_and_handovers() {
     let machine = Cluster::start(1, 0);
     let orca = machine.machine(1);
 
-    machine.deploy(1, &web_service(0)).succeeded();
+    machine.deploy(1, &web_service(0)).assert_success();
     let address = SocketAddr::from((orca.address(), PORT));
 
     let should_stop = AtomicBool::new(false);
@@ -116,15 +116,15 @@ fn clients_of_an_exposed_port_survive_updates_kills_and_handovers() {
         clients
             .extend((0..RECONNECTING_THREADS).map(|_| scope.spawn(|| run_reconnecting_client(address, &should_stop))));
         for round in 1..=rounds {
-            machine.deploy_detached(1, &web_service(round)).succeeded();
+            machine.deploy_detached(1, &web_service(round)).assert_success();
             wait_for_round(address, round);
 
-            orca.kill(Part::Orca).unwrap();
+            orca.kill(MachinePart::Orca).unwrap();
             orca.restart().unwrap();
             wait_until("Orca after a kill", WAIT_TIMEOUT, || orca.is_healthy());
 
-            let before = machine.run(1, &["pidof", "orca"]).succeeded().stdout;
-            orca.start_orca(&["server", "--listen", &orca.control(), "--take-over"]).unwrap();
+            let before = machine.run(1, &["pidof", "orca"]).assert_success().stdout;
+            orca.start_orca(&["server", "--listen", &orca.control_address(), "--take-over"]).unwrap();
             wait_until("a successor alone", WAIT_TIMEOUT, || {
                 let now = machine.run(1, &["pidof", "orca"]).stdout;
                 now.split_whitespace().count() == 1 && now != before && orca.is_healthy()
@@ -157,7 +157,7 @@ fn web_service(version: usize) -> String {
     let extra = format!(
         "replicas = 2\nexpose = [\"{PORT}:8080/tcp\"]\ndeploy.drain_timeout_secs = 3600\nenv.ROUND = \"{version}\""
     );
-    container("web", "1", &extra)
+    container_toml("web", "1", &extra)
 }
 
 fn number_from_env(name: &str, default: usize) -> usize {

@@ -9,22 +9,22 @@ use std::time::Duration;
 use serde_json::Value;
 
 use crate::support::{
-    CommandOutput, Node, Running, Setup, WAIT_TIMEOUT, container, container_ids, docker, module, orca_binary, probe,
-    request, requires_docker, signal, wait_for, wait_until,
+    CommandOutput, Node, NodeSetup, RunningCommand, WAIT_TIMEOUT, container_ids, container_toml, docker, module_toml,
+    orca_binary, probe_module_toml, request, requires_docker, signal, wait_for, wait_until,
 };
 
 /// An unreachable server must be reported quickly.
-const UNREACHABLE_MAX: Duration = Duration::from_secs(5);
+const CONNECT_TIME_MAX: Duration = Duration::from_secs(5);
 /// From `orca up` to the first response, including the compilation of the component.
-const UP_MAX: Duration = Duration::from_secs(40);
+const UP_TIME_MAX: Duration = Duration::from_secs(40);
 
 #[test]
 fn bad_files_are_refused_with_every_mistake_and_nothing_is_sent() {
     let mut node = Node::start();
-    node.deploy(&probe("web", "")).succeeded();
+    node.deploy(&probe_module_toml("web", "")).assert_success();
     let before = node.json(&["status"])["generation"].clone();
     let bad = "[[service]]\nname = \"web\"\nimage = \"a:1\"\nreplcas = 3\n\n[[service]]\nname = \"Web\"\nimage = \"b\"\nmodule = \"c\"\n";
-    let refused = node.deploy(bad).exited(2);
+    let refused = node.deploy(bad).assert_exit_code(2);
     eprintln!("{refused}");
     let refused = refused.assert_stderr_contains(&[
         "nothing was sent",
@@ -34,7 +34,7 @@ fn bad_files_are_refused_with_every_mistake_and_nothing_is_sent() {
         "service.toml:5",
         "`W`",
     ]);
-    let json = node.deploy_with(bad, &["--json"]).exited(2);
+    let json = node.deploy_with(bad, &["--json"]).assert_exit_code(2);
     let error: Value = serde_json::from_str(json.stderr.trim()).unwrap_or_else(|error| panic!("{error}: {json}"));
     assert_eq!((&error["schema"], &error["type"]), (&1.into(), &"error".into()));
     assert!(error["error"]["problems"].as_array().is_some_and(|problems| problems.len() >= 3), "{error}");
@@ -42,7 +42,7 @@ fn bad_files_are_refused_with_every_mistake_and_nothing_is_sent() {
 
     // The problems are also reported without a server.
     node.terminate();
-    let offline = node.deploy(bad).exited(2);
+    let offline = node.deploy(bad).assert_exit_code(2);
     assert_eq!(offline.stderr.lines().count(), refused.stderr.lines().count());
 }
 
@@ -56,23 +56,23 @@ fn settings_are_planned_and_deployed_with_the_services_beside_them() {
     let row = "~ cluster.toml";
 
     write_service(&node, &project_directory, "[service.env]\nA = \"${secrets.NOWHERE}\"\n");
-    node.orca(&["deploy", "-f", path]).exited(2).assert_stderr_contains(&["needs secret NOWHERE"]);
+    node.orca(&["deploy", "-f", path]).assert_exit_code(2).assert_stderr_contains(&["needs secret NOWHERE"]);
     write_service(&node, &project_directory, "");
     for arguments in [&["plan", "-f", path][..], &["deploy", "--dry-run", "-f", path]] {
-        let planned = node.orca(arguments).succeeded();
+        let planned = node.orca(arguments).assert_success();
         assert!(planned.stdout.contains(row) && planned.stdout.contains("allow_host /srv added"), "{planned}");
     }
 
     let index = node.json(&["plan", "-f", path])["index"].to_string();
-    node.orca(&["deploy", "-f", path, "--if-index", &index]).succeeded().assert_stderr_contains(&[row]);
-    let again = node.orca(&["deploy", "-f", path]).succeeded();
+    node.orca(&["deploy", "-f", path, "--if-index", &index]).assert_success().assert_stderr_contains(&[row]);
+    let again = node.orca(&["deploy", "-f", path]).assert_success();
     assert!(again.stdout.contains("Nothing to change"), "{again}");
 
     let settings_file = node.directory().join("cluster.toml");
     std::fs::write(&settings_file, "[policy]\nallow_host = []\n").unwrap();
     let settings_file = settings_file.to_str().unwrap();
-    node.orca(&["plan", "--exit-code", "-f", settings_file]).exited(3);
-    let set = node.orca(&["deploy", "-f", settings_file]).succeeded();
+    node.orca(&["plan", "--exit-code", "-f", settings_file]).assert_exit_code(3);
+    let set = node.orca(&["deploy", "-f", settings_file]).assert_success();
     assert!(set.stdout.contains("Cluster settings changed (index "), "{set}");
 
     let lines = node.json_lines(&["deploy", "-f", settings_file]);
@@ -80,23 +80,23 @@ fn settings_are_planned_and_deployed_with_the_services_beside_them() {
 }
 
 fn write_service(node: &Node, project_directory: &Path, extra: &str) {
-    let text = format!("project = \"{}\"\n{}", node.project(), probe("web", extra));
+    let text = format!("project = \"{}\"\n{}", node.project(), probe_module_toml("web", extra));
     std::fs::write(project_directory.join("service.toml"), text).unwrap();
 }
 
 #[test]
 fn every_kind_of_failure_has_its_exit_code() {
     let mut node = Node::start();
-    let web = node.name("web");
-    node.deploy(&probe("web", "[service.env]\nVERSION = \"1\"\n")).succeeded();
-    let changed = node.write(&probe("web", "[service.env]\nVERSION = \"2\"\n"));
+    let web = node.qualified_name("web");
+    node.deploy(&probe_module_toml("web", "[service.env]\nVERSION = \"1\"\n")).assert_success();
+    let changed = node.write(&probe_module_toml("web", "[service.env]\nVERSION = \"2\"\n"));
     let changed = changed.to_str().unwrap();
 
-    node.orca(&["no-such-command"]).exited(2);
-    node.orca(&["scale", &web, "many"]).exited(2);
-    node.orca(&["plan", "--exit-code", "-f", changed]).exited(3);
-    node.orca(&["plan", "-f", changed]).succeeded();
-    assert_eq!(node.text("web", "/version"), "1", "a plan changes nothing");
+    node.orca(&["no-such-command"]).assert_exit_code(2);
+    node.orca(&["scale", &web, "many"]).assert_exit_code(2);
+    node.orca(&["plan", "--exit-code", "-f", changed]).assert_exit_code(3);
+    node.orca(&["plan", "-f", changed]).assert_success();
+    assert_eq!(node.get_body("web", "/version"), "1", "a plan changes nothing");
 
     for arguments in [
         &["logs", "nothere"][..],
@@ -107,42 +107,42 @@ fn every_kind_of_failure_has_its_exit_code() {
         &["history", "nothere"],
         &["deploy", "nothere", "-f", changed],
     ] {
-        node.orca(arguments).exited(5).assert_stderr_contains(&["nothere"]);
+        node.orca(arguments).assert_exit_code(5).assert_stderr_contains(&["nothere"]);
     }
 
-    node.orca(&["deploy", "-f", changed, "--if-index", "1"]).exited(6).assert_stderr_contains(&["1"]);
-    node.orca(&["promote", &web]).exited(6);
+    node.orca(&["deploy", "-f", changed, "--if-index", "1"]).assert_exit_code(6).assert_stderr_contains(&["1"]);
+    node.orca(&["promote", &web]).assert_exit_code(6);
     let index = node.json(&["plan", "-f", changed])["index"].to_string();
-    node.orca(&["deploy", "-f", changed, "--if-index", &index]).succeeded();
-    node.orca(&["plan", "--exit-code", "-f", changed]).succeeded();
+    node.orca(&["deploy", "-f", changed, "--if-index", &index]).assert_success();
+    node.orca(&["plan", "--exit-code", "-f", changed]).assert_success();
 
     // Try an invalid token, a read-only one, one for another project and a revoked one.
-    orca_with_token(&node, "orca1.nonsense", &["status"]).exited(4);
+    orca_with_token(&node, "orca1.nonsense", &["status"]).assert_exit_code(4);
     let (_, viewer) = create_token(&node, &["eyes", "--role", "viewer"]);
-    orca_with_token(&node, &viewer, &["status"]).succeeded();
-    orca_with_token(&node, &viewer, &["deploy", "-f", changed]).succeeded();
-    let other = node.write(&probe("web", "[service.env]\nVERSION = \"3\"\n"));
-    orca_with_token(&node, &viewer, &["deploy", "-f", other.to_str().unwrap()]).exited(4);
-    orca_with_token(&node, &viewer, &["scale", &web, "2"]).exited(4);
-    orca_with_token(&node, &viewer, &["token", "create", "x", "--role", "admin"]).exited(4);
+    orca_with_token(&node, &viewer, &["status"]).assert_success();
+    orca_with_token(&node, &viewer, &["deploy", "-f", changed]).assert_success();
+    let other = node.write(&probe_module_toml("web", "[service.env]\nVERSION = \"3\"\n"));
+    orca_with_token(&node, &viewer, &["deploy", "-f", other.to_str().unwrap()]).assert_exit_code(4);
+    orca_with_token(&node, &viewer, &["scale", &web, "2"]).assert_exit_code(4);
+    orca_with_token(&node, &viewer, &["token", "create", "x", "--role", "admin"]).assert_exit_code(4);
     let (_, other_project_token) = create_token(&node, &["elsewhere", "--role", "deployer", "--project", "elsewhere"]);
-    orca_with_token(&node, &other_project_token, &["scale", &web, "2"]).exited(4);
+    orca_with_token(&node, &other_project_token, &["scale", &web, "2"]).assert_exit_code(4);
     let (id, revoked) = create_token(&node, &["gone", "--role", "admin"]);
-    orca_with_token(&node, &revoked, &["status"]).succeeded();
-    node.orca(&["token", "revoke", &id]).succeeded();
-    orca_with_token(&node, &revoked, &["status"]).exited(4);
-    assert_eq!(node.text("web", "/version"), "2");
+    orca_with_token(&node, &revoked, &["status"]).assert_success();
+    node.orca(&["token", "revoke", &id]).assert_success();
+    orca_with_token(&node, &revoked, &["status"]).assert_exit_code(4);
+    assert_eq!(node.get_body("web", "/version"), "2");
     assert_eq!(node.status("web")["wanted"], 1);
 
     node.terminate();
-    let down = node.orca(&["status"]).exited(10);
+    let down = node.orca(&["status"]).assert_exit_code(10);
     eprintln!("{down}");
-    assert!(down.elapsed < UNREACHABLE_MAX, "{down}");
+    assert!(down.elapsed < CONNECT_TIME_MAX, "{down}");
 
-    down.assert_stderr_contains(&[&node.control().to_string(), "orca server"]);
-    node.orca(&["deploy", "-f", changed]).exited(10);
-    node.orca(&["--context", "nowhere", "status"]).exited(5);
-    node.orca(&["version"]).succeeded();
+    down.assert_stderr_contains(&[&node.control_address().to_string(), "orca server"]);
+    node.orca(&["deploy", "-f", changed]).assert_exit_code(10);
+    node.orca(&["--context", "nowhere", "status"]).assert_exit_code(5);
+    node.orca(&["version"]).assert_success();
 }
 
 /// Returns the ID and the value of a new token.
@@ -153,8 +153,8 @@ fn create_token(node: &Node, arguments: &[&str]) -> (String, String) {
 
 fn orca_with_token(node: &Node, token: &str, arguments: &[&str]) -> CommandOutput {
     let mut command = node.command();
-    command.env("ORCA_TOKEN", token).env("ORCA_ADDRESS", node.control().to_string()).args(arguments);
-    Running::start(command, b"").wait()
+    command.env("ORCA_TOKEN", token).env("ORCA_ADDRESS", node.control_address().to_string()).args(arguments);
+    RunningCommand::start(command, b"").wait()
 }
 
 #[test]
@@ -162,21 +162,21 @@ fn a_client_that_stops_waiting_reports_that_the_deploy_continues() {
     requires_docker!();
     let node = Node::start();
     let slow = "[service.env]\nSTART_DELAY_MS = \"3000\"\n";
-    node.deploy_with(&container("web", "1", slow), &["--timeout", "500ms"])
-        .exited(9)
+    node.deploy_with(&container_toml("web", "1", slow), &["--timeout", "500ms"])
+        .assert_exit_code(9)
         .assert_stderr_contains(&["continues in the background"]);
-    let deploy = node.start_deploy(&container("web", "1", slow), &[]);
+    let deploy = node.start_deploy(&container_toml("web", "1", slow), &[]);
     wait_until("the deploy to attach to the rollout", WAIT_TIMEOUT, || deploy.stderr().contains("web"));
 
     signal(deploy.id(), "INT");
-    deploy.wait().exited(9).assert_stderr_contains(&["continues in the background", "orca rollback"]);
+    deploy.wait().assert_exit_code(9).assert_stderr_contains(&["continues in the background", "orca rollback"]);
     wait_until("the rollout to finish in the background", WAIT_TIMEOUT, || node.status("web")["state"] == "running");
     assert_eq!(node.history("web")["revisions"].as_array().unwrap().len(), 1);
 
-    let follow = node.start_orca(&["logs", "-f", &node.name("web")]);
+    let follow = node.start_orca(&["logs", "-f", &node.qualified_name("web")]);
     wait_until("a line", WAIT_TIMEOUT, || follow.stdout().contains("listening"));
     signal(follow.id(), "INT");
-    follow.wait().exited(130);
+    follow.wait().assert_exit_code(130);
 }
 
 /// Commands without data of their own to print: they refuse to print it as JSON.
@@ -192,12 +192,12 @@ const WITH_ENGINE: [&str; 2] = ["cleanup", "push"];
 #[test]
 fn every_command_supports_json_output() {
     let node = Node::start();
-    let web = node.name("web");
+    let web = node.qualified_name("web");
     let project = node.project();
-    let first = node.write(&probe("web", "[service.env]\nVERSION = \"1\"\n"));
-    let second = node.write(&probe("web", "[service.env]\nVERSION = \"2\"\n"));
+    let first = node.write(&probe_module_toml("web", "[service.env]\nVERSION = \"1\"\n"));
+    let second = node.write(&probe_module_toml("web", "[service.env]\nVERSION = \"2\"\n"));
     let canary = "[service.deploy]\nstrategy = \"canary\"\n[service.env]\nVERSION = \"3\"\n";
-    let canary = node.write(&probe("web", canary));
+    let canary = node.write(&probe_module_toml("web", canary));
     let [first, second, canary] = [&first, &second, &canary].map(|file| file.to_str().unwrap());
     let env = node.directory().join("secrets.env");
     std::fs::write(&env, "A=1\nB=2\n").unwrap();
@@ -234,7 +234,7 @@ fn every_command_supports_json_output() {
         assert_eq!((&last["type"], &last["maintenance"]), (&"change".into(), &is_on.into()), "{last}");
     }
 
-    node.text("web", "/log?hello");
+    node.get_body("web", "/log?hello");
     for (arguments, kind) in [
         (&["status"][..], "status"),
         (&["status", &web], "status"),
@@ -284,13 +284,13 @@ fn every_command_supports_json_output() {
     );
 
     let data = node.data_dir();
-    let control = node.control().to_string();
+    let control = node.control_address().to_string();
     let up = ["up", second, "--data-dir", data.to_str().unwrap(), "--listen", &control];
     for outcome in ["done", "unchanged"] {
         let lines = run_json(&node, &mut covered, &up, "");
         let last = last_line(&lines);
         assert_eq!((&last["outcome"], &last["exit_code"]), (&outcome.into(), &0.into()), "{last}");
-        let url = format!("http://web.test:{}/", node.proxy().port());
+        let url = format!("http://web.test:{}/", node.proxy_address().port());
         assert_eq!(last["urls"], serde_json::json!({ &web: [url] }), "{last}");
         assert_eq!(lines.iter().filter(|line| line["type"] == "result").count(), 1, "{lines:?}");
         assert_eq!(lines[0]["type"], "plan", "{lines:?}");
@@ -300,7 +300,7 @@ fn every_command_supports_json_output() {
     assert_eq!(last_line(&run_json(&node, &mut covered, &["drain", "n1"], ""))["type"], "node");
     assert_eq!(last_line(&run_json(&node, &mut covered, &["undrain", "n1"], ""))["type"], "change");
 
-    let help = node.orca(&["--help"]).succeeded().stdout;
+    let help = node.orca(&["--help"]).assert_success().stdout;
     let commands = help.split("Commands:\n").skip(1).map(|group| group.split("\n\n").next().unwrap());
     let commands = commands.flat_map(str::lines).map(|line| line.split_whitespace().next().unwrap());
     let missing: Vec<&str> = commands
@@ -311,12 +311,12 @@ fn every_command_supports_json_output() {
 
     for arguments in [&["completions", "bash"][..], &["exec", &web, "--", "x"], &["server"]] {
         node.orca(&[&["--json"], arguments].concat())
-            .exited(2)
+            .assert_exit_code(2)
             .assert_stderr_contains(&["this command has no JSON output"]);
-        let help = node.orca(&[arguments[0], "--help"]).succeeded().stdout;
+        let help = node.orca(&[arguments[0], "--help"]).assert_success().stdout;
         assert!(help.contains("--timeout") && !help.contains("--json"), "{help}");
     }
-    assert!(node.orca(&["completions", "bash"]).succeeded().stdout.contains("orca"));
+    assert!(node.orca(&["completions", "bash"]).assert_success().stdout.contains("orca"));
 }
 
 fn last_line(lines: &[Value]) -> Value {
@@ -326,7 +326,7 @@ fn last_line(lines: &[Value]) -> Value {
 /// Runs a command with `--json`, validates its lines, and adds the command to `covered`.
 fn run_json(node: &Node, covered: &mut BTreeSet<String>, arguments: &[&str], input: &str) -> Vec<Value> {
     covered.insert(arguments[0].to_owned());
-    let output = node.orca_with_input(&[arguments, &["--json"]].concat(), input).succeeded();
+    let output = node.orca_with_input(&[arguments, &["--json"]].concat(), input).assert_success();
     let lines = output.json_lines();
     assert!(!lines.is_empty(), "the command prints at least one line: {output}");
     for line in &lines {
@@ -341,9 +341,10 @@ fn run_json(node: &Node, covered: &mut BTreeSet<String>, arguments: &[&str], inp
 fn logs_are_read_filtered_and_followed() {
     requires_docker!();
     let node = Node::start();
-    let web = node.name("web");
-    node.deploy(&format!("{}{}", probe("web", "replicas = 2\n"), container("box", "1", ""))).succeeded();
-    node.text("web", "/log?early-one");
+    let web = node.qualified_name("web");
+    node.deploy(&format!("{}{}", probe_module_toml("web", "replicas = 2\n"), container_toml("box", "1", "")))
+        .assert_success();
+    node.get_body("web", "/log?early-one");
     wait_until("the line in the log", WAIT_TIMEOUT, || {
         read_logs(&node, &web, &[]).contains("early-one") && read_logs(&node, &web, &[]).contains("EARLY-ONE")
     });
@@ -356,7 +357,7 @@ fn logs_are_read_filtered_and_followed() {
         let (seconds, date) = text.trim().split_once(' ').unwrap();
         (seconds.parse::<u64>().unwrap() * 1000 > early).then(|| date.to_owned())
     });
-    node.text("web", "/log?late-one");
+    node.get_body("web", "/log?late-one");
     wait_until("the later line", WAIT_TIMEOUT, || read_logs(&node, &web, &[]).contains("late-one"));
 
     let late = read_logs(&node, &web, &["--since", &since]);
@@ -376,17 +377,17 @@ fn logs_are_read_filtered_and_followed() {
 
     let replica = format!("r{}", find_line(&lines, "early-one")["replica"].as_u64().unwrap());
     assert!(read_logs(&node, &web, &["--replica", &replica]).contains("early-one"));
-    assert!(node.orca(&["logs", &format!("{web}/{replica}")]).succeeded().stdout.contains("early-one"));
+    assert!(node.orca(&["logs", &format!("{web}/{replica}")]).assert_success().stdout.contains("early-one"));
 
     let mut follow = node.start_orca(&["logs", "-f", "--grep", "live", &web]);
     wait_until("a followed line", WAIT_TIMEOUT, || {
-        node.text("web", "/log?live-line");
+        node.get_body("web", "/log?live-line");
         follow.stdout().contains("live-line")
     });
     assert!(follow.is_running());
 
     let replicas: BTreeSet<String> = wait_for("lines of both replicas", WAIT_TIMEOUT, || {
-        node.text("web", "/log?live-line");
+        node.get_body("web", "/log?live-line");
         let text = follow.stdout();
         let replicas = text.lines().filter_map(|line| line.split_whitespace().next()).map(str::to_owned);
         let replicas: BTreeSet<String> = replicas.collect();
@@ -397,10 +398,10 @@ fn logs_are_read_filtered_and_followed() {
     follow.kill();
     assert!(!follow.wait().stdout.contains("late-one"));
 
-    let container = node.orca(&["logs", "-t", &node.name("box")]).succeeded().stdout;
+    let container = node.orca(&["logs", "-t", &node.qualified_name("box")]).assert_success().stdout;
     assert!(container.contains("version 1 listening on http://"), "{container}");
-    node.orca(&["restart", &node.name("box")]).succeeded();
-    let mut restarted_follow = node.start_orca(&["logs", "-f", &node.name("box")]);
+    node.orca(&["restart", &node.qualified_name("box")]).assert_success();
+    let mut restarted_follow = node.start_orca(&["logs", "-f", &node.qualified_name("box")]);
     wait_until("the log of the new container", WAIT_TIMEOUT, || restarted_follow.stdout().contains("listening"));
     restarted_follow.kill();
 }
@@ -410,7 +411,7 @@ fn find_line(lines: &[Value], text: &str) -> Value {
 }
 
 fn read_logs(node: &Node, web: &str, arguments: &[&str]) -> String {
-    node.orca(&[&["logs", web], arguments].concat()).succeeded().stdout
+    node.orca(&[&["logs", web], arguments].concat()).assert_success().stdout
 }
 
 /// Runs a command in its own 91x33 terminal.
@@ -420,25 +421,33 @@ fn in_terminal(node: &Node, arguments: &str) -> CommandOutput {
     script.env_clear().envs(command.get_envs().filter_map(|(name, value)| Some((name.to_owned(), value?.to_owned()))));
     script.current_dir(node.directory()).env("TERM", "xterm").args(["--quiet", "--return", "--command"]);
     script.arg(format!("stty cols 91 rows 33; {} {arguments}", orca_binary().display())).arg("/dev/null");
-    Running::start(script, b"").wait()
+    RunningCommand::start(script, b"").wait()
 }
 
 #[test]
 fn exec_forwards_input_output_exit_code_and_terminal() {
     requires_docker!();
     let node = Node::start();
-    node.deploy(&format!("{}{}", container("web", "1", "[service.env]\nA = \"b c\"\n"), probe("wasm", ""))).succeeded();
-    let web = node.name("web");
-    assert_eq!(exec_test_app(&node, &web, &["echo", "a", "b"], "").succeeded().stdout, "a b\n");
-    assert_eq!(exec_test_app(&node, &web, &["env", "A"], "").succeeded().stdout, "b c\n");
-    assert_eq!(exec_test_app(&node, &web, &["cat"], "through and back\n").succeeded().stdout, "through and back\n");
+    node.deploy(&format!(
+        "{}{}",
+        container_toml("web", "1", "[service.env]\nA = \"b c\"\n"),
+        probe_module_toml("wasm", "")
+    ))
+    .assert_success();
+    let web = node.qualified_name("web");
+    assert_eq!(exec_test_app(&node, &web, &["echo", "a", "b"], "").assert_success().stdout, "a b\n");
+    assert_eq!(exec_test_app(&node, &web, &["env", "A"], "").assert_success().stdout, "b c\n");
+    assert_eq!(
+        exec_test_app(&node, &web, &["cat"], "through and back\n").assert_success().stdout,
+        "through and back\n"
+    );
 
-    let with_stderr = exec_test_app(&node, &web, &["complain", "oh"], "").succeeded();
+    let with_stderr = exec_test_app(&node, &web, &["complain", "oh"], "").assert_success();
     assert_eq!((with_stderr.stdout.as_str(), with_stderr.stderr.as_str()), ("", "oh\n"));
     for code in [1, 7, 42, 255] {
-        exec_test_app(&node, &web, &["exit", &code.to_string()], "").exited(code);
+        exec_test_app(&node, &web, &["exit", &code.to_string()], "").assert_exit_code(code);
     }
-    assert_eq!(exec_test_app(&node, &web, &["size"], "").succeeded().stdout, "no terminal\n");
+    assert_eq!(exec_test_app(&node, &web, &["size"], "").assert_success().stdout, "no terminal\n");
 
     let absent = node.orca(&["exec", &web, "--", "/no/such/program"]);
     eprintln!("{absent}");
@@ -447,7 +456,7 @@ fn exec_forwards_input_output_exit_code_and_terminal() {
 
     let not_executable = node.orca(&["exec", &web, "--", "/etc"]);
     assert_eq!((not_executable.code, not_executable.stdout.as_str()), (126, ""), "{not_executable}");
-    let module = node.orca(&["exec", &node.name("wasm"), "--", "sh"]);
+    let module = node.orca(&["exec", &node.qualified_name("wasm"), "--", "sh"]);
     eprintln!("{module}");
     assert_ne!(module.code, 0);
     module.assert_stderr_contains(&["module"]);
@@ -475,8 +484,8 @@ fn exec_test_app(node: &Node, web: &str, command: &[&str], input: &str) -> Comma
 fn an_exec_command_is_stopped_when_its_client_disconnects() {
     requires_docker!();
     let node = Node::start();
-    node.deploy(&container("web", "1", "")).succeeded();
-    let web = node.name("web");
+    node.deploy(&container_toml("web", "1", "")).assert_success();
+    let web = node.qualified_name("web");
     let ids = container_ids(&node, "web");
 
     // The command neither reads nor prints, so it cannot detect the disconnect itself.
@@ -495,15 +504,15 @@ fn is_sleep_running(container_id: &str) -> bool {
 fn every_change_is_an_event_with_its_actor() {
     let node = Node::start();
     let mut follow = node.start_orca(&["events", "-f", "--json"]);
-    node.deploy(&probe("web", "")).succeeded();
-    node.orca(&["scale", &node.name("web"), "2"]).succeeded();
+    node.deploy(&probe_module_toml("web", "")).assert_success();
+    node.orca(&["scale", &node.qualified_name("web"), "2"]).assert_success();
     node.set_secret("A", "1");
     let created = node.json(&["token", "create", "robot", "--role", "deployer"]);
     let robot = created["token"].as_str().unwrap();
     let path = format!("/api/v1/services/{}/web/scale", node.project());
     assert_eq!(node.api_as(robot, "POST", &path, "{\"replicas\": 3}").status, 200);
 
-    node.orca(&["rm", "-y", &node.name("web")]).succeeded();
+    node.orca(&["rm", "-y", &node.qualified_name("web")]).assert_success();
     let expected_kinds = ["deployed", "scaled", "secret_set", "token_created", "rollout_done", "service_removed"];
     wait_until("all events in the followed stream", WAIT_TIMEOUT, || {
         let seen = event_kinds(&parse_json_lines(&follow.stdout()));
@@ -541,7 +550,7 @@ fn event_kinds(lines: &[Value]) -> BTreeSet<String> {
 fn the_http_api_offers_the_operations_of_the_command_line() {
     let node = Node::start();
     let request_without_token =
-        |method, path, fields: &[(&str, &str)]| request(node.control(), method, path, fields, b"").unwrap();
+        |method, path, fields: &[(&str, &str)]| request(node.control_address(), method, path, fields, b"").unwrap();
     assert_eq!(request_without_token("GET", "/api/v1/health", &[]).status, 200);
     assert_eq!(request_without_token("GET", "/api/v1/openapi.json", &[]).status, 200);
 
@@ -554,12 +563,12 @@ fn the_http_api_offers_the_operations_of_the_command_line() {
 
     // Upload the module first, then put the project as the file that a user would write.
     let module_path = Path::new(env!("CARGO_MANIFEST_DIR")).join("fixtures/probe.wasm");
-    let file = format!("project = \"{}\"\n{}", node.project(), module("web", &module_path, ""));
+    let file = format!("project = \"{}\"\n{}", node.project(), module_toml("web", &module_path, ""));
     let project = format!("/api/v1/projects/{}", node.project());
     let refused = node.api("PUT", &project, &file);
     assert!((400..500).contains(&refused.status), "a module is not a path on the server: {refused:?}");
 
-    node.deploy(&probe("web", "")).succeeded();
+    node.deploy(&probe_module_toml("web", "")).assert_success();
     let service = format!("/api/v1/services/{}/web", node.project());
     assert_eq!(node.api("GET", &service, "").json()["state"], "running");
     assert_eq!(node.api("POST", &format!("{service}/scale"), "{\"replicas\": 2}").status, 200);
@@ -582,10 +591,10 @@ fn the_http_api_offers_the_operations_of_the_command_line() {
 
 #[test]
 fn a_server_on_all_addresses_serves_plain_http_only_on_loopback_and_reports_its_labels() {
-    let node = Node::prepare(Setup::default());
+    let node = Node::prepare(NodeSetup::default());
     let data = node.data_dir();
     let data = data.to_str().unwrap();
-    let proxy = node.proxy().to_string();
+    let proxy = node.proxy_address().to_string();
     let mut server = node.start_orca(&[
         "server",
         "--data-dir",
@@ -613,55 +622,57 @@ fn a_server_on_all_addresses_serves_plain_http_only_on_loopback_and_reports_its_
     wait_until("the token file", WAIT_TIMEOUT, || node.token_file().exists());
 
     let placement = "[service.placement]\nlabels = { zone = \"eu-1\" }\n";
-    node.deploy(&probe("here", placement)).succeeded();
-    let nodes = node.orca(&["nodes"]).succeeded();
+    node.deploy(&probe_module_toml("here", placement)).assert_success();
+    let nodes = node.orca(&["nodes"]).assert_success();
     assert!(nodes.stdout.contains("zone=eu-1"), "{nodes}");
 
-    let elsewhere = probe("elsewhere", &placement.replace("eu-1", "us-1"));
-    let pending = node.deploy_with(&format!("{}{elsewhere}", probe("here", placement)), &["--detach"]).succeeded();
+    let elsewhere = probe_module_toml("elsewhere", &placement.replace("eu-1", "us-1"));
+    let pending = node
+        .deploy_with(&format!("{}{elsewhere}", probe_module_toml("here", placement)), &["--detach"])
+        .assert_success();
     eprintln!("{pending}");
-    let name = node.name("elsewhere");
+    let name = node.qualified_name("elsewhere");
     let hints = ["no node has the label zone = `us-1`", "`orca server --label zone=us-1`"];
     wait_until("the cause in `orca why`", WAIT_TIMEOUT, || {
         let why = node.orca(&["why", &name]);
         hints.iter().all(|hint| why.stdout.contains(hint))
     });
 
-    let refused = node.orca(&["server", "--data-dir", data, "--label", "zone"]).exited(2);
+    let refused = node.orca(&["server", "--data-dir", data, "--label", "zone"]).assert_exit_code(2);
     refused.assert_stderr_contains(&["`zone` is not a label", "KEY=VALUE"]);
     signal(server.id(), "TERM");
-    server.wait().succeeded();
+    server.wait().assert_success();
 }
 
 #[test]
 fn up_starts_a_server_and_deploys_the_example() {
-    let node = Node::prepare(Setup::default());
+    let node = Node::prepare(NodeSetup::default());
     let hello = Path::new(env!("CARGO_MANIFEST_DIR")).join("../examples/hello");
     let data = node.data_dir();
-    let proxy = node.proxy().to_string();
-    let control = node.control().to_string();
+    let proxy = node.proxy_address().to_string();
+    let control = node.control_address().to_string();
     let hello = hello.to_str().unwrap();
     let data = data.to_str().unwrap();
     let mut up = node.start_orca(&["up", hello, "--data-dir", data, "--http", &proxy, "--listen", &control]);
-    let elapsed = wait_until("the example to respond", UP_MAX, || {
+    let elapsed = wait_until("the example to respond", UP_TIME_MAX, || {
         assert!(up.is_running(), "the process exited: {}", up.stderr());
-        let response = TcpStream::connect(node.proxy()).ok().and_then(|_| node.get("any", "/").ok());
+        let response = TcpStream::connect(node.proxy_address()).ok().and_then(|_| node.get("any", "/").ok());
         response.is_some_and(|response| response.status == 200)
     });
     eprintln!("answered {elapsed:.2?} after its start");
-    let url = format!("  web                  http://localhost:{}/\n", node.proxy().port());
+    let url = format!("  web                  http://localhost:{}/\n", node.proxy_address().port());
     wait_until("the URL", WAIT_TIMEOUT, || up.stdout().contains(&url));
     wait_until("the status", WAIT_TIMEOUT, || up.stdout().contains("hello/web"));
     assert!(node.get("any", "/").unwrap().body.contains("Hello from Orca"));
 
     // A second `up` with the same data directory deploys to the first server, and prints the same URL.
     let server_options = ["--no-follow", "--data-dir", data, "--http", &proxy, "--listen", &control];
-    let again = node.orca(&[&["up", hello], &server_options[..]].concat()).succeeded();
+    let again = node.orca(&[&["up", hello], &server_options[..]].concat()).assert_success();
     let again = again.assert_stderr_contains(&["a server is already running at"]);
     assert!(again.stdout.ends_with(&url) && !again.stderr.contains("http://"), "{again}");
 
     // This works at any listen address of the first server.
-    let elsewhere = node.orca(&["up", hello, "--no-follow", "--data-dir", data]).succeeded();
+    let elsewhere = node.orca(&["up", hello, "--no-follow", "--data-dir", data]).assert_success();
     elsewhere.assert_stderr_contains(&["a server is already running at", &control]);
     // A refused deploy changes nothing, so no secret was created for it.
     let fixture = Path::new(env!("CARGO_MANIFEST_DIR")).join("fixtures/probe.wasm");
@@ -673,7 +684,7 @@ fn up_starts_a_server_and_deploys_the_example() {
     let conflicting = node.write(&conflicting);
     let refused = node
         .orca(&[&["up", conflicting.to_str().unwrap(), "--generate-secrets"], &server_options[..]].concat())
-        .exited(2);
+        .assert_exit_code(2);
     refused.assert_stderr_contains(&[
         "`/*` is already routed to `hello/web`",
         "service.toml:5",
@@ -684,7 +695,7 @@ fn up_starts_a_server_and_deploys_the_example() {
     assert_eq!(node.json(&["secrets", "list"])["secrets"], Value::Array(Vec::new()));
 
     signal(up.id(), "INT");
-    let output = up.wait().succeeded();
+    let output = up.wait().assert_success();
     eprintln!("{output}");
     assert!(!output.stderr.contains("WARN"), "the first lines are for a newcomer: {output}");
 
@@ -692,9 +703,9 @@ fn up_starts_a_server_and_deploys_the_example() {
     let other = Node::start();
     let address_file = Path::new(data).join("address");
     assert!(!address_file.exists(), "the server removes its address file when it stops");
-    std::fs::write(&address_file, other.control().to_string()).unwrap();
+    std::fs::write(&address_file, other.control_address().to_string()).unwrap();
     let mut up = node.start_orca(&["up", hello, "--data-dir", data, "--http", &proxy, "--listen", &control]);
-    wait_until("the example to respond again", UP_MAX, || {
+    wait_until("the example to respond again", UP_TIME_MAX, || {
         assert!(up.is_running(), "the process exited: {}", up.stderr());
         up.stdout().contains(&url)
     });
@@ -702,46 +713,46 @@ fn up_starts_a_server_and_deploys_the_example() {
     assert_eq!(std::fs::read_to_string(&address_file).unwrap().trim(), control);
 
     signal(up.id(), "INT");
-    up.wait().succeeded();
+    up.wait().assert_success();
 }
 
 #[test]
 fn commands_act_on_a_whole_project() {
     let node = Node::start();
-    let web = node.name("web");
-    let api = node.name("api");
+    let web = node.qualified_name("web");
+    let api = node.qualified_name("api");
     let project = format!("{}/", node.project());
-    node.deploy(&format!("{}{}", probe("web", ""), probe("api", ""))).succeeded();
+    node.deploy(&format!("{}{}", probe_module_toml("web", ""), probe_module_toml("api", ""))).assert_success();
     let shown = node.json(&["status", &project]);
     assert_eq!(shown["services"].as_array().unwrap().len(), 2, "{shown}");
 
-    let why = node.orca(&["why", &project]).succeeded();
+    let why = node.orca(&["why", &project]).assert_success();
     assert!(why.stdout.contains(&web) && why.stdout.contains(&api), "{why}");
-    node.text("web", "/log?from-web");
-    node.text("api", "/log?from-api");
+    node.get_body("web", "/log?from-web");
+    node.get_body("api", "/log?from-api");
     wait_until("the lines of both", WAIT_TIMEOUT, || {
-        let logs = node.orca(&["logs", &project]).succeeded().stdout;
+        let logs = node.orca(&["logs", &project]).assert_success().stdout;
         has_log_line(&logs, "web") && has_log_line(&logs, "api")
     });
 
-    let stopped = node.orca(&["stop", &project]).succeeded();
+    let stopped = node.orca(&["stop", &project]).assert_success();
     assert!(stopped.stdout.contains(&format!("{web}: Stopped")), "{stopped}");
     assert_eq!((service_state(&node, "web"), service_state(&node, "api")), ("stopped".into(), "stopped".into()));
 
     // The slash is optional if no service has that name.
-    node.orca(&["start", node.project()]).succeeded();
+    node.orca(&["start", node.project()]).assert_success();
     assert_eq!((service_state(&node, "web"), service_state(&node, "api")), ("running".into(), "running".into()));
     let restarted = node.json_lines(&["restart", &project]).pop().unwrap();
     assert_eq!((&restarted["outcome"], restarted["services"].as_array().unwrap().len()), (&"done".into(), 2));
 
-    node.orca(&["scale", &project, "2"]).exited(2).assert_stderr_contains(&["is a whole project", &web]);
-    node.orca(&["rm", &project]).exited(2).assert_stderr_contains(&["pass -y", &web, &api]);
+    node.orca(&["scale", &project, "2"]).assert_exit_code(2).assert_stderr_contains(&["is a whole project", &web]);
+    node.orca(&["rm", &project]).assert_exit_code(2).assert_stderr_contains(&["pass -y", &web, &api]);
     let planned = node.json(&["rm", &project, "--dry-run"]);
     assert_eq!(planned["services"], serde_json::json!([api, web]), "{planned}");
 
-    node.orca(&["rm", &project, "-y"]).succeeded();
+    node.orca(&["rm", &project, "-y"]).assert_success();
     for arguments in [&["status"][..], &["logs"], &["why"], &["rm", "-y"]] {
-        node.orca(&[arguments, &[project.as_str()]].concat()).exited(5);
+        node.orca(&[arguments, &[project.as_str()]].concat()).assert_exit_code(5);
     }
 }
 
@@ -757,17 +768,17 @@ fn has_log_line(logs: &str, service: &str) -> bool {
 fn settings_that_revoke_access_of_a_running_service_name_it_and_need_confirmation() {
     requires_docker!();
     let node = Node::start();
-    let web = node.name("web");
+    let web = node.qualified_name("web");
     let share = node.directory().join("share");
     std::fs::create_dir(&share).unwrap();
     let share = std::fs::canonicalize(share).unwrap();
     let share = share.to_str().unwrap();
     let volume = format!("[[service.volume]]\nhost = \"{share}\"\npath = \"/share\"\n");
-    let file = node.write(&container("web", "1", &volume));
+    let file = node.write(&container_toml("web", "1", &volume));
     let file = file.to_str().unwrap();
 
     // The error shows the position in the file and the fix.
-    node.orca(&["plan", "-f", file]).exited(4).assert_stderr_contains(&[
+    node.orca(&["plan", "-f", file]).assert_exit_code(4).assert_stderr_contains(&[
         "cluster does not allow",
         "^^^^",
         share,
@@ -776,21 +787,21 @@ fn settings_that_revoke_access_of_a_running_service_name_it_and_need_confirmatio
     let settings_path = node.directory().join("cluster.toml");
     let settings = settings_path.to_str().unwrap();
     write_allowed_hosts(&settings_path, &format!("\"{share}\""));
-    node.orca(&["deploy", "-f", settings]).succeeded();
-    node.orca(&["deploy", "-f", file]).succeeded();
+    node.orca(&["deploy", "-f", settings]).assert_success();
+    node.orca(&["deploy", "-f", file]).assert_success();
     write_allowed_hosts(&settings_path, "\"/opt\"");
-    let planned = node.orca(&["plan", "-f", settings]).succeeded();
+    let planned = node.orca(&["plan", "-f", settings]).assert_success();
     assert!(planned.stderr.contains(&format!("{web} ({share})")), "{planned}");
 
-    node.orca(&["deploy", "-f", settings]).exited(2).assert_stderr_contains(&[&web, share, "pass -y"]);
-    node.orca(&["deploy", "-f", file]).succeeded();
-    node.orca(&["deploy", "-y", "-f", settings]).succeeded();
+    node.orca(&["deploy", "-f", settings]).assert_exit_code(2).assert_stderr_contains(&[&web, share, "pass -y"]);
+    node.orca(&["deploy", "-f", file]).assert_success();
+    node.orca(&["deploy", "-y", "-f", settings]).assert_success();
     assert_eq!(node.status("web")["state"], "running");
 
     // A setting that no cluster can allow is reported before anything is sent.
-    let forbidden = node.write(&container("web", "1", &volume.replace(share, "/etc/shadow")));
+    let forbidden = node.write(&container_toml("web", "1", &volume.replace(share, "/etc/shadow")));
     node.orca(&["plan", "-f", forbidden.to_str().unwrap()])
-        .exited(2)
+        .assert_exit_code(2)
         .assert_stderr_contains(&["`/etc/shadow` cannot be mounted", "/srv/NAME"]);
 }
 
@@ -800,44 +811,44 @@ fn write_allowed_hosts(settings_path: &Path, paths: &str) {
 
 #[test]
 fn input_meant_for_other_tools_is_refused_with_the_orca_equivalent() {
-    let node = Node::prepare(Setup::default());
+    let node = Node::prepare(NodeSetup::default());
     let manifest = node.directory().join("web.yml");
     std::fs::write(&manifest, "apiVersion: v1\nkind: Service\n").unwrap();
     let manifest = manifest.to_str().unwrap();
     for arguments in [&["deploy", "-f", manifest][..], &["plan", "-f", manifest], &["up", manifest]] {
         node.orca(arguments)
-            .exited(2)
+            .assert_exit_code(2)
             .assert_stderr_contains(&["is a Kubernetes manifest (YAML); Orca reads TOML", "orca init web"]);
     }
 
-    node.orca(&["teardown"]).exited(2).assert_stderr_contains(&["orca rm PROJECT/"]);
-    let json = node.orca(&["teardown", "--json"]).exited(2);
+    node.orca(&["teardown"]).assert_exit_code(2).assert_stderr_contains(&["orca rm PROJECT/"]);
+    let json = node.orca(&["teardown", "--json"]).assert_exit_code(2);
     let error: Value = serde_json::from_str(json.stderr.trim()).unwrap_or_else(|error| panic!("{error}: {json}"));
     assert_eq!(error["error"]["code"], "input", "{error}");
 
     for arguments in
         [&["set", "KEY", "hunter2"][..], &["set", "KEY=hunter2"], &["set", "hunter2!"], &["import", "KEY=hunter2"]]
     {
-        let refused = node.orca(&[&["secrets"], arguments].concat()).exited(2);
+        let refused = node.orca(&[&["secrets"], arguments].concat()).assert_exit_code(2);
         assert!(!refused.stderr.contains("hunter2") && refused.stderr.contains("orca secrets set "), "{refused}");
     }
 }
 
 #[test]
 fn an_interrupted_up_does_not_claim_that_the_deploy_continues() {
-    let node = Node::prepare(Setup::default());
+    let node = Node::prepare(NodeSetup::default());
     let data = node.data_dir();
-    let proxy = node.proxy().to_string();
-    let control = node.control().to_string();
+    let proxy = node.proxy_address().to_string();
+    let control = node.control_address().to_string();
     let failing_probe = "readiness = { path = \"/trap\", interval_secs = 1 }\n";
-    let file = node.write(&probe("web", failing_probe));
+    let file = node.write(&probe_module_toml("web", failing_probe));
     let data = data.to_str().unwrap();
     let server = ["--data-dir", data, "--http", &proxy, "--listen", &control];
     let up = node.start_orca(&[&["up", file.to_str().unwrap(), "--json"], &server[..]].concat());
-    wait_until("the deploy", UP_MAX, || up.stdout().contains("\"progress\""));
+    wait_until("the deploy", UP_TIME_MAX, || up.stdout().contains("\"progress\""));
 
     signal(up.id(), "INT");
-    let output = up.wait().exited(130);
+    let output = up.wait().assert_exit_code(130);
     let last = output.json_lines().pop().unwrap();
     assert_eq!((&last["type"], &last["outcome"]), (&"result".into(), &"interrupted".into()), "{output}");
     assert!(!output.stderr.contains("continues in the background"), "{output}");
@@ -846,18 +857,19 @@ fn an_interrupted_up_does_not_claim_that_the_deploy_continues() {
 #[test]
 fn up_reports_immediately_that_containers_need_docker() {
     let missing_engine = ("DOCKER_HOST".to_owned(), "unix:///nonexistent/docker.sock".to_owned());
-    let node = Node::prepare(Setup { env: vec![missing_engine], ..Setup::default() });
+    let node = Node::prepare(NodeSetup { env: vec![missing_engine], ..NodeSetup::default() });
     let data = node.data_dir();
-    let proxy = node.proxy().to_string();
-    let control = node.control().to_string();
-    let file = node.write(&format!("{}{}", container("web", "1", ""), probe("wasm", "")));
+    let proxy = node.proxy_address().to_string();
+    let control = node.control_address().to_string();
+    let file = node.write(&format!("{}{}", container_toml("web", "1", ""), probe_module_toml("wasm", "")));
     let file = file.to_str().unwrap();
     let data = data.to_str().unwrap();
-    let refused = node.orca(&["up", file, "--data-dir", data, "--http", &proxy, "--listen", &control]).exited(1);
+    let refused =
+        node.orca(&["up", file, "--data-dir", data, "--http", &proxy, "--listen", &control]).assert_exit_code(1);
     eprintln!("{refused}");
-    assert!(refused.elapsed < UP_MAX, "{refused}");
+    assert!(refused.elapsed < UP_TIME_MAX, "{refused}");
 
-    let container = format!("{} is a container", node.name("web"));
+    let container = format!("{} is a container", node.qualified_name("web"));
     refused.assert_stderr_contains(&[
         "no Docker engine is reachable",
         &container,
@@ -869,22 +881,22 @@ fn up_reports_immediately_that_containers_need_docker() {
 #[test]
 fn the_doctor_checks_the_engine_that_a_server_would_use() {
     let missing_engine = ("DOCKER_HOST".to_owned(), "unix:///nonexistent/docker.sock".to_owned());
-    let node = Node::prepare(Setup { env: vec![missing_engine], ..Setup::default() });
-    let found = node.orca(&["doctor"]).exited(1);
+    let node = Node::prepare(NodeSetup { env: vec![missing_engine], ..NodeSetup::default() });
+    let found = node.orca(&["doctor"]).assert_exit_code(1);
     assert!(found.stdout.contains("/nonexistent/docker.sock"), "{found}");
 }
 
 #[test]
 fn a_machine_that_runs_only_modules_is_healthy_without_docker() {
     let missing_engine = ("DOCKER_HOST".to_owned(), "unix:///nonexistent/docker.sock".to_owned());
-    let node = Node::with(Setup { env: vec![missing_engine], ..Setup::default() });
-    node.deploy(&probe("web", "")).succeeded();
+    let node = Node::start_with(NodeSetup { env: vec![missing_engine], ..NodeSetup::default() });
+    node.deploy(&probe_module_toml("web", "")).assert_success();
     let healthy = node.orca(&["doctor"]);
     assert!(healthy.stdout.contains("– docker  no Docker engine answers; modules run without one"), "{healthy}");
     assert!(!healthy.stdout.contains("docker  no Docker engine answers, but containers"), "{healthy}");
-    healthy.succeeded();
-    node.deploy_with(&container("box", "1", ""), &["--detach"]).succeeded();
-    let unhealthy = node.orca(&["doctor"]).exited(1);
+    healthy.assert_success();
+    node.deploy_with(&container_toml("box", "1", ""), &["--detach"]).assert_success();
+    let unhealthy = node.orca(&["doctor"]).assert_exit_code(1);
     assert!(unhealthy.stdout.contains("docker  no Docker engine answers, but containers need one"), "{unhealthy}");
 }
 
@@ -894,28 +906,28 @@ fn a_failed_deploy_fails_again_and_reports_the_root_cause_first() {
     let short_timeout = "[service.deploy]\nready_timeout_secs = 2\n";
     let services = format!(
         "{}{}",
-        probe("api", &format!("depends_on = [\"db\"]\n{short_timeout}")),
-        probe("db", &format!("readiness = {{ path = \"/trap\", interval_secs = 1 }}\n{short_timeout}")),
+        probe_module_toml("api", &format!("depends_on = [\"db\"]\n{short_timeout}")),
+        probe_module_toml("db", &format!("readiness = {{ path = \"/trap\", interval_secs = 1 }}\n{short_timeout}")),
     );
-    let api = node.name("api");
-    let db = node.name("db");
-    let failed = node.deploy(&services).exited(8);
+    let api = node.qualified_name("api");
+    let db = node.qualified_name("db");
+    let failed = node.deploy(&services).assert_exit_code(8);
     eprintln!("{failed}");
     let failed =
         failed.assert_stderr_contains(&[&format!("{db}: failed: "), &format!("{api}: failed: "), "exit code 8"]);
     assert!(error_position(&failed, &db) < error_position(&failed, &api), "{failed}");
 
     // Nothing has changed, and nothing serves.
-    let again = node.deploy(&services).exited(8);
+    let again = node.deploy(&services).assert_exit_code(8);
     eprintln!("{again}");
     again.assert_stderr_contains(&[&format!("error: {db} "), &format!("error: {api} ")]);
-    let result = node.deploy_with(&services, &["--json"]).exited(8).json_lines().pop().unwrap();
+    let result = node.deploy_with(&services, &["--json"]).assert_exit_code(8).json_lines().pop().unwrap();
     assert_eq!(result["exit_code"], 8, "{result}");
     assert!(result["services"].as_array().unwrap().iter().all(|service| service["error"].is_object()), "{result}");
 
     // A stopped service is in its desired state, and the output notes that it is not running.
-    node.orca(&["stop", &db]).succeeded();
-    let stopped = node.deploy(&probe("db", "")).succeeded();
+    node.orca(&["stop", &db]).assert_success();
+    let stopped = node.deploy(&probe_module_toml("db", "")).assert_success();
     assert!(stopped.stdout.contains("The service is stopped"), "{stopped}");
 }
 
@@ -926,11 +938,11 @@ fn error_position(failed: &CommandOutput, name: &str) -> usize {
 #[test]
 fn logs_of_an_unknown_replica_are_not_found() {
     let node = Node::start();
-    node.deploy(&probe("web", "")).succeeded();
+    node.deploy(&probe_module_toml("web", "")).assert_success();
     for arguments in [&["logs"][..], &["logs", "-f"]] {
-        let unknown = format!("{}/r999", node.name("web"));
+        let unknown = format!("{}/r999", node.qualified_name("web"));
         node.orca(&[arguments, &[unknown.as_str()]].concat())
-            .exited(5)
+            .assert_exit_code(5)
             .assert_stderr_contains(&["r999", "orca history"]);
     }
 }
@@ -938,29 +950,29 @@ fn logs_of_an_unknown_replica_are_not_found() {
 #[test]
 fn an_invalid_context_is_not_saved() {
     fn add(node: &Node, name: &str, token: &str, extra: &[&str]) -> CommandOutput {
-        let address = node.control().to_string();
+        let address = node.control_address().to_string();
         node.orca_with_input(&[&["context", "add", name, "--address", &address], extra].concat(), token)
     }
     let mut node = Node::start();
     let other = Node::start();
     let good = create_viewer_token(&node, "good");
     let revoked = create_viewer_token(&node, "revoked");
-    node.orca(&["token", "revoke", revoked["id"].as_str().unwrap()]).succeeded();
+    node.orca(&["token", "revoke", revoked["id"].as_str().unwrap()]).assert_success();
     let [good, revoked] = [&good, &revoked].map(|created| created["token"].as_str().unwrap());
 
-    add(&node, "prod", good, &[]).succeeded();
-    add(&node, "prod", good, &[]).exited(6).assert_stderr_contains(&["--replace"]);
-    add(&node, "prod", revoked, &["--replace"]).exited(4).assert_stderr_contains(&["`prod` was not added"]);
+    add(&node, "prod", good, &[]).assert_success();
+    add(&node, "prod", good, &[]).assert_exit_code(6).assert_stderr_contains(&["--replace"]);
+    add(&node, "prod", revoked, &["--replace"]).assert_exit_code(4).assert_stderr_contains(&["`prod` was not added"]);
     add(&node, "strange", other.token(), &[])
-        .exited(10)
+        .assert_exit_code(10)
         .assert_stderr_contains(&["cannot be trusted", "`strange` was not added"]);
-    node.orca(&["status"]).succeeded();
+    node.orca(&["status"]).assert_success();
     assert_eq!(list_contexts(&node), "n1 false, prod true");
 
     // A server that is down may come back.
     node.terminate();
     add(&node, "later", good, &[])
-        .succeeded()
+        .assert_success()
         .assert_stderr_contains(&["`later` was added, but", "orca context use later"]);
     assert_eq!(list_contexts(&node), "later false, n1 false, prod true");
 }
@@ -978,22 +990,24 @@ fn list_contexts(node: &Node) -> String {
 #[test]
 fn services_that_are_missing_from_the_files_are_reported_and_kept() {
     let node = Node::start();
-    let web = node.name("web");
-    let old = node.name("old");
-    node.deploy(&format!("{}{}", probe("web", ""), probe("old", ""))).succeeded();
-    let file = node.write(&probe("web", ""));
+    let web = node.qualified_name("web");
+    let old = node.qualified_name("old");
+    node.deploy(&format!("{}{}", probe_module_toml("web", ""), probe_module_toml("old", ""))).assert_success();
+    let file = node.write(&probe_module_toml("web", ""));
     let file = file.to_str().unwrap();
     let notice = format!("not in the files, left unchanged: {old} (`orca deploy --prune` removes it)");
-    node.orca(&["plan", "-f", file]).succeeded().assert_stderr_contains(&[&notice]);
-    node.orca(&["deploy", "-f", file]).succeeded().assert_stderr_contains(&[&notice]);
-    node.deploy(&probe("web", "[service.env]\nVERSION = \"2\"\n")).succeeded().assert_stderr_contains(&[&notice]);
+    node.orca(&["plan", "-f", file]).assert_success().assert_stderr_contains(&[&notice]);
+    node.orca(&["deploy", "-f", file]).assert_success().assert_stderr_contains(&[&notice]);
+    node.deploy(&probe_module_toml("web", "[service.env]\nVERSION = \"2\"\n"))
+        .assert_success()
+        .assert_stderr_contains(&[&notice]);
     let unlisted = serde_json::json!([old]);
     assert_eq!(node.json(&["plan", "-f", file])["unlisted"], unlisted);
     assert_eq!(node.json_lines(&["deploy", "-f", file])[0]["unlisted"], unlisted);
 
     // Selecting services from the files implies nothing about the others, and removed services do not remain.
-    let selected = node.orca(&["plan", "-f", file, &web]).succeeded();
+    let selected = node.orca(&["plan", "-f", file, &web]).assert_success();
     assert!(!selected.stderr.contains("not in the files"), "{selected}");
-    let pruned = node.orca(&["plan", "-f", file, "--prune"]).succeeded();
+    let pruned = node.orca(&["plan", "-f", file, "--prune"]).assert_success();
     assert!(!pruned.stderr.contains("left unchanged") && pruned.stdout.contains(&format!("- {old}")), "{pruned}");
 }

@@ -8,7 +8,9 @@ use std::path::Path;
 
 use serde_json::{Value, json};
 
-use crate::support::{Node, Running, WAIT_TIMEOUT, container, container_ids, docker, requires_docker, wait_until};
+use crate::support::{
+    Node, RunningCommand, WAIT_TIMEOUT, container_ids, container_toml, docker, requires_docker, wait_until,
+};
 
 /// The engine's inspect data for a service's only container.
 fn inspect_container(node: &Node, service: &str) -> Value {
@@ -22,7 +24,7 @@ fn inspect_container(node: &Node, service: &str) -> Value {
 fn a_container_is_created_with_its_options_and_the_files_next_to_its_service_file() {
     requires_docker!();
     let node = Node::start();
-    node.orca_with_input(&["secrets", "set", "KEY", "--project", node.project()], "s3cret").succeeded();
+    node.orca_with_input(&["secrets", "set", "KEY", "--project", node.project()], "s3cret").assert_success();
     let options = r#"
 entrypoint = ["/orca-test-app"]
 user = "1000:1000"
@@ -49,19 +51,19 @@ content = "key=${secrets.KEY} $HOME ${HOME}"
 mode = "0400"
 owner = "1000"
 "#;
-    let file = node.write(&container("api", "1", options));
+    let file = node.write(&container_toml("api", "1", options));
     write_sibling(&file, ".env", "GREETING=hello\n");
     write_sibling(&file, "app.env", "# of the app\nSHADOWED=there\nFROM_FILE='a b'\n");
     write_sibling(&file, "app.conf", "listen 80;\n");
     let deploy = ["deploy", "-y", "-f", file.to_str().unwrap()];
-    node.orca(&deploy).succeeded();
+    node.orca(&deploy).assert_success();
 
-    assert_eq!(node.text("api", "/env?GREETING"), "hello");
-    assert_eq!(node.text("api", "/env?SHADOWED"), "here");
-    assert_eq!(node.text("api", "/env?FROM_FILE"), "a b");
-    assert_eq!(node.text("api", "/file?/etc/app/app.conf"), "listen 80;\n");
-    assert_eq!(node.text("api", "/file?/etc/app/key"), "key=s3cret $HOME ${HOME}");
-    assert!(node.text("api", "/file?/etc/hosts").contains("192.0.2.9\tmail.example.com"));
+    assert_eq!(node.get_body("api", "/env?GREETING"), "hello");
+    assert_eq!(node.get_body("api", "/env?SHADOWED"), "here");
+    assert_eq!(node.get_body("api", "/env?FROM_FILE"), "a b");
+    assert_eq!(node.get_body("api", "/file?/etc/app/app.conf"), "listen 80;\n");
+    assert_eq!(node.get_body("api", "/file?/etc/app/key"), "key=s3cret $HOME ${HOME}");
+    assert!(node.get_body("api", "/file?/etc/hosts").contains("192.0.2.9\tmail.example.com"));
 
     let inspection = inspect_container(&node, "api");
     let config = &inspection["Config"];
@@ -88,15 +90,15 @@ owner = "1000"
 
     // Redeploying changes nothing unless the content differs.
     let before = container_ids(&node, "api");
-    node.orca(&deploy).succeeded();
+    node.orca(&deploy).assert_success();
     assert_eq!(container_ids(&node, "api"), before);
     write_sibling(&file, "app.conf", "listen 81;\n");
-    node.orca(&deploy).succeeded();
-    assert_eq!(node.text("api", "/file?/etc/app/app.conf"), "listen 81;\n");
+    node.orca(&deploy).assert_success();
+    assert_eq!(node.get_body("api", "/file?/etc/app/app.conf"), "listen 81;\n");
 
     // A value that looks like a secret is not stored in readable form.
     write_sibling(&file, "app.env", "API_TOKEN=abc\n");
-    node.orca(&deploy).exited(2).assert_stderr_contains(&["API_TOKEN", "orca secrets import ./app.env"]);
+    node.orca(&deploy).assert_exit_code(2).assert_stderr_contains(&["API_TOKEN", "orca secrets import ./app.env"]);
 }
 
 fn write_sibling(file: &Path, name: &str, text: &str) {
@@ -108,32 +110,39 @@ fn services_share_a_volume_and_are_reached_by_both_spellings() {
     requires_docker!();
     let node = Node::start();
     let volume = "volume = { name = \"up_loads\", path = \"/data\" }";
-    let services = [container("my_api", "1", volume), container("worker", "1", volume)].concat();
+    let services = [container_toml("my_api", "1", volume), container_toml("worker", "1", volume)].concat();
 
     // The second deploy adds a writer beside an unchanged one.
-    node.deploy(&container("worker", "1", volume)).succeeded();
-    node.deploy(&services.replace("my_api.test", "my-api.test")).succeeded();
+    node.deploy(&container_toml("worker", "1", volume)).assert_success();
+    node.deploy(&services.replace("my_api.test", "my-api.test")).assert_success();
     let api = container_ids(&node, "my_api");
     let written = node.directory().join("photo");
     fs::write(&written, "a photo").unwrap();
     docker(&["cp", written.to_str().unwrap(), &format!("{}:/data/photo", api[0])]);
-    assert_eq!(node.text("worker", "/file?/data/photo"), "a photo");
+    assert_eq!(node.get_body("worker", "/file?/data/photo"), "a photo");
 
     for name in ["my_api", "my-api"] {
-        let fetch =
-            ["exec", &node.name("worker"), "--", "/orca-test-app", "fetch", &format!("{name}:8080"), "/version"];
+        let fetch = [
+            "exec",
+            &node.qualified_name("worker"),
+            "--",
+            "/orca-test-app",
+            "fetch",
+            &format!("{name}:8080"),
+            "/version",
+        ];
         wait_until(&format!("{name} to be found"), WAIT_TIMEOUT, || node.orca(&fetch).stdout.contains('1'));
-        let status = node.orca(&["status", &node.name(name)]).succeeded();
+        let status = node.orca(&["status", &node.qualified_name(name)]).assert_success();
         assert!(status.stdout.contains("running"), "{status}");
     }
 
     // Its data is kept while it is still in use.
-    node.orca(&["rm", &node.name("my_api"), "--volumes", "-y"]).succeeded();
-    assert_eq!(node.text("worker", "/file?/data/photo"), "a photo");
-    let projects = node.orca(&["ls"]).succeeded();
+    node.orca(&["rm", &node.qualified_name("my_api"), "--volumes", "-y"]).assert_success();
+    assert_eq!(node.get_body("worker", "/file?/data/photo"), "a photo");
+    let projects = node.orca(&["ls"]).assert_success();
     assert!(projects.stdout.contains(node.project()) && projects.stdout.contains("1/1 ready"), "{projects}");
 
-    node.orca(&["down", node.project(), "--volumes", "-y"]).succeeded();
+    node.orca(&["down", node.project(), "--volumes", "-y"]).assert_success();
     let left = docker(&["volume", "ls", "--quiet", "--filter", &format!("name=orca-{}.", node.project())]);
     assert_eq!(left, "", "`down --volumes` removes them");
 }
@@ -142,8 +151,8 @@ fn services_share_a_volume_and_are_reached_by_both_spellings() {
 fn proxy_forwards_a_local_port_to_a_service() {
     requires_docker!();
     let node = Node::start();
-    node.deploy(&container("db", "1", "")).succeeded();
-    let proxy = node.start_orca(&["proxy", &node.name("db"), "0:8080", "--json"]);
+    node.deploy(&container_toml("db", "1", "")).assert_success();
+    let proxy = node.start_orca(&["proxy", &node.qualified_name("db"), "0:8080", "--json"]);
     let mut address = String::new();
     wait_until("the proxy's address", WAIT_TIMEOUT, || {
         let stdout = proxy.stdout();
@@ -160,7 +169,7 @@ fn proxy_forwards_a_local_port_to_a_service() {
         assert!(response.ends_with("1\n"), "{response}");
     }
     drop(proxy);
-    node.orca(&["proxy", &node.name("none"), "5432"]).exited(5);
+    node.orca(&["proxy", &node.qualified_name("none"), "5432"]).assert_exit_code(5);
 }
 
 #[test]
@@ -173,26 +182,26 @@ fn a_compose_file_is_deployed_with_its_secrets_and_one_confirmation() {
     fs::write(&file, format!("name: {}\nservices:\n  api:\n    {service}\n", node.project())).unwrap();
     let file = file.to_str().unwrap();
 
-    let plan = node.orca(&["plan", "-f", file]).succeeded();
+    let plan = node.orca(&["plan", "-f", file]).assert_success();
     assert!(!plan.to_string().contains("hidden-value"), "{plan}");
     node.orca(&["deploy", "-f", file])
-        .exited(2)
+        .assert_exit_code(2)
         .assert_stderr_contains(&["confirmation is required", "sysctl:net.core.somaxconn"]);
     let create = ["token", "create", "ci", "--role", "deployer", "--project", node.project()];
     let mut deployer = node.command();
     deployer.env("ORCA_TOKEN", node.json(&create)["token"].as_str().unwrap());
-    deployer.env("ORCA_ADDRESS", node.control().to_string()).args(["deploy", "-y", "--detach", "-f", file]);
-    let refused = Running::start(deployer, b"").wait();
+    deployer.env("ORCA_ADDRESS", node.control_address().to_string()).args(["deploy", "-y", "--detach", "-f", file]);
+    let refused = RunningCommand::start(deployer, b"").wait();
     assert!(refused.code != 0 && refused.stderr.contains("admin"), "{refused}");
     assert!(!is_api_key_stored(&node));
 
-    node.orca(&["deploy", "-y", "--detach", "-f", file]).succeeded();
+    node.orca(&["deploy", "-y", "--detach", "-f", file]).assert_success();
     assert!(is_api_key_stored(&node));
-    node.orca(&["deploy", "--detach", "-f", file]).succeeded().assert_stderr_contains(&["--update-secrets"]);
+    node.orca(&["deploy", "--detach", "-f", file]).assert_success().assert_stderr_contains(&["--update-secrets"]);
 }
 
 fn is_api_key_stored(node: &Node) -> bool {
-    node.orca(&["secrets", "list", "--project", node.project()]).succeeded().stdout.contains("API_KEY")
+    node.orca(&["secrets", "list", "--project", node.project()]).assert_success().stdout.contains("API_KEY")
 }
 
 #[test]
@@ -244,12 +253,12 @@ services:
         &format!("{old}:/db"),
         "orca-test/app:1",
     ]);
-    node.orca(&deploy).exited(1).assert_stderr_contains(&["Copying", "still uses", "docker compose stop"]);
+    node.orca(&deploy).assert_exit_code(1).assert_stderr_contains(&["Copying", "still uses", "docker compose stop"]);
 
     // The first volume was copied before the second one failed. The next deploy copies both.
     write_project_file(&node, "uploads/photo", "a photo");
     docker(&["rm", "--force", &old]);
-    node.orca(&deploy).succeeded();
+    node.orca(&deploy).assert_success();
     for (path, content) in [
         ("/db/rows", "old rows"),
         ("/uploads/link", "a photo"),
@@ -257,7 +266,7 @@ services:
         ("/proc/sys/net/core/somaxconn", "321\n"),
         ("/dev/other", ""),
     ] {
-        assert_eq!(node.text("api", &format!("/file?{path}")), content, "{path}");
+        assert_eq!(node.get_body("api", &format!("/file?{path}")), content, "{path}");
     }
     assert!(created.is_dir());
 
@@ -269,15 +278,15 @@ services:
     assert_eq!((copy.uid(), copy.gid(), copy.mode() & 0o777), (1234, 5678, 0o604));
     assert!(uploads.join("link").is_symlink());
     wait_until("the job to run", WAIT_TIMEOUT, || {
-        node.orca(&["job", "logs", &node.name("setup")]).stdout.contains('1')
+        node.orca(&["job", "logs", &node.qualified_name("setup")]).stdout.contains('1')
     });
 
     // Configuration follows the files, and data does not.
     write_project_file(&node, "uploads/photo", "another photo");
     write_project_file(&node, "conf/app.conf", "listen 81;");
-    node.orca(&deploy).succeeded();
-    assert_eq!(node.text("api", "/file?/conf/app.conf"), "listen 81;");
-    assert_eq!(node.text("api", "/file?/uploads/photo"), "a photo");
+    node.orca(&deploy).assert_success();
+    assert_eq!(node.get_body("api", "/file?/conf/app.conf"), "listen 81;");
+    assert_eq!(node.get_body("api", "/file?/uploads/photo"), "a photo");
 }
 
 fn write_project_file(node: &Node, name: &str, text: &str) -> std::path::PathBuf {

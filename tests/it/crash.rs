@@ -11,19 +11,19 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 use std::{fs, thread};
 
-use crate::deploy::assert_exact;
+use crate::deploy::assert_request_counts_match;
 use crate::support::{
-    Load, Node, Rates, Running, Setup, WAIT_TIMEOUT, container, container_ids, docker, probe, request, requires_docker,
-    signal, started_at, wait_for, wait_until,
+    Load, Node, NodeSetup, Rates, RunningCommand, WAIT_TIMEOUT, container_ids, container_toml, docker,
+    probe_module_toml, request, requires_docker, signal, started_at, wait_for, wait_until,
 };
 
 /// The product promises one second and the container's own start; a loaded machine gets more.
-const SERVES_AGAIN_MAX: Duration = Duration::from_secs(5);
+const REPLICA_RESTART_TIME_MAX: Duration = Duration::from_secs(5);
 /// From the start of a server with running replicas to the first response.
-const LISTENS_AGAIN_MAX: Duration = Duration::from_secs(8);
+const SERVER_RESTART_TIME_MAX: Duration = Duration::from_secs(8);
 /// Adoption is complete after the server's first reconciliation.
-const ADOPTED_MAX: Duration = Duration::from_secs(20);
-const KILLS: usize = 12;
+const ADOPTION_TIME_MAX: Duration = Duration::from_secs(20);
+const KILL_COUNT: usize = 12;
 
 #[track_caller]
 fn wait_for_ready(node: &Node, service: &str, replicas: u64) -> Duration {
@@ -37,7 +37,7 @@ fn wait_for_ready(node: &Node, service: &str, replicas: u64) -> Duration {
 fn a_container_that_is_killed_externally_is_restarted_promptly() {
     requires_docker!();
     let node = Node::start();
-    node.deploy(&container("web", "1", "")).succeeded();
+    node.deploy(&container_toml("web", "1", "")).assert_success();
     let killed = container_ids(&node, "web");
     let before = started_at(&killed);
 
@@ -63,20 +63,23 @@ fn a_container_that_is_killed_externally_is_restarted_promptly() {
         .max()
         .unwrap();
     let failing = tally.failures().map(|record| record.ended - start_time).max().unwrap_or_default();
-    eprintln!("{} failed, the last {failing:.1?} after the kill; the longest wait was {slowest:.1?}", tally.failed());
-    assert!(failing < SERVES_AGAIN_MAX && slowest < SERVES_AGAIN_MAX, "{tally}");
+    eprintln!(
+        "{} failed, the last {failing:.1?} after the kill; the longest wait was {slowest:.1?}",
+        tally.failure_count()
+    );
+    assert!(failing < REPLICA_RESTART_TIME_MAX && slowest < REPLICA_RESTART_TIME_MAX, "{tally}");
 
     let status = node.status("web");
     assert_eq!(status["replicas"][0]["last_exit"]["code"], 137, "{status}");
-    let events = node.orca(&["events", &node.name("web")]).succeeded().stdout;
+    let events = node.orca(&["events", &node.qualified_name("web")]).assert_success().stdout;
     assert!(events.contains("exited with code 137"), "{events}");
 }
 
 /// Stops the server with `stop_server` and restarts it while three containers serve.
 fn restart_under_load(stop_server: impl FnOnce(&mut Node)) {
     let mut node = Node::start();
-    let web = container("web", "1", "replicas = 2");
-    node.deploy(&format!("{web}{}", container("other", "2", ""))).succeeded();
+    let web = container_toml("web", "1", "replicas = 2");
+    node.deploy(&format!("{web}{}", container_toml("other", "2", ""))).assert_success();
     let ids = [container_ids(&node, "web"), container_ids(&node, "other")].concat();
     assert_eq!(ids.len(), 3);
 
@@ -88,7 +91,7 @@ fn restart_under_load(stop_server: impl FnOnce(&mut Node)) {
     stop_server(&mut node);
     let stopped_at = Instant::now();
     node.spawn();
-    let ((listening_at, first_response), _) = wait_for("the proxy to listen", LISTENS_AGAIN_MAX, || {
+    let ((listening_at, first_response), _) = wait_for("the proxy to listen", SERVER_RESTART_TIME_MAX, || {
         node.get("web", "/version").ok().map(|response| (Instant::now(), response))
     });
     wait_until("health", WAIT_TIMEOUT, || node.is_healthy());
@@ -112,7 +115,7 @@ fn restart_under_load(stop_server: impl FnOnce(&mut Node)) {
     let bad: Vec<_> = after.filter(|record| !record.is_success()).collect();
     assert!(bad.is_empty(), "failed although the listener was back: {bad:?}");
 
-    wait_until("everything to be adopted", ADOPTED_MAX, || {
+    wait_until("everything to be adopted", ADOPTION_TIME_MAX, || {
         node.status("web")["state"] == "running" && node.status("other")["state"] == "running"
     });
     assert_eq!(started_at(&ids), started, "nothing was restarted");
@@ -128,10 +131,10 @@ fn restart_under_load(stop_server: impl FnOnce(&mut Node)) {
 
     // An update replaces adopted replicas without loss, like any others.
     let load = Load::start(node.target("web"), Rates::default());
-    node.deploy(&container("web", "2", "replicas = 2")).succeeded();
+    node.deploy(&container_toml("web", "2", "replicas = 2")).assert_success();
     let tally = load.stop();
-    assert_eq!(tally.failed(), 0, "{tally}");
-    assert_eq!(node.text("web", "/version").trim(), "2");
+    assert_eq!(tally.failure_count(), 0, "{tally}");
+    assert_eq!(node.get_body("web", "/version").trim(), "2");
     assert!(container_ids(&node, "web").iter().all(|id| !ids.contains(id)));
 }
 
@@ -154,12 +157,13 @@ fn containers_outlive_a_server_that_is_stopped_and_are_adopted() {
 fn a_server_hands_over_to_its_successor_without_losing_a_request() {
     requires_docker!();
     let mut node = Node::start();
-    let web = container("web", "1", "replicas = 2");
-    node.deploy(&format!("{web}{}", probe("wasm", ""))).succeeded();
+    let web = container_toml("web", "1", "replicas = 2");
+    node.deploy(&format!("{web}{}", probe_module_toml("wasm", ""))).assert_success();
     let ids = container_ids(&node, "web");
     let started = started_at(&ids);
 
-    let loads = [Load::start(node.target("web"), Rates::default()), Load::start(node.target("wasm"), Rates::plain())];
+    let loads =
+        [Load::start(node.target("web"), Rates::default()), Load::start(node.target("wasm"), Rates::http_only())];
     for _ in 0..2 {
         loads.iter().for_each(|load| load.wait_for_responses(200));
         let pid = node.pid();
@@ -171,39 +175,39 @@ fn a_server_hands_over_to_its_successor_without_losing_a_request() {
     loads.iter().for_each(|load| load.wait_for_responses(200));
     for tally in loads.map(Load::stop) {
         eprintln!("{tally}");
-        assert_eq!(tally.failed(), 0, "{tally}");
+        assert_eq!(tally.failure_count(), 0, "{tally}");
     }
 
     wait_for_ready(&node, "web", 2);
     assert_eq!((container_ids(&node, "web"), started_at(&ids)), (ids, started), "nothing was restarted");
-    node.deploy(&container("web", "2", "replicas = 2")).succeeded();
-    assert_eq!(node.text("web", "/version").trim(), "2");
+    node.deploy(&container_toml("web", "2", "replicas = 2")).assert_success();
+    assert_eq!(node.get_body("web", "/version").trim(), "2");
 }
 
 #[test]
 fn a_replica_is_not_stopped_during_a_request_from_the_predecessor() {
     requires_docker!();
     let mut node = Node::start();
-    node.deploy(&container("web", "1", "")).succeeded();
-    let proxy = node.proxy();
+    node.deploy(&container_toml("web", "1", "")).assert_success();
+    let proxy = node.proxy_address();
     let slow_request = thread::spawn(move || request(proxy, "GET", "/slow?12000", &[("host", "web.test")], b""));
     wait_until("the request to be in flight", WAIT_TIMEOUT, || node.metric("orca_requests_in_flight", "web") == 1);
 
     let mut predecessor = node.start_successor();
-    node.deploy(&container("web", "2", "")).succeeded();
+    node.deploy(&container_toml("web", "2", "")).assert_success();
     let response = slow_request.join().unwrap().unwrap_or_else(|error| panic!("the request was cut: {error}"));
     assert_eq!(response.status, 200, "{}", response.body);
 
     wait_for("the end of the predecessor", WAIT_TIMEOUT, || predecessor.try_wait().unwrap());
-    assert_eq!(node.text("web", "/version").trim(), "2");
+    assert_eq!(node.get_body("web", "/version").trim(), "2");
 }
 
 /// Starts an update of `web` to version 2 and returns midway: the new revision already serves, and an old replica
 /// drains for as long as it has a `/slow` request.
-fn start_update_until_draining(node: &Node, load: &Load) -> Running {
+fn start_update_until_draining(node: &Node, load: &Load) -> RunningCommand {
     wait_until("slow requests", WAIT_TIMEOUT, || node.metric("orca_requests_in_flight", "web") > 0);
-    let deploying = node.start_deploy(&container("web", "2", ""), &[]);
-    wait_until("the new version", WAIT_TIMEOUT, || load.snapshot().bodies().contains_key("2"));
+    let deploying = node.start_deploy(&container_toml("web", "2", ""), &[]);
+    wait_until("the new version", WAIT_TIMEOUT, || load.snapshot().counts_by_body().contains_key("2"));
     assert!(!node.status("web")["rollout"].is_null(), "the old replica still has requests");
     deploying
 }
@@ -212,19 +216,22 @@ fn start_update_until_draining(node: &Node, load: &Load) -> Running {
 fn a_rollout_that_spans_a_handover_counts_every_request() {
     requires_docker!();
     let mut node = Node::start();
-    node.deploy(&container("web", "1", "")).succeeded();
+    node.deploy(&container_toml("web", "1", "")).assert_success();
     let load = Load::start(node.target("web"), Rates::default());
-    let slow = Load::start(node.target("web").path("/slow?3000"), Rates { keep_alive: 4, close: 0, ..Rates::plain() });
+    let slow = Load::start(
+        node.target("web").with_path("/slow?3000"),
+        Rates { keep_alive: 4, close: 0, ..Rates::http_only() },
+    );
     load.wait_for_responses(100);
     let deploying = start_update_until_draining(&node, &load);
     let elapsed = node.hand_over();
-    deploying.wait().succeeded();
+    deploying.wait().assert_success();
     load.wait_for_responses(200);
     let mut tally = load.stop();
     tally.records.extend(slow.stop().records);
     eprintln!("the predecessor ended {elapsed:?} after its successor was started\n{tally}");
-    assert_eq!(tally.failed(), 0, "{tally}");
-    assert_exact(&node, "web", &tally);
+    assert_eq!(tally.failure_count(), 0, "{tally}");
+    assert_request_counts_match(&node, "web", &tally);
 
     let receipt = node.last_receipt("web");
     for window in ["before", "during", "after"] {
@@ -236,14 +243,17 @@ fn a_rollout_that_spans_a_handover_counts_every_request() {
 fn a_receipt_is_a_lower_bound_if_the_predecessor_is_killed() {
     requires_docker!();
     let mut node = Node::start();
-    node.deploy(&container("web", "1", "")).succeeded();
-    let load = Load::start(node.target("web"), Rates::plain());
-    let slow = Load::start(node.target("web").path("/slow?10000"), Rates { keep_alive: 4, close: 0, ..Rates::plain() });
+    node.deploy(&container_toml("web", "1", "")).assert_success();
+    let load = Load::start(node.target("web"), Rates::http_only());
+    let slow = Load::start(
+        node.target("web").with_path("/slow?10000"),
+        Rates { keep_alive: 4, close: 0, ..Rates::http_only() },
+    );
     let deploying = start_update_until_draining(&node, &load);
     let mut predecessor = node.start_successor();
     predecessor.kill().unwrap();
     predecessor.wait().unwrap();
-    deploying.wait().succeeded();
+    deploying.wait().assert_success();
     drop((load.stop(), slow.stop()));
     let receipt = node.last_receipt("web");
     assert_eq!(receipt["during"]["at_least"], true, "the last counts of the predecessor are lost: {receipt}");
@@ -252,24 +262,26 @@ fn a_receipt_is_a_lower_bound_if_the_predecessor_is_killed() {
 #[test]
 fn a_successor_that_cannot_start_does_not_take_over() {
     let mut node = Node::start();
-    node.deploy(&probe("web", "")).succeeded();
-    let load = Load::start(node.target("web"), Rates::plain());
+    node.deploy(&probe_module_toml("web", "")).assert_success();
+    let load = Load::start(node.target("web"), Rates::http_only());
     load.wait_for_responses(100);
     let mut successor = node.server_command();
     successor.arg("--take-over").env("ORCA_UNSEAL_KEY", "00".repeat(32));
-    Running::start(successor, b"").wait().exited(1);
+    RunningCommand::start(successor, b"").wait().assert_exit_code(1);
     load.wait_for_responses(200);
     let tally = load.stop();
-    assert_eq!(tally.failed(), 0, "{tally}");
+    assert_eq!(tally.failure_count(), 0, "{tally}");
     assert!(node.is_running(), "the predecessor keeps running");
 }
 
 #[test]
 fn a_stopping_server_lets_requests_finish() {
     let mut node = Node::start();
-    node.deploy(&probe("web", "")).succeeded();
-    let slow =
-        Load::start(node.target("web").path("/sleep?1000"), Rates { keep_alive: 10, close: 10, ..Rates::plain() });
+    node.deploy(&probe_module_toml("web", "")).assert_success();
+    let slow = Load::start(
+        node.target("web").with_path("/sleep?1000"),
+        Rates { keep_alive: 10, close: 10, ..Rates::http_only() },
+    );
     wait_until("requests under way", WAIT_TIMEOUT, || slow.success_count() > 5);
     node.terminate();
     let tally = slow.stop();
@@ -282,8 +294,8 @@ fn all_services_recover_after_a_reboot() {
     requires_docker!();
     let mut node = Node::start();
     node.set_secret("GREETING", "still here");
-    let web = container("web", "1", "replicas = 2\n[service.env]\nGREETING = \"${secrets.GREETING}\"\n");
-    node.deploy(&format!("{web}{}", probe("wasm", ""))).succeeded();
+    let web = container_toml("web", "1", "replicas = 2\n[service.env]\nGREETING = \"${secrets.GREETING}\"\n");
+    node.deploy(&format!("{web}{}", probe_module_toml("wasm", ""))).assert_success();
     let before = container_ids(&node, "web");
     node.kill9();
 
@@ -293,11 +305,12 @@ fn all_services_recover_after_a_reboot() {
     node.boot();
     let elapsed = wait_for_ready(&node, "web", 2);
     eprintln!("all back {elapsed:?} after the server was healthy");
-    assert_eq!(node.text("web", "/env?GREETING"), "still here");
-    assert_eq!(node.text("wasm", "/"), "probe\n");
+    assert_eq!(node.get_body("web", "/env?GREETING"), "still here");
+    assert_eq!(node.get_body("wasm", "/"), "probe\n");
     assert_eq!(container_ids(&node, "web").len(), 2);
 
-    let all = docker(&["ps", "--all", "--quiet", "--filter", &format!("label=orca.service={}", node.name("web"))]);
+    let all =
+        docker(&["ps", "--all", "--quiet", "--filter", &format!("label=orca.service={}", node.qualified_name("web"))]);
     assert_eq!(all.lines().count(), 2, "the old containers were removed");
 }
 
@@ -326,14 +339,14 @@ impl Write {
         }
     }
 
-    fn start(&self, node: &Node) -> Running {
+    fn start(&self, node: &Node) -> RunningCommand {
         match self {
-            Write::Deploy { service } => node.start_deploy(&probe(service, ""), &["--detach"]),
+            Write::Deploy { service } => node.start_deploy(&probe_module_toml(service, ""), &["--detach"]),
             Write::Secret { name } => {
                 node.start_orca_with_input(&["secrets", "set", name, "--project", node.project()], name)
             }
             Write::Scale { replicas } => {
-                node.start_orca(&["scale", "--detach", &node.name("counter"), &replicas.to_string()])
+                node.start_orca(&["scale", "--detach", &node.qualified_name("counter"), &replicas.to_string()])
             }
         }
     }
@@ -349,7 +362,7 @@ fn assert_kept(node: &Node, attempts: &[WriteAttempt]) {
     for WriteAttempt { write, acknowledged } in attempts {
         match write {
             Write::Deploy { service } if *acknowledged => {
-                let name = node.name(service);
+                let name = node.qualified_name(service);
                 assert!(
                     services.iter().any(|listed_service| listed_service["name"] == *name),
                     "{service} is lost: {status}"
@@ -357,7 +370,7 @@ fn assert_kept(node: &Node, attempts: &[WriteAttempt]) {
             }
             Write::Secret { name } if *acknowledged => {
                 let listed = secrets["secrets"].as_array().unwrap();
-                let full = node.name(name);
+                let full = node.qualified_name(name);
                 assert!(listed.iter().any(|secret| secret["name"] == *full), "secret {full} is lost: {secrets}");
             }
             Write::Deploy { .. } | Write::Secret { .. } => {}
@@ -380,11 +393,11 @@ fn assert_kept(node: &Node, attempts: &[WriteAttempt]) {
 #[test]
 fn acknowledged_writes_survive_kills_at_any_moment() {
     let mut node = Node::start();
-    node.deploy(&probe("counter", "")).succeeded();
+    node.deploy(&probe_module_toml("counter", "")).assert_success();
     let attempts = Mutex::new(Vec::<WriteAttempt>::new());
     let acknowledged = || attempts.lock().unwrap().iter().filter(|attempt| attempt.acknowledged).count();
     let start_time = Instant::now();
-    for round in 0..KILLS {
+    for round in 0..KILL_COUNT {
         let killed = AtomicBool::new(false);
         let before = acknowledged();
         thread::scope(|scope| {
@@ -415,7 +428,7 @@ fn acknowledged_writes_survive_kills_at_any_moment() {
     let attempts = attempts.into_inner().unwrap();
     let unacknowledged = attempts.iter().filter(|attempt| !attempt.acknowledged).count();
     eprintln!(
-        "{KILLS} kills in {:.1?}: {} writes, {unacknowledged} of them unanswered",
+        "{KILL_COUNT} kills in {:.1?}: {} writes, {unacknowledged} of them unanswered",
         start_time.elapsed(),
         attempts.len()
     );
@@ -426,8 +439,8 @@ fn acknowledged_writes_survive_kills_at_any_moment() {
     });
 
     // The cluster still works.
-    node.deploy(&probe("counter", "replicas = 2\n[service.env]\nVERSION = \"new\"\n")).succeeded();
-    assert_eq!(node.text("counter", "/version").trim(), "new");
+    node.deploy(&probe_module_toml("counter", "replicas = 2\n[service.env]\nVERSION = \"new\"\n")).assert_success();
+    assert_eq!(node.get_body("counter", "/version").trim(), "new");
 }
 
 /// The message for a full disk, in responses and in the log.
@@ -471,17 +484,18 @@ impl Drop for SmallDisk {
 }
 
 #[test]
-fn a_full_disk_is_named_and_loses_nothing() {
+fn a_full_disk_is_reported_and_no_data_is_lost() {
     let mount_point = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
     let Some(disk) = SmallDisk::mount(mount_point.path(), "64m") else {
         orca_tests::docker::record_skip("mounting a file system requires root");
         return;
     };
-    let mut node = Node::with(Setup { data_dir: Some(mount_point.path().join("data")), ..Setup::default() });
+    let mut node =
+        Node::start_with(NodeSetup { data_dir: Some(mount_point.path().join("data")), ..NodeSetup::default() });
 
-    node.deploy(&probe("web", "")).succeeded();
+    node.deploy(&probe_module_toml("web", "")).assert_success();
     node.set_secret("BEFORE", "before");
-    let load = Load::start(node.target("web"), Rates::plain());
+    let load = Load::start(node.target("web"), Rates::http_only());
     load.wait_for_responses(100);
     disk.fill();
 
@@ -499,7 +513,7 @@ fn a_full_disk_is_named_and_loses_nothing() {
         Some(output)
     });
     eprintln!("{} more went in; then {refused}", acknowledged.len());
-    refused.exited(1).assert_stderr_contains(&[NO_SPACE, "free some", "not acknowledged", "orca status"]);
+    refused.assert_exit_code(1).assert_stderr_contains(&[NO_SPACE, "free some", "not acknowledged", "orca status"]);
     wait_until("the log to name the cause", WAIT_TIMEOUT, || node.log().contains(NO_SPACE));
     load.wait_for_responses(200);
     disk.free();
@@ -507,18 +521,18 @@ fn a_full_disk_is_named_and_loses_nothing() {
         node.orca_with_input(&["secrets", "set", "AFTER", "--project", node.project()], "after").code == 0
     });
 
-    let listed = node.orca(&["secrets", "list", "--json", "--project", node.project()]).succeeded().stdout;
+    let listed = node.orca(&["secrets", "list", "--json", "--project", node.project()]).assert_success().stdout;
     for name in acknowledged.iter().map(String::as_str).chain(["BEFORE", "AFTER"]) {
         assert!(listed.contains(name), "{name} is lost: {listed}");
     }
     load.wait_for_responses(200);
     assert!(node.is_running(), "it needed no restart");
     let tally = load.stop();
-    assert_eq!(tally.failed(), 0, "running services do not need the disk: {tally}");
+    assert_eq!(tally.failure_count(), 0, "running services do not need the disk: {tally}");
 
     node.kill9();
     node.boot();
-    let again = node.orca(&["secrets", "list", "--json", "--project", node.project()]).succeeded().stdout;
+    let again = node.orca(&["secrets", "list", "--json", "--project", node.project()]).assert_success().stdout;
     assert_eq!(again, listed);
 }
 
@@ -527,7 +541,7 @@ fn a_full_disk_is_named_and_loses_nothing() {
 fn assert_cause_reported(node: &Node, parts: &[&str]) {
     wait_until("the log to name the cause", WAIT_TIMEOUT, || parts.iter().all(|part| node.log().contains(part)));
     wait_until("the API to name the cause", WAIT_TIMEOUT, || {
-        let response = request(node.control(), "GET", "/api/v1/health", &[], b"");
+        let response = request(node.control_address(), "GET", "/api/v1/health", &[], b"");
         response.is_ok_and(|response| response.status == 503 && parts.iter().all(|part| response.body.contains(part)))
     });
 
@@ -536,7 +550,7 @@ fn assert_cause_reported(node: &Node, parts: &[&str]) {
         parts.iter().all(|part| status.stderr.contains(part)).then_some(status)
     });
     eprintln!("{}", status.0);
-    status.0.exited(10);
+    status.0.assert_exit_code(10);
     assert!(node.orca(&["doctor"]).stdout.contains(parts[0]), "the doctor also reports the cause");
 }
 
@@ -548,24 +562,24 @@ fn check_without_control_plane(
     expected: &[&str],
     repair: impl FnOnce(&Node),
 ) {
-    node.deploy(&probe("web", "")).succeeded();
+    node.deploy(&probe_module_toml("web", "")).assert_success();
     break_control_plane(node);
     node.spawn();
     wait_until("the existing service to be served", WAIT_TIMEOUT, || {
         node.get("web", "/").is_ok_and(|response| response.status == 200)
     });
 
-    let load = Load::start(node.target("web"), Rates::plain());
+    let load = Load::start(node.target("web"), Rates::http_only());
     assert_cause_reported(node, expected);
     load.wait_for_responses(100);
     repair(node);
     wait_until("the control plane to open", WAIT_TIMEOUT, || node.is_healthy());
     assert!(node.is_running(), "it needed no restart");
 
-    node.deploy(&probe("web", "[service.env]\nVERSION = \"2\"\n")).succeeded();
+    node.deploy(&probe_module_toml("web", "[service.env]\nVERSION = \"2\"\n")).assert_success();
     let tally = load.stop();
-    assert_eq!(tally.failed(), 0, "running services do not need the control plane: {tally}");
-    assert_eq!(node.text("web", "/version").trim(), "2");
+    assert_eq!(tally.failure_count(), 0, "running services do not need the control plane: {tally}");
+    assert_eq!(node.get_body("web", "/version").trim(), "2");
 }
 
 #[test]
@@ -575,9 +589,10 @@ fn services_are_served_although_the_disk_is_full_at_boot() {
         orca_tests::docker::record_skip("mounting a file system requires root");
         return;
     };
-    let mut node = Node::with(Setup { data_dir: Some(mount_point.path().join("data")), ..Setup::default() });
+    let mut node =
+        Node::start_with(NodeSetup { data_dir: Some(mount_point.path().join("data")), ..NodeSetup::default() });
 
-    node.deploy(&probe("web", "")).succeeded();
+    node.deploy(&probe_module_toml("web", "")).assert_success();
     // Whether the store opens depends on its internal free space, so check both before and after the start.
     disk.fill();
     assert_write_refused(&node);
@@ -587,7 +602,7 @@ fn services_are_served_although_the_disk_is_full_at_boot() {
         node.get("web", "/").is_ok_and(|response| response.status == 200)
     });
 
-    let load = Load::start(node.target("web"), Rates::plain());
+    let load = Load::start(node.target("web"), Rates::http_only());
     assert_write_refused(&node);
     load.wait_for_responses(100);
     disk.free();
@@ -596,10 +611,10 @@ fn services_are_served_although_the_disk_is_full_at_boot() {
     });
     assert!(node.is_running(), "it needed no restart");
 
-    node.deploy(&probe("web", "[service.env]\nVERSION = \"2\"\n")).succeeded();
+    node.deploy(&probe_module_toml("web", "[service.env]\nVERSION = \"2\"\n")).assert_success();
     let tally = load.stop();
-    assert_eq!(tally.failed(), 0, "running services do not need the disk: {tally}");
-    assert_eq!(node.text("web", "/version").trim(), "2");
+    assert_eq!(tally.failure_count(), 0, "running services do not need the disk: {tally}");
+    assert_eq!(node.get_body("web", "/version").trim(), "2");
 }
 
 fn assert_write_refused(node: &Node) {
@@ -615,32 +630,32 @@ fn assert_write_refused(node: &Node) {
 #[test]
 fn a_change_does_not_start_until_the_checkpoint_can_be_written() {
     let node = Node::start();
-    node.deploy(&web_service(1)).succeeded();
-    // Blocks the path of the file that replaces the checkpoint.
-    let blocking_directory = node.data_dir().join("agent").join(format!("ledger.{}.new", node.pid()));
+    node.deploy(&web_service(1)).assert_success();
 
-    // That file exists briefly while the checkpoint is written.
-    wait_until("the checkpoint to be written", WAIT_TIMEOUT, || fs::create_dir(&blocking_directory).is_ok());
-    // Changes are appended to an existing checkpoint; a missing one has to be rewritten.
-    fs::remove_file(node.data_dir().join("agent/ledger")).unwrap();
+    // A file can be neither appended to a directory nor renamed over it. The agent may rewrite the file in between.
+    let blocking_directory = node.data_dir().join("agent/ledger");
+    wait_until("a directory to replace the checkpoint", WAIT_TIMEOUT, || {
+        fs::remove_file(&blocking_directory).and_then(|()| fs::create_dir(&blocking_directory)).is_ok()
+    });
+
     let deploying = node.start_deploy(&web_service(2), &[]);
     wait_until("the checkpoint error in the log", WAIT_TIMEOUT, || {
         node.log().contains("cannot write the local state file")
     });
 
-    let load = Load::start(node.target("web"), Rates::plain());
+    let load = Load::start(node.target("web"), Rates::http_only());
     load.wait_for_responses(300);
-    assert_eq!(node.text("web", "/version").trim(), "1", "the next server process would undo the change");
+    assert_eq!(node.get_body("web", "/version").trim(), "1", "the next server process would undo the change");
     fs::remove_dir(&blocking_directory).unwrap();
-    deploying.wait().succeeded();
-    assert_eq!(node.text("web", "/version").trim(), "2");
+    deploying.wait().assert_success();
+    assert_eq!(node.get_body("web", "/version").trim(), "2");
 
     let tally = load.stop();
-    assert_eq!(tally.failed(), 0, "{tally}");
+    assert_eq!(tally.failure_count(), 0, "{tally}");
 }
 
 fn web_service(version: u32) -> String {
-    probe("web", &format!("[service.env]\nVERSION = \"{version}\"\n"))
+    probe_module_toml("web", &format!("[service.env]\nVERSION = \"{version}\"\n"))
 }
 
 #[test]
@@ -686,7 +701,7 @@ fn services_are_served_although_the_unseal_key_is_missing() {
 #[test]
 fn a_missing_data_directory_is_not_mistaken_for_a_new_one() {
     let mut node = Node::start();
-    node.deploy(&probe("web", "")).succeeded();
+    node.deploy(&probe_module_toml("web", "")).assert_success();
     node.terminate();
     let data = node.data_dir();
     let moved_data = node.directory().join("away");
@@ -694,7 +709,7 @@ fn a_missing_data_directory_is_not_mistaken_for_a_new_one() {
 
     // The mount point of a missing disk.
     fs::create_dir(&data).unwrap();
-    let refused = node.server_fails().exited(1);
+    let refused = node.run_server_until_exit().assert_exit_code(1);
     eprintln!("{refused}");
     let key = node.unseal_key();
     refused.assert_stderr_contains(&[
@@ -727,7 +742,7 @@ fn the_first_token_is_written_to_a_private_file_and_not_to_the_log() {
 
 #[test]
 fn the_first_token_is_printed_to_a_terminal() {
-    let node = Node::prepare(Setup::default());
+    let node = Node::prepare(NodeSetup::default());
     let server = node.server_command();
     let words = std::iter::once(server.get_program()).chain(server.get_args());
     let words: Vec<_> = words.map(|word| word.to_str().unwrap()).collect();
@@ -736,23 +751,24 @@ fn the_first_token_is_printed_to_a_terminal() {
     let mut terminal = Command::new("script");
     terminal.env_clear().envs(script.get_envs().filter_map(|(name, value)| Some((name, value?))));
     terminal.args(script.get_args());
-    let mut terminal = Running::start(terminal, b"");
+    let mut terminal = RunningCommand::start(terminal, b"");
     wait_until("the token", WAIT_TIMEOUT, || terminal.stdout().contains("orca1."));
     assert!(!node.token_file().exists(), "the token is not also written to a file");
 
     // The server exits when it loses its terminal.
     terminal.kill();
     terminal.wait();
-    wait_until("the server's end", WAIT_TIMEOUT, || TcpListener::bind(node.control()).is_ok());
+    wait_until("the server's end", WAIT_TIMEOUT, || TcpListener::bind(node.control_address()).is_ok());
 }
 
 #[test]
 fn a_second_signal_stops_the_server_immediately() {
     let mut node = Node::start();
-    node.deploy(&probe("web", "")).succeeded();
+    node.deploy(&probe_module_toml("web", "")).assert_success();
     // These requests take longer than a stopping server waits for them.
-    let slow = Load::start(node.target("web").path("/sleep?20000"), Rates { keep_alive: 10, ..Rates::plain() });
-    let ready = Load::start(node.target("web"), Rates::plain());
+    let slow =
+        Load::start(node.target("web").with_path("/sleep?20000"), Rates { keep_alive: 10, ..Rates::http_only() });
+    let ready = Load::start(node.target("web"), Rates::http_only());
     ready.wait_for_responses(50);
     signal(node.pid(), "TERM");
     wait_until("the stop to begin", WAIT_TIMEOUT, || node.log().contains("stopping: waiting for requests"));
@@ -768,19 +784,19 @@ fn a_second_signal_stops_the_server_immediately() {
 fn a_wrong_unseal_key_is_refused() {
     let mut node = Node::start();
     node.set_secret("KEPT", "kept");
-    node.deploy(&probe("web", "[service.env]\nKEPT = \"${secrets.KEPT}\"\n")).succeeded();
+    node.deploy(&probe_module_toml("web", "[service.env]\nKEPT = \"${secrets.KEPT}\"\n")).assert_success();
     let other_cluster = Node::start();
     node.terminate();
     let correct_key = fs::read(node.unseal_key()).unwrap();
     assert_eq!(fs::metadata(node.unseal_key()).unwrap().permissions().mode() & 0o777, 0o600);
 
     fs::write(node.unseal_key(), fs::read(other_cluster.unseal_key()).unwrap()).unwrap();
-    let refused = node.server_fails();
+    let refused = node.run_server_until_exit();
     eprintln!("{refused}");
     assert_ne!(refused.code, 0);
     refused.assert_stderr_contains(&["unseal key"]);
     fs::write(node.unseal_key(), "not a key").unwrap();
-    let refused = node.server_fails();
+    let refused = node.run_server_until_exit();
     eprintln!("{refused}");
     assert_ne!(refused.code, 0);
 
@@ -794,53 +810,56 @@ fn a_wrong_unseal_key_is_refused() {
 
 #[test]
 fn a_port_in_use_is_reported_and_no_cluster_is_bootstrapped() {
-    let node = Node::prepare(Setup::default());
-    let taken = TcpListener::bind(node.proxy()).unwrap();
-    let refused = node.server_fails();
+    let node = Node::prepare(NodeSetup::default());
+    let taken = TcpListener::bind(node.proxy_address()).unwrap();
+    let refused = node.run_server_until_exit();
     eprintln!("{refused}");
     assert_ne!(refused.code, 0);
-    refused.assert_stderr_contains(&[&node.proxy().to_string(), "--http"]);
+    refused.assert_stderr_contains(&[&node.proxy_address().to_string(), "--http"]);
     drop(taken);
 
-    let taken = TcpListener::bind(node.control()).unwrap();
-    let refused = node.server_fails();
+    let taken = TcpListener::bind(node.control_address()).unwrap();
+    let refused = node.run_server_until_exit();
     eprintln!("{refused}");
     assert_ne!(refused.code, 0);
-    refused.assert_stderr_contains(&[&node.control().to_string(), "--listen"]);
+    refused.assert_stderr_contains(&[&node.control_address().to_string(), "--listen"]);
     drop(taken);
 
     // Neither failure left anything that prevents the next start from bootstrapping.
     let mut node = node;
     node.boot();
-    node.deploy(&probe("web", "")).succeeded();
+    node.deploy(&probe_module_toml("web", "")).assert_success();
 }
 
 #[test]
 fn two_servers_never_share_a_data_directory() {
     let node = Node::start();
-    node.deploy(&probe("web", "")).succeeded();
-    let second = Node::prepare(Setup { data_dir: Some(node.data_dir()), ..Setup::default() });
-    let refused = second.server_fails();
+    node.deploy(&probe_module_toml("web", "")).assert_success();
+    let second = Node::prepare(NodeSetup { data_dir: Some(node.data_dir()), ..NodeSetup::default() });
+    let refused = second.run_server_until_exit();
     eprintln!("{refused}");
     assert_ne!(refused.code, 0);
     refused.assert_stderr_contains(&[node.data_dir().to_str().unwrap()]);
-    assert_eq!(node.text("web", "/"), "probe\n");
-    node.deploy(&probe("web", "[service.env]\nVERSION = \"2\"\n")).succeeded();
+    assert_eq!(node.get_body("web", "/"), "probe\n");
+    node.deploy(&probe_module_toml("web", "[service.env]\nVERSION = \"2\"\n")).assert_success();
 }
 
 #[test]
 fn without_an_engine_modules_run_and_containers_report_the_missing_engine() {
     let missing_engine = ("DOCKER_HOST".to_owned(), "unix:///nonexistent/docker.sock".to_owned());
-    let node = Node::with(Setup { env: vec![missing_engine], ..Setup::default() });
-    node.deploy(&probe("wasm", "")).succeeded();
-    let refused = node.deploy(&container("web", "1", "[service.deploy]\nready_timeout_secs = 6\n"));
+    let node = Node::start_with(NodeSetup { env: vec![missing_engine], ..NodeSetup::default() });
+    node.deploy(&probe_module_toml("wasm", "")).assert_success();
+    let refused = node.deploy(&container_toml("web", "1", "[service.deploy]\nready_timeout_secs = 6\n"));
     eprintln!("{refused}");
-    let output =
-        refused.exited(8).assert_stderr_contains(&["Docker", "/nonexistent/docker.sock", "apt-get install docker.io"]);
+    let output = refused.assert_exit_code(8).assert_stderr_contains(&[
+        "Docker",
+        "/nonexistent/docker.sock",
+        "apt-get install docker.io",
+    ]);
     assert!(output.elapsed < WAIT_TIMEOUT);
 
-    let why = node.orca(&["why", &node.name("web")]);
+    let why = node.orca(&["why", &node.qualified_name("web")]);
     eprintln!("{why}");
     assert!(why.stdout.contains("Docker"), "{why}");
-    assert_eq!(node.text("wasm", "/"), "probe\n");
+    assert_eq!(node.get_body("wasm", "/"), "probe\n");
 }

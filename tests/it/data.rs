@@ -8,23 +8,23 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use orca_test_bed::{Init, Part};
+use orca_test_bed::{Init, MachinePart};
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom as _;
 use rand::{Rng as _, SeedableRng as _};
 use serde_json::Value;
 
 use crate::acceptance::clients::{Clients, Request, http};
-use crate::support::{Cluster, CommandOutput, Running, WAIT_TIMEOUT, requires_machines, wait_for, wait_until};
+use crate::support::{Cluster, CommandOutput, RunningCommand, WAIT_TIMEOUT, requires_machines, wait_for, wait_until};
 
 const NODES: [u8; 3] = [1, 2, 3];
 const PROJECT: &str = "/root/shop";
 const DATABASES: [Database; 2] =
     [Database { service: "shop/db", host: "web.test" }, Database { service: "shop/lite", host: "lite.test" }];
 /// The minimum share of operations that must complete, and of backups that must be point-in-time.
-const PERCENT_MIN: usize = 90;
+const SUCCESS_PERCENT_MIN: usize = 90;
 /// The time for the cluster to recover from an operation. A machine may have to boot, and PostgreSQL to replay its log.
-const RECOVERY_MAX: Duration = Duration::from_secs(180);
+const RECOVERY_TIME_MAX: Duration = Duration::from_secs(180);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Operation {
@@ -105,7 +105,7 @@ fn random_operations_lose_no_acknowledged_row_and_every_backup_restores() {
 
     for (id, backup) in &run.backups {
         let database = DATABASES[backup.database];
-        run.orca(&["backup", "restore", database.service, "--snapshot", id]).succeeded();
+        run.orca(&["backup", "restore", database.service, "--snapshot", id]).assert_success();
         run.check_rows(database, &backup.rows, &format!("in backup {id}"));
     }
 
@@ -115,8 +115,8 @@ fn random_operations_lose_no_acknowledged_row_and_every_backup_restores() {
     eprintln!(
         "{completed} of {count} operations completed, {rows} rows, {point_in_time} of {backups} backups point-in-time"
     );
-    assert!(completed * 100 >= count * PERCENT_MIN);
-    assert!(backups >= DATABASES.len() && point_in_time * 100 >= backups * PERCENT_MIN);
+    assert!(completed * 100 >= count * SUCCESS_PERCENT_MIN);
+    assert!(backups >= DATABASES.len() && point_in_time * 100 >= backups * SUCCESS_PERCENT_MIN);
 }
 
 fn number_from_env(name: &str) -> Option<usize> {
@@ -164,7 +164,7 @@ impl Run {
     /// The short form must not depend on the machine's speed, so it has fewer writers and a generous pause limit.
     fn start(seed: u64, is_long: bool) -> Run {
         let (writers, pause) = if is_long { (NODES.len(), "") } else { (1, "pause_secs = 120\n") };
-        let machines = Cluster::machines(3, Init::Systemd).without_min_healthy();
+        let machines = Cluster::create_machines(3, Init::Systemd).without_min_healthy();
         machines.load_images(&["orca-test/postgres:15", "orca-test/ledger:1"]);
         NODES.into_iter().for_each(|node| machines.install(node, &[]));
 
@@ -176,7 +176,7 @@ impl Run {
         let rng = StdRng::seed_from_u64(seed);
         let mut run = Run { writers: Vec::new(), machines, rng, deploys: 0, backups: BTreeMap::new() };
         run.machines.wait_for_voters(1, NODES.len());
-        run.deploy().succeeded();
+        run.deploy().assert_success();
         let addresses = NODES.map(|node| run.machines.machine(node).address());
         for Database { host, .. } in DATABASES {
             http(addresses[0], 80, host, "POST /schema").unwrap();
@@ -210,7 +210,7 @@ impl Run {
             }
             Operation::Drain => {
                 let drained = require_success(self.orca(&["drain", &from, "--move-volumes"]));
-                self.orca(&["undrain", &from]).succeeded();
+                self.orca(&["undrain", &from]).assert_success();
                 drained.map(|()| assert_ne!(self.node_of(service), current_node))
             }
             Operation::Move => require_success(self.orca(&["volume", "move", service, "--to", &to]))
@@ -229,7 +229,7 @@ impl Run {
             }
             Operation::Reboot => {
                 let machine = self.machines.machine(current_node);
-                machine.kill(Part::Machine).unwrap();
+                machine.kill(MachinePart::Machine).unwrap();
                 machine.restart().unwrap();
                 Ok(())
             }
@@ -240,10 +240,10 @@ impl Run {
     fn kill_during(&mut self, arguments: &[&str], victim: u8) {
         let mut command = self.machines.machine(victim % 3 + 1).command("orca").unwrap();
         command.arg("-y").args(arguments);
-        let mut running = Running::start(command, b"");
+        let mut running = RunningCommand::start(command, b"");
         let until = acknowledged_writes(self) + self.rng.random_range(0..100_usize);
-        wait_until("more writes", RECOVERY_MAX, || acknowledged_writes(self) >= until || !running.is_running());
-        self.machines.run(victim, &["systemctl", "kill", "--signal=KILL", "orca"]).succeeded();
+        wait_until("more writes", RECOVERY_TIME_MAX, || acknowledged_writes(self) >= until || !running.is_running());
+        self.machines.run(victim, &["systemctl", "kill", "--signal=KILL", "orca"]).assert_success();
         running.wait();
     }
 
@@ -274,7 +274,7 @@ impl Run {
         self.machines.wait_for_voters(1, NODES.len());
         for (writers, database) in self.writers.iter().zip(DATABASES) {
             let before = writers.results().acknowledged.len();
-            wait_until(&format!("writes to {}", database.service), RECOVERY_MAX, || {
+            wait_until(&format!("writes to {}", database.service), RECOVERY_TIME_MAX, || {
                 let is_running = || self.json(&["status", database.service])["services"][0]["ready"] == 1;
                 writers.results().acknowledged.len() > before + NODES.len() && is_running()
             });

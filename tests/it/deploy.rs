@@ -8,17 +8,17 @@ use std::time::Duration;
 use serde_json::Value;
 
 use crate::support::{
-    Kind, Load, Node, Outcome, Rates, Tally, WAIT_TIMEOUT, container, container_ids, docker, probe, requires_docker,
-    started_at, wait_for, wait_until,
+    Load, Node, Outcome, Rates, RequestKind, Tally, WAIT_TIMEOUT, container_ids, container_toml, docker,
+    probe_module_toml, requires_docker, started_at, wait_for, wait_until,
 };
 
 /// The share of its request rate that a load must reach for its test to count.
 const RATE_SHARE_MIN: f64 = 0.8;
 /// The ten seconds after a rollout that its receipt covers, plus time to write the result.
-const AFTER_MAX: Duration = Duration::from_secs(25);
+const FINAL_RECEIPT_TIMEOUT: Duration = Duration::from_secs(25);
 /// The time for an atomically swapped table to take effect, even on a busy machine. It covers the requests in flight at
 /// the swap.
-const SWITCH_MAX: Duration = Duration::from_secs(2);
+const SWITCH_TIME_MAX: Duration = Duration::from_secs(2);
 
 fn version(version: &str) -> String {
     format!("[service.env]\nVERSION = \"{version}\"\n")
@@ -38,13 +38,13 @@ fn assert_settled(node: &Node, service: &str, replicas: u64, version: &str) {
     assert!(status["rollout"].is_null(), "{status}");
     assert_eq!((&status["wanted"], &status["ready"]), (&replicas.into(), &replicas.into()), "{status}");
     assert_eq!(status["replicas"].as_array().unwrap().len() as u64, replicas, "{status}");
-    assert_eq!(node.text(service, "/version").trim(), version);
+    assert_eq!(node.get_body(service, "/version").trim(), version);
 }
 
 /// Asserts that the proxy's counters and the receipts of this one rollout both match the requests sent.
 #[track_caller]
-pub fn assert_exact(node: &Node, service: &str, tally: &Tally) {
-    let sent = tally.sent() as u64;
+pub fn assert_request_counts_match(node: &Node, service: &str, tally: &Tally) {
+    let sent = tally.sent_count() as u64;
     // The proxy's counters are reported with a short delay.
     wait_until(&format!("{sent} requests in /metrics"), WAIT_TIMEOUT, || requests_total(node, service) >= sent);
     assert_eq!(requests_total(node, service), sent, "counted by the proxy, sent by the clients: {tally}");
@@ -55,10 +55,10 @@ pub fn assert_exact(node: &Node, service: &str, tally: &Tally) {
         let line = page.lines().find(|line| line.starts_with("orca_requests_total") && line.contains(&label));
         let line = line.unwrap_or_else(|| panic!("nothing with {label} in {page}"));
         let class_total: usize = line.rsplit_once(' ').unwrap().1.parse().unwrap();
-        assert_eq!(class_total, tally.statuses(class), "status {class}xx");
+        assert_eq!(class_total, tally.status_class_count(class), "status {class}xx");
     }
 
-    let (receipt, _) = wait_for("the receipt's last window", AFTER_MAX, || {
+    let (receipt, _) = wait_for("the receipt's last window", FINAL_RECEIPT_TIMEOUT, || {
         Some(node.last_receipt(service)).filter(|receipt| !receipt["after"].is_null())
     });
     let windows = ["before", "during", "after"].map(|window| &receipt[window]);
@@ -67,10 +67,10 @@ pub fn assert_exact(node: &Node, service: &str, tally: &Tally) {
         (windows[0]["to"].clone(), windows[1]["to"].clone()),
         (windows[1]["from"].clone(), windows[2]["from"].clone())
     );
-    assert_eq!(window_values(windows, "cut").iter().sum::<u64>(), tally.cut_web_sockets() as u64, "{receipt}");
-    assert_eq!(window_values(windows, "errors").iter().sum::<u64>(), tally.statuses(5) as u64, "{receipt}");
+    assert_eq!(window_values(windows, "cut").iter().sum::<u64>(), tally.broken_web_socket_count() as u64, "{receipt}");
+    assert_eq!(window_values(windows, "errors").iter().sum::<u64>(), tally.status_class_count(5) as u64, "{receipt}");
     assert!(window_values(windows, "requests")[1] > 0, "no request was sent during the rollout: {receipt}");
-    assert_eq!(node.metric("orca_connections_cut_total", service), tally.cut_web_sockets() as u64);
+    assert_eq!(node.metric("orca_connections_cut_total", service), tally.broken_web_socket_count() as u64);
 }
 
 /// The value of a field in each window of a receipt.
@@ -86,7 +86,7 @@ fn requests_total(node: &Node, service: &str) -> u64 {
 #[track_caller]
 fn update_under_load(first: &str, second: &str, count: u64, rates: Rates) {
     let node = Node::start();
-    node.deploy(first).succeeded();
+    node.deploy(first).assert_success();
     let before = replicas(&node, "web");
     let load = Load::start(node.target("web"), rates);
     load.wait_for_responses(400);
@@ -95,13 +95,13 @@ fn update_under_load(first: &str, second: &str, count: u64, rates: Rates) {
     let tally = load.stop();
     eprintln!("{tally}\n{deployed}");
     assert_eq!(deployed.code, 0, "{deployed}");
-    assert_eq!(tally.failed(), 0, "{tally}");
+    assert_eq!(tally.failure_count(), 0, "{tally}");
     assert!(tally.rate() >= RATE_SHARE_MIN * f64::from(rates.keep_alive + rates.close), "{tally}");
-    assert_eq!(tally.bodies().into_keys().collect::<Vec<_>>(), ["1", "2"], "both versions were reached");
-    assert!(tally.of(Kind::WebSocket).count() >= rates.web_sockets as usize, "{tally}");
+    assert_eq!(tally.counts_by_body().into_keys().collect::<Vec<_>>(), ["1", "2"], "both versions were reached");
+    assert!(tally.records_of_kind(RequestKind::WebSocket).count() >= rates.web_sockets as usize, "{tally}");
     assert_settled(&node, "web", count, "2");
     assert!(before.is_disjoint(&replicas(&node, "web")), "every replica is new");
-    assert_exact(&node, "web", &with_version_request(tally));
+    assert_request_counts_match(&node, "web", &with_version_request(tally));
 
     let receipt = node.last_receipt("web");
     let replaced = before.len();
@@ -118,45 +118,50 @@ fn with_version_request(mut tally: Tally) -> Tally {
 #[test]
 fn an_update_of_one_container_costs_no_request() {
     requires_docker!();
-    let first = container("web", "1", "");
-    update_under_load(&first, &container("web", "2", ""), 1, Rates::default());
+    let first = container_toml("web", "1", "");
+    update_under_load(&first, &container_toml("web", "2", ""), 1, Rates::default());
 }
 
 #[test]
 fn an_update_of_three_containers_costs_no_request() {
     requires_docker!();
-    let first = container("web", "1", "replicas = 3");
-    update_under_load(&first, &container("web", "2", "replicas = 3"), 3, Rates::default());
+    let first = container_toml("web", "1", "replicas = 3");
+    update_under_load(&first, &container_toml("web", "2", "replicas = 3"), 3, Rates::default());
 }
 
 #[test]
 fn an_update_of_a_module_costs_no_request() {
-    update_under_load(&probe("web", &version("1")), &probe("web", &version("2")), 1, Rates::plain());
+    update_under_load(
+        &probe_module_toml("web", &version("1")),
+        &probe_module_toml("web", &version("2")),
+        1,
+        Rates::http_only(),
+    );
 }
 
 #[test]
 fn an_update_of_a_module_that_another_calls_by_name_costs_no_request() {
     let node = Node::start();
-    node.deploy(&web_and_stock("1")).succeeded();
-    let load = Load::start(node.target("web").path("/fetch?http://stock/version"), Rates::plain());
+    node.deploy(&web_and_stock("1")).assert_success();
+    let load = Load::start(node.target("web").with_path("/fetch?http://stock/version"), Rates::http_only());
     load.wait_for_responses(200);
-    node.deploy(&web_and_stock("2")).succeeded();
+    node.deploy(&web_and_stock("2")).assert_success();
     load.wait_for_responses(200);
     let tally = load.stop();
     eprintln!("{tally}");
-    assert_eq!(tally.failed(), 0, "{tally}");
-    assert_eq!(tally.bodies().into_keys().collect::<Vec<_>>(), ["1", "2"]);
+    assert_eq!(tally.failure_count(), 0, "{tally}");
+    assert_eq!(tally.counts_by_body().into_keys().collect::<Vec<_>>(), ["1", "2"]);
 }
 
 fn web_and_stock(number: &str) -> String {
-    format!("{}{}", probe("web", ""), probe("stock", &version(number)))
+    format!("{}{}", probe_module_toml("web", ""), probe_module_toml("stock", &version(number)))
 }
 
 #[test]
 fn an_image_and_the_number_of_replicas_change_together() {
     requires_docker!();
-    let second = container("web", "2", "replicas = 3");
-    update_under_load(&container("web", "1", ""), &second, 3, Rates::default());
+    let second = container_toml("web", "2", "replicas = 3");
+    update_under_load(&container_toml("web", "1", ""), &second, 3, Rates::default());
 }
 
 #[test]
@@ -165,68 +170,74 @@ fn web_sockets_are_closed_cleanly_and_move_to_the_new_revision() {
     let node = Node::start();
     // Far longer than any wait here, so the test cannot pass through the drain timeout.
     let long_drain = "[service.deploy]\ndrain_timeout_secs = 600\nwebsocket_drain_secs = 2\n";
-    node.deploy(&container("web", "1", long_drain)).succeeded();
+    node.deploy(&container_toml("web", "1", long_drain)).assert_success();
     let long = Rates { web_sockets: 5, web_socket_lifetime: Duration::from_secs(600), ..Rates::default() };
 
     let load = Load::start(node.target("web"), long);
     load.wait_for_responses(300);
-    let deployed = node.deploy(&container("web", "2", long_drain)).succeeded();
+    let deployed = node.deploy(&container_toml("web", "2", long_drain)).assert_success();
     load.wait_for_responses(100);
     let tally = load.stop();
     eprintln!("{tally}\n{deployed}");
-    assert_eq!((tally.failed(), tally.moved_web_sockets()), (0, 5), "{tally}");
+    assert_eq!((tally.failure_count(), tally.reconnected_web_socket_count()), (0, 5), "{tally}");
     assert!(deployed.stdout.contains("Cut connections: 0.  WebSockets moved: 5."), "{deployed}");
-    assert_exact(&node, "web", &tally);
+    assert_request_counts_match(&node, "web", &tally);
     assert_eq!(node.metric("orca_websockets_moved_total", "web"), 5);
 }
 
 #[test]
-fn web_sockets_move_in_every_kind_of_replica_removal() {
+fn web_sockets_reconnect_after_every_kind_of_replica_removal() {
     requires_docker!();
-    const OPEN: u32 = 6;
-    let open = Rates { web_sockets: OPEN, web_socket_lifetime: Duration::from_secs(600), ..Rates::default() };
+    const WEB_SOCKET_COUNT: u32 = 6;
+    let open =
+        Rates { web_sockets: WEB_SOCKET_COUNT, web_socket_lifetime: Duration::from_secs(600), ..Rates::default() };
     let node = Node::start();
-    let name = node.name("web");
+    let name = node.qualified_name("web");
 
-    node.deploy(&service_with_strategy("1", "blue-green")).succeeded();
+    node.deploy(&service_with_strategy("1", "blue-green")).assert_success();
     let load = Load::start(node.target("web"), open);
     load.wait_for_responses(200);
 
     // All old replicas drain concurrently.
-    node.deploy(&service_with_strategy("2", "blue-green")).succeeded();
-    assert_eq!(moved_count(&load), OPEN as usize, "{}", load.snapshot());
+    node.deploy(&service_with_strategy("2", "blue-green")).assert_success();
+    assert_eq!(reconnect_count(&load), WEB_SOCKET_COUNT as usize, "{}", load.snapshot());
 
     // No old replica drains before the promotion.
-    node.deploy(&service_with_strategy("3", "canary")).succeeded();
+    node.deploy(&service_with_strategy("3", "canary")).assert_success();
     load.wait_for_responses(200);
-    let before = moved_count(&load);
-    assert_eq!(before, OPEN as usize, "{}", load.snapshot());
+    let before = reconnect_count(&load);
+    assert_eq!(before, WEB_SOCKET_COUNT as usize, "{}", load.snapshot());
 
-    node.orca(&["promote", &name]).succeeded();
+    node.orca(&["promote", &name]).assert_success();
     assert_settled(&node, "web", 2, "3");
     // A connection that moved to another old replica has moved twice.
-    let promoted = moved_count(&load);
-    assert!(promoted >= before + OPEN as usize, "{}", load.snapshot());
+    let promoted = reconnect_count(&load);
+    assert!(promoted >= before + WEB_SOCKET_COUNT as usize, "{}", load.snapshot());
 
-    node.orca(&["scale", &name, "1"]).succeeded();
+    node.orca(&["scale", &name, "1"]).assert_success();
     wait_until("one container", WAIT_TIMEOUT, || container_ids(&node, "web").len() == 1);
     load.wait_for_responses(100);
     let tally = load.stop();
     eprintln!("{tally}");
-    assert!(tally.moved_web_sockets() > promoted, "some WebSockets were connected to the removed replica: {tally}");
-    assert_eq!(tally.failed(), 0, "{tally}");
+    assert!(
+        tally.reconnected_web_socket_count() > promoted,
+        "some WebSockets were connected to the removed replica: {tally}"
+    );
+    assert_eq!(tally.failure_count(), 0, "{tally}");
 
     let load = Load::start(node.target("web"), Rates { keep_alive: 0, close: 0, ..open });
-    wait_until("messages on all of them", WAIT_TIMEOUT, || load.snapshot().echoes >= 20 * u64::from(OPEN));
+    wait_until("messages on all of them", WAIT_TIMEOUT, || load.snapshot().echoes >= 20 * u64::from(WEB_SOCKET_COUNT));
     let stopping = node.start_orca(&["stop", &name]);
-    wait_until("all are closed", WAIT_TIMEOUT, || load.snapshot().moved_web_sockets() == OPEN as usize);
+    wait_until("all are closed", WAIT_TIMEOUT, || {
+        load.snapshot().reconnected_web_socket_count() == WEB_SOCKET_COUNT as usize
+    });
 
     let last = load.stop();
-    stopping.wait().succeeded();
+    stopping.wait().assert_success();
     // Clients that reconnected meanwhile got a response that the service is stopped.
     assert!(last.records.iter().all(|record| is_notified(&record.outcome)), "{last}");
 
-    let all = (tally.moved_web_sockets() + last.moved_web_sockets()) as u64;
+    let all = (tally.reconnected_web_socket_count() + last.reconnected_web_socket_count()) as u64;
     wait_until("the metric of moved WebSockets", WAIT_TIMEOUT, || {
         node.metric("orca_websockets_moved_total", "web") >= all
     });
@@ -236,16 +247,16 @@ fn web_sockets_move_in_every_kind_of_replica_removal() {
 
 /// Whether the client received a clean close or a 503 response.
 fn is_notified(outcome: &Outcome) -> bool {
-    matches!(outcome, Outcome::Moved | Outcome::Responded { status: 503 })
+    matches!(outcome, Outcome::ReconnectRequested | Outcome::Responded { status: 503 })
 }
 
-fn moved_count(load: &Load) -> usize {
-    load.snapshot().moved_web_sockets()
+fn reconnect_count(load: &Load) -> usize {
+    load.snapshot().reconnected_web_socket_count()
 }
 
 fn service_with_strategy(version: &str, strategy: &str) -> String {
     let deploy = format!("strategy = \"{strategy}\"\ndrain_timeout_secs = 600\nwebsocket_drain_secs = 1\n");
-    container("web", version, &format!("replicas = 2\n[service.deploy]\n{deploy}"))
+    container_toml("web", version, &format!("replicas = 2\n[service.deploy]\n{deploy}"))
 }
 
 #[test]
@@ -254,37 +265,37 @@ fn a_swap_of_the_only_replica_of_a_volume_costs_no_request_and_waits_for_no_web_
     let node = Node::start();
     let extra = "env = { START_DELAY_MS = \"1500\" }\nvolume = { name = \"data\", path = \"/data\" }\n\
                 [service.deploy]\ndrain_timeout_secs = 600\nhold_secs = 60\n";
-    let service = |version: &str| container("web", version, extra);
+    let service = |version: &str| container_toml("web", version, extra);
 
-    node.deploy(&service("1")).succeeded();
-    let plan = node.orca(&["plan", "-f", node.write(&service("2")).to_str().unwrap()]).succeeded();
+    node.deploy(&service("1")).assert_success();
+    let plan = node.orca(&["plan", "-f", node.write(&service("2")).to_str().unwrap()]).assert_success();
     assert!(plan.stdout.contains("stop old, then start new; requests wait up to 60 s in the meantime"), "{plan}");
 
     let idle = Duration::from_secs(600);
     let rates = Rates { keep_alive: 60, close: 40, web_sockets: 1, web_socket_lifetime: idle, message_interval: idle };
     let load = Load::start(node.target("web"), rates);
     load.wait_for_responses(200);
-    let deployed = node.deploy(&service("2")).succeeded();
+    let deployed = node.deploy(&service("2")).assert_success();
     load.wait_for_responses(100);
     let tally = load.stop();
     eprintln!("{tally}\n{deployed}");
-    assert_eq!((tally.failed(), tally.moved_web_sockets()), (0, 1), "{tally}");
-    assert_eq!(tally.bodies().into_keys().collect::<Vec<_>>(), ["1", "2"], "both versions were reached");
-    assert_exact(&node, "web", &tally);
+    assert_eq!((tally.failure_count(), tally.reconnected_web_socket_count()), (0, 1), "{tally}");
+    assert_eq!(tally.counts_by_body().into_keys().collect::<Vec<_>>(), ["1", "2"], "both versions were reached");
+    assert_request_counts_match(&node, "web", &tally);
 
     let receipt = node.last_receipt("web");
     assert_eq!(receipt["during"]["unserved"], Value::Null, "{receipt}");
     assert!(receipt["gap_ms"].as_u64().is_some_and(|gap| gap >= 1_500), "{receipt}");
 
-    let plan = node.orca(&["plan", "-f", node.write(&service("3")).to_str().unwrap()]).succeeded();
+    let plan = node.orca(&["plan", "-f", node.write(&service("3")).to_str().unwrap()]).assert_success();
     assert!(plan.stdout.contains("requests wait for about"), "{plan}");
     let load = Load::start(node.target("web"), rates);
     load.wait_for_responses(100);
-    node.orca(&["restart", &node.name("web")]).succeeded();
+    node.orca(&["restart", &node.qualified_name("web")]).assert_success();
     load.wait_for_responses(100);
     let tally = load.stop();
     eprintln!("{tally}");
-    assert_eq!((tally.failed(), tally.moved_web_sockets()), (0, 1), "{tally}");
+    assert_eq!((tally.failure_count(), tally.reconnected_web_socket_count()), (0, 1), "{tally}");
 }
 
 /// Version 2 fails to start. Version 1 is unaffected, and the deploy reports the cause.
@@ -292,24 +303,24 @@ fn a_swap_of_the_only_replica_of_a_volume_costs_no_request_and_waits_for_no_web_
 fn check_bad_revision_under_load(ready_timeout_secs: u64, extra: &str, expected: &[&str]) {
     let node = Node::start();
     let grace = "[service.deploy]\nstop_grace_secs = 1\n";
-    node.deploy(&container("web", "1", grace)).succeeded();
+    node.deploy(&container_toml("web", "1", grace)).assert_success();
     let ids = container_ids(&node, "web");
     let started = started_at(&ids);
 
     let load = Load::start(node.target("web"), Rates::default());
     load.wait_for_responses(300);
     let deployed =
-        node.deploy(&container("web", "2", &format!("{grace}ready_timeout_secs = {ready_timeout_secs}\n{extra}")));
+        node.deploy(&container_toml("web", "2", &format!("{grace}ready_timeout_secs = {ready_timeout_secs}\n{extra}")));
     load.wait_for_responses(200);
     let tally = load.stop();
     eprintln!("{tally}\n{deployed}");
     let deployed = deployed
-        .exited(7)
+        .assert_exit_code(7)
         .assert_stderr_contains(&["no traffic was moved", "exit code 7"])
         .assert_stderr_contains(expected);
     assert!(deployed.elapsed < WAIT_TIMEOUT, "{deployed}");
-    assert_eq!(tally.failed(), 0, "{tally}");
-    assert_eq!(tally.bodies().into_keys().collect::<Vec<_>>(), ["1"], "the new one served nothing");
+    assert_eq!(tally.failure_count(), 0, "{tally}");
+    assert_eq!(tally.counts_by_body().into_keys().collect::<Vec<_>>(), ["1"], "the new one served nothing");
     assert_eq!(started_at(&ids), started, "the old container was not restarted");
     assert_settled(&node, "web", 1, "1");
     wait_until("the failed container to go", WAIT_TIMEOUT, || container_ids(&node, "web") == ids);
@@ -342,17 +353,17 @@ fn a_revision_that_exits_immediately_leaves_the_old_one_alone() {
 fn a_revision_that_crashes_within_min_healthy_secs_is_rolled_back() {
     requires_docker!();
     let node = Node::start();
-    node.deploy(&container("web", "1", "")).succeeded();
+    node.deploy(&container_toml("web", "1", "")).assert_success();
     let old = container_ids(&node, "web");
 
-    let deploy = node.start_deploy(&container("web", "2", "deploy.min_healthy_secs = 600"), &[]);
+    let deploy = node.start_deploy(&container_toml("web", "2", "deploy.min_healthy_secs = 600"), &[]);
     wait_until("the period to start", WAIT_TIMEOUT, || {
         node.json(&["status", "web"]).to_string().contains("for_min_healthy")
     });
     let new = container_ids(&node, "web").into_iter().find(|id| !old.contains(id)).unwrap();
     docker(&["kill", &new]);
 
-    deploy.wait().exited(7).assert_stderr_contains(&["v2 failed after it became ready and was rolled back"]);
+    deploy.wait().assert_exit_code(7).assert_stderr_contains(&["v2 failed after it became ready and was rolled back"]);
     assert_settled(&node, "web", 1, "1");
     wait_until("only the old container to remain", WAIT_TIMEOUT, || container_ids(&node, "web") == old);
 }
@@ -361,18 +372,18 @@ fn a_revision_that_crashes_within_min_healthy_secs_is_rolled_back() {
 fn one_of_two_concurrent_deploys_of_a_service_wins() {
     requires_docker!();
     let node = Node::start();
-    node.deploy(&container("web", "1", "")).succeeded();
+    node.deploy(&container_toml("web", "1", "")).assert_success();
     let load = Load::start(node.target("web"), Rates::default());
     let slow = "[service.env]\nSTART_DELAY_MS = \"2000\"\n";
-    let deploys = ["2", "3"].map(|version| (version, node.start_deploy(&container("web", version, slow), &[])));
+    let deploys = ["2", "3"].map(|version| (version, node.start_deploy(&container_toml("web", version, slow), &[])));
     let outputs = deploys.map(|(version, deploy)| (version, deploy.wait()));
     let tally = load.stop();
     eprintln!("{tally}\n{}\n{}", outputs[0].1, outputs[1].1);
-    assert_eq!(tally.failed(), 0, "{tally}");
+    assert_eq!(tally.failure_count(), 0, "{tally}");
 
     let (winners, losers): (Vec<_>, Vec<_>) = outputs.iter().partition(|(_, output)| output.code == 0);
     assert_eq!((winners.len(), losers.len()), (1, 1), "one of them wins");
-    losers[0].1.clone().exited(6).assert_stderr_contains(&["web", "--replace"]);
+    losers[0].1.clone().assert_exit_code(6).assert_stderr_contains(&["web", "--replace"]);
     assert_settled(&node, "web", 1, winners[0].0);
     assert_eq!(container_ids(&node, "web").len(), 1);
 }
@@ -381,10 +392,10 @@ fn one_of_two_concurrent_deploys_of_a_service_wins() {
 fn two_identical_concurrent_deploys_create_one_revision() {
     requires_docker!();
     let node = Node::start();
-    node.deploy(&container("web", "1", "")).succeeded();
-    let second = container("web", "2", "[service.env]\nSTART_DELAY_MS = \"1500\"\n");
+    node.deploy(&container_toml("web", "1", "")).assert_success();
+    let second = container_toml("web", "2", "[service.env]\nSTART_DELAY_MS = \"1500\"\n");
     let deploys = [node.start_deploy(&second, &[]), node.start_deploy(&second, &[])];
-    let outputs = deploys.map(|deploy| deploy.wait().succeeded());
+    let outputs = deploys.map(|deploy| deploy.wait().assert_success());
     eprintln!("{}\n{}", outputs[0], outputs[1]);
     assert_settled(&node, "web", 1, "2");
     assert_eq!(node.history("web")["revisions"].as_array().unwrap().len(), 2, "both deploys share one revision");
@@ -394,22 +405,22 @@ fn two_identical_concurrent_deploys_create_one_revision() {
 fn a_deploy_supersedes_another_only_with_replace() {
     requires_docker!();
     let node = Node::start();
-    node.deploy(&container("web", "1", "")).succeeded();
+    node.deploy(&container_toml("web", "1", "")).assert_success();
     let load = Load::start(node.target("web"), Rates::default());
     load.wait_for_responses(100);
     let never_ready = "[service.deploy]\nstop_grace_secs = 1\n[service.env]\nSTART_DELAY_MS = \"600000\"\n";
-    let never_ready = container("web", "2", never_ready);
+    let never_ready = container_toml("web", "2", never_ready);
     let first = node.start_deploy(&never_ready, &[]);
     wait_until("the first rollout", WAIT_TIMEOUT, || !node.status("web")["rollout"].is_null());
 
-    node.deploy(&container("web", "3", "")).exited(6).assert_stderr_contains(&["--replace"]);
-    let second = node.deploy_with(&container("web", "3", ""), &["--replace"]).succeeded();
-    let first = first.wait().exited(6);
+    node.deploy(&container_toml("web", "3", "")).assert_exit_code(6).assert_stderr_contains(&["--replace"]);
+    let second = node.deploy_with(&container_toml("web", "3", ""), &["--replace"]).assert_success();
+    let first = first.wait().assert_exit_code(6);
     load.wait_for_responses(200);
     let tally = load.stop();
     eprintln!("{tally}\n{first}\n{second}");
-    assert_eq!(tally.failed(), 0, "{tally}");
-    assert_eq!(tally.bodies().into_keys().collect::<Vec<_>>(), ["1", "3"]);
+    assert_eq!(tally.failure_count(), 0, "{tally}");
+    assert_eq!(tally.counts_by_body().into_keys().collect::<Vec<_>>(), ["1", "3"]);
     assert_settled(&node, "web", 1, "3");
     wait_until("one container", WAIT_TIMEOUT, || container_ids(&node, "web").len() == 1);
 }
@@ -419,54 +430,58 @@ fn a_canary_gets_its_share_until_it_is_promoted_or_rolled_back() {
     requires_docker!();
     let canary = "replicas = 2\n[service.deploy]\nstrategy = \"canary\"\ncanary_weight = 20\n";
     let node = Node::start();
-    node.deploy(&container("web", "1", canary)).succeeded();
+    node.deploy(&container_toml("web", "1", canary)).assert_success();
     let settled = replicas(&node, "web");
-    node.deploy(&container("web", "2", canary)).succeeded();
+    node.deploy(&container_toml("web", "2", canary)).assert_success();
     assert_eq!(node.status("web")["state"], "canary");
 
     // No WebSockets, because a replica with more of them gets fewer requests.
-    let load = Load::start(node.target("web"), Rates::plain());
+    let load = Load::start(node.target("web"), Rates::http_only());
     load.wait_for_responses(1000);
     let tally = load.snapshot();
-    let bodies = tally.bodies();
-    let all = tally.bodies().values().sum::<usize>();
+    let bodies = tally.counts_by_body();
+    let all = tally.counts_by_body().values().sum::<usize>();
     let share = 100 * bodies.get("2").copied().unwrap_or_default() / all;
     assert!((15..=25).contains(&share), "{share} % of {all} instead of 20 %");
     assert!(settled.is_subset(&replicas(&node, "web")), "all that served before still serve");
 
-    node.orca(&["promote", &node.name("web")]).succeeded();
+    node.orca(&["promote", &node.qualified_name("web")]).assert_success();
     assert_settled(&node, "web", 2, "2");
-    node.deploy(&container("web", "3", canary)).succeeded();
+    node.deploy(&container_toml("web", "3", canary)).assert_success();
     load.wait_for_responses(300);
-    node.orca(&["rollback", &node.name("web")]).succeeded();
+    node.orca(&["rollback", &node.qualified_name("web")]).assert_success();
     assert_settled(&node, "web", 2, "2");
 
     let tally = load.stop();
-    assert_eq!(tally.failed(), 0, "{tally}");
-    assert_eq!(tally.bodies().into_keys().collect::<Vec<_>>(), ["1", "2", "3"], "every version served requests");
-    node.orca(&["promote", &node.name("web")]).exited(6);
+    assert_eq!(tally.failure_count(), 0, "{tally}");
+    assert_eq!(
+        tally.counts_by_body().into_keys().collect::<Vec<_>>(),
+        ["1", "2", "3"],
+        "every version served requests"
+    );
+    node.orca(&["promote", &node.qualified_name("web")]).assert_exit_code(6);
 }
 
 #[test]
 fn a_canary_is_promoted_automatically_by_its_success_rate() {
     let node = Node::start();
-    node.deploy(&auto_promoted_service(1)).succeeded();
-    let load = Load::start(node.target("web").path("/version"), Rates::plain());
-    node.deploy(&auto_promoted_service(2)).succeeded();
+    node.deploy(&auto_promoted_service(1)).assert_success();
+    let load = Load::start(node.target("web").with_path("/version"), Rates::http_only());
+    node.deploy(&auto_promoted_service(2)).assert_success();
     wait_until("the canary takes over", WAIT_TIMEOUT, || node.last_receipt("web")["revision"] == 2);
 
     let tally = load.stop();
-    assert_eq!(tally.failed(), 0, "{tally}");
+    assert_eq!(tally.failure_count(), 0, "{tally}");
     let receipt = node.last_receipt("web");
     assert_eq!(receipt["outcome"], "done");
     assert!(receipt["during"].get("at_least").is_none(), "no proxy was restarted: {receipt}");
-    assert_eq!(node.text("web", "/version"), "2");
+    assert_eq!(node.get_body("web", "/version"), "2");
 }
 
 fn auto_promoted_service(version: u32) -> String {
     let auto = "strategy = \"canary\"\nauto_promote = { after_secs = 1, success_rate = 99 }";
     let env = format!("[service.env]\nVERSION = \"{version}\"");
-    probe("web", &format!("replicas = 2\n{env}\n[service.deploy]\n{auto}\n"))
+    probe_module_toml("web", &format!("replicas = 2\n{env}\n[service.deploy]\n{auto}\n"))
 }
 
 #[test]
@@ -474,20 +489,20 @@ fn blue_green_switches_all_traffic_atomically() {
     requires_docker!();
     let blue_green = "replicas = 2\n[service.deploy]\nstrategy = \"blue-green\"\n";
     let node = Node::start();
-    node.deploy(&container("web", "1", blue_green)).succeeded();
+    node.deploy(&container_toml("web", "1", blue_green)).assert_success();
 
     let load = Load::start(node.target("web"), Rates::default());
     load.wait_for_responses(200);
-    node.deploy(&container("web", "2", blue_green)).succeeded();
+    node.deploy(&container_toml("web", "2", blue_green)).assert_success();
     load.wait_for_responses(200);
     let tally = load.stop();
-    assert_eq!(tally.failed(), 0, "{tally}");
+    assert_eq!(tally.failure_count(), 0, "{tally}");
 
     let served_by = |version| tally.records.iter().filter(move |record| record.body.as_deref() == Some(version));
     let first_new = served_by("2").map(|record| record.ended).min().unwrap();
     let last_old = served_by("1").map(|record| record.started).max().unwrap();
     let overlap = last_old.saturating_duration_since(first_new);
-    assert!(overlap < SWITCH_MAX, "for {overlap:?} both were served");
+    assert!(overlap < SWITCH_TIME_MAX, "for {overlap:?} both were served");
     assert_settled(&node, "web", 2, "2");
 }
 
@@ -496,7 +511,7 @@ fn two_replicas_never_hold_one_volume() {
     requires_docker!();
     let volume = "[[service.volume]]\nname = \"data\"\npath = \"/data\"\n";
     let node = Node::start();
-    node.deploy(&container("web", "1", volume)).succeeded();
+    node.deploy(&container_toml("web", "1", volume)).assert_success();
     assert_eq!(node.status("web")["strategy"], "recreate");
 
     let old = container_ids(&node, "web");
@@ -505,12 +520,12 @@ fn two_replicas_never_hold_one_volume() {
     docker(&["cp", written.to_str().unwrap(), &format!("{}:/data/file", old[0])]);
 
     let since = docker(&["info", "--format", "{{.SystemTime}}"]);
-    node.deploy(&container("web", "2", volume)).succeeded();
+    node.deploy(&container_toml("web", "2", volume)).assert_success();
     assert_settled(&node, "web", 1, "2");
-    assert_eq!(node.text("web", "/file?/data/file"), "kept\n");
+    assert_eq!(node.get_body("web", "/file?/data/file"), "kept\n");
 
     let until = docker(&["info", "--format", "{{.SystemTime}}"]);
-    let label = format!("label=orca.service={}", node.name("web"));
+    let label = format!("label=orca.service={}", node.qualified_name("web"));
     let events = docker(&[
         "events",
         "--since",
@@ -529,12 +544,12 @@ fn two_replicas_never_hold_one_volume() {
     let new = container_ids(&node, "web");
     assert_eq!(events, format!("die {}\nstart {}", old[0], new[0]), "the new one started when the old one was gone");
 
-    node.orca(&["rm", "-y", &node.name("web")]).succeeded();
+    node.orca(&["rm", "-y", &node.qualified_name("web")]).assert_success();
     assert_eq!(project_volumes(&node).lines().count(), 1, "rm keeps the volume");
-    node.deploy(&container("web", "2", volume)).succeeded();
-    assert_eq!(node.text("web", "/file?/data/file"), "kept\n");
+    node.deploy(&container_toml("web", "2", volume)).assert_success();
+    assert_eq!(node.get_body("web", "/file?/data/file"), "kept\n");
 
-    node.orca(&["rm", "-y", "--volumes", &node.name("web")]).succeeded();
+    node.orca(&["rm", "-y", "--volumes", &node.qualified_name("web")]).assert_success();
     wait_until("the volume to go", WAIT_TIMEOUT, || project_volumes(&node).is_empty());
 }
 
@@ -545,10 +560,10 @@ fn project_volumes(node: &Node) -> String {
 #[test]
 fn redeploying_the_same_files_changes_nothing() {
     let node = Node::start();
-    let services = format!("{}{}", probe("web", &version("1")), probe("other", ""));
-    node.deploy(&services).succeeded();
+    let services = format!("{}{}", probe_module_toml("web", &version("1")), probe_module_toml("other", ""));
+    node.deploy(&services).assert_success();
     let before = node.json(&["status"]);
-    let again = node.deploy(&services).succeeded();
+    let again = node.deploy(&services).assert_success();
     eprintln!("a deploy that changes nothing took {:?} in all", again.elapsed);
     assert!(again.stdout.starts_with("Nothing to change"), "{again}");
     let after = node.json(&["status"]);
@@ -567,15 +582,17 @@ fn replica_identities(status: &Value) -> Vec<[Value; 4]> {
 fn a_service_rolls_back_to_any_revision() {
     let node = Node::start();
     for number in ["1", "2", "3"] {
-        node.deploy(&probe("web", &version(number))).succeeded();
+        node.deploy(&probe_module_toml("web", &version(number))).assert_success();
     }
 
-    node.orca(&["rollback", &node.name("web"), "--to", "1"]).succeeded();
+    node.orca(&["rollback", &node.qualified_name("web"), "--to", "1"]).assert_success();
     assert_settled(&node, "web", 1, "1");
-    node.orca(&["rollback", &node.name("web")]).succeeded();
+    node.orca(&["rollback", &node.qualified_name("web")]).assert_success();
     assert_settled(&node, "web", 1, "3");
 
-    node.orca(&["rollback", &node.name("web"), "--to", "77"]).exited(5).assert_stderr_contains(&["77"]);
+    node.orca(&["rollback", &node.qualified_name("web"), "--to", "77"])
+        .assert_exit_code(5)
+        .assert_stderr_contains(&["77"]);
     let revisions = node.history("web")["revisions"].clone();
     let notes: Vec<&str> =
         revisions.as_array().unwrap().iter().map(|revision| revision["note"].as_str().unwrap()).collect();
@@ -586,44 +603,44 @@ fn a_service_rolls_back_to_any_revision() {
 fn a_service_is_scaled_stopped_started_restarted_and_removed() {
     requires_docker!();
     let node = Node::start();
-    let web = node.name("web");
-    node.deploy(&container("web", "1", "")).succeeded();
+    let web = node.qualified_name("web");
+    node.deploy(&container_toml("web", "1", "")).assert_success();
 
     let load = Load::start(node.target("web"), Rates::default());
     load.wait_for_responses(100);
     let first = container_ids(&node, "web");
-    node.orca(&["scale", &web, "3"]).succeeded();
+    node.orca(&["scale", &web, "3"]).assert_success();
     assert_settled(&node, "web", 3, "1");
     assert!(container_ids(&node, "web").contains(&first[0]), "the first container keeps running");
 
-    node.orca(&["scale", &web, "1"]).succeeded();
+    node.orca(&["scale", &web, "1"]).assert_success();
     assert_settled(&node, "web", 1, "1");
     let before_restart = container_ids(&node, "web");
-    node.orca(&["restart", &web]).succeeded();
+    node.orca(&["restart", &web]).assert_success();
     assert_settled(&node, "web", 1, "1");
     assert_ne!(container_ids(&node, "web"), before_restart, "a restart makes new containers");
     let tally = load.stop();
-    assert_eq!(tally.failed(), 0, "{tally}");
+    assert_eq!(tally.failure_count(), 0, "{tally}");
 
-    node.orca(&["stop", &web]).succeeded();
+    node.orca(&["stop", &web]).assert_success();
     assert_eq!(node.status("web")["state"], "stopped");
     assert_eq!(container_ids(&node, "web"), [""; 0]);
 
     let response = node.get("web", "/version").unwrap();
     assert_eq!(response.status, 503, "{response:?}");
     assert!(response.body.contains("stopped"), "{response:?}");
-    node.orca(&["start", &web]).succeeded();
+    node.orca(&["start", &web]).assert_success();
     assert_settled(&node, "web", 1, "1");
 
-    node.orca(&["rm", &web]).exited(2).assert_stderr_contains(&["-y"]);
-    node.orca(&["rm", "-y", &web]).succeeded();
+    node.orca(&["rm", &web]).assert_exit_code(2).assert_stderr_contains(&["-y"]);
+    node.orca(&["rm", "-y", &web]).assert_success();
     assert!(node.status("web").is_null());
     assert_eq!(node.get("web", "/version").unwrap().status, 404);
     wait_until("its network to go", WAIT_TIMEOUT, || {
         docker(&["network", "ls", "--quiet", "--filter", &format!("name=orca-{}", node.project())]).is_empty()
     });
     assert_eq!(docker(&["ps", "--all", "--quiet", "--filter", &format!("name=orca-{}", node.project())]), "");
-    node.orca(&["scale", &web, "2"]).exited(5);
+    node.orca(&["scale", &web, "2"]).assert_exit_code(5);
 }
 
 #[test]
@@ -632,9 +649,9 @@ fn an_image_that_was_rebuilt_under_the_same_name_is_a_change() {
     let node = Node::start();
     // An image that is unique to this test and in no registry.
     let image = format!("orca-test/{}:latest", node.project());
-    let toml = container("web", "1", "").replace("orca-test/app:1", &image);
+    let toml = container_toml("web", "1", "").replace("orca-test/app:1", &image);
     tag_version(&image, "1");
-    node.deploy(&toml).succeeded();
+    node.deploy(&toml).assert_success();
     assert_version_served(&node, "1");
     let unchanged = node.orca(&["plan", "-f", node.write(&toml).to_str().unwrap()]);
     assert!(!unchanged.stdout.contains("image changed"), "{unchanged}");
@@ -644,20 +661,20 @@ fn an_image_that_was_rebuilt_under_the_same_name_is_a_change() {
     assert!(plan.stdout.contains("image changed: sha256:"), "{plan}");
 
     // Replicas run the image that their revision resolved, until the next deploy.
-    let web = node.name("web");
-    node.orca(&["restart", &web]).succeeded();
+    let web = node.qualified_name("web");
+    node.orca(&["restart", &web]).assert_success();
     assert_version_served(&node, "1");
     for command in ["stop", "start"] {
-        node.orca(&[command, &web]).succeeded();
+        node.orca(&[command, &web]).assert_success();
     }
     wait_until("the service that was started", WAIT_TIMEOUT, || node.status("web")["ready"] == 1);
     assert_version_served(&node, "1");
 
-    node.deploy(&toml).succeeded();
+    node.deploy(&toml).assert_success();
     assert_version_served(&node, "2");
     let again = node.deploy(&toml);
     assert!(!again.stderr.contains("image changed") && !again.stdout.contains("image changed"), "{again}");
-    node.orca(&["rollback", &web]).succeeded();
+    node.orca(&["rollback", &web]).assert_success();
     assert_version_served(&node, "1");
 
     // No registry has the image, so only the local build exists.
@@ -670,7 +687,7 @@ fn an_image_that_was_rebuilt_under_the_same_name_is_a_change() {
 }
 
 fn assert_version_served(node: &Node, version: &str) {
-    assert_eq!(node.text("web", "/version").trim(), version);
+    assert_eq!(node.get_body("web", "/version").trim(), version);
 }
 
 /// Points `image` at a version of the test application, as a new build would.

@@ -1,10 +1,12 @@
 //! Docker engine failures: running services are served throughout, and the node recovers automatically when the engine
 //! returns.
 
-use crate::support::{Engine, Load, Node, Rates, Setup, WAIT_TIMEOUT, container, requires_docker, signal, wait_until};
+use crate::support::{
+    Engine, Load, Node, NodeSetup, Rates, WAIT_TIMEOUT, container_toml, requires_docker, signal, wait_until,
+};
 
-fn node_with(engine: &Engine) -> Node {
-    Node::with(Setup { env: vec![("DOCKER_HOST".to_owned(), engine.host())], ..Setup::default() })
+fn start_node_with_engine(engine: &Engine) -> Node {
+    Node::start_with(NodeSetup { env: vec![("DOCKER_HOST".to_owned(), engine.host())], ..NodeSetup::default() })
 }
 
 fn is_ready(node: &Node, replicas: u64) -> bool {
@@ -18,7 +20,7 @@ fn wait_for_why(node: &Node, words: &str) {
     let mut last = String::new();
     let waited = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
         wait_until(&format!("{words:?} from `orca why`"), WAIT_TIMEOUT, || {
-            last = node.orca(&["why", &node.name("web")]).stdout;
+            last = node.orca(&["why", &node.qualified_name("web")]).stdout;
             last.contains(words)
         })
     }));
@@ -35,8 +37,8 @@ fn running_container_ids(engine: &Engine) -> Vec<String> {
 fn killing_and_restarting_the_engine_costs_no_request_and_no_container() {
     requires_docker!();
     let mut engine = Engine::start(true);
-    let node = node_with(&engine);
-    node.deploy(&container("web", "1", "replicas = 2")).succeeded();
+    let node = start_node_with_engine(&engine);
+    node.deploy(&container_toml("web", "1", "replicas = 2")).assert_success();
     let before = running_container_ids(&engine);
     assert_eq!(before.len(), 2);
 
@@ -50,7 +52,7 @@ fn killing_and_restarting_the_engine_costs_no_request_and_no_container() {
     wait_until("two ready replicas with the engine back", WAIT_TIMEOUT, || is_ready(&node, 2));
     assert_eq!(running_container_ids(&engine), before, "no container was recreated");
     let tally = load.stop();
-    assert_eq!(tally.failed(), 0, "{tally}");
+    assert_eq!(tally.failure_count(), 0, "{tally}");
 
     // The event stream is reconnected, so changes are seen immediately.
     engine.docker(&["kill", &before[0]]);
@@ -63,21 +65,22 @@ fn killing_and_restarting_the_engine_costs_no_request_and_no_container() {
         }
     });
 
-    node.deploy(&container("web", "2", "replicas = 2")).succeeded();
-    assert_eq!(node.text("web", "/version").trim(), "2");
+    node.deploy(&container_toml("web", "2", "replicas = 2")).assert_success();
+    assert_eq!(node.get_body("web", "/version").trim(), "2");
 }
 
 #[test]
 fn a_restart_of_orca_without_the_engine_keeps_the_containers_in_service() {
     requires_docker!();
     let mut engine = Engine::start(true);
-    let mut node = node_with(&engine);
+    let mut node = start_node_with_engine(&engine);
     let by_command = "[[service]]\nname = \"db\"\nimage = \"orca-test/app:2\"\nport = 8080\ndomain = \"db.test\"\n\
                       readiness.exec = [\"/orca-test-app\", \"fetch\", \"127.0.0.1:8080\", \"/version\"]\n";
 
-    node.deploy(&(container("web", "1", "replicas = 2") + by_command)).succeeded();
+    node.deploy(&(container_toml("web", "1", "replicas = 2") + by_command)).assert_success();
     let before = running_container_ids(&engine);
-    let web = engine.docker(&["ps", "--quiet", "--filter", &format!("label=orca.service={}", node.name("web"))]);
+    let web =
+        engine.docker(&["ps", "--quiet", "--filter", &format!("label=orca.service={}", node.qualified_name("web"))]);
     let pid = engine.docker(&["inspect", "--format", "{{.State.Pid}}", web.lines().next().unwrap()]);
 
     engine.kill9();
@@ -85,8 +88,8 @@ fn a_restart_of_orca_without_the_engine_keeps_the_containers_in_service() {
     node.boot();
     wait_for_why(&node, "Docker on n1 does not answer");
     wait_until("two ready replicas", WAIT_TIMEOUT, || is_ready(&node, 2));
-    assert_eq!(node.text("web", "/version").trim(), "1");
-    assert_eq!(node.text("db", "/version").trim(), "2");
+    assert_eq!(node.get_body("web", "/version").trim(), "1");
+    assert_eq!(node.get_body("db", "/version").trim(), "2");
     assert_eq!(node.status("db")["ready"], 1);
 
     signal(pid.trim().parse().unwrap(), "KILL");
@@ -102,7 +105,7 @@ fn a_restart_of_orca_without_the_engine_keeps_the_containers_in_service() {
 fn the_containers_of_another_engine_are_not_adopted() {
     requires_docker!();
     let mut node = Node::start();
-    node.deploy(&container("web", "1", "")).succeeded();
+    node.deploy(&container_toml("web", "1", "")).assert_success();
 
     node.kill9();
     node.set_env("DOCKER_HOST", "unix:///nonexistent/docker.sock");
@@ -118,14 +121,14 @@ fn the_containers_of_another_engine_are_not_adopted() {
 fn containers_that_stop_with_their_engine_are_restarted() {
     requires_docker!();
     let mut engine = Engine::start(false);
-    let node = node_with(&engine);
-    node.deploy(&container("web", "1", "replicas = 2")).succeeded();
+    let node = start_node_with_engine(&engine);
+    node.deploy(&container_toml("web", "1", "replicas = 2")).assert_success();
     engine.terminate();
     wait_for_why(&node, "Docker on n1 does not answer");
     engine.boot();
     let elapsed = wait_until("two ready replicas without intervention", WAIT_TIMEOUT, || is_ready(&node, 2));
     eprintln!("two replicas were ready {elapsed:.1?} after the engine answered");
-    assert_eq!(node.text("web", "/version").trim(), "1");
+    assert_eq!(node.get_body("web", "/version").trim(), "1");
     wait_for_why(&node, "it stopped when Docker on its node was stopped");
 }
 
@@ -133,16 +136,17 @@ fn containers_that_stop_with_their_engine_are_restarted() {
 fn containers_that_swap_addresses_never_receive_each_others_requests() {
     requires_docker!();
     let engine = Engine::start(true);
-    let node = node_with(&engine);
+    let node = start_node_with_engine(&engine);
 
     // One of them also has a liveness probe, which the network change could fail and so cause a restart.
     let extra = "liveness = { path = \"/healthz\", interval_secs = 1 }";
-    node.deploy(&[container("web", "1", ""), container("other", "2", extra)].concat()).succeeded();
+    node.deploy(&[container_toml("web", "1", ""), container_toml("other", "2", extra)].concat()).assert_success();
     let network = format!("orca-{}", node.project());
     let names = engine.docker(&["ps", "--format", "{{.Names}}"]);
     let web = container_name(&node, &names, "web");
     let other = container_name(&node, &names, "other");
-    let loads = ["web", "other"].map(|service| Load::start(node.target(service).path("/version"), Rates::plain()));
+    let loads =
+        ["web", "other"].map(|service| Load::start(node.target(service).with_path("/version"), Rates::http_only()));
     loads.iter().for_each(|load| load.wait_for_responses(200));
 
     for container in [&web, &other] {
@@ -164,7 +168,7 @@ fn containers_that_swap_addresses_never_receive_each_others_requests() {
     loads.iter().for_each(|load| load.wait_for_responses(200));
     for (load, version) in loads.into_iter().zip(["1", "2"]) {
         let tally = load.stop();
-        let others: Vec<&str> = tally.bodies().into_keys().filter(|body| *body != version).collect();
+        let others: Vec<&str> = tally.counts_by_body().into_keys().filter(|body| *body != version).collect();
         assert!(others.is_empty(), "{others:?} answered for version {version}: {tally}");
     }
     assert_eq!(node.status("other")["replicas"][0]["restarts"], 0, "the liveness probe caused no restart");

@@ -4,10 +4,10 @@ use std::collections::BTreeSet;
 use std::io::{self, BufRead as _, BufReader, Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream};
 
-use orca_test_bed::Part;
+use orca_test_bed::MachinePart;
 use serde_json::Value;
 
-use crate::support::{Cluster, CommandOutput, WAIT_TIMEOUT, container, requires_machines, wait_until};
+use crate::support::{Cluster, CommandOutput, WAIT_TIMEOUT, container_toml, requires_machines, wait_until};
 
 pub const PORT: u16 = 7000;
 
@@ -54,7 +54,7 @@ impl Client {
 fn a_connection_through_the_kernel_outlives_a_rollout_and_orca_itself() {
     requires_machines!();
     let machine = Cluster::start(1, 0);
-    machine.deploy(1, &web_service("1")).succeeded();
+    machine.deploy(1, &web_service("1")).assert_success();
     let doctor = machine.orca(1, &["doctor"]).stdout;
     assert!(doctor.contains("exposed ports  balances and drops in the kernel"), "{doctor}");
     let mut old = Client::connect(&machine);
@@ -68,11 +68,11 @@ fn a_connection_through_the_kernel_outlives_a_rollout_and_orca_itself() {
         // The old replica is not stopped while it is in use.
         assert_eq!(old.replica_version(), "1");
         drop(old);
-        deployed.join().unwrap().succeeded();
+        deployed.join().unwrap().assert_success();
     });
 
     let mut persistent = Client::connect(&machine);
-    machine.machine(1).kill(Part::Orca).unwrap();
+    machine.machine(1).kill(MachinePart::Orca).unwrap();
     assert_eq!(
         (persistent.replica_version(), Client::connect(&machine).replica_version()),
         ("2".to_owned(), "2".to_owned())
@@ -88,22 +88,22 @@ fn a_connection_through_the_kernel_outlives_a_rollout_and_orca_itself() {
 
 fn web_service(version: &str) -> String {
     let extra = format!("expose = [\"{PORT}:8080/tcp\"]\ndeploy.drain_timeout_secs = 600");
-    container("web", version, &extra)
+    container_toml("web", version, &extra)
 }
 
 #[test]
 fn a_running_node_follows_the_xdp_setting_and_reports_its_hook() {
     requires_machines!();
     let machine = Cluster::start(1, 0);
-    machine.deploy(1, &container("web", "1", &format!("expose = [\"{PORT}:8080/tcp\"]"))).succeeded();
+    machine.deploy(1, &container_toml("web", "1", &format!("expose = [\"{PORT}:8080/tcp\"]"))).assert_success();
     let mut persistent = Client::connect(&machine);
 
     // The machine's device is a veth device, which never gets XDP; only the reason changes.
     for (value, reason) in [("off", "xdp = \"off\" is set"), ("auto", "XDP on a veth device copies every packet")] {
-        set_xdp(&machine, value).succeeded();
+        set_xdp(&machine, value).assert_success();
         wait_until("the node to report the new reason", WAIT_TIMEOUT, || first_hook(&machine)["reason"] == reason);
         assert_eq!(first_hook(&machine)["hook"], "tc");
-        let text = machine.orca(1, &["dataplane"]).succeeded().stdout;
+        let text = machine.orca(1, &["dataplane"]).assert_success().stdout;
         assert!(text.contains("uses tc") && text.contains(reason), "{text}");
         assert_eq!(persistent.replica_version(), "1");
     }
@@ -113,7 +113,7 @@ fn a_running_node_follows_the_xdp_setting_and_reports_its_hook() {
 }
 
 fn first_hook(machine: &Cluster) -> Value {
-    machine.orca(1, &["dataplane", "--json"]).succeeded().json()["nodes"][0]["hooks"][0].clone()
+    machine.orca(1, &["dataplane", "--json"]).assert_success().json()["nodes"][0]["hooks"][0].clone()
 }
 
 fn set_xdp(machine: &Cluster, value: &str) -> CommandOutput {
@@ -124,7 +124,7 @@ fn set_xdp(machine: &Cluster, value: &str) -> CommandOutput {
 
 /// Processes of Orca that have the exposed port open.
 fn listening_pids(machine: &Cluster) -> BTreeSet<String> {
-    let sockets = machine.run(1, &["ss", "-Hltnp", &format!("sport = :{PORT}")]).succeeded().stdout;
+    let sockets = machine.run(1, &["ss", "-Hltnp", &format!("sport = :{PORT}")]).assert_success().stdout;
     sockets.split("pid=").skip(1).map(|rest| rest.split(',').next().unwrap().to_owned()).collect()
 }
 
@@ -132,7 +132,7 @@ fn listening_pids(machine: &Cluster) -> BTreeSet<String> {
 fn port_traffic_is_reported_and_kernel_forwarding_can_be_switched_off() {
     requires_machines!();
     let machine = Cluster::start(1, 0);
-    machine.deploy(1, &container("web", "1", &format!("expose = [\"{PORT}:8080/tcp\"]"))).succeeded();
+    machine.deploy(1, &container_toml("web", "1", &format!("expose = [\"{PORT}:8080/tcp\"]"))).assert_success();
     let mut by_kernel = Client::connect(&machine);
     assert_eq!(by_kernel.replica_version(), "1");
     wait_until("the kernel's counters", WAIT_TIMEOUT, || {
@@ -140,18 +140,18 @@ fn port_traffic_is_reported_and_kernel_forwarding_can_be_switched_off() {
         let has_counted = |key: &str| counted[key].as_u64().is_some_and(|count| count >= 3);
         counted["connections"] == 1 && has_counted("packets") && has_counted("bytes") && counted["forwarded"] == 0
     });
-    let screen = machine.orca(1, &["status", "it/web"]).succeeded().stdout;
+    let screen = machine.orca(1, &["status", "it/web"]).assert_success().stdout;
     assert!(screen.contains(&format!("{PORT}/tcp, 1 connection")), "{screen}");
 
     // The command acts locally, without the cluster. The setting survives a server restart.
-    let off = machine.orca(1, &["dataplane", "off"]).succeeded().stdout;
+    let off = machine.orca(1, &["dataplane", "off"]).assert_success().stdout;
     assert!(off.contains("Connections that were forwarded by the kernel are closed"), "{off}");
     by_kernel.get("/version").expect_err("the connection is closed, as the command reports");
     wait_until("the server to follow", WAIT_TIMEOUT, || {
         dataplane_reports(&machine, "switched off by `orca dataplane off`")
     });
 
-    machine.machine(1).kill(Part::Orca).unwrap();
+    machine.machine(1).kill(MachinePart::Orca).unwrap();
     machine.machine(1).restart().unwrap();
     wait_until("Orca to be back", WAIT_TIMEOUT, || machine.machine(1).is_healthy());
     wait_until("the port to be open", WAIT_TIMEOUT, || {
@@ -164,7 +164,7 @@ fn port_traffic_is_reported_and_kernel_forwarding_can_be_switched_off() {
 
     // The process that carries the connection hands over, and keeps running for it.
     let before = listening_pids(&machine);
-    let control = machine.machine(1).control();
+    let control = machine.machine(1).control_address();
     machine.machine(1).start_orca(&["server", "--listen", &control, "--take-over"]).unwrap();
     wait_until("only the successor to take connections", WAIT_TIMEOUT, || {
         let now = listening_pids(&machine);
@@ -176,7 +176,7 @@ fn port_traffic_is_reported_and_kernel_forwarding_can_be_switched_off() {
     );
 
     wait_until("the successor's health", WAIT_TIMEOUT, || machine.machine(1).is_healthy());
-    let on = machine.orca(1, &["dataplane", "on", "n1", "--json"]).succeeded().json();
+    let on = machine.orca(1, &["dataplane", "on", "n1", "--json"]).assert_success().json();
     assert!(on["exposed_ports"].as_str().is_some_and(|mode| mode.starts_with("balances")), "{on}");
     assert_eq!(
         (forwarded.replica_version(), Client::connect(&machine).replica_version()),
@@ -189,20 +189,20 @@ fn port_traffic_is_reported_and_kernel_forwarding_can_be_switched_off() {
         running.split_whitespace().all(|process| !before.contains(process))
     });
 
-    let token = machine.orca(1, &["--quiet", "token", "create", "metrics", "--role", "viewer"]).succeeded().stdout;
+    let token = machine.orca(1, &["--quiet", "token", "create", "metrics", "--role", "viewer"]).assert_success().stdout;
     let header = format!("Authorization: Bearer {}", token.trim());
-    let page = machine.run(1, &["curl", "-sf", "-H", &header, "http://127.0.0.1:6880/metrics"]).succeeded().stdout;
+    let page = machine.run(1, &["curl", "-sf", "-H", &header, "http://127.0.0.1:6880/metrics"]).assert_success().stdout;
     let labels = format!("project=\"it\",service=\"web\",port=\"{PORT}/tcp\",node=\"n1\"");
     let line = format!("orca_exposed_connections_total{{{labels},by=\"kernel\"}} 1");
     assert!(page.lines().any(|found| found == line), "{page}");
 }
 
 fn dataplane_reports(machine: &Cluster, words: &str) -> bool {
-    machine.orca(1, &["dataplane"]).succeeded().stdout.contains(words)
+    machine.orca(1, &["dataplane"]).assert_success().stdout.contains(words)
 }
 
 fn port_traffic(machine: &Cluster) -> Value {
-    let status = machine.orca(1, &["status", "it/web", "--json"]).succeeded().json();
+    let status = machine.orca(1, &["status", "it/web", "--json"]).assert_success().json();
     status["services"][0]["ports"][format!("{PORT}/tcp")].clone()
 }
 
@@ -211,7 +211,7 @@ fn connections_over_the_limit_of_a_port_are_reported() {
     requires_machines!();
     let machine = Cluster::start(1, 0);
     let port = format!("expose = [\"{PORT}:8080/tcp\"]\nrate_limit = {{ connections_per_second = 1 }}");
-    machine.deploy(1, &container("web", "1", &port)).succeeded();
+    machine.deploy(1, &container_toml("web", "1", &port)).assert_success();
     let address = SocketAddr::from((machine.machine(1).address(), PORT));
 
     // Connections over the limit get no response from the kernel, and a reset from the forwarder.
@@ -222,7 +222,7 @@ fn connections_over_the_limit_of_a_port_are_reported() {
     assert!(has_drops(&port_traffic(&machine)), "{}", port_traffic(&machine));
 
     // The kernel's counters are removed with its programs.
-    machine.orca(1, &["dataplane", "off"]).succeeded();
+    machine.orca(1, &["dataplane", "off"]).assert_success();
     wait_until("drops in the forwarder", WAIT_TIMEOUT, || {
         exceed_connection_limit(address);
         let counted = port_traffic(&machine);
@@ -250,7 +250,7 @@ fn a_canary_gets_its_share_of_an_exposed_port_at_every_node() {
     let cluster = Cluster::start(1, 1);
     let extra = format!("expose = [\"{PORT}:8080/tcp\"]\ndeploy = {{ strategy = \"canary\", canary_weight = 20 }}");
     for version in ["1", "2"] {
-        cluster.deploy(1, &container("web", version, &extra)).succeeded();
+        cluster.deploy(1, &container_toml("web", version, &extra)).assert_success();
     }
 
     for node in [1, 2] {

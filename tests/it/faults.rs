@@ -6,12 +6,12 @@ use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
-use orca_test_bed::{Direction, Part};
+use orca_test_bed::{Direction, MachinePart};
 use serde_json::Value;
 
 use crate::support::{
-    Cause, Cluster, Diagnosis, Kind, Load, Rates, Recorder, WAIT_TIMEOUT, container, request, requires_machines,
-    wait_for, wait_until,
+    Cause, Cluster, Diagnosis, Load, Rates, Recorder, RequestKind, WAIT_TIMEOUT, container_toml, request,
+    requires_machines, wait_for, wait_until,
 };
 
 const SERVERS: u8 = 3;
@@ -53,7 +53,7 @@ impl Fault {
 }
 
 /// A port of every machine, for a service with one replica.
-const EXPOSED: u16 = 7000;
+const EXPOSED_PORT: u16 = 7000;
 
 /// The recovery times of one round.
 #[derive(Debug)]
@@ -86,7 +86,7 @@ impl FaultTest {
     }
 
     /// The replicas of the service that are ready, by the names of their nodes.
-    fn ready(&self) -> Vec<String> {
+    fn nodes_with_ready_replica(&self) -> Vec<String> {
         let status = self.cluster.json_from_here(&["status", "it/web"]);
         let replicas = status["services"][0]["replicas"].as_array().unwrap().clone();
         let ready = replicas.iter().filter(|replica| replica["phase"] == "ready" && replica["leaving"] == false);
@@ -108,7 +108,7 @@ impl FaultTest {
     fn settle(&self) {
         wait_until("all machines alive, with a replica each", WAIT_TIMEOUT * 2, || {
             let alive = self.nodes().iter().filter(|node| node["condition"] == "alive").count();
-            alive == usize::from(SERVERS + AGENTS) && self.ready().len() as u64 == REPLICAS
+            alive == usize::from(SERVERS + AGENTS) && self.nodes_with_ready_replica().len() as u64 == REPLICAS
         });
     }
 
@@ -126,11 +126,11 @@ impl FaultTest {
         let machine = self.cluster.machine(victim);
         let all: Vec<u8> = (1..=SERVERS + AGENTS).collect();
         match fault {
-            Fault::LeaderKilled | Fault::AgentKilled => machine.kill(Part::Machine),
+            Fault::LeaderKilled | Fault::AgentKilled => machine.kill(MachinePart::Machine),
             Fault::LeaderCutOff => self.cluster.bed().cut(victim, &all, Direction::Both),
-            Fault::LeaderPaused => machine.pause(Part::Machine),
-            Fault::OrcaKilled => machine.kill(Part::Orca),
-            Fault::EngineKilled => machine.kill(Part::Engine),
+            Fault::LeaderPaused => machine.pause(MachinePart::Machine),
+            Fault::OrcaKilled => machine.kill(MachinePart::Orca),
+            Fault::EngineKilled => machine.kill(MachinePart::Engine),
         }
         .unwrap();
     }
@@ -140,7 +140,7 @@ impl FaultTest {
         match fault {
             Fault::LeaderKilled | Fault::AgentKilled | Fault::OrcaKilled | Fault::EngineKilled => machine.restart(),
             Fault::LeaderCutOff => self.cluster.bed().heal(victim),
-            Fault::LeaderPaused => machine.resume(Part::Machine),
+            Fault::LeaderPaused => machine.resume(MachinePart::Machine),
         }
         .unwrap();
         self.settle();
@@ -174,7 +174,8 @@ impl FaultTest {
         let victim = self.victim(fault);
         let name = format!("n{victim}");
         // The load goes through a machine that has a replica of its own.
-        let entry_node = self.ready().into_iter().find(|node| *node != name).expect("a replica elsewhere");
+        let entry_node =
+            self.nodes_with_ready_replica().into_iter().find(|node| *node != name).expect("a replica elsewhere");
         let load = Load::start(self.cluster.target(entry_node[1..].parse().unwrap(), "web"), Rates::across_nodes());
         load.wait_for_responses(30);
 
@@ -184,7 +185,7 @@ impl FaultTest {
         let writes = self.write();
         let replicas = fault.moves_replicas().then(|| {
             wait_until("replicas on the other machines", WAIT_TIMEOUT, || {
-                let ready = self.ready();
+                let ready = self.nodes_with_ready_replica();
                 ready.len() as u64 == REPLICAS && !ready.contains(&name)
             });
             start_time.elapsed()
@@ -200,7 +201,7 @@ impl FaultTest {
         let is_reachable = matches!(fault, Fault::EngineKilled);
         let failed = tally
             .failures()
-            .filter(|record| is_reachable || record.kind != Kind::WebSocket || record.started > injected_at);
+            .filter(|record| is_reachable || record.kind != RequestKind::WebSocket || record.started > injected_at);
         assert_eq!(failed.count(), 0, "{fault:?} of {name}, seen through {entry_node}: {tally}");
         Round { writes, replicas }
     }
@@ -234,13 +235,13 @@ fn machines_that_break_lose_no_acknowledged_write_and_no_request_to_a_healthy_re
         return;
     }
     let cluster = Cluster::start(SERVERS, AGENTS);
-    let web = container("web", "1", &format!("replicas = {REPLICAS}"));
-    let single = container("one", "1", &format!("expose = [\"{EXPOSED}:8080/tcp\"]"));
-    cluster.deploy(1, &format!("{web}\n{single}")).succeeded();
+    let web = container_toml("web", "1", &format!("replicas = {REPLICAS}"));
+    let single = container_toml("one", "1", &format!("expose = [\"{EXPOSED_PORT}:8080/tcp\"]"));
+    cluster.deploy(1, &format!("{web}\n{single}")).assert_success();
 
     for machine in 1..=SERVERS + AGENTS {
         // Its only replica is on one of them.
-        let address = SocketAddr::from((cluster.machine(machine).address(), EXPOSED));
+        let address = SocketAddr::from((cluster.machine(machine).address(), EXPOSED_PORT));
         assert_eq!(
             request(address, "GET", "/version", &[], b"").unwrap().body.trim(),
             "1",

@@ -3,10 +3,12 @@
 use std::fs;
 use std::process::Command;
 
-use crate::support::{CommandOutput, Node, Setup, WAIT_TIMEOUT, container, probe, requires_docker, wait_until};
+use crate::support::{
+    CommandOutput, Node, NodeSetup, WAIT_TIMEOUT, container_toml, probe_module_toml, requires_docker, wait_until,
+};
 
 /// Blocks the path of a file or directory, so that even root cannot write to it.
-fn obstruct(path: &std::path::Path) {
+fn make_unwritable(path: &std::path::Path) {
     fs::create_dir_all(path.parent().unwrap()).unwrap();
     fs::write(path, "in the way").unwrap();
 }
@@ -18,17 +20,17 @@ fn modules_are_served_although_logs_and_caches_cannot_be_written() {
     let access_log = directory.path().join("access.log");
     fs::create_dir(&access_log).unwrap();
     let arguments = vec!["--access-log".to_owned(), access_log.display().to_string()];
-    let mut node = Node::prepare(Setup { arguments, ..Setup::default() });
+    let mut node = Node::prepare(NodeSetup { arguments, ..NodeSetup::default() });
 
     // Files in the place of directories.
     let agent = node.data_dir().join("agent");
     for name in ["logs", "compiled"] {
-        obstruct(&agent.join(name));
+        make_unwritable(&agent.join(name));
     }
 
     node.boot();
-    node.deploy(&probe("web", "env = { VERSION = \"1\" }")).succeeded();
-    assert_eq!(node.text("web", "/version").trim(), "1");
+    node.deploy(&probe_module_toml("web", "env = { VERSION = \"1\" }")).assert_success();
+    assert_eq!(node.get_body("web", "/version").trim(), "1");
     wait_until("the unwritable paths in the status", WAIT_TIMEOUT, || {
         let status = node.orca(&["status"]).stdout;
         ["access.log", "agent/logs", "agent/compiled"].iter().all(|path| status.contains(path))
@@ -42,7 +44,7 @@ fn modules_are_served_although_logs_and_caches_cannot_be_written() {
         fs::remove_file(agent.join(name)).unwrap();
     }
     wait_until("the access log to be written", WAIT_TIMEOUT, || {
-        node.text("web", "/version");
+        node.get_body("web", "/version");
         fs::metadata(&access_log).is_ok_and(|log| log.len() > 0)
     });
 }
@@ -51,10 +53,10 @@ fn modules_are_served_although_logs_and_caches_cannot_be_written() {
 fn logs_of_replaced_and_failed_replicas_remain_readable() {
     requires_docker!();
     let node = Node::start();
-    let web = node.name("web");
-    node.deploy(&container("web", "1", "")).succeeded();
-    node.deploy(&container("web", "2", "")).succeeded();
-    let failed = node.deploy(&container("web", "2", "env = { EXIT_AT_START = \"7\" }"));
+    let web = node.qualified_name("web");
+    node.deploy(&container_toml("web", "1", "")).assert_success();
+    node.deploy(&container_toml("web", "2", "")).assert_success();
+    let failed = node.deploy(&container_toml("web", "2", "env = { EXIT_AT_START = \"7\" }"));
     assert!(failed.code != 0, "{failed}");
 
     let fatal_line = "fatal: told to exit with 7 at start";
@@ -74,9 +76,9 @@ fn logs_of_replaced_and_failed_replicas_remain_readable() {
     assert!(!first_replica_logs.stdout.contains("version 2"), "{first_replica_logs}");
 
     // The same applies to a module.
-    node.deploy(&probe("mod", "env = { VERSION = \"1\" }")).succeeded();
-    node.deploy(&probe("mod", "env = { VERSION = \"2\" }")).succeeded();
-    let logs = node.orca(&["logs", &node.name("mod"), "--since", "1h"]);
+    node.deploy(&probe_module_toml("mod", "env = { VERSION = \"1\" }")).assert_success();
+    node.deploy(&probe_module_toml("mod", "env = { VERSION = \"2\" }")).assert_success();
+    let logs = node.orca(&["logs", &node.qualified_name("mod"), "--since", "1h"]);
     let starts = logs.stdout.lines().filter(|line| line.contains(" starts")).count();
     assert_eq!(starts, 2, "{logs}");
 }
@@ -88,16 +90,16 @@ fn position_in_output(logs: &CommandOutput, words: &str) -> usize {
 #[test]
 fn a_hung_disk_is_reported_by_health_and_why() {
     let node = Node::start();
-    node.deploy(&probe("web", "env = { VERSION = \"1\" }")).succeeded();
+    node.deploy(&probe_module_toml("web", "env = { VERSION = \"1\" }")).assert_success();
     // A write to a pipe without a reader blocks, as on a hung disk.
     let check = node.data_dir().join("disk-check");
     drop(fs::remove_file(&check));
     assert!(Command::new("mkfifo").arg(&check).status().unwrap().success());
     wait_until("the health check to fail", WAIT_TIMEOUT, || !node.is_healthy());
 
-    let why = node.orca(&["why", &node.name("web")]);
+    let why = node.orca(&["why", &node.qualified_name("web")]);
     assert!(why.stdout.contains("has not answered for"), "{why}");
-    assert_eq!(node.text("web", "/version").trim(), "1", "running services are still served");
+    assert_eq!(node.get_body("web", "/version").trim(), "1", "running services are still served");
     drop(fs::read(&check).unwrap());
     fs::remove_file(&check).unwrap();
     wait_until("the health check to pass again", WAIT_TIMEOUT, || node.is_healthy());

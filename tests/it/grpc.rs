@@ -6,7 +6,7 @@ use std::process::Command;
 
 use serde_json::Value;
 
-use crate::support::{CommandOutput, Node, Running, requires_docker};
+use crate::support::{CommandOutput, Node, RunningCommand, requires_docker};
 
 /// Debian's interpreter, which finds Debian's packages. Another may come first in `PATH`.
 const PYTHON: &str = "/usr/bin/python3";
@@ -26,30 +26,30 @@ fn grpc_service(version: u32) -> String {
     service
 }
 
-fn start_client(node: &Node, command: &str, extra: &[&str]) -> Running {
+fn start_client(node: &Node, command: &str, extra: &[&str]) -> RunningCommand {
     let mut client = Command::new(PYTHON);
-    client.arg(Path::new(CLIENTS).join("grpc_calls.py")).arg(command).arg(node.proxy().to_string()).args(extra);
-    Running::start(client, b"")
+    client.arg(Path::new(CLIENTS).join("grpc_calls.py")).arg(command).arg(node.proxy_address().to_string()).args(extra);
+    RunningCommand::start(client, b"")
 }
 
 fn start_node() -> Node {
     let node = Node::start();
     let settings = node.directory().join("cluster.toml");
     std::fs::write(&settings, format!("[policy]\nallow_host = [\"/usr\", \"{CLIENTS}\"]\n")).unwrap();
-    node.orca(&["deploy", "-y", "-f", settings.to_str().unwrap()]).succeeded();
-    node.deploy(&grpc_service(1)).succeeded();
+    node.orca(&["deploy", "-y", "-f", settings.to_str().unwrap()]).assert_success();
+    node.deploy(&grpc_service(1)).assert_success();
     node
 }
 
 #[test]
-fn every_kind_of_call_works_and_an_update_costs_none() {
+fn every_kind_of_call_works_and_none_fails_during_an_update() {
     requires_docker!();
     let node = start_node();
-    start_client(&node, "check", &[]).wait().succeeded();
+    start_client(&node, "check", &[]).wait().assert_success();
 
     let load = start_client(&node, "load", &[&CALLS_PER_SECOND.to_string(), "15"]);
     let deployed: CommandOutput = node.deploy(&grpc_service(2));
-    let summary: Value = load.wait().succeeded().json();
+    let summary: Value = load.wait().assert_success().json();
     assert_eq!(deployed.code, 0, "{deployed}");
     assert_eq!(summary["ended"], serde_json::json!({ "OK": CALLS_PER_SECOND * 15 }), "{summary}\n{deployed}");
 

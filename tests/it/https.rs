@@ -8,7 +8,7 @@ use std::process::Command;
 use orca_tests::knot::{self, Knot};
 use orca_tests::pebble::{self, Pebble};
 
-use crate::support::{Node, Setup, WAIT_TIMEOUT, probe, request, wait_until};
+use crate::support::{Node, NodeSetup, WAIT_TIMEOUT, probe_module_toml, request, wait_until};
 
 /// An HTTPS server, and a CA that validates it.
 struct Site {
@@ -24,17 +24,17 @@ impl Site {
         let files = tempfile::tempdir().unwrap();
         let https = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
         let root = files.path().join("acme-root.pem");
-        let node = Node::with(Setup {
+        let node = Node::start_with(NodeSetup {
             env: vec![("ORCA_ACME_ROOT".to_owned(), root.display().to_string())],
             arguments: vec!["--https".to_owned(), https.to_string()],
-            ..Setup::default()
+            ..NodeSetup::default()
         });
-        let IpAddr::V4(address) = node.proxy().ip() else { unreachable!("nodes of tests have IPv4 addresses") };
-        let setup = pebble::Setup { address, http: node.proxy().port(), tls: https.port(), bad_nonces: 0 };
+        let IpAddr::V4(address) = node.proxy_address().ip() else { unreachable!("nodes of tests have IPv4 addresses") };
+        let setup = pebble::Setup { address, http: node.proxy_address().port(), tls: https.port(), bad_nonces: 0 };
         let mut pebble = Pebble::start(setup);
         if let Some(dns) = dns {
             pebble.use_dns(dns.address());
-            node.orca_with_input(&["secrets", "set", "TSIG_KEY", "--settings"], knot::KEY).succeeded();
+            node.orca_with_input(&["secrets", "set", "TSIG_KEY", "--settings"], knot::KEY).assert_success();
         }
         fs::copy(pebble.root(), root).unwrap();
         fs::write(files.path().join("ca.pem"), pebble.issuing_root()).unwrap();
@@ -42,7 +42,7 @@ impl Site {
         let text = "[cluster]\nacme_email = \"ops@example.test\"\nacme_directory = ";
         let zones = dns.map(Knot::settings).unwrap_or_default();
         fs::write(&settings, format!("{text}\"{}\"\n{zones}", pebble.directory())).unwrap();
-        node.orca(&["deploy", "-y", "-f", settings.to_str().unwrap()]).succeeded();
+        node.orca(&["deploy", "-y", "-f", settings.to_str().unwrap()]).assert_success();
         Site { node, pebble, https, files }
     }
 
@@ -65,29 +65,31 @@ impl Site {
 fn a_domain_is_served_under_a_certificate_that_browsers_accept() {
     let site = Site::start(None);
     let node = &site.node;
-    let deploying = node.start_deploy(&probe("web", "[service.env]\nVERSION = \"1\"\n"), &[]);
+    let deploying = node.start_deploy(&probe_module_toml("web", "[service.env]\nVERSION = \"1\"\n"), &[]);
     wait_until("the first response with the CA's certificate", WAIT_TIMEOUT, || {
         site.get("ca.pem", "web.test", "/version").is_some_and(|response| response.trim() == "1")
     });
-    deploying.wait().succeeded();
+    deploying.wait().assert_success();
 
     node.orca(&["status", "web"])
-        .succeeded()
+        .assert_success()
         .assert_stdout_contains(&[&format!("https://web.test:{}/", site.https.port())]);
-    let plain = request(node.proxy(), "GET", "/version", &[("host", "web.test")], b"").unwrap();
+    let plain = request(node.proxy_address(), "GET", "/version", &[("host", "web.test")], b"").unwrap();
     assert_eq!(plain.status, 308, "HTTP is redirected once the certificate is trusted");
 
     let certs = node.json(&["certs"]);
     let certificate = &certs["certificates"][0];
     assert_eq!((certificate["host"].as_str(), certificate["origin"].as_str()), (Some("web.test"), Some("acme")));
     assert!(certificate["issuer"].as_str().unwrap().starts_with("Pebble Intermediate"), "{certificate}");
-    let listed = node.orca(&["certs"]).succeeded();
+    let listed = node.orca(&["certs"]).assert_success();
     assert!(listed.stdout.contains("web.test") && listed.stdout.contains("renews in"), "{listed}");
 
-    // The cluster's own CA issues the certificate for a name that no public CA knows.
-    node.deploy(&probe("local", "[service.env]\nVERSION = \"2\"\n").replace("local.test", "local.localhost"))
-        .succeeded();
-    let trust = node.orca(&["certs", "trust", "--print"]).succeeded();
+    // The cluster's own CA issues the certificate for a name that no public CA can validate.
+    node.deploy(
+        &probe_module_toml("local", "[service.env]\nVERSION = \"2\"\n").replace("local.test", "local.localhost"),
+    )
+    .assert_success();
+    let trust = node.orca(&["certs", "trust", "--print"]).assert_success();
     fs::write(site.file("own.pem"), &trust.stdout).unwrap();
     assert_eq!(site.get("own.pem", "local.localhost", "/version").as_deref().map(str::trim), Some("2"));
     assert_eq!(site.get("ca.pem", "local.localhost", "/version"), None);
@@ -98,8 +100,8 @@ fn a_domain_is_served_under_a_certificate_that_browsers_accept() {
 fn a_wildcard_is_served_with_a_certificate_from_dns_01() {
     let dns = Knot::start("web.test", Ipv4Addr::LOCALHOST);
     let site = Site::start(Some(&dns));
-    let service = probe("web", "[service.env]\nVERSION = \"1\"\n").replace("web.test", "*.web.test");
-    site.node.deploy(&service).succeeded();
+    let service = probe_module_toml("web", "[service.env]\nVERSION = \"1\"\n").replace("web.test", "*.web.test");
+    site.node.deploy(&service).assert_success();
     wait_until("a response with the wildcard certificate", WAIT_TIMEOUT, || {
         site.get("ca.pem", "any.web.test", "/version").is_some_and(|response| response.trim() == "1")
     });

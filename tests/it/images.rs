@@ -15,10 +15,10 @@ use std::sync::atomic::{AtomicU16, Ordering};
 use std::time::{Duration, Instant};
 use std::{fs, thread};
 
-use orca_test_bed::{Init, Part};
+use orca_test_bed::{Init, MachinePart};
 use serde_json::json;
 
-use crate::support::{Cluster, CommandOutput, Registry, Running, WAIT_TIMEOUT, docker, wait_until};
+use crate::support::{Cluster, CommandOutput, Registry, RunningCommand, WAIT_TIMEOUT, docker, wait_until};
 
 /// The directory with the unpacked Debian packages of Docker and containerd.
 const DOCKER_ROOT_VARIABLE: &str = "ORCA_TEST_DOCKER_ROOT";
@@ -122,26 +122,26 @@ fn log_step(start_time: Instant, step: &str) {
 
 fn start() -> Cluster {
     let packages = std::env::var(DOCKER_ROOT_VARIABLE).expect("`cargo xtask long images` sets the variable");
-    let cluster = Cluster::machines(2, Init::Idle);
+    let cluster = Cluster::create_machines(2, Init::Idle);
     let first = cluster.machine(1);
     let second = cluster.machine(2);
     let mut config = json!({"live-restore": true, "insecure-registries": [format!("{}/32", cluster.bed().host())]});
     cluster.write(1, "/etc/docker/daemon.json", config.to_string());
-    cluster.run(1, &["sh", "-ec", "kill -HUP $(cat /run/docker.pid)"]).succeeded();
+    cluster.run(1, &["sh", "-ec", "kill -HUP $(cat /run/docker.pid)"]).assert_success();
     config["features"] = json!({"containerd-snapshotter": true});
     cluster.write(2, "/etc/docker/daemon.json", config.to_string());
     cluster.shell(2, "mkdir -p /usr/libexec/docker/cli-plugins");
-    second.kill(Part::Machine).unwrap();
+    second.kill(MachinePart::Machine).unwrap();
 
     for program in DOCKER_PROGRAMS {
         second.replace_file(program, &Path::new(&packages).join(program)).unwrap();
     }
     second.boot().unwrap();
-    cluster.run(2, &["docker", "info"]).succeeded().assert_stdout_contains(&["io.containerd.snapshotter.v1"]);
+    cluster.run(2, &["docker", "info"]).assert_success().assert_stdout_contains(&["io.containerd.snapshotter.v1"]);
     first.bootstrap().unwrap();
     second.join(&first, "--agent").unwrap();
     wait_until("both nodes", WAIT_TIMEOUT, || {
-        let nodes = cluster.orca(1, &["nodes", "--json"]).succeeded().json();
+        let nodes = cluster.orca(1, &["nodes", "--json"]).assert_success().json();
         nodes["nodes"].as_array().unwrap().iter().filter(|node| node["condition"] == "alive").count() == NODES.len()
     });
     cluster
@@ -152,18 +152,18 @@ fn check_push(cluster: &Cluster) {
     for version in [1, 2] {
         run_on_host(&commit_script(BASE, IMAGE, version, 100));
         let before = received_bytes(cluster);
-        let pushed = cluster.orca_from_here(&["push", IMAGE, "--json"], "").succeeded().json();
+        let pushed = cluster.orca_from_here(&["push", IMAGE, "--json"], "").assert_success().json();
         assert_eq!(pushed["nodes"], json!(["n1", "n2"]));
         let after = received_bytes(cluster);
         for bytes in [pushed["bytes_sent"].as_u64().unwrap(), after[0] - before[0], after[1] - before[1]] {
             let expected = if version == 1 { BASE_BYTES..u64::MAX } else { 1..BASE_BYTES / 20 };
             assert!(expected.contains(&bytes), "version {version}: {bytes} bytes");
         }
-        cluster.deploy(1, &service("web", IMAGE, "replicas = 2")).succeeded();
+        cluster.deploy(1, &service("web", IMAGE, "replicas = 2")).assert_success();
         assert_eq!(running_versions(cluster, "web"), [[version], [version]]);
         cluster
             .orca(1, &["status", "it/web", "--json"])
-            .succeeded()
+            .assert_success()
             .assert_stdout_contains(&[pushed["content"].as_str().unwrap()]);
         assert_eq!(received_bytes(cluster), after, "both nodes had the image");
     }
@@ -171,15 +171,15 @@ fn check_push(cluster: &Cluster) {
 
 fn check_copies_between_stores(cluster: &Cluster) {
     for (builder, receiver, version) in [(2, 0, 3), (1, 1, 4)] {
-        cluster.run(builder, &["sh", "-ec", &commit_script(IMAGE, IMAGE, version, 100)]).succeeded();
+        cluster.run(builder, &["sh", "-ec", &commit_script(IMAGE, IMAGE, version, 100)]).assert_success();
         let before = received_bytes(cluster)[receiver];
-        cluster.deploy(1, &service("web", IMAGE, "replicas = 2")).succeeded();
+        cluster.deploy(1, &service("web", IMAGE, "replicas = 2")).assert_success();
         assert_eq!(running_versions(cluster, "web"), [[version], [version]]);
         let bytes = received_bytes(cluster)[receiver] - before;
         assert!((1..BASE_BYTES / 20).contains(&bytes), "version {version}: {bytes} bytes");
     }
 
-    let redeployed = cluster.orca(1, &["redeploy", "it/web"]).succeeded();
+    let redeployed = cluster.orca(1, &["redeploy", "it/web"]).assert_success();
     assert!(redeployed.to_string().contains("using the node's cached image"), "{redeployed}");
     assert_eq!(running_versions(cluster, "web"), [[4], [4]]);
 }
@@ -196,17 +196,17 @@ fn check_registry(cluster: &Cluster) {
     let proxy = RegistryProxy { upstream: registry.address.clone(), first_node, status: Arc::default() };
     let address = proxy.listen(cluster);
 
-    cluster.deploy(1, &service("api", &format!("{address}/api:main"), "replicas = 2")).succeeded();
+    cluster.deploy(1, &service("api", &format!("{address}/api:main"), "replicas = 2")).assert_success();
     let [first, second] = running_versions(cluster, "api");
     assert!(first.len() == 1 && first == second, "one revision runs {first:?} and {second:?}");
 
     // n2 had the base layers in another compression, so it reads the image's command from a temporary container.
     let temporary = cluster.run(2, &["docker", "ps", "--all", "--quiet", "--filter", "label=orca.inspection"]);
-    assert_eq!(temporary.succeeded().stdout.trim(), "");
+    assert_eq!(temporary.assert_success().stdout.trim(), "");
 
     let image = format!("{address}/api:11");
     let pinned = NODES.map(|node| service(&format!("on-n{node}"), &image, &format!("placement.node = \"n{node}\"")));
-    cluster.deploy(1, &pinned.concat()).succeeded();
+    cluster.deploy(1, &pinned.concat()).assert_success();
     for (status, causes) in [(401, ["requires a login", "denies access"]), (429, ["429", "could not be pulled"])] {
         proxy.status.store(status, Ordering::Relaxed);
         for node in NODES {
@@ -220,19 +220,19 @@ fn check_registry(cluster: &Cluster) {
 }
 
 fn check_cleanup(cluster: &Cluster) {
-    cluster.orca(1, &["cleanup", "--recent"]).succeeded();
-    cluster.orca(1, &["rollback", "it/web"]).succeeded();
+    cluster.orca(1, &["cleanup", "--recent"]).assert_success();
+    cluster.orca(1, &["rollback", "it/web"]).assert_success();
     assert_eq!(running_versions(cluster, "web"), [[3], [3]]);
 
     for name in ["it/web", "it/api"] {
-        cluster.orca(1, &["rm", "-y", name]).succeeded();
+        cluster.orca(1, &["rm", "-y", name]).assert_success();
     }
-    cluster.orca(1, &["cleanup", "--recent", "--dry-run"]).succeeded().assert_stdout_contains(&["would remove"]);
+    cluster.orca(1, &["cleanup", "--recent", "--dry-run"]).assert_success().assert_stdout_contains(&["would remove"]);
     assert!(has_image(cluster, 1, 1) && has_image(cluster, 2, 1));
 
     // The image that was built on n1 loses its name, so Orca's tag is its last one.
-    cluster.run(1, &["docker", "rmi", IMAGE]).succeeded();
-    cluster.orca(1, &["cleanup", "--recent"]).succeeded();
+    cluster.run(1, &["docker", "rmi", IMAGE]).assert_success();
+    cluster.orca(1, &["cleanup", "--recent"]).assert_success();
     for (node, version) in [(1, 1), (2, 1), (1, 3), (2, 4), (1, 12), (2, 12)] {
         assert!(!has_image(cluster, node, version), "n{node} still has version {version}, which Orca brought");
     }
@@ -241,24 +241,28 @@ fn check_cleanup(cluster: &Cluster) {
         assert!(has_image(cluster, node, version), "n{node} has lost version {version}");
     }
 
-    let tags = cluster.run(1, &["docker", "images", "--format", "{{.Repository}}:{{.Tag}}"]).succeeded().stdout;
+    let tags = cluster.run(1, &["docker", "images", "--format", "{{.Repository}}:{{.Tag}}"]).assert_success().stdout;
     assert!(tags.contains("orca-test/app:1") && !tags.contains("/used:"), "{tags}");
 }
 
 fn has_image(cluster: &Cluster, node: u8, version: u32) -> bool {
     let filter = format!("label=version={version}");
-    !cluster.run(node, &["docker", "images", "--all", "--quiet", "--filter", &filter]).succeeded().stdout.is_empty()
+    !cluster
+        .run(node, &["docker", "images", "--all", "--quiet", "--filter", &filter])
+        .assert_success()
+        .stdout
+        .is_empty()
 }
 
 fn check_build(cluster: &Cluster) {
     cluster.load_images(&["orca-test/busybox:1"]);
-    cluster.orca_from_here(&["secrets", "set", "TOKEN", "--project", "it"], "a build secret").succeeded();
+    cluster.orca_from_here(&["secrets", "set", "TOKEN", "--project", "it"], "a build secret").assert_success();
 
     deploy_with_build_step(
         cluster,
         "--mount=type=secret,id=token echo $GREETING $(wc -c </run/secrets/token) >/tmp/index.html",
     )
-    .succeeded();
+    .assert_success();
     assert_eq!(fetch_page(cluster).trim(), "hello 14");
     assert_eq!(running_versions(cluster, "built"), [vec![], vec![20]]);
     assert_ne!(cluster.shell(1, "docker images --quiet --filter label=version=20"), "", "n1 has no copy");
@@ -269,7 +273,7 @@ fn check_build(cluster: &Cluster) {
         assert_eq!(fetch_page(cluster).trim(), "hello 14");
     }
 
-    cluster.orca(1, &["cleanup", "--recent"]).succeeded();
+    cluster.orca(1, &["cleanup", "--recent"]).assert_success();
     assert_eq!(fetch_page(cluster).trim(), "hello 14");
 }
 
@@ -309,7 +313,7 @@ fn commit_script(base: &str, name: &str, version: u32, bytes: u64) -> String {
 fn run_on_host(script: &str) {
     let mut command = Command::new("sh");
     command.args(["-ec", script]);
-    Running::start(command, b"").wait().succeeded();
+    RunningCommand::start(command, b"").wait().assert_success();
 }
 
 fn service(name: &str, image: &str, keys: &str) -> String {
@@ -321,7 +325,7 @@ fn running_versions(cluster: &Cluster, service: &str) -> [Vec<u32>; 2] {
     let filter = format!("label=orca.service=it/{service}");
     NODES.map(|node| {
         let listed = cluster.run(node, &["docker", "ps", "--filter", &filter, "--format", "{{.Label \"version\"}}"]);
-        listed.succeeded().stdout.lines().map(|version| version.parse().unwrap()).collect()
+        listed.assert_success().stdout.lines().map(|version| version.parse().unwrap()).collect()
     })
 }
 

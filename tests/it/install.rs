@@ -2,7 +2,7 @@
 
 use orca_test_bed::Init;
 
-use crate::support::{Cluster, CommandOutput, WAIT_TIMEOUT, container, request, requires_machines, wait_until};
+use crate::support::{Cluster, CommandOutput, WAIT_TIMEOUT, container_toml, request, requires_machines, wait_until};
 
 /// Installs Orca as earlier versions did, with the user `orca` and the options that affect its files.
 const EARLIER_INSTALLATION: &str = r#"
@@ -48,48 +48,48 @@ fn get(machines: &Cluster, number: u8, service: &str, path: &str) -> Option<Stri
 #[test]
 fn an_earlier_unit_is_migrated_and_then_supports_backups_file_owners_and_host_mounts() {
     requires_machines!();
-    let machines = Cluster::machines(1, Init::Systemd);
+    let machines = Cluster::create_machines(1, Init::Systemd);
     let sh = |script: &str| sh(&machines, 1, script);
-    let listen = machines.machine(1).control();
-    machines.run(1, &["sh", "-ec", EARLIER_INSTALLATION, "sh", &listen]).succeeded();
+    let listen = machines.machine(1).control_address();
+    machines.run(1, &["sh", "-ec", EARLIER_INSTALLATION, "sh", &listen]).assert_success();
     let web = "expose = [\"7000:8080/tcp\"]\nfile = [{ path = \"/x/f\", content = \"ok\" }]";
-    machines.deploy(1, &container("web", "1", web)).succeeded();
+    machines.deploy(1, &container_toml("web", "1", web)).assert_success();
     sh("orca doctor")
-        .exited(1)
+        .assert_exit_code(1)
         .assert_stdout_contains(&["is outdated", "orca install-service && systemctl restart orca"]);
 
     let list_containers = "docker ps --quiet --filter label=orca.service=it/web";
-    let before = sh(list_containers).succeeded().stdout;
+    let before = sh(list_containers).assert_success().stdout;
     let kept_options = ["--label zone=a", &format!("--listen {listen}"), "--trusted-proxy 10.0.0.0/8"];
     sh("orca install-service")
-        .succeeded()
+        .assert_success()
         .assert_stderr_contains(&kept_options)
         .assert_stderr_contains(&["Kept from", "systemctl restart orca"]);
 
     // The process of the earlier unit can still write its files.
     sh("echo x | orca secrets set A && orca install-service")
-        .succeeded()
+        .assert_success()
         .assert_stderr_contains(&["systemctl restart orca"]);
-    sh("systemctl restart orca").succeeded();
+    sh("systemctl restart orca").assert_success();
     wait_until("a clean report of the doctor", WAIT_TIMEOUT, || sh("orca doctor").code == 0);
     wait_until("eBPF on the exposed port", WAIT_TIMEOUT, || sh("orca dataplane").stdout.contains("in the kernel"));
 
     sh("orca install-service")
-        .succeeded()
+        .assert_success()
         .assert_stderr_contains(&kept_options)
         .assert_stderr_contains(&["nothing has changed"]);
-    assert_eq!(sh(list_containers).succeeded().stdout, before);
+    assert_eq!(sh(list_containers).assert_success().stdout, before);
     assert_eq!(get(&machines, 1, "web", "/file?/x/f").as_deref(), Some("ok"));
 
     let list_leftovers =
         "find /var/lib/orca /etc/orca /sys/fs/bpf/orca -user orca; find /etc/sysusers.d /etc/tmpfiles.d -name 'orca*'";
-    assert_eq!(sh(list_leftovers).succeeded().stdout, "");
+    assert_eq!(sh(list_leftovers).assert_success().stdout, "");
 
-    sh("install -d -m 750 -o 1000 /home/u && mkdir /home/u/media && printf ok > /home/u/media/f").succeeded();
+    sh("install -d -m 750 -o 1000 /home/u && mkdir /home/u/media && printf ok > /home/u/media/f").assert_success();
     deploy_backup_settings(&machines, "/mnt/backups");
     let db = "user = \"999:998\"\nfile = [{ path = \"/x/f\", content = \"ok\", mode = \"0400\", owner = \"999:998\" }]\n\
               volume = [{ name = \"data\", path = \"/data\" }, { host = \"/home/u/media\", path = \"/media\" }]";
-    machines.deploy(1, &container("db", "1", db)).succeeded();
+    machines.deploy(1, &container_toml("db", "1", db)).assert_success();
 
     for path in ["/file?/x/f", "/file?/media/f"] {
         assert_eq!(get(&machines, 1, "db", path).as_deref(), Some("ok"), "{path}");
@@ -98,71 +98,72 @@ fn an_earlier_unit_is_migrated_and_then_supports_backups_file_owners_and_host_mo
         &machines,
         "mkdir d && echo row > d/f && chown -R 999:998 . && chmod 700 . && chmod 775 d && chmod 664 d/f",
     );
-    sh("orca backup create").succeeded();
+    sh("orca backup create").assert_success();
     deploy_backup_settings(&machines, "/var/backups/orca");
-    sh("orca backup create").succeeded();
+    sh("orca backup create").assert_success();
     run_in_volume(&machines, "rm -r d");
-    sh("orca -y backup restore db").succeeded();
+    sh("orca -y backup restore db").assert_success();
     let restored = run_in_volume(&machines, "stat -c '%u:%g %a' . d d/f; cat d/f").stdout;
     assert_eq!(restored, "999:998 700\n999:998 775\n999:998 664\nrow\n");
 
-    let containers = sh("docker ps --quiet").succeeded().stdout;
-    sh("orca uninstall --purge").exited(2).assert_stderr_contains(&["confirmation is required"]);
-    sh("systemctl is-active orca && orca uninstall").succeeded().assert_stdout_contains(&kept_options);
+    let containers = sh("docker ps --quiet").assert_success().stdout;
+    sh("orca uninstall --purge").assert_exit_code(2).assert_stderr_contains(&["confirmation is required"]);
+    sh("systemctl is-active orca && orca uninstall").assert_success().assert_stdout_contains(&kept_options);
     let list_leftovers =
         "ip route show table local root 10.212.0.0/16; ls /sys/fs/bpf /etc/systemd/system | grep orca || true";
-    assert_eq!(sh(list_leftovers).succeeded().stdout, "");
-    assert_eq!(sh("docker ps --quiet").succeeded().stdout, containers);
+    assert_eq!(sh(list_leftovers).assert_success().stdout, "");
+    assert_eq!(sh("docker ps --quiet").assert_success().stdout, containers);
 
-    sh("test -d /var/lib/orca/raft && orca -y uninstall --purge && ls /etc/orca/unseal.key.*").succeeded();
-    assert_eq!(sh("ls -A /var/lib/orca").succeeded().stdout, "");
+    sh("test -d /var/lib/orca/raft && orca -y uninstall --purge && ls /etc/orca/unseal.key.*").assert_success();
+    assert_eq!(sh("ls -A /var/lib/orca").assert_success().stdout, "");
 }
 
 fn run_in_volume(machines: &Cluster, script: &str) -> CommandOutput {
     sh(machines, 1, &format!("cd $(docker volume inspect -f '{{{{.Mountpoint}}}}' $(docker volume ls -q)); {script}"))
-        .succeeded()
+        .assert_success()
 }
 
 fn deploy_backup_settings(machines: &Cluster, repository: &str) {
     let text = format!("[policy]\nallow_host = [\"/home/u/media\"]\n[backup]\nrepository = \"{repository}\"\n");
-    sh(machines, 1, &format!("echo '{text}' > cluster.toml && orca deploy -y -f cluster.toml")).succeeded();
+    sh(machines, 1, &format!("echo '{text}' > cluster.toml && orca deploy -y -f cluster.toml")).assert_success();
 }
 
 #[test]
 fn a_user_installs_a_cluster_behind_ufw() {
     requires_machines!();
-    let machines = Cluster::machines(3, Init::Systemd);
+    let machines = Cluster::create_machines(3, Init::Systemd);
     let sh = |number, script: &str| sh(&machines, number, script);
     for number in 1..=3 {
         let sudo = "printf 'Defaults logfile=/root/sudo.log\\nanna ALL=(ALL) NOPASSWD: ALL\\n' > /etc/sudoers.d/anna";
-        sh(number, &format!("useradd -m anna && {sudo} && ufw allow 80/tcp && ufw --force enable")).succeeded();
+        sh(number, &format!("useradd -m anna && {sudo} && ufw allow 80/tcp && ufw --force enable")).assert_success();
     }
 
-    run_as_user(&machines, 1, "orca install-service").succeeded().assert_stderr_contains(&[
+    run_as_user(&machines, 1, "orca install-service").assert_success().assert_stderr_contains(&[
         "ufw allow 6880:6884/udp",
         "ufw allow 6885/udp",
         "ufw allow to 10.212.0.0/16",
     ]);
-    sh(1, "orca doctor").exited(1).assert_stdout_contains(&["ufw allow 443/tcp"]);
-    run_as_user(&machines, 1, "orca install-service --open-firewall").succeeded();
+    sh(1, "orca doctor").assert_exit_code(1).assert_stdout_contains(&["ufw allow 443/tcp"]);
+    run_as_user(&machines, 1, "orca install-service --open-firewall").assert_success();
     let (command, token) = join_command(&machines, "--server");
-    run_as_user(&machines, 2, &command).succeeded();
-    let logged = sh(2, "tr -d ' \\n' < /root/sudo.log").succeeded().assert_stdout_contains(&["install-service"]).stdout;
+    run_as_user(&machines, 2, &command).assert_success();
+    let logged =
+        sh(2, "tr -d ' \\n' < /root/sudo.log").assert_success().assert_stdout_contains(&["install-service"]).stdout;
     assert!(!logged.contains(&token), "{logged}");
 
     run_as_user(&machines, 3, &format!("sudo {}", join_command(&machines, "--agent").0))
-        .succeeded()
+        .assert_success()
         .assert_stderr_contains(&["No context was saved"]);
 
     for number in [1, 2] {
-        assert_eq!(sh(number, "find /home/anna ! -user anna").succeeded().stdout, "");
+        assert_eq!(sh(number, "find /home/anna ! -user anna").assert_success().stdout, "");
         run_as_user(&machines, number, "orca token list && sudo orca token list")
-            .succeeded()
+            .assert_success()
             .assert_stdout_contains(&["anna"]);
     }
 
     let key = "grep -rl 'ORCA SEALING KEY' /var/lib/orca /etc/orca";
-    let key = sh(2, key).succeeded().stdout;
+    let key = sh(2, key).assert_success().stdout;
     assert!(key.starts_with("/etc/orca/") && key.lines().count() == 1, "{key}");
     for number in 1..=3 {
         wait_until("a clean report of the doctor", WAIT_TIMEOUT, || sh(number, "orca doctor").code == 0);
@@ -170,18 +171,18 @@ fn a_user_installs_a_cluster_behind_ufw() {
 
     machines
         .deploy(2, &[pinned_service("db", 1), pinned_service("two", 2), pinned_service("three", 3)].concat())
-        .succeeded();
+        .assert_success();
     for caller in ["db", "two", "three"] {
-        machines.orca(2, &["exec", caller, "--", "/orca-test-app", "fetch", "db:8080", "/version"]).succeeded();
+        machines.orca(2, &["exec", caller, "--", "/orca-test-app", "fetch", "db:8080", "/version"]).assert_success();
     }
 
-    run_as_user(&machines, 3, "orca uninstall").succeeded().assert_stdout_contains(&["orca node rm"]);
-    let rules = sh(3, "ufw show added | grep ^ufw").succeeded().stdout;
+    run_as_user(&machines, 3, "orca uninstall").assert_success().assert_stdout_contains(&["orca node rm"]);
+    let rules = sh(3, "ufw show added | grep ^ufw").assert_success().stdout;
     assert_eq!(rules, "ufw allow 80/tcp\n", "only the operator's rule remains");
 }
 
 fn pinned_service(name: &str, node: u8) -> String {
-    container(name, "1", &format!("[service.placement]\nnode = \"n{node}\""))
+    container_toml(name, "1", &format!("[service.placement]\nnode = \"n{node}\""))
 }
 
 fn run_as_user(machines: &Cluster, number: u8, script: &str) -> CommandOutput {
@@ -190,8 +191,8 @@ fn run_as_user(machines: &Cluster, number: u8, script: &str) -> CommandOutput {
 
 /// Returns the command that joins a machine with this role, and the token in it.
 fn join_command(machines: &Cluster, role: &str) -> (String, String) {
-    let created = run_as_user(machines, 1, &format!("orca token create --join {role} --json")).succeeded().json();
-    let leader = machines.machine(1).control();
+    let created = run_as_user(machines, 1, &format!("orca token create --join {role} --json")).assert_success().json();
+    let leader = machines.machine(1).control_address();
     let token = created["token"].as_str().unwrap().to_owned();
     (format!("orca install-service --open-firewall --leader {leader} --token {token}"), token)
 }

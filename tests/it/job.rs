@@ -4,7 +4,7 @@ use std::time::SystemTime;
 
 use serde_json::Value;
 
-use crate::support::{Node, WAIT_TIMEOUT, container, docker, requires_docker, wait_for, wait_until};
+use crate::support::{Node, WAIT_TIMEOUT, container_toml, docker, requires_docker, wait_for, wait_until};
 
 fn release(arguments: &[&str]) -> String {
     format!("[service.release]\ncommand = {arguments:?}\n")
@@ -16,7 +16,7 @@ fn job(name: &str, arguments: &[&str], extra: &str) -> String {
 
 /// The container starts of a service as reported by the engine. A container that started twice appears twice.
 fn container_starts(node: &Node, service: &str) -> Vec<String> {
-    let label = format!("label=orca.service={}", node.name(service));
+    let label = format!("label=orca.service={}", node.qualified_name(service));
     let until = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap().as_secs() + 1;
     let until = until.to_string();
     let of_starts = ["--filter", "event=start", "--filter", &label, "--format", "{{.Actor.Attributes.name}}"];
@@ -25,7 +25,7 @@ fn container_starts(node: &Node, service: &str) -> Vec<String> {
 }
 
 fn attempts(node: &Node, service: &str) -> Vec<Value> {
-    let found = node.json(&["job", "history", &node.name(service)]);
+    let found = node.json(&["job", "history", &node.qualified_name(service)]);
     found["attempts"].as_array().unwrap_or_else(|| panic!("no attempts in {found}")).clone()
 }
 
@@ -33,9 +33,9 @@ fn attempts(node: &Node, service: &str) -> Vec<Value> {
 fn a_migration_that_fails_leaves_the_old_revision_serving() {
     requires_docker!();
     let node = Node::start();
-    node.deploy(&container("web", "1", &release(&["echo", "migrated"]))).succeeded();
+    node.deploy(&container_toml("web", "1", &release(&["echo", "migrated"]))).assert_success();
     let before = node.status("web")["replicas"].clone();
-    let failed = node.deploy(&container("web", "2", &release(&["exit", "3", "column is not there"])));
+    let failed = node.deploy(&container_toml("web", "2", &release(&["exit", "3", "column is not there"])));
     eprintln!("{failed}");
     assert_eq!(failed.code, 7, "{failed}");
 
@@ -44,10 +44,10 @@ fn a_migration_that_fails_leaves_the_old_revision_serving() {
             failed.stderr.contains(expected) || failed.stdout.contains(expected),
             "the output lacks `{expected}`: {failed}"
         );
-        let why = node.orca(&["why", &node.name("web")]);
+        let why = node.orca(&["why", &node.qualified_name("web")]);
         assert!(why.stdout.contains(expected), "the output lacks `{expected}`: {why}");
     }
-    assert_eq!(node.text("web", "/version").trim(), "1");
+    assert_eq!(node.get_body("web", "/version").trim(), "1");
     assert_eq!(node.status("web")["replicas"][0]["id"], before[0]["id"], "the old replica was not touched");
 
     let results: Vec<Value> =
@@ -59,16 +59,16 @@ fn a_migration_that_fails_leaves_the_old_revision_serving() {
 fn a_migration_runs_once_although_the_server_is_killed() {
     requires_docker!();
     let mut node = Node::start();
-    node.deploy(&container("web", "1", "")).succeeded();
-    let second = container("web", "2", &release(&["sleep", "6000"]));
-    node.deploy_with(&second, &["--detach"]).succeeded();
-    let label = format!("label=orca.service={}", node.name("web"));
+    node.deploy(&container_toml("web", "1", "")).assert_success();
+    let second = container_toml("web", "2", &release(&["sleep", "6000"]));
+    node.deploy_with(&second, &["--detach"]).assert_success();
+    let label = format!("label=orca.service={}", node.qualified_name("web"));
     wait_until("the migration to run beside the replica", WAIT_TIMEOUT, || running_container_count(&label) == 2);
 
     node.kill9();
     node.boot();
-    node.deploy(&second).succeeded();
-    assert_eq!(node.text("web", "/version").trim(), "2");
+    node.deploy(&second).assert_success();
+    assert_eq!(node.get_body("web", "/version").trim(), "2");
 
     let attempts = attempts(&node, "web");
     assert_eq!(attempts.len(), 1, "{attempts:?}");
@@ -94,18 +94,18 @@ fn a_job_reports_its_exit_code_and_each_retry_is_numbered() {
     requires_docker!();
     let node = Node::start();
     let jobs = [job("well", &["echo", "all is well"], ""), job("ill", &["exit", "4", "it is not"], "retries = 1")];
-    node.deploy(&jobs.concat()).succeeded();
-    let succeeded = node.orca(&["job", "run", &node.name("well")]).succeeded();
+    node.deploy(&jobs.concat()).assert_success();
+    let succeeded = node.orca(&["job", "run", &node.qualified_name("well")]).assert_success();
     assert_eq!(succeeded.stdout, "all is well\n");
 
-    let failed = node.orca(&["job", "run", &node.name("ill")]);
+    let failed = node.orca(&["job", "run", &node.qualified_name("ill")]);
     assert_eq!((failed.code, failed.stdout.as_str()), (4, "it is not\nit is not\n"), "{failed}");
     let tries: Vec<Value> = attempts(&node, "ill").iter().map(|attempt| attempt["tries"].clone()).collect();
     assert_eq!(tries, [1, 2]);
 
-    let logs = node.orca(&["job", "logs", &node.name("ill")]).succeeded();
+    let logs = node.orca(&["job", "logs", &node.qualified_name("ill")]).assert_success();
     assert!(logs.stdout.contains("it is not"), "{logs}");
-    let list = node.orca(&["job", "ls"]).succeeded();
+    let list = node.orca(&["job", "ls"]).assert_success();
     assert!(list.stdout.contains("failed with exit code 4") && list.stdout.contains("succeeded"), "{list}");
 }
 
@@ -113,11 +113,11 @@ fn a_job_reports_its_exit_code_and_each_retry_is_numbered() {
 fn a_one_off_command_has_the_environment_of_its_service_and_receives_no_requests() {
     requires_docker!();
     let node = Node::start();
-    node.deploy(&container("web", "1", "env = { GREETING = \"hello\" }")).succeeded();
-    let output = node.orca(&["run", &node.name("web"), "--", "env", "GREETING"]).succeeded();
+    node.deploy(&container_toml("web", "1", "env = { GREETING = \"hello\" }")).assert_success();
+    let output = node.orca(&["run", &node.qualified_name("web"), "--", "env", "GREETING"]).assert_success();
     assert_eq!(output.stdout, "hello\n");
 
-    let failed = node.orca(&["run", &node.name("web"), "--", "exit", "5"]);
+    let failed = node.orca(&["run", &node.qualified_name("web"), "--", "exit", "5"]);
     assert_eq!(failed.code, 5, "{failed}");
     let (final_status, _) = wait_for("its containers to be removed", WAIT_TIMEOUT, || {
         let status = node.status("web");

@@ -37,7 +37,7 @@ fn ordinary_changes_leave_the_application_working() {
     let mut rng = StdRng::seed_from_u64(seed);
     let sequence = match (selection.as_deref(), count) {
         (None, Some(count)) => sequence::random(count, &mut rng),
-        (selection, count) => sequence::selected(selection.unwrap_or(SHORT_SEQUENCE), count, &mut rng),
+        (selection, count) => sequence::from_selection(selection.unwrap_or(SHORT_SEQUENCE), count, &mut rng),
     };
 
     let started = Instant::now();

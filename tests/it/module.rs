@@ -6,27 +6,30 @@ use std::net::TcpStream;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use crate::support::{Node, Setup, WAIT_TIMEOUT, module, probe, request, signal, wait_for, wait_until};
+use crate::support::{
+    Node, NodeSetup, WAIT_TIMEOUT, module_toml, probe_module_toml, request, signal, wait_for, wait_until,
+};
 
 /// Concurrent requests to the memory-hungry module. Together, their limits exceed the shared budget.
-const HOGS: usize = 32;
+const CONCURRENT_REQUESTS: usize = 32;
 
-fn with_memory(memory: &str) -> Node {
-    Node::with(Setup { arguments: vec!["--module-memory".into(), memory.into()], ..Setup::default() })
+fn start_node_with_memory(memory: &str) -> Node {
+    Node::start_with(NodeSetup { arguments: vec!["--module-memory".into(), memory.into()], ..NodeSetup::default() })
 }
 
 #[test]
 fn a_module_that_exhausts_memory_affects_neither_the_node_nor_other_modules() {
-    let node = with_memory("256Mi");
+    let node = start_node_with_memory("256Mi");
     let hog = "[[service]]\nname = \"hog\"\ndomain = \"hog.test\"\nroutes = [\"/*\"]\n[service.module]\n";
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("fixtures/probe.wasm");
     let hog =
         format!("{hog}path = \"{}\"\nmax_concurrent = 64\n[service.resources]\nmemory = \"128Mi\"\n", path.display());
 
-    node.deploy(&format!("{hog}\n{}", probe("web", "[service.env]\nVERSION = \"1\"\n"))).succeeded();
+    node.deploy(&format!("{hog}\n{}", probe_module_toml("web", "[service.env]\nVERSION = \"1\"\n"))).assert_success();
     let hogs_running = AtomicBool::new(true);
     let (hogs, served) = std::thread::scope(|scope| {
-        let hogs: Vec<_> = (0..HOGS).map(|_| scope.spawn(|| get_status_and_body(&node, "hog", "/eat"))).collect();
+        let hogs: Vec<_> =
+            (0..CONCURRENT_REQUESTS).map(|_| scope.spawn(|| get_status_and_body(&node, "hog", "/eat"))).collect();
         let web = scope.spawn(|| {
             let mut served = 0;
             // Send at least this many, however soon the others finish.
@@ -60,13 +63,13 @@ fn a_module_that_exhausts_memory_affects_neither_the_node_nor_other_modules() {
     assert!(node.log().contains("have used up their shared memory"), "{}", node.log());
     assert_eq!(node.metric("orca_module_memory_refused_total", "web"), 0);
 
-    node.deploy(&probe("later", "")).succeeded();
+    node.deploy(&probe_module_toml("later", "")).assert_success();
     assert_eq!(get_status_and_body(&node, "hog", "/version").unwrap().0, 200);
 }
 
 fn get_status_and_body(node: &Node, service: &str, path: &str) -> std::io::Result<(u16, String)> {
     let host = format!("{service}.test");
-    request(node.proxy(), "GET", path, &[("host", &host)], b"").map(|response| (response.status, response.body))
+    request(node.proxy_address(), "GET", path, &[("host", &host)], b"").map(|response| (response.status, response.body))
 }
 
 #[test]
@@ -86,7 +89,7 @@ fn an_invalid_module_is_refused_with_the_cause_and_the_fix() {
     for (name, bytes, cause, fix) in files {
         let path = node.directory().join(name);
         std::fs::write(&path, bytes).unwrap();
-        let deployed = node.deploy(&module("odd", &path, ""));
+        let deployed = node.deploy(&module_toml("odd", &path, ""));
         assert_ne!(deployed.code, 0, "{deployed}");
         let output = format!("{}{}", deployed.stdout, deployed.stderr);
         assert!(output.contains(cause) && output.contains(fix), "{name}: {output}");
@@ -95,7 +98,7 @@ fn an_invalid_module_is_refused_with_the_cause_and_the_fix() {
     let hello = Path::new(env!("CARGO_MANIFEST_DIR")).join("../examples/hello/hello.wasm");
     let truncated = node.directory().join("cut.wasm");
     std::fs::write(&truncated, &std::fs::read(hello).unwrap()[..10_000]).unwrap();
-    let deployed = node.deploy(&module("odd", &truncated, ""));
+    let deployed = node.deploy(&module_toml("odd", &truncated, ""));
     let output = format!("{}{}", deployed.stdout, deployed.stderr);
     assert!(output.contains("is truncated after 10000 bytes"), "{output}");
 }
@@ -155,7 +158,7 @@ fn a_compiler_that_hangs_or_is_killed_fails_only_its_own_deploy() {
     let node = Node::start();
     let path = node.directory().join("large.wasm");
     std::fs::write(&path, large_component()).unwrap();
-    let large = node.start_deploy(&module("large", &path, ""), &[]);
+    let large = node.start_deploy(&module_toml("large", &path, ""), &[]);
 
     // The compiler must be the OOM killer's first victim, since it uses the memory and not the server. Setting this
     // score is its last step before it starts compiling.
@@ -164,14 +167,14 @@ fn a_compiler_that_hangs_or_is_killed_fails_only_its_own_deploy() {
     });
     signal(compiler, "STOP");
 
-    node.deploy(&probe("web", "")).succeeded();
+    node.deploy(&probe_module_toml("web", "")).assert_success();
     assert!(compilers(node.pid()).contains(&compiler), "the other deploy did not wait for it");
 
     signal(compiler, "KILL");
     // The compiler was stopped during its work, or just before. The retry takes minutes on a busy machine, so it is not awaited.
     let causes = ["the compiler was killed", "the compiler process cannot be started"];
     wait_for("the cause", WAIT_TIMEOUT, || causes.into_iter().find(|cause| large.stderr().contains(cause)));
-    let response = request(node.proxy(), "GET", "/version", &[("host", "web.test")], b"").unwrap();
+    let response = request(node.proxy_address(), "GET", "/version", &[("host", "web.test")], b"").unwrap();
     assert_eq!((response.status, response.body.trim()), (200, "1"));
 }
 
@@ -193,7 +196,7 @@ fn read_head(stream: &mut TcpStream) -> String {
 #[test]
 fn a_client_that_expects_100_continue_receives_the_response_of_the_module() {
     let node = Node::start();
-    node.deploy(&probe("web", "")).succeeded();
+    node.deploy(&probe_module_toml("web", "")).assert_success();
     for _ in 0..10 {
         // The module responds without reading the body. The body is not sent, so no further request can follow.
         let (mut stream, head) = send_expect_continue(&node, "/version");
@@ -219,7 +222,7 @@ fn a_client_that_expects_100_continue_receives_the_response_of_the_module() {
 
 /// Sends a request head without its body. Returns the connection and the first response head.
 fn send_expect_continue(node: &Node, path: &str) -> (TcpStream, String) {
-    let mut stream = TcpStream::connect(node.proxy()).unwrap();
+    let mut stream = TcpStream::connect(node.proxy_address()).unwrap();
     stream.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
     let head = format!("POST {path} HTTP/1.1\r\nHost: web.test\r\nContent-Length: 5\r\nExpect: 100-continue\r\n\r\n");
     stream.write_all(head.as_bytes()).unwrap();

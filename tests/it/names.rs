@@ -3,7 +3,7 @@
 
 use std::fs;
 
-use orca_test_bed::{Init, Part};
+use orca_test_bed::{Init, MachinePart};
 
 use crate::support::{Cluster, CommandOutput, ExecSession, WAIT_TIMEOUT, requires_machines, wait_for, wait_until};
 
@@ -18,10 +18,10 @@ fn service(name: &str, version: &str) -> String {
 fn containers_are_connected_by_the_kernel_also_while_orca_is_dead() {
     requires_machines!();
     let machine = Cluster::start(1, 0);
-    deploy_db_and_web(&machine, "1").succeeded();
+    deploy_db_and_web(&machine, "1").assert_success();
     let other = machine.machine(1).directory().join("orca/other.toml");
     fs::write(other, format!("project = \"other\"\n{}", service("web", "1"))).unwrap();
-    machine.orca(1, &["deploy", "-y", "-f", "/var/lib/orca/other.toml"]).succeeded();
+    machine.orca(1, &["deploy", "-y", "-f", "/var/lib/orca/other.toml"]).assert_success();
     let web = machine.container(1, "it/web");
     let other_project_web = machine.container(1, "other/web");
     let address = machine.container_address(1, &web).to_string();
@@ -37,7 +37,7 @@ fn containers_are_connected_by_the_kernel_also_while_orca_is_dead() {
     wait_until("the doctor to report eBPF", WAIT_TIMEOUT, || {
         machine.orca(1, &["doctor"]).stdout.contains("eBPF connects containers")
     });
-    let refused = fetch_from_db(&machine, &db, &other_project_web, "/version").exited(1).stdout;
+    let refused = fetch_from_db(&machine, &db, &other_project_web, "/version").assert_exit_code(1).stdout;
     assert!(refused.contains("reset"), "{refused}");
 
     std::thread::scope(|scope| {
@@ -48,12 +48,12 @@ fn containers_are_connected_by_the_kernel_also_while_orca_is_dead() {
         // The old replica is not stopped while it is in use.
         assert_eq!(old.request("/version"), "1");
         drop(old);
-        deployed.join().unwrap().succeeded();
+        deployed.join().unwrap().assert_success();
     });
 
     let mut persistent = ExecSession::connect(&machine, 1, &web, &db);
     assert_eq!(persistent.receive(), db);
-    machine.machine(1).kill(Part::Orca).unwrap();
+    machine.machine(1).kill(MachinePart::Orca).unwrap();
     assert_eq!(
         (persistent.request("/version"), fetch_from_db(&machine, &db, &web, "/peer").stdout.trim().to_owned()),
         ("2".to_owned(), address)
@@ -83,20 +83,20 @@ fn a_service_and_a_host_process_use_the_same_port() {
     start_host_process(&machine);
 
     // The caller is in another project, so its connections pass through the forwarder.
-    machine.deploy(1, &(service("api", "1") + "internal = true\n")).succeeded();
+    machine.deploy(1, &(service("api", "1") + "internal = true\n")).assert_success();
     let other = machine.machine(1).directory().join("orca/other.toml");
     fs::write(other, format!("project = \"other\"\n{}", service("web", "1"))).unwrap();
-    machine.orca(1, &["deploy", "-y", "-f", "/var/lib/orca/other.toml"]).succeeded();
+    machine.orca(1, &["deploy", "-y", "-f", "/var/lib/orca/other.toml"]).assert_success();
     let web = machine.container(1, "other/web");
     let api = ExecSession::connect(&machine, 1, &web, "api.it:8080").receive();
     assert!(api.starts_with("10.212."), "{api}");
     assert_eq!(version(&machine, &web, &api), "1");
 
-    machine.run(1, &["docker", "rm", "--force", "host"]).succeeded();
+    machine.run(1, &["docker", "rm", "--force", "host"]).assert_success();
     start_host_process(&machine);
     assert_eq!((version(&machine, &web, &api), version(&machine, "host", &api)), ("1".to_owned(), "1".to_owned()));
 
-    let control = machine.machine(1).control();
+    let control = machine.machine(1).control_address();
     machine.machine(1).start_orca(&["server", "--listen", &control, "--take-over"]).unwrap();
     wait_until("the previous process to exit", WAIT_TIMEOUT, || {
         let log = fs::read_to_string(machine.machine(1).orca_log()).unwrap();
@@ -104,7 +104,7 @@ fn a_service_and_a_host_process_use_the_same_port() {
         log.contains("all connections of the previous server process have closed")
     });
 
-    machine.machine(1).kill(Part::Orca).unwrap();
+    machine.machine(1).kill(MachinePart::Orca).unwrap();
     let refused = version(&machine, &web, &api);
     assert!(refused.contains("refused"), "{refused}");
     machine.machine(1).restart().unwrap();
@@ -114,7 +114,7 @@ fn a_service_and_a_host_process_use_the_same_port() {
         version == "1"
     });
 
-    machine.orca(1, &["dataplane", "off"]).succeeded();
+    machine.orca(1, &["dataplane", "off"]).assert_success();
     wait_until("the reason in `orca doctor`", WAIT_TIMEOUT, || {
         machine.orca(1, &["doctor"]).stdout.contains("eBPF is disabled on this node")
     });
@@ -123,7 +123,7 @@ fn a_service_and_a_host_process_use_the_same_port() {
 fn start_host_process(machine: &Cluster) {
     machine
         .run(1, &["docker", "run", "--detach", "--name", "host", "--network", "host", "orca-test/app:2"])
-        .succeeded();
+        .assert_success();
     wait_until("the host process", WAIT_TIMEOUT, || version(machine, "host", "127.0.0.1:8080") == "2");
 }
 
@@ -144,7 +144,7 @@ fn aliases_and_services_without_a_port_are_reached_from_another_node() {
     let worker = "[[service]]\nname = \"worker\"\nimage = \"orca-test/app:2\"\naliases = [\"queue\", \"dev.queue\"]\n\
                   placement.node = \"n2\"\n";
     let peers = peer("left", "n1", "right") + &peer("right", "n2", "tasks.left");
-    machines.deploy(1, &(web + worker + &peers)).succeeded();
+    machines.deploy(1, &(web + worker + &peers)).assert_success();
 
     let web = machines.container(1, "it/web");
     for address in ["worker:8080", "queue:8080", "dev.queue:8080", "tasks.worker:8080"] {
@@ -163,17 +163,17 @@ fn peer(name: &str, node: &str, other: &str) -> String {
 #[test]
 fn names_survive_a_reload_a_crash_a_deploy_and_a_stop_of_docker() {
     requires_machines!();
-    let machine = Cluster::machines(1, Init::Systemd);
+    let machine = Cluster::create_machines(1, Init::Systemd);
     machine.install(1, &[]);
-    machine.deploy(1, &(service("api", "1") + "internal = true\n")).succeeded();
+    machine.deploy(1, &(service("api", "1") + "internal = true\n")).assert_success();
 
-    // Only Orca's resolver knows a service of another project.
+    // Only Orca's resolver can resolve a service of another project.
     let other = machine.machine(1).directory().join("orca/other.toml");
     fs::write(other, format!("project = \"other\"\n{}", service("web", "1"))).unwrap();
-    machine.orca(1, &["deploy", "-y", "-f", "/var/lib/orca/other.toml"]).succeeded();
+    machine.orca(1, &["deploy", "-y", "-f", "/var/lib/orca/other.toml"]).assert_success();
     let web = machine.container(1, "other/web");
     for command in ["systemctl reload orca", "systemctl kill --signal=KILL orca"] {
-        machine.run(1, &["sh", "-c", command]).succeeded();
+        machine.run(1, &["sh", "-c", command]).assert_success();
         assert_eq!(version(&machine, &web, "api.it:8080"), "1", "after `{command}`");
     }
 
@@ -182,7 +182,7 @@ fn names_survive_a_reload_a_crash_a_deploy_and_a_stop_of_docker() {
 
 /// A resolved address stays valid after a deploy and without eBPF, and names resolve without dockerd.
 fn check_stable_names(machine: &Cluster) {
-    machine.deploy(1, &front_and_back("1")).succeeded();
+    machine.deploy(1, &front_and_back("1")).assert_success();
     let front = machine.container(1, "it/front");
     let back = ExecSession::connect(machine, 1, &front, "back:8080").receive();
     assert!(back.starts_with("10.212."), "{back}");
@@ -190,8 +190,8 @@ fn check_stable_names(machine: &Cluster) {
     let container = machine.container(1, "it/back");
     assert_eq!(version(machine, &front, &format!("{container}:8080")), "1", "Docker's names still resolve");
 
-    machine.orca(1, &["dataplane", "off"]).succeeded();
-    machine.deploy(1, &front_and_back("2")).succeeded();
+    machine.orca(1, &["dataplane", "off"]).assert_success();
+    machine.deploy(1, &front_and_back("2")).assert_success();
     assert_eq!(version(machine, &front, &back), "2");
 
     let pid = machine.shell(1, &format!("docker inspect --format '{{{{.State.Pid}}}}' {front}"));

@@ -10,7 +10,9 @@ use std::thread;
 
 use serde_json::Value;
 
-use crate::support::{Collector, LogRecord, Node, WAIT_TIMEOUT, container, probe, requires_docker, signal, wait_until};
+use crate::support::{
+    Collector, LogRecord, Node, WAIT_TIMEOUT, container_toml, probe_module_toml, requires_docker, signal, wait_until,
+};
 
 #[track_caller]
 fn put_settings(node: &Node, settings: &str) {
@@ -32,9 +34,9 @@ fn module_logs_and_events_are_exported_once_to_both_kinds_of_collector() {
     let otlp = Collector::start();
     let loki = Collector::start();
     let mut node = Node::start();
-    node.deploy(&probe("web", "")).succeeded();
-    node.text("web", "/log?before");
-    node.orca_with_input(&["secrets", "set", "TENANT"], "shop-7").succeeded();
+    node.deploy(&probe_module_toml("web", "")).assert_success();
+    node.get_body("web", "/log?before");
+    node.orca_with_input(&["secrets", "set", "TENANT"], "shop-7").assert_success();
     put_settings(
         &node,
         &format!(
@@ -45,8 +47,8 @@ fn module_logs_and_events_are_exported_once_to_both_kinds_of_collector() {
     );
     wait_until("both collectors known to the node", WAIT_TIMEOUT, || collectors(&node).len() == 2);
 
-    node.text("web", "/log?hello");
-    node.text("web", "/log?hello");
+    node.get_body("web", "/log?hello");
+    node.get_body("web", "/log?hello");
     for collector in [&otlp, &loki] {
         wait_until("four lines", WAIT_TIMEOUT, || workload_lines(collector).len() >= 4);
         let texts: Vec<_> = workload_lines(collector).into_iter().map(|record| record.text).collect();
@@ -90,7 +92,7 @@ fn module_logs_and_events_are_exported_once_to_both_kinds_of_collector() {
         node.get("web", "/log?again").is_ok_and(|response| response.status == 200)
     });
 
-    node.orca_with_input(&["secrets", "set", "OTHER"], "x").succeeded();
+    node.orca_with_input(&["secrets", "set", "OTHER"], "x").assert_success();
     for collector in [&otlp, &loki] {
         wait_until("the line after the restart", WAIT_TIMEOUT, || has_record(collector, "AGAIN"));
         wait_until("the event", WAIT_TIMEOUT, || has_record(collector, "secret OTHER set"));
@@ -131,24 +133,24 @@ fn a_collector_that_was_down_is_notified_of_the_exact_number_of_lost_lines() {
     let node = Node::start();
 
     // Use this test's own address, so that no other process takes the port while the collector is down.
-    let collector = Collector::at(SocketAddr::new(node.proxy().ip(), 0));
+    let collector = Collector::at(SocketAddr::new(node.proxy_address().ip(), 0));
     let address = collector.address;
     put_settings(&node, &format!("[observability]\notlp_endpoint = \"http://{address}\"\n"));
-    node.deploy(&container("web", "1", "")).succeeded();
-    node.text("web", "/say?100");
+    node.deploy(&container_toml("web", "1", "")).assert_success();
+    node.get_body("web", "/say?100");
     wait_until("the first hundred lines", WAIT_TIMEOUT, || numbers(&collector.records()).len() == 100);
     assert_eq!(numbers(&collector.records()), (1..=100).collect::<Vec<_>>());
 
     drop(collector);
     for _ in 0..LINES / 500 {
-        node.text("web", &format!("/say?500,{LINE_BYTES}"));
+        node.get_body("web", &format!("/say?500,{LINE_BYTES}"));
     }
     wait_until("lines that are lost", WAIT_TIMEOUT, || collectors(&node)[0]["lost"].as_u64().unwrap() > 0);
     let doctor = node.orca(&["doctor"]);
     assert!(doctor.stdout.contains(&format!("they cannot be sent to http://{address}")), "{doctor}");
 
     let collector = Collector::at(address);
-    node.text("web", "/say?1");
+    node.get_body("web", "/say?1");
     let last = 100 + LINES + 1;
     wait_until("the last line", WAIT_TIMEOUT, || numbers(&collector.records()).contains(&last));
 
@@ -177,11 +179,11 @@ fn lines_that_docker_deleted_while_orca_was_stopped_are_reported() {
     let collector = Collector::start();
     let mut node = Node::start();
     put_settings(&node, &format!("[observability]\notlp_endpoint = \"http://{}\"\n", collector.address));
-    node.deploy(&container("web", "1", "log = { max_size = \"64Ki\", max_files = 2 }\n")).succeeded();
-    node.text("web", "/say?1");
+    node.deploy(&container_toml("web", "1", "log = { max_size = \"64Ki\", max_files = 2 }\n")).assert_success();
+    node.get_body("web", "/say?1");
     wait_until("the first line", WAIT_TIMEOUT, || numbers(&collector.records()) == [1]);
 
-    let id = docker(&["ps", "--quiet", "--filter", &format!("label=orca.service={}", node.name("web"))]);
+    let id = docker(&["ps", "--quiet", "--filter", &format!("label=orca.service={}", node.qualified_name("web"))]);
     let notice = "an unknown number of lines were lost between ";
     let mut notices = 0;
 
@@ -195,7 +197,7 @@ fn lines_that_docker_deleted_while_orca_was_stopped_are_reported() {
     node.boot();
     check_gaps(&collector, notice, &mut notices, 2_001, 2);
 
-    let logs = node.orca(&["logs", &node.name("web"), "--grep", "line 2001 "]);
+    let logs = node.orca(&["logs", &node.qualified_name("web"), "--grep", "line 2001 "]);
     assert!(logs.to_string().contains(notice) && logs.stdout.contains("line 2001 "), "{logs}");
 }
 
@@ -227,7 +229,7 @@ fn notifications_are_sent_by_webhook_and_by_mail() {
     let hook = Collector::start();
     let (mail_server, mails) = mail_server();
     let node = Node::start();
-    node.orca_with_input(&["secrets", "set", "HOOK"], &format!("http://{}/hook/1", hook.address)).succeeded();
+    node.orca_with_input(&["secrets", "set", "HOOK"], &format!("http://{}/hook/1", hook.address)).assert_success();
     put_settings(
         &node,
         &format!(
@@ -243,17 +245,17 @@ fn notifications_are_sent_by_webhook_and_by_mail() {
     assert!(hook.requests()[0].2["text"].as_str().unwrap().contains(test));
     assert!(mails.recv_timeout(WAIT_TIMEOUT).unwrap().contains(test));
 
-    node.deploy(&probe("web", "")).succeeded();
+    node.deploy(&probe_module_toml("web", "")).assert_success();
     wait_until("the notification of the deploy", WAIT_TIMEOUT, || hook.requests().len() >= 2);
     let (path, _, notification) = &hook.requests()[1];
     assert_eq!((path.as_str(), &notification["event"]["kind"]), ("/hook/1", &Value::from("deployed")));
-    assert!(notification["text"].as_str().unwrap().contains(&node.name("web")), "{notification}");
+    assert!(notification["text"].as_str().unwrap().contains(&node.qualified_name("web")), "{notification}");
     let mail = mails.recv_timeout(WAIT_TIMEOUT).unwrap();
     assert!(mail.contains("To: ops@example.com") && mail.contains("deployed"), "{mail}");
 
     // A channel that refuses is reported, and the other keeps working.
     hook.refuse(404);
-    node.deploy(&probe("web", "[service.env]\nVERSION = \"2\"\n")).succeeded();
+    node.deploy(&probe_module_toml("web", "[service.env]\nVERSION = \"2\"\n")).assert_success();
     wait_until("the event of the failure", WAIT_TIMEOUT, || {
         node.orca(&["events"]).stdout.contains("it responded with 404")
     });
@@ -267,7 +269,7 @@ fn notifications_are_sent_by_webhook_and_by_mail() {
         notification_check_outcome(&node).is_some_and(|result| result == "unknown")
     });
     hook.refuse(0);
-    node.orca(&["notify", "test"]).succeeded();
+    node.orca(&["notify", "test"]).assert_success();
     mails.recv_timeout(WAIT_TIMEOUT).unwrap();
     wait_until("a passed check", WAIT_TIMEOUT, || {
         notification_check_outcome(&node).is_some_and(|result| result == "passed")
@@ -340,8 +342,8 @@ fn prometheus_reads_the_metrics_and_the_alerts() {
     let collector = Collector::start();
     let node = Node::start();
     put_settings(&node, &format!("[observability]\nloki_endpoint = \"http://{}\"\n", collector.address));
-    node.deploy(&probe("web", "")).succeeded();
-    node.text("web", "/log?hello");
+    node.deploy(&probe_module_toml("web", "")).assert_success();
+    node.get_body("web", "/log?hello");
     wait_until("the line in the metrics", WAIT_TIMEOUT, || {
         node.api("GET", "/metrics", "").body.contains("orca_log_lines_sent_total{node=\"n1\"")
     });

@@ -103,7 +103,7 @@ fn a_pull_that_exceeds_the_ready_timeout_reports_progress_and_is_awaited() {
         later.is_some_and(|rest| rest.contains(" of 8.4 MB"))
     });
 
-    let why = node.orca(&["why", &node.name("web")]);
+    let why = node.orca(&["why", &node.qualified_name("web")]);
     assert!(why.stdout.contains(" of 8.4 MB"), "{why}");
     let replica = &node.status("web")["replicas"][0];
     let [bytes, total] = ["bytes", "total"].map(|key| replica["pulling"][key].as_u64().unwrap());
@@ -112,8 +112,8 @@ fn a_pull_that_exceeds_the_ready_timeout_reports_progress_and_is_awaited() {
     proxy.open();
     let deployed = deploying.wait();
     eprintln!("{deployed}");
-    deployed.succeeded();
-    assert_eq!(node.text("web", "/version").trim(), "1");
+    deployed.assert_success();
+    assert_eq!(node.get_body("web", "/version").trim(), "1");
     assert_eq!(node.status("web")["replicas"][0]["pulling"], serde_json::Value::Null);
     drop(node);
     drop(Command::new("docker").args(["rmi", "--force", &image]).output());
@@ -136,14 +136,14 @@ fn a_pushed_image_is_deployed_and_survives_a_cleanup_for_a_rollback() {
         docker(&["commit", "--change", &format!("LABEL test={}", node.project()), &container, &image]);
         docker(&["rm", &container]);
         let pushed = node.json(&["push", &image]);
-        node.deploy(&toml).succeeded();
+        node.deploy(&toml).assert_success();
         assert_eq!(node.status("web")["digest"], pushed["content"]);
-        assert_eq!(node.text("web", "/version").trim(), version);
+        assert_eq!(node.get_body("web", "/version").trim(), version);
     }
 
-    node.orca(&["cleanup", "--recent"]).succeeded();
-    node.orca(&["rollback", &node.name("web")]).succeeded();
-    assert_eq!(node.text("web", "/version").trim(), "1");
+    node.orca(&["cleanup", "--recent"]).assert_success();
+    node.orca(&["rollback", &node.qualified_name("web")]).assert_success();
+    assert_eq!(node.get_body("web", "/version").trim(), "1");
     drop(node);
     drop(Command::new("docker").args(["rmi", "--force", &image]).output());
 }

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::{fs, thread};
 
-use crate::support::{CommandOutput, Node, Running, orca_binary};
+use crate::support::{CommandOutput, Node, RunningCommand, orca_binary};
 
 /// Serves the files of a directory for as long as the test's process lives.
 fn serve(directory: &Path) -> SocketAddr {
@@ -33,18 +33,18 @@ fn serve(directory: &Path) -> SocketAddr {
 }
 
 /// Runs the binary behind `cargo xtask`, which is built next to Orca's.
-fn dist(out: &Path) {
+fn build_release(out: &Path) {
     let binary = orca_binary();
     let mut command = Command::new(binary.with_file_name("xtask"));
     command.args(["dist", "--binary"]).arg(&binary).arg("--out").arg(out);
-    let output = Running::start(command, b"").wait().succeeded();
+    let output = RunningCommand::start(command, b"").wait().assert_success();
     assert!(output.stderr.contains("NOT FOR PUBLICATION"), "{output}");
 }
 
 fn install(script: &Path, from: &str, prefix: &Path) -> CommandOutput {
     let mut command = Command::new("sh");
     command.arg(script).args(["--from", from, "--prefix"]).arg(prefix);
-    Running::start(command, b"").wait()
+    RunningCommand::start(command, b"").wait()
 }
 
 /// Changes one byte in the middle of a file.
@@ -59,17 +59,17 @@ fn tamper(file: &Path) {
 fn a_release_is_installed_and_found_and_refused_once_it_was_tampered_with() {
     let node = Node::start();
     let out = node.directory().join("dist");
-    dist(&out);
+    build_release(&out);
     let from = format!("http://{}", serve(&out));
     let prefix = node.directory().join("prefix");
 
-    let installed = install(&out.join("install.sh"), &from, &prefix).succeeded();
+    let installed = install(&out.join("install.sh"), &from, &prefix).assert_success();
     let program: PathBuf = prefix.join("bin/orca");
     assert_eq!(version_output(&program), version_output(&orca_binary()), "{installed}");
 
     let list = format!("{from}/releases.txt");
     let key = out.join("orca.pub").display().to_string();
-    let found = node.orca(&["update", "--check", "--from", &list, "--key", &key]).succeeded();
+    let found = node.orca(&["update", "--check", "--from", &list, "--key", &key]).assert_success();
     assert!(found.stdout.contains("is up to date") && found.stdout.contains("n1"), "{found}");
 
     // The directory is sufficient, as it is for the install script.
@@ -95,7 +95,7 @@ fn a_release_is_installed_and_found_and_refused_once_it_was_tampered_with() {
     );
     fs::write(several.join("releases.txt"), releases).unwrap();
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("../install.sh");
-    install(&script, &format!("http://{}", serve(&several)), &several).succeeded();
+    install(&script, &format!("http://{}", serve(&several)), &several).assert_success();
 
     let archive = out.join(found["newest"]["file"].as_str().unwrap());
     tamper(&archive);

@@ -6,7 +6,7 @@ use std::path::Path;
 
 use orca_test_bed::Init;
 
-use crate::support::{Cluster, Load, Rates, WAIT_TIMEOUT, container, request, requires_machines, wait_until};
+use crate::support::{Cluster, Load, Rates, WAIT_TIMEOUT, container_toml, request, requires_machines, wait_until};
 
 /// The installed binary is a mount point, which cannot be replaced by a rename. This makes it a link.
 const MAKE_REPLACEABLE: &str = "touch /opt/orca && mount --bind /usr/local/bin/orca /opt/orca && \
@@ -14,12 +14,12 @@ const MAKE_REPLACEABLE: &str = "touch /opt/orca && mount --bind /usr/local/bin/o
 
 /// These rates are low enough for a busy machine to catch up with the requests that waited during a pause.
 fn rates() -> Rates {
-    Rates { keep_alive: 10, close: 10, ..Rates::plain() }
+    Rates { keep_alive: 10, close: 10, ..Rates::http_only() }
 }
 
 #[track_caller]
 fn sh(machines: &Cluster, script: &str) -> String {
-    machines.run(1, &["sh", "-ec", script]).succeeded().stdout.trim().to_owned()
+    machines.run(1, &["sh", "-ec", script]).assert_success().stdout.trim().to_owned()
 }
 
 #[track_caller]
@@ -48,9 +48,9 @@ fn is_flowing(stream: &mut TcpStream) -> bool {
 #[test]
 fn no_request_is_lost_by_a_reload_or_a_restart_and_no_connection_is_refused_after_a_crash() {
     requires_machines!();
-    let machines = Cluster::machines(1, Init::Systemd);
+    let machines = Cluster::create_machines(1, Init::Systemd);
     sh(&machines, &format!("orca install-service; systemctl stop orca; {MAKE_REPLACEABLE}; systemctl start orca"));
-    machines.deploy(1, &container("web", "1", "")).succeeded();
+    machines.deploy(1, &container_toml("web", "1", "")).assert_success();
     let target = || machines.target(1, "web");
     let load = Load::start(target(), rates());
 
@@ -67,13 +67,13 @@ fn no_request_is_lost_by_a_reload_or_a_restart_and_no_connection_is_refused_afte
     let main = property(&machines, "MainPID");
     for program in ["/bin/false", "/bin/true"] {
         sh(&machines, &format!("ln -sf {program} /usr/local/bin/orca"));
-        machines.run(1, &["systemctl", "reload", "orca"]).exited(1);
+        machines.run(1, &["systemctl", "reload", "orca"]).assert_exit_code(1);
         assert_eq!(property(&machines, "MainPID"), main);
     }
 
     // This successor fails after the running process has stopped its control plane.
     sh(&machines, "ln -sf /opt/orca /usr/local/bin/orca; mv /etc/orca/unseal.key /etc/orca/away");
-    machines.run(1, &["systemctl", "reload", "orca"]).exited(1);
+    machines.run(1, &["systemctl", "reload", "orca"]).assert_exit_code(1);
     sh(&machines, "mv /etc/orca/away /etc/orca/unseal.key");
     wait_until("the control plane", WAIT_TIMEOUT, || machines.machine(1).is_healthy());
     assert!(streams.iter_mut().all(is_flowing), "a reload closes no stream");
@@ -83,7 +83,7 @@ fn no_request_is_lost_by_a_reload_or_a_restart_and_no_connection_is_refused_afte
     assert!(!streams.iter_mut().any(is_flowing));
     load.wait_for_responses(10);
     let tally = load.stop();
-    assert_eq!(tally.failed(), 0, "{tally}");
+    assert_eq!(tally.failure_count(), 0, "{tally}");
     eprintln!(
         "slowest request: {:.2?}",
         tally.records.iter().map(|record| record.ended - record.started).max().unwrap()
@@ -106,7 +106,10 @@ fn no_request_is_lost_by_a_reload_or_a_restart_and_no_connection_is_refused_afte
         sh(&machines, "ip -6 address replace ::1/128 dev lo");
         let script = r"exec 3<>/dev/tcp/::1/443 3<>/dev/tcp/::1/80
                        printf 'GET /headers HTTP/1.0\r\nhost: web.test\r\n\r\n' >&3; cat <&3";
-        machines.run(1, &["bash", "-ec", script]).succeeded().assert_stdout_contains(&["x-forwarded-for: ::1\r\n"]);
+        machines
+            .run(1, &["bash", "-ec", script])
+            .assert_success()
+            .assert_stdout_contains(&["x-forwarded-for: ::1\r\n"]);
     } else {
         eprintln!("skipped the IPv6 client: this kernel has no IPv6");
     }
@@ -123,10 +126,10 @@ fn is_port_closed(machines: &Cluster) -> bool {
 #[test]
 fn requests_through_another_node_wait_for_the_node_with_the_only_replica() {
     requires_machines!();
-    let machines = Cluster::machines(2, Init::Systemd);
+    let machines = Cluster::create_machines(2, Init::Systemd);
     machines.machine(1).bootstrap().unwrap();
     machines.machine(2).join(&machines.machine(1), "--agent").unwrap();
-    machines.deploy(1, &(service_pinned_to("n1") + &service_pinned_to("n2"))).succeeded();
+    machines.deploy(1, &(service_pinned_to("n1") + &service_pinned_to("n2"))).assert_success();
     let targets = || [machines.target(1, "n2"), machines.target(2, "n1")];
     for target in targets() {
         wait_until("the route", WAIT_TIMEOUT, || {
@@ -138,7 +141,7 @@ fn requests_through_another_node_wait_for_the_node_with_the_only_replica() {
     let loads = targets().map(|target| Load::start(target, rates()));
     for (machine, unit) in [(2, "orca-agent"), (1, "orca")] {
         for command in ["restart", "reload"] {
-            machines.run(machine, &["systemctl", command, unit]).succeeded();
+            machines.run(machine, &["systemctl", command, unit]).assert_success();
             loads.iter().for_each(|load| load.wait_for_responses(20));
         }
     }
@@ -147,7 +150,7 @@ fn requests_through_another_node_wait_for_the_node_with_the_only_replica() {
         wait_until("the previous process to exit", WAIT_TIMEOUT, || orca_process_count(&machines, machine) == 1);
     }
     for tally in loads.map(Load::stop) {
-        assert_eq!(tally.failed(), 0, "{tally}");
+        assert_eq!(tally.failure_count(), 0, "{tally}");
     }
 }
 
@@ -156,5 +159,5 @@ fn orca_process_count(machines: &Cluster, machine: u8) -> usize {
 }
 
 fn service_pinned_to(node: &str) -> String {
-    container(node, "1", &format!("[service.placement]\nnode = \"{node}\""))
+    container_toml(node, "1", &format!("[service.placement]\nnode = \"{node}\""))
 }

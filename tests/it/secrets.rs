@@ -7,8 +7,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use crate::support::{
-    CommandOutput, Node, Running, Setup, WAIT_TIMEOUT, container, container_ids, docker, probe, requires_docker,
-    wait_until,
+    CommandOutput, Node, NodeSetup, RunningCommand, WAIT_TIMEOUT, container_ids, container_toml, docker,
+    probe_module_toml, requires_docker, wait_until,
 };
 
 const CANARY: &str = "Canary7fK2dPq9Zr4TbWx1Lm8V";
@@ -80,7 +80,7 @@ fn files_below(directory: &Path) -> Vec<PathBuf> {
 
 /// The start of an endpoint's response. Some responses never finish.
 fn response_prefix(node: &Node, path: &str) -> Vec<u8> {
-    let mut stream = TcpStream::connect(node.control()).unwrap();
+    let mut stream = TcpStream::connect(node.control_address()).unwrap();
     stream.set_read_timeout(Some(STREAM_READ)).unwrap();
     let head = format!("GET {path} HTTP/1.0\r\nhost: x\r\nauthorization: Bearer {}\r\n\r\n", node.token());
     stream.write_all(head.as_bytes()).unwrap();
@@ -107,17 +107,18 @@ fn the_canary_is_detected_in_every_encoding() {
 #[test]
 fn a_secret_reaches_its_workloads_and_appears_nowhere_else() {
     requires_docker!();
-    let setup = Setup { env: vec![("ORCA_LOG".to_owned(), "trace".to_owned())], ..Setup::default() };
-    let mut node = Node::with(setup);
-    let output = orca_with_canary_input(&node, &["secrets", "set", "KEY", "-vvv"]).succeeded();
+    let setup = NodeSetup { env: vec![("ORCA_LOG".to_owned(), "trace".to_owned())], ..NodeSetup::default() };
+    let mut node = Node::start_with(setup);
+    let output = orca_with_canary_input(&node, &["secrets", "set", "KEY", "-vvv"]).assert_success();
     assert_clean("`secrets set -vvv`", output.to_string());
 
     let import = format!("PASSWORD={CANARY}\n");
-    let output = node.orca_with_input(&["secrets", "import", "-", "--project", node.project()], &import).succeeded();
+    let output =
+        node.orca_with_input(&["secrets", "import", "-", "--project", node.project()], &import).assert_success();
     assert_clean("`secrets import`", output.to_string());
     assert_clean(
         "`secrets set --json`",
-        orca_with_canary_input(&node, &["secrets", "set", "KEY", "--json"]).succeeded().to_string(),
+        orca_with_canary_input(&node, &["secrets", "set", "KEY", "--json"]).assert_success().to_string(),
     );
 
     let put = node.api("PUT", &format!("/api/v1/projects/{}/secrets/OTHER", node.project()), CANARY);
@@ -127,25 +128,25 @@ fn a_secret_reaches_its_workloads_and_appears_nowhere_else() {
     let secret_env = "[service.env]\nKEY = \"${secrets.KEY}\"\nURL = \"x://u:${secrets.KEY}@db\"\n";
     let registry = "[service.registry]\nusername = \"u\"\npassword = \"${secrets.PASSWORD}\"\n";
     let services = [
-        container("env", "1", secret_env),
-        container("files", "1", &format!("secrets_as = \"files\"\n{secret_env}")),
-        probe("wasm", secret_env),
+        container_toml("env", "1", secret_env),
+        container_toml("files", "1", &format!("secrets_as = \"files\"\n{secret_env}")),
+        probe_module_toml("wasm", secret_env),
         // This service uses the secret as an argument, and in a probe that passes.
         "[[service]]\nname = \"told\"\nimage = \"orca-test/bare:1\"\n\
          command = [\"/orca-test-app\", \"sleep\", \"600000\", \"${secrets.KEY}\"]\n\
          readiness.exec = [\"/orca-test-app\", \"echo\", \"${secrets.KEY}\"]\n"
             .to_owned(),
     ];
-    node.deploy(&services.concat()).succeeded();
+    node.deploy(&services.concat()).assert_success();
 
     // The secret reached the workloads.
     let url = format!("x://u:{CANARY}@db");
-    assert_eq!(node.text("env", "/env?KEY"), CANARY);
-    assert_eq!(node.text("env", "/env?URL"), url);
-    assert_eq!(node.text("wasm", "/env?KEY"), CANARY);
-    assert_eq!(node.text("wasm", "/env?URL"), url);
-    assert_eq!(node.text("files", "/file?/run/secrets/KEY"), CANARY);
-    assert_eq!(node.text("files", "/file?/run/secrets/URL"), url);
+    assert_eq!(node.get_body("env", "/env?KEY"), CANARY);
+    assert_eq!(node.get_body("env", "/env?URL"), url);
+    assert_eq!(node.get_body("wasm", "/env?KEY"), CANARY);
+    assert_eq!(node.get_body("wasm", "/env?URL"), url);
+    assert_eq!(node.get_body("files", "/file?/run/secrets/KEY"), CANARY);
+    assert_eq!(node.get_body("files", "/file?/run/secrets/URL"), url);
     assert_eq!(node.get("files", "/env?KEY").unwrap().status, 404, "a file instead of a variable");
     assert!(
         contains_canary(inspect_container(&node, "env").as_bytes()),
@@ -158,7 +159,7 @@ fn a_secret_reaches_its_workloads_and_appears_nowhere_else() {
     let failing_pull = format!(
         "[[service]]\nname = \"pulls\"\nimage = \"127.0.0.1:9/none:1\"\n{secret_env}{registry}[service.deploy]\nready_timeout_secs = 2\n"
     );
-    let failed = node.deploy(&failing_pull).exited(8);
+    let failed = node.deploy(&failing_pull).assert_exit_code(8);
     assert_clean("a failed deploy", failed.to_string());
 
     // The command of this probe is the secret, so the engine's error quotes it.
@@ -167,21 +168,21 @@ fn a_secret_reaches_its_workloads_and_appears_nowhere_else() {
         "[[service]]\nname = \"asks\"\nimage = \"orca-test/app:1\"\n"
     )
     .replace("{KEY}", "${secrets.KEY}");
-    let failed = node.deploy(&failing_probe).exited(8);
+    let failed = node.deploy(&failing_probe).assert_exit_code(8);
     assert_clean("a failed deploy for a probe", failed.to_string());
 
     failed.assert_stderr_contains(&["/${secrets.KEY}"]);
     for arguments in [
         &["status", "--json"][..],
         &["events", "--json", "-n", "1000"],
-        &["history", "--json", &node.name("env")],
-        &["why", "--json", &node.name("pulls")],
+        &["history", "--json", &node.qualified_name("env")],
+        &["why", "--json", &node.qualified_name("pulls")],
         &["ps", "--json"],
         &["top", "--once", "--json"],
         &["nodes", "--json"],
         &["secrets", "list", "--json", "--project", node.project()],
-        &["logs", "--json", &node.name("env")],
-        &["logs", "--json", &node.name("wasm")],
+        &["logs", "--json", &node.qualified_name("env")],
+        &["logs", "--json", &node.qualified_name("wasm")],
         &["doctor", "--json"],
         &["secrets", "rotate", "--project", node.project()],
     ] {
@@ -192,7 +193,7 @@ fn a_secret_reaches_its_workloads_and_appears_nowhere_else() {
         assert_clean(&format!("{arguments:?}"), output.to_string());
     }
     let plan = node.write(&services.concat().replace("${secrets.KEY}", "${secrets.OTHER}"));
-    assert_clean("a plan", node.orca(&["plan", "--json", "-f", plan.to_str().unwrap()]).succeeded().to_string());
+    assert_clean("a plan", node.orca(&["plan", "--json", "-f", plan.to_str().unwrap()]).assert_success().to_string());
 
     // Check every endpoint in the API's own list.
     let document = node.api("GET", "/api/v1/openapi.json", "").json();
@@ -253,13 +254,14 @@ fn multi_line_and_binary_values_reach_a_file_exactly() {
     node.set_secret("LINE", "line\n");
     let path = node.directory().join("binary");
     fs::write(&path, binary).unwrap();
-    node.orca(&["secrets", "set", "BINARY", "--file", path.to_str().unwrap(), "--project", node.project()]).succeeded();
+    node.orca(&["secrets", "set", "BINARY", "--file", path.to_str().unwrap(), "--project", node.project()])
+        .assert_success();
     let env = "[service.env]\nKEY = \"${secrets.KEY}\"\nLINE = \"${secrets.LINE}\"\nBINARY = \"${secrets.BINARY}\"\n";
-    node.deploy(&container("web", "1", &format!("secrets_as = \"files\"\n{env}"))).succeeded();
-    assert_eq!(node.text("web", "/file?/run/secrets/KEY"), key);
-    assert_eq!(node.text("web", "/file?/run/secrets/LINE"), "line");
+    node.deploy(&container_toml("web", "1", &format!("secrets_as = \"files\"\n{env}"))).assert_success();
+    assert_eq!(node.get_body("web", "/file?/run/secrets/KEY"), key);
+    assert_eq!(node.get_body("web", "/file?/run/secrets/LINE"), "line");
 
-    let mut stream = TcpStream::connect(node.proxy()).unwrap();
+    let mut stream = TcpStream::connect(node.proxy_address()).unwrap();
     stream.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
     stream.write_all(b"GET /file?/run/secrets/BINARY HTTP/1.0\r\nhost: web.test\r\n\r\n").unwrap();
     let mut response = Vec::new();
@@ -270,31 +272,31 @@ fn multi_line_and_binary_values_reach_a_file_exactly() {
 #[test]
 fn a_secret_that_is_not_set_is_named_before_anything_is_sent() {
     let node = Node::start();
-    let needs = probe("web", "[service.env]\nA = \"${secrets.ABSENT}\"\n");
+    let needs = probe_module_toml("web", "[service.env]\nA = \"${secrets.ABSENT}\"\n");
     let refused = node.deploy(&needs);
     eprintln!("{refused}");
     assert_ne!(refused.code, 0);
     refused.assert_stderr_contains(&["ABSENT", &format!("orca secrets set ABSENT --project {}", node.project())]);
     assert!(node.status("web").is_null());
     node.set_secret("ABSENT", "1");
-    node.deploy(&needs).succeeded();
-    assert_eq!(node.text("web", "/env?A"), "1");
+    node.deploy(&needs).assert_success();
+    assert_eq!(node.get_body("web", "/env?A"), "1");
 }
 
 #[test]
 fn a_password_that_breaks_a_url_is_named_and_can_be_encoded() {
     let node = Node::start();
     node.set_secret("PASSWORD", &format!("{CANARY}/@#"));
-    let warned = node.deploy(&web_with_url("${secrets.PASSWORD}")).succeeded();
+    let warned = node.deploy(&web_with_url("${secrets.PASSWORD}")).assert_success();
     assert!(warned.stderr.contains("uses secret PASSWORD in a URL"), "{warned}");
     assert_clean("the warning", warned.to_string());
-    let encoded = node.deploy(&web_with_url("${secrets.PASSWORD|urlencode}")).succeeded();
+    let encoded = node.deploy(&web_with_url("${secrets.PASSWORD|urlencode}")).assert_success();
     assert!(!encoded.stderr.contains("in a URL"), "{encoded}");
-    assert_eq!(node.text("web", "/env?URL"), format!("x://u:{CANARY}%2F%40%23@db"));
+    assert_eq!(node.get_body("web", "/env?URL"), format!("x://u:{CANARY}%2F%40%23@db"));
 }
 
 fn web_with_url(reference: &str) -> String {
-    probe("web", &format!("[service.env]\nURL = \"x://u:{reference}@db\"\n"))
+    probe_module_toml("web", &format!("[service.env]\nURL = \"x://u:{reference}@db\"\n"))
 }
 
 #[test]
@@ -302,15 +304,17 @@ fn a_secret_that_cannot_be_removed_is_refused_without_a_prompt() {
     let node = Node::start();
     node.set_secret("KEY", "value");
     node.set_secret("SPARE", "value");
-    node.deploy(&probe("web", "[service.env]\nKEY = \"${secrets.KEY}\"\n")).succeeded();
+    node.deploy(&probe_module_toml("web", "[service.env]\nKEY = \"${secrets.KEY}\"\n")).assert_success();
     for extra in [&[][..], &["-y"]] {
-        remove_secret(&node, "KEY", extra).exited(6).assert_stderr_contains(&["is used by", &node.name("web")]);
+        remove_secret(&node, "KEY", extra)
+            .assert_exit_code(6)
+            .assert_stderr_contains(&["is used by", &node.qualified_name("web")]);
         remove_secret(&node, "NEVER", extra)
-            .exited(5)
+            .assert_exit_code(5)
             .assert_stderr_contains(&["there is no secret", "orca secrets list"]);
     }
-    remove_secret(&node, "SPARE", &[]).exited(2).assert_stderr_contains(&["Remove secret", "-y"]);
-    remove_secret(&node, "SPARE", &["-y"]).succeeded();
+    remove_secret(&node, "SPARE", &[]).assert_exit_code(2).assert_stderr_contains(&["Remove secret", "-y"]);
+    remove_secret(&node, "SPARE", &["-y"]).assert_success();
 }
 
 fn remove_secret(node: &Node, name: &str, extra: &[&str]) -> CommandOutput {
@@ -321,42 +325,46 @@ fn remove_secret(node: &Node, name: &str, extra: &[&str]) -> CommandOutput {
 fn a_new_value_takes_effect_only_after_a_restart() {
     let node = Node::start();
     node.set_secret("KEY", "old");
-    let service = probe("web", "[service.env]\nKEY = \"${secrets.KEY}\"\n");
-    node.deploy(&service).succeeded();
+    let service = probe_module_toml("web", "[service.env]\nKEY = \"${secrets.KEY}\"\n");
+    node.deploy(&service).assert_success();
     let replica = node.status("web")["replicas"][0]["id"].clone();
     node.set_secret("KEY", "new");
-    node.orca(&["secrets", "rotate", "--project", node.project()]).succeeded();
-    let again = node.deploy(&service).succeeded();
+    node.orca(&["secrets", "rotate", "--project", node.project()]).assert_success();
+    let again = node.deploy(&service).assert_success();
     assert!(again.stdout.starts_with("Nothing to change"), "{again}");
     assert_eq!(node.status("web")["replicas"][0]["id"], replica);
-    assert_eq!(node.text("web", "/env?KEY"), "old");
+    assert_eq!(node.get_body("web", "/env?KEY"), "old");
 
-    node.orca(&["restart", &node.name("web")]).succeeded();
-    assert_eq!(node.text("web", "/env?KEY"), "new");
+    node.orca(&["restart", &node.qualified_name("web")]).assert_success();
+    assert_eq!(node.get_body("web", "/env?KEY"), "new");
 }
 
 #[test]
 fn outdated_secrets_are_listed_and_restart_replaces_only_their_services() {
     let node = Node::start();
     node.set_secret("KEY", "old");
-    let services = [probe("web", "[service.env]\nKEY = \"${secrets.KEY}\"\n"), probe("other", "")].concat();
-    node.deploy(&services).succeeded();
+    let services =
+        [probe_module_toml("web", "[service.env]\nKEY = \"${secrets.KEY}\"\n"), probe_module_toml("other", "")]
+            .concat();
+    node.deploy(&services).assert_success();
     node.set_secret("KEY", "old");
     assert!(node.status("web")["outdated_secrets"].is_null(), "the value is the same");
 
     node.set_secret("KEY", "new");
     let outdated = "runs with an outdated value of secret KEY";
     let file = node.write(&services);
-    for arguments in [&["status"][..], &["status", &node.name("web")], &["plan", "-f", file.to_str().unwrap()]] {
-        let shown = node.orca(arguments).succeeded().to_string();
+    for arguments in
+        [&["status"][..], &["status", &node.qualified_name("web")], &["plan", "-f", file.to_str().unwrap()]]
+    {
+        let shown = node.orca(arguments).assert_success().to_string();
         assert!(shown.contains(outdated), "{shown}");
     }
 
     let restart = ["secrets", "set", "KEY", "--project", node.project(), "--restart"];
     // The second time, nothing is outdated.
     for _ in 0..2 {
-        node.orca_with_input(&restart, "newest").succeeded();
-        assert_eq!(node.text("web", "/env?KEY"), "newest");
+        node.orca_with_input(&restart, "newest").assert_success();
+        assert_eq!(node.get_body("web", "/env?KEY"), "newest");
         assert!(node.status("web")["outdated_secrets"].is_null());
         assert_eq!(node.status("web")["revision"], 2);
         assert_eq!(node.status("other")["revision"], 1);
@@ -367,16 +375,17 @@ fn outdated_secrets_are_listed_and_restart_replaces_only_their_services() {
 fn a_replica_keeps_its_secrets_across_a_crash_and_a_restart_of_orca() {
     requires_docker!();
     let mut node = Node::start();
-    node.orca_with_input(&["secrets", "set", "KEY"], "old").succeeded();
+    node.orca_with_input(&["secrets", "set", "KEY"], "old").assert_success();
     let env = "[service.env]\nKEY = \"${secrets.KEY}\"\n";
     let file = "[[service.file]]\npath = \"/etc/key\"\ncontent = \"${secrets.KEY}\"\n";
 
-    node.deploy(&[container("web", "1", &format!("{env}{file}")), probe("wasm", env)].concat()).succeeded();
-    node.orca_with_input(&["secrets", "set", "KEY"], "new").succeeded();
+    node.deploy(&[container_toml("web", "1", &format!("{env}{file}")), probe_module_toml("wasm", env)].concat())
+        .assert_success();
+    node.orca_with_input(&["secrets", "set", "KEY"], "new").assert_success();
     // The project's secret replaces the global one. The deploy shows that the node has received it.
     node.set_secret("KEY", "newest");
-    node.deploy(&probe("later", env)).succeeded();
-    assert_eq!(node.text("later", "/env?KEY"), "newest");
+    node.deploy(&probe_module_toml("later", env)).assert_success();
+    assert_eq!(node.get_body("later", "/env?KEY"), "newest");
 
     let id = container_ids(&node, "web").remove(0);
     node.kill9();
@@ -387,7 +396,7 @@ fn a_replica_keeps_its_secrets_across_a_crash_and_a_restart_of_orca() {
         wait_until("the replica", WAIT_TIMEOUT, || {
             node.get(service, path).is_ok_and(|response| response.status == 200)
         });
-        assert_eq!(node.text(service, path), "old", "{service} {path}");
+        assert_eq!(node.get_body(service, path), "old", "{service} {path}");
     }
 }
 
@@ -395,16 +404,19 @@ fn a_replica_keeps_its_secrets_across_a_crash_and_a_restart_of_orca() {
 fn a_rotation_without_a_project_covers_every_scope_that_the_caller_may_change() {
     let node = Node::start();
     node.set_secret("KEY", "own");
-    node.orca_with_input(&["secrets", "set", "KEY"], "everybody's").succeeded();
-    let all = node.orca(&["secrets", "rotate"]).succeeded();
+    node.orca_with_input(&["secrets", "set", "KEY"], "everybody's").assert_success();
+    let all = node.orca(&["secrets", "rotate"]).assert_success();
     assert!(all.stdout.contains(&format!("global secrets, project {}", node.project())), "{all}");
     assert_eq!(rotated_scopes(&node), ["@global", node.project()]);
 
     let create = ["token", "create", "ci", "--role", "deployer", "--project", node.project()];
     let token = node.json(&create)["token"].as_str().unwrap().to_owned();
     let mut command = node.command();
-    command.env("ORCA_TOKEN", token).env("ORCA_ADDRESS", node.control().to_string()).args(["secrets", "rotate"]);
-    Running::start(command, b"").wait().succeeded();
+    command
+        .env("ORCA_TOKEN", token)
+        .env("ORCA_ADDRESS", node.control_address().to_string())
+        .args(["secrets", "rotate"]);
+    RunningCommand::start(command, b"").wait().assert_success();
     assert_eq!(rotated_scopes(&node), ["@global", node.project(), node.project()]);
 }
 
@@ -416,10 +428,10 @@ fn rotated_scopes(node: &Node) -> Vec<String> {
 
 #[test]
 fn a_template_suggests_generating_its_secret_in_its_own_project() {
-    let node = Node::prepare(Setup::default());
+    let node = Node::prepare(NodeSetup::default());
     for project in ["blog", "shop"] {
         let file = format!("{project}/service.toml");
         let set = format!("orca secrets generate POSTGRES_PASSWORD --project {project}");
-        node.orca(&["init", "postgres", "--file", &file]).succeeded().assert_stderr_contains(&[&set]);
+        node.orca(&["init", "postgres", "--file", &file]).assert_success().assert_stderr_contains(&[&set]);
     }
 }

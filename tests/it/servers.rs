@@ -2,10 +2,10 @@
 
 use std::time::{Duration, Instant};
 
-use crate::support::{Node, WAIT_TIMEOUT, probe, wait_for, wait_until};
+use crate::support::{Node, WAIT_TIMEOUT, probe_module_toml, wait_for, wait_until};
 
 /// The product promises two seconds at the 95th percentile; a loaded machine gets more.
-const WRITES_AGAIN_MAX: Duration = Duration::from_secs(15);
+const FAILOVER_TIME_MAX: Duration = Duration::from_secs(15);
 
 /// Three servers, all of them voters.
 fn start_three_servers() -> [Node; 3] {
@@ -25,7 +25,7 @@ fn voter_count(node: &Node) -> usize {
 fn three_servers_accept_commands_on_any_node_and_survive_the_loss_of_one() {
     let [mut first, second, third] = start_three_servers();
     // The leader handles the request, whichever server receives it.
-    third.deploy(&probe("web", "replicas = 3")).succeeded();
+    third.deploy(&probe_module_toml("web", "replicas = 3")).assert_success();
     for node in [&first, &second, &third] {
         let status = node.status("web");
         assert_eq!((&status["state"], &status["ready"]), (&"running".into(), &3.into()), "{status}");
@@ -39,7 +39,7 @@ fn three_servers_accept_commands_on_any_node_and_survive_the_loss_of_one() {
     assert_eq!(replica_nodes.len(), 3, "one on each: {replica_nodes:?}");
 
     for node in [&first, &second, &third] {
-        node.text("web", "/version");
+        node.get_body("web", "/version");
     }
 
     // If followers exported zeros, a leader change would look like a sudden increase by the whole count.
@@ -50,8 +50,8 @@ fn three_servers_accept_commands_on_any_node_and_survive_the_loss_of_one() {
 
     let killed = Instant::now();
     first.kill9();
-    let (_, waited) = wait_for("a change after the leader was killed", WRITES_AGAIN_MAX, || {
-        second.orca(&["scale", &second.name("web"), "4", "--detach"]).code.eq(&0).then_some(())
+    let (_, waited) = wait_for("a change after the leader was killed", FAILOVER_TIME_MAX, || {
+        second.orca(&["scale", &second.qualified_name("web"), "4", "--detach"]).code.eq(&0).then_some(())
     });
     eprintln!("writes again after {:?} ({:?})", killed.elapsed(), waited);
     wait_until("four replicas on the other two", WAIT_TIMEOUT, || {

@@ -34,7 +34,7 @@ seed_tests! {
 
 /// Every third combination, which includes each strategy, phase and disturbance. `cargo xtask sim --workload rollouts` runs all.
 #[test]
-fn disturbed_rollouts_end_as_users_chose() {
+fn disturbed_rollouts_converge_on_the_requested_configuration() {
     // Rare cases: two rollbacks of a stopped canary, and a node that is lost before it reports its volumes.
     for seed in (0..rollouts::COMBINATIONS).step_by(3).chain([0x67fb, 0xd0b5]) {
         rollouts::run_seed(seed);

@@ -21,8 +21,8 @@ use rustls::ClientConfig;
 
 use self::builds::BuildLog;
 use self::workstation::{BARE_MACHINE, REMOVE_ORCA, Workstation};
-use crate::acceptance::clients::{Clients, Request, https, trusting};
-use crate::support::{Cluster, CommandOutput, Running, WAIT_TIMEOUT, requires_machines, wait_until};
+use crate::acceptance::clients::{Clients, Request, https, tls_config_with_root};
+use crate::support::{Cluster, CommandOutput, RunningCommand, WAIT_TIMEOUT, requires_machines, wait_until};
 
 const NODES: [u8; 3] = [1, 2, 3];
 const API: &str = "api.example.test";
@@ -54,7 +54,7 @@ fn two_commands_take_bare_machines_and_a_compose_project_to_https() {
     writers.check("the start");
 
     let before = shop.builds.count();
-    shop.deploy().succeeded();
+    shop.deploy().assert_success();
     assert_eq!(shop.builds.count(), before, "unchanged source builds nothing");
 
     shop.assert_response(API, "PUT /uploads/photo.txt?uploaded", "uploaded");
@@ -63,7 +63,7 @@ fn two_commands_take_bare_machines_and_a_compose_project_to_https() {
     shop.edit(".env", "RELEASE=1", "RELEASE=2");
     shop.edit("data/uploads/welcome.txt", "seeded", "changed locally");
     let uploads = shop.replicas("uploads", "id");
-    shop.deploy().succeeded();
+    shop.deploy().assert_success();
     assert_eq!(shop.builds.count(), before + 1, "only the API is built");
 
     shop.assert_response(API, "GET /", "2 ");
@@ -76,7 +76,7 @@ fn two_commands_take_bare_machines_and_a_compose_project_to_https() {
 
     let replicas = shop.replicas("api", "id");
     shop.edit("api/server.js", "const version = 2;", "const version = ;");
-    shop.deploy().exited(1).assert_stderr_contains(&["SyntaxError"]);
+    shop.deploy().assert_exit_code(1).assert_stderr_contains(&["SyntaxError"]);
     assert_eq!(shop.replicas("api", "id"), replicas, "a failed build replaces no replica");
     shop.assert_response(API, "GET /", "2 ");
     writers.check("a failed build");
@@ -88,7 +88,7 @@ fn two_commands_take_bare_machines_and_a_compose_project_to_https() {
 
 impl Shop {
     fn add_servers() -> Shop {
-        let machines = Cluster::machines(3, Init::Systemd);
+        let machines = Cluster::create_machines(3, Init::Systemd);
         machines.load_images(&["orca-test/busybox:1", "orca-test/node:1", "orca-test/postgres:15"]);
         // DNS points at the node behind ufw.
         let setup = pebble::Setup { address: machines.machine(2).address(), http: 80, tls: 443, bad_nonces: 0 };
@@ -109,24 +109,27 @@ impl Shop {
             "node add root@host1 anna@host2 root@host3 -y --acme-email ops@example.test --acme-directory {}",
             pebble.directory()
         );
-        workstation.orca(&add).exited(1).assert_stderr_contains(&["E: Failed to fetch", "repeat this command"]);
+        workstation
+            .orca(&add)
+            .assert_exit_code(1)
+            .assert_stderr_contains(&["E: Failed to fetch", "repeat this command"]);
         machines.shell(1, "test ! -e /etc/systemd/system/orca.service");
         machines.shell(2, "rm /root/offline");
-        workstation.orca(&add).succeeded().assert_stdout_contains(&["n1", "n2", "n3"]);
+        workstation.orca(&add).assert_success().assert_stdout_contains(&["n1", "n2", "n3"]);
         machines.wait_for_voters(1, NODES.len());
         workstation.check_tokens_not_logged(&machines, 2);
-        Shop { tls_config: trusting(&pebble.issuing_root()), pebble, machines, workstation, builds }
+        Shop { tls_config: tls_config_with_root(&pebble.issuing_root()), pebble, machines, workstation, builds }
     }
 
     fn deploy_first(&self) -> CommandOutput {
         let mut copy = Command::new("cp");
         let project = self.workstation.project();
         copy.arg("-RT").arg(Path::new(env!("CARGO_MANIFEST_DIR")).join("source/shop")).arg(&project);
-        Running::start(copy, b"").wait().succeeded();
+        RunningCommand::start(copy, b"").wait().assert_success();
         let variables = format!("DB_PASSWORD=database-password\nLICENCE_KEY={LICENCE_KEY}\nRELEASE=1\n");
         fs::write(project.join(".env"), variables).unwrap();
 
-        let deployed = self.deploy().succeeded();
+        let deployed = self.deploy().assert_success();
         let images = NODES.map(|node| self.machines.shell(node, "docker images --all --quiet --no-trunc"));
         // The site has one replica, so only the rule of two copies brings its image to another node.
         let (_, image) = self.image_of_www();
@@ -176,7 +179,10 @@ impl Shop {
              --env=NODE_EXTRA_CA_CERTS=/srv/root.pem orca-test/node:1 node socketio.js https://{API} 6",
             self.machines.machine(1).address()
         );
-        self.machines.run(3, &["sh", "-c", &client]).succeeded().assert_stdout_contains(&["6 clients, 6 by WebSocket"]);
+        self.machines
+            .run(3, &["sh", "-c", &client])
+            .assert_success()
+            .assert_stdout_contains(&["6 clients, 6 by WebSocket"]);
     }
 
     #[track_caller]
@@ -207,7 +213,7 @@ impl Shop {
     /// The distinct values of a field of a service's replicas.
     #[track_caller]
     fn replicas(&self, service: &str, field: &str) -> BTreeSet<String> {
-        let status = self.machines.orca(1, &["status", &format!("shop/{service}"), "--json"]).succeeded().json();
+        let status = self.machines.orca(1, &["status", &format!("shop/{service}"), "--json"]).assert_success().json();
         let replicas = status["services"][0]["replicas"].as_array().unwrap().iter();
         replicas.filter(|replica| replica["leaving"] == false).map(|replica| replica[field].to_string()).collect()
     }

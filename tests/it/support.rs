@@ -3,15 +3,15 @@
 //!
 //! ```text
 //! #[test]
-//! fn a_claim() {
+//! fn an_update_fails_no_request() {
 //!     requires_docker!();                        // only if it runs containers
-//!     let mut node = Node::start();              // bootstrapped and healthy; `Node::with` takes settings
-//!     node.deploy(&container("web", "1", "")).succeeded();
+//!     let mut node = Node::start();              // bootstrapped and healthy; see also `Node::start_with`
+//!     node.deploy(&container_toml("web", "1", "")).assert_success();
 //!     let load = Load::start(node.target("web"), Rates::default());
-//!     let deployed = node.deploy(&container("web", "2", ""));
+//!     let deployed = node.deploy(&container_toml("web", "2", ""));
 //!     let tally = load.stop();
 //!     assert_eq!(deployed.code, 0, "{deployed}");
-//!     assert_eq!(tally.failed(), 0, "{tally}");
+//!     assert_eq!(tally.failure_count(), 0, "{tally}");
 //! }                                              // all processes, containers, networks and volumes are removed
 //! ```
 //!
@@ -25,9 +25,9 @@
 mod cluster;
 mod collector;
 mod diagnosis;
-mod dialog;
 mod docker;
 mod engine;
+mod exec_session;
 mod load;
 mod network;
 mod node;
@@ -42,12 +42,14 @@ mod webhook;
 pub use cluster::Cluster;
 pub use collector::{Collector, LogRecord};
 pub use diagnosis::{Cause, Diagnosis};
-pub use dialog::ExecSession;
 pub use docker::{container_ids, docker, started_at};
 pub use engine::Engine;
-pub use load::{Kind, Load, Outcome, Rates, Tally};
-pub use node::{HttpResponse, Node, Setup, container, module, orca_binary, probe, request, signal};
-pub use process::{CommandOutput, Running};
+pub use exec_session::ExecSession;
+pub use load::{Load, Outcome, Rates, RequestKind, Tally};
+pub use node::{
+    HttpResponse, Node, NodeSetup, container_toml, module_toml, orca_binary, probe_module_toml, request, signal,
+};
+pub use process::{CommandOutput, RunningCommand};
 pub use recorder::Recorder;
 pub use registry::{PASSWORD_HASH, Registry};
 pub use terminal::Terminal;

@@ -15,7 +15,7 @@ const NODES: [u8; 3] = [1, 2, 3];
 
 /// A database template, with the commands that store one value in it.
 struct Database {
-    /// Also the name of its service.
+    /// The template name, which is also the service name.
     template: &'static str,
     /// The replica's variable that contains the password.
     password: &'static str,
@@ -94,14 +94,14 @@ fn n8n_keeps_its_owner_through_a_restart_and_a_restore() {
     let email = "ann@example.test";
     let password = "Template-test-1";
     let owner = json!({ "email": email, "firstName": "Ann", "lastName": "Lee", "password": password });
-    post_json(&project, 1, "/rest/owner/setup", &owner.to_string()).succeeded();
+    post_json(&project, 1, "/rest/owner/setup", &owner.to_string()).assert_success();
     let login = json!({ "emailOrLdapLoginId": email, "password": password }).to_string();
 
     project.back_up("n8n");
-    project.orca(&["restart"], "n8n").succeeded();
-    post_json(&project, 2, "/rest/login", &login).succeeded().assert_stdout_contains(&[email]);
-    project.orca(&["backup", "restore"], "n8n").succeeded();
-    post_json(&project, 3, "/rest/login", &login).succeeded().assert_stdout_contains(&[email]);
+    project.orca(&["restart"], "n8n").assert_success();
+    post_json(&project, 2, "/rest/login", &login).assert_success().assert_stdout_contains(&[email]);
+    project.orca(&["backup", "restore"], "n8n").assert_success();
+    post_json(&project, 3, "/rest/login", &login).assert_success().assert_stdout_contains(&[email]);
 }
 
 fn post_json(project: &Project<'_>, node: u8, path: &str, body: &str) -> CommandOutput {
@@ -109,20 +109,20 @@ fn post_json(project: &Project<'_>, node: u8, path: &str, body: &str) -> Command
 }
 
 fn install(images: &[&str]) -> Cluster {
-    let machines = Cluster::machines(3, Init::Systemd);
-    let tags: Vec<String> = images.iter().copied().map(stand_in).collect();
+    let machines = Cluster::create_machines(3, Init::Systemd);
+    let tags: Vec<String> = images.iter().copied().map(local_substitute_image).collect();
     machines.load_images(&tags.iter().map(String::as_str).collect::<Vec<_>>());
     for node in NODES {
         machines.install(node, &[]);
     }
     machines.wait_for_voters(3, NODES.len());
     machines.write(1, "/root/cluster.toml", "[backup]\nrepository = \"/var/backups/orca\"\n");
-    machines.orca(1, &["deploy", "-y", "-f", "/root/cluster.toml"]).succeeded();
+    machines.orca(1, &["deploy", "-y", "-f", "/root/cluster.toml"]).assert_success();
     machines
 }
 
 /// The local image that replaces an official one. Debian has no MySQL.
-fn stand_in(image: &str) -> String {
+fn local_substitute_image(image: &str) -> String {
     let name = image.rsplit('/').next().unwrap().split(':').next().unwrap();
     format!("orca-test/template-{}:1", if name == "mysql" { "mariadb" } else { name })
 }
@@ -132,7 +132,7 @@ fn check_database(machines: &Cluster, database: &Database) {
     let project = Project::deploy(machines, service);
     let password = format!("${password}");
     let query = |statement: &str| {
-        connect_to_database(&project, service, client, &password, statement).succeeded().stdout.trim().to_owned()
+        connect_to_database(&project, service, client, &password, statement).assert_success().stdout.trim().to_owned()
     };
 
     query(create);
@@ -143,13 +143,13 @@ fn check_database(machines: &Cluster, database: &Database) {
 
     // A new password would lock the client out.
     project.run_steps();
-    project.orca(&["restart"], service).succeeded();
+    project.orca(&["restart"], service).assert_success();
     assert_eq!(query(read), "second");
 
-    project.orca(&["backup", "restore"], service).succeeded();
+    project.orca(&["backup", "restore"], service).assert_success();
     assert_eq!(query(read), "first");
     project.exec(service, &format!("{dump} | grep -aq first"));
-    project.orca(&["rm"], "").succeeded();
+    project.orca(&["rm"], "").assert_success();
 }
 
 /// Runs a statement from another container, as an application would.
@@ -170,7 +170,7 @@ fn check_wordpress(machines: &Cluster) {
                 &admin_password=template-test&admin_password2=template-test";
     project
         .curl(1, "/wp-admin/install.php?step=2", &["--data", form])
-        .succeeded()
+        .assert_success()
         .assert_stdout_contains(&["Success!"]);
     let services = ["db", "wordpress"];
 
@@ -184,12 +184,12 @@ fn check_wordpress(machines: &Cluster) {
     let rename = "UPDATE wp_options SET option_value = 'second' WHERE option_name = 'blogname'";
     project.exec("db", &format!("MYSQL_PWD=$MARIADB_PASSWORD mariadb -u wordpress wordpress -e \"{rename}\""));
     for service in services {
-        project.orca(&["restart"], service).succeeded();
+        project.orca(&["restart"], service).assert_success();
     }
     assert_site_content(&project, "second");
 
     for service in services {
-        project.orca(&["backup", "restore"], service).succeeded();
+        project.orca(&["backup", "restore"], service).assert_success();
     }
     assert_site_content(&project, "first");
 }
@@ -200,8 +200,8 @@ fn write_note(project: &Project<'_>, text: &str) {
 
 fn assert_site_content(project: &Project<'_>, expected: &str) {
     for node in NODES {
-        assert_eq!(project.curl(node, "/?rest_route=/", &[]).succeeded().json()["name"], expected);
-        assert_eq!(project.curl(node, "/wp-content/note.txt", &[]).succeeded().stdout.trim(), expected);
+        assert_eq!(project.curl(node, "/?rest_route=/", &[]).assert_success().json()["name"], expected);
+        assert_eq!(project.curl(node, "/wp-content/note.txt", &[]).assert_success().stdout.trim(), expected);
     }
 }
 
@@ -210,11 +210,11 @@ impl<'a> Project<'a> {
     fn deploy(machines: &'a Cluster, template: &str) -> Project<'a> {
         let name = format!("demo-{template}");
         let file = format!("/root/{name}/service.toml");
-        let written = machines.orca(1, &["init", template, "--file", &file, "--json"]).succeeded().json();
-        let text = machines.run(1, &["cat", &file]).succeeded().stdout;
+        let written = machines.orca(1, &["init", template, "--file", &file, "--json"]).assert_success().json();
+        let text = machines.run(1, &["cat", &file]).assert_success().stdout;
         for image in text.lines().filter_map(|line| line.strip_prefix("image = \"")?.strip_suffix('"')) {
             for node in NODES {
-                machines.run(node, &["docker", "tag", &stand_in(image), image]).succeeded();
+                machines.run(node, &["docker", "tag", &local_substitute_image(image), image]).assert_success();
             }
         }
 
@@ -233,13 +233,13 @@ impl<'a> Project<'a> {
     /// Creates a backup, and runs the template's `check` on it.
     #[track_caller]
     fn back_up(&self, service: &str) {
-        self.orca(&["backup", "create"], service).succeeded();
-        self.orca(&["backup", "drill"], service).succeeded().assert_stdout_contains(&["restorable as of"]);
+        self.orca(&["backup", "create"], service).assert_success();
+        self.orca(&["backup", "drill"], service).assert_success().assert_stdout_contains(&["restorable as of"]);
     }
 
     #[track_caller]
     fn exec(&self, service: &str, script: &str) {
-        self.machines.orca(1, &["exec", &self.service(service), "--", "sh", "-c", script]).succeeded();
+        self.machines.orca(1, &["exec", &self.service(service), "--", "sh", "-c", script]).assert_success();
     }
 
     /// Sends a request through the proxy of a node.

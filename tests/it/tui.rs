@@ -5,36 +5,38 @@ use std::path::PathBuf;
 use serde_json::Value;
 
 use crate::support::{
-    Node, Terminal, WAIT_TIMEOUT, container, docker, orca_binary, probe, requires_docker, wait_until,
+    Node, Terminal, WAIT_TIMEOUT, container_toml, docker, orca_binary, probe_module_toml, requires_docker, wait_until,
 };
 
 #[test]
 fn the_dashboard_shows_a_service_and_its_logs_and_leaves_the_terminal_as_it_was() {
     let node = Node::start();
-    node.deploy(&probe("web", "")).succeeded();
-    node.deploy(&probe("other", "")).succeeded();
+    node.deploy(&probe_module_toml("web", "")).assert_success();
+    node.deploy(&probe_module_toml("other", "")).assert_success();
     let terminal = Terminal::open(node.command());
     let orca = orca_binary().display().to_string();
     terminal.run_line("stty -g >before; echo begun with $?");
     terminal.wait_for_text("begun with 0");
 
     terminal.run_line(&format!("{orca} tui; echo ended with $?"));
-    terminal.wait_for_text(&node.name("web"));
+    terminal.wait_for_text(&node.qualified_name("web"));
     terminal.wait_for_text("running");
-    assert_eq!(terminal.flags(), "1 0");
+    assert_eq!(terminal.screen_and_cursor_flags(), "1 0");
 
     terminal.type_text("/web");
-    wait_until("the other service filtered out", WAIT_TIMEOUT, || !terminal.screen().contains(&node.name("other")));
+    wait_until("the other service filtered out", WAIT_TIMEOUT, || {
+        !terminal.screen().contains(&node.qualified_name("other"))
+    });
     terminal.press_key("Enter");
     terminal.type_text("l");
-    terminal.wait_for_text(&format!("Logs of {}", node.name("web")));
+    terminal.wait_for_text(&format!("Logs of {}", node.qualified_name("web")));
     terminal.press_key("Escape");
     terminal.wait_for_text("Services");
 
     // A service deployed meanwhile appears automatically.
     terminal.press_key("Escape");
-    node.deploy(&probe("late", "")).succeeded();
-    terminal.wait_for_text(&node.name("late"));
+    node.deploy(&probe_module_toml("late", "")).assert_success();
+    terminal.wait_for_text(&node.qualified_name("late"));
     terminal.run_line(":q");
     terminal.wait_for_text("ended with 0");
     terminal.wait_for_text("begun with 0");
@@ -47,7 +49,7 @@ fn the_dashboard_shows_a_service_and_its_logs_and_leaves_the_terminal_as_it_was(
     let child = std::fs::read_to_string(children).unwrap();
     crate::support::signal(child.trim().parse().unwrap(), "TERM");
     terminal.wait_for_text("ended with 130");
-    assert_eq!(terminal.flags(), "0 1");
+    assert_eq!(terminal.screen_and_cursor_flags(), "0 1");
 
     terminal.run_line("stty -g >after; echo restored with $?");
     terminal.wait_for_text("restored with 0");
@@ -61,7 +63,7 @@ fn read_terminal_modes(node: &Node, name: &str) -> String {
 #[test]
 fn without_a_terminal_the_dashboard_suggests_another_command() {
     let node = Node::prepare(Default::default());
-    let refused = node.orca(&["tui"]).exited(2);
+    let refused = node.orca(&["tui"]).assert_exit_code(2);
     refused.assert_stderr_contains(&["needs a terminal", "orca status"]);
 }
 
@@ -69,21 +71,22 @@ fn without_a_terminal_the_dashboard_suggests_another_command() {
 fn the_dashboard_manages_webhooks_exports_toml_drains_and_switches_contexts() {
     let node = Node::start();
     let other = Node::start();
-    node.deploy(&format!("{}{}", probe("web", "depends_on = [\"base\"]"), probe("base", ""))).succeeded();
-    other.deploy(&probe("remote", "")).succeeded();
-    let address = other.control().to_string();
+    node.deploy(&format!("{}{}", probe_module_toml("web", "depends_on = [\"base\"]"), probe_module_toml("base", "")))
+        .assert_success();
+    other.deploy(&probe_module_toml("remote", "")).assert_success();
+    let address = other.control_address().to_string();
     let add = ["context", "add", "second", "--keep-current", "--address", &address];
-    node.orca_with_input(&add, other.token()).succeeded();
+    node.orca_with_input(&add, other.token()).assert_success();
     let terminal = Terminal::dashboard(node.command());
 
     // The exported file includes the dependency, and deploying it changes nothing.
-    terminal.run_line(&format!("/{}", node.name("web")));
+    terminal.run_line(&format!("/{}", node.qualified_name("web")));
     terminal.type_text("y");
     terminal.wait_for_text("[[service]]");
     terminal.run_line(":write exported");
     terminal.wait_for_text("wrote exported/service.toml");
     let revision = node.status("web")["revision"].clone();
-    node.orca(&["deploy", "-y", "-f", node.directory().join("exported").to_str().unwrap()]).succeeded();
+    node.orca(&["deploy", "-y", "-f", node.directory().join("exported").to_str().unwrap()]).assert_success();
     assert_eq!(node.status("web")["revision"], revision);
 
     terminal.run_line(":charts web");
@@ -112,7 +115,7 @@ fn the_dashboard_manages_webhooks_exports_toml_drains_and_switches_contexts() {
     terminal.wait_for_text("was triggered");
     terminal.press_key("Enter");
     terminal.wait_for_text("Deliveries of");
-    terminal.wait_for_text(&format!("redeployed {}", node.name("web")));
+    terminal.wait_for_text(&format!("redeployed {}", node.qualified_name("web")));
     terminal.type_text("q");
     terminal.press_key("C-d");
     terminal.type_text("y");
@@ -127,11 +130,11 @@ fn the_dashboard_manages_webhooks_exports_toml_drains_and_switches_contexts() {
     terminal.run_line(":context missing");
     terminal.wait_for_text("there is no context `missing`");
     terminal.run_line(":context second");
-    terminal.wait_for_text(&other.name("remote"));
-    assert!(!terminal.screen().contains(&node.name("web")));
+    terminal.wait_for_text(&other.qualified_name("remote"));
+    assert!(!terminal.screen().contains(&node.qualified_name("web")));
 
     // Other commands still use the first cluster.
-    node.orca(&["status", &node.name("web")]).succeeded();
+    node.orca(&["status", &node.qualified_name("web")]).assert_success();
 }
 
 fn list_webhooks(node: &Node) -> Value {
@@ -145,11 +148,11 @@ fn the_dashboard_backs_up_and_restores_a_volume_and_runs_a_job() {
     let settings = node.directory().join("cluster.toml");
     let repository = node.directory().join("backups");
     std::fs::write(&settings, format!("[backup]\nrepository = \"{}\"\n", repository.display())).unwrap();
-    node.orca(&["deploy", "-y", "-f", settings.to_str().unwrap()]).succeeded();
-    let web = container("web", "1", "[[service.volume]]\nname = \"data\"\npath = \"/data\"\n");
+    node.orca(&["deploy", "-y", "-f", settings.to_str().unwrap()]).assert_success();
+    let web = container_toml("web", "1", "[[service.volume]]\nname = \"data\"\npath = \"/data\"\n");
     let job = "[[job]]\nname = \"report\"\nimage = \"orca-test/app:1\"\ncommand = [\"echo\", \"reported\"]\n";
 
-    node.deploy(&format!("{web}{job}")).succeeded();
+    node.deploy(&format!("{web}{job}")).assert_success();
     std::fs::write(volume_file(&node), "original").unwrap();
     let terminal = Terminal::dashboard(node.command());
 
@@ -159,14 +162,14 @@ fn the_dashboard_backs_up_and_restores_a_volume_and_runs_a_job() {
     terminal.wait_for_text("ago: succeeded");
 
     terminal.run_line(":volumes");
-    terminal.wait_for_text(&node.name("data"));
+    terminal.wait_for_text(&node.qualified_name("data"));
     terminal.type_text("by");
-    terminal.wait_for_text(&format!("Backup of {} finished", node.name("web")));
-    terminal.wait_for_text(&format!("{}: backup", node.name("data")));
+    terminal.wait_for_text(&format!("Backup of {} finished", node.qualified_name("web")));
+    terminal.wait_for_text(&format!("{}: backup", node.qualified_name("data")));
     std::fs::write(volume_file(&node), "overwritten").unwrap();
     terminal.run_line(":restore web");
     terminal.type_text("y");
-    terminal.wait_for_text(&format!("Restore of {} finished", node.name("web")));
+    terminal.wait_for_text(&format!("Restore of {} finished", node.qualified_name("web")));
     assert_eq!(std::fs::read_to_string(volume_file(&node)).unwrap(), "original");
 
     // An unmounted disk leaves an empty mount point.

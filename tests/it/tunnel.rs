@@ -10,5 +10,5 @@ use crate::support::{Cluster, requires_machines};
 #[test]
 fn containers_on_two_nodes_use_the_tunnel_and_fall_back_to_the_mesh() {
     requires_machines!();
-    scenario::run(&Cluster::machines(2, Init::Systemd).without_min_healthy());
+    scenario::run(&Cluster::create_machines(2, Init::Systemd).without_min_healthy());
 }

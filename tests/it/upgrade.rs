@@ -16,12 +16,13 @@ use orca_cluster::plan::version::RAISE_AFTER;
 use orca_config::toml::{SourceFile, project};
 use serde_json::Value;
 use support::{
-    CommandOutput, Load, Node, Rates, Running, Setup, WAIT_TIMEOUT, orca_binary, probe, wait_for, wait_until,
+    CommandOutput, Load, Node, NodeSetup, Rates, RunningCommand, WAIT_TIMEOUT, orca_binary, probe_module_toml,
+    wait_for, wait_until,
 };
 
 /// A key of cluster version 3.
 const NEW_KEY: &str = "deploy.min_healthy_secs = 1";
-const TOO_OLD: &str = "the cluster is at version 3, but the orca on this machine supports only version 2";
+const TOO_OLD_MESSAGE: &str = "the cluster is at version 3, but the orca on this machine supports only version 2";
 
 #[derive(Debug, Clone, Copy)]
 enum Binary {
@@ -65,7 +66,7 @@ impl BinaryLink {
     /// Upgrades a node with a handover, which keeps its ports open.
     fn hand_over(&self, nodes: &mut [Node], index: usize) {
         eprintln!("n{} hands over to the current binary", index + 1);
-        let mut predecessor = self.with_binary(Binary::Current, || nodes[index].take_over());
+        let mut predecessor = self.with_binary(Binary::Current, || nodes[index].spawn_successor());
         wait_for("the exit of the predecessor", WAIT_TIMEOUT, || predecessor.try_wait().unwrap());
         BinaryLink::wait_until_back(nodes, index, Binary::Current);
     }
@@ -103,7 +104,7 @@ fn cluster_version(node: &Node) -> Value {
 }
 
 fn deploy_new_key(node: &Node, replicas: u32) -> CommandOutput {
-    node.deploy(&probe("web", &format!("replicas = {replicas}\n{NEW_KEY}")))
+    node.deploy(&probe_module_toml("web", &format!("replicas = {replicas}\n{NEW_KEY}")))
 }
 
 fn project_with_new_key(name: &str) -> String {
@@ -131,7 +132,7 @@ fn main() {
         let second = first.join("n2", &[]);
         let third = first.join("n3", &[]);
         let agent = first.join("n4", &["--agent"]);
-        first.deploy(&probe("web", "replicas = 4")).succeeded();
+        first.deploy(&probe_module_toml("web", "replicas = 4")).assert_success();
         [first, second, third, agent]
     });
     wait_until("three voters", WAIT_TIMEOUT, || {
@@ -164,20 +165,20 @@ fn main() {
     }
     nodes[0]
         .orca(&["nodes"])
-        .succeeded()
+        .assert_success()
         .assert_stdout_contains(&["raised to 3 when the new version of Orca runs on n4"]);
 
     eprintln!("every server can be downgraded after a new leader has written a rollout and a snapshot");
-    nodes[0].deploy(&probe("web", "replicas = 4\n[service.env]\nVERSION = \"second\"")).succeeded();
+    nodes[0].deploy(&probe_module_toml("web", "replicas = 4\n[service.env]\nVERSION = \"second\"")).assert_success();
     for index in 0..3 {
         let file = directory.path().join(format!("snapshot-{index}"));
-        nodes[index].orca(&["snapshot", "save", file.to_str().unwrap()]).succeeded();
+        nodes[index].orca(&["snapshot", "save", file.to_str().unwrap()]).assert_success();
         orca.replace(&mut nodes, index, Binary::Released);
     }
 
     orca.with_binary(Binary::Released, || {
         assert_eq!(nodes[0].history("web")["receipts"].as_array().unwrap().len(), 2);
-        assert_eq!(nodes[3].text("web", "/version"), "second");
+        assert_eq!(nodes[3].get_body("web", "/version"), "second");
     });
 
     eprintln!("an upgrade under load, with a leader change halfway, loses no state");
@@ -199,8 +200,8 @@ fn main() {
 
     for load in loads {
         let tally = load.stop();
-        assert!(tally.bodies().keys().all(|body| *body == "second"), "{tally}");
-        assert_eq!(tally.failed(), 0, "{tally}");
+        assert!(tally.counts_by_body().keys().all(|body| *body == "second"), "{tally}");
+        assert_eq!(tally.failure_count(), 0, "{tally}");
     }
     for node in &nodes[..3] {
         let listed = node.json(&["secrets", "list", "--project", node.project()]).to_string();
@@ -212,32 +213,32 @@ fn main() {
     }
 
     eprintln!("an unchanged project gets no new revision, and the new key is accepted");
-    nodes[0].deploy(&probe("web", "replicas = 4\n[service.env]\nVERSION = \"second\"")).succeeded();
+    nodes[0].deploy(&probe_module_toml("web", "replicas = 4\n[service.env]\nVERSION = \"second\"")).assert_success();
     assert_eq!(nodes[0].history("web")["revisions"], history["revisions"]);
-    deploy_new_key(&nodes[0], 4).succeeded();
+    deploy_new_key(&nodes[0], 4).assert_success();
 
     eprintln!("the old CLI still works");
     orca.with_binary(Binary::Released, || {
         assert_eq!(nodes[0].status("web")["ready"], 4);
-        nodes[0].orca(&["events"]).succeeded().assert_stdout_contains(&["cluster version raised from 2 to 3"]);
+        nodes[0].orca(&["events"]).assert_success().assert_stdout_contains(&["cluster version raised from 2 to 3"]);
     });
 
     eprintln!("an old binary is refused: at join, at attach and by its own store");
     let token = nodes[0].json(&["token", "create", "--join"])["token"].as_str().unwrap().to_owned();
-    let new_node = Node::prepare(Setup::default());
+    let new_node = Node::prepare(NodeSetup::default());
 
     // The handovers have moved the mesh of n4 to the ports that follow its own.
-    let listen = SocketAddr::new(new_node.control().ip(), new_node.control().port() + 10);
+    let listen = SocketAddr::new(new_node.control_address().ip(), new_node.control_address().port() + 10);
     let joined = orca.with_binary(Binary::Released, || {
         let mut join = new_node.command();
-        join.args(["join", &nodes[1].control().to_string(), "--token", &token, "--agent", "--name", "n5"]);
-        join.args(["--listen", &listen.to_string(), "--http", &new_node.proxy().to_string()]);
+        join.args(["join", &nodes[1].control_address().to_string(), "--token", &token, "--agent", "--name", "n5"]);
+        join.args(["--listen", &listen.to_string(), "--http", &new_node.proxy_address().to_string()]);
         join.arg("--data-dir").arg(new_node.data_dir());
-        Running::start(join, b"").wait()
+        RunningCommand::start(join, b"").wait()
     });
-    assert_refused(&joined, TOO_OLD);
+    assert_refused(&joined, TOO_OLD_MESSAGE);
 
-    for (index, message) in [(3, TOO_OLD), (2, "was written by a newer orca")] {
+    for (index, message) in [(3, TOO_OLD_MESSAGE), (2, "was written by a newer orca")] {
         nodes[index].terminate();
         orca.with_binary(Binary::Released, || nodes[index].spawn());
         wait_until(&format!("`{message}` in the log"), WAIT_TIMEOUT, || nodes[index].log().contains(message));
@@ -247,5 +248,5 @@ fn main() {
 }
 
 fn light_rates() -> Rates {
-    Rates { keep_alive: 5, close: 5, ..Rates::plain() }
+    Rates { keep_alive: 5, close: 5, ..Rates::http_only() }
 }

@@ -2,15 +2,15 @@
 
 use std::fs;
 
-use orca_test_bed::Part;
+use orca_test_bed::MachinePart;
 use serde_json::Value;
 
-use crate::support::{Cluster, Running, WAIT_TIMEOUT, container, requires_machines, wait_until};
+use crate::support::{Cluster, RunningCommand, WAIT_TIMEOUT, container_toml, requires_machines, wait_until};
 
 const VOLUME: &str = "volume = [{ name = \"data\", path = \"/data\" }]";
 
 fn first_volume(cluster: &Cluster) -> Value {
-    cluster.orca(1, &["volume", "ls", "--json"]).succeeded().json()["volumes"][0].clone()
+    cluster.orca(1, &["volume", "ls", "--json"]).assert_success().json()["volumes"][0].clone()
 }
 
 /// The node, status and generation of the current copy, then of each retained one.
@@ -28,11 +28,11 @@ fn node_name(copy: &Value) -> Value {
 fn in_volume(cluster: &Cluster, machine: u8, script: &str) -> String {
     let name = first_volume(cluster)["location"]["docker"].as_str().unwrap().to_owned();
     let script = format!("set -e; cd \"/var/lib/docker/volumes/$1/_data\"; {script}");
-    cluster.run(machine, &["sh", "-c", &script, "sh", &name]).succeeded().stdout
+    cluster.run(machine, &["sh", "-c", &script, "sh", &name]).assert_success().stdout
 }
 
 fn docker_list(cluster: &Cluster, machine: u8, list: &str) -> String {
-    cluster.run(machine, &["docker", list, "ls", "--quiet"]).succeeded().stdout
+    cluster.run(machine, &["docker", list, "ls", "--quiet"]).assert_success().stdout
 }
 
 fn wait_for_copies(cluster: &Cluster, expected: &[&str]) {
@@ -43,15 +43,15 @@ fn wait_for_copies(cluster: &Cluster, expected: &[&str]) {
 fn a_volume_keeps_its_data_through_moves_a_lost_node_and_its_return() {
     requires_machines!();
     let cluster = Cluster::start(1, 1);
-    cluster.orca(1, &["drain", "n2"]).succeeded();
-    cluster.deploy(1, &container("db", "1", VOLUME)).succeeded();
+    cluster.orca(1, &["drain", "n2"]).assert_success();
+    cluster.deploy(1, &container_toml("db", "1", VOLUME)).assert_success();
     wait_for_copies(&cluster, &["n1 ready 1"]);
     cluster
         .orca(1, &["volume", "move", "db", "--to", "n2", "-y"])
-        .exited(6)
+        .assert_exit_code(6)
         .assert_stderr_contains(&["n2 cannot take", "orca undrain n2"]);
-    cluster.orca(1, &["volume", "rm", "data", "-y"]).exited(6).assert_stderr_contains(&["in use by it/db"]);
-    cluster.orca(1, &["undrain", "n2"]).succeeded();
+    cluster.orca(1, &["volume", "rm", "data", "-y"]).assert_exit_code(6).assert_stderr_contains(&["in use by it/db"]);
+    cluster.orca(1, &["undrain", "n2"]).assert_success();
 
     let describe = "stat -c '%n %a %u:%g %h %y' rows twin; sha256sum rows";
     in_volume(&cluster, 1, "head -c 3000000 /dev/urandom >rows; chown 70:71 rows; ln rows twin");
@@ -59,16 +59,16 @@ fn a_volume_keeps_its_data_through_moves_a_lost_node_and_its_return() {
 
     // A container that Orca does not manage could write after the final copy.
     let other = ["docker", "run", "--detach", "--name=other", "--volume=orca-it.data:/data", "orca-test/app:1"];
-    cluster.run(1, &other).succeeded();
+    cluster.run(1, &other).assert_success();
     cluster
         .orca(1, &["volume", "move", "db", "--to", "n2", "-y"])
-        .exited(1)
+        .assert_exit_code(1)
         .assert_stderr_contains(&["the container other still uses"]);
-    cluster.run(1, &["docker", "rm", "--force", "other"]).succeeded();
+    cluster.run(1, &["docker", "rm", "--force", "other"]).assert_success();
     wait_for_copies(&cluster, &["n1 ready 1"]);
     assert_eq!(docker_list(&cluster, 2, "volume"), "", "the incomplete copy is deleted");
 
-    cluster.orca(1, &["volume", "move", "it/data", "--node", "n2", "-y"]).succeeded();
+    cluster.orca(1, &["volume", "move", "it/data", "--node", "n2", "-y"]).assert_success();
     assert_eq!(copies(&cluster), ["n2 ready 2", "n1 superseded 1"]);
     assert_eq!(in_volume(&cluster, 2, describe), original);
     assert_eq!(
@@ -80,35 +80,35 @@ fn a_volume_keeps_its_data_through_moves_a_lost_node_and_its_return() {
     in_volume(&cluster, 2, "echo newer >later");
     cluster
         .orca(1, &["drain", "n2", "--detach"])
-        .succeeded()
+        .assert_success()
         .assert_stderr_contains(&["it/data (it/db)", "--move-volumes"]);
-    cluster.orca(1, &["drain", "n2"]).exited(9).assert_stderr_contains(&["n2 still runs it/db"]);
-    cluster.orca(1, &["drain", "n2", "--move-volumes"]).succeeded();
+    cluster.orca(1, &["drain", "n2"]).assert_exit_code(9).assert_stderr_contains(&["n2 still runs it/db"]);
+    cluster.orca(1, &["drain", "n2", "--move-volumes"]).assert_success();
     assert_eq!(copies(&cluster), ["n1 ready 3", "n1 superseded 1", "n2 superseded 2"]);
     assert_eq!(in_volume(&cluster, 1, "cat later"), "newer\n");
 
     cluster
         .orca(1, &["volume", "rm", "data", "--retained"])
-        .exited(2)
+        .assert_exit_code(2)
         .assert_stderr_contains(&["orca-it.data on n2", "pass -y"]);
-    cluster.orca(1, &["volume", "rm", "data", "--retained", "-y"]).succeeded();
+    cluster.orca(1, &["volume", "rm", "data", "--retained", "-y"]).assert_success();
     wait_for_copies(&cluster, &["n1 ready 3"]);
     assert_eq!(docker_list(&cluster, 2, "volume"), "");
 
     // Each node has its own directory, so the backup is made on n1, where it is restored later.
     let settings = cluster.machine(1).directory().join("orca/cluster.toml");
     fs::write(settings, "[backup]\nrepository = \"/var/backups/orca\"\n").unwrap();
-    cluster.orca(1, &["deploy", "-y", "-f", "/var/lib/orca/cluster.toml"]).succeeded();
-    cluster.orca(1, &["backup", "create", "db"]).succeeded();
-    cluster.orca(1, &["undrain", "n2"]).succeeded();
-    cluster.orca(1, &["volume", "move", "db", "--to", "n2", "-y"]).succeeded();
-    cluster.machine(2).kill(Part::Machine).unwrap();
+    cluster.orca(1, &["deploy", "-y", "-f", "/var/lib/orca/cluster.toml"]).assert_success();
+    cluster.orca(1, &["backup", "create", "db"]).assert_success();
+    cluster.orca(1, &["undrain", "n2"]).assert_success();
+    cluster.orca(1, &["volume", "move", "db", "--to", "n2", "-y"]).assert_success();
+    cluster.machine(2).kill(MachinePart::Machine).unwrap();
     let restore = ["backup", "restore", "db", "--node", "n1", "-y"];
-    cluster.orca(1, &restore).exited(6).assert_stderr_contains(&["orca node rm n2 --force"]);
-    cluster.orca(1, &["node", "rm", "n2", "--force", "-y"]).succeeded();
+    cluster.orca(1, &restore).assert_exit_code(6).assert_stderr_contains(&["orca node rm n2 --force"]);
+    cluster.orca(1, &["node", "rm", "n2", "--force", "-y"]).assert_success();
     assert_eq!(copies(&cluster)[0], "removed lost 4");
 
-    cluster.orca(1, &restore).succeeded();
+    cluster.orca(1, &restore).assert_success();
     assert_eq!(copies(&cluster), ["n1 ready 5", "n1 superseded 3", "removed superseded 4"]);
     assert_eq!(in_volume(&cluster, 1, "cat later"), "newer\n");
 
@@ -118,7 +118,7 @@ fn a_volume_keeps_its_data_through_moves_a_lost_node_and_its_return() {
 }
 
 fn remaining_containers(cluster: &Cluster) -> String {
-    cluster.run(2, &["docker", "ps", "--all", "--quiet"]).succeeded().stdout
+    cluster.run(2, &["docker", "ps", "--all", "--quiet"]).assert_success().stdout
 }
 
 #[test]
@@ -126,13 +126,13 @@ fn a_clone_of_a_node_is_refused_and_reported() {
     requires_machines!();
     let cluster = Cluster::start(1, 1);
     let copy = "mkdir /var/tmp/clone && cp -a /var/lib/orca/. /var/tmp/clone";
-    cluster.run(2, &["sh", "-c", copy]).succeeded();
+    cluster.run(2, &["sh", "-c", copy]).assert_success();
     let mut clone = cluster.machine(2).command("orca").unwrap();
     clone.args(["server", "--data-dir", "/var/tmp/clone", "--http", "127.0.0.1:8081", "--listen", "127.0.0.1:7880"]);
-    let _clone = Running::start(clone, b"");
+    let _clone = RunningCommand::start(clone, b"");
     wait_until("the event", WAIT_TIMEOUT, || cluster.orca(1, &["events"]).stdout.contains("is a clone of node n2"));
     wait_until("the marker", WAIT_TIMEOUT, || cluster.run(2, &["test", "-e", "/var/tmp/clone/node/cloned"]).code == 0);
 
-    cluster.run(2, &["test", "!", "-e", "/var/lib/orca/node/cloned"]).succeeded();
-    cluster.deploy(1, &container("web", "1", "placement.node = \"n2\"")).succeeded();
+    cluster.run(2, &["test", "!", "-e", "/var/lib/orca/node/cloned"]).assert_success();
+    cluster.deploy(1, &container_toml("web", "1", "placement.node = \"n2\"")).assert_success();
 }

@@ -6,7 +6,7 @@ use std::panic::catch_unwind;
 
 use orca_tests::script;
 
-use crate::support::{Node, WAIT_TIMEOUT, container, container_ids, docker, requires_docker, wait_until};
+use crate::support::{Node, WAIT_TIMEOUT, container_ids, container_toml, docker, requires_docker, wait_until};
 
 /// Asserts that the scenario violates this invariant in a version 1 cluster, and no invariant in the newest version.
 #[track_caller]
@@ -47,7 +47,7 @@ fn the_simulator_notices_an_unannounced_deletion() {
 }
 
 fn write(node: &Node, service: &str, path: &str) {
-    node.orca(&["exec", &node.name(service), "--", "/orca-test-app", "write", path]).succeeded();
+    node.orca(&["exec", &node.qualified_name(service), "--", "/orca-test-app", "write", path]).assert_success();
 }
 
 /// The name of the Docker volume of a service's only container.
@@ -67,39 +67,43 @@ fn an_image_volume_is_kept_from_its_first_file_until_a_command_deletes_it() {
     let tag = format!("volume-{}", node.project());
     docker(&["create", "--name", &base, "orca-test/app:1"]);
     docker(&["commit", "--change", "VOLUME /store", &base, &format!("orca-test/app:{tag}")]);
-    let name = node.name("db");
-    let file = container("db", &tag, "pull_policy = \"never\"\nuser = \"0\"");
-    node.deploy(&file).succeeded();
+    let name = node.qualified_name("db");
+    let file = container_toml("db", &tag, "pull_policy = \"never\"\nuser = \"0\"");
+    node.deploy(&file).assert_success();
 
     let empty = volume_of(&node, "db");
-    node.orca(&["restart", &name]).succeeded();
+    node.orca(&["restart", &name]).assert_success();
     assert!(node.last_receipt("db")["gap_ms"].is_null(), "an empty volume does not stop the old replica first");
     assert!(!exists(&empty));
 
     write(&node, "db", "/store/row");
-    node.orca(&["scale", "-y", &name, "2"]).exited(6).assert_stderr_contains(&["/store", "--allow-empty-volumes"]);
-    node.orca(&["restart", &name]).succeeded();
-    assert_eq!(node.text("db", "/file?/store/row"), "a line\n");
-    node.orca(&["status", &name]).succeeded().assert_stdout_contains(&["pinned", "ephemeral_paths = [\"/store\"]"]);
-    node.orca(&["plan", "--exit-code", "-f", node.write(&file).to_str().unwrap()]).succeeded();
+    node.orca(&["scale", "-y", &name, "2"])
+        .assert_exit_code(6)
+        .assert_stderr_contains(&["/store", "--allow-empty-volumes"]);
+    node.orca(&["restart", &name]).assert_success();
+    assert_eq!(node.get_body("db", "/file?/store/row"), "a line\n");
+    node.orca(&["status", &name])
+        .assert_success()
+        .assert_stdout_contains(&["pinned", "ephemeral_paths = [\"/store\"]"]);
+    node.orca(&["plan", "--exit-code", "-f", node.write(&file).to_str().unwrap()]).assert_success();
 
-    node.orca(&["rm", "-y", &name]).succeeded();
-    node.deploy(&file).succeeded();
-    assert_eq!(node.text("db", "/file?/store/row"), "a line\n");
+    node.orca(&["rm", "-y", &name]).assert_success();
+    node.deploy(&file).assert_success();
+    assert_eq!(node.get_body("db", "/file?/store/row"), "a line\n");
     let kept = volume_of(&node, "db");
 
     let image_volume = node.json(&["volume", "ls"])["volumes"][0]["name"].as_str().unwrap().to_owned();
     let named = format!("{file}\nvolume = {{ name = \"store\", path = \"/store\" }}");
-    node.deploy(&named).exited(6).assert_stderr_contains(&[&image_volume]);
-    node.orca(&["volume", "rename", &image_volume, "store"]).succeeded();
+    node.deploy(&named).assert_exit_code(6).assert_stderr_contains(&[&image_volume]);
+    node.orca(&["volume", "rename", &image_volume, "store"]).assert_success();
 
     let moved = format!("moved-{}", node.project());
     docker(&["commit", "--change", "VOLUME /moved", &base, &format!("orca-test/app:{moved}")]);
-    let updated = node.deploy(&named.replace(&tag, &moved)).succeeded();
+    let updated = node.deploy(&named.replace(&tag, &moved)).assert_success();
     assert_eq!(updated.stderr.matches("VOLUME /moved").count(), 1, "{updated}");
-    assert_eq!(node.text("db", "/file?/store/row"), "a line\n");
+    assert_eq!(node.get_body("db", "/file?/store/row"), "a line\n");
 
-    node.orca(&["rm", "-y", "--volumes", &name]).succeeded();
+    node.orca(&["rm", "-y", "--volumes", &name]).assert_success();
     assert!(!exists(&kept));
     docker(&["rmi", &format!("orca-test/app:{tag}"), &format!("orca-test/app:{moved}")]);
 }
@@ -112,21 +116,21 @@ fn a_host_directory_has_one_writer_and_is_never_deleted() {
     let path = host.path().to_str().unwrap();
     let settings = node.directory().join("cluster.toml");
     fs::write(&settings, format!("[policy]\nallow_host = [\"{path}\"]\n")).unwrap();
-    node.orca(&["deploy", "-y", "-f", settings.to_str().unwrap()]).succeeded();
+    node.orca(&["deploy", "-y", "-f", settings.to_str().unwrap()]).assert_success();
     let mount = format!("user = \"0\"\nvolume = {{ host = \"{path}\", path = \"/store\" }}");
-    node.deploy(&container("db", "1", &mount)).succeeded();
+    node.deploy(&container_toml("db", "1", &mount)).assert_success();
     write(&node, "db", "/store/row");
 
     let since = engine_time();
-    node.deploy(&container("db", "2", &mount)).succeeded();
-    let label = format!("label=orca.service={}", node.name("db"));
+    node.deploy(&container_toml("db", "2", &mount)).assert_success();
+    let label = format!("label=orca.service={}", node.qualified_name("db"));
     let filters = ["--filter", &label, "--filter", "event=die", "--filter", "event=start"];
     let events = docker(
         &[&["events", "--since", &since, "--until", &engine_time(), "--format", "{{.Action}}"][..], &filters].concat(),
     );
     assert_eq!(events, "die\nstart");
 
-    node.orca(&["rm", "-y", "--volumes", &node.name("db")]).succeeded();
+    node.orca(&["rm", "-y", "--volumes", &node.qualified_name("db")]).assert_success();
     assert!(host.path().join("row").exists());
 }
 
@@ -138,22 +142,22 @@ fn engine_time() -> String {
 fn a_service_waits_for_a_missing_volume_until_it_is_removed() {
     requires_docker!();
     let node = Node::start();
-    let name = node.name("db");
-    node.deploy(&container("db", "1", "volume = { name = \"data\", path = \"/data\" }")).succeeded();
+    let name = node.qualified_name("db");
+    node.deploy(&container_toml("db", "1", "volume = { name = \"data\", path = \"/data\" }")).assert_success();
     let volume = volume_of(&node, "db");
-    node.orca(&["stop", &name]).succeeded();
+    node.orca(&["stop", &name]).assert_success();
     wait_until("the container to go", WAIT_TIMEOUT, || {
         node.status("db")["replicas"].as_array().is_some_and(Vec::is_empty)
     });
     docker(&["volume", "rm", &volume]);
 
     let remove = format!("orca volume rm {}/data", node.project());
-    node.orca(&["start", &name]).exited(8).assert_stderr_contains(&["is missing", &remove]);
+    node.orca(&["start", &name]).assert_exit_code(8).assert_stderr_contains(&["is missing", &remove]);
     wait_until("the waiting replica to go", WAIT_TIMEOUT, || {
         node.status("db")["replicas"].as_array().is_some_and(Vec::is_empty)
     });
     assert!(!exists(&volume));
 
-    node.orca(&["volume", "rm", "-y", &format!("{}/data", node.project())]).succeeded();
+    node.orca(&["volume", "rm", "-y", &format!("{}/data", node.project())]).assert_success();
     wait_until("the service to start", WAIT_TIMEOUT, || node.status("db")["ready"] == 1);
 }

@@ -3,11 +3,11 @@
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::net::TcpStream;
 
-use crate::support::{Node, WAIT_TIMEOUT, WebDashboard, probe, request, signal, wait_until};
+use crate::support::{Node, WAIT_TIMEOUT, WebDashboard, probe_module_toml, request, signal, wait_until};
 
 fn dashboard(node: &Node, token: &str) -> WebDashboard {
     let mut client = node.command();
-    client.env("ORCA_TOKEN", token).env("ORCA_ADDRESS", node.control().to_string());
+    client.env("ORCA_TOKEN", token).env("ORCA_ADDRESS", node.control_address().to_string());
     WebDashboard::start(client)
 }
 
@@ -15,8 +15,9 @@ fn dashboard(node: &Node, token: &str) -> WebDashboard {
 fn the_dashboard_serves_only_its_own_session_and_acts_with_the_role_of_the_cli() {
     let node = Node::start();
     node.set_secret("PASSWORD", "hidden-secret");
-    node.deploy(&probe("web", "env = { A = \"${secrets.PASSWORD}\", B = \"hidden-literal\" }")).succeeded();
-    let service = format!("services/{}", node.name("web"));
+    node.deploy(&probe_module_toml("web", "env = { A = \"${secrets.PASSWORD}\", B = \"hidden-literal\" }"))
+        .assert_success();
+    let service = format!("services/{}", node.qualified_name("web"));
     let admin = dashboard(&node, node.token());
     let address = admin.address;
 
@@ -47,10 +48,10 @@ fn the_dashboard_serves_only_its_own_session_and_acts_with_the_role_of_the_cli()
         assert_eq!(status, 200, "{path}: {text}");
         assert!(!text.contains("hidden-") && !text.contains(node.token()), "{path}: {text}");
     }
-    assert_eq!(admin.send("GET", "overview", &key).1["services"]["rows"][0]["service"], node.name("web"));
-    assert_eq!(admin.send("GET", &format!("services/{}", node.name("missing")), &key).0, 404);
+    assert_eq!(admin.send("GET", "overview", &key).1["services"]["rows"][0]["service"], node.qualified_name("web"));
+    assert_eq!(admin.send("GET", &format!("services/{}", node.qualified_name("missing")), &key).0, 404);
 
-    node.text("web", "/log?first-line");
+    node.get_body("web", "/log?first-line");
     let mut logs = TcpStream::connect(address).unwrap();
     logs.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
     let head = format!("GET /api/{service}/logs HTTP/1.0\r\nhost: {address}\r\nauthorization: {bearer}\r\n\r\n");
@@ -65,15 +66,15 @@ fn the_dashboard_serves_only_its_own_session_and_acts_with_the_role_of_the_cli()
     let (status, refusal) = viewer.send("POST", &scale, &viewer_key);
     assert!(status == 403 && refusal.to_string().contains("is a viewer"), "{refusal}");
     assert_eq!(viewer.send("GET", &service, &viewer_key).1["replicas"], 1);
-    node.orca(&["token", "revoke", token["id"].as_str().unwrap(), "-y"]).succeeded();
+    node.orca(&["token", "revoke", token["id"].as_str().unwrap(), "-y"]).assert_success();
     assert_ne!(viewer.send("GET", &service, &viewer_key).0, 200);
 
     assert_eq!(admin.send("POST", &scale, &key).0, 200);
     wait_until("two ready replicas", WAIT_TIMEOUT, || node.status("web")["ready"] == 2);
 
     node.orca(&["web", "--port", &address.port().to_string()])
-        .exited(1)
+        .assert_exit_code(1)
         .assert_stderr_contains(&["cannot listen", "--port"]);
     signal(admin.process.id(), "INT");
-    admin.process.wait().exited(130);
+    admin.process.wait().assert_exit_code(130);
 }

@@ -12,7 +12,9 @@ use std::{env, fs};
 
 use serde_json::Value;
 
-use crate::support::{Load, Node, Rates, Running, WAIT_TIMEOUT, module, probe, wait_for, wait_until};
+use crate::support::{
+    Load, Node, Rates, RunningCommand, WAIT_TIMEOUT, module_toml, probe_module_toml, wait_for, wait_until,
+};
 
 /// The script expects this log line, which an HTML parser would change. The module logs a query, which cannot have `<`.
 const LOG_LINE: &str = "&lt;b&gt;bold&lt;/b&gt;";
@@ -25,8 +27,8 @@ fn every_page_and_action_works_by_keyboard_at_both_widths_and_in_both_colour_sch
     let settings = node.directory().join("cluster.toml");
     fs::write(&settings, format!("[backup]\nrepository = \"{}\"\n", node.directory().join("backups").display()))
         .unwrap();
-    node.orca(&["deploy", "-y", "-f", settings.to_str().unwrap()]).succeeded();
-    node.orca(&["backup", "create"]).succeeded();
+    node.orca(&["deploy", "-y", "-f", settings.to_str().unwrap()]).assert_success();
+    node.orca(&["backup", "create"]).assert_success();
 
     let _second = node.join("n2", &["--agent"]);
     node.join("n3", &["--agent"]).kill9();
@@ -36,20 +38,20 @@ fn every_page_and_action_works_by_keyboard_at_both_widths_and_in_both_colour_sch
     });
 
     for version in [1, 2] {
-        let api = probe("api", &format!("replicas = 2\nenv = {{ VERSION = \"{version}\" }}"));
-        node.deploy(&format!("project = \"shop\"\n{api}")).succeeded();
+        let api = probe_module_toml("api", &format!("replicas = 2\nenv = {{ VERSION = \"{version}\" }}"));
+        node.deploy(&format!("project = \"shop\"\n{api}")).assert_success();
     }
 
-    node.text("api", &format!("/log?{LOG_LINE}"));
+    node.get_body("api", &format!("/log?{LOG_LINE}"));
     let file = node.directory().join(MODULE_FILE);
     fs::write(&file, include_bytes!("../fixtures/probe.wasm")).unwrap();
-    node.deploy(&module("markup", &file, "")).succeeded();
+    node.deploy(&module_toml("markup", &file, "")).assert_success();
 
-    let load = Load::start(node.target("api"), Rates { keep_alive: 5, close: 5, ..Rates::plain() });
+    let load = Load::start(node.target("api"), Rates { keep_alive: 5, close: 5, ..Rates::http_only() });
     browse(&node, node.token(), "admin");
     let tally = load.stop();
-    assert_eq!(tally.failed(), 0, "{tally}");
-    assert_eq!(node.text("api", "/version").trim(), "1", "the rollback has not taken effect");
+    assert_eq!(tally.failure_count(), 0, "{tally}");
+    assert_eq!(node.get_body("api", "/version").trim(), "1", "the rollback has not taken effect");
 
     let token = node.json(&["token", "create", "team", "--role", "viewer"]);
     browse(&node, token["token"].as_str().unwrap(), "viewer");
@@ -59,8 +61,8 @@ fn every_page_and_action_works_by_keyboard_at_both_widths_and_in_both_colour_sch
 fn the_overview_of_500_services_with_2000_replicas_is_usable_within_a_second() {
     let node = Node::start();
     let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("fixtures/probe.wasm");
-    let service = |number| module(&format!("s{number}"), &file, "replicas = 4");
-    node.deploy_with(&(0..500).map(service).collect::<String>(), &["--detach"]).succeeded();
+    let service = |number| module_toml(&format!("s{number}"), &file, "replicas = 4");
+    node.deploy_with(&(0..500).map(service).collect::<String>(), &["--detach"]).assert_success();
     wait_until("2,000 ready replicas", 10 * WAIT_TIMEOUT, || {
         let status = node.json(&["status"]);
         status["services"].as_array().unwrap().iter().filter(|service| service["ready"] == 4).count() == 500
@@ -72,8 +74,8 @@ fn the_overview_of_500_services_with_2000_replicas_is_usable_within_a_second() {
 fn browse(node: &Node, token: &str, scenario: &str) {
     let screenshots = env::var_os("ORCA_TEST_SCREENSHOTS").expect("ORCA_TEST_SCREENSHOTS names a directory");
     let mut command = node.command();
-    command.env("ORCA_TOKEN", token).env("ORCA_ADDRESS", node.control().to_string()).args(["web", "--json"]);
-    let dashboard = Running::start(command, b"");
+    command.env("ORCA_TOKEN", token).env("ORCA_ADDRESS", node.control_address().to_string()).args(["web", "--json"]);
+    let dashboard = RunningCommand::start(command, b"");
     let (link, _) = wait_for("the link", WAIT_TIMEOUT, || serde_json::from_str::<Value>(&dashboard.stdout()).ok());
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("../client/web/test/browser.js");
     let mut browser = Command::new("node");

@@ -12,7 +12,7 @@ use std::time::Instant;
 use serde_json::{Value, json};
 
 use crate::support::{
-    Node, Registry, WAIT_TIMEOUT, container, docker, request, requires_docker, signature, wait_until,
+    Node, Registry, WAIT_TIMEOUT, container_toml, docker, request, requires_docker, signature, wait_until,
 };
 
 const INFRA_SECRET: &str = "the infra repository signs with this";
@@ -148,14 +148,14 @@ fn send_delivery(node: &Node, url: &str, delivery: &str, signature: &str, body: 
         ("x-hub-signature-256", signature),
         ("content-type", "application/json"),
     ];
-    let response = request(node.control(), "POST", path, &fields, body).unwrap();
+    let response = request(node.control_address(), "POST", path, &fields, body).unwrap();
     (response.status, response.body)
 }
 
 /// Sends the head of a delivery that is one byte over the size limit. It is refused before any of the body is sent.
 fn send_oversized_delivery(node: &Node, url: &str, delivery: &str, signature: &str) -> (u16, String) {
     let path = &url[url.find("/api/").unwrap()..];
-    let mut stream = TcpStream::connect(node.control()).unwrap();
+    let mut stream = TcpStream::connect(node.control_address()).unwrap();
     stream.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
     let head = format!(
         "POST {path} HTTP/1.0\r\nhost: localhost\r\nx-github-delivery: {delivery}\r\nx-hub-signature-256: {signature}\r\n\
@@ -172,7 +172,8 @@ fn send_oversized_delivery(node: &Node, url: &str, delivery: &str, signature: &s
 fn add_webhook(node: &Node, hook: &Value) -> String {
     let bearer = format!("Bearer {}", node.token());
     let fields = [("authorization", bearer.as_str()), ("content-type", "application/x-www-form-urlencoded")];
-    let added = request(node.control(), "POST", "/api/v1/webhooks", &fields, hook.to_string().as_bytes()).unwrap();
+    let added =
+        request(node.control_address(), "POST", "/api/v1/webhooks", &fields, hook.to_string().as_bytes()).unwrap();
     assert_eq!(added.status, 200, "{}", added.body);
     assert!(!added.body.contains("signs with"), "the response omits the secret: {}", added.body);
     added.json()["url"].as_str().unwrap().to_owned()
@@ -182,10 +183,10 @@ fn add_webhook(node: &Node, hook: &Value) -> String {
 fn allow_hosts(node: &Node, hosts: &[&str]) {
     let file = node.directory().join("cluster.toml");
     std::fs::write(&file, format!("[gitops]\nallow_hosts = {hosts:?}\n")).unwrap();
-    node.orca(&["deploy", "-y", "-f", file.to_str().unwrap()]).succeeded();
+    node.orca(&["deploy", "-y", "-f", file.to_str().unwrap()]).assert_success();
 }
 
-fn module(node: &Node, version: u32) -> String {
+fn module_toml(node: &Node, version: u32) -> String {
     format!(
         "project = \"{}\"\n[[service]]\nname = \"web\"\nmodule = \"../../web.wasm\"\ndomain = \"web.test\"\nroutes = [\"/*\"]\n\
          env = {{ VERSION = \"{version}\" }}\n",
@@ -212,7 +213,7 @@ fn a_push_is_served_and_a_thousand_forged_replayed_reordered_and_oversized_deliv
     origin.push("web.wasm", &wasm);
     let mut pushed = Vec::new();
     for version in 1..=3 {
-        let (before, after) = origin.push("services/shop/service.toml", module(&node, version).as_bytes());
+        let (before, after) = origin.push("services/shop/service.toml", module_toml(&node, version).as_bytes());
         let body = payload("myorg/infra", &before, &after);
         // While its repository cannot be read, a push is kept.
         let is_unreadable = version == 2;
@@ -234,12 +235,15 @@ fn a_push_is_served_and_a_thousand_forged_replayed_reordered_and_oversized_deliv
         });
     }
 
-    let history = node.orca(&["history", &node.name("web")]).succeeded();
+    let history = node.orca(&["history", &node.qualified_name("web")]).assert_success();
     let (_, last) = origin.push("README", b"It changes nothing that runs.");
     assert!(history.stdout.contains("Anna Berg, commit"), "{history}");
 
     // A hook for one service replaces its replicas, like `orca redeploy`.
-    let app = add_webhook(&node, &json!({"repo": "myorg/web", "service_name": node.name("web"), "secret": APP_SECRET}));
+    let app = add_webhook(
+        &node,
+        &json!({"repo": "myorg/web", "service_name": node.qualified_name("web"), "secret": APP_SECRET}),
+    );
     let body = payload("myorg/web", &"1".repeat(40), &"2".repeat(40));
     let response = send_delivery(&node, &app, "a1", &signature(APP_SECRET, &body), &body);
     assert_eq!(response.0, 202, "{}", response.1);
@@ -283,7 +287,7 @@ fn a_push_is_served_and_a_thousand_forged_replayed_reordered_and_oversized_deliv
     // None of these prevents a real push from being accepted.
     assert_eq!(send_delivery(&node, &infra, "last", &valid_signature, &new).0, 202);
     wait_until("the end of the last push", WAIT_TIMEOUT, || are_webhooks_idle(&node));
-    let list = node.orca(&["webhooks", "list"]).succeeded();
+    let list = node.orca(&["webhooks", "list"]).assert_success();
     assert!(list.stdout.contains("nothing to change"), "{list}");
     assert_eq!(revision_count(&node), 4);
 }
@@ -303,17 +307,17 @@ fn a_broken_push_is_reported_and_changes_nothing_and_polling_follows_the_branch(
     let origin = Origin::new(&node);
     let wasm = std::fs::read(Path::new(env!("CARGO_MANIFEST_DIR")).join("fixtures/probe.wasm")).unwrap();
     origin.push("web.wasm", &wasm);
-    origin.push("services/shop/service.toml", module(&node, 1).as_bytes());
+    origin.push("services/shop/service.toml", module_toml(&node, 1).as_bytes());
     let file = node.directory().join("cluster.toml");
 
     // The URL as users copy it from a browser.
     let repo = origin.url().replace(".git", "");
     let text = format!("[gitops]\nrepo = \"{repo}\"\ninterval = 5\nallow_hosts = [\"127.0.0.1\"]\nprune = true\n");
     std::fs::write(&file, text).unwrap();
-    node.orca(&["deploy", "-y", "-f", file.to_str().unwrap()]).succeeded();
+    node.orca(&["deploy", "-y", "-f", file.to_str().unwrap()]).assert_success();
     wait_until("the first version", WAIT_TIMEOUT, || serves(&node, "web", "1"));
 
-    origin.push("services/shop/service.toml", module(&node, 2).replace("domain", "domian").as_bytes());
+    origin.push("services/shop/service.toml", module_toml(&node, 2).replace("domain", "domian").as_bytes());
     wait_until("the reason", WAIT_TIMEOUT, || {
         event_log(&node).contains("did not pass") || event_log(&node).contains("service.toml:")
     });
@@ -323,19 +327,19 @@ fn a_broken_push_is_reported_and_changes_nothing_and_polling_follows_the_branch(
     let linked = origin.directory.join("work/services/linked");
     std::fs::create_dir(&linked).unwrap();
     std::os::unix::fs::symlink("../../../service.toml", linked.join("service.toml")).unwrap();
-    origin.push("services/shop/service.toml", module(&node, 1).as_bytes());
+    origin.push("services/shop/service.toml", module_toml(&node, 1).as_bytes());
     wait_until("the link", WAIT_TIMEOUT, || event_log(&node).contains("outside the repository"));
     std::fs::remove_dir_all(&linked).unwrap();
 
     // A service that a user stopped stays stopped, and is not removed.
-    node.orca(&["stop", "-y", &node.name("web")]).succeeded();
-    origin.push("services/shop/service.toml", module(&node, 3).as_bytes());
+    node.orca(&["stop", "-y", &node.qualified_name("web")]).assert_success();
+    origin.push("services/shop/service.toml", module_toml(&node, 3).as_bytes());
     wait_until("the revision", WAIT_TIMEOUT, || node.history("web")["revisions"].as_array().unwrap().len() == 2);
     assert_eq!(node.status("web")["state"], "stopped");
 }
 
 fn event_log(node: &Node) -> String {
-    node.orca(&["events"]).succeeded().stdout
+    node.orca(&["events"]).assert_success().stdout
 }
 
 #[test]
@@ -347,7 +351,7 @@ fn a_pushed_container_whose_image_exists_is_served() {
     let hook = json!({"repo": origin.url(), "service_name": "infra", "secret": INFRA_SECRET, "infra": true});
     let infra = add_webhook(&node, &hook);
     for version in ["1", "2"] {
-        let text = format!("project = \"{}\"\n{}", node.project(), container("web", version, ""));
+        let text = format!("project = \"{}\"\n{}", node.project(), container_toml("web", version, ""));
         let (before, after) = origin.push("service.toml", text.as_bytes());
         let body = payload("myorg/infra", &before, &after);
         let start_time = Instant::now();
@@ -368,7 +372,7 @@ fn an_image_that_is_published_after_its_push_is_deployed() {
         "[[service]]\nname = \"web\"\nimage = \"{image}\"\nport = 8080\ndomain = \"web.test\"\nroutes = [\"/*\"]\n"
     );
 
-    node.deploy(&toml).succeeded();
+    node.deploy(&toml).assert_success();
     let url = add_webhook(&node, &json!({"repo": "myorg/web", "service_name": "web", "secret": APP_SECRET}));
     let path = &url[url.find("/api/").unwrap()..];
 
@@ -382,7 +386,7 @@ fn an_image_that_is_published_after_its_push_is_deployed() {
     let body = json!({"workflow_run": run, "repository": {"full_name": "myorg/web"}}).to_string();
     let signed = signature(APP_SECRET, body.as_bytes());
     let fields = [("x-github-event", "workflow_run"), ("x-hub-signature-256", signed.as_str())];
-    let send_workflow_run = || request(node.control(), "POST", path, &fields, body.as_bytes()).unwrap().status;
+    let send_workflow_run = || request(node.control_address(), "POST", path, &fields, body.as_bytes()).unwrap().status;
     assert_eq!(send_workflow_run(), 202);
     wait_until("the new image", WAIT_TIMEOUT, || {
         webhook_list_contains(&node, "with a new image") && serves(&node, "web", "2")
@@ -401,11 +405,11 @@ fn an_image_that_is_published_after_its_push_is_deployed() {
 fn send_docker_hub_delivery(node: &Node, path: &str, token: &str, tag: &str) -> u16 {
     let body = json!({"push_data": {"tag": tag}, "repository": {"repo_name": "myorg/web"}}).to_string();
     let path = format!("{path}?token={}", percent_encoded(token.as_bytes()));
-    request(node.control(), "POST", &path, &[], body.as_bytes()).unwrap().status
+    request(node.control_address(), "POST", &path, &[], body.as_bytes()).unwrap().status
 }
 
 fn webhook_list_contains(node: &Node, text: &str) -> bool {
-    node.orca(&["webhooks", "list"]).succeeded().stdout.contains(text)
+    node.orca(&["webhooks", "list"]).assert_success().stdout.contains(text)
 }
 
 fn publish_version(image: &str, version: &str) {
@@ -419,10 +423,10 @@ fn an_image_that_moves_its_data_is_reported_by_a_deploy_a_redeploy_and_a_push() 
     requires_docker!();
     let registry = Registry::start(None);
     let node = Node::start();
-    let first = node.deploy(&publish_with_pgdata(&registry, "1", "/data")).succeeded();
+    let first = node.deploy(&publish_with_pgdata(&registry, "1", "/data")).assert_success();
     assert!(!first.stderr.contains("PGDATA"), "{first}");
 
-    let deployed = node.deploy(&publish_with_pgdata(&registry, "2", "/data/deployed")).succeeded();
+    let deployed = node.deploy(&publish_with_pgdata(&registry, "2", "/data/deployed")).assert_success();
     assert!(deployed.stderr.contains("/data/deployed"), "{deployed}");
 
     let origin = Origin::new(&node);
@@ -434,12 +438,12 @@ fn an_image_that_moves_its_data_is_reported_by_a_deploy_a_redeploy_and_a_push() 
     let body = payload("myorg/infra", &before, &after);
     assert_eq!(send_delivery(&node, &url, "push", &signature(INFRA_SECRET, &body), &body).0, 202);
     wait_until("the warning in the result of the push", WAIT_TIMEOUT, || {
-        node.orca(&["webhooks", "list", "--json"]).succeeded().stdout.contains("PGDATA is /data/pushed")
+        node.orca(&["webhooks", "list", "--json"]).assert_success().stdout.contains("PGDATA is /data/pushed")
     });
     wait_until("the end of the rollout", WAIT_TIMEOUT, || node.status("db")["rollout"].is_null());
 
     publish_with_pgdata(&registry, "3", "/redeployed");
-    let redeployed = node.orca(&["redeploy", &node.name("db")]).succeeded();
+    let redeployed = node.orca(&["redeploy", &node.qualified_name("db")]).assert_success();
     assert!(redeployed.stderr.contains("/redeployed"), "{redeployed}");
 }
 
@@ -466,20 +470,20 @@ fn a_form_from_gitea_is_deployed_and_a_force_push_raises_an_alert() {
     let path = &url[url.find("/api/").unwrap()..];
     let wasm = std::fs::read(Path::new(env!("CARGO_MANIFEST_DIR")).join("fixtures/probe.wasm")).unwrap();
     origin.push("web.wasm", &wasm);
-    let first = origin.push("services/shop/service.toml", module(&node, 1).as_bytes());
+    let first = origin.push("services/shop/service.toml", module_toml(&node, 1).as_bytes());
     assert_eq!(send_gitea_form(&node, path, APP_SECRET, &first), 401);
     assert_eq!(send_gitea_form(&node, path, INFRA_SECRET, &first), 202);
     wait_until("the first version", WAIT_TIMEOUT, || serves(&node, "web", "1"));
 
     origin.git(&["-C", "work", "reset", "--quiet", "--hard", "HEAD~1"]);
-    let (_, rewritten) = origin.push("services/shop/service.toml", module(&node, 2).as_bytes());
+    let (_, rewritten) = origin.push("services/shop/service.toml", module_toml(&node, 2).as_bytes());
     assert_eq!(send_gitea_form(&node, path, INFRA_SECRET, &(first.1, rewritten)), 202);
     wait_until("the alert", WAIT_TIMEOUT, || {
-        let events = node.orca(&["events"]).succeeded().stdout;
+        let events = node.orca(&["events"]).assert_success().stdout;
         events.contains("push-failed") && events.contains("was rewritten")
     });
     assert!(serves(&node, "web", "1"));
-    node.orca(&["webhooks", "test", "infra", "--deploy"]).succeeded();
+    node.orca(&["webhooks", "test", "infra", "--deploy"]).assert_success();
     wait_until("the rewritten branch", WAIT_TIMEOUT, || serves(&node, "web", "2"));
 
     // The deployed commit is found beyond the first shallow fetches.
@@ -487,7 +491,7 @@ fn a_form_from_gitea_is_deployed_and_a_force_push_raises_an_alert() {
         origin.git(&["-C", "work", "commit", "--quiet", "--allow-empty", "--message", "Change nothing"]);
     }
 
-    let later = origin.push("services/shop/service.toml", module(&node, 3).as_bytes());
+    let later = origin.push("services/shop/service.toml", module_toml(&node, 3).as_bytes());
     assert_eq!(send_gitea_form(&node, path, INFRA_SECRET, &later), 202);
     wait_until("the later commit", WAIT_TIMEOUT, || serves(&node, "web", "3"));
 }
@@ -498,14 +502,14 @@ fn send_gitea_form(node: &Node, path: &str, secret: &str, (before, after): &(Str
     let signed = signature(secret, &json);
     let fields = [("x-gitea-event", "push"), ("x-gitea-signature", signed.trim_start_matches("sha256="))];
     let form = format!("payload={}", percent_encoded(&json));
-    request(node.control(), "POST", path, &fields, form.as_bytes()).unwrap().status
+    request(node.control_address(), "POST", path, &fields, form.as_bytes()).unwrap().status
 }
 
 #[test]
-fn a_delivery_may_reach_any_server() {
+fn every_server_accepts_webhook_deliveries() {
     let node = Node::start();
     let other = node.join("n2", &[]);
-    node.deploy(&crate::support::probe("web", "")).succeeded();
+    node.deploy(&crate::support::probe_module_toml("web", "")).assert_success();
     let url = add_webhook(&node, &json!({"repo": "myorg/web", "service_name": "web", "secret": APP_SECRET}));
     let body = payload("myorg/web", &"1".repeat(40), &"2".repeat(40));
     assert_eq!(send_delivery(&other, &url, "a", &signature(INFRA_SECRET, &body), &body).0, 401);
@@ -527,9 +531,9 @@ fn a_delivery_may_reach_any_server() {
 fn a_pull_request_has_a_preview_until_it_is_closed_and_a_fork_has_none() {
     requires_docker!();
     let node = Node::start();
-    node.deploy(&container("web", "1", "")).succeeded();
+    node.deploy(&container_toml("web", "1", "")).assert_success();
     let add = ["webhooks", "add", "myorg/web", "--previews", node.project()];
-    node.orca(&add).exited(2).assert_stderr_contains(&["would change nothing"]);
+    node.orca(&add).assert_exit_code(2).assert_stderr_contains(&["would change nothing"]);
     let hook = node.json(&[&add[..], &["--image", "web=orca-test/app:{number}"]].concat());
     let url = hook["url"].as_str().unwrap();
     let secret = hook["secret"].as_str().unwrap();
@@ -538,14 +542,14 @@ fn a_pull_request_has_a_preview_until_it_is_closed_and_a_fork_has_none() {
     assert!(status == 200 && body.contains("fork"), "{body}");
     assert_eq!(send_pull_request_event(&node, url, secret, "opened", 1, 1).0, 202);
     wait_until("the preview", WAIT_TIMEOUT, || {
-        let response = request(node.proxy(), "GET", "/version", &[("host", "pr-2.web.test")], b"");
+        let response = request(node.proxy_address(), "GET", "/version", &[("host", "pr-2.web.test")], b"");
         response.is_ok_and(|response| response.status == 200 && response.body.trim() == "2")
     });
     assert!(serves(&node, "web", "1"));
     assert_eq!(send_pull_request_event(&node, url, secret, "closed", 2, 1).0, 202);
     wait_until("the removal", WAIT_TIMEOUT, || preview_count(&node) == 0);
     assert_eq!(send_pull_request_event(&node, url, secret, "opened", 1, 1).0, 200, "a replay does not create it again");
-    node.orca(&["webhooks", "list"]).succeeded().assert_stdout_contains(&["pull request 2: closed; removed"]);
+    node.orca(&["webhooks", "list"]).assert_success().assert_stdout_contains(&["pull request 2: closed; removed"]);
 }
 
 /// Delivers an event for pull request 2, whose branch is in the repository with the ID `source`. The base has ID 1.
@@ -567,7 +571,7 @@ fn send_pull_request_event(
     let signed = signature(secret, body.as_bytes());
     let fields = [("x-github-event", "pull_request"), ("x-hub-signature-256", signed.as_str())];
     let response =
-        request(node.control(), "POST", &url[url.find("/api/").unwrap()..], &fields, body.as_bytes()).unwrap();
+        request(node.control_address(), "POST", &url[url.find("/api/").unwrap()..], &fields, body.as_bytes()).unwrap();
     (response.status, response.body)
 }
 

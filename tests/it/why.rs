@@ -15,7 +15,7 @@ use std::time::Instant;
 use fault::{Fault, Finding, TargetNode};
 use images::Images;
 
-use crate::support::{Node, PASSWORD_HASH, Registry, Setup, requires_docker};
+use crate::support::{Node, NodeSetup, PASSWORD_HASH, Registry, requires_docker};
 
 /// Several faults are injected concurrently, because each spends most of its time waiting for timeouts.
 const CONCURRENT_FAULTS: usize = 8;
@@ -43,12 +43,12 @@ impl World {
         let settings = node.directory().join("cluster.toml");
         let allowed = "[policy]\nallow_host = [\"network\", \"/no-such-directory\"]\n";
         std::fs::write(&settings, allowed).unwrap();
-        node.orca(&["deploy", "-y", "-f", settings.to_str().unwrap()]).succeeded();
+        node.orca(&["deploy", "-y", "-f", settings.to_str().unwrap()]).assert_success();
 
         node.set_secret("SET_ONCE", "a value");
         node.set_secret("WRONG_PASSWORD", "not the password");
         let missing_engine = [("DOCKER_HOST".to_owned(), "unix:///no-such-directory/docker.sock".to_owned())];
-        let node_without_engine = Node::with(Setup { env: missing_engine.to_vec(), ..Setup::default() });
+        let node_without_engine = Node::start_with(NodeSetup { env: missing_engine.to_vec(), ..NodeSetup::default() });
         World { node, node_without_engine, images, public_registry, private_registry }
     }
 

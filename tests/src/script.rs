@@ -21,7 +21,7 @@ use orca_cluster::preview;
 use orca_model::command::image::{ImageCommand, ResolvedImage};
 use orca_model::command::put::PutPreview;
 use orca_model::command::volume::VolumeUpdate;
-use orca_model::command::{Applied, Command};
+use orca_model::command::{Command, CommandResult};
 use orca_model::id::{Label, NodeId, ServiceName};
 use orca_model::spec::Source;
 use orca_model::spec::image::LocalSource;
@@ -211,9 +211,9 @@ fn run_command(world: &mut World, command: &str) -> Option<String> {
     };
 
     match world.request(command, allow_empty_volumes) {
-        Ok(Applied::Done { .. }) => None,
-        Ok(Applied::Unchanged { .. }) => Some("unchanged".to_owned()),
-        Ok(Applied::Refused(refusal)) => Some(format!("refused: {refusal}")),
+        Ok(CommandResult::Done { .. }) => None,
+        Ok(CommandResult::Unchanged { .. }) => Some("unchanged".to_owned()),
+        Ok(CommandResult::Refused(refusal)) => Some(format!("refused: {refusal}")),
         Err(hazard) => Some(format!("refused: {}\n  {}", hazard.message, hazard.hint)),
     }
 }

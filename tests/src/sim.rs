@@ -28,15 +28,15 @@ use orca_cluster::apply::Apply as _;
 use orca_cluster::inventory::Restart;
 use orca_cluster::leader::Leader;
 use orca_cluster::reconciler::{ActionId, ActionResult, Reconciler, RuntimeEvent};
-use orca_model::command::{Applied, Command, Entry, NewNode, requirement};
+use orca_model::command::{Command, CommandResult, Entry, NewNode, requirement};
 use orca_model::desired::{DesiredState, DesiredStateDelta};
 use orca_model::event::Actor;
 use orca_model::gpu::Gpu;
 use orca_model::id::{NodeId, ReplicaId, ServiceName};
 use orca_model::report::peers::PeerLink;
-use orca_model::report::replica::Observed;
+use orca_model::report::replica::NodeReport;
 use orca_model::route::Tables;
-use orca_model::secret::{Opaque, SealingPublicKey};
+use orca_model::secret::{OpaqueBytes, SealingPublicKey};
 use orca_model::spec::Deploy;
 use orca_model::state::{Availability, PlacementState, State};
 use orca_model::time::Timestamp;
@@ -138,7 +138,7 @@ pub struct Node {
     report_arrives: Timestamp,
     desired_state_arrives: Timestamp,
     /// The last report, with which the next one shares its unchanged parts.
-    last_report: Option<Observed>,
+    last_report: Option<NodeReport>,
     /// The term, the incarnation and the content of the last desired state that the leader sent and that was not lost.
     last_sent: Option<(u64, u64, DesiredState)>,
     /// The desired state that the agent has assembled from the leader's updates.
@@ -167,7 +167,7 @@ enum SimEvent {
     Report {
         term: u64,
         node: NodeId,
-        observed: Option<Box<Observed>>,
+        observed: Option<Box<NodeReport>>,
     },
     /// The leader's update of the desired state reaches an agent.
     UpdateArrives {
@@ -285,8 +285,11 @@ impl World {
 
         for number in 1..=nodes {
             let name = format!("n{number}");
-            let node =
-                NewNode::server(name.clone(), format!("10.0.0.{number}:6880"), SealingPublicKey(Opaque(Vec::new())));
+            let node = NewNode::server(
+                name.clone(),
+                format!("10.0.0.{number}:6880"),
+                SealingPublicKey(OpaqueBytes(Vec::new())),
+            );
             world.commit(Command::Admit(node), Actor::Orca);
 
             let id = NodeId(world.log.len() as u64);
@@ -353,7 +356,7 @@ impl World {
             let is_traffic = event.is_traffic();
             self.handle_event(event);
 
-            invariant::drained::record_drains(self);
+            invariant::drain_before_stop::record_drains(self);
             if !is_traffic {
                 self.check_invariants();
             }
@@ -396,25 +399,25 @@ impl World {
     fn newest_sent_version(&self) -> u64 {
         self.leader
             .as_ref()
-            .map_or(0, |leader| leader.sent().values().map(|(number, _)| number.count).max().unwrap_or(0))
+            .map_or(0, |leader| leader.sent_versions().values().map(|(number, _)| number.count).max().unwrap_or(0))
     }
 
     /// Each running container of the service writes a row.
     pub fn write_rows(&mut self, service: &ServiceName) {
-        invariant::data::write(self, service);
+        invariant::data_safety::write(self, service);
     }
 
     /// Submits a user's command to the leader and returns the result immediately.
-    pub fn command(&mut self, command: Command) -> Applied {
+    pub fn command(&mut self, command: Command) -> CommandResult {
         self.record(format!("person: {command:?}").chars().take(300).collect());
         let actor = Actor::Token { id: "t".to_owned(), name: "ops".to_owned() };
-        invariant::data::record_command(self, &command);
+        invariant::data_safety::record_command(self, &command);
         let applied = self.commit(command, actor);
         self.notify_leader_of_state();
         applied
     }
 
-    fn commit(&mut self, command: Command, actor: Actor) -> Applied {
+    fn commit(&mut self, command: Command, actor: Actor) -> CommandResult {
         if let Err(error) = requirement::command(&command).check(self.state.version) {
             self.fail(&format!("a command was proposed too early: {error}"));
         }
@@ -422,19 +425,19 @@ impl World {
         let entry = Entry { at: self.now, actor, source: None, command };
         let mut state = State::clone(&self.state);
         self.log.push(entry.clone());
-        if let Command::Adopt { steps, .. } = &entry.command {
+        if let Command::ApplyPlan { steps, .. } = &entry.command {
             self.record(format!("the leader: {steps:?}").chars().take(300).collect());
         }
 
         let applied = state.apply(self.log.len() as u64, entry);
-        state.invariants();
+        state.assert_invariants();
         let before = std::mem::replace(&mut self.state, Arc::new(state));
-        if matches!(applied, Applied::Done { .. }) {
-            invariant::intent::check_entry(self, &before);
-            invariant::verified::check(self, &before);
+        if matches!(applied, CommandResult::Done { .. }) {
+            invariant::user_intent::check_entry(self, &before);
+            invariant::min_healthy_time::check(self, &before);
         }
 
-        invariant::schedule::check_skipped(self);
+        invariant::one_run_per_due_time::check_skipped(self);
         applied
     }
 
@@ -548,7 +551,7 @@ impl World {
             }
             SimEvent::EngineEvent { node, incarnation, event } => {
                 self.with_reconciler(node, incarnation, |reconciler, now| {
-                    reconciler.handle_seen(event, now);
+                    reconciler.handle_runtime_event(event, now);
                     false
                 });
             }
@@ -582,19 +585,19 @@ impl World {
 
     fn check_invariants(&mut self) {
         invariant::exclusive_volume::check(self);
-        invariant::gpus::check(self);
-        invariant::once::check(self);
-        invariant::tables::check(self);
-        invariant::served::check(self);
-        invariant::intent::check_capacity(self);
-        invariant::rewritten::check(self);
-        invariant::routed::check(self);
+        invariant::exclusive_gpu::check(self);
+        invariant::run_at_most_once::check(self);
+        invariant::only_ready_backends::check(self);
+        invariant::route_continuity::check(self);
+        invariant::user_intent::check_capacity(self);
+        invariant::path_rewrite_consistency::check(self);
+        invariant::address_consistency::check(self);
     }
 
     /// Checks the invariants of a settled world.
     pub fn check_settled(&self) {
-        invariant::same_log::check(self);
-        invariant::settled::check(self);
+        invariant::deterministic_state::check(self);
+        invariant::convergence::check(self);
     }
 
     /// Aborts the run on a violated invariant, with the history that led to it.
@@ -629,8 +632,8 @@ impl World {
                     PlacementState::Prepare => " prepares",
                     PlacementState::Drain { .. } => " drains",
                     PlacementState::Stop { .. } => " stops",
-                    PlacementState::Once { stop: false } => " runs once",
-                    PlacementState::Once { stop: true } => " is to stop",
+                    PlacementState::RunOnce { stop: false } => " runs once",
+                    PlacementState::RunOnce { stop: true } => " is to stop",
                 };
 
                 let separator = if index == 0 { "" } else { "," };
@@ -697,9 +700,9 @@ pub fn run_seed(seed: u64) -> World {
     }
 
     world.check_settled();
-    invariant::unchanged::check(&mut world);
-    invariant::emptied::check(&mut world);
-    invariant::rebalanced::check(&mut world);
+    invariant::idempotent_deploy::check(&mut world);
+    invariant::lossless_node_drain::check(&mut world);
+    invariant::safe_rebalance::check(&mut world);
     world
 }
 

@@ -8,13 +8,14 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use orca_model::id::ServiceName;
 use orca_model::report::module_memory::{ModuleMemory, ModuleMemoryUse, RefusedMemory, ShareId};
 use orca_model::resource::Memory;
+use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
 /// Interval between log messages about insufficient module memory.
@@ -67,21 +68,21 @@ impl Budget {
 
     /// Registers a replica of the service, which entitles the service to a share of the budget.
     pub(super) fn join(&self, service: &ServiceName) -> BudgetShare {
-        BudgetShare { budget: self.clone(), id: self.lock().memory.join(service) }
+        BudgetShare { budget: self.clone(), id: self.0.lock().memory.join(service) }
     }
 
     pub(super) fn usage(&self) -> ModuleMemoryUse {
-        let state = self.lock();
+        let state = self.0.lock();
         ModuleMemoryUse { total: state.memory.total(), used: state.memory.used(), refused: state.refused.clone() }
     }
 
     /// Records for the node's report and log that a request or run of this service was rejected for lack of memory.
     pub(super) fn record_refusal(&self, service: &ServiceName) {
         let (total, service_limit) = {
-            let mut state = self.lock();
+            let mut state = self.0.lock();
             let refused = state.refused.entry(service.clone()).or_default();
             refused.count += 1;
-            refused.last = orca_wire::clock::steady();
+            refused.last = orca_wire::clock::monotonic_now();
             if state.last_warned_at.is_some_and(|logged_at| logged_at.elapsed() < WARNING_INTERVAL) {
                 return;
             }
@@ -96,14 +97,10 @@ impl Budget {
         );
     }
 
-    fn lock(&self) -> MutexGuard<'_, BudgetState> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn release(&self, share: ShareId, bytes: u64) {
         let mut grants = Vec::new();
         {
-            let mut state = self.lock();
+            let mut state = self.0.lock();
             state.memory.release(share, bytes);
             state.serve_waiters(self, &mut grants);
         }
@@ -161,12 +158,12 @@ impl BudgetState {
 impl BudgetShare {
     /// Charges `bytes` for a new instance, if they are available and no waiter needs them.
     pub(super) fn charge(&self, bytes: u64) -> Option<Charge> {
-        self.budget.lock().take_in_order(self.id, bytes).then(|| self.new_charge(bytes))
+        self.budget.0.lock().take_in_order(self.id, bytes).then(|| self.new_charge(bytes))
     }
 
     /// Charges `bytes` for a spare instance, as long as all spares use less than an eighth of the budget.
     pub(super) fn charge_spare(&self, bytes: u64) -> Option<SpareCharge> {
-        let mut state = self.budget.lock();
+        let mut state = self.budget.0.lock();
         if state.spare_bytes + bytes > state.memory.total().0 / 8 || !state.take_in_order(self.id, bytes) {
             return None;
         }
@@ -178,7 +175,7 @@ impl BudgetShare {
     /// Waits until `bytes` can be charged. Returns `None` if they can never fit.
     pub(super) async fn wait(&self, bytes: u64) -> Option<Charge> {
         let receiver = {
-            let mut state = self.budget.lock();
+            let mut state = self.budget.0.lock();
             if bytes > state.memory.service_max().0 {
                 return None;
             }
@@ -195,7 +192,7 @@ impl BudgetShare {
 
     /// The memory limits of the service and of all modules together.
     pub(super) fn limits(&self) -> (Memory, Memory) {
-        let state = self.budget.lock();
+        let state = self.budget.0.lock();
         (state.memory.service_max(), state.memory.total())
     }
 
@@ -208,7 +205,7 @@ impl Drop for BudgetShare {
     fn drop(&mut self) {
         let mut grants = Vec::new();
         {
-            let mut state = self.budget.lock();
+            let mut state = self.budget.0.lock();
             state.memory.leave(self.id);
             // The shares of the remaining services have grown.
             state.serve_waiters(&self.budget, &mut grants);
@@ -222,7 +219,7 @@ impl Charge {
     pub(super) fn grow_to(&self, bytes: u64) -> bool {
         let current = self.bytes.load(Ordering::Relaxed);
         // Only the instance itself grows, one step at a time.
-        let fits = bytes <= current || self.budget.lock().memory.take(self.share, bytes - current);
+        let fits = bytes <= current || self.budget.0.lock().memory.take(self.share, bytes - current);
         if fits {
             self.bytes.fetch_max(bytes, Ordering::Relaxed);
         }
@@ -259,7 +256,7 @@ impl SpareCharge {
 
 impl Drop for SpareCharge {
     fn drop(&mut self) {
-        self.budget.lock().spare_bytes -= self.bytes;
+        self.budget.0.lock().spare_bytes -= self.bytes;
     }
 }
 

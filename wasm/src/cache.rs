@@ -6,15 +6,15 @@
 //! is compiled again.
 
 use std::collections::BTreeSet;
-use std::fs::{self, DirBuilder, File, OpenOptions};
+use std::fs::{DirBuilder, File};
 use std::hash::{Hash, Hasher};
 use std::io::{self, Read as _, Write as _};
-use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
 use std::time::SystemTime;
 
 use aws_lc_rs::digest::{Context, SHA256, SHA256_OUTPUT_LEN, digest};
+use parking_lot::Mutex;
 
 use super::module_files;
 
@@ -56,7 +56,7 @@ impl Cache {
             );
         }
 
-        let mut compiler_id = hex(&compiler_key(engine));
+        let mut compiler_id = hex::encode(compiler_key(engine));
         compiler_id.truncate(16);
         Ok(Cache { directory, compiler_id, write_error: Mutex::new(write_error) })
     }
@@ -96,24 +96,20 @@ impl Cache {
     pub(super) fn write(&self, module_digest: &str, code: &[u8]) -> io::Result<()> {
         let written = self.try_write(module_digest, code);
         let write_error = written.as_ref().err().map(|error| describe_error(&self.directory, error));
-        *self.write_error.lock().unwrap_or_else(PoisonError::into_inner) = write_error;
+        *self.write_error.lock() = write_error;
         written
     }
 
     pub(super) fn write_error(&self) -> Option<String> {
-        self.write_error.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.write_error.lock().clone()
     }
 
     fn try_write(&self, module_digest: &str, code: &[u8]) -> io::Result<()> {
         create_directory(&self.directory)?;
-        let path = self.path(module_digest);
-        let new = path.with_extension(format!("{}.new", std::process::id()));
-        let mut file = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&new)?;
-        file.write_all(&self.header(module_digest, code))?;
-        file.write_all(code)?;
-        file.sync_all()?;
-        fs::rename(&new, &path)?;
-        File::open(&self.directory)?.sync_all()
+        orca_files::replace_with(&self.path(module_digest), orca_files::PRIVATE, |file| {
+            file.write_all(&self.header(module_digest, code))?;
+            file.write_all(code)
+        })
     }
 
     fn header(&self, module_digest: &str, code: &[u8]) -> [u8; HEADER_BYTES] {
@@ -178,7 +174,7 @@ pub(super) fn compiler_key(engine: &wasmtime::Engine) -> [u8; SHA256_OUTPUT_LEN]
 
 /// The hex SHA-256 that identifies a module.
 pub fn module_digest(module: &[u8]) -> String {
-    hex(digest(&SHA256, module).as_ref())
+    hex::encode(digest(&SHA256, module))
 }
 
 struct Sha256(Context);
@@ -191,12 +187,4 @@ impl Hasher for Sha256 {
     fn finish(&self) -> u64 {
         unreachable!("the whole digest is taken, not 64 bits of it")
     }
-}
-
-fn hex(bytes: &[u8]) -> String {
-    use std::fmt::Write as _;
-    bytes.iter().fold(String::with_capacity(bytes.len() * 2), |mut text, byte| {
-        write!(text, "{byte:02x}").expect("a string takes all");
-        text
-    })
 }

@@ -12,13 +12,15 @@
 use std::io::{self, Read as _, Write as _};
 use std::path::PathBuf;
 use std::process::{ExitCode, ExitStatus, Stdio};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use orca_model::limit::MODULE_BYTES_MAX;
 use orca_model::report::module_memory::compile_memory;
+use orca_model::report::reason::ModuleReason;
 use orca_model::resource::Memory;
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::process::{Child, ChildStdin, ChildStdout, Command};
@@ -67,35 +69,52 @@ pub enum Compiler {
 
 /// The reason why a module could not be compiled.
 #[derive(Debug, thiserror::Error)]
+#[error("{}", self.reason())]
 pub enum CompileError {
     #[error(transparent)]
     Invalid(#[from] InvalidModule),
-    #[error(
-        "the module needs more than {0} of memory to compile, the most that this node can spare; give the node more \
-         memory, or make the module smaller (a release build, `wasm-opt -Os`, `wasm-tools strip`)"
-    )]
     Memory(Memory),
-    #[error(
-        "the module takes more than {} minutes to compile; make it smaller (a release build, `wasm-opt -Os`)",
-        CPU_TIME_MAX.as_secs() / 60
-    )]
     CpuTimeExceeded,
-    #[error(
-        "compiling the module took longer than {} minutes and will be retried; reduce the load on this node",
-        COMPILE_TIMEOUT.as_secs() / 60
-    )]
     TimedOut,
-    #[error(
-        "the compiler was killed, probably because memory ran out, and will be retried; give this node more memory"
-    )]
     Killed,
-    #[error("the compiler failed on the module ({0}); this is a bug in Orca: please report it and attach the module")]
     Crashed(String),
-    #[error("the compiler process cannot be started; check the node's memory and process limit")]
     Spawn(#[source] io::Error),
 }
 
 impl CompileError {
+    pub(super) fn reason(&self) -> ModuleReason {
+        match self {
+            CompileError::Invalid(invalid) => invalid.reason(),
+            CompileError::Memory(limit) => ModuleReason::new(format!(
+                "the module needs more than {limit} of memory to compile, the most that this node can spare"
+            ))
+            .with_fix(
+                "give the node more memory, or make the module smaller (a release build, `wasm-opt -Os`, `wasm-tools \
+                 strip`)",
+            ),
+            CompileError::CpuTimeExceeded => {
+                let minutes = CPU_TIME_MAX.as_secs() / 60;
+                ModuleReason::new(format!("the module takes more than {minutes} minutes to compile"))
+                    .with_fix("make it smaller (a release build, `wasm-opt -Os`)")
+            }
+            CompileError::TimedOut => {
+                let minutes = COMPILE_TIMEOUT.as_secs() / 60;
+                ModuleReason::new(format!(
+                    "compiling the module took longer than {minutes} minutes and will be retried"
+                ))
+                .with_fix("reduce the load on this node")
+            }
+            CompileError::Killed => {
+                ModuleReason::new("the compiler was killed, probably because memory ran out, and will be retried")
+                    .with_fix("give this node more memory")
+            }
+            CompileError::Crashed(status) => ModuleReason::new(format!("the compiler failed on the module ({status})"))
+                .with_fix("this is a bug in Orca: please report it and attach the module"),
+            CompileError::Spawn(_) => ModuleReason::new("the compiler process cannot be started")
+                .with_fix("check the node's memory and process limit"),
+        }
+    }
+
     /// Whether the cause is a temporary shortage on the node instead of an invalid module.
     pub fn is_transient(&self) -> bool {
         match self {
@@ -210,7 +229,7 @@ impl CompilerPool {
 
     /// Takes an idle process that has not exited.
     fn take_idle(&self) -> Option<Process> {
-        let mut idle = self.idle.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut idle = self.idle.lock();
         while let Some((_, mut process)) = idle.pop() {
             if matches!(process.child.try_wait(), Ok(None)) {
                 return Some(process);
@@ -220,13 +239,13 @@ impl CompilerPool {
     }
 
     fn keep_idle(&self, process: Process, runtime: &tokio::runtime::Handle) {
-        self.idle.lock().unwrap_or_else(PoisonError::into_inner).push((Instant::now(), process));
+        self.idle.lock().push((Instant::now(), process));
         let idle = Arc::downgrade(&self.idle);
         runtime.spawn(async move {
             tokio::time::sleep(IDLE_TIMEOUT).await;
             if let Some(idle) = idle.upgrade() {
                 // Dropping a process closes its input and kills it.
-                idle.lock().unwrap_or_else(PoisonError::into_inner).retain(|(since, _)| since.elapsed() < IDLE_TIMEOUT);
+                idle.lock().retain(|(since, _)| since.elapsed() < IDLE_TIMEOUT);
             }
         });
     }

@@ -3,7 +3,7 @@
 use std::collections::{BTreeSet, HashMap};
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::thread::Thread;
 use std::time::Duration;
 use std::{fmt, io};
@@ -12,7 +12,9 @@ use bytes::Bytes;
 use ipnet::IpNet;
 use orca_model::limit::MODULE_BYTES_MAX;
 use orca_model::report::module_memory::ModuleMemoryUse;
+use orca_model::report::reason::ModuleReason;
 use orca_model::resource::Memory;
+use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use wasmtime::component::{InstancePre, Linker};
 use wasmtime_wasi::p2::bindings::CommandPre;
@@ -56,27 +58,50 @@ pub enum EngineError {
 }
 
 #[derive(Debug, thiserror::Error)]
+#[error("{}", self.reason())]
 pub enum LoadError {
-    #[error("the module file cannot be read")]
     Read(#[source] io::Error),
-    #[error("the module does not match the deployed version: its digest is {found}, not {expected}")]
-    Digest { expected: String, found: String },
-    #[error("the module has {bytes} bytes; at most {MODULE_BYTES_MAX} are accepted")]
-    TooLarge { bytes: usize },
+    Digest {
+        expected: String,
+        found: String,
+    },
+    TooLarge {
+        bytes: usize,
+    },
     #[error(transparent)]
     Compile(#[from] CompileError),
-    #[error("the compiled module cannot be loaded")]
     Deserialize(#[source] wasmtime::Error),
-    #[error(
-        "the module exports neither `{HANDLER_INTERFACE}` (to serve requests) nor `{COMMAND_INTERFACE}` (to run on a \
-         schedule)"
-    )]
     MissingExport,
-    #[error("the module imports {}, which Orca does not provide; {fix}", inspect::join_names(.names))]
-    MissingImport { names: Vec<String>, fix: &'static str },
+    MissingImport {
+        names: Vec<String>,
+        fix: &'static str,
+    },
 }
 
 impl LoadError {
+    /// The text of this error without its source, in the format that the leader decodes.
+    fn reason(&self) -> ModuleReason {
+        match self {
+            LoadError::Read(_) => ModuleReason::new("the module file cannot be read"),
+            LoadError::Digest { expected, found } => {
+                ModuleReason::new("the module does not match the deployed version")
+                    .with_details(format!("its digest is {found}, not {expected}"))
+            }
+            LoadError::TooLarge { bytes } => ModuleReason::new(format!("the module has {bytes} bytes"))
+                .with_fix(format!("at most {MODULE_BYTES_MAX} are accepted")),
+            LoadError::Compile(error) => error.reason(),
+            LoadError::Deserialize(_) => ModuleReason::new("the compiled module cannot be loaded"),
+            LoadError::MissingExport => ModuleReason::new(format!(
+                "the module exports neither `{HANDLER_INTERFACE}` (to serve requests) nor `{COMMAND_INTERFACE}` (to run \
+                 on a schedule)"
+            )),
+            LoadError::MissingImport { names, fix } => {
+                let names = inspect::join_names(names);
+                ModuleReason::new(format!("the module imports {names}, which Orca does not provide")).with_fix(*fix)
+            }
+        }
+    }
+
     /// Whether a retry with the same module may succeed.
     pub fn is_transient(&self) -> bool {
         match self {
@@ -197,7 +222,7 @@ impl Engine {
 
     /// Sets the private networks in which modules may reach the hosts in their `outbound` lists.
     pub fn allow_outbound(&self, networks: &BTreeSet<IpNet>) {
-        self.0.allowed_networks.write().unwrap_or_else(PoisonError::into_inner).clone_from(networks);
+        self.0.allowed_networks.write().clone_from(networks);
     }
 
     pub(super) fn budget(&self) -> &Budget {
@@ -240,14 +265,14 @@ impl Engine {
         };
 
         let code = Arc::new(code);
-        let mut loaded = self.0.loaded.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut loaded = self.0.loaded.lock();
         loaded.retain(|_, code| code.strong_count() > 0);
         loaded.insert(digest.to_owned(), Arc::downgrade(&code));
         Ok(Component(code))
     }
 
     fn find_loaded(&self, digest: &str) -> Option<Arc<Code>> {
-        self.0.loaded.lock().unwrap_or_else(PoisonError::into_inner).get(digest).and_then(Weak::upgrade)
+        self.0.loaded.lock().get(digest).and_then(Weak::upgrade)
     }
 
     /// Returns the bytes if they match the digest.

@@ -4,13 +4,14 @@
 //! no files, sockets, arguments or standard input. Those interfaces are linked but empty, because the standard
 //! libraries of many languages import them unconditionally.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use orca_model::resource::Memory;
 use orca_model::spec::HostLimits;
+use parking_lot::Mutex;
 use tokio::io::AsyncWrite;
 use wasmtime::component::ResourceTable;
 use wasmtime::{ResourceLimiter, Store, StoreContextMut, UpdateDeadline};
@@ -268,10 +269,6 @@ impl LogOutput {
         let fast_path = Arc::clone(fast_path);
         LogOutput(Arc::new(Mutex::new(LineBuffer { source, log, fast_path, line: Vec::new() })))
     }
-
-    fn lock(&self) -> MutexGuard<'_, LineBuffer> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
 }
 
 impl LineBuffer {
@@ -329,7 +326,7 @@ impl Pollable for LogOutput {
 #[wasmtime_wasi::async_trait]
 impl OutputStream for LogOutput {
     fn write(&mut self, bytes: Bytes) -> StreamResult<()> {
-        self.lock().push(&bytes);
+        self.0.lock().push(&bytes);
         Ok(())
     }
 

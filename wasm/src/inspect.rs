@@ -1,6 +1,7 @@
 //! Explains why a file is rejected as a module. wasmtime's validation decides whether a module runs; this module
 //! inspects a rejected file to report its format or the features that it needs.
 
+use orca_model::report::reason::ModuleReason;
 use orca_source::component::{COMPONENT_HEADER, MODULE_HEADER, not_a_component};
 use serde::{Deserialize, Serialize};
 use wasmparser::{Validator, WasmFeatures};
@@ -37,27 +38,41 @@ const DISABLED_FEATURES: [(WasmFeatures, &str); 18] = [
 /// The reason a file is not a usable module.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[serde(rename_all = "snake_case")]
+#[error("{}", self.reason())]
 pub enum InvalidModule {
-    #[error("the module is {file_format}; {fix}")]
     NotAComponent {
         #[serde(rename = "what")]
         file_format: String,
         fix: String,
     },
-    #[error(
-        "the module needs {}, which Orca does not provide; rebuild it without these features (for Rust, remove the \
-         `-C target-feature` flags)", join_names(.0)
-    )]
     #[serde(rename = "needs")]
     UnsupportedFeatures(Vec<String>),
-    #[error(
-        "the module file is truncated after {bytes} bytes; build or download it again, and compare its size with \
-         the original"
-    )]
     #[serde(rename = "cut_short")]
-    Truncated { bytes: usize },
-    #[error("the module is not a valid component: {0}; build it again with current tools")]
+    Truncated {
+        bytes: usize,
+    },
     Invalid(String),
+}
+
+impl InvalidModule {
+    pub(super) fn reason(&self) -> ModuleReason {
+        match self {
+            InvalidModule::NotAComponent { file_format, fix } => {
+                ModuleReason::new(format!("the module is {file_format}")).with_fix(fix)
+            }
+            InvalidModule::UnsupportedFeatures(features) => {
+                ModuleReason::new(format!("the module needs {}, which Orca does not provide", join_names(features)))
+                    .with_fix("rebuild it without these features (for Rust, remove the `-C target-feature` flags)")
+            }
+            InvalidModule::Truncated { bytes } => {
+                ModuleReason::new(format!("the module file is truncated after {bytes} bytes"))
+                    .with_fix("build or download it again, and compare its size with the original")
+            }
+            InvalidModule::Invalid(details) => ModuleReason::new("the module is not a valid component")
+                .with_details(details)
+                .with_fix("build it again with current tools"),
+        }
+    }
 }
 
 /// Disables the features that modules may not use.

@@ -1,8 +1,9 @@
 //! A lock for each key: operations on the same key are serialized, and all others run concurrently.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 
+use parking_lot::Mutex;
 use tokio::sync::OwnedMutexGuard;
 
 /// A set of mutexes that are created on demand and removed after their last use.
@@ -13,7 +14,7 @@ impl KeyedLock {
     /// Waits until no other caller holds the lock for `key`.
     pub async fn lock(&self, key: &str) -> OwnedMutexGuard<()> {
         let lock = {
-            let mut locks = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut locks = self.0.lock();
             if let Some(lock) = locks.get(key).and_then(Weak::upgrade) {
                 lock
             } else {
@@ -42,6 +43,6 @@ mod tests {
         drop(first);
         drop(second.await);
         drop(locks.lock("c").await);
-        assert_eq!(locks.0.lock().unwrap().len(), 1);
+        assert_eq!(locks.0.lock().len(), 1);
     }
 }

@@ -12,7 +12,7 @@ use std::borrow::Cow;
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::pin::Pin;
-use std::sync::{Arc, OnceLock, PoisonError, RwLock};
+use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 use std::{fmt, io};
@@ -30,6 +30,7 @@ use orca_model::id::{Label, ServiceName};
 use orca_model::network::path;
 use orca_model::network::path::PathProblem;
 use orca_model::spec::outbound::is_permitted;
+use parking_lot::RwLock;
 use rustls::pki_types::ServerName;
 use rustls::{ClientConfig, RootCertStore};
 use tokio::net::TcpStream;
@@ -132,7 +133,7 @@ impl Policy {
 
         let (response, driver) = result?;
         if let Some(selected) = &selected {
-            selected.succeeded();
+            selected.record_success();
         }
 
         let idle_timeout = options.between_bytes_timeout;
@@ -197,7 +198,7 @@ impl Policy {
                     let connected = timeout(REPLICA_CONNECT_TIMEOUT, selected.connect()).await;
                     // The replica was removed from the tables or changed its address, which may have been reassigned.
                     // The result does not apply to the current replicas.
-                    if !selected.still_leads_there() {
+                    if !selected.is_still_current() {
                         continue;
                     }
 
@@ -211,7 +212,7 @@ impl Policy {
                         Err(error) => error,
                     };
 
-                    selected.refused(&error);
+                    selected.record_connect_failure(&error);
                     if is_repeated || attempts.is_last(Attempts::CONNECTS_MAX) {
                         selected.count(None);
                         return Err(Error::Connect(error));
@@ -232,7 +233,7 @@ impl Policy {
                         }
                         Err(returned) => request = *returned,
                     }
-                    attempts.given_back(selected.replica(), is_repeated);
+                    attempts.record_returned(selected.replica(), is_repeated);
                 }
             }
         }
@@ -347,7 +348,7 @@ enum AddressError {
 async fn permitted_address(target: &Target, allowed: &AllowedNetworks) -> Result<SocketAddr, AddressError> {
     let mut addresses =
         tokio::net::lookup_host((target.host.as_str(), target.port)).await.map_err(AddressError::Unresolved)?;
-    let allowed = allowed.read().unwrap_or_else(PoisonError::into_inner);
+    let allowed = allowed.read();
     addresses.find(|address| is_permitted(&allowed, address.ip())).ok_or(AddressError::NotPublic)
 }
 

@@ -4,7 +4,7 @@ use std::fmt;
 use std::future::poll_fn;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::pin::{Pin, pin};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
 
@@ -17,6 +17,7 @@ use orca_dataplane::{Body, BodyError, Services};
 use orca_model::id::{ReplicaId, ServiceName};
 use orca_model::resource::Memory;
 use orca_model::spec::ModuleLimits;
+use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 use tokio_util::sync::CancellationToken;
 use wasmtime::Store;
@@ -348,7 +349,7 @@ impl Replica {
             let response_slot = Arc::clone(&response_slot);
             move |response| {
                 deadline.extend(timeout);
-                *response_slot.lock().unwrap_or_else(PoisonError::into_inner) = Some(response);
+                *response_slot.lock() = Some(response);
             }
         })?;
 
@@ -370,7 +371,7 @@ impl Replica {
             if let Some(started) = first_slice_start.take() {
                 self.fast_path.record_slice(started.elapsed(), polled.is_ready());
             }
-            let response = response_slot.lock().unwrap_or_else(PoisonError::into_inner).take();
+            let response = response_slot.lock().take();
             if let Some(response) = response
                 && let Some(head_sender) = head_sender.take()
             {

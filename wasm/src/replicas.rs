@@ -2,11 +2,11 @@
 
 use std::collections::HashMap;
 use std::fmt;
-use std::sync::{PoisonError, RwLock};
 
 use http::Request;
 use orca_dataplane::{Body, CallResult, ModuleError, Modules, WhenBusy};
 use orca_model::id::ReplicaId;
+use parking_lot::RwLock;
 
 use super::Module;
 
@@ -16,15 +16,15 @@ pub struct Replicas(RwLock<HashMap<ReplicaId, Module>>);
 
 impl Replicas {
     pub fn insert(&self, module: Module) {
-        self.0.write().unwrap_or_else(PoisonError::into_inner).insert(module.replica(), module);
+        self.0.write().insert(module.replica(), module);
     }
 
     pub fn remove(&self, replica: ReplicaId) -> Option<Module> {
-        self.0.write().unwrap_or_else(PoisonError::into_inner).remove(&replica)
+        self.0.write().remove(&replica)
     }
 
     pub fn get(&self, replica: ReplicaId) -> Option<Module> {
-        self.0.read().unwrap_or_else(PoisonError::into_inner).get(&replica).cloned()
+        self.0.read().get(&replica).cloned()
     }
 }
 
@@ -32,7 +32,7 @@ impl Modules for Replicas {
     fn call(&self, replica: ReplicaId, request: Request<Body>, when_busy: WhenBusy) -> CallResult {
         let Some(module) = self.get(replica) else { return Err(Box::new(request)) };
         let permit = module.try_acquire_permit();
-        if permit.is_none() && when_busy == WhenBusy::GiveBack {
+        if permit.is_none() && when_busy == WhenBusy::Return {
             return Err(Box::new(request));
         }
         Ok(Box::pin(async move { module.call(request, permit).await.map_err(|error| ModuleError::from(&error)) }))
@@ -41,6 +41,6 @@ impl Modules for Replicas {
 
 impl fmt::Debug for Replicas {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_set().entries(self.0.read().unwrap_or_else(PoisonError::into_inner).keys()).finish()
+        f.debug_set().entries(self.0.read().keys()).finish()
     }
 }

@@ -5,9 +5,9 @@
 //! exceeds one time slice, it is abandoned without a report: the next request creates its own instance and gets the
 //! error.
 
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::sync::OwnedSemaphorePermit;
 use wasmtime::Store;
 use wasmtime_wasi_http::p2::bindings::Proxy;
@@ -31,22 +31,22 @@ pub(super) struct SpareInstance {
 
 impl SpareSlot {
     pub(super) fn put(&self, spare: SpareInstance) {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some(spare);
+        *self.0.lock() = Some(spare);
     }
 
     /// Takes the spare instance, if any, and sets its deadline to `timeout` from now.
     pub(super) fn take(&self, timeout: Duration) -> Option<SpareInstance> {
-        let mut spare = self.0.lock().unwrap_or_else(PoisonError::into_inner).take()?;
+        let mut spare = self.0.lock().take()?;
         spare.deadline.restart(timeout);
         Guest::start_time_slice(&mut spare.store);
         Some(spare)
     }
 
     pub(super) fn clear(&self) {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).take();
+        self.0.lock().take();
     }
 
     pub(super) fn is_present(&self) -> bool {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).is_some()
+        self.0.lock().is_some()
     }
 }

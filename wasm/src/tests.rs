@@ -522,7 +522,7 @@ async fn a_module_at_its_concurrency_limit_is_busy_until_a_request_finishes() {
     replicas.insert(module.clone());
 
     let returned =
-        replicas.call(module.replica(), get("/version"), WhenBusy::GiveBack).err().expect("the only permit is in use");
+        replicas.call(module.replica(), get("/version"), WhenBusy::Return).err().expect("the only permit is in use");
     assert_eq!(returned.uri().path(), "/version");
     slow.await.expect("no panic").expect("the slow request succeeds");
     assert_eq!(fetch(&module, "/version").await.0, StatusCode::OK);
@@ -634,7 +634,7 @@ async fn proxy_with_modules(store: Vec<Option<SocketAddr>>, modules: Arc<dyn Mod
         endpoint: Default::default(),
         response_head_max: None,
         measured: false,
-        follows_deadlines: false,
+        honors_grpc_deadlines: false,
         unready: Vec::new(),
         dotted_aliases: Default::default(),
         rewrites: Default::default(),
@@ -688,7 +688,7 @@ fn replacement_tables(store: &[SocketAddr]) -> Arc<Tables> {
         endpoint: Default::default(),
         response_head_max: None,
         measured: false,
-        follows_deadlines: false,
+        honors_grpc_deadlines: false,
         unready: Vec::new(),
         dotted_aliases: Default::default(),
         rewrites: Default::default(),

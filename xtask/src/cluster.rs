@@ -8,7 +8,7 @@ use std::process::{Command, Stdio};
 
 use anyhow::{Context as _, Result, ensure};
 use clap::{Args, Subcommand, ValueEnum};
-use orca_test_bed::{Bed, Direction, Init, Machine, Part, Plan};
+use orca_test_bed::{Bed, ClusterSpec, Direction, Init, Machine, MachinePart};
 
 use crate::cargo::{cargo, run as run_cargo};
 use crate::docker;
@@ -101,11 +101,11 @@ enum Process {
 }
 
 impl FaultTarget {
-    fn part(&self) -> Part {
+    fn part(&self) -> MachinePart {
         match self.only {
-            None => Part::Machine,
-            Some(Process::Orca) => Part::Orca,
-            Some(Process::Engine) => Part::Engine,
+            None => MachinePart::Machine,
+            Some(Process::Orca) => MachinePart::Orca,
+            Some(Process::Engine) => MachinePart::Engine,
         }
     }
 }
@@ -175,7 +175,7 @@ fn up(root: &Path, bed: &Bed, args: &Up) -> Result<()> {
     let images = bed.directory().join("images.tar");
     docker::save_images(&IMAGES, &images)?;
 
-    let plan = Plan {
+    let plan = ClusterSpec {
         servers: args.servers,
         agents: args.agents,
         init: if args.systemd { Init::Systemd } else { Init::Idle },
@@ -201,13 +201,13 @@ fn build_orca(root: &Path) -> Result<PathBuf> {
 }
 
 /// Creates a CLI context on the host and prints example commands.
-fn print_instructions(bed: &Bed, plan: &Plan, orca: &Path) -> Result<()> {
+fn print_instructions(bed: &Bed, plan: &ClusterSpec, orca: &Path) -> Result<()> {
     let first = bed.machine(1);
     let token = first.orca(&["--quiet", "token", "create", "host", "--role", "admin"])?;
 
     let contexts = bed.directory().join("contexts.toml");
     let mut add = Command::new(orca);
-    add.args(["--quiet", "context", "add", CONTEXT, "--address", &first.control()]);
+    add.args(["--quiet", "context", "add", CONTEXT, "--address", &first.control_address()]);
     add.env("ORCA_CONTEXT", &contexts).env("ORCA_TOKEN", token.trim()).env_remove("ORCA_ADDRESS");
     run_quietly(&mut add)?;
 

@@ -3,13 +3,15 @@
 
 use std::fs;
 use std::path::PathBuf;
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
+use orca_model::report::replica::Cause;
 use orca_model::time::Timestamp;
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tracing::warn;
 
+use crate::blocking::run_in_place;
 use crate::clock::now;
 use crate::docker::{CacheRecord, Docker};
 
@@ -34,12 +36,12 @@ pub struct HistoryFile {
 
 /// Adds a build to the history when it is dropped, so that a cancelled build is included.
 #[derive(Debug)]
-pub struct Recording<'a> {
+pub struct BuildRecordGuard<'a> {
     file: &'a HistoryFile,
     start: Timestamp,
 }
 
-impl Drop for Recording<'_> {
+impl Drop for BuildRecordGuard<'_> {
     fn drop(&mut self) {
         self.file.update(|history| {
             history.builds.push((self.start, now()));
@@ -53,12 +55,12 @@ impl HistoryFile {
         HistoryFile { path, write_lock: Mutex::default() }
     }
 
-    pub fn record(&self) -> Recording<'_> {
-        Recording { file: self, start: now() }
+    pub fn record(&self) -> BuildRecordGuard<'_> {
+        BuildRecordGuard { file: self, start: now() }
     }
 
     /// Removes the records that have not been used for `age_min`, and returns their size.
-    pub async fn prune(&self, docker: &Docker, age_min: Duration, dry_run: bool) -> Result<u64, String> {
+    pub async fn prune(&self, docker: &Docker, age_min: Duration, dry_run: bool) -> Result<u64, Cause> {
         let history = self.read();
         let until = now() - age_min;
         // To list the records, Docker 20.10 also measures every volume.
@@ -75,12 +77,9 @@ impl HistoryFile {
         let bytes = docker.prune_build_cache(&unused).await?;
         self.update(|history| {
             history.cleaned_until = until;
-            history.builds.retain(|build| {
-                let is_from_build = |record: &CacheRecord| {
-                    is_during_build(*build, record.created) || is_during_build(*build, record.used)
-                };
-                build.1 > until || records.iter().any(is_from_build)
-            });
+            history
+                .builds
+                .retain(|build| build.1 > until || records.iter().any(|record| is_from_build(record, *build)));
         });
         Ok(bytes)
     }
@@ -91,13 +90,12 @@ impl HistoryFile {
     }
 
     fn update(&self, change: impl FnOnce(&mut History)) {
-        let _guard = self.write_lock.lock().unwrap_or_else(PoisonError::into_inner);
+        let _guard = self.write_lock.lock();
         let mut history = self.read();
         change(&mut history);
 
         let bytes = serde_json::to_vec(&history).unwrap_or_default();
-        let temporary = self.path.with_extension("new");
-        if let Err(error) = fs::write(&temporary, bytes).and_then(|()| fs::rename(&temporary, &self.path)) {
+        if let Err(error) = run_in_place(|| orca_files::replace(&self.path, orca_files::PRIVATE, &bytes)) {
             warn!(%error, "cannot store the build history; some of the build cache will not be removed");
         }
     }
@@ -117,6 +115,10 @@ impl History {
     }
 }
 
+fn is_from_build(record: &CacheRecord, build: (Timestamp, Timestamp)) -> bool {
+    is_during_build(build, record.created) || is_during_build(build, record.used)
+}
+
 fn is_during_build((start, end): (Timestamp, Timestamp), time: Timestamp) -> bool {
     (start..=end + RELEASE_DELAY).contains(&time)
 }
@@ -125,9 +127,12 @@ fn is_during_build((start, end): (Timestamp, Timestamp), time: Timestamp) -> boo
 mod tests {
     use super::*;
 
+    fn at(seconds: u64) -> Timestamp {
+        Timestamp(seconds * 1_000)
+    }
+
     #[test]
     fn only_old_records_that_orca_created_and_last_used_are_removed() {
-        let at = |seconds: u64| Timestamp(seconds * 1_000);
         let mut history = History { builds: vec![(at(100), at(110)), (at(200), at(210))], cleaned_until: at(0) };
         let is_unused = |created, used| {
             let record = CacheRecord { id: String::new(), bytes: 0, created: at(created), used: at(used) };

@@ -4,7 +4,6 @@
 //! Nothing is written through a link: in a valid manifest the parent of every entry is a directory, and whatever differs
 //! from its entry is removed first.
 
-use std::fmt::Write as _;
 use std::fs::{self, File, Metadata, Permissions};
 use std::io::{self, Read as _, Write as _};
 use std::os::unix::fs::{PermissionsExt as _, symlink};
@@ -83,17 +82,10 @@ fn hash_file(path: &Path) -> io::Result<String> {
     let mut buffer = [0; 32 << 10];
     loop {
         match file.read(&mut buffer)? {
-            0 => return Ok(hex(hash)),
+            0 => return Ok(hex::encode(hash.finish())),
             length => hash.update(&buffer[..length]),
         }
     }
-}
-
-fn hex(hash: Context) -> String {
-    hash.finish().as_ref().iter().fold(String::new(), |mut text, byte| {
-        let _ = write!(text, "{byte:02x}"); // Writing to a String cannot fail.
-        text
-    })
 }
 
 /// Writes the files that [`prepare`] returned, from their concatenated contents.
@@ -119,7 +111,7 @@ pub fn receive(
             remaining -= part.len() as u64;
         }
 
-        if hex(hash) != *sha256 {
+        if hex::encode(hash.finish()) != *sha256 {
             return Err(io::Error::other(format!("{name} changed while it was sent; deploy again")));
         }
         file.set_permissions(Permissions::from_mode(mode | FILE_MODE_MIN))?;
@@ -134,7 +126,7 @@ mod tests {
     fn file(path: &str, mode: u32, text: &str) -> (String, Entry) {
         let mut hash = Context::new(&SHA256);
         hash.update(text.as_bytes());
-        (path.to_owned(), Entry::File { mode, size: text.len() as u64, sha256: hex(hash) })
+        (path.to_owned(), Entry::File { mode, size: text.len() as u64, sha256: hex::encode(hash.finish()) })
     }
 
     fn directory(path: &str) -> (String, Entry) {

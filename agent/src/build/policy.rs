@@ -7,17 +7,31 @@ use std::collections::BTreeMap;
 /// The `BUILDKIT_` arguments that affect only the image. Others select the frontend or the cache namespace.
 const BUILDKIT_ARGUMENTS: [&str; 2] = ["BUILDKIT_INLINE_CACHE", "BUILDKIT_SANDBOX_HOSTNAME"];
 
-/// Checks a Dockerfile and its build arguments. The error names the refused part and an alternative.
-pub fn check(dockerfile: &str, args: &BTreeMap<String, String>, may_reach_host: bool) -> Result<(), String> {
+/// The refused part of a build. Each message names an alternative.
+#[derive(Debug, thiserror::Error)]
+pub enum PolicyError {
+    #[error("the build argument {0} is reserved; remove it")]
+    ReservedArgument(String),
+    #[error("only an admin can build with a frontend other than docker/dockerfile; change `# syntax`")]
+    CustomFrontend,
+    #[error("a build cannot use the node's network; remove `--network=host`")]
+    HostNetwork,
+    #[error(
+        "only an admin can `ADD` a URL or a variable, because the node itself would download it; use `RUN curl` or \
+         `COPY`"
+    )]
+    RemoteSource,
+}
+
+/// Checks a Dockerfile and its build arguments.
+pub fn check(dockerfile: &str, args: &BTreeMap<String, String>, may_reach_host: bool) -> Result<(), PolicyError> {
     if let Some(name) = args.keys().find(|name| is_reserved_argument(name)) {
-        return Err(format!("the build argument {name} is reserved; remove it"));
+        return Err(PolicyError::ReservedArgument(name.clone()));
     }
 
     let text = dockerfile.trim_start_matches('\u{feff}').to_lowercase();
     if !may_reach_host && has_custom_frontend(&text) {
-        return Err(
-            "only an admin can build with a frontend other than docker/dockerfile; change `# syntax`".to_owned()
-        );
+        return Err(PolicyError::CustomFrontend);
     }
 
     // A directive chooses one of two escape characters, so both interpretations are checked.
@@ -27,12 +41,10 @@ pub fn check(dockerfile: &str, args: &BTreeMap<String, String>, may_reach_host: 
             ["run", rest @ ..]
                 if rest.iter().take_while(|word| word.starts_with("--")).any(|flag| *flag == "--network=host") =>
             {
-                return Err("a build cannot use the node's network; remove `--network=host`".to_owned());
+                return Err(PolicyError::HostNetwork);
             }
             ["add", sources @ .., _] if !may_reach_host && sources.iter().copied().any(is_remote_source) => {
-                return Err("only an admin can `ADD` a URL or a variable, because the node itself would download it; \
-                            use `RUN curl` or `COPY`"
-                    .to_owned());
+                return Err(PolicyError::RemoteSource);
             }
             _ => {}
         }

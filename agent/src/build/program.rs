@@ -18,8 +18,8 @@ use tokio::process::Command;
 use tokio::time::timeout;
 use zeroize::Zeroizing;
 
-use super::interrupted_error;
-use crate::docker::concealed;
+use super::error::BuildError;
+use crate::docker::redact_secrets;
 
 const PATH_DEFAULT: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 /// The client needs these to request registry tokens. They do not reach the build's steps.
@@ -38,6 +38,17 @@ const LINE_BYTES_MAX: u64 = 64 << 10;
 #[derive(Debug)]
 pub struct DockerCli(PathBuf);
 
+/// Why the node has no suitable Docker client. Each message includes the remedy.
+#[derive(Debug, thiserror::Error)]
+pub enum CliError {
+    #[error("the `docker` program is not installed; install the Docker client (docker-ce-cli or docker.io)")]
+    NotInstalled,
+    #[error("{} is version {major}, which needs buildx; install docker-buildx-plugin or docker-buildx", path.display())]
+    BuildxMissing { path: PathBuf, major: u32 },
+    #[error("{} is not Docker 20.10 or later; install a current Docker client", .0.display())]
+    TooOld(PathBuf),
+}
+
 /// Kills the client and its plugin when dropped. The engine then cancels the build.
 struct ProcessGroup(Option<Pid>);
 
@@ -51,8 +62,8 @@ impl Drop for ProcessGroup {
 }
 
 impl DockerCli {
-    /// The first suitable `docker` in `PATH`. The error includes the remedy.
-    pub async fn find() -> Result<DockerCli, String> {
+    /// The first suitable `docker` in `PATH`.
+    pub async fn find() -> Result<DockerCli, CliError> {
         let candidates: Vec<PathBuf> =
             env::split_paths(&search_path()).map(|directory| directory.join("docker")).collect();
         let mut first_error = None;
@@ -67,19 +78,17 @@ impl DockerCli {
             }
         }
 
-        let not_installed =
-            "the `docker` program is not installed; install the Docker client (docker-ce-cli or docker.io)";
-        Err(first_error.unwrap_or_else(|| not_installed.to_owned()))
+        Err(first_error.unwrap_or(CliError::NotInstalled))
     }
 
-    async fn check(&self) -> Result<(), String> {
-        let path = self.0.display();
+    async fn check(&self) -> Result<(), CliError> {
         match self.query(&["--version"]).await.as_deref().and_then(major_version) {
             Some(VERSION_MIN..VERSION_BUILDX) => Ok(()),
-            Some(major @ VERSION_BUILDX..) => self.query(&["buildx", "version"]).await.map(drop).ok_or_else(|| {
-                format!("{path} is version {major}, which needs buildx; install docker-buildx-plugin or docker-buildx")
-            }),
-            Some(_) | None => Err(format!("{path} is not Docker 20.10 or later; install a current Docker client")),
+            Some(major @ VERSION_BUILDX..) => match self.query(&["buildx", "version"]).await {
+                Some(_) => Ok(()),
+                None => Err(CliError::BuildxMissing { path: self.0.clone(), major }),
+            },
+            Some(_) | None => Err(CliError::TooOld(self.0.clone())),
         }
     }
 
@@ -98,8 +107,14 @@ impl DockerCli {
     }
 
     /// Builds the context in a service's directory, and sends the output.
-    pub async fn build(&self, job: &Job, directory: &Path, socket: &Path, stream: &mut Stream) -> Result<(), String> {
-        let run_error = |error: io::Error| format!("cannot run {}: {error}", self.0.display());
+    pub async fn build(
+        &self,
+        job: &Job,
+        directory: &Path,
+        socket: &Path,
+        stream: &mut Stream,
+    ) -> Result<(), BuildError> {
+        let run_error = |source: io::Error| BuildError::Run { program: self.0.clone(), source };
         let directory = std::path::absolute(directory).map_err(run_error)?;
         prepare_home(&directory.join("home"), job.may_reach_host).await.map_err(run_error)?;
 
@@ -114,7 +129,7 @@ impl DockerCli {
         let mut bytes = Vec::new();
         while (&mut output).take(LINE_BYTES_MAX).read_until(b'\n', &mut bytes).await.map_err(run_error)? > 0 {
             if let Some(line) = sanitize_line(&bytes, &secrets) {
-                stream.send(&NodeMessage::Log { line }).await.map_err(interrupted_error)?;
+                stream.send(&NodeMessage::Log { line }).await?;
             }
             bytes.clear();
         }
@@ -122,7 +137,7 @@ impl DockerCli {
         let status = child.wait().await.map_err(run_error)?;
         // The process ID can now be reused.
         group.0.take();
-        if status.success() { Ok(()) } else { Err(format!("`docker build` failed ({status})")) }
+        if status.success() { Ok(()) } else { Err(BuildError::Exited(status)) }
     }
 }
 
@@ -132,8 +147,10 @@ fn search_path() -> OsString {
 
 /// The configuration directory of Orca's user, which may contain buildx.
 fn user_config_directory() -> PathBuf {
-    let default = || env::home_dir().unwrap_or_else(|| "/root".into()).join(".docker");
-    env::var_os("DOCKER_CONFIG").map_or_else(default, PathBuf::from)
+    match env::var_os("DOCKER_CONFIG") {
+        Some(directory) => directory.into(),
+        None => env::home_dir().unwrap_or_else(|| "/root".into()).join(".docker"),
+    }
 }
 
 /// Parses `Docker version 20.10.24+dfsg1, build 297e128`.
@@ -156,7 +173,7 @@ async fn prepare_home(home: &Path, has_logins: bool) -> io::Result<()> {
     Ok(())
 }
 
-fn configure(command: &mut Command, job: &Job, directory: &Path, socket: &Path) -> Result<(), String> {
+fn configure(command: &mut Command, job: &Job, directory: &Path, socket: &Path) -> Result<(), BuildError> {
     let home = directory.join("home");
     let context = directory.join("context");
 
@@ -177,7 +194,7 @@ fn configure(command: &mut Command, job: &Job, directory: &Path, socket: &Path) 
 
     for (index, (id, value)) in job.secrets.iter().enumerate() {
         if value.0.contains(&0) {
-            return Err(format!("the build secret `{id}` contains a NUL byte; store it in base64"));
+            return Err(BuildError::NulInSecret(id.clone()));
         }
         let variable = format!("ORCA_BUILD_SECRET_{index}");
         command.arg(format!("--secret=id={id},env={variable}")).env(variable, OsStr::from_bytes(&value.0));
@@ -201,7 +218,7 @@ fn secret_lines(job: &Job) -> Vec<(String, Zeroizing<Vec<u8>>)> {
 
 /// A line without secrets and control characters. [`None`] if it is empty or has only the digest of a step.
 fn sanitize_line(bytes: &[u8], secrets: &[(String, Zeroizing<Vec<u8>>)]) -> Option<String> {
-    let text = concealed(String::from_utf8_lossy(bytes).into_owned(), secrets);
+    let text = redact_secrets(String::from_utf8_lossy(bytes).into_owned(), secrets);
     let line = text.replace(char::is_control, " ").trim_end().to_owned();
     let is_digest = line.split_once(' ').is_some_and(|(_, rest)| rest.starts_with("sha256:") && !rest.contains(' '));
     (!line.is_empty() && !is_digest).then_some(line)
@@ -210,7 +227,7 @@ fn sanitize_line(bytes: &[u8], secrets: &[(String, Zeroizing<Vec<u8>>)]) -> Opti
 #[cfg(test)]
 mod tests {
     use orca_model::build::Manifest;
-    use orca_model::secret::Opaque;
+    use orca_model::secret::OpaqueBytes;
     use orca_model::spec::BuildSpec;
 
     use super::*;
@@ -227,7 +244,7 @@ mod tests {
             image: "api:1".to_owned(),
             spec,
             manifest: Manifest { dockerfile: "Dockerfile".to_owned(), entries: Default::default() },
-            secrets: [("npmrc".to_owned(), Opaque(b"first line\nhunter2\n".to_vec()))].into(),
+            secrets: [("npmrc".to_owned(), OpaqueBytes(b"first line\nhunter2\n".to_vec()))].into(),
             may_reach_host: false,
             rebuild: false,
         }

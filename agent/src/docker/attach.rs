@@ -13,7 +13,7 @@ use orca_model::report::replica::Cause;
 use tokio_util::codec::{BytesCodec, FramedRead};
 use tracing::info;
 
-use super::exec::{ExecInput, ExecOutput, Frames, Output, Size, upgrade};
+use super::exec::{ExecInput, ExecOutput, Output, OutputFrameDecoder, Size, upgrade};
 use super::logs::Source;
 use super::{Docker, Error, error, is_running};
 
@@ -69,7 +69,7 @@ impl Docker {
             let chunks = FramedRead::new(reader, BytesCodec::new());
             Box::pin(chunks.map(|chunk| chunk.map(|bytes| Output { source: Source::Stdout, bytes: bytes.freeze() })))
         } else {
-            Box::pin(FramedRead::new(reader, Frames))
+            Box::pin(FramedRead::new(reader, OutputFrameDecoder))
         };
         let input = has_input.then_some(AttachedInput { writer, is_terminal });
 

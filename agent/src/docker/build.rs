@@ -7,10 +7,10 @@ use std::time::Duration;
 use bollard::query_parameters::PruneBuildOptionsBuilder;
 use orca_model::report::replica::Cause;
 use orca_model::time::Timestamp;
+use orca_transfer::image::content_id;
 use serde_json::Value;
 
-use super::{Docker, cause_message, timestamp};
-use orca_transfer::image::content_id;
+use super::{Docker, timestamp};
 
 /// How long the engine may take to measure or to prune its cache.
 const CACHE_TIMEOUT: Duration = Duration::from_secs(10 * 60);
@@ -33,21 +33,21 @@ impl Docker {
     }
 
     /// Whether the engine has a complete image of this name.
-    pub async fn has_built(&self, name: &str) -> Result<bool, Cause> {
+    pub async fn has_complete_image(&self, name: &str) -> Result<bool, Cause> {
         Ok(self.api().inspect_image(name).await?.as_ref().and_then(content_id).is_some())
     }
 
     /// bollard's model of this response lacks the field that engines before version 29 use.
-    pub async fn build_cache(&self) -> Result<Vec<CacheRecord>, String> {
+    pub async fn build_cache(&self) -> Result<Vec<CacheRecord>, Cause> {
         let usage = self.api().get_json("/system/df?type=build-cache&verbose=true", CACHE_TIMEOUT).await;
-        let usage = usage.map_err(|error| cause_message(&self.cause(error)))?;
+        let usage = usage.map_err(|error| self.cause(error))?;
         let records = usage["BuildCache"].as_array().or_else(|| usage["BuildCacheUsage"]["Items"].as_array());
         Ok(records.into_iter().flatten().filter_map(cache_record).collect())
     }
 
     /// Removes these records, except those that other records depend on. Returns the space that was freed.
-    pub async fn prune_build_cache(&self, records: &[&CacheRecord]) -> Result<u64, String> {
-        let client = self.client_with_timeout(CACHE_TIMEOUT).map_err(|cause| cause_message(&cause))?;
+    pub async fn prune_build_cache(&self, records: &[&CacheRecord]) -> Result<u64, Cause> {
+        let client = self.client_with_timeout(CACHE_TIMEOUT)?;
 
         // A record is newer than its parent, which can be removed only after it.
         let mut records = records.to_vec();
@@ -59,7 +59,7 @@ impl Docker {
             let pattern = batch.iter().map(|record| record.id.as_str()).collect::<Vec<_>>().join("|");
             let filters = HashMap::from([("id", vec![pattern])]);
             let options = PruneBuildOptionsBuilder::default().all(true).filters(&filters).build();
-            let pruned = client.prune_build(Some(options)).await.map_err(|error| cause_message(&self.cause(error)))?;
+            let pruned = client.prune_build(Some(options)).await.map_err(|error| self.cause(error))?;
             freed_bytes += u64::try_from(pruned.space_reclaimed.unwrap_or_default()).unwrap_or_default();
         }
 
@@ -68,13 +68,11 @@ impl Docker {
 }
 
 fn cache_record(record: &Value) -> Option<CacheRecord> {
-    let time = |field: &str| record[field].as_str().and_then(timestamp);
-    let is_set = |field: &str| record[field].as_bool().unwrap_or_default();
-
     // An empty pattern would match every record.
-    let id = record["ID"].as_str().filter(|id| !id.is_empty() && !is_set("InUse"))?.to_owned();
-    let created = time("CreatedAt")?;
-    let bytes = record["Size"].as_u64().filter(|_| !is_set("Shared")).unwrap_or_default();
+    let id = record["ID"].as_str().filter(|id| !id.is_empty() && record["InUse"] != true)?.to_owned();
+    let created = timestamp(record["CreatedAt"].as_str()?)?;
+    let used = record["LastUsedAt"].as_str().and_then(timestamp).unwrap_or(created);
+    let bytes = record["Size"].as_u64().filter(|_| record["Shared"] != true).unwrap_or_default();
 
-    Some(CacheRecord { id, bytes, created, used: time("LastUsedAt").unwrap_or(created) })
+    Some(CacheRecord { id, bytes, created, used })
 }

@@ -19,7 +19,7 @@ use orca_model::spec::device::Device;
 use orca_model::spec::init::is_init;
 use orca_model::volume::{Location, scan};
 
-use super::secrets::{Environment, Open};
+use super::secrets::{Environment, UnsealSecret};
 use super::{
     DnsMode, Docker, Identity, LABEL_CLUSTER, LABEL_DIGEST, LABEL_PORT, LABEL_REPLICA, LABEL_RESOLVER, LABEL_REVISION,
     LABEL_SERVICE, error, resolv_conf,
@@ -39,7 +39,7 @@ impl Docker {
         desired: &DesiredReplica,
         image: &str,
         hosts: &[(String, IpAddr)],
-        open: Open<'_>,
+        open: UnsealSecret<'_>,
     ) -> ActionResult {
         self.try_create(replica, desired, image, hosts, open).await.unwrap_or_else(ActionResult::Failed)
     }
@@ -50,7 +50,7 @@ impl Docker {
         desired: &DesiredReplica,
         image: &str,
         hosts: &[(String, IpAddr)],
-        open: Open<'_>,
+        open: UnsealSecret<'_>,
     ) -> Result<ActionResult, Cause> {
         let container = container(desired)?;
         self.create_host_paths(container)?;
@@ -73,7 +73,7 @@ impl Docker {
         }));
 
         // An existing container keeps its network and its address.
-        if self.has(replica).await? {
+        if self.has_container(replica).await? {
             return Ok(ActionResult::Created);
         }
 
@@ -367,7 +367,7 @@ fn host_config(
         log_config: Some(HostConfigLogConfig {
             typ: Some("json-file".to_owned()),
             config: Some(HashMap::from([
-                // In bytes.
+                // The size is in bytes.
                 ("max-size".to_owned(), options.log.max_size.0.to_string()),
                 ("max-file".to_owned(), options.log.max_files.to_string()),
             ])),

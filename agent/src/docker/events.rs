@@ -17,6 +17,7 @@ use bollard::models::{ContainerInspectResponse, ContainerSummary, EventMessage};
 use bollard::query_parameters::EventsOptionsBuilder;
 use futures_util::StreamExt as _;
 use orca_cluster::reconciler::{Condition, DiscoveredReplica, Exited, RuntimeEvent};
+use orca_model::backoff::Backoff;
 use orca_model::id::ReplicaId;
 use orca_model::report::replica::{Cause, Engine};
 use orca_model::time::Timestamp;
@@ -32,8 +33,7 @@ use super::{Docker, Identity, LABEL_CLUSTER, LABEL_REPLICA, address, error, heal
 /// The event queue capacity. A full queue blocks reading of the engine's stream.
 const QUEUE_CAPACITY: usize = 256;
 /// The initial and maximum delay before reconnecting.
-const RECONNECT_DELAY_MIN: Duration = Duration::from_millis(50);
-const RECONNECT_DELAY_MAX: Duration = Duration::from_secs(2);
+const RECONNECT_BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(2));
 /// The idle time before the engine's liveness is checked, and the timeout for that check.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(15);
 const PING_TIMEOUT: Duration = Duration::from_secs(10);
@@ -42,12 +42,11 @@ const PING_TIMEOUT: Duration = Duration::from_secs(10);
 const FIRST_RESPONSE_TIMEOUT: Duration = Duration::from_millis(500);
 /// The initial and maximum delay before a failed inspection is retried. The first few retries finish before a starting
 /// node must report; the maximum applies to persistent failures.
-const RETRY_DELAY_MIN: Duration = Duration::from_millis(100);
-const RETRY_DELAY_MAX: Duration = Duration::from_secs(10);
+const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(10));
 /// The displayed length of a container ID, as in Docker.
 const SHORT_ID_LENGTH: usize = 12;
 /// Events are requested from this long before the listing, in case the clock was read slightly late.
-const OVERLAP: Duration = Duration::from_millis(50);
+const EVENT_OVERLAP: Duration = Duration::from_millis(50);
 /// The minimum interval between log messages about gaps, while the engine stays unreachable.
 const GAP_WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
@@ -140,7 +139,7 @@ impl Docker {
             records: ContainerRecords::new(self),
             unreadable: BTreeSet::new(),
             retry_at: Instant::now(),
-            retry_delay: RETRY_DELAY_MIN,
+            retry_backoff: RETRY_BACKOFF,
         };
         Events {
             receiver,
@@ -174,7 +173,7 @@ struct EventWatcher {
     unreadable: BTreeSet<String>,
     /// When the unreadable containers are inspected again.
     retry_at: Instant,
-    retry_delay: Duration,
+    retry_backoff: Backoff,
 }
 
 /// The result of inspecting one container.
@@ -191,7 +190,7 @@ impl EventWatcher {
             return;
         }
 
-        let mut reconnect_delay = RECONNECT_DELAY_MIN;
+        let mut reconnect_backoff = RECONNECT_BACKOFF;
         let mut last_warning: Option<Instant> = None;
         loop {
             let engine = self.docker.engine().await;
@@ -208,7 +207,7 @@ impl EventWatcher {
             }
 
             if is_ready {
-                match self.follow(&mut reconnect_delay).await {
+                match self.follow(&mut reconnect_backoff).await {
                     Ok(()) => {}
                     Err(Gap::Closed) => return,
                     Err(Gap::Engine(cause))
@@ -230,8 +229,7 @@ impl EventWatcher {
                 }
             }
 
-            sleep(reconnect_delay).await;
-            reconnect_delay = (reconnect_delay * 2).min(RECONNECT_DELAY_MAX);
+            sleep(reconnect_backoff.next_delay()).await;
         }
     }
 
@@ -247,11 +245,11 @@ impl EventWatcher {
     }
 
     /// Lists all containers, then forwards events until the stream is interrupted.
-    async fn follow(&mut self, reconnect_delay: &mut Duration) -> Result<(), Gap> {
-        let since = now() - OVERLAP;
+    async fn follow(&mut self, reconnect_backoff: &mut Backoff) -> Result<(), Gap> {
+        let since = now() - EVENT_OVERLAP;
         self.count_oom_kills();
         self.report_all().await?;
-        *reconnect_delay = RECONNECT_DELAY_MIN;
+        reconnect_backoff.reset();
 
         let filters = HashMap::from([
             ("type", ["container", "network"].map(str::to_owned).to_vec()),
@@ -340,8 +338,8 @@ impl EventWatcher {
 
     fn schedule_retry(&mut self, id: String) {
         self.unreadable.insert(id);
-        self.retry_delay = RETRY_DELAY_MIN;
-        self.retry_at = Instant::now() + self.retry_delay;
+        self.retry_backoff.reset();
+        self.retry_at = Instant::now() + self.retry_backoff.next_delay();
     }
 
     async fn retry_inspections(&mut self) -> Result<(), Gap> {
@@ -360,8 +358,7 @@ impl EventWatcher {
             }
         }
 
-        self.retry_delay = (self.retry_delay * 2).min(RETRY_DELAY_MAX);
-        self.retry_at = Instant::now() + self.retry_delay;
+        self.retry_at = Instant::now() + self.retry_backoff.next_delay();
         Ok(())
     }
 
@@ -465,7 +462,7 @@ impl EventWatcher {
         }
 
         self.count_oom_kills();
-        let out_of_memory = self.oom.attribute(id, exit);
+        let out_of_memory = self.oom.attribute_oom_kill(id, exit);
         self.send_runtime_event(RuntimeEvent::Exited { replica, exited: Exited { code, out_of_memory, last_lines } })
             .await
     }

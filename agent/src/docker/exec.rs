@@ -29,6 +29,7 @@ use tokio_util::codec::{BytesCodec, Decoder, FramedRead};
 pub use self::run::RunError;
 use super::logs::Source;
 use super::{Docker, Error, RESPONSE_TIMEOUT, error};
+use crate::in_span;
 
 /// The maximum length of an output frame; the engine's frames are 32 KiB.
 const FRAME_LENGTH_MAX: usize = 16 << 20;
@@ -134,7 +135,7 @@ impl Docker {
             let chunks = FramedRead::new(reader, BytesCodec::new());
             Box::pin(chunks.map(|chunk| chunk.map(|bytes| Output { source: Source::Stdout, bytes: bytes.freeze() })))
         } else {
-            Box::pin(FramedRead::new(reader, Frames))
+            Box::pin(FramedRead::new(reader, OutputFrameDecoder))
         };
 
         let control = ExecControl { docker: self.clone(), id: created.id };
@@ -182,7 +183,7 @@ impl StartErrorFilter {
     }
 
     /// Returns the output that can be shown now.
-    pub fn show(&mut self, chunk: Output) -> Option<Output> {
+    pub fn filter_chunk(&mut self, chunk: Output) -> Option<Output> {
         let is_start_error = !self.has_output && chunk.bytes.starts_with(START_ERROR_PREFIX.as_bytes());
         self.has_output = true;
 
@@ -264,7 +265,7 @@ pub(super) async fn upgrade(socket: &Path, replica: ReplicaId, path: &str, body:
     let (mut sender, connection) =
         http1::handshake(TokioIo::new(stream)).await.map_err(|error| connection_error(&error))?;
     // The task exits when the command's streams close.
-    tokio::spawn(connection.with_upgrades());
+    in_span::spawn(connection.with_upgrades());
 
     let request = Request::builder()
         .method(Method::POST)
@@ -298,9 +299,9 @@ pub(super) async fn upgrade(socket: &Path, replica: ReplicaId, path: &str, body:
 
 /// The engine's framing of standard output and standard error on one connection: the stream in byte 1, the length in
 /// bytes 5 to 8, then the payload.
-pub(super) struct Frames;
+pub(super) struct OutputFrameDecoder;
 
-impl Decoder for Frames {
+impl Decoder for OutputFrameDecoder {
     type Item = Output;
     type Error = io::Error;
 
@@ -345,7 +346,7 @@ mod tests {
     fn filter_stdout(text: &str, code: i64) -> (usize, Option<(Source, String)>, i64) {
         let mut filter = StartErrorFilter::default();
         let chunks = text.as_bytes().chunks(100).map(Bytes::copy_from_slice);
-        let shown = chunks.filter_map(|bytes| filter.show(Output { source: Source::Stdout, bytes })).count();
+        let shown = chunks.filter_map(|bytes| filter.filter_chunk(Output { source: Source::Stdout, bytes })).count();
 
         let (last, code) = filter.end(code);
         let last = last.map(|last| (last.source, String::from_utf8(last.bytes.to_vec()).unwrap()));
@@ -369,7 +370,7 @@ mod tests {
             let mut decoded = Vec::new();
             for part in stream.chunks(read_size) {
                 buffer.extend_from_slice(part);
-                while let Some(output) = Frames.decode(&mut buffer).unwrap() {
+                while let Some(output) = OutputFrameDecoder.decode(&mut buffer).unwrap() {
                     decoded.push((output.source == Source::Stderr, output.bytes.to_vec()));
                 }
             }
@@ -384,7 +385,7 @@ mod tests {
             code in prop_oneof![Just(0_i64), Just(1)],
         ) {
             let mut filter = StartErrorFilter::default();
-            let mut shown: Vec<Output> = chunks.iter().filter_map(|chunk| filter.show(output_chunk(chunk))).collect();
+            let mut shown: Vec<Output> = chunks.iter().filter_map(|chunk| filter.filter_chunk(output_chunk(chunk))).collect();
             let (last, _) = filter.end(code);
             shown.extend(last);
 
@@ -396,7 +397,7 @@ mod tests {
         #[test]
         fn decoding_arbitrary_bytes_never_panics(bytes in prop::collection::vec(any::<u8>(), 0..100)) {
             let mut buffer = BytesMut::from(&bytes[..]);
-            while let Ok(Some(_)) = Frames.decode(&mut buffer) {}
+            while let Ok(Some(_)) = OutputFrameDecoder.decode(&mut buffer) {}
         }
     }
 

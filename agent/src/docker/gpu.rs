@@ -81,22 +81,23 @@ impl GpuAccess {
 }
 
 fn nvidia_request(uuids: Vec<String>, info: &Value) -> DeviceRequest {
-    let discovered_devices = || info["DiscoveredDevices"].as_array().into_iter().flatten();
     let names: Vec<String> = uuids.iter().map(|uuid| format!("{NVIDIA_CDI_KIND}={uuid}")).collect();
-    if names
-        .iter()
-        .all(|name| discovered_devices().any(|device| device["Source"] == "cdi" && device["ID"] == name.as_str()))
-    {
+    if names.iter().all(|name| has_cdi_device(info, name)) {
         return DeviceRequest { driver: Some("cdi".to_owned()), device_ids: Some(names), ..Default::default() };
     }
 
     DeviceRequest {
         driver: Some("nvidia".to_owned()),
         device_ids: Some(uuids),
-        // As `docker run --gpus`. The image's `NVIDIA_DRIVER_CAPABILITIES` selects the libraries.
+        // This matches `docker run --gpus`. The image's `NVIDIA_DRIVER_CAPABILITIES` selects the libraries.
         capabilities: Some(vec![vec!["gpu".to_owned()]]),
         ..Default::default()
     }
+}
+
+fn has_cdi_device(info: &Value, name: &str) -> bool {
+    let mut devices = info["DiscoveredDevices"].as_array().into_iter().flatten();
+    devices.any(|device| device["Source"] == "cdi" && device["ID"] == name)
 }
 
 #[cfg(test)]
@@ -107,12 +108,15 @@ mod tests {
     use super::*;
     use crate::host::gpu::HostGpu;
 
-    /// The host configuration as the engine receives it.
-    fn config(assigned: &[&str], info: &Value) -> Result<Value, Cause> {
-        let device = |id: &str, vendor, files: &[&str]| HostGpu {
+    fn device(id: &str, vendor: GpuVendor, files: &[&str]) -> HostGpu {
+        HostGpu {
             gpu: Gpu { id: GpuId(id.to_owned()), vendor, model: String::new(), vram: None },
             files: files.iter().map(PathBuf::from).collect(),
-        };
+        }
+    }
+
+    /// The host configuration as the engine receives it.
+    fn config(assigned: &[&str], info: &Value) -> Result<Value, Cause> {
         let devices = vec![
             device("GPU-a", GpuVendor::Nvidia, &[]),
             device("GPU-b", GpuVendor::Nvidia, &[]),
@@ -126,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn nvidia_devices_use_cdi_only_if_the_engine_knows_all_of_them() {
+    fn nvidia_devices_use_cdi_only_if_the_engine_lists_all_of_them() {
         let info = json!({"DiscoveredDevices": [{"Source": "cdi", "ID": "nvidia.com/gpu=GPU-a"}]});
         let cdi = json!([{"Driver": "cdi", "DeviceIDs": ["nvidia.com/gpu=GPU-a"]}]);
         assert_eq!(config(&["GPU-a"], &info).unwrap()["DeviceRequests"], cdi);

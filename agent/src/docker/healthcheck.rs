@@ -36,7 +36,7 @@ fn config(inspected: &ContainerInspectResponse) -> Option<&HealthConfig> {
 
 impl Docker {
     /// The result of the replica's own health check; `None` if the engine does not respond.
-    pub async fn own_check(&self, replica: ReplicaId) -> Option<Result<(), ProbeFailure>> {
+    pub async fn health_check_result(&self, replica: ReplicaId) -> Option<Result<(), ProbeFailure>> {
         let id = self.find(replica).await.ok()??;
         let inspected = self.inspect(&id).await.ok()??;
         // The container's exit is reported separately.

@@ -8,7 +8,7 @@ mod inspect;
 mod transfer;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bollard::models::{ImageInspect, ImageSummary};
@@ -18,10 +18,11 @@ use orca_model::report::replica::Cause;
 use orca_model::spec::image::{ImageDataPaths, LocalImage, is_rate_limit};
 use orca_model::time::Timestamp;
 use orca_transfer::image::{ImageSender, WeakMap, content_id, layers, sha256};
+use parking_lot::Mutex;
 use tokio::time::timeout;
 
 use self::transfer::Download;
-use super::reference::{Reference, familiar};
+use super::reference::{Reference, short_image_name};
 use super::{Docker, Error, error, timestamp};
 
 /// Up to this many images are inspected concurrently. For more names, all images are listed first.
@@ -36,10 +37,10 @@ const MARKER_PREFIX: &str = "orca.invalid/";
 
 #[derive(Debug)]
 pub(super) struct ImageCache {
-    /// By image ID. A search inspects only the images that are new since the last one.
+    /// Keyed by image ID. A search inspects only the images that are new since the last one.
     identities: Mutex<BTreeMap<String, Arc<Identity>>>,
     sender: ImageSender,
-    /// By content ID.
+    /// Keyed by content ID.
     downloads: WeakMap<Download>,
 }
 
@@ -99,13 +100,13 @@ impl Docker {
         if names.len() > CONCURRENT_INSPECTIONS {
             let local_images = self.list_images().await?;
             let tags: BTreeSet<&str> =
-                local_images.iter().flat_map(|image| &image.repo_tags).map(|tag| familiar(tag)).collect();
-            names.retain(|name| tags.contains(familiar(&Reference::parse(name).normalized())));
+                local_images.iter().flat_map(|image| &image.repo_tags).map(|tag| short_image_name(tag)).collect();
+            names.retain(|name| tags.contains(short_image_name(&Reference::parse(name).to_normalized_string())));
         }
 
         let mut found = Vec::new();
         for name in names {
-            if let Some(image) = self.api().inspect_image(&Reference::parse(name).normalized()).await? {
+            if let Some(image) = self.api().inspect_image(&Reference::parse(name).to_normalized_string()).await? {
                 found.push((name.clone(), image));
             }
         }
@@ -125,10 +126,10 @@ impl Docker {
     /// Empty if the image was built or loaded.
     pub(super) async fn registry_digests(&self, image: &ImageInspect, reference: &Reference<'_>) -> Vec<String> {
         let repo_digests = image.repo_digests.as_deref().unwrap_or_default();
-        let digests: Vec<String> = reference.digests_among(repo_digests).map(str::to_owned).collect();
+        let digests: Vec<String> = reference.matching_digests(repo_digests).map(str::to_owned).collect();
         let id = image.id.clone().unwrap_or_default();
         // The containerd store lists the ID as a registry digest of every name, also for an image that it built.
-        if digests.contains(&id) && !self.is_from_registry(image, &reference.pinned(&id)).await {
+        if digests.contains(&id) && !self.is_from_registry(image, &reference.to_string_with_digest(&id)).await {
             return Vec::new();
         }
         digests
@@ -165,7 +166,7 @@ impl Docker {
         summaries.truncate(SEARCHED_IMAGES_MAX);
 
         let cache = &self.inner.images.identities;
-        let mut identities = cache.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let mut identities = cache.lock().clone();
         identities.retain(|id, _| summaries.iter().any(|image| image.id == *id));
 
         summaries.retain(|image| !identities.contains_key(&image.id));
@@ -180,7 +181,7 @@ impl Docker {
         }
 
         let images = identities.values().cloned().collect();
-        *cache.lock().unwrap_or_else(PoisonError::into_inner) = identities;
+        *cache.lock() = identities;
         Ok(images)
     }
 
@@ -266,5 +267,5 @@ fn changed_at(image: &ImageInspect) -> Option<Timestamp> {
 }
 
 fn name_digest(name: &str) -> String {
-    sha256(familiar(&Reference::parse(name).normalized()))
+    sha256(short_image_name(&Reference::parse(name).to_normalized_string()))
 }

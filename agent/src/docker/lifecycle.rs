@@ -11,6 +11,7 @@ use bollard::query_parameters::{
 use orca_cluster::reconciler::{ActionResult, Condition, DiscoveredReplica};
 use orca_model::desired::{Container, DesiredPhase, DesiredReplica};
 use orca_model::id::{ReplicaId, ServiceName};
+use orca_model::report::reason::CommandReason;
 use orca_model::report::replica::Cause;
 use orca_model::spec::template::argument_secrets;
 use orca_model::spec::{SecretsAs, Transport, VolumeSource};
@@ -21,7 +22,7 @@ use super::address_owners::Owner;
 use super::create::{container, volume_name};
 use super::listening::port_holder;
 use super::network::static_address;
-use super::secrets::{Environment, Open, concealed};
+use super::secrets::{Environment, UnsealSecret, redact_secrets};
 use super::{
     Docker, Error, LABEL_REPLICA, RESPONSE_TIMEOUT, address, error, healthcheck, ip, is_on_host_network,
     is_on_project_network, is_running, pid, project_endpoint, resolv_conf,
@@ -41,7 +42,7 @@ const GO_MODE_LINK: u32 = 1 << 27;
 
 impl Docker {
     /// Starts a created or exited container and returns its address. Succeeds if it is already running.
-    pub async fn start(&self, replica: ReplicaId, desired: &DesiredReplica, open: Open<'_>) -> ActionResult {
+    pub async fn start(&self, replica: ReplicaId, desired: &DesiredReplica, open: UnsealSecret<'_>) -> ActionResult {
         self.try_start(replica, desired, open).await.unwrap_or_else(ActionResult::Failed)
     }
 
@@ -49,15 +50,20 @@ impl Docker {
         &self,
         replica: ReplicaId,
         desired: &DesiredReplica,
-        open: Open<'_>,
+        open: UnsealSecret<'_>,
     ) -> Result<ActionResult, Cause> {
         self.start_existing(replica, desired, open).await.map_err(|cause| match cause {
             // These errors quote the command, which may contain a secret.
             Cause::NoSuchCommand { command, reason } => {
                 let secrets = command_secrets(desired, open);
-                Cause::NoSuchCommand { command: concealed(command, &secrets), reason: concealed(reason, &secrets) }
+                Cause::NoSuchCommand {
+                    command: redact_secrets(command, &secrets),
+                    reason: redact_secrets(reason, &secrets),
+                }
             }
-            Cause::Refused { reason } => Cause::Refused { reason: concealed(reason, &command_secrets(desired, open)) },
+            Cause::Refused { reason } => {
+                Cause::Refused { reason: redact_secrets(reason, &command_secrets(desired, open)) }
+            }
             cause => cause,
         })
     }
@@ -66,13 +72,13 @@ impl Docker {
         &self,
         replica: ReplicaId,
         desired: &DesiredReplica,
-        open: Open<'_>,
+        open: UnsealSecret<'_>,
     ) -> Result<ActionResult, Cause> {
         let id = match self.find(replica).await? {
             Some(id) => id,
-            None => return Err(Cause::Vanished),
+            None => return Err(Cause::RemovedExternally),
         };
-        let is_one_off = desired.availability == DesiredPhase::Once;
+        let is_one_off = desired.phase == DesiredPhase::RunOnce;
         let start = self.address_owners().start(Owner { replica, service: desired.service.clone(), is_one_off });
 
         let mut assigned = None;
@@ -89,7 +95,7 @@ impl Docker {
             }
 
             // A previous agent process may have started the container without reporting it.
-            if desired.availability == DesiredPhase::Once
+            if desired.phase == DesiredPhase::RunOnce
                 && let Some(DiscoveredReplica { condition: Condition::Exited(exited), .. }) =
                     self.discover_replica(&inspected).await
             {
@@ -98,10 +104,10 @@ impl Docker {
 
             resolv_conf::restore(replica, &inspected);
             if inspected.state.as_ref().and_then(|state| state.status) == Some(ContainerStateStatusEnum::CREATED) {
-                if desired.availability != DesiredPhase::Once && !has_mounts(&inspected, container(desired)?) {
+                if desired.phase != DesiredPhase::RunOnce && !has_mounts(&inspected, container(desired)?) {
                     // The data of its predecessor was adopted after it was prepared.
                     self.remove_container(replica, &desired.service, true).await?;
-                    return Err(Cause::Vanished);
+                    return Err(Cause::RemovedExternally);
                 }
                 self.check_command(&id, &inspected).await?;
             }
@@ -157,7 +163,7 @@ impl Docker {
         desired: &DesiredReplica,
     ) -> Result<(Option<SocketAddr>, bool), Cause> {
         for _ in 0..ADDRESS_ATTEMPTS {
-            let Some(inspected) = self.inspect(id).await? else { return Err(Cause::Vanished) };
+            let Some(inspected) = self.inspect(id).await? else { return Err(Cause::RemovedExternally) };
             self.inner.processes.track(replica, &inspected);
 
             // If the container has exited since its start, a separate event reports the details.
@@ -193,13 +199,13 @@ impl Docker {
             path.split(':').map(|directory| format!("{directory}/{command}")).collect()
         };
 
-        let mut reason = "no such file in the image".to_owned();
+        let mut problem = "no such file in the image".to_owned();
         for candidate in &candidates {
             let options = ContainerArchiveInfoOptionsBuilder::default().path(candidate).build();
             match self.client()?.get_container_archive_info(id, Some(options)).await {
                 Ok(file) if file.file_mode & GO_MODE_LINK != 0 => return Ok(()),
-                Ok(file) if file.file_mode & GO_MODE_DIRECTORY != 0 => reason = format!("{candidate} is a directory"),
-                Ok(file) if file.file_mode & 0o111 == 0 => reason = format!("{candidate} is not executable"),
+                Ok(file) if file.file_mode & GO_MODE_DIRECTORY != 0 => problem = format!("{candidate} is a directory"),
+                Ok(file) if file.file_mode & 0o111 == 0 => problem = format!("{candidate} is not executable"),
                 Ok(_) => return Ok(()),
                 Err(error) if error::status(&error) == Some(404) => {}
                 // The check is best-effort: the start reveals any problem that it misses.
@@ -207,9 +213,8 @@ impl Docker {
             }
         }
 
-        if candidates.len() > 1 {
-            reason.push_str(&format!("; looked in {}", candidates.join(", ")));
-        }
+        let details = (candidates.len() > 1).then(|| format!("looked in {}", candidates.join(", ")));
+        let reason = CommandReason { problem, details }.to_string();
         Err(Cause::NoSuchCommand { command: command.to_owned(), reason })
     }
 
@@ -249,7 +254,7 @@ impl Docker {
     }
 
     /// Like [`remove`](Docker::remove), for a discovered container that is in no desired state. Its volumes are kept.
-    pub async fn remove_found(&self, replica: ReplicaId, service: &ServiceName) -> ActionResult {
+    pub async fn remove_orphan(&self, replica: ReplicaId, service: &ServiceName) -> ActionResult {
         self.remove_container(replica, service, false)
             .await
             .map_or_else(ActionResult::Failed, |()| ActionResult::Removed)
@@ -364,7 +369,7 @@ fn has_mounts(inspected: &ContainerInspectResponse, container: &Container) -> bo
 }
 
 /// The secrets referenced in a container's command.
-fn command_secrets(desired: &DesiredReplica, open: Open<'_>) -> Vec<(String, Zeroizing<Vec<u8>>)> {
+fn command_secrets(desired: &DesiredReplica, open: UnsealSecret<'_>) -> Vec<(String, Zeroizing<Vec<u8>>)> {
     let Ok(container) = container(desired) else { return Vec::new() };
     let arguments = container.options.entrypoint.iter().flatten().chain(&container.command);
     let secrets = arguments.flat_map(|argument| argument_secrets(argument));
@@ -399,7 +404,7 @@ fn start_cause(error: &bollard::errors::Error, desired: &DesiredReplica) -> Opti
     let reason = error::message(error);
     // `container is marked for removal and cannot be started`
     if reason.contains("marked for removal") {
-        return Some(Cause::Vanished);
+        return Some(Cause::RemovedExternally);
     }
 
     let is_runtime_error = reason.contains("OCI runtime create failed") || reason.contains("failed to create shim");

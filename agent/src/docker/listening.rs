@@ -19,7 +19,7 @@ const DOCKER_RESOLVER: IpAddr = IpAddr::V4(Ipv4Addr::new(127, 0, 0, 11));
 impl Docker {
     /// [`None`] if the sockets cannot be read, or on the host network, where the tables include the sockets of all
     /// processes.
-    pub async fn listening(&self, replica: ReplicaId) -> Option<Vec<SocketAddr>> {
+    pub async fn listening_addresses(&self, replica: ReplicaId) -> Option<Vec<SocketAddr>> {
         let (pid, is_on_host_network) = self.process(replica).await.ok()??;
         if is_on_host_network {
             return None;
@@ -29,7 +29,7 @@ impl Docker {
         for table in ["tcp", "tcp6"] {
             let text = tokio::fs::read_to_string(format!("/proc/{pid}/net/{table}")).await;
             match text {
-                Ok(text) => sockets.extend(listening(&text)),
+                Ok(text) => sockets.extend(parse_listening_addresses(&text)),
                 // A kernel without IPv6 has no such table.
                 Err(error) if table == "tcp6" && error.kind() == std::io::ErrorKind::NotFound => {}
                 Err(_) => return None,
@@ -106,7 +106,7 @@ pub fn connections(table: &str) -> impl Iterator<Item = (SocketAddr, SocketAddr)
 }
 
 /// The remote address and the inode of each socket in a TCP or UDP table that has a remote address.
-pub fn connected(table: &str) -> impl Iterator<Item = (SocketAddr, u64)> {
+pub fn parse_connected_sockets(table: &str) -> impl Iterator<Item = (SocketAddr, u64)> {
     table.lines().skip(1).filter_map(|line| {
         let mut fields = line.split_ascii_whitespace();
         let remote = socket(fields.nth(2)?)?;
@@ -117,7 +117,7 @@ pub fn connected(table: &str) -> impl Iterator<Item = (SocketAddr, u64)> {
 }
 
 /// The local addresses of the sockets in LISTEN in `/proc/net/tcp` or `/proc/net/tcp6`.
-pub fn listening(table: &str) -> impl Iterator<Item = SocketAddr> {
+pub fn parse_listening_addresses(table: &str) -> impl Iterator<Item = SocketAddr> {
     table.lines().skip(1).filter_map(|line| {
         let mut fields = line.split_ascii_whitespace().skip(1);
         let local = fields.next()?;
@@ -134,20 +134,23 @@ fn socket(text: &str) -> Option<SocketAddr> {
         return None;
     }
 
-    let word =
-        |index: usize| u32::from_str_radix(address.get(index * 8..index * 8 + 8)?, 16).ok().map(u32::to_ne_bytes);
     let ip: IpAddr = match address.len() {
-        8 => Ipv4Addr::from(word(0)?).into(),
+        8 => Ipv4Addr::from(address_word(address, 0)?).into(),
         32 => {
             let mut bytes = [0; 16];
             for (index, part) in bytes.chunks_mut(4).enumerate() {
-                part.copy_from_slice(&word(index)?);
+                part.copy_from_slice(&address_word(address, index)?);
             }
             Ipv6Addr::from(bytes).into()
         }
         _ => return None,
     };
     Some((ip, port).into())
+}
+
+fn address_word(address: &str, index: usize) -> Option<[u8; 4]> {
+    let digits = address.get(index * 8..index * 8 + 8)?;
+    u32::from_str_radix(digits, 16).ok().map(u32::to_ne_bytes)
 }
 
 #[cfg(test)]
@@ -164,9 +167,9 @@ mod tests {
    1: 0200A8C0:0050 0300A8C0:C001 01 00000000:00000000 00:00000000 00000000     0        0 101 1 0 20 4 30 10 -1
 ";
         if cfg!(target_endian = "little") {
-            assert_eq!(listening(table).collect::<Vec<_>>(), ["127.0.0.1:8080".parse().unwrap()]);
+            assert_eq!(parse_listening_addresses(table).collect::<Vec<_>>(), ["127.0.0.1:8080".parse().unwrap()]);
         }
-        assert_eq!(listening("").count(), 0);
+        assert_eq!(parse_listening_addresses("").count(), 0);
     }
 
     #[test]
@@ -199,8 +202,8 @@ mod tests {
 
         #[test]
         fn parsing_an_arbitrary_table_never_panics(text in "\\PC*", rest in "[ 0-9A-F:\n]{0,200}") {
-            listening(&text).count();
-            listening(&rest).count();
+            parse_listening_addresses(&text).count();
+            parse_listening_addresses(&rest).count();
             let _ = socket(&text);
         }
     }

@@ -21,7 +21,6 @@ use orca_model::id::ReplicaId;
 use orca_model::report::excerpt::{LINES_READ, excerpt};
 use orca_model::time::Timestamp;
 use tokio::sync::{mpsc, oneshot};
-use tokio::task::spawn_blocking;
 use tokio::time::{Instant, timeout_at};
 use tracing::debug;
 
@@ -30,6 +29,7 @@ pub use self::record::{LogEntry, LogLine, Source};
 use self::watch::Watch;
 use super::error::status;
 use super::{Docker, Error, is_running, now, timestamp};
+use crate::in_span;
 
 /// The engine records the start time late, so the process may have been writing for this long before it.
 const START_LATENCY: Duration = Duration::from_millis(500);
@@ -80,7 +80,7 @@ impl Docker {
 
         let (sender, mut pieces) = mpsc::channel(READ_AHEAD);
         let (result_sender, result_receiver) = oneshot::channel();
-        tokio::spawn(async move {
+        in_span::spawn(async move {
             let to_error = |error: EngineError| match status(&error) {
                 // The container was just removed.
                 Some(404) => Error::NoReplica(replica),
@@ -154,7 +154,7 @@ async fn open_files(
 ) -> Option<(files::Reader, Option<Watch>)> {
     let path = path.filter(|path| path.ends_with("-json.log"))?;
     let limits = limits?;
-    let opened = spawn_blocking(move || -> io::Result<_> {
+    let opened = in_span::spawn_blocking(move || -> io::Result<_> {
         let since = request.since.map(|since| Duration::from_millis(since.0));
         let reader = files::Reader::open(path.into(), limits, since, request.tail)?;
         let watch = request.follow.then(|| Watch::new(Arc::clone(&reader.backlog))).transpose()?;
@@ -176,7 +176,7 @@ async fn read_files(
 
     loop {
         let should_scan = std::mem::take(&mut is_last_scan_due);
-        let reading = spawn_blocking(move || {
+        let reading = in_span::spawn_blocking(move || {
             let read = if should_scan { reader.backlog.scan(None) } else { Ok(()) }.and_then(|()| reader.read());
             (reader, read)
         });

@@ -1,6 +1,6 @@
 //! Refuses host paths that would give a container control of the host or access to Orca's secrets.
 //!
-//! The planner has already applied [`mountable`] to the configured path; this module applies it to the real path, with
+//! The planner has already applied [`check_mountable`] to the configured path; this module applies it to the real path, with
 //! information that only the node has. A path that contains a symbolic link is refused: a policy allows the path as
 //! written, and any process with write access to a parent directory, including a container, can create a link.
 
@@ -8,9 +8,10 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use orca_model::desired::Container;
+use orca_model::report::reason::RefusalReason;
 use orca_model::report::replica::Cause;
 use orca_model::spec::VolumeSource;
-use orca_model::spec::host::mountable;
+use orca_model::spec::host::check_mountable;
 use rustix::fs::{Mode, OFlags};
 use rustix::io::Errno;
 
@@ -64,8 +65,8 @@ impl Docker {
 }
 
 fn has_subpaths(api_version: &str) -> bool {
-    let number = |text: &str| text.parse::<u32>().unwrap_or_default();
-    api_version.split_once('.').is_some_and(|(major, minor)| (number(major), number(minor)) >= SUBPATH_API)
+    let Some((major, minor)) = api_version.split_once('.') else { return false };
+    (major.parse::<u32>().unwrap_or_default(), minor.parse::<u32>().unwrap_or_default()) >= SUBPATH_API
 }
 
 /// Symbolic links are not followed, because containers control the content of the volume.
@@ -92,32 +93,31 @@ fn create(path: &str, read_only: bool, socket: &Path, state: &[PathBuf]) -> Resu
         return Ok(());
     }
 
-    fs::create_dir_all(requested)
-        .map_err(|error| Cause::Refused { reason: format!("the host path {path} cannot be created: {error}") })
+    fs::create_dir_all(requested).map_err(|error| refusal(path, &format!("cannot be created: {error}"), None))
 }
 
+/// `state` lists the paths of Orca's own state.
 fn check(path: &str, read_only: bool, socket: &Path, state: &[PathBuf]) -> Result<(), Cause> {
-    let refuse = |reason: String| Err(Cause::Refused { reason });
-    let real = match fs::canonicalize(path) {
-        Ok(real) => real,
-        Err(error) => {
-            return refuse(format!(
-                "the host path {path} cannot be mounted: {error}; create it on that node: mkdir -p {path}"
-            ));
-        }
-    };
+    let real = fs::canonicalize(path).map_err(|error| {
+        let fix = format!("create it on that node: mkdir -p {path}");
+        refusal(path, &format!("cannot be mounted: {error}"), Some(fix))
+    })?;
 
     if let Some((problem, fix)) = conflict(&real, read_only, socket, state) {
-        return refuse(format!("the host path {path} cannot be mounted: {problem}; {fix}"));
+        return Err(refusal(path, &format!("cannot be mounted: {problem}"), Some(fix)));
     }
     if real != Path::new(path) && !is_time_zone(path, &real, read_only) {
         let real = real.display();
-        return refuse(format!(
-            "the host path {path} is a link to {real}; to mount the target, set `host = \"{real}\"` and ask an \
-             administrator to allow it in `[policy] allow_host`"
-        ));
+        let fix = format!(
+            "to mount the target, set `host = \"{real}\"` and ask an administrator to allow it in `[policy] allow_host`"
+        );
+        return Err(refusal(path, &format!("is a link to {real}"), Some(fix)));
     }
     Ok(())
+}
+
+fn refusal(path: &str, problem: &str, fix: Option<String>) -> Cause {
+    Cause::Refused { reason: RefusalReason::host_path(path, problem, fix).to_string() }
 }
 
 /// The only link that may be mounted: on most hosts, /etc/localtime points into the time zone database.
@@ -128,7 +128,7 @@ fn is_time_zone(path: &str, real: &Path, read_only: bool) -> bool {
 /// The reason that the path may not be mounted, and the fix.
 fn conflict(real: &Path, read_only: bool, socket: &Path, state: &[PathBuf]) -> Option<(String, String)> {
     let Some(text) = real.to_str() else { return Some(("its name is not UTF-8".to_owned(), MOUNT_ADVICE.to_owned())) };
-    if let Err(unmountable) = mountable(text, read_only) {
+    if let Err(unmountable) = check_mountable(text, read_only) {
         return Some((unmountable.to_string(), unmountable.advice()));
     }
 

@@ -77,13 +77,15 @@ pub(super) struct ProjectNetwork {
 impl Docker {
     /// Sets the subnets and aliases for containers created from now on.
     pub fn set_overlay(&self, tables: &Tables) {
-        let is_usable = |overlay: &Arc<Overlay>| tables.service_cidr.is_none_or(|cidr| !overlaps(cidr, overlay.range));
         let portless = tables.services.iter().filter(|(_, service)| !service.module && service.endpoint.port.is_none());
         // Tables list replicas without a port from the cluster version that introduced the overlay.
         let has_overlay = tables.overlay.is_some();
 
         self.inner.network_settings.send_replace(NetworkSettings {
-            overlay: tables.overlay.clone().filter(is_usable),
+            overlay: tables
+                .overlay
+                .clone()
+                .filter(|overlay| tables.service_cidr.is_none_or(|cidr| !overlaps(cidr, overlay.range))),
             peers: tables.mesh_peers.values().map(|address| address.ip()).collect(),
             aliases: tables.aliases.clone(),
             portless: portless
@@ -188,14 +190,14 @@ impl Docker {
     fn usable_subnet(&self, project: &Label) -> Option<Ipv4Net> {
         let overlay = self.inner.network_settings.borrow().overlay.clone()?;
         let peers = self.inner.network_settings.borrow().peers.clone();
-        let hides_address = routes::hidden_address(&overlay, peers).is_some();
-        overlay.subnet(project).filter(|_| !hides_address && routes::overlapping(overlay.range).is_none())
+        let hides_address = routes::first_shadowed_address(&overlay, peers).is_some();
+        overlay.subnet(project).filter(|_| !hides_address && routes::first_overlapping_route(overlay.range).is_none())
     }
 
     /// The range of the overlay and the host's route that it would hide, if there is one.
     fn overlap(&self) -> Option<(Ipv4Net, HostRoute)> {
         let range = self.inner.network_settings.borrow().overlay.as_ref()?.range;
-        Some((range, routes::overlapping(range)?))
+        Some((range, routes::first_overlapping_route(range)?))
     }
 
     /// Whether some of the project's containers find each other only through Docker's DNS, which serves one network.
@@ -309,7 +311,7 @@ impl Docker {
     ) -> Result<(), Cause> {
         let dns_mode = self.dns_mode().await;
         let mut endpoint = self.endpoint(desired).await?;
-        let inspected = self.inspect(container).await?.ok_or(Cause::Vanished)?;
+        let inspected = self.inspect(container).await?.ok_or(Cause::RemovedExternally)?;
         let previous = inspected.host_config.and_then(|host| host.network_mode);
         let networks = inspected.network_settings.and_then(|settings| settings.networks).unwrap_or_default();
         let connected = project_endpoint(&networks, &desired.service.project);
@@ -352,7 +354,7 @@ impl Docker {
     /// A container's endpoint settings on its project's network.
     pub(super) async fn endpoint(&self, desired: &DesiredReplica) -> Result<EndpointSettings, Cause> {
         // One-off containers receive no requests: the service name is reserved for serving replicas.
-        if desired.availability == DesiredPhase::Once {
+        if desired.phase == DesiredPhase::RunOnce {
             return Ok(EndpointSettings::default());
         }
 
@@ -407,7 +409,7 @@ impl Docker {
     }
 
     /// Sets the DNS mode for containers created from now on.
-    pub fn set_naming(&self, dns_mode: DnsMode) {
+    pub fn set_dns_mode(&self, dns_mode: DnsMode) {
         self.inner.dns_mode.send_replace(dns_mode);
     }
 

@@ -13,7 +13,7 @@ use crate::host::facts::cgroup::field;
 
 const EXIT_BY_SIGKILL: i64 = 137;
 /// How long a kill can be attributed to an exit. It exceeds the longest interval between two samples.
-const ATTRIBUTABLE_FOR: Duration = Duration::from_secs(45);
+const KILL_ATTRIBUTION_WINDOW: Duration = Duration::from_secs(45);
 /// The number of kills that are recorded from one sample.
 const KILLS_PER_SAMPLE_MAX: u64 = 256;
 
@@ -48,7 +48,7 @@ impl OomKills {
             let kills = count.saturating_sub(previous).min(KILLS_PER_SAMPLE_MAX);
             self.unattributed.extend((0..kills).map(|_| since));
         }
-        self.unattributed.retain(|since| now.duration_since(*since) <= ATTRIBUTABLE_FOR);
+        self.unattributed.retain(|since| now.duration_since(*since) <= KILL_ATTRIBUTION_WINDOW);
     }
 
     pub(super) fn record_oom_event(&mut self, container: String) {
@@ -66,7 +66,7 @@ impl OomKills {
     }
 
     /// Whether the container ran out of memory. Each kill of the kernel's count is attributed at most once.
-    pub(super) fn attribute(&mut self, container: &str, exit: Termination) -> bool {
+    pub(super) fn attribute_oom_kill(&mut self, container: &str, exit: Termination) -> bool {
         let is_reported = exit.oom_killed || self.reported.contains(container);
         let is_candidate = exit.code == EXIT_BY_SIGKILL && exit.has_memory_limit && !self.signalled.contains(container);
         self.forget(container);
@@ -92,37 +92,37 @@ mod tests {
 
     #[test]
     fn a_kill_without_an_event_is_attributed_once() {
-        let mut kills = one_kill(ATTRIBUTABLE_FOR);
-        assert!(kills.attribute("a", KILLED));
-        assert!(!kills.attribute("b", KILLED));
+        let mut kills = one_kill(KILL_ATTRIBUTION_WINDOW);
+        assert!(kills.attribute_oom_kill("a", KILLED));
+        assert!(!kills.attribute_oom_kill("b", KILLED));
     }
 
     #[test]
     fn a_kill_is_not_attributed_to_an_exit_with_another_cause() {
         let mut kills = one_kill(Duration::ZERO);
         kills.record_signal("stopped".to_owned());
-        assert!(!kills.attribute("stopped", KILLED));
-        assert!(!kills.attribute("exited", Termination { code: 1, ..KILLED }));
-        assert!(!kills.attribute("unlimited", Termination { has_memory_limit: false, ..KILLED }));
+        assert!(!kills.attribute_oom_kill("stopped", KILLED));
+        assert!(!kills.attribute_oom_kill("exited", Termination { code: 1, ..KILLED }));
+        assert!(!kills.attribute_oom_kill("unlimited", Termination { has_memory_limit: false, ..KILLED }));
         kills.record_oom_event("reported".to_owned());
-        assert!(kills.attribute("reported", KILLED));
-        assert!(!kills.attribute("other", KILLED));
+        assert!(kills.attribute_oom_kill("reported", KILLED));
+        assert!(!kills.attribute_oom_kill("other", KILLED));
     }
 
     #[test]
     fn old_kills_are_not_attributed() {
-        assert!(!one_kill(ATTRIBUTABLE_FOR + Duration::from_secs(1)).attribute("a", KILLED));
+        assert!(!one_kill(KILL_ATTRIBUTION_WINDOW + Duration::from_secs(1)).attribute_oom_kill("a", KILLED));
         let mut kills = OomKills::default();
         kills.record_count(Some(7), Instant::now());
-        assert!(!kills.attribute("a", KILLED));
+        assert!(!kills.attribute_oom_kill("a", KILLED));
     }
 
     #[test]
-    fn a_report_of_docker_needs_no_count_and_does_not_apply_to_the_next_run() {
+    fn an_oom_kill_reported_by_docker_needs_no_kernel_count_and_applies_to_one_run() {
         let mut kills = OomKills::default();
-        assert!(kills.attribute("a", Termination { oom_killed: true, ..KILLED }));
+        assert!(kills.attribute_oom_kill("a", Termination { oom_killed: true, ..KILLED }));
         kills.record_oom_event("a".to_owned());
         kills.forget("a");
-        assert!(!kills.attribute("a", Termination { code: 1, ..KILLED }));
+        assert!(!kills.attribute_oom_kill("a", Termination { code: 1, ..KILLED }));
     }
 }

@@ -1,4 +1,4 @@
-//! Pauses containers while a volume is copied, and guarantees that they are resumed. They resume when [`Paused`] is
+//! Pauses containers while a volume is copied, and guarantees that they are resumed. They resume when [`PausedContainers`] is
 //! dropped, and their IDs are written to disk before the first pause, for the [`guard()`] process and the next start. A
 //! container that a user paused stays paused.
 //!
@@ -8,6 +8,7 @@
 mod guard;
 
 use std::collections::BTreeMap;
+use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -16,9 +17,10 @@ use bollard::query_parameters::ListContainersOptionsBuilder;
 use futures_util::future::{join_all, try_join_all};
 use orca_model::report::replica::Cause;
 use orca_model::volume::Location;
-use orca_wire::cause::chain;
-use orca_wire::identity::file;
+use orca_wire::cause::error_chain;
+use orca_wire::identity::file::{self, PrivateFileError};
 use tokio::sync::{Mutex, MutexGuard, watch};
+use tokio::task::JoinError;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::{error, warn};
 
@@ -34,7 +36,7 @@ const EXEC_POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// An engine under load may initially refuse to resume a container.
 const RESUME_ATTEMPTS: u32 = 20;
 const RESUME_ATTEMPT_DELAY: Duration = Duration::from_millis(100);
-/// The longest that dropping [`Paused`] waits for the engine. Retries then continue automatically.
+/// The longest that dropping [`PausedContainers`] waits for the engine. Retries then continue automatically.
 const RESUME_TIMEOUT: Duration = Duration::from_secs(4);
 const RESUME_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// The engine completes a pause request although its sender was killed. Under load that takes seconds.
@@ -53,12 +55,48 @@ pub(super) struct PauseState {
 
 /// The containers that write to a set of volumes.
 #[derive(Debug)]
-pub struct Paused {
+pub struct PausedContainers {
     docker: Docker,
     locations: Vec<Location>,
     /// The containers that a user has paused.
     paused_by_user: Vec<String>,
-    pub until: Instant,
+    pub deadline: Instant,
+}
+
+#[derive(Debug, thiserror::Error)]
+pub enum PauseError {
+    #[error("{}", cause_message(.0))]
+    Engine(Cause),
+    #[error(transparent)]
+    WriteList(#[from] PrivateFileError),
+    #[error("the server was stopped")]
+    ShuttingDown,
+    #[error("timed out waiting for a command in the container to start")]
+    ExecStartTimedOut,
+    #[error("Docker did not pause the containers within the pause limit")]
+    PauseTimedOut,
+    #[error("Docker cannot pause {name}: {reason}")]
+    PauseRefused { name: String, reason: String },
+    #[error(transparent)]
+    PauseTask(#[from] JoinError),
+    #[error("the container {0} still mounts the volume")]
+    StillMounted(String),
+    #[error("{0} did not remain paused")]
+    ResumedEarly(String),
+    #[error("{0} was started during the pause")]
+    NewWriter(String),
+    #[error("copying the changed files exceeded the pause limit of {0:?}")]
+    LimitExceeded(Duration),
+    #[error("`docker unpause {id}` failed: {reason}")]
+    ResumeRefused { id: String, reason: String },
+    #[error("a pause request may still be pending")]
+    PausePending,
+    #[error("Docker is not responding")]
+    ResumeTimedOut,
+    #[error(transparent)]
+    ResumeRuntime(io::Error),
+    #[error("unpausing panicked")]
+    ResumePanicked,
 }
 
 /// A container that can write to one of the volumes.
@@ -70,16 +108,16 @@ struct Writer {
 
 impl Docker {
     /// Pauses every container that can write to these locations. The caller resumes them within `limit`.
-    pub async fn pause_writers(&self, locations: &[Location], limit: Duration) -> Result<Paused, String> {
+    pub async fn pause_writers(&self, locations: &[Location], limit: Duration) -> Result<PausedContainers, PauseError> {
         self.resume_leftover_pauses().await?;
 
-        let writers = self.writers(locations, false).await.map_err(|cause| cause_message(&cause))?;
+        let writers = self.writers(locations, false).await.map_err(PauseError::Engine)?;
         let (paused_by_user, running): (Vec<_>, Vec<_>) = writers.into_iter().partition(|writer| writer.is_paused);
         let containers: BTreeMap<_, _> = running.into_iter().map(|writer| (writer.id, writer.name)).collect();
 
         let ids: Vec<&str> = containers.keys().map(String::as_str).collect();
         let pause_list_path = self.pause_list_path();
-        file::replace(&pause_list_path, ids.join("\n").as_bytes()).map_err(|error| chain(&error))?;
+        file::replace(&pause_list_path, ids.join("\n").as_bytes())?;
 
         let mut is_shutting_down = false;
         self.inner.pause_state.send_modify(|state| {
@@ -90,33 +128,34 @@ impl Docker {
             }
         });
         if is_shutting_down {
-            return Err("the server was stopped".to_owned());
+            return Err(PauseError::ShuttingDown);
         }
 
         let paused_by_user = paused_by_user.into_iter().map(|writer| writer.id).collect();
-        let mut paused =
-            Paused { docker: self.clone(), locations: locations.to_vec(), paused_by_user, until: Instant::now() };
+        let mut paused = PausedContainers {
+            docker: self.clone(),
+            locations: locations.to_vec(),
+            paused_by_user,
+            deadline: Instant::now(),
+        };
         let execs_started = try_join_all(containers.keys().map(|id| self.wait_for_starting_execs(id)));
-        let execs_started = timeout(EXEC_START_TIMEOUT, execs_started).await;
-        let execs_started =
-            execs_started.map_err(|_| "timed out waiting for a command in the container to start".to_owned());
-        if let Err(reason) =
-            execs_started.and_then(|execs_started| execs_started.map_err(|cause| cause_message(&cause)))
-        {
+        let execs_started = match timeout(EXEC_START_TIMEOUT, execs_started).await {
+            Ok(result) => result.map_err(PauseError::Engine),
+            Err(_elapsed) => Err(PauseError::ExecStartTimedOut),
+        };
+        if let Err(error) = execs_started {
             // No container was paused.
-            self.finish_pause(Ok(()));
-            return Err(reason);
+            self.finish_pause(None);
+            return Err(error);
         }
 
-        paused.until = Instant::now() + limit;
+        paused.deadline = Instant::now() + limit;
         let pausing = join_all(containers.iter().map(|(id, name)| self.pause(id, name)));
-        let results = timeout(limit, pausing)
-            .await
-            .unwrap_or_else(|_| vec![Err("Docker did not pause the containers within the pause limit".to_owned())]);
-        if let Some(reason) = results.into_iter().find_map(Result::err) {
+        let results = timeout(limit, pausing).await.unwrap_or_else(|_| vec![Err(PauseError::PauseTimedOut)]);
+        if let Some(error) = results.into_iter().find_map(Result::err) {
             // The failure to pause is reported in preference to any other error.
             let _ = paused.resume().await;
-            return Err(reason);
+            return Err(error);
         }
 
         Ok(paused)
@@ -148,7 +187,7 @@ impl Docker {
         Ok(())
     }
 
-    async fn pause(&self, id: &str, name: &str) -> Result<(), String> {
+    async fn pause(&self, id: &str, name: &str) -> Result<(), PauseError> {
         let docker = self.clone();
         let container_id = id.to_owned();
         // The engine completes the request even if the caller is cancelled, so a separate task awaits the response.
@@ -157,24 +196,24 @@ impl Docker {
             let result = client.pause_container(&container_id).await;
             let is_still_needed = docker.inner.pause_state.borrow().containers.contains_key(&container_id);
             if !is_still_needed && let Err(cause) = docker.unpause_one(&container_id).await {
-                docker.resume_later(cause_message(&cause));
+                docker.resume_later(&PauseError::Engine(cause));
             }
             result.map_err(|error| error::message(&error).to_string())
         });
 
-        let Err(reason) = pausing.await.map_err(|error| error.to_string())? else { return Ok(()) };
+        let Err(reason) = pausing.await? else { return Ok(()) };
         match self.inspect(id).await {
             // The container has exited in the meantime and can no longer write.
             Ok(None) => Ok(()),
             Ok(Some(inspected)) if !is_running(&inspected) => Ok(()),
-            Ok(Some(_)) | Err(_) => Err(format!("Docker cannot pause {name}: {reason}")),
+            Ok(Some(_)) | Err(_) => Err(PauseError::PauseRefused { name: name.to_owned(), reason }),
         }
     }
 
     /// Fails if any container, running or not, can write to these locations.
-    pub async fn check_no_writers(&self, locations: &[Location]) -> Result<(), String> {
-        let writers = self.writers(locations, true).await.map_err(|cause| cause_message(&cause))?;
-        writers.first().map_or(Ok(()), |writer| Err(format!("the container {} still mounts the volume", writer.name)))
+    pub async fn check_no_writers(&self, locations: &[Location]) -> Result<(), PauseError> {
+        let writers = self.writers(locations, true).await.map_err(PauseError::Engine)?;
+        writers.first().map_or(Ok(()), |writer| Err(PauseError::StillMounted(writer.name.clone())))
     }
 
     async fn writers(&self, locations: &[Location], include_stopped: bool) -> Result<Vec<Writer>, Cause> {
@@ -204,18 +243,17 @@ impl Docker {
     }
 
     /// Resumes the containers that this process or its predecessor left paused.
-    pub async fn resume_leftover_pauses(&self) -> Result<(), String> {
+    pub async fn resume_leftover_pauses(&self) -> Result<(), PauseError> {
         let pause_list_path = self.pause_list_path();
         let Ok(ids) = std::fs::read_to_string(&pause_list_path) else { return Ok(()) };
 
         // The list then belongs to a newer pause, which needs it after a crash.
-        let is_pausing = || !self.inner.pause_state.borrow().containers.is_empty();
-        if is_pausing() {
+        if self.is_pausing() {
             return Ok(());
         }
 
         let not_paused = self.unpause(ids.lines()).await?;
-        if is_pausing() || (!not_paused.is_empty() && self.inner.pause_state.borrow().is_shutting_down) {
+        if self.is_pausing() || (!not_paused.is_empty() && self.inner.pause_state.borrow().is_shutting_down) {
             // The pause may still be pending in the engine, so the next start checks again.
             return Ok(());
         }
@@ -223,6 +261,10 @@ impl Docker {
         // The listed containers are no longer paused.
         let _ = std::fs::remove_file(pause_list_path);
         Ok(())
+    }
+
+    fn is_pausing(&self) -> bool {
+        !self.inner.pause_state.borrow().containers.is_empty()
     }
 
     /// Repeats [`resume_leftover_pauses`](Docker::resume_leftover_pauses) until it succeeds. Each attempt holds
@@ -234,11 +276,14 @@ impl Docker {
                 Some(lock) => Some(lock.lock().await),
                 None => None,
             };
-            let Err(reason) = self.resume_leftover_pauses().await else { return guard };
+            let Err(error) = self.resume_leftover_pauses().await else { return guard };
             drop(guard);
 
             if !is_logged {
-                warn!(why = reason, "containers paused by an earlier backup may still be paused; retrying");
+                warn!(
+                    why = error_chain(&error),
+                    "containers paused by an earlier backup may still be paused; retrying"
+                );
                 is_logged = true;
             }
             sleep(RESUME_RETRY_INTERVAL).await;
@@ -258,9 +303,9 @@ impl Docker {
             for id in std::mem::take(&mut ids) {
                 let status =
                     self.inspect(&id).await.map(|inspected| inspected.and_then(|inspected| inspected.state?.status));
-                let is_ours = self.inner.pause_state.borrow().containers.contains_key(&id);
+                let is_paused_by_this_process = self.inner.pause_state.borrow().containers.contains_key(&id);
                 let is_done = match status {
-                    _ if is_ours => true,
+                    _ if is_paused_by_this_process => true,
                     Ok(Some(ContainerStateStatusEnum::PAUSED)) => self.unpause_one(&id).await.is_ok(),
                     Ok(Some(ContainerStateStatusEnum::RUNNING)) | Err(_) => false,
                     Ok(_) => true,
@@ -274,10 +319,10 @@ impl Docker {
     }
 
     /// Resumes these containers, and returns the IDs of those that were not paused.
-    async fn unpause<'a>(&self, ids: impl Iterator<Item = &'a str>) -> Result<Vec<&'a str>, String> {
+    async fn unpause<'a>(&self, ids: impl Iterator<Item = &'a str>) -> Result<Vec<&'a str>, PauseError> {
         let resumed = join_all(ids.map(async |id| match self.unpause_one(id).await {
             Ok(was_paused) => Ok((!was_paused).then_some(id)),
-            Err(cause) => Err(format!("`docker unpause {id}` failed: {}", cause_message(&cause))),
+            Err(cause) => Err(PauseError::ResumeRefused { id: id.to_owned(), reason: cause_message(&cause) }),
         }));
         Ok(resumed.await.into_iter().collect::<Result<Vec<_>, _>>()?.into_iter().flatten().collect())
     }
@@ -308,34 +353,35 @@ impl Docker {
         let docker = self.clone();
         let resuming = std::thread::spawn(move || {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-            let runtime = runtime.map_err(|error| error.to_string())?;
+            let runtime = runtime.map_err(PauseError::ResumeRuntime)?;
             let resumed =
                 async { timeout(RESUME_TIMEOUT, docker.unpause(containers.keys().map(String::as_str))).await };
             match runtime.block_on(resumed) {
                 Ok(Ok(not_paused)) if not_paused.is_empty() => Ok(()),
                 // The pause may still be pending in the engine and this process may exit now, so the next process
                 // checks again.
-                Ok(Ok(_)) => Err("a pause request may still be pending".to_owned()),
-                Ok(Err(reason)) => Err(reason),
-                Err(_elapsed) => Err("Docker is not responding".to_owned()),
+                Ok(Ok(_)) => Err(PauseError::PausePending),
+                Ok(Err(error)) => Err(error),
+                Err(_elapsed) => Err(PauseError::ResumeTimedOut),
             }
         });
 
-        self.finish_pause(resuming.join().unwrap_or_else(|_| Err("unpausing panicked".to_owned())));
+        let resumed = resuming.join().unwrap_or(Err(PauseError::ResumePanicked));
+        self.finish_pause(resumed.as_ref().err());
     }
 
     /// Ends the pause: deletes the list of paused containers if they were resumed, and otherwise retries.
-    fn finish_pause(&self, result: Result<(), String>) {
+    fn finish_pause(&self, resume_error: Option<&PauseError>) {
         self.inner.pause_state.send_modify(|state| state.containers.clear());
-        match result {
-            Ok(()) => drop(std::fs::remove_file(self.pause_list_path())),
-            Err(reason) => self.resume_later(reason),
+        match resume_error {
+            None => drop(std::fs::remove_file(self.pause_list_path())),
+            Some(error) => self.resume_later(error),
         }
     }
 
     /// Retries until it succeeds. If this process exits first, the next one takes over.
-    fn resume_later(&self, reason: String) {
-        error!(why = reason, "a container may still be paused; retrying");
+    fn resume_later(&self, error: &PauseError) {
+        error!(why = error_chain(error), "a container may still be paused; retrying");
         let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
         let docker = self.clone();
         runtime.spawn(async move {
@@ -352,35 +398,35 @@ impl Writer {
     }
 }
 
-impl Paused {
+impl PausedContainers {
     /// Resumes the containers. Fails if any container, paused or not, may have written to the volume meanwhile.
-    pub async fn resume(self) -> Result<(), String> {
+    pub async fn resume(self) -> Result<(), PauseError> {
         let containers = self.docker.inner.pause_state.borrow().containers.clone();
         let not_paused = self.docker.unpause(containers.keys().map(String::as_str)).await;
         self.docker.inner.pause_state.send_modify(|state| state.containers.clear());
 
         // The engine may since have completed an earlier pause request.
-        let retried = match &not_paused {
-            Ok(not_paused) => self.docker.unpause(not_paused.iter().copied()).await.map(drop),
-            Err(reason) => Err(reason.clone()),
+        let retry_error = match &not_paused {
+            Ok(not_paused) => self.docker.unpause(not_paused.iter().copied()).await.err(),
+            Err(_) => None,
         };
-        self.docker.finish_pause(retried);
+        self.docker.finish_pause(not_paused.as_ref().err().or(retry_error.as_ref()));
 
         let not_paused = not_paused?;
         if let Some(name) = not_paused.first().and_then(|id| containers.get(*id)) {
-            return Err(format!("{name} did not remain paused"));
+            return Err(PauseError::ResumedEarly(name.clone()));
         }
 
-        let writers = self.docker.writers(&self.locations, false).await.map_err(|cause| cause_message(&cause))?;
+        let writers = self.docker.writers(&self.locations, false).await.map_err(PauseError::Engine)?;
         let new_writer = writers.iter().find(|writer| match self.paused_by_user.contains(&writer.id) {
             true => !writer.is_paused,
             false => !containers.contains_key(&writer.id),
         });
-        new_writer.map_or(Ok(()), |writer| Err(format!("{} was started during the pause", writer.name)))
+        new_writer.map_or(Ok(()), |writer| Err(PauseError::NewWriter(writer.name.clone())))
     }
 }
 
-impl Drop for Paused {
+impl Drop for PausedContainers {
     fn drop(&mut self) {
         self.docker.resume_now();
     }

@@ -48,7 +48,7 @@ pub(super) struct Process {
 #[derive(Debug, Clone)]
 enum State {
     Observed(Arc<AsyncFd<OwnedFd>>),
-    /// Only the engine knows whether the process exists.
+    /// Whether the process exists can only be queried from the engine.
     Unverified,
     Exited,
 }

@@ -2,7 +2,6 @@
 //! determines the image that runs.
 
 use std::collections::HashMap;
-use std::sync::PoisonError;
 use std::time::{Duration, Instant};
 
 use bollard::auth::DockerCredentials;
@@ -11,9 +10,9 @@ use bollard::query_parameters::CreateImageOptionsBuilder;
 use futures_util::StreamExt as _;
 use http::{HeaderValue, Request};
 use orca_cluster::reconciler::ActionResult;
-use orca_model::build::is_built;
+use orca_model::build::is_built_image;
 use orca_model::desired::{Container, DesiredReplica};
-use orca_model::report::replica::{Cause, Pulled, Pulling};
+use orca_model::report::replica::{Cause, PullProgress, PullSummary};
 use orca_model::spec::container::PullPolicy;
 use orca_model::spec::image::{is_mutable_tag, is_rate_limit};
 use tokio::time::timeout;
@@ -21,7 +20,7 @@ use tracing::warn;
 
 use super::create::container;
 use super::reference::Reference;
-use super::secrets::{Open, resolve};
+use super::secrets::{UnsealSecret, resolve};
 use super::{Docker, cause_message, error};
 use orca_transfer::image::content_id;
 
@@ -36,8 +35,8 @@ impl Docker {
     pub async fn fetch(
         &self,
         desired: &DesiredReplica,
-        open: Open<'_>,
-        mut progress: impl FnMut(Pulling) + Send,
+        open: UnsealSecret<'_>,
+        mut progress: impl FnMut(PullProgress) + Send,
     ) -> ActionResult {
         self.try_fetch(desired, open, &mut progress).await.unwrap_or_else(ActionResult::Failed)
     }
@@ -45,14 +44,14 @@ impl Docker {
     async fn try_fetch(
         &self,
         desired: &DesiredReplica,
-        open: Open<'_>,
-        progress: &mut (dyn FnMut(Pulling) + Send),
+        open: UnsealSecret<'_>,
+        progress: &mut (dyn FnMut(PullProgress) + Send),
     ) -> Result<ActionResult, Cause> {
         let container = container(desired)?;
         let reference = Reference::parse(&container.image);
         let requested = requested_name(container, &reference);
         // A digest is immutable, so there is no newer version to check for. An image that Orca built has no registry.
-        let check_registry = container.pull && container.digest.is_none() && !is_built(&container.image);
+        let check_registry = container.pull && container.digest.is_none() && !is_built_image(&container.image);
 
         let mut found = self.find_local_image(container, &requested).await?;
         let mut pulled = None;
@@ -140,7 +139,7 @@ impl Docker {
         match &cause {
             Cause::ImageMissing { .. } => image_gone(),
             Cause::PullFailed { .. } if is_mutable_tag(&container.image) => {
-                let by_name = self.api().inspect_image(&reference.normalized()).await.ok().flatten();
+                let by_name = self.api().inspect_image(&reference.to_normalized_string()).await.ok().flatten();
                 let is_built_here = by_name.is_some_and(|image| image.repo_digests.unwrap_or_default().is_empty());
                 if is_built_here { image_gone() } else { cause }
             }
@@ -176,9 +175,9 @@ impl Docker {
         desired: &DesiredReplica,
         container: &Container,
         reference: &Reference<'_>,
-        open: Open<'_>,
-        progress: &mut (dyn FnMut(Pulling) + Send),
-    ) -> Result<Pulled, Cause> {
+        open: UnsealSecret<'_>,
+        progress: &mut (dyn FnMut(PullProgress) + Send),
+    ) -> Result<PullSummary, Cause> {
         let credentials = match &container.registry {
             None => None,
             Some(registry) => Some(DockerCredentials {
@@ -214,23 +213,22 @@ impl Docker {
                 }
                 Ok(Some(Err(error))) => return Err(self.pull_cause(error, container, has_credentials)),
             };
-            *self.inner.last_pull_progress.lock().unwrap_or_else(PoisonError::into_inner) = tokio::time::Instant::now();
+            *self.inner.last_pull_progress.lock() = tokio::time::Instant::now();
 
             let Some(layer) = update.id else { continue };
             let Some(status) = update.status else { continue };
             let detail = update.progress_detail.unwrap_or_default();
-            let count = |count: Option<i64>| count.and_then(|count| u64::try_from(count).ok());
-            if layers.record_status(layer, &status, count(detail.current), count(detail.total)) {
+            if layers.record_status(layer, &status, byte_count(detail.current), byte_count(detail.total)) {
                 progress(layers.pulling());
             }
         }
 
         let millis = u64::try_from(started.elapsed().as_millis()).unwrap_or(u64::MAX);
-        Ok(Pulled { bytes: layers.pulling().bytes, millis })
+        Ok(PullSummary { bytes: layers.pulling().bytes, millis })
     }
 
     fn any_pull_progressed_within(&self, duration: Duration) -> bool {
-        self.inner.last_pull_progress.lock().unwrap_or_else(PoisonError::into_inner).elapsed() < duration
+        self.inner.last_pull_progress.lock().elapsed() < duration
     }
 
     fn pull_cause(&self, error: bollard::errors::Error, container: &Container, had_credentials: bool) -> Cause {
@@ -291,9 +289,9 @@ impl Layers {
         self.0.values().any(|layer| layer.total.is_none())
     }
 
-    fn pulling(&self) -> Pulling {
+    fn pulling(&self) -> PullProgress {
         let bytes = self.0.values().map(|layer| layer.bytes).sum();
-        Pulling { bytes, total: self.0.values().map(|layer| layer.total).sum() }
+        PullProgress { bytes, total: self.0.values().map(|layer| layer.total).sum() }
     }
 }
 
@@ -301,7 +299,6 @@ impl Layers {
 fn pull_cause(image: String, reason: String, had_credentials: bool) -> Cause {
     // The classic store passes on the registry's error code, and the containerd store its message or the HTTP status.
     let lower = reason.to_lowercase();
-    let contains_any = |phrases: &[&str]| phrases.iter().any(|phrase| lower.contains(phrase));
 
     if let Some(rest) = reason.split("no matching manifest for ").nth(1) {
         let needs = rest.split(' ').next().unwrap_or_default().trim_start_matches("linux/").to_owned();
@@ -313,26 +310,29 @@ fn pull_cause(image: String, reason: String, had_credentials: bool) -> Cause {
 
     // A registry does not reveal to anonymous clients whether an image exists. For an authenticated client, this is a
     // real denial.
-    if contains_any(&["pull access denied"]) && !contains_any(&["no basic auth credentials"]) && !had_credentials {
+    if lower.contains("pull access denied") && !lower.contains("no basic auth credentials") && !had_credentials {
         return missing(image);
     }
 
-    if contains_any(&[
-        "unauthorized",
-        "denied",
-        "no basic auth credentials",
-        "authentication required",
-        "403 forbidden",
-        "authorization failed",
-        "incorrect username or password",
-    ]) && !contains_any(&["connect: permission denied"])
+    if contains_any(
+        &lower,
+        &[
+            "unauthorized",
+            "denied",
+            "no basic auth credentials",
+            "authentication required",
+            "403 forbidden",
+            "authorization failed",
+            "incorrect username or password",
+        ],
+    ) && !lower.contains("connect: permission denied")
     {
         return Cause::ImageDenied { image };
     }
 
-    if contains_any(&["manifest unknown", "name unknown", "repository name not known"])
-        || (reason.starts_with("manifest for") && contains_any(&["not found"]))
-        || (contains_any(&["failed to resolve reference"]) && lower.ends_with(": not found"))
+    if contains_any(&lower, &["manifest unknown", "name unknown", "repository name not known"])
+        || (reason.starts_with("manifest for") && lower.contains("not found"))
+        || (lower.contains("failed to resolve reference") && lower.ends_with(": not found"))
     {
         return missing(image);
     }
@@ -346,7 +346,10 @@ fn missing(image: String) -> Cause {
 
 /// The reference to look up: by digest if the container has one, and otherwise by tag.
 fn requested_name(container: &Container, reference: &Reference<'_>) -> String {
-    container.digest.as_ref().map_or_else(|| reference.normalized(), |digest| reference.pinned(digest))
+    container
+        .digest
+        .as_ref()
+        .map_or_else(|| reference.to_normalized_string(), |digest| reference.to_string_with_digest(digest))
 }
 
 /// Whether the node's image may be used after a failed pull. `is_local` means that it was built or loaded, and the
@@ -397,6 +400,14 @@ pub(super) fn url_safe_credentials<B>(mut request: Request<B>) -> Request<B> {
     request
 }
 
+fn byte_count(count: Option<i64>) -> Option<u64> {
+    u64::try_from(count?).ok()
+}
+
+fn contains_any(text: &str, phrases: &[&str]) -> bool {
+    phrases.iter().any(|phrase| text.contains(phrase))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -410,7 +421,7 @@ mod tests {
         total: Option<u64>,
     ) -> (u64, Option<u64>) {
         layers.record_status(id.to_owned(), status, current, total);
-        let Pulling { bytes, total } = layers.pulling();
+        let PullProgress { bytes, total } = layers.pulling();
         (bytes, total)
     }
 

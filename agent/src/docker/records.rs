@@ -12,7 +12,7 @@ use std::path::PathBuf;
 use bollard::models::ContainerInspectResponse;
 use orca_cluster::reconciler::{Condition, DiscoveredReplica};
 use orca_model::id::{ReplicaId, Revision, ServiceName};
-use orca_wire::cause::chain;
+use orca_wire::cause::error_chain;
 use orca_wire::identity::file;
 use serde::{Deserialize, Serialize};
 use tracing::debug;
@@ -76,13 +76,13 @@ impl ContainerRecords {
         let records: Vec<&ContainerRecord> = self.running.values().collect();
         let json = serde_json::to_vec(&records).expect("a record has only text keys");
         if let Err(error) = file::replace(&self.path, &json) {
-            debug!(error = chain(&error), "cannot record the running containers");
+            debug!(error = error_chain(&error), "cannot record the running containers");
         }
     }
 
     /// Returns the containers of the previous process that still run, and tracks their processes.
     pub(super) fn adopt_saved(&self, docker: &Docker) -> Vec<DiscoveredReplica> {
-        let Ok(json) = file::read_within(&self.path, FILE_BYTES_MAX) else { return Vec::new() };
+        let Ok(json) = file::read_with_limit(&self.path, FILE_BYTES_MAX) else { return Vec::new() };
         let records: Vec<ContainerRecord> = serde_json::from_slice(&json).unwrap_or_default();
 
         let processes = &docker.inner.processes;

@@ -2,7 +2,6 @@
 //! container before it is reported ready.
 
 use std::net::{IpAddr, Ipv4Addr};
-use std::sync::PoisonError;
 use std::time::Duration;
 
 use bollard::models::ContainerInspectResponse;
@@ -38,7 +37,7 @@ impl Docker {
     /// Receives each container that this client starts on a project network. Replaces any earlier receiver.
     pub fn started_containers(&self) -> mpsc::Receiver<StartedContainer> {
         let (sender, receiver) = mpsc::channel(QUEUE_CAPACITY);
-        *self.inner.started.lock().unwrap_or_else(PoisonError::into_inner) = Some(sender);
+        *self.inner.started.lock() = Some(sender);
         receiver
     }
 
@@ -48,7 +47,7 @@ impl Docker {
         project: &Label,
         inspected: &ContainerInspectResponse,
     ) {
-        let sender = self.inner.started.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let sender = self.inner.started.lock().clone();
         let Some(sender) = sender.filter(|_| !is_on_host_network(inspected)) else { return };
         let Some(IpAddr::V4(address)) = ip(inspected) else { return };
         let Some(pid) = pid(inspected) else { return };

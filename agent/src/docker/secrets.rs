@@ -8,7 +8,7 @@
 
 use std::fs;
 use std::io::{self, Write as _};
-use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _};
+use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 
 use orca_model::desired::{Container, DesiredReplica};
@@ -26,18 +26,20 @@ use super::Docker;
 /// The secrets directory inside the container.
 pub const SECRETS_PATH: &str = "/run/secrets";
 
+const SECRET_FILE_MODE: u32 = 0o444;
+
 /// `TMPFS_MAGIC` and `RAMFS_MAGIC` of statfs(2).
 const MEMORY_FILE_SYSTEMS: [i64; 2] = [0x0102_1994, 0x8584_58f6];
 
 /// Decrypts one sealed secret of the desired state.
-pub type Open<'a> = &'a (dyn Fn(&SecretName) -> Result<Zeroizing<Vec<u8>>, UnsealError> + Send + Sync);
+pub type UnsealSecret<'a> = &'a (dyn Fn(&SecretName) -> Result<Zeroizing<Vec<u8>>, UnsealError> + Send + Sync);
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum UnsealError {
     #[error("it is not in the node's desired state")]
     Absent,
     #[error("{0}")]
-    Damaged(String),
+    Undecryptable(String),
 }
 
 /// A container's `NAME=value` variables, secret files and command arguments.
@@ -52,7 +54,7 @@ pub struct Environment {
 }
 
 impl Environment {
-    pub fn of(desired: &DesiredReplica, container: &Container, open: Open<'_>) -> Result<Environment, Cause> {
+    pub fn of(desired: &DesiredReplica, container: &Container, open: UnsealSecret<'_>) -> Result<Environment, Cause> {
         let arguments = arguments(&container.command, desired, open)?;
         let options = &container.options;
         let entrypoint = options.entrypoint.as_ref().map(|entrypoint| self::arguments(entrypoint, desired, open));
@@ -106,11 +108,11 @@ impl Environment {
 pub fn arguments(
     command: &[String],
     desired: &DesiredReplica,
-    open: Open<'_>,
+    open: UnsealSecret<'_>,
 ) -> Result<Vec<Zeroizing<String>>, Cause> {
     command
         .iter()
-        .map(|argument| resolve_process_text(&Template::of_stored_argument(argument), desired, open))
+        .map(|argument| resolve_process_text(&Template::parse_stored_argument(argument), desired, open))
         .collect()
 }
 
@@ -118,7 +120,7 @@ pub fn arguments(
 fn resolve_process_text(
     template: &Template,
     desired: &DesiredReplica,
-    open: Open<'_>,
+    open: UnsealSecret<'_>,
 ) -> Result<Zeroizing<String>, Cause> {
     let text = resolve(template, desired, open)?;
     if text.contains('\0') && template.secrets().next().is_some() {
@@ -130,7 +132,7 @@ fn resolve_process_text(
 
 /// Replaces each substituted secret with its reference, in a command's output or an engine message about it. Probe
 /// output is stored and shown to users.
-pub fn concealed(text: String, secret_values: &[(String, Zeroizing<Vec<u8>>)]) -> String {
+pub fn redact_secrets(text: String, secret_values: &[(String, Zeroizing<Vec<u8>>)]) -> String {
     /// Shorter values would match everywhere and are not meaningful secrets.
     const SECRET_LENGTH_MIN: usize = 4;
     let secrets = secret_values.iter().filter(|(_, value)| value.len() >= SECRET_LENGTH_MIN);
@@ -145,17 +147,25 @@ pub fn concealed(text: String, secret_values: &[(String, Zeroizing<Vec<u8>>)]) -
 }
 
 /// The text of a template with secrets substituted.
-pub fn resolve(template: &Template, desired: &DesiredReplica, open: Open<'_>) -> Result<Zeroizing<String>, Cause> {
+pub fn resolve(
+    template: &Template,
+    desired: &DesiredReplica,
+    open: UnsealSecret<'_>,
+) -> Result<Zeroizing<String>, Cause> {
     let bytes = resolve_bytes(template, desired, open)?;
     str::from_utf8(&bytes).map(|text| Zeroizing::new(text.to_owned())).map_err(|_| binary_secret_error(template))
 }
 
-fn resolve_bytes(template: &Template, desired: &DesiredReplica, open: Open<'_>) -> Result<Zeroizing<Vec<u8>>, Cause> {
+fn resolve_bytes(
+    template: &Template,
+    desired: &DesiredReplica,
+    open: UnsealSecret<'_>,
+) -> Result<Zeroizing<Vec<u8>>, Cause> {
     let mut decryption_error = None;
     let resolved = template.resolve_bytes(|name| match open(desired.secrets.get(name)?) {
         Ok(value) => Some(value),
         Err(UnsealError::Absent) => None,
-        Err(UnsealError::Damaged(reason)) => {
+        Err(UnsealError::Undecryptable(reason)) => {
             decryption_error = Some(format!("secret `{name}` cannot be decrypted: {reason}"));
             None
         }
@@ -198,7 +208,7 @@ impl Docker {
             let directory = secrets_root.join(replica.to_string());
             create_directory(&directory, 0o755).map_err(write_error)?;
             for (name, value) in secrets {
-                write_atomically(&directory, name, value, |_| Ok(())).map_err(write_error)?;
+                orca_files::replace(&directory.join(name), SECRET_FILE_MODE, value).map_err(write_error)?;
             }
             mounts.push((SECRETS_PATH.to_owned(), directory));
         }
@@ -207,8 +217,7 @@ impl Docker {
         for (number, (file, content)) in files.iter().enumerate() {
             create_directory(&directory, 0o755).map_err(write_error)?;
             let name = number.to_string();
-            let result = write_atomically(&directory, &name, content, |written| apply_owner_and_mode(written, file));
-            result.map_err(|error| {
+            write_specified_file(&directory.join(&name), content, file).map_err(|error| {
                 let File { path, owner, .. } = file;
                 Cause::Refused { reason: format!("cannot write {path} for {owner}: {error}") }
             })?;
@@ -309,31 +318,13 @@ fn files_directory_name(replica: ReplicaId) -> String {
     format!("{replica}-files")
 }
 
-/// Applies a file's specified mode and owner. Only root can change the owner.
-fn apply_owner_and_mode(written: &fs::File, File { mode, owner, .. }: &File) -> io::Result<()> {
-    if *owner != Owner::default() {
-        std::os::unix::fs::fchown(written, Some(owner.user), Some(owner.group))?;
-    }
-    written.set_permissions(fs::Permissions::from_mode(*mode))
-}
-
-/// Writes a file atomically, replacing any existing one.
-fn write_atomically(
-    directory: &Path,
-    name: &str,
-    content: &[u8],
-    finish: impl FnOnce(&fs::File) -> io::Result<()>,
-) -> io::Result<()> {
-    let temporary = directory.join(format!(".{name}.new"));
-    match fs::remove_file(&temporary) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-        _ => {}
-    }
-
-    let mut file = fs::OpenOptions::new().write(true).create_new(true).mode(0o400).open(&temporary)?;
-    file.write_all(content)?;
-    file.set_permissions(fs::Permissions::from_mode(0o444))?;
-    finish(&file)?;
-
-    fs::rename(&temporary, directory.join(name))
+/// Writes a file with its specified mode and owner. Only root can change the owner.
+fn write_specified_file(path: &Path, content: &[u8], File { mode, owner, .. }: &File) -> io::Result<()> {
+    orca_files::replace_with(path, *mode, |written| {
+        written.write_all(content)?;
+        if *owner != Owner::default() {
+            std::os::unix::fs::fchown(&*written, Some(owner.user), Some(owner.group))?;
+        }
+        Ok(())
+    })
 }

@@ -4,18 +4,18 @@ use std::time::Instant;
 
 use orca_cluster::reconciler::ActionResult;
 use orca_model::desired::{Container, DesiredReplica};
-use orca_model::report::replica::{Cause, Pulled, Pulling};
-use orca_wire::cause::chain;
+use orca_model::report::replica::{Cause, PullProgress, PullSummary};
+use orca_wire::cause::error_chain;
 
-use crate::docker::{Docker, Open, TransferError};
+use crate::docker::{Docker, TransferError, UnsealSecret};
 use crate::session::Session;
 
 pub async fn fetch(
     docker: &Docker,
     session: &Session,
     (desired, container): (&DesiredReplica, &Container),
-    open: Open<'_>,
-    mut progress: impl FnMut(Pulling) + Send,
+    open: UnsealSecret<'_>,
+    mut progress: impl FnMut(PullProgress) + Send,
 ) -> ActionResult {
     let copied = copy_from_peer(docker, session, container, &mut progress).await;
     // A registry may still have an image under that name.
@@ -38,8 +38,8 @@ async fn copy_from_peer(
     docker: &Docker,
     session: &Session,
     container: &Container,
-    progress: &mut (dyn FnMut(Pulling) + Send),
-) -> Result<Option<Pulled>, Cause> {
+    progress: &mut (dyn FnMut(PullProgress) + Send),
+) -> Result<Option<PullSummary>, Cause> {
     let Some(content) = docker.missing_content(container).await? else { return Ok(None) };
     let pull_failure = |reason: String| Cause::PullFailed {
         image: container.image.clone(),
@@ -48,15 +48,15 @@ async fn copy_from_peer(
     };
 
     let started_at = Instant::now();
-    let mut stream = session.open_image_stream(&content).await.map_err(|error| pull_failure(chain(&error)))?;
+    let mut stream = session.open_image_stream(&content).await.map_err(|error| pull_failure(error_chain(&error)))?;
     match docker.receive_image(None, &mut stream, progress).await {
         Ok(bytes) => {
             // The image is loaded, whether or not the server receives the confirmation.
             let _ = stream.finish().await;
-            Ok(Some(Pulled { bytes, millis: u64::try_from(started_at.elapsed().as_millis()).unwrap_or(u64::MAX) }))
+            Ok(Some(PullSummary { bytes, millis: u64::try_from(started_at.elapsed().as_millis()).unwrap_or(u64::MAX) }))
         }
         Err(TransferError::Missing) => Err(Cause::ImageGone { image: container.image.clone(), digest: content }),
         Err(TransferError::Engine(cause)) => Err(cause),
-        Err(error) => Err(pull_failure(chain(&error))),
+        Err(error) => Err(pull_failure(error_chain(&error))),
     }
 }

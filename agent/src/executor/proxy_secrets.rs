@@ -7,7 +7,7 @@ use std::sync::Arc;
 use orca_cluster::reconciler::{Keys, Secrets};
 use orca_dataplane::DecryptedSecrets;
 use orca_model::certificate::KeyName;
-use orca_model::secret::{Sealed, SecretName};
+use orca_model::secret::{NodeSealedValue, SecretName};
 use zeroize::Zeroizing;
 
 /// The sealed values of one set of tables.
@@ -32,7 +32,7 @@ impl ProxySecrets {
         &mut self,
         sealed: SealedValues,
         open_secret: impl Fn(&SecretName) -> Option<Zeroizing<String>>,
-        open_key: impl Fn(&KeyName, &Sealed) -> Option<Zeroizing<Vec<u8>>>,
+        open_key: impl Fn(&KeyName, &NodeSealedValue) -> Option<Zeroizing<Vec<u8>>>,
     ) -> Arc<DecryptedSecrets> {
         if sealed != self.sealed {
             let mut decrypted = DecryptedSecrets::default();
@@ -58,18 +58,19 @@ impl ProxySecrets {
 mod tests {
     use std::cell::Cell;
 
-    use orca_model::secret::Opaque;
+    use orca_model::secret::OpaqueBytes;
 
     use super::*;
 
     /// Applies keys with one-byte ciphertexts. Returns the plaintexts and the number of decryptions.
     fn update(cache: &mut ProxySecrets, keys: &[(&str, u8)]) -> (Vec<u8>, usize) {
-        let keys = keys.iter().map(|&(host, byte)| (KeyName::Host(host.to_owned()), Sealed(Opaque(vec![byte]))));
+        let keys =
+            keys.iter().map(|&(host, byte)| (KeyName::Host(host.to_owned()), NodeSealedValue(OpaqueBytes(vec![byte]))));
         let count = Cell::new(0);
         let decrypted = cache.update(
             SealedValues { keys: Arc::new(keys.collect()), ..SealedValues::default() },
             |_| None,
-            |_, Sealed(Opaque(bytes))| {
+            |_, NodeSealedValue(OpaqueBytes(bytes))| {
                 count.set(count.get() + 1);
                 Some(Zeroizing::new(bytes.clone()))
             },

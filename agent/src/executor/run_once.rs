@@ -7,11 +7,11 @@ use std::path::{Path, PathBuf};
 
 use orca_model::id::ReplicaId;
 use orca_model::report::replica::Cause;
-use orca_wire::cause::chain;
 use orca_wire::identity::file;
 use tracing::warn;
 
 use crate::docker::Docker;
+use crate::write_error;
 
 /// One marker file for each container, named after its replica.
 #[derive(Debug, Clone)]
@@ -32,17 +32,24 @@ impl RunOnceMarkers {
     /// previously created container must still exist.
     pub async fn claim(&self, docker: &Docker, replica: ReplicaId) -> Result<bool, Cause> {
         let path = self.path(replica);
-        match path.try_exists() {
-            Ok(false) => self.create_marker(&path).map(|()| true),
-            Ok(true) if docker.has(replica).await? => Ok(false),
-            Ok(true) => Err(Cause::Lost),
-            Err(error) => Err(write_failure(&path, &error)),
+        let mut is_recorded = false;
+        write_error::retry(|| {
+            is_recorded = path.try_exists().map_err(|error| write_error::to_cause(&path, &error))?;
+            Ok(())
+        })
+        .await?;
+
+        if is_recorded {
+            return if docker.has_container(replica).await? { Ok(false) } else { Err(Cause::Lost) };
         }
+
+        write_error::retry(|| self.create_marker(&path)).await?;
+        Ok(true)
     }
 
     fn create_marker(&self, path: &Path) -> Result<(), Cause> {
-        std::fs::create_dir_all(&self.directory).map_err(|error| write_failure(&self.directory, &error))?;
-        file::replace(path, b"").map_err(|error| write_failure(path, &error))
+        std::fs::create_dir_all(&self.directory).map_err(|error| write_error::to_cause(&self.directory, &error))?;
+        file::replace(path, b"").map_err(|error| write_error::to_cause(path, &error))
     }
 
     /// Deletes the marker of a container that was removed because the cluster has recorded its result.
@@ -56,6 +63,20 @@ impl RunOnceMarkers {
     }
 }
 
-fn write_failure(path: &Path, error: &(dyn std::error::Error + 'static)) -> Cause {
-    Cause::DiskFull { reason: format!("{}: {}", path.display(), chain(error)) }
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::unreachable_docker;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_marker_that_cannot_be_written_fails_the_claim_with_its_path() {
+        let not_a_directory = tempfile::NamedTempFile::new().unwrap();
+        let markers = RunOnceMarkers::in_directory(not_a_directory.path());
+
+        let claimed = markers.claim(&unreachable_docker(), ReplicaId(1)).await;
+
+        let error = io::Error::from_raw_os_error(libc::ENOTDIR);
+        let reason = format!("cannot write {}: {error}", markers.path(ReplicaId(1)).display());
+        assert_eq!(claimed, Err(Cause::Refused { reason }));
+    }
 }

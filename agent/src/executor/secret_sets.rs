@@ -10,11 +10,13 @@ use orca_cluster::reconciler::Secrets;
 use orca_model::desired::DesiredReplica;
 use orca_model::id::{ClusterId, NodeId, ReplicaId};
 use orca_model::report::replica::Cause;
-use orca_wire::cause::chain;
+use orca_wire::cause::error_chain;
 use orca_wire::codec::MESSAGE_LENGTH_MAX;
 use orca_wire::identity::file::{self, PrivateFileError};
 use serde::{Deserialize, Serialize};
 use tracing::warn;
+
+use crate::write_error;
 
 /// One file for each replica that has secrets.
 #[derive(Debug, Clone)]
@@ -43,10 +45,10 @@ impl SecretSets {
             return Secrets::new();
         }
 
-        let stored = match file::read_within(&self.path(replica), MESSAGE_LENGTH_MAX as u64) {
+        let stored = match file::read_with_limit(&self.path(replica), MESSAGE_LENGTH_MAX as u64) {
             Ok(bytes) => serde_json::from_slice::<StoredSecretSet>(&bytes).map_err(|error| error.to_string()),
             Err(PrivateFileError::Missing { .. }) => return Secrets::new(),
-            Err(error) => Err(chain(&error)),
+            Err(error) => Err(error_chain(&error)),
         };
 
         match stored {
@@ -69,7 +71,8 @@ impl SecretSets {
 
         let bytes = serde_json::to_vec(&StoredSecretSet { owner: self.owner(desired), secrets })
             .expect("secret names are text");
-        file::replace(&self.path(replica), &bytes).map_err(|error| Cause::DiskFull { reason: chain(&error) })
+        let path = self.path(replica);
+        file::replace(&path, &bytes).map_err(|error| write_error::to_cause(&path, &error))
     }
 
     pub fn remove(&self, replica: ReplicaId) {

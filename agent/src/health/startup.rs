@@ -68,19 +68,19 @@ mod tests {
 
     use super::*;
 
-    const LONG: Duration = Duration::from_secs(600);
+    const LONG_TIMEOUT: Duration = Duration::from_secs(600);
 
     async fn probe_server(wait: Duration, serve: impl AsyncFnOnce(TcpStream)) -> Result<(), ProbeFailure> {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let request = HttpRequest { host: Some("shop.test".to_owned()), ..HttpRequest::default() };
         let server = async { serve(listener.accept().await.unwrap().0).await };
-        tokio::join!(probe(listener.local_addr().unwrap(), &request, LONG, wait), server).0
+        tokio::join!(probe(listener.local_addr().unwrap(), &request, LONG_TIMEOUT, wait), server).0
     }
 
     #[tokio::test]
     async fn any_response_passes() {
         for response in ["HTTP/1.1 500 Oops\r\n\r\n", "HTTP/1.0 501 No\r\n\r\n", "-ERR unknown command\r\n", ""] {
-            let result = probe_server(LONG, async |mut stream| {
+            let result = probe_server(LONG_TIMEOUT, async |mut stream| {
                 let mut head = Vec::new();
                 while !head.ends_with(b"\r\n\r\n") {
                     head.push(stream.read_u8().await.unwrap());
@@ -94,7 +94,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_server_that_exits_before_it_reads_the_request_fails() {
-        let result = probe_server(LONG, async |stream| assert_eq!(stream.peek(&mut [0]).await.unwrap(), 1)).await;
+        let result =
+            probe_server(LONG_TIMEOUT, async |stream| assert_eq!(stream.peek(&mut [0]).await.unwrap(), 1)).await;
         assert!(matches!(&result, Err(ProbeFailure::Error(text)) if text.contains("reset")), "{result:?}");
     }
 

@@ -12,13 +12,13 @@ use std::sync::OnceLock;
 use orca_model::report::replica::HostFacts;
 use orca_model::resource::{Cpu, Memory};
 
-use self::cgroup::{Groups, Limits};
+use self::cgroup::{Cgroups, Limits};
 
 /// Reads the host's current properties, with disk figures for the directory `data`. Makes a few system calls and does
 /// not wait.
 pub fn host(data: &Path) -> HostFacts {
     let uname = rustix::system::uname();
-    let machine = Machine::now();
+    let machine = AvailableResources::read();
     // A directory that does not exist yet will be on its parent's disk.
     let disk = data.ancestors().find_map(|directory| rustix::fs::statvfs(directory).ok());
     HostFacts {
@@ -36,30 +36,30 @@ pub fn host(data: &Path) -> HostFacts {
 
 /// The CPU and memory available to this process.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Machine {
+pub struct AvailableResources {
     pub cpu: Cpu,
     pub memory: Memory,
     pub memory_available: Memory,
 }
 
-impl Machine {
+impl AvailableResources {
     /// Reads the current values.
-    pub fn now() -> Machine {
+    pub fn read() -> AvailableResources {
         // The process's cgroups do not change while it runs, but their limits can.
-        static GROUPS: OnceLock<Groups> = OnceLock::new();
+        static GROUPS: OnceLock<Cgroups> = OnceLock::new();
         let read = |path: &Path| fs::read_to_string(path).ok();
         let groups = GROUPS.get_or_init(|| {
             let read_or_empty = |path: &str| read(Path::new(path)).unwrap_or_default();
-            Groups::parse(&read_or_empty("/proc/self/cgroup"), &read_or_empty("/proc/self/mountinfo"))
+            Cgroups::parse(&read_or_empty("/proc/self/cgroup"), &read_or_empty("/proc/self/mountinfo"))
         });
 
         let meminfo = read(Path::new("/proc/meminfo")).unwrap_or_default();
-        Machine::new(&meminfo, allowed_cpu_count(), groups.limits(read))
+        AvailableResources::new(&meminfo, allowed_cpu_count(), groups.limits(read))
     }
 
-    fn new(meminfo: &str, processors: usize, limits: Limits) -> Machine {
+    fn new(meminfo: &str, processors: usize, limits: Limits) -> AvailableResources {
         let processors = Cpu(u32::try_from(processors).unwrap_or(u32::MAX).saturating_mul(1000));
-        Machine {
+        AvailableResources {
             cpu: limits.cpu.map_or(processors, |limit| limit.min(processors)),
             memory: effective_memory(memory_field(meminfo, "MemTotal"), limits.memory),
             memory_available: effective_memory(memory_field(meminfo, "MemAvailable"), limits.memory_available),
@@ -137,7 +137,7 @@ mod tests {
         cpu: Option<u32>,
     ) -> (u64, u64, u32) {
         let limits = Limits { memory: memory.map(Memory), memory_available: available.map(Memory), cpu: cpu.map(Cpu) };
-        let Machine { cpu, memory, memory_available } = Machine::new(meminfo, 4, limits);
+        let AvailableResources { cpu, memory, memory_available } = AvailableResources::new(meminfo, 4, limits);
         (memory.0 >> 20, memory_available.0 >> 20, cpu.0)
     }
 
@@ -147,7 +147,8 @@ mod tests {
         assert_eq!(effective_resources(text, None, None, None), (1024, 512, 4000));
         assert_eq!(effective_resources(text, Some(256 << 20), Some(100 << 20), Some(1500)), (256, 100, 1500));
         assert_eq!(effective_resources(text, Some(1 << 40), Some(1 << 40), Some(64_000)), (1024, 512, 4000));
-        let threads = |cpu| Machine { cpu: Cpu(cpu), memory: Memory(0), memory_available: Memory(0) }.threads().get();
+        let threads =
+            |cpu| AvailableResources { cpu: Cpu(cpu), memory: Memory(0), memory_available: Memory(0) }.threads().get();
         assert_eq!([0, 1, 500, 1000, 1001, 1500, 4000].map(threads), [1, 1, 1, 1, 2, 2, 4]);
     }
 

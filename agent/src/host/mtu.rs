@@ -39,7 +39,7 @@ fn route_mtu(peer: IpAddr) -> Option<u32> {
 
 fn smallest_device_mtu() -> Option<u32> {
     let text = routes::read();
-    let devices = routes::parse(&text).map(|(device, _)| device).filter(|device| !routes::carries_containers(device));
+    let devices = routes::parse(&text).map(|(device, _)| device).filter(|device| !routes::is_container_device(device));
     devices.filter_map(device_mtu).min()
 }
 

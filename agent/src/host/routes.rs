@@ -33,25 +33,30 @@ pub fn default_route_devices() -> Vec<String> {
 }
 
 /// The routes that container addresses must not overlap.
-pub fn foreign() -> Vec<HostRoute> {
+pub fn foreign_routes() -> Vec<HostRoute> {
     parse_foreign(&read())
 }
 
 /// The first route that prevents the use of this range for containers.
-pub fn overlapping(range: Ipv4Net) -> Option<HostRoute> {
-    foreign().into_iter().find(|route| overlaps(route.network, range))
+pub fn first_overlapping_route(range: Ipv4Net) -> Option<HostRoute> {
+    foreign_routes().into_iter().find(|route| overlaps(route.network, range))
 }
 
 /// The first of these nodes, or of the host's DNS servers, that the blocks of the overlay would make unreachable. It may
 /// have no other route than the default one.
-pub fn hidden_address(overlay: &Overlay, nodes: impl IntoIterator<Item = IpAddr>) -> Option<IpAddr> {
+pub fn first_shadowed_address(overlay: &Overlay, nodes: impl IntoIterator<Item = IpAddr>) -> Option<IpAddr> {
     let blocks: Vec<Ipv4Net> = overlay.peers.values().map(|peer| peer.block).chain([overlay.block]).collect();
     first_address_in(&blocks, nodes.into_iter().chain(resolv_conf::Config::of_containers().servers))
 }
 
 fn first_address_in(blocks: &[Ipv4Net], addresses: impl IntoIterator<Item = IpAddr>) -> Option<IpAddr> {
-    let is_in_block = |ip: Ipv4Addr| blocks.iter().any(|block| block.contains(&ip));
-    addresses.into_iter().find(|address| matches!(address.to_canonical(), IpAddr::V4(ip) if is_in_block(ip)))
+    addresses
+        .into_iter()
+        .find(|address| matches!(address.to_canonical(), IpAddr::V4(ip) if is_in_any_block(blocks, ip)))
+}
+
+fn is_in_any_block(blocks: &[Ipv4Net], ip: Ipv4Addr) -> bool {
+    blocks.iter().any(|block| block.contains(&ip))
 }
 
 fn parse_foreign(text: &str) -> Vec<HostRoute> {
@@ -65,25 +70,31 @@ fn parse_foreign(text: &str) -> Vec<HostRoute> {
 /// Whether the route belongs to the tunnel or to a project's subnet.
 fn is_own_route(device: &str, network: &Ipv4Net) -> bool {
     // Docker itself refuses a project's subnet that is in use. A network of another size may hide a whole block.
-    device == tunnel::DEVICE || (carries_containers(device) && network.prefix_len() == PROJECT_PREFIX)
+    device == tunnel::DEVICE || (is_container_device(device) && network.prefix_len() == PROJECT_PREFIX)
 }
 
 /// Whether this is the tunnel or the bridge of a user-defined Docker network, whose name has 12 digits of its ID.
-pub fn carries_containers(device: &str) -> bool {
-    let is_id = |id: &str| id.len() == 12 && id.bytes().all(|byte| byte.is_ascii_hexdigit());
-    device == tunnel::DEVICE || device.strip_prefix("br-").is_some_and(is_id)
+pub fn is_container_device(device: &str) -> bool {
+    device == tunnel::DEVICE || device.strip_prefix("br-").is_some_and(is_short_id)
+}
+
+fn is_short_id(text: &str) -> bool {
+    text.len() == 12 && text.bytes().all(|byte| byte.is_ascii_hexdigit())
 }
 
 /// The networks that are reached without a router.
-pub fn connected(text: &str) -> Vec<IpNet> {
+pub fn on_link_networks(text: &str) -> Vec<IpNet> {
     parse(text).map(|(_, route)| IpNet::V4(route)).filter(|route| route.prefix_len() > 0).collect()
 }
 
 /// The gateways to other networks.
 pub fn routers(text: &str) -> Vec<IpAddr> {
-    let parse_gateway = |line: &str| u32::from_str_radix(line.split_ascii_whitespace().nth(2)?, 16).ok();
     let routers = text.lines().skip(1).filter_map(parse_gateway).filter(|router| *router != 0);
     routers.map(|router| Ipv4Addr::from(router.to_ne_bytes()).into()).collect()
+}
+
+fn parse_gateway(line: &str) -> Option<u32> {
+    u32::from_str_radix(line.split_ascii_whitespace().nth(2)?, 16).ok()
 }
 
 /// The interface and destination of each line. Numbers are in the kernel's in-memory byte order.

@@ -8,7 +8,7 @@ use orca_logs::{Logs, Query};
 use orca_model::id::ReplicaId;
 use orca_model::report::log_export::{BATCH_BYTES, ExportPosition, Line, LogStream};
 use orca_model::time::Timestamp;
-use orca_wire::cause::chain;
+use orca_wire::cause::error_chain;
 use tokio::time::sleep;
 use tracing::debug;
 
@@ -73,7 +73,7 @@ impl Follower {
             Ok(lines) => lines,
             Err(docker::Error::NoReplica(_)) => return EndOfLog::Absent,
             Err(error) => {
-                debug!(replica = %self.replica, error = chain(&error), "cannot read the replica's log");
+                debug!(replica = %self.replica, error = error_chain(&error), "cannot read the replica's log");
                 return EndOfLog::Idle;
             }
         };

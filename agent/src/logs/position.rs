@@ -44,12 +44,12 @@ impl Progress {
         self.collectors.get(&key(*protocol, address))
     }
 
-    pub fn loss_of(&self, (protocol, address): &(Protocol, String)) -> Option<Loss> {
+    pub fn loss_for_collector(&self, (protocol, address): &(Protocol, String)) -> Option<Loss> {
         self.losses.get(&key(*protocol, address)).copied()
     }
 
     /// The position in a replica's log that all collectors have passed; `None` if any has received no line of it.
-    pub fn earliest(&self, replica: ReplicaId) -> Option<ExportPosition> {
+    pub fn earliest_position(&self, replica: ReplicaId) -> Option<ExportPosition> {
         let positions: Option<Vec<&ExportPosition>> =
             self.collectors.values().map(|positions| positions.get(&replica)).collect();
         // Lines that were already exported are filtered on arrival: see `QueueState::resume_positions`.
@@ -77,12 +77,10 @@ impl Store {
 
     pub async fn write(&self, progress: &Progress) {
         let text = serde_json::to_vec(progress).expect("maps of numbers can be written");
-        let temporary = self.0.with_extension("new");
-        let written = async {
-            tokio::fs::write(&temporary, text).await?;
-            tokio::fs::rename(&temporary, &self.0).await
-        };
-        if let Err(error) = written.await {
+        let path = self.0.clone();
+
+        let written = tokio::task::spawn_blocking(move || orca_files::replace(&path, orca_files::PRIVATE, &text)).await;
+        if let Err(error) = written.unwrap_or_else(|error| Err(error.into())) {
             warn!(%error, file = %self.0.display(), "cannot save the log export position; lines may be sent twice after a restart");
         }
     }

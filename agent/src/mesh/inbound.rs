@@ -13,11 +13,11 @@ use std::task::{Poll, ready};
 use std::time::Duration;
 
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
-use orca_dataplane::drain::Active;
+use orca_dataplane::drain::ActivityGuard;
 use orca_dataplane::{LocalTarget, Services};
 use orca_wire::Stream;
-use orca_wire::cause::chain;
-use orca_wire::message::mesh::{Connect, Connected, TunnelMode};
+use orca_wire::cause::error_chain;
+use orca_wire::message::mesh::{Connect, ConnectResponse, TunnelMode};
 use orca_wire::stream::{Pipe, PipeReader, PipeWriter, StreamError};
 use tokio::io::{AsyncRead as _, AsyncWriteExt as _, ReadBuf};
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
@@ -37,20 +37,19 @@ pub async fn serve_stream(
     services: Services,
     Connect { replica, mode, port }: Connect,
     mut stream: Stream,
-    active: Active,
+    active: ActivityGuard,
 ) {
-    let target = services.here_at(replica, port);
-    let with_port = |address: SocketAddr| SocketAddr::new(address.ip(), port.unwrap_or(address.port()));
+    let target = services.local_target_at(replica, port);
     let refusal = match (target, mode) {
-        (None, _) => Connected::NotFound,
-        (Some(LocalTarget::Address(address)), _) if with_port(address).port() == 0 => {
-            Connected::Refused { reason: "its service declares no port".to_owned() }
+        (None, _) => ConnectResponse::NotFound,
+        (Some(LocalTarget::Address(address)), _) if override_port(port, address).port() == 0 => {
+            ConnectResponse::Refused { reason: "its service declares no port".to_owned() }
         }
-        (Some(LocalTarget::Module), _) if port.is_some() => {
-            Connected::Refused { reason: "a module accepts connections only on the port of its service".to_owned() }
-        }
+        (Some(LocalTarget::Module), _) if port.is_some() => ConnectResponse::Refused {
+            reason: "a module accepts connections only on the port of its service".to_owned(),
+        },
         (Some(LocalTarget::Module), TunnelMode::Stream) => {
-            if stream.send(&Connected::Established).await.is_ok()
+            if stream.send(&ConnectResponse::Established).await.is_ok()
                 && let Err(error) = services.serve(replica, stream.into_pipe()).await
             {
                 debug!(%replica, %error, "a connection from another node to a module failed");
@@ -58,36 +57,46 @@ pub async fn serve_stream(
             return;
         }
         (Some(LocalTarget::Module), TunnelMode::Datagrams) => {
-            Connected::Refused { reason: "modules do not accept datagrams".to_owned() }
+            ConnectResponse::Refused { reason: "modules do not accept datagrams".to_owned() }
         }
-        (Some(LocalTarget::Address(address)), TunnelMode::Stream) => match connect(with_port(address)).await {
-            // Another container may have been assigned the address meanwhile.
-            Ok(_) if services.here_at(replica, port) != target => Connected::NotFound,
-            Ok(socket) => {
-                if stream.send(&Connected::Established).await.is_ok() {
-                    relay(stream.into_pipe(), socket, &active).await;
+        (Some(LocalTarget::Address(address)), TunnelMode::Stream) => {
+            match connect(override_port(port, address)).await {
+                // Another container may have been assigned the address meanwhile.
+                Ok(_) if services.local_target_at(replica, port) != target => ConnectResponse::NotFound,
+                Ok(socket) => {
+                    if stream.send(&ConnectResponse::Established).await.is_ok() {
+                        relay(stream.into_pipe(), socket, &active).await;
+                    }
+                    return;
                 }
-                return;
+                Err(error) => ConnectResponse::Refused { reason: error.to_string() },
             }
-            Err(error) => Connected::Refused { reason: error.to_string() },
-        },
-        (Some(LocalTarget::Address(address)), TunnelMode::Datagrams) => match connect_udp(with_port(address)).await {
-            Ok(socket) => {
-                if stream.send(&Connected::Established).await.is_ok()
-                    && let Err(error) =
-                        relay_datagrams(stream.into_pipe(), &socket, || services.here_at(replica, port) == target).await
-                {
-                    debug!(%replica, error = chain(&error), "a datagram stream from another node was interrupted");
+        }
+        (Some(LocalTarget::Address(address)), TunnelMode::Datagrams) => {
+            match connect_udp(override_port(port, address)).await {
+                Ok(socket) => {
+                    if stream.send(&ConnectResponse::Established).await.is_ok()
+                        && let Err(error) = relay_datagrams(stream.into_pipe(), &socket, || {
+                            services.local_target_at(replica, port) == target
+                        })
+                        .await
+                    {
+                        debug!(%replica, error = error_chain(&error), "a datagram stream from another node was interrupted");
+                    }
+                    return;
                 }
-                return;
+                Err(error) => ConnectResponse::Refused { reason: error.to_string() },
             }
-            Err(error) => Connected::Refused { reason: error.to_string() },
-        },
+        }
     };
 
     if let Err(error) = stream.respond(&refusal).await {
-        debug!(%replica, error = chain(&error), "a peer closed the stream before the response was sent");
+        debug!(%replica, error = error_chain(&error), "a peer closed the stream before the response was sent");
     }
+}
+
+fn override_port(port: Option<u16>, address: SocketAddr) -> SocketAddr {
+    SocketAddr::new(address.ip(), port.unwrap_or(address.port()))
 }
 
 async fn connect(address: SocketAddr) -> io::Result<TcpStream> {
@@ -118,7 +127,7 @@ enum End {
 }
 
 /// Relays both directions, forwarding a clean close as a close and a failure as a reset.
-async fn relay(pipe: Pipe, socket: TcpStream, active: &Active) {
+async fn relay(pipe: Pipe, socket: TcpStream, active: &ActivityGuard) {
     let (reader, writer) = pipe.into_split();
     let (replica_reader, replica_writer) = socket.into_split();
 
@@ -164,7 +173,7 @@ async fn copy_to_replica(mut reader: PipeReader, mut replica_writer: OwnedWriteH
 async fn copy_from_replica(
     mut replica_reader: OwnedReadHalf,
     mut writer: PipeWriter,
-    active: &Active,
+    active: &ActivityGuard,
 ) -> (End, OwnedReadHalf) {
     let mut peer_closed = pin!(writer.closed());
     loop {
@@ -174,7 +183,7 @@ async fn copy_from_replica(
             () = &mut peer_closed => return (End::Whole, replica_reader),
         };
 
-        active.responds();
+        active.record_response_start();
         let sent = match read {
             Ok(bytes) if bytes.is_empty() => {
                 // This fails if the peer has stopped reading, which is equivalent.

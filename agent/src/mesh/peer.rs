@@ -5,14 +5,16 @@
 //! new connection is attempted instead, and callers fail immediately so that the proxy selects another replica.
 
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use orca_dataplane::mesh::{Lease, RESTART_WAIT_MAX};
 use orca_model::id::NodeId;
-use orca_wire::cause::chain;
+use orca_wire::cause::error_chain;
+use orca_wire::endpoint::DialError;
 use orca_wire::message::mesh::Notice;
 use orca_wire::{Connection, ExpectedPeer, Path, Plane};
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::{debug, info, warn};
@@ -67,9 +69,22 @@ struct State {
 struct FailedAttempt {
     /// The earliest time for a retry.
     retry_at: Instant,
-    reason: String,
+    error: PeerError,
     /// The next attempt gets [`SLOW_DIAL_TIMEOUT`].
     needs_slow_dial: bool,
+}
+
+/// Why there is no connection to a peer.
+#[derive(Debug, Clone, thiserror::Error)]
+pub enum PeerError {
+    #[error(transparent)]
+    Dial(Arc<DialError>),
+    #[error("{0} is not responding")]
+    DialTimeout(SocketAddr),
+    #[error("{0} has stopped responding")]
+    Unresponsive(SocketAddr),
+    #[error("{}", RESTARTING_REASON)]
+    Restarting,
 }
 
 impl MeshPeer {
@@ -89,7 +104,7 @@ impl MeshPeer {
 
     /// Updates the peer from the tables.
     pub fn update(&self, address: SocketAddr, is_serving: bool) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         state.is_serving = is_serving;
         if state.address != address {
             // Another process has taken over on the peer. Streams on the old connection continue until they finish.
@@ -106,39 +121,39 @@ impl MeshPeer {
 
     /// Closes the connection because the node is no longer a peer.
     pub fn disconnect(&self) {
-        if let Some(connection) = self.state().connection.take() {
+        if let Some(connection) = self.state.lock().connection.take() {
             connection.close(NOT_A_MEMBER_REASON);
         }
     }
 
     /// Closes the connection when its last stream has ended. The next request dials again.
     pub fn release(&self) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         state.connection = None;
         std::mem::take(&mut state.lease).revoke();
     }
 
     pub fn lease(&self) -> Lease {
-        self.state().lease.clone()
+        self.state.lock().lease.clone()
     }
 
     /// Whether the peer recently announced a restart, which explains a failure to reach it.
     pub fn is_restarting(&self) -> bool {
-        self.state().draining_since.is_some_and(|since| since.elapsed() < RESTART_TIME_MAX)
+        self.state.lock().draining_since.is_some_and(|since| since.elapsed() < RESTART_TIME_MAX)
     }
 
     pub fn path(&self) -> Option<Path> {
-        self.state().connection.as_ref().map(Connection::path)
+        self.state.lock().connection.as_ref().map(Connection::path)
     }
 
-    /// Returns the current connection or a new one, or an error message. Callers do not wait for a peer that did not
+    /// Returns the current connection or a new one. Callers do not wait for a peer that did not
     /// respond last time; it is redialed in the background.
-    pub async fn connection(self: &Arc<MeshPeer>, open: &OpenEndpoint) -> Result<Connection, String> {
+    pub async fn connection(self: &Arc<MeshPeer>, open: &OpenEndpoint) -> Result<Connection, PeerError> {
         loop {
             // Register before checking the state, so that a dial that finishes afterwards is not missed.
             let dialed = self.dialed.notified();
             {
-                let mut state = self.state();
+                let mut state = self.state.lock();
                 if let Some(connection) = state.usable_connection() {
                     return Ok(connection);
                 }
@@ -150,7 +165,7 @@ impl MeshPeer {
                     open.runtime.spawn(Arc::clone(self).dial(open.clone(), state.address));
                 }
                 if let Some(failed_attempt) = &state.failed_attempt {
-                    return Err(failed_attempt.reason.clone());
+                    return Err(failed_attempt.error.clone());
                 }
             }
             dialed.await;
@@ -159,7 +174,7 @@ impl MeshPeer {
 
     async fn dial(self: Arc<MeshPeer>, open: OpenEndpoint, address: SocketAddr) {
         let redial_delay = if self.is_restarting() { RESTART_REDIAL_DELAY } else { REDIAL_DELAY };
-        let is_slow = self.state().failed_attempt.as_ref().is_some_and(|attempt| attempt.needs_slow_dial);
+        let is_slow = self.state.lock().failed_attempt.as_ref().is_some_and(|attempt| attempt.needs_slow_dial);
         let dialing = timeout(
             if is_slow { SLOW_DIAL_TIMEOUT } else { DIAL_TIMEOUT },
             open.endpoint.dial(address, Plane::Mesh, ExpectedPeer::Node(self.node)),
@@ -168,11 +183,11 @@ impl MeshPeer {
         let dialed = dialing.await;
         let needs_slow_dial = dialed.is_err() && !is_slow;
         let dialed = match dialed {
-            Ok(dialed) => dialed.map_err(|error| chain(&error)),
-            Err(_) => Err(format!("{address} is not responding")),
+            Ok(dialed) => dialed.map_err(|error| PeerError::Dial(Arc::new(error))),
+            Err(_) => Err(PeerError::DialTimeout(address)),
         };
 
-        let mut state = self.state();
+        let mut state = self.state.lock();
         // The peer's address changed during the dial.
         if state.address != address {
             return;
@@ -192,10 +207,10 @@ impl MeshPeer {
                 }
                 open.runtime.spawn(monitor_connection(Arc::clone(&self), connection));
             }
-            Err(reason) => {
-                debug!(%address, why = reason, "a peer is unreachable");
+            Err(error) => {
+                debug!(%address, why = error_chain(&error), "a peer is unreachable");
                 state.failed_attempt =
-                    Some(FailedAttempt { retry_at: Instant::now() + redial_delay, reason, needs_slow_dial });
+                    Some(FailedAttempt { retry_at: Instant::now() + redial_delay, error, needs_slow_dial });
             }
         }
 
@@ -203,13 +218,9 @@ impl MeshPeer {
         self.dialed.notify_waiters();
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Handles the notice that the process at the other end of this connection is draining.
     fn handle_drain_notice(&self, connection: &Connection) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         if state.uses(connection) {
             info!(address = %state.address, "a peer is draining");
             state.lease.revoke();
@@ -220,19 +231,16 @@ impl MeshPeer {
     /// Records a close after a drain as a failed attempt, so that requests try another node's replica instead of
     /// waiting for the next dial.
     fn handle_close(&self, connection: &Connection) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         if state.uses(connection) && state.lease.is_revoked() {
-            state.failed_attempt = Some(FailedAttempt {
-                retry_at: Instant::now(),
-                reason: RESTARTING_REASON.to_owned(),
-                needs_slow_dial: false,
-            });
+            state.failed_attempt =
+                Some(FailedAttempt { retry_at: Instant::now(), error: PeerError::Restarting, needs_slow_dial: false });
         }
     }
 
     /// Records whether the peer responds, and returns whether this connection is still in use.
     fn record_check(&self, connection: &Connection, is_unresponsive: bool) -> bool {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         if !state.uses(connection) {
             return false;
         }
@@ -240,8 +248,8 @@ impl MeshPeer {
         match (state.is_unresponsive, is_unresponsive) {
             (false, true) => {
                 warn!(address = %state.address, "a peer is not responding; routing requests to other nodes");
-                let reason = format!("{} has stopped responding", state.address);
-                state.failed_attempt = Some(FailedAttempt { retry_at: Instant::now(), reason, needs_slow_dial: false });
+                let error = PeerError::Unresponsive(state.address);
+                state.failed_attempt = Some(FailedAttempt { retry_at: Instant::now(), error, needs_slow_dial: false });
             }
             (true, false) => {
                 info!(address = %state.address, "a peer is responding again");
@@ -284,12 +292,12 @@ async fn monitor_connection(peer: Arc<MeshPeer>, connection: Connection) {
     loop {
         tokio::select! {
             reason = connection.closed() => {
-                debug!(node = %peer.node, why = chain(&reason), "the connection to a peer closed");
+                debug!(node = %peer.node, why = error_chain(&reason), "the connection to a peer closed");
                 peer.handle_close(&connection);
                 return;
             }
             Ok(mut stream) = connection.accept() => {
-                if let Ok(Notice::Draining) = stream.next_within(DIAL_TIMEOUT).await {
+                if let Ok(Notice::Draining) = stream.next_with_timeout(DIAL_TIMEOUT).await {
                     peer.handle_drain_notice(&connection);
                 }
                 continue;

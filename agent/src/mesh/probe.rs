@@ -10,9 +10,9 @@ use std::time::Duration;
 
 use orca_model::id::NodeId;
 use orca_model::report::peers::{LinkFailure, LinkStatus, PeerLink};
-use orca_wire::cause::chain;
+use orca_wire::cause::error_chain;
 use orca_wire::endpoint::DialError;
-use orca_wire::message::mesh::{Connect, Connected};
+use orca_wire::message::mesh::{Connect, ConnectResponse};
 use orca_wire::stream::StreamError;
 use orca_wire::{Connection, Endpoint, ExpectedPeer, Plane};
 use tokio::sync::watch;
@@ -20,7 +20,7 @@ use tokio::task::JoinHandle;
 use tokio::time::sleep;
 use tracing::info;
 
-use crate::clock::steady;
+use crate::clock::monotonic_now;
 
 /// This interval plus [`RESPONSE_TIMEOUT`] is shorter than the time after which an unresponsive node is suspect. By
 /// then, the peers of a failed machine have reported that they cannot reach it.
@@ -65,17 +65,20 @@ impl Probes {
             });
 
             self.links.send_modify(|links| {
-                let link = |(&node, &address): (&NodeId, &SocketAddr)| {
-                    let existing = links.iter().find(|link| link.node == node && link.address == address);
-                    existing.cloned().unwrap_or(PeerLink { node, address, local_port, status: LinkStatus::Unknown })
-                };
-                let updated: Vec<PeerLink> = targets.iter().map(link).collect();
+                let updated: Vec<PeerLink> = targets
+                    .iter()
+                    .map(|(&node, &address)| {
+                        let existing = links.iter().find(|link| link.node == node && link.address == address);
+                        existing.cloned().unwrap_or(PeerLink { node, address, local_port, status: LinkStatus::Unknown })
+                    })
+                    .collect();
                 *links = updated;
             });
 
             for (node, address) in targets {
-                let start = || tokio::spawn(self.clone().monitor(endpoint.clone(), node, address));
-                tasks.entry((node, address)).or_insert_with(start);
+                tasks
+                    .entry((node, address))
+                    .or_insert_with(|| tokio::spawn(self.clone().monitor(endpoint.clone(), node, address)));
             }
 
             if changes.changed().await.is_err() {
@@ -87,7 +90,7 @@ impl Probes {
     async fn monitor(self, endpoint: Endpoint, node: NodeId, address: SocketAddr) {
         let mut connection = None;
         loop {
-            let started_at = steady();
+            let started_at = monotonic_now();
             let result = probe(&endpoint, node, address, connection.take()).await;
             let result = result.map(|open| connection = Some(open));
 
@@ -106,7 +109,7 @@ impl Probes {
             let peer_count = self.targets.borrow().len() as u64;
             let interval = INTERVAL_MIN_MILLIS.max(peer_count * INTERVAL_MILLIS_PER_PEER);
             // All tasks wait for the same instant, so that the thread wakes once for all of them.
-            sleep(Duration::from_millis(interval - steady().0 % interval)).await;
+            sleep(Duration::from_millis(interval - monotonic_now().0 % interval)).await;
         }
     }
 }
@@ -124,14 +127,14 @@ async fn probe(
         None => match endpoint.dial(address, Plane::Mesh, ExpectedPeer::Node(node)).await {
             Ok(connection) => connection,
             Err(DialError::TimedOut { .. }) => return Err(LinkFailure::Timeout),
-            Err(error) => return Err(LinkFailure::Error(chain(&error))),
+            Err(error) => return Err(LinkFailure::Error(error_chain(&error))),
         },
     };
 
-    let response = connection.request::<Connect, Connected>(&Connect::PROBE, RESPONSE_TIMEOUT).await;
+    let response = connection.request::<Connect, ConnectResponse>(&Connect::PROBE, RESPONSE_TIMEOUT).await;
     match response {
         Ok(_) => Ok(connection),
         Err(StreamError::Deadline(_)) => Err(LinkFailure::Timeout),
-        Err(error) => Err(LinkFailure::Error(chain(&error))),
+        Err(error) => Err(LinkFailure::Error(error_chain(&error))),
     }
 }

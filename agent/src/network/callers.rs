@@ -2,12 +2,12 @@
 //! cannot choose or spoof their address.
 
 use std::net::{IpAddr, Ipv4Addr};
-use std::sync::{PoisonError, RwLock};
 use std::time::Duration;
 
 use ipnet::Ipv4Net;
 use orca_model::id::{Label, ServiceName};
 use orca_model::route::Endpoint;
+use parking_lot::RwLock;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout};
 
@@ -110,13 +110,13 @@ impl Callers {
     }
 
     fn find(&self, address: Ipv4Addr) -> Option<Caller> {
-        let cache = self.cache.read().unwrap_or_else(PoisonError::into_inner);
+        let cache = self.cache.read();
         let (project, network) = cache.networks.iter().find(|(_, network)| network.contains(&address))?;
         Some(Caller::Project { project: project.clone(), network: *network })
     }
 
     fn is_out_of_date(&self, address: Ipv4Addr, docker: &Docker) -> bool {
-        let NetworkCache { networks, last_refresh } = &*self.cache.read().unwrap_or_else(PoisonError::into_inner);
+        let NetworkCache { networks, last_refresh } = &*self.cache.read();
         let Some((refreshed_at, changes)) = last_refresh else { return true };
         let is_known = networks.iter().any(|(_, network)| network.contains(&address));
         let age_max = if is_known { CACHE_TTL } else { REFRESH_INTERVAL_MIN };
@@ -134,7 +134,7 @@ impl Callers {
         let changes = docker.network_changes();
         let listed = timeout(DOCKER_TIMEOUT, docker.projects()).await;
 
-        let mut cache = self.cache.write().unwrap_or_else(PoisonError::into_inner);
+        let mut cache = self.cache.write();
         match listed {
             Ok(Ok(networks)) => cache.networks = networks,
             Ok(Err(error)) => tracing::debug!(?error, "cannot list the project networks"),
@@ -148,13 +148,13 @@ impl Callers {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::testing::no_engine;
+    use crate::testing::unreachable_docker;
 
     #[tokio::test]
     async fn containers_are_identified_after_a_restart_although_docker_does_not_respond() {
         let project = Label::new("shop").unwrap();
         let network = "10.224.1.0/24".parse().unwrap();
-        let callers = Callers::from_docker(no_engine(), vec![(project.clone(), network)]);
+        let callers = Callers::from_docker(unreachable_docker(), vec![(project.clone(), network)]);
         let range = "10.212.0.0/16".parse().unwrap();
         assert_eq!(callers.identify([10, 224, 1, 5].into(), range).await, Caller::Project { project, network });
         assert_eq!(callers.identify([10, 224, 2, 5].into(), range).await, Caller::Unknown);

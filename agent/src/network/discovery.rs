@@ -29,8 +29,8 @@ mod virtual_port;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::Ipv4Addr;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use std::time::Duration;
 
 use ipnet::Ipv4Net;
@@ -39,13 +39,14 @@ use orca_model::id::{DesiredStateVersion, Label, ReplicaId};
 use orca_model::network;
 use orca_model::report::symptoms::ResolverCheck;
 use orca_model::route::Tables;
+use parking_lot::{Mutex, RwLock};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 use tracing::info;
 
-pub use self::direct::Direct;
-use self::records::Coverage;
+pub use self::direct::DirectConnections;
+use self::records::ListenerCoverage;
 use self::service_range::ServiceRange;
 pub use self::socket_store::{NamedSockets, SocketStore};
 use crate::docker::{DnsMode, Docker};
@@ -53,7 +54,7 @@ use crate::network::callers::Callers;
 use crate::network::expose::EbpfSwitch;
 use crate::network::forward::{ForwardedConnections, Forwarder, Ingress};
 
-const OPEN_RETRY: Duration = Duration::from_secs(30);
+const OPEN_RETRY_DELAY: Duration = Duration::from_secs(30);
 /// How often the setting of `orca dataplane on` and `off` is read.
 const SWITCH_INTERVAL: Duration = Duration::from_secs(1);
 /// The interval between scans for containers created before the resolver was available.
@@ -70,7 +71,7 @@ pub struct Discovery {
     /// The containers that resolve only this node's services.
     local_dns_replicas: Arc<Mutex<BTreeSet<ReplicaId>>>,
     checks: watch::Sender<check::Checks>,
-    direct: Direct,
+    direct: DirectConnections,
 }
 
 /// The state that service discovery takes over from the node's previous process.
@@ -106,11 +107,11 @@ struct DiscoveryState {
     services: Services,
     forwarded: ForwardedConnections,
     callers: Arc<Callers>,
-    direct: Direct,
+    direct: DirectConnections,
     switch: EbpfSwitch,
     /// The node's previous process is still serving and is about to hand over.
     is_successor: bool,
-    coverage: RwLock<Arc<Coverage>>,
+    coverage: RwLock<Arc<ListenerCoverage>>,
 }
 
 impl DiscoveryState {
@@ -156,7 +157,7 @@ impl Discovery {
     /// Applies table updates until the task set is dropped. Connections that are being forwarded then continue until
     /// the process exits.
     pub fn start(
-        direct: Direct,
+        direct: DirectConnections,
         switch: EbpfSwitch,
         docker: Docker,
         forwarding: (Services, ForwardedConnections),
@@ -174,7 +175,7 @@ impl Discovery {
 
     fn start_with_callers(
         mut callers: Callers,
-        direct: Direct,
+        direct: DirectConnections,
         switch: EbpfSwitch,
         docker: Docker,
         (services, forwarded): (Services, ForwardedConnections),
@@ -201,7 +202,7 @@ impl Discovery {
             docker: docker.clone(),
         });
 
-        docker.set_naming(DnsMode::Pending);
+        docker.set_dns_mode(DnsMode::Pending);
         tasks.spawn(admission::admit_forwarded(forwarded_clients, Arc::clone(&state)));
         tasks.spawn(follow_tables(state, docker.clone(), Arc::clone(&discovery.status), discovery.opened.clone()));
         tasks.spawn(track_local_dns_replicas(docker, Arc::clone(&discovery.local_dns_replicas)));
@@ -215,8 +216,8 @@ impl Discovery {
     }
 
     /// Why the resolver returns the addresses of replicas, which change in every deploy.
-    pub fn unstable_names(&self) -> Option<String> {
-        self.status.lock().unwrap_or_else(PoisonError::into_inner).unstable_names.clone()
+    pub fn unstable_names_reason(&self) -> Option<String> {
+        self.status.lock().unstable_names.clone()
     }
 
     /// After this returns, the kernel routes no new connection to a replica that is missing from these tables.
@@ -226,13 +227,13 @@ impl Discovery {
     }
 
     /// Completes when the listeners for the first tables are open, or have failed to open.
-    pub fn opened(&self) -> WaitForCancellationFutureOwned {
+    pub fn wait_until_listening(&self) -> WaitForCancellationFutureOwned {
         self.opened.clone().cancelled_owned()
     }
 
     /// How containers reach local replicas, and why the resolver's port is bound on the host if it is.
     pub fn connection_description(&self) -> Option<String> {
-        let not_steered = self.status.lock().unwrap_or_else(PoisonError::into_inner).not_steered.clone();
+        let not_steered = self.status.lock().not_steered.clone();
         let bound = not_steered
             .map(|reason| format!("port 53 conflicts with host processes that listen on all addresses: {reason}"));
         self.direct.description().into_iter().chain(bound).reduce(|direct, bound| format!("{direct}; {bound}"))
@@ -245,12 +246,12 @@ impl Discovery {
 
     /// Containers that resolve only this node's services.
     pub fn local_dns_replicas(&self) -> BTreeSet<ReplicaId> {
-        self.local_dns_replicas.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.local_dns_replicas.lock().clone()
     }
 
     /// Why containers do not find services of other nodes.
     pub fn resolution_error(&self) -> Option<String> {
-        self.status.lock().unwrap_or_else(PoisonError::into_inner).error.clone()
+        self.status.lock().error.clone()
     }
 }
 
@@ -258,7 +259,7 @@ impl Discovery {
 async fn track_local_dns_replicas(docker: Docker, tracked: Arc<Mutex<BTreeSet<ReplicaId>>>) {
     loop {
         if let Ok(replicas) = docker.replicas_without_resolver().await {
-            *tracked.lock().unwrap_or_else(PoisonError::into_inner) = replicas;
+            *tracked.lock() = replicas;
         }
         tokio::time::sleep(SCAN_INTERVAL).await;
     }
@@ -291,13 +292,13 @@ async fn follow_tables(
             None => {
                 open = None;
                 service_range::remove_lookup_program(&state);
-                docker.set_naming(DnsMode::Aliases);
+                docker.set_dns_mode(DnsMode::Aliases);
             }
             Some(range) => {
                 let (opened, not_steered) = ServiceRange::new(range, open.take(), &state).await;
-                let problem = opened.as_ref().err().map(|error| orca_wire::cause::chain(error));
+                let problem = opened.as_ref().err().map(|error| orca_wire::cause::error_chain(error));
                 docker.set_nameserver(network::direct_resolver(range));
-                docker.set_naming(match &opened {
+                docker.set_dns_mode(match &opened {
                     Ok(_) => DnsMode::Resolver(network::resolver(range)),
                     Err(_) => DnsMode::Aliases,
                 });
@@ -309,10 +310,10 @@ async fn follow_tables(
                     Err(_) => problem.clone(),
                 };
                 open = opened.ok();
-                retry = problem.is_some().then_some(OPEN_RETRY);
+                retry = problem.is_some().then_some(OPEN_RETRY_DELAY);
 
-                let mut status = status.lock().unwrap_or_else(PoisonError::into_inner);
-                let not_steered = not_steered.map(|reason| orca_wire::cause::chain(&reason));
+                let mut status = status.lock();
+                let not_steered = not_steered.map(|reason| orca_wire::cause::error_chain(&reason));
                 if let Some(reason) = not_steered.as_ref().filter(|_| status.not_steered != not_steered) {
                     info!(why = reason, "virtual addresses are served without eBPF");
                 }
@@ -338,9 +339,9 @@ async fn follow_tables(
 
         if let Some(open) = &mut open {
             let taken = open.listeners.apply(open.range, &current, &state);
-            retry = (!taken.is_empty()).then_some(OPEN_RETRY);
-            let coverage = Coverage { only_declared_ports: open.listeners.limitation().is_some(), taken };
-            *state.coverage.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(coverage);
+            retry = (!taken.is_empty()).then_some(OPEN_RETRY_DELAY);
+            let coverage = ListenerCoverage { only_declared_ports: open.listeners.limitation().is_some(), taken };
+            *state.coverage.write() = Arc::new(coverage);
         }
 
         has_opened.cancel();

@@ -12,8 +12,8 @@ mod tests;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::IpAddr;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use ipnet::Ipv4Net;
@@ -23,6 +23,7 @@ use orca_model::report::network::PortPath;
 use orca_model::report::port_traffic::{PortTraffic, PortsTraffic};
 use orca_model::route::Tables;
 use orca_model::spec::{ExposedPort, Transport};
+use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::{MissedTickBehavior, interval};
@@ -33,14 +34,14 @@ use self::host_changes::HostChanges;
 pub use self::http_limit::HttpLimit;
 pub use self::kernel::KernelForwarder;
 pub use self::switch::{EbpfSwitch, PINS_OF_SERVICE, remove_from_kernel};
-use crate::clock::{steady, until};
+use crate::clock::{monotonic_now, sleep_until_deadline};
 use crate::docker::listening::port_holder;
 use crate::network::forward::{ForwardedConnections, Forwarder, Ingress, PortLimiter};
 use crate::network::socket;
-use crate::network::socket::{Datagrams, Share};
+use crate::network::socket::{Datagrams, PortSharing};
 
 /// The delay before retrying a port that could not be opened, in case its holder has released it.
-const OPEN_RETRY: Duration = Duration::from_secs(10);
+const OPEN_RETRY_DELAY: Duration = Duration::from_secs(10);
 /// The interval between connection counts for draining containers.
 const DRAIN_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// The interval between reads of the counters and the [switch](EbpfSwitch), and of the kernel's
@@ -133,12 +134,12 @@ impl ExposedPorts {
     }
 
     pub fn status(&self) -> PortsStatus {
-        self.reported.lock().unwrap_or_else(PoisonError::into_inner).status.clone()
+        self.reported.lock().status.clone()
     }
 
     /// The path of new clients on each open port.
     pub fn paths(&self) -> BTreeMap<ExposedPort, PortPath> {
-        self.reported.lock().unwrap_or_else(PoisonError::into_inner).paths.clone()
+        self.reported.lock().paths.clone()
     }
 }
 
@@ -172,7 +173,7 @@ async fn run(
                 None => return std::future::pending().await,
             },
             () = config.handed_over.cancelled() => return std::future::pending().await,
-            () = until(retry_at) => None,
+            () = sleep_until_deadline(retry_at) => None,
             _ = poll_ticks.tick(), if was_off || has_http_limit || !open.is_empty() => {
                 let kernel_traffic = kernel.traffic();
                 config.http_limit.log_rejections(&kernel_traffic);
@@ -219,13 +220,13 @@ async fn run(
                     info!(%port, "opened an exposed port");
                     open.insert(port, OpenPort { _listening: listening, forwarded, limiter });
                 }
-                Err(reason) => {
-                    failed.insert(port, reason);
+                Err(error) => {
+                    failed.insert(port, error.to_string());
                 }
             }
         }
 
-        retry_at = (!failed.is_empty()).then(|| steady() + OPEN_RETRY);
+        retry_at = (!failed.is_empty()).then(|| monotonic_now() + OPEN_RETRY_DELAY);
         was_off = is_off();
         has_http_limit = current.http_connections_per_second.is_some();
         // Subscribe before the host's network is read, so that no later change is missed.
@@ -245,7 +246,7 @@ async fn run(
         }
 
         let previously_closed = {
-            let mut reported = reported.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut reported = reported.lock();
             reported.paths = ports.iter().map(|port| (*port, kernel.path(*port))).collect();
             reported.status.served = kernel.description().map(str::to_owned);
             reported.status.hooks = kernel.hooks();
@@ -282,8 +283,8 @@ fn record_traffic(
     mut kernel_traffic: PortsTraffic,
     reported: &Mutex<Reported>,
 ) {
-    let now = steady();
-    let mut reported = reported.lock().unwrap_or_else(PoisonError::into_inner);
+    let now = monotonic_now();
+    let mut reported = reported.lock();
     let counted = open.iter().map(|(port, open)| {
         let forwarded = open.forwarded.load(Ordering::Relaxed);
         let mut traffic = PortTraffic { forwarded, ..kernel_traffic.remove(port).unwrap_or_default() };
@@ -293,27 +294,40 @@ fn record_traffic(
     reported.status.traffic = counted.collect();
 }
 
-/// Opens a port, or returns a message that explains the failure.
+/// Why an exposed port cannot be opened.
+#[derive(Debug, thiserror::Error)]
+enum ListenError {
+    #[error("the port is in use by Orca's proxy")]
+    UsedByProxy,
+    #[error("the port is in use by {}", holder.as_deref().unwrap_or("another process"))]
+    InUse { holder: Option<String> },
+    #[error("permission denied; a port below 1024 requires the capability CAP_NET_BIND_SERVICE")]
+    PermissionDenied,
+    #[error(transparent)]
+    Other(io::Error),
+}
+
+/// Opens a port, and returns the task that serves it.
 async fn listen(
     port: ExposedPort,
     forwarder: Forwarder,
     config: &Config,
     service_cidr: Option<Ipv4Net>,
-) -> Result<JoinSet<()>, String> {
+) -> Result<JoinSet<()>, ListenError> {
     if port.transport == Transport::Tcp && config.own_ports.contains(&port.number.get()) {
-        return Err("the port is in use by Orca's proxy".to_owned());
+        return Err(ListenError::UsedByProxy);
     }
 
     // Other servers may let any process of the same user share their port, and would lose clients to Orca.
     if !config.is_successor
         && let Some(holder) = find_port_holder(port, service_cidr).await
     {
-        return Err(format!("the port is in use by {holder}"));
+        return Err(ListenError::InUse { holder: Some(holder) });
     }
 
     let mut tasks = JoinSet::new();
     // The port is shared with the previous process and with Orca's listeners at the virtual addresses.
-    let share = Share::WithOwn;
+    let share = PortSharing::WithOtherOrcaProcess;
     let opened = match port.transport {
         Transport::Tcp => socket::bind_wildcard(port.number.get(), |address| socket::bind_tcp(address, share))
             .map(|listener| drop(tasks.spawn(forwarder.serve_connections(listener)))),
@@ -326,22 +340,20 @@ async fn listen(
         Ok(()) => Ok(tasks),
         Err(error) if error.kind() == io::ErrorKind::AddrInUse => {
             let holder = find_port_holder(port, service_cidr).await;
-            Err(format!("the port is in use by {}", holder.unwrap_or_else(|| "another process".to_owned())))
+            Err(ListenError::InUse { holder })
         }
-        Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
-            Err("permission denied; a port below 1024 requires the capability CAP_NET_BIND_SERVICE".to_owned())
-        }
-        Err(error) => Err(error.to_string()),
+        Err(error) if error.kind() == io::ErrorKind::PermissionDenied => Err(ListenError::PermissionDenied),
+        Err(error) => Err(ListenError::Other(error)),
     }
 }
 
 /// The process that holds a port of this node, ignoring Orca's sockets at the virtual addresses, which serve
 /// containers.
 async fn find_port_holder(port: ExposedPort, service_cidr: Option<Ipv4Net>) -> Option<String> {
+    // This reads the open files of all processes.
     let is_virtual = move |address: IpAddr| match (address, service_cidr) {
         (IpAddr::V4(address), Some(service_cidr)) => service_cidr.contains(&address),
         (IpAddr::V6(_), _) | (_, None) => false,
     };
-    // This reads the open files of all processes.
     spawn_blocking(move || port_holder(port.number.get(), port.transport, is_virtual)).await.ok().flatten()
 }

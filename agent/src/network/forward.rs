@@ -51,7 +51,7 @@ pub use self::persistent::{ConnectionStore, DescriptorStore};
 use self::persistent::{Destination, PersistentConnections, Reservation};
 use crate::network::callers::Callers;
 use crate::network::socket;
-use crate::network::socket::{Datagrams, Share};
+use crate::network::socket::{Datagrams, PortSharing};
 
 /// The same as the proxy's connect timeout for a replica.
 const LOCAL_CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -60,7 +60,7 @@ const REMOTE_CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// A connection by name survives a restart only in the tunnel, so it waits for the SYN that TCP repeats after 1 s.
 const TUNNEL_GRACE: Duration = Duration::from_millis(1300);
 /// A connection that was held is not urgent, and also waits for the SYN after 3 s.
-const TUNNEL_GRACE_HELD: Duration = Duration::from_millis(3300);
+const HELD_CONNECTION_TUNNEL_GRACE: Duration = Duration::from_millis(3300);
 /// The number of replicas tried before a connection fails.
 const REPLICAS_TRIED_MAX: usize = 3;
 /// Connections that wait for a replica at the same time; each has an open file. More are reset.
@@ -204,7 +204,7 @@ impl Forwarder {
     /// Listens at one address for connections and datagrams until the result is dropped.
     pub fn listen(&self, address: SocketAddr) -> io::Result<JoinSet<()>> {
         // Orca's proxy may listen on this port on all addresses. A listener on a specific address takes precedence.
-        let (connections, datagrams) = socket::bind_tcp_and_udp(address, Share::WithOwn)?;
+        let (connections, datagrams) = socket::bind_tcp_and_udp(address, PortSharing::WithOtherOrcaProcess)?;
         let mut tasks = JoinSet::new();
         tasks.spawn(self.clone().serve_connections(connections));
         tasks.spawn(self.clone().serve_datagrams(Datagrams::new(datagrams)?));
@@ -325,19 +325,18 @@ impl Forwarder {
                 let Exposed { service, exposure, closed_on: _ } = tables.exposed.get(port)?;
                 // Replicas of an earlier revision may use a different port.
                 let declared_port = tables.services.get(service).and_then(|upstream| upstream.endpoint.port);
-                let build_target = || ForwardTarget {
-                    service: service.clone(),
-                    port: Some(exposure.to.get()).filter(|to| Some(*to) != declared_port),
-                    eligible: Eligible::Ready,
-                    expects_proxy_header: exposure.proxy_protocol,
-                    is_relayed: is_relayed(&tables, from),
-                };
 
                 let is_allowed = exposure.admits(from.ip());
                 if !is_allowed && port.transport == Transport::Tcp {
                     self.observe(service, Channel::Stream, ConnectResult::AddressDenied);
                 }
-                is_allowed.then(build_target)
+                is_allowed.then(|| ForwardTarget {
+                    service: service.clone(),
+                    port: Some(exposure.to.get()).filter(|to| Some(*to) != declared_port),
+                    eligible: Eligible::Ready,
+                    expects_proxy_header: exposure.proxy_protocol,
+                    is_relayed: is_relayed(&tables, from),
+                })
             }
         }
     }
@@ -393,12 +392,12 @@ impl Forwarder {
                 continue;
             };
 
-            let at_port = |address: SocketAddr| SocketAddr::new(address.ip(), port.unwrap_or(address.port()));
             let address = match channel {
                 Channel::Stream => selected.address(),
                 Channel::Datagrams => selected.datagram_address(),
             };
-            let connected = match (address.map(at_port), channel) {
+            let port_address = address.map(|address| SocketAddr::new(address.ip(), port.unwrap_or(address.port())));
+            let connected = match (port_address, channel) {
                 (None, Channel::Stream) if selected.is_module() && !is_undeclared => return Some(NextHop::Module),
                 // Modules serve only HTTP, on one port, and receive no datagrams.
                 (None, _) if selected.is_module() => return None,
@@ -406,7 +405,7 @@ impl Forwarder {
                 (Some(address), Channel::Stream) => connect(address).await.map(ReplicaConnection::Local),
                 (None, _) => {
                     let grace = match (&self.ingress, selected.datagram_address()) {
-                        (Ingress::Name(_), Some(_)) if was_held => TUNNEL_GRACE_HELD,
+                        (Ingress::Name(_), Some(_)) if was_held => HELD_CONNECTION_TUNNEL_GRACE,
                         (Ingress::Name(_), Some(_)) => TUNNEL_GRACE,
                         (Ingress::Name(_), None) | (Ingress::Port(..), _) => Duration::ZERO,
                     };
@@ -416,7 +415,7 @@ impl Forwarder {
             };
 
             // The replica has been removed meanwhile, and another container may have its address.
-            if !selected.still_leads_there() {
+            if !selected.is_still_current() {
                 continue;
             }
             let failure = match connected {
@@ -454,7 +453,7 @@ impl Forwarder {
                     debug!(%service, replica = %selected.replica(), %error, "cannot connect to a replica");
                     // A client may try any port, and a closed one does not indicate a faulty replica.
                     if !is_undeclared {
-                        selected.refused(&error);
+                        selected.record_connect_failure(&error);
                     }
                     match error.kind() {
                         io::ErrorKind::ConnectionRefused => ConnectResult::Refused,

@@ -21,24 +21,24 @@ const BATCH_BYTES: usize = 64 << 10;
 
 /// Specifies whether another process may already have bound the port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Share {
+pub enum PortSharing {
     /// The port must be free.
     Exclusive,
     /// Shared with Orca sockets that allow it, such as those of the proxy and of the previous process.
-    WithOwn,
+    WithOtherOrcaProcess,
 }
 
 /// Binds a TCP listener and a UDP socket to one address.
-pub fn bind_tcp_and_udp(address: SocketAddr, share: Share) -> io::Result<(TcpListener, UdpSocket)> {
+pub fn bind_tcp_and_udp(address: SocketAddr, share: PortSharing) -> io::Result<(TcpListener, UdpSocket)> {
     Ok((bind_tcp(address, share)?, bind_udp(address, share)?))
 }
 
-pub fn bind_tcp(address: SocketAddr, share: Share) -> io::Result<TcpListener> {
+pub fn bind_tcp(address: SocketAddr, share: PortSharing) -> io::Result<TcpListener> {
     let socket: StdTcpListener = bind(address, Type::STREAM, share)?.into();
     TcpListener::from_std(socket)
 }
 
-pub fn bind_udp(address: SocketAddr, share: Share) -> io::Result<UdpSocket> {
+pub fn bind_udp(address: SocketAddr, share: PortSharing) -> io::Result<UdpSocket> {
     let socket: StdUdpSocket = bind(address, Type::DGRAM, share)?.into();
     UdpSocket::from_std(socket)
 }
@@ -65,7 +65,7 @@ enum Kind {
 }
 
 #[derive(Debug)]
-pub struct Received {
+pub struct ReceivedDatagram {
     pub datagram: Vec<u8>,
     pub from: SocketAddr,
     /// The destination that the client used.
@@ -79,26 +79,27 @@ impl Datagrams {
         Ok(Datagrams { kind: Kind::Bound { state, local: socket.local_addr()? }, socket })
     }
 
-    /// For an IPv4 socket that receives datagrams for [other destinations](steered). `unused` is a local address without traffic.
-    pub fn steered(socket: UdpSocket, unused: Ipv4Addr) -> io::Result<Datagrams> {
+    /// Wraps an IPv4 socket that receives datagrams for [other destinations](steered). `unused` is a local address
+    /// without traffic.
+    pub fn from_steered_socket(socket: UdpSocket, unused: Ipv4Addr) -> io::Result<Datagrams> {
         steered::prepare(&socket)?;
         Ok(Datagrams { socket, kind: Kind::Steered(Replies::open(unused)?) })
     }
 
     /// Receives the next datagrams. The kernel may return several in one batch, all from one client.
-    pub async fn receive(&self) -> io::Result<Vec<Received>> {
+    pub async fn receive(&self) -> io::Result<Vec<ReceivedDatagram>> {
         // The buffer is allocated only when there is a datagram: most sockets receive few.
         self.socket.async_io(Interest::READABLE, || self.try_receive(&mut vec![0; BATCH_BYTES])).await
     }
 
-    fn try_receive(&self, buffer: &mut [u8]) -> io::Result<Vec<Received>> {
+    fn try_receive(&self, buffer: &mut [u8]) -> io::Result<Vec<ReceivedDatagram>> {
         let Kind::Bound { state, local } = &self.kind else { return Ok(vec![steered::receive(&self.socket, buffer)?]) };
         let mut meta = [RecvMeta::default()];
         state.recv((&self.socket).into(), &mut [IoSliceMut::new(buffer)], &mut meta)?;
         let [RecvMeta { addr: from, len, stride, dst_ip, .. }] = meta;
 
         let to = SocketAddr::new(dst_ip.unwrap_or(local.ip()), local.port());
-        let to_received = |datagram: &[u8]| Received { datagram: datagram.to_vec(), from, to };
+        let to_received = |datagram: &[u8]| ReceivedDatagram { datagram: datagram.to_vec(), from, to };
         let received = &buffer[..len];
         // An empty datagram is still a datagram.
         Ok(match received.is_empty() {
@@ -113,8 +114,7 @@ impl Datagrams {
             (Kind::Bound { state, .. }, ..) => {
                 let src_ip = Some(source.ip()).filter(|address| !address.is_unspecified());
                 let transmit = Transmit { destination, ecn: None, contents, segment_size: None, src_ip };
-                let send = || state.try_send((&self.socket).into(), &transmit);
-                self.socket.async_io(Interest::WRITABLE, send).await
+                self.socket.async_io(Interest::WRITABLE, || state.try_send((&self.socket).into(), &transmit)).await
             }
             (Kind::Steered(replies), SocketAddr::V4(source), SocketAddr::V4(destination)) => {
                 replies.send(contents, source, destination)
@@ -147,7 +147,7 @@ fn allow_fragmentation(socket: &UdpSocket) -> io::Result<()> {
     if result == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
 }
 
-fn bind(address: SocketAddr, kind: Type, share: Share) -> io::Result<Socket> {
+fn bind(address: SocketAddr, kind: Type, share: PortSharing) -> io::Result<Socket> {
     let socket = Socket::new(Domain::for_address(address), kind, None)?;
     socket.set_nonblocking(true)?;
     if kind == Type::STREAM {
@@ -160,7 +160,7 @@ fn bind(address: SocketAddr, kind: Type, share: Share) -> io::Result<Socket> {
         socket.set_only_v6(false)?;
     }
 
-    socket.set_reuse_port(share == Share::WithOwn)?;
+    socket.set_reuse_port(share == PortSharing::WithOtherOrcaProcess)?;
     socket.bind(&address.into())?;
     if kind == Type::STREAM {
         socket.listen(BACKLOG)?;
@@ -176,15 +176,15 @@ mod tests {
 
     #[tokio::test]
     async fn a_port_is_shared_only_with_a_successor() {
-        let (first, _datagrams) = bind_tcp_and_udp(([127, 0, 0, 1], 0).into(), Share::Exclusive).unwrap();
+        let (first, _datagrams) = bind_tcp_and_udp(([127, 0, 0, 1], 0).into(), PortSharing::Exclusive).unwrap();
         let address = first.local_addr().unwrap();
-        assert_eq!(bind_tcp_and_udp(address, Share::Exclusive).unwrap_err().kind(), io::ErrorKind::AddrInUse);
-        bind_tcp_and_udp(address, Share::WithOwn).unwrap();
+        assert_eq!(bind_tcp_and_udp(address, PortSharing::Exclusive).unwrap_err().kind(), io::ErrorKind::AddrInUse);
+        bind_tcp_and_udp(address, PortSharing::WithOtherOrcaProcess).unwrap();
     }
 
     #[tokio::test]
     async fn an_ipv6_reply_over_the_mtu_is_fragmented() {
-        let socket = bind_udp((Ipv6Addr::LOCALHOST, 0).into(), Share::Exclusive).unwrap();
+        let socket = bind_udp((Ipv6Addr::LOCALHOST, 0).into(), PortSharing::Exclusive).unwrap();
         let source = socket.local_addr().unwrap();
         let client = UdpSocket::bind((Ipv6Addr::LOCALHOST, 0)).await.unwrap();
         // With its headers, this exceeds the loopback device's MTU of 65,536 bytes.

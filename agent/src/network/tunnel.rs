@@ -7,6 +7,7 @@
 //! The device, the routes and the programs outlive the process. The next process adopts them, and starts from the
 //! [stored](store) results of the probes, so a restart moves no traffic.
 
+mod closed;
 mod containers;
 mod failures;
 mod path;
@@ -18,12 +19,13 @@ mod task;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 use std::path::Path;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use orca_model::desired::DesiredState;
 use orca_model::id::{DesiredStateVersion, Label, NodeId, ReplicaId};
 use orca_model::report::network::NetworkReport;
 use orca_model::route::{Backend, BackendLocation, Tables};
+use parking_lot::Mutex;
 use tokio::sync::{Notify, mpsc, oneshot, watch};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
@@ -111,7 +113,7 @@ impl TunnelHandle {
     /// Attaches the running containers that Orca has not started. `reconnected` may have a new veth device in the same
     /// namespace, so it is attached again in any case.
     pub fn request_scan(&self, reconnected: Option<ReplicaId>) {
-        self.channels.reconnected.lock().unwrap_or_else(PoisonError::into_inner).extend(reconnected);
+        self.channels.reconnected.lock().extend(reconnected);
         self.channels.scan_requested.notify_one();
     }
 
@@ -129,12 +131,12 @@ impl TunnelHandle {
         self.channels.routing.borrow().reachable.contains(&node)
     }
 
-    pub(crate) fn attached(&self) -> watch::Receiver<AttachedContainers> {
+    pub(crate) fn subscribe_to_attached(&self) -> watch::Receiver<AttachedContainers> {
         self.channels.attached.subscribe()
     }
 
     /// Attaches a container if the tunnel is open and its address is routed. The result is in
-    /// [`attached`](TunnelHandle::attached).
+    /// [`subscribe_to_attached`](TunnelHandle::subscribe_to_attached).
     pub(crate) async fn attach(&self, container: RunningContainer) {
         let Some(requests) = &self.requests else { return };
         let (done, is_done) = oneshot::channel();

@@ -14,15 +14,16 @@ mod source;
 use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::pin::pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use orca_model::id::{NodeId, ReplicaId};
-use orca_model::secret::Opaque;
+use orca_model::secret::OpaqueBytes;
 use orca_wire::Stream;
-use orca_wire::cause::chain;
+use orca_wire::cause::error_chain;
 use orca_wire::message::agent::AttachOutput;
 use orca_wire::stream::{Sender, StreamError};
+use parking_lot::Mutex;
 use tokio::sync::{Semaphore, mpsc};
 use tokio::time::sleep;
 use tracing::{debug, warn};
@@ -71,7 +72,7 @@ impl Attachments {
         resume_at: Option<u64>,
         stream: Stream,
     ) -> Result<(), StreamError> {
-        let existing = self.relays().get(&replica).cloned();
+        let existing = self.relays.lock().get(&replica).cloned();
         let relay = match (existing, resume_at) {
             (Some(relay), _) => relay,
             (None, None) => self.start(docker, replica, node),
@@ -85,7 +86,7 @@ impl Attachments {
     }
 
     fn start(&self, docker: Docker, replica: ReplicaId, node: NodeId) -> mpsc::Sender<Client> {
-        let mut relays = self.relays();
+        let mut relays = self.relays.lock();
         let relay = relays.entry(replica).or_insert_with(|| {
             let (sender, clients) = mpsc::channel(1);
             tokio::spawn(self.clone().relay(docker, replica, node, clients));
@@ -115,11 +116,7 @@ impl Attachments {
             () = Box::pin(relay.run(&docker, clients)) => {}
             never = Box::pin(reader.run()) => match never {},
         }
-        self.relays().remove(&replica);
-    }
-
-    fn relays(&self) -> MutexGuard<'_, BTreeMap<ReplicaId, mpsc::Sender<Client>>> {
-        self.relays.lock().unwrap_or_else(PoisonError::into_inner)
+        self.relays.lock().remove(&replica);
     }
 }
 
@@ -131,7 +128,7 @@ impl Relay<'_> {
         while let Some(client) = next {
             let serving = async {
                 if let Err(error) = self.serve_client(client).await {
-                    debug!(replica = %self.replica, error = chain(&error), "an attached client has disconnected");
+                    debug!(replica = %self.replica, error = error_chain(&error), "an attached client has disconnected");
                 }
                 tokio::select! {
                     () = sleep(RESUME_TIMEOUT) => {}
@@ -152,7 +149,7 @@ impl Relay<'_> {
         if !self.input.is_complete()
             && let Err(error) = docker.kill_attached(self.replica).await
         {
-            warn!(replica = %self.replica, error = chain(&error), "cannot kill a command whose input is incomplete");
+            warn!(replica = %self.replica, error = error_chain(&error), "cannot kill a command whose input is incomplete");
         }
 
         // Closing the connection to Docker would cut off input that the command has not read yet.
@@ -227,7 +224,9 @@ impl Relay<'_> {
                 self.history.push(chunk.clone());
             }
             Event::Finished(Ok(())) => self.last_message = Some(AttachOutput::End),
-            Event::Finished(Err(reason)) => self.last_message = Some(AttachOutput::Failed { reason: reason.clone() }),
+            Event::Finished(Err(error)) => {
+                self.last_message = Some(AttachOutput::Failed { reason: error_chain(error) })
+            }
         }
         event
     }
@@ -236,6 +235,6 @@ impl Relay<'_> {
 async fn send_chunk(stream: &mut Sender, chunk: Output) -> Result<(), StreamError> {
     match chunk.source {
         Source::Stdout => stream.send_bytes(&chunk.bytes).await,
-        Source::Stderr => stream.send(&AttachOutput::Stderr(Opaque(chunk.bytes.to_vec()))).await,
+        Source::Stderr => stream.send(&AttachOutput::Stderr(OpaqueBytes(chunk.bytes.to_vec()))).await,
     }
 }

@@ -1,15 +1,15 @@
 //! This node's part in an image transfer or a cleanup.
 
-use orca_model::report::replica::Pulling;
+use orca_model::report::replica::PullProgress;
 use orca_wire::Stream;
-use orca_wire::cause::chain;
+use orca_wire::cause::error_chain;
 use orca_wire::message::image::{ImageMessage, ImageRpc};
 use orca_wire::stream::StreamError;
 
 use crate::docker::{Docker, TransferError};
 
 pub async fn serve(docker: &Docker, rpc: ImageRpc, mut stream: Stream) -> Result<(), StreamError> {
-    let mut ignore = |_: Pulling| {};
+    let mut ignore = |_: PullProgress| {};
     let result = match rpc {
         ImageRpc::Send { content } => match docker.export_content(&content).await {
             Ok(export) => docker.image_sender().send(&export, &mut stream, &mut ignore).await,
@@ -22,6 +22,6 @@ pub async fn serve(docker: &Docker, rpc: ImageRpc, mut stream: Stream) -> Result
         Ok(_) => stream.finish().await,
         Err(TransferError::Missing) => stream.respond(&ImageMessage::Missing).await,
         Err(TransferError::Stream(error)) => Err(error),
-        Err(error) => stream.respond(&ImageMessage::Failed { reason: chain(&error) }).await,
+        Err(error) => stream.respond(&ImageMessage::Failed { reason: error_chain(&error) }).await,
     }
 }

@@ -5,17 +5,17 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use orca_model::id::ReplicaId;
-use orca_model::report::replica::{Observed, Phase, ReplicaReport};
+use orca_model::report::replica::{NodeReport, Phase, ReplicaReport};
 use orca_model::report::symptoms::{Observation, Observations, ReplicaSymptoms};
 use tokio::time::{Instant, timeout_at};
 
 use crate::docker::Docker;
-use crate::host::facts::cgroup::{CgroupCounters, Groups};
+use crate::host::facts::cgroup::{CgroupCounters, Cgroups};
 
 /// The total time for requests to Docker in one sample. The remaining replicas are looked up in the next one.
 const LOOKUP_TIME_MAX: Duration = Duration::from_secs(1);
 /// The delay before a failed lookup is retried.
-const LOOKUP_RETRY: Duration = Duration::from_secs(60);
+const LOOKUP_RETRY_DELAY: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Default)]
 pub(super) struct ReplicaMeter {
@@ -26,7 +26,7 @@ pub(super) struct ReplicaMeter {
 #[derive(Debug)]
 struct Container {
     restarts: u32,
-    groups: Groups,
+    groups: Cgroups,
     lookup_due: Option<Instant>,
     /// Whether it started after the first sample, so that all of its counts are recent.
     is_new: bool,
@@ -34,7 +34,7 @@ struct Container {
 }
 
 impl ReplicaMeter {
-    pub(super) async fn sample(&mut self, docker: &Docker, report: &Observed, observations: &mut Observations) {
+    pub(super) async fn sample(&mut self, docker: &Docker, report: &NodeReport, observations: &mut Observations) {
         self.containers.retain(|id, container| {
             report.replicas.get(id).is_some_and(|replica| is_running(replica) && replica.restarts == container.restarts)
         });
@@ -48,7 +48,7 @@ impl ReplicaMeter {
             }
             let container = self.containers.entry(*id).or_insert_with(|| Container {
                 restarts: replica.restarts,
-                groups: Groups::default(),
+                groups: Cgroups::default(),
                 lookup_due: Some(now),
                 is_new,
                 counters: CgroupCounters::default(),
@@ -57,12 +57,12 @@ impl ReplicaMeter {
             if container.lookup_due.is_some_and(|due| due <= now) && Instant::now() < deadline {
                 match timeout_at(deadline, docker.process(*id)).await {
                     Ok(Ok(Some((pid, _)))) => {
-                        container.groups = Groups::of_process(pid);
+                        container.groups = Cgroups::of_process(pid);
                         container.lookup_due = None;
                     }
                     // It is a module, or it has exited.
                     Ok(Ok(None)) => container.lookup_due = None,
-                    Ok(Err(_)) => container.lookup_due = Some(now + LOOKUP_RETRY),
+                    Ok(Err(_)) => container.lookup_due = Some(now + LOOKUP_RETRY_DELAY),
                     Err(_) => {}
                 }
             }
@@ -115,7 +115,7 @@ mod tests {
         for (is_new, expected) in [(false, 1), (true, 4)] {
             let counters = CgroupCounters::default();
             let mut container =
-                Container { restarts: 0, groups: Groups::default(), lookup_due: None, is_new, counters };
+                Container { restarts: 0, groups: Cgroups::default(), lookup_due: None, is_new, counters };
             let mut observations = Observations::default();
             for oom_kills in [None, Some(3), Some(4)] {
                 container.record(id, CgroupCounters { oom_kills, ..counters }, &mut observations);

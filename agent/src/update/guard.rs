@@ -10,7 +10,7 @@ use std::process::{Command, ExitCode};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use orca_cluster::update::TRIAL_MAX;
+use orca_cluster::update::CONFIRMATION_TIMEOUT;
 use orca_model::release::installation::InstallPhase;
 use tracing::{error, info, warn};
 
@@ -59,7 +59,7 @@ fn supervise_update(store: &Store) -> Result<(), UpdateError> {
                 let has_crashed = restarts_before.zip(count).is_some_and(|(before, count)| count > before);
                 // A manual restart resets the count.
                 restarts_before = count.or(restarts_before);
-                let is_trial_expired = trial_started.get_or_insert_with(Instant::now).elapsed() > TRIAL_MAX;
+                let is_trial_expired = trial_started.get_or_insert_with(Instant::now).elapsed() > CONFIRMATION_TIMEOUT;
                 check_trial(&record, has_crashed, is_trial_expired).map(|()| phase)
             }
             InstallPhase::RollingBack => {
@@ -127,15 +127,14 @@ fn check_trial(record: &Record, has_crashed: bool, is_trial_expired: bool) -> Re
         return Err(UpdateError::Failed("the new binary crashed".to_owned()));
     }
     if is_trial_expired && record.installation.phase == InstallPhase::Trial {
-        let seconds = TRIAL_MAX.as_secs();
+        let seconds = CONFIRMATION_TIMEOUT.as_secs();
         return Err(UpdateError::Failed(format!("the new binary was not confirmed as healthy within {seconds} s")));
     }
     Ok(())
 }
 
 fn restore_previous_binary(record: &Record) -> Result<(), UpdateError> {
-    let is_previous = |binary: &Path| sha256(binary).is_ok_and(|digest| digest == record.previous_binary);
-    if !is_previous(&record.program) {
+    if !is_previous_binary(record, &record.program) {
         let staged_path = record.staged_path();
         // If it exists and cannot be removed, the next call fails.
         let _ = fs::remove_file(&staged_path);
@@ -154,7 +153,7 @@ fn restore_previous_binary(record: &Record) -> Result<(), UpdateError> {
         sleep(RELOAD_PAUSE);
     }
 
-    if !is_previous(&PathBuf::from(format!("/proc/{}/exe", property(&record.unit, "MainPID")?))) {
+    if !is_previous_binary(record, &PathBuf::from(format!("/proc/{}/exe", property(&record.unit, "MainPID")?))) {
         // This does not start a unit that an operator has stopped.
         systemctl(&["try-restart", &record.unit])?;
     }
@@ -179,6 +178,10 @@ fn clean_up(record: &Record) -> Result<(), UpdateError> {
     unit::remove_guard()?;
     record.remove_binaries();
     Ok(())
+}
+
+fn is_previous_binary(record: &Record, binary: &Path) -> bool {
+    sha256(binary).is_ok_and(|digest| digest == record.previous_binary)
 }
 
 #[cfg(test)]

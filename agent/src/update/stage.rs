@@ -18,16 +18,16 @@ use orca_model::spec::Update;
 use orca_model::version::ClusterVersion;
 use orca_transfer::release::{BUILT_IN_KEY, is_signed};
 use orca_wire::Stream;
-use orca_wire::cause::chain;
+use orca_wire::cause::error_chain;
 use tokio::io::AsyncWriteExt as _;
 use tokio::time::timeout;
 
-use super::store::{OWN_BINARY, Record, Store, UpdateError, hex, path_error, sha256, sync};
+use super::store::{OWN_BINARY, Record, Store, UpdateError, path_error, sha256, sync};
 use super::unit::{self, OwnUnit, run};
 
 const KEY_FILE: &str = "/etc/orca/release.pub";
 /// The longest wait between two parts of an archive.
-const STALL_MAX: Duration = Duration::from_secs(60);
+const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub fn trusted_keys() -> Result<Vec<PublicKey>, UpdateError> {
     let text = match fs::read_to_string(KEY_FILE) {
@@ -55,7 +55,7 @@ pub fn verify(
     }
 
     let releases = release::read(list).map_err(|error| UpdateError::Failed(error.to_string()))?;
-    let target = release::own_target();
+    let target = release::current_platform();
     let release = releases.into_iter().find(|release| release.file == file && release.target == target);
     let release = release.ok_or_else(|| UpdateError::Failed(format!("the list has no {file} for {target}")))?;
 
@@ -82,8 +82,9 @@ pub async fn receive(store: &Store, release: &Release, stream: &mut Stream) -> R
     let mut digest = Context::new(&SHA256);
     let mut size = 0;
     loop {
-        let next = timeout(STALL_MAX, stream.next_bytes()).await.map_err(|_| receive_error("the transfer stalled"))?;
-        let Some(bytes) = next.map_err(|error| receive_error(&chain(&error)))? else { break };
+        let next =
+            timeout(STALL_TIMEOUT, stream.next_bytes()).await.map_err(|_| receive_error("the transfer stalled"))?;
+        let Some(bytes) = next.map_err(|error| receive_error(&error_chain(&error)))? else { break };
         size += bytes.len();
         if size > ARCHIVE_BYTES_MAX {
             return Err(receive_error("it is too large"));
@@ -93,7 +94,7 @@ pub async fn receive(store: &Store, release: &Release, stream: &mut Stream) -> R
     }
     file.flush().await.map_err(path_error("write", &path))?;
 
-    if hex(digest) != release.sha256 {
+    if hex::encode(digest.finish()) != release.sha256 {
         return Err(receive_error("its checksum differs from the signed list; download the release again"));
     }
     Ok(file.into_std().await)
@@ -174,7 +175,7 @@ mod tests {
         let KeyPair { pk, sk } = KeyPair::generate_unencrypted_keypair().unwrap();
         let other_key = KeyPair::generate_unencrypted_keypair().unwrap().pk;
         let [key, other_key] = [&pk, &other_key].map(|key| [PublicKey::from_base64(&key.to_base64()).unwrap()]);
-        let target = release::own_target();
+        let target = release::current_platform();
         let checksum = "0".repeat(64);
         let list = format!("orca-releases 1\n2.0.0 {target} {checksum} orca-a\n2.0.0 other-linux {checksum} orca-b\n");
         let signature = minisign::sign(Some(&pk), &sk, io::Cursor::new(&list), None, None).unwrap().into_string();

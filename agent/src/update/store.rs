@@ -7,11 +7,11 @@ use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 
 use aws_lc_rs::digest::{Context, SHA256};
-use orca_cluster::update::LEASE;
+use orca_cluster::update::LEASE_DURATION;
 use orca_model::release::installation::Installation;
 use orca_model::time::Timestamp;
 use orca_model::version::ClusterVersion;
-use orca_wire::cause::chain;
+use orca_wire::cause::error_chain;
 use orca_wire::identity::file as private;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -83,7 +83,7 @@ impl Record {
 impl Lease {
     /// The age counts in both directions, so that a clock that was set back does not extend the lease.
     fn is_valid(&self, now: Timestamp) -> bool {
-        now.since(self.renewed).max(self.renewed.since(now)) < LEASE
+        now.since(self.renewed).max(self.renewed.since(now)) < LEASE_DURATION
     }
 }
 
@@ -152,7 +152,7 @@ impl LockedStore {
         match self.store.read::<Lease>(LEASE_FILE)? {
             Some(lease) if lease.owner != owner => Err(UpdateError::Locked),
             // Most requests need no write.
-            Some(lease) if lease.renewed <= now && now.since(lease.renewed) < LEASE / 10 => Ok(()),
+            Some(lease) if lease.renewed <= now && now.since(lease.renewed) < LEASE_DURATION / 10 => Ok(()),
             Some(_) => self.replace(LEASE_FILE, &Lease { owner, renewed: now }),
             None => Err(UpdateError::Locked),
         }
@@ -165,7 +165,7 @@ impl LockedStore {
     fn replace(&self, name: &str, value: &impl Serialize) -> Result<(), UpdateError> {
         let file = self.store.directory.join(name);
         let bytes = serde_json::to_vec(value).map_err(path_error("encode", &file))?;
-        private::replace(&file, &bytes).map_err(|error| UpdateError::Failed(chain(&error)))
+        private::replace(&file, &bytes).map_err(|error| UpdateError::Failed(error_chain(&error)))
     }
 
     fn remove(&self, name: &str) -> Result<(), UpdateError> {
@@ -193,14 +193,10 @@ pub fn sha256(path: &Path) -> Result<String, UpdateError> {
     let mut buffer = vec![0; 1 << 16];
     loop {
         match file.read(&mut buffer).map_err(path_error("read", path))? {
-            0 => return Ok(hex(digest)),
+            0 => return Ok(hex::encode(digest.finish())),
             length => digest.update(&buffer[..length]),
         }
     }
-}
-
-pub fn hex(digest: Context) -> String {
-    digest.finish().as_ref().iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
 #[cfg(test)]
@@ -240,7 +236,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn a_lease_excludes_other_runs_until_it_expires_and_then_excludes_its_first_owner() {
+    fn a_lease_is_exclusive_and_can_be_taken_over_after_it_expires() {
         let directory = tempfile::tempdir().unwrap();
         let store = Store { directory: directory.path().join("update") };
         store.create().unwrap();
@@ -248,12 +244,12 @@ pub(super) mod tests {
         let start = Timestamp(1_000_000);
 
         assert_eq!(locked.acquire(1, start), Ok(()));
-        assert_eq!(locked.acquire(2, start + LEASE / 2), Err(UpdateError::Locked));
-        assert_eq!(locked.renew(1, start + LEASE / 2), Ok(()));
-        assert_eq!(locked.acquire(2, start + LEASE), Err(UpdateError::Locked));
-        assert_eq!(locked.acquire(2, start + LEASE * 2), Ok(()));
-        assert_eq!(locked.renew(1, start + LEASE * 4), Err(UpdateError::Locked));
+        assert_eq!(locked.acquire(2, start + LEASE_DURATION / 2), Err(UpdateError::Locked));
+        assert_eq!(locked.renew(1, start + LEASE_DURATION / 2), Ok(()));
+        assert_eq!(locked.acquire(2, start + LEASE_DURATION), Err(UpdateError::Locked));
+        assert_eq!(locked.acquire(2, start + LEASE_DURATION * 2), Ok(()));
+        assert_eq!(locked.renew(1, start + LEASE_DURATION * 4), Err(UpdateError::Locked));
         assert_eq!(locked.release(), Ok(()));
-        assert_eq!(locked.acquire(3, start + LEASE * 2), Ok(()));
+        assert_eq!(locked.acquire(3, start + LEASE_DURATION * 2), Ok(()));
     }
 }

@@ -21,9 +21,8 @@ pub struct OwnUnit {
 }
 
 pub fn own_unit() -> Result<OwnUnit, UpdateError> {
-    let pid = std::process::id().to_string();
-    let runs_this_process = |name: &&str| property(name, "MainPID").is_ok_and(|main| main == pid);
-    let name = std::env::var_os("INVOCATION_ID").and_then(|_| UNIT_NAMES.into_iter().find(runs_this_process));
+    let name =
+        std::env::var_os("INVOCATION_ID").and_then(|_| UNIT_NAMES.into_iter().find(|name| runs_this_process(name)));
     let name = name.ok_or_else(|| unsupported_error("Orca does not run under its systemd unit"))?;
     if !rustix::process::geteuid().is_root() || property(name, "CanReload")? != "yes" {
         return Err(unsupported_error("its systemd unit is outdated"));
@@ -31,7 +30,7 @@ pub fn own_unit() -> Result<OwnUnit, UpdateError> {
 
     // `current_exe` would name a deleted file after a failed reload, whereas a reload preserves the first argument.
     let program = PathBuf::from(std::env::args_os().next().unwrap_or_default());
-    // One of the two names is an alias, which the journal does not know.
+    // One of the two names is an alias, under which the journal has no entries.
     let name = property(name, "Id")?;
     Ok(OwnUnit { name, program: fs::canonicalize(&program).map_err(path_error("resolve", &program))? })
 }
@@ -105,4 +104,8 @@ pub fn run(command: &mut Command) -> Result<String, UpdateError> {
     let stderr = String::from_utf8_lossy(&output.stderr);
     let message = stderr.lines().find(|line| !line.trim().is_empty());
     Err(UpdateError::Failed(message.map_or_else(|| output.status.to_string(), str::to_owned)))
+}
+
+fn runs_this_process(unit: &str) -> bool {
+    property(unit, "MainPID").is_ok_and(|pid| pid == std::process::id().to_string())
 }

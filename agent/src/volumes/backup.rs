@@ -5,6 +5,7 @@
 //! file system, and then exchanges the two directories atomically.
 
 mod copies;
+mod error;
 mod state;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -17,11 +18,11 @@ use orca_backup::{
 };
 use orca_model::backup::{Drill, Lineage, Snapshot, VolumeName};
 use orca_model::id::ReplicaId;
-use orca_model::secret::Opaque;
+use orca_model::secret::OpaqueBytes;
 use orca_model::spec::BackupSettings;
 use orca_model::volume::Location;
 use orca_wire::Stream;
-use orca_wire::cause::chain;
+use orca_wire::cause::error_chain;
 use orca_wire::message::backup as message;
 use orca_wire::message::backup::{BackupRpc, BackupStep, BackupTask};
 use orca_wire::stream::StreamError;
@@ -31,10 +32,11 @@ use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout, timeout_at};
 use tracing::warn;
 
+use self::error::{BackupError, unexpected_outcome};
 use crate::clock::now;
 use crate::docker::storage::renames;
 use crate::docker::storage::renames::Rename;
-use crate::docker::{self, Docker, Paused};
+use crate::docker::{self, Docker, PauseError, PausedContainers};
 
 /// This process's binary, even if the file on disk has since been replaced.
 const OWN_BINARY: &str = "/proc/self/exe";
@@ -84,9 +86,9 @@ pub async fn run(docker: &Docker, rpc: BackupRpc, mut stream: Stream) -> Result<
         stream.finish().await
     };
     let result = tokio::select! {
-    ((), sent) = async { tokio::join!(backups.execute(task), forward_steps) } => Some(sent),
-            () = disconnected => None,
-        };
+        ((), sent) = async { tokio::join!(backups.execute(task), forward_steps) } => Some(sent),
+        () = disconnected => None,
+    };
 
     let is_delivered = matches!(result, Some(Ok(())));
     // If another request already holds the lock, that request cleans up.
@@ -132,7 +134,7 @@ fn decode_access(access: message::Access) -> Access {
     Access { repository, region, password, access_key, secret_key, expected }
 }
 
-fn decode_secret(bytes: Opaque) -> Secret {
+fn decode_secret(bytes: OpaqueBytes) -> Secret {
     Secret::from(String::from_utf8_lossy(&bytes.0).into_owned())
 }
 
@@ -162,7 +164,9 @@ impl Backups<'_> {
             }
             BackupTask::StageCopies { copies } => self.stage_copies(copies).await,
             BackupTask::Commit { copies } => self.commit(&copies).await,
-            BackupTask::DrillSet { snapshots, command, check } => self.drill_set(snapshots, command, check).await,
+            BackupTask::DrillSet { snapshots, command, check } => {
+                self.test_restore_of_set(snapshots, command, check).await
+            }
             BackupTask::List => self.list().await,
             BackupTask::Stage { volumes, snapshot, host } => self.stage(&volumes, snapshot.as_deref(), &host).await,
             BackupTask::Swap { volumes } => self.swap(&volumes).await,
@@ -174,8 +178,8 @@ impl Backups<'_> {
             BackupTask::CreateState { .. } | BackupTask::ReadState { .. } => Ok(()),
         };
 
-        if let Err(reason) = result {
-            self.report(BackupStep::Failed { volume: None, reason }).await;
+        if let Err(error) = result {
+            self.report(BackupStep::Failed { volume: None, reason: error_chain(&error) }).await;
         }
     }
 
@@ -190,12 +194,12 @@ impl Backups<'_> {
         loop {
             match timeout(HEARTBEAT_INTERVAL, &mut work).await {
                 Ok(output) => return output,
-                Err(_) => self.report(BackupStep::Working).await,
+                Err(_) => self.report(BackupStep::KeepAlive).await,
             }
         }
     }
 
-    async fn run_job(&self, volume: Option<&VolumeName>, task: Task) -> Result<Outcome, String> {
+    async fn run_job(&self, volume: Option<&VolumeName>, task: Task) -> Result<Outcome, BackupError> {
         self.run_job_with_locations(volume.cloned(), &[], task).await
     }
 
@@ -206,17 +210,17 @@ impl Backups<'_> {
         mut volume: Option<VolumeName>,
         locations: &[Location],
         task: Task,
-    ) -> Result<Outcome, String> {
+    ) -> Result<Outcome, BackupError> {
         let pause_limit = if let Task::Create(creation) = &task { creation.pause } else { Duration::ZERO };
         let job = Job { access: self.access.clone(), task };
-        let mut worker = RunningJob::start(Path::new(OWN_BINARY), &job).await.map_err(|error| chain(&error))?;
+        let mut worker = RunningJob::start(Path::new(OWN_BINARY), &job).await?;
 
         let mut crash_guard = None;
-        let mut paused: Option<Paused> = None;
+        let mut paused: Option<PausedContainers> = None;
         loop {
             let message = match &paused {
                 None => worker.next().await,
-                Some(writers) => match timeout_at(writers.until, worker.next()).await {
+                Some(writers) => match timeout_at(writers.deadline, worker.next()).await {
                     Ok(message) => message,
                     Err(_late) => {
                         // Requests are waiting for the paused containers. The backup process finds out when it requests
@@ -227,12 +231,12 @@ impl Backups<'_> {
                 },
             };
 
-            let step = match (message.map_err(|error| chain(&error))?, volume.clone()) {
+            let step = match (message?, volume.clone()) {
                 (WorkerMessage::Ended(outcome), _) => return Ok(outcome),
-                (WorkerMessage::Failed(reason), _) => return Err(reason),
+                (WorkerMessage::Failed(reason), _) => return Err(BackupError::JobFailed(reason)),
                 (WorkerMessage::Progress { done, of }, Some(volume)) => BackupStep::Progress { volume, done, of },
                 (WorkerMessage::Progress { .. } | WorkerMessage::Working | WorkerMessage::Bytes(_), _) => {
-                    BackupStep::Working
+                    BackupStep::KeepAlive
                 }
                 (WorkerMessage::Reading(next), _) => {
                     volume = Some(next);
@@ -255,7 +259,7 @@ impl Backups<'_> {
                 (WorkerMessage::Resume, _) => {
                     let result = match paused.take() {
                         Some(writers) => writers.resume().await,
-                        None => Err(format!("copying the changed files exceeded the pause limit of {pause_limit:?}")),
+                        None => Err(PauseError::LimitExceeded(pause_limit)),
                     };
                     worker.respond(&worker_reply(result)).await;
                     continue;
@@ -273,21 +277,20 @@ impl Backups<'_> {
         volumes: BTreeSet<VolumeName>,
         sources: &BTreeMap<VolumeName, (Location, Lineage)>,
         pre_backup_commands: Vec<(ReplicaId, Vec<String>)>,
-    ) -> Result<(), String> {
+    ) -> Result<(), BackupError> {
         for (replica, command) in pre_backup_commands {
-            let program = command.first().map(String::as_str).unwrap_or_default();
+            let program = command.first().cloned().unwrap_or_default();
             match self.with_heartbeats(self.docker.run(replica, &command, PRE_BACKUP_TIMEOUT)).await {
                 Ok(docker::ExecResult { code: 0, .. }) => {}
                 Ok(docker::ExecResult { code, output }) => {
                     let output = docker::output_tail(&output);
-                    return Err(format!("the pre-backup command `{program}` exited with {code}: {output}"));
+                    return Err(BackupError::PreBackupExited { program, code, output });
                 }
                 Err(error @ (docker::RunError::Failed(_) | docker::RunError::EngineUnavailable(_))) => {
-                    return Err(format!("the pre-backup command `{program}` did not run: {error}"));
+                    return Err(BackupError::PreBackupNotRun { program, error });
                 }
                 Err(docker::RunError::TimedOut) => {
-                    let limit = PRE_BACKUP_TIMEOUT.as_secs() / 60;
-                    return Err(format!("the pre-backup command `{program}` took longer than {limit} minutes"));
+                    return Err(BackupError::PreBackupTimedOut { program });
                 }
             }
         }
@@ -295,7 +298,7 @@ impl Backups<'_> {
         let mut locations = Vec::new();
         for volume in volumes {
             let source = sources.get(&volume);
-            let location = source.map_or_else(|| Location::named(&volume), |(location, _)| location.clone());
+            let location = source.map_or_else(|| Location::of_named_volume(&volume), |(location, _)| location.clone());
             let directory = self.directory_of(&location).await?;
             creation.volumes.push(SetMember { volume, directory, lineage: source.map(|(_, lineage)| *lineage) });
             locations.push(location);
@@ -308,28 +311,26 @@ impl Backups<'_> {
                 }
                 Ok(())
             }
-            other => Err(unexpected_outcome(&other)),
+            other => Err(unexpected_outcome(other)),
         }
     }
 
     /// The directory of a volume whose location the cluster has not recorded, and which is found by its name.
-    async fn default_directory(&self, volume: &VolumeName) -> Result<PathBuf, String> {
-        self.directory_of(&Location::named(volume)).await
+    async fn default_directory(&self, volume: &VolumeName) -> Result<PathBuf, BackupError> {
+        self.directory_of(&Location::of_named_volume(volume)).await
     }
 
     /// The directory of a volume's copy. Fails if this process cannot read it.
-    async fn directory_of(&self, location: &Location) -> Result<PathBuf, String> {
-        let directory = self.docker.directory_of(location).await.map_err(|error| chain(&error))?;
+    async fn directory_of(&self, location: &Location) -> Result<PathBuf, BackupError> {
+        let directory = self.docker.directory_of(location).await?;
         match fs::read_dir(&directory) {
             Ok(_) => Ok(directory),
-            Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
-                Err(format!("{} can only be read by root: run the server as root", directory.display()))
-            }
-            Err(error) => Err(format!("{} cannot be read: {error}", directory.display())),
+            Err(error) if error.kind() == io::ErrorKind::PermissionDenied => Err(BackupError::RootRequired(directory)),
+            Err(source) => Err(BackupError::Read { path: directory, source }),
         }
     }
 
-    async fn list(&self) -> Result<(), String> {
+    async fn list(&self) -> Result<(), BackupError> {
         let Outcome::Listed(snapshots, states) = self.run_job(None, Task::List).await? else { return Ok(()) };
 
         for chunk in snapshots.chunks(SNAPSHOTS_PER_MESSAGE_MAX) {
@@ -349,7 +350,7 @@ impl Backups<'_> {
         snapshot_id: Option<&str>,
         host: &str,
         sibling_name: &str,
-    ) -> Result<(PathBuf, Snapshot), String> {
+    ) -> Result<(PathBuf, Snapshot), BackupError> {
         let target = sibling_path(&self.default_directory(volume).await?, sibling_name);
         remove_directory(target.clone()).await?;
 
@@ -360,12 +361,17 @@ impl Backups<'_> {
             Ok(Outcome::Restored(snapshot)) => Ok((target, snapshot)),
             result => {
                 remove_directory(target).await?;
-                Err(result.map_or_else(|reason| reason, |other| unexpected_outcome(&other)))
+                Err(result.map_or_else(|error| error, unexpected_outcome))
             }
         }
     }
 
-    async fn stage(&self, volumes: &BTreeSet<VolumeName>, snapshot_id: Option<&str>, host: &str) -> Result<(), String> {
+    async fn stage(
+        &self,
+        volumes: &BTreeSet<VolumeName>,
+        snapshot_id: Option<&str>,
+        host: &str,
+    ) -> Result<(), BackupError> {
         let mut staged = Vec::new();
         for volume in volumes {
             match self.restore(volume, snapshot_id, host, STAGING_DIRECTORY).await {
@@ -373,11 +379,11 @@ impl Backups<'_> {
                     staged.push(target);
                     self.report(BackupStep::Staged(snapshot)).await;
                 }
-                Err(reason) => {
+                Err(error) => {
                     for target in staged {
                         remove_directory(target).await?;
                     }
-                    self.report(BackupStep::Failed { volume: Some(volume.clone()), reason }).await;
+                    self.report(BackupStep::Failed { volume: Some(volume.clone()), reason: error_chain(&error) }).await;
                     return Ok(());
                 }
             }
@@ -386,23 +392,23 @@ impl Backups<'_> {
         Ok(())
     }
 
-    async fn swap(&self, volumes: &BTreeSet<VolumeName>) -> Result<(), String> {
+    async fn swap(&self, volumes: &BTreeSet<VolumeName>) -> Result<(), BackupError> {
         let mut exchanges = Vec::new();
         for volume in volumes {
-            self.docker.check_volume_free(volume).await.map_err(|error| chain(&error))?;
+            self.docker.check_volume_free(volume).await?;
             let directory = self.default_directory(volume).await?;
             let staged = sibling_path(&directory, STAGING_DIRECTORY).join(volume.volume.hyphenated());
             if !staged.is_dir() {
-                return Err(format!("no restored data is staged for {volume}"));
+                return Err(BackupError::NotStaged(volume.clone()));
             }
             exchanges.push(Rename { from: staged, to: directory, is_exchange: true });
         }
 
-        renames::apply(self.docker.restore_journal(), exchanges)
+        Ok(renames::apply(self.docker.restore_journal(), exchanges)?)
     }
 
     /// Tests that each volume can be restored. With `check`, it also checks the integrity of the repository.
-    async fn drill(&self, volumes: &BTreeSet<VolumeName>, check: bool, host: &str) -> Result<(), String> {
+    async fn drill(&self, volumes: &BTreeSet<VolumeName>, check: bool, host: &str) -> Result<(), BackupError> {
         let mut drills = Vec::new();
         for volume in volumes {
             let at = now();
@@ -414,12 +420,12 @@ impl Backups<'_> {
                     remove_directory(target).await?;
                     (volume, Drill { at, snapshot: Some((snapshot.id, snapshot.at)), took_ms, reason: None })
                 }
-                Err(reason) => (volume, Drill { at, snapshot: None, took_ms, reason: Some(reason) }),
+                Err(error) => (volume, Drill { at, snapshot: None, took_ms, reason: Some(error_chain(&error)) }),
             });
         }
 
         let check_error = match check {
-            true => self.run_job(None, Task::Check).await.err(),
+            true => self.run_job(None, Task::Check).await.err().map(|error| error_chain(&error)),
             false => None,
         };
 
@@ -431,8 +437,8 @@ impl Backups<'_> {
     }
 }
 
-fn worker_reply(result: Result<(), String>) -> WorkerInput {
-    result.map_or_else(WorkerInput::Failed, |()| WorkerInput::Done)
+fn worker_reply(result: Result<(), PauseError>) -> WorkerInput {
+    result.map_or_else(|error| WorkerInput::Failed(error_chain(&error)), |()| WorkerInput::Done)
 }
 
 /// Resumes the containers that a backup left paused when the previous server process was killed.
@@ -441,14 +447,10 @@ pub async fn resume_paused_containers(docker: Docker) {
     // The lock keeps a new backup from pausing other containers or running a check container in the meantime.
     let guard = docker.resume_with_retries(Some(&STAGING_LOCK)).await;
     // After a failure, the next backup tries again.
-    let _ = docker.remove_checks().await;
+    let _ = docker.remove_check_containers().await;
     drop(guard);
 
     docker.resume_when_paused(recorded_pauses, || true).await;
-}
-
-fn unexpected_outcome(outcome: &Outcome) -> String {
-    format!("unexpected response from the backup process: {outcome:?}")
 }
 
 /// A sibling of a volume's data directory, inside Docker's directory for that volume.
@@ -465,7 +467,7 @@ async fn remove_temporary_data(docker: &Docker) {
 
     let directories = match docker.volume_directories().await {
         Ok(directories) => directories,
-        Err(error) => return warn!(error = chain(&error), "cannot scan volumes for temporary restore data"),
+        Err(error) => return warn!(error = error_chain(&error), "cannot scan volumes for temporary restore data"),
     };
 
     copies::discard(docker, &directories).await;
@@ -483,28 +485,24 @@ async fn remove_temporary_data(docker: &Docker) {
             removed = remove_directory(path).await;
         }
         if let Err(error) = removed {
-            warn!(error, "cannot delete temporary restore data; it still uses disk space");
+            warn!(error = error_chain(&error), "cannot delete temporary restore data; it still uses disk space");
         }
     }
 }
 
-async fn remove_directory(directory: PathBuf) -> Result<(), String> {
+async fn remove_directory(directory: PathBuf) -> Result<(), BackupError> {
     let removed = spawn_blocking(move || match fs::remove_dir_all(&directory) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => {
-            Err(format!("{} cannot be deleted: {error}", directory.display()))
-        }
+        Err(source) if source.kind() != io::ErrorKind::NotFound => Err(BackupError::Delete { path: directory, source }),
         Ok(()) | Err(_) => Ok(()),
     });
-    removed.await.map_err(|error| error.to_string())?
+    removed.await?
 }
 
 /// Exchanges two directories atomically, even across a crash.
 fn exchange_directories(first: &Path, second: &Path) -> io::Result<()> {
     renameat_with(CWD, first, CWD, second, RenameFlags::EXCHANGE)?;
-    for directory in [first, second].into_iter().filter_map(Path::parent) {
-        fs::File::open(directory)?.sync_all()?;
-    }
-    Ok(())
+    orca_files::sync_parent(first)?;
+    orca_files::sync_parent(second)
 }
 
 #[cfg(test)]
@@ -514,15 +512,15 @@ mod tests {
     #[test]
     fn two_directories_are_exchanged() {
         let root = tempfile::tempdir().unwrap();
-        let [first, second] = ["one", "other"].map(|name| root.path().join(name));
+        let [first, second] = ["first", "second"].map(|name| root.path().join(name));
         for directory in [&first, &second] {
             fs::create_dir(directory).unwrap();
-            fs::write(directory.join("who"), directory.to_str().unwrap()).unwrap();
+            fs::write(directory.join("origin"), directory.to_str().unwrap()).unwrap();
         }
 
         exchange_directories(&first, &second).unwrap();
-        assert_eq!(fs::read_to_string(first.join("who")).unwrap(), second.to_str().unwrap());
+        assert_eq!(fs::read_to_string(first.join("origin")).unwrap(), second.to_str().unwrap());
         assert!(exchange_directories(&first, &root.path().join("absent")).is_err());
-        assert!(first.join("who").exists());
+        assert!(first.join("origin").exists());
     }
 }

@@ -13,11 +13,11 @@ use bytes::{Buf as _, Bytes};
 use orca_cluster::reconciler::ActionResult;
 use orca_model::backup::VolumeName;
 use orca_model::desired::DesiredReplica;
-use orca_model::secret::{Opaque, SecretName};
+use orca_model::secret::{OpaqueBytes, SecretName};
 use orca_model::volume::Location;
 use orca_transfer::directory::{self, QUEUE_LENGTH, TreeSender, receive_pass, send_pass};
 use orca_wire::Stream;
-use orca_wire::cause::chain;
+use orca_wire::cause::error_chain;
 use orca_wire::message::volume::{SendPass, TransferReply, TransferRpc};
 use orca_wire::stream::StreamError;
 use tokio::sync::mpsc;
@@ -27,7 +27,7 @@ use tracing::warn;
 use zeroize::Zeroizing;
 
 use crate::docker;
-use crate::docker::{Docker, UnsealError};
+use crate::docker::{Docker, PauseError, UnsealError};
 
 #[derive(Debug, thiserror::Error)]
 enum TransferError {
@@ -41,8 +41,13 @@ enum TransferError {
     Thread(#[from] JoinError),
     #[error("{0}")]
     Replica(String),
-    #[error("{0}")]
-    Pause(String),
+    #[error("{}", error_chain(.0))]
+    Pause(PauseError),
+    #[error(
+        "copying the changed files exceeded the pause limit of {0:?}; try again, or raise `pause_secs` in \
+         [service.backup]"
+    )]
+    PauseLimit(Duration),
 }
 
 pub async fn run(docker: &Docker, rpc: TransferRpc, mut stream: Stream) -> Result<(), StreamError> {
@@ -74,7 +79,7 @@ pub async fn run(docker: &Docker, rpc: TransferRpc, mut stream: Stream) -> Resul
         Err(error) => {
             // Dropping the stream before the leader has read the reason would report a cancellation instead.
             let received = stream.closed();
-            stream.send(&TransferReply::Failed { reason: chain(&error) }).await?;
+            stream.send(&TransferReply::Failed { reason: error_chain(&error) }).await?;
             stream.finish().await?;
             received.await;
             Ok(())
@@ -95,7 +100,7 @@ async fn prepare(
     docker: &Docker,
     volumes: &BTreeMap<VolumeName, BTreeSet<Location>>,
     replicas: &[DesiredReplica],
-    secrets: &BTreeMap<SecretName, Opaque>,
+    secrets: &BTreeMap<SecretName, OpaqueBytes>,
 ) -> Result<TransferReply, TransferError> {
     let unseal = |name: &SecretName| {
         let value = secrets.get(name).ok_or(UnsealError::Absent)?;
@@ -106,8 +111,9 @@ async fn prepare(
             ActionResult::Failed(cause) => Err(cause.into()),
             _ => docker.check_host_paths(replica),
         };
-        checked
-            .map_err(|error| TransferError::Replica(format!("cannot run {}: {}", replica.service, chain(&error))))?;
+        checked.map_err(|error| {
+            TransferError::Replica(format!("cannot run {}: {}", replica.service, error_chain(&error)))
+        })?;
     }
 
     let mut locations = BTreeMap::new();
@@ -172,20 +178,17 @@ async fn send_paused(
     });
 
     let paused = docker.pause_writers(locations, pause_limit).await.map_err(TransferError::Pause)?;
-    let sent = timeout_at(paused.until, send_pass(senders, true, stream, |_| {})).await;
+    let sent = timeout_at(paused.deadline, send_pass(senders, true, stream, |_| {})).await;
     paused.resume().await.map_err(TransferError::Pause)?;
 
-    let timeout_message = format!(
-        "copying the changed files exceeded the pause limit of {pause_limit:?}; try again, or raise `pause_secs` in \
-         [service.backup]"
-    );
-    Ok(sent.map_err(|_| TransferError::Pause(timeout_message))???)
+    Ok(sent.map_err(|_| TransferError::PauseLimit(pause_limit))???)
 }
 
 /// Sends a directory of an existing Docker volume as the initial content of a new volume.
 async fn send_seed(docker: &Docker, name: &str, subpath: &str, stream: &mut Stream) -> Result<(), TransferError> {
-    let missing_error = || io::Error::other(format!("the Docker volume {name} has no directory {subpath}"));
-    let directory = docker.api().seed_directory(name, subpath).await?.ok_or_else(missing_error)?;
+    let Some(directory) = docker.api().seed_directory(name, subpath).await? else {
+        return Err(io::Error::other(format!("the Docker volume {name} has no directory {subpath}")).into());
+    };
 
     stream.allow_long_pauses();
     stream.send(&TransferReply::Progress { done: 0 }).await?;

@@ -17,7 +17,7 @@ async fn a_container_that_is_listed_before_it_can_be_addressed_does_not_exist_ye
 
     let not_found = "HTTP/1.1 404 Not Found\r\ncontent-length: 0\r\n\r\n";
     let (docker, _relay) = bed.with_relay(|request| request.contains("/attach?").then(|| not_found.to_owned()));
-    assert!(docker.has(replica).await.unwrap());
+    assert!(docker.has_container(replica).await.unwrap());
     let attached = docker.attach(replica).await;
     assert!(matches!(attached, Err(Error::NoReplica(_))), "{attached:?}");
 }

@@ -56,7 +56,7 @@ impl TestBed {
             datagrams: false,
             service: ServiceName::new(self.project.clone(), Label::new("web").unwrap()),
             revision: Revision(1),
-            availability: DesiredPhase::Run,
+            phase: DesiredPhase::Run,
             attach_timeout: None,
             input: None,
             workload: Workload::Container(Container {
@@ -91,7 +91,7 @@ impl TestBed {
                 ready_timeout: Duration::from_secs(60),
                 drain_timeout: Duration::from_secs(10),
                 websocket_drain: Deploy::WEBSOCKET_DRAIN,
-                hold: Deploy::HOLD,
+                hold: Deploy::REQUEST_HOLD_TIMEOUT,
                 stop_grace: Duration::from_secs(10),
                 auto_promote: None,
                 min_healthy: None,
@@ -185,7 +185,7 @@ impl Drop for TestBed {
 pub fn unseal(name: &SecretName) -> Result<Zeroizing<Vec<u8>>, UnsealError> {
     match name.name() {
         "ABSENT" => Err(UnsealError::Absent),
-        "DAMAGED" => Err(UnsealError::Damaged("it was sealed to another node".to_owned())),
+        "DAMAGED" => Err(UnsealError::Undecryptable("it was sealed to another node".to_owned())),
         "REGISTRY_PASSWORD" => Ok(b"p?>~~~???w".to_vec().into()),
         other => Ok(format!("ORCA-CANARY-{other}").into_bytes().into()),
     }
@@ -212,10 +212,12 @@ pub async fn wait_for_runtime_event(events: &mut Events, is_match: impl Fn(&Runt
 }
 
 /// Returns the standard output of a program, or its standard error if it fails.
-pub fn run(program: &str, arguments: &[&str]) -> Result<String, String> {
-    let output = Command::new(program).args(arguments).stdin(Stdio::null()).output().map_err(|e| e.to_string())?;
-    let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-    if output.status.success() { Ok(text(&output.stdout)) } else { Err(text(&output.stderr)) }
+pub fn run(program: &str, arguments: &[&str]) -> std::io::Result<String> {
+    let output = Command::new(program).args(arguments).stdin(Stdio::null()).output()?;
+    match output.status.success() {
+        true => Ok(String::from_utf8_lossy(&output.stdout).into_owned()),
+        false => Err(std::io::Error::other(String::from_utf8_lossy(&output.stderr))),
+    }
 }
 
 /// Sends a GET request and returns the response body.

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use orca_cluster::reconciler::ActionResult;
 use orca_model::desired::{DesiredReplica, Workload};
-use orca_model::report::replica::{Cause, Pulling};
+use orca_model::report::replica::{Cause, PullProgress};
 use orca_model::spec::Registry as Credentials;
 use tokio::sync::Notify;
 use tokio::time::Instant;
@@ -152,7 +152,7 @@ async fn a_stalled_pull_fails_and_reports_the_cause() {
     let desired = replica_with_image(&bed, "127.0.0.1:1/silent:1", None);
     let pull_started = Notify::new();
     let fetching = docker.fetch(&desired, &unseal, |pulled| {
-        assert_eq!(pulled, Pulling { bytes: 5, total: Some(10) });
+        assert_eq!(pulled, PullProgress { bytes: 5, total: Some(10) });
         pull_started.notify_one();
     });
     let pause_clock = async {

@@ -99,7 +99,7 @@ async fn the_health_check_of_an_image_follows_the_status_from_the_engine() {
 
     // The probe fails both while the engine reports `starting` and when it reports `unhealthy`.
     let failed = Err(ProbeFailure::Exit { code: 4, output: "exit 4".to_owned() });
-    eventually(async || match bed.docker.own_check(R1).await {
+    eventually(async || match bed.docker.health_check_result(R1).await {
         Some(result) if result == failed => Ok(()),
         other => Err(other),
     })
@@ -107,7 +107,7 @@ async fn the_health_check_of_an_image_follows_the_status_from_the_engine() {
     wait_for_runtime_event(&mut events, |event| *event == RuntimeEvent::Checked { replica: R1 }).await;
     let status = ["inspect", "--format", "{{.State.Health.Status}}", &bed.container(R1)];
     assert_eq!(run("docker", &status).unwrap().trim(), "unhealthy");
-    assert_eq!(bed.docker.own_check(R1).await, Some(failed));
+    assert_eq!(bed.docker.health_check_result(R1).await, Some(failed));
 
     // An agent that starts later also detects the health check.
     let RuntimeEvent::All(replicas) = wait_for_runtime_event(&mut bed.docker.events(), |_| true).await else {
@@ -128,13 +128,13 @@ async fn a_health_check_that_the_engine_has_not_run_yet_is_run_immediately() {
     let no_shell = Image::derive(&bed, "no-shell", APP, &["HEALTHCHECK --interval=1h CMD exit 0"]);
 
     bed.create_and_start(R1, &replica_with_image(&bed, &passing.0, None)).await;
-    assert_eq!(bed.docker.own_check(R1).await, Some(Ok(())));
+    assert_eq!(bed.docker.health_check_result(R1).await, Some(Ok(())));
     let status = ["inspect", "--format", "{{.State.Health.Status}}", &bed.container(R1)];
     assert_eq!(run("docker", &status).unwrap().trim(), "starting");
 
     let other = ReplicaId(2);
     bed.create_and_start(other, &replica_with_image(&bed, &no_shell.0, None)).await;
-    let result = bed.docker.own_check(other).await;
+    let result = bed.docker.health_check_result(other).await;
     assert!(matches!(&result, Some(Err(ProbeFailure::Error(reason))) if reason.contains("/bin/sh")), "{result:?}");
 }
 
@@ -148,8 +148,8 @@ async fn healthcheck_none_disables_the_check_and_a_missing_container_or_engine_h
     let started = bed.start(R1, &desired).await;
     assert!(matches!(started, ActionResult::Started { has_check: false, .. }), "{started:?}");
 
-    assert_eq!(bed.docker.own_check(ReplicaId(9)).await, None);
+    assert_eq!(bed.docker.health_check_result(ReplicaId(9)).await, None);
     let (failing_client, _relay) =
         bed.with_relay(|_| Some("HTTP/1.1 500 No\r\ncontent-length: 2\r\n\r\n{}".to_owned()));
-    assert_eq!(failing_client.own_check(R1).await, None);
+    assert_eq!(failing_client.health_check_result(R1).await, None);
 }

@@ -15,7 +15,7 @@ use orca_model::spec::{Protocol, Scheme, SecretsAs, Volume, VolumeSource};
 use super::bed::{TestBed, WAIT_TIMEOUT, eventually, get, run, unseal, wait_for_event, wait_for_runtime_event};
 
 const R1: ReplicaId = ReplicaId(1);
-const GRACE: Duration = Duration::from_secs(10);
+const STOP_GRACE_PERIOD: Duration = Duration::from_secs(10);
 
 fn container(desired: &mut orca_model::desired::DesiredReplica) -> &mut orca_model::desired::Container {
     match &mut desired.workload {
@@ -67,9 +67,9 @@ async fn create_start_stop_and_remove_are_idempotent() {
 
     let started_at = Instant::now();
     for _ in 0..2 {
-        assert_eq!(bed.docker.stop(R1, GRACE).await, ActionResult::Stopped);
+        assert_eq!(bed.docker.stop(R1, STOP_GRACE_PERIOD).await, ActionResult::Stopped);
     }
-    assert!(started_at.elapsed() < GRACE, "the container exits on SIGTERM");
+    assert!(started_at.elapsed() < STOP_GRACE_PERIOD, "the container exits on SIGTERM");
     let exited = wait_for_runtime_event(&mut events, |event| matches!(event, RuntimeEvent::Exited { .. })).await;
     let RuntimeEvent::Exited { exited: Exited { code: 0, out_of_memory: false, last_lines }, .. } = exited else {
         panic!("{exited:?}")
@@ -81,7 +81,7 @@ async fn create_start_stop_and_remove_are_idempotent() {
     }
     wait_for_runtime_event(&mut events, |event| *event == RuntimeEvent::Vanished { replica: R1 }).await;
     assert!(!bed.network_exists());
-    assert_eq!(bed.docker.stop(R1, GRACE).await, ActionResult::Stopped);
+    assert_eq!(bed.docker.stop(R1, STOP_GRACE_PERIOD).await, ActionResult::Stopped);
 }
 
 #[tokio::test]
@@ -244,7 +244,7 @@ async fn services_of_a_project_find_each_other_by_name() {
     // Docker's resolver serves aliases, and the test app's lookup uses it.
     let argv = ["/orca-test-app", "fetch", "web:8080", "/version"].map(str::to_owned);
     let lookup = eventually(async || {
-        let result = bed.docker.run(ReplicaId(2), &argv, GRACE).await.unwrap();
+        let result = bed.docker.run(ReplicaId(2), &argv, STOP_GRACE_PERIOD).await.unwrap();
         if result.code == 0 { Ok(result) } else { Err(result) }
     });
     assert_eq!(lookup.await.output, "1");
@@ -256,7 +256,7 @@ async fn a_pruned_network_is_recreated() {
     let bed = TestBed::new("pruned");
     let desired = bed.desired();
     bed.create_and_start(R1, &desired).await;
-    bed.docker.stop(R1, GRACE).await;
+    bed.docker.stop(R1, STOP_GRACE_PERIOD).await;
     run("docker", &["network", "rm", &format!("orca-{}", bed.project)]).unwrap();
     assert!(matches!(bed.start(R1, &desired).await, ActionResult::Started { address: Some(_), .. }));
 }
@@ -276,7 +276,7 @@ async fn a_replica_on_the_host_network_is_reached_at_a_host_address() {
     let address = bed.create_and_start(R1, &desired).await;
     assert_eq!(address, SocketAddr::from(([127, 0, 0, 1], port)));
     assert_eq!(eventually(async || get(address, "/version").await).await, "1\n");
-    assert_eq!(bed.docker.listening(R1).await, None, "the host's sockets do not belong to the replica");
+    assert_eq!(bed.docker.listening_addresses(R1).await, None, "the host's sockets do not belong to the replica");
     assert!(!bed.network_exists());
 }
 
@@ -306,7 +306,7 @@ async fn secrets_as_files_are_in_memory_and_nowhere_in_docker() {
     assert_eq!(kind.trim(), "tmpfs");
 
     // A reboot deletes the files, and a start recreates them.
-    bed.docker.stop(R1, GRACE).await;
+    bed.docker.stop(R1, STOP_GRACE_PERIOD).await;
     std::fs::remove_dir_all(&source).unwrap();
     assert!(matches!(bed.start(R1, &desired).await, ActionResult::Started { .. }));
     assert!(std::fs::read_to_string(format!("{source}/DATABASE")).unwrap().contains("ORCA-CANARY"));
@@ -379,7 +379,7 @@ async fn a_container_is_paused_and_resumed_while_commands_start_in_it() {
             bed.docker.run(R1, &probe, WAIT_TIMEOUT).await.unwrap();
             // A busy engine may be too slow to pause, which is not a failure.
             let Ok(paused) =
-                bed.docker.pause_writers(&[orca_model::volume::Location::named(&volume)], WAIT_TIMEOUT).await
+                bed.docker.pause_writers(&[orca_model::volume::Location::of_named_volume(&volume)], WAIT_TIMEOUT).await
             else {
                 return 0;
             };
@@ -417,7 +417,7 @@ async fn named_volumes_outlive_the_container_and_are_deleted_only_on_request() {
 
     // A container that is in no desired state is removed, but its data is kept.
     bed.create_and_start(R1, &desired).await;
-    assert_eq!(bed.docker.remove_found(R1, &desired.service).await, ActionResult::Removed);
+    assert_eq!(bed.docker.remove_orphan(R1, &desired.service).await, ActionResult::Removed);
     assert!(exists() && !bed.network_exists());
 }
 
@@ -506,21 +506,21 @@ fn http_probe(path: &str) -> ProbeRequest {
 }
 
 #[tokio::test]
-async fn a_loopback_address_is_the_evidence_for_a_failing_probe() {
+async fn a_listener_on_loopback_is_reported_for_a_failing_probe() {
     requires_docker!();
     let bed = TestBed::new("loopback");
     let desired = bed.desired_with(|_, env| env.extend([("BIND", "127.0.0.1")]));
     let address = bed.create_and_start(R1, &desired).await;
 
     let expected: SocketAddr = "127.0.0.1:8080".parse().unwrap();
-    eventually(async || match bed.docker.listening(R1).await.unwrap() {
+    eventually(async || match bed.docker.listening_addresses(R1).await.unwrap() {
         sockets if sockets == [expected] => Ok(()),
         other => Err(other),
     })
     .await;
-    let result = probe(&http_probe("/healthz"), Some(address), GRACE).await;
+    let result = probe(&http_probe("/healthz"), Some(address), STOP_GRACE_PERIOD).await;
     assert_eq!(result, Err(ProbeFailure::Refused));
-    assert_eq!(bed.docker.listening(ReplicaId(99)).await, None);
+    assert_eq!(bed.docker.listening_addresses(ReplicaId(99)).await, None);
 }
 
 #[tokio::test]
@@ -531,14 +531,14 @@ async fn probes_check_a_real_replica() {
     let address = bed.create_and_start(R1, &desired).await;
 
     let run_probe = async |request: ProbeRequest, timeout: Duration| probe(&request, Some(address), timeout).await;
-    eventually(async || run_probe(ProbeRequest::Tcp, GRACE).await).await;
-    assert_eq!(run_probe(http_probe("/healthz"), GRACE).await, Ok(()));
-    assert_eq!(run_probe(http_probe("/nothing"), GRACE).await, Err(ProbeFailure::Status(404)));
+    eventually(async || run_probe(ProbeRequest::Tcp, STOP_GRACE_PERIOD).await).await;
+    assert_eq!(run_probe(http_probe("/healthz"), STOP_GRACE_PERIOD).await, Ok(()));
+    assert_eq!(run_probe(http_probe("/nothing"), STOP_GRACE_PERIOD).await, Err(ProbeFailure::Status(404)));
     assert_eq!(run_probe(http_probe("/hang"), Duration::from_millis(100)).await, Err(ProbeFailure::TimedOut));
     // An HTTP/1.1 server fails a gRPC probe.
-    assert!(matches!(run_probe(ProbeRequest::Grpc, GRACE).await, Err(ProbeFailure::Error(_))));
+    assert!(matches!(run_probe(ProbeRequest::Grpc, STOP_GRACE_PERIOD).await, Err(ProbeFailure::Error(_))));
     get(address, "/unready").await.unwrap();
-    assert_eq!(run_probe(http_probe("/healthz"), GRACE).await, Err(ProbeFailure::Status(503)));
+    assert_eq!(run_probe(http_probe("/healthz"), STOP_GRACE_PERIOD).await, Err(ProbeFailure::Status(503)));
 }
 
 fn has_address(replica: ReplicaId, address: Option<SocketAddr>) -> impl Fn(&RuntimeEvent) -> bool {
@@ -577,7 +577,7 @@ async fn address_changes_on_the_project_network_are_tracked() {
     wait_for_runtime_event(&mut events, has_address(R1, None)).await;
 
     // A restarted container is reconnected to its network.
-    assert_eq!(bed.docker.stop(R1, GRACE).await, ActionResult::Stopped);
+    assert_eq!(bed.docker.stop(R1, STOP_GRACE_PERIOD).await, ActionResult::Stopped);
     let ActionResult::Started { address: Some(address), .. } = bed.start(R1, &desired).await else {
         panic!("it has no address")
     };

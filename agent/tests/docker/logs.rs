@@ -58,8 +58,11 @@ fn write_while_blocked(bed: &TestBed, address: SocketAddr, count: u64, last: u64
     let write = move || {
         tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(async {
             get(address, &format!("/say?{count},100")).await.unwrap();
-            let tail = || run("docker", &["logs", "--tail", "1", &container]);
-            eventually(async || tail()?.contains(&format!("line {last} ")).then_some(()).ok_or(String::new())).await;
+            eventually(async || match run("docker", &["logs", "--tail", "1", &container]) {
+                Ok(tail) if tail.contains(&format!("line {last} ")) => Ok(()),
+                other => Err(other),
+            })
+            .await;
         });
     };
     std::thread::spawn(write).join().unwrap();

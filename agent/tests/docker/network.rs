@@ -33,7 +33,7 @@ fn enable_overlay(bed: &TestBed, index: u8) -> Ipv4Net {
         secrets: Default::default(),
         endpoint: Endpoint { address: Some(Ipv4Addr::new(10, 212, 0, 16)), port: None, internal: false },
         measured: false,
-        follows_deadlines: false,
+        honors_grpc_deadlines: false,
         unready: Vec::new(),
         dotted_aliases: Default::default(),
     };
@@ -49,7 +49,7 @@ fn enable_overlay(bed: &TestBed, index: u8) -> Ipv4Net {
         peers: Default::default(),
     };
 
-    bed.docker.set_naming(RESOLVER);
+    bed.docker.set_dns_mode(RESOLVER);
     bed.docker.set_overlay(&Tables { overlay: Some(Arc::new(overlay)), services, ..Tables::default() });
     overlay::subnet(BLOCK, index)
 }
@@ -91,7 +91,7 @@ async fn a_project_migrates_to_its_subnet_as_replicas_are_replaced() {
     let bed = TestBed::new("migration");
     let desired = bed.desired();
     let portless = bed.desired_with(|desired, _| desired.port = None);
-    bed.docker.set_naming(RESOLVER);
+    bed.docker.set_dns_mode(RESOLVER);
     let old = bed.create_and_start(ReplicaId(1), &desired).await;
     let subnet = enable_overlay(&bed, 202);
 
@@ -119,7 +119,7 @@ async fn a_project_stays_in_one_network_while_the_tunnel_reaches_no_peer() {
     requires_docker!();
     let bed = TestBed::new("postponed");
     let desired = bed.desired();
-    bed.docker.set_naming(RESOLVER);
+    bed.docker.set_dns_mode(RESOLVER);
     bed.create_and_start(ReplicaId(1), &desired).await;
     let subnet = enable_overlay(&bed, 204);
 

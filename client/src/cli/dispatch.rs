@@ -6,12 +6,12 @@ use super::ClientCommand;
 use crate::commands::client::{completions, context, man, update, version};
 use crate::commands::diagnostics::{ask, doctor};
 use crate::commands::integrations::{notifications, webhooks};
-use crate::commands::node::{Nodes, add, dataplane, rebalance};
-use crate::commands::project::import::Imports;
+use crate::commands::node::{NodeCommand, add, dataplane, rebalance};
+use crate::commands::project::import::ImportCommand;
 use crate::commands::project::{deploy, import, init, preview};
 use crate::commands::security::{certs, secrets, token};
 use crate::commands::service::{change, exec, job, logs, maintenance, proxy, status};
-use crate::commands::storage::snapshot::Snapshots;
+use crate::commands::storage::snapshot::SnapshotCommand;
 use crate::commands::storage::{backup, snapshot, volume};
 use crate::commands::{image, node, project, tui, web};
 use crate::exit::Failure;
@@ -28,7 +28,7 @@ pub async fn run(
 ) -> Result<ExitCode, Failure> {
     match command {
         ClientCommand::Init(args) => init::run(&args, output),
-        ClientCommand::Import { command: Imports::Compose(args) } => import::compose(args, output),
+        ClientCommand::Import { command: ImportCommand::Compose(args) } => import::import_compose(args, output),
         ClientCommand::Deploy(args) => deploy::run(args, global, output).await,
         ClientCommand::Plan(args) => deploy::plan(args, global, output).await,
         ClientCommand::Push(args) => Box::pin(image::push(&args, global, output)).await,
@@ -45,17 +45,17 @@ pub async fn run(
         ClientCommand::Status(args) => status::status(args, global, output).await,
         ClientCommand::Ps(args) => status::ps(args, global, output).await,
         ClientCommand::Nodes => node::list(global, output).await,
-        ClientCommand::Node { command: Nodes::Add(args) } => {
+        ClientCommand::Node { command: NodeCommand::Add(args) } => {
             Box::pin(add::run(*args, host.contains_server(), global, output)).await
         }
-        ClientCommand::Node { command: Nodes::Rm(args) } => node::remove(args, global, output).await,
+        ClientCommand::Node { command: NodeCommand::Rm(args) } => node::remove(args, global, output).await,
         ClientCommand::Drain(args) => node::drain(args, global, output).await,
         ClientCommand::Undrain(args) => node::undrain(&args, global, output).await,
         ClientCommand::Recover(args) => host.run(HostCommand::Recover(args), output).await,
         ClientCommand::Rebalance(args) => rebalance::run(&args, global, output).await,
         ClientCommand::Dataplane { command } => dataplane::run(command, host, global, output).await,
-        ClientCommand::Snapshot { command: Snapshots::Save(args) } => snapshot::save(&args, global, output).await,
-        ClientCommand::Snapshot { command: Snapshots::Restore(args) } => {
+        ClientCommand::Snapshot { command: SnapshotCommand::Save(args) } => snapshot::save(&args, global, output).await,
+        ClientCommand::Snapshot { command: SnapshotCommand::Restore(args) } => {
             host.run(HostCommand::RestoreSnapshot(Box::new(args)), output).await
         }
         ClientCommand::Backup { command } => backup::run(command, global, output).await,

@@ -24,7 +24,7 @@ pub const GROUPS: &[(&str, &[&str])] = &[
 ];
 
 /// Commands without JSON output. They reject `--json`, and their help omits it.
-pub const WITHOUT_DATA: [&str; 7] = ["server", "join", "witness", "exec", "completions", "man", "tui"];
+pub const COMMANDS_WITHOUT_JSON: [&str; 7] = ["server", "join", "witness", "exec", "completions", "man", "tui"];
 
 /// Commands that pass on the exit code of the process in the container.
 pub const WITH_PROCESS_EXIT_CODE: [&str; 3] = ["exec", "run", "job run"];
@@ -43,9 +43,9 @@ pub const ENVIRONMENT: &[(&str, &str)] = &[
 ];
 
 /// Adds the help texts to the top-level command and to all commands below it.
-pub fn complete(tree: clap::Command) -> clap::Command {
-    let template = template(&tree);
-    complete_command(tree.help_template(template), "")
+pub fn add_help_texts(tree: clap::Command) -> clap::Command {
+    let template = help_template(&tree);
+    add_command_help(tree.help_template(template), "")
 }
 
 /// The path of a subcommand, such as `job run`. The path of the top-level command is empty.
@@ -58,7 +58,7 @@ pub fn is_runnable(command: &clap::Command) -> bool {
     !command.is_subcommand_required_set()
 }
 
-fn template(tree: &clap::Command) -> String {
+fn help_template(tree: &clap::Command) -> String {
     let header = tree.get_styles().get_header();
     let literal = tree.get_styles().get_literal();
     let width = tree.get_subcommands().map(|command| command.get_name().len()).max().unwrap_or_default();
@@ -78,15 +78,15 @@ fn template(tree: &clap::Command) -> String {
     text
 }
 
-fn complete_command(command: clap::Command, path: &str) -> clap::Command {
+fn add_command_help(command: clap::Command, path: &str) -> clap::Command {
     let names: Vec<String> = command.get_subcommands().map(|subcommand| subcommand.get_name().to_owned()).collect();
     let text = after_help(&command, path);
     let command = command.after_help(text);
-    let command = if WITHOUT_DATA.contains(&path) { hide_json(command) } else { command };
+    let command = if COMMANDS_WITHOUT_JSON.contains(&path) { hide_json(command) } else { command };
 
     names.into_iter().fold(command, |command, name| {
         let path = subcommand_path(path, &name);
-        command.mut_subcommand(name, |subcommand| complete_command(subcommand, &path))
+        command.mut_subcommand(name, |subcommand| add_command_help(subcommand, &path))
     })
 }
 
@@ -111,8 +111,8 @@ fn after_help(command: &clap::Command, path: &str) -> String {
 
     if is_runnable(command) {
         text.push_str("\nExit codes:\n");
-        for exit in exits(path) {
-            text.push_str(&format!("  {:>3}  {}\n", exit.code(), exit.meaning()));
+        for exit in exit_codes(path) {
+            text.push_str(&format!("  {:>3}  {}\n", exit.code(), exit.description()));
         }
     }
     if WITH_PROCESS_EXIT_CODE.contains(&path) {
@@ -133,8 +133,8 @@ pub fn shown_examples(command: &clap::Command, path: &str) -> Vec<&'static str> 
 }
 
 /// The exit codes of the command at `path`, in ascending order.
-pub fn exits(path: &str) -> Vec<Exit> {
-    let mut exits = vec![Exit::Done, Exit::General, Exit::Input];
+pub fn exit_codes(path: &str) -> Vec<Exit> {
+    let mut exits = vec![Exit::Success, Exit::General, Exit::InvalidInput];
     let connection_exits = [Exit::Unauthorised, Exit::Unreachable];
     let lookup_exits = [Exit::NotFound];
     let change_exits = [Exit::Conflict, Exit::TimedOut, Exit::NoQuorum];

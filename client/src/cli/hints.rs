@@ -3,7 +3,7 @@
 
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 
-use crate::commands::security::secrets::value_in_arguments;
+use crate::commands::security::secrets::value_in_arguments_failure;
 use crate::exit::Failure;
 
 /// Flags of every command that take the next word as their value.
@@ -180,20 +180,16 @@ impl<'a> CommandLine<'a> {
 }
 
 /// Explains a usage error. Returns `None` if clap's own message is sufficient.
-pub fn explain(error: &clap::Error, arguments: &[String], tree: &clap::Command) -> Option<Failure> {
-    let context = |kind| match error.get(kind) {
-        Some(ContextValue::String(text)) => Some(text.as_str()),
-        _ => None,
-    };
+pub fn explain_usage_error(error: &clap::Error, arguments: &[String], tree: &clap::Command) -> Option<Failure> {
     let command_line = CommandLine::parse(arguments, tree);
 
     match error.kind() {
         ErrorKind::InvalidSubcommand => {
-            let word = context(ContextKind::InvalidSubcommand)?;
+            let word = error_context(error, ContextKind::InvalidSubcommand)?;
             let aliases = match command_line.path.as_slice() {
                 [] => COMMANDS,
                 // The word may contain a secret.
-                ["secrets", ..] if word.contains(['=', ':']) => return Some(value_in_arguments(word)),
+                ["secrets", ..] if word.contains(['=', ':']) => return Some(value_in_arguments_failure(word)),
                 ["secrets", ..] => SECRETS,
                 ["token", ..] => TOKENS,
                 ["node", ..] => NODE,
@@ -209,44 +205,44 @@ pub fn explain(error: &clap::Error, arguments: &[String], tree: &clap::Command) 
         | ErrorKind::ValueValidation
         | ErrorKind::MissingRequiredArgument
         | ErrorKind::TooManyValues => {
-            let argument = context(ContextKind::InvalidArg).unwrap_or_default();
+            let argument = error_context(error, ContextKind::InvalidArg).unwrap_or_default();
             // clap has recognized a misspelled Orca option.
             let is_misspelling = error.get(ContextKind::SuggestedArg).is_some() && argument.starts_with("--");
 
             match command_line.path.as_slice() {
                 ["secrets", "set"] if error.kind() == ErrorKind::UnknownArgument && !is_misspelling => {
-                    Some(value_in_arguments(command_line.names().next().unwrap_or_default()))
+                    Some(value_in_arguments_failure(command_line.names().next().unwrap_or_default()))
                 }
                 ["exec"] if !is_misspelling => explain_exec(&command_line),
                 ["scale"] if !is_misspelling => explain_scale(&command_line),
                 ["deploy" | "plan"] => {
-                    let value = context(ContextKind::InvalidValue).unwrap_or(argument);
+                    let value = error_context(error, ContextKind::InvalidValue).unwrap_or(argument);
                     let is_path = [".toml", ".yml", ".yaml"].iter().any(|end| value.ends_with(end))
                         || value.starts_with(['.', '/', '~']);
                     let command = command_line.path[0];
                     is_path.then(|| {
-                        Failure::input(format!("`{value}` is not a valid service name"))
-                            .why("specify files and directories with -f")
-                            .fix(format!("orca {command} -f {}", quoted(value)))
+                        Failure::invalid_input(format!("`{value}` is not a valid service name"))
+                            .with_cause("specify files and directories with -f")
+                            .with_fix(format!("orca {command} -f {}", quote_word(value)))
                     })
                 }
                 ["up"] if matches!(argument, "-d" | "--detach") => Some(
-                    Failure::input("`orca up` stays in the foreground, because it includes the server")
-                        .fix("run the server separately, for example with systemd: orca server")
-                        .fix("then deploy; the command exits when all services are running: orca deploy"),
+                    Failure::invalid_input("`orca up` stays in the foreground, because it includes the server")
+                        .with_fix("run the server separately, for example with systemd: orca server")
+                        .with_fix("then deploy; the command exits when all services are running: orca deploy"),
                 ),
                 ["rm"] if matches!(argument, "-f" | "--force") => {
-                    Some(Failure::input(format!("`orca rm` has no `{argument}`")).fix(format!(
+                    Some(Failure::invalid_input(format!("`orca rm` has no `{argument}`")).with_fix(format!(
                         "to skip the confirmation prompt: {}",
                         command_with_names("orca rm", command_line.names(), "NAME", " -y")
                     )))
                 }
-                path if lacks_only(error, "<SERVICE>") => {
+                path if is_only_missing_argument(error, "<SERVICE>") => {
                     let command = path.join(" ");
                     Some(
-                        Failure::input(format!("`orca {command}` needs the name of a service"))
-                            .fix(format!("orca {command} NAME"))
-                            .fix("list services: orca status"),
+                        Failure::invalid_input(format!("`orca {command}` needs the name of a service"))
+                            .with_fix(format!("orca {command} NAME"))
+                            .with_fix("list services: orca status"),
                     )
                 }
                 _ => None,
@@ -256,8 +252,15 @@ pub fn explain(error: &clap::Error, arguments: &[String], tree: &clap::Command) 
     }
 }
 
+fn error_context(error: &clap::Error, kind: ContextKind) -> Option<&str> {
+    match error.get(kind) {
+        Some(ContextValue::String(text)) => Some(text.as_str()),
+        _ => None,
+    }
+}
+
 /// Whether this argument is the only one that is missing.
-fn lacks_only(error: &clap::Error, argument: &str) -> bool {
+fn is_only_missing_argument(error: &clap::Error, argument: &str) -> bool {
     error.kind() == ErrorKind::MissingRequiredArgument
         && matches!(error.get(ContextKind::InvalidArg), Some(ContextValue::Strings(missing)) if missing == &[argument])
 }
@@ -271,7 +274,7 @@ fn explain_foreign_command(aliases: &[CommandAlias], word: &str, following: Vec<
         names => (word, names),
     };
 
-    let failure = Failure::input(format!("there is no command `{word}`"));
+    let failure = Failure::invalid_input(format!("there is no command `{word}`"));
     let Some(alias) = find_alias(command) else {
         return TOOLS.contains(&word).then(|| {
             // Orca may have a command of the same name.
@@ -280,7 +283,7 @@ fn explain_foreign_command(aliases: &[CommandAlias], word: &str, following: Vec<
                 false if command == "up" => DEPLOY[0].to_owned(),
                 false => format!("without `{word}`: orca {command} --help"),
             };
-            failure.why(format!("`{word}` is a command of another tool")).fix(hint)
+            failure.with_cause(format!("`{word}` is a command of another tool")).with_fix(hint)
         });
     };
 
@@ -290,7 +293,7 @@ fn explain_foreign_command(aliases: &[CommandAlias], word: &str, following: Vec<
         }
         _ => (*hint).to_owned(),
     });
-    Some(hints.fold(failure.why("Orca uses a different command for this"), Failure::fix))
+    Some(hints.fold(failure.with_cause("Orca uses a different command for this"), Failure::with_fix))
 }
 
 /// Whether the word can be used as a service name in a hint.
@@ -326,35 +329,40 @@ fn explain_exec(command_line: &CommandLine<'_>) -> Option<Failure> {
     }
 
     let command: Vec<&str> = words.chain(after_dashes).collect();
-    let quote = |words: &[&str]| words.iter().map(|word| quoted(word)).collect::<Vec<_>>().join(" ");
-    let command = if command.is_empty() { "sh".to_owned() } else { quote(&command) };
+    let command = if command.is_empty() { "sh".to_owned() } else { quote_words(&command) };
     let corrected = match service {
-        Some(_) => format!("orca exec {} -- {command}", quote(&orca_words)),
+        Some(_) => format!("orca exec {} -- {command}", quote_words(&orca_words)),
         None => "orca exec NAME -- sh".to_owned(),
     };
 
     let failure = match (docker_flags.first(), service) {
-        (Some(flag), _) => Failure::input(format!("`orca exec` has no `{flag}`"))
-            .why("standard input is always forwarded, and a terminal is allocated automatically"),
-        (None, Some(_)) => Failure::input("write `--` before the command to run")
-            .why("`--` separates Orca's own arguments from the command and its arguments"),
-        (None, None) => Failure::input("`orca exec` needs a service, then `--`, then a command to run in it"),
+        (Some(flag), _) => Failure::invalid_input(format!("`orca exec` has no `{flag}`"))
+            .with_cause("standard input is always forwarded, and a terminal is allocated automatically"),
+        (None, Some(_)) => Failure::invalid_input("write `--` before the command to run")
+            .with_cause("`--` separates Orca's own arguments from the command and its arguments"),
+        (None, None) => Failure::invalid_input("`orca exec` needs a service, then `--`, then a command to run in it"),
     };
-    Some(failure.fix(corrected))
+    Some(failure.with_fix(corrected))
+}
+
+fn quote_words(words: &[&str]) -> String {
+    words.iter().map(|word| quote_word(word)).collect::<Vec<_>>().join(" ")
 }
 
 /// Quotes a word, if necessary, so that a shell reads it literally.
-fn quoted(word: &str) -> String {
-    let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_./=:,@%+".contains(c);
-    match !word.is_empty() && word.chars().all(is_plain) {
+fn quote_word(word: &str) -> String {
+    match !word.is_empty() && word.chars().all(is_shell_safe) {
         true => word.to_owned(),
         false => format!("'{}'", word.replace('\'', r"'\''")),
     }
 }
 
+fn is_shell_safe(c: char) -> bool {
+    c.is_ascii_alphanumeric() || "-_./=:,@%+".contains(c)
+}
+
 /// Explains a `scale` whose arguments are not a service and a number.
 fn explain_scale(command_line: &CommandLine<'_>) -> Option<Failure> {
-    let is_number = |word: &str| word.parse::<u32>().is_ok();
     let names: Vec<&str> = command_line.names().collect();
     let pairs: Vec<(&str, &str)> = names.iter().filter_map(|word| word.split_once('=')).collect();
     let flag_index = command_line.rest.iter().position(|word| word.starts_with("--replicas"));
@@ -363,13 +371,13 @@ fn explain_scale(command_line: &CommandLine<'_>) -> Option<Failure> {
         None => command_line.rest.get(at + 1).copied(),
     });
 
-    let failure = Failure::input("`orca scale` needs a service and a number of replicas");
+    let failure = Failure::invalid_input("`orca scale` needs a service and a number of replicas");
     if !pairs.is_empty() {
         let lines = pairs.iter().map(|(name, number)| match is_name(name) && is_number(number) {
             true => format!("orca scale {name} {number}"),
             false => "orca scale NAME 3".to_owned(),
         });
-        return Some(lines.fold(failure.why("pass them as two arguments, without `=`"), Failure::fix));
+        return Some(lines.fold(failure.with_cause("pass them as two arguments, without `=`"), Failure::with_fix));
     }
 
     let name = names.iter().find(|word| is_name(word) && !is_number(word)).copied().unwrap_or("NAME");
@@ -378,11 +386,15 @@ fn explain_scale(command_line: &CommandLine<'_>) -> Option<Failure> {
     let negative = command_line.rest.iter().find(|word| word.starts_with('-') && is_number(&word[1..]));
 
     let failure = match (invalid, negative) {
-        (Some(invalid), _) => failure.why(format!("`{invalid}` is not a number; use digits")),
-        (None, Some(invalid)) => failure.why(format!("`{invalid}` is negative; `0` stops all replicas")),
+        (Some(invalid), _) => failure.with_cause(format!("`{invalid}` is not a number; use digits")),
+        (None, Some(invalid)) => failure.with_cause(format!("`{invalid}` is negative; `0` stops all replicas")),
         (None, None) => failure,
     };
-    Some(failure.fix(format!("orca scale {name} {number}")))
+    Some(failure.with_fix(format!("orca scale {name} {number}")))
+}
+
+fn is_number(word: &str) -> bool {
+    word.parse::<u32>().is_ok()
 }
 
 fn command_with_names<'a>(
@@ -401,14 +413,14 @@ mod tests {
     use expect_test::{Expect, expect};
 
     use super::*;
-    use crate::output::failed;
+    use crate::output::render_failure;
 
     fn render_error(line: &str) -> String {
         let arguments: Vec<String> = line.split_whitespace().map(str::to_owned).collect();
         let mut tree = super::super::command();
         let error = tree.try_get_matches_from_mut(&arguments).expect_err(line);
-        match explain(&error, &arguments, &tree) {
-            Some(failure) => failed(&failure).iter().map(|line| line.render(false) + "\n").collect(),
+        match explain_usage_error(&error, &arguments, &tree) {
+            Some(failure) => render_failure(&failure).iter().map(|line| line.render(false) + "\n").collect(),
             None => format!("clap: {}\n", error.to_string().lines().next().unwrap_or_default()),
         }
     }
@@ -569,8 +581,8 @@ mod tests {
             let message = render_error(line);
             assert!(!message.contains("hunter") && message.contains("orca secrets set DB_URL"), "{line}: {message}");
         }
-        assert!(value_in_arguments("hunter2!").fix[0].ends_with(" NAME"));
-        assert!(value_in_arguments("shop/KEY=hunter2").fix[0].ends_with(" shop/KEY"));
+        assert!(value_in_arguments_failure("hunter2!").fixes[0].ends_with(" NAME"));
+        assert!(value_in_arguments_failure("shop/KEY=hunter2").fixes[0].ends_with(" shop/KEY"));
     }
 
     #[test]

@@ -4,7 +4,8 @@
 use clap::{Arg, Command};
 
 use super::help::{
-    ENVIRONMENT, GROUPS, WITH_PROCESS_EXIT_CODE, WITHOUT_DATA, exits, is_runnable, shown_examples, subcommand_path,
+    COMMANDS_WITHOUT_JSON, ENVIRONMENT, GROUPS, WITH_PROCESS_EXIT_CODE, exit_codes, is_runnable, shown_examples,
+    subcommand_path,
 };
 use crate::exit::Exit;
 
@@ -32,7 +33,7 @@ fn reference(tree: &Command) -> String {
 
     text.push_str("\n## Exit codes\n\n| Code | Meaning |\n|---|---|\n");
     for exit in Exit::ALL {
-        text.push_str(&format!("| {} | {} |\n", exit.code(), exit.meaning()));
+        text.push_str(&format!("| {} | {} |\n", exit.code(), exit.description()));
     }
 
     for (heading, names) in GROUPS {
@@ -64,22 +65,25 @@ fn details(command: &Command, path: &str, server: &Command) -> String {
     let mut text = format!("\n```text\n{usage}\n\n{}\n```\n", shown_examples(command, path).join("\n"));
 
     // Several commands accept all options of `server`. These are listed only once.
-    let has = |command: &Command, arg: &Arg| own_arguments(command).any(|own| own.get_id() == arg.get_id());
-    let extends_server = path != "server" && own_arguments(server).all(|arg| has(command, arg));
-    text.push_str(&table(own_arguments(command).filter(|arg| !(extends_server && has(server, arg)))));
+    let extends_server = path != "server" && own_arguments(server).all(|arg| has_argument(command, arg));
+    text.push_str(&table(own_arguments(command).filter(|arg| !(extends_server && has_argument(server, arg)))));
     text.push('\n');
 
     if extends_server {
         text.push_str("Also accepts the options of [orca server](#orca-server). ");
     }
-    if WITHOUT_DATA.contains(&path) {
+    if COMMANDS_WITHOUT_JSON.contains(&path) {
         text.push_str("Does not support `--json`. ");
     }
 
-    let codes: Vec<String> = exits(path).iter().map(|exit| exit.code().to_string()).collect();
+    let codes: Vec<String> = exit_codes(path).iter().map(|exit| exit.code().to_string()).collect();
     let other = if WITH_PROCESS_EXIT_CODE.contains(&path) { ", or the exit code of the process" } else { "" };
     text.push_str(&format!("Exit codes: {}{other}.\n", codes.join(", ")));
     text
+}
+
+fn has_argument(command: &Command, arg: &Arg) -> bool {
+    own_arguments(command).any(|own| own.get_id() == arg.get_id())
 }
 
 fn own_arguments(command: &Command) -> impl Iterator<Item = &Arg> {

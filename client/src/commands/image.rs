@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 use orca_model::human::count;
-use orca_model::report::replica::Pulling;
+use orca_model::report::replica::PullProgress;
 use orca_model::spec::image::{check, short_digest};
 use orca_transfer::docker::DockerApi;
 use orca_transfer::image::{ImageSender, TransferError};
@@ -14,16 +14,16 @@ use orca_wire::message::image::{ImageMessage, NodeCleanup};
 use orca_wire::stream::StreamError;
 use serde::Serialize;
 
-use super::{done, waiting_session};
+use super::{connect_session_for_wait, exit_success};
 use crate::exit::{Exit, Failure};
 use crate::options::GlobalOptions;
 use crate::output::text::Text;
-use crate::output::{Output, megabytes};
+use crate::output::{Output, format_bytes};
 use crate::session::Session;
 
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 /// How long a server that stopped reading may take to send the reason.
-const REASON_WAIT_MAX: Duration = Duration::from_secs(2);
+const ERROR_RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Clone, Args)]
 pub struct PushArgs {
@@ -42,7 +42,7 @@ pub struct CleanupArgs {
 }
 
 #[derive(Serialize)]
-struct Pushed<'a> {
+struct PushOutput<'a> {
     image: &'a str,
     content: &'a str,
     bytes_sent: u64,
@@ -51,89 +51,88 @@ struct Pushed<'a> {
 
 pub async fn push(args: &PushArgs, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
     let image = args.image.as_str();
-    check(image).map_err(|error| Failure::input(error.to_string()))?;
+    check(image).map_err(|error| Failure::invalid_input(error.to_string()))?;
 
     let sender = ImageSender::new(DockerApi::from_environment(), None);
-    let session = waiting_session(global).await?;
-    let to_failure = |error: TransferError| push_failure(&session, image, error);
-    let export = sender.export_named(image).await.map_err(to_failure)?;
+    let session = connect_session_for_wait(global).await?;
+    let export = sender.export_by_name(image).await.map_err(|error| push_failure(&session, image, error))?;
     let mut stream = session.stream(&Request::PushImage { name: image.to_owned() }).await?;
 
     let mut last_progress = Instant::now();
-    let mut progress = |Pulling { bytes, total }: Pulling| {
+    let mut progress = |PullProgress { bytes, total }: PullProgress| {
         if last_progress.elapsed() >= PROGRESS_INTERVAL {
             last_progress = Instant::now();
-            let total = total.map(|total| format!(" of {}", megabytes(total))).unwrap_or_default();
-            output.notice(&Text::plain(format!("Sent {}{total}", megabytes(bytes))));
+            let total = total.map(|total| format!(" of {}", format_bytes(total))).unwrap_or_default();
+            output.print_notice(&Text::plain(format!("Sent {}{total}", format_bytes(bytes))));
         }
     };
     let bytes_sent = match Box::pin(sender.send(&export, &mut stream, &mut progress)).await {
         Ok(bytes) => bytes,
         Err(error @ TransferError::Stream(_)) => {
-            let reason = stream.next_within::<ImageMessage>(REASON_WAIT_MAX).await;
-            return Err(to_failure(reason.map_or(error, TransferError::from)));
+            let reason = stream.next_with_timeout::<ImageMessage>(ERROR_RESPONSE_TIMEOUT).await;
+            return Err(push_failure(&session, image, reason.map_or(error, TransferError::from)));
         }
-        Err(error) => return Err(to_failure(error)),
+        Err(error) => return Err(push_failure(&session, image, error)),
     };
 
     let nodes = loop {
         let message = stream.next::<ImageMessage>().await.and_then(|message| message.ok_or(StreamError::Ended));
-        match message.map_err(|error| session.broken(&error))? {
-            ImageMessage::Copying { node } => output.notice(&Text::plain(format!("Copying to {node}"))),
+        match message.map_err(|error| session.stream_failure(&error))? {
+            ImageMessage::Copying { node } => output.print_notice(&Text::plain(format!("Copying to {node}"))),
             ImageMessage::Stored { nodes } => break nodes,
-            other => return Err(to_failure(other.into())),
+            other => return Err(push_failure(&session, image, other.into())),
         }
     };
 
     let content = export.offer.content.as_str();
     if output.json {
-        output.object("push", &Pushed { image, content, bytes_sent, nodes: &nodes });
+        output.print_json("push", &PushOutput { image, content, bytes_sent, nodes: &nodes });
     } else {
         let content = short_digest(content);
         let nodes = nodes.join(", ");
-        let sent = megabytes(bytes_sent);
+        let sent = format_bytes(bytes_sent);
         output.print(&format!("Pushed {image} ({content}) to {nodes}: {sent} sent. To run it: orca deploy\n"));
     }
-    done()
+    exit_success()
 }
 
 fn push_failure(session: &Session, image: &str, error: TransferError) -> Failure {
     match error {
         TransferError::Missing => Failure::new(Exit::NotFound, format!("this machine has no image {image}"))
-            .fix(format!("build it with `docker build -t {image} .`")),
+            .with_fix(format!("build it with `docker build -t {image} .`")),
         TransferError::Refused(refused) => (*refused).into(),
-        TransferError::Stream(error) => session.broken(&error),
+        TransferError::Stream(error) => session.stream_failure(&error),
         error @ (TransferError::Engine(_) | TransferError::Failed(_)) => {
-            Failure::general(format!("cannot push {image}")).why(error.to_string())
+            Failure::general(format!("cannot push {image}")).with_cause(error.to_string())
         }
     }
 }
 
 pub async fn cleanup(args: &CleanupArgs, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
-    let session = waiting_session(global).await?;
+    let session = connect_session_for_wait(global).await?;
     let mut reports = session.follow(&Request::Cleanup { dry_run: args.dry_run, recent: args.recent }).await?;
     let mut errors = Vec::new();
     while let Some(report) = reports.next::<NodeCleanup>().await.map_err(|error| error.into_failure(&session))? {
         errors.extend(report.errors.iter().map(|error| format!("{}: {error}", report.node)));
         if output.json {
-            output.object("cleanup", &report);
+            output.print_json("cleanup", &report);
             continue;
         }
         let verb = if args.dry_run { "would remove" } else { "removed" };
         output.print(&format!("{}: {verb} {}\n", report.node, count(report.removed.len() as u64, "image")));
         if report.build_bytes > 0 {
-            output.print(&format!("  build cache and contexts  {}\n", megabytes(report.build_bytes)));
+            output.print(&format!("  build cache and contexts  {}\n", format_bytes(report.build_bytes)));
         }
         for image in &report.removed {
             let name = image.names.first().map_or("<none>", String::as_str);
-            output.print(&format!("  {}  {name}  {}\n", short_digest(&image.id), megabytes(image.bytes)));
+            output.print(&format!("  {}  {name}  {}\n", short_digest(&image.id), format_bytes(image.bytes)));
         }
     }
 
     if errors.is_empty() {
-        return done();
+        return exit_success();
     }
     Err(Failure::general("the cleanup is incomplete")
-        .why(errors.join("; "))
-        .fix("correct the cause, then run it again"))
+        .with_cause(errors.join("; "))
+        .with_fix("correct the cause, then run it again"))
 }

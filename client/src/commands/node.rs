@@ -17,26 +17,26 @@ use orca_model::status::volume::ListedVolume;
 use orca_model::status::{NodeCondition, NodeStatus, ServiceStatus, Status};
 use orca_model::version::ClusterVersion;
 use orca_model::volume::VolumeKind;
-use orca_wire::message::client::{Request, Response};
+use orca_wire::message::call;
 use serde::Serialize;
 use tokio::time::sleep;
 
 use self::add::arguments::NodeAddArgs;
 use super::storage::volume;
 use super::wait::{StopReason, WaitLimit};
-use super::{changed, done, session, stopped, waiting_session};
+use super::{connect_session, connect_session_for_wait, exit_success, report_change, report_interrupted};
 use crate::exit::{Exit, Failure};
-use crate::moment;
 use crate::options::{GlobalOptions, Wait};
 use crate::output::text::{Text, TextStyle};
-use crate::output::{Output, status as screen};
-use crate::session::{Session, unexpected};
+use crate::output::{Output, status as display};
+use crate::session::Session;
+use crate::time;
 
 /// The interval between status requests while a node is being drained.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 #[derive(Debug, Subcommand)]
-pub enum Nodes {
+pub enum NodeCommand {
     /// Install Orca on machines over SSH, and create or join a cluster
     Add(Box<NodeAddArgs>),
     /// Remove a node after moving its replicas to other nodes
@@ -78,35 +78,34 @@ pub async fn list(global: &GlobalOptions, output: &Output) -> Result<ExitCode, F
         nodes: Vec<NodeStatus>,
     }
 
-    let nodes = match session(global).await?.request(&Request::Nodes).await? {
-        Response::Nodes { nodes } => nodes,
-        other => return Err(unexpected(&other)),
-    };
+    let nodes = connect_session(global).await?.call(call::Nodes).await?;
     let cluster_version = nodes.first().map(|node| node.cluster_version).unwrap_or_default();
 
     if output.json {
-        output.object("nodes", &NodeList { cluster_version, nodes });
+        output.print_json("nodes", &NodeList { cluster_version, nodes });
     } else {
-        output.lines(&screen::members(&output.screen(moment::now()), &nodes));
-        output.lines(&[Text::of(TextStyle::Dim, version_line(cluster_version, &nodes))]);
+        output.print_lines(&display::render_members(&output.screen(time::now()), &nodes));
+        output.print_lines(&[Text::styled(TextStyle::Dim, version_line(cluster_version, &nodes))]);
         if nodes.iter().filter(|node| node.votes).count() == 2 {
-            output.notice(&Text::of(
+            output.print_notice(&Text::styled(
                 TextStyle::Dim,
                 "With two servers, the cluster is read-only while either of them is down. Add a third server or a witness: orca token create --join",
             ));
         }
     }
-    done()
+    exit_success()
 }
 
 /// The cluster version and, during an upgrade, the nodes that do not support the next one.
 fn version_line(current: ClusterVersion, nodes: &[NodeStatus]) -> String {
-    let max_version = |node: &NodeStatus| node.facts.as_ref().map_or(current, |facts| facts.cluster_version_max);
-    let Some(newest) = nodes.iter().map(max_version).max().filter(|newest| *newest > current) else {
+    let Some(newest) = nodes.iter().map(|node| max_version(node, current)).max().filter(|newest| *newest > current)
+    else {
         return format!("Cluster version {current}");
     };
-    let blocks_upgrade = |node: &&NodeStatus| max_version(node) < newest || node.condition != NodeCondition::Alive;
-    let names: Vec<&str> = nodes.iter().filter(blocks_upgrade).map(|node| node.name.as_str()).collect();
+
+    let blocking =
+        nodes.iter().filter(|node| max_version(node, current) < newest || node.condition != NodeCondition::Alive);
+    let names: Vec<&str> = blocking.map(|node| node.name.as_str()).collect();
     match names.is_empty() {
         true => format!("Cluster version {current}; it is about to be raised to {newest}"),
         false => format!(
@@ -116,8 +115,13 @@ fn version_line(current: ClusterVersion, nodes: &[NodeStatus]) -> String {
     }
 }
 
+/// The newest cluster version that a node supports, or `current` if the node has not reported it.
+fn max_version(node: &NodeStatus, current: ClusterVersion) -> ClusterVersion {
+    node.facts.as_ref().map_or(current, |facts| facts.cluster_version_max)
+}
+
 pub async fn drain(args: DrainArgs, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
-    let session = waiting_session(global).await?;
+    let session = connect_session_for_wait(global).await?;
     let status = session.status(None).await?;
     let node_status = find_node(&status, &args.node)?;
     let node = node_status.name.clone();
@@ -129,16 +133,16 @@ pub async fn drain(args: DrainArgs, global: &GlobalOptions, output: &Output) -> 
     // An unused host directory cannot be moved, and keeps no service on the node.
     volumes.retain(|volume| !matches!(volume.kind, VolumeKind::Host { .. }) || !volume.services.is_empty());
 
-    let response = session
-        .request(&Request::SetNodeAvailability { node: node.clone(), availability: Availability::Drain })
-        .await?;
-    let users = if args.move_volumes { BTreeSet::new() } else { named_volume_users(&volumes) };
+    let change =
+        session.call(call::SetNodeAvailability { node: node.clone(), availability: Availability::Drain }).await?;
+    let volume_users = if args.move_volumes { BTreeSet::new() } else { named_volume_users(&volumes) };
     let mut limit = WaitLimit::start(global.timeout);
 
     if args.move_volumes {
         let moved = move_volumes(&session, &node, volumes, &mut limit, output).await;
-        moved
-            .map_err(|failure| failure.why(format!("the drain of {node} continues, but no further volume is moved")))?;
+        moved.map_err(|failure| {
+            failure.with_cause(format!("the drain of {node} continues, but no further volume is moved"))
+        })?;
     } else if !volumes.is_empty() {
         output.warn(&format!(
             "these volumes stay on {node}, and their services block the drain: {}; to move them: orca drain {node} \
@@ -148,15 +152,14 @@ pub async fn drain(args: DrainArgs, global: &GlobalOptions, output: &Output) -> 
     }
 
     if args.wait.detach {
-        return changed(output, response, &format!("{node} is being drained"));
+        return report_change(output, change, &format!("{node} is being drained"));
     }
-    let drain =
-        NodeDrain { node: &node, availability: Availability::Drain, since: committed_generation(&response)?, users };
+    let drain = NodeDrain { node: &node, availability: Availability::Drain, since: change.generation(), volume_users };
     wait(&session, output, &mut limit, &drain).await
 }
 
 async fn volumes_on(session: &Session, node: &str) -> Result<Vec<ListedVolume>, Failure> {
-    let mut volumes = volume::listed(session).await?;
+    let mut volumes = volume::fetch_volumes(session).await?;
     volumes.retain(|volume| volume.stored.node == node && !volume.stored.node_removed && volume::is_current(volume));
     Ok(volumes)
 }
@@ -166,8 +169,12 @@ fn named_volume_users(volumes: &[ListedVolume]) -> BTreeSet<ServiceName> {
     named_volumes.flat_map(|volume| volume.services.iter().cloned()).collect()
 }
 
-/// The services on a node, if their volumes keep all of them there. `users` mount one of its named volumes.
-fn blocking_services(services: &[ServiceStatus], node: &str, users: &BTreeSet<ServiceName>) -> Option<Vec<String>> {
+/// The services on a node, if their volumes keep all of them there. `volume_users` mount one of its named volumes.
+fn blocking_services(
+    services: &[ServiceStatus],
+    node: &str,
+    volume_users: &BTreeSet<ServiceName>,
+) -> Option<Vec<String>> {
     let mut names = Vec::new();
     for service in services {
         let on_node: Vec<_> = service.replicas.iter().filter(|replica| replica.node_name == node).collect();
@@ -175,10 +182,10 @@ fn blocking_services(services: &[ServiceStatus], node: &str, users: &BTreeSet<Se
             continue;
         }
 
-        let is_pinned = users.contains(&service.name) || service.pinned_by.iter().any(|pin| pin.node == node);
+        let is_pinned = volume_users.contains(&service.name) || service.pinned_by.iter().any(|pin| pin.node == node);
         let may_leave = service.desired_replicas == 0
             || service.rollout.is_some()
-            || on_node.iter().any(|replica| replica.leaving || replica.once);
+            || on_node.iter().any(|replica| replica.leaving || replica.is_one_off);
         if !is_pinned || may_leave {
             return None;
         }
@@ -209,7 +216,7 @@ async fn move_volumes(
     while let Some(ListedVolume { name, services, .. }) = volumes.pop() {
         volumes.retain(|other| other.services.is_disjoint(&services));
         let moved = match volume::plan_move(session, &name, None).await {
-            // It was moved with another volume.
+            // This volume was already moved as part of another group.
             Ok(plan) if plan.from != node => continue,
             Ok(plan) => {
                 volumes.retain(|other| !plan.volumes.contains(&other.name));
@@ -231,21 +238,24 @@ async fn move_volumes(
         }
     }
 
-    Failure::of_all(failures).map_or(Ok(()), Err)
+    Failure::combine(failures).map_or(Ok(()), Err)
 }
 
 pub async fn undrain(args: &NodeArgs, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
-    let session = session(global).await?;
+    let session = connect_session(global).await?;
     let node = find_node(&session.status(None).await?, &args.node)?.name.clone();
-    let response = session
-        .request(&Request::SetNodeAvailability { node: node.clone(), availability: Availability::Serve })
-        .await?;
-    changed(output, response, &format!("{node} accepts replicas again; replicas that were moved are not moved back"))
+    let change =
+        session.call(call::SetNodeAvailability { node: node.clone(), availability: Availability::Serve }).await?;
+    report_change(
+        output,
+        change,
+        &format!("{node} accepts replicas again; replicas that were moved are not moved back"),
+    )
 }
 
 pub async fn remove(args: NodeRmArgs, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
     let NodeRmArgs { node, force, wait: Wait { detach, .. } } = args;
-    let session = waiting_session(global).await?;
+    let session = connect_session_for_wait(global).await?;
     let status = session.status(None).await?;
     let NodeStatus { name: node, replicas, cluster_version, .. } = find_node(&status, &node)?.clone();
 
@@ -265,64 +275,64 @@ pub async fn remove(args: NodeRmArgs, global: &GlobalOptions, output: &Output) -
              still running, it stops them as soon as it reaches a server, and keeps its volumes"
         );
         output.confirm(&question)?;
-        let response = session.request(&Request::RemoveNode { node: node.clone() }).await?;
+        let change = session.call(call::RemoveNode { node: node.clone() }).await?;
         show_rejoin_notice(output, &node);
-        return changed(output, response, &format!("Removed {node}"));
+        return report_change(output, change, &format!("Removed {node}"));
     }
 
     output.confirm(&format!("Remove {node}? Its {replicas} move to other nodes first"))?;
-    let response = session
-        .request(&Request::SetNodeAvailability { node: node.clone(), availability: Availability::Leave })
-        .await?;
+    let change =
+        session.call(call::SetNodeAvailability { node: node.clone(), availability: Availability::Leave }).await?;
     if detach {
-        return changed(output, response, &format!("{node} will be removed after its replicas have moved"));
+        return report_change(output, change, &format!("{node} will be removed after its replicas have moved"));
     }
 
-    let since = committed_generation(&response)?;
-    let users = named_volume_users(&volumes);
-    let drain = NodeDrain { node: &node, availability: Availability::Leave, since, users };
+    let since = change.generation();
+    let volume_users = named_volume_users(&volumes);
+    let drain = NodeDrain { node: &node, availability: Availability::Leave, since, volume_users };
     wait(&session, output, &mut WaitLimit::start(global.timeout), &drain).await
 }
 
 /// A removed node keeps its data directory, which prevents it from joining again.
 fn show_rejoin_notice(output: &Output, node: &str) {
     let text = format!("before {node} joins again, stop Orca on it and delete its data directory");
-    output.notice(&Text::of(TextStyle::Dim, text));
+    output.print_notice(&Text::styled(TextStyle::Dim, text));
 }
 
 /// Finds a node by name or, if no name matches, by ID.
 fn find_node<'a>(status: &'a Status, text: &str) -> Result<&'a NodeStatus, Failure> {
     let by_name = status.nodes.iter().find(|node| node.name == text);
-    let by_number = || status.nodes.iter().find(|node| node.id.to_string() == text || node.id.0.to_string() == text);
-    by_name.or_else(by_number).ok_or_else(|| {
+    let by_id = status.nodes.iter().find(|node| node.id.to_string() == text || node.id.0.to_string() == text);
+
+    by_name.or(by_id).ok_or_else(|| {
         let names = status.nodes.iter().map(|node| node.name.as_str());
         let hint = orca_config::toml::suggestion(text, names);
         let failure = Failure::new(Exit::NotFound, format!("there is no node `{text}`"));
-        failure.fix(hint.unwrap_or_else(|| "`orca nodes` lists all nodes".to_owned()))
+        failure.with_fix(hint.unwrap_or_else(|| "`orca nodes` lists all nodes".to_owned()))
     })
 }
 
 /// The number of replicas left on a draining node, and the reasons why they have not moved yet.
 #[derive(Debug, Default, PartialEq, Eq)]
-struct Progress {
+struct DrainProgress {
     /// `None` if the node has been removed.
-    left: Option<u32>,
-    waits: Vec<String>,
+    remaining: Option<u32>,
+    wait_reasons: Vec<String>,
 }
 
-impl Progress {
-    fn of(status: &Status, node: &str, output: &Output) -> Progress {
+impl DrainProgress {
+    fn of(status: &Status, node: &str, output: &Output) -> DrainProgress {
         let Some(node) = status.nodes.iter().find(|candidate| candidate.name == node) else {
-            return Progress::default();
+            return DrainProgress::default();
         };
         let on_node =
             status.services.iter().filter(|service| service.replicas.iter().any(|replica| replica.node == node.id));
-        let screen = output.side_screen(status.at);
-        let waits = on_node.flat_map(|service| {
-            let waits = screen::waits(&screen, &status.nodes, service).into_iter();
-            waits.map(|wait| format!("{} waits {wait}", service.name))
+        let screen = output.stderr_screen(status.at);
+        let wait_reasons = on_node.flat_map(|service| {
+            let wait_reasons = display::wait_reasons(&screen, &status.nodes, service).into_iter();
+            wait_reasons.map(|wait| format!("{} waits {wait}", service.name))
         });
-        Progress { left: Some(node.replicas), waits: waits.collect() }
+        DrainProgress { remaining: Some(node.replicas), wait_reasons: wait_reasons.collect() }
     }
 }
 
@@ -333,22 +343,15 @@ struct NodeDrain<'a> {
     /// The generation that stored the request. An older status does not show the drain yet.
     since: Generation,
     /// The services that mount one of the node's named volumes.
-    users: BTreeSet<ServiceName>,
+    volume_users: BTreeSet<ServiceName>,
 }
 
 impl NodeDrain<'_> {
     /// Whether another command has cancelled it. A removal includes a drain.
     fn is_cancelled(&self, status: &Status) -> bool {
-        let differs =
-            |node: &NodeStatus| node.availability != self.availability && node.availability != Availability::Leave;
-        status.generation >= self.since && status.nodes.iter().any(|node| node.name == self.node && differs(node))
-    }
-}
-
-fn committed_generation(response: &Response) -> Result<Generation, Failure> {
-    match response {
-        Response::Done { generation } | Response::Unchanged { generation } => Ok(*generation),
-        other => Err(unexpected(other)),
+        let mut matching = status.nodes.iter().filter(|node| node.name == self.node);
+        status.generation >= self.since
+            && matching.any(|node| node.availability != self.availability && node.availability != Availability::Leave)
     }
 }
 
@@ -364,24 +367,24 @@ async fn follow(session: &Session, output: &Output, drain: &NodeDrain<'_>) -> Re
                 if drain.is_cancelled(&status) {
                     let operation = if availability == Availability::Leave { "removal" } else { "drain" };
                     let message = format!("another command cancelled the {operation} of {node}");
-                    return Err(Failure::new(Exit::Conflict, message).more("orca events"));
+                    return Err(Failure::new(Exit::Conflict, message).with_see_also("orca events"));
                 }
 
-                let progress = Progress::of(&status, node, output);
+                let progress = DrainProgress::of(&status, node, output);
                 let is_finished = match availability {
-                    Availability::Leave => progress.left.is_none(),
-                    Availability::Drain | Availability::Serve => progress.left.unwrap_or(0) == 0,
+                    Availability::Leave => progress.remaining.is_none(),
+                    Availability::Drain | Availability::Serve => progress.remaining.unwrap_or(0) == 0,
                 };
                 if is_finished {
                     return Ok(());
                 }
 
-                if let Some(names) = blocking_services(&status.services, node, &drain.users) {
+                if let Some(names) = blocking_services(&status.services, node, &drain.volume_users) {
                     // Scripts may rely on the exit code of a drain that waits until its timeout, so use the same one.
                     return Err(Failure::new(Exit::TimedOut, format!("{node} still runs {}", names.join(", ")))
-                        .why(format!("their volumes are on {node}; all other replicas have moved"))
-                        .fix(format!("move the volumes: orca drain {node} --move-volumes"))
-                        .fix(format!("or cancel: orca undrain {node}")));
+                        .with_cause(format!("their volumes are on {node}; all other replicas have moved"))
+                        .with_fix(format!("move the volumes: orca drain {node} --move-volumes"))
+                        .with_fix(format!("or cancel: orca undrain {node}")));
                 }
 
                 if last_progress.as_ref() != Some(&progress) {
@@ -394,7 +397,7 @@ async fn follow(session: &Session, output: &Output, drain: &NodeDrain<'_>) -> Re
             Err(failure) if failure.is_transient() => {
                 session.reset_failover();
                 if !is_failure_shown {
-                    output.notice(&Text::of(TextStyle::Yellow, format!("{failure}; trying again")));
+                    output.print_notice(&Text::styled(TextStyle::Yellow, format!("{failure}; trying again")));
                 }
                 is_failure_shown = true;
             }
@@ -424,10 +427,12 @@ async fn wait(
         Ok(followed) => followed?,
         Err(reason) => {
             if reason == StopReason::Interrupted {
-                stopped(output);
+                report_interrupted(output);
             }
             let failure = reason.failure(&format!("the cluster continues to move replicas off {node}"));
-            return Err(failure.fix("follow it with `orca nodes`").fix(format!("or cancel: orca undrain {node}")));
+            return Err(failure
+                .with_fix("follow it with `orca nodes`")
+                .with_fix(format!("or cancel: orca undrain {node}")));
         }
     }
 
@@ -435,7 +440,7 @@ async fn wait(
         show_rejoin_notice(output, node);
     }
     if output.json {
-        output.object("node", &DrainResult { node, availability, replicas: 0 });
+        output.print_json("node", &DrainResult { node, availability, replicas: 0 });
     } else {
         output.print(&match availability {
             Availability::Leave => format!("Removed {node}.\n"),
@@ -444,14 +449,14 @@ async fn wait(
             }
         });
     }
-    done()
+    exit_success()
 }
 
-fn show_progress(output: &Output, node: &str, progress: &Progress) {
-    let left = progress.left.unwrap_or(0);
-    output.notice(&Text::plain(format!("{node}: {} to move", count(left, "replica"))));
-    for wait in &progress.waits {
-        output.notice(&Text::of(TextStyle::Dim, format!("  {wait}")));
+fn show_progress(output: &Output, node: &str, progress: &DrainProgress) {
+    let remaining = progress.remaining.unwrap_or(0);
+    output.print_notice(&Text::plain(format!("{node}: {} to move", count(remaining, "replica"))));
+    for wait in &progress.wait_reasons {
+        output.print_notice(&Text::styled(TextStyle::Dim, format!("  {wait}")));
     }
 }
 
@@ -460,36 +465,43 @@ mod tests {
     use orca_model::report::replica::Phase;
 
     use super::*;
-    use crate::output::sample::{name, replica, service};
+    use crate::output::sample::{replica, service, service_name};
+
+    /// Whether a drain stored in generation `since` counts as cancelled by a status of generation 10.
+    fn is_drain_cancelled(requested: Availability, current: Availability, since: u64) -> bool {
+        let mut status = crate::output::sample::status();
+        status.nodes[0].availability = current;
+        status.generation = Generation(10);
+        let node = status.nodes[0].name.clone();
+        NodeDrain { node: &node, availability: requested, since: Generation(since), volume_users: BTreeSet::new() }
+            .is_cancelled(&status)
+    }
 
     #[test]
     fn a_drain_is_cancelled_by_undrain_but_not_by_a_removal() {
-        let cancelled = |requested, current, since| {
-            let mut status = crate::output::sample::status();
-            status.nodes[0].availability = current;
-            status.generation = Generation(10);
-            let node = status.nodes[0].name.clone();
-            NodeDrain { node: &node, availability: requested, since: Generation(since), users: BTreeSet::new() }
-                .is_cancelled(&status)
-        };
-        assert!(cancelled(Availability::Drain, Availability::Serve, 10));
-        assert!(!cancelled(Availability::Drain, Availability::Serve, 11), "the status is from before the drain");
-        assert!(!cancelled(Availability::Drain, Availability::Drain, 10));
-        assert!(!cancelled(Availability::Drain, Availability::Leave, 10));
-        assert!(cancelled(Availability::Leave, Availability::Drain, 10));
+        assert!(is_drain_cancelled(Availability::Drain, Availability::Serve, 10));
+        assert!(
+            !is_drain_cancelled(Availability::Drain, Availability::Serve, 11),
+            "the status is from before the drain"
+        );
+        assert!(!is_drain_cancelled(Availability::Drain, Availability::Drain, 10));
+        assert!(!is_drain_cancelled(Availability::Drain, Availability::Leave, 10));
+        assert!(is_drain_cancelled(Availability::Leave, Availability::Drain, 10));
+    }
+
+    fn running_service(text: &str) -> ServiceStatus {
+        ServiceStatus { replicas: vec![replica(1, 1, Phase::Ready)], ..service(text, "app:1", 1) }
     }
 
     #[test]
     fn a_drain_stops_waiting_when_only_services_with_volumes_remain() {
-        let running =
-            |text: &str| ServiceStatus { replicas: vec![replica(1, 1, Phase::Ready)], ..service(text, "app:1", 1) };
-        let users = BTreeSet::from([name("shop/db")]);
-        let mut services = [running("shop/db"), running("shop/web")];
-        assert_eq!(blocking_services(&services, "n1", &users), None, "web has not moved yet");
+        let volume_users = BTreeSet::from([service_name("shop/db")]);
+        let mut services = [running_service("shop/db"), running_service("shop/web")];
+        assert_eq!(blocking_services(&services, "n1", &volume_users), None, "web has not moved yet");
         services[1].replicas[0].node_name = "n2".to_owned();
-        assert_eq!(blocking_services(&services, "n1", &users), Some(vec!["shop/db".to_owned()]));
-        assert_eq!(blocking_services(&services, "n3", &users), None);
+        assert_eq!(blocking_services(&services, "n1", &volume_users), Some(vec!["shop/db".to_owned()]));
+        assert_eq!(blocking_services(&services, "n3", &volume_users), None);
         services[0].desired_replicas = 0;
-        assert_eq!(blocking_services(&services, "n1", &users), None, "db is stopping");
+        assert_eq!(blocking_services(&services, "n1", &volume_users), None, "db is stopping");
     }
 }

@@ -16,7 +16,7 @@ use serde::Serialize;
 
 use super::service::change;
 use super::service::change::{RemovalOptions, RmArgs};
-use super::{done, session};
+use super::{connect_session, exit_success};
 use crate::exit::Failure;
 use crate::options::{GlobalOptions, ServiceArg};
 use crate::output::Output;
@@ -47,7 +47,7 @@ struct Project<'a> {
 }
 
 pub async fn list(global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
-    let session = session(global).await?;
+    let session = connect_session(global).await?;
     let status = session.status(None).await?;
 
     let mut services: BTreeMap<&Label, Vec<&ServiceStatus>> = BTreeMap::new();
@@ -55,7 +55,6 @@ pub async fn list(global: &GlobalOptions, output: &Output) -> Result<ExitCode, F
         services.entry(&service.name.project).or_default().push(service);
     }
 
-    let is_settled = |service: &&&ServiceStatus| matches!(service.state, ServiceState::Running | ServiceState::Stopped);
     let projects: Vec<Project<'_>> = services
         .into_iter()
         .map(|(name, services)| Project {
@@ -72,15 +71,19 @@ pub async fn list(global: &GlobalOptions, output: &Output) -> Result<ExitCode, F
         .collect();
 
     if output.json {
-        output.object("projects", &Projects { projects });
-        return done();
+        output.print_json("projects", &Projects { projects });
+        return exit_success();
     }
     if projects.is_empty() {
-        output.notice(&Text::plain("Nothing is deployed."));
-        return done();
+        output.print_notice(&Text::plain("Nothing is deployed."));
+        return exit_success();
     }
-    output.lines(&table(0, &[Align::Left; 4], projects.iter().map(project_row).collect()));
-    done()
+    output.print_lines(&table(0, &[Align::Left; 4], projects.iter().map(project_row).collect()));
+    exit_success()
+}
+
+fn is_settled(service: &ServiceStatus) -> bool {
+    matches!(service.state, ServiceState::Running | ServiceState::Stopped)
 }
 
 fn project_row(project: &Project<'_>) -> Vec<Text> {
@@ -90,16 +93,16 @@ fn project_row(project: &Project<'_>) -> Vec<Text> {
         .unsettled
         .iter()
         .map(|(name, state)| {
-            let (_, _, word) = crate::output::status::state(*state);
+            let (_, _, word) = crate::output::status::state_appearance(*state);
             format!("{name} {word}")
         })
         .collect();
 
     vec![
-        Text::of(TextStyle::Bold, project.name.as_str()),
+        Text::styled(TextStyle::Bold, project.name.as_str()),
         Text::plain(count(project.services as u64, "service")),
         Text::plain(format!("{ready}/{} ready", project.desired_replicas)),
-        Text::of(TextStyle::Yellow, unsettled.join(", ")),
+        Text::styled(TextStyle::Yellow, unsettled.join(", ")),
     ]
 }
 

@@ -47,7 +47,7 @@ impl Drop for TerminalMode {
 }
 
 /// The window size, or the classic default if the terminal reports none, as in CI.
-pub fn size() -> Size {
+pub fn window_size() -> Size {
     const CLASSIC: Size = Size { columns: 80, rows: 24 };
     match tcgetwinsize(io::stdout()) {
         Ok(size) if size.ws_col > 0 && size.ws_row > 0 => Size { columns: size.ws_col, rows: size.ws_row },
@@ -80,20 +80,19 @@ pub fn discard_input() -> bool {
 }
 
 /// A secret from a prompt, or all of standard input without its last line break.
-pub fn secret(prompt: &str) -> Result<Zeroizing<String>, Failure> {
-    let failed = |error: io::Error| Failure::general("the value cannot be read").why(error.to_string());
+pub fn read_secret(prompt: &str) -> Result<Zeroizing<String>, Failure> {
     let mut text = Zeroizing::new(String::new());
     if io::stdin().is_terminal() {
         eprint!("{prompt}: ");
-        let hidden = TerminalMode::hidden().map_err(failed)?;
+        let hidden = TerminalMode::hidden().map_err(read_failure)?;
         let read = io::stdin().lock().read_line(&mut text);
         drop(hidden);
         eprintln!();
-        read.map_err(failed)?;
+        read.map_err(read_failure)?;
     } else {
-        io::stdin().lock().take(SECRET_BYTES_MAX + 1).read_to_string(&mut text).map_err(failed)?;
+        io::stdin().lock().take(SECRET_BYTES_MAX + 1).read_to_string(&mut text).map_err(read_failure)?;
         if text.len() as u64 > SECRET_BYTES_MAX {
-            return Err(Failure::input(format!("a value can have at most {SECRET_BYTES_MAX} bytes")));
+            return Err(Failure::invalid_input(format!("a value can have at most {SECRET_BYTES_MAX} bytes")));
         }
     }
     if text.ends_with('\n') {
@@ -103,7 +102,11 @@ pub fn secret(prompt: &str) -> Result<Zeroizing<String>, Failure> {
         }
     }
     if text.is_empty() {
-        return Err(Failure::input("the value is empty").fix("pipe it in, or type it at the prompt"));
+        return Err(Failure::invalid_input("the value is empty").with_fix("pipe it in, or type it at the prompt"));
     }
     Ok(text)
+}
+
+fn read_failure(error: io::Error) -> Failure {
+    Failure::general("the value cannot be read").with_cause(error.to_string())
 }

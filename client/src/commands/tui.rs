@@ -20,17 +20,18 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep_until};
 
+use self::action::ExportError;
 use self::feed::{FeedConnection, FeedMessage};
 use self::load::RunningLoads;
 use self::page::Pages;
 use self::screen::{Keyboard, Screen};
-use super::{chosen, session, terminal};
+use super::{connect_session, selected_cluster, terminal};
 use crate::context::{ClientEnvironment, Origin};
 use crate::exit::{Exit, Failure};
-use crate::moment;
 use crate::options::GlobalOptions;
 use crate::output::Output;
 use crate::session::Session;
+use crate::time;
 
 /// The capacity of the update queue. Senders wait when it is full.
 const UPDATE_QUEUE_MAX: usize = 1_024;
@@ -39,14 +40,14 @@ const FRAME_INTERVAL: Duration = Duration::from_millis(100);
 
 pub async fn run(global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
     if !terminal::is_interactive() {
-        return Err(Failure::input("the dashboard needs a terminal")
-            .why("standard input or standard output is not a terminal")
-            .fix("use `orca status`, or `orca status --json` in a script"));
+        return Err(Failure::invalid_input("the dashboard needs a terminal")
+            .with_cause("standard input or standard output is not a terminal")
+            .with_fix("use `orca status`, or `orca status --json` in a script"));
     }
 
     // An initial connection error is reported as in any other command.
-    let session = session(global).await?;
-    let context = match chosen(global, &ClientEnvironment::read())?.origin {
+    let session = connect_session(global).await?;
+    let context = match selected_cluster(global, &ClientEnvironment::read())?.origin {
         Origin::Context(name) => Some(name),
         Origin::Variable(_) | Origin::Data(_) => None,
     };
@@ -56,11 +57,11 @@ pub async fn run(global: &GlobalOptions, output: &Output) -> Result<ExitCode, Fa
 }
 
 fn terminal_failure(error: std::io::Error) -> Failure {
-    Failure::general("the terminal cannot be used").why(error.to_string())
+    Failure::general("the terminal cannot be used").with_cause(error.to_string())
 }
 
-fn date(at: Timestamp) -> String {
-    moment::date(at, &jiff::tz::TimeZone::system())
+fn format_date(at: Timestamp) -> String {
+    time::format_date_time(at, &jiff::tz::TimeZone::system())
 }
 
 /// The state for one cluster. A context switch replaces all of it, so that no task, queued update or prompt of the
@@ -81,8 +82,8 @@ struct Dashboard<'a> {
 
 impl<'a> Dashboard<'a> {
     fn start(session: Session, context: Option<String>, global: GlobalOptions, output: &'a Output) -> Dashboard<'a> {
-        let colour = output.screen(moment::now()).colour;
-        let mut model = Model::new(DisplayOptions { colour, date }, moment::now());
+        let colour = output.screen(time::now()).colour;
+        let mut model = Model::new(DisplayOptions { colour, date: format_date }, time::now());
         if let Some(name) = &context {
             model.set_context(name);
         }
@@ -90,10 +91,10 @@ impl<'a> Dashboard<'a> {
         let connection = Arc::new(FeedConnection::new(session, context));
         let (sender, receiver) = mpsc::channel(UPDATE_QUEUE_MAX);
         let mut feeds = JoinSet::new();
-        feeds.spawn(feed::cluster(connection.clone(), sender.clone()));
-        feeds.spawn(feed::events(connection.clone(), sender.clone()));
-        feeds.spawn(feed::nodes(connection.clone(), sender.clone()));
-        feeds.spawn(feed::health(connection.clone(), sender.clone()));
+        feeds.spawn(feed::stream_cluster_changes(connection.clone(), sender.clone()));
+        feeds.spawn(feed::stream_events(connection.clone(), sender.clone()));
+        feeds.spawn(feed::poll_nodes(connection.clone(), sender.clone()));
+        feeds.spawn(feed::poll_health(connection.clone(), sender.clone()));
 
         let pages = Pages::default();
         let loads = RunningLoads::default();
@@ -101,11 +102,10 @@ impl<'a> Dashboard<'a> {
     }
 
     async fn run(mut self) -> Result<ExitCode, Failure> {
-        let listen = |kind| signal(kind).map_err(terminal_failure);
         // These signals would otherwise exit without restoring the terminal.
-        let mut terminated = listen(SignalKind::terminate())?;
-        let mut hung_up = listen(SignalKind::hangup())?;
-        let mut interrupted = listen(SignalKind::interrupt())?;
+        let mut terminated = signal(SignalKind::terminate()).map_err(terminal_failure)?;
+        let mut hung_up = signal(SignalKind::hangup()).map_err(terminal_failure)?;
+        let mut interrupted = signal(SignalKind::interrupt()).map_err(terminal_failure)?;
 
         let mut screen = Screen::open().map_err(terminal_failure)?;
         let mut keyboard = Keyboard::start();
@@ -115,22 +115,22 @@ impl<'a> Dashboard<'a> {
         // Displayed ages change every second.
         let mut every_second = interval(Duration::from_secs(1));
         every_second.set_missed_tick_behavior(MissedTickBehavior::Skip);
-        let mut is_stale = true;
+        let mut needs_redraw = true;
         let mut next_frame = Instant::now();
 
         loop {
-            if is_stale && next_frame <= Instant::now() {
+            if needs_redraw && next_frame <= Instant::now() {
                 self.model.sync_selection();
                 self.write_page();
                 screen.draw(&self.model).map_err(terminal_failure)?;
-                is_stale = false;
+                needs_redraw = false;
                 next_frame = Instant::now() + FRAME_INTERVAL;
             }
 
             let intents = tokio::select! {
                 input = keyboard.next() => {
                     next_frame = Instant::now();
-                    self.model.tick(moment::now());
+                    self.model.tick(time::now());
                     match input.map_err(terminal_failure)? {
                         Input::Key(key) => self.model.press(key),
                         Input::Resize(width, height) => {
@@ -142,10 +142,10 @@ impl<'a> Dashboard<'a> {
                 }
                 Some(message) = self.receiver.recv() => self.handle_message(message)?,
                 _ = every_second.tick() => {
-                    self.model.tick(moment::now());
+                    self.model.tick(time::now());
                     self.model.refresh().into_iter().collect()
                 }
-                () = sleep_until(next_frame), if is_stale => continue,
+                () = sleep_until(next_frame), if needs_redraw => continue,
                 Some(result) = self.feeds.join_next() => {
                     // A feed that panicked has overwritten the screen, and its data is no longer updated.
                     match result {
@@ -158,10 +158,10 @@ impl<'a> Dashboard<'a> {
                 _ = interrupted.recv() => return Ok(Exit::Interrupted.into()),
             };
 
-            is_stale = true;
+            needs_redraw = true;
             for intent in intents {
                 match intent {
-                    Intent::Quit => return Ok(Exit::Done.into()),
+                    Intent::Quit => return Ok(Exit::Success.into()),
                     Intent::Shell(service, replica) => {
                         let name =
                             replica.map_or_else(|| service.to_string(), |replica| format!("{service}/{replica}"));
@@ -181,7 +181,7 @@ impl<'a> Dashboard<'a> {
     /// Keeps processing updates while the shell runs, so that no connection is dropped.
     async fn shell(&mut self, name: &str) -> Result<Option<String>, Failure> {
         let context = self.global.context.clone();
-        let shell = screen::shell(context.as_deref(), name);
+        let shell = screen::open_shell(context.as_deref(), name);
         tokio::pin!(shell);
         loop {
             tokio::select! {
@@ -196,7 +196,7 @@ impl<'a> Dashboard<'a> {
     }
 
     fn handle_message(&mut self, message: FeedMessage) -> Result<Vec<Intent>, Failure> {
-        self.model.tick(moment::now());
+        self.model.tick(time::now());
         Ok(match message {
             FeedMessage::Update(update) => self.model.apply_update(update),
             FeedMessage::History(service, revisions, receipts) => {
@@ -230,7 +230,7 @@ impl<'a> Dashboard<'a> {
     /// Text pages are regenerated for each frame that shows one, because the ages in them change.
     fn write_page(&mut self) {
         let Some(page) = self.model.page().cloned() else { return };
-        let mut screen = self.output.screen(moment::now());
+        let mut screen = self.output.screen(time::now());
         screen.width = self.model.width();
         let lines = self.pages.write(&screen, &self.model, &page);
         self.model.write_page(lines);
@@ -251,20 +251,27 @@ impl<'a> Dashboard<'a> {
                 }
             }
             Intent::Change(service, change) => {
-                drop(self.feeds.spawn(action::change(connection, sender, service, change)))
+                drop(self.feeds.spawn(action::request_change(connection, sender, service, change)))
             }
-            Intent::Node(change) => drop(self.feeds.spawn(action::node(connection, sender, change))),
-            Intent::Backup(operation) => drop(self.feeds.spawn(action::backup(connection, sender, operation))),
-            Intent::Webhook(name, change) => drop(self.feeds.spawn(action::webhook(connection, sender, name, change))),
+            Intent::Node(change) => drop(self.feeds.spawn(action::change_node(connection, sender, change))),
+            Intent::Backup(operation) => {
+                drop(self.feeds.spawn(action::run_backup_action(connection, sender, operation)))
+            }
+            Intent::Webhook(name, change) => {
+                drop(self.feeds.spawn(action::run_webhook_action(connection, sender, name, change)))
+            }
             Intent::SwitchContext(name) => drop(self.feeds.spawn(action::connect(sender, name, self.global.timeout))),
             Intent::Export(service, directory) => {
-                let export = self.pages.export_of(&service).ok_or_else(|| format!("{service} has not been loaded"));
+                let export = self.pages.export_of(&service).ok_or(ExportError::NotLoaded(service));
                 let result = export.and_then(|export| action::write_export(export, Path::new(&directory)));
-                self.model.apply_update(action::notice(result));
+                self.model.apply_update(match result {
+                    Ok(path) => ModelUpdate::Done(format!("wrote {}", path.display())),
+                    Err(error) => ModelUpdate::Failed(error.to_string()),
+                });
             }
             Intent::Read(selector) => {
                 self.stop_reading();
-                self.logs = Some(self.feeds.spawn(feed::logs(connection, sender, selector)));
+                self.logs = Some(self.feeds.spawn(feed::stream_logs(connection, sender, selector)));
             }
             Intent::StopReading => self.stop_reading(),
             Intent::Quit | Intent::Shell(..) => {}

@@ -17,9 +17,9 @@ use crate::signals::Signals;
 /// The pause between reconnection attempts.
 pub const RECONNECT_PAUSE: Duration = Duration::from_millis(500);
 /// How long [`reconnect`] waits for a leader: many elections, or the restart of a single server.
-const RECONNECT_MAX: Duration = Duration::from_secs(30);
-/// How often a command starts an operation that ends with its leader. More failures have another cause.
-pub const STARTS_MAX: u32 = 3;
+const RECONNECT_TIMEOUT: Duration = Duration::from_secs(30);
+/// How many times a command starts an operation that a leader change aborts. Further failures have another cause.
+pub const ATTEMPTS_MAX: u32 = 3;
 
 /// Ends the wait of one command. A command that waits several times uses one limit, so `--timeout` covers all of them
 /// and no signal between them is missed.
@@ -101,7 +101,7 @@ pub async fn reconnect(session: &Session, output: &Output, failure: Failure) -> 
     if !failure.is_transient() {
         return Err(failure);
     }
-    output.notice(&Text::of(TextStyle::Yellow, format!("{failure}; reconnecting")));
+    output.print_notice(&Text::styled(TextStyle::Yellow, format!("{failure}; reconnecting")));
 
     let leader = async {
         loop {
@@ -112,7 +112,7 @@ pub async fn reconnect(session: &Session, output: &Output, failure: Failure) -> 
             }
         }
     };
-    timeout(RECONNECT_MAX, Box::pin(leader)).await.map_err(|_| failure)
+    timeout(RECONNECT_TIMEOUT, Box::pin(leader)).await.map_err(|_| failure)
 }
 
 #[cfg(test)]

@@ -21,7 +21,7 @@ use tokio::task::JoinSet;
 
 use self::access::LINK_LIFETIME;
 use self::server::Server;
-use super::session;
+use super::connect_session;
 use crate::exit::{Exit, Failure};
 use crate::options::GlobalOptions;
 use crate::output::Output;
@@ -44,21 +44,21 @@ struct LinkOutput {
 }
 
 pub async fn run(args: &WebArgs, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
-    let session = session(global).await?;
-    let identity = api::identity(&session).await?;
-    let cannot_listen = |error: std::io::Error| {
-        Failure::general(format!("cannot listen on local port {}", args.port))
-            .why(error.to_string())
-            .fix("choose another port with --port, or omit it to use a free one")
-    };
-    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, args.port)).await.map_err(cannot_listen)?;
-    let address = listener.local_addr().map_err(cannot_listen)?;
+    let session = connect_session(global).await?;
+    let identity = api::fetch_identity(&session).await?;
+    let listener =
+        TcpListener::bind((Ipv4Addr::LOCALHOST, args.port)).await.map_err(|error| listen_failure(args.port, &error))?;
+    let address = listener.local_addr().map_err(|error| listen_failure(args.port, &error))?;
 
     let mut reads_terminal = is_in_foreground();
-    let keys = if reads_terminal { "Enter for a new link, or Ctrl-C to stop" } else { "Ctrl-C to stop" };
+    let key_hint = if reads_terminal { "Enter for a new link, or Ctrl-C to stop" } else { "Ctrl-C to stop" };
     let minutes = LINK_LIFETIME.as_secs() / 60;
-    output.notice(&Text::plain(format!("Serving the dashboard of cluster {} as {}.", identity.cluster, identity.name)));
-    output.notice(&Text::plain(format!("The link works once, within {minutes} minutes. Press {keys}.")));
+    output.print_notice(&Text::plain(format!(
+        "Serving the dashboard of cluster {} as {}.",
+        identity.cluster, identity.name
+    )));
+    output.print_notice(&Text::plain(format!("The link works once, within {minutes} minutes. Press {key_hint}.")));
+
     let server = Arc::new(Server::new(session, identity, address.port()));
     print_link(&server, address, output)?;
 
@@ -75,13 +75,19 @@ pub async fn run(args: &WebArgs, global: &GlobalOptions, output: &Output) -> Res
             },
             accepted = listener.accept(), if connections.len() < CONNECTIONS_MAX => match accepted {
                 Ok((socket, _)) => drop(connections.spawn(Arc::clone(&server).serve(socket))),
-                Err(error) => return Err(Failure::general("cannot accept connections").why(error.to_string())),
+                Err(error) => return Err(Failure::general("cannot accept connections").with_cause(error.to_string())),
             },
             Some(closed) = connections.join_next() => {
-                closed.map_err(|panicked| Failure::general(panicked.to_string()))?;
+                closed.map_err(|error| Failure::general(error.to_string()))?;
             }
         }
     }
+}
+
+fn listen_failure(port: u16, error: &std::io::Error) -> Failure {
+    Failure::general(format!("cannot listen on local port {port}"))
+        .with_cause(error.to_string())
+        .with_fix("choose another port with --port, or omit it to use a free one")
 }
 
 /// Whether standard input is a terminal that this process may read. A background job that reads it is suspended.
@@ -90,11 +96,11 @@ fn is_in_foreground() -> bool {
 }
 
 /// The link is not passed to a browser, because other users of the machine can read the arguments of a process. Its
-/// code is in the fragment, so that fetching the URL for a preview does not use it up.
+/// code is in the fragment, so that fetching the URL for a preview does not invalidate it.
 fn print_link(server: &Server, address: SocketAddr, output: &Output) -> Result<(), Failure> {
     let url = format!("http://{address}/#code={}", server.new_code()?);
     if output.json {
-        output.object("web", &LinkOutput { address, url });
+        output.print_json("web", &LinkOutput { address, url });
     } else {
         output.print(&format!("{url}\n"));
     }

@@ -8,14 +8,14 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
 use aws_lc_rs::digest::{Context, SHA256};
-use orca_compose::{Files, Imported, PathKind, Request, import, listed_files, normalize_text};
+use orca_compose::{Files, ImportResult, PathKind, Request, import, listed_files, normalize_text};
 use orca_config::toml::{FILE_BYTES_MAX, SourceFile};
 
 use crate::exit::Failure;
 
 /// The files that Compose looks for in a directory, and those that it merges into the first that it finds.
-pub const FILES: [&str; 4] = ["compose.yaml", "compose.yml", "docker-compose.yml", "docker-compose.yaml"];
-const OVERRIDES: [&str; 4] =
+pub const COMPOSE_FILES: [&str; 4] = ["compose.yaml", "compose.yml", "docker-compose.yml", "docker-compose.yaml"];
+const OVERRIDE_FILES: [&str; 4] =
     ["compose.override.yml", "compose.override.yaml", "docker-compose.override.yml", "docker-compose.override.yaml"];
 /// Largest file that becomes a part of the deploy.
 const CONTENT_BYTES_MAX: u64 = 256 << 10;
@@ -24,29 +24,51 @@ const VERSIONED_BYTES_MAX: u64 = 256 << 20;
 /// Each entry of such a directory counts as at least one disk block.
 const ENTRY_BYTES: u64 = 4096;
 
+#[derive(Debug, thiserror::Error)]
+enum ReadError {
+    #[error(transparent)]
+    Io(#[from] io::Error),
+    #[error("the file is larger than {} KiB", FILE_BYTES_MAX >> 10)]
+    TooLarge,
+}
+
 /// The files that Compose would read in this directory. Empty if there are none.
 pub fn find(directory: &Path) -> Vec<PathBuf> {
-    let join = |name: &str| if directory == Path::new(".") { PathBuf::from(name) } else { directory.join(name) };
     let listed = listed_files(&ProjectDirectory { directory: directory.to_owned() });
     if !listed.is_empty() {
-        return listed.iter().map(|name| join(name)).collect();
+        return listed.iter().map(|name| join(directory, name)).collect();
     }
 
-    let first = |names: &[&str]| names.iter().map(|name| join(name)).find(|path| path.is_file());
-    first(&FILES).map(|file| std::iter::once(file).chain(first(&OVERRIDES)).collect()).unwrap_or_default()
+    first_existing_file(directory, &COMPOSE_FILES)
+        .map(|file| std::iter::once(file).chain(first_existing_file(directory, &OVERRIDE_FILES)).collect())
+        .unwrap_or_default()
+}
+
+/// Omits a leading `./`, because the path appears in messages.
+fn join(directory: &Path, name: &str) -> PathBuf {
+    if directory == Path::new(".") { PathBuf::from(name) } else { directory.join(name) }
+}
+
+fn first_existing_file(directory: &Path, names: &[&str]) -> Option<PathBuf> {
+    names.iter().map(|name| join(directory, name)).find(|path| path.is_file())
 }
 
 /// The project directory, if this is the first Compose file.
-pub fn directory(file: &Path) -> &Path {
+pub fn project_directory(file: &Path) -> &Path {
     file.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."))
 }
 
 /// Converts at least one file. `consequence` ends the message of a failure.
-pub fn convert(paths: &[PathBuf], profiles: Vec<String>, consequence: &str, colour: bool) -> Result<Imported, Failure> {
-    let sources = paths.iter().map(|path| source(path)).collect::<Result<Vec<SourceFile>, Failure>>()?;
-    let request = Request { sources, profiles, default_name: super::default_name(&paths[0])?.to_string() };
+pub fn convert(
+    paths: &[PathBuf],
+    profiles: Vec<String>,
+    consequence: &str,
+    colour: bool,
+) -> Result<ImportResult, Failure> {
+    let sources = paths.iter().map(|path| read_source_file(path)).collect::<Result<Vec<SourceFile>, Failure>>()?;
+    let request = Request { sources, profiles, default_name: super::default_project_name(&paths[0])?.to_string() };
 
-    import(request, &ProjectDirectory { directory: directory(&paths[0]).to_owned() }).map_err(|problems| {
+    import(request, &ProjectDirectory { directory: project_directory(&paths[0]).to_owned() }).map_err(|problems| {
         let problems = problems.into_iter().map(|mut problem| {
             let mut text = normalize_text(read(Path::new(&problem.file)).unwrap_or_default());
             let name = problem.file.rsplit('/').next().unwrap_or_default();
@@ -59,28 +81,31 @@ pub fn convert(paths: &[PathBuf], profiles: Vec<String>, consequence: &str, colo
             }
             (problem, text.into())
         });
-        super::refused(problems.collect(), consequence, colour)
+        super::problems_failure(problems.collect(), consequence, colour)
     })
 }
 
 /// An env file for an error message, which must not show secrets. All positions stay the same.
 fn without_values(text: &str) -> String {
-    let mask = |line: &str| {
-        let shown = line.find('=').map_or(0, |at| at + 1);
-        format!("{}{}", &line[..shown], "*".repeat(line.len() - shown))
-    };
-    text.split('\n').map(mask).collect::<Vec<_>>().join("\n")
+    text.split('\n').map(mask_value).collect::<Vec<_>>().join("\n")
 }
 
-fn source(path: &Path) -> Result<SourceFile, Failure> {
-    let text = read(path).map_err(|reason| Failure::input(format!("{} cannot be read", path.display())).why(reason))?;
+fn mask_value(line: &str) -> String {
+    let shown = line.find('=').map_or(0, |at| at + 1);
+    format!("{}{}", &line[..shown], "*".repeat(line.len() - shown))
+}
+
+fn read_source_file(path: &Path) -> Result<SourceFile, Failure> {
+    let text = read(path).map_err(|error| {
+        Failure::invalid_input(format!("{} cannot be read", path.display())).with_cause(error.to_string())
+    })?;
     Ok(SourceFile { name: path.display().to_string(), text })
 }
 
-fn read(path: &Path) -> Result<String, String> {
-    let text = super::text(path).map_err(|error| error.to_string())?;
+fn read(path: &Path) -> Result<String, ReadError> {
+    let text = super::read_text(path)?;
     if text.len() > FILE_BYTES_MAX {
-        return Err(format!("the file is larger than {} KiB", FILE_BYTES_MAX >> 10));
+        return Err(ReadError::TooLarge);
     }
     Ok(text)
 }
@@ -105,7 +130,8 @@ impl ProjectDirectory {
 impl Files for ProjectDirectory {
     fn read(&self, path: &str) -> Result<SourceFile, String> {
         let path = self.path(path);
-        Ok(SourceFile { text: read(&path)?, name: path.display().to_string() })
+        let text = read(&path).map_err(|error| error.to_string())?;
+        Ok(SourceFile { text, name: path.display().to_string() })
     }
 
     fn kind(&self, path: &str) -> PathKind {
@@ -121,8 +147,7 @@ impl Files for ProjectDirectory {
             return PathKind::Directory;
         }
 
-        let is_text = || fs::read(&path).is_ok_and(|bytes| String::from_utf8(bytes).is_ok());
-        if !metadata.is_file() || metadata.len() > CONTENT_BYTES_MAX || !is_text() {
+        if !metadata.is_file() || metadata.len() > CONTENT_BYTES_MAX || !is_text_file(&path) {
             return PathKind::Other;
         }
         if metadata.permissions().mode() & 0o111 != 0 { PathKind::Executable } else { PathKind::File }
@@ -192,6 +217,10 @@ impl Files for ProjectDirectory {
     fn variable(&self, name: &str) -> Option<String> {
         std::env::var(name).ok()
     }
+}
+
+fn is_text_file(path: &Path) -> bool {
+    fs::read(path).is_ok_and(|bytes| String::from_utf8(bytes).is_ok())
 }
 
 #[cfg(test)]

@@ -24,13 +24,18 @@ enum ForeignFormat {
 const FOREIGN_FILES: [&str; 4] = ["config/deploy.yml", "fly.toml", "Procfile", "kustomization.yaml"];
 
 /// Returns a failure if the name or content identifies the file as another tool's.
-pub fn refuse(path: &Path, text: Option<&str>) -> Option<Failure> {
+pub fn foreign_file_failure(path: &Path, text: Option<&str>) -> Option<Failure> {
     let foreign = format_by_name(path).map(|named| format_by_content(text.unwrap_or_default()).unwrap_or(named));
     // TOML never has a line `word:`, whatever the file is called.
     let foreign = foreign.or_else(|| format_by_content(text?))?;
 
-    let failure = Failure::input(format!("{} is {}; Orca reads TOML", path.display(), foreign.description()));
-    Some(foreign.migration_steps().iter().fold(failure.why(foreign.reason()), |failure, step| failure.fix(*step)))
+    let failure = Failure::invalid_input(format!("{} is {}; Orca reads TOML", path.display(), foreign.description()));
+    Some(
+        foreign
+            .migration_steps()
+            .iter()
+            .fold(failure.with_cause(foreign.reason()), |failure, step| failure.with_fix(*step)),
+    )
 }
 
 /// Whether this is a Compose file. A `.toml` file never is, whatever it contains.
@@ -41,7 +46,7 @@ pub fn is_compose(path: &Path, text: &str) -> bool {
 }
 
 /// Describes other tools' files in a directory without Orca files.
-pub fn beside(directory: &Path) -> Option<String> {
+pub fn describe_foreign_files(directory: &Path) -> Option<String> {
     let found = FOREIGN_FILES.iter().find(|name| directory.join(name).is_file())?;
     let foreign = format_by_name(Path::new(found))?;
     Some(format!("found {found}, {}, which Orca does not read", foreign.description()))
@@ -166,12 +171,6 @@ mod tests {
 
     #[test]
     fn a_file_of_another_tool_is_recognized_by_its_name_or_content() {
-        let refusal_message = |path: &str, text: &str| {
-            refuse(Path::new(path), Some(text)).map(|failure| {
-                assert!(!failure.why.is_empty() && !failure.fix.is_empty(), "{failure}");
-                failure.message.clone()
-            })
-        };
         for (path, text, expected) in [
             ("docker-compose.yml", "services:\n  web:\n", Some("a Compose file (YAML)")),
             ("compose.yaml", "", Some("a Compose file (YAML)")),
@@ -194,12 +193,19 @@ mod tests {
         }
     }
 
+    fn refusal_message(path: &str, text: &str) -> Option<String> {
+        foreign_file_failure(Path::new(path), Some(text)).map(|failure| {
+            assert!(!failure.causes.is_empty() && !failure.fixes.is_empty(), "{failure}");
+            failure.message.clone()
+        })
+    }
+
     #[test]
     fn a_foreign_file_in_a_directory_is_named() {
         let directory = tempfile::tempdir().unwrap();
-        assert_eq!(beside(directory.path()), None);
+        assert_eq!(describe_foreign_files(directory.path()), None);
         std::fs::write(directory.path().join("fly.toml"), "").unwrap();
-        let hint = beside(directory.path()).unwrap();
+        let hint = describe_foreign_files(directory.path()).unwrap();
         assert_eq!(hint, "found fly.toml, a Fly.io file, which Orca does not read");
     }
 }

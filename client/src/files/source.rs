@@ -12,7 +12,7 @@ use crate::exit::Failure;
 const DEFAULT_PORT: u16 = 3000;
 
 /// The text of a service.toml, or `None` if the directory has no recognized source code.
-pub fn assume(directory: &Path) -> Result<Option<SourceFile>, Failure> {
+pub fn default_service_file(directory: &Path) -> Result<Option<SourceFile>, Failure> {
     let Some(detected) = orca_source::detect(directory) else { return Ok(None) };
     let name = orca_config::files::name_of(directory)?;
     let (port, reason) = match detected.port {

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use clap::Args;
 use ipnet::IpNet;
 
-use super::server_arguments::{ServerArgs, network};
+use super::server_arguments::{ServerArgs, parse_network};
 
 #[derive(Debug, Clone, Args)]
 pub struct JoinArgs {
@@ -89,7 +89,7 @@ pub struct InstallArgs {
     #[arg(long = "remove-label", value_name = "KEY")]
     pub remove_labels: Vec<String>,
     /// Remove a trusted proxy from the installed unit; can be repeated
-    #[arg(long = "remove-trusted-proxy", value_name = "CIDR", value_parser = network)]
+    #[arg(long = "remove-trusted-proxy", value_name = "CIDR", value_parser = parse_network)]
     pub remove_trusted_proxies: Vec<IpNet>,
     /// Discard the settings of the installed unit, except --data-dir and --unseal-key [default: keep them]
     #[arg(long)]

@@ -31,7 +31,7 @@ pub struct ServerArgs {
     pub https: Option<SocketAddr>,
     /// Address or network of a load balancer or TLS proxy in front of Orca; can be repeated. Its X-Forwarded-For,
     /// -Proto and -Host headers are forwarded; these headers are replaced for all other clients
-    #[arg(long = "trusted-proxy", value_name = "CIDR", value_parser = network)]
+    #[arg(long = "trusted-proxy", value_name = "CIDR", value_parser = parse_network)]
     pub trusted_proxies: Vec<IpNet>,
     /// Listen address for the CLI and other nodes (QUIC over UDP). The HTTP API uses the same port number on TCP, with
     /// plain HTTP on loopback and HTTPS for other machines [default: 127.0.0.1:6880; after `orca join`, port 6880 on
@@ -47,7 +47,7 @@ pub struct ServerArgs {
     pub unseal_key: Option<PathBuf>,
     /// Memory limit for all Wasm instances on this machine. When it is reached, requests wait and then fail with 503
     /// [default: half of the memory available at startup]
-    #[arg(long, value_name = "SIZE", value_parser = module_memory)]
+    #[arg(long, value_name = "SIZE", value_parser = parse_module_memory)]
     pub module_memory: Option<Memory>,
     /// Replace the server that is running on the same data directory, without refusing connections
     #[arg(long)]
@@ -60,19 +60,29 @@ pub struct ServerArgs {
     pub log_format: LogFormat,
 }
 
+#[derive(Debug, thiserror::Error)]
+enum ModuleMemoryError {
+    #[error(transparent)]
+    Invalid(#[from] MemoryError),
+    #[error("the limit is too low to run a module; set at least {}", MODULE_MEMORY_MIN)]
+    TooLow,
+}
+
+#[derive(Debug, thiserror::Error)]
+#[error("`{0}` is not a network; expected a CIDR range or an address, such as 10.0.0.0/8 or 10.0.0.5")]
+pub struct InvalidNetwork(String);
+
 /// Parses a memory limit that is large enough to run a module.
-fn module_memory(text: &str) -> Result<Memory, String> {
-    let memory: Memory = text.parse().map_err(|error: MemoryError| error.to_string())?;
+fn parse_module_memory(text: &str) -> Result<Memory, ModuleMemoryError> {
+    let memory: Memory = text.parse()?;
     if memory < MODULE_MEMORY_MIN {
-        return Err(format!("the limit is too low to run a module; set at least {MODULE_MEMORY_MIN}"));
+        return Err(ModuleMemoryError::TooLow);
     }
     Ok(memory)
 }
 
 /// Parses a network in CIDR notation, or a single address.
-pub fn network(text: &str) -> Result<IpNet, String> {
+pub fn parse_network(text: &str) -> Result<IpNet, InvalidNetwork> {
     let network = text.parse().or_else(|_| text.parse::<IpAddr>().map(IpNet::from));
-    network.map_err(|_| {
-        format!("`{text}` is not a network; expected a CIDR range or an address, such as 10.0.0.0/8 or 10.0.0.5")
-    })
+    network.map_err(|_| InvalidNetwork(text.to_owned()))
 }

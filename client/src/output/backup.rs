@@ -9,35 +9,35 @@ use orca_model::status::backup::{StateBackups, VolumeBackup, VolumeBackups};
 use orca_wire::message::backup::BackupList;
 
 use super::text::{Align, Text, TextStyle, table};
-use super::{Screen, megabytes};
-use crate::moment;
+use super::{Screen, format_bytes};
+use crate::time;
 
 /// The label of the backup that is not a volume.
-pub const STATE: &str = "cluster state";
+pub const STATE_LABEL: &str = "cluster state";
 
 /// One line per volume, followed by all its backups if requested.
-pub fn list(screen: &Screen, backups_list: &BackupList, shows_all: bool) -> Vec<Text> {
+pub fn render_list(screen: &Screen, backups_list: &BackupList, shows_all: bool) -> Vec<Text> {
     let mut lines = Vec::new();
     if let Some(repository) = &backups_list.repository {
-        lines.push(Text::of(TextStyle::Dim, format!("repository {repository}")));
+        lines.push(Text::styled(TextStyle::Dim, format!("repository {repository}")));
     }
 
     let rows = backups_list.volumes.iter().map(|volume| {
         let count = match volume.snapshots.len() {
             0 => Text::new(),
-            1 => Text::of(TextStyle::Dim, "1 backup"),
-            several => Text::of(TextStyle::Dim, format!("{several} backups")),
+            1 => Text::styled(TextStyle::Dim, "1 backup"),
+            several => Text::styled(TextStyle::Dim, format!("{several} backups")),
         };
         let node = volume.node.clone().unwrap_or_else(|| "not used in this cluster".to_owned());
         vec![
-            Text::of(TextStyle::Bold, volume.backup.volume.to_string()),
-            Text::of(TextStyle::Dim, node),
+            Text::styled(TextStyle::Bold, volume.backup.volume.to_string()),
+            Text::styled(TextStyle::Dim, node),
             count,
-            newest(volume).map_or_else(
-                || Text::of(TextStyle::Yellow, "never backed up"),
+            newest_snapshot(volume).map_or_else(
+                || Text::styled(TextStyle::Yellow, "never backed up"),
                 |snapshot| snapshot_age(screen, snapshot, snapshot.copied.to_string()),
             ),
-            volume.backup.record.drill.as_ref().map_or_else(Text::new, |result| drill(screen, result)),
+            volume.backup.record.drill.as_ref().map_or_else(Text::new, |result| render_drill(screen, result)),
         ]
     });
     let rows = table(0, &[Align::Left; 5], rows.collect());
@@ -45,16 +45,16 @@ pub fn list(screen: &Screen, backups_list: &BackupList, shows_all: bool) -> Vec<
     for (row, volume) in rows.into_iter().zip(&backups_list.volumes) {
         lines.push(row);
         if let Some(failure) = &volume.backup.record.failure {
-            let text = format!("  backup failed {} ago: {}", screen.ago(failure.at), failure.reason);
-            lines.push(Text::of(TextStyle::Red, text));
+            let text = format!("  backup failed {} ago: {}", screen.age_of(failure.at), failure.reason);
+            lines.push(Text::styled(TextStyle::Red, text));
         }
-        if let Some(warning) = newest(volume).and_then(Snapshot::warning) {
-            lines.push(Text::of(TextStyle::Yellow, format!("  warning: {warning}")));
+        if let Some(warning) = newest_snapshot(volume).and_then(Snapshot::warning) {
+            lines.push(Text::styled(TextStyle::Yellow, format!("  warning: {warning}")));
         }
         for snapshot in volume.snapshots.iter().filter(|_| shows_all) {
-            let at = moment::date(snapshot.at, &screen.zone);
-            let text = format!("  {}  {at}  {}", snapshot.short_id(), megabytes(snapshot.bytes));
-            lines.push(Text::plain(text).and(TextStyle::Dim, format!("  {}", snapshot.copied)));
+            let at = time::format_date_time(snapshot.at, &screen.zone);
+            let text = format!("  {}  {at}  {}", snapshot.short_id(), format_bytes(snapshot.bytes));
+            lines.push(Text::plain(text).append(TextStyle::Dim, format!("  {}", snapshot.copied)));
         }
     }
 
@@ -65,7 +65,7 @@ pub fn list(screen: &Screen, backups_list: &BackupList, shows_all: bool) -> Vec<
         backups_list
             .read_errors
             .iter()
-            .map(|reason| Text::of(TextStyle::Red, format!("the repository cannot be read: {reason}"))),
+            .map(|reason| Text::styled(TextStyle::Red, format!("the repository cannot be read: {reason}"))),
     );
 
     lines
@@ -75,31 +75,32 @@ fn state_lines(screen: &Screen, state: &StateBackups, shows_all: bool) -> Vec<Te
     let StateBackups { cluster, record, backups } = state;
     let count = if backups.len() == 1 { "1 backup".to_owned() } else { format!("{} backups", backups.len()) };
 
-    let mut line = Text::of(TextStyle::Bold, STATE).and(TextStyle::Dim, format!("  of {cluster}  {count}  "));
+    let mut line =
+        Text::styled(TextStyle::Bold, STATE_LABEL).append(TextStyle::Dim, format!("  of {cluster}  {count}  "));
     line = match backups.first().or(record.last.as_ref()) {
         Some(newest) => {
-            line.and(TextStyle::Plain, format!("{} ago, {}", screen.ago(newest.at), megabytes(newest.bytes)))
+            line.append(TextStyle::Plain, format!("{} ago, {}", screen.age_of(newest.at), format_bytes(newest.bytes)))
         }
-        None => line.and(TextStyle::Yellow, "never backed up"),
+        None => line.append(TextStyle::Yellow, "never backed up"),
     };
     if let Some(drilled) = &record.drill {
-        line = line.and(TextStyle::Plain, "  ").then(drill(screen, drilled));
+        line = line.append(TextStyle::Plain, "  ").concat(render_drill(screen, drilled));
     }
 
     let mut lines = vec![line];
     if let Some(failure) = &record.failure {
-        let text = format!("  backup failed {} ago: {}", screen.ago(failure.at), failure.reason);
-        lines.push(Text::of(TextStyle::Red, text));
+        let text = format!("  backup failed {} ago: {}", screen.age_of(failure.at), failure.reason);
+        lines.push(Text::styled(TextStyle::Red, text));
     }
     for backup in backups.iter().filter(|_| shows_all) {
-        let at = moment::date(backup.at, &screen.zone);
-        lines.push(Text::plain(format!("  {}  {at}  {}", backup.short_id(), megabytes(backup.bytes))));
+        let at = time::format_date_time(backup.at, &screen.zone);
+        lines.push(Text::plain(format!("  {}  {at}  {}", backup.short_id(), format_bytes(backup.bytes))));
     }
 
     lines
 }
 
-pub fn newest(volume: &VolumeBackups) -> Option<&Snapshot> {
+pub fn newest_snapshot(volume: &VolumeBackups) -> Option<&Snapshot> {
     let last = volume.backup.record.last.as_ref();
     match volume.snapshots.first() {
         // The cluster's record has more detail than the repository's.
@@ -110,19 +111,19 @@ pub fn newest(volume: &VolumeBackups) -> Option<&Snapshot> {
 
 fn snapshot_age(screen: &Screen, snapshot: &Snapshot, consistency: String) -> Text {
     let style = if snapshot.copied.is_point_in_time() { TextStyle::Dim } else { TextStyle::Yellow };
-    Text::plain(format!("{} ago", screen.ago(snapshot.at))).and(style, format!(", {consistency}"))
+    Text::plain(format!("{} ago", screen.age_of(snapshot.at))).append(style, format!(", {consistency}"))
 }
 
 /// `restorable as of …, took …`
-pub fn drill(screen: &Screen, drill: &Drill) -> Text {
+pub fn render_drill(screen: &Screen, drill: &Drill) -> Text {
     match drill {
         Drill { reason: Some(reason), at, .. } => {
-            Text::of(TextStyle::Red, format!("cannot be restored (tried {} ago): {reason}", screen.ago(*at)))
+            Text::styled(TextStyle::Red, format!("cannot be restored (tried {} ago): {reason}", screen.age_of(*at)))
         }
         Drill { snapshot, took_ms, .. } => {
-            let date = snapshot.as_ref().map_or_else(String::new, |(_, at)| moment::date(*at, &screen.zone));
+            let date = snapshot.as_ref().map_or_else(String::new, |(_, at)| time::format_date_time(*at, &screen.zone));
             let took = std::time::Duration::from_millis(*took_ms);
-            Text::of(TextStyle::Green, format!("restorable as of {date}, took {:.1} s", took.as_secs_f64()))
+            Text::styled(TextStyle::Green, format!("restorable as of {date}, took {:.1} s", took.as_secs_f64()))
         }
     }
 }
@@ -135,59 +136,62 @@ pub fn attention_line(services: &[ServiceStatus]) -> Option<Text> {
     let failing_count = volumes.collect::<BTreeSet<_>>().len() as u64;
     if failing_count == 0 {
         let backups = services.iter().flat_map(|service| &service.backups);
-        let inexact: BTreeSet<_> = backups.filter_map(|backup| warning(backup).map(|_| &backup.volume)).collect();
+        let inconsistent: BTreeSet<_> =
+            backups.filter_map(|backup| backup_warning(backup).map(|_| &backup.volume)).collect();
         let text =
-            format!("  the last backup of {} is not a point-in-time copy", count(inexact.len() as u64, "volume"));
-        return (!inexact.is_empty())
-            .then(|| Text::of(TextStyle::Yellow, text).and(TextStyle::Dim, ": see `orca backup list` for details"));
+            format!("  the last backup of {} is not a point-in-time copy", count(inconsistent.len() as u64, "volume"));
+        return (!inconsistent.is_empty()).then(|| {
+            Text::styled(TextStyle::Yellow, text).append(TextStyle::Dim, ": see `orca backup list` for details")
+        });
     }
 
     let text = format!("  backups are failing for {}", count(failing_count, "volume"));
-    Some(Text::of(TextStyle::Red, text).and(TextStyle::Dim, ": see `orca backup list` for details"))
+    Some(Text::styled(TextStyle::Red, text).append(TextStyle::Dim, ": see `orca backup list` for details"))
 }
 
-fn warning(backup: &VolumeBackup) -> Option<String> {
+fn backup_warning(backup: &VolumeBackup) -> Option<String> {
     backup.record.last.as_ref().filter(|_| backup.skipped.is_none())?.warning()
 }
 
 /// The backup problems of a service, for `why`. They do not prevent it from running.
-pub fn remarks(service: &ServiceStatus) -> Vec<Text> {
-    let remark = |backup: &VolumeBackup| {
-        let text = format!("backups of {} fail: {}", backup.volume, backup.record.current_error()?);
-        Some(Text::of(TextStyle::Cyan, "  note  ").and(TextStyle::Plain, text))
-    };
-    service.backups.iter().filter_map(remark).collect()
+pub fn failure_notes(service: &ServiceStatus) -> Vec<Text> {
+    service.backups.iter().filter_map(failure_note).collect()
+}
+
+fn failure_note(backup: &VolumeBackup) -> Option<Text> {
+    let text = format!("backups of {} fail: {}", backup.volume, backup.record.current_error()?);
+    Some(Text::styled(TextStyle::Cyan, "  note  ").append(TextStyle::Plain, text))
 }
 
 /// The backup state of one volume, for the status of its service.
-pub fn of_service(screen: &Screen, backup: &VolumeBackup) -> Text {
+pub fn render_volume_status(screen: &Screen, backup: &VolumeBackup) -> Text {
     let VolumeBackup { volume, prepared, skipped, record } = backup;
     let Record { last, failure, drill: drilled, lost } = record;
 
     let mut text = Text::plain(format!("{volume}: "));
     if let Some(reason) = skipped {
-        return text.and(TextStyle::Yellow, format!("not backed up: {reason}"));
+        return text.append(TextStyle::Yellow, format!("not backed up: {reason}"));
     }
 
     text = match last {
         Some(last) if *prepared && last.copied == CopyConsistency::Frozen => {
-            text.then(snapshot_age(screen, last, format!("{}, {}", CopyConsistency::Prepared, last.copied)))
+            text.concat(snapshot_age(screen, last, format!("{}, {}", CopyConsistency::Prepared, last.copied)))
         }
-        Some(last) => text.then(snapshot_age(screen, last, last.copied.to_string())),
-        None => text.and(TextStyle::Yellow, "never backed up"),
+        Some(last) => text.concat(snapshot_age(screen, last, last.copied.to_string())),
+        None => text.append(TextStyle::Yellow, "never backed up"),
     };
 
-    if let Some(warning) = warning(backup) {
-        text = text.and(TextStyle::Yellow, format!("; warning: {warning}"));
+    if let Some(warning) = backup_warning(backup) {
+        text = text.append(TextStyle::Yellow, format!("; warning: {warning}"));
     }
     if *lost {
-        text = text.and(TextStyle::Red, "; not yet restored after the cluster was recreated from its saved state");
+        text = text.append(TextStyle::Red, "; not yet restored after the cluster was recreated from its saved state");
     }
     if let Some(failure) = failure {
-        text = text.and(TextStyle::Red, format!("; failed {} ago: {}", screen.ago(failure.at), failure.reason));
+        text = text.append(TextStyle::Red, format!("; failed {} ago: {}", screen.age_of(failure.at), failure.reason));
     }
     if let Some(drilled) = drilled {
-        text = text.and(TextStyle::Plain, "; ").then(drill(screen, drilled));
+        text = text.append(TextStyle::Plain, "; ").concat(render_drill(screen, drilled));
     }
 
     text

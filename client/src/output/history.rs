@@ -1,13 +1,13 @@
 //! The output of `history`: revisions, and the effect of each rollout on traffic.
 
-use orca_model::human::{count, grouped, latency, short_source};
+use orca_model::human::{count, format_thousands, latency, short_source};
 use orca_model::id::ServiceName;
 use orca_model::state::{Evidence, Outcome, Receipt, RolloutFailure, Window};
 use orca_wire::message::client::RevisionInfo;
 
 use super::Screen;
 use super::text::{Align, Text, TextStyle, table};
-use crate::moment;
+use crate::time;
 
 /// The indentation of the lines below a revision.
 const INDENT: usize = 6;
@@ -15,14 +15,19 @@ const NOT_COUNTED: &str = "not counted";
 /// The reason why the counts may be too low.
 const INCOMPLETE_REASON: &str = "a proxy was restarted or unreachable, so its last counts are missing";
 
-pub fn history(screen: &Screen, service: &ServiceName, revisions: &[RevisionInfo], receipts: &[Receipt]) -> Vec<Text> {
-    let mut lines = vec![Text::of(TextStyle::Bold, service.to_string())];
-    lines.extend(self::revisions(screen, revisions, receipts));
+pub fn render_history(
+    screen: &Screen,
+    service: &ServiceName,
+    revisions: &[RevisionInfo],
+    receipts: &[Receipt],
+) -> Vec<Text> {
+    let mut lines = vec![Text::styled(TextStyle::Bold, service.to_string())];
+    lines.extend(render_revisions(screen, revisions, receipts));
     lines
 }
 
 /// Newest first.
-pub fn revisions(screen: &Screen, revisions: &[RevisionInfo], receipts: &[Receipt]) -> Vec<Text> {
+pub fn render_revisions(screen: &Screen, revisions: &[RevisionInfo], receipts: &[Receipt]) -> Vec<Text> {
     let mut lines = Vec::new();
     let rows = revisions.iter().rev().map(|info| {
         let (style, mark) = match (info.is_target, info.is_settled) {
@@ -31,12 +36,12 @@ pub fn revisions(screen: &Screen, revisions: &[RevisionInfo], receipts: &[Receip
             (false, _) => (TextStyle::Dim, " "),
         };
         vec![
-            Text::of(style, mark).and(TextStyle::Plain, format!(" {}", info.revision)),
-            Text::of(TextStyle::Dim, moment::date(info.at, &screen.zone)),
+            Text::styled(style, mark).append(TextStyle::Plain, format!(" {}", info.revision)),
+            Text::styled(TextStyle::Dim, time::format_date_time(info.at, &screen.zone)),
             Text::plain(info.by.clone()),
             Text::plain(info.note.clone()),
             Text::plain(short_source(&info.source)),
-            Text::of(TextStyle::Dim, format!("x{}", info.replicas)),
+            Text::styled(TextStyle::Dim, format!("x{}", info.replicas)),
         ]
     });
 
@@ -46,107 +51,118 @@ pub fn revisions(screen: &Screen, revisions: &[RevisionInfo], receipts: &[Receip
     for (line, info) in shown.into_iter().zip(revisions.iter().rev()) {
         lines.push(line);
         for (index, receipt) in receipts.iter().enumerate().filter(|(_, receipt)| receipt.revision == info.revision) {
-            lines.push(Text::plain(" ".repeat(INDENT)).then(ending(screen, receipt)));
-            lines.extend(windows(receipt, index + 1 == receipts.len()));
-            lines.extend(receipt.failure.iter().flat_map(failed));
+            lines.push(Text::plain(" ".repeat(INDENT)).concat(outcome_text(screen, receipt)));
+            lines.extend(traffic_window_lines(receipt, index + 1 == receipts.len()));
+            lines.extend(receipt.failure.iter().flat_map(failure_details));
         }
     }
     lines
 }
 
 /// `done in 11.6s, 3 replicas replaced, 2h ago`.
-pub fn ending(screen: &Screen, receipt: &Receipt) -> Text {
-    outcome(receipt)
-        .and(TextStyle::Plain, format!(", {} replaced", count(receipt.replaced, "replica")))
-        .and(TextStyle::Dim, format!(", {} ago", screen.ago(receipt.ended)))
+pub fn outcome_text(screen: &Screen, receipt: &Receipt) -> Text {
+    outcome_label(receipt)
+        .append(TextStyle::Plain, format!(", {} replaced", count(receipt.replaced, "replica")))
+        .append(TextStyle::Dim, format!(", {} ago", screen.age_of(receipt.ended)))
 }
 
-fn outcome(receipt: &Receipt) -> Text {
-    let took = moment::took(receipt.ended.since(receipt.started));
+fn outcome_label(receipt: &Receipt) -> Text {
+    let took = time::format_elapsed(receipt.ended.since(receipt.started));
 
     match (receipt.outcome, receipt.failed_requests()) {
-        (Outcome::Done, 0) => Text::of(TextStyle::Green, format!("done in {took}")),
+        (Outcome::Done, 0) => Text::styled(TextStyle::Green, format!("done in {took}")),
         (Outcome::Done, failed) => {
-            Text::of(TextStyle::Yellow, format!("finished with {} in {took}", count(failed, "failed request")))
+            Text::styled(TextStyle::Yellow, format!("finished with {} in {took}", count(failed, "failed request")))
         }
-        (Outcome::RolledBack, _) => Text::of(TextStyle::Yellow, format!("rolled back after {took}")),
-        (Outcome::Failed, _) => Text::of(TextStyle::Red, format!("failed after {took}")),
+        (Outcome::RolledBack, _) => Text::styled(TextStyle::Yellow, format!("rolled back after {took}")),
+        (Outcome::Failed, _) => Text::styled(TextStyle::Red, format!("failed after {took}")),
     }
 }
 
 /// The counts before, during and after the rollout, on separate lines.
-fn windows(receipt: &Receipt, is_newest: bool) -> Vec<Text> {
+fn traffic_window_lines(receipt: &Receipt, is_newest: bool) -> Vec<Text> {
     let Receipt { before, during, after, .. } = receipt;
     // Only the newest receipt can still receive counts.
     let absent = if is_newest { "not counted yet" } else { NOT_COUNTED };
-    let mut rows = vec![row("before", before, before), row("during", during, before)];
+    let mut rows = vec![window_row("before", before, before), window_row("during", during, before)];
     rows.push(match after {
-        Some(after) => row("after", after, before),
-        None => vec![Text::of(TextStyle::Dim, "after"), Text::new(), Text::of(TextStyle::Dim, absent)],
+        Some(after) => window_row("after", after, before),
+        None => vec![Text::styled(TextStyle::Dim, "after"), Text::new(), Text::styled(TextStyle::Dim, absent)],
     });
 
     let all_windows = || [Some(before), Some(during), after.as_ref()].into_iter().flatten();
-    if all_windows().any(has_counted) {
-        rows.insert(0, ["", "", "requests", "5xx", "cut", "p99"].map(|head| Text::of(TextStyle::Dim, head)).to_vec());
+    if all_windows().any(has_counts) {
+        rows.insert(
+            0,
+            ["", "", "requests", "5xx", "cut", "p99"].map(|head| Text::styled(TextStyle::Dim, head)).to_vec(),
+        );
     }
 
     if let Some(gap_ms) = receipt.gap_ms {
-        let gap = moment::took(std::time::Duration::from_millis(gap_ms));
-        rows.push(vec![Text::of(TextStyle::Dim, "gap"), Text::plain(gap), Text::of(TextStyle::Dim, "requests waited")]);
+        let gap = time::format_elapsed(std::time::Duration::from_millis(gap_ms));
+        rows.push(vec![
+            Text::styled(TextStyle::Dim, "gap"),
+            Text::plain(gap),
+            Text::styled(TextStyle::Dim, "requests waited"),
+        ]);
     }
 
     let moved: u64 = all_windows().map(|window| window.moved).sum();
     if moved > 0 {
         rows.push(vec![
-            Text::of(TextStyle::Dim, "moved"),
+            Text::styled(TextStyle::Dim, "moved"),
             Text::new(),
-            Text::plain(format!("{} WebSockets", grouped(moved))),
+            Text::plain(format!("{} WebSockets", format_thousands(moved))),
         ]);
     }
 
     let alignments = [Align::Left, Align::Left, Align::Right, Align::Right, Align::Right, Align::Right, Align::Left];
     let mut lines = table(INDENT + 2, &alignments, rows);
     if all_windows().any(|window| window.at_least) {
-        lines
-            .push(Text::plain(" ".repeat(INDENT + 2)).and(TextStyle::Yellow, format!("at least: {INCOMPLETE_REASON}")));
+        lines.push(
+            Text::plain(" ".repeat(INDENT + 2)).append(TextStyle::Yellow, format!("at least: {INCOMPLETE_REASON}")),
+        );
     }
     lines
 }
 
-fn row(label: &str, window: &Window, before: &Window) -> Vec<Text> {
-    let mut row = vec![Text::of(TextStyle::Dim, label)];
+fn window_row(label: &str, window: &Window, before: &Window) -> Vec<Text> {
+    let mut row = vec![Text::styled(TextStyle::Dim, label)];
     if window.to == window.from {
-        row.extend([Text::new(), Text::of(TextStyle::Dim, NOT_COUNTED)]);
+        row.extend([Text::new(), Text::styled(TextStyle::Dim, NOT_COUNTED)]);
         return row;
     }
 
-    row.push(Text::of(TextStyle::Dim, moment::took(window.to.since(window.from))));
-    if has_counted(window) {
-        let red_if = |bad: bool| if bad { TextStyle::Red } else { TextStyle::Plain };
-        row.push(Text::plain(grouped(window.requests)));
-        row.push(Text::of(red_if(window.errors > before.errors), grouped(window.errors)));
-        row.push(Text::of(red_if(window.cut > before.cut), grouped(window.cut)));
+    row.push(Text::styled(TextStyle::Dim, time::format_elapsed(window.to.since(window.from))));
+    if has_counts(window) {
+        row.push(Text::plain(format_thousands(window.requests)));
+        row.push(Text::styled(red_if(window.errors > before.errors), format_thousands(window.errors)));
+        row.push(Text::styled(red_if(window.cut > before.cut), format_thousands(window.cut)));
         row.push(Text::plain(window.p99_us.map_or_else(|| "-".to_owned(), latency)));
     } else {
-        row.extend([Text::of(TextStyle::Dim, "no requests"), Text::new(), Text::new(), Text::new()]);
+        row.extend([Text::styled(TextStyle::Dim, "no requests"), Text::new(), Text::new(), Text::new()]);
     }
 
     if window.at_least {
-        row.push(Text::of(TextStyle::Yellow, "at least"));
+        row.push(Text::styled(TextStyle::Yellow, "at least"));
     }
     row
 }
 
-fn has_counted(window: &Window) -> bool {
+fn red_if(is_worse: bool) -> TextStyle {
+    if is_worse { TextStyle::Red } else { TextStyle::Plain }
+}
+
+fn has_counts(window: &Window) -> bool {
     window.requests > 0 || window.errors > 0 || window.cut > 0
 }
 
 /// Why a revision was abandoned, and the last output of its replica, which is kept nowhere else.
-pub fn failed(failure: &RolloutFailure) -> Vec<Text> {
-    let mut lines = vec![Text::of(TextStyle::Red, "      why  ").and(TextStyle::Plain, &failure.cause)];
+pub fn failure_details(failure: &RolloutFailure) -> Vec<Text> {
+    let mut lines = vec![Text::styled(TextStyle::Red, "      why  ").append(TextStyle::Plain, &failure.cause)];
     let evidence = failure.evidence.iter().map(|evidence| match evidence {
-        Evidence::Printed(line) => Text::of(TextStyle::Dim, "      logs ").and(TextStyle::Plain, line),
-        Evidence::Seen(line) => Text::of(TextStyle::Dim, "      seen ").and(TextStyle::Plain, line),
+        Evidence::LogLine(line) => Text::styled(TextStyle::Dim, "      logs ").append(TextStyle::Plain, line),
+        Evidence::Observation(line) => Text::styled(TextStyle::Dim, "      seen ").append(TextStyle::Plain, line),
     });
     lines.extend(evidence);
     lines
@@ -160,28 +176,31 @@ pub fn receipt_line(screen: &Screen, receipt: &Receipt) -> Text {
     let cut = if during.cut > 0 { TextStyle::Red } else { TextStyle::Plain };
     let moved = match during.moved {
         0 => String::new(),
-        moved => format!(", {} WebSockets moved", grouped(moved)),
+        moved => format!(", {} WebSockets moved", format_thousands(moved)),
     };
     let missing = if during.at_least { format!(" ({INCOMPLETE_REASON})") } else { String::new() };
 
-    outcome(receipt)
-        .and(TextStyle::Plain, format!("; {}{} requests, ", at_least(during), grouped(during.requests)))
-        .and(errors, format!("{} 5xx", grouped(during.errors)))
-        .and(TextStyle::Dim, format!(" (before: {})", grouped(before.errors)))
-        .and(TextStyle::Plain, p99(during, before))
-        .and(TextStyle::Plain, ", ")
-        .and(cut, format!("{} cut", grouped(during.cut)))
-        .and(TextStyle::Plain, moved)
-        .and(TextStyle::Yellow, missing)
-        .and(TextStyle::Dim, format!(", {} ago", screen.ago(receipt.ended)))
+    outcome_label(receipt)
+        .append(
+            TextStyle::Plain,
+            format!("; {}{} requests, ", lower_bound_prefix(during), format_thousands(during.requests)),
+        )
+        .append(errors, format!("{} 5xx", format_thousands(during.errors)))
+        .append(TextStyle::Dim, format!(" (before: {})", format_thousands(before.errors)))
+        .append(TextStyle::Plain, describe_p99(during, before))
+        .append(TextStyle::Plain, ", ")
+        .append(cut, format!("{} cut", format_thousands(during.cut)))
+        .append(TextStyle::Plain, moved)
+        .append(TextStyle::Yellow, missing)
+        .append(TextStyle::Dim, format!(", {} ago", screen.age_of(receipt.ended)))
 }
 
 /// The prefix for a count that may be too low.
-pub fn at_least(window: &Window) -> &'static str {
+pub fn lower_bound_prefix(window: &Window) -> &'static str {
     if window.at_least { "at least " } else { "" }
 }
 
-fn p99(during: &Window, before: &Window) -> String {
+fn describe_p99(during: &Window, before: &Window) -> String {
     match (during.p99_us, before.p99_us) {
         (Some(now), Some(before)) => format!(", p99 {} (before: {})", latency(now), latency(before)),
         (Some(now), None) => format!(", p99 {}", latency(now)),
@@ -194,7 +213,7 @@ mod tests {
     use expect_test::expect;
     use orca_model::id::Revision;
 
-    use super::super::sample::{self, at, name, receipt, screen, show};
+    use super::super::sample::{self, receipt, screen, service_name, timestamp_at, to_plain_text};
     use super::*;
 
     #[test]
@@ -203,13 +222,13 @@ mod tests {
         receipt.during.at_least = true;
         expect![[r#"
             done in 11.6s; at least 48,211 requests, 0 5xx (before: 0), p99 41 ms (before: 40 ms), 0 cut (a proxy was restarted or unreachable, so its last counts are missing), 2h ago
-        "#]].assert_eq(&show(&[receipt_line(&screen(), &receipt)]));
+        "#]].assert_eq(&to_plain_text(&[receipt_line(&screen(), &receipt)]));
     }
 
     fn info(revision: u64, source: &str, is_target: bool) -> RevisionInfo {
         RevisionInfo {
             revision: Revision(revision),
-            at: at(7_200),
+            at: timestamp_at(7_200),
             by: "alice".to_owned(),
             note: "deploy".to_owned(),
             source: source.to_owned(),
@@ -225,8 +244,13 @@ mod tests {
     fn revisions_are_listed_newest_first_with_their_receipts() {
         let revisions = [info(4, "myorg/api:1.4.2", true), info(5, "myorg/api:1.4.3", false)];
         let mut done = receipt(4, Outcome::Done, None);
-        done.after = Some(Window { from: at(7_200), to: at(7_190), cut: 2, ..sample::window(84, 1, 39_000) });
-        let receipts = [done, receipt(5, Outcome::RolledBack, Some(sample::loopback()))];
+        done.after = Some(Window {
+            from: timestamp_at(7_200),
+            to: timestamp_at(7_190),
+            cut: 2,
+            ..sample::window(84, 1, 39_000)
+        });
+        let receipts = [done, receipt(5, Outcome::RolledBack, Some(sample::loopback_failure()))];
         expect![[r#"
             shop/api
                 v5  2026-01-31 12:02:11  alice  deploy  myorg/api:1.4.3  x3
@@ -245,20 +269,19 @@ mod tests {
                     during  1m       48,211    0    0  41 ms
                     after   10.0s        84    1    2  39 ms
         "#]]
-        .assert_eq(&show(&history(&screen(), &name("shop/api"), &revisions, &receipts)));
+        .assert_eq(&to_plain_text(&render_history(&screen(), &service_name("shop/api"), &revisions, &receipts)));
     }
 
     #[test]
     fn an_uncounted_window_is_not_shown_as_zero() {
-        let quiet = |from: u64, to: u64| Window { from: at(from), to: at(to), ..Window::default() };
         let mut first = receipt(3, Outcome::Done, None);
         first.replaced = 0;
         first.before = Window::default();
-        first.during = quiet(7_211, 7_200);
+        first.during = idle_window(7_211, 7_200);
         let mut missing = receipt(4, Outcome::Done, None);
         missing.replaced = 1;
-        missing.before = quiet(60, 0);
-        missing.after = Some(quiet(10, 0));
+        missing.before = idle_window(60, 0);
+        missing.after = Some(idle_window(10, 0));
         missing.during.at_least = true;
         let revisions = [info(3, "myorg/api:1.4.1", false), info(4, "myorg/api:1.4.2", true)];
         expect![[r#"
@@ -276,6 +299,15 @@ mod tests {
                     during  11.0s  no requests
                     after          not counted
         "#]]
-        .assert_eq(&show(&history(&screen(), &name("shop/api"), &revisions, &[first, missing])));
+        .assert_eq(&to_plain_text(&render_history(
+            &screen(),
+            &service_name("shop/api"),
+            &revisions,
+            &[first, missing],
+        )));
+    }
+
+    fn idle_window(from: u64, to: u64) -> Window {
+        Window { from: timestamp_at(from), to: timestamp_at(to), ..Window::default() }
     }
 }

@@ -1,11 +1,11 @@
 //! Displays the progress of a rollout, as a log of changes or as a redrawn block. It only reads the cluster's reports,
 //! so killing the CLI does not affect the rollout.
 
-mod ending;
+mod result;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use orca_cluster::verdict::{Awaited, Verdict, verdicts};
+use orca_cluster::verdict::{AwaitedChange, Verdict, verdicts};
 use orca_model::diagnosis::phase_label;
 use orca_model::human::{age, count};
 use orca_model::id::{ReplicaId, ServiceName};
@@ -15,8 +15,8 @@ use orca_model::time::Timestamp;
 use orca_wire::message::client::Progress;
 
 use super::text::{Align, Text, TextStyle, table};
-use super::{Screen, megabytes, status};
-use crate::moment;
+use super::{Screen, format_bytes, status};
+use crate::time;
 
 /// For each service, the services that must be ready before it starts.
 pub type ServiceDependencies = BTreeMap<ServiceName, BTreeSet<ServiceName>>;
@@ -24,13 +24,13 @@ pub type ServiceDependencies = BTreeMap<ServiceName, BTreeSet<ServiceName>>;
 /// The observed state of one service's rollout.
 #[derive(Debug)]
 struct TrackedRollout {
-    awaited: Awaited,
+    awaited: AwaitedChange,
     /// The replicas that existed before the rollout.
     old: BTreeSet<ReplicaId>,
     replicas: BTreeMap<ReplicaId, TrackedReplica>,
     latest: Option<ServiceStatus>,
     verdict: Verdict,
-    /// Its failure was reported when it occurred.
+    /// Whether the rollout's failure has already been printed.
     is_failure_reported: bool,
     /// The awaited revision was seen serving as a canary.
     was_canary: bool,
@@ -40,7 +40,7 @@ struct TrackedRollout {
 struct TrackedReplica {
     first_seen: Timestamp,
     status: ReplicaStatus,
-    /// Its number of connections when it started draining.
+    /// The replica's number of connections when it started draining.
     connections_at_drain: Option<u64>,
     stopped_at: Option<Timestamp>,
 }
@@ -55,7 +55,7 @@ pub struct Tracker {
 
 impl Tracker {
     pub fn new(
-        awaited: impl IntoIterator<Item = (ServiceName, Awaited)>,
+        awaited: impl IntoIterator<Item = (ServiceName, AwaitedChange)>,
         dependencies: ServiceDependencies,
         started: Timestamp,
     ) -> Tracker {
@@ -64,7 +64,7 @@ impl Tracker {
     }
 
     /// Applies a progress report, and returns one line for each change.
-    pub fn take(&mut self, progress: &Progress) -> Vec<Text> {
+    pub fn apply(&mut self, progress: &Progress) -> Vec<Text> {
         let mut lines = Vec::new();
         let verdicts =
             verdicts(self.rollouts.iter().map(|(name, rollout)| (name, rollout.awaited)), &progress.services);
@@ -73,7 +73,7 @@ impl Tracker {
 
         for (name, rollout) in self.rollouts.iter_mut().filter(|(_, rollout)| !rollout.is_final()) {
             let service = services.get(name).copied();
-            lines.extend(rollout.take(name, service, progress.at));
+            lines.extend(rollout.apply(name, service, progress.at));
             rollout.verdict = verdicts[name];
         }
 
@@ -82,8 +82,8 @@ impl Tracker {
             for (name, rollout) in &mut self.rollouts {
                 let has_failed = rollout.verdict.is_failure();
                 if has_failed && !rollout.is_failure_reported {
-                    let text = Text::of(TextStyle::Bold, name.to_string()).and(TextStyle::Plain, ": ");
-                    lines.push(text.then(rollout.failure_line(name)));
+                    let text = Text::styled(TextStyle::Bold, name.to_string()).append(TextStyle::Plain, ": ");
+                    lines.push(text.concat(rollout.failure_line(name)));
                 }
                 rollout.is_failure_reported = has_failed;
             }
@@ -93,14 +93,14 @@ impl Tracker {
     }
 
     /// Follows the revision that continues the rollout of a service.
-    pub fn redirect(&mut self, name: &ServiceName, awaited: Awaited) {
+    pub fn redirect(&mut self, name: &ServiceName, awaited: AwaitedChange) {
         if let Some(rollout) = self.rollouts.get_mut(name).filter(|rollout| !rollout.is_final()) {
             rollout.awaited = awaited;
         }
     }
 
-    pub fn is_over(&self) -> bool {
-        self.rollouts.values().all(|rollout| rollout.verdict != Verdict::Going)
+    pub fn is_finished(&self) -> bool {
+        self.rollouts.values().all(|rollout| rollout.verdict != Verdict::InProgress)
     }
 
     /// The block that is redrawn during the rollout.
@@ -112,7 +112,7 @@ impl Tracker {
     /// Describes the pending work, for output without a redrawn block.
     pub fn heartbeat(&self, screen: &Screen) -> Vec<Text> {
         let elapsed = age(screen.now.since(self.started));
-        let pending = self.rollouts.iter().filter(|(_, rollout)| rollout.verdict == Verdict::Going);
+        let pending = self.rollouts.iter().filter(|(_, rollout)| rollout.verdict == Verdict::InProgress);
         let line = |(name, rollout): (&ServiceName, &TrackedRollout)| {
             Text::plain(format!("{name}: still waiting after {elapsed}: {}", rollout.reasons(screen)))
         };
@@ -121,13 +121,13 @@ impl Tracker {
 }
 
 impl TrackedRollout {
-    fn new(awaited: Awaited) -> TrackedRollout {
+    fn new(awaited: AwaitedChange) -> TrackedRollout {
         TrackedRollout {
             awaited,
             old: BTreeSet::new(),
             replicas: BTreeMap::new(),
             latest: None,
-            verdict: Verdict::Going,
+            verdict: Verdict::InProgress,
             is_failure_reported: false,
             was_canary: false,
         }
@@ -136,28 +136,28 @@ impl TrackedRollout {
     /// Later changes of the service, made while the command waits for other services, do not alter a final verdict.
     fn is_final(&self) -> bool {
         match self.verdict {
-            Verdict::Going | Verdict::Canary => false,
-            Verdict::Done | Verdict::RolledBack | Verdict::Overtaken => true,
+            Verdict::InProgress | Verdict::Canary => false,
+            Verdict::Done | Verdict::RolledBack | Verdict::Superseded => true,
             // Without a rollout it can still recover, for example when its dependency does.
             Verdict::Degraded => self.awaited.revision().is_some(),
         }
     }
 
-    /// Why it is not done yet.
+    /// Describes why the rollout has not finished.
     fn reasons(&self, screen: &Screen) -> String {
         let Some(service) = &self.latest else { return "for the first report".to_owned() };
-        let reasons = status::waits(screen, &[], service);
+        let reasons = status::wait_reasons(screen, &[], service);
         if reasons.is_empty() { "for the next report".to_owned() } else { reasons.join("; ") }
     }
 
-    fn take(&mut self, name: &ServiceName, service: Option<&ServiceStatus>, at: Timestamp) -> Vec<Text> {
+    fn apply(&mut self, name: &ServiceName, service: Option<&ServiceStatus>, at: Timestamp) -> Vec<Text> {
         let mut lines = Vec::new();
         let mut emit = |replica: Option<&ReplicaStatus>, style: TextStyle, text: String| {
-            let mut line = Text::of(TextStyle::Bold, name.to_string());
+            let mut line = Text::styled(TextStyle::Bold, name.to_string());
             if let Some(replica) = replica {
-                line = line.and(TextStyle::Plain, format!(" {} on {}", replica.id, replica.node_name));
+                line = line.append(TextStyle::Plain, format!(" {} on {}", replica.id, replica.node_name));
             }
-            lines.push(line.and(TextStyle::Plain, ": ").and(style, text));
+            lines.push(line.append(TextStyle::Plain, ": ").append(style, text));
         };
 
         let is_first_report = self.latest.is_none();
@@ -183,7 +183,7 @@ impl TrackedRollout {
                 } else {
                     format!("exited with code {}", exit.code)
                 };
-                let runtime = moment::took(std::time::Duration::from_millis(exit.after_ms));
+                let runtime = time::format_elapsed(std::time::Duration::from_millis(exit.after_ms));
                 let last_line =
                     exit.last_lines.last().map(|line| format!("; last log line: {line}")).unwrap_or_default();
                 emit(Some(replica), TextStyle::Red, format!("{outcome} after {runtime}{last_line}"));
@@ -203,7 +203,8 @@ impl TrackedRollout {
             let starts_leaving = replica.leaving && before.is_none_or(|before| !before.leaving);
             let connections = u64::from(replica.in_flight.requests) + u64::from(replica.in_flight.upgraded);
             if starts_leaving && !(is_first_report && before.is_none()) {
-                let text = if replica.once { "running to completion".to_owned() } else { draining(connections) };
+                let text =
+                    if replica.is_one_off { "running to completion".to_owned() } else { draining_text(connections) };
                 emit(Some(replica), TextStyle::Plain, text);
             }
 
@@ -228,7 +229,6 @@ impl TrackedRollout {
             }
         }
 
-        let is_rolling_back = |service: &ServiceStatus| service.rollout.as_ref().is_some_and(|rollout| rollout.back);
         if let Some(service) = service
             && is_rolling_back(service)
             && !self.latest.as_ref().is_some_and(is_rolling_back)
@@ -249,16 +249,16 @@ impl TrackedRollout {
     fn draw(&self, screen: &Screen, name: &ServiceName, has_several: bool) -> Vec<Text> {
         let mut lines = Vec::new();
         let Some(service) = &self.latest else {
-            return vec![Text::of(TextStyle::Dim, format!("  {name}: waiting for the first report"))];
+            return vec![Text::styled(TextStyle::Dim, format!("  {name}: waiting for the first report"))];
         };
 
         let indent = if has_several { 4 } else { 2 };
         if has_several {
-            let (style, symbol, word) = status::state(service.state);
+            let (style, symbol, word) = status::state_appearance(service.state);
             lines.push(
-                Text::of(style, format!("  {symbol} "))
-                    .and(TextStyle::Bold, name.to_string())
-                    .and(style, format!("  {word}")),
+                Text::styled(style, format!("  {symbol} "))
+                    .append(TextStyle::Bold, name.to_string())
+                    .append(style, format!("  {word}")),
             );
         }
 
@@ -275,29 +275,36 @@ impl TrackedRollout {
         old.sort_by_key(|tracked| (tracked.stopped_at.is_none(), tracked.status.id));
 
         let rows = (0..new.len().max(old.len()))
-            .map(|index| row(screen, service, new.get(index).copied(), old.get(index).copied()));
+            .map(|index| replica_row(screen, service, new.get(index).copied(), old.get(index).copied()));
         let alignments = [Align::Left, Align::Left, Align::Right];
         lines.extend(table(indent, &alignments, rows.collect()));
 
-        if let Some(rollout) = service.rollout.as_ref().filter(|rollout| rollout.back) {
+        if let Some(rollout) = service.rollout.as_ref().filter(|rollout| rollout.is_rollback) {
             let reason = rollout.reason.clone().unwrap_or_default();
             lines.push(
-                Text::of(TextStyle::Yellow, format!("{}rolling back to {}: ", " ".repeat(indent), service.revision))
-                    .and(TextStyle::Plain, reason),
+                Text::styled(
+                    TextStyle::Yellow,
+                    format!("{}rolling back to {}: ", " ".repeat(indent), service.revision),
+                )
+                .append(TextStyle::Plain, reason),
             );
         }
 
         let prefix = " ".repeat(indent);
-        if self.verdict == Verdict::Going {
-            let waiting = status::waits(screen, &[], service).into_iter();
-            lines.extend(waiting.map(|text| Text::of(TextStyle::Dim, format!("{prefix}waiting {text}"))));
+        if self.verdict == Verdict::InProgress {
+            let waiting = status::wait_reasons(screen, &[], service).into_iter();
+            lines.extend(waiting.map(|text| Text::styled(TextStyle::Dim, format!("{prefix}waiting {text}"))));
         }
         if has_several && self.verdict.is_failure() {
-            lines.push(Text::plain(prefix).then(self.failure_line(name)));
+            lines.push(Text::plain(prefix).concat(self.failure_line(name)));
         }
 
-        lines.into_iter().map(|line| line.fit(screen.width)).collect()
+        lines.into_iter().map(|line| line.truncate(screen.width)).collect()
     }
+}
+
+fn is_rolling_back(service: &ServiceStatus) -> bool {
+    service.rollout.as_ref().is_some_and(|rollout| rollout.is_rollback)
 }
 
 fn report_new_replica(before: Option<&ReplicaStatus>, now: &ReplicaStatus, mut emit: impl FnMut(TextStyle, String)) {
@@ -319,7 +326,7 @@ fn report_new_replica(before: Option<&ReplicaStatus>, now: &ReplicaStatus, mut e
     }
 
     match now.phase {
-        Phase::Ready if now.once => emit(TextStyle::Plain, "running".to_owned()),
+        Phase::Ready if now.is_one_off => emit(TextStyle::Plain, "running".to_owned()),
         Phase::Ready => emit(TextStyle::Green, ready_text(now)),
         Phase::Unknown => emit(TextStyle::Yellow, "its node is unreachable".to_owned()),
         Phase::Unready => emit(TextStyle::Red, "no longer ready".to_owned()),
@@ -327,7 +334,9 @@ fn report_new_replica(before: Option<&ReplicaStatus>, now: &ReplicaStatus, mut e
             let word = phase_label(now.phase);
             let failed = before.filter(|before| before.phase == Phase::BackOff);
             match failed.and_then(|before| before.current_error.as_ref()) {
-                Some(error) => emit(TextStyle::Plain, format!("{word} again: {}", status::cause(&error.cause))),
+                Some(error) => {
+                    emit(TextStyle::Plain, format!("{word} again: {}", status::describe_cause(&error.cause)))
+                }
                 None => emit(TextStyle::Plain, word.to_owned()),
             }
         }
@@ -353,11 +362,15 @@ fn is_same_exit(known: &replica::Exit, exit: &replica::Exit) -> bool {
     known.at.0.abs_diff(exit.at.0) <= SHIFT_MAX_MS && *exit == replica::Exit { at: exit.at, ..known.clone() }
 }
 
-fn pulled_text(pulled: replica::Pulled) -> String {
-    format!("pulled {} in {}", megabytes(pulled.bytes), moment::took(std::time::Duration::from_millis(pulled.millis)))
+fn pulled_text(pulled: replica::PullSummary) -> String {
+    format!(
+        "pulled {} in {}",
+        format_bytes(pulled.bytes),
+        time::format_elapsed(std::time::Duration::from_millis(pulled.millis))
+    )
 }
 
-fn draining(connections: u64) -> String {
+fn draining_text(connections: u64) -> String {
     if connections == 0 {
         "draining".to_owned()
     } else {
@@ -367,13 +380,13 @@ fn draining(connections: u64) -> String {
 
 fn ready_text(replica: &ReplicaStatus) -> String {
     match replica.ready_after_ms {
-        Some(millis) => format!("ready after {}", moment::took(std::time::Duration::from_millis(millis))),
+        Some(millis) => format!("ready after {}", time::format_elapsed(std::time::Duration::from_millis(millis))),
         None => "ready".to_owned(),
     }
 }
 
 /// The row of a new replica and the one that it replaces.
-fn row(
+fn replica_row(
     screen: &Screen,
     service: &ServiceStatus,
     new: Option<&TrackedReplica>,
@@ -390,10 +403,11 @@ fn row(
             (_, Some(_), _) => (TextStyle::Dim, "stopped".to_owned()),
             (Phase::Ready, None, _) => (TextStyle::Green, ready_text(replica)),
             (phase, None, Some(error)) => (TextStyle::Red, format!("{}: {error}", phase_label(phase))),
-            (Phase::Pulling, None, None) => (TextStyle::Cyan, status::pulling(screen, replica)),
-            (phase, None, None) => {
-                (TextStyle::Cyan, format!("{} {}", phase_label(phase), moment::took(screen.now.since(replica.since))))
-            }
+            (Phase::Pulling, None, None) => (TextStyle::Cyan, status::describe_pull(screen, replica)),
+            (phase, None, None) => (
+                TextStyle::Cyan,
+                format!("{} {}", phase_label(phase), time::format_elapsed(screen.now.since(replica.since))),
+            ),
         });
     }
 
@@ -405,7 +419,7 @@ fn row(
                 parts.push((TextStyle::Plain, format!("{} drained", count(connections_at_drain, "connection"))))
             }
             Some(_) => {}
-            None => parts.push((TextStyle::Plain, draining(connections) + " ...")),
+            None => parts.push((TextStyle::Plain, draining_text(connections) + " ...")),
         }
         if tracked.stopped_at.is_some() {
             parts.push((TextStyle::Dim, if new.is_some() { "old stopped" } else { "stopped" }.to_owned()));
@@ -415,29 +429,29 @@ fn row(
     let mut text = Text::new();
     for (index, (style, part)) in parts.into_iter().enumerate() {
         if index > 0 {
-            text = text.and(TextStyle::Dim, " | ");
+            text = text.append(TextStyle::Dim, " | ");
         }
-        text = text.and(style, part);
+        text = text.append(style, part);
     }
 
     let first_seen = new.or(old).map(|tracked| tracked.first_seen);
     let stopped_at = old.and_then(|tracked| tracked.stopped_at);
     let elapsed = match (first_seen, stopped_at) {
-        (Some(first_seen), Some(stopped_at)) => moment::took(stopped_at.since(first_seen)),
+        (Some(first_seen), Some(stopped_at)) => time::format_elapsed(stopped_at.since(first_seen)),
         _ => String::new(),
     };
 
-    vec![Text::plain(node), text, Text::of(TextStyle::Dim, elapsed)]
+    vec![Text::plain(node), text, Text::styled(TextStyle::Dim, elapsed)]
 }
 
-/// The service's diagnosis where it is about this replica, else the bare cause.
+/// The service's diagnosis if it concerns this replica, or else the replica's own error.
 fn error_text(service: &ServiceStatus, replica: &ReplicaStatus, cause: &Cause) -> String {
     if let Some(diagnosis) = service.why.as_ref().filter(|diagnosis| diagnosis.replica == Some(replica.id)) {
         return diagnosis.cause.clone();
     }
     match (cause, &replica.last_exit) {
         (Cause::Exited, Some(exit)) => format!("it exited with code {}", exit.code),
-        (cause, _) => status::cause(cause),
+        (cause, _) => status::describe_cause(cause),
     }
 }
 
@@ -445,30 +459,30 @@ fn error_text(service: &ServiceStatus, replica: &ReplicaStatus, cause: &Cause) -
 mod tests {
     use expect_test::expect;
     use orca_model::id::{Generation, Revision};
-    use orca_model::report::replica::{Pulled, Pulling};
-    use orca_model::report::waiting::Waiting;
+    use orca_model::report::replica::{PullProgress, PullSummary};
+    use orca_model::report::waiting::WaitReason;
     use orca_model::status::RolloutStatus;
 
-    use super::super::failed;
-    use super::super::sample::{self, at, name, rollout, screen, show};
+    use super::super::render_failure;
+    use super::super::sample::{self, rollout, screen, service_name, timestamp_at, to_plain_text};
     use super::*;
     use crate::exit::{Exit, Failure};
 
-    pub fn tracker(awaited: Awaited) -> Tracker {
-        Tracker::new([(name("shop/api"), awaited)], ServiceDependencies::new(), at(4))
+    pub fn tracker(awaited: AwaitedChange) -> Tracker {
+        Tracker::new([(service_name("shop/api"), awaited)], ServiceDependencies::new(), timestamp_at(4))
     }
 
     #[test]
     fn an_update_is_reported_line_by_line_and_drawn_as_a_block() {
-        let mut tracker = tracker(Awaited::Revision(Revision(5)));
+        let mut tracker = tracker(AwaitedChange::Revision(Revision(5)));
         let mut transcript = String::new();
-        for progress in sample::update() {
-            transcript.push_str(&show(&tracker.take(&progress)));
+        for progress in sample::update_reports() {
+            transcript.push_str(&to_plain_text(&tracker.apply(&progress)));
             transcript.push_str("----\n");
-            transcript.push_str(&show(&tracker.draw(&Screen { now: progress.at, ..screen() })));
+            transcript.push_str(&to_plain_text(&tracker.draw(&Screen { now: progress.at, ..screen() })));
             transcript.push_str("====\n");
         }
-        transcript.push_str(&show(&tracker.summary(&screen())));
+        transcript.push_str(&to_plain_text(&tracker.summary(&screen())));
         expect![[r#"
             ----
             ====
@@ -493,40 +507,45 @@ mod tests {
             Done in 11.6s.  Requests during deploy: 48,211.  5xx: 0 (before: 0).  p99 41 ms (before: 40 ms).  Cut connections: 0.
             Receipt: orca history shop/api.  Undo: orca rollback shop/api
         "#]].assert_eq(&transcript);
-        assert!(tracker.is_over() && tracker.failure().is_none());
+        assert!(tracker.is_finished() && tracker.failure().is_none());
     }
 
     #[test]
     fn a_pull_shows_its_progress_and_does_not_count_towards_the_ready_timeout() {
-        let mut tracker =
-            Tracker::new([(name("shop/worker"), Awaited::Revision(Revision(2)))], ServiceDependencies::new(), at(200));
+        let mut tracker = Tracker::new(
+            [(service_name("shop/worker"), AwaitedChange::Revision(Revision(2)))],
+            ServiceDependencies::new(),
+            timestamp_at(200),
+        );
         let mut service = sample::worker();
         service.why = None;
-        service.rollout = Some(RolloutStatus { started: at(200), ..rollout(2, 1) });
-        service.waiting = vec![Waiting::ForReady { replica: ReplicaId(9), since: at(190), current_error: None }];
+        service.rollout = Some(RolloutStatus { started: timestamp_at(200), ..rollout(2, 1) });
+        service.waiting =
+            vec![WaitReason::ForReady { replica: ReplicaId(9), since: timestamp_at(190), current_error: None }];
 
         let mut transcript = String::new();
-        let pulling = Pulling { bytes: 12_400_000, total: Some(80_100_000) };
-        let pulled = Pulled { bytes: 80_100_000, millis: 180_000 };
+        let pulling = PullProgress { bytes: 12_400_000, total: Some(80_100_000) };
+        let pulled = PullSummary { bytes: 80_100_000, millis: 180_000 };
         for (phase, pulling, pulled) in [
             (Phase::Pulling, None, None),
             (Phase::Pulling, Some(pulling), None),
-            (Phase::Pulling, Some(Pulling { total: None, ..pulling }), None),
+            (Phase::Pulling, Some(PullProgress { total: None, ..pulling }), None),
             (Phase::Starting, None, Some(pulled)),
         ] {
             let replica = sample::replica(9, 2, phase);
-            service.replicas = vec![ReplicaStatus { since: at(9), placed: at(190), pulling, pulled, ..replica }];
+            service.replicas =
+                vec![ReplicaStatus { since: timestamp_at(9), placed: timestamp_at(190), pulling, pulled, ..replica }];
             let services = vec![service.clone()];
-            let lines = tracker.take(&Progress {
+            let lines = tracker.apply(&Progress {
                 generation: Generation(1),
-                at: at(0),
+                at: timestamp_at(0),
                 services,
                 events: Vec::new(),
                 removed: None,
             });
-            transcript.push_str(&show(&lines));
-            transcript.push_str(&show(&tracker.draw(&screen())));
-            transcript.push_str(&show(&tracker.heartbeat(&screen())));
+            transcript.push_str(&to_plain_text(&lines));
+            transcript.push_str(&to_plain_text(&tracker.draw(&screen())));
+            transcript.push_str(&to_plain_text(&tracker.heartbeat(&screen())));
         }
 
         expect![[r#"
@@ -550,22 +569,26 @@ mod tests {
     }
 
     #[test]
-    fn a_crash_is_reported_the_moment_it_happens() {
-        let mut tracker =
-            Tracker::new([(name("shop/worker"), Awaited::Revision(Revision(2)))], ServiceDependencies::new(), at(41));
+    fn a_crash_is_reported_immediately() {
+        let mut tracker = Tracker::new(
+            [(service_name("shop/worker"), AwaitedChange::Revision(Revision(2)))],
+            ServiceDependencies::new(),
+            timestamp_at(41),
+        );
         let mut service = sample::worker();
-        service.rollout = Some(RolloutStatus { started: at(41), ..rollout(2, 1) });
-        service.waiting = vec![Waiting::ForReady { replica: ReplicaId(9), since: at(12), current_error: None }];
+        service.rollout = Some(RolloutStatus { started: timestamp_at(41), ..rollout(2, 1) });
+        service.waiting =
+            vec![WaitReason::ForReady { replica: ReplicaId(9), since: timestamp_at(12), current_error: None }];
         let crash = Progress {
             generation: Generation(1),
-            at: at(0),
+            at: timestamp_at(0),
             services: vec![service],
             events: Vec::new(),
             removed: None,
         };
-        let mut transcript = show(&tracker.take(&crash));
-        transcript.push_str(&show(&tracker.draw(&screen())));
-        transcript.push_str(&show(&tracker.heartbeat(&screen())));
+        let mut transcript = to_plain_text(&tracker.apply(&crash));
+        transcript.push_str(&to_plain_text(&tracker.draw(&screen())));
+        transcript.push_str(&to_plain_text(&tracker.heartbeat(&screen())));
         expect![[r#"
             shop/worker r9 on n1: exited with code 1 after 0.3s; last log line: no DATABASE_URL
               n1  backing off: it exits with code 1 after 0.3 s, 4 times in a row (crash-looping)
@@ -573,11 +596,11 @@ mod tests {
             shop/worker: still waiting after 41s: for r9 to become ready, 41s so far; times out after 2m
         "#]]
         .assert_eq(&transcript);
-        assert!(!tracker.is_over());
+        assert!(!tracker.is_finished());
 
         let mut shifted = crash.clone();
         shifted.services[0].replicas[0].last_exit.as_mut().unwrap().at.0 += 1;
-        assert_eq!(show(&tracker.take(&shifted)), "");
+        assert_eq!(to_plain_text(&tracker.apply(&shifted)), "");
 
         let stopped = tracker.explain(Failure::new(Exit::TimedOut, "not settled after 41s"), &screen());
         expect![[r#"
@@ -587,6 +610,6 @@ mod tests {
               logs  no DATABASE_URL
               fix   read its last lines for the reason; more with `orca logs shop/worker`
         "#]]
-        .assert_eq(&show(&failed(&stopped)));
+        .assert_eq(&to_plain_text(&render_failure(&stopped)));
     }
 }

@@ -6,7 +6,7 @@ use jiff::tz::TimeZone;
 use orca_model::backup;
 use orca_model::diagnosis::{Code, Diagnosis};
 use orca_model::id::{Generation, NodeId, ReplicaId, Revision, ServiceName};
-use orca_model::report::replica::{Cause, Engine, Exit, HostFacts, Phase, Pulled, ReplicaError, ReplicaUsage};
+use orca_model::report::replica::{Cause, Engine, Exit, HostFacts, Phase, PullSummary, ReplicaError, ReplicaUsage};
 use orca_model::report::traffic::{InFlight, TrafficBaseline};
 use orca_model::resource::{Cpu, Memory};
 use orca_model::spec::Strategy;
@@ -28,15 +28,15 @@ pub fn screen() -> Screen {
     Screen { width: 100, colour: false, now: NOW, zone: TimeZone::UTC }
 }
 
-pub fn at(seconds: u64) -> Timestamp {
+pub fn timestamp_at(seconds: u64) -> Timestamp {
     Timestamp(NOW.0 - 1000 * seconds)
 }
 
-pub fn show(lines: &[Text]) -> String {
+pub fn to_plain_text(lines: &[Text]) -> String {
     lines.iter().map(|line| line.render(false).trim_end().to_owned() + "\n").collect()
 }
 
-pub fn name(text: &str) -> ServiceName {
+pub fn service_name(text: &str) -> ServiceName {
     text.parse().unwrap()
 }
 
@@ -48,8 +48,8 @@ pub fn replica(id: u64, revision: u64, phase: Phase) -> ReplicaStatus {
         revision: Revision(revision),
         phase,
         leaving: false,
-        since: at(1),
-        placed: at(1),
+        since: timestamp_at(1),
+        placed: timestamp_at(1),
         address: Some("172.18.0.4:8080".parse().unwrap()),
         restarts: 0,
         failures: 0,
@@ -61,13 +61,13 @@ pub fn replica(id: u64, revision: u64, phase: Phase) -> ReplicaStatus {
         pulling: None,
         registry_error: None,
         ready_after_ms: None,
-        once: false,
+        is_one_off: false,
     }
 }
 
 pub fn service(text: &str, source: &str, revision: u64) -> ServiceStatus {
     ServiceStatus {
-        name: name(text),
+        name: service_name(text),
         state: ServiceState::Running,
         source: source.to_owned(),
         module: false,
@@ -95,14 +95,15 @@ pub fn service(text: &str, source: &str, revision: u64) -> ServiceStatus {
 }
 
 /// A volume whose last backup failed.
-pub fn unbacked(volume: &str) -> VolumeBackup {
-    let failure = Some(backup::BackupFailure { at: at(60), reason: "no space is left on the device".to_owned() });
+pub fn failing_backup(volume: &str) -> VolumeBackup {
+    let failure =
+        Some(backup::BackupFailure { at: timestamp_at(60), reason: "no space is left on the device".to_owned() });
     let record = backup::Record { failure, ..backup::Record::default() };
     VolumeBackup { volume: volume.parse().unwrap(), prepared: false, skipped: None, record }
 }
 
 pub fn window(requests: u64, errors: u64, p99_us: u64) -> Window {
-    Window { from: at(60), to: NOW, requests, errors, p99_us: Some(p99_us), ..Window::default() }
+    Window { from: timestamp_at(60), to: NOW, requests, errors, p99_us: Some(p99_us), ..Window::default() }
 }
 
 pub fn receipt(revision: u64, outcome: Outcome, failure: Option<RolloutFailure>) -> Receipt {
@@ -110,8 +111,8 @@ pub fn receipt(revision: u64, outcome: Outcome, failure: Option<RolloutFailure>)
         revision: Revision(revision),
         from: Some(Revision(revision - 1)),
         outcome,
-        started: Timestamp(at(7_200).0 - 11_600),
-        ended: at(7_200),
+        started: Timestamp(timestamp_at(7_200).0 - 11_600),
+        ended: timestamp_at(7_200),
         replaced: if outcome.is_done() { 3 } else { 0 },
         before: window(700, 0, 40_000),
         during: window(48_211, 0, 41_000),
@@ -123,12 +124,12 @@ pub fn receipt(revision: u64, outcome: Outcome, failure: Option<RolloutFailure>)
     }
 }
 
-pub fn loopback() -> RolloutFailure {
+pub fn loopback_failure() -> RolloutFailure {
     RolloutFailure {
         cause: "the process listens on 127.0.0.1:8080, but the proxy connects to the container's address".to_owned(),
         evidence: vec![
-            Evidence::Seen("GET /healthz -> connection refused, 14 tries in 10.0 s".to_owned()),
-            Evidence::Printed("listening on http://127.0.0.1:8080".to_owned()),
+            Evidence::Observation("GET /healthz -> connection refused, 14 tries in 10.0 s".to_owned()),
+            Evidence::LogLine("listening on http://127.0.0.1:8080".to_owned()),
         ],
         fix: Some("bind to 0.0.0.0, or the port of all addresses".to_owned()),
         is_user_requested: false,
@@ -139,8 +140,8 @@ pub fn rollout(to: u64, from: u64) -> RolloutStatus {
     RolloutStatus {
         to: Revision(to),
         from: Some(Revision(from)),
-        started: at(4),
-        back: false,
+        started: timestamp_at(4),
+        is_rollback: false,
         reason: None,
         ready_timeout_secs: 120,
     }
@@ -159,7 +160,7 @@ pub fn node() -> NodeStatus {
         condition: NodeCondition::Alive,
         restarting: false,
         cut_off: false,
-        last_contact_at: Some(at(0)),
+        last_contact_at: Some(timestamp_at(0)),
         replicas: 4,
         pinned_services: Vec::new(),
         cluster_version: Default::default(),
@@ -184,17 +185,17 @@ pub fn worker() -> ServiceStatus {
     crashing.failures = 4;
     crashing.usage = ReplicaUsage::default();
     crashing.address = None;
-    crashing.since = at(12);
-    crashing.placed = at(41);
+    crashing.since = timestamp_at(12);
+    crashing.placed = timestamp_at(41);
     crashing.last_exit = Some(Exit {
-        at: at(12),
+        at: timestamp_at(12),
         code: 1,
         out_of_memory: false,
         after_ms: 300,
         last_lines: vec!["no DATABASE_URL".to_owned()],
-        end_reason: orca_model::report::replica::ExitReason::Own,
+        end_reason: orca_model::report::replica::ExitReason::ProcessExited,
     });
-    crashing.current_error = Some(ReplicaError { at: at(12), cause: Cause::Exited, retry_at: None });
+    crashing.current_error = Some(ReplicaError { at: timestamp_at(12), cause: Cause::Exited, retry_at: None });
 
     let mut worker = service("shop/worker", "myorg/worker:2", 2);
     worker.state = ServiceState::CrashLooping;
@@ -203,7 +204,7 @@ pub fn worker() -> ServiceStatus {
     worker.why = Some(Diagnosis {
         code: Code::CrashLooping,
         cause: "it exits with code 1 after 0.3 s, 4 times in a row (crash-looping)".to_owned(),
-        evidence: vec![Evidence::Printed("no DATABASE_URL".to_owned())],
+        evidence: vec![Evidence::LogLine("no DATABASE_URL".to_owned())],
         fix: Some("read its last lines for the reason; more with `orca logs shop/worker`".to_owned()),
         replica: Some(ReplicaId(9)),
     });
@@ -234,15 +235,7 @@ pub fn status() -> Status {
 }
 
 /// Successive progress reports of the API's update from v4 to v5.
-pub fn update() -> Vec<Progress> {
-    let progress = |second: u64, service: ServiceStatus| Progress {
-        generation: Generation(4190 + second),
-        at: at(4 - second),
-        services: vec![service],
-        events: Vec::new(),
-        removed: None,
-    };
-
+pub fn update_reports() -> Vec<Progress> {
     let mut service = service("shop/api", "myorg/api:1.4.3", 5);
     service.desired_replicas = 2;
     service.state = ServiceState::Updating;
@@ -254,7 +247,7 @@ pub fn update() -> Vec<Progress> {
     let started = ServiceStatus { replicas: old_replicas.clone(), ..service.clone() };
 
     let mut new = replica(3, 5, Phase::Ready);
-    new.pulled = Some(Pulled { bytes: 12_400_000, millis: 1_100 });
+    new.pulled = Some(PullSummary { bytes: 12_400_000, millis: 1_100 });
     new.ready_after_ms = Some(800);
     let mut leaving = old_replicas[0].clone();
     leaving.leaving = true;
@@ -270,4 +263,14 @@ pub fn update() -> Vec<Progress> {
     done.state = ServiceState::Running;
     done.last_receipt = Some(receipt(5, Outcome::Done, None));
     vec![progress(0, started), progress(1, first), progress(3, last), progress(4, done)]
+}
+
+fn progress(second: u64, service: ServiceStatus) -> Progress {
+    Progress {
+        generation: Generation(4190 + second),
+        at: timestamp_at(4 - second),
+        services: vec![service],
+        events: Vec::new(),
+        removed: None,
+    }
 }

@@ -5,18 +5,18 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use Align::{Left, Right};
-use orca_diagnose::why::saw_words;
+use orca_diagnose::why::describe_probe_failure;
 use orca_model::diagnosis::health::{CheckOutcome, HOST_UNWRITABLE, HealthCheck, HealthFinding, HealthSeverity};
 use orca_model::diagnosis::{Code, Diagnosis, phase_label};
 use orca_model::human::age;
 use orca_model::human::count;
-use orca_model::human::grouped;
+use orca_model::human::format_thousands;
 use orca_model::human::latency;
 use orca_model::human::short_source;
 use orca_model::id::{Label, NodeId};
 use orca_model::report::port_traffic::PortTraffic;
 use orca_model::report::replica::{Cause, Engine, HostFacts, Phase};
-use orca_model::report::waiting::Waiting;
+use orca_model::report::waiting::WaitReason;
 use orca_model::secret::SecretName;
 use orca_model::spec::Strategy;
 use orca_model::state::{Availability, Evidence, LastRun, NodeRole, Run, RunOutcome, ScheduleRecord, Window};
@@ -24,30 +24,30 @@ use orca_model::status::traffic::rate;
 use orca_model::status::{NodeCondition, NodeStatus, ReplicaStatus, ServiceState, ServiceStatus, Status};
 use orca_wire::message::client::RevisionInfo;
 
-use super::text::{Align, Text, TextStyle, fits, table, table_within};
-use super::{Screen, backup, history, megabytes, scheduling};
-use crate::moment;
+use super::text::{Align, Text, TextStyle, fits_width, table, table_with_max_width};
+use super::{Screen, backup, format_bytes, history, scheduling};
+use crate::time;
 
 /// Revisions shown at the end of one service's status; `orca history` has them all.
 const REVISIONS_SHOWN: usize = 5;
 
 /// The whole cluster on one screen.
-pub fn cluster(screen: &Screen, status: &Status) -> Vec<Text> {
+pub fn render_cluster(screen: &Screen, status: &Status) -> Vec<Text> {
     let nodes = count(status.nodes.len() as u64, "node");
     let services = count(status.services.len() as u64, "service");
     let mut lines = vec![
-        Text::of(TextStyle::Bold, cluster_title(status))
-            .and(TextStyle::Dim, format!("  {nodes}, {services}, index {}", status.generation)),
+        Text::styled(TextStyle::Bold, cluster_title(status))
+            .append(TextStyle::Dim, format!("  {nodes}, {services}, index {}", status.generation)),
     ];
-    lines.extend(self::nodes(screen, &status.nodes));
-    lines.extend(status.nodes.iter().flat_map(write_failures));
+    lines.extend(render_node_resources(screen, &status.nodes));
+    lines.extend(status.nodes.iter().flat_map(write_failure_lines));
     lines.extend(backup::attention_line(&status.services));
-    lines.extend(health(status));
+    lines.extend(render_health(status));
 
     if status.services.is_empty() {
         lines.push(Text::new());
         lines.push(
-            Text::plain("Nothing is deployed.").and(TextStyle::Dim, "  Start with `orca init`, then `orca deploy`."),
+            Text::plain("Nothing is deployed.").append(TextStyle::Dim, "  Start with `orca init`, then `orca deploy`."),
         );
         return lines;
     }
@@ -58,12 +58,12 @@ pub fn cluster(screen: &Screen, status: &Status) -> Vec<Text> {
     }
     for (project, services) in projects {
         lines.push(Text::new());
-        lines.push(Text::of(TextStyle::Bold, project.as_str()));
+        lines.push(Text::styled(TextStyle::Bold, project.as_str()));
         lines.extend(project_table(screen, &status.nodes, &services));
         for service in services {
             lines.extend(problem_lines(service));
-            let label = Text::of(TextStyle::Yellow, format!("    {}: ", service.name.service));
-            lines.extend(outdated_secrets(service).map(|text| label.then(text)));
+            let label = Text::styled(TextStyle::Yellow, format!("    {}: ", service.name.service));
+            lines.extend(outdated_secrets_line(service).map(|text| label.concat(text)));
         }
     }
 
@@ -71,34 +71,37 @@ pub fn cluster(screen: &Screen, status: &Status) -> Vec<Text> {
 }
 
 /// The findings that no other line of the cluster view shows. Without any finding, the checks that ran.
-fn health(status: &Status) -> Vec<Text> {
+fn render_health(status: &Status) -> Vec<Text> {
     let Some(health) = &status.health else { return Vec::new() };
     if health.findings.is_empty() {
-        return checks(&health.checks);
+        return render_checks(&health.checks);
     }
 
-    let is_shown_elsewhere = |finding: &HealthFinding| {
-        let is_cause_of = |service: &ServiceStatus| {
-            finding.services == std::slice::from_ref(&service.name)
-                && service.why.as_ref().is_some_and(|diagnosis| finding.cause.ends_with(&diagnosis.cause))
-        };
-        finding.code == HOST_UNWRITABLE || status.services.iter().any(is_cause_of)
-    };
-
     let mut lines = Vec::new();
-    for finding in health.findings.iter().filter(|finding| !is_shown_elsewhere(finding)) {
+    for finding in health.findings.iter().filter(|finding| !is_shown_elsewhere(status, finding)) {
         let (style, symbol) = match finding.severity {
             HealthSeverity::Critical => (TextStyle::Red, "✖"),
             HealthSeverity::Warning => (TextStyle::Yellow, "!"),
         };
-        lines.push(Text::of(style, format!("  {symbol} ")).and(TextStyle::Plain, &finding.cause));
-        lines.extend(finding.fix.iter().map(|fix| Text::of(TextStyle::Cyan, "    fix ").and(TextStyle::Plain, fix)));
+        lines.push(Text::styled(style, format!("  {symbol} ")).append(TextStyle::Plain, &finding.cause));
+        lines.extend(
+            finding.fix.iter().map(|fix| Text::styled(TextStyle::Cyan, "    fix ").append(TextStyle::Plain, fix)),
+        );
     }
     lines
 }
 
+fn is_shown_elsewhere(status: &Status, finding: &HealthFinding) -> bool {
+    finding.code == HOST_UNWRITABLE || status.services.iter().any(|service| is_cause_of(finding, service))
+}
+
+fn is_cause_of(finding: &HealthFinding, service: &ServiceStatus) -> bool {
+    finding.services == std::slice::from_ref(&service.name)
+        && service.why.as_ref().is_some_and(|diagnosis| finding.cause.ends_with(&diagnosis.cause))
+}
+
 /// The checks that passed, and the checks that could not run, grouped by reason.
-pub fn checks(checks: &[HealthCheck]) -> Vec<Text> {
+pub fn render_checks(checks: &[HealthCheck]) -> Vec<Text> {
     let mut passed = Vec::new();
     let mut unknown: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
     for check in checks {
@@ -109,28 +112,30 @@ pub fn checks(checks: &[HealthCheck]) -> Vec<Text> {
         }
     }
 
-    let passed = (!passed.is_empty()).then(|| Text::of(TextStyle::Dim, format!("  checked  {}", passed.join(", "))));
+    let passed =
+        (!passed.is_empty()).then(|| Text::styled(TextStyle::Dim, format!("  checked  {}", passed.join(", "))));
     let unknown = unknown.into_iter().map(|(reason, names)| {
-        Text::of(TextStyle::Yellow, "  unknown  ").and(TextStyle::Plain, format!("{}: {reason}", names.join(", ")))
+        Text::styled(TextStyle::Yellow, "  unknown  ")
+            .append(TextStyle::Plain, format!("{}: {reason}", names.join(", ")))
     });
     passed.into_iter().chain(unknown).collect()
 }
 
-pub fn outdated_secrets(service: &ServiceStatus) -> Option<Text> {
+pub fn outdated_secrets_line(service: &ServiceStatus) -> Option<Text> {
     let names: Vec<&str> = service.outdated_secrets.iter().map(SecretName::name).collect();
-    let text = Text::of(TextStyle::Yellow, format!("runs with an outdated value of secret {}", names.join(", ")));
-    (!names.is_empty()).then(|| text.and(TextStyle::Dim, format!("; run `orca restart {}`", service.name)))
+    let text = Text::styled(TextStyle::Yellow, format!("runs with an outdated value of secret {}", names.join(", ")));
+    (!names.is_empty()).then(|| text.append(TextStyle::Dim, format!("; run `orca restart {}`", service.name)))
 }
 
 /// The files that a node cannot write, although its workloads keep running.
-fn write_failures(node: &NodeStatus) -> Vec<Text> {
+fn write_failure_lines(node: &NodeStatus) -> Vec<Text> {
     let Some(facts) = &node.facts else { return Vec::new() };
     let checkpoint = facts
         .error_message
         .iter()
         .map(|error| format!("its local state file, so no new replicas start on it: {error}"));
     let files = checkpoint.chain(facts.write_errors.iter().cloned());
-    files.map(|file| Text::of(TextStyle::Yellow, format!("  {} cannot write {file}", node.name))).collect()
+    files.map(|file| Text::styled(TextStyle::Yellow, format!("  {} cannot write {file}", node.name))).collect()
 }
 
 fn cluster_title(status: &Status) -> String {
@@ -150,59 +155,62 @@ fn project_table(screen: &Screen, nodes: &[NodeStatus], services: &[&ServiceStat
     const SOURCE_WIDTH_MIN: usize = 12;
 
     let mut rows: Vec<Vec<Text>> = services.iter().map(|service| service_row(screen, nodes, service)).collect();
-    let with_url_column = table_within(screen.width, 2, &ALIGNMENTS, rows.clone(), &[AGE, P99]);
-    if fits(&with_url_column, screen.width) {
+    let with_url_column = table_with_max_width(screen.width, 2, &ALIGNMENTS, rows.clone(), &[AGE, P99]);
+    if fits_width(&with_url_column, screen.width) {
         return with_url_column;
     }
 
     let urls: Vec<Text> = rows.iter_mut().map(|row| std::mem::take(&mut row[URL])).collect();
-    let mut lines = table_within(screen.width, 2, &ALIGNMENTS, rows.clone(), &[AGE, P99, RATE]);
-    if !fits(&lines, screen.width) {
-        let widest = |lines: &[Text]| lines.iter().map(Text::width).max().unwrap_or(0);
+    let mut lines = table_with_max_width(screen.width, 2, &ALIGNMENTS, rows.clone(), &[AGE, P99, RATE]);
+    if !fits_width(&lines, screen.width) {
         let source_width = rows.iter().map(|row| row[SOURCE].width()).max().unwrap_or(0);
         let source_width_max =
-            source_width.saturating_sub(widest(&lines).saturating_sub(screen.width)).max(SOURCE_WIDTH_MIN);
+            source_width.saturating_sub(max_width(&lines).saturating_sub(screen.width)).max(SOURCE_WIDTH_MIN);
         for row in &mut rows {
-            row[SOURCE] = std::mem::take(&mut row[SOURCE]).fit(source_width_max);
+            row[SOURCE] = std::mem::take(&mut row[SOURCE]).truncate(source_width_max);
         }
-        lines = table_within(screen.width, 2, &ALIGNMENTS, rows, &[AGE, P99, RATE]);
+        lines = table_with_max_width(screen.width, 2, &ALIGNMENTS, rows, &[AGE, P99, RATE]);
     }
 
     let with_urls = lines.into_iter().zip(urls).flat_map(|(line, url)| {
-        let url_line = (url.width() > 0).then(|| Text::plain("    ").then(url));
-        std::iter::once(line.fit(screen.width)).chain(url_line)
+        let url_line = (url.width() > 0).then(|| Text::plain("    ").concat(url));
+        std::iter::once(line.truncate(screen.width)).chain(url_line)
     });
     with_urls.collect()
+}
+
+fn max_width(lines: &[Text]) -> usize {
+    lines.iter().map(Text::width).max().unwrap_or(0)
 }
 
 fn service_row(screen: &Screen, nodes: &[NodeStatus], service: &ServiceStatus) -> Vec<Text> {
     let (style, symbol, word) = match service.state {
         ServiceState::Running if service.job => (TextStyle::Dim, "○", "job"),
-        other => state(other),
+        other => state_appearance(other),
     };
     let ready_style = if service.ready < service.desired_replicas { TextStyle::Yellow } else { TextStyle::Plain };
 
     let mut row = vec![
-        Text::of(style, symbol).and(TextStyle::Plain, format!(" {}", service.name.service)),
-        Text::of(style, word),
+        Text::styled(style, symbol).append(TextStyle::Plain, format!(" {}", service.name.service)),
+        Text::styled(style, word),
         match service.job {
             true => Text::new(),
-            false => Text::of(ready_style, ready_count(service)),
+            false => Text::styled(ready_style, ready_count(service)),
         },
-        Text::plain(short_source(&service.source)).and(TextStyle::Dim, format!(" {}", service.revision)),
+        Text::plain(short_source(&service.source)).append(TextStyle::Dim, format!(" {}", service.revision)),
     ];
-    row.extend(traffic(&service.recent));
-    row.push(Text::of(TextStyle::Cyan, first_url(service, nodes)));
-    row.push(Text::of(TextStyle::Dim, service_age(screen, service)));
+    row.extend(traffic_cells(&service.recent));
+    row.push(Text::styled(TextStyle::Cyan, first_url(service, nodes)));
+    row.push(Text::styled(TextStyle::Dim, service_age(screen, service)));
     row
 }
 
 /// Requests per second, p99 and 5xx. Empty if there were no requests.
-fn traffic(recent: &Window) -> [Text; 3] {
+fn traffic_cells(recent: &Window) -> [Text; 3] {
     if recent.requests == 0 {
         return [Text::new(), Text::new(), Text::new()];
     }
-    let errors = if recent.errors == 0 { Text::of(TextStyle::Dim, "no 5xx") } else { errors_text(recent) };
+    let errors = if recent.errors == 0 { Text::styled(TextStyle::Dim, "no 5xx") } else { errors_text(recent) };
     [
         Text::plain(format!("{}/s", rate(recent))),
         recent.p99_us.map(|p99| Text::plain(format!("p99 {}", latency(p99)))).unwrap_or_default(),
@@ -211,11 +219,11 @@ fn traffic(recent: &Window) -> [Text; 3] {
 }
 
 fn errors_text(recent: &Window) -> Text {
-    Text::of(TextStyle::Red, format!("{} 5xx", grouped(recent.errors)))
+    Text::styled(TextStyle::Red, format!("{} 5xx", format_thousands(recent.errors)))
 }
 
 fn first_url(service: &ServiceStatus, nodes: &[NodeStatus]) -> String {
-    let urls = urls(service, nodes);
+    let urls = service_urls(service, nodes);
     match urls.as_slice() {
         [] => String::new(),
         [only] => only.clone(),
@@ -227,7 +235,7 @@ fn first_url(service: &ServiceStatus, nodes: &[NodeStatus]) -> String {
 fn service_age(screen: &Screen, service: &ServiceStatus) -> String {
     let settled = service.last_receipt.as_ref().map(|receipt| receipt.ended);
     let since = settled.or_else(|| service.replicas.iter().map(|replica| replica.since).min());
-    since.map(|since| screen.ago(since)).unwrap_or_default()
+    since.map(|since| screen.age_of(since)).unwrap_or_default()
 }
 
 /// The problems of a service, shown below the table.
@@ -236,11 +244,11 @@ fn problem_lines(service: &ServiceStatus) -> Vec<Text> {
     if matches!(service.state, ServiceState::Running | ServiceState::Starting) && diagnosis.code == Code::Starting {
         return Vec::new();
     }
-    let (style, _, _) = state(service.state);
+    let (style, _, _) = state_appearance(service.state);
     let mut lines =
-        vec![Text::of(style, format!("    {}: ", service.name.service)).and(TextStyle::Plain, &diagnosis.cause)];
+        vec![Text::styled(style, format!("    {}: ", service.name.service)).append(TextStyle::Plain, &diagnosis.cause)];
     if let Some(fix) = &diagnosis.fix {
-        lines.push(Text::of(TextStyle::Cyan, "      fix ").and(TextStyle::Plain, fix));
+        lines.push(Text::styled(TextStyle::Cyan, "      fix ").append(TextStyle::Plain, fix));
     }
     lines
 }
@@ -253,7 +261,7 @@ pub fn ready_count(service: &ServiceStatus) -> String {
     }
 }
 
-pub fn state(state: ServiceState) -> (TextStyle, &'static str, &'static str) {
+pub fn state_appearance(state: ServiceState) -> (TextStyle, &'static str, &'static str) {
     match state {
         ServiceState::Running => (TextStyle::Green, "●", "running"),
         ServiceState::Starting => (TextStyle::Cyan, "◐", "starting"),
@@ -270,11 +278,11 @@ pub fn state(state: ServiceState) -> (TextStyle, &'static str, &'static str) {
 }
 
 /// The URLs at which a browser reaches the service's routes.
-pub fn urls(service: &ServiceStatus, nodes: &[NodeStatus]) -> Vec<String> {
-    service.routes.iter().map(|route| url(route, service.https_routes.contains(route), nodes)).collect()
+pub fn service_urls(service: &ServiceStatus, nodes: &[NodeStatus]) -> Vec<String> {
+    service.routes.iter().map(|route| route_url(route, service.https_routes.contains(route), nodes)).collect()
 }
 
-fn url(route: &str, is_https: bool, nodes: &[NodeStatus]) -> String {
+fn route_url(route: &str, is_https: bool, nodes: &[NodeStatus]) -> String {
     let proxy = nodes.iter().find_map(|node| Some((node, *node.facts.as_ref()?.proxy.first()?)));
     let https = nodes.iter().find_map(|node| node.facts.as_ref()?.https.first()).filter(|_| is_https);
 
@@ -300,14 +308,13 @@ fn url(route: &str, is_https: bool, nodes: &[NodeStatus]) -> String {
 }
 
 fn proxy_host(node: &NodeStatus, proxy: SocketAddr) -> String {
-    let main_port = proxy.ip();
+    let listen_ip = proxy.ip();
     let advertised = node.address.rsplit_once(':').map_or(node.address.as_str(), |(host, _)| host);
-    let is_local = |ip: IpAddr| ip.is_loopback() || ip.is_unspecified();
-    match (main_port.is_unspecified(), advertised.trim_matches(['[', ']']).parse::<IpAddr>()) {
-        (true, Ok(ip)) if is_local(ip) => "localhost".to_owned(),
+    match (listen_ip.is_unspecified(), advertised.trim_matches(['[', ']']).parse::<IpAddr>()) {
+        (true, Ok(ip)) if ip.is_loopback() || ip.is_unspecified() => "localhost".to_owned(),
         (true, _) => advertised.to_owned(),
-        (false, _) if main_port.is_loopback() => "localhost".to_owned(),
-        (false, _) => match main_port {
+        (false, _) if listen_ip.is_loopback() => "localhost".to_owned(),
+        (false, _) => match listen_ip {
             IpAddr::V4(ip) => ip.to_string(),
             IpAddr::V6(ip) => format!("[{ip}]"),
         },
@@ -315,47 +322,48 @@ fn proxy_host(node: &NodeStatus, proxy: SocketAddr) -> String {
 }
 
 /// The total and free resources of each node.
-pub fn nodes(screen: &Screen, nodes: &[NodeStatus]) -> Vec<Text> {
+pub fn render_node_resources(screen: &Screen, nodes: &[NodeStatus]) -> Vec<Text> {
     let rows = nodes.iter().map(|node| {
         let mut row = vec![
             Text::plain(node.name.clone()),
-            condition(screen, node),
-            Text::of(TextStyle::Dim, node.address.clone()),
+            condition_text(screen, node),
+            Text::styled(TextStyle::Dim, node.address.clone()),
             Text::plain(count(node.replicas, "replica")),
         ];
         if let Some(facts) = &node.facts {
             row.push(Text::plain(format!("{} CPU", facts.cpu)));
             row.push(Text::plain(format!("{} of {} free", facts.memory_available, facts.memory)));
             row.push(Text::plain(format!("disk {} free", facts.disk_available)));
-            row.push(if node.witness { Text::new() } else { engine(facts) });
-            row.push(labels(facts));
+            row.push(if node.witness { Text::new() } else { engine_text(facts) });
+            row.push(labels_text(facts));
         }
         row
     });
 
     // Columns are dropped in this order: address, CPUs, engine, disk. Labels go last, because placement uses them.
     let alignments = [Left, Left, Left, Right, Right, Right, Right, Left, Left];
-    table_within(screen.width, 2, &alignments, rows.collect(), &[2, 4, 7, 6, 8])
+    table_with_max_width(screen.width, 2, &alignments, rows.collect(), &[2, 4, 7, 6, 8])
 }
 
 /// The role and workloads of each node.
-pub fn members(screen: &Screen, nodes: &[NodeStatus]) -> Vec<Text> {
+pub fn render_members(screen: &Screen, nodes: &[NodeStatus]) -> Vec<Text> {
     let rows = nodes.iter().map(|node| {
-        let unseen = if node.condition == NodeCondition::Unknown { "not connected" } else { "never seen" };
-        let last_contact =
-            node.last_contact_at.map_or_else(|| unseen.to_owned(), |at| format!("seen {} ago", screen.ago(at)));
+        let no_contact_label = if node.condition == NodeCondition::Unknown { "not connected" } else { "never seen" };
+        let last_contact = node
+            .last_contact_at
+            .map_or_else(|| no_contact_label.to_owned(), |at| format!("seen {} ago", screen.age_of(at)));
         let mut row = vec![
             Text::plain(node.name.clone()),
-            condition(screen, node),
-            role(node),
-            Text::of(TextStyle::Dim, node.address.clone()),
+            condition_text(screen, node),
+            role_text(node),
+            Text::styled(TextStyle::Dim, node.address.clone()),
             Text::plain(count(node.replicas, "replica")),
-            Text::of(TextStyle::Dim, last_contact),
+            Text::styled(TextStyle::Dim, last_contact),
         ];
         if let Some(facts) = &node.facts {
-            row.push(Text::of(TextStyle::Dim, format!("orca {}", facts.version)));
-            row.push(if node.witness { Text::new() } else { engine(facts) });
-            row.push(labels(facts));
+            row.push(Text::styled(TextStyle::Dim, format!("orca {}", facts.version)));
+            row.push(if node.witness { Text::new() } else { engine_text(facts) });
+            row.push(labels_text(facts));
         }
         row
     });
@@ -363,12 +371,12 @@ pub fn members(screen: &Screen, nodes: &[NodeStatus]) -> Vec<Text> {
     // The last contact is dropped first, since unreachable nodes show it anyway, then the versions. Labels go last,
     // because placement uses them.
     let alignments = [Left, Left, Left, Left, Right, Left, Left, Left, Left];
-    let mut lines = table_within(screen.width, 2, &alignments, rows.collect(), &[5, 6, 7, 8]);
-    lines.extend(scheduling::gpus(nodes));
+    let mut lines = table_with_max_width(screen.width, 2, &alignments, rows.collect(), &[5, 6, 7, 8]);
+    lines.extend(scheduling::render_gpus(nodes));
     lines
 }
 
-pub fn condition(screen: &Screen, node: &NodeStatus) -> Text {
+pub fn condition_text(screen: &Screen, node: &NodeStatus) -> Text {
     let (style, word) = match node.condition {
         NodeCondition::Alive | NodeCondition::Suspect | NodeCondition::NotReported if node.restarting => {
             (TextStyle::Yellow, "restarting".to_owned())
@@ -377,22 +385,22 @@ pub fn condition(screen: &Screen, node: &NodeStatus) -> Text {
             (TextStyle::Yellow, "running, no link to the leader".to_owned())
         }
         NodeCondition::Alive => (TextStyle::Green, "alive".to_owned()),
-        NodeCondition::Suspect => (TextStyle::Yellow, unreachable(screen, node)),
-        NodeCondition::Dead => (TextStyle::Red, format!("dead, {}", unreachable(screen, node))),
+        NodeCondition::Suspect => (TextStyle::Yellow, describe_unreachable(screen, node)),
+        NodeCondition::Dead => (TextStyle::Red, format!("dead, {}", describe_unreachable(screen, node))),
         NodeCondition::Unknown => (TextStyle::Yellow, "unknown".to_owned()),
         NodeCondition::NotReported => (TextStyle::Yellow, "no report yet".to_owned()),
     };
 
     let availability = match (node.availability, node.replicas) {
-        (Availability::Serve, _) => return Text::of(style, word),
+        (Availability::Serve, _) => return Text::styled(style, word),
         (Availability::Drain, 0) => "drained",
         (Availability::Drain, _) => "draining",
         (Availability::Leave, _) => "leaving",
     };
-    Text::of(style, word).and(TextStyle::Yellow, format!(", {availability}"))
+    Text::styled(style, word).append(TextStyle::Yellow, format!(", {availability}"))
 }
 
-pub fn role(node: &NodeStatus) -> Text {
+pub fn role_text(node: &NodeStatus) -> Text {
     match node.role {
         NodeRole::Agent => Text::plain("agent"),
         NodeRole::Server if node.witness && node.is_leader => Text::plain("witness, leads"),
@@ -404,84 +412,91 @@ pub fn role(node: &NodeStatus) -> Text {
     }
 }
 
-fn engine(facts: &HostFacts) -> Text {
+fn engine_text(facts: &HostFacts) -> Text {
     match &facts.containers {
-        Engine::Ready { version } => Text::of(TextStyle::Dim, format!("Docker {version}")),
-        Engine::Unreachable { .. } => Text::of(TextStyle::Yellow, "no Docker"),
+        Engine::Ready { version } => Text::styled(TextStyle::Dim, format!("Docker {version}")),
+        Engine::Unreachable { .. } => Text::styled(TextStyle::Yellow, "no Docker"),
         Engine::Unknown => Text::new(),
     }
 }
 
-fn labels(facts: &HostFacts) -> Text {
+fn labels_text(facts: &HostFacts) -> Text {
     let labels: Vec<String> = facts.labels.iter().map(|(key, value)| format!("{key}={value}")).collect();
-    Text::of(TextStyle::Dim, labels.join(" "))
+    Text::styled(TextStyle::Dim, labels.join(" "))
 }
 
-fn unreachable(screen: &Screen, node: &NodeStatus) -> String {
-    node.last_contact_at.map_or_else(|| "unreachable".to_owned(), |at| format!("unreachable for {}", screen.ago(at)))
+fn describe_unreachable(screen: &Screen, node: &NodeStatus) -> String {
+    node.last_contact_at.map_or_else(|| "unreachable".to_owned(), |at| format!("unreachable for {}", screen.age_of(at)))
 }
 
 /// One service in detail.
-pub fn service(
+pub fn render_service(
     screen: &Screen,
     nodes: &[NodeStatus],
     service: &ServiceStatus,
     revisions: &[RevisionInfo],
 ) -> Vec<Text> {
-    let (style, symbol, word) = state(service.state);
+    let (style, symbol, word) = state_appearance(service.state);
     let mut lines = vec![
-        Text::of(TextStyle::Bold, service.name.to_string())
-            .and(style, format!("  {symbol} {word}"))
-            .and(TextStyle::Plain, format!("  {} ready", ready_count(service))),
+        Text::styled(TextStyle::Bold, service.name.to_string())
+            .append(style, format!("  {symbol} {word}"))
+            .append(TextStyle::Plain, format!("  {} ready", ready_count(service))),
     ];
 
     let mut push_field =
-        |label: &str, text: Text| lines.push(Text::of(TextStyle::Dim, format!("  {label:<9}")).then(text));
+        |label: &str, text: Text| lines.push(Text::styled(TextStyle::Dim, format!("  {label:<9}")).concat(text));
     let kind = if service.module { "module" } else { "image" };
-    push_field(kind, Text::plain(service.source.clone()).and(TextStyle::Dim, digest_text(service.digest.as_deref())));
-    push_field("revision", Text::plain(format!("{}, {}", service.revision, strategy_words(service.strategy))));
-    for (index, text) in service.autoscale.iter().flat_map(scheduling::autoscale).enumerate() {
+    push_field(
+        kind,
+        Text::plain(service.source.clone()).append(TextStyle::Dim, digest_text(service.digest.as_deref())),
+    );
+    push_field("revision", Text::plain(format!("{}, {}", service.revision, describe_strategy(service.strategy))));
+    for (index, text) in service.autoscale.iter().flat_map(scheduling::render_autoscale).enumerate() {
         push_field(if index == 0 { "scale" } else { "" }, text);
     }
 
-    for url in urls(service, nodes) {
-        push_field("url", Text::of(TextStyle::Cyan, url));
+    for url in service_urls(service, nodes) {
+        push_field("url", Text::styled(TextStyle::Cyan, url));
     }
     for (port, traffic) in &service.ports {
-        push_field("port", Text::plain(port.to_string()).and(TextStyle::Dim, ", ").then(port_traffic(traffic)));
+        push_field(
+            "port",
+            Text::plain(port.to_string()).append(TextStyle::Dim, ", ").concat(port_traffic_text(traffic)),
+        );
     }
     for (cron, record) in &service.schedules {
-        push_field("schedule", schedule(screen, cron, record));
+        push_field("schedule", schedule_text(screen, cron, record));
     }
 
-    if let Some(text) = outdated_secrets(service) {
+    if let Some(text) = outdated_secrets_line(service) {
         push_field("secrets", text);
     }
     for pin in &service.pinned_by {
         let text = Text::plain(format!("to {} by the data in {} (volume {})", pin.node, pin.path, pin.volume));
-        push_field("pinned", text.and(TextStyle::Dim, format!("; {}", pin.hint)));
+        push_field("pinned", text.append(TextStyle::Dim, format!("; {}", pin.hint)));
     }
     for backup in &service.backups {
-        push_field("backup", backup::of_service(screen, backup));
+        push_field("backup", backup::render_volume_status(screen, backup));
     }
 
     if service.recent.requests > 0 {
         let recent = &service.recent;
         let p99 = recent.p99_us.map(|p99| format!(", p99 {}", latency(p99))).unwrap_or_default();
         let mut text = Text::plain(format!("{} requests/s{p99}, ", rate(recent)));
-        text = if recent.errors == 0 { text.and(TextStyle::Plain, "no 5xx") } else { text.then(errors_text(recent)) };
-        push_field("traffic", text.and(TextStyle::Dim, " (last minute)"));
+        text =
+            if recent.errors == 0 { text.append(TextStyle::Plain, "no 5xx") } else { text.concat(errors_text(recent)) };
+        push_field("traffic", text.append(TextStyle::Dim, " (last minute)"));
     }
 
     if let Some(rollout) = &service.rollout {
-        let verb = if rollout.back { "rolling back" } else { "rolling out" };
-        let mut text = format!("{verb} {} for {}", rollout.to, screen.ago(rollout.started));
+        let verb = if rollout.is_rollback { "rolling back" } else { "rolling out" };
+        let mut text = format!("{verb} {} for {}", rollout.to, screen.age_of(rollout.started));
         if let Some(reason) = &rollout.reason {
             text.push_str(&format!(": {reason}"));
         }
         push_field("rollout", Text::plain(text));
     }
-    for (index, reason) in waits(screen, nodes, service).into_iter().enumerate() {
+    for (index, reason) in wait_reasons(screen, nodes, service).into_iter().enumerate() {
         push_field(if index == 0 { "waiting" } else { "" }, Text::plain(reason));
     }
 
@@ -489,36 +504,36 @@ pub fn service(
         && found.code != Code::Starting
     {
         lines.push(Text::new());
-        lines.extend(diagnosis(found));
+        lines.extend(render_diagnosis(found));
     }
 
     if !service.replicas.is_empty() {
         lines.push(Text::new());
-        lines.extend(replicas(screen, std::slice::from_ref(service), false));
+        lines.extend(render_replicas(screen, std::slice::from_ref(service), false));
     }
 
     if let Some(receipt) = &service.last_receipt {
         lines.push(Text::new());
-        lines.push(Text::of(TextStyle::Dim, "last rollout  ").then(history::receipt_line(screen, receipt)));
+        lines.push(Text::styled(TextStyle::Dim, "last rollout  ").concat(history::receipt_line(screen, receipt)));
         if let Some(failure) = &receipt.failure {
-            lines.push(Text::of(TextStyle::Red, "         why  ").and(TextStyle::Plain, &failure.cause));
+            lines.push(Text::styled(TextStyle::Red, "         why  ").append(TextStyle::Plain, &failure.cause));
         }
     }
 
     if !revisions.is_empty() {
         lines.push(Text::new());
         let first = revisions.len().saturating_sub(REVISIONS_SHOWN);
-        lines.extend(history::revisions(screen, &revisions[first..], &[]));
+        lines.extend(history::render_revisions(screen, &revisions[first..], &[]));
     }
 
     lines
 }
 
 /// The cause, the evidence and the fix, as `status` and `why` show them.
-pub fn diagnosis(found: &Diagnosis) -> Vec<Text> {
+pub fn render_diagnosis(found: &Diagnosis) -> Vec<Text> {
     let mut lines = Vec::new();
     let mut push_labelled = |label: &str, style: TextStyle, text: &str| {
-        lines.push(Text::of(TextStyle::Cyan, format!("  {label:<5} ")).and(style, text));
+        lines.push(Text::styled(TextStyle::Cyan, format!("  {label:<5} ")).append(style, text));
     };
     push_labelled("why", TextStyle::Bold, &found.cause);
 
@@ -526,8 +541,8 @@ pub fn diagnosis(found: &Diagnosis) -> Vec<Text> {
     let mut logs = Vec::new();
     for evidence in &found.evidence {
         match evidence {
-            Evidence::Seen(line) => seen.push(line),
-            Evidence::Printed(line) => logs.push(line),
+            Evidence::Observation(line) => seen.push(line),
+            Evidence::LogLine(line) => logs.push(line),
         }
     }
 
@@ -544,29 +559,32 @@ pub fn diagnosis(found: &Diagnosis) -> Vec<Text> {
 }
 
 /// The traffic of an exposed port on all nodes.
-pub fn port_traffic(traffic: &PortTraffic) -> Text {
+pub fn port_traffic_text(traffic: &PortTraffic) -> Text {
     let mut text = Text::plain(count(traffic.connections.saturating_add(traffic.forwarded), "connection"));
     if traffic.packets > 0 {
-        let packets =
-            format!(", {} and {} forwarded by the kernel", count(traffic.packets, "packet"), megabytes(traffic.bytes));
-        text = text.and(TextStyle::Dim, packets);
+        let packets = format!(
+            ", {} and {} forwarded by the kernel",
+            count(traffic.packets, "packet"),
+            format_bytes(traffic.bytes)
+        );
+        text = text.append(TextStyle::Dim, packets);
     }
     for (reason, dropped) in traffic.drops.iter().filter(|(_, dropped)| **dropped > 0) {
-        text = text.and(TextStyle::Yellow, format!(", {} dropped: {reason}", grouped(*dropped)));
+        text = text.append(TextStyle::Yellow, format!(", {} dropped: {reason}", format_thousands(*dropped)));
     }
     text
 }
 
 /// The current or last run, and when the next is due.
-pub fn schedule(screen: &Screen, cron: &str, record: &ScheduleRecord) -> Text {
-    let date = |at| moment::date(at, &screen.zone);
+pub fn schedule_text(screen: &Screen, cron: &str, record: &ScheduleRecord) -> Text {
+    let date = |at| time::format_date_time(at, &screen.zone);
     let mut text = Text::plain(cron.to_owned());
     if let Some(next) = record.next {
-        text = text.and(TextStyle::Dim, format!(", next {}", date(next)));
+        text = text.append(TextStyle::Dim, format!(", next {}", date(next)));
     }
 
     if let Some(Run { due, replica }) = &record.run {
-        return text.and(TextStyle::Cyan, format!(", the run due {} is running on {replica}", date(*due)));
+        return text.append(TextStyle::Cyan, format!(", the run due {} is running on {replica}", date(*due)));
     }
 
     let Some(LastRun { due, replica: _, end_reason }) = &record.last else { return text };
@@ -576,14 +594,14 @@ pub fn schedule(screen: &Screen, cron: &str, record: &ScheduleRecord) -> Text {
         RunOutcome::Skipped { reason } => (TextStyle::Yellow, format!("skipped: {reason}")),
         RunOutcome::Unknown { reason } => (TextStyle::Yellow, format!("unknown: {reason}")),
     };
-    text.and(TextStyle::Plain, format!(", the run due {} ", date(*due))).and(style, outcome)
+    text.append(TextStyle::Plain, format!(", the run due {} ", date(*due))).append(style, outcome)
 }
 
 fn digest_text(digest: Option<&str>) -> String {
     digest.map(|digest| format!("  {}", digest.chars().take(19).collect::<String>())).unwrap_or_default()
 }
 
-pub fn strategy_words(strategy: Strategy) -> String {
+pub fn describe_strategy(strategy: Strategy) -> String {
     match strategy {
         Strategy::Rolling => "rolling".to_owned(),
         Strategy::Recreate => "recreate".to_owned(),
@@ -593,28 +611,28 @@ pub fn strategy_words(strategy: Strategy) -> String {
 }
 
 /// One line for each replica.
-pub fn replicas(screen: &Screen, services: &[ServiceStatus], with_service: bool) -> Vec<Text> {
+pub fn render_replicas(screen: &Screen, services: &[ServiceStatus], with_service: bool) -> Vec<Text> {
     let rows = services.iter().flat_map(|service| service.replicas.iter().map(move |replica| (service, replica)));
     let rows = rows.map(|(service, replica)| {
-        let (style, word) = phase(replica);
+        let (style, word) = phase_appearance(replica);
         let service = if with_service { service.name.to_string() } else { String::new() };
         let address = replica.address.map(|address| address.to_string()).unwrap_or_default();
         vec![
             Text::plain(service),
             Text::plain(replica.id.to_string()),
             Text::plain(replica.node_name.clone()),
-            Text::of(TextStyle::Dim, replica.revision.to_string()),
-            Text::of(style, word),
-            Text::of(TextStyle::Dim, address),
-            Text::plain(usage(replica)),
+            Text::styled(TextStyle::Dim, replica.revision.to_string()),
+            Text::styled(style, word),
+            Text::styled(TextStyle::Dim, address),
+            Text::plain(describe_usage(replica)),
             Text::plain(in_flight_text(replica)),
-            restarts(replica),
-            Text::of(TextStyle::Dim, screen.ago(replica.since)),
+            restarts_text(replica),
+            Text::styled(TextStyle::Dim, screen.age_of(replica.since)),
         ]
     });
 
     // Columns are dropped in this order: addresses, requests in flight, age.
-    table_within(
+    table_with_max_width(
         screen.width,
         if with_service { 0 } else { 2 },
         &[Left, Left, Left, Left, Left, Left, Right, Right, Left, Right],
@@ -623,7 +641,7 @@ pub fn replicas(screen: &Screen, services: &[ServiceStatus], with_service: bool)
     )
 }
 
-pub fn phase(replica: &ReplicaStatus) -> (TextStyle, String) {
+pub fn phase_appearance(replica: &ReplicaStatus) -> (TextStyle, String) {
     let style = match replica.phase {
         Phase::Ready if replica.leaving => TextStyle::Dim,
         Phase::Ready => TextStyle::Green,
@@ -634,7 +652,7 @@ pub fn phase(replica: &ReplicaStatus) -> (TextStyle, String) {
     };
 
     let word = match replica.phase {
-        Phase::Ready if replica.once => "running once",
+        Phase::Ready if replica.is_one_off => "running once",
         Phase::Ready if replica.leaving => "draining",
         Phase::Unknown => "unknown, no recent report",
         phase => phase_label(phase),
@@ -643,12 +661,12 @@ pub fn phase(replica: &ReplicaStatus) -> (TextStyle, String) {
 }
 
 /// `pulling 12.4 of 80.1 MB, 9s`.
-pub fn pulling(screen: &Screen, replica: &ReplicaStatus) -> String {
-    let (_, word) = phase(replica);
-    format!("{word}, {}", screen.ago(replica.since))
+pub fn describe_pull(screen: &Screen, replica: &ReplicaStatus) -> String {
+    let (_, word) = phase_appearance(replica);
+    format!("{word}, {}", screen.age_of(replica.since))
 }
 
-pub fn usage(replica: &ReplicaStatus) -> String {
+pub fn describe_usage(replica: &ReplicaStatus) -> String {
     let usage = replica.usage;
     if usage.memory.0 == 0 && usage.cpu.0 == 0 {
         return String::new();
@@ -658,47 +676,49 @@ pub fn usage(replica: &ReplicaStatus) -> String {
 
 fn in_flight_text(replica: &ReplicaStatus) -> String {
     let in_flight = u64::from(replica.in_flight.requests) + u64::from(replica.in_flight.upgraded);
-    if in_flight == 0 { String::new() } else { format!("{} in flight", grouped(in_flight)) }
+    if in_flight == 0 { String::new() } else { format!("{} in flight", format_thousands(in_flight)) }
 }
 
-pub fn restarts(replica: &ReplicaStatus) -> Text {
+pub fn restarts_text(replica: &ReplicaStatus) -> Text {
     let exit = replica.last_exit.as_ref().map(|exit| match (exit.out_of_memory, exit.code) {
         (true, _) => ", last: out of memory".to_owned(),
         (false, code) => format!(", last exit {code}"),
     });
     match replica.restarts {
         0 if replica.failures == 0 => Text::new(),
-        restarts => Text::of(TextStyle::Yellow, format!("{}{}", count(restarts, "restart"), exit.unwrap_or_default())),
+        restarts => {
+            Text::styled(TextStyle::Yellow, format!("{}{}", count(restarts, "restart"), exit.unwrap_or_default()))
+        }
     }
 }
 
 /// Describes why a service is not done yet. The wait for a replica counts from its placement by the rollout, regardless
 /// of restarts, until it is abandoned.
-pub fn waits(screen: &Screen, nodes: &[NodeStatus], service: &ServiceStatus) -> Vec<String> {
+pub fn wait_reasons(screen: &Screen, nodes: &[NodeStatus], service: &ServiceStatus) -> Vec<String> {
     service.waiting.iter().map(|reason| describe_wait(screen, nodes, service, reason)).collect()
 }
 
 /// Describes one reason, with the pull progress and the timeout if it concerns a replica of the current rollout.
-fn describe_wait(screen: &Screen, nodes: &[NodeStatus], service: &ServiceStatus, reason: &Waiting) -> String {
-    let Waiting::ForReady { replica, current_error: error, .. } = reason else {
-        return waiting(screen, nodes, &service.replicas, reason);
+fn describe_wait(screen: &Screen, nodes: &[NodeStatus], service: &ServiceStatus, reason: &WaitReason) -> String {
+    let WaitReason::ForReady { replica, current_error: error, .. } = reason else {
+        return describe_wait_reason(screen, nodes, &service.replicas, reason);
     };
-    let forward = service.rollout.as_ref().filter(|rollout| !rollout.back);
+    let forward = service.rollout.as_ref().filter(|rollout| !rollout.is_rollback);
     let replica = service.replicas.iter().find(|known| known.id == *replica);
     let Some((rollout, replica)) = forward.zip(replica).filter(|(rollout, replica)| replica.placed >= rollout.started)
     else {
-        return waiting(screen, nodes, &service.replicas, reason);
+        return describe_wait_reason(screen, nodes, &service.replicas, reason);
     };
 
     if replica.phase == Phase::Pulling && error.is_none() {
         let kind = if service.module { "module" } else { "image" };
-        return format!("for the {kind} of {}: {}", replica.id, pulling(screen, replica));
+        return format!("for the {kind} of {}: {}", replica.id, describe_pull(screen, replica));
     }
 
     // This is the same start time that the rollout uses.
     let since = replica.placed + Duration::from_millis(replica.pulled.map_or(0, |pulled| pulled.millis));
-    let reason = Waiting::ForReady { replica: replica.id, since, current_error: error.clone() };
-    let text = waiting(screen, nodes, &service.replicas, &reason);
+    let reason = WaitReason::ForReady { replica: replica.id, since, current_error: error.clone() };
+    let text = describe_wait_reason(screen, nodes, &service.replicas, &reason);
     match rollout.ready_timeout_secs {
         _ if replica.phase == Phase::Pulling => text,
         0 => text,
@@ -706,7 +726,12 @@ fn describe_wait(screen: &Screen, nodes: &[NodeStatus], service: &ServiceStatus,
     }
 }
 
-fn waiting(screen: &Screen, nodes: &[NodeStatus], replicas: &[ReplicaStatus], waiting: &Waiting) -> String {
+fn describe_wait_reason(
+    screen: &Screen,
+    nodes: &[NodeStatus],
+    replicas: &[ReplicaStatus],
+    waiting: &WaitReason,
+) -> String {
     // An id would be mistaken for the name of another node, so a node whose name is unknown is not identified.
     let node_name = |id: NodeId| {
         let listed = nodes.iter().find(|node| node.id == id).map(|node| &node.name);
@@ -714,20 +739,20 @@ fn waiting(screen: &Screen, nodes: &[NodeStatus], replicas: &[ReplicaStatus], wa
     };
 
     match waiting {
-        Waiting::ForReady { replica, since, current_error: error } => {
-            let mut text = format!("for {replica} to become ready, {} so far", screen.ago(*since));
+        WaitReason::ForReady { replica, since, current_error: error } => {
+            let mut text = format!("for {replica} to become ready, {} so far", screen.age_of(*since));
             if let Some(error) = error {
-                text.push_str(&format!(": {}", cause(&error.cause)));
+                text.push_str(&format!(": {}", describe_cause(&error.cause)));
             }
             if let Some(at) = error.as_ref().and_then(|error| error.retry_at) {
                 let remaining = at.since(screen.now);
                 if remaining > Duration::ZERO {
-                    text.push_str(&format!("; retrying in {}", moment::took(remaining)));
+                    text.push_str(&format!("; retrying in {}", time::format_elapsed(remaining)));
                 }
             }
             text
         }
-        Waiting::ForCapacity { refused } => {
+        WaitReason::ForCapacity { refused } => {
             let reasons: Vec<String> = refused
                 .iter()
                 .map(|(node, rejection)| {
@@ -739,36 +764,36 @@ fn waiting(screen: &Screen, nodes: &[NodeStatus], replicas: &[ReplicaStatus], wa
                 reasons => format!("for capacity on a node ({})", reasons.join("; ")),
             }
         }
-        Waiting::ForNode { node, last_contact_at } => {
+        WaitReason::ForNode { node, last_contact_at } => {
             let node = node_name(*node).map_or_else(|| "its node".to_owned(), |name| format!("node {name}"));
             let awaited = match last_contact_at {
-                Some(at) => format!("{node}, unreachable for {}", screen.ago(*at)),
+                Some(at) => format!("{node}, unreachable for {}", screen.age_of(*at)),
                 None => format!("the first report of {node}"),
             };
             format!("for {awaited}; no other replica can take over its resources")
         }
-        Waiting::ForDependency { service } => format!("for `{service}`, on which it depends, to become ready"),
-        Waiting::ForAttempt { number } => format!("for attempt {number} to finish"),
-        Waiting::ForDrain { replica, in_flight, until } => {
+        WaitReason::ForDependency { service } => format!("for `{service}`, on which it depends, to become ready"),
+        WaitReason::ForAttempt { number } => format!("for attempt {number} to finish"),
+        WaitReason::ForDrain { replica, in_flight, until } => {
             let remaining = until.since(screen.now).as_secs();
             format!("for {replica} to finish {}, at most {remaining}s more", count(*in_flight, "connection"))
         }
-        Waiting::ForMinHealthy { revision, until } => {
+        WaitReason::ForMinHealthy { revision, until } => {
             let remaining = until.since(screen.now).as_millis().div_ceil(1_000);
             format!("for {revision} to stay healthy, {remaining}s more")
         }
-        Waiting::ForVolume { volume } => format!("for volume {volume}"),
-        Waiting::ForStop { replica } => format!("for {replica} to stop"),
-        Waiting::ForImageCopy { error: None } => "for a copy of the image on a second node".to_owned(),
-        Waiting::ForImageCopy { error: Some(error) } => format!("for a copy of the image on a second node: {error}"),
-        Waiting::ForProxies => "for the proxies to apply the new routes".to_owned(),
-        Waiting::ForRouteHandover { route, service } => {
+        WaitReason::ForVolume { volume } => format!("for volume {volume}"),
+        WaitReason::ForStop { replica } => format!("for {replica} to stop"),
+        WaitReason::ForImageCopy { error: None } => "for a copy of the image on a second node".to_owned(),
+        WaitReason::ForImageCopy { error: Some(error) } => format!("for a copy of the image on a second node: {error}"),
+        WaitReason::ForProxies => "for the proxies to apply the new routes".to_owned(),
+        WaitReason::ForRouteHandover { route, service } => {
             format!("for {service} to become ready and take over {}", route.0)
         }
-        Waiting::ForPromotion { revision, weight } => {
+        WaitReason::ForPromotion { revision, weight } => {
             format!("for your decision: {revision} gets {weight}% of the requests; `orca promote` or `orca rollback`")
         }
-        Waiting::ForMeasurement { revision, weight, until, requests, requests_min }
+        WaitReason::ForMeasurement { revision, weight, until, requests, requests_min }
             if *until <= screen.now && requests < requests_min =>
         {
             format!(
@@ -776,7 +801,7 @@ fn waiting(screen: &Screen, nodes: &[NodeStatus], replicas: &[ReplicaStatus], wa
                  the requests; send more, or run `orca promote` or `orca rollback`"
             )
         }
-        Waiting::ForMeasurement { revision, weight, until, requests, .. } => {
+        WaitReason::ForMeasurement { revision, weight, until, requests, .. } => {
             let remaining = until.since(screen.now).as_secs();
             let served = count(*requests, "request");
             format!(
@@ -787,7 +812,7 @@ fn waiting(screen: &Screen, nodes: &[NodeStatus], replicas: &[ReplicaStatus], wa
 }
 
 /// A short description of why a replica is blocked. `orca why` has the details.
-pub fn cause(cause: &Cause) -> String {
+pub fn describe_cause(cause: &Cause) -> String {
     match cause {
         Cause::NoEngine { .. } => "the Docker engine is not responding".to_owned(),
         Cause::ImageMissing { image, present: false } => format!("image {image} does not exist"),
@@ -809,31 +834,33 @@ pub fn cause(cause: &Cause) -> String {
         Cause::ModuleInvalid { .. } => "its module cannot be run".to_owned(),
         Cause::ModuleMissing { .. } => "no server has its module".to_owned(),
         Cause::Exited => "it exited".to_owned(),
-        Cause::Vanished | Cause::Lost => "its container was removed".to_owned(),
+        Cause::RemovedExternally | Cause::Lost => "its container was removed".to_owned(),
         Cause::Disconnected { network, .. } => format!("its container was disconnected from the network {network}"),
-        Cause::ProbeFailing { check, probe_failure, .. } => format!("{check} -> {}", saw_words(probe_failure)),
-        Cause::NotAlive { check, probe_failure } => format!("not alive: {check} -> {}", saw_words(probe_failure)),
+        Cause::ProbeFailing { check, probe_failure, .. } => {
+            format!("{check} -> {}", describe_probe_failure(probe_failure))
+        }
+        Cause::NotAlive { check, probe_failure } => {
+            format!("not alive: {check} -> {}", describe_probe_failure(probe_failure))
+        }
     }
 }
 
 /// Usage and traffic, busiest first.
-pub fn top(screen: &Screen, status: &Status) -> Vec<Text> {
+pub fn render_usage_table(screen: &Screen, status: &Status) -> Vec<Text> {
     let mut lines = vec![
-        Text::of(TextStyle::Bold, cluster_title(status))
-            .and(TextStyle::Dim, format!("  {}", moment::clock(status.at, &screen.zone))),
+        Text::styled(TextStyle::Bold, cluster_title(status))
+            .append(TextStyle::Dim, format!("  {}", time::format_time_of_day(status.at, &screen.zone))),
     ];
-    lines.extend(nodes(screen, &status.nodes));
+    lines.extend(render_node_resources(screen, &status.nodes));
     lines.push(Text::new());
 
     let mut services: Vec<&ServiceStatus> = status.services.iter().collect();
-    let cpu =
-        |service: &ServiceStatus| service.replicas.iter().map(|replica| u64::from(replica.usage.cpu.0)).sum::<u64>();
-    services.sort_by_key(|service| std::cmp::Reverse((cpu(service), service.recent.requests)));
+    services.sort_by_key(|service| std::cmp::Reverse((total_cpu(service), service.recent.requests)));
 
     let headings = ["", "ready", "cpu", "memory", "req/s", "p99", "5xx", "in flight"];
-    let mut rows = vec![headings.map(|heading| Text::of(TextStyle::Dim, heading)).to_vec()];
+    let mut rows = vec![headings.map(|heading| Text::styled(TextStyle::Dim, heading)).to_vec()];
     rows.extend(services.into_iter().map(|service| {
-        let (style, symbol, _) = state(service.state);
+        let (style, symbol, _) = state_appearance(service.state);
         let memory = orca_model::resource::Memory(service.replicas.iter().map(|replica| replica.usage.memory.0).sum());
         let in_flight: u64 = service
             .replicas
@@ -842,19 +869,24 @@ pub fn top(screen: &Screen, status: &Status) -> Vec<Text> {
             .sum();
         let errors = if service.recent.errors > 0 { TextStyle::Red } else { TextStyle::Plain };
         vec![
-            Text::of(style, symbol).and(TextStyle::Plain, format!(" {}", service.name)),
+            Text::styled(style, symbol).append(TextStyle::Plain, format!(" {}", service.name)),
             Text::plain(ready_count(service)),
-            Text::plain(format!("{:.2}", cpu(service) as f64 / 1000.0)),
+            Text::plain(format!("{:.2}", total_cpu(service) as f64 / 1000.0)),
             Text::plain(memory.to_string()),
             Text::plain(rate(&service.recent)),
             Text::plain(service.recent.p99_us.map(latency).unwrap_or_else(|| "-".to_owned())),
-            Text::of(errors, grouped(service.recent.errors)),
-            Text::plain(grouped(in_flight)),
+            Text::styled(errors, format_thousands(service.recent.errors)),
+            Text::plain(format_thousands(in_flight)),
         ]
     }));
 
     lines.extend(table(2, &[Left, Right, Right, Right, Right, Right, Right, Right], rows));
     lines
+}
+
+/// The CPU usage of all replicas, in thousandths of a core.
+fn total_cpu(service: &ServiceStatus) -> u64 {
+    service.replicas.iter().map(|replica| u64::from(replica.usage.cpu.0)).sum::<u64>()
 }
 
 #[cfg(test)]
@@ -863,12 +895,12 @@ mod tests {
 
     use expect_test::expect;
     use orca_model::id::{ReplicaId, Revision};
-    use orca_model::report::replica::Pulling;
+    use orca_model::report::replica::PullProgress;
     use orca_model::report::waiting::NodeRejection;
     use orca_model::resource::Memory;
     use orca_model::route::RouteKey;
 
-    use super::super::sample::{self, at, screen, show};
+    use super::super::sample::{self, screen, timestamp_at, to_plain_text};
     use super::*;
 
     #[test]
@@ -885,7 +917,7 @@ mod tests {
               ✖ worker  crash-looping  0/1  myorg/worker:2 v2                                                                  12s
                 worker: it exits with code 1 after 0.3 s, 4 times in a row (crash-looping)
                   fix read its last lines for the reason; more with `orca logs shop/worker`
-        "#]].assert_eq(&show(&cluster(&Screen { width: 120, ..screen() }, &sample::status())));
+        "#]].assert_eq(&to_plain_text(&render_cluster(&Screen { width: 120, ..screen() }, &sample::status())));
     }
 
     #[test]
@@ -906,14 +938,14 @@ mod tests {
                 worker: it exits with code 1 after 0.3 s, 4 times in a row (crash-looping)
                   fix read its last lines for the reason; more with `orca logs shop/worker`
         "#]]
-        .assert_eq(&show(&cluster(&screen, &status)));
+        .assert_eq(&to_plain_text(&render_cluster(&screen, &status)));
 
         // Use long names everywhere.
         let long = &mut status.services[1];
-        long.name = sample::name("shop/a-service-with-a-rather-long-name");
+        long.name = sample::service_name("shop/a-service-with-a-rather-long-name");
         long.source = "registry.example.com/organisation/team/an-image-with-a-long-name:2026-12-01".to_owned();
         long.routes = vec![format!("a-long-name.of-a-customer.{}.example.com/api/*", "x".repeat(40))];
-        let lines = cluster(&screen, &status);
+        let lines = render_cluster(&screen, &status);
         expect![[r#"
             cluster main  1 node, 3 services, index 4182
               n1  alive  4 replicas  8 CPU  9Gi of 16Gi free  disk 120Gi free  Docker 29.1
@@ -928,21 +960,21 @@ mod tests {
                 worker: it exits with code 1 after 0.3 s, 4 times in a row (crash-looping)
                   fix read its last lines for the reason; more with `orca logs shop/worker`
         "#]]
-        .assert_eq(&show(&lines));
+        .assert_eq(&to_plain_text(&lines));
 
         for width in [40, 60, 80, 100] {
-            let shown = show(&cluster(&Screen { width, ..screen.clone() }, &status));
-            assert!(shown.contains(&urls(&status.services[1], &status.nodes)[0]), "{shown}");
+            let shown = to_plain_text(&render_cluster(&Screen { width, ..screen.clone() }, &status));
+            assert!(shown.contains(&service_urls(&status.services[1], &status.nodes)[0]), "{shown}");
         }
     }
 
     #[test]
-    fn volumes_whose_backups_fail_are_one_line() {
+    fn failing_backups_are_summarized_in_one_line() {
         let mut status = sample::status();
-        let shared = sample::unbacked("shop/data");
+        let shared = sample::failing_backup("shop/data");
         status.services[0].backups = vec![shared.clone()];
-        status.services[1].backups = vec![shared, sample::unbacked("shop/files")];
-        let shown = show(&cluster(&screen(), &status));
+        status.services[1].backups = vec![shared, sample::failing_backup("shop/files")];
+        let shown = to_plain_text(&render_cluster(&screen(), &status));
         let lines: Vec<&str> = shown.lines().filter(|line| line.contains("backup")).collect();
         assert_eq!(lines, ["  backups are failing for 2 volumes: see `orca backup list` for details"]);
     }
@@ -962,7 +994,7 @@ mod tests {
         let learner = NodeStatus {
             name: "n3".to_owned(),
             condition: NodeCondition::Suspect,
-            last_contact_at: Some(at(5)),
+            last_contact_at: Some(timestamp_at(5)),
             votes: false,
             is_leader: false,
             facts: None,
@@ -976,14 +1008,14 @@ mod tests {
               n2  alive, draining     agent            10.0.0.6        4 replicas  seen 0s ago  orca   Docker 29.1
               n3  unreachable for 5s  server, no vote  127.0.0.1:6880  4 replicas  seen 5s ago
         "#]]
-        .assert_eq(&format!("nodes\n{}", show(&members(&Screen { width: 130, ..screen() }, &nodes))));
+        .assert_eq(&format!("nodes\n{}", to_plain_text(&render_members(&Screen { width: 130, ..screen() }, &nodes))));
         expect![[r#"
             nodes
               n1  alive               server, leads    127.0.0.1:6880  4 replicas
               n2  alive, draining     agent            10.0.0.6        4 replicas
               n3  unreachable for 5s  server, no vote  127.0.0.1:6880  4 replicas
         "#]]
-        .assert_eq(&format!("nodes\n{}", show(&members(&Screen { width: 80, ..screen() }, &nodes))));
+        .assert_eq(&format!("nodes\n{}", to_plain_text(&render_members(&Screen { width: 80, ..screen() }, &nodes))));
     }
 
     #[test]
@@ -1000,12 +1032,12 @@ mod tests {
 
               r9  n1  v2  backing off  4 restarts, last exit 1  12s
         "#]]
-        .assert_eq(&show(&service(&screen(), &nodes, &sample::worker(), &[])));
+        .assert_eq(&to_plain_text(&render_service(&screen(), &nodes, &sample::worker(), &[])));
     }
 
     #[test]
     fn a_schedule_shows_its_last_outcome_and_its_next_run() {
-        let due = at(60);
+        let due = timestamp_at(60);
         let failed = RunOutcome::Failed { reason: "exit code 1".to_owned() };
         let last = |end_reason| Some(LastRun { due, replica: Some(ReplicaId(1)), end_reason });
         let record = ScheduleRecord { next: Some(sample::NOW), ..ScheduleRecord::default() };
@@ -1016,14 +1048,14 @@ mod tests {
             ScheduleRecord { last: last(RunOutcome::Done), ..record.clone() },
             ScheduleRecord { last: last(failed), ..record },
         ];
-        let lines: Vec<Text> = records.iter().map(|record| schedule(&screen(), "* * * * *", record)).collect();
+        let lines: Vec<Text> = records.iter().map(|record| schedule_text(&screen(), "* * * * *", record)).collect();
         expect![[r#"
             * * * * *, next 2026-01-31 14:02:11
             * * * * *, next 2026-01-31 14:02:11, the run due 2026-01-31 14:01:11 is running on r1
             * * * * *, next 2026-01-31 14:02:11, the run due 2026-01-31 14:01:11 succeeded
             * * * * *, next 2026-01-31 14:02:11, the run due 2026-01-31 14:01:11 failed: exit code 1
         "#]]
-        .assert_eq(&show(&lines));
+        .assert_eq(&to_plain_text(&lines));
     }
 
     #[test]
@@ -1031,13 +1063,13 @@ mod tests {
         let mut api = sample::status().services.remove(1);
         api.replicas[0].phase = Phase::Unknown;
         api.replicas[1].phase = Phase::Pulling;
-        api.replicas[1].pulling = Some(Pulling { bytes: 12_400_000, total: Some(80_100_000) });
+        api.replicas[1].pulling = Some(PullProgress { bytes: 12_400_000, total: Some(80_100_000) });
         expect![[r#"
             shop/api  r1  n1  v5  unknown, no recent report  172.18.0.4:8080  0.12 CPU, 48Mi  1s
             shop/api  r2  n1  v5  pulling 12.4 of 80.1 MB    172.18.0.4:8080  0.12 CPU, 48Mi  1s
             shop/api  r3  n1  v5  ready                      172.18.0.4:8080  0.12 CPU, 48Mi  1s
         "#]]
-        .assert_eq(&show(&replicas(&screen(), &[api], true)));
+        .assert_eq(&to_plain_text(&render_replicas(&screen(), &[api], true)));
     }
 
     #[test]
@@ -1048,7 +1080,7 @@ mod tests {
               shop/api     r3  n1  v5  ready        172.18.0.4:8080  0.12 CPU, 48Mi                            1s
               shop/worker  r9  n1  v2  backing off                                   4 restarts, last exit 1  12s
         "#]]
-        .assert_eq(&show(&replicas(&screen(), &sample::status().services, true)));
+        .assert_eq(&to_plain_text(&render_replicas(&screen(), &sample::status().services, true)));
     }
 
     #[test]
@@ -1062,41 +1094,35 @@ mod tests {
               ● blog/web       1/1  0.00      0B    0.0      -    0          0
               ✖ shop/worker    0/1  0.00      0B    0.0      -    0          0
         "#]]
-        .assert_eq(&show(&top(&screen(), &sample::status())));
+        .assert_eq(&to_plain_text(&render_usage_table(&screen(), &sample::status())));
     }
 
     #[test]
-    fn every_reason_to_wait_is_a_sentence() {
+    fn every_wait_reason_has_a_description() {
         let rejection =
             NodeRejection::Memory { required: Memory(1 << 30), free: Memory(256 << 20), total: Memory(2 << 30) };
-        let measured = |until, requests| Waiting::ForMeasurement {
-            revision: Revision(5),
-            weight: 20,
-            until,
-            requests,
-            requests_min: 20,
-        };
         let reasons = [
-            Waiting::ForReady { replica: ReplicaId(7), since: at(12), current_error: None },
-            Waiting::ForCapacity { refused: BTreeMap::from([(NodeId(1), rejection)]) },
-            Waiting::ForCapacity { refused: BTreeMap::new() },
-            Waiting::ForNode { node: NodeId(2), last_contact_at: Some(at(90)) },
-            Waiting::ForDependency { service: Label::new("db").unwrap() },
-            Waiting::ForAttempt { number: 4 },
-            Waiting::ForDrain { replica: ReplicaId(3), in_flight: 31, until: sample::NOW + Duration::from_secs(20) },
-            Waiting::ForStop { replica: ReplicaId(3) },
-            Waiting::ForProxies,
-            Waiting::ForRouteHandover {
+            WaitReason::ForReady { replica: ReplicaId(7), since: timestamp_at(12), current_error: None },
+            WaitReason::ForCapacity { refused: BTreeMap::from([(NodeId(1), rejection)]) },
+            WaitReason::ForCapacity { refused: BTreeMap::new() },
+            WaitReason::ForNode { node: NodeId(2), last_contact_at: Some(timestamp_at(90)) },
+            WaitReason::ForDependency { service: Label::new("db").unwrap() },
+            WaitReason::ForAttempt { number: 4 },
+            WaitReason::ForDrain { replica: ReplicaId(3), in_flight: 31, until: sample::NOW + Duration::from_secs(20) },
+            WaitReason::ForStop { replica: ReplicaId(3) },
+            WaitReason::ForProxies,
+            WaitReason::ForRouteHandover {
                 route: RouteKey::try_from("shop.example.com/cart".to_owned()).unwrap(),
                 service: "shop/cart".parse().unwrap(),
             },
-            Waiting::ForPromotion { revision: Revision(5), weight: 20 },
-            measured(sample::NOW + Duration::from_secs(250), 1_200),
-            measured(sample::NOW, 7),
+            WaitReason::ForPromotion { revision: Revision(5), weight: 20 },
+            waiting_for_measurement(sample::NOW + Duration::from_secs(250), 1_200),
+            waiting_for_measurement(sample::NOW, 7),
         ];
 
         let nodes = [sample::node()];
-        let text: Vec<String> = reasons.iter().map(|reason| waiting(&screen(), &nodes, &[], reason)).collect();
+        let text: Vec<String> =
+            reasons.iter().map(|reason| describe_wait_reason(&screen(), &nodes, &[], reason)).collect();
         expect![[r#"
             for r7 to become ready, 12s so far
             for capacity on a node (n1: memory: 1Gi needed, 256Mi of 2Gi unreserved)
@@ -1112,5 +1138,9 @@ mod tests {
             for the evaluation of v5, due in 250s; it gets 20% of the requests, 1,200 requests so far
             for the evaluation of v5: too few requests, 7 of 20; it gets 20% of the requests; send more, or run `orca promote` or `orca rollback`"#]]
         .assert_eq(&text.join("\n"));
+    }
+
+    fn waiting_for_measurement(until: orca_model::time::Timestamp, requests: u64) -> WaitReason {
+        WaitReason::ForMeasurement { revision: Revision(5), weight: 20, until, requests, requests_min: 20 }
     }
 }

@@ -34,7 +34,7 @@ impl TextStyle {
     }
 }
 
-/// One line, or a cell of one.
+/// A line or a table cell, as a sequence of styled spans.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Text {
     spans: Vec<(TextStyle, String)>,
@@ -46,21 +46,21 @@ impl Text {
     }
 
     pub fn plain(text: impl Into<String>) -> Text {
-        Text::of(TextStyle::Plain, text)
+        Text::styled(TextStyle::Plain, text)
     }
 
-    pub fn of(style: TextStyle, text: impl Into<String>) -> Text {
+    pub fn styled(style: TextStyle, text: impl Into<String>) -> Text {
         let text: String = text.into();
-        Text { spans: vec![(style, printable(&text))] }
+        Text { spans: vec![(style, sanitize(&text))] }
     }
 
-    pub fn and(mut self, style: TextStyle, text: impl Into<String>) -> Text {
+    pub fn append(mut self, style: TextStyle, text: impl Into<String>) -> Text {
         let text: String = text.into();
-        self.spans.push((style, printable(&text)));
+        self.spans.push((style, sanitize(&text)));
         self
     }
 
-    pub fn then(mut self, other: Text) -> Text {
+    pub fn concat(mut self, other: Text) -> Text {
         self.spans.extend(other.spans);
         self
     }
@@ -74,7 +74,7 @@ impl Text {
     }
 
     /// Truncates to this many columns, with an ellipsis if text was removed.
-    pub fn fit(self, columns: usize) -> Text {
+    pub fn truncate(self, columns: usize) -> Text {
         if self.width() <= columns {
             return self;
         }
@@ -98,7 +98,7 @@ impl Text {
             }
         }
 
-        truncated.and(TextStyle::Dim, &"..."[..columns.min(3)])
+        truncated.append(TextStyle::Dim, &"..."[..columns.min(3)])
     }
 
     pub fn render(&self, colour: bool) -> String {
@@ -121,7 +121,7 @@ pub enum Align {
     Right,
 }
 
-const GAP: usize = 2;
+const COLUMN_GAP: usize = 2;
 
 /// Lays out rows in columns that are as wide as their widest cell. A column without any text takes no space.
 pub fn table(indent: usize, alignments: &[Align], rows: Vec<Vec<Text>>) -> Vec<Text> {
@@ -143,14 +143,14 @@ fn table_line(indent: usize, alignments: &[Align], widths: &[usize], row: Vec<Te
             continue;
         }
         if !std::mem::take(&mut is_first) {
-            line = line.and(TextStyle::Plain, " ".repeat(GAP));
+            line = line.append(TextStyle::Plain, " ".repeat(COLUMN_GAP));
         }
 
         let padding = " ".repeat(widths[index] - cell.width());
         line = match alignments.get(index).copied().unwrap_or(Align::Left) {
-            Align::Right => line.and(TextStyle::Plain, padding).then(cell),
-            Align::Left if Some(index) == last => line.then(cell),
-            Align::Left => line.then(cell).and(TextStyle::Plain, padding),
+            Align::Right => line.append(TextStyle::Plain, padding).concat(cell),
+            Align::Left if Some(index) == last => line.concat(cell),
+            Align::Left => line.concat(cell).append(TextStyle::Plain, padding),
         };
     }
 
@@ -158,7 +158,7 @@ fn table_line(indent: usize, alignments: &[Align], widths: &[usize], row: Vec<Te
 }
 
 /// Like `table`, but drops the given columns, in order, until the table fits `width`.
-pub fn table_within(
+pub fn table_with_max_width(
     width: usize,
     indent: usize,
     alignments: &[Align],
@@ -169,7 +169,7 @@ pub fn table_within(
     let mut optional = optional.iter();
     loop {
         let lines = table(indent, alignments, rows.clone());
-        if fits(&lines, width) {
+        if fits_width(&lines, width) {
             return lines;
         }
         let Some(column) = optional.next() else { return lines };
@@ -179,19 +179,22 @@ pub fn table_within(
     }
 }
 
-pub fn fits(lines: &[Text], width: usize) -> bool {
+pub fn fits_width(lines: &[Text], width: usize) -> bool {
     lines.iter().all(|line| line.width() <= width)
 }
 
 /// Sanitizes text so that a terminal does not interpret it as control sequences.
-fn printable(text: &str) -> String {
-    let shown = |c: char| match c {
+fn sanitize(text: &str) -> String {
+    text.chars().map(sanitize_char).collect()
+}
+
+fn sanitize_char(c: char) -> char {
+    match c {
         '\t' | '\n' => ' ',
         '\u{200e}' | '\u{200f}' | '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}' => '\u{fffd}',
         c if c.is_control() => '\u{fffd}',
         c => c,
-    };
-    text.chars().map(shown).collect()
+    }
 }
 
 #[cfg(test)]
@@ -200,11 +203,11 @@ mod tests {
 
     #[test]
     fn a_line_is_cut_by_columns_and_not_by_bytes() {
-        let text = Text::of(TextStyle::Red, "日本語").and(TextStyle::Plain, "abc");
+        let text = Text::styled(TextStyle::Red, "日本語").append(TextStyle::Plain, "abc");
         assert_eq!(text.width(), 9);
-        assert_eq!(text.clone().fit(9).render(false), "日本語abc");
-        assert_eq!(text.clone().fit(8).render(false), "日本...");
-        assert_eq!(text.fit(2).render(false), "..");
+        assert_eq!(text.clone().truncate(9).render(false), "日本語abc");
+        assert_eq!(text.clone().truncate(8).render(false), "日本...");
+        assert_eq!(text.truncate(2).render(false), "..");
     }
 
     #[test]

@@ -1,22 +1,22 @@
 //! The output of `why`: the cause, the evidence and the fix.
 
 use orca_model::diagnosis::Diagnosis;
-use orca_model::report::waiting::Waiting;
+use orca_model::report::waiting::WaitReason;
 use orca_model::status::{ServiceState, ServiceStatus};
 
-use super::status::{diagnosis, ready_count, state};
+use super::status::{ready_count, render_diagnosis, state_appearance};
 use super::text::{Text, TextStyle};
 
-pub fn why(service: &ServiceStatus, found: Option<&Diagnosis>) -> Vec<Text> {
-    let (style, symbol, word) = state(service.state);
+pub fn render_explanation(service: &ServiceStatus, found: Option<&Diagnosis>) -> Vec<Text> {
+    let (style, symbol, word) = state_appearance(service.state);
     let mut lines = vec![
-        Text::of(TextStyle::Bold, service.name.to_string())
-            .and(style, format!("  {symbol} {word}"))
-            .and(TextStyle::Plain, format!("  {} ready", ready_count(service))),
+        Text::styled(TextStyle::Bold, service.name.to_string())
+            .append(style, format!("  {symbol} {word}"))
+            .append(TextStyle::Plain, format!("  {} ready", ready_count(service))),
     ];
 
     match found {
-        Some(found) => lines.extend(diagnosis(found)),
+        Some(found) => lines.extend(render_diagnosis(found)),
         None if service.state == ServiceState::Unknown => {
             lines.push(Text::plain("  its health is unknown: without a quorum, no server receives health reports"));
         }
@@ -28,19 +28,19 @@ pub fn why(service: &ServiceStatus, found: Option<&Diagnosis>) -> Vec<Text> {
     }
 
     for waiting in &service.waiting {
-        if let Waiting::ForMeasurement { requests, requests_min, .. } = waiting
+        if let WaitReason::ForMeasurement { requests, requests_min, .. } = waiting
             && requests < requests_min
         {
             let note =
                 format!("the canary has had {requests} of the {requests_min} HTTP requests that it needs to pass");
-            lines.push(Text::of(TextStyle::Cyan, "  note  ").and(TextStyle::Plain, note));
+            lines.push(Text::styled(TextStyle::Cyan, "  note  ").append(TextStyle::Plain, note));
         }
     }
 
-    for (index, text) in service.autoscale.iter().flat_map(super::scheduling::autoscale).enumerate() {
-        lines.push(Text::of(TextStyle::Cyan, if index == 0 { "  scale " } else { "        " }).then(text));
+    for (index, text) in service.autoscale.iter().flat_map(super::scheduling::render_autoscale).enumerate() {
+        lines.push(Text::styled(TextStyle::Cyan, if index == 0 { "  scale " } else { "        " }).concat(text));
     }
-    lines.extend(super::backup::remarks(service));
+    lines.extend(super::backup::failure_notes(service));
     lines
 }
 
@@ -63,16 +63,15 @@ mod tests {
     use expect_test::expect;
     use orca_model::diagnosis::health::{CheckOutcome, HealthCheck};
 
-    use super::super::sample::{self, show};
+    use super::super::sample::{self, to_plain_text};
     use super::*;
 
     #[test]
     fn a_healthy_verdict_lists_the_checks_and_separates_the_unknown_ones() {
-        let check = |name: &str, outcome| HealthCheck { name: name.to_owned(), outcome, detail: "no data".to_owned() };
         let checks = [
-            check("nodes", CheckOutcome::Passed),
-            check("DNS", CheckOutcome::Unknown),
-            check("requests", CheckOutcome::Unknown),
+            health_check("nodes", CheckOutcome::Passed),
+            health_check("DNS", CheckOutcome::Unknown),
+            health_check("requests", CheckOutcome::Unknown),
         ];
         expect![[r#"
             shop/api  ● running  3/3 ready
@@ -80,20 +79,30 @@ mod tests {
               checked  nodes
               unknown  DNS, requests: no data
         "#]]
-        .assert_eq(&show(&[why(&sample::api(), None), super::super::status::checks(&checks)].concat()));
+        .assert_eq(&to_plain_text(
+            &[render_explanation(&sample::api(), None), super::super::status::render_checks(&checks)].concat(),
+        ));
+    }
+
+    fn health_check(name: &str, outcome: CheckOutcome) -> HealthCheck {
+        HealthCheck { name: name.to_owned(), outcome, detail: "no data".to_owned() }
     }
 
     #[test]
     fn a_canary_with_too_few_requests_gets_a_note() {
-        let note = |requests| {
-            let mut api = sample::api();
-            let revision = api.revision;
-            let until = sample::NOW;
-            api.waiting = vec![Waiting::ForMeasurement { revision, weight: 20, until, requests, requests_min: 20 }];
-            show(&why(&api, None))
-        };
-        assert!(note(7).contains("  note  the canary has had 7 of the 20 HTTP requests that it needs to pass"));
-        assert!(!note(20).contains("canary"));
+        assert!(
+            canary_explanation(7)
+                .contains("  note  the canary has had 7 of the 20 HTTP requests that it needs to pass")
+        );
+        assert!(!canary_explanation(20).contains("canary"));
+    }
+
+    fn canary_explanation(requests: u64) -> String {
+        let mut api = sample::api();
+        let revision = api.revision;
+        let until = sample::NOW;
+        api.waiting = vec![WaitReason::ForMeasurement { revision, weight: 20, until, requests, requests_min: 20 }];
+        to_plain_text(&render_explanation(&api, None))
     }
 
     #[test]
@@ -105,20 +114,20 @@ mod tests {
               logs  no DATABASE_URL
               fix   read its last lines for the reason; more with `orca logs shop/worker`
         "#]]
-        .assert_eq(&show(&why(&worker, worker.why.as_ref())));
+        .assert_eq(&to_plain_text(&render_explanation(&worker, worker.why.as_ref())));
         expect![[r#"
             shop/api  ● running  3/3 ready
               nothing is wrong: it runs as deployed
         "#]]
-        .assert_eq(&show(&why(&sample::api(), None)));
+        .assert_eq(&to_plain_text(&render_explanation(&sample::api(), None)));
 
-        let mut unbacked = sample::api();
-        unbacked.backups = vec![sample::unbacked("shop/data")];
+        let mut with_failing_backup = sample::api();
+        with_failing_backup.backups = vec![sample::failing_backup("shop/data")];
         expect![[r#"
             shop/api  ● running  3/3 ready
               nothing is wrong: it runs as deployed
               note  backups of shop/data fail: no space is left on the device
         "#]]
-        .assert_eq(&show(&why(&unbacked, None)));
+        .assert_eq(&to_plain_text(&render_explanation(&with_failing_backup, None)));
     }
 }

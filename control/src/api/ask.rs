@@ -1,5 +1,5 @@
 //! Natural-language questions. [`orca_diagnose::ask`] computes findings from the data that the caller may read. If a
-//! language model is configured, it summarizes them.
+//! language model is configured, it summarizes them. Also generates service files from descriptions.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,7 +10,7 @@ use orca_config::toml::{SourceFile, render};
 use orca_config::{generate, toml};
 use orca_diagnose::ask::{self, Facts, Line, QUESTION_LENGTH_MAX, cite, prompt};
 use orca_model::diagnosis::ask::AskResult as Diagnosis;
-use orca_model::id::ServiceName;
+use orca_model::id::{Label, ServiceName};
 use orca_model::state::State;
 use orca_wire::message::client::{
     Ask, AskResponse, Conversation, Generate, Generated, LogsQuery, ModelExplanation, Refused, Response,
@@ -19,10 +19,10 @@ use tokio::time::timeout;
 
 use super::{doctor, health, logs};
 use crate::auth::{Caller, Object, Verb};
-use crate::clock::{now, steady};
+use crate::clock::{monotonic_now, now};
 use crate::core::{ApiResult, Core, stale};
 use crate::llm::{Message, Model, ModelError};
-use crate::refusal::invalid;
+use crate::refusal::invalid_request;
 
 /// The number and maximum age of the log lines examined for a service.
 const LOG_LINES: u32 = 200;
@@ -33,9 +33,18 @@ const LOGS_TIMEOUT: Duration = Duration::from_secs(3);
 const TURNS_MAX: usize = 8;
 const TURN_LENGTH_MAX: usize = 4_000;
 /// The number of attempts that a model has to write a valid file.
-const TRIES_MAX: u32 = 3;
+const ATTEMPTS_MAX: u32 = 3;
 /// The timeout for all attempts together.
 const GENERATION_TIMEOUT: Duration = Duration::from_secs(80);
+
+/// The reason why a model produced no service file.
+#[derive(Debug, thiserror::Error)]
+enum GenerationError {
+    #[error(transparent)]
+    Model(#[from] ModelError),
+    #[error("its file was refused {ATTEMPTS_MAX} times, at last for this: {last_problem}")]
+    InvalidFile { last_problem: String },
+}
 
 pub async fn ask(core: &Arc<Core>, caller: &Caller, ask: Ask) -> ApiResult {
     core.authorize(caller, Verb::See, caller.project.as_ref().into())?;
@@ -70,7 +79,7 @@ pub async fn ask(core: &Arc<Core>, caller: &Caller, ask: Ask) -> ApiResult {
 
 fn check_length(text: &str) -> Result<(), Refused> {
     if text.len() > QUESTION_LENGTH_MAX {
-        return Err(invalid(
+        return Err(invalid_request(
             format!("a question can have at most {QUESTION_LENGTH_MAX} bytes"),
             Some("ask in fewer words"),
         ));
@@ -87,14 +96,14 @@ async fn diagnose(core: &Arc<Core>, caller: &Caller, question: &str) -> Result<D
         Some(project) => caller.sees(overview.state.owner(project)),
         None => caller.project.is_none(),
     };
-    let mut facts = Facts::of(overview.view(steady()), &overview.waiting, is_visible);
-    facts.health = health::evaluate_scope(core, &overview, health::scope(caller), disk).await;
+    let mut facts = Facts::of(overview.view(monotonic_now()), &overview.waiting, is_visible);
+    facts.health = health::evaluate_scope(core, &overview, health::visible_scope(caller), disk).await;
 
-    let services = ask::logs_wanted(&facts, question);
+    let services = ask::services_needing_logs(&facts, question);
     let reading = join_all(services.into_iter().map(|service| recent_log_lines(core, caller, service)));
     facts.lines = reading.await.into_iter().collect();
     if caller.project.is_none() {
-        facts.findings = doctor::local(core);
+        facts.findings = doctor::local_findings(core);
     }
 
     Ok(ask::ask(&facts, question))
@@ -131,7 +140,7 @@ async fn summarize(
     turns: &[(String, String)],
 ) -> Result<ModelExplanation, ModelError> {
     let instructions = Message::system(format!("{}\n\n{}", prompt::RULES, prompt::evidence(diagnosis)));
-    let mut messages = vec![instructions.with_length_max(prompt::RULES.len() + prompt::SHOWN_MAX)];
+    let mut messages = vec![instructions.with_length_max(prompt::RULES.len() + prompt::PROMPT_BYTES_MAX)];
     for (earlier_question, reply) in turns.iter().skip(turns.len().saturating_sub(TURNS_MAX)) {
         messages.extend(
             [Message::user(earlier_question), Message::assistant(reply)]
@@ -160,7 +169,7 @@ pub async fn generate(core: &Core, caller: &Caller, generate: Generate) -> ApiRe
     let result = timeout(GENERATION_TIMEOUT, generate_with_model(core, &state, &description, &project, &draft)).await;
     let reason = match result {
         Ok(Ok(generated)) => return Ok(Response::Generated(generated)),
-        Ok(Err(reason)) => reason,
+        Ok(Err(error)) => error.to_string(),
         Err(_) => format!("it did not write a valid file within {} s", GENERATION_TIMEOUT.as_secs()),
     };
     draft_response(draft, Some(format!("{}: {reason}", ai.model)))
@@ -173,7 +182,7 @@ fn draft_response(draft: Draft, model_failed: Option<String>) -> ApiResult {
         let hint =
             "name what should run, for example \"postgres and a web app on example.com\"; `orca init` lists templates";
         let reason = model_failed.map(|reason| format!("; {reason}")).unwrap_or_default();
-        return Err(invalid(format!("nothing in this is known{reason}"), Some(hint)));
+        return Err(invalid_request(format!("nothing in this is known{reason}"), Some(hint)));
     };
     Ok(Response::Generated(Generated { file, notes, model: None, model_failed }))
 }
@@ -183,16 +192,16 @@ async fn generate_with_model(
     core: &Core,
     state: &State,
     description: &str,
-    project: &orca_model::id::Label,
+    project: &Label,
     draft: &Draft,
-) -> Result<Generated, String> {
+) -> Result<Generated, GenerationError> {
     let ai = state.settings.ai.as_ref().expect("the caller checked that a model is configured");
-    let model = Model::open(ai, state, &core.vault).await.map_err(|error| error.to_string())?;
+    let model = Model::open(ai, state, &core.vault).await?;
 
     let mut messages = vec![Message::system(generate::rules()), Message::user(generate::request(description, draft))];
     let mut last_error = String::new();
-    for _ in 0..TRIES_MAX {
-        let reply = model.complete(&messages).await.map_err(|error| error.to_string())?;
+    for _ in 0..ATTEMPTS_MAX {
+        let reply = model.complete(&messages).await?;
         let file = SourceFile { name: "service.toml".to_owned(), text: generate::extract_file(&reply) };
         match toml::project(&file, project) {
             Ok(parsed) if !parsed.services.is_empty() => {
@@ -214,6 +223,6 @@ async fn generate_with_model(
         )));
     }
 
-    let first_line = last_error.lines().next().unwrap_or_default();
-    Err(format!("its file was refused {TRIES_MAX} times, at last for this: {first_line}"))
+    let last_problem = last_error.lines().next().unwrap_or_default().to_owned();
+    Err(GenerationError::InvalidFile { last_problem })
 }

@@ -9,7 +9,7 @@ use orca_diagnose::status;
 use orca_model::command::{Announcement, Command};
 use orca_model::event::EventKind;
 use orca_model::id::ServiceName;
-use orca_model::secret::Opaque;
+use orca_model::secret::OpaqueBytes;
 use orca_wire::message::backup::{BackupList, BackupStep};
 use orca_wire::message::client::{Refused, Response};
 use orca_wire::message::volume::RestoreTarget;
@@ -17,19 +17,20 @@ use tokio::sync::mpsc;
 use zeroize::Zeroizing;
 
 use crate::auth::{Caller, Object, Verb};
-pub use crate::backup::state::{fetch as state, unseal_key};
+pub use crate::backup::state::{fetch as state, unseal_key_location};
 use crate::backup::{self, ProgressSender, RepositoryListing};
-use crate::core::{ApiResult, Core, Items, STREAM_QUEUE};
-use crate::refusal::{conflict, invalid};
+use crate::core::{ApiResult, Core, ItemStream, STREAM_QUEUE_CAPACITY};
+use crate::refusal::{conflict, invalid_request, not_found};
+use crate::volume::restore_node;
 
-/// Shorter passwords are too easy to guess.
+/// The minimum length of a repository password. Shorter ones are too easy to guess.
 const KEY_LENGTH_MIN: usize = 8;
 
 pub async fn list(core: &Core, caller: &Caller) -> ApiResult {
     core.authorize(caller, Verb::See, Object::from(caller.project.as_ref()))?;
     let RepositoryListing { snapshots, states, read_errors } = match backup::list(core).await {
         Ok(listing) => listing,
-        // The backups recorded in the cluster state are still worth showing.
+        // If the repository cannot be read, the backups recorded in the cluster state are still listed.
         Err(refused) => RepositoryListing { read_errors: vec![refused.message], ..RepositoryListing::default() },
     };
 
@@ -59,10 +60,10 @@ pub fn create(
     caller: &Caller,
     service: Option<ServiceName>,
     exclude: Vec<String>,
-) -> Result<Items<BackupStep>, Refused> {
+) -> Result<ItemStream<BackupStep>, Refused> {
     core.authorize(caller, Verb::Operate, auth_object(service.as_ref()))?;
 
-    let (progress, items) = mpsc::channel(STREAM_QUEUE);
+    let (progress, items) = mpsc::channel(STREAM_QUEUE_CAPACITY);
     let core = core.clone();
     tokio::spawn(async move {
         let scope = backup::create::BackupScope { only: service.as_ref(), exclude: &exclude, is_retry: false };
@@ -71,10 +72,14 @@ pub fn create(
     Ok(items)
 }
 
-pub fn drill(core: &Arc<Core>, caller: &Caller, service: Option<ServiceName>) -> Result<Items<BackupStep>, Refused> {
+pub fn drill(
+    core: &Arc<Core>,
+    caller: &Caller,
+    service: Option<ServiceName>,
+) -> Result<ItemStream<BackupStep>, Refused> {
     core.authorize(caller, Verb::Operate, auth_object(service.as_ref()))?;
 
-    let (progress, items) = mpsc::channel(STREAM_QUEUE);
+    let (progress, items) = mpsc::channel(STREAM_QUEUE_CAPACITY);
     let core = core.clone();
     tokio::spawn(
         async move { send_error(&progress, backup::drill::drill(&core, service.as_ref(), &progress).await).await },
@@ -88,10 +93,10 @@ pub fn restore(
     service: ServiceName,
     snapshot: Option<String>,
     target: Option<RestoreTarget>,
-) -> Result<Items<BackupStep>, Refused> {
+) -> Result<ItemStream<BackupStep>, Refused> {
     core.authorize(caller, Verb::Remove, Object::Project(&service.project))?;
 
-    let (progress, items) = mpsc::channel(STREAM_QUEUE);
+    let (progress, items) = mpsc::channel(STREAM_QUEUE_CAPACITY);
     let core = core.clone();
     let caller = caller.clone();
 
@@ -102,7 +107,7 @@ pub fn restore(
                 check_newest_is_own(&core, &service).await?;
             }
             let node = match target {
-                Some(_) => crate::volume::restore_node(&core, &service, target).await?,
+                Some(_) => restore_node(&core, &service, target).await?,
                 None => backup::state::recovery_node(&core, &service, snapshot.as_deref()).await?,
             };
             backup::restore::restore(&core, &caller, &service, snapshot, node, &progress).await
@@ -112,7 +117,8 @@ pub fn restore(
     Ok(items)
 }
 
-/// In a version 1 cluster, the node selects the newest backup. Refuses if that is one of an earlier project of this name.
+/// In a version 1 cluster, the node selects the newest backup. Refuses if it belongs to an earlier project of this
+/// name.
 async fn check_newest_is_own(core: &Core, service: &ServiceName) -> Result<(), Refused> {
     let state = core.read().await?;
     if state.has_volume_records() || state.history_start(&service.project).is_none() {
@@ -130,10 +136,7 @@ async fn check_newest_is_own(core: &Core, service: &ServiceName) -> Result<(), R
 
     let message =
         format!("{service} has no backup of its own; backups of an earlier project with the same name are not used");
-    Err(crate::refusal::not_found(
-        message,
-        Some("a token without a project limit can select any backup with `--snapshot ID`"),
-    ))
+    Err(not_found(message, Some("a token without a project limit can select any backup with `--snapshot ID`")))
 }
 
 /// Sends the error, if any, after the last step. The client may have disconnected.
@@ -144,21 +147,21 @@ async fn send_error(progress: &ProgressSender, result: Result<(), Refused>) {
 }
 
 /// Returns the key that opens the repository without this cluster. With `new_key`, replaces it first.
-pub async fn key(core: &Core, caller: &Caller, new_key: Option<Opaque>) -> ApiResult {
+pub async fn key(core: &Core, caller: &Caller, new_key: Option<OpaqueBytes>) -> ApiResult {
     core.authorize(caller, Verb::ChangeNodes, Object::Cluster)?;
 
     let new_key = new_key.map(|bytes| String::from_utf8(bytes.0).map(Zeroizing::new));
-    let new_key = new_key.transpose().map_err(|_| invalid("the key is not UTF-8".to_owned(), None))?;
+    let new_key = new_key.transpose().map_err(|_| invalid_request("the key is not UTF-8".to_owned(), None))?;
     if new_key.as_ref().is_some_and(|key| key.len() < KEY_LENGTH_MIN || key.trim() != key.as_str()) {
         let message =
             format!("the key must have at least {KEY_LENGTH_MIN} characters and must not start or end with a space");
-        return Err(invalid(message, None));
+        return Err(invalid_request(message, None));
     }
 
     let action = if new_key.is_some() { "set" } else { "displayed" };
     if let Some(key) = new_key {
         let hint = "try again when it has finished";
-        let _lock = core.backups.try_lock().map_err(|_| {
+        let _lock = core.backup_lock.try_lock().map_err(|_| {
             conflict("the key was not changed: a backup, drill or restore is in progress".to_owned(), hint)
         })?;
         backup::set_current_operation(core, "a change of the repository key".to_owned());
@@ -167,7 +170,7 @@ pub async fn key(core: &Core, caller: &Caller, new_key: Option<Opaque>) -> ApiRe
     }
 
     let state = core.read().await?;
-    let Some(key) = backup::password(core, &state)? else {
+    let Some(key) = backup::repository_password(core, &state)? else {
         return Ok(Response::BackupKey { repository: None, key: None });
     };
 

@@ -9,51 +9,52 @@ mod checkout;
 mod node;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::io::Read as _;
+use std::io::{self, Read as _};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use aws_lc_rs::digest::{SHA256, digest};
-use orca_model::build::{Manifest, image_name, is_built, is_built_for};
+use orca_model::build::{Manifest, image_name, is_built_for, is_built_image};
 use orca_model::command::image::newest;
 use orca_model::command::put::PutServices;
 use orca_model::command::requirement::BUILDS;
 use orca_model::id::{Label, ServiceName};
-use orca_model::secret::Opaque;
+use orca_model::secret::OpaqueBytes;
 use orca_model::spec::image::LocalImage;
 use orca_model::spec::{BuildSpec, Service, Source};
 use orca_model::state::{RevisionRecord, State};
 use orca_source::Context;
 use orca_wire::Stream;
-use orca_wire::cause::chain;
+use orca_wire::cause::error_chain;
 use orca_wire::message::build::{
-    BuildMessage, BuildOutcome, BuildRequest, BuildRpc, Built, Job, NodeMessage, TRANSFER_PAUSE_MAX,
+    BuildMessage, BuildOutcome, BuildRequest, BuildResult, BuildRpc, Job, NodeMessage, TRANSFER_PAUSE_MAX,
 };
 use orca_wire::message::client::{Reason, Refused};
 use orca_wire::stream::StreamError;
 use tokio::sync::mpsc;
-use tokio::task::spawn_blocking;
+use tokio::task::{JoinError, spawn_blocking};
 use tokio::time::timeout;
+use tracing::instrument;
 
 pub use self::checkout::{Checkout, CommitSelector};
 use self::node::Candidate;
 use super::{image, secret};
 use crate::auth::{self, Caller, Object, Verb};
-use crate::clock::steady;
+use crate::clock::monotonic_now;
 use crate::core::{Core, version};
 use crate::git::Tree;
-use crate::refusal::{conflict, failed, invalid, new_refusal};
+use crate::refusal::{conflict, invalid_request, new_refusal, operation_failed};
 
 /// How long a new leader waits for the nodes' first reports.
 const REPORTS_WAIT_MAX: Duration = Duration::from_secs(10);
 /// How long a node that stopped reading may take to send the reason.
 const REASON_WAIT_MAX: Duration = Duration::from_secs(2);
-/// The output that an error includes. A webhook stores its error in the state.
-const LAST_LINES: usize = 15;
+/// The number of output lines that an error includes. A webhook stores its error in the state.
+const ERROR_LINES_MAX: usize = 15;
 const LAST_LINE_LENGTH_MAX: usize = 200;
 const CHUNK_BYTES: usize = 64 << 10;
-const CHUNKS_QUEUED: usize = 4;
+const CHUNK_QUEUE_CAPACITY: usize = 4;
 
 /// One authorized build.
 #[derive(Debug)]
@@ -61,8 +62,31 @@ pub struct Build<'a> {
     core: &'a Core,
     caller: &'a Caller,
     request: BuildRequest,
-    /// Receives the output. A webhook and the HTTP API have none.
+    /// Receives the output. `None` for a webhook and for the HTTP API.
     client: Option<&'a mut Stream>,
+}
+
+/// The failure of a build that has started on a node.
+#[derive(Debug, thiserror::Error)]
+enum BuildError {
+    /// The node's own error message.
+    #[error("{0}")]
+    Failed(String),
+    #[error("the connection to the node was interrupted")]
+    ConnectionLost(#[source] StreamError),
+    #[error("{}", .0.message)]
+    Client(Refused),
+    #[error("the upload was interrupted")]
+    UploadInterrupted(#[source] StreamError),
+    #[error("the client sent more than the size of the files")]
+    UploadTooLong,
+    /// The error message of the build context.
+    #[error("{0}")]
+    OpenFile(String),
+    #[error("cannot read {path}: {error}")]
+    ReadFile { path: String, error: io::Error },
+    #[error("{0}")]
+    ReaderPanicked(JoinError),
 }
 
 /// Serves [`Request::Build`](orca_wire::message::client::Request::Build). The build is cancelled if the client leaves.
@@ -85,13 +109,13 @@ pub async fn serve(core: &Core, caller: &Caller, request: BuildRequest, mut clie
 }
 
 /// Ensures that the cluster has the image of every service with a build. Only a repository can be built here.
-pub async fn complete(core: &Core, caller: &Caller, put: &mut PutServices) -> Result<(), Refused> {
+pub async fn build_missing_images(core: &Core, caller: &Caller, put: &mut PutServices) -> Result<(), Refused> {
     for service in put.services.values_mut() {
         let Some(mut build) = Build::for_service(core, caller, &put.project, service, false).await? else { continue };
         let state = core.raft.state();
         let name = build.request.service.clone();
         if let Source::Image(image) = &service.source
-            && is_built(image)
+            && is_built_image(image)
         {
             // An unchanged service must not depend on the nodes that have its image.
             let record = current_record(&state, &name, image);
@@ -105,7 +129,10 @@ pub async fn complete(core: &Core, caller: &Caller, put: &mut PutServices) -> Re
 
         if build.request.spec.repo.is_none() {
             let message = format!("{name} is built from a directory, and no reachable node has its image");
-            return Err(invalid(message, Some("run `orca deploy` in that directory, or set `repo` in its build")));
+            return Err(invalid_request(
+                message,
+                Some("run `orca deploy` in that directory, or set `repo` in its build"),
+            ));
         }
         service.source = Source::Image(Box::pin(build.build_repository()).await?.image);
     }
@@ -116,7 +143,7 @@ pub async fn complete(core: &Core, caller: &Caller, put: &mut PutServices) -> Re
 pub fn check_images(caller: &Caller, state: &State, put: &PutServices) -> Result<(), Refused> {
     for (label, service) in put.services.iter().filter(|_| caller.project.is_some()) {
         if let Source::Image(image) = &service.source
-            && is_built(image)
+            && is_built_image(image)
             && ![&put.project, state.owner(&put.project)].into_iter().any(|project| is_built_for(image, project))
         {
             let message = format!("service {label}: {image} was built for another project");
@@ -127,12 +154,12 @@ pub fn check_images(caller: &Caller, state: &State, put: &PutServices) -> Result
 }
 
 /// Identifies everything that determines the image. As in BuildKit's cache, the values of secrets are not included. Stored
-/// revisions have the result, so a change of the encoding would rebuild every service.
+/// revisions contain the fingerprint, so a change of the encoding would rebuild every service.
 fn fingerprint(spec: &BuildSpec, manifest: &Manifest) -> String {
     let BuildSpec { path: _, repo: _, dockerfile: _, target, args, secrets, timeout: _ } = spec;
     let encoded = serde_json::to_vec(&(manifest, target, args, secrets)).expect("the keys of these maps are strings");
     let hash = digest(&SHA256, &encoded);
-    format!("{:032x}", u128::from_be_bytes(hash.as_ref()[..16].try_into().expect("a SHA-256 has 32 bytes")))
+    hex::encode(&hash.as_ref()[..16])
 }
 
 /// Whether the image of the old build cannot be assumed to be the result of the new one. Only the client knows whether
@@ -182,12 +209,12 @@ impl<'a> Build<'a> {
         core.authorize(caller, verb, Object::Project(&request.service.project))?;
 
         version::require(core, BUILDS).await?;
-        request.spec.check().map_err(|reason| invalid(format!("{}: {reason}", request.service), None))?;
+        request.spec.check().map_err(|reason| invalid_request(format!("{}: {reason}", request.service), None))?;
         Ok(Build { core, caller, request, client })
     }
 
     /// Builds the head of the repository's branch.
-    pub async fn build_repository(&mut self) -> Result<Built, Refused> {
+    pub async fn build_repository(&mut self) -> Result<BuildResult, Refused> {
         let checkout = Box::pin(self.check_out(CommitSelector::default())).await?;
         Box::pin(self.build_commit(&checkout)).await
     }
@@ -196,20 +223,20 @@ impl<'a> Build<'a> {
     pub async fn check_out(&self, selector: CommitSelector<'_>) -> Result<Checkout, Refused> {
         let BuildRequest { service, spec, .. } = &self.request;
         let Some(repo) = &spec.repo else {
-            return Err(invalid(format!("{service} is built from a directory, not from a repository"), None));
+            return Err(invalid_request(format!("{service} is built from a directory, not from a repository"), None));
         };
         Box::pin(Checkout::fetch(self.core, &service.project, repo, selector, self.may_reach_host())).await
     }
 
     /// Builds a commit that is checked out.
-    pub async fn build_commit(&mut self, checkout: &Checkout) -> Result<Built, Refused> {
+    pub async fn build_commit(&mut self, checkout: &Checkout) -> Result<BuildResult, Refused> {
         self.log(format!("Commit {}: {}", checkout.commit.short(), checkout.commit.subject)).await?;
         let built = Box::pin(self.build_directory(&checkout.tree, checkout.tree.root.clone())).await?;
-        Ok(Built { commit: Some(checkout.commit.id.clone()), ..built })
+        Ok(BuildResult { commit: Some(checkout.commit.id.clone()), ..built })
     }
 
     /// Builds from a checkout. The build's `path` is relative to `directory`.
-    pub async fn build_directory(&mut self, tree: &Arc<Tree>, directory: PathBuf) -> Result<Built, Refused> {
+    pub async fn build_directory(&mut self, tree: &Arc<Tree>, directory: PathBuf) -> Result<BuildResult, Refused> {
         let service = self.request.service.clone();
         let spec = self.request.spec.clone();
         let tree = Arc::clone(tree);
@@ -221,18 +248,24 @@ impl<'a> Build<'a> {
             orca_source::read(request).map_err(|error| {
                 let message = [vec![format!("{service}: {}", error.message)], error.why].concat().join(": ");
                 let message = message.replace(&format!("{}/", tree.root.display()), "");
-                invalid(message, error.fix.first().map(String::as_str))
+                invalid_request(message, error.fix.first().map(String::as_str))
             })
         });
 
-        let context = Arc::new(reading.await.map_err(|error| failed(format!("reading the files failed: {error}")))??);
+        let context =
+            Arc::new(reading.await.map_err(|error| operation_failed(format!("reading the files failed: {error}")))??);
         Box::pin(self.build_context(context.manifest.clone(), Some(&context))).await
     }
 
-    /// Builds a context, unless the cluster has its image. Without `files`, the client has them. The name is always computed
-    /// here, and the node verifies each file, so a caller cannot choose the name of an image.
-    async fn build_context(&mut self, manifest: Manifest, files: Option<&Arc<Context>>) -> Result<Built, Refused> {
-        manifest.check().map_err(|reason| invalid(format!("{}: {reason}", self.request.service), None))?;
+    /// Builds a context, unless the cluster has its image. If `files` is `None`, the client uploads them. The name is
+    /// always computed here, and the node verifies each file, so a caller cannot choose the name of an image.
+    #[instrument(name = "operation", skip_all, fields(kind = "build", service = %self.request.service))]
+    async fn build_context(
+        &mut self,
+        manifest: Manifest,
+        files: Option<&Arc<Context>>,
+    ) -> Result<BuildResult, Refused> {
+        manifest.check().map_err(|reason| invalid_request(format!("{}: {reason}", self.request.service), None))?;
         let image = image_name(&self.request.service, &fingerprint(&self.request.spec, &manifest));
 
         let outcome = if !self.request.rebuild && self.is_available(&image).await? {
@@ -246,7 +279,7 @@ impl<'a> Build<'a> {
             Box::pin(self.run(image.clone(), manifest, files)).await?;
             BuildOutcome::Built
         };
-        Ok(Built { image, outcome, commit: None })
+        Ok(BuildResult { image, outcome, commit: None })
     }
 
     /// Whether a node has the image, for an architecture that the service can use.
@@ -261,19 +294,20 @@ impl<'a> Build<'a> {
         // Only the node that built an image has its name. The copies are found by their content.
         let record = current_record(&state, &self.request.service, image);
         let Some(local) = record.and_then(|record| record.local.as_ref()) else { return Ok(false) };
-        let holders = self.core.sessions.holders(&state, &local.content, 1).await;
+        let holders = self.core.sessions.find_holders(&state, &local.content, 1).await;
         Ok(node::accepts(&candidates, &local.architecture) && holders.is_ok_and(|holders| !holders.is_empty()))
     }
 
     async fn candidates(&self) -> Result<(Arc<State>, Vec<Candidate>), Refused> {
         let mut overviews = self.core.overview.clone();
-        let informed = overviews.wait_for(|overview| overview.view(steady()).is_informed());
+        let nodes_reported = overviews.wait_for(|overview| overview.view(monotonic_now()).has_initial_reports());
         // After the timeout, the nodes without a report count as unreachable.
-        let _ = timeout(REPORTS_WAIT_MAX, informed).await;
+        let _ = timeout(REPORTS_WAIT_MAX, nodes_reported).await;
 
         let overview = self.core.overview().await?;
         let BuildRequest { service, placement, .. } = &self.request;
-        let candidates = node::candidates((&*overview.state, &*overview.inventory), service, placement, steady());
+        let candidates =
+            node::candidates((&*overview.state, &*overview.inventory), service, placement, monotonic_now());
         Ok((Arc::clone(&overview.state), candidates))
     }
 
@@ -283,8 +317,8 @@ impl<'a> Build<'a> {
 
         let mut secrets = BTreeMap::new();
         for (id, name) in &self.request.spec.secrets {
-            let value = secret::of_project(self.core, &state, &service.project, name)?;
-            secrets.insert(id.clone(), Opaque(value.expose().to_vec()));
+            let value = secret::open_project_secret(self.core, &state, &service.project, name)?;
+            secrets.insert(id.clone(), OpaqueBytes(value.expose().to_vec()));
         }
 
         let spec = self.request.spec.clone();
@@ -297,9 +331,9 @@ impl<'a> Build<'a> {
 
         let mut last_lines = VecDeque::new();
         let result = Box::pin(self.relay(&job, files, &mut node, &mut last_lines)).await;
-        result.map_err(|reason| {
-            last_lines.push_front(format!("the build of {service} failed on {node_name}: {reason}"));
-            failed(Vec::from(last_lines).join("\n"))
+        result.map_err(|error| {
+            last_lines.push_front(format!("the build of {service} failed on {node_name}: {}", error_chain(&error)));
+            operation_failed(Vec::from(last_lines).join("\n"))
         })
     }
 
@@ -308,8 +342,8 @@ impl<'a> Build<'a> {
         let service = &self.request.service;
         let (state, candidates) = self.candidates().await?;
         let mut reasons = Vec::new();
-        for node in node::rank(&candidates, service).map_err(|reason| no_builder(service, &reason))? {
-            match self.core.sessions.builder(&state, node, BuildRpc::Run).await {
+        for node in node::rank(&candidates, service).map_err(|error| no_builder(service, &error.to_string()))? {
+            match self.core.sessions.open_builder(&state, node, BuildRpc::Run).await {
                 Ok(stream) => return Ok((state.node_name(node), stream)),
                 Err(reason) => reasons.push(format!("{}: {reason}", state.node_name(node))),
             }
@@ -325,17 +359,13 @@ impl<'a> Build<'a> {
         files: Option<&Arc<Context>>,
         node: &mut Stream,
         last_lines: &mut VecDeque<String>,
-    ) -> Result<(), String> {
-        node.send(job).await.map_err(connection_lost)?;
+    ) -> Result<(), BuildError> {
+        node.send(job).await.map_err(BuildError::ConnectionLost)?;
 
         loop {
             // The node enforces the time limit.
-            match node
-                .next::<NodeMessage>()
-                .await
-                .and_then(|next| next.ok_or(StreamError::Ended))
-                .map_err(connection_lost)?
-            {
+            let message = node.next::<NodeMessage>().await.and_then(|next| next.ok_or(StreamError::Ended));
+            match message.map_err(BuildError::ConnectionLost)? {
                 NodeMessage::Ready => {}
                 NodeMessage::Missing { paths } => {
                     let sent = match files {
@@ -343,39 +373,42 @@ impl<'a> Build<'a> {
                         None => self.relay_files(&job.manifest, paths, node).await,
                     };
                     if let Err(error) = sent {
-                        return Err(match node.next_within::<NodeMessage>(REASON_WAIT_MAX).await {
-                            Ok(NodeMessage::Failed { reason }) => reason,
+                        return Err(match node.next_with_timeout::<NodeMessage>(REASON_WAIT_MAX).await {
+                            Ok(NodeMessage::Failed { reason }) => BuildError::Failed(reason),
                             Ok(_) | Err(_) => error,
                         });
                     }
                 }
                 NodeMessage::Log { line } => {
-                    if last_lines.len() == LAST_LINES {
+                    if last_lines.len() == ERROR_LINES_MAX {
                         last_lines.pop_front();
                     }
                     last_lines.push_back(line.chars().take(LAST_LINE_LENGTH_MAX).collect());
-                    self.log(line).await.map_err(|refused| refused.message)?;
+                    self.log(line).await.map_err(BuildError::Client)?;
                 }
                 NodeMessage::Done => return Ok(()),
-                NodeMessage::Failed { reason } => return Err(reason),
+                NodeMessage::Failed { reason } => return Err(BuildError::Failed(reason)),
             }
         }
     }
 
-    async fn relay_files(&mut self, manifest: &Manifest, paths: Vec<String>, node: &mut Stream) -> Result<(), String> {
+    async fn relay_files(
+        &mut self,
+        manifest: &Manifest,
+        paths: Vec<String>,
+        node: &mut Stream,
+    ) -> Result<(), BuildError> {
         let mut remaining_bytes = manifest.size_of(&paths);
-        self.send(BuildMessage::Missing { paths }).await.map_err(|refused| refused.message)?;
-        let client = self.client().map_err(|refused| refused.message)?;
+        self.send(BuildMessage::Missing { paths }).await.map_err(BuildError::Client)?;
+        let client = self.client().map_err(BuildError::Client)?;
 
         while remaining_bytes > 0 {
             let next = timeout(TRANSFER_PAUSE_MAX, client.next_bytes()).await;
             let next = next.unwrap_or(Err(StreamError::Deadline(TRANSFER_PAUSE_MAX)));
             let chunk = next.and_then(|next| next.ok_or(StreamError::Ended));
-            let chunk = chunk.map_err(|error| format!("the upload was interrupted: {}", chain(&error)))?;
-            remaining_bytes = remaining_bytes
-                .checked_sub(chunk.len() as u64)
-                .ok_or("the client sent more than the size of the files")?;
-            node.send_bytes(&chunk).await.map_err(connection_lost)?;
+            let chunk = chunk.map_err(BuildError::UploadInterrupted)?;
+            remaining_bytes = remaining_bytes.checked_sub(chunk.len() as u64).ok_or(BuildError::UploadTooLong)?;
+            node.send_bytes(&chunk).await.map_err(BuildError::ConnectionLost)?;
         }
         Ok(())
     }
@@ -385,7 +418,7 @@ impl<'a> Build<'a> {
     }
 
     fn client(&mut self) -> Result<&mut Stream, Refused> {
-        self.client.as_deref_mut().ok_or_else(|| failed("the build has no client".to_owned()))
+        self.client.as_deref_mut().ok_or_else(|| operation_failed("the build has no client".to_owned()))
     }
 
     async fn log(&mut self, line: String) -> Result<(), Refused> {
@@ -394,7 +427,10 @@ impl<'a> Build<'a> {
 
     async fn send(&mut self, message: BuildMessage) -> Result<(), Refused> {
         let Some(client) = self.client.as_deref_mut() else { return Ok(()) };
-        client.send(&message).await.map_err(|error| failed(format!("the client disconnected: {}", chain(&error))))
+        client
+            .send(&message)
+            .await
+            .map_err(|error| operation_failed(format!("the client disconnected: {}", error_chain(&error))))
     }
 }
 
@@ -403,31 +439,32 @@ fn no_builder(service: &ServiceName, reason: &str) -> Refused {
 }
 
 /// Sends the contents of these files of a checkout.
-async fn send_files(context: Arc<Context>, paths: Vec<String>, node: &mut Stream) -> Result<(), String> {
-    let (sender, mut chunks) = mpsc::channel::<Vec<u8>>(CHUNKS_QUEUED);
-    let reading = spawn_blocking(move || {
-        let mut buffer = vec![0; CHUNK_BYTES];
-        for path in &paths {
-            let mut file = context.open(path).map_err(|error| error.message)?;
-            loop {
-                let length = file.read(&mut buffer).map_err(|error| format!("cannot read {path}: {error}"))?;
-                if length == 0 {
-                    break;
-                }
-                sender.blocking_send(buffer[..length].to_vec()).map_err(|error| error.to_string())?;
-            }
-        }
-        Ok::<(), String>(())
-    });
+async fn send_files(context: Arc<Context>, paths: Vec<String>, node: &mut Stream) -> Result<(), BuildError> {
+    let (sender, mut chunks) = mpsc::channel::<Vec<u8>>(CHUNK_QUEUE_CAPACITY);
+    let reading = spawn_blocking(move || read_chunks(&context, &paths, &sender));
 
     while let Some(chunk) = chunks.recv().await {
-        node.send_bytes(&chunk).await.map_err(connection_lost)?;
+        node.send_bytes(&chunk).await.map_err(BuildError::ConnectionLost)?;
     }
-    reading.await.map_err(|error| error.to_string())?
+    reading.await.map_err(BuildError::ReaderPanicked)?
 }
 
-fn connection_lost(error: StreamError) -> String {
-    format!("the connection to the node was interrupted: {}", chain(&error))
+/// Reads the files in order, until they end or the receiver is dropped.
+fn read_chunks(context: &Context, paths: &[String], sender: &mpsc::Sender<Vec<u8>>) -> Result<(), BuildError> {
+    let mut buffer = vec![0; CHUNK_BYTES];
+    for path in paths {
+        let mut file = context.open(path).map_err(|error| BuildError::OpenFile(error.message))?;
+        loop {
+            let length = file.read(&mut buffer).map_err(|error| BuildError::ReadFile { path: path.clone(), error })?;
+            if length == 0 {
+                break;
+            }
+            if sender.blocking_send(buffer[..length].to_vec()).is_err() {
+                return Ok(());
+            }
+        }
+    }
+    Ok(())
 }
 
 #[cfg(test)]
@@ -437,26 +474,34 @@ mod tests {
 
     use super::*;
 
+    fn remote_build_spec(branch: &str) -> BuildSpec {
+        let url = "https://example.com/shop/api".parse().unwrap();
+        BuildSpec {
+            repo: Some(BuildRepo { url, branch: branch.parse().unwrap(), credential: None }),
+            ..BuildSpec::default()
+        }
+    }
+
+    fn manifest(mode: u32) -> Manifest {
+        let file = Entry::File { mode, size: 1, sha256: "0".repeat(64) };
+        Manifest { dockerfile: "Dockerfile".to_owned(), entries: [("Dockerfile".to_owned(), file)].into() }
+    }
+
     #[test]
     fn a_changed_build_does_not_keep_its_image() {
         let local = BuildSpec::default;
-        let remote = |branch: &str| {
-            let url = "https://example.com/shop/api".parse().unwrap();
-            BuildSpec { repo: Some(BuildRepo { url, branch: branch.parse().unwrap(), credential: None }), ..local() }
-        };
 
         assert!(needs_build(&local(), &BuildSpec { target: Some("test".to_owned()), ..local() }));
-        assert!(needs_build(&remote("main"), &remote("next")));
-        assert!(!needs_build(&remote("main"), &BuildSpec { timeout: Duration::ZERO, ..remote("main") }));
+        assert!(needs_build(&remote_build_spec("main"), &remote_build_spec("next")));
+        assert!(!needs_build(
+            &remote_build_spec("main"),
+            &BuildSpec { timeout: Duration::ZERO, ..remote_build_spec("main") }
+        ));
         assert!(!needs_build(&local(), &BuildSpec { path: "moved".to_owned(), ..local() }));
     }
 
     #[test]
     fn the_fingerprint_depends_only_on_the_inputs_of_the_image() {
-        let manifest = |mode| {
-            let file = Entry::File { mode, size: 1, sha256: "0".repeat(64) };
-            Manifest { dockerfile: "Dockerfile".to_owned(), entries: [("Dockerfile".to_owned(), file)].into() }
-        };
         let fingerprint_of = |spec: BuildSpec| fingerprint(&spec, &manifest(0o644));
         let base = BuildSpec::default;
         let pair = || BTreeMap::from([("a".to_owned(), "B".to_owned())]);

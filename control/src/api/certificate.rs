@@ -2,9 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use orca_cluster::plan::certificate::protected_until;
+use orca_cluster::plan::certificate::trusted_certificate_expiry;
 use orca_diagnose::status::certificate::certificates;
-use orca_model::certificate::{CertificateUpdate, Untrusted, wildcard_of};
+use orca_model::certificate::{CertificateUpdate, UntrustedReason, wildcard_of};
 use orca_model::command::Command;
 use orca_model::id::{Label, ServiceName};
 use orca_model::secret::SecretName;
@@ -13,7 +13,7 @@ use orca_model::spec::{Host, Service};
 use orca_model::state::State;
 use orca_model::status::certificate::{CertificateStatus, Origin};
 use orca_model::time::Timestamp;
-use orca_wire::cause::chain;
+use orca_wire::cause::error_chain;
 use orca_wire::message::client::{Refused, Response};
 use tracing::warn;
 use zeroize::Zeroizing;
@@ -22,8 +22,7 @@ use crate::auth::{Caller, Object, Verb};
 use crate::clock::now;
 use crate::core::{ApiResult, Core};
 use crate::pki::chain::{Chain, ChainError};
-use crate::pki::vault::SealContext;
-use crate::refusal::{conflict, invalid, not_found};
+use crate::refusal::{conflict, invalid_request, not_found};
 
 /// Secrets that are about to be set.
 pub type PendingSecrets<'a> = BTreeMap<&'a SecretName, &'a str>;
@@ -33,9 +32,9 @@ pub async fn list(core: &Core, caller: &Caller) -> ApiResult {
     let state = core.read().await?;
     let mut certificates = visible_certificates(&state, caller);
 
-    for certificate in certificates.iter_mut().filter(|certificate| certificate.origin == Origin::Own) {
+    for certificate in certificates.iter_mut().filter(|certificate| certificate.origin == Origin::Custom) {
         let name = certificate.services.iter().find(|name| {
-            state.services.get(name).is_some_and(|service| matches!(service.spec().edge.tls, Tls::Own { .. }))
+            state.services.get(name).is_some_and(|service| matches!(service.spec().edge.tls, Tls::Custom { .. }))
         });
         let Some(name) = name else { continue };
         let service = state.services[name].spec();
@@ -52,7 +51,7 @@ pub async fn list(core: &Core, caller: &Caller) -> ApiResult {
 }
 
 /// The expiry time of a service's own certificate, if it can be read.
-pub fn own_expiry(core: &Core, state: &State, project: &Label, service: &Service) -> Option<Timestamp> {
+pub fn custom_certificate_expiry(core: &Core, state: &State, project: &Label, service: &Service) -> Option<Timestamp> {
     let (parsed, _) = load_own_certificate(core, state, project, service, &PendingSecrets::new())?;
     parsed.ok().map(|parsed| parsed.not_after)
 }
@@ -76,10 +75,11 @@ pub async fn retry(core: &Core, caller: &Caller, host: Option<String>) -> ApiRes
         Some(host) => {
             let find_host = |name: &str| visible.iter().find(|certificate| certificate.host == name);
             let found = find_host(host).or_else(|| find_host(&wildcard_of(host)?));
-            let unknown_host =
-                || not_found(format!("no service has the domain {host}"), Some("`orca certs` lists all hosts"));
-            let certificate = check_orderable(found.ok_or_else(unknown_host)?)?;
-            if protected_until(&state, &certificate.host).is_some_and(|until| now() < until) {
+            let found = found.ok_or_else(|| {
+                not_found(format!("no service has the domain {host}"), Some("`orca certs` lists all hosts"))
+            })?;
+            let certificate = check_orderable(found)?;
+            if trusted_certificate_expiry(&state, &certificate.host).is_some_and(|until| now() < until) {
                 return Err(conflict(
                     format!("{host} has a trusted certificate, and `acme_directory` is a staging environment"),
                     "remove `acme_directory` from cluster.toml or set a production CA, and deploy",
@@ -108,19 +108,19 @@ fn check_orderable(certificate: &CertificateStatus) -> Result<&CertificateStatus
     let refuse = |message: String, hint| Err(conflict(message, hint));
     match (certificate.origin, certificate.untrusted) {
         (Origin::Acme, _) => Ok(certificate),
-        (Origin::Own, _) => refuse(
+        (Origin::Custom, _) => refuse(
             format!("the certificate for {host} comes from the service's secrets"),
             "set a new one with `orca secrets set`",
         ),
-        (Origin::Edge, None | Some(Untrusted::NotPublic)) => refuse(
+        (Origin::Edge, None | Some(UntrustedReason::NotPublic)) => refuse(
             format!("no public CA issues a certificate for {host}, which is a local name"),
             "run `orca certs trust` to trust the cluster's own CA on this machine",
         ),
-        (Origin::Edge, Some(Untrusted::NoEmail)) => refuse(
+        (Origin::Edge, Some(UntrustedReason::NoEmail)) => refuse(
             format!("no certificate is ordered for {host}: `acme_email` is not set"),
             "set it under [cluster] in cluster.toml, and deploy",
         ),
-        (Origin::Edge, Some(Untrusted::Wildcard)) => refuse(
+        (Origin::Edge, Some(UntrustedReason::Wildcard)) => refuse(
             format!("no certificate can be ordered for {host}: its zone has no DNS provider"),
             "add the zone to [[acme.dns]] in cluster.toml, or give `tls` your own certificate",
         ),
@@ -150,7 +150,7 @@ pub fn check_services(
 /// Validates the certificates of existing services against secrets that are about to be set.
 pub fn check_secrets(core: &Core, state: &State, pending: &PendingSecrets<'_>) -> Result<(), Refused> {
     let affected = state.services.iter().filter(|(name, deployed)| {
-        let Tls::Own { certificate, key } = &deployed.spec().edge.tls else { return false };
+        let Tls::Custom { certificate, key } = &deployed.spec().edge.tls else { return false };
         let mut used = certificate.secrets().chain(key.secrets());
         deployed.removal.is_none() && used.any(|secret| resolve_secret_name(state, &name.project, secret, pending).1)
     });
@@ -182,18 +182,18 @@ fn check_certificate(
 
     checked.map_err(|error| {
         let hint = match error {
-            ChainError::OtherKey => Some(
+            ChainError::KeyMismatch => Some(
                 "set both together with `orca secrets import`, or keep both in one secret: cat chain.pem key.pem | \
                  orca secrets set NAME",
             ),
-            ChainError::Form
+            ChainError::NotPem
             | ChainError::Corrupt
-            | ChainError::KeyForm
-            | ChainError::OtherHost { .. }
+            | ChainError::InvalidKey
+            | ChainError::HostMismatch { .. }
             | ChainError::Expired(_)
-            | ChainError::TooEarly(_) => None,
+            | ChainError::NotYetValid(_) => None,
         };
-        invalid(format!("the certificate provided by {name} cannot be used: {error}"), hint)
+        invalid_request(format!("the certificate provided by {name} cannot be used: {error}"), hint)
     })
 }
 
@@ -206,7 +206,7 @@ fn load_own_certificate(
     service: &Service,
     pending: &PendingSecrets<'_>,
 ) -> Option<(Result<Chain, ChainError>, Zeroizing<String>)> {
-    let Tls::Own { certificate, key } = &service.edge.tls else { return None };
+    let Tls::Custom { certificate, key } = &service.edge.tls else { return None };
     let lookup = |secret: &str| secret_value(core, state, project, secret, pending);
     let chain = Zeroizing::new(certificate.resolve(lookup).ok()?);
     Some((Chain::parse(&chain), Zeroizing::new(key.resolve(lookup).ok()?)))
@@ -238,12 +238,10 @@ fn secret_value(
         return Some((*value).to_owned());
     }
 
-    let record = state.secrets.get(&name)?;
-    let key = state.data_keys.get(&record.value.key)?;
-    match core.vault.open_value(&key.key, &SealContext::secret(&name, record.version), &record.value) {
+    match core.vault.open_secret(state, &name).transpose()? {
         Ok(opened) => std::str::from_utf8(opened.expose()).ok().map(str::to_owned),
         Err(error) => {
-            warn!(secret = %name, error = chain(&error), "cannot decrypt a secret");
+            warn!(secret = %name, error = error_chain(&error), "cannot decrypt a secret");
             None
         }
     }

@@ -6,33 +6,33 @@ pub mod replication;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use orca_cluster::apply::put::{CallerScope, conflicts_of, forbidden, preview};
+use orca_cluster::apply::put::{CallerScope, conflicts_of, forbidden_host_access, preview};
 use orca_cluster::apply::{secret_warning, warning};
 use orca_cluster::guard::Intent;
 use orca_cluster::network;
 use orca_diagnose::unplaced::unplaced;
 use orca_model::command::put::{PutOutcome, PutServices, ServiceOutcome};
-use orca_model::command::{Command, Detail, Refusal};
+use orca_model::command::{Command, CommandDetail, Refusal};
 use orca_model::id::{Label, ServiceName};
-use orca_model::spec::{Allowance, Host, Route, Service, Settings, Source, change, check};
-use orca_model::state::{Deployed, State};
+use orca_model::spec::{Allowance, Host, Service, Settings, Source, change, check};
+use orca_model::state::{DeployedService, State};
 use orca_model::version::ClusterVersion;
-use orca_wire::cause::chain;
+use orca_wire::cause::error_chain;
 use orca_wire::message::client::{Deploy, Reason, Refused, Response};
 use tracing::warn;
 
 use super::volume::{guard, image_warnings};
 use super::{build, certificate, image, secret};
 use crate::auth::{Caller, Object, Verb};
-use crate::clock::steady;
+use crate::clock::monotonic_now;
 use crate::core::{ApiResult, Core, version};
-use crate::refusal::{blob_refusal, failed, invalid, not_found, refused};
+use crate::refusal::{blob_refusal, invalid_request, not_found, operation_failed, refusal_to_error};
 use crate::store::blob::{Upload, referenced_modules};
 
 /// Maximum digests per query: more than the number of modules in any project.
 const DIGESTS_MAX: usize = 1_000;
 
-/// Maximum retries against a newer state for a deploy that is bound to the state it was authorized in.
+/// The number of attempts for a deploy that is valid only for the state in which it was authorized.
 pub(crate) const CONFLICT_ATTEMPTS_MAX: u32 = 20;
 
 pub async fn plan(core: &Core, caller: &Caller, deploy: Deploy) -> ApiResult {
@@ -41,43 +41,43 @@ pub async fn plan(core: &Core, caller: &Caller, deploy: Deploy) -> ApiResult {
     version::require(core, deploy.requirement()).await?;
 
     let allow_host = deploy.allow_host.clone();
-    let intent = guard::intent_of(&deploy);
+    let intent = guard::deploy_intent(&deploy);
     let mut put = build_command(deploy)?;
 
     let state = core.read().await?;
     state
         .check_not_preview(&put.project, caller.project.is_some())
-        .map_err(|error| refused(Refusal::Preview(error)))?;
+        .map_err(|error| refusal_to_error(Refusal::Preview(error)))?;
 
     let has_settings = put.settings.is_some();
     let settings = add_allowed_hosts(&state, put.settings.take().map(|settings| *settings), &allow_host);
     put.settings = changed_settings(core, caller, &state, settings)?.map(Box::new);
     resolve_node_images(core, &state, &mut put).await;
 
-    let previewed = preview(&state, &put, caller_scope(caller));
-    let mut outcome = authorise_put(core, caller, &state, &put, previewed)?.0;
+    let dry_run_result = preview(&state, &put, caller_scope(caller));
+    let mut outcome = authorize_put(core, caller, &state, &put, dry_run_result)?.0;
     certificate::check_services(core, &state, &put.project, &put.services)?;
 
-    outcome.warnings = guard::preview(core, &Command::PutServices(put.clone()), &intent).await?;
-    outcome.warnings.extend(image_warnings::of_plan(core, &state, &put).await);
-    outcome.warnings.extend(warning::of_services(&state, &put, caller_scope(caller), !has_selection));
-    outcome.warnings.extend(put.settings.iter().flat_map(|new| warning::of_settings(&state.settings, new)));
-    outcome
-        .warnings
-        .extend(secret_warning::of_urls(&put, |name, part| secret::breaks_url(core, &state, &put.project, name, part)));
-    let outdated = secret_warning::of_outdated(&state, &outcome);
+    outcome.warnings = guard::check_dry_run(core, &Command::PutServices(put.clone()), &intent).await?;
+    outcome.warnings.extend(image_warnings::for_planned_deploy(core, &state, &put).await);
+    outcome.warnings.extend(warning::service_warnings(&state, &put, caller_scope(caller), !has_selection));
+    outcome.warnings.extend(put.settings.iter().flat_map(|new| warning::settings_warnings(&state.settings, new)));
+    outcome.warnings.extend(secret_warning::url_encoding_warnings(&put, |name, part| {
+        secret::is_invalid_in_url(core, &state, &put.project, name, part)
+    }));
+    let outdated = secret_warning::outdated_secret_warnings(&state, &outcome);
     outcome.warnings.extend(outdated);
-    outcome.warnings.extend(warning::ineffective::of_services(&state, &put));
+    outcome.warnings.extend(warning::ineffective::service_warnings(&state, &put));
     if has_settings {
         let settings = put.settings.as_deref().unwrap_or(&state.settings);
-        outcome.warnings.extend(warning::ineffective::of_settings(settings));
+        outcome.warnings.extend(warning::ineffective::settings_warnings(settings));
         outcome.warnings.extend(orca_cluster::plan::certificate::warnings(&state, settings));
     }
 
     let overview = core.overview().await?;
-    let view = overview.view(steady());
-    outcome.warnings.extend(warning::of_replicas(view, &put));
-    if view.is_informed() {
+    let view = overview.view(monotonic_now());
+    outcome.warnings.extend(warning::unshared_data_warnings(view, &put));
+    if view.has_initial_reports() {
         outcome.unplaced = unplaced(view, &put, &outcome);
     }
 
@@ -85,14 +85,15 @@ pub async fn plan(core: &Core, caller: &Caller, deploy: Deploy) -> ApiResult {
     Ok(Response::Planned { generation: state.generation, outcome: keep_selected_services(outcome, has_selection) })
 }
 
-/// Tries the put on a copy of the state. Settled services add no usage, and are omitted unless that would prune them.
+/// Checks the limits on a copy of the state. Services that are unchanged and fully rolled out add no usage, so they are
+/// omitted unless that would prune them.
 fn check_planned_limits(core: &Core, state: &State, mut put: PutServices, outcome: &PutOutcome) -> Result<(), Refused> {
     if !put.prune {
         for (name, _) in outcome.services.iter().filter(|(_, outcome)| outcome.is_settled()) {
             put.services.remove(&name.service);
         }
     }
-    core.check_limits(state, &Command::PutServices(put)).map_err(refused)
+    core.check_limits(state, &Command::PutServices(put)).map_err(refusal_to_error)
 }
 
 pub async fn deploy(core: &Core, caller: &Caller, deploy: Deploy) -> ApiResult {
@@ -100,12 +101,12 @@ pub async fn deploy(core: &Core, caller: &Caller, deploy: Deploy) -> ApiResult {
 
     let has_selection = !deploy.only.is_empty();
     let allow_host = deploy.allow_host.clone();
-    let intent = Intent { is_partial: has_selection && deploy.omitted.is_none(), ..guard::intent_of(&deploy) };
+    let intent = Intent { is_partial: has_selection && deploy.omitted.is_none(), ..guard::deploy_intent(&deploy) };
     let mut put = build_command(deploy)?;
     let settings = put.settings.take().map(|settings| *settings);
 
     check_modules(core, &put.services)?;
-    Box::pin(build::complete(core, caller, &mut put)).await?;
+    Box::pin(build::build_missing_images(core, caller, &mut put)).await?;
 
     // Modules that a revision already references were replicated before it was acknowledged.
     let new_modules = {
@@ -122,14 +123,14 @@ pub async fn deploy(core: &Core, caller: &Caller, deploy: Deploy) -> ApiResult {
         let state = core.read().await?;
         state
             .check_not_preview(&put.project, caller.project.is_some())
-            .map_err(|error| refused(Refusal::Preview(error)))?;
+            .map_err(|error| refusal_to_error(Refusal::Preview(error)))?;
 
         let desired = add_allowed_hosts(&state, settings.clone(), &allow_host);
         put.settings = changed_settings(core, caller, &state, desired)?.map(Box::new);
         resolve_node_images(core, &state, &mut put).await;
 
-        let previewed = preview(&state, &put, caller_scope(caller));
-        let (outcome, has_host_access) = authorise_put(core, caller, &state, &put, previewed)?;
+        let dry_run_result = preview(&state, &put, caller_scope(caller));
+        let (outcome, has_host_access) = authorize_put(core, caller, &state, &put, dry_run_result)?;
         certificate::check_services(core, &state, &put.project, &put.services)?;
         if !outcome.changes_anything() {
             return Ok(Response::Deployed {
@@ -148,7 +149,7 @@ pub async fn deploy(core: &Core, caller: &Caller, deploy: Deploy) -> ApiResult {
         let retry_on_conflict = guarded_put.if_generation != put.if_generation;
 
         let command = Command::PutServices(guarded_put);
-        let _mount_guard = guard::admit(core, &command, &intent).await?;
+        let _mount_guard = guard::check_and_lock(core, &command, &intent).await?;
         match core.propose(caller, command).await {
             Ok(changed) => break (outcome, changed),
             // The state changed for an unrelated reason, and the caller did not request a conflict check.
@@ -158,11 +159,11 @@ pub async fn deploy(core: &Core, caller: &Caller, deploy: Deploy) -> ApiResult {
     };
 
     let outcome = match changed.detail {
-        Some(Detail::Put(outcome)) => outcome,
+        Some(CommandDetail::Put(outcome)) => outcome,
         // Another caller deployed the same change between the read and the proposal.
         None => mark_unchanged(outcome),
-        Some(Detail::None | Detail::Node(_) | Detail::Revision(_) | Detail::Attempt(_)) => {
-            return Err(failed("the deploy returned an unexpected result; this is a bug in Orca".to_owned()));
+        Some(CommandDetail::None | CommandDetail::Node(_) | CommandDetail::Revision(_) | CommandDetail::Attempt(_)) => {
+            return Err(operation_failed("the deploy returned an unexpected result; this is a bug in Orca".to_owned()));
         }
     };
     Ok(Response::Deployed { generation: changed.generation, outcome: keep_selected_services(outcome, has_selection) })
@@ -229,7 +230,7 @@ fn build_command(deploy: Deploy) -> Result<PutServices, Refused> {
     if prune && !only.is_empty() {
         let message =
             "--prune cannot be used when services are named: it removes services that are not named".to_owned();
-        return Err(invalid(message, Some("use only one of the two")));
+        return Err(invalid_request(message, Some("use only one of the two")));
     }
 
     let only: BTreeSet<Label> = only.into_iter().collect();
@@ -261,7 +262,7 @@ pub(super) async fn resolve_node_images(core: &Core, state: &State, put: &mut Pu
     let mut names: BTreeSet<String> = put.mutable_image_names(state).into_iter().map(str::to_owned).collect();
     let copies_images = state.version >= ClusterVersion::V2;
     if copies_images || core.sessions.workers().await.len() > 1 {
-        // Any of them may be in no registry.
+        // Any of these images may exist only on nodes, and in no registry.
         let images = put.services.values().filter_map(|service| match &service.source {
             Source::Image(image) => Some(image.clone()),
             Source::Module(_) => None,
@@ -306,16 +307,16 @@ pub fn changed_settings(
     })?;
 
     if let Some(problem) = check::settings(&settings).first() {
-        return Err(invalid(problem.to_string(), problem.hint.as_deref()));
+        return Err(invalid_request(problem.to_string(), problem.hint.as_deref()));
     }
 
     if let Some(domain) = settings.domain.as_ref().filter(|_| settings.domain != state.settings.domain)
         && let Some((name, _)) = state.services.iter().find(|(_, deployed)| {
-            let has_host = |route: &Route| matches!(&route.host, Host::Exact(name) if name == domain);
-            deployed.removal.is_none() && deployed.spec().routes.iter().any(has_host)
+            deployed.removal.is_none()
+                && deployed.spec().routes.iter().any(|route| matches!(&route.host, Host::Exact(name) if name == domain))
         })
     {
-        return Err(invalid(
+        return Err(invalid_request(
             format!("{domain} is a domain of {name}, so the cluster API would take over its /api path"),
             Some("give the API its own domain, such as orca.example.com"),
         ));
@@ -332,25 +333,25 @@ pub(super) fn check_network(core: &Core, state: &State, settings: &Settings) -> 
 }
 
 fn network_refusal(conflict: network::Conflict) -> Refused {
-    invalid(conflict.message, Some(conflict.hint))
+    invalid_request(conflict.message, Some(conflict.hint))
 }
 
 /// Returns the outcome of the put if its host access is authorized, and whether any of its services, changed or not,
 /// has host access. Other conflicts are reported together with authorization errors.
-pub(super) fn authorise_put(
+pub(super) fn authorize_put(
     core: &Core,
     caller: &Caller,
     state: &State,
     put: &PutServices,
-    previewed: Result<PutOutcome, Refusal>,
+    dry_run_result: Result<PutOutcome, Refusal>,
 ) -> Result<(PutOutcome, bool), Refused> {
     let mut has_host_access = false;
-    for (label, _) in put.services.iter().filter(|(_, service)| !service.host_demands().is_empty()) {
+    for (label, _) in put.services.iter().filter(|(_, service)| !service.requested_host_access().is_empty()) {
         // An unchanged service counts too. It needs no permission only because it is already deployed, so if it changed
         // before the proposal, it would be restored without authorization.
         has_host_access = true;
         let name = ServiceName::new(put.project.clone(), label.clone());
-        let is_unchanged = previewed
+        let is_unchanged = dry_run_result
             .as_ref()
             .is_ok_and(|outcome| matches!(outcome.services.get(&name), Some(ServiceOutcome::Unchanged { .. })));
         if !is_unchanged {
@@ -361,14 +362,14 @@ pub(super) fn authorise_put(
     build::check_images(caller, state, put)?;
     network::check_aliases(state, put).map_err(network_refusal)?;
 
-    let mut conflicts = forbidden(state, put);
-    match previewed {
+    let mut conflicts = forbidden_host_access(state, put);
+    match dry_run_result {
         Ok(outcome) if conflicts.is_empty() => Ok((outcome, has_host_access)),
-        Ok(_) => Err(refused(combine_refusals(conflicts))),
-        Err(refusal) if conflicts_of(&refusal).is_empty() => Err(refused(refusal)),
+        Ok(_) => Err(refusal_to_error(combine_refusals(conflicts))),
+        Err(refusal) if conflicts_of(&refusal).is_empty() => Err(refusal_to_error(refusal)),
         Err(refusal) => {
             conflicts.extend(conflicts_of(&refusal).iter().cloned());
-            Err(refused(combine_refusals(conflicts)))
+            Err(refusal_to_error(combine_refusals(conflicts)))
         }
     }
 }
@@ -385,19 +386,21 @@ pub fn check_service(
     name: &ServiceName,
     service: &Service,
 ) -> Result<(), Refused> {
-    if service.host_demands().is_empty() {
+    if service.requested_host_access().is_empty() {
         return Ok(());
     }
     core.authorize(caller, Verb::ReachHost, Object::Cluster)?;
     match settings.forbidden_access(service).into_iter().next() {
         None => Ok(()),
-        Some(demand) => Err(refused(Refusal::HostForbidden { service: name.clone(), required_access: demand.into() })),
+        Some(access) => {
+            Err(refusal_to_error(Refusal::HostForbidden { service: name.clone(), required_access: access.into() }))
+        }
     }
 }
 
 /// Checks that the caller may enter a service or change the code that it runs. If any revision has host access, this
 /// requires permission to grant host access.
-pub fn has_revision_with_host_access(core: &Core, caller: &Caller, deployed: &Deployed) -> Result<(), Refused> {
+pub fn authorize_host_access(core: &Core, caller: &Caller, deployed: &DeployedService) -> Result<(), Refused> {
     if deployed.has_revision_with_host_access() {
         core.authorize(caller, Verb::ReachHost, Object::Cluster)
     } else {
@@ -410,7 +413,7 @@ fn check_modules(core: &Core, services: &BTreeMap<Label, Service>) -> Result<(),
     for (label, service) in services {
         let Source::Module(module) = &service.source else { continue };
         let Some(digest) = &module.digest else {
-            return Err(invalid(format!("service {label}: module {} has no digest", module.path), None));
+            return Err(invalid_request(format!("service {label}: module {} has no digest", module.path), None));
         };
         if !core.blobs.has(digest).map_err(blob_refusal)? {
             missing.push(format!("{} of service {label} (sha256:{digest})", module.path));
@@ -421,13 +424,13 @@ fn check_modules(core: &Core, services: &BTreeMap<Label, Service>) -> Result<(),
         return Ok(());
     }
     let message = format!("these modules have not been uploaded yet: {}", missing.join(", "));
-    Err(invalid(message, Some("upload them first, as `orca deploy` does")))
+    Err(invalid_request(message, Some("upload them first, as `orca deploy` does")))
 }
 
 pub fn missing_modules(core: &Core, caller: &Caller, digests: Vec<String>) -> ApiResult {
     core.authorize(caller, Verb::UploadModule, Object::Cluster)?;
     if digests.len() > DIGESTS_MAX {
-        return Err(invalid(
+        return Err(invalid_request(
             format!("there are {} digests; the limit for one request is {DIGESTS_MAX}", digests.len()),
             None,
         ));
@@ -459,7 +462,7 @@ pub async fn store_module(core: &Core, upload: Upload) -> ApiResult {
     let sweep = tokio::task::spawn_blocking(move || blobs.sweep(&referenced_modules(&sweep_state)));
     match sweep.await {
         Ok(Ok(())) => {}
-        Ok(Err(error)) => warn!(error = chain(&error), "old modules could not be removed"),
+        Ok(Err(error)) => warn!(error = error_chain(&error), "old modules could not be removed"),
         Err(error) => warn!(%error, "old modules could not be removed"),
     }
 

@@ -9,21 +9,22 @@ use orca_diagnose::health::present;
 use orca_diagnose::health::replication::server_problem;
 use orca_model::diagnosis::finding::Finding;
 use orca_model::replication::ReplicationReport;
-use orca_model::report::replica::{Engine, Observed};
+use orca_model::report::replica::{Engine, NodeReport};
 use orca_model::resource::Memory;
 use orca_model::version::ClusterVersion;
+use orca_wire::cause::error_chain;
 use orca_wire::message::build::BuildRpc;
-use orca_wire::message::client::{Request, Response};
+use orca_wire::message::client::{Refused, Request, Response};
 use tokio::time::timeout;
 
 use super::health::evaluate;
 use crate::auth::{Caller, Object, Verb};
-use crate::clock::steady;
-use crate::core::leader_client::{check_quorum, query};
-use crate::core::stale::RESTORE_QUORUM;
+use crate::clock::monotonic_now;
+use crate::core::leader_client::{QueryError, check_quorum, query};
+use crate::core::stale::RESTORE_QUORUM_HINT;
 use crate::core::{ApiResult, Core};
 use crate::leader::Overview;
-use crate::pki::vault::Origin;
+use crate::pki::vault::UnsealKeyOrigin;
 use crate::raft::{LeaderLocation, Member, health};
 use crate::store;
 
@@ -32,6 +33,19 @@ const LOCAL_SUBJECTS: [&str; 4] = ["store", "server disk", "server files", "unse
 
 /// How long a node may take to check its `docker` program. A follower waits five seconds for all checks.
 const BUILDER_WAIT_MAX: Duration = Duration::from_secs(2);
+
+/// The reason why nodes and services were not checked.
+#[derive(Debug, thiserror::Error)]
+enum ClusterCheckError {
+    #[error("there is no quorum")]
+    NoQuorum,
+    #[error("{}", .0.message)]
+    Refused(Refused),
+    #[error(transparent)]
+    Query(#[from] QueryError),
+    #[error("the leader, {leader}, sent an unexpected response")]
+    UnexpectedResponse { leader: String },
+}
 
 pub async fn doctor(core: &Core, caller: &Caller) -> ApiResult {
     core.authorize(caller, Verb::Diagnose, Object::Cluster)?;
@@ -43,17 +57,20 @@ pub async fn doctor(core: &Core, caller: &Caller) -> ApiResult {
 
     let mut findings = Vec::new();
     if let Err(refused) = &quorum {
-        findings.push(Finding::bad("quorum", format!("this server has no quorum: {refused}"), RESTORE_QUORUM));
+        findings.push(Finding::failed("quorum", format!("this server has no quorum: {refused}"), RESTORE_QUORUM_HINT));
     }
     findings.push(raft);
-    findings.extend(local(core));
+    findings.extend(local_findings(core));
 
     let cluster = match quorum {
         Ok(()) => Box::pin(check_cluster(core, caller)).await,
-        Err(_) => Err("there is no quorum".to_owned()),
+        Err(_) => Err(ClusterCheckError::NoQuorum),
     };
-    findings.extend(cluster.unwrap_or_else(|reason| {
-        vec![Finding::unknown("cluster health", format!("nodes and services were not checked: {reason}"))]
+    findings.extend(cluster.unwrap_or_else(|error| {
+        vec![Finding::unknown(
+            "cluster health",
+            format!("nodes and services were not checked: {}", error_chain(&error)),
+        )]
     }));
 
     // The `servers` check counts spare servers by their agents, which may respond while Raft does not.
@@ -62,24 +79,24 @@ pub async fn doctor(core: &Core, caller: &Caller) -> ApiResult {
 }
 
 /// The checks that need only this server's files and state.
-pub fn local(core: &Core) -> Vec<Finding> {
+pub fn local_findings(core: &Core) -> Vec<Finding> {
     let mut findings = vec![check_store(core)];
     findings.extend(check_disk(core));
     findings.extend(check_unseal_key(core));
-    findings.extend(doctor::rotations(&core.raft.state()));
+    findings.extend(doctor::check_rotations(&core.raft.state()));
     findings.extend(doctor::global_credentials(&core.raft.state()));
     findings
 }
 
 /// The findings about nodes and services. Only the leader has their reports.
-async fn check_cluster(core: &Core, caller: &Caller) -> Result<Vec<Finding>, String> {
-    if let LeaderLocation::At(leader) = core.leader().await.map_err(|refused| refused.message)? {
+async fn check_cluster(core: &Core, caller: &Caller) -> Result<Vec<Finding>, ClusterCheckError> {
+    if let LeaderLocation::At(leader) = core.leader().await.map_err(ClusterCheckError::Refused)? {
         return query_leader(core, caller, &leader).await;
     }
 
-    let health = evaluate(core).await.map_err(|refused| refused.message)?;
-    let overview = core.overview().await.map_err(|refused| refused.message)?;
-    let mut findings = doctor::nodes(&overview.state, &overview.inventory, steady());
+    let health = evaluate(core).await.map_err(ClusterCheckError::Refused)?;
+    let overview = core.overview().await.map_err(ClusterCheckError::Refused)?;
+    let mut findings = doctor::nodes(&overview.state, &overview.inventory, monotonic_now());
     findings.extend(Box::pin(check_builders(core, &overview)).await);
     findings.extend(present::doctor(&health));
     Ok(findings)
@@ -88,15 +105,15 @@ async fn check_cluster(core: &Core, caller: &Caller) -> Result<Vec<Finding>, Str
 /// Checks the `docker` program of the nodes that have an engine. Other checks report nodes that do not respond.
 async fn check_builders(core: &Core, overview: &Overview) -> Vec<Finding> {
     let state = &*overview.state;
-    let connected = core.sessions.connected();
+    let connected = core.sessions.connected_nodes();
 
     let mut checks = Vec::new();
     for node in connected.into_iter().filter(|node| state.version >= ClusterVersion::V2 && !state.is_witness(*node)) {
         if overview.inventory.observed(node).is_some_and(has_engine)
-            && !overview.inventory.is_unreachable(node, steady())
+            && !overview.inventory.is_unreachable(node, monotonic_now())
         {
             checks.push(async move {
-                let result = timeout(BUILDER_WAIT_MAX, core.sessions.builder(state, node, BuildRpc::Check)).await;
+                let result = timeout(BUILDER_WAIT_MAX, core.sessions.open_builder(state, node, BuildRpc::Check)).await;
                 result.ok().map(|result| (state.node_name(node), result.err()))
             });
         }
@@ -104,19 +121,19 @@ async fn check_builders(core: &Core, overview: &Overview) -> Vec<Finding> {
 
     let results: Vec<(String, Option<String>)> = join_all(checks).await.into_iter().flatten().collect();
     let is_needed = state.services.values().any(|deployed| deployed.spec().build.is_some());
-    doctor::builders(&results, is_needed).into_iter().collect()
+    doctor::check_builders(&results, is_needed).into_iter().collect()
 }
 
-fn has_engine(observed: &Observed) -> bool {
+fn has_engine(observed: &NodeReport) -> bool {
     matches!(observed.facts.containers, Engine::Ready { .. })
 }
 
 /// The leader's findings. Of its checks of its own machine, only the failures are kept.
-async fn query_leader(core: &Core, caller: &Caller, leader: &Member) -> Result<Vec<Finding>, String> {
+async fn query_leader(core: &Core, caller: &Caller, leader: &Member) -> Result<Vec<Finding>, ClusterCheckError> {
     let findings = match query(core, caller, leader, Request::Doctor).await? {
         Response::Doctor { findings } => findings,
-        Response::Refused(refused) => return Err(refused.message),
-        _ => return Err(format!("the leader, {}, sent an unexpected response", leader.name)),
+        Response::Refused(refused) => return Err(ClusterCheckError::Refused(refused)),
+        _ => return Err(ClusterCheckError::UnexpectedResponse { leader: leader.name.clone() }),
     };
 
     let kept = findings.into_iter().filter_map(|finding| match finding.subject.as_str() {
@@ -132,7 +149,7 @@ async fn query_leader(core: &Core, caller: &Caller, leader: &Member) -> Result<V
 }
 
 async fn check_raft(core: &Core) -> Finding {
-    let report = health::report(&core.raft, &core.peers).await;
+    let report = health::replication_report(&core.raft, &core.peers).await;
     let metrics = core.raft.metrics();
     let behind = metrics.committed_index.unwrap_or(0).saturating_sub(metrics.applied_index.unwrap_or(0));
 
@@ -146,10 +163,10 @@ async fn check_raft(core: &Core) -> Finding {
 
     let finding = match (report, metrics.leader) {
         (Some(_), _) if behind > 0 => {
-            Finding::bad("raft", format!("this node is {behind} entries behind"), "check the disk it writes to")
+            Finding::failed("raft", format!("this node is {behind} entries behind"), "check the disk it writes to")
         }
         (Some(report), _) => replication_finding(&report),
-        (None, Some(leader)) if leader != metrics.id => Finding::bad(
+        (None, Some(leader)) if leader != metrics.id => Finding::failed(
             "raft",
             format!(
                 "replication is unknown: the leader, {}, sent no report",
@@ -157,7 +174,7 @@ async fn check_raft(core: &Core) -> Finding {
             ),
             "check that it is running, reachable and upgraded; if most servers are lost permanently, run `orca recover`",
         ),
-        (None, _) => Finding::bad(
+        (None, _) => Finding::failed(
             "raft",
             "the control nodes have no leader",
             "start the control nodes that are down; if most are lost permanently, run `orca recover`",
@@ -173,14 +190,14 @@ fn replication_finding(report: &ReplicationReport) -> Finding {
         leader.map_or("this node", |leader| leader.name.as_str()),
         report.term,
         report.voters,
-        report.spare_voters()
+        report.voter_failures_tolerated()
     );
 
     let (problems, fixes): (Vec<String>, Vec<String>) = report.servers.iter().filter_map(server_problem).unzip();
     if problems.is_empty() {
-        return Finding::good("raft", summary);
+        return Finding::passed("raft", summary);
     }
-    Finding::bad("raft", format!("{}; {summary}", problems.join("; ")), fixes.join("; "))
+    Finding::failed("raft", format!("{}; {summary}", problems.join("; ")), fixes.join("; "))
 }
 
 fn check_store(core: &Core) -> Finding {
@@ -202,7 +219,7 @@ fn check_disk(core: &Core) -> Vec<Finding> {
             ]
         }
         Err(error) => {
-            vec![Finding::bad(SUBJECT, format!("its free space is unknown: {error}"), "check the data directory")]
+            vec![Finding::failed(SUBJECT, format!("its free space is unknown: {error}"), "check the data directory")]
         }
     }
 }
@@ -210,9 +227,11 @@ fn check_disk(core: &Core) -> Vec<Finding> {
 fn check_unseal_key(core: &Core) -> [Finding; 2] {
     const SUBJECT: &str = "unseal key";
     let location = match &core.unseal {
-        Origin::Variable => Finding::good(SUBJECT, "it comes from the environment"),
-        Origin::Server => Finding::good(SUBJECT, "this server has its own; keep a copy of the first server's key"),
-        Origin::File(path) => {
+        UnsealKeyOrigin::Variable => Finding::passed(SUBJECT, "it comes from the environment"),
+        UnsealKeyOrigin::Server => {
+            Finding::passed(SUBJECT, "this server has its own; keep a copy of the first server's key")
+        }
+        UnsealKeyOrigin::File(path) => {
             let mode = std::fs::metadata(path).map(|metadata| metadata.permissions().mode());
             let message = format!("{} is outside the data directory, and only its owner can read it", path.display());
             doctor::unseal_key(path, mode.map_err(|error| error.to_string()), &message)

@@ -11,7 +11,7 @@ use orca_model::id::{NodeId, ReplicaId, ServiceName};
 use orca_model::report::replica::Phase;
 use orca_model::state::PlacementState;
 use orca_wire::Stream;
-use orca_wire::cause::chain;
+use orca_wire::cause::error_chain;
 use orca_wire::message::agent::{AgentRpc, ExecInput, ExecOutput, ExecRpc};
 use orca_wire::message::client::{Connect, Exec, Reason, Refused, Response};
 use orca_wire::stream::StreamError;
@@ -19,14 +19,14 @@ use orca_wire::stream::StreamError;
 use super::deploy;
 use crate::auth::{Caller, Object, Verb};
 use crate::core::Core;
-use crate::refusal::{failed, invalid, no_service, not_found};
+use crate::refusal::{invalid_request, no_service, not_found, operation_failed};
 
 /// Maximum characters of an executable's name quoted in an event.
-const QUOTED_MAX: usize = 200;
+const QUOTED_LENGTH_MAX: usize = 200;
 
 pub async fn exec(core: &Arc<Core>, caller: &Caller, exec: Exec, stream: Stream) -> Result<(), StreamError> {
     match start_command(core, caller, exec).await {
-        Ok(rpc) => bridge(stream, rpc).await,
+        Ok(rpc) => relay_streams(stream, rpc).await,
         Err(refused) => stream.respond(&Response::Refused(refused)).await,
     }
 }
@@ -36,10 +36,12 @@ pub async fn connect(core: &Arc<Core>, caller: &Caller, connect: Connect, stream
     let Connect { service, replica, port } = connect;
     let opened = async {
         let (replica, node) = find_running_replica(core, caller, &service, replica).await?;
-        core.call_agent(node, &AgentRpc::Connect { replica, port }).await.map_err(|error| failed(chain(&error)))
+        core.call_agent(node, &AgentRpc::Connect { replica, port })
+            .await
+            .map_err(|error| operation_failed(error_chain(&error)))
     };
     match opened.await {
-        Ok(rpc) => bridge(stream, rpc).await,
+        Ok(rpc) => relay_streams(stream, rpc).await,
         Err(refused) => stream.respond(&Response::Refused(refused)).await,
     }
 }
@@ -48,17 +50,17 @@ async fn start_command(core: &Arc<Core>, caller: &Caller, exec: Exec) -> Result<
     let Exec { service, replica, command, terminal, stdin } = exec;
     let (id, node) = find_running_replica(core, caller, &service, replica).await?;
     if command.is_empty() {
-        return Err(invalid("there is no command to run".to_owned(), Some("orca exec SERVICE -- COMMAND")));
+        return Err(invalid_request("there is no command to run".to_owned(), Some("orca exec SERVICE -- COMMAND")));
     }
 
     // Only the executable: arguments may contain secrets, and every viewer can read events.
-    let program: String = command[0].chars().take(QUOTED_MAX).collect();
+    let program: String = command[0].chars().take(QUOTED_LENGTH_MAX).collect();
     let text = format!("in {id}: {program}");
     let announcement = Announcement { kind: EventKind::Executed, service: Some(service), replica: Some(id), text };
     core.propose(caller, Command::Announce(vec![announcement])).await?;
 
     let rpc = AgentRpc::Exec(ExecRpc { replica: id, command, terminal, stdin });
-    core.call_agent(node, &rpc).await.map_err(|error| failed(chain(&error)))
+    core.call_agent(node, &rpc).await.map_err(|error| operation_failed(error_chain(&error)))
 }
 
 /// A replica that the caller may access, and its node: the specified replica, or a ready one.
@@ -74,10 +76,10 @@ async fn find_running_replica(
     let deployed = overview.state.services.get(service).ok_or_else(|| no_service(service))?;
     // Entering a service with host access is equivalent to accessing the host. The replica may run an earlier revision,
     // so all retained revisions are checked.
-    deploy::has_revision_with_host_access(core, caller, deployed)?;
+    deploy::authorize_host_access(core, caller, deployed)?;
     if deployed.spec().is_module() {
         let message = format!("{service} is a Wasm module, so it has no container to connect to");
-        return Err(invalid(message, None));
+        return Err(invalid_request(message, None));
     }
 
     // Prefer a ready replica that is not being removed, then any running one.
@@ -109,7 +111,7 @@ async fn find_running_replica(
 }
 
 /// Relays both directions until the command's exit has been reported or one side disconnects.
-async fn bridge(mut client: Stream, agent: Stream) -> Result<(), StreamError> {
+async fn relay_streams(mut client: Stream, agent: Stream) -> Result<(), StreamError> {
     client.allow_long_pauses();
     let client_closed = client.closed();
     let Stream { sender: mut client_sender, receiver: mut client_receiver } = client;
@@ -144,7 +146,7 @@ mod tests {
     use tokio::time::timeout;
 
     use super::*;
-    use crate::session::tests::{SOON, connections};
+    use crate::session::tests::{TEST_TIMEOUT, connections};
 
     #[tokio::test]
     async fn a_client_that_pauses_receives_all_output_of_a_command() {
@@ -154,25 +156,25 @@ mod tests {
         let mut rpc = server.open(&()).await.unwrap();
         rpc.allow_long_pauses();
         let mut agent_stream = agent.accept().await.unwrap();
-        agent_stream.next_within::<()>(SOON).await.unwrap();
+        agent_stream.next_with_timeout::<()>(TEST_TIMEOUT).await.unwrap();
         agent_stream.allow_long_pauses();
 
         let mut client = agent.open(&()).await.unwrap();
         let mut client_stream = server.accept().await.unwrap();
-        client_stream.next_within::<()>(SOON).await.unwrap();
+        client_stream.next_with_timeout::<()>(TEST_TIMEOUT).await.unwrap();
         client_stream.sender.set_stall_timeout(Duration::from_millis(1));
 
         let printing = tokio::spawn(async move {
             for _ in 0..CHUNK_COUNT {
-                let chunk = ExecOutput::Stdout(orca_model::secret::Opaque(vec![b'x'; 64 << 10]));
+                let chunk = ExecOutput::Stdout(orca_model::secret::OpaqueBytes(vec![b'x'; 64 << 10]));
                 agent_stream.send(&chunk).await.unwrap();
             }
             agent_stream.finish().await.unwrap();
             agent_stream
         });
-        let mut bridging = tokio::spawn(bridge(client_stream, rpc));
-        let early = timeout(Duration::from_millis(500), &mut bridging).await;
-        assert!(early.is_err(), "the stream to a paused client timed out: {early:?}");
+        let mut bridging = tokio::spawn(relay_streams(client_stream, rpc));
+        let early_result = timeout(Duration::from_millis(500), &mut bridging).await;
+        assert!(early_result.is_err(), "the stream to a paused client timed out: {early_result:?}");
 
         let mut count = 0;
         while client.next::<ExecOutput>().await.unwrap().is_some() {

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use orca_diagnose::health::{self, DiskProbe, Inputs, Scope};
-use orca_diagnose::why::disk_hangs;
+use orca_diagnose::why::hung_disk_diagnosis;
 use orca_model::diagnosis::health::{CheckOutcome, Health, HealthCheck, HealthFinding, HealthSeverity};
 use orca_model::spec::edge::Tls;
 use orca_wire::message::client::Refused;
@@ -12,12 +12,12 @@ use tokio::time::timeout;
 
 use super::certificate;
 use crate::auth::Caller;
-use crate::clock::steady;
+use crate::clock::monotonic_now;
 use crate::core::{Core, stale};
 use crate::leader::Overview;
 use crate::raft;
 
-/// `status` is polled, so it does not wait for a slow disk. A later call sees the result of the same test write.
+/// How long `status` waits for the disk probe. It is polled, so a later call gets the result of a slow probe.
 const BRIEF_DISK_WAIT: Duration = Duration::from_millis(100);
 
 /// The health of the whole cluster. It fails on a server that is not the leader.
@@ -28,14 +28,14 @@ pub async fn evaluate(core: &Core) -> Result<Health, Refused> {
 }
 
 /// The part of the cluster that a caller may see.
-pub fn scope(caller: &Caller) -> Scope<'_> {
+pub fn visible_scope(caller: &Caller) -> Scope<'_> {
     caller.project.as_ref().map_or(Scope::Cluster, Scope::Project)
 }
 
 /// Call this before reading the overview, which would otherwise age while the disk is slow.
 pub async fn probe_disk(core: &Core) -> DiskProbe {
-    match core.disk.hangs_for().await {
-        Some(duration) => DiskProbe::Hangs(disk_hangs(core.disk.directory(), duration)),
+    match core.disk.hang_duration().await {
+        Some(duration) => DiskProbe::Hangs(hung_disk_diagnosis(core.disk.directory(), duration)),
         None => DiskProbe::Responds,
     }
 }
@@ -47,18 +47,19 @@ pub async fn probe_disk_briefly(core: &Core) -> DiskProbe {
 /// The health of a part of the cluster.
 pub async fn evaluate_scope(core: &Core, overview: &Overview, scope: Scope<'_>, disk: DiskProbe) -> Health {
     if stale::is_active() {
-        return without_quorum(core);
+        return health_without_quorum(core);
     }
 
-    let replication = Box::pin(raft::health::report(&core.raft, &core.peers)).await;
+    let replication = Box::pin(raft::health::replication_report(&core.raft, &core.peers)).await;
     let state = &*overview.state;
     let services = state.services.iter().filter(|(_, deployed)| deployed.removal.is_none());
-    let with_own_certificate = services.filter(|(_, deployed)| matches!(deployed.spec().edge.tls, Tls::Own { .. }));
-    let expiries = with_own_certificate
-        .map(|(name, deployed)| (name.clone(), certificate::own_expiry(core, state, &name.project, deployed.spec())));
+    let with_own_certificate = services.filter(|(_, deployed)| matches!(deployed.spec().edge.tls, Tls::Custom { .. }));
+    let expiries = with_own_certificate.map(|(name, deployed)| {
+        (name.clone(), certificate::custom_certificate_expiry(core, state, &name.project, deployed.spec()))
+    });
 
     health::evaluate(&Inputs {
-        view: overview.view(steady()),
+        view: overview.view(monotonic_now()),
         waiting: &overview.waiting,
         scope,
         replication: replication.as_ref(),
@@ -68,7 +69,7 @@ pub async fn evaluate_scope(core: &Core, overview: &Overview, scope: Scope<'_>, 
 }
 
 /// Only the leader receives measurements, so the missing quorum is the only possible finding.
-fn without_quorum(core: &Core) -> Health {
+fn health_without_quorum(core: &Core) -> Health {
     const CODE: &str = "no-quorum";
     let diagnosis = stale::diagnosis(core);
     let check = |name: &str, outcome| HealthCheck { name: name.to_owned(), outcome, detail: diagnosis.summary.clone() };
@@ -86,7 +87,7 @@ fn without_quorum(core: &Core) -> Health {
         nodes: Vec::new(),
         cause: diagnosis.summary,
         evidence: diagnosis.evidence.into_iter().map(|evidence| evidence.text).collect(),
-        fix: Some(stale::RESTORE_QUORUM.to_owned()),
+        fix: Some(stale::RESTORE_QUORUM_HINT.to_owned()),
     };
     Health { findings: vec![finding], checks }
 }

@@ -5,16 +5,16 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use orca_model::command::Command;
-use orca_model::command::image::{ImageCommand, ResolvedImage, resolve, successor};
+use orca_model::command::image::{ImageCommand, ResolvedImage, replacement_image, resolve};
 use orca_model::command::requirement::IMAGE_COMMANDS;
 use orca_model::id::{NodeId, ServiceName};
-use orca_model::report::replica::Engine;
+use orca_model::report::replica::{Engine, NodeReport};
 use orca_model::spec::Source;
 use orca_model::spec::image::{LocalImage, LocalSource, check, is_mutable_tag};
 use orca_model::state::{Availability, RevisionRecord, State};
 use orca_model::version::ClusterVersion;
 use orca_wire::Stream;
-use orca_wire::cause::chain;
+use orca_wire::cause::error_chain;
 use orca_wire::message::agent::{AgentRpc, Images};
 use orca_wire::message::build::BuildCleanup;
 use orca_wire::message::client::Refused;
@@ -25,18 +25,37 @@ use tokio::time::timeout;
 use tracing::warn;
 
 use crate::auth::{Caller, Object, Verb};
-use crate::core::{Core, Items, version};
-use crate::refusal::{failed, invalid};
-use crate::session::image::{Holder, relay};
+use crate::core::{Core, ItemStream, version};
+use crate::refusal::{invalid_request, operation_failed};
+use crate::session::AgentRpcError;
+use crate::session::image::{ImageHolder, relay};
 
-/// The timeout for nodes to resolve image names. An engine does so in milliseconds.
+/// The timeout for nodes to resolve image names. Docker does so in milliseconds.
 const IMAGES_WAIT_MAX: Duration = Duration::from_secs(5);
 /// How long a client may take to offer its image.
 const OFFER_WAIT_MAX: Duration = Duration::from_secs(30);
-/// `orca cleanup` keeps younger images, which a deploy may be about to use.
+/// The minimum age of images that `orca cleanup` removes. A deploy may be about to use a newer one.
 const CLEANUP_AGE_MIN: Duration = Duration::from_secs(10 * 60);
 
 type NodeImages = BTreeMap<String, LocalImage>;
+
+/// The failure to list the images of a node, or to copy one to it.
+#[derive(Debug, thiserror::Error)]
+enum ImageError {
+    #[error(transparent)]
+    Request(#[from] AgentRpcError),
+    #[error(transparent)]
+    Stream(#[from] StreamError),
+    #[error("the stream closed without a response")]
+    NoResponse,
+    /// The error message of a node or of its session.
+    #[error("{0}")]
+    Failed(String),
+    #[error("the image was removed from its node")]
+    Removed,
+    #[error("{node}: {reason}")]
+    Relay { node: String, reason: String },
+}
 
 /// Copies one image from one node, which then saves it only once.
 struct Transfer<'a> {
@@ -50,7 +69,7 @@ struct Transfer<'a> {
 impl Transfer<'_> {
     /// Copies the image concurrently to those of `nodes` that are `users`. If none of them stores it, the others are
     /// tried one at a time. Returns the nodes that have stored it.
-    async fn distribute(&self, nodes: Vec<NodeId>, users: &BTreeSet<NodeId>) -> Result<Vec<NodeId>, String> {
+    async fn distribute(&self, nodes: Vec<NodeId>, users: &BTreeSet<NodeId>) -> Result<Vec<NodeId>, ImageError> {
         let (user_nodes, others): (Vec<NodeId>, Vec<NodeId>) = nodes.into_iter().partition(|node| users.contains(node));
         let mut rounds = vec![user_nodes];
         rounds.extend(others.into_iter().map(|node| vec![node]));
@@ -62,7 +81,7 @@ impl Transfer<'_> {
             for result in join_all(copies).await {
                 match result {
                     Ok(node) => stored.push(node),
-                    Err(reason) => last_error = Some(reason),
+                    Err(error) => last_error = Some(error),
                 }
             }
             if !stored.is_empty() {
@@ -72,12 +91,13 @@ impl Transfer<'_> {
         last_error.map_or(Ok(stored), Err)
     }
 
-    async fn copy(&self, to: NodeId) -> Result<NodeId, String> {
+    async fn copy(&self, to: NodeId) -> Result<NodeId, ImageError> {
         let mut receiver = open_receiver(self.core, to, self.name).await?;
-        let holder = self.core.sessions.offer(self.from, self.state.node_name(self.from), self.content).await?;
-        let Holder { offer, mut stream, .. } = holder.ok_or("the image was removed from its node")?;
+        let holder = self.core.sessions.offer(self.from, self.state.node_name(self.from), self.content).await;
+        let ImageHolder { offer, mut stream, .. } = holder.map_err(ImageError::Failed)?.ok_or(ImageError::Removed)?;
+
         let relayed = relay(offer, &mut stream, &mut receiver).await;
-        relayed.map(|()| to).map_err(|reason| format!("{}: {reason}", self.state.node_name(to)))
+        relayed.map(|()| to).map_err(|reason| ImageError::Relay { node: self.state.node_name(to), reason })
     }
 }
 
@@ -92,7 +112,9 @@ pub async fn look_up(core: &Core, state: &State, names: &BTreeSet<String>) -> BT
     for (node, result) in join_all(requests).await {
         match result {
             Ok(Ok(images)) => drop(node_images.insert(node, images)),
-            Ok(Err(reason)) => warn!(node = %state.node_name(node), reason, "cannot list the node's images"),
+            Ok(Err(error)) => {
+                warn!(node = %state.node_name(node), reason = error_chain(&error), "cannot list the node's images")
+            }
             Err(_) => warn!(node = %state.node_name(node), "cannot list the node's images: the request timed out"),
         }
     }
@@ -104,7 +126,7 @@ pub async fn look_up(core: &Core, state: &State, names: &BTreeSet<String>) -> BT
             image.content = None;
             image.architecture = None;
             image.changed_at = None;
-        } else if !is_complete && let Some(local) = successor(state, name, image) {
+        } else if !is_complete && let Some(local) = replacement_image(state, name, image) {
             let content = Some(local.content.clone());
             let architecture = Some(local.architecture.clone());
             *image = LocalImage { id: local.content.clone(), content, architecture, ..LocalImage::default() };
@@ -113,13 +135,12 @@ pub async fn look_up(core: &Core, state: &State, names: &BTreeSet<String>) -> BT
     node_images
 }
 
-async fn images_on(core: &Core, node: NodeId, names: BTreeSet<String>) -> Result<NodeImages, String> {
-    let mut stream = core.call_agent(node, &AgentRpc::Images(names)).await.map_err(|error| chain(&error))?;
-    match stream.next::<Images>().await {
-        Ok(Some(Images::Found(images))) => Ok(images),
-        Ok(Some(Images::Failed { failed })) => Err(failed),
-        Ok(None) => Err("the stream closed without a response".to_owned()),
-        Err(error) => Err(chain(&error)),
+async fn images_on(core: &Core, node: NodeId, names: BTreeSet<String>) -> Result<NodeImages, ImageError> {
+    let mut stream = core.call_agent(node, &AgentRpc::Images(names)).await?;
+    match stream.next::<Images>().await? {
+        Some(Images::Found(images)) => Ok(images),
+        Some(Images::Failed { failed }) => Err(ImageError::Failed(failed)),
+        None => Err(ImageError::NoResponse),
     }
 }
 
@@ -154,16 +175,19 @@ async fn store(core: &Core, caller: &Caller, name: &str, client: &mut Stream) ->
     core.authorize(caller, Verb::ChangeNodes, Object::Cluster)?;
     version::require(core, IMAGE_COMMANDS).await?;
 
-    check(name).map_err(|error| invalid(error.to_string(), None))?;
+    check(name).map_err(|error| invalid_request(error.to_string(), None))?;
     if !is_mutable_tag(name) {
-        return Err(invalid("a pushed image is named by a tag, not by a digest".to_owned(), None));
+        return Err(invalid_request("a pushed image is named by a tag, not by a digest".to_owned(), None));
     }
     if name.starts_with("orca.invalid/") {
-        return Err(invalid("names below `orca.invalid/` are reserved; tag the image differently".to_owned(), None));
+        return Err(invalid_request(
+            "names below `orca.invalid/` are reserved; tag the image differently".to_owned(),
+            None,
+        ));
     }
 
-    let ImageMessage::Offer(offer) = client.next_within(OFFER_WAIT_MAX).await.map_err(push_interrupted)? else {
-        return Err(invalid("a push must start with an offer".to_owned(), None));
+    let ImageMessage::Offer(offer) = client.next_with_timeout(OFFER_WAIT_MAX).await.map_err(push_interrupted)? else {
+        return Err(invalid_request("a push must start with an offer".to_owned(), None));
     };
 
     let state = core.read().await?;
@@ -179,16 +203,17 @@ async fn store(core: &Core, caller: &Caller, name: &str, client: &mut Stream) ->
     nodes.sort_by_key(|node| !users.contains(node));
     let Some((&first, others)) = nodes.split_first() else {
         let message = format!("{name} is for {}, and no available node has that architecture", offer.architecture);
-        return Err(invalid(
+        return Err(invalid_request(
             message,
             Some("build it with `docker build --platform` for the architecture of the nodes"),
         ));
     };
 
     let content = offer.content.clone();
-    let mut receiver = open_receiver(core, first, Some(name)).await.map_err(failed)?;
+    let mut receiver =
+        open_receiver(core, first, Some(name)).await.map_err(|error| operation_failed(error_chain(&error)))?;
     let first_name = state.node_name(first);
-    relay(offer, client, &mut receiver).await.map_err(|reason| failed(format!("{first_name}: {reason}")))?;
+    relay(offer, client, &mut receiver).await.map_err(|reason| operation_failed(format!("{first_name}: {reason}")))?;
 
     let copy_count = others.iter().filter(|node| users.contains(*node)).count().max(1);
     for node in others.iter().take(copy_count) {
@@ -196,20 +221,21 @@ async fn store(core: &Core, caller: &Caller, name: &str, client: &mut Stream) ->
     }
     let transfer = Transfer { core, state: &state, content: &content, name: Some(name), from: first };
     let copies = Box::pin(transfer.distribute(others.to_vec(), &users)).await;
-    let copies = copies.map_err(|reason| failed(format!("{name} is on {first_name} only: {reason}")))?;
+    let copies =
+        copies.map_err(|error| operation_failed(format!("{name} is on {first_name} only: {}", error_chain(&error))))?;
     Ok(std::iter::once(first).chain(copies).map(|node| state.node_name(node)).collect())
 }
 
 fn push_interrupted(error: StreamError) -> Refused {
-    failed(format!("the push was interrupted: {}", chain(&error)))
+    operation_failed(format!("the push was interrupted: {}", error_chain(&error)))
 }
 
 /// Copies an image to a second node, unless no other can run it. The nodes that run its service all get it now, so that
-/// a rolling update does not wait for one copy after another.
+/// a rolling update does not wait for one copy after another. The error is the text that the state records.
 pub async fn replicate(core: &Core, local: &LocalSource) -> Result<(), String> {
     let state = core.raft.state();
     // Counting the copies needs a response from every node, so a new image does not wait for that.
-    let holders = core.sessions.holders(&state, &local.content, if local.is_replicated { 2 } else { 1 }).await?;
+    let holders = core.sessions.find_holders(&state, &local.content, if local.is_replicated { 2 } else { 1 }).await?;
     let holders: Vec<NodeId> = holders.into_iter().map(|holder| holder.node).collect();
     let from = match holders[..] {
         [] => return Err("no node has the image".to_owned()),
@@ -222,7 +248,7 @@ pub async fn replicate(core: &Core, local: &LocalSource) -> Result<(), String> {
     let users =
         nodes_running(&state, |record| record.local.as_ref().is_some_and(|source| source.content == local.content));
     let transfer = Transfer { core, state: &state, content: &local.content, name: None, from };
-    Box::pin(transfer.distribute(nodes, &users)).await.map(drop)
+    Box::pin(transfer.distribute(nodes, &users)).await.map(drop).map_err(|error| error_chain(&error))
 }
 
 /// The nodes with a replica, of any revision, of the services whose target revision matches.
@@ -237,23 +263,29 @@ fn nodes_running(state: &State, matches: impl Fn(&RevisionRecord) -> bool) -> BT
 /// The nodes that can run an image of this architecture, or have not reported theirs yet.
 fn candidates(core: &Core, state: &State, architecture: &str) -> Vec<NodeId> {
     let overview = core.overview.borrow();
-    let is_suitable = |node: &NodeId| {
-        overview.inventory.observed(*node).is_none_or(|observed| {
-            observed.facts.architecture == architecture
-                && !matches!(observed.facts.containers, Engine::Unreachable { .. })
-        })
-    };
     let serving =
         state.nodes.iter().filter(|(_, node)| !node.witness && !node.dead && node.availability == Availability::Serve);
-    serving.map(|(id, _)| *id).filter(is_suitable).collect()
+    serving
+        .map(|(id, _)| *id)
+        .filter(|node| overview.inventory.observed(*node).is_none_or(|observed| can_run(observed, architecture)))
+        .collect()
 }
 
-async fn open_receiver(core: &Core, node: NodeId, name: Option<&str>) -> Result<Stream, String> {
+fn can_run(observed: &NodeReport, architecture: &str) -> bool {
+    observed.facts.architecture == architecture && !matches!(observed.facts.containers, Engine::Unreachable { .. })
+}
+
+async fn open_receiver(core: &Core, node: NodeId, name: Option<&str>) -> Result<Stream, AgentRpcError> {
     let rpc = AgentRpc::Image(ImageRpc::Receive { name: name.map(str::to_owned) });
-    core.call_agent(node, &rpc).await.map_err(|error| chain(&error))
+    core.call_agent(node, &rpc).await
 }
 
-pub async fn cleanup(core: &Core, caller: &Caller, dry_run: bool, recent: bool) -> Result<Items<NodeCleanup>, Refused> {
+pub async fn cleanup(
+    core: &Core,
+    caller: &Caller,
+    dry_run: bool,
+    recent: bool,
+) -> Result<ItemStream<NodeCleanup>, Refused> {
     core.authorize(caller, Verb::ChangeNodes, Object::Cluster)?;
     version::require(core, IMAGE_COMMANDS).await?;
 
@@ -288,8 +320,10 @@ pub async fn remove_unused(
 
 async fn clean_node(core: &Core, id: NodeId, node: String, rpc: &AgentRpc, builds: BuildCleanup) -> NodeCleanup {
     let report = match core.call_agent(id, rpc).await {
-        Ok(mut stream) => stream.next_within::<NodeCleanup>(TRANSFER_IDLE_TIMEOUT).await.map_err(|error| chain(&error)),
-        Err(error) => Err(chain(&error)),
+        Ok(mut stream) => {
+            stream.next_with_timeout::<NodeCleanup>(TRANSFER_IDLE_TIMEOUT).await.map_err(|error| error_chain(&error))
+        }
+        Err(error) => Err(error_chain(&error)),
     };
     let mut report = match report {
         Ok(report) => NodeCleanup { node, ..report },

@@ -10,7 +10,7 @@ use std::time::Duration;
 use orca_model::id::{NodeId, ReplicaId, ServiceName};
 use orca_model::state::State;
 use orca_model::time::Timestamp;
-use orca_wire::cause::chain;
+use orca_wire::cause::error_chain;
 use orca_wire::message::agent::{AgentRpc, LogLine, LogRead, LogStream, LogsRpc, PastLogs};
 use orca_wire::message::client::{LogsQuery, Refused};
 use tokio::sync::mpsc;
@@ -20,14 +20,14 @@ use tracing::warn;
 
 use crate::auth::{Caller, Object, Verb};
 use crate::clock::now;
-use crate::core::{Core, Items};
-use crate::refusal::{failed, invalid, no_service, not_found};
+use crate::core::{Core, ItemStream};
+use crate::refusal::{invalid_request, no_service, not_found, operation_failed};
 
 /// How long a live line is buffered for earlier lines from other replicas. Nodes are milliseconds apart.
 const REORDER_WINDOW: Duration = Duration::from_millis(150);
 
 /// The capacity of each queue. A line can be up to 1 MiB.
-const LINES_QUEUED: usize = 64;
+const LINE_QUEUE_CAPACITY: usize = 64;
 
 /// Maximum buffered lines. Further lines are forwarded immediately, in arrival order.
 const BUFFERED_LINES_MAX: usize = 10_000;
@@ -58,18 +58,21 @@ struct LogReadError {
 
 impl fmt::Display for LogReadError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let LogReadError { replica, node_name: node, reason, .. } = self;
-        write!(f, "the log of {replica} on {node} could not be read completely: {reason}")
+        let LogReadError { replica, node_name, reason, .. } = self;
+        write!(f, "the log of {replica} on {node_name} could not be read completely: {reason}")
     }
 }
 
 /// A replica's log line, or the error that terminates the current read.
 type ReadResult = Result<LogLine, LogReadError>;
 
-pub async fn logs(core: &Arc<Core>, caller: &Caller, mut query: LogsQuery) -> Result<Items<LogLine>, Refused> {
+pub async fn logs(core: &Arc<Core>, caller: &Caller, mut query: LogsQuery) -> Result<ItemStream<LogLine>, Refused> {
     core.authorize(caller, Verb::Logs, Object::Project(&query.service.project))?;
     if query.tail.is_some_and(|tail| tail > TAIL_MAX) {
-        return Err(invalid(format!("at most the last {TAIL_MAX} lines can be requested"), Some("use --since")));
+        return Err(invalid_request(
+            format!("at most the last {TAIL_MAX} lines can be requested"),
+            Some("use --since"),
+        ));
     }
 
     let state = core.read().await?;
@@ -118,16 +121,16 @@ pub async fn logs(core: &Arc<Core>, caller: &Caller, mut query: LogsQuery) -> Re
         }
     }
 
-    let connected = core.sessions.connected();
+    let connected = core.sessions.connected_nodes();
     if !query.follow
         && let Some((_, node)) = sources.iter().find(|(_, node)| !connected.contains(node))
         && !sources.iter().any(|(_, node)| connected.contains(node))
     {
         let node = core.raft.state().node_name(*node);
-        return Err(failed(format!("the logs are on {node}, which is not connected")));
+        return Err(operation_failed(format!("the logs are on {node}, which is not connected")));
     }
 
-    let (sender, lines) = mpsc::channel(LINES_QUEUED);
+    let (sender, lines) = mpsc::channel(LINE_QUEUE_CAPACITY);
     let core = core.clone();
     tokio::spawn(async move {
         let task = LogQueryTask { core, query, module };
@@ -194,7 +197,7 @@ async fn find_log_holders(
         let rpc = rpc.clone();
         requests.spawn(async move {
             // The receiver stays open, and the queue has room for one line.
-            let (sender, _receiver) = mpsc::channel(LINES_QUEUED);
+            let (sender, _receiver) = mpsc::channel(LINE_QUEUE_CAPACITY);
             let (last, result) = forward_lines(&core, node, rpc, &sender).await;
             result.map(|()| last.map(|_| (replica, node)))
         });
@@ -212,14 +215,14 @@ async fn find_log_holders(
     }
 
     if holders.is_empty() && !errors.is_empty() {
-        return Err(incomplete(&errors));
+        return Err(incomplete_logs_error(&errors));
     }
     Ok(holders)
 }
 
-fn incomplete(errors: &[LogReadError]) -> Refused {
+fn incomplete_logs_error(errors: &[LogReadError]) -> Refused {
     let messages: Vec<String> = errors.iter().map(ToString::to_string).collect();
-    failed(messages.join("; "))
+    operation_failed(messages.join("; "))
 }
 
 struct LogQueryTask {
@@ -236,7 +239,7 @@ impl LogQueryTask {
         let mut readers = JoinSet::new();
         let mut queues = Vec::new();
         for (replica, node) in sources {
-            let (line_sender, lines) = mpsc::channel(LINES_QUEUED);
+            let (line_sender, lines) = mpsc::channel(LINE_QUEUE_CAPACITY);
             let rpc = self.rpc(replica, self.query.since, tail, false);
             let core = self.core.clone();
             readers.spawn(async move {
@@ -300,19 +303,19 @@ impl LogQueryTask {
 
         if !errors.is_empty() {
             // This fails only if the receiver was dropped.
-            let _ = sender.send(Err(incomplete(&errors))).await;
+            let _ = sender.send(Err(incomplete_logs_error(&errors))).await;
         }
     }
 
     /// Streams live lines from current and future replicas.
     async fn follow(&self, mut sources: BTreeSet<(ReplicaId, NodeId)>, sender: mpsc::Sender<Result<LogLine, Refused>>) {
-        let (line_sender, mut lines) = mpsc::channel(LINES_QUEUED);
+        let (line_sender, mut lines) = mpsc::channel(LINE_QUEUE_CAPACITY);
         let mut readers = JoinSet::new();
         let start_reader = |readers: &mut JoinSet<()>, replica, node, is_initial| {
             // A replica that appears later is read from the start of its log.
             let (since, tail) = if is_initial { (self.query.since, self.query.tail) } else { (None, None) };
             let rpc = self.rpc(replica, since, tail, true);
-            readers.spawn(keep_following(self.core.clone(), node, rpc, line_sender.clone()));
+            readers.spawn(follow_replica(self.core.clone(), node, rpc, line_sender.clone()));
         };
 
         for (replica, node) in &sources {
@@ -325,7 +328,7 @@ impl LogQueryTask {
         loop {
             tokio::select! {
                 Some(read) = lines.recv() => {
-                    // Orca's own notices bypass the filter.
+                    // Lines that Orca itself inserts bypass the filter.
                     let line = read.map_or_else(|error| Some(error.line()), |line| self.matches(&line).then_some(line));
                     if let Some(line) = line {
                         buffered.push(line);
@@ -400,7 +403,7 @@ async fn forward_lines(
     let mut last_line_at = None;
     let mut stream = match core.call_agent(node, &AgentRpc::Logs(rpc)).await {
         Ok(stream) => stream,
-        Err(error) => return (last_line_at, read_error(chain(&error))),
+        Err(error) => return (last_line_at, read_error(error_chain(&error))),
     };
 
     loop {
@@ -413,13 +416,13 @@ async fn forward_lines(
             }
             Ok(Some(LogRead::Failed { failed })) => return (last_line_at, read_error(failed)),
             Ok(None) => return (last_line_at, Ok(())),
-            Err(error) => return (last_line_at, read_error(chain(&error))),
+            Err(error) => return (last_line_at, read_error(error_chain(&error))),
         }
     }
 }
 
 /// Repeats [`forward_lines`] while the replica is placed, since its container may restart or its node may be unreachable.
-async fn keep_following(core: Arc<Core>, node: NodeId, mut rpc: LogsRpc, sender: mpsc::Sender<ReadResult>) {
+async fn follow_replica(core: Arc<Core>, node: NodeId, mut rpc: LogsRpc, sender: mpsc::Sender<ReadResult>) {
     let mut failures = 0;
     loop {
         let replica = rpc.replica;

@@ -7,33 +7,33 @@
 
 pub mod rebalance;
 
+use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
 
-use orca_model::command::{Command, Detail, NewNode, requirement};
+use orca_model::command::{Command, CommandDetail, NewNode, requirement};
 use orca_model::secret::TokenId;
 use orca_model::state::{Availability, JoinToken, NodeRole, Role};
 use orca_model::time::Timestamp;
-use orca_wire::cause::chain;
+use orca_wire::cause::error_chain;
 use orca_wire::identity::Token;
 use orca_wire::message::agent::{AgentRpc, DataPlaneSwitched};
-use orca_wire::message::client::{Join, Joined, Reason, Response};
+use orca_wire::message::client::{Join, JoinResponse, Reason, Response};
 use tokio::net::UdpSocket;
 use tokio::time::timeout;
 use tracing::info;
 
 use crate::auth::{Caller, Object, Verb};
-use crate::clock::{now, steady};
-use crate::core::find_node;
-use crate::core::{ApiResult, Core};
+use crate::clock::{monotonic_now, now};
+use crate::core::{ApiResult, Core, find_node, version};
 use crate::pki::cluster_ca::open_authority;
-use crate::refusal::{failed, invalid, new_refusal};
-use crate::session::servers_of;
+use crate::refusal::{invalid_request, new_refusal, operation_failed};
+use crate::session::server_addresses;
 
 /// Maximum clock skew between a machine and this server. Certificates and schedules depend on the clock.
 const CLOCK_SKEW_MAX: Duration = Duration::from_secs(5 * 60);
 
-/// A node enables or disables kernel forwarding in a fraction of this time.
+/// The timeout for a node to enable or disable kernel forwarding.
 const DATAPLANE_SWITCH_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The number of probes of a server's address, each with a timeout of [`PROBE_TIMEOUT`].
@@ -45,7 +45,7 @@ pub async fn join(core: &Core, token: &TokenId, source: SocketAddr, join: Join) 
     core.wait_for_leadership().await?;
     let state = core.read().await?;
     let Join { name, address, role, witness, key, sealing_key, version, clock } = join;
-    crate::core::version::require(core, requirement::witness(witness)).await?;
+    version::require(core, requirement::witness(witness)).await?;
     let role = if witness { Some(NodeRole::Server) } else { role };
 
     let server_clock = now();
@@ -53,10 +53,10 @@ pub async fn join(core: &Core, token: &TokenId, source: SocketAddr, join: Join) 
     if skew > CLOCK_SKEW_MAX {
         let message = format!(
             "the clock of this machine shows {}, but the cluster's shows {}; set the clock before joining",
-            clock.to_minute(),
-            server_clock.to_minute()
+            clock.format_utc_minute(),
+            server_clock.format_utc_minute()
         );
-        return Err(invalid(message, Some("`timedatectl set-ntp true` keeps it synchronized")));
+        return Err(invalid_request(message, Some("`timedatectl set-ntp true` keeps it synchronized")));
     }
 
     let record = state.join_tokens.get(token);
@@ -67,7 +67,7 @@ pub async fn join(core: &Core, token: &TokenId, source: SocketAddr, join: Join) 
                 role_with_article(token_role),
                 role_with_article(requested_role)
             );
-            return Err(invalid(message, Some("create another with `orca token create --join`")));
+            return Err(invalid_request(message, Some("create another with `orca token create --join`")));
         }
         (token_role, requested_role) => {
             token_role.or(requested_role).unwrap_or_else(|| {
@@ -90,9 +90,9 @@ pub async fn join(core: &Core, token: &TokenId, source: SocketAddr, join: Join) 
                         "open that port, specify the correct address with --advertise HOST:PORT, or join with --agent"
                     }
                 };
-                invalid(message, Some(hint))
+                invalid_request(message, Some(hint))
             })?;
-            Some(core.vault.root_for(&sealing_key).map_err(|error| invalid(chain(&error), None))?)
+            Some(core.vault.seal_root_to(&sealing_key).map_err(|error| invalid_request(error_chain(&error), None))?)
         }
         NodeRole::Agent => None,
     };
@@ -106,22 +106,30 @@ pub async fn join(core: &Core, token: &TokenId, source: SocketAddr, join: Join) 
     let caller =
         Caller { token: token.clone(), name: "join".to_owned(), role: Role::Admin, project: None, source, push: None };
     let changed = core.propose(&caller, Command::Admit(new_node)).await?;
-    let Some(Detail::Node(node)) = changed.detail else {
-        return Err(failed("the node was admitted without an ID; this is a bug in Orca".to_owned()));
+    let Some(CommandDetail::Node(node)) = changed.detail else {
+        return Err(operation_failed("the node was admitted without an ID; this is a bug in Orca".to_owned()));
     };
-    core.inbox.admitted(node, steady());
+    core.inbox.record_admission(node, monotonic_now());
 
     let state = core.raft.state();
     // A repeated request keeps the assigned role, even if it requests another.
     let role = state.nodes.get(&node).map_or(role, |node| node.role);
     let raft_id = (role == NodeRole::Server).then_some(node.0);
-    let ca = open_authority(&state, &core.vault).map_err(|error| failed(chain(&error)))?;
-    let issued = ca.issue_node(&key.0, node, raft_id, now()).map_err(|error| invalid(chain(&error), None))?;
+    let ca = open_authority(&state, &core.vault).map_err(|error| operation_failed(error_chain(&error)))?;
+    let issued =
+        ca.issue_node(&key.0, node, raft_id, now()).map_err(|error| invalid_request(error_chain(&error), None))?;
 
     info!(node = %name, version, %source, ?role, "node joined");
     let cluster = state.cluster.as_ref().map(|cluster| cluster.name.to_string()).unwrap_or_default();
     let witness = state.is_witness(node);
-    Ok(Response::Joined(Box::new(Joined { node, role, witness, issued, cluster, servers: servers_of(&state) })))
+    Ok(Response::Joined(Box::new(JoinResponse {
+        node,
+        role,
+        witness,
+        issued,
+        cluster,
+        servers: server_addresses(&state),
+    })))
 }
 
 fn role_with_article(role: NodeRole) -> &'static str {
@@ -131,19 +139,31 @@ fn role_with_article(role: NodeRole) -> &'static str {
     }
 }
 
+#[derive(Debug, thiserror::Error)]
+enum ProbeError {
+    #[error(transparent)]
+    Io(#[from] io::Error),
+    #[error("the name does not resolve to an address")]
+    Unresolved,
+    #[error("no response")]
+    NoResponse,
+    #[error("a different process responds at that address")]
+    OtherProcess,
+}
+
 /// Checks that the joining machine responds at this address. It runs an echo service until it has joined.
-async fn probe_address(address: &str) -> Result<(), String> {
-    let target = tokio::net::lookup_host(address).await.map_err(|error| error.to_string())?.next();
-    let target = target.ok_or("the name does not resolve to an address")?;
+async fn probe_address(address: &str) -> Result<(), ProbeError> {
+    let target = tokio::net::lookup_host(address).await?.next();
+    let target = target.ok_or(ProbeError::Unresolved)?;
     let local_ip: IpAddr = match target {
         SocketAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
         SocketAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
     };
-    let socket = UdpSocket::bind((local_ip, 0)).await.map_err(|error| error.to_string())?;
-    socket.connect(target).await.map_err(|error| error.to_string())?;
+    let socket = UdpSocket::bind((local_ip, 0)).await?;
+    socket.connect(target).await?;
 
     let nonce: [u8; 16] = rand::random();
-    let mut last_error = "no response".to_owned();
+    let mut last_error = ProbeError::NoResponse;
     for _ in 0..PROBE_ATTEMPTS {
         let mut echo = [0; 17];
         let exchange = async {
@@ -152,9 +172,9 @@ async fn probe_address(address: &str) -> Result<(), String> {
         };
         match timeout(PROBE_TIMEOUT, exchange).await {
             Ok(Ok(length)) if echo.get(..length) == Some(&nonce[..]) => return Ok(()),
-            Ok(Ok(_)) => last_error = "a different process responds at that address".to_owned(),
+            Ok(Ok(_)) => last_error = ProbeError::OtherProcess,
             Ok(Err(error)) => {
-                last_error = error.to_string();
+                last_error = ProbeError::Io(error);
                 tokio::time::sleep(PROBE_TIMEOUT).await;
             }
             Err(_) => {}
@@ -167,7 +187,7 @@ pub async fn create_join_token(core: &Core, caller: &Caller, role: Option<NodeRo
     core.authorize(caller, Verb::ChangeNodes, Object::Cluster)?;
     let created = now();
     if expires <= created {
-        return Err(invalid("the token would expire before it is created".to_owned(), None));
+        return Err(invalid_request("the token would expire before it is created".to_owned(), None));
     }
 
     let token = Token::create(core.ca_fingerprint);
@@ -188,8 +208,12 @@ pub async fn switch_dataplane(core: &Core, caller: &Caller, node: &str, on: bool
     let id = find_node(&state, node)?;
 
     let switching = async {
-        let mut stream = core.call_agent(id, &AgentRpc::SetDataPlane { on }).await.map_err(|error| chain(&error))?;
-        stream.next_within::<DataPlaneSwitched>(DATAPLANE_SWITCH_TIMEOUT).await.map_err(|error| chain(&error))
+        let mut stream =
+            core.call_agent(id, &AgentRpc::SetDataPlane { on }).await.map_err(|error| error_chain(&error))?;
+        stream
+            .next_with_timeout::<DataPlaneSwitched>(DATAPLANE_SWITCH_TIMEOUT)
+            .await
+            .map_err(|error| error_chain(&error))
     };
     let reason = match switching.await {
         Ok(DataPlaneSwitched::Done { description }) => {

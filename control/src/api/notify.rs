@@ -1,4 +1,4 @@
-//! `orca notify test`.
+//! Tests the notification channels, for `orca notify test`.
 
 use orca_cluster::notify::{position_after_test, targets};
 use orca_model::command::Command;
@@ -25,9 +25,9 @@ pub async fn test(core: &Core, caller: &Caller) -> ApiResult {
     }
 
     let results = results.into_iter().map(|(channel, error)| match error {
-        None => Finding::good(channel, "test message delivered"),
+        None => Finding::passed(channel, "test message delivered"),
         Some(error) => {
-            Finding::bad(channel, error, "correct `[[notify]]` or `[observability]` in cluster.toml, and deploy")
+            Finding::failed(channel, error, "correct `[[notify]]` or `[observability]` in cluster.toml, and deploy")
         }
     });
     Ok(Response::Doctor { findings: results.collect() })

@@ -6,13 +6,13 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use orca_cluster::apply::put::preview_within;
+use orca_cluster::apply::put::dry_run_with_limits;
 use orca_cluster::preview;
 use orca_cluster::preview::address::Addresses;
 use orca_cluster::preview::{Preview, PreviewServices};
 use orca_model::command::put::{PutOutcome, PutPreview, PutServices};
 use orca_model::command::requirement::{preview_data, preview_secrets};
-use orca_model::command::{Command, Detail, Refusal};
+use orca_model::command::{Command, CommandDetail, Refusal};
 use orca_model::id::Label;
 use orca_model::limit::Limits;
 use orca_model::secret::SecretName;
@@ -24,15 +24,15 @@ use orca_wire::message::client::{PreviewInfo, PreviewRequest, Reason, Refused, R
 use tokio::time::timeout;
 
 use super::certificate;
-use super::deploy::{CONFLICT_ATTEMPTS_MAX, authorise_put, caller_scope, resolve_node_images};
-use super::volume::copy::Copies;
+use super::deploy::{CONFLICT_ATTEMPTS_MAX, authorize_put, caller_scope, resolve_node_images};
+use super::volume::copy::VolumeCopies;
 use crate::auth::{Caller, Object, Verb};
-use crate::clock::steady;
+use crate::clock::monotonic_now;
 use crate::core::{ApiResult, Core, version};
-use crate::refusal::{conflict, failed, refused};
+use crate::refusal::{conflict, operation_failed, refusal_to_error};
 
 /// How long a new preview waits for the containers and volumes of its predecessor to be deleted.
-const REMOVAL_MAX: Duration = Duration::from_secs(120);
+const REMOVAL_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// A validated preview.
 struct Plan {
@@ -54,14 +54,14 @@ pub async fn put(core: &Arc<Core>, caller: &Caller, request: PreviewRequest) -> 
     core.authorize(caller, Verb::Deploy, Object::Project(&request.params.from))?;
     version::require(core, preview_secrets(!request.secrets.is_empty()).max(preview_data(request.with_data))).await?;
     if !request.with_data {
-        return Box::pin(commit(core, caller, &request, &Copies::default())).await;
+        return Box::pin(commit(core, caller, &request, &VolumeCopies::default())).await;
     }
 
     // A separate task, so that a client that disconnects leaves no unused copies.
     let core = core.clone();
     let caller = caller.clone();
     let task = tokio::spawn(async move { Box::pin(put_with_data(&core, &caller, &request)).await });
-    task.await.map_err(|error| failed(format!("copying the volumes failed: {error}")))?
+    task.await.map_err(|error| operation_failed(format!("copying the volumes failed: {error}")))?
 }
 
 async fn put_with_data(core: &Core, caller: &Caller, request: &PreviewRequest) -> ApiResult {
@@ -70,7 +70,7 @@ async fn put_with_data(core: &Core, caller: &Caller, request: &PreviewRequest) -
     // Nothing is copied for a preview that would be refused.
     let Plan { command, .. } = Box::pin(plan(core, caller, request)).await?;
 
-    let mut copies = Copies::default();
+    let mut copies = VolumeCopies::default();
     let result = async {
         if find(&core.raft.state(), from, name).is_none() {
             copies.create(core, from, &command.put).await?;
@@ -88,8 +88,10 @@ async fn put_with_data(core: &Core, caller: &Caller, request: &PreviewRequest) -
 /// Waits until an earlier preview of this name no longer exists, if it is being removed.
 pub async fn wait_for_removal(core: &Core, from: &Label, name: &Label) -> Result<(), Refused> {
     let mut states = core.raft.watch();
-    match timeout(REMOVAL_MAX, async { states.wait_for(|state| !is_being_removed(state, from, name)).await.is_ok() })
-        .await
+    match timeout(REMOVAL_TIMEOUT, async {
+        states.wait_for(|state| !is_being_removed(state, from, name)).await.is_ok()
+    })
+    .await
     {
         Ok(_) => Ok(()),
         Err(_) => {
@@ -114,7 +116,7 @@ async fn plan(core: &Core, caller: &Caller, request: &PreviewRequest) -> Result<
     let accepted = inherit.iter().cloned().collect();
     let state = core.read().await?;
     let PreviewServices { project, mut notes } =
-        preview::copy(&state, params).map_err(|error| refused(Refusal::Preview(error)))?;
+        preview::copy(&state, params).map_err(|error| refusal_to_error(Refusal::Preview(error)))?;
 
     // The first value creates a data key. A put that is bound to the generation is then retried.
     let secrets = secrets::seal(core, caller, &project.name, own_secrets).await?;
@@ -156,8 +158,8 @@ async fn plan(core: &Core, caller: &Caller, request: &PreviewRequest) -> Result<
     let inherited = secrets::check(core, &preview_state, &put.project, &put.services, &addresses, &accepted)?;
     notes.extend(inherited.warnings);
 
-    let previewed = preview_within(&preview_state, &put, caller_scope(caller), &Limits::CURRENT);
-    let (outcome, _) = authorise_put(core, caller, &preview_state, &put, previewed)?;
+    let dry_run_result = dry_run_with_limits(&preview_state, &put, caller_scope(caller), &Limits::CURRENT);
+    let (outcome, _) = authorize_put(core, caller, &preview_state, &put, dry_run_result)?;
     certificate::check_services(core, &preview_state, &put.project, &put.services)?;
     if *with_data && state.previews.contains_key(&put.project) {
         notes.push(format!("the preview keeps its data; to copy it again, first run `orca env rm {}`", put.project));
@@ -170,7 +172,7 @@ async fn plan(core: &Core, caller: &Caller, request: &PreviewRequest) -> Result<
     Ok(Plan { command, outcome, notes, inherited_secrets: Vec::from_iter(inherited.names) })
 }
 
-async fn commit(core: &Core, caller: &Caller, request: &PreviewRequest, copies: &Copies) -> ApiResult {
+async fn commit(core: &Core, caller: &Caller, request: &PreviewRequest, copies: &VolumeCopies) -> ApiResult {
     let mut attempts = 0;
     let (planned, mut notes, inherited_secrets, changed) = loop {
         attempts += 1;
@@ -188,13 +190,14 @@ async fn commit(core: &Core, caller: &Caller, request: &PreviewRequest, copies: 
     let params = &request.params;
     notes.extend(copies.0.keys().map(|volume| format!("{volume} is a copy of {}/{}", params.from, volume.volume)));
     let outcome = match changed.detail {
-        Some(Detail::Put(outcome)) => outcome,
-        Some(Detail::None | Detail::Node(_) | Detail::Revision(_) | Detail::Attempt(_)) | None => planned,
+        Some(CommandDetail::Put(outcome)) => outcome,
+        Some(CommandDetail::None | CommandDetail::Node(_) | CommandDetail::Revision(_) | CommandDetail::Attempt(_))
+        | None => planned,
     };
 
     let state = core.raft.state();
     let Some((project, record)) = find(&state, &params.from, &params.name) else {
-        return Err(refused(Refusal::Preview(PreviewError::Absent(params.name.clone()))));
+        return Err(refusal_to_error(Refusal::Preview(PreviewError::Absent(params.name.clone()))));
     };
     let preview = info(&state, project, record);
     Ok(Response::Previewed { generation: changed.generation, preview, outcome, notes, inherited_secrets })
@@ -209,7 +212,9 @@ pub async fn remove(core: &Core, caller: &Caller, project: Label) -> ApiResult {
 fn state_with_preview(state: &State, project: &Label, params: &PreviewParams) -> State {
     let PreviewParams { name, from, lifetime, .. } = params.clone();
     let mut preview_state = state.clone();
-    preview_state.previews.insert(project.clone(), Preview { name, from, since: steady(), lifetime, announced: false });
+    preview_state
+        .previews
+        .insert(project.clone(), Preview { name, from, since: monotonic_now(), lifetime, announced: false });
     preview_state
 }
 

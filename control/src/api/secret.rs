@@ -3,19 +3,19 @@
 use orca_model::command::requirement::BINARY_SECRET;
 use orca_model::command::{Command, Refusal};
 use orca_model::id::Label;
-use orca_model::secret::{Scope, SealedDataKey, SecretName};
+use orca_model::secret::{Scope, SealedDataKey, SealedValue, SecretName};
 use orca_model::spec::template::UrlPart;
 use orca_model::state::rotation::RotationStep;
 use orca_model::state::{SecretRecord, State};
-use orca_wire::cause::chain;
+use orca_wire::cause::error_chain;
 use orca_wire::message::client::{Refused, Response, SecretInfo, SetSecret};
 
 use super::certificate;
 use crate::auth::{self, Caller, Object, Verb};
 use crate::clock::now;
-use crate::core::{ApiResult, Changed, Core, TRIES_MAX, actor_name, version};
+use crate::core::{ApiResult, AppliedChange, CONFLICT_ATTEMPTS_MAX, Core, actor_name, version};
 use crate::pki::vault::{SealContext, Secret, Vault, VaultError};
-use crate::refusal::{conflict, failed, invalid, refused};
+use crate::refusal::{conflict, invalid_request, operation_failed, refusal_to_error};
 
 /// Maximum secrets per request. `import` splits a large file into several requests.
 const SECRETS_MAX: usize = 500;
@@ -25,7 +25,10 @@ const RESEALED_BYTES_MAX: usize = 256 << 10;
 
 pub async fn set(core: &Core, caller: &Caller, secrets: Vec<SetSecret>) -> ApiResult {
     if secrets.is_empty() || secrets.len() > SECRETS_MAX {
-        return Err(invalid(format!("one request can set 1 to {SECRETS_MAX} secrets, not {}", secrets.len()), None));
+        return Err(invalid_request(
+            format!("one request can set 1 to {SECRETS_MAX} secrets, not {}", secrets.len()),
+            None,
+        ));
     }
     let secrets = secrets.into_iter().map(|SetSecret { name, value }| (name, Secret::new(value.into_bytes())));
     set_all(core, caller, secrets.collect()).await
@@ -63,14 +66,14 @@ async fn set_all(core: &Core, caller: &Caller, secrets: Vec<(SecretName, Secret)
 
 /// A secret in the settings scope is part of the settings: its value can be the address that events are sent to.
 pub(crate) fn authorize_change(core: &Core, caller: &Caller, name: &SecretName) -> Result<(), Refused> {
-    let verb = if name.is_in_settings() { Verb::ChangeSettings } else { Verb::ChangeSecrets };
+    let verb = if name.is_in_settings_scope() { Verb::ChangeSettings } else { Verb::ChangeSecrets };
     core.authorize(caller, verb, Object::from(name.project()))
 }
 
-/// The version is an input to sealing, so it is chosen first. The loser of a race retries with a new version.
-async fn set_one(core: &Core, caller: &Caller, name: SecretName, secret: &Secret) -> Result<Changed, Refused> {
+/// The version is an input to sealing, so it is chosen first. After a conflict, it retries with a new version.
+async fn set_one(core: &Core, caller: &Caller, name: SecretName, secret: &Secret) -> Result<AppliedChange, Refused> {
     let mut last_conflict = None;
-    for _ in 0..TRIES_MAX {
+    for _ in 0..CONFLICT_ATTEMPTS_MAX {
         let key = data_key(core, caller, name.scope()).await?;
         let version = core.raft.state().secrets.get(&name).map_or(0, |record| record.version) + 1;
         let value = core.vault.seal(&key, &SealContext::secret(&name, version), secret).map_err(vault_refusal)?;
@@ -81,32 +84,30 @@ async fn set_one(core: &Core, caller: &Caller, name: SecretName, secret: &Secret
             Err(refusal @ (Refusal::SecretVersionConflict { .. } | Refusal::NoDataKey(_))) => {
                 last_conflict = Some(refusal)
             }
-            Err(other) => return Err(refused(other)),
+            Err(other) => return Err(refusal_to_error(other)),
         }
     }
 
-    Err(last_conflict.map_or_else(|| failed(format!("secret {name} could not be set")), refused))
+    Err(last_conflict.map_or_else(|| operation_failed(format!("secret {name} could not be set")), refusal_to_error))
 }
 
 /// Whether the secret that a project reads under this name is set, and its value is not valid in this part of a URL.
-pub(crate) fn breaks_url(core: &Core, state: &State, project: &Label, name: &str, part: UrlPart) -> bool {
+pub(crate) fn is_invalid_in_url(core: &Core, state: &State, project: &Label, name: &str, part: UrlPart) -> bool {
     let value = state.secret(project, name).and_then(|(name, _)| open(core, state, &name));
     value.is_some_and(|value| !part.accepts(value.expose()))
 }
 
 /// The value of the secret that this name resolves to in a project, for a build.
-pub(crate) fn of_project(core: &Core, state: &State, project: &Label, name: &str) -> Result<Secret, Refused> {
+pub(crate) fn open_project_secret(core: &Core, state: &State, project: &Label, name: &str) -> Result<Secret, Refused> {
     let Some((secret, _)) = state.secret(project, name) else {
         let hint = format!("orca secrets set {name} --project {project}");
-        return Err(invalid(format!("the build needs the secret {name}, which is not set"), Some(&hint)));
+        return Err(invalid_request(format!("the build needs the secret {name}, which is not set"), Some(&hint)));
     };
-    open(core, state, &secret).ok_or_else(|| failed(format!("secret {secret} cannot be decrypted")))
+    open(core, state, &secret).ok_or_else(|| operation_failed(format!("secret {secret} cannot be decrypted")))
 }
 
 fn open(core: &Core, state: &State, name: &SecretName) -> Option<Secret> {
-    let record = state.secrets.get(name)?;
-    let key = state.data_keys.get(&record.value.key)?;
-    core.vault.open_value(&key.key, &SealContext::secret(name, record.version), &record.value).ok()
+    core.vault.open_secret(state, name).ok().flatten()
 }
 
 /// The scope's data key for new values. Creates one if there is none or the latest is due for replacement.
@@ -121,12 +122,12 @@ pub(crate) async fn data_key(core: &Core, caller: &Caller, scope: Scope) -> Resu
     match core.apply(caller, Command::NewDataKey { key: new_key, rotates: false }).await? {
         // If two keys are created concurrently, the first wins.
         Ok(_) | Err(Refusal::DataKeyTaken(_)) => {}
-        Err(other) => return Err(refused(other)),
+        Err(other) => return Err(refusal_to_error(other)),
     }
 
     let state = core.raft.state();
     let key = state.sealing_key(&scope, now);
-    Ok(key.ok_or_else(|| failed(format!("{scope} has no data key, although one was created")))?.clone())
+    Ok(key.ok_or_else(|| operation_failed(format!("{scope} has no data key, although one was created")))?.clone())
 }
 
 pub async fn list(core: &Core, caller: &Caller, project: Option<Label>) -> ApiResult {
@@ -153,7 +154,7 @@ pub async fn list(core: &Core, caller: &Caller, project: Option<Label>) -> ApiRe
         settings: state.secret_settings(name),
     });
 
-    let (settings_secrets, secrets) = secrets.partition(|secret| secret.name.is_in_settings());
+    let (settings_secrets, secrets) = secrets.partition(|secret| secret.name.is_in_settings_scope());
     Ok(Response::Secrets { secrets, settings_secrets })
 }
 
@@ -175,7 +176,7 @@ pub async fn remove(core: &Core, caller: &Caller, name: SecretName) -> ApiResult
 /// scope.
 pub async fn rotate(core: &Core, caller: &Caller, project: Option<Label>) -> ApiResult {
     core.authorize(caller, Verb::ChangeSecrets, Object::from(project.as_ref()))?;
-    let has_settings = core.read().await?.secrets.keys().any(SecretName::is_in_settings);
+    let has_settings = core.read().await?.secrets.keys().any(SecretName::is_in_settings_scope);
     if project.is_none() && has_settings && auth::authorize(caller, Verb::ChangeSettings, Object::Cluster).is_ok() {
         rotate_scope(core, caller, Scope::Settings).await?;
     }
@@ -185,7 +186,7 @@ pub async fn rotate(core: &Core, caller: &Caller, project: Option<Label>) -> Api
 async fn rotate_scope(core: &Core, caller: &Caller, scope: Scope) -> ApiResult {
     let mut last_conflict = None;
     let mut conflict_count = 0;
-    while conflict_count < TRIES_MAX {
+    while conflict_count < CONFLICT_ATTEMPTS_MAX {
         let command = next_rotation_command(&core.raft.state(), &core.vault, &scope).map_err(vault_refusal)?;
         let is_last_step = matches!(command, Command::FinishRotation { .. });
         match core.apply(caller, command).await? {
@@ -197,11 +198,11 @@ async fn rotate_scope(core: &Core, caller: &Caller, scope: Scope) -> ApiResult {
                 last_conflict = Some(refusal);
                 conflict_count += 1;
             }
-            Err(other) => return Err(refused(other)),
+            Err(other) => return Err(refusal_to_error(other)),
         }
     }
 
-    Err(last_conflict.map_or_else(|| failed("the secrets could not be rotated".to_owned()), refused))
+    Err(last_conflict.map_or_else(|| operation_failed("the secrets could not be rotated".to_owned()), refusal_to_error))
 }
 
 fn next_rotation_command(state: &State, vault: &Vault, scope: &Scope) -> Result<Command, VaultError> {
@@ -211,31 +212,39 @@ fn next_rotation_command(state: &State, vault: &Vault, scope: &Scope) -> Result<
             Command::NewDataKey { key: vault.new_data_key(scope.clone(), version, now), rotates: true }
         }
         RotationStep::Reseal { key, secrets } => {
-            let reseal = |(name, record): (&SecretName, &SecretRecord)| {
-                let old = &record.value.key;
-                let missing_key = || VaultError::NoKey { key: old.clone(), name: name.clone() };
-                let old = &state.data_keys.get(old).ok_or_else(missing_key)?.key;
-                let value = vault.reseal(old, key, &SealContext::secret(name, record.version), &record.value)?;
-                Ok((name.clone(), value))
-            };
-            let values = secrets.into_iter().map(reseal).collect::<Result<_, VaultError>>()?;
+            let resealed =
+                secrets.into_iter().map(|(name, record)| Ok((name.clone(), reseal(state, vault, key, name, record)?)));
+            let values = resealed.collect::<Result<_, VaultError>>()?;
             Command::ResealSecrets { key: key.id.clone(), values }
         }
         RotationStep::Finish { key } => Command::FinishRotation { key: key.clone() },
     })
 }
 
+/// Encrypts a secret with a new data key.
+fn reseal(
+    state: &State,
+    vault: &Vault,
+    new_key: &SealedDataKey,
+    name: &SecretName,
+    record: &SecretRecord,
+) -> Result<SealedValue, VaultError> {
+    let old_key = state.data_keys.get(&record.value.key);
+    let old_key = old_key.ok_or_else(|| VaultError::NoKey { key: record.value.key.clone(), name: name.clone() })?;
+    vault.reseal(&old_key.key, new_key, &SealContext::secret(name, record.version), &record.value)
+}
+
 pub(crate) fn vault_refusal(error: VaultError) -> Refused {
     match error {
-        VaultError::TooLong(_) => invalid(error.to_string(), None),
+        VaultError::TooLong(_) => invalid_request(error.to_string(), None),
         VaultError::WrongUnsealKey { .. }
         | VaultError::UnsealKeyMissing { .. }
-        | VaultError::UnsealKeyForm { .. }
+        | VaultError::MalformedUnsealKey { .. }
         | VaultError::UnsealKeyInData { .. }
         | VaultError::File(_)
         | VaultError::DataKey { .. }
         | VaultError::NoKey { .. }
         | VaultError::Value { .. }
-        | VaultError::OtherKey { .. } => failed(chain(&error)),
+        | VaultError::DataKeyMismatch { .. } => operation_failed(error_chain(&error)),
     }
 }

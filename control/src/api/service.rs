@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use orca_cluster::apply::put::{revoked_host_access, untrusted};
+use orca_cluster::apply::put::{find_untrusted_hosts, revoked_host_access};
 use orca_cluster::apply::service::{check_rollback, check_scale};
 use orca_cluster::apply::{host, warning};
 use orca_cluster::guard::Intent;
@@ -18,12 +18,12 @@ use tokio::time::timeout;
 use super::deploy;
 use super::volume::guard;
 use crate::auth::{Caller, Object, Verb};
-use crate::clock::steady;
+use crate::clock::monotonic_now;
 use crate::core::{ApiResult, Core, version};
 use crate::leader::Overview;
-use crate::refusal::{invalid, new_refusal, refused};
+use crate::refusal::{invalid_request, new_refusal, refusal_to_error};
 
-/// How long the nodes have to confirm a change of maintenance mode. Clients wait longer for a response.
+/// How long the nodes have to confirm a change of maintenance mode. The client's own timeout is longer.
 const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// A dry run of [`set_settings`].
@@ -33,13 +33,13 @@ pub async fn plan_settings(core: &Core, caller: &Caller, settings: Settings) -> 
     let state = core.read().await?;
     let settings = deploy::changed_settings(core, caller, &state, Some(settings))?;
 
-    let ineffective = warning::ineffective::of_settings(settings.as_ref().unwrap_or(&state.settings));
+    let ineffective = warning::ineffective::settings_warnings(settings.as_ref().unwrap_or(&state.settings));
     let acme = orca_cluster::plan::certificate::warnings(&state, settings.as_ref().unwrap_or(&state.settings));
     let outcome = settings.map(|settings| PutOutcome {
         settings: change::settings(&state.settings, &settings),
         revoked_host_access: revoked_host_access(&state, &settings, None),
-        untrusted: untrusted(&state, Some(&settings), None),
-        warnings: warning::of_settings(&state.settings, &settings),
+        untrusted: find_untrusted_hosts(&state, Some(&settings), None),
+        warnings: warning::settings_warnings(&state.settings, &settings),
         ..PutOutcome::default()
     });
 
@@ -52,7 +52,7 @@ pub async fn plan_settings(core: &Core, caller: &Caller, settings: Settings) -> 
 pub async fn set_settings(core: &Core, caller: &Caller, settings: Settings) -> ApiResult {
     core.authorize(caller, Verb::ChangeSettings, Object::Cluster)?;
     if let Some(problem) = check::settings(&settings).first() {
-        return Err(invalid(problem.to_string(), problem.hint.as_deref()));
+        return Err(invalid_request(problem.to_string(), problem.hint.as_deref()));
     }
     deploy::check_network(core, &core.raft.state(), &settings)?;
     Ok(core.propose(caller, Command::SetSettings(Box::new(settings))).await?.response())
@@ -67,16 +67,16 @@ pub async fn scale(
 ) -> ApiResult {
     core.authorize(caller, Verb::Operate, Object::Project(&service.project))?;
     // Checked here instead of at apply time: the effect of a log entry must not change when the rules do.
-    check_scale(&*core.read().await?, &service, replicas).map_err(refused)?;
-    propose_guarded(core, caller, Command::Scale { service, replicas }, allow_empty_volumes).await
+    check_scale(&*core.read().await?, &service, replicas).map_err(refusal_to_error)?;
+    propose_with_volume_check(core, caller, Command::Scale { service, replicas }, allow_empty_volumes).await
 }
 
 pub async fn stop(core: &Core, caller: &Caller, service: ServiceName) -> ApiResult {
-    operate(core, caller, &service, Command::Stop { service: service.clone() }).await
+    propose_as_operator(core, caller, &service, Command::Stop { service: service.clone() }).await
 }
 
 pub async fn start(core: &Core, caller: &Caller, service: ServiceName) -> ApiResult {
-    operate(core, caller, &service, Command::Start { service: service.clone() }).await
+    propose_as_operator(core, caller, &service, Command::Start { service: service.clone() }).await
 }
 
 /// Succeeds only when every node that is not dead has applied the mode, because the caller may next start work that
@@ -91,7 +91,7 @@ pub async fn set_maintenance(core: &Core, caller: &Caller, service: ServiceName,
     let is_applied = |overview: &Arc<Overview>| {
         overview.term.is_some()
             && overview.state.generation >= generation
-            && overview.view(steady()).nodes_behind(awaited_generation).is_empty()
+            && overview.view(monotonic_now()).nodes_behind(awaited_generation).is_empty()
     };
 
     let mut overviews = core.overview.clone();
@@ -101,7 +101,7 @@ pub async fn set_maintenance(core: &Core, caller: &Caller, service: ServiceName,
     }
 
     let overview = Arc::clone(&core.overview.borrow());
-    let behind = overview.view(steady()).nodes_behind(awaited_generation);
+    let behind = overview.view(monotonic_now()).nodes_behind(awaited_generation);
     let names: Vec<String> = behind.into_iter().map(|node| overview.state.node_name(node)).collect();
     let nodes = if names.is_empty() { "all nodes".to_owned() } else { names.join(", ") };
     let mode = if enabled { "on" } else { "off" };
@@ -110,7 +110,7 @@ pub async fn set_maintenance(core: &Core, caller: &Caller, service: ServiceName,
 }
 
 pub async fn restart(core: &Core, caller: &Caller, service: ServiceName) -> ApiResult {
-    operate(core, caller, &service, Command::Restart { service: service.clone(), pull: false }).await
+    propose_as_operator(core, caller, &service, Command::Restart { service: service.clone(), pull: false }).await
 }
 
 /// The image name may now resolve to another image, so for a service with host access this is equivalent to a deploy.
@@ -118,14 +118,14 @@ pub async fn redeploy(core: &Core, caller: &Caller, service: ServiceName) -> Api
     core.authorize(caller, Verb::Operate, Object::Project(&service.project))?;
     let state = core.read().await?;
     if let Some(deployed) = state.services.get(&service) {
-        deploy::has_revision_with_host_access(core, caller, deployed)?;
+        deploy::authorize_host_access(core, caller, deployed)?;
     }
     let command = super::image::redeploy_command(core, &state, &service).await;
-    operate(core, caller, &service, command).await
+    propose_as_operator(core, caller, &service, command).await
 }
 
 pub async fn promote(core: &Core, caller: &Caller, service: ServiceName) -> ApiResult {
-    operate(core, caller, &service, Command::Promote { service: service.clone() }).await
+    propose_as_operator(core, caller, &service, Command::Promote { service: service.clone() }).await
 }
 
 /// For a service this is equivalent to running a command in a replica, and for a job to starting it. Host access
@@ -143,7 +143,7 @@ pub async fn run_once(
 
     let state = core.read().await?;
     if let Some(deployed) = state.services.get(&service).filter(|_| !command.is_empty()) {
-        deploy::has_revision_with_host_access(core, caller, deployed)?;
+        deploy::authorize_host_access(core, caller, deployed)?;
     }
 
     // A job is retried, and its input could not be repeated.
@@ -161,7 +161,7 @@ pub async fn run_once(
 }
 
 pub async fn stop_attempt(core: &Core, caller: &Caller, service: ServiceName, attempt: u64) -> ApiResult {
-    operate(core, caller, &service, Command::StopAttempt { service: service.clone(), attempt }).await
+    propose_as_operator(core, caller, &service, Command::StopAttempt { service: service.clone(), attempt }).await
 }
 
 pub async fn remove(core: &Core, caller: &Caller, service: ServiceName, volumes: bool) -> ApiResult {
@@ -181,26 +181,33 @@ pub async fn rollback(
     let state = core.read().await?;
     if let Some(deployed) = state.services.get(&service) {
         to = to.or_else(|| deployed.rollback_target());
-        if let (Some(_), Some(record)) = (&caller.project, to.and_then(|to| deployed.revisions.get(&to))) {
-            host::check(&state, &service, &record.spec).map_err(refused)?;
+        if caller.project.is_some()
+            && let Some(record) = to.and_then(|to| deployed.revisions.get(&to))
+        {
+            host::check(&state, &service, &record.spec).map_err(refusal_to_error)?;
         }
         // Checked here instead of at apply time: the effect of a log entry must not change when the rules do.
-        check_rollback(&state, &service, to).map_err(refused)?;
+        check_rollback(&state, &service, to).map_err(refusal_to_error)?;
         for spec in deployed.specs_to_allow(to) {
             deploy::check_service(core, caller, &state.settings, &service, spec)?;
         }
     }
-    propose_guarded(core, caller, Command::Rollback { service, to }, allow_empty_volumes).await
+    propose_with_volume_check(core, caller, Command::Rollback { service, to }, allow_empty_volumes).await
 }
 
-async fn propose_guarded(core: &Core, caller: &Caller, command: Command, allow_empty_volumes: bool) -> ApiResult {
+async fn propose_with_volume_check(
+    core: &Core,
+    caller: &Caller,
+    command: Command,
+    allow_empty_volumes: bool,
+) -> ApiResult {
     let intent = Intent { allow_empty_volumes, ..Intent::default() };
-    let _mount_guard = guard::admit(core, &command, &intent).await?;
+    let _mount_guard = guard::check_and_lock(core, &command, &intent).await?;
 
     Ok(core.propose(caller, command).await?.response())
 }
 
-async fn operate(core: &Core, caller: &Caller, service: &ServiceName, command: Command) -> ApiResult {
+async fn propose_as_operator(core: &Core, caller: &Caller, service: &ServiceName, command: Command) -> ApiResult {
     core.authorize(caller, Verb::Operate, Object::Project(&service.project))?;
     Ok(core.propose(caller, command).await?.response())
 }

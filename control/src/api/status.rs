@@ -12,7 +12,7 @@ use orca_diagnose::{status, why};
 use orca_model::event::Event;
 use orca_model::id::{Label, ServiceName};
 use orca_model::spec::Source;
-use orca_model::state::{Deployed, Receipt, Window};
+use orca_model::state::{DeployedService, Receipt, Window};
 use orca_model::status::{NodeStatus, ServiceStatus};
 use orca_model::time::Timestamp;
 use orca_wire::message::client::{Progress, Refused, Response, RevisionInfo};
@@ -21,16 +21,16 @@ use tokio::time::sleep;
 
 use super::health;
 use crate::auth::{Caller, Object, Verb};
-use crate::clock::{now, steady};
-use crate::core::{ApiResult, Core, Items, STREAM_QUEUE, actor_name, stale};
+use crate::clock::{monotonic_now, now};
+use crate::core::{ApiResult, Core, ItemStream, STREAM_QUEUE_CAPACITY, actor_name, stale};
 use crate::leader::Overview;
 use crate::raft::RaftId;
-use crate::refusal::{invalid, no_service};
+use crate::refusal::{invalid_request, no_service};
 
 /// The pause between scans of a watch, per watched service. When hundreds are rolling out, changes are continuous.
 const SCAN_DELAY_PER_SERVICE: Duration = Duration::from_micros(100);
 /// Maximum services that one watch may name.
-const WATCHED_MAX: usize = 500;
+const WATCHED_SERVICES_MAX: usize = 500;
 /// The minimum pause between scans of a watch of all services, whose usage is measured continuously.
 const SCAN_DELAY_ALL: Duration = Duration::from_millis(200);
 /// The minimum interval between updates to a watch of all services when only counters have changed.
@@ -45,8 +45,8 @@ pub async fn status(core: &Core, caller: &Caller, service: Option<ServiceName>) 
 
     let disk = health::probe_disk_briefly(core).await;
     let overview = core.overview().await?;
-    let mut status = status::status(overview.view(steady()), &overview.waiting);
-    complete_nodes(core, &mut status.nodes);
+    let mut status = status::status(overview.view(monotonic_now()), &overview.waiting);
+    add_node_details(core, &mut status.nodes);
     if stale::is_active() {
         status.services.iter_mut().for_each(stale::mask_service);
     }
@@ -56,7 +56,7 @@ pub async fn status(core: &Core, caller: &Caller, service: Option<ServiceName>) 
         None => caller.sees(overview.state.owner(&candidate.name.project)),
     });
 
-    let scope = service.as_ref().map_or_else(|| health::scope(caller), Scope::Service);
+    let scope = service.as_ref().map_or_else(|| health::visible_scope(caller), Scope::Service);
     let health = health::evaluate_scope(core, &overview, scope, disk).await;
     for service in &mut status.services {
         service.why = present::diagnosis(&health, &service.name, service.why.take());
@@ -85,7 +85,7 @@ pub async fn why(core: &Arc<Core>, caller: &Caller, service: ServiceName) -> Api
     {
         let (_, lines) = super::ask::recent_log_lines(core, caller, service.clone()).await;
         let lines: Vec<String> = lines.into_iter().map(|line| line.text).collect();
-        status.why = Some(why::with_logs(overview.view(steady()), &service, symptom, &lines));
+        status.why = Some(why::with_logs(overview.view(monotonic_now()), &service, symptom, &lines));
     }
 
     let mut diagnosis = status.why.clone();
@@ -126,7 +126,7 @@ pub async fn history(core: &Core, caller: &Caller, service: ServiceName) -> ApiR
     })
 }
 
-/// Only for callers who could have written the spec, because `env` may contain passwords.
+/// Returns the spec of a service. Only callers who could have written it may read it: `env` may contain passwords.
 pub async fn spec(core: &Core, caller: &Caller, service: ServiceName) -> ApiResult {
     core.authorize(caller, Verb::Deploy, Object::Project(&service.project))?;
     let state = core.read().await?;
@@ -143,9 +143,9 @@ pub async fn attempts(core: &Core, caller: &Caller, service: Option<ServiceName>
     core.authorize(caller, Verb::See, object)?;
 
     let overview = core.overview().await?;
-    let view = overview.view(steady());
+    let view = overview.view(monotonic_now());
 
-    let is_selected = |name: &ServiceName, deployed: &Deployed| match &service {
+    let is_selected = |name: &ServiceName, deployed: &DeployedService| match &service {
         Some(requested) => name == requested,
         None => {
             caller.sees(overview.state.owner(&name.project))
@@ -161,7 +161,7 @@ pub async fn attempts(core: &Core, caller: &Caller, service: Option<ServiceName>
     }
 }
 
-/// Available to every caller, since any user of `orca` may want to update it.
+/// Returns the source of Orca releases. Every caller may read it, since any user may need to update the CLI.
 pub fn update_source(core: &Core, caller: &Caller) -> ApiResult {
     core.authorize(caller, Verb::See, caller.project.as_ref().into())?;
     Ok(Response::UpdateSource { update: core.raft.state().settings.update.clone() })
@@ -171,13 +171,13 @@ pub fn update_source(core: &Core, caller: &Caller) -> ApiResult {
 pub async fn nodes(core: &Core, caller: &Caller) -> ApiResult {
     core.authorize(caller, Verb::See, caller.project.as_ref().into())?;
     let overview = core.overview().await?;
-    let mut nodes = status::nodes(overview.view(steady()));
-    complete_nodes(core, &mut nodes);
+    let mut nodes = status::nodes(overview.view(monotonic_now()));
+    add_node_details(core, &mut nodes);
     Ok(Response::Nodes { nodes })
 }
 
 /// Adds the facts that are not part of the overview.
-fn complete_nodes(core: &Core, nodes: &mut [NodeStatus]) {
+fn add_node_details(core: &Core, nodes: &mut [NodeStatus]) {
     if stale::is_active() {
         stale::mask_nodes(core, nodes);
         return;
@@ -224,10 +224,10 @@ pub async fn watch(
     caller: &Caller,
     services: Vec<ServiceName>,
     only_changes: bool,
-) -> Result<Items<Progress>, Refused> {
-    if services.len() > WATCHED_MAX {
-        return Err(invalid(
-            format!("there are {} services; one request can watch at most {WATCHED_MAX}", services.len()),
+) -> Result<ItemStream<Progress>, Refused> {
+    if services.len() > WATCHED_SERVICES_MAX {
+        return Err(invalid_request(
+            format!("there are {} services; one request can watch at most {WATCHED_SERVICES_MAX}", services.len()),
             None,
         ));
     }
@@ -244,7 +244,7 @@ pub async fn watch(
     };
     core.overview().await?;
 
-    let (sender, progress) = mpsc::channel(STREAM_QUEUE);
+    let (sender, progress) = mpsc::channel(STREAM_QUEUE_CAPACITY);
     let core = core.clone();
     tokio::spawn(async move {
         tokio::select! {
@@ -373,15 +373,15 @@ fn counters_differ(old: &Window, new: &Window) -> bool {
 
 /// The services' events after the last one sent. Initially, the events of their current rollouts.
 fn new_events(overview: &Overview, services: &[ServiceName], last_sent: Option<(u64, u32)>) -> Vec<Event> {
-    let is_relevant = |event: &&Event| {
-        let service = event.service.as_ref().filter(|service| services.contains(service));
-        service.is_some_and(|service| last_sent.is_some() || is_in_current_rollout(overview, service, event))
-    };
-
     // Thousands of events are stored in order, and only a few are new.
     let newest = overview.state.events.iter().rev().map(|event| &**event);
     let newest = newest.take_while(|event| last_sent.is_none_or(|last_sent| event.index > last_sent));
-    let mut events: Vec<Event> = newest.filter(is_relevant).cloned().collect();
+    let relevant = newest.filter(|event| {
+        let service = event.service.as_ref().filter(|service| services.contains(service));
+        service.is_some_and(|service| last_sent.is_some() || is_in_current_rollout(overview, service, event))
+    });
+
+    let mut events: Vec<Event> = relevant.cloned().collect();
     events.reverse();
     events
 }
@@ -395,5 +395,5 @@ fn is_in_current_rollout(overview: &Overview, service: &ServiceName, event: &Eve
 fn service_status(overview: &Overview, name: &ServiceName) -> Option<ServiceStatus> {
     let deployed = overview.state.services.get(name)?;
     let waiting = overview.waiting.get(name).map_or(&[][..], Vec::as_slice);
-    Some(status::service(overview.view(steady()), name, deployed, waiting))
+    Some(status::service(overview.view(monotonic_now()), name, deployed, waiting))
 }

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use orca_model::command::Command;
+use orca_model::command::{Command, Refusal};
 use orca_model::secret::{TokenId, TokenName};
 use orca_model::state::Token as TokenRecord;
 use orca_wire::identity::Token;
@@ -11,15 +11,15 @@ use orca_wire::message::client::{CreateToken, Response, TokenInfo};
 use crate::auth::{Caller, Object, Verb};
 use crate::clock::now;
 use crate::core::{ApiResult, Core};
-use crate::refusal::{conflict, invalid, refused};
-use crate::session::servers_of;
+use crate::refusal::{conflict, invalid_request, refusal_to_error};
+use crate::session::server_addresses;
 
 pub async fn create(core: &Core, caller: &Caller, create: CreateToken) -> ApiResult {
     let CreateToken { name, role, project, expires } = create;
-    core.authorise_name(caller, Verb::ChangeTokens, Object::from(project.as_ref()))?;
+    core.authorize_name(caller, Verb::ChangeTokens, Object::from(project.as_ref()))?;
     let now = now();
     let hint = Some("name the person or pipeline that will use it: ci, anna, shop.deploys");
-    let name = TokenName::new(&name).map_err(|error| invalid(error.to_string(), hint))?;
+    let name = TokenName::new(&name).map_err(|error| invalid_request(error.to_string(), hint))?;
 
     let state = core.read().await?;
     if let Some((id, token)) = state.tokens.iter().find(|(_, token)| token.name == name.as_str()) {
@@ -31,7 +31,7 @@ pub async fn create(core: &Core, caller: &Caller, create: CreateToken) -> ApiRes
         return Err(conflict(message, &hint));
     }
     if expires.is_some_and(|expires| expires <= now) {
-        return Err(invalid("the token would expire before it is created".to_owned(), None));
+        return Err(invalid_request("the token would expire before it is created".to_owned(), None));
     }
 
     let token = Token::create(core.ca_fingerprint);
@@ -64,9 +64,9 @@ pub async fn list(core: &Core, caller: &Caller) -> ApiResult {
 pub async fn revoke(core: &Core, caller: &Caller, id: TokenId) -> ApiResult {
     let state = core.read().await?;
     let project = state.tokens.get(&id).and_then(|token| token.project.as_ref());
-    core.authorise_name(caller, Verb::ChangeTokens, Object::from(project))?;
+    core.authorize_name(caller, Verb::ChangeTokens, Object::from(project))?;
     if !state.tokens.contains_key(&id) && !state.join_tokens.contains_key(&id) {
-        return Err(refused(orca_model::command::Refusal::NoToken(id)));
+        return Err(refusal_to_error(Refusal::NoToken(id)));
     }
     Ok(core.propose(caller, Command::RevokeToken { id }).await?.response())
 }
@@ -81,6 +81,6 @@ pub fn whoami(core: &Arc<Core>, caller: &Caller) -> ApiResult {
         cluster: state.cluster.as_ref().map(|cluster| cluster.name.to_string()).unwrap_or_default(),
         cluster_id: core.cluster.to_string(),
         version: env!("CARGO_PKG_VERSION").to_owned(),
-        servers: servers_of(&state).into_values().collect(),
+        servers: server_addresses(&state).into_values().collect(),
     })
 }

@@ -9,18 +9,20 @@ use orca_model::id::NodeId;
 use orca_model::state::NodeRole;
 use orca_model::version::{ClusterVersion, Requirement};
 use orca_wire::Stream;
-use orca_wire::cause::chain;
+use orca_wire::cause::error_chain;
 use orca_wire::message::agent::AgentRpc;
 use orca_wire::message::client::Response;
 use orca_wire::message::update::{UpdateEvent, UpdateRequest, UpdateResponse, UpdateRpc};
-use orca_wire::stream::RelayError;
+use orca_wire::stream::{RelayError, StreamError};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::auth::{Caller, Object, Verb};
-use crate::core::{ApiResult, Core, version};
+use crate::core::{ApiResult, Core, find_node, version};
 use crate::raft::Metrics;
+use crate::session::AgentRpcError;
 
-/// This is shorter than the CLI's timeout, so that the CLI can distinguish an unreachable node from an unreachable server.
+/// The timeout for a node's response. It is shorter than the CLI's, so that the CLI can distinguish an unreachable node
+/// from an unreachable server.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The timeout for transferring and unpacking an archive.
 const UPLOAD_TIMEOUT: Duration = Duration::from_secs(30 * 60);
@@ -28,6 +30,17 @@ const UPLOAD_TIMEOUT: Duration = Duration::from_secs(30 * 60);
 const REPLICATION_TIMEOUT: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 const EVENT_LENGTH_MAX: usize = 500;
+
+/// The reason why a node's response was not received.
+#[derive(Debug, thiserror::Error)]
+enum NodeRequestError {
+    #[error(transparent)]
+    Request(#[from] AgentRpcError),
+    #[error(transparent)]
+    Upload(RelayError),
+    #[error(transparent)]
+    Response(StreamError),
+}
 
 pub async fn handle(core: &Core, caller: &Caller, request: UpdateRequest, client: &mut Stream) -> ApiResult {
     core.authorize(caller, Verb::ChangeNodes, Object::Cluster)?;
@@ -38,12 +51,12 @@ pub async fn handle(core: &Core, caller: &Caller, request: UpdateRequest, client
         UpdateRequest::Node { node, rpc } => (node, rpc),
         UpdateRequest::Record(event) => return record_event(core, caller, event).await,
     };
-    let id = crate::core::find_node(&*core.read().await?, &name)?;
+    let id = find_node(&*core.read().await?, &name)?;
 
     let deadline = if is_upload { UPLOAD_TIMEOUT } else { RESPONSE_TIMEOUT };
     let mut response = match timeout(deadline, relay(core, id, rpc, is_upload.then_some(client))).await {
         Ok(Ok(response)) => response,
-        Ok(Err(cause)) => UpdateResponse::Unreachable { cause },
+        Ok(Err(error)) => UpdateResponse::Unreachable { cause: error_chain(&error) },
         Err(_) => UpdateResponse::Unreachable { cause: format!("no response within {} s", deadline.as_secs()) },
     };
 
@@ -58,16 +71,16 @@ async fn relay(
     node: NodeId,
     rpc: UpdateRpc,
     upload: Option<&mut Stream>,
-) -> Result<UpdateResponse, String> {
-    let mut agent = core.call_agent(node, &AgentRpc::Update(rpc)).await.map_err(|error| chain(&error))?;
+) -> Result<UpdateResponse, NodeRequestError> {
+    let mut agent = core.call_agent(node, &AgentRpc::Update(rpc)).await?;
     if let Some(client) = upload {
         match Stream::relay_frames(&mut client.receiver, &mut agent.sender, &mut false).await {
             // A node that rejects the release stops reading. Its response has the cause.
             Ok(()) | Err(RelayError::To(_)) => {}
-            Err(error @ RelayError::From(_)) => return Err(chain(&error)),
+            Err(error @ RelayError::From(_)) => return Err(NodeRequestError::Upload(error)),
         }
     }
-    agent.next_within(UPLOAD_TIMEOUT).await.map_err(|error| chain(&error))
+    agent.next_with_timeout(UPLOAD_TIMEOUT).await.map_err(NodeRequestError::Response)
 }
 
 /// A server whose control plane has failed still reports as an agent, but does not count for a quorum.

@@ -20,14 +20,14 @@ use orca_wire::message::volume::MoveStep;
 use tokio::sync::mpsc;
 
 use crate::auth::{Caller, Object, Verb};
-use crate::core::{ApiResult, Core, Items, STREAM_QUEUE, version};
+use crate::core::{ApiResult, Core, ItemStream, STREAM_QUEUE_CAPACITY, version};
 use crate::refusal::{conflict, not_found};
 use crate::volume::{mover, plan};
 
 pub async fn list(core: &Core, caller: &Caller) -> ApiResult {
     core.authorize(caller, Verb::See, Object::from(caller.project.as_ref()))?;
     let state = core.read().await?;
-    // An empty list would claim that there is no data.
+    // Refuse on an old cluster version, where an empty list would wrongly suggest that there is no data.
     VOLUME_COMMANDS.check(state.version).map_err(|error| version::unsupported(core, error))?;
     let mut volumes = volume_list::list(&state);
     volumes.retain(|volume| caller.sees(state.owner(&volume.name.project)));
@@ -43,11 +43,11 @@ pub async fn rename(core: &Core, caller: &Caller, volume: VolumeName, to: Label)
     core.authorize(caller, Verb::Deploy, Object::Project(&volume.project))?;
 
     // These operations record their results under the names with which they started.
-    let Ok(_backups) = core.backups.try_lock() else {
+    let Ok(_backups) = core.backup_lock.try_lock() else {
         let message = format!("volume {volume} cannot be renamed during a backup, a restore or a volume move");
         return Err(conflict(message, "try again when it has finished"));
     };
-    let _mounts = core.mount_changes.lock().await;
+    let _mounts = core.mount_change_lock.lock().await;
 
     Ok(core.propose(caller, Command::Volume(VolumeUpdate::Rename { volume, to })).await?.response())
 }
@@ -83,10 +83,10 @@ pub fn start_move(
     caller: &Caller,
     volume: VolumeName,
     to: String,
-) -> Result<Items<MoveStep>, Refused> {
+) -> Result<ItemStream<MoveStep>, Refused> {
     core.authorize(caller, Verb::Operate, Object::Project(&volume.project))?;
 
-    let (steps, items) = mpsc::channel(STREAM_QUEUE);
+    let (steps, items) = mpsc::channel(STREAM_QUEUE_CAPACITY);
     let core = core.clone();
     let caller = caller.clone();
 

@@ -6,62 +6,71 @@ use orca_cluster::plan::backup;
 use orca_cluster::plan::backup::{Batch, PreBackupCommand};
 use orca_model::backup::{BackupUpdate, Lineage, VolumeName};
 use orca_model::event::EventKind;
-use orca_model::id::{NodeId, ReplicaId, ServiceName};
+use orca_model::id::{Label, NodeId, ReplicaId, ServiceName};
 use orca_model::spec::BackupSettings;
 use orca_model::state::State;
+use orca_wire::cause::error_chain;
 use orca_wire::message::backup::{Access, BackupStep, BackupTask};
 use orca_wire::message::client::Refused;
-use tracing::warn;
+use tracing::{instrument, warn};
 
 use super::{
-    NO_RESULT, ProgressSender, access, announce, batches, call_node, check_has_volumes, cluster_name, lock_backups,
-    record_repository, record_update, report_step, set_current_operation, set_password, settings, state,
-    storable_snapshot,
+    NO_RESULT, ProgressSender, announce, backup_settings, call_node, check_has_volumes, cluster_name, lock_backups,
+    plan_batches, record_repository, record_update, report_step, repository_access, set_current_operation,
+    set_password, state, storable_snapshot,
 };
 use crate::core::Core;
-use crate::refusal::invalid;
+use crate::refusal::invalid_request;
 
-/// The volumes of a run.
+/// The volumes to back up.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct BackupScope<'a> {
-    /// Without a service: all volumes and the cluster's state.
+    /// The service to back up. `None` selects all volumes and the cluster state.
     pub only: Option<&'a ServiceName>,
     /// Volumes to skip, as `VOLUME` or `PROJECT/VOLUME`.
     pub exclude: &'a [String],
-    /// Only the services whose last backup failed.
+    /// Whether to back up only the services whose last backup failed.
     pub is_retry: bool,
 }
 
+/// The reason why the backup of a batch cannot start.
+#[derive(Debug, thiserror::Error)]
+enum BatchError {
+    #[error("{volume} is on a different node from the other volumes of {service}")]
+    VolumeOnOtherNode { volume: VolumeName, service: ServiceName },
+    #[error("{service} has no running replica to run its pre-backup command; see `orca why {service}`")]
+    NoReplica { service: ServiceName },
+}
+
+#[instrument(name = "operation", skip_all, fields(kind = "backup", service = scope.only.map(tracing::field::display)))]
 pub async fn create(core: &Core, scope: BackupScope<'_>, progress: &ProgressSender) -> Result<(), Refused> {
     check_has_volumes(core, scope.only).await?;
     let _lock = lock_backups(core, "the backup of all volumes", progress).await?;
 
     let state = core.read().await?;
-    let settings = settings(&state)?.clone();
-    let planned_batches = batches(core, scope.only).await?;
+    let settings = backup_settings(&state)?.clone();
+    let planned_batches = plan_batches(core, scope.only).await?;
     let excluded = excluded_volumes(&planned_batches, scope)?;
 
     if state.backups.key.is_none() {
         set_password(core, None).await?;
     }
-    let access = access(core, &core.raft.state())?;
+    let access = repository_access(core, &core.raft.state())?;
 
     let mut nodes = BTreeSet::new();
-    let has_failed =
-        |volume: &VolumeName| state.backups.volumes.get(volume).is_some_and(|record| record.failure.is_some());
     for planned in &planned_batches {
-        if scope.is_retry && !planned.volumes.iter().any(has_failed) {
+        if scope.is_retry && !planned.volumes.iter().any(|volume| has_failed_backup(&state, volume)) {
             continue;
         }
 
         // Earlier batches take time, in which replicas and volumes can change.
         let service = scope.only.unwrap_or(&planned.service);
-        let mut current = batches(core, Some(service)).await.unwrap_or_else(|_| vec![planned.clone()]);
+        let mut current = plan_batches(core, Some(service)).await.unwrap_or_else(|_| vec![planned.clone()]);
         let state = core.raft.state();
-        backup::leave_out(&mut current, |volume| excluded.contains(volume) || !planned.volumes.contains(volume));
+        backup::exclude_volumes(&mut current, |volume| excluded.contains(volume) || !planned.volumes.contains(volume));
 
         for (service, volume) in
-            backup::leave_out(&mut current, |volume| skip_reason(&state, service, volume, scope).is_some())
+            backup::exclude_volumes(&mut current, |volume| skip_reason(&state, service, volume, scope).is_some())
         {
             let reason = skip_reason(&state, &service, &volume, scope).unwrap_or_default();
             // A retry cannot help, and the first run has reported it.
@@ -91,6 +100,10 @@ pub async fn create(core: &Core, scope: BackupScope<'_>, progress: &ProgressSend
     Ok(())
 }
 
+fn has_failed_backup(state: &State, volume: &VolumeName) -> bool {
+    state.backups.volumes.get(volume).is_some_and(|record| record.failure.is_some())
+}
+
 /// Fails for a name that matches no volume, which is probably a typing error.
 fn excluded_volumes(batches: &[Batch], scope: BackupScope<'_>) -> Result<BTreeSet<VolumeName>, Refused> {
     let all: BTreeSet<&VolumeName> = batches.iter().flat_map(|batch| &batch.volumes).collect();
@@ -108,11 +121,11 @@ fn excluded_volumes(batches: &[Batch], scope: BackupScope<'_>) -> Result<BTreeSe
 
         let hint =
             format!("specify one of these: {}", Vec::from_iter(names.iter().map(ToString::to_string)).join(", "));
-        return Err(invalid(message, (!names.is_empty()).then_some(hint.as_str())));
+        return Err(invalid_request(message, (!names.is_empty()).then_some(hint.as_str())));
     }
 
     if scope.only.is_some() && excluded.len() == all.len() {
-        return Err(invalid(
+        return Err(invalid_request(
             "all volumes of the service are excluded, so there is nothing to back up".to_owned(),
             None,
         ));
@@ -123,7 +136,7 @@ fn excluded_volumes(batches: &[Batch], scope: BackupScope<'_>) -> Result<BTreeSe
 /// Whether `name` is the volume's name, as `PROJECT/VOLUME` or `VOLUME`.
 fn matches_name(volume: &VolumeName, name: &str) -> bool {
     name.parse::<VolumeName>().is_ok_and(|full| full == *volume)
-        || name.parse::<orca_model::id::Label>().is_ok_and(|short| short == volume.volume)
+        || name.parse::<Label>().is_ok_and(|short| short == volume.volume)
 }
 
 /// Why a volume must not be backed up: the result would become its newest backup without having its data.
@@ -133,7 +146,7 @@ fn skip_reason(state: &State, service: &ServiceName, volume: &VolumeName, scope:
     }
 
     let is_lost = state.backups.volumes.get(volume).is_some_and(|record| record.lost);
-    // A user who names the service wants its current data.
+    // If the user named the service explicitly, its current data is backed up regardless.
     (is_lost && scope.only.is_none()).then(|| {
         format!(
             "the cluster was restored from its saved state, and this volume is not restored yet: `orca backup \
@@ -154,7 +167,7 @@ async fn back_up(core: &Core, state: &State, access: &Access, batch: Batch, prog
     set_current_operation(core, describe_batch(&batch));
 
     let result = match backup_task(state, &batch) {
-        Err(reason) => Err(reason),
+        Err(error) => Err(error.to_string()),
         Ok(task) => {
             let mut call = call_node(core, batch.node, access, task).await;
             while let Some(step) = call.next().await {
@@ -172,7 +185,7 @@ async fn back_up(core: &Core, state: &State, access: &Access, batch: Batch, prog
                 }
                 report_step(progress, step).await;
             }
-            call.finish().await
+            call.finish().await.map_err(|error| error_chain(&error))
         }
     };
 
@@ -199,7 +212,8 @@ async fn apply_retention(
     // Each node has its own directory, but all nodes share a bucket.
     for node in nodes.into_iter().take(if settings.repository.is_directory() { usize::MAX } else { 1 }) {
         let task = BackupTask::Forget { keep: settings.keep, host: cluster_name(&state) };
-        if let Err(reason) = call_node(core, node, access, task).await.finish().await {
+        if let Err(error) = call_node(core, node, access, task).await.finish().await {
+            let reason = error_chain(&error);
             warn!(why = reason, "old backups could not be deleted");
             let text =
                 format!("retention failed on {}: old backups could not be deleted: {reason}", state.node_name(node));
@@ -217,14 +231,14 @@ fn describe_batch(batch: &Batch) -> String {
     }
 }
 
-fn backup_task(state: &State, batch: &Batch) -> Result<BackupTask, String> {
+fn backup_task(state: &State, batch: &Batch) -> Result<BackupTask, BatchError> {
     let mut commands = batch.before.iter().map(replica_command).collect::<Result<Vec<_>, _>>()?.into_iter();
 
     let mut sources = BTreeMap::new();
     for (volume, record) in batch.volumes.iter().filter_map(|volume| state.volumes.get_key_value(volume)) {
         // The batch's node may have a superseded copy at the same location.
         if record.node != batch.node {
-            return Err(format!("{volume} is on a different node from the other volumes of {}", batch.service));
+            return Err(BatchError::VolumeOnOtherNode { volume: volume.clone(), service: batch.service.clone() });
         }
         let lineage = Lineage { id: record.id, generation: record.generation };
         sources.insert(volume.clone(), (record.location.clone(), lineage));
@@ -245,11 +259,9 @@ fn backup_task(state: &State, batch: &Batch) -> Result<BackupTask, String> {
 /// The replica that runs a pre-backup command, and the command line.
 fn replica_command(
     PreBackupCommand { service, replica, command }: &PreBackupCommand,
-) -> Result<(ReplicaId, Vec<String>), String> {
+) -> Result<(ReplicaId, Vec<String>), BatchError> {
     match replica {
         Some(replica) => Ok((*replica, command.clone())),
-        None => {
-            Err(format!("{service} has no running replica to run its pre-backup command; see `orca why {service}`"))
-        }
+        None => Err(BatchError::NoReplica { service: service.clone() }),
     }
 }

@@ -1,39 +1,52 @@
-//! Test restores.
+//! Drills: test restores, which verify backups without changing any volume.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use orca_cluster::plan::backup::{Batch, restore};
+use orca_model::backup::set::Unavailable;
 use orca_model::backup::{BackupUpdate, Drill, VolumeName};
 use orca_model::id::{NodeId, ServiceName};
 use orca_model::state::State;
+use orca_wire::cause::error_chain;
 use orca_wire::message::backup::{Access, BackupStep, BackupTask};
 use orca_wire::message::client::Refused;
+use tracing::instrument;
 
 use super::{
-    NO_RESULT, ProgressSender, access, batches, call_node, check_has_volumes, cluster_name, lock_backups,
-    record_update, report_step, snapshots_on, state,
+    NO_RESULT, ProgressSender, TaskError, call_node, check_has_volumes, cluster_name, lock_backups, plan_batches,
+    record_update, report_step, repository_access, snapshots_on, state,
 };
 use crate::clock::now;
 use crate::core::Core;
 
+/// The reason why a drill cannot select the backups to test.
+#[derive(Debug, thiserror::Error)]
+enum SelectionError {
+    #[error(transparent)]
+    Listing(#[from] TaskError),
+    #[error("{0}")]
+    Unavailable(Unavailable),
+}
+
 /// Test-restores the newest backups.
+#[instrument(name = "operation", skip_all, fields(kind = "drill", service = only.map(tracing::field::display)))]
 pub async fn drill(core: &Core, only: Option<&ServiceName>, progress: &ProgressSender) -> Result<(), Refused> {
     check_has_volumes(core, only).await?;
     let _lock =
         lock_backups(core, "a drill, which runs a test restore and reads the whole repository", progress).await?;
 
     let state = core.read().await?;
-    let access = access(core, &state)?;
+    let access = repository_access(core, &state)?;
 
     let mut checked = BTreeSet::new();
     let mut results = BTreeMap::<VolumeName, Drill>::new();
-    for Batch { service, node, volumes, .. } in batches(core, only).await? {
+    for Batch { service, node, volumes, .. } in plan_batches(core, only).await? {
         // A lost volume is tested on a node that can restore it.
         let node = restore::plan(&state, &service, None).map_or(node, |plan| plan.node);
         let check_repository = checked.insert(access.repository.is_directory().then_some(node));
         let (tasks, mut failure) = match drill_tasks(core, &state, &access, node, &volumes, check_repository).await {
             Ok(tasks) => (tasks, None),
-            Err(reason) => (Vec::new(), Some(reason)),
+            Err(error) => (Vec::new(), Some(error_chain(&error))),
         };
 
         for task in tasks {
@@ -47,7 +60,7 @@ pub async fn drill(core: &Core, only: Option<&ServiceName>, progress: &ProgressS
                     step => report_step(progress, step).await,
                 }
             }
-            failure = failure.or(call.finish().await.err());
+            failure = failure.or(call.finish().await.err().map(|error| error_chain(&error)));
         }
 
         for volume in volumes {
@@ -79,14 +92,14 @@ async fn drill_tasks(
     node: NodeId,
     volumes: &BTreeSet<VolumeName>,
     check_repository: bool,
-) -> Result<Vec<BackupTask>, String> {
+) -> Result<Vec<BackupTask>, SelectionError> {
     let cluster = cluster_name(state);
     if !state.has_volume_records() {
         return Ok(vec![BackupTask::Drill { volumes: volumes.clone(), check: check_repository, host: cluster }]);
     }
 
     let all = snapshots_on(core, node, access).await?;
-    let snapshots = restore::drill_snapshots(state, all, volumes, &cluster).map_err(|error| error.to_string())?;
+    let snapshots = restore::drill_snapshots(state, all, volumes, &cluster).map_err(SelectionError::Unavailable)?;
 
     let services: BTreeSet<_> = volumes.iter().flat_map(|volume| state.services_using(volume)).collect();
     let mut commands: Vec<_> = services.iter().filter_map(|name| restore::check(state, name)).map(Some).collect();

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use orca_cluster::plan::backup::restore::{self as planning, RESTORED_KEPT, Restore};
+use orca_cluster::plan::backup::restore::{self as planning, REPLACED_DATA_RETENTION, Restore};
 use orca_diagnose::status;
 use orca_model::backup::set::{Selection, SnapshotQuery, Unavailable};
 use orca_model::backup::{BackupUpdate, Snapshot, VolumeName, set};
@@ -13,30 +13,32 @@ use orca_model::event::EventKind;
 use orca_model::id::{NodeId, ServiceName};
 use orca_model::state::State;
 use orca_model::status::ServiceState;
+use orca_model::time::Timestamp;
 use orca_model::volume::{Location, RetainedReason};
-use orca_wire::message::backup::{Access, BackupStep, BackupTask, Staging};
+use orca_wire::cause::error_chain;
+use orca_wire::message::backup::{Access, BackupStep, BackupTask, StagedCopyRequest};
 use orca_wire::message::client::Refused;
 use tokio::time::{Instant, sleep, timeout};
-use tracing::{info, warn};
+use tracing::{info, instrument, warn};
 
 use super::{
-    ProgressSender, RETRY_PAUSE, access, announce, call_node, cluster_name, lock_backups, record_update, report_step,
-    set_current_operation, snapshots_on, storable_snapshot, to_refused,
+    ProgressSender, RETRY_PAUSE, TaskError, announce, blocker_to_error, call_node, cluster_name, lock_backups,
+    record_update, report_step, repository_access, set_current_operation, snapshots_on, storable_snapshot,
 };
 use crate::auth::{Caller, Object, Verb};
-use crate::clock::{now, steady};
+use crate::clock::{monotonic_now, now};
 use crate::core::Core;
-use crate::refusal::{failed, invalid, not_found};
+use crate::refusal::{invalid_request, not_found, operation_failed};
 
 /// The interval for polling whether a service is ready.
-const READY_POLL: Duration = Duration::from_millis(200);
+const READY_POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// How long services may take to stop for a restore, including draining.
 const STOP_TIMEOUT: Duration = Duration::from_secs(15 * 60);
 
 /// Restarts the services that a restore stopped, if the leader was lost during that restore.
 pub async fn resume(core: &Core) {
     // The restore may still be running on this server, from an earlier term as leader.
-    let _lock = core.backups.lock().await;
+    let _lock = core.backup_lock.lock().await;
     let state = core.raft.state();
     if state.backups.stopped.is_empty() {
         return;
@@ -45,13 +47,11 @@ pub async fn resume(core: &Core) {
 
     let stopped = state.backups.stopped.iter();
     let data_nodes: BTreeSet<NodeId> = stopped.filter_map(|name| state.data_node(name)).collect();
-    if let Ok(access) = access(core, &state) {
+    if let Ok(access) = repository_access(core, &state) {
         for node in data_nodes {
             // A node that is swapping the volumes responds when it has finished. An unreachable node is not notified,
             // and the services start anyway.
-            if let Err(reason) = call_node(core, node, &access, BackupTask::Discard).await.finish().await {
-                warn!(why = reason, "staged restore data stays on disk until the next backup or restore");
-            }
+            discard_staged(core, node, &access).await;
         }
     }
 
@@ -60,9 +60,26 @@ pub async fn resume(core: &Core) {
     }
 }
 
+/// The reason why staged data did not replace the volumes.
+#[derive(Debug, thiserror::Error)]
+enum ReplaceError {
+    #[error(transparent)]
+    Task(#[from] TaskError),
+    #[error("{}", .0.message)]
+    Refused(Refused),
+    #[error("{0} has no record")]
+    NoRecord(VolumeName),
+    #[error("the cluster state could not be updated, so no service was stopped")]
+    StopNotRecorded,
+    #[error("this server is no longer the leader")]
+    NotLeader,
+    #[error("a container is still using a volume after {} minutes", STOP_TIMEOUT.as_secs() / 60)]
+    StillInUse,
+}
+
 /// Restored data that is ready to replace the volumes.
 #[derive(Default)]
-struct Staged {
+struct StagedData {
     snapshots: Vec<Snapshot>,
     /// Empty if the volumes have no records: the node then keeps the data beside them.
     spares: BTreeMap<VolumeName, Location>,
@@ -70,6 +87,7 @@ struct Staged {
 
 /// Replaces a service's volumes by one set of backups: the newest, or the one that has the snapshot `id`. They are restored on
 /// `node`, which defaults to their own. No service stops before the data is verified, and all start again in any case.
+#[instrument(name = "operation", skip_all, fields(kind = "restore", %service))]
 pub async fn restore(
     core: &Core,
     caller: &Caller,
@@ -80,15 +98,15 @@ pub async fn restore(
 ) -> Result<(), Refused> {
     if let Some(id) = id.as_ref().filter(|id| !Snapshot::is_id(id)) {
         let hint = Some("`orca backup list` lists the backups; without `--snapshot`, the newest is used");
-        return Err(invalid(format!("`{id}` is not a valid backup ID prefix"), hint));
+        return Err(invalid_request(format!("`{id}` is not a valid backup ID prefix"), hint));
     }
 
-    planning::plan(&*core.read().await?, service, node).map_err(to_refused)?;
+    planning::plan(&*core.read().await?, service, node).map_err(blocker_to_error)?;
     let lock = lock_backups(core, &format!("the restore of {service}"), progress).await?;
     let state = core.read().await?;
-    let access = access(core, &state)?;
-    let mut plan = planning::plan(&state, service, node).map_err(to_refused)?;
-    plan.stops(&state).map_err(to_refused)?;
+    let access = repository_access(core, &state)?;
+    let mut plan = planning::plan(&state, service, node).map_err(blocker_to_error)?;
+    plan.services_to_stop(&state).map_err(blocker_to_error)?;
     core.authorize(caller, Verb::Operate, Object::Project(&service.project))?;
 
     let (task, warnings) = select_snapshots(core, caller, &state, &access, &mut plan, id).await?;
@@ -99,17 +117,18 @@ pub async fn restore(
     let staged = stage_data(core, &access, &plan, task, progress).await?;
 
     // The services may have changed while the backup was read.
-    let services_to_stop = match core.read().await.and_then(|state| plan.stops(&state).map_err(to_refused)) {
-        Ok(services_to_stop) => services_to_stop,
-        Err(refused) => {
-            discard_staged(core, plan.node, &access).await;
-            return Err(refused);
-        }
-    };
+    let services_to_stop =
+        match core.read().await.and_then(|state| plan.services_to_stop(&state).map_err(blocker_to_error)) {
+            Ok(services_to_stop) => services_to_stop,
+            Err(refused) => {
+                discard_staged(core, plan.node, &access).await;
+                return Err(refused);
+            }
+        };
 
     let replaced = match stop_services(core, caller, &plan, &services_to_stop, progress).await {
         Ok(()) => replace_volumes(core, caller, &state, &plan, &staged, &access).await,
-        Err(reason) => Err(reason),
+        Err(error) => Err(error),
     };
 
     let mut start_errors = Vec::new();
@@ -126,8 +145,9 @@ pub async fn restore(
     }
 
     // Every error must also mention any service that is down.
-    let retention_notices = replaced
-        .map_err(|reason| append_errors(failed(format!("{service} was not restored: {reason}")), &start_errors))?;
+    let retention_notices = replaced.map_err(|error| {
+        append_errors(operation_failed(format!("{service} was not restored: {}", error_chain(&error))), &start_errors)
+    })?;
 
     let snapshots = staged.snapshots.iter().map(|snapshot| storable_snapshot(core, snapshot)).collect();
     let update = BackupUpdate::Restored { service: service.clone(), snapshots };
@@ -145,7 +165,7 @@ pub async fn restore(
     }
 
     if !start_errors.is_empty() {
-        return Err(failed(start_errors.join("; ")));
+        return Err(operation_failed(start_errors.join("; ")));
     }
 
     drop(lock);
@@ -175,7 +195,8 @@ async fn select_snapshots(
         return Ok((BackupTask::Stage { volumes: plan.volumes.clone(), snapshot: None, host: cluster }, Vec::new()));
     }
 
-    let mut all = snapshots_on(core, plan.node, access).await.map_err(failed_without_changes)?;
+    let mut all =
+        snapshots_on(core, plan.node, access).await.map_err(|error| failed_without_changes(error_chain(&error)))?;
     all.retain(|snapshot| state.is_own_backup(snapshot) || (id.is_some() && caller.project.is_none()));
     let query =
         SnapshotQuery { volumes: &plan.volumes, required: &plan.required, id: id.as_deref(), cluster: &cluster };
@@ -183,7 +204,7 @@ async fn select_snapshots(
         let hint = Some("`orca backup list` shows all backups");
         match &error {
             Unavailable::UnknownId(_) => not_found(error.to_string(), hint),
-            Unavailable::AmbiguousId(_) | Unavailable::OtherVolume { .. } => invalid(error.to_string(), hint),
+            Unavailable::AmbiguousId(_) | Unavailable::OtherVolume { .. } => invalid_request(error.to_string(), hint),
             Unavailable::NoBackup(volume) if plan.required.contains(volume) => failed_without_changes(format!(
                 "{error} in the repository of {}; to start with an empty volume: `orca volume rm {volume}`",
                 state.node_name(plan.node)
@@ -193,28 +214,31 @@ async fn select_snapshots(
     })?;
 
     if !has_records {
-        let is_named = |snapshot: &&Snapshot| id.as_ref().is_some_and(|id| snapshot.id.starts_with(id));
-        plan.volumes = snapshots.iter().filter(is_named).map(|snapshot| snapshot.volume.clone()).collect();
+        let named = snapshots.iter().filter(|snapshot| id.as_ref().is_some_and(|id| snapshot.id.starts_with(id)));
+        plan.volumes = named.map(|snapshot| snapshot.volume.clone()).collect();
         return Ok((BackupTask::Stage { volumes: plan.volumes.clone(), snapshot: id, host: cluster }, Vec::new()));
     }
 
     plan.volumes = snapshots.iter().map(|snapshot| snapshot.volume.clone()).collect();
     if id.is_none() {
-        warnings.extend(plan.newer_elsewhere(state, &all));
-        warnings.extend(snapshots.iter().filter_map(|chosen| planning::recreated_volume_warning(chosen, &all)));
+        warnings.extend(plan.missing_backup_warnings(state, &all));
+        warnings.extend(snapshots.iter().filter_map(|snapshot| planning::recreated_volume_warning(snapshot, &all)));
     }
 
     let copies = snapshots.into_iter().map(|Snapshot { id, volume, .. }| {
         let location = state.volume_location(&volume);
         let in_place = !plan.required.contains(&volume);
         let is_elsewhere = state.volumes.get(&volume).is_some_and(|record| record.node != plan.node);
-        (volume, Staging { snapshot: id, location, in_place, is_elsewhere })
+        (volume, StagedCopyRequest { snapshot: id, location, in_place, is_elsewhere })
     });
     Ok((BackupTask::StageCopies { copies: copies.collect() }, warnings))
 }
 
 fn failed_without_changes(reason: String) -> Refused {
-    Refused { hint: Some("nothing was changed; `orca backup list` shows other backups".to_owned()), ..failed(reason) }
+    Refused {
+        hint: Some("nothing was changed; `orca backup list` shows other backups".to_owned()),
+        ..operation_failed(reason)
+    }
 }
 
 /// Restores the snapshots beside the volumes, while the services keep running.
@@ -224,14 +248,14 @@ async fn stage_data(
     plan: &Restore,
     task: BackupTask,
     progress: &ProgressSender,
-) -> Result<Staged, Refused> {
-    let mut staged = Staged::default();
+) -> Result<StagedData, Refused> {
+    let mut staged = StagedData::default();
     let mut failure = None;
     let mut call = call_node(core, plan.node, access, task).await;
     while let Some(step) = call.next().await {
         match step {
             BackupStep::Failed { volume: Some(volume), reason } => failure = Some(format!("{volume}: {reason}")),
-            BackupStep::Spare { volume, location } => _ = staged.spares.insert(volume, location),
+            BackupStep::StagedLocation { volume, location } => _ = staged.spares.insert(volume, location),
             BackupStep::Staged(snapshot) => {
                 staged.snapshots.push(snapshot.clone());
                 report_step(progress, BackupStep::Staged(snapshot)).await;
@@ -240,14 +264,16 @@ async fn stage_data(
         }
     }
 
-    let Some(reason) = call.finish().await.err().or(failure) else { return Ok(staged) };
+    let Some(reason) = call.finish().await.err().map(|error| error_chain(&error)).or(failure) else {
+        return Ok(staged);
+    };
     discard_staged(core, plan.node, access).await;
     Err(failed_without_changes(reason))
 }
 
 async fn discard_staged(core: &Core, node: NodeId, access: &Access) {
-    if let Err(reason) = call_node(core, node, access, BackupTask::Discard).await.finish().await {
-        warn!(why = reason, "staged restore data stays on disk until the next backup or restore");
+    if let Err(error) = call_node(core, node, access, BackupTask::Discard).await.finish().await {
+        warn!(why = error_chain(&error), "staged restore data stays on disk until the next backup or restore");
     }
 }
 
@@ -257,24 +283,23 @@ async fn replace_volumes(
     caller: &Caller,
     state: &State,
     plan: &Restore,
-    staged: &Staged,
+    staged: &StagedData,
     access: &Access,
-) -> Result<Vec<String>, String> {
+) -> Result<Vec<String>, ReplaceError> {
     let node = plan.node;
     if staged.spares.is_empty() {
-        let swapped =
-            call_node(core, node, access, BackupTask::Swap { volumes: plan.volumes.clone() }).await.finish().await;
-        return swapped.map(|()| Vec::new());
+        call_node(core, node, access, BackupTask::Swap { volumes: plan.volumes.clone() }).await.finish().await?;
+        return Ok(Vec::new());
     }
 
-    let expires = now() + RESTORED_KEPT;
+    let expires = now() + REPLACED_DATA_RETENTION;
     let mut docker_volumes = BTreeMap::<VolumeName, NewCopy>::new();
     let mut host_directories = BTreeMap::<VolumeName, NewCopy>::new();
     let mut new_volumes = BTreeMap::new();
     let mut copies_to_commit = Vec::new();
     let mut retention_notices = Vec::new();
     for (volume, spare) in &staged.spares {
-        let record = state.volumes.get(volume).ok_or_else(|| format!("{volume} has no record"))?;
+        let record = state.volumes.get(volume).ok_or_else(|| ReplaceError::NoRecord(volume.clone()))?;
         let generation = record.generation;
         if plan.required.contains(volume) {
             new_volumes.insert(volume.clone(), NewCopy { generation, location: spare.clone(), previous: None });
@@ -285,7 +310,7 @@ async fn replace_volumes(
             // Orca never deletes a host directory, so it announces no expiry for one.
             let (switched, until) = match spare {
                 Location::Docker(_) => {
-                    (&mut docker_volumes, format!("{}; `orca volume ls` lists it", expires.to_minute()))
+                    (&mut docker_volumes, format!("{}; `orca volume ls` lists it", expires.format_utc_minute()))
                 }
                 Location::Host(_) => (&mut host_directories, "you delete it".to_owned()),
             };
@@ -309,13 +334,13 @@ async fn switch_copies(
     node: NodeId,
     copies: BTreeMap<VolumeName, NewCopy>,
     reason: RetainedReason,
-    expires: Option<orca_model::time::Timestamp>,
-) -> Result<(), String> {
+    expires: Option<Timestamp>,
+) -> Result<(), ReplaceError> {
     if copies.is_empty() {
         return Ok(());
     }
     let update = VolumeUpdate::Switch { node, copies, reason, expires };
-    core.propose(caller, Command::Volume(update)).await.map(drop).map_err(|refused| refused.message)
+    core.propose(caller, Command::Volume(update)).await.map(drop).map_err(ReplaceError::Refused)
 }
 
 /// Stops the services, and waits until the volumes are free.
@@ -325,21 +350,21 @@ async fn stop_services(
     plan: &Restore,
     services_to_stop: &[ServiceName],
     progress: &ProgressSender,
-) -> Result<(), String> {
+) -> Result<(), ReplaceError> {
     // If this leader is lost before it starts them again, the next one does.
     if !record_update(core, BackupUpdate::Stopping(services_to_stop.iter().cloned().collect())).await {
-        return Err("the cluster state could not be updated, so no service was stopped".to_owned());
+        return Err(ReplaceError::StopNotRecorded);
     }
 
     for service in services_to_stop {
         report_step(progress, BackupStep::Note(format!("stopping {service}"))).await;
-        core.propose(caller, Command::Stop { service: service.clone() }).await.map_err(|refused| refused.message)?;
+        core.propose(caller, Command::Stop { service: service.clone() }).await.map_err(ReplaceError::Refused)?;
     }
 
     let mut states = core.raft.watch();
     let released = async {
         tokio::select! {
-            released = states.wait_for(|state| plan.is_free(state)) => released.is_ok(),
+            released = states.wait_for(|state| plan.can_replace_volumes(state)) => released.is_ok(),
             // The next leader starts the services. Volumes that were exchanged after that would undo its own restores.
             () = core.leadership_lost() => false,
         }
@@ -347,8 +372,8 @@ async fn stop_services(
 
     match timeout(STOP_TIMEOUT, released).await {
         Ok(true) => Ok(()),
-        Ok(false) => Err("this server is no longer the leader".to_owned()),
-        Err(_) => Err(format!("a container is still using a volume after {} minutes", STOP_TIMEOUT.as_secs() / 60)),
+        Ok(false) => Err(ReplaceError::NotLeader),
+        Err(_) => Err(ReplaceError::StillInUse),
     }
 }
 
@@ -358,15 +383,18 @@ async fn wait_until_ready(core: &Core, name: &ServiceName) -> Result<(), Refused
     loop {
         let overview = core.overview().await?;
         let Some(deployed) = overview.state.services.get(name) else { return Ok(()) };
-        let status = status::service(overview.view(steady()), name, deployed, &[]);
+        let status = status::service(overview.view(monotonic_now()), name, deployed, &[]);
         if status.ready >= status.desired_replicas || status.job || deployed.stopped {
             return Ok(());
         }
 
         if status.state == ServiceState::CrashLooping || started.elapsed() > deployed.spec().deploy.ready_timeout {
             let hint = Some(format!("`orca why {name}` shows the cause"));
-            return Err(Refused { hint, ..failed(format!("the volumes were restored, but {name} is not ready")) });
+            return Err(Refused {
+                hint,
+                ..operation_failed(format!("the volumes were restored, but {name} is not ready"))
+            });
         }
-        sleep(READY_POLL).await;
+        sleep(READY_POLL_INTERVAL).await;
     }
 }

@@ -1,7 +1,7 @@
 //! Backups of the cluster state. Only servers write and read them, because servers already hold the state. If each
 //! server has its own repository, each gets a copy, so any surviving disk is sufficient for recovery.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 
 use orca_model::backup::state::{StateBackup, choose};
@@ -10,7 +10,7 @@ use orca_model::id::{NodeId, ServiceName};
 use orca_model::state::{NodeRole, State};
 use orca_model::time::Timestamp;
 use orca_model::volume::VolumeStatus;
-use orca_wire::cause::chain;
+use orca_wire::cause::error_chain;
 use orca_wire::message::backup::{Access, BackupStep, BackupTask};
 use orca_wire::message::client::Refused;
 use orca_wire::message::volume::RestoreTarget;
@@ -19,16 +19,34 @@ use tokio::time::timeout;
 use tracing::warn;
 
 use super::{
-    BackupCall, IDLE_TIMEOUT, ProgressSender, access, call_node, cluster_name, list, record_repository, record_update,
-    report_step, snapshots_on,
+    BackupCall, IDLE_TIMEOUT, ProgressSender, TaskError, call_node, cluster_name, list, record_repository,
+    record_update, report_step, repository_access, snapshots_on,
 };
 use crate::clock::now;
 use crate::core::Core;
-use crate::pki::vault::Origin;
+use crate::pki::vault::UnsealKeyOrigin;
 use crate::raft::archive;
-use crate::raft::archive::{Archive, Exported};
-use crate::refusal::{conflict, failed, not_found};
+use crate::raft::archive::{Archive, ExportedArchive};
+use crate::raft::codec::CodecError;
+use crate::refusal::{conflict, not_found, operation_failed};
 use crate::volume;
+
+/// The failure to write or read a backup of the state.
+#[derive(Debug, thiserror::Error)]
+enum StateFileError {
+    #[error(transparent)]
+    Task(#[from] TaskError),
+    #[error("the server reported no result for the state backup")]
+    NoResult,
+    #[error("it is larger than the {expected} bytes that were backed up")]
+    TooLarge { expected: u64 },
+    #[error("it has {actual} bytes, but {expected} were backed up")]
+    WrongSize { actual: usize, expected: u64 },
+    #[error("this version cannot read it")]
+    Unreadable(#[source] CodecError),
+    #[error("it contains no cluster")]
+    NoCluster,
+}
 
 /// Backs the state up. Returns the nodes whose repository has it now.
 pub async fn create(core: &Core, access: &Access, progress: &ProgressSender) -> BTreeSet<NodeId> {
@@ -39,7 +57,7 @@ pub async fn create(core: &Core, access: &Access, progress: &ProgressSender) -> 
     let mut missing_modules = Vec::new();
 
     match archive::export(&core.raft, &core.blobs).await {
-        Ok(Exported { file: bytes, without_module }) => {
+        Ok(ExportedArchive { file: bytes, without_module }) => {
             missing_modules = without_module;
             for node in connected_servers(core, &state).await {
                 // All nodes see the same repository.
@@ -53,7 +71,7 @@ pub async fn create(core: &Core, access: &Access, progress: &ProgressSender) -> 
                         created.push((node, backup));
                     }
                     Ok(None) => record_repository(core, node, access).await,
-                    Err(reason) => failures.push(format!("{name}: {reason}")),
+                    Err(error) => failures.push(format!("{name}: {}", error_chain(&error))),
                 }
             }
             if created.is_empty() && failures.is_empty() {
@@ -68,7 +86,7 @@ pub async fn create(core: &Core, access: &Access, progress: &ProgressSender) -> 
         report_step(progress, BackupStep::StateCreated(backup.clone())).await;
     }
 
-    // A bucket holds only one copy. With directories, a server that has no copy is worth reporting.
+    // A bucket holds only one copy. With directories, a server that has no copy is reported.
     if !created.is_empty() && !access.repository.is_directory() {
         failures.clear();
     }
@@ -88,9 +106,8 @@ pub async fn record_failure(core: &Core, reason: String, progress: &ProgressSend
 }
 
 async fn connected_servers(core: &Core, state: &State) -> Vec<NodeId> {
-    let is_server = |node: &NodeId| state.nodes.get(node).is_some_and(|node| node.role == NodeRole::Server);
     let mut servers = core.sessions.workers().await;
-    servers.retain(is_server);
+    servers.retain(|node| state.nodes.get(node).is_some_and(|node| node.role == NodeRole::Server));
     // This server comes first, which avoids a network transfer.
     servers.sort_by_key(|node| *node != core.raft.id().node());
     servers
@@ -105,7 +122,7 @@ async fn write_state(
     at: Timestamp,
     bytes: &[u8],
     created: &[(NodeId, StateBackup)],
-) -> Result<Option<StateBackup>, String> {
+) -> Result<Option<StateBackup>, StateFileError> {
     if !created.is_empty() {
         let mut call = call_node(core, node, access, BackupTask::List).await;
         let mut exists = false;
@@ -132,7 +149,7 @@ async fn write_state(
     }
 
     call.finish().await?;
-    backup.map(Some).ok_or_else(|| "the server reported no result for the state backup".to_owned())
+    backup.map(Some).ok_or(StateFileError::NoResult)
 }
 
 impl BackupCall {
@@ -144,26 +161,28 @@ impl BackupCall {
             stream.finish().await
         };
         if timeout(IDLE_TIMEOUT, sending).await.is_err() {
-            self.result = Err(format!("{} did not accept the cluster state", self.node));
+            self.result = Err(TaskError::UploadStalled { node: self.node.clone() });
             self.stream = None;
         }
     }
 
     /// Receives the requested file.
-    async fn receive_file(mut self, size: u64) -> Result<Vec<u8>, String> {
+    async fn receive_file(mut self, size: u64) -> Result<Vec<u8>, StateFileError> {
         let mut file = Vec::new();
         self.result?;
         while let Some(stream) = &mut self.stream {
             let received = timeout(IDLE_TIMEOUT, stream.next_item::<BackupStep>()).await;
-            match received.map_err(|_| format!("{} stopped sending the backup", self.node))? {
+            match received.map_err(|_| TaskError::DownloadStalled { node: self.node.clone() })? {
                 Ok(Some(Item::Bytes(bytes))) if (file.len() + bytes.len()) as u64 > size => {
-                    return Err(format!("it is larger than the {size} bytes that were backed up"));
+                    return Err(StateFileError::TooLarge { expected: size });
                 }
                 Ok(Some(Item::Bytes(bytes))) => file.extend_from_slice(&bytes),
-                Ok(Some(Item::Message(BackupStep::Failed { reason, .. }))) => return Err(reason),
+                Ok(Some(Item::Message(BackupStep::Failed { reason, .. }))) => {
+                    return Err(TaskError::Failed(reason).into());
+                }
                 Ok(Some(Item::Message(_))) => {}
                 Ok(None) => break,
-                Err(error) => return Err(format!("lost the connection to {}: {}", self.node, chain(&error))),
+                Err(source) => return Err(TaskError::ConnectionLost { node: self.node, source }.into()),
             }
         }
         Ok(file)
@@ -171,17 +190,22 @@ impl BackupCall {
 }
 
 /// The file of a backup, if it is a state that this version can read.
-async fn read_state(core: &Core, access: &Access, node: NodeId, backup: &StateBackup) -> Result<Vec<u8>, String> {
+async fn read_state(
+    core: &Core,
+    access: &Access,
+    node: NodeId,
+    backup: &StateBackup,
+) -> Result<Vec<u8>, StateFileError> {
     let task = BackupTask::ReadState { id: backup.id.clone() };
     let file = call_node(core, node, access, task).await.receive_file(backup.bytes).await?;
     if file.len() as u64 != backup.bytes {
-        return Err(format!("it has {} bytes, but {} were backed up", file.len(), backup.bytes));
+        return Err(StateFileError::WrongSize { actual: file.len(), expected: backup.bytes });
     }
 
-    let saved = Archive::read(&file).map_err(|error| format!("this version cannot read it: {}", chain(&error)))?;
+    let saved = Archive::read(&file).map_err(StateFileError::Unreadable)?;
     match saved.store.state.cluster {
         Some(_) => Ok(file),
-        None => Err("it contains no cluster".to_owned()),
+        None => Err(StateFileError::NoCluster),
     }
 }
 
@@ -189,7 +213,7 @@ async fn read_state(core: &Core, access: &Access, node: NodeId, backup: &StateBa
 pub async fn drill(core: &Core, access: &Access, progress: &ProgressSender) -> Result<(), Refused> {
     let state = core.read().await?;
     let cluster = cluster_name(&state);
-    let mut newest = std::collections::BTreeMap::<NodeId, StateBackup>::new();
+    let mut newest = BTreeMap::<NodeId, StateBackup>::new();
     let listing = list(core).await?;
     for (node, backup) in listing.states.into_iter().filter(|(_, backup)| backup.cluster == cluster) {
         if newest.get(&node).is_none_or(|previous| previous.at < backup.at) {
@@ -205,7 +229,7 @@ pub async fn drill(core: &Core, access: &Access, progress: &ProgressSender) -> R
     for (node, backup) in newest {
         if tested_ids.insert(backup.id.clone()) {
             let error = read_state(core, access, node, &backup).await.err();
-            failure = failure.or(error.map(|reason| format!("{}: {reason}", state.node_name(node))));
+            failure = failure.or(error.map(|error| format!("{}: {}", state.node_name(node), error_chain(&error))));
             snapshot = snapshot.max(Some((backup.at, backup.id)));
         }
     }
@@ -224,19 +248,21 @@ pub async fn drill(core: &Core, access: &Access, progress: &ProgressSender) -> R
 /// Returns a state backup and its time: the newest, or the one whose ID starts with `id`.
 pub async fn fetch(core: &Core, id: Option<&str>) -> Result<(Vec<u8>, Timestamp), Refused> {
     let state = core.read().await?;
-    let access = access(core, &state)?;
+    let access = repository_access(core, &state)?;
     let listing = list(core).await?;
 
     let hint = Some("`orca backup list --all` shows all backups");
-    let chosen = choose(listing.states, id, &cluster_name(&state), |(_, backup)| backup);
-    let (node, backup) = chosen.ok_or_else(|| match (id, listing.read_errors.first()) {
-        (_, Some(reason)) => failed(format!("the repository cannot be read: {reason}")),
+    let selection = choose(listing.states, id, &cluster_name(&state), |(_, backup)| backup);
+    let (node, backup) = selection.ok_or_else(|| match (id, listing.read_errors.first()) {
+        (_, Some(reason)) => operation_failed(format!("the repository cannot be read: {reason}")),
         (Some(id), None) => not_found(format!("there is no backup {id} of a cluster's state"), hint),
         (None, None) => not_found("there is no backup of a cluster's state".to_owned(), hint),
     })?;
 
     let file = read_state(core, &access, node, &backup).await;
-    let file = file.map_err(|reason| failed(format!("backup {} cannot be restored: {reason}", backup.short_id())))?;
+    let file = file.map_err(|error| {
+        operation_failed(format!("backup {} cannot be restored: {}", backup.short_id(), error_chain(&error)))
+    })?;
     Ok((file, backup.at))
 }
 
@@ -249,7 +275,7 @@ pub async fn recovery_node(core: &Core, service: &ServiceName, id: Option<&str>)
         return Ok(None);
     }
 
-    let access = access(core, &state)?;
+    let access = repository_access(core, &state)?;
 
     // A node that had the volumes earlier has older backups of them.
     let last_backups = volumes.iter().filter_map(|volume| state.backups.volumes.get(volume)?.last.as_ref());
@@ -265,7 +291,7 @@ pub async fn recovery_node(core: &Core, service: &ServiceName, id: Option<&str>)
         match snapshots_on(core, node, &access).await {
             Ok(all) => candidates
                 .extend(all.iter().filter(is_candidate).map(|snapshot| snapshot.at).max().map(|at| (at, node))),
-            Err(reason) => reasons.push(format!("{}: {reason}", state.node_name(node))),
+            Err(error) => reasons.push(format!("{}: {}", state.node_name(node), error_chain(&error))),
         }
     }
     if candidates.is_empty() && reasons.is_empty() && last_backup_at.is_none() {
@@ -298,17 +324,17 @@ pub fn describe_keys(core: &Core) -> String {
     format!(
         "To restore the cluster after losing all servers, you need two keys. Store both outside the cluster: the \
          repository key, which `orca backup key` displays, and the cluster's unseal key, which is {}.",
-        unseal_key(core)
+        unseal_key_location(core)
     )
 }
 
 /// The location of the unseal key, as a phrase that follows "it is".
-pub fn unseal_key(core: &Core) -> String {
+pub fn unseal_key_location(core: &Core) -> String {
     let server = core.raft.state().node_name(core.raft.id().node());
     match &core.unseal {
-        Origin::File(path) => format!("in {} on {server}", path.display()),
-        Origin::Variable => format!("in the environment of `orca server` on {server}"),
-        Origin::Server => {
+        UnsealKeyOrigin::File(path) => format!("in {} on {server}", path.display()),
+        UnsealKeyOrigin::Variable => format!("in the environment of `orca server` on {server}"),
+        UnsealKeyOrigin::Server => {
             "in a file on the server where the cluster was created (`orca doctor` on that server shows the path)".into()
         }
     }

@@ -9,7 +9,7 @@ use orca_model::state::{Role, State};
 use orca_model::time::Timestamp;
 use orca_wire::identity::{CertificateAuthority, Identity, KeyRequest, Peer};
 
-use crate::bootstrap::{FIRST_USER, FIRST_USER_LIFE, RESTORER};
+use crate::bootstrap::{ADMIN_CERTIFICATE_LIFETIME, FIRST_TOKEN_NAME, RESTORE_TOKEN_NAME};
 use crate::config::Layout;
 
 /// Writes the admin identity, unless there is one whose token exists.
@@ -19,20 +19,20 @@ pub fn ensure(
     layout: &Layout,
     now: Timestamp,
 ) -> Result<(), Box<dyn Error>> {
-    if Identity::load(&layout.admin(), None, now).is_ok_and(|identity| has_token(state, &identity)) {
+    if Identity::load(&layout.admin_dir(), None, now).is_ok_and(|identity| has_token(state, &identity)) {
         return Ok(());
     }
 
     let initial_tokens = state.tokens.iter().filter(|(_, token)| {
         let is_unlimited = token.role == Role::Admin && token.project.is_none() && token.expires.is_none();
-        is_unlimited && [FIRST_USER, RESTORER].contains(&token.name.as_str())
+        is_unlimited && [FIRST_TOKEN_NAME, RESTORE_TOKEN_NAME].contains(&token.name.as_str())
     });
     // The newest token is chosen, because after a restore the token of the lost cluster is likely to be revoked.
     let Some((token, _)) = initial_tokens.max_by_key(|(_, token)| token.created) else { return Ok(()) };
 
     let request = KeyRequest::generate();
-    let issued = authority.issue_user(&request.request(), token.clone(), FIRST_USER_LIFE, now)?;
-    Ok(request.into_identity(&issued)?.save(&layout.admin())?)
+    let issued = authority.issue_user(&request.request(), token.clone(), ADMIN_CERTIFICATE_LIFETIME, now)?;
+    Ok(request.into_identity(&issued)?.save(&layout.admin_dir())?)
 }
 
 /// Whether the identity represents a token that still exists.

@@ -23,10 +23,10 @@ use crate::raft::codec::{AdminRequest, AdminResponse, Status};
 use crate::raft::peers::Peers;
 use crate::raft::replace::REBUILD_TIMEOUT;
 
-/// A server that takes longer counts as lost.
+/// The timeout for a request to a server. A server that takes longer counts as lost.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
-const POLL_EVERY: Duration = Duration::from_millis(250);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 #[derive(Debug, thiserror::Error)]
 pub enum RecoverError {
@@ -65,19 +65,19 @@ pub struct RecoveryPlan {
 
 /// A connection to the server on this machine.
 #[derive(Debug)]
-pub struct Survivor {
+pub struct SurvivingServer {
     peers: Peers,
     node: NodeId,
     address: String,
 }
 
-impl Survivor {
-    pub fn open(data_dir: &Path, address: SocketAddr) -> Result<Survivor, RecoverError> {
-        let identity = Identity::load(&Layout::new(data_dir).node(), None, Timestamp(0));
+impl SurvivingServer {
+    pub fn open(data_dir: &Path, address: SocketAddr) -> Result<SurvivingServer, RecoverError> {
+        let identity = Identity::load(&Layout::new(data_dir).node_dir(), None, Timestamp(0));
         let identity = identity.map_err(RecoverError::Identity)?;
         let &Peer::Node { node, raft: Some(_) } = identity.peer() else { return Err(RecoverError::NotServer) };
         let endpoint = Endpoint::client(Access::Certificate(identity)).map_err(RecoverError::Socket)?;
-        Ok(Survivor { peers: Peers::new(endpoint), node, address: address.to_string() })
+        Ok(SurvivingServer { peers: Peers::new(endpoint), node, address: address.to_string() })
     }
 
     /// Queries all servers, and changes nothing.
@@ -104,7 +104,7 @@ impl Survivor {
 
         let elected = async {
             while !self.status(self.node, &self.address).await.is_ok_and(|status| status.is_leader) {
-                tokio::time::sleep(POLL_EVERY).await;
+                tokio::time::sleep(POLL_INTERVAL).await;
             }
         };
         tokio::time::timeout(REBUILD_TIMEOUT, elected).await.map_err(|_| RecoverError::TimedOut)?;

@@ -60,7 +60,7 @@ pub enum RestoreError {
 
 /// A summary of a restore.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Restored {
+pub struct RestoreSummary {
     pub cluster: Label,
     pub services: usize,
     /// Nodes of the old cluster, which have to join again.
@@ -73,16 +73,16 @@ pub struct Restored {
     pub local_images: BTreeSet<String>,
 }
 
-pub async fn restore(config: &Config, snapshot: &[u8], now: Timestamp) -> Result<Restored, RestoreError> {
+pub async fn restore(config: &Config, snapshot: &[u8], now: Timestamp) -> Result<RestoreSummary, RestoreError> {
     let layout = Layout::new(&config.data_dir);
-    let staging = layout.restoring();
+    let staging = layout.restore_staging_dir();
     let checksum = input_checksum(config, snapshot);
 
     // The same command has written everything, and no server has started since.
-    let is_complete = layout.raft().exists()
-        && layout.untold().exists()
-        && file::read(&layout.restored_from()).is_ok_and(|known| known[..] == checksum[..]);
-    if !is_complete && (layout.raft().exists() || (layout.node().exists() && !staging.exists())) {
+    let is_complete = layout.raft_dir().exists()
+        && layout.pending_bootstrap_info().exists()
+        && file::read(&layout.restore_checksum_file()).is_ok_and(|known| known[..] == checksum[..]);
+    if !is_complete && (layout.raft_dir().exists() || (layout.node_dir().exists() && !staging.exists())) {
         return Err(RestoreError::NotEmpty(config.data_dir.clone()));
     }
 
@@ -90,45 +90,45 @@ pub async fn restore(config: &Config, snapshot: &[u8], now: Timestamp) -> Result
     let store = &archive.store;
     let record = store.state.cluster.clone().ok_or(RestoreError::NoCluster)?;
     let cluster: ClusterId = record.id.parse().map_err(|_| RestoreError::NoCluster)?;
-    let vault = Vault::open(cluster, &UnsealKey::of(&config.unseal)?, &record.root)?;
+    let vault = Vault::open(cluster, &UnsealKey::from_source(&config.unseal)?, &record.root)?;
     let authority =
         open_authority(&store.state, &vault).map_err(|error| RestoreError::CertificateAuthority(Box::new(error)))?;
 
     if !is_complete {
         create_staging_dir(&staging)?;
         clear_directory(&staging).map_err(|source| RestoreError::Directory { path: staging.clone(), source })?;
-        archive.unpack(&Blobs::open(layout.modules())?).await?;
+        archive.unpack(&Blobs::open(layout.modules_dir())?).await?;
     }
 
     let without_module = archive.without_module();
     let local_images = store.state.local_images();
     let mut store = archive.store;
     let id = NodeId(store.fresh_id());
-    let sealing = SealingKey::load_or_create(&layout.node())?;
+    let sealing = SealingKey::load_or_create(&layout.node_dir())?;
     let node = NewNode::server(config.node_name.clone(), config.advertise.clone(), sealing.public().clone());
     let nodes =
         store.state.nodes.values().map(|node| node.name.clone()).filter(|name| *name != config.node_name).collect();
     orca_cluster::apply::node::bootstrap_again(&mut store.state, id, node, now);
 
-    let without_data = orca_cluster::plan::backup::without_data(&store.state);
+    let without_data = orca_cluster::plan::backup::services_without_data(&store.state);
     let services = store.state.services.len();
     let restored =
-        Restored { cluster: record.name.clone(), services, nodes, without_data, without_module, local_images };
+        RestoreSummary { cluster: record.name.clone(), services, nodes, without_data, without_module, local_images };
     if is_complete {
         return Ok(restored);
     }
 
     let (token, access) = grant_restorer_access(record.name, &authority, &layout, now)?;
     store.state.tokens.insert(token, access);
-    file::replace(&layout.restored_from(), &checksum)?;
+    file::replace(&layout.restore_checksum_file(), &checksum)?;
     let member = Member { id: RaftId(id.0), name: config.node_name.clone(), address: config.advertise.clone() };
     store.write(&staging, member).await?;
 
     let request = KeyRequest::generate();
     let issued = authority.issue_node(&request.request(), id, Some(id.0), now)?;
-    request.into_identity(&issued)?.save(&layout.node())?;
+    request.into_identity(&issued)?.save(&layout.node_dir())?;
     // The commit point: the server exists only after this rename.
-    install_store(&staging, &layout).map_err(|source| RestoreError::Directory { path: layout.raft(), source })?;
+    install_store(&staging, &layout).map_err(|source| RestoreError::Directory { path: layout.raft_dir(), source })?;
     Ok(restored)
 }
 

@@ -11,15 +11,15 @@ use std::time::Duration;
 use orca_model::secret::TokenId;
 use orca_model::version::ClusterVersion;
 use orca_wire::Stream;
-use orca_wire::cause::chain;
+use orca_wire::cause::error_chain;
 use orca_wire::message::client::{Refused, Request, Response};
 use orca_wire::message::peer::{Execute, Forward, Forwarded};
 use orca_wire::stream::{RelayError, StreamError};
 use tokio::time::{Instant, sleep, timeout};
-use tracing::debug;
+use tracing::{Instrument as _, debug};
 
-use super::execute_with_token;
-use crate::core::leader_client::{DEADLINE, RETRY_DELAY, leader_lost, leader_unreachable, submit};
+use super::{execute_with_token, request_span};
+use crate::core::leader_client::{LEADER_WAIT_MAX, RETRY_DELAY, leader_lost, leader_unreachable, submit};
 use crate::core::{Core, version};
 use crate::raft::{LeaderLocation, Member};
 
@@ -53,11 +53,11 @@ pub async fn route_request(
     request: Request,
     mut stream: Stream,
 ) -> Result<(), StreamError> {
-    let deadline = Instant::now() + DEADLINE;
+    let deadline = Instant::now() + LEADER_WAIT_MAX;
     loop {
-        let location = if request.is_local() { Ok(LeaderLocation::Here) } else { core.leader().await };
+        let location = if request.is_local() { Ok(LeaderLocation::Local) } else { core.leader().await };
         let leader = match location {
-            Ok(LeaderLocation::Here) => {
+            Ok(LeaderLocation::Local) => {
                 return Box::pin(execute_with_token(core, token, source, client_version, request, stream)).await;
             }
             Ok(LeaderLocation::At(leader)) => leader,
@@ -87,7 +87,7 @@ pub async fn route_request(
 }
 
 async fn relay_request(core: &Core, leader: &Member, forward: Forward, client: &mut Stream) -> ForwardOutcome {
-    match version::older_leader(core, leader, forward.request.requirement()).await {
+    match version::older_leader_refusal(core, leader, forward.request.requirement()).await {
         Ok(None) => {}
         Ok(Some(refused)) => return ForwardOutcome::LeaderTooOld(refused),
         Err(error) => return ForwardOutcome::Refused(error.to_string()),
@@ -109,7 +109,7 @@ async fn relay_request(core: &Core, leader: &Member, forward: Forward, client: &
     let relay_response = async {
         match Stream::relay_frames(&mut stream.receiver, &mut client.sender, &mut has_responded).await {
             Ok(()) => ForwardOutcome::Completed,
-            Err(RelayError::From(error)) => ForwardOutcome::Lost(chain(&error)),
+            Err(RelayError::From(error)) => ForwardOutcome::Lost(error_chain(&error)),
             Err(RelayError::To(error)) => ForwardOutcome::Aborted(error),
         }
     };
@@ -118,7 +118,7 @@ async fn relay_request(core: &Core, leader: &Member, forward: Forward, client: &
         let mut has_sent = false;
         if let Err(error) = Stream::relay_frames(&mut client.receiver, &mut stream.sender, &mut has_sent).await {
             // The other direction determines the outcome.
-            debug!(error = chain(&error), "a client request was interrupted");
+            debug!(error = error_chain(&error), "a client request was interrupted");
         }
         std::future::pending().await
     };
@@ -140,7 +140,7 @@ async fn relay_request(core: &Core, leader: &Member, forward: Forward, client: &
         };
         if matches!(outcome, ForwardOutcome::Completed) {
             // Closing the connection earlier would discard the response.
-            let _ = timeout(DEADLINE, client_closed).await;
+            let _ = timeout(LEADER_WAIT_MAX, client_closed).await;
         }
         outcome
     };
@@ -158,11 +158,13 @@ async fn relay_request(core: &Core, leader: &Member, forward: Forward, client: &
 /// Serves a request forwarded by another server, if this one is the leader.
 pub async fn serve_forwarded(core: &Arc<Core>, forward: Forward, mut stream: Stream) -> Result<(), StreamError> {
     let Forward { token, source, request, client_version } = forward;
-    if !matches!(core.leader().await, Ok(LeaderLocation::Here)) {
+    if !matches!(core.leader().await, Ok(LeaderLocation::Local)) {
         return stream.respond(&Forwarded::NotLeader).await;
     }
 
     stream.send(&Forwarded::Accepted).await?;
-    let Execute = stream.next_within(CONFIRM_TIMEOUT).await?;
-    Box::pin(execute_with_token(core, &token, source, client_version, request, stream)).await
+    let Execute = stream.next_with_timeout(CONFIRM_TIMEOUT).await?;
+
+    let span = request_span(&request);
+    Box::pin(execute_with_token(core, &token, source, client_version, request, stream)).instrument(span).await
 }

@@ -5,7 +5,7 @@ use orca_wire::message::client::{Refused, Response};
 use orca_wire::stream::StreamError;
 use serde::Serialize;
 
-use crate::core::{ApiResult, Items};
+use crate::core::{ApiResult, ItemStream};
 
 /// Sends the only response and waits for its delivery, because closing the connection earlier would discard it.
 pub(super) async fn reply(stream: Stream, result: ApiResult) -> Result<(), StreamError> {
@@ -18,7 +18,7 @@ pub(super) async fn reply(stream: Stream, result: ApiResult) -> Result<(), Strea
 /// Forwards items until they end or the client closes the stream.
 pub(super) async fn send_items<T: Serialize>(
     stream: Stream,
-    opened: Result<Items<T>, Refused>,
+    opened: Result<ItemStream<T>, Refused>,
 ) -> Result<(), StreamError> {
     send_mapped_items(stream, opened, std::convert::identity).await
 }
@@ -26,7 +26,7 @@ pub(super) async fn send_items<T: Serialize>(
 /// As [`send_items`], and converts each item before it is sent.
 pub(super) async fn send_mapped_items<T: Serialize>(
     mut stream: Stream,
-    opened: Result<Items<T>, Refused>,
+    opened: Result<ItemStream<T>, Refused>,
     convert: impl Fn(T) -> T,
 ) -> Result<(), StreamError> {
     // The client may pause reading, for example in a pager.
@@ -58,8 +58,8 @@ mod tests {
     use tokio::time::timeout;
 
     use super::*;
-    use crate::refusal::failed;
-    use crate::session::tests::{SOON, connections};
+    use crate::refusal::operation_failed;
+    use crate::session::tests::{TEST_TIMEOUT, connections};
 
     #[tokio::test]
     async fn a_client_that_pauses_receives_every_item_and_then_the_error() {
@@ -68,23 +68,23 @@ mod tests {
         let (client, server, _endpoints) = connections().await;
         let mut client_stream = client.open(&()).await.unwrap();
         let mut stream = server.accept().await.unwrap();
-        stream.next_within::<()>(SOON).await.unwrap();
+        stream.next_with_timeout::<()>(TEST_TIMEOUT).await.unwrap();
         stream.sender.set_stall_timeout(Duration::from_millis(1));
 
         let (sender, lines) = mpsc::channel(LINES + 1);
         for _ in 0..LINES {
             sender.send(Ok("x".repeat(64 << 10))).await.unwrap();
         }
-        sender.send(Err(failed("n2 is away".to_owned()))).await.unwrap();
+        sender.send(Err(operation_failed("n2 is away".to_owned()))).await.unwrap();
 
         let mut forwarding = tokio::spawn(send_items(stream, Ok(lines)));
         let early = timeout(Duration::from_millis(500), &mut forwarding).await;
         assert!(early.is_err(), "the stream to a paused client timed out: {early:?}");
 
         for _ in 0..LINES {
-            client_stream.next_within::<String>(SOON).await.unwrap();
+            client_stream.next_with_timeout::<String>(TEST_TIMEOUT).await.unwrap();
         }
-        let last: Response = client_stream.next_within(SOON).await.unwrap();
+        let last: Response = client_stream.next_with_timeout(TEST_TIMEOUT).await.unwrap();
         assert!(matches!(&last, Response::Refused(refused) if refused.message == "n2 is away"), "{last:?}");
         forwarding.await.unwrap().unwrap();
     }

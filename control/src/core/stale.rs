@@ -16,11 +16,11 @@ use orca_model::status::{NodeCondition, NodeStatus, ServiceState, ServiceStatus}
 use orca_wire::message::client::Staleness;
 
 use super::Core;
-use crate::clock::{now, steady};
+use crate::clock::{monotonic_now, now};
 use crate::leader::Overview;
 
 /// The next step for a cluster without quorum.
-pub const RESTORE_QUORUM: &str = "start the stopped servers, or restore UDP connectivity between the servers; if most are lost permanently, run `orca recover` on a surviving server";
+pub const RESTORE_QUORUM_HINT: &str = "start the stopped servers, or restore UDP connectivity between the servers; if most are lost permanently, run `orca recover` on a surviving server";
 
 tokio::task_local! {
     static STALE: ();
@@ -49,11 +49,11 @@ fn own_name(core: &Core) -> String {
 
 /// The local state, the voters and the last contact with each node. It contains no reports.
 pub fn overview(core: &Core) -> Overview {
-    let mut inventory = Inventory::new(steady());
-    inventory.read_clock(now(), steady());
-    inventory.note_voters(core.raft.metrics().voters.iter().map(|voter| voter.node()).collect());
+    let mut inventory = Inventory::new(monotonic_now());
+    inventory.record_clock(now(), monotonic_now());
+    inventory.record_voters(core.raft.metrics().voters.iter().map(|voter| voter.node()).collect());
     for (node, at) in core.inbox.contacts() {
-        inventory.note_contact(node, at);
+        inventory.record_contact(node, at);
     }
 
     let published = Overview::clone(&core.overview.borrow());
@@ -61,14 +61,18 @@ pub fn overview(core: &Core) -> Overview {
 }
 
 /// The nodes whose agents have a session with this server and still send heartbeats.
-fn connected(core: &Core) -> BTreeSet<NodeId> {
+fn connected_nodes(core: &Core) -> BTreeSet<NodeId> {
     let inventory = overview(core).inventory;
-    core.sessions.connected().into_iter().filter(|node| !inventory.is_unreachable(*node, steady())).collect()
+    core.sessions
+        .connected_nodes()
+        .into_iter()
+        .filter(|node| !inventory.is_unreachable(*node, monotonic_now()))
+        .collect()
 }
 
 /// A node without a session may be running on the other side of a partition.
 pub fn mask_nodes(core: &Core, nodes: &mut [NodeStatus]) {
-    let connected = connected(core);
+    let connected = connected_nodes(core);
     for node in nodes {
         node.is_leader = false;
         node.condition = if connected.contains(&node.id) { NodeCondition::Alive } else { NodeCondition::Unknown };
@@ -87,7 +91,7 @@ pub fn mask_service(service: &mut ServiceStatus) {
 /// The result of every diagnosis: the missing quorum is the only problem that this server can establish.
 pub fn diagnosis(core: &Core) -> AskResult {
     let state = core.raft.state();
-    let connected = connected(core);
+    let connected = connected_nodes(core);
     let server_name = own_name(core);
 
     let text = format!("{server_name} cannot reach a quorum of servers, so the health of the services is unknown");
@@ -98,10 +102,10 @@ pub fn diagnosis(core: &Core) -> AskResult {
     let mut evidence = Vec::new();
     for (_, node) in absent {
         let text = format!("server {} at {} is not connected to {server_name}", node.name, node.address);
-        evidence.push(diagnosis.number(Evidence { number: 0, kind: Kind::Seen, at: None, service: None, text }));
+        evidence.push(diagnosis.number(Evidence { number: 0, kind: Kind::Observation, at: None, service: None, text }));
     }
 
-    let fix = Some(RESTORE_QUORUM.to_owned());
+    let fix = Some(RESTORE_QUORUM_HINT.to_owned());
     diagnosis.causes.push(Cause { text, confidence: Confidence::Certain, service: None, fix, evidence });
     diagnosis
 }

@@ -1,12 +1,12 @@
 //! The methods of [`Core`] through which handlers check permissions, read the replicated state and propose changes.
 //! Reads and proposals need the leader, so they wait briefly for an election to finish before they fail.
 
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
 use orca_cluster::apply::limited::exceeded_limit;
-use orca_model::command::{Applied, Command, Entry, Refusal};
+use orca_model::command::{Command, CommandResult, Entry, Refusal};
 use orca_model::id::NodeId;
 use orca_model::limit::Limits;
 use orca_model::secret::TokenId;
@@ -16,16 +16,16 @@ use orca_wire::message::agent::AgentRpc;
 use orca_wire::message::client::{Reason, Refused};
 use tokio::time::timeout;
 
-use super::{Changed, Core, stale, version};
+use super::{AppliedChange, Core, stale, version};
 use crate::auth::{self, Caller, Object, Verb};
-use crate::clock::{now, steady};
+use crate::clock::{monotonic_now, now};
 use crate::leader::Overview;
 use crate::raft::{LeaderLocation, ProposeError, ReadError, UnknownOutcome};
-use crate::refusal::{control_plane_stopped, invalid, new_refusal, no_quorum, refused};
+use crate::refusal::{control_plane_stopped, invalid_request, new_refusal, no_quorum, refusal_to_error};
 use crate::session::AgentRpcError;
 
 /// How long a request waits for this node to become the leader, just after a start or during an election.
-const LEADER_DEADLINE: Duration = Duration::from_secs(3);
+const LEADERSHIP_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// How long a proposal is awaited after this node has lost leadership.
 const LEADERSHIP_LOSS_GRACE: Duration = Duration::from_millis(500);
@@ -48,12 +48,12 @@ impl Core {
             Object::Project(project) => Object::Project(state.owner(project)),
             Object::Cluster => object,
         };
-        self.authorise_name(caller, verb, object)
+        self.authorize_name(caller, verb, object)
     }
 
     /// As [`authorize`](Core::authorize), without the rights of a preview's original: for credentials, which outlive a
     /// preview and then apply to the next project of its name.
-    pub fn authorise_name(&self, caller: &Caller, verb: Verb, object: Object<'_>) -> Result<(), Refused> {
+    pub fn authorize_name(&self, caller: &Caller, verb: Verb, object: Object<'_>) -> Result<(), Refused> {
         auth::authorize(caller, verb, object).map_err(|denied| {
             self.refusals.denied(caller, &denied, now());
             Refused {
@@ -73,7 +73,7 @@ impl Core {
         }
 
         let mut overviews = self.overview.clone();
-        let leader_overview = timeout(LEADER_DEADLINE, overviews.wait_for(|overview| overview.term.is_some())).await;
+        let leader_overview = timeout(LEADERSHIP_TIMEOUT, overviews.wait_for(|overview| overview.term.is_some())).await;
         let overview = match leader_overview {
             Ok(Ok(overview)) => Overview::clone(&overview),
             Ok(Err(_)) | Err(_) => return Err(self.not_leader_error()),
@@ -105,15 +105,15 @@ impl Core {
     }
 
     /// Commits a command through Raft and returns its result.
-    pub async fn propose(&self, caller: &Caller, command: Command) -> Result<Changed, Refused> {
+    pub async fn propose(&self, caller: &Caller, command: Command) -> Result<AppliedChange, Refused> {
         let applied = self.apply(caller, command).await?;
-        applied.map_err(refused)
+        applied.map_err(refusal_to_error)
     }
 
     /// As [`propose`](Core::propose), for callers that act on some refusals.
-    pub async fn apply(&self, caller: &Caller, command: Command) -> Result<Result<Changed, Refusal>, Refused> {
+    pub async fn apply(&self, caller: &Caller, command: Command) -> Result<Result<AppliedChange, Refusal>, Refused> {
         self.wait_for_leadership().await?;
-        self.proposals.fetch_add(1, Ordering::Relaxed);
+        self.proposal_count.fetch_add(1, Ordering::Relaxed);
 
         // For a push, the commit is the relevant source.
         let source = caller.push.is_none().then(|| caller.source.to_string());
@@ -123,7 +123,7 @@ impl Core {
         }
 
         let command = Limits::IN_ENTRIES.wrap_command(command);
-        let entry = Entry { at: steady(), actor: caller.actor(), source, command };
+        let entry = Entry { at: monotonic_now(), actor: caller.actor(), source, command };
         let proposed = tokio::select! {
             proposed = self.raft.propose(entry) => proposed,
             () = self.leadership_lost() => Err(ProposeError::Unknown(UnknownOutcome::LeaderChanged)),
@@ -132,21 +132,23 @@ impl Core {
         let committed = proposed.map_err(|error| match &error {
             ProposeError::NotLeader { .. } | ProposeError::NoQuorum => no_quorum(error.to_string()),
             ProposeError::Unknown(_) => new_refusal(Reason::TimedOut, error.to_string(), None),
-            ProposeError::TooLarge { .. } => invalid(error.to_string(), Some("deploy fewer services at a time")),
+            ProposeError::TooLarge { .. } => {
+                invalid_request(error.to_string(), Some("deploy fewer services at a time"))
+            }
             ProposeError::Unsupported(error) => version::unsupported(self, *error),
             ProposeError::Fatal(fatal) => control_plane_stopped(fatal),
         })?;
 
         Ok(match committed.applied {
-            Applied::Done { generation, detail } => Ok(Changed { generation, detail: Some(detail) }),
-            Applied::Unchanged { generation } => Ok(Changed { generation, detail: None }),
-            Applied::Refused(refusal) => Err(refusal),
+            CommandResult::Done { generation, detail } => Ok(AppliedChange { generation, detail: Some(detail) }),
+            CommandResult::Unchanged { generation } => Ok(AppliedChange { generation, detail: None }),
+            CommandResult::Refused(refusal) => Err(refusal),
         })
     }
 
     /// Refuses a command that would exceed one of the cluster's limits.
     pub fn check_limits(&self, state: &State, command: &Command) -> Result<(), Refusal> {
-        let mut sizes = self.service_sizes.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut sizes = self.service_sizes.lock();
         match exceeded_limit(&Limits::CURRENT, state, command, &mut sizes) {
             Some(refusal @ Refusal::LimitExceeded(_)) => Err(refusal),
             Some(_) | None => Ok(()),
@@ -169,14 +171,14 @@ impl Core {
 
     /// The location of the leader; waits briefly for one.
     pub async fn leader(&self) -> Result<LeaderLocation, Refused> {
-        let leader = timeout(LEADER_DEADLINE, self.raft.leader()).await;
+        let leader = timeout(LEADERSHIP_TIMEOUT, self.raft.leader()).await;
         leader.ok().flatten().ok_or_else(|| self.not_leader_error())
     }
 
     /// Waits briefly for this node to become the leader.
     pub async fn wait_for_leadership(&self) -> Result<(), Refused> {
         let mut leadership = self.raft.leadership();
-        match timeout(LEADER_DEADLINE, leadership.wait_for(Option::is_some)).await {
+        match timeout(LEADERSHIP_TIMEOUT, leadership.wait_for(Option::is_some)).await {
             Ok(Ok(_)) => Ok(()),
             Ok(Err(_)) | Err(_) => Err(self.not_leader_error()),
         }

@@ -6,10 +6,10 @@ use orca_wire::Connection;
 use orca_wire::message::client::{Refused, Request};
 
 use super::Core;
-use crate::clock::steady;
+use crate::clock::monotonic_now;
 use crate::raft::{CallError, Member};
 use crate::refusal::conflict;
-use crate::session::too_old;
+use crate::session::outdated_binary_message;
 
 /// Refuses early, so that a plan fails in the same way as the change would.
 pub async fn require(core: &Core, requirement: Requirement) -> Result<(), Refused> {
@@ -23,13 +23,13 @@ pub async fn require(core: &Core, requirement: Requirement) -> Result<(), Refuse
 /// The refusal of a feature that needs a higher cluster version. It names the nodes that prevent the upgrade.
 pub fn unsupported(core: &Core, error: Unsupported) -> Refused {
     let overview = core.overview.borrow().clone();
-    let Explanation { cause, next_step } = explain(overview.view(steady()), error.required.version);
+    let Explanation { cause, next_step } = explain(overview.view(monotonic_now()), error.required.version);
     conflict(format!("{error}: {cause}"), &next_step)
 }
 
-/// The refusal of a request that an older leader would execute without the parts that it does not know. A leader that
-/// knows them decides itself, since it also knows which nodes prevent the upgrade.
-pub async fn older_leader(
+/// The refusal of a request that an older leader would execute without its unsupported parts. A leader that
+/// supports them does the check itself, since only it can report which nodes prevent the upgrade.
+pub async fn older_leader_refusal(
     core: &Core,
     leader: &Member,
     requirement: Requirement,
@@ -44,11 +44,14 @@ pub async fn older_leader(
 
 /// Refuses a machine that tries to join with a binary that is too old. The server that the machine is connected to
 /// checks this, because only that server has seen its handshake.
-pub fn admit(core: &Core, connection: &Connection, request: &Request) -> Result<(), Refused> {
+pub fn check_join_version(core: &Core, connection: &Connection, request: &Request) -> Result<(), Refused> {
     let supported = connection.negotiated().cluster_version();
     let current = core.raft.state().version;
     match matches!(request, Request::Join(_)) && supported < current {
-        true => Err(conflict(too_old(supported, current), "install the current orca on this machine and join again")),
+        true => Err(conflict(
+            outdated_binary_message(supported, current),
+            "install the current orca on this machine and join again",
+        )),
         false => Ok(()),
     }
 }

@@ -80,7 +80,7 @@ mod tests {
         }
         restore(&root, &links, &directory.path().join(".outside")).unwrap();
 
-        let reader = ReadOptions { root: Some(&root), not_a_module: |_| None };
+        let reader = ReadOptions { root: Some(&root), describe_invalid_module: |_| None };
         for path in ["file", "directory/app.conf", "chain"] {
             assert_eq!(reader.text(&root.join(path)).unwrap(), "inside", "{path}");
         }

@@ -8,9 +8,9 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, copy_bidirectional};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 
-/// More than the five concurrent requests that Git sends by default.
+/// The connection limit. It is more than the five concurrent requests that Git sends by default.
 const CONNECTIONS_MAX: usize = 16;
-/// Git's `CONNECT` request has about 100 bytes.
+/// The size limit for a request head. Git's `CONNECT` request has about 100 bytes.
 const HEAD_BYTES_MAX: usize = 4096;
 
 /// The proxy for one fetch.

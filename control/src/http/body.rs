@@ -9,12 +9,12 @@ use http_body_util::BodyExt as _;
 use serde::de::DeserializeOwned;
 use tokio::time::{Instant, timeout_at};
 
-use super::problem::{Problem, json, origin};
-use super::{Origin, Timeouts};
-use crate::refusal::invalid;
+use super::problem::{Problem, json, request_connection};
+use super::{ConnectionInfo, Timeouts};
+use crate::refusal::invalid_request;
 
 pub const JSON: &str = "application/json";
-pub const LINES: &str = "application/x-ndjson";
+pub const NDJSON: &str = "application/x-ndjson";
 pub const TEXT: &str = "text/plain; charset=utf-8";
 
 /// The maximum body size, except for modules ([`MODULE_BYTES_MAX`](orca_model::limit::MODULE_BYTES_MAX)).
@@ -26,12 +26,12 @@ const BODY_BYTES_LARGE: u64 = 64 << 10;
 /// A streamed body.
 pub struct BodyStream {
     body: Body,
-    origin: Origin,
+    origin: ConnectionInfo,
     deadline: Instant,
 }
 
 impl BodyStream {
-    fn new(body: Body, origin: Origin) -> BodyStream {
+    fn new(body: Body, origin: ConnectionInfo) -> BodyStream {
         let Timeouts { body: grace, bytes_per_second, .. } = origin.timeouts;
         // Assume the maximum size if the length is not declared.
         let length = body.size_hint().exact().unwrap_or(BODY_BYTES_MAX);
@@ -44,7 +44,7 @@ impl BodyStream {
             let chunk_deadline = self.deadline.min(Instant::now() + self.origin.timeouts.chunk);
             let frame = tokio::select! {
                 frame = timeout_at(chunk_deadline, self.body.frame()) => frame,
-                () = self.origin.slot.evicted() => return Err(Problem::evicted()),
+                () = self.origin.slot.wait_for_eviction() => return Err(Problem::evicted()),
             };
             match frame {
                 Ok(Some(Ok(frame))) => match frame.into_data() {
@@ -53,7 +53,7 @@ impl BodyStream {
                     Err(_) => continue,
                 },
                 Ok(Some(Err(error))) => {
-                    return Err(invalid(format!("the body could not be received: {error}"), None).into());
+                    return Err(invalid_request(format!("the body could not be received: {error}"), None).into());
                 }
                 Ok(None) => return Ok(None),
                 Err(_) if chunk_deadline == self.deadline => {
@@ -72,7 +72,7 @@ impl<S: Send + Sync> FromRequest<S> for BodyStream {
 
     async fn from_request(request: Request, _: &S) -> Result<BodyStream, Problem> {
         let (parts, body) = request.into_parts();
-        Ok(BodyStream::new(body, origin(&parts)?.clone()))
+        Ok(BodyStream::new(body, request_connection(&parts)?.clone()))
     }
 }
 
@@ -113,7 +113,7 @@ pub async fn read_body(request: Request, bytes_max: u64) -> Result<Bytes, Proble
 
 fn too_large(bytes_max: u64) -> Problem {
     let message = format!("the body is larger than {} MiB, the limit for a request", bytes_max >> 20);
-    Problem::new(StatusCode::PAYLOAD_TOO_LARGE, invalid(message, None))
+    Problem::new(StatusCode::PAYLOAD_TOO_LARGE, invalid_request(message, None))
 }
 
 /// The body, parsed as JSON regardless of its content type.

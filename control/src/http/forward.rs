@@ -1,4 +1,4 @@
-//! Forwards HTTP requests from a follower to the leader over the peer plane.
+//! Forwards HTTP requests from a follower to the leader over the QUIC connection between the servers.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -17,22 +17,22 @@ use orca_model::command::requirement::spec;
 use orca_model::spec::Project;
 use orca_model::version::{ClusterVersion, Requirement};
 use orca_wire::Pipe;
-use orca_wire::cause::chain;
+use orca_wire::cause::error_chain;
 use orca_wire::message::peer::PeerRequest;
 use tracing::debug;
 
 use super::body::BufferedBody;
 use super::handler::is_json;
-use super::problem::{Authenticated, Problem, origin};
+use super::problem::{Authenticated, Problem, request_connection};
 use super::webhook::{SignedDelivery, verify_delivery};
-use super::{LIMITS, Origin, Timeouts, routes, serve_connection};
+use super::{ConnectionInfo, LIMITS, Timeouts, routes, serve_connection};
 use crate::core::Core;
 use crate::core::leader_client::{leader_lost, leader_unreachable};
-use crate::core::version::older_leader;
+use crate::core::version::older_leader_refusal;
 use crate::listener::limits::Slots;
 use crate::raft::{LeaderLocation, Member};
 
-/// Served by any server, because they concern that server or are public.
+/// The paths that any server handles itself, because they concern that server or are public.
 const LOCAL_PATHS: [&str; 4] = ["/api/v1/health", "/api/v1/openapi.json", "/api/v1/whoami", "/api/v1/doctor"];
 
 /// Forwards the request to the leader, if that is another server.
@@ -42,7 +42,7 @@ pub async fn forward_to_leader(State(core): State<Arc<Core>>, request: Request, 
         return next.run(request).await;
     }
     match core.leader().await {
-        Ok(LeaderLocation::Here) => next.run(request).await,
+        Ok(LeaderLocation::Local) => next.run(request).await,
         Ok(LeaderLocation::At(leader)) => {
             forward(&core, &leader, request).await.unwrap_or_else(|problem| problem.into_response())
         }
@@ -62,7 +62,7 @@ async fn forward(core: &Arc<Core>, leader: &Member, request: Request) -> Result<
         }
     };
 
-    let source = origin(&parts)?.source;
+    let source = request_connection(&parts)?.source;
     let tunnel = PeerRequest::Http { source };
     let stream = tokio::select! {
         stream = core.peers.open_request(leader, &tunnel) => stream,
@@ -72,7 +72,7 @@ async fn forward(core: &Arc<Core>, leader: &Member, request: Request) -> Result<
     };
     let stream = stream.map_err(|error| Problem::from(leader_unreachable(leader, &error.to_string())))?;
 
-    let connection_lost = |error: hyper::Error| Problem::from(leader_lost(leader, &chain(&error)));
+    let connection_lost = |error: hyper::Error| Problem::from(leader_lost(leader, &error_chain(&error)));
     let (mut sender, connection) = http1::handshake(TokioIo::new(stream.into_pipe())).await.map_err(connection_lost)?;
     tokio::spawn(async move {
         if let Err(error) = connection.await {
@@ -107,7 +107,7 @@ async fn check_body_version(core: &Core, leader: &Member, parts: &Parts, body: B
     };
 
     // The leader reports a body that cannot be decoded.
-    match older_leader(core, leader, requirement.unwrap_or(Requirement::NONE)).await {
+    match older_leader_refusal(core, leader, requirement.unwrap_or(Requirement::NONE)).await {
         Ok(None) => Ok(Body::from(bytes)),
         Ok(Some(refused)) => Err(refused.into()),
         Err(error) => Err(leader_unreachable(leader, &error.to_string()).into()),
@@ -116,21 +116,21 @@ async fn check_body_version(core: &Core, leader: &Member, parts: &Parts, body: B
 
 /// Serves requests forwarded by other servers. Cheap to clone.
 #[derive(Debug, Clone)]
-pub struct Forwarded {
+pub struct ForwardedRequestServer {
     pub core: Arc<Core>,
     router: Router,
     slots: Slots,
 }
 
-impl Forwarded {
-    pub fn new(core: Arc<Core>) -> Forwarded {
-        Forwarded { router: routes().with_state(core.clone()), core, slots: Slots::new(LIMITS) }
+impl ForwardedRequestServer {
+    pub fn new(core: Arc<Core>) -> ForwardedRequestServer {
+        ForwardedRequestServer { router: routes().with_state(core.clone()), core, slots: Slots::new(LIMITS) }
     }
 
     /// Serves one request from a client at this address.
     pub async fn serve(self, source: SocketAddr, pipe: Pipe) {
-        let slot = Arc::new(self.slots.enter(source));
-        let origin = Origin { source, slot, timeouts: Timeouts::DEFAULT, is_local: false };
+        let slot = Arc::new(self.slots.allocate(source));
+        let origin = ConnectionInfo { source, slot, timeouts: Timeouts::DEFAULT, is_local: false };
         serve_connection(TowerToHyperService::new(self.router), pipe, origin, std::future::pending()).await;
     }
 }

@@ -16,7 +16,7 @@ use axum::response::{IntoResponse, Response};
 use futures_util::{Stream, StreamExt};
 use orca_config::toml;
 use orca_config::toml::SourceFile;
-use orca_diagnose::why::disk_hangs;
+use orca_diagnose::why::hung_disk_diagnosis;
 use orca_model::event::Event;
 use orca_model::id::{Generation, Label, ReplicaId, Revision, ServiceName};
 use orca_model::secret::{SecretName, TokenId};
@@ -33,20 +33,20 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use super::body::{BodyStream, BufferedBody, JSON, JsonBody, LINES, TEXT};
+use super::body::{BodyStream, BufferedBody, JSON, JsonBody, NDJSON, TEXT};
 use super::problem::{Authenticated, PathParams, Problem, QueryParams, json};
 use crate::api::status::events;
 use crate::api::{ask, certificate, deploy, doctor, logs, node, notify, preview, secret, service, status, token};
 use crate::auth::{Object as Subject, Verb};
-use crate::core::{Core, Items};
+use crate::core::{ApiResult, Core, ItemStream};
 use crate::http::metrics;
-use crate::refusal::invalid;
+use crate::refusal::{blob_refusal, invalid_request, operation_failed};
 use crate::webhook;
 
 type JsonResult = Result<Json<Value>, Problem>;
 
 /// Responds with a message's content, without the variant's tag, because the route determines the response type.
-fn json_response(result: crate::core::ApiResult) -> JsonResult {
+fn json_response(result: ApiResult) -> JsonResult {
     let message = match result? {
         Message::Refused(refused) => return Err(refused.into()),
         message => message,
@@ -54,7 +54,7 @@ fn json_response(result: crate::core::ApiResult) -> JsonResult {
     // `to_value` would compile the serializers of all responses again for its own format.
     let value = serde_json::to_vec(&message)
         .and_then(|text| serde_json::from_slice::<Value>(&text))
-        .map_err(|error| crate::refusal::failed(format!("cannot encode the response as JSON: {error}")))?;
+        .map_err(|error| operation_failed(format!("cannot encode the response as JSON: {error}")))?;
     Ok(Json(match value {
         Value::Object(tagged) => tagged.into_iter().next().map_or(Value::Null, |(_, content)| content),
         other => other,
@@ -71,9 +71,9 @@ fn optional_json<T: DeserializeOwned + Default>(body: &[u8]) -> Result<T, Proble
 fn ndjson_response<T: Serialize + Send + 'static>(
     core: Arc<Core>,
     token: TokenId,
-    items: Result<Items<T>, Refused>,
+    items: Result<ItemStream<T>, Refused>,
 ) -> Result<Response, Problem> {
-    Ok(([(header::CONTENT_TYPE, LINES)], stream_body(core, token, items?, encode_json_line::<T>)).into_response())
+    Ok(([(header::CONTENT_TYPE, NDJSON)], stream_body(core, token, items?, encode_json_line::<T>)).into_response())
 }
 
 fn encode_json_line<T: Serialize>(item: Result<T, Refused>) -> Vec<u8> {
@@ -90,7 +90,7 @@ fn encode_json_line<T: Serialize>(item: Result<T, Refused>) -> Vec<u8> {
 fn stream_body<T: Send + 'static>(
     core: Arc<Core>,
     token: TokenId,
-    items: Items<T>,
+    items: ItemStream<T>,
     encode: impl Fn(Result<T, Refused>) -> Vec<u8> + Send + 'static,
 ) -> Body {
     let items = futures_util::stream::unfold((items, false), |(mut items, has_failed)| async move {
@@ -126,8 +126,10 @@ pub async fn health(State(core): State<Arc<Core>>) -> Response {
     let (status, text) = match (fatal, leader) {
         (Some(fatal), _) => (StatusCode::SERVICE_UNAVAILABLE, fatal.to_string()),
         (None, None) => (StatusCode::SERVICE_UNAVAILABLE, "no leader is known".to_owned()),
-        (None, Some(_)) => match core.disk.hangs_for().await {
-            Some(duration) => (StatusCode::SERVICE_UNAVAILABLE, disk_hangs(core.disk.directory(), duration).cause),
+        (None, Some(_)) => match core.disk.hang_duration().await {
+            Some(duration) => {
+                (StatusCode::SERVICE_UNAVAILABLE, hung_disk_diagnosis(core.disk.directory(), duration).cause)
+            }
             None => (StatusCode::OK, "ok".to_owned()),
         },
     };
@@ -434,7 +436,7 @@ pub async fn deploy_project(
     };
     if project.name != label {
         let message = format!("the body specifies project {}, but the path specifies {label}", project.name);
-        return Err(invalid(message, Some("specify the same project in both")).into());
+        return Err(invalid_request(message, Some("specify the same project in both")).into());
     }
 
     let only = only.map_or(Ok(Vec::new()), |names| parse_service_list(&names))?;
@@ -467,7 +469,7 @@ fn parse_service_list(names: &str) -> Result<Vec<Label>, Problem> {
 
 fn parse_service_label(name: &str) -> Result<Label, Problem> {
     let hint = "specify services of the project: ?only=api,web";
-    Label::new(name).map_err(|error| invalid(format!("`only`: {error}"), Some(hint)).into())
+    Label::new(name).map_err(|error| invalid_request(format!("`only`: {error}"), Some(hint)).into())
 }
 
 #[derive(Deserialize)]
@@ -502,7 +504,7 @@ pub(super) fn is_json(headers: &HeaderMap) -> bool {
 fn source_file(name: &str, body: &[u8]) -> Result<SourceFile, Problem> {
     match str::from_utf8(body) {
         Ok(text) => Ok(SourceFile { name: name.to_owned(), text: text.to_owned() }),
-        Err(error) => Err(invalid(format!("the body is not text: {error}"), None).into()),
+        Err(error) => Err(invalid_request(format!("the body is not text: {error}"), None).into()),
     }
 }
 
@@ -531,11 +533,11 @@ pub async fn put_module(
     mut body: BodyStream,
 ) -> JsonResult {
     let size = headers.get(header::CONTENT_LENGTH).and_then(|size| size.to_str().ok()?.parse().ok());
-    let size = size.ok_or_else(|| invalid("send a module with its Content-Length".to_owned(), None))?;
+    let size = size.ok_or_else(|| invalid_request("send a module with its Content-Length".to_owned(), None))?;
 
     let mut upload = deploy::receive_module(&core, &caller, &digest, size).await?;
     while let Some(bytes) = body.next().await? {
-        upload.push(&bytes).await.map_err(crate::refusal::blob_refusal)?;
+        upload.push(&bytes).await.map_err(blob_refusal)?;
     }
     json_response(deploy::store_module(&core, upload).await)
 }
@@ -609,7 +611,9 @@ pub async fn set_settings_secret(
     PathParams(name): PathParams<String>,
     BufferedBody(value): BufferedBody,
 ) -> JsonResult {
-    json_response(secret::set_bytes(&core, &caller, secret_name(None, &name)?.in_settings(), value.to_vec()).await)
+    json_response(
+        secret::set_bytes(&core, &caller, secret_name(None, &name)?.to_settings_scope(), value.to_vec()).await,
+    )
 }
 
 pub async fn remove_settings_secret(
@@ -617,7 +621,7 @@ pub async fn remove_settings_secret(
     Authenticated(caller): Authenticated,
     PathParams(name): PathParams<String>,
 ) -> JsonResult {
-    json_response(secret::remove(&core, &caller, secret_name(None, &name)?.in_settings()).await)
+    json_response(secret::remove(&core, &caller, secret_name(None, &name)?.to_settings_scope()).await)
 }
 
 pub async fn set_secret(
@@ -630,7 +634,7 @@ pub async fn set_secret(
 }
 
 fn secret_name(project: Option<Label>, name: &str) -> Result<SecretName, Problem> {
-    SecretName::new(project, name).map_err(|error| invalid(error.to_string(), None).into())
+    SecretName::new(project, name).map_err(|error| invalid_request(error.to_string(), None).into())
 }
 
 pub async fn remove_global_secret(

@@ -28,9 +28,9 @@ const LATENCY_POWERS: [u32; 11] = [9, 10, 12, 14, 16, 17, 18, 20, 22, 24, 26];
 pub async fn render(core: &Core, overview: &Overview) -> String {
     // Only the leader has cluster metrics, once the nodes have reported. Zeros before that would look like counter
     // resets, and the totals would then be counted again.
-    let has_samples = overview.term.is_some() && overview.view(overview.at).is_informed();
+    let has_samples = overview.term.is_some() && overview.view(overview.at).has_initial_reports();
     let (health, report) = if has_samples {
-        (Box::pin(evaluate(core)).await.ok(), Box::pin(raft::health::report(&core.raft, &core.peers)).await)
+        (Box::pin(evaluate(core)).await.ok(), Box::pin(raft::health::replication_report(&core.raft, &core.peers)).await)
     } else {
         (None, None)
     };
@@ -66,13 +66,13 @@ pub async fn render(core: &Core, overview: &Overview) -> String {
     page.counter(
         "orca_proposals_total",
         "Number of changes requested by clients.",
-        core.proposals.load(Ordering::Relaxed),
+        core.proposal_count.load(Ordering::Relaxed),
     );
     page.counter("orca_refused_total", "Requests rejected by authentication or authorization.", core.refusals.total());
     page.gauge(
         "orca_agents_connected",
         "Nodes whose agents are connected to this control node.",
-        core.sessions.connected().len() as u64,
+        core.sessions.connected_nodes().len() as u64,
     );
     page.text
 }
@@ -201,7 +201,8 @@ fn write_latency(page: &mut MetricsWriter, labels: &[(&'static str, String)], to
     page.sample("orca_request_duration_seconds_count", labels, totals.latency.total());
 }
 
-/// Per node, because the nodes' counters reset at different times, which a sum would hide.
+/// Writes the counters of exposed ports for each node, because the nodes' counters reset at different times, which a
+/// sum would hide.
 fn write_exposed_ports(page: &mut MetricsWriter, overview: &Overview) {
     let mut ports = Vec::new();
     for (name, deployed) in &overview.state.services {
@@ -310,7 +311,7 @@ fn write_nodes(page: &mut MetricsWriter, overview: &Overview) {
     }
 }
 
-/// Only certificates issued by a CA: Orca renews no others.
+/// Writes metrics only for certificates issued by a CA, because Orca renews no others.
 fn write_certificates(page: &mut MetricsWriter, overview: &Overview) {
     let metric = "orca_certificate_expiry_timestamp_seconds";
     page.header(metric, "gauge", "Expiry time of a host's certificate, in seconds since the Unix epoch.");
@@ -324,8 +325,9 @@ fn write_certificates(page: &mut MetricsWriter, overview: &Overview) {
 fn write_backups(page: &mut MetricsWriter, overview: &Overview) {
     let state = &overview.state;
     // No further backup is expected for a volume that no longer exists.
-    let expects_backups =
-        |name: &VolumeName| state.settings.backup.is_some() && state.volume_home(&name.project, &name.volume).is_some();
+    let expects_backups = |name: &VolumeName| {
+        state.settings.backup.is_some() && state.node_of_volume(&name.project, &name.volume).is_some()
+    };
     let volumes: Vec<_> = state.backups.volumes.iter().filter(|(name, _)| expects_backups(name)).collect();
     let labels = |name: &VolumeName| [("project", name.project.to_string()), ("volume", name.volume.to_string())];
 

@@ -10,7 +10,7 @@ use axum::http::request::Parts;
 use axum::http::{HeaderMap, Method, StatusCode, header};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
-use orca_cluster::apply::put::faults;
+use orca_cluster::apply::put::validation_errors_of;
 use orca_config::toml;
 use orca_config::toml::{Problem as SpecProblem, SourceFile};
 use orca_model::spec::Project;
@@ -20,13 +20,13 @@ use orca_wire::message::client::{Reason, Refused};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::Origin;
+use super::ConnectionInfo;
 use crate::auth::{self, Caller, Unauthenticated};
 use crate::clock::now;
 use crate::core::Core;
 use crate::listener::ApiListener;
 use crate::listener::limits::LimitExceeded;
-use crate::refusal::{invalid, unauthenticated};
+use crate::refusal::{invalid_request, not_found, operation_failed, unauthenticated};
 
 /// The `Retry-After` value for a request that exceeded a connection limit.
 const RETRY_SECS: u32 = 1;
@@ -67,7 +67,7 @@ impl Problem {
     }
 
     /// An error after which the connection is closed.
-    fn closing(status: StatusCode, reason: Reason, message: String, hint: &str) -> Problem {
+    fn with_connection_close(status: StatusCode, reason: Reason, message: String, hint: &str) -> Problem {
         let refused = Refused { reason, message, hint: Some(hint.to_owned()), conflicts: Vec::new() };
         Problem { closes_connection: true, ..Problem::new(status, refused) }
     }
@@ -76,13 +76,13 @@ impl Problem {
     pub fn timed_out(description: &str, timeout: Duration) -> Problem {
         let message = format!("{description} within {} s", timeout.as_secs_f32());
         let hint = "send each request completely and without pauses";
-        Problem::closing(StatusCode::REQUEST_TIMEOUT, Reason::TimedOut, message, hint)
+        Problem::with_connection_close(StatusCode::REQUEST_TIMEOUT, Reason::TimedOut, message, hint)
     }
 
     /// A client on another machine did not use TLS.
     pub fn tls_required() -> Problem {
         let message = "this port requires HTTPS; this request was sent unencrypted".to_owned();
-        Problem::closing(
+        Problem::with_connection_close(
             StatusCode::BAD_REQUEST,
             Reason::Invalid,
             message,
@@ -92,7 +92,12 @@ impl Problem {
 
     pub fn too_slow(bytes_per_second: u64) -> Problem {
         let message = format!("the body arrived more slowly than {} KiB/s", bytes_per_second >> 10);
-        Problem::closing(StatusCode::REQUEST_TIMEOUT, Reason::TimedOut, message, "send it over a faster connection")
+        Problem::with_connection_close(
+            StatusCode::REQUEST_TIMEOUT,
+            Reason::TimedOut,
+            message,
+            "send it over a faster connection",
+        )
     }
 
     pub fn limit_exceeded(limit: LimitExceeded) -> Problem {
@@ -104,14 +109,14 @@ impl Problem {
                 (StatusCode::SERVICE_UNAVAILABLE, "try again")
             }
         };
-        let problem = Problem::closing(status, Reason::Conflict, limit.to_string(), hint);
+        let problem = Problem::with_connection_close(status, Reason::Conflict, limit.to_string(), hint);
         Problem { retry_secs: Some(RETRY_SECS), ..problem }
     }
 
     /// The connection was evicted while it sent a body.
     pub fn evicted() -> Problem {
         let message = "all connections were in use, so this one was closed because its token had the most".to_owned();
-        let problem = Problem::closing(
+        let problem = Problem::with_connection_close(
             StatusCode::SERVICE_UNAVAILABLE,
             Reason::Conflict,
             message,
@@ -123,12 +128,15 @@ impl Problem {
     pub fn invalid_file(errors: Vec<SpecProblem>) -> Problem {
         let count = errors.len();
         let message = format!("{count} {} in the file", if count == 1 { "error" } else { "errors" });
-        Problem { errors, ..invalid(message, None).into() }
+        Problem { errors, ..invalid_request(message, None).into() }
     }
 
     /// If the refusal has conflicts with the cluster state, adds their locations in the file.
     pub fn with_conflict_locations(self, file: &SourceFile, project: &Project) -> Problem {
-        Problem { errors: toml::locate_conflicts(file, &faults(project, &self.refused.conflicts)), ..self }
+        Problem {
+            errors: toml::locate_conflicts(file, &validation_errors_of(project, &self.refused.conflicts)),
+            ..self
+        }
     }
 }
 
@@ -178,7 +186,7 @@ impl IntoResponse for Problem {
 /// not get this far, and no page can make a browser send the headers that the proxy adds to the requests that it
 /// forwards.
 pub async fn check_local_request(mut request: Request, next: Next) -> Result<Response, Problem> {
-    if request.extensions().get().is_none_or(|origin: &Origin| !origin.is_local) {
+    if request.extensions().get().is_none_or(|origin: &ConnectionInfo| !origin.is_local) {
         return Ok(next.run(request).await);
     }
 
@@ -187,7 +195,7 @@ pub async fn check_local_request(mut request: Request, next: Next) -> Result<Res
     // The proxy sends a local host name, which a web page cannot make a browser send for the page's own domain.
     if has_local_host && request.headers().get(FORWARDED_PROTO).is_some_and(|scheme| scheme == "https") {
         let client = forwarded_client_address(request.headers());
-        if let (Some(origin), Some(client)) = (request.extensions_mut().get_mut::<Origin>(), client) {
+        if let (Some(origin), Some(client)) = (request.extensions_mut().get_mut::<ConnectionInfo>(), client) {
             origin.source = SocketAddr::new(client, 0);
         }
         let mut response = next.run(request).await;
@@ -202,7 +210,7 @@ pub async fn check_local_request(mut request: Request, next: Next) -> Result<Res
 
     let hint = "use 127.0.0.1 or localhost from a client other than a browser; from another machine, use https://";
     let message = "without TLS, the HTTP API accepts only clients on this machine".to_owned();
-    Err(Problem::new(StatusCode::MISDIRECTED_REQUEST, invalid(message, Some(hint))))
+    Err(Problem::new(StatusCode::MISDIRECTED_REQUEST, invalid_request(message, Some(hint))))
 }
 
 const FORWARDED_PROTO: &str = "x-forwarded-proto";
@@ -222,24 +230,23 @@ fn is_loopback_host(host: &str) -> bool {
 
 pub async fn control_unavailable(State(listener): State<ApiListener>) -> Problem {
     let reason = listener.unavailable_reason().unwrap_or_else(|| "the control plane is starting; try again".to_owned());
-    Problem::new(StatusCode::SERVICE_UNAVAILABLE, crate::refusal::failed(reason))
+    Problem::new(StatusCode::SERVICE_UNAVAILABLE, operation_failed(reason))
 }
 
 pub async fn route_not_found() -> Problem {
-    crate::refusal::not_found("this path does not exist".to_owned(), Some(OPENAPI_HINT)).into()
+    not_found("this path does not exist".to_owned(), Some(OPENAPI_HINT)).into()
 }
 
 /// Axum lists the supported methods in the `Allow` header.
 pub async fn method_not_allowed(method: Method) -> Problem {
     let message = format!("{method} is not allowed for this path");
-    Problem::new(StatusCode::METHOD_NOT_ALLOWED, invalid(message, Some(OPENAPI_HINT)))
+    Problem::new(StatusCode::METHOD_NOT_ALLOWED, invalid_request(message, Some(OPENAPI_HINT)))
 }
 
 /// The connection that a request came on.
-pub fn origin(parts: &Parts) -> Result<&Origin, Problem> {
-    let missing_origin =
-        || crate::refusal::failed("the request has no source address; this is a bug in Orca".to_owned()).into();
-    parts.extensions.get().ok_or_else(missing_origin)
+pub fn request_connection(parts: &Parts) -> Result<&ConnectionInfo, Problem> {
+    let origin = parts.extensions.get();
+    origin.ok_or_else(|| operation_failed("the request has no source address; this is a bug in Orca".to_owned()).into())
 }
 
 /// The caller, identified by a bearer token that is looked up for each request.
@@ -249,7 +256,7 @@ impl FromRequestParts<Arc<Core>> for Authenticated {
     type Rejection = Problem;
 
     async fn from_request_parts(parts: &mut Parts, core: &Arc<Core>) -> Result<Authenticated, Problem> {
-        let &Origin { source, ref slot, .. } = origin(parts)?;
+        let &ConnectionInfo { source, ref slot, .. } = request_connection(parts)?;
         let now = now();
         let authorization = parts.headers.get(header::AUTHORIZATION);
         let identified = parse_bearer_token(authorization)
@@ -275,8 +282,8 @@ fn reject_unauthenticated(
     has_credentials: bool,
     now: Timestamp,
 ) -> Problem {
-    if core.refusals.is_shut_out(source.ip(), now) {
-        let message = auth::SHUT_OUT.to_owned();
+    if core.refusals.is_blocked(source.ip(), now) {
+        let message = auth::BLOCKED_MESSAGE.to_owned();
         let refused = Refused { reason: Reason::Unauthorised, message, hint: None, conflicts: Vec::new() };
         return Problem { retry_secs: Some(auth::WINDOW_SECS), ..Problem::new(StatusCode::TOO_MANY_REQUESTS, refused) };
     }
@@ -305,7 +312,7 @@ impl<S: Send + Sync, T: DeserializeOwned + Send> FromRequestParts<S> for PathPar
     async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<PathParams<T>, Problem> {
         let path = Path::from_request_parts(parts, state).await;
         path.map(|Path(value)| PathParams(value)).map_err(|rejection: PathRejection| {
-            invalid(format!("the path is invalid: {}", rejection.body_text()), None).into()
+            invalid_request(format!("the path is invalid: {}", rejection.body_text()), None).into()
         })
     }
 }
@@ -319,13 +326,13 @@ impl<S: Send + Sync, T: DeserializeOwned + Send> FromRequestParts<S> for QueryPa
     async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<QueryParams<T>, Problem> {
         let query = Query::from_request_parts(parts, state).await;
         query.map(|Query(value)| QueryParams(value)).map_err(|rejection: QueryRejection| {
-            invalid(format!("the query is invalid: {}", rejection.body_text()), None).into()
+            invalid_request(format!("the query is invalid: {}", rejection.body_text()), None).into()
         })
     }
 }
 
 pub fn json<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Problem> {
-    serde_json::from_slice(bytes).map_err(|error| invalid(format!("the body is invalid: {error}"), None).into())
+    serde_json::from_slice(bytes).map_err(|error| invalid_request(format!("the body is invalid: {error}"), None).into())
 }
 
 #[cfg(test)]

@@ -12,7 +12,7 @@ use axum::http::{Method, header};
 use axum::response::{IntoResponse as _, Response};
 use axum::routing::{self, MethodRouter};
 
-use super::body::{JSON, LINES, TEXT};
+use super::body::{JSON, NDJSON, TEXT};
 use super::handler::{job, storage};
 use super::{handler, webhook};
 use crate::core::Core;
@@ -33,10 +33,10 @@ pub struct Route {
     pub request_types: &'static [(&'static str, &'static str)],
     /// The response's media type and payload type. For line-delimited responses, the type of each line.
     pub response: (&'static str, &'static str),
-    /// Served without a token.
-    pub open: bool,
-    /// Authenticated by a signature instead of a token.
-    pub signed: bool,
+    /// Whether the route is served without a token.
+    pub is_public: bool,
+    /// Whether requests are authenticated by a signature instead of a token.
+    pub is_signed: bool,
 }
 
 const TOML: &str = "application/toml";
@@ -53,8 +53,8 @@ impl Route {
             body: None,
             request_types: &[],
             response,
-            open: false,
-            signed: false,
+            is_public: false,
+            is_signed: false,
         }
     }
 
@@ -88,19 +88,19 @@ impl Route {
     }
 
     fn ndjson(self) -> Route {
-        Route { response: (LINES, self.response.1), ..self }
+        Route { response: (NDJSON, self.response.1), ..self }
     }
 
     fn plain_text(self) -> Route {
         Route { response: (TEXT, "string"), ..self }
     }
 
-    fn open(self) -> Route {
-        Route { open: true, ..self }
+    fn without_token(self) -> Route {
+        Route { is_public: true, ..self }
     }
 
-    fn signed(self) -> Route {
-        Route { signed: true, ..self }
+    fn with_signature(self) -> Route {
+        Route { is_signed: true, ..self }
     }
 }
 
@@ -123,8 +123,8 @@ pub fn routes() -> Vec<Route> {
     let mut routes = vec![
         Route::get("/api/v1/health", "Check that the store works and a leader is known.", handler::health)
             .returns("Health")
-            .open(),
-        Route::get("/api/v1/openapi.json", "Get this OpenAPI document.", openapi).returns("any").open(),
+            .without_token(),
+        Route::get("/api/v1/openapi.json", "Get this OpenAPI document.", openapi).returns("any").without_token(),
         Route::get("/metrics", "Get Prometheus metrics.", handler::show_metrics).plain_text(),
         Route::get("/api/v1/whoami", "Show the name and permissions of the caller's token.", handler::whoami)
             .returns("Whoami"),
@@ -312,7 +312,7 @@ pub fn routes() -> Vec<Route> {
             &[(JSON, "any")],
         )
         .returns("any")
-        .signed(),
+        .with_signature(),
         Route::post("/api/v1/notify/test", "Send a test message to all notification channels.", handler::test_notify)
             .returns("Findings"),
         Route::get("/api/v1/doctor", "Run the server's health checks.", handler::run_doctor).returns("Findings"),

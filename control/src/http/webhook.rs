@@ -21,10 +21,13 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::timeout;
 
 use super::body::read_body;
-use super::problem::{Problem, origin};
+use super::problem::{Problem, request_connection};
 use crate::clock::now;
 use crate::core::Core;
-use crate::webhook;
+use crate::refusal::{invalid_request, not_found};
+use crate::webhook::delivery::{
+    creates_previews, deliver_image, deliver_pull_request, deliver_push, deliver_workflow, verify_signature,
+};
 
 /// Permits for buffering bodies longer than [`SMALL_BODY_BYTES_MAX`], 100 MiB in total. Further deliveries wait, because a
 /// Git host does not resend them.
@@ -52,7 +55,7 @@ pub struct SignedDelivery {
 pub async fn verify_delivery(core: &Arc<Core>, request: Request) -> Result<Result<SignedDelivery, Request>, Problem> {
     let Some(name) = webhook_name(&request).map(str::to_owned) else { return Ok(Err(request)) };
     let (parts, body) = request.into_parts();
-    let source = origin(&parts)?.source;
+    let source = request_connection(&parts)?.source;
     let header_value = |name: &str| header(&parts.headers, name);
 
     // Reject a request without a signature before reading its body.
@@ -79,7 +82,7 @@ pub async fn verify_delivery(core: &Arc<Core>, request: Request) -> Result<Resul
     let Some(id) = id else { return Err(reject_unsigned(core, source)) };
     let body = body?;
     let signature = delivery::signature(header_value, parts.uri.query()).map_err(|_| reject_unsigned(core, source))?;
-    if !webhook::verify(core, &id, signature, &body)? {
+    if !verify_signature(core, &id, signature, &body)? {
         return Err(reject_unsigned(core, source));
     }
     Ok(Ok(SignedDelivery { parts, body, id, permit }))
@@ -107,8 +110,8 @@ impl FromRequest<Arc<Core>> for SignedDelivery {
     type Rejection = Problem;
 
     async fn from_request(request: Request, core: &Arc<Core>) -> Result<SignedDelivery, Problem> {
-        let not_found = |_| Problem::from(crate::refusal::not_found("this webhook does not exist".to_owned(), None));
-        verify_delivery(core, request).await?.map_err(not_found)
+        let verified = verify_delivery(core, request).await?;
+        verified.map_err(|_| not_found("this webhook does not exist".to_owned(), None).into())
     }
 }
 
@@ -116,28 +119,28 @@ pub async fn deliver(
     State(core): State<Arc<Core>>,
     SignedDelivery { parts, body, id, permit: _permit }: SignedDelivery,
 ) -> Result<Response, Problem> {
-    let source = origin(&parts)?.source;
+    let source = request_connection(&parts)?.source;
     let header_value = |name: &str| header(&parts.headers, name);
 
-    if webhook::creates_previews(&core, &id).await? {
+    if creates_previews(&core, &id).await? {
         let accepted = match payload::parse(header_value, &body) {
-            Ok(event) => webhook::deliver_pull_request(&core, source, &id, event).await?,
+            Ok(event) => deliver_pull_request(&core, source, &id, event).await?,
             Err(PayloadError::Ignored(reason)) => Err(reason),
-            Err(PayloadError::Invalid(reason)) => return Err(crate::refusal::invalid(reason.to_string(), None).into()),
+            Err(PayloadError::Invalid(reason)) => return Err(invalid_request(reason.to_string(), None).into()),
         };
         return Ok(delivery_response(accepted));
     }
 
     let notification = match delivery::parse(header_value, &body) {
         Ok(notification) => notification,
-        Err(error @ NotAPush::Form(_)) => return Err(crate::refusal::invalid(error.to_string(), None).into()),
+        Err(error @ NotAPush::Form(_)) => return Err(invalid_request(error.to_string(), None).into()),
         Err(other) => return Ok(delivery_response(Err(other))),
     };
     let delivery = delivery::id(header_value);
     let accepted = match notification {
-        Notification::Push(push) => webhook::deliver_push(&core, source, &id, delivery, push).await?,
-        Notification::Workflow(push) => webhook::deliver_workflow(&core, source, &id, delivery, push).await?,
-        Notification::Image(image) => webhook::deliver_image(&core, source, &id, &image, &body).await?,
+        Notification::Push(push) => deliver_push(&core, source, &id, delivery, push).await?,
+        Notification::Workflow(push) => deliver_workflow(&core, source, &id, delivery, push).await?,
+        Notification::Image(image) => deliver_image(&core, source, &id, &image, &body).await?,
     };
     Ok(delivery_response(accepted))
 }

@@ -6,25 +6,26 @@
 use std::collections::{BTreeMap, HashMap};
 use std::hash::Hash;
 use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use orca_model::secret::TokenId;
 use orca_wire::endpoint::network;
+use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
 /// Connection limits.
 #[derive(Debug, Clone, Copy)]
 pub struct ConnectionLimits {
-    /// For connections without a valid token.
+    /// The maximum number of connections without a valid token.
     pub unauthenticated: usize,
-    /// For connections with a valid token.
+    /// The maximum number of connections with a valid token.
     pub authenticated: usize,
-    /// Of these, for one token.
+    /// The maximum number of connections of one token.
     pub per_token: usize,
-    /// Large requests that are received at the same time, since each is held in memory.
+    /// The maximum number of concurrent large requests, since each is held in memory.
     pub bodies: usize,
-    /// Of these, for one token.
+    /// The maximum number of concurrent large requests of one token.
     pub bodies_per_token: usize,
 }
 
@@ -79,21 +80,21 @@ impl Slots {
     }
 
     /// Allocates a slot for an unauthenticated connection.
-    pub fn enter(&self, source: SocketAddr) -> Slot {
+    pub fn allocate(&self, source: SocketAddr) -> Slot {
         let slot = self.add(source);
-        self.table().evict_unauthenticated_above(self.limits.unauthenticated);
+        self.table.lock().evict_unauthenticated_above(self.limits.unauthenticated);
         slot
     }
 
     /// Allocates a slot for an authenticated connection.
-    pub fn enter_as(&self, source: SocketAddr, token: &TokenId) -> Result<Slot, LimitExceeded> {
+    pub fn allocate_authenticated(&self, source: SocketAddr, token: &TokenId) -> Result<Slot, LimitExceeded> {
         let slot = self.add(source);
         slot.set_authenticated(token)?;
         Ok(slot)
     }
 
     fn add(&self, source: SocketAddr) -> Slot {
-        let mut table = self.table();
+        let mut table = self.table.lock();
         let id = table.next_id;
         table.next_id += 1;
         let evicted = CancellationToken::new();
@@ -104,15 +105,10 @@ impl Slots {
     }
 
     /// Evicts one unauthenticated connection when the process is out of file descriptors.
-    pub fn shed_one(&self) {
-        let mut table = self.table();
+    pub fn evict_one_unauthenticated(&self) {
+        let mut table = self.table.lock();
         let unauthenticated = table.unauthenticated_count();
         table.evict_unauthenticated_above(unauthenticated.saturating_sub(1));
-    }
-
-    fn table(&self) -> MutexGuard<'_, Table> {
-        // The table is consistent after every statement, so poisoning is harmless.
-        self.table.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -150,7 +146,7 @@ impl Slot {
     /// Moves the connection to the authenticated pool.
     pub fn set_authenticated(&self, token: &TokenId) -> Result<(), LimitExceeded> {
         let limits = self.slots.limits;
-        let mut table = self.slots.table();
+        let mut table = self.slots.table.lock();
         // A connection that was just evicted is about to close.
         let Some(entry) = table.entries.get(&self.id) else {
             return Err(LimitExceeded::AllConnections(limits.authenticated));
@@ -183,7 +179,7 @@ impl Slot {
     /// Moves the connection back to the unauthenticated pool, because its last request had no valid token.
     pub fn set_unauthenticated(&self) {
         self.is_authenticated.store(false, Ordering::Relaxed);
-        let mut table = self.slots.table();
+        let mut table = self.slots.table.lock();
         if let Some(entry) = table.entries.get_mut(&self.id) {
             entry.token = None;
         }
@@ -193,7 +189,7 @@ impl Slot {
     /// Acquires a permit to receive a large body, which is released on drop.
     pub fn acquire_body_permit(&self) -> Result<BodyPermit<'_>, LimitExceeded> {
         let limits = self.slots.limits;
-        let mut table = self.slots.table();
+        let mut table = self.slots.table.lock();
         let token = table.entries.get(&self.id).and_then(|entry| entry.token.clone());
         let mut total_count = 0;
         let mut token_count = 0;
@@ -216,7 +212,7 @@ impl Slot {
     }
 
     /// Resolves when the connection is evicted.
-    pub async fn evicted(&self) {
+    pub async fn wait_for_eviction(&self) {
         self.evicted.cancelled().await;
     }
 
@@ -228,7 +224,7 @@ impl Slot {
 
 impl Drop for Slot {
     fn drop(&mut self) {
-        self.slots.table().entries.remove(&self.id);
+        self.slots.table.lock().entries.remove(&self.id);
     }
 }
 
@@ -238,7 +234,7 @@ pub struct BodyPermit<'a>(&'a Slot);
 
 impl Drop for BodyPermit<'_> {
     fn drop(&mut self) {
-        if let Some(entry) = self.0.slots.table().entries.get_mut(&self.0.id) {
+        if let Some(entry) = self.0.slots.table.lock().entries.get_mut(&self.0.id) {
             entry.is_receiving_body = false;
         }
     }
@@ -260,7 +256,7 @@ mod tests {
     }
 
     fn connect(slots: &Slots, letter: char) -> Result<Slot, LimitExceeded> {
-        let slot = slots.enter(address(1));
+        let slot = slots.allocate(address(1));
         slot.set_authenticated(&token(letter)).map(|()| slot)
     }
 
@@ -271,10 +267,10 @@ mod tests {
     #[test]
     fn a_flood_of_unauthenticated_connections_evicts_only_its_own() {
         let slots = Slots::new(LIMITS);
-        let authenticated = slots.enter(address(1));
+        let authenticated = slots.allocate(address(1));
         authenticated.set_authenticated(&token('a')).unwrap();
-        let other = slots.enter(address(2));
-        let many: Vec<Slot> = (0..100).map(|_| slots.enter(address(1))).collect();
+        let other = slots.allocate(address(2));
+        let many: Vec<Slot> = (0..100).map(|_| slots.allocate(address(1))).collect();
         assert!(!is_evicted(&authenticated) && !is_evicted(&other));
         assert_eq!(many.iter().map(is_evicted).filter(|evicted| !evicted).count(), LIMITS.unauthenticated - 1);
         assert!(!is_evicted(many.last().unwrap()), "the oldest are evicted first");
@@ -331,12 +327,12 @@ mod tests {
     #[test]
     fn a_connection_that_loses_its_token_returns_to_the_unauthenticated_pool() {
         let slots = Slots::new(LIMITS);
-        let slot = slots.enter(address(1));
+        let slot = slots.allocate(address(1));
         slot.set_authenticated(&token('a')).unwrap();
         assert!(slot.is_authenticated());
         slot.set_unauthenticated();
-        let _others: Vec<Slot> = (0..4).map(|_| slots.enter(address(1))).collect();
+        let _others: Vec<Slot> = (0..4).map(|_| slots.allocate(address(1))).collect();
         assert!(is_evicted(&slot));
-        slots.shed_one();
+        slots.evict_one_unauthenticated();
     }
 }

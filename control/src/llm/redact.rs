@@ -5,17 +5,18 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use orca_model::spec::template::url_encoded;
 use orca_model::state::State;
+use percent_encoding::percent_decode_str;
 use zeroize::Zeroizing;
 
-use crate::pki::vault::{SealContext, Vault, VaultError};
+use crate::pki::vault::{Vault, VaultError};
 
 /// A shorter value is replaced only as a whole word; otherwise `a` would be removed from every text.
-const ANYWHERE_MIN: usize = 4;
+const SUBSTRING_LENGTH_MIN: usize = 4;
 /// Parts of a value, such as a line of a key, are also redacted if they have at least this many bytes.
-const PART_MIN: usize = 8;
+const PART_LENGTH_MIN: usize = 8;
 /// An alphanumeric run of this length is assumed to be machine-generated.
-const TOKEN_MIN: usize = 32;
-const HIDDEN: &str = "[hidden]";
+const TOKEN_LENGTH_MIN: usize = 32;
+const PLACEHOLDER: &str = "[hidden]";
 
 #[expect(missing_debug_implementations, reason = "opened secrets must not be printed")]
 pub struct Redactor {
@@ -26,18 +27,18 @@ pub struct Redactor {
 impl Redactor {
     /// Creates a redactor for all of the cluster's secrets. Fails if one cannot be decrypted, because it could not be
     /// redacted.
-    pub fn of(state: &State, vault: &Vault) -> Result<Redactor, VaultError> {
+    pub fn for_cluster(state: &State, vault: &Vault) -> Result<Redactor, VaultError> {
         let mut redactor = Redactor { values: Vec::new() };
         for (name, record) in &state.secrets {
-            let key = state.data_keys.get(&record.value.key);
-            let key = key.ok_or_else(|| VaultError::NoKey { key: record.value.key.clone(), name: name.clone() })?;
-            let opened = vault.open_value(&key.key, &SealContext::secret(name, record.version), &record.value)?;
-            redactor.hide(name.name(), opened.expose());
+            let opened = vault.open_secret(state, name)?;
+            let opened =
+                opened.ok_or_else(|| VaultError::NoKey { key: record.value.key.clone(), name: name.clone() })?;
+            redactor.add_secret(name.name(), opened.expose());
         }
         Ok(redactor)
     }
 
-    fn hide(&mut self, name: &str, value: &[u8]) {
+    fn add_secret(&mut self, name: &str, value: &[u8]) {
         let placeholder = format!("[secret {name}]");
         let mut add = |text: &str| {
             if !text.is_empty() && !self.values.iter().any(|(known, _)| **known == text) {
@@ -53,23 +54,23 @@ impl Redactor {
         add(&url_encoded(value));
         add(&url_encoded(whole.as_bytes()));
         add(serde_json::to_string(whole).expect("strings can be encoded as JSON").trim_matches('"'));
-        for line in whole.lines().map(str::trim).filter(|line| line.len() >= PART_MIN) {
+        for line in whole.lines().map(str::trim).filter(|line| line.len() >= PART_LENGTH_MIN) {
             add(line);
         }
 
-        // Drivers print the password of a URL without the rest.
+        // Database drivers print the password of a URL without the rest.
         if let Some((_, rest)) = whole.split_once("://")
             && let Some((user, _)) = rest.rsplit_once('@')
             && let Some((_, password)) = user.split_once(':')
         {
             add(password);
-            add(&percent_decoded(password));
+            add(&percent_decode_str(password).decode_utf8_lossy());
         }
 
         self.values.sort_by_key(|(text, _)| std::cmp::Reverse(text.len()));
     }
 
-    pub fn clean(&self, text: &str) -> String {
+    pub fn redact(&self, text: &str) -> String {
         let mut text = text.to_owned();
         for (value, placeholder) in &self.values {
             if text.contains(value.as_str()) {
@@ -82,7 +83,7 @@ impl Redactor {
 }
 
 fn replace_value(text: &str, value: &str, placeholder: &str) -> String {
-    if value.len() >= ANYWHERE_MIN {
+    if value.len() >= SUBSTRING_LENGTH_MIN {
         return text.replace(value, placeholder);
     }
 
@@ -100,15 +101,15 @@ fn replace_value(text: &str, value: &str, placeholder: &str) -> String {
     clean + rest
 }
 
-/// Stored events and log lines are truncated, so a text may end within a value. Fewer than `PART_MIN` bytes of the
-/// value remain, plus the part of a URL before its password.
+/// Stored events and log lines are truncated, so a text may end within a value. Fewer than `PART_LENGTH_MIN` bytes of
+/// the value remain, plus the part of a URL before its password.
 fn replace_truncated_value(text: &str, value: &str, placeholder: &str) -> String {
     let password_start = [("://", ":"), ("%3A%2F%2F", "%3A")].into_iter().find_map(|(scheme, colon)| {
         let user = value.find(scheme)? + scheme.len();
         Some(user + value[user..].find(colon)? + colon.len())
     });
     let prefix_length =
-        value.ceil_char_boundary(PART_MIN.max(password_start.map_or(0, |password_start| password_start + 1)));
+        value.ceil_char_boundary(PART_LENGTH_MIN.max(password_start.map_or(0, |password_start| password_start + 1)));
     let Some(prefix) = value.get(..prefix_length).filter(|_| prefix_length < value.len()) else {
         return text.to_owned();
     };
@@ -150,7 +151,7 @@ fn redact_credentials(text: &str) -> String {
             let is_scheme = ["bearer", "basic"].contains(&value_itself.to_ascii_lowercase().as_str());
             // In `Authorization: Bearer x`, the value follows the scheme.
             let is_hidden = value_itself.starts_with('[') || value_itself.is_empty();
-            clean += if is_scheme || is_hidden { value_itself } else { HIDDEN };
+            clean += if is_scheme || is_hidden { value_itself } else { PLACEHOLDER };
             rest = &value[end..];
             continue;
         }
@@ -163,7 +164,7 @@ fn redact_credentials(text: &str) -> String {
                 clean += "://";
                 clean += user;
                 clean.push(':');
-                clean += if password.starts_with('[') { password } else { HIDDEN };
+                clean += if password.starts_with('[') { password } else { PLACEHOLDER };
                 rest = &inner[login.len()..];
                 continue;
             }
@@ -186,10 +187,10 @@ fn redact_tokens(text: &str) -> String {
     while !rest.is_empty() {
         let end = rest.find(|c| !is_token_char(c)).unwrap_or(rest.len());
         let (word, after) = rest.split_at(end);
-        let is_token = word.len() >= TOKEN_MIN
+        let is_token = word.len() >= TOKEN_LENGTH_MIN
             && word.bytes().any(|byte| byte.is_ascii_digit())
             && word.bytes().any(|byte| byte.is_ascii_alphabetic());
-        clean += if is_token { HIDDEN } else { word };
+        clean += if is_token { PLACEHOLDER } else { word };
         let next = after.chars().next().map_or(0, char::len_utf8);
         clean += &after[..next];
         rest = &after[next..];
@@ -201,25 +202,13 @@ fn is_token_char(c: char) -> bool {
     c.is_ascii_alphanumeric() || matches!(c, '+' | '=')
 }
 
-fn percent_decoded(text: &str) -> String {
-    let mut bytes = Vec::new();
-    let mut rest = text.as_bytes();
-    while let Some((first, after)) = rest.split_first() {
-        let digits = after.get(..2).filter(|_| *first == b'%').and_then(|digits| std::str::from_utf8(digits).ok());
-        let decoded = digits.and_then(|digits| u8::from_str_radix(digits, 16).ok());
-        bytes.push(decoded.unwrap_or(*first));
-        rest = if decoded.is_some() { &after[2..] } else { after };
-    }
-    String::from_utf8_lossy(&bytes).into_owned()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
     fn redactor(secrets: &[(&str, &str)]) -> Redactor {
         let mut redactor = Redactor { values: Vec::new() };
-        secrets.iter().for_each(|(name, value)| redactor.hide(name, value.as_bytes()));
+        secrets.iter().for_each(|(name, value)| redactor.add_secret(name, value.as_bytes()));
         redactor
     }
 
@@ -239,10 +228,10 @@ mod tests {
             ("{\"v\":\"a \\\"quoted\\\" canary\"}", "{\"v\":\"[secret ODD]\"}"),
             ("q=a%20%22quoted%22%20canary", "q=[secret ODD]"),
         ] {
-            assert_eq!(redactor.clean(line), clean);
+            assert_eq!(redactor.redact(line), clean);
         }
         let encoded = STANDARD.encode("a \"quoted\" canary");
-        assert_eq!(redactor.clean(&encoded), "[secret ODD]");
+        assert_eq!(redactor.redact(&encoded), "[secret ODD]");
     }
 
     #[test]
@@ -255,7 +244,7 @@ mod tests {
             ("cannot open postgres://app:pass.wo", "cannot open [secret DB]"),
             ("it is postgres", "it is postgres"),
         ] {
-            assert_eq!(redactor.clean(text), clean);
+            assert_eq!(redactor.redact(text), clean);
         }
     }
 
@@ -274,7 +263,7 @@ mod tests {
             ),
             ("GET http://api:8080/healthz -> status 500", "GET http://api:8080/healthz -> status 500"),
         ] {
-            assert_eq!(redactor.clean(line), clean);
+            assert_eq!(redactor.redact(line), clean);
         }
     }
 
@@ -284,8 +273,8 @@ mod tests {
             let redactor = redactor(&[("S", &secret)]);
             let secret = secret.trim();
             // The replacement text contains letters too, which could match the secret.
-            if secret.len() >= ANYWHERE_MIN && !"[secret S][hidden]".contains(secret) {
-                let clean = redactor.clean(&format!("{text}{secret}{text}"));
+            if secret.len() >= SUBSTRING_LENGTH_MIN && !"[secret S][hidden]".contains(secret) {
+                let clean = redactor.redact(&format!("{text}{secret}{text}"));
                 assert!(!clean.contains(secret), "{clean}");
             }
         }

@@ -12,7 +12,7 @@ use lettre::transport::smtp::extension::ClientId;
 use lettre::{Address, AsyncSmtpTransport, AsyncTransport as _, Message, Tokio1Executor};
 use orca_model::report::log_export::ExportResult;
 use orca_model::spec::notify::Email;
-use orca_wire::cause::chain;
+use orca_wire::cause::error_chain;
 use tokio::time::{Instant, sleep, timeout};
 
 /// The deadline for one message to all of its recipients. Later alerts to the same receiver wait for it.
@@ -60,10 +60,10 @@ pub async fn send(
     mail: MailMessage,
     session_timeout: Duration,
 ) -> Result<(), (ExportResult, String)> {
-    const LATER: ExportResult = ExportResult::Later { after: None };
-    let message = message(email, mail).map_err(|error| (ExportResult::Refused, chain(&*error)))?;
+    const RETRY_LATER: ExportResult = ExportResult::RetryLater { after: None };
+    let message = message(email, mail).map_err(|error| (ExportResult::Refused, error_chain(&*error)))?;
     // These error messages already include their causes.
-    let transport = transport(email, credentials).map_err(|error| (LATER, error.to_string()))?;
+    let transport = transport(email, credentials).map_err(|error| (RETRY_LATER, error.to_string()))?;
     let text = message.formatted();
     let from = message.envelope().from();
     let recipients = message.envelope().to();
@@ -88,7 +88,7 @@ pub async fn send(
             match sent {
                 Ok(_) => accepted += 1,
                 // The server sent no reply, so the error is not specific to the recipient.
-                Err(error) if !error.has_reply() && accepted == 0 => return Err((LATER, error.to_string())),
+                Err(error) if !error.has_reply() && accepted == 0 => return Err((RETRY_LATER, error.to_string())),
                 Err(error) if error.is_permanent() => failures.push((to, error)),
                 Err(error) => transient_failures.push((to, error)),
             }
@@ -117,7 +117,7 @@ pub async fn send(
     }
 
     let is_final = failures.iter().all(|(_, error)| error.is_permanent());
-    Err((if is_final { ExportResult::Refused } else { LATER }, reason))
+    Err((if is_final { ExportResult::Refused } else { RETRY_LATER }, reason))
 }
 
 fn transport(
@@ -214,7 +214,7 @@ mod tests {
         let mail = || MailMessage { id: "orca.1".to_owned(), subject: "down".to_owned(), body: "b".to_owned() };
 
         let (result, reason) = Box::pin(send(&email, None, mail(), Duration::from_secs(1))).await.unwrap_err();
-        assert!(matches!(result, ExportResult::Later { after: None }));
+        assert!(matches!(result, ExportResult::RetryLater { after: None }));
         assert_eq!(reason, "the mail server did not respond within 1 s");
 
         Box::pin(send(&email, None, mail(), TOTAL_TIMEOUT)).await.unwrap();

@@ -13,7 +13,7 @@ const TEXT_BYTES_MAX: usize = 4_000;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Format {
-    /// Also for Mattermost and for custom receivers, which read the additional fields.
+    /// This format is also used for Mattermost and for custom receivers, which read the additional fields.
     Slack,
     Discord,
     GoogleChat,
@@ -22,14 +22,13 @@ enum Format {
 
 impl Format {
     /// The fragment of a URL selects the format for hosts that are not known, such as a self-hosted ntfy.
-    fn of(uri: &Uri, fragment: &str) -> Format {
+    fn from_url(uri: &Uri, fragment: &str) -> Format {
         let host = uri.host().unwrap_or_default().to_ascii_lowercase();
-        let is_in = |domain: &str| host.strip_suffix(domain).is_some_and(|rest| rest.is_empty() || rest.ends_with('.'));
         match fragment {
             "discord" => Format::Discord,
             "google-chat" => Format::GoogleChat,
             "ntfy" => Format::Ntfy,
-            _ if is_in("discord.com") || is_in("discordapp.com") => Format::Discord,
+            _ if is_in_domain(&host, "discord.com") || is_in_domain(&host, "discordapp.com") => Format::Discord,
             _ if host == "chat.googleapis.com" => Format::GoogleChat,
             _ if host == "ntfy.sh" => Format::Ntfy,
             _ => Format::Slack,
@@ -43,7 +42,7 @@ pub fn request(url: &str, text: &str, cluster: Option<&str>, event: &Value) -> O
     let (url, fragment) = url.split_once('#').unwrap_or((url, ""));
     let mut uri: Uri = url.parse().ok()?;
 
-    let (content_type, body) = match Format::of(&uri, fragment) {
+    let (content_type, body) = match Format::from_url(&uri, fragment) {
         Format::Slack => {
             let text = text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;");
             (JSON, json!({ "text": text, "cluster": cluster, "event": event }).to_string())
@@ -69,6 +68,11 @@ pub fn truncate(text: &str, bytes_max: usize) -> String {
         return text.to_owned();
     }
     format!("{}…", &text[..text.floor_char_boundary(bytes_max - '…'.len_utf8())])
+}
+
+/// Whether the host is the domain or one of its subdomains.
+fn is_in_domain(host: &str, domain: &str) -> bool {
+    host.strip_suffix(domain).is_some_and(|rest| rest.is_empty() || rest.ends_with('.'))
 }
 
 #[cfg(test)]

@@ -20,19 +20,19 @@ const CERTIFICATES_MAX: usize = 16;
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ChainError {
     #[error("the certificate is not in PEM format, which starts with -----BEGIN CERTIFICATE-----")]
-    Form,
+    NotPem,
     #[error("the certificate is corrupt")]
     Corrupt,
     #[error("the key is not a private key in PEM format without a password")]
-    KeyForm,
+    InvalidKey,
     #[error("the key does not belong to the certificate; the first certificate of the chain must be the service's own")]
-    OtherKey,
+    KeyMismatch,
     #[error("the certificate is not valid for {host}; it covers {}", .names.join(", "))]
-    OtherHost { host: String, names: Vec<String> },
-    #[error("the certificate expired on {}", .0.to_minute())]
+    HostMismatch { host: String, names: Vec<String> },
+    #[error("the certificate expired on {}", .0.format_utc_minute())]
     Expired(Timestamp),
-    #[error("the certificate is not valid until {}", .0.to_minute())]
-    TooEarly(Timestamp),
+    #[error("the certificate is not valid until {}", .0.format_utc_minute())]
+    NotYetValid(Timestamp),
 }
 
 /// A server certificate and the intermediates that link it to a CA.
@@ -49,8 +49,8 @@ pub struct Chain {
 impl Chain {
     pub fn parse(pem: &str) -> Result<Chain, ChainError> {
         let certificates = CertificateDer::pem_slice_iter(pem.as_bytes()).take(CERTIFICATES_MAX);
-        let certificates: Vec<_> = certificates.collect::<Result<_, _>>().map_err(|_| ChainError::Form)?;
-        let leaf = certificates.first().ok_or(ChainError::Form)?;
+        let certificates: Vec<_> = certificates.collect::<Result<_, _>>().map_err(|_| ChainError::NotPem)?;
+        let leaf = certificates.first().ok_or(ChainError::NotPem)?;
         for certificate in &certificates {
             parse_x509_certificate(certificate).map_err(|_| ChainError::Corrupt)?;
         }
@@ -75,26 +75,26 @@ impl Chain {
         let name = ServerName::try_from(host).map_err(|_| ChainError::Corrupt)?;
 
         if verify_server_name(&parsed, &name).is_err() {
-            return Err(ChainError::OtherHost { host: host.to_owned(), names: self.names.clone() });
+            return Err(ChainError::HostMismatch { host: host.to_owned(), names: self.names.clone() });
         }
         if now >= self.not_after {
             return Err(ChainError::Expired(self.not_after));
         }
         if now < self.not_before {
-            return Err(ChainError::TooEarly(self.not_before));
+            return Err(ChainError::NotYetValid(self.not_before));
         }
         Ok(())
     }
 
     /// Checks that the certificate matches this private key, in any PEM format.
     pub fn check_key(&self, pem: &[u8]) -> Result<(), ChainError> {
-        let key = PrivateKeyDer::from_pem_slice(pem).map_err(|_| ChainError::KeyForm)?;
+        let key = PrivateKeyDer::from_pem_slice(pem).map_err(|_| ChainError::InvalidKey)?;
         let provider = aws_lc_rs::default_provider();
         match CertifiedKey::from_der(self.certificates.clone(), key, &provider) {
             Ok(_) => Ok(()),
-            Err(TlsError::InconsistentKeys(InconsistentKeys::KeyMismatch)) => Err(ChainError::OtherKey),
+            Err(TlsError::InconsistentKeys(InconsistentKeys::KeyMismatch)) => Err(ChainError::KeyMismatch),
             Err(TlsError::InvalidCertificate(_)) => Err(ChainError::Corrupt),
-            Err(_) => Err(ChainError::KeyForm),
+            Err(_) => Err(ChainError::InvalidKey),
         }
     }
 }
@@ -158,14 +158,14 @@ mod tests {
         assert_eq!(other, "the certificate is not valid for a.api.shop.test; it covers shop.test, *.shop.test");
         let expired = chain.check("shop.test", chain.not_after).unwrap_err().to_string();
         assert_eq!(expired, "the certificate expired on 2026-03-01 00:00 UTC");
-        assert!(matches!(chain.check("shop.test", Timestamp(0)), Err(ChainError::TooEarly(_))));
+        assert!(matches!(chain.check("shop.test", Timestamp(0)), Err(ChainError::NotYetValid(_))));
 
         assert_eq!(chain.check_key(key.serialize_pem().as_bytes()), Ok(()));
         let other_key = KeyPair::generate().unwrap().serialize_pem();
-        assert_eq!(chain.check_key(other_key.as_bytes()), Err(ChainError::OtherKey));
-        assert_eq!(chain.check_key(b"-----BEGIN"), Err(ChainError::KeyForm));
-        assert_eq!(Chain::parse("").unwrap_err(), ChainError::Form);
-        assert_eq!(Chain::parse(&key.serialize_pem()).unwrap_err(), ChainError::Form);
+        assert_eq!(chain.check_key(other_key.as_bytes()), Err(ChainError::KeyMismatch));
+        assert_eq!(chain.check_key(b"-----BEGIN"), Err(ChainError::InvalidKey));
+        assert_eq!(Chain::parse("").unwrap_err(), ChainError::NotPem);
+        assert_eq!(Chain::parse(&key.serialize_pem()).unwrap_err(), ChainError::NotPem);
         let truncated = "-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----\n";
         assert_eq!(Chain::parse(truncated).unwrap_err(), ChainError::Corrupt);
     }

@@ -12,11 +12,11 @@ use rcgen::{
 };
 use zeroize::Zeroizing;
 
-/// Long, so that users need to trust the CA only once.
+/// The lifetime of the CA. It is long, so that users need to trust the CA only once.
 const LIFETIME: Duration = Duration::from_secs(10 * 365 * 24 * 60 * 60);
 
 /// The certificate is backdated by this much, for clients whose clock is behind.
-const CLOCK_BEHIND_MAX: Duration = Duration::from_secs(24 * 60 * 60);
+const BACKDATE_PERIOD: Duration = Duration::from_secs(24 * 60 * 60);
 
 /// Creates a CA. Returns its certificate (PEM) and its private key (PKCS#8).
 pub fn create(cluster: &str, domain: Option<&str>, now: Timestamp) -> (String, Zeroizing<Vec<u8>>) {
@@ -38,7 +38,7 @@ pub fn create(cluster: &str, domain: Option<&str>, now: Timestamp) -> (String, Z
     let permitted_subtrees = names.chain(loopback.map(GeneralSubtree::IpAddress)).collect();
     params.name_constraints = Some(NameConstraints { permitted_subtrees, excluded_subtrees: Vec::new() });
 
-    params.not_before = date_time_ymd(1970, 1, 1) + Duration::from_millis((now - CLOCK_BEHIND_MAX).0);
+    params.not_before = date_time_ymd(1970, 1, 1) + Duration::from_millis((now - BACKDATE_PERIOD).0);
     params.not_after = date_time_ymd(1970, 1, 1) + Duration::from_millis((now + LIFETIME).0);
     let certificate = params.self_signed(&key).expect("a certificate of fixed form can be written");
     (certificate.pem(), Zeroizing::new(key.serialize_der()))

@@ -20,8 +20,10 @@ use base64::Engine as _;
 use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
 use orca_model::id::ClusterId;
 use orca_model::secret::{
-    Ciphertext, DataKeyId, Opaque, Scope, Sealed, SealedDataKey, SealedRoot, SealedValue, SealingPublicKey, SecretName,
+    Ciphertext, DataKeyId, NodeSealedValue, OpaqueBytes, Scope, SealedDataKey, SealedRoot, SealedValue,
+    SealingPublicKey, SecretName,
 };
+use orca_model::state::State;
 use orca_model::time::Timestamp;
 use orca_wire::identity::file::{self, PrivateFileError};
 use orca_wire::identity::{SealError, SealingKey, seal};
@@ -40,7 +42,7 @@ const NONCE_LENGTH: usize = 12;
 const TAG_LENGTH: usize = 16;
 
 /// The name under which the key of the certificate authority is sealed.
-const AUTHORITY: &str = "authority";
+const CA_KEY_NAME: &str = "authority";
 
 /// A decrypted secret, overwritten on drop. It has no `Debug`, `Display` or `Serialize`, so that it cannot leak into a
 /// log or message by mistake.
@@ -70,14 +72,14 @@ pub enum VaultError {
         "the unseal key in {origin} is not the one that sealed this cluster's secrets; restore the key that was \
          generated when the cluster was created"
     )]
-    WrongUnsealKey { origin: Origin },
+    WrongUnsealKey { origin: UnsealKeyOrigin },
     #[error(
         "the unseal key {} is missing, and without it no secret can be decrypted; restore it from your backup, or set \
          it in {UNSEAL_KEY_VARIABLE}", path.display()
     )]
     UnsealKeyMissing { path: PathBuf },
     #[error("the unseal key in {origin} is not {KEY_LENGTH} bytes in base64 or in hexadecimal digits")]
-    UnsealKeyForm { origin: Origin },
+    MalformedUnsealKey { origin: UnsealKeyOrigin },
     #[error(
         "the unseal key {} would be inside the data directory {}, so every copy of the data would contain its own \
          key; choose another location", path.display(), data.display()
@@ -92,26 +94,26 @@ pub enum VaultError {
     #[error("{place} cannot be decrypted: it is corrupt, or was encrypted for a different secret")]
     Value { place: String },
     #[error("data key {key} does not belong to {place}")]
-    OtherKey { key: DataKeyId, place: String },
+    DataKeyMismatch { key: DataKeyId, place: String },
     #[error("a secret can have at most {SECRET_LENGTH_MAX} bytes, but this one has {0}; keep large data in a volume")]
     TooLong(usize),
 }
 
-/// Where an unseal key came from; for messages.
+/// The origin of an unseal key, for use in messages.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Origin {
+pub enum UnsealKeyOrigin {
     File(PathBuf),
     Variable,
     /// The server's own sealing key, to which the root key was sealed when it joined.
     Server,
 }
 
-impl fmt::Display for Origin {
+impl fmt::Display for UnsealKeyOrigin {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Origin::File(path) => write!(f, "{}", path.display()),
-            Origin::Variable => f.write_str(UNSEAL_KEY_VARIABLE),
-            Origin::Server => f.write_str("the sealing key of this server"),
+            UnsealKeyOrigin::File(path) => write!(f, "{}", path.display()),
+            UnsealKeyOrigin::Variable => f.write_str(UNSEAL_KEY_VARIABLE),
+            UnsealKeyOrigin::Server => f.write_str("the sealing key of this server"),
         }
     }
 }
@@ -119,24 +121,24 @@ impl fmt::Display for Origin {
 /// The key that is stored outside the data directory. Decrypting secrets requires both the key and the data.
 pub struct UnsealKey {
     key: Key,
-    origin: Origin,
+    origin: UnsealKeyOrigin,
 }
 
 impl UnsealKey {
     /// Generates a key in a new file when the cluster is created. The file must be outside `data`.
     pub fn create(path: &Path, data: &Path) -> Result<UnsealKey, VaultError> {
-        if absolute(path).starts_with(absolute(data)) {
+        if absolute_path(path).starts_with(absolute_path(data)) {
             return Err(VaultError::UnsealKeyInData { path: path.to_owned(), data: data.to_owned() });
         }
 
         let key = Key::random();
         let text = Zeroizing::new(STANDARD.encode(*key.0) + "\n");
         file::create(path, text.as_bytes()).map_err(VaultError::File)?;
-        Ok(UnsealKey { key, origin: Origin::File(path.to_owned()) })
+        Ok(UnsealKey { key, origin: UnsealKeyOrigin::File(path.to_owned()) })
     }
 
     /// Loads the key of an existing cluster.
-    pub fn of(source: &UnsealSource) -> Result<UnsealKey, VaultError> {
+    pub fn from_source(source: &UnsealSource) -> Result<UnsealKey, VaultError> {
         match source {
             UnsealSource::File(path) => UnsealKey::load(path),
             UnsealSource::Variable(value) => UnsealKey::from_variable(value),
@@ -148,19 +150,19 @@ impl UnsealKey {
             PrivateFileError::Missing { path } => VaultError::UnsealKeyMissing { path },
             other => VaultError::File(other),
         })?;
-        UnsealKey::parse(&text, Origin::File(path.to_owned()))
+        UnsealKey::parse(&text, UnsealKeyOrigin::File(path.to_owned()))
     }
 
     /// Parses the value of [`UNSEAL_KEY_VARIABLE`].
     pub fn from_variable(value: &str) -> Result<UnsealKey, VaultError> {
-        UnsealKey::parse(value.as_bytes(), Origin::Variable)
+        UnsealKey::parse(value.as_bytes(), UnsealKeyOrigin::Variable)
     }
 
-    pub fn origin(&self) -> &Origin {
+    pub fn origin(&self) -> &UnsealKeyOrigin {
         &self.origin
     }
 
-    fn parse(text: &[u8], origin: Origin) -> Result<UnsealKey, VaultError> {
+    fn parse(text: &[u8], origin: UnsealKeyOrigin) -> Result<UnsealKey, VaultError> {
         let text = text.trim_ascii();
         let decoded = match text.len() {
             64 => decode_hex(text),
@@ -168,12 +170,12 @@ impl UnsealKey {
         };
         match decoded.and_then(|bytes| Key::from_bytes(&bytes)) {
             Some(key) => Ok(UnsealKey { key, origin }),
-            None => Err(VaultError::UnsealKeyForm { origin }),
+            None => Err(VaultError::MalformedUnsealKey { origin }),
         }
     }
 }
 
-fn absolute(path: &Path) -> PathBuf {
+fn absolute_path(path: &Path) -> PathBuf {
     std::path::absolute(path).unwrap_or_else(|_| path.to_owned())
 }
 
@@ -197,14 +199,14 @@ impl<'a> SealContext<'a> {
         SealContext { scope: name.scope(), name: name.name(), version }
     }
 
-    /// A private key of the edge, by its [name](orca_model::certificate::KeyName).
+    /// A key that belongs to the cluster, such as a [private key of the edge](orca_model::certificate::KeyName).
     pub fn key(name: &'a str, version: u32) -> SealContext<'a> {
         SealContext { scope: Scope::Cluster, name, version }
     }
 
     /// The key of the cluster's certificate authority.
     pub fn authority(version: u32) -> SealContext<'static> {
-        SealContext { scope: Scope::Cluster, name: AUTHORITY, version }
+        SealContext { scope: Scope::Cluster, name: CA_KEY_NAME, version }
     }
 }
 
@@ -238,17 +240,22 @@ impl Vault {
         }
     }
 
-    /// Opens the vault on a server that joined, with the root key that was [sealed to it](Vault::root_for).
-    pub fn open_with(cluster: ClusterId, key: &SealingKey, version: u32, sealed: &Sealed) -> Result<Vault, VaultError> {
+    /// Opens the vault on a server that joined, with the root key that was [sealed to it](Vault::seal_root_to).
+    pub fn open_with_sealing_key(
+        cluster: ClusterId,
+        key: &SealingKey,
+        version: u32,
+        sealed: &NodeSealedValue,
+    ) -> Result<Vault, VaultError> {
         let root = key.open(server_associated_data(cluster, version).as_bytes(), sealed).ok();
         match root.and_then(|bytes| Key::from_bytes(&bytes)) {
             Some(root) => Ok(Vault { cluster, root, root_version: version }),
-            None => Err(VaultError::WrongUnsealKey { origin: Origin::Server }),
+            None => Err(VaultError::WrongUnsealKey { origin: UnsealKeyOrigin::Server }),
         }
     }
 
     /// The root key, sealed to another server of the cluster.
-    pub fn root_for(&self, server: &SealingPublicKey) -> Result<Sealed, SealError> {
+    pub fn seal_root_to(&self, server: &SealingPublicKey) -> Result<NodeSealedValue, SealError> {
         seal(server, server_associated_data(self.cluster, self.root_version).as_bytes(), &*self.root.0)
     }
 
@@ -276,11 +283,31 @@ impl Vault {
             return Err(VaultError::TooLong(secret.0.len()));
         }
         if key.id.scope != context.scope {
-            return Err(VaultError::OtherKey { key: key.id.clone(), place: context.to_string() });
+            return Err(VaultError::DataKeyMismatch { key: key.id.clone(), place: context.to_string() });
         }
 
         let value = self.data_key(key)?.seal(&self.value_associated_data(context, &key.id), secret.expose());
         Ok(SealedValue { key: key.id.clone(), version: context.version, value })
+    }
+
+    /// Decrypts the secret with this full name. Returns `None` if the secret or its data key does not exist.
+    pub fn open_secret(&self, state: &State, name: &SecretName) -> Result<Option<Secret>, VaultError> {
+        let Some(record) = state.secrets.get(name) else { return Ok(None) };
+        self.open_stored(state, &SealContext::secret(name, record.version), &record.value)
+    }
+
+    /// Decrypts a value that was sealed with [`SealContext::key`]. Returns `None` if its data key does not exist.
+    pub fn open_key(&self, state: &State, name: &str, sealed: &SealedValue) -> Result<Option<Secret>, VaultError> {
+        self.open_stored(state, &SealContext::key(name, sealed.version), sealed)
+    }
+
+    fn open_stored(
+        &self,
+        state: &State,
+        context: &SealContext<'_>,
+        sealed: &SealedValue,
+    ) -> Result<Option<Secret>, VaultError> {
+        state.data_keys.get(&sealed.key).map(|record| self.open_value(&record.key, context, sealed)).transpose()
     }
 
     pub fn open_value(
@@ -290,7 +317,7 @@ impl Vault {
         sealed: &SealedValue,
     ) -> Result<Secret, VaultError> {
         if key.id != sealed.key {
-            return Err(VaultError::OtherKey { key: key.id.clone(), place: context.to_string() });
+            return Err(VaultError::DataKeyMismatch { key: key.id.clone(), place: context.to_string() });
         }
 
         let opened = self.data_key(key)?.open(&self.value_associated_data(context, &key.id), &sealed.value);
@@ -372,7 +399,7 @@ impl Key {
             .encrypt_in_place_detached(&nonce.into(), associated_data.as_bytes(), bytes.as_mut_slice())
             .expect("a secret is shorter than AES-GCM's limit of 64 GiB");
         bytes.extend(tag);
-        Ciphertext { nonce: Opaque(nonce.to_vec()), bytes: Opaque(std::mem::take(&mut *bytes)) }
+        Ciphertext { nonce: OpaqueBytes(nonce.to_vec()), bytes: OpaqueBytes(std::mem::take(&mut *bytes)) }
     }
 
     fn open(&self, associated_data: &str, sealed: &Ciphertext) -> Option<Zeroizing<Vec<u8>>> {
@@ -386,16 +413,11 @@ impl Key {
     }
 }
 
+/// Decodes into a buffer that is overwritten on drop, also after an error.
 fn decode_hex(text: &[u8]) -> Option<Zeroizing<Vec<u8>>> {
-    let (pairs, []) = text.as_chunks::<2>() else {
-        return None;
-    };
-    let bytes = pairs.iter().map(|&[high, low]| u8::try_from(hex_digit(high)? << 4 | hex_digit(low)?).ok());
-    bytes.collect::<Option<Vec<u8>>>().map(Zeroizing::new)
-}
-
-fn hex_digit(byte: u8) -> Option<u32> {
-    char::from(byte).to_digit(16)
+    let mut bytes = Zeroizing::new(vec![0; text.len() / 2]);
+    hex::decode_to_slice(text, &mut bytes).ok()?;
+    Some(bytes)
 }
 
 #[cfg(test)]
@@ -410,7 +432,7 @@ mod tests {
     const NOW: Timestamp = Timestamp(1_000);
 
     fn unseal(byte: u8) -> UnsealKey {
-        UnsealKey { key: Key(Zeroizing::new([byte; KEY_LENGTH])), origin: Origin::Variable }
+        UnsealKey { key: Key(Zeroizing::new([byte; KEY_LENGTH])), origin: UnsealKeyOrigin::Variable }
     }
 
     fn project(name: &str) -> Scope {
@@ -418,7 +440,7 @@ mod tests {
     }
 
     fn ciphertext(nonce: u8, base64: &str) -> Ciphertext {
-        Ciphertext { nonce: Opaque(vec![nonce; 12]), bytes: Opaque(STANDARD.decode(base64).unwrap()) }
+        Ciphertext { nonce: OpaqueBytes(vec![nonce; 12]), bytes: OpaqueBytes(STANDARD.decode(base64).unwrap()) }
     }
 
     /// The ciphertexts come from an independent AES-256-GCM implementation. They pin the nonce length, the position of
@@ -467,7 +489,7 @@ mod tests {
         for scope in [Scope::Cluster, Scope::Global, project("web"), project("api")] {
             for key_version in [1, 2] {
                 let key = vault.new_data_key(scope.clone(), key_version, NOW);
-                for name in ["A", "B", AUTHORITY] {
+                for name in ["A", "B", CA_KEY_NAME] {
                     for version in [1, 2] {
                         let context = SealContext { scope: scope.clone(), name, version };
                         let secret = Secret::new(format!("{context} {key_version}").into_bytes());
@@ -517,7 +539,7 @@ mod tests {
         ));
         assert!(matches!(
             vault.seal(&key, &SealContext::secret(&other_name, 1), &Secret::new(vec![])),
-            Err(VaultError::OtherKey { .. })
+            Err(VaultError::DataKeyMismatch { .. })
         ));
 
         assert!(Vault::open(CLUSTER, &unseal(1), &SealedRoot { version: 2, ..root.clone() }).is_err());
@@ -581,7 +603,7 @@ mod tests {
             Vault::open(CLUSTER, &UnsealKey::from_variable(&format!("{text}\n")).unwrap(), &root).unwrap();
         }
         for text in ["", "ab", &"zz".repeat(32), &STANDARD.encode([0xab; 31]), &"ab".repeat(33)] {
-            assert!(matches!(UnsealKey::from_variable(text), Err(VaultError::UnsealKeyForm { .. })), "{text}");
+            assert!(matches!(UnsealKey::from_variable(text), Err(VaultError::MalformedUnsealKey { .. })), "{text}");
         }
     }
 

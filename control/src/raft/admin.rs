@@ -1,4 +1,4 @@
-//! Requests between servers that are not part of consensus. They address a node, whatever its incarnation.
+//! Requests between servers that are not part of consensus. They address a node, whatever its current Raft ID.
 
 use std::time::Duration;
 
@@ -7,15 +7,17 @@ use orca_model::command::{Announcement, Command, Entry};
 use orca_model::event::{Actor, EventKind};
 use orca_model::id::NodeId;
 use orca_model::state::NodeRole;
-use orca_model::version::{ClusterVersion, Requirement};
-use orca_wire::cause::chain;
-use orca_wire::identity::file;
+use orca_model::version::{ClusterVersion, Requirement, Unsupported};
+use orca_wire::cause::error_chain;
+use orca_wire::identity::file::{self, PrivateFileError};
 use tracing::{debug, warn};
 
 use super::codec::{self, AdminRequest, AdminResponse, Request, RequestBody, Response, Status};
 use super::replace::{RECOVER_FILE, RecoveryOrder, boot_id};
-use super::{DEADLINE, Lane, Peer, PeerTransport, Raft, RaftId, claimed_term, with_timeout};
-use crate::clock::steady;
+use super::{
+    Lane, MembershipError, Peer, PeerTransport, REQUEST_TIMEOUT, Raft, RaftId, ReadError, claimed_term, with_timeout,
+};
+use crate::clock::monotonic_now;
 
 const REJOIN: Requirement = Requirement::new(ClusterVersion::V2, "rejoining with a new store");
 pub const RECOVER: Requirement = Requirement::new(ClusterVersion::V2, "`orca recover`");
@@ -29,6 +31,29 @@ pub enum AdminError {
     Refused(String),
 }
 
+/// The reason that this server refuses a request. The sender receives its text in [`AdminError::Refused`].
+#[derive(Debug, thiserror::Error)]
+pub(super) enum AdminRefusal {
+    #[error("the sender is not the leader")]
+    SenderNotLeader,
+    #[error("this node is not a server of the cluster")]
+    NotServer,
+    #[error("only the surviving server itself can request a recovery")]
+    NotSurvivor,
+    #[error("the cluster has a quorum")]
+    HasQuorum,
+    #[error("this server has not received the cluster's log yet")]
+    NoLog,
+    #[error(transparent)]
+    Unsupported(#[from] Unsupported),
+    #[error(transparent)]
+    Read(#[from] ReadError),
+    #[error(transparent)]
+    Membership(#[from] MembershipError),
+    #[error(transparent)]
+    SaveOrder(#[from] PrivateFileError),
+}
+
 pub async fn call(
     transport: &impl PeerTransport,
     node: NodeId,
@@ -37,7 +62,7 @@ pub async fn call(
     deadline: Duration,
 ) -> Result<AdminResponse, AdminError> {
     let to = RaftId::first(node);
-    let request: Request = Request { to, ask: RequestBody::Admin(request) };
+    let request: Request = Request { to, body: RequestBody::Admin(request) };
     let response = transport.call(to, address, Lane::Log, codec::encode(&request).into(), deadline).await;
     let response = response.map_err(|error| AdminError::NoResponse(error.to_string()))?;
 
@@ -45,13 +70,12 @@ pub async fn call(
         Ok(Response::Admin(response)) => Ok(response),
         Ok(Response::Refused(reason)) => Err(AdminError::Refused(reason)),
         Ok(_) => Err(AdminError::NoResponse("the response does not match the request".to_owned())),
-        Err(error) => Err(AdminError::NoResponse(chain(&error))),
+        Err(error) => Err(AdminError::NoResponse(error_chain(&error))),
     }
 }
 
 impl Raft {
-    /// The error is the reason for a refusal.
-    pub(super) async fn serve_admin(&self, from: NodeId, request: AdminRequest) -> Result<AdminResponse, String> {
+    pub(super) async fn serve_admin(&self, from: NodeId, request: AdminRequest) -> Result<AdminResponse, AdminRefusal> {
         match request {
             AdminRequest::Status => Ok(AdminResponse::Status(self.peer_status())),
             AdminRequest::Rejoin => self.readmit(from).await.map(AdminResponse::Rejoined),
@@ -61,7 +85,7 @@ impl Raft {
             AdminRequest::Floors { term, floors } => {
                 let metrics = self.metrics();
                 if metrics.term.0 != term || metrics.leader.map(RaftId::node) != Some(from) {
-                    return Err("the sender is not the leader".to_owned());
+                    return Err(AdminRefusal::SenderNotLeader);
                 }
                 self.raise_floors(floors).await;
                 Ok(AdminResponse::FloorsKept)
@@ -83,42 +107,43 @@ impl Raft {
         }
     }
 
-    /// Adds the next incarnation of a node as a learner. Each call returns a new ID, so an ID never has two stores. The
+    /// Adds a node as a learner under its next Raft ID. Each call returns a new ID, so an ID never has two stores. The
     /// node takes no part in Raft meanwhile, so success proves that the others have a quorum without it.
-    async fn readmit(&self, node: NodeId) -> Result<RaftId, String> {
-        let state = self.read().await.map_err(|error| chain(&error))?;
-        REJOIN.check(state.version).map_err(|error| error.to_string())?;
+    async fn readmit(&self, node: NodeId) -> Result<RaftId, AdminRefusal> {
+        let state = self.read().await?;
+        REJOIN.check(state.version)?;
         let record = state.nodes.get(&node).filter(|record| record.role == NodeRole::Server);
-        let record = record.ok_or("this node is not a server of the cluster")?;
+        let record = record.ok_or(AdminRefusal::NotServer)?;
 
         let ids = self.members().into_iter().map(|member| member.id);
         let id = ids.filter(|id| id.node() == node).max().unwrap_or(RaftId::first(node)).next();
         let peer = Peer { name: record.name.clone(), address: record.address.clone() };
-        let added = with_timeout(DEADLINE, self.inner.node.add_learner(id, peer, false)).await;
-        self.membership_result(added).map_err(|error| chain(&error))?;
+        let added = with_timeout(REQUEST_TIMEOUT, self.inner.node.add_learner(id, peer, false)).await;
+        self.membership_result(added)?;
 
         let text = format!("server {} set its store aside and rejoins as a learner", record.name);
         if let Err(error) = self.propose(event_entry(EventKind::NodeAdmitted, text)).await {
-            debug!(error = chain(&error), "cannot record the rejoin as an event");
+            debug!(error = error_chain(&error), "cannot record the rejoin as an event");
         }
         Ok(id)
     }
 
-    /// Stops Raft and orders the next start to rebuild the store. Returns the ID that this server will have.
-    fn order_recovery(&self, from: NodeId, operator: &str) -> Result<RaftId, String> {
+    /// Stops Raft and saves a request to rebuild the store at the next start. Returns the ID that this server will
+    /// have.
+    fn order_recovery(&self, from: NodeId, operator: &str) -> Result<RaftId, AdminRefusal> {
         let Status { id: old, is_leader, last, version, membership } = self.peer_status();
         if from != old.node() {
-            return Err("only the surviving server itself can request a recovery".to_owned());
+            return Err(AdminRefusal::NotSurvivor);
         }
         if is_leader {
-            return Err("the cluster has a quorum".to_owned());
+            return Err(AdminRefusal::HasQuorum);
         }
-        RECOVER.check(version).map_err(|error| error.to_string())?;
+        RECOVER.check(version)?;
 
         let id = old.next();
         let mut nodes = membership.nodes;
         let (Some(local), Some(last)) = (nodes.remove(&old), last) else {
-            return Err("this server has not received the cluster's log yet".to_owned());
+            return Err(AdminRefusal::NoLog);
         };
         nodes.retain(|other, _| other.node() != from);
 
@@ -134,7 +159,7 @@ impl Raft {
         nodes.insert(id, local);
         let order = RecoveryOrder { id, nodes, event: event_entry(EventKind::ClusterRecovered, text), boot: boot_id() };
         let order = serde_json::to_vec(&order).expect("our types have string keys and no fallible serialisers");
-        file::replace(&self.inner.fence.dir().join(RECOVER_FILE), &order).map_err(|error| chain(&error))?;
+        file::replace(&self.inner.fence.dir().join(RECOVER_FILE), &order)?;
 
         self.inner.fence.close("`orca recover` is rebuilding the store");
         Ok(id)
@@ -143,5 +168,5 @@ impl Raft {
 
 fn event_entry(kind: EventKind, text: String) -> Entry {
     let command = Command::Announce(vec![Announcement { kind, service: None, replica: None, text }]);
-    Entry { at: steady(), actor: Actor::Orca, source: None, command }
+    Entry { at: monotonic_now(), actor: Actor::Orca, source: None, command }
 }

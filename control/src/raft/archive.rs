@@ -10,7 +10,7 @@ use bytes::Bytes;
 use orca_model::id::ServiceName;
 use orca_model::state::State;
 use orca_model::version::ClusterVersion;
-use orca_wire::cause::chain;
+use orca_wire::cause::error_chain;
 use tokio::io::AsyncReadExt as _;
 
 use crate::raft::codec::CodecError;
@@ -29,7 +29,7 @@ pub struct Archive<'a> {
 }
 
 #[derive(Debug)]
-pub struct Exported {
+pub struct ExportedArchive {
     pub file: Vec<u8>,
     /// Services whose module this server does not have.
     pub without_module: Vec<ServiceName>,
@@ -68,17 +68,17 @@ impl<'a> Archive<'a> {
 }
 
 fn malformed_error() -> CodecError {
-    CodecError::Contradiction { what: "snapshot", why: "its list of modules is malformed" }
+    CodecError::Contradiction { subject: "snapshot", reason: "its list of modules is malformed" }
 }
 
-pub async fn export(raft: &Raft, blobs: &Blobs) -> Result<Exported, String> {
-    let snapshot = raft.snapshot().await.map_err(|error| chain(&error))?;
-    let state = RestoredStore::read(&snapshot).map_err(|error| chain(&error))?.state;
+pub async fn export(raft: &Raft, blobs: &Blobs) -> Result<ExportedArchive, String> {
+    let snapshot = raft.snapshot().await.map_err(|error| error_chain(&error))?;
+    let state = RestoredStore::read(&snapshot).map_err(|error| error_chain(&error))?.state;
 
     let revisions = state.services.values().flat_map(|deployed| deployed.revisions.values().rev());
     let all_digests: Vec<&str> = revisions.filter_map(|record| record.spec.source.module_digest()).collect();
     if state.version < ClusterVersion::V2 || all_digests.is_empty() {
-        return Ok(Exported { file: snapshot, without_module: Vec::new() });
+        return Ok(ExportedArchive { file: snapshot, without_module: Vec::new() });
     }
 
     let records = state.services.values().flat_map(|deployed| deployed.target_and_fallback_records());
@@ -89,7 +89,7 @@ pub async fn export(raft: &Raft, blobs: &Blobs) -> Result<Exported, String> {
     push_part(&mut payload, &snapshot);
 
     for digest in all_digests {
-        let Some((mut file, size)) = blobs.read(digest).await.map_err(|error| chain(&error))? else { continue };
+        let Some((mut file, size)) = blobs.read(digest).await.map_err(|error| error_chain(&error))? else { continue };
         let cost = if current_digests.contains(digest) { 0 } else { size };
         if cost > budget || !included.insert(digest) {
             continue;
@@ -103,7 +103,7 @@ pub async fn export(raft: &Raft, blobs: &Blobs) -> Result<Exported, String> {
     }
 
     let without_module = services_without_module(&state, |digest| included.contains(digest));
-    Ok(Exported { file: frame::seal_for(state.version, Kind::Archive, &payload), without_module })
+    Ok(ExportedArchive { file: frame::seal_for(state.version, Kind::Archive, &payload), without_module })
 }
 
 fn services_without_module(state: &State, has_module: impl Fn(&str) -> bool) -> Vec<ServiceName> {

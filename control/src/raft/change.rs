@@ -1,4 +1,4 @@
-//! A proposal as openraft carries it: the entry, and the JSON that its proposer wrote.
+//! A proposal in openraft's log: the entry, and the JSON that its proposer wrote.
 //!
 //! A server stores and forwards that JSON unchanged. If it encoded the entry again, it would drop the fields that it does
 //! not know, and its log would differ from the leader's even after it has been upgraded.

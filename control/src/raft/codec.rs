@@ -26,18 +26,18 @@ use crate::store::frame::{self, FrameError, Kind};
 /// A decoding error, which identifies the value and the cause.
 #[derive(Debug, thiserror::Error)]
 pub enum CodecError {
-    #[error("the {what} is corrupt: {error}")]
-    Damaged { what: &'static str, error: FrameError },
-    #[error("the {what} was written by a newer orca (cluster version {found}); install that version or a later one")]
-    Newer { what: &'static str, found: u8 },
-    #[error("cannot decode the {what}: its checksum is valid, so a newer Orca may have written it")]
+    #[error("the {subject} is corrupt: {error}")]
+    Corrupt { subject: &'static str, error: FrameError },
+    #[error("the {subject} was written by a newer orca (cluster version {found}); install that version or a later one")]
+    Newer { subject: &'static str, found: u8 },
+    #[error("cannot decode the {subject}: its checksum is valid, so a newer Orca may have written it")]
     Undecodable {
-        what: &'static str,
+        subject: &'static str,
         #[source]
         source: serde_json::Error,
     },
-    #[error("the {what} is inconsistent: {why}")]
-    Contradiction { what: &'static str, why: &'static str },
+    #[error("the {subject} is inconsistent: {reason}")]
+    Contradiction { subject: &'static str, reason: &'static str },
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -95,7 +95,8 @@ pub struct Identity {
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Request<S = State> {
     pub to: RaftId,
-    pub ask: RequestBody<S>,
+    #[serde(rename = "ask")]
+    pub body: RequestBody<S>,
 }
 
 /// The content of a [`Request`].
@@ -138,14 +139,14 @@ pub enum AdminRequest {
     },
     StateHash,
     Replication,
-    /// From the leader of `term`.
+    /// The log floors that the leader of `term` has measured.
     Floors {
         term: u64,
         floors: Floors,
     },
 }
 
-/// For each member, a committed entry that it has flushed.
+/// The log floor of each member: a committed entry that it has flushed, and that its log must always contain.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Floors(pub BTreeMap<RaftId, LogId>);
 
@@ -188,7 +189,7 @@ pub struct Ballot {
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Response {
-    Append(Appended),
+    Append(AppendResult),
     Vote { vote: Vote, granted: bool, last: Option<LogId> },
     Snapshot { vote: Vote },
     Transferred { accepted: bool },
@@ -199,14 +200,14 @@ pub enum Response {
 /// The result of an append request.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Appended {
+pub enum AppendResult {
     All,
     Upto(Option<LogId>),
     Conflict,
     HigherVote(Vote),
 }
 
-/// A value with a frame of its own.
+/// A value that is encoded as a separate frame.
 pub trait Framed {
     const KIND: Kind;
     const DESCRIPTION: &'static str;
@@ -262,7 +263,7 @@ impl<S: Borrow<State>> Framed for Request<S> {
     const DESCRIPTION: &'static str = "peer request";
 
     fn version(&self) -> ClusterVersion {
-        match &self.ask {
+        match &self.body {
             RequestBody::Append { entries, .. } => {
                 entries.iter().map(Framed::version).max().unwrap_or(ClusterVersion::V1)
             }
@@ -286,12 +287,12 @@ pub fn encode<T: Framed + Serialize>(value: &T) -> Vec<u8> {
 
 pub fn decode<T: Framed + DeserializeOwned>(bytes: &[u8]) -> Result<T, CodecError> {
     let payload = frame::open(T::KIND, bytes).map_err(|error| match error {
-        FrameError::Newer { found } => CodecError::Newer { what: T::DESCRIPTION, found },
+        FrameError::Newer { found } => CodecError::Newer { subject: T::DESCRIPTION, found },
         FrameError::Short(_) | FrameError::Checksum | FrameError::Kind { .. } => {
-            CodecError::Damaged { what: T::DESCRIPTION, error }
+            CodecError::Corrupt { subject: T::DESCRIPTION, error }
         }
     })?;
-    serde_json::from_slice(payload).map_err(|source| CodecError::Undecodable { what: T::DESCRIPTION, source })
+    serde_json::from_slice(payload).map_err(|source| CodecError::Undecodable { subject: T::DESCRIPTION, source })
 }
 
 impl From<RaftLogId> for LogId {
@@ -336,8 +337,8 @@ impl TryFrom<Membership> for RaftMembership {
             return Ok(RaftMembership::default());
         }
         RaftMembership::new(membership.voters, membership.nodes).map_err(|_| CodecError::Contradiction {
-            what: "membership",
-            why: "a voter is unknown, or a set of voters is empty",
+            subject: "membership",
+            reason: "a voter is unknown, or a set of voters is empty",
         })
     }
 }
@@ -413,24 +414,24 @@ impl From<RaftVoteResponse> for Response {
     }
 }
 
-impl From<RaftAppended> for Appended {
-    fn from(response: RaftAppended) -> Appended {
+impl From<RaftAppended> for AppendResult {
+    fn from(response: RaftAppended) -> AppendResult {
         match response {
-            RaftAppended::Success => Appended::All,
-            RaftAppended::PartialSuccess(upto) => Appended::Upto(upto.map(LogId::from)),
-            RaftAppended::Conflict => Appended::Conflict,
-            RaftAppended::HigherVote(vote) => Appended::HigherVote((&vote).into()),
+            RaftAppended::Success => AppendResult::All,
+            RaftAppended::PartialSuccess(upto) => AppendResult::Upto(upto.map(LogId::from)),
+            RaftAppended::Conflict => AppendResult::Conflict,
+            RaftAppended::HigherVote(vote) => AppendResult::HigherVote((&vote).into()),
         }
     }
 }
 
-impl From<Appended> for RaftAppended {
-    fn from(response: Appended) -> RaftAppended {
+impl From<AppendResult> for RaftAppended {
+    fn from(response: AppendResult) -> RaftAppended {
         match response {
-            Appended::All => RaftAppended::Success,
-            Appended::Upto(upto) => RaftAppended::PartialSuccess(upto.map(RaftLogId::from)),
-            Appended::Conflict => RaftAppended::Conflict,
-            Appended::HigherVote(vote) => RaftAppended::HigherVote(vote.into()),
+            AppendResult::All => RaftAppended::Success,
+            AppendResult::Upto(upto) => RaftAppended::PartialSuccess(upto.map(RaftLogId::from)),
+            AppendResult::Conflict => RaftAppended::Conflict,
+            AppendResult::HigherVote(vote) => RaftAppended::HigherVote(vote.into()),
         }
     }
 }

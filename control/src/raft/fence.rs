@@ -1,9 +1,9 @@
 //! Keeps stores that cannot be trusted out of Raft.
 //!
-//! A server retires its store, and stops, when it learns one of these facts from a peer:
+//! A server retires its store (marks it as unusable) and stops when a peer reports one of these facts:
 //!
 //! - Its log lacks an entry that it had acknowledged, so it was restored from an older copy.
-//! - The cluster knows a later incarnation of its node.
+//! - The cluster has a later Raft ID (incarnation) for its node.
 //! - The cluster is in a later *epoch*. The epoch is the high half of the term, and only `orca recover` raises it.
 //!   Logs of different epochs may differ in committed entries, so no Raft message is accepted across epochs.
 //!
@@ -15,10 +15,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use orca_wire::cause::chain;
+use orca_wire::cause::error_chain;
 use orca_wire::identity::file;
+use parking_lot::Mutex;
 use tokio::sync::watch;
 use tracing::warn;
 
@@ -69,7 +69,7 @@ impl Fence {
         &self.dir
     }
 
-    pub fn closed(&self) -> Option<&'static str> {
+    pub fn close_reason(&self) -> Option<&'static str> {
         *self.closed.borrow()
     }
 
@@ -87,13 +87,14 @@ impl Fence {
         if self.close(reason)
             && let Err(error) = file::replace(&self.dir.join(RETIRED_FILE), reason.as_bytes())
         {
-            // The leader repeats its notice after the next start.
-            warn!(error = chain(&error), "cannot mark the store as retired");
+            // If the marker is not saved, the leader reports the problem again after the next start.
+            warn!(error = error_chain(&error), "cannot mark the store as retired");
         }
     }
 
-    pub fn acknowledged(&self, follower: RaftId, term: u64) -> Option<u64> {
-        self.followers()
+    pub fn acknowledged_index(&self, follower: RaftId, term: u64) -> Option<u64> {
+        self.followers
+            .lock()
             .acknowledged
             .get(&follower)
             .filter(|(known_term, _)| *known_term == term)
@@ -101,27 +102,27 @@ impl Fence {
     }
 
     pub fn note_acknowledged(&self, follower: RaftId, term: u64, index: u64) {
-        let mut followers = self.followers();
+        let mut followers = self.followers.lock();
         let known = followers.acknowledged.entry(follower).or_default();
         *known = (term, index).max(*known);
     }
 
     /// The member's floor, if it applies to a leader of `term`.
     pub fn floor(&self, member: RaftId, term: u64) -> Option<LogId> {
-        let floor = self.followers().floors.0.get(&member).copied();
+        let floor = self.followers.lock().floors.0.get(&member).copied();
         floor.filter(|floor| floor.term <= term && epoch(floor.term) == epoch(term))
     }
 
     /// A missing or corrupt file only delays detection until the leader shares the floors again.
     pub fn load_floors(&self) {
         let file = std::fs::read(self.dir.join(FLOORS_FILE)).ok();
-        self.followers().floors = file.and_then(|bytes| codec::decode(&bytes).ok()).unwrap_or_default();
+        self.followers.lock().floors = file.and_then(|bytes| codec::decode(&bytes).ok()).unwrap_or_default();
     }
 
     /// Keeps the highest floor of each of `members`, and returns the result.
     pub async fn raise_floors(&self, new: Floors, members: BTreeSet<RaftId>) -> Floors {
         let (floors, has_changed) = {
-            let mut followers = self.followers();
+            let mut followers = self.followers.lock();
             let highest = members.into_iter().filter_map(|id| Some((id, highest_floor(id, &followers.floors, &new)?)));
             let floors = Floors(highest.collect());
             let has_changed = floors != followers.floors;
@@ -133,23 +134,19 @@ impl Fence {
             let path = self.dir.join(FLOORS_FILE);
             let bytes = codec::encode(&floors);
             if let Ok(Err(error)) = tokio::task::spawn_blocking(move || file::replace(&path, &bytes)).await {
-                warn!(error = chain(&error), "cannot save the log positions of the servers");
+                warn!(error = error_chain(&error), "cannot save the log positions of the servers");
             }
         }
         floors
     }
 
     pub fn note_reverted(&self, follower: RaftId) {
-        self.followers().reverted.insert(follower);
+        self.followers.lock().reverted.insert(follower);
     }
 
     /// Whether the follower has lost entries that it had acknowledged.
     pub fn is_reverted(&self, follower: RaftId) -> bool {
-        self.followers().reverted.contains(&follower)
-    }
-
-    fn followers(&self) -> MutexGuard<'_, Followers> {
-        self.followers.lock().unwrap_or_else(PoisonError::into_inner)
+        self.followers.lock().reverted.contains(&follower)
     }
 }
 
@@ -163,7 +160,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_floor_never_falls_and_applies_to_one_incarnation_in_later_terms_of_its_epoch() {
+    async fn a_log_floor_never_decreases_and_applies_only_to_its_raft_id_and_epoch() {
         let dir = tempfile::tempdir().unwrap();
         let id = RaftId(2);
         let floor = LogId { term: 3, index: 40 };

@@ -1,8 +1,8 @@
-//! The leader's measurements of each server: replication progress, log floors, and a hash of the applied state.
+//! The leader's measurements of each server: replication progress, a hash of the applied state, and the log floor,
+//! which is a committed entry that the server has flushed and must not lose.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
-use std::sync::{MutexGuard, PoisonError};
 use std::time::Duration;
 
 use aws_lc_rs::digest::{SHA256, digest};
@@ -14,8 +14,8 @@ use tracing::error;
 use super::codec::{AdminRequest, AdminResponse, Floors, LogId, StateHash};
 use super::{Member, Metrics, PeerTransport, Raft, RaftId, admin};
 
-/// An unchanged state is compared only once, so an idle cluster hashes nothing.
-const COMPARE_EVERY: Duration = Duration::from_secs(15);
+/// The interval between state comparisons. An unchanged state is compared only once, so an idle cluster hashes nothing.
+const COMPARE_INTERVAL: Duration = Duration::from_secs(15);
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -48,9 +48,9 @@ impl Raft {
             lag: if is_local { 0 } else { metrics.last_index.unwrap_or(0).saturating_sub(matched.unwrap_or(0)) },
             since_last_response: since_response,
             is_rejoining: self.inner.fence.is_reverted(id),
-            state_mismatch: self.mismatches().get(&id).copied(),
+            state_mismatch: self.inner.mismatches.lock().get(&id).copied(),
         };
-        server.is_rejoining |= !id.is_first() && !is_voter && !server.replicates();
+        server.is_rejoining |= !id.is_first() && !is_voter && !server.is_replicating();
         server
     }
 
@@ -85,15 +85,10 @@ impl Raft {
         let members = self.members().into_iter().map(|member| member.id).collect();
         self.inner.fence.raise_floors(floors, members).await
     }
-
-    /// The servers whose state differed from this one's at the last comparison, with the applied index.
-    fn mismatches(&self) -> MutexGuard<'_, BTreeMap<RaftId, u64>> {
-        self.inner.mismatches.lock().unwrap_or_else(PoisonError::into_inner)
-    }
 }
 
 /// The leader's report, on any server. `None` if no leader provides one.
-pub async fn report(raft: &Raft, peers: &impl PeerTransport) -> Option<ReplicationReport> {
+pub async fn replication_report(raft: &Raft, peers: &impl PeerTransport) -> Option<ReplicationReport> {
     if let Some(report) = raft.replication_as_leader() {
         return Some(report);
     }
@@ -109,11 +104,11 @@ pub async fn report(raft: &Raft, peers: &impl PeerTransport) -> Option<Replicati
 pub async fn compare_periodically(raft: Raft, peers: impl PeerTransport) -> Infallible {
     let mut compared = BTreeMap::new();
     loop {
-        tokio::time::sleep(COMPARE_EVERY).await;
+        tokio::time::sleep(COMPARE_INTERVAL).await;
         if raft.leadership().borrow().is_some() {
             compare(&raft, &peers, &mut compared).await;
         } else {
-            raft.mismatches().clear();
+            raft.inner.mismatches.lock().clear();
         }
     }
 }
@@ -154,8 +149,8 @@ pub async fn compare(raft: &Raft, peers: &impl PeerTransport, compared: &mut BTr
         compared.insert(member.id, local.index);
         // Another build may serialize the same state differently.
         if remote.build != local.build || remote.hash == local.hash {
-            raft.mismatches().remove(&member.id);
-        } else if raft.mismatches().insert(member.id, local.index).is_none() {
+            raft.inner.mismatches.lock().remove(&member.id);
+        } else if raft.inner.mismatches.lock().insert(member.id, local.index).is_none() {
             error!(server = member.name, index = local.index, "the state of a server differs from the leader's");
         }
     }

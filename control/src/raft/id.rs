@@ -1,11 +1,12 @@
-//! Raft IDs. An ID belongs to one store: a server that replaces its store has forgotten its votes, and needs a new ID.
+//! Raft IDs. An ID belongs to one store: a server that replaces its store has lost the record of its votes, and needs a
+//! new ID.
 
 use std::fmt;
 
 use orca_model::id::NodeId;
 use serde::{Deserialize, Serialize};
 
-/// Node IDs are log indexes, which stay far below this width.
+/// The number of bits for the node ID. Node IDs are log indexes, which stay far below this width.
 const NODE_BITS: u32 = 40;
 
 /// A node ID in the low bits, and in the high bits the incarnation: how often that node has replaced its store. The

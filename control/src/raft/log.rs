@@ -10,12 +10,12 @@ use openraft::storage::{IOFlushed, LogState, RaftLogReader, RaftLogStorage};
 
 use super::codec::{self, Committed, LogId, Purged, Vote};
 use super::{RaftEntry, RaftLogId, RaftVote, Types};
-use crate::store::{Slot, Store};
+use crate::store::{RecordKey, Store};
 
 /// The approximate size of one batch of entries sent to a peer. The first entry is sent regardless of its size.
 pub const ENTRIES_BYTES_MAX: usize = 1 << 20;
 
-/// The log as openraft sees it. Clones read the same log.
+/// The implementation of openraft's log storage. Clones read the same log.
 #[derive(Debug, Clone)]
 pub struct Log {
     store: Store,
@@ -26,8 +26,8 @@ impl Log {
         Log { store }
     }
 
-    fn purged(&self) -> io::Result<Option<LogId>> {
-        let record = self.store.record(Slot::Purged)?;
+    fn last_purged(&self) -> io::Result<Option<LogId>> {
+        let record = self.store.record(RecordKey::Purged)?;
         record.map(|record| codec::decode(&record).map(|Purged(id)| id)).transpose().map_err(invalid_data)
     }
 
@@ -41,8 +41,8 @@ fn decode_entry(index: u64, frame: &[u8]) -> io::Result<RaftEntry> {
     let entry: codec::Entry = codec::decode(frame).map_err(invalid_data)?;
     if entry.index != index {
         return Err(invalid_data(codec::CodecError::Contradiction {
-            what: "log entry",
-            why: "it is stored at the wrong index",
+            subject: "log entry",
+            reason: "it is stored at the wrong index",
         }));
     }
     RaftEntry::try_from(entry).map_err(invalid_data)
@@ -76,7 +76,7 @@ impl RaftLogReader<Types> for Log {
     }
 
     async fn read_vote(&mut self) -> io::Result<Option<RaftVote>> {
-        let record = self.store.record(Slot::Vote)?;
+        let record = self.store.record(RecordKey::Vote)?;
         let vote: Option<Vote> = record.map(|record| codec::decode(&record)).transpose().map_err(invalid_data)?;
         Ok(vote.map(RaftVote::from))
     }
@@ -90,7 +90,7 @@ impl RaftLogStorage<Types> for Log {
     }
 
     async fn get_log_state(&mut self) -> io::Result<LogState<Types>> {
-        let purged = self.purged()?.map(RaftLogId::from);
+        let purged = self.last_purged()?.map(RaftLogId::from);
         let last = match self.store.bounds()? {
             Some((_, last)) => self.read(last, last + 1, usize::MAX)?.first().map(|entry| entry.log_id()),
             None => purged,
@@ -99,7 +99,7 @@ impl RaftLogStorage<Types> for Log {
     }
 
     async fn save_vote(&mut self, vote: &RaftVote) -> io::Result<()> {
-        Ok(self.store.save(Slot::Vote, codec::encode(&Vote::from(vote))).await?)
+        Ok(self.store.save(RecordKey::Vote, codec::encode(&Vote::from(vote))).await?)
     }
 
     async fn save_committed(&mut self, committed: Option<RaftLogId>) -> io::Result<()> {
@@ -108,7 +108,7 @@ impl RaftLogStorage<Types> for Log {
     }
 
     async fn read_committed(&mut self) -> io::Result<Option<RaftLogId>> {
-        let record = self.store.record(Slot::Committed)?;
+        let record = self.store.record(RecordKey::Committed)?;
         let committed = record.map(|record| codec::decode(&record)).transpose().map_err(invalid_data)?;
         // Unlike the log, the committed index is written lazily. After a power cut it may be behind the log, but never
         // ahead.
@@ -130,7 +130,7 @@ impl RaftLogStorage<Types> for Log {
         Ok(self.store.truncate(last.map_or(0, |last| last.index + 1)).await?)
     }
 
-    async fn purge(&mut self, upto: RaftLogId) -> io::Result<()> {
-        Ok(self.store.purge(upto.index, codec::encode(&Purged(upto.into()))).await?)
+    async fn purge(&mut self, up_to: RaftLogId) -> io::Result<()> {
+        Ok(self.store.purge(up_to.index, codec::encode(&Purged(up_to.into()))).await?)
     }
 }

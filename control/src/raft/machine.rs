@@ -25,7 +25,7 @@ use crate::store::{Store, StoredSnapshot};
 pub type AppliedState = Option<(u64, Arc<State>, BTreeSet<RaftId>)>;
 
 #[derive(Debug)]
-pub struct Machine {
+pub struct StateMachine {
     store: Store,
     state: Arc<State>,
     last: Option<RaftLogId>,
@@ -34,12 +34,12 @@ pub struct Machine {
     applied: watch::Sender<AppliedState>,
 }
 
-impl Machine {
+impl StateMachine {
     /// Creates an empty state machine. Openraft installs the stored snapshot and replays the log.
-    pub fn new(store: Store, published: watch::Sender<Arc<State>>) -> Machine {
+    pub fn new(store: Store, published: watch::Sender<Arc<State>>) -> StateMachine {
         let state = published.borrow().clone();
         let applied = watch::Sender::new(None);
-        Machine { store, state, last: None, membership: RaftStoredMembership::default(), published, applied }
+        StateMachine { store, state, last: None, membership: RaftStoredMembership::default(), published, applied }
     }
 
     pub fn watch_applied(&self) -> watch::Receiver<AppliedState> {
@@ -57,7 +57,7 @@ impl Machine {
     }
 }
 
-impl RaftStateMachine<Types> for Machine {
+impl RaftStateMachine<Types> for StateMachine {
     type SnapshotData = Arc<State>;
     type SnapshotBuilder = Builder;
 
@@ -120,9 +120,9 @@ impl RaftStateMachine<Types> for Machine {
     async fn get_current_snapshot(&mut self) -> io::Result<Option<RaftSnapshot>> {
         let Some(stored) = self.store.snapshot()? else { return Ok(None) };
         let snapshot: Snapshot = codec::decode(&stored.frame).map_err(invalid_data)?;
-        if snapshot.last.map(|last| last.index) != stored.upto {
+        if snapshot.last.map(|last| last.index) != stored.up_to {
             let reason = "its last index differs from the index it is stored under";
-            return Err(invalid_data(codec::CodecError::Contradiction { what: "snapshot", why: reason }));
+            return Err(invalid_data(codec::CodecError::Contradiction { subject: "snapshot", reason }));
         }
 
         let (meta, state) = snapshot.open().map_err(invalid_data)?;
@@ -149,6 +149,6 @@ impl RaftSnapshotBuilder<Types> for Builder {
 
 async fn save_snapshot(store: &Store, meta: &RaftSnapshotMeta, state: &State) -> io::Result<()> {
     let frame = codec::encode(&Snapshot::new(meta, state));
-    let upto = meta.last_log_id.map(|last| last.index);
-    Ok(store.keep(StoredSnapshot { upto, frame }).await?)
+    let up_to = meta.last_log_id.map(|last| last.index);
+    Ok(store.save_snapshot(StoredSnapshot { up_to, frame }).await?)
 }

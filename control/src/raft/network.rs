@@ -17,8 +17,9 @@ use openraft::network::RPCOption;
 use openraft::raft::TransferLeaderRequest;
 use openraft::{OptionalSend, RPCTypes, RaftNetworkFactory, RaftNetworkV2};
 use orca_model::state::State;
+use orca_wire::cause::error_chain;
 
-use super::codec::{self, Appended, Ballot, CodecError, Request, RequestBody, Response, Snapshot, Vote};
+use super::codec::{self, AppendResult, Ballot, CodecError, Request, RequestBody, Response, Snapshot, Vote};
 use super::fence::{Fence, epoch};
 use super::log::ENTRIES_BYTES_MAX;
 use super::{
@@ -29,15 +30,15 @@ use super::{
 /// The maximum size of a message between peers. A transport may abort larger ones. A snapshot is the whole [`State`].
 pub const MESSAGE_BYTES_MAX: usize = 64 << 20;
 
-/// Calls that must not wait for each other: a heartbeat stuck behind a snapshot looks like a dead leader. A
-/// transport gives each lane its own connection or stream.
+/// A class of calls with its own connection or stream. Classes must not block each other: a heartbeat that is queued
+/// behind a snapshot would make the leader appear dead.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Lane {
-    /// Small and urgent: heartbeats and votes.
+    /// Heartbeats and votes, which are small and urgent.
     Heartbeat,
-    /// The log, in order.
+    /// Log entries, which are sent in order.
     Log,
-    /// Large and rare.
+    /// Snapshots, which are large and rare.
     Snapshot,
 }
 
@@ -127,7 +128,7 @@ impl<T: PeerTransport> RaftNetworkFactory<Types> for Network<T> {
     }
 }
 
-/// One peer, on one lane.
+/// The client for one peer and one [`Lane`].
 #[derive(Debug)]
 pub struct Client<T> {
     from: RaftId,
@@ -148,17 +149,17 @@ impl<T: PeerTransport> Client<T> {
         option: &RPCOption,
     ) -> Result<Response, RPCError<Types>> {
         let deadline = option.soft_ttl();
-        if let Some(reason) = self.fence.closed() {
+        if let Some(reason) = self.fence.close_reason() {
             return Err(Unreachable::from_string(reason).into());
         }
 
-        // The peer refuses this notice, so its acknowledgements and votes no longer count.
+        // The peer responds to this request with an error, so its acknowledgements and votes no longer count.
         let body = match sender_vote(&body) {
             Some(vote) if self.fence.is_reverted(self.to) => RequestBody::Retire { vote },
             Some(_) | None => body,
         };
 
-        let request = codec::encode(&Request { to: self.to, ask: body }).into();
+        let request = codec::encode(&Request { to: self.to, body }).into();
         let address = self.addresses.get(self.to).unwrap_or_else(|| self.address.clone());
         let call = self.transport.call(self.to, &address, lane, request, deadline);
         // The transport also enforces the deadline. It is enforced again here, because a lost response without a
@@ -179,20 +180,20 @@ impl<T: PeerTransport> Client<T> {
         }
     }
 
-    /// Checks that the peer has its floor before the first entries of a term. Openraft's own search for the end of the
-    /// peer's log may skip the floor, and would then refill an older store.
+    /// Before the first entries of a term, checks that the peer still has its floor: a committed entry that it had
+    /// flushed. Openraft's own search for the end of the peer's log may skip that entry, and refill an older store.
     async fn check_floor(&self, vote: Vote, option: &RPCOption) -> Result<(), RPCError<Types>> {
-        let acknowledged = self.fence.acknowledged(self.to, vote.term);
+        let acknowledged = self.fence.acknowledged_index(self.to, vote.term);
         let floor = self.fence.floor(self.to, vote.term);
         let (None, Some(floor)) = (acknowledged, floor) else { return Ok(()) };
 
         let body: RequestBody =
             RequestBody::Append { vote, previous: Some(floor), committed: None, entries: Vec::new() };
         match self.send(RPCTypes::AppendEntries, self.lane, body, option).await? {
-            Response::Append(Appended::All) => self.fence.note_acknowledged(self.to, vote.term, floor.index),
-            Response::Append(Appended::Conflict) => return Err(self.mark_reverted()),
+            Response::Append(AppendResult::All) => self.fence.note_acknowledged(self.to, vote.term, floor.index),
+            Response::Append(AppendResult::Conflict) => return Err(self.mark_reverted()),
             // The request that follows gets the same response.
-            Response::Append(Appended::HigherVote(_)) => {}
+            Response::Append(AppendResult::HigherVote(_)) => {}
             _ => return Err(unexpected_response()),
         }
         Ok(())
@@ -251,25 +252,25 @@ impl<T: PeerTransport> RaftNetworkV2<Types> for Client<T> {
 
         self.check_floor(vote, &option).await?;
         // Read before the call: an acknowledgement on another lane may overtake the response.
-        let acknowledged = self.fence.acknowledged(self.to, vote.term);
+        let acknowledged = self.fence.acknowledged_index(self.to, vote.term);
         let Response::Append(response) = self.send(RPCTypes::AppendEntries, self.lane, body, &option).await? else {
             return Err(unexpected_response());
         };
 
         let matched = match &response {
-            Appended::All => last.or(previous),
-            Appended::Upto(upto) => *upto,
-            Appended::Conflict if previous.is_some_and(|previous| Some(previous.index) <= acknowledged) => {
+            AppendResult::All => last.or(previous),
+            AppendResult::Upto(upto) => *upto,
+            AppendResult::Conflict if previous.is_some_and(|previous| Some(previous.index) <= acknowledged) => {
                 return Err(self.mark_reverted());
             }
-            Appended::Conflict | Appended::HigherVote(_) => None,
+            AppendResult::Conflict | AppendResult::HigherVote(_) => None,
         };
         if let Some(matched) = matched {
             self.fence.note_acknowledged(self.to, vote.term, matched.index);
         }
 
         match response {
-            Appended::All if is_truncated => Ok(Appended::Upto(last).into()),
+            AppendResult::All if is_truncated => Ok(AppendResult::Upto(last).into()),
             response => Ok(response.into()),
         }
     }
@@ -367,13 +368,13 @@ enum ServeError {
     Fenced(&'static str),
 }
 
-fn stopped(error: impl std::error::Error + Send + Sync + 'static) -> ServeError {
+fn raft_stopped_error(error: impl std::error::Error + Send + Sync + 'static) -> ServeError {
     ServeError::Stopped(io::Error::other(error))
 }
 
-const REVERTED: &str = "the store is an older copy: it lacks entries that this server had acknowledged";
-const SUPERSEDED: &str = "the store is an older copy: this server has replaced it before";
-const RECOVERED: &str = "the cluster was recovered from another server's store";
+const REVERTED_REASON: &str = "the store is an older copy: it lacks entries that this server had acknowledged";
+const SUPERSEDED_REASON: &str = "the store is an older copy: this server has replaced it before";
+const RECOVERED_REASON: &str = "the cluster was recovered from another server's store";
 
 /// Applies the rules of [`fence`](super::fence) to a consensus message.
 fn check_fence(local: &Raft, to: RaftId, vote: Vote) -> Result<(), ServeError> {
@@ -384,13 +385,13 @@ fn check_fence(local: &Raft, to: RaftId, vote: Vote) -> Result<(), ServeError> {
     };
 
     if epoch(vote.term) < epoch(term) {
-        return Err(ServeError::Fenced(RECOVERED));
+        return Err(ServeError::Fenced(RECOVERED_REASON));
     }
     if epoch(vote.term) > epoch(term) && has_log {
-        return Err(retire(local, RECOVERED));
+        return Err(retire(local, RECOVERED_REASON));
     }
     if to.supersedes(local.id()) {
-        return Err(retire(local, SUPERSEDED));
+        return Err(retire(local, SUPERSEDED_REASON));
     }
     if to != local.id() {
         return Err(ServeError::WrongNode { id: local.id(), to });
@@ -407,11 +408,11 @@ async fn dispatch(local: &Raft, from: RaftId, request: Request) -> Result<Respon
     if request.to.node() != local.id().node() {
         return Err(ServeError::WrongNode { id: local.id(), to: request.to });
     }
-    if let Some(reason) = local.inner.fence.closed() {
+    if let Some(reason) = local.inner.fence.close_reason() {
         return Err(ServeError::Fenced(reason));
     }
 
-    if let Some(vote) = sender_vote(&request.ask) {
+    if let Some(vote) = sender_vote(&request.body) {
         if vote.node.node() != from.node() {
             return Err(ServeError::WrongSender { from, claimed: vote.node });
         }
@@ -419,26 +420,27 @@ async fn dispatch(local: &Raft, from: RaftId, request: Request) -> Result<Respon
     }
 
     let raft = &local.inner.node;
-    Ok(match request.ask {
-        RequestBody::Retire { .. } => return Err(retire(local, REVERTED)),
+    Ok(match request.body {
+        RequestBody::Retire { .. } => return Err(retire(local, REVERTED_REASON)),
         RequestBody::Admin(request) => {
-            Box::pin(local.serve_admin(from.node(), request)).await.map_or_else(Response::Refused, Response::Admin)
+            let served = Box::pin(local.serve_admin(from.node(), request)).await;
+            served.map_or_else(|refusal| Response::Refused(error_chain(&refusal)), Response::Admin)
         }
         RequestBody::Append { vote, previous, committed, entries } => {
             let request = codec::append(vote, previous, committed, entries)?;
-            Response::Append(raft.append_entries(request).await.map_err(stopped)?.into())
+            Response::Append(raft.append_entries(request).await.map_err(raft_stopped_error)?.into())
         }
-        RequestBody::PreVote(ballot) => raft.pre_vote(ballot.into()).await.map_err(stopped)?.into(),
-        RequestBody::Vote(ballot) => raft.vote(ballot.into()).await.map_err(stopped)?.into(),
+        RequestBody::PreVote(ballot) => raft.pre_vote(ballot.into()).await.map_err(raft_stopped_error)?.into(),
+        RequestBody::Vote(ballot) => raft.vote(ballot.into()).await.map_err(raft_stopped_error)?.into(),
         RequestBody::Snapshot { vote, snapshot } => {
             let (meta, state) = snapshot.open()?;
             let snapshot = RaftSnapshot { meta, snapshot: Arc::new(state) };
-            let response = raft.install_full_snapshot(vote.into(), snapshot).await.map_err(stopped)?;
+            let response = raft.install_full_snapshot(vote.into(), snapshot).await.map_err(raft_stopped_error)?;
             Response::Snapshot { vote: (&response.vote).into() }
         }
         RequestBody::Transfer { from, to, last } => {
             let request = TransferLeaderRequest::new(from.into(), to, last.map(Into::into));
-            raft.handle_transfer_leader(request).await.map_err(stopped)?.into()
+            raft.handle_transfer_leader(request).await.map_err(raft_stopped_error)?.into()
         }
     })
 }

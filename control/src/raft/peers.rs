@@ -1,17 +1,20 @@
-//! The client side of the peer plane: Raft RPCs, forwarded client requests and module transfers. Each peer has a
+//! Connections to other servers, for Raft RPCs, forwarded client requests and module transfers. Each peer has a
 //! separate connection for each purpose, because the streams of one connection share a congestion window.
 
 use std::collections::HashMap;
+use std::io;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use orca_model::version::ClusterVersion;
-use orca_wire::cause::chain;
+use orca_wire::cause::error_chain;
+use orca_wire::endpoint::DialError;
 use orca_wire::message::peer::PeerRequest;
 use orca_wire::stream::StreamError;
 use orca_wire::{Connection, Endpoint, ExpectedPeer, Plane, Stream};
+use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 
@@ -23,7 +26,7 @@ use crate::raft::{CallError, Lane, Member, PeerTransport, RaftId};
 const REDIAL_AFTER: Duration = Duration::from_millis(500);
 
 /// The result of a dial, once it has finished.
-type DialOutcome = watch::Receiver<Option<Result<Connection, String>>>;
+type DialOutcome = watch::Receiver<Option<Result<Connection, Arc<ConnectError>>>>;
 
 /// The newest dial for each connection, and its start time.
 type Dials = HashMap<(RaftId, ConnectionPurpose), (Instant, DialOutcome)>;
@@ -39,6 +42,18 @@ enum ConnectionPurpose {
     Requests,
     /// Long-lived client streams, kept separate so that they take no capacity from other requests.
     LongLived,
+}
+
+#[derive(Debug, thiserror::Error)]
+enum ConnectError {
+    #[error(transparent)]
+    Lookup(io::Error),
+    #[error("the name does not resolve to an address")]
+    NoAddress,
+    #[error(transparent)]
+    Dial(#[from] DialError),
+    #[error("this server is stopping")]
+    Stopping,
 }
 
 /// Calls other servers. Cheap to clone.
@@ -63,14 +78,14 @@ impl Peers {
 
         let mut outcome = self.dial(to, address, purpose);
         let outcome = outcome.wait_for(Option::is_some).await.ok().and_then(|outcome| outcome.clone());
-        let outcome = outcome.unwrap_or_else(|| Err("this server is stopping".to_owned()));
-        outcome.map_err(|reason| CallError::Unreachable(format!("server at {address}: {reason}")))
+        let outcome = outcome.unwrap_or_else(|| Err(Arc::new(ConnectError::Stopping)));
+        outcome.map_err(|error| CallError::Unreachable(format!("server at {address}: {}", error_chain(&*error))))
     }
 
     /// Joins a recent dial or starts one. It runs in its own task: a Raft call may allow less time than a handshake
     /// takes on a slow machine or link, and would otherwise cancel every attempt.
     fn dial(&self, to: RaftId, address: &str, purpose: ConnectionPurpose) -> DialOutcome {
-        let mut dials = self.dials.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut dials = self.dials.lock();
         if let Some((started, outcome)) = dials.get(&(to, purpose))
             && started.elapsed() < REDIAL_AFTER
             && outcome.borrow().is_none()
@@ -83,18 +98,16 @@ impl Peers {
         let peers = self.clone();
         let address = address.to_owned();
         tokio::spawn(async move {
-            sender.send_replace(Some(peers.connect(to, &address, purpose).await));
+            sender.send_replace(Some(peers.connect(to, &address, purpose).await.map_err(Arc::new)));
         });
         outcome
     }
 
-    async fn connect(&self, to: RaftId, address: &str, purpose: ConnectionPurpose) -> Result<Connection, String> {
-        let resolved: Option<SocketAddr> =
-            tokio::net::lookup_host(address).await.map_err(|error| error.to_string())?.next();
-        let resolved = resolved.ok_or("the name does not resolve to an address")?;
+    async fn connect(&self, to: RaftId, address: &str, purpose: ConnectionPurpose) -> Result<Connection, ConnectError> {
+        let resolved: Option<SocketAddr> = tokio::net::lookup_host(address).await.map_err(ConnectError::Lookup)?.next();
+        let resolved = resolved.ok_or(ConnectError::NoAddress)?;
 
-        let dialed = self.endpoint.dial(resolved, Plane::Peer, ExpectedPeer::Raft(to.node().0)).await;
-        let connection = dialed.map_err(|error| chain(&error))?;
+        let connection = self.endpoint.dial(resolved, Plane::Peer, ExpectedPeer::Raft(to.node().0)).await?;
         self.with_connections(|connections| {
             connections.insert((to, purpose), (address.to_owned(), connection.clone()))
         });
@@ -110,7 +123,7 @@ impl Peers {
 
         let connection = self.connection(server.id, &server.address, purpose).await?;
         let opened = connection.open(request).await;
-        opened.map_err(|error| CallError::Unreachable(format!("{}: {}", server.name, chain(&error))))
+        opened.map_err(|error| CallError::Unreachable(format!("{}: {}", server.name, error_chain(&error))))
     }
 
     /// The newest cluster version that both this server and the other one support.
@@ -123,8 +136,7 @@ impl Peers {
     }
 
     fn with_connections<T>(&self, action: impl FnOnce(&mut Connections) -> T) -> T {
-        // Values are only inserted and removed whole, so poisoning is harmless.
-        action(&mut self.connections.lock().unwrap_or_else(PoisonError::into_inner))
+        action(&mut self.connections.lock())
     }
 }
 

@@ -19,7 +19,7 @@ use super::codec::{self, Identity, LogId, Payload};
 use super::fence::{FLOORS_FILE, RETIRED_FILE, next_epoch};
 use super::log::Log;
 use super::{Change, Peer, RaftId, wait_until_released};
-use crate::store::{FILE_NAME, OpenError, Slot, Store, StoreError};
+use crate::store::{FILE_NAME, OpenError, RecordKey, Store, StoreError};
 
 /// The file that exists beside the store from a confirmed `orca recover` until the store is rebuilt. It contains a
 /// [`RecoveryOrder`].
@@ -59,16 +59,20 @@ pub enum ReplaceError {
 }
 
 /// Installs an empty store with this identity. Returns the new path of the old store, if there was one.
-pub async fn with_empty(dir: &Path, identity: &Identity, now: Timestamp) -> Result<Option<PathBuf>, ReplaceError> {
+pub async fn install_empty_store(
+    dir: &Path,
+    identity: &Identity,
+    now: Timestamp,
+) -> Result<Option<PathBuf>, ReplaceError> {
     let store = Store::open(&create_staging_dir(dir)?)?;
-    let saved = store.save(Slot::Identity, codec::encode(identity)).await;
+    let saved = store.save(RecordKey::Identity, codec::encode(identity)).await;
     close(store).await;
     saved?;
     Ok(install(dir, now)?)
 }
 
 /// Rebuilds the store if `orca recover` has ordered it. Returns the new path of the old store in that case.
-/// An expired order is deleted, because the quorum may have returned. `now` is the time of the steady clock.
+/// An expired order is deleted, because the quorum may have returned. `now` is the time of the monotonic clock.
 pub async fn recover_if_ordered(dir: &Path, cluster: &str, now: Timestamp) -> Result<Option<PathBuf>, ReplaceError> {
     let order: RecoveryOrder = match fs::read(dir.join(RECOVER_FILE)) {
         Ok(bytes) => serde_json::from_slice(&bytes).map_err(io::Error::from)?,
@@ -98,10 +102,11 @@ pub async fn recover_if_ordered(dir: &Path, cluster: &str, now: Timestamp) -> Re
 }
 
 fn discard_order(dir: &Path) -> Result<Option<PathBuf>, ReplaceError> {
-    fs::remove_file(dir.join(RECOVER_FILE))?;
+    let order_path = dir.join(RECOVER_FILE);
+    fs::remove_file(&order_path)?;
     warn!("the request of `orca recover` has expired; run the command again if the cluster still has no quorum");
     allow_missing(fs::remove_dir_all(dir.join(STAGING_DIR)))?;
-    fs::File::open(dir)?.sync_all()?;
+    orca_files::sync_parent(&order_path)?;
     Ok(None)
 }
 
@@ -115,8 +120,8 @@ async fn rebuild(store: &Store, cluster: &str, order: RecoveryOrder) -> Result<(
     let vote_term = log.read_vote().await?.map_or(0, |vote| vote.leader_id.term);
     let term = next_epoch(vote_term.max(last.term));
 
-    store.save(Slot::Identity, codec::encode(&Identity { cluster: cluster.to_owned(), id })).await?;
-    store.save(Slot::Vote, codec::encode(&codec::Vote { term, node: id, committed: false })).await?;
+    store.save(RecordKey::Identity, codec::encode(&Identity { cluster: cluster.to_owned(), id })).await?;
+    store.save(RecordKey::Vote, codec::encode(&codec::Vote { term, node: id, committed: false })).await?;
 
     let membership = codec::Membership { voters: vec![BTreeSet::from([id])], nodes };
     let end = LogId { term, index: last.index + 2 };
@@ -128,7 +133,7 @@ async fn rebuild(store: &Store, cluster: &str, order: RecoveryOrder) -> Result<(
     let (done, flushed) = oneshot::channel();
     store.append(entries, move |result| drop(done.send(result))).await?;
     flushed.await.unwrap_or(Err(StoreError::Closed))?;
-    Ok(store.save(Slot::Committed, codec::encode(&codec::Committed(Some(end)))).await?)
+    Ok(store.save(RecordKey::Committed, codec::encode(&codec::Committed(Some(end)))).await?)
 }
 
 fn encode_entry(term: u64, index: u64, payload: Payload) -> (u64, Vec<u8>) {
@@ -163,12 +168,12 @@ fn install(dir: &Path, now: Timestamp) -> io::Result<Option<PathBuf>> {
     remove_floors(dir)?;
     fs::rename(staging.join(FILE_NAME), &current)?;
     // The old store must not return after a power cut without its markers.
-    fs::File::open(dir)?.sync_all()?;
+    orca_files::sync_parent(&current)?;
 
     allow_missing(fs::remove_file(dir.join(RETIRED_FILE)))?;
     allow_missing(fs::remove_file(dir.join(RECOVER_FILE)))?;
     fs::remove_dir_all(staging)?;
-    fs::File::open(dir)?.sync_all()?;
+    orca_files::sync_parent(&current)?;
     Ok(old_store)
 }
 

@@ -14,18 +14,18 @@ use tokio::sync::watch;
 
 use super::codec::{self, LogId, Snapshot};
 use super::log::Log;
-use super::machine::Machine;
+use super::machine::StateMachine;
 use super::{RaftEntry, RaftLogId, RaftSnapshotMeta, RaftStoredMembership, RaftVote, Types};
 use crate::store::{Store, StoredSnapshot};
 
 struct FileStoreBuilder;
 
-impl StoreBuilder<Types, SnapshottingLog, Machine, TempDir> for FileStoreBuilder {
-    async fn build(&self) -> Result<(TempDir, SnapshottingLog, Machine), StorageError<Types>> {
+impl StoreBuilder<Types, SnapshottingLog, StateMachine, TempDir> for FileStoreBuilder {
+    async fn build(&self) -> Result<(TempDir, SnapshottingLog, StateMachine), StorageError<Types>> {
         let dir = tempfile::tempdir().unwrap();
         let store = Store::open(dir.path()).unwrap();
         let (published, _) = watch::channel(Arc::default());
-        let machine = Machine::new(store.clone(), published);
+        let machine = StateMachine::new(store.clone(), published);
         Ok((dir, SnapshottingLog { store: store.clone(), log: Log::new(store) }, machine))
     }
 }
@@ -44,11 +44,11 @@ impl RaftLogStorage<Types> for SnapshottingLog {
         self.log.get_log_reader().await
     }
 
-    async fn purge(&mut self, upto: RaftLogId) -> io::Result<()> {
-        let meta = RaftSnapshotMeta { last_log_id: Some(upto), last_membership: RaftStoredMembership::default() };
+    async fn purge(&mut self, up_to: RaftLogId) -> io::Result<()> {
+        let meta = RaftSnapshotMeta { last_log_id: Some(up_to), last_membership: RaftStoredMembership::default() };
         let frame = codec::encode(&Snapshot::new(&meta, State::default()));
-        self.store.keep(StoredSnapshot { upto: Some(upto.index), frame }).await?;
-        self.log.purge(upto).await
+        self.store.save_snapshot(StoredSnapshot { up_to: Some(up_to.index), frame }).await?;
+        self.log.purge(up_to).await
     }
 
     async fn get_log_state(&mut self) -> io::Result<LogState<Types>> {
@@ -95,7 +95,7 @@ impl RaftLogReader<Types> for SnapshottingLog {
 
 #[tokio::test]
 async fn openraft_accepts_our_store() {
-    Suite::<Types, SnapshottingLog, Machine, FileStoreBuilder, TempDir>::test_all(FileStoreBuilder).await.unwrap();
+    Suite::<Types, SnapshottingLog, StateMachine, FileStoreBuilder, TempDir>::test_all(FileStoreBuilder).await.unwrap();
 }
 
 #[tokio::test]

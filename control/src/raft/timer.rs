@@ -7,8 +7,8 @@ use std::time::Duration;
 use openraft::async_runtime::watch::WatchReceiver as _;
 use openraft::{Instant as _, ServerState};
 
-use super::machine::Machine;
-use super::{ELECTION_MAX, HEARTBEAT, RaftMetrics, Types, is_alone, with_timeout};
+use super::machine::StateMachine;
+use super::{ELECTION_TIMEOUT_MAX, HEARTBEAT_INTERVAL, RaftMetrics, Types, is_alone, with_timeout};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Role {
@@ -21,7 +21,7 @@ enum Role {
 }
 
 impl Role {
-    fn of(metrics: &RaftMetrics) -> Role {
+    fn from_metrics(metrics: &RaftMetrics) -> Role {
         if metrics.state == ServerState::Leader {
             if is_alone(metrics) { Role::Alone } else { Role::Leader }
         } else if metrics.current_leader.is_some_and(|leader| leader != metrics.id) {
@@ -41,24 +41,24 @@ struct Schedule {
 
 /// `since_contact` is the time since the last message from the leader.
 fn schedule(role: Role, since_contact: Option<Duration>) -> Schedule {
-    // The leader's lease lasts `ELECTION_MAX`, and a follower's election timeout starts only after it.
+    // The leader's lease lasts `ELECTION_TIMEOUT_MAX`, and a follower's election timeout starts only after it.
     let lease = since_contact
-        .map(|since_contact| ELECTION_MAX.saturating_sub(since_contact))
+        .map(|since_contact| ELECTION_TIMEOUT_MAX.saturating_sub(since_contact))
         .filter(|remaining| !remaining.is_zero());
     match (role, lease) {
         (Role::Alone, _) => Schedule { runs_ticker: false, duration: None },
-        (Role::Leader, _) => Schedule { runs_ticker: false, duration: Some(HEARTBEAT) },
+        (Role::Leader, _) => Schedule { runs_ticker: false, duration: Some(HEARTBEAT_INTERVAL) },
         (Role::Follower, Some(remaining)) => Schedule { runs_ticker: false, duration: Some(remaining) },
-        (Role::Follower, None) => Schedule { runs_ticker: true, duration: Some(HEARTBEAT) },
+        (Role::Follower, None) => Schedule { runs_ticker: true, duration: Some(HEARTBEAT_INTERVAL) },
         (Role::Leaderless, _) => Schedule { runs_ticker: true, duration: None },
     }
 }
 
 /// Runs until Raft stops.
-pub(super) async fn run(node: openraft::Raft<Types, Machine>) {
+pub(super) async fn run(node: openraft::Raft<Types, StateMachine>) {
     let mut metrics = node.metrics();
     loop {
-        let role = Role::of(&metrics.borrow_watched());
+        let role = Role::from_metrics(&metrics.borrow_watched());
         let since_contact = match role {
             Role::Leader => node.trigger().heartbeat().await.map(|()| None),
             Role::Follower => node.with_raft_state(|state| state.vote_last_modified().map(|at| at.elapsed())).await,
@@ -71,7 +71,7 @@ pub(super) async fn run(node: openraft::Raft<Types, Machine>) {
 
         let role_change = async {
             loop {
-                let current = Role::of(&metrics.borrow_watched());
+                let current = Role::from_metrics(&metrics.borrow_watched());
                 if current != role {
                     return true;
                 }
@@ -97,12 +97,13 @@ mod tests {
 
     #[test]
     fn a_follower_runs_the_ticker_only_after_the_lease_expires() {
-        let paused = Schedule { runs_ticker: false, duration: Some(ELECTION_MAX.saturating_sub(HEARTBEAT)) };
-        assert_eq!(schedule(Role::Follower, Some(HEARTBEAT)), paused);
-        for since_contact in [Some(ELECTION_MAX), Some(Duration::MAX), None] {
+        let paused =
+            Schedule { runs_ticker: false, duration: Some(ELECTION_TIMEOUT_MAX.saturating_sub(HEARTBEAT_INTERVAL)) };
+        assert_eq!(schedule(Role::Follower, Some(HEARTBEAT_INTERVAL)), paused);
+        for since_contact in [Some(ELECTION_TIMEOUT_MAX), Some(Duration::MAX), None] {
             assert_eq!(
                 schedule(Role::Follower, since_contact),
-                Schedule { runs_ticker: true, duration: Some(HEARTBEAT) }
+                Schedule { runs_ticker: true, duration: Some(HEARTBEAT_INTERVAL) }
             );
         }
     }
@@ -114,7 +115,7 @@ mod tests {
 
     #[test]
     fn a_leader_wakes_only_for_heartbeats() {
-        assert_eq!(schedule(Role::Leader, None), Schedule { runs_ticker: false, duration: Some(HEARTBEAT) });
+        assert_eq!(schedule(Role::Leader, None), Schedule { runs_ticker: false, duration: Some(HEARTBEAT_INTERVAL) });
         assert_eq!(schedule(Role::Alone, None), Schedule { runs_ticker: false, duration: None });
     }
 }

@@ -1,4 +1,4 @@
-//! Accepts QUIC connections, enforces the connection limits, and dispatches each connection to its plane.
+//! Accepts QUIC connections, enforces the connection limits, and dispatches each connection by its protocol.
 
 use std::future::Future;
 use std::sync::Arc;
@@ -11,11 +11,11 @@ use tracing::{debug, error, warn};
 use crate::core::Core;
 use crate::http;
 use crate::listener::limits::{ConnectionLimits, Slots};
-use crate::server::peer_plane;
-use crate::session::AgentPlane;
+use crate::server::peer_requests;
+use crate::session::AgentServer;
 
 /// Limits on concurrent client connections. All are authenticated at the handshake.
-const CLIENTS: ConnectionLimits =
+const CLIENT_LIMITS: ConnectionLimits =
     ConnectionLimits { unauthenticated: 0, authenticated: 800, per_token: 200, bodies: 0, bodies_per_token: 0 };
 
 /// A separate limit for nodes, so that clients cannot lock out an agent or a peer. 20 nodes need a tenth of it.
@@ -24,15 +24,15 @@ const NODES_MAX: usize = 200;
 /// Serves each connection in its own task until the control plane stops, then sends the reason to the remote ends.
 pub(super) async fn accept(
     core: Arc<Core>,
-    plane: AgentPlane,
+    agent_server: AgentServer,
     listener: &mut Listener,
     mut stop_reason: watch::Receiver<Option<String>>,
 ) {
     let mut clients = JoinSet::new();
     let mut nodes = JoinSet::new();
     let task_stop_reason = stop_reason.clone();
-    let slots = Slots::new(CLIENTS);
-    let forwarded = http::Forwarded::new(core.clone());
+    let slots = Slots::new(CLIENT_LIMITS);
+    let forwarded = http::ForwardedRequestServer::new(core.clone());
 
     loop {
         tokio::select! {
@@ -51,10 +51,10 @@ pub(super) async fn accept(
                 let stop = task_stop_reason.clone();
                 match connection.plane() {
                     Plane::Peer => {
-                        let serving = peer_plane::serve(core.raft.clone(), Some(forwarded.clone()), connection.clone());
+                        let serving = peer_requests::serve(core.raft.clone(), Some(forwarded.clone()), connection.clone());
                         nodes.spawn(serve_until_stopped(stop, connection, serving))
                     }
-                    Plane::Agent => nodes.spawn(serve_until_stopped(stop, connection.clone(), plane.clone().serve(connection))),
+                    Plane::Agent => nodes.spawn(serve_until_stopped(stop, connection.clone(), agent_server.clone().serve(connection))),
                     Plane::Client => {
                         let serving = serve_client(core.clone(), slots.clone(), connection.clone());
                         clients.spawn(serve_until_stopped(stop, connection, serving))
@@ -81,12 +81,12 @@ pub(super) async fn accept(
 /// Serves a connection authenticated by a token or a token's certificate, for as long as it has a slot.
 async fn serve_client(core: Arc<Core>, slots: Slots, connection: Connection) {
     let Some(token) = crate::client_plane::connection_token(&connection).cloned() else {
-        // The endpoint admits no other callers to this plane.
+        // The endpoint accepts this protocol from no other kind of caller.
         connection.close("a user certificate or a token is required");
         return;
     };
 
-    let slot = match slots.enter_as(connection.remote_address(), &token) {
+    let slot = match slots.allocate_authenticated(connection.remote_address(), &token) {
         Ok(slot) => slot,
         Err(error) => {
             warn!(source = %connection.remote_address(), %token, crowded = %error, "connection refused");
@@ -97,7 +97,7 @@ async fn serve_client(core: Arc<Core>, slots: Slots, connection: Connection) {
 
     tokio::select! {
         () = crate::client_plane::serve(core, token, connection.clone()) => {}
-        () = slot.evicted() => {
+        () = slot.wait_for_eviction() => {
             connection.close("all connections were in use, so this one was closed because its token had the most; \
                               try again");
         }

@@ -4,7 +4,7 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
-use orca_wire::cause::chain;
+use orca_wire::cause::error_chain;
 use orca_wire::identity::{CertificateAuthority, Identity, KeyRequest};
 use orca_wire::{Endpoint, Peer};
 use tracing::{info, warn};
@@ -20,7 +20,7 @@ use crate::pki::cluster_ca::{CaError, open_authority};
 const RENEWAL_PAUSE: Duration = Duration::from_secs(60);
 
 /// The longest sleep before a renewal: the certificate may expire when the clock is set or a suspended machine resumes.
-const RENEWAL_CHECK: Duration = Duration::from_secs(10);
+const RENEWAL_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Renews the node's certificate after two thirds of its lifetime.
 pub(super) async fn renew_periodically(
@@ -33,7 +33,7 @@ pub(super) async fn renew_periodically(
         let current = api_listener.identity().borrow().clone();
         let now = now();
         if now < current.renew_at() {
-            tokio::time::sleep(current.renew_at().since(now).min(RENEWAL_CHECK)).await;
+            tokio::time::sleep(current.renew_at().since(now).min(RENEWAL_CHECK_INTERVAL)).await;
             continue;
         }
 
@@ -49,7 +49,7 @@ pub(super) async fn renew_periodically(
                 api_listener.set_identity(identity);
             }
             Err(error) => {
-                warn!(error = chain(&error), "cannot renew the node's certificate; retrying");
+                warn!(error = error_chain(&error), "cannot renew the node's certificate; retrying");
                 tokio::time::sleep(RENEWAL_PAUSE).await;
             }
         }
@@ -64,14 +64,14 @@ pub(super) fn renew_identity(
     endpoint: &Endpoint,
 ) -> Result<Identity, StartError> {
     let &Peer::Node { node, raft } = identity.peer() else {
-        return Err(StartError::NoVoter { path: layout.node(), peer: identity.peer().clone() });
+        return Err(StartError::NotServerIdentity { path: layout.node_dir(), peer: identity.peer().clone() });
     };
 
     let request = KeyRequest::generate();
     let issued = authority.issue_node(&request.request(), node, raft, now()).map_err(CaError::Unusable)?;
     let identity = request.into_identity(&issued).map_err(StartError::Renewal)?;
 
-    identity.save(&layout.node()).map_err(StartError::Renewal)?;
+    identity.save(&layout.node_dir()).map_err(StartError::Renewal)?;
     endpoint.renew(identity.clone()).map_err(StartError::Local)?;
     Ok(identity)
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use orca_model::id::NodeId;
 use orca_model::state::Cluster;
-use orca_wire::cause::chain;
+use orca_wire::cause::error_chain;
 use orca_wire::endpoint::LocalError;
 use orca_wire::message::agent::CLONE_MARKER;
 use orca_wire::{Listener, Peer, Plane};
@@ -15,7 +15,7 @@ use tokio_util::task::TaskTracker;
 use tracing::info;
 
 use super::rejoin::{open_raft, renew_if_expired};
-use super::unseal::{Unsealed, unseal_resources};
+use super::unseal::{UnsealedResources, unseal_resources};
 use super::{Control, Handle};
 use crate::auth::Refusals;
 use crate::bootstrap;
@@ -23,20 +23,20 @@ use crate::clock::{self, now};
 use crate::config::{Config, Layout};
 use crate::core::Core;
 use crate::error::StartError;
-use crate::leader::Driver;
+use crate::leader::LeaderDriver;
 use crate::listener::{ApiListener, HttpPorts};
 use crate::notify::Notifier;
 use crate::raft::peers::Peers;
 use crate::raft::{Raft, RaftConfig, RaftId};
-use crate::server::peer_plane;
+use crate::server::peer_requests;
 use crate::session::inbox::Inbox;
-use crate::session::{AgentPlane, Sessions};
+use crate::session::{AgentServer, Sessions};
 use crate::store::disk;
 use crate::tasks::acme::AcmeIssuer;
 
 /// How long a start waits for the state of a cluster whose store this node has: replaying takes milliseconds, and
 /// with several control nodes, an election.
-const STATE_DEADLINE: Duration = Duration::from_secs(30);
+const STATE_TIMEOUT: Duration = Duration::from_secs(30);
 
 impl Control {
     /// Opens the data directory, or bootstraps a cluster in it if it is empty, and listens.
@@ -45,16 +45,16 @@ impl Control {
         let layout = Layout::new(&config.data_dir);
 
         // An inaccessible store is not an absent one: bootstrapping again would overwrite the node's identity.
-        let exists = layout.raft().try_exists().map(|exists| exists || layout.joining().exists());
-        let bootstrap_info = match exists.map_err(|source| StartError::Store { path: layout.raft(), source })? {
-            true => bootstrap::untold(&layout),
+        let exists = layout.raft_dir().try_exists().map(|exists| exists || layout.join_marker_file().exists());
+        let bootstrap_info = match exists.map_err(|source| StartError::Store { path: layout.raft_dir(), source })? {
+            true => bootstrap::load_pending_info(&layout),
             false => {
                 // Detect a port conflict before the cluster is created. The real listeners need its identity.
                 std::net::UdpSocket::bind(config.listen_quic).map_err(|source| StartError::Quic {
                     address: config.listen_quic,
                     source: LocalError::Bind(source),
                 })?;
-                Some(bootstrap::found(&config, &layout, now()).await?)
+                Some(bootstrap::create_cluster(&config, &layout, now()).await?)
             }
         };
 
@@ -67,14 +67,14 @@ impl Control {
     /// Opens the control plane of a bootstrapped cluster on ports that are already open.
     pub async fn open(config: &Config, api_listener: &ApiListener) -> Result<(Control, Handle), StartError> {
         let layout = Layout::new(&config.data_dir);
-        if layout.node().join(CLONE_MARKER).exists() {
+        if layout.node_dir().join(CLONE_MARKER).exists() {
             return Err(StartError::Cloned);
         }
 
         Box::pin(renew_if_expired(&config.data_dir, api_listener)).await;
         let identity = api_listener.identity().borrow().clone();
         let &Peer::Node { raft: Some(raft_id), .. } = identity.peer() else {
-            return Err(StartError::NoVoter { path: layout.node(), peer: identity.peer().clone() });
+            return Err(StartError::NotServerIdentity { path: layout.node_dir(), peer: identity.peer().clone() });
         };
 
         // No peer, including this node's own agent, would accept a certificate that is not valid yet.
@@ -86,7 +86,7 @@ impl Control {
 
         let cluster = identity.cluster();
         let mut listener = api_listener.listener().await;
-        let raft_config = RaftConfig::new(RaftId(raft_id), cluster.to_string(), layout.raft());
+        let raft_config = RaftConfig::new(RaftId(raft_id), cluster.to_string(), layout.raft_dir());
         let peers = Peers::new(api_listener.endpoint().clone());
         let raft = Box::pin(open_raft(&config.data_dir, raft_config, &peers)).await?;
 
@@ -95,17 +95,17 @@ impl Control {
         api_listener.start_admitting(&raft, refusals.clone());
 
         let opened = async {
-            let joining_node = layout.joining().exists().then_some(NodeId(raft_id));
+            let joining_node = layout.join_marker_file().exists().then_some(NodeId(raft_id));
             let record = wait_for_cluster(&raft, joining_node, &mut listener).await?;
             finish_join(&layout)?;
             unseal_resources(config, &layout, &raft, &record, identity, api_listener.endpoint())
         };
-        let Unsealed { vault, unseal, authority, identity, blobs } = match opened.await {
+        let UnsealedResources { vault, unseal, authority, identity, blobs } = match opened.await {
             Ok(opened) => opened,
             Err(error) => {
-                let reason = chain(&error);
+                let reason = error_chain(&error);
                 listener.reject_pending(&reason);
-                api_listener.say(reason);
+                api_listener.set_unavailable(reason);
                 // Close the store before returning the error.
                 raft.shutdown().await;
                 return Err(error);
@@ -118,12 +118,12 @@ impl Control {
         // time only after this process has started.
         clock::advance(raft.state().newest().max(now()));
 
-        let published = Driver::overview(&raft);
+        let published = LeaderDriver::overview_channel(&raft);
         let vault = Arc::new(vault);
         let inbox = Arc::new(Inbox::default());
         let sessions = Sessions::new(&raft.state(), config.reconnect_wait);
-        // This server has missed any restart notice, and nodes need a moment to notice that it is back.
-        raft.state().nodes.keys().for_each(|node| inbox.restarting(*node, clock::steady()));
+        // This server has missed any restart announcement, and nodes need a moment to reconnect to it.
+        raft.state().nodes.keys().for_each(|node| inbox.record_restart_notice(*node, clock::monotonic_now()));
 
         let core = Arc::new(Core {
             raft: raft.clone(),
@@ -135,21 +135,21 @@ impl Control {
             sessions: sessions.clone(),
             inbox: inbox.clone(),
             overview: published.subscribe(),
-            metrics: std::sync::Mutex::default(),
-            service_sizes: std::sync::Mutex::default(),
+            metrics: parking_lot::Mutex::default(),
+            service_sizes: parking_lot::Mutex::default(),
             refusals,
-            disk: disk::Disk::new(&config.data_dir),
+            disk: disk::DiskMonitor::new(&config.data_dir),
             data_dir: config.data_dir.clone(),
             unseal,
-            proposals: AtomicU64::new(0),
-            backups: tokio::sync::Mutex::default(),
-            backup_work: std::sync::Mutex::default(),
-            volume_move: tokio::sync::Mutex::default(),
-            mount_changes: tokio::sync::Mutex::default(),
+            proposal_count: AtomicU64::new(0),
+            backup_lock: tokio::sync::Mutex::default(),
+            backup_lock_holder: parking_lot::Mutex::default(),
+            volume_move_lock: tokio::sync::Mutex::default(),
+            mount_change_lock: tokio::sync::Mutex::default(),
             in_flight_requests: TaskTracker::new(),
         });
 
-        let plane = AgentPlane {
+        let agent_server = AgentServer {
             raft: raft.clone(),
             vault: vault.clone(),
             sessions: sessions.clone(),
@@ -166,7 +166,7 @@ impl Control {
         };
         let notifier = Notifier { raft: raft.clone(), vault: vault.clone(), overview: published.subscribe() };
         let default_min_healthy = config.default_min_healthy;
-        let driver = Driver { raft, vault, cluster, inbox, sessions, published, default_min_healthy };
+        let driver = LeaderDriver { raft, vault, cluster, inbox, sessions, published, default_min_healthy };
 
         let stop = CancellationToken::new();
         let handle = Handle { core: core.clone(), api_listener: api_listener.clone(), stop: stop.clone() };
@@ -179,7 +179,7 @@ impl Control {
             driver,
             acme_issuer,
             notifier,
-            plane,
+            agent_server,
             api_listener,
             listener,
             refused,
@@ -204,7 +204,7 @@ async fn wait_for_cluster(
     let mut states = raft.watch();
     let fatal = raft.fatal();
     let mut fatal = std::pin::pin!(fatal);
-    let deadline = tokio::time::sleep(STATE_DEADLINE);
+    let deadline = tokio::time::sleep(STATE_TIMEOUT);
     let mut deadline = std::pin::pin!(deadline);
 
     loop {
@@ -221,14 +221,14 @@ async fn wait_for_cluster(
         tokio::select! {
             _ = states.changed() => {}
             fatal = &mut fatal => return Err(fatal.into()),
-            () = &mut deadline => return Err(StartError::NoState(STATE_DEADLINE)),
+            () = &mut deadline => return Err(StartError::NoState(STATE_TIMEOUT)),
             Some(connection) = listener.accept() => match connection.plane() {
                 Plane::Peer => {
                     let stopped = raft.fatal();
                     let raft = raft.clone();
                     tokio::spawn(async move {
                         tokio::select! {
-                            () = peer_plane::serve(raft, None, connection.clone()) => {}
+                            () = peer_requests::serve(raft, None, connection.clone()) => {}
                             _ = stopped => connection.close("the control plane has stopped; try again"),
                         }
                     });
@@ -243,9 +243,9 @@ async fn wait_for_cluster(
 
 /// Marks the join as complete. From then on, this server's store must exist.
 fn finish_join(layout: &Layout) -> Result<(), StartError> {
-    match std::fs::remove_file(layout.joining()) {
+    match std::fs::remove_file(layout.join_marker_file()) {
         Err(source) if source.kind() != std::io::ErrorKind::NotFound => {
-            Err(StartError::Store { path: layout.joining(), source })
+            Err(StartError::Store { path: layout.join_marker_file(), source })
         }
         Ok(()) | Err(_) => Ok(()),
     }

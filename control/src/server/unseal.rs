@@ -1,7 +1,7 @@
 //! Unseals the vault and the cluster CA at start-up, after Raft has replayed the state.
 
 use orca_model::state::{Cluster, State};
-use orca_wire::cause::chain;
+use orca_wire::cause::error_chain;
 use orca_wire::identity::{CertificateAuthority, Identity, SealingKey};
 use orca_wire::{Endpoint, Peer};
 use tracing::warn;
@@ -12,14 +12,14 @@ use crate::clock::now;
 use crate::config::{Config, Layout};
 use crate::error::StartError;
 use crate::pki::cluster_ca::open_authority;
-use crate::pki::vault::{Origin, UnsealKey, Vault, VaultError};
+use crate::pki::vault::{UnsealKey, UnsealKeyOrigin, Vault, VaultError};
 use crate::raft::Raft;
 use crate::store::blob::{Blobs, referenced_modules};
 
 /// The resources that need both the cluster state and the unseal key.
-pub(super) struct Unsealed {
+pub(super) struct UnsealedResources {
     pub vault: Vault,
-    pub unseal: Origin,
+    pub unseal: UnsealKeyOrigin,
     pub authority: CertificateAuthority,
     pub identity: Identity,
     pub blobs: Blobs,
@@ -32,7 +32,7 @@ pub(super) fn unseal_resources(
     record: &Cluster,
     identity: Identity,
     endpoint: &Endpoint,
-) -> Result<Unsealed, StartError> {
+) -> Result<UnsealedResources, StartError> {
     let (vault, unseal) = open_vault(config, layout, &raft.state(), record, &identity)?;
     let authority = open_authority(&raft.state(), &vault)?;
 
@@ -42,12 +42,15 @@ pub(super) fn unseal_resources(
     };
 
     if let Err(error) = local_admin::ensure(&authority, &raft.state(), layout, now()) {
-        warn!(error = chain(&*error), "cannot save the local admin identity; `orca` needs a context on this server");
+        warn!(
+            error = error_chain(&*error),
+            "cannot save the local admin identity; `orca` needs a context on this server"
+        );
     }
 
-    let blobs = Blobs::open(layout.modules())?;
+    let blobs = Blobs::open(layout.modules_dir())?;
     blobs.sweep(&referenced_modules(&raft.state()))?;
-    Ok(Unsealed { vault, unseal, authority, identity, blobs })
+    Ok(UnsealedResources { vault, unseal, authority, identity, blobs })
 }
 
 /// Uses the unseal key if there is one, or else the sealed root key that this server received when it joined.
@@ -57,14 +60,17 @@ fn open_vault(
     state: &State,
     record: &Cluster,
     identity: &Identity,
-) -> Result<(Vault, Origin), StartError> {
+) -> Result<(Vault, UnsealKeyOrigin), StartError> {
     let cluster = identity.cluster();
-    let unseal = match UnsealKey::of(&config.unseal) {
+    let unseal = match UnsealKey::from_source(&config.unseal) {
         Err(missing @ VaultError::UnsealKeyMissing { .. }) => {
             let Peer::Node { node, .. } = identity.peer() else { return Err(missing.into()) };
             let root = state.nodes.get(node).and_then(|node| node.root.as_ref()).ok_or(missing)?;
-            let key = SealingKey::load_or_create(&layout.node()).map_err(StartError::SealingKey)?;
-            return Ok((Vault::open_with(cluster, &key, record.root.version, root)?, Origin::Server));
+            let key = SealingKey::load_or_create(&layout.node_dir()).map_err(StartError::SealingKey)?;
+            return Ok((
+                Vault::open_with_sealing_key(cluster, &key, record.root.version, root)?,
+                UnsealKeyOrigin::Server,
+            ));
         }
         loaded => loaded?,
     };

@@ -5,7 +5,7 @@ use std::time::Duration;
 use orca_model::id::NodeId;
 use orca_model::state::State;
 use orca_wire::Stream;
-use orca_wire::cause::chain;
+use orca_wire::cause::error_chain;
 use orca_wire::message::agent::AgentRpc;
 use orca_wire::message::build::{BuildCleanup, BuildRpc, BuildsCleaned, NodeMessage};
 use orca_wire::message::image::{NodeCleanup, TRANSFER_IDLE_TIMEOUT};
@@ -17,10 +17,10 @@ const READY_WAIT_MAX: Duration = Duration::from_secs(30);
 
 impl Sessions {
     /// Sends [`BuildRpc::Check`] or [`BuildRpc::Run`]. The error is the reason that the node cannot build.
-    pub async fn builder(&self, state: &State, node: NodeId, rpc: BuildRpc) -> Result<Stream, String> {
+    pub async fn open_builder(&self, state: &State, node: NodeId, rpc: BuildRpc) -> Result<Stream, String> {
         let opened = self.rpc(node, &state.node_name(node), &AgentRpc::Build(rpc)).await;
-        let mut stream = opened.map_err(|error| chain(&error))?;
-        match stream.next_within::<NodeMessage>(READY_WAIT_MAX).await.map_err(|error| chain(&error))? {
+        let mut stream = opened.map_err(|error| error_chain(&error))?;
+        match stream.next_with_timeout::<NodeMessage>(READY_WAIT_MAX).await.map_err(|error| error_chain(&error))? {
             NodeMessage::Ready => Ok(stream),
             NodeMessage::Failed { reason } => Err(reason),
             other => Err(format!("unexpected response: {other:?}")),
@@ -30,10 +30,11 @@ impl Sessions {
     /// Removes a node's unused build cache and contexts, and adds the result to its report.
     pub async fn clean_builds(&self, node: NodeId, cleanup: BuildCleanup, report: &mut NodeCleanup) {
         let cleaned = match self.rpc(node, &report.node, &AgentRpc::Build(BuildRpc::Cleanup(cleanup))).await {
-            Ok(mut stream) => {
-                stream.next_within::<BuildsCleaned>(TRANSFER_IDLE_TIMEOUT).await.map_err(|error| chain(&error))
-            }
-            Err(error) => Err(chain(&error)),
+            Ok(mut stream) => stream
+                .next_with_timeout::<BuildsCleaned>(TRANSFER_IDLE_TIMEOUT)
+                .await
+                .map_err(|error| error_chain(&error)),
+            Err(error) => Err(error_chain(&error)),
         };
 
         match cleaned {

@@ -14,13 +14,13 @@ use orca_wire::Connection;
 use orca_wire::message::agent::{AgentRpc, Attach, CLONED, Images};
 use tracing::{debug, warn};
 
-use super::{AgentPlane, REFUSAL_PAUSE};
-use crate::clock::steady;
+use super::{AgentServer, REFUSAL_PAUSE};
+use crate::clock::monotonic_now;
 
-/// Delays the session of a node that has rebooted before its old connection timed out.
-const PROBE_MAX: Duration = Duration::from_millis(1_500);
+/// The timeout for probing the old session. It delays a node that has rebooted before its old connection timed out.
+const PROBE_TIMEOUT: Duration = Duration::from_millis(1_500);
 
-impl AgentPlane {
+impl AgentServer {
     pub(super) async fn is_clone(&self, node: NodeId, attach: &Attach) -> bool {
         if attach.is_clone {
             return true;
@@ -29,14 +29,14 @@ impl AgentPlane {
             let session = table.sessions.get(&node)?;
             (session.instance.as_ref()? != attach.instance.as_ref()?).then(|| session.connection.clone())
         });
-        responds(other).await
+        is_responsive(other).await
     }
 
     /// Whether the node has a session with this server that still responds.
     pub(super) async fn is_online(&self, node: NodeId) -> bool {
         let session =
             self.sessions.with_table(|table| table.sessions.get(&node).map(|session| session.connection.clone()));
-        responds(session).await
+        is_responsive(session).await
     }
 
     pub(super) async fn refuse_clone(&self, node: NodeId, attach: &Attach, connection: &Connection) {
@@ -68,16 +68,16 @@ impl AgentPlane {
         let sessions = self.sessions.clone();
         // Closing the connection stops the calling task.
         tokio::spawn(async move {
-            if raft.propose(Entry { at: steady(), actor: Actor::Orca, source: None, command }).await.is_err() {
+            if raft.propose(Entry { at: monotonic_now(), actor: Actor::Orca, source: None, command }).await.is_err() {
                 sessions.with_table(|table| table.reported_clones.remove(&(node, address)));
             }
         });
     }
 }
 
-async fn responds(session: Option<Connection>) -> bool {
+async fn is_responsive(session: Option<Connection>) -> bool {
     let Some(session) = session else { return false };
-    // An agent responds to this request without querying its engine.
-    let probed: Result<Images, _> = session.request(&AgentRpc::Images(BTreeSet::new()), PROBE_MAX).await;
+    // An agent responds to this request without querying Docker.
+    let probed: Result<Images, _> = session.request(&AgentRpc::Images(BTreeSet::new()), PROBE_TIMEOUT).await;
     probed.is_ok()
 }

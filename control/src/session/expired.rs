@@ -7,36 +7,36 @@
 use std::time::Duration;
 
 use orca_model::id::NodeId;
-use orca_model::secret::Opaque;
-use orca_wire::cause::chain;
-use orca_wire::message::agent::{AgentRequest, Renewed};
+use orca_model::secret::OpaqueBytes;
+use orca_wire::cause::error_chain;
+use orca_wire::message::agent::{AgentRequest, RenewResponse};
 use orca_wire::{Connection, Peer, Stream};
 use tokio::time::timeout;
 use tracing::debug;
 
-use super::{AgentPlane, REMOVED};
+use super::{AgentServer, NODE_REMOVED_MESSAGE};
 
-/// Longer than the clone probe and the delay of a refusal.
-const CONNECTION_MAX: Duration = Duration::from_secs(5);
+/// How long the connection stays open. It is longer than the clone probe and the delay of a refusal.
+const CONNECTION_LIFETIME: Duration = Duration::from_secs(5);
 
-const EXPIRED: &str = "the certificate of this connection has expired and is valid only for a renewal";
+const EXPIRED_MESSAGE: &str = "the certificate of this connection has expired and is valid only for a renewal";
 
-impl AgentPlane {
+impl AgentServer {
     pub(super) async fn serve_expired(self, node: NodeId, connection: Connection) {
         let shared_connection = connection.clone();
         let serving = connection.serve(move |request: AgentRequest, stream: Stream| {
-            let plane = self.clone();
+            let server = self.clone();
             let connection = shared_connection.clone();
             async move {
                 match request {
                     AgentRequest::Renew { request } => {
-                        let renewed = plane.renew_expired(node, connection.peer(), &request).await;
+                        let renewed = server.renew_expired(node, connection.peer(), &request).await;
                         if let Err(error) = stream.respond(&renewed).await {
-                            debug!(error = chain(&error), "renewal request aborted");
+                            debug!(error = error_chain(&error), "renewal request aborted");
                         }
                     }
-                    AgentRequest::Attach(attach) if plane.is_clone(node, &attach).await => {
-                        plane.refuse_clone(node, &attach, &connection).await;
+                    AgentRequest::Attach(attach) if server.is_clone(node, &attach).await => {
+                        server.refuse_clone(node, &attach, &connection).await;
                     }
                     // Left open, because the agent closes the connection when this stream ends.
                     AgentRequest::Attach(_) => stream.closed().await,
@@ -45,20 +45,24 @@ impl AgentPlane {
             }
         });
 
-        if timeout(CONNECTION_MAX, serving).await.is_err() {
-            connection.close(EXPIRED);
+        if timeout(CONNECTION_LIFETIME, serving).await.is_err() {
+            connection.close(EXPIRED_MESSAGE);
         }
     }
 
-    async fn renew_expired(&self, node: NodeId, peer: &Peer, request: &Opaque) -> Renewed {
+    async fn renew_expired(&self, node: NodeId, peer: &Peer, request: &OpaqueBytes) -> RenewResponse {
         // An old copy of a running node must not obtain a valid certificate.
         if self.is_online(node).await {
-            return Renewed::Failed { failed: "this node is already connected with another certificate".to_owned() };
+            return RenewResponse::Failed {
+                failed: "this node is already connected with another certificate".to_owned(),
+            };
         }
 
         match peer {
             Peer::Node { raft, .. } if self.raft.state().nodes.contains_key(&node) => self.renew(node, *raft, request),
-            Peer::Node { .. } | Peer::User { .. } | Peer::Anonymous => Renewed::Failed { failed: REMOVED.to_owned() },
+            Peer::Node { .. } | Peer::User { .. } | Peer::Anonymous => {
+                RenewResponse::Failed { failed: NODE_REMOVED_MESSAGE.to_owned() }
+            }
         }
     }
 }

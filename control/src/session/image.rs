@@ -8,9 +8,9 @@ use futures_util::stream::FuturesUnordered;
 use orca_model::id::NodeId;
 use orca_model::state::State;
 use orca_wire::Stream;
-use orca_wire::cause::chain;
+use orca_wire::cause::error_chain;
 use orca_wire::message::agent::AgentRpc;
-use orca_wire::message::image::{ImageMessage, ImageRpc, Offer, TRANSFER_IDLE_TIMEOUT};
+use orca_wire::message::image::{ImageMessage, ImageOffer, ImageRpc, TRANSFER_IDLE_TIMEOUT};
 use orca_wire::stream::{Item, StreamError};
 use tokio::time::timeout;
 
@@ -23,15 +23,15 @@ const REASON_WAIT_MAX: Duration = Duration::from_secs(2);
 
 /// A node that has offered an image.
 #[derive(Debug)]
-pub struct Holder {
+pub struct ImageHolder {
     pub node: NodeId,
-    pub offer: Offer,
+    pub offer: ImageOffer,
     pub stream: Stream,
 }
 
 impl Sessions {
     /// Up to `count` nodes that have the image, the fastest first. Empty only if every node lacks it.
-    pub async fn holders(&self, state: &State, content: &str, count: usize) -> Result<Vec<Holder>, String> {
+    pub async fn find_holders(&self, state: &State, content: &str, count: usize) -> Result<Vec<ImageHolder>, String> {
         let mut offers = FuturesUnordered::new();
         for (node, _) in state.nodes.iter().filter(|(_, node)| !node.witness) {
             offers.push(self.offer(*node, state.node_name(*node), content));
@@ -54,11 +54,15 @@ impl Sessions {
     }
 
     /// [`None`] if the node lacks the image.
-    pub async fn offer(&self, node: NodeId, name: String, content: &str) -> Result<Option<Holder>, String> {
+    pub async fn offer(&self, node: NodeId, name: String, content: &str) -> Result<Option<ImageHolder>, String> {
         let rpc = AgentRpc::Image(ImageRpc::Send { content: content.to_owned() });
-        let mut stream = self.rpc(node, &name, &rpc).await.map_err(|error| chain(&error))?;
-        match stream.next_within(OFFER_WAIT_MAX).await.map_err(|error| format!("{name}: {}", chain(&error)))? {
-            ImageMessage::Offer(offer) => Ok(Some(Holder { node, offer, stream })),
+        let mut stream = self.rpc(node, &name, &rpc).await.map_err(|error| error_chain(&error))?;
+        match stream
+            .next_with_timeout(OFFER_WAIT_MAX)
+            .await
+            .map_err(|error| format!("{name}: {}", error_chain(&error)))?
+        {
+            ImageMessage::Offer(offer) => Ok(Some(ImageHolder { node, offer, stream })),
             ImageMessage::Missing => Ok(None),
             other => Err(format!("{name}: {}", failure_reason(other))),
         }
@@ -72,7 +76,7 @@ pub async fn serve(sessions: &Sessions, state: &State, content: &str, mut stream
         return stream.respond(&ImageMessage::Failed { reason: "no revision uses the image".to_owned() }).await;
     }
 
-    let result = match sessions.holders(state, content, 1).await.map(|mut holders| holders.pop()) {
+    let result = match sessions.find_holders(state, content, 1).await.map(|mut holders| holders.pop()) {
         Ok(Some(mut holder)) => relay(holder.offer, &mut holder.stream, &mut stream).await,
         Ok(None) => return stream.respond(&ImageMessage::Missing).await,
         Err(reason) => Err(reason),
@@ -84,13 +88,13 @@ pub async fn serve(sessions: &Sessions, state: &State, content: &str, mut stream
 }
 
 /// Runs a transfer from the sender's offer until the receiver has loaded the image.
-pub async fn relay(offer: Offer, sender: &mut Stream, receiver: &mut Stream) -> Result<(), String> {
+pub async fn relay(offer: ImageOffer, sender: &mut Stream, receiver: &mut Stream) -> Result<(), String> {
     sender.allow_long_pauses();
     receiver.allow_long_pauses();
     receiver.send(&ImageMessage::Offer(offer)).await.map_err(interruption_message)?;
 
     loop {
-        match receiver.next_within(TRANSFER_IDLE_TIMEOUT).await.map_err(interruption_message)? {
+        match receiver.next_with_timeout(TRANSFER_IDLE_TIMEOUT).await.map_err(interruption_message)? {
             request @ ImageMessage::Request { .. } => sender.send(&request).await.map_err(interruption_message)?,
             ImageMessage::Loaded => return sender.send(&ImageMessage::Loaded).await.map_err(interruption_message),
             other => return Err(failure_reason(other)),
@@ -109,7 +113,7 @@ pub async fn relay(offer: Offer, sender: &mut Stream, receiver: &mut Stream) -> 
                 Item::Message(other) => return Err(failure_reason(other)),
             };
             if let Err(error) = forwarded {
-                let message = receiver.next_within(REASON_WAIT_MAX).await;
+                let message = receiver.next_with_timeout(REASON_WAIT_MAX).await;
                 return Err(message.map_or_else(|_| interruption_message(error), failure_reason));
             }
         }
@@ -117,7 +121,7 @@ pub async fn relay(offer: Offer, sender: &mut Stream, receiver: &mut Stream) -> 
 }
 
 fn interruption_message(error: StreamError) -> String {
-    format!("the transfer was interrupted: {}", chain(&error))
+    format!("the transfer was interrupted: {}", error_chain(&error))
 }
 
 fn failure_reason(message: ImageMessage) -> String {

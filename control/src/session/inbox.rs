@@ -1,12 +1,12 @@
 //! Input from agent sessions to the leader. It keeps only the newest report of each node, so it cannot overflow.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Mutex, PoisonError};
 
 use orca_cluster::inventory::Restart;
 use orca_model::id::NodeId;
-use orca_model::report::replica::Observed;
+use orca_model::report::replica::NodeReport;
 use orca_model::time::Timestamp;
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use crate::raft::Term;
@@ -14,7 +14,7 @@ use crate::raft::Term;
 #[derive(Debug, Default)]
 pub struct Inbox {
     shared: Mutex<Shared>,
-    filled: Notify,
+    input_added: Notify,
 }
 
 #[derive(Debug, Default)]
@@ -30,20 +30,20 @@ struct Shared {
 
 #[derive(Debug, Default)]
 pub struct PendingInput {
-    pub reports: BTreeMap<NodeId, Observed>,
+    pub reports: BTreeMap<NodeId, NodeReport>,
     pub connected: BTreeSet<NodeId>,
 }
 
 impl Inbox {
     /// Records a node's report to the leader of this term.
-    pub fn report(&self, term: Term, node: NodeId, observed: Observed) {
+    pub fn record_report(&self, term: Term, node: NodeId, observed: NodeReport) {
         self.update_pending(term, |pending| {
             pending.reports.insert(node, observed);
         });
     }
 
     /// Records a node's session with the leader of this term. Earlier messages to the node may have been lost.
-    pub fn connected(&self, term: Term, node: NodeId) {
+    pub fn record_connection(&self, term: Term, node: NodeId) {
         self.update_pending(term, |pending| {
             // A report from the previous session may come from another binary.
             pending.reports.remove(&node);
@@ -51,8 +51,8 @@ impl Inbox {
         });
     }
 
-    /// Records contact with a node at this time of the steady clock.
-    pub fn contact(&self, node: NodeId, at: Timestamp) {
+    /// Records contact with a node at this time of the monotonic clock.
+    pub fn record_contact(&self, node: NodeId, at: Timestamp) {
         self.with_shared(|shared| shared.contacts.insert(node, at));
     }
 
@@ -61,26 +61,26 @@ impl Inbox {
         self.with_shared(|shared| shared.contacts.clone())
     }
 
-    /// The node has announced a restart, at this time of the steady clock.
-    pub fn restarting(&self, node: NodeId, at: Timestamp) {
+    /// Records that the node has announced a restart, at this time of the monotonic clock.
+    pub fn record_restart_notice(&self, node: NodeId, at: Timestamp) {
         self.record_restart(node, Restart { announced: at, is_handover: false });
     }
 
     pub fn record_restart(&self, node: NodeId, restart: Restart) {
         self.with_shared(|shared| shared.restarts.insert(node, restart));
-        self.filled.notify_one();
+        self.input_added.notify_one();
     }
 
-    /// A node has joined. Its service has yet to start, so it gets the same time as for a restart.
-    pub fn admitted(&self, node: NodeId, at: Timestamp) {
+    /// Records that a node has joined. Its service has yet to start, so it gets the same grace period as a restart.
+    pub fn record_admission(&self, node: NodeId, at: Timestamp) {
         // A running node may repeat its request to join.
         if !self.with_shared(|shared| shared.contacts.contains_key(&node)) {
-            self.restarting(node, at);
+            self.record_restart_notice(node, at);
         }
     }
 
     /// Records the start of a node's session, which completes a restart.
-    pub fn attached(&self, node: NodeId, at: Timestamp) {
+    pub fn record_session_start(&self, node: NodeId, at: Timestamp) {
         self.with_shared(|shared| {
             shared.restarts.remove(&node);
             shared.contacts.insert(node, at)
@@ -93,13 +93,13 @@ impl Inbox {
     }
 
     /// Records that a node's last session has closed, which makes its last report stale.
-    pub fn disconnected(&self, node: NodeId) {
+    pub fn record_disconnection(&self, node: NodeId) {
         self.with_shared(|shared| shared.pending.reports.remove(&node));
     }
 
     /// Waits for pending input.
-    pub async fn filled(&self) {
-        self.filled.notified().await;
+    pub async fn wait_for_input(&self) {
+        self.input_added.notified().await;
     }
 
     /// Takes the pending input for the leader of this term.
@@ -121,12 +121,11 @@ impl Inbox {
                 update(&mut shared.pending);
             }
         });
-        self.filled.notify_one();
+        self.input_added.notify_one();
     }
 
     fn with_shared<T>(&self, action: impl FnOnce(&mut Shared) -> T) -> T {
-        // Values are only inserted and removed whole, so poisoning is harmless.
-        action(&mut self.shared.lock().unwrap_or_else(PoisonError::into_inner))
+        action(&mut self.shared.lock())
     }
 }
 
@@ -138,11 +137,11 @@ mod tests {
     fn a_node_that_has_joined_is_waited_for_until_its_first_session() {
         let inbox = Inbox::default();
         let node = NodeId(2);
-        inbox.admitted(node, Timestamp(1));
+        inbox.record_admission(node, Timestamp(1));
         assert_eq!(inbox.restarts(), BTreeMap::from([(node, Restart { announced: Timestamp(1), is_handover: false })]));
 
-        inbox.attached(node, Timestamp(2));
-        inbox.admitted(node, Timestamp(3));
+        inbox.record_session_start(node, Timestamp(2));
+        inbox.record_admission(node, Timestamp(3));
         assert_eq!(inbox.restarts(), BTreeMap::new());
     }
 
@@ -150,15 +149,15 @@ mod tests {
     fn input_for_one_term_is_not_taken_in_another() {
         let inbox = Inbox::default();
         let node = NodeId(2);
-        inbox.report(Term(3), node, Observed::default());
-        inbox.connected(Term(4), node);
-        inbox.report(Term(3), NodeId(5), Observed::default());
+        inbox.record_report(Term(3), node, NodeReport::default());
+        inbox.record_connection(Term(4), node);
+        inbox.record_report(Term(3), NodeId(5), NodeReport::default());
 
         assert!(inbox.take(Term(3)).reports.is_empty());
         let pending = inbox.take(Term(4));
         assert!(pending.reports.is_empty() && pending.connected.contains(&node), "{pending:?}");
 
-        inbox.contact(node, Timestamp(7));
+        inbox.record_contact(node, Timestamp(7));
         assert_eq!(inbox.contacts().get(&node), Some(&Timestamp(7)), "contacts do not depend on the term");
     }
 }

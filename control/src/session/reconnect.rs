@@ -8,7 +8,8 @@ use orca_model::id::NodeId;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
 
-/// An agent notices a server's crash within 5 s and redials every second. A client waits 15 s for a response.
+/// How long requests wait for agents. An agent detects a server's crash within 5 s and redials every second, and a
+/// client waits 15 s for a response.
 pub const RECONNECT_WAIT: Duration = Duration::from_secs(8);
 
 #[derive(Debug, Clone)]

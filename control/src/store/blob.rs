@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, SystemTime};
@@ -26,7 +26,7 @@ const UNUSED_RETENTION: Duration = Duration::from_secs(60 * 60);
 #[derive(Debug, thiserror::Error)]
 pub enum BlobError {
     #[error("`{0}` is not a module digest: 64 hexadecimal digits in lower case")]
-    Digest(String),
+    InvalidDigest(String),
     #[error("the module has {0} bytes; at most {MODULE_BYTES_MAX} are accepted")]
     TooLarge(u64),
     #[error(
@@ -35,9 +35,9 @@ pub enum BlobError {
     )]
     Full(u64),
     #[error("the module upload stopped after {got} of {size} bytes; send it again")]
-    Short { got: u64, size: u64 },
-    #[error("the module has the digest {found}, not {desired_replicas}; send it again")]
-    DigestMismatch { desired_replicas: String, found: String },
+    Truncated { got: u64, size: u64 },
+    #[error("the module has the digest {found}, not {expected}; send it again")]
+    DigestMismatch { expected: String, found: String },
     #[error("{} cannot be written", path.display())]
     Write {
         path: PathBuf,
@@ -52,7 +52,7 @@ pub enum BlobError {
     },
 }
 
-/// Cheap to clone.
+/// The modules that are stored on this server. Cheap to clone.
 #[derive(Debug, Clone)]
 pub struct Blobs {
     directory: PathBuf,
@@ -66,7 +66,7 @@ impl Blobs {
         let created = fs::DirBuilder::new().recursive(true).mode(0o700).create(&directory);
         created.map_err(|source| BlobError::Write { path: directory.clone(), source })?;
         let blobs = Blobs { directory, uploads: Arc::default(), incoming: Arc::default() };
-        blobs.remove_matching(|name| name.ends_with(PARTIAL))?;
+        blobs.remove_matching(|name| name.ends_with(PARTIAL_SUFFIX))?;
         Ok(blobs)
     }
 
@@ -98,7 +98,7 @@ impl Blobs {
             return Err(BlobError::TooLarge(size));
         }
 
-        let incoming = Incoming::new(self.incoming.clone(), size);
+        let incoming = UploadReservation::new(self.incoming.clone(), size);
         if self.pending_bytes(referenced)? > UNUSED_BYTES_MAX {
             self.sweep(referenced)?;
             let pending = self.pending_bytes(referenced)?;
@@ -109,7 +109,7 @@ impl Blobs {
 
         // Two clients may upload the same module concurrently.
         let serial = self.uploads.fetch_add(1, Ordering::Relaxed);
-        let temporary = self.directory.join(format!("{digest}.{serial}{PARTIAL}"));
+        let temporary = self.directory.join(format!("{digest}.{serial}{PARTIAL_SUFFIX}"));
         let mut options = fs::OpenOptions::new();
         options.write(true).create_new(true).mode(0o600);
         let file = tokio::fs::OpenOptions::from(options).open(&temporary).await;
@@ -140,7 +140,7 @@ impl Blobs {
         for entry in fs::read_dir(&self.directory).map_err(|source| self.read_error(source))? {
             let entry = entry.map_err(|source| self.read_error(source))?;
             let name = entry.file_name();
-            let is_used = name.to_str().is_some_and(|name| referenced.contains(name) || name.ends_with(PARTIAL));
+            let is_used = name.to_str().is_some_and(|name| referenced.contains(name) || name.ends_with(PARTIAL_SUFFIX));
             // A file that was deleted meanwhile takes no space.
             let length = if is_used { 0 } else { entry.metadata().map_or(0, |data| data.len()) };
             bytes = bytes.saturating_add(length);
@@ -150,7 +150,9 @@ impl Blobs {
 
     /// Removes unreferenced modules.
     pub fn sweep(&self, referenced: &BTreeSet<&str>) -> Result<(), BlobError> {
-        self.remove_matching(|name| !referenced.contains(name) && !name.ends_with(PARTIAL) && self.is_expired(name))
+        self.remove_matching(|name| {
+            !referenced.contains(name) && !name.ends_with(PARTIAL_SUFFIX) && self.is_expired(name)
+        })
     }
 
     /// Whether the file is older than [`UNUSED_RETENTION`].
@@ -177,12 +179,12 @@ impl Blobs {
     /// A digest becomes a file's name, so its form is checked first.
     fn path(&self, digest: &str) -> Result<PathBuf, BlobError> {
         let is_valid = digest.len() == 64 && digest.bytes().all(|b| matches!(b, b'0'..=b'9' | b'a'..=b'f'));
-        if is_valid { Ok(self.directory.join(digest)) } else { Err(BlobError::Digest(digest.to_owned())) }
+        if is_valid { Ok(self.directory.join(digest)) } else { Err(BlobError::InvalidDigest(digest.to_owned())) }
     }
 }
 
 /// The suffix of a file whose upload is not complete.
-const PARTIAL: &str = ".part";
+const PARTIAL_SUFFIX: &str = ".part";
 
 /// A module upload in progress. It is discarded if dropped before [`finish`](Upload::finish).
 pub struct Upload {
@@ -194,23 +196,23 @@ pub struct Upload {
     received: u64,
     hash: Context,
     is_finished: bool,
-    _incoming: Incoming,
+    _incoming: UploadReservation,
 }
 
 /// An upload's share of [`Blobs::incoming`] while it is in progress.
-struct Incoming {
+struct UploadReservation {
     total: Arc<AtomicU64>,
     size: u64,
 }
 
-impl Incoming {
-    fn new(total: Arc<AtomicU64>, size: u64) -> Incoming {
+impl UploadReservation {
+    fn new(total: Arc<AtomicU64>, size: u64) -> UploadReservation {
         total.fetch_add(size, Ordering::Relaxed);
-        Incoming { total, size }
+        UploadReservation { total, size }
     }
 }
 
-impl Drop for Incoming {
+impl Drop for UploadReservation {
     fn drop(&mut self) {
         self.total.fetch_sub(self.size, Ordering::Relaxed);
     }
@@ -240,19 +242,18 @@ impl Upload {
 
     pub async fn finish(mut self) -> Result<(), BlobError> {
         if self.received < self.size {
-            return Err(BlobError::Short { got: self.received, size: self.size });
+            return Err(BlobError::Truncated { got: self.received, size: self.size });
         }
-        let found = hexadecimal(self.hash.clone().finish().as_ref());
+        let found = hex::encode(self.hash.clone().finish());
         if found != self.digest {
-            return Err(BlobError::DigestMismatch { desired_replicas: self.digest.clone(), found });
+            return Err(BlobError::DigestMismatch { expected: self.digest.clone(), found });
         }
 
         let published = async {
             self.file.sync_all().await?;
             tokio::fs::rename(&self.temporary, &self.destination).await?;
-            // The rename is durable only after the directory is synced.
-            let directory = self.destination.parent().unwrap_or(Path::new("."));
-            File::open(directory).await?.sync_all().await
+            let destination = self.destination.clone();
+            tokio::task::spawn_blocking(move || orca_files::sync_parent(&destination)).await?
         };
         published.await.map_err(|source| BlobError::Write { path: self.destination.clone(), source })?;
         self.is_finished = true;
@@ -267,15 +268,6 @@ impl Drop for Upload {
             let _ = fs::remove_file(&self.temporary);
         }
     }
-}
-
-fn hexadecimal(bytes: &[u8]) -> String {
-    use std::fmt::Write as _;
-    bytes.iter().fold(String::with_capacity(bytes.len() * 2), |mut text, byte| {
-        // Writing to a String cannot fail.
-        let _ = write!(text, "{byte:02x}");
-        text
-    })
 }
 
 /// The digests of all modules that a retained revision references.

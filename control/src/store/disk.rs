@@ -1,15 +1,15 @@
-//! Detects a hung disk. A failing disk returns errors, but a hung one (a network mount without its server, a controller
-//! that resets) blocks its callers indefinitely. On request, and at a limited rate, a separate thread writes and syncs
-//! a few bytes next to the store. The disk counts as hung until that write returns.
+//! Detects an unresponsive (hung) disk. A failing disk returns errors, but a hung one (a network mount without its
+//! server, a controller that resets) blocks its callers indefinitely. On request, and at a limited rate, a separate
+//! thread writes and syncs a few bytes next to the store. The disk counts as hung until that write returns.
 
 use std::fs::OpenOptions;
 use std::io::{self, Write as _};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::thread;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 
@@ -22,7 +22,7 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 const PROBE_REUSE_MAX: Duration = Duration::from_secs(2);
 
 #[derive(Debug)]
-pub struct Disk {
+pub struct DiskMonitor {
     path: PathBuf,
     last: Mutex<Option<DiskProbe>>,
 }
@@ -35,9 +35,9 @@ struct DiskProbe {
     finished: watch::Receiver<Option<Instant>>,
 }
 
-impl Disk {
-    pub fn new(directory: &Path) -> Disk {
-        Disk { path: directory.join(FILE_NAME), last: Mutex::default() }
+impl DiskMonitor {
+    pub fn new(directory: &Path) -> DiskMonitor {
+        DiskMonitor { path: directory.join(FILE_NAME), last: Mutex::default() }
     }
 
     pub fn directory(&self) -> &Path {
@@ -45,7 +45,7 @@ impl Disk {
     }
 
     /// How long the disk has been unresponsive, if it is hung. Returns within two seconds.
-    pub async fn hangs_for(&self) -> Option<Duration> {
+    pub async fn hang_duration(&self) -> Option<Duration> {
         let mut probe = self.current_probe();
         let result =
             timeout(PROBE_TIMEOUT.saturating_sub(probe.started.elapsed()), probe.finished.wait_for(Option::is_some));
@@ -58,7 +58,7 @@ impl Disk {
 
     /// Returns the running or recent probe, or starts a new one.
     fn current_probe(&self) -> DiskProbe {
-        let mut last = lock(&self.last);
+        let mut last = self.last.lock();
         if let Some(probe) = last.as_ref().filter(|probe| probe.is_current()) {
             return probe.clone();
         }
@@ -101,10 +101,6 @@ fn touch(path: &Path) -> io::Result<()> {
     file.sync_data()
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 #[cfg(test)]
 mod tests {
     use std::fs;
@@ -114,23 +110,23 @@ mod tests {
     #[tokio::test]
     async fn a_hung_disk_is_distinguished_from_a_healthy_one() {
         let directory = tempfile::tempdir().unwrap();
-        let disk = Disk::new(directory.path());
-        assert_eq!(disk.hangs_for().await, None);
+        let disk = DiskMonitor::new(directory.path());
+        assert_eq!(disk.hang_duration().await, None);
         assert!(directory.path().join(FILE_NAME).exists());
 
         // Opening a pipe blocks until it has a reader.
         let hanging = tempfile::tempdir().unwrap();
         let path = hanging.path().join(FILE_NAME);
         rustix::fs::mknodat(rustix::fs::CWD, &path, rustix::fs::FileType::Fifo, rustix::fs::Mode::RWXU, 0).unwrap();
-        let disk = Disk::new(hanging.path());
-        let first = disk.hangs_for().await.unwrap();
+        let disk = DiskMonitor::new(hanging.path());
+        let first = disk.hang_duration().await.unwrap();
         assert!(first >= PROBE_TIMEOUT);
         // A second call immediately reports the same hung write.
-        assert!(disk.hangs_for().await.unwrap() >= first);
+        assert!(disk.hang_duration().await.unwrap() >= first);
 
         let reader = tokio::task::spawn_blocking(move || fs::read(path));
         loop {
-            if disk.hangs_for().await.is_none() {
+            if disk.hang_duration().await.is_none() {
                 break;
             }
             tokio::task::yield_now().await;
@@ -139,9 +135,9 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_disk_that_fails_does_not_hang() {
+    async fn a_write_error_is_not_reported_as_a_hang() {
         let directory = tempfile::tempdir().unwrap();
-        let disk = Disk::new(&directory.path().join("none"));
-        assert_eq!(disk.hangs_for().await, None);
+        let disk = DiskMonitor::new(&directory.path().join("none"));
+        assert_eq!(disk.hang_duration().await, None);
     }
 }

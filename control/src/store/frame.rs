@@ -45,7 +45,7 @@ pub enum FrameError {
     Kind { found: u8, expected: Kind },
 }
 
-/// Seals a payload that every release can read.
+/// Wraps a payload in a frame that every release can read.
 pub fn seal(kind: Kind, payload: &[u8]) -> Vec<u8> {
     seal_for(ClusterVersion::V1, kind, payload)
 }

@@ -5,21 +5,23 @@
 //! writes are combined into one transaction, so a slow disk causes larger commits instead of a longer queue.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::thread;
 
+use parking_lot::Mutex;
 use redb::{Database, Durability, ReadableTable, WriteTransaction};
 use tokio::sync::{mpsc, watch};
 
 use super::{
-    LOG, Pending, QUEUE_MAX, RECORDS, SNAPSHOT, Slot, StoreError, StoredSnapshot, lock, record_failure, snapshot_key,
+    LOG, PendingWrites, QUEUE_MAX, RECORDS, RecordKey, SNAPSHOT, StoreError, StoredSnapshot, record_failure,
+    snapshot_key,
 };
 
 pub(super) enum Write {
     Append(Vec<(u64, Arc<[u8]>)>),
     Truncate { from: u64 },
-    Purge { upto: u64, record: Vec<u8> },
-    Record { slot: Slot, record: Vec<u8> },
+    Purge { up_to: u64, record: Vec<u8> },
+    Record { record_key: RecordKey, record: Vec<u8> },
     Snapshot(StoredSnapshot),
 }
 
@@ -33,7 +35,7 @@ pub(super) struct Job {
 pub(super) fn spawn(
     jobs: mpsc::Receiver<Job>,
     db: Arc<Database>,
-    pending: Arc<Mutex<Pending>>,
+    pending: Arc<Mutex<PendingWrites>>,
     failure: watch::Sender<Option<StoreError>>,
 ) {
     thread::Builder::new()
@@ -50,7 +52,7 @@ pub(super) fn spawn(
 fn run(
     mut jobs: mpsc::Receiver<Job>,
     db: &Database,
-    pending: &Mutex<Pending>,
+    pending: &Mutex<PendingWrites>,
     failure: &watch::Sender<Option<StoreError>>,
 ) {
     let mut batch = Vec::new();
@@ -76,15 +78,15 @@ fn run(
         }
     }
 
-    // No caller is left to receive an error, and a failure loses only a hint.
-    if failure.borrow().is_none() && lock(pending).committed.is_some() && commit(db, pending, &[]).is_err() {
+    // No caller is left to receive an error, and a failure loses only the commit index, which Raft can recover.
+    if failure.borrow().is_none() && pending.lock().committed.is_some() && commit(db, pending, &[]).is_err() {
         tracing::warn!("cannot save the commit index while closing the store");
     }
 }
 
 /// Commits the batch atomically and durably, after which it need not be held in memory.
-fn commit(db: &Database, pending: &Mutex<Pending>, batch: &[Job]) -> Result<(), StoreError> {
-    let committed = lock(pending).committed.clone();
+fn commit(db: &Database, pending: &Mutex<PendingWrites>, batch: &[Job]) -> Result<(), StoreError> {
+    let committed = pending.lock().committed.clone();
     let attempt = catch_unwind(AssertUnwindSafe(|| {
         let mut txn = db.begin_write().map_err(redb::Error::from)?;
         txn.set_durability(Durability::Immediate).map_err(redb::Error::from)?;
@@ -96,7 +98,7 @@ fn commit(db: &Database, pending: &Mutex<Pending>, batch: &[Job]) -> Result<(), 
             stage(&txn, &job.write)?;
         }
         if let Some(record) = &committed {
-            save(&txn, Slot::Committed, record).map_err(StoreError::from)?;
+            save(&txn, RecordKey::Committed, record).map_err(StoreError::from)?;
         }
 
         txn.commit().map_err(redb::Error::from)?;
@@ -114,16 +116,16 @@ fn stage(txn: &WriteTransaction, write: &Write) -> Result<(), StoreError> {
     match write {
         Write::Append(entries) => append(txn, entries).map_err(StoreError::from)?,
         Write::Truncate { from } => truncate(txn, *from).map_err(StoreError::from),
-        Write::Purge { upto, record } => purge(txn, *upto, record).map_err(StoreError::from)?,
-        Write::Record { slot, record } => save(txn, *slot, record).map_err(StoreError::from),
+        Write::Purge { up_to, record } => purge(txn, *up_to, record).map_err(StoreError::from)?,
+        Write::Record { record_key, record } => save(txn, *record_key, record).map_err(StoreError::from),
         Write::Snapshot(snapshot) => save_snapshot(txn, snapshot).map_err(StoreError::from),
     }
 }
 
 /// The outcome of a write that the store may refuse. The outer `Result` carries database errors.
-type Staged = Result<(), StoreError>;
+type WriteOutcome = Result<(), StoreError>;
 
-fn append(txn: &WriteTransaction, entries: &[(u64, Arc<[u8]>)]) -> Result<Staged, redb::Error> {
+fn append(txn: &WriteTransaction, entries: &[(u64, Arc<[u8]>)]) -> Result<WriteOutcome, redb::Error> {
     let mut log = txn.open_table(LOG)?;
     let mut next = log.last()?.map(|(index, _)| index.value() + 1);
     for (index, frame) in entries {
@@ -141,18 +143,18 @@ fn truncate(txn: &WriteTransaction, from: u64) -> Result<(), redb::Error> {
     Ok(())
 }
 
-fn purge(txn: &WriteTransaction, upto: u64, record: &[u8]) -> Result<Staged, redb::Error> {
+fn purge(txn: &WriteTransaction, up_to: u64, record: &[u8]) -> Result<WriteOutcome, redb::Error> {
     let covered = txn.open_table(SNAPSHOT)?.last()?.map(|(key, _)| key.value());
-    if covered.is_none_or(|covered| covered < snapshot_key(Some(upto))) {
+    if covered.is_none_or(|covered| covered < snapshot_key(Some(up_to))) {
         return Ok(Err(StoreError::Refused("attempted to purge the log beyond its snapshot")));
     }
-    txn.open_table(LOG)?.retain_in(..=upto, |_, _| false)?;
-    save(txn, Slot::Purged, record)?;
+    txn.open_table(LOG)?.retain_in(..=up_to, |_, _| false)?;
+    save(txn, RecordKey::Purged, record)?;
     Ok(Ok(()))
 }
 
-fn save(txn: &WriteTransaction, slot: Slot, record: &[u8]) -> Result<(), redb::Error> {
-    txn.open_table(RECORDS)?.insert(slot as u8, record)?;
+fn save(txn: &WriteTransaction, record_key: RecordKey, record: &[u8]) -> Result<(), redb::Error> {
+    txn.open_table(RECORDS)?.insert(record_key as u8, record)?;
     Ok(())
 }
 
@@ -160,7 +162,7 @@ fn save(txn: &WriteTransaction, slot: Slot, record: &[u8]) -> Result<(), redb::E
 /// Two snapshots with the same index are identical.
 fn save_snapshot(txn: &WriteTransaction, snapshot: &StoredSnapshot) -> Result<(), redb::Error> {
     let mut snapshots = txn.open_table(SNAPSHOT)?;
-    let key = snapshot_key(snapshot.upto);
+    let key = snapshot_key(snapshot.up_to);
     if snapshots.last()?.is_some_and(|(newest, _)| newest.value() >= key) {
         return Ok(());
     }
@@ -171,8 +173,8 @@ fn save_snapshot(txn: &WriteTransaction, snapshot: &StoredSnapshot) -> Result<()
 
 /// Releases the entries that are now on disk. They are compared by pointer, because an index may have been truncated
 /// and appended again since.
-fn release_pending(pending: &Mutex<Pending>, batch: &[Job], committed: Option<&Arc<[u8]>>) {
-    let mut pending = lock(pending);
+fn release_pending(pending: &Mutex<PendingWrites>, batch: &[Job], committed: Option<&Arc<[u8]>>) {
+    let mut pending = pending.lock();
     pending.committed.take_if(|queued| committed.is_some_and(|written| Arc::ptr_eq(queued, written)));
     for job in batch {
         if let Write::Append(entries) = &job.write {

@@ -9,6 +9,7 @@
 mod check;
 mod client;
 mod dns;
+mod error;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
@@ -28,9 +29,9 @@ use orca_cluster::plan::certificate::ChallengeKind;
 use orca_cluster::plan::certificate::reachability::{Reachability, dead_nodes};
 use orca_model::certificate as model;
 use orca_model::certificate::{
-    CertificateFailure, CertificateUpdate, Challenge, InternalCredentials, Issued, KeyName, Problem,
+    CertificateFailure, CertificateUpdate, Challenge, InternalCredentials, IssuedCertificate, KeyName, Problem,
 };
-use orca_model::command::{Applied, Command, Entry};
+use orca_model::command::{Command, CommandResult, Entry};
 use orca_model::event::Actor;
 use orca_model::secret::{Scope, SealedDataKey, SealedValue};
 use orca_model::spec::acme::DnsZone;
@@ -38,7 +39,7 @@ use orca_model::spec::template::Template;
 use orca_model::state::State;
 use orca_model::time::Timestamp;
 use orca_outbound as outbound;
-use orca_wire::cause::chain;
+use orca_wire::cause::error_chain;
 use rcgen::{CertificateParams, DistinguishedName, KeyPair, PKCS_ECDSA_P256_SHA256};
 use tokio::sync::watch;
 use tokio::task::{self, JoinSet};
@@ -48,7 +49,8 @@ use zeroize::Zeroizing;
 
 use self::client::{AcmeError, Client, problem_text};
 use self::dns::{Provider, TxtRecord, propagation};
-use crate::clock::{now, steady};
+use self::error::{CredentialError, DnsError};
+use crate::clock::{monotonic_now, now};
 use crate::leader::Overview;
 use crate::pki::chain::Chain;
 use crate::pki::edge_ca;
@@ -79,7 +81,7 @@ const RENEWAL_QUERY_INTERVAL_MIN: Duration = Duration::from_secs(60);
 const RENEWAL_QUERY_INTERVAL_MAX: Duration = Duration::from_secs(24 * 60 * 60);
 
 /// The policy for polling the CA: immediately, then with backoff.
-const POLLING: RetryPolicy =
+const POLL_POLICY: RetryPolicy =
     RetryPolicy::new().initial_delay(Duration::from_millis(100)).backoff(1.5).timeout(Duration::from_secs(120));
 
 const EDGE_KEY_LENGTH: usize = 32;
@@ -128,12 +130,12 @@ impl AcmeIssuer {
             let wall_time = now();
             self.maintain_state(&state, &order_hosts, wall_time).await;
 
-            let due = certificate::due(&state, wall_time);
-            for host in reachability.handle_state(&state, &certificate::desired_replicas(&state), steady()) {
+            let due = certificate::hosts_due_for_order(&state, wall_time);
+            for host in reachability.handle_state(&state, &certificate::desired_hosts(&state), monotonic_now()) {
                 self.propose_update(CertificateUpdate::Retry { host }).await;
             }
             for host in due {
-                let challenge_kind = match certificate::proof(&state, &host) {
+                let challenge_kind = match certificate::select_challenge(&state, &host) {
                     ChallengeKind::Tls if reachability.prefers_http(&state, &host) => ChallengeKind::Http,
                     challenge_kind => challenge_kind,
                 };
@@ -142,7 +144,7 @@ impl AcmeIssuer {
                 order_hosts.insert(orders.spawn(order).id(), host);
             }
 
-            while let Some(host) = reachability.poll_check(steady()) {
+            while let Some(host) = reachability.poll_check(monotonic_now()) {
                 let client = match check_client.clone() {
                     Some(client) => client,
                     None => self.client().await,
@@ -151,7 +153,7 @@ impl AcmeIssuer {
                 let state = state.clone();
                 let target = self.check_address;
                 checks.spawn(async move {
-                    let passed = Box::pin(check::passes(&client.0, &state, &host, target)).await;
+                    let passed = Box::pin(check::is_reachable(&client.0, &state, &host, target)).await;
                     (host, passed)
                 });
             }
@@ -163,7 +165,7 @@ impl AcmeIssuer {
 
             let delay =
                 certificate::deadline(&state, wall_time).map_or(SLEEP_MAX, |at| at.since(wall_time).min(SLEEP_MAX));
-            let delay = reachability.poll_timeout().map_or(delay, |at| at.since(steady()).min(delay));
+            let delay = reachability.poll_timeout().map_or(delay, |at| at.since(monotonic_now()).min(delay));
             tokio::select! {
                 changed = states.changed() => if changed.is_err() {
                     return;
@@ -183,7 +185,7 @@ impl AcmeIssuer {
                 },
                 Some(checked) = checks.join_next() => if let Ok((host, passed)) = checked {
                     let state = self.raft.state();
-                    if reachability.handle_result(&state, &host, passed, steady()) {
+                    if reachability.handle_result(&state, &host, passed, monotonic_now()) {
                         info!(host, "the host reaches this cluster; ordering its certificate again");
                         self.propose_update(CertificateUpdate::Retry { host }).await;
                     }
@@ -196,22 +198,22 @@ impl AcmeIssuer {
 
     /// Work that needs no ACME CA: creates the edge CA, and cleans up interrupted orders and obsolete certificates.
     async fn maintain_state(&self, state: &State, order_hosts: &BTreeMap<task::Id, String>, wall_time: Timestamp) {
-        if certificate::own(state).is_none()
+        if certificate::internal_credentials(state).is_none()
             && let Err(error) = self.create_edge_ca(state).await
         {
-            error!(error = chain(&error), "cannot create the edge CA");
+            error!(error = error_chain(&error), "cannot create the edge CA");
             sleep(PROPOSAL_PAUSE).await;
         }
 
         let interrupted =
-            certificate::under_way(state).filter(|host| !order_hosts.values().any(|running| running == host));
+            certificate::orders_in_progress(state).filter(|host| !order_hosts.values().any(|running| running == host));
         for host in interrupted {
             let detail = "the leader changed or the server restarted".to_owned();
             let failure = CertificateFailure { at: wall_time, problem: Problem::Interrupted, detail, retry_at: None };
             self.propose_update(CertificateUpdate::Fail { host: host.to_owned(), failure }).await;
         }
 
-        for host in certificate::forgotten(state, wall_time) {
+        for host in certificate::obsolete_hosts(state, wall_time) {
             self.propose_update(CertificateUpdate::Forget { host: host.to_owned() }).await;
         }
     }
@@ -232,8 +234,13 @@ impl AcmeIssuer {
         let (authority, secret) = edge_ca::create(cluster.name.as_str(), domain.as_deref(), now());
         let version = previous.map_or(0, |own| own.authority_key.version) + 1;
         let authority_key = self.seal(&KeyName::Authority, version, &secret.into()).await?;
-        self.propose_update(CertificateUpdate::Own(InternalCredentials { key, authority, authority_key, domain }))
-            .await;
+        self.propose_update(CertificateUpdate::SetInternalCredentials(InternalCredentials {
+            key,
+            authority,
+            authority_key,
+            domain,
+        }))
+        .await;
         Ok(())
     }
 
@@ -280,7 +287,11 @@ impl AcmeIssuer {
     }
 
     /// Makes one attempt: places an order, passes its validation and downloads the certificate.
-    async fn issue_certificate(&self, host: &str, challenge_kind: ChallengeKind) -> Result<Issued, OrderFailure> {
+    async fn issue_certificate(
+        &self,
+        host: &str,
+        challenge_kind: ChallengeKind,
+    ) -> Result<IssuedCertificate, OrderFailure> {
         let state = self.raft.state();
         let mut account = self.account(&state).await?;
         let previous = state.certificates.hosts.get(host).and_then(|record| record.issued.as_ref());
@@ -302,14 +313,15 @@ impl AcmeIssuer {
         let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).expect("the operating system gives random bytes");
         let secret = Zeroizing::new(key.serialize_der());
         order.finalize_csr(&signing_request(host, &key)?).await?;
-        let pem = order.poll_certificate(&POLLING).await?;
+        let pem = order.poll_certificate(&POLL_POLICY).await?;
         let to_failure = |error| OrderFailure::other(format!("the CA issued an unusable certificate: {error}"));
         let issued = Chain::parse(&pem).map_err(to_failure)?;
         // A wildcard is checked with a name that it matches.
         issued.check(&host.replacen('*', "any", 1), issued.not_before).map_err(to_failure)?;
 
         let suggested = suggested_renewal(&account, &issued, None).await.map(|(at, _)| at);
-        let renew_at = suggested.unwrap_or_else(|| certificate::renewal(issued.not_before, issued.not_after));
+        let renew_at =
+            suggested.unwrap_or_else(|| certificate::default_renewal_time(issued.not_before, issued.not_after));
         // A clock that is ahead would otherwise start each following order immediately.
         let renew_at = renew_at.max(now() + issued.not_after.since(issued.not_before) / 3);
 
@@ -317,10 +329,10 @@ impl AcmeIssuer {
         let key = self.seal(&KeyName::Host(host.to_owned()), version, &secret.into()).await?;
         let Chain { issuer, not_before, not_after, .. } = issued;
         let directory = state.settings.acme_directory().to_owned();
-        let issued = Issued { chain: pem, key, directory, issuer, not_before, not_after, renew_at };
+        let issued = IssuedCertificate { chain: pem, key, directory, issuer, not_before, not_after, renew_at };
 
         // The directory URL does not reveal a staging CA behind a proxy.
-        if issued.is_staging() && certificate::has_trusted(&state, host, now()) {
+        if issued.is_staging() && certificate::has_trusted_certificate(&state, host, now()) {
             return Err(OrderFailure::other("the CA issued a staging certificate; the trusted one is kept".to_owned()));
         }
         Ok(issued)
@@ -381,9 +393,8 @@ impl AcmeIssuer {
                 let value = challenge.key_authorization().dns_value();
 
                 let client = self.client().await.0;
-                let provider =
-                    Provider::new(zone, client, |key| self.secret(state, key)).map_err(OrderFailure::other)?;
-                let record = TxtRecord::add(provider, host, value).await.map_err(OrderFailure::other)?;
+                let provider = Provider::new(zone, client, |key| self.secret(state, key))?;
+                let record = TxtRecord::add(provider, host, value).await?;
 
                 // Validation is requested in any case, because this node may see other name servers than the CA.
                 let propagated = Box::pin(propagation::wait(zone, &record.name, &record.value)).await;
@@ -401,7 +412,7 @@ impl AcmeIssuer {
         outcome.map_err(|failure| match failure.problem {
             // The descriptions of these problems refer to the host's addresses.
             Problem::Dns | Problem::Connection | Problem::WrongResponse => {
-                let note = propagated.err().map(|reason| format!("{reason}; ")).unwrap_or_default();
+                let note = propagated.err().map(|error| format!("{}; ", error_chain(&error))).unwrap_or_default();
                 OrderFailure::other(format!("DNS-01 validation failed: {note}{}", failure.detail))
             }
             _ => failure,
@@ -409,34 +420,41 @@ impl AcmeIssuer {
     }
 
     /// The value of a secret in the settings, without surrounding white space.
-    fn secret(&self, state: &State, reference: &Template) -> Result<Zeroizing<String>, String> {
+    fn secret(&self, state: &State, reference: &Template) -> Result<Zeroizing<String>, CredentialError> {
         let name = reference.as_secret().unwrap_or_default();
-        let missing = || format!("secret {name} is not set; run `orca secrets set {name} --settings`");
-        let (stored, record) = state.settings_secret(name).ok_or_else(missing)?;
-        let key = state.data_keys.get(&record.value.key).ok_or_else(missing)?;
+        let opened = match state.settings_secret(name) {
+            Some((stored_name, _)) => self
+                .vault
+                .open_secret(state, stored_name)
+                .map_err(|source| CredentialError::Decrypt { name: name.to_owned(), source: Box::new(source) })?,
+            None => None,
+        };
 
-        let opened = self.vault.open_value(&key.key, &SealContext::secret(stored, record.version), &record.value);
-        let opened = opened.map_err(|error| format!("cannot decrypt secret {name}: {}", chain(&error)))?;
-        let text = std::str::from_utf8(opened.expose()).map_err(|_| format!("secret {name} is not text"))?;
+        let opened = opened.ok_or_else(|| CredentialError::NotSet { name: name.to_owned() })?;
+        let text =
+            std::str::from_utf8(opened.expose()).map_err(|_| CredentialError::NotText { name: name.to_owned() })?;
         Ok(Zeroizing::new(text.trim().to_owned()))
     }
 
     /// The key for external account binding, if one is configured.
-    fn external_account(&self, state: &State) -> Result<Option<ExternalAccountKey>, String> {
+    fn external_account(&self, state: &State) -> Result<Option<ExternalAccountKey>, CredentialError> {
         let Some(eab) = state.settings.acme.as_ref().and_then(|acme| acme.eab.as_ref()) else { return Ok(None) };
         // CAs differ in the alphabet and the padding.
         let text = self.secret(state, &eab.hmac_key)?;
         let text = Zeroizing::new(text.trim_end_matches('=').replace('+', "-").replace('/', "_"));
-        let key =
-            URL_SAFE_NO_PAD.decode(text.as_bytes()).map_err(|_| "`eab_hmac_key` is not valid base64".to_owned())?;
+        let key = URL_SAFE_NO_PAD.decode(text.as_bytes()).map_err(|_| CredentialError::InvalidEabKey)?;
         Ok(Some(ExternalAccountKey::new(eab.key_id.clone(), &Zeroizing::new(key))))
     }
 
     /// Waits until all proxies serve the host's challenge.
     async fn wait_until_served(&self, host: &str) -> Result<(), OrderFailure> {
         let mut overview = self.overview.clone();
-        let is_shown = |overview: &Arc<Overview>| certificate::is_shown(overview.view(steady()), host);
-        let served = async { overview.wait_for(is_shown).await.is_ok() };
+        let served = async {
+            overview
+                .wait_for(|overview| certificate::is_challenge_served(overview.view(monotonic_now()), host))
+                .await
+                .is_ok()
+        };
         match timeout(CHALLENGE_READY_TIMEOUT, served).await {
             Ok(true) => Ok(()),
             Ok(false) => std::future::pending().await,
@@ -465,7 +483,7 @@ impl AcmeIssuer {
         let new = NewAccount { contact: &[&contact], terms_of_service_agreed: true, only_return_existing: false };
 
         let builder = Account::builder_with_http(Box::new(self.client().await));
-        let external = self.external_account(state).map_err(OrderFailure::other)?.map(Box::new);
+        let external = self.external_account(state)?.map(Box::new);
         let (account, credentials) = builder.create(&new, directory.clone(), external.as_deref()).await?;
 
         let text = Secret::new(serde_json::to_vec(&credentials).expect("credentials can be written"));
@@ -505,18 +523,18 @@ impl AcmeIssuer {
         self.propose(Command::Certificate(Box::new(update))).await;
     }
 
-    async fn propose(&self, command: Command) -> Applied {
+    async fn propose(&self, command: Command) -> CommandResult {
         loop {
-            let entry = Entry { at: steady(), actor: Actor::Orca, source: None, command: command.clone() };
+            let entry = Entry { at: monotonic_now(), actor: Actor::Orca, source: None, command: command.clone() };
             match self.raft.propose(entry).await {
                 Ok(committed) => {
-                    if let Applied::Refused(refusal) = &committed.applied {
+                    if let CommandResult::Refused(refusal) = &committed.applied {
                         debug!(%refusal, "a certificate update was rejected");
                     }
                     return committed.applied;
                 }
                 Err(error) => {
-                    warn!(error = chain(&error), "cannot save a certificate update");
+                    warn!(error = error_chain(&error), "cannot save a certificate update");
                     sleep(PROPOSAL_PAUSE).await;
                 }
             }
@@ -541,11 +559,8 @@ impl AcmeIssuer {
     }
 
     fn open(&self, state: &State, name: &KeyName, sealed: &SealedValue) -> Result<Secret, OrderFailure> {
-        let key = state
-            .data_keys
-            .get(&sealed.key)
-            .ok_or_else(|| OrderFailure::other(format!("the data key of {name} no longer exists")))?;
-        Ok(self.vault.open_value(&key.key, &SealContext::key(&name.to_string(), sealed.version), sealed)?)
+        let opened = self.vault.open_key(state, &name.to_string(), sealed)?;
+        opened.ok_or_else(|| OrderFailure::other(format!("the data key of {name} no longer exists")))
     }
 }
 
@@ -567,7 +582,7 @@ fn next_renewal_query(state: &State, query_times: &mut BTreeMap<String, Instant>
 }
 
 /// A CA that supports replacement does not count orders that replace a certificate against its rate limits.
-async fn new_order(account: &Account, host: &str, replaces: Option<&Issued>) -> Result<Order, Error> {
+async fn new_order(account: &Account, host: &str, replaces: Option<&IssuedCertificate>) -> Result<Order, Error> {
     let identifiers = [Identifier::Dns(host.to_owned())];
     let chain = replaces.and_then(|issued| Chain::parse(&issued.chain).ok());
     if let Some(replaced) = chain.as_ref().and_then(|chain| CertificateIdentifier::try_from(chain.leaf()).ok()) {
@@ -610,7 +625,7 @@ async fn suggested_renewal(
     let (info, query_delay) = match account.renewal_info(&id).await {
         Ok(response) => response,
         Err(error) => {
-            debug!(error = error_chain(&error), "the CA did not suggest a renewal time");
+            debug!(error = describe_acme_error(&error), "the CA did not suggest a renewal time");
             return None;
         }
     };
@@ -618,7 +633,7 @@ async fn suggested_renewal(
     let window = info.suggested_window;
     let start = from_unix_seconds(window.start.unix_timestamp());
     let end = from_unix_seconds(window.end.unix_timestamp());
-    let at = certificate::renewal_within(start, end, previous, rand::random());
+    let at = certificate::renewal_time_in_window(start, end, previous, rand::random());
     Some((at, query_delay.clamp(RENEWAL_QUERY_INTERVAL_MIN, RENEWAL_QUERY_INTERVAL_MAX)))
 }
 
@@ -642,7 +657,7 @@ fn is_pending(status: &AuthorizationStatus) -> Result<bool, OrderFailure> {
 
 /// Waits for the result of the validation.
 async fn wait_for_validation(order: &mut Order) -> Result<(), OrderFailure> {
-    let result = order.poll_ready(&POLLING).await;
+    let result = order.poll_ready(&POLL_POLICY).await;
     match result {
         Ok(OrderStatus::Ready) => Ok(()),
         result => Err(match (validation_error(order).await, result) {
@@ -694,7 +709,7 @@ impl OrderFailure {
     }
 
     /// The failure of an ACME request, as opposed to a failed validation.
-    fn of_request(problem: &instant_acme::Problem) -> OrderFailure {
+    fn from_request_problem(problem: &instant_acme::Problem) -> OrderFailure {
         let kind = match classify_problem(problem) {
             // Here the CA rejects the client itself, for example because its account was closed.
             Problem::WrongResponse => Problem::Other,
@@ -711,17 +726,17 @@ impl OrderFailure {
 
 impl From<Error> for OrderFailure {
     fn from(error: Error) -> OrderFailure {
-        let detail = error_chain(&error);
+        let detail = describe_acme_error(&error);
         match &error {
-            Error::Api(problem) => OrderFailure::of_request(problem),
+            Error::Api(problem) => OrderFailure::from_request_problem(problem),
             Error::Other(other) => match other.downcast_ref::<AcmeError>() {
                 Some(AcmeError::Refused { status, problem, retry_at, .. }) => {
                     if let Some(problem) =
                         problem.as_ref().filter(|problem| problem_type(problem) == "externalAccountRequired")
                     {
-                        return OrderFailure::of_request(problem);
+                        return OrderFailure::from_request_problem(problem);
                     }
-                    let kind = match problem.as_ref().map(OrderFailure::of_request) {
+                    let kind = match problem.as_ref().map(OrderFailure::from_request_problem) {
                         Some(OrderFailure { problem: kind, .. }) if kind != Problem::Other => kind,
                         _ if status.as_u16() == 429 => Problem::RateLimited,
                         _ if status.is_server_error() => Problem::Unreachable,
@@ -732,7 +747,7 @@ impl From<Error> for OrderFailure {
                 Some(AcmeError::Request(outbound::RequestError::Untrusted { .. })) => {
                     OrderFailure::new(Problem::Untrusted, detail)
                 }
-                Some(AcmeError::Request(outbound::RequestError::Address(_)) | AcmeError::Address(_)) | None => {
+                Some(AcmeError::Request(outbound::RequestError::Address(_)) | AcmeError::InvalidUrl(_)) | None => {
                     OrderFailure::other(detail)
                 }
                 Some(AcmeError::Request(_)) => OrderFailure::new(Problem::Unreachable, detail),
@@ -743,15 +758,27 @@ impl From<Error> for OrderFailure {
 }
 
 /// Errors of `instant-acme` repeat the text of their source.
-fn error_chain(error: &Error) -> String {
+fn describe_acme_error(error: &Error) -> String {
     match error {
-        Error::Other(other) => chain(other.as_ref()),
+        Error::Other(other) => error_chain(other.as_ref()),
         error => error.to_string(),
+    }
+}
+
+impl From<CredentialError> for OrderFailure {
+    fn from(error: CredentialError) -> OrderFailure {
+        OrderFailure::other(error_chain(&error))
+    }
+}
+
+impl From<DnsError> for OrderFailure {
+    fn from(error: DnsError) -> OrderFailure {
+        OrderFailure::other(error_chain(&error))
     }
 }
 
 impl From<VaultError> for OrderFailure {
     fn from(error: VaultError) -> OrderFailure {
-        OrderFailure::other(chain(&error))
+        OrderFailure::other(error_chain(&error))
     }
 }

@@ -4,7 +4,7 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
-use orca_model::backup::{BackupUpdate, Schedulable};
+use orca_model::backup::{BackupUpdate, ScheduledOperation};
 use orca_model::state::backups::RETRY_MIN;
 use orca_model::time::Timestamp;
 use tokio::sync::mpsc;
@@ -14,7 +14,7 @@ use tracing::warn;
 use crate::backup::create::{BackupScope, create};
 use crate::backup::drill::drill;
 use crate::backup::restore::resume;
-use crate::backup::{ProgressSender, RETRY_PAUSE, batches, record_update};
+use crate::backup::{ProgressSender, RETRY_PAUSE, plan_batches, record_update};
 use crate::clock::now;
 use crate::core::Core;
 
@@ -48,7 +48,7 @@ async fn lead(core: &Core) {
 
         let retry = state.backup_retry().map(|at| at.max(retried_at.min(wall_time) + RETRY_MIN));
         if retry.is_some_and(|at| at <= wall_time) {
-            run_scheduled(core, Schedulable::Backup, true).await;
+            run_scheduled(core, ScheduledOperation::Backup, true).await;
             retried_at = now();
             continue;
         }
@@ -68,21 +68,21 @@ async fn lead(core: &Core) {
     }
 }
 
-async fn run_scheduled(core: &Core, due: Schedulable, is_retry: bool) {
+async fn run_scheduled(core: &Core, due: ScheduledOperation, is_retry: bool) {
     // The run has no client, but is cancelled if its channel closes, so a task discards the progress.
     let (progress, mut receiver): (ProgressSender, _) = mpsc::channel(1);
     tokio::spawn(async move { while receiver.recv().await.is_some() {} });
 
     let result = match due {
-        Schedulable::Backup => {
+        ScheduledOperation::Backup => {
             Box::pin(create(core, BackupScope { is_retry, ..BackupScope::default() }, &progress)).await
         }
-        Schedulable::Drill => Box::pin(drill(core, None, &progress)).await,
+        ScheduledOperation::Drill => Box::pin(drill(core, None, &progress)).await,
     };
     let Err(refused) = result else { return };
 
     warn!(error = refused.message, ?due, "scheduled backups failed");
-    for batch in batches(core, None).await.unwrap_or_default() {
+    for batch in plan_batches(core, None).await.unwrap_or_default() {
         for volume in batch.volumes {
             record_update(core, BackupUpdate::Failed { volume, reason: refused.message.clone() }).await;
         }

@@ -13,9 +13,9 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until};
 use tracing::{debug, error};
 
-use crate::clock::steady;
+use crate::clock::monotonic_now;
 use crate::core::Core;
-use crate::git::directory;
+use crate::git::mirrors_directory;
 use crate::webhook::sync::{poll, push};
 
 /// Runs whenever this node is the leader, until dropped.
@@ -25,7 +25,7 @@ pub async fn run(core: Arc<Core>) -> Infallible {
 
 /// Runs for one term. Stops when dropped or when Raft stops.
 async fn lead(core: &Arc<Core>) {
-    if let Err(error) = remove_mirrors(&directory(core)).await {
+    if let Err(error) = remove_mirrors(&mirrors_directory(core)).await {
         debug!(%error, "no repository mirrors to remove");
     }
 
@@ -48,7 +48,7 @@ async fn lead(core: &Arc<Core>) {
                 continue;
             }
             let throttle = throttles.entry(id.clone()).or_default();
-            let now = steady();
+            let now = monotonic_now();
             let wait = throttle.wait(now);
             if !wait.is_zero() {
                 throttle_delay = Some(throttle_delay.map_or(wait, |delay| delay.min(wait)));
@@ -61,7 +61,7 @@ async fn lead(core: &Arc<Core>) {
         }
 
         let has_polled_repo = state.settings.gitops.as_ref().is_some_and(|gitops| gitops.repo.is_some());
-        let is_requested = state.polled().is_some_and(|polled| polled.progress.pending.is_some());
+        let is_requested = state.gitops_webhook().is_some_and(|polled| polled.progress.pending.is_some());
         let is_polling = running.values().any(Option::is_none);
         if has_polled_repo && !is_polling && (is_requested || poll_at <= Instant::now()) {
             running.insert(tasks.spawn(poll(core.clone())).id(), None);

@@ -15,19 +15,19 @@ use orca_model::id::ServiceName;
 use orca_model::spec::image::LocalSource;
 use orca_model::state::State;
 use orca_model::version::ClusterVersion;
-use orca_wire::cause::chain;
+use orca_wire::cause::error_chain;
 use tokio::time::sleep;
 use tracing::{debug, info, warn};
 
 use crate::api::image::{remove_unused, replicate};
-use crate::clock::steady;
+use crate::clock::monotonic_now;
 use crate::core::Core;
 
 const RETRY_PAUSE: Duration = Duration::from_secs(5);
 const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(60 * 60);
-/// An image that was pushed can wait this long for its first deploy.
-const AGE_MIN: Duration = Duration::from_secs(24 * 60 * 60);
-/// The build cache stays warm for a service that is deployed once a week.
+/// The minimum age at which an unused image is removed. A pushed image must be deployed within this time.
+const UNUSED_IMAGE_AGE_MIN: Duration = Duration::from_secs(24 * 60 * 60);
+/// The minimum age at which build cache is removed. It stays warm for a service that is deployed once a week.
 const BUILD_AGE_MIN: Duration = Duration::from_secs(7 * 24 * 60 * 60);
 
 /// Runs whenever this node is the leader, until dropped.
@@ -75,9 +75,9 @@ async fn copy(core: &Core, service: ServiceName, local: LocalSource) -> (Service
     let mut has_failed = error.is_some();
     if error.is_none() || error != local.copy_error {
         let command = ImageCommand::Replicated { service: service.clone(), content: local.content.clone(), error };
-        let entry = Entry { at: steady(), actor: Actor::Orca, source: None, command: Command::Image(command) };
+        let entry = Entry { at: monotonic_now(), actor: Actor::Orca, source: None, command: Command::Image(command) };
         if let Err(error) = core.raft.propose(entry).await {
-            debug!(error = chain(&error), "cannot record the copy of an image");
+            debug!(error = error_chain(&error), "cannot record the copy of an image");
             has_failed = true;
         }
     }
@@ -104,7 +104,7 @@ async fn maintain(core: &Core) -> Infallible {
         }
 
         // Without a quorum, nothing is removed until the next interval.
-        for report in remove_unused(core, AGE_MIN, BUILD_AGE_MIN, false).await.unwrap_or_default() {
+        for report in remove_unused(core, UNUSED_IMAGE_AGE_MIN, BUILD_AGE_MIN, false).await.unwrap_or_default() {
             if !report.removed.is_empty() {
                 info!(node = report.node, images = report.removed.len(), "removed unused images");
             }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use orca_cluster::plan::voters;
 use orca_cluster::plan::voters::MembershipStep;
 use orca_model::id::NodeId;
-use orca_wire::cause::chain;
+use orca_wire::cause::error_chain;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::{info, warn};
 
@@ -42,7 +42,7 @@ pub async fn run(raft: Raft) -> Infallible {
         if let Some(old) = current.iter().find(|old| current.iter().any(|new| new.id.supersedes(old.id))) {
             info!(server = old.name, "removing the former Raft ID of a rejoining server");
             if let Err(error) = remove_superseded(&raft, old.id).await {
-                warn!(error = chain(&error), "cannot change the control plane membership; retrying");
+                warn!(error = error_chain(&error), "cannot change the control plane membership; retrying");
                 sleep(CHECK_INTERVAL).await;
             }
             continue;
@@ -56,7 +56,7 @@ pub async fn run(raft: Raft) -> Infallible {
                 match timeout(STEP_TIMEOUT, apply_step(&raft, &current, step, node_name)).await {
                     Ok(Ok(())) => continue,
                     Ok(Err(error)) => {
-                        warn!(error = chain(&error), "cannot change the control plane membership; retrying")
+                        warn!(error = error_chain(&error), "cannot change the control plane membership; retrying")
                     }
                     // A learner is catching up slowly.
                     Err(_) => {}
@@ -91,7 +91,7 @@ fn member_statuses(raft: &Raft, current: &[Member], leader_for: Duration) -> BTr
             address,
             votes: metrics.voters.contains(&id),
             behind: if is_own { 0 } else { last_index.saturating_sub(matched) },
-            silent: match metrics.since_response.get(&id) {
+            since_last_response: match metrics.since_response.get(&id) {
                 _ if is_own => Duration::ZERO,
                 Some(unresponsive_for) => *unresponsive_for,
                 // The member has not responded to this leader. A voter may have responded to the previous one.
@@ -112,7 +112,7 @@ fn describe(step: &MembershipStep, node_name: impl Fn(NodeId) -> String) -> Stri
             let names: Vec<String> = voters.iter().copied().map(node_name).collect();
             format!("set the voters to {}", names.join(", "))
         }
-        MembershipStep::HandOver { to } => format!("transfer leadership to {}", node_name(*to)),
+        MembershipStep::TransferLeadership { to } => format!("transfer leadership to {}", node_name(*to)),
         MembershipStep::Remove(node) => format!("remove {}", node_name(*node)),
     }
 }
@@ -123,22 +123,24 @@ async fn apply_step(
     step: MembershipStep,
     node_name: impl Fn(NodeId) -> String,
 ) -> Result<(), MembershipError> {
-    let raft_id = |node: NodeId| {
-        current.iter().map(|member| member.id).find(|id| id.node() == node).unwrap_or(RaftId::first(node))
-    };
-    let member = |node: NodeId, address| Member { id: raft_id(node), name: node_name(node), address };
+    let member = |node: NodeId, address| Member { id: raft_id(current, node), name: node_name(node), address };
 
     match step {
         MembershipStep::AddLearner { node, address } => raft.add_learner(member(node, address)).await,
-        MembershipStep::Move { node, address } => raft.readdress(member(node, address)).await,
+        MembershipStep::Move { node, address } => raft.update_address(member(node, address)).await,
         MembershipStep::SetVoters(voters) => {
-            let voters: BTreeSet<RaftId> = voters.into_iter().map(raft_id).collect();
+            let voters: BTreeSet<RaftId> = voters.into_iter().map(|node| raft_id(current, node)).collect();
             raft.set_voters(voters).await
         }
-        MembershipStep::HandOver { to } => {
-            raft.hand_over(raft_id(to)).await?;
+        MembershipStep::TransferLeadership { to } => {
+            raft.transfer_leader_to(raft_id(current, to)).await?;
             Ok(())
         }
-        MembershipStep::Remove(node) => raft.remove(raft_id(node)).await,
+        MembershipStep::Remove(node) => raft.remove(raft_id(current, node)).await,
     }
+}
+
+/// The Raft ID that a node has as a member, or its first one if it is not a member yet.
+fn raft_id(members: &[Member], node: NodeId) -> RaftId {
+    members.iter().map(|member| member.id).find(|id| id.node() == node).unwrap_or(RaftId::first(node))
 }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use orca_cluster::monitor::{Due, INTERVAL, Monitor, QuorumMonitor, report};
+use orca_cluster::monitor::{INTERVAL, Monitor, ProblemChanges, QuorumMonitor, report};
 use orca_cluster::notify::{NotificationTarget, targets};
 use orca_model::command::{Command, Entry};
 use orca_model::diagnosis::health::HealthFinding;
@@ -15,14 +15,14 @@ use orca_model::event::{Actor, Event, EventKind};
 use orca_model::report::log_export::ExportResult;
 use orca_model::state::State;
 use orca_model::version::ClusterVersion;
-use orca_wire::cause::chain;
+use orca_wire::cause::error_chain;
 use tokio::time::{sleep, timeout};
 use tracing::{debug, warn};
 
 use crate::api::health::evaluate;
-use crate::clock::{now, steady};
+use crate::clock::{monotonic_now, now};
 use crate::core::Core;
-use crate::core::stale::RESTORE_QUORUM;
+use crate::core::stale::RESTORE_QUORUM_HINT;
 use crate::llm::{Message, Model, ModelError};
 use crate::notify::{Notifier, new_client};
 use crate::raft;
@@ -50,7 +50,7 @@ async fn watch_findings(core: &Core) {
     let mut monitor = Monitor::default();
     loop {
         sleep(INTERVAL).await;
-        if core.raft.state().version < ClusterVersion::V2 || !is_informed(core) {
+        if core.raft.state().version < ClusterVersion::V2 || !has_node_reports(core) {
             continue;
         }
         let Ok(health) = Box::pin(evaluate(core)).await else {
@@ -59,7 +59,7 @@ async fn watch_findings(core: &Core) {
         };
 
         let state = core.raft.state();
-        let Due { found, cleared } = monitor.observe(&state, &health, steady());
+        let ProblemChanges { found, cleared } = monitor.observe(&state, &health, monotonic_now());
         if found.is_empty() && cleared.is_empty() {
             continue;
         }
@@ -70,17 +70,18 @@ async fn watch_findings(core: &Core) {
             changes.push(report(&health, finding, explanations.get(index).and_then(Option::as_deref)));
         }
 
-        let entry = Entry { at: steady(), actor: Actor::Orca, source: None, command: Command::UpdateProblems(changes) };
+        let entry =
+            Entry { at: monotonic_now(), actor: Actor::Orca, source: None, command: Command::UpdateProblems(changes) };
         if let Err(error) = core.raft.propose(entry).await {
-            debug!(error = chain(&error), "cannot record the monitor's findings");
+            debug!(error = error_chain(&error), "cannot record the monitor's findings");
         }
     }
 }
 
 /// Whether the nodes have had time to report to this leader.
-fn is_informed(core: &Core) -> bool {
+fn has_node_reports(core: &Core) -> bool {
     let overview = core.overview.borrow().clone();
-    overview.term.is_some() && overview.view(steady()).is_informed()
+    overview.term.is_some() && overview.view(monotonic_now()).has_initial_reports()
 }
 
 async fn explain_all(core: &Core, state: &State, findings: &[&HealthFinding]) -> Vec<Option<String>> {
@@ -125,10 +126,10 @@ async fn watch_quorum(core: &Core) -> Infallible {
             continue;
         }
 
-        // Raft remembers a leader that has stopped, so the leader must respond.
+        // Raft keeps reporting a leader that has stopped, so check that the leader responds.
         let is_voter = core.raft.metrics().voters.contains(&core.raft.id());
-        let reaches_leader = !is_voter || raft::health::report(&core.raft, &core.peers).await.is_some();
-        let is_lost = monitor.observe(reaches_leader, steady());
+        let reaches_leader = !is_voter || raft::health::replication_report(&core.raft, &core.peers).await.is_some();
+        let is_lost = monitor.observe(reaches_leader, monotonic_now());
 
         let events = [Arc::new(quorum_event(&state.node_name(core.raft.id().node()), is_lost))];
         let mut requests = Vec::new();
@@ -160,13 +161,13 @@ async fn send(
     if let Some(error) = error {
         warn!(to = %target, error, "cannot send the notification about the quorum");
     }
-    (!matches!(result, ExportResult::Later { .. })).then(|| target.key())
+    (!matches!(result, ExportResult::RetryLater { .. })).then(|| target.key())
 }
 
 fn quorum_event(server: &str, is_lost: bool) -> Event {
     let cause = format!("{server} cannot reach a quorum of servers");
     let (kind, text) = if is_lost {
-        (EventKind::ProblemFound, format!("critical: {cause}; fix: {RESTORE_QUORUM}"))
+        (EventKind::ProblemFound, format!("critical: {cause}; fix: {RESTORE_QUORUM_HINT}"))
     } else {
         (EventKind::ProblemCleared, format!("resolved: {cause}"))
     };

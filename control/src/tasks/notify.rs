@@ -9,17 +9,18 @@ use std::time::Duration;
 
 use orca_cluster::notify::{Delivery, Losses, targets};
 use orca_model::command::{Announcement, Command, Entry};
+use orca_model::event::text::NotifyFailureText;
 use orca_model::event::{Actor, EventKind};
 use orca_model::report::log_export::ExportResult;
 use orca_model::state::State;
 use orca_model::time::Timestamp;
 use orca_outbound::Client;
-use orca_wire::cause::chain;
+use orca_wire::cause::error_chain;
 use tokio::task::{JoinError, JoinSet};
 use tokio::time::{Instant, sleep, sleep_until};
 use tracing::{debug, error, warn};
 
-use crate::clock::{now, steady};
+use crate::clock::{monotonic_now, now};
 use crate::notify::{Notifier, Outcome, new_client};
 
 /// The delay before retrying a failed proposal.
@@ -50,7 +51,7 @@ impl Notifier {
                 let key = target.key();
                 let Some(position) = state.notified.get(&key) else { continue };
                 let delivery = deliveries.entry(key.clone()).or_insert_with(|| Delivery::after(*position));
-                let events = delivery.poll(&state, target, steady(), now());
+                let events = delivery.poll(&state, target, monotonic_now(), now());
                 if events.is_empty() {
                     continue;
                 }
@@ -72,8 +73,8 @@ impl Notifier {
             }
 
             // A successful `orca notify test` may have moved the stored position further.
-            let is_recorded = |(key, delivery): (&String, &Delivery)| state.notified.get(key) >= Some(&delivery.done());
-            let has_unrecorded = !deliveries.iter().all(is_recorded);
+            let has_unrecorded =
+                !deliveries.iter().all(|(key, delivery)| state.notified.get(key) >= Some(&delivery.done()));
             if has_unrecorded && Instant::now() >= record_at {
                 record_at = Instant::now() + RECORD_INTERVAL;
                 let progress = deliveries.iter().map(|(key, delivery)| (key.clone(), delivery.done())).collect();
@@ -83,21 +84,20 @@ impl Notifier {
 
             let retry_at = deliveries.values().filter_map(Delivery::poll_timeout).min();
             tokio::select! {
-                            changed = states.changed() => if changed.is_err() {
-                                return;
-                            },
-            Some(sent) = sending.join_next() => self.handle_sent(&state, &mut deliveries, sent).await,
-                            Ok(()) = overviews.changed() => {
-                                let overview = overviews.borrow_and_update().clone();
-                                let messages = losses.news(&state, &overview.inventory, steady());
-                                let announce = |text| Announcement { kind: EventKind::LogsLost, service: None, replica: None, text };
-                                if !messages.is_empty() {
-                                    self.propose(Command::Announce(messages.into_iter().map(announce).collect())).await;
-                                }
-                            }
-                            () = sleep_until_steady(retry_at) => {}
-                            () = sleep_until(record_at), if has_unrecorded => {}
-                        }
+                changed = states.changed() => if changed.is_err() {
+                    return;
+                },
+                Some(sent) = sending.join_next() => self.handle_sent(&state, &mut deliveries, sent).await,
+                Ok(()) = overviews.changed() => {
+                    let overview = overviews.borrow_and_update().clone();
+                    let messages = losses.take_announcements(&state, &overview.inventory, monotonic_now());
+                    if !messages.is_empty() {
+                        self.propose(Command::Announce(messages.into_iter().map(log_loss_announcement).collect())).await;
+                    }
+                }
+                () = sleep_until_steady(retry_at) => {}
+                () = sleep_until(record_at), if has_unrecorded => {}
+            }
         }
     }
 
@@ -113,32 +113,36 @@ impl Notifier {
             Err(failed) => return error!(%failed, "sending a notification panicked"),
         };
         let Some(delivery) = deliveries.get_mut(&key) else { return };
-        let is_new_failure = delivery.handle_result(result, steady());
+        let is_new_failure = delivery.handle_result(result, monotonic_now());
         let Some(reason) = reason else { return };
 
         let target = targets(&state.settings).find(|target| target.key() == key);
         let name = target.map_or_else(String::new, |target| target.to_string());
         warn!(to = name, why = reason, "events cannot be sent");
         if is_new_failure {
-            let text = format!("events cannot be sent to {name}: {reason}");
+            let text = NotifyFailureText { target: &name, reason: &reason }.to_string();
             let announcement = Announcement { kind: EventKind::NotifyFailed, service: None, replica: None, text };
             self.propose(Command::Announce(vec![announcement])).await;
         }
     }
 
     async fn propose(&self, command: Command) {
-        let entry = Entry { at: steady(), actor: Actor::Orca, source: None, command };
+        let entry = Entry { at: monotonic_now(), actor: Actor::Orca, source: None, command };
         if let Err(error) = self.raft.propose(entry).await {
-            debug!(error = chain(&error), "cannot save the notification position");
+            debug!(error = error_chain(&error), "cannot save the notification position");
             sleep(PROPOSAL_PAUSE).await;
         }
     }
 }
 
-/// Waits until this time of the steady clock, or forever if there is none.
+/// Waits until this time of the monotonic clock, or forever if there is none.
 async fn sleep_until_steady(time: Option<Timestamp>) {
     match time {
-        Some(time) => sleep(time.since(steady())).await,
+        Some(time) => sleep(time.since(monotonic_now())).await,
         None => std::future::pending().await,
     }
+}
+
+fn log_loss_announcement(text: String) -> Announcement {
+    Announcement { kind: EventKind::LogsLost, service: None, replica: None, text }
 }

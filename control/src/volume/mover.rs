@@ -1,11 +1,11 @@
 //! Runs a volume move on the leader, and cleans up after a move whose leader was lost.
 //!
-//! The state decides whether each step is safe (`orca_cluster::apply::volume`). Until the last one is committed, the
+//! The state machine validates each step (`orca_cluster::apply::volume`). Until the last one is committed, the
 //! source has the only authoritative copy.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use orca_cluster::plan::volume_move;
@@ -15,26 +15,25 @@ use orca_model::command::{Command, Entry};
 use orca_model::desired::DesiredReplica;
 use orca_model::event::Actor;
 use orca_model::id::{NodeId, ServiceName};
-use orca_model::secret::{Opaque, SecretName};
+use orca_model::secret::{OpaqueBytes, SecretName};
 use orca_model::state::State;
 use orca_model::state::volume_move::{Destination, VolumeMovePhase};
 use orca_model::status::moves::MovePlan;
 use orca_model::volume::Location;
-use orca_wire::cause::chain;
+use orca_wire::cause::error_chain;
 use orca_wire::message::client::Refused;
 use orca_wire::message::volume::{MoveStep, Moved, TransferReply, TransferRpc};
 use tokio::sync::{MutexGuard, mpsc};
 use tokio::time::{sleep, timeout};
-use tracing::{info, warn};
+use tracing::{info, instrument, warn};
 
-use super::relay::{self, LIVE_PASSES_MAX, SHORT_PASS, Transfer};
+use super::relay::{self, LIVE_PASSES_MAX, SHORT_PASS_DURATION, Transfer};
 use crate::auth::Caller;
-use crate::clock::steady;
+use crate::clock::monotonic_now;
 use crate::core::Core;
-use crate::pki::vault::SealContext;
-use crate::refusal::{conflict, failed, no_quorum};
+use crate::refusal::{conflict, no_quorum, operation_failed};
 
-/// For a rollout or a job to finish, and for the services to drain and stop.
+/// How long a move waits for a rollout or a job to finish, and for the services to drain and stop.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(15 * 60);
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
@@ -49,7 +48,7 @@ struct Mover<'a> {
 }
 
 /// The source, the target and the progress of a move that has started.
-struct Copying {
+struct CopyProgress {
     source: Transfer,
     target: Transfer,
     passes: u32,
@@ -59,6 +58,7 @@ struct Copying {
     sent: u64,
 }
 
+#[instrument(name = "operation", skip_all, fields(kind = "volume_move", %volume))]
 pub async fn run(
     core: &Core,
     caller: &Caller,
@@ -68,7 +68,7 @@ pub async fn run(
 ) -> Result<Moved, Refused> {
     super::plan(core, volume, Some(to)).await?;
     let _lock = lock_backups(core, volume, steps).await?;
-    let _running = core.volume_move.lock().await;
+    let _running = core.volume_move_lock.lock().await;
     abort_abandoned(core).await;
 
     let plan = super::plan(core, volume, Some(to)).await?;
@@ -126,20 +126,19 @@ async fn lock_backups<'a>(
     volume: &VolumeName,
     steps: &ProgressSender,
 ) -> Result<MutexGuard<'a, ()>, Refused> {
-    let current_operation = || core.backup_work.lock().unwrap_or_else(PoisonError::into_inner);
-    let guard = match core.backups.try_lock() {
+    let guard = match core.backup_lock.try_lock() {
         Ok(guard) => guard,
         Err(_) => {
-            let waiting = format!("waiting for another operation to finish: {}", *current_operation());
+            let waiting = format!("waiting for another operation to finish: {}", *core.backup_lock_holder.lock());
             report(steps, MoveStep::Note(waiting));
             tokio::select! {
-                guard = core.backups.lock() => guard,
-                () = steps.closed() => return Err(cancelled()),
+                guard = core.backup_lock.lock() => guard,
+                () = steps.closed() => return Err(cancellation_error()),
             }
         }
     };
 
-    *current_operation() = "a volume move".to_owned();
+    *core.backup_lock_holder.lock() = "a volume move".to_owned();
     info!(%volume, "starting a volume move");
     Ok(guard)
 }
@@ -149,15 +148,15 @@ fn report(steps: &ProgressSender, step: MoveStep) {
     let _ = steps.try_send(Ok(step));
 }
 
-fn cancelled() -> Refused {
-    failed("the client disconnected".to_owned())
+fn cancellation_error() -> Refused {
+    operation_failed("the client disconnected".to_owned())
 }
 
 impl Mover<'_> {
     async fn execute(&self) -> Result<Moved, Refused> {
-        let mut copying = tokio::select! {
-            copying = self.copy_live() => copying?,
-            () = self.steps.closed() => return Err(cancelled()),
+        let mut copy_progress = tokio::select! {
+            copy_progress = self.copy_live() => copy_progress?,
+            () = self.steps.closed() => return Err(cancellation_error()),
         };
 
         let stopping = Instant::now();
@@ -168,22 +167,17 @@ impl Mover<'_> {
             self.report_note(format!("stopping {service}"));
         }
 
-        let is_placed = |state: &State| services.iter().any(|service| state.placements_of(service).next().is_some());
-        let is_interrupted = |state: &State| state.active_move().is_none_or(|current| current.interrupted_by.is_some());
-        let has_dead_node = |state: &State| {
-            [self.plan.from_id, self.plan.to_id].iter().any(|node| state.nodes.get(node).is_none_or(|node| node.dead))
-        };
         self.wait("the services have not stopped", |state| {
-            !is_placed(state) || is_interrupted(state) || has_dead_node(state)
+            !is_placed(state, &services) || is_interrupted(state) || self.has_dead_node(state)
         })
         .await?;
 
         // The state refuses the switch if a container started meanwhile; one that is still running fails the pass.
-        if is_placed(&self.core.raft.state()) && !is_interrupted(&self.core.raft.state()) {
-            return Err(failed("a node became unreachable".to_owned()));
+        if is_placed(&self.core.raft.state(), &services) && !is_interrupted(&self.core.raft.state()) {
+            return Err(operation_failed("a node became unreachable".to_owned()));
         }
 
-        self.pass(&mut copying, true).await?;
+        self.copy_pass(&mut copy_progress, true).await?;
         self.check_target().await?;
         let finish = Command::Volume(VolumeUpdate::FinishMove { id: self.id });
         let index = self.core.propose(self.caller, finish).await?.generation;
@@ -192,11 +186,11 @@ impl Mover<'_> {
         let MovePlan { volumes, from, to, .. } = self.plan.clone();
         let restarted = services.iter().filter(|service| state.is_stopped_for_move(service)).cloned().collect();
         let stopped_ms = u64::try_from(stopping.elapsed().as_millis()).unwrap_or(u64::MAX);
-        Ok(Moved { volumes, from, to, restarted, bytes: copying.sent, stopped_ms, index })
+        Ok(Moved { volumes, from, to, restarted, bytes: copy_progress.sent, stopped_ms, index })
     }
 
     /// Prepares the target and copies the data while the services are running.
-    async fn copy_live(&self) -> Result<Copying, Refused> {
+    async fn copy_live(&self) -> Result<CopyProgress, Refused> {
         let core = self.core;
         let MovePlan { from_id, to_id, .. } = &self.plan;
         let state = core.raft.state();
@@ -207,20 +201,20 @@ impl Mover<'_> {
 
         let mut destinations = BTreeMap::new();
         for (volume, record) in records {
-            let location = locations.remove(volume).ok_or_else(|| failed(relay::unexpected_reply(&self.plan.to)))?;
+            let location = locations.remove(volume).ok_or_else(|| relay::unexpected_reply(&self.plan.to))?;
             destinations.insert(volume.clone(), Destination { generation: record.generation, location });
         }
         let targets = destinations.iter().map(|(volume, to)| (volume.clone(), to.location.clone())).collect();
         self.propose(VolumeUpdate::BeginMove { id: self.id, to: *to_id, destinations }).await?;
 
-        let target = Transfer::open(core, *to_id, TransferRpc::Receive(targets)).await.map_err(failed)?;
-        let source = Transfer::open(core, *from_id, TransferRpc::Send(sources)).await.map_err(failed)?;
+        let target = Transfer::open(core, *to_id, TransferRpc::Receive(targets)).await?;
+        let source = Transfer::open(core, *from_id, TransferRpc::Send(sources)).await?;
 
-        let mut copying = Copying { source, target, passes: 0, total, sent: 0 };
-        while copying.passes < LIVE_PASSES_MAX {
+        let mut copy_progress = CopyProgress { source, target, passes: 0, total, sent: 0 };
+        while copy_progress.passes < LIVE_PASSES_MAX {
             let started = Instant::now();
-            self.pass(&mut copying, false).await?;
-            if started.elapsed() < SHORT_PASS {
+            self.copy_pass(&mut copy_progress, false).await?;
+            if started.elapsed() < SHORT_PASS_DURATION {
                 break;
             }
         }
@@ -231,11 +225,16 @@ impl Mover<'_> {
                 self.busy_service(state).is_none()
             })
             .await?;
-            self.pass(&mut copying, false).await?;
+            self.copy_pass(&mut copy_progress, false).await?;
         }
 
         self.check_target().await?;
-        Ok(copying)
+        Ok(copy_progress)
+    }
+
+    /// Whether the source or the target is dead, or was removed.
+    fn has_dead_node(&self, state: &State) -> bool {
+        [self.plan.from_id, self.plan.to_id].iter().any(|node| state.nodes.get(node).is_none_or(|node| node.dead))
     }
 
     /// A service with a rollout or a job run in progress.
@@ -251,9 +250,8 @@ impl Mover<'_> {
     ) -> Result<(u64, BTreeMap<VolumeName, Location>), Refused> {
         let MovePlan { volumes, services, from, to, from_id, to_id } = &self.plan;
         self.report_note(format!("checking images and disk space on {to}"));
-        let measured =
-            relay::request(self.core, *from_id, TransferRpc::Measure(sources.to_vec())).await.map_err(failed)?;
-        let TransferReply::Measured { bytes } = measured else { return Err(failed(relay::unexpected_reply(from))) };
+        let measured = relay::request(self.core, *from_id, TransferRpc::Measure(sources.to_vec())).await?;
+        let TransferReply::Measured { bytes } = measured else { return Err(relay::unexpected_reply(from).into()) };
 
         let replicas: Vec<DesiredReplica> =
             services.iter().filter_map(|service| volume_move::future_replica(state, service)).collect();
@@ -261,10 +259,8 @@ impl Mover<'_> {
         let volumes =
             volumes.iter().map(|volume| (volume.clone(), retained_locations(state, volume, *to_id).collect()));
         let rpc = TransferRpc::Prepare { volumes: volumes.collect(), replicas, secrets };
-        let TransferReply::Prepared { locations, free_bytes } =
-            relay::request(self.core, *to_id, rpc).await.map_err(failed)?
-        else {
-            return Err(failed(relay::unexpected_reply(to)));
+        let TransferReply::Prepared { locations, free_bytes } = relay::request(self.core, *to_id, rpc).await? else {
+            return Err(relay::unexpected_reply(to).into());
         };
 
         super::check_space(to, bytes, free_bytes)?;
@@ -272,21 +268,25 @@ impl Mover<'_> {
     }
 
     /// Decrypts the secrets that the target needs to pull the images of these replicas.
-    fn credentials(&self, state: &State, replicas: &[DesiredReplica]) -> Result<BTreeMap<SecretName, Opaque>, Refused> {
+    fn credentials(
+        &self,
+        state: &State,
+        replicas: &[DesiredReplica],
+    ) -> Result<BTreeMap<SecretName, OpaqueBytes>, Refused> {
         let mut opened = BTreeMap::new();
         for name in replicas.iter().flat_map(|replica| replica.secrets.values()) {
-            // The target names a missing secret if it needs it.
-            let Some(record) = state.secrets.get(name) else { continue };
-            let Some(key) = state.data_keys.get(&record.value.key) else { continue };
-            let value = self.core.vault.open_value(&key.key, &SealContext::secret(name, record.version), &record.value);
-            opened.insert(name.clone(), Opaque(value.map_err(|error| failed(chain(&error)))?.expose().to_vec()));
+            // The target node reports a missing secret if it needs that secret.
+            let value =
+                self.core.vault.open_secret(state, name).map_err(|error| operation_failed(error_chain(&error)))?;
+            let Some(value) = value else { continue };
+            opened.insert(name.clone(), OpaqueBytes(value.expose().to_vec()));
         }
         Ok(opened)
     }
 
-    async fn pass(&self, copying: &mut Copying, is_final: bool) -> Result<(), Refused> {
-        copying.passes += 1;
-        let Copying { source, target, passes: pass, total, sent } = copying;
+    async fn copy_pass(&self, copy_progress: &mut CopyProgress, is_final: bool) -> Result<(), Refused> {
+        copy_progress.passes += 1;
+        let CopyProgress { source, target, passes: pass, total, sent } = copy_progress;
         let pass = *pass;
         let estimate = *total;
         let step = |done: u64, total: u64| MoveStep::Progress { pass, is_final, done, total: total.max(done) };
@@ -296,7 +296,7 @@ impl Mover<'_> {
             *total = done;
             report(self.steps, step(done, estimate));
         };
-        *sent += relay::pass(source, target, is_final, progress).await.map_err(failed)?;
+        *sent += relay::copy_pass(source, target, is_final, progress).await?;
         Ok(())
     }
 
@@ -304,7 +304,7 @@ impl Mover<'_> {
     async fn check_target(&self) -> Result<(), Refused> {
         let overview = self.core.overview().await?;
         let group = overview.state.volume_group(&self.plan.volumes);
-        volume_move::check_target(overview.view(steady()), &group, self.plan.to_id)
+        volume_move::check_target(overview.view(monotonic_now()), &group, self.plan.to_id)
             .map_err(|reason| super::unsuitable_target(&reason))
     }
 
@@ -313,8 +313,8 @@ impl Mover<'_> {
         let waited = timeout(WAIT_TIMEOUT, async { states.wait_for(|state| condition(state)).await.is_ok() }).await;
         match waited {
             Ok(true) => Ok(()),
-            Ok(false) => Err(failed("the control plane has stopped".to_owned())),
-            Err(_) => Err(failed(format!("{problem} after {} minutes", WAIT_TIMEOUT.as_secs() / 60))),
+            Ok(false) => Err(operation_failed("the control plane has stopped".to_owned())),
+            Err(_) => Err(operation_failed(format!("{problem} after {} minutes", WAIT_TIMEOUT.as_secs() / 60))),
         }
     }
 
@@ -327,13 +327,23 @@ impl Mover<'_> {
     }
 }
 
+/// Whether any of these services still has a replica on a node.
+fn is_placed(state: &State, services: &BTreeSet<ServiceName>) -> bool {
+    services.iter().any(|service| state.placements_of(service).next().is_some())
+}
+
+/// Whether the move has ended or was interrupted.
+fn is_interrupted(state: &State) -> bool {
+    state.active_move().is_none_or(|current| current.interrupted_by.is_some())
+}
+
 /// The locations of the volume's retained copies on a node, which a new copy must not use.
 fn retained_locations(state: &State, volume: &VolumeName, node: NodeId) -> impl Iterator<Item = Location> {
     let retained = state.volumes.get(volume).into_iter().flat_map(|record| &record.retained);
     retained.filter(move |copy| copy.node == node).map(|copy| copy.location.clone())
 }
 
-/// Whenever this server leads: aborts a move that no task runs, and forgets one whose services had time to start.
+/// Whenever this server leads: aborts a move that no task runs, and deletes the record of a finished one later.
 pub async fn recover(core: Arc<Core>) -> Infallible {
     core.raft.while_leading(|| recover_in_term(&core)).await
 }
@@ -341,7 +351,7 @@ pub async fn recover(core: Arc<Core>) -> Infallible {
 async fn recover_in_term(core: &Core) {
     let mut states = core.raft.watch();
     while states.wait_for(|state| state.volume_move.is_some()).await.is_ok() {
-        let running = core.volume_move.lock().await;
+        let running = core.volume_move_lock.lock().await;
         abort_abandoned(core).await;
         let state = core.raft.state();
         drop(running);
@@ -364,7 +374,7 @@ async fn recover_in_term(core: &Core) {
     }
 }
 
-/// The caller holds `Core::volume_move`, so no task of this server runs the recorded move.
+/// The caller holds `Core::volume_move_lock`, so no task of this server runs the recorded move.
 async fn abort_abandoned(core: &Core) {
     if let Some(id) = core.raft.state().active_move().map(|current| current.id) {
         propose(
@@ -376,9 +386,9 @@ async fn abort_abandoned(core: &Core) {
 }
 
 async fn propose(core: &Core, update: VolumeUpdate) {
-    let entry = Entry { at: steady(), actor: Actor::Orca, source: None, command: Command::Volume(update) };
+    let entry = Entry { at: monotonic_now(), actor: Actor::Orca, source: None, command: Command::Volume(update) };
     if let Err(error) = core.raft.propose(entry).await {
-        warn!(error = chain(&error), "cannot record the end of a volume move; retrying");
+        warn!(error = error_chain(&error), "cannot record the end of a volume move; retrying");
     }
 }
 
@@ -405,10 +415,10 @@ mod tests {
         let full = text(conflict("the disk is full".to_owned(), "free some space"), Some(plan.from_id));
         assert!(full.contains("unchanged on a") && full.ends_with("free some space"), "{full}");
 
-        let unknown = text(failed("the leader changed".to_owned()), None);
+        let unknown = text(operation_failed("the leader changed".to_owned()), None);
         assert!(unknown.contains("orca volume ls") && unknown.ends_with("move shop/data --to b"), "{unknown}");
 
-        let committed = text(failed("timeout".to_owned()), Some(plan.to_id));
+        let committed = text(operation_failed("timeout".to_owned()), Some(plan.to_id));
         assert!(committed.starts_with("shop/data was moved to b"), "{committed}");
     }
 }

@@ -3,10 +3,11 @@
 use orca_model::webhook::settings::WebhookSettings;
 use orca_model::webhook::{POLLED, WebhookTarget, WebhookUpdate};
 
-use super::{check_credential, check_encryption, check_role, check_ssh_key, find, propose_update, repository_path};
+use super::manage::{check_credential, check_role, check_ssh_key, find, repository_path};
+use super::{check_encryption, propose_update};
 use crate::auth::{Caller, Verb};
 use crate::core::{ApiResult, Core};
-use crate::refusal::invalid;
+use crate::refusal::invalid_request;
 
 pub async fn edit(core: &Core, caller: &Caller, name_or_id: &str, mut settings: WebhookSettings) -> ApiResult {
     core.authorize(caller, Verb::ChangeTokens, caller.project.as_ref().into())?;
@@ -14,7 +15,7 @@ pub async fn edit(core: &Core, caller: &Caller, name_or_id: &str, mut settings: 
     let (id, webhook) = find(&state, caller, name_or_id)?;
     if webhook.name == POLLED {
         let message = format!("{POLLED} is not a webhook; it is the repository configured in cluster.toml");
-        return Err(invalid(message, Some("change [gitops] in cluster.toml, and deploy that file")));
+        return Err(invalid_request(message, Some("change [gitops] in cluster.toml, and deploy that file")));
     }
 
     match webhook.target {
@@ -26,12 +27,15 @@ pub async fn edit(core: &Core, caller: &Caller, name_or_id: &str, mut settings: 
         WebhookTarget::Redeploy(_) if settings.path.is_none() && settings.credential.is_none() => {}
         WebhookTarget::Redeploy(_) => {
             let message = "a webhook that redeploys a service does not read a repository".to_owned();
-            return Err(invalid(message, Some("omit `path` and `credential`")));
+            return Err(invalid_request(message, Some("omit `path` and `credential`")));
         }
         // Its previews belong to the pull requests of one repository and branch.
         WebhookTarget::Previews { .. } => {
             let message = "a webhook for pull requests cannot be edited".to_owned();
-            return Err(invalid(message, Some("remove it, and create another with `orca webhooks add --previews`")));
+            return Err(invalid_request(
+                message,
+                Some("remove it, and create another with `orca webhooks add --previews`"),
+            ));
         }
     }
 

@@ -18,13 +18,14 @@ use orca_model::secret::{SecretName, TokenId};
 use orca_model::state::{Role, State};
 use orca_model::time::Timestamp;
 use orca_model::webhook::delivery::Commit;
+use orca_model::webhook::repo::{Branch, Repo};
 use orca_model::webhook::{
-    POLLED, Pending, PushOutcome, PushResult, SyncTrigger, Webhook, WebhookTarget, WebhookUpdate,
+    POLLED, PendingPush, PushOutcome, PushResult, SyncTrigger, Webhook, WebhookTarget, WebhookUpdate,
 };
-use orca_wire::cause::chain;
+use orca_wire::cause::error_chain;
 use orca_wire::message::client::{Reason, Refused};
 use tokio::time::{Instant, sleep};
-use tracing::{debug, info, warn};
+use tracing::{debug, info, instrument, warn};
 
 use self::infra::InfraSource;
 pub use self::infra::dry_run;
@@ -33,8 +34,8 @@ use self::redeploy::redeploy;
 use crate::api::volume::image_warnings;
 use crate::auth::Caller;
 use crate::core::{ApiResult, Core};
-use crate::git::{GitError, Mirror, directory};
-use crate::pki::vault::{SealContext, Secret};
+use crate::git::{GitError, Mirror, mirrors_directory};
+use crate::pki::vault::Secret;
 
 /// The delay before retrying a failed proposal.
 const PROPOSAL_PAUSE: Duration = Duration::from_millis(300);
@@ -44,73 +45,82 @@ const READ_PAUSES: [Duration; 3] = [Duration::from_secs(1), Duration::from_secs(
 const ROLLOUT_TIMEOUT: Duration = Duration::from_secs(30 * 60);
 
 /// Handles one push that a webhook has accepted.
-pub async fn push(core: Arc<Core>, id: TokenId, webhook: Webhook, pending: Pending) {
+#[instrument(name = "operation", skip_all, fields(kind = "git_sync", webhook = %webhook.name))]
+pub async fn push(core: Arc<Core>, id: TokenId, webhook: Webhook, pending: PendingPush) {
     let original = webhook.clone();
     let trigger = if pending.commit.is_some() { SyncTrigger::Push } else { SyncTrigger::Manual };
-    let handled = match &webhook.target {
+    let result = match &webhook.target {
         WebhookTarget::Redeploy(service) if has_build(&core.raft.state(), service) => {
             Box::pin(rebuild(&core, &id, &webhook, service, pending.commit.as_ref())).await
         }
         WebhookTarget::Redeploy(service) => redeploy(&core, &id, &webhook, service, pending.commit.as_ref()).await,
         WebhookTarget::Previews { .. } => return Box::pin(preview::update_next(&core, &id, &webhook)).await,
         WebhookTarget::Infra { path } => {
-            let mirror = Mirror::at(directory(&core).join(id.as_str()));
+            let mirror = Mirror::new(mirrors_directory(&core).join(id.as_str()));
             let source = InfraSource { path: path.clone(), id: id.clone(), mirror, trigger, webhook };
-            let Some(handled) = source.sync_with_retries(&core, pending.commit.as_ref()).await else { return };
-            handled
+            let Some(result) = source.sync_with_retries(&core, pending.commit.as_ref()).await else { return };
+            result
         }
     };
 
-    info!(webhook = %id, outcome = handled.outcome, "push processed");
+    info!(webhook = %id, outcome = result.outcome, "push processed");
     // After an edit, the commit belongs to another source, and its successors must not be compared with it.
     if core.raft.state().webhooks.hooks.get(&id).is_some_and(|current| !current.has_source_of(&original)) {
         return;
     }
-    record_outcome(&core, Some(id), Some(pending.since), handled).await;
+    record_outcome(&core, Some(id), Some(pending.since), result).await;
 }
 
 /// Synchronizes the `[gitops]` repository if it has changed or a sync was requested.
+#[instrument(name = "operation", skip_all, fields(kind = "git_sync", webhook = %POLLED))]
 pub async fn poll(core: Arc<Core>) {
-    let Some(webhook) = core.raft.state().polled() else { return };
+    let Some(webhook) = core.raft.state().gitops_webhook() else { return };
     let last = webhook.progress.last.clone();
     let pending = webhook.progress.pending.clone();
     let trigger = if pending.is_some() { SyncTrigger::Manual } else { SyncTrigger::Poll };
     let WebhookTarget::Infra { path } = webhook.target.clone() else { return };
-    let mirror = Mirror::at(directory(&core).join(POLLED));
-    let source = InfraSource { webhook, id: polled_id(), path, mirror, trigger };
+    let mirror = Mirror::new(mirrors_directory(&core).join(POLLED));
+    let source = InfraSource { webhook, id: gitops_webhook_id(), path, mirror, trigger };
 
     // An unreadable repository is polled again anyway.
-    let result = Box::pin(source.sync(&core, None)).await;
-    let handled = result.unwrap_or_else(|error| handled(None, PushOutcome::Failed, chain(&error)));
+    let synced = Box::pin(source.sync(&core, None)).await;
+    let result = synced.unwrap_or_else(|error| push_result(None, PushOutcome::Failed, error_chain(&error)));
 
     // The settings may now name another source, to which this result does not apply.
-    let source_of = |webhook: &Webhook| (webhook.repo.clone(), webhook.branch.clone(), webhook.target.clone());
-    if core.raft.state().polled().as_ref().map(source_of) != Some(source_of(&source.webhook)) {
+    if core.raft.state().gitops_webhook().as_ref().map(source_of) != Some(source_of(&source.webhook)) {
         return;
     }
 
     // Most polls find no change, and those create no log entry.
-    let summary = |handled: &PushResult| (handled.ending, handled.commit.clone(), handled.outcome.clone());
-    let is_same = last.as_ref().map(summary) == Some(summary(&handled));
+    let is_same = last.is_some_and(|last| has_same_outcome(&last, &result));
     if pending.is_some() || !is_same {
-        record_outcome(&core, None, pending.map(|pending| pending.since), handled).await;
+        record_outcome(&core, None, pending.map(|pending| pending.since), result).await;
     }
 }
 
+fn source_of(webhook: &Webhook) -> (&Repo, &Branch, &WebhookTarget) {
+    (&webhook.repo, &webhook.branch, &webhook.target)
+}
+
+/// Whether two results differ at most in their time.
+fn has_same_outcome(left: &PushResult, right: &PushResult) -> bool {
+    left.ending == right.ending && left.commit == right.commit && left.outcome == right.outcome
+}
+
 /// The placeholder webhook ID for the `[gitops]` repository.
-pub fn polled_id() -> TokenId {
+pub fn gitops_webhook_id() -> TokenId {
     "gitops22".parse().expect("this is an ID")
 }
 
 /// Records the outcome in the cluster state.
-async fn record_outcome(core: &Core, id: Option<TokenId>, since: Option<Timestamp>, handled: PushResult) {
-    let actor = handled.commit.as_ref().map_or(Actor::Orca, |commit| Actor::Push {
+async fn record_outcome(core: &Core, id: Option<TokenId>, since: Option<Timestamp>, result: PushResult) {
+    let actor = result.commit.as_ref().map_or(Actor::Orca, |commit| Actor::Push {
         webhook: webhook_name(core, id.as_ref()),
         commit: commit.id.clone(),
         author: commit.author.clone(),
     });
     let caller = Caller {
-        token: polled_id(),
+        token: gitops_webhook_id(),
         name: POLLED.to_owned(),
         role: Role::Deployer,
         project: None,
@@ -118,7 +128,7 @@ async fn record_outcome(core: &Core, id: Option<TokenId>, since: Option<Timestam
         push: Some(actor),
     };
 
-    propose_until_committed(core, &caller, WebhookUpdate::Finish { id, since, handled }).await;
+    propose_until_committed(core, &caller, WebhookUpdate::Finish { id, since, handled: result }).await;
 }
 
 /// The name of the webhook with this ID, or else that of the `[gitops]` repository.
@@ -137,7 +147,7 @@ async fn propose_until_committed(core: &Core, caller: &Caller, update: WebhookUp
 }
 
 /// The record of a processed push: its commit, its status and a message for the user.
-fn handled(commit: Option<&Commit>, status: PushOutcome, outcome: String) -> PushResult {
+fn push_result(commit: Option<&Commit>, status: PushOutcome, outcome: String) -> PushResult {
     // The state machine sets the timestamp.
     PushResult { at: Timestamp::default(), commit: commit.cloned(), ending: status, outcome }
 }
@@ -149,12 +159,12 @@ pub fn has_build(state: &State, name: &ServiceName) -> bool {
 
 /// Appends the warnings about the new images of the replaced services to the message.
 async fn with_image_warnings(core: &Core, outcome: String, replaced: &[ServiceName]) -> String {
-    let warnings = Box::pin(image_warnings::after_pull(core, replaced)).await;
+    let warnings = Box::pin(image_warnings::collect_after_pull(core, replaced)).await;
     warnings.iter().fold(outcome, |text, warning| format!("{text}; warning: {warning}"))
 }
 
 /// The error of a build includes its last lines of output.
-fn one_line(refused: &Refused) -> String {
+fn error_on_one_line(refused: &Refused) -> String {
     refused.message.replace('\n', " | ")
 }
 
@@ -174,11 +184,13 @@ async fn retry_while_unavailable<F: Future<Output = ApiResult>>(attempt: impl Fn
 
 /// Decrypts the secret with which a repository is fetched.
 fn open_credential(core: &Core, state: &State, name: &SecretName) -> Result<Secret, GitError> {
-    let missing =
-        || GitError::Refused(format!("the secret {name}, which is the repository credential, does not exist"));
-    let (name, record) = state.credential(name).ok_or_else(missing)?;
-    let key = state.data_keys.get(&record.value.key).ok_or_else(missing)?;
+    let opened = match state.credential(name) {
+        Some((full_name, _)) => core.vault.open_secret(state, full_name),
+        None => Ok(None),
+    };
 
-    let opened = core.vault.open_value(&key.key, &SealContext::secret(name, record.version), &record.value);
-    opened.map_err(|error| GitError::Refused(chain(&error)))
+    let opened = opened.map_err(|error| GitError::Refused(error_chain(&error)))?;
+    opened.ok_or_else(|| {
+        GitError::Refused(format!("the secret {name}, which is the repository credential, does not exist"))
+    })
 }

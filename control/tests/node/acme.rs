@@ -1,5 +1,5 @@
-//! Certificates from a real ACME CA, `pebble`. The test agent runs no proxy, so [`Edge`] serves the challenges from the
-//! same tables.
+//! Certificates from a real ACME CA, `pebble`. The test agent runs no proxy, so [`FakeProxy`] serves the challenges
+//! from the same tables.
 
 use std::net::Ipv4Addr;
 use std::sync::Arc;
@@ -32,24 +32,24 @@ use crate::support::{Agent, Client, Node, config, deploy_request};
 const HOST: &str = "shop.example.test";
 
 /// Responds to the CA on both ports, as the proxy does.
-struct Edge {
+struct FakeProxy {
     http: u16,
     tls: u16,
     _serving: JoinSet<()>,
 }
 
-impl Edge {
-    async fn start(desired_states: watch::Receiver<DesiredState>) -> Edge {
-        Edge::with_listeners(bind_listener().await, bind_listener().await, desired_states)
+impl FakeProxy {
+    async fn start(desired_states: watch::Receiver<DesiredState>) -> FakeProxy {
+        FakeProxy::with_listeners(bind_listener().await, bind_listener().await, desired_states)
     }
 
-    fn with_listeners(http: TcpListener, tls: TcpListener, desired_states: watch::Receiver<DesiredState>) -> Edge {
+    fn with_listeners(http: TcpListener, tls: TcpListener, desired_states: watch::Receiver<DesiredState>) -> FakeProxy {
         let http_port = port(&http);
         let tls_port = port(&tls);
         let mut serving = JoinSet::new();
         serving.spawn(serve_http_challenges(http, desired_states.clone()));
         serving.spawn(serve_tls_challenges(tls, desired_states));
-        Edge { http: http_port, tls: tls_port, _serving: serving }
+        FakeProxy { http: http_port, tls: tls_port, _serving: serving }
     }
 
     fn setup(&self) -> Setup {
@@ -150,17 +150,17 @@ async fn wait_failures(node: &Node, count: usize) -> HostCertificate {
     host_certificate(&state)
 }
 
-async fn start() -> (Node, Agent, Edge) {
+async fn start() -> (Node, Agent, FakeProxy) {
     let node = Node::bootstrap().await;
     let agent = node.agent().await;
-    let edge = Edge::start(agent.desired_states.clone()).await;
-    (node, agent, edge)
+    let proxy = FakeProxy::start(agent.desired_states.clone()).await;
+    (node, agent, proxy)
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_domain_is_enough_for_a_certificate() {
-    let (node, mut agent, edge) = start().await;
-    let pebble = Pebble::start(Setup { bad_nonces: 20, ..edge.setup() });
+async fn a_service_with_a_domain_gets_a_certificate() {
+    let (node, mut agent, proxy) = start().await;
+    let pebble = Pebble::start(Setup { bad_nonces: 20, ..proxy.setup() });
     node.trust(&pebble.root());
     let started_at = std::time::Instant::now();
     deploy(&node, pebble.directory()).await;
@@ -182,9 +182,9 @@ async fn a_domain_is_enough_for_a_certificate() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn validation_falls_back_to_port_443_if_port_80_is_closed() {
-    let (node, _agent, edge) = start().await;
+    let (node, _agent, proxy) = start().await;
     let closed = port(&bind_listener().await);
-    let pebble = Pebble::start(Setup { http: closed, ..edge.setup() });
+    let pebble = Pebble::start(Setup { http: closed, ..proxy.setup() });
     node.trust(&pebble.root());
     deploy(&node, pebble.directory()).await;
     let state = wait_issued(&node).await;
@@ -198,9 +198,9 @@ async fn validation_falls_back_to_port_443_if_port_80_is_closed() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_name_that_resolves_elsewhere_is_reported_and_starts_a_reachability_check() {
-    let (node, mut agent, edge) = start().await;
-    let elsewhere = Edge::start(watch::channel(DesiredState::default()).1).await;
-    let pebble = Pebble::start(Setup { http: elsewhere.http, ..edge.setup() });
+    let (node, mut agent, proxy) = start().await;
+    let elsewhere = FakeProxy::start(watch::channel(DesiredState::default()).1).await;
+    let pebble = Pebble::start(Setup { http: elsewhere.http, ..proxy.setup() });
     node.trust(&pebble.root());
     deploy(&node, pebble.directory()).await;
     let record = wait_failures(&node, 1).await;
@@ -238,7 +238,7 @@ async fn a_passing_reachability_check_starts_an_order_before_the_backoff_ends() 
     other.abort();
     assert!(other.await.unwrap_err().is_cancelled());
 
-    let _edge = Edge::with_listeners(http(), tls, agent.desired_states.clone());
+    let _proxy = FakeProxy::with_listeners(http(), tls, agent.desired_states.clone());
     wait_issued(&node).await;
     assert!(crate::support::now() < scheduled);
     node.stop().await;
@@ -251,8 +251,8 @@ async fn retry(node: &Node) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_order_succeeds_after_the_ca_was_unreachable_or_lost_the_account() {
-    let (node, _agent, edge) = start().await;
-    let mut pebble = Pebble::start(edge.setup());
+    let (node, _agent, proxy) = start().await;
+    let mut pebble = Pebble::start(proxy.setup());
     node.trust(&pebble.root());
     pebble.stop();
     deploy(&node, pebble.directory()).await;
@@ -269,7 +269,7 @@ async fn an_order_succeeds_after_the_ca_was_unreachable_or_lost_the_account() {
     pebble.resume();
     retry(&node).await;
     let is_reissued = |state: &State| host_certificate(state).issued.is_some_and(|issued| issued.chain != first.chain);
-    let state = node.wait_until("another certificate, from an authority that knew no account", is_reissued).await;
+    let state = node.wait_until("a new certificate from the CA that lost the account", is_reissued).await;
     assert_eq!(host_certificate(&state).failures.len(), 0);
 
     let Response::Certificates { certificates, authority, .. } =
@@ -305,7 +305,7 @@ async fn a_new_leader_records_an_interrupted_order_and_orders_again() {
     let failures = wait_failures(&node, 1).await.failures;
     assert_eq!(failures.iter().map(|failure| failure.problem).collect::<Vec<_>>(), [Problem::Interrupted]);
 
-    let _edge = Edge::with_listeners(http, tls, agent.desired_states.clone());
+    let _proxy = FakeProxy::with_listeners(http, tls, agent.desired_states.clone());
     drop(validation_connection);
     wait_issued(&node).await;
     node.stop().await;
@@ -342,7 +342,7 @@ async fn a_rate_limit_of_the_ca_sets_the_retry_time() {
         }
     });
 
-    let (node, _agent, _edge) = start().await;
+    let (node, _agent, _proxy) = start().await;
     let root = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(root.path(), certificate.pem()).unwrap();
     node.trust(root.path());
@@ -359,8 +359,8 @@ async fn a_rate_limit_of_the_ca_sets_the_retry_time() {
 #[tokio::test(flavor = "multi_thread")]
 async fn an_account_is_bound_to_an_external_one() {
     const KEY: &str = "MDEyMzQ1Njc4OWFiY2RlZjAxMjM0NTY3ODlhYmNkZWY";
-    let (node, _agent, edge) = start().await;
-    let mut pebble = Pebble::start(edge.setup());
+    let (node, _agent, proxy) = start().await;
+    let mut pebble = Pebble::start(proxy.setup());
     pebble.require_external_account("customer-1", KEY);
     node.trust(&pebble.root());
     let eab = ExternalAccount { key_id: "customer-1".to_owned(), hmac_key: "${secrets.EAB}".parse().unwrap() };
@@ -373,7 +373,7 @@ async fn an_account_is_bound_to_an_external_one() {
     let Response::Planned { outcome, .. } = planned else { panic!("no plan") };
     assert!(outcome.warnings.iter().any(|text| text.contains("secret EAB")), "{:?}", outcome.warnings);
 
-    let name = "EAB".parse::<orca_model::secret::SecretName>().unwrap().in_settings();
+    let name = "EAB".parse::<orca_model::secret::SecretName>().unwrap().to_settings_scope();
     let secrets = vec![SetSecret { name, value: format!("{KEY}=\n") }];
     let set = node.admin().await.request(Request::SetSecrets { secrets }).await;
     assert!(matches!(set, Response::Done { .. }), "{set:?}");
@@ -421,7 +421,7 @@ async fn an_unusable_custom_certificate_is_refused_before_it_is_served() {
     let Response::Certificates { certificates, .. } = admin.request(Request::Certificates).await else {
         panic!("none")
     };
-    assert_eq!(certificates[0].origin, Origin::Own);
+    assert_eq!(certificates[0].origin, Origin::Custom);
     assert!(certificates[0].issuer.is_some());
     node.stop().await;
 }
@@ -447,7 +447,7 @@ async fn deploy_custom_certificate(admin: &Client) -> String {
     let service = deploy.project.services.values_mut().next().unwrap();
     let certificate = "${secrets.CERT}".parse().unwrap();
     let key = "${secrets.KEY}".parse().unwrap();
-    service.edge.tls = Tls::Own { certificate, key };
+    service.edge.tls = Tls::Custom { certificate, key };
 
     match admin.request(Request::Deploy(deploy)).await {
         Response::Deployed { .. } => String::new(),

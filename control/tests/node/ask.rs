@@ -1,4 +1,5 @@
-//! Questions: answers without a model, the data that a model receives, and the behavior when it is unreachable.
+//! Tests of `orca ask`: answers without a model, the data that a model receives, and the behavior when it is
+//! unreachable.
 
 use std::sync::{Arc, Mutex};
 
@@ -11,7 +12,7 @@ use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 
-use crate::support::{Client, LEAKED, Node, http, web};
+use crate::support::{Client, LEAKED_SECRET, Node, http, web};
 
 /// Responds to successive requests with these texts, repeating the last, and records the requests.
 struct ModelServer {
@@ -69,7 +70,7 @@ async fn read_request(socket: &mut TcpStream) -> Option<String> {
 
 async fn set_model(admin: &Client, url: &str) {
     let secret = |name: &str, value: &str| SetSecret { name: name.parse().unwrap(), value: value.to_owned() };
-    let secrets = vec![secret("AI_KEY", "sk-loopback-1"), secret("shop/DB_PASSWORD", LEAKED)];
+    let secrets = vec![secret("AI_KEY", "sk-loopback-1"), secret("shop/DB_PASSWORD", LEAKED_SECRET)];
     assert!(matches!(admin.request(Request::SetSecrets { secrets }).await, Response::Done { .. }));
     let key = Some("${secrets.AI_KEY}".parse().unwrap());
     let ai = Ai { endpoint: url.to_owned(), model: "small".to_owned(), key };
@@ -88,7 +89,7 @@ fn question(text: &str) -> Ask {
     Ask { question: text.to_owned(), ..Ask::default() }
 }
 
-const LEAKY: &str = "[[service]]\nname = \"leaky\"\nimage = \"leaky:1\"\nport = 80\n[service.env]\nPLAIN = \"ENV-CANARY\"\n\
+const LEAKY_SERVICE_FILE: &str = "[[service]]\nname = \"leaky\"\nimage = \"leaky:1\"\nport = 80\n[service.env]\nPLAIN = \"ENV-CANARY\"\n\
                      PASSWORD = \"${secrets.DB_PASSWORD}\"\n";
 
 #[tokio::test]
@@ -129,10 +130,10 @@ async fn a_model_is_shown_the_evidence_and_no_secret() {
 
     let server = ModelServer::start(200, &["The login is refused [1]. It was the moon.", "Restart it [1]."]).await;
     set_model(&admin, &server.url).await;
-    admin.deploy(LEAKY).await;
+    admin.deploy(LEAKY_SERVICE_FILE).await;
     node.wait_settled("shop/leaky").await;
 
-    let text = format!("why can leaky not log in with {LEAKED}?");
+    let text = format!("why can leaky not log in with {LEAKED_SECRET}?");
     let response = ask(&admin, question(&text)).await;
     let evidence = &response.answer.evidence;
     assert!(evidence.iter().any(|evidence| evidence.text.contains("authentication failed")), "{response:?}");
@@ -153,7 +154,7 @@ async fn a_model_is_shown_the_evidence_and_no_secret() {
     for request in &requests {
         assert!(request.contains("POST /v1/chat/completions") && request.contains("Bearer sk-loopback-1"), "{request}");
         assert!(request.contains("authentication failed") && request.contains("[secret DB_PASSWORD]"), "{request}");
-        assert!(!request.contains(LEAKED) && !request.contains("ENV-CANARY"), "{request}");
+        assert!(!request.contains(LEAKED_SECRET) && !request.contains("ENV-CANARY"), "{request}");
     }
     assert!(requests[1].contains("The login is refused."), "the follow-up includes the earlier reply");
 

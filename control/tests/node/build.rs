@@ -4,12 +4,12 @@ use orca_model::build::{Entry, Manifest, image_name, is_built_for};
 use orca_model::id::ServiceName;
 use orca_model::spec::{BuildSpec, Placement};
 use orca_model::state::Role;
-use orca_wire::message::build::{BuildMessage, BuildOutcome, BuildRequest, Built};
+use orca_wire::message::build::{BuildMessage, BuildOutcome, BuildRequest, BuildResult};
 use orca_wire::message::client::{Reason, Refused, Request, Response};
 
 use crate::support::{Client, Node, WAIT_TIMEOUT, web};
 
-async fn build(client: &Client, service: &str, path: &str, dry_run: bool) -> Result<Built, Box<Refused>> {
+async fn build(client: &Client, service: &str, path: &str, dry_run: bool) -> Result<BuildResult, Box<Refused>> {
     let file = Entry::File { mode: 0o644, size: 1, sha256: "0".repeat(64) };
     let request = BuildRequest {
         service: service.parse().unwrap(),
@@ -20,7 +20,7 @@ async fn build(client: &Client, service: &str, path: &str, dry_run: bool) -> Res
         rebuild: false,
     };
     let mut stream = client.open(Request::Build(Box::new(request))).await;
-    match stream.next_within::<BuildMessage>(WAIT_TIMEOUT).await.unwrap() {
+    match stream.next_with_timeout::<BuildMessage>(WAIT_TIMEOUT).await.unwrap() {
         BuildMessage::Done(built) => Ok(built),
         BuildMessage::Refused(refused) => Err(refused),
         other => panic!("{other:?}"),

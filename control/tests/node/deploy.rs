@@ -1,4 +1,4 @@
-//! From a deploy to a settled service.
+//! Tests of deploys and their rollouts, and of logs and `exec`.
 
 use orca_model::command::put::ServiceOutcome;
 use orca_model::event::Event;
@@ -214,7 +214,7 @@ async fn a_module_can_be_deployed_after_its_upload_and_is_served_to_the_node() {
         let mut stream = admin.open(Request::PutModule { digest: digest.clone(), size }).await;
         stream.send_bytes(bytes).await.unwrap();
         stream.finish().await.unwrap();
-        stream.next_within::<Response>(WAIT_TIMEOUT).await.unwrap()
+        stream.next_with_timeout::<Response>(WAIT_TIMEOUT).await.unwrap()
     };
     let size = bytes.len() as u64;
     let short = upload(size, &bytes[1..]).await;
@@ -237,7 +237,7 @@ async fn a_module_can_be_deployed_after_its_upload_and_is_served_to_the_node() {
     agent.wait_until("the module", |desired| desired.replicas.len() == 1).await;
 
     let identity = orca_wire::identity::Identity::load(
-        &orca_control::Layout::new(&node.data_dir()).node(),
+        &orca_control::Layout::new(&node.data_dir()).node_dir(),
         None,
         crate::support::now(),
     );
@@ -247,7 +247,7 @@ async fn a_module_can_be_deployed_after_its_upload_and_is_served_to_the_node() {
         .await
         .unwrap();
     let mut stream = connection.open(&AgentRequest::Module { digest }).await.unwrap();
-    let blob = stream.next_within::<Blob>(WAIT_TIMEOUT).await.unwrap();
+    let blob = stream.next_with_timeout::<Blob>(WAIT_TIMEOUT).await.unwrap();
     assert!(matches!(blob, Blob::Found { size: served_size } if served_size == size));
 
     let mut received = Vec::new();
@@ -373,15 +373,15 @@ async fn exec_output_is_relayed_and_an_event_is_recorded() {
     let command = vec!["echo".to_owned(), "hello".to_owned()];
     let exec = Exec { service: service_name(), replica: None, command, terminal: None, stdin: false };
     let mut stream = admin.open(Request::Exec(exec)).await;
-    let printed: ExecOutput = stream.next_within(WAIT_TIMEOUT).await.unwrap();
+    let printed: ExecOutput = stream.next_with_timeout(WAIT_TIMEOUT).await.unwrap();
     assert!(matches!(&printed, ExecOutput::Stdout(bytes) if bytes.0 == b"echo hello"), "{printed:?}");
 
-    let end: ExecOutput = stream.next_within(WAIT_TIMEOUT).await.unwrap();
+    let end: ExecOutput = stream.next_with_timeout(WAIT_TIMEOUT).await.unwrap();
     assert!(matches!(end, ExecOutput::Exit { code: 3 }), "{end:?}");
 
     let query = EventsQuery { service: Some(service_name()), project: None, since: None, last: Some(1), follow: false };
     let mut events = admin.open(Request::Events(query)).await;
-    let event: Event = events.next_within(WAIT_TIMEOUT).await.unwrap();
+    let event: Event = events.next_with_timeout(WAIT_TIMEOUT).await.unwrap();
     assert!(event.text.ends_with(": echo") && !event.text.contains("hello") && event.source.is_some(), "{event:?}");
     node.stop().await;
 }

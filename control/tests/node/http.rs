@@ -516,7 +516,7 @@ async fn the_quic_connections_of_one_token_do_not_block_other_clients() {
         let client = Client::dial(&node, Access::Token(token.clone())).await.unwrap();
         match client.connection.request::<_, Response>(&Request::Whoami, WAIT_TIMEOUT).await {
             Ok(_) => clients.push(client),
-            Err(error) => reason = Some(orca_wire::cause::chain(&error)),
+            Err(error) => reason = Some(orca_wire::cause::error_chain(&error)),
         }
         assert!(clients.len() < 300, "the connections are not limited");
     }
@@ -701,12 +701,6 @@ async fn remote_clients_must_use_tls() {
 #[tokio::test]
 async fn a_proxied_request_is_attributed_to_its_client() {
     let node = Node::bootstrap().await;
-    let proxied_request = |authorization: &str| {
-        format!(
-            "GET /api/v1/whoami HTTP/1.1\r\nhost: localhost\r\nx-forwarded-proto: https\r\n\
-             x-forwarded-for: 198.51.100.7, 203.0.113.9\r\nauthorization: Bearer {authorization}\r\n\r\n"
-        )
-    };
     // Each response closes its connection, because the next request may be another client's.
     let connect = async || TcpStream::connect(node.handle.http_address()).await.unwrap();
     let response = exchange(connect().await, &proxied_request(node.token().reveal().as_str())).await;
@@ -721,4 +715,12 @@ async fn a_proxied_request_is_attributed_to_its_client() {
     );
     assert_eq!(http(&node, None, "GET", "/api/v1/whoami", "").await.status, 401, "other clients are not blocked");
     node.stop().await;
+}
+
+/// A request as a reverse proxy on this machine forwards it.
+fn proxied_request(authorization: &str) -> String {
+    format!(
+        "GET /api/v1/whoami HTTP/1.1\r\nhost: localhost\r\nx-forwarded-proto: https\r\n\
+         x-forwarded-for: 198.51.100.7, 203.0.113.9\r\nauthorization: Bearer {authorization}\r\n\r\n"
+    )
 }

@@ -1,4 +1,4 @@
-//! Pushing and removing images affects every project on a node.
+//! Tests the permissions for pushing and removing images, which affects every project on a node.
 
 use orca_model::state::Role;
 use orca_wire::message::client::{Reason, Request, Response};
@@ -10,10 +10,9 @@ use crate::support::Node;
 async fn only_an_admin_of_the_cluster_pushes_and_removes_images() {
     let node = Node::bootstrap().await;
     let push = |name: &str| Request::PushImage { name: name.to_owned() };
-    let cleanup = || Request::Cleanup { dry_run: true, recent: false };
     for (role, project) in [(Role::Viewer, None), (Role::Deployer, None), (Role::Admin, Some("shop"))] {
         let (client, _) = node.user(role, project).await;
-        for request in [push("web:1"), cleanup()] {
+        for request in [push("web:1"), Request::Cleanup { dry_run: true, recent: false }] {
             let response = client.request(request).await;
             let is_denied = matches!(&response, Response::Refused(refused) if refused.reason == Reason::Unauthorised);
             assert!(is_denied, "{role:?} of {project:?}: {response:?}");
@@ -28,7 +27,13 @@ async fn only_an_admin_of_the_cluster_pushes_and_removes_images() {
     }
 
     // No agent is connected, and the report names that problem.
-    let report = admin.open(cleanup()).await.next::<NodeCleanup>().await.unwrap().unwrap();
+    let report = admin
+        .open(Request::Cleanup { dry_run: true, recent: false })
+        .await
+        .next::<NodeCleanup>()
+        .await
+        .unwrap()
+        .unwrap();
     assert_eq!((report.removed.len(), report.errors.len()), (0, 1), "{report:?}");
     node.stop().await;
 }

@@ -1,11 +1,11 @@
-//! A whole control node: a real store in a directory, real QUIC and HTTP on loopback, and an agent that speaks the
-//! real protocol and runs nothing.
+//! Integration tests of one control node, with a store on disk and with QUIC and HTTP on loopback. A fake agent
+//! implements the protocol but starts no containers.
 
 #![expect(clippy::unwrap_used, reason = "a test ends where something is not as it should be")]
 
 mod acme;
 mod ask;
-mod authorize;
+mod authorization;
 mod build;
 mod deploy;
 mod http;

@@ -4,29 +4,27 @@ use orca_model::state::Role;
 use orca_wire::identity::Token;
 use serde_json::{Value, json};
 
-use crate::support::{HttpResponse, Node, http, web};
+use crate::support::{HttpResponse, Node, expect_response, http, web};
 
 async fn create_preview(node: &Node, token: &Token, body: Value) -> HttpResponse {
     http(node, Some(token), "POST", "/api/v1/projects/shop/previews", &body.to_string()).await
 }
 
-#[track_caller]
-fn expect_response(response: &HttpResponse, status: u16, text: &str) {
-    assert!(response.status == status && response.body.contains(text), "{}: {}", response.status, response.body);
+/// Sends a PUT request that must succeed.
+async fn put(node: &Node, token: &Token, path: &str, body: &str) {
+    expect_response(&http(node, Some(token), "PUT", path, body).await, 200, "");
 }
 
 #[tokio::test]
-async fn an_inherited_address_of_the_original_must_be_overridden_or_accepted() {
+async fn a_secret_with_the_original_projects_address_must_be_overridden_or_accepted() {
     let node = Node::bootstrap().await;
     let _agent = node.agent().await;
     let token = node.token();
 
-    let put =
-        async |path: &str, body: &str| expect_response(&http(&node, Some(&token), "PUT", path, body).await, 200, "");
-    put("/api/v1/projects/shop/secrets/URL", "postgres://app:hunter2@web.shop/app").await;
-    put("/api/v1/secrets/KEY", "harmless").await;
+    put(&node, &token, "/api/v1/projects/shop/secrets/URL", "postgres://app:hunter2@web.shop/app").await;
+    put(&node, &token, "/api/v1/secrets/KEY", "harmless").await;
     let env = "env = { URL = \"${secrets.URL}\", KEY = \"${secrets.KEY}\", PEER = \"http://web.shop\" }\n";
-    put("/api/v1/projects/shop", &(web("web:1") + env)).await;
+    put(&node, &token, "/api/v1/projects/shop", &(web("web:1") + env)).await;
 
     let refused = create_preview(&node, &token, json!({ "name": "a" })).await;
     expect_response(&refused, 409, "--inherit URL");
@@ -53,18 +51,16 @@ async fn an_inherited_password_for_an_external_database_host_is_reported() {
     let node = Node::bootstrap().await;
     let _agent = node.agent().await;
     let token = node.token();
-    let put =
-        async |path: &str, body: &str| expect_response(&http(&node, Some(&token), "PUT", path, body).await, 200, "");
-    put("/api/v1/projects/shop/secrets/PW", "hunter2").await;
+    put(&node, &token, "/api/v1/projects/shop/secrets/PW", "hunter2").await;
     let env = "env = { PGHOST = \"rds.example\", PGPASSWORD = \"${secrets.PW}\" }\n";
-    put("/api/v1/projects/shop", &(web("web:1") + env)).await;
+    put(&node, &token, "/api/v1/projects/shop", &(web("web:1") + env)).await;
     let created = create_preview(&node, &token, json!({ "name": "a" })).await;
     expect_response(&created, 200, "a database outside the preview with the inherited secret shop/PW");
     node.stop().await;
 }
 
 #[tokio::test]
-async fn a_name_gives_no_rights_to_another_project_that_has_or_had_it() {
+async fn rights_to_a_preview_name_do_not_extend_to_another_project_with_that_name() {
     let node = Node::bootstrap().await;
     let _agent = node.agent().await;
     let admin = node.token();

@@ -1,4 +1,4 @@
-//! Nodes that return with an expired certificate, and witnesses.
+//! Tests of nodes that reconnect with an expired certificate, and of witnesses (servers that only vote).
 
 use std::time::Duration;
 
@@ -6,12 +6,12 @@ use orca_control::pki::cluster_ca::open_authority;
 use orca_control::pki::vault::{UnsealKey, Vault};
 use orca_control::{ApiListener, Config, Control, Layout, SERVERS_FILE};
 use orca_model::id::NodeId;
-use orca_model::secret::Opaque;
+use orca_model::secret::OpaqueBytes;
 use orca_model::state::NodeRole;
 use orca_wire::endpoint::DialError;
 use orca_wire::identity::{Identity, KeyRequest, SealingKey};
 use orca_wire::message::agent::{
-    AgentRequest, AgentRpc, Attach, Blob, CLONED, FromAgent, Images, REMOVED_PREFIX, Renewed, ToAgent,
+    AgentRequest, AgentRpc, Attach, Blob, CLONED, FromAgent, Images, REMOVED_PREFIX, RenewResponse, ToAgent,
 };
 use orca_wire::message::client::{Join, Request, Response};
 use orca_wire::{Access, Connection, Endpoint, ExpectedPeer, Peer, Plane, Stream};
@@ -35,7 +35,7 @@ async fn join(node: &Node, role: NodeRole, witness: bool) -> (NodeId, Identity) 
         address: socket.local_addr().unwrap().to_string(),
         role: Some(role),
         witness,
-        key: Opaque(key.request()),
+        key: OpaqueBytes(key.request()),
         sealing_key: SealingKey::load_or_create(&node.root.path().join("two")).unwrap().public().clone(),
         version: "test".to_owned(),
         clock: now(),
@@ -77,13 +77,17 @@ async fn attach(connection: &Connection, instance: &str) -> Stream {
     connection.open(&AgentRequest::Attach(attach)).await.unwrap()
 }
 
-async fn renew(connection: &Connection) -> Result<Identity, String> {
+/// The server's reason for refusing a renewal.
+#[derive(Debug)]
+struct RenewalRefused(String);
+
+async fn renew(connection: &Connection) -> Result<Identity, RenewalRefused> {
     let key = KeyRequest::generate();
-    let request = AgentRequest::Renew { request: Opaque(key.request()) };
-    let response: Renewed = connection.request(&request, WAIT_TIMEOUT).await.unwrap();
+    let request = AgentRequest::Renew { request: OpaqueBytes(key.request()) };
+    let response: RenewResponse = connection.request(&request, WAIT_TIMEOUT).await.unwrap();
     match response {
-        Renewed::Certificate(issued) => Ok(key.into_identity(&issued).unwrap()),
-        Renewed::Failed { failed } => Err(failed),
+        RenewResponse::Certificate(issued) => Ok(key.into_identity(&issued).unwrap()),
+        RenewResponse::Failed { failed } => Err(RenewalRefused(failed)),
     }
 }
 
@@ -101,11 +105,11 @@ async fn an_expired_certificate_allows_only_its_renewal_and_only_for_a_member() 
     let new = renew(&connection).await.unwrap();
     assert_eq!(new.peer(), &Peer::Node { node: id, raft: None });
     assert!(new.renew_at() > now());
-    assert!(session.next_within::<ToAgent>(WAIT_TIMEOUT).await.is_err(), "it has no session");
+    assert!(session.next_with_timeout::<ToAgent>(WAIT_TIMEOUT).await.is_err(), "it has no session");
     assert!(connection.is_closed());
 
     let connection = dial(&node, new).await.unwrap();
-    let first: ToAgent = attach(&connection, "one").await.next_within(WAIT_TIMEOUT).await.unwrap();
+    let first: ToAgent = attach(&connection, "one").await.next_with_timeout(WAIT_TIMEOUT).await.unwrap();
     assert!(matches!(first, ToAgent::BecameLeader), "{first:?}");
 
     node.admin().await.request(Request::RemoveNode { node: "two".to_owned() }).await;
@@ -120,17 +124,17 @@ async fn an_old_copy_of_a_connected_node_gets_no_certificate_and_learns_that_it_
     let (id, identity) = join(&node, NodeRole::Agent, false).await;
     let original = dial(&node, identity).await.unwrap();
     let mut session = attach(&original, "original").await;
-    session.next_within::<ToAgent>(WAIT_TIMEOUT).await.unwrap();
+    session.next_with_timeout::<ToAgent>(WAIT_TIMEOUT).await.unwrap();
     let respond = |_: AgentRpc, stream: Stream| async move {
         stream.respond(&Images::Found(Default::default())).await.unwrap();
     };
     tokio::spawn(async move { original.serve(respond).await });
 
     let copy = dial(&node, expired_identity(&node, id)).await.unwrap();
-    assert_eq!(renew(&copy).await.unwrap_err(), "this node is already connected with another certificate");
+    assert_eq!(renew(&copy).await.unwrap_err().0, "this node is already connected with another certificate");
 
     let _session = attach(&copy, "copy").await;
-    let reason = orca_wire::cause::chain(&timeout(WAIT_TIMEOUT, copy.closed()).await.unwrap());
+    let reason = orca_wire::cause::error_chain(&timeout(WAIT_TIMEOUT, copy.closed()).await.unwrap());
     assert!(reason.contains(CLONED), "{reason}");
 }
 
@@ -143,14 +147,14 @@ async fn a_server_without_a_store_renews_its_expired_certificate_and_opens_with_
     let root = tempfile::tempdir().unwrap();
     let listen_quic = state.nodes[&id].address.parse().unwrap();
     let returning = Config { listen_quic, unseal: config(node.root.path()).unseal, ..config(root.path()) };
-    expired_identity(&node, id).save(&Layout::new(&returning.data_dir).node()).unwrap();
+    expired_identity(&node, id).save(&Layout::new(&returning.data_dir).node_dir()).unwrap();
     let first = state.nodes.keys().next().unwrap();
     let servers = std::collections::BTreeMap::from([(*first, node.handle.quic_address().to_string())]);
     std::fs::write(returning.data_dir.join(SERVERS_FILE), serde_json::to_vec(&servers).unwrap()).unwrap();
 
     let listener = ApiListener::open(&returning).await.unwrap();
     let (_control, handle) = Box::pin(Control::open(&returning, &listener)).await.unwrap();
-    let renewed = Identity::load(&Layout::new(&returning.data_dir).node(), None, now()).unwrap();
+    let renewed = Identity::load(&Layout::new(&returning.data_dir).node_dir(), None, now()).unwrap();
     assert_eq!(renewed.peer(), &Peer::Node { node: id, raft: Some(id.0) });
     assert!(renewed.renew_at() > now());
     assert_eq!(handle.state().borrow().services.len(), 1);
@@ -166,7 +170,7 @@ async fn a_witness_receives_nothing_and_does_not_delay_a_rollout() {
 
     let connection = dial(&node, identity.clone()).await.unwrap();
     let mut session = attach(&connection, "witness").await;
-    let first: ToAgent = session.next_within(WAIT_TIMEOUT).await.unwrap();
+    let first: ToAgent = session.next_with_timeout(WAIT_TIMEOUT).await.unwrap();
     assert!(matches!(first, ToAgent::BecameLeader), "{first:?}");
 
     // It stays alive, and acknowledges nothing.
@@ -187,7 +191,7 @@ async fn a_witness_receives_nothing_and_does_not_delay_a_rollout() {
     let connection = dial(&node, identity).await.unwrap();
     let mut session = attach(&connection, "witness").await;
     loop {
-        match session.next_within::<ToAgent>(WAIT_TIMEOUT).await.unwrap() {
+        match session.next_with_timeout::<ToAgent>(WAIT_TIMEOUT).await.unwrap() {
             ToAgent::BecameLeader => session.send(&FromAgent::Report(Box::default())).await.unwrap(),
             ToAgent::DesiredState(desired) => {
                 assert_eq!((desired.replicas.len(), desired.tables.services.len()), (0, 0));

@@ -24,21 +24,21 @@ async fn a_restart_keeps_everything() {
     let secret = SetSecret { name: "shop/A".parse().unwrap(), value: "a".to_owned() };
     node.admin().await.request(Request::SetSecrets { secrets: vec![secret] }).await;
     let before = node.wait_settled("shop/web").await;
-    let desired = agent.wait_pinned(2).await;
+    let desired = agent.wait_for_pinned_images(2).await;
 
     // A snapshot is the state as JSON.
     let text = serde_json::to_string(&*before).unwrap();
     assert_eq!(serde_json::from_str::<State>(&text).unwrap(), *before);
 
     drop(agent);
-    let sealing = SealingKey::load_or_create(&Layout::new(&node.data_dir()).node()).unwrap();
+    let sealing = SealingKey::load_or_create(&Layout::new(&node.data_dir()).node_dir()).unwrap();
     let root = node.stop().await;
 
     let node = Node::open(root).await.unwrap();
     assert!(node.bootstrap_info.is_none(), "a cluster is bootstrapped once");
 
     let mut agent = node.agent().await;
-    let desired_after = agent.wait_pinned(2).await;
+    let desired_after = agent.wait_for_pinned_images(2).await;
     assert_eq!(desired_after.replicas, desired.replicas);
     assert!(desired_after.number > desired.number, "{} after {}", desired_after.number, desired.number);
 
@@ -79,14 +79,15 @@ async fn a_key_without_its_data_is_refused_unless_a_bootstrap_was_interrupted() 
     let key = root.path().join("unseal.key");
     orca_control::pki::vault::UnsealKey::create(&key, &data).unwrap();
     let error = Control::start(config(root.path())).await.err().unwrap();
-    let StartError::Found(BootstrapError::OlderKey { data: reported_data, key: reported_key }) = &error else {
+    let StartError::Bootstrap(BootstrapError::KeyWithoutStore { data: reported_data, key: reported_key }) = &error
+    else {
         panic!("{error}")
     };
     assert_eq!((reported_data, reported_key), (&data, &key));
     assert!(!data.exists(), "refused before anything was created");
 
     // The leftovers of a bootstrap that was interrupted right after generating the key.
-    std::fs::create_dir_all(Layout::new(&data).founding()).unwrap();
+    std::fs::create_dir_all(Layout::new(&data).bootstrap_staging_dir()).unwrap();
     let node = Node::open(root).await.unwrap();
     assert!(
         node.bootstrap_info.as_ref().is_some_and(|bootstrap_info| bootstrap_info.unseal_key.is_some()),
@@ -106,9 +107,9 @@ async fn the_ports_stay_open_and_report_why_the_control_plane_cannot_start() {
     let error = Control::open(&config, &listener).await.err().unwrap();
     assert!(!error.is_wrong_key(), "{error}");
 
-    listener.say(error.to_string());
+    listener.set_unavailable(error.to_string());
     let dial = async || {
-        let identity = Identity::load(&Layout::new(&config.data_dir).admin(), None, now()).unwrap();
+        let identity = Identity::load(&Layout::new(&config.data_dir).admin_dir(), None, now()).unwrap();
         let endpoint = Endpoint::client(Access::Certificate(identity)).unwrap();
         endpoint.dial(listener.quic_address(), Plane::Client, ExpectedPeer::Control).await
     };
@@ -159,13 +160,13 @@ async fn errors_name_the_unusable_address() {
 
 /// Kills a node before it displays anything, starts another, and checks the output of the second.
 #[tokio::test]
-async fn wherever_the_first_start_is_killed_the_next_one_gives_a_token_that_works() {
+async fn a_restart_after_an_interrupted_bootstrap_reports_a_valid_token() {
     /// Each point at which a bootstrap can be killed: its description, the paths that do not exist yet, and whether the
     /// store has its final name.
     const KILL_POINTS: [(&str, &[&str], bool); 6] = [
         ("after all of it was made", &[], true),
         ("before the store was in its place", &[], false),
-        ("before what is to be told was kept", &["admin/untold"], false),
+        ("before the bootstrap information was saved", &["admin/untold"], false),
         ("before there was a node", &["admin/untold", "node"], false),
         ("before there was an administrator", &["admin/untold", "node", "admin"], false),
         ("when only the key was made", &["admin/untold", "node", "admin", "raft.founding/store"], false),

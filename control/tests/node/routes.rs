@@ -3,15 +3,10 @@
 use orca_model::state::{Availability, Role};
 use serde_json::json;
 
-use crate::support::{HttpResponse, Node, http, http_allow_incomplete};
+use crate::support::{Node, expect_response, http, http_allow_incomplete};
 
 const PROJECT: &str = "[[service]]\nname = \"db\"\nimage = \"db:1\"\nvolume = { name = \"data\", path = \"/data\" }\n\
     [[job]]\nname = \"report\"\nimage = \"report:1\"\n";
-
-#[track_caller]
-fn expect_response(response: &HttpResponse, status: u16, text: &str) {
-    assert!(response.status == status && response.body.contains(text), "{}: {}", response.status, response.body);
-}
 
 #[tokio::test]
 async fn a_job_runs_and_a_node_is_drained() {
@@ -45,7 +40,7 @@ async fn a_job_runs_and_a_node_is_drained() {
 }
 
 #[tokio::test]
-async fn a_storage_operation_that_fails_is_never_a_complete_success() {
+async fn a_failed_storage_operation_never_returns_a_complete_success_response() {
     let node = Node::bootstrap().await;
     let _agent = node.agent().await;
     let token = node.token();

@@ -1,4 +1,4 @@
-//! Secrets reach only their intended destinations.
+//! Tests that secrets reach only their intended destinations.
 
 use orca_control::Layout;
 use orca_model::id::NodeId;
@@ -7,7 +7,7 @@ use orca_model::state::Role;
 use orca_wire::identity::{SealingKey, secret_context};
 use orca_wire::message::client::{Reason, Request, Response, SetSecret};
 
-use crate::support::{Node, WAIT_TIMEOUT, deploy_request, http, read_files};
+use crate::support::{Client, Node, WAIT_TIMEOUT, deploy_request, http, read_files};
 
 const CANARY: &str = "ORCA-CANARY-5b1f";
 
@@ -42,7 +42,7 @@ async fn a_secret_is_decrypted_by_its_node_and_appears_nowhere_else() {
 
     let name: SecretName = "shop/KEY".parse().unwrap();
     let desired = agent.wait_until("the secret", |desired| desired.secrets.contains_key(&name)).await;
-    let key = SealingKey::load_or_create(&Layout::new(&node.data_dir()).node()).unwrap();
+    let key = SealingKey::load_or_create(&Layout::new(&node.data_dir()).node_dir()).unwrap();
     let (id, _) = node.handle.state().borrow().nodes.first_key_value().map(|(id, node)| (*id, node.clone())).unwrap();
     assert_eq!(id, NodeId(2), "the first node's ID is the index of the bootstrap entry");
 
@@ -100,7 +100,7 @@ async fn rotation_changes_the_keys_and_not_the_values_and_restarts_nothing() {
     admin.request(set_secret("shop/KEY", "two")).await;
     admin.deploy(SERVICE).await;
     node.wait_settled("shop/web").await;
-    let before = agent.wait_pinned(1).await.replicas;
+    let before = agent.wait_for_pinned_images(1).await.replicas;
 
     let project = Some("shop".parse().unwrap());
     let rotated = admin.request(Request::RotateSecrets { project }).await;
@@ -125,7 +125,7 @@ async fn rotation_changes_the_keys_and_not_the_values_and_restarts_nothing() {
     let desired = agent.wait_until("the other service", |desired| desired.replicas.len() == 2).await;
     assert!(before.iter().all(|(id, replica)| desired.replicas.get(id) == Some(replica)));
 
-    let key = SealingKey::load_or_create(&Layout::new(&node.data_dir()).node()).unwrap();
+    let key = SealingKey::load_or_create(&Layout::new(&node.data_dir()).node_dir()).unwrap();
     let context = secret_context(node.handle.cluster(), NodeId(2), &name);
     assert_eq!(key.open(context.as_bytes(), &desired.secrets[&name]).unwrap().as_slice(), b"two");
     node.stop().await;
@@ -149,7 +149,7 @@ async fn a_rotation_in_several_steps_preserves_every_value() {
     let env: String = (0..6).map(|index| format!("S{index} = \"${{secrets.S{index}}}\"\n")).collect();
     admin.deploy(&format!("[[service]]\nname = \"web\"\nimage = \"web:1\"\n[service.env]\n{env}")).await;
     let desired = agent.wait_until("the secrets", |desired| desired.secrets.len() == 6).await;
-    let key = SealingKey::load_or_create(&Layout::new(&node.data_dir()).node()).unwrap();
+    let key = SealingKey::load_or_create(&Layout::new(&node.data_dir()).node_dir()).unwrap();
     for index in 0..6 {
         let name: SecretName = format!("shop/S{index}").parse().unwrap();
         let context = secret_context(node.handle.cluster(), NodeId(2), &name);
@@ -198,18 +198,14 @@ async fn secrets_set_at_the_same_time_all_get_their_version() {
 }
 
 #[tokio::test]
-async fn only_the_settings_read_the_settings_scope_and_doctor_names_global_credentials() {
+async fn services_cannot_read_settings_secrets_and_doctor_reports_global_credentials() {
     let node = Node::bootstrap().await;
     let mut agent = node.agent().await;
     let admin = node.admin().await;
 
-    let count_findings = async || {
-        let Response::Doctor { findings } = admin.request(Request::Doctor).await else { panic!("no findings") };
-        findings.iter().filter(|finding| !finding.ok && finding.message.contains("KEY, a credential")).count()
-    };
     let remove = |name: &str| Request::RemoveSecret { name: name.parse().unwrap() };
     assert_done(admin.request(set_secret("KEY", "global")).await);
-    assert_eq!(count_findings().await, 0, "the settings do not name it");
+    assert_eq!(count_credential_findings(&admin).await, 0, "the settings do not name it");
 
     let mut settings = node.handle.state().borrow().settings.clone();
     let observability =
@@ -217,7 +213,7 @@ async fn only_the_settings_read_the_settings_scope_and_doctor_names_global_crede
     settings.observability = Some(serde_json::from_value(observability).unwrap());
     let applied = admin.request(Request::SetSettings(settings)).await;
     assert!(!matches!(applied, Response::Refused(_)), "{applied:?}");
-    assert_eq!(count_findings().await, 1);
+    assert_eq!(count_credential_findings(&admin).await, 1);
     assert_eq!(refusal_reason(admin.request(remove("KEY")).await), Reason::Conflict);
 
     let (deployer, _) = node.user(Role::Deployer, None).await;
@@ -226,9 +222,9 @@ async fn only_the_settings_read_the_settings_scope_and_doctor_names_global_crede
 
     let name: SecretName = "@settings/KEY".parse().unwrap();
     agent.wait_until("the new header", |desired| desired.forwarding.secrets.get("KEY") == Some(&name)).await;
-    assert_eq!(count_findings().await, 1, "the global copy is still readable");
+    assert_eq!(count_credential_findings(&admin).await, 1, "the global copy is still readable");
     assert_done(admin.request(remove("KEY")).await);
-    assert_eq!(count_findings().await, 0);
+    assert_eq!(count_credential_findings(&admin).await, 0);
     assert_eq!(refusal_reason(admin.request(remove("@settings/KEY")).await), Reason::Conflict);
 
     assert_eq!(refusal_reason(admin.deploy(SERVICE).await), Reason::Invalid, "no service finds it");
@@ -238,4 +234,10 @@ async fn only_the_settings_read_the_settings_scope_and_doctor_names_global_crede
     assert_done(admin.request(Request::RotateSecrets { project: None }).await);
     assert_eq!(node.handle.state().borrow().secrets[&name].value.key.version, 2);
     node.stop().await;
+}
+
+/// The number of problems that `orca doctor` reports about the global secret `KEY`.
+async fn count_credential_findings(admin: &Client) -> usize {
+    let Response::Doctor { findings } = admin.request(Request::Doctor).await else { panic!("no findings") };
+    findings.iter().filter(|finding| !finding.ok && finding.message.contains("KEY, a credential")).count()
 }

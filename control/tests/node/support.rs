@@ -14,9 +14,10 @@ use orca_config::toml::{SourceFile, project};
 use orca_control::{BootstrapInfo, Config, Control, Handle, Layout, RunError, StartError, UnsealSource};
 use orca_model::desired::{DesiredPhase, DesiredState, Workload};
 use orca_model::id::{Label, ServiceName};
-use orca_model::report::replica::{HostFacts, Observed, Phase, ReplicaReport, ReplicaUsage};
+use orca_model::report::replica::{HostFacts, NodeReport, Phase, ReplicaReport, ReplicaUsage};
 use orca_model::state::{Role, State};
 use orca_model::time::Timestamp;
+use orca_wire::endpoint::DialError;
 use orca_wire::identity::{Identity, Token};
 use orca_wire::message::agent::{
     AgentRequest, AgentRpc, Attach, DataPlaneSwitched, ExecOutput, FromAgent, Images, LogLine, LogRead, LogStream,
@@ -30,11 +31,11 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
-/// Generous, for a shared two-core machine.
+/// A timeout that is long enough for a shared two-core machine.
 pub const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 const ANY_PORT: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(Ipv4Addr::LOCALHOST), 0);
 
-/// Exists once a test trusts a CA.
+/// The file with the root certificate of an ACME CA. It exists once a test trusts that CA.
 const ACME_ROOT: &str = "acme-root.pem";
 
 pub fn now() -> Timestamp {
@@ -80,9 +81,9 @@ impl Node {
 
     pub async fn with_config(root: Arc<TempDir>, config: Config) -> Result<Node, StartError> {
         let (mut control, handle) = Control::start(config).await?;
-        let bootstrap_info = control.founded();
+        let bootstrap_info = control.take_bootstrap_info();
         if let Some(info) = &bootstrap_info {
-            info.told().unwrap();
+            info.mark_displayed().unwrap();
         }
 
         let running = tokio::spawn(control.run());
@@ -112,7 +113,7 @@ impl Node {
     }
 
     pub async fn admin(&self) -> Client {
-        let identity = Identity::load(&Layout::new(&self.data_dir()).admin(), None, now()).unwrap();
+        let identity = Identity::load(&Layout::new(&self.data_dir()).admin_dir(), None, now()).unwrap();
         Client::dial(self, Access::Certificate(identity)).await.unwrap()
     }
 
@@ -162,10 +163,10 @@ pub struct Client {
 }
 
 impl Client {
-    pub async fn dial(node: &Node, access: Access) -> Result<Client, String> {
+    pub async fn dial(node: &Node, access: Access) -> Result<Client, DialError> {
         let endpoint = Endpoint::client(access).unwrap();
         let dialed = endpoint.dial(node.handle.quic_address(), Plane::Client, ExpectedPeer::AnyNode).await;
-        Ok(Client { connection: dialed.map_err(|error| error.to_string())?, _endpoint: endpoint })
+        Ok(Client { connection: dialed?, _endpoint: endpoint })
     }
 
     pub async fn request(&self, request: Request) -> Response {
@@ -217,7 +218,7 @@ impl Drop for Agent {
 
 impl Agent {
     async fn attach(node: &Node) -> Agent {
-        let identity = Identity::load(&Layout::new(&node.data_dir()).node(), None, now()).unwrap();
+        let identity = Identity::load(&Layout::new(&node.data_dir()).node_dir(), None, now()).unwrap();
         let endpoint = Endpoint::client(Access::Certificate(identity)).unwrap();
         let connection = endpoint.dial(node.handle.quic_address(), Plane::Agent, ExpectedPeer::AnyNode).await.unwrap();
         let attach =
@@ -238,7 +239,7 @@ impl Agent {
 
     /// Waits for a desired state with `count` replicas whose image digests are all known, so that they no longer
     /// change.
-    pub async fn wait_pinned(&mut self, count: usize) -> DesiredState {
+    pub async fn wait_for_pinned_images(&mut self, count: usize) -> DesiredState {
         self.wait_until("pinned replicas", |desired| {
             desired.replicas.len() == count && desired.replicas.values().all(|replica| is_pinned(&replica.workload))
         })
@@ -261,7 +262,7 @@ fn is_pinned(workload: &Workload) -> bool {
 /// Publishes each desired state that the node sends, and reports it as reached.
 async fn run_session(mut stream: Stream, desired_sender: watch::Sender<DesiredState>) {
     let mut interval = tokio::time::interval(Duration::from_millis(100));
-    let mut last = Observed::default();
+    let mut last = NodeReport::default();
     let mut current = DesiredState::default();
     loop {
         tokio::select! {
@@ -286,12 +287,12 @@ async fn run_session(mut stream: Stream, desired_sender: watch::Sender<DesiredSt
     }
 }
 
-fn build_report(desired: &DesiredState, last: &Observed) -> Observed {
+fn build_report(desired: &DesiredState, last: &NodeReport) -> NodeReport {
     let replicas = desired.replicas.iter().map(|(id, replica)| {
-        let phase = match replica.availability {
+        let phase = match replica.phase {
             DesiredPhase::Run => Phase::Ready,
             DesiredPhase::Prepare => Phase::Prepared,
-            DesiredPhase::Once => Phase::Ended,
+            DesiredPhase::RunOnce => Phase::Ended,
             DesiredPhase::Stop | DesiredPhase::StopAndErase => Phase::Gone,
         };
         let previous = last.replicas.get(id).filter(|previous| previous.phase == phase);
@@ -320,7 +321,7 @@ fn build_report(desired: &DesiredState, last: &Observed) -> Observed {
         (*id, Arc::new(report))
     });
 
-    Observed {
+    NodeReport {
         at: now(),
         replicas: replicas.collect(),
         acknowledged: (desired.tables.number, desired.tables.generation),
@@ -332,14 +333,14 @@ fn build_report(desired: &DesiredState, last: &Observed) -> Observed {
 }
 
 /// The secret that `shop/leaky` prints in a diagnostic line.
-pub const LEAKED: &str = "ORCA-CANARY-9c2e";
+pub const LEAKED_SECRET: &str = "ORCA-CANARY-9c2e";
 
-/// Log lines alternate between two replicas. The first replica's log has no end for `shop/cut` and has a read error for
-/// `shop/torn`. `shop/leaky` prints a secret, and a command echoes its input.
+/// Simulates an agent's RPCs. Log lines alternate between two replicas. The first replica's log is interrupted for
+/// `shop/cut` and has a read error for `shop/torn`. `shop/leaky` prints a secret, and a command echoes its input.
 async fn handle_rpc(rpc: AgentRpc, mut stream: Stream) {
     match rpc {
         AgentRpc::Logs(rpc) if rpc.service.service.as_str() == "leaky" => {
-            let text = format!("FATAL: password authentication failed for user \"app\" with {LEAKED}");
+            let text = format!("FATAL: password authentication failed for user \"app\" with {LEAKED_SECRET}");
             let replica = rpc.replica;
             let node = orca_model::id::NodeId(2);
             stream.send(&LogLine { at: now(), replica, node, stream: LogStream::Stderr, text }).await.unwrap();
@@ -358,6 +359,7 @@ async fn handle_rpc(rpc: AgentRpc, mut stream: Stream) {
                     stream.send(&line).await.unwrap();
                 }
             }
+
             if rpc.service.service.as_str() == "cut" && rpc.replica.0 % 2 == 1 {
                 // Dropping the stream aborts it, which may discard data already sent.
                 return;
@@ -385,13 +387,13 @@ async fn handle_rpc(rpc: AgentRpc, mut stream: Stream) {
         AgentRpc::Images(_) => stream.respond(&Images::Found(Default::default())).await.unwrap(),
         AgentRpc::Exec(rpc) => {
             let text = rpc.command.join(" ").into_bytes();
-            stream.send(&ExecOutput::Stdout(orca_model::secret::Opaque(text))).await.unwrap();
+            stream.send(&ExecOutput::Stdout(orca_model::secret::OpaqueBytes(text))).await.unwrap();
             stream.send(&ExecOutput::Exit { code: 3 }).await.unwrap();
             stream.finish().await.unwrap();
         }
         AgentRpc::Connect { port, .. } => {
             let text = format!("port {port}").into_bytes();
-            stream.send(&ExecOutput::Stdout(orca_model::secret::Opaque(text))).await.unwrap();
+            stream.send(&ExecOutput::Stdout(orca_model::secret::OpaqueBytes(text))).await.unwrap();
             stream.send(&ExecOutput::Exit { code: 0 }).await.unwrap();
             stream.finish().await.unwrap();
         }
@@ -480,4 +482,10 @@ pub fn read_files(directory: &Path) -> Vec<(PathBuf, Vec<u8>)> {
         }
     }
     files
+}
+
+/// Asserts that the response has this status, and that its body contains the text.
+#[track_caller]
+pub fn expect_response(response: &HttpResponse, status: u16, text: &str) {
+    assert!(response.status == status && response.body.contains(text), "{}: {}", response.status, response.body);
 }

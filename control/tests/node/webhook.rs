@@ -67,7 +67,7 @@ async fn an_edit_passes_the_checks_of_a_new_webhook() {
     let (old_id, old) = before.find("infra").unwrap();
     let (new_id, new) = after.find("infra").unwrap();
     assert_eq!(new.target, WebhookTarget::Infra { path: Some("prod".to_owned()) });
-    assert!(new.repo.is_named("myorg/other") && new_id == old_id && new.secret == old.secret);
+    assert!(new.repo.has_full_name("myorg/other") && new_id == old_id && new.secret == old.secret);
     node.stop().await;
 }
 

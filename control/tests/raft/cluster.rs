@@ -121,7 +121,7 @@ async fn a_follower_too_far_behind_gets_a_snapshot() {
     let last = lagging.metrics().last_index;
     let mut count = 0;
 
-    // Until the next entry that the follower needs is purged.
+    // Propose until the next entry that the follower needs is purged.
     while leader.metrics().purged_index <= last {
         leader.propose(entry(format!("change {count}"))).await.unwrap();
         count += 1;
@@ -201,7 +201,7 @@ async fn a_peer_with_a_false_identity_or_a_malformed_request_is_refused() {
         let vote = Vote { term: before.term.0 + 100, node, committed: false };
         RequestBody::Vote(Ballot { vote, last: Some(LogId { term: 999, index: 999 }), transfer: true })
     };
-    let request = |to, node| codec::encode(&Request::<State> { to, ask: ballot(node) });
+    let request = |to, node| codec::encode(&Request::<State> { to, body: ballot(node) });
     let cases = [
         (Vec::new(), "too short"),
         (b"nonsense that is long enough for a header".to_vec(), "checksum"),
@@ -242,7 +242,7 @@ async fn a_new_store_is_admitted_only_when_it_has_applied_its_own_id() {
     let vote = Vote { term: 1, node: RaftId(1), committed: true };
     let append: RequestBody =
         RequestBody::Append { vote, previous: None, committed: Some(LogId { term: 1, index: 0 }), entries };
-    node.handle(RaftId(1), codec::encode(&Request { to: id, ask: append }).into()).await;
+    node.handle(RaftId(1), codec::encode(&Request { to: id, body: append }).into()).await;
     wait_until(&node, "the entry", |state| !state.events.is_empty()).await;
     assert!(!node.is_admitted());
     assert!(cluster.leader(&[]).await.is_admitted());
@@ -267,7 +267,7 @@ async fn the_leader_reports_a_server_whose_state_differs() {
     let vote = Vote { term, node: leader.id(), committed: true };
     let append: RequestBody =
         RequestBody::Append { vote, previous: Some(LogId { term, index: index - 1 }), committed: None, entries };
-    faulty.handle(leader.id(), codec::encode(&Request { to: faulty.id(), ask: append }).into()).await;
+    faulty.handle(leader.id(), codec::encode(&Request { to: faulty.id(), body: append }).into()).await;
     cluster.network.reconnect(faulty.id());
     let state = wait_until(&faulty, "the altered entry", |state| state.events.len() == 2).await;
     assert_eq!(event_texts(&state), ["before", "altered"]);
@@ -282,7 +282,7 @@ async fn the_leader_reports_a_server_whose_state_differs() {
         }
     };
     tokio::time::timeout(WAIT_TIMEOUT, compare_followers).await.expect("both followers are compared");
-    let report = health::report(&leader, &transport).await.unwrap();
+    let report = health::replication_report(&leader, &transport).await.unwrap();
     let mismatches: Vec<_> =
         report.servers.iter().filter_map(|server| Some((server.node, server.state_mismatch?))).collect();
     assert_eq!(mismatches, [(faulty.id().node(), index)]);
@@ -321,10 +321,10 @@ async fn an_older_copy_of_a_store_is_retired_and_is_not_a_spare_voter() {
     propose(&cluster, &[], "after").await;
     let transport = Transport { from: leader.id(), network: cluster.network.clone() };
     health::compare(&leader, &transport, &mut BTreeMap::new()).await;
-    let report = health::report(&leader, &transport).await.unwrap();
+    let report = health::replication_report(&leader, &transport).await.unwrap();
     let rejoining: Vec<bool> = report.servers.iter().map(|server| server.is_rejoining).collect();
     assert_eq!(rejoining, [0, 1, 2].map(|position| position == faulty));
-    assert_eq!(report.spare_voters(), 0);
+    assert_eq!(report.voter_failures_tolerated(), 0);
     assert!(report.servers.iter().all(|server| server.state_mismatch.is_none()), "{report:?}");
 
     let config = RaftConfig::new(cluster.nodes[faulty].id(), "test", cluster.dirs[faulty].path());
@@ -334,8 +334,8 @@ async fn an_older_copy_of_a_store_is_retired_and_is_not_a_spare_voter() {
     cluster.shutdown().await;
 }
 
-/// Copies the first server's store, and stops that server as the leader after it has shared higher floors. The others
-/// restart too, so only their files have the floors. Returns the copy.
+/// Copies the first server's store, and stops that server as the leader after it has shared higher log floors (entries
+/// that each log must keep). The others restart too, so only their files have the floors. Returns the copy.
 async fn change_leader_after_a_copy(cluster: &mut Cluster) -> Vec<u8> {
     let command = Command::RaiseVersion { parent: Generation(0), to: ClusterVersion::V2 };
     cluster.leader(&[]).await.propose(Entry { command, ..entry("") }).await.unwrap();
@@ -344,7 +344,7 @@ async fn change_leader_after_a_copy(cluster: &mut Cluster) -> Vec<u8> {
     cluster.restart(0).await;
     propose(cluster, &[RaftId(1)], "newer").await;
     wait_until(&cluster.nodes[0], "the entry", |state| event_texts(state).contains(&"newer".to_owned())).await;
-    assert!(cluster.leader(&[RaftId(1)]).await.hand_over(RaftId(1)).await.unwrap());
+    assert!(cluster.leader(&[RaftId(1)]).await.transfer_leader_to(RaftId(1)).await.unwrap());
 
     let leader = cluster.nodes[0].clone();
     wait_for_leadership(&leader).await;
@@ -399,8 +399,8 @@ async fn a_recovery_keeps_uncommitted_entries_and_retires_the_dropped_servers() 
     }
     cluster.network.isolate(RaftId(1));
 
-    let send = async |ask: RequestBody| {
-        let request = codec::encode(&Request { to: RaftId(1), ask });
+    let send = async |body: RequestBody| {
+        let request = codec::encode(&Request { to: RaftId(1), body });
         codec::decode::<Response>(&cluster.nodes[0].handle(RaftId(2), request.into()).await).unwrap()
     };
     let Response::Admin(AdminResponse::Status(status)) = send(RequestBody::Admin(AdminRequest::Status)).await else {
@@ -430,7 +430,7 @@ async fn a_recovery_keeps_uncommitted_entries_and_retires_the_dropped_servers() 
 
     let boot = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap();
     let old = std::fs::read(dir.join(FILE_NAME)).unwrap();
-    // An order expires with the command's timeout, when the clock moves back, and at a reboot.
+    // A recovery request expires with the command's timeout, when the clock moves back, and at a reboot.
     let expired_at = Timestamp(1) + replace::REBUILD_TIMEOUT;
     for (boot, now) in [(boot.as_str(), expired_at), (boot.as_str(), Timestamp(0)), ("another", Timestamp(1))] {
         write_order(boot);

@@ -8,12 +8,12 @@ use crate::support::{entry, event_texts, member, start_alone, wait_for_leadershi
 
 const ROUNDS: usize = 20;
 
-/// Set for the process that is to be killed; names its directory.
-const DIR: &str = "ORCA_TEST_KILL_DIR";
+/// The environment variable that passes the store's directory to the process that will be killed.
+const DIR_VARIABLE: &str = "ORCA_TEST_KILL_DIR";
 
 #[test]
 fn acknowledged_proposals_survive_kill_9() {
-    if let Ok(dir) = std::env::var(DIR) {
+    if let Ok(dir) = std::env::var(DIR_VARIABLE) {
         write_until_killed(&dir);
     }
     let dir = tempfile::tempdir().unwrap();
@@ -21,7 +21,7 @@ fn acknowledged_proposals_survive_kill_9() {
     for round in 0..ROUNDS {
         let mut child = Command::new(std::env::current_exe().unwrap())
             .args(["--exact", "kill::acknowledged_proposals_survive_kill_9", "--nocapture"])
-            .env(DIR, dir.path())
+            .env(DIR_VARIABLE, dir.path())
             .stdout(Stdio::piped())
             .spawn()
             .unwrap();

@@ -1,11 +1,11 @@
-//! A cluster of one.
+//! Tests of a cluster with a single server.
 
 use std::os::unix::fs::PermissionsExt;
 
 use orca_cluster::apply::Apply as _;
 use orca_control::raft::{InitialiseError, ProposeError, Raft, RaftConfig, RaftId, StartError};
 use orca_control::store::{FILE_NAME, OpenError};
-use orca_model::command::{Applied, Command, Entry};
+use orca_model::command::{Command, CommandResult, Entry};
 use orca_model::network::xdp::XdpMode;
 use orca_model::spec::Settings;
 use orca_model::state::State;
@@ -27,7 +27,7 @@ async fn a_proposal_is_applied_and_survives_a_restart() {
 
     // Applying the same entries at the same indexes directly gives the same state.
     let mut expected = State::default();
-    let applied: Vec<Applied> = [(first.index, "first"), (second.index, "second")]
+    let applied: Vec<CommandResult> = [(first.index, "first"), (second.index, "second")]
         .map(|(index, text)| expected.apply(index, entry(text)))
         .into();
     assert_eq!([first.applied, second.applied].as_slice(), applied);
@@ -110,7 +110,7 @@ async fn a_cluster_is_bootstrapped_once() {
 }
 
 #[tokio::test]
-async fn a_store_is_for_one_process_one_node_and_one_cluster() {
+async fn a_store_rejects_a_second_process_and_another_node_or_cluster_id() {
     let dir = tempfile::tempdir().unwrap();
     let raft = bootstrap_alone(dir.path()).await;
 
@@ -124,10 +124,10 @@ async fn a_store_is_for_one_process_one_node_and_one_cluster() {
     raft.shutdown().await;
 
     let refused = start(2, "test").await.unwrap_err();
-    assert!(matches!(refused, StartError::Foreign { .. }), "{refused}");
+    assert!(matches!(refused, StartError::IdentityMismatch { .. }), "{refused}");
 
     let refused = start(1, "other").await.unwrap_err();
-    assert!(matches!(refused, StartError::Foreign { .. }), "{refused}");
+    assert!(matches!(refused, StartError::IdentityMismatch { .. }), "{refused}");
 }
 
 #[tokio::test]
@@ -141,7 +141,7 @@ async fn an_entry_too_large_is_refused_before_it_is_proposed() {
 }
 
 #[tokio::test]
-async fn a_key_of_a_newer_version_reaches_the_log_only_after_the_raise() {
+async fn a_newer_field_reaches_the_log_only_after_the_cluster_version_is_raised() {
     let dir = tempfile::tempdir().unwrap();
     let raft = bootstrap_alone(dir.path()).await;
 

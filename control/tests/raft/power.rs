@@ -6,13 +6,14 @@
 //! write is lost, and no write is partial or reordered.
 
 use std::collections::BTreeMap;
+use std::error::Error;
 use std::io;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use orca_control::raft::{Fatal, ProposeError, Raft, RaftConfig, RaftId, ReadError};
 use orca_control::store::frame::{self, Kind};
-use orca_control::store::{FILE_NAME, Fresh, OpenError, Slot, Store, StoreError, StoredSnapshot};
+use orca_control::store::{FILE_NAME, OpenError, OpenMode, RecordKey, Store, StoreError, StoredSnapshot};
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{Rng, SeedableRng};
@@ -21,8 +22,8 @@ use redb::StorageBackend;
 use crate::support::{NoPeers, WAIT_TIMEOUT, entry, event_texts, member, wait_for_leadership};
 
 /// The number of power cuts, enough to detect any missing fsync. A nightly run uses more.
-const CUTS: usize = 10_000;
-const FLIPS: usize = 3_000;
+const POWER_CUT_COUNT: usize = 10_000;
+const BIT_FLIP_COUNT: usize = 3_000;
 
 /// The unit that a disk writes atomically.
 const SECTOR: usize = 512;
@@ -159,7 +160,7 @@ impl Contents {
     fn read(store: &Store) -> Result<Contents, StoreError> {
         let entries = store.entries(0..u64::MAX, usize::MAX)?;
         let mut records = BTreeMap::new();
-        for slot in [Slot::Vote, Slot::Purged] {
+        for slot in [RecordKey::Vote, RecordKey::Purged] {
             if let Some(record) = store.record(slot)? {
                 records.insert(slot as u8, record);
             }
@@ -169,7 +170,7 @@ impl Contents {
     }
 
     fn next_index(&self) -> u64 {
-        let purged = self.snapshot.as_ref().and_then(|snapshot| snapshot.upto).map_or(0, |upto| upto + 1);
+        let purged = self.snapshot.as_ref().and_then(|snapshot| snapshot.up_to).map_or(0, |up_to| up_to + 1);
         self.log.keys().next_back().map_or(purged, |last| last + 1)
     }
 
@@ -178,14 +179,14 @@ impl Contents {
         match operation {
             Operation::Append(entries) => after.log.extend(entries.iter().cloned()),
             Operation::Truncate(from) => after.log.retain(|index, _| index < from),
-            Operation::Purge(upto, record) => {
-                after.log.retain(|index, _| index > upto);
-                after.records.insert(Slot::Purged as u8, record.clone());
+            Operation::Purge(up_to, record) => {
+                after.log.retain(|index, _| index > up_to);
+                after.records.insert(RecordKey::Purged as u8, record.clone());
             }
-            Operation::Vote(record) => drop(after.records.insert(Slot::Vote as u8, record.clone())),
+            Operation::Vote(record) => drop(after.records.insert(RecordKey::Vote as u8, record.clone())),
             Operation::Committed(_) => {}
             Operation::Snapshot(snapshot) => {
-                if after.snapshot.as_ref().is_none_or(|current| current.upto < snapshot.upto) {
+                if after.snapshot.as_ref().is_none_or(|current| current.up_to < snapshot.up_to) {
                     after.snapshot = Some(snapshot.clone());
                 }
             }
@@ -222,17 +223,20 @@ impl Operation {
             (6, _) => Operation::Committed(seal(Kind::Committed)),
             // Entries that a snapshot covers are committed and never truncated.
             (7, Some(first)) => {
-                let covered = contents.snapshot.as_ref().and_then(|snapshot| snapshot.upto).map_or(0, |upto| upto + 1);
+                let covered =
+                    contents.snapshot.as_ref().and_then(|snapshot| snapshot.up_to).map_or(0, |up_to| up_to + 1);
                 Operation::Truncate(random.random_range(first.max(covered)..=contents.next_index()))
             }
             (8, Some(_)) => {
                 let size = random.random_range(0..40_000);
                 let payload = format!("{serial}{}", "s".repeat(size));
-                let upto = Some(contents.next_index() - 1);
-                Operation::Snapshot(StoredSnapshot { upto, frame: frame::seal(Kind::Snapshot, payload.as_bytes()) })
+                let up_to = Some(contents.next_index() - 1);
+                Operation::Snapshot(StoredSnapshot { up_to, frame: frame::seal(Kind::Snapshot, payload.as_bytes()) })
             }
-            (_, Some(first)) => match contents.snapshot.as_ref().and_then(|snapshot| snapshot.upto) {
-                Some(upto) if upto >= first => Operation::Purge(random.random_range(first..=upto), seal(Kind::Purged)),
+            (_, Some(first)) => match contents.snapshot.as_ref().and_then(|snapshot| snapshot.up_to) {
+                Some(up_to) if up_to >= first => {
+                    Operation::Purge(random.random_range(first..=up_to), seal(Kind::Purged))
+                }
                 Some(_) | None => Operation::Vote(seal(Kind::Vote)),
             },
             (_, None) => unreachable!("the first arm has these"),
@@ -253,9 +257,9 @@ impl Operation {
             }
             Operation::Committed(record) => return store.save_committed(record),
             Operation::Truncate(from) => store.truncate(from).await?,
-            Operation::Purge(upto, record) => store.purge(upto, record).await?,
-            Operation::Vote(record) => store.save(Slot::Vote, record).await?,
-            Operation::Snapshot(snapshot) => store.keep(snapshot).await?,
+            Operation::Purge(up_to, record) => store.purge(up_to, record).await?,
+            Operation::Vote(record) => store.save(RecordKey::Vote, record).await?,
+            Operation::Snapshot(snapshot) => store.save_snapshot(snapshot).await?,
         }
         disk.acknowledge(serial);
         Ok(())
@@ -275,7 +279,7 @@ struct Run {
 fn record_run(operations: usize, random: &mut StdRng) -> Run {
     let disk = Recorder::default();
     let name = "a disk in memory";
-    let store = Store::open_on(disk.clone(), name, Fresh::Yes).unwrap();
+    let store = Store::open_on(disk.clone(), name, OpenMode::Create).unwrap();
     let base = disk.bytes();
     disk.shared.lock().unwrap().events.clear();
 
@@ -287,7 +291,7 @@ fn record_run(operations: usize, random: &mut StdRng) -> Run {
             operation.submit(&store, serial, &disk).await.unwrap();
         }
         // Waits for the last appends.
-        store.save(Slot::Vote, frame::seal(Kind::Vote, b"the end")).await.unwrap();
+        store.save(RecordKey::Vote, frame::seal(Kind::Vote, b"the end")).await.unwrap();
     });
     let last = history.last().unwrap().after(&Operation::Vote(frame::seal(Kind::Vote, b"the end")));
     history.push(last);
@@ -334,7 +338,7 @@ fn block_on<T>(work: impl Future<Output = T>) -> T {
 
 /// Whether a disk honors sync requests.
 #[derive(Clone, Copy, PartialEq)]
-enum Disk {
+enum SyncBehavior {
     HonorsSync,
     IgnoresSync,
 }
@@ -345,7 +349,7 @@ struct CutResults {
 }
 
 /// Cuts the power at random points of a run, and sometimes again while the store recovers.
-fn simulate_power_cuts(run: &Run, disk: Disk, cuts: usize, random: &mut StdRng, results: &mut CutResults) {
+fn simulate_power_cuts(run: &Run, disk: SyncBehavior, cuts: usize, random: &mut StdRng, results: &mut CutResults) {
     let mut points: Vec<usize> = (0..cuts).map(|_| random.random_range(0..=run.events.len())).collect();
     points.sort_unstable();
     let mut durable = run.base.clone();
@@ -356,7 +360,7 @@ fn simulate_power_cuts(run: &Run, disk: Disk, cuts: usize, random: &mut StdRng, 
     for point in points {
         for event in &run.events[replayed..point] {
             match event {
-                Event::Sync if disk == Disk::HonorsSync => {
+                Event::Sync if disk == SyncBehavior::HonorsSync => {
                     pending.drain(..).for_each(|event| apply(&mut durable, &event));
                 }
                 Event::Acknowledged(operation) => acknowledged = operation + 1,
@@ -369,16 +373,16 @@ fn simulate_power_cuts(run: &Run, disk: Disk, cuts: usize, random: &mut StdRng, 
         if results.cuts.is_multiple_of(8) {
             // A second power cut, before the store has opened.
             let recovering = Recorder::from_bytes(image.clone());
-            let opened = Store::open_on(recovering.clone(), "recovering", Fresh::No);
+            let opened = Store::open_on(recovering.clone(), "recovering", OpenMode::Existing);
             let recovery = recovering.events();
             drop(opened);
-            let upto = random.random_range(0..=recovery.len());
-            let synced = recovery[..upto]
+            let up_to = random.random_range(0..=recovery.len());
+            let synced = recovery[..up_to]
                 .iter()
                 .rposition(|event| matches!(event, Event::Sync))
                 .map_or(0, |position| position + 1);
             recovery[..synced].iter().for_each(|event| apply(&mut image, event));
-            image = image_after_cut(&image, &recovery[synced..upto], random);
+            image = image_after_cut(&image, &recovery[synced..up_to], random);
         }
 
         results.cuts += 1;
@@ -391,17 +395,16 @@ fn simulate_power_cuts(run: &Run, disk: Disk, cuts: usize, random: &mut StdRng, 
 }
 
 /// Checks that the store on this disk image has one of the allowed contents.
-fn check_image(image: Vec<u8>, allowed: &[Contents]) -> Result<(), String> {
-    let store =
-        Store::open_on(Recorder::from_bytes(image), "after a power cut", Fresh::No).map_err(|e| e.to_string())?;
-    let found = Contents::read(&store).map_err(|error| error.to_string())?;
+fn check_image(image: Vec<u8>, allowed: &[Contents]) -> Result<(), Box<dyn Error>> {
+    let store = Store::open_on(Recorder::from_bytes(image), "after a power cut", OpenMode::Existing)?;
+    let found = Contents::read(&store)?;
     match allowed.contains(&found) {
         true => Ok(()),
-        false => Err(format!("holds entries {:?}, which it should not", found.log.keys())),
+        false => Err(format!("holds entries {:?}, which it should not", found.log.keys()).into()),
     }
 }
 
-fn simulate_runs(disk: Disk, cuts: usize, seed: u64) -> CutResults {
+fn simulate_runs(disk: SyncBehavior, cuts: usize, seed: u64) -> CutResults {
     let mut random = StdRng::seed_from_u64(seed);
     let mut results = CutResults { cuts: 0, violations: Vec::new() };
     while results.cuts < cuts {
@@ -415,7 +418,7 @@ fn simulate_runs(disk: Disk, cuts: usize, seed: u64) -> CutResults {
 #[test]
 fn nothing_acknowledged_is_lost_when_the_power_fails() {
     let started_at = Instant::now();
-    let results = simulate_runs(Disk::HonorsSync, CUTS, 1);
+    let results = simulate_runs(SyncBehavior::HonorsSync, POWER_CUT_COUNT, 1);
     eprintln!("{} power cuts in {:?}", results.cuts, started_at.elapsed());
     assert!(results.cuts >= 2_000);
     assert!(
@@ -429,7 +432,7 @@ fn nothing_acknowledged_is_lost_when_the_power_fails() {
 /// Guards against a vacuous check, which would also pass with a disk that ignores syncs.
 #[test]
 fn a_disk_that_ignores_syncs_is_detected() {
-    let results = simulate_runs(Disk::IgnoresSync, 200, 2);
+    let results = simulate_runs(SyncBehavior::IgnoresSync, 200, 2);
     assert!(
         results.violations.len() > results.cuts / 2,
         "only {} of {} noticed",
@@ -450,7 +453,7 @@ fn count_detected_corruptions(image: &[u8], expected: &Contents, attempts: usize
             1 => corrupted[at..].iter_mut().take(SECTOR).for_each(|byte| *byte = 0),
             _ => corrupted[at] ^= 1 << random.random_range(0..8),
         }
-        match Store::open_on(Recorder::from_bytes(corrupted), "rotten", Fresh::No) {
+        match Store::open_on(Recorder::from_bytes(corrupted), "rotten", OpenMode::Existing) {
             Ok(store) => assert!(Contents::read(&store).unwrap() == *expected, "damage at {at} was not noticed"),
             Err(OpenError::Corrupt { .. }) => detected += 1,
             Err(other) => panic!("damage at {at}: {other:?}"),
@@ -463,32 +466,32 @@ fn count_detected_corruptions(image: &[u8], expected: &Contents, attempts: usize
 fn a_flipped_bit_is_detected_or_harmless_after_a_clean_shutdown() {
     let mut random = StdRng::seed_from_u64(3);
     let mut detected = 0;
-    for _ in 0..FLIPS / 100 {
+    for _ in 0..BIT_FLIP_COUNT / 100 {
         let run = record_run(20, &mut random);
         detected += count_detected_corruptions(&run.closed, run.history.last().unwrap(), 100, &mut random);
     }
-    eprintln!("{detected} of {FLIPS} noticed, the others hit nothing");
-    assert!(detected > FLIPS / 20);
+    eprintln!("{detected} of {BIT_FLIP_COUNT} noticed, the others hit nothing");
+    assert!(detected > BIT_FLIP_COUNT / 20);
 }
 
 #[test]
 fn a_flipped_bit_is_detected_or_harmless_after_a_power_cut() {
     let mut random = StdRng::seed_from_u64(4);
     let mut detected = 0;
-    for _ in 0..FLIPS / 100 {
+    for _ in 0..BIT_FLIP_COUNT / 100 {
         let Run { base, events, history, .. } = record_run(20, &mut random);
         let mut image = base;
         events.iter().for_each(|event| apply(&mut image, event));
         detected += count_detected_corruptions(&image, history.last().unwrap(), 100, &mut random);
     }
-    eprintln!("{detected} of {FLIPS} noticed, the others hit nothing");
-    assert!(detected > FLIPS / 20);
+    eprintln!("{detected} of {BIT_FLIP_COUNT} noticed, the others hit nothing");
+    assert!(detected > BIT_FLIP_COUNT / 20);
 }
 
 #[test]
 fn an_empty_or_foreign_file_is_corrupt_and_not_a_new_store() {
     for (name, bytes) in [("empty", Vec::new()), ("foreign", b"not a database ".repeat(1_000))] {
-        let refused = Store::open_on(Recorder::from_bytes(bytes), name, Fresh::No).unwrap_err();
+        let refused = Store::open_on(Recorder::from_bytes(bytes), name, OpenMode::Existing).unwrap_err();
         assert!(matches!(refused, OpenError::Corrupt { .. }), "{name}: {refused:?}");
     }
     // The same with an empty file in a real directory.
@@ -502,13 +505,13 @@ fn an_empty_or_foreign_file_is_corrupt_and_not_a_new_store() {
 #[test]
 fn a_store_of_a_newer_orca_is_not_touched() {
     let disk = Recorder::default();
-    let store = Store::open_on(disk.clone(), "new", Fresh::Yes).unwrap();
+    let store = Store::open_on(disk.clone(), "new", OpenMode::Create).unwrap();
     let mut vote = frame::seal(Kind::Vote, b"{}");
     vote[4] = frame::VERSION + 1;
     let checksum = crc32c::crc32c(&vote[4..]).to_le_bytes();
     vote[..4].copy_from_slice(&checksum);
-    block_on(store.save(Slot::Vote, vote)).unwrap();
-    let refused = Store::open_on(Recorder::from_bytes(disk.bytes()), "new", Fresh::No).unwrap_err();
+    block_on(store.save(RecordKey::Vote, vote)).unwrap();
+    let refused = Store::open_on(Recorder::from_bytes(disk.bytes()), "new", OpenMode::Existing).unwrap_err();
     assert!(matches!(refused, OpenError::NewerFormat { found, .. } if found == frame::VERSION + 1), "{refused:?}");
 }
 
@@ -518,16 +521,15 @@ fn a_failing_disk_stops_the_store_permanently() {
         let mut failed = 0;
         for successful_writes in 0..40 {
             let disk = Recorder::default();
-            let store = Store::open_on(disk.clone(), "failing", Fresh::Yes).unwrap();
+            let store = Store::open_on(disk.clone(), "failing", OpenMode::Create).unwrap();
             disk.shared.lock().unwrap().fail_after = Some((successful_writes, kind));
-            let sealed = |index: u64| vec![(index, frame::seal(Kind::Entry, &[b'e'; 5_000]))];
-
             block_on(async {
                 let mut first_error = None;
                 let mut acknowledged_count = 0;
                 for index in 0..10 {
                     let (done, written) = tokio::sync::oneshot::channel();
-                    let sent = store.append(sealed(index), move |result| done.send(result).unwrap()).await;
+                    let sent =
+                        store.append(one_entry(index, &[b'e'; 5_000]), move |result| done.send(result).unwrap()).await;
                     let result = match sent {
                         Ok(()) => written.await.unwrap(),
                         Err(error) => Err(error),
@@ -548,7 +550,7 @@ fn a_failing_disk_stops_the_store_permanently() {
                 assert_eq!(failure.await.unwrap().to_string(), error.to_string());
 
                 // With free space again, or on another disk, the acknowledged writes are present.
-                let reopened = Store::open_on(Recorder::from_bytes(disk.bytes()), "again", Fresh::No).unwrap();
+                let reopened = Store::open_on(Recorder::from_bytes(disk.bytes()), "again", OpenMode::Existing).unwrap();
                 assert!(reopened.entries(0..100, usize::MAX).unwrap().len() as u64 >= acknowledged_count);
             });
         }
@@ -558,19 +560,17 @@ fn a_failing_disk_stops_the_store_permanently() {
 
 #[test]
 fn a_gap_in_the_log_or_a_purge_beyond_the_snapshot_is_refused() {
-    let store = Store::open_on(Recorder::default(), "strict", Fresh::Yes).unwrap();
+    let store = Store::open_on(Recorder::default(), "strict", OpenMode::Create).unwrap();
     block_on(async {
-        let sealed = |index: u64| vec![(index, frame::seal(Kind::Entry, b"e"))];
-        store.append(sealed(0), |_| ()).await.unwrap();
+        store.append(one_entry(0, b"e"), |_| ()).await.unwrap();
         let refused = store.purge(0, frame::seal(Kind::Purged, b"0")).await.unwrap_err();
         assert!(matches!(refused, StoreError::Refused(_)), "{refused}");
     });
-    let store = Store::open_on(Recorder::default(), "strict", Fresh::Yes).unwrap();
+    let store = Store::open_on(Recorder::default(), "strict", OpenMode::Create).unwrap();
     block_on(async {
-        let sealed = |index: u64| vec![(index, frame::seal(Kind::Entry, b"e"))];
-        store.append(sealed(0), |_| ()).await.unwrap();
+        store.append(one_entry(0, b"e"), |_| ()).await.unwrap();
         let (done, written) = tokio::sync::oneshot::channel();
-        store.append(sealed(2), move |result| done.send(result).unwrap()).await.unwrap();
+        store.append(one_entry(2, b"e"), move |result| done.send(result).unwrap()).await.unwrap();
         assert!(matches!(written.await.unwrap(), Err(StoreError::Refused(_))));
     });
 }
@@ -578,7 +578,7 @@ fn a_gap_in_the_log_or_a_purge_beyond_the_snapshot_is_refused() {
 #[tokio::test]
 async fn a_failing_disk_stops_raft_with_the_reason() {
     let disk = Recorder::default();
-    let store = Store::open_on(disk.clone(), "failing", Fresh::Yes).unwrap();
+    let store = Store::open_on(disk.clone(), "failing", OpenMode::Create).unwrap();
     let config = RaftConfig::new(RaftId(1), "test", "failing");
     let raft = Raft::start_on(config, store, NoPeers).await.unwrap();
     raft.initialise(member(1)).await.unwrap();
@@ -595,7 +595,7 @@ async fn a_failing_disk_stops_raft_with_the_reason() {
     tokio::time::timeout(WAIT_TIMEOUT, leadership.wait_for(Option::is_none)).await.unwrap().unwrap();
     raft.shutdown().await;
 
-    let reopened = Store::open_on(Recorder::from_bytes(disk.bytes()), "again", Fresh::No).unwrap();
+    let reopened = Store::open_on(Recorder::from_bytes(disk.bytes()), "again", OpenMode::Existing).unwrap();
     let raft = Raft::start_on(RaftConfig::new(RaftId(1), "test", "again"), reopened, NoPeers).await.unwrap();
     wait_for_leadership(&raft).await;
     assert_eq!(event_texts(&raft.read().await.unwrap())[0], "safe");
@@ -611,8 +611,8 @@ fn a_file_that_is_mostly_empty_is_compacted_when_opened() {
         let entries = (0..90).map(|index| (index, frame::seal(Kind::Entry, &vec![b'e'; 1 << 20]))).collect();
         store.append(entries, |result| result.unwrap()).await.unwrap();
         // The last entry stays, at the end of the file.
-        let snapshot = StoredSnapshot { upto: Some(88), frame: frame::seal(Kind::Snapshot, b"s") };
-        store.keep(snapshot).await.unwrap();
+        let snapshot = StoredSnapshot { up_to: Some(88), frame: frame::seal(Kind::Snapshot, b"s") };
+        store.save_snapshot(snapshot).await.unwrap();
         store.purge(88, frame::seal(Kind::Purged, b"p")).await.unwrap();
     });
     close(store);
@@ -622,4 +622,8 @@ fn a_file_that_is_mostly_empty_is_compacted_when_opened() {
     assert!(after < before / 4, "{before} bytes became {after}");
     assert_eq!(store.entries(0..100, usize::MAX).unwrap().len(), 1);
     close(store);
+}
+
+fn one_entry(index: u64, payload: &[u8]) -> Vec<(u64, Vec<u8>)> {
+    vec![(index, frame::seal(Kind::Entry, payload))]
 }

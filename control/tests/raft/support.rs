@@ -1,4 +1,4 @@
-//! A node to test with, peers in one process, and waiting without sleeping.
+//! Helpers for the Raft tests: a single node, an in-process network, and functions that wait for a condition.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -12,7 +12,7 @@ use orca_model::event::{Actor, EventKind};
 use orca_model::state::State;
 use orca_model::time::Timestamp;
 
-/// Generous, for a shared two-core machine.
+/// A timeout that is long enough for a shared two-core machine.
 pub const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// An entry that only adds an event with this text.
@@ -29,7 +29,7 @@ pub fn member(id: u64) -> Member {
     Member { id: RaftId(id), name: format!("n{id}"), address: format!("address of {id}") }
 }
 
-/// For a node that has no peers. Nothing is ever sent.
+/// The transport of a node that has no peers. Nothing is ever sent.
 #[derive(Clone)]
 pub struct NoPeers;
 

@@ -124,7 +124,7 @@ impl Archiver {
     /// `path` in the snapshot. Unchanged files are taken from `parent`, by default the newest snapshot with the same
     /// host and path.
     ///
-    /// An entry that cannot be listed or opened is left out: the source knows whether that is an error.
+    /// An entry that cannot be listed or opened is left out: the source records whether that is an error.
     pub fn write<S: ReadSource>(
         &self,
         source: &S,

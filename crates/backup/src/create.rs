@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::archive::Archiver;
 use crate::first_pass::FirstPassFiles;
-use crate::frozen::{self, Captured, Copies};
+use crate::frozen::{self, Copies, VolumeCapture};
 use crate::progress::send_message;
 use crate::repository::{BackupError, OpenRepository, Result, parse_snapshot, snapshot_path};
 use crate::source::{ReadSummary, Volume};
@@ -25,7 +25,7 @@ use crate::{NICE, WorkerMessage, tags};
 
 /// The time limit for one copy of the changed files while services write. The first copy may have to read them from
 /// disk.
-const PRECOPY_MAX: Duration = Duration::from_secs(5 * 60);
+const PRECOPY_TIMEOUT: Duration = Duration::from_secs(5 * 60);
 /// The maximum number of copies without a pause. Each one leaves less work for the next.
 const PRECOPIES_MAX: u32 = 5;
 /// A failed pause is repeated only once, because it has delayed requests, and the next one may fail too.
@@ -156,15 +156,19 @@ impl CreateRequest {
     }
 
     /// Copies the changed files until that is fast enough for a pause, and then once more with the writers paused.
-    fn capture(&self, first_passes: &[FirstPass<'_>], writers: &mut dyn Writers) -> Result<(Zoned, Vec<Captured>)> {
-        let copies = first_passes.iter().map(|pass| Ok(Copies::beside(&pass.member.directory)?));
+    fn capture(
+        &self,
+        first_passes: &[FirstPass<'_>],
+        writers: &mut dyn Writers,
+    ) -> Result<(Zoned, Vec<VolumeCapture>)> {
+        let copies = first_passes.iter().map(|pass| Ok(Copies::for_volume(&pass.member.directory)?));
         let mut copies = copies.collect::<Result<Vec<_>>>()?;
 
         let mut pause_count = 0;
         let mut failure = None;
         for _ in 0..PRECOPIES_MAX {
             let started = Instant::now();
-            match self.capture_all(first_passes, &mut copies, PRECOPY_MAX.max(self.pause)) {
+            match self.capture_all(first_passes, &mut copies, PRECOPY_TIMEOUT.max(self.pause)) {
                 Ok(_) => {}
                 Err(BackupError::Capture(frozen::CaptureError::Timeout)) => break,
                 Err(error) => return Err(error),
@@ -205,7 +209,7 @@ impl CreateRequest {
         first_passes: &[FirstPass<'_>],
         copies: &mut [Copies],
         timeout: Duration,
-    ) -> Result<Vec<Captured>> {
+    ) -> Result<Vec<VolumeCapture>> {
         let deadline = Instant::now() + timeout;
         let volumes = first_passes.iter().zip(copies);
         volumes.map(|(pass, copies)| Ok(copies.capture(&self.source(pass.member)?, &pass.files, deadline)?)).collect()

@@ -5,9 +5,9 @@ use std::collections::hash_map::RandomState;
 use std::fs::File;
 use std::hash::BuildHasher as _;
 use std::path::Path;
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use rustic_core::ReadSourceEntry;
 use rustic_core::jiff::Timestamp;
 use rustic_core::repofile::Node;
@@ -72,14 +72,14 @@ impl FirstPassFiles {
             node.meta.ctime = Some(self.started_at);
             return;
         }
-        let mut files = self.files.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut files = self.files.lock();
         if files.len() < TRACKED_FILES_MAX {
             files.insert(self.fingerprint(path, node));
         }
     }
 
     fn contains_file(&self, path: &Path, node: &Node) -> bool {
-        self.files.lock().unwrap_or_else(PoisonError::into_inner).contains(&self.fingerprint(path, node))
+        self.files.lock().contains(&self.fingerprint(path, node))
     }
 
     /// Whether the current version of a file is missing from the first pass.

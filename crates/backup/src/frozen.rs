@@ -10,9 +10,10 @@ use std::fs::File;
 use std::io::{self, Read, Seek as _};
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Instant;
 
+use parking_lot::Mutex;
 use rustic_core::jiff::Timestamp;
 use rustic_core::repofile::Node;
 use rustic_core::{ErrorKind, ReadSource, ReadSourceEntry, ReadSourceOpen, RusticError, RusticResult};
@@ -60,7 +61,7 @@ fn copy_error(path: &Path, error: impl std::fmt::Display) -> CaptureError {
 
 /// Every entry of a volume at one point in time, and copies of the files that changed since the first pass.
 #[derive(Debug)]
-pub struct Captured {
+pub struct VolumeCapture {
     entries: Mutex<Vec<Entry>>,
     size: u64,
     copies: Arc<File>,
@@ -81,7 +82,7 @@ struct EntryLocation {
     size: u64,
 }
 
-impl Captured {
+impl VolumeCapture {
     pub fn read_summary(&self) -> Arc<ReadSummary> {
         self.read_summary.clone()
     }
@@ -123,7 +124,7 @@ impl Budget {
 
 impl Copies {
     /// The copies are stored on the file system of the volume's parent directory.
-    pub fn beside(volume: &Path) -> Result<Copies, CaptureError> {
+    pub fn for_volume(volume: &Path) -> Result<Copies, CaptureError> {
         let directory = volume.parent().unwrap_or(volume);
         let file = tempfile::tempfile_in(directory).map_err(|error| copy_error(volume, error))?;
         let probe = tempfile::tempfile_in(directory).map_err(|error| copy_error(volume, error))?;
@@ -143,7 +144,7 @@ impl Copies {
         volume: &Volume,
         first_pass: &FirstPassFiles,
         deadline: Instant,
-    ) -> Result<Captured, CaptureError> {
+    ) -> Result<VolumeCapture, CaptureError> {
         let captured_at = Timestamp::now();
         let disk = rustix::fs::fstatvfs(&*self.file)
             .map_err(io::Error::from)
@@ -177,7 +178,12 @@ impl Copies {
         }
 
         let size = entries.iter().map(|entry| entry.node.meta.size).sum();
-        Ok(Captured { entries: entries.into(), size, copies: self.file.clone(), read_summary: volume.read_summary() })
+        Ok(VolumeCapture {
+            entries: entries.into(),
+            size,
+            copies: self.file.clone(),
+            read_summary: volume.read_summary(),
+        })
     }
 
     /// Makes the copy of a file current. Returns `None` if the file no longer exists.
@@ -273,7 +279,7 @@ impl Copies {
         while position < size {
             let data_start = match rustix::fs::seek(file, rustix::fs::SeekFrom::Data(position)) {
                 Ok(data_start) => data_start,
-                // Nothing but a hole is left.
+                // The rest of the file is a hole.
                 Err(Errno::NXIO) => break,
                 Err(error) => return Err(CopyError::Io(error.into())),
             };
@@ -319,7 +325,7 @@ impl From<io::Error> for CopyError {
     }
 }
 
-impl ReadSource for Captured {
+impl ReadSource for VolumeCapture {
     type Open = UnopenedFile;
     type Iter = Entries;
 
@@ -329,7 +335,7 @@ impl ReadSource for Captured {
 
     /// The entries can be taken only once.
     fn entries(&self) -> Entries {
-        let entries = std::mem::take(&mut *self.entries.lock().unwrap_or_else(PoisonError::into_inner));
+        let entries = std::mem::take(&mut *self.entries.lock());
         Entries { entries: entries.into_iter(), copies: self.copies.clone(), read_summary: self.read_summary.clone() }
     }
 }

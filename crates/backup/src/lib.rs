@@ -1,8 +1,8 @@
 //! Backups in restic's repository format, version 2. `restic` can read, check and restore everything written here.
 //!
-//! Each job runs in a low-priority child process, which is this binary started as [`run_worker`]: memory use grows with the
-//! size of the repository, and [`rustic_core`] panics on some errors. The worker reads one [`Job`] from its standard
-//! input and writes progress and requests to its standard output.
+//! Each job runs in a low-priority child process, which is this binary started as [`run_worker`]: memory use grows with
+//! the size of the repository, and [`rustic_core`] panics on some errors. The worker reads one [`Job`] from its
+//! standard input and writes progress and requests to its standard output.
 
 mod archive;
 mod chunker;
@@ -27,7 +27,7 @@ use std::path::PathBuf;
 
 use orca_model::backup::state::StateBackup;
 use orca_model::backup::{Snapshot, VolumeName};
-use orca_model::secret::Opaque;
+use orca_model::secret::OpaqueBytes;
 use orca_model::spec::backup::{Repository, RetentionPolicy};
 use orca_model::time::Timestamp;
 use serde::{Deserialize, Serialize};
@@ -101,7 +101,7 @@ pub enum WorkerMessage {
     /// The job is still running but has no measurable progress.
     Working,
     /// The next part of the requested file.
-    Bytes(Opaque),
+    Bytes(OpaqueBytes),
     /// Further progress is about this volume.
     Reading(VolumeName),
     /// Requests a pause of the containers that write to the volumes. The worker waits for a [`WorkerInput`].

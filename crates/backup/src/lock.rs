@@ -5,12 +5,13 @@
 //! on its absence, so a holder whose file still exists has held the lock without interruption, regardless of clock
 //! skew.
 
+use std::sync::Arc;
 use std::sync::mpsc::{self, RecvTimeoutError, Sender};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 use std::{fs, thread};
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use rustic_core::jiff::Timestamp;
 use rustic_core::{BytesList, ErrorKind, FileType, Id, ReadBackend, RusticError, RusticResult, WriteBackend};
 use rustix::io::Errno;
@@ -147,16 +148,12 @@ impl Drop for Lock {
 }
 
 impl Lease {
-    fn current(&self) -> std::sync::MutexGuard<'_, Option<(Id, Timestamp)>> {
-        self.current.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn try_acquire(&self) -> Result<(), LockError> {
         // Waiting must not write locks: they would make the holder's next command fail.
         self.check_others(None)?;
         let now = Timestamp::now();
         let id = self.write(now).map_err(LockError::Unwritable)?;
-        *self.current() = Some((id, now));
+        *self.current.lock() = Some((id, now));
         self.check_others(Some(id)).inspect_err(|_| self.release())
     }
 
@@ -212,7 +209,7 @@ impl Lease {
 
     /// Checks that the lock's file exists, and replaces it if it is at least `age_max` old.
     fn check(&self, now: Timestamp, age_max: Duration) -> RusticResult<()> {
-        let mut current = self.current();
+        let mut current = self.current.lock();
         let (id, written_at) = current.ok_or_else(lock_lost_error)?;
         let age = now.duration_since(written_at).unsigned_abs();
 
@@ -237,7 +234,7 @@ impl Lease {
     /// Like `check`, but reads the repository only if the lock was not refreshed in time.
     fn check_if_old(&self) -> RusticResult<()> {
         let now = Timestamp::now();
-        let current = *self.current();
+        let current = *self.current.lock();
         match current {
             Some((_, written_at)) if now.duration_since(written_at).unsigned_abs() < TRUSTED_AGE_MAX => Ok(()),
             Some(_) | None => self.check(now, TRUSTED_AGE_MAX),
@@ -245,7 +242,7 @@ impl Lease {
     }
 
     fn release(&self) {
-        if let Some((id, _)) = self.current().take() {
+        if let Some((id, _)) = self.current.lock().take() {
             // A lock file that cannot be removed becomes stale, and another process removes it.
             let _ = self.store.remove_lock(&id);
         }

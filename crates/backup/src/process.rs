@@ -1,4 +1,4 @@
-//! Starts the [worker](crate::work) process and reads its messages.
+//! Starts the [worker](crate::run_worker) process and reads its messages.
 
 use std::io;
 use std::path::Path;
@@ -32,7 +32,7 @@ pub struct RunningJob {
 }
 
 impl RunningJob {
-    /// `program` must call [`work`](crate::work) when its argument is [`ARGUMENT`].
+    /// `program` must call [`run_worker`](crate::run_worker) when its argument is [`ARGUMENT`].
     pub async fn start(program: &Path, job: &Job) -> Result<RunningJob, ProcessError> {
         let mut command = Command::new(program);
         command.arg(ARGUMENT).env_clear().env("RAYON_NUM_THREADS", THREADS);

@@ -2,9 +2,9 @@
 
 use std::io::{self, Write as _};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use rustic_core::{Progress, ProgressBars, ProgressType, RusticProgress};
 
 use crate::WorkerMessage;
@@ -54,7 +54,7 @@ impl RusticProgress for ByteProgress {
 
     fn inc(&self, bytes: u64) {
         let done = self.done.fetch_add(bytes, Ordering::Relaxed) + bytes;
-        let mut reported_at = self.reported_at.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut reported_at = self.reported_at.lock();
         if reported_at.is_none_or(|time| time.elapsed() >= REPORT_INTERVAL) {
             *reported_at = Some(Instant::now());
             send_message(&WorkerMessage::Progress { done, of: self.total.load(Ordering::Relaxed) });

@@ -35,7 +35,7 @@ const TREE_PACK_SIZE: &str = "4MiB";
 /// Attempts to read all snapshots while other processes delete some.
 const LISTINGS_MAX: usize = 5;
 /// Limits the size of the message that names files with a wrong recorded size.
-const RESIZED_LISTED_MAX: usize = 100;
+const RESIZED_FILE_NAMES_MAX: usize = 100;
 
 #[derive(Debug, thiserror::Error)]
 pub enum BackupError {
@@ -157,7 +157,7 @@ impl RepositoryHandle {
             return Err(BackupError::NoParent(self.access.repository));
         }
 
-        // Keys left by an attempt that stopped before writing the config open nothing, and would be mistaken for the
+        // Keys left by an attempt that stopped before writing the config are useless, and would be mistaken for the
         // new key.
         for (id, _) in self.store.list_with_size(FileType::Key)? {
             self.store.remove(FileType::Key, &id, false)?;
@@ -342,8 +342,9 @@ impl OpenRepository {
 
         let mut own_snapshots = self.all_snapshots()?;
         own_snapshots.retain(|snapshot| snapshot.hostname == host);
-        let protected =
-            orca_model::backup::set::protected(&Vec::from_iter(own_snapshots.iter().filter_map(parse_snapshot)));
+        let protected = orca_model::backup::set::protected_snapshot_ids(&Vec::from_iter(
+            own_snapshots.iter().filter_map(parse_snapshot),
+        ));
         expired.retain(|id| !protected.contains(id.to_hex().as_str()));
 
         // A cluster runs one backup at a time, so these are from interrupted runs.
@@ -401,7 +402,7 @@ fn resized_files(
         let (path, node) = entry?;
         match stored_size(repository, &node)? == node.meta.size {
             true => {}
-            false if names.len() == RESIZED_LISTED_MAX => omitted += 1,
+            false if names.len() == RESIZED_FILE_NAMES_MAX => omitted += 1,
             false => names.push(path.iter().skip(1).collect::<PathBuf>().display().to_string()),
         }
     }

@@ -5,10 +5,11 @@ use std::fs::{self, File};
 use std::io::{self, Read};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
+use parking_lot::Mutex;
 use rustic_core::jiff::Timestamp;
 use rustic_core::repofile::{Metadata, Node, NodeType};
 use rustic_core::{
@@ -52,12 +53,12 @@ pub struct IncompleteBackup(String);
 
 impl ReadSummary {
     pub fn record_error(&self, text: String) {
-        self.errors.lock().unwrap_or_else(PoisonError::into_inner).push(text);
+        self.errors.lock().push(text);
     }
 
     /// Checks that a backup with this number of files is complete.
     pub fn check_complete(&self, files: u64) -> Result<(), IncompleteBackup> {
-        let errors = std::mem::take(&mut *self.errors.lock().unwrap_or_else(PoisonError::into_inner));
+        let errors = std::mem::take(&mut *self.errors.lock());
         if let Some(first) = errors.first() {
             let more = if errors.len() > 1 { format!(" (and {} more)", errors.len() - 1) } else { String::new() };
             return Err(IncompleteBackup(format!("{first}{more}")));
@@ -349,7 +350,7 @@ mod tests {
     }
 
     #[test]
-    fn every_path_is_listed_once_also_if_the_root_is_a_symbolic_link() {
+    fn every_path_is_listed_once_even_if_the_root_is_a_symbolic_link() {
         let parent = tempfile::tempdir().unwrap();
         let real = parent.path().join("real");
         let link = parent.path().join("link");

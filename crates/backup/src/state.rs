@@ -6,7 +6,7 @@ use std::iter::{Once, once};
 use std::path::{Path, PathBuf};
 
 use orca_model::backup::state::{FILE, StateBackup};
-use orca_model::secret::Opaque;
+use orca_model::secret::OpaqueBytes;
 use orca_model::time::Timestamp;
 use rustic_core::repofile::{Metadata, Node, NodeType, SnapshotFile};
 use rustic_core::{ReadSource, ReadSourceEntry, RusticResult, SnapshotOptions, jiff};
@@ -49,7 +49,7 @@ impl Write for Output {
         /// A message line with this many bytes is about the capacity of a pipe.
         const BYTES_MAX: usize = 48 << 10;
         let part = &bytes[..bytes.len().min(BYTES_MAX)];
-        send_message(&WorkerMessage::Bytes(Opaque(part.to_vec())));
+        send_message(&WorkerMessage::Bytes(OpaqueBytes(part.to_vec())));
         Ok(part.len())
     }
 
@@ -61,7 +61,7 @@ impl Write for Output {
 /// A source with a single file.
 struct SingleFileSource<R> {
     node: Node,
-    reader: std::sync::Mutex<Option<R>>,
+    reader: parking_lot::Mutex<Option<R>>,
 }
 
 impl<R: Read + Send + 'static> ReadSource for SingleFileSource<R> {
@@ -73,7 +73,7 @@ impl<R: Read + Send + 'static> ReadSource for SingleFileSource<R> {
     }
 
     fn entries(&self) -> Self::Iter {
-        let open = self.reader.lock().unwrap_or_else(std::sync::PoisonError::into_inner).take();
+        let open = self.reader.lock().take();
         once(Ok(ReadSourceEntry { path: path(), node: self.node.clone(), open }))
     }
 }

@@ -57,7 +57,7 @@ pub fn access_error(
 }
 
 /// The error for a file that has changed since it was written.
-pub fn corrupt(file_type: FileType, id: &Id) -> Box<RusticError> {
+pub fn corruption_error(file_type: FileType, id: &Id) -> Box<RusticError> {
     RusticError::new(ErrorKind::Repository, corruption_message(&path(file_type, id)))
 }
 

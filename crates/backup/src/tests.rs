@@ -115,7 +115,7 @@ impl Fixture {
 
     /// Backs up a volume that is being written to.
     fn create_frozen(&self, writers: &mut dyn Writers, exclude: &[&str]) -> Snapshot {
-        let task = Task::Create(CreateRequest { pause: PAUSE, ..self.creation(HOST, exclude) });
+        let task = Task::Create(CreateRequest { pause: PAUSE, ..self.create_request(HOST, exclude) });
         match run_job(Job { access: self.access.clone(), task }, writers) {
             Ok(Outcome::Created(mut snapshots)) => snapshots.remove(0),
             other => panic!("{other:?}"),
@@ -126,7 +126,7 @@ impl Fixture {
         self.create_as(HOST, exclude)
     }
 
-    fn creation(&self, host: &str, exclude: &[&str]) -> CreateRequest {
+    fn create_request(&self, host: &str, exclude: &[&str]) -> CreateRequest {
         CreateRequest {
             volumes: vec![SetMember { volume: volume(), directory: self.path("volume"), lineage: None }],
             host: host.to_owned(),
@@ -137,7 +137,7 @@ impl Fixture {
     }
 
     fn create_as(&self, host: &str, exclude: &[&str]) -> Result<Snapshot, JobError> {
-        self.job(Task::Create(self.creation(host, exclude))).map(|outcome| match outcome {
+        self.job(Task::Create(self.create_request(host, exclude))).map(|outcome| match outcome {
             // The repository does not store the reason.
             Outcome::Created(mut snapshots) => Snapshot { reason: None, ..snapshots.remove(0) },
             other => panic!("{other:?}"),

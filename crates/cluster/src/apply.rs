@@ -2,7 +2,7 @@
 //! submodule implements those for one kind of object.
 //!
 //! [`Apply`] reads no clock, is atomic, and gives the same result on every server. An invalid command changes nothing
-//! and results in [`Applied::Refused`].
+//! and results in [`CommandResult::Refused`].
 
 pub mod adopt;
 mod backup;
@@ -28,8 +28,9 @@ pub mod volume;
 pub mod warning;
 mod webhook;
 
-use orca_model::command::{Announcement, Applied, BootstrapConfig, Command, Detail, Entry, Refusal};
+use orca_model::command::{Announcement, BootstrapConfig, Command, CommandDetail, CommandResult, Entry, Refusal};
 use orca_model::event;
+use orca_model::event::text::ChangeText;
 use orca_model::event::{Actor, DeliveryCursors, Event, EventKind};
 use orca_model::id::{ReplicaId, ServiceName};
 use orca_model::spec::{Settings, change};
@@ -52,11 +53,11 @@ pub(crate) struct Change<'a> {
 /// Adds `apply` to the model's [`State`].
 pub trait Apply {
     /// Applies the entry at this index of the log.
-    fn apply(&mut self, index: u64, entry: Entry) -> Applied;
+    fn apply(&mut self, index: u64, entry: Entry) -> CommandResult;
 }
 
 impl Apply for State {
-    fn apply(&mut self, index: u64, entry: Entry) -> Applied {
+    fn apply(&mut self, index: u64, entry: Entry) -> CommandResult {
         let Entry { at, actor, source, command } = entry;
         let mut change = Change { state: self, index, at, actor, source, events: 0 };
 
@@ -65,17 +66,17 @@ impl Apply for State {
                 self.allocate_overlay();
                 volume::protect_mounted_seeds(self);
                 self.generation.0 += 1;
-                Applied::Done { generation: self.generation, detail }
+                CommandResult::Done { generation: self.generation, detail }
             }
-            Ok(None) => Applied::Unchanged { generation: self.generation },
-            Err(refusal) => Applied::Refused(refusal),
+            Ok(None) => CommandResult::Unchanged { generation: self.generation },
+            Err(refusal) => CommandResult::Refused(refusal),
         }
     }
 }
 
 impl Change<'_> {
     /// Returns the change, or [`None`] if the command had no effect. An `Err` leaves the state unchanged.
-    fn execute(&mut self, command: Command) -> Result<Option<Detail>, Refusal> {
+    fn execute(&mut self, command: Command) -> Result<Option<CommandDetail>, Refusal> {
         match command {
             Command::Bootstrap(config) => self.bootstrap(*config),
             Command::Admit(node) => self.admit(node),
@@ -91,14 +92,16 @@ impl Change<'_> {
             Command::Start { service } => self.request_stopped(&service, false),
             Command::SetMaintenance { service, enabled } => self.set_maintenance(&service, enabled),
             Command::Restart { service, pull } => self.restart(&service, pull),
-            Command::Remove { service, volumes } => self.remove(&service, Removal { volumes, hands_over: false }),
+            Command::Remove { service, volumes } => {
+                self.remove(&service, Removal { volumes, awaits_route_handover: false })
+            }
             Command::RunOnce { service, command } => self.run_once(&service, command, false, None),
             Command::RunAttached { service, command, input } => self.run_once(&service, command, true, input),
             Command::StopAttempt { service, attempt } => self.stop_attempt(&service, attempt),
             Command::Image(command) => self.apply_image(command),
             Command::Promote { service } => self.promote(&service),
             Command::Rollback { service, to } => self.rollback(&service, to),
-            Command::Adopt { parent, steps, announcements } => self.adopt(parent, steps, announcements),
+            Command::ApplyPlan { parent, steps, announcements } => self.adopt(parent, steps, announcements),
             Command::AddDataKey(key) => self.add_data_key(key),
             Command::NewDataKey { key, rotates } => self.new_data_key(key, rotates),
             Command::SetSecret { name, version, value } => self.set_secret(name, version, value),
@@ -122,7 +125,7 @@ impl Change<'_> {
         }
     }
 
-    fn bootstrap(&mut self, config: BootstrapConfig) -> Result<Option<Detail>, Refusal> {
+    fn bootstrap(&mut self, config: BootstrapConfig) -> Result<Option<CommandDetail>, Refusal> {
         if self.state.cluster.is_some() {
             return Err(Refusal::AlreadyBootstrapped);
         }
@@ -136,7 +139,7 @@ impl Change<'_> {
         self.admit(node)
     }
 
-    pub(super) fn set_settings(&mut self, settings: Settings) -> Result<Option<Detail>, Refusal> {
+    pub(super) fn set_settings(&mut self, settings: Settings) -> Result<Option<CommandDetail>, Refusal> {
         if self.state.settings == settings {
             return Ok(None);
         }
@@ -145,18 +148,18 @@ impl Change<'_> {
         self.retry_certificates_after_settings_change(&before);
         self.reschedule_backups(&before);
         self.forget_repositories(&before);
-        notify::follow(&mut self.state.notified, &self.state.settings, self.index);
+        notify::sync_cursors(&mut self.state.notified, &self.state.settings, self.index);
         self.emit(EventKind::SettingsChanged, None, format!("cluster settings changed: {}", differences.join(", ")));
-        Ok(Some(Detail::None))
+        Ok(Some(CommandDetail::None))
     }
 
-    fn advance_delivery_cursors(&mut self, cursors: DeliveryCursors) -> Option<Detail> {
+    fn advance_delivery_cursors(&mut self, cursors: DeliveryCursors) -> Option<CommandDetail> {
         let mut detail = None;
         for (key, index) in cursors {
             // A receiver that was removed in the meantime is not added back.
             if let Some(cursor) = self.state.notified.get_mut(&key).filter(|cursor| **cursor < index) {
                 *cursor = index;
-                detail = Some(Detail::None);
+                detail = Some(CommandDetail::None);
             }
         }
         detail
@@ -167,16 +170,21 @@ impl Change<'_> {
         Timestamp(self.at.0.saturating_add_signed(self.state.clock_ahead))
     }
 
-    fn announce(&mut self, announcements: Vec<Announcement>) -> Result<Option<Detail>, Refusal> {
+    fn announce(&mut self, announcements: Vec<Announcement>) -> Result<Option<CommandDetail>, Refusal> {
         for Announcement { kind, service, replica, text } in announcements {
             self.emit_for_replica(kind, service.as_ref(), replica, text);
         }
-        Ok(Some(Detail::None))
+        Ok(Some(CommandDetail::None))
     }
 
     /// Appends an event to the cluster's history.
     pub(crate) fn emit(&mut self, kind: EventKind, service: Option<&ServiceName>, text: String) {
         self.emit_for_replica(kind, service, None, text);
+    }
+
+    /// Appends an event about a secret or a node, in the format that [`ChangeText`] decodes.
+    fn emit_change(&mut self, kind: EventKind, name: &str, change: &str) {
+        self.emit(kind, None, ChangeText { kind, name, change }.to_string());
     }
 
     fn emit_for_replica(

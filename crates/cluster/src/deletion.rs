@@ -29,13 +29,14 @@ impl<'a> SelectedCopies<'a> {
     pub fn new(volume: &'a ListedVolume, scope: DeletionScope<'_>) -> Option<SelectedCopies<'a>> {
         let all = volume.retained.iter();
         let (current, retained): (Option<VolumeStatus>, Vec<&ListedCopy>) = match (scope, volume.status) {
-            (DeletionScope::Retained { node, generation }, _) => {
-                let is_selected = |copy: &&ListedCopy| {
+            (DeletionScope::Retained { node, generation }, _) => (
+                None,
+                all.filter(|copy| {
                     node.is_none_or(|node| node == copy.stored.node)
                         && generation.is_none_or(|generation| generation == copy.generation)
-                };
-                (None, all.filter(is_selected).collect())
-            }
+                })
+                .collect(),
+            ),
             (DeletionScope::Volume, VolumeStatus::New | VolumeStatus::Ready) => (Some(volume.status), all.collect()),
             // The retained copies of a missing volume may be all that is left of its data.
             (DeletionScope::Volume, VolumeStatus::Missing | VolumeStatus::Lost) => (Some(volume.status), Vec::new()),
@@ -63,19 +64,19 @@ mod tests {
 
     use super::*;
 
+    fn retained_copy(node: &str, generation: u32) -> serde_json::Value {
+        json!({
+            "node": node, "node_id": 1, "node_removed": false, "location": { "docker": "old" },
+            "status": "superseded", "generation": generation, "deleting": false
+        })
+    }
+
     /// Whether the current copy is selected, and the generations of the selected retained ones.
     fn select(status: &str, scope: DeletionScope<'_>) -> Option<(bool, Vec<u32>)> {
-        let copy = |node: &str, generation: u32| {
-            json!({
-                "node": node, "node_id": 1, "node_removed": false, "location": { "docker": "old" },
-                "status": "superseded", "generation": generation, "deleting": false
-            })
-        };
-
         let volume = json!({
             "name": "shop/data", "id": 1, "kind": "named", "node": "a", "node_id": 1, "node_removed": false,
             "location": { "docker": "new" }, "status": status, "generation": 3, "services": [], "created": 1,
-            "retained": [copy("a", 1), copy("b", 2)]
+            "retained": [retained_copy("a", 1), retained_copy("b", 2)]
         });
 
         let volume: ListedVolume = serde_json::from_value(volume).unwrap();
@@ -83,14 +84,17 @@ mod tests {
         Some((selected.current.is_some(), selected.retained.iter().map(|copy| copy.generation).collect()))
     }
 
+    fn select_retained(node: Option<&str>, generation: Option<u32>) -> Option<(bool, Vec<u32>)> {
+        select("lost", DeletionScope::Retained { node, generation })
+    }
+
     #[test]
     fn the_retained_copies_of_a_lost_volume_are_deleted_only_on_request() {
         assert_eq!(select("ready", DeletionScope::Volume), Some((true, vec![1, 2])));
         assert_eq!(select("absent", DeletionScope::Volume), Some((false, vec![1, 2])));
         assert_eq!(select("lost", DeletionScope::Volume), Some((true, vec![])));
-        let retained = |node, generation| select("lost", DeletionScope::Retained { node, generation });
-        assert_eq!(retained(None, None), Some((false, vec![1, 2])));
-        assert_eq!(retained(Some("b"), None), Some((false, vec![2])));
-        assert_eq!(retained(Some("b"), Some(1)), None);
+        assert_eq!(select_retained(None, None), Some((false, vec![1, 2])));
+        assert_eq!(select_retained(Some("b"), None), Some((false, vec![2])));
+        assert_eq!(select_retained(Some("b"), Some(1)), None);
     }
 }

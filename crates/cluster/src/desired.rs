@@ -14,7 +14,7 @@ use orca_model::spec::{Check, HttpRequest, Probe, Protocol, Scheme, Service, Sou
 use orca_model::state::RevisionRecord;
 use orca_model::time::Timestamp;
 
-/// The desired state of one replica: its immutable settings, and those that newer revisions may change.
+/// The desired state of one replica: its immutable settings from `template`, and the others from `newest`.
 /// `resolve_secret` resolves a secret name in a template. `runs` are the runs assigned to the replica.
 pub(crate) fn desired_replica(
     service: &ServiceName,
@@ -28,11 +28,10 @@ pub(crate) fn desired_replica(
     let spec = &template.spec;
     let secret_names = spec.secrets().into_iter().chain(newest.spec.probe_secrets());
     let secrets = secret_names.filter_map(|name| Some((name.to_owned(), resolve_secret(name)?))).collect();
-    let probe = |probe: &Option<Probe>| probe.as_ref().map(|probe| adapt_probe(probe, &newest.spec));
     DesiredReplica {
         service: service.clone(),
         revision,
-        availability: phase,
+        phase,
         attach_timeout: None,
         input: None,
         workload: workload(spec, template),
@@ -41,8 +40,8 @@ pub(crate) fn desired_replica(
         env: spec.env.clone(),
         secrets,
         resources: spec.resources,
-        liveness: probe(&newest.spec.liveness),
-        readiness: probe(&newest.spec.readiness),
+        liveness: newest.spec.liveness.as_ref().map(|probe| adapt_probe(probe, &newest.spec)),
+        readiness: newest.spec.readiness.as_ref().map(|probe| adapt_probe(probe, &newest.spec)),
         startup_request: startup_request(&newest.spec),
         probe_timeouts: ProbeTimeoutPolicy::Fail,
         runs,
@@ -182,8 +181,8 @@ mod tests {
         assert_eq!(desired(&newest).replica_secrets(), BTreeSet::from([&secrets["A"]]), "only the probe uses B");
 
         // An explicit host is kept. Without a domain, the address is used.
-        let own = record("domain = \"new.test\"\nreadiness = { path = \"/\", host = \"own.test\" }\n");
-        assert_eq!(desired(&own).readiness.unwrap().http.host.as_deref(), Some("own.test"));
+        let explicit_host = record("domain = \"new.test\"\nreadiness = { path = \"/\", host = \"own.test\" }\n");
+        assert_eq!(desired(&explicit_host).readiness.unwrap().http.host.as_deref(), Some("own.test"));
         assert_eq!(desired(&record("readiness.path = \"/\"\n")).readiness.unwrap().http.host, None);
         assert_eq!(desired(&record("domain = \"a.test\"\nreadiness.tcp = true\n")).readiness.unwrap().http.host, None);
 

@@ -1,5 +1,6 @@
-//! Protects the data in volumes from deploys, scaling and rollbacks. A change is refused if it adds a writer that the
-//! files do not declare together with the present ones (`writer`), or if a service would start without its data (`loss`).
+//! Protects the data in volumes from deploys, scaling and rollbacks. A change is refused if it adds a second writer
+//! to a volume, unless the project's configuration files declare both (`writer`), or if a service would start without its
+//! data (`loss`).
 //!
 //! The check precedes the proposal, because the result of a log entry must not change with the rules. The planner
 //! makes a new writer wait for removed ones.
@@ -33,7 +34,7 @@ pub struct Intent {
     pub unselected: BTreeMap<Label, Service>,
     /// Further services in the files, which have no writable mounts.
     pub omitted: BTreeSet<Label>,
-    /// The request may omit services of the files, so an absent service has not necessarily left them.
+    /// The request may omit services of the files, so an absent service was not necessarily deleted from them.
     pub is_partial: bool,
 }
 
@@ -56,7 +57,7 @@ pub struct UnrecordedVolume {
 impl UnrecordedVolume {
     /// Adds the record to a copy of the state, for [`check`].
     pub fn record_in(self, state: &mut State) {
-        let name = VolumeName::of_image(&self.service, &self.path);
+        let name = VolumeName::of_image_path(&self.service, &self.path);
         let kind = VolumeKind::Image { service: self.service.service, path: self.path };
         state.put_volume(&name, (self.node, self.reported.location), kind, VolumeStatus::Ready, Timestamp::default());
     }
@@ -97,7 +98,7 @@ pub fn unrecorded_volumes(view: View<'_>, command: &Command, intent: &Intent) ->
 
         let Some(observed) = view.inventory.observed(placement.node) else { continue };
         for (path, reported) in observed.volumes.image_paths_of(*id) {
-            let is_recorded = state.current_volume(&VolumeName::of_image(service, path)).is_some();
+            let is_recorded = state.current_volume(&VolumeName::of_image_path(service, path)).is_some();
             if !is_recorded && proposal.may_abandon(service, path) {
                 volumes.push(UnrecordedVolume {
                     service: service.clone(),

@@ -12,7 +12,7 @@ use std::time::Duration;
 use orca_model::autoscale::Evaluation;
 use orca_model::id::{NodeId, ReplicaId, ServiceName};
 use orca_model::report::peers::LinkStatus;
-use orca_model::report::replica::{Observed, ReplicaReport};
+use orca_model::report::replica::{NodeReport, ReplicaReport};
 use orca_model::report::traffic::Traffic;
 use orca_model::time::{Timestamp, WallClock};
 use orca_model::version::ClusterVersion;
@@ -20,7 +20,7 @@ use orca_model::version::ClusterVersion;
 /// The interval at which an idle node sends a report or a heartbeat.
 pub const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 /// The minimum interval between change reports, so that changes are batched when hundreds of replicas start.
-pub const REPORT_PAUSE: Duration = Duration::from_millis(10);
+pub const REPORT_INTERVAL_MIN: Duration = Duration::from_millis(10);
 /// A node without contact for this long is suspect, and its replicas leave the routing tables. Allows for two missed
 /// reports and a short delay.
 pub const SUSPECT_AFTER: Duration = Duration::from_millis(2_500);
@@ -36,7 +36,7 @@ pub const HANDOVER_GRACE: Duration = Duration::from_secs(10);
 /// first is suspect.
 pub const LATE_AFTER: Duration = Duration::from_millis(1_500);
 /// The longest that a term's first decision waits for the first report of a reachable node.
-pub const REPORTS_WITHIN: Duration = Duration::from_secs(15);
+pub const FIRST_REPORT_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Smaller clock offsets are ignored, so that report latency has no effect.
 const CLOCK_OFFSET_MILLIS_MIN: i64 = 1_000;
@@ -83,11 +83,11 @@ pub struct Support {
 #[derive(Debug, Clone)]
 struct ReceivedReport {
     at: Timestamp,
-    observed: Arc<Observed>,
-    /// The milliseconds by which the node's steady clock is ahead of the leader's.
-    ahead: i64,
+    observed: Arc<NodeReport>,
+    /// The milliseconds by which the node's monotonic clock is ahead of the leader's.
+    offset_millis: i64,
     /// The last reports of this node's exited proxies, oldest first.
-    ended: Vec<Arc<Observed>>,
+    exited_proxies: Vec<Arc<NodeReport>>,
 }
 
 impl Inventory {
@@ -106,7 +106,7 @@ impl Inventory {
     }
 
     /// Records the current reading of the leader's wall clock.
-    pub fn read_clock(&mut self, wall: Timestamp, now: Timestamp) {
+    pub fn record_clock(&mut self, wall: Timestamp, now: Timestamp) {
         self.clock.read(wall, now);
     }
 
@@ -115,7 +115,7 @@ impl Inventory {
     }
 
     /// Records contact with the node's agent, with or without a report.
-    pub fn note_contact(&mut self, node: NodeId, at: Timestamp) {
+    pub fn record_contact(&mut self, node: NodeId, at: Timestamp) {
         let last = self.contacts.entry(node).or_insert(at);
         *last = at.max(*last);
     }
@@ -135,82 +135,84 @@ impl Inventory {
     }
 
     /// `None` until the node has reported in its current session.
-    pub fn support(&self, node: NodeId) -> Option<Support> {
+    pub fn version_support(&self, node: NodeId) -> Option<Support> {
         self.supports.get(&node).copied()
     }
 
     /// Records the voting servers. Returns whether they changed.
-    pub fn note_voters(&mut self, voters: BTreeSet<NodeId>) -> bool {
+    pub fn record_voters(&mut self, voters: BTreeSet<NodeId>) -> bool {
         self.voters.replace(voters.clone()) != Some(voters)
     }
 
     /// Whether a server is a voter, or `None` if unknown.
-    pub fn votes(&self, node: NodeId) -> Option<bool> {
+    pub fn is_voter(&self, node: NodeId) -> Option<bool> {
         self.voters.as_ref().map(|voters| voters.contains(&node))
     }
 
-    /// Converts a report to the leader's steady time. A node that started with a wrong clock can be hours off, and an
+    /// Converts a report to the leader's monotonic time. A node that started with a wrong clock can be hours off, and an
     /// operation with a start time in the future would never time out.
     #[must_use]
-    pub fn in_our_time(&self, node: NodeId, observed: Observed, now: Timestamp) -> Observed {
+    pub fn to_leader_time(&self, node: NodeId, observed: NodeReport, now: Timestamp) -> NodeReport {
         match self.clock_offset(node, &observed, now) {
             0 => observed,
-            ahead => observed.shifted_back(ahead),
+            offset_millis => observed.shifted_back(offset_millis),
         }
     }
 
     /// Reuses the previous report's offset unless it has really changed, so that report latency does not affect
     /// comparisons between reports.
-    fn clock_offset(&self, node: NodeId, observed: &Observed, now: Timestamp) -> i64 {
-        let ahead = i64::try_from(i128::from(observed.at.0) - i128::from(now.0)).unwrap_or(0);
-        let before = self.nodes.get(&node).map_or(0, |report| report.ahead);
-        let is_near = |other: i64| ahead.abs_diff(other) < CLOCK_OFFSET_MILLIS_MIN.unsigned_abs();
-        [before, 0].into_iter().find(|other| is_near(*other)).unwrap_or(ahead)
+    fn clock_offset(&self, node: NodeId, observed: &NodeReport, now: Timestamp) -> i64 {
+        let offset_millis = i64::try_from(i128::from(observed.at.0) - i128::from(now.0)).unwrap_or(0);
+        let before = self.nodes.get(&node).map_or(0, |report| report.offset_millis);
+        [before, 0]
+            .into_iter()
+            .find(|other| offset_millis.abs_diff(*other) < CLOCK_OFFSET_MILLIS_MIN.unsigned_abs())
+            .unwrap_or(offset_millis)
     }
 
-    /// Records a report that was [converted to the leader's time](Inventory::in_our_time).
-    pub fn record(&mut self, node: NodeId, observed: Observed, now: Timestamp) {
-        let ahead = self.clock_offset(node, &observed, now);
+    /// Records a report that was [converted to the leader's time](Inventory::to_leader_time).
+    pub fn record(&mut self, node: NodeId, observed: NodeReport, now: Timestamp) {
+        let offset_millis = self.clock_offset(node, &observed, now);
         let version = observed.facts.cluster_version_max;
-        if self.support(node).is_none_or(|support| support.version != version) {
+        if self.version_support(node).is_none_or(|support| support.version != version) {
             self.supports.insert(node, Support { version, since: now });
         }
 
         let observed = Arc::new(observed);
-        let mut ended = Vec::new();
+        let mut exited_proxies = Vec::new();
         if let Some(before) = self.nodes.remove(&node) {
-            ended = before.ended;
+            exited_proxies = before.exited_proxies;
             if before.observed.traffic.started != observed.traffic.started {
-                ended.push(before.observed);
-                ended.drain(..ended.len().saturating_sub(EXITED_PROXIES_KEPT));
+                exited_proxies.push(before.observed);
+                exited_proxies.drain(..exited_proxies.len().saturating_sub(EXITED_PROXIES_KEPT));
             }
         }
 
-        self.nodes.insert(node, ReceivedReport { at: now, observed, ahead, ended });
-        self.note_contact(node, now);
+        self.nodes.insert(node, ReceivedReport { at: now, observed, offset_millis, exited_proxies });
+        self.record_contact(node, now);
     }
 
     /// The arrival time of the node's last report.
-    pub fn heard(&self, node: NodeId) -> Option<Timestamp> {
+    pub fn last_report_at(&self, node: NodeId) -> Option<Timestamp> {
         self.nodes.get(&node).map(|report| report.at)
     }
 
-    pub fn observed(&self, node: NodeId) -> Option<&Observed> {
+    pub fn observed(&self, node: NodeId) -> Option<&NodeReport> {
         self.nodes.get(&node).map(|report| &*report.observed)
     }
 
     /// The newest report of each node.
-    pub fn reports(&self) -> impl Iterator<Item = (NodeId, &Arc<Observed>)> {
+    pub fn reports(&self) -> impl Iterator<Item = (NodeId, &Arc<NodeReport>)> {
         self.nodes.iter().map(|(node, report)| (*node, &report.observed))
     }
 
-    pub fn all(&self) -> impl Iterator<Item = (NodeId, &Observed)> {
+    pub fn all(&self) -> impl Iterator<Item = (NodeId, &NodeReport)> {
         self.nodes.iter().map(|(node, report)| (*node, &*report.observed))
     }
 
     /// The final traffic counters of this node's exited proxies, oldest first.
     pub fn ended(&self, node: NodeId) -> impl Iterator<Item = &Traffic> {
-        self.nodes.get(&node).into_iter().flat_map(|report| &report.ended).map(|observed| &observed.traffic)
+        self.nodes.get(&node).into_iter().flat_map(|report| &report.exited_proxies).map(|observed| &observed.traffic)
     }
 
     /// The node's report on a replica placed on it.
@@ -247,7 +249,7 @@ impl Inventory {
     }
 
     /// The time of the last contact with the node, if any.
-    pub fn contact(&self, node: NodeId) -> Option<Timestamp> {
+    pub fn last_contact_at(&self, node: NodeId) -> Option<Timestamp> {
         self.contacts.get(&node).copied()
     }
 
@@ -255,41 +257,45 @@ impl Inventory {
     /// started. Time before the term has little weight, because the agent may have been connected only to another
     /// server.
     fn timeout_start(&self, node: NodeId) -> Timestamp {
-        let usual = self.contact(node).unwrap_or(self.term_started).max(self.term_started - SUSPECT_AFTER);
+        let default = self.last_contact_at(node).unwrap_or(self.term_started).max(self.term_started - SUSPECT_AFTER);
         let handover = self.restarts.get(&node).filter(|restart| restart.is_handover);
-        handover.map_or(usual, |restart| usual.max(restart.announced + HANDOVER_GRACE))
+        handover.map_or(default, |restart| default.max(restart.announced + HANDOVER_GRACE))
     }
 
     /// The time that the node has been out of contact.
-    pub fn silence(&self, node: NodeId, now: Timestamp) -> Duration {
+    pub fn time_since_contact(&self, node: NodeId, now: Timestamp) -> Duration {
         now.since(self.timeout_start(node))
     }
 
     /// Whether the node's last report may be stale and must not be relied on.
     pub fn is_unreachable(&self, node: NodeId, now: Timestamp) -> bool {
-        self.silence(node, now) >= SUSPECT_AFTER
+        self.time_since_contact(node, now) >= SUSPECT_AFTER
     }
 
     /// When the node counts as dead if it stays unreachable. A new leader does not reset the grace period of a restart.
-    pub fn dead_at(&self, node: NodeId) -> Timestamp {
-        let usual = self.timeout_start(node) + DEAD_AFTER;
-        let Some(&Restart { announced, .. }) = self.restarts.get(&node) else { return usual };
-        usual.max(self.contact(node).map_or(announced, |contact| contact.max(announced)) + RESTART_GRACE)
+    pub fn declared_dead_at(&self, node: NodeId) -> Timestamp {
+        let default = self.timeout_start(node) + DEAD_AFTER;
+        let Some(&Restart { announced, .. }) = self.restarts.get(&node) else { return default };
+        default.max(self.last_contact_at(node).map_or(announced, |contact| contact.max(announced)) + RESTART_GRACE)
     }
 
     /// The next time at which one of these nodes, if it stays unreachable, becomes suspect or dead or is no longer
     /// awaited.
     pub fn deadline(&self, nodes: impl Iterator<Item = NodeId>, now: Timestamp) -> Option<Timestamp> {
-        let deadlines = |node| {
-            let from = self.timeout_start(node);
-            let first_report = self.heard(node).is_none().then_some(self.term_started + REPORTS_WITHIN);
-            [Some(from + SUSPECT_AFTER), Some(self.dead_at(node)), first_report]
-        };
-        nodes.flat_map(deadlines).flatten().filter(|at| *at > now).min()
+        nodes
+            .flat_map(|node| {
+                let from = self.timeout_start(node);
+                let first_report =
+                    self.last_report_at(node).is_none().then_some(self.term_started + FIRST_REPORT_TIMEOUT);
+                [Some(from + SUSPECT_AFTER), Some(self.declared_dead_at(node)), first_report]
+            })
+            .flatten()
+            .filter(|at| *at > now)
+            .min()
     }
 
     /// The start of the leader's term.
-    pub fn began(&self) -> Timestamp {
+    pub fn term_started_at(&self) -> Timestamp {
         self.term_started
     }
 }

@@ -18,9 +18,9 @@ use orca_model::backup::VolumeName;
 use orca_model::command::{Announcement, Command};
 use orca_model::desired::DesiredState;
 use orca_model::id::{DesiredStateVersion, Generation, NodeId, ReplicaId, ServiceName};
-use orca_model::report::replica::Observed;
+use orca_model::report::replica::NodeReport;
 use orca_model::report::traffic::Counters;
-use orca_model::report::waiting::Waiting;
+use orca_model::report::waiting::WaitReason;
 use orca_model::secret::SecretName;
 use orca_model::spec::Deploy;
 use orca_model::state::{PlacementState, State, Window};
@@ -38,11 +38,11 @@ use crate::plan::{cron, job, plan, preview, rollout, version};
 use crate::view::View;
 
 /// The period of traffic before a rollout that its receipt reports as `before`.
-const RECENT: Duration = Duration::from_secs(60);
+const RECENT_PERIOD: Duration = Duration::from_secs(60);
 /// The interval between samples of the counters.
-const SAMPLE_EVERY: Duration = Duration::from_secs(5);
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
 /// While nothing is in progress, unchanged reports trigger a decision at most this often.
-const DECIDE_EVERY: Duration = Duration::from_secs(5);
+const IDLE_DECISION_INTERVAL: Duration = Duration::from_secs(5);
 #[derive(Debug)]
 pub struct Leader {
     term: u64,
@@ -65,16 +65,16 @@ pub struct Leader {
     /// The secret versions last sent to each node. Two desired states may differ only in secret values.
     secrets_sent: BTreeMap<NodeId, BTreeMap<SecretName, u32>>,
     /// Every node has reported or timed out. Never reset, because a node that joins later has no replicas yet.
-    informed: bool,
+    has_initial_reports: bool,
     /// The time of an input that may affect the next decision and has not been processed yet.
-    due: Option<Timestamp>,
+    decision_due: Option<Timestamp>,
     /// A proposal is in flight. Its outcome must be known before the next is made.
     proposing: bool,
     samples: VecDeque<Sample>,
-    /// Each service's traffic from the oldest sample until the last decision, or the last report that counted something.
+    /// Each service's traffic from the oldest sample until the last decision, or the last report with new traffic.
     recent: Arc<BTreeMap<ServiceName, Window>>,
     last_decision: Timestamp,
-    waiting: BTreeMap<ServiceName, Vec<Waiting>>,
+    waiting: BTreeMap<ServiceName, Vec<WaitReason>>,
     outages: Outages,
     autoscaler: Autoscaler,
     announced: BTreeMap<ReplicaId, Announced>,
@@ -87,7 +87,7 @@ pub struct Leader {
 #[derive(Debug)]
 struct Sample {
     at: Timestamp,
-    nodes: BTreeMap<NodeId, Arc<Observed>>,
+    nodes: BTreeMap<NodeId, Arc<NodeReport>>,
 }
 
 #[derive(Debug, Clone, PartialEq)]
@@ -113,8 +113,8 @@ impl Leader {
             cached_volumes: BTreeMap::new(),
             sent: BTreeMap::new(),
             secrets_sent: BTreeMap::new(),
-            informed: false,
-            due: None,
+            has_initial_reports: false,
+            decision_due: None,
             proposing: false,
             samples: VecDeque::new(),
             recent: Arc::default(),
@@ -140,16 +140,16 @@ impl Leader {
 
     /// Records the current wall-clock time. The driver must call this before passing any other input.
     pub fn handle_clock(&mut self, wall: Timestamp, now: Timestamp) {
-        self.inventory.read_clock(wall, now);
+        self.inventory.record_clock(wall, now);
     }
 
     pub fn handle_state(&mut self, state: Arc<State>, now: Timestamp) {
         // A known state is delivered again when the proposal that produced it completes.
         if !Arc::ptr_eq(&state, &self.state) {
             let joined = state.nodes.keys().filter(|node| !self.state.nodes.contains_key(node));
-            joined.for_each(|node| self.inventory.note_contact(*node, now));
+            joined.for_each(|node| self.inventory.record_contact(*node, now));
             self.state = state;
-            self.due = Some(now);
+            self.decision_due = Some(now);
         }
     }
 
@@ -160,9 +160,9 @@ impl Leader {
             return;
         }
         if self.inventory.is_unreachable(node, at) {
-            self.due = self.due.max(Some(at));
+            self.decision_due = self.decision_due.max(Some(at));
         }
-        self.inventory.note_contact(node, at);
+        self.inventory.record_contact(node, at);
     }
 
     /// Replaces the set of nodes that have announced a restart and have not reconnected.
@@ -172,27 +172,27 @@ impl Leader {
 
     /// Records the voting servers. A leaving server is not removed until it has lost its vote.
     pub fn handle_voters(&mut self, voters: BTreeSet<NodeId>, now: Timestamp) {
-        if self.inventory.note_voters(voters) {
-            self.due = Some(now);
+        if self.inventory.record_voters(voters) {
+            self.decision_due = Some(now);
         }
     }
 
     /// Records a report. The first one on a connection causes the node's desired state to be resent.
-    pub fn handle_report(&mut self, node: NodeId, observed: Observed, now: Timestamp) {
+    pub fn handle_report(&mut self, node: NodeId, observed: NodeReport, now: Timestamp) {
         if !self.state.nodes.contains_key(&node) {
             return;
         }
 
-        let observed = self.inventory.in_our_time(node, observed, now);
+        let observed = self.inventory.to_leader_time(node, observed, now);
         let before = self.inventory.observed(node).filter(|_| !self.inventory.is_unreachable(node, now));
         let has_changed = before.is_none_or(|before| observed.differs_for_planning(before));
-        let has_counted = before.is_none_or(|before| observed.traffic.services != before.traffic.services);
+        let has_new_traffic = before.is_none_or(|before| observed.traffic.services != before.traffic.services);
 
         self.inventory.record(node, observed, now);
         let is_sampled = self.sample(now);
-        if has_changed || !self.is_idle(now) || now.since(self.last_decision) >= DECIDE_EVERY {
-            self.due = Some(now);
-        } else if has_counted || is_sampled {
+        if has_changed || !self.is_idle(now) || now.since(self.last_decision) >= IDLE_DECISION_INTERVAL {
+            self.decision_due = Some(now);
+        } else if has_new_traffic || is_sampled {
             self.recent = Arc::new(self.measure_recent());
         }
     }
@@ -228,16 +228,16 @@ impl Leader {
         {
             self.announced = before;
         }
-        self.due = Some(now);
+        self.decision_due = Some(now);
     }
 
     pub fn handle_timeout(&mut self, now: Timestamp) {
         self.sample(now);
-        self.due = Some(now);
+        self.decision_due = Some(now);
     }
 
-    pub fn poll_order(&mut self) -> Option<LeaderAction> {
-        if let Some(now) = self.due.take() {
+    pub fn poll_action(&mut self) -> Option<LeaderAction> {
+        if let Some(now) = self.decision_due.take() {
             self.decide(now);
         }
         self.actions.pop_front()
@@ -247,10 +247,10 @@ impl Leader {
     pub fn poll_timeout(&self, now: Timestamp) -> Option<(Timestamp, &'static str)> {
         let recent = BTreeMap::new();
         let view = self.view(&recent, now);
-        let living = self.state.nodes.iter().filter(|(_, node)| !node.dead).map(|(id, _)| *id);
+        let live_nodes = self.state.nodes.iter().filter(|(_, node)| !node.dead).map(|(id, _)| *id);
         [
-            self.due.map(|at| (at, "a decision is pending")),
-            self.inventory.deadline(living, now).map(|at| (at, "a node's heartbeat times out")),
+            self.decision_due.map(|at| (at, "a decision is pending")),
+            self.inventory.deadline(live_nodes, now).map(|at| (at, "a node's heartbeat times out")),
             rollout::deadline(view),
             cron::deadline(view),
             job::deadline(view),
@@ -273,7 +273,7 @@ impl Leader {
     }
 
     /// The wait reasons of each service that has not converged, as of the last decision.
-    pub fn waiting(&self) -> &BTreeMap<ServiceName, Vec<Waiting>> {
+    pub fn waiting(&self) -> &BTreeMap<ServiceName, Vec<WaitReason>> {
         &self.waiting
     }
 
@@ -282,7 +282,7 @@ impl Leader {
         &self.desired_states
     }
 
-    pub fn sent(&self) -> &BTreeMap<NodeId, (DesiredStateVersion, Generation)> {
+    pub fn sent_versions(&self) -> &BTreeMap<NodeId, (DesiredStateVersion, Generation)> {
         &self.sent
     }
 
@@ -291,7 +291,7 @@ impl Leader {
     }
 
     fn decide(&mut self, now: Timestamp) {
-        if !self.is_informed(now) {
+        if !self.has_initial_reports(now) {
             return;
         }
 
@@ -341,7 +341,7 @@ impl Leader {
         let command = match (steps.is_empty(), announcements.is_empty()) {
             (true, true) => return,
             (true, false) => Command::Announce(announcements),
-            (false, _) => Command::Adopt { parent: planned.parent, steps, announcements },
+            (false, _) => Command::ApplyPlan { parent: planned.parent, steps, announcements },
         };
         self.proposing = true;
         self.actions.push_back(LeaderAction::Propose(command));
@@ -354,12 +354,16 @@ impl Leader {
         self.autoscaler = autoscaler;
         let Decision { steps, evaluations } = decision?;
         self.inventory.note_evaluations(evaluations);
-        (!steps.is_empty()).then(|| Command::Adopt { parent: self.state.generation, steps, announcements: Vec::new() })
+        (!steps.is_empty()).then(|| Command::ApplyPlan {
+            parent: self.state.generation,
+            steps,
+            announcements: Vec::new(),
+        })
     }
 
-    fn is_informed(&mut self, now: Timestamp) -> bool {
-        self.informed = self.informed || self.view(&BTreeMap::new(), now).is_informed();
-        self.informed
+    fn has_initial_reports(&mut self, now: Timestamp) -> bool {
+        self.has_initial_reports = self.has_initial_reports || self.view(&BTreeMap::new(), now).has_initial_reports();
+        self.has_initial_reports
     }
 
     /// A replica's drain time starts when the proxies stop routing to it, not when the drain was decided.
@@ -371,7 +375,7 @@ impl Leader {
             PlacementState::Serve
             | PlacementState::Prepare
             | PlacementState::Stop { .. }
-            | PlacementState::Once { .. } => None,
+            | PlacementState::RunOnce { .. } => None,
         });
         let unrouted = drains.filter(|(_, since)| view.acknowledged_by_reachable(*since)).map(|(id, _)| id).collect();
         self.inventory.note_unrouted(&unrouted, now);
@@ -380,21 +384,22 @@ impl Leader {
     /// Keeps the last minute of counters. Sampling starts once every node has reported, because it is unknown how much
     /// of a late proxy's count is new. Returns whether a sample was added.
     fn sample(&mut self, now: Timestamp) -> bool {
-        let is_too_early = self.samples.back().is_some_and(|sample| now.since(sample.at) < SAMPLE_EVERY);
-        if is_too_early || !self.is_informed(now) {
+        let is_too_early = self.samples.back().is_some_and(|sample| now.since(sample.at) < SAMPLE_INTERVAL);
+        if is_too_early || !self.has_initial_reports(now) {
             return false;
         }
         let at = self.view(&BTreeMap::new(), now).counted_at();
         let nodes = self.inventory.reports().map(|(node, observed)| (node, Arc::clone(observed))).collect();
         self.samples.push_back(Sample { at, nodes });
-        while self.samples.len() > 1 && self.samples.get(1).is_some_and(|sample| now.since(sample.at) >= RECENT) {
+        while self.samples.len() > 1 && self.samples.get(1).is_some_and(|sample| now.since(sample.at) >= RECENT_PERIOD)
+        {
             self.samples.pop_front();
         }
         true
     }
 
     /// Each service's traffic in the last minute.
-    pub fn recent(&self) -> &Arc<BTreeMap<ServiceName, Window>> {
+    pub fn recent_traffic(&self) -> &Arc<BTreeMap<ServiceName, Window>> {
         &self.recent
     }
 
@@ -420,12 +425,12 @@ impl Leader {
 
 #[cfg(test)]
 mod tests {
-    use orca_model::command::{Applied, Entry, NewNode};
+    use orca_model::command::{CommandResult, Entry, NewNode};
     use orca_model::event::Actor;
     use orca_model::id::Revision;
     use orca_model::report::replica::{Exit, ExitReason, Phase, ReplicaReport, ReplicaUsage};
     use orca_model::report::traffic::{Counters, ServiceTraffic, Traffic};
-    use orca_model::secret::{Ciphertext, DataKeyId, Opaque, Scope, SealedDataKey, SealedValue, SealingPublicKey};
+    use orca_model::secret::{Ciphertext, DataKeyId, OpaqueBytes, Scope, SealedDataKey, SealedValue, SealingPublicKey};
     use orca_model::state::{Placement, Run, ScheduleRecord};
 
     use super::announcement::EVENTS_SEARCHED;
@@ -435,37 +440,37 @@ mod tests {
 
     const NODE: NodeId = NodeId(1);
 
-    struct World {
+    struct Fixture {
         state: State,
         index: u64,
         now: Timestamp,
     }
 
-    impl World {
+    impl Fixture {
         /// `shop` with these services, on one node.
-        fn new(services: &str) -> World {
-            let mut world = World { state: State::default(), index: 0, now: Timestamp(1_000_000) };
-            let sealing_key = SealingPublicKey(Opaque(vec![]));
+        fn new(services: &str) -> Fixture {
+            let mut fixture = Fixture { state: State::default(), index: 0, now: Timestamp(1_000_000) };
+            let sealing_key = SealingPublicKey(OpaqueBytes(vec![]));
             let node = NewNode::server("one", "one:1", sealing_key);
-            world.apply(Command::Admit(node));
+            fixture.apply(Command::Admit(node));
             let id = DataKeyId { scope: Scope::Global, version: 1 };
-            let key = Ciphertext { nonce: Opaque(vec![]), bytes: Opaque(vec![]) };
+            let key = Ciphertext { nonce: OpaqueBytes(vec![]), bytes: OpaqueBytes(vec![]) };
             let key = SealedDataKey { id, root: 1, created: Timestamp(1), key };
-            world.apply(Command::NewDataKey { key, rotates: false });
-            world.set_secret(1);
-            world.apply(Command::PutServices(put("shop", services)));
-            world
+            fixture.apply(Command::NewDataKey { key, rotates: false });
+            fixture.set_secret(1);
+            fixture.apply(Command::PutServices(put("shop", services)));
+            fixture
         }
 
         fn apply(&mut self, command: Command) {
             self.index += 1;
             let entry = Entry { at: self.now, actor: Actor::Orca, source: None, command };
             let applied = self.state.apply(self.index, entry);
-            assert!(matches!(applied, Applied::Done { .. }), "{applied:?}");
+            assert!(matches!(applied, CommandResult::Done { .. }), "{applied:?}");
         }
 
         fn set_secret(&mut self, version: u32) {
-            let value = Ciphertext { nonce: Opaque(vec![]), bytes: Opaque(vec![]) };
+            let value = Ciphertext { nonce: OpaqueBytes(vec![]), bytes: OpaqueBytes(vec![]) };
             let key = DataKeyId { scope: Scope::Global, version: 1 };
             let value = SealedValue { key, version, value };
             self.apply(Command::SetSecret { name: "KEY".parse().unwrap(), version, value });
@@ -485,12 +490,12 @@ mod tests {
         }
 
         fn leader(&self) -> Leader {
-            Leader::new(1, Arc::new(self.state.clone()), self.now, crate::plan::cause::explain_by_debug)
+            Leader::new(1, Arc::new(self.state.clone()), self.now, crate::plan::cause::debug_explanation)
         }
     }
 
     fn desired_states(leader: &mut Leader) -> Vec<DesiredState> {
-        let actions = std::iter::from_fn(|| leader.poll_order());
+        let actions = std::iter::from_fn(|| leader.poll_action());
         let desired_states = actions.filter_map(|action| match action {
             LeaderAction::SendDesiredState(_, desired) => Some(*desired),
             LeaderAction::Propose(_) => None,
@@ -501,10 +506,10 @@ mod tests {
     #[test]
     fn exits_beyond_the_limit_of_one_proposal_are_each_announced_once() {
         const COUNT: usize = 3 * EVENTS_SEARCHED;
-        let mut world = World::new("[[service]]\nname = \"web\"\nimage = \"web:1\"\nreplicas = 500\n");
-        let replicas: Vec<ReplicaId> = (0..COUNT).map(|_| world.place()).collect();
+        let mut fixture = Fixture::new("[[service]]\nname = \"web\"\nimage = \"web:1\"\nreplicas = 500\n");
+        let replicas: Vec<ReplicaId> = (0..COUNT).map(|_| fixture.place()).collect();
         let exit = Exit {
-            at: world.now,
+            at: fixture.now,
             code: 1,
             out_of_memory: false,
             after_ms: 1_000,
@@ -516,30 +521,32 @@ mod tests {
             restarts: 1,
             failures: 1,
             last_exit: Some(exit),
-            ..ReplicaReport::minimal("shop/web".parse().unwrap(), Revision(1), Phase::Starting, world.now)
+            ..ReplicaReport::minimal("shop/web".parse().unwrap(), Revision(1), Phase::Starting, fixture.now)
         };
 
         let report = Arc::new(report);
         let replicas = replicas.into_iter().map(|id| (id, Arc::clone(&report))).collect();
-        let mut leader = world.leader();
-        let now = world.now;
-        leader.handle_report(NODE, Observed { at: now, replicas, ..Observed::default() }, now);
+        let mut leader = fixture.leader();
+        let now = fixture.now;
+        leader.handle_report(NODE, NodeReport { at: now, replicas, ..NodeReport::default() }, now);
         let mut announced = Vec::new();
 
         for _ in 0..COUNT {
-            let Some(action) = leader.poll_order() else { break };
+            let Some(action) = leader.poll_action() else { break };
             let LeaderAction::Propose(command) = action else { continue };
-            let (Command::Announce(announcements) | Command::Adopt { announcements, .. }) = &command else { panic!() };
+            let (Command::Announce(announcements) | Command::ApplyPlan { announcements, .. }) = &command else {
+                panic!()
+            };
             announced.extend(announcements.iter().map(|announcement| announcement.text.clone()));
-            world.apply(command);
-            leader.handle_state(Arc::new(world.state.clone()), now);
+            fixture.apply(command);
+            leader.handle_state(Arc::new(fixture.state.clone()), now);
             leader.handle_proposed(now);
         }
 
         let distinct: BTreeSet<_> = announced.iter().collect();
         assert_eq!((announced.len(), distinct.len()), (COUNT, COUNT));
-        let announces = std::iter::from_fn(|| leader.poll_order()).any(|action| match action {
-            LeaderAction::Propose(Command::Announce(announcements) | Command::Adopt { announcements, .. }) => {
+        let announces = std::iter::from_fn(|| leader.poll_action()).any(|action| match action {
+            LeaderAction::Propose(Command::Announce(announcements) | Command::ApplyPlan { announcements, .. }) => {
                 !announcements.is_empty()
             }
             LeaderAction::Propose(_) | LeaderAction::SendDesiredState(..) => false,
@@ -547,21 +554,24 @@ mod tests {
         assert!(!announces, "every exit has been announced");
     }
 
+    fn empty_report(at: Timestamp) -> NodeReport {
+        NodeReport { at, ..NodeReport::default() }
+    }
+
     #[test]
     fn a_new_value_of_a_secret_is_sent_and_changes_no_replica() {
         let text = "[[service]]\nname = \"web\"\nimage = \"web:1\"\n[service.env]\nKEY = \"${secrets.KEY}\"\n";
-        let mut world = World::new(text);
-        world.place();
-        let mut leader = world.leader();
-        let now = world.now;
-        let empty_report = || Observed { at: now, ..Observed::default() };
-        leader.handle_report(NODE, empty_report(), now);
+        let mut fixture = Fixture::new(text);
+        fixture.place();
+        let mut leader = fixture.leader();
+        let now = fixture.now;
+        leader.handle_report(NODE, empty_report(now), now);
         let first = desired_states(&mut leader).pop().unwrap();
-        leader.handle_report(NODE, empty_report(), now);
+        leader.handle_report(NODE, empty_report(now), now);
         assert_eq!(desired_states(&mut leader), []);
 
-        world.set_secret(2);
-        leader.handle_state(Arc::new(world.state.clone()), now);
+        fixture.set_secret(2);
+        leader.handle_state(Arc::new(fixture.state.clone()), now);
         let sent = desired_states(&mut leader);
         let [second] = sent.as_slice() else { panic!("{} desired states", sent.len()) };
         assert!(second.number > first.number && second.replicas == first.replicas);
@@ -577,19 +587,20 @@ mod tests {
 
     #[test]
     fn an_idle_leader_decides_immediately_only_when_a_report_has_changed() {
-        let mut world = World::new("[[service]]\nname = \"web\"\nimage = \"web:1\"\nport = 8080\n");
-        let id = world.place();
-        let web = world.state.services.get_mut(&"shop/web".parse().unwrap()).unwrap();
+        let mut fixture = Fixture::new("[[service]]\nname = \"web\"\nimage = \"web:1\"\nport = 8080\n");
+        let id = fixture.place();
+        let web = fixture.state.services.get_mut(&"shop/web".parse().unwrap()).unwrap();
         web.rollout = None;
         web.settled = Some(Revision(1));
         web.revisions.get_mut(&Revision(1)).unwrap().digest = Some("sha256:1".to_owned());
-        let mut leader = world.leader();
-        let start = world.now;
+        let mut leader = fixture.leader();
+        let start = fixture.now;
         let report_causes_decision = |leader: &mut Leader, millis: u64, report: ReplicaReport| {
             let at = start + Duration::from_millis(millis);
-            let observed = Observed { at, replicas: BTreeMap::from([(id, Arc::new(report))]), ..Observed::default() };
+            let observed =
+                NodeReport { at, replicas: BTreeMap::from([(id, Arc::new(report))]), ..NodeReport::default() };
             leader.handle_report(NODE, observed, at);
-            leader.poll_order();
+            leader.poll_action();
             leader.last_decision == at
         };
         assert!(report_causes_decision(&mut leader, 0, report(Phase::Ready, 1)), "the first report is a change");
@@ -620,47 +631,51 @@ mod tests {
     #[test]
     fn the_baseline_of_a_rollout_is_the_first_report_after_its_start() {
         let web: ServiceName = "shop/web".parse().unwrap();
-        let mut world = World::new("[[service]]\nname = \"web\"\nimage = \"web:1\"\nport = 8080\n");
-        let start = world.now;
-        let mut leader = world.leader();
+        let mut fixture = Fixture::new("[[service]]\nname = \"web\"\nimage = \"web:1\"\nport = 8080\n");
+        let start = fixture.now;
+        let mut leader = fixture.leader();
         let mut send_report = |at: Timestamp, requests: u64, phase: Phase| {
             let counters = Counters { requests, ..Counters::default() };
             let counted = ServiceTraffic { revisions: [(Revision(1), counters)].into(), ..ServiceTraffic::default() };
             let traffic = Traffic { at, services: [(web.clone(), Arc::new(counted))].into(), ..Traffic::default() };
-            let replicas = world.state.placements.keys().map(|id| (*id, Arc::new(report(phase, 1)))).collect();
-            leader.handle_report(NODE, Observed { at, replicas, traffic, ..Observed::default() }, at);
-            while let Some(action) = leader.poll_order() {
+            let replicas = fixture.state.placements.keys().map(|id| (*id, Arc::new(report(phase, 1)))).collect();
+            leader.handle_report(NODE, NodeReport { at, replicas, traffic, ..NodeReport::default() }, at);
+            while let Some(action) = leader.poll_action() {
                 let LeaderAction::Propose(command) = action else { continue };
-                world.apply(command);
-                leader.handle_state(Arc::new(world.state.clone()), at);
+                fixture.apply(command);
+                leader.handle_state(Arc::new(fixture.state.clone()), at);
                 leader.handle_proposed(at);
             }
-            let rollout = world.state.services[&web].rollout.clone().unwrap();
+            let rollout = fixture.state.services[&web].rollout.clone().unwrap();
             let baseline = rollout.baseline.unwrap();
-            (world.state.placements.len(), baseline.at, baseline.proxy_counters.0[&NODE].counted.requests)
+            (fixture.state.placements.len(), baseline.at, baseline.proxy_counters.0[&NODE].counted.requests)
         };
 
         let before = start - Duration::from_millis(800);
-        assert_eq!(send_report(before, 100, Phase::Ready), (1, before, 100), "it does not wait for better counts");
+        assert_eq!(
+            send_report(before, 100, Phase::Ready),
+            (1, before, 100),
+            "the rollout does not wait for a newer report"
+        );
         let after = start + Duration::from_millis(20);
         assert_eq!(send_report(after, 180, Phase::Pulling), (1, after, 180));
         assert_eq!(
             send_report(start + Duration::from_millis(500), 230, Phase::Starting),
             (1, after, 180),
-            "once is enough"
+            "the baseline is replaced only once"
         );
     }
 
     #[test]
     fn a_run_stays_assigned_after_its_schedule_is_removed() {
-        let mut world = World::new("[[service]]\nname = \"web\"\nimage = \"web:1\"\n");
-        let r1 = world.place();
-        let due = world.now;
+        let mut fixture = Fixture::new("[[service]]\nname = \"web\"\nimage = \"web:1\"\n");
+        let r1 = fixture.place();
+        let due = fixture.now;
         let record = ScheduleRecord { run: Some(Run { due, replica: r1 }), ..ScheduleRecord::default() };
-        let web = world.state.services.get_mut(&"shop/web".parse().unwrap()).unwrap();
+        let web = fixture.state.services.get_mut(&"shop/web".parse().unwrap()).unwrap();
         web.schedules.insert("0 10 * * *".to_owned(), record);
-        let mut leader = world.leader();
-        leader.handle_report(NODE, Observed { at: due, ..Observed::default() }, due);
+        let mut leader = fixture.leader();
+        leader.handle_report(NODE, NodeReport { at: due, ..NodeReport::default() }, due);
         let desired = desired_states(&mut leader).pop().unwrap();
         assert_eq!(desired.replicas[&r1].runs, BTreeMap::from([("0 10 * * *".to_owned(), due)]));
     }

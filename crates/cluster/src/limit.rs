@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 
 use orca_model::id::Label;
-use orca_model::limit::{Excess, Limit, Limits};
+use orca_model::limit::{Limit, LimitExcess, Limits};
 use orca_model::secret::{Scope, SecretName};
 use orca_model::state::State;
 use serde::Serialize;
@@ -46,8 +46,9 @@ impl Usage {
             *count += 1;
             *bytes += record.value.value.bytes.0.len() as u64;
         }
-        let served = state.services.keys().map(|name| &name.project);
-        let projects: BTreeSet<&Label> = served.chain(state.secrets.keys().filter_map(SecretName::project)).collect();
+        let service_projects = state.services.keys().map(|name| &name.project);
+        let projects: BTreeSet<&Label> =
+            service_projects.chain(state.secrets.keys().filter_map(SecretName::project)).collect();
         usage.projects = projects.len() as u64;
         usage
     }
@@ -59,7 +60,7 @@ impl Usage {
     }
 
     /// The first limit that this usage exceeds by more than `before` did.
-    fn excess(&self, limits: &Limits, before: &Usage) -> Option<Excess> {
+    fn excess(&self, limits: &Limits, before: &Usage) -> Option<LimitExcess> {
         let &Limits {
             projects,
             services,
@@ -74,7 +75,7 @@ impl Usage {
         let mut first_excess = None;
         let mut check_limit = |kind: Limit, limit: u64, requested: u64, previous: u64| {
             if requested > limit && requested > previous && first_excess.is_none() {
-                first_excess = Some(Excess { kind, limit, requested });
+                first_excess = Some(LimitExcess { kind, limit, requested });
             }
         };
 
@@ -103,8 +104,8 @@ impl Usage {
 
 /// The serialized length of a value, computed without building the text.
 pub fn json_bytes(value: &impl Serialize) -> u64 {
-    struct Count(u64);
-    impl io::Write for Count {
+    struct ByteCounter(u64);
+    impl io::Write for ByteCounter {
         fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
             self.0 += bytes.len() as u64;
             Ok(bytes.len())
@@ -115,13 +116,13 @@ pub fn json_bytes(value: &impl Serialize) -> u64 {
         }
     }
 
-    let mut count = Count(0);
+    let mut count = ByteCounter(0);
     serde_json::to_writer(&mut count, value).expect("our types have string keys and no fallible serialisers");
     count.0
 }
 
 /// Checks the change from `before` to `after`. Usage that exceeds its limit must not have grown.
-pub(crate) fn check(limits: &Limits, before: &State, after: &State) -> Result<(), Excess> {
+pub(crate) fn check(limits: &Limits, before: &State, after: &State) -> Result<(), LimitExcess> {
     // Most commands add no service, secret or token.
     let may_have_grown = !after.services.has_names_of(&before.services)
         || !after.secrets.is_shared_with(&before.secrets)
@@ -139,7 +140,7 @@ pub(crate) fn check_desired_state(
     before: &State,
     after: &State,
     sizes: &mut ServiceSizes,
-) -> Result<(), Excess> {
+) -> Result<(), LimitExcess> {
     if limits.desired_state_bytes == u64::MAX {
         return Ok(());
     }
@@ -154,7 +155,7 @@ fn check_usage(
     before: &State,
     after: &State,
     mut measure: impl FnMut(&State) -> Usage,
-) -> Result<(), Excess> {
+) -> Result<(), LimitExcess> {
     let now = measure(after);
     if now.excess(limits, &Usage::default()).is_none() {
         return Ok(());
@@ -167,20 +168,23 @@ mod tests {
     use std::sync::Arc;
     use std::time::Duration;
 
-    use orca_model::command::{Applied, Command, Entry, NewNode, Refusal};
+    use orca_model::command::put::PutServices;
+    use orca_model::command::{Command, CommandResult, Entry, NewNode, Refusal};
     use orca_model::desired::DesiredPhase;
     use orca_model::event::Actor;
     use orca_model::id::{NodeId, Revision, ServiceName};
     use orca_model::limit::ENVELOPE_BYTES;
-    use orca_model::report::replica::{Observed, Phase, ReplicaReport};
-    use orca_model::secret::{Ciphertext, DataKeyId, Opaque, SealedDataKey, SealedValue, SealingPublicKey, TokenId};
+    use orca_model::report::replica::{NodeReport, Phase, ReplicaReport};
+    use orca_model::secret::{
+        Ciphertext, DataKeyId, OpaqueBytes, SealedDataKey, SealedValue, SealingPublicKey, TokenId,
+    };
     use orca_model::state::{Role, Token};
     use orca_model::time::Timestamp;
 
     use super::*;
     use crate::apply::Apply as _;
     use crate::apply::put::tests::put;
-    use crate::apply::put::{CallerScope, preview_within};
+    use crate::apply::put::{CallerScope, dry_run_with_limits};
     use crate::leader::{Leader, LeaderAction};
 
     const NODE: NodeId = NodeId(1);
@@ -190,35 +194,35 @@ mod tests {
     }
 
     fn data_key(scope: Scope) -> SealedDataKey {
-        let key = Ciphertext { nonce: Opaque(vec![]), bytes: Opaque(vec![]) };
+        let key = Ciphertext { nonce: OpaqueBytes(vec![]), bytes: OpaqueBytes(vec![]) };
         SealedDataKey { id: DataKeyId { scope, version: 1 }, root: 1, created: Timestamp(1), key }
     }
 
     fn secret(name: &str, version: u32, length: usize) -> Command {
         let name: SecretName = name.parse().unwrap();
-        let value = Ciphertext { nonce: Opaque(vec![]), bytes: Opaque(vec![0; length]) };
+        let value = Ciphertext { nonce: OpaqueBytes(vec![]), bytes: OpaqueBytes(vec![0; length]) };
         let value = SealedValue { key: DataKeyId { scope: name.scope(), version: 1 }, version, value };
         Command::SetSecret { name, version, value }
     }
 
     /// A single node on which all changes take effect immediately, to test the size bounds of a desired state.
-    struct World {
+    struct Fixture {
         state: State,
         index: u64,
         limits: Limits,
         sizes: ServiceSizes,
     }
 
-    impl World {
-        fn new(limits: Limits) -> World {
-            let mut world = World { state: State::default(), index: 0, limits, sizes: ServiceSizes::default() };
-            let sealing_key = SealingPublicKey(Opaque(vec![]));
+    impl Fixture {
+        fn new(limits: Limits) -> Fixture {
+            let mut fixture = Fixture { state: State::default(), index: 0, limits, sizes: ServiceSizes::default() };
+            let sealing_key = SealingPublicKey(OpaqueBytes(vec![]));
             let node = NewNode::server("one", "one:1", sealing_key);
-            world.apply(Command::Admit(node)).unwrap();
+            fixture.apply(Command::Admit(node)).unwrap();
             for scope in [Scope::Global, Scope::Project(label("shop")), Scope::Project(label("blog"))] {
-                world.apply(Command::NewDataKey { key: data_key(scope), rotates: false }).unwrap();
+                fixture.apply(Command::NewDataKey { key: data_key(scope), rotates: false }).unwrap();
             }
-            world
+            fixture
         }
 
         fn apply(&mut self, command: Command) -> Result<(), Refusal> {
@@ -227,12 +231,12 @@ mod tests {
             let entry = Entry { at: Timestamp(self.index), actor: Actor::Orca, source: None, command };
             let before = self.state.clone();
             match self.state.apply(self.index, entry) {
-                Applied::Done { .. } | Applied::Unchanged { .. } => {
+                CommandResult::Done { .. } | CommandResult::Unchanged { .. } => {
                     let cached = desired_state_bytes(&self.state, &mut self.sizes);
                     assert_eq!(cached, Usage::of(&self.state).desired_state_bytes, "a cached size is outdated");
                     Ok(())
                 }
-                Applied::Refused(refusal) => {
+                CommandResult::Refused(refusal) => {
                     assert!(self.state == before, "a refused command changed something");
                     Err(refusal)
                 }
@@ -251,8 +255,8 @@ mod tests {
         fn settle(&mut self) -> u64 {
             let mut now = Timestamp(1_000_000 * (self.index + 1));
             let mut leader =
-                Leader::new(self.index, Arc::new(self.state.clone()), now, crate::plan::cause::explain_by_debug);
-            let mut report = Observed::default();
+                Leader::new(self.index, Arc::new(self.state.clone()), now, crate::plan::cause::debug_explanation);
+            let mut report = NodeReport::default();
             let mut longest = 0;
 
             for _ in 0..2_000 {
@@ -260,7 +264,7 @@ mod tests {
                 report.at = now;
                 leader.handle_report(NODE, report.clone(), now);
                 leader.handle_timeout(now);
-                while let Some(action) = leader.poll_order() {
+                while let Some(action) = leader.poll_action() {
                     match action {
                         LeaderAction::Propose(command) => {
                             self.apply(command).unwrap();
@@ -268,9 +272,9 @@ mod tests {
                             leader.handle_proposed(now);
                         }
                         LeaderAction::SendDesiredState(_, desired) => {
-                            let counted = Usage::of(&self.state).desired_state_bytes + ENVELOPE_BYTES;
+                            let bound = Usage::of(&self.state).desired_state_bytes + ENVELOPE_BYTES;
                             let length = json_bytes(&desired);
-                            assert!(length <= counted, "{length} bytes, and {counted} were counted");
+                            assert!(length <= bound, "{length} bytes exceed the bound of {bound}");
                             longest = length.max(longest);
                             report = observed(&desired, now);
                         }
@@ -282,7 +286,7 @@ mod tests {
         }
     }
 
-    fn observed(desired: &orca_model::desired::DesiredState, now: Timestamp) -> Observed {
+    fn observed(desired: &orca_model::desired::DesiredState, now: Timestamp) -> NodeReport {
         let replicas = desired.replicas.iter().map(|(id, replica)| {
             let report = ReplicaReport {
                 address: Some("[2001:db8:1111:2222:3333:4444:5555:6666]:65535".parse().unwrap()),
@@ -291,14 +295,14 @@ mod tests {
                 ..ReplicaReport::minimal(
                     replica.service.clone(),
                     replica.revision,
-                    if replica.availability == DesiredPhase::Run { Phase::Ready } else { Phase::Gone },
+                    if replica.phase == DesiredPhase::Run { Phase::Ready } else { Phase::Gone },
                     now,
                 )
             };
             (*id, Arc::new(report))
         });
         let acknowledged = (desired.tables.number, desired.tables.generation);
-        Observed { at: now, replicas: replicas.collect(), acknowledged, ..Observed::default() }
+        NodeReport { at: now, replicas: replicas.collect(), acknowledged, ..NodeReport::default() }
     }
 
     const SHOP: &str = "[[service]]\nname = \"web\"\nimage = \"web:1\"\nport = 8080\nreplicas = 7\n\
@@ -308,37 +312,37 @@ mod tests {
 
     #[test]
     fn a_desired_state_never_exceeds_its_computed_bound() {
-        let mut world = World::new(Limits::CURRENT);
-        world.apply(secret("KEY", 1, 10)).unwrap();
-        world.apply(Command::PutServices(put("shop", SHOP))).unwrap();
-        let first = world.settle();
-        let counted = Usage::of(&world.state).desired_state_bytes;
-        assert!(first * 3 / 2 > counted, "{first} bytes, and {counted} are counted: the bound is far too high");
+        let mut fixture = Fixture::new(Limits::CURRENT);
+        fixture.apply(secret("KEY", 1, 10)).unwrap();
+        fixture.apply(Command::PutServices(put("shop", SHOP))).unwrap();
+        let first = fixture.settle();
+        let bound = Usage::of(&fixture.state).desired_state_bytes;
+        assert!(first * 3 / 2 > bound, "the bound of {bound} is far too high for {first} bytes");
 
         // Covers a secret that resolves to a longer name, new replicas with a longer specification, a scale-down, and a
         // rollback.
-        world.apply(secret("shop/KEY", 1, 10)).unwrap();
+        fixture.apply(secret("shop/KEY", 1, 10)).unwrap();
         let longer = SHOP.replace("web:1", &format!("web:{}", "2".repeat(100))).replace("/api/*", "/another/*");
-        world.apply(Command::PutServices(put("shop", &longer))).unwrap();
-        world.settle();
+        fixture.apply(Command::PutServices(put("shop", &longer))).unwrap();
+        fixture.settle();
         let web: ServiceName = "shop/web".parse().unwrap();
 
         for replicas in [1, 9] {
-            world.apply(Command::Scale { service: web.clone(), replicas }).unwrap();
-            world.settle();
+            fixture.apply(Command::Scale { service: web.clone(), replicas }).unwrap();
+            fixture.settle();
         }
 
-        world.apply(Command::Restart { service: web.clone(), pull: true }).unwrap();
-        world.settle();
-        world.apply(Command::Rollback { service: web, to: Some(Revision(1)) }).unwrap();
-        world.settle();
+        fixture.apply(Command::Restart { service: web.clone(), pull: true }).unwrap();
+        fixture.settle();
+        fixture.apply(Command::Rollback { service: web, to: Some(Revision(1)) }).unwrap();
+        fixture.settle();
     }
 
     fn create_token(name: &str) -> Command {
         let id: TokenId = format!("{name}aaaaaaa").parse().unwrap();
         let token = Token {
             name: name.to_owned(),
-            hash: orca_model::secret::TokenHash(Opaque(vec![])),
+            hash: orca_model::secret::TokenHash(OpaqueBytes(vec![])),
             role: Role::Viewer,
             project: None,
             created: Timestamp(1),
@@ -347,45 +351,48 @@ mod tests {
         Command::CreateToken { id, token }
     }
 
+    fn one_service(project: &str) -> PutServices {
+        put(project, "[[service]]\nname = \"web\"\nimage = \"web:1\"\n")
+    }
+
     #[test]
     fn usage_at_a_limit_may_shrink_but_not_grow() {
         let unlimited = Limits::default();
         let scope = Scope::Project(label("shop"));
-        let one_service = |name: &str| put(name, "[[service]]\nname = \"web\"\nimage = \"web:1\"\n");
 
-        let mut world = World::new(Limits { tokens: 1, ..unlimited });
-        world.apply(create_token("a")).unwrap();
-        world.assert_exceeds(create_token("b"), &Limit::Tokens);
+        let mut fixture = Fixture::new(Limits { tokens: 1, ..unlimited });
+        fixture.apply(create_token("a")).unwrap();
+        fixture.assert_exceeds(create_token("b"), &Limit::Tokens);
 
-        let mut world = World::new(Limits { projects: 2, services: 2, ..unlimited });
-        world.apply(secret("shop/A", 1, 1)).unwrap();
-        world.apply(Command::PutServices(one_service("blog"))).unwrap();
-        world.apply(Command::PutServices(one_service("shop"))).unwrap();
-        world.assert_exceeds(Command::PutServices(one_service("wiki")), &Limit::Projects);
+        let mut fixture = Fixture::new(Limits { projects: 2, services: 2, ..unlimited });
+        fixture.apply(secret("shop/A", 1, 1)).unwrap();
+        fixture.apply(Command::PutServices(one_service("blog"))).unwrap();
+        fixture.apply(Command::PutServices(one_service("shop"))).unwrap();
+        fixture.assert_exceeds(Command::PutServices(one_service("wiki")), &Limit::Projects);
         let second_service = put("blog", "[[service]]\nname = \"api\"\nimage = \"web:1\"\n");
-        world.assert_exceeds(Command::PutServices(second_service), &Limit::Services);
+        fixture.assert_exceeds(Command::PutServices(second_service), &Limit::Services);
 
-        let mut world = World::new(Limits {
+        let mut fixture = Fixture::new(Limits {
             secrets: 3,
             scope_secrets: 2,
             secret_bytes: 300,
             scope_secret_bytes: 200,
             ..unlimited
         });
-        world.apply(secret("shop/A", 1, 100)).unwrap();
-        world.assert_exceeds(secret("shop/B", 1, 101), &Limit::ScopeSecretBytes(scope.clone()));
-        world.apply(secret("shop/B", 1, 100)).unwrap();
-        world.assert_exceeds(secret("shop/C", 1, 0), &Limit::ScopeSecrets(scope));
-        world.assert_exceeds(secret("blog/A", 1, 101), &Limit::SecretBytes);
-        world.apply(secret("blog/A", 1, 100)).unwrap();
-        world.assert_exceeds(secret("A", 1, 0), &Limit::Secrets);
+        fixture.apply(secret("shop/A", 1, 100)).unwrap();
+        fixture.assert_exceeds(secret("shop/B", 1, 101), &Limit::ScopeSecretBytes(scope.clone()));
+        fixture.apply(secret("shop/B", 1, 100)).unwrap();
+        fixture.assert_exceeds(secret("shop/C", 1, 0), &Limit::ScopeSecrets(scope));
+        fixture.assert_exceeds(secret("blog/A", 1, 101), &Limit::SecretBytes);
+        fixture.apply(secret("blog/A", 1, 100)).unwrap();
+        fixture.assert_exceeds(secret("A", 1, 0), &Limit::Secrets);
         // As after an upgrade to a version that allows less.
-        world.limits = Limits { secrets: 1, scope_secrets: 1, secret_bytes: 1, scope_secret_bytes: 1, ..unlimited };
-        world.apply(secret("shop/A", 2, 100)).unwrap();
-        world.apply(secret("shop/A", 3, 50)).unwrap();
-        world.apply(Command::PutServices(one_service("blog"))).unwrap();
-        assert!(world.apply(secret("shop/A", 4, 51)).is_err());
-        world.apply(Command::RemoveSecret { name: "shop/A".parse().unwrap(), if_unused: false }).unwrap();
+        fixture.limits = Limits { secrets: 1, scope_secrets: 1, secret_bytes: 1, scope_secret_bytes: 1, ..unlimited };
+        fixture.apply(secret("shop/A", 2, 100)).unwrap();
+        fixture.apply(secret("shop/A", 3, 50)).unwrap();
+        fixture.apply(Command::PutServices(one_service("blog"))).unwrap();
+        assert!(fixture.apply(secret("shop/A", 4, 51)).is_err());
+        fixture.apply(Command::RemoveSecret { name: "shop/A".parse().unwrap(), if_unused: false }).unwrap();
     }
 
     fn large_service(replicas: u32) -> String {
@@ -395,31 +402,31 @@ mod tests {
 
     #[test]
     fn an_oversized_service_is_refused_by_plan_and_deploy_with_a_hint() {
-        let mut world = World::new(Limits::CURRENT);
+        let mut fixture = Fixture::new(Limits::CURRENT);
         let large = put("shop", &large_service(100));
-        let Err(planned) = preview_within(&world.state, &large, CallerScope::Cluster, &Limits::CURRENT) else {
+        let Err(planned) = dry_run_with_limits(&fixture.state, &large, CallerScope::Cluster, &Limits::CURRENT) else {
             panic!("it is accepted")
         };
-        assert_eq!(world.apply(Command::PutServices(large)), Err(planned.clone()));
+        assert_eq!(fixture.apply(Command::PutServices(large)), Err(planned.clone()));
 
         let expected = "use fewer replicas, smaller environments and commands, or fewer routes and domains";
         assert!(planned.to_string().contains(expected) && planned.to_string().contains("8Mi"), "{planned}");
-        world.apply(Command::PutServices(put("shop", &large_service(10)))).unwrap();
+        fixture.apply(Command::PutServices(put("shop", &large_service(10)))).unwrap();
         let service: ServiceName = "shop/web".parse().unwrap();
-        world.assert_exceeds(Command::Scale { service, replicas: 100 }, &Limit::DesiredStateBytes);
+        fixture.assert_exceeds(Command::Scale { service, replicas: 100 }, &Limit::DesiredStateBytes);
     }
 
     #[test]
     fn secrets_of_the_greatest_length_are_refused_before_they_fill_a_desired_state() {
-        let mut world = World::new(Limits::CURRENT);
-        let mut set = 0;
+        let mut fixture = Fixture::new(Limits::CURRENT);
+        let mut accepted = 0;
         let refused = loop {
-            match world.apply(secret(&format!("shop/S{set}"), 1, 64 << 10)) {
-                Ok(()) => set += 1,
+            match fixture.apply(secret(&format!("shop/S{accepted}"), 1, 64 << 10)) {
+                Ok(()) => accepted += 1,
                 Err(refusal) => break refusal,
             }
         };
-        assert_eq!(set, 32);
+        assert_eq!(accepted, 32);
         assert_eq!(
             refused.to_string(),
             "the secrets of project shop would take 2112 KiB in total, and the limit is 2Mi; remove some with `orca \
@@ -435,7 +442,7 @@ mod tests {
         let Command::Limited { limits, .. } = &entry.command else { panic!("{entry:?}") };
         assert_eq!(*limits, Limits { tokens: 1, ..Limits::default() });
 
-        let mut world = World::new(Limits::default());
+        let mut fixture = Fixture::new(Limits::default());
         let Command::SetSecret { name, version, value } = secret("shop/A", 1, 8 << 20) else { unreachable!() };
         let entry = Entry {
             at: Timestamp(1),
@@ -443,6 +450,6 @@ mod tests {
             source: None,
             command: Command::SetSecret { name, version, value },
         };
-        assert!(matches!(world.state.apply(99, entry), Applied::Done { .. }));
+        assert!(matches!(fixture.state.apply(99, entry), CommandResult::Done { .. }));
     }
 }

@@ -13,7 +13,8 @@ use std::time::Duration;
 
 use orca_model::id::{NodeId, ServiceName};
 use orca_model::report::replica::{Phase, ReplicaReport};
-use orca_model::state::Deployed;
+use orca_model::report::traffic::Histogram;
+use orca_model::state::DeployedService;
 use orca_model::status::metrics::{DeployMarker, MetricHistory, MetricSample, SAMPLES_MAX, STEP};
 use orca_model::time::Timestamp;
 
@@ -22,7 +23,7 @@ use crate::view::View;
 
 const STEP_MILLIS: u64 = STEP.as_secs() * 1_000;
 const PERIOD: Duration = Duration::from_millis(STEP_MILLIS * SAMPLES_MAX as u64);
-/// More markers than this cannot be told apart in a plot.
+/// More markers than this cannot be distinguished in a plot.
 const MARKERS_MAX: usize = 200;
 
 /// Collects the samples, and answers queries for them.
@@ -37,7 +38,7 @@ pub struct MetricRecorder {
     services: BTreeMap<ServiceName, Series>,
 }
 
-/// The samples of consecutive intervals. An interval's number is the steady time of its end divided by [`STEP`].
+/// The samples of consecutive intervals. An interval's number is the monotonic time of its end divided by [`STEP`].
 #[derive(Debug, Default)]
 struct Series {
     samples: VecDeque<Option<MetricSample>>,
@@ -177,17 +178,20 @@ impl Totals {
 
     fn sample(&self, elapsed: Duration) -> MetricSample {
         let Requests { count, failures, latency } = &self.requests;
-        let quantile = |share| latency.quantile(share).map(|time| u32::try_from(time.as_micros()).unwrap_or(u32::MAX));
         MetricSample {
             requests: *count as f32 / elapsed.as_secs_f32(),
             errors: *failures as f32 / elapsed.as_secs_f32(),
-            p50_us: quantile(0.5),
-            p99_us: quantile(0.99),
+            p50_us: quantile_micros(latency, 0.5),
+            p99_us: quantile_micros(latency, 0.99),
             cpu_millis: self.cpu_millis,
             memory_bytes: self.memory_bytes,
             ready: self.ready,
         }
     }
+}
+
+fn quantile_micros(latency: &Histogram, share: f64) -> Option<u32> {
+    latency.quantile(share).map(|time| u32::try_from(time.as_micros()).unwrap_or(u32::MAX))
 }
 
 /// The interval whose end is nearest, because a timer may fire slightly early or late.
@@ -196,7 +200,10 @@ fn nearest_interval(time: Timestamp) -> u64 {
 }
 
 /// The newest revisions of the last hour, oldest first.
-fn markers<'a>(view: View<'_>, services: impl Iterator<Item = (&'a ServiceName, &'a Deployed)>) -> Vec<DeployMarker> {
+fn markers<'a>(
+    view: View<'_>,
+    services: impl Iterator<Item = (&'a ServiceName, &'a DeployedService)>,
+) -> Vec<DeployMarker> {
     let start = view.wall() - PERIOD;
     let mut markers = Vec::new();
     for (name, deployed) in services {

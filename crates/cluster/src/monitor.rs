@@ -13,9 +13,9 @@ use orca_model::time::Timestamp;
 /// The time between two evaluations.
 pub const INTERVAL: Duration = Duration::from_secs(10);
 /// A problem must be present for this long to be reported, and absent for this long to clear.
-const HOLD: Duration = Duration::from_secs(60);
+const DEBOUNCE: Duration = Duration::from_secs(60);
 /// A shorter absence does not restart the timer of a finding: a crashing replica is briefly ready again and again.
-const GAP_MAX: Duration = Duration::from_secs(30);
+const ABSENCE_MAX: Duration = Duration::from_secs(30);
 /// The limit for each of cause, fix and explanation in an event.
 const TEXT_BYTES_MAX: usize = 600;
 
@@ -30,20 +30,19 @@ pub struct Monitor {
 
 /// The changes to propose. They are returned again until the state contains them.
 #[derive(Debug)]
-pub struct Due<'a> {
+pub struct ProblemChanges<'a> {
     pub found: Vec<&'a HealthFinding>,
     pub cleared: Vec<ProblemChange>,
 }
 
 impl Monitor {
-    pub fn observe<'a>(&mut self, state: &State, health: &'a Health, now: Timestamp) -> Due<'a> {
-        let is_present = |key: &str| health.findings.iter().any(|finding| finding.key == key);
-        self.present.retain(|key, (_, last)| is_present(key) || now.since(*last) < GAP_MAX);
+    pub fn observe<'a>(&mut self, state: &State, health: &'a Health, now: Timestamp) -> ProblemChanges<'a> {
+        self.present.retain(|key, (_, last)| has_finding(health, key) || now.since(*last) < ABSENCE_MAX);
         let mut found = Vec::new();
         for finding in &health.findings {
             let (first, last) = self.present.entry(finding.key.clone()).or_insert((now, now));
             *last = now;
-            if now.since(*first) >= HOLD && !state.problems.contains_key(&finding.key) {
+            if now.since(*first) >= DEBOUNCE && !state.problems.contains_key(&finding.key) {
                 found.push(finding);
             }
         }
@@ -51,17 +50,21 @@ impl Monitor {
         let before = std::mem::take(&mut self.absent);
         let mut cleared = Vec::new();
         for (key, problem) in &state.problems {
-            if is_present(key) || is_unknown(state, health, problem) {
+            if has_finding(health, key) || is_unknown(state, health, problem) {
                 continue;
             }
             let since = before.get(key).copied().unwrap_or(now);
             self.absent.insert(key.clone(), since);
-            if now.since(since) >= HOLD {
+            if now.since(since) >= DEBOUNCE {
                 cleared.push(ProblemChange::Cleared { key: key.clone() });
             }
         }
-        Due { found, cleared }
+        ProblemChanges { found, cleared }
     }
+}
+
+fn has_finding(health: &Health, key: &str) -> bool {
+    health.findings.iter().any(|finding| finding.key == key)
 }
 
 /// Whether a finding may be missing only because it was not measured.
@@ -107,16 +110,16 @@ fn one_line(text: &str) -> String {
 pub struct QuorumMonitor {
     is_lost: bool,
     /// Since when the observations contradict `is_lost`.
-    changing: Option<Timestamp>,
+    contradicted_since: Option<Timestamp>,
 }
 
 impl QuorumMonitor {
     /// Returns whether the quorum counts as lost.
     pub fn observe(&mut self, reaches_leader: bool, now: Timestamp) -> bool {
         if reaches_leader != self.is_lost {
-            self.changing = None;
-        } else if now.since(*self.changing.get_or_insert(now)) >= HOLD {
-            *self = QuorumMonitor { is_lost: !self.is_lost, changing: None };
+            self.contradicted_since = None;
+        } else if now.since(*self.contradicted_since.get_or_insert(now)) >= DEBOUNCE {
+            *self = QuorumMonitor { is_lost: !self.is_lost, contradicted_since: None };
         }
         self.is_lost
     }
@@ -124,12 +127,16 @@ impl QuorumMonitor {
 
 #[cfg(test)]
 mod tests {
-    use orca_model::command::{Applied, Command, Entry};
+    use orca_model::command::{Command, CommandResult, Entry};
     use orca_model::diagnosis::health::HealthCheck;
     use orca_model::event::Actor;
 
     use super::*;
     use crate::apply::Apply as _;
+
+    fn check(name: &str, outcome: CheckOutcome) -> HealthCheck {
+        HealthCheck { name: name.to_owned(), outcome, detail: String::new() }
+    }
 
     /// `x`: the finding is present; `.`: its check passes; `?`: its check is unknown.
     fn health(sample: char) -> Health {
@@ -150,14 +157,13 @@ mod tests {
             _ => CheckOutcome::Passed,
         };
 
-        let check = |name: &str, outcome| HealthCheck { name: name.to_owned(), outcome, detail: String::new() };
         Health {
             findings: (sample == 'x').then_some(finding).into_iter().collect(),
             checks: vec![check("disk", outcome), check("unrelated", CheckOutcome::Unknown)],
         }
     }
 
-    fn apply(state: &mut State, step: u64, changes: Vec<ProblemChange>) -> Applied {
+    fn apply(state: &mut State, step: u64, changes: Vec<ProblemChange>) -> CommandResult {
         let command = Command::UpdateProblems(changes);
         state.apply(step, Entry { at: Timestamp(0), actor: Actor::Orca, source: None, command })
     }
@@ -172,7 +178,7 @@ mod tests {
                 continue;
             }
             let health = health(sample);
-            let Due { found, mut cleared } = monitor.observe(&state, &health, Timestamp(step * 10_000));
+            let ProblemChanges { found, mut cleared } = monitor.observe(&state, &health, Timestamp(step * 10_000));
             cleared.extend(found.into_iter().map(|finding| report(&health, finding, None)));
             apply(&mut state, step, cleared);
         }
@@ -208,8 +214,8 @@ mod tests {
         let health = health('x');
         let finding = &health.findings[0];
         for change in [report(&health, finding, None), ProblemChange::Cleared { key: finding.key.clone() }] {
-            assert!(matches!(apply(&mut state, 1, vec![change.clone()]), Applied::Done { .. }));
-            assert!(matches!(apply(&mut state, 2, vec![change]), Applied::Unchanged { .. }));
+            assert!(matches!(apply(&mut state, 1, vec![change.clone()]), CommandResult::Done { .. }));
+            assert!(matches!(apply(&mut state, 2, vec![change]), CommandResult::Unchanged { .. }));
         }
         assert_eq!(state.events.len(), 2);
     }

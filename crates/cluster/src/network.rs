@@ -14,7 +14,7 @@ use crate::inventory::Inventory;
 
 /// Shorter prefixes act as default routes; VPN clients add `0.0.0.0/1`, for example.
 const ROUTE_PREFIX_MIN: u8 = 8;
-const OTHER_RANGE: &str = "set `[network] container_cidr` to a private range that is unused on your network";
+const OTHER_RANGE_HINT: &str = "set `[network] container_cidr` to a private range that is unused on your network";
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Conflict {
@@ -42,7 +42,7 @@ fn check_range(state: &State, inventory: &Inventory, new: &Settings) -> Result<(
         let services = new.service_cidr();
         let containers = new.container_cidr.unwrap_or(CONTAINER_CIDR);
         let message = format!("service_cidr {services} overlaps container_cidr {containers}");
-        return Err(Conflict { message, hint: OTHER_RANGE });
+        return Err(Conflict { message, hint: OTHER_RANGE_HINT });
     };
 
     let workers = state.workers();
@@ -55,7 +55,7 @@ fn check_range(state: &State, inventory: &Inventory, new: &Settings) -> Result<(
             let network = route.network;
             let device = &route.device;
             let message = format!("container_cidr {range} overlaps the route {network} dev {device} on node {name}");
-            return Err(Conflict { message, hint: OTHER_RANGE });
+            return Err(Conflict { message, hint: OTHER_RANGE_HINT });
         }
     }
 
@@ -127,12 +127,12 @@ fn names(service: &Service) -> impl Iterator<Item = &str> {
 #[cfg(test)]
 mod tests {
     use orca_config::toml::{self, SourceFile};
-    use orca_model::command::{Applied, Command, Entry, NewNode};
+    use orca_model::command::{Command, CommandResult, Entry, NewNode};
     use orca_model::event::Actor;
     use orca_model::id::NodeId;
     use orca_model::report::network::HostRoute;
-    use orca_model::report::replica::Observed;
-    use orca_model::secret::{Opaque, SealingPublicKey};
+    use orca_model::report::replica::NodeReport;
+    use orca_model::secret::{OpaqueBytes, SealingPublicKey};
     use orca_model::time::Timestamp;
 
     use super::*;
@@ -146,11 +146,11 @@ mod tests {
     fn apply(state: &mut State, command: Command) {
         let entry = Entry { at: NOW, actor: Actor::Orca, source: None, command };
         let applied = state.apply(state.generation.0 + 1, entry);
-        assert!(matches!(applied, Applied::Done { .. }), "{applied:?}");
+        assert!(matches!(applied, CommandResult::Done { .. }), "{applied:?}");
     }
 
     fn node(name: &str) -> NewNode {
-        NewNode::server(name, format!("{name}:6880"), SealingPublicKey(Opaque(vec![])))
+        NewNode::server(name, format!("{name}:6880"), SealingPublicKey(OpaqueBytes(vec![])))
     }
 
     fn cluster(version: ClusterVersion) -> State {
@@ -204,12 +204,15 @@ mod tests {
         assert_eq!(check_settings(&state, &Inventory::new(NOW), &overlapping), Ok(()));
     }
 
+    fn host_route(network: &str) -> HostRoute {
+        HostRoute { network: network.parse().unwrap(), device: "eth1".to_owned() }
+    }
+
     #[test]
     fn settings_that_conflict_with_the_cluster_are_refused_with_the_cause() {
         let state = cluster(ClusterVersion::V2);
-        let mut report = Observed { at: NOW, ..Observed::default() };
-        let route = |network: &str| HostRoute { network: network.parse().unwrap(), device: "eth1".to_owned() };
-        report.facts.network.routes = ["0.0.0.0/1", "10.70.3.0/24", "10.230.0.0/24"].map(route).into();
+        let mut report = NodeReport { at: NOW, ..NodeReport::default() };
+        report.facts.network.routes = ["0.0.0.0/1", "10.70.3.0/24", "10.230.0.0/24"].map(host_route).into();
         let mut inventory = Inventory::new(NOW);
         inventory.record(NodeId(2), report, NOW);
         let check =
@@ -234,16 +237,19 @@ mod tests {
         assert_eq!(check("tunnel = \"vxlan\""), Ok(()), "the range in effect is not checked again");
     }
 
+    fn service_file(keys: &str) -> String {
+        format!("[[service]]\nimage = \"a\"\n{keys}\n")
+    }
+
     #[test]
     fn a_name_or_alias_of_a_service_that_stays_is_refused() {
         let state = cluster(ClusterVersion::V2);
-        let service = |keys: &str| format!("[[service]]\nimage = \"a\"\n{keys}\n");
         for (keys, taken) in [("name = \"sql\"", "sql"), ("name = \"web\"\naliases = [\"db\"]", "db")] {
-            let conflicting = put("shop", &service(keys));
+            let conflicting = put("shop", &service_file(keys));
             let message = check_aliases(&state, &conflicting).unwrap_err().message;
             assert!(message.ends_with(&format!("the name `{taken}`, which refers to shop/db")), "{message}");
             assert_eq!(check_aliases(&state, &PutServices { prune: true, ..conflicting }), Ok(()));
-            assert_eq!(check_aliases(&state, &put("blog", &service(keys))), Ok(()));
+            assert_eq!(check_aliases(&state, &put("blog", &service_file(keys))), Ok(()));
         }
         assert_eq!(check_aliases(&state, &put("shop", DB)), Ok(()));
     }

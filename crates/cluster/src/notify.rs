@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use orca_model::event::{DeliveryCursors, Event, EventKind};
-use orca_model::human::grouped;
+use orca_model::human::format_thousands;
 use orca_model::id::NodeId;
 use orca_model::report::log_export::{ExportResult, ExportStatus, retry_delay};
 use orca_model::spec::observability::Collector;
@@ -163,7 +163,7 @@ impl Delivery {
                 self.failures = self.failures.max(REPORT_AFTER_FAILURES - 1);
                 None
             }
-            ExportResult::Later { after } => after,
+            ExportResult::RetryLater { after } => after,
         };
 
         self.failures = self.failures.saturating_add(1);
@@ -183,12 +183,12 @@ pub fn position_after_test(state: &State, target: NotificationTarget<'_>) -> Opt
     newer.all(|event| !target.wants(event.kind)).then_some(last)
 }
 
-/// New receivers get the events after `now`, the index of the entry that adds them.
-pub(crate) fn follow(progress: &mut DeliveryCursors, settings: &Settings, now: u64) {
+/// Keeps one cursor for each configured receiver. A new one starts after `index`, the log entry that adds it.
+pub(crate) fn sync_cursors(progress: &mut DeliveryCursors, settings: &Settings, index: u64) {
     let keys: BTreeSet<String> = targets(settings).map(|target| target.key()).collect();
     progress.retain(|key, _| keys.contains(key));
     for key in keys {
-        progress.entry(key).or_insert((now, u32::MAX));
+        progress.entry(key).or_insert((index, u32::MAX));
     }
 }
 
@@ -207,17 +207,17 @@ struct ReportedLoss {
 
 impl Losses {
     /// Returns new losses once a collector responds again, because the count keeps growing while it is unreachable.
-    pub fn news(&mut self, state: &State, inventory: &Inventory, now: Timestamp) -> Vec<String> {
+    pub fn take_announcements(&mut self, state: &State, inventory: &Inventory, now: Timestamp) -> Vec<String> {
         let mut messages = Vec::new();
         for (node, report) in inventory.all() {
             for ExportStatus { to, lost, error_message: error, .. } in &report.facts.forwarded {
                 // Losses that a new leader finds were reported by its predecessor.
-                let new = || ReportedLoss { lost: *lost, next_report: now };
-                let reported = self.0.entry((node, to.clone())).or_insert_with(new);
+                let reported =
+                    self.0.entry((node, to.clone())).or_insert_with(|| ReportedLoss { lost: *lost, next_report: now });
                 // The count drops when the node's process restarts.
                 reported.lost = reported.lost.min(*lost);
                 if *lost > reported.lost && error.is_none() && now >= reported.next_report {
-                    let count = grouped(lost - reported.lost);
+                    let count = format_thousands(lost - reported.lost);
                     let name = state.node_name(node);
                     messages.push(format!(
                         "{count} log lines of {name} were lost: {to} was unreachable, was too slow or rejected them"
@@ -236,7 +236,7 @@ mod tests {
     use orca_config::toml::{SourceFile, settings};
     use orca_model::command::{Announcement, Command, Entry};
     use orca_model::event::{Actor, EventKind};
-    use orca_model::report::replica::{HostFacts, Observed};
+    use orca_model::report::replica::{HostFacts, NodeReport};
 
     use super::*;
     use crate::apply::Apply as _;
@@ -252,7 +252,7 @@ mod tests {
         apply(state, index, Command::Announce(vec![announcement]));
     }
 
-    fn set(state: &mut State, index: u64, text: &str) {
+    fn set_settings(state: &mut State, index: u64, text: &str) {
         let file = SourceFile { name: "cluster.toml".to_owned(), text: text.to_owned() };
         apply(state, index, Command::SetSettings(Box::new(settings(&file).unwrap())));
     }
@@ -271,7 +271,7 @@ mod tests {
         let mut state = State::default();
         emit(&mut state, 1, EventKind::NodeDead);
         let hook = "[[notify]]\nwebhook = \"https://a.test/x\"\nevents = [\"node_dead\"]\n";
-        set(&mut state, 2, hook);
+        set_settings(&mut state, 2, hook);
         emit(&mut state, 3, EventKind::NodeDead);
         emit(&mut state, 4, EventKind::NodeAlive);
         emit(&mut state, 5, EventKind::NodeDead);
@@ -283,13 +283,13 @@ mod tests {
 
         apply(&mut state, 6, Command::Notified([(key.to_owned(), delivery.done())].into()));
         // Another leader resumes from there. Changing the event list keeps the progress.
-        set(&mut state, 7, &hook.replace("\"node_dead\"", "\"node_dead\", \"settings_changed\""));
+        set_settings(&mut state, 7, &hook.replace("\"node_dead\"", "\"node_dead\", \"settings_changed\""));
         let mut delivery = Delivery::after(state.notified[key]);
         let reported: Vec<bool> = (0..4)
             .map(|_| {
                 let now = delivery.poll_timeout().unwrap_or(NOW);
                 assert_eq!(poll_texts(&state, &mut delivery, now), ["5"]);
-                delivery.handle_result(ExportResult::Later { after: None }, now)
+                delivery.handle_result(ExportResult::RetryLater { after: None }, now)
             })
             .collect();
         assert_eq!(reported, [false, false, true, false]);
@@ -301,31 +301,34 @@ mod tests {
         let now = delivery.poll_timeout().unwrap();
         assert_eq!(poll_texts(&state, &mut delivery, now).len(), 1, "the next event is still sent");
         // A receiver that is removed and added again starts over.
-        set(&mut state, 8, "");
+        set_settings(&mut state, 8, "");
         assert!(state.notified.is_empty());
 
         apply(&mut state, 9, Command::Notified([(key.to_owned(), (9, 0))].into()));
         assert!(state.notified.is_empty());
-        set(&mut state, 10, hook);
+        set_settings(&mut state, 10, hook);
         assert!(poll_texts(&state, &mut Delivery::after(state.notified[key]), NOW).is_empty());
+    }
+
+    fn first_target_position(state: &State) -> Option<(u64, u32)> {
+        position_after_test(state, targets(&state.settings).next().unwrap())
     }
 
     #[test]
     fn a_successful_test_skips_no_waiting_event() {
         let mut state = State::default();
-        set(&mut state, 1, "[[notify]]\nwebhook = \"https://a.test/x\"\nevents = [\"node_dead\"]\n");
-        let position = |state: &State| position_after_test(state, targets(&state.settings).next().unwrap());
-        assert_eq!(position(&state), None);
+        set_settings(&mut state, 1, "[[notify]]\nwebhook = \"https://a.test/x\"\nevents = [\"node_dead\"]\n");
+        assert_eq!(first_target_position(&state), None);
         emit(&mut state, 2, EventKind::NotifyFailed);
-        assert_eq!(position(&state), Some(state.events.back().unwrap().index));
+        assert_eq!(first_target_position(&state), Some(state.events.back().unwrap().index));
         emit(&mut state, 3, EventKind::NodeDead);
         emit(&mut state, 4, EventKind::NotifyFailed);
-        assert_eq!(position(&state), None);
+        assert_eq!(first_target_position(&state), None);
     }
 
-    fn delivered(events: &str, kind: EventKind) -> usize {
+    fn delivered_count(events: &str, kind: EventKind) -> usize {
         let mut state = State::default();
-        set(&mut state, 1, &format!("[[notify]]\nwebhook = \"https://a.test/x\"\n{events}"));
+        set_settings(&mut state, 1, &format!("[[notify]]\nwebhook = \"https://a.test/x\"\n{events}"));
         emit(&mut state, 2, kind);
         let target = targets(&state.settings).next().unwrap();
         Delivery::after(state.notified["https://a.test/x"]).poll(&state, target, NOW, NOW).len()
@@ -336,18 +339,26 @@ mod tests {
         for kind in
             [EventKind::BackupWarning, EventKind::VolumeMissing, EventKind::VolumeMoveFailed, EventKind::NodeCloned]
         {
-            assert_eq!((delivered("", kind), delivered("events = [\"deployed\"]\n", kind)), (1, 0), "{kind}");
+            assert_eq!(
+                (delivered_count("", kind), delivered_count("events = [\"deployed\"]\n", kind)),
+                (1, 0),
+                "{kind}"
+            );
         }
         for kind in [EventKind::ProblemFound, EventKind::ProblemCleared] {
-            assert_eq!((delivered("", kind), delivered("events = [\"service_down\"]\n", kind)), (1, 0), "{kind}");
+            assert_eq!(
+                (delivered_count("", kind), delivered_count("events = [\"service_down\"]\n", kind)),
+                (1, 0),
+                "{kind}"
+            );
         }
-        assert_eq!(delivered("", EventKind::VolumeMoved), 0);
+        assert_eq!(delivered_count("", EventKind::VolumeMoved), 0);
     }
 
     #[test]
     fn a_partial_rejection_is_reported_once_and_not_retried() {
         let mut state = State::default();
-        set(&mut state, 1, "[[notify]]\nwebhook = \"https://a.test/x\"\nevents = [\"node_dead\"]\n");
+        set_settings(&mut state, 1, "[[notify]]\nwebhook = \"https://a.test/x\"\nevents = [\"node_dead\"]\n");
         let mut delivery = Delivery::after(state.notified["https://a.test/x"]);
         let reported = [1, 1, 0, 1].into_iter().zip(2..).map(|(rejected, index)| {
             emit(&mut state, index, EventKind::NodeDead);
@@ -364,7 +375,7 @@ mod tests {
     #[test]
     fn after_a_refusal_a_target_is_not_polled_until_a_new_event() {
         let mut state = State::default();
-        set(&mut state, 1, "[[notify]]\nwebhook = \"https://a.test/x\"\nevents = [\"node_dead\"]\n");
+        set_settings(&mut state, 1, "[[notify]]\nwebhook = \"https://a.test/x\"\nevents = [\"node_dead\"]\n");
         emit(&mut state, 2, EventKind::NodeDead);
         let mut delivery = Delivery::after(state.notified["https://a.test/x"]);
         assert_eq!(poll_count(&state, &mut delivery, NOW), 1);
@@ -389,8 +400,8 @@ mod tests {
                 ..Default::default()
             };
             let facts = HostFacts { forwarded: vec![forwarded], ..HostFacts::default() };
-            inventory.record(NodeId(1), Observed { at: now, facts, ..Observed::default() }, now);
-            let messages = losses.news(&state, &inventory, now).into_iter();
+            inventory.record(NodeId(1), NodeReport { at: now, facts, ..NodeReport::default() }, now);
+            let messages = losses.take_announcements(&state, &inventory, now).into_iter();
             messages.map(|message| message.split(' ').next().unwrap().to_owned()).collect::<Vec<_>>().join(" ")
         };
         assert_eq!(reported_losses(5, None, 0), "", "the previous leader has reported it");

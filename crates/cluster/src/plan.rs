@@ -31,7 +31,7 @@ use std::time::Duration;
 
 use orca_model::command::step::Step;
 use orca_model::id::{Generation, ReplicaId, ServiceName};
-use orca_model::report::waiting::Waiting;
+use orca_model::report::waiting::WaitReason;
 use orca_model::route::Tables;
 use orca_model::time::CLOCK_STEP_MIN;
 
@@ -43,7 +43,7 @@ use crate::view::View;
 pub struct Plan {
     pub parent: Generation,
     pub steps: Vec<Step>,
-    pub waiting: BTreeMap<ServiceName, Vec<Waiting>>,
+    pub waiting: BTreeMap<ServiceName, Vec<WaitReason>>,
     /// Services were not planned, so `waiting` has no information about them.
     pub is_partial: bool,
 }
@@ -91,12 +91,12 @@ fn drained_replica(step: &Step) -> Option<ReplicaId> {
 impl Plan {
     fn update_clock(&mut self, view: View<'_>) {
         let clock = view.inventory.clock();
-        if Duration::from_millis(clock.ahead().abs_diff(view.state.clock_ahead)) >= CLOCK_STEP_MIN {
-            self.steps.push(Step::Clock { ahead: clock.ahead(), set: clock.set() });
+        if Duration::from_millis(clock.offset_ms().abs_diff(view.state.clock_ahead)) >= CLOCK_STEP_MIN {
+            self.steps.push(Step::RecordClock { ahead: clock.offset_ms(), set: clock.set() });
         }
     }
 
-    /// Only nodes with a block need a key, and there are none before cluster version 2.
+    /// Only nodes with an overlay address block need a WireGuard key, and there are none before cluster version 2.
     fn update_tunnel_keys(&mut self, view: View<'_>) {
         for node in view.state.overlay.blocks.keys().copied() {
             let reported = view.inventory.observed(node).and_then(|observed| observed.facts.network.key);
@@ -108,7 +108,8 @@ impl Plan {
 
     fn update_nodes(&mut self, view: View<'_>) {
         for (id, node) in &view.state.nodes {
-            let is_reachable = view.inventory.heard(*id).is_some() && !view.inventory.is_unreachable(*id, view.now);
+            let is_reachable =
+                view.inventory.last_report_at(*id).is_some() && !view.inventory.is_unreachable(*id, view.now);
             if node.dead && is_reachable {
                 self.steps.push(Step::MarkNodeAlive { node: *id });
             }
@@ -118,7 +119,7 @@ impl Plan {
         }
 
         // Remove one node at a time, so that the last server stays even if its removal was requested.
-        let leaving = view.state.nodes.keys().find(|node| view.may_go(**node));
+        let leaving = view.state.nodes.keys().find(|node| view.is_removable(**node));
         self.steps.extend(leaving.map(|node| Step::Remove { node: *node }));
     }
 }

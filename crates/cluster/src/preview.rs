@@ -16,9 +16,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use orca_model::id::{Label, ServiceName};
 use orca_model::spec::edge::{Edge, RedirectFrom, Tls};
 use orca_model::spec::{Host, Project, Route, Service, Settings, Source, Strategy, Transport, check};
-use orca_model::state::State;
 pub use orca_model::state::preview::Preview;
 use orca_model::state::preview::{LIFETIME_MAX, PREVIEWS_MAX, PreviewError, PreviewParams};
+use orca_model::state::{DeployedService, State};
 
 use self::address::Addresses;
 
@@ -42,29 +42,26 @@ pub fn copy(state: &State, params: &PreviewParams) -> Result<PreviewServices, Pr
 
     state.can_preview(&project, from, PREVIEWS_MAX)?;
     state.check_name_unused(&project)?;
-    // An update would replace the services of that project, and let it expire again.
+    // A regular project was deployed under this name. An update would replace its services and make it expire.
     if state.is_permanent_preview(&project) {
         return Err(PreviewError::Taken(project));
     }
-    let originals =
-        state.services.iter().filter(|(name, deployed)| name.project == *from && deployed.removal.is_none());
-    let originals: Vec<_> = originals.collect();
+    let originals: Vec<_> = active_services(state, from).collect();
     if originals.is_empty() {
         return Err(PreviewError::NoProject(from.clone()));
     }
 
-    let own = || state.services.iter().filter(|(name, own)| name.project == project && own.removal.is_none());
     let mut notes = Vec::new();
     let mut services = BTreeMap::new();
     for (original, deployed) in originals {
         // Stopping the original does not affect a running preview.
-        if deployed.stopped && !own().any(|(name, _)| name.service == original.service) {
+        if deployed.stopped && !active_services(state, &project).any(|(name, _)| name.service == original.service) {
             notes.push(format!("{original} is stopped and is left out"));
             continue;
         }
         // A revision that is still rolling out may never serve.
         let spec = deployed.settled_record().map_or(deployed.spec(), |record| &record.spec);
-        if !spec.host_demands().is_empty() {
+        if !spec.requested_host_access().is_empty() {
             notes.push(format!("{original} is left out because it has host access, which previews are not granted"));
             continue;
         }
@@ -88,7 +85,7 @@ pub fn copy(state: &State, params: &PreviewParams) -> Result<PreviewServices, Pr
         Host::Exact(host) => Some(host.clone()),
         Host::Wildcard(_) | Host::Any => None,
     });
-    let names = Names { preview: name, project: &project, settings: &state.settings, hosts: hosts.collect() };
+    let names = PreviewNames { preview: name, project: &project, settings: &state.settings, hosts: hosts.collect() };
     let included: BTreeSet<Label> = services.keys().cloned().collect();
     let addresses = Addresses::new(state, from, name, &project);
     for spec in services.values_mut() {
@@ -114,7 +111,7 @@ pub fn copy(state: &State, params: &PreviewParams) -> Result<PreviewServices, Pr
         }
     }
 
-    for (name, deployed) in own().filter(|(name, _)| state.is_pinned(name)) {
+    for (name, deployed) in active_services(state, &project).filter(|(name, _)| state.is_pinned(name)) {
         if !services.contains_key(&name.service) {
             notes.push(format!("{name} is stopped; its data is kept until the preview is removed"));
             services.insert(name.service.clone(), without_workload(deployed.spec()));
@@ -122,6 +119,14 @@ pub fn copy(state: &State, params: &PreviewParams) -> Result<PreviewServices, Pr
     }
 
     Ok(PreviewServices { project: Project { name: project, services }, notes })
+}
+
+/// The project's services that are not being removed.
+fn active_services<'a>(
+    state: &'a State,
+    project: &'a Label,
+) -> impl Iterator<Item = (&'a ServiceName, &'a DeployedService)> {
+    state.services.iter().filter(move |(name, deployed)| name.project == *project && deployed.removal.is_none())
 }
 
 /// The service with no workload and no routes, so that only its volumes remain.
@@ -142,7 +147,7 @@ fn without_workload(spec: &Service) -> Service {
 }
 
 /// The names used in a preview.
-struct Names<'a> {
+struct PreviewNames<'a> {
     preview: &'a Label,
     project: &'a Label,
     settings: &'a Settings,
@@ -150,7 +155,7 @@ struct Names<'a> {
     hosts: BTreeSet<String>,
 }
 
-impl Names<'_> {
+impl PreviewNames<'_> {
     fn host(&self, host: &str) -> String {
         format!("{}.{host}", self.preview.hyphenated())
     }
@@ -183,7 +188,7 @@ impl Names<'_> {
 
         let had_routes = !spec.routes.is_empty();
         // A custom certificate covers only the original's names.
-        if matches!(spec.edge.tls, Tls::Own { .. }) {
+        if matches!(spec.edge.tls, Tls::Custom { .. }) {
             spec.edge.tls = Tls::Auto;
         }
 
@@ -204,9 +209,10 @@ impl Names<'_> {
 
         spec.edge.port_routes.retain(|entry| {
             let Some(domain) = &entry.domain else { return true };
-            let serves =
-                |route: &Route| route.covers(&Route { host: Host::Exact(domain.clone()), path: route.path.clone() });
-            let is_served = spec.routes.iter().any(serves);
+            let is_served = spec
+                .routes
+                .iter()
+                .any(|route| route.covers(&Route { host: Host::Exact(domain.clone()), path: route.path.clone() }));
             if !is_served {
                 notes.push(format!("{} is not served at {domain}, so its port {} has no route", spec.name, entry.port));
             }
@@ -282,7 +288,7 @@ mod tests {
     fn shop(text: &str) -> State {
         let mut state = State::default();
         let applied = deploy(&mut state, "shop", text);
-        assert!(matches!(applied, orca_model::command::Applied::Done { .. }), "{applied:?}");
+        assert!(matches!(applied, orca_model::command::CommandResult::Done { .. }), "{applied:?}");
         state
     }
 
@@ -437,10 +443,13 @@ mod tests {
         copy(state, &params).unwrap_err()
     }
 
+    fn image_override(name: &str) -> BTreeMap<Label, String> {
+        BTreeMap::from([(label(name), "x:1".to_owned())])
+    }
+
     #[test]
     fn an_invalid_preview_is_refused_with_the_reason() {
         let mut state = shop(&without_secrets(SHOP));
-        let image_override = |name: &str| BTreeMap::from([(label(name), "x:1".to_owned())]);
         assert!(matches!(
             copy_error(&state, PreviewParams { from: label("else"), ..default_params() }),
             PreviewError::NoProject(_)

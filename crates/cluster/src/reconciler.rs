@@ -31,7 +31,7 @@ use std::time::Duration;
 use orca_model::desired::{DesiredPhase, DesiredState, Workload};
 use orca_model::id::{DesiredStateVersion, Generation, ReplicaId};
 pub use orca_model::report::replica::ProbeKind;
-use orca_model::report::replica::{Cause, Phase, Pulling, ReplicaReport, ReplicaUsage};
+use orca_model::report::replica::{Cause, Phase, PullProgress, ReplicaReport, ReplicaUsage};
 use orca_model::report::traffic::HandoverCounters;
 use orca_model::time::{Timestamp, WallClock};
 use orca_model::volume::scan::{DesiredVolumes, VolumeReport};
@@ -45,7 +45,7 @@ use crate::inventory::REPORT_INTERVAL;
 
 /// How long a restarted node delays its first report while it rediscovers replicas. Reporting running replicas as
 /// unready would remove them from the routes.
-pub const ORIENTATION_MAX: Duration = Duration::from_secs(5);
+pub const DISCOVERY_WAIT_MAX: Duration = Duration::from_secs(5);
 /// How long a restarting node's first tables wait for their modules when the delay is harmless, because connections are
 /// queued or a predecessor serves them. After an upgrade, each module may need recompiling, which takes about a second.
 const MODULE_WAIT_MAX: Duration = Duration::from_secs(45);
@@ -55,7 +55,7 @@ const DRAIN_REPORT_INTERVAL: Duration = Duration::from_millis(100);
 const APPLY_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Local replicas that are unreachable at their address in the leader's tables, with their actual address, if any.
-type Rerouted = BTreeMap<ReplicaId, Option<SocketAddr>>;
+type AddressCorrections = BTreeMap<ReplicaId, Option<SocketAddr>>;
 
 #[derive(Debug)]
 pub struct Reconciler {
@@ -77,11 +77,11 @@ pub struct Reconciler {
     applied: (DesiredStateVersion, Generation),
     /// The addresses of this node's containers in the tables of the desired state.
     table_addresses: BTreeMap<ReplicaId, SocketAddr>,
-    /// The differences between the leader's tables and the tables in use. See [`Rerouted`].
-    rerouted: Rerouted,
+    /// The differences between the leader's tables and the tables in use. See [`AddressCorrections`].
+    corrections: AddressCorrections,
     /// The same differences for the tables that are being applied.
-    rerouting: Rerouted,
-    /// The path to a peer has changed since the last tables were passed on.
+    pending_corrections: AddressCorrections,
+    /// The network path to a peer has changed since tables were last applied.
     has_path_changed: bool,
     /// No replica is changed until a desired state is available from the checkpoint or a leader.
     has_desired_state: bool,
@@ -97,7 +97,7 @@ pub struct Reconciler {
     scans: Scans,
     clock: WallClock,
     /// The counters of the predecessor proxy that handed over to this process.
-    legacy: Option<HandoverCounters>,
+    predecessor_counters: Option<HandoverCounters>,
     /// A reportable change has occurred.
     changed: bool,
 }
@@ -117,18 +117,18 @@ impl Reconciler {
             apply_after: None,
             applied: Default::default(),
             table_addresses: BTreeMap::new(),
-            rerouted: Rerouted::new(),
-            rerouting: Rerouted::new(),
+            corrections: AddressCorrections::new(),
+            pending_corrections: AddressCorrections::new(),
             has_path_changed: false,
             has_desired_state: false,
             has_replica_list: false,
             started_at: now,
-            discovery_deadline: now + ORIENTATION_MAX,
+            discovery_deadline: now + DISCOVERY_WAIT_MAX,
             has_discovered: false,
             runs: Runs::default(),
             scans: Scans::default(),
             clock: WallClock::default(),
-            legacy: None,
+            predecessor_counters: None,
             changed: false,
         };
 
@@ -147,7 +147,7 @@ impl Reconciler {
         self.clock.read(wall, now);
     }
 
-    /// Converts a runtime's wall-clock timestamp to steady time. The result is never in the future.
+    /// Converts a runtime's wall-clock timestamp to monotonic time. The result is never in the future.
     fn to_steady_time(&self, wall: Timestamp, now: Timestamp) -> Timestamp {
         now - self.clock.at(now).since(wall)
     }
@@ -178,7 +178,7 @@ impl Reconciler {
     }
 
     /// Handles an unsolicited runtime event.
-    pub fn handle_seen(&mut self, event: RuntimeEvent, now: Timestamp) {
+    pub fn handle_runtime_event(&mut self, event: RuntimeEvent, now: Timestamp) {
         match event {
             RuntimeEvent::All(discovered) => self.handle_replica_list(discovered, now),
             RuntimeEvent::Found(discovered) => self.handle_discovered(discovered, now),
@@ -215,7 +215,7 @@ impl Reconciler {
             self.applying = None;
             if let ActionResult::Applied { number, generation } = result {
                 self.applied = (number, generation);
-                self.rerouted = std::mem::take(&mut self.rerouting);
+                self.corrections = std::mem::take(&mut self.pending_corrections);
             } else {
                 // The failure may recur, and must not block later tables.
                 self.apply_after = Some(now + APPLY_RETRY_DELAY);
@@ -230,7 +230,7 @@ impl Reconciler {
 
     /// Records the progress of pulls. It is sampled for each report but never triggers one, because it changes
     /// continuously.
-    pub fn handle_pulls(&mut self, pulls: &BTreeMap<ActionId, Pulling>) {
+    pub fn handle_pulls(&mut self, pulls: &BTreeMap<ActionId, PullProgress>) {
         for (action, pulling) in pulls {
             let replica = self.pending_actions.get(action).and_then(|replica| self.replicas.get_mut(replica));
             if let Some(replica) = replica {
@@ -258,8 +258,11 @@ impl Reconciler {
     pub fn handle_scan(&mut self, result: Option<VolumeReport>, now: Timestamp) {
         let (has_changed, covered) = self.scans.finish(result, now);
         // The leader waits for the scan of a replica only in these phases.
-        let is_awaited = |replica: &Replica| matches!(replica.phase(), Phase::Ready | Phase::Ended | Phase::Gone);
-        self.changed |= has_changed || covered.iter().filter_map(|id| self.replicas.get(id)).any(is_awaited);
+        self.changed |= has_changed
+            || covered
+                .iter()
+                .filter_map(|id| self.replicas.get(id))
+                .any(|replica| matches!(replica.phase(), Phase::Ready | Phase::Ended | Phase::Gone));
     }
 
     pub fn volumes(&self) -> VolumeReport {
@@ -267,9 +270,9 @@ impl Reconciler {
     }
 
     /// Records the counters of the predecessor proxy.
-    pub fn handle_legacy(&mut self, legacy: HandoverCounters, now: Timestamp) {
-        self.changed |= legacy.is_routing != self.predecessor_chooses();
-        self.legacy = Some(legacy);
+    pub fn handle_predecessor_counters(&mut self, counters: HandoverCounters, now: Timestamp) {
+        self.changed |= counters.is_routing != self.is_predecessor_routing();
+        self.predecessor_counters = Some(counters);
         self.reconcile(now);
     }
 
@@ -309,8 +312,8 @@ impl Reconciler {
     }
 
     /// Whether the node can report: it has discovered its replicas, or discovery has timed out.
-    pub fn is_oriented(&self, now: Timestamp) -> bool {
-        self.has_discovered || now >= self.discovery_deadline || self.is_settled()
+    pub fn is_ready_to_report(&self, now: Timestamp) -> bool {
+        self.has_discovered || now >= self.discovery_deadline || self.are_all_states_known()
     }
 
     /// The replica reports and the tables in use. No tables are acknowledged while a predecessor still routes by its
@@ -321,25 +324,25 @@ impl Reconciler {
             .iter()
             .map(|(id, replica)| (*id, Arc::new(ReplicaReport { runs: self.runs.reports(*id), ..replica.report() })))
             .collect();
-        let acknowledged = if self.predecessor_chooses() { Default::default() } else { self.applied };
+        let acknowledged = if self.is_predecessor_routing() { Default::default() } else { self.applied };
         (replicas, acknowledged)
     }
 
     /// The predecessor's counters, which count for this node in addition to those of the current proxy.
-    pub fn legacy(&self) -> Option<&HandoverCounters> {
-        self.legacy.as_ref()
+    pub fn predecessor_counters(&self) -> Option<&HandoverCounters> {
+        self.predecessor_counters.as_ref()
     }
 
     /// Whether the predecessor proxy may still route requests by its own tables.
-    fn predecessor_chooses(&self) -> bool {
-        self.legacy.as_ref().is_some_and(|legacy| legacy.is_routing)
+    fn is_predecessor_routing(&self) -> bool {
+        self.predecessor_counters.as_ref().is_some_and(|counters| counters.is_routing)
     }
 
     /// How often to report although nothing has changed: more often while a replica drains, since the leader waits
     /// for its last request to end.
     pub fn report_interval(&self) -> Duration {
         let is_draining = self.replicas.values().any(|replica| {
-            replica.phase() == Phase::Ready && replica.gets_requests() && !self.serving.contains(&replica.id)
+            replica.phase() == Phase::Ready && replica.is_routable() && !self.serving.contains(&replica.id)
         });
         if is_draining { DRAIN_REPORT_INTERVAL } else { REPORT_INTERVAL }
     }
@@ -349,7 +352,7 @@ impl Reconciler {
     }
 
     /// Asserts the invariants that hold after every call. Used by the simulator.
-    pub fn invariants(&self) {
+    pub fn assert_invariants(&self) {
         for (id, replica) in &self.replicas {
             let is_busy = matches!(replica.stage, Stage::Busy(..));
             let action_count = self.pending_actions.values().filter(|owner| *owner == id).count();
@@ -365,7 +368,7 @@ impl Reconciler {
     }
 
     /// Whether every replica of the checkpoint has been rediscovered and evaluated.
-    fn is_settled(&self) -> bool {
+    fn are_all_states_known(&self) -> bool {
         self.replicas.values().all(Replica::is_state_known)
     }
 
@@ -375,10 +378,10 @@ impl Reconciler {
         self.secrets = Arc::new(desired.secrets.clone());
 
         for (id, desired_replica) in &desired.replicas {
-            let stage = match (&desired_replica.workload, desired_replica.availability) {
+            let stage = match (&desired_replica.workload, desired_replica.phase) {
                 // A replica in the checkpoint may be running, so discover its state before acting.
                 (Workload::Container(_), _) if is_first && !self.has_replica_list => Stage::Unknown,
-                (_, DesiredPhase::Run | DesiredPhase::Prepare | DesiredPhase::Once) => Stage::Pending,
+                (_, DesiredPhase::Run | DesiredPhase::Prepare | DesiredPhase::RunOnce) => Stage::Pending,
                 // An unknown replica needs no stop. An earlier process may still have left a container, so cleanup runs
                 // anyway.
                 (Workload::Container(_), DesiredPhase::Stop | DesiredPhase::StopAndErase) => Stage::Stopped,
@@ -474,7 +477,7 @@ impl Reconciler {
 
         match &replica.stage {
             Stage::Running(_) | Stage::Unknown | Stage::Unreadable(_)
-                if matches!(replica.desired_phase(), DesiredPhase::Run | DesiredPhase::Once) =>
+                if matches!(replica.desired_phase(), DesiredPhase::Run | DesiredPhase::RunOnce) =>
             {
                 replica.handle_exit(exited, now);
             }
@@ -520,7 +523,7 @@ impl Reconciler {
 
     /// Starts all needed operations that are not yet in progress.
     fn reconcile(&mut self, now: Timestamp) {
-        self.has_discovered = self.is_oriented(now);
+        self.has_discovered = self.is_ready_to_report(now);
         if !self.has_desired_state {
             return;
         }
@@ -528,7 +531,7 @@ impl Reconciler {
         self.apply_tables(now);
         let ids: Vec<ReplicaId> = self.replicas.keys().copied().collect();
         for id in ids {
-            self.changed |= self.replicas.get_mut(&id).is_some_and(|replica| replica.mark_ready_if_steady(now));
+            self.changed |= self.replicas.get_mut(&id).is_some_and(|replica| replica.mark_ready_after_uptime(now));
             while let Some(operation) = self.replicas.get(&id).and_then(|replica| replica.next_operation(now)) {
                 if !self.dispatch(id, operation, now) {
                     break;

@@ -15,11 +15,11 @@ use orca_model::status::{NodeCondition, NodeStatus, Status};
 /// How long a node must stay healthy with the new binary.
 pub const HEALTHY_FOR: Duration = Duration::from_secs(10);
 /// How long a node waits for the confirmation of a new binary before it rolls back.
-pub const TRIAL_MAX: Duration = Duration::from_secs(90);
-/// The time limit for the update or the rollback of one node. It covers a reload and a trial.
-pub const NODE_MAX: Duration = Duration::from_secs(180);
+pub const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(90);
+/// The time limit for the update or the rollback of one node. It covers the reload and the wait for confirmation.
+pub const NODE_UPDATE_TIMEOUT: Duration = Duration::from_secs(180);
 /// How long the nodes remain reserved for a command that has stopped sending requests.
-pub const LEASE: Duration = Duration::from_secs(30);
+pub const LEASE_DURATION: Duration = Duration::from_secs(30);
 
 /// The current status of one node.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -48,7 +48,7 @@ pub enum Step {
     RollBack(String),
     /// Every node runs the release and is healthy.
     Complete,
-    /// The rollback is over. The `remaining` nodes may still run the new binary.
+    /// The rollback has finished. The `remaining` nodes may still run the new binary.
     Failed {
         cause: String,
         remaining: Vec<String>,
@@ -61,7 +61,7 @@ pub struct Update {
     failure: Option<String>,
     /// The node that was selected last, and when the update last made progress.
     current: Option<String>,
-    since: Duration,
+    last_progress_at: Duration,
     /// When a node was last seen during its reload.
     switching_at: Duration,
     healthy_since: Option<Duration>,
@@ -69,6 +69,14 @@ pub struct Update {
     changed: BTreeSet<String>,
     /// Nodes that the rollback no longer waits for.
     skipped: BTreeSet<String>,
+}
+
+/// The problem on one node that makes the update fail.
+#[derive(Debug, thiserror::Error)]
+#[error("{node}: {problem}")]
+struct NodeFailure {
+    node: String,
+    problem: String,
 }
 
 impl NodeView {
@@ -88,6 +96,10 @@ impl NodeView {
         NodeView { name: node.name.clone(), rank, problem, update: update.ok() }
     }
 
+    fn failure(&self, problem: &str) -> NodeFailure {
+        NodeFailure { node: self.name.clone(), problem: problem.to_owned() }
+    }
+
     fn phase(&self) -> Option<InstallPhase> {
         self.update.as_ref()?.phase()
     }
@@ -103,7 +115,7 @@ impl Update {
         if self.failure.is_none() {
             self.failure = Some(cause);
             self.current = None;
-            self.since = now;
+            self.last_progress_at = now;
         }
     }
 
@@ -135,7 +147,7 @@ impl Update {
             Some(cause) => cause,
             None => match self.advance(nodes, now) {
                 Ok(step) => return step,
-                Err(cause) => cause,
+                Err(failure) => failure.to_string(),
             },
         };
 
@@ -144,7 +156,7 @@ impl Update {
             .unwrap_or_else(|| Step::Failed { cause, remaining: self.changed.iter().cloned().collect() })
     }
 
-    fn advance(&mut self, nodes: &[NodeView], now: Duration) -> Result<Step, String> {
+    fn advance(&mut self, nodes: &[NodeView], now: Duration) -> Result<Step, NodeFailure> {
         let healthy_since = self.healthy_since.take();
         for node in nodes {
             let Some(installation) = node.update.as_ref().and_then(|update| update.installation.as_ref()) else {
@@ -152,80 +164,78 @@ impl Update {
             };
             if matches!(installation.phase, InstallPhase::RollingBack | InstallPhase::RolledBack) {
                 let cause = installation.cause.as_deref().unwrap_or("it rolled back");
-                return Err(format!("{}: {cause}", node.name));
+                return Err(node.failure(cause));
             }
         }
 
-        let in_phase = |phase| nodes.iter().find(|node| node.phase() == Some(phase));
-        if let Some(node) = in_phase(InstallPhase::Switching) {
+        if let Some(node) = node_in_phase(nodes, InstallPhase::Switching) {
             self.switching_at = now;
-            return self.wait(node, "the new binary did not take over", now, NODE_MAX);
+            return self.wait(node, "the new binary did not take over", now, NODE_UPDATE_TIMEOUT);
         }
 
-        if let Some(node) = in_phase(InstallPhase::Trial) {
+        if let Some(node) = node_in_phase(nodes, InstallPhase::Trial) {
             let other_binary = (!node.runs_release()).then_some("it does not run the binary of the release");
             if let Some(problem) = node.problem.as_deref().or(other_binary) {
-                // Not later than the node's own timeout, whose cause is less specific.
-                return self.wait(node, problem, now, self.switching_at.saturating_sub(self.since) + TRIAL_MAX);
+                // Fail no later than the node's own timeout, which reports a less specific cause.
+                return self.wait(
+                    node,
+                    problem,
+                    now,
+                    self.switching_at.saturating_sub(self.last_progress_at) + CONFIRMATION_TIMEOUT,
+                );
             }
-            let since = *self.healthy_since.insert(healthy_since.unwrap_or(now));
-            if now.saturating_sub(since) < HEALTHY_FOR {
+            let healthy_since = *self.healthy_since.insert(healthy_since.unwrap_or(now));
+            if now.saturating_sub(healthy_since) < HEALTHY_FOR {
                 return Ok(Step::Wait);
             }
-            self.since = now;
+            self.last_progress_at = now;
             self.healthy_since = None;
             return Ok(Step::Confirm(node.name.clone()));
         }
 
         if let Some((node, problem)) = nodes.iter().find_map(|node| Some((node, node.problem.as_deref()?))) {
-            return self.wait(node, problem, now, NODE_MAX);
+            return self.wait(node, problem, now, NODE_UPDATE_TIMEOUT);
         }
 
-        // The previous choice stands, because its request may still arrive.
+        // Prefer the node that is already selected, because its install request may still arrive.
         let outdated = nodes.iter().filter(|node| !node.runs_release());
         let Some(node) = outdated.min_by_key(|node| (self.current.as_ref() != Some(&node.name), node.rank)) else {
             return Ok(Step::Complete);
         };
 
         if node.phase() != Some(InstallPhase::Staged) {
-            return Err(format!("{}: its binary was replaced during the update", node.name));
+            return Err(node.failure("its binary was replaced during the update"));
         }
 
         self.select(node, now);
-        self.wait(node, "it did not start the installation", now, NODE_MAX)?;
+        self.wait(node, "it did not start the installation", now, NODE_UPDATE_TIMEOUT)?;
         self.changed.insert(node.name.clone());
         Ok(Step::Install(node.name.clone()))
     }
 
-    fn wait(&self, node: &NodeView, problem: &str, now: Duration, max: Duration) -> Result<Step, String> {
-        if now.saturating_sub(self.since) < max { Ok(Step::Wait) } else { Err(format!("{}: {problem}", node.name)) }
+    fn wait(&self, node: &NodeView, problem: &str, now: Duration, max: Duration) -> Result<Step, NodeFailure> {
+        if now.saturating_sub(self.last_progress_at) < max { Ok(Step::Wait) } else { Err(node.failure(problem)) }
     }
 
     fn select(&mut self, node: &NodeView, now: Duration) {
         if self.current.as_ref() != Some(&node.name) {
             self.current = Some(node.name.clone());
-            self.since = now;
+            self.last_progress_at = now;
         }
     }
 
     /// Returns nothing when no node is left.
     fn roll_back(&mut self, nodes: &[NodeView], now: Duration) -> Option<Step> {
-        let order = |node: &NodeView| match node.phase() {
-            Some(InstallPhase::RollingBack) => Some(0),
-            Some(InstallPhase::Switching | InstallPhase::Trial) => Some(1),
-            // It must be back before the next node hands over, or two servers could be unavailable.
-            Some(InstallPhase::RolledBack) if node.problem.is_some() => Some(2),
-            None if node.update.is_none() && self.changed.contains(&node.name) => Some(2),
-            Some(InstallPhase::Confirmed) => Some(3),
-            Some(InstallPhase::Staged | InstallPhase::Finishing | InstallPhase::RolledBack) | None => None,
-        };
-
         let candidates = nodes.iter().filter(|node| !self.skipped.contains(&node.name));
-        let keyed = candidates
-            .filter_map(|node| Some(((order(node)?, self.current.as_ref() != Some(&node.name), node.rank), node)));
+        let keyed = candidates.filter_map(|node| {
+            Some((
+                (rollback_priority(node, &self.changed)?, self.current.as_ref() != Some(&node.name), node.rank),
+                node,
+            ))
+        });
         let (_, node) = keyed.min_by_key(|(key, _)| *key)?;
         self.select(node, now);
-        if now.saturating_sub(self.since) >= NODE_MAX {
+        if now.saturating_sub(self.last_progress_at) >= NODE_UPDATE_TIMEOUT {
             // Without a leader no node responds, and one timeout covers them all.
             let unreachable = nodes.iter().filter(|node| node.update.is_none());
             self.skipped.extend(unreachable.chain([node]).map(|node| node.name.clone()));
@@ -234,6 +244,23 @@ impl Update {
 
         let is_reversible = node.phase().is_some_and(InstallPhase::is_reversible);
         Some(if is_reversible { Step::RollBack(node.name.clone()) } else { Step::Wait })
+    }
+}
+
+fn node_in_phase(nodes: &[NodeView], phase: InstallPhase) -> Option<&NodeView> {
+    nodes.iter().find(|node| node.phase() == Some(phase))
+}
+
+/// Nodes with a lower value are rolled back first. `None` if the node needs no rollback.
+fn rollback_priority(node: &NodeView, changed: &BTreeSet<String>) -> Option<u8> {
+    match node.phase() {
+        Some(InstallPhase::RollingBack) => Some(0),
+        Some(InstallPhase::Switching | InstallPhase::Trial) => Some(1),
+        // It must be healthy again before the next node hands over, or two servers could be unavailable.
+        Some(InstallPhase::RolledBack) if node.problem.is_some() => Some(2),
+        None if node.update.is_none() && changed.contains(&node.name) => Some(2),
+        Some(InstallPhase::Confirmed) => Some(3),
+        Some(InstallPhase::Staged | InstallPhase::Finishing | InstallPhase::RolledBack) | None => None,
     }
 }
 
@@ -261,11 +288,13 @@ fn regression(node: &NodeStatus, status: &Status, before: &Status) -> Option<Str
     }
 
     let replicas = before.services.iter().flat_map(|service| &service.replicas);
-    let were_ready: BTreeSet<ReplicaId> =
-        replicas.filter(|replica| replica.phase == Phase::Ready && !replica.once).map(|replica| replica.id).collect();
+    let were_ready: BTreeSet<ReplicaId> = replicas
+        .filter(|replica| replica.phase == Phase::Ready && !replica.is_one_off)
+        .map(|replica| replica.id)
+        .collect();
     status.services.iter().find_map(|service| {
-        let mut own = service.replicas.iter().filter(|replica| replica.node == node.id && !replica.leaving);
-        let replica = own.find(|replica| were_ready.contains(&replica.id) && replica.phase != Phase::Ready)?;
+        let mut on_node = service.replicas.iter().filter(|replica| replica.node == node.id && !replica.leaving);
+        let replica = on_node.find(|replica| were_ready.contains(&replica.id) && replica.phase != Phase::Ready)?;
         Some(format!("replica {} of {} is no longer ready", replica.id, service.name))
     })
 }

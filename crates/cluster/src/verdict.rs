@@ -6,14 +6,14 @@ pub mod trace;
 use std::collections::BTreeMap;
 
 use orca_model::id::{Revision, ServiceName};
-use orca_model::report::waiting::Waiting;
+use orca_model::report::waiting::WaitReason;
 use orca_model::state::Outcome;
 use orca_model::status::{ServiceState, ServiceStatus};
 use serde::{Deserialize, Serialize};
 
 /// The change that a client waits for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Awaited {
+pub enum AwaitedChange {
     /// The rollout of this revision finishes.
     Revision(Revision),
     /// The rollout of this promoted canary finishes.
@@ -34,7 +34,7 @@ pub enum Awaited {
 #[serde(rename_all = "snake_case")]
 pub enum Verdict {
     #[serde(rename = "still_going")]
-    Going,
+    InProgress,
     Done,
     /// The canary awaits manual promotion.
     Canary,
@@ -43,56 +43,59 @@ pub enum Verdict {
     /// The rollout failed, and the service does not run as deployed.
     Degraded,
     /// Another change superseded this one, or the service was removed.
-    Overtaken,
+    #[serde(rename = "overtaken")]
+    Superseded,
 }
 
 impl Verdict {
     pub fn is_failure(self) -> bool {
         match self {
-            Verdict::Going | Verdict::Done | Verdict::Canary => false,
-            Verdict::RolledBack | Verdict::Degraded | Verdict::Overtaken => true,
+            Verdict::InProgress | Verdict::Done | Verdict::Canary => false,
+            Verdict::RolledBack | Verdict::Degraded | Verdict::Superseded => true,
         }
     }
 }
 
-impl Awaited {
+impl AwaitedChange {
     /// The revision whose receipt records the outcome.
     pub fn revision(self) -> Option<Revision> {
         match self {
-            Awaited::Revision(revision) | Awaited::Promoted(revision) | Awaited::Scaled(revision, _) => Some(revision),
-            Awaited::Settled | Awaited::Started | Awaited::Stopped | Awaited::Removed => None,
+            AwaitedChange::Revision(revision)
+            | AwaitedChange::Promoted(revision)
+            | AwaitedChange::Scaled(revision, _) => Some(revision),
+            AwaitedChange::Settled | AwaitedChange::Started | AwaitedChange::Stopped | AwaitedChange::Removed => None,
         }
     }
 
     /// The verdict for this service alone. See [`verdicts`].
     pub fn verdict(self, service: Option<&ServiceStatus>) -> Verdict {
         let Some(service) = service else {
-            return if self == Awaited::Removed { Verdict::Done } else { Verdict::Overtaken };
+            return if self == AwaitedChange::Removed { Verdict::Done } else { Verdict::Superseded };
         };
 
         // Another command has removed the service, or a deploy has cancelled its removal.
-        if (service.state == ServiceState::Removing) != (self == Awaited::Removed) {
-            return Verdict::Overtaken;
+        if (service.state == ServiceState::Removing) != (self == AwaitedChange::Removed) {
+            return Verdict::Superseded;
         }
 
         let is_stopped = service.state == ServiceState::Stopped;
-        let needs_promotion = service.waiting.iter().any(|waiting| matches!(waiting, Waiting::ForPromotion { .. }));
+        let needs_promotion = service.waiting.iter().any(|waiting| matches!(waiting, WaitReason::ForPromotion { .. }));
         match self {
-            Awaited::Removed => Verdict::Going,
-            Awaited::Stopped if !is_stopped => Verdict::Overtaken,
-            Awaited::Stopped if service.replicas.is_empty() => Verdict::Done,
-            Awaited::Stopped => Verdict::Going,
-            Awaited::Started if is_stopped => Verdict::Overtaken,
-            Awaited::Settled | Awaited::Started => settled(service),
-            Awaited::Scaled(revision, replicas) => scaled(revision, replicas, service),
-            Awaited::Revision(revision) => match rolled_out(revision, service) {
+            AwaitedChange::Removed => Verdict::InProgress,
+            AwaitedChange::Stopped if !is_stopped => Verdict::Superseded,
+            AwaitedChange::Stopped if service.replicas.is_empty() => Verdict::Done,
+            AwaitedChange::Stopped => Verdict::InProgress,
+            AwaitedChange::Started if is_stopped => Verdict::Superseded,
+            AwaitedChange::Settled | AwaitedChange::Started => settled_verdict(service),
+            AwaitedChange::Scaled(revision, replicas) => scale_verdict(revision, replicas, service),
+            AwaitedChange::Revision(revision) => match rollout_verdict(revision, service) {
                 // `auto_promote` has not decided yet.
-                Verdict::Canary if !needs_promotion => Verdict::Going,
+                Verdict::Canary if !needs_promotion => Verdict::InProgress,
                 verdict => verdict,
             },
-            Awaited::Promoted(revision) => match rolled_out(revision, service) {
+            AwaitedChange::Promoted(revision) => match rollout_verdict(revision, service) {
                 // The leader has not processed the promotion yet.
-                Verdict::Canary => Verdict::Going,
+                Verdict::Canary => Verdict::InProgress,
                 verdict => verdict,
             },
         }
@@ -102,7 +105,7 @@ impl Awaited {
 /// The verdict for each service. A service without a rollout waits for its dependencies indefinitely, so the wait ends
 /// if one of them has failed.
 pub fn verdicts<'a>(
-    awaited: impl IntoIterator<Item = (&'a ServiceName, Awaited)>,
+    awaited: impl IntoIterator<Item = (&'a ServiceName, AwaitedChange)>,
     services: &[ServiceStatus],
 ) -> BTreeMap<ServiceName, Verdict> {
     let services: BTreeMap<&ServiceName, &ServiceStatus> =
@@ -112,15 +115,15 @@ pub fn verdicts<'a>(
     for (name, awaited) in awaited {
         let service = services.get(name).copied();
         verdicts.insert(name.clone(), awaited.verdict(service));
-        settling.extend(service.filter(|_| matches!(awaited, Awaited::Settled | Awaited::Started)));
+        settling.extend(service.filter(|_| matches!(awaited, AwaitedChange::Settled | AwaitedChange::Started)));
     }
 
-    // Each iteration settles one service.
+    // Each iteration propagates a failure to one more dependent service.
     while let Some(service) = settling.iter().find(|service| waits_for_failed_dependency(service, &verdicts)) {
         verdicts.insert(service.name.clone(), Verdict::Degraded);
     }
 
-    while let Some(service) = services.values().find(|service| follows_canary(service, &verdicts)) {
+    while let Some(service) = services.values().find(|service| waits_for_canary(service, &verdicts)) {
         verdicts.insert(service.name.clone(), Verdict::Canary);
     }
 
@@ -128,8 +131,8 @@ pub fn verdicts<'a>(
 }
 
 /// Whether a rollout continues only after a user has promoted the canary of a dependency.
-fn follows_canary(service: &ServiceStatus, verdicts: &BTreeMap<ServiceName, Verdict>) -> bool {
-    let is_rolling_out = verdicts.get(&service.name) == Some(&Verdict::Going) && service.rollout.is_some();
+fn waits_for_canary(service: &ServiceStatus, verdicts: &BTreeMap<ServiceName, Verdict>) -> bool {
+    let is_rolling_out = verdicts.get(&service.name) == Some(&Verdict::InProgress) && service.rollout.is_some();
     is_rolling_out
         && service.waiting.iter().any(|waiting| dependency_verdict(service, waiting, verdicts) == Some(Verdict::Canary))
 }
@@ -137,15 +140,15 @@ fn follows_canary(service: &ServiceStatus, verdicts: &BTreeMap<ServiceName, Verd
 /// The verdict of the dependency that `waiting` names, if it names one.
 fn dependency_verdict(
     service: &ServiceStatus,
-    waiting: &Waiting,
+    waiting: &WaitReason,
     verdicts: &BTreeMap<ServiceName, Verdict>,
 ) -> Option<Verdict> {
-    let Waiting::ForDependency { service: needed } = waiting else { return None };
+    let WaitReason::ForDependency { service: needed } = waiting else { return None };
     verdicts.get(&ServiceName::new(service.name.project.clone(), needed.clone())).copied()
 }
 
 fn waits_for_failed_dependency(service: &ServiceStatus, verdicts: &BTreeMap<ServiceName, Verdict>) -> bool {
-    let is_waiting = verdicts.get(&service.name) == Some(&Verdict::Going) && service.rollout.is_none();
+    let is_waiting = verdicts.get(&service.name) == Some(&Verdict::InProgress) && service.rollout.is_none();
     is_waiting
         && service
             .waiting
@@ -153,11 +156,11 @@ fn waits_for_failed_dependency(service: &ServiceStatus, verdicts: &BTreeMap<Serv
             .any(|waiting| dependency_verdict(service, waiting, verdicts).is_some_and(Verdict::is_failure))
 }
 
-fn settled(service: &ServiceStatus) -> Verdict {
+fn settled_verdict(service: &ServiceStatus) -> Verdict {
     let has_failed = service.receipt_of(service.revision).is_some_and(|receipt| receipt.outcome == Outcome::Failed);
     match (&service.rollout, service.state) {
         (_, ServiceState::Canary) => Verdict::Canary,
-        (Some(_), _) => Verdict::Going,
+        (Some(_), _) => Verdict::InProgress,
         (None, ServiceState::Running | ServiceState::Stopped) => Verdict::Done,
         (None, ServiceState::CrashLooping | ServiceState::Failing) => Verdict::Degraded,
         (None, ServiceState::Degraded) if has_failed => Verdict::Degraded,
@@ -169,29 +172,29 @@ fn settled(service: &ServiceStatus) -> Verdict {
             | ServiceState::Degraded
             | ServiceState::Removing
             | ServiceState::Unknown,
-        ) => Verdict::Going,
+        ) => Verdict::InProgress,
     }
 }
 
 /// The verdict for a `scale`. Only the count matters: a rollout that the command joined can fail or be replaced without
 /// undoing it.
-fn scaled(revision: Revision, replicas: u32, service: &ServiceStatus) -> Verdict {
-    let verdict = match rolled_out(revision, service) {
-        Verdict::RolledBack | Verdict::Overtaken if service.desired_replicas == replicas => settled(service),
+fn scale_verdict(revision: Revision, replicas: u32, service: &ServiceStatus) -> Verdict {
+    let verdict = match rollout_verdict(revision, service) {
+        Verdict::RolledBack | Verdict::Superseded if service.desired_replicas == replicas => settled_verdict(service),
         verdict => verdict,
     };
-    if verdict == Verdict::Canary && service.ready < replicas { Verdict::Going } else { verdict }
+    if verdict == Verdict::Canary && service.ready < replicas { Verdict::InProgress } else { verdict }
 }
 
-fn rolled_out(revision: Revision, service: &ServiceStatus) -> Verdict {
-    let ended = service.receipt_of(revision).map(|receipt| receipt.outcome);
+fn rollout_verdict(revision: Revision, service: &ServiceStatus) -> Verdict {
+    let last_outcome = service.receipt_of(revision).map(|receipt| receipt.outcome);
     let runs_as_deployed = matches!(service.state, ServiceState::Running | ServiceState::Stopped);
-    match (&service.rollout, ended) {
+    match (&service.rollout, last_outcome) {
         (Some(rollout), _) if rollout.to == revision => {
             if service.state == ServiceState::Canary {
                 Verdict::Canary
             } else {
-                Verdict::Going
+                Verdict::InProgress
             }
         }
         (_, Some(Outcome::Done)) => Verdict::Done,
@@ -199,15 +202,15 @@ fn rolled_out(revision: Revision, service: &ServiceStatus) -> Verdict {
         // A later rollout does not change how this one ended.
         (Some(_), Some(Outcome::RolledBack)) => Verdict::RolledBack,
         (None, Some(Outcome::RolledBack)) | (_, Some(Outcome::Failed)) => Verdict::Degraded,
-        (Some(_), None) => Verdict::Overtaken,
+        (Some(_), None) => Verdict::Superseded,
         (None, None) if service.revision == revision => {
             if runs_as_deployed {
                 Verdict::Done
             } else {
-                Verdict::Going
+                Verdict::InProgress
             }
         }
-        (None, None) if service.revision > revision => Verdict::Overtaken,
+        (None, None) if service.revision > revision => Verdict::Superseded,
         (None, None) => Verdict::RolledBack,
     }
 }
@@ -256,7 +259,7 @@ pub(crate) mod tests {
             to: Revision(to),
             from: Some(Revision(from)),
             started: Timestamp(0),
-            back: false,
+            is_rollback: false,
             reason: None,
             ready_timeout_secs: 120,
         }
@@ -280,34 +283,47 @@ pub(crate) mod tests {
         }
     }
 
+    /// The verdict for the rollout of revision 5, given the status of its service.
+    fn revision_5_verdict(
+        revision: u64,
+        state: ServiceState,
+        rollout: Option<RolloutStatus>,
+        last_receipt: Option<(u64, Outcome)>,
+    ) -> Verdict {
+        let mut service = service("shop/api", revision, state);
+        service.rollout = rollout;
+        if state == ServiceState::Canary {
+            service.waiting = vec![WaitReason::ForPromotion { revision: Revision(revision), weight: 10 }];
+        }
+        service.last_receipt = last_receipt.map(|(revision, outcome)| receipt(revision, outcome));
+        AwaitedChange::Revision(Revision(5)).verdict(Some(&service))
+    }
+
     #[test]
     fn each_outcome_of_a_rollout_has_its_own_verdict() {
-        let awaited = Awaited::Revision(Revision(5));
-        let verdict_for = |revision: u64, state: ServiceState, rollout, ended: Option<(u64, Outcome)>| {
-            let mut service = service("shop/api", revision, state);
-            service.rollout = rollout;
-            if state == ServiceState::Canary {
-                service.waiting = vec![Waiting::ForPromotion { revision: Revision(revision), weight: 10 }];
-            }
-            service.last_receipt = ended.map(|(revision, outcome)| receipt(revision, outcome));
-            awaited.verdict(Some(&service))
-        };
+        let awaited = AwaitedChange::Revision(Revision(5));
 
         let running = ServiceState::Running;
         let updating = ServiceState::Updating;
-        assert_eq!(awaited.verdict(None), Verdict::Overtaken);
-        assert_eq!(Awaited::Removed.verdict(None), Verdict::Done);
-        assert_eq!(verdict_for(5, updating, Some(rollout(5, 4)), Some((4, Outcome::Done))), Verdict::Going);
-        assert_eq!(verdict_for(4, ServiceState::RollingBack, Some(rollout(5, 4)), None), Verdict::Going);
-        assert_eq!(verdict_for(5, ServiceState::Canary, Some(rollout(5, 4)), None), Verdict::Canary);
-        assert_eq!(verdict_for(6, updating, Some(rollout(6, 4)), Some((5, Outcome::RolledBack))), Verdict::RolledBack);
-        assert_eq!(verdict_for(5, running, None, Some((5, Outcome::Done))), Verdict::Done);
-        assert_eq!(verdict_for(6, updating, Some(rollout(6, 5)), Some((5, Outcome::Done))), Verdict::Done);
-        assert_eq!(verdict_for(4, running, None, Some((5, Outcome::RolledBack))), Verdict::RolledBack);
-        assert_eq!(verdict_for(4, ServiceState::Degraded, None, Some((5, Outcome::RolledBack))), Verdict::Degraded);
-        assert_eq!(verdict_for(5, ServiceState::Failing, None, Some((5, Outcome::Failed))), Verdict::Degraded);
-        assert_eq!(verdict_for(6, updating, Some(rollout(6, 4)), None), Verdict::Overtaken);
-        assert_eq!(verdict_for(5, ServiceState::Removing, None, None), Verdict::Overtaken);
+        assert_eq!(awaited.verdict(None), Verdict::Superseded);
+        assert_eq!(AwaitedChange::Removed.verdict(None), Verdict::Done);
+        assert_eq!(revision_5_verdict(5, updating, Some(rollout(5, 4)), Some((4, Outcome::Done))), Verdict::InProgress);
+        assert_eq!(revision_5_verdict(4, ServiceState::RollingBack, Some(rollout(5, 4)), None), Verdict::InProgress);
+        assert_eq!(revision_5_verdict(5, ServiceState::Canary, Some(rollout(5, 4)), None), Verdict::Canary);
+        assert_eq!(
+            revision_5_verdict(6, updating, Some(rollout(6, 4)), Some((5, Outcome::RolledBack))),
+            Verdict::RolledBack
+        );
+        assert_eq!(revision_5_verdict(5, running, None, Some((5, Outcome::Done))), Verdict::Done);
+        assert_eq!(revision_5_verdict(6, updating, Some(rollout(6, 5)), Some((5, Outcome::Done))), Verdict::Done);
+        assert_eq!(revision_5_verdict(4, running, None, Some((5, Outcome::RolledBack))), Verdict::RolledBack);
+        assert_eq!(
+            revision_5_verdict(4, ServiceState::Degraded, None, Some((5, Outcome::RolledBack))),
+            Verdict::Degraded
+        );
+        assert_eq!(revision_5_verdict(5, ServiceState::Failing, None, Some((5, Outcome::Failed))), Verdict::Degraded);
+        assert_eq!(revision_5_verdict(6, updating, Some(rollout(6, 4)), None), Verdict::Superseded);
+        assert_eq!(revision_5_verdict(5, ServiceState::Removing, None, None), Verdict::Superseded);
     }
 
     #[test]
@@ -315,14 +331,14 @@ pub(crate) mod tests {
         let mut services =
             [service("shop/api", 5, ServiceState::Canary), service("shop/worker", 5, ServiceState::Updating)];
         services.iter_mut().for_each(|service| service.rollout = Some(rollout(5, 4)));
-        services[0].waiting = vec![Waiting::ForPromotion { revision: Revision(5), weight: 10 }];
-        services[1].waiting = vec![Waiting::ForDependency { service: "api".parse().unwrap() }];
-        let awaited = services.iter().map(|service| (&service.name, Awaited::Revision(Revision(5))));
+        services[0].waiting = vec![WaitReason::ForPromotion { revision: Revision(5), weight: 10 }];
+        services[1].waiting = vec![WaitReason::ForDependency { service: "api".parse().unwrap() }];
+        let awaited = services.iter().map(|service| (&service.name, AwaitedChange::Revision(Revision(5))));
         assert!(verdicts(awaited, &services).values().all(|verdict| *verdict == Verdict::Canary));
     }
 
     fn all_have_verdict(services: &[ServiceStatus], verdict: Verdict) -> bool {
-        let awaited = services.iter().map(|service| (&service.name, Awaited::Settled));
+        let awaited = services.iter().map(|service| (&service.name, AwaitedChange::Settled));
         verdicts(awaited, services).values().all(|actual| *actual == verdict)
     }
 
@@ -330,13 +346,13 @@ pub(crate) mod tests {
     fn the_wait_ends_for_a_service_whose_dependency_has_failed() {
         let mut services = ["shop/api", "shop/db", "shop/worker"].map(|name| service(name, 1, ServiceState::Starting));
         for (at, needs) in [(0, "db"), (2, "api")] {
-            services[at].waiting = vec![Waiting::ForDependency { service: needs.parse().unwrap() }];
+            services[at].waiting = vec![WaitReason::ForDependency { service: needs.parse().unwrap() }];
         }
         services[1].state = ServiceState::Failing;
         assert!(all_have_verdict(&services, Verdict::Degraded));
-        // The exception is a service that is starting again.
+        // The wait continues if the dependency is starting again.
         services[1].state = ServiceState::Starting;
-        assert!(all_have_verdict(&services, Verdict::Going));
+        assert!(all_have_verdict(&services, Verdict::InProgress));
     }
 
     #[test]
@@ -345,40 +361,44 @@ pub(crate) mod tests {
         let until = Timestamp(1);
         let mut canary = service("shop/api", 5, ServiceState::Canary);
         canary.rollout = Some(rollout(5, 4));
-        canary.waiting = vec![Waiting::ForMeasurement { revision, weight: 10, until, requests: 0, requests_min: 20 }];
-        assert_eq!(Awaited::Revision(revision).verdict(Some(&canary)), Verdict::Going);
-        assert_eq!(Awaited::Scaled(revision, 3).verdict(Some(&canary)), Verdict::Going);
+        canary.waiting =
+            vec![WaitReason::ForMeasurement { revision, weight: 10, until, requests: 0, requests_min: 20 }];
+        assert_eq!(AwaitedChange::Revision(revision).verdict(Some(&canary)), Verdict::InProgress);
+        assert_eq!(AwaitedChange::Scaled(revision, 3).verdict(Some(&canary)), Verdict::InProgress);
         canary.ready = 3;
-        assert_eq!(Awaited::Scaled(revision, 3).verdict(Some(&canary)), Verdict::Canary);
+        assert_eq!(AwaitedChange::Scaled(revision, 3).verdict(Some(&canary)), Verdict::Canary);
     }
 
     #[test]
     fn a_scale_succeeds_if_its_count_outlasts_the_rollout_that_it_joined() {
         let mut api = service("shop/api", 4, ServiceState::Running);
         api.last_receipt = Some(receipt(6, Outcome::RolledBack));
-        assert_eq!(Awaited::Scaled(Revision(6), 3).verdict(Some(&api)), Verdict::RolledBack);
+        assert_eq!(AwaitedChange::Scaled(Revision(6), 3).verdict(Some(&api)), Verdict::RolledBack);
         api.desired_replicas = 3;
-        assert_eq!(Awaited::Scaled(Revision(6), 3).verdict(Some(&api)), Verdict::Done);
+        assert_eq!(AwaitedChange::Scaled(Revision(6), 3).verdict(Some(&api)), Verdict::Done);
+    }
+
+    fn verdict_in_state(awaited: AwaitedChange, state: ServiceState) -> Verdict {
+        awaited.verdict(Some(&service("shop/api", 1, state)))
     }
 
     #[test]
     fn the_opposite_command_ends_the_wait_with_a_conflict() {
-        let verdict = |awaited: Awaited, state| awaited.verdict(Some(&service("shop/api", 1, state)));
-        assert_eq!(verdict(Awaited::Stopped, ServiceState::Starting), Verdict::Overtaken);
-        assert_eq!(verdict(Awaited::Stopped, ServiceState::Stopped), Verdict::Done);
-        assert_eq!(verdict(Awaited::Started, ServiceState::Stopped), Verdict::Overtaken);
-        assert_eq!(verdict(Awaited::Started, ServiceState::Running), Verdict::Done);
-        assert_eq!(verdict(Awaited::Removed, ServiceState::Updating), Verdict::Overtaken);
-        assert_eq!(verdict(Awaited::Removed, ServiceState::Removing), Verdict::Going);
+        assert_eq!(verdict_in_state(AwaitedChange::Stopped, ServiceState::Starting), Verdict::Superseded);
+        assert_eq!(verdict_in_state(AwaitedChange::Stopped, ServiceState::Stopped), Verdict::Done);
+        assert_eq!(verdict_in_state(AwaitedChange::Started, ServiceState::Stopped), Verdict::Superseded);
+        assert_eq!(verdict_in_state(AwaitedChange::Started, ServiceState::Running), Verdict::Done);
+        assert_eq!(verdict_in_state(AwaitedChange::Removed, ServiceState::Updating), Verdict::Superseded);
+        assert_eq!(verdict_in_state(AwaitedChange::Removed, ServiceState::Removing), Verdict::InProgress);
     }
 
     #[test]
     fn a_canary_that_was_promoted_is_waited_for() {
         let mut canary = service("shop/api", 5, ServiceState::Canary);
         canary.rollout = Some(rollout(5, 4));
-        canary.waiting = vec![Waiting::ForPromotion { revision: Revision(5), weight: 10 }];
-        assert_eq!(Awaited::Settled.verdict(Some(&canary)), Verdict::Canary);
-        assert_eq!(Awaited::Revision(Revision(5)).verdict(Some(&canary)), Verdict::Canary);
-        assert_eq!(Awaited::Promoted(Revision(5)).verdict(Some(&canary)), Verdict::Going);
+        canary.waiting = vec![WaitReason::ForPromotion { revision: Revision(5), weight: 10 }];
+        assert_eq!(AwaitedChange::Settled.verdict(Some(&canary)), Verdict::Canary);
+        assert_eq!(AwaitedChange::Revision(Revision(5)).verdict(Some(&canary)), Verdict::Canary);
+        assert_eq!(AwaitedChange::Promoted(Revision(5)).verdict(Some(&canary)), Verdict::InProgress);
     }
 }

@@ -8,13 +8,13 @@ use std::time::Duration;
 use orca_model::id::{DesiredStateVersion, Generation, NodeId, ReplicaId, Revision, ServiceName};
 use orca_model::report::peers::LinkStatus;
 use orca_model::report::port_traffic::PortTraffic;
-use orca_model::report::replica::{Observed, Phase, ReplicaReport};
+use orca_model::report::replica::{NodeReport, Phase, ReplicaReport};
 use orca_model::report::traffic::{Counters, InFlight, ProxyCount, Traffic, TrafficBaseline, TrafficDelta};
 use orca_model::spec::ExposedPort;
 use orca_model::state::{Availability, Node, NodeRole, Placement, PlacementState, State, Window};
 use orca_model::time::Timestamp;
 
-use crate::inventory::{Inventory, LATE_AFTER, REPORTS_WITHIN};
+use crate::inventory::{FIRST_REPORT_TIMEOUT, Inventory, LATE_AFTER};
 
 #[derive(Debug, Clone, Copy)]
 pub struct View<'a> {
@@ -35,8 +35,8 @@ impl View<'_> {
 
     /// The time out of contact of each node that has not been declared dead.
     fn times_since_contact(&self) -> impl Iterator<Item = Duration> {
-        let living = self.state.nodes.iter().filter(|(_, node)| !node.dead);
-        living.map(|(id, _)| self.inventory.silence(*id, self.now))
+        let live_nodes = self.state.nodes.iter().filter(|(_, node)| !node.dead);
+        live_nodes.map(|(id, _)| self.inventory.time_since_contact(*id, self.now))
     }
 
     /// Whether more than half of the nodes became unreachable together. The fault is then probably on the leader's
@@ -53,7 +53,7 @@ impl View<'_> {
 
     /// Whether a node has been unreachable for so long that its replicas should be rescheduled.
     pub fn is_lost(&self, node: NodeId) -> bool {
-        self.now >= self.inventory.dead_at(node) && !self.is_cut_off()
+        self.now >= self.inventory.declared_dead_at(node) && !self.is_cut_off()
     }
 
     /// Whether a node that still reports reaches this one over the mesh. For a suspect node, this means that it is
@@ -94,22 +94,21 @@ impl View<'_> {
 
     /// Whether every node has reported, is unreachable, or has timed out. Until then, a healthy replica is
     /// indistinguishable from a missing one.
-    pub fn is_informed(&self) -> bool {
-        let mut living = self.workers().filter(|(_, node)| !node.dead).map(|(id, _)| *id);
-        self.now.since(self.inventory.began()) >= REPORTS_WITHIN
-            || living.all(|node| self.inventory.heard(node).is_some() || self.is_suspect(node))
+    pub fn has_initial_reports(&self) -> bool {
+        let mut live_nodes = self.workers().filter(|(_, node)| !node.dead).map(|(id, _)| *id);
+        self.now.since(self.inventory.term_started_at()) >= FIRST_REPORT_TIMEOUT
+            || live_nodes.all(|node| self.inventory.last_report_at(node).is_some() || self.is_suspect(node))
     }
 
     /// Whether a leaving node can be removed: it is empty, and is not a voter that the control plane relies on.
-    pub fn may_go(&self, node: NodeId) -> bool {
+    pub fn is_removable(&self, node: NodeId) -> bool {
         let State { nodes, placements, .. } = self.state;
         let Some(record) = nodes.get(&node).filter(|record| record.availability == Availability::Leave) else {
             return false;
         };
-        let is_server = |node: &Node| node.role == NodeRole::Server;
-        let is_needed = is_server(record)
-            && (self.inventory.votes(node) != Some(false)
-                || nodes.values().filter(|node| is_server(node)).count() == 1);
+        let server_count = nodes.values().filter(|node| node.role == NodeRole::Server).count();
+        let is_needed =
+            record.role == NodeRole::Server && (self.inventory.is_voter(node) != Some(false) || server_count == 1);
         !is_needed
             && self.state.services_pinned_to(node).next().is_none()
             && placements.values().all(|placement| placement.node != node)
@@ -143,8 +142,8 @@ impl View<'_> {
         self.inventory.observed(node).is_some_and(|observed| observed.acknowledged.1 >= generation)
     }
 
-    /// Whether every node that counts uses the newest tables it was sent.
-    pub fn tables_in_use(&self) -> bool {
+    /// Whether every serving node uses the newest tables it was sent.
+    pub fn all_nodes_use_latest_tables(&self) -> bool {
         self.serving_nodes().all(|node| match (self.sent.get(&node), self.inventory.observed(node)) {
             (Some((number, _)), Some(observed)) => observed.acknowledged.0 >= *number,
             _ => false,
@@ -153,7 +152,7 @@ impl View<'_> {
 
     /// This replica's open requests and upgraded connections across all proxies, and its unfinished scheduled runs.
     pub fn in_flight(&self, replica: ReplicaId) -> u64 {
-        let busy = self.busy(replica);
+        let busy = self.open_traffic(replica);
         let requests = u64::from(busy.requests) + u64::from(busy.upgraded);
         let service =
             self.state.placements.get(&replica).and_then(|placement| self.state.services.get(&placement.service));
@@ -163,7 +162,7 @@ impl View<'_> {
     }
 
     /// A replica's open traffic, summed over all nodes.
-    pub fn busy(&self, replica: ReplicaId) -> InFlight {
+    pub fn open_traffic(&self, replica: ReplicaId) -> InFlight {
         let mut total = InFlight::default();
         let reports = self.inventory.all().filter_map(|(_, observed)| observed.traffic.in_flight.get(&replica));
         reports.for_each(|busy| total.add(*busy));
@@ -194,22 +193,20 @@ impl View<'_> {
 
     /// The current counters of a service on every proxy that has reported.
     pub fn proxy_counters(&self, service: &ServiceName) -> TrafficBaseline {
-        self.tally_of(|traffic| traffic.total(service))
+        self.baseline_of(|traffic| traffic.total(service))
     }
 
     /// The counters of the requests that replicas of one template have served.
-    pub fn tally_of_template(&self, service: &ServiceName, template: Revision) -> TrafficBaseline {
-        self.tally_of(|traffic| traffic.of_template(service, template))
+    pub fn baseline_of_template(&self, service: &ServiceName, template: Revision) -> TrafficBaseline {
+        self.baseline_of(|traffic| traffic.of_template(service, template))
     }
 
-    fn tally_of(&self, count: impl Fn(&Traffic) -> Counters) -> TrafficBaseline {
+    fn baseline_of(&self, count: impl Fn(&Traffic) -> Counters) -> TrafficBaseline {
         let proxies = self.inventory.all().map(|(node, observed)| (node, &observed.traffic));
-        let counted =
-            |traffic: &Traffic| ProxyCount { started: traffic.started, gaps: traffic.gaps, counted: count(traffic) };
-        TrafficBaseline(proxies.map(|(node, traffic)| (node, counted(traffic))).collect())
+        TrafficBaseline(proxies.map(|(node, traffic)| (node, proxy_count(traffic, count(traffic)))).collect())
     }
 
-    /// A service's traffic since this tally, which was taken at `at`. Each proxy that has run since then is counted
+    /// A service's traffic since this baseline, which was taken at `at`. Each proxy that has run since then is counted
     /// separately. The result is exact unless one exited without a handover.
     pub fn counted_since(
         &self,
@@ -224,10 +221,10 @@ impl View<'_> {
     pub fn counted_since_reports(
         &self,
         service: &ServiceName,
-        reports: &BTreeMap<NodeId, Arc<Observed>>,
+        reports: &BTreeMap<NodeId, Arc<NodeReport>>,
         at: Timestamp,
     ) -> TrafficDelta {
-        if self.has_counted_nothing(service, reports) {
+        if self.has_no_new_traffic(service, reports) {
             // In a large cluster, most services are idle most of the time.
             let at_least = reports
                 .keys()
@@ -235,21 +232,19 @@ impl View<'_> {
             return TrafficDelta { at_least, ..TrafficDelta::default() };
         }
 
-        let count = |traffic: &Traffic| ProxyCount {
-            started: traffic.started,
-            gaps: traffic.gaps,
-            counted: traffic.total(service),
-        };
-
-        let proxy_counters =
-            TrafficBaseline(reports.iter().map(|(node, observed)| (*node, count(&observed.traffic))).collect());
+        let proxy_counters = TrafficBaseline(
+            reports
+                .iter()
+                .map(|(node, observed)| (*node, proxy_count(&observed.traffic, observed.traffic.total(service))))
+                .collect(),
+        );
         self.counted_since(service, &proxy_counters, at)
     }
 
     /// Whether the same proxies report now as in `reports`, and still share the service's counters with those reports.
-    fn has_counted_nothing(&self, service: &ServiceName, reports: &BTreeMap<NodeId, Arc<Observed>>) -> bool {
+    fn has_no_new_traffic(&self, service: &ServiceName, reports: &BTreeMap<NodeId, Arc<NodeReport>>) -> bool {
         let mut current = self.inventory.all();
-        let is_same = |(node, earlier): (&NodeId, &Arc<Observed>)| {
+        let is_same = |(node, earlier): (&NodeId, &Arc<NodeReport>)| {
             let Some((_, observed)) = current.next().filter(|(other, _)| other == node) else { return false };
             let earlier = &earlier.traffic;
             let observed = &observed.traffic;
@@ -258,17 +253,16 @@ impl View<'_> {
                 (None, None) => true,
                 (Some(_), None) | (None, Some(_)) => false,
             };
-            let is_earlier_process = |traffic: &Traffic| traffic.started < earlier.started;
             shares_counters
                 && (earlier.started, earlier.gaps) == (observed.started, observed.gaps)
-                && self.inventory.ended(*node).all(is_earlier_process)
+                && self.inventory.ended(*node).all(|traffic| traffic.started < earlier.started)
         };
 
         reports.iter().all(is_same) && current.next().is_none()
     }
 
-    /// The traffic of one template since a tally.
-    pub fn counted_of_template(
+    /// The traffic of one template since a baseline.
+    pub fn template_traffic_since(
         &self,
         service: &ServiceName,
         template: Revision,
@@ -294,7 +288,7 @@ impl View<'_> {
                         counted.counters.add(&count(traffic).since(&base.counted));
                         counted.at_least |= traffic.started != observed.traffic.started || traffic.gaps != base.gaps;
                     }
-                    // This proxy exited before the tally.
+                    // This proxy exited before the baseline.
                     Some(base) if traffic.started < base.started => {}
                     Some(_) => {
                         counted.counters.add(&count(traffic));
@@ -308,8 +302,10 @@ impl View<'_> {
             counted.at_least |= self.inventory.is_unreachable(node, self.now);
         }
 
-        counted.at_least |=
-            proxy_counters.0.keys().any(|node| !self.state.is_witness(*node) && self.inventory.heard(*node).is_none());
+        counted.at_least |= proxy_counters
+            .0
+            .keys()
+            .any(|node| !self.state.is_witness(*node) && self.inventory.last_report_at(*node).is_none());
         counted
     }
 
@@ -335,21 +331,25 @@ impl View<'_> {
     /// Whether a dead node is reporting again. Its proxy may have kept serving with old tables, so it counts from its
     /// first report, before the state records its return.
     fn is_reporting_again(&self, node: NodeId) -> bool {
-        self.inventory.heard(node).is_some() && !self.inventory.is_unreachable(node, self.now)
+        self.inventory.last_report_at(node).is_some() && !self.inventory.is_unreachable(node, self.now)
     }
+}
+
+fn proxy_count(traffic: &Traffic, counted: Counters) -> ProxyCount {
+    ProxyCount { started: traffic.started, gaps: traffic.gaps, counted }
 }
 
 #[cfg(test)]
 mod tests {
     use orca_model::id::Label;
-    use orca_model::report::replica::Observed;
+    use orca_model::report::replica::NodeReport;
     use orca_model::report::traffic::ServiceTraffic;
 
     use super::*;
 
     const N1: NodeId = NodeId(1);
     const N2: NodeId = NodeId(2);
-    const T: Timestamp = Timestamp(1_000_000);
+    const START: Timestamp = Timestamp(1_000_000);
 
     fn web() -> ServiceName {
         ServiceName::new(Label::new("app").unwrap(), Label::new("web").unwrap())
@@ -363,10 +363,10 @@ mod tests {
 
     impl Fixture {
         fn new() -> Fixture {
-            Fixture { inventory: Inventory::new(T), now: T }
+            Fixture { inventory: Inventory::new(START), now: START }
         }
 
-        /// Reports that a node's proxy, started `started` seconds after [`T`], has served `requests` requests.
+        /// Reports that a node's proxy, started `started` seconds after [`START`], has served `requests` requests.
         fn report(&mut self, node: NodeId, started: u64, requests: u64) -> &mut Fixture {
             self.report_with_gaps(node, started, requests, 0)
         }
@@ -374,10 +374,10 @@ mod tests {
         fn report_with_gaps(&mut self, node: NodeId, started: u64, requests: u64, gaps: u64) -> &mut Fixture {
             let counters = Counters { requests, ..Counters::default() };
             let service = ServiceTraffic { revisions: BTreeMap::from([(Revision(1), counters)]), ..Default::default() };
-            let started = T + Duration::from_secs(started);
+            let started = START + Duration::from_secs(started);
             let services = BTreeMap::from([(web(), Arc::new(service))]);
             let traffic = Traffic { at: self.now, started, gaps, services, ..Traffic::default() };
-            self.inventory.record(node, Observed { at: self.now, traffic, ..Observed::default() }, self.now);
+            self.inventory.record(node, NodeReport { at: self.now, traffic, ..NodeReport::default() }, self.now);
             self
         }
 
@@ -397,7 +397,7 @@ mod tests {
             self.with_view(|view| (view.proxy_counters(&web()), view.counted_at()))
         }
 
-        /// The requests since the tally, and whether the count is exact.
+        /// The requests since the baseline, and whether the count is exact.
         fn since(&self, (proxy_counters, at): &(TrafficBaseline, Timestamp)) -> (u64, &'static str) {
             let counted = self.with_view(|view| view.counted_since(&web(), proxy_counters, *at));
             (counted.counters.requests, if counted.at_least { "at least" } else { "exactly" })
@@ -459,7 +459,7 @@ mod tests {
     }
 
     #[test]
-    fn counting_from_reports_equals_counting_from_a_tally() {
+    fn counting_from_reports_equals_counting_from_a_baseline() {
         for scenario in ["nothing", "a request", "a restart", "a gap", "silence", "another node"] {
             let mut fixture = Fixture::new();
             let (proxy_counters, at) = fixture.report(N1, 0, 100).report(N2, 0, 10).wait(5).proxy_counters();
@@ -477,9 +477,9 @@ mod tests {
                 "another node" => _ = fixture.report(NodeId(3), 6, 1),
                 _ => {}
             }
-            let by_tally = fixture.with_view(|view| view.counted_since(&web(), &proxy_counters, at));
+            let by_baseline = fixture.with_view(|view| view.counted_since(&web(), &proxy_counters, at));
             let by_reports = fixture.with_view(|view| view.counted_since_reports(&web(), &reports, at));
-            assert_eq!(by_reports, by_tally, "{scenario}");
+            assert_eq!(by_reports, by_baseline, "{scenario}");
         }
     }
 }

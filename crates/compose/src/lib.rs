@@ -76,7 +76,7 @@ pub struct Request {
 
 /// The result of an import.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Imported {
+pub struct ImportResult {
     pub project: String,
     /// The text of service.toml.
     pub text: String,
@@ -124,7 +124,7 @@ pub fn normalize_text(text: String) -> String {
 }
 
 /// Converts a Compose project to a service.toml, or returns all its errors.
-pub fn import(request: Request, files: &dyn Files) -> Result<Imported, Vec<Problem>> {
+pub fn import(request: Request, files: &dyn Files) -> Result<ImportResult, Vec<Problem>> {
     project::import(request, files)
 }
 

@@ -16,9 +16,9 @@ use crate::variables::{Variables, assignments};
 use crate::volumes::{Binds, Mounts};
 use crate::write::Item;
 use crate::yaml::{Entry, Node, Text, Value};
-use crate::{Files, Imported, Note, PathKind, Request, SeedSource, label};
+use crate::{Files, ImportResult, Note, PathKind, Request, SeedSource, label};
 
-pub fn import(request: Request, files: &dyn Files) -> Result<Imported, Vec<Problem>> {
+pub fn import(request: Request, files: &dyn Files) -> Result<ImportResult, Vec<Problem>> {
     let shell = |name: &str| files.variable(name);
     let mut loader = Loader::new(files, &shell);
     let mut report = Report::default();
@@ -60,7 +60,7 @@ pub fn import(request: Request, files: &dyn Files) -> Result<Imported, Vec<Probl
         }
     });
 
-    Ok(Imported { notes: notes.collect(), ..converted })
+    Ok(ImportResult { notes: notes.collect(), ..converted })
 }
 
 fn convert(
@@ -71,7 +71,7 @@ fn convert(
     profiles: &[String],
     default_name: &str,
     report: &mut Report,
-) -> Imported {
+) -> ImportResult {
     let mut top_level = Fields::new(root, Section::File, "", report);
     let declared_name = top_level.string("name", report);
     let name = variables.get("COMPOSE_PROJECT_NAME").filter(|name| !name.is_empty()).or(declared_name);
@@ -171,7 +171,7 @@ fn convert(
     let optional_secrets = optional.cloned().collect();
     let seeds = mounts.seeds;
 
-    Imported {
+    ImportResult {
         project,
         text,
         services: service_count,

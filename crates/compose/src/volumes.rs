@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use orca_config::env_file::contains_secrets;
 use orca_config::toml::Kind;
 use orca_model::spec::device::Device;
-use orca_model::spec::host::{Unmountable, mountable};
+use orca_model::spec::host::{UnmountableReason, check_mountable};
 
 pub use self::directory::Binds;
 use self::directory::{Placement, has_content, volume_name};
@@ -477,7 +477,7 @@ impl Mounts<'_> {
             return;
         }
 
-        let is_protected = mountable(&host, read_only) == Err(Unmountable::Writable);
+        let is_protected = check_mountable(&host, read_only) == Err(UnmountableReason::Writable);
         if is_protected {
             service.report.note(
                 NoteSeverity::Changed,

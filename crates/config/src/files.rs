@@ -2,11 +2,10 @@
 //! and GitOps deploys read a directory in the same way.
 //!
 //! A local deploy may refer to any file on the user's machine. A repository may not, because anyone with push access
-//! could then read the server's files. Its reader therefore sets a [root](ReadOptions::within), outside which nothing is
+//! could then read the server's files. Its reader therefore sets a [root](ReadOptions::root), outside which nothing is
 //! opened.
 
 use std::collections::BTreeMap;
-use std::fmt::Write as _;
 use std::fs;
 use std::io::{self, Read as _};
 use std::path::{Path, PathBuf};
@@ -48,7 +47,7 @@ pub struct ReadOptions<'a> {
     /// Nothing outside this directory is opened, whatever the files name.
     pub root: Option<&'a Path>,
     /// Describes content that is not a module, with a hint for fixing it.
-    pub not_a_module: fn(&[u8]) -> Option<(&'static str, &'static str)>,
+    pub describe_invalid_module: fn(&[u8]) -> Option<(&'static str, &'static str)>,
 }
 
 /// Why the files cannot be deployed.
@@ -277,12 +276,12 @@ impl ReadOptions<'_> {
 
             // The node rejects other kinds of WebAssembly with the same message.
             if !bytes.starts_with(b"\0asm")
-                && let Some((description, fix)) = (self.not_a_module)(&bytes)
+                && let Some((description, fix)) = (self.describe_invalid_module)(&bytes)
             {
                 return Err(ConfigLoadError::new(format!("{name} is {description}")).fix(fix));
             }
 
-            let digest = hex(digest::digest(&digest::SHA256, &bytes).as_ref());
+            let digest = hex::encode(digest::digest(&digest::SHA256, &bytes));
             module.digest = Some(digest.clone());
             digests.insert(module.path.clone(), digest.clone());
             modules.insert(digest, bytes);
@@ -308,15 +307,10 @@ pub fn name_of(directory: &Path) -> Result<Label, ConfigLoadError> {
     Ok(Label::new(name.trim_matches('-')).unwrap_or_else(|_| Label::new("default").expect("this is a label")))
 }
 
-fn hex(bytes: &[u8]) -> String {
-    bytes.iter().fold(String::new(), |mut text, byte| {
-        let _ = write!(text, "{byte:02x}"); // Writing to a String cannot fail.
-        text
-    })
-}
-
 #[cfg(test)]
 mod tests {
+    use std::fmt::Write as _;
+
     use super::*;
 
     #[test]
@@ -330,7 +324,7 @@ mod tests {
         }
 
         fs::write(directory.path().join(SERVICE_FILE), text).unwrap();
-        let options = ReadOptions { root: None, not_a_module: |_| None };
+        let options = ReadOptions { root: None, describe_invalid_module: |_| None };
         let loaded = read(&find_in_directory(directory.path()).unwrap(), options).unwrap();
         let digests = loaded.projects[0].services.values().map(|service| service.source.module_digest().unwrap());
         let contents: Vec<&[u8]> = digests.map(|digest| loaded.modules[digest].as_slice()).collect();
@@ -348,7 +342,7 @@ mod tests {
             fs::write(directory.join(SERVICE_FILE), text).unwrap();
         }
 
-        let options = ReadOptions { root: Some(root.path()), not_a_module: |_| None };
+        let options = ReadOptions { root: Some(root.path()), describe_invalid_module: |_| None };
         let error = read(&find_in_directory(root.path()).unwrap(), options).map(drop).unwrap_err();
 
         let message = error.problems.last().map_or(&error.message, |(problem, _)| &problem.message);
@@ -394,7 +388,7 @@ mod tests {
         std::os::unix::fs::symlink(tree.path().join("outside.env"), root.join("services/shop/link.env")).unwrap();
         fs::write(root.join("inside.env"), "COLOUR=red\n").unwrap();
         let outside = tree.path().join("outside.env");
-        let options = ReadOptions { root: Some(&root), not_a_module: |_| None };
+        let options = ReadOptions { root: Some(&root), describe_invalid_module: |_| None };
         assert_eq!(read_with_env_file(&root, options, "../../inside.env").unwrap().projects.len(), 1);
 
         for path in ["../../../outside.env", "link.env", &outside.display().to_string()] {

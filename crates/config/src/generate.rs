@@ -458,6 +458,34 @@ mod tests {
     }
 
     #[test]
+    fn a_noun_after_an_application_describes_it_and_is_reported() {
+        for (prompt, name, noun) in [
+            ("ghost blog on blog.example.com", "ghost", "blog"),
+            ("wordpress shop on blog.example.com", "wordpress", "shop"),
+            ("grafana dashboard on blog.example.com", "grafana", "dashboard"),
+        ] {
+            assert_generates(prompt, &["domain = \"blog.example.com\"", "!myorg/web"]);
+
+            let notes = draft(prompt, &Label::new("shop").unwrap()).notes;
+            let expected =
+                format!("`{noun}` was read as a description of {name}: for another service, put `and` before it");
+            assert!(notes.contains(&expected), "{prompt}: {notes:?}");
+        }
+
+        assert_generates("ghost and a blog", &["name = \"ghost\"", "name = \"blog\""]);
+        assert_generates("postgres api", &["name = \"postgres\"", "name = \"api\""]);
+    }
+
+    #[test]
+    fn an_application_that_stores_data_has_a_volume_and_one_replica() {
+        for prompt in ["ghost blog on blog.example.com", "3 replicas of ghost", "ghost:6 with a volume", "ghost canary"]
+        {
+            assert_generates(prompt, &["replicas = 1", "path = \"/var/lib/ghost/content\"", "!\"/data\"", "!strategy"]);
+        }
+        assert_generates("nginx", &["replicas = 2", "!volume"]);
+    }
+
+    #[test]
     fn unrecognized_words_are_reported() {
         check(
             "a quantum blockchain",

@@ -190,7 +190,7 @@ fn locate_conflict(
     let mut error = error.clone();
     draft.locate_error(&mut error);
     let part = if error.is_key { Part::Key } else { Part::Value };
-    let span = report.locate(&draft.key_path.within(&error.at), part);
+    let span = report.locate(&draft.key_path.join(&error.at), part);
     Some(report.problem(span, error.kind, &error.message, error.hint.as_deref()))
 }
 

@@ -29,11 +29,11 @@ const LOGS_MAX: usize = 5;
 
 /// Answers a question from the given facts.
 pub fn ask(facts: &Facts, text: &str) -> AskResult {
-    let question = Question::read(text, facts);
+    let question = Question::parse(text, facts);
     let targets = question.targets(facts);
     let suspects = suspects(facts, &question, &targets);
 
-    let mut answer = AskResult {
+    let mut result = AskResult {
         at: facts.now,
         summary: summary(facts, &question, &suspects),
         services: targets.iter().cloned().collect(),
@@ -43,22 +43,22 @@ pub fn ask(facts: &Facts, text: &str) -> AskResult {
 
     for suspect in suspects.into_iter().take(CAUSES_MAX) {
         let evidence = suspect.evidence.into_iter().take(EVIDENCE_OF_CAUSE_MAX);
-        let numbers = evidence.map(|evidence| answer.number(evidence)).collect();
+        let numbers = evidence.map(|evidence| result.number(evidence)).collect();
         let confidence = match suspect.weight {
             80.. => Confidence::Certain,
             50..80 => Confidence::Likely,
             0..50 => Confidence::Possible,
         };
         let Suspect { text, fix, service, .. } = suspect;
-        answer.causes.push(Cause { text, confidence, service, fix, evidence: numbers });
+        result.causes.push(Cause { text, confidence, service, fix, evidence: numbers });
     }
 
-    answer
+    result
 }
 
 /// The services whose logs are needed: the unhealthy targets of the question and their dependencies.
-pub fn logs_wanted(facts: &Facts, text: &str) -> Vec<ServiceName> {
-    let question = Question::read(text, facts);
+pub fn services_needing_logs(facts: &Facts, text: &str) -> Vec<ServiceName> {
+    let question = Question::parse(text, facts);
     let targets = question.targets(facts);
 
     let dependencies = targets.iter().filter_map(|name| Some(&facts.services.get(name)?.dependencies)).flatten();
@@ -77,13 +77,13 @@ fn summary(facts: &Facts, question: &Question, suspects: &[Suspect]) -> String {
     }
 
     let outcomes = [("checked", CheckOutcome::Passed), ("unknown", CheckOutcome::Unknown)].into_iter();
-    let outcomes = outcomes.map(|(label, outcome)| (label, facts.health.checks_with(outcome)));
+    let outcomes = outcomes.map(|(label, outcome)| (label, facts.health.check_names_with_outcome(outcome)));
     let checks: String = outcomes
         .filter(|(_, names)| !names.is_empty())
         .map(|(label, names)| ["; ", label, ": ", &names].concat())
         .collect();
 
-    if question.names_something() {
+    if question.has_named_target() {
         let nodes = facts.nodes.iter().filter(|node| question.nodes.contains(&node.id)).map(|node| node.name.clone());
         let services = question.services.iter().map(ToString::to_string);
         return format!(

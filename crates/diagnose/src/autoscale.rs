@@ -4,10 +4,10 @@ use orca_cluster::view::View;
 use orca_model::autoscale::{Autoscale, AutoscaleStatus, Evaluation, ScalingConstraint};
 use orca_model::human::count;
 use orca_model::id::ServiceName;
-use orca_model::state::Deployed;
+use orca_model::state::DeployedService;
 
 /// `None` if the service has a fixed count.
-pub fn status(view: View<'_>, name: &ServiceName, deployed: &Deployed) -> Option<AutoscaleStatus> {
+pub fn status(view: View<'_>, name: &ServiceName, deployed: &DeployedService) -> Option<AutoscaleStatus> {
     let settings = deployed.spec().autoscale.as_deref()?;
     let desired = deployed.desired_replicas();
     let evaluation = view.inventory.evaluation(name).filter(|_| desired > 0);

@@ -1,10 +1,11 @@
 //! The checks of `orca doctor`. Each turns a measurement into a finding with a remedy. The CLI measures its own
 //! machine, and the server uses its own measurements and the nodes' reports. Both use the thresholds in this module.
 
+use std::fmt::Display;
 use std::path::Path;
 
 use orca_cluster::inventory::Inventory;
-use orca_cluster::plan::voters::voters_wanted;
+use orca_cluster::plan::voters::desired_voter_count;
 use orca_model::diagnosis::finding::Finding;
 use orca_model::id::NodeId;
 use orca_model::report::log_export::ExportStatus;
@@ -24,9 +25,9 @@ const STORE_MAX: Memory = Memory(1 << 30);
 pub fn disk(subject: &str, free: Memory, message: &str) -> Finding {
     if free < DISK_MIN {
         let fix = "free some space: `docker system df` shows how much images and volumes use";
-        return Finding::bad(subject, format!("only {message}"), fix);
+        return Finding::failed(subject, format!("only {message}"), fix);
     }
-    Finding::good(subject, message)
+    Finding::passed(subject, message)
 }
 
 /// With fewer free inodes, file creation will soon fail regardless of free space.
@@ -36,7 +37,7 @@ const FILES_MIN: u64 = 10_000;
 pub fn files(subject: &str, free: u64, total: u64) -> Finding {
     if total > 0 && free < FILES_MIN {
         let message = format!("only {free} of {total} file entries (inodes) free; soon no new file can be created");
-        return Finding::bad(
+        return Finding::failed(
             subject,
             message,
             "remove directories with many small files; `df -i` shows which disks are affected",
@@ -48,19 +49,19 @@ pub fn files(subject: &str, free: u64, total: u64) -> Finding {
     } else {
         "the number of files is not limited".to_owned()
     };
-    Finding::good(subject, message)
+    Finding::passed(subject, message)
 }
 
 /// Checks the file's mode, or reports why it is unknown. `message` is reported if the check passes.
-pub fn unseal_key(path: &Path, mode: Result<u32, String>, message: &str) -> Finding {
+pub fn unseal_key(path: &Path, mode: Result<u32, impl Display>, message: &str) -> Finding {
     const SUBJECT: &str = "unseal key";
     let path = path.display();
     match mode {
         Ok(mode) if mode & 0o077 != 0 => {
-            Finding::bad(SUBJECT, format!("other users can read {path}"), format!("chmod 600 {path}"))
+            Finding::failed(SUBJECT, format!("other users can read {path}"), format!("chmod 600 {path}"))
         }
-        Ok(_) => Finding::good(SUBJECT, message),
-        Err(error) => Finding::bad(
+        Ok(_) => Finding::passed(SUBJECT, message),
+        Err(error) => Finding::failed(
             SUBJECT,
             format!("{path} cannot be read: {error}; the next start will need it"),
             "restore it from your backup: without it the cluster's secrets are lost",
@@ -69,15 +70,15 @@ pub fn unseal_key(path: &Path, mode: Result<u32, String>, message: &str) -> Find
 }
 
 /// Checks the store's size, or reports why it is unknown.
-pub fn store(path: &Path, size: Result<Memory, String>) -> Finding {
+pub fn store(path: &Path, size: Result<Memory, impl Display>) -> Finding {
     const SUBJECT: &str = "store";
     let path = path.display();
     match size {
         Ok(size) if size > STORE_MAX => {
-            Finding::bad(SUBJECT, format!("{path} is {size}"), "report this as a bug: the file should stay small")
+            Finding::failed(SUBJECT, format!("{path} is {size}"), "report this as a bug: the file should stay small")
         }
-        Ok(size) => Finding::good(SUBJECT, format!("{path} is {size}")),
-        Err(error) => Finding::bad(SUBJECT, format!("{path} cannot be read: {error}"), "check its permissions"),
+        Ok(size) => Finding::passed(SUBJECT, format!("{path} is {size}")),
+        Err(error) => Finding::failed(SUBJECT, format!("{path} cannot be read: {error}"), "check its permissions"),
     }
 }
 
@@ -86,10 +87,10 @@ pub fn engine(subject: &str, engine: &Engine, is_needed: bool) -> Finding {
     const FIX: &str = "install Docker (Debian: `apt-get install docker.io`), start it (`systemctl start docker`), or \
                        give the server's user access to it (group `docker`)";
     match engine {
-        Engine::Ready { version } => Finding::good(subject, format!("Docker engine {version} responds")),
+        Engine::Ready { version } => Finding::passed(subject, format!("Docker engine {version} responds")),
         Engine::Unknown => Finding::unknown(subject, "not checked yet"),
         Engine::Unreachable { reason } if is_needed => {
-            Finding::bad(subject, format!("no Docker engine answers, but containers need one: {reason}"), FIX)
+            Finding::failed(subject, format!("no Docker engine answers, but containers need one: {reason}"), FIX)
         }
         Engine::Unreachable { reason } => {
             let message = format!("no Docker engine answers; modules run without one, containers need one: {reason}");
@@ -100,29 +101,29 @@ pub fn engine(subject: &str, engine: &Engine, is_needed: bool) -> Finding {
 
 /// Evaluates the nodes' `docker` programs, from each node's name and the reason that it cannot build, if any. One node
 /// that can build is sufficient. `is_needed` is whether any service has a build.
-pub fn builders(nodes: &[(String, Option<String>)], is_needed: bool) -> Option<Finding> {
+pub fn check_builders(nodes: &[(String, Option<String>)], is_needed: bool) -> Option<Finding> {
     const SUBJECT: &str = "builds";
     let (names, fixes): (Vec<&str>, Vec<String>) = nodes
         .iter()
         .filter_map(|(name, reason)| Some((name.as_str(), format!("{name}: {}", reason.as_ref()?))))
         .unzip();
     if names.is_empty() {
-        return (is_needed && !nodes.is_empty()).then(|| Finding::good(SUBJECT, "the nodes can build images"));
+        return (is_needed && !nodes.is_empty()).then(|| Finding::passed(SUBJECT, "the nodes can build images"));
     }
 
     let message = format!("{} cannot build images", names.join(", "));
     let fix = fixes.join("; ");
     let is_fatal = is_needed && names.len() == nodes.len();
-    Some(if is_fatal { Finding::bad(SUBJECT, message, fix) } else { Finding::note(SUBJECT, message, fix) })
+    Some(if is_fatal { Finding::failed(SUBJECT, message, fix) } else { Finding::note(SUBJECT, message, fix) })
 }
 
 /// Whether anything that is deployed is a container.
-pub(crate) fn wants_containers(state: &State) -> bool {
+pub(crate) fn has_containers(state: &State) -> bool {
     let mut services = state.services.values().filter(|deployed| deployed.removal.is_none());
     services.any(|deployed| !deployed.spec().is_module())
 }
 
-pub fn rotations(state: &State) -> Vec<Finding> {
+pub fn check_rotations(state: &State) -> Vec<Finding> {
     let findings = state.open_rotations().into_iter().map(|(scope, remaining)| {
         let (scope, fix) = match scope {
             Scope::Project(project) => {
@@ -134,7 +135,7 @@ pub fn rotations(state: &State) -> Vec<Finding> {
         let message = format!(
             "the rotation of the secrets of {scope} is not finished: {remaining} are still encrypted with an older key"
         );
-        Finding::bad("secrets", message, fix)
+        Finding::failed("secrets", message, fix)
     });
     findings.collect()
 }
@@ -147,12 +148,12 @@ pub fn global_credentials(state: &State) -> Vec<Finding> {
             return None;
         }
         let message = format!("{name}, a credential of {}, is global: every project can read it", users.join(", "));
-        let fix = match state.secrets.contains_key(&name.in_settings()) {
+        let fix = match state.secrets.contains_key(&name.to_settings_scope()) {
             true => format!("the settings scope has its own; remove the global one: `orca secrets rm {name}`"),
             false => format!("`orca secrets set {name} --settings`, then `orca secrets rm {name}`"),
         };
         Some(match state.version >= ClusterVersion::V2 {
-            true => Finding::bad("secrets", message, fix),
+            true => Finding::failed("secrets", message, fix),
             false => Finding::note("secrets", message, format!("when all nodes are upgraded: {fix}")),
         })
     });
@@ -160,9 +161,9 @@ pub fn global_credentials(state: &State) -> Vec<Finding> {
 }
 
 pub fn nodes(state: &State, inventory: &Inventory, now: Timestamp) -> Vec<Finding> {
-    let needs_engine = wants_containers(state);
+    let needs_engine = has_containers(state);
     let node_findings = state.nodes.iter().flat_map(|(id, record)| node(*id, record, inventory, needs_engine, now));
-    servers(state, inventory, now).into_iter().chain(node_findings).collect()
+    servers(state, inventory, now).into_iter().chain(node_findings.map(|result| result.finding)).collect()
 }
 
 /// Checks how many servers can fail before the cluster stops accepting changes. A single-node cluster accepts this
@@ -170,11 +171,13 @@ pub fn nodes(state: &State, inventory: &Inventory, now: Timestamp) -> Vec<Findin
 fn servers(state: &State, inventory: &Inventory, now: Timestamp) -> Option<Finding> {
     const SUBJECT: &str = "servers";
     const ADD_SERVER: &str = "add a server: `orca token create --join` prints the command for the new machine";
-    let is_server = |(_, node): &(&NodeId, &Node)| node.role == NodeRole::Server;
-    let servers: Vec<(&NodeId, &Node)> = state.nodes.iter().filter(is_server).collect();
-    let is_unreachable = |(id, node): &&(&NodeId, &Node)| node.dead || inventory.is_unreachable(**id, now);
-    let unreachable: Vec<&str> = servers.iter().filter(is_unreachable).map(|(_, node)| node.name.as_str()).collect();
-    let voters = voters_wanted(servers.len());
+    let servers: Vec<(&NodeId, &Node)> = state.nodes.iter().filter(|(_, node)| node.role == NodeRole::Server).collect();
+    let unreachable: Vec<&str> = servers
+        .iter()
+        .filter(|(id, node)| node.dead || inventory.is_unreachable(**id, now))
+        .map(|(_, node)| node.name.as_str())
+        .collect();
+    let voters = desired_voter_count(servers.len());
     let spare = voters.div_ceil(2).saturating_sub(1);
 
     match servers.len() {
@@ -190,14 +193,32 @@ fn servers(state: &State, inventory: &Inventory, now: Timestamp) -> Option<Findi
         }
         count if unreachable.is_empty() => {
             let message = format!("{count}, of which {spare} may be down at a time without stopping changes");
-            Some(Finding::good(SUBJECT, message))
+            Some(Finding::passed(SUBJECT, message))
         }
         count => {
             let message = format!("{} of {count} are unreachable: {}", unreachable.len(), unreachable.join(", "));
             let fix =
                 "bring them back, or replace each that is lost permanently: `orca node rm NODE`, and join another";
-            Some(Finding::bad(SUBJECT, message, fix))
+            Some(Finding::failed(SUBJECT, message, fix))
         }
+    }
+}
+
+/// The result of one check of a node.
+pub(crate) struct NodeFinding {
+    pub finding: Finding,
+    /// Whether the problem is that the node cannot write to its disk.
+    pub is_write_failure: bool,
+}
+
+impl NodeFinding {
+    fn new(finding: Finding) -> NodeFinding {
+        NodeFinding { finding, is_write_failure: false }
+    }
+
+    fn write_failure(subject: String, message: String) -> NodeFinding {
+        let finding = Finding::failed(subject, message, "free space there, or correct the permissions there");
+        NodeFinding { finding, is_write_failure: true }
     }
 }
 
@@ -208,10 +229,10 @@ pub(crate) fn node(
     inventory: &Inventory,
     needs_engine: bool,
     now: Timestamp,
-) -> Vec<Finding> {
+) -> Vec<NodeFinding> {
     let subject = format!("node {}", record.name);
     let Some(observed) = inventory.observed(id).filter(|_| !inventory.is_unreachable(id, now)) else {
-        return vec![Finding::unknown(subject, "not checked, because it does not report")];
+        return vec![NodeFinding::new(Finding::unknown(subject, "not checked, because it does not report"))];
     };
 
     let free = observed.facts.disk_available;
@@ -220,17 +241,17 @@ pub(crate) fn node(
             "it cannot save its instructions to disk; running services are not affected, but nothing new starts: \
              {error}"
         );
-        Finding::bad(format!("{subject} ledger"), message, "free space there, or correct the permissions there")
+        NodeFinding::write_failure(format!("{subject} ledger"), message)
     });
     let write_errors = observed.facts.write_errors.iter().map(|file| {
         let message = format!("it cannot write {file}; replicas serve without it");
-        Finding::bad(format!("{subject} files"), message, "free space there, or correct the permissions there")
+        NodeFinding::write_failure(format!("{subject} files"), message)
     });
 
     let findings = vec![
-        Finding::good(&subject, format!("it reports, running orca {}", observed.facts.version)),
+        Finding::passed(&subject, format!("it reports, running orca {}", observed.facts.version)),
         match record.witness {
-            true => Finding::good(format!("{subject} docker"), "not needed on a witness"),
+            true => Finding::passed(format!("{subject} docker"), "not needed on a witness"),
             false => engine(&format!("{subject} docker"), &observed.facts.containers, needs_engine),
         },
         disk(&format!("{subject} disk"), free, &format!("{free} free")),
@@ -242,28 +263,30 @@ pub(crate) fn node(
         );
         Finding::note(format!("{subject} names"), message, "then recreate its containers: `orca restart PROJECT/`")
     });
-    let ports = observed.facts.exposes.iter().map(|status| Finding::good(format!("{subject} exposed ports"), status));
-    let connects = observed.facts.connects.iter().map(|status| Finding::good(format!("{subject} connections"), status));
+    let ports = observed.facts.exposes.iter().map(|status| Finding::passed(format!("{subject} exposed ports"), status));
+    let connects =
+        observed.facts.connects.iter().map(|status| Finding::passed(format!("{subject} connections"), status));
     let exports =
         observed.facts.forwarded.iter().map(|collector| log_export(format!("{subject} log lines"), collector));
 
-    let findings = findings.into_iter().chain(checkpoint).chain(write_errors).chain(names).chain(connects).chain(ports);
-    findings.chain(exports).collect()
+    let basic = findings.into_iter().map(NodeFinding::new);
+    let network = names.chain(connects).chain(ports).chain(exports).map(NodeFinding::new);
+    basic.chain(checkpoint).chain(write_errors).chain(network).collect()
 }
 
 /// The status of a node's export to a log collector.
 fn log_export(subject: String, collector: &ExportStatus) -> Finding {
-    let ExportStatus { to, acknowledged, lost, queued: buffered, error_message: error } = collector;
+    let ExportStatus { to, acknowledged, lost, queued, error_message: error } = collector;
     let lost = match lost {
         0 => String::new(),
         lost => format!("; {lost} were lost since Orca was started there"),
     };
     match error {
         Some(error) => {
-            let message = format!("they cannot be sent to {to}: {error}; {buffered} wait{lost}");
-            Finding::bad(subject, message, "correct `[observability]` in cluster.toml, or start the collector")
+            let message = format!("they cannot be sent to {to}: {error}; {queued} wait{lost}");
+            Finding::failed(subject, message, "correct `[observability]` in cluster.toml, or start the collector")
         }
-        None => Finding::good(subject, format!("{to} has {acknowledged} of them{lost}")),
+        None => Finding::passed(subject, format!("{to} has {acknowledged} of them{lost}")),
     }
 }
 
@@ -274,7 +297,7 @@ mod tests {
     use orca_cluster::apply::Apply as _;
     use orca_model::command::{Command, Entry, NewNode};
     use orca_model::event::Actor;
-    use orca_model::secret::{Ciphertext, DataKeyId, Opaque, SealedDataKey, SealingPublicKey};
+    use orca_model::secret::{Ciphertext, DataKeyId, OpaqueBytes, SealedDataKey, SealingPublicKey};
 
     use super::*;
 
@@ -284,9 +307,9 @@ mod tests {
         assert!(disk("disk", DISK_MIN, message).ok);
         assert_eq!(disk("disk", Memory(DISK_MIN.0 - 1), message).message, "only x are free");
 
-        let key = |mode| unseal_key(Path::new("/k"), mode, "it is well");
-        assert_eq!(key(Ok(0o100_600)), Finding::good("unseal key", "it is well"));
-        assert_eq!(key(Ok(0o100_640)), Finding::bad("unseal key", "other users can read /k", "chmod 600 /k"));
+        let key = |mode| unseal_key(Path::new("/k"), mode, "it is private");
+        assert_eq!(key(Ok(0o100_600)), Finding::passed("unseal key", "it is private"));
+        assert_eq!(key(Ok(0o100_640)), Finding::failed("unseal key", "other users can read /k", "chmod 600 /k"));
         assert!(!key(Err("no such file".to_owned())).ok);
 
         let missing = Engine::Unreachable { reason: "no such file".to_owned() };
@@ -302,15 +325,15 @@ mod tests {
         let now = Timestamp(10_000);
         let mut messages = Vec::new();
         for id in 1..=5 {
-            let sealing_key = SealingPublicKey(Opaque(vec![]));
+            let sealing_key = SealingPublicKey(OpaqueBytes(vec![]));
             let command = Command::Admit(NewNode::server(format!("n{id}"), "", sealing_key));
             state.apply(id, Entry { at: now, actor: Actor::Orca, source: None, command });
-            inventory.note_contact(NodeId(id), now);
+            inventory.record_contact(NodeId(id), now);
             messages.extend(servers(&state, &inventory, now).map(|finding| finding.message));
         }
 
         let after = now + Duration::from_secs(3);
-        inventory.note_contact(NodeId(1), after);
+        inventory.record_contact(NodeId(1), after);
         messages.extend(servers(&state, &inventory, after).map(|finding| finding.message));
 
         expect_test::expect![[r#"
@@ -328,7 +351,7 @@ mod tests {
         let unable = ("n2".to_owned(), Some("install buildx".to_owned()));
         let check = |nodes: &[&(String, Option<String>)], is_needed| {
             let nodes: Vec<_> = nodes.iter().map(|node| (*node).clone()).collect();
-            builders(&nodes, is_needed).map(|finding| (finding.ok, finding.fix))
+            check_builders(&nodes, is_needed).map(|finding| (finding.ok, finding.fix))
         };
         let fix = Some("n2: install buildx".to_owned());
 
@@ -342,11 +365,11 @@ mod tests {
     fn an_interrupted_rotation_is_reported_with_the_command_that_finishes_it() {
         let mut state = State::default();
         let id = DataKeyId { scope: Scope::Project("shop".parse().unwrap()), version: 1 };
-        let key = Ciphertext { nonce: Opaque(vec![]), bytes: Opaque(vec![]) };
+        let key = Ciphertext { nonce: OpaqueBytes(vec![]), bytes: OpaqueBytes(vec![]) };
         let key = SealedDataKey { id: id.clone(), root: 1, created: Timestamp(1), key };
         let mut apply = |index, command| {
             state.apply(index, Entry { at: Timestamp(1), actor: Actor::Orca, source: None, command });
-            rotations(&state).into_iter().find_map(|finding| finding.fix)
+            check_rotations(&state).into_iter().find_map(|finding| finding.fix)
         };
 
         let fix = apply(1, Command::NewDataKey { key, rotates: true });

@@ -23,7 +23,7 @@ mod services;
 #[cfg(test)]
 mod tests;
 
-use orca_model::diagnosis::health::{CheckOutcome, Health, HealthCheck, HealthFinding};
+use orca_model::diagnosis::health::{CheckOutcome, Health, HealthCheck};
 
 use self::check::Check;
 pub use self::check::{DiskProbe, Inputs, Scope};
@@ -34,43 +34,46 @@ pub fn evaluate(inputs: &Inputs<'_>) -> Health {
     // Causes come first: later checks omit the effects that an earlier finding explains.
     record(&mut health, Some(hosts::leader_disk(inputs)));
 
-    let mut add = |check: &dyn Fn(&[HealthFinding]) -> Option<Check>| {
-        let check = check(&health.findings).map(|check| check.within(inputs));
-        record(&mut health, check);
-    };
-
-    add(&|_| Some(nodes::check(inputs)));
-    add(&|_| links::check(inputs));
-    add(&|_| Some(dns::check(inputs)));
+    record_in_scope(&mut health, inputs, Some(nodes::check(inputs)));
+    record_in_scope(&mut health, inputs, links::check(inputs));
+    record_in_scope(&mut health, inputs, Some(dns::check(inputs)));
     if matches!(inputs.scope, Scope::Cluster) {
-        add(&|_| Some(replication::check(inputs)));
-        add(&|_| Some(hosts::check(inputs)));
-        add(&|_| Some(clocks::check(inputs)));
-        add(&|_| notifications::check(inputs));
+        record_in_scope(&mut health, inputs, Some(replication::check(inputs)));
+        record_in_scope(&mut health, inputs, Some(hosts::check(inputs)));
+        record_in_scope(&mut health, inputs, Some(clocks::check(inputs)));
+        record_in_scope(&mut health, inputs, notifications::check(inputs));
     }
 
-    add(&|causes| Some(services::check(inputs, causes)));
-    add(&|_| Some(resources::check(inputs)));
-    add(&|_| Some(denied::check(inputs)));
-    add(&|_| Some(connections::check(inputs)));
-    add(&|_| Some(rejections::check(inputs)));
-    add(&|causes| Some(requests::check(inputs, causes)));
-    add(&|_| Some(certificates::check(inputs)));
-    add(&|_| backups::check(inputs));
-    add(&|_| pushes::check(inputs));
+    let services = services::check(inputs, &health.findings);
+    record_in_scope(&mut health, inputs, Some(services));
+    record_in_scope(&mut health, inputs, Some(resources::check(inputs)));
+    record_in_scope(&mut health, inputs, Some(denied::check(inputs)));
+    record_in_scope(&mut health, inputs, Some(connections::check(inputs)));
+    record_in_scope(&mut health, inputs, Some(rejections::check(inputs)));
+
+    let requests = requests::check(inputs, &health.findings);
+    record_in_scope(&mut health, inputs, Some(requests));
+    record_in_scope(&mut health, inputs, Some(certificates::check(inputs)));
+    record_in_scope(&mut health, inputs, backups::check(inputs));
+    record_in_scope(&mut health, inputs, pushes::check(inputs));
 
     health.findings.sort_by_key(|finding| finding.severity);
     health
 }
 
+fn record_in_scope(health: &mut Health, inputs: &Inputs<'_>, check: Option<Check>) {
+    record(health, check.map(|check| check.restrict_to_scope(inputs)));
+}
+
 /// `None` is a check that does not apply, such as backups in a cluster without a repository.
 fn record(health: &mut Health, check: Option<Check>) {
-    let Some(Check { name, passed, unknown, failed, findings }) = check else { return };
-    let (outcome, detail) = match (findings.first().map(|first| first.cause.clone()).or(failed), unknown) {
-        (Some(problem), _) => (CheckOutcome::Failed, problem),
-        (None, Some(reason)) => (CheckOutcome::Unknown, reason),
-        (None, None) => (CheckOutcome::Passed, passed.to_owned()),
-    };
+    let Some(Check { name, success_text, unknown_reason, explained_symptom, findings }) = check else { return };
+    let (outcome, detail) =
+        match (findings.first().map(|first| first.cause.clone()).or(explained_symptom), unknown_reason) {
+            (Some(problem), _) => (CheckOutcome::Failed, problem),
+            (None, Some(reason)) => (CheckOutcome::Unknown, reason),
+            (None, None) => (CheckOutcome::Passed, success_text.to_owned()),
+        };
     health.checks.push(HealthCheck { name: name.to_owned(), outcome, detail });
     health.findings.extend(findings);
 }

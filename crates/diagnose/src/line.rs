@@ -1,4 +1,4 @@
-//! The classifier of log lines that `why` and `ask` share. [`read`] recognizes the errors of operating systems,
+//! The classifier of log lines that `why` and `ask` share. [`classify`] recognizes the errors of operating systems,
 //! runtimes, drivers and common images in one line, and [`advice()`] relates them to the other services.
 
 mod advice;
@@ -8,9 +8,9 @@ mod text;
 
 use orca_model::diagnosis::Code;
 
-pub use self::advice::{Advice, Reachable, advice};
+pub use self::advice::{Advice, ReachableService, advice};
 use self::rules::Rule;
-pub use self::text::{ERROR, clean, error_score, is_advisory, is_noise, quoted};
+pub use self::text::{ERROR_SCORE_MIN, error_score, is_advisory, is_noise, quote, sanitize};
 
 /// An error that a log line reports.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -18,7 +18,7 @@ pub enum LineError {
     /// The peer refuses connections, or there is no route to it.
     Unreachable(Peer),
     /// The peer accepted the connection and then closed it.
-    Dropped(Peer),
+    ConnectionClosed(Peer),
     /// The name does not resolve.
     NoSuchHost(Peer),
     /// The user name or password was rejected.
@@ -26,7 +26,7 @@ pub enum LineError {
     /// The server has no database of that name.
     NoDatabase(String),
     /// A required variable is not set.
-    Unset(String),
+    MissingVariable(String),
     /// The image lacks a library or package of the application's language.
     NoPackage(String),
     /// The binary was built with a newer C library than the image has: `GLIBC_2.38`.
@@ -38,15 +38,15 @@ pub enum LineError {
     },
     /// The server has reached its client limit.
     TooManyClients,
-    /// The runtime's own limit, below that of the container.
-    Heap,
+    /// The language runtime reached its heap limit, which is below the container's memory limit.
+    HeapExhausted,
     TooManyFiles,
     /// A peer responds with 429.
     Throttled,
     /// An error in a peer's certificate.
     PeerCertificate,
     /// The database lacks a table or column, or has it already.
-    Schema,
+    SchemaMismatch,
     /// The init process or the loader could not start the application.
     Startup {
         code: Code,
@@ -63,7 +63,8 @@ impl LineError {
         if let LineError::Unreachable(peer) | LineError::NoSuchHost(peer) = self {
             return peer.host.is_none();
         }
-        matches!(self, LineError::Dropped(_)) || matches!(self, LineError::Rule(rule) if rules::GENERAL.contains(rule))
+        matches!(self, LineError::ConnectionClosed(_))
+            || matches!(self, LineError::Rule(rule) if rules::GENERAL.contains(rule))
     }
 }
 
@@ -81,7 +82,7 @@ impl Peer {
 }
 
 /// Resolution error phrases that follow the host name or omit it. None of their words is the host name.
-const NOT_RESOLVED: [&str; 11] = [
+const RESOLUTION_ERRORS: [&str; 11] = [
     "failed to lookup address information",
     "no address associated with hostname",
     "name has no usable address",
@@ -95,14 +96,14 @@ const NOT_RESOLVED: [&str; 11] = [
     "getaddrinfo failed",
 ];
 
-pub fn read(line: &str) -> Option<LineError> {
-    let line = clean(line);
+pub fn classify(line: &str) -> Option<LineError> {
+    let line = sanitize(line);
     if is_noise(&line) {
         return None;
     }
 
     let lowercase = line.to_lowercase();
-    startup::read(&line)
+    startup::classify(&line)
         .or_else(|| rules::find(rules::SPECIFIC, &lowercase).map(LineError::Rule))
         .or_else(|| parse(&line, &lowercase))
         .or_else(|| rules::find(rules::GENERAL, &lowercase).map(LineError::Rule))
@@ -110,20 +111,22 @@ pub fn read(line: &str) -> Option<LineError> {
 
 /// Errors whose details or meaning depend on more than the wording. `lowercase` is the line in lower case.
 fn parse(line: &str, lowercase: &str) -> Option<LineError> {
-    let mentions = |words: &[&str]| words.iter().any(|words| lowercase.contains(words));
-    if mentions(&[
-        "password authentication failed",
-        "access denied for user",
-        "wrongpass",
-        "noauth authentication",
-        "authentication failed",
-        "invalid username or password",
-        "login failed for user",
-        "access_refused",
-        "requires authentication",
-        "bad auth",
-        "invalid password",
-    ]) || lowercase.contains("role \"") && lowercase.contains("\" does not exist")
+    if text::contains_any(
+        lowercase,
+        &[
+            "password authentication failed",
+            "access denied for user",
+            "wrongpass",
+            "noauth authentication",
+            "authentication failed",
+            "invalid username or password",
+            "login failed for user",
+            "access_refused",
+            "requires authentication",
+            "bad auth",
+            "invalid password",
+        ],
+    ) || lowercase.contains("role \"") && lowercase.contains("\" does not exist")
     {
         return Some(LineError::LoginRefused);
     }
@@ -132,113 +135,137 @@ fn parse(line: &str, lowercase: &str) -> Option<LineError> {
         return Some(LineError::NoDatabase(name));
     }
 
-    if mentions(&["not compatible with this version", "database files are incompatible", "incompatible data version"]) {
+    if text::contains_any(
+        lowercase,
+        &["not compatible with this version", "database files are incompatible", "incompatible data version"],
+    ) {
         let mut versions = version_numbers(line, "version ");
         return versions.next().map(|of| LineError::OtherVersion { of, now: versions.next() });
     }
 
-    if mentions(&[
-        "too many clients",
-        "too many connections",
-        "remaining connection slots",
-        "max number of clients reached",
-        "connection pool exhausted",
-        "max_user_connections",
-        "queuepool limit",
-    ]) {
+    if text::contains_any(
+        lowercase,
+        &[
+            "too many clients",
+            "too many connections",
+            "remaining connection slots",
+            "max number of clients reached",
+            "connection pool exhausted",
+            "max_user_connections",
+            "queuepool limit",
+        ],
+    ) {
         return Some(LineError::TooManyClients);
     }
 
     // These codes are case-sensitive, so that `ModuleNotFoundError` does not match.
     if line.contains("ENOTFOUND")
         || line.contains("EAI_AGAIN")
-        || mentions(&NOT_RESOLVED)
-        || mentions(&[
-            "name resolution",
-            "could not translate host name",
-            "could not resolve host",
-            "failed to resolve '",
-            "failed to resolve host",
-            "server host '",
-            "bad address '",
-            "getaddrinfo for ",
-            "connecting with your hostname",
-            "unknown host",
-            "unknownhostexception",
-        ])
+        || text::contains_any(lowercase, &RESOLUTION_ERRORS)
+        || text::contains_any(
+            lowercase,
+            &[
+                "name resolution",
+                "could not translate host name",
+                "could not resolve host",
+                "failed to resolve '",
+                "failed to resolve host",
+                "server host '",
+                "bad address '",
+                "getaddrinfo for ",
+                "connecting with your hostname",
+                "unknown host",
+                "unknownhostexception",
+            ],
+        )
     {
-        return Some(LineError::NoSuchHost(parse_peer(&remove_phrases(line, &NOT_RESOLVED))));
+        return Some(LineError::NoSuchHost(parse_peer(&remove_phrases(line, &RESOLUTION_ERRORS))));
     }
 
-    if mentions(&[
-        "econnrefused",
-        "connection refused",
-        "ehostunreach",
-        "no route to host",
-        "could not connect to server",
-        "can't connect to",
-        "can't reach database server",
-        "connection timed out",
-        "etimedout",
-        "failed to connect to",
-        "communications link failure",
-        "connect: network is unreachable",
-    ]) || lowercase.contains("connection to ") && lowercase.contains(" refused")
+    if text::contains_any(
+        lowercase,
+        &[
+            "econnrefused",
+            "connection refused",
+            "ehostunreach",
+            "no route to host",
+            "could not connect to server",
+            "can't connect to",
+            "can't reach database server",
+            "connection timed out",
+            "etimedout",
+            "failed to connect to",
+            "communications link failure",
+            "connect: network is unreachable",
+        ],
+    ) || lowercase.contains("connection to ") && lowercase.contains(" refused")
         || lowercase.contains("dial tcp") && lowercase.contains("i/o timeout")
     {
         return Some(LineError::Unreachable(parse_peer(line)));
     }
 
-    if mentions(&[
-        "connection reset",
-        "connectionreset",
-        "econnreset",
-        "closed the connection unexpectedly",
-        "connection closed unexpectedly",
-        "lost connection to",
-        "server has gone away",
-    ]) {
-        return Some(LineError::Dropped(parse_peer(line)));
+    if text::contains_any(
+        lowercase,
+        &[
+            "connection reset",
+            "connectionreset",
+            "econnreset",
+            "closed the connection unexpectedly",
+            "connection closed unexpectedly",
+            "lost connection to",
+            "server has gone away",
+        ],
+    ) {
+        return Some(LineError::ConnectionClosed(parse_peer(line)));
     }
 
-    if mentions(&[
-        "heap out of memory",
-        "java.lang.outofmemoryerror",
-        "reached heap limit",
-        "memoryerror",
-        "outofmemoryexception",
-    ]) {
-        return Some(LineError::Heap);
+    if text::contains_any(
+        lowercase,
+        &[
+            "heap out of memory",
+            "java.lang.outofmemoryerror",
+            "reached heap limit",
+            "memoryerror",
+            "outofmemoryexception",
+        ],
+    ) {
+        return Some(LineError::HeapExhausted);
     }
 
-    if mentions(&["too many open files", "emfile"]) {
+    if text::contains_any(lowercase, &["too many open files", "emfile"]) {
         return Some(LineError::TooManyFiles);
     }
 
-    if mentions(&[
-        "too many requests",
-        "rate limit exceeded",
-        "ratelimiterror",
-        "status 429",
-        "status code 429",
-        "quota exceeded",
-    ]) {
+    if text::contains_any(
+        lowercase,
+        &[
+            "too many requests",
+            "rate limit exceeded",
+            "ratelimiterror",
+            "status 429",
+            "status code 429",
+            "quota exceeded",
+        ],
+    ) {
         return Some(LineError::Throttled);
     }
 
-    if mentions(&[
-        "certificate has expired",
-        "certificate verify failed",
-        "x509: certificate",
-        "self-signed certificate",
-        "self signed certificate",
-        "unable to get local issuer certificate",
-        "unable to verify the first certificate",
-        "pkix path building failed",
-        "unknownissuer",
-        "remote certificate is invalid",
-        "certificate chain was issued by an authority",
-    ]) {
+    if text::contains_any(
+        lowercase,
+        &[
+            "certificate has expired",
+            "certificate verify failed",
+            "x509: certificate",
+            "self-signed certificate",
+            "self signed certificate",
+            "unable to get local issuer certificate",
+            "unable to verify the first certificate",
+            "pkix path building failed",
+            "unknownissuer",
+            "remote certificate is invalid",
+            "certificate chain was issued by an authority",
+        ],
+    ) {
         return Some(LineError::PeerCertificate);
     }
 
@@ -253,22 +280,25 @@ fn parse(line: &str, lowercase: &str) -> Option<LineError> {
         return Some(LineError::NoPackage(package));
     }
 
-    if mentions(&[
-        "does not exist",
-        "already exists",
-        "no such table",
-        "unknown column",
-        "no such column",
-        "pending migration",
-        "pendingmigration",
-        "migrations are pending",
-        "doesn't exist",
-    ]) && mentions(&["relation", "table", "column", "migration"])
+    if text::contains_any(
+        lowercase,
+        &[
+            "does not exist",
+            "already exists",
+            "no such table",
+            "unknown column",
+            "no such column",
+            "pending migration",
+            "pendingmigration",
+            "migrations are pending",
+            "doesn't exist",
+        ],
+    ) && text::contains_any(lowercase, &["relation", "table", "column", "migration"])
     {
-        return Some(LineError::Schema);
+        return Some(LineError::SchemaMismatch);
     }
 
-    missing_variable(line).map(LineError::Unset)
+    missing_variable(line).map(LineError::MissingVariable)
 }
 
 /// The version number after each occurrence of `marker`.
@@ -308,8 +338,8 @@ fn missing_database(line: &str) -> Option<String> {
 /// The variable that a line reports as missing: an uppercase name next to words that indicate absence.
 fn missing_variable(line: &str) -> Option<String> {
     // MySQL's image lists the variables that it accepts on separate lines. This is one of them.
-    const LISTED: &str = "MYSQL_ROOT_PASSWORD";
-    const ABSENT: [&str; 22] = [
+    const MYSQL_LISTED_VARIABLE: &str = "MYSQL_ROOT_PASSWORD";
+    const ABSENCE_PHRASES: [&str; 22] = [
         "unbound variable",
         "must be defined",
         "must be provided",
@@ -334,14 +364,14 @@ fn missing_variable(line: &str) -> Option<String> {
         "environment variable",
     ];
 
-    if line.trim().strip_prefix("- ") == Some(LISTED) {
-        return Some(LISTED.to_owned());
+    if line.trim().strip_prefix("- ") == Some(MYSQL_LISTED_VARIABLE) {
+        return Some(MYSQL_LISTED_VARIABLE.to_owned());
     }
 
     let lowercase = line.to_lowercase();
     // "no NAME" is too common to count outside an error message.
-    let is_absent = ABSENT.iter().any(|words| lowercase.contains(words))
-        || lowercase.contains(" no ") && error_score(line) >= ERROR;
+    let is_absent = ABSENCE_PHRASES.iter().any(|words| lowercase.contains(words))
+        || lowercase.contains(" no ") && error_score(line) >= ERROR_SCORE_MIN;
     if !is_absent || lowercase.contains("no such file") {
         return None;
     }
@@ -391,8 +421,8 @@ fn quoted_server(line: &str) -> Option<Peer> {
     let rest = ["server at ", "server on "].iter().find_map(|prefix| Some(line.split_once(prefix)?.1))?;
     let (address, rest) = rest.strip_prefix(QUOTES)?.split_once(QUOTES)?;
     let (host, port) = address.split_once(':').unwrap_or((address, ""));
-    let trailing_port = || rest.split_once("port ")?.1.split(|c: char| !c.is_ascii_digit()).next()?.parse().ok();
-    (!host.is_empty()).then(|| Peer { host: Some(host.to_owned()), port: port.parse().ok().or_else(trailing_port) })
+    (!host.is_empty())
+        .then(|| Peer { host: Some(host.to_owned()), port: port.parse().ok().or_else(|| port_after_keyword(rest)) })
 }
 
 /// The host and port that a line names: `db:5432`, `127.0.0.1:5432`, `host "db"`, `lookup db on`.
@@ -437,7 +467,7 @@ fn host_and_port(word: &str) -> Option<Peer> {
 /// The host that follows a keyword such as "lookup" or "host".
 fn host_after_keyword(line: &str) -> Option<Peer> {
     // These words may appear between the keyword and the host.
-    const BETWEEN: [&str; 8] = ["address", "at", "host", "in", "name", "on", "to", "upstream"];
+    const FILLER_WORDS: [&str; 8] = ["address", "at", "host", "in", "name", "on", "to", "upstream"];
 
     let mut words = address_words(line);
     words.find(|word| {
@@ -446,7 +476,7 @@ fn host_after_keyword(line: &str) -> Option<Peer> {
             || word.ends_with("unknownhostexception")
     })?;
 
-    let host = words.find(|word| !BETWEEN.contains(word))?;
+    let host = words.find(|word| !FILLER_WORDS.contains(word))?;
     let host = host.split(':').next().unwrap_or(host);
     Some(Peer { host: Some(host.to_owned()), port: None })
 }
@@ -459,58 +489,66 @@ pub fn is_file(word: &str) -> bool {
     EXTENSIONS.iter().any(|extension| word.ends_with(extension))
 }
 
+/// The number that follows the word "port".
+fn port_after_keyword(text: &str) -> Option<u16> {
+    text.split_once("port ")?.1.split(|c: char| !c.is_ascii_digit()).next()?.parse().ok()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn at(host: &str, port: Option<u16>) -> Peer {
+    fn peer_at(host: &str, port: Option<u16>) -> Peer {
         Peer { host: Some(host.to_owned()), port }
     }
 
     #[test]
     fn the_unreachable_peer_is_parsed_from_driver_messages() {
         for (line, expected) in [
-            ("Error: connect ECONNREFUSED 127.0.0.1:5432", at("127.0.0.1", Some(5432))),
-            ("dial tcp 10.210.0.3:6379: connect: connection refused", at("10.210.0.3", Some(6379))),
-            ("12:01:07 could not connect to server: Connection refused (db:5432)", at("db", Some(5432))),
+            ("Error: connect ECONNREFUSED 127.0.0.1:5432", peer_at("127.0.0.1", Some(5432))),
+            ("dial tcp 10.210.0.3:6379: connect: connection refused", peer_at("10.210.0.3", Some(6379))),
+            ("12:01:07 could not connect to server: Connection refused (db:5432)", peer_at("db", Some(5432))),
             (
                 "main.py:12 redis.exceptions.ConnectionError: Error 111 connecting to cache:6379. Connection refused.",
-                at("cache", Some(6379)),
+                peer_at("cache", Some(6379)),
             ),
         ] {
-            assert_eq!(read(line), Some(LineError::Unreachable(expected)), "{line}");
+            assert_eq!(classify(line), Some(LineError::Unreachable(expected)), "{line}");
         }
 
         for (line, expected) in [
-            ("getaddrinfo ENOTFOUND mysql.internal mysql.internal:3306", at("mysql.internal", Some(3306))),
-            ("Error: getaddrinfo ENOTFOUND postgres", at("postgres", None)),
-            ("dial tcp: lookup cache on 127.0.0.11:53: no such host", at("cache", None)),
-            ("could not translate host name \"pg\" to address: Name or service not known", at("pg", None)),
+            ("getaddrinfo ENOTFOUND mysql.internal mysql.internal:3306", peer_at("mysql.internal", Some(3306))),
+            ("Error: getaddrinfo ENOTFOUND postgres", peer_at("postgres", None)),
+            ("dial tcp: lookup cache on 127.0.0.11:53: no such host", peer_at("cache", None)),
+            ("could not translate host name \"pg\" to address: Name or service not known", peer_at("pg", None)),
             (
                 "nginx: [emerg] host not found in upstream \"app:9000\" in /etc/nginx/conf.d/default.conf:4",
-                at("app", Some(9000)),
+                peer_at("app", Some(9000)),
             ),
-            ("nginx: [emerg] host not found in upstream \"app\" in /etc/nginx/nginx.conf:4", at("app", None)),
+            ("nginx: [emerg] host not found in upstream \"app\" in /etc/nginx/nginx.conf:4", peer_at("app", None)),
             ("socket.gaierror: [Errno -2] Name or service not known", Peer::default()),
             ("socket.gaierror: [Errno -3] Temporary failure in name resolution", Peer::default()),
-            ("Error -2 connecting to store:6379. Name or service not known.", at("store", Some(6379))),
-            ("java.net.UnknownHostException: store: Name or service not known", at("store", None)),
-            ("curl: (6) Could not resolve host: store", at("store", None)),
+            ("Error -2 connecting to store:6379. Name or service not known.", peer_at("store", Some(6379))),
+            ("java.net.UnknownHostException: store: Name or service not known", peer_at("store", None)),
+            ("curl: (6) Could not resolve host: store", peer_at("store", None)),
         ] {
-            assert_eq!(read(line), Some(LineError::NoSuchHost(expected)), "{line}");
+            assert_eq!(classify(line), Some(LineError::NoSuchHost(expected)), "{line}");
         }
 
         for (line, expected) in [
-            ("Can't reach database server at `db`:`5432`", at("db", Some(5432))),
-            ("Can't reach database server at `db:5432`", at("db", Some(5432))),
-            ("connection to server at \"db\" (10.210.0.3), port 5432 failed: Connection refused", at("db", Some(5432))),
-            ("Can't connect to MySQL server on 'mysql' ([Errno 111] Connection refused)", at("mysql", None)),
+            ("Can't reach database server at `db`:`5432`", peer_at("db", Some(5432))),
+            ("Can't reach database server at `db:5432`", peer_at("db", Some(5432))),
+            (
+                "connection to server at \"db\" (10.210.0.3), port 5432 failed: Connection refused",
+                peer_at("db", Some(5432)),
+            ),
+            ("Can't connect to MySQL server on 'mysql' ([Errno 111] Connection refused)", peer_at("mysql", None)),
         ] {
-            assert_eq!(read(line), Some(LineError::Unreachable(expected)), "{line}");
+            assert_eq!(classify(line), Some(LineError::Unreachable(expected)), "{line}");
         }
 
         for line in ["ConnectionResetError: [Errno 104] Connection reset by peer", "Error: read ECONNRESET"] {
-            assert_eq!(read(line), Some(LineError::Dropped(Peer::default())), "{line}");
+            assert_eq!(classify(line), Some(LineError::ConnectionClosed(Peer::default())), "{line}");
         }
     }
 
@@ -524,35 +562,35 @@ mod tests {
             ("You must specify POSTGRES_PASSWORD to a non-empty value for the", "POSTGRES_PASSWORD"),
             ("    - MYSQL_ROOT_PASSWORD", "MYSQL_ROOT_PASSWORD"),
         ] {
-            assert_eq!(read(line), Some(LineError::Unset(variable.to_owned())), "{line}");
+            assert_eq!(classify(line), Some(LineError::MissingVariable(variable.to_owned())), "{line}");
         }
 
         for line in ["listening on PORT 80", "GET /a_b 200", "Error [ERR_MODULE_NOT_FOUND]: oops", "no error"] {
-            assert_eq!(read(line), None, "{line}");
+            assert_eq!(classify(line), None, "{line}");
         }
     }
 
     #[test]
     fn versions_packages_and_limits_are_read() {
         let line = "./app: /lib/x86_64-linux-gnu/libc.so.6: version `GLIBC_2.38' not found (required by ./app)";
-        assert_eq!(read(line), Some(LineError::OldLibrary("GLIBC_2.38".to_owned())));
+        assert_eq!(classify(line), Some(LineError::OldLibrary("GLIBC_2.38".to_owned())));
 
         let line = "The data directory was initialized by PostgreSQL version 16, which is not compatible with this \
                     version 17.5.";
         let other = LineError::OtherVersion { of: "16".to_owned(), now: Some("17.5".to_owned()) };
-        assert_eq!(read(line), Some(other));
+        assert_eq!(classify(line), Some(other));
 
         for line in ["FATAL:  database \"shop\" does not exist", "ER_BAD_DB_ERROR: Unknown database 'shop'"] {
-            assert_eq!(read(line), Some(LineError::NoDatabase("shop".to_owned())), "{line}");
+            assert_eq!(classify(line), Some(LineError::NoDatabase("shop".to_owned())), "{line}");
         }
 
         assert_eq!(
-            read("ModuleNotFoundError: No module named 'flask'"),
+            classify("ModuleNotFoundError: No module named 'flask'"),
             Some(LineError::NoPackage("flask".to_owned()))
         );
-        assert_eq!(read("FATAL: sorry, too many clients already"), Some(LineError::TooManyClients));
+        assert_eq!(classify("FATAL: sorry, too many clients already"), Some(LineError::TooManyClients));
         assert_eq!(
-            read("FATAL:  database files are incompatible with server"),
+            classify("FATAL:  database files are incompatible with server"),
             None,
             "which version is in the next line"
         );
@@ -561,7 +599,7 @@ mod tests {
     proptest::proptest! {
         #[test]
         fn any_line_can_be_read(line in "\\PC{0,120}") {
-            let _ = (read(&line), error_score(&line), quoted(&format!("pwd={line} token=\"{line}")));
+            let _ = (classify(&line), error_score(&line), quote(&format!("pwd={line} token=\"{line}")));
         }
     }
 }

@@ -16,9 +16,9 @@ use orca_model::id::{NodeId, ReplicaId, ServiceName};
 use orca_model::report::network::NetworkReport;
 use orca_model::report::replica::{CRASH_LOOP_AFTER, Cause, Exit, Phase, ProbeKind, ReplicaError, ReplicaReport};
 use orca_model::report::traffic::InFlight;
-use orca_model::report::waiting::Waiting;
+use orca_model::report::waiting::WaitReason;
 use orca_model::spec::{Source, Strategy};
-use orca_model::state::{Deployed, Direction, Node, PlacementState, Receipt};
+use orca_model::state::{DeployedService, Direction, Node, PlacementState, Receipt};
 use orca_model::status::{
     NodeCondition, NodePaths, NodeStatus, ReplicaStatus, RolloutStatus, ServiceState, ServiceStatus, Status,
 };
@@ -26,7 +26,7 @@ use orca_model::status::{
 use crate::{autoscale, why};
 
 /// The full status as of `view.now`, with wall-clock times. `waiting` comes from the leader's last plan.
-pub fn status(view: View<'_>, waiting: &BTreeMap<ServiceName, Vec<Waiting>>) -> Status {
+pub fn status(view: View<'_>, waiting: &BTreeMap<ServiceName, Vec<WaitReason>>) -> Status {
     let services = view
         .state
         .services
@@ -52,7 +52,7 @@ pub fn nodes(view: View<'_>) -> Vec<NodeStatus> {
 }
 
 fn node_status(view: View<'_>, id: NodeId, node: &Node) -> NodeStatus {
-    let condition = match (node.dead, view.inventory.heard(id)) {
+    let condition = match (node.dead, view.inventory.last_report_at(id)) {
         (true, _) => NodeCondition::Dead,
         (false, None) => NodeCondition::NotReported,
         (false, Some(_)) if view.inventory.is_unreachable(id, view.now) => NodeCondition::Suspect,
@@ -78,14 +78,14 @@ fn node_status(view: View<'_>, id: NodeId, node: &Node) -> NodeStatus {
         role: node.role,
         witness: node.witness,
         availability: node.availability,
-        votes: view.inventory.votes(id).unwrap_or(false),
+        votes: view.inventory.is_voter(id).unwrap_or(false),
         // The leader fills this in.
         is_leader: false,
         condition,
-        // A server that has just started also waits for the nodes that it has never heard from.
-        restarting: !node.dead && view.inventory.is_restarting(id) && view.inventory.contact(id).is_some(),
-        cut_off: why::is_cut_from_leader(view, id),
-        last_contact_at: view.inventory.contact(id).map(|at| view.inventory.clock().at(at)),
+        // A server that has just started also waits for the nodes that have never contacted it.
+        restarting: !node.dead && view.inventory.is_restarting(id) && view.inventory.last_contact_at(id).is_some(),
+        cut_off: why::is_cut_off_from_leader(view, id),
+        last_contact_at: view.inventory.last_contact_at(id).map(|at| view.inventory.clock().at(at)),
         replicas: u32::try_from(replicas).unwrap_or(u32::MAX),
         pinned_services: view.state.services_pinned_to(id).cloned().collect(),
         cluster_version: view.state.version,
@@ -101,10 +101,15 @@ fn paths(view: View<'_>, report: NetworkReport) -> NodePaths {
     NodePaths { peers: peers.collect(), ports: report.ports }
 }
 
-pub fn service(view: View<'_>, name: &ServiceName, deployed: &Deployed, waiting: &[Waiting]) -> ServiceStatus {
+pub fn service(
+    view: View<'_>,
+    name: &ServiceName,
+    deployed: &DeployedService,
+    waiting: &[WaitReason],
+) -> ServiceStatus {
     let spec = deployed.spec();
     let replicas: Vec<ReplicaStatus> =
-        view.state.placements_of(name).map(|(id, placement)| replica(view, id, placement)).collect();
+        view.state.placements_of(name).map(|(id, placement)| replica_status(view, id, placement)).collect();
     let has_unreachable_node = view.state.placements_of(name).any(|(_, placement)| {
         placement.state == PlacementState::Serve && view.inventory.is_unreachable(placement.node, view.now)
     });
@@ -115,17 +120,17 @@ pub fn service(view: View<'_>, name: &ServiceName, deployed: &Deployed, waiting:
         to: rollout.to,
         from: rollout.from,
         started: view.inventory.clock().at(rollout.started),
-        back: rollout.direction != Direction::Forward,
+        is_rollback: rollout.direction != Direction::Forward,
         reason: match &rollout.direction {
             Direction::Forward => None,
-            Direction::Back { reason: why } => Some(why.cause.clone()),
+            Direction::Back { reason } => Some(reason.cause.clone()),
         },
         ready_timeout_secs: spec.deploy.ready_timeout.as_secs(),
     });
 
     ServiceStatus {
         name: name.clone(),
-        state: state(deployed, &replicas, ready, waiting, has_unreachable_node),
+        state: service_state(deployed, &replicas, ready, waiting, has_unreachable_node),
         source: match &spec.source {
             Source::Image(image) => image.clone(),
             Source::Module(module) => module.path.clone(),
@@ -135,7 +140,7 @@ pub fn service(view: View<'_>, name: &ServiceName, deployed: &Deployed, waiting:
         revision: deployed.target,
         digest: deployed.target_record().digest.clone(),
         strategy: if view.state.has_exclusive_data(name) { Strategy::Recreate } else { spec.deploy.strategy },
-        pinned_by: volume::pinned_by(view.state, name, deployed),
+        pinned_by: volume::pinning_volumes(view.state, name, deployed),
         outdated_secrets: view.state.outdated_secrets(name).into_iter().collect(),
         desired_replicas: deployed.desired_replicas(),
         autoscale: autoscale::status(view, name, deployed),
@@ -154,15 +159,15 @@ pub fn service(view: View<'_>, name: &ServiceName, deployed: &Deployed, waiting:
     }
 }
 
-fn replica(view: View<'_>, id: ReplicaId, placement: &orca_model::state::Placement) -> ReplicaStatus {
+fn replica_status(view: View<'_>, id: ReplicaId, placement: &orca_model::state::Placement) -> ReplicaStatus {
     let report = view.inventory.replica(placement.node, id);
-    // Users compare these times with their own clocks.
+    // These are wall-clock times, because they are shown to users.
     let wall_time = |at| view.inventory.clock().at(at);
 
     // The node no longer reports, or has not yet reported to this leader.
     let is_dead = view.state.nodes.get(&placement.node).is_none_or(|node| node.dead);
     let is_unreachable = view.inventory.is_unreachable(placement.node, view.now);
-    let is_unknown = is_dead || is_unreachable || view.inventory.heard(placement.node).is_none();
+    let is_unknown = is_dead || is_unreachable || view.inventory.last_report_at(placement.node).is_none();
 
     let mut in_flight = InFlight::default();
     for (_, observed) in view.inventory.all() {
@@ -181,7 +186,7 @@ fn replica(view: View<'_>, id: ReplicaId, placement: &orca_model::state::Placeme
         leaving: match placement.state {
             PlacementState::Serve | PlacementState::Prepare => false,
             // These replicas receive no new requests.
-            PlacementState::Drain { .. } | PlacementState::Stop { .. } | PlacementState::Once { .. } => true,
+            PlacementState::Drain { .. } | PlacementState::Stop { .. } | PlacementState::RunOnce { .. } => true,
         },
         since: wall_time(report.map_or(placement.since, |report| report.since)),
         placed: wall_time(placement.since),
@@ -202,7 +207,7 @@ fn replica(view: View<'_>, id: ReplicaId, placement: &orca_model::state::Placeme
         pulling: report.filter(|_| !is_unknown).and_then(|report| report.pulling),
         registry_error: report.and_then(|report| report.registry_error.clone()),
         ready_after_ms: report.and_then(|report| report.ready_after_ms),
-        once: matches!(placement.state, PlacementState::Once { .. }),
+        is_one_off: matches!(placement.state, PlacementState::RunOnce { .. }),
     }
 }
 
@@ -219,11 +224,11 @@ fn is_starting(replica: &ReplicaStatus, ready_timeout: Duration) -> bool {
     }
 }
 
-fn state(
-    deployed: &Deployed,
+fn service_state(
+    deployed: &DeployedService,
     replicas: &[ReplicaStatus],
     ready: u32,
-    waiting: &[Waiting],
+    waiting: &[WaitReason],
     has_unreachable_node: bool,
 ) -> ServiceState {
     let desired = deployed.desired_replicas();
@@ -238,8 +243,6 @@ fn state(
         if rollout.direction != Direction::Forward {
             return ServiceState::RollingBack;
         }
-        let is_canary =
-            |reason: &Waiting| matches!(reason, Waiting::ForPromotion { .. } | Waiting::ForMeasurement { .. });
         if waiting.iter().any(is_canary) {
             return ServiceState::Canary;
         }
@@ -248,7 +251,7 @@ fn state(
 
     if ready >= desired {
         // After a failed first deploy, a replica may be ready only until its next crash.
-        let is_unverified = waiting.iter().any(|reason| matches!(reason, Waiting::ForMinHealthy { .. }));
+        let is_unverified = waiting.iter().any(|reason| matches!(reason, WaitReason::ForMinHealthy { .. }));
         return if is_unverified { ServiceState::Starting } else { ServiceState::Running };
     }
 
@@ -260,8 +263,8 @@ fn state(
         replica.current_error.is_some() && replica.phase != Phase::Ready && !is_starting(replica, ready_timeout)
     });
     let is_stuck = waiting.iter().any(|reason| {
-        matches!(reason, Waiting::ForCapacity { .. } | Waiting::ForNode { .. } | Waiting::ForVolume { .. })
-    }) || deployed.is_unreleased();
+        matches!(reason, WaitReason::ForCapacity { .. } | WaitReason::ForNode { .. } | WaitReason::ForVolume { .. })
+    }) || deployed.is_release_pending();
 
     match (is_crash_looping, has_errors || is_stuck || has_unreachable_node, ready) {
         (true, _, _) => ServiceState::CrashLooping,
@@ -269,4 +272,8 @@ fn state(
         (false, true, _) => ServiceState::Degraded,
         (false, false, _) => ServiceState::Starting,
     }
+}
+
+fn is_canary(reason: &WaitReason) -> bool {
+    matches!(reason, WaitReason::ForPromotion { .. } | WaitReason::ForMeasurement { .. })
 }

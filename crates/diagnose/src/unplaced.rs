@@ -24,7 +24,7 @@ pub fn unplaced<'a>(
             ServiceOutcome::Created { .. } => {}
             // New replicas replace the existing ones.
             ServiceOutcome::Changed { replaces: true, stopped: false, .. } => {
-                view.state.placements_of(name).for_each(|(_, placement)| capacity.give_back(placement));
+                view.state.placements_of(name).for_each(|(_, placement)| capacity.release_replica(placement));
             }
             ServiceOutcome::Changed { .. } | ServiceOutcome::Unchanged { .. } | ServiceOutcome::Removed => continue,
         }
@@ -36,7 +36,7 @@ pub fn unplaced<'a>(
             continue;
         }
 
-        let mut failure = why::no_room(view, capacity.place(name, spec).err().as_ref());
+        let mut failure = why::placement_failure(view, capacity.place(name, spec).err().as_ref());
         if placed > 0 {
             failure.cause = format!("{missing} of its {replicas} replicas cannot be placed: {}", failure.cause);
         }

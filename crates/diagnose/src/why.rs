@@ -27,11 +27,11 @@ use orca_model::diagnosis::{Code, Diagnosis, phase_label};
 use orca_model::id::{Generation, NodeId, ReplicaId, ServiceName};
 use orca_model::report::replica::{Cause, ExitReason, Phase, ProbeFailure, ReplicaReport};
 use orca_model::report::traffic::{ResponseDefect, ResponseDefects};
-use orca_model::report::waiting::{NodeRejection, Waiting};
+use orca_model::report::waiting::{NodeRejection, WaitReason};
 use orca_model::route::RouteKey;
 use orca_model::spec::{Protocol, Service};
 use orca_model::state::{
-    Availability, Deployed, Direction, Evidence, LastRun, Placement, PlacementState, RolloutFailure, RunOutcome,
+    Availability, DeployedService, Direction, Evidence, LastRun, Placement, PlacementState, RolloutFailure, RunOutcome,
 };
 use orca_model::time::Timestamp;
 
@@ -41,53 +41,53 @@ pub use self::replica::replica;
 use crate::autoscale;
 
 /// How long the exit of a replica that serves again is reported.
-const EXIT_REPORTED_FOR: Duration = Duration::from_secs(10 * 60);
+const EXIT_REPORT_PERIOD: Duration = Duration::from_secs(10 * 60);
 /// A reachable node applies an instruction in a fraction of this time.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long it is reported that requests were refused for lack of memory.
-const MEMORY_SHORT_FOR: Duration = Duration::from_secs(60);
+const MEMORY_SHORTAGE_REPORT_PERIOD: Duration = Duration::from_secs(60);
 /// How long it is reported that clients of an exposed port were over a limit.
-const PORT_LIMITED_FOR: Duration = Duration::from_secs(60);
+const PORT_LIMIT_REPORT_PERIOD: Duration = Duration::from_secs(60);
 /// After a node has not reported for this long, its peers' probes show whether it is still running.
 const PROBES_CURRENT_AFTER: Duration = Duration::from_secs(5);
 /// Fewer errors in the last minute may be a client's mistake.
 const ERRORS_MIN: u64 = 5;
 
 /// Diagnoses a service. Returns `None` if it runs as deployed.
-pub fn why(view: View<'_>, name: &ServiceName, waiting: &[Waiting]) -> Option<Diagnosis> {
-    every(view, name, waiting, 1).pop()
+pub fn why(view: View<'_>, name: &ServiceName, waiting: &[WaitReason]) -> Option<Diagnosis> {
+    diagnoses(view, name, waiting, 1).pop()
 }
 
 /// Up to `limit` diagnoses of a service, worst first.
-pub fn every(view: View<'_>, name: &ServiceName, waiting: &[Waiting], limit: usize) -> Vec<Diagnosis> {
+pub fn diagnoses(view: View<'_>, name: &ServiceName, waiting: &[WaitReason], limit: usize) -> Vec<Diagnosis> {
     let Some(deployed) = view.state.services.get(name) else { return Vec::new() };
     let checks: [&dyn Fn() -> Option<Diagnosis>; 19] = [
-        &|| unready(view, name, waiting),
-        &|| in_maintenance(name, deployed),
-        &|| certificate::expired(view, &name.project, deployed),
-        &|| short_of_memory(view, name),
+        &|| diagnose_unready(view, name, waiting),
+        &|| diagnose_maintenance(name, deployed),
+        &|| certificate::diagnose_expiry(view, &name.project, deployed),
+        &|| module_memory_shortage(view, name),
         &|| invalid_responses(view, name, deployed),
         &|| high_error_rate(view, name),
-        &|| probe::slow(view, name),
+        &|| probe::diagnose_slow_probes(view, name),
         &|| route_conflict(view, name, deployed),
-        &|| certificate::failing(view, &name.project, deployed),
-        &|| engine_unreachable(view, name),
-        &|| undrainable(view, name, deployed, waiting),
+        &|| certificate::diagnose_order_failure(view, &name.project, deployed),
+        &|| diagnose_unreachable_engine(view, name),
+        &|| diagnose_blocked_drain(view, name, deployed, waiting),
         &|| recent_failure(view, name, deployed),
-        &|| autoscale_limited(view, name, deployed),
-        &|| schedule_failed(name, deployed),
-        &|| attempt::last_run(name, deployed),
-        &|| port_closed(view, name, deployed),
-        &|| port_limited(view, name, deployed),
+        &|| diagnose_autoscale_limit(view, name, deployed),
+        &|| diagnose_schedule_failure(name, deployed),
+        &|| attempt::failed_job(name, deployed),
+        &|| diagnose_closed_port(view, name, deployed),
+        &|| diagnose_port_limit(view, name, deployed),
         &|| local_only_dns(view, name),
-        &|| scaled_to_zero(name, deployed),
+        &|| diagnose_zero_scale(name, deployed),
     ];
     // The checks run lazily.
     checks.into_iter().filter_map(|check| check()).take(limit).collect()
 }
 
 /// Explains why a service does not run as deployed yet. Ignores the problems of a service that is serving.
-pub fn unready(view: View<'_>, name: &ServiceName, waiting: &[Waiting]) -> Option<Diagnosis> {
+pub fn diagnose_unready(view: View<'_>, name: &ServiceName, waiting: &[WaitReason]) -> Option<Diagnosis> {
     let deployed = view.state.services.get(name)?;
     if deployed.removal.is_some() {
         if let Some(diagnosis) = waiting.iter().find_map(|reason| route_handover(name, reason)) {
@@ -100,7 +100,7 @@ pub fn unready(view: View<'_>, name: &ServiceName, waiting: &[Waiting]) -> Optio
     }
 
     if !view.state.backups.stopped.contains(name)
-        && let Some(unavailable) = volume::unavailable(view, name, deployed)
+        && let Some(unavailable) = volume::diagnose_unavailable(view, name, deployed)
     {
         return Some(unavailable);
     }
@@ -111,16 +111,16 @@ pub fn unready(view: View<'_>, name: &ServiceName, waiting: &[Waiting]) -> Optio
 
     worst_replica(view, name, deployed)
         .or_else(|| stuck_replica(view, name, deployed))
-        .or_else(|| rolling_back(deployed))
+        .or_else(|| diagnose_active_rollback(deployed))
         .or_else(|| waiting.iter().find_map(|reason| diagnose_waiting(view, name, deployed, reason)))
-        .map(|diagnosis| volume::with_restore(view, name, deployed, diagnosis))
+        .map(|diagnosis| volume::with_restore_advice(view, name, deployed, diagnosis))
 }
 
 /// A volume of a removed service cannot be deleted.
-fn undeletable_volume(view: View<'_>, waiting: &[Waiting]) -> Option<Diagnosis> {
+fn undeletable_volume(view: View<'_>, waiting: &[WaitReason]) -> Option<Diagnosis> {
     waiting.iter().find_map(|reason| {
-        let Waiting::ForVolume { volume } = reason else { return None };
-        volume::undeletable(view, volume)
+        let WaitReason::ForVolume { volume } = reason else { return None };
+        volume::diagnose_failed_deletion(view, volume)
     })
 }
 
@@ -137,7 +137,7 @@ fn stop_reason(view: View<'_>, name: &ServiceName) -> Diagnosis {
     }
 }
 
-fn in_maintenance(name: &ServiceName, deployed: &Deployed) -> Option<Diagnosis> {
+fn diagnose_maintenance(name: &ServiceName, deployed: &DeployedService) -> Option<Diagnosis> {
     deployed.maintenance.then(|| {
         let cause = "it is in maintenance mode, so external requests get status 503";
         Diagnosis::new(Code::Stopped, cause, format!("orca maintenance off {name}"))
@@ -145,7 +145,7 @@ fn in_maintenance(name: &ServiceName, deployed: &Deployed) -> Option<Diagnosis> 
 }
 
 /// The service is scaled to zero.
-fn scaled_to_zero(name: &ServiceName, deployed: &Deployed) -> Option<Diagnosis> {
+fn diagnose_zero_scale(name: &ServiceName, deployed: &DeployedService) -> Option<Diagnosis> {
     let is_scaled_to_zero = deployed.desired_replicas() == 0 && !deployed.stopped && deployed.removal.is_none();
     (is_scaled_to_zero && deployed.spec().job.is_none()).then(|| {
         let cause = "it is scaled to 0 replicas, so nothing serves its requests";
@@ -154,7 +154,7 @@ fn scaled_to_zero(name: &ServiceName, deployed: &Deployed) -> Option<Diagnosis> 
 }
 
 /// The load needs more replicas than the service may or can have.
-fn autoscale_limited(view: View<'_>, name: &ServiceName, deployed: &Deployed) -> Option<Diagnosis> {
+fn diagnose_autoscale_limit(view: View<'_>, name: &ServiceName, deployed: &DeployedService) -> Option<Diagnosis> {
     let settings = deployed.spec().autoscale.as_deref().filter(|_| deployed.desired_replicas() > 0)?;
     let evaluation = view.inventory.evaluation(name)?;
 
@@ -167,26 +167,33 @@ fn autoscale_limited(view: View<'_>, name: &ServiceName, deployed: &Deployed) ->
             let rejections = Capacity::new(view).place(name, deployed.spec()).err().unwrap_or_default();
             let node_reasons =
                 rejections.iter().map(|(node, reason)| format!("{}: {reason}", view.state.node_name(*node)));
-            Some(Diagnosis::new(Code::AutoscaleLimited, cause, CAPACITY_FIX).seen(node_reasons))
+            Some(Diagnosis::new(Code::AutoscaleLimited, cause, CAPACITY_FIX).with_observations(node_reasons))
         }
         ScalingConstraint::Min | ScalingConstraint::Stabilization | ScalingConstraint::Rollout => None,
     }
 }
 
 /// A replica on a drained node that waits for placement elsewhere, if the service has all its replicas.
-fn replica_on_drained_node(view: View<'_>, name: &ServiceName, deployed: &Deployed) -> Option<(ReplicaId, NodeId)> {
+fn replica_on_drained_node(
+    view: View<'_>,
+    name: &ServiceName,
+    deployed: &DeployedService,
+) -> Option<(ReplicaId, NodeId)> {
     let serving = || view.state.placements_of(name).filter(|(_, placement)| placement.state == PlacementState::Serve);
-    let is_drained =
-        |node: &NodeId| view.state.nodes.get(node).is_some_and(|node| node.availability != Availability::Serve);
     let is_complete = deployed.rollout.is_none() && serving().count() >= deployed.desired_replicas() as usize;
     let mut replicas = serving().map(|(id, placement)| (id, placement.node)).filter(|_| is_complete);
-    replicas.find(|(_, node)| is_drained(node))
+    replicas.find(|(_, node)| is_drained(view, *node))
 }
 
 /// The service is serving, but a replica cannot be moved off its node.
-fn undrainable(view: View<'_>, name: &ServiceName, deployed: &Deployed, waiting: &[Waiting]) -> Option<Diagnosis> {
+fn diagnose_blocked_drain(
+    view: View<'_>,
+    name: &ServiceName,
+    deployed: &DeployedService,
+    waiting: &[WaitReason],
+) -> Option<Diagnosis> {
     let refused = waiting.iter().find_map(|reason| {
-        let Waiting::ForCapacity { refused } = reason else { return None };
+        let WaitReason::ForCapacity { refused } = reason else { return None };
         Some(refused)
     })?;
     let (id, from) = replica_on_drained_node(view, name, deployed)?;
@@ -202,7 +209,7 @@ fn undrainable(view: View<'_>, name: &ServiceName, deployed: &Deployed, waiting:
         None if others.is_empty() => {
             Diagnosis::new(Code::NoNode, "there is no other node", format!("add a node, or: orca undrain {node}"))
         }
-        None => unschedulable(view, &others),
+        None => diagnose_unschedulable(view, &others),
     };
 
     let cause = format!("it serves, but {id} cannot leave {node}, which is drained: {}", reason.cause);
@@ -210,22 +217,23 @@ fn undrainable(view: View<'_>, name: &ServiceName, deployed: &Deployed, waiting:
 }
 
 /// Diagnoses the worst replica. One that serves and fails ranks above one that is still starting.
-fn worst_replica(view: View<'_>, name: &ServiceName, deployed: &Deployed) -> Option<Diagnosis> {
+fn worst_replica(view: View<'_>, name: &ServiceName, deployed: &DeployedService) -> Option<Diagnosis> {
     let mut diagnoses: Vec<(u8, Diagnosis)> = Vec::new();
     for (id, placement) in view.state.placements_of(name) {
         if !matches!(placement.state, PlacementState::Serve | PlacementState::Prepare) {
             continue;
         }
-        let spec = deployed.record_for(placement.revision).map_or(deployed.spec(), |record| &record.spec);
+        let spec = deployed.revision_for_template(placement.revision).map_or(deployed.spec(), |record| &record.spec);
         // The last report of an unreachable node may be stale.
         if view.inventory.is_unreachable(placement.node, view.now) {
-            diagnoses.push((9, node_unreachable(view, placement.node, id)));
+            diagnoses.push((9, diagnose_unreachable_node(view, placement.node, id)));
         } else if let Some(report) = view.inventory.replica(placement.node, id) {
             diagnoses.extend(replica(view, name, spec, id, report).map(|diagnosis| (severity(report), diagnosis)));
-        } else if view.inventory.heard(placement.node).is_some() {
-            let unapplied = instruction_not_applied(view, placement.node, placement.since);
+        } else if view.inventory.last_report_at(placement.node).is_some() {
+            let unapplied = diagnose_unapplied_instruction(view, placement.node, placement.since);
             let severity = if unapplied.is_some() { 8 } else { 1 };
-            let mut diagnosis = unapplied.unwrap_or_else(|| replica::in_progress(name, id, Phase::Pending, None));
+            let mut diagnosis =
+                unapplied.unwrap_or_else(|| replica::diagnose_start_in_progress(name, id, Phase::Pending, None));
             diagnosis.replica = Some(id);
             diagnoses.push((severity, diagnosis));
         }
@@ -236,12 +244,12 @@ fn worst_replica(view: View<'_>, name: &ServiceName, deployed: &Deployed) -> Opt
 }
 
 /// A replica that is stuck shutting down. No replacement can start while it holds a volume, and nothing is removed.
-fn stuck_replica(view: View<'_>, name: &ServiceName, deployed: &Deployed) -> Option<Diagnosis> {
+fn stuck_replica(view: View<'_>, name: &ServiceName, deployed: &DeployedService) -> Option<Diagnosis> {
     view.state.placements_of(name).find_map(|(id, placement)| {
         let mut diagnosis = match placement.state {
-            PlacementState::Serve | PlacementState::Prepare | PlacementState::Once { .. } => return None,
-            PlacementState::Drain { since, at } => stuck_draining(view, id, since, at)?,
-            PlacementState::Stop { erase } => stuck_stopping(view, name, deployed, id, placement, erase)?,
+            PlacementState::Serve | PlacementState::Prepare | PlacementState::RunOnce { .. } => return None,
+            PlacementState::Drain { since, at } => diagnose_stuck_drain(view, id, since, at)?,
+            PlacementState::Stop { erase } => diagnose_stuck_stop(view, name, deployed, id, placement, erase)?,
         };
         diagnosis.replica = Some(id);
         Some(diagnosis)
@@ -249,14 +257,14 @@ fn stuck_replica(view: View<'_>, name: &ServiceName, deployed: &Deployed) -> Opt
 }
 
 /// The replica is draining, but a reachable proxy has not applied that change.
-fn stuck_draining(view: View<'_>, id: ReplicaId, since: Generation, at: Timestamp) -> Option<Diagnosis> {
+fn diagnose_stuck_drain(view: View<'_>, id: ReplicaId, since: Generation, at: Timestamp) -> Option<Diagnosis> {
     let mut nodes = view.state.nodes.iter().filter(|(_, node)| !node.dead).map(|(node, _)| *node);
     let mut diagnosis = nodes.find_map(|node| {
         let observed = view.inventory.observed(node)?;
         if observed.acknowledged.1 >= since || view.inventory.is_unreachable(node, view.now) {
             return None;
         }
-        instruction_not_applied(view, node, at)
+        diagnose_unapplied_instruction(view, node, at)
     })?;
     diagnosis.cause =
         format!("{id} cannot be removed until every proxy stops sending it requests: {}", diagnosis.cause);
@@ -264,16 +272,16 @@ fn stuck_draining(view: View<'_>, id: ReplicaId, since: Generation, at: Timestam
 }
 
 /// The replica should stop, but its node cannot stop it or has not received the instruction.
-fn stuck_stopping(
+fn diagnose_stuck_stop(
     view: View<'_>,
     name: &ServiceName,
-    deployed: &Deployed,
+    deployed: &DeployedService,
     id: ReplicaId,
     placement: &Placement,
     erase: bool,
 ) -> Option<Diagnosis> {
     if view.inventory.is_unreachable(placement.node, view.now) {
-        return Some(node_unreachable(view, placement.node, id));
+        return Some(diagnose_unreachable_node(view, placement.node, id));
     }
 
     let report = view.inventory.replica(placement.node, id);
@@ -283,7 +291,7 @@ fn stuck_stopping(
         && report.phase == Phase::Stopping
         && error.at >= report.since
     {
-        let spec = deployed.record_for(placement.revision).map_or(deployed.spec(), |record| &record.spec);
+        let spec = deployed.revision_for_template(placement.revision).map_or(deployed.spec(), |record| &record.spec);
         let mut diagnosis = match &error.cause {
             Cause::VolumeBusy { volume, by } if erase => replica::volume_in_use(view, volume, *by),
             // The usual message for this cause describes a start.
@@ -298,7 +306,7 @@ fn stuck_stopping(
             true => format!("{id} and its volumes cannot be removed: {}", diagnosis.cause),
             false => format!("{id} should stop, but cannot be stopped: {}", diagnosis.cause),
         };
-        diagnosis.evidence.extend(replica::next_try(error));
+        diagnosis.evidence.extend(replica::retry_evidence(error));
         return Some(diagnosis);
     }
 
@@ -317,7 +325,7 @@ fn stuck_stopping(
 }
 
 /// A reachable node still follows its previous instructions after enough time to apply the new ones.
-fn instruction_not_applied(view: View<'_>, node: NodeId, sent_at: Timestamp) -> Option<Diagnosis> {
+fn diagnose_unapplied_instruction(view: View<'_>, node: NodeId, sent_at: Timestamp) -> Option<Diagnosis> {
     let observed = view.inventory.observed(node)?;
     if let Some(error) = &observed.facts.error_message {
         return Some(checkpoint_error(view, node, error));
@@ -333,8 +341,8 @@ fn instruction_not_applied(view: View<'_>, node: NodeId, sent_at: Timestamp) -> 
     Some(Diagnosis::new(Code::DesiredStateNotApplied, cause, format!("read the log of `orca server` on {name}")))
 }
 
-/// A control node must persist its decisions first, and its disk writes hang.
-pub fn disk_hangs(directory: &Path, hangs_for: Duration) -> Diagnosis {
+/// A control node's disk writes hang, so it cannot persist and apply any change.
+pub fn hung_disk_diagnosis(directory: &Path, hangs_for: Duration) -> Diagnosis {
     let directory = directory.display();
     let cause = format!(
         "the disk of {directory} has not answered for {} s: running services are not affected, but nothing new can be \
@@ -350,7 +358,7 @@ fn checkpoint_error(view: View<'_>, node: NodeId, error: &str) -> Diagnosis {
     let name = view.state.node_name(node);
     let cause = format!("{name} starts nothing new, because it cannot save its instructions to disk");
     let fix = format!("free space on the disk of {name}'s data directory, or correct the directory's permissions");
-    Diagnosis::new(Code::DesiredStateNotApplied, cause, fix).seen([error.to_owned()])
+    Diagnosis::new(Code::DesiredStateNotApplied, cause, fix).with_observations([error.to_owned()])
 }
 
 /// Ranks a replica's state by severity.
@@ -366,18 +374,18 @@ fn severity(report: &ReplicaReport) -> u8 {
 }
 
 /// An update that is being rolled back. It is reported even though the old revision is healthy.
-fn rolling_back(deployed: &Deployed) -> Option<Diagnosis> {
+fn diagnose_active_rollback(deployed: &DeployedService) -> Option<Diagnosis> {
     let rollout = deployed.rollout.as_ref()?;
     match &rollout.direction {
-        Direction::Back { reason: why } if !why.is_user_requested => {
-            Some(rolled_back(format!("{} was abandoned: {}", rollout.to, why.cause), why))
+        Direction::Back { reason } if !reason.is_user_requested => {
+            Some(diagnose_rollback(format!("{} was abandoned: {}", rollout.to, reason.cause), reason))
         }
         Direction::Back { .. } | Direction::Forward => None,
     }
 }
 
 /// The latest recent failure of a serving service: an exit or an abandoned update.
-fn recent_failure(view: View<'_>, name: &ServiceName, deployed: &Deployed) -> Option<Diagnosis> {
+fn recent_failure(view: View<'_>, name: &ServiceName, deployed: &DeployedService) -> Option<Diagnosis> {
     match (abandoned_update(deployed), recent_exit(view, name, deployed)) {
         (Some((ended_at, _)), Some((exited_at, exit))) if exited_at > ended_at => Some(exit),
         (Some((_, update)), _) => Some(update),
@@ -386,7 +394,7 @@ fn recent_failure(view: View<'_>, name: &ServiceName, deployed: &Deployed) -> Op
 }
 
 /// The last run of one of its schedules failed, or its result is unknown.
-fn schedule_failed(name: &ServiceName, deployed: &Deployed) -> Option<Diagnosis> {
+fn diagnose_schedule_failure(name: &ServiceName, deployed: &DeployedService) -> Option<Diagnosis> {
     let ended = deployed.schedules.iter().filter_map(|(cron, record)| Some((cron, record.last.as_ref()?)));
     let failed = ended.filter_map(|(cron, last)| match &last.end_reason {
         RunOutcome::Failed { reason } => Some((cron, last, "failed", reason)),
@@ -403,11 +411,11 @@ fn schedule_failed(name: &ServiceName, deployed: &Deployed) -> Option<Diagnosis>
         format!("read its output: orca logs {log_source}"),
     );
     diagnosis.replica = *replica;
-    Some(diagnosis.seen([format!("it was due {}{on_replica}", due.to_minute())]))
+    Some(diagnosis.with_observations([format!("it was due {}{on_replica}", due.format_utc_minute())]))
 }
 
 /// The failure of the last update, with its end time.
-fn abandoned_update(deployed: &Deployed) -> Option<(Timestamp, Diagnosis)> {
+fn abandoned_update(deployed: &DeployedService) -> Option<(Timestamp, Diagnosis)> {
     let last = deployed.receipts.back()?;
     let failure = last.failure.as_ref()?;
     if failure.is_user_requested || last.outcome.is_done() || deployed.rollout.is_some() {
@@ -415,10 +423,10 @@ fn abandoned_update(deployed: &Deployed) -> Option<(Timestamp, Diagnosis)> {
     }
     let cause = format!("it serves {}, because {} was abandoned: {}", deployed.target, last.revision, failure.cause);
     // A first deploy that failed but has since recovered is not reported.
-    (deployed.target != last.revision).then(|| (last.ended, rolled_back(cause, failure)))
+    (deployed.target != last.revision).then(|| (last.ended, diagnose_rollback(cause, failure)))
 }
 
-fn rolled_back(cause: String, failure: &RolloutFailure) -> Diagnosis {
+fn diagnose_rollback(cause: String, failure: &RolloutFailure) -> Diagnosis {
     Diagnosis {
         code: Code::RolledBack,
         cause,
@@ -429,12 +437,15 @@ fn rolled_back(cause: String, failure: &RolloutFailure) -> Diagnosis {
 }
 
 /// The service is ready but was recently denied memory, which all modules of a node share.
-fn short_of_memory(view: View<'_>, name: &ServiceName) -> Option<Diagnosis> {
+fn module_memory_shortage(view: View<'_>, name: &ServiceName) -> Option<Diagnosis> {
     view.state.nodes.keys().find_map(|node| {
         let observed = view.inventory.observed(*node)?;
         let memory = observed.facts.module_memory.as_ref()?;
         // Both times come from the node's clock.
-        let refused = memory.refused.get(name).filter(|refused| observed.at.since(refused.last) < MEMORY_SHORT_FOR)?;
+        let refused = memory
+            .refused
+            .get(name)
+            .filter(|refused| observed.at.since(refused.last) < MEMORY_SHORTAGE_REPORT_PERIOD)?;
 
         let node = view.state.node_name(*node);
         let cause = format!(
@@ -447,7 +458,7 @@ fn short_of_memory(view: View<'_>, name: &ServiceName) -> Option<Diagnosis> {
         );
         let count =
             format!("{} of its requests were refused for this since the server on {node} started", refused.count);
-        Some(Diagnosis::new(Code::ModuleMemory, cause, fix).seen([count]))
+        Some(Diagnosis::new(Code::ModuleMemory, cause, fix).with_observations([count]))
     })
 }
 
@@ -470,7 +481,7 @@ fn high_error_rate(view: View<'_>, name: &ServiceName) -> Option<Diagnosis> {
 }
 
 /// All replicas are ready, but recent responses of one could not be forwarded, or only in part.
-fn invalid_responses(view: View<'_>, name: &ServiceName, deployed: &Deployed) -> Option<Diagnosis> {
+fn invalid_responses(view: View<'_>, name: &ServiceName, deployed: &DeployedService) -> Option<Diagnosis> {
     let serving = view.state.placements_of(name).filter(|(_, placement)| placement.state == PlacementState::Serve);
     let candidates = serving.filter_map(|(id, placement)| {
         let defects = recent_defects(view, id);
@@ -482,7 +493,7 @@ fn invalid_responses(view: View<'_>, name: &ServiceName, deployed: &Deployed) ->
     });
     let (count, id, placement, defect, defects) = candidates.max_by_key(|(count, ..)| *count)?;
 
-    let spec = deployed.record_for(placement.revision).map_or(deployed.spec(), |record| &record.spec);
+    let spec = deployed.revision_for_template(placement.revision).map_or(deployed.spec(), |record| &record.spec);
     let responses = if count == 1 { "a response".to_owned() } else { format!("{count} responses") };
     let is_partial = matches!(defect, ResponseDefect::BodyCut | ResponseDefect::Chunk);
     let effect = if is_partial { "reached clients incomplete" } else { "could not be passed on" };
@@ -495,7 +506,11 @@ fn invalid_responses(view: View<'_>, name: &ServiceName, deployed: &Deployed) ->
         1 => format!("also once: {other}"),
         _ => format!("also {count} times: {other}"),
     });
-    Some(diagnosis.seen([format!("last seen {}", defects.last.to_minute())]).seen(others))
+    Some(
+        diagnosis
+            .with_observations([format!("last seen {}", defects.last.format_utc_minute())])
+            .with_observations(others),
+    )
 }
 
 /// The recent response defects of a replica, summed over all proxies.
@@ -558,8 +573,8 @@ fn defect_fix(defect: ResponseDefect, name: &ServiceName, spec: &Service) -> Str
 }
 
 /// The service that replaces this one does not become ready.
-fn route_handover(name: &ServiceName, waiting: &Waiting) -> Option<Diagnosis> {
-    let Waiting::ForRouteHandover { route, service } = waiting else { return None };
+fn route_handover(name: &ServiceName, waiting: &WaitReason) -> Option<Diagnosis> {
+    let WaitReason::ForRouteHandover { route, service } = waiting else { return None };
     let cause = format!("it is being removed, and answers {} until {service} is ready to take over", route.0);
     let fix = format!(
         "orca why {service}; to keep it, put `{}` back into the files and deploy; to remove it now: orca rm {name}",
@@ -569,7 +584,7 @@ fn route_handover(name: &ServiceName, waiting: &Waiting) -> Option<Diagnosis> {
 }
 
 /// Another service claimed one of this service's routes first.
-fn route_conflict(view: View<'_>, name: &ServiceName, deployed: &Deployed) -> Option<Diagnosis> {
+fn route_conflict(view: View<'_>, name: &ServiceName, deployed: &DeployedService) -> Option<Diagnosis> {
     if deployed.rollout.is_some() || deployed.desired_replicas() == 0 {
         return None;
     }
@@ -592,7 +607,7 @@ fn route_conflict(view: View<'_>, name: &ServiceName, deployed: &Deployed) -> Op
 }
 
 /// An exposed port is not open on a node, so its clients are refused or reach another process.
-fn port_closed(view: View<'_>, name: &ServiceName, deployed: &Deployed) -> Option<Diagnosis> {
+fn diagnose_closed_port(view: View<'_>, name: &ServiceName, deployed: &DeployedService) -> Option<Diagnosis> {
     let nodes = view.state.nodes.iter().filter_map(|(id, node)| Some((node, view.inventory.observed(*id)?)));
     let mut closed = nodes.flat_map(|(node, observed)| {
         observed.facts.closed_ports.iter().map(move |(port, reason)| (node, port, reason))
@@ -605,21 +620,20 @@ fn port_closed(view: View<'_>, name: &ServiceName, deployed: &Deployed) -> Optio
 }
 
 /// Some clients are rejected by the service's configured limits.
-fn port_limited(view: View<'_>, name: &ServiceName, deployed: &Deployed) -> Option<Diagnosis> {
+fn diagnose_port_limit(view: View<'_>, name: &ServiceName, deployed: &DeployedService) -> Option<Diagnosis> {
     let nodes = view.state.nodes.iter().filter_map(|(id, node)| Some((node, view.inventory.observed(*id)?)));
-    let mut limited =
-        nodes.flat_map(|(node, observed)| {
-            // Both times come from the node's clock.
-            observed.facts.ports.iter().filter_map(move |(port, traffic)| {
-                Some((node, *port, traffic.over_limit(observed.at, PORT_LIMITED_FOR)?))
-            })
-        });
+    let mut limited = nodes.flat_map(|(node, observed)| {
+        // Both times come from the node's clock.
+        observed.facts.ports.iter().filter_map(move |(port, traffic)| {
+            Some((node, *port, traffic.over_limit(observed.at, PORT_LIMIT_REPORT_PERIOD)?))
+        })
+    });
     let (node, port, (limit, count)) = limited.find(|(_, port, _)| deployed.spec().expose.contains_key(port))?;
 
     let cause = format!("it serves, but clients of {port} on node {} send more than its `{limit}` allows", node.name);
     let fix = format!("if they should be served, raise `{limit}` in the `rate_limit` of {name}, and deploy it");
     let count = format!("{count} packets were dropped for this since the port was exposed");
-    Some(Diagnosis::new(Code::PortLimited, cause, fix).seen([count]))
+    Some(Diagnosis::new(Code::PortLimited, cause, fix).with_observations([count]))
 }
 
 /// A container resolves only the services on its own node, because it was created before the node's DNS resolver
@@ -639,7 +653,7 @@ fn local_only_dns(view: View<'_>, name: &ServiceName) -> Option<Diagnosis> {
 }
 
 /// All replicas were ready when their node's engine last responded, and the probes indicate that they still are.
-fn engine_unreachable(view: View<'_>, name: &ServiceName) -> Option<Diagnosis> {
+fn diagnose_unreachable_engine(view: View<'_>, name: &ServiceName) -> Option<Diagnosis> {
     let serving = view.state.placements_of(name).filter(|(_, placement)| placement.state == PlacementState::Serve);
     serving.into_iter().find_map(|(id, placement)| {
         // Only a container has an address.
@@ -651,17 +665,17 @@ fn engine_unreachable(view: View<'_>, name: &ServiceName) -> Option<Diagnosis> {
 }
 
 /// All replicas are ready, but one exited recently. Also returns the time of the exit.
-fn recent_exit(view: View<'_>, name: &ServiceName, deployed: &Deployed) -> Option<(Timestamp, Diagnosis)> {
+fn recent_exit(view: View<'_>, name: &ServiceName, deployed: &DeployedService) -> Option<(Timestamp, Diagnosis)> {
     let serving = view.state.placements_of(name).filter(|(_, placement)| placement.state == PlacementState::Serve);
     let exits = serving.filter_map(|(id, placement)| {
         let report = view.inventory.replica(placement.node, id)?;
-        let exit = report.last_exit.as_ref().filter(|exit| view.now.since(exit.at) < EXIT_REPORTED_FOR)?;
+        let exit = report.last_exit.as_ref().filter(|exit| view.now.since(exit.at) < EXIT_REPORT_PERIOD)?;
         Some((exit.at, id, placement, report, exit))
     });
     let (at, id, placement, report, exit) = exits.max_by_key(|(at, ..)| *at)?;
 
-    let spec = deployed.record_for(placement.revision).map_or(deployed.spec(), |record| &record.spec);
-    let mut diagnosis = replica::exited(view, name, spec, id, report, exit);
+    let spec = deployed.revision_for_template(placement.revision).map_or(deployed.spec(), |record| &record.spec);
+    let mut diagnosis = replica::diagnose_exit(view, name, spec, id, report, exit);
     let times = match report.restarts {
         0 | 1 => String::new(),
         many => format!(", for the {} time", ordinal(many)),
@@ -695,14 +709,14 @@ fn replica_failure(
         let current = replica(view, name, spec, id, report)
             .filter(|diagnosis| diagnosis.code != Code::Starting && !is_about_to_exit(report, diagnosis));
         // The replica may be ready now, but have exited too often.
-        current.or_else(|| Some(replica::exited(view, name, spec, id, report, report.last_exit.as_ref()?)))
+        current.or_else(|| Some(replica::diagnose_exit(view, name, spec, id, report, report.last_exit.as_ref()?)))
     });
     let diagnosis = diagnosis.unwrap_or_else(|| {
         let timeout = spec.deploy.ready_timeout.as_secs();
         let cause = format!("it was not ready after {timeout} s");
-        // A replica that its node never picked up has no logs.
+        // A replica that its node never started has no logs.
         let placement = view.state.placements.get(&id).filter(|_| report.is_none());
-        match placement.and_then(|placement| instruction_not_applied(view, placement.node, placement.since)) {
+        match placement.and_then(|placement| diagnose_unapplied_instruction(view, placement.node, placement.since)) {
             Some(unapplied) => Diagnosis { cause: format!("{cause}: {}", unapplied.cause), ..unapplied },
             None => Diagnosis::new(Code::Late, cause, "read its logs, or raise `ready_timeout_secs`"),
         }
@@ -713,7 +727,7 @@ fn replica_failure(
         && report.phase != Phase::Ready
         && let Some(since) = view.now.since(report.since).as_secs().checked_sub(1).filter(|secs| *secs > 0)
     {
-        evidence.push(Evidence::Seen(format!("{id} has been {} for {since} s", phase_label(report.phase))));
+        evidence.push(Evidence::Observation(format!("{id} has been {} for {since} s", phase_label(report.phase))));
     }
     RolloutFailure { cause: diagnosis.cause, evidence, fix: diagnosis.fix, is_user_requested: false }
 }
@@ -722,14 +736,14 @@ fn replica_failure(
 /// about to exit again, so the probe is not the cause.
 fn is_about_to_exit(report: &ReplicaReport, diagnosis: &Diagnosis) -> bool {
     let is_unresponsive = matches!(diagnosis.code, Code::ProbeFailing | Code::NotListening);
-    let has_exited = report.last_exit.as_ref().is_some_and(|exit| exit.end_reason == ExitReason::Own);
+    let has_exited = report.last_exit.as_ref().is_some_and(|exit| exit.end_reason == ExitReason::ProcessExited);
     is_unresponsive && has_exited && report.ready_after_ms.is_none()
 }
 
 /// No node could take a replica in time. `refused` has each node's current reason.
-pub fn no_room(view: View<'_>, refused: Option<&BTreeMap<NodeId, NodeRejection>>) -> RolloutFailure {
+pub fn placement_failure(view: View<'_>, refused: Option<&BTreeMap<NodeId, NodeRejection>>) -> RolloutFailure {
     let diagnosis = match refused {
-        Some(refused) => unschedulable(view, refused),
+        Some(refused) => diagnose_unschedulable(view, refused),
         None => Diagnosis::new(Code::Late, "its replicas were not placed in time", "deploy again"),
     };
     RolloutFailure {
@@ -740,12 +754,17 @@ pub fn no_room(view: View<'_>, refused: Option<&BTreeMap<NodeId, NodeRejection>>
     }
 }
 
-fn diagnose_waiting(view: View<'_>, name: &ServiceName, deployed: &Deployed, waiting: &Waiting) -> Option<Diagnosis> {
+fn diagnose_waiting(
+    view: View<'_>,
+    name: &ServiceName,
+    deployed: &DeployedService,
+    waiting: &WaitReason,
+) -> Option<Diagnosis> {
     match waiting {
-        Waiting::ForCapacity { refused } => {
-            replica_on_drained_node(view, name, deployed).is_none().then(|| unschedulable(view, refused))
+        WaitReason::ForCapacity { refused } => {
+            replica_on_drained_node(view, name, deployed).is_none().then(|| diagnose_unschedulable(view, refused))
         }
-        Waiting::ForDependency { service } => {
+        WaitReason::ForDependency { service } => {
             let dependency = ServiceName::new(name.project.clone(), service.clone());
             if let Some(awaited) =
                 view.state.awaited_revision(name, deployed).filter(|awaited| awaited.service == service)
@@ -760,7 +779,7 @@ fn diagnose_waiting(view: View<'_>, name: &ServiceName, deployed: &Deployed, wai
                 return Some(Diagnosis::new(Code::Dependency, cause, format!("orca status {dependency}")));
             }
 
-            let Some(diagnosis) = unready(view, &dependency, &[]) else {
+            let Some(diagnosis) = diagnose_unready(view, &dependency, &[]) else {
                 let cause = format!("it waits for `{service}`, which it depends on, to be ready");
                 return Some(Diagnosis::new(Code::Dependency, cause, format!("orca why {dependency}")));
             };
@@ -772,12 +791,12 @@ fn diagnose_waiting(view: View<'_>, name: &ServiceName, deployed: &Deployed, wai
                 replica: None,
             })
         }
-        Waiting::ForNode { node, .. } => Some(Diagnosis::new(
+        WaitReason::ForNode { node, .. } => Some(Diagnosis::new(
             Code::NodeUnreachable,
             format!("its volume is on {}, which is unreachable", view.state.node_name(*node)),
             "bring the node back",
         )),
-        Waiting::ForProxies => {
+        WaitReason::ForProxies => {
             // The newest change that affects this service's tables. Changes by other services are ignored.
             let ready = view
                 .state
@@ -788,31 +807,31 @@ fn diagnose_waiting(view: View<'_>, name: &ServiceName, deployed: &Deployed, wai
                 let (sent, _) = view.sent.get(node)?;
                 let is_behind = view.inventory.observed(*node)?.acknowledged.0 < *sent;
                 (is_behind && !view.inventory.is_unreachable(*node, view.now))
-                    .then(|| instruction_not_applied(view, *node, changed_at))?
+                    .then(|| diagnose_unapplied_instruction(view, *node, changed_at))?
             })?;
             Some(Diagnosis {
                 cause: format!("waiting for the proxies to apply new routes: {}", unapplied.cause),
                 ..unapplied
             })
         }
-        Waiting::ForImageCopy { error } => error.as_ref().map(|error| {
+        WaitReason::ForImageCopy { error } => error.as_ref().map(|error| {
             let cause = format!("its image is in no registry, and cannot be copied to a second node: {error}");
             Diagnosis::new(Code::ImageMissing, cause, "correct the cause; Orca retries the copy")
         }),
-        Waiting::ForAttempt { number } => attempt::diagnose_wait(view, name, deployed, *number),
-        Waiting::ForStop { replica } => {
+        WaitReason::ForAttempt { number } => attempt::diagnose_wait(view, name, deployed, *number),
+        WaitReason::ForStop { replica } => {
             let writer = &view.state.placements.get(replica).filter(|placement| placement.service != *name)?.service;
             let cause = format!("it starts after {replica} of the removed service {writer} has released their volume");
             Some(Diagnosis::new(Code::Dependency, cause, format!("orca why {writer}")))
         }
         // `worst_replica` and `stuck_replica` report these.
-        Waiting::ForReady { .. }
-        | Waiting::ForDrain { .. }
-        | Waiting::ForVolume { .. }
-        | Waiting::ForRouteHandover { .. }
-        | Waiting::ForMinHealthy { .. }
-        | Waiting::ForPromotion { .. }
-        | Waiting::ForMeasurement { .. } => None,
+        WaitReason::ForReady { .. }
+        | WaitReason::ForDrain { .. }
+        | WaitReason::ForVolume { .. }
+        | WaitReason::ForRouteHandover { .. }
+        | WaitReason::ForMinHealthy { .. }
+        | WaitReason::ForPromotion { .. }
+        | WaitReason::ForMeasurement { .. } => None,
     }
 }
 
@@ -820,7 +839,7 @@ fn diagnose_waiting(view: View<'_>, name: &ServiceName, deployed: &Deployed, wai
 const CAPACITY_FIX: &str = "lower [service.resources], stop something, or add a node";
 
 /// Names the specific reason if all nodes reject the replica for the same one.
-fn unschedulable(view: View<'_>, refused: &BTreeMap<NodeId, NodeRejection>) -> Diagnosis {
+fn diagnose_unschedulable(view: View<'_>, refused: &BTreeMap<NodeId, NodeRejection>) -> Diagnosis {
     let node_reasons = refused.iter().map(|(node, reason)| format!("{}: {reason}", view.state.node_name(*node)));
     let volume_node = refused.values().find_map(|reason| {
         let NodeRejection::VolumeElsewhere { on } = reason else { return None };
@@ -832,7 +851,7 @@ fn unschedulable(view: View<'_>, refused: &BTreeMap<NodeId, NodeRejection>) -> D
     });
 
     if let Some((node, constraint)) = volume_node.or(pinned_node) {
-        return unschedulable_on_node(view, node, constraint, refused).seen(node_reasons);
+        return diagnose_unschedulable_on_node(view, node, constraint, refused).with_observations(node_reasons);
     }
 
     // An unreachable node might be suitable.
@@ -842,18 +861,18 @@ fn unschedulable(view: View<'_>, refused: &BTreeMap<NodeId, NodeRejection>) -> D
             0 => "there is no node it could run on".to_owned(),
             _ => "every node it could run on is unreachable".to_owned(),
         };
-        return Diagnosis::new(Code::NoNode, cause, "bring a node back; `orca nodes` lists them").seen(node_reasons);
+        return Diagnosis::new(Code::NoNode, cause, "bring a node back; `orca nodes` lists them")
+            .with_observations(node_reasons);
     };
 
-    let is_same_kind = |reason: &NodeRejection| std::mem::discriminant(reason) == std::mem::discriminant(first);
-    if !reasons.all(is_same_kind) {
+    if !reasons.all(|reason| std::mem::discriminant(reason) == std::mem::discriminant(first)) {
         let cause = format!("none of the {} nodes can take it, each for a different reason", refused.len());
         let node_reasons = refused.iter().map(|(node, reason)| {
             let node = view.state.node_name(*node);
             let step = reason.next_step(&node).map(|step| format!(" ({step})")).unwrap_or_default();
             format!("{node}: {reason}{step}")
         });
-        return Diagnosis::new(Code::NoCapacity, cause, CAPACITY_FIX).seen(node_reasons);
+        return Diagnosis::new(Code::NoCapacity, cause, CAPACITY_FIX).with_observations(node_reasons);
     }
 
     let diagnosis = match first {
@@ -870,7 +889,7 @@ fn unschedulable(view: View<'_>, refused: &BTreeMap<NodeId, NodeRejection>) -> D
         NodeRejection::Cpu { required, .. } => {
             Diagnosis::new(Code::NoCapacity, format!("no node has {required} unreserved CPUs"), CAPACITY_FIX)
         }
-        NodeRejection::Gpu(shortage) => return gpu::unavailable(view, shortage.required, refused),
+        NodeRejection::Gpu(shortage) => return gpu::diagnose_shortage(view, shortage.required, refused),
         NodeRejection::Drained => Diagnosis::new(
             Code::NodeDrained,
             "every node it could run on is drained",
@@ -897,11 +916,11 @@ fn unschedulable(view: View<'_>, refused: &BTreeMap<NodeId, NodeRejection>) -> D
         }
     };
 
-    diagnosis.seen(node_reasons)
+    diagnosis.with_observations(node_reasons)
 }
 
 /// The service is restricted to one node because of `constraint`, so that node's rejection is the cause.
-fn unschedulable_on_node(
+fn diagnose_unschedulable_on_node(
     view: View<'_>,
     node: &str,
     constraint: &str,
@@ -973,14 +992,14 @@ fn unschedulable_on_node(
 }
 
 /// Whether a node is running, and only its link to the leader has failed.
-pub(crate) fn is_cut_from_leader(view: View<'_>, node: NodeId) -> bool {
-    view.inventory.silence(node, view.now) >= PROBES_CURRENT_AFTER && view.is_reached_by_peer(node)
+pub(crate) fn is_cut_off_from_leader(view: View<'_>, node: NodeId) -> bool {
+    view.inventory.time_since_contact(node, view.now) >= PROBES_CURRENT_AFTER && view.is_reached_by_peer(node)
 }
 
-fn node_unreachable(view: View<'_>, node: NodeId, id: ReplicaId) -> Diagnosis {
+fn diagnose_unreachable_node(view: View<'_>, node: NodeId, id: ReplicaId) -> Diagnosis {
     let name = view.state.node_name(node);
     let cause = format!("{name} is unreachable, so the state of {id} is unknown");
-    let mut diagnosis = match is_cut_from_leader(view, node) {
+    let mut diagnosis = match is_cut_off_from_leader(view, node) {
         true => Diagnosis::new(
             Code::NodeUnreachable,
             format!("{name} is running but has no connection to the leader, so the state of {id} is unknown"),
@@ -993,7 +1012,7 @@ fn node_unreachable(view: View<'_>, node: NodeId, id: ReplicaId) -> Diagnosis {
 }
 
 /// Describes the result of a failed probe.
-pub fn saw_words(probe_failure: &ProbeFailure) -> String {
+pub fn describe_probe_failure(probe_failure: &ProbeFailure) -> String {
     match probe_failure {
         ProbeFailure::Refused => "connection refused".to_owned(),
         ProbeFailure::TimedOut => "no answer in time".to_owned(),
@@ -1001,4 +1020,8 @@ pub fn saw_words(probe_failure: &ProbeFailure) -> String {
         ProbeFailure::Exit { code, .. } => format!("exit code {code}"),
         ProbeFailure::Error(error) => error.clone(),
     }
+}
+
+fn is_drained(view: View<'_>, node: NodeId) -> bool {
+    view.state.nodes.get(&node).is_some_and(|node| node.availability != Availability::Serve)
 }

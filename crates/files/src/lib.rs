@@ -42,13 +42,25 @@ pub fn create(path: &Path, mode: u32, bytes: &[u8]) -> io::Result<()> {
 
     // Unlike a rename, a link does not replace an existing file.
     fs::hard_link(&temporary.0, path)?;
-    drop(temporary);
+    fs::remove_file(&temporary.0)?;
     sync_parent(path)
 }
 
 /// Makes the creation, renaming or removal of `path` durable.
 pub fn sync_parent(path: &Path) -> io::Result<()> {
     File::open(parent(path))?.sync_all()
+}
+
+/// Removes the temporary files that interrupted writes left beside `path`. No other write in that directory may be in
+/// progress.
+pub fn remove_leftovers(path: &Path) -> io::Result<()> {
+    for entry in fs::read_dir(parent(path))? {
+        let entry = entry?;
+        if entry.file_name().to_str().is_some_and(is_temporary) {
+            fs::remove_file(entry.path())?;
+        }
+    }
+    Ok(())
 }
 
 /// Whether this is the name of a temporary file of this crate.
@@ -134,6 +146,18 @@ mod tests {
         assert_eq!(result.unwrap_err().kind(), io::ErrorKind::StorageFull);
         assert_eq!(fs::read(&path).unwrap(), b"old");
         assert_eq!(names(directory.path()), ["file"]);
+    }
+
+    #[test]
+    fn only_temporary_files_are_leftovers() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("orca.new");
+        replace(&path, PRIVATE, b"kept").unwrap();
+        std::mem::forget(Temporary::create(&path).unwrap());
+        assert_eq!(names(directory.path()).len(), 2);
+
+        remove_leftovers(&path).unwrap();
+        assert_eq!(names(directory.path()), ["orca.new"]);
     }
 
     #[test]

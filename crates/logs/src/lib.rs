@@ -15,13 +15,14 @@ use std::fs::{self, DirBuilder, File, OpenOptions};
 use std::io::{self, BufRead, BufReader, Read, Seek, SeekFrom, Write as _};
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use futures_util::Stream;
 use orca_model::id::ReplicaId;
 use orca_model::time::Timestamp;
 use orca_wire::clock::wall as now;
+use parking_lot::Mutex;
 use tokio::sync::watch;
 
 pub use self::past::{LogTail, PAST_LINES_MAX};
@@ -91,7 +92,7 @@ impl Logs {
 
     /// Opens the log of a replica for appending. All writers of one replica share the file.
     pub fn writer(&self, replica: ReplicaId) -> Writer {
-        let mut open = lock(&self.open);
+        let mut open = self.open.lock();
         if let Some(log) = open.get(&replica).and_then(Weak::upgrade) {
             return Writer(log);
         }
@@ -103,7 +104,7 @@ impl Logs {
 
     /// The current write error of one log, with the number of other failing logs.
     pub fn write_error(&self) -> Option<String> {
-        let write_errors = lock(&self.write_errors);
+        let write_errors = self.write_errors.lock();
         let (log, error) = write_errors.iter().next()?;
         let log = log.display();
         Some(match write_errors.len() {
@@ -161,7 +162,7 @@ impl Logs {
     }
 
     fn find_open(&self, replica: ReplicaId) -> Option<Arc<Log>> {
-        lock(&self.open).get(&replica).and_then(Weak::upgrade)
+        self.open.lock().get(&replica).and_then(Weak::upgrade)
     }
 
     fn paths(&self, replica: ReplicaId) -> Paths {
@@ -187,7 +188,7 @@ impl Writer {
     /// Extends the current rate limit window by a day, so that all lines of a test count against one second.
     #[doc(hidden)]
     pub fn freeze_rate_window(&self) {
-        lock(&self.0.state).rate_limit.window_start = Some(Instant::now() + Duration::from_secs(24 * 60 * 60));
+        self.0.state.lock().rate_limit.window_start = Some(Instant::now() + Duration::from_secs(24 * 60 * 60));
     }
 }
 
@@ -250,7 +251,7 @@ impl Log {
         };
 
         let log = Log { paths, state: Mutex::new(state), end: watch::Sender::new(end), write_errors };
-        let mut state = lock(&log.state);
+        let mut state = log.state.lock();
         let opened = log.open_file(&mut state, Instant::now());
         log.record_write_result(&mut state, &opened);
         drop(state);
@@ -286,11 +287,11 @@ impl Log {
         let log = self.paths.current.display();
         match written {
             Ok(()) if std::mem::take(&mut state.is_failing) => {
-                lock(&self.write_errors).remove(&self.paths.current);
+                self.write_errors.lock().remove(&self.paths.current);
                 tracing::info!(%log, "the log file is writable again");
             }
             Err(error) if !std::mem::replace(&mut state.is_failing, true) => {
-                lock(&self.write_errors).insert(self.paths.current.clone(), error.to_string());
+                self.write_errors.lock().insert(self.paths.current.clone(), error.to_string());
                 tracing::warn!(%log, %error, "cannot write the log file; lines are dropped and counted until it is writable");
             }
             Ok(()) | Err(_) => {}
@@ -299,7 +300,7 @@ impl Log {
 
     fn write_line(&self, source: Source, text: &[u8], now: Instant, at: Timestamp) {
         let record = Record { at, source, text }.encode();
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         match state.rate_limit.take(record.len(), now) {
             RateDecision::Write { dropped: None } => {}
             RateDecision::Write { dropped: Some(dropped) } => {
@@ -364,7 +365,7 @@ impl Log {
 
     /// A consistent snapshot of both files and their lengths: each line is in exactly one.
     fn snapshot(&self) -> io::Result<Snapshot> {
-        let state = lock(&self.state);
+        let state = self.state.lock();
         let mut snapshot = Snapshot::open(&self.paths)?;
         snapshot.end = state.end;
         if let Some((_, bytes)) = &mut snapshot.current {
@@ -376,8 +377,8 @@ impl Log {
 
 impl Drop for Log {
     fn drop(&mut self) {
-        lock(&self.write_errors).remove(&self.paths.current);
-        let state = self.state.get_mut().unwrap_or_else(PoisonError::into_inner);
+        self.write_errors.lock().remove(&self.paths.current);
+        let state = self.state.get_mut();
         if let Some(dropped) = state.rate_limit.dropped.take() {
             let notice = dropped.to_string();
             let notice = Record { at: now(), source: Source::Orca, text: notice.as_bytes() }.encode();
@@ -623,7 +624,7 @@ impl FileCursor {
         // The lock prevents a rename between reading the file's number and opening it. A dropped log is no longer
         // rotated.
         let log = self.log.upgrade();
-        let _guard = log.as_ref().map(|log| lock(&log.state));
+        let _guard = log.as_ref().map(|log| log.state.lock());
         let end = *self.end_updates.borrow_and_update();
         self.current = self.paths.open_active()?;
         if end.file > self.read_to.file + 1 {
@@ -661,11 +662,6 @@ fn open_if_exists(path: &Path) -> io::Result<Option<File>> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
         Err(error) => Err(error),
     }
-}
-
-/// Ignores poisoning: a panic under the lock leaves the log at a line boundary, so it stays usable.
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]
@@ -874,7 +870,7 @@ mod tests {
         let mut clock = Instant::now();
 
         let mut count = 0;
-        while lock(&writer.0.state).end.bytes + 8_020 <= FILE_BYTES_MAX {
+        while writer.0.state.lock().end.bytes + 8_020 <= FILE_BYTES_MAX {
             write_padded(&writer, &mut clock, "full");
             count += 1;
         }

@@ -6,9 +6,9 @@
 //! failure never blocks the removal of a replica: the lines are lost, and the loss is reported.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::fs::{self, DirBuilder, OpenOptions};
+use std::fs::{self, DirBuilder};
 use std::io::{self, BufWriter, Write as _};
-use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
+use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
@@ -33,8 +33,9 @@ const BYTES_MAX: u64 = 256 << 20;
 const AGE_MAX: Duration = Duration::from_secs(7 * 24 * 60 * 60);
 /// The subdirectory of the log directory that holds retained logs.
 const DIRECTORY: &str = "past";
-/// The extension of a file while it is written, and the maximum duration of the write.
-const TEMPORARY_EXTENSION: &str = "part";
+/// The extension of the temporary files of earlier releases.
+const LEGACY_TEMPORARY_EXTENSION: &str = "part";
+/// The maximum duration of a write. An older temporary file was abandoned.
 const TEMPORARY_AGE_MAX: Duration = Duration::from_secs(60);
 
 /// Collects the newest lines of a container.
@@ -60,13 +61,13 @@ impl LogTail {
         }
     }
 
-    /// Writes the lines to `temporary`, and then renames that file to `path`.
-    fn write_file(&self, temporary: &Path, path: &Path) -> io::Result<()> {
-        let file = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(temporary)?;
-        let mut file = BufWriter::new(file);
-        self.write(&mut file)?;
-        file.flush()?;
-        fs::rename(temporary, path)
+    /// Writes the lines atomically, so that an interrupted write does not look complete.
+    fn write_file(&self, path: &Path) -> io::Result<()> {
+        orca_files::replace_with(path, orca_files::PRIVATE, |file| {
+            let mut writer = BufWriter::new(file);
+            self.write(&mut writer)?;
+            writer.flush()
+        })
     }
 
     /// Writes the lines, after a notice if some were dropped. A reader resumes by counting the lines of one millisecond, so a
@@ -98,13 +99,7 @@ impl Logs {
         }
 
         let paths = self.retained_paths(service, replica)?;
-        // Uses a temporary file, so that an interrupted write does not look complete.
-        let temporary = paths.current.with_extension(TEMPORARY_EXTENSION);
-        let written = tail.write_file(&temporary, &paths.current);
-        if written.is_err() {
-            // Frees the space, in case the disk is full.
-            let _ = fs::remove_file(&temporary);
-        }
+        let written = tail.write_file(&paths.current);
         written.and(self.sweep_retained(SystemTime::now()))
     }
 
@@ -131,8 +126,7 @@ impl Logs {
     /// The log files of a replica: the active ones if they exist, otherwise the retained ones.
     pub(super) fn find_paths(&self, replica: ReplicaId) -> io::Result<Paths> {
         let paths = self.paths(replica);
-        let exists = |path: &PathBuf| path.symlink_metadata().is_ok();
-        if exists(&paths.current) || exists(&paths.previous) {
+        if paths.current.symlink_metadata().is_ok() || paths.previous.symlink_metadata().is_ok() {
             return Ok(paths);
         }
         match self.list_retained()?.into_iter().find(|log| log.replica == replica) {
@@ -217,7 +211,7 @@ impl Logs {
             let path = entry.path();
             let written = entry.metadata().and_then(|metadata| metadata.modified());
             let is_old = written.is_ok_and(|at| now.duration_since(at).unwrap_or_default() > TEMPORARY_AGE_MAX);
-            if is_old && path.extension().is_some_and(|extension| extension == TEMPORARY_EXTENSION) {
+            if is_old && is_temporary(&path) {
                 fs::remove_file(path)?;
             }
         }
@@ -233,6 +227,11 @@ fn parse_file_name(file: &str) -> Option<(ServiceName, ReplicaId)> {
     let (rest, replica) = stem.rsplit_once('.')?;
     let (project, service) = rest.split_once('.')?;
     Some((ServiceName::new(project.parse().ok()?, service.parse().ok()?), replica.parse().ok()?))
+}
+
+fn is_temporary(path: &Path) -> bool {
+    path.file_name().and_then(|name| name.to_str()).is_some_and(orca_files::is_temporary)
+        || path.extension().is_some_and(|extension| extension == LEGACY_TEMPORARY_EXTENSION)
 }
 
 #[cfg(test)]

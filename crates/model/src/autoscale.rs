@@ -27,7 +27,7 @@ pub struct Autoscale {
 
 /// The replica count of an autoscaled service. It applies within the bounds of each revision that has `autoscale`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
-pub struct Autoscaled {
+pub struct AutoscaledCount {
     pub replicas: u32,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last_change: Option<ScalingChange>,
@@ -110,7 +110,7 @@ impl Autoscale {
     pub const SCALE_DOWN_AFTER: Duration = Duration::from_secs(300);
 
     /// The nearest count within the bounds. Unlike `clamp`, it accepts any stored bounds.
-    pub fn bound(&self, replicas: u32) -> u32 {
+    pub fn clamp_replicas(&self, replicas: u32) -> u32 {
         replicas.min(self.max).max(self.min)
     }
 }

@@ -98,7 +98,7 @@ pub enum CopyConsistency {
 /// The operations that `[backup]` can schedule.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Schedulable {
+pub enum ScheduledOperation {
     Backup,
     Drill,
 }
@@ -112,7 +112,7 @@ pub struct Backups {
     /// The time up to which scheduled runs have been handled.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     #[serde(rename = "begun")]
-    pub handled_until: BTreeMap<Schedulable, Timestamp>,
+    pub handled_until: BTreeMap<ScheduledOperation, Timestamp>,
     /// The repository to which each node has written backups since `repository` was set.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub written: BTreeMap<NodeId, Repository>,
@@ -177,7 +177,7 @@ pub enum BackupUpdate {
     #[serde(rename = "begin")]
     MarkHandled {
         #[serde(rename = "what")]
-        operation: Schedulable,
+        operation: ScheduledOperation,
         at: Timestamp,
     },
     /// The node has written a backup to the repository.
@@ -222,7 +222,7 @@ impl Backups {
 
     /// Whether the repository must already exist for this node. If it is missing, its disk is missing, and a new
     /// repository would be created on another disk.
-    pub fn expects(&self, node: NodeId, repository: &Repository) -> bool {
+    pub fn expects_repository(&self, node: NodeId, repository: &Repository) -> bool {
         match repository {
             Repository::Directory(_) => self.written.get(&node) == Some(repository),
             // All nodes see the same bucket.

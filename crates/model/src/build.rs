@@ -96,7 +96,7 @@ pub fn image_name(service: &ServiceName, fingerprint: &str) -> String {
 }
 
 /// Whether this is the name of an image that Orca builds.
-pub fn is_built(image: &str) -> bool {
+pub fn is_built_image(image: &str) -> bool {
     image.starts_with(IMAGE_PREFIX)
 }
 
@@ -150,7 +150,7 @@ mod tests {
             let service: ServiceName = service.parse().unwrap();
             let name = image_name(&service, "0123");
             assert_eq!(image::check(&name), Ok(()));
-            assert!(is_built(&name) && is_built_for(&name, &service.project));
+            assert!(is_built_image(&name) && is_built_for(&name, &service.project));
             assert!(!is_built_for(&name, &service.service) && !is_built_for(&name, &Label::new("sho").unwrap()));
         }
     }

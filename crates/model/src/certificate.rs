@@ -19,7 +19,7 @@ use crate::spec::acme::is_staging;
 use crate::time::Timestamp;
 
 /// The number of failed orders that are stored for each host. It exceeds the number that the rate limits depend on.
-pub const FAILURES_KEPT: usize = 8;
+pub const STORED_FAILURES_MAX: usize = 8;
 /// The maximum length in characters of a stored error message from a CA.
 pub const DETAIL_LENGTH_MAX: usize = 500;
 /// The maximum size of a certificate chain: three certificates of the largest kind in use. Every node receives every
@@ -64,7 +64,7 @@ pub struct Account {
 /// One host's certificate and the state of its issuance.
 #[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
 pub struct HostCertificate {
-    pub issued: Option<Issued>,
+    pub issued: Option<IssuedCertificate>,
     pub order: Option<Order>,
     /// The orders that failed since the last certificate was issued, newest last.
     #[serde(default, skip_serializing_if = "VecDeque::is_empty")]
@@ -77,7 +77,7 @@ pub struct HostCertificate {
 
 /// A certificate that an ACME CA has issued.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct Issued {
+pub struct IssuedCertificate {
     /// The chain in PEM, with the leaf certificate first.
     pub chain: String,
     pub key: SealedValue,
@@ -151,7 +151,8 @@ pub enum Problem {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 #[serde(rename_all = "snake_case")]
-pub enum Untrusted {
+#[cfg_attr(feature = "openapi", schemars(rename = "Untrusted"))]
+pub enum UntrustedReason {
     /// `acme_email` is not set, so the authority's terms have not been accepted.
     NoEmail,
     /// The name is not public, so no public authority can validate it.
@@ -165,7 +166,8 @@ pub enum Untrusted {
 #[serde(rename_all = "snake_case")]
 pub enum CertificateUpdate {
     /// Stores the proxies' internal credentials.
-    Own(InternalCredentials),
+    #[serde(rename = "own")]
+    SetInternalCredentials(InternalCredentials),
     /// Stores a new ACME account.
     Account(Account),
     /// Starts an order.
@@ -175,7 +177,7 @@ pub enum CertificateUpdate {
     #[serde(rename = "show")]
     PublishChallenge { host: String, challenge: Challenge },
     /// Completes an order with its certificate.
-    Issue { host: String, issued: Issued },
+    Issue { host: String, issued: IssuedCertificate },
     /// The CA suggests another renewal time.
     RenewAt { host: String, at: Timestamp },
     /// Records the failure of an order.
@@ -216,7 +218,7 @@ impl fmt::Display for Problem {
     }
 }
 
-impl Issued {
+impl IssuedCertificate {
     /// Whether it comes from the test environment of a CA, so that no client trusts it.
     pub fn is_staging(&self) -> bool {
         is_staging(&self.directory) || self.issuer.contains("(STAGING)")

@@ -21,8 +21,10 @@ use crate::certificate::CertificateUpdate;
 use crate::event::{Actor, DeliveryCursors, EventKind};
 use crate::id::{Generation, Label, NodeId, ReplicaId, Revision, ServiceName};
 use crate::input::InputMode;
-use crate::limit::{Excess, Limits};
-use crate::secret::{DataKeyId, Sealed, SealedDataKey, SealedRoot, SealedValue, SealingPublicKey, SecretName, TokenId};
+use crate::limit::{LimitExcess, Limits};
+use crate::secret::{
+    DataKeyId, NodeSealedValue, SealedDataKey, SealedRoot, SealedValue, SealingPublicKey, SecretName, TokenId,
+};
 use crate::spec::size::TooLong;
 use crate::spec::{Allowance, ExposedPort, Exposure, Host, Route, Settings};
 use crate::state::preview::PreviewError;
@@ -40,7 +42,7 @@ impl From<VolumeRefusal> for Refusal {
 /// A command with the inputs that must be identical on every server: the proposer's time and the actor.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Entry {
-    /// The proposer's steady clock, which does not jump when the wall clock is set.
+    /// The proposer's monotonic clock, which does not jump when the wall clock is set.
     pub at: Timestamp,
     pub actor: Actor,
     /// The address the request came from.
@@ -130,14 +132,15 @@ pub enum Command {
         service: ServiceName,
     },
     /// Cancels the running rollout, or returns to the given revision.
-    /// [`Deployed::rollback_target`](crate::state::Deployed::rollback_target) selects the default before the command is
+    /// [`DeployedService::rollback_target`](crate::state::DeployedService::rollback_target) selects the default before the command is
     /// proposed.
     Rollback {
         service: ServiceName,
         to: Option<Revision>,
     },
     /// Applies the leader's plan, if the state has not changed since planning.
-    Adopt {
+    #[serde(rename = "adopt")]
+    ApplyPlan {
         parent: Generation,
         steps: Vec<Step>,
         announcements: Vec<Announcement>,
@@ -244,7 +247,7 @@ pub struct NewNode {
     pub token: Option<TokenId>,
     /// The root key of the vault, sealed to `sealing_key`. Only a server needs it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub root: Option<Sealed>,
+    pub root: Option<NodeSealedValue>,
     /// A server that runs no workloads.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub witness: bool,
@@ -277,11 +280,11 @@ pub struct Announcement {
 /// The result of a command.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Applied {
+pub enum CommandResult {
     /// The command changed the state to this generation.
     Done {
         generation: Generation,
-        detail: Detail,
+        detail: CommandDetail,
     },
     /// The state already matched the request; nothing changed.
     Unchanged {
@@ -293,7 +296,7 @@ pub enum Applied {
 /// The value that a command created, if any.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Detail {
+pub enum CommandDetail {
     None,
     Node(NodeId),
     Put(PutOutcome),
@@ -341,7 +344,8 @@ pub enum Refusal {
         "{service} is being rolled out to {to}; wait for it, undo it with `orca rollback {service}`, or replace it \
          with `orca deploy --replace`"
     )]
-    Busy { service: ServiceName, to: Revision, since: Timestamp },
+    #[serde(rename = "busy")]
+    RolloutInProgress { service: ServiceName, to: Revision, since: Timestamp },
     #[error("{service} cannot be scaled to {replicas}: {reason}")]
     CannotScale { service: ServiceName, replicas: u32, reason: String },
     #[error("{service} cannot run this: {reason}")]
@@ -376,7 +380,8 @@ pub enum Refusal {
         owner_host: Box<Host>,
     },
     #[error("{host} is the host name of this cluster's API; a token limited to {} cannot claim it", .service.project)]
-    HostOfCluster { service: ServiceName, host: Box<Host> },
+    #[serde(rename = "host_of_cluster")]
+    HostReservedForApi { service: ServiceName, host: Box<Host> },
     /// Never the result of a log entry: host access is checked before a command is proposed.
     #[error("{service} needs {}, which this cluster does not allow", .required_access.describe())]
     HostForbidden {
@@ -398,7 +403,7 @@ pub enum Refusal {
     AlreadyBootstrapped,
     #[error("{0}")]
     #[serde(rename = "too_much")]
-    LimitExceeded(Excess),
+    LimitExceeded(LimitExcess),
     #[error("the last administrator's token cannot be revoked; create another one first")]
     LastAdmin,
     #[error("there is no webhook {0}")]
@@ -477,7 +482,7 @@ impl Limits {
             | Command::SetMaintenance { .. }
             | Command::Remove { .. }
             | Command::Promote { .. }
-            | Command::Adopt { .. }
+            | Command::ApplyPlan { .. }
             | Command::AddDataKey(_)
             | Command::NewDataKey { .. }
             | Command::RemoveSecret { .. }

@@ -26,7 +26,7 @@ use crate::input::InputMode;
 use crate::report::traffic::is_zero;
 use crate::resource::Resources;
 use crate::route::Tables;
-use crate::secret::{Sealed, SecretName};
+use crate::secret::{NodeSealedValue, SecretName};
 use crate::spec::template::{Template, argument_secrets};
 use crate::spec::{
     ContainerOptions, Deploy, HostAccess, HttpRequest, ModuleLimits, Probe, Registry, SecretsAs, Volume,
@@ -36,7 +36,7 @@ use crate::volume::scan::{DesiredVolumes, Mount};
 
 /// How late a scheduled run may start. This leaves time to declare an unreachable node dead and have another replica
 /// ready elsewhere.
-pub const RUN_WITHIN: Duration = Duration::from_secs(5 * 60);
+pub const RUN_START_DELAY_MAX: Duration = Duration::from_secs(5 * 60);
 
 /// The replicas, routing tables, secrets and volumes that one node must have.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -48,10 +48,10 @@ pub struct DesiredState {
     pub replicas: BTreeMap<ReplicaId, Arc<DesiredReplica>>,
     pub tables: Tables,
     /// The newest version of every secret that the replicas or the tables refer to, sealed to this node.
-    pub secrets: BTreeMap<SecretName, Sealed>,
+    pub secrets: BTreeMap<SecretName, NodeSealedValue>,
     /// The private keys of the certificates in the tables, and the proxies' own keys, sealed to this node.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub keys: BTreeMap<KeyName, Sealed>,
+    pub keys: BTreeMap<KeyName, NodeSealedValue>,
     #[serde(default, skip_serializing_if = "LogDestinations::is_empty")]
     pub forwarding: LogDestinations,
     /// `[policy] allow_outbound`.
@@ -77,7 +77,7 @@ pub struct DesiredReplica {
     /// The template it was created from. It never changes for a replica.
     pub revision: Revision,
     #[serde(rename = "duty")]
-    pub availability: DesiredPhase,
+    pub phase: DesiredPhase,
     /// How long the start of the container waits for a client to attach to its output.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub attach_timeout: Option<Duration>,
@@ -130,7 +130,8 @@ pub enum DesiredPhase {
     /// Prepare the image and the container, but do not start: another replica must stop first.
     Prepare,
     /// Run once to completion. A finished container is not restarted, and one that may have started is not recreated.
-    Once,
+    #[serde(rename = "once")]
+    RunOnce,
     /// Stop within the service's grace period, then remove the replica.
     Stop,
     /// As [`Stop`](DesiredPhase::Stop), and also erase the service's volumes.
@@ -196,7 +197,7 @@ impl Container {
 
 impl DesiredReplica {
     pub fn is_running(&self) -> bool {
-        self.availability == DesiredPhase::Run
+        self.phase == DesiredPhase::Run
     }
 
     /// The secrets in its variables, arguments and files; see

@@ -1,6 +1,7 @@
 //! The result of `orca why`. Its codes are stable, so that scripts can match them.
 
 pub mod ask;
+pub mod cause;
 pub mod finding;
 pub mod health;
 
@@ -144,8 +145,8 @@ impl Diagnosis {
     }
 
     /// Adds observations to the evidence.
-    pub fn seen(mut self, evidence: impl IntoIterator<Item = String>) -> Diagnosis {
-        self.evidence.extend(evidence.into_iter().map(Evidence::Seen));
+    pub fn with_observations(mut self, evidence: impl IntoIterator<Item = String>) -> Diagnosis {
+        self.evidence.extend(evidence.into_iter().map(Evidence::Observation));
         self
     }
 }

@@ -1,6 +1,8 @@
 //! Events: the history that `orca events` shows, and the audit trail. `apply` writes each event, so an event exists if
 //! and only if its change was applied.
 
+pub mod text;
+
 use std::collections::BTreeMap;
 use std::fmt;
 use std::iter::Map;

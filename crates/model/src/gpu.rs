@@ -122,15 +122,15 @@ impl fmt::Display for GpuRequest {
 
 impl fmt::Display for GpuShortage {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let GpuShortage { required: desired_replicas, total, matching, free, vram_max } = *self;
+        let GpuShortage { required, total, matching, free, vram_max } = *self;
         if total == 0 {
             return f.write_str("it has no GPU");
         }
         if self.is_in_use() {
-            return write!(f, "{desired_replicas} needed, {free} of {matching} unassigned");
+            return write!(f, "{required} needed, {free} of {matching} unassigned");
         }
-        write!(f, "{desired_replicas} needed, {matching} of {total} suitable")?;
-        let too_small = vram_max.filter(|_| vram_max < desired_replicas.vram_min);
+        write!(f, "{required} needed, {matching} of {total} suitable")?;
+        let too_small = vram_max.filter(|_| vram_max < required.vram_min);
         too_small.map_or(Ok(()), |vram| write!(f, "; the largest has {}Mi", vram.0 >> 20))
     }
 }

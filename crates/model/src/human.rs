@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 /// A number with thousands separators: `48,211`.
-pub fn grouped(number: u64) -> String {
+pub fn format_thousands(number: u64) -> String {
     let digits = number.to_string();
     let mut text = String::new();
     for (index, digit) in digits.chars().enumerate() {
@@ -18,7 +18,7 @@ pub fn grouped(number: u64) -> String {
 /// A number with its noun in the singular or plural: `1 replica`, `2 replicas`.
 pub fn count(number: impl Into<u64>, noun: &str) -> String {
     let number = number.into();
-    if number == 1 { format!("1 {noun}") } else { format!("{} {noun}s", grouped(number)) }
+    if number == 1 { format!("1 {noun}") } else { format!("{} {noun}s", format_thousands(number)) }
 }
 
 /// A latency in a suitable unit: `41 ms`, `0.4 ms`, `1.2 s`.
@@ -53,7 +53,7 @@ pub fn short_source(source: &str) -> String {
 }
 
 /// A percentage, rounded down to two decimals so that only the whole is shown as 100%.
-pub fn per_cent(part: u64, whole: u64) -> String {
+pub fn format_percent(part: u64, whole: u64) -> String {
     let hundredths = part.saturating_mul(10_000) / whole.max(1);
     format!("{}%", hundredths as f64 / 100.0)
 }
@@ -64,7 +64,10 @@ mod tests {
 
     #[test]
     fn numbers_and_images_are_short() {
-        assert_eq!([grouped(7), grouped(48_211), grouped(1_000_000)], ["7", "48,211", "1,000,000"]);
+        assert_eq!(
+            [format_thousands(7), format_thousands(48_211), format_thousands(1_000_000)],
+            ["7", "48,211", "1,000,000"]
+        );
         assert_eq!([latency(400), latency(41_200), latency(1_250_000)], ["0.4 ms", "41 ms", "1.2 s"]);
         let image = "docker.io/library/redis@sha256:0123456789abcdef0123456789abcdef";
         assert_eq!(

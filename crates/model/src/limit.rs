@@ -90,7 +90,7 @@ const SECRET_NAME_BYTES: u64 = (LABEL_LENGTH_MAX + 1 + SECRET_NAME_LENGTH_MAX + 
 
 /// One limit that a change would exceed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Excess {
+pub struct LimitExcess {
     #[serde(rename = "what")]
     pub kind: Limit,
     pub limit: u64,
@@ -114,9 +114,9 @@ pub enum Limit {
     DesiredStateBytes,
 }
 
-impl fmt::Display for Excess {
+impl fmt::Display for LimitExcess {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Excess { kind, limit, requested } = self;
+        let LimitExcess { kind, limit, requested } = self;
         // The size is rounded up, so that it is never displayed as equal to the limit.
         let kib = requested.div_ceil(1 << 10);
         let max = Memory(*limit);

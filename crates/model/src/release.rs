@@ -81,7 +81,7 @@ pub fn newest<'a>(releases: &'a [Release], target: &str) -> Option<&'a Release> 
 }
 
 /// The platform of this binary, as the list names it.
-pub fn own_target() -> String {
+pub fn current_platform() -> String {
     format!("{}-{}", std::env::consts::ARCH, std::env::consts::OS)
 }
 

@@ -41,8 +41,8 @@ pub struct ServerReplication {
 
 impl ReplicationReport {
     /// How many more voters can fail before changes stop.
-    pub fn spare_voters(&self) -> usize {
-        let working = self.servers.iter().filter(|server| server.votes && server.replicates()).count();
+    pub fn voter_failures_tolerated(&self) -> usize {
+        let working = self.servers.iter().filter(|server| server.votes && server.is_replicating()).count();
         working.saturating_sub(self.voters / 2 + 1)
     }
 }
@@ -52,7 +52,7 @@ impl ServerReplication {
         self.since_last_response.is_some_and(|elapsed| elapsed < RESPONSE_TIMEOUT)
     }
 
-    pub fn replicates(&self) -> bool {
+    pub fn is_replicating(&self) -> bool {
         !self.is_rejoining && self.responds() && self.lag <= LAG_MAX
     }
 }

@@ -6,6 +6,7 @@ pub mod module_memory;
 pub mod network;
 pub mod peers;
 pub mod port_traffic;
+pub mod reason;
 pub mod replica;
 pub mod symptoms;
 pub mod traffic;

@@ -74,7 +74,7 @@ pub struct Ingress {
 
 impl Tables {
     /// Whether the tables have the same content, ignoring their version.
-    pub fn is_same(&self, other: &Tables) -> bool {
+    pub fn has_same_content(&self, other: &Tables) -> bool {
         // The pattern lists every field, because changes to a field that is not compared would not be sent to nodes.
         let Tables {
             number: _,
@@ -214,7 +214,8 @@ pub struct Upstream {
     pub measured: bool,
     /// The service does not set `response_timeout`, so it does not apply to a gRPC call that has a deadline.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub follows_deadlines: bool,
+    #[serde(rename = "follows_deadlines")]
+    pub honors_grpc_deadlines: bool,
 }
 
 impl Upstream {

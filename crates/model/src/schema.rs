@@ -110,7 +110,7 @@ described_as!(Value:
     crate::report::replica::Engine,
     crate::report::replica::ExitReason,
     crate::report::traffic::TrafficBaseline,
-    crate::report::waiting::Waiting,
+    crate::report::waiting::WaitReason,
     crate::spec::Service,
     crate::spec::Strategy,
     crate::spec::acme::Acme,

@@ -27,22 +27,22 @@ use crate::time::Timestamp;
 /// Bytes that are never inspected here; base64 in JSON.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
-pub struct Opaque(pub Vec<u8>);
+pub struct OpaqueBytes(pub Vec<u8>);
 
-impl TryFrom<String> for Opaque {
+impl TryFrom<String> for OpaqueBytes {
     type Error = base64::DecodeError;
-    fn try_from(text: String) -> Result<Opaque, base64::DecodeError> {
-        STANDARD.decode(text).map(Opaque)
+    fn try_from(text: String) -> Result<OpaqueBytes, base64::DecodeError> {
+        STANDARD.decode(text).map(OpaqueBytes)
     }
 }
 
-impl From<Opaque> for String {
-    fn from(bytes: Opaque) -> String {
+impl From<OpaqueBytes> for String {
+    fn from(bytes: OpaqueBytes) -> String {
         STANDARD.encode(bytes.0)
     }
 }
 
-impl fmt::Debug for Opaque {
+impl fmt::Debug for OpaqueBytes {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} bytes", self.0.len())
     }
@@ -76,7 +76,7 @@ impl SecretName {
 
     /// The secret of the same name in the settings scope.
     #[must_use]
-    pub fn in_settings(&self) -> SecretName {
+    pub fn to_settings_scope(&self) -> SecretName {
         SecretName { scope: Scope::Settings, name: self.name.clone() }
     }
 
@@ -92,7 +92,7 @@ impl SecretName {
         self.scope == Scope::Global
     }
 
-    pub fn is_in_settings(&self) -> bool {
+    pub fn is_in_settings_scope(&self) -> bool {
         self.scope == Scope::Settings
     }
 
@@ -111,7 +111,7 @@ impl FromStr for SecretName {
     fn from_str(text: &str) -> Result<SecretName, SecretNameError> {
         match text.split_once('/') {
             None => SecretName::new(None, text),
-            Some((SETTINGS_SCOPE, name)) => Ok(SecretName::new(None, name)?.in_settings()),
+            Some((SETTINGS_SCOPE, name)) => Ok(SecretName::new(None, name)?.to_settings_scope()),
             Some((project, name)) => {
                 let project = Label::new(project)
                     .map_err(|source| SecretNameError::Project { secret: text.to_owned(), source })?;
@@ -256,8 +256,8 @@ impl fmt::Debug for DataKeyId {
 /// AES-256-GCM output: the nonce, then the ciphertext and tag.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Ciphertext {
-    pub nonce: Opaque,
-    pub bytes: Opaque,
+    pub nonce: OpaqueBytes,
+    pub bytes: OpaqueBytes,
 }
 
 /// The root key, sealed by the unseal key, which is stored outside a server's data directory.
@@ -313,12 +313,12 @@ impl SealedValue {
 /// A value sealed to one node's [`SealingKey`](SealingPublicKey) (HPKE, RFC 9180): only that node can open it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
-pub struct Sealed(pub Opaque);
+pub struct NodeSealedValue(pub OpaqueBytes);
 
 /// The public half of the X25519 key that a node joined with. The secrets in its desired state are sealed to it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
-pub struct SealingPublicKey(pub Opaque);
+pub struct SealingPublicKey(pub OpaqueBytes);
 
 /// The maximum length of a secret's name.
 pub const SECRET_NAME_LENGTH_MAX: usize = 128;
@@ -369,7 +369,7 @@ mod tests {
 
     #[test]
     fn a_data_key_needs_rotation_after_too_many_uses_or_at_its_maximum_age() {
-        let empty = Ciphertext { nonce: Opaque(vec![]), bytes: Opaque(vec![]) };
+        let empty = Ciphertext { nonce: OpaqueBytes(vec![]), bytes: OpaqueBytes(vec![]) };
         let id = DataKeyId { scope: Scope::Global, version: 1 };
         let key = SealedDataKey { id, root: 1, created: Timestamp(1000), key: empty };
         let last = Timestamp(1000) + DATA_KEY_AGE_MAX - Duration::from_millis(1);

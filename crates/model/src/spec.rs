@@ -46,7 +46,7 @@ pub use self::build::BuildSpec;
 pub use self::container::ContainerOptions;
 pub use self::edge::{Edge, Protocol};
 pub use self::expose::{ExposedPort, Exposure, PortLimits, Transport};
-pub use self::host::{Allowance, HostAccess, HostDemand};
+pub use self::host::{Allowance, HostAccess, HostAccessRequest};
 pub use self::host_limits::HostLimits;
 pub use self::job::{Condition, Job};
 pub use self::notify::{Notify, Receiver};
@@ -80,7 +80,7 @@ pub struct Service {
     pub command: Vec<String>,
     /// The TCP port the process listens on. Always present for a service with routes.
     pub port: Option<u16>,
-    /// With `autoscale`, its minimum. [`Deployed::desired_replicas`](crate::state::Deployed::desired_replicas) is the count in effect.
+    /// With `autoscale`, its minimum. [`DeployedService::desired_replicas`](crate::state::DeployedService::desired_replicas) is the count in effect.
     pub replicas: u32,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub autoscale: Option<Box<Autoscale>>,
@@ -381,7 +381,7 @@ impl Deploy {
     pub const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
     /// Long enough that clients do not all reconnect simultaneously, and short enough that they miss few messages.
     pub const WEBSOCKET_DRAIN: Duration = Duration::from_secs(5);
-    pub const HOLD: Duration = Duration::from_secs(10);
+    pub const REQUEST_HOLD_TIMEOUT: Duration = Duration::from_secs(10);
     /// Clients, and proxies in front of Orca, do not wait longer than this.
     pub const HOLD_MAX: Duration = Duration::from_secs(60);
     pub const STOP_GRACE: Duration = Duration::from_secs(10);
@@ -399,11 +399,11 @@ impl Deploy {
     }
 
     fn hold_default() -> Duration {
-        Deploy::HOLD
+        Deploy::REQUEST_HOLD_TIMEOUT
     }
 
     fn is_hold_default(duration: &Duration) -> bool {
-        *duration == Deploy::HOLD
+        *duration == Deploy::REQUEST_HOLD_TIMEOUT
     }
 }
 
@@ -547,7 +547,7 @@ impl Service {
     }
 
     /// Whether it serves gRPC, and the deadline of a call overrides its response timeout, which is the default.
-    pub fn follows_deadlines(&self) -> bool {
+    pub fn honors_grpc_deadlines(&self) -> bool {
         let mut protocols = self.edge.port_routes.iter().map(|route| route.protocol).chain([self.edge.protocol]);
         self.response_timeout.is_none() && protocols.any(|protocol| protocol == Protocol::H2c)
     }
@@ -592,7 +592,7 @@ impl Service {
             }
         }
 
-        templates.extend(texts.into_iter().map(|text| Template::of_stored_argument(text)));
+        templates.extend(texts.into_iter().map(|text| Template::parse_stored_argument(text)));
         templates
     }
 

@@ -37,7 +37,7 @@ pub use self::rollout::{Baseline, Direction, Evidence, Outcome, Receipt, Rollout
 pub use self::schedule::{LastRun, Run, RunOutcome, ScheduleRecord};
 pub use self::services::Services;
 use self::volume_move::VolumeMove;
-use crate::autoscale::Autoscaled;
+use crate::autoscale::AutoscaledCount;
 use crate::backup::{Backups, VolumeName};
 use crate::certificate::Certificates;
 use crate::event::{Actor, DeliveryCursors, Events};
@@ -46,7 +46,8 @@ use crate::id::{Generation, Label, NodeId, ReplicaId, Revision, ServiceName};
 use crate::route::RouteKey;
 pub use crate::secret::Role;
 use crate::secret::{
-    DataKeyId, Sealed, SealedDataKey, SealedRoot, SealedValue, SealingPublicKey, SecretName, TokenHash, TokenId,
+    DataKeyId, NodeSealedValue, SealedDataKey, SealedRoot, SealedValue, SealingPublicKey, SecretName, TokenHash,
+    TokenId,
 };
 use crate::shared::CowMap;
 use crate::shared::chunked::ChunkedMap;
@@ -164,7 +165,7 @@ pub struct Node {
     pub availability: Availability,
     /// The root key of the vault, sealed to this server. A server of version 0.1 has none until it is restarted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub root: Option<Sealed>,
+    pub root: Option<NodeSealedValue>,
     /// A server that votes and runs no workloads. It is not a role, because older clients cannot read a new role.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub witness: bool,
@@ -223,7 +224,7 @@ impl Availability {
 
 /// A service with its history and its current rollout.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct Deployed {
+pub struct DeployedService {
     pub revisions: ChunkedMap<Revision, RevisionRecord>,
     /// The desired revision.
     pub target: Revision,
@@ -238,7 +239,8 @@ pub struct Deployed {
     /// The node that has the service's named volumes, once a replica that writes to them was placed. No other node has
     /// their data.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub home: Option<NodeId>,
+    #[serde(rename = "home")]
+    pub data_node: Option<NodeId>,
     /// The offset of the service's virtual address in `service_cidr`. It never changes; see
     /// [`network`](crate::network).
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -252,13 +254,14 @@ pub struct Deployed {
     pub attempts: Attempts,
     /// An event has reported that no replica is ready, and none has reported a recovery yet.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub down: bool,
+    #[serde(rename = "down")]
+    pub is_down: bool,
     /// `orca maintenance on`: the replicas run, and external requests get the maintenance page.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub maintenance: bool,
     /// Kept when a revision has no `autoscale`, because its rollout may return to one that has. From cluster version 2.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub autoscaled: Option<Autoscaled>,
+    pub autoscaled: Option<AutoscaledCount>,
 }
 
 /// One revision of a service.
@@ -306,7 +309,8 @@ pub struct Removal {
     /// The service was pruned from its project's file, and is removed when the new owner of its routes is ready. `orca
     /// rm` does not wait.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub hands_over: bool,
+    #[serde(rename = "hands_over")]
+    pub awaits_route_handover: bool,
 }
 
 /// The assignment of a replica to a node.
@@ -340,7 +344,8 @@ pub enum PlacementState {
         erase: bool,
     },
     /// The replica runs an attempt whose result is not known yet. With `stop`, it is stopped before it finishes.
-    Once {
+    #[serde(rename = "once")]
+    RunOnce {
         stop: bool,
     },
 }
@@ -389,7 +394,7 @@ impl<'a> ClaimedRoutes<'a> {
 }
 
 impl State {
-    /// The latest timestamp from which a duration in the state is measured. The steady clock resumes from it, so that
+    /// The latest timestamp from which a duration in the state is measured. The monotonic clock resumes from it, so that
     /// it does not go backwards in a process that starts after the wall clock was set back.
     pub fn newest(&self) -> Timestamp {
         let placements = self.placements.values().flat_map(|placement| {
@@ -398,7 +403,7 @@ impl State {
                 PlacementState::Prepare
                 | PlacementState::Serve
                 | PlacementState::Stop { .. }
-                | PlacementState::Once { .. } => None,
+                | PlacementState::RunOnce { .. } => None,
             };
             [Some(placement.since), drained]
         });
@@ -436,7 +441,7 @@ impl State {
         &'a self,
         project: &'a Label,
         volume: &'a Label,
-    ) -> impl Iterator<Item = (&'a ServiceName, &'a Deployed)> {
+    ) -> impl Iterator<Item = (&'a ServiceName, &'a DeployedService)> {
         self.services.iter().filter(move |(name, deployed)| {
             name.project == *project && deployed.spec().named_volumes().any(|mounted| mounted == volume)
         })
@@ -472,7 +477,7 @@ impl State {
 
     /// The service other than `except` that exposes this port, in its target revision or in the one that a failed
     /// rollout returns to.
-    pub fn exposes(&self, port: ExposedPort, except: &ServiceName) -> Option<&ServiceName> {
+    pub fn port_owner(&self, port: ExposedPort, except: &ServiceName) -> Option<&ServiceName> {
         let mut others = self.services.iter().filter(|(name, deployed)| *name != except && deployed.removal.is_none());
         let owner = others.find(|(_, deployed)| {
             deployed.target_and_fallback_records().any(|record| record.spec.expose.contains_key(&port))
@@ -481,7 +486,7 @@ impl State {
     }
 
     /// Asserts the invariants of a state. Tests and the simulator call it after each command.
-    pub fn invariants(&self) {
+    pub fn assert_invariants(&self) {
         for (replica, placement) in &self.placements {
             assert!(replica.0 <= self.replicas_created, "{replica} was never given out");
             let Some(deployed) = self.services.get(&placement.service) else {
@@ -508,7 +513,7 @@ impl State {
     }
 }
 
-impl Deployed {
+impl DeployedService {
     /// The specification of the target revision.
     pub fn spec(&self) -> &Service {
         &self.target_record().spec
@@ -526,7 +531,7 @@ impl Deployed {
 
     /// All routes that the service claims. A route may appear twice.
     fn claimed(&self) -> impl Iterator<Item = &Route> {
-        let may_return = self.rollout.is_some() || !self.is_proven();
+        let may_return = self.rollout.is_some() || !self.target_uses_settled_template();
         let fallback = self.settled_record().filter(|_| may_return);
         self.spec().routes.iter().chain(fallback.into_iter().flat_map(|record| &record.spec.routes))
     }
@@ -539,14 +544,16 @@ impl Deployed {
 
     /// Whether any revision has host access, which a caller would gain by entering a replica or changing its image.
     pub fn has_revision_with_host_access(&self) -> bool {
-        self.revisions.values().any(|record| !record.spec.host_demands().is_empty())
+        self.revisions.values().any(|record| !record.spec.requested_host_access().is_empty())
     }
 
     /// The revisions that a rollback, to this revision or to any, could restore and whose host access differs from that
     /// of the target, which is already allowed.
     pub fn specs_to_allow(&self, to: Option<Revision>) -> impl Iterator<Item = &Service> {
         let candidates = self.revisions.iter().filter(move |(revision, _)| to.is_none_or(|to| to == **revision));
-        candidates.map(|(_, record)| &record.spec).filter(|spec| spec.host_demands() != self.spec().host_demands())
+        candidates
+            .map(|(_, record)| &record.spec)
+            .filter(|spec| spec.requested_host_access() != self.spec().requested_host_access())
     }
 
     pub fn settled_record(&self) -> Option<&RevisionRecord> {
@@ -566,7 +573,7 @@ impl Deployed {
     /// The revision whose probes, timeouts and schedules apply to replicas of this template. These settings can change
     /// without new replicas, so the target takes precedence, and then the settled revision. If neither has this
     /// template, it is the newest revision that does, which may have been abandoned.
-    pub fn record_for(&self, template: Revision) -> Option<&RevisionRecord> {
+    pub fn revision_for_template(&self, template: Revision) -> Option<&RevisionRecord> {
         let mut records = [Some(self.target_record()), self.settled_record()]
             .into_iter()
             .flatten()
@@ -586,7 +593,7 @@ impl Deployed {
     /// The replica count of one of its revisions, after autoscaling.
     pub fn replicas_of(&self, spec: &Service) -> u32 {
         match (&spec.autoscale, self.autoscaled) {
-            (Some(autoscale), Some(autoscaled)) => autoscale.bound(autoscaled.replicas),
+            (Some(autoscale), Some(autoscaled)) => autoscale.clamp_replicas(autoscaled.replicas),
             (None, _) | (_, None) => spec.replicas,
         }
     }
@@ -600,7 +607,7 @@ impl Deployed {
     }
 
     /// Whether the release command of the target has not succeeded yet.
-    pub fn is_unreleased(&self) -> bool {
+    pub fn is_release_pending(&self) -> bool {
         self.revisions.get(&self.template()).is_some_and(|record| record.unreleased)
     }
 
@@ -610,7 +617,7 @@ impl Deployed {
     }
 
     /// Whether the target has the template of the settled revision, whose replicas are known to become ready.
-    pub fn is_proven(&self) -> bool {
+    pub fn target_uses_settled_template(&self) -> bool {
         self.settled_record().is_some_and(|record| record.template == self.template())
     }
 }

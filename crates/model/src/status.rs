@@ -23,9 +23,9 @@ use crate::gpu::GpuId;
 use crate::id::{Generation, NodeId, ReplicaId, Revision, ServiceName};
 use crate::report::network::{PeerPath, PortPath};
 use crate::report::port_traffic::PortsTraffic;
-use crate::report::replica::{Exit, HostFacts, Phase, Pulled, Pulling, ReplicaError, ReplicaUsage};
+use crate::report::replica::{Exit, HostFacts, Phase, PullProgress, PullSummary, ReplicaError, ReplicaUsage};
 use crate::report::traffic::InFlight;
-use crate::report::waiting::Waiting;
+use crate::report::waiting::WaitReason;
 use crate::secret::SecretName;
 use crate::spec::{ExposedPort, Strategy};
 use crate::state::{Availability, NodeRole, Receipt, ScheduleRecord, Window};
@@ -173,7 +173,7 @@ pub struct ServiceStatus {
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub schedules: BTreeMap<String, ScheduleRecord>,
     pub rollout: Option<RolloutStatus>,
-    pub waiting: Vec<Waiting>,
+    pub waiting: Vec<WaitReason>,
     /// The backup status of each writable volume, if backups are configured.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub backups: Vec<VolumeBackup>,
@@ -227,7 +227,8 @@ pub struct RolloutStatus {
     pub from: Option<Revision>,
     pub started: Timestamp,
     /// Whether the rollout is a rollback.
-    pub back: bool,
+    #[serde(rename = "back")]
+    pub is_rollback: bool,
     /// The reason for the rollback.
     #[serde(rename = "because")]
     pub reason: Option<String>,
@@ -263,10 +264,10 @@ pub struct ReplicaStatus {
     pub current_error: Option<ReplicaError>,
     pub usage: ReplicaUsage,
     pub in_flight: InFlight,
-    pub pulled: Option<Pulled>,
+    pub pulled: Option<PullSummary>,
     /// The progress of the image pull, if one is running.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub pulling: Option<Pulling>,
+    pub pulling: Option<PullProgress>,
     /// The error that prevented a requested pull from querying the registry. The replica runs the image that its node
     /// had cached, which may be outdated. Absent if the registry responded or no pull was requested.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -275,5 +276,6 @@ pub struct ReplicaStatus {
     pub ready_after_ms: Option<u64>,
     /// Whether the replica runs once to completion and receives no requests.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub once: bool,
+    #[serde(rename = "once")]
+    pub is_one_off: bool,
 }

@@ -21,12 +21,12 @@ impl Timestamp {
     }
 
     /// `2026-01-31 09:00 UTC`, for texts that must be identical everywhere and cannot use a local time zone.
-    pub fn to_minute(self) -> String {
+    pub fn format_utc_minute(self) -> String {
         self.format("%Y-%m-%d %H:%M UTC")
     }
 
     /// `2026-01-31 09:00:59 UTC`.
-    pub fn to_second(self) -> String {
+    pub fn format_utc_second(self) -> String {
         self.format("%Y-%m-%d %H:%M:%S UTC")
     }
 
@@ -95,7 +95,7 @@ impl WallClock {
     }
 
     /// The offset from the monotonic time in milliseconds.
-    pub fn ahead(&self) -> i64 {
+    pub fn offset_ms(&self) -> i64 {
         self.offset_millis.unwrap_or(0)
     }
 

@@ -10,7 +10,7 @@
 //! 1. A new field has `#[serde(default, skip_serializing_if = ...)]`, so that its default is stored as before.
 //! 2. [`requirement`](crate::command::requirement) destructures commands, steps and specifications without `..` and matches
 //!    without `_`, so the build fails until the addition is classified. Return [`Requirement::when`] it is in use,
-//!    joined to the others with `max`. A new client request is classified in `wire/src/message/requirement.rs`.
+//!    joined to the others with `max`. A new client request is declared in `wire/src/message/call.rs`.
 //!    Types that only appear deeper inside a command, such as a certificate or a sealed value, need the same care.
 //! 3. The control plane checks every proposal, and its refusal names the nodes that block the raise. A planner must
 //!    not rely on that check, because a refused plan is made again: it tests `state.version >= ClusterVersion::V2`.

@@ -2,7 +2,7 @@
 //! may use and backups may read. Every other copy is kept under [`VolumeRecord::retained`] and is never used.
 //!
 //! Records exist from cluster version 2. Before that, the node of a service's volumes is known only from
-//! `Deployed::home`.
+//! `DeployedService::data_node`.
 
 pub mod history;
 pub mod scan;
@@ -186,12 +186,12 @@ impl VolumeName {
     }
 
     /// The name of the volume at a `VOLUME` path of a service's image, such as `shop/db-data-1f3a9c`.
-    pub fn of_image(service: &ServiceName, path: &str) -> VolumeName {
+    pub fn of_image_path(service: &ServiceName, path: &str) -> VolumeName {
         VolumeName::derived(service, "image", path)
     }
 
     /// The name of a host directory that a service writes to.
-    pub fn of_host(service: &ServiceName, host: &str) -> VolumeName {
+    pub fn of_host_path(service: &ServiceName, host: &str) -> VolumeName {
         VolumeName::derived(service, "host", host)
     }
 
@@ -215,7 +215,7 @@ impl VolumeName {
 impl Location {
     /// The Docker volume that a named volume starts in. The dot, which no label contains, keeps volume `c` of project `a-b`
     /// apart from `b-c` of project `a`.
-    pub fn named(volume: &VolumeName) -> Location {
+    pub fn of_named_volume(volume: &VolumeName) -> Location {
         Location::Docker(format!("orca-{}.{}", volume.project.hyphenated(), volume.volume.hyphenated()))
     }
 }

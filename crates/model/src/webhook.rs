@@ -54,12 +54,12 @@ pub struct Webhooks {
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub hooks: BTreeMap<TokenId, Webhook>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub polled: Option<Polled>,
+    pub polled: Option<PolledRepo>,
 }
 
 /// The repository that `[gitops]` named when it was last polled.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct Polled {
+pub struct PolledRepo {
     pub repo: Repo,
     pub branch: Branch,
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -70,10 +70,10 @@ pub struct Polled {
 /// The name under which the polled repository is listed among the webhooks.
 pub const POLLED: &str = "gitops";
 
-impl Polled {
+impl PolledRepo {
     /// The repository of these settings, with no progress yet.
-    pub fn from_settings(gitops: &GitOps) -> Option<Polled> {
-        Some(Polled {
+    pub fn from_settings(gitops: &GitOps) -> Option<PolledRepo> {
+        Some(PolledRepo {
             repo: gitops.repo.clone()?,
             branch: gitops.branch.clone().unwrap_or_default(),
             path: gitops.path.clone(),
@@ -82,7 +82,7 @@ impl Polled {
     }
 
     /// Whether both refer to the same repository, branch and directory.
-    pub fn is_same(&self, other: &Polled) -> bool {
+    pub fn is_same(&self, other: &PolledRepo) -> bool {
         (&self.repo, &self.branch, &self.path) == (&other.repo, &other.branch, &other.path)
     }
 }
@@ -138,7 +138,7 @@ pub enum WebhookTarget {
 }
 
 impl WebhookTarget {
-    pub fn is_previews(&self) -> bool {
+    pub fn targets_previews(&self) -> bool {
         matches!(self, WebhookTarget::Previews { .. })
     }
 }
@@ -153,7 +153,7 @@ pub struct Progress {
     #[serde(default, skip_serializing_if = "VecDeque::is_empty")]
     pub commits: VecDeque<String>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub pending: Option<Pending>,
+    pub pending: Option<PendingPush>,
     /// The last completed or attempted deploy.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last: Option<PushResult>,
@@ -177,7 +177,7 @@ pub struct Progress {
 
 /// A push that has not been applied yet.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Pending {
+pub struct PendingPush {
     /// When the push was accepted. The time is unique among the pushes of one webhook.
     pub since: Timestamp,
     /// Absent if a user requested a deploy of the current head of the branch.
@@ -264,15 +264,15 @@ pub enum WebhookUpdate {
 
 /// Why a delivery changes nothing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum Ignored {
+pub enum IgnoreReason {
     #[error("the push is to another repository")]
     OtherRepo,
     #[error("the push is to another branch")]
     OtherBranch,
     #[error("this delivery has already been received")]
-    Seen,
+    DuplicateDelivery,
     #[error("this commit has already been processed")]
-    Known,
+    KnownCommit,
     #[error("the commit is older than the last processed commit")]
     Older,
     #[error("the service does not use this image and tag")]
@@ -301,31 +301,31 @@ impl Webhook {
         push: &Push,
         now: Timestamp,
         version: ClusterVersion,
-    ) -> Result<(), Ignored> {
+    ) -> Result<(), IgnoreReason> {
         // Some hosts sign the deliveries of many repositories with one secret.
-        if push.repo.as_ref().is_some_and(|name| !self.repo.is_named(name)) {
-            return Err(Ignored::OtherRepo);
+        if push.repo.as_ref().is_some_and(|name| !self.repo.has_full_name(name)) {
+            return Err(IgnoreReason::OtherRepo);
         }
         if push.branch != self.branch {
-            return Err(Ignored::OtherBranch);
+            return Err(IgnoreReason::OtherBranch);
         }
         if delivery.is_some_and(|id| self.progress.has_received(id)) {
-            return Err(Ignored::Seen);
+            return Err(IgnoreReason::DuplicateDelivery);
         }
         if self.progress.awaits(&push.commit.id, now) || (version >= ClusterVersion::V2 && self.progress.is_reset(push))
         {
             return Ok(());
         }
         if self.progress.commits.contains(&push.commit.id) {
-            return Err(Ignored::Known);
+            return Err(IgnoreReason::KnownCommit);
         }
 
         match &self.target {
             // The Git history determines which commits are new. Commit times depend on the committer's clock.
             WebhookTarget::Infra { .. } => Ok(()),
-            WebhookTarget::Redeploy(_) if self.progress.is_older(push) => Err(Ignored::Older),
+            WebhookTarget::Redeploy(_) if self.progress.is_older(push) => Err(IgnoreReason::Older),
             WebhookTarget::Redeploy(_) => Ok(()),
-            WebhookTarget::Previews { .. } => Err(Ignored::PullRequestsOnly),
+            WebhookTarget::Previews { .. } => Err(IgnoreReason::PullRequestsOnly),
         }
     }
 }
@@ -369,14 +369,14 @@ impl Progress {
         }
         let Push { before, commit, with, .. } = push;
         before.into_iter().chain(with).chain([commit.id.clone()]).for_each(|id| self.remember_commit(id));
-        self.pending = Some(Pending { since: now, commit: Some(commit) });
+        self.pending = Some(PendingPush { since: now, commit: Some(commit) });
     }
 
     /// Accepts a registry's announcement. It is coalesced with a pending push, whose commit is kept.
     pub fn publish(&mut self, fingerprint: String, now: Timestamp) {
         self.remember_delivery(fingerprint, now);
         let commit = self.pending.take().and_then(|pending| pending.commit);
-        self.pending = Some(Pending { since: now, commit });
+        self.pending = Some(PendingPush { since: now, commit });
     }
 
     fn remember_delivery(&mut self, delivery: String, now: Timestamp) {
@@ -450,7 +450,7 @@ impl Progress {
 
     /// Sets `pending` from the pull requests, after they have changed.
     pub fn schedule_pull_requests(&mut self) {
-        self.pending = self.pull_requests.next_pending().map(|(since, _)| Pending { since, commit: None });
+        self.pending = self.pull_requests.next_pending().map(|(since, _)| PendingPush { since, commit: None });
     }
 
     /// Whether the files of the newest commit could not be applied. An unreachable Git host does not count as such a
@@ -484,7 +484,7 @@ impl PushThrottle {
 
 /// The relation in Git history between the head of a branch and the last commit deployed from it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Relation {
+pub enum CommitRelation {
     /// No commit has been deployed from the branch yet.
     First,
     Same,
@@ -506,14 +506,18 @@ pub enum SyncTrigger {
 }
 
 /// Checks whether the head of the branch should be deployed. The error is the reason why not.
-pub fn check_deploy_needed(trigger: SyncTrigger, relation: Relation, last_failed: bool) -> Result<(), &'static str> {
+pub fn check_deploy_needed(
+    trigger: SyncTrigger,
+    relation: CommitRelation,
+    last_failed: bool,
+) -> Result<(), &'static str> {
     match (trigger, relation) {
-        (SyncTrigger::Manual, _) | (_, Relation::First | Relation::Follows) => Ok(()),
+        (SyncTrigger::Manual, _) | (_, CommitRelation::First | CommitRelation::Follows) => Ok(()),
         // A missing dependency, such as a secret, may exist by now.
-        (SyncTrigger::Poll, Relation::Same) if last_failed => Ok(()),
-        (_, Relation::Same) => Err("the commit has already been processed"),
-        (_, Relation::Precedes) => Err("the branch was moved back to an older commit; nothing was deployed"),
-        (_, Relation::Rewritten) => Err(
+        (SyncTrigger::Poll, CommitRelation::Same) if last_failed => Ok(()),
+        (_, CommitRelation::Same) => Err("the commit has already been processed"),
+        (_, CommitRelation::Precedes) => Err("the branch was moved back to an older commit; nothing was deployed"),
+        (_, CommitRelation::Rewritten) => Err(
             "the branch was rewritten: its head is not a descendant of the last deployed commit; nothing was deployed",
         ),
     }

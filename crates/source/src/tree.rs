@@ -73,7 +73,7 @@ pub fn read(path: &Path, limit: usize) -> io::Result<Vec<u8>> {
 
 /// The entry for a file that exists only in memory.
 pub fn entry_of(bytes: &[u8]) -> Entry {
-    Entry::File { mode: 0o644, size: bytes.len() as u64, sha256: hex(&digest::digest(&digest::SHA256, bytes)) }
+    Entry::File { mode: 0o644, size: bytes.len() as u64, sha256: hex::encode(digest::digest(&digest::SHA256, bytes)) }
 }
 
 impl Walk<'_> {
@@ -158,13 +158,8 @@ fn hash(mut file: impl Read, buffer: &mut [u8]) -> io::Result<String> {
     let mut context = digest::Context::new(&digest::SHA256);
     loop {
         match file.read(buffer)? {
-            0 => return Ok(hex(&context.finish())),
+            0 => return Ok(hex::encode(context.finish())),
             length => context.update(&buffer[..length]),
         }
     }
-}
-
-fn hex(digest: &digest::Digest) -> String {
-    let digits = digest.as_ref().iter().flat_map(|byte| [byte >> 4, byte & 15]);
-    digits.filter_map(|digit| char::from_digit(u32::from(digit), 16)).collect()
 }

@@ -110,12 +110,12 @@ fn volume_row(node: &str, volume: &VolumeBackups) -> BackupRow {
         (BackupState::Unused, "no service of this cluster uses it".to_owned())
     } else if let Some(reason) = &volume.backup.skipped {
         (BackupState::Skipped, reason.clone())
-    } else if let Some(reason) = failure(record) {
+    } else if let Some(reason) = failure_reason(record) {
         (BackupState::Failed, reason)
     } else if let Some(warning) = latest.and_then(Snapshot::warning) {
         (BackupState::Warning, warning)
     } else {
-        success(record, latest.is_some())
+        success_status(record, latest.is_some())
     };
 
     BackupRow {
@@ -132,9 +132,9 @@ fn volume_row(node: &str, volume: &VolumeBackups) -> BackupRow {
 
 fn state_row(state: &StateBackups) -> BackupRow {
     let latest = state.record.last.as_ref().or(state.backups.first());
-    let (condition, details) = match failure(&state.record) {
+    let (condition, details) = match failure_reason(&state.record) {
         Some(reason) => (BackupState::Failed, reason),
-        None => success(&state.record, latest.is_some()),
+        None => success_status(&state.record, latest.is_some()),
     };
 
     BackupRow {
@@ -150,7 +150,7 @@ fn state_row(state: &StateBackups) -> BackupRow {
 }
 
 /// The reason that the latest backup, drill or recovery failed, if one did.
-fn failure<B>(record: &Record<B>) -> Option<String> {
+fn failure_reason<B>(record: &Record<B>) -> Option<String> {
     if record.lost {
         return Some("not yet restored after the cluster was recreated".to_owned());
     }
@@ -160,10 +160,10 @@ fn failure<B>(record: &Record<B>) -> Option<String> {
 }
 
 /// The state and details of a row without a failure.
-fn success<B>(record: &Record<B>, has_backup: bool) -> (BackupState, String) {
+fn success_status<B>(record: &Record<B>, has_backup: bool) -> (BackupState, String) {
     match &record.drill {
         _ if !has_backup => (BackupState::Never, "never backed up".to_owned()),
-        Some(drill) => (BackupState::Good, format!("restore tested {}", drill.at.to_minute())),
+        Some(drill) => (BackupState::Good, format!("restore tested {}", drill.at.format_utc_minute())),
         None => (BackupState::Good, "restore not tested".to_owned()),
     }
 }

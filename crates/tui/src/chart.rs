@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use orca_model::human::{age, grouped, latency};
+use orca_model::human::{age, format_thousands, latency};
 use orca_model::resource::Memory;
 use orca_model::state::Outcome;
 use orca_model::status::metrics::{DeployMarker, MetricHistory, MetricSample, SAMPLES_MAX};
@@ -13,7 +13,7 @@ use orca_model::time::Timestamp;
 use ratatui::style::Style;
 use ratatui::text::{Line, Span};
 
-use crate::paint::{BLUE, BOLD, CYAN, DIM, GREEN, MAGENTA, RED, YELLOW, clean};
+use crate::paint::{BLUE, BOLD, CYAN, DIM, GREEN, MAGENTA, RED, YELLOW, sanitize};
 
 /// A cell filled to 0 to 8 eighths.
 const BLOCKS: [char; 9] = [' ', '▁', '▂', '▃', '▄', '▅', '▆', '▇', '█'];
@@ -87,7 +87,7 @@ fn rate(per_second: f64) -> String {
     } else if per_second < 99.95 {
         format!("{per_second:.1}/s")
     } else {
-        format!("{}/s", grouped(per_second.round() as u64))
+        format!("{}/s", format_thousands(per_second.round() as u64))
     }
 }
 
@@ -155,7 +155,7 @@ fn axis_labels(history: &MetricHistory, width: usize) -> Line<'static> {
 fn latest_deploy(deploy: &DeployMarker, now: Timestamp) -> Line<'static> {
     let DeployMarker { at, service, revision, note, .. } = deploy;
     let (style, result) = outcome_label(deploy);
-    let text = format!(" {service} {revision}, {} ago: {}{result}", age(now.since(*at)), clean(note));
+    let text = format!(" {service} {revision}, {} ago: {}{result}", age(now.since(*at)), sanitize(note));
     Line::from(vec![Span::styled("▲", style), Span::raw(text)])
 }
 

@@ -9,7 +9,7 @@ use ratatui::text::{Line, Span};
 use unicode_width::UnicodeWidthStr as _;
 
 use crate::action::{ActionError, WebhookAction};
-use crate::paint::{BOLD, CYAN, DIM, PLAIN, clean};
+use crate::paint::{BOLD, CYAN, DIM, PLAIN, sanitize};
 use crate::rows::{WebhookKind, WebhookRow};
 
 /// The width of the labels.
@@ -78,7 +78,7 @@ impl WebhookForm {
     }
 
     pub fn title(&self) -> String {
-        if self.is_new { "New webhook".to_owned() } else { format!("Edit webhook {}", clean(&self.name)) }
+        if self.is_new { "New webhook".to_owned() } else { format!("Edit webhook {}", sanitize(&self.name)) }
     }
 
     fn fields(&self) -> Vec<Field> {
@@ -212,7 +212,7 @@ fn edit(value: &mut String, code: KeyCode, control: bool) {
 
 /// The end of a value, because that is where typing continues.
 fn tail(value: &str, width: usize) -> String {
-    let value = clean(value);
+    let value = sanitize(value);
     let start = value.char_indices().map(|(offset, _)| offset).find(|offset| value[*offset..].width() <= width);
     value[start.unwrap_or(value.len())..].to_owned()
 }

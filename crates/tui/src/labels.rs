@@ -1,4 +1,4 @@
-//! The status labels and colours that the CLI also uses. A test in `orca` checks that both agree.
+//! The status labels and colours that the CLI also uses. A test in `orca-client` checks that both agree.
 
 use std::time::Duration;
 
@@ -54,7 +54,7 @@ pub fn phase(replica: &ReplicaStatus) -> (Style, String) {
     };
 
     let label = match replica.phase {
-        Phase::Ready if replica.once => "running once",
+        Phase::Ready if replica.is_one_off => "running once",
         Phase::Ready if replica.leaving => "draining",
         Phase::Unknown => "unknown, no recent report",
         phase => phase_label(phase),

@@ -7,7 +7,7 @@ use orca_model::time::Timestamp;
 use ratatui::text::{Line, Span};
 
 use crate::labels;
-use crate::paint::{DIM, PLAIN, RED, clean, wrap};
+use crate::paint::{DIM, PLAIN, RED, sanitize, wrap};
 
 /// The oldest line is dropped beyond this limit; `orca logs` shows all lines.
 const LINES_MAX: usize = 5_000;
@@ -66,7 +66,7 @@ impl Log {
                 self.rows.pop_front();
                 self.dropped += 1;
             }
-            let text = clean(row.text.trim_end_matches(['\n', '\r']));
+            let text = sanitize(row.text.trim_end_matches(['\n', '\r']));
             let text =
                 text.char_indices().nth(LINE_CHARS_MAX).map_or(text.as_str(), |(end, _)| &text[..end]).to_owned();
             self.rows.push_back(LogRow { text, ..row });
@@ -83,7 +83,7 @@ impl Log {
 
     /// Scrolls by `delta` matching lines. Reaching the last line resumes following.
     pub fn scroll(&mut self, delta: isize, filter: &str) {
-        let matching: Vec<usize> = self.matching(filter).collect();
+        let matching: Vec<usize> = self.matching_lines(filter).collect();
         let Some(last) = matching.len().checked_sub(1) else { return };
         let bottom = self.bottom_index();
         let position = matching.partition_point(|index| *index <= bottom).saturating_sub(1);
@@ -105,7 +105,7 @@ impl Log {
         bottom.map_or(last, |bottom| bottom.min(last))
     }
 
-    fn matching<'a>(&'a self, filter: &'a str) -> impl Iterator<Item = usize> + 'a {
+    fn matching_lines<'a>(&'a self, filter: &'a str) -> impl Iterator<Item = usize> + 'a {
         (0..self.rows.len()).filter(move |index| self.matches(*index, filter))
     }
 
@@ -114,7 +114,7 @@ impl Log {
     }
 
     /// The visible lines, filled from the bottom up. Later lines fill any remaining space.
-    pub fn visible(
+    pub fn visible_rows(
         &self,
         filter: &str,
         width: usize,

@@ -29,7 +29,7 @@ use crate::form::WebhookForm;
 use crate::log::{Log, LogRow, LogSelector};
 use crate::operation::{Operation, OperationStep};
 use crate::page::{Page, PageText, Report};
-use crate::paint::clean;
+use crate::paint::sanitize;
 use crate::rows::{CertificateRow, ContextRow, SecretRow, WebhookRow};
 use crate::view::{Item, ReplicaScope, RowKey, Sort, View};
 
@@ -228,7 +228,7 @@ pub struct Model {
     pub(crate) jobs: Loadable<ServiceAttempts>,
     pub(crate) volumes: Loadable<ListedVolume>,
     pub(crate) backups: Loadable<BackupRow>,
-    /// The source of `backups`.
+    /// The server's response from which `backups` is computed.
     pub(crate) backup_listing: BackupListing,
     pub(crate) contexts: Loadable<ContextRow>,
     /// The history in the current view, or the reason why there is none.
@@ -284,7 +284,7 @@ impl Model {
 
     /// Sets the context name that the header shows.
     pub fn set_context(&mut self, name: &str) {
-        self.context = Some(clean(name));
+        self.context = Some(sanitize(name));
     }
 
     /// Updates the current time.
@@ -354,7 +354,7 @@ impl Model {
     }
 
     fn show_notice(&mut self, text: impl AsRef<str>, failed: bool) {
-        self.notice = Some(Notice { text: clean(text.as_ref()), failed });
+        self.notice = Some(Notice { text: sanitize(text.as_ref()), failed });
     }
 
     fn show_info(&mut self, text: impl AsRef<str>) {
@@ -583,7 +583,7 @@ impl Model {
     pub fn sync_selection(&mut self) {
         let generated_text: Option<Vec<Line<'static>>> = match &self.current_view().view {
             View::Help => Some(help(self)),
-            View::Report(report) => Some(report.lines.iter().map(|line| Line::raw(clean(line))).collect()),
+            View::Report(report) => Some(report.lines.iter().map(|line| Line::raw(sanitize(line))).collect()),
             _ => None,
         };
 

@@ -8,7 +8,7 @@ use orca_model::time::Timestamp;
 use ratatui::text::{Line, Span};
 
 use crate::action::BackupAction;
-use crate::paint::{BOLD, CYAN, DIM, GREEN, RED, YELLOW, clean};
+use crate::paint::{BOLD, CYAN, DIM, GREEN, RED, YELLOW, sanitize};
 
 /// The number of steps that are kept, which is more than any screen shows.
 const STEPS_MAX: usize = 64;
@@ -38,23 +38,23 @@ pub struct Operation {
     /// Oldest first. Only the last can be a [`OperationStep::Progress`].
     steps: VecDeque<OperationStep>,
     has_result: bool,
-    warnings: Tally,
-    failures: Tally,
+    warnings: MessageCount,
+    failures: MessageCount,
     /// The reason why the result is unknown.
     interruption: Option<String>,
 }
 
 /// The number of messages of one kind, and the first of them.
 #[derive(Debug, Default)]
-struct Tally {
+struct MessageCount {
     count: u64,
     first: Option<String>,
 }
 
-impl Tally {
+impl MessageCount {
     fn add(&mut self, text: &str) {
         self.count += 1;
-        self.first.get_or_insert_with(|| clean(text));
+        self.first.get_or_insert_with(|| sanitize(text));
     }
 }
 
@@ -74,8 +74,8 @@ impl Operation {
             ended: None,
             steps: VecDeque::new(),
             has_result: false,
-            warnings: Tally::default(),
-            failures: Tally::default(),
+            warnings: MessageCount::default(),
+            failures: MessageCount::default(),
             interruption: None,
         }
     }
@@ -111,7 +111,7 @@ impl Operation {
     pub fn end(&mut self, interruption: Option<&str>, now: Timestamp) {
         self.drop_progress();
         self.ended = Some(now);
-        self.interruption = interruption.map(clean);
+        self.interruption = interruption.map(sanitize);
     }
 
     fn drop_progress(&mut self) {
@@ -120,7 +120,7 @@ impl Operation {
         }
     }
 
-    /// The state or the result, as the continuation of the title.
+    /// The state or the result, as text that follows the title.
     pub fn outcome(&self, now: Timestamp) -> String {
         let elapsed = age(self.ended.unwrap_or(now).since(self.started));
         match (&self.interruption, &self.failures.first, &self.warnings.first) {
@@ -153,17 +153,17 @@ impl Operation {
 
 fn step_line(step: &OperationStep) -> Line<'static> {
     match step {
-        OperationStep::Note(text) => Line::from(Span::styled(format!("  {}", clean(text)), DIM)),
+        OperationStep::Note(text) => Line::from(Span::styled(format!("  {}", sanitize(text)), DIM)),
         OperationStep::Done(text) => marked_line(Span::styled("✔ ", GREEN), text),
         OperationStep::Warning(text) => marked_line(Span::styled("▲ ", YELLOW), text),
         OperationStep::Failed(text) => marked_line(Span::styled("✖ ", RED), text),
         OperationStep::Progress { volume, done, total: 0 } => {
-            Line::raw(format!("  {}  {}", clean(volume), Memory(*done)))
+            Line::raw(format!("  {}  {}", sanitize(volume), Memory(*done)))
         }
         OperationStep::Progress { volume, done, total } => {
             let filled = (done.saturating_mul(BAR_WIDTH) / total).min(BAR_WIDTH);
             Line::from(vec![
-                Span::raw(format!("  {}  ", clean(volume))),
+                Span::raw(format!("  {}  ", sanitize(volume))),
                 Span::styled("■".repeat(filled as usize), CYAN),
                 Span::styled("·".repeat((BAR_WIDTH - filled) as usize), DIM),
                 Span::raw(format!(" {} of {}", Memory(*done), Memory(*total))),
@@ -173,5 +173,5 @@ fn step_line(step: &OperationStep) -> Line<'static> {
 }
 
 fn marked_line(mark: Span<'static>, text: &str) -> Line<'static> {
-    Line::from(vec![mark, Span::raw(clean(text))])
+    Line::from(vec![mark, Span::raw(sanitize(text))])
 }

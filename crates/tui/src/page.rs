@@ -60,14 +60,14 @@ impl PageText {
     }
 
     pub fn count(&self, filter: &str) -> usize {
-        self.matching(filter).count()
+        self.matching_lines(filter).count()
     }
 
-    pub fn visible<'a>(&'a self, filter: &'a str, height: usize) -> impl Iterator<Item = &'a Line<'static>> {
-        self.matching(filter).skip(self.top).take(height)
+    pub fn visible_rows<'a>(&'a self, filter: &'a str, height: usize) -> impl Iterator<Item = &'a Line<'static>> {
+        self.matching_lines(filter).skip(self.top).take(height)
     }
 
-    fn matching<'a>(&'a self, filter: &'a str) -> impl Iterator<Item = &'a Line<'static>> {
+    fn matching_lines<'a>(&'a self, filter: &'a str) -> impl Iterator<Item = &'a Line<'static>> {
         self.rows.iter().filter(move |row| filter.is_empty() || crate::paint::contains(&row.to_string(), filter))
     }
 }

@@ -31,7 +31,7 @@ pub fn text<'a>(style: Style, text: impl Into<Cow<'a, str>>) -> Line<'a> {
 }
 
 /// Returns text that a terminal prints without interpreting it. Colour escape sequences are removed.
-pub fn clean(text: &str) -> String {
+pub fn sanitize(text: &str) -> String {
     let mut cleaned = String::with_capacity(text.len());
     let mut chars = text.chars().peekable();
     while let Some(c) = chars.next() {
@@ -167,26 +167,26 @@ fn build_line(styled: &[(char, Style)], indent: usize) -> Line<'static> {
 mod tests {
     use super::*;
 
-    fn wrapped(text: &str, width: usize) -> Vec<String> {
+    fn wrap_to_strings(text: &str, width: usize) -> Vec<String> {
         wrap(&Line::raw(text), width).iter().map(ToString::to_string).collect()
     }
 
     #[test]
     fn control_sequences_are_removed_or_replaced() {
-        assert_eq!(clean("\x1b[1;31mred\x1b[0m\tend\r\n"), "red    end ");
-        assert_eq!(clean("a\x1b]0;title\x07b\u{202e}c\u{9b}2J"), "a\u{fffd}]0;title\u{fffd}b\u{fffd}c\u{fffd}2J");
-        assert_eq!(clean("cut \x1b[3"), "cut ");
+        assert_eq!(sanitize("\x1b[1;31mred\x1b[0m\tend\r\n"), "red    end ");
+        assert_eq!(sanitize("a\x1b]0;title\x07b\u{202e}c\u{9b}2J"), "a\u{fffd}]0;title\u{fffd}b\u{fffd}c\u{fffd}2J");
+        assert_eq!(sanitize("cut \x1b[3"), "cut ");
     }
 
     #[test]
     fn a_long_line_is_wrapped_with_a_hanging_indent() {
         assert_eq!(
-            wrapped("  why   it exits with code 1 after 0.3 s", 24),
+            wrap_to_strings("  why   it exits with code 1 after 0.3 s", 24),
             ["  why   it exits with", "        code 1 after 0.3", "        s"]
         );
-        assert_eq!(wrapped("日本語 日本語", 7), ["日本語", "日本語"]);
-        assert_eq!(wrapped("abcdefgh", 3), ["abc", "def", "gh"]);
-        assert_eq!(wrapped("日本", 1), ["日", "本"]);
-        assert_eq!(wrapped("", 5), [""]);
+        assert_eq!(wrap_to_strings("日本語 日本語", 7), ["日本語", "日本語"]);
+        assert_eq!(wrap_to_strings("abcdefgh", 3), ["abc", "def", "gh"]);
+        assert_eq!(wrap_to_strings("日本", 1), ["日", "本"]);
+        assert_eq!(wrap_to_strings("", 5), [""]);
     }
 }

@@ -237,7 +237,7 @@ impl Item<'_> {
                 Sort::Errors => service.recent.errors,
                 Sort::Cpu => service.replicas.iter().map(|replica| u64::from(replica.usage.cpu.0)).sum(),
                 Sort::Memory => service.replicas.iter().map(|replica| replica.usage.memory.0).sum(),
-                Sort::Age => cells::last_changed(service).map_or(0, |time| time.0),
+                Sort::Age => cells::last_change_time(service).map_or(0, |time| time.0),
             },
             Item::Replica(_, replica) => match sort {
                 Sort::Name | Sort::Latency => 0,

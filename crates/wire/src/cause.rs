@@ -3,7 +3,7 @@
 use std::error::Error;
 
 /// Formats an error and its sources on one line.
-pub fn chain(error: &dyn Error) -> String {
+pub fn error_chain(error: &dyn Error) -> String {
     let mut text = error.to_string();
     let mut cause = error.source();
     while let Some(error) = cause {

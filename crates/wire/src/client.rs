@@ -1,9 +1,10 @@
 //! A client with failover: connects to any reachable control node, and switches to another when the connection is lost.
 
 use std::net::SocketAddr;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use orca_model::backoff::Backoff;
+use parking_lot::Mutex;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::task::JoinSet;
@@ -11,7 +12,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 use tracing::debug;
 
 use crate::Plane;
-use crate::cause::chain;
+use crate::cause::error_chain;
 use crate::connection::Connection;
 use crate::endpoint::{DialError, Endpoint, ExpectedPeer};
 use crate::stream::{Stream, StreamError};
@@ -19,9 +20,8 @@ use crate::stream::{Stream, StreamError};
 /// Delay before the next address is tried in parallel (RFC 8305 recommends 250 ms).
 const CONNECTION_ATTEMPT_DELAY: Duration = Duration::from_millis(250);
 
-/// Backoff between rounds in which no address responded. It doubles from the minimum to the maximum.
-const PAUSE_MIN: Duration = Duration::from_millis(100);
-const PAUSE_MAX: Duration = Duration::from_secs(2);
+/// Backoff between rounds in which no address responded.
+const DIAL_BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(2));
 
 #[derive(Debug, thiserror::Error)]
 pub enum ClientError {
@@ -43,7 +43,7 @@ pub struct Client {
     plane: Plane,
     /// The servers, in the order in which they are tried.
     addresses: Mutex<Vec<SocketAddr>>,
-    /// The connection in use, and the address that it was dialled at.
+    /// The connection in use, and the address that it was dialed at.
     current: Mutex<Option<(SocketAddr, Connection)>>,
     /// Servers that responded but could not serve the request. They are skipped while others remain.
     skipped: Mutex<Vec<SocketAddr>>,
@@ -103,18 +103,18 @@ impl Client {
     /// Skips the current server, which responds but cannot serve the request. The next request goes to another one, if
     /// any responds. Returns whether any server has not been skipped yet.
     pub fn skip_current_server(&self) -> bool {
-        let mut skipped = lock(&self.skipped);
-        if let Some((address, _)) = lock(&self.current).take() {
+        let mut skipped = self.skipped.lock();
+        if let Some((address, _)) = self.current.lock().take() {
             skipped.push(address);
         }
-        lock(&self.addresses).iter().any(|address| !skipped.contains(address))
+        self.addresses.lock().iter().any(|address| !skipped.contains(address))
     }
 
     /// Prepares for a new leader: the next request tries every server except the one in use, and also `new_addresses`.
     /// Servers that were skipped during the election may be the only ones left.
     pub fn reset_failover(&self, new_addresses: &[SocketAddr]) {
         {
-            let mut addresses = lock(&self.addresses);
+            let mut addresses = self.addresses.lock();
             for address in new_addresses {
                 if !addresses.contains(address) {
                     addresses.push(*address);
@@ -122,12 +122,13 @@ impl Client {
             }
         }
 
-        lock(&self.skipped).clear();
+        self.skipped.lock().clear();
         self.skip_current_server();
     }
 
     fn current_connection(&self) -> Option<Connection> {
-        lock(&self.current)
+        self.current
+            .lock()
             .as_ref()
             .map(|(_, connection)| connection)
             .filter(|connection| !connection.is_closed())
@@ -136,11 +137,11 @@ impl Client {
 
     /// Retries until a server responds. A permanent error stops the search immediately.
     async fn search(&self, deadline: Instant) -> Result<Connection, ClientError> {
-        let mut pause = PAUSE_MIN;
+        let mut backoff = DIAL_BACKOFF;
         loop {
             let error = match self.dial_all().await {
                 Ok((address, connection)) => {
-                    *lock(&self.current) = Some((address, connection.clone()));
+                    *self.current.lock() = Some((address, connection.clone()));
                     return Ok(connection);
                 }
                 Err(error) => error,
@@ -149,12 +150,12 @@ impl Client {
                 ClientError::Dial(error) => classify_failure(error) == DialFailure::Permanent,
                 ClientError::NoAddress | ClientError::Deadline(_) | ClientError::Request(_) => true,
             };
-            if is_permanent || Instant::now() + pause >= deadline {
+            let delay = backoff.next_delay();
+            if is_permanent || Instant::now() + delay >= deadline {
                 return Err(error);
             }
 
-            sleep(pause).await;
-            pause = (pause * 2).min(PAUSE_MAX);
+            sleep(delay).await;
         }
     }
 
@@ -162,9 +163,9 @@ impl Client {
     async fn dial_all(&self) -> Result<(SocketAddr, Connection), ClientError> {
         let start = Instant::now();
         let mut dials = JoinSet::new();
-        let mut addresses = lock(&self.addresses).clone();
+        let mut addresses = self.addresses.lock().clone();
         {
-            let skipped = lock(&self.skipped);
+            let skipped = self.skipped.lock();
             // On a busy machine, an address that is merely tried later may still respond first.
             if addresses.iter().any(|address| !skipped.contains(address)) {
                 addresses.retain(|address| !skipped.contains(address));
@@ -186,7 +187,7 @@ impl Client {
             match dialed {
                 Ok(Ok(found)) => return Ok(found),
                 Ok(Err(error)) => {
-                    debug!(error = chain(&error), "dial failed");
+                    debug!(error = error_chain(&error), "dial failed");
                     if best_error.as_ref().is_none_or(|previous| classify_failure(previous) < classify_failure(&error))
                     {
                         best_error = Some(error);
@@ -220,9 +221,4 @@ fn classify_failure(error: &DialError) -> DialFailure {
         DialError::Refused { .. } | DialError::Incompatible { .. } => DialFailure::Permanent,
         DialError::Token(_) | DialError::Local { .. } => DialFailure::Permanent,
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    // The value is replaced as a whole, so a panic cannot leave it inconsistent.
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -1,8 +1,8 @@
-//! The wall clock and the steady clock of this process. Deadlines use the steady clock, which follows the monotonic
-//! clock and is unaffected by changes to the system time. It starts at the wall-clock time, so its values are readable,
+//! The wall clock and the monotonic clock of this process. Deadlines use the monotonic clock, which follows `Instant`
+//! and is unaffected by changes to the system time. It starts at the wall-clock time, so its values are readable,
 //! and the agent and the control plane share it.
 //!
-//! If the system time was set back before start-up, the steady clock would be behind stored timestamps. It is therefore
+//! If the system time was set back before start-up, the monotonic clock would be behind stored timestamps. It is therefore
 //! [advanced](advance) to the newest one.
 
 use std::sync::OnceLock;
@@ -11,7 +11,7 @@ use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
 use orca_model::time::Timestamp;
 
-/// Readings of the wall clock and the monotonic clock at the same moment: the first use of the steady clock.
+/// Readings of the wall clock and of `Instant` at the same moment: the first use of the monotonic clock.
 struct Anchor {
     wall: Timestamp,
     at: Instant,
@@ -19,7 +19,7 @@ struct Anchor {
 
 static ANCHOR: OnceLock<Anchor> = OnceLock::new();
 
-/// Milliseconds that the steady clock was advanced by.
+/// Milliseconds that the monotonic clock was advanced by.
 static ADVANCED_MILLIS: AtomicU64 = AtomicU64::new(0);
 
 /// The system time, for display, certificates, expiries and schedules. A time before 1970 reads as 1970.
@@ -29,15 +29,15 @@ pub fn wall() -> Timestamp {
 }
 
 /// The clock for deadlines.
-pub fn steady() -> Timestamp {
+pub fn monotonic_now() -> Timestamp {
     let anchor = ANCHOR.get_or_init(|| Anchor { wall: wall(), at: Instant::now() });
     Timestamp(anchor.wall.0 + ADVANCED_MILLIS.load(Ordering::Relaxed)) + anchor.at.elapsed()
 }
 
-/// Advances the steady clock to `to`, unless it is already later. Call it at start-up, before any deadline is set.
+/// Advances the monotonic clock to `to`, unless it is already later. Call it at start-up, before any deadline is set.
 pub fn advance(to: Timestamp) {
     // Concurrent calls, as in tests, may advance the clock slightly too far.
-    let lag = to.since(steady());
+    let lag = to.since(monotonic_now());
     ADVANCED_MILLIS.fetch_add(u64::try_from(lag.as_millis()).unwrap_or(0), Ordering::Relaxed);
 }
 
@@ -48,15 +48,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_steady_clock_advances_but_never_moves_backwards() {
-        let before = steady();
+    fn the_monotonic_clock_advances_but_never_moves_backwards() {
+        let before = monotonic_now();
         let later = before + Duration::from_secs(3_600);
         advance(later);
-        assert!(steady() >= later);
-        let now = steady();
+        assert!(monotonic_now() >= later);
+        let now = monotonic_now();
         advance(before);
         assert!(
-            steady() >= now && steady().since(now) < Duration::from_secs(1_800),
+            monotonic_now() >= now && monotonic_now().since(now) < Duration::from_secs(1_800),
             "an earlier time does not move the clock"
         );
     }

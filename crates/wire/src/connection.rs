@@ -14,10 +14,10 @@ use tokio::time::timeout;
 use tracing::{debug, error};
 
 use crate::Plane;
-use crate::cause::chain;
+use crate::cause::error_chain;
 use crate::identity::Peer;
 use crate::stream::{SharedStreamState, Stream, StreamError};
-use crate::version::Negotiated;
+use crate::version::NegotiatedProtocol;
 
 /// Close codes, which accompany the reason text.
 pub(crate) mod code {
@@ -70,7 +70,7 @@ struct Shared {
     plane: Plane,
     peer: Peer,
     token: Option<TokenId>,
-    negotiated: Negotiated,
+    negotiated: NegotiatedProtocol,
     stream_state: Arc<SharedStreamState>,
     /// Consecutive request timeouts during which no packet arrived.
     unresponsive_count: AtomicU32,
@@ -82,7 +82,7 @@ impl Connection {
         plane: Plane,
         peer: Peer,
         token: Option<TokenId>,
-        negotiated: Negotiated,
+        negotiated: NegotiatedProtocol,
     ) -> Connection {
         let stream_state = SharedStreamState::new(&quinn, plane);
         let unresponsive_count = AtomicU32::new(0);
@@ -116,7 +116,7 @@ impl Connection {
     }
 
     /// The negotiated protocol version and features.
-    pub fn negotiated(&self) -> &Negotiated {
+    pub fn negotiated(&self) -> &NegotiatedProtocol {
         &self.shared.negotiated
     }
 
@@ -207,9 +207,9 @@ impl Connection {
                     let handler = handler.clone();
                     let peer = self.shared.peer.clone();
                     handlers.spawn(async move {
-                        match stream.next_within(REQUEST_TIMEOUT).await {
+                        match stream.next_with_timeout(REQUEST_TIMEOUT).await {
                             Ok(request) => handler(request, stream).await,
-                            Err(error) => debug!(%peer, fault = chain(&error), "a request could not be parsed"),
+                            Err(error) => debug!(%peer, fault = error_chain(&error), "a request could not be parsed"),
                         }
                     });
                 }

@@ -1,5 +1,5 @@
 //! A QUIC endpoint that opens and accepts connections. The handshake authenticates the peer. The requested [`Plane`],
-//! the hello message and the owner's [`Admit`] policy decide whether it is admitted. No other data is processed before
+//! the hello message and the owner's [`AdmissionCheck`] policy decide whether it is admitted. No other data is processed before
 //! that. An expired node certificate opens only the agent plane, whose owner must check
 //! [`Connection::has_expired`] and allow nothing but a renewal.
 //!
@@ -7,13 +7,14 @@
 //! therefore detected within seconds, while `orca logs` can tolerate an unreliable network.
 
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
-use std::sync::{Arc, OnceLock, PoisonError, RwLock};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 use std::{fmt, io};
 
 use orca_model::id::NodeId;
 use orca_model::secret::TokenId;
 use orca_model::time::Timestamp;
+use parking_lot::RwLock;
 use quinn::crypto::rustls::HandshakeData;
 use quinn::{ConnectionError, IdleTimeout, TransportConfig, VarInt};
 use socket2::{Domain, Protocol, Socket, Type};
@@ -28,7 +29,7 @@ use self::runtime::WatchedRuntime;
 use crate::connection::{Connection, close_reason, code};
 use crate::identity::{Identity, Peer, ResetKey, Token, TokenSecret, certificate_info, has_expired, peer_certificate};
 use crate::stream::{CONNECTION_WINDOW, STREAM_WINDOW, SharedStreamState, Stream, StreamError};
-use crate::version::{Hello, HelloResponse, Incompatible, Negotiated, Opening, PresentedToken};
+use crate::version::{Hello, HelloResponse, Incompatible, NegotiatedProtocol, Opening, PresentedToken};
 use crate::{Plane, cause};
 
 mod handshake_limit;
@@ -109,12 +110,12 @@ pub enum UntrustedPeer {
     NoIdentity,
     #[error(
         "this machine's clock shows {}, but the certificate is valid from {}; set the clock of this machine",
-        .clock.to_minute(), .from.to_minute()
+        .clock.format_utc_minute(), .from.format_utc_minute()
     )]
     TooEarly { clock: Timestamp, from: Timestamp },
     #[error(
         "this machine's clock shows {}, but the certificate was valid until {}; if the clock is wrong, set it; \
-         otherwise read that server's log to find out why it did not renew its certificate", .clock.to_minute(), .until.to_minute()
+         otherwise read that server's log to find out why it did not renew its certificate", .clock.format_utc_minute(), .until.format_utc_minute()
     )]
     TooLate { clock: Timestamp, until: Timestamp },
     #[error("its certificate is invalid: {0}")]
@@ -190,8 +191,8 @@ pub enum Rejection {
 
 /// The owner's admission policy: checks that a node is still a member or that a token is valid. It must not block, so
 /// it uses only in-process state.
-pub trait Admit: Fn(&Caller<'_>) -> Result<(), Rejection> + Send + Sync + 'static {}
-impl<F: Fn(&Caller<'_>) -> Result<(), Rejection> + Send + Sync + 'static> Admit for F {}
+pub trait AdmissionCheck: Fn(&Caller<'_>) -> Result<(), Rejection> + Send + Sync + 'static {}
+impl<F: Fn(&Caller<'_>) -> Result<(), Rejection> + Send + Sync + 'static> AdmissionCheck for F {}
 
 /// A UDP socket on which connections are opened and accepted. It is cheap to clone.
 #[derive(Debug, Clone)]
@@ -225,7 +226,7 @@ impl Endpoint {
     pub fn server(
         address: SocketAddr,
         identity: Identity,
-        admit: impl Admit,
+        admit: impl AdmissionCheck,
     ) -> Result<(Endpoint, Listener), LocalError> {
         Endpoint::with_listener(bind(address)?, identity, admit, CONTROL_PLANES, quinn::EndpointConfig::default())
     }
@@ -235,7 +236,7 @@ impl Endpoint {
         address: SocketAddr,
         reset_key: &ResetKey,
         identity: Identity,
-        admit: impl Admit,
+        admit: impl AdmissionCheck,
     ) -> Result<(Endpoint, Listener), LocalError> {
         let socket = bind(address)?;
         mesh::enlarge_buffers(&socket);
@@ -245,7 +246,7 @@ impl Endpoint {
     fn with_listener(
         socket: Socket,
         identity: Identity,
-        admit: impl Admit,
+        admit: impl AdmissionCheck,
         planes: &'static [Plane],
         config: quinn::EndpointConfig,
     ) -> Result<(Endpoint, Listener), LocalError> {
@@ -292,7 +293,7 @@ impl Endpoint {
         if !self.shared.planes.is_empty() {
             self.shared.quinn.set_server_config(Some(server_config(&identity, self.shared.planes)?));
         }
-        *self.shared.access.write().unwrap_or_else(PoisonError::into_inner) = Access::Certificate(identity);
+        *self.shared.access.write() = Access::Certificate(identity);
         Ok(())
     }
 
@@ -319,7 +320,7 @@ impl Endpoint {
             return Err(DialError::Local { address, source: LocalError::DriverExited });
         }
 
-        let access = self.shared.access.read().unwrap_or_else(PoisonError::into_inner).clone();
+        let access = self.shared.access.read().clone();
         if plane != Plane::Client && matches!(access, Access::Token(_)) {
             return Err(DialError::Token(plane));
         }
@@ -381,7 +382,7 @@ impl Endpoint {
             }
         };
 
-        let own_hello = Hello::own();
+        let own_hello = Hello::of_this_binary();
         let exchange = async {
             let (send, receive) = quinn.open_bi().await?;
             let mut control = Stream::new(send, receive, SharedStreamState::new(&quinn, plane));
@@ -436,7 +437,7 @@ impl Listener {
 }
 
 /// Runs a handshake for each incoming connection, within the rate limits, until the endpoint or its listener closes.
-async fn listen<A: Admit>(shared: Arc<Shared>, accepted: mpsc::Sender<Connection>, admit: Arc<A>) {
+async fn listen<A: AdmissionCheck>(shared: Arc<Shared>, accepted: mpsc::Sender<Connection>, admit: Arc<A>) {
     let mut limiter = HandshakeLimiter::new(Instant::now());
     let mut handshakes = JoinSet::new();
     let mut driver_exited = shared.driver_exited.clone();
@@ -474,7 +475,7 @@ async fn listen<A: Admit>(shared: Arc<Shared>, accepted: mpsc::Sender<Connection
                                 connection.close_with(code::BUSY, "too many connections; try again");
                             }
                         }
-                        Ok(Err(error)) => debug!(%source, fault = cause::chain(&error), "not admitted"),
+                        Ok(Err(error)) => debug!(%source, fault = cause::error_chain(&error), "not admitted"),
                         Err(_) => debug!(%source, "handshake timed out"),
                     }
                 });
@@ -503,7 +504,7 @@ enum NotAdmitted {
 async fn accept_connection(
     shared: &Shared,
     incoming: quinn::Incoming,
-    admit: &impl Admit,
+    admit: &impl AdmissionCheck,
 ) -> Result<Connection, NotAdmitted> {
     let quinn = incoming.accept().map_err(NotAdmitted::Handshake)?.await.map_err(NotAdmitted::Handshake)?;
 
@@ -513,7 +514,7 @@ async fn accept_connection(
     let peer = match peer_certificate(&quinn) {
         None => Peer::Anonymous,
         Some(certificate) => {
-            let access = shared.access.read().unwrap_or_else(PoisonError::into_inner);
+            let access = shared.access.read();
             match (certificate_info(&certificate), &*access) {
                 (Some(info), Access::Certificate(own)) if info.cluster == own.cluster() => info.peer,
                 _ => {
@@ -550,7 +551,7 @@ async fn accept_connection(
         }
     };
 
-    let hello = Hello::own();
+    let hello = Hello::of_this_binary();
     let (admitted, refused) = match check_admission(&hello, &opening, plane, &peer, quinn.remote_address(), admit) {
         Ok(admitted) => (Some(admitted), None),
         Err(Rejection::Denied(reason)) => (None, Some(reason)),
@@ -583,8 +584,8 @@ fn check_admission(
     plane: Plane,
     peer: &Peer,
     address: SocketAddr,
-    admit: &impl Admit,
-) -> Result<(Negotiated, Option<TokenId>), Rejection> {
+    admit: &impl AdmissionCheck,
+) -> Result<(NegotiatedProtocol, Option<TokenId>), Rejection> {
     let negotiated =
         own.negotiate(&opening.hello).map_err(|incompatible| Rejection::Denied(incompatible.to_string()))?;
     let token = match (peer, &opening.token) {

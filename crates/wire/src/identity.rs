@@ -7,7 +7,7 @@
 //!   spiffe://<cluster>/user/<token>     a person or a pipeline, identified by a token
 //! ```
 //!
-//! A private key never leaves the machine that generated it. A [`KeyRequest`] is sent to the leader, and the [`Issued`]
+//! A private key never leaves the machine that generated it. A [`KeyRequest`] is sent to the leader, and the [`IssuedCertificate`]
 //! certificate and the key together form an [`Identity`].
 
 use std::fmt;
@@ -15,7 +15,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use orca_model::id::{ClusterId, NodeId};
-use orca_model::secret::{Opaque, TokenId};
+use orca_model::secret::{OpaqueBytes, TokenId};
 use orca_model::time::Timestamp;
 use rcgen::{CertificateParams, KeyPair, PKCS_ECDSA_P256_SHA256};
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer};
@@ -29,7 +29,9 @@ mod reset;
 pub mod seal;
 pub mod token;
 
-pub use self::ca::{CertificateAuthority, CertificateAuthorityError, Issued, NODE_CERTIFICATE_LIFE, ServerCertificate};
+pub use self::ca::{
+    CertificateAuthority, CertificateAuthorityError, IssuedCertificate, NODE_CERTIFICATE_LIFE, ServerCertificate,
+};
 use self::file::PrivateFileError;
 pub use self::reset::ResetKey;
 pub use self::seal::{SealError, SealingKey, key_context, seal, secret_context};
@@ -180,7 +182,7 @@ impl KeyRequest {
     }
 
     /// Combines the key with the certificate that the CA issued for it.
-    pub fn into_identity(self, issued: &Issued) -> Result<Identity, IdentityError> {
+    pub fn into_identity(self, issued: &IssuedCertificate) -> Result<Identity, IdentityError> {
         let certificates = std::iter::once(&issued.certificate).chain(&issued.authorities);
         let certificates = certificates.map(|der| CertificateDer::from(der.0.clone())).collect();
         Identity::new(Zeroizing::new(self.key.serialize_der()), certificates).map_err(IdentityError::Issued)
@@ -335,8 +337,8 @@ impl Identity {
     }
 
     /// The trusted CAs, for distribution to others.
-    pub fn authorities(&self) -> Vec<Opaque> {
-        self.authorities.iter().map(|der| Opaque(der.to_vec())).collect()
+    pub fn authorities(&self) -> Vec<OpaqueBytes> {
+        self.authorities.iter().map(|der| OpaqueBytes(der.to_vec())).collect()
     }
 
     /// The chain for the handshake: the leaf certificate, then the CAs, of which a token holder knows only the
@@ -345,7 +347,7 @@ impl Identity {
         std::iter::once(&self.certificate).chain(&self.authorities).cloned().collect()
     }
 
-    pub(crate) fn trusted(&self) -> &[CertificateDer<'static>] {
+    pub(crate) fn trusted_cas(&self) -> &[CertificateDer<'static>] {
         &self.authorities
     }
 
@@ -450,7 +452,7 @@ mod tests {
     static AUTHORITY: LazyLock<CertificateAuthority> =
         LazyLock::new(|| CertificateAuthority::create(ClusterId(7), NOW));
     static REQUEST: LazyLock<Vec<u8>> = LazyLock::new(|| KeyRequest::generate().request());
-    static ISSUED: LazyLock<Issued> =
+    static ISSUED: LazyLock<IssuedCertificate> =
         LazyLock::new(|| AUTHORITY.issue_node(&REQUEST, NodeId(1), Some(1), NOW).unwrap());
 
     proptest! {

@@ -4,14 +4,15 @@
 pub mod agent;
 pub mod backup;
 pub mod build;
+pub mod call;
 pub mod client;
 pub mod downgrade;
 pub mod image;
 pub mod mesh;
+pub mod output;
 pub mod peer;
+pub mod permission;
 mod refused;
-mod requirement;
 pub mod seed;
-mod stale;
 pub mod update;
 pub mod volume;

@@ -4,11 +4,12 @@
 //! Dropping a [`Sender`] before [`finish`](Sender::finish), or a [`Receiver`] before the end, cancels the request and
 //! notifies the peer immediately. All operations are cancel-safe (`select!`): partly sent or received frames are kept.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use bytes::{Buf as _, Bytes, BytesMut};
+use parking_lot::Mutex;
 use quinn::{ConnectionError, ReadError, VarInt, WriteError};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -162,8 +163,8 @@ impl SharedStreamState {
         if !self.has_shared_window {
             return;
         }
-        // Poisoning cannot corrupt the count. The lock is held until the window is set, so that updates apply in order.
-        let mut extra_windows = self.extra_windows.lock().unwrap_or_else(PoisonError::into_inner);
+        // The lock is held until the window is set, so that updates apply in order.
+        let mut extra_windows = self.extra_windows.lock();
         *extra_windows = change(*extra_windows);
         let window = CONNECTION_WINDOW.saturating_add(extra_windows.saturating_mul(STREAM_WINDOW));
         self.connection.set_receive_window(VarInt::from_u32(window));
@@ -248,7 +249,7 @@ impl Stream {
     }
 
     /// Reads a required message; its absence is an error.
-    pub async fn next_within<T: DeserializeOwned>(&mut self, deadline: Duration) -> Result<T, StreamError> {
+    pub async fn next_with_timeout<T: DeserializeOwned>(&mut self, deadline: Duration) -> Result<T, StreamError> {
         match timeout(deadline, self.next()).await {
             Ok(next) => next?.ok_or(StreamError::Ended),
             Err(_) => Err(StreamError::Deadline(deadline)),

@@ -33,7 +33,7 @@ pub struct Hello {
 
 impl Hello {
     /// The hello of this binary.
-    pub fn own() -> Hello {
+    pub fn of_this_binary() -> Hello {
         Hello {
             software: format!("orca {}", env!("CARGO_PKG_VERSION")),
             oldest: PROTOCOL_OLDEST,
@@ -47,12 +47,12 @@ impl Hello {
     }
 
     /// Negotiates the common version and features. Both sides compute the same result.
-    pub fn negotiate(&self, other: &Hello) -> Result<Negotiated, Incompatible> {
+    pub fn negotiate(&self, other: &Hello) -> Result<NegotiatedProtocol, Incompatible> {
         let version = self.newest.min(other.newest);
         if version < self.oldest.max(other.oldest) {
             return Err(Incompatible { local: self.clone(), remote: other.clone() });
         }
-        Ok(Negotiated { version, features: self.features.intersection(&other.features).cloned().collect() })
+        Ok(NegotiatedProtocol { version, features: self.features.intersection(&other.features).cloned().collect() })
     }
 }
 
@@ -64,12 +64,12 @@ impl fmt::Display for Hello {
 
 /// The protocol version and the features that both sides support.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Negotiated {
+pub struct NegotiatedProtocol {
     pub version: u32,
     pub features: BTreeSet<String>,
 }
 
-impl Negotiated {
+impl NegotiatedProtocol {
     /// The newest cluster version that both sides support.
     pub fn cluster_version(&self) -> ClusterVersion {
         advertised_cluster_versions()
@@ -145,9 +145,9 @@ mod tests {
 
     #[test]
     fn the_cluster_version_of_a_connection_is_the_newest_that_both_sides_support() {
-        let version_with = |other: &Hello| Hello::own().negotiate(other).unwrap().cluster_version();
+        let version_with = |other: &Hello| Hello::of_this_binary().negotiate(other).unwrap().cluster_version();
         assert_eq!(version_with(&hello(1, 1, &[])), ClusterVersion::V1);
-        assert_eq!(version_with(&Hello::own()), ClusterVersion::NEWEST);
+        assert_eq!(version_with(&Hello::of_this_binary()), ClusterVersion::NEWEST);
         assert_eq!(version_with(&hello(1, 1, &["cluster-version-2", "cluster-version-200"])), ClusterVersion::V2);
     }
 
@@ -155,6 +155,6 @@ mod tests {
     fn a_hello_with_unknown_fields_is_accepted() {
         let text = r#"{"hello":{"software":"orca 9","oldest":1,"newest":9,"mood":"good"},"extra":[]}"#;
         let opening: Opening = serde_json::from_str(text).unwrap();
-        assert_eq!(Hello::own().negotiate(&opening.hello).unwrap().version, PROTOCOL_NEWEST);
+        assert_eq!(Hello::of_this_binary().negotiate(&opening.hello).unwrap().version, PROTOCOL_NEWEST);
     }
 }

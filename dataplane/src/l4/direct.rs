@@ -70,7 +70,7 @@ pub struct Service {
 }
 
 impl Service {
-    /// In place of a network: attached callers whose network has no entry for the service. They reach only its declared
+    /// A placeholder network for attached callers whose network has no entry for the service. They reach only its declared
     /// port.
     pub const OTHER_PROJECTS: Ipv4Addr = Ipv4Addr::from_bits(ANY_NETWORK);
 }
@@ -145,13 +145,11 @@ impl Direct {
     }
 
     fn add_caller(&mut self, namespace: File, caller: u32) -> io::Result<()> {
-        let read_cookie = move || {
+        // A temporary thread enters the namespace, so that this one stays in its namespace.
+        let reader = thread::Builder::new().name("namespace".to_owned()).spawn(move || {
             move_into_link_name_space(namespace.as_fd(), Some(LinkNameSpaceType::Network))?;
             namespace_cookie()
-        };
-
-        // A temporary thread enters the namespace, so that this one stays in its namespace.
-        let reader = thread::Builder::new().name("namespace".to_owned()).spawn(read_cookie)?;
+        })?;
         let container_cookie =
             reader.join().map_err(|_| io::Error::other("the thread that entered the network namespace panicked"))??;
 

@@ -3,15 +3,17 @@
 //! XDP drops and relays a packet at less cost, but some drivers turn off receive offloads for all traffic of the device while
 //! a program is attached. virtio_net does. By default XDP is therefore used only with drivers that are known not to.
 
-use std::fmt;
+use std::sync::Arc;
+use std::{fmt, io};
 
 use orca_model::network::xdp::{DeviceHook, XdpMode};
 
-use super::unavailable::{Unavailable, describe};
+use super::pins::AttachError;
+use super::unavailable::Unavailable;
 
 /// Drivers that keep checksum offload and GRO with an XDP program. Where LRO is enabled and conflicts with XDP, they reject the
 /// program, and tc is used.
-const KEEP_OFFLOADS: [&str; 7] = ["i40e", "ice", "igb", "igc", "ixgbe", "mlx4_en", "mlx5_core"];
+const OFFLOAD_SAFE_DRIVERS: [&str; 7] = ["i40e", "ice", "igb", "igc", "ixgbe", "mlx4_en", "mlx5_core"];
 
 /// How the programs are attached to one external device.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -41,31 +43,50 @@ pub struct Candidate<'a> {
     pub has_vlan: bool,
 }
 
+/// Why a device uses tc alone.
+#[derive(Debug, thiserror::Error)]
+pub enum NoXdp {
+    #[error("xdp = \"off\" is set")]
+    Disabled,
+    #[error("XDP on a veth device copies every packet")]
+    Veth,
+    #[error("the node uses a VLAN, and XDP may not see VLAN tags")]
+    Vlan,
+    #[error("XDP turns off receive offloads on virtio_net")]
+    VirtioNet,
+    #[error("the {0} driver is not known to keep its receive offloads with XDP")]
+    UnlistedDriver(String),
+    #[error("its driver is unknown")]
+    UnknownDriver,
+    #[error("the XDP program, which needs multi-buffer XDP (Linux 5.18), did not load")]
+    Load(#[source] Arc<Unavailable>),
+    #[error("attaching XDP failed")]
+    Attach(#[source] AttachError),
+    /// The check that the device still receives packets could not be run.
+    #[error("attaching XDP failed")]
+    Probe(#[source] io::Error),
+    #[error("the driver accepted the XDP program but then received no packets")]
+    NoPackets,
+}
+
 /// The reason to attach XDP, or as an error the reason not to.
-pub fn choose(mode: XdpMode, device: &Candidate<'_>) -> Result<String, String> {
+pub fn choose(mode: XdpMode, device: &Candidate<'_>) -> Result<String, NoXdp> {
     match (mode, device.driver) {
-        (XdpMode::Off, _) => Err("xdp = \"off\" is set".to_owned()),
-        _ if device.kind == Some("veth") => Err("XDP on a veth device copies every packet".to_owned()),
+        (XdpMode::Off, _) => Err(NoXdp::Disabled),
+        _ if device.kind == Some("veth") => Err(NoXdp::Veth),
         // The driver may strip the tag first, so the program cannot distinguish the networks.
-        _ if device.has_vlan => Err("the node uses a VLAN, and XDP may not see VLAN tags".to_owned()),
+        _ if device.has_vlan => Err(NoXdp::Vlan),
         (XdpMode::On, _) => Ok("xdp = \"on\" is set".to_owned()),
-        (XdpMode::Auto, Some(driver)) if KEEP_OFFLOADS.contains(&driver) => {
+        (XdpMode::Auto, Some(driver)) if OFFLOAD_SAFE_DRIVERS.contains(&driver) => {
             Ok(format!("the {driver} driver keeps its receive offloads with XDP"))
         }
-        (XdpMode::Auto, Some("virtio_net")) => Err("XDP turns off receive offloads on virtio_net".to_owned()),
-        (XdpMode::Auto, Some(driver)) => {
-            Err(format!("the {driver} driver is not known to keep its receive offloads with XDP"))
-        }
-        (XdpMode::Auto, None) => Err("its driver is unknown".to_owned()),
+        (XdpMode::Auto, Some("virtio_net")) => Err(NoXdp::VirtioNet),
+        (XdpMode::Auto, Some(driver)) => Err(NoXdp::UnlistedDriver(driver.to_owned())),
+        (XdpMode::Auto, None) => Err(NoXdp::UnknownDriver),
     }
 }
 
-/// The reason for tc when the XDP program does not load.
-pub fn not_loaded(error: &Unavailable) -> String {
-    format!("the XDP program, which needs multi-buffer XDP (Linux 5.18), did not load: {}", describe(error))
-}
-
-/// Continues a sentence that starts with the node's name.
+/// Describes the hooks as text that is printed after the node's name.
 pub fn summary(hooks: &[Hook]) -> String {
     let action = match hooks.iter().all(|hook| hook.is_xdp) {
         true => "balances in the kernel and drops in the network driver",
@@ -110,7 +131,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn auto_attaches_xdp_only_where_offloads_are_known_to_stay() {
+    fn auto_mode_attaches_xdp_only_to_drivers_that_keep_offloads() {
         let mut text = String::new();
         for (mode, kind, driver, has_vlan) in [
             (XdpMode::Auto, None, Some("mlx5_core"), false),
@@ -124,7 +145,7 @@ mod tests {
         ] {
             let choice = choose(mode, &Candidate { kind, driver, has_vlan });
             let is_xdp = choice.is_ok();
-            let (Ok(reason) | Err(reason)) = choice;
+            let reason = choice.unwrap_or_else(|error| error.to_string());
             writeln!(text, "{mode:?}: {}", Hook { device: "eth0".to_owned(), is_xdp, tc: TcAttachment::Tcx, reason })
                 .unwrap();
         }

@@ -96,13 +96,21 @@ fn connection(line: &str) -> Option<[(Address, u16); 2]> {
 
 fn endpoint(text: &str) -> Option<(Address, u16)> {
     let (address, port) = text.split_once(':')?;
-    // The kernel prints each word of an address as it is in memory.
-    let word = |number: usize| u32::from_str_radix(address.get(8 * number..8 * number + 8)?, 16).ok();
     let address = match address.len() {
-        8 => Address::v4(word(0)?),
-        _ => Address([word(0)?, word(1)?, word(2)?, word(3)?]),
+        8 => Address::v4(parse_word(address, 0)?),
+        _ => Address([
+            parse_word(address, 0)?,
+            parse_word(address, 1)?,
+            parse_word(address, 2)?,
+            parse_word(address, 3)?,
+        ]),
     };
     Some((address, u16::from_str_radix(port, 16).ok()?))
+}
+
+/// Parses one 32-bit word of an address. The kernel prints each word as it is in memory.
+fn parse_word(address: &str, number: usize) -> Option<u32> {
+    u32::from_str_radix(address.get(8 * number..8 * number + 8)?, 16).ok()
 }
 
 #[cfg(test)]

@@ -172,9 +172,10 @@ impl Network {
             return failure(true, format!("{address} does not respond on any network of this host"));
         };
 
-        let is_port_of_host =
-            |port: &&NeighbourEntry| port.bridge == Some(host.device) && port.hardware == host.hardware;
-        let device = ports.iter().find(is_port_of_host).map_or(host.device, |port| port.device);
+        let device = ports
+            .iter()
+            .find(|port| port.bridge == Some(host.device) && port.hardware == host.hardware)
+            .map_or(host.device, |port| port.device);
         match self.devices.get(&device) {
             Some(link) if link.kind.as_deref() == Some("veth") => Ok(device),
             // The bridge's entry for an idle container expires.

@@ -45,13 +45,26 @@ pub struct Reachability<'a> {
     pub primary: Option<(u32, &'a Hook)>,
 }
 
+/// Why the kernel does not relay clients to a node.
+#[derive(Debug, thiserror::Error)]
+enum RelayError {
+    #[error("the route to node {0} does not use this node's advertised address")]
+    NoRoute(IpAddr),
+    #[error("the MTU toward node {address} is {mtu} but {client_mtu} toward clients; relaying UDP requires equal MTUs")]
+    UnequalMtus { address: IpAddr, mtu: u32, client_mtu: u32 },
+    #[error("the eBPF maps have no room for node {0}; expose fewer ports")]
+    MapsFull(IpAddr),
+    #[error("node {address} does not respond on port {port}/{protocol}; allow that port between the nodes")]
+    Unresponsive { address: IpAddr, port: u16, protocol: Protocol },
+}
+
 impl Reachability<'_> {
     pub fn path(&self, exposed: &Exposed) -> PortPath {
         let mut has_local = false;
         let mut problem = None;
         for backend in exposed.backends.iter().filter(|backend| !backend.draining && backend.weight > 0) {
             match self.unreachable_backends.iter().find(|entry| entry.address == backend.address) {
-                Some(entry) => problem = Some(entry.why.clone()),
+                Some(entry) => problem = Some(entry.reason.clone()),
                 None => has_local = true,
             }
         }
@@ -60,7 +73,7 @@ impl Reachability<'_> {
         for node in exposed.nodes.iter().filter(|node| node.weight > 0 && (exposed.spread || !has_local)) {
             match self.relay_device(exposed, node) {
                 Ok(device) => drop(devices.insert(device)),
-                Err(reason) => problem = problem.or(Some(reason)),
+                Err(error) => problem = problem.or_else(|| Some(error.to_string())),
             }
         }
 
@@ -76,22 +89,18 @@ impl Reachability<'_> {
     }
 
     /// The device through which clients are relayed to a node, or the reason why they are not.
-    fn relay_device(&self, exposed: &Exposed, node: &Node) -> Result<u32, String> {
+    fn relay_device(&self, exposed: &Exposed, node: &Node) -> Result<u32, RelayError> {
         let address = node.address;
         let target = (exposed.protocol, exposed.port, node.address);
         match self.next_hops.get(&address) {
-            None => Err(format!("the route to node {address} does not use this node's advertised address")),
-            Some(hop) if !hop.carries(exposed.protocol) => Err(format!(
-                "the MTU toward node {address} is {} but {} toward clients; relaying UDP requires equal MTUs",
-                hop.mtu, hop.client_mtu
-            )),
-            Some(_) if !self.relayed.contains(&target) => {
-                Err(format!("the eBPF maps have no room for node {address}; expose fewer ports"))
+            None => Err(RelayError::NoRoute(address)),
+            Some(hop) if !hop.can_relay(exposed.protocol) => {
+                Err(RelayError::UnequalMtus { address, mtu: hop.mtu, client_mtu: hop.client_mtu })
             }
-            Some(_) if self.unresponsive.contains(&target) => Err(format!(
-                "node {address} does not respond on port {}/{}; allow that port between the nodes",
-                exposed.port, exposed.protocol
-            )),
+            Some(_) if !self.relayed.contains(&target) => Err(RelayError::MapsFull(address)),
+            Some(_) if self.unresponsive.contains(&target) => {
+                Err(RelayError::Unresponsive { address, port: exposed.port, protocol: exposed.protocol })
+            }
             Some(hop) => Ok(hop.device),
         }
     }
@@ -101,6 +110,11 @@ impl Reachability<'_> {
 mod tests {
     use super::*;
     use crate::l4::{Backend, TcAttachment};
+
+    fn assert_path(path: PortPath, kind: PathKind, is_partial: bool, reason: &str) {
+        assert_eq!((path.kind, path.is_partial, path.reason.is_none()), (kind, is_partial, reason.is_empty()));
+        assert!(path.reason.unwrap_or_default().contains(reason), "{reason}");
+    }
 
     #[test]
     fn each_path_reports_why_it_is_not_faster() {
@@ -130,21 +144,21 @@ mod tests {
         let backend = Backend { id: 1, address: "10.9.0.2:80".parse().unwrap(), weight: 1, draining: false };
         let local = Exposed { backends: vec![backend], ..remote.clone() };
 
-        let check = |path: PortPath, kind: PathKind, is_partial: bool, reason: &str| {
-            assert_eq!((path.kind, path.is_partial, path.reason.is_none()), (kind, is_partial, reason.is_empty()));
-            assert!(path.reason.unwrap_or_default().contains(reason), "{reason}");
-        };
-
-        check(state.path(&remote), PathKind::Xdp, false, "");
-        check(state.path(&Exposed { nodes: Vec::new(), ..remote.clone() }), PathKind::Userspace, false, "");
-        check(state.path(&Exposed { protocol: Protocol::Udp, ..remote.clone() }), PathKind::Userspace, true, "1450");
+        assert_path(state.path(&remote), PathKind::Xdp, false, "");
+        assert_path(state.path(&Exposed { nodes: Vec::new(), ..remote.clone() }), PathKind::Userspace, false, "");
+        assert_path(
+            state.path(&Exposed { protocol: Protocol::Udp, ..remote.clone() }),
+            PathKind::Userspace,
+            true,
+            "1450",
+        );
 
         let state = Reachability { primary: Some((3, &hook)), ..state };
-        check(state.path(&remote), PathKind::Relay, false, "two network interfaces");
+        assert_path(state.path(&remote), PathKind::Relay, false, "two network interfaces");
 
         let state = Reachability { unresponsive: &relayed, ..state };
-        check(state.path(&remote), PathKind::Userspace, true, "does not respond on port 443/tcp");
-        check(state.path(&local), PathKind::Kernel, false, "");
-        check(state.path(&Exposed { spread: true, ..local }), PathKind::Kernel, true, "does not respond");
+        assert_path(state.path(&remote), PathKind::Userspace, true, "does not respond on port 443/tcp");
+        assert_path(state.path(&local), PathKind::Kernel, false, "");
+        assert_path(state.path(&Exposed { spread: true, ..local }), PathKind::Kernel, true, "does not respond");
     }
 }

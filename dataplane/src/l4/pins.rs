@@ -63,28 +63,23 @@ pub struct Pins {
 
 impl Pins {
     pub fn open(node: &Path) -> Result<Pins, Unavailable> {
-        let to_unavailable = |source: io::Error| match source.kind() {
-            io::ErrorKind::PermissionDenied => denied(format!("access to `{}`", node.display()), source),
-            _ => Unavailable::NoFileSystem { path: node.to_owned(), source },
-        };
-
         if node.starts_with(FILE_SYSTEM) && !is_on_bpf_file_system(Path::new(FILE_SYSTEM)) {
             mount("bpf", FILE_SYSTEM, "bpf", MountFlags::empty(), None).map_err(|error| match error {
                 Errno::PERM => denied(format!("mounting {FILE_SYSTEM}, which needs CAP_SYS_ADMIN,"), error.into()),
-                error => to_unavailable(error.into()),
+                error => pin_error(node, error.into()),
             })?;
         }
 
-        let namespace = fs::metadata("/proc/thread-self/ns/net").map_err(to_unavailable)?.ino();
+        let namespace = fs::metadata("/proc/thread-self/ns/net").map_err(|source| pin_error(node, source))?.ino();
         let directory = node.join(format!("{}-{namespace}", orca_ebpf::LAYOUT));
-        fs::create_dir_all(&directory).map_err(to_unavailable)?;
+        fs::create_dir_all(&directory).map_err(|source| pin_error(node, source))?;
         if !is_on_bpf_file_system(&directory) {
-            return Err(to_unavailable(io::Error::other("the directory is not on a BPF file system")));
+            return Err(pin_error(node, io::Error::other("the directory is not on a BPF file system")));
         }
 
         let mut others = Vec::new();
-        for entry in fs::read_dir(node).map_err(to_unavailable)? {
-            others.push(entry.map_err(to_unavailable)?.path());
+        for entry in fs::read_dir(node).map_err(|source| pin_error(node, source))? {
+            others.push(entry.map_err(|source| pin_error(node, source))?.path());
         }
         others.retain(|other| *other != directory);
         Ok(Pins { directory, namespace, others })
@@ -105,7 +100,7 @@ impl Pins {
     }
 
     /// Pins the named maps of an earlier layout here too, unless they are absent there or exist here. The programs of
-    /// both layouts then share them until [`Pins::settle`].
+    /// both layouts then share them until [`Pins::remove_stale`].
     pub fn inherit<'a>(&self, layout: u32, names: impl IntoIterator<Item = &'a str>) -> io::Result<()> {
         let earlier = self.directory.with_file_name(format!("{layout}-{}", self.namespace));
         for name in names {
@@ -118,13 +113,13 @@ impl Pins {
     }
 
     /// Removes all pins of this layout and namespace.
-    pub fn renew(&self) -> io::Result<()> {
+    pub fn reset(&self) -> io::Result<()> {
         clear(&self.directory)?;
         fs::create_dir(&self.directory)
     }
 
     /// Removes the pins of other layouts and namespaces.
-    pub fn settle(&mut self) -> io::Result<()> {
+    pub fn remove_stale(&mut self) -> io::Result<()> {
         self.others.drain(..).try_for_each(|other| clear(&other))
     }
 
@@ -221,6 +216,13 @@ impl Pins {
         let id = program.attach(group, CgroupAttachMode::Single)?;
         FdLink::try_from(program.take_link(id)?)?.pin(&new)?;
         Ok(fs::rename(new, path)?)
+    }
+}
+
+fn pin_error(node: &Path, source: io::Error) -> Unavailable {
+    match source.kind() {
+        io::ErrorKind::PermissionDenied => denied(format!("access to `{}`", node.display()), source),
+        _ => Unavailable::NoFileSystem { path: node.to_owned(), source },
     }
 }
 

@@ -27,12 +27,12 @@ pub struct MapContents {
     /// The indices of removed backends. Tracked connections may still refer to them, so they are not reused yet.
     pub retired: BTreeSet<Index>,
     /// The frontend address that most clients of each container see.
-    pub default_fronts: BTreeMap<Endpoint, Frontend>,
+    pub default_frontends: BTreeMap<Endpoint, Frontend>,
     pub allowed: BTreeSet<Prefix<Allowed>>,
     /// The scope of each known network: `OWN`, `INSIDE` or `NODE`.
     pub scopes: BTreeMap<Prefix<Address>, u32>,
     /// The bitmap of the IPv4 /16 blocks that contain none of the `scopes`. Missing words are 0.
-    pub distant: Vec<u64>,
+    pub distant_blocks: Vec<u64>,
 }
 
 impl MapContents {
@@ -107,7 +107,7 @@ pub struct HostNetwork {
     /// The scope of each known network: `OWN`, `INSIDE` or `NODE`.
     pub scopes: BTreeMap<Prefix<Address>, u32>,
     /// The default frontend for clients, keyed by whether it is IPv6. The port is not set.
-    pub fronts: BTreeMap<bool, Frontend>,
+    pub frontends: BTreeMap<bool, Frontend>,
     /// The host's ends of the containers' veth pairs.
     pub veths: BTreeMap<IpAddr, u32>,
     /// Other nodes that the kernel can send clients to.
@@ -127,7 +127,7 @@ pub struct NextHop {
 
 impl NextHop {
     /// Whether the kernel can relay a protocol here. It clamps the MSS of TCP, but cannot fragment UDP datagrams.
-    pub fn carries(&self, protocol: Protocol) -> bool {
+    pub fn can_relay(&self, protocol: Protocol) -> bool {
         protocol == Protocol::Tcp || self.mtu == self.client_mtu
     }
 }
@@ -136,7 +136,7 @@ impl HostNetwork {
     /// `external` are the devices on which client traffic arrives, the primary one first.
     pub fn new(network: &Network, external: &[u32], veths: BTreeMap<IpAddr, u32>) -> HostNetwork {
         let mut scopes = BTreeMap::new();
-        let mut fronts = BTreeMap::new();
+        let mut frontends = BTreeMap::new();
         for assigned in &network.addresses {
             let address = assigned.network.addr();
             if address.is_loopback() {
@@ -157,7 +157,7 @@ impl HostNetwork {
         for device in external {
             for assigned in network.addresses.iter().filter(|assigned| assigned.device == *device && assigned.is_main) {
                 let address = assigned.network.addr();
-                fronts.entry(address.is_ipv6()).or_insert(Frontend {
+                frontends.entry(address.is_ipv6()).or_insert(Frontend {
                     address: from_ip(address),
                     port: Port::default(),
                     device: *device,
@@ -166,7 +166,7 @@ impl HostNetwork {
             }
         }
 
-        HostNetwork { scopes, fronts, veths, next_hops: BTreeMap::new() }
+        HostNetwork { scopes, frontends, veths, next_hops: BTreeMap::new() }
     }
 
     /// `nodes` are the other nodes of the cluster; `next_hops` are the next hops to some of them.
@@ -200,8 +200,12 @@ pub fn plan(
     // Local containers take precedence over relaying, which the host can also do.
     let mut relay_ports_left = (LOCAL_MAX as usize).saturating_sub(local);
 
-    let fronts = default_fronts(old, &exposed, host);
-    let mut new = MapContents { scopes: host.scopes.clone(), distant: distant(&host.scopes), ..MapContents::default() };
+    let frontends = default_frontends(old, &exposed, host);
+    let mut new = MapContents {
+        scopes: host.scopes.clone(),
+        distant_blocks: distant_blocks(&host.scopes),
+        ..MapContents::default()
+    };
     let mut free_services =
         unused_indices(0..SERVICES_MAX, old.services.values().map(|balanced| balanced.service.index));
     let mut free_backends =
@@ -227,7 +231,8 @@ pub fn plan(
 
         for backend in backends(exposed, port) {
             let endpoint = endpoint(backend.address, port);
-            let (Some(device), Some(frontend)) = (host.veths.get(&backend.address.ip()), fronts.get(&endpoint)) else {
+            let (Some(device), Some(frontend)) = (host.veths.get(&backend.address.ip()), frontends.get(&endpoint))
+            else {
                 continue;
             };
 
@@ -241,7 +246,7 @@ pub fn plan(
                 service: service_index,
             };
             new.backends.insert(backend_index, entry);
-            new.default_fronts.insert(endpoint, *frontend);
+            new.default_frontends.insert(endpoint, *frontend);
             live.insert(backend_index);
 
             if !backend.draining {
@@ -264,7 +269,7 @@ pub fn plan(
         if (!has_ready || exposed.spread || keeps_flows) && (is_local || relay_ports_left > 0) {
             for node in nodes(exposed, port) {
                 let Some(next_hop) =
-                    host.next_hops.get(&node.address).filter(|next_hop| next_hop.carries(exposed.protocol))
+                    host.next_hops.get(&node.address).filter(|next_hop| next_hop.can_relay(exposed.protocol))
                 else {
                     continue;
                 };
@@ -314,7 +319,7 @@ pub fn plan(
             packet_interval: gcra::interval(exposed.packets_per_second),
             connection_interval: gcra::interval(exposed.connections_per_second),
             address: host
-                .fronts
+                .frontends
                 .get(&(port.version == Family::V6.version()))
                 .map_or(Address::default(), |frontend| frontend.address),
         };
@@ -364,8 +369,9 @@ fn ring(
 
     let current = unchanged.map_or_else(
         || {
-            let member = |share: &Share| Member::new(share.backend_index, share.id, share.weight);
-            maglev::fill(&mut members.iter().map(member).collect::<Vec<_>>())
+            let mut members: Vec<Member> =
+                members.iter().map(|share| Member::new(share.backend_index, share.id, share.weight)).collect();
+            maglev::fill(&mut members)
         },
         |unchanged| unchanged.slots.map(Slot::current),
     );
@@ -389,8 +395,8 @@ fn shares(local_weight: u32, nodes: &[Node], node_indices: &BTreeMap<u64, Index>
     Shares::new(&recipients)
 }
 
-/// Computes [`MapContents::distant`].
-fn distant(scopes: &BTreeMap<Prefix<Address>, u32>) -> Vec<u64> {
+/// Computes [`MapContents::distant_blocks`].
+fn distant_blocks(scopes: &BTreeMap<Prefix<Address>, u32>) -> Vec<u64> {
     let mut words = vec![u64::MAX; EXTERNAL_BLOCK_WORDS as usize];
     for prefix in scopes.keys() {
         let IpAddr::V4(address) = to_ip(prefix.of) else { continue };
@@ -408,7 +414,7 @@ fn by_port(exposed: &[Exposed]) -> Result<BTreeMap<Port, &Exposed>, ApplyError> 
     for entry in exposed {
         for family in [Family::V4, Family::V6] {
             if ports.insert(Port::new(entry.port, entry.protocol, family), entry).is_some() {
-                return Err(ApplyError::Twice { port: entry.port, protocol: entry.protocol });
+                return Err(ApplyError::DuplicatePort { port: entry.port, protocol: entry.protocol });
             }
         }
     }
@@ -417,9 +423,11 @@ fn by_port(exposed: &[Exposed]) -> Result<BTreeMap<Port, &Exposed>, ApplyError> 
 
 /// The backends that match this port's IP version.
 fn backends(exposed: &Exposed, port: Port) -> impl Iterator<Item = &Backend> {
-    let version =
-        |backend: &&Backend| if backend.address.is_ipv4() { Family::V4.version() } else { Family::V6.version() };
-    exposed.backends.iter().filter(move |backend| version(backend) == port.version)
+    exposed.backends.iter().filter(move |backend| ip_version(backend) == port.version)
+}
+
+fn ip_version(backend: &Backend) -> u8 {
+    if backend.address.is_ipv4() { Family::V4.version() } else { Family::V6.version() }
 }
 
 /// The nodes that match this port's IP version.
@@ -429,24 +437,24 @@ fn nodes(exposed: &Exposed, port: Port) -> impl Iterator<Item = &Node> {
 
 /// The default frontend of each container. A container behind several ports keeps its previous one, because replies to
 /// clients of the default port are not tracked.
-fn default_fronts(
+fn default_frontends(
     old: &MapContents,
     exposed: &BTreeMap<Port, &Exposed>,
     host: &HostNetwork,
 ) -> BTreeMap<Endpoint, Frontend> {
-    let mut fronts = BTreeMap::new();
+    let mut frontends = BTreeMap::new();
 
     for (port, exposed) in exposed {
         for backend in backends(exposed, *port) {
             let endpoint = endpoint(backend.address, *port);
-            let Some(frontend) = host.fronts.get(&backend.address.is_ipv6()) else { continue };
-            let was_default = old.default_fronts.get(&endpoint).is_some_and(|frontend| frontend.port == *port);
-            if was_default || !fronts.contains_key(&endpoint) {
-                fronts.insert(endpoint, Frontend { port: *port, ..*frontend });
+            let Some(frontend) = host.frontends.get(&backend.address.is_ipv6()) else { continue };
+            let was_default = old.default_frontends.get(&endpoint).is_some_and(|frontend| frontend.port == *port);
+            if was_default || !frontends.contains_key(&endpoint) {
+                frontends.insert(endpoint, Frontend { port: *port, ..*frontend });
             }
         }
     }
-    fronts
+    frontends
 }
 
 /// The unused numbers in a range.
@@ -489,16 +497,12 @@ mod tests {
 
     use orca_ebpf::{Frontend, Protocol, Service};
 
-    use super::{HostNetwork, MapContents, NextHop, TrackedConnections, distant, plan, prefix};
+    use super::{HostNetwork, MapContents, NextHop, TrackedConnections, distant_blocks, plan, prefix};
     use crate::l4::{Backend, Exposed, Node};
 
     const NODE: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 9);
 
     fn exposed(backends: &[(u64, bool)]) -> Exposed {
-        let backend = |(id, draining): &(u64, bool)| {
-            let address = SocketAddr::from((Ipv4Addr::new(10, 9, 0, *id as u8), 80));
-            Backend { id: *id, address, weight: 1, draining: *draining }
-        };
         Exposed {
             port: 443,
             protocol: Protocol::Tcp,
@@ -506,20 +510,29 @@ mod tests {
             packets_per_second: None,
             connections_per_second: None,
             spread: false,
-            backends: backends.iter().map(backend).collect(),
+            backends: backends.iter().map(test_backend).collect(),
             nodes: vec![Node { id: 9, address: NODE.into(), weight: 1 }],
         }
+    }
+
+    fn test_backend((id, draining): &(u64, bool)) -> Backend {
+        let address = SocketAddr::from((Ipv4Addr::new(10, 9, 0, *id as u8), 80));
+        Backend { id: *id, address, weight: 1, draining: *draining }
     }
 
     /// A host with containers 1 and 2, and a next hop with this MTU to the other node.
     fn host_network(mtu: u32) -> HostNetwork {
         let next_hop = NextHop { device: 2, from: Ipv4Addr::new(192, 0, 2, 1).into(), mtu, client_mtu: 1500 };
         HostNetwork {
-            fronts: BTreeMap::from([(false, Frontend { device: 2, ..Frontend::default() })]),
+            frontends: BTreeMap::from([(false, Frontend { device: 2, ..Frontend::default() })]),
             veths: BTreeMap::from([1, 2].map(|id| (IpAddr::from([10, 9, 0, id]), 7))),
             next_hops: BTreeMap::from([(NODE.into(), next_hop)]),
             ..HostNetwork::default()
         }
+    }
+
+    fn has_moving_slots(contents: &MapContents) -> bool {
+        contents.services.values().any(|balanced| balanced.slots.is_moving)
     }
 
     #[test]
@@ -529,10 +542,9 @@ mod tests {
         for backends in [&[(1, false)][..], &[(1, true), (2, false)], &[(2, false)]] {
             contents = plan(&contents, &[exposed(backends)], &host, None).unwrap();
         }
-        let is_moving = |contents: &MapContents| contents.services.values().any(|balanced| balanced.slots.is_moving);
-        assert!(is_moving(&contents));
+        assert!(has_moving_slots(&contents));
         let contents = plan(&contents, &[exposed(&[(2, false)])], &host, Some(&TrackedConnections::default())).unwrap();
-        assert!(!is_moving(&contents));
+        assert!(!has_moving_slots(&contents));
         // The index of the removed backend is not given to the next one.
         let contents = plan(&contents, &[exposed(&[(1, false), (2, false)])], &host, None).unwrap();
         assert!(
@@ -553,17 +565,17 @@ mod tests {
     fn a_block_is_distant_unless_it_overlaps_a_known_network() {
         let scopes = ["10.224.0.0/11", "192.0.2.1/32", "fd00::/8"]
             .map(|network| (prefix(&network.parse::<ipnet::IpNet>().unwrap()), 2));
-        let words = distant(&BTreeMap::from(scopes));
+        let words = distant_blocks(&BTreeMap::from(scopes));
         let is_distant = |[a, b]: [usize; 2]| (words[(a * 256 + b) / 64] >> (b % 64)) & 1 != 0;
         let blocks = [[10, 223], [10, 224], [10, 255], [11, 0], [192, 0], [192, 1]];
         assert_eq!(blocks.map(is_distant), [true, false, false, true, false, true]);
     }
 
     /// Plans for these backends. Returns the number of slots of each backend, and the number of moving slots.
-    fn next(contents: &mut MapContents, backends: &[(u64, bool)]) -> (Vec<usize>, usize) {
+    fn replan(contents: &mut MapContents, backends: &[(u64, bool)]) -> (Vec<usize>, usize) {
         let exposed = [exposed(backends)];
         let host = HostNetwork {
-            fronts: BTreeMap::from([(false, Frontend { device: 2, ..Frontend::default() })]),
+            frontends: BTreeMap::from([(false, Frontend { device: 2, ..Frontend::default() })]),
             veths: exposed[0].backends.iter().map(|backend| (backend.address.ip(), 7)).collect(),
             ..HostNetwork::default()
         };
@@ -578,18 +590,18 @@ mod tests {
     #[test]
     fn slots_move_while_a_backend_drains_and_settle_when_it_is_removed() {
         let mut contents = MapContents::default();
-        assert_eq!(next(&mut contents, &[(1, false), (2, false)]), (vec![2048, 2048], 0));
-        assert_eq!(next(&mut contents, &[(1, true), (2, false)]), (vec![4096], 2048));
-        assert_eq!(next(&mut contents, &[(2, false)]), (vec![4096], 0));
-        assert_eq!(next(&mut contents, &[]), (vec![], 0));
+        assert_eq!(replan(&mut contents, &[(1, false), (2, false)]), (vec![2048, 2048], 0));
+        assert_eq!(replan(&mut contents, &[(1, true), (2, false)]), (vec![4096], 2048));
+        assert_eq!(replan(&mut contents, &[(2, false)]), (vec![4096], 0));
+        assert_eq!(replan(&mut contents, &[]), (vec![], 0));
     }
 
     #[test]
     fn after_a_restart_a_draining_backend_gets_no_new_connections() {
         let mut contents = MapContents::default();
-        next(&mut contents, &[(1, false)]);
+        replan(&mut contents, &[(1, false)]);
         contents.services.values_mut().for_each(|balanced| balanced.members = None);
-        next(&mut contents, &[(1, true)]);
+        replan(&mut contents, &[(1, true)]);
         assert!(contents.services.values().all(|balanced| balanced.slots.iter().all(|slot| slot.current() == 0)));
     }
 

@@ -24,7 +24,7 @@ use rustix::thread::{MembarrierCommand, membarrier};
 
 use super::plan::{BalancedPort, MapContents, Prefix, Ring};
 
-/// Exceeds any program's processing time for a packet. Used on kernels that cannot wait for running programs.
+/// An upper bound on any program's processing time for a packet. Used on kernels that cannot wait for running programs.
 const PACKET_TIME_MAX: Duration = Duration::from_secs(1);
 
 /// Wraps a value for aya, which has its own trait for plain data.
@@ -41,14 +41,14 @@ pub struct Tables {
     local_ports: Array<MapData, Raw<LocalPort>>,
     rings: Array<MapData, Raw<[Slot; SLOTS]>>,
     backends: Array<MapData, Raw<Backend>>,
-    fronts: HashMap<MapData, Raw<Endpoint>, Raw<DefaultFrontend>>,
+    frontends: HashMap<MapData, Raw<Endpoint>, Raw<DefaultFrontend>>,
     scopes: LpmTrie<MapData, Raw<Address>, u32>,
     allowed: LpmTrie<MapData, Raw<Allowed>, u32>,
     tracked: HashMap<MapData, Raw<Flow>, u32>,
     pub(super) relayed: HashMap<MapData, Raw<FlowTuple>, Raw<Relay>>,
     counts: PerCpuArray<MapData, Raw<Counts>>,
     unresponsive: Array<MapData, u32>,
-    distant: Array<MapData, u64>,
+    distant_blocks: Array<MapData, u64>,
     draining: Array<MapData, u32>,
     shares: Array<MapData, Raw<Shares>>,
     passed_syns: Array<MapData, u32>,
@@ -135,14 +135,14 @@ impl Tables {
             local_ports: map("LOCAL_PORTS").try_into()?,
             rings: map("RINGS").try_into()?,
             backends: map("BACKENDS").try_into()?,
-            fronts: map("FRONTS").try_into()?,
+            frontends: map("FRONTS").try_into()?,
             scopes: map("PLACES").try_into()?,
             allowed: map("ALLOWED").try_into()?,
             tracked: map("TRACKED").try_into()?,
             relayed: map("RELAYED").try_into()?,
             counts: map("COUNTS").try_into()?,
             unresponsive: map("SILENT").try_into()?,
-            distant: map("DISTANT").try_into()?,
+            distant_blocks: map("DISTANT").try_into()?,
             draining: map("DRAINING").try_into()?,
             shares: map("SHARES").try_into()?,
             passed_syns: map("PASSED_SYNS").try_into()?,
@@ -176,11 +176,11 @@ impl Tables {
 
         let tracked = self.tracked()?.into_iter().map(|(_, _, index)| index);
         contents.retired = tracked.filter(|index| !contents.backends.contains_key(index)).collect();
-        contents.distant = self.distant.iter().collect::<Result<_, _>>()?;
+        contents.distant_blocks = self.distant_blocks.iter().collect::<Result<_, _>>()?;
 
-        for entry in self.fronts.iter() {
+        for entry in self.frontends.iter() {
             let (Raw(endpoint), Raw(value)) = entry?;
-            contents.default_fronts.insert(endpoint, value.frontend);
+            contents.default_frontends.insert(endpoint, value.frontend);
         }
         for entry in self.scopes.iter() {
             let (key, scope) = entry?;
@@ -206,9 +206,9 @@ impl Tables {
 
     /// The ports with ongoing connections that are relayed to other nodes.
     pub fn relayed(&self) -> Result<BTreeSet<Port>, MapError> {
-        let tuple = self.relayed.keys().take(2 * RELAYED_MAX as usize);
+        let tuples = self.relayed.keys().take(2 * RELAYED_MAX as usize);
         // Entries for replies contain a local port here, which is harmless.
-        tuple.map(|tuple| Ok(tuple?.0.port)).collect()
+        tuples.map(|tuple| Ok(tuple?.0.port)).collect()
     }
 
     /// Evicts the longest idle relayed connections until at most `keep` entries remain. A connection that ends without FIN
@@ -282,9 +282,9 @@ impl Tables {
         }
 
         // These entries come first, because they take effect only when later writes refer to them.
-        for (word, after) in (0_u32..).zip(&new.distant) {
-            if old.distant.get(word as usize) != Some(after) {
-                self.distant.set(word, after, 0)?;
+        for (word, after) in (0_u32..).zip(&new.distant_blocks) {
+            if old.distant_blocks.get(word as usize) != Some(after) {
+                self.distant_blocks.set(word, after, 0)?;
             }
         }
         for (prefix, scope) in changed(&old.scopes, &new.scopes) {
@@ -296,10 +296,14 @@ impl Tables {
         for (index, backend) in changed(&old.backends, &new.backends) {
             self.backends.set(u32::from(*index), Raw(*backend), 0)?;
         }
-        for (endpoint, frontend) in changed(&old.default_fronts, &new.default_fronts) {
+        for (endpoint, frontend) in changed(&old.default_frontends, &new.default_frontends) {
             // Clients of the previous default frontend are looked up among the other frontends.
-            let has_other_frontends = u32::from(old.default_fronts.contains_key(endpoint));
-            self.fronts.insert(Raw(*endpoint), Raw(DefaultFrontend { frontend: *frontend, has_other_frontends }), 0)?;
+            let has_other_frontends = u32::from(old.default_frontends.contains_key(endpoint));
+            self.frontends.insert(
+                Raw(*endpoint),
+                Raw(DefaultFrontend { frontend: *frontend, has_other_frontends }),
+                0,
+            )?;
         }
 
         for (port, balanced) in old.services.iter().filter(|(port, _)| !new.services.contains_key(*port)) {
@@ -347,8 +351,8 @@ impl Tables {
     /// Writes each ring to an unused location, then points the service at it.
     fn write_services(&mut self, old: &MapContents, new: &mut MapContents) -> Result<(), MapError> {
         let used: BTreeSet<u32> = old.services.values().map(|balanced| balanced.service.ring).collect();
-        let is_free = |ring: &u32| !used.contains(ring) && !self.retired_rings.contains(ring);
-        let mut free: VecDeque<u32> = (1..RINGS_MAX).filter(is_free).collect();
+        let mut free: VecDeque<u32> =
+            (1..RINGS_MAX).filter(|ring| !used.contains(ring) && !self.retired_rings.contains(ring)).collect();
 
         // A ring must be freed before it is needed, so the ports that give one up come first.
         let mut ports: Vec<_> = new.services.iter_mut().collect();
@@ -393,8 +397,8 @@ impl Tables {
         for index in old.backends.keys().filter(|index| !new.backends.contains_key(index)) {
             self.backends.set(u32::from(*index), Raw(Backend::default()), 0)?;
         }
-        for endpoint in old.default_fronts.keys().filter(|endpoint| !new.default_fronts.contains_key(endpoint)) {
-            self.fronts.remove(&Raw(*endpoint))?;
+        for endpoint in old.default_frontends.keys().filter(|endpoint| !new.default_frontends.contains_key(endpoint)) {
+            self.frontends.remove(&Raw(*endpoint))?;
         }
         for prefix in old.allowed.difference(&new.allowed) {
             self.allowed.remove(&key(prefix))?;

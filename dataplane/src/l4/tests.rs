@@ -76,13 +76,16 @@ fn exposed(port: u16, protocol: Protocol) -> Exposed {
 }
 
 /// A port that only the other node has containers for.
-fn exposed_elsewhere(port: u16, protocol: Protocol) -> Exposed {
-    let node = |address: &str| Node { id: 2, address: address.parse().unwrap(), weight: 1 };
-    Exposed { backends: Vec::new(), nodes: NODES.map(node).into(), ..exposed(port, protocol) }
+fn exposed_on_other_node(port: u16, protocol: Protocol) -> Exposed {
+    Exposed {
+        backends: Vec::new(),
+        nodes: NODES.map(|address: &str| Node { id: 2, address: address.parse().unwrap(), weight: 1 }).into(),
+        ..exposed(port, protocol)
+    }
 }
 
 fn harness_with(device: u32, exposed: &[Exposed]) -> Option<Harness> {
-    if skip::unless_root() {
+    if skip::should_skip_without_root() {
         return None;
     }
     let mut programs = EbpfLoader::new().load(OBJECT).unwrap();
@@ -100,19 +103,16 @@ fn harness_with(device: u32, exposed: &[Exposed]) -> Option<Harness> {
 impl Harness {
     fn apply(&mut self, exposed: &[Exposed]) {
         let device = self.device;
-        let assigned =
-            |device, network: &str| DeviceAddress { device, network: network.parse().unwrap(), is_main: true };
-        let named = |name: &str| Device { name: name.to_owned(), kind: None, mtu: 1500, is_ethernet: true };
 
         let network = Network {
-            devices: BTreeMap::from([(device, named("eth0")), (2, named("br0"))]),
+            devices: BTreeMap::from([(device, ethernet_device("eth0")), (2, ethernet_device("br0"))]),
             addresses: vec![
-                assigned(device, "192.0.2.1/24"),
-                assigned(device, "192.0.2.4/24"),
-                assigned(device, "2001:db8::1/64"),
-                assigned(device, "2001:db8::4/64"),
-                assigned(2, "10.9.0.1/24"),
-                assigned(2, "fd00::1/64"),
+                main_address(device, "192.0.2.1/24"),
+                main_address(device, "192.0.2.4/24"),
+                main_address(device, "2001:db8::1/64"),
+                main_address(device, "2001:db8::4/64"),
+                main_address(2, "10.9.0.1/24"),
+                main_address(2, "fd00::1/64"),
             ],
             tunneled: vec!["10.225.0.0/16".parse().unwrap()],
         };
@@ -186,6 +186,14 @@ impl Harness {
         };
         (verdict, received)
     }
+}
+
+fn ethernet_device(name: &str) -> Device {
+    Device { name: name.to_owned(), kind: None, mtu: 1500, is_ethernet: true }
+}
+
+fn main_address(device: u32, network: &str) -> DeviceAddress {
+    DeviceAddress { device, network: network.parse().unwrap(), is_main: true }
 }
 
 fn tcp(from: &str, to: &str, flags: u8) -> Packet {
@@ -311,10 +319,9 @@ fn replies_get_the_node_as_their_source() {
 #[test]
 fn invalid_and_disallowed_packets_are_dropped_and_counted() {
     let from: IpNet = "198.51.100.0/24".parse().unwrap();
-    let restrict = |exposed: &mut Exposed| {
-        exposed.from = vec![from];
+    let Some(mut harness) = harness(|exposed| exposed.from = vec![from]) else {
+        return;
     };
-    let Some(mut harness) = harness(restrict) else { return };
     let client = "198.51.100.7:1234";
     let node = "192.0.2.1:443";
     let packets = [
@@ -347,14 +354,15 @@ fn invalid_and_disallowed_packets_are_dropped_and_counted() {
         .assert_eq(&format!("{:?}", drops.collect::<Vec<_>>()));
 }
 
+fn set_rate_limits(exposed: &mut Exposed) {
+    exposed.packets_per_second = Some(10);
+    exposed.connections_per_second = Some(5);
+}
+
 #[test]
 fn rate_limits_apply_to_each_source_separately() {
-    let limit = |exposed: &mut Exposed| {
-        exposed.packets_per_second = Some(10);
-        exposed.connections_per_second = Some(5);
-    };
     for program in ["guard", "guard_and_enter", "limit"] {
-        let Some(mut harness) = harness(limit) else { return };
+        let Some(mut harness) = harness(set_rate_limits) else { return };
         let node = "192.0.2.1:443";
         for (flags, limit) in [(SYN, 5), (ACK, 5)] {
             let verdicts = harness.run(program, &vec![("", tcp("198.51.100.7:1234", node, flags)); 200]);

@@ -106,9 +106,12 @@ fn missing_capabilities() -> Option<Unavailable> {
 }
 
 fn last_lines(log: &str) -> String {
-    let is_relevant = |line: &&str| !line.is_empty() && !STATISTICS.iter().any(|start| line.starts_with(start));
-    let lines = log.lines().rev().map(str::trim).filter(is_relevant).take(LOG_LINES_MAX);
+    let lines = log.lines().rev().map(str::trim).filter(is_relevant_line).take(LOG_LINES_MAX);
     let mut lines: Vec<String> = lines.map(|line| line.chars().take(LOG_LINE_CHARS_MAX).collect()).collect();
     lines.reverse();
     lines.join(" | ")
+}
+
+fn is_relevant_line(line: &&str) -> bool {
+    !line.is_empty() && !STATISTICS.iter().any(|start| line.starts_with(start))
 }

@@ -1,8 +1,6 @@
 //! Selects replicas regardless of their readiness, for containers of the same project. Readiness applies to a service's
 //! declared port. A replica may need connections on other ports to become ready, for example to elect a leader.
 
-use std::sync::PoisonError;
-
 use orca_model::id::{ReplicaId, ServiceName};
 
 use super::{Backend, LocalTarget, Purpose, SelectedReplica, Selection, Services};
@@ -17,7 +15,7 @@ impl Services {
         is_declared_port: bool,
         channel: Channel,
     ) -> Option<SelectedReplica> {
-        let table = self.0.table.read().unwrap_or_else(PoisonError::into_inner);
+        let table = self.0.table.read();
         let service = table.services.get(service).filter(|service| service.backends.is_empty())?;
         let candidates: Vec<&Backend> =
             service.unready.iter().filter(|backend| !is_declared_port || backend.target.is_portless()).collect();
@@ -34,7 +32,7 @@ impl Services {
         replica: ReplicaId,
         channel: Channel,
     ) -> Option<SelectedReplica> {
-        let table = self.0.table.read().unwrap_or_else(PoisonError::into_inner);
+        let table = self.0.table.read();
         let service = table.services.get(service)?;
         let backend = service.backends.iter().chain(&service.unready).find(|backend| backend.replica.id == replica)?;
 
@@ -42,8 +40,8 @@ impl Services {
     }
 
     /// The local target of a connection from another node. An unready replica is reached only at an explicit port.
-    pub fn here_at(&self, replica: ReplicaId, port: Option<u16>) -> Option<LocalTarget> {
-        let table = self.0.table.read().unwrap_or_else(PoisonError::into_inner);
+    pub fn local_target_at(&self, replica: ReplicaId, port: Option<u16>) -> Option<LocalTarget> {
+        let table = self.0.table.read();
         let unready = table.local_unready.get(&replica).filter(|_| port.is_some());
 
         table.local.get(&replica).or(unready).copied()

@@ -16,7 +16,7 @@ use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
 use super::{Config, DEVICE, Kind, Unavailable, device_error, wireguard};
 use crate::netlink;
 
-/// Precedes the owner's pins in the alias.
+/// The text that precedes the owner's pin directory in the alias.
 const OWNER: &str = " pins=";
 
 /// A network device.
@@ -71,26 +71,29 @@ impl Link {
 
     fn parse(payload: &[u8]) -> Option<Link> {
         let header = LinkHeader::parse(payload).ok()?;
-        let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).trim_end_matches('\0').to_owned();
         let mut link = Link { index: header.index, ..Link::default() };
         for attribute in netlink::attributes(payload, header.buffer_len()) {
             let value = attribute.value();
             match attribute.kind() {
-                libc::IFLA_IFNAME => link.name = text(value),
-                libc::IFLA_IFALIAS => link.alias = text(value),
+                libc::IFLA_IFNAME => link.name = parse_c_string(value),
+                libc::IFLA_IFALIAS => link.alias = parse_c_string(value),
                 libc::IFLA_ADDRESS => link.hardware = value.to_vec(),
                 libc::IFLA_MASTER => link.bridge = parse_u32(value).ok(),
                 libc::IFLA_LINK => link.peer = parse_u32(value).ok(),
                 libc::IFLA_LINK_NETNSID => link.peer_namespace = parse_u32(value).ok(),
                 libc::IFLA_LINKINFO => {
                     link.is_veth = netlink::attributes(value, 0)
-                        .any(|info| info.kind() == libc::IFLA_INFO_KIND && text(info.value()) == "veth");
+                        .any(|info| info.kind() == libc::IFLA_INFO_KIND && parse_c_string(info.value()) == "veth");
                 }
                 _ => {}
             }
         }
         Some(link)
     }
+}
+
+fn parse_c_string(bytes: &[u8]) -> String {
+    String::from_utf8_lossy(bytes).trim_end_matches('\0').to_owned()
 }
 
 /// Returns the index of a device with this configuration. A new device is down.

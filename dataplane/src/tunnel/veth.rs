@@ -28,19 +28,23 @@ pub fn find(address: Ipv4Addr, namespace: &File) -> io::Result<(Container, Strin
     let id = namespace_id(namespace)?.ok_or_else(missing)?;
     let gateways = devices_in_subnet(address)?;
 
-    let gateway = |link: &Link| link.bridge.unwrap_or(link.index);
-    let is_match = |link: &&Link| link.is_veth && link.peer_namespace == Some(id) && gateways.contains(&gateway(link));
+    let is_match =
+        |link: &&Link| link.is_veth && link.peer_namespace == Some(id) && gateways.contains(&gateway_index(link));
     let host_end = links.iter().find(is_match).ok_or_else(missing)?;
     let container_end = Link::in_namespace(id, host_end.peer.ok_or_else(missing)?)?.ok_or_else(missing)?;
-    let bridge = links.iter().find(|link| link.index == gateway(host_end)).ok_or_else(missing)?;
+    let bridge = links.iter().find(|link| link.index == gateway_index(host_end)).ok_or_else(missing)?;
 
     let ethernet: [u8; 12] =
         [container_end.hardware.as_slice(), &bridge.hardware].concat().try_into().map_err(|_| missing())?;
     Ok((Container { device: host_end.index, namespace: id, ethernet: words(&ethernet) }, host_end.name.clone()))
 }
 
+fn gateway_index(link: &Link) -> u32 {
+    link.bridge.unwrap_or(link.index)
+}
+
 /// Whether a device exists and has its other end in this namespace.
-pub fn leads_to(device: u32, namespace: &File) -> io::Result<bool> {
+pub fn has_peer_in_namespace(device: u32, namespace: &File) -> io::Result<bool> {
     let Some(id) = Link::by_index(device)?.and_then(|link| link.peer_namespace) else { return Ok(false) };
     Ok(namespace_id(namespace)? == Some(id))
 }

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use orca_dataplane::l4::direct::{Direct, Service};
 
-use crate::world::*;
+use crate::topology::*;
 
 const SERVICE: Ipv4Addr = Ipv4Addr::new(10, 212, 0, 16);
 const NETWORK: Ipv4Addr = Ipv4Addr::new(10, 9, 0, 0);
@@ -17,27 +17,23 @@ const NETWORK: Ipv4Addr = Ipv4Addr::new(10, 9, 0, 0);
 const KNOWN_PORT: u16 = 5432;
 const TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Programs and tables of the test's own.
-struct Pinned(PathBuf);
+/// The test's pin directory. Dropping it removes the programs and maps.
+struct PinGuard(PathBuf);
 
-impl Drop for Pinned {
+impl Drop for PinGuard {
     fn drop(&mut self) {
         Direct::remove(&self.0).unwrap();
     }
 }
 
-fn pins(world: &World) -> Pinned {
-    let mut pins = world.config.pins.clone();
+fn pins(topology: &Topology) -> PinGuard {
+    let mut pins = topology.config.pins.clone();
     pins.as_mut_os_string().push("-direct");
-    Pinned(pins)
+    PinGuard(pins)
 }
 
 fn service(replicas: &[&Container]) -> Service {
-    let backend = |container: &&Container| match container.address {
-        IpAddr::V4(address) => (SocketAddrV4::new(address, INNER_PORT), 1),
-        IpAddr::V6(_) => panic!("containers of these tests are known by IPv4"),
-    };
-    let replicas = replicas.iter().map(backend).collect();
+    let replicas = replicas.iter().map(weighted_address).collect();
     Service {
         network: NETWORK,
         address: SocketAddrV4::new(SERVICE, KNOWN_PORT),
@@ -47,9 +43,16 @@ fn service(replicas: &[&Container]) -> Service {
     }
 }
 
+fn weighted_address(container: &&Container) -> (SocketAddrV4, u16) {
+    match container.address {
+        IpAddr::V4(address) => (SocketAddrV4::new(address, CONTAINER_PORT), 1),
+        IpAddr::V6(_) => panic!("containers of these tests are known by IPv4"),
+    }
+}
+
 /// Returns the responding server, the client address that it sees, and the peer address of the caller's socket.
 fn connect_and_greet(from: &Host, to: &str) -> (String, IpAddr, SocketAddr) {
-    let stream = from.inside(|| TcpStream::connect_timeout(&to.parse().unwrap(), TIMEOUT)).unwrap();
+    let stream = from.run_in_namespace(|| TcpStream::connect_timeout(&to.parse().unwrap(), TIMEOUT)).unwrap();
     let peer = stream.peer_addr().unwrap();
     let mut line = String::new();
     stream.set_read_timeout(Some(TIMEOUT)).unwrap();
@@ -58,15 +61,18 @@ fn connect_and_greet(from: &Host, to: &str) -> (String, IpAddr, SocketAddr) {
     (name.to_owned(), seen.parse().unwrap(), peer)
 }
 
+fn open_namespace(host: &Host) -> File {
+    File::open(host.namespace()).unwrap()
+}
+
 #[test]
 fn a_connection_to_a_service_address_reaches_a_replica() {
-    let Some(world) = World::new() else { return };
-    let pins = pins(&world);
-    let [a, b] = &world.containers[..] else { panic!("there are two") };
+    let Some(topology) = Topology::new() else { return };
+    let pins = pins(&topology);
+    let [a, b] = &topology.containers[..] else { panic!("there are two") };
     let mut direct = Direct::open(&pins.0).unwrap();
     direct.apply(&[service(&[a, b])]).unwrap();
-    let namespace = |host: &Host| File::open(host.namespace()).unwrap();
-    direct.admit(namespace(&a.host), NETWORK).unwrap();
+    direct.admit(open_namespace(&a.host), NETWORK).unwrap();
     assert!(direct.admit(File::open("/proc/self/ns/net").unwrap(), NETWORK).is_err(), "this is the host's own");
 
     for service_address in [format!("{SERVICE}:{KNOWN_PORT}"), format!("[::ffff:{SERVICE}]:{KNOWN_PORT}")] {
@@ -80,12 +86,14 @@ fn a_connection_to_a_service_address_reaches_a_replica() {
     }
     // Ports other than the service's known ones map to the same port on the replica.
     direct.apply(&[service(&[b])]).unwrap();
-    assert_eq!(connect_and_greet(&a.host, &format!("{SERVICE}:{INNER_PORT}")).0, "b");
+    assert_eq!(connect_and_greet(&a.host, &format!("{SERVICE}:{CONTAINER_PORT}")).0, "b");
 
     // Neither the other container nor the host is redirected.
     let service_address = SocketAddr::from((SERVICE, KNOWN_PORT));
-    for unadmitted in [&b.host, &world.client] {
-        unadmitted.inside(|| TcpStream::connect_timeout(&service_address, Duration::from_millis(300))).unwrap_err();
+    for unadmitted in [&b.host, &topology.client] {
+        unadmitted
+            .run_in_namespace(|| TcpStream::connect_timeout(&service_address, Duration::from_millis(300)))
+            .unwrap_err();
     }
 
     // The state survives the death of the process, and the next process takes it over.
@@ -96,14 +104,14 @@ fn a_connection_to_a_service_address_reaches_a_replica() {
     direct.apply(&[service(&[a])]).unwrap();
     assert_eq!(connect_and_greet(&a.host, &service_address.to_string()).0, "a");
     direct.apply(&[]).unwrap();
-    a.host.inside(|| TcpStream::connect_timeout(&service_address, Duration::from_millis(300))).unwrap_err();
+    a.host.run_in_namespace(|| TcpStream::connect_timeout(&service_address, Duration::from_millis(300))).unwrap_err();
 }
 
 #[test]
 fn datagrams_go_to_one_replica_and_replies_come_from_the_service() {
-    let Some(world) = World::new() else { return };
-    let pins = pins(&world);
-    let [a, b] = &world.containers[..] else { panic!("there are two") };
+    let Some(topology) = Topology::new() else { return };
+    let pins = pins(&topology);
+    let [a, b] = &topology.containers[..] else { panic!("there are two") };
     let mut direct = Direct::open(&pins.0).unwrap();
     direct.apply(&[service(&[b])]).unwrap();
     direct.admit(File::open(a.host.namespace()).unwrap(), NETWORK).unwrap();
@@ -111,7 +119,7 @@ fn datagrams_go_to_one_replica_and_replies_come_from_the_service() {
     let mapped: SocketAddr = format!("[::ffff:{SERVICE}]:{KNOWN_PORT}").parse().unwrap();
     for (own, service_address) in [("0.0.0.0:0", service_address), ("[::]:0", mapped)] {
         for is_connected in [false, true] {
-            let socket = a.host.inside(|| UdpSocket::bind(own)).unwrap();
+            let socket = a.host.run_in_namespace(|| UdpSocket::bind(own)).unwrap();
             socket.set_read_timeout(Some(TIMEOUT)).unwrap();
             if is_connected {
                 socket.connect(service_address).unwrap();
@@ -130,18 +138,18 @@ fn datagrams_go_to_one_replica_and_replies_come_from_the_service() {
 
 #[test]
 fn only_attached_callers_use_entries_that_need_the_tunnel() {
-    let Some(world) = World::new() else { return };
-    let pins = pins(&world);
-    let [a, b] = &world.containers[..] else { panic!("there are two") };
+    let Some(topology) = Topology::new() else { return };
+    let pins = pins(&topology);
+    let [a, b] = &topology.containers[..] else { panic!("there are two") };
     let mut direct = Direct::open(&pins.0).unwrap();
     let namespace = || File::open(a.host.namespace()).unwrap();
 
     // Connecting a UDP socket sends nothing, and the socket's table shows its actual destination.
     let is_redirected = |port: u16| {
-        a.host.inside(|| {
+        a.host.run_in_namespace(|| {
             let socket = UdpSocket::bind("0.0.0.0:0").unwrap();
             let IpAddr::V4(replica) = b.address else { panic!("containers have IPv4 addresses") };
-            let destination = format!("{:08X}:{INNER_PORT:04X}", u32::from_ne_bytes(replica.octets()));
+            let destination = format!("{:08X}:{CONTAINER_PORT:04X}", u32::from_ne_bytes(replica.octets()));
             socket.connect((SERVICE, port)).is_ok()
                 && fs::read_to_string("/proc/thread-self/net/udp").unwrap().contains(&destination)
         })
@@ -154,20 +162,20 @@ fn only_attached_callers_use_entries_that_need_the_tunnel() {
         direct.admit(namespace(), NETWORK).unwrap();
         assert!(!is_redirected(KNOWN_PORT));
         direct.admit_attached(namespace(), NETWORK).unwrap();
-        assert_eq!([KNOWN_PORT, INNER_PORT].map(is_redirected), [true, has_every_port]);
+        assert_eq!([KNOWN_PORT, CONTAINER_PORT].map(is_redirected), [true, has_every_port]);
     }
 }
 
 #[test]
 fn callers_and_connected_sockets_survive_a_new_layout() {
-    let Some(world) = World::new() else { return };
-    let pins = pins(&world);
-    let [a, b] = &world.containers[..] else { panic!("there are two") };
+    let Some(topology) = Topology::new() else { return };
+    let pins = pins(&topology);
+    let [a, b] = &topology.containers[..] else { panic!("there are two") };
     let mut direct = Direct::open(&pins.0).unwrap();
     direct.apply(&[service(&[b])]).unwrap();
     direct.admit(File::open(a.host.namespace()).unwrap(), NETWORK).unwrap();
     let service_address = SocketAddr::from((SERVICE, KNOWN_PORT));
-    let socket = a.host.inside(|| UdpSocket::bind("0.0.0.0:0")).unwrap();
+    let socket = a.host.run_in_namespace(|| UdpSocket::bind("0.0.0.0:0")).unwrap();
     socket.connect(service_address).unwrap();
     drop(direct);
 
@@ -180,6 +188,6 @@ fn callers_and_connected_sockets_survive_a_new_layout() {
     direct.apply(&[service(&[a])]).unwrap();
     assert_eq!(fs::read_dir(&pins.0).unwrap().count(), 1);
     assert_eq!(socket.peer_addr().unwrap(), service_address);
-    let new = a.host.inside(|| TcpStream::connect_timeout(&service_address, TIMEOUT)).unwrap();
+    let new = a.host.run_in_namespace(|| TcpStream::connect_timeout(&service_address, TIMEOUT)).unwrap();
     assert_eq!(new.peer_addr().unwrap(), service_address);
 }

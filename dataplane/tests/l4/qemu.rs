@@ -21,14 +21,14 @@ use orca_dataplane::l4::lookup::{Destination, Listener, Lookup, Sockets};
 use orca_dataplane::l4::{Config, Exposed, Kernel, Protocol, Reason, TcAttachment, XdpMode};
 
 use crate::skip;
-use crate::world::*;
+use crate::topology::*;
 
 /// The reason why this test is skipped; `cargo xtask test` sets it where it cannot prepare the guest.
 const SKIP: &str = "ORCA_TEST_SKIP_QEMU";
 const TEST: &str = "qemu::linux_6_1_balances_and_limits_under_clsact";
 
 const GUEST: IpAddr = v4([198, 51, 100, 1]);
-const VISITOR: IpAddr = v4([198, 51, 100, 2]);
+const EXTERNAL_CLIENT: IpAddr = v4([198, 51, 100, 2]);
 const FLOODER: IpAddr = v4([198, 51, 100, 3]);
 /// The limit of the UDP port, and a burst that would be within it only if it took 40 seconds.
 const PACKETS_PER_SECOND: u32 = 5;
@@ -39,12 +39,12 @@ fn linux_6_1_balances_and_limits_under_clsact() {
     if wireguard::run_child() {
         return;
     }
-    if guest::is_inside() {
+    if guest::is_guest() {
         return run_node();
     }
     match std::env::var(SKIP) {
         Ok(reason) => skip::record(&reason),
-        Err(_) if skip::unless_root() => {}
+        Err(_) if skip::should_skip_without_root() => {}
         Err(_) => run_client(),
     }
 }
@@ -52,40 +52,41 @@ fn linux_6_1_balances_and_limits_under_clsact() {
 fn run_client() {
     let host = Host::new(format!("orca-qemu-{}", std::process::id()));
     host.ip("tuntap add dev tap0 mode tap vnet_hdr");
-    host.ip(&format!("addr add {VISITOR}/24 dev tap0"));
+    host.ip(&format!("addr add {EXTERNAL_CLIENT}/24 dev tap0"));
     host.ip(&format!("addr add {FLOODER}/24 dev tap0"));
     host.ip("link set tap0 up");
 
     let mut guest = Guest::boot(&host, "tap0", TEST);
     let connect = || {
-        let mut connection = host.try_connect(Some(VISITOR), SocketAddr::new(GUEST, PORT), RESPONSE_TIME_MAX).unwrap();
+        let mut connection =
+            host.try_connect(Some(EXTERNAL_CLIENT), SocketAddr::new(GUEST, PORT), RESPONSE_TIME_MAX).unwrap();
         let (name, seen) = connection.read_greeting();
-        assert_eq!(seen, VISITOR);
+        assert_eq!(seen, EXTERNAL_CLIENT);
         (name, connection)
     };
 
     // Nothing listens on the node's port, so only the programs can deliver these.
-    let (names, mut open): (BTreeSet<_>, Vec<_>) = guest.at("balancing", || (0..32).map(|_| connect()).unzip());
+    let (names, mut open): (BTreeSet<_>, Vec<_>) = guest.at_step("balancing", || (0..32).map(|_| connect()).unzip());
     assert_eq!(names.len(), 2, "{names:?}");
     open.truncate(4);
     // It stays open: the guest would also count the ICMP errors of a closed socket.
-    let _flooder = guest.at("limiting", || {
-        let socket = host.inside(|| UdpSocket::bind((FLOODER, 0))).unwrap();
+    let _flooder = guest.at_step("limiting", || {
+        let socket = host.run_in_namespace(|| UdpSocket::bind((FLOODER, 0))).unwrap();
         for _ in 0..BURST {
             socket.send_to(b"flood", (GUEST, PORT)).unwrap();
         }
         // It is queued behind the burst, so the guest has counted all of that when the response arrives.
-        assert_eq!(host.observed_source(VISITOR, GUEST), VISITOR);
+        assert_eq!(host.observed_source(EXTERNAL_CLIENT, GUEST), EXTERNAL_CLIENT);
         socket
     });
 
     for name in ["no process", "replaced", "qdisc restored", "xdp on", "xdp off"] {
-        guest.at(name, || {
+        guest.at_step(name, || {
             open.iter_mut().for_each(Connection::echo);
             connect().1.exchange(256 << 10);
         });
     }
-    guest.at("removed", || assert_eq!(connect().0, "host"));
+    guest.at_step("removed", || assert_eq!(connect().0, "host"));
     guest.finish();
 }
 
@@ -93,25 +94,25 @@ fn run_node() {
     let release = std::fs::read_to_string("/proc/sys/kernel/osrelease").unwrap();
     assert!(release.starts_with("6.1."), "{release}");
 
-    let world = World::new().unwrap();
-    world.node.adopt("eth0", "virtio0");
-    world.node.ip(&format!("addr add {GUEST}/24 dev virtio0"));
-    world.node.ip("link set virtio0 up");
+    let topology = Topology::new().unwrap();
+    topology.node.move_device_here("eth0", "virtio0");
+    topology.node.ip(&format!("addr add {GUEST}/24 dev virtio0"));
+    topology.node.ip("link set virtio0 up");
 
-    let config = Config { devices: vec!["virtio0".to_owned()], ..world.config.clone() };
-    let open = || world.node.inside(|| Kernel::open(&config)).unwrap();
+    let config = Config { devices: vec!["virtio0".to_owned()], ..topology.config.clone() };
+    let open = || topology.node.run_in_namespace(|| Kernel::open(&config)).unwrap();
     let filters = || {
-        let count_filters =
-            |device| world.node.output(&format!("tc filter show dev {device} ingress")).matches("orca-").count();
-        ["virtio0", "to-a", "to-b"].map(count_filters)
+        ["virtio0", "to-a", "to-b"].map(|device| {
+            topology.node.output(&format!("tc filter show dev {device} ingress")).matches("orca-").count()
+        })
     };
-    let limited = Exposed { packets_per_second: Some(PACKETS_PER_SECOND), ..world.exposed(Protocol::Udp) };
-    let exposed = [world.exposed(Protocol::Tcp), limited];
+    let limited = Exposed { packets_per_second: Some(PACKETS_PER_SECOND), ..topology.exposed(Protocol::Udp) };
+    let exposed = [topology.exposed(Protocol::Tcp), limited];
 
     let mut kernel = open();
     let hook = &kernel.hooks()[0];
     assert!(!hook.is_xdp && hook.tc == TcAttachment::Clsact && hook.reason.contains("virtio_net"), "{hook}");
-    world.apply(&mut kernel, &exposed);
+    topology.apply(&mut kernel, &exposed);
     step("balancing");
     step("limiting");
 
@@ -124,54 +125,54 @@ fn run_node() {
     let mut kernel = open();
     assert_eq!(filters(), [1, 1, 1]);
     step("replaced");
-    world.node.output("tc qdisc del dev virtio0 clsact");
-    world.apply(&mut kernel, &exposed);
+    topology.node.output("tc qdisc del dev virtio0 clsact");
+    topology.apply(&mut kernel, &exposed);
     step("qdisc restored");
 
     for (mode, name) in [(XdpMode::On, "xdp on"), (XdpMode::Off, "xdp off")] {
-        world.node.inside(|| kernel.set_xdp(mode)).unwrap();
-        let is_attached = world.node.output("ip link show dev virtio0").contains("prog/xdp");
+        topology.node.run_in_namespace(|| kernel.set_xdp(mode)).unwrap();
+        let is_attached = topology.node.output("ip link show dev virtio0").contains("prog/xdp");
         assert_eq!([is_attached, kernel.hooks()[0].is_xdp], [mode == XdpMode::On; 2], "{}", kernel.summary());
         step(name);
     }
 
     // As `orca dataplane off` does it when no server runs.
     drop(kernel);
-    world.node.inside(|| Kernel::remove(&config.pins)).unwrap();
+    topology.node.run_in_namespace(|| Kernel::remove(&config.pins)).unwrap();
     assert_eq!(filters(), [0, 0, 0]);
-    let _host = world.node.serve("host", GUEST, PORT);
+    let _host = topology.node.serve("host", GUEST, PORT);
     step("removed");
 
-    connect_directly(&world);
-    steer(&world);
+    connect_directly(&topology);
+    check_socket_lookup(&topology);
     wireguard::connection_survives_kill(TEST);
 }
 
 /// The programs of `direct.o` connect one container to the other by a virtual address.
-fn connect_directly(world: &World) {
+fn connect_directly(topology: &Topology) {
     let network = Ipv4Addr::new(10, 9, 0, 0);
     let service = SocketAddrV4::new(Ipv4Addr::new(10, 212, 0, 16), 5432);
-    let [a, b] = &world.containers[..] else { panic!("there are two") };
+    let [a, b] = &topology.containers[..] else { panic!("there are two") };
     let IpAddr::V4(replica) = b.address else { panic!("containers have IPv4 addresses") };
 
     let mut direct = Direct::open("/sys/fs/bpf/direct".as_ref()).unwrap();
-    let replicas = vec![(SocketAddrV4::new(replica, INNER_PORT), 1)];
+    let replicas = vec![(SocketAddrV4::new(replica, CONTAINER_PORT), 1)];
     direct.apply(&[Service { network, address: service, is_shared: false, needs_tunnel: false, replicas }]).unwrap();
     direct.admit(File::open(a.host.namespace()).unwrap(), network).unwrap();
     assert_eq!(a.host.connect((*service.ip()).into(), service.port()).read_greeting(), ("b".to_owned(), a.address));
 }
 
 /// Its `sk_lookup` program gives a connection for any port of a virtual address to one socket of the node.
-fn steer(world: &World) {
+fn check_socket_lookup(topology: &Topology) {
     let range = "10.213.0.0/16";
     let address = Ipv4Addr::new(10, 213, 0, 16);
-    world.node.ip(&format!("route add local {range} dev lo"));
-    let tcp = world.node.serve("steered", BRIDGE, OTHER_PORT);
-    let udp = world.node.inside(|| UdpSocket::bind((BRIDGE, OTHER_PORT))).unwrap();
+    topology.node.ip(&format!("route add local {range} dev lo"));
+    let tcp = topology.node.serve("steered", BRIDGE, OTHER_PORT);
+    let udp = topology.node.run_in_namespace(|| UdpSocket::bind((BRIDGE, OTHER_PORT))).unwrap();
 
     let sockets = [Sockets { listener: Listener::Forwarder, tcp: tcp.as_fd(), udp: udp.as_fd() }];
     let destinations = [(Destination { address, port: None }, Listener::Forwarder)].into();
     let attach = || Lookup::attach("/sys/fs/bpf/direct".as_ref(), range.parse().unwrap(), &sockets, destinations);
-    let _lookup = world.node.inside(attach).unwrap();
-    assert_eq!(world.containers[0].host.connect(address.into(), 5432).read_greeting().0, "steered");
+    let _lookup = topology.node.run_in_namespace(attach).unwrap();
+    assert_eq!(topology.containers[0].host.connect(address.into(), 5432).read_greeting().0, "steered");
 }

@@ -7,41 +7,41 @@ use std::net::IpAddr;
 
 use orca_dataplane::l4::{Config, Exposed, Kernel, Node, PathKind, Protocol, XdpMode};
 
-use super::world::*;
+use super::topology::*;
 
-/// Between the client and the ingress node.
-const VISITOR: IpAddr = v4([198, 51, 100, 2]);
-const OTHER_VISITOR: IpAddr = v4([198, 51, 100, 3]);
-const VISITOR_V6: IpAddr = v6(3, 2);
+/// Addresses on the network between the client and the ingress node.
+const EXTERNAL_CLIENT: IpAddr = v4([198, 51, 100, 2]);
+const OTHER_EXTERNAL_CLIENT: IpAddr = v4([198, 51, 100, 3]);
+const EXTERNAL_CLIENT_V6: IpAddr = v6(3, 2);
 const INGRESS: IpAddr = v4([198, 51, 100, 1]);
 const INGRESS_V6: IpAddr = v6(3, 1);
-/// Between the nodes.
-const INNER: IpAddr = v4([203, 0, 113, 1]);
-const INNER_V6: IpAddr = v6(4, 1);
-const NEXT: IpAddr = v4([203, 0, 113, 2]);
-const NEXT_V6: IpAddr = v6(4, 2);
+/// Addresses on the network between the nodes.
+const INGRESS_INTERNAL: IpAddr = v4([203, 0, 113, 1]);
+const INGRESS_INTERNAL_V6: IpAddr = v6(4, 1);
+const TARGET_NODE: IpAddr = v4([203, 0, 113, 2]);
+const TARGET_NODE_V6: IpAddr = v6(4, 2);
 
 struct Ingress {
-    world: World,
+    topology: Topology,
     host: Host,
     config: Config,
 }
 
 impl Ingress {
     fn new() -> Option<Ingress> {
-        let mut world = World::new()?;
-        let mut pins = world.config.pins.clone();
+        let mut topology = Topology::new()?;
+        let mut pins = topology.config.pins.clone();
         pins.as_mut_os_string().push("-entrance");
         let name = pins.file_name().unwrap().to_str().unwrap().to_owned();
         let host = Host::new(name);
-        host.add_veth("eth0", &world.client, "eth1");
-        host.add_veth("eth1", &world.node, "eth1");
+        host.add_veth("eth0", &topology.client, "eth1");
+        host.add_veth("eth1", &topology.node, "eth1");
 
         for (host, device, addresses) in [
             (&host, "eth0", [INGRESS, INGRESS_V6].as_slice()),
-            (&host, "eth1", &[INNER, INNER_V6]),
-            (&world.client, "eth1", &[VISITOR, OTHER_VISITOR, VISITOR_V6]),
-            (&world.node, "eth1", &[NEXT, NEXT_V6]),
+            (&host, "eth1", &[INGRESS_INTERNAL, INGRESS_INTERNAL_V6]),
+            (&topology.client, "eth1", &[EXTERNAL_CLIENT, OTHER_EXTERNAL_CLIENT, EXTERNAL_CLIENT_V6]),
+            (&topology.node, "eth1", &[TARGET_NODE, TARGET_NODE_V6]),
         ] {
             for address in addresses {
                 let (bits, flag) = if address.is_ipv4() { (24, "") } else { (64, " nodad") };
@@ -49,26 +49,33 @@ impl Ingress {
             }
         }
 
-        world.nodes = BTreeSet::from([INNER, INNER_V6]);
-        world.config.addresses = vec![NEXT, NEXT_V6];
-        let config =
-            Config { pins, devices: vec!["eth0".to_owned()], addresses: vec![INNER, INNER_V6], xdp: XdpMode::Auto };
-        Some(Ingress { world, host, config })
+        topology.nodes = BTreeSet::from([INGRESS_INTERNAL, INGRESS_INTERNAL_V6]);
+        topology.config.addresses = vec![TARGET_NODE, TARGET_NODE_V6];
+        let config = Config {
+            pins,
+            devices: vec!["eth0".to_owned()],
+            addresses: vec![INGRESS_INTERNAL, INGRESS_INTERNAL_V6],
+            xdp: XdpMode::Auto,
+        };
+        Some(Ingress { topology, host, config })
     }
 
     fn kernel(&self) -> Kernel {
-        self.host.inside(|| Kernel::open(&self.config)).unwrap()
+        self.host.run_in_namespace(|| Kernel::open(&self.config)).unwrap()
     }
 
     fn apply(&self, kernel: &mut Kernel, exposed: &[Exposed]) {
-        let nodes = BTreeSet::from([NEXT, NEXT_V6]);
-        assert_eq!(self.host.inside(|| kernel.apply(exposed, &nodes)).unwrap(), []);
+        let nodes = BTreeSet::from([TARGET_NODE, TARGET_NODE_V6]);
+        assert_eq!(self.host.run_in_namespace(|| kernel.apply(exposed, &nodes)).unwrap(), []);
     }
 
     /// An exposed port whose containers are all on the other node.
     fn exposed(&self, protocol: Protocol) -> Exposed {
-        let node = |address| Node { id: 2, address, weight: 1 };
-        Exposed { backends: Vec::new(), nodes: [NEXT, NEXT_V6].map(node).into(), ..self.world.exposed(protocol) }
+        Exposed {
+            backends: Vec::new(),
+            nodes: [TARGET_NODE, TARGET_NODE_V6].map(|address| Node { id: 2, address, weight: 1 }).into(),
+            ..self.topology.exposed(protocol)
+        }
     }
 }
 
@@ -81,29 +88,31 @@ impl Drop for Ingress {
 #[test]
 fn clients_are_relayed_to_a_node_that_has_a_container() {
     let Some(ingress) = Ingress::new() else { return };
-    let world = &ingress.world;
+    let topology = &ingress.topology;
     // No packet is routed through the host.
     ingress.host.set_forwarding(false);
     let mut ingress_kernel = ingress.kernel();
-    let mut node_kernel = world.kernel();
-    world.apply(&mut node_kernel, &[Protocol::Tcp, Protocol::Udp].map(|protocol| world.exposed(protocol)));
+    let mut node_kernel = topology.kernel();
+    topology.apply(&mut node_kernel, &[Protocol::Tcp, Protocol::Udp].map(|protocol| topology.exposed(protocol)));
     ingress.apply(&mut ingress_kernel, &[Protocol::Tcp, Protocol::Udp].map(|protocol| ingress.exposed(protocol)));
 
-    for (client, to, seen) in [(VISITOR, INGRESS, INNER), (VISITOR_V6, INGRESS_V6, INNER_V6)] {
+    for (client, to, seen) in
+        [(EXTERNAL_CLIENT, INGRESS, INGRESS_INTERNAL), (EXTERNAL_CLIENT_V6, INGRESS_V6, INGRESS_INTERNAL_V6)]
+    {
         let mut names = BTreeSet::new();
         for _ in 0..32 {
-            let (name, from) = world.connect(client, to).read_greeting();
+            let (name, from) = topology.connect(client, to).read_greeting();
             assert_eq!(from, seen);
             names.insert(name);
         }
         assert!(names.len() == 2, "only {names:?} of two");
-        let mut connection = world.connect(client, to);
+        let mut connection = topology.connect(client, to);
         connection.read_greeting();
         connection.exchange(8 << 20);
         for _ in 0..8 {
-            assert_eq!(world.observed_source(client, to), seen);
+            assert_eq!(topology.observed_source(client, to), seen);
         }
-        world.client.echo_fragments(client, to);
+        topology.client.echo_fragments(client, to);
     }
 
     let counters = ingress_kernel.counters().unwrap();
@@ -114,17 +123,17 @@ fn clients_are_relayed_to_a_node_that_has_a_container() {
 #[test]
 fn tcp_is_relayed_through_a_network_with_a_smaller_mtu() {
     let Some(ingress) = Ingress::new() else { return };
-    let world = &ingress.world;
+    let topology = &ingress.topology;
     ingress.host.set_forwarding(false);
-    for host in [&ingress.host, &world.node] {
+    for host in [&ingress.host, &topology.node] {
         host.ip("link set dev eth1 mtu 1400");
     }
     let mut ingress_kernel = ingress.kernel();
-    let mut node_kernel = world.kernel();
-    world.apply(&mut node_kernel, &[world.exposed(Protocol::Tcp)]);
+    let mut node_kernel = topology.kernel();
+    topology.apply(&mut node_kernel, &[topology.exposed(Protocol::Tcp)]);
     ingress.apply(&mut ingress_kernel, &[Protocol::Tcp, Protocol::Udp].map(|protocol| ingress.exposed(protocol)));
-    for (client, to) in [(VISITOR, INGRESS), (VISITOR_V6, INGRESS_V6)] {
-        let mut connection = world.connect(client, to);
+    for (client, to) in [(EXTERNAL_CLIENT, INGRESS), (EXTERNAL_CLIENT_V6, INGRESS_V6)] {
+        let mut connection = topology.connect(client, to);
         connection.read_greeting();
         connection.exchange(1 << 20);
     }
@@ -137,32 +146,32 @@ fn tcp_is_relayed_through_a_network_with_a_smaller_mtu() {
 #[test]
 fn a_relayed_connection_survives_changes_at_the_ingress_node() {
     let Some(ingress) = Ingress::new() else { return };
-    let world = &ingress.world;
+    let topology = &ingress.topology;
     let mut ingress_kernel = ingress.kernel();
-    let mut node_kernel = world.kernel();
-    let mut exposed = world.exposed(Protocol::Tcp);
-    world.apply(&mut node_kernel, &[exposed.clone()]);
+    let mut node_kernel = topology.kernel();
+    let mut exposed = topology.exposed(Protocol::Tcp);
+    topology.apply(&mut node_kernel, &[exposed.clone()]);
     ingress.apply(&mut ingress_kernel, &[ingress.exposed(Protocol::Tcp)]);
-    let mut old: Vec<_> = (0..16).map(|_| world.connect(VISITOR, INGRESS)).collect();
+    let mut old: Vec<_> = (0..16).map(|_| topology.connect(EXTERNAL_CLIENT, INGRESS)).collect();
     old.iter_mut().for_each(|connection| drop(connection.read_greeting()));
 
     drop(ingress_kernel);
     old.iter_mut().for_each(Connection::echo);
-    old.push(world.connect(VISITOR, INGRESS));
+    old.push(topology.connect(EXTERNAL_CLIENT, INGRESS));
     old.last_mut().unwrap().read_greeting();
     let mut ingress_kernel = ingress.kernel();
     old.iter_mut().for_each(Connection::echo);
 
     // The containers drain one after the other, and the host then accepts new clients.
     exposed.backends.iter_mut().for_each(|backend| backend.draining = backend.id == 1);
-    world.apply(&mut node_kernel, &[exposed.clone()]);
+    topology.apply(&mut node_kernel, &[exposed.clone()]);
     old.iter_mut().for_each(Connection::echo);
 
     let _host = ingress.host.serve("host", INGRESS, PORT);
     ingress.apply(&mut ingress_kernel, &[Exposed { nodes: Vec::new(), ..ingress.exposed(Protocol::Tcp) }]);
     exposed.backends.iter_mut().for_each(|backend| backend.draining = true);
-    world.apply(&mut node_kernel, &[exposed]);
-    let mut newer = world.connect(VISITOR, INGRESS);
+    topology.apply(&mut node_kernel, &[exposed]);
+    let mut newer = topology.connect(EXTERNAL_CLIENT, INGRESS);
     assert_eq!(newer.read_greeting().0, "host");
     old.iter_mut().for_each(Connection::echo);
     // Switch back. The host keeps its existing connections.
@@ -171,52 +180,62 @@ fn a_relayed_connection_survives_changes_at_the_ingress_node() {
     old.iter_mut().for_each(Connection::echo);
 }
 
+fn with_connection_limit(exposed: Exposed) -> Exposed {
+    Exposed { connections_per_second: Some(2), ..exposed }
+}
+
+fn allow_only_external_client(exposed: Exposed) -> Exposed {
+    Exposed { from: vec![EXTERNAL_CLIENT.into()], ..with_connection_limit(exposed) }
+}
+
 #[test]
-fn limits_are_those_of_the_node_where_a_client_arrives() {
+fn the_limits_of_the_ingress_node_apply() {
     let Some(ingress) = Ingress::new() else { return };
-    let world = &ingress.world;
+    let topology = &ingress.topology;
     let mut ingress_kernel = ingress.kernel();
-    let mut node_kernel = world.kernel();
-    let limited = |exposed| Exposed { connections_per_second: Some(2), ..exposed };
-    let restricted = |exposed| Exposed { from: vec![VISITOR.into()], ..limited(exposed) };
-    world.apply(&mut node_kernel, &[limited(world.exposed(Protocol::Tcp))]);
-    let unlimited = Exposed { connections_per_second: None, ..restricted(ingress.exposed(Protocol::Tcp)) };
+    let mut node_kernel = topology.kernel();
+    topology.apply(&mut node_kernel, &[with_connection_limit(topology.exposed(Protocol::Tcp))]);
+    let unlimited =
+        Exposed { connections_per_second: None, ..allow_only_external_client(ingress.exposed(Protocol::Tcp)) };
     ingress.apply(&mut ingress_kernel, &[unlimited]);
     for _ in 0..16 {
-        assert_eq!(world.connect(VISITOR, INGRESS).read_greeting().1, INNER);
+        assert_eq!(topology.connect(EXTERNAL_CLIENT, INGRESS).read_greeting().1, INGRESS_INTERNAL);
     }
-    assert_eq!(world.try_connect(OTHER_VISITOR, INGRESS, PORT).unwrap_err().kind(), ErrorKind::TimedOut);
-    ingress.apply(&mut ingress_kernel, &[restricted(ingress.exposed(Protocol::Tcp))]);
-    let served = (0..8).filter(|_| world.try_connect(VISITOR, INGRESS, PORT).is_ok()).count();
+    assert_eq!(topology.try_connect(OTHER_EXTERNAL_CLIENT, INGRESS, PORT).unwrap_err().kind(), ErrorKind::TimedOut);
+    ingress.apply(&mut ingress_kernel, &[allow_only_external_client(ingress.exposed(Protocol::Tcp))]);
+    let served = (0..8).filter(|_| topology.try_connect(EXTERNAL_CLIENT, INGRESS, PORT).is_ok()).count();
     assert!((1..8).contains(&served), "{served} of 8");
     // The list applies to other nodes too. Otherwise their programs could bypass it.
-    world.apply(&mut node_kernel, &[restricted(world.exposed(Protocol::Tcp))]);
-    let to = std::net::SocketAddr::new(NEXT, PORT);
+    topology.apply(&mut node_kernel, &[allow_only_external_client(topology.exposed(Protocol::Tcp))]);
+    let to = std::net::SocketAddr::new(TARGET_NODE, PORT);
     assert_eq!(ingress.host.try_connect(None, to, REFUSAL_TIME).unwrap_err().kind(), ErrorKind::TimedOut);
+}
+
+fn relayed_packets(kernel: &Kernel) -> u64 {
+    kernel.counters().unwrap()[0].packets
 }
 
 #[test]
 fn no_packet_is_relayed_twice_and_the_host_serves_clients_if_no_node_responds() {
     let Some(ingress) = Ingress::new() else { return };
-    let world = &ingress.world;
+    let topology = &ingress.topology;
     let mut ingress_kernel = ingress.kernel();
-    let mut node_kernel = world.kernel();
+    let mut node_kernel = topology.kernel();
     ingress.apply(&mut ingress_kernel, &[ingress.exposed(Protocol::Tcp)]);
     // Each node's tables place the containers on the other node.
-    let back = Node { id: 1, address: INNER, weight: 1 };
-    let exposed = Exposed { backends: Vec::new(), nodes: vec![back], ..world.exposed(Protocol::Tcp) };
-    world.apply(&mut node_kernel, &[exposed]);
+    let back = Node { id: 1, address: INGRESS_INTERNAL, weight: 1 };
+    let exposed = Exposed { backends: Vec::new(), nodes: vec![back], ..topology.exposed(Protocol::Tcp) };
+    topology.apply(&mut node_kernel, &[exposed]);
 
     let _host = ingress.host.serve("host", INGRESS, PORT);
-    let mut connection = world.connect(VISITOR, INGRESS);
+    let mut connection = topology.connect(EXTERNAL_CLIENT, INGRESS);
     assert_eq!(connection.read_greeting().0, "host");
-    let relayed_packets = |kernel: &Kernel| kernel.counters().unwrap()[0].packets;
     assert!(relayed_packets(&ingress_kernel) > 0 && relayed_packets(&node_kernel) == 0);
 
     // Further connections go directly to the host.
     let before = relayed_packets(&ingress_kernel);
     for _ in 0..4 {
-        assert_eq!(world.connect(VISITOR, INGRESS).read_greeting().0, "host");
+        assert_eq!(topology.connect(EXTERNAL_CLIENT, INGRESS).read_greeting().0, "host");
     }
     assert_eq!(relayed_packets(&ingress_kernel), before);
     connection.echo();
@@ -225,11 +244,11 @@ fn no_packet_is_relayed_twice_and_the_host_serves_clients_if_no_node_responds() 
 #[test]
 fn a_relayed_connection_can_reach_a_host_socket() {
     let Some(ingress) = Ingress::new() else { return };
-    let world = &ingress.world;
-    let _server = world.node.serve("there", NEXT, PORT);
+    let topology = &ingress.topology;
+    let _server = topology.node.serve("there", TARGET_NODE, PORT);
     let mut ingress_kernel = ingress.kernel();
     ingress.apply(&mut ingress_kernel, &[ingress.exposed(Protocol::Tcp)]);
-    let mut connection = world.connect(VISITOR, INGRESS);
-    assert_eq!(connection.read_greeting(), ("there".to_owned(), INNER));
+    let mut connection = topology.connect(EXTERNAL_CLIENT, INGRESS);
+    assert_eq!(connection.read_greeting(), ("there".to_owned(), INGRESS_INTERNAL));
     connection.exchange(1 << 20);
 }

@@ -7,7 +7,7 @@ use std::io::Write as _;
 const SKIPPED: &str = "ORCA_TEST_SKIPPED";
 
 /// Whether the calling test must return because it does not run as root.
-pub fn unless_root() -> bool {
+pub fn should_skip_without_root() -> bool {
     let is_skipped = !rustix::process::geteuid().is_root();
     if is_skipped {
         let is_ci = std::env::var("CI").is_ok_and(|value| value == "true" || value == "1");

@@ -5,21 +5,22 @@ use std::io::ErrorKind;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
-use crate::world::*;
+use crate::fixtures::*;
 
 /// A pattern that reveals missing, duplicated or reordered bytes.
 fn pattern(size: usize) -> Vec<u8> {
     let mut state = size as u64 | 1;
-    let next = |_| {
-        state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
-        (state >> 56) as u8
-    };
-    (0..size).map(next).collect()
+    (0..size)
+        .map(|_| {
+            state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+            (state >> 56) as u8
+        })
+        .collect()
 }
 
 /// A server that responds to `/SIZE/PIECE` with SIZE bytes, written PIECE bytes at a time.
 async fn sized_replica() -> std::net::SocketAddr {
-    raw(|mut stream| async move {
+    spawn_tcp_server(|mut stream| async move {
         while let Some(head) = read_head(&mut stream).await {
             let mut path =
                 head.split(' ').nth(1).unwrap().split('/').skip(1).map(|part| part.parse::<usize>().unwrap());
@@ -42,29 +43,29 @@ async fn sized_replica() -> std::net::SocketAddr {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn bodies_of_any_size_arrive_byte_for_byte_on_one_connection() {
-    let plane = proxy(&[(1, sized_replica().await)]).await;
-    let mut client = Client::connect(&plane).await;
+    let dataplane = start_proxy(&[(1, sized_replica().await)]).await;
+    let mut client = Client::connect(&dataplane).await;
     for size in [0, 1, 1 << 10, (32 << 10) - 1, 32 << 10, 40_000, 102_400, 1 << 20, (5 << 20) + 3] {
         for piece in [1 << 10, 1 << 16, 1 << 22] {
             let reply = client.get(&format!("/{size}/{piece}")).await;
             assert!(reply.body == pattern(size), "{size} in pieces of {piece}: {} came", reply.body.len());
         }
         client.send(format!("HEAD /{size}/1 HTTP/1.1\r\nHost: a\r\n\r\n")).await;
-        let reply = client.reply_to(true).await.unwrap();
+        let reply = client.read_reply_with(true).await.unwrap();
         assert_eq!(reply.header("content-length"), Some(size.to_string().as_str()));
     }
     // Pipelined requests are served in order.
     client.send("GET /200000/9000 HTTP/1.1\r\nHost: a\r\n\r\nGET /99999/100000 HTTP/1.1\r\nHost: a\r\n\r\n").await;
-    assert!(client.reply().await.unwrap().body == pattern(200_000));
-    assert!(client.reply().await.unwrap().body == pattern(99_999));
+    assert!(client.read_reply().await.unwrap().body == pattern(200_000));
+    assert!(client.read_reply().await.unwrap().body == pattern(99_999));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn clients_of_all_speeds_get_their_own_bodies() {
-    let plane = proxy(&[(1, sized_replica().await)]).await;
+    let dataplane = start_proxy(&[(1, sized_replica().await)]).await;
     let mut clients = tokio::task::JoinSet::new();
     for number in 0..48_usize {
-        let address = plane.addresses()[0];
+        let address = dataplane.addresses()[0];
         clients.spawn(async move {
             let size = 300_000 + number * 1_111;
             let mut stream = TcpStream::connect(address).await.unwrap();
@@ -94,31 +95,31 @@ async fn clients_of_all_speeds_get_their_own_bodies() {
     while let Some(done) = clients.join_next().await {
         done.unwrap();
     }
-    until("all are counted", || traffic(&plane).services[&service()].total().requests == 48).await;
-    assert_eq!(traffic(&plane).services[&service()].total().cut, 0);
+    wait_until("all are counted", || traffic(&dataplane).services[&test_service_name()].total().requests == 48).await;
+    assert_eq!(traffic(&dataplane).services[&test_service_name()].total().cut, 0);
 }
 
 #[tokio::test]
 async fn a_truncated_large_body_fails_at_the_client() {
-    let address = raw(|mut stream| async move {
+    let address = spawn_tcp_server(|mut stream| async move {
         read_head(&mut stream).await.unwrap();
         stream.write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 1000000\r\n\r\n").await.unwrap();
         stream.write_all(&pattern(500_000)).await.unwrap();
     })
     .await;
 
-    let plane = proxy(&[(1, address)]).await;
-    let mut client = Client::connect(&plane).await;
+    let dataplane = start_proxy(&[(1, address)]).await;
+    let mut client = Client::connect(&dataplane).await;
     client.send("GET / HTTP/1.1\r\nHost: a\r\n\r\n").await;
-    assert!(client.reply().await.is_err());
-    until("it is counted", || traffic(&plane).services[&service()].total().cut == 1).await;
+    assert!(client.read_reply().await.is_err());
+    wait_until("it is counted", || traffic(&dataplane).services[&test_service_name()].total().cut == 1).await;
 }
 
 #[tokio::test]
 async fn request_and_response_bodies_are_streamed_concurrently() {
     const TOTAL: usize = 3 << 20;
     // The replica responds to each chunk as it arrives.
-    let address = raw(|mut stream| async move {
+    let address = spawn_tcp_server(|mut stream| async move {
         read_head(&mut stream).await.unwrap();
         stream.write_all(format!("HTTP/1.1 200 OK\r\nContent-Length: {TOTAL}\r\n\r\n").as_bytes()).await.unwrap();
         let (mut read, mut write) = stream.split();
@@ -126,8 +127,8 @@ async fn request_and_response_bodies_are_streamed_concurrently() {
     })
     .await;
 
-    let plane = proxy(&[(1, address)]).await;
-    let mut client = Client::connect(&plane).await;
+    let dataplane = start_proxy(&[(1, address)]).await;
+    let mut client = Client::connect(&dataplane).await;
     client.send(format!("POST / HTTP/1.1\r\nHost: a\r\nContent-Length: {TOTAL}\r\n\r\n")).await;
 
     let body = pattern(TOTAL);
@@ -148,7 +149,7 @@ async fn request_and_response_bodies_are_streamed_concurrently() {
 
 #[tokio::test]
 async fn informational_responses_are_not_final() {
-    let address = raw(|mut stream| async move {
+    let address = spawn_tcp_server(|mut stream| async move {
         while read_head(&mut stream).await.is_some() {
             let reply = "HTTP/1.1 100 Continue\r\n\r\nHTTP/1.1 103 Early Hints\r\nLink: </a>\r\n\r\n\
                          HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok";
@@ -159,27 +160,27 @@ async fn informational_responses_are_not_final() {
     })
     .await;
 
-    let plane = proxy(&[(1, address)]).await;
-    let mut client = Client::connect(&plane).await;
+    let dataplane = start_proxy(&[(1, address)]).await;
+    let mut client = Client::connect(&dataplane).await;
     for _ in 0..2 {
         // No client was waiting for `100 Continue`.
         assert_eq!(client.get("/").await.status, 103);
-        let reply = client.reply().await.unwrap();
+        let reply = client.read_reply().await.unwrap();
         assert_eq!((reply.status, reply.text()), (200, "ok"));
     }
 }
 
 #[tokio::test]
-async fn a_response_that_ends_with_its_connection_is_whole() {
-    let address = raw(|mut stream| async move {
+async fn a_close_delimited_response_is_forwarded_completely() {
+    let address = spawn_tcp_server(|mut stream| async move {
         read_head(&mut stream).await.unwrap();
         stream.write_all(b"HTTP/1.0 200 OK\r\n\r\n").await.unwrap();
         stream.write_all(&pattern(70_000)).await.unwrap();
     })
     .await;
 
-    let plane = proxy(&[(1, address)]).await;
-    let mut client = Client::connect(&plane).await;
+    let dataplane = start_proxy(&[(1, address)]).await;
+    let mut client = Client::connect(&dataplane).await;
     for _ in 0..2 {
         assert!(client.get("/").await.body == pattern(70_000));
     }
@@ -187,7 +188,7 @@ async fn a_response_that_ends_with_its_connection_is_whole() {
 
 #[tokio::test]
 async fn data_beyond_the_content_length_is_discarded() {
-    let address = raw(|mut stream| async move {
+    let address = spawn_tcp_server(|mut stream| async move {
         while read_head(&mut stream).await.is_some() {
             let reply =
                 "HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nokHTTP/1.1 200 OK\r\nContent-Length: 4\r\n\r\nevil";
@@ -198,8 +199,8 @@ async fn data_beyond_the_content_length_is_discarded() {
     })
     .await;
 
-    let plane = proxy(&[(1, address)]).await;
-    let mut client = Client::connect(&plane).await;
+    let dataplane = start_proxy(&[(1, address)]).await;
+    let mut client = Client::connect(&dataplane).await;
     for _ in 0..20 {
         assert_eq!(client.get("/").await.text(), "ok");
     }
@@ -207,7 +208,7 @@ async fn data_beyond_the_content_length_is_discarded() {
 
 #[tokio::test]
 async fn an_aborted_upload_does_not_count_against_the_replica() {
-    let address = raw(|mut stream| async move {
+    let address = spawn_tcp_server(|mut stream| async move {
         while let Some(head) = read_head(&mut stream).await {
             if head.starts_with("POST") {
                 let mut rest = Vec::new();
@@ -219,21 +220,22 @@ async fn an_aborted_upload_does_not_count_against_the_replica() {
     })
     .await;
 
-    let plane = proxy(&[(1, address)]).await;
+    let dataplane = start_proxy(&[(1, address)]).await;
     for count in 1..=8 {
-        let mut client = Client::connect(&plane).await;
+        let mut client = Client::connect(&dataplane).await;
         client.send("POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 100\r\n\r\nsome").await;
-        until("it is in flight", || !traffic(&plane).in_flight.is_empty()).await;
+        wait_until("it is in flight", || !traffic(&dataplane).in_flight.is_empty()).await;
         drop(client);
-        until("it is counted", || traffic(&plane).services[&service()].total().requests == count).await;
+        wait_until("it is counted", || traffic(&dataplane).services[&test_service_name()].total().requests == count)
+            .await;
     }
-    assert_eq!(traffic(&plane).services[&service()].total().server_errors(), 0);
-    assert_eq!(Client::connect(&plane).await.get("/").await.text(), "ok", "it was not ejected");
+    assert_eq!(traffic(&dataplane).services[&test_service_name()].total().server_errors(), 0);
+    assert_eq!(Client::connect(&dataplane).await.get("/").await.text(), "ok", "it was not ejected");
 }
 
 #[tokio::test]
 async fn a_body_of_unknown_length_reaches_the_replica_in_chunks() {
-    let address = raw(|mut stream| async move {
+    let address = spawn_tcp_server(|mut stream| async move {
         let head = read_head(&mut stream).await.unwrap();
         assert!(head.contains("\r\ntransfer-encoding: chunked\r\n") && !head.contains("content-length"), "{head}");
         let mut body = Vec::new();
@@ -247,14 +249,14 @@ async fn a_body_of_unknown_length_reaches_the_replica_in_chunks() {
     })
     .await;
 
-    let plane = proxy(&[(1, address)]).await;
-    let mut client = Client::connect(&plane).await;
+    let dataplane = start_proxy(&[(1, address)]).await;
+    let mut client = Client::connect(&dataplane).await;
     client.send("POST / HTTP/1.1\r\nHost: a\r\nTrailer: X-Sum\r\nTransfer-Encoding: chunked\r\n\r\n").await;
     client.send("5\r\nhello\r\n").await;
     client.send("2710\r\n").await;
     client.send(vec![b'x'; 10_000]).await;
     client.send("\r\n0\r\nX-Sum: 9\r\nContent-Length: 3\r\n\r\n").await;
-    let reply = client.reply().await.unwrap();
+    let reply = client.read_reply().await.unwrap();
     assert!(reply.text().starts_with("5\r\nhello\r\n"), "{}", reply.text());
     assert_eq!(reply.text().matches('x').count(), 10_001);
 }
@@ -264,7 +266,7 @@ async fn a_body_of_unknown_length_reaches_the_replica_in_chunks() {
 async fn an_upload_aborted_during_the_response_stays_incomplete_and_its_connection_is_not_reused() {
     for upload in ["Content-Length: 100\r\n\r\nsome", "Transfer-Encoding: chunked\r\n\r\n4\r\nsome\r\n"] {
         let (seen, mut receiver) = tokio::sync::mpsc::unbounded_channel();
-        let address = raw(move |mut stream| {
+        let address = spawn_tcp_server(move |mut stream| {
             let seen = seen.clone();
             async move {
                 let head = read_head(&mut stream).await.unwrap();
@@ -278,8 +280,8 @@ async fn an_upload_aborted_during_the_response_stays_incomplete_and_its_connecti
         })
         .await;
 
-        let plane = proxy(&[(1, address)]).await;
-        let mut client = Client::connect(&plane).await;
+        let dataplane = start_proxy(&[(1, address)]).await;
+        let mut client = Client::connect(&dataplane).await;
         client.send(format!("POST / HTTP/1.1\r\nHost: a\r\n{upload}")).await;
 
         // Wait until the response has started.
@@ -291,7 +293,7 @@ async fn an_upload_aborted_during_the_response_stays_incomplete_and_its_connecti
         let _ = client.stream.read_to_end(&mut all).await;
 
         // The next request must not become the rest of that one.
-        let mut next = Client::connect(&plane).await;
+        let mut next = Client::connect(&dataplane).await;
         next.send("GET /next HTTP/1.1\r\nHost: a\r\n\r\n").await;
         let (_, rest) =
             tokio::time::timeout(DEADLINE, receiver.recv()).await.expect("the replica sees an end").unwrap();
@@ -304,7 +306,7 @@ async fn an_upload_aborted_during_the_response_stays_incomplete_and_its_connecti
 async fn an_upload_in_small_pieces_is_not_read_faster_than_the_replica_takes_it() {
     const TOTAL: usize = 64 << 20;
     let (release, released) = tokio::sync::watch::channel(false);
-    let address = raw(move |mut stream| {
+    let address = spawn_tcp_server(move |mut stream| {
         let mut released = released.clone();
         async move {
             read_head(&mut stream).await.unwrap();
@@ -313,8 +315,8 @@ async fn an_upload_in_small_pieces_is_not_read_faster_than_the_replica_takes_it(
     })
     .await;
 
-    let plane = proxy(&[(1, address)]).await;
-    let mut client = Client::connect(&plane).await;
+    let dataplane = start_proxy(&[(1, address)]).await;
+    let mut client = Client::connect(&dataplane).await;
     client.send("POST / HTTP/1.1\r\nHost: a\r\nTransfer-Encoding: chunked\r\n\r\n").await;
 
     let chunk = [b"400\r\n".as_slice(), &[7; 1 << 10], b"\r\n"].concat();
@@ -333,7 +335,7 @@ async fn an_upload_in_small_pieces_is_not_read_faster_than_the_replica_takes_it(
 async fn an_upload_continues_while_the_client_does_not_read() {
     const UPLOAD_BYTES: usize = 24 << 20;
     // The replica writes more than any buffer holds, and reads independently of its writes.
-    let address = raw(|mut stream| async move {
+    let address = spawn_tcp_server(|mut stream| async move {
         read_head(&mut stream).await.unwrap();
         let (mut read, mut write) = stream.split();
         let download_task = async {
@@ -356,13 +358,13 @@ async fn an_upload_continues_while_the_client_does_not_read() {
     })
     .await;
 
-    let plane = proxy(&[(1, address)]).await;
-    let mut client = Client::connect(&plane).await;
+    let dataplane = start_proxy(&[(1, address)]).await;
+    let mut client = Client::connect(&dataplane).await;
     client.send(format!("POST / HTTP/1.1\r\nHost: a\r\nContent-Length: {UPLOAD_BYTES}\r\n\r\n")).await;
     let piece = vec![7; 1 << 16];
     for _ in 0..UPLOAD_BYTES >> 16 {
         let sent = tokio::time::timeout(DEADLINE, client.stream.write_all(&piece)).await;
         sent.expect("the upload continues").unwrap();
     }
-    assert_eq!(client.reply().await.unwrap().body.len(), 24 << 20);
+    assert_eq!(client.read_reply().await.unwrap().body.len(), 24 << 20);
 }

@@ -12,18 +12,18 @@ use orca_model::route::NoBackendReason;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpSocket;
 
-use crate::world::*;
+use crate::fixtures::*;
 
 #[tokio::test]
 async fn one_connection_carries_many_requests_and_each_is_counted_once() {
-    let plane = proxy(&[(1, named("one").await)]).await;
-    let mut client = Client::connect(&plane).await;
+    let dataplane = start_proxy(&[(1, spawn_named_server("one").await)]).await;
+    let mut client = Client::connect(&dataplane).await;
     for _ in 0..100 {
         let reply = client.get("/").await;
         assert_eq!((reply.status, reply.text()), (200, "one"));
     }
-    let traffic = traffic(&plane);
-    let counters = &traffic.services[&service()].revisions[&Revision(1)];
+    let traffic = traffic(&dataplane);
+    let counters = &traffic.services[&test_service_name()].revisions[&Revision(1)];
     assert_eq!((counters.requests, counters.statuses, counters.cut), (100, [0, 100, 0, 0, 0], 0));
     assert_eq!(counters.latency.total(), 100);
     assert!(traffic.in_flight.is_empty(), "{:?}", traffic.in_flight);
@@ -33,7 +33,7 @@ async fn one_connection_carries_many_requests_and_each_is_counted_once() {
 async fn recording_replica(reply: &'static str) -> (SocketAddr, Arc<Mutex<Vec<String>>>) {
     let heads = Arc::new(Mutex::new(Vec::new()));
     let seen = Arc::clone(&heads);
-    let address = raw(move |mut stream| {
+    let address = spawn_tcp_server(move |mut stream| {
         let seen = Arc::clone(&seen);
         async move {
             while let Some(head) = read_head(&mut stream).await {
@@ -53,8 +53,8 @@ async fn forwarding_headers_are_set_by_the_proxy_and_not_by_the_client() {
     )
     .await;
 
-    let plane = proxy(&[(1, address)]).await;
-    let mut client = Client::connect(&plane).await;
+    let dataplane = start_proxy(&[(1, address)]).await;
+    let mut client = Client::connect(&dataplane).await;
     client
         .send(
             "GET http://shop.example/a?b=%20 HTTP/1.1\r\nHost: other\r\nConnection: x-mine, keep-alive\r\nX-Mine: 1\r\n\
@@ -62,7 +62,7 @@ async fn forwarding_headers_are_set_by_the_proxy_and_not_by_the_client() {
              X-Forwarded-Proto: https\r\nX-Request-Id: mine\r\nTE: trailers\r\nCookie: a=b\r\n\r\n",
         )
         .await;
-    let reply = client.reply().await.unwrap();
+    let reply = client.read_reply().await.unwrap();
     assert_eq!((reply.header("x-hop"), reply.header("x-end")), (None, Some("2")));
 
     let head = heads.lock().unwrap().pop().unwrap();
@@ -91,17 +91,17 @@ async fn forwarding_headers_of_a_trusted_proxy_are_kept() {
     let config = Config {
         http: vec!["127.0.0.1:0".parse().unwrap()],
         workers: 1,
-        limits: limits(),
+        limits: test_limits(),
         trusted_proxies: vec!["10.0.0.0/8".parse().unwrap(), "127.0.0.0/8".parse().unwrap()],
         ..Default::default()
     };
-    let plane = DataPlane::start(config, Arc::new(NoModules)).unwrap();
-    plane.apply(tables(&[(1, address)])).await;
-    let mut client = Client::connect(&plane).await;
+    let dataplane = DataPlane::start(config, Arc::new(NoModules)).unwrap();
+    dataplane.apply(routing_tables(&[(1, address)])).await;
+    let mut client = Client::connect(&dataplane).await;
 
     let mut sent = async |fields: &str| {
         client.send(&format!("GET / HTTP/1.1\r\nHost: inner.test\r\n{fields}\r\n")).await;
-        assert_eq!(client.reply().await.unwrap().status, 200);
+        assert_eq!(client.read_reply().await.unwrap().status, 200);
         heads.lock().unwrap().pop().unwrap()
     };
 
@@ -127,34 +127,36 @@ async fn forwarding_headers_of_a_trusted_proxy_are_kept() {
 
 /// A replica that responds with the request's body.
 async fn echo_replica() -> SocketAddr {
-    serve(|request| async move { Response::new(Full::new(request.into_body().collect().await.unwrap().to_bytes())) })
-        .await
+    spawn_http_server(|request| async move {
+        Response::new(Full::new(request.into_body().collect().await.unwrap().to_bytes()))
+    })
+    .await
 }
 
 #[tokio::test]
 async fn bodies_are_forwarded_in_every_framing() {
-    let plane = proxy(&[(1, echo_replica().await)]).await;
-    let mut client = Client::connect(&plane).await;
+    let dataplane = start_proxy(&[(1, echo_replica().await)]).await;
+    let mut client = Client::connect(&dataplane).await;
     client.send("POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 5\r\n\r\nhello").await;
-    assert_eq!(client.reply().await.unwrap().text(), "hello");
+    assert_eq!(client.read_reply().await.unwrap().text(), "hello");
     client.send("POST / HTTP/1.1\r\nHost: a\r\nTransfer-Encoding: chunked\r\n\r\n3\r\nhel\r\n2;x=y\r\nlo\r\n0\r\nT: 1\r\n\r\n").await;
-    assert_eq!(client.reply().await.unwrap().text(), "hello");
+    assert_eq!(client.read_reply().await.unwrap().text(), "hello");
     client.send("HEAD / HTTP/1.1\r\nHost: a\r\n\r\n").await;
-    assert_eq!(client.reply_to(true).await.unwrap().status, 200);
+    assert_eq!(client.read_reply_with(true).await.unwrap().status, 200);
     // Two pipelined requests are served in order.
     client.send("POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 1\r\n\r\n1POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 1\r\n\r\n2").await;
-    assert_eq!(client.reply().await.unwrap().text(), "1");
-    assert_eq!(client.reply().await.unwrap().text(), "2");
+    assert_eq!(client.read_reply().await.unwrap().text(), "1");
+    assert_eq!(client.read_reply().await.unwrap().text(), "2");
 
     // HTTP/1.0 without a host, and the connection ends.
     client.send("GET / HTTP/1.0\r\n\r\n").await;
-    let rest = String::from_utf8(client.rest().await).unwrap();
+    let rest = String::from_utf8(client.read_until_closed().await).unwrap();
     assert!(rest.starts_with("HTTP/1.0 200") || rest.starts_with("HTTP/1.1 200"), "{rest}");
 }
 
 #[tokio::test]
 async fn chunks_and_trailers_are_streamed_to_the_client() {
-    let address = raw(|mut stream| async move {
+    let address = spawn_tcp_server(|mut stream| async move {
         while read_head(&mut stream).await.is_some() {
             let reply = "HTTP/1.1 200 OK\r\nTrailer: X-Sum\r\nTransfer-Encoding: chunked\r\n\r\n3\r\nabc\r\n0\r\nX-Sum: 6\r\n\r\n";
             stream.write_all(reply.as_bytes()).await.unwrap();
@@ -162,26 +164,26 @@ async fn chunks_and_trailers_are_streamed_to_the_client() {
     })
     .await;
 
-    let plane = proxy(&[(1, address)]).await;
-    let mut client = Client::connect(&plane).await;
+    let dataplane = start_proxy(&[(1, address)]).await;
+    let mut client = Client::connect(&dataplane).await;
     client.send("GET / HTTP/1.1\r\nHost: a\r\nTE: trailers\r\n\r\n").await;
-    let reply = client.reply().await.unwrap();
+    let reply = client.read_reply().await.unwrap();
     assert_eq!(reply.text(), "abc");
     assert!(reply.head.to_lowercase().ends_with("x-sum: 6\r\n"), "{}", reply.head);
 
     // An HTTP/1.0 client does not support chunks, so closing the connection ends its response.
     client.send("GET / HTTP/1.0\r\n\r\n").await;
-    assert!(client.rest().await.ends_with(b"\r\n\r\nabc"));
+    assert!(client.read_until_closed().await.ends_with(b"\r\n\r\nabc"));
 }
 
 #[tokio::test]
 async fn a_client_gets_100_continue_when_the_replica_reads_its_body() {
-    let plane = proxy(&[(1, echo_replica().await)]).await;
-    let mut client = Client::connect(&plane).await;
+    let dataplane = start_proxy(&[(1, echo_replica().await)]).await;
+    let mut client = Client::connect(&dataplane).await;
     client.send("POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 5\r\nExpect: 100-continue\r\n\r\n").await;
-    assert_eq!(client.reply().await.unwrap().status, 100);
+    assert_eq!(client.read_reply().await.unwrap().status, 100);
     client.send("hello").await;
-    assert_eq!(client.reply().await.unwrap().text(), "hello");
+    assert_eq!(client.read_reply().await.unwrap().text(), "hello");
 }
 
 /// The most that Linux buffers for a request's two connections with the default `net.ipv4.tcp_rmem` and `tcp_wmem`: 32
@@ -192,7 +194,7 @@ const KERNEL_BUFFERS_MAX: usize = 72 << 20;
 async fn an_upload_is_not_read_faster_than_the_replica_takes_it() {
     const TOTAL: usize = 4 * KERNEL_BUFFERS_MAX;
     let (release, released) = tokio::sync::watch::channel(false);
-    let address = raw(move |mut stream| {
+    let address = spawn_tcp_server(move |mut stream| {
         let mut released = released.clone();
         async move {
             read_head(&mut stream).await.unwrap();
@@ -207,8 +209,8 @@ async fn an_upload_is_not_read_faster_than_the_replica_takes_it() {
     })
     .await;
 
-    let plane = proxy(&[(1, address)]).await;
-    let mut client = Client::connect(&plane).await;
+    let dataplane = start_proxy(&[(1, address)]).await;
+    let mut client = Client::connect(&dataplane).await;
     client.send(format!("POST / HTTP/1.1\r\nHost: a\r\nContent-Length: {TOTAL}\r\n\r\n")).await;
 
     let piece = vec![7; 1 << 16];
@@ -224,14 +226,14 @@ async fn an_upload_is_not_read_faster_than_the_replica_takes_it() {
         let end = piece.len().min(TOTAL - sent);
         sent += client.stream.write(&piece[..end]).await.unwrap();
     }
-    assert_eq!(client.reply().await.unwrap().text(), "ok");
+    assert_eq!(client.read_reply().await.unwrap().text(), "ok");
 }
 
 #[tokio::test]
 async fn a_download_is_not_read_faster_than_the_client_takes_it() {
     const TOTAL: usize = 4 * KERNEL_BUFFERS_MAX;
-    let sent = Count::default();
-    let address = raw({
+    let sent = Counter::default();
+    let address = spawn_tcp_server({
         let sent = sent.clone();
         move |mut stream| {
             let sent = sent.clone();
@@ -249,19 +251,19 @@ async fn a_download_is_not_read_faster_than_the_client_takes_it() {
     })
     .await;
 
-    let plane = start(1, Limits { send_idle_time_max: Duration::from_millis(400), ..limits() });
-    plane.apply(tables(&[(1, address)])).await;
-    let mut client = Client::connect(&plane).await;
+    let dataplane = start_dataplane(1, Limits { send_idle_time_max: Duration::from_millis(400), ..test_limits() });
+    dataplane.apply(routing_tables(&[(1, address)])).await;
+    let mut client = Client::connect(&dataplane).await;
     client.send("GET / HTTP/1.1\r\nHost: a\r\n\r\n").await;
     // The client does not read, so the response is aborted, and most of it is never read from the replica.
-    until("it is cut", || traffic(&plane).services[&service()].total().cut == 1).await;
+    wait_until("it is cut", || traffic(&dataplane).services[&test_service_name()].total().cut == 1).await;
     assert!(sent.get() < 2 * KERNEL_BUFFERS_MAX as u64, "{} bytes were read while the client did not read", sent.get());
 }
 
 #[tokio::test]
 async fn an_event_arrives_when_it_is_sent() {
     let (release, released) = tokio::sync::watch::channel(0);
-    let address = raw(move |mut stream| {
+    let address = spawn_tcp_server(move |mut stream| {
         let mut released = released.clone();
         async move {
             read_head(&mut stream).await.unwrap();
@@ -275,22 +277,22 @@ async fn an_event_arrives_when_it_is_sent() {
     })
     .await;
 
-    let plane = proxy(&[(1, address)]).await;
-    let mut client = Client::connect(&plane).await;
+    let dataplane = start_proxy(&[(1, address)]).await;
+    let mut client = Client::connect(&dataplane).await;
     client.send("GET / HTTP/1.1\r\nHost: a\r\n\r\n").await;
     for event in 1..=3 {
         release.send(event).unwrap();
         let mut seen = Vec::new();
         while !seen.ends_with(b"event\n\r\n") {
-            seen.extend(client.exactly(1).await.unwrap());
+            seen.extend(client.read_bytes(1).await.unwrap());
         }
     }
-    assert_eq!(client.exactly(5).await.unwrap(), b"0\r\n\r\n");
+    assert_eq!(client.read_bytes(5).await.unwrap(), b"0\r\n\r\n");
 }
 
 #[tokio::test]
 async fn a_replica_may_respond_before_it_has_the_whole_body() {
-    let address = raw(|mut stream| async move {
+    let address = spawn_tcp_server(|mut stream| async move {
         read_head(&mut stream).await.unwrap();
         let reply = "HTTP/1.1 413 Content Too Large\r\nContent-Length: 3\r\nConnection: close\r\n\r\nbig";
         stream.write_all(reply.as_bytes()).await.unwrap();
@@ -299,21 +301,21 @@ async fn a_replica_may_respond_before_it_has_the_whole_body() {
     })
     .await;
 
-    let plane = proxy(&[(1, address)]).await;
-    let mut client = Client::connect(&plane).await;
+    let dataplane = start_proxy(&[(1, address)]).await;
+    let mut client = Client::connect(&dataplane).await;
     client.send("POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 1000000\r\n\r\nthe beginning").await;
-    let reply = client.reply().await.unwrap();
+    let reply = client.read_reply().await.unwrap();
     assert_eq!((reply.status, reply.text()), (413, "big"));
     // The rest of that body must not be parsed as a request.
     let _ = client.stream.write_all(b"GET /smuggled HTTP/1.1\r\nHost: a\r\n\r\n").await;
-    assert!(client.rest().await.is_empty());
-    assert_eq!(traffic(&plane).services[&service()].total().requests, 1);
+    assert!(client.read_until_closed().await.is_empty());
+    assert_eq!(traffic(&dataplane).services[&test_service_name()].total().requests, 1);
 }
 
 #[tokio::test]
 async fn no_request_fails_when_a_replica_closes_keep_alive_connections() {
-    let served = Count::default();
-    let address = raw({
+    let served = Counter::default();
+    let address = spawn_tcp_server({
         let served = served.clone();
         move |mut stream| {
             let served = served.clone();
@@ -331,8 +333,8 @@ async fn no_request_fails_when_a_replica_closes_keep_alive_connections() {
     })
     .await;
 
-    let plane = proxy(&[(1, address)]).await;
-    let mut client = Client::connect(&plane).await;
+    let dataplane = start_proxy(&[(1, address)]).await;
+    let mut client = Client::connect(&dataplane).await;
     for _ in 0..200 {
         assert_eq!(client.get("/").await.status, 200);
     }
@@ -341,9 +343,9 @@ async fn no_request_fails_when_a_replica_closes_keep_alive_connections() {
 
 #[tokio::test]
 async fn only_idempotent_requests_are_retried_after_they_were_sent() {
-    let gets = Count::default();
-    let posts = Count::default();
-    let address = raw({
+    let gets = Counter::default();
+    let posts = Counter::default();
+    let address = spawn_tcp_server({
         let gets = gets.clone();
         let posts = posts.clone();
         move |mut stream| {
@@ -362,10 +364,10 @@ async fn only_idempotent_requests_are_retried_after_they_were_sent() {
     })
     .await;
 
-    let plane = proxy(&[(1, address)]).await;
-    let mut client = Client::connect(&plane).await;
+    let dataplane = start_proxy(&[(1, address)]).await;
+    let mut client = Client::connect(&dataplane).await;
     client.send("POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 1\r\n\r\nx").await;
-    let reply = client.reply().await.unwrap();
+    let reply = client.read_reply().await.unwrap();
     assert_eq!(reply.status, 502);
     assert!(reply.text().contains("closed the connection before it responded"), "{}", reply.text());
     assert_eq!(posts.get(), 1);
@@ -376,25 +378,25 @@ async fn only_idempotent_requests_are_retried_after_they_were_sent() {
 #[tokio::test]
 async fn a_truncated_response_fails_at_the_client_and_is_counted_as_cut() {
     for head in ["Content-Length: 1000", "Transfer-Encoding: chunked"] {
-        let address = raw(move |mut stream| async move {
+        let address = spawn_tcp_server(move |mut stream| async move {
             read_head(&mut stream).await.unwrap();
             stream.write_all(format!("HTTP/1.1 200 OK\r\n{head}\r\n\r\n5\r\nhello\r\n").as_bytes()).await.unwrap();
         })
         .await;
 
-        let plane = proxy(&[(1, address)]).await;
-        let mut client = Client::connect(&plane).await;
+        let dataplane = start_proxy(&[(1, address)]).await;
+        let mut client = Client::connect(&dataplane).await;
         client.send("GET / HTTP/1.1\r\nHost: a\r\n\r\n").await;
-        assert!(client.reply().await.is_err(), "{head}: a clean end");
-        until("it is counted", || traffic(&plane).services[&service()].total().requests == 1).await;
-        let total = traffic(&plane).services[&service()].total();
+        assert!(client.read_reply().await.is_err(), "{head}: a clean end");
+        wait_until("it is counted", || traffic(&dataplane).services[&test_service_name()].total().requests == 1).await;
+        let total = traffic(&dataplane).services[&test_service_name()].total();
         assert_eq!((total.cut, total.statuses), (1, [0, 1, 0, 0, 0]));
     }
 }
 
 #[tokio::test]
 async fn a_client_disconnect_is_counted_but_not_as_cut() {
-    let address = raw(|mut stream| async move {
+    let address = spawn_tcp_server(|mut stream| async move {
         read_head(&mut stream).await.unwrap();
         stream.write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 1000\r\n\r\nsome").await.unwrap();
         // Wait until the proxy closes the connection.
@@ -402,20 +404,20 @@ async fn a_client_disconnect_is_counted_but_not_as_cut() {
     })
     .await;
 
-    let plane = proxy(&[(1, address)]).await;
-    let mut client = Client::connect(&plane).await;
+    let dataplane = start_proxy(&[(1, address)]).await;
+    let mut client = Client::connect(&dataplane).await;
     client.send("GET / HTTP/1.1\r\nHost: a\r\n\r\n").await;
-    until("it is in flight", || traffic(&plane).in_flight.contains_key(&ReplicaId(1))).await;
+    wait_until("it is in flight", || traffic(&dataplane).in_flight.contains_key(&ReplicaId(1))).await;
     drop(client);
-    until("it is counted", || traffic(&plane).services[&service()].total().requests == 1).await;
-    let traffic = traffic(&plane);
-    assert_eq!(traffic.services[&service()].total().cut, 0);
+    wait_until("it is counted", || traffic(&dataplane).services[&test_service_name()].total().requests == 1).await;
+    let traffic = traffic(&dataplane);
+    assert_eq!(traffic.services[&test_service_name()].total().cut, 0);
     assert!(traffic.in_flight.is_empty());
 }
 
 #[tokio::test]
 async fn a_response_with_two_framings_is_not_forwarded() {
-    let address = raw(|mut stream| async move {
+    let address = spawn_tcp_server(|mut stream| async move {
         read_head(&mut stream).await.unwrap();
         let reply = "HTTP/1.1 200 OK\r\nContent-Length: 5\r\nTransfer-Encoding: chunked\r\n\r\n0\r\n\r\n";
         stream.write_all(reply.as_bytes()).await.unwrap();
@@ -423,42 +425,42 @@ async fn a_response_with_two_framings_is_not_forwarded() {
     })
     .await;
 
-    let plane = proxy(&[(1, address)]).await;
-    assert_eq!(Client::connect(&plane).await.get("/").await.status, 502);
+    let dataplane = start_proxy(&[(1, address)]).await;
+    assert_eq!(Client::connect(&dataplane).await.get("/").await.status, 502);
 }
 
 #[tokio::test]
 async fn each_error_page_names_its_cause() {
-    let plane = proxy(&[]).await;
+    let dataplane = start_proxy(&[]).await;
     let mut upstream = upstream(&[]);
     upstream.absence = NoBackendReason::Stopped;
-    plane.apply(Arc::new(tables_with(upstream.clone()))).await;
-    let mut client = Client::connect(&plane).await;
+    dataplane.apply(Arc::new(tables_with_upstream(upstream.clone()))).await;
+    let mut client = Client::connect(&dataplane).await;
     let reply = client.get("/").await;
     assert_eq!(reply.status, 503);
     assert!(reply.text().contains("shop/web was stopped"), "{}", reply.text());
 
     client.send("GET / HTTP/1.1\r\nHost: a\r\nAccept: application/json\r\n\r\n").await;
-    let reply = client.reply().await.unwrap();
+    let reply = client.read_reply().await.unwrap();
     let json: serde_json::Value = serde_json::from_slice(&reply.body).unwrap();
     assert_eq!(json["reason"], "service_stopped");
     assert_eq!(json["request"], reply.header("x-request-id").unwrap());
 
     client.send("GET / HTTP/1.1\r\nHost: a\r\nAccept: text/html\r\n\r\n").await;
-    assert!(client.reply().await.unwrap().text().starts_with("<!doctype html>"));
-    let total = traffic(&plane).services[&service()].unserved.clone();
+    assert!(client.read_reply().await.unwrap().text().starts_with("<!doctype html>"));
+    let total = traffic(&dataplane).services[&test_service_name()].unserved.clone();
     assert_eq!((total.requests, total.server_errors()), (3, 3));
 
     upstream.absence = NoBackendReason::ScaledToZero;
-    plane.apply(Arc::new(tables_with(upstream))).await;
+    dataplane.apply(Arc::new(tables_with_upstream(upstream))).await;
     let reply = client.get("/").await;
     assert_eq!((reply.status, reply.header("retry-after")), (503, None));
     assert!(reply.text().contains("shop/web has no replicas: it is scaled to 0"), "{}", reply.text());
 
-    plane.apply(Arc::default()).await;
+    dataplane.apply(Arc::default()).await;
     assert_eq!(client.get("/").await.status, 404);
     client.send("CONNECT a:80 HTTP/1.1\r\nHost: a:80\r\n\r\n").await;
-    assert_eq!(client.reply().await.unwrap().status, 405);
+    assert_eq!(client.read_reply().await.unwrap().status, 405);
 }
 
 #[tokio::test]
@@ -468,13 +470,13 @@ async fn the_access_log_has_a_line_for_each_request() {
         http: vec!["127.0.0.1:0".parse().unwrap()],
         workers: 1,
         access_log: AccessLog::File(file.path().to_owned()),
-        limits: limits(),
+        limits: test_limits(),
         trusted_proxies: vec!["127.0.0.1/32".parse().unwrap(), "10.0.0.0/8".parse().unwrap()],
         ..Default::default()
     };
-    let plane = DataPlane::start(config, Arc::new(NoModules)).unwrap();
-    plane.apply(tables(&[(7, named("seven").await)])).await;
-    let mut client = Client::connect(&plane).await;
+    let dataplane = DataPlane::start(config, Arc::new(NoModules)).unwrap();
+    dataplane.apply(routing_tables(&[(7, spawn_named_server("seven").await)])).await;
+    let mut client = Client::connect(&dataplane).await;
     client.get("/a?secret=1").await;
 
     let cases = [
@@ -486,11 +488,11 @@ async fn the_access_log_has_a_line_for_each_request() {
     ];
     for (addresses, _) in cases {
         client.send(&format!("GET / HTTP/1.1\r\nHost: a\r\nX-Forwarded-For: {addresses}\r\n\r\n")).await;
-        assert_eq!(client.reply().await.unwrap().status, 200);
+        assert_eq!(client.read_reply().await.unwrap().status, 200);
     }
 
     let lines = || std::fs::read_to_string(file.path()).unwrap();
-    until("the lines are written", || lines().matches('\n').count() == 1 + cases.len()).await;
+    wait_until("the lines are written", || lines().matches('\n').count() == 1 + cases.len()).await;
     let lines: Vec<serde_json::Value> = lines().lines().map(|line| serde_json::from_str(line).unwrap()).collect();
     let line = &lines[0];
     assert_eq!((&line["client"], &line["via"]), (&"127.0.0.1".into(), &serde_json::Value::Null));
@@ -501,25 +503,26 @@ async fn the_access_log_has_a_line_for_each_request() {
     assert_eq!((&line["service"], &line["replica"], &line["end"]), (&"shop/web".into(), &7.into(), &"done".into()));
 }
 
+fn start_at(address: SocketAddr) -> Result<DataPlane, StartError> {
+    let config = Config { http: vec![address], workers: 1, limits: test_limits(), ..Default::default() };
+    DataPlane::start(config, Arc::new(NoModules))
+}
+
 #[tokio::test]
-async fn a_port_that_is_used_has_its_own_error() {
+async fn a_port_in_use_is_reported_as_a_distinct_error() {
     let taken = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let address = taken.local_addr().unwrap();
-    let start = |address| {
-        let config = Config { http: vec![address], workers: 1, limits: limits(), ..Default::default() };
-        DataPlane::start(config, Arc::new(NoModules))
-    };
-    assert!(matches!(start(address), Err(StartError::InUse(in_use)) if in_use == address));
+    assert!(matches!(start_at(address), Err(StartError::InUse(in_use)) if in_use == address));
     // A second proxy could share the port without an error, and must be prevented from doing so.
-    let first = start("127.0.0.1:0".parse().unwrap()).unwrap();
-    assert!(matches!(start(first.addresses()[0]), Err(StartError::InUse(_))));
+    let first = start_at("127.0.0.1:0".parse().unwrap()).unwrap();
+    assert!(matches!(start_at(first.addresses()[0]), Err(StartError::InUse(_))));
 }
 
 #[tokio::test]
 async fn an_unread_request_body_does_not_lose_the_response() {
-    let plane = proxy(&[]).await;
-    plane.apply(Arc::default()).await;
-    let socket = TcpSocket::new_v4().unwrap().connect(plane.addresses()[0]).await.unwrap();
+    let dataplane = start_proxy(&[]).await;
+    dataplane.apply(Arc::default()).await;
+    let socket = TcpSocket::new_v4().unwrap().connect(dataplane.addresses()[0]).await.unwrap();
     let (mut read, mut write) = socket.into_split();
     let writing = tokio::spawn(async move {
         let _ = write.write_all(b"POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 500000\r\n\r\n").await;

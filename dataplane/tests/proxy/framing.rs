@@ -4,7 +4,7 @@ use std::sync::{Arc, Mutex};
 
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
-use crate::world::*;
+use crate::fixtures::*;
 
 /// Each case tries to smuggle a second request inside input that some parsers read as one.
 const CORPUS: [(&str, &str); 20] = [
@@ -48,7 +48,7 @@ const CORPUS: [(&str, &str); 20] = [
 #[tokio::test]
 async fn no_smuggled_request_reaches_a_replica() {
     let seen = Arc::new(Mutex::new(Vec::new()));
-    let address = raw({
+    let address = spawn_tcp_server({
         let seen = Arc::clone(&seen);
         move |mut stream| {
             let seen = Arc::clone(&seen);
@@ -62,23 +62,23 @@ async fn no_smuggled_request_reaches_a_replica() {
     })
     .await;
 
-    let plane = proxy(&[(1, address)]).await;
+    let dataplane = start_proxy(&[(1, address)]).await;
 
     for (name, request) in CORPUS {
         let is_about_hosts = name.ends_with("host") || name.ends_with("hosts");
         // Sent whole and byte by byte: segmentation must not matter.
         for segment_size in [request.len(), 1] {
-            let mut client = Client::connect(&plane).await;
+            let mut client = Client::connect(&dataplane).await;
             let smuggled = if is_about_hosts { "" } else { "GET /smuggled HTTP/1.1\r\nHost: a\r\n\r\n" };
             for piece in request.as_bytes().chunks(segment_size) {
                 // It may be refused before all of it is sent.
                 let _ = client.stream.write_all(piece).await;
             }
             let _ = client.stream.write_all(smuggled.as_bytes()).await;
-            let reply = client.reply().await.unwrap_or_else(|error| panic!("{name}: {error}"));
+            let reply = client.read_reply().await.unwrap_or_else(|error| panic!("{name}: {error}"));
             assert!(matches!(reply.status, 400 | 501), "{name}: {}", reply.head);
             if !is_about_hosts {
-                assert_eq!(client.rest().await, b"", "{name}: the connection stays open");
+                assert_eq!(client.read_until_closed().await, b"", "{name}: the connection stays open");
             }
         }
     }
@@ -87,8 +87,8 @@ async fn no_smuggled_request_reaches_a_replica() {
 
 #[tokio::test]
 async fn a_body_that_turns_out_malformed_ends_both_connections() {
-    let ended = Count::default();
-    let address = raw({
+    let ended = Counter::default();
+    let address = spawn_tcp_server({
         let ended = ended.clone();
         move |mut stream| {
             let ended = ended.clone();
@@ -103,49 +103,53 @@ async fn a_body_that_turns_out_malformed_ends_both_connections() {
     })
     .await;
 
-    let plane = proxy(&[(1, address)]).await;
-    let mut client = Client::connect(&plane).await;
+    let dataplane = start_proxy(&[(1, address)]).await;
+    let mut client = Client::connect(&dataplane).await;
     client.send("POST / HTTP/1.1\r\nHost: a\r\nTransfer-Encoding: chunked\r\n\r\n3\r\nabc\r\n").await;
-    until("it is in flight", || !traffic(&plane).in_flight.is_empty()).await;
+    wait_until("it is in flight", || !traffic(&dataplane).in_flight.is_empty()).await;
     client.send("0x\r\n\r\nGET /smuggled HTTP/1.1\r\nHost: a\r\n\r\n").await;
-    client.rest().await;
-    until("the replica's connection ends", || ended.get() == 1).await;
+    client.read_until_closed().await;
+    wait_until("the replica's connection ends", || ended.get() == 1).await;
 }
 
 #[tokio::test]
 async fn a_violation_gets_no_error_page_in_the_middle_of_a_response() {
-    let address = raw(|mut stream| async move {
+    let address = spawn_tcp_server(|mut stream| async move {
         let _ = read_head(&mut stream).await;
         stream.write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 9\r\n\r\nsome").await.unwrap();
         let _ = tokio::io::AsyncReadExt::read_u8(&mut stream).await;
     })
     .await;
 
-    let plane = proxy(&[(1, address)]).await;
-    let mut client = Client::connect(&plane).await;
+    let dataplane = start_proxy(&[(1, address)]).await;
+    let mut client = Client::connect(&dataplane).await;
     client.send("GET / HTTP/1.1\r\nHost: a\r\n\r\n").await;
     let mut response_start = Vec::new();
     while !response_start.ends_with(b"\r\n\r\nsome") {
-        response_start.extend(client.exactly(1).await.unwrap());
+        response_start.extend(client.read_bytes(1).await.unwrap());
     }
     client.send("\n").await;
-    assert_eq!(String::from_utf8_lossy(&client.rest().await), "", "it would be taken for the rest of the body");
+    assert_eq!(
+        String::from_utf8_lossy(&client.read_until_closed().await),
+        "",
+        "it would be taken for the rest of the body"
+    );
 }
 
 #[tokio::test]
 async fn a_violation_after_a_complete_request_does_not_become_its_response() {
-    let address = raw(|mut stream| async move {
+    let address = spawn_tcp_server(|mut stream| async move {
         let _ = read_head(&mut stream).await;
         let _ = tokio::io::AsyncReadExt::read_u8(&mut stream).await;
     })
     .await;
 
-    let plane = proxy(&[(1, address)]).await;
-    let mut client = Client::connect(&plane).await;
+    let dataplane = start_proxy(&[(1, address)]).await;
+    let mut client = Client::connect(&dataplane).await;
     client.send("GET / HTTP/1.1\r\nHost: a\r\n\r\n").await;
-    until("it is in flight", || !traffic(&plane).in_flight.is_empty()).await;
+    wait_until("it is in flight", || !traffic(&dataplane).in_flight.is_empty()).await;
     client.send("\n").await;
-    assert_eq!(String::from_utf8_lossy(&client.rest().await), "");
+    assert_eq!(String::from_utf8_lossy(&client.read_until_closed().await), "");
 }
 
 /// A replica's behaviour for a request whose body turns out to be malformed.
@@ -162,7 +166,7 @@ enum ReplicaState {
 /// Sends a chunked request that continues with `rest`. Returns all that the replica and the client received.
 async fn malformed_chunk(replica: ReplicaState, rest: &'static str) -> (String, String) {
     let (seen, mut receiver) = tokio::sync::mpsc::unbounded_channel();
-    let address = raw(move |mut stream| {
+    let address = spawn_tcp_server(move |mut stream| {
         let seen = seen.clone();
         async move {
             let mut received = read_head(&mut stream).await.unwrap().into_bytes();
@@ -183,8 +187,8 @@ async fn malformed_chunk(replica: ReplicaState, rest: &'static str) -> (String, 
     })
     .await;
 
-    let plane = proxy(&[(1, address)]).await;
-    let mut client = Client::connect(&plane).await;
+    let dataplane = start_proxy(&[(1, address)]).await;
+    let mut client = Client::connect(&dataplane).await;
     client.send("POST / HTTP/1.1\r\nHost: a\r\nTransfer-Encoding: chunked\r\n\r\n3\r\nabc\r\n").await;
 
     let mut received = Vec::new();
@@ -194,15 +198,15 @@ async fn malformed_chunk(replica: ReplicaState, rest: &'static str) -> (String, 
         ReplicaState::HasResponded => b"whole",
     };
     if replica == ReplicaState::Waits {
-        until("it is in flight", || !traffic(&plane).in_flight.is_empty()).await;
+        wait_until("it is in flight", || !traffic(&dataplane).in_flight.is_empty()).await;
     }
     while !received.ends_with(response_start) {
-        received.extend(client.exactly(1).await.unwrap());
+        received.extend(client.read_bytes(1).await.unwrap());
     }
 
     // It may be closed already.
     let _ = client.stream.write_all(rest.as_bytes()).await;
-    received.extend(client.rest().await);
+    received.extend(client.read_until_closed().await);
 
     let seen = tokio::time::timeout(DEADLINE, receiver.recv()).await.unwrap().unwrap();
     (seen, String::from_utf8(received).unwrap())
@@ -228,9 +232,9 @@ async fn a_request_with_a_malformed_chunk_has_one_response_at_most() {
 
 #[tokio::test]
 async fn a_malformed_chunk_that_arrives_with_the_head_gets_one_response() {
-    let plane = proxy(&[(1, unused_address().await)]).await;
-    let mut client = Client::connect(&plane).await;
+    let dataplane = start_proxy(&[(1, unused_address().await)]).await;
+    let mut client = Client::connect(&dataplane).await;
     client.send("POST / HTTP/1.1\r\nHost: a\r\nTransfer-Encoding: chunked\r\n\r\n0x\r\n\r\n").await;
-    let received = String::from_utf8(client.rest().await).unwrap();
+    let received = String::from_utf8(client.read_until_closed().await).unwrap();
     assert!(received.starts_with("HTTP/1.1 400 ") && received.matches("HTTP/1.1 ").count() == 1, "{received}");
 }

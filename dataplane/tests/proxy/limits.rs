@@ -5,13 +5,13 @@ use std::time::{Duration, Instant};
 use orca_dataplane::Limits;
 use tokio::io::AsyncWriteExt;
 
-use crate::world::*;
+use crate::fixtures::*;
 
 #[tokio::test]
 async fn a_client_that_trickles_its_head_is_disconnected() {
-    let plane = start(1, Limits { head_time_max: Duration::from_millis(300), ..limits() });
-    plane.apply(tables(&[(1, named("one").await)])).await;
-    let mut client = Client::connect(&plane).await;
+    let dataplane = start_dataplane(1, Limits { head_time_max: Duration::from_millis(300), ..test_limits() });
+    dataplane.apply(routing_tables(&[(1, spawn_named_server("one").await)])).await;
+    let mut client = Client::connect(&dataplane).await;
     // Taken before the first reply: the second head's timeout starts when that reply ends, regardless of when the
     // client sees it.
     let started_at = Instant::now();
@@ -34,25 +34,25 @@ async fn a_client_that_trickles_its_head_is_disconnected() {
     }
     assert!(started_at.elapsed() >= Duration::from_millis(300), "too soon: {:?}", started_at.elapsed());
 
-    let mut idle_client = Client::connect(&plane).await;
-    assert!(idle_client.rest().await.is_empty(), "a client that sends nothing is also disconnected");
+    let mut idle_client = Client::connect(&dataplane).await;
+    assert!(idle_client.read_until_closed().await.is_empty(), "a client that sends nothing is also disconnected");
 }
 
 #[tokio::test]
 async fn a_slow_head_gets_a_408() {
-    let plane = start(1, Limits { head_time_max: Duration::from_millis(100), ..limits() });
-    plane.apply(tables(&[])).await;
-    let mut client = Client::connect(&plane).await;
+    let dataplane = start_dataplane(1, Limits { head_time_max: Duration::from_millis(100), ..test_limits() });
+    dataplane.apply(routing_tables(&[])).await;
+    let mut client = Client::connect(&dataplane).await;
     client.send("GET / HTT").await;
-    assert_eq!(client.reply().await.unwrap().status, 408);
+    assert_eq!(client.read_reply().await.unwrap().status, 408);
 }
 
 #[tokio::test]
 async fn an_idle_connection_is_closed_and_a_used_one_is_not() {
-    let plane = start(1, Limits { idle_time_max: Duration::from_millis(400), ..limits() });
-    plane.apply(tables(&[(1, named("one").await)])).await;
-    let mut idle = Client::connect(&plane).await;
-    let mut used = Client::connect(&plane).await;
+    let dataplane = start_dataplane(1, Limits { idle_time_max: Duration::from_millis(400), ..test_limits() });
+    dataplane.apply(routing_tables(&[(1, spawn_named_server("one").await)])).await;
+    let mut idle = Client::connect(&dataplane).await;
+    let mut used = Client::connect(&dataplane).await;
     assert_eq!(idle.get("/").await.status, 200);
 
     let using = async {
@@ -62,94 +62,97 @@ async fn an_idle_connection_is_closed_and_a_used_one_is_not() {
         }
     };
     tokio::select! {
-        rest = idle.rest() => assert!(rest.is_empty()),
+        rest = idle.read_until_closed() => assert!(rest.is_empty()),
         () = using => {}
     }
     assert_eq!(used.get("/").await.status, 200);
 }
 
+fn request_with_fields(count: usize) -> String {
+    format!("GET / HTTP/1.1\r\nHost: a\r\n{}\r\n", "X: y\r\n".repeat(count - 1))
+}
+
 #[tokio::test]
 async fn a_head_that_is_too_large_is_a_431() {
     // The server is less strict than the proxy, which adds fields of its own.
-    let address = raw(|mut stream| async move {
+    let address = spawn_tcp_server(|mut stream| async move {
         while read_head(&mut stream).await.is_some() {
             stream.write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n").await.unwrap();
         }
     })
     .await;
 
-    let plane = proxy(&[(1, address)]).await;
-    let mut client = Client::connect(&plane).await;
+    let dataplane = start_proxy(&[(1, address)]).await;
+    let mut client = Client::connect(&dataplane).await;
     let fits = "x".repeat(30 << 10);
     client.send(format!("GET / HTTP/1.1\r\nHost: a\r\nX: {fits}\r\n\r\n")).await;
-    assert_eq!(client.reply().await.unwrap().status, 200);
+    assert_eq!(client.read_reply().await.unwrap().status, 200);
 
     let large = "x".repeat(40 << 10);
     client.send(format!("GET / HTTP/1.1\r\nHost: a\r\nX: {large}\r\n\r\n")).await;
-    assert_eq!(client.reply().await.unwrap().status, 431);
-    assert!(client.rest().await.is_empty());
+    assert_eq!(client.read_reply().await.unwrap().status, 431);
+    assert!(client.read_until_closed().await.is_empty());
 
-    let fields = |count: usize| format!("GET / HTTP/1.1\r\nHost: a\r\n{}\r\n", "X: y\r\n".repeat(count - 1));
-    let mut client = Client::connect(&plane).await;
-    client.send(fields(100)).await;
-    assert_eq!(client.reply().await.unwrap().status, 200);
-    client.send(fields(101)).await;
-    assert_eq!(client.reply().await.unwrap().status, 431);
+    let mut client = Client::connect(&dataplane).await;
+    client.send(request_with_fields(100)).await;
+    assert_eq!(client.read_reply().await.unwrap().status, 200);
+    client.send(request_with_fields(101)).await;
+    assert_eq!(client.read_reply().await.unwrap().status, 431);
 }
 
 #[tokio::test]
 async fn idle_http1_connections_are_evicted_for_new_ones() {
-    let plane = start(4, Limits { connections_max: 8, ..limits() });
-    plane.apply(tables(&[(1, named("one").await)])).await;
+    let dataplane = start_dataplane(4, Limits { connections_max: 8, ..test_limits() });
+    dataplane.apply(routing_tables(&[(1, spawn_named_server("one").await)])).await;
 
     let mut clients = Vec::new();
     for _ in 0..50 {
-        let mut client = Client::connect(&plane).await;
+        let mut client = Client::connect(&dataplane).await;
         assert_eq!(client.get("/").await.status, 200);
         clients.push(client);
     }
 
-    assert!(clients[0].rest().await.is_empty());
+    assert!(clients[0].read_until_closed().await.is_empty());
     assert_eq!(clients[49].get("/").await.status, 200);
-    assert!(traffic(&plane).refused.is_empty());
+    assert!(traffic(&dataplane).refused.is_empty());
 }
 
 #[tokio::test]
 async fn an_address_is_refused_while_all_its_connections_are_busy() {
-    let plane = start(2, Limits { connections_per_source_max: 3, ..limits() });
-    let address = raw(|mut stream| async move {
+    let dataplane = start_dataplane(2, Limits { connections_per_source_max: 3, ..test_limits() });
+    let address = spawn_tcp_server(|mut stream| async move {
         while let Some(head) = read_head(&mut stream).await {
             let length = u8::from(head.starts_with("POST"));
             stream.write_all(format!("HTTP/1.1 200 OK\r\nContent-Length: {length}\r\n\r\n").as_bytes()).await.unwrap();
         }
     })
     .await;
-    plane.apply(tables(&[(1, address)])).await;
+    dataplane.apply(routing_tables(&[(1, address)])).await;
 
     let mut open = Vec::new();
     for _ in 0..3 {
-        let mut client = Client::connect(&plane).await;
+        let mut client = Client::connect(&dataplane).await;
         assert_eq!(client.get("/").await.status, 200);
         // Neither body is ever sent.
         client.send("POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 1\r\n\r\n").await;
-        assert_eq!(client.reply_to(true).await.unwrap().status, 200);
+        assert_eq!(client.read_reply_with(true).await.unwrap().status, 200);
         open.push(client);
     }
 
     // The client may be rejected before its connect call succeeds.
-    if let Ok(mut fourth) = Client::to(plane.addresses()[0]).await {
-        assert!(fourth.rest().await.is_empty(), "the fourth is rejected");
+    if let Ok(mut fourth) = Client::connect_to(dataplane.addresses()[0]).await {
+        assert!(fourth.read_until_closed().await.is_empty(), "the fourth is rejected");
     }
-    assert_eq!(traffic(&plane).refused["address_connection_limit"], 1);
+    assert_eq!(traffic(&dataplane).refused["address_connection_limit"], 1);
 
     open.pop();
     // The slot is freed once the proxy has noticed the disconnect.
     let reconnect = async {
         loop {
-            let Ok(mut client) = Client::to(plane.addresses()[0]).await else { continue };
+            let Ok(mut client) = Client::connect_to(dataplane.addresses()[0]).await else { continue };
             // The client may be rejected before it sends the request.
             let _ = client.stream.write_all(b"GET / HTTP/1.1\r\nHost: a\r\n\r\n").await;
-            if client.reply().await.is_ok_and(|reply| reply.status == 200) {
+            if client.read_reply().await.is_ok_and(|reply| reply.status == 200) {
                 return;
             }
         }
@@ -159,25 +162,25 @@ async fn an_address_is_refused_while_all_its_connections_are_busy() {
 
 #[tokio::test]
 async fn a_stalled_upload_is_aborted() {
-    let plane = start(1, Limits { body_idle_time_max: Duration::from_millis(300), ..limits() });
-    let address = raw(|mut stream| async move {
+    let dataplane = start_dataplane(1, Limits { body_idle_time_max: Duration::from_millis(300), ..test_limits() });
+    let address = spawn_tcp_server(|mut stream| async move {
         let mut rest = Vec::new();
         let _ = tokio::io::AsyncReadExt::read_to_end(&mut stream, &mut rest).await;
     })
     .await;
-    plane.apply(tables(&[(1, address)])).await;
-    let mut client = Client::connect(&plane).await;
+    dataplane.apply(routing_tables(&[(1, address)])).await;
+    let mut client = Client::connect(&dataplane).await;
     client.send("POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 10\r\n\r\nhalf").await;
-    assert!(client.rest().await.is_empty());
-    until("it is counted", || traffic(&plane).services[&service()].total().requests == 1).await;
-    assert_eq!(traffic(&plane).services[&service()].total().cut, 1);
+    assert!(client.read_until_closed().await.is_empty());
+    wait_until("it is counted", || traffic(&dataplane).services[&test_service_name()].total().requests == 1).await;
+    assert_eq!(traffic(&dataplane).services[&test_service_name()].total().cut, 1);
 }
 
 #[tokio::test]
 async fn a_listener_passes_tcp_nodelay_on_to_its_connections() {
-    let plane = proxy(&[(1, named("one").await)]).await;
-    assert_eq!(Client::connect(&plane).await.get("/").await.text(), "one");
-    let listeners = plane.listeners().unwrap().http;
+    let dataplane = start_proxy(&[(1, spawn_named_server("one").await)]).await;
+    assert_eq!(Client::connect(&dataplane).await.get("/").await.text(), "one");
+    let listeners = dataplane.listeners().unwrap().http;
     // Only the worker that served the request is known to have started.
     assert!(listeners.iter().any(|listener| socket2::SockRef::from(listener).tcp_nodelay().unwrap()));
 }

@@ -1,22 +1,22 @@
-//! The proxy from outside: real sockets, real servers behind it, and a client that sees every byte.
+//! Black-box tests of the proxy, with real sockets, real backend servers and a byte-level HTTP client.
 
 #![allow(clippy::unwrap_used, reason = "a test may")]
 
 mod bodies;
 mod change;
+mod fixtures;
 mod forward;
 mod framing;
-mod front;
 mod grpc;
 mod h2;
+mod intermediaries;
 mod limits;
-mod meaning;
 mod measure;
 mod module;
+mod normalization;
 mod responses;
 mod routed;
 mod rules;
 mod services;
 mod tls;
 mod upgrade;
-mod world;

@@ -1,4 +1,4 @@
-//! Calls by name while a canary is measured.
+//! Tests service-to-service calls by name, which the proxy counts while a canary is measured.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -13,11 +13,11 @@ use orca_model::spec::Edge;
 use tokio::io::AsyncWriteExt;
 use tokio::net::{TcpListener, TcpStream};
 
-use crate::world::*;
+use crate::fixtures::*;
 
 /// A service with rules for clients, whose replica responds with 500 and the request's target and header names.
 async fn failing_service(measured: bool) -> DataPlane {
-    let replica = serve(|request| async move {
+    let replica = spawn_http_server(|request| async move {
         let names: BTreeSet<&str> = request.headers().keys().map(|name| name.as_str()).collect();
         let text = format!("{} {names:?}", request.uri());
         Response::builder().status(500).body(Full::new(Bytes::from(text))).unwrap()
@@ -25,15 +25,15 @@ async fn failing_service(measured: bool) -> DataPlane {
     .await;
     let deny = BTreeSet::from(["0.0.0.0/0".parse().unwrap()]);
     let edge = Edge { strip_prefix: Some("/api".to_owned()), deny, ..Edge::default() };
-    let plane = start(2, limits());
-    plane.apply(Arc::new(tables_with(Upstream { measured, edge, ..upstream(&[(1, replica)]) }))).await;
-    plane
+    let dataplane = start_dataplane(2, test_limits());
+    dataplane.apply(Arc::new(tables_with_upstream(Upstream { measured, edge, ..upstream(&[(1, replica)]) }))).await;
+    dataplane
 }
 
 /// A caller that has sent these bytes, and the forwarder's end of its connection.
 async fn connect_caller(bytes: &str) -> (Client, TcpStream) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let mut caller = Client::to(listener.local_addr().unwrap()).await.unwrap();
+    let mut caller = Client::connect_to(listener.local_addr().unwrap()).await.unwrap();
     caller.send(bytes).await;
     let (accepted, _) = listener.accept().await.unwrap();
     if !bytes.is_empty() {
@@ -42,31 +42,31 @@ async fn connect_caller(bytes: &str) -> (Client, TcpStream) {
     (caller, accepted)
 }
 
-fn failures(plane: &DataPlane) -> u64 {
-    traffic(plane).services[&service()].revisions[&Revision(1)].failures()
+fn failures(dataplane: &DataPlane) -> u64 {
+    traffic(dataplane).services[&test_service_name()].revisions[&Revision(1)].failures()
 }
 
 #[tokio::test]
 async fn each_call_by_name_counts_and_arrives_unchanged() {
-    let plane = failing_service(true).await;
+    let dataplane = failing_service(true).await;
     let (mut caller, accepted) = connect_caller("GET /api/../a HTTP/1.1\r\nHost: web\r\nX-Real-IP: a\r\n\r\n").await;
-    assert!(plane.services().measure(&service(), &accepted).await);
+    assert!(dataplane.services().measure(&test_service_name(), &accepted).await);
     drop(accepted);
-    let reply = caller.reply().await.unwrap();
+    let reply = caller.read_reply().await.unwrap();
     assert_eq!((reply.status, reply.text()), (500, r#"/api/../a {"host", "x-real-ip"}"#));
     assert_eq!(caller.get("/api/b").await.text(), r#"/api/b {"host"}"#);
-    until("both are counted", || failures(&plane) == 2).await;
+    wait_until("both are counted", || failures(&dataplane) == 2).await;
 }
 
 #[tokio::test]
 async fn a_call_without_a_host_counts_although_its_caller_has_stopped_sending() {
-    let plane = failing_service(true).await;
+    let dataplane = failing_service(true).await;
     let (mut caller, accepted) = connect_caller("GET /call HTTP/1.0\r\n\r\n").await;
     caller.stream.shutdown().await.unwrap();
-    assert!(plane.services().measure(&service(), &accepted).await);
+    assert!(dataplane.services().measure(&test_service_name(), &accepted).await);
     drop(accepted);
-    assert_eq!(caller.reply().await.unwrap().status, 500);
-    until("it is counted", || failures(&plane) == 1).await;
+    assert_eq!(caller.read_reply().await.unwrap().status, 500);
+    wait_until("it is counted", || failures(&dataplane) == 1).await;
 }
 
 #[tokio::test]
@@ -77,12 +77,12 @@ async fn a_connection_that_the_proxy_does_not_take_keeps_all_its_bytes() {
     let stopped = failing_service(true).await;
     stopped.clone().shutdown(DEADLINE).await;
     let http2 = "PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
-    for (plane, bytes) in
+    for (dataplane, bytes) in
         [(&measured, "PING\r\n"), (&measured, ""), (&measured, http2), (&plain, HTTP), (&stopped, HTTP)]
     {
         let (caller, accepted) = connect_caller(bytes).await;
-        assert!(!plane.services().measure(&service(), &accepted).await, "{bytes:?}");
+        assert!(!dataplane.services().measure(&test_service_name(), &accepted).await, "{bytes:?}");
         drop(caller);
-        assert_eq!(Client::on(accepted).rest().await, bytes.as_bytes());
+        assert_eq!(Client::from_stream(accepted).read_until_closed().await, bytes.as_bytes());
     }
 }

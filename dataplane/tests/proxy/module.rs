@@ -1,4 +1,4 @@
-//! Replicas that run in this process.
+//! Tests Wasm module replicas, which run in the proxy's process.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -10,7 +10,7 @@ use orca_dataplane::{Body, CallResult, Config, DataPlane, ModuleError, Modules, 
 use orca_model::id::{ReplicaId, Revision};
 use orca_model::route::{Backend, BackendLocation, Upstream};
 
-use crate::world::*;
+use crate::fixtures::*;
 
 /// Echoes the request, or fails as the path specifies.
 struct Echo;
@@ -26,18 +26,18 @@ impl Modules for Echo {
                 "/node-memory" => Err(ModuleError::NodeMemory),
                 "/never" => std::future::pending().await,
                 "/gone" => Err(ModuleError::Unavailable),
-                "/refuse" => Ok(http::Response::builder().status(413).body(Body::whole("no")).unwrap()),
+                "/refuse" => Ok(http::Response::builder().status(413).body(Body::from_bytes("no")).unwrap()),
                 path if path.starts_with("/dump") => {
                     let target = request.uri().to_string();
                     let (head, body) = request.into_parts();
                     let trailers = body.collect().await.map_err(|_| ModuleError::Trapped)?;
                     let trailers = trailers.trailers().cloned().unwrap_or_default();
-                    Ok(http::Response::new(Body::whole(format!("{target} {:?} {trailers:?}", head.headers))))
+                    Ok(http::Response::new(Body::from_bytes(format!("{target} {:?} {trailers:?}", head.headers))))
                 }
                 _ => {
                     let body = request.into_body().collect().await.map_err(|_| ModuleError::Trapped)?.to_bytes();
                     let response = http::Response::builder().header("x-replica", replica.0);
-                    Ok(response.body(Body::whole(body)).unwrap())
+                    Ok(response.body(Body::from_bytes(body)).unwrap())
                 }
             }
         }))
@@ -62,7 +62,7 @@ impl Modules for PartlyBusy {
     fn call(&self, replica: ReplicaId, request: http::Request<Body>, when_busy: WhenBusy) -> CallResult {
         match (self.0.lock().unwrap().contains(&replica.0), when_busy) {
             (false, _) => Echo.call(replica, request, when_busy),
-            (true, WhenBusy::GiveBack) => Err(Box::new(request)),
+            (true, WhenBusy::Return) => Err(Box::new(request)),
             (true, WhenBusy::Wait) => Ok(Box::pin(async { Err(ModuleError::Busy) })),
         }
     }
@@ -71,13 +71,13 @@ impl Modules for PartlyBusy {
 /// A proxy in front of one replica of these modules.
 async fn module_proxy(modules: Arc<dyn Modules>) -> DataPlane {
     let config =
-        Config { http: vec!["127.0.0.1:0".parse().unwrap()], workers: 1, limits: limits(), ..Default::default() };
-    let plane = DataPlane::start(config, modules).unwrap();
-    plane.apply(Arc::new(tables_with(module()))).await;
-    plane
+        Config { http: vec!["127.0.0.1:0".parse().unwrap()], workers: 1, limits: test_limits(), ..Default::default() };
+    let dataplane = DataPlane::start(config, modules).unwrap();
+    dataplane.apply(Arc::new(tables_with_upstream(module_upstream()))).await;
+    dataplane
 }
 
-fn module() -> Upstream {
+fn module_upstream() -> Upstream {
     let mut upstream = upstream(&[(5, "0.0.0.0:0".parse().unwrap())]);
     upstream.module = true;
     upstream.backends[0].reach = BackendLocation::Module;
@@ -85,35 +85,35 @@ fn module() -> Upstream {
 }
 
 #[tokio::test]
-async fn a_request_of_any_kind_waits_whole_for_a_module_that_is_being_loaded() {
+async fn a_request_and_its_body_are_held_while_the_module_loads() {
     let modules = Arc::new(Loading::default());
-    let plane = module_proxy(modules.clone()).await;
-    let mut posting = Client::connect(&plane).await;
+    let dataplane = module_proxy(modules.clone()).await;
+    let mut posting = Client::connect(&dataplane).await;
     posting.send("POST /a HTTP/1.1\r\nHost: a\r\nContent-Length: 4\r\n\r\nbo").await;
-    let mut getting = Client::connect(&plane).await;
+    let mut getting = Client::connect(&dataplane).await;
     getting.send("GET / HTTP/1.1\r\nHost: a\r\n\r\n").await;
-    until("both wait", || plane.held() == 2).await;
+    wait_until("both wait", || dataplane.held() == 2).await;
 
     modules.0.store(true, Ordering::SeqCst);
     posting.send("dy").await;
-    let reply = posting.reply().await.unwrap();
+    let reply = posting.read_reply().await.unwrap();
     assert_eq!((reply.status, reply.text(), reply.header("x-replica")), (200, "body", Some("5")));
-    assert_eq!(getting.reply().await.unwrap().status, 200);
+    assert_eq!(getting.read_reply().await.unwrap().status, 200);
 }
 
 #[tokio::test]
-async fn a_request_of_any_kind_goes_whole_to_a_replica_that_is_not_busy() {
+async fn a_request_and_its_body_are_retried_on_a_replica_that_is_not_busy() {
     let modules = Arc::new(PartlyBusy::default());
-    let plane = module_proxy(modules.clone()).await;
-    let mut upstream = module();
+    let dataplane = module_proxy(modules.clone()).await;
+    let mut upstream = module_upstream();
     upstream.backends.extend([6, 7, 8, 9].map(|id| Backend { replica: ReplicaId(id), ..upstream.backends[0].clone() }));
-    plane.apply(Arc::new(tables_with(upstream))).await;
+    dataplane.apply(Arc::new(tables_with_upstream(upstream))).await;
 
     modules.0.lock().unwrap().extend([5, 7, 8, 9]);
-    let mut client = Client::connect(&plane).await;
+    let mut client = Client::connect(&dataplane).await;
     for _ in 0..50 {
         client.send("POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 4\r\n\r\nbody").await;
-        let reply = client.reply().await.unwrap();
+        let reply = client.read_reply().await.unwrap();
         assert_eq!((reply.status, reply.text(), reply.header("x-replica")), (200, "body", Some("6")));
     }
 
@@ -123,49 +123,52 @@ async fn a_request_of_any_kind_goes_whole_to_a_replica_that_is_not_busy() {
     assert!(reply.text().contains("is busy with other requests"), "{}", reply.text());
 }
 
-#[tokio::test]
-async fn a_request_from_inside_the_process_is_given_to_a_module_and_in_flight_there() {
-    let modules = Arc::new(PartlyBusy::default());
-    let plane = module_proxy(modules.clone()).await;
-    let selected = plane.services().choose(&service(), &[]).unwrap();
-    assert_eq!((selected.replica(), selected.address()), (ReplicaId(5), None));
-    assert_eq!(traffic(&plane).in_flight[&ReplicaId(5)].requests, 1);
+fn post_request() -> http::Request<Body> {
+    http::Request::post("/").body(Body::from_bytes("body")).unwrap()
+}
 
-    let request = || http::Request::post("/").body(Body::whole("body")).unwrap();
+#[tokio::test]
+async fn an_in_process_request_reaches_a_module_and_counts_as_in_flight() {
+    let modules = Arc::new(PartlyBusy::default());
+    let dataplane = module_proxy(modules.clone()).await;
+    let selected = dataplane.services().choose(&test_service_name(), &[]).unwrap();
+    assert_eq!((selected.replica(), selected.address()), (ReplicaId(5), None));
+    assert_eq!(traffic(&dataplane).in_flight[&ReplicaId(5)].requests, 1);
+
     modules.0.lock().unwrap().insert(5);
-    let returned = selected.call(request(), WhenBusy::GiveBack).err().unwrap();
+    let returned = selected.call(post_request(), WhenBusy::Return).err().unwrap();
     modules.0.lock().unwrap().clear();
-    let response = selected.call(*returned, WhenBusy::GiveBack).ok().unwrap().await.unwrap();
+    let response = selected.call(*returned, WhenBusy::Return).ok().unwrap().await.unwrap();
     assert_eq!(response.into_body().collect().await.unwrap().to_bytes(), "body");
 
     // A caller that still holds a selected replica after shutdown gets its request back.
-    plane.shutdown(Duration::ZERO).await;
+    dataplane.shutdown(Duration::ZERO).await;
     drop(modules);
-    until("the modules are gone", || selected.call(request(), WhenBusy::Wait).is_err()).await;
+    wait_until("the modules are gone", || selected.call(post_request(), WhenBusy::Wait).is_err()).await;
 }
 
 #[tokio::test]
 async fn a_module_that_never_responds_times_out() {
-    let plane = module_proxy(Arc::new(Echo)).await;
-    let mut upstream = module();
+    let dataplane = module_proxy(Arc::new(Echo)).await;
+    let mut upstream = module_upstream();
     upstream.response_timeout = Duration::from_millis(200);
-    plane.apply(Arc::new(tables_with(upstream))).await;
-    let reply = Client::connect(&plane).await.get("/never").await;
+    dataplane.apply(Arc::new(tables_with_upstream(upstream))).await;
+    let reply = Client::connect(&dataplane).await.get("/never").await;
     assert_eq!(reply.status, 504);
     assert!(reply.text().contains("did not finish within the `timeout_secs` of its module"), "{}", reply.text());
 }
 
 #[tokio::test]
 async fn a_module_receives_normalized_requests() {
-    let plane = module_proxy(Arc::new(Echo)).await;
-    let mut client = Client::connect(&plane).await;
+    let dataplane = module_proxy(Arc::new(Echo)).await;
+    let mut client = Client::connect(&dataplane).await;
     client
         .send(
             "POST /x/../%64ump/\"<a>\"?\"b\" HTTP/1.1\r\nHost: a\r\nX_Forwarded_For: 6.6.6.6\r\nX_Key: 1\r\n\
              Transfer-Encoding: chunked\r\n\r\n0\r\nX-Real_IP: 6.6.6.6\r\nX-Sum: 1\r\n\r\n",
         )
         .await;
-    let reply = client.reply().await.unwrap();
+    let reply = client.read_reply().await.unwrap();
     assert!(reply.text().starts_with("/dump/%22%3Ca%3E%22?%22b%22 "), "{}", reply.text());
     assert!(reply.text().contains("x_key") && reply.text().contains("x-sum"), "{}", reply.text());
     assert!(!reply.text().contains("6.6.6.6"), "{}", reply.text());
@@ -174,25 +177,25 @@ async fn a_module_receives_normalized_requests() {
 
 #[tokio::test]
 async fn the_module_decides_on_100_continue() {
-    let plane = module_proxy(Arc::new(Echo)).await;
+    let dataplane = module_proxy(Arc::new(Echo)).await;
     for _ in 0..20 {
-        let mut client = Client::connect(&plane).await;
+        let mut client = Client::connect(&dataplane).await;
         client.send("POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 5\r\nExpect: 100-continue\r\n\r\n").await;
-        assert_eq!(client.reply().await.unwrap().status, 100);
+        assert_eq!(client.read_reply().await.unwrap().status, 100);
         client.send("hello").await;
-        assert_eq!(client.reply().await.unwrap().text(), "hello");
+        assert_eq!(client.read_reply().await.unwrap().text(), "hello");
         client.send("POST /refuse HTTP/1.1\r\nHost: a\r\nContent-Length: 5\r\nExpect: 100-continue\r\n\r\n").await;
-        let received = String::from_utf8(client.rest().await).unwrap();
+        let received = String::from_utf8(client.read_until_closed().await).unwrap();
         assert!(received.starts_with("HTTP/1.1 413 ") && received.ends_with("no"), "{received}");
     }
 }
 
 #[tokio::test]
 async fn a_module_is_called_in_process_and_its_failures_have_pages() {
-    let plane = module_proxy(Arc::new(Echo)).await;
-    let mut client = Client::connect(&plane).await;
+    let dataplane = module_proxy(Arc::new(Echo)).await;
+    let mut client = Client::connect(&dataplane).await;
     client.send("POST / HTTP/1.1\r\nHost: a\r\nTransfer-Encoding: chunked\r\n\r\n2\r\nhi\r\n0\r\n\r\n").await;
-    let reply = client.reply().await.unwrap();
+    let reply = client.read_reply().await.unwrap();
     assert_eq!((reply.text(), reply.header("x-replica"), reply.header("content-length")), ("hi", Some("5"), Some("2")));
     for (path, status) in
         [("/trap", 500), ("/late", 504), ("/busy", 503), ("/memory", 500), ("/node-memory", 503), ("/gone", 503)]
@@ -202,7 +205,7 @@ async fn a_module_is_called_in_process_and_its_failures_have_pages() {
         assert!(reply.text().contains("shop/web"));
     }
 
-    let traffic = &traffic(&plane).services[&service()];
+    let traffic = &traffic(&dataplane).services[&test_service_name()];
     let counters = &traffic.revisions[&Revision(5)];
     assert_eq!((counters.requests, counters.statuses), (6, [0, 1, 0, 0, 5]));
     // A module that has just stopped is treated like a refused connection: the request is held briefly and counted as

@@ -17,7 +17,7 @@ use orca_model::secret::SecretName;
 use orca_model::spec::edge::{Edge, HeaderRules, Headers, RateLimit, Redirect, RedirectFrom, Sticky};
 use tokio::io::AsyncWriteExt;
 
-use crate::world::*;
+use crate::fixtures::*;
 
 const KEY: &[u8] = b"the same on every node";
 
@@ -31,18 +31,18 @@ fn secrets() -> Arc<DecryptedSecrets> {
 
 fn tables_with_rules(backends: &[(u64, SocketAddr)], edge: &Edge) -> Arc<Tables> {
     let secrets = BTreeMap::from([("ANN_HASH".to_owned(), SecretName::new(None, "ANN_HASH").unwrap())]);
-    Arc::new(tables_with(Upstream { edge: edge.clone(), secrets, ..upstream(backends) }))
+    Arc::new(tables_with_upstream(Upstream { edge: edge.clone(), secrets, ..upstream(backends) }))
 }
 
 async fn proxy_with(backends: &[(u64, SocketAddr)], edge: Edge) -> DataPlane {
-    let plane = start(1, limits());
-    plane.apply_with(tables_with_rules(backends, &edge), secrets()).await;
-    plane
+    let dataplane = start_dataplane(1, test_limits());
+    dataplane.apply_with(tables_with_rules(backends, &edge), secrets()).await;
+    dataplane
 }
 
 /// A server that responds with the request that it received.
-async fn mirror() -> SocketAddr {
-    serve(|request| async move {
+async fn spawn_mirror_server() -> SocketAddr {
+    spawn_http_server(|request| async move {
         let fields = request.headers().iter().map(|(name, value)| format!("{name}: {}\n", value.to_str().unwrap()));
         let text = format!("{}\n{}", request.uri(), fields.collect::<String>());
         let response = Response::builder().header("server", "mirror").header("x-frame-options", "SAMEORIGIN");
@@ -62,68 +62,73 @@ fn two_revisions(backends: &[(u64, SocketAddr)]) -> Arc<Tables> {
     let edge = Edge { strip_prefix: Some("/api".to_owned()), headers, ..Edge::default() };
     let old = HeaderRules { add: fields(&[("x-old", "1")]), ..HeaderRules::default() };
     let rewrites = BTreeMap::from([(Revision(1), Rewrite { headers: old, ..Rewrite::default() })]);
-    Arc::new(tables_with(Upstream { edge, rewrites, ..upstream(backends) }))
+    Arc::new(tables_with_upstream(Upstream { edge, rewrites, ..upstream(backends) }))
 }
 
-/// The path and the rewritten header fields in a response of [`mirror`].
+/// The path and the rewritten header fields in a response of [`spawn_mirror_server`].
 fn rewritten_lines(reply: &Reply) -> BTreeSet<&str> {
-    let is_rewritten =
-        |line: &&str| ["/", "x-team", "x-old", "x-forwarded-prefix"].iter().any(|prefix| line.starts_with(prefix));
     reply.text().lines().filter(is_rewritten).collect()
 }
 
+fn is_rewritten(line: &&str) -> bool {
+    ["/", "x-team", "x-old", "x-forwarded-prefix"].iter().any(|prefix| line.starts_with(prefix))
+}
+
 const REQUEST: &str = "GET /api/v?x=1 HTTP/1.1\r\nHost: a\r\nX-Team: own\r\n\r\n";
-const OLD_FORM: [&str; 3] = ["/api/v?x=1", "x-old: 1", "x-team: own"];
-const NEW_FORM: [&str; 3] = ["/v?x=1", "x-forwarded-prefix: /api", "x-team: new"];
+const OLD_REVISION_LINES: [&str; 3] = ["/api/v?x=1", "x-old: 1", "x-team: own"];
+const NEW_REVISION_LINES: [&str; 3] = ["/v?x=1", "x-forwarded-prefix: /api", "x-team: new"];
 
 #[tokio::test]
-async fn a_replica_gets_requests_in_the_form_of_its_revision() {
-    let plane = start(1, limits());
-    for (revision, expected) in [(1, OLD_FORM), (2, NEW_FORM)] {
-        plane.apply(two_revisions(&[(revision, mirror().await)])).await;
-        let mut client = Client::connect(&plane).await;
+async fn a_request_is_rewritten_by_the_rules_of_its_replicas_revision() {
+    let dataplane = start_dataplane(1, test_limits());
+    for (revision, expected) in [(1, OLD_REVISION_LINES), (2, NEW_REVISION_LINES)] {
+        dataplane.apply(two_revisions(&[(revision, spawn_mirror_server().await)])).await;
+        let mut client = Client::connect(&dataplane).await;
         client.send(REQUEST).await;
-        assert_eq!(rewritten_lines(&client.reply().await.unwrap()), BTreeSet::from(expected));
+        assert_eq!(rewritten_lines(&client.read_reply().await.unwrap()), BTreeSet::from(expected));
     }
 }
 
 #[tokio::test]
 async fn a_retried_request_is_rewritten_for_the_second_replica() {
-    for (first, second, expected) in [(1, 2, NEW_FORM), (2, 1, OLD_FORM)] {
+    for (first, second, expected) in [(1, 2, NEW_REVISION_LINES), (2, 1, OLD_REVISION_LINES)] {
         let (accepted, mut connections) = tokio::sync::mpsc::unbounded_channel();
-        let failing = raw(move |stream| {
+        let failing = spawn_tcp_server(move |stream| {
             accepted.send(stream).unwrap();
             async {}
         })
         .await;
-        let plane = start(1, limits());
-        plane.apply(two_revisions(&[(first, failing)])).await;
-        let mut client = Client::connect(&plane).await;
+        let dataplane = start_dataplane(1, test_limits());
+        dataplane.apply(two_revisions(&[(first, failing)])).await;
+        let mut client = Client::connect(&dataplane).await;
         client.send(REQUEST).await;
         let mut connection = connections.recv().await.unwrap();
         read_head(&mut connection).await.unwrap();
-        plane.apply(two_revisions(&[(second, mirror().await)])).await;
+        dataplane.apply(two_revisions(&[(second, spawn_mirror_server().await)])).await;
         drop(connection);
-        assert_eq!(rewritten_lines(&client.reply().await.unwrap()), BTreeSet::from(expected));
+        assert_eq!(rewritten_lines(&client.read_reply().await.unwrap()), BTreeSet::from(expected));
     }
+}
+
+fn permanent_redirect(from: RedirectFrom, to: &str) -> Redirect {
+    Redirect { from, to: to.to_owned(), status: 301 }
 }
 
 #[tokio::test]
 async fn a_redirect_precedes_all_other_rules() {
-    let redirect = |from, to: &str| Redirect { from, to: to.to_owned(), status: 301 };
     let edge = Edge {
         redirects: vec![
-            redirect(RedirectFrom::Host("www.a.test".to_owned()), "https://a.test"),
-            redirect(RedirectFrom::Prefix("/old".to_owned()), "/*"),
+            permanent_redirect(RedirectFrom::Host("www.a.test".to_owned()), "https://a.test"),
+            permanent_redirect(RedirectFrom::Prefix("/old".to_owned()), "/*"),
         ],
         deny: BTreeSet::from(["0.0.0.0/0".parse().unwrap()]),
         ..Edge::default()
     };
 
-    let plane = proxy_with(&[(1, unused_address().await)], edge).await;
-    let mut client = Client::connect(&plane).await;
+    let dataplane = proxy_with(&[(1, unused_address().await)], edge).await;
+    let mut client = Client::connect(&dataplane).await;
     client.send("GET /x/../y?z=1 HTTP/1.1\r\nHost: WWW.a.test:8080\r\n\r\n").await;
-    let reply = client.reply().await.unwrap();
+    let reply = client.read_reply().await.unwrap();
     assert_eq!((reply.status, reply.header("location")), (301, Some("https://a.test/y?z=1")));
     let reply = client.get("/old//evil.test/%2e%2e/a").await;
     assert_eq!((reply.status, reply.header("location")), (301, Some("/a")));
@@ -147,11 +152,11 @@ async fn path_and_header_rules_are_applied() {
     let edge =
         Edge { strip_prefix: Some("/api".to_owned()), headers: Headers { request, response }, ..Edge::default() };
 
-    let plane = proxy_with(&[(1, mirror().await)], edge).await;
-    let mut client = Client::connect(&plane).await;
+    let dataplane = proxy_with(&[(1, spawn_mirror_server().await)], edge).await;
+    let mut client = Client::connect(&dataplane).await;
     let forged_fields = "X-Debug: 1\r\nX_Debug: 1\r\nX_Team: b\r\nX-Forwarded-Prefix: /evil\r\n";
     client.send(format!("GET /api/v1?x=1 HTTP/1.1\r\nHost: a\r\n{forged_fields}\r\n")).await;
-    let reply = client.reply().await.unwrap();
+    let reply = client.read_reply().await.unwrap();
     let (path, rest) = reply.text().split_once('\n').unwrap();
     let seen: BTreeSet<&str> = rest.lines().filter(|line| !line.starts_with("x-request-id")).collect();
 
@@ -179,18 +184,22 @@ async fn path_and_header_rules_are_applied() {
     }
 }
 
+fn parse_networks(all: &[&str]) -> BTreeSet<ipnet::IpNet> {
+    all.iter().map(|network| network.parse().unwrap()).collect::<BTreeSet<_>>()
+}
+
 #[tokio::test]
 async fn allow_and_deny_lists_filter_client_addresses() {
-    let networks = |all: &[&str]| all.iter().map(|network| network.parse().unwrap()).collect::<BTreeSet<_>>();
     for (allow, deny, expected) in [
-        (networks(&["127.0.0.0/8"]), networks(&[]), 200),
-        (networks(&["10.0.0.0/8", "::1/128"]), networks(&[]), 403),
-        (networks(&["127.0.0.0/8"]), networks(&["127.0.0.1/32"]), 403),
-        (networks(&[]), networks(&["10.0.0.0/8"]), 200),
+        (parse_networks(&["127.0.0.0/8"]), parse_networks(&[]), 200),
+        (parse_networks(&["10.0.0.0/8", "::1/128"]), parse_networks(&[]), 403),
+        (parse_networks(&["127.0.0.0/8"]), parse_networks(&["127.0.0.1/32"]), 403),
+        (parse_networks(&[]), parse_networks(&["10.0.0.0/8"]), 200),
     ] {
-        let plane = proxy_with(&[(1, named("one").await)], Edge { allow, deny, ..Edge::default() }).await;
-        assert_eq!(Client::connect(&plane).await.get("/").await.status, expected);
-        assert_eq!(traffic(&plane).refused.get("address_denied").copied(), (expected == 403).then_some(1));
+        let dataplane =
+            proxy_with(&[(1, spawn_named_server("one").await)], Edge { allow, deny, ..Edge::default() }).await;
+        assert_eq!(Client::connect(&dataplane).await.get("/").await.status, expected);
+        assert_eq!(traffic(&dataplane).refused.get("address_denied").copied(), (expected == 403).then_some(1));
     }
 }
 
@@ -199,21 +208,21 @@ async fn a_rate_limited_client_gets_retry_after_and_others_are_served() {
     let config = Config {
         http: vec!["127.0.0.1:0".parse().unwrap()],
         workers: 2,
-        limits: limits(),
+        limits: test_limits(),
         trusted_proxies: vec!["127.0.0.1/32".parse().unwrap()],
         ..Default::default()
     };
-    let plane = DataPlane::start(config, Arc::new(NoModules)).unwrap();
+    let dataplane = DataPlane::start(config, Arc::new(NoModules)).unwrap();
     let rate_limit = Some(RateLimit { requests_per_second: 1, burst: 20 });
     let edge = Edge { rate_limit, ..Edge::default() };
-    plane.apply_with(tables_with_rules(&[(1, named("one").await)], &edge), secrets()).await;
+    dataplane.apply_with(tables_with_rules(&[(1, spawn_named_server("one").await)], &edge), secrets()).await;
 
     let mut limited = None;
     // Over connections that several workers serve.
     for _ in 0..40 {
-        let mut client = Client::connect(&plane).await;
+        let mut client = Client::connect(&dataplane).await;
         client.send("GET / HTTP/1.1\r\nHost: a\r\nX-Forwarded-For: 7.7.7.7\r\n\r\n").await;
-        let reply = client.reply().await.unwrap();
+        let reply = client.read_reply().await.unwrap();
         if reply.status == 429 {
             limited = Some(reply);
         }
@@ -223,41 +232,41 @@ async fn a_rate_limited_client_gets_retry_after_and_others_are_served() {
     let seconds = limited.header("retry-after").unwrap();
     assert_eq!(limited.header("ratelimit"), Some(&*format!("\"requests\";r=0;t={seconds}")));
     assert_eq!(limited.header("ratelimit-policy"), Some("\"requests\";q=20;w=20"));
-    let count = traffic(&plane).refused["rate_limited"];
+    let count = traffic(&dataplane).refused["rate_limited"];
     assert!((10..=20).contains(&count), "{count}");
 
-    let mut other = Client::connect(&plane).await;
+    let mut other = Client::connect(&dataplane).await;
     other.send("GET / HTTP/1.1\r\nHost: a\r\nX-Forwarded-For: 7.7.7.8\r\n\r\n").await;
-    assert_eq!(other.reply().await.unwrap().status, 200);
+    assert_eq!(other.read_reply().await.unwrap().status, 200);
 }
 
 #[tokio::test]
 async fn basic_auth_is_enforced_and_its_credentials_are_not_forwarded() {
     let edge = Edge { basic_auth: vec!["ann:${secrets.ANN_HASH}".parse().unwrap()], ..Edge::default() };
 
-    let plane = proxy_with(&[(1, mirror().await)], edge.clone()).await;
-    let mut client = Client::connect(&plane).await;
+    let dataplane = proxy_with(&[(1, spawn_mirror_server().await)], edge.clone()).await;
+    let mut client = Client::connect(&dataplane).await;
     let reply = client.get("/").await;
     let challenge = reply.header("www-authenticate");
     assert_eq!((reply.status, challenge), (401, Some("Basic realm=\"shop/web\", charset=\"UTF-8\"")));
     for (login, expected) in [("YW5uOnNlY3JldA==", 200), ("YW5uOldyb25n", 401), ("YW5uOnNlY3JldA==", 200)] {
         client.send(format!("GET / HTTP/1.1\r\nHost: a\r\nAuthorization: Basic {login}\r\n\r\n")).await;
-        let reply = client.reply().await.unwrap();
+        let reply = client.read_reply().await.unwrap();
         assert_eq!(reply.status, expected);
         assert!(!reply.text().contains("authorization"));
     }
     // Without the secret, all logins fail.
-    plane.apply(tables_with_rules(&[(1, mirror().await)], &edge)).await;
+    dataplane.apply(tables_with_rules(&[(1, spawn_mirror_server().await)], &edge)).await;
     client.send("GET / HTTP/1.1\r\nHost: a\r\nAuthorization: Basic YW5uOnNlY3JldA==\r\n\r\n").await;
-    assert_eq!(client.reply().await.unwrap().status, 401);
+    assert_eq!(client.read_reply().await.unwrap().status, 401);
 }
 
 #[tokio::test]
 async fn an_oversized_body_is_refused_by_its_declared_or_actual_length() {
-    let requests = Count::default();
+    let requests = Counter::default();
     let address = {
         let requests = requests.clone();
-        raw(move |mut stream| {
+        spawn_tcp_server(move |mut stream| {
             let requests = requests.clone();
             async move {
                 while read_head(&mut stream).await.is_some() {
@@ -270,29 +279,29 @@ async fn an_oversized_body_is_refused_by_its_declared_or_actual_length() {
         .await
     };
 
-    let plane = proxy_with(&[(1, address)], Edge { max_body: Some(Memory(100_000)), ..Edge::default() }).await;
-    let mut client = Client::connect(&plane).await;
+    let dataplane = proxy_with(&[(1, address)], Edge { max_body: Some(Memory(100_000)), ..Edge::default() }).await;
+    let mut client = Client::connect(&dataplane).await;
     client.send("POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 100001\r\n\r\n").await;
-    let reply = client.reply().await.unwrap();
+    let reply = client.read_reply().await.unwrap();
     assert_eq!((reply.status, requests.get()), (413, 0));
     assert!(reply.text().contains("at most 97.7Ki"), "{}", reply.text());
 
     // A client that waits for `100 Continue` never sends its body.
-    let mut client = Client::connect(&plane).await;
+    let mut client = Client::connect(&dataplane).await;
     client.send("POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 100001\r\nExpect: 100-continue\r\n\r\n").await;
-    assert_eq!((client.reply().await.unwrap().status, requests.get()), (413, 0));
-    assert!(client.rest().await.is_empty());
+    assert_eq!((client.read_reply().await.unwrap().status, requests.get()), (413, 0));
+    assert!(client.read_until_closed().await.is_empty());
 
-    let mut client = Client::connect(&plane).await;
+    let mut client = Client::connect(&dataplane).await;
     client.send("POST / HTTP/1.1\r\nHost: a\r\nTransfer-Encoding: chunked\r\n\r\n").await;
     let chunk = format!("4000\r\n{}\r\n", "x".repeat(0x4000));
     for _ in 0..7 {
         client.send(&chunk).await;
     }
-    assert_eq!(client.reply().await.unwrap().status, 413);
-    until("the replica has seen the beginning", || requests.get() == 1).await;
-    assert!(client.rest().await.is_empty(), "nothing can follow on this connection");
-    assert_eq!(traffic(&plane).refused["body_too_large"], 3);
+    assert_eq!(client.read_reply().await.unwrap().status, 413);
+    wait_until("the replica has seen the beginning", || requests.get() == 1).await;
+    assert!(client.read_until_closed().await.is_empty(), "nothing can follow on this connection");
+    assert_eq!(traffic(&dataplane).refused["body_too_large"], 3);
 }
 
 #[tokio::test]
@@ -300,7 +309,7 @@ async fn only_text_is_compressed() {
     let text = "All work and no play makes Jack a dull boy.\n".repeat(20_000);
     let address = {
         let text = text.clone();
-        serve(move |request| {
+        spawn_http_server(move |request| {
             let kind = if request.uri() == "/text" { "text/plain" } else { "image/png" };
             let response = Response::builder().header("content-type", kind).header("etag", "\"1\"");
             let response = response.body(Full::new(Bytes::from(text.clone()))).unwrap();
@@ -309,12 +318,12 @@ async fn only_text_is_compressed() {
         .await
     };
 
-    let plane = proxy_with(&[(1, address)], Edge { compress: true, ..Edge::default() }).await;
-    let mut client = Client::connect(&plane).await;
+    let dataplane = proxy_with(&[(1, address)], Edge { compress: true, ..Edge::default() }).await;
+    let mut client = Client::connect(&dataplane).await;
     // Twice: the replica's connection is used again.
     for _ in 0..2 {
         client.send("GET /text HTTP/1.1\r\nHost: a\r\nAccept-Encoding: gzip\r\n\r\n").await;
-        let reply = client.reply().await.unwrap();
+        let reply = client.read_reply().await.unwrap();
         assert_eq!([reply.header("content-encoding"), reply.header("etag")], [Some("gzip"), Some("W/\"1\"")]);
         let mut decoded = String::new();
         flate2::read::GzDecoder::new(&*reply.body).read_to_string(&mut decoded).unwrap();
@@ -326,7 +335,7 @@ async fn only_text_is_compressed() {
     assert_eq!(reply.body, text.as_bytes());
 
     client.send("GET /image HTTP/1.1\r\nHost: a\r\nAccept-Encoding: gzip\r\n\r\n").await;
-    let reply = client.reply().await.unwrap();
+    let reply = client.read_reply().await.unwrap();
     assert_eq!(
         [reply.header("content-encoding"), reply.header("vary"), reply.header("etag")],
         [None, None, Some("\"1\"")]
@@ -337,7 +346,7 @@ async fn only_text_is_compressed() {
 #[tokio::test]
 async fn compression_flushes_while_the_replica_pauses() {
     let (release, released) = tokio::sync::watch::channel(false);
-    let address = raw(move |mut stream| {
+    let address = spawn_tcp_server(move |mut stream| {
         let mut released = released.clone();
         async move {
             read_head(&mut stream).await.unwrap();
@@ -349,14 +358,14 @@ async fn compression_flushes_while_the_replica_pauses() {
     })
     .await;
 
-    let plane = proxy_with(&[(1, address)], Edge { compress: true, ..Edge::default() }).await;
-    let mut client = Client::connect(&plane).await;
+    let dataplane = proxy_with(&[(1, address)], Edge { compress: true, ..Edge::default() }).await;
+    let mut client = Client::connect(&dataplane).await;
     client.send("GET / HTTP/1.1\r\nHost: a\r\nAccept-Encoding: gzip\r\n\r\n").await;
 
     let mut received = Vec::new();
     let first = async {
         loop {
-            received.extend(client.exactly(1).await.unwrap());
+            received.extend(client.read_bytes(1).await.unwrap());
             let Some(body) = received.windows(4).position(|window| window == b"\r\n\r\n") else { continue };
             let mut decoded = Vec::new();
             // One chunk, perhaps not all of it yet.
@@ -372,111 +381,123 @@ async fn compression_flushes_while_the_replica_pauses() {
 }
 
 /// The cookie that a browser would send back.
-fn session(reply: &Reply) -> Option<String> {
+fn session_cookie(reply: &Reply) -> Option<String> {
     Some(reply.header("set-cookie")?.split(';').next().unwrap().to_owned())
 }
 
 async fn get_with(client: &mut Client, cookie: &str) -> Reply {
     client.send(format!("GET / HTTP/1.1\r\nHost: a\r\nCookie: theme=dark; {cookie}; b=c\r\n\r\n")).await;
-    client.reply().await.unwrap()
+    client.read_reply().await.unwrap()
 }
 
 #[tokio::test]
-async fn a_session_stays_at_its_replica_and_moves_once_when_that_leaves() {
-    let all = [(1, named("one").await), (2, named("two").await), (3, named("three").await), (4, named("four").await)];
+async fn a_session_keeps_its_replica_and_is_reassigned_once_when_it_is_removed() {
+    let all = [
+        (1, spawn_named_server("one").await),
+        (2, spawn_named_server("two").await),
+        (3, spawn_named_server("three").await),
+        (4, spawn_named_server("four").await),
+    ];
     let edge = Edge { sticky: Sticky::Cookie, ..Edge::default() };
 
     // Revisions are numbered as the replicas are.
-    let plane = proxy_with(&all[..2], edge.clone()).await;
-    let mut client = Client::connect(&plane).await;
+    let dataplane = proxy_with(&all[..2], edge.clone()).await;
+    let mut client = Client::connect(&dataplane).await;
     let first = client.get("/").await;
-    let cookie = session(&first).expect("a client without a session gets one");
+    let cookie = session_cookie(&first).expect("a client without a session gets one");
     assert!(first.header("set-cookie").unwrap().ends_with("; Path=/; HttpOnly; SameSite=Lax"));
     for _ in 0..20 {
         let reply = get_with(&mut client, &cookie).await;
-        assert_eq!((&reply.body, session(&reply)), (&first.body, None));
+        assert_eq!((&reply.body, session_cookie(&reply)), (&first.body, None));
     }
 
     // The session's replica is removed, the replicas are replaced in turn, and the session moves to the last.
     let is_first = first.text() == "one";
     let remaining = [all[usize::from(is_first)], all[2], all[3]];
-    plane.apply_with(tables_with_rules(&remaining, &edge), secrets()).await;
+    dataplane.apply_with(tables_with_rules(&remaining, &edge), secrets()).await;
     let moved = get_with(&mut client, &cookie).await;
     assert_eq!(moved.text(), "four");
-    let cookie = session(&moved).expect("the client gets a cookie for the new replica");
-    plane.apply_with(tables_with_rules(&all[2..], &edge), secrets()).await;
+    let cookie = session_cookie(&moved).expect("the client gets a cookie for the new replica");
+    dataplane.apply_with(tables_with_rules(&all[2..], &edge), secrets()).await;
     for _ in 0..20 {
         let reply = get_with(&mut client, &cookie).await;
-        assert_eq!((reply.text(), session(&reply)), ("four", None));
+        assert_eq!((reply.text(), session_cookie(&reply)), ("four", None));
     }
 }
 
 #[tokio::test]
 async fn a_session_moves_when_its_replica_refuses_connections() {
     let edge = Edge { sticky: Sticky::Cookie, ..Edge::default() };
-    let one = named("one").await;
-    let two = named("two").await;
+    let one = spawn_named_server("one").await;
+    let two = spawn_named_server("two").await;
 
-    let plane = proxy_with(&[(1, one)], edge.clone()).await;
-    let mut client = Client::connect(&plane).await;
-    let cookie = session(&client.get("/").await).unwrap();
-    plane.apply_with(tables_with_rules(&[(1, unused_address().await), (2, two)], &edge), secrets()).await;
+    let dataplane = proxy_with(&[(1, one)], edge.clone()).await;
+    let mut client = Client::connect(&dataplane).await;
+    let cookie = session_cookie(&client.get("/").await).unwrap();
+    dataplane.apply_with(tables_with_rules(&[(1, unused_address().await), (2, two)], &edge), secrets()).await;
     let reply = get_with(&mut client, &cookie).await;
     assert_eq!((reply.status, reply.text()), (200, "two"));
-    assert!(session(&reply).is_some_and(|moved| moved != cookie));
+    assert!(session_cookie(&reply).is_some_and(|moved| moved != cookie));
+}
+
+/// A replica that accepts upgrades, and sends its name in every response.
+async fn upgrading_replica(name: &'static str) -> SocketAddr {
+    spawn_tcp_server(move |mut stream| async move {
+        while let Some(head) = read_head(&mut stream).await {
+            let response = match head.contains("upgrade: websocket") {
+                true => format!("HTTP/1.1 101 x\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n\r\n{name}"),
+                false => format!("HTTP/1.1 200 OK\r\nContent-Length: {}\r\n\r\n{name}", name.len()),
+            };
+            stream.write_all(response.as_bytes()).await.unwrap();
+        }
+    })
+    .await
 }
 
 #[tokio::test]
 async fn a_websocket_follows_its_sticky_session() {
-    let upgraded = |name: &'static str| {
-        raw(move |mut stream| async move {
-            while let Some(head) = read_head(&mut stream).await {
-                let response = match head.contains("upgrade: websocket") {
-                    true => format!("HTTP/1.1 101 x\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n\r\n{name}"),
-                    false => format!("HTTP/1.1 200 OK\r\nContent-Length: {}\r\n\r\n{name}", name.len()),
-                };
-                stream.write_all(response.as_bytes()).await.unwrap();
-            }
-        })
-    };
+    let all =
+        [(1, upgrading_replica("one").await), (2, upgrading_replica("two").await), (3, upgrading_replica("six").await)];
 
-    let all = [(1, upgraded("one").await), (2, upgraded("two").await), (3, upgraded("six").await)];
-
-    let plane = proxy_with(&all, Edge { sticky: Sticky::Cookie, ..Edge::default() }).await;
+    let dataplane = proxy_with(&all, Edge { sticky: Sticky::Cookie, ..Edge::default() }).await;
     let upgrade_request = "GET / HTTP/1.1\r\nHost: a\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n";
     for _ in 0..10 {
-        let first = Client::connect(&plane).await.get("/").await;
-        let mut client = Client::connect(&plane).await;
-        client.send(format!("{upgrade_request}Cookie: {}\r\n\r\n", session(&first).unwrap())).await;
-        assert_eq!(client.reply().await.unwrap().status, 101);
-        assert_eq!(client.exactly(3).await.unwrap(), first.body);
+        let first = Client::connect(&dataplane).await.get("/").await;
+        let mut client = Client::connect(&dataplane).await;
+        client.send(format!("{upgrade_request}Cookie: {}\r\n\r\n", session_cookie(&first).unwrap())).await;
+        assert_eq!(client.read_reply().await.unwrap().status, 101);
+        assert_eq!(client.read_bytes(3).await.unwrap(), first.body);
     }
     // A client that starts with a WebSocket also gets a session.
-    let mut client = Client::connect(&plane).await;
+    let mut client = Client::connect(&dataplane).await;
     client.send(format!("{upgrade_request}\r\n")).await;
-    assert!(session(&client.reply().await.unwrap()).is_some());
+    assert!(session_cookie(&client.read_reply().await.unwrap()).is_some());
 }
 
 #[tokio::test]
 async fn requests_from_one_address_go_to_one_replica() {
-    let all = [(1, named("one").await), (2, named("two").await), (3, named("three").await)];
+    let all = [
+        (1, spawn_named_server("one").await),
+        (2, spawn_named_server("two").await),
+        (3, spawn_named_server("three").await),
+    ];
     let config = Config {
         http: vec!["127.0.0.1:0".parse().unwrap()],
         workers: 2,
-        limits: limits(),
+        limits: test_limits(),
         trusted_proxies: vec!["127.0.0.1/32".parse().unwrap()],
         ..Default::default()
     };
-    let plane = DataPlane::start(config, Arc::new(NoModules)).unwrap();
-    plane.apply(tables_with_rules(&all, &Edge { sticky: Sticky::SourceIp, ..Edge::default() })).await;
+    let dataplane = DataPlane::start(config, Arc::new(NoModules)).unwrap();
+    dataplane.apply(tables_with_rules(&all, &Edge { sticky: Sticky::SourceIp, ..Edge::default() })).await;
 
     let mut chosen = BTreeSet::new();
     for client_number in 0..20 {
         let mut replicas = BTreeSet::new();
         for _ in 0..4 {
-            let mut client = Client::connect(&plane).await;
+            let mut client = Client::connect(&dataplane).await;
             client.send(format!("GET / HTTP/1.1\r\nHost: a\r\nX-Forwarded-For: 7.7.7.{client_number}\r\n\r\n")).await;
-            replicas.insert(client.reply().await.unwrap().body);
+            replicas.insert(client.read_reply().await.unwrap().body);
         }
         assert_eq!(replicas.len(), 1);
         chosen.extend(replicas);

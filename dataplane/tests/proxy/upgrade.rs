@@ -1,4 +1,4 @@
-//! WebSockets and other protocols that begin as HTTP.
+//! Tests WebSockets and other protocols that start with an HTTP upgrade.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -6,14 +6,14 @@ use std::time::Duration;
 use orca_model::id::{ReplicaId, Revision};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-use crate::world::*;
+use crate::fixtures::*;
 
 const UPGRADE_REQUEST: &str = "GET /ws HTTP/1.1\r\nHost: a\r\nConnection: keep-alive, Upgrade\r\nUpgrade: websocket\r\n\
                    Sec-WebSocket-Version: 13\r\nSec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\n\r\n";
 
 /// Accepts the upgrade, sends a greeting immediately, and echoes.
-async fn echo() -> std::net::SocketAddr {
-    raw(|mut stream| async move {
+async fn spawn_echo_server() -> std::net::SocketAddr {
+    spawn_tcp_server(|mut stream| async move {
         let head = read_head(&mut stream).await.unwrap();
         assert!(head.contains("upgrade: websocket") && head.to_lowercase().contains("connection: upgrade"), "{head}");
         let switching = "HTTP/1.1 101 Switching Protocols\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n\r\nhello";
@@ -26,16 +26,16 @@ async fn echo() -> std::net::SocketAddr {
 
 #[tokio::test]
 async fn a_websocket_outlives_a_change_of_tables() {
-    let one = echo().await;
-    let two = named("two").await;
+    let one = spawn_echo_server().await;
+    let two = spawn_named_server("two").await;
 
-    let plane = proxy(&[(1, one)]).await;
-    let mut client = Client::connect(&plane).await;
+    let dataplane = start_proxy(&[(1, one)]).await;
+    let mut client = Client::connect(&dataplane).await;
     client.send(UPGRADE_REQUEST).await;
-    let reply = client.reply().await.unwrap();
+    let reply = client.read_reply().await.unwrap();
     assert_eq!((reply.status, reply.header("upgrade")), (101, Some("websocket")));
-    assert_eq!(client.exactly(5).await.unwrap(), b"hello");
-    plane.apply(tables(&[(2, two)])).await;
+    assert_eq!(client.read_bytes(5).await.unwrap(), b"hello");
+    dataplane.apply(routing_tables(&[(2, two)])).await;
 
     // The message is invalid as HTTP, and larger than any buffer of the proxy.
     let message = b"\r\r\n\n\0GET".repeat(50_000);
@@ -46,23 +46,23 @@ async fn a_websocket_outlives_a_change_of_tables() {
     tokio::join!(sending, receiving);
     assert_eq!(echoed, message);
 
-    let before = traffic(&plane);
+    let before = traffic(&dataplane);
     assert_eq!((before.in_flight[&ReplicaId(1)].upgraded, before.in_flight[&ReplicaId(1)].requests), (1, 0));
-    assert_eq!(before.services[&service()].total().requests, 0, "it has not ended");
+    assert_eq!(before.services[&test_service_name()].total().requests, 0, "it has not ended");
 
     drop(client);
-    until("it is counted", || traffic(&plane).services[&service()].total().requests == 1).await;
-    let after = traffic(&plane);
-    let counters = &after.services[&service()].revisions[&Revision(1)];
+    wait_until("it is counted", || traffic(&dataplane).services[&test_service_name()].total().requests == 1).await;
+    let after = traffic(&dataplane);
+    let counters = &after.services[&test_service_name()].revisions[&Revision(1)];
     assert_eq!((counters.statuses, counters.cut), ([1, 0, 0, 0, 0], 0));
-    until("the replica is free", || traffic(&plane).in_flight.is_empty()).await;
+    wait_until("the replica is free", || traffic(&dataplane).in_flight.is_empty()).await;
 }
 
 #[tokio::test]
 async fn a_websocket_that_ends_because_its_replica_is_stopped_is_cut() {
     for (is_stopped, cut) in [(false, 0), (true, 1)] {
         let (stop, stopped) = tokio::sync::watch::channel(false);
-        let address = raw(move |mut stream| {
+        let address = spawn_tcp_server(move |mut stream| {
             let mut stopped = stopped.clone();
             async move {
                 read_head(&mut stream).await.unwrap();
@@ -73,31 +73,31 @@ async fn a_websocket_that_ends_because_its_replica_is_stopped_is_cut() {
         })
         .await;
 
-        let plane = proxy(&[(1, address)]).await;
-        let mut client = Client::connect(&plane).await;
+        let dataplane = start_proxy(&[(1, address)]).await;
+        let mut client = Client::connect(&dataplane).await;
         client.send(UPGRADE_REQUEST).await;
-        assert_eq!(client.reply().await.unwrap().status, 101);
+        assert_eq!(client.read_reply().await.unwrap().status, 101);
         if is_stopped {
-            plane.apply(tables(&[])).await;
+            dataplane.apply(routing_tables(&[])).await;
         }
         stop.send(true).unwrap();
-        assert!(client.rest().await.is_empty());
+        assert!(client.read_until_closed().await.is_empty());
 
         drop(client);
-        until("it is counted", || traffic(&plane).services[&service()].total().requests == 1).await;
-        assert_eq!(traffic(&plane).services[&service()].total().cut, cut);
+        wait_until("it is counted", || traffic(&dataplane).services[&test_service_name()].total().requests == 1).await;
+        assert_eq!(traffic(&dataplane).services[&test_service_name()].total().cut, cut);
     }
 }
 
 #[tokio::test]
 async fn an_upgraded_connection_is_cut_by_a_shutdown() {
-    let plane = proxy(&[(1, echo().await)]).await;
-    let mut client = Client::connect(&plane).await;
+    let dataplane = start_proxy(&[(1, spawn_echo_server().await)]).await;
+    let mut client = Client::connect(&dataplane).await;
     client.send(UPGRADE_REQUEST).await;
-    assert_eq!(client.reply().await.unwrap().status, 101);
-    plane.clone().shutdown(Duration::from_millis(20)).await;
-    client.rest().await;
-    let total = traffic(&plane).services[&service()].total();
+    assert_eq!(client.read_reply().await.unwrap().status, 101);
+    dataplane.clone().shutdown(Duration::from_millis(20)).await;
+    client.read_until_closed().await;
+    let total = traffic(&dataplane).services[&test_service_name()].total();
     assert_eq!((total.requests, total.cut), (1, 1));
 }
 
@@ -107,7 +107,7 @@ const NOT_HTTP: &[u8] = b"GET /\"<`\xff> HTTP/1.1\r\n\r\n\x82\x85\r\n\n\"\xff\xf
 #[tokio::test]
 async fn data_pipelined_after_an_upgrade_request_reaches_the_replica_unchanged() {
     let (release, released) = tokio::sync::watch::channel(false);
-    let address = raw(move |mut stream| {
+    let address = spawn_tcp_server(move |mut stream| {
         let mut released = released.clone();
         async move {
             read_head(&mut stream).await.unwrap();
@@ -120,25 +120,25 @@ async fn data_pipelined_after_an_upgrade_request_reaches_the_replica_unchanged()
     })
     .await;
 
-    let plane = proxy(&[(1, address)]).await;
-    let mut client = Client::connect(&plane).await;
+    let dataplane = start_proxy(&[(1, address)]).await;
+    let mut client = Client::connect(&dataplane).await;
     // This also works when pipelined after another request.
     client.send([UPGRADE_REQUEST.as_bytes(), NOT_HTTP].concat()).await;
-    until("it is in flight", || traffic(&plane).in_flight.contains_key(&ReplicaId(1))).await;
+    wait_until("it is in flight", || traffic(&dataplane).in_flight.contains_key(&ReplicaId(1))).await;
 
     // More data arrives before the replica has accepted the upgrade, and it needs several reads.
     let more = NOT_HTTP.repeat(5_000);
     client.send(&more).await;
 
     release.send(true).unwrap();
-    assert_eq!(client.reply().await.unwrap().status, 101);
-    assert_eq!(client.exactly(NOT_HTTP.len()).await.unwrap(), NOT_HTTP);
-    assert!(client.exactly(more.len()).await.unwrap() == more);
+    assert_eq!(client.read_reply().await.unwrap().status, 101);
+    assert_eq!(client.read_bytes(NOT_HTTP.len()).await.unwrap(), NOT_HTTP);
+    assert!(client.read_bytes(more.len()).await.unwrap() == more);
 }
 
 #[tokio::test]
 async fn data_after_a_declined_upgrade_is_parsed_as_http() {
-    let address = raw(|mut stream| async move {
+    let address = spawn_tcp_server(|mut stream| async move {
         // Unusual bytes in a target are forwarded unchanged.
         while let Ok(head) = read_bytes_of_head(&mut stream).await {
             let line = head.split(|byte| *byte == b'\r').next().unwrap();
@@ -148,24 +148,24 @@ async fn data_after_a_declined_upgrade_is_parsed_as_http() {
     })
     .await;
 
-    let plane = proxy(&[(1, address)]).await;
-    let mut client = Client::connect(&plane).await;
+    let dataplane = start_proxy(&[(1, address)]).await;
+    let mut client = Client::connect(&dataplane).await;
     let first = b"GET /first HTTP/1.1\r\nHost: a\r\n\r\n";
     let odd = b"GET /\"<`\xff> HTTP/1.1\r\nHost: a\r\n\r\n";
     client.send([first, UPGRADE_REQUEST.as_bytes(), odd, UPGRADE_REQUEST.as_bytes(), NOT_HTTP].concat()).await;
     for line in [&b"GET /first HTTP/1.1"[..], b"GET /ws HTTP/1.1", b"GET /\"<`\xff> HTTP/1.1", b"GET /ws HTTP/1.1"] {
-        assert_eq!(client.reply().await.unwrap().body, line);
+        assert_eq!(client.read_reply().await.unwrap().body, line);
     }
-    assert_eq!(client.reply().await.unwrap().status, 400, "without a Host");
+    assert_eq!(client.read_reply().await.unwrap().status, 400, "without a Host");
     // This also works if the data arrives after the response, and if the client has half-closed.
-    let mut client = Client::connect(&plane).await;
+    let mut client = Client::connect(&dataplane).await;
     client.send(UPGRADE_REQUEST).await;
-    assert_eq!(client.reply().await.unwrap().status, 200);
+    assert_eq!(client.read_reply().await.unwrap().status, 200);
     client.send([UPGRADE_REQUEST.as_bytes(), first].concat()).await;
     client.stream.shutdown().await.unwrap();
-    assert_eq!(client.reply().await.unwrap().body, b"GET /ws HTTP/1.1");
-    assert_eq!(client.reply().await.unwrap().body, b"GET /first HTTP/1.1");
-    assert!(client.rest().await.is_empty());
+    assert_eq!(client.read_reply().await.unwrap().body, b"GET /ws HTTP/1.1");
+    assert_eq!(client.read_reply().await.unwrap().body, b"GET /first HTTP/1.1");
+    assert!(client.read_until_closed().await.is_empty());
 }
 
 async fn read_bytes_of_head(stream: &mut tokio::net::TcpStream) -> std::io::Result<Vec<u8>> {
@@ -185,24 +185,24 @@ fn frame(first: u8, length: u16) -> Vec<u8> {
 }
 
 /// Reads a server frame and returns its first byte and payload.
-async fn read_frame(client: &mut Client) -> Result<(u8, Vec<u8>), String> {
-    let head = client.exactly(2).await?;
+async fn read_frame(client: &mut Client) -> std::io::Result<(u8, Vec<u8>)> {
+    let head = client.read_bytes(2).await?;
     let length = match head[1] {
         126 => {
-            let length = client.exactly(2).await?;
+            let length = client.read_bytes(2).await?;
             usize::from(u16::from_be_bytes([length[0], length[1]]))
         }
         short => usize::from(short),
     };
-    Ok((head[0], client.exactly(length).await?))
+    Ok((head[0], client.read_bytes(length).await?))
 }
 
 #[tokio::test]
-async fn a_websocket_that_moves_is_closed_between_two_frames_also_inside_a_message() {
+async fn a_draining_replicas_websocket_is_closed_at_a_frame_boundary_even_mid_message() {
     const CLIENTS: u64 = 20;
     let (sender, mut receiver) = tokio::sync::mpsc::unbounded_channel();
     // The replica sends one endless message, and writes each frame in pieces.
-    let address = raw(move |mut stream| {
+    let address = spawn_tcp_server(move |mut stream| {
         let sender = sender.clone();
         async move {
             read_head(&mut stream).await.unwrap();
@@ -228,14 +228,14 @@ async fn a_websocket_that_moves_is_closed_between_two_frames_also_inside_a_messa
     })
     .await;
 
-    let plane = proxy(&[(1, address)]).await;
+    let dataplane = start_proxy(&[(1, address)]).await;
     let mut clients = tokio::task::JoinSet::new();
-    let proxy_address = plane.addresses()[0];
+    let proxy_address = dataplane.addresses()[0];
     for _ in 0..CLIENTS {
         clients.spawn(async move {
-            let mut client = Client::to(proxy_address).await.unwrap();
+            let mut client = Client::connect_to(proxy_address).await.unwrap();
             client.send(UPGRADE_REQUEST).await;
-            assert_eq!(client.reply().await.unwrap().status, 101);
+            assert_eq!(client.read_reply().await.unwrap().status, 101);
             let mut first = 0x02;
             loop {
                 match read_frame(&mut client).await.unwrap() {
@@ -251,23 +251,24 @@ async fn a_websocket_that_moves_is_closed_between_two_frames_also_inside_a_messa
             }
 
             client.send([0x88, 0x82, 0, 0, 0, 0, 3, 0xf4]).await;
-            assert!(client.rest().await.is_empty(), "data followed the Close frame");
+            assert!(client.read_until_closed().await.is_empty(), "data followed the Close frame");
         });
     }
-    until("all are upgraded", || {
-        traffic(&plane).in_flight.get(&ReplicaId(1)).is_some_and(|flight| u64::from(flight.upgraded) == CLIENTS)
+    wait_until("all are upgraded", || {
+        traffic(&dataplane).in_flight.get(&ReplicaId(1)).is_some_and(|flight| u64::from(flight.upgraded) == CLIENTS)
     })
     .await;
 
     let mut upstream = upstream(&[]);
     upstream.leaving = [(ReplicaId(1), Duration::from_millis(500))].into();
-    plane.apply(Arc::new(tables_with(upstream))).await;
+    dataplane.apply(Arc::new(tables_with_upstream(upstream))).await;
     while let Some(done) = clients.join_next().await {
         done.unwrap();
     }
 
-    until("all are counted", || traffic(&plane).services[&service()].total().requests == CLIENTS).await;
-    let total = traffic(&plane).services[&service()].total();
+    wait_until("all are counted", || traffic(&dataplane).services[&test_service_name()].total().requests == CLIENTS)
+        .await;
+    let total = traffic(&dataplane).services[&test_service_name()].total();
     assert_eq!((total.moved, total.cut, total.statuses), (CLIENTS, 0, [CLIENTS, 0, 0, 0, 0]));
     for _ in 0..CLIENTS {
         // The client's reply, or the proxy's if the client's had not arrived.
@@ -279,19 +280,19 @@ async fn a_websocket_that_moves_is_closed_between_two_frames_also_inside_a_messa
 #[tokio::test]
 async fn only_the_replica_can_agree_to_an_upgrade() {
     // The replica declines, so the following bytes are a normal request and are not tunnelled.
-    let plane = proxy(&[(1, named("no").await)]).await;
-    let mut client = Client::connect(&plane).await;
+    let dataplane = start_proxy(&[(1, spawn_named_server("no").await)]).await;
+    let mut client = Client::connect(&dataplane).await;
     client.send(format!("{UPGRADE_REQUEST}GET /second HTTP/1.1\r\nHost: a\r\n\r\n")).await;
     for _ in 0..2 {
-        let reply = client.reply().await.unwrap();
+        let reply = client.read_reply().await.unwrap();
         assert_eq!((reply.status, reply.text()), (200, "no"));
     }
-    assert_eq!(traffic(&plane).services[&service()].total().requests, 2);
+    assert_eq!(traffic(&dataplane).services[&test_service_name()].total().requests, 2);
 }
 
 #[tokio::test]
 async fn a_replica_cannot_switch_protocols_without_an_upgrade_request() {
-    let address = raw(|mut stream| async move {
+    let address = spawn_tcp_server(|mut stream| async move {
         read_head(&mut stream).await.unwrap();
         let switching = "HTTP/1.1 101 Switching Protocols\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n\r\n";
         stream.write_all(switching.as_bytes()).await.unwrap();
@@ -299,10 +300,10 @@ async fn a_replica_cannot_switch_protocols_without_an_upgrade_request() {
     })
     .await;
 
-    let plane = proxy(&[(1, address)]).await;
-    assert_eq!(Client::connect(&plane).await.get("/").await.status, 502);
+    let dataplane = start_proxy(&[(1, address)]).await;
+    assert_eq!(Client::connect(&dataplane).await.get("/").await.status, 502);
     // Nor can HTTP/2 be reached through it.
-    let mut client = Client::connect(&plane).await;
+    let mut client = Client::connect(&dataplane).await;
     client.send("GET / HTTP/1.1\r\nHost: a\r\nConnection: Upgrade\r\nUpgrade: h2c\r\n\r\n").await;
-    assert_eq!(client.reply().await.unwrap().status, 502);
+    assert_eq!(client.read_reply().await.unwrap().status, 502);
 }

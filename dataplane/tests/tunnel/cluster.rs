@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 
 use orca_dataplane::tunnel::{self, Config, Kind, PROBE_PORT, Peer, Tunnel};
 
-use crate::world::{Host, RESPONSE_TIME_MAX};
+use crate::topology::{Host, RESPONSE_TIME_MAX};
 
 pub const TUNNEL_PORT: u16 = 6885;
 pub const UNDERLAY_MTU: u32 = 1450;
@@ -45,7 +45,7 @@ pub fn nodes(kind: Kind) -> [Node; 2] {
         host.ip(&format!("addr add {}/24 dev eth0", peer(*number).underlay));
         host.ip(&format!("route add default via {}", peer(1 - number).underlay));
         host.set_forwarding(true);
-        host.inside(|| fs::write("/proc/sys/net/ipv4/conf/all/rp_filter", "1")).unwrap();
+        host.run_in_namespace(|| fs::write("/proc/sys/net/ipv4/conf/all/rp_filter", "1")).unwrap();
     }
     nodes
 }
@@ -76,7 +76,7 @@ impl Node {
 
     /// Opens the tunnel, with the other node as its peer.
     pub fn open(&self) -> Tunnel {
-        self.host.inside(|| {
+        self.host.run_in_namespace(|| {
             let mut tunnel = Tunnel::open(&self.pins, self.config.clone()).unwrap();
             tunnel.set_peers(&[peer(1 - self.number)]).unwrap();
             tunnel
@@ -100,7 +100,9 @@ impl Node {
 
     pub fn attach(&self, tunnel: &mut Tunnel, container: &Container) {
         let namespace = File::open(container.host.namespace()).unwrap();
-        self.host.inside(|| tunnel.attach(tunnel::Container { address: container.address, namespace })).unwrap();
+        self.host
+            .run_in_namespace(|| tunnel.attach(tunnel::Container { address: container.address, namespace }))
+            .unwrap();
     }
 
     /// Sends a full-size probe, and checks the response.
@@ -115,13 +117,13 @@ impl Node {
 
 impl Drop for Node {
     fn drop(&mut self) {
-        self.host.inside(|| Tunnel::remove(&self.pins)).unwrap();
+        self.host.run_in_namespace(|| Tunnel::remove(&self.pins)).unwrap();
     }
 }
 
 pub fn udp(host: &Host, address: impl Into<IpAddr>, port: u16) -> UdpSocket {
     let address = SocketAddr::new(address.into(), port);
-    let socket = host.inside(|| UdpSocket::bind(address)).unwrap();
+    let socket = host.run_in_namespace(|| UdpSocket::bind(address)).unwrap();
     socket.set_read_timeout(Some(RESPONSE_TIME_MAX)).unwrap();
     socket
 }

@@ -4,30 +4,30 @@ use std::net::{Ipv4Addr, TcpListener};
 use std::path::Path;
 
 use orca_client::host::{PORT_PUBLIC, PORT_UNPRIVILEGED};
+use orca_client::output::format_bytes;
 use orca_diagnose::doctor;
 use orca_model::diagnosis::finding::Finding;
 use orca_model::resource::Memory;
 
 use crate::daemon::data_dir::default_data_dir;
-use orca_client::output::megabytes;
 
 /// Checks the disk and the ports that a server would use. A witness has no proxy.
 pub fn check_prerequisites(is_witness: bool) -> Vec<Finding> {
-    let mut findings = vec![disk(), port("API", Ipv4Addr::LOCALHOST, &[6880])];
+    let mut findings = vec![check_disk(), check_port("API", Ipv4Addr::LOCALHOST, &[6880])];
     if !is_witness {
-        findings.push(port("proxy", Ipv4Addr::UNSPECIFIED, &[PORT_PUBLIC, PORT_UNPRIVILEGED]));
+        findings.push(check_port("proxy", Ipv4Addr::UNSPECIFIED, &[PORT_PUBLIC, PORT_UNPRIVILEGED]));
     }
     findings
 }
 
 /// Checks whether a server could listen on this machine. It would use the first of `ports` that is free.
-fn port(purpose: &str, ip: Ipv4Addr, ports: &[u16]) -> Finding {
+fn check_port(purpose: &str, ip: Ipv4Addr, ports: &[u16]) -> Finding {
     let mut errors = Vec::new();
     for port in ports {
         match TcpListener::bind((ip, *port)) {
             Ok(_) => {
                 let text = format!("free for the {purpose} of a server on this machine");
-                return Finding::good(format!("port {port}"), text);
+                return Finding::passed(format!("port {port}"), text);
             }
             Err(error) => errors.push(format!("{port}: {error}")),
         }
@@ -36,21 +36,21 @@ fn port(purpose: &str, ip: Ipv4Addr, ports: &[u16]) -> Finding {
     let last = ports.last().copied().unwrap_or_default();
     let fix =
         format!("`ss -ltnp 'sport = :{last}'` shows the process that uses it; or start the server with another port");
-    Finding::bad(format!("port {last}"), errors.join("; "), fix)
+    Finding::failed(format!("port {last}"), errors.join("; "), fix)
 }
 
-fn disk() -> Finding {
+fn check_disk() -> Finding {
     const SUBJECT: &str = "disk";
     let data = match default_data_dir() {
         Ok(data) => data,
-        Err(failure) => return Finding::bad(SUBJECT, failure.message.clone(), failure.fix.join("; ")),
+        Err(failure) => return Finding::failed(SUBJECT, failure.message.clone(), failure.fixes.join("; ")),
     };
     let nearest = data.ancestors().find(|path| path.exists()).unwrap_or(Path::new("/"));
     match rustix::fs::statvfs(nearest) {
         Ok(space) => {
             let free = space.f_bavail.saturating_mul(space.f_frsize);
-            doctor::disk(SUBJECT, Memory(free), &format!("{} free for {}", megabytes(free), data.display()))
+            doctor::disk(SUBJECT, Memory(free), &format!("{} free for {}", format_bytes(free), data.display()))
         }
-        Err(error) => Finding::bad(SUBJECT, format!("{}: {error}", nearest.display()), "check that it is mounted"),
+        Err(error) => Finding::failed(SUBJECT, format!("{}: {error}", nearest.display()), "check that it is mounted"),
     }
 }

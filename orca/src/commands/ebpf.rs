@@ -5,16 +5,16 @@ use std::io;
 use std::path::PathBuf;
 
 use orca_agent::EbpfSwitch;
+use orca_client::exit::{Exit, Failure};
 
 use crate::daemon::data_dir;
-use orca_client::exit::{Exit, Failure};
 
 pub fn set_enabled(data_dir: Option<PathBuf>, enabled: bool) -> Result<(), Failure> {
     let data = data_dir.map_or_else(data_dir::default_data_dir, Ok)?;
     let switch = EbpfSwitch::of(data.join("agent"));
     if !switch.has_node() {
         let failure = Failure::new(Exit::NotFound, format!("this machine has no node in {}", data.display()));
-        return Err(failure.fix("specify the node, or its data directory with --data-dir"));
+        return Err(failure.with_fix("specify the node, or its data directory with --data-dir"));
     }
 
     switch.set_enabled(enabled).and_then(|()| if enabled { Ok(()) } else { switch.clear() }).map_err(switch_failure)
@@ -25,8 +25,8 @@ fn switch_failure(error: io::Error) -> Failure {
         io::ErrorKind::PermissionDenied if !rustix::process::geteuid().is_root() => {
             let failure =
                 Failure::new(Exit::Unauthorised, "only root can enable or disable eBPF forwarding on this machine");
-            failure.fix("run the command with sudo, or specify the node to send the request through the cluster")
+            failure.with_fix("run the command with sudo, or specify the node to send the request through the cluster")
         }
-        _ => Failure::general("cannot change eBPF forwarding on this machine").why(error.to_string()),
+        _ => Failure::general("cannot change eBPF forwarding on this machine").with_cause(error.to_string()),
     }
 }

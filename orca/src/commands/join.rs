@@ -9,20 +9,6 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use orca_agent::Servers;
-use orca_control::Layout;
-use orca_model::secret::Opaque;
-use orca_model::state::NodeRole;
-use orca_model::time::Timestamp;
-use orca_model::version::ClusterVersion;
-use orca_wire::cause::chain;
-use orca_wire::client::ClientError;
-use orca_wire::identity::{Identity, IdentityError, KeyRequest, SealingKey, Token, file as private};
-use orca_wire::message::client::{Join, Joined, Request, Response};
-use orca_wire::{Access, Client, Endpoint, Peer, Plane};
-use tokio::net::UdpSocket;
-
-use crate::daemon;
-use crate::daemon::{data_dir, rejoin};
 use orca_client::commands::terminal;
 use orca_client::context::with_port;
 use orca_client::exit::{Exit, Failure};
@@ -30,13 +16,27 @@ use orca_client::host::{JoinArgs, ServerArgs, WitnessArgs, host_name};
 use orca_client::options::node_role;
 use orca_client::output::Output;
 use orca_client::output::text::Text;
-use orca_client::session::unexpected;
+use orca_client::session::decode;
+use orca_control::Layout;
+use orca_model::secret::OpaqueBytes;
+use orca_model::state::NodeRole;
+use orca_model::time::Timestamp;
+use orca_model::version::ClusterVersion;
+use orca_wire::cause::error_chain;
+use orca_wire::client::ClientError;
+use orca_wire::endpoint::LocalError;
+use orca_wire::identity::{Identity, IdentityError, KeyRequest, SealingKey, Token, file as private};
+use orca_wire::message::client::{Join, JoinResponse, Request, Response};
+use orca_wire::{Access, Client, Endpoint, Peer, Plane};
+use tokio::net::UdpSocket;
+
+use crate::daemon::{self, data_dir, general_failure, rejoin};
 
 /// The variable that may hold the join token.
 const TOKEN_VARIABLE: &str = "ORCA_TOKEN";
 
 /// The default port of a server.
-const PORT: u16 = 6880;
+const DEFAULT_PORT: u16 = 6880;
 
 /// Long enough for the leader to probe this machine's address, even if an election happens in the meantime.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
@@ -58,18 +58,18 @@ pub struct Enrollment {
     pub cluster: String,
     pub data: PathBuf,
     /// The machine was already a node of this cluster.
-    pub already: bool,
+    pub was_member: bool,
     /// The reason why the addresses of an existing node were not updated.
     pub warning: Option<String>,
 }
 
 pub fn run(args: &JoinArgs, output: &Output) -> Result<ExitCode, Failure> {
     let kind = JoinAs::Worker(node_role(args.as_server, args.agent));
-    join_and_serve(&args.leader, &token(args.token.as_deref())?, kind, &args.server, output)
+    join_and_serve(&args.leader, &read_token(args.token.as_deref())?, kind, &args.server, output)
 }
 
 pub fn witness(args: &WitnessArgs, output: &Output) -> Result<ExitCode, Failure> {
-    join_and_serve(&args.leader, &token(args.token.as_deref())?, JoinAs::Witness, &args.server, output)
+    join_and_serve(&args.leader, &read_token(args.token.as_deref())?, JoinAs::Witness, &args.server, output)
 }
 
 fn join_and_serve(
@@ -80,7 +80,7 @@ fn join_and_serve(
     output: &Output,
 ) -> Result<ExitCode, Failure> {
     let enrolled = daemon::block_on(enroll(leader, token, kind, args))?;
-    let Enrollment { name, role, cluster, data, already, warning } = enrolled;
+    let Enrollment { name, role, cluster, data, was_member, warning } = enrolled;
     if let Some(warning) = warning {
         output.warn(&warning);
     }
@@ -90,29 +90,28 @@ fn join_and_serve(
         NodeRole::Server => "a server",
         NodeRole::Agent => "an agent",
     };
-    let joined = if already { "this machine is already" } else { "joined as" };
+    let joined = if was_member { "this machine is already" } else { "joined as" };
     let name_suffix = name.map(|name| format!(" with the node name {name}")).unwrap_or_default();
     let lines = [
         format!("{joined} {role_name} of cluster `{cluster}`{name_suffix} (data in {})", data.display()),
         "to start this node again later, run `orca server`".to_owned(),
     ];
-    lines.into_iter().for_each(|line| output.notice(&Text::plain(line)));
+    lines.into_iter().for_each(|line| output.print_notice(&Text::plain(line)));
 
     daemon::run(args, output)
 }
 
 /// The join token from the command line, the environment or a prompt, in that order.
-pub fn token(argument: Option<&str>) -> Result<String, Failure> {
+pub fn read_token(argument: Option<&str>) -> Result<String, Failure> {
     if let Some(token) = argument {
         return Ok(token.to_owned());
     }
     if let Ok(token) = std::env::var(TOKEN_VARIABLE) {
         return Ok(token);
     }
-    let add_hint = |failure: Failure| {
-        failure.fix("create one on a machine with access to the cluster: `orca token create --join`")
-    };
-    terminal::secret("join token").map(|token| token.to_string()).map_err(add_hint)
+    terminal::read_secret("join token").map(|token| token.to_string()).map_err(|failure| {
+        failure.with_fix("create one on a machine with access to the cluster: `orca token create --join`")
+    })
 }
 
 /// Makes this machine a node of the cluster that the token is for, unless it is one already.
@@ -122,12 +121,14 @@ pub async fn enroll(leader: &str, token: &str, kind: JoinAs, args: &ServerArgs) 
         JoinAs::Witness => (Some(NodeRole::Server), true),
     };
     if witness && (args.http.is_some() || args.https.is_some()) {
-        return Err(Failure::input("a witness does not serve HTTP or HTTPS").fix("omit --http and --https"));
+        return Err(
+            Failure::invalid_input("a witness does not serve HTTP or HTTPS").with_fix("omit --http and --https")
+        );
     }
 
-    let general_failure = |error: &dyn std::error::Error| Failure::from_error(Exit::General, error);
     let token: Token = token.trim().parse().map_err(|error| {
-        Failure::from_error(Exit::Input, &error).fix("copy the whole line that `orca token create --join` printed")
+        Failure::from_error(Exit::InvalidInput, &error)
+            .with_fix("copy the whole line that `orca token create --join` printed")
     })?;
     let leader = with_port(leader);
 
@@ -136,42 +137,42 @@ pub async fn enroll(leader: &str, token: &str, kind: JoinAs, args: &ServerArgs) 
     let layout = Layout::new(&data);
     if let Some((identity, role)) = existing_identity(&layout, &token, &data)? {
         if witness && !data_dir::is_witness(&data) {
-            return Err(Failure::general("this machine is already a node that runs services").fix(
+            return Err(Failure::general("this machine is already a node that runs services").with_fix(
                 "remove the node from the cluster and delete its data directory, or choose another --data-dir DIR",
             ));
         }
         let cluster = identity.cluster().to_string();
         let updated = Box::pin(update_addresses(&leader, identity, args.listen, &data)).await;
-        let warning = updated.err().map(|reason| format!("the address {leader} was not saved: {reason}"));
-        return Ok(Enrollment { name: None, role, cluster, data, already: true, warning });
+        let warning = updated.err().map(|error| format!("the address {leader} was not saved: {error}"));
+        return Ok(Enrollment { name: None, role, cluster, data, was_member: true, warning });
     }
 
     let addresses = tokio::net::lookup_host(&leader).await.map(Iterator::collect::<Vec<_>>);
     let addresses: Vec<SocketAddr> = addresses.map_err(|error| {
-        Failure::input(format!("cannot resolve the server address {leader}"))
-            .why(error.to_string())
-            .fix("specify the address as HOST:PORT")
+        Failure::invalid_input(format!("cannot resolve the server address {leader}"))
+            .with_cause(error.to_string())
+            .with_fix("specify the address as HOST:PORT")
     })?;
-    let listen = args
-        .listen
-        .or_else(|| addresses.iter().find_map(|leader| Some(SocketAddr::new(daemon::towards(*leader)?, PORT))));
+    let listen = args.listen.or_else(|| {
+        addresses.iter().find_map(|leader| Some(SocketAddr::new(daemon::source_address_for(*leader)?, DEFAULT_PORT)))
+    });
     let listen = listen.ok_or_else(|| Failure::general(format!("there is no route from this machine to {leader}")))?;
     let socket = UdpSocket::bind(listen).await.map_err(|error| {
         Failure::general(format!("cannot listen on {listen}/udp for other servers"))
-            .why(error.to_string())
-            .fix("stop the process that uses the port, or choose another with --listen ADDR:PORT")
+            .with_cause(error.to_string())
+            .with_fix("stop the process that uses the port, or choose another with --listen ADDR:PORT")
     })?;
 
     // Created before the request, so that the same machine can retry if the response is lost.
-    let sealing = SealingKey::load_or_create(&layout.node()).map_err(|error| general_failure(&error))?;
+    let sealing = SealingKey::load_or_create(&layout.node_dir()).map_err(|error| general_failure(&error))?;
     let key = KeyRequest::generate();
     let name = args.name.clone().unwrap_or_else(host_name);
     let request = Request::Join(Box::new(Join {
         name: name.clone(),
-        address: args.advertise.clone().unwrap_or_else(|| daemon::advertised(listen)),
+        address: args.advertise.clone().unwrap_or_else(|| daemon::advertised_address(listen)),
         role,
         witness,
-        key: Opaque(key.request()),
+        key: OpaqueBytes(key.request()),
         sealing_key: sealing.public().clone(),
         version: env!("CARGO_PKG_VERSION").to_owned(),
         clock: orca_wire::clock::wall(),
@@ -184,7 +185,7 @@ pub async fn enroll(leader: &str, token: &str, kind: JoinAs, args: &ServerArgs) 
         let server = client.connection(RESPONSE_TIMEOUT).await.map_err(|error| request_failure(&leader, &error))?;
         if server.negotiated().cluster_version() < ClusterVersion::V2 {
             return Err(Failure::general(format!("the orca on {leader} does not support witnesses"))
-                .fix("upgrade all nodes, and repeat this command"));
+                .with_fix("upgrade all nodes, and repeat this command"));
         }
     }
 
@@ -196,41 +197,60 @@ pub async fn enroll(leader: &str, token: &str, kind: JoinAs, args: &ServerArgs) 
     };
     drop(socket);
 
-    let joined = match response {
-        Response::Joined(joined) => *joined,
+    let joined: JoinResponse = match response {
         Response::Refused(refused) => return Err(refused.into()),
-        other => return Err(unexpected(&other)),
+        response => decode(response)?,
     };
     let identity = key.into_identity(&joined.issued).map_err(|error| general_failure(&error))?;
     save_node(&data, &layout, listen, &joined, &identity)?;
-    Ok(Enrollment { name: Some(name), role: joined.role, cluster: joined.cluster, data, already: false, warning: None })
+    Ok(Enrollment {
+        name: Some(name),
+        role: joined.role,
+        cluster: joined.cluster,
+        data,
+        was_member: false,
+        warning: None,
+    })
 }
 
 /// The identity and role in the data directory, if it belongs to a node. A node of another cluster is refused.
 fn existing_identity(layout: &Layout, token: &Token, data: &Path) -> Result<Option<(Identity, NodeRole)>, Failure> {
-    let directory = data.display();
-    let foreign_data = |reason: String| {
-        Failure::general(format!("{directory} contains the data of another cluster"))
-            .why(reason)
-            .fix("choose an empty directory with --data-dir DIR, or move this directory if it is no longer needed")
-    };
-
-    let identity = match Identity::load(&layout.node(), None, Timestamp(0)) {
+    let identity = match Identity::load(&layout.node_dir(), None, Timestamp(0)) {
         Ok(identity) => identity,
-        Err(IdentityError::Missing { .. }) if !layout.raft().exists() => return Ok(None),
-        Err(error) => return Err(foreign_data(error.to_string())),
+        Err(IdentityError::Missing { .. }) if !layout.raft_dir().exists() => return Ok(None),
+        Err(error) => return Err(foreign_data_failure(data, &error.to_string())),
     };
     if !identity.trusts(token.authority) {
-        return Err(foreign_data(
-            "the token was issued by a different cluster than the one this node belongs to".to_owned(),
+        return Err(foreign_data_failure(
+            data,
+            "the token was issued by a different cluster than the one this node belongs to",
         ));
     }
     let &Peer::Node { raft, .. } = identity.peer() else {
-        return Err(foreign_data("the stored identity is not a node identity".to_owned()));
+        return Err(foreign_data_failure(data, "the stored identity is not a node identity"));
     };
 
     let role = if raft.is_some() { NodeRole::Server } else { NodeRole::Agent };
     Ok(Some((identity, role)))
+}
+
+fn foreign_data_failure(data: &Path, reason: &str) -> Failure {
+    Failure::general(format!("{} contains the data of another cluster", data.display()))
+        .with_cause(reason)
+        .with_fix("choose an empty directory with --data-dir DIR, or move this directory if it is no longer needed")
+}
+
+/// Why the address of a server was not stored.
+#[derive(Debug, thiserror::Error)]
+enum AddressError {
+    #[error(transparent)]
+    Io(#[from] std::io::Error),
+    #[error("{}", error_chain(.0))]
+    Endpoint(LocalError),
+    #[error("{}", error_chain(.0))]
+    Connect(ClientError),
+    #[error("it is not a server")]
+    NotServer,
 }
 
 /// Stores the address of one server for an existing node, which learns the other addresses from that server. The node
@@ -240,18 +260,20 @@ async fn update_addresses(
     identity: Identity,
     listen: Option<SocketAddr>,
     data: &Path,
-) -> Result<(), String> {
-    let addresses: Vec<SocketAddr> =
-        tokio::net::lookup_host(leader).await.map_err(|error| error.to_string())?.collect();
-    let endpoint = Endpoint::client(Access::Certificate(identity)).map_err(|error| chain(&error))?;
-    let server = rejoin::contact(endpoint, addresses).await.map_err(|error| chain(&error))?;
-    let &Peer::Node { node, .. } = server.peer() else { return Err("it is not a server".to_owned()) };
+) -> Result<(), AddressError> {
+    let addresses: Vec<SocketAddr> = tokio::net::lookup_host(leader).await?.collect();
+    let endpoint = Endpoint::client(Access::Certificate(identity)).map_err(AddressError::Endpoint)?;
+    let server = rejoin::contact(endpoint, addresses).await.map_err(AddressError::Connect)?;
+    let &Peer::Node { node, .. } = server.peer() else { return Err(AddressError::NotServer) };
 
     let file = data.join(data_dir::SERVERS_FILE);
     let mut servers = Servers::open(file.clone(), None).addresses().clone();
     servers.insert(node, leader.to_owned());
-    Servers::keep(&file, &servers).map_err(|error| error.to_string())?;
-    listen.map_or(Ok(()), |listen| data_dir::write_listen(data, listen)).map_err(|error| error.to_string())
+    Servers::save(&file, &servers)?;
+    if let Some(listen) = listen {
+        data_dir::write_listen_address(data, listen)?;
+    }
+    Ok(())
 }
 
 /// Saves the node's files. The identity is saved last, because its presence marks the machine as a node.
@@ -259,13 +281,13 @@ fn save_node(
     data: &Path,
     layout: &Layout,
     listen: SocketAddr,
-    joined: &Joined,
+    joined: &JoinResponse,
     identity: &Identity,
 ) -> Result<(), Failure> {
     write_node_files(data, layout, listen, joined, identity).map_err(|error| {
         Failure::general(format!("the identity of this node could not be saved in {}", data.display()))
-            .why(error.to_string())
-            .fix(
+            .with_cause(error.to_string())
+            .with_fix(
                 "free disk space or correct the directory's owner, then repeat the command; the token is still \
                  valid for this machine",
             )
@@ -276,18 +298,18 @@ fn write_node_files(
     data: &Path,
     layout: &Layout,
     listen: SocketAddr,
-    joined: &Joined,
+    joined: &JoinResponse,
     identity: &Identity,
 ) -> std::io::Result<()> {
-    Servers::keep(&data.join(data_dir::SERVERS_FILE), &joined.servers)?;
-    data_dir::write_listen(data, listen)?;
+    Servers::save(&data.join(data_dir::SERVERS_FILE), &joined.servers)?;
+    data_dir::write_listen_address(data, listen)?;
     if joined.witness {
         private::replace(&data.join(data_dir::WITNESS_FILE), b"").map_err(std::io::Error::other)?;
     }
     if joined.role == NodeRole::Server {
-        fs::write(layout.joining(), "")?;
+        fs::write(layout.join_marker_file(), "")?;
     }
-    identity.save(&layout.node()).map_err(std::io::Error::other)
+    identity.save(&layout.node_dir()).map_err(std::io::Error::other)
 }
 
 /// Echoes each datagram, so that the leader can check that this machine is reachable.
@@ -302,7 +324,7 @@ async fn echo(socket: &UdpSocket) -> std::convert::Infallible {
 }
 
 fn request_failure(leader: &str, error: &ClientError) -> Failure {
-    Failure::from_error(Exit::General, error).why(format!("the join request was sent to {leader}")).fix(
+    Failure::from_error(Exit::General, error).with_cause(format!("the join request was sent to {leader}")).with_fix(
         "check that the server is running and listens on an address that this machine can reach (`orca server --listen \
          ADDR:PORT`), and that the firewall allows UDP",
     )

@@ -2,14 +2,14 @@
 
 use std::process::ExitCode;
 
+use orca_client::commands::exit_success;
+use orca_client::exit::{Exit, Failure};
 use orca_client::host::RecoverArgs;
-use orca_control::bootstrap::recover::{RecoverError, RecoveryPlan, Survivor};
+use orca_client::output::Output;
+use orca_control::bootstrap::recover::{RecoverError, RecoveryPlan, SurvivingServer};
 use serde::Serialize;
 
 use crate::daemon::data_dir;
-use orca_client::commands::done;
-use orca_client::exit::{Exit, Failure};
-use orca_client::output::Output;
 
 pub async fn run(args: &RecoverArgs, output: &Output) -> Result<ExitCode, Failure> {
     #[derive(Serialize)]
@@ -19,12 +19,13 @@ pub async fn run(args: &RecoverArgs, output: &Output) -> Result<ExitCode, Failur
     }
 
     let data = args.data_dir.clone().map_or_else(data_dir::default_data_dir, Ok)?;
-    let address = data_dir::written_address(&data).ok_or_else(|| {
-        Failure::general(format!("no server is running in {}", data.display()))
-            .fix("run the command as root on a surviving server while Orca is running, with --data-dir DIR if needed")
+    let address = data_dir::recorded_address(&data).ok_or_else(|| {
+        Failure::general(format!("no server is running in {}", data.display())).with_fix(
+            "run the command as root on a surviving server while Orca is running, with --data-dir DIR if needed",
+        )
     })?;
-    let survivor = Survivor::open(&data, address).map_err(|error| failure(&error))?;
-    let plan = survivor.plan().await.map_err(|error| failure(&error))?;
+    let survivor = SurvivingServer::open(&data, address).map_err(|error| recover_failure(&error))?;
+    let plan = survivor.plan().await.map_err(|error| recover_failure(&error))?;
 
     let effect = format!(
         "this server becomes the only voter, with its log up to index {}. Dropped servers: {}. Changes that only \
@@ -37,20 +38,20 @@ pub async fn run(args: &RecoverArgs, output: &Output) -> Result<ExitCode, Failur
     output.confirm("Recover the cluster from this server?")?;
 
     let operator = std::env::var("SUDO_USER").or_else(|_| std::env::var("USER")).unwrap_or_else(|_| "root".to_owned());
-    let RecoveryPlan { index, dropped } = survivor.recover(operator).await.map_err(|error| failure(&error))?;
+    let RecoveryPlan { index, dropped } = survivor.recover(operator).await.map_err(|error| recover_failure(&error))?;
     if output.json {
-        output.object("recovered", &RecoverOutput { index, dropped });
+        output.print_json("recovered", &RecoverOutput { index, dropped });
     } else {
         output.print(&format!(
             "Recovered the cluster at log index {index}. The old store is kept in {}.\nA dropped server rejoins when \
              it starts. Remove one that is lost permanently with `orca node rm NODE --force`.\n",
-            orca_control::Layout::new(&data).raft().display()
+            orca_control::Layout::new(&data).raft_dir().display()
         ));
     }
-    done()
+    exit_success()
 }
 
-fn failure(error: &RecoverError) -> Failure {
-    let is_guard = matches!(error, RecoverError::HasQuorum | RecoverError::Behind { .. });
-    Failure::from_error(if is_guard { Exit::Conflict } else { Exit::General }, error)
+fn recover_failure(error: &RecoverError) -> Failure {
+    let is_precondition = matches!(error, RecoverError::HasQuorum | RecoverError::Behind { .. });
+    Failure::from_error(if is_precondition { Exit::Conflict } else { Exit::General }, error)
 }

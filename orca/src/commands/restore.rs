@@ -3,17 +3,17 @@
 use std::collections::BTreeSet;
 use std::process::ExitCode;
 
+use orca_client::commands::exit_success;
+use orca_client::exit::{Exit, Failure};
+use orca_client::host::SnapshotRestoreArgs;
+use orca_client::output::Output;
+use orca_client::output::text::{Text, TextStyle};
+use orca_client::time;
 use orca_model::human::count;
 use orca_model::id::ServiceName;
 use serde::Serialize;
 
 use crate::daemon::{control_config, data_dir};
-use orca_client::commands::done;
-use orca_client::exit::{Exit, Failure};
-use orca_client::host::SnapshotRestoreArgs;
-use orca_client::moment;
-use orca_client::output::Output;
-use orca_client::output::text::{Text, TextStyle};
 
 pub async fn restore(args: &SnapshotRestoreArgs, output: &Output) -> Result<ExitCode, Failure> {
     #[derive(Serialize)]
@@ -27,13 +27,14 @@ pub async fn restore(args: &SnapshotRestoreArgs, output: &Output) -> Result<Exit
     }
 
     let SnapshotRestoreArgs { file, server } = args;
-    let snapshot = std::fs::read(file)
-        .map_err(|error| Failure::input(format!("{} cannot be read", file.display())).why(error.to_string()))?;
+    let snapshot = std::fs::read(file).map_err(|error| {
+        Failure::invalid_input(format!("{} cannot be read", file.display())).with_cause(error.to_string())
+    })?;
 
     let data = server.data_dir.clone().map_or_else(data_dir::default_data_dir, Ok)?;
     let _lock = data_dir::lock(&data)?;
     let config = control_config(server, &data)?;
-    let restored = orca_control::bootstrap::restore::restore(&config, &snapshot, moment::now()).await;
+    let restored = orca_control::bootstrap::restore::restore(&config, &snapshot, time::now()).await;
     let restored = restored.map_err(|error| Failure::from_error(Exit::General, &error))?;
 
     let cluster = restored.cluster.as_str();
@@ -41,7 +42,7 @@ pub async fn restore(args: &SnapshotRestoreArgs, output: &Output) -> Result<Exit
     if output.json {
         let nodes = &restored.nodes;
         let without_data = &restored.without_data;
-        output.object(
+        output.print_json(
             "restored",
             &RestoreOutput {
                 cluster,
@@ -52,7 +53,7 @@ pub async fn restore(args: &SnapshotRestoreArgs, output: &Output) -> Result<Exit
                 local_images: &restored.local_images,
             },
         );
-        return done();
+        return exit_success();
     }
 
     output.print(&format!(
@@ -76,6 +77,6 @@ pub async fn restore(args: &SnapshotRestoreArgs, output: &Output) -> Result<Exit
         let nodes = restored.nodes.join(", ");
         lines.push(format!("These machines must join the cluster again, with empty data directories: {nodes}"));
     }
-    lines.into_iter().for_each(|line| output.notice(&Text::of(TextStyle::Dim, line)));
-    done()
+    lines.into_iter().for_each(|line| output.print_notice(&Text::styled(TextStyle::Dim, line)));
+    exit_success()
 }

@@ -7,30 +7,31 @@ use std::path::Path;
 use std::process::ExitCode;
 use std::time::Duration;
 
+use orca_client::commands::project::deploy;
+use orca_client::commands::service::status;
+use orca_client::commands::wait::rollout::{Urls, WaitPolicy};
+use orca_client::commands::{exit_success, report_interrupted};
+use orca_client::context::{ClientEnvironment, ClusterTarget, Origin, select_cluster};
+use orca_client::exit::{Exit, Failure};
+use orca_client::files::ProjectFiles;
+use orca_client::host::UpArgs;
+use orca_client::options::GlobalOptions;
+use orca_client::output::text::Text;
+use orca_client::output::{Output, status as display};
+use orca_client::session::Session;
+use orca_client::{files, log, time};
 use orca_control::Layout;
 use orca_model::command::Refusal;
 use orca_model::id::ServiceName;
 use orca_model::secret::SecretName;
 use orca_wire::Access;
 use orca_wire::identity::Identity;
-use orca_wire::message::client::{Request, SetSecret};
+use orca_wire::message::call;
+use orca_wire::message::client::SetSecret;
 use tracing::Level;
 
 use crate::daemon;
 use crate::daemon::Server;
-use orca_client::commands::project::deploy;
-use orca_client::commands::service::status;
-use orca_client::commands::wait::rollout::{Urls, WaitPolicy};
-use orca_client::commands::{done, stopped};
-use orca_client::context::{ClientEnvironment, ClusterTarget, Origin, choose};
-use orca_client::exit::{Exit, Failure};
-use orca_client::files::ProjectFiles;
-use orca_client::host::UpArgs;
-use orca_client::options::GlobalOptions;
-use orca_client::output::text::Text;
-use orca_client::output::{Output, status as screen};
-use orca_client::session::Session;
-use orca_client::{files, log, moment};
 
 /// Random bytes in a generated secret: 128 bits cannot be guessed.
 const SECRET_BYTES: usize = 16;
@@ -40,29 +41,31 @@ const FIRST_REPORT_TIMEOUT: Duration = Duration::from_secs(5);
 pub fn run(args: UpArgs, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
     log::init_for_server(args.server.log_format, Level::WARN);
     // Report errors in the files before starting anything.
-    let project_files = files::read(std::slice::from_ref(&args.dir), output.side_screen(moment::now()).colour)?;
+    let project_files = files::read(std::slice::from_ref(&args.dir), output.stderr_screen(time::now()).colour)?;
     // JSON consumers read one `result` and nothing after it.
     let follows = !args.no_follow && !output.json;
     let wait_policy = WaitPolicy::at_most(global.timeout);
 
     daemon::block_on(async {
         if let Some(context) = &global.context {
-            let session = Session::open(choose(Some(context), &ClientEnvironment::read())?, global.timeout).await?;
-            output.notice(&Text::plain(format!("deploying to context `{context}`")));
+            let session =
+                Session::open(select_cluster(Some(context), &ClientEnvironment::read())?, global.timeout).await?;
+            output.print_notice(&Text::plain(format!("deploying to context `{context}`")));
             deploy_project(&session, project_files, &args, wait_policy, output).await?;
-            return if follows { status::follow_cluster(&session, output).await } else { done() };
+            return if follows { status::follow_cluster(&session, output).await } else { exit_success() };
         }
 
         // Never use the current context, which may be a remote cluster that the user did not specify.
         let data = args.server.data_dir.clone().map_or_else(daemon::data_dir::default_data_dir, Ok)?;
         if let Some((session, address)) =
-            connect_to_running_server(&data, daemon::data_dir::listen(&args.server, &data), global.timeout).await
+            connect_to_running_server(&data, daemon::data_dir::listen_address(&args.server, &data), global.timeout)
+                .await
         {
             let directory = data.display();
             let text = format!("a server is already running at {address} (data in {directory}); deploying to it");
-            output.notice(&Text::plain(text));
+            output.print_notice(&Text::plain(text));
             deploy_project(&session, project_files, &args, wait_policy, output).await?;
-            return if follows { status::follow_cluster(&session, output).await } else { done() };
+            return if follows { status::follow_cluster(&session, output).await } else { exit_success() };
         }
 
         let mut server = Box::pin(Server::start(&args.server)).await?;
@@ -70,11 +73,11 @@ pub fn run(args: UpArgs, global: &GlobalOptions, output: &Output) -> Result<Exit
             server.stop().await;
             return Err(failure);
         }
-        output.notice(&Text::plain(format!("server started; its data is in {}", server.data.display())));
+        output.print_notice(&Text::plain(format!("server started; its data is in {}", server.data.display())));
 
         let identity = match server.bootstrap_info.take() {
             Some(bootstrap) => {
-                daemon::introduce(&server, &bootstrap, output);
+                daemon::show_bootstrap_info(&server, &bootstrap, output);
                 bootstrap.user
             }
             None => admin_identity(&server.data)?,
@@ -86,7 +89,7 @@ pub fn run(args: UpArgs, global: &GlobalOptions, output: &Output) -> Result<Exit
         // An interrupt stops the server, so do not report that the deploy continues.
         let wait_policy = wait_policy.uninterrupted();
         let deployed = tokio::select! {
-            signal = server.wait_for_stop() => signal.map(|()| Some(stopped(output))),
+            signal = server.wait_for_stop() => signal.map(|()| Some(report_interrupted(output))),
             result = deploy_project(&session, project_files, &args, wait_policy, output) => result.map(|()| None),
         };
 
@@ -94,14 +97,14 @@ pub fn run(args: UpArgs, global: &GlobalOptions, output: &Output) -> Result<Exit
         let result = match deployed {
             Ok(Some(interrupted)) => Ok(interrupted),
             Ok(None) if follows => tokio::select! {
-                signal = server.wait_for_stop() => signal.and_then(|()| done()),
-                followed = status::follow_cluster(&session, output) => followed.and_then(|_| done()),
+                signal = server.wait_for_stop() => signal.and_then(|()| exit_success()),
+                followed = status::follow_cluster(&session, output) => followed.and_then(|_| exit_success()),
             },
-            Ok(None) => server.wait_for_stop().await.and_then(|()| done()),
+            Ok(None) => server.wait_for_stop().await.and_then(|()| exit_success()),
             Err(failure) => Err(failure),
         };
 
-        output.notice(&Text::plain("stopping; containers keep running, and the next `orca up` adopts them"));
+        output.print_notice(&Text::plain("stopping; containers keep running, and the next `orca up` adopts them"));
         server.stop().await;
         result
     })
@@ -116,8 +119,8 @@ async fn connect_to_running_server(
     timeout: Option<Duration>,
 ) -> Option<(Session, SocketAddr)> {
     let identity = admin_identity(data).ok()?;
-    let listen = SocketAddr::new(daemon::reachable(listen.ip()), listen.port());
-    let recorded = daemon::data_dir::written_address(data);
+    let listen = SocketAddr::new(daemon::reachable_ip(listen.ip()), listen.port());
+    let recorded = daemon::data_dir::recorded_address(data);
     for address in recorded.into_iter().chain([listen].into_iter().filter(|listen| recorded != Some(*listen))) {
         let target = local_target(data, address.to_string(), identity.clone());
         if let Ok(session) = Session::open(target, timeout).await {
@@ -133,20 +136,20 @@ fn local_target(data: &Path, address: String, identity: Identity) -> ClusterTarg
 }
 
 /// The server of this machine. A user who can read its data directory needs no context for it.
-pub fn own_server() -> Option<ClusterTarget> {
-    server_of(&daemon::data_dir::default_data_dir().ok()?)
+pub fn default_server() -> Option<ClusterTarget> {
+    server_for_data_dir(&daemon::data_dir::default_data_dir().ok()?)
 }
 
 /// The server that runs on this data directory.
-pub fn server_of(data: &Path) -> Option<ClusterTarget> {
+pub fn server_for_data_dir(data: &Path) -> Option<ClusterTarget> {
     let identity = admin_identity(data).ok()?;
-    Some(local_target(data, daemon::data_dir::written_address(data)?.to_string(), identity))
+    Some(local_target(data, daemon::data_dir::recorded_address(data)?.to_string(), identity))
 }
 
 /// The identity of the admin who bootstrapped the cluster. Any user who can read the data directory may use it.
 fn admin_identity(data: &Path) -> Result<Identity, Failure> {
-    Identity::load(&Layout::new(data).admin(), None, moment::now()).map_err(|error| {
-        Failure::from_error(Exit::Unauthorised, &error).fix(
+    Identity::load(&Layout::new(data).admin_dir(), None, time::now()).map_err(|error| {
+        Failure::from_error(Exit::Unauthorised, &error).with_fix(
             "start `orca server` on this data directory, and deploy with a context of its cluster: orca up --context NAME",
         )
     })
@@ -159,21 +162,23 @@ async fn deploy_project(
     wait_policy: WaitPolicy,
     output: &Output,
 ) -> Result<(), Failure> {
-    let containers = deploy::containers(&project_files.projects);
+    let containers = deploy::container_services(&project_files.projects);
     if !containers.is_empty()
-        && let Some(failure) = deploy::no_engine(&deploy::nodes(session, FIRST_REPORT_TIMEOUT).await?, &containers)
+        && let Some(failure) =
+            deploy::no_engine_failure(&deploy::wait_for_node_reports(session, FIRST_REPORT_TIMEOUT).await?, &containers)
     {
-        return Err(failure.more("orca doctor"));
+        return Err(failure.with_see_also("orca doctor"));
     }
 
     if args.generate_secrets {
         generate_secrets(session, output, &mut project_files).await?;
     }
 
-    let service_names = |project: &orca_model::spec::Project| {
-        project.services.keys().map(|service| project.service_name(service)).collect::<Vec<ServiceName>>()
-    };
-    let names: BTreeSet<ServiceName> = project_files.projects.iter().flat_map(service_names).collect();
+    let names: BTreeSet<ServiceName> = project_files
+        .projects
+        .iter()
+        .flat_map(|project| project.services.keys().map(|service| project.service_name(service)))
+        .collect();
     let options = deploy::DeployOptions { wait_policy, ..deploy::DeployOptions::default() };
     let result = deploy::deploy(session, output, project_files, &options).await?;
     if result.has_failed() {
@@ -189,9 +194,9 @@ async fn deploy_project(
 
 async fn urls(session: &Session, names: &BTreeSet<ServiceName>) -> Result<Urls, Failure> {
     // A node's proxy ports are known once it has sent a report.
-    let nodes = deploy::nodes(session, FIRST_REPORT_TIMEOUT).await?;
+    let nodes = deploy::wait_for_node_reports(session, FIRST_REPORT_TIMEOUT).await?;
     let services = session.status(None).await?.services.into_iter().filter(|service| names.contains(&service.name));
-    Ok(services.map(|service| (service.name.clone(), screen::urls(&service, &nodes))).collect())
+    Ok(services.map(|service| (service.name.clone(), display::service_urls(&service, &nodes))).collect())
 }
 
 /// Sets a random value for each missing secret, but only if nothing else prevents the deploy, so that a rejected
@@ -214,20 +219,20 @@ async fn generate_secrets(session: &Session, output: &Output, project_files: &mu
                 only_needs_random_secrets = false;
             }
             let name = SecretName::new(Some(service.project.clone()), name);
-            names.insert(name.map_err(|error| Failure::from_error(Exit::Input, &error))?);
+            names.insert(name.map_err(|error| Failure::from_error(Exit::InvalidInput, &error))?);
         }
     }
     if !only_needs_random_secrets {
-        return Err(project_files.place(failure));
+        return Err(project_files.locate_conflicts(failure));
     }
 
     let mut secrets = Vec::new();
     for name in &names {
         secrets.push(SetSecret { name: name.clone(), value: random_text()? });
     }
-    session.request(&Request::SetSecrets { secrets }).await?;
+    session.call(call::SetSecrets { secrets }).await?;
     for name in names {
-        output.notice(&Text::plain(format!("secret {name} generated")));
+        output.print_notice(&Text::plain(format!("secret {name} generated")));
     }
     Ok(())
 }
@@ -235,5 +240,5 @@ async fn generate_secrets(session: &Session, output: &Output, project_files: &mu
 fn random_text() -> Result<String, Failure> {
     let mut bytes = [0; SECRET_BYTES];
     aws_lc_rs::rand::fill(&mut bytes).map_err(|_| Failure::general("the operating system returned no random bytes"))?;
-    Ok(bytes.iter().map(|byte| format!("{byte:02x}")).collect())
+    Ok(hex::encode(bytes))
 }

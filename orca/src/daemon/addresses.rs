@@ -3,14 +3,13 @@
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs as _};
 
 use orca_agent::{Mesh, MeshConfig};
-
 use orca_client::exit::Failure;
 use orca_client::host::{ServerArgs, host_name};
 
 /// The known host names and addresses of this server.
-pub fn names(args: &ServerArgs, listen: SocketAddr) -> Vec<String> {
+pub fn server_names(args: &ServerArgs, listen: SocketAddr) -> Vec<String> {
     let advertised = args.advertise.as_deref().and_then(|address| address.rsplit_once(':')).map(|(host, _)| host);
-    let listen_ip = Some(listen.ip()).filter(|ip| !ip.is_unspecified()).or_else(own_address);
+    let listen_ip = Some(listen.ip()).filter(|ip| !ip.is_unspecified()).or_else(default_source_address);
     let loopback = ["localhost", "127.0.0.1", "::1"].map(str::to_owned);
     let names = advertised.map(|host| host.trim_matches(['[', ']']).to_owned());
     names.into_iter().chain(listen_ip.map(|ip| ip.to_string())).chain([host_name()]).chain(loopback).collect()
@@ -24,12 +23,15 @@ pub fn mesh_config(listen: SocketAddr, advertise: &str) -> MeshConfig {
         advertised_port.parse::<u16>().ok().filter(|_| port != 0).map_or(port, |port| port.saturating_add(1));
 
     let host = host.trim_matches(['[', ']']);
-    let resolved = || (host, 0).to_socket_addrs().ok()?.map(|address| address.ip()).find(|ip| !ip.is_loopback());
-    let ip = host.parse().ok().or_else(resolved);
-    let ip = ip.or_else(|| Some(listen.ip()).filter(|ip| !ip.is_unspecified())).or_else(own_address);
-    let ip = ip.unwrap_or_else(|| reachable(listen.ip()));
+    let ip = host.parse().ok().or_else(|| resolve_non_loopback(host));
+    let ip = ip.or_else(|| Some(listen.ip()).filter(|ip| !ip.is_unspecified())).or_else(default_source_address);
+    let ip = ip.unwrap_or_else(|| reachable_ip(listen.ip()));
 
     MeshConfig { listen: SocketAddr::new(listen.ip(), port), advertise: SocketAddr::new(ip, advertised_port) }
+}
+
+fn resolve_non_loopback(host: &str) -> Option<IpAddr> {
+    (host, 0).to_socket_addrs().ok()?.map(|address| address.ip()).find(|ip| !ip.is_loopback())
 }
 
 fn mesh_port(listen: SocketAddr) -> u16 {
@@ -45,18 +47,18 @@ pub fn check_mesh_port(listen: SocketAddr) -> Result<(), Failure> {
         return Ok(());
     }
     Err(Failure::general("all mesh UDP ports are in use")
-        .why("each earlier process of this server keeps one until its connections to other nodes have closed")
-        .fix("wait for those connections to close, or restart the server, which closes them"))
+        .with_cause("each earlier process of this server keeps one until its connections to other nodes have closed")
+        .with_fix("wait for those connections to close, or restart the server, which closes them"))
 }
 
 /// The source address of the default route.
-fn own_address() -> Option<IpAddr> {
+fn default_source_address() -> Option<IpAddr> {
     // A documentation address (RFC 5737) takes the default route.
-    towards((Ipv4Addr::new(192, 0, 2, 1), 9).into())
+    source_address_for((Ipv4Addr::new(192, 0, 2, 1), 9).into())
 }
 
 /// The source address of the route to `other`. Nothing is sent.
-pub fn towards(other: SocketAddr) -> Option<IpAddr> {
+pub fn source_address_for(other: SocketAddr) -> Option<IpAddr> {
     let any: IpAddr = if other.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
     let socket = std::net::UdpSocket::bind((any, 0)).ok()?;
     socket.connect(other).ok()?;
@@ -74,7 +76,7 @@ pub fn api_address(listen: SocketAddr) -> SocketAddr {
 }
 
 /// An address of this machine under which a socket bound to `ip` is reached.
-pub fn reachable(ip: IpAddr) -> IpAddr {
+pub fn reachable_ip(ip: IpAddr) -> IpAddr {
     match ip {
         IpAddr::V4(ip) if ip.is_unspecified() => Ipv4Addr::LOCALHOST.into(),
         IpAddr::V6(ip) if ip.is_unspecified() => Ipv6Addr::LOCALHOST.into(),
@@ -83,7 +85,7 @@ pub fn reachable(ip: IpAddr) -> IpAddr {
 }
 
 /// The default advertised address of a server that listens on `listen`.
-pub fn advertised(listen: SocketAddr) -> String {
-    let ip = Some(listen.ip()).filter(|ip| !ip.is_unspecified()).or_else(own_address);
+pub fn advertised_address(listen: SocketAddr) -> String {
+    let ip = Some(listen.ip()).filter(|ip| !ip.is_unspecified()).or_else(default_source_address);
     SocketAddr::new(ip.unwrap_or(listen.ip()), listen.port()).to_string()
 }

@@ -2,19 +2,19 @@
 
 use std::io::{self, IsTerminal as _};
 
+use orca_client::context::{Credential, save_bootstrap_context};
+use orca_client::output::Output;
 use orca_control::{BootstrapInfo, Layout};
 use orca_wire::identity::file as private;
 use zeroize::Zeroizing;
 
 use super::Server;
-use orca_client::context::{Credential, write_bootstrapped};
-use orca_client::output::Output;
 
 /// Shows the admin token once, and names the key file to back up.
-pub fn introduce(server: &Server, info: &BootstrapInfo, output: &Output) {
+pub fn show_bootstrap_info(server: &Server, info: &BootstrapInfo, output: &Output) {
     let has_access = show_credentials(server, info, output);
     // Otherwise the next start shows the message again.
-    if has_access && let Err(error) = info.told() {
+    if has_access && let Err(error) = info.mark_displayed() {
         output.print_to_stderr(&format!("  the next start will show this again: {error}\n"));
     }
 }
@@ -25,7 +25,7 @@ fn show_credentials(server: &Server, info: &BootstrapInfo, output: &Output) -> b
     let verb = if info.is_restored { "restored" } else { "bootstrapped" };
     output.print_to_stderr(&format!("cluster `{name}` {verb} in {}\n", server.data.display()));
 
-    match write_bootstrapped(name, server.address().into_iter().collect(), Credential::Identity(&info.user)) {
+    match save_bootstrap_context(name, server.address().into_iter().collect(), Credential::Identity(&info.user)) {
         Ok(contexts) => {
             output.print_to_stderr(&format!("  credentials for this user are saved in {}\n", contexts.display()))
         }
@@ -48,7 +48,7 @@ fn show_credentials(server: &Server, info: &BootstrapInfo, output: &Output) -> b
     }
 
     // The output may be unattended, and a printed token would remain in a journal where other users could find it.
-    let file = Layout::new(&server.data).admin().join("token");
+    let file = Layout::new(&server.data).admin_dir().join("token");
     let text = Zeroizing::new(format!("{}\n", *info.token));
     match private::replace(&file, text.as_bytes()) {
         Ok(()) => output.print_to_stderr(&format!("  admin token: saved in {}\n", file.display())),

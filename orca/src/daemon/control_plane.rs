@@ -5,7 +5,9 @@ use std::net::{SocketAddr, UdpSocket};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use orca_control::bootstrap::untold;
+use orca_client::exit::Failure;
+use orca_client::host::{ServerArgs, host_name};
+use orca_control::bootstrap::load_pending_info;
 use orca_control::{ApiListener, BootstrapInfo, Control};
 use orca_model::desired::DesiredState;
 use orca_model::id::Label;
@@ -18,21 +20,18 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
-use super::addresses::{advertised, api_address, names, reachable};
+use super::addresses::{advertised_address, api_address, reachable_ip, server_names};
 use super::data_dir;
 use super::data_dir::unseal_source;
-use super::supervisor::{ControlPlaneState, Supervisor, not_started};
-use orca_client::exit::Failure;
-use orca_client::host::ServerArgs;
-use orca_client::host::host_name;
+use super::supervisor::{ControlPlaneState, Supervisor, start_failure};
 
 /// Names a file with the root certificates to trust for the ACME server in `acme_directory`.
-const ACME_ROOT: &str = "ORCA_ACME_ROOT";
+const ACME_ROOT_VARIABLE: &str = "ORCA_ACME_ROOT";
 /// Replaces the default of `min_healthy_secs`, for development and test clusters.
-const MIN_HEALTHY: &str = "ORCA_MIN_HEALTHY_SECS";
+const MIN_HEALTHY_VARIABLE: &str = "ORCA_MIN_HEALTHY_SECS";
 /// A closed QUIC connection keeps its socket for three probe timeouts, which are long on a loaded machine.
-const PORT_RELEASE_MAX: Duration = Duration::from_secs(20);
-const PORT_POLL: Duration = Duration::from_millis(20);
+const PORT_RELEASE_TIMEOUT: Duration = Duration::from_secs(20);
+const PORT_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The handles to the control plane that the rest of the process uses.
 pub struct ControlPlaneHandle {
@@ -54,25 +53,23 @@ impl ControlPlaneHandle {
         stop: &CancellationToken,
     ) -> Result<ControlPlaneHandle, Failure> {
         // A node without replicas of its own still routes requests to those of other nodes.
-        let has_routes =
-            |desired: &DesiredState| desired.tables.services.values().any(|service| !service.backends.is_empty());
         let is_serving = desired.is_some_and(|desired| !desired.replicas.is_empty() || has_routes(desired));
 
         let (listener, opened, bootstrap_info) = match is_serving || orca_control::has_peers(&config.data_dir) {
             true => {
-                let bootstrap_info = untold(&orca_control::Layout::new(&config.data_dir));
-                (ApiListener::open(&config).await.map_err(not_started)?, None, bootstrap_info)
+                let bootstrap_info = load_pending_info(&orca_control::Layout::new(&config.data_dir));
+                (ApiListener::open(&config).await.map_err(start_failure)?, None, bootstrap_info)
             }
             false => {
-                let (mut control, handle) = Control::start(config.clone()).await.map_err(not_started)?;
-                let bootstrap_info = control.founded();
-                (handle.front().clone(), Some((control, handle)), bootstrap_info)
+                let (mut control, handle) = Control::start(config.clone()).await.map_err(start_failure)?;
+                let bootstrap_info = control.take_bootstrap_info();
+                (handle.api_listener().clone(), Some((control, handle)), bootstrap_info)
             }
         };
 
         let quic = listener.quic_address();
         let identity = listener.identities();
-        let local_address = Some(SocketAddr::new(reachable(quic.ip()), quic.port()));
+        let local_address = Some(SocketAddr::new(reachable_ip(quic.ip()), quic.port()));
 
         let supervisor = Supervisor { config, listener, state, stop: stop.clone() };
         Ok(ControlPlaneHandle {
@@ -106,27 +103,34 @@ impl ControlPlaneHandle {
     }
 }
 
+fn has_routes(desired: &DesiredState) -> bool {
+    desired.tables.services.values().any(|service| !service.backends.is_empty())
+}
+
 /// Waits until the predecessor has released the control plane's UDP port, which can be after it has passed on its
 /// listeners. If the port stays in use, opening the control plane reports the error.
 pub async fn wait_for_port(listen: SocketAddr) {
-    let deadline = Instant::now() + PORT_RELEASE_MAX;
-    let is_in_use = || UdpSocket::bind(listen).is_err_and(|error| error.kind() == ErrorKind::AddrInUse);
-    while is_in_use() && Instant::now() < deadline {
-        sleep(PORT_POLL).await;
+    let deadline = Instant::now() + PORT_RELEASE_TIMEOUT;
+    while is_in_use(listen) && Instant::now() < deadline {
+        sleep(PORT_POLL_INTERVAL).await;
     }
+}
+
+fn is_in_use(address: SocketAddr) -> bool {
+    UdpSocket::bind(address).is_err_and(|error| error.kind() == ErrorKind::AddrInUse)
 }
 
 /// The identity of a machine that joined as an agent.
 pub fn agent_identity(data: &Path) -> Option<Identity> {
     // An expired certificate still identifies the node.
-    let identity = Identity::load(&orca_control::Layout::new(data).node(), None, Timestamp(0)).ok()?;
+    let identity = Identity::load(&orca_control::Layout::new(data).node_dir(), None, Timestamp(0)).ok()?;
     matches!(identity.peer(), Peer::Node { raft: None, .. }).then_some(identity)
 }
 
 /// The control plane that these arguments describe.
 pub fn control_config(args: &ServerArgs, data: &Path) -> Result<orca_control::Config, Failure> {
     let name = args.name.clone().unwrap_or_else(host_name);
-    let listen = data_dir::listen(args, data);
+    let listen = data_dir::listen_address(args, data);
     Ok(orca_control::Config {
         data_dir: data.to_owned(),
         listen_quic: listen,
@@ -135,9 +139,9 @@ pub fn control_config(args: &ServerArgs, data: &Path) -> Result<orca_control::Co
         cluster_name: Label::new(&name.to_lowercase()).unwrap_or_else(|_| Label::new("orca").expect("a label")),
         node_name: name,
         unseal: unseal_source(args, data)?,
-        advertise: args.advertise.clone().unwrap_or_else(|| advertised(listen)),
-        names: names(args, listen),
-        acme_root: std::env::var_os(ACME_ROOT).filter(|path| !path.is_empty()).map(PathBuf::from),
+        advertise: args.advertise.clone().unwrap_or_else(|| advertised_address(listen)),
+        names: server_names(args, listen),
+        acme_root: std::env::var_os(ACME_ROOT_VARIABLE).filter(|path| !path.is_empty()).map(PathBuf::from),
         acme_check_address: None,
         reconnect_wait: orca_control::RECONNECT_WAIT,
         default_min_healthy: default_min_healthy()?,
@@ -145,14 +149,14 @@ pub fn control_config(args: &ServerArgs, data: &Path) -> Result<orca_control::Co
 }
 
 fn default_min_healthy() -> Result<Duration, Failure> {
-    let Some(value) = std::env::var_os(MIN_HEALTHY).filter(|value| !value.is_empty()) else {
+    let Some(value) = std::env::var_os(MIN_HEALTHY_VARIABLE).filter(|value| !value.is_empty()) else {
         return Ok(Deploy::MIN_HEALTHY);
     };
 
     let text = value.to_string_lossy();
     let seconds: u16 = text.parse().map_err(|error| {
-        Failure::input(format!("{MIN_HEALTHY} has the invalid value `{text}`: {error}"))
-            .fix("set it to a whole number of seconds, such as 5, or unset it")
+        Failure::invalid_input(format!("{MIN_HEALTHY_VARIABLE} has the invalid value `{text}`: {error}"))
+            .with_fix("set it to a whole number of seconds, such as 5, or unset it")
     })?;
 
     Ok(Duration::from_secs(seconds.into()))
@@ -168,11 +172,11 @@ mod tests {
     async fn a_successor_waits_a_limited_time_for_the_port_of_its_predecessor() {
         let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
         let address = socket.local_addr().unwrap();
-        timeout(PORT_RELEASE_MAX * 2, wait_for_port(address)).await.expect("the wait is limited");
+        timeout(PORT_RELEASE_TIMEOUT * 2, wait_for_port(address)).await.expect("the wait is limited");
 
         let mut waiting = std::pin::pin!(wait_for_port(address));
-        assert!(timeout(PORT_RELEASE_MAX / 4, &mut waiting).await.is_err(), "the port is still in use");
+        assert!(timeout(PORT_RELEASE_TIMEOUT / 4, &mut waiting).await.is_err(), "the port is still in use");
         drop(socket);
-        timeout(PORT_RELEASE_MAX / 4, waiting).await.expect("the port is free");
+        timeout(PORT_RELEASE_TIMEOUT / 4, waiting).await.expect("the port is free");
     }
 }

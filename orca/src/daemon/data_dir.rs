@@ -7,34 +7,27 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 
+use orca_client::exit::{Exit, Failure};
+use orca_client::host::ServerArgs;
 use orca_control::UnsealSource;
 use orca_control::pki::vault::UNSEAL_KEY_VARIABLE;
 use orca_wire::identity::file as private;
 use tracing::warn;
 use zeroize::Zeroizing;
 
-use orca_client::exit::{Exit, Failure};
-use orca_client::host::ServerArgs;
-
 /// Locks the data directory while this process uses it, because two agents would compete for the same containers. The
 /// lock is on the directory itself, so it works on a full disk.
 pub fn lock(data: &Path) -> Result<File, Failure> {
-    let unusable = |error: &io::Error| {
-        Failure::general(format!("the data directory {} cannot be used", data.display()))
-            .why(error.to_string())
-            .fix("change its owner to this user, or choose another with --data-dir DIR")
-    };
-
     let created = DirBuilder::new().recursive(true).mode(0o700).create(data);
-    let directory = created.and_then(|()| File::open(data)).map_err(|error| unusable(&error))?;
+    let directory = created.and_then(|()| File::open(data)).map_err(|error| unusable_directory(data, &error))?;
     check_permissions(data, &directory)?;
 
     match directory.try_lock() {
         Ok(()) => {}
         Err(TryLockError::WouldBlock) => {
             let failure = Failure::general(format!("{} is in use by another server", data.display()));
-            let address = written_address(data).map(|address| format!("it is listening on {address}"));
-            return Err(address.into_iter().fold(failure, Failure::why).fix(
+            let address = recorded_address(data).map(|address| format!("it is listening on {address}"));
+            return Err(address.into_iter().fold(failure, Failure::with_cause).with_fix(
                 "stop that server, take over from it with `orca server --take-over`, or choose another --data-dir DIR",
             ));
         }
@@ -45,13 +38,19 @@ pub fn lock(data: &Path) -> Result<File, Failure> {
     Ok(directory)
 }
 
+fn unusable_directory(data: &Path, error: &io::Error) -> Failure {
+    Failure::general(format!("the data directory {} cannot be used", data.display()))
+        .with_cause(error.to_string())
+        .with_fix("change its owner to this user, or choose another with --data-dir DIR")
+}
+
 /// The file in the data directory with the server addresses that the agent last learned.
 pub const SERVERS_FILE: &str = orca_control::SERVERS_FILE;
 /// The file with the default listen address, in the data directory of a joined machine.
 pub const LISTEN_FILE: &str = "listen";
-const LISTEN: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 6880);
+const DEFAULT_LISTEN: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 6880);
 
-/// In the data directory of a witness; an empty file.
+/// An empty file that marks the data directory of a witness.
 pub const WITNESS_FILE: &str = "witness";
 
 /// Whether the node of this directory joined as a witness.
@@ -60,13 +59,13 @@ pub fn is_witness(data: &Path) -> bool {
 }
 
 /// Stores the address that the node listens on when `--listen` is absent.
-pub fn write_listen(data: &Path, listen: SocketAddr) -> io::Result<()> {
+pub fn write_listen_address(data: &Path, listen: SocketAddr) -> io::Result<()> {
     private::replace(&data.join(LISTEN_FILE), format!("{listen}\n").as_bytes()).map_err(io::Error::other)
 }
 
 /// The listen address of this directory's server: the argument if given, otherwise the address stored when it joined.
-pub fn listen(args: &ServerArgs, data: &Path) -> SocketAddr {
-    args.listen.or_else(|| read_address(&data.join(LISTEN_FILE))).unwrap_or(LISTEN)
+pub fn listen_address(args: &ServerArgs, data: &Path) -> SocketAddr {
+    args.listen.or_else(|| read_address(&data.join(LISTEN_FILE))).unwrap_or(DEFAULT_LISTEN)
 }
 
 fn read_address(file: &Path) -> Option<SocketAddr> {
@@ -91,13 +90,13 @@ pub fn write_address(data: &Path, address: SocketAddr) {
 
 /// The address recorded by the last server of this directory. It may be stale, so the caller must verify which server
 /// responds.
-pub fn written_address(data: &Path) -> Option<SocketAddr> {
+pub fn recorded_address(data: &Path) -> Option<SocketAddr> {
     read_address(&data.join(ADDRESS_FILE))
 }
 
 /// Removes the recorded address, unless another server has replaced it.
-pub fn forget_address(data: &Path, address: SocketAddr) {
-    if written_address(data) == Some(address) {
+pub fn remove_recorded_address(data: &Path, address: SocketAddr) {
+    if recorded_address(data) == Some(address) {
         // A leftover address is detected as stale.
         let _ = fs::remove_file(data.join(ADDRESS_FILE));
     }
@@ -120,13 +119,13 @@ fn check_permissions(data: &Path, directory: &File) -> Result<(), Failure> {
     // Ownership by root is accepted, because root has full access anyway.
     if owner != own_uid && owner != 0 {
         return Err(Failure::general(format!("the data directory {path} belongs to another user (uid {owner})"))
-            .why("its owner could replace everything this server runs")
-            .fix(format!("chown {own_uid} {path}, or choose another with --data-dir DIR")));
+            .with_cause("its owner could replace everything this server runs")
+            .with_fix(format!("chown {own_uid} {path}, or choose another with --data-dir DIR")));
     }
     if mode & 0o022 != 0 {
         return Err(Failure::general(format!("other users can write to the data directory {path} (mode {mode:o})"))
-            .why("they could replace everything this server runs")
-            .fix(format!("chmod go-w {path}, and check that nothing in it was changed")));
+            .with_cause("they could replace everything this server runs")
+            .with_fix(format!("chmod go-w {path}, and check that nothing in it was changed")));
     }
     Ok(())
 }
@@ -137,7 +136,8 @@ fn is_root() -> bool {
 
 fn home() -> Result<PathBuf, Failure> {
     std::env::var_os("HOME").map(PathBuf::from).ok_or_else(|| {
-        Failure::input("HOME is not set, so there is no default data directory").fix("choose one with --data-dir DIR")
+        Failure::invalid_input("HOME is not set, so there is no default data directory")
+            .with_fix("choose one with --data-dir DIR")
     })
 }
 
@@ -186,16 +186,16 @@ mod tests {
     fn a_recorded_address_is_found_and_removed_only_by_its_own_server() {
         let data = tempfile::tempdir().unwrap();
         let [ours, other]: [SocketAddr; 2] = ["127.0.0.1:7001", "[::1]:7002"].map(|text| text.parse().unwrap());
-        assert_eq!(written_address(data.path()), None);
+        assert_eq!(recorded_address(data.path()), None);
         write_address(data.path(), ours);
-        assert_eq!(written_address(data.path()), Some(ours));
+        assert_eq!(recorded_address(data.path()), Some(ours));
         write_address(data.path(), other);
-        forget_address(data.path(), ours);
-        assert_eq!(written_address(data.path()), Some(other));
-        forget_address(data.path(), other);
-        assert_eq!(written_address(data.path()), None);
+        remove_recorded_address(data.path(), ours);
+        assert_eq!(recorded_address(data.path()), Some(other));
+        remove_recorded_address(data.path(), other);
+        assert_eq!(recorded_address(data.path()), None);
         fs::write(data.path().join(ADDRESS_FILE), "nonsense").unwrap();
-        assert_eq!(written_address(data.path()), None);
+        assert_eq!(recorded_address(data.path()), None);
     }
 
     #[test]
@@ -206,7 +206,7 @@ mod tests {
             fs::set_permissions(data.path(), fs::Permissions::from_mode(mode)).unwrap();
             let failure = lock(data.path()).unwrap_err();
             assert!(failure.message.contains(&format!("(mode {mode:o})")), "{failure}");
-            assert!(failure.fix.iter().any(|fix| fix.starts_with("chmod go-w ")), "{failure}");
+            assert!(failure.fixes.iter().any(|fix| fix.starts_with("chmod go-w ")), "{failure}");
         }
 
         fs::set_permissions(data.path(), fs::Permissions::from_mode(0o755)).unwrap();

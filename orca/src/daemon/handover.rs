@@ -50,7 +50,7 @@ use tokio::sync::watch;
 use tokio::time::{interval, timeout};
 use tracing::{debug, warn};
 
-const SOCKET: &str = "handover";
+const SOCKET_FILE: &str = "handover";
 const REQUEST: &[u8; 16] = b"orca handover 4\n";
 /// The request of a process without HTTPS support. It receives only the sockets that it can serve.
 const REQUEST_V3: &[u8; 16] = b"orca handover 3\n";
@@ -60,7 +60,7 @@ const SERVING: &[u8; 1] = b"s";
 /// The maximum number of listening sockets in one handover. Linux allows 253 in a message.
 const SOCKETS_MAX: usize = 252;
 /// The limit for each kind of socket. There is one socket per core and address.
-pub const SOCKETS_EACH_MAX: usize = SOCKETS_MAX / 2;
+pub const SOCKETS_PER_KIND_MAX: usize = SOCKETS_MAX / 2;
 /// The time for the predecessor to close its store, and for the successor to decide whether to continue.
 const STEP_TIMEOUT: Duration = Duration::from_secs(60);
 /// The interval between counter reports. It matches a node's report interval while a replica drains.
@@ -121,13 +121,13 @@ impl PredecessorProcess {
 
 impl HandoverListener {
     pub fn path(data: &Path) -> PathBuf {
-        data.join(SOCKET)
+        data.join(SOCKET_FILE)
     }
 
     /// Opens the socket, accessible only to the owner of the data directory. Replaces a socket left by a killed
     /// process.
     pub fn open(data: &Path) -> io::Result<HandoverListener> {
-        let path = data.join(SOCKET);
+        let path = data.join(SOCKET_FILE);
         match fs::remove_file(&path) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
             _ => {}
@@ -144,7 +144,7 @@ impl HandoverListener {
         loop {
             let (stream, _) = self.listener.accept().await?;
             let stream = stream.into_std()?;
-            let reading = blocking(move || {
+            let reading = run_blocking(move || {
                 configure_stream(&stream)?;
                 let mut request = [0; REQUEST.len()];
                 (&stream).read_exact(&mut request)?;
@@ -163,10 +163,10 @@ impl HandoverListener {
 impl Successor {
     /// Sends the sockets and waits for the successor to commit.
     pub async fn send_listeners(self, listeners: Listeners) -> io::Result<SuccessorConnection> {
-        let sending = blocking(move || {
+        let sending = run_blocking(move || {
             let Successor { stream, takes_https } = self;
-            let http = listeners.http.iter().take(SOCKETS_EACH_MAX);
-            let https = listeners.https.iter().take(if takes_https { SOCKETS_EACH_MAX } else { 0 });
+            let http = listeners.http.iter().take(SOCKETS_PER_KIND_MAX);
+            let https = listeners.https.iter().take(if takes_https { SOCKETS_PER_KIND_MAX } else { 0 });
             let counts = [http.len(), https.len()].map(|count| u8::try_from(count).unwrap_or(u8::MAX));
             let payload = if takes_https { &counts[..] } else { &counts[..1] };
             let descriptors: Vec<_> = http.chain(https).map(|listener| listener.as_fd()).collect();
@@ -224,8 +224,8 @@ impl SuccessorConnection {
 
 /// Requests a handover from the server of this data directory. Returns `None` if no server is running.
 pub async fn request(data: &Path) -> io::Result<Option<HandedOverSockets>> {
-    let path = data.join(SOCKET);
-    blocking(move || {
+    let path = data.join(SOCKET_FILE);
+    run_blocking(move || {
         let response = request_with(REQUEST, &path)?;
         match response {
             // A server without HTTPS support rejected the request.
@@ -301,7 +301,7 @@ impl Predecessor {
     /// Commits to the handover, which cannot be undone. Fails if the predecessor has exited, or has stopped waiting and
     /// must not be disturbed. Its counters are tracked until it has drained or exited.
     pub async fn commit(self) -> io::Result<(PredecessorConnection, watch::Receiver<HandoverCounters>)> {
-        let stream = blocking(move || {
+        let stream = run_blocking(move || {
             let Predecessor(stream) = self;
             (&stream).write_all(COMMIT)?;
             expect_message(&stream, COMMIT_CONFIRMED)?;
@@ -380,7 +380,7 @@ fn into_async(stream: UnixStream) -> io::Result<tokio::net::UnixStream> {
     tokio::net::UnixStream::from_std(stream)
 }
 
-async fn blocking<T: Send + 'static>(work: impl FnOnce() -> io::Result<T> + Send + 'static) -> io::Result<T> {
+async fn run_blocking<T: Send + 'static>(work: impl FnOnce() -> io::Result<T> + Send + 'static) -> io::Result<T> {
     tokio::task::spawn_blocking(work).await.map_err(io::Error::other)?
 }
 
@@ -411,7 +411,7 @@ mod tests {
     async fn a_process_without_https_support_exchanges_only_http_sockets() {
         let data = tempfile::tempdir().unwrap();
         let handover_listener = HandoverListener::open(data.path()).unwrap();
-        let path = data.path().join(SOCKET);
+        let path = data.path().join(SOCKET_FILE);
         let old = tokio::spawn(async move {
             let listener = TcpListener::bind("127.0.0.1:0").unwrap();
             // Like an older release, reject requests for a newer protocol version.
@@ -504,14 +504,14 @@ mod tests {
     async fn a_successor_that_dies_is_an_error_and_the_handover_socket_stays_open() {
         let data = tempfile::tempdir().unwrap();
         let handover_listener = HandoverListener::open(data.path()).unwrap();
-        let path = data.path().join(SOCKET);
+        let path = data.path().join(SOCKET_FILE);
         let failing_successor =
             tokio::task::spawn_blocking(move || UnixStream::connect(path).unwrap().write_all(REQUEST));
         let successor = handover_listener.accept().await.unwrap();
         failing_successor.await.unwrap().unwrap();
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         successor.send_listeners(with_https(listener)).await.unwrap_err();
-        assert!(data.path().join(SOCKET).exists());
+        assert!(data.path().join(SOCKET_FILE).exists());
     }
 
     #[tokio::test]
@@ -543,7 +543,7 @@ mod tests {
 
         let Successor { stream, .. } = old.await.unwrap().unwrap();
         // This is only the first step of `send_listeners`.
-        let sending = blocking(move || {
+        let sending = run_blocking(move || {
             let descriptors = [listener.as_fd()];
             let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
             let mut ancillary = SendAncillaryBuffer::new(&mut space);

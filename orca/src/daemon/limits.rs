@@ -1,12 +1,11 @@
 //! The resource limits of a server process, and the connection limit that follows from its open file limit.
 
+use orca_client::exit::Failure;
 use orca_dataplane::{FILES_PER_WORKER, Limits};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tracing::warn;
 
-use orca_client::exit::Failure;
-
-/// Files that may be open besides the proxy's connections: the store, the engine, the CLI.
+/// Files that may be open besides the proxy's connections: the store, the container engine, the CLI.
 const FILES_RESERVED: u64 = 256;
 /// A connection takes a file for the client and one for the replica.
 const FILES_PER_CONNECTION: u64 = 2;
@@ -21,7 +20,7 @@ pub fn disable_core_dumps() {
 }
 
 /// Raises the soft open file limit to the hard limit. The low default exists for select(2), which Orca does not use.
-pub fn raise_files_max() {
+pub fn raise_open_file_limit() {
     let limit = getrlimit(Resource::Nofile);
     if let Err(error) = setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit }) {
         warn!(%error, files = limit.current, "cannot raise the open file limit: the proxy will accept fewer \
@@ -30,7 +29,7 @@ pub fn raise_files_max() {
 }
 
 /// Fails if the limit is so low that the server could accept a connection but not open a certificate for it.
-pub fn check_files_max() -> Result<(), Failure> {
+pub fn check_open_file_limit() -> Result<(), Failure> {
     let files = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
     if files >= FILES_RESERVED {
         return Ok(());
@@ -38,8 +37,8 @@ pub fn check_files_max() -> Result<(), Failure> {
     Err(Failure::general(format!(
         "this process may open only {files} files, but the server needs at least {FILES_RESERVED}"
     ))
-    .why("the store, the container engine, the CLI and each request use file descriptors")
-    .fix("raise the limit: `ulimit -n 65536` in the shell, or LimitNOFILE=65536 in the systemd unit"))
+    .with_cause("the store, the container engine, the CLI and each request use file descriptors")
+    .with_fix("raise the limit: `ulimit -n 65536` in the shell, or LimitNOFILE=65536 in the systemd unit"))
 }
 
 /// Proxy connections may use four fifths of the unreserved files, up to the proxy's default limit.
@@ -60,7 +59,7 @@ mod tests {
 
     #[test]
     fn the_file_limit_is_raised_and_connections_leave_the_reserved_files_free() {
-        raise_files_max();
+        raise_open_file_limit();
         let files = getrlimit(Resource::Nofile);
         assert_eq!(files.current, files.maximum);
         for (files, workers) in [(1024, 2), (4096, 64), (524_288, 8), (u64::MAX, 1)] {

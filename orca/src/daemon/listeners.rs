@@ -11,18 +11,17 @@ use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener};
 use std::os::fd::{AsFd, OwnedFd};
 
 use orca_agent::network::discovery::{NamedSockets, SocketStore};
+use orca_client::host::{PORT_PUBLIC, PORT_UNPRIVILEGED, ServerArgs, default_https_address};
 use orca_dataplane::{DataPlane, Families, Listeners, StartError, listen_on};
 use rustix::net::{Shutdown, shutdown, sockopt};
 use tokio::sync::mpsc::UnboundedReceiver;
 use tracing::{info, warn};
 
-use crate::daemon::handover::SOCKETS_EACH_MAX;
+use crate::daemon::handover::SOCKETS_PER_KIND_MAX;
 use crate::daemon::systemd;
-use orca_client::host::ServerArgs;
-use orca_client::host::{PORT_PUBLIC, PORT_UNPRIVILEGED, default_https_address};
 
 /// The name of the sockets in the file descriptor store.
-const NAME: &str = "orca-listener";
+const FD_STORE_NAME: &str = "orca-listener";
 
 /// The addresses from the command line.
 #[derive(Debug, Clone, Copy, Default)]
@@ -51,17 +50,17 @@ pub fn open(
     stored: Vec<(String, OwnedFd)>,
     workers: usize,
 ) -> Result<Listeners, StartError> {
-    let stored = stored.into_iter().filter(|(name, _)| name == NAME).map(|(_, socket)| socket.into()).collect();
+    let stored =
+        stored.into_iter().filter(|(name, _)| name == FD_STORE_NAME).map(|(_, socket)| socket.into()).collect();
     // The sockets of both address families must fit into one handover.
-    let mut sockets = Sockets { stored, count: workers.clamp(1, SOCKETS_EACH_MAX / 2) };
+    let mut sockets = Sockets { stored, count: workers.clamp(1, SOCKETS_PER_KIND_MAX / 2) };
     let is_successor = handed_over.is_some();
     let Listeners { mut http, mut https } = handed_over.unwrap_or_default();
 
     if http.is_empty() {
-        let any = |port| SocketAddr::new(Ipv4Addr::UNSPECIFIED.into(), port);
-        http = match sockets.claim(addresses.http.unwrap_or(any(PORT_PUBLIC)), Families::All) {
+        http = match sockets.claim(addresses.http.unwrap_or(any_ipv4(PORT_PUBLIC)), Families::All) {
             Err(StartError::Denied(_)) if addresses.http.is_none() => {
-                sockets.claim(any(PORT_UNPRIVILEGED), Families::All)?
+                sockets.claim(any_ipv4(PORT_UNPRIVILEGED), Families::All)?
             }
             claimed => claimed?,
         };
@@ -89,11 +88,15 @@ pub fn open(
     Ok(Listeners { http, https })
 }
 
+fn any_ipv4(port: u16) -> SocketAddr {
+    SocketAddr::new(Ipv4Addr::UNSPECIFIED.into(), port)
+}
+
 /// Stores the proxy's sockets in systemd, which keeps them open for the next process.
 pub fn store(dataplane: &DataPlane) {
     match dataplane.listeners() {
         Ok(Listeners { http, https }) => {
-            systemd::store(NAME, &http.iter().chain(&https).map(AsFd::as_fd).collect::<Vec<_>>())
+            systemd::store(FD_STORE_NAME, &http.iter().chain(&https).map(AsFd::as_fd).collect::<Vec<_>>())
         }
         Err(error) => warn!(%error, "cannot pass the listeners to systemd; a restart will refuse connections"),
     }
@@ -103,7 +106,7 @@ pub fn store(dataplane: &DataPlane) {
 pub async fn store_discovery_sockets(mut updates: UnboundedReceiver<NamedSockets>) {
     while let Some(sockets) = updates.recv().await {
         for name in SocketStore::NAMES {
-            let named = sockets.iter().filter(|(own, _)| own == name).map(|(_, socket)| socket.as_fd());
+            let named = sockets.iter().filter(|(socket_name, _)| socket_name == name).map(|(_, socket)| socket.as_fd());
             systemd::replace_stored(name, &named.collect::<Vec<_>>());
         }
     }
@@ -112,16 +115,13 @@ pub async fn store_discovery_sockets(mut updates: UnboundedReceiver<NamedSockets
 impl Sockets {
     /// The stored sockets of this address, or new ones.
     fn claim(&mut self, address: SocketAddr, families: Families) -> Result<Vec<TcpListener>, StartError> {
-        let matches_address = |socket: &mut TcpListener| {
-            socket.local_addr().is_ok_and(|own| own == address)
-                && (address.is_ipv4() || sockopt::ipv6_v6only(&*socket) == Ok(families == Families::Ipv6Only))
-        };
-        let claimed: Vec<TcpListener> = self.stored.extract_if(.., matches_address).collect();
+        let claimed: Vec<TcpListener> =
+            self.stored.extract_if(.., |socket| is_bound_to(socket, address, families)).collect();
         if !claimed.is_empty() {
             return Ok(claimed);
         }
 
-        self.shut_down(|own| own.port() == address.port());
+        self.shut_down(|bound| bound.port() == address.port());
         listen_on(address, families, self.count)
     }
 
@@ -129,7 +129,7 @@ impl Sockets {
     fn add_ipv6(&mut self, listeners: &mut Vec<TcpListener>) {
         let addresses: Vec<SocketAddr> = listeners.iter().filter_map(|socket| socket.local_addr().ok()).collect();
         let is_ipv4_only = addresses.iter().all(|address| address.ip() == Ipv4Addr::UNSPECIFIED);
-        let free_slots = SOCKETS_EACH_MAX.saturating_sub(listeners.len());
+        let free_slots = SOCKETS_PER_KIND_MAX.saturating_sub(listeners.len());
         let Some(ipv4) = addresses.first().filter(|_| is_ipv4_only && free_slots > 0) else { return };
 
         self.count = self.count.min(free_slots);
@@ -149,6 +149,11 @@ impl Sockets {
     }
 }
 
+fn is_bound_to(socket: &TcpListener, address: SocketAddr, families: Families) -> bool {
+    socket.local_addr().is_ok_and(|bound| bound == address)
+        && (address.is_ipv4() || sockopt::ipv6_v6only(socket) == Ok(families == Families::Ipv6Only))
+}
+
 #[cfg(test)]
 mod tests {
     use std::net::TcpStream;
@@ -160,8 +165,8 @@ mod tests {
     }
 
     /// The descriptors that systemd passes while it keeps its own copies of `stored`.
-    fn passed(stored: &[TcpListener]) -> Vec<(String, OwnedFd)> {
-        stored.iter().map(|socket| (NAME.to_owned(), socket.try_clone().unwrap().into())).collect()
+    fn passed_descriptors(stored: &[TcpListener]) -> Vec<(String, OwnedFd)> {
+        stored.iter().map(|socket| (FD_STORE_NAME.to_owned(), socket.try_clone().unwrap().into())).collect()
     }
 
     #[test]
@@ -171,13 +176,16 @@ mod tests {
         let address = stored[0].local_addr().unwrap();
         let waiting = TcpStream::connect(address).unwrap();
         for workers in [1, 8] {
-            assert_eq!(open(http_addresses(address), None, passed(&stored), workers).unwrap().http.len(), 4);
+            assert_eq!(
+                open(http_addresses(address), None, passed_descriptors(&stored), workers).unwrap().http.len(),
+                4
+            );
         }
         let accepted = stored.iter().find_map(|socket| socket.accept().ok()).unwrap();
         assert_eq!(accepted.1, waiting.local_addr().unwrap());
 
         let moved = SocketAddr::from(([127, 0, 0, 2], address.port()));
-        let listeners = open(http_addresses(moved), None, passed(&stored), 2).unwrap();
+        let listeners = open(http_addresses(moved), None, passed_descriptors(&stored), 2).unwrap();
         assert_eq!(listeners.http[0].local_addr().unwrap(), moved);
         assert_eq!(TcpStream::connect(address).unwrap_err().kind(), std::io::ErrorKind::ConnectionRefused);
     }

@@ -40,7 +40,7 @@ pub async fn trim_periodically() {
     let mut schedule = TrimSchedule::default();
     loop {
         sleep(CHECK_INTERVAL).await;
-        let Some(before) = resident() else { return };
+        let Some(before) = resident_bytes() else { return };
         let is_first = schedule.resident_min.is_none();
         if schedule.is_due(before) {
             let release = move || {
@@ -53,7 +53,7 @@ pub async fn trim_periodically() {
             if tokio::task::spawn_blocking(release).await.is_err() {
                 return;
             }
-            let after = resident().unwrap_or(before);
+            let after = resident_bytes().unwrap_or(before);
             debug!(before, after, "released free memory");
             schedule.record_trim(after);
         }
@@ -88,7 +88,8 @@ fn release_executable() -> usize {
         {
             let address = info.dlpi_addr.wrapping_add(header.p_vaddr) as usize;
             // Only whole pages, because a partial one may be shared with a writable segment.
-            let (start, end) = (address.next_multiple_of(page), (address + header.p_filesz as usize) / page * page);
+            let start = address.next_multiple_of(page);
+            let end = (address + header.p_filesz as usize) / page * page;
             if start >= end {
                 continue;
             }
@@ -112,7 +113,7 @@ fn release_executable() -> usize {
 }
 
 /// The resident memory of this process, in bytes.
-fn resident() -> Option<u64> {
+fn resident_bytes() -> Option<u64> {
     let text = std::fs::read_to_string("/proc/self/status").ok()?;
     let line = text.lines().find_map(|line| line.strip_prefix("VmRSS:"))?;
     let kib: u64 = line.split_whitespace().next()?.parse().ok()?;
@@ -131,7 +132,7 @@ mod tests {
         schedule.record_trim(mib(40));
         assert!(!schedule.is_due(mib(47)));
         assert!(!schedule.is_due(mib(30)));
-        assert!(schedule.is_due(mib(38)), "it counts from the least");
+        assert!(schedule.is_due(mib(38)), "growth is measured from the minimum");
         schedule.record_trim(mib(38));
         assert!(!schedule.is_due(mib(45)));
     }
@@ -149,13 +150,13 @@ mod tests {
 
     #[test]
     fn freed_small_allocations_are_returned_to_the_system() {
-        let before = resident().unwrap();
+        let before = resident_bytes().unwrap();
         let mut pieces: Vec<Vec<u8>> = (0..100_000).map(|_| vec![1; 1_000]).collect();
         // The last allocation prevents the heap from shrinking automatically.
         let last = pieces.pop();
         drop(pieces);
         trim();
-        assert!(resident().unwrap() < before + (50 << 20), "of 100 MB");
+        assert!(resident_bytes().unwrap() < before + (50 << 20), "most of the 100 MB was not released");
         drop(last);
     }
 }

@@ -16,28 +16,28 @@ use std::time::{Duration, Instant};
 use std::{env, fs, thread};
 
 use clap::{Args as _, FromArgMatches as _};
-use rustix::process::{Pid, Signal, kill_process, test_kill_process};
-
-use super::addresses::check_mesh_port;
-use super::data_dir;
-use super::supervisor::ControlPlaneState;
-use crate::daemon::handover::HandoverListener;
-use crate::daemon::systemd;
 use orca_client::exit::{Exit, Failure};
 use orca_client::host::ServerArgs;
 use orca_client::options::GlobalOptions;
 use orca_client::output::Output;
+use rustix::process::{Pid, Signal, kill_process, test_kill_process};
+
+use super::addresses::check_mesh_port;
+use super::supervisor::ControlPlaneState;
+use super::{data_dir, general_failure};
+use crate::daemon::handover::HandoverListener;
+use crate::daemon::systemd;
 
 /// An internal argument, followed by MAINPID and a marker file that is created on success. The unit's next command removes
 /// the file, and so fails if the file on disk is some other program that exits with 0.
 pub const ARGUMENT: &str = "--reload-service";
-/// Set for a successor: [`NEW`] or [`PREVIOUS`].
-const ROLE: &str = "ORCA_RELOAD";
-const NEW: &str = "new";
-const PREVIOUS: &str = "previous";
+/// Set for a successor: [`ROLE_NEW`] or [`ROLE_PREVIOUS`].
+const ROLE_VARIABLE: &str = "ORCA_RELOAD";
+const ROLE_NEW: &str = "new";
+const ROLE_PREVIOUS: &str = "previous";
 /// A successor may have to compile all modules. The unit's `TimeoutStartSec` covers two of them.
-const TAKE_OVER_MAX: Duration = Duration::from_secs(80);
-const POLL: Duration = Duration::from_millis(10);
+const HANDOVER_TIMEOUT: Duration = Duration::from_secs(80);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The unit's main process.
 struct MainProcess {
@@ -52,113 +52,124 @@ struct MainProcess {
 
 pub fn run() -> ExitCode {
     match reload(&env::args_os().skip(2).collect::<Vec<_>>()) {
-        Ok(()) => Exit::Done.into(),
+        Ok(()) => Exit::Success.into(),
         Err(failure) => {
-            Output::new(&GlobalOptions::default()).fail(&failure);
+            Output::new(&GlobalOptions::default()).print_failure(&failure);
             failure.exit.into()
         }
     }
 }
 
 /// A process that was started through `/proc/PID/exe` would be listed as `exe`.
-pub(super) fn name_process() {
-    if env::var_os(ROLE).is_some_and(|role| role == PREVIOUS) {
+pub(super) fn set_process_name() {
+    if env::var_os(ROLE_VARIABLE).is_some_and(|role| role == ROLE_PREVIOUS) {
         // Only `ps` depends on it.
         let _ = rustix::thread::set_name(c"orca");
     }
 }
 
 /// A new binary that cannot open the control plane must not replace the running one.
-pub(super) fn check_control(state: &ControlPlaneState) -> Result<(), Failure> {
+pub(super) fn check_control_plane(state: &ControlPlaneState) -> Result<(), Failure> {
     match state {
-        ControlPlaneState::Failed { reason } if env::var_os(ROLE).is_some_and(|role| role == NEW) => {
-            Err(Failure::general("the new binary cannot open the control plane").why(reason))
+        ControlPlaneState::Failed { reason } if env::var_os(ROLE_VARIABLE).is_some_and(|role| role == ROLE_NEW) => {
+            Err(Failure::general("the new binary cannot open the control plane").with_cause(reason))
         }
         ControlPlaneState::Opening | ControlPlaneState::Open | ControlPlaneState::Failed { .. } => Ok(()),
     }
 }
 
 fn reload(arguments: &[OsString]) -> Result<(), Failure> {
-    let to_failure = |error: io::Error| Failure::from_error(Exit::General, &error);
-    let usage = || Failure::input(format!("{ARGUMENT} is for the systemd unit")).fix("run `systemctl reload orca`");
+    let [pid, marker] = arguments else { return Err(usage_failure()) };
+    let main = MainProcess::inspect(pid.to_str().and_then(|pid| pid.parse().ok()).ok_or_else(usage_failure)?)?;
 
-    let [pid, marker] = arguments else { return Err(usage()) };
-    let main = MainProcess::inspect(pid.to_str().and_then(|pid| pid.parse().ok()).ok_or_else(usage)?)?;
-
-    let Err(error) = main.replace(&env::current_exe().map_err(to_failure)?, NEW) else {
-        return fs::write(marker, "").map_err(to_failure);
+    let Err(error) = main.replace(&env::current_exe().map_err(|error| general_failure(&error))?, ROLE_NEW) else {
+        return fs::write(marker, "").map_err(|error| general_failure(&error));
     };
 
-    let failure = Failure::general("the binary on disk did not take over").why(error.to_string());
-    Err(match main.replace(&main.proc.join("exe"), PREVIOUS) {
-        Ok(()) => failure.why("the previous binary keeps serving").fix("find the cause with `journalctl -u orca`"),
+    let failure = Failure::general("the binary on disk did not take over").with_cause(error.to_string());
+    Err(match main.replace(&main.proc.join("exe"), ROLE_PREVIOUS) {
+        Ok(()) => {
+            failure.with_cause("the previous binary keeps serving").with_fix("find the cause with `journalctl -u orca`")
+        }
         Err(error) => failure
-            .why(format!("the previous binary did not take over either: {error}"))
-            .fix("find the cause with `journalctl -u orca`, then run `systemctl restart orca`"),
+            .with_cause(format!("the previous binary did not take over either: {error}"))
+            .with_fix("find the cause with `journalctl -u orca`, then run `systemctl restart orca`"),
     })
+}
+
+fn usage_failure() -> Failure {
+    Failure::invalid_input(format!("{ARGUMENT} is for the systemd unit")).with_fix("run `systemctl reload orca`")
 }
 
 impl MainProcess {
     /// The successor gets the arguments of the running process: a drop-in may have replaced those of the unit file.
     fn inspect(pid: u32) -> Result<MainProcess, Failure> {
         let proc = PathBuf::from(format!("/proc/{pid}"));
-        let read = |file| {
-            let unreadable =
-                |error: io::Error| Failure::general(format!("cannot inspect process {pid}")).why(error.to_string());
-            fs::read(proc.join(file)).map(|bytes| split_at_nul(&bytes)).map_err(unreadable)
-        };
-
-        let mut command_line = read("cmdline")?;
+        let mut command_line = read_process_file(pid, "cmdline")?;
         let args = server_args(&command_line).ok_or_else(|| {
             Failure::general(format!(
                 "the command line of process {pid} is not an `orca server` that this binary accepts"
             ))
-            .fix("run `systemctl restart orca` instead")
+            .with_fix("run `systemctl restart orca` instead")
         })?;
         if !args.take_over {
             command_line.push("--take-over".into());
         }
 
         let data = args.data_dir.clone().map_or_else(data_dir::default_data_dir, Ok)?;
-        check_mesh_port(data_dir::listen(&args, &data))?;
+        check_mesh_port(data_dir::listen_address(&args, &data))?;
 
-        let prefix = format!("{}=", systemd::WATCHDOG);
-        let watchdog_value =
-            |pair: &OsString| Some(OsStr::from_bytes(pair.as_bytes().strip_prefix(prefix.as_bytes())?).to_owned());
-        let watchdog = read("environ")?.iter().find_map(watchdog_value);
+        let watchdog = find_variable(&read_process_file(pid, "environ")?, systemd::WATCHDOG_VARIABLE);
 
         Ok(MainProcess { proc, command_line, watchdog, handover_socket: HandoverListener::path(&data) })
     }
 
     /// Starts a successor and waits until it serves. Every release replaces the handover socket at that moment.
     fn replace(&self, program: &Path, role: &str) -> io::Result<()> {
-        let inode = || fs::metadata(&self.handover_socket).map(|socket| socket.ino());
-        let missing = |error| io::Error::other(format!("{}: {error}", self.handover_socket.display()));
-        let before = inode().map_err(missing)?;
+        let initial_inode = self
+            .socket_inode()
+            .map_err(|error| io::Error::other(format!("{}: {error}", self.handover_socket.display())))?;
 
         let mut command = Command::new(program);
-        command.arg0(&self.command_line[0]).args(&self.command_line[1..]).env(ROLE, role);
-        command.envs(self.watchdog.iter().map(|value| (systemd::WATCHDOG, value)));
+        command.arg0(&self.command_line[0]).args(&self.command_line[1..]).env(ROLE_VARIABLE, role);
+        command.envs(self.watchdog.iter().map(|value| (systemd::WATCHDOG_VARIABLE, value)));
         let successor = spawn_orphan(command)?;
 
         let started = Instant::now();
-        while inode().is_ok_and(|now| now == before) {
+        while self.socket_inode().is_ok_and(|inode| inode == initial_inode) {
             if test_kill_process(successor).is_err() {
                 return Err(io::Error::other("the process exited before it started serving"));
             }
-            if started.elapsed() > TAKE_OVER_MAX {
+            if started.elapsed() > HANDOVER_TIMEOUT {
                 kill_process(successor, Signal::KILL)?;
                 return Err(io::Error::other(format!(
                     "the process did not start serving within {} s",
-                    TAKE_OVER_MAX.as_secs()
+                    HANDOVER_TIMEOUT.as_secs()
                 )));
             }
-            thread::sleep(POLL);
+            thread::sleep(POLL_INTERVAL);
         }
 
-        systemd::main_process(successor);
+        systemd::notify_main_pid(successor);
         Ok(())
     }
+
+    fn socket_inode(&self) -> io::Result<u64> {
+        fs::metadata(&self.handover_socket).map(|socket| socket.ino())
+    }
+}
+
+fn read_process_file(pid: u32, name: &str) -> Result<Vec<OsString>, Failure> {
+    let bytes = fs::read(format!("/proc/{pid}/{name}"))
+        .map_err(|error| Failure::general(format!("cannot inspect process {pid}")).with_cause(error.to_string()))?;
+    Ok(split_at_nul(&bytes))
+}
+
+/// The value of a variable in a list of `NAME=VALUE` strings.
+fn find_variable(environment: &[OsString], name: &str) -> Option<OsString> {
+    let prefix = format!("{name}=");
+    let value = environment.iter().find_map(|pair| pair.as_bytes().strip_prefix(prefix.as_bytes()))?;
+    Some(OsStr::from_bytes(value).to_owned())
 }
 
 /// The strings of a file in `/proc`, each of which ends with a zero byte.

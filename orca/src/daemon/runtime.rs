@@ -3,14 +3,15 @@
 use std::path::{Path, PathBuf};
 
 use orca_agent::Agent;
-use orca_agent::host::facts::Machine;
+use orca_agent::host::facts::AvailableResources;
 use orca_agent::startup::Modules;
+use orca_client::exit::Failure;
+use orca_client::host::ServerArgs;
 use orca_model::report::module_memory::default_budget;
 use orca_model::resource::Memory;
 use tracing::warn;
 
-use orca_client::exit::{Exit, Failure};
-use orca_client::host::ServerArgs;
+use super::general_failure;
 
 /// A runtime that can be dropped in an async context, because it does not wait for its threads.
 pub struct BackgroundRuntime(Option<tokio::runtime::Runtime>);
@@ -44,31 +45,31 @@ fn runtime() -> Result<tokio::runtime::Runtime, Failure> {
         .worker_threads(2)
         .enable_all()
         .build()
-        .map_err(|error| Failure::from_error(Exit::General, &error))
+        .map_err(|error| general_failure(&error))
 }
 
 /// The Wasm engine, and the runtime on which modules run.
 pub fn start_modules(
     args: &ServerArgs,
     directory: &Path,
-    machine: &Machine,
+    machine: &AvailableResources,
 ) -> Result<(BackgroundRuntime, Modules), Failure> {
-    let to_failure = |error: &dyn std::error::Error| Failure::from_error(Exit::General, error);
-    let runtime = BackgroundRuntime(Some(orca_wasm::runtime(machine.threads()).map_err(|error| to_failure(&error))?));
+    let runtime =
+        BackgroundRuntime(Some(orca_wasm::runtime(machine.threads()).map_err(|error| general_failure(&error))?));
 
     // The binary of this process, even if the file on disk has been replaced.
     let compiler = orca_wasm::Compiler::ChildProcess {
         program: PathBuf::from("/proc/self/exe"),
         threads: machine.threads().get(),
-        available_memory: || Machine::now().memory_available,
+        available_memory: || AvailableResources::read().memory_available,
     };
 
     let modules = Agent::modules(directory, runtime.handle(), module_memory(args, machine), compiler);
-    Ok((runtime, modules.map_err(|error| to_failure(&error))?))
+    Ok((runtime, modules.map_err(|error| general_failure(&error))?))
 }
 
 /// The memory budget shared by all module instances.
-fn module_memory(args: &ServerArgs, machine: &Machine) -> Memory {
+fn module_memory(args: &ServerArgs, machine: &AvailableResources) -> Memory {
     let Some(memory) = args.module_memory else { return default_budget(machine.memory_available) };
     if memory >= machine.memory {
         warn!(

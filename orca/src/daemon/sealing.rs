@@ -4,7 +4,7 @@
 //! key moves to the directory of the unseal key, and a symbolic link replaces it. Earlier versions follow the link, so a
 //! node can still be downgraded.
 
-use std::fs::{self, File};
+use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
@@ -17,16 +17,16 @@ use super::data_dir::LISTEN_FILE;
 
 /// Moves the key of a joined server if necessary, and returns its path outside the data directory. The caller holds the
 /// lock of that directory. `unseal_key` is absent when a variable holds the key; no outside location is known then.
-pub fn secure(data: &Path, unseal_key: Option<&Path>) -> Option<PathBuf> {
+pub fn secure_key(data: &Path, unseal_key: Option<&Path>) -> Option<PathBuf> {
     let is_server = |identity: Identity| matches!(identity.peer(), Peer::Node { raft: Some(_), .. });
     let is_joined_server = data.join(LISTEN_FILE).exists()
-        && Identity::load(&Layout::new(data).node(), None, Timestamp(0)).is_ok_and(is_server);
-    move_out(data, unseal_key.filter(|_| is_joined_server))
+        && Identity::load(&Layout::new(data).node_dir(), None, Timestamp(0)).is_ok_and(is_server);
+    move_key_out(data, unseal_key.filter(|_| is_joined_server))
 }
 
 /// A failure leaves the key where it is, because the node works either way.
-fn move_out(data: &Path, unseal_key: Option<&Path>) -> Option<PathBuf> {
-    let link = SealingKey::file(&Layout::new(data).node());
+fn move_key_out(data: &Path, unseal_key: Option<&Path>) -> Option<PathBuf> {
+    let link = SealingKey::file(&Layout::new(data).node_dir());
     if let Ok(outside) = fs::read_link(&link) {
         return Some(outside);
     }
@@ -51,7 +51,7 @@ fn relocate(link: &Path, data: &Path, unseal_key: &Path) -> io::Result<PathBuf> 
     }
 
     // The copy is durable before the rename replaces the original, so the key can be read after a crash at any point.
-    private::replace(&outside, &key).map_err(|error| io::Error::other(orca_wire::cause::chain(&error)))?;
+    private::replace(&outside, &key).map_err(|error| io::Error::other(orca_wire::cause::error_chain(&error)))?;
 
     let temporary = link.with_extension("link");
     if temporary.is_symlink() {
@@ -59,7 +59,7 @@ fn relocate(link: &Path, data: &Path, unseal_key: &Path) -> io::Result<PathBuf> 
     }
     std::os::unix::fs::symlink(&outside, &temporary)?;
     fs::rename(&temporary, link)?;
-    File::open(link.parent().unwrap_or(data))?.sync_all()?;
+    orca_files::sync_parent(link)?;
 
     Ok(outside)
 }
@@ -67,7 +67,7 @@ fn relocate(link: &Path, data: &Path, unseal_key: &Path) -> io::Result<PathBuf> 
 /// The name depends on the key, so that the key of an earlier node on this machine is never overwritten.
 fn external_path(unseal_key: &Path, key: &[u8]) -> PathBuf {
     let digest = aws_lc_rs::digest::digest(&aws_lc_rs::digest::SHA256, key);
-    let id: String = digest.as_ref()[..6].iter().map(|byte| format!("{byte:02x}")).collect();
+    let id = hex::encode(&digest.as_ref()[..6]);
     unseal_key.with_file_name(format!("orca-sealing-{id}.key"))
 }
 
@@ -76,22 +76,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_key_moves_once_also_after_a_crash_and_is_never_replaced_by_a_new_one() {
+    fn moving_the_key_is_idempotent_and_crash_safe_and_never_replaces_it() {
         let root = tempfile::tempdir().unwrap();
         let data = root.path().join("data");
         let unseal = root.path().join("keys/unseal.key");
-        let node = Layout::new(&data).node();
+        let node = Layout::new(&data).node_dir();
         let link = SealingKey::file(&node);
         let load = || SealingKey::load_or_create(&node);
         let public = load().unwrap().public().clone();
-        assert_eq!(move_out(&data, Some(&data.join("unseal.key"))), None);
+        assert_eq!(move_key_out(&data, Some(&data.join("unseal.key"))), None);
 
         // Left by a crash before the rename.
         let expected = external_path(&unseal, &fs::read(&link).unwrap());
         private::replace(&expected, b"incomplete").unwrap();
         std::os::unix::fs::symlink(&expected, link.with_extension("link")).unwrap();
         for _ in 0..2 {
-            assert_eq!(move_out(&data, Some(&unseal)).as_ref(), Some(&expected));
+            assert_eq!(move_key_out(&data, Some(&unseal)).as_ref(), Some(&expected));
             assert!(link.is_symlink());
             assert_eq!(load().unwrap().public(), &public);
         }

@@ -13,6 +13,8 @@ use std::time::Duration;
 use std::{fs, io};
 
 use orca_agent::Mesh;
+use orca_client::exit::Failure;
+use orca_client::signals::Signals;
 use orca_dataplane::DataPlane;
 use orca_dataplane::drain::REQUEST_AGE_MAX;
 use tokio::task::JoinHandle;
@@ -23,24 +25,22 @@ use tracing::{info, warn};
 use super::{Server, data_dir};
 use crate::daemon::handover::PredecessorProcess;
 use crate::daemon::systemd;
-use orca_client::exit::Failure;
-use orca_client::signals::Signals;
 
 /// The time limit for steps 1 and 2.
-const DRAIN_MAX: Duration = Duration::from_secs(10);
-/// The part of `DRAIN_MAX` that step 2 needs.
-const KEEP_ALIVE_END: Duration = Duration::from_secs(1);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
+/// The part of `DRAIN_TIMEOUT` that step 2 needs.
+const KEEP_ALIVE_CLOSE_TIME: Duration = Duration::from_secs(1);
 /// The time for a connected client to send its request, or to read the end of its response.
-const CLIENT_MAX: Duration = Duration::from_secs(1);
-/// For the last bytes of finished responses when streams are cut, and for the mesh's closing packets.
-const FLUSH_MAX: Duration = Duration::from_millis(100);
-const POLL: Duration = Duration::from_millis(5);
+const CLIENT_TIMEOUT: Duration = Duration::from_secs(1);
+/// The time to flush finished responses when streams are closed, and to send the mesh's closing packets.
+const FLUSH_TIMEOUT: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// The time for the control plane to hand over leadership and close its store.
-const CONTROL_STOP_MAX: Duration = Duration::from_secs(15);
+const CONTROL_STOP_TIMEOUT: Duration = Duration::from_secs(15);
 /// The time limit for the whole shutdown. The unit's `TimeoutStopSec` is longer.
-pub const STOP_MAX: Duration = Duration::from_secs(35);
-/// In the data directory: the number of streams that the last stop closed.
-const CLOSED_FILE: &str = "closed-streams";
+pub const STOP_TIMEOUT: Duration = Duration::from_secs(35);
+/// The file in the data directory with the number of streams that the last shutdown closed.
+const CLOSED_STREAMS_FILE: &str = "closed-streams";
 
 /// The parts of a process that carry traffic.
 pub struct Drain<'a> {
@@ -67,13 +67,13 @@ impl Server {
             ..
         } = self;
 
-        agent.forwarded().prepare_stop();
+        agent.forwarded_connections().prepare_stop();
         let drain = Drain { dataplane: &dataplane, mesh: &mesh, predecessor: predecessor.as_ref(), data: &data };
-        stop_within(STOP_MAX, drain.run(stop_control(&control_stop, control))).await;
+        stop_within(STOP_TIMEOUT, drain.run(stop_control(&control_stop, control))).await;
         drop(agent);
 
         if let Some(address) = control_address {
-            data_dir::forget_address(&data, address);
+            data_dir::remove_recorded_address(&data, address);
         }
         drop(lock);
     }
@@ -83,7 +83,7 @@ impl Drain<'_> {
     /// Runs the three steps of the shutdown. `leave_cluster` runs in step 2.
     pub async fn run(&self, leave_cluster: impl Future<Output = ()>) {
         let Drain { dataplane, mesh, predecessor, data } = *self;
-        let deadline = Instant::now() + DRAIN_MAX;
+        let deadline = Instant::now() + DRAIN_TIMEOUT;
 
         info!(in_flight = dataplane.unfinished().count, "stopping: waiting for requests in flight");
         mesh.drain();
@@ -92,7 +92,7 @@ impl Drain<'_> {
             predecessor.terminate();
         }
 
-        self.wait_for_slow_requests(deadline - KEEP_ALIVE_END).await;
+        self.wait_for_slow_requests(deadline - KEEP_ALIVE_CLOSE_TIME).await;
         tokio::join!(dataplane.end_keep_alive(), leave_cluster);
         self.wait_for_slow_requests(deadline).await;
 
@@ -100,14 +100,14 @@ impl Drain<'_> {
         let closed = Instant::now();
         // The order of the checks matters: the request of a connection that has closed has already been counted.
         let has_clients = || {
-            dataplane.expects_requests() && closed.elapsed() < CLIENT_MAX
+            dataplane.expects_requests() && closed.elapsed() < CLIENT_TIMEOUT
                 || dataplane.unfinished_in_proxy().has_ordinary
         };
         wait_while(has_clients).await;
 
         // Not earlier: a replica on another node may need a new connection to this one, for example to its database, to
         // finish one of those requests.
-        mesh.refuse();
+        mesh.refuse_new_streams();
         wait_while(|| dataplane.unfinished().has_ordinary).await;
 
         let count = dataplane.unfinished().count;
@@ -115,9 +115,9 @@ impl Drain<'_> {
             warn!(count, "closing streams and connections that are still open");
             record_closed_streams(data, count);
         }
-        dataplane.clone().shutdown(if count > 0 { FLUSH_MAX } else { CLIENT_MAX }).await;
+        dataplane.clone().shutdown(if count > 0 { FLUSH_TIMEOUT } else { CLIENT_TIMEOUT }).await;
         // A node that misses the packet is reset by the next process.
-        let _ = timeout(FLUSH_MAX, mesh.close("Orca is stopping on that node")).await;
+        let _ = timeout(FLUSH_TIMEOUT, mesh.close("Orca is stopping on that node")).await;
     }
 
     /// Waits until no slow request is in flight here or in an earlier process.
@@ -127,7 +127,7 @@ impl Drain<'_> {
                 predecessor.exited().await;
             }
             while self.dataplane.unfinished().has_slow {
-                sleep(POLL).await;
+                sleep(POLL_INTERVAL).await;
             }
         };
         // Streams may never finish.
@@ -139,25 +139,25 @@ impl Drain<'_> {
 async fn wait_while(is_busy: impl Fn() -> bool) {
     let deadline = Instant::now() + REQUEST_AGE_MAX;
     while is_busy() && Instant::now() < deadline {
-        sleep(POLL).await;
+        sleep(POLL_INTERVAL).await;
     }
 }
 
 /// Appends the count, because earlier processes that were still draining stop at the same time.
 fn record_closed_streams(data: &Path, count: usize) {
     use io::Write as _;
-    let file = fs::File::options().create(true).append(true).open(data.join(CLOSED_FILE));
+    let file = fs::File::options().create(true).append(true).open(data.join(CLOSED_STREAMS_FILE));
     // The log has the count too.
     let _ = file.and_then(|mut file| file.write_all(format!("{count}\n").as_bytes()));
 }
 
 /// Shows in the log and in `systemctl status` how many streams the previous stop closed.
-pub fn report_previous(data: &Path) {
-    let file = data.join(CLOSED_FILE);
+pub fn report_previous_shutdown(data: &Path) {
+    let file = data.join(CLOSED_STREAMS_FILE);
     let Ok(text) = fs::read_to_string(&file) else { return };
     let count = text.lines().filter_map(|line| line.parse().ok()).fold(0, usize::saturating_add);
     info!(count, "the previous stop closed streams and connections");
-    systemd::status(&format!("Streams closed by the previous stop: {count}"));
+    systemd::notify_status(&format!("Streams closed by the previous stop: {count}"));
     if let Err(error) = fs::remove_file(&file) {
         warn!(%error, file = %file.display(), "cannot remove the file; the next start reports the same streams again");
     }
@@ -165,7 +165,7 @@ pub fn report_previous(data: &Path) {
 
 pub async fn stop_control(control_stop: &CancellationToken, control: JoinHandle<Result<(), Failure>>) {
     control_stop.cancel();
-    if !control.is_finished() && timeout(CONTROL_STOP_MAX, control).await.is_err() {
+    if !control.is_finished() && timeout(CONTROL_STOP_TIMEOUT, control).await.is_err() {
         warn!("the control plane did not stop in time; a write to its disk may be blocked");
     }
 }

@@ -12,10 +12,12 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use orca_agent::docker::socket_from_environment;
-use orca_agent::host::facts::Machine;
+use orca_agent::host::facts::AvailableResources;
 use orca_agent::network::discovery::SocketStore;
 use orca_agent::startup::Modules;
 use orca_agent::{Agent, ConnectionStore, Servers};
+use orca_client::exit::Failure;
+use orca_client::host::ServerArgs;
 use orca_control::UnsealSource;
 use orca_dataplane::{AccessLog, DataPlane, Limits, Listeners, StartError};
 use orca_wire::Peer;
@@ -27,24 +29,21 @@ use tracing::info;
 use super::addresses::{api_address, check_mesh_port, mesh_config};
 use super::control_plane::{ControlPlaneHandle, agent_identity, control_config, wait_for_port};
 use super::data_dir::{default_data_dir, lock};
-use super::limits::{check_files_max, connections_max, disable_core_dumps, raise_files_max};
+use super::limits::{check_open_file_limit, connections_max, disable_core_dumps, raise_open_file_limit};
 use super::runtime::start_modules;
 use super::shutdown::stop_control;
 use super::supervisor::{ControlPlaneState, wait_for_open_attempt};
-use super::{Server, data_dir, listeners, memory, rejoin, reload, sealing};
+use super::{Server, data_dir, general_failure, listeners, memory, rejoin, reload, sealing};
 use crate::daemon::handover::HandedOverSockets;
 use crate::daemon::{handover, systemd};
-use orca_client::exit::{Exit, Failure};
-use orca_client::host::ServerArgs;
 
 /// The drain time for requests that were accepted before the start failed.
 const FAILED_START_GRACE: Duration = Duration::from_secs(10);
 /// How long a successor waits for its control plane to open or fail. After that, it serves without one.
-const DECISION_MAX: Duration = Duration::from_secs(10);
+const CONTROL_OPEN_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl Server {
     pub async fn start(args: &ServerArgs) -> Result<Server, Failure> {
-        let to_failure = |error: &dyn std::error::Error| Failure::from_error(Exit::General, error);
         // The stored descriptors are taken first, before a child process can inherit them.
         let (discovery_sockets, stored): (Vec<_>, Vec<_>) =
             systemd::take_stored().into_iter().partition(|(name, _)| SocketStore::NAMES.contains(&name.as_str()));
@@ -52,10 +51,10 @@ impl Server {
         let (inherited, stored): (Vec<_>, Vec<_>) =
             stored.into_iter().partition(|(name, _)| ConnectionStore::is_connection(name));
 
-        reload::name_process();
+        reload::set_process_name();
         disable_core_dumps();
-        raise_files_max();
-        check_files_max()?;
+        raise_open_file_limit();
+        check_open_file_limit()?;
 
         let data = args.data_dir.clone().map_or_else(default_data_dir, Ok)?;
         let is_witness = data_dir::is_witness(&data);
@@ -74,7 +73,7 @@ impl Server {
             UnsealSource::File(path) => Some(path.clone()),
             UnsealSource::Variable(_) => None,
         };
-        let machine = Machine::now();
+        let machine = AvailableResources::read();
         let agent_directory = data.join("agent");
 
         let mut prepared_modules = None;
@@ -87,13 +86,13 @@ impl Server {
                 if agent_directory.exists() {
                     prepared_modules = Some(start_modules(args, &agent_directory, &machine)?);
                 }
-                handover::request(&data).await.map_err(|error| to_failure(&error))?
+                handover::request(&data).await.map_err(|error| general_failure(&error))?
             }
             false => None,
         };
 
         let lock = lock(&data)?;
-        let sealing_file = sealing::secure(&data, unseal_file.as_deref());
+        let sealing_file = sealing::secure_key(&data, unseal_file.as_deref());
         let (modules_runtime, modules) =
             prepared_modules.map_or_else(|| start_modules(args, &agent_directory, &machine), Ok)?;
         let mesh = modules.mesh.clone();
@@ -105,11 +104,11 @@ impl Server {
         let dataplane = listeners::open(args.into(), listeners, stored, workers)
             .and_then(|listeners| start_proxy(args, listen, listeners, &modules, workers))
             .map_err(|error| {
-                to_failure(&error)
-                    .fix("choose the proxy's listen addresses with --http ADDR:PORT and --https ADDR:PORT")
+                general_failure(&error)
+                    .with_fix("choose the proxy's listen addresses with --http ADDR:PORT and --https ADDR:PORT")
             })?;
 
-        let desired = Agent::recall(&agent_directory);
+        let desired = Agent::load_checkpoint(&agent_directory);
         let control_stop = CancellationToken::new();
         let state_sender = watch::Sender::new(ControlPlaneState::Opening);
         let mut control_state = state_sender.subscribe();
@@ -124,7 +123,7 @@ impl Server {
                     ControlPlaneHandle::start(config, desired.as_ref(), state_sender, &control_stop).await?
                 }
             };
-        let own_server = match identity.borrow().peer() {
+        let default_server = match identity.borrow().peer() {
             Peer::Node { node, .. } => control_address.map(|address| (*node, address)),
             Peer::User { .. } | Peer::Anonymous => None,
         };
@@ -134,7 +133,7 @@ impl Server {
             runtime_directory: PathBuf::from("/run/orca"),
             state_directories: std::iter::once(data.clone()).chain(unseal_file).chain(sealing_file).collect(),
             docker_socket: socket_from_environment(),
-            servers: Servers::open(data.join(data_dir::SERVERS_FILE), own_server),
+            servers: Servers::open(data.join(data_dir::SERVERS_FILE), default_server),
             address: control_address.map(|_| advertise.clone()),
             identity,
             mesh: (!is_witness).then(|| mesh_config(listen, &advertise)),
@@ -154,10 +153,11 @@ impl Server {
                 // The proxy accepts connections once the agent has started. A successor that cannot continue must fail
                 // before that, while the predecessor still has all connections.
                 Some(predecessor) => {
-                    let attempt = timeout(DECISION_MAX, wait_for_open_attempt(&mut control, &mut control_state)).await;
+                    let attempt =
+                        timeout(CONTROL_OPEN_TIMEOUT, wait_for_open_attempt(&mut control, &mut control_state)).await;
                     attempt.unwrap_or(Ok(()))?;
-                    reload::check_control(&control_state.borrow())?;
-                    Some(predecessor.commit().await.map_err(|error| to_failure(&error))?)
+                    reload::check_control_plane(&control_state.borrow())?;
+                    Some(predecessor.commit().await.map_err(|error| general_failure(&error))?)
                 }
                 None => None,
             }
@@ -165,18 +165,18 @@ impl Server {
 
             let config = orca_agent::Config { legacy: predecessor_counters.clone(), ..config };
             let mut agent =
-                Agent::start(config, modules, dataplane.clone()).await.map_err(|error| to_failure(&error))?;
+                Agent::start(config, modules, dataplane.clone()).await.map_err(|error| general_failure(&error))?;
 
             let predecessor = connection.as_ref().and_then(handover::PredecessorConnection::process);
             if let Some(connection) = connection {
-                let names_opened = agent.names_opened();
+                let listening_at_virtual_addresses = agent.listening_at_virtual_addresses();
                 tokio::select! {
-                    () = async { dataplane.serving().await; names_opened.await } => {}
+                    () = async { dataplane.serving().await; listening_at_virtual_addresses.await } => {}
                     result = &mut control => {
-                        result.map_err(|panicked| to_failure(&panicked))??;
+                        result.map_err(|panicked| general_failure(&panicked))??;
                         return Err(Failure::general("the control plane stopped unexpectedly"));
                     }
-                    error = agent.ended() => return Err(to_failure(&error)),
+                    error = agent.wait_for_task_exit() => return Err(general_failure(&error)),
                 }
                 connection.release().await;
                 info!("took over from the previous server");
@@ -234,7 +234,7 @@ fn start_proxy(
         access_log: args.access_log.clone().map_or(AccessLog::Off, AccessLog::File),
         limits: Limits { connections_max: connections_max(workers), ..Limits::default() },
         trusted_proxies: args.trusted_proxies.clone(),
-        neighbours: Some(modules.mesh.clone()),
+        mesh: Some(modules.mesh.clone()),
         ..orca_dataplane::Config::default()
     };
     DataPlane::start_with(config, listeners, modules.replicas.clone())

@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use orca_agent::{ForwardedConnections, Mesh};
+use orca_client::signals::Signals;
 use orca_dataplane::DataPlane;
 use orca_model::report::traffic::HandoverCounters;
 use tokio::sync::watch;
@@ -13,17 +14,16 @@ use tracing::{info, warn};
 
 use super::Server;
 use super::data_dir::lock;
-use super::shutdown::{Drain, STOP_MAX, stop_control, stop_within};
+use super::shutdown::{Drain, STOP_TIMEOUT, stop_control, stop_within};
 use crate::daemon::handover::{HandoverListener, Successor, SuccessorConnection};
 use crate::daemon::systemd;
-use orca_client::signals::Signals;
 
 /// How long both processes serve DNS queries. The successor starts when it has its first tables.
 const RESOLVER_OVERLAP: Duration = Duration::from_secs(1);
 /// The time for nodes without a connection to this one to learn the successor's mesh port. Nodes with a connection
 /// close it once they have learned the port.
 const MESH_OVERLAP: Duration = Duration::from_secs(5);
-const MESH_POLL: Duration = Duration::from_millis(250);
+const MESH_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 impl Server {
     /// Lets a successor take over. The agent and the control plane stop first; the proxy stops accepting when the successor
@@ -47,7 +47,7 @@ impl Server {
         let mut signals = Signals::install();
         // Containers can resolve services until the successor serves their queries.
         let resolver = agent.leave();
-        let forwarded = resolver.forwarded();
+        let forwarded = resolver.forwarded_connections();
         stop_control(&control_stop, control).await;
 
         let mut data_lock = Some(data_lock);
@@ -96,7 +96,7 @@ impl Server {
                 }
             };
 
-            systemd::resign();
+            systemd::disable_notifications();
             forwarded.hand_over();
             // The reports run in a separate task, so that they continue while a signal stops this process.
             reporter = connection.map(|connection| tokio::spawn(report_counters(connection, state)));
@@ -119,7 +119,7 @@ impl Server {
         tokio::select! {
             () = handed_over => {}
             () = signals.recv() => {
-                systemd::stopping();
+                systemd::notify_stopping();
                 forwarded.prepare_stop();
                 let shutdown = async {
                     let drain = Drain { dataplane: &dataplane, mesh: &mesh, predecessor: predecessor.as_ref(), data: &data };
@@ -127,7 +127,7 @@ impl Server {
                     forwarded.drain(Duration::ZERO).await;
                     wait_for_final_report(&mut reporter).await;
                 };
-                stop_within(STOP_MAX, shutdown).await;
+                stop_within(STOP_TIMEOUT, shutdown).await;
             }
         }
     }
@@ -135,10 +135,10 @@ impl Server {
 
 /// Frees the mesh port for a later process, even if streams to local replicas keep this one alive.
 async fn close_when_unused(mesh: &Mesh, dataplane: &DataPlane) {
-    if mesh.has_neighbours() {
+    if mesh.has_peers() {
         sleep(MESH_OVERLAP).await;
         while dataplane.expects_requests() || mesh.release() {
-            sleep(MESH_POLL).await;
+            sleep(MESH_POLL_INTERVAL).await;
         }
     }
     mesh.close("another process has taken over on that node").await;
@@ -157,7 +157,7 @@ struct HandoverState {
 
 impl HandoverState {
     fn counters(&self) -> HandoverCounters {
-        let mut counters = self.dataplane.legacy(orca_wire::clock::steady());
+        let mut counters = self.dataplane.handover_counters(orca_wire::clock::monotonic_now());
         self.forwarded.add_to(&mut counters);
         counters.traffic.gaps += self.lost_successors;
         if let Some(inherited) = &self.predecessor_counters {

@@ -2,18 +2,18 @@
 
 use std::time::{Duration, Instant};
 
+use orca_client::exit::{Exit, Failure};
 use orca_control::{ApiListener, Control, Handle, RunError, StartError};
-use orca_wire::cause::chain;
+use orca_model::backoff::Backoff;
+use orca_wire::cause::error_chain;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 use tracing::{error, info};
 
-use orca_client::exit::{Exit, Failure};
-
-/// The delay before a failed control plane is reopened. It doubles up to the maximum below.
-const REOPEN_PAUSE: Duration = Duration::from_secs(1);
-const REOPEN_PAUSE_MAX: Duration = Duration::from_secs(15);
+/// The delays before a failed control plane is reopened. They are reset once it has run for longer than the maximum.
+const REOPEN_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), REOPEN_DELAY_MAX);
+const REOPEN_DELAY_MAX: Duration = Duration::from_secs(15);
 
 /// The state of this node's control plane.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -37,7 +37,7 @@ impl Supervisor {
     /// Runs until stopped. Fails at start-up if the key belongs to another cluster, which is an operator error that
     /// should be visible immediately.
     pub async fn supervise(self, mut opened: Option<(Control, Handle)>) -> Result<(), Failure> {
-        let mut pause = REOPEN_PAUSE;
+        let mut backoff = REOPEN_BACKOFF;
         let mut logged_reason = String::new();
 
         loop {
@@ -66,16 +66,16 @@ impl Supervisor {
                         // No client can be served any more, and only a process restart reopens the endpoint.
                         return Err(Failure::from_error(Exit::General, &error));
                     }
-                    if started.elapsed() > REOPEN_PAUSE_MAX {
-                        pause = REOPEN_PAUSE;
+                    if started.elapsed() > REOPEN_DELAY_MAX {
+                        backoff.reset();
                         logged_reason.clear();
                     }
-                    chain(&error)
+                    error_chain(&error)
                 }
                 Err(error) if error.is_wrong_key() && *self.state.borrow() == ControlPlaneState::Opening => {
-                    return Err(not_started(error));
+                    return Err(start_failure(error));
                 }
-                Err(error) => chain(&error),
+                Err(error) => error_chain(&error),
             };
 
             if logged_reason != reason {
@@ -87,15 +87,14 @@ impl Supervisor {
                 logged_reason.clone_from(&reason);
             }
 
-            self.listener.say(reason.clone());
+            self.listener.set_unavailable(reason.clone());
             self.state.send_replace(ControlPlaneState::Failed { reason });
 
-            self.pause_unless_stopped(pause).await;
+            self.pause_unless_stopped(backoff.next_delay()).await;
             if self.stop.is_cancelled() {
                 self.listener.close().await;
                 return Ok(());
             }
-            pause = (pause * 2).min(REOPEN_PAUSE_MAX);
         }
     }
 
@@ -115,17 +114,17 @@ impl Supervisor {
         tokio::select! {
             () = tokio::time::sleep(pause) => {}
             () = self.stop.cancelled() => {}
-            never = self.listener.answer_without_control() => match never {},
+            never = self.listener.serve_without_control() => match never {},
         }
     }
 }
 
 /// Converts a start error of the control plane for display in the terminal.
-pub fn not_started(error: StartError) -> Failure {
+pub fn start_failure(error: StartError) -> Failure {
     let failure = Failure::from_error(Exit::General, &error);
     match error {
         StartError::Http { .. } | StartError::Quic { .. } => {
-            failure.fix("stop the process that uses the port, or choose another with --listen ADDR:PORT")
+            failure.with_fix("stop the process that uses the port, or choose another with --listen ADDR:PORT")
         }
         _ => failure,
     }

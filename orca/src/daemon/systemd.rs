@@ -18,20 +18,20 @@ use tokio::time::{MissedTickBehavior, interval};
 use tracing::warn;
 
 /// The variable with the service manager's socket address.
-const SOCKET: &str = "NOTIFY_SOCKET";
+const SOCKET_VARIABLE: &str = "NOTIFY_SOCKET";
 /// The variable with the watchdog timeout in microseconds, after which systemd kills this process.
-pub const WATCHDOG: &str = "WATCHDOG_USEC";
+pub const WATCHDOG_VARIABLE: &str = "WATCHDOG_USEC";
 /// The number of the first descriptor that systemd passes.
-const FIRST_PASSED: RawFd = 3;
+const FIRST_PASSED_FD: RawFd = 3;
 /// Linux allows 253 descriptors in a message.
 const DESCRIPTORS_MAX: usize = 250;
 /// The time to wait for space in systemd's queue, which holds as few as ten messages.
-const SEND_MAX: Duration = Duration::from_secs(1);
+const SEND_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Another process is the main process now. A watchdog ping from this one would hide a hang of that one.
-static HAS_RESIGNED: AtomicBool = AtomicBool::new(false);
+/// Set once a successor is the main process. A watchdog ping from this process would then hide a hung successor.
+static IS_NOTIFY_DISABLED: AtomicBool = AtomicBool::new(false);
 
-/// The store at this notification socket. It also works after [`resign`], when this process still has connections.
+/// The store at this notification socket. It still works after [`disable_notifications`], during the drain.
 #[derive(Debug)]
 struct Store(OsString);
 
@@ -47,10 +47,12 @@ impl DescriptorStore for Store {
 }
 
 /// Reports readiness, then sends watchdog pings for as long as the server's tasks run.
-pub fn ready() {
+pub fn notify_ready() {
     notify("READY=1");
-    let Some(timeout_micros) =
-        std::env::var(WATCHDOG).ok().and_then(|text| text.parse().ok()).filter(|timeout_micros| *timeout_micros > 0)
+    let Some(timeout_micros) = std::env::var(WATCHDOG_VARIABLE)
+        .ok()
+        .and_then(|text| text.parse().ok())
+        .filter(|timeout_micros| *timeout_micros > 0)
     else {
         return;
     };
@@ -65,23 +67,23 @@ pub fn ready() {
     });
 }
 
-pub fn stopping() {
+pub fn notify_stopping() {
     notify("STOPPING=1");
 }
 
 /// The line that `systemctl status` shows.
-pub fn status(text: &str) {
+pub fn notify_status(text: &str) {
     notify(&format!("STATUS={text}"));
 }
 
 /// The process must be a child of systemd. Otherwise systemd does not wait for it to stop before it sends SIGKILL.
-pub fn main_process(pid: Pid) {
+pub fn notify_main_pid(pid: Pid) {
     notify(&format!("MAINPID={}", pid.as_raw_nonzero()));
 }
 
 /// Sends nothing from now on, except through a [`descriptor_store`].
-pub fn resign() {
-    HAS_RESIGNED.store(true, Ordering::Relaxed);
+pub fn disable_notifications() {
+    IS_NOTIFY_DISABLED.store(true, Ordering::Relaxed);
 }
 
 /// Stores the descriptors in systemd, which keeps them open until the service is stopped. It ignores duplicates.
@@ -101,7 +103,7 @@ pub fn replace_stored(name: &str, descriptors: &[BorrowedFd<'_>]) {
 
 /// The store for forwarded connections; `None` without systemd.
 pub fn descriptor_store() -> Option<Box<dyn DescriptorStore>> {
-    Some(Box::new(Store(std::env::var_os(SOCKET)?)))
+    Some(Box::new(Store(std::env::var_os(SOCKET_VARIABLE)?)))
 }
 
 /// The descriptors that earlier processes stored, with their names. Only the first call returns them.
@@ -116,17 +118,17 @@ pub fn take_stored() -> Vec<(String, OwnedFd)> {
     let take = |(name, number): (&str, RawFd)| {
         // SAFETY: the call takes no pointer, and fails if the descriptor is not open.
         let is_open = unsafe { libc::fcntl(number, libc::F_SETFD, libc::FD_CLOEXEC) } == 0;
-        // SAFETY: it is open, systemd passed it to this very process, and it is taken only once.
+        // SAFETY: it is open, systemd passed it to this process, and it is taken only once.
         is_open.then(|| (name.to_owned(), unsafe { OwnedFd::from_raw_fd(number) }))
     };
-    passed(&pid, &count, &names).into_iter().zip(FIRST_PASSED..).filter_map(take).collect()
+    passed_descriptor_names(&pid, &count, &names).into_iter().zip(FIRST_PASSED_FD..).filter_map(take).collect()
 }
 
 /// The name of each passed descriptor. The variables are inherited by child processes, for which they mean nothing.
-fn passed<'a>(pid: &str, count: &str, names: &'a str) -> Vec<&'a str> {
+fn passed_descriptor_names<'a>(pid: &str, count: &str, names: &'a str) -> Vec<&'a str> {
     let names: Vec<&str> = names.split(':').collect();
-    let is_ours = pid.parse() == Ok(std::process::id()) && count.parse() == Ok(names.len());
-    if is_ours { names } else { Vec::new() }
+    let is_for_this_process = pid.parse() == Ok(std::process::id()) && count.parse() == Ok(names.len());
+    if is_for_this_process { names } else { Vec::new() }
 }
 
 fn notify(message: &str) {
@@ -134,7 +136,9 @@ fn notify(message: &str) {
 }
 
 fn notify_with(message: &str, descriptors: &[BorrowedFd<'_>]) {
-    let Some(socket) = std::env::var_os(SOCKET).filter(|_| !HAS_RESIGNED.load(Ordering::Relaxed)) else { return };
+    let Some(socket) = std::env::var_os(SOCKET_VARIABLE).filter(|_| !IS_NOTIFY_DISABLED.load(Ordering::Relaxed)) else {
+        return;
+    };
     if let Err(error) = send(&socket, message, descriptors) {
         warn!(%error, what = message, "failed to notify systemd");
     }
@@ -148,7 +152,7 @@ fn send(socket: &OsStr, message: &str, descriptors: &[BorrowedFd<'_>]) -> std::i
     };
 
     let sender = UnixDatagram::unbound()?;
-    sender.set_write_timeout(Some(SEND_MAX))?;
+    sender.set_write_timeout(Some(SEND_TIMEOUT))?;
     sender.connect_addr(&address)?;
 
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(DESCRIPTORS_MAX))];
@@ -184,10 +188,10 @@ mod tests {
     #[test]
     fn descriptors_count_only_if_they_were_passed_to_this_process_and_all_have_names() {
         let own: &str = &std::process::id().to_string();
-        assert_eq!(passed(own, "2", "a:b"), ["a", "b"]);
+        assert_eq!(passed_descriptor_names(own, "2", "a:b"), ["a", "b"]);
         for (pid, count, names) in [("0", "1", "a"), ("", "", ""), (own, "3", "a:b"), (own, "-1", "a"), (own, "0", "")]
         {
-            assert!(passed(pid, count, names).is_empty(), "{pid} {count} {names}");
+            assert!(passed_descriptor_names(pid, count, names).is_empty(), "{pid} {count} {names}");
         }
     }
 }

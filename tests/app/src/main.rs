@@ -49,7 +49,7 @@ const PATHS: &str = "\
 ";
 
 /// The time for connections to close after SIGTERM, so that no process is left behind forever.
-const DRAIN_MAX: Duration = Duration::from_secs(120);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Settings from the environment, read once. `EXIT_AT_START=CODE` logs one line and exits; `START_DELAY_MS` delays
 /// listening; `IGNORE_SIGTERM=1` ignores SIGTERM; `EXTRA_PORT` serves HTTP on a second port, and UDP on both.
@@ -255,7 +255,7 @@ impl Server {
     /// Closes idle connections, sends close frames on WebSockets and waits for requests. Returns how many did not
     /// finish.
     fn drain(&self) -> usize {
-        let deadline = Instant::now() + DRAIN_MAX;
+        let deadline = Instant::now() + DRAIN_TIMEOUT;
         let mut connections = self.connections();
         for connection in connections.values() {
             // An error means that the connection is already closed.

@@ -5,14 +5,14 @@ use std::thread;
 
 use anyhow::{Context as _, Result};
 
-use super::{Bed, Init, Machine, Part, wait_for};
+use super::{Bed, Init, Machine, MachinePart, wait_for};
 
 /// The port of the servers.
 const PORT: u16 = 6880;
 
 /// The configuration of a test cluster.
 #[derive(Debug, Clone)]
-pub struct Plan {
+pub struct ClusterSpec {
     pub servers: u8,
     pub agents: u8,
     pub init: Init,
@@ -24,7 +24,7 @@ pub struct Plan {
 
 impl Bed {
     /// Creates the machines, each with an engine that has the images.
-    pub fn create_machines(&self, plan: &Plan) -> Result<Vec<Machine<'_>>> {
+    pub fn create_machines(&self, plan: &ClusterSpec) -> Result<Vec<Machine<'_>>> {
         self.up()?;
         let machines: Vec<Machine<'_>> = (1..=plan.servers + plan.agents).map(|number| self.machine(number)).collect();
         for machine in &machines {
@@ -41,7 +41,7 @@ impl Bed {
     }
 
     /// Creates the machines and the cluster. The first machine bootstraps it, and the others join with tokens.
-    pub fn create_cluster(&self, plan: &Plan) -> Result<()> {
+    pub fn create_cluster(&self, plan: &ClusterSpec) -> Result<()> {
         let machines = self.create_machines(plan)?;
         let Some((first, others)) = machines.split_first() else { return Ok(()) };
         first.bootstrap()?;
@@ -63,14 +63,14 @@ impl Bed {
     }
 }
 
-fn boot_with_images(machine: &Machine<'_>, plan: &Plan) -> Result<()> {
+fn boot_with_images(machine: &Machine<'_>, plan: &ClusterSpec) -> Result<()> {
     machine.boot()?;
     plan.images.iter().try_for_each(|archive| machine.load_images(archive))
 }
 
 impl Machine<'_> {
     /// `host:port` of its control plane.
-    pub fn control(&self) -> String {
+    pub fn control_address(&self) -> String {
         format!("{}:{PORT}", self.address())
     }
 
@@ -87,7 +87,7 @@ impl Machine<'_> {
 
     /// Starts this machine's server, also after a kill.
     pub fn serve(&self) -> Result<()> {
-        self.start_orca(&["server", "--listen", &self.control()])
+        self.start_orca(&["server", "--listen", &self.control_address()])
     }
 
     /// Joins the cluster of another machine as `--server` or `--agent`, with the line that it prints.
@@ -100,7 +100,7 @@ impl Machine<'_> {
             let unit = if role == "--agent" { "orca-agent" } else { "orca" };
             self.run("systemctl", &["start", unit])?;
         } else {
-            self.start_orca(&[&words[..], &["--listen", &self.control()]].concat())?;
+            self.start_orca(&[&words[..], &["--listen", &self.control_address()]].concat())?;
         }
 
         Ok(())
@@ -115,10 +115,10 @@ impl Machine<'_> {
             return Ok(());
         }
 
-        if !self.runs(Part::Engine) {
+        if !self.runs(MachinePart::Engine) {
             self.start_engine()?;
         }
-        if !self.runs(Part::Orca) {
+        if !self.runs(MachinePart::Orca) {
             self.serve()?;
         }
 

@@ -26,8 +26,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail, ensure};
 
-pub use self::cluster::Plan;
-pub use self::machine::{Init, Machine, Part};
+pub use self::cluster::ClusterSpec;
+pub use self::machine::{Init, Machine, MachinePart};
 
 /// The awaited operations take a second or two, and a few more on a loaded machine.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);

@@ -35,7 +35,7 @@ pub enum Init {
 
 /// The target of a fault.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Part {
+pub enum MachinePart {
     Machine,
     Orca,
     Engine,
@@ -303,7 +303,7 @@ impl<'a> Machine<'a> {
     }
 
     /// Whether any process of this part is running.
-    pub fn runs(&self, part: Part) -> bool {
+    pub fn runs(&self, part: MachinePart) -> bool {
         self.processes().iter().any(|process| part.contains(process))
     }
 
@@ -325,9 +325,9 @@ impl<'a> Machine<'a> {
 
     /// Sends SIGKILL. A whole machine becomes unreachable immediately, as in a power cut, but its disks keep the
     /// written data.
-    pub fn kill(&self, part: Part) -> Result<()> {
+    pub fn kill(&self, part: MachinePart) -> Result<()> {
         let killed: Vec<Process> = self.processes().into_iter().filter(|process| part.contains(process)).collect();
-        if part == Part::Machine {
+        if part == MachinePart::Machine {
             // Remove the link, so that the kernel's final packets reach no peer.
             let _ = run("ip", &["-n", &self.bed.switch(), "link", "del", &self.port()]);
             if let Some(init) = self.init_pid() {
@@ -341,25 +341,25 @@ impl<'a> Machine<'a> {
 
         wait_for(&format!("the end of {part:?} on {}", self.name()), || {
             let is_stopped = self.processes().iter().all(|process| !part.contains(process));
-            Ok((is_stopped && (part == Part::Machine || killed.iter().all(Process::has_exited))).then_some(()))
+            Ok((is_stopped && (part == MachinePart::Machine || killed.iter().all(Process::has_exited))).then_some(()))
         })?;
 
-        if part == Part::Machine { self.disconnect_network() } else { Ok(()) }
+        if part == MachinePart::Machine { self.disconnect_network() } else { Ok(()) }
     }
 
     /// Sends SIGSTOP. The processes pause while their clocks keep running.
-    pub fn pause(&self, part: Part) -> Result<()> {
+    pub fn pause(&self, part: MachinePart) -> Result<()> {
         self.signal(part, "STOP")
     }
 
-    pub fn resume(&self, part: Part) -> Result<()> {
+    pub fn resume(&self, part: MachinePart) -> Result<()> {
         self.signal(part, "CONT")
     }
 
-    fn signal(&self, part: Part, signal: &str) -> Result<()> {
+    fn signal(&self, part: MachinePart, signal: &str) -> Result<()> {
         let targets: Vec<Process> = self.processes().into_iter().filter(|process| part.contains(process)).collect();
         ensure!(!targets.is_empty(), "nothing of it runs on {}", self.name());
-        if part == Part::Machine {
+        if part == MachinePart::Machine {
             // Init is signalled first, or a parent would notice that its children have stopped. Containers have their own
             // networks, but a signal from inside reaches every process of the machine.
             let mut shell = self.command("sh")?;
@@ -378,7 +378,7 @@ impl<'a> Machine<'a> {
 
     /// Kills the machine and removes all its remaining resources.
     pub(super) fn remove(&self) -> Result<()> {
-        self.kill(Part::Machine)?;
+        self.kill(MachinePart::Machine)?;
         // The kernel lists mount points without symbolic links.
         let directory = fs::canonicalize(self.directory()).unwrap_or_else(|_| self.directory());
         let mounts = fs::read_to_string("/proc/self/mounts").unwrap_or_default();
@@ -462,12 +462,12 @@ impl Init {
     }
 }
 
-impl Part {
+impl MachinePart {
     fn contains(self, process: &Process) -> bool {
         match self {
-            Part::Machine => true,
-            Part::Orca => process.name == "orca",
-            Part::Engine => matches!(process.name.as_str(), "dockerd" | "containerd"),
+            MachinePart::Machine => true,
+            MachinePart::Orca => process.name == "orca",
+            MachinePart::Engine => matches!(process.name.as_str(), "dockerd" | "containerd"),
         }
     }
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 
-use orca_test_bed::Part;
+use orca_test_bed::MachinePart;
 use serde_json::Value;
 
 use super::clients::http;
@@ -23,12 +23,12 @@ impl Shop {
                  tls = \"off\"\nenv.VERSION = \"{version}\"\ndeploy = {{ strategy = \"canary\", canary_weight = 10 }}\n"
             );
             self.machines.write(1, &format!("{PROJECT}/service.toml"), file);
-            self.orca(&["deploy", "-y", "-f", PROJECT]).succeeded();
+            self.orca(&["deploy", "-y", "-f", PROJECT]).assert_success();
         }
 
         let (lost, _) = wait_for("the old replica", WAIT_TIMEOUT, || self.canary_nodes(1)?.get(&1).copied());
         let survivor = lost % 3 + 1;
-        self.machines.machine(lost).kill(Part::Machine).unwrap();
+        self.machines.machine(lost).kill(MachinePart::Machine).unwrap();
 
         wait_until("a waiting canary with both revisions on the remaining nodes", WAIT_TIMEOUT, || {
             self.canary_nodes(survivor)
@@ -44,7 +44,7 @@ impl Shop {
         let share = count_canary_requests(address);
         assert!((1..30).contains(&share), "the canary got {share} of 100 requests");
 
-        self.machines.orca(survivor, &["-y", "rollback", SERVICE]).succeeded();
+        self.machines.orca(survivor, &["-y", "rollback", SERVICE]).assert_success();
         assert_eq!(count_canary_requests(address), 0, "the canary can still be cancelled");
         self.log("a node loss during a canary");
     }

@@ -115,7 +115,7 @@ impl Results {
 }
 
 /// A TLS configuration that trusts only this root certificate.
-pub fn trusting(root: &str) -> Arc<ClientConfig> {
+pub fn tls_config_with_root(root: &str) -> Arc<ClientConfig> {
     let mut roots = RootCertStore::empty();
     roots.add(CertificateDer::from_pem_slice(root.as_bytes()).unwrap()).unwrap();
     Arc::new(ClientConfig::builder().with_root_certificates(roots).with_no_client_auth())

@@ -7,7 +7,7 @@ use std::process::Command;
 
 use super::clients::http;
 use super::{PROJECT, SHOP, Shop};
-use crate::support::{Running, WAIT_TIMEOUT, wait_until};
+use crate::support::{RunningCommand, WAIT_TIMEOUT, wait_until};
 
 const HEALTH_PATH: &str = "/.orca/health";
 const STATUS: &str = "status.example.test";
@@ -16,7 +16,7 @@ pub(super) struct LoadBalancer {
     pub(super) address: Ipv4Addr,
     pub(super) http_port: u16,
     https_port: u16,
-    _process: Running,
+    _process: RunningCommand,
 }
 
 impl Shop {
@@ -25,7 +25,7 @@ impl Shop {
         let address = self.machines.bed().host();
         let table = format!("\n[proxy]\nproxy_protocol = [\"{address}\"]\nhealth_path = \"{HEALTH_PATH}\"\n");
         let path = format!("{PROJECT}/cluster.toml");
-        let settings = self.machines.run(1, &["cat", &path]).succeeded().stdout;
+        let settings = self.machines.run(1, &["cat", &path]).assert_success().stdout;
         self.machines.write(1, &path, format!("{settings}{table}"));
         self.deploy(1);
 
@@ -53,7 +53,7 @@ impl Shop {
         std::fs::write(&file, config).unwrap();
         let mut command = Command::new("/usr/sbin/haproxy");
         command.arg("-db").arg("-f").arg(file);
-        let balancer = LoadBalancer { address, http_port, https_port, _process: Running::start(command, b"") };
+        let balancer = LoadBalancer { address, http_port, https_port, _process: RunningCommand::start(command, b"") };
         wait_until("HAProxy", WAIT_TIMEOUT, || http(address, http_port, STATUS, "GET /version").is_ok());
         balancer
     }
@@ -81,7 +81,7 @@ impl Shop {
 
         // HAProxy takes the nodes in turn.
         for _ in self.addresses() {
-            assert_eq!(self.machines.run(3, &curl).succeeded().stdout.trim(), client);
+            assert_eq!(self.machines.run(3, &curl).assert_success().stdout.trim(), client);
         }
         wait_until("the client's address in the application's log", WAIT_TIMEOUT, || {
             self.orca(&["logs", "shop/web"]).stdout.contains(&format!("client {client}"))
@@ -90,11 +90,11 @@ impl Shop {
     }
 
     pub(super) fn check_maintenance(&self, balancer: &LoadBalancer) {
-        self.orca(&["maintenance", "on", "shop/status"]).succeeded();
+        self.orca(&["maintenance", "on", "shop/status"]).assert_success();
         wait_until("the maintenance page", WAIT_TIMEOUT, || {
             request_status_page(balancer).is_err_and(|error| error.to_string().contains("down for maintenance"))
         });
-        self.orca(&["maintenance", "off", "shop/status"]).succeeded();
+        self.orca(&["maintenance", "off", "shop/status"]).assert_success();
         for node in self.addresses() {
             wait_until("the end of maintenance", WAIT_TIMEOUT, || http(node, 80, STATUS, "GET /version").is_ok());
         }

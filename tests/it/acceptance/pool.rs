@@ -46,7 +46,7 @@ impl Shop {
         // The application reconnects while the database has no ready replica, so Orca forwards those connections.
         let writers = Clients::start(&self.addresses(), write);
         writers.check("the restores");
-        self.orca(&["-y", "restart", "shop/db"]).succeeded();
+        self.orca(&["-y", "restart", "shop/db"]).assert_success();
         writers.check("the second replacement of the database");
         let mut acknowledged = writers.stop().acknowledged;
         for node in NODES {

@@ -3,7 +3,8 @@
 use orca_test_bed::Init;
 
 use crate::support::{
-    Cluster, CommandOutput, Running, WAIT_TIMEOUT, container, module, request, requires_machines, wait_until,
+    Cluster, CommandOutput, RunningCommand, WAIT_TIMEOUT, container_toml, module_toml, request, requires_machines,
+    wait_until,
 };
 
 const RUNBOOK: &str = include_str!("../../../docs/disaster-recovery.md");
@@ -22,7 +23,7 @@ fn get(machines: &Cluster, service: &str, path: &str) -> Option<String> {
 #[test]
 fn the_runbook_restores_three_lost_servers() {
     requires_machines!();
-    let machines = Cluster::machines(3, Init::Systemd);
+    let machines = Cluster::create_machines(3, Init::Systemd);
     machines.machine(1).bootstrap().unwrap();
     for other in [2, 3] {
         machines.machine(other).join(&machines.machine(1), "--server").unwrap();
@@ -33,8 +34,8 @@ fn the_runbook_restores_three_lost_servers() {
     run_shell(&machines, 2, "docker tag orca-test/app:1 orca-test/app:local");
     machines.write(1, "/root/shop/probe.wasm", include_bytes!("../../fixtures/probe.wasm"));
     machines.write(1, "/root/shop/cluster.toml", "[backup]\nrepository = \"/mnt/backups\"\n");
-    let db = container("db", "local", "volume = { name = \"data\", path = \"/data\" }");
-    let api = module("api", "probe.wasm".as_ref(), "env = { VERSION = \"${secrets.WORD}\" }");
+    let db = container_toml("db", "local", "volume = { name = \"data\", path = \"/data\" }");
+    let api = module_toml("api", "probe.wasm".as_ref(), "env = { VERSION = \"${secrets.WORD}\" }");
     machines.write(1, "/root/shop/service.toml", db + &api);
     run_shell(&machines, 1, "printf kept | orca secrets set WORD --project shop; orca deploy -y -f /root/shop");
     run_shell(&machines, 2, "printf precious > $(docker volume inspect -f '{{.Mountpoint}}' orca-shop.data)/row");
@@ -82,8 +83,8 @@ fn run_runbook_step(machines: &Cluster, key: &str, machine: u8, script: &str, to
     let mut command = machines.machine(machine).command("env").unwrap();
     command.args(["RESTIC_REPOSITORY=/mnt/backups", "UNSEAL_KEY_FILE=/root/unseal.key"]);
     command.arg(format!("RESTIC_PASSWORD={}", key.trim())).arg(format!("JOIN_TOKEN={token}"));
-    command.arg(format!("FIRST_SERVER={}", machines.machine(1).control())).args(["sh", "-ec", script]);
-    Running::start(command, b"").wait().succeeded()
+    command.arg(format!("FIRST_SERVER={}", machines.machine(1).control_address())).args(["sh", "-ec", script]);
+    RunningCommand::start(command, b"").wait().assert_success()
 }
 
 fn wait_for_three_nodes(machines: &Cluster) {
@@ -92,5 +93,5 @@ fn wait_for_three_nodes(machines: &Cluster) {
 }
 
 fn run_shell(machines: &Cluster, machine: u8, script: &str) -> CommandOutput {
-    machines.run(machine, &["sh", "-ec", script]).succeeded()
+    machines.run(machine, &["sh", "-ec", script]).assert_success()
 }

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use serde_json::Value;
 
 use super::{BackupFixture, VOLUME};
-use crate::support::{Node, WAIT_TIMEOUT, container, docker, requires_docker, wait_until};
+use crate::support::{Node, WAIT_TIMEOUT, container_toml, docker, requires_docker, wait_until};
 
 const WAL: &str = "[[service.volume]]\nname = \"wal\"\npath = \"/wal\"\n";
 const CACHE: &str = "[[service.volume]]\nname = \"cache\"\npath = \"/cache\"\nbackup = false\n";
@@ -17,8 +17,10 @@ fn mount_point(docker_volume: &str) -> PathBuf {
 
 /// The snapshots that `orca backup create` reports.
 fn create_backup(fixture: &BackupFixture, extra: &[&str]) -> Vec<Value> {
-    let output =
-        fixture.node.orca(&[&["backup", "create", &fixture.node.name("web"), "--json"], extra].concat()).succeeded();
+    let output = fixture
+        .node
+        .orca(&[&["backup", "create", &fixture.node.qualified_name("web"), "--json"], extra].concat())
+        .assert_success();
     let steps = output.stdout.lines().map(|line| serde_json::from_str::<Value>(line).unwrap());
     steps.filter_map(|step| step.get("made").cloned()).collect()
 }
@@ -28,24 +30,26 @@ fn all_volumes_are_restored_from_one_instant_and_the_replaced_data_is_kept() {
     requires_docker!();
     let fixture = BackupFixture::start("pause_secs = 60\n");
     let node = &fixture.node;
-    let web = fixture.node.name("web");
+    let web = fixture.node.qualified_name("web");
     let before = "[service.backup]\nbefore = [\"/orca-test-app\", \"write\", \"/data/dump\"]\n";
 
-    node.deploy(&container("web", "1", &format!("{VOLUME}{WAL}{CACHE}{before}"))).succeeded();
+    node.deploy(&container_toml("web", "1", &format!("{VOLUME}{WAL}{CACHE}{before}"))).assert_success();
     let rows =
         [fixture.volume(), mount_point(&format!("orca-{}.wal", node.project()))].map(|volume| volume.join("row"));
     write_all_files(&rows, "first");
     let set = create_backup(&fixture, &[]);
     assert_eq!((set.len(), &set[0]["at"]), (2, &set[1]["at"]), "{set:?}");
     assert!(set.iter().all(|snapshot| snapshot["copied"] == "frozen"), "{set:?}");
-    node.orca(&["status", &web]).succeeded().assert_stdout_contains(&["cache: not backed up"]);
+    node.orca(&["status", &web]).assert_success().assert_stdout_contains(&["cache: not backed up"]);
 
     write_all_files(&rows, "second");
     assert_eq!(create_backup(&fixture, &["--exclude", "wal"]).len(), 1);
-    node.orca(&["backup", "create", &web, "--exclude", "wall"]).exited(2).assert_stderr_contains(&["no volume `wall`"]);
+    node.orca(&["backup", "create", &web, "--exclude", "wall"])
+        .assert_exit_code(2)
+        .assert_stderr_contains(&["no volume `wall`"]);
 
     let restored =
-        node.orca(&["backup", "restore", &web, "-y", "--snapshot", set[1]["id"].as_str().unwrap()]).succeeded();
+        node.orca(&["backup", "restore", &web, "-y", "--snapshot", set[1]["id"].as_str().unwrap()]).assert_success();
     assert_eq!(node.status("web")["ready"], 1);
     assert_eq!(rows.each_ref().map(|row| fs::read_to_string(row).unwrap()), ["first", "first"]);
 
@@ -64,26 +68,26 @@ fn a_missing_volume_is_not_backed_up_and_can_be_restored_after_a_rename() {
     requires_docker!();
     let fixture = BackupFixture::start("keep = { last = 1 }\n");
     let node = &fixture.node;
-    let web = fixture.node.name("web");
-    node.deploy(&container("web", "1", VOLUME)).succeeded();
+    let web = fixture.node.qualified_name("web");
+    node.deploy(&container_toml("web", "1", VOLUME)).assert_success();
     fs::write(fixture.volume().join("row"), "precious").unwrap();
     create_backup(&fixture, &[]);
 
-    let renamed = container("web", "1", &VOLUME.replace("\"data\"", "\"store\""));
-    node.deploy(&renamed).exited(6).assert_stderr_contains(&["orca volume rename", "--allow-empty-volumes"]);
-    node.orca(&["volume", "rename", "data", "store"]).succeeded();
-    node.deploy(&renamed).succeeded();
+    let renamed = container_toml("web", "1", &VOLUME.replace("\"data\"", "\"store\""));
+    node.deploy(&renamed).assert_exit_code(6).assert_stderr_contains(&["orca volume rename", "--allow-empty-volumes"]);
+    node.orca(&["volume", "rename", "data", "store"]).assert_success();
+    node.deploy(&renamed).assert_success();
 
-    node.orca(&["stop", &web]).succeeded();
+    node.orca(&["stop", &web]).assert_success();
     docker(&["volume", "rm", &format!("orca-{}.data", node.project())]);
     let _starting = node.start_orca(&["start", &web]);
     wait_until("a missing volume", WAIT_TIMEOUT, || {
-        node.orca(&["volume", "ls"]).succeeded().stdout.contains("missing")
+        node.orca(&["volume", "ls"]).assert_success().stdout.contains("missing")
     });
 
-    node.orca(&["backup", "create", &web]).exited(1).assert_stdout_contains(&["it is missing on its node"]);
-    node.orca(&["backup", "restore", &web, "-y"]).succeeded();
-    assert_eq!(node.text("web", "/file?/data/row"), "precious");
+    node.orca(&["backup", "create", &web]).assert_exit_code(1).assert_stdout_contains(&["it is missing on its node"]);
+    node.orca(&["backup", "restore", &web, "-y"]).assert_success();
+    assert_eq!(node.get_body("web", "/file?/data/row"), "precious");
 }
 
 #[test]
@@ -91,23 +95,27 @@ fn a_drill_runs_the_check_on_a_copy_and_a_copy_without_a_pause_is_a_warning() {
     requires_docker!();
     let fixture = BackupFixture::start("");
     let node = &fixture.node;
-    let web = fixture.node.name("web");
+    let web = fixture.node.qualified_name("web");
     deploy_with_check(node, "\"write\", \"/data/checked\"");
-    node.orca(&["backup", "create", &web]).succeeded().assert_stdout_contains(&["warning: not a point-in-time copy"]);
-    node.orca(&["status", &web]).succeeded().assert_stdout_contains(&["warning: not a point-in-time copy"]);
-    node.orca(&["events", &web]).succeeded().assert_stdout_contains(&["not a point-in-time copy"]);
+    node.orca(&["backup", "create", &web])
+        .assert_success()
+        .assert_stdout_contains(&["warning: not a point-in-time copy"]);
+    node.orca(&["status", &web]).assert_success().assert_stdout_contains(&["warning: not a point-in-time copy"]);
+    node.orca(&["events", &web]).assert_success().assert_stdout_contains(&["not a point-in-time copy"]);
 
-    node.orca(&["backup", "drill", &web]).succeeded().assert_stdout_contains(&["restorable as of"]);
+    node.orca(&["backup", "drill", &web]).assert_success().assert_stdout_contains(&["restorable as of"]);
     assert!(!fixture.volume().join("checked").exists());
     deploy_with_check(node, "\"exit\", \"3\"");
-    node.orca(&["backup", "drill", &web]).exited(1).assert_stdout_contains(&["the check command exited with 3"]);
+    node.orca(&["backup", "drill", &web])
+        .assert_exit_code(1)
+        .assert_stdout_contains(&["the check command exited with 3"]);
     let filter = format!("name=orca-{}.", node.project());
     assert_eq!(docker(&["volume", "ls", "--quiet", "--filter", &filter]).lines().count(), 1);
 }
 
 fn deploy_with_check(node: &Node, check: &str) {
     let backup = format!("[service.backup]\npause_secs = 0\ncheck = [\"/orca-test-app\", {check}]\n");
-    node.deploy(&container("web", "1", &format!("{VOLUME}{backup}"))).succeeded();
+    node.deploy(&container_toml("web", "1", &format!("{VOLUME}{backup}"))).assert_success();
 }
 
 #[test]
@@ -118,15 +126,16 @@ fn a_host_directory_and_an_image_volume_are_restored_together() {
     fs::create_dir(&host).unwrap();
     let fixture = BackupFixture::start(&format!("[policy]\nallow_host = [\"{}\"]\n", host.display()));
     let node = &fixture.node;
-    let web = fixture.node.name("web");
+    let web = fixture.node.qualified_name("web");
     let base = format!("orca-{}-base", node.project());
     let tag = format!("volume-{}", node.project());
     docker(&["create", "--name", &base, "orca-test/app:1"]);
     docker(&["commit", "--change", "VOLUME /store", &base, &format!("orca-test/app:{tag}")]);
     docker(&["rm", &base]);
     let mount = format!("volume = {{ host = \"{}\", path = \"/host\", backup = true }}", host.display());
-    node.deploy(&container("web", &tag, &format!("pull_policy = \"never\"\nuser = \"0\"\n{mount}"))).succeeded();
-    node.orca(&["exec", &web, "--", "/orca-test-app", "write", "/store/row"]).succeeded();
+    node.deploy(&container_toml("web", &tag, &format!("pull_policy = \"never\"\nuser = \"0\"\n{mount}")))
+        .assert_success();
+    node.orca(&["exec", &web, "--", "/orca-test-app", "write", "/store/row"]).assert_success();
     wait_until("the records of both volumes", WAIT_TIMEOUT, || list_volumes(node).len() == 2);
 
     let image =
@@ -136,8 +145,8 @@ fn a_host_directory_and_an_image_volume_are_restored_together() {
     assert_eq!(create_backup(&fixture, &[]).len(), 2);
 
     write_all_files(&rows, "second");
-    node.orca(&["backup", "restore", &web, "-y"]).succeeded();
-    assert_eq!([node.text("web", "/file?/host/row"), node.text("web", "/file?/store/row")], ["first", "first"]);
+    node.orca(&["backup", "restore", &web, "-y"]).assert_success();
+    assert_eq!([node.get_body("web", "/file?/host/row"), node.get_body("web", "/file?/store/row")], ["first", "first"]);
     for volume in list_volumes(node) {
         let copy = &volume["retained"][0];
         let on_host = copy["location"]["host"].as_str().map(PathBuf::from);
@@ -146,7 +155,7 @@ fn a_host_directory_and_an_image_volume_are_restored_together() {
         assert_eq!(fs::read_to_string(kept.join("row")).unwrap(), "second");
     }
 
-    node.orca(&["rm", "-y", "--volumes", &web]).succeeded();
+    node.orca(&["rm", "-y", "--volumes", &web]).assert_success();
     docker(&["rmi", &format!("orca-test/app:{tag}")]);
 }
 

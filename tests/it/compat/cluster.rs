@@ -12,7 +12,7 @@ use serde_json::{Map, Value, json};
 
 use super::compare::walk;
 use super::release::{FORMAT_1, FORMAT_2, FORMAT_3, Release, fixtures};
-use crate::support::{HttpResponse, Node, Setup, WAIT_TIMEOUT, docker, requires_docker, wait_for, wait_until};
+use crate::support::{HttpResponse, Node, NodeSetup, WAIT_TIMEOUT, docker, requires_docker, wait_for, wait_until};
 
 /// The project that `write-cluster.sh` leaves running.
 const PROJECT: &str = "compat";
@@ -24,7 +24,7 @@ const RELEASED_ADDRESS: &str = "127.0.0.1:6880";
 /// left its semaphore behind.
 const FAKETIME_LIBRARY: &str = "/usr/$LIB/faketime/libfaketimeMT.so.1";
 /// The content of these keys depends on the machine or on timing. The samples in `formats` cover their types.
-const VOLATILE: [&str; 7] = ["facts", "details", "trouble", "waiting", "why", "pulled", "pulling"];
+const VOLATILE_KEYS: [&str; 7] = ["facts", "details", "trouble", "waiting", "why", "pulled", "pulling"];
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Engine {
@@ -47,10 +47,11 @@ fn extract(release: Release, name: &str, engine: Engine) -> Node {
     }
 
     let env = env.into_iter().map(|(name, value)| (name.to_owned(), value)).collect();
-    let setup = Setup { env, name: Some(name.to_owned()), ..Setup::default() };
+    let setup = NodeSetup { env, name: Some(name.to_owned()), ..NodeSetup::default() };
     // On port 8080 the proxy also serves HTTPS, and redirects requests for the fixture's hosts that have certificates.
-    let node =
-        std::iter::repeat_with(|| Node::prepare(setup.clone())).find(|node| node.proxy().port() != 8080).unwrap();
+    let node = std::iter::repeat_with(|| Node::prepare(setup.clone()))
+        .find(|node| node.proxy_address().port() != 8080)
+        .unwrap();
     release.extract(name, node.directory());
 
     node
@@ -61,7 +62,7 @@ fn redirect(node: &Node, file: &str, server: &Node) {
     let file = node.directory().join(file);
     let text = fs::read_to_string(&file).unwrap();
     assert!(text.contains(RELEASED_ADDRESS), "{text}");
-    fs::write(file, text.replace(RELEASED_ADDRESS, &server.control().to_string())).unwrap();
+    fs::write(file, text.replace(RELEASED_ADDRESS, &server.control_address().to_string())).unwrap();
 }
 
 fn start_server(release: Release, engine: Engine) -> Node {
@@ -73,7 +74,7 @@ fn start_server(release: Release, engine: Engine) -> Node {
 
 /// An agent that is not started blocks a new cluster version, and delays the first rollout by 30 seconds.
 fn remove_agent(server: &Node) {
-    server.orca(&["node", "rm", "n3", "--force", "--yes"]).succeeded();
+    server.orca(&["node", "rm", "n3", "--force", "--yes"]).assert_success();
 }
 
 /// The module `on-NAME` runs only on the node with that name, and responds with the secret.
@@ -96,7 +97,7 @@ fn run_commands(release: Release, node: &Node, file: &str) -> Vec<(String, i32, 
 
 fn run_command(node: &Node, line: &str) -> (String, i32, Value) {
     let line = line.to_owned();
-    let expanded = line.replace("$ADDRESS", &node.control().to_string());
+    let expanded = line.replace("$ADDRESS", &node.control_address().to_string());
     let (command, input) = expanded.split_once(" < ").unwrap_or((&expanded, ""));
     let input = if input.is_empty() { Vec::new() } else { fs::read(node.directory().join(input)).unwrap() };
     let arguments: Vec<&str> = std::iter::once("--json").chain(command.split(' ')).collect();
@@ -121,7 +122,7 @@ fn check_shapes(release: Release, node: &Node, name: &str) {
     let mut lines = BTreeSet::new();
     for (line, code, value) in run_commands(release, node, &format!("{name}.commands")) {
         lines.insert(format!("{line}: exits {code}"));
-        walk("", &value, &VOLATILE, &mut |path, value| {
+        walk("", &value, &VOLATILE_KEYS, &mut |path, value| {
             let kind = match value {
                 Value::Null => None,
                 Value::Bool(_) => Some("boolean"),
@@ -164,8 +165,8 @@ fn check_stored_data(release: Release) -> Node {
     }
 
     // Rotation decrypts every secret of the project, and a restart needs the result.
-    node.orca(&["secrets", "rotate", "--project", PROJECT]).succeeded();
-    node.orca(&["restart", "compat/on-n1"]).succeeded();
+    node.orca(&["secrets", "rotate", "--project", PROJECT]).assert_success();
+    node.orca(&["restart", "compat/on-n1"]).assert_success();
     wait_for_secret(&node, "n1");
     node
 }
@@ -253,7 +254,7 @@ fn a_container_name_with_a_dot_is_deployable_before_and_after_the_version_is_rai
                    environment:\n      DB_PASSWORD: not-stored-yet\n";
     fs::write(&file, compose).unwrap();
 
-    let plan = || node.orca(&["plan", "--file", file.to_str().unwrap()]).succeeded();
+    let plan = || node.orca(&["plan", "--file", file.to_str().unwrap()]).assert_success();
 
     let before = plan();
     assert!(before.stderr.contains("the alias `dev.realtime` of realtime is omitted"), "{before}");
@@ -272,8 +273,8 @@ fn check_joined_server(release: Release) {
     redirect(&node, "contexts.toml", &node);
     node.spawn();
     wait_until("a healthy server", WAIT_TIMEOUT, || node.is_healthy());
-    node.orca(&["secrets", "rotate", "--project", PROJECT]).succeeded();
-    node.orca(&["restart", "compat/on-n2"]).succeeded();
+    node.orca(&["secrets", "rotate", "--project", PROJECT]).assert_success();
+    node.orca(&["restart", "compat/on-n2"]).assert_success();
     wait_for_secret(&node, "n2");
 }
 
@@ -309,9 +310,9 @@ fn check_snapshot_restore(release: Release) {
     fs::rename(node.data_dir().join("modules"), &modules).unwrap();
     fs::remove_dir_all(node.data_dir()).unwrap();
 
-    let control = node.control().to_string();
+    let control = node.control_address().to_string();
     let server = ["--data-dir", "data", "--name", "n1", "--listen", &control];
-    node.orca(&[&["snapshot", "restore", "final.orca"], server.as_slice()].concat()).succeeded();
+    node.orca(&[&["snapshot", "restore", "final.orca"], server.as_slice()].concat()).assert_success();
     if release == FORMAT_2 {
         // Its snapshots contain no modules.
         fs::rename(modules, node.data_dir().join("modules")).unwrap();
@@ -366,28 +367,28 @@ fn check_backup_restore(release: Release) {
 
     let settings = format!("[backup]\nrepository = \"{}\"\n", node.directory().join("backups").display());
     fs::write(node.directory().join("cluster.toml"), settings).unwrap();
-    node.orca(&["deploy", "--yes", "--file", "cluster.toml"]).succeeded();
+    node.orca(&["deploy", "--yes", "--file", "cluster.toml"]).assert_success();
 
-    node.orca(&["backup", "restore", "--state", "restored.orca"]).succeeded();
+    node.orca(&["backup", "restore", "--state", "restored.orca"]).assert_success();
     let read = |file: &str| fs::read(node.directory().join(file)).unwrap();
     assert!(read("restored.orca") == read("backed-up.orca"), "the state differs from the one that was backed up");
 
     // From format 3, the volume has a record, and its service does not start without it.
     let has_volume_record = release != FORMAT_2;
     if has_volume_record {
-        node.orca(&["backup", "restore", "compat/db", "--yes"]).succeeded();
+        node.orca(&["backup", "restore", "compat/db", "--yes"]).assert_success();
     }
 
     // The fixture pins the id that the test image had when it was written. Every build of the image has another one.
     for service in ["compat/db", "compat/task"] {
-        node.orca(&["redeploy", service]).succeeded();
+        node.orca(&["redeploy", service]).assert_success();
     }
 
-    node.orca(&["start", "compat/db"]).succeeded();
+    node.orca(&["start", "compat/db"]).assert_success();
 
     if !has_volume_record {
         assert_eq!(read_row(&node).status, 404);
-        node.orca(&["backup", "restore", "compat/db", "--yes"]).succeeded();
+        node.orca(&["backup", "restore", "compat/db", "--yes"]).assert_success();
     }
 
     assert_eq!(read_row(&node).body, SECRET);

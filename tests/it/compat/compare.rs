@@ -31,13 +31,13 @@ pub fn losses(path: &str, released: &Value, current: &Value) -> Vec<String> {
 /// Decodes released JSON with this build's type, encodes it again and lists the losses.
 pub fn round_trip<T: Serialize + DeserializeOwned>(name: &str, released: &str) -> Vec<String> {
     match serde_json::from_str::<T>(released) {
-        Ok(decoded) => losses(name, &serde_json::from_str(released).unwrap(), &encoded(&decoded)),
+        Ok(decoded) => losses(name, &serde_json::from_str(released).unwrap(), &to_json_value(&decoded)),
         Err(error) => vec![format!("{name} cannot be decoded: {error:.200}")],
     }
 }
 
-/// The value as its reader sees it.
-pub fn encoded(value: &impl Serialize) -> Value {
+/// Encodes the value as JSON text and parses it again.
+pub fn to_json_value(value: &impl Serialize) -> Value {
     serde_json::from_str(&serde_json::to_string(value).unwrap()).unwrap()
 }
 

@@ -5,7 +5,7 @@ use std::fs;
 use orca_cluster::verdict::Verdict;
 use orca_config::toml;
 use orca_config::toml::{FileReadError, SourceFile};
-use orca_model::command::{Applied, Entry};
+use orca_model::command::{CommandResult, Entry};
 use orca_model::report::{log_export, traffic};
 use orca_model::{desired, event, state};
 use orca_wire::message::{agent, backup, build, client, image, mesh, peer, seed, update, volume};
@@ -14,7 +14,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::json;
 
-use super::compare::{assert_no_losses, encoded, round_trip};
+use super::compare::{assert_no_losses, round_trip, to_json_value};
 use super::release::{RECORDED, Release, fixtures};
 use super::sampler::{Fill, Sampler};
 
@@ -36,7 +36,7 @@ fn formats() -> Vec<Format> {
     vec![
         format::<event::Event>("event"),
         format::<Entry>("log-entry"),
-        format::<Applied>("log-entry-result"),
+        format::<CommandResult>("log-entry-result"),
         format::<state::State>("state"),
         format::<desired::DesiredState>("desired-state"),
         format::<desired::DesiredStateDelta>("desired-state-changes"),
@@ -48,7 +48,7 @@ fn formats() -> Vec<Format> {
         format::<agent::AgentRequest>("agent-request"),
         format::<agent::ToAgent>("to-agent"),
         format::<agent::FromAgent>("from-agent"),
-        format::<agent::Renewed>("certificate-renewal"),
+        format::<agent::RenewResponse>("certificate-renewal"),
         format::<agent::Blob>("module-download"),
         format::<agent::AgentRpc>("agent-operation"),
         format::<agent::PastLogs>("past-logs"),
@@ -64,7 +64,7 @@ fn formats() -> Vec<Format> {
         format::<client::Progress>("client-progress"),
         format::<Verdict>("verdict"),
         format::<mesh::Connect>("mesh-request"),
-        format::<mesh::Connected>("mesh-response"),
+        format::<mesh::ConnectResponse>("mesh-response"),
         format::<peer::PeerRequest>("peer-request"),
         format::<peer::Forwarded>("peer-forwarded"),
         format::<peer::Execute>("peer-proceed"),
@@ -137,8 +137,8 @@ fn check_toml_keys(release: Release) {
     release.check_value(
         "every-key.json",
         &json!({
-            "projects": encoded(&projects.unwrap()),
-            "settings": encoded(&settings.unwrap()),
+            "projects": to_json_value(&projects.unwrap()),
+            "settings": to_json_value(&settings.unwrap()),
         }),
     );
 }

@@ -6,12 +6,12 @@ use serde_json::Value;
 
 use super::compare::walk;
 use super::release::RECORDED;
-use crate::support::{Node, Setup};
+use crate::support::{Node, NodeSetup};
 
 /// Adds the subcommands, flags, arguments, defaults and exit codes in the help of `command` and its subcommands.
 fn read_help(node: &Node, command: &[&str], lines: &mut BTreeSet<String>) {
     let name = [&["orca"], command].concat().join(" ");
-    let help = node.orca(&[command, &["--help"]].concat()).succeeded().stdout;
+    let help = node.orca(&[command, &["--help"]].concat()).assert_success().stdout;
     lines.insert(name.clone());
 
     let mut section = "";
@@ -72,7 +72,7 @@ fn annotation<'a>(item: &'a str, label: &str) -> Option<&'a str> {
 #[test]
 fn every_released_command_and_flag_exists() {
     let mut lines = BTreeSet::new();
-    read_help(&Node::prepare(Setup::default()), &[], &mut lines);
+    read_help(&Node::prepare(NodeSetup::default()), &[], &mut lines);
     for release in RECORDED {
         release.check_lines("command-line.txt", &lines);
     }

@@ -8,7 +8,7 @@ use std::process::Command;
 use serde_json::Value;
 
 use super::compare::{assert_no_losses, losses};
-use crate::support::Running;
+use crate::support::RunningCommand;
 
 /// Names the release whose records are written instead of checked.
 const RECORD_VARIABLE: &str = "ORCA_COMPAT_RECORD";
@@ -62,7 +62,7 @@ impl Release {
         // A joined server has an absolute link to its sealing key.
         tar.arg(format!("--transform=s,^/tmp/orca-fixture/{directory},{},RH", into.display()));
         tar.arg("--directory").arg(into).arg(directory);
-        Running::start(tar, b"").wait().succeeded();
+        RunningCommand::start(tar, b"").wait().assert_success();
     }
 
     /// Requires every line of the record to be in `current`. Recording again keeps only the lines that both runs

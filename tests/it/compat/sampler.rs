@@ -24,7 +24,7 @@ pub enum Fill {
 }
 
 /// A position where one of several alternatives is chosen: the enclosing type, its field, and the type of the choice.
-type Site = (&'static str, &'static str, &'static str);
+type ChoicePoint = (&'static str, &'static str, &'static str);
 
 #[derive(Debug)]
 pub struct Sampler {
@@ -32,11 +32,11 @@ pub struct Sampler {
     /// Valid values by type name.
     values: BTreeMap<String, Vec<Value>>,
     /// For each site, the number of alternatives that were not chosen yet.
-    remaining: BTreeMap<Site, usize>,
+    remaining: BTreeMap<ChoicePoint, usize>,
     /// The sites that were reached through each alternative.
-    below: BTreeMap<(Site, usize), BTreeSet<Site>>,
+    below: BTreeMap<(ChoicePoint, usize), BTreeSet<ChoicePoint>>,
     /// The choices that enclose the current value.
-    stack: Vec<(Site, usize)>,
+    stack: Vec<(ChoicePoint, usize)>,
     /// Whether the current sample contains a new alternative.
     is_new: bool,
     /// The enclosing type and field of the current value.
@@ -104,7 +104,7 @@ impl Sampler {
     }
 
     /// Whether a site below this alternative still has alternatives that were not chosen.
-    fn leads_to_new_alternative(&self, site: Site, index: usize) -> bool {
+    fn leads_to_new_alternative(&self, site: ChoicePoint, index: usize) -> bool {
         self.below.get(&(site, index)).into_iter().flatten().any(|site| self.remaining[site] > 0)
     }
 

@@ -9,7 +9,7 @@ use orca_model::state::State;
 use redb::{Database, ReadableDatabase as _, ReadableTable as _, TableDefinition};
 use serde_json::Value;
 
-use super::compare::{assert_no_losses, encoded, losses, round_trip};
+use super::compare::{assert_no_losses, losses, round_trip, to_json_value};
 use super::release::{FORMAT_1, FORMAT_2, FORMAT_3, Release};
 
 /// The checksum, version and kind that precede the JSON of a stored value.
@@ -93,14 +93,14 @@ fn replaying_a_released_log_gives_the_released_state() {
                 state.apply(*index, serde_json::from_str(&entry.to_string()).unwrap());
             }
 
-            let replayed = without_event_texts(encoded(&state));
+            let replayed = without_event_texts(to_json_value(&state));
             let released = without_event_texts(snapshot["state"].clone());
             let source = format!("the state of {} at index {last}", release.0);
             assert_no_losses(&source, losses("state", &released, &replayed));
 
             // A server that replays the log and one that loads the snapshot must agree on new fields too.
             let loaded: State = serde_json::from_str(&snapshot["state"].to_string()).unwrap();
-            assert_no_losses(&source, losses("loaded", &replayed, &without_event_texts(encoded(&loaded))));
+            assert_no_losses(&source, losses("loaded", &replayed, &without_event_texts(to_json_value(&loaded))));
         }
     }
 }

@@ -20,7 +20,7 @@ pub fn random(count: usize, rng: &mut StdRng) -> Vec<(Step, Role)> {
 }
 
 /// The comma-separated `STEP` or `STEP:SERVICE` entries in their order, repeated up to `count` steps.
-pub fn selected(selection: &str, count: Option<usize>, rng: &mut StdRng) -> Vec<(Step, Role)> {
+pub fn from_selection(selection: &str, count: Option<usize>, rng: &mut StdRng) -> Vec<(Step, Role)> {
     let entries = selection.split(',');
     let count = count.unwrap_or(entries.clone().count());
 

@@ -46,7 +46,7 @@ impl Outcome {
     pub const ROLLED_BACK: Outcome = Outcome { exit_code: 7, interrupted: None };
 
     /// Allows requests that need this service to fail until the command exits.
-    pub fn interrupting(self, role: Role) -> Outcome {
+    pub fn allow_failures_of(self, role: Role) -> Outcome {
         Outcome { interrupted: Some(role), ..self }
     }
 }
@@ -54,7 +54,7 @@ impl Outcome {
 impl Shop {
     /// Installs the cluster, deploys the application and starts the traffic.
     pub fn install(rng: StdRng) -> Shop {
-        let machines = Cluster::machines(3, Init::Systemd);
+        let machines = Cluster::create_machines(3, Init::Systemd);
         machines.load_images(&IMAGES);
         for node in NODES {
             // Lookups of removed services must not leave the machine.
@@ -66,11 +66,11 @@ impl Shop {
         let serving = Project::initial();
         let secrets = Role::ALL.map(|role| format!("{}={}\n", role.secret_name(), serving[role].secret_value()));
         machines.write(1, "/root/secrets", secrets.concat());
-        machines.orca(1, &["secrets", "import", "/root/secrets", "--project", "shop"]).succeeded();
-        machines.orca(1, &["secrets", "generate", "DB_PASSWORD", "--project", "shop"]).succeeded();
+        machines.orca(1, &["secrets", "import", "/root/secrets", "--project", "shop"]).assert_success();
+        machines.orca(1, &["secrets", "generate", "DB_PASSWORD", "--project", "shop"]).assert_success();
 
-        files::write(&serving, &machines.shared().join("shop"));
-        let deployed = machines.orca(1, &DEPLOY).succeeded();
+        files::write(&serving, &machines.shared_directory().join("shop"));
+        let deployed = machines.orca(1, &DEPLOY).assert_success();
         start_visitor(&machines);
 
         let traffic = Traffic::start(addresses(&machines));
@@ -92,7 +92,7 @@ impl Shop {
 
     /// Writes the files for `requested` and deploys them.
     pub fn deploy(&mut self, flags: &[&str], requested: &Project, outcome: Outcome) -> CommandOutput {
-        files::write(requested, &self.machines.shared().join("shop"));
+        files::write(requested, &self.machines.shared_directory().join("shop"));
         self.run(&[&DEPLOY, flags].concat(), requested, outcome)
     }
 

@@ -68,7 +68,8 @@ fn change_secret(shop: &mut Shop, role: Role) {
 fn deploy_boot_failure(shop: &mut Shop, role: Role) {
     let project = with_defect(shop, role, Defect::BootFailure);
     // A replica with a volume stops before its successor starts.
-    let outcome = if STORES.contains(&role) { Outcome::ROLLED_BACK.interrupting(role) } else { Outcome::ROLLED_BACK };
+    let outcome =
+        if STORES.contains(&role) { Outcome::ROLLED_BACK.allow_failures_of(role) } else { Outcome::ROLLED_BACK };
 
     shop.deploy(&[], &project, outcome);
 }
@@ -84,18 +85,18 @@ fn deploy_boot_failure_with_valid_change(shop: &mut Shop, role: Role) {
 
 fn deploy_early_crash(shop: &mut Shop, role: Role) {
     let project = with_defect(shop, role, Defect::EarlyCrash);
-    shop.deploy(&[], &project, Outcome::ROLLED_BACK.interrupting(role));
+    shop.deploy(&[], &project, Outcome::ROLLED_BACK.allow_failures_of(role));
 }
 
 fn deploy_server_errors(shop: &mut Shop, role: Role) {
     let project = with_defect(shop, role, Defect::ServerErrors);
-    shop.deploy(&[], &project, Outcome::ROLLED_BACK.interrupting(role));
+    shop.deploy(&[], &project, Outcome::ROLLED_BACK.allow_failures_of(role));
 }
 
 fn rename_stateless_service(shop: &mut Shop, role: Role) {
     let project = with_new_name(shop, role);
     // A domain moves without failed requests, but nginx calls the old name until it is replaced.
-    let outcome = if matches!(role, Php | Api) { Outcome::COMPLETE.interrupting(role) } else { Outcome::COMPLETE };
+    let outcome = if matches!(role, Php | Api) { Outcome::COMPLETE.allow_failures_of(role) } else { Outcome::COMPLETE };
 
     shop.deploy(&["--prune"], &project, outcome);
 }
@@ -105,7 +106,7 @@ fn rename_store(shop: &mut Shop, role: Role) {
     let project = with_new_name(shop, role);
 
     shop.deploy(&[], &project, Outcome::REFUSED).assert_stderr_contains(&["--prune"]);
-    shop.deploy(&["--prune"], &project, Outcome::COMPLETE.interrupting(role));
+    shop.deploy(&["--prune"], &project, Outcome::COMPLETE.allow_failures_of(role));
 }
 
 /// Without `orca volume rename`, the service would start on an empty volume.
@@ -143,7 +144,7 @@ fn remove_and_deploy(shop: &mut Shop, role: Role) {
     project[role].is_deployed = false;
     shop.rollback_targets.remove(&role);
 
-    let outcome = Outcome::COMPLETE.interrupting(role);
+    let outcome = Outcome::COMPLETE.allow_failures_of(role);
     if shop.rng.random() {
         shop.run(&["rm", &project[role].qualified_name()], &project, outcome);
     } else {

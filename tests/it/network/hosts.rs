@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::thread;
 
-use orca_test_bed::{Init, Part};
+use orca_test_bed::{Init, MachinePart};
 
 use crate::scenario;
 use crate::support::Cluster;
@@ -17,14 +17,14 @@ const DOCKER_PROGRAMS: [&str; 4] =
 #[test]
 fn the_tunnel_works_with_docker_28() {
     let packages = std::env::var(DOCKER).expect("`cargo xtask long network` sets the variable");
-    let machines = Cluster::machines(2, Init::Systemd);
+    let machines = Cluster::create_machines(2, Init::Systemd);
     thread::scope(|scope| {
         for machine in machines.bed().machines() {
             let packages = Path::new(&packages);
             scope.spawn(move || {
                 machine.run("systemctl", &["stop", "docker.socket", "docker", "containerd"]).unwrap();
                 // A new boot has none of the old engine's firewall rules.
-                machine.kill(Part::Machine).unwrap();
+                machine.kill(MachinePart::Machine).unwrap();
                 for program in DOCKER_PROGRAMS {
                     machine.replace_file(program, &packages.join(program)).unwrap();
                 }
@@ -40,17 +40,17 @@ fn the_tunnel_works_with_docker_28() {
 
 #[test]
 fn the_tunnel_works_behind_ufw_with_the_suggested_rules() {
-    let machines = Cluster::machines(2, Init::Systemd);
+    let machines = Cluster::create_machines(2, Init::Systemd);
     for node in [1, 2] {
-        machines.run(node, &["ufw", "--force", "enable"]).succeeded();
-        machines.run(node, &["ufw", "status", "verbose"]).succeeded().assert_stdout_contains(&["deny (incoming)"]);
+        machines.run(node, &["ufw", "--force", "enable"]).assert_success();
+        machines.run(node, &["ufw", "status", "verbose"]).assert_success().assert_stdout_contains(&["deny (incoming)"]);
     }
 
     // The second machine needs its rules before it joins, and both have the same ports.
     let rules = missing_firewall_rules(&machines, 1);
     eprintln!("rules: {rules:#?}");
     for node in [1, 2] {
-        machines.run(node, &["sh", "-ec", &rules.join("\n")]).succeeded();
+        machines.run(node, &["sh", "-ec", &rules.join("\n")]).assert_success();
     }
 
     scenario::run(&machines);
@@ -59,6 +59,6 @@ fn the_tunnel_works_behind_ufw_with_the_suggested_rules() {
 }
 
 fn missing_firewall_rules(machines: &Cluster, node: u8) -> Vec<String> {
-    let report = machines.orca(node, &["install-service", "--json"]).succeeded().json();
+    let report = machines.orca(node, &["install-service", "--json"]).assert_success().json();
     serde_json::from_value(report["firewall_missing"].clone()).unwrap()
 }

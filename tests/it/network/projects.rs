@@ -27,20 +27,20 @@ fn one_node_runs_250_projects() {
             );
             fs::write(directory.join("service.toml"), service).unwrap();
         }
-        machine.orca(1, &["deploy", "-y", "-f", &format!("/srv/shared/{first}")]).succeeded();
+        machine.orca(1, &["deploy", "-y", "-f", &format!("/srv/shared/{first}")]).assert_success();
         eprintln!("{:>6.1?} {} projects", start_time.elapsed(), first + BATCH);
     }
 
-    let status = machine.orca(1, &["status", "--json"]).succeeded().json();
+    let status = machine.orca(1, &["status", "--json"]).assert_success().json();
     let ready = status["services"].as_array().unwrap().iter().filter(|service| service["ready"] == 1);
     assert_eq!(ready.count(), PROJECTS);
 
-    let listed = machine.run(1, &["docker", "ps", "--format", "{{.ID}} {{.Label \"orca.service\"}}"]).succeeded();
+    let listed = machine.run(1, &["docker", "ps", "--format", "{{.ID}} {{.Label \"orca.service\"}}"]).assert_success();
     let mut subnets = BTreeSet::new();
     for number in 0..PROJECTS {
         let label = format!(" p{number}/web");
         let container = listed.stdout.lines().find_map(|line| line.strip_suffix(label.as_str())).unwrap();
-        // Only Orca's resolver knows the service of the next project.
+        // Only Orca's resolver can resolve the service of the next project.
         let next = (number + 1) % PROJECTS;
         let other = format!("tcp:web.p{next}:8080");
         let reached = machine.run(1, &["docker", "exec", container, "/orca-test-app", "reach", "tcp:web:8080", &other]);

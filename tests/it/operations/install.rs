@@ -33,30 +33,31 @@ pub fn list(array: &Value) -> Vec<Value> {
 
 impl Install {
     pub fn start() -> Install {
-        let cluster = Cluster::machines(3, Init::Systemd).without_min_healthy();
+        let cluster = Cluster::create_machines(3, Init::Systemd).without_min_healthy();
         for machine in MACHINES {
             cluster.install(machine, &[]);
         }
         cluster.wait_for_voters(1, MACHINES.len());
 
         cluster.write(1, "/root/cluster.toml", "[backup]\nrepository = \"/srv/shared/backups\"\n");
-        cluster.orca(1, &["deploy", "-y", "-f", "/root/cluster.toml"]).succeeded();
+        cluster.orca(1, &["deploy", "-y", "-f", "/root/cluster.toml"]).assert_success();
 
         cluster.shell(1, &format!("orca certs trust --api >{API_CERTIFICATE}"));
-        let token = cluster.orca(1, &["--quiet", "token", "create", "operator", "--role", "admin"]).succeeded().stdout;
+        let token =
+            cluster.orca(1, &["--quiet", "token", "create", "operator", "--role", "admin"]).assert_success().stdout;
         Install { cluster, token: token.trim().to_owned() }
     }
 
     /// Starts the servers that an earlier step stopped, and undrains the nodes that it left drained.
     pub fn reset(&self) {
         for machine in MACHINES {
-            self.cluster.run(machine, &["systemctl", "start", "orca"]).succeeded();
+            self.cluster.run(machine, &["systemctl", "start", "orca"]).assert_success();
         }
         for machine in MACHINES {
             self.cluster.wait_for_voters(machine, MACHINES.len());
         }
         for node in self.nodes().iter().filter(|node| node["duty"] != "serve") {
-            self.cluster.orca(1, &["undrain", node["name"].as_str().unwrap()]).succeeded();
+            self.cluster.orca(1, &["undrain", node["name"].as_str().unwrap()]).assert_success();
         }
     }
 
@@ -73,7 +74,7 @@ impl Install {
     /// The result of `orca … --json`, which must succeed.
     #[track_caller]
     pub fn json(&self, arguments: &[&str]) -> Value {
-        self.cluster.orca(1, &[arguments, &["--json"]].concat()).succeeded().json()
+        self.cluster.orca(1, &[arguments, &["--json"]].concat()).assert_success().json()
     }
 
     pub fn nodes(&self) -> Vec<Value> {
@@ -95,12 +96,12 @@ impl Install {
         [leader % 3 + 1, (leader + 1) % 3 + 1]
     }
 
-    /// `orca` on a workstation that knows the address of only this machine.
+    /// An `orca` command whose context contains only the address of this machine.
     pub fn client(&self, machine: u8) -> Command {
         let mut command = Command::new(orca_binary());
         let home = self.cluster.directory();
         command.current_dir(home).env_clear().env("PATH", std::env::var_os("PATH").unwrap()).env("HOME", home);
-        command.env("ORCA_ADDRESS", self.cluster.machine(machine).control()).env("ORCA_TOKEN", &self.token);
+        command.env("ORCA_ADDRESS", self.cluster.machine(machine).control_address()).env("ORCA_TOKEN", &self.token);
         command.env("LC_ALL", "C.UTF-8");
         command
     }
@@ -121,7 +122,7 @@ impl Install {
 
     /// Sends an HTTPS request to a follower, which forwards it to the leader. `path` is relative to `/api/v1`.
     pub fn curl(&self, path: &str, options: &[&str]) -> CommandOutput {
-        let url = format!("https://{}/api/v1/{path}", self.cluster.machine(self.followers()[0]).control());
+        let url = format!("https://{}/api/v1/{path}", self.cluster.machine(self.followers()[0]).control_address());
         let curl = ["curl", "--silent", "--show-error", "--fail-with-body", "--max-time", "120"];
         self.cluster.run(1, &[curl.as_slice(), &["--cacert", API_CERTIFICATE, url.as_str()], options].concat())
     }
@@ -135,6 +136,6 @@ impl Install {
         if let Some(body) = &body {
             options.extend(["--header", "Content-Type: application/json", "--data-binary", body.as_str()]);
         }
-        self.curl(path, &options).succeeded()
+        self.curl(path, &options).assert_success()
     }
 }

@@ -4,7 +4,7 @@ use serde_json::{Value, json};
 
 use super::install::{Install, list};
 use super::project::{NOTE, Project};
-use crate::support::{Running, WAIT_TIMEOUT, signature, wait_for, wait_until};
+use crate::support::{RunningCommand, WAIT_TIMEOUT, signature, wait_for, wait_until};
 
 fn has_preview(install: &Install, project: &str) -> bool {
     list(&install.json(&["env", "list"])["previews"]).iter().any(|preview| preview["from"] == project)
@@ -41,12 +41,12 @@ pub fn with_data(install: &Install) {
     // The writer keeps writing the next number to `a`, and then to `z`.
     let mut writer_command = install.client(1);
     writer_command.args(["exec", &shop.service, "--", "/orca-test-app", "step", "/data"]);
-    let _writer = Running::start(writer_command, b"");
+    let _writer = RunningCommand::start(writer_command, b"");
     let original_identity = identity(&shop);
     let earlier = read_number(install, &shop.host, "z");
 
     shop.in_directory("orca env create pr-1 --with-data")
-        .succeeded()
+        .assert_success()
         .assert_stdout_contains(&[COPY])
         .assert_stderr_contains(&["/data is a copy of"]);
     install.wait_for_body(COPY, NOTE, "original");
@@ -56,19 +56,19 @@ pub fn with_data(install: &Install) {
     assert!(last >= earlier, "the copy ends at {last}, but {earlier} was written before it");
 
     let write = ["exec", "shop-pr-1/shop", "--", "/orca-test-app", "write", "/data/note"];
-    install.cluster.orca(1, &write).succeeded();
+    install.cluster.orca(1, &write).assert_success();
     install.wait_for_body(COPY, NOTE, "a line");
     assert_undisturbed(install, &shop, &original_identity);
     assert_eq!(read_number(install, COPY, "a"), first, "a write to the source reached the copy");
 
-    shop.in_directory("orca env rm pr-1 -y").succeeded();
+    shop.in_directory("orca env rm pr-1 -y").assert_success();
     wait_until("the removal of the preview and its volume", WAIT_TIMEOUT, || {
         !has_preview(install, "shop") && install.volumes().iter().all(|volume| volume["name"] != "shop-pr-1/data")
     });
     assert_undisturbed(install, &shop, &original_identity);
 
     // The writer may outlive its client.
-    install.cluster.orca(1, &["stop", "-y", &shop.service]).succeeded();
+    install.cluster.orca(1, &["stop", "-y", &shop.service]).assert_success();
 }
 
 pub fn of_pull_request(install: &Install) {
@@ -109,5 +109,5 @@ fn deliver_pull_request_event(install: &Install, path: &str, secret: &str, actio
     let (response, _) = wait_for("a server that accepts the signature", WAIT_TIMEOUT, || {
         Some(install.curl(path, &options)).filter(|output| !output.stderr.contains("status 401"))
     });
-    response.succeeded().assert_stderr_contains(&["status 202"]);
+    response.assert_success().assert_stderr_contains(&["status 202"]);
 }

@@ -3,7 +3,7 @@
 use serde_json::Value;
 
 use super::install::{Install, list, machine_of};
-use crate::support::{CommandOutput, WAIT_TIMEOUT, container, wait_for, wait_until};
+use crate::support::{CommandOutput, WAIT_TIMEOUT, container_toml, wait_for, wait_until};
 
 /// The path at which the application serves the file that [`Project::write_note`] writes.
 pub const NOTE: &str = "/file?/data/note";
@@ -21,22 +21,22 @@ impl<'a> Project<'a> {
     pub fn from_toml(install: &'a Install, name: &'static str, toml: &str) -> Project<'a> {
         install.cluster.write(1, &format!("/root/{name}/service.toml"), format!("project = \"{name}\"\n{toml}"));
         let project = Project { install, name, service: format!("{name}/{name}"), host: format!("{name}.test") };
-        project.in_directory("orca deploy -y").succeeded();
+        project.in_directory("orca deploy -y").assert_success();
         project
     }
 
     pub fn stateless(install: &'a Install, name: &'static str) -> Project<'a> {
-        Project::from_toml(install, name, &container(name, "1", ""))
+        Project::from_toml(install, name, &container_toml(name, "1", ""))
     }
 
     pub fn pinned(install: &'a Install, name: &'static str, machine: u8) -> Project<'a> {
-        Project::from_toml(install, name, &container(name, "1", &format!("placement.node = \"n{machine}\"")))
+        Project::from_toml(install, name, &container_toml(name, "1", &format!("placement.node = \"n{machine}\"")))
     }
 
     /// A service with a volume in which the note is `original`. `extra_toml` is appended to the service's definition.
     pub fn with_volume(install: &'a Install, name: &'static str, extra_toml: &str) -> Project<'a> {
         let keys = format!("volume = [{{ name = \"data\", path = \"/data\" }}]\n{extra_toml}");
-        let project = Project::from_toml(install, name, &container(name, "1", &keys));
+        let project = Project::from_toml(install, name, &container_toml(name, "1", &keys));
         project.write_note("original");
         project
     }

@@ -40,7 +40,7 @@ pub fn findings(install: &Install) {
     let project = Project::with_volume(install, "broken", "backup.before = [\"/orca-test-app\", \"exit\", \"1\"]");
     // The dashboard is already open, and another client starts the backup.
     let terminal = dashboard(install);
-    install.cluster.orca(1, &["backup", "create", &project.service]).exited(1);
+    install.cluster.orca(1, &["backup", "create", &project.service]).assert_exit_code(1);
     wait_until("the finding on the main screen", WAIT_TIMEOUT, || {
         let screen = terminal.screen();
         screen.split_once("Services").is_some_and(|(banner, _)| banner.contains("backup of volume broken/data failed"))
@@ -105,7 +105,7 @@ pub fn failover(install: &Install) {
     terminal.run_line(&format!("/{}", project.service));
     terminal.wait_for_text("Services  1  /search");
 
-    install.cluster.run(leader, &["systemctl", "stop", "orca"]).succeeded();
+    install.cluster.run(leader, &["systemctl", "stop", "orca"]).assert_success();
     let scale = ["scale", project.service.as_str(), "2"];
     wait_until("a new leader to scale the service", WAIT_TIMEOUT, || install.cluster.orca(follower, &scale).code == 0);
     terminal.wait_for_text(" 2/2 ");

@@ -24,7 +24,7 @@ pub fn pages_and_scale(install: &Install) {
     let project = Project::stateless(install, "catalog");
     let [follower, other] = install.followers();
     let load =
-        Load::start(install.cluster.target(other, "catalog"), Rates { keep_alive: 5, close: 0, ..Rates::plain() });
+        Load::start(install.cluster.target(other, "catalog"), Rates { keep_alive: 5, close: 0, ..Rates::http_only() });
     let dashboard = WebDashboard::start(install.client(follower));
     let key = dashboard.sign_in();
     let service = format!("services/{}", project.service);
@@ -56,7 +56,7 @@ pub fn failover(install: &Install) {
     let service = format!("services/{}", project.service);
     assert_eq!(response_body(&dashboard, &key, "GET", &service)["replicas"], 1);
 
-    install.cluster.run(leader, &["systemctl", "stop", "orca"]).succeeded();
+    install.cluster.run(leader, &["systemctl", "stop", "orca"]).assert_success();
     let elapsed = wait_until("an overview from the new leader", WAIT_TIMEOUT, || {
         let (status, response) = dashboard.send("GET", "overview", &key);
         if status != 200 {

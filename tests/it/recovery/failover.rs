@@ -7,7 +7,7 @@ use orca_test_bed::Direction;
 use crate::support::{Cluster, requires_machines};
 
 /// Below Raft's 5 s deadline for a read, with a margin for a busy machine. `bench/cluster.sh` measures the actual time.
-const WRITE_MAX: Duration = Duration::from_secs(4);
+const WRITE_TIME_MAX: Duration = Duration::from_secs(4);
 
 #[test]
 fn a_write_fails_over_from_a_partitioned_leader() {
@@ -19,7 +19,7 @@ fn a_write_fails_over_from_a_partitioned_leader() {
     let leader = (1..=3).find(|number| leader["name"] == format!("n{number}")).unwrap();
 
     cluster.bed().cut(leader, &[1, 2, 3], Direction::Both).unwrap();
-    let write = cluster.orca_from_here(&["secrets", "set", "AFTER_CUT"], "value").succeeded();
-    assert!(write.elapsed < WRITE_MAX, "the write took {:?}", write.elapsed);
-    cluster.orca_from_here(&["secrets", "list"], "").succeeded().assert_stdout_contains(&["AFTER_CUT"]);
+    let write = cluster.orca_from_here(&["secrets", "set", "AFTER_CUT"], "value").assert_success();
+    assert!(write.elapsed < WRITE_TIME_MAX, "the write took {:?}", write.elapsed);
+    cluster.orca_from_here(&["secrets", "list"], "").assert_success().assert_stdout_contains(&["AFTER_CUT"]);
 }

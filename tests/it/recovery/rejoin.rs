@@ -4,11 +4,12 @@ use std::fs::{self, File};
 use std::net::{Ipv4Addr, SocketAddr};
 use std::process::Stdio;
 
-use orca_test_bed::{Init, Part};
+use orca_test_bed::{Init, MachinePart};
 use serde_json::Value;
 
 use crate::support::{
-    Cause, Cluster, CommandOutput, Diagnosis, WAIT_TIMEOUT, container, request, requires_machines, wait_for, wait_until,
+    Cause, Cluster, CommandOutput, Diagnosis, WAIT_TIMEOUT, container_toml, request, requires_machines, wait_for,
+    wait_until,
 };
 
 /// Runs a program with the clock a month ahead. The dynamic loader expands `$LIB`.
@@ -27,13 +28,13 @@ fn change_address(cluster: &Cluster, machine: u8) -> Ipv4Addr {
     let old = cluster.machine(machine).address();
     let [a, b, c, last] = old.octets();
     let new = Ipv4Addr::new(a, b, c, last + 100);
-    cluster.run(machine, &["ip", "addr", "del", &format!("{old}/24"), "dev", "eth0"]).succeeded();
-    cluster.run(machine, &["ip", "addr", "add", &format!("{new}/24"), "dev", "eth0"]).succeeded();
+    cluster.run(machine, &["ip", "addr", "del", &format!("{old}/24"), "dev", "eth0"]).assert_success();
+    cluster.run(machine, &["ip", "addr", "add", &format!("{new}/24"), "dev", "eth0"]).assert_success();
     new
 }
 
 fn join_token(created: CommandOutput) -> String {
-    created.succeeded().stdout.split_whitespace().skip_while(|word| *word != "--token").nth(1).unwrap().to_owned()
+    created.assert_success().stdout.split_whitespace().skip_while(|word| *word != "--token").nth(1).unwrap().to_owned()
 }
 
 fn node(listing: &CommandOutput, name: &str) -> Option<Value> {
@@ -57,23 +58,24 @@ fn is_n2_alive_at(listing: &CommandOutput, id: &Value, address: &str) -> bool {
 }
 
 #[test]
-fn a_cluster_returns_after_a_month_with_new_addresses_and_a_removed_node_stays_out() {
+fn a_cluster_restarts_after_a_month_with_new_addresses_and_rejects_a_removed_node() {
     requires_machines!();
     let cluster = Cluster::start(1, 2);
     let db = "volume = [{ name = \"data\", path = \"/data\" }]\n[service.placement]\nnode = \"n2\"";
-    cluster.deploy(1, &container("db", "1", db)).succeeded();
-    cluster.run(2, &["sh", "-c", "echo kept >/var/lib/docker/volumes/orca-it.data/_data/row"]).succeeded();
+    cluster.deploy(1, &container_toml("db", "1", db)).assert_success();
+    cluster.run(2, &["sh", "-c", "echo kept >/var/lib/docker/volumes/orca-it.data/_data/row"]).assert_success();
     let id = node(&cluster.orca(1, &["nodes", "--json"]), "n2").unwrap()["id"].clone();
-    let admin_token = cluster.orca(1, &["--quiet", "token", "create", "test", "--role", "admin"]).succeeded().stdout;
+    let admin_token =
+        cluster.orca(1, &["--quiet", "token", "create", "test", "--role", "admin"]).assert_success().stdout;
 
-    cluster.machine(3).kill(Part::Orca).unwrap();
-    cluster.orca(1, &["node", "rm", "n3", "--force", "-y"]).succeeded();
-    cluster.machine(1).kill(Part::Orca).unwrap();
-    cluster.machine(2).kill(Part::Orca).unwrap();
+    cluster.machine(3).kill(MachinePart::Orca).unwrap();
+    cluster.orca(1, &["node", "rm", "n3", "--force", "-y"]).assert_success();
+    cluster.machine(1).kill(MachinePart::Orca).unwrap();
+    cluster.machine(2).kill(MachinePart::Orca).unwrap();
 
     // All certificates have expired, and the agent has a new address.
     let agent_address = change_address(&cluster, 2).to_string();
-    start_a_month_later(&cluster, 1, &["server", "--listen", &cluster.machine(1).control()]);
+    start_a_month_later(&cluster, 1, &["server", "--listen", &cluster.machine(1).control_address()]);
     start_a_month_later(&cluster, 2, &["server"]);
     start_a_month_later(&cluster, 3, &["server"]);
     let has_returned = |listing: CommandOutput| is_n2_alive_at(&listing, &id, &agent_address);
@@ -86,8 +88,8 @@ fn a_cluster_returns_after_a_month_with_new_addresses_and_a_removed_node_stays_o
     });
 
     // The only server moves while the agent is off.
-    cluster.machine(2).kill(Part::Orca).unwrap();
-    cluster.machine(1).kill(Part::Orca).unwrap();
+    cluster.machine(2).kill(MachinePart::Orca).unwrap();
+    cluster.machine(1).kill(MachinePart::Orca).unwrap();
     let server = change_address(&cluster, 1);
     let control = format!("{server}:6880");
     start_a_month_later(&cluster, 1, &["server", "--listen", &control]);
@@ -112,19 +114,19 @@ fn is_leader(cluster: &Cluster, machine: u8, name: &str) -> bool {
 #[test]
 fn two_servers_and_a_witness_survive_the_loss_of_the_leader() {
     requires_machines!();
-    let cluster = Cluster::machines(3, Init::Idle);
+    let cluster = Cluster::create_machines(3, Init::Idle);
     let first = cluster.machine(1);
     first.bootstrap().unwrap();
     cluster.machine(2).join(&first, "--server").unwrap();
-    cluster.machine(3).kill(Part::Engine).unwrap();
+    cluster.machine(3).kill(MachinePart::Engine).unwrap();
     let token = join_token(cluster.orca(1, &["token", "create", "--join", "--server"]));
-    cluster.machine(3).start_orca(&["witness", &first.control(), "--token", &token]).unwrap();
+    cluster.machine(3).start_orca(&["witness", &first.control_address(), "--token", &token]).unwrap();
     cluster.wait_for_voters(1, 3);
-    cluster.deploy(1, &container("web", "1", "replicas = 3")).succeeded();
+    cluster.deploy(1, &container_toml("web", "1", "replicas = 3")).assert_success();
 
     let witness = node(&cluster.orca(1, &["nodes", "--json"]), "n3").unwrap();
     assert_eq!(format!("{} {} {}", witness["role"], witness["witness"], witness["replicas"]), "\"server\" true 0");
-    assert!(cluster.orca(1, &["nodes"]).succeeded().stdout.contains("witness"));
+    assert!(cluster.orca(1, &["nodes"]).assert_success().stdout.contains("witness"));
     let proxy = SocketAddr::from((cluster.machine(3).address(), 80));
     assert_eq!(request(proxy, "GET", "/", &[], b"").unwrap_err().kind(), std::io::ErrorKind::ConnectionRefused);
     let doctor = cluster.orca(3, &["doctor"]).stdout;
@@ -138,16 +140,16 @@ fn two_servers_and_a_witness_survive_the_loss_of_the_leader() {
     diagnosis.check_healthy(&cluster, "with a witness", &[1, 2, 3]);
 
     let survivor = 3 - leader;
-    cluster.machine(leader).kill(Part::Machine).unwrap();
+    cluster.machine(leader).kill(MachinePart::Machine).unwrap();
     wait_until("the other server to lead", WAIT_TIMEOUT, || is_leader(&cluster, survivor, &format!("n{survivor}")));
     diagnosis.check_broken(&cluster, "lost leader with a witness", &[survivor, 3], &[Cause::unreachable_node(leader)]);
 
-    cluster.machine(3).kill(Part::Orca).unwrap();
+    cluster.machine(3).kill(MachinePart::Orca).unwrap();
     cluster.machine(3).start_orca(&["server"]).unwrap();
     // The restart interrupts the quorum. The witness may win the election, and transfer its leadership during the deploy.
     wait_until("a write", WAIT_TIMEOUT, || cluster.orca(survivor, &["scale", "it/web", "2", "-y"]).code == 0);
     cluster.wait_for_voters(survivor, 2);
-    cluster.deploy(survivor, &container("web", "2", "replicas = 3")).succeeded();
+    cluster.deploy(survivor, &container_toml("web", "2", "replicas = 3")).assert_success();
     assert_eq!(node(&cluster.orca(survivor, &["nodes", "--json"]), "n3").unwrap()["replicas"], 0);
     diagnosis.finish(&[]);
 }

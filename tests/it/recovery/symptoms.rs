@@ -2,10 +2,10 @@
 
 use std::net::SocketAddr;
 
-use orca_test_bed::Part;
+use orca_test_bed::MachinePart;
 
 use crate::support::{
-    Cause, Cluster, Collector, Diagnosis, Load, Rates, WAIT_TIMEOUT, container, requires_machines, wait_until,
+    Cause, Cluster, Collector, Diagnosis, Load, Rates, WAIT_TIMEOUT, container_toml, requires_machines, wait_until,
 };
 
 const SERVERS: [u8; 2] = [1, 2];
@@ -22,7 +22,7 @@ const AGENT_WITH_SKEW: &str = "env 'LD_PRELOAD=/usr/$LIB/faketime/libfaketimeMT.
 
 #[track_caller]
 fn shell(cluster: &Cluster, machine: u8, script: &str) -> String {
-    cluster.run(machine, &["sh", "-ec", script]).succeeded().stdout
+    cluster.run(machine, &["sh", "-ec", script]).assert_success().stdout
 }
 
 #[track_caller]
@@ -47,15 +47,15 @@ fn app_command(cluster: &Cluster, service: &str, options: &str) -> String {
 #[track_caller]
 fn deploy_file(cluster: &Cluster, path: &str, content: &str) {
     cluster.write(1, path, content);
-    cluster.orca(1, &["deploy", "-y", "-f", path]).succeeded();
+    cluster.orca(1, &["deploy", "-y", "-f", path]).assert_success();
 }
 
 fn set_secret(cluster: &Cluster, name: &str, value: &str) {
-    cluster.orca_from_here(&["secrets", "set", name, "--settings"], value).succeeded();
+    cluster.orca_from_here(&["secrets", "set", name, "--settings"], value).assert_success();
 }
 
-fn pinned(name: &str, machine: u8, extra_toml: &str) -> String {
-    container(name, "1", &format!("placement = {{ node = \"n{machine}\" }}\n{extra_toml}"))
+fn pinned_service_toml(name: &str, machine: u8, extra_toml: &str) -> String {
+    container_toml(name, "1", &format!("placement = {{ node = \"n{machine}\" }}\n{extra_toml}"))
 }
 
 #[test]
@@ -64,14 +64,14 @@ fn every_symptom_is_reported_with_its_cause_and_clears_after_the_repair() {
     let cluster = Cluster::start(2, 1);
     cluster.wait_for_voters(1, 2);
     let services = [
-        pinned("db", AGENT, "volume = [{ name = \"data\", path = \"/data\" }]"),
-        pinned("busy", 2, "resources = { cpu = 0.1 }"),
-        pinned("large", 2, "resources = { memory = \"64Mi\" }"),
-        pinned("popular", 2, "rate_limit = { requests_per_second = 1, burst = 1 }"),
-        pinned("private", 2, ""),
+        pinned_service_toml("db", AGENT, "volume = [{ name = \"data\", path = \"/data\" }]"),
+        pinned_service_toml("busy", 2, "resources = { cpu = 0.1 }"),
+        pinned_service_toml("large", 2, "resources = { memory = \"64Mi\" }"),
+        pinned_service_toml("popular", 2, "rate_limit = { requests_per_second = 1, burst = 1 }"),
+        pinned_service_toml("private", 2, ""),
     ];
-    cluster.deploy(1, &services.concat()).succeeded();
-    let caller = format!("project = \"other\"\n{}", pinned("client", 2, ""));
+    cluster.deploy(1, &services.concat()).assert_success();
+    let caller = format!("project = \"other\"\n{}", pinned_service_toml("client", 2, ""));
     deploy_file(&cluster, "/root/other/service.toml", &caller);
     let mut diagnosis = Diagnosis::default();
     diagnosis.check_healthy(&cluster, "new cluster", &SERVERS);
@@ -91,7 +91,7 @@ fn every_symptom_is_reported_with_its_cause_and_clears_after_the_repair() {
     test_independent_faults(&cluster, &mut diagnosis);
 
     // This is last, because `why` shows the restart for ten minutes.
-    cluster.machine(AGENT).kill(Part::Machine).unwrap();
+    cluster.machine(AGENT).kill(MachinePart::Machine).unwrap();
     diagnosis.check_broken(&cluster, "power cut", &SERVERS, &[Cause::unreachable_node(AGENT).affecting("db")]);
     cluster.machine(AGENT).restart().unwrap();
     diagnosis.check_healthy(&cluster, "after the power cut", &SERVERS);
@@ -115,7 +115,7 @@ fn test_independent_faults(cluster: &Cluster, diagnosis: &mut Diagnosis) {
     let backup = cluster.orca(1, &["backup", "create"]);
     assert_ne!(backup.code, 0, "{backup}");
 
-    cluster.machine(AGENT).kill(Part::Orca).unwrap();
+    cluster.machine(AGENT).kill(MachinePart::Orca).unwrap();
     spawn(cluster, AGENT, AGENT_WITH_SKEW);
 
     shell(cluster, 2, &format!("{} spin", app_command(cluster, "it/busy", "--detach")));
@@ -124,7 +124,7 @@ fn test_independent_faults(cluster: &Cluster, diagnosis: &mut Diagnosis) {
     let client = app_command(cluster, "it/large", "");
     repeat(cluster, &format!("{child}; sleep 1; {client} fetch 127.0.0.1:9000 /eat?512"));
     repeat(cluster, &format!("{} fetch private.it:8080 /version", app_command(cluster, "other/client", "")));
-    let load = Load::start(cluster.target(2, "popular"), Rates { keep_alive: 5, close: 5, ..Rates::plain() });
+    let load = Load::start(cluster.target(2, "popular"), Rates { keep_alive: 5, close: 5, ..Rates::http_only() });
 
     let causes = [
         Cause::new("notification-failed", "sent 503"),
@@ -140,10 +140,10 @@ fn test_independent_faults(cluster: &Cluster, diagnosis: &mut Diagnosis) {
     hook.refuse(0);
     load.stop();
     shell(cluster, 2, &format!("rm {REPEAT_MARKER}"));
-    cluster.machine(AGENT).kill(Part::Orca).unwrap();
+    cluster.machine(AGENT).kill(MachinePart::Orca).unwrap();
     cluster.machine(AGENT).restart().unwrap();
     for service in ["it/busy", "it/large"] {
-        cluster.orca(1, &["restart", service, "-y"]).succeeded();
+        cluster.orca(1, &["restart", service, "-y"]).assert_success();
     }
     for machine in 1..=AGENT {
         shell(cluster, machine, "rm /root/backups; mkdir /root/backups");
@@ -151,7 +151,7 @@ fn test_independent_faults(cluster: &Cluster, diagnosis: &mut Diagnosis) {
     wait_until("a successful backup", WAIT_TIMEOUT, || cluster.orca(1, &["backup", "create"]).code == 0);
     // Once the backlog is delivered, the check of notifications is unknown and suggests this command.
     wait_until("a passed check of notifications", WAIT_TIMEOUT, || {
-        cluster.orca(1, &["notify", "test"]).succeeded();
+        cluster.orca(1, &["notify", "test"]).assert_success();
         let status = cluster.orca(1, &["status", "--json"]).json();
         let mut checks = status["health"]["checks"].as_array().into_iter().flatten();
         checks.any(|check| check["name"] == "notifications" && check["outcome"] == "passed")

@@ -6,17 +6,17 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use minisign::KeyPair;
-use orca_model::release::own_target;
+use orca_model::release::current_platform;
 use orca_test_bed::Init;
 use tempfile::TempDir;
 
 use crate::support::{
-    Cluster, CommandOutput, Diagnosis, Load, Rates, Running, WAIT_TIMEOUT, container, orca_binary, requires_machines,
-    wait_for, wait_until,
+    Cluster, CommandOutput, Diagnosis, Load, Rates, RunningCommand, WAIT_TIMEOUT, container_toml, orca_binary,
+    requires_machines, wait_for, wait_until,
 };
 
 const MACHINES: [u8; 4] = [1, 2, 3, 4];
-const RECORD: &str = "/var/lib/orca-update/installation.json";
+const INSTALLATION_RECORD: &str = "/var/lib/orca-update/installation.json";
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 /// The installed binary is a mount point, which cannot be replaced by a rename.
 const MAKE_REPLACEABLE: &str = "cp /usr/local/bin/orca /opt/orca; umount /usr/local/bin/orca; \
@@ -46,7 +46,7 @@ impl Publisher {
 
     fn publish(&self, name: &str, write_binary: impl FnOnce(&Path)) -> Release {
         let directory = self.directory.path().join(name);
-        let target = own_target();
+        let target = current_platform();
         let content = format!("orca-{VERSION}-{target}");
         let binary = directory.join(&content).join("orca");
         let file = format!("{content}.tar.gz");
@@ -79,7 +79,7 @@ fn sha256(file: &Path) -> String {
 
 #[track_caller]
 fn shell(cluster: &Cluster, machine: u8, script: &str) -> String {
-    cluster.run(machine, &["sh", "-ec", script]).succeeded().stdout
+    cluster.run(machine, &["sh", "-ec", script]).assert_success().stdout
 }
 
 fn leader(cluster: &Cluster) -> u8 {
@@ -109,22 +109,28 @@ fn nodes_with_step(output: &CommandOutput, step: &str) -> Vec<String> {
 
 /// Whether the update record of a machine shows that the new binary has taken over.
 fn runs_new_binary(cluster: &Cluster, machine: u8) -> bool {
-    cluster.run(machine, &["grep", "-qE", "trial|confirmed", RECORD]).code == 0
+    cluster.run(machine, &["grep", "-qE", "trial|confirmed", INSTALLATION_RECORD]).code == 0
 }
 
 /// Starts `orca update` on the host. `snapshot` is the file name for the snapshot that it saves first.
-fn start_update(cluster: &Cluster, publisher: &Publisher, token: &str, release: &Release, snapshot: &str) -> Running {
+fn start_update(
+    cluster: &Cluster,
+    publisher: &Publisher,
+    token: &str,
+    release: &Release,
+    snapshot: &str,
+) -> RunningCommand {
     let mut command = Command::new(orca_binary());
     command.env("ORCA_CONTEXT", publisher.path("contexts.toml"));
-    command.env("ORCA_ADDRESS", cluster.machine(1).control()).env("ORCA_TOKEN", token.trim());
+    command.env("ORCA_ADDRESS", cluster.machine(1).control_address()).env("ORCA_TOKEN", token.trim());
     command.args(["update", "-y", "--json", "--from", &release.path, "--snapshot"]).arg(publisher.path(snapshot));
-    Running::start(command, b"")
+    RunningCommand::start(command, b"")
 }
 
 #[test]
 fn an_update_and_its_rollback_fail_no_request() {
     requires_machines!();
-    let cluster = Cluster::machines(4, Init::Systemd);
+    let cluster = Cluster::create_machines(4, Init::Systemd);
     for machine in MACHINES {
         shell(&cluster, machine, MAKE_REPLACEABLE);
     }
@@ -132,14 +138,14 @@ fn an_update_and_its_rollback_fail_no_request() {
         cluster.install(machine, &[]);
     }
 
-    let join = cluster.orca(1, &["token", "create", "--join", "--json"]).succeeded().json();
-    let address = cluster.machine(1).control();
+    let join = cluster.orca(1, &["token", "create", "--join", "--json"]).assert_success().json();
+    let address = cluster.machine(1).control_address();
     let join_token = join["token"].as_str().unwrap();
-    cluster.orca(4, &["install-service", "--agent", "--leader", &address, "--token", join_token]).succeeded();
+    cluster.orca(4, &["install-service", "--agent", "--leader", &address, "--token", join_token]).assert_success();
     shell(&cluster, 4, "systemctl start orca-agent");
     wait_until("the agent", WAIT_TIMEOUT, || cluster.json_from_here(&["nodes"])["nodes"][3]["condition"] == "alive");
     cluster.wait_for_voters(1, 3);
-    cluster.deploy(1, &container("web", "1", "replicas = 4")).succeeded();
+    cluster.deploy(1, &container_toml("web", "1", "replicas = 4")).assert_success();
 
     let directory = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
     let publisher = Publisher { directory, keys: KeyPair::generate_unencrypted_keypair().unwrap() };
@@ -149,19 +155,19 @@ fn an_update_and_its_rollback_fail_no_request() {
         fs::write(binary, format!("#!/bin/sh\n[ \"$1\" = --version ] && echo orca {VERSION}\n")).unwrap();
     });
 
-    let token = cluster.orca(1, &["--quiet", "token", "create", "laptop", "--role", "admin"]).succeeded().stdout;
+    let token = cluster.orca(1, &["--quiet", "token", "create", "laptop", "--role", "admin"]).assert_success().stdout;
     let start = |release: &Release, snapshot: &str| start_update(&cluster, &publisher, &token, release, snapshot);
 
     // The nodes do not trust the publisher yet.
     start(&crashing, "untrusted")
         .wait()
-        .exited(1)
+        .assert_exit_code(1)
         .assert_stderr_contains(&["not signed by a key that this node trusts"]);
     for machine in MACHINES {
         cluster.write(machine, "/etc/orca/release.pub", publisher.keys.pk.to_base64());
     }
     let loads = MACHINES.map(|machine| {
-        Load::start(cluster.target(machine, "web"), Rates { keep_alive: 5, close: 5, ..Rates::plain() })
+        Load::start(cluster.target(machine, "web"), Rates { keep_alive: 5, close: 5, ..Rates::http_only() })
     });
 
     // A good release, with a second command and a leader change during the update.
@@ -175,7 +181,7 @@ fn an_update_and_its_rollback_fail_no_request() {
     shell(&cluster, first_leader, "systemctl reload orca");
     assert_ne!(leader(&cluster), first_leader);
 
-    let updated = running.wait().succeeded();
+    let updated = running.wait().assert_success();
     let order = nodes_with_step(&updated, "healthy");
     assert_eq!((order.len(), &order[0]), (4, &cluster.machine(4).name()), "{updated}");
     assert!(publisher.path("before").is_file());
@@ -199,11 +205,14 @@ fn an_update_and_its_rollback_fail_no_request() {
     for load in loads {
         load.wait_for_responses(10);
         let tally = load.stop();
-        assert_eq!(tally.failed(), 0, "{tally}");
+        assert_eq!(tally.failure_count(), 0, "{tally}");
     }
 
     let completed = format!("update to Orca {VERSION} completed");
-    cluster.orca(1, &["events", "--json"]).succeeded().assert_stdout_contains(&[&completed, "update of Orca failed"]);
+    cluster
+        .orca(1, &["events", "--json"])
+        .assert_success()
+        .assert_stdout_contains(&[&completed, "update of Orca failed"]);
     let mut diagnosis = Diagnosis::default();
     diagnosis.check_healthy(&cluster, "after the rollback", &[1, 2, 3]);
     diagnosis.finish(&[]);

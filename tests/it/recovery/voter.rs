@@ -1,21 +1,21 @@
 //! The runbooks for a server with an unusable store and for a lost majority, in `docs/recovery.md`.
 
-use orca_test_bed::Part;
+use orca_test_bed::MachinePart;
 use serde_json::Value;
 
 use crate::support::{
-    Cause, Cluster, Diagnosis, Recorder, WAIT_TIMEOUT, container, requires_machines, wait_for, wait_until,
+    Cause, Cluster, Diagnosis, Recorder, WAIT_TIMEOUT, container_toml, requires_machines, wait_for, wait_until,
 };
 
 /// The recorder's writes are events too, so the default number is too small.
 const EVENTS: [&str; 3] = ["events", "--last", "5000"];
 
 fn shell(cluster: &Cluster, machine: u8, script: &str) -> String {
-    cluster.run(machine, &["sh", "-c", script]).succeeded().stdout
+    cluster.run(machine, &["sh", "-c", script]).assert_success().stdout
 }
 
 fn stop(cluster: &Cluster, machine: u8) {
-    cluster.machine(machine).kill(Part::Orca).unwrap();
+    cluster.machine(machine).kill(MachinePart::Orca).unwrap();
 }
 
 fn start(cluster: &Cluster, machine: u8) {
@@ -56,11 +56,11 @@ fn servers_rejoin_after_store_faults_and_after_a_recovery() {
     requires_machines!();
     let cluster = Cluster::start(3, 0);
     cluster.wait_for_voters(1, 3);
-    cluster.deploy(1, &container("web", "1", "replicas = 3")).succeeded();
+    cluster.deploy(1, &container_toml("web", "1", "replicas = 3")).assert_success();
     let survivor = leader(&cluster);
     let faulty = survivor % 3 + 1;
     let other = (survivor + 1) % 3 + 1;
-    cluster.orca(faulty, &["recover", "-y"]).exited(6).assert_stderr_contains(&["has a quorum"]);
+    cluster.orca(faulty, &["recover", "-y"]).assert_exit_code(6).assert_stderr_contains(&["has a quorum"]);
     let recorder = Recorder::start(&cluster, &[1, 2, 3]);
     let mut diagnosis = Diagnosis::default();
 
@@ -111,10 +111,13 @@ fn servers_rejoin_after_store_faults_and_after_a_recovery() {
 
     cluster
         .orca(survivor, &["recover", "-y", "--json"])
-        .succeeded()
+        .assert_success()
         .assert_stdout_contains(&[r#""type":"recovered""#, r#""dropped":["n"#]);
     write_secret(&cluster, "THIRD");
-    cluster.orca_from_here(&EVENTS, "").succeeded().assert_stdout_contains(&["recovered the cluster from the store"]);
+    cluster
+        .orca_from_here(&EVENTS, "")
+        .assert_success()
+        .assert_stdout_contains(&["recovered the cluster from the store"]);
     let absent = Cause::new("node-unreachable", &format!("n{}|n{}", dropped[0], dropped[1]));
     diagnosis.check_broken(&cluster, "recovered without two servers", &[survivor], &[absent]);
 

@@ -2,10 +2,10 @@
 
 use std::path::Path;
 
-use orca_test_bed::{Init, Part};
+use orca_test_bed::{Init, MachinePart};
 use serde_json::json;
 
-use crate::support::{Cluster, Load, Rates, WAIT_TIMEOUT, container, request, wait_until};
+use crate::support::{Cluster, Load, Rates, WAIT_TIMEOUT, container_toml, request, wait_until};
 
 /// The directory with the unpacked Debian packages of Docker and containerd.
 const DOCKER: &str = "ORCA_TEST_DOCKER_ROOT";
@@ -18,21 +18,21 @@ const DEVICE: &str = "/dev/stand-in-gpu";
 fn the_only_gpu_reaches_its_container_through_cdi_and_passes_to_the_successor() {
     let cluster = start();
     let device = format!("/file?{DEVICE}");
-    cluster.deploy(1, &services("1")).succeeded();
+    cluster.deploy(1, &services("1")).assert_success();
     assert_eq!((response_status(&cluster, "model", &device), response_status(&cluster, "web", &device)), (200, 404));
-    cluster.orca(1, &["nodes"]).succeeded().assert_stdout_contains(&["NVIDIA L4 (23034Mi)", "assigned to r"]);
+    cluster.orca(1, &["nodes"]).assert_success().assert_stdout_contains(&["NVIDIA L4 (23034Mi)", "assigned to r"]);
 
-    let load = Load::start(cluster.target(1, "model"), Rates { keep_alive: 10, close: 5, ..Rates::plain() });
+    let load = Load::start(cluster.target(1, "model"), Rates { keep_alive: 10, close: 5, ..Rates::http_only() });
     load.wait_for_responses(20);
-    cluster.deploy(1, &services("2")).succeeded();
+    cluster.deploy(1, &services("2")).assert_success();
     load.wait_for_responses(20);
     let tally = load.stop();
-    assert_eq!(tally.failed(), 0, "{tally}");
+    assert_eq!(tally.failure_count(), 0, "{tally}");
     assert_eq!(response_status(&cluster, "model", &device), 200);
 }
 
 fn services(version: &str) -> String {
-    container("model", version, "resources.gpu.count = 1") + &container("web", "1", "")
+    container_toml("model", version, "resources.gpu.count = 1") + &container_toml("web", "1", "")
 }
 
 fn response_status(cluster: &Cluster, service: &str, path: &str) -> u16 {
@@ -42,9 +42,9 @@ fn response_status(cluster: &Cluster, service: &str, path: &str) -> u16 {
 
 fn start() -> Cluster {
     let packages = std::env::var(DOCKER).expect("`cargo xtask long scheduling` sets the variable");
-    let cluster = Cluster::machines(1, Init::Systemd);
+    let cluster = Cluster::create_machines(1, Init::Systemd);
     cluster.write(1, "/usr/bin/nvidia-smi", format!("#!/bin/sh\necho '{UUID}, 23034, NVIDIA L4'\n"));
-    cluster.run(1, &["chmod", "755", "/usr/bin/nvidia-smi"]).succeeded();
+    cluster.run(1, &["chmod", "755", "/usr/bin/nvidia-smi"]).assert_success();
     let edits = json!({"deviceNodes": [{"path": DEVICE, "hostPath": "/dev/null"}]});
     let devices = json!([{"name": UUID, "containerEdits": edits}]);
     let specification = json!({"cdiVersion": "0.5.0", "kind": "nvidia.com/gpu", "devices": devices});
@@ -52,7 +52,7 @@ fn start() -> Cluster {
 
     let machine = cluster.machine(1);
     machine.run("systemctl", &["stop", "docker.socket", "docker", "containerd"]).unwrap();
-    machine.kill(Part::Machine).unwrap();
+    machine.kill(MachinePart::Machine).unwrap();
     for program in DOCKER_PROGRAMS {
         machine.replace_file(program, &Path::new(&packages).join(program)).unwrap();
     }

@@ -58,7 +58,7 @@ impl BuildLog {
             machines.write(machine.number(), "/usr/local/bin/docker", DOCKER);
             machines.shell(machine.number(), "chmod 755 /usr/local/bin/docker");
         }
-        let file = machines.shared().join("builds.log");
+        let file = machines.shared_directory().join("builds.log");
         fs::write(&file, "").unwrap();
         BuildLog { file }
     }
@@ -75,7 +75,7 @@ impl BuildLog {
 #[test]
 fn builds_follow_their_options_and_limits_and_a_push_deploys_its_commit() {
     requires_machines!();
-    let machines = Cluster::machines(1, Init::Systemd).without_min_healthy();
+    let machines = Cluster::create_machines(1, Init::Systemd).without_min_healthy();
     machines.load_images(&["orca-test/busybox:1"]);
     let builds = BuildLog::install(&machines);
     machines.install(1, &[]);
@@ -95,27 +95,27 @@ fn check_options(machines: &Cluster, builds: &BuildLog) {
         ("debug.log", "ignored"),
         ("kept.log", "kept"),
     ];
-    deploy(machines, "options", &files).succeeded();
+    deploy(machines, "options", &files).assert_success();
     assert_eq!(get(machines, "web", "/").unwrap(), "hello");
     assert_eq!(get(machines, "web", "/kept.log").unwrap(), "kept");
 
     let ignored = get(machines, "web", "/debug.log");
     assert!(ignored.as_ref().is_err_and(|error| error.to_string().contains(" 404 ")), "{ignored:?}");
-    machines.orca(1, &["job", "run", "it/report"]).succeeded().assert_stdout_contains(&["42 orders"]);
+    machines.orca(1, &["job", "run", "it/report"]).assert_success().assert_stdout_contains(&["42 orders"]);
     assert_eq!(builds.count(), 2, "{}", builds.text());
 
-    deploy(machines, "options", &[("debug.log", "changed")]).succeeded();
+    deploy(machines, "options", &[("debug.log", "changed")]).assert_success();
     assert_eq!(builds.count(), 2, "an ignored file is not part of the source: {}", builds.text());
 
-    deploy(machines, "options", &[("service.toml", &SERVICES.replace("hello", "welcome"))]).succeeded();
+    deploy(machines, "options", &[("service.toml", &SERVICES.replace("hello", "welcome"))]).assert_success();
     assert_eq!(get(machines, "web", "/").unwrap(), "welcome");
     assert_eq!(builds.count(), 3, "{}", builds.text());
 
-    machines.orca(1, &["deploy", "web", "--rebuild", "-f", "/srv/shared/options"]).succeeded();
+    machines.orca(1, &["deploy", "web", "--rebuild", "-f", "/srv/shared/options"]).assert_success();
     assert_eq!(builds.text().matches("--no-cache").count(), 1, "{}", builds.text());
-    assert!(deploy(machines, "options", &[]).succeeded().stdout.contains("Nothing to change"));
+    assert!(deploy(machines, "options", &[]).assert_success().stdout.contains("Nothing to change"));
 
-    let redeployed = machines.orca(1, &["redeploy", "it/web"]).succeeded();
+    let redeployed = machines.orca(1, &["redeploy", "it/web"]).assert_success();
     assert!(!redeployed.stderr.contains("pull failed"), "{redeployed}");
 }
 
@@ -148,16 +148,17 @@ fn check_push(machines: &Cluster) {
     let dockerfile = "FROM orca-test/busybox:1\nCOPY index.html /srv/\nCMD [\"httpd\", \"-f\", \"-h\", \"/srv\"]\n";
     origin.push("Dockerfile", dockerfile.as_bytes());
     origin.push("index.html", b"first");
-    deploy(machines, "settings", &[("cluster.toml", &format!("[gitops]\nallow_hosts = [\"{host}\"]\n"))]).succeeded();
+    deploy(machines, "settings", &[("cluster.toml", &format!("[gitops]\nallow_hosts = [\"{host}\"]\n"))])
+        .assert_success();
     let service = format!(
         "project = \"it\"\n[[service]]\nname = \"pushed\"\nport = 80\ndomain = \"pushed.test\"\n\
          build = {{ repo = \"{}\", branch = \"main\" }}\n",
         origin.url()
     );
-    deploy(machines, "pushed", &[("service.toml", &service)]).succeeded();
+    deploy(machines, "pushed", &[("service.toml", &service)]).assert_success();
     assert_eq!(get(machines, "pushed", "/").unwrap(), "first");
 
-    let token = machines.orca(1, &["--quiet", "token", "create", "test", "--role", "admin"]).succeeded().stdout;
+    let token = machines.orca(1, &["--quiet", "token", "create", "test", "--role", "admin"]).assert_success().stdout;
     let bearer = format!("Authorization: Bearer {}", token.trim());
     let hook = serde_json::json!({ "repo": origin.url(), "service_name": "it/pushed", "secret": SECRET }).to_string();
     let url = post_to_api(machines, "/api/v1/webhooks", &[&bearer], &hook).json()["url"].as_str().unwrap().to_owned();
@@ -177,20 +178,20 @@ fn check_push(machines: &Cluster) {
         }
         get(machines, "pushed", "/").is_ok_and(|body| body == "second")
     });
-    machines.orca(1, &["history", "it/pushed"]).succeeded().assert_stdout_contains(&[&after[..7]]);
+    machines.orca(1, &["history", "it/pushed"]).assert_success().assert_stdout_contains(&[&after[..7]]);
 }
 
 fn post_to_api(machines: &Cluster, path: &str, headers: &[&str], body: &str) -> CommandOutput {
     let url = format!("http://127.0.0.1:6880{path}");
     let mut curl = vec!["curl", "--silent", "--fail-with-body", "--data-raw", body, &url];
     curl.extend(headers.iter().flat_map(|header| ["--header", header]));
-    machines.run(1, &curl).succeeded()
+    machines.run(1, &curl).assert_success()
 }
 
 /// Writes these files to a directory, and deploys it.
 #[track_caller]
 fn deploy(machines: &Cluster, directory: &str, files: &[(&str, &str)]) -> CommandOutput {
-    let path = machines.shared().join(directory);
+    let path = machines.shared_directory().join(directory);
     fs::create_dir_all(&path).unwrap();
     files.iter().for_each(|(name, content)| fs::write(path.join(name), content).unwrap());
     let output = machines.orca(1, &["deploy", "-f", &format!("/srv/shared/{directory}")]);

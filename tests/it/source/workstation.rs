@@ -6,7 +6,7 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use crate::support::{Cluster, CommandOutput, Running, WAIT_TIMEOUT, orca_binary, wait_until};
+use crate::support::{Cluster, CommandOutput, RunningCommand, WAIT_TIMEOUT, orca_binary, wait_until};
 
 /// Runs in the directory that all machines share. `$1` has the files of the server's package.
 const CREATE_KEYS: &str = r#"
@@ -73,12 +73,12 @@ impl Workstation {
         let package = Path::new(env!("CARGO_TARGET_TMPDIR")).with_file_name("sshd");
         assert!(package.exists(), "{} is missing; `cargo xtask test` creates it", package.display());
         let mut create = Command::new("sh");
-        create.args(["-ec", CREATE_KEYS, "sh"]).arg(package).current_dir(machines.shared());
-        Running::start(create, b"").wait().succeeded();
+        create.args(["-ec", CREATE_KEYS, "sh"]).arg(package).current_dir(machines.shared_directory());
+        RunningCommand::start(create, b"").wait().assert_success();
 
         let mut config = format!(
             "IdentityFile \"{0}/user_key\"\nUserKnownHostsFile \"{0}/known_hosts\"\nIdentityAgent none\nUser root\n",
-            machines.shared().display()
+            machines.shared_directory().display()
         );
         for machine in machines.bed().machines() {
             machines.shell(machine.number(), START_SSHD);
@@ -94,7 +94,7 @@ impl Workstation {
         let workstation = Workstation { home };
 
         // There must be no context yet. An Orca that is installed on this machine would act as one.
-        workstation.orca("nodes").exited(10);
+        workstation.orca("nodes").assert_exit_code(10);
         workstation
     }
 
@@ -116,7 +116,7 @@ impl Workstation {
         command.current_dir(self.project()).env_clear();
         command.env("HOME", &self.home).env("PATH", format!("{}:/usr/bin:/bin", self.home.display()));
         command.env("DOCKER_HOST", format!("unix://{}/docker.sock", self.home.display()));
-        let output = Running::start(command, input.as_bytes()).wait();
+        let output = RunningCommand::start(command, input.as_bytes()).wait();
         eprintln!("{output}");
         output
     }

@@ -6,14 +6,14 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use orca_test_bed::{Bed, Init, Machine, Plan};
+use orca_test_bed::{Bed, ClusterSpec, Init, Machine};
 use serde_json::Value;
 use tempfile::TempDir;
 
 use super::docker::docker;
 use super::load::Target;
 use super::node::{MIN_HEALTHY_VARIABLE, orca_binary};
-use super::process::{CommandOutput, Running};
+use super::process::{CommandOutput, RunningCommand};
 use super::wait::{WAIT_TIMEOUT, wait_for, wait_until};
 
 const IMAGES: [&str; 2] = ["orca-test/app:1", "orca-test/app:2"];
@@ -26,20 +26,20 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    /// Machines with an engine and `orca`, and no cluster yet.
+    /// Creates machines with an engine and `orca`, but does not form a cluster.
     #[track_caller]
-    pub fn machines(count: u8, init: Init) -> Cluster {
-        Cluster::create(Plan { servers: count, agents: 0, init, orca: orca_binary(), images: None }, false)
+    pub fn create_machines(count: u8, init: Init) -> Cluster {
+        Cluster::create(ClusterSpec { servers: count, agents: 0, init, orca: orca_binary(), images: None }, false)
     }
 
     /// A cluster in which all nodes are alive.
     #[track_caller]
     pub fn start(servers: u8, agents: u8) -> Cluster {
-        Cluster::create(Plan { servers, agents, init: Init::Idle, orca: orca_binary(), images: None }, true)
+        Cluster::create(ClusterSpec { servers, agents, init: Init::Idle, orca: orca_binary(), images: None }, true)
     }
 
     #[track_caller]
-    fn create(plan: Plan, forms_cluster: bool) -> Cluster {
+    fn create(plan: ClusterSpec, forms_cluster: bool) -> Cluster {
         let directory = tempfile::Builder::new().prefix("bed-").tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
         let images = directory.path().join("images.tar");
         docker(&[&["save", "--output", images.to_str().unwrap()][..], &IMAGES].concat());
@@ -48,7 +48,7 @@ impl Cluster {
         bed.orca_environment.push(format!("{MIN_HEALTHY_VARIABLE}=0"));
         // From here on, a failure also removes the machines.
         let cluster = Cluster { bed, directory };
-        let plan = Plan { images: Some(images), ..plan };
+        let plan = ClusterSpec { images: Some(images), ..plan };
         let result = if forms_cluster {
             cluster.bed.create_cluster(&plan)
         } else {
@@ -80,14 +80,14 @@ impl Cluster {
         let leader;
         let command;
         if machine != 1 {
-            leader = self.machine(1).control();
-            command = self.orca(1, &["token", "create", "--join"]).succeeded().stdout;
+            leader = self.machine(1).control_address();
+            command = self.orca(1, &["token", "create", "--join"]).assert_success().stdout;
             let token = command.split_whitespace().skip_while(|word| *word != "--token").nth(1).unwrap();
             install.extend(["--leader", &leader, "--token", token]);
         }
 
-        self.orca(machine, &install).succeeded();
-        self.run(machine, &["systemctl", "start", "orca"]).succeeded();
+        self.orca(machine, &install).assert_success();
+        self.run(machine, &["systemctl", "start", "orca"]).assert_success();
         self.machine(machine).wait_until_healthy().unwrap();
     }
 
@@ -118,7 +118,7 @@ impl Cluster {
     pub fn write(&self, machine: u8, path: &str, content: impl AsRef<[u8]>) {
         let mut command = self.machine(machine).command("sh").unwrap();
         command.args(["-c", r#"umask 022 && mkdir -p "$(dirname "$0")" && cat >"$0""#, path]);
-        Running::start(command, content.as_ref()).wait().succeeded();
+        RunningCommand::start(command, content.as_ref()).wait().assert_success();
     }
 
     pub fn bed(&self) -> &Bed {
@@ -134,13 +134,13 @@ impl Cluster {
     pub fn run(&self, machine: u8, words: &[&str]) -> CommandOutput {
         let mut command = self.machine(machine).command(words[0]).unwrap();
         command.args(&words[1..]);
-        Running::start(command, b"").wait()
+        RunningCommand::start(command, b"").wait()
     }
 
     /// Runs a script on a machine, and returns its output. Every command must succeed.
     #[track_caller]
     pub fn shell(&self, machine: u8, script: &str) -> String {
-        self.run(machine, &["sh", "-ec", script]).succeeded().stdout
+        self.run(machine, &["sh", "-ec", script]).assert_success().stdout
     }
 
     /// Runs `orca …` on a machine whose root has access.
@@ -149,22 +149,23 @@ impl Cluster {
         self.run(machine, &[&["orca"], arguments].concat())
     }
 
-    /// Runs `orca …` on this machine, with a context that knows all servers.
+    /// Runs `orca …` on this machine, with a context that lists all servers.
     #[track_caller]
     pub fn orca_from_here(&self, arguments: &[&str], input: &str) -> CommandOutput {
         let contexts = self.directory().join("contexts.toml");
         if !contexts.exists() {
-            let token = self.orca(1, &["--quiet", "token", "create", "test", "--role", "admin"]).succeeded().stdout;
+            let token =
+                self.orca(1, &["--quiet", "token", "create", "test", "--role", "admin"]).assert_success().stdout;
             let mut add = local_command(&contexts);
-            add.args(["context", "add", "bed", "--address", &self.machine(1).control()]);
-            Running::start(add, token.trim().as_bytes()).wait().succeeded();
+            add.args(["context", "add", "bed", "--address", &self.machine(1).control_address()]);
+            RunningCommand::start(add, token.trim().as_bytes()).wait().assert_success();
             // The first command learns the other servers.
-            self.orca_from_here(&["nodes"], "").succeeded();
+            self.orca_from_here(&["nodes"], "").assert_success();
         }
 
         let mut command = local_command(&contexts);
         command.args(arguments);
-        Running::start(command, input.as_bytes()).wait()
+        RunningCommand::start(command, input.as_bytes()).wait()
     }
 
     #[track_caller]
@@ -205,7 +206,7 @@ impl Cluster {
     }
 
     /// The directory that every machine has at `/srv/shared`.
-    pub fn shared(&self) -> PathBuf {
+    pub fn shared_directory(&self) -> PathBuf {
         self.bed.directory().join("shared")
     }
 

@@ -13,9 +13,9 @@ use super::process::CommandOutput;
 use super::wait::wait_for;
 
 /// The slowest check, name resolution, runs every 30 seconds.
-const DETECTION_MAX: Duration = Duration::from_secs(90);
+const DETECTION_TIME_MAX: Duration = Duration::from_secs(90);
 /// A finding lasts until its symptoms have left a window of one minute.
-const CLEARING_MAX: Duration = Duration::from_secs(150);
+const CLEARING_TIME_MAX: Duration = Duration::from_secs(150);
 /// No scenario crashes an application, so no command may report a crash.
 const CRASH_TERMS: &str = "crash|exited|exits";
 
@@ -94,7 +94,7 @@ impl Diagnosis {
     /// Checks a broken state. Each command must report one of the causes first, and `status` and `doctor` all of them.
     pub fn check_broken(&mut self, cluster: &Cluster, state: &str, servers: &[u8], causes: &[Cause]) {
         let mut is_detected = false;
-        self.poll(state, DETECTION_MAX, || {
+        self.poll(state, DETECTION_TIME_MAX, || {
             let mut definite = Vec::new();
             let mut transient = Vec::new();
             let mut first_keys = BTreeSet::new();
@@ -123,7 +123,7 @@ impl Diagnosis {
 
     /// Checks that every command returns to a healthy verdict.
     pub fn check_healthy(&mut self, cluster: &Cluster, state: &str, servers: &[u8]) {
-        self.poll(state, CLEARING_MAX, || {
+        self.poll(state, CLEARING_TIME_MAX, || {
             let reports: Vec<Report> = servers.iter().map(|server| Report::collect(cluster, *server)).collect();
             let definite = reports.iter().flat_map(Report::false_crash_reports).collect();
             (definite, reports.iter().flat_map(Report::misses_while_healthy).collect())

@@ -3,14 +3,14 @@
 use std::process::Command;
 
 use super::node::Node;
-use super::process::Running;
+use super::process::RunningCommand;
 
 /// Runs `docker`, which must succeed, and returns its output.
 #[track_caller]
 pub fn docker(arguments: &[&str]) -> String {
     let mut command = Command::new("docker");
     command.args(arguments);
-    Running::start(command, b"").wait().succeeded().stdout.trim_end().to_owned()
+    RunningCommand::start(command, b"").wait().assert_success().stdout.trim_end().to_owned()
 }
 
 /// The full ids of a service's containers that run, sorted.

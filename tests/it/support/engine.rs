@@ -11,7 +11,7 @@ use std::process::{Child, Command, Stdio};
 use tempfile::TempDir;
 
 use super::node::signal;
-use super::process::Running;
+use super::process::RunningCommand;
 use super::wait::{WAIT_TIMEOUT, wait_until};
 
 /// Addresses outside Docker's default pools that no other test engine uses. Two engines with one pool can choose the
@@ -123,7 +123,7 @@ impl Engine {
     pub fn docker(&self, arguments: &[&str]) -> String {
         let mut command = self.command();
         command.args(arguments);
-        Running::start(command, b"").wait().succeeded().stdout.trim_end().to_owned()
+        RunningCommand::start(command, b"").wait().assert_success().stdout.trim_end().to_owned()
     }
 
     fn path(&self, name: &str) -> PathBuf {

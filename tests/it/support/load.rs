@@ -42,7 +42,7 @@ pub struct Target {
 }
 
 impl Target {
-    pub fn path(self, path: &str) -> Target {
+    pub fn with_path(self, path: &str) -> Target {
         Target { path: path.to_owned(), ..self }
     }
 }
@@ -75,12 +75,12 @@ impl Default for Rates {
 }
 
 impl Rates {
-    /// For modules, which speak no WebSocket. On a busy machine, a debug build cannot create 250 instances a second.
-    pub fn plain() -> Rates {
+    /// Rates for modules, which lack WebSockets. On a busy machine, a debug build cannot create 250 instances a second.
+    pub fn http_only() -> Rates {
         Rates { keep_alive: 45, close: 30, web_sockets: 0, ..Rates::default() }
     }
 
-    /// For a machine of a cluster. At the default rates a debug build needs a third of a core there, which is more than
+    /// Rates for a cluster machine. At the default rates a debug build needs a third of a core there, which is more than
     /// its share on a busy host. The load is open-loop, so its queue would then grow until requests time out.
     pub fn across_nodes() -> Rates {
         Rates { keep_alive: 30, close: 20, message_interval: Duration::from_millis(250), ..Rates::default() }
@@ -88,7 +88,7 @@ impl Rates {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Kind {
+pub enum RequestKind {
     KeepAlive,
     Close,
     WebSocket,
@@ -107,7 +107,7 @@ pub enum Outcome {
         reason: String,
     },
     /// A WebSocket that the server closed cleanly with 1012 because its replica is draining. The client reconnects.
-    Moved,
+    ReconnectRequested,
     /// No complete response within the timeout.
     TimedOut,
 }
@@ -115,7 +115,7 @@ pub enum Outcome {
 /// One request, or one WebSocket from its handshake to its end.
 #[derive(Debug, Clone)]
 pub struct Record {
-    pub kind: Kind,
+    pub kind: RequestKind,
     /// When its connection was opened. A keep-alive connection has carried earlier requests.
     pub connected: Instant,
     pub started: Instant,
@@ -193,8 +193,8 @@ impl Load {
 impl Clients {
     async fn run(self) {
         let mut clients = JoinSet::new();
-        clients.spawn(self.clone().send_at_rate(Kind::KeepAlive, self.rates.keep_alive));
-        clients.spawn(self.clone().send_at_rate(Kind::Close, self.rates.close));
+        clients.spawn(self.clone().send_at_rate(RequestKind::KeepAlive, self.rates.keep_alive));
+        clients.spawn(self.clone().send_at_rate(RequestKind::Close, self.rates.close));
         for number in 0..self.rates.web_sockets {
             clients.spawn(self.clone().run_web_socket_client(number));
         }
@@ -205,7 +205,7 @@ impl Clients {
     }
 
     /// Sends `rate` requests per second.
-    async fn send_at_rate(mut self, kind: Kind, rate: u32) {
+    async fn send_at_rate(mut self, kind: RequestKind, rate: u32) {
         if rate == 0 {
             return;
         }
@@ -232,9 +232,9 @@ impl Clients {
         self.idle.lock().unwrap().clear();
     }
 
-    async fn send_and_record(&self, kind: Kind) {
+    async fn send_and_record(&self, kind: RequestKind) {
         let started = Instant::now();
-        let reused = if kind == Kind::KeepAlive { self.take_idle_connection() } else { None };
+        let reused = if kind == RequestKind::KeepAlive { self.take_idle_connection() } else { None };
         let connected = reused.as_ref().map_or(started, |(connected, _)| *connected);
         let (outcome, body) = match timeout(RESPONSE_TIMEOUT, self.request(kind, reused)).await {
             Ok(Ok(response)) => {
@@ -273,19 +273,19 @@ impl Clients {
         connected.await.map_err(|error| Outcome::Refused { reason: error.to_string() })
     }
 
-    async fn request(&self, kind: Kind, reused: Option<(Instant, Connection)>) -> Result<Response, Outcome> {
+    async fn request(&self, kind: RequestKind, reused: Option<(Instant, Connection)>) -> Result<Response, Outcome> {
         let (connected, mut connection) = match reused {
             Some(reused) => reused,
             None => (Instant::now(), BufReader::new(self.connect().await?)),
         };
 
         let Target { host, path, .. } = &self.target;
-        let connection_option = if kind == Kind::Close { "close" } else { "keep-alive" };
+        let connection_option = if kind == RequestKind::Close { "close" } else { "keep-alive" };
         let head = format!("GET {path} HTTP/1.1\r\nhost: {host}\r\nconnection: {connection_option}\r\n\r\n");
         let response = exchange(&mut connection, head.as_bytes())
             .await
             .map_err(|error| Outcome::Cut { opened: false, reason: error.to_string() })?;
-        if kind == Kind::KeepAlive && response.is_reusable {
+        if kind == RequestKind::KeepAlive && response.is_reusable {
             self.idle.lock().unwrap().push_back((connected, connection));
         }
 
@@ -301,7 +301,7 @@ impl Clients {
             let started = Instant::now();
             let outcome = self.run_web_socket(lifetime).await;
             let refused = matches!(outcome, Outcome::Refused { .. });
-            let kind = Kind::WebSocket;
+            let kind = RequestKind::WebSocket;
             self.record(Record { kind, connected: started, started, ended: Instant::now(), outcome, body: None });
 
             if refused {
@@ -335,7 +335,7 @@ impl Clients {
 
         match timeout(lifetime + RESPONSE_TIMEOUT, self.exchange_messages(&mut connection, lifetime)).await {
             Ok(Ok(Closed::ByClient)) => Outcome::Responded { status: 101 },
-            Ok(Ok(Closed::ForReconnect)) => Outcome::Moved,
+            Ok(Ok(Closed::ForReconnect)) => Outcome::ReconnectRequested,
             Ok(Err(error)) => Outcome::Cut { opened: true, reason: error.to_string() },
             Err(_) => Outcome::TimedOut,
         }
@@ -506,17 +506,17 @@ async fn receive_frame(connection: &mut Connection) -> io::Result<(u8, Vec<u8>)>
 
 impl Tally {
     /// Requests that reached the server, including WebSocket handshakes.
-    pub fn sent(&self) -> usize {
+    pub fn sent_count(&self) -> usize {
         self.records.iter().filter(|record| !record.is_refused()).count()
     }
 
-    /// Requests with a status from 101 to 399, including WebSockets that moved.
+    /// Requests with a status from 101 to 399, including WebSockets that were asked to reconnect.
     pub fn success_count(&self) -> usize {
         self.records.iter().filter(|record| record.is_success()).count()
     }
 
     /// The number of requests that did not succeed.
-    pub fn failed(&self) -> usize {
+    pub fn failure_count(&self) -> usize {
         self.failures().count()
     }
 
@@ -524,12 +524,12 @@ impl Tally {
         self.records.iter().filter(|record| !record.is_success())
     }
 
-    pub fn of(&self, kind: Kind) -> impl Iterator<Item = &Record> {
+    pub fn records_of_kind(&self, kind: RequestKind) -> impl Iterator<Item = &Record> {
         self.records.iter().filter(move |record| record.kind == kind)
     }
 
     /// The number of responses with each body, by its first line.
-    pub fn bodies(&self) -> BTreeMap<&str, usize> {
+    pub fn counts_by_body(&self) -> BTreeMap<&str, usize> {
         let mut bodies = BTreeMap::new();
         for body in self.records.iter().filter_map(|record| record.body.as_deref()) {
             *bodies.entry(body).or_default() += 1;
@@ -538,23 +538,25 @@ impl Tally {
     }
 
     /// WebSockets whose server requested a reconnect.
-    pub fn moved_web_sockets(&self) -> usize {
-        self.of(Kind::WebSocket).filter(|record| record.outcome == Outcome::Moved).count()
+    pub fn reconnected_web_socket_count(&self) -> usize {
+        self.records_of_kind(RequestKind::WebSocket)
+            .filter(|record| record.outcome == Outcome::ReconnectRequested)
+            .count()
     }
 
     /// WebSockets that did not close cleanly.
-    pub fn cut_web_sockets(&self) -> usize {
-        self.of(Kind::WebSocket).filter(|record| !record.is_success()).count()
+    pub fn broken_web_socket_count(&self) -> usize {
+        self.records_of_kind(RequestKind::WebSocket).filter(|record| !record.is_success()).count()
     }
 
     /// The number of responses with a status of this class, from 1 to 5.
-    pub fn statuses(&self, class: u16) -> usize {
+    pub fn status_class_count(&self, class: u16) -> usize {
         self.records.iter().filter(|record| has_status_class(&record.outcome, class)).count()
     }
 
     /// Successful plain requests per second, from the start of the first to the last.
     pub fn rate(&self) -> f64 {
-        let plain = || self.records.iter().filter(|record| record.kind != Kind::WebSocket);
+        let plain = || self.records.iter().filter(|record| record.kind != RequestKind::WebSocket);
         let first = plain().map(|record| record.started).min();
         let last = plain().map(|record| record.started).max();
         match (first, last) {
@@ -568,14 +570,14 @@ fn has_status_class(outcome: &Outcome, class: u16) -> bool {
     match *outcome {
         Outcome::Responded { status } => status / 100 == class,
         Outcome::Cut { opened, .. } => opened && class == 1,
-        Outcome::Moved => class == 1,
+        Outcome::ReconnectRequested => class == 1,
         Outcome::Refused { .. } | Outcome::TimedOut => false,
     }
 }
 
 impl Record {
     pub fn is_success(&self) -> bool {
-        matches!(self.outcome, Outcome::Responded { status: 101..400 } | Outcome::Moved)
+        matches!(self.outcome, Outcome::Responded { status: 101..400 } | Outcome::ReconnectRequested)
     }
 
     pub fn is_refused(&self) -> bool {
@@ -585,14 +587,21 @@ impl Record {
 
 impl fmt::Display for Tally {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let mut outcomes: BTreeMap<(Kind, &Outcome), u64> = BTreeMap::new();
+        let mut outcomes: BTreeMap<(RequestKind, &Outcome), u64> = BTreeMap::new();
         for record in &self.records {
             *outcomes.entry((record.kind, &record.outcome)).or_default() += 1;
         }
 
-        write!(f, "{} sent, {:.0}/s, {} failed, {} echoes; ", self.sent(), self.rate(), self.failed(), self.echoes)?;
+        write!(
+            f,
+            "{} sent, {:.0}/s, {} failed, {} echoes; ",
+            self.sent_count(),
+            self.rate(),
+            self.failure_count(),
+            self.echoes
+        )?;
         // A median of seconds means overload.
-        let plain = self.records.iter().filter(|record| record.kind != Kind::WebSocket);
+        let plain = self.records.iter().filter(|record| record.kind != RequestKind::WebSocket);
         let mut latencies: Vec<Duration> = plain.map(|record| record.ended - record.started).collect();
         latencies.sort_unstable();
 

@@ -12,7 +12,7 @@ impl Cluster {
     #[track_caller]
     pub fn container(&self, machine: u8, service: &str) -> String {
         let filter = format!("label=orca.service={service}");
-        let listed = self.run(machine, &["docker", "ps", "--quiet", "--filter", &filter]).succeeded();
+        let listed = self.run(machine, &["docker", "ps", "--quiet", "--filter", &filter]).assert_success();
         assert_eq!(listed.stdout.lines().count(), 1, "{listed}");
         listed.stdout.trim().to_owned()
     }
@@ -20,7 +20,7 @@ impl Cluster {
     #[track_caller]
     pub fn container_address(&self, machine: u8, container: &str) -> Ipv4Addr {
         let format = "{{range .NetworkSettings.Networks}}{{.IPAddress}}{{end}}";
-        let inspected = self.run(machine, &["docker", "inspect", "--format", format, container]).succeeded();
+        let inspected = self.run(machine, &["docker", "inspect", "--format", format, container]).assert_success();
         inspected.stdout.trim().parse().unwrap()
     }
 
@@ -52,7 +52,7 @@ impl Cluster {
     #[track_caller]
     pub fn interrupt_orca(&self, machine: u8, command: &str, meanwhile: impl FnOnce()) {
         let before = self.main_pid(machine);
-        self.run(machine, &["sh", "-c", command]).succeeded();
+        self.run(machine, &["sh", "-c", command]).assert_success();
         meanwhile();
 
         let (process, _) = wait_for("a new process", WAIT_TIMEOUT, || {
@@ -67,7 +67,7 @@ impl Cluster {
     /// The main process of the `orca` unit, or `0` if it has none.
     fn main_pid(&self, machine: u8) -> String {
         let shown = self.run(machine, &["systemctl", "show", "--value", "--property=MainPID", "orca"]);
-        shown.succeeded().stdout.trim().to_owned()
+        shown.assert_success().stdout.trim().to_owned()
     }
 }
 

@@ -14,7 +14,7 @@ use serde_json::Value;
 use tempfile::TempDir;
 
 use super::load::Target;
-use super::process::{CommandOutput, Running};
+use super::process::{CommandOutput, RunningCommand};
 use super::wait::{wait_for, wait_until};
 
 /// The time for a server to report that it is healthy, or why it is not.
@@ -31,7 +31,7 @@ pub const MIN_HEALTHY_VARIABLE: &str = "ORCA_MIN_HEALTHY_SECS";
 
 /// The settings of a node. The default suits most tests.
 #[derive(Debug, Clone, Default)]
-pub struct Setup {
+pub struct NodeSetup {
     /// Additional environment variables for the server, such as `ORCA_LOG`.
     pub env: Vec<(String, String)>,
     /// More arguments for `orca server`.
@@ -47,7 +47,7 @@ pub struct Setup {
 /// A server with a data directory, addresses, a project and contexts of its own.
 #[derive(Debug)]
 pub struct Node {
-    setup: Setup,
+    setup: NodeSetup,
     directory: TempDir,
     address: IpAddr,
     /// The ports of the proxy and of the control plane.
@@ -71,36 +71,36 @@ impl Node {
     /// Bootstraps a single-node cluster and waits until it responds.
     #[track_caller]
     pub fn start() -> Node {
-        Node::with(Setup::default())
+        Node::start_with(NodeSetup::default())
     }
 
     #[track_caller]
-    pub fn with(setup: Setup) -> Node {
+    pub fn start_with(setup: NodeSetup) -> Node {
         let mut node = Node::prepare(setup);
         node.boot();
         node
     }
 
-    /// Joins another node to the cluster with its own token, and waits until the others know it. `options` holds extra
+    /// Joins another node to the cluster with its own token, and waits until it is listed as alive. `options` holds extra
     /// arguments for `orca join`, such as `--agent`.
     #[track_caller]
     pub fn join(&self, name: &str, options: &[&str]) -> Node {
-        self.join_with(Setup { name: Some(name.to_owned()), ..Setup::default() }, options)
+        self.join_with(NodeSetup { name: Some(name.to_owned()), ..NodeSetup::default() }, options)
     }
 
     /// Like `join`, for a node with these settings.
     #[track_caller]
-    pub fn join_with(&self, setup: Setup, options: &[&str]) -> Node {
+    pub fn join_with(&self, setup: NodeSetup, options: &[&str]) -> Node {
         let name = setup.name.clone().expect("a joining node needs its own name");
         let mut node = Node::prepare(setup);
         node.project = self.project.clone();
         node.token = self.token.clone();
 
         let token = self.json(&["token", "create", "--join"])["token"].as_str().unwrap().to_owned();
-        let contexts = fs::read_to_string(self.contexts()).unwrap();
-        let own_contexts = contexts.replace(&self.control().to_string(), &node.control().to_string());
+        let contexts = fs::read_to_string(self.contexts_file()).unwrap();
+        let own_contexts = contexts.replace(&self.control_address().to_string(), &node.control_address().to_string());
         let context = if options.contains(&"--agent") { contexts } else { own_contexts };
-        write_private(&node.contexts(), &context);
+        write_private(&node.contexts_file(), &context);
 
         for entry in fs::read_dir(self.directory().join("identities")).unwrap() {
             let identity = entry.unwrap().path();
@@ -109,7 +109,7 @@ impl Node {
             write_private(&copy.join("identity.pem"), &fs::read_to_string(identity.join("identity.pem")).unwrap());
         }
 
-        let leader = self.control().to_string();
+        let leader = self.control_address().to_string();
         let mut command = node.command();
         command.args(["join", &leader, "--token", &token]).args(options).args(node.server_arguments());
         node.process = Some(node.start_logged(command));
@@ -126,7 +126,7 @@ impl Node {
     }
 
     /// Prepares a node without starting its process.
-    pub fn prepare(setup: Setup) -> Node {
+    pub fn prepare(setup: NodeSetup) -> Node {
         static NODES: AtomicU16 = AtomicU16::new(0);
         let number = NODES.fetch_add(1, Ordering::Relaxed);
         // Each test process has its own loopback address, and each of its nodes two ports, so tests cannot collide with
@@ -169,16 +169,16 @@ impl Node {
         self.data_dir().join("admin").join("token")
     }
 
-    pub fn contexts(&self) -> PathBuf {
+    pub fn contexts_file(&self) -> PathBuf {
         self.directory().join("contexts.toml")
     }
 
-    pub fn proxy(&self) -> SocketAddr {
+    pub fn proxy_address(&self) -> SocketAddr {
         SocketAddr::new(self.address, self.ports.0)
     }
 
-    /// The API, over UDP and TCP.
-    pub fn control(&self) -> SocketAddr {
+    /// The address of the API, for both UDP and TCP.
+    pub fn control_address(&self) -> SocketAddr {
         SocketAddr::new(self.address, self.ports.1)
     }
 
@@ -193,7 +193,7 @@ impl Node {
     /// A target for the load generator. `web` is reached as `web.test`, the domain that [`container`] and [`probe`]
     /// give it.
     pub fn target(&self, service: &str) -> Target {
-        Target { address: self.proxy(), host: format!("{service}.test"), path: "/version".to_owned() }
+        Target { address: self.proxy_address(), host: format!("{service}.test"), path: "/version".to_owned() }
     }
 
     /// Everything the servers of this node have logged.
@@ -214,7 +214,7 @@ impl Node {
     #[track_caller]
     pub fn boot(&mut self) -> Duration {
         self.spawn();
-        let description = format!("health of the server at {}", self.control());
+        let description = format!("health of the server at {}", self.control_address());
         let elapsed = wait_until(&description, START_TIMEOUT, || {
             if let Some(status) = self.process.as_mut().unwrap().try_wait().unwrap() {
                 panic!("the server ended with {status}: {}", tail(&self.log()));
@@ -237,7 +237,7 @@ impl Node {
     }
 
     /// Starts a successor without waiting for it, and returns the predecessor.
-    pub fn take_over(&mut self) -> Child {
+    pub fn spawn_successor(&mut self) -> Child {
         let predecessor = self.process.take().expect("the server runs");
         self.start_server(&["--take-over"]);
         predecessor
@@ -265,20 +265,20 @@ impl Node {
     fn server_arguments(&self) -> Vec<String> {
         let name = self.setup.name.as_deref().unwrap_or("n1");
         let data = self.data_dir().display().to_string();
-        let proxy = self.proxy().to_string();
-        let control = self.control().to_string();
+        let proxy = self.proxy_address().to_string();
+        let control = self.control_address().to_string();
         let standard = ["--data-dir", &data, "--name", name, "--http", &proxy, "--listen", &control].map(str::to_owned);
         standard.into_iter().chain(self.setup.arguments.iter().cloned()).collect()
     }
 
     /// Runs a second server with this node's settings, and expects it to exit.
     #[track_caller]
-    pub fn server_fails(&self) -> CommandOutput {
-        Running::start(self.server_command(), b"").wait()
+    pub fn run_server_until_exit(&self) -> CommandOutput {
+        RunningCommand::start(self.server_command(), b"").wait()
     }
 
     pub fn is_healthy(&self) -> bool {
-        matches!(request(self.control(), "GET", "/api/v1/health", &[], b""), Ok(response) if response.status == 200)
+        matches!(request(self.control_address(), "GET", "/api/v1/health", &[], b""), Ok(response) if response.status == 200)
     }
 
     pub fn is_running(&mut self) -> bool {
@@ -303,7 +303,7 @@ impl Node {
     /// Hands over to a successor, and returns how long the predecessor took to exit.
     #[track_caller]
     pub fn hand_over(&mut self) -> Duration {
-        let mut predecessor = self.take_over();
+        let mut predecessor = self.spawn_successor();
         let elapsed = wait_for("the end of the predecessor", STOP_TIMEOUT, || predecessor.try_wait().unwrap()).1;
         wait_until("health of the successor", START_TIMEOUT, || self.is_healthy());
         assert!(self.is_running(), "the successor ended: {}", tail(&self.log()));
@@ -339,7 +339,7 @@ impl Node {
 
         command
             .env("HOME", self.directory())
-            .env("ORCA_CONTEXT", self.contexts())
+            .env("ORCA_CONTEXT", self.contexts_file())
             .env(MIN_HEALTHY_VARIABLE, "0")
             .env("TERM", "dumb")
             .env("LC_ALL", "C.UTF-8");
@@ -360,26 +360,26 @@ impl Node {
     }
 
     /// Starts `orca …`.
-    pub fn start_orca(&self, arguments: &[&str]) -> Running {
+    pub fn start_orca(&self, arguments: &[&str]) -> RunningCommand {
         self.start_orca_with_input(arguments, "")
     }
 
-    pub fn start_orca_with_input(&self, arguments: &[&str], input: &str) -> Running {
+    pub fn start_orca_with_input(&self, arguments: &[&str], input: &str) -> RunningCommand {
         let mut command = self.command();
         command.args(arguments);
-        Running::start(command, input.as_bytes())
+        RunningCommand::start(command, input.as_bytes())
     }
 
     /// The one result of `orca … --json`, which must succeed.
     #[track_caller]
     pub fn json(&self, arguments: &[&str]) -> Value {
-        self.orca(&[arguments, &["--json"]].concat()).succeeded().json()
+        self.orca(&[arguments, &["--json"]].concat()).assert_success().json()
     }
 
     /// All results of `orca … --json`, which must succeed.
     #[track_caller]
     pub fn json_lines(&self, arguments: &[&str]) -> Vec<Value> {
-        self.orca(&[arguments, &["--json"]].concat()).succeeded().json_lines()
+        self.orca(&[arguments, &["--json"]].concat()).assert_success().json_lines()
     }
 
     /// Writes a service file for this node's project, unless the file names another.
@@ -409,26 +409,26 @@ impl Node {
         self.start_deploy(toml, arguments).wait()
     }
 
-    pub fn start_deploy(&self, toml: &str, arguments: &[&str]) -> Running {
+    pub fn start_deploy(&self, toml: &str, arguments: &[&str]) -> RunningCommand {
         let file = self.write(toml);
         self.start_orca(&[&["deploy", "-y", "-f", file.to_str().unwrap()], arguments].concat())
     }
 
     /// Qualifies `service` with the project, which is unambiguous. Commands have to look up a bare name.
-    pub fn name(&self, service: &str) -> String {
+    pub fn qualified_name(&self, service: &str) -> String {
         format!("{}/{service}", self.project)
     }
 
     #[track_caller]
     pub fn set_secret(&self, name: &str, value: &str) {
-        self.orca_with_input(&["secrets", "set", name, "--project", &self.project], value).succeeded();
+        self.orca_with_input(&["secrets", "set", name, "--project", &self.project], value).assert_success();
     }
 
     /// A service's entry in `orca status --json`; null if it does not exist.
     #[track_caller]
     pub fn status(&self, service: &str) -> Value {
         let status = self.json(&["status"]);
-        let name = self.name(service);
+        let name = self.qualified_name(service);
         let services = status["services"].as_array().unwrap_or_else(|| panic!("no services in {status}"));
         services.iter().find(|service| service["name"] == *name).cloned().unwrap_or(Value::Null)
     }
@@ -436,7 +436,7 @@ impl Node {
     /// The output of `orca history --json` for a service.
     #[track_caller]
     pub fn history(&self, service: &str) -> Value {
-        self.json(&["history", &self.name(service)])
+        self.json(&["history", &self.qualified_name(service)])
     }
 
     /// The receipt of the service's last rollout.
@@ -449,12 +449,12 @@ impl Node {
 
     /// GET through the proxy.
     pub fn get(&self, service: &str, path: &str) -> io::Result<HttpResponse> {
-        request(self.proxy(), "GET", path, &[("host", &format!("{service}.test"))], b"")
+        request(self.proxy_address(), "GET", path, &[("host", &format!("{service}.test"))], b"")
     }
 
     /// The body of a service's 200 response for this path.
     #[track_caller]
-    pub fn text(&self, service: &str, path: &str) -> String {
+    pub fn get_body(&self, service: &str, path: &str) -> String {
         let response = self.get(service, path).unwrap_or_else(|error| panic!("GET {path} of {service}: {error}"));
         assert_eq!(response.status, 200, "GET {path} of {service}: {}", response.body);
         response.body
@@ -471,7 +471,7 @@ impl Node {
         let bearer = format!("Bearer {token}");
         let kind = if body.trim_start().starts_with('{') { "application/json" } else { "application/toml" };
         let fields = [("authorization", bearer.as_str()), ("content-type", kind)];
-        let response = request(self.control(), method, path, &fields, body.as_bytes());
+        let response = request(self.control_address(), method, path, &fields, body.as_bytes());
         response.unwrap_or_else(|error| panic!("{method} {path}: {error}"))
     }
 
@@ -499,7 +499,7 @@ impl Drop for Node {
         if std::thread::panicking() {
             let log = tail(&self.log());
             // A closed standard error cannot be reported.
-            drop(writeln!(io::stderr(), "--- the log of {} ({})\n{log}", self.project, self.control()));
+            drop(writeln!(io::stderr(), "--- the log of {} ({})\n{log}", self.project, self.control_address()));
         }
 
         if orca_tests::docker::has_engine() {
@@ -597,25 +597,25 @@ pub fn request(
     Ok(HttpResponse { status, head, body: String::from_utf8_lossy(&bytes[end + 4..]).into_owned() })
 }
 
-/// A service in a container of `orca-test/app:VERSION`, reached as `NAME.test`. `extra` is more TOML for the service:
+/// The TOML of a service with `orca-test/app:VERSION`, reached as `NAME.test`. `extra` is more TOML for the service:
 /// first its keys, then its tables.
-pub fn container(name: &str, version: &str, extra: &str) -> String {
+pub fn container_toml(name: &str, version: &str, extra: &str) -> String {
     format!(
         "[[service]]\nname = \"{name}\"\nimage = \"orca-test/app:{version}\"\nport = 8080\ndomain = \"{name}.test\"\n\
          routes = [\"/*\"]\nhealth = \"/healthz\"\n{extra}\n"
     )
 }
 
-/// A service of a Wasm component, by the path of its file.
-pub fn module(name: &str, path: &Path, extra: &str) -> String {
+/// The TOML of a service that runs the Wasm component at `path`.
+pub fn module_toml(name: &str, path: &Path, extra: &str) -> String {
     let path = path.display();
     format!(
         "[[service]]\nname = \"{name}\"\nmodule = \"{path}\"\ndomain = \"{name}.test\"\nroutes = [\"/*\"]\n{extra}\n"
     )
 }
 
-/// Like `module`, for the scriptable component `tests/fixtures/probe`. It responds to `/version` with its variable
+/// Like `module_toml`, for the scriptable component `tests/fixtures/probe`. It responds to `/version` with its variable
 /// `VERSION`.
-pub fn probe(name: &str, extra: &str) -> String {
-    module(name, &Path::new(env!("CARGO_MANIFEST_DIR")).join("fixtures/probe.wasm"), extra)
+pub fn probe_module_toml(name: &str, extra: &str) -> String {
+    module_toml(name, &Path::new(env!("CARGO_MANIFEST_DIR")).join("fixtures/probe.wasm"), extra)
 }

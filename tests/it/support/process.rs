@@ -26,7 +26,7 @@ pub struct CommandOutput {
 
 /// A running process whose output is being read. It does not outlive this value.
 #[derive(Debug)]
-pub struct Running {
+pub struct RunningCommand {
     command: String,
     started: Instant,
     child: Child,
@@ -41,9 +41,9 @@ struct PipeCapture {
     thread: Option<thread::JoinHandle<()>>,
 }
 
-impl Running {
+impl RunningCommand {
     /// Starts the command with `input` on its standard input.
-    pub fn start(mut command: Command, input: &[u8]) -> Running {
+    pub fn start(mut command: Command, input: &[u8]) -> RunningCommand {
         let words = std::iter::once(command.get_program()).chain(command.get_args());
         let words: Vec<String> = words.map(|word| word.to_string_lossy().into_owned()).collect();
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
@@ -59,7 +59,7 @@ impl Running {
         let stderr = child.stderr.take().unwrap();
         let stdout = PipeCapture::start(stdout);
         let stderr = PipeCapture::start(stderr);
-        Running { command: words.join(" "), started, child, stdout, stderr }
+        RunningCommand { command: words.join(" "), started, child, stdout, stderr }
     }
 
     pub fn id(&self) -> u32 {
@@ -97,7 +97,7 @@ impl Running {
     }
 }
 
-impl Drop for Running {
+impl Drop for RunningCommand {
     fn drop(&mut self) {
         if !matches!(self.child.try_wait(), Ok(None)) {
             return;
@@ -152,12 +152,12 @@ impl io::Write for SharedBuffer {
 impl CommandOutput {
     /// Fails the test unless the exit code is 0.
     #[track_caller]
-    pub fn succeeded(self) -> CommandOutput {
-        self.exited(0)
+    pub fn assert_success(self) -> CommandOutput {
+        self.assert_exit_code(0)
     }
 
     #[track_caller]
-    pub fn exited(self, code: i32) -> CommandOutput {
+    pub fn assert_exit_code(self, code: i32) -> CommandOutput {
         assert_eq!(self.code, code, "{self}");
         self
     }

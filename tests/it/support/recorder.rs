@@ -15,7 +15,7 @@ use orca_tests::history::{History, Read, Write};
 
 use super::cluster::Cluster;
 use super::node::orca_binary;
-use super::process::{CommandOutput, Running};
+use super::process::{CommandOutput, RunningCommand};
 use super::wait::{WAIT_TIMEOUT, wait_until};
 
 const REGISTERS: [&str; 2] = ["REGISTER_A", "REGISTER_B"];
@@ -47,13 +47,13 @@ impl Recorder {
         let created = cluster.orca(servers[0], &["--quiet", "token", "create", "recorder", "--role", "admin"]);
         let shared = Arc::new(Shared {
             epoch: Instant::now(),
-            token: created.succeeded().stdout.trim().to_owned(),
+            token: created.assert_success().stdout.trim().to_owned(),
             contexts: cluster.bed().directory().join("recorder-contexts.toml"),
             next_value: AtomicU64::new(0),
             histories: Mutex::default(),
         });
 
-        let addresses: Vec<String> = servers.iter().map(|server| cluster.machine(*server).control()).collect();
+        let addresses: Vec<String> = servers.iter().map(|server| cluster.machine(*server).control_address()).collect();
         let (stops, clients) = addresses
             .iter()
             .enumerate()
@@ -160,6 +160,6 @@ impl Shared {
         let mut command = Command::new(orca_binary());
         command.env("ORCA_CONTEXT", &self.contexts).env("ORCA_ADDRESS", address).env("ORCA_TOKEN", &self.token);
         command.args(arguments);
-        Running::start(command, input.as_bytes()).wait()
+        RunningCommand::start(command, input.as_bytes()).wait()
     }
 }

@@ -7,7 +7,7 @@ use tempfile::TempDir;
 
 use super::wait::{WAIT_TIMEOUT, wait_until};
 
-/// The hash of a password that no test knows.
+/// The hash of a password that no test uses.
 pub const PASSWORD_HASH: &str = "$2b$05$abcdefghijklmnopqrstuufNWTq9mSgOPNieerXLd5jRtarfgMCU2";
 
 #[derive(Debug)]

@@ -68,7 +68,7 @@ impl Terminal {
     }
 
     /// Whether the pane shows the alternate screen, and whether it has a cursor.
-    pub fn flags(&self) -> String {
+    pub fn screen_and_cursor_flags(&self) -> String {
         self.tmux(&["display-message", "-p", "#{alternate_on} #{cursor_flag}"]).trim().to_owned()
     }
 }

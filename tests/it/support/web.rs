@@ -6,12 +6,12 @@ use std::process::Command;
 use serde_json::Value;
 
 use super::node::request;
-use super::process::Running;
+use super::process::RunningCommand;
 use super::wait::{WAIT_TIMEOUT, wait_for};
 
 #[derive(Debug)]
 pub struct WebDashboard {
-    pub process: Running,
+    pub process: RunningCommand,
     pub address: SocketAddr,
     /// The code of the one-time link.
     pub code: String,
@@ -21,7 +21,7 @@ impl WebDashboard {
     /// Starts `orca web` for the cluster that `client` uses.
     pub fn start(mut client: Command) -> WebDashboard {
         client.args(["web", "--json"]);
-        let process = Running::start(client, b"");
+        let process = RunningCommand::start(client, b"");
         let (link, _) = wait_for("the link", WAIT_TIMEOUT, || serde_json::from_str::<Value>(&process.stdout()).ok());
         let address: SocketAddr = link["address"].as_str().unwrap().parse().unwrap();
         assert!(address.ip().is_loopback(), "{link}");

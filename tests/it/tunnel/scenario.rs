@@ -7,7 +7,7 @@ use std::net::Ipv4Addr;
 use std::time::Instant;
 
 use orca_model::network::overlay::{CONTAINER_CIDR, DEFAULT_TUNNEL_PORT};
-use orca_test_bed::Part;
+use orca_test_bed::MachinePart;
 
 use crate::support::{Cluster, ExecSession, WAIT_TIMEOUT, request, wait_until};
 
@@ -116,7 +116,7 @@ fn log_step(start_time: Instant, step: &str) {
 impl<'a> Scenario<'a> {
     fn install(machines: &'a Cluster) -> Scenario<'a> {
         for node in NODES {
-            machines.run(node, &["ip", "link", "set", "eth0", "mtu", UNDERLAY_MTU]).succeeded();
+            machines.run(node, &["ip", "link", "set", "eth0", "mtu", UNDERLAY_MTU]).assert_success();
             // Queries for unknown names fail immediately, and stay on the machine.
             machines.write(node, "/etc/resolv.conf", "nameserver 127.0.0.1\n");
         }
@@ -124,13 +124,13 @@ impl<'a> Scenario<'a> {
         machines.machine(1).bootstrap().unwrap();
         machines.machine(2).join(&machines.machine(1), "--agent").unwrap();
         wait_until("both nodes to be alive", WAIT_TIMEOUT, || {
-            let listed = machines.orca(1, &["nodes", "--json"]).succeeded().json();
+            let listed = machines.orca(1, &["nodes", "--json"]).assert_success().json();
             listed["nodes"].as_array().unwrap().iter().filter(|node| node["condition"] == "alive").count() == 2
         });
 
         machines.write(1, "/root/apps/services/it/service.toml", format!("project = \"it\"\n{OWN_PROJECT}"));
         machines.write(1, "/root/apps/services/other/service.toml", OTHER_PROJECT);
-        machines.orca(1, &["deploy", "-y", "-f", "/root/apps"]).succeeded();
+        machines.orca(1, &["deploy", "-y", "-f", "/root/apps"]).assert_success();
 
         let others = [find_replica(machines, "other", "one", 1), find_replica(machines, "other", "two", 2)];
         Scenario {
@@ -153,18 +153,18 @@ impl<'a> Scenario<'a> {
         self.wait_for_proxy(path);
 
         for node in NODES {
-            let devices = self.machines.run(node, &["ip", "link", "show", "type", "vxlan"]).succeeded();
+            let devices = self.machines.run(node, &["ip", "link", "show", "type", "vxlan"]).assert_success();
             assert_eq!(devices.stdout.trim(), "");
         }
     }
 
     fn select_vxlan(&self) {
         self.machines.write(1, "/root/cluster.toml", "[network]\ntunnel = \"vxlan\"\n");
-        self.machines.orca(1, &["deploy", "-y", "-f", "/root/cluster.toml"]).succeeded();
+        self.machines.orca(1, &["deploy", "-y", "-f", "/root/cluster.toml"]).assert_success();
         self.machines.wait_for_paths("vxlan", "");
         self.machines
             .orca(1, &["dataplane"])
-            .succeeded()
+            .assert_success()
             .assert_stdout_contains(&["n1 -> n2  VXLAN", "n2 -> n1  VXLAN"]);
     }
 
@@ -246,7 +246,7 @@ impl<'a> Scenario<'a> {
         self.machines.bed().block_udp(Some(DEFAULT_TUNNEL_PORT)).unwrap();
         let reason = format!("allow UDP port {DEFAULT_TUNNEL_PORT}");
         self.machines.wait_for_paths("mesh", &reason);
-        self.machines.orca(1, &["dataplane"]).succeeded().assert_stdout_contains(&["n1 -> n2  mesh", &reason]);
+        self.machines.orca(1, &["dataplane"]).assert_success().assert_stdout_contains(&["n1 -> n2  mesh", &reason]);
         self.wait_for_all_ports(Path::Mesh);
         self.wait_for_proxy(Path::Mesh);
 
@@ -265,7 +265,7 @@ impl<'a> Scenario<'a> {
         assert_eq!(socket.request(""), format!("worker {}", self.web.address));
         let project = OWN_PROJECT.replace("VERSION = \"worker\"", "VERSION = \"next\"");
         self.machines.write(1, "/root/apps/services/it/service.toml", format!("project = \"it\"\n{project}"));
-        self.machines.orca(1, &["deploy", "-y", "-f", "/root/apps"]).succeeded();
+        self.machines.orca(1, &["deploy", "-y", "-f", "/root/apps"]).assert_success();
         let expected = format!("next {}", self.web.address);
         wait_until("a response from the new replica", WAIT_TIMEOUT, || socket.request("") == expected);
     }
@@ -273,7 +273,7 @@ impl<'a> Scenario<'a> {
     /// A request to a node that has lost power fails, instead of waiting until TCP gives up.
     fn check_lost_node(&self) {
         let mut connection = self.connect(&self.web, "db:8080");
-        self.machines.machine(self.db.node).kill(Part::Machine).unwrap();
+        self.machines.machine(self.db.node).kill(MachinePart::Machine).unwrap();
         let response = connection.request("/peer");
         assert!(response.starts_with("db:8080: "), "{response}");
     }
@@ -318,7 +318,7 @@ impl<'a> Scenario<'a> {
     #[track_caller]
     fn exec(&self, replica: &Replica, arguments: &[&str]) -> String {
         let exec = ["docker", "exec", replica.container.as_str(), "/orca-test-app"];
-        self.machines.run(replica.node, &[exec.as_slice(), arguments].concat()).succeeded().stdout
+        self.machines.run(replica.node, &[exec.as_slice(), arguments].concat()).assert_success().stdout
     }
 }
 

@@ -30,7 +30,7 @@ type Injection = Box<dyn Fn(&Case<'_>) + Send + Sync>;
 type LaterCommand = Box<dyn Fn(&Case<'_>) -> CommandOutput + Send + Sync>;
 
 pub struct Fault {
-    /// Also the name of the service to diagnose.
+    /// The name of the fault, and of the service to diagnose.
     pub name: &'static str,
     target_node: TargetNode,
     /// Service files that are deployed in order. The last one has the fault, unless `injection` causes it.
@@ -92,15 +92,15 @@ impl Fault {
         self
     }
 
-    pub fn exits(mut self, code: i32) -> Fault {
+    pub fn expect_exit_code(mut self, code: i32) -> Fault {
         self.exit = code;
         self
     }
 
     /// Does not wait for the rollout, which may never finish.
-    pub fn detached(mut self) -> Fault {
+    pub fn without_waiting(mut self) -> Fault {
         self.detach = true;
-        self.exits(0)
+        self.expect_exit_code(0)
     }
 
     pub fn on_node(mut self, target_node: TargetNode) -> Fault {
@@ -115,7 +115,7 @@ impl Fault {
 
     pub fn expect_refusal<const N: usize>(mut self, exit: i32, words: [&str; N]) -> Fault {
         self.expect = Expect::Refusal { words: words.map(str::to_owned).to_vec() };
-        self.exits(exit)
+        self.expect_exit_code(exit)
     }
 
     pub fn expect_later_refusal<const N: usize>(
@@ -126,7 +126,7 @@ impl Fault {
     ) -> Fault {
         self.expect =
             Expect::LaterRefusal { command: Box::new(command), exit, words: words.map(str::to_owned).to_vec() };
-        self.exits(0)
+        self.expect_exit_code(0)
     }
 
     pub fn inject(&self, world: &World) -> Finding {
@@ -198,7 +198,7 @@ fn is_stale_plan(output: &CommandOutput) -> bool {
 
 impl Case<'_> {
     pub fn name(&self) -> String {
-        self.node.name(self.service)
+        self.node.qualified_name(self.service)
     }
 
     pub fn orca(&self, arguments: &[&str]) -> CommandOutput {

@@ -4,7 +4,7 @@ use std::fs;
 
 use super::World;
 use super::fault::{Case, Fault, TargetNode};
-use crate::support::{WAIT_TIMEOUT, docker, module, probe, wait_until};
+use crate::support::{WAIT_TIMEOUT, docker, module_toml, probe_module_toml, wait_until};
 
 pub fn all(world: &World) -> Vec<Fault> {
     let groups = [
@@ -53,11 +53,11 @@ fn image_service(name: &str, image: &str, tables: &str) -> String {
 /// Failures to start the image's command.
 fn command_faults(world: &World) -> Vec<Fault> {
     vec![
-        Fault::new("command-missing", bare("command-missing", &["/no-such-program"], ""))
+        Fault::new("command-missing", command_service_toml("command-missing", &["/no-such-program"], ""))
             .expect_cause("no-such-command", ["`/no-such-program` cannot be run: no such file in the image"]),
-        Fault::new("command-not-in-path", bare("command-not-in-path", &["serve", "--prod"], ""))
+        Fault::new("command-not-in-path", command_service_toml("command-not-in-path", &["serve", "--prod"], ""))
             .expect_cause("no-such-command", ["`serve` cannot be run", "looked in", "/usr/bin/serve"]),
-        Fault::new("command-is-directory", bare("command-is-directory", &["/tmp"], ""))
+        Fault::new("command-is-directory", command_service_toml("command-is-directory", &["/tmp"], ""))
             .expect_cause("no-such-command", ["`/tmp` cannot be run: /tmp is a directory"]),
         unstartable_image(world, "entry-point-missing", "no-file")
             .expect_cause("no-such-command", ["`/run` cannot be run: no such file in the image"]),
@@ -83,27 +83,33 @@ fn unstartable_image(world: &World, name: &'static str, image: &str) -> Fault {
 fn startup_exits() -> Vec<Fault> {
     let volume = "[[service.volume]]\nname = \"settings\"\npath = \"/data\"\nread_only = true";
     vec![
-        Fault::new("exit-0", bare("exit-0", &["/orca-test-app", "echo", "all done"], "")).expect_cause(
+        Fault::new("exit-0", command_service_toml("exit-0", &["/orca-test-app", "echo", "all done"], "")).expect_cause(
             "crash-looping",
             ["exits with code 0", "must keep running", "log: all done", "times in a row"],
         ),
         Fault::new("exit-1", app("exit-1", "", "[service.env]\nEXIT_AT_START = \"1\""))
             .expect_cause("crash-looping", ["exits with code 1", "log: fatal: told to exit with 1 at start"]),
-        Fault::new("exit-127", bare("exit-127", &["/orca-test-app", "exit", "127"], ""))
+        Fault::new("exit-127", command_service_toml("exit-127", &["/orca-test-app", "exit", "127"], ""))
             .expect_cause("crash-looping", ["exits with code 127", "log: exit 127"]),
-        Fault::new("segmentation-fault", bare("segmentation-fault", &["/orca-test-app", "raise", "11"], ""))
-            .expect_cause("crash-looping", ["it is killed by SIGSEGV (exit code 139)"]),
+        Fault::new(
+            "segmentation-fault",
+            command_service_toml("segmentation-fault", &["/orca-test-app", "raise", "11"], ""),
+        )
+        .expect_cause("crash-looping", ["it is killed by SIGSEGV (exit code 139)"]),
         Fault::new(
             "not-process-one",
-            bare("not-process-one", &["/orca-test-app", "exit", "100", "can only run as pid 1"], ""),
+            command_service_toml("not-process-one", &["/orca-test-app", "exit", "100", "can only run as pid 1"], ""),
         )
         .expect_cause("not-process-one", ["it must be process 1 of its container", "log: can only run as pid 1"]),
-        Fault::new("read-only", bare("read-only", &["/orca-test-app", "write", "/data/x"], volume))
+        Fault::new("read-only", command_service_toml("read-only", &["/orca-test-app", "write", "/data/x"], volume))
             .expect_cause("read-only", ["exits with code 1", "read-only", "log: cannot write /data/x"]),
-        Fault::new("disk-full", bare("disk-full", &["/orca-test-app", "write", "/dev/full"], ""))
+        Fault::new("disk-full", command_service_toml("disk-full", &["/orca-test-app", "write", "/dev/full"], ""))
             .expect_cause("disk-full", ["a disk it writes to is full", "No space left on device"]),
-        Fault::new("exit-after-a-while", bare("exit-after-a-while", &["/orca-test-app", "sleep", "2000"], ""))
-            .expect_cause("crash-looping", ["exits with code 0 after 2.", "times in a row"]),
+        Fault::new(
+            "exit-after-a-while",
+            command_service_toml("exit-after-a-while", &["/orca-test-app", "sleep", "2000"], ""),
+        )
+        .expect_cause("crash-looping", ["exits with code 0 after 2.", "times in a row"]),
     ]
 }
 
@@ -153,8 +159,11 @@ fn listener_faults() -> Vec<Fault> {
             .expect_cause("listens-on-loopback", ["the process listens on 127.0.0.1:8080", "connection refused"]),
         Fault::new("listens-on-another", app_with_variable("listens-on-another", "PORT = \"9090\""))
             .expect_cause("listens-elsewhere", ["the process listens on port 9090, not on 8080"]),
-        Fault::new("listens-on-nothing", bare_on_port("listens-on-nothing", &["/orca-test-app", "sleep", "600000"]))
-            .expect_cause("not-listening", ["the process runs, but listens on no port; expected 8080"]),
+        Fault::new(
+            "listens-on-nothing",
+            command_service_with_port_toml("listens-on-nothing", &["/orca-test-app", "sleep", "600000"]),
+        )
+        .expect_cause("not-listening", ["the process runs, but listens on no port; expected 8080"]),
         Fault::new("starts-slowly", app_with_variable("starts-slowly", "START_DELAY_MS = \"60000\""))
             .expect_cause("not-listening", ["listens on no port", "connect to port 8080 -> connection refused"]),
     ]
@@ -174,7 +183,8 @@ fn readiness_faults() -> Vec<Fault> {
             .expect_cause("probe-status", ["gets status 500: GET /status?500"]),
         Fault::new("readiness-hangs", app_with_readiness("readiness-hangs", "path = \"/hang\""))
             .expect_cause("probe-timeout", ["accepts connections, but does not answer GET /hang within 1 s"]),
-        Fault::new("readiness-tcp", bare_tcp("readiness-tcp")).expect_cause("not-listening", ["listens on no port"]),
+        Fault::new("readiness-tcp", tcp_service_toml("readiness-tcp"))
+            .expect_cause("not-listening", ["listens on no port"]),
         Fault::new(
             "readiness-command",
             app_with_readiness("readiness-command", "exec = [\"/orca-test-app\", \"exit\", \"3\"]"),
@@ -233,8 +243,8 @@ fn secret_faults() -> Vec<Fault> {
                 let remove = || case.orca(&["secrets", "rm", "SET_ONCE", "--project", project, "-y"]);
                 let refused = remove();
                 assert_eq!(refused.code, 6, "it is in use: {refused}");
-                case.node.deploy(&app("secret-removed", "", "")).succeeded();
-                remove().succeeded();
+                case.node.deploy(&app("secret-removed", "", "")).assert_success();
+                remove().assert_success();
                 case.orca(&["rollback", &case.name(), "--to", "1", "--wait", "--timeout", "60s"])
             },
             ["needs secret SET_ONCE, which is not set", "orca secrets set SET_ONCE"],
@@ -248,7 +258,7 @@ fn app_with_secret(name: &str, secret: &str) -> String {
 
 /// Conflicts over an exclusive resource.
 fn host_conflicts(world: &World) -> Vec<Fault> {
-    let port = world.node.proxy().port();
+    let port = world.node.proxy_address().port();
     let conflicting = service(
         "host-port-taken",
         &format!("image = \"orca-test/app:1\"\nnetwork = \"host\"\nport = {port}"),
@@ -293,30 +303,30 @@ fn lifecycle_faults() -> Vec<Fault> {
                 &app("dependency-not-ready-db", "", "[service.env]\nPORT = \"9090\""),
             ),
         )
-        .detached()
+        .without_waiting()
         .expect_cause(
             "dependency",
             ["it depends on `dependency-not-ready-db`, which is not ready", "listens on port 9090"],
         ),
         Fault::new("dependency-loops", app_with_dependency("dependency-loops", &app("dependency-loops-db", "", exit)))
-            .detached()
+            .without_waiting()
             .expect_cause(
                 "dependency",
                 ["it depends on `dependency-loops-db`, which is not ready", "exits with code 1"],
             ),
         Fault::new("stopped", app("stopped", "", ""))
-            .after_deploy(|case| drop(case.orca(&["stop", &case.name()]).succeeded()))
+            .after_deploy(|case| drop(case.orca(&["stop", &case.name()]).assert_success()))
             .expect_cause("stopped", ["it was stopped by `orca stop`"]),
         Fault::new("update-exits", app("update-exits", "", ""))
             .update(app("update-exits", "", exit))
-            .exits(7)
+            .expect_exit_code(7)
             .expect_cause(
                 "rolled-back",
                 ["it serves v1, because v2 was abandoned", "exits with code 1", "log: fatal: told to exit"],
             ),
         Fault::new("update-not-ready", app("update-not-ready", "", ""))
             .update(app("update-not-ready", "", probe))
-            .exits(7)
+            .expect_exit_code(7)
             .expect_cause("rolled-back", ["because v2 was abandoned", "requests /no-such-path"]),
     ]
 }
@@ -344,18 +354,18 @@ fn module_faults(world: &World) -> Vec<Fault> {
         .expect_cause("module-invalid", ["imports `pay`, which Orca does not provide"]),
         invalid_module(world, "damaged-module", b"\0asm\x0d\0\x01\0\x07\xff\xff")
             .expect_cause("module-invalid", ["is truncated after 11 bytes"]),
-        Fault::new("traps", probe("traps", &deploy_table()))
+        Fault::new("traps", probe_module_toml("traps", &deploy_table()))
             .after_deploy(|case| (0..20).for_each(|_| case.get("/trap")))
             .expect_cause("errors", ["it is ready, but 20 of its 20 requests in the last minute ended in an error"]),
-        Fault::new("module-lost", probe("module-lost", &deploy_table()))
+        Fault::new("module-lost", probe_module_toml("module-lost", &deploy_table()))
             .on_node(TargetNode::WithoutEngine)
             .after_deploy(|case| {
                 for directory in ["modules", "agent/modules", "agent/compiled"] {
                     fs::remove_dir_all(case.node.data_dir().join(directory)).unwrap();
                 }
                 // While a replica runs the module, another replica does not need the file.
-                case.orca(&["stop", &case.name()]).succeeded();
-                case.orca(&["start", &case.name(), "--detach"]).succeeded();
+                case.orca(&["stop", &case.name()]).assert_success();
+                case.orca(&["start", &case.name(), "--detach"]).assert_success();
             })
             .expect_cause("module-missing", ["neither on its node nor on a control node", "sha256:"]),
     ]
@@ -364,7 +374,7 @@ fn module_faults(world: &World) -> Vec<Fault> {
 fn invalid_module(world: &World, name: &'static str, bytes: &[u8]) -> Fault {
     let path = world.node.directory().join(format!("{name}.wasm"));
     fs::write(&path, bytes).unwrap();
-    Fault::new(name, module(name, &path, &deploy_table()))
+    Fault::new(name, module_toml(name, &path, &deploy_table()))
 }
 
 /// Whether another container than this one runs.
@@ -391,15 +401,15 @@ fn app(name: &str, keys: &str, tables: &str) -> String {
 }
 
 /// A service that runs a command and has no port.
-fn bare(name: &str, command: &[&str], tables: &str) -> String {
+fn command_service_toml(name: &str, command: &[&str], tables: &str) -> String {
     service(name, &format!("image = \"orca-test/bare:1\"\ncommand = {command:?}"), tables)
 }
 
-fn bare_on_port(name: &str, command: &[&str]) -> String {
+fn command_service_with_port_toml(name: &str, command: &[&str]) -> String {
     service(name, &format!("image = \"orca-test/bare:1\"\ncommand = {command:?}\nport = 8080"), "")
 }
 
-fn bare_tcp(name: &str) -> String {
+fn tcp_service_toml(name: &str) -> String {
     let keys = "image = \"orca-test/bare:1\"\ncommand = [\"/orca-test-app\", \"sleep\", \"600000\"]\nport = 8080";
     service(name, keys, "[service.readiness]\ntcp = true\ninterval_secs = 1")
 }

@@ -203,19 +203,19 @@ impl Report {
         match self.behavior {
             // The crash loop fails the deploy.
             Behavior::Exits(_) | Behavior::Aborts => {
-                deploy(ENGINE_TIMEOUT).exited(8);
+                deploy(ENGINE_TIMEOUT).assert_exit_code(8);
             }
             Behavior::Hangs => {
-                deploy(FAILING_READY_TIMEOUT).exited(8);
+                deploy(FAILING_READY_TIMEOUT).assert_exit_code(8);
             }
             Behavior::FailsRequests => {
-                deploy(ENGINE_TIMEOUT).succeeded();
+                deploy(ENGINE_TIMEOUT).assert_success();
                 for _ in 0..FAILING_REQUESTS {
                     assert_eq!(case.node.get(self.service, "/fail").unwrap().status, 500, "{}", self.service);
                 }
             }
             Behavior::ExitsOnRequest => {
-                deploy(ENGINE_TIMEOUT).succeeded();
+                deploy(ENGINE_TIMEOUT).assert_success();
                 case.get("/fail?1");
             }
         }

@@ -7,13 +7,13 @@ use super::{node, service, version};
 use crate::sim::{World, gpus};
 
 /// How long a scenario may take to settle.
-const SETTLE_MAX: Duration = Duration::from_secs(600);
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Performs the action that `verb` names. Returns false if it names none.
 pub(super) fn try_action(world: &mut World, verb: &str, arguments: &str) -> bool {
     match verb {
         "settle" => {
-            assert!(world.settle(SETTLE_MAX), "it does not settle:\n{}", world.describe());
+            assert!(world.settle(SETTLE_TIMEOUT), "it does not settle:\n{}", world.describe());
             world.check_settled();
         }
         "advance" => {

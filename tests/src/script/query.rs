@@ -107,7 +107,7 @@ pub(super) fn try_query(world: &World, verb: &str, arguments: &str) -> Option<St
             let recent = BTreeMap::new();
             let state = &*world.state;
             let inventory = leader.inventory();
-            let sent = leader.sent();
+            let sent = leader.sent_versions();
             let view = View { state, inventory, sent, recent: &recent, now: world.now };
             let name = service(arguments, world);
             let waiting = leader.waiting().get(&name).map_or(&[][..], Vec::as_slice);
@@ -198,7 +198,7 @@ pub(super) fn try_query(world: &World, verb: &str, arguments: &str) -> Option<St
         "schedules" => {
             let records = &world.state.services[&service(arguments, world)].schedules;
             let next = records.iter().map(|(cron, record)| {
-                format!("`{cron}` {}", record.next.map_or_else(|| "never".to_owned(), Timestamp::to_minute))
+                format!("`{cron}` {}", record.next.map_or_else(|| "never".to_owned(), Timestamp::format_utc_minute))
             });
             let next: Vec<String> = next.collect();
             Some(if next.is_empty() { "none".to_owned() } else { next.join(", ") })
@@ -209,7 +209,7 @@ pub(super) fn try_query(world: &World, verb: &str, arguments: &str) -> Option<St
             let runs = &world.invariants.runs;
             let runs = runs.iter().filter(|((service, ..), _)| *service == name);
             let runs: Vec<String> =
-                runs.map(|((_, _, due), replica)| format!("{} on {replica}", due.to_minute())).collect();
+                runs.map(|((_, _, due), replica)| format!("{} on {replica}", due.format_utc_minute())).collect();
             Some(if runs.is_empty() { "never".to_owned() } else { runs.join(", ") })
         }
         // The one-off runs and their results.

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use orca_cluster::reconciler::{Condition, DiscoveredReplica, Reconciler, RuntimeEvent, Task};
 use orca_model::id::{NodeId, ReplicaId};
-use orca_model::report::replica::{Engine, HostFacts, Observed};
+use orca_model::report::replica::{Engine, HostFacts, NodeReport};
 use orca_model::report::traffic::Traffic;
 use orca_model::resource::{Cpu, Memory};
 use orca_model::time::Timestamp;
@@ -76,9 +76,9 @@ impl World {
             node.checkpoint = Some(reconciler.desired().clone());
         }
 
-        reconciler.invariants();
+        reconciler.assert_invariants();
         let after = reconciler.desired().number;
-        invariant::generation::check(self, id, before, after);
+        invariant::monotonic_desired_state::check(self, id, before, after);
         self.run_reconciler(id);
     }
 
@@ -100,17 +100,17 @@ impl World {
 
         let changed = reconciler.take_changed();
         let scan = reconciler.poll_scan(now);
-        invariant::busy::check(self, id, actions.len());
+        invariant::no_busy_loop::check(self, id, actions.len());
         for action in actions {
-            invariant::drained::check(self, id, &action.task);
-            invariant::schedule::check(self, id, &action.task);
+            invariant::drain_before_stop::check(self, id, &action.task);
+            invariant::one_run_per_due_time::check(self, id, &action.task);
             let Some(node) = self.nodes.get_mut(&id) else { return };
             if let Task::Apply { tables, .. } = &action.task {
                 node.pending_tables = Arc::clone(tables);
             }
 
             let execution = node.runtime.execute(&action.task, now, &mut self.rng);
-            invariant::data::check_task(self, id, &action.task);
+            invariant::data_safety::check_task(self, id, &action.task);
             for (millis, event) in execution.events {
                 self.schedule(millis, SimEvent::Runtime { node: id, event });
             }
@@ -124,7 +124,7 @@ impl World {
         if let Some((desired, node)) = scan.zip(self.nodes.get_mut(&id)) {
             let report = (!node.runtime.engine_down).then(|| Box::new(node.runtime.storage.scan(&desired)));
             self.schedule(SCAN_MILLIS, SimEvent::ScanFinished { node: id, incarnation, report });
-            invariant::data::check_deletions(self, id);
+            invariant::data_safety::check_deletions(self, id);
         }
 
         if rearmed && let Some(at) = wake {
@@ -162,7 +162,7 @@ impl World {
             return;
         }
 
-        if !reconciler.is_oriented(now) {
+        if !reconciler.is_ready_to_report(now) {
             self.schedule(5, SimEvent::Report { term, node: id, observed: None });
             return;
         }
@@ -198,10 +198,17 @@ impl World {
             leader.handle_connected(id);
         }
 
-        let mut observed =
-            Observed { at: now, symptoms: None, replicas, acknowledged, traffic, facts, volumes: reconciler.volumes() };
+        let mut observed = NodeReport {
+            at: now,
+            symptoms: None,
+            replicas,
+            acknowledged,
+            traffic,
+            facts,
+            volumes: reconciler.volumes(),
+        };
         if let Some(before) = &node.last_report {
-            observed.share(before);
+            observed.share_unchanged_with(before);
         }
 
         node.last_report = Some(observed.clone());

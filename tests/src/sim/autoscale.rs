@@ -12,7 +12,7 @@ use orca_model::report::replica::ReplicaUsage;
 use orca_model::resource::{Cpu, Memory};
 use rand::Rng;
 
-use super::invariant::availability::ready_count;
+use super::invariant::rollout_availability::ready_count;
 use super::{Faults, Setup, World, workload};
 
 const TICK: Duration = Duration::from_millis(250);

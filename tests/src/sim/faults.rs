@@ -89,7 +89,7 @@ impl World {
         self.clock_ahead_secs += by_secs;
         let wall = self.wall_clock();
         let now = self.now;
-        self.record(format!("the clock is set to {}", wall.to_minute()));
+        self.record(format!("the clock is set to {}", wall.format_utc_minute()));
 
         // A time that the clock reaches again is due again.
         self.invariants.runs.retain(|(.., due), _| *due <= wall);

@@ -9,12 +9,12 @@ use orca_model::resource::{GpuVendor, Memory};
 use orca_model::spec::Source;
 use rand::Rng;
 
-use super::invariant::availability::ready_count;
+use super::invariant::rollout_availability::ready_count;
 use super::{Faults, Setup, SimEvent, World, workload};
 
 const TICK: Duration = Duration::from_millis(100);
 /// Several times the duration of a rollout.
-const WAIT_MAX: Duration = Duration::from_secs(600);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(600);
 const FAULTS: Faults = Faults {
     leaders: true,
     agents: true,
@@ -74,7 +74,7 @@ pub fn run_seed(seed: u64) -> World {
     if has_faults {
         world.faults = Faults::default();
         // Faults may have made a rollback fail, which only a deploy repairs.
-        world.settle(WAIT_MAX);
+        world.settle(WAIT_TIMEOUT);
         deploy(&mut world, "ok:4", replicas);
     }
 
@@ -101,7 +101,7 @@ fn deploy(world: &mut World, image: &str, replicas: u32) {
 
 fn await_rollout(world: &mut World, ready_min: u32) {
     let name = world.service("app/model");
-    let deadline = world.now + WAIT_MAX;
+    let deadline = world.now + WAIT_TIMEOUT;
     while world.state.services[&name].rollout.is_some() {
         if world.now >= deadline {
             world.fail(&format!("the rollout does not finish:\n{}", world.describe()));
@@ -114,7 +114,7 @@ fn await_rollout(world: &mut World, ready_min: u32) {
 }
 
 fn settle(world: &mut World) {
-    if !world.settle(WAIT_MAX) {
+    if !world.settle(WAIT_TIMEOUT) {
         world.fail(&format!("the cluster does not settle:\n{}", world.describe()));
     }
     world.check_settled();

@@ -63,19 +63,19 @@ impl World {
     pub(super) fn run_leader(&mut self) {
         let Some(leader) = &mut self.leader else { return };
         let mut actions = Vec::new();
-        while let Some(action) = leader.poll_order() {
+        while let Some(action) = leader.poll_action() {
             actions.push(action);
         }
 
         let wake = leader.poll_timeout(self.now);
-        invariant::first_decision::check(self, actions.len());
+        invariant::reports_before_decisions::check(self, actions.len());
         for action in actions {
             match action {
                 LeaderAction::Propose(command) => {
-                    invariant::availability::check(self, &command);
-                    invariant::served::check_drains(self, &command);
-                    invariant::drained::record_unserved(self, &command);
-                    invariant::rebalanced::check_proposal(self, &command);
+                    invariant::rollout_availability::check(self, &command);
+                    invariant::route_continuity::check_drains(self, &command);
+                    invariant::drain_before_stop::record_stops_without_replacement(self, &command);
+                    invariant::safe_rebalance::check_proposal(self, &command);
                     let term = self.term;
                     let delay = self.rng.random_range(1..30);
                     self.schedule(delay, SimEvent::Commit { term, command });
@@ -127,7 +127,7 @@ impl World {
         self.elect();
     }
 
-    /// Every control node gets the notices, so every leader knows them.
+    /// Passes announced restarts to the leader. Nodes announce them to all control nodes, so a new leader has them too.
     pub(super) fn notify_leader_of_restarts(&mut self) {
         if let Some(leader) = &mut self.leader {
             leader.handle_restarts(self.nodes.values().filter_map(|node| Some((node.id, node.restarting?))).collect());
@@ -139,7 +139,7 @@ impl World {
         let leader = self.leader.as_ref()?;
         let recent = BTreeMap::new();
         let inventory = leader.inventory();
-        let sent = leader.sent();
+        let sent = leader.sent_versions();
         Some(read(View { state: &self.state, inventory, sent, recent: &recent, now: self.now }))
     }
 

@@ -15,7 +15,7 @@ use super::{Faults, Setup, World, invariant, workload};
 
 const TICK: Duration = Duration::from_millis(20);
 /// Several times the duration of a rollout.
-const WAIT_MAX: Duration = Duration::from_secs(180);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(180);
 /// The time from a new probe result until every proxy uses the resulting tables. It is longer than the time to
 /// declare a node dead.
 const PROPAGATION: Duration = Duration::from_secs(7);
@@ -38,14 +38,14 @@ pub fn run_seed(seed: u64) -> World {
     let Some((replica, cut_node)) = placed else { world.fail("the database was not placed") };
     let mut peers: Vec<NodeId> = world.nodes.keys().copied().filter(|node| *node != cut_node).collect();
     let leader = peers.remove(world.rng.random_range(0..peers.len()));
-    let check = |world: &World| invariant::linked::check(world, &peers, cut_node, &[&db, &web]);
+    let check = |world: &World| invariant::peer_reachability::check(world, &peers, cut_node, &[&db, &web]);
 
     world.cut_off(cut_node);
     let detection = Duration::from_millis(world.rng.random_range(1_000..3_000));
     advance(&mut world, detection, check);
     report_probes(&mut world, |from, to| (from, to) != (leader, cut_node) && (from, to) != (cut_node, leader));
     advance(&mut world, PROPAGATION, check);
-    invariant::tables::check_suspects(&world);
+    invariant::only_ready_backends::check_suspects(&world);
 
     wait_until(&mut world, cut_node, "the replacement of replicas", check, |world| {
         world.state.placements_of(&web).all(|(_, placement)| placement.node != cut_node)
@@ -56,7 +56,7 @@ pub fn run_seed(seed: u64) -> World {
     if world.rng.random_bool(0.5) {
         report_probes(&mut world, |from, to| from != cut_node && to != cut_node);
         world.advance(PROPAGATION);
-        invariant::tables::check_suspects(&world);
+        invariant::only_ready_backends::check_suspects(&world);
     }
 
     report_probes(&mut world, |_, _| true);
@@ -77,7 +77,7 @@ fn wait_until(
     check: impl Fn(&World),
     condition: impl Fn(&World) -> bool,
 ) {
-    let deadline = world.now + WAIT_MAX;
+    let deadline = world.now + WAIT_TIMEOUT;
     while !condition(world) {
         if world.now >= deadline {
             world.fail(&format!(
@@ -135,7 +135,7 @@ fn advance(world: &mut World, duration: Duration, check: impl Fn(&World)) {
 }
 
 fn settle(world: &mut World) {
-    if !world.settle(WAIT_MAX) {
+    if !world.settle(WAIT_TIMEOUT) {
         world.fail(&format!("the cluster does not settle:\n{}", world.describe()));
     }
     world.check_settled();

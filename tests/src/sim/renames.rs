@@ -6,7 +6,7 @@ use orca_cluster::guard::{self, Hazard, Intent};
 use orca_model::backup::VolumeName;
 use orca_model::command::put::PutServices;
 use orca_model::command::volume::VolumeUpdate;
-use orca_model::command::{Applied, Command};
+use orca_model::command::{Command, CommandResult};
 use orca_model::id::{Label, ServiceName};
 use orca_model::spec::{Project, VolumeSource};
 use orca_model::version::ClusterVersion;
@@ -21,7 +21,7 @@ const VOLUMES: [&str; 2] = ["data", "store"];
 
 impl World {
     /// Commits a user's command unless the guard refuses it.
-    pub fn request(&mut self, command: Command, allow_empty_volumes: bool) -> Result<Applied, Hazard> {
+    pub fn request(&mut self, command: Command, allow_empty_volumes: bool) -> Result<CommandResult, Hazard> {
         guard::check(&self.state, &command, &Intent { allow_empty_volumes, ..Intent::default() })?;
         Ok(self.command(command))
     }
@@ -98,7 +98,7 @@ fn current_files(world: &World) -> PutServices {
     let services: BTreeMap<_, _> =
         present.map(|(name, deployed)| (name.service.clone(), deployed.spec().clone())).collect();
 
-    PutServices::replacing(Project { name: label("app"), services })
+    PutServices::replacing_project(Project { name: label("app"), services })
 }
 
 fn other_name(names: [&str; 2], current: &Label) -> Label {

@@ -9,11 +9,11 @@ use std::time::Duration;
 use orca_model::command::Command;
 use orca_model::id::{NodeId, ReplicaId, Revision, ServiceName};
 use orca_model::report::replica::Phase as ReplicaPhase;
-use orca_model::report::waiting::Waiting;
-use orca_model::state::{Availability, Deployed, Direction, Placement, PlacementState, State};
+use orca_model::report::waiting::WaitReason;
+use orca_model::state::{Availability, DeployedService, Direction, Placement, PlacementState, State};
 use rand::Rng;
 
-use super::invariant::intent::PLACED_WITHIN;
+use super::invariant::user_intent::PLACED_WITHIN;
 use super::{Faults, Setup, World, workload};
 
 pub const COMBINATIONS: u64 = (STRATEGIES.len() * PHASES.len() * DISTURBANCES.len()) as u64;
@@ -46,9 +46,9 @@ const DISTURBANCES: [Disturbance; 11] = [
 /// Shorter than any phase.
 const TICK: Duration = Duration::from_millis(5);
 /// Several times the ready timeout.
-const WAIT_MAX: Duration = Duration::from_secs(180);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(180);
 /// The revision whose rollout is disturbed.
-const NEW: Revision = Revision(2);
+const NEW_REVISION: Revision = Revision(2);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Phase {
@@ -145,14 +145,16 @@ impl Run {
         let mut placements = self.world.state.placements_of(&self.web);
         match phase {
             Phase::Accepted => true,
-            Phase::Release => placements.any(|(_, placement)| matches!(placement.state, PlacementState::Once { .. })),
-            Phase::Starting => {
-                placements.any(|(_, placement)| placement.revision == NEW && placement.state == PlacementState::Serve)
+            Phase::Release => {
+                placements.any(|(_, placement)| matches!(placement.state, PlacementState::RunOnce { .. }))
             }
-            Phase::Ready => placements.any(|(id, placement)| placement.revision == NEW && self.is_ready(id, placement)),
-            Phase::Draining => {
-                placements.any(|(_, placement)| placement.revision != NEW && placement.state != PlacementState::Serve)
+            Phase::Starting => placements
+                .any(|(_, placement)| placement.revision == NEW_REVISION && placement.state == PlacementState::Serve),
+            Phase::Ready => {
+                placements.any(|(id, placement)| placement.revision == NEW_REVISION && self.is_ready(id, placement))
             }
+            Phase::Draining => placements
+                .any(|(_, placement)| placement.revision != NEW_REVISION && placement.state != PlacementState::Serve),
             Phase::Returning => {
                 self.deployed().rollout.as_ref().is_some_and(|rollout| rollout.direction != Direction::Forward)
             }
@@ -249,8 +251,8 @@ impl Run {
 
     fn promote_if_waiting(&mut self) {
         let waiting = self.world.leader.as_ref().and_then(|leader| leader.waiting().get(&self.web));
-        let is_waiting =
-            waiting.is_some_and(|reasons| reasons.iter().any(|reason| matches!(reason, Waiting::ForPromotion { .. })));
+        let is_waiting = waiting
+            .is_some_and(|reasons| reasons.iter().any(|reason| matches!(reason, WaitReason::ForPromotion { .. })));
         if is_waiting && self.deployed().rollout.as_ref().is_some_and(|rollout| !rollout.promoted) {
             self.world.command(Command::Promote { service: self.web.clone() });
         }
@@ -279,12 +281,12 @@ impl Run {
         self.pick(&nodes)
     }
 
-    fn deployed(&self) -> &Deployed {
+    fn deployed(&self) -> &DeployedService {
         &self.world.state.services[&self.web]
     }
 
     fn wait_until(&mut self, description: &str, mut condition: impl FnMut(&mut Run) -> bool) {
-        let deadline = self.world.now + WAIT_MAX;
+        let deadline = self.world.now + WAIT_TIMEOUT;
         while !condition(self) {
             if self.world.now >= deadline {
                 self.world.fail(&format!("timed out waiting for {description}:\n{}", self.world.describe()));
@@ -304,7 +306,7 @@ impl Run {
 }
 
 /// Whether the service has no rollout, and exactly the desired replicas of its current revision.
-fn is_fully_placed(state: &State, name: &ServiceName, deployed: &Deployed) -> bool {
+fn is_fully_placed(state: &State, name: &ServiceName, deployed: &DeployedService) -> bool {
     deployed.rollout.is_none()
         && state.placements_of(name).count() == deployed.desired_replicas() as usize
         && state.placements_of(name).all(|(_, placement)| placement.revision == deployed.template())

@@ -16,7 +16,7 @@ use orca_model::desired::{DesiredPhase, DesiredReplica, Workload};
 use orca_model::gpu::GpuId;
 use orca_model::id::{ReplicaId, Revision, ServiceName};
 use orca_model::network::overlay::Overlay;
-use orca_model::report::replica::{Cause, ProbeFailure, Pulled, RunState};
+use orca_model::report::replica::{Cause, ProbeFailure, PullSummary, RunState};
 use orca_model::report::traffic::{InFlight, ServiceTraffic};
 use orca_model::spec::{Check, VolumeSource};
 use orca_model::time::Timestamp;
@@ -27,8 +27,8 @@ use super::storage::Storage;
 
 /// The pull time of a large image, and the timeout of a stalled pull. Both are longer than the ready timeout, and
 /// shorter than the quiet period.
-const LARGE_MILLIS: u64 = 25_000;
-const STALL_MILLIS: u64 = 30_000;
+const LARGE_PULL_MILLIS: u64 = 25_000;
+const STALLED_PULL_MILLIS: u64 = 30_000;
 /// The subnet that Docker chooses.
 const BRIDGE: Ipv4Addr = Ipv4Addr::new(172, 18, 0, 0);
 
@@ -123,20 +123,20 @@ impl Runtime {
                 };
                 let tag = image.split(':').nth(1).unwrap_or_default();
                 let millis = match tag.split('-').nth(1) {
-                    Some("large") => LARGE_MILLIS,
-                    Some("stalls") => STALL_MILLIS,
+                    Some("large") => LARGE_PULL_MILLIS,
+                    Some("stalls") => STALLED_PULL_MILLIS,
                     Some(_) | None => rng.random_range(5..400),
                 };
                 let result = match millis {
                     _ if image.starts_with("missing") => {
                         ActionResult::Failed(Cause::ImageMissing { image, present: false })
                     }
-                    STALL_MILLIS => {
+                    STALLED_PULL_MILLIS => {
                         let reason = "nothing came from the registry".to_owned();
                         ActionResult::Failed(Cause::PullFailed { image, reason, present: false })
                     }
                     _ => {
-                        let pulled = (millis == LARGE_MILLIS).then_some(Pulled { bytes: 1 << 30, millis });
+                        let pulled = (millis == LARGE_PULL_MILLIS).then_some(PullSummary { bytes: 1 << 30, millis });
                         let pinned = match &desired.workload {
                             Workload::Container(container) => container.digest.clone().or(container.content.clone()),
                             Workload::Module(_) => None,
@@ -154,7 +154,7 @@ impl Runtime {
             }
             // A container that was created and has disappeared is not created again.
             Task::Create { replica, desired, .. }
-                if desired.availability == DesiredPhase::Once && !self.created_one_offs.insert(*replica) =>
+                if desired.phase == DesiredPhase::RunOnce && !self.created_one_offs.insert(*replica) =>
             {
                 let result = match self.containers.contains_key(replica) {
                     true => ActionResult::Created,
@@ -163,7 +163,7 @@ impl Runtime {
                 (rng.random_range(5..100), result)
             }
             Task::Start { replica, desired, .. }
-                if desired.availability == DesiredPhase::Once && self.has_exited(*replica) =>
+                if desired.phase == DesiredPhase::RunOnce && self.has_exited(*replica) =>
             {
                 (5, ActionResult::Ended(Exited { code: self.containers[replica].last_exit_code, ..Exited::default() }))
             }
@@ -201,7 +201,7 @@ impl Runtime {
                     subnet: subnet.map_or(BRIDGE, |subnet| subnet.network()),
                     host: None,
                     running: None,
-                    once: (desired.availability == DesiredPhase::Once).then(|| exit_code(&desired.workload)),
+                    once: (desired.phase == DesiredPhase::RunOnce).then(|| exit_code(&desired.workload)),
                     start_count: 0,
                     last_exit_code: 0,
                 };
@@ -212,7 +212,7 @@ impl Runtime {
             Task::Start { replica, desired, .. } if self.is_outdated(*replica, desired) => {
                 self.containers.remove(replica);
                 self.storage.discard(*replica);
-                (5, ActionResult::Failed(Cause::Vanished))
+                (5, ActionResult::Failed(Cause::RemovedExternally))
             }
             Task::Start { replica, .. } => match self.containers.get(replica).map(|_| self.free_host()) {
                 Some(host) => {
@@ -279,7 +279,7 @@ impl Runtime {
     /// Whether a container that has never run lacks a volume of its desired state.
     fn is_outdated(&self, replica: ReplicaId, desired: &DesiredReplica) -> bool {
         let is_new = self.containers.get(&replica).is_some_and(|container| container.start_count == 0);
-        is_new && desired.availability != DesiredPhase::Once && !self.storage.has_mounts(replica, desired)
+        is_new && desired.phase != DesiredPhase::RunOnce && !self.storage.has_mounts(replica, desired)
     }
 
     fn has_exited(&self, replica: ReplicaId) -> bool {

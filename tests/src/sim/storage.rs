@@ -41,7 +41,9 @@ impl Storage {
                 mount.location.clone()
             }
             (Some(mount), _) => return Err(Cause::VolumeMissing { location: mount.location.clone() }),
-            (None, Some(VolumeSource::Named(name))) => Location::named(&VolumeName::of(&desired.service, name)),
+            (None, Some(VolumeSource::Named(name))) => {
+                Location::of_named_volume(&VolumeName::of(&desired.service, name))
+            }
             (None, Some(VolumeSource::Host(path))) => Location::Host(path.clone()),
             (None, None) if container.image.ends_with("-volume") => {
                 self.anonymous_created += 1;
@@ -90,7 +92,7 @@ impl Storage {
 
         for volume in container.iter().filter(|_| erase).flat_map(|container| &container.volumes) {
             if let VolumeSource::Named(name) = &volume.source {
-                self.delete(&Location::named(&VolumeName::of(service, name)));
+                self.delete(&Location::of_named_volume(&VolumeName::of(service, name)));
             }
         }
     }

@@ -54,7 +54,7 @@ impl World {
                     _ => 30,
                 };
 
-                if invariant::reached::check(self, id, service, backend) {
+                if invariant::request_isolation::check(self, id, service, backend) {
                     requests.push((service.clone(), backend.replica, backend.revision, millis));
                 }
             }

@@ -8,9 +8,9 @@ use orca_config::toml::SourceFile;
 use orca_model::command::Command;
 use orca_model::command::put::PutServices;
 use orca_model::id::{Label, NodeId, ServiceName};
-use orca_model::secret::{Ciphertext, DataKeyId, Opaque, Scope, SealedDataKey, SealedValue, SecretName};
+use orca_model::secret::{Ciphertext, DataKeyId, OpaqueBytes, Scope, SealedDataKey, SealedValue, SecretName};
 use orca_model::spec::{Project, Service, Source};
-use orca_model::state::{Availability, Deployed};
+use orca_model::state::{Availability, DeployedService};
 use orca_model::version::ClusterVersion;
 use rand::Rng;
 
@@ -198,7 +198,7 @@ pub fn deploy_scheduled_module(extra_toml: &str) -> Command {
 
 /// `orca rollback` without `--to`, as the control plane proposes it.
 pub fn rollback(world: &World, service: ServiceName) -> Command {
-    let to = world.state.services.get(&service).and_then(Deployed::rollback_target);
+    let to = world.state.services.get(&service).and_then(DeployedService::rollback_target);
     Command::Rollback { service, to }
 }
 
@@ -206,14 +206,14 @@ pub fn rollback(world: &World, service: ServiceName) -> Command {
 pub fn set_secret(world: &World) -> Command {
     let name = SecretName::new(None, "KEY").expect("a name");
     let version = world.state.secrets.get(&name).map_or(0, |record| record.version) + 1;
-    let value = Ciphertext { nonce: Opaque(Vec::new()), bytes: Opaque(version.to_be_bytes().to_vec()) };
+    let value = Ciphertext { nonce: OpaqueBytes(Vec::new()), bytes: OpaqueBytes(version.to_be_bytes().to_vec()) };
     let key = data_key_id();
     Command::SetSecret { name, version, value: SealedValue { key, version, value } }
 }
 
 /// The key that seals the secret.
 pub fn data_key(world: &World) -> Command {
-    let key = Ciphertext { nonce: Opaque(Vec::new()), bytes: Opaque(Vec::new()) };
+    let key = Ciphertext { nonce: OpaqueBytes(Vec::new()), bytes: OpaqueBytes(Vec::new()) };
     Command::AddDataKey(SealedDataKey { id: data_key_id(), root: 1, created: world.now, key })
 }
 
@@ -222,7 +222,7 @@ fn data_key_id() -> DataKeyId {
 }
 
 /// Puts one service of a project and leaves the others unchanged.
-pub fn put_one(name: &ServiceName, spec: Service) -> Command {
+pub fn put_service(name: &ServiceName, spec: Service) -> Command {
     put(Project { name: name.project.clone(), services: BTreeMap::from([(name.service.clone(), spec)]) }, false, false)
 }
 

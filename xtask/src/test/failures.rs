@@ -3,11 +3,12 @@
 
 use std::io::{self, BufRead as _, BufReader, Write as _};
 use std::process::Command;
-use std::sync::{Arc, Mutex, PoisonError, mpsc};
+use std::sync::{Arc, mpsc};
 use std::thread;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
+use parking_lot::Mutex;
 
 /// Lines of one assertion that are repeated.
 const LINES_MAX: usize = 25;
@@ -72,7 +73,7 @@ pub fn run(mut runner: Command, on_line: impl Fn(&str) + Send + 'static) -> Resu
             // Keep reading if our own output is closed, or the runner would block.
             let _ = writeln!(io::stdout(), "{line}");
             on_line(&line);
-            shared_failures.lock().unwrap_or_else(PoisonError::into_inner).read(&line);
+            shared_failures.lock().read(&line);
         }
         drop(reader_guard);
     });
@@ -80,7 +81,7 @@ pub fn run(mut runner: Command, on_line: impl Fn(&str) + Send + 'static) -> Resu
     let status = child.wait()?;
     // Either result means that no more output is worth waiting for.
     let _ = finished.recv_timeout(LAST_OUTPUT_MAX);
-    let failures = failures.lock().unwrap_or_else(PoisonError::into_inner).text();
+    let failures = failures.lock().text();
     ensure!(status.success(), "the test runner failed ({status})\n\n{failures}");
     Ok(())
 }

@@ -18,7 +18,7 @@ const MAY_SLEEP: [&str; 8] = [
     "tests/it/support/load.rs",
     "tests/it/support/wait.rs",
     "dataplane/tests/proxy/limits.rs",
-    "dataplane/tests/proxy/world.rs",
+    "dataplane/tests/proxy/fixtures.rs",
 ];
 /// Where openraft's types may be named.
 const MAY_NAME_OPENRAFT: [&str; 3] = ["control/src/raft.rs", "control/src/raft/", "control/tests/raft/"];

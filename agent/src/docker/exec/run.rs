@@ -10,6 +10,7 @@ use tokio::time::timeout;
 
 use super::{Exec, ExecControl, ExecRequest, ExecResult, PROBE_OUTPUT_RETAINED, kill, start_error_reason};
 use crate::docker::{Docker, Error};
+use crate::in_span;
 
 /// An engine that needs longer to start or inspect a command counts as unavailable.
 const ENGINE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -68,7 +69,7 @@ impl Docker {
         let inspected = timeout(ENGINE_TIMEOUT, inspect_started(&exec.control)).await.map_err(|_| no_response())??;
         if let Some((pid, container)) = inspected.pid.zip(inspected.container_id) {
             // The task fails only if the runtime is shutting down.
-            let _ = tokio::task::spawn_blocking(move || kill::kill_session(pid, &container)).await;
+            let _ = in_span::spawn_blocking(move || kill::kill_session(pid, &container)).await;
         }
         Err(error)
     }

@@ -100,9 +100,8 @@ impl Docker {
 /// [`None`] for an image that is needed or has no tag of this cluster. `keep` has IDs, digests, content IDs and the
 /// digests of names.
 fn removal(image: &ImageSummary, cluster: &str, keep: &BTreeSet<String>) -> Option<Removal> {
-    let kinds = [Marker::Content, Marker::Used, Marker::Pulled, Marker::Name];
-    let is_marker = |tag: &String| kinds.iter().any(|marker| marker.digest_in(cluster, tag).is_some());
-    let (markers, mut names): (Vec<String>, Vec<String>) = image.repo_tags.iter().cloned().partition(is_marker);
+    let (markers, mut names): (Vec<String>, Vec<String>) =
+        image.repo_tags.iter().cloned().partition(|tag| is_marker(tag, cluster));
 
     // The containerd store lists a reference by digest among the tags, and not always among the digests.
     let pinned = names
@@ -141,6 +140,11 @@ fn removal(image: &ImageSummary, cluster: &str, keep: &BTreeSet<String>) -> Opti
 /// The digests in the image's tags of this kind.
 fn marked_digests(image: &ImageSummary, cluster: &str, marker: Marker) -> BTreeSet<String> {
     image.repo_tags.iter().filter_map(|tag| marker.digest_in(cluster, tag)).collect()
+}
+
+fn is_marker(tag: &str, cluster: &str) -> bool {
+    let kinds = [Marker::Content, Marker::Used, Marker::Pulled, Marker::Name];
+    kinds.iter().any(|marker| marker.digest_in(cluster, tag).is_some())
 }
 
 #[cfg(test)]

@@ -11,6 +11,7 @@ use orca_model::report::replica::Cause;
 use tracing::warn;
 
 use crate::docker::{Docker, error};
+use crate::in_span;
 
 /// Marks a container that exists only to be inspected. Its value is the cluster's ID.
 const LABEL_INSPECTION: &str = "orca.inspection";
@@ -33,7 +34,7 @@ impl Docker {
         // The task removes the container even if the caller is cancelled.
         let docker = self.clone();
         let name = name.to_owned();
-        let task = tokio::spawn(async move { docker.container_command_line(name, command).await });
+        let task = in_span::spawn(async move { docker.container_command_line(name, command).await });
         task.await.map_err(|error| Cause::Refused { reason: format!("cannot read the image's command: {error}") })?
     }
 
@@ -64,7 +65,7 @@ impl Docker {
             warn!(container = id, error = error::message(&error), "cannot remove a temporary container");
         }
 
-        let config = config?.ok_or(Cause::Vanished)?;
+        let config = config?.ok_or(Cause::RemovedExternally)?;
         Ok(Some(config.entrypoint.into_iter().chain(config.cmd).flatten().collect()))
     }
 }

@@ -8,10 +8,10 @@ use bollard::models::ImageInspect;
 use bollard::query_parameters::ImportImageOptions;
 use bytes::Bytes;
 use futures_util::StreamExt as _;
-use orca_model::report::replica::Pulling;
+use orca_model::report::replica::PullProgress;
 use orca_transfer::image::{Export, ImageSender, TransferError, content_id};
 use orca_wire::Stream;
-use orca_wire::message::image::{ImageMessage, Offer, TRANSFER_IDLE_TIMEOUT};
+use orca_wire::message::image::{ImageMessage, ImageOffer, TRANSFER_IDLE_TIMEOUT};
 use orca_wire::stream::{Item, StreamError};
 use tokio::sync::{Mutex, mpsc, watch};
 use tokio::time::timeout;
@@ -23,12 +23,24 @@ use crate::docker::{Docker, cause_message};
 /// The number of chunks, of at most 64 KiB each, that can be queued for the engine.
 const QUEUE_CAPACITY: usize = 16;
 
+/// Why the engine did not load an archive that arrived completely.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+enum LoadError {
+    /// The engine's own message.
+    #[error("{0}")]
+    Engine(String),
+    #[error("the engine reported no image ID: {0}")]
+    NoId(String),
+    #[error("its content ID is not {0}")]
+    WrongContent(String),
+}
+
 /// Shared by the concurrent receivers of one image.
 #[derive(Debug, Default)]
 pub(super) struct Download {
     /// Held by the receiver that is loading the image. The others forward its progress while they wait.
     lock: Mutex<()>,
-    progress: watch::Sender<Option<Pulling>>,
+    progress: watch::Sender<Option<PullProgress>>,
 }
 
 impl Docker {
@@ -45,10 +57,10 @@ impl Docker {
         &self,
         name: Option<&str>,
         stream: &mut Stream,
-        progress: &mut (dyn FnMut(Pulling) + Send),
+        progress: &mut (dyn FnMut(PullProgress) + Send),
     ) -> Result<u64, TransferError> {
         stream.allow_long_pauses();
-        let offer = match stream.next_within(TRANSFER_IDLE_TIMEOUT).await? {
+        let offer = match stream.next_with_timeout(TRANSFER_IDLE_TIMEOUT).await? {
             ImageMessage::Offer(offer) => offer,
             other => return Err(other.into()),
         };
@@ -68,7 +80,7 @@ impl Docker {
             }
         };
 
-        let mut report = |pulling: Pulling| {
+        let mut report = |pulling: PullProgress| {
             download.progress.send_replace(Some(pulling));
             progress(pulling);
         };
@@ -92,9 +104,9 @@ impl Docker {
 
     async fn download(
         &self,
-        offer: &Offer,
+        offer: &ImageOffer,
         stream: &mut Stream,
-        progress: &mut (dyn FnMut(Pulling) + Send),
+        progress: &mut (dyn FnMut(PullProgress) + Send),
     ) -> Result<(ImageInspect, u64), TransferError> {
         let started = Instant::now();
         let mut bytes = 0_u64;
@@ -106,8 +118,10 @@ impl Docker {
             match self.load(offer, stream, &mut bytes, progress).await? {
                 Ok(image) => break image,
                 // The containerd store needs a layer again if it has it only in another compression.
-                Err(reason) if skip > 0 => debug!(reason, "a partial image was not loaded; requesting all layers"),
-                Err(reason) => return Err(TransferError::Failed(format!("cannot load the image: {reason}"))),
+                Err(error) if skip > 0 => {
+                    debug!(reason = error.to_string(), "a partial image was not loaded; requesting all layers")
+                }
+                Err(error) => return Err(TransferError::Failed(format!("cannot load the image: {error}"))),
             }
             skip = 0;
         };
@@ -123,12 +137,12 @@ impl Docker {
     /// Passes one archive to the engine. After the inner error, the stream is ready for another archive.
     async fn load(
         &self,
-        offer: &Offer,
+        offer: &ImageOffer,
         stream: &mut Stream,
         received: &mut u64,
-        progress: &mut (dyn FnMut(Pulling) + Send),
-    ) -> Result<Result<ImageInspect, String>, TransferError> {
-        let total = match stream.next_within(TRANSFER_IDLE_TIMEOUT).await? {
+        progress: &mut (dyn FnMut(PullProgress) + Send),
+    ) -> Result<Result<ImageInspect, LoadError>, TransferError> {
+        let total = match stream.next_with_timeout(TRANSFER_IDLE_TIMEOUT).await? {
             ImageMessage::Archive { bytes } => bytes,
             other => return Err(other.into()),
         };
@@ -145,12 +159,12 @@ impl Docker {
                 match item.map_err(|_| StreamError::Deadline(TRANSFER_IDLE_TIMEOUT))??.ok_or(StreamError::Ended)? {
                     Item::Bytes(chunk) => {
                         bytes += chunk.len() as u64;
-                        progress(Pulling { bytes, total });
+                        progress(PullProgress { bytes, total });
                         // If the engine stops reading, its response contains the reason.
                         let _ = sender.send(chunk).await;
                     }
                     Item::Message(ImageMessage::End) => {
-                        progress(Pulling { bytes, total: Some(bytes) });
+                        progress(PullProgress { bytes, total: Some(bytes) });
                         return Ok::<u64, TransferError>(bytes);
                     }
                     Item::Message(other) => return Err(other.into()),
@@ -166,7 +180,7 @@ impl Docker {
             while let Some(line) = lines.next().await {
                 match line {
                     Ok(line) => output.push_str(line.stream.as_deref().unwrap_or_default()),
-                    Err(error) => return Ok(Err(cause_message(&self.cause(error)))),
+                    Err(error) => return Ok(Err(LoadError::Engine(cause_message(&self.cause(error))))),
                 }
             }
             Ok::<_, TransferError>(loaded_id(&output))
@@ -177,10 +191,10 @@ impl Docker {
 
         let image = match id {
             Ok(id) => self.api().inspect_image(&id).await?,
-            Err(reason) => return Ok(Err(reason)),
+            Err(error) => return Ok(Err(error)),
         };
         let verified = image.filter(|image| content_id(image).as_ref() == Some(&offer.content));
-        Ok(verified.ok_or_else(|| format!("its content ID is not {}", offer.content)))
+        Ok(verified.ok_or_else(|| LoadError::WrongContent(offer.content.clone())))
     }
 }
 
@@ -190,12 +204,12 @@ fn shared_layer_count(left: &[String], right: &[String]) -> usize {
 }
 
 /// The containerd store reports a failure to unpack as ordinary output, after the line of success.
-fn loaded_id(output: &str) -> Result<String, String> {
+fn loaded_id(output: &str) -> Result<String, LoadError> {
     if let Some(error) = output.lines().find(|line| line.starts_with("Error unpacking image")) {
-        return Err(error.to_owned());
+        return Err(LoadError::Engine(error.to_owned()));
     }
     let id = output.lines().find_map(|line| line.strip_prefix("Loaded image ID: "));
-    id.map(|id| id.trim().to_owned()).ok_or_else(|| format!("the engine reported no image ID: {}", output.trim()))
+    id.map(|id| id.trim().to_owned()).ok_or_else(|| LoadError::NoId(output.trim().to_owned()))
 }
 
 #[cfg(test)]

@@ -11,9 +11,10 @@ use std::io::{self, BufRead as _};
 use std::ops::Range;
 use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
+use parking_lot::Mutex;
 use rustix::fs::{AtFlags, StatxFlags, statx};
 use serde::Deserialize;
 use tokio::sync::Notify;
@@ -111,13 +112,13 @@ impl Reader {
 
         loop {
             // This is checked before reading, because a file is complete once it has a successor.
-            let is_complete = !self.backlog.state().files.is_empty();
+            let is_complete = !self.backlog.state.lock().files.is_empty();
             let pieces = self.current.read()?;
             if !pieces.is_empty() || !is_complete {
                 return Ok(pieces);
             }
 
-            let mut state = self.backlog.state();
+            let mut state = self.backlog.state.lock();
             if let Some(lines) = state.gap.take() {
                 return Ok(vec![Piece::Gap(lines)]);
             }
@@ -132,7 +133,7 @@ impl Reader {
 impl Backlog {
     /// Opens the files that are new. `created` is the number of files created since the last call, if that is known.
     pub fn scan(&self, created: Option<usize>) -> io::Result<()> {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         let (new_files, found_known_file) = list(&self.path, self.limits, Some(state.newest.inode))?;
         if !found_known_file && created.map_or(!new_files.is_empty(), |created| created != new_files.len()) {
             state.files.push_back(None);
@@ -148,10 +149,6 @@ impl Backlog {
             state.gap = Some(state.gap.unwrap_or(Some(0)).zip(lines).map(|(lost, lines)| lost + lines));
         }
         Ok(())
-    }
-
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -418,7 +415,7 @@ mod tests {
     }
 
     #[test]
-    fn a_slow_consumer_gets_deleted_files_and_an_exact_count_of_those_above_the_limit() {
+    fn a_slow_consumer_reads_deleted_files_and_those_over_the_limit_are_counted_exactly() {
         for files in [1, 2, 3] {
             let mut writer = Writer::new(files);
             writer.write(2);

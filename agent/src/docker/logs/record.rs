@@ -104,7 +104,7 @@ impl LogEntry {
 }
 
 impl Assembler {
-    /// For a log that cannot have records before `created`. Entries before `since` are omitted.
+    /// Creates an assembler for a log with no records before `created`. Entries before `since` are omitted.
     pub fn new(created: Timestamp, since: Option<Timestamp>) -> Assembler {
         Assembler { since, last: created, gap: None, unfinished: [None, None] }
     }
@@ -209,7 +209,7 @@ mod tests {
     }
 
     #[test]
-    fn a_gap_is_dated_by_the_records_around_it() {
+    fn a_gap_takes_its_timestamps_from_the_adjacent_records() {
         check(
             [record(1, b"a\n"), part(2, b"cut"), Piece::Gap(Some(7)), record(5, b"b\n")],
             None,

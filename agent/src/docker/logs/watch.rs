@@ -3,10 +3,11 @@
 
 use std::collections::BTreeMap;
 use std::os::fd::OwnedFd;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 use std::{io, thread};
 
+use parking_lot::Mutex;
 use rustix::fs::inotify::{self, CreateFlags, ReadFlags, WatchFlags};
 use rustix::io::Errno;
 use tracing::warn;
@@ -22,7 +23,7 @@ static WATCHER: Mutex<Watcher> = Mutex::new(Watcher { inotify: None, readers: BT
 
 struct Watcher {
     inotify: Option<Arc<OwnedFd>>,
-    /// By watch descriptor. Readers of one container share it.
+    /// Keyed by watch descriptor. Readers of one container share it.
     readers: BTreeMap<i32, Vec<Arc<Backlog>>>,
 }
 
@@ -35,7 +36,7 @@ pub struct Watch {
 
 impl Watch {
     pub fn new(backlog: Arc<Backlog>) -> io::Result<Watch> {
-        let mut watcher = watcher();
+        let mut watcher = WATCHER.lock();
         let instance = match watcher.inotify.clone() {
             Some(instance) => instance,
             None => {
@@ -60,7 +61,7 @@ impl Watch {
 
 impl Drop for Watch {
     fn drop(&mut self) {
-        let Watcher { inotify: Some(instance), readers } = &mut *watcher() else { return };
+        let Watcher { inotify: Some(instance), readers } = &mut *WATCHER.lock() else { return };
         let remaining = readers.entry(self.descriptor).or_default();
         remaining.retain(|other| !Arc::ptr_eq(other, &self.backlog));
         if remaining.is_empty() {
@@ -97,7 +98,7 @@ fn run(instance: &OwnedFd) {
 
 fn notify(created: &BTreeMap<i32, usize>, has_overflowed: bool) {
     let mut affected = Vec::new();
-    for (descriptor, readers) in &watcher().readers {
+    for (descriptor, readers) in &WATCHER.lock().readers {
         let created = created.get(descriptor).copied();
         if has_overflowed || created.is_some() {
             affected.extend(readers.iter().map(|backlog| (Arc::clone(backlog), created.filter(|_| !has_overflowed))));
@@ -113,8 +114,4 @@ fn notify(created: &BTreeMap<i32, usize>, has_overflowed: bool) {
         }
         backlog.changed.notify_one();
     }
-}
-
-fn watcher() -> MutexGuard<'static, Watcher> {
-    WATCHER.lock().unwrap_or_else(PoisonError::into_inner)
 }

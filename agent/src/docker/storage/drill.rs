@@ -1,6 +1,7 @@
 //! Docker volumes for restored data, and the temporary container in which a drill checks them.
 
 use std::collections::{BTreeMap, HashMap};
+use std::time::Duration;
 
 use bollard::models::{ContainerCreateBody, HostConfig, Mount, MountType, MountVolumeOptions, VolumeCreateRequest};
 use bollard::query_parameters::{
@@ -23,10 +24,22 @@ use crate::docker::{Docker, LABEL_CLUSTER, cause_message, error};
 /// Marks a check container, which is not a replica. Its value is the cluster's ID.
 const LABEL_CHECK: &str = "orca.backup-check";
 
+#[derive(Debug, thiserror::Error)]
+pub enum CheckError {
+    #[error("the check command did not run: {}", cause_message(.0))]
+    NotRun(Cause),
+    #[error("the check command did not finish within {0:?}")]
+    TimedOut(Duration),
+    #[error("the check command exited with {code}: {output}")]
+    Exited { code: i64, output: String },
+    #[error("Docker did not report the result of the check command")]
+    NoResult,
+}
+
 impl Docker {
     /// Creates an empty Docker volume under a new name. Under the name of a missing volume, it would count as that volume
     /// before it has the data.
-    pub async fn create_spare(&self, volume: &VolumeName) -> Result<Location, Cause> {
+    pub async fn create_scratch_volume(&self, volume: &VolumeName) -> Result<Location, Cause> {
         let name = format!("{}.restore{}", name(&volume.project, &volume.volume), now().0);
         let labels = HashMap::from([
             (LABEL_CLUSTER.to_owned(), self.config().cluster.clone()),
@@ -37,39 +50,44 @@ impl Docker {
         Ok(Location::Docker(name))
     }
 
-    pub async fn remove_spare(&self, name: &str) -> Result<(), Cause> {
+    pub async fn remove_scratch_volume(&self, name: &str) -> Result<(), Cause> {
         self.client()?.remove_volume(name, None::<RemoveVolumeOptions>).await.map_err(|error| self.cause(error))
     }
 
-    /// Runs the command with the restored copies in place of the volumes. The caller [removes](Docker::remove_checks) the
+    /// Runs the command with the restored copies in place of the volumes. The caller [removes](Docker::remove_check_containers) the
     /// container, which may still be running.
-    pub async fn check_restored(&self, check: &Check, copies: &BTreeMap<VolumeName, Location>) -> Result<(), String> {
-        let id = self.start_check(check, copies).await.map_err(not_run_message)?;
-        let client = self.client_with_timeout(check.timeout * 2).map_err(not_run_message)?;
+    pub async fn run_restore_check(
+        &self,
+        check: &Check,
+        copies: &BTreeMap<VolumeName, Location>,
+    ) -> Result<(), CheckError> {
+        let id = self.start_check(check, copies).await.map_err(CheckError::NotRun)?;
+        let client = self.client_with_timeout(check.timeout * 2).map_err(CheckError::NotRun)?;
 
         let mut exits = std::pin::pin!(client.wait_container(&id, None::<WaitContainerOptions>));
         // The exit code is read from the container, because the client reports a failed command as an error.
         let has_exited = timeout(check.timeout, exits.next()).await.is_ok();
         if !has_exited {
-            return Err(format!("the check command did not finish within {:?}", check.timeout));
+            return Err(CheckError::TimedOut(check.timeout));
         }
 
         let inspected =
-            self.inspect(&id).await.map_err(not_run_message)?.ok_or_else(|| not_run_message(Cause::Vanished))?;
+            self.inspect(&id).await.map_err(CheckError::NotRun)?.ok_or(CheckError::NotRun(Cause::RemovedExternally))?;
         let state = inspected.state.as_ref().filter(|state| state.running == Some(false));
         match state.and_then(|state| state.exit_code) {
             Some(0) => Ok(()),
             Some(code) => {
                 let output = docker::output_tail(&self.last_lines(&inspected, None).await.join("\n"));
-                Err(format!("the check command exited with {code}: {output}"))
+                Err(CheckError::Exited { code, output })
             }
-            None => Err("Docker did not report the result of the check command".to_owned()),
+            None => Err(CheckError::NoResult),
         }
     }
 
     async fn start_check(&self, check: &Check, copies: &BTreeMap<VolumeName, Location>) -> Result<String, Cause> {
-        let missing = || Cause::Refused { reason: format!("the image {} is not on this node", check.container.image) };
-        let image = self.local_id(&check.container).await?.ok_or_else(missing)?;
+        let Some(image) = self.local_id(&check.container).await? else {
+            return Err(Cause::Refused { reason: format!("the image {} is not on this node", check.container.image) });
+        };
 
         let mounts =
             check.mounts.iter().filter_map(|(path, volume)| copy_mount(check, path, copies.get(volume)?)).collect();
@@ -106,7 +124,7 @@ impl Docker {
     }
 
     /// Removes this cluster's check containers, running or not.
-    pub async fn remove_checks(&self) -> Result<(), Cause> {
+    pub async fn remove_check_containers(&self) -> Result<(), Cause> {
         let filters = HashMap::from([("label", vec![format!("{LABEL_CHECK}={}", self.config().cluster)])]);
         let options = ListContainersOptionsBuilder::default().all(true).filters(&filters).build();
         let client = self.client()?;
@@ -121,10 +139,6 @@ impl Docker {
         }
         Ok(())
     }
-}
-
-fn not_run_message(cause: Cause) -> String {
-    format!("the check command did not run: {}", cause_message(&cause))
 }
 
 /// Mounts a restored copy at `path`, with the service's subpath. Returns `None` for a host directory.

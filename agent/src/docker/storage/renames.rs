@@ -8,8 +8,8 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-use orca_wire::cause::chain;
-use orca_wire::identity::file;
+use orca_wire::cause::error_chain;
+use orca_wire::identity::file::{self, PrivateFileError};
 use rustix::fs::{CWD, FlockOperation, RenameFlags, flock, renameat_with};
 use serde::{Deserialize, Serialize};
 use tracing::warn;
@@ -29,91 +29,111 @@ struct Entry {
     inode: u64,
 }
 
+#[derive(Debug, thiserror::Error)]
+pub enum RenameError {
+    #[error("{} cannot replace {}", from.display(), to.display())]
+    Rename { from: PathBuf, to: PathBuf, source: io::Error },
+    #[error("{}", path.display())]
+    Io { path: PathBuf, source: io::Error },
+    #[error(transparent)]
+    JournalFormat(#[from] serde_json::Error),
+    #[error(transparent)]
+    JournalWrite(#[from] PrivateFileError),
+    #[error("the restored data for {} is missing", .0.display())]
+    DataMissing(PathBuf),
+    #[error(
+        "an interrupted restore has replaced only some volumes and cannot be undone ({}); mount the missing disk, or \
+         stop the service, delete {} and restore it again",
+        error_chain(error),
+        journal.display()
+    )]
+    Undo { journal: PathBuf, error: Box<RenameError> },
+    /// A rename failed, and so did the undo of the earlier ones.
+    #[error("{}; {}", error_chain(error), error_chain(undo_error))]
+    Incomplete { error: Box<RenameError>, undo_error: Box<RenameError> },
+}
+
 /// Performs all renames, or none.
-pub fn apply(journal: &Path, renames: Vec<Rename>) -> Result<(), String> {
+pub fn apply(journal: &Path, renames: Vec<Rename>) -> Result<(), RenameError> {
     let _lock = lock(journal)?;
     undo_locked(journal)?;
 
     let entries = write_journal(journal, renames)?;
     let renamed = entries.iter().try_for_each(|entry| entry.rename.run(&entry.rename.from, &entry.rename.to));
-    renamed.and_then(|()| finish(journal, &entries)).map_err(|reason| match undo_locked(journal) {
-        Ok(()) => reason,
-        Err(undo_error) => format!("{reason}; {undo_error}"),
+    renamed.and_then(|()| finish(journal, &entries)).map_err(|error| match undo_locked(journal) {
+        Ok(()) => error,
+        Err(undo_error) => RenameError::Incomplete { error: Box::new(error), undo_error: Box::new(undo_error) },
     })
 }
 
-/// Reverts the renames of an interrupted [`apply`], if there is one.
+/// Reverts the renames of an interrupted [`apply`], if there is one. The error is the reason to report.
 pub fn undo(journal: &Path) -> Result<(), String> {
     if !journal.exists() {
         return Ok(());
     }
-    let _lock = lock(journal)?;
-    undo_locked(journal)
+    lock(journal).and_then(|_lock| undo_locked(journal)).map_err(|error| error_chain(&error))
 }
 
 impl Rename {
-    fn run(&self, from: &Path, to: &Path) -> Result<(), String> {
+    fn run(&self, from: &Path, to: &Path) -> Result<(), RenameError> {
         let flags = if self.is_exchange { RenameFlags::EXCHANGE } else { RenameFlags::empty() };
-        renameat_with(CWD, from, CWD, to, flags)
-            .map_err(|error| format!("{} cannot replace {}: {error}", from.display(), to.display()))
+        renameat_with(CWD, from, CWD, to, flags).map_err(|errno| RenameError::Rename {
+            from: from.to_owned(),
+            to: to.to_owned(),
+            source: errno.into(),
+        })
     }
 }
 
 /// Locks the journal. A file lock also excludes the other process of a handover.
-fn lock(journal: &Path) -> Result<fs::File, String> {
+fn lock(journal: &Path) -> Result<fs::File, RenameError> {
     let path = journal.with_extension("lock");
-    let locked = fs::File::create(&path).map_err(|error| path_error(&path, &error))?;
-    flock(&locked, FlockOperation::LockExclusive).map_err(|error| path_error(&path, &io::Error::from(error)))?;
+    let locked = fs::File::create(&path).map_err(|error| path_error(&path, error))?;
+    flock(&locked, FlockOperation::LockExclusive).map_err(|error| path_error(&path, error.into()))?;
     Ok(locked)
 }
 
-fn write_journal(journal: &Path, renames: Vec<Rename>) -> Result<Vec<Entry>, String> {
+fn write_journal(journal: &Path, renames: Vec<Rename>) -> Result<Vec<Entry>, RenameError> {
     let mut entries = Vec::new();
     for rename in renames {
-        let inode = fs::symlink_metadata(&rename.from).map_err(|error| path_error(&rename.from, &error))?.ino();
+        let inode = fs::symlink_metadata(&rename.from).map_err(|error| path_error(&rename.from, error))?.ino();
         entries.push(Entry { rename, inode });
     }
 
-    let text = serde_json::to_vec(&entries).map_err(|error| error.to_string())?;
-    file::replace(journal, &text).map_err(|error| chain(&error))?;
+    let text = serde_json::to_vec(&entries)?;
+    file::replace(journal, &text)?;
     Ok(entries)
 }
 
 /// Makes the renames durable and deletes the journal. The deletion must be durable too, because
 /// a later undo would discard the writes of the service.
-fn finish(journal: &Path, entries: &[Entry]) -> Result<(), String> {
+fn finish(journal: &Path, entries: &[Entry]) -> Result<(), RenameError> {
     for Entry { rename, .. } in entries {
         sync_parent(&rename.from)?;
         sync_parent(&rename.to)?;
     }
-    fs::remove_file(journal).map_err(|error| path_error(journal, &error))?;
+    fs::remove_file(journal).map_err(|error| path_error(journal, error))?;
     sync_parent(journal)
 }
 
-fn undo_locked(journal: &Path) -> Result<(), String> {
-    revert(journal).map_err(|reason| {
-        format!(
-            "an interrupted restore has replaced only some volumes and cannot be undone ({reason}); mount the missing \
-             disk, or stop the service, delete {} and restore it again",
-            journal.display()
-        )
-    })
+fn undo_locked(journal: &Path) -> Result<(), RenameError> {
+    revert(journal).map_err(|error| RenameError::Undo { journal: journal.to_owned(), error: Box::new(error) })
 }
 
-fn revert(journal: &Path) -> Result<(), String> {
+fn revert(journal: &Path) -> Result<(), RenameError> {
     let text = match fs::read(journal) {
         Ok(text) => text,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
-        Err(error) => return Err(path_error(journal, &error)),
+        Err(error) => return Err(path_error(journal, error)),
     };
-    let entries: Vec<Entry> = serde_json::from_slice(&text).map_err(|error| error.to_string())?;
+    let entries: Vec<Entry> = serde_json::from_slice(&text)?;
 
     for Entry { rename, inode } in entries.iter().rev() {
         if has_inode(&rename.from, *inode) {
             continue;
         }
         if !has_inode(&rename.to, *inode) {
-            return Err(format!("the restored data for {} is missing", rename.to.display()));
+            return Err(RenameError::DataMissing(rename.to.clone()));
         }
 
         rename.run(&rename.to, &rename.from)?;
@@ -126,13 +146,13 @@ fn has_inode(path: &Path, inode: u64) -> bool {
     fs::symlink_metadata(path).is_ok_and(|metadata| metadata.ino() == inode)
 }
 
-pub fn sync_parent(path: &Path) -> Result<(), String> {
+pub fn sync_parent(path: &Path) -> Result<(), RenameError> {
     let parent = path.parent().unwrap_or(path);
-    fs::File::open(parent).and_then(|opened| opened.sync_all()).map_err(|error| path_error(parent, &error))
+    orca_files::sync_parent(path).map_err(|error| path_error(parent, error))
 }
 
-fn path_error(path: &Path, error: &io::Error) -> String {
-    format!("{}: {error}", path.display())
+fn path_error(path: &Path, source: io::Error) -> RenameError {
+    RenameError::Io { path: path.to_owned(), source }
 }
 
 #[cfg(test)]
@@ -207,7 +227,7 @@ mod tests {
         fs::create_dir(root.join("c")).unwrap();
         fs::write(root.join("c/row"), "other").unwrap();
 
-        assert!(apply(&journal, planned).unwrap_err().contains("cannot replace"));
+        assert!(apply(&journal, planned).unwrap_err().to_string().contains("cannot replace"));
         assert_eq!(rows(root), ["old", "old", "other"]);
     }
 

@@ -17,7 +17,6 @@ use orca_model::id::{ReplicaId, ServiceName};
 use orca_model::report::replica::Cause;
 use orca_model::volume::Location;
 use orca_model::volume::scan::{Content, DataPath, DesiredCopy, DesiredVolumes, Leftover, Presence, VolumeReport};
-use orca_wire::cause::chain;
 use orca_wire::identity::file;
 use tracing::warn;
 
@@ -25,6 +24,7 @@ use crate::docker::create::container;
 use crate::docker::resolv_conf;
 use crate::docker::volume::{LABEL_COPY, is_anonymous};
 use crate::docker::{Docker, LABEL_CLUSTER, LABEL_REPLICA, LABEL_SERVICE, cause_message};
+use crate::write_error;
 
 /// The notes about anonymous volumes: one file for each, named after the volume.
 #[derive(Debug, Clone)]
@@ -39,13 +39,10 @@ impl AnonymousVolumes {
 
     fn note(&self, volume: &str, leftover: &Leftover) -> Result<(), Cause> {
         let path = self.directory.join(volume);
-        let write_error = |error: &(dyn std::error::Error + 'static)| Cause::DiskFull {
-            reason: format!("{}: {}", path.display(), chain(error)),
-        };
+        let text = serde_json::to_vec(leftover).map_err(|error| write_error::to_cause(&path, &error))?;
 
-        fs::create_dir_all(&self.directory).map_err(|error| write_error(&error))?;
-        let text = serde_json::to_vec(leftover).map_err(|error| write_error(&error))?;
-        file::replace(&path, &text).map_err(|error| write_error(&error))
+        fs::create_dir_all(&self.directory).map_err(|error| write_error::to_cause(&self.directory, &error))?;
+        file::replace(&path, &text).map_err(|error| write_error::to_cause(&path, &error))
     }
 
     /// The notes by the names of their volumes.
@@ -124,7 +121,7 @@ impl Docker {
 
         let removed = match desired {
             Some(desired) => self.remove(replica, desired, erase).await,
-            None => self.remove_found(replica, service).await,
+            None => self.remove_orphan(replica, service).await,
         };
 
         for volume in disposable.iter().filter(|_| removed == ActionResult::Removed) {
@@ -197,7 +194,7 @@ impl Scan {
         }
 
         let unrecorded = self.volumes.values().filter_map(|volume| {
-            let name = plain_name(volume).filter(|name| !recorded.contains(&Location::named(name)))?;
+            let name = plain_name(volume).filter(|name| !recorded.contains(&Location::of_named_volume(name)))?;
             (content(Path::new(&volume.mountpoint)) == Content::Data).then_some(name)
         });
         report.unrecorded = unrecorded.collect();
@@ -221,7 +218,7 @@ impl Scan {
     /// Whether this is the image volume at `path`, which a move or a restore has given a name.
     fn is_image_copy(&self, name: &str, service: &ServiceName, path: &str) -> bool {
         let label = self.volumes.get(name).and_then(|volume| volume.labels.get(LABEL_COPY));
-        label.and_then(|label| label.parse::<VolumeName>().ok()) == Some(VolumeName::of_image(service, path))
+        label.and_then(|label| label.parse::<VolumeName>().ok()) == Some(VolumeName::of_image_path(service, path))
     }
 
     fn data_path(&self, service: &ServiceName, mount: &MountPoint) -> Option<(String, DataPath)> {
@@ -277,7 +274,7 @@ mod tests {
         let mut volumes = HashMap::new();
         let mut mounts = Vec::new();
         for (name, path, copy_of) in [
-            ("image", "/image", VolumeName::of_image(&service, "/image").to_string()),
+            ("image", "/image", VolumeName::of_image_path(&service, "/image").to_string()),
             ("named", "/named", "shop/data".to_owned()),
         ] {
             let labels = HashMap::from([(LABEL_COPY.to_owned(), copy_of)]);

@@ -29,7 +29,7 @@ pub(crate) struct CgroupCounters {
 
 /// The directories of a process's cgroups and their ancestors.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub(crate) struct Groups {
+pub(crate) struct Cgroups {
     /// Version 1.
     memory: Vec<PathBuf>,
     cpu: Vec<PathBuf>,
@@ -51,11 +51,11 @@ impl Limits {
     }
 }
 
-impl Groups {
+impl Cgroups {
     /// The cgroups of a process, or none if it does not exist.
-    pub(crate) fn of_process(pid: u32) -> Groups {
+    pub(crate) fn of_process(pid: u32) -> Cgroups {
         let read_or_empty = |path: &str| std::fs::read_to_string(path).unwrap_or_default();
-        Groups::parse(&read_or_empty(&format!("/proc/{pid}/cgroup")), &read_or_empty("/proc/self/mountinfo"))
+        Cgroups::parse(&read_or_empty(&format!("/proc/{pid}/cgroup")), &read_or_empty("/proc/self/mountinfo"))
     }
 
     /// The counters of the process's own cgroup; `read` returns the text of a file.
@@ -76,8 +76,8 @@ impl Groups {
     }
 
     /// Parses the text of `/proc/self/cgroup` and `/proc/self/mountinfo`.
-    pub(super) fn parse(cgroups: &str, mounts: &str) -> Groups {
-        let mut groups = Groups::default();
+    pub(super) fn parse(cgroups: &str, mounts: &str) -> Cgroups {
+        let mut groups = Cgroups::default();
         for mount in mounts.lines().filter_map(Mount::parse) {
             if mount.kind == "cgroup2" {
                 if let Some(path) = cgroup_path(cgroups, str::is_empty) {
@@ -244,7 +244,7 @@ mod tests {
 
     fn limits(cgroups: &str, mounts: &str, files: &[(&str, &str)]) -> Limits {
         let files: BTreeMap<&Path, &str> = files.iter().map(|(path, text)| (Path::new(*path), *text)).collect();
-        Groups::parse(cgroups, mounts).limits(|path| files.get(path).map(|text| (*text).to_owned()))
+        Cgroups::parse(cgroups, mounts).limits(|path| files.get(path).map(|text| (*text).to_owned()))
     }
 
     fn memory(mib: u64) -> Option<Memory> {
@@ -326,7 +326,7 @@ mod tests {
     proptest! {
         #[test]
         fn parsing_arbitrary_text_does_not_panic(cgroups in "([0-9]*:[a-z,]*:/?[a-z./]*\n){0,3}|\\PC*", mounts in "(0 0 0:0 /[a-z]* /[a-z/]* - cgroup2? [a-z,]*\n){0,3}|\\PC*", text in "[0-9max -]{0,25}|\\PC*") {
-            let _ = Groups::parse(&cgroups, &mounts).limits(|_| Some(text.clone()));
+            let _ = Cgroups::parse(&cgroups, &mounts).limits(|_| Some(text.clone()));
         }
     }
 
@@ -345,8 +345,8 @@ mod tests {
         let v1 = "1 0 0:1 / /cg/cpu rw - cgroup cgroup rw,cpu\n2 0 0:2 / /cg/memory rw - cgroup cgroup rw,memory\n";
         let v2 = "1 0 0:1 / /cg rw - cgroup2 cgroup2 rw\n";
         let expected = CgroupCounters { periods: Some(90), throttled: Some(60), oom_kills: Some(2) };
-        assert_eq!(Groups::parse("2:cpu:/c1\n1:memory:/c1\n", v1).counters(read), expected);
-        assert_eq!(Groups::parse("0::/c1\n", v2).counters(read), expected);
-        assert_eq!(Groups::parse("0::/../c1\n", v2).counters(read), CgroupCounters::default());
+        assert_eq!(Cgroups::parse("2:cpu:/c1\n1:memory:/c1\n", v1).counters(read), expected);
+        assert_eq!(Cgroups::parse("0::/c1\n", v2).counters(read), expected);
+        assert_eq!(Cgroups::parse("0::/../c1\n", v2).counters(read), CgroupCounters::default());
     }
 }

@@ -16,7 +16,7 @@ use std::collections::{BTreeSet, HashMap};
 use std::io;
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::Arc;
 use std::time::Duration;
 
 use ipnet::Ipv4Net;
@@ -24,7 +24,8 @@ use orca_dataplane::Services;
 use orca_dataplane::l4::direct::{Direct as Kernel, Service};
 use orca_model::id::Label;
 use orca_model::route::Tables;
-use orca_wire::cause::chain;
+use orca_wire::cause::error_chain;
+use parking_lot::RwLock;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::{Instant, interval, sleep_until, timeout};
@@ -51,7 +52,7 @@ const SWITCH_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A handle that applies routing tables to the eBPF program.
 #[derive(Debug, Clone, Default)]
-pub struct Direct {
+pub struct DirectConnections {
     requests: Option<mpsc::Sender<DirectRequest>>,
     status: Arc<RwLock<DirectStatus>>,
 }
@@ -85,7 +86,7 @@ enum DirectRequest {
     Admit { address: Ipv4Addr, project: Label, network: Ipv4Net, done: oneshot::Sender<()> },
 }
 
-impl Direct {
+impl DirectConnections {
     /// `switch` specifies whether eBPF is enabled, and where programs and tables are pinned between processes. When
     /// another process has taken over, that process writes the kernel's tables, and `handed_over` is cancelled.
     pub fn start(
@@ -96,7 +97,7 @@ impl Direct {
         tunnel: TunnelHandle,
         handed_over: CancellationToken,
         tasks: &mut JoinSet<()>,
-    ) -> Direct {
+    ) -> DirectConnections {
         let (requests, request_receiver) = mpsc::channel(64);
         let status = Arc::<RwLock<DirectStatus>>::default();
         let (destinations, changes) = watch::channel(Destinations::default());
@@ -109,7 +110,7 @@ impl Direct {
             switch,
             docker,
             services,
-            attached: tunnel.attached(),
+            attached: tunnel.subscribe_to_attached(),
             tunnel,
             status: Arc::clone(&status),
             kernel: None,
@@ -125,7 +126,7 @@ impl Direct {
             handed_over.run_until_cancelled(Box::pin(task.run(request_receiver))).await;
         });
 
-        Direct { requests: Some(requests), status }
+        DirectConnections { requests: Some(requests), status }
     }
 
     /// After this returns, no new connection is routed by older tables.
@@ -145,7 +146,7 @@ impl Direct {
 
     /// Describes how containers reach replicas.
     pub fn description(&self) -> Option<String> {
-        self.status.read().unwrap_or_else(PoisonError::into_inner).description.clone()
+        self.status.read().description.clone()
     }
 
     async fn request(&self, request: impl FnOnce(oneshot::Sender<()>) -> DirectRequest) {
@@ -160,7 +161,7 @@ impl Direct {
 
 /// `None` if the address has to be looked up.
 fn is_admitted(status: &RwLock<DirectStatus>, address: Ipv4Addr) -> Option<bool> {
-    let admission = *status.read().unwrap_or_else(PoisonError::into_inner).callers.get(&address)?;
+    let admission = *status.read().callers.get(&address)?;
     match admission {
         // Another container may have the address by now.
         Admission::Admitted { namespace, .. } => namespace.is_alive().then_some(true),
@@ -291,7 +292,7 @@ impl DirectTask {
 
         let mut entries = local_replicas::services(&tables, &self.networks, overlay);
         entries.extend(self.legacy.entries(&tables));
-        let mut remote = local_replicas::remote(&tables, &entries);
+        let mut remote = local_replicas::remote_replica_ids(&tables, &entries);
         let replicas = entries.iter().flat_map(|entry| &entry.replicas).map(|(address, _)| *address.ip()).collect();
         if self.networks.is_empty() {
             self.remove().await;
@@ -301,16 +302,16 @@ impl DirectTask {
         }
 
         let local = match self.kernel {
-            Some(_) => local_replicas::local(&tables, &self.networks, overlay),
+            Some(_) => local_replicas::directly_reachable_replicas(&tables, &self.networks, overlay),
             None => {
                 remote.clear();
-                local_replicas::local(&tables, &Networks::new(), overlay)
+                local_replicas::directly_reachable_replicas(&tables, &Networks::new(), overlay)
             }
         };
         self.drains.update(&tables, local, remote, &self.docker, &self.services).await;
 
         let unadmitted: Vec<Candidate> = {
-            let status = self.status.read().unwrap_or_else(PoisonError::into_inner);
+            let status = self.status.read();
             candidates.retain(|(candidate, admission)| status.callers.get(&candidate.address) != Some(admission));
             candidates.into_iter().map(|(candidate, _)| candidate).collect()
         };
@@ -319,7 +320,7 @@ impl DirectTask {
     }
 
     fn publish_destinations(&self, replicas: BTreeSet<Ipv4Addr>) {
-        let status = self.status.read().unwrap_or_else(PoisonError::into_inner);
+        let status = self.status.read();
         let callers = status.callers.values().filter_map(|admission| match admission {
             Admission::Admitted { namespace, .. } => Some(*namespace),
             Admission::Failed { .. } => None,
@@ -345,7 +346,7 @@ impl DirectTask {
         }
 
         let pins = self.pins.clone();
-        let opened = spawn_blocking(move || Kernel::open(&pins).map_err(|error| chain(&error))).await;
+        let opened = spawn_blocking(move || Kernel::open(&pins).map_err(|error| error_chain(&error))).await;
         match opened.unwrap_or_else(|panicked| Err(panicked.to_string())) {
             Ok(kernel) => {
                 self.set_description("eBPF connects containers directly to replicas".to_owned());
@@ -367,7 +368,7 @@ impl DirectTask {
                 self.kernel = Some(kernel);
                 return;
             }
-            Ok((_, Err(error))) => chain(&error),
+            Ok((_, Err(error))) => error_chain(&error),
             Err(panicked) => panicked.to_string(),
         };
 
@@ -386,7 +387,7 @@ impl DirectTask {
 
     /// Removes all eBPF state from the kernel, including any left by an earlier process.
     async fn remove(&mut self) {
-        *self.status.write().unwrap_or_else(PoisonError::into_inner) = DirectStatus::default();
+        *self.status.write() = DirectStatus::default();
         remove_from_kernel(self.kernel.take(), self.pins.clone(), Kernel::detach).await;
     }
 
@@ -410,7 +411,7 @@ impl DirectTask {
         }
 
         if is_admitted(&self.status, address).is_none() {
-            let mut status = self.status.write().unwrap_or_else(PoisonError::into_inner);
+            let mut status = self.status.write();
             status.callers.insert(address, Admission::Failed { at: Instant::now() });
         }
     }
@@ -443,7 +444,7 @@ impl DirectTask {
             let is_running = || Path::new("/proc").join(pid.to_string()).exists();
             match result {
                 Ok(namespace) => {
-                    let mut status = self.status.write().unwrap_or_else(PoisonError::into_inner);
+                    let mut status = self.status.write();
                     status.callers.insert(address, Admission::Admitted { namespace, is_attached });
                 }
                 Err(error) if error.kind() == io::ErrorKind::PermissionDenied && is_running() => {
@@ -457,7 +458,7 @@ impl DirectTask {
     }
 
     fn set_description(&self, description: String) {
-        let mut status = self.status.write().unwrap_or_else(PoisonError::into_inner);
+        let mut status = self.status.write();
         if status.description.as_ref() != Some(&description) {
             info!(how = description, "connections between services");
             status.description = Some(description);

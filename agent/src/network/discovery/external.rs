@@ -6,7 +6,6 @@
 
 use std::collections::HashMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use futures_util::StreamExt as _;
@@ -19,6 +18,7 @@ use hickory_net::xfer::{DnsHandle as _, DnsRequestSender as _, FirstAnswer as _}
 use hickory_proto::op::{DnsRequest, DnsResponse, Message, ResponseCode};
 use hickory_proto::rr::{Record, RecordType};
 use orca_model::report::symptoms::UpstreamResult;
+use parking_lot::Mutex;
 use tokio::time::{Instant, timeout_at};
 
 use crate::host::resolv_conf::Config;
@@ -30,7 +30,7 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_millis(2800);
 /// How long a server may take before the next one is also queried.
 const FAILOVER_DELAY: Duration = Duration::from_millis(600);
 /// How long an expired response is served while no server provides a new one.
-const STALE_MAX: Duration = Duration::from_secs(60 * 60);
+const STALE_AGE_MAX: Duration = Duration::from_secs(60 * 60);
 /// The TTL of a stale response, in seconds.
 const STALE_TTL: u32 = 30;
 /// After no server responded, stale responses are served without a query for this long.
@@ -89,7 +89,7 @@ impl ExternalResolver {
             return Some(response);
         }
 
-        let is_unreachable = self.servers().unreachable_until.is_some_and(|until| Instant::now() < until);
+        let is_unreachable = self.servers.lock().unreachable_until.is_some_and(|until| Instant::now() < until);
         if is_unreachable && let Some(response) = self.cached(id, key, Age::Any) {
             return Some(response);
         }
@@ -99,7 +99,7 @@ impl ExternalResolver {
         match forward(&addresses, &request, transport).await {
             Ok(response) => {
                 observe(UpstreamResult::Responded);
-                self.servers().unreachable_until = None;
+                self.servers.lock().unreachable_until = None;
                 let (message, mut response) = response.into_parts();
                 response.get_mut(..2)?.copy_from_slice(id);
                 // A response that arrived over TCP may be too long for a datagram.
@@ -116,7 +116,7 @@ impl ExternalResolver {
             }
             Err(ForwardError::Unreachable) => {
                 observe(UpstreamResult::Unreachable);
-                self.servers().unreachable_until = Some(Instant::now() + UNREACHABLE_BACKOFF);
+                self.servers.lock().unreachable_until = Some(Instant::now() + UNREACHABLE_BACKOFF);
                 self.cached(id, key, Age::Any)
             }
         }
@@ -125,7 +125,7 @@ impl ExternalResolver {
     fn cached(&self, id: &[u8], key: &[u8], age: Age) -> Option<Vec<u8>> {
         let now = Instant::now();
         let (mut response, remaining_ttl) = {
-            let cache = self.cache();
+            let cache = self.cache.lock();
             let CacheEntry { response, fresh_until, stale_until } = cache.get(key)?;
             let until = match age {
                 Age::Fresh => fresh_until,
@@ -151,7 +151,7 @@ impl ExternalResolver {
     }
 
     fn store(&self, key: &[u8], response: &[u8], fresh_for: Duration) {
-        let mut cache = self.cache();
+        let mut cache = self.cache.lock();
         if cache.len() >= CACHE_ENTRIES_MAX {
             cache.retain(|_, entry| Instant::now() < entry.fresh_until);
         }
@@ -162,12 +162,12 @@ impl ExternalResolver {
         }
 
         let fresh_until = Instant::now() + fresh_for;
-        let entry = CacheEntry { response: response.to_vec(), fresh_until, stale_until: fresh_until + STALE_MAX };
+        let entry = CacheEntry { response: response.to_vec(), fresh_until, stale_until: fresh_until + STALE_AGE_MAX };
         cache.insert(key.to_vec(), entry);
     }
 
     fn addresses(&self) -> Vec<SocketAddr> {
-        let mut servers = self.servers();
+        let mut servers = self.servers.lock();
         if servers.loaded_at.is_none_or(|loaded_at| loaded_at.elapsed() > CONFIG_RELOAD_INTERVAL) {
             let configured =
                 Config::of_host().servers.into_iter().filter(|server| *server != IpAddr::V4(self.resolver));
@@ -175,14 +175,6 @@ impl ExternalResolver {
             servers.loaded_at = Some(Instant::now());
         }
         servers.addresses.clone()
-    }
-
-    fn cache(&self) -> MutexGuard<'_, HashMap<Vec<u8>, CacheEntry>> {
-        self.cache.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn servers(&self) -> MutexGuard<'_, Servers> {
-        self.servers.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -324,7 +316,7 @@ mod tests {
     fn resolver(servers: &[SocketAddr]) -> ExternalResolver {
         let resolver = ExternalResolver::new([127, 0, 0, 9].into());
         let far_future = Instant::now() + Duration::from_secs(24 * 60 * 60);
-        *resolver.servers() =
+        *resolver.servers.lock() =
             Servers { addresses: servers.to_vec(), loaded_at: Some(far_future), unreachable_until: None };
         resolver
     }
@@ -345,13 +337,13 @@ mod tests {
         assert_eq!(server.requests.load(Ordering::Relaxed), 1);
 
         server.fails.store(true, Ordering::Relaxed);
-        for entry in resolver.cache().values_mut() {
+        for entry in resolver.cache.lock().values_mut() {
             assert_eq!(entry.stale_until - entry.fresh_until, Duration::from_secs(3600));
             entry.fresh_until = Instant::now();
         }
         assert_eq!(resolve("a.test.").await.as_deref(), Some("NoError 1.2.3.4 30s"));
         assert_eq!(resolve("b.test.").await, None);
-        for entry in resolver.cache().values_mut() {
+        for entry in resolver.cache.lock().values_mut() {
             entry.stale_until = Instant::now();
         }
         assert_eq!(resolve("a.test.").await, None);

@@ -100,7 +100,7 @@ fn group_by_project(networks: &Networks) -> BTreeMap<&Label, Vec<Ipv4Net>> {
 }
 
 /// The local replicas that containers in these networks or on other nodes reach directly, with their service and port.
-pub fn local(
+pub fn directly_reachable_replicas(
     tables: &Tables,
     networks: &Networks,
     overlay: Option<&Overlay>,
@@ -119,11 +119,13 @@ pub fn local(
 }
 
 /// The replicas on other nodes that these entries list.
-pub fn remote(tables: &Tables, entries: &[Service]) -> BTreeSet<ReplicaId> {
+pub fn remote_replica_ids(tables: &Tables, entries: &[Service]) -> BTreeSet<ReplicaId> {
     let listed: BTreeSet<_> = entries.iter().flat_map(|entry| &entry.replicas).map(|(address, _)| *address).collect();
     let backends = tables.services.values().flat_map(|upstream| &upstream.backends);
-    let is_listed = |backend: &&Backend| routed_address(backend).is_some_and(|address| listed.contains(&address));
-    backends.filter(is_listed).map(|backend| backend.replica).collect()
+    backends
+        .filter(|backend| routed_address(backend).is_some_and(|address| listed.contains(&address)))
+        .map(|backend| backend.replica)
+        .collect()
 }
 
 /// Whether a connection to a container comes from another container. Connections from a node are excluded, because they
@@ -211,28 +213,32 @@ mod tests {
         entries(db, &[ROUTED], Some(&overlay()))
     }
 
+    fn routed_networks_with(replica: &str) -> Vec<String> {
+        let tables = Tables { overlay: Some(Arc::new(overlay())), ..tables(db(&[replica])) };
+        let networks = routed_networks(&tables).into_iter();
+        networks.map(|(network, project)| format!("{project} {network}")).collect::<Vec<_>>()
+    }
+
     #[test]
     fn the_tables_name_the_routed_networks_that_have_a_local_replica() {
-        let networks = |replica: &str| {
-            let tables = Tables { overlay: Some(Arc::new(overlay())), ..tables(db(&[replica])) };
-            let networks = routed_networks(&tables).into_iter();
-            networks.map(|(network, project)| format!("{project} {network}")).collect::<Vec<_>>()
-        };
-        assert_eq!(networks("here 10.224.1.5:80"), [format!("shop {ROUTED}")]);
+        assert_eq!(routed_networks_with("here 10.224.1.5:80"), [format!("shop {ROUTED}")]);
         // Another Docker network may have taken the project's subnet.
-        assert!(networks("here 172.18.0.5:80").is_empty());
-        assert!(networks("tunnel 10.225.1.5:80").is_empty());
+        assert!(routed_networks_with("here 172.18.0.5:80").is_empty());
+        assert!(routed_networks_with("tunnel 10.225.1.5:80").is_empty());
+    }
+
+    fn entries_without_tunnel(replicas: &[&str]) -> String {
+        entries(db(replicas), &[DOCKER], None)
     }
 
     #[test]
     fn without_a_tunnel_containers_reach_only_their_own_network() {
-        let entries = |replicas: &[&str]| entries(db(replicas), &[DOCKER], None);
         assert_eq!(
-            entries(&["here 172.18.0.5:81", "here 172.18.0.6:80", "mesh"]),
+            entries_without_tunnel(&["here 172.18.0.5:81", "here 172.18.0.6:80", "mesh"]),
             "172.18.0.0 :80 -> 172.18.0.5:81 x1, 172.18.0.6:80 x1"
         );
         // On another node, on the host's network, and in the network of another project.
-        assert_eq!(entries(&["mesh", "here 127.0.0.1:80", "here 172.19.0.5:80"]), "");
+        assert_eq!(entries_without_tunnel(&["mesh", "here 127.0.0.1:80", "here 172.19.0.5:80"]), "");
     }
 
     #[test]
@@ -243,17 +249,23 @@ mod tests {
         assert_eq!(routed_entries(db(&[remote_replica, "mesh"])), "10.224.1.0 attached :80 -> 10.225.1.2:80 x1");
         let tables = tables(db(&["mesh", remote_replica]));
         let networks = [(ROUTED.parse().unwrap(), Label::new("shop").unwrap())].into();
-        assert_eq!(remote(&tables, &services(&tables, &networks, Some(&overlay()))), [ReplicaId(2)].into());
+        assert_eq!(remote_replica_ids(&tables, &services(&tables, &networks, Some(&overlay()))), [ReplicaId(2)].into());
+    }
+
+    fn entries_with_tunnel(replicas: &[&str]) -> String {
+        entries(db(replicas), &[DOCKER, ROUTED], Some(&overlay()))
     }
 
     #[test]
     fn during_a_migration_each_network_has_its_own_entry() {
-        let entries = |replicas: &[&str]| entries(db(replicas), &[DOCKER, ROUTED], Some(&overlay()));
         assert_eq!(
-            entries(&["here 172.18.0.5:80", "tunnel 10.225.1.2:80"]),
+            entries_with_tunnel(&["here 172.18.0.5:80", "tunnel 10.225.1.2:80"]),
             "10.224.1.0 attached :80 -> 10.225.1.2:80 x1; 172.18.0.0 :80 -> 172.18.0.5:80 x1"
         );
-        assert_eq!(entries(&["here 10.224.1.2:80", "tunnel 10.225.1.2:80"]), "10.224.1.0 :80 -> 10.224.1.2:80 x1");
+        assert_eq!(
+            entries_with_tunnel(&["here 10.224.1.2:80", "tunnel 10.225.1.2:80"]),
+            "10.224.1.0 :80 -> 10.224.1.2:80 x1"
+        );
     }
 
     #[test]
@@ -274,28 +286,35 @@ mod tests {
         );
     }
 
+    fn internal_db(replica: &str, port: Option<u16>) -> Upstream {
+        let db = db(&[replica]);
+        Upstream { endpoint: Endpoint { internal: true, port, ..db.endpoint }, ..db }
+    }
+
     #[test]
     fn only_an_internal_service_with_a_port_has_an_entry_for_other_projects() {
-        let internal = |replica: &str, port| {
-            let db = db(&[replica]);
-            Upstream { endpoint: Endpoint { internal: true, port, ..db.endpoint }, ..db }
-        };
         let overlay = overlay();
         let open = Some(&overlay);
         assert_eq!(
-            entries(internal("here 10.224.1.2:80", Some(80)), &[], open),
+            entries(internal_db("here 10.224.1.2:80", Some(80)), &[], open),
             "0.0.0.0 attached :80 -> 10.224.1.2:80 x1"
         );
-        assert_eq!(entries(internal("here 10.224.1.2:80", Some(80)), &[], None), "");
-        assert_eq!(entries(internal("here 172.18.0.5:80", Some(80)), &[], open), "");
-        assert_eq!(routed_entries(internal("tunnel 10.225.1.2:0", None)), "10.224.1.0 attached :0 -> 10.225.1.2:0 x1");
+        assert_eq!(entries(internal_db("here 10.224.1.2:80", Some(80)), &[], None), "");
+        assert_eq!(entries(internal_db("here 172.18.0.5:80", Some(80)), &[], open), "");
+        assert_eq!(
+            routed_entries(internal_db("tunnel 10.225.1.2:0", None)),
+            "10.224.1.0 attached :0 -> 10.225.1.2:0 x1"
+        );
     }
 
     #[test]
     fn a_routed_replica_is_drained_although_it_has_no_local_callers() {
         let tables = tables(db(&["here 10.224.1.2:80", "here 172.18.0.5:80"]));
-        assert_eq!(local(&tables, &Networks::new(), Some(&overlay())).into_keys().collect::<Vec<_>>(), [ReplicaId(1)]);
-        assert!(local(&tables, &Networks::new(), None).is_empty());
+        assert_eq!(
+            directly_reachable_replicas(&tables, &Networks::new(), Some(&overlay())).into_keys().collect::<Vec<_>>(),
+            [ReplicaId(1)]
+        );
+        assert!(directly_reachable_replicas(&tables, &Networks::new(), None).is_empty());
     }
 
     #[test]

@@ -18,7 +18,7 @@ use crate::network::replica_addresses;
 
 /// The limits of this node's listeners at the virtual addresses. By default there are none.
 #[derive(Debug, Default)]
-pub(super) struct Coverage {
+pub(super) struct ListenerCoverage {
     /// Neither eBPF nor nftables is available.
     pub only_declared_ports: bool,
     /// Addresses at which another process would respond.
@@ -31,7 +31,7 @@ pub(super) fn addresses(
     caller: &Caller,
     own: Option<Ipv4Addr>,
     tables: &Tables,
-    coverage: &Coverage,
+    coverage: &ListenerCoverage,
 ) -> Vec<Ipv4Addr> {
     let upstream = service.upstream;
     let virtual_address = upstream.endpoint.address.filter(|address| !coverage.taken.contains(address));
@@ -63,7 +63,7 @@ fn all_replicas(
     service: NamedService<'_>,
     network: Ipv4Net,
     tables: &Tables,
-    coverage: &Coverage,
+    coverage: &ListenerCoverage,
 ) -> BTreeSet<Ipv4Addr> {
     let is_routed = tables.overlay.as_ref().and_then(|overlay| overlay.subnet(&service.name.project)) == Some(network);
     let mut addresses: BTreeMap<ReplicaId, Ipv4Addr> = BTreeMap::new();

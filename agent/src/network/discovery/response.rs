@@ -184,29 +184,38 @@ pub(super) mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::network::discovery::records::{self, Coverage};
+    use crate::network::discovery::records::{self, ListenerCoverage};
     use crate::testing::upstream;
 
-    fn local_reach(address: &str) -> BackendLocation {
+    fn local_location(address: &str) -> BackendLocation {
         BackendLocation::Local(address.parse::<SocketAddr>().unwrap())
     }
 
     fn tables() -> Tables {
-        let endpoint = |last, internal| Endpoint { address: Some([10, 212, 0, last].into()), port: Some(80), internal };
         let services = [
             (
                 "shop/cache",
-                upstream(endpoint(16, false), &[local_reach("172.18.0.5:80"), BackendLocation::Remote(NodeId(2))]),
+                upstream(
+                    virtual_endpoint(16, false),
+                    &[local_location("172.18.0.5:80"), BackendLocation::Remote(NodeId(2))],
+                ),
             ),
-            ("shop/far", upstream(endpoint(17, true), &[BackendLocation::Remote(NodeId(2))])),
-            ("shop/host", upstream(endpoint(18, true), &[local_reach("127.0.0.1:80")])),
-            ("shop/worker", upstream(Endpoint { port: None, ..endpoint(20, false) }, &[local_reach("172.18.0.6:0")])),
-            ("blog/web", upstream(endpoint(19, false), &[])),
+            ("shop/far", upstream(virtual_endpoint(17, true), &[BackendLocation::Remote(NodeId(2))])),
+            ("shop/host", upstream(virtual_endpoint(18, true), &[local_location("127.0.0.1:80")])),
+            (
+                "shop/worker",
+                upstream(Endpoint { port: None, ..virtual_endpoint(20, false) }, &[local_location("172.18.0.6:0")]),
+            ),
+            ("blog/web", upstream(virtual_endpoint(19, false), &[])),
             ("blog/old", upstream(Endpoint::default(), &[])),
         ];
         let services = services.map(|(name, upstream)| (name.parse().unwrap(), upstream)).into();
         let aliases = [("shop/remote".parse().unwrap(), "shop/far".parse().unwrap())].into();
         Tables { services, aliases, service_cidr: Some(SERVICE_CIDR), ..Tables::default() }
+    }
+
+    fn virtual_endpoint(last: u8, internal: bool) -> Endpoint {
+        Endpoint { address: Some([10, 212, 0, last].into()), port: Some(80), internal }
     }
 
     fn container(project: &str) -> Caller {
@@ -231,7 +240,7 @@ pub(super) mod tests {
             Reply::Ignore => "nothing".to_owned(),
             Reply::Response(response) => format_response(&response),
             Reply::Addresses(query) => {
-                let addresses = records::addresses(query.service, caller, None, &tables, &Coverage::default());
+                let addresses = records::addresses(query.service, caller, None, &tables, &ListenerCoverage::default());
                 format_response(&query.respond(addresses, Transport::Udp).unwrap())
             }
         }
@@ -245,7 +254,7 @@ pub(super) mod tests {
     }
 
     /// The addresses that a container of `shop` receives.
-    fn addresses(name: &str, own: Option<Ipv4Addr>, tables: &Tables, coverage: &Coverage) -> String {
+    fn addresses(name: &str, own: Option<Ipv4Addr>, tables: &Tables, coverage: &ListenerCoverage) -> String {
         let service = address_query(name, tables).service;
         format!("{:?}", records::addresses(service, &container("shop"), own, tables, coverage))
     }
@@ -257,6 +266,12 @@ pub(super) mod tests {
             text += &format!(" {} {}s", record.data, record.ttl);
         }
         text
+    }
+
+    fn is_missing(name: &str) -> bool {
+        let tables = tables();
+        let reply = reply(&query(name, RecordType::A), &tables, &container("shop"));
+        matches!(reply, Reply::Response(response) if is_name_error(&response))
     }
 
     #[test]
@@ -278,11 +293,6 @@ pub(super) mod tests {
             assert_eq!(found.map(|(observation, _)| observation), expected, "{name}");
         }
 
-        let is_missing = |name: &str| {
-            let tables = tables();
-            let reply = reply(&query(name, RecordType::A), &tables, &container("shop"));
-            matches!(reply, Reply::Response(response) if is_name_error(&response))
-        };
         assert!(is_missing("web.blog.") && !is_missing("far."));
     }
 
@@ -332,7 +342,10 @@ pub(super) mod tests {
     #[test]
     fn a_replica_resolves_its_own_names_to_its_own_address() {
         for name in ["far.", "remote.", "far.shop."] {
-            assert_eq!(addresses(name, Some([172, 18, 0, 9].into()), &tables(), &Coverage::default()), "[172.18.0.9]");
+            assert_eq!(
+                addresses(name, Some([172, 18, 0, 9].into()), &tables(), &ListenerCoverage::default()),
+                "[172.18.0.9]"
+            );
         }
     }
 
@@ -342,7 +355,7 @@ pub(super) mod tests {
         let far = tables.services.get_mut(&"shop/far".parse().unwrap()).unwrap();
         Arc::make_mut(far).dotted_aliases.insert("dev.realtime".to_owned().try_into().unwrap());
 
-        assert_eq!(addresses("dev.realtime.", None, &tables, &Coverage::default()), "[10.212.0.17]");
+        assert_eq!(addresses("dev.realtime.", None, &tables, &ListenerCoverage::default()), "[10.212.0.17]");
         assert!(matches!(reply(&query("dev.realtime.", RecordType::A), &tables, &container("blog")), Reply::External));
     }
 
@@ -353,13 +366,13 @@ pub(super) mod tests {
         let cache = Arc::make_mut(tables.services.values_mut().next().unwrap());
         cache.unready = std::mem::take(&mut cache.backends);
 
-        let listed = addresses("tasks.cache.", Some([172, 18, 0, 9].into()), &tables, &Coverage::default());
+        let listed = addresses("tasks.cache.", Some([172, 18, 0, 9].into()), &tables, &ListenerCoverage::default());
         assert_eq!(listed, "[10.212.255.252, 172.18.0.5, 172.18.0.9]");
     }
 
     #[test]
     fn without_ebpf_and_nftables_local_replicas_are_returned_unless_calls_are_measured() {
-        let coverage = Coverage { only_declared_ports: true, ..Coverage::default() };
+        let coverage = ListenerCoverage { only_declared_ports: true, ..ListenerCoverage::default() };
         let mut tables = tables();
         assert_eq!(addresses("cache.", None, &tables, &coverage), "[172.18.0.5]");
         assert_eq!(addresses("far.", None, &tables, &coverage), "[10.212.0.17]");

@@ -4,7 +4,7 @@
 //! containers, so the client continues with Docker's DNS server. That server forwards unknown names to the first address.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use hickory_proto::op::ResponseCode;
@@ -24,7 +24,7 @@ use super::name::NamedService;
 use super::response::{Reply, classify_unresolved, error_response, is_name_error, reply};
 use super::{DiscoveryState, admission, records};
 use crate::network::callers::Caller;
-use crate::network::socket::{Datagrams, Received};
+use crate::network::socket::{Datagrams, ReceivedDatagram};
 
 pub(super) const PORT: u16 = 53;
 /// Concurrent queries. Docker's resolver has the same limit for each container.
@@ -73,7 +73,7 @@ async fn serve_datagrams(socket: Datagrams, state: Arc<DiscoveryState>, external
             tokio::time::sleep(ERROR_DELAY).await;
             continue;
         };
-        for Received { datagram: mut query, from, to } in received {
+        for ReceivedDatagram { datagram: mut query, from, to } in received {
             // Queries over the limit are dropped; clients retransmit them.
             let Ok(permit) = Arc::clone(&permits).try_acquire_owned() else { continue };
             query.truncate(QUERY_BYTES_MAX);
@@ -145,7 +145,7 @@ async fn respond(query: &[u8], origin: Origin, state: &DiscoveryState, external:
                 admission::admit(origin.client, &caller, state).await;
             }
 
-            let coverage = Arc::clone(&state.coverage.read().unwrap_or_else(PoisonError::into_inner));
+            let coverage = Arc::clone(&state.coverage.read());
             query.respond(records::addresses(query.service, &caller, own, &tables, &coverage), origin.transport)
         }
         Reply::Local if origin.server == network::direct_resolver(range) => {

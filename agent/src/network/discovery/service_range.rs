@@ -9,10 +9,10 @@ use std::sync::Arc;
 use ipnet::Ipv4Net;
 use orca_dataplane::l4::lookup::Lookup;
 use orca_model::network;
-use orca_wire::cause::chain;
+use orca_wire::cause::error_chain;
 use tracing::warn;
 
-use super::virtual_port::{Listeners, NotSteered};
+use super::virtual_port::{Listeners, SteeringUnavailable};
 use super::{DiscoveryError, DiscoveryState, route};
 use crate::docker::listening;
 
@@ -32,7 +32,7 @@ impl ServiceRange {
         range: Ipv4Net,
         previous: Option<ServiceRange>,
         state: &Arc<DiscoveryState>,
-    ) -> (Result<ServiceRange, DiscoveryError>, Option<NotSteered>) {
+    ) -> (Result<ServiceRange, DiscoveryError>, Option<SteeringUnavailable>) {
         let is_off = state.switch.is_off();
         let pins = state.switch.pins_of_containers();
         let previous = previous.filter(|previous| previous.range == range);
@@ -45,7 +45,7 @@ impl ServiceRange {
         };
 
         let steered = match is_off {
-            true => Err(NotSteered::Disabled),
+            true => Err(SteeringUnavailable::Disabled),
             false => Listeners::steer(range, pins.clone(), state).await,
         };
         let (listeners, not_steered) = match (steered, previous) {
@@ -76,7 +76,7 @@ pub fn remove_lookup_program(state: &DiscoveryState) {
     match Lookup::remove(&state.switch.pins_of_containers()) {
         // An unprivileged process cannot even see whether there is one.
         Err(error) if error.kind() != io::ErrorKind::PermissionDenied => {
-            warn!(error = chain(&error), "cannot remove the eBPF program for service addresses");
+            warn!(error = error_chain(&error), "cannot remove the eBPF program for service addresses");
         }
         Ok(()) | Err(_) => {}
     }
@@ -111,5 +111,6 @@ fn claim(range: Ipv4Net, state: &DiscoveryState) -> Result<UnixDatagram, Discove
 /// that this process has inherited do not count.
 fn has_listener(resolver: Ipv4Addr, state: &DiscoveryState) -> bool {
     let table = std::fs::read_to_string("/proc/thread-self/net/tcp").unwrap_or_default();
-    listening::listening(&table).any(|listener| listener.ip() == resolver && !state.sockets.contains(listener))
+    listening::parse_listening_addresses(&table)
+        .any(|listener| listener.ip() == resolver && !state.sockets.contains(listener))
 }

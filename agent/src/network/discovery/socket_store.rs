@@ -9,8 +9,8 @@
 use std::io;
 use std::net::SocketAddr;
 use std::os::fd::{AsFd, OwnedFd};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use parking_lot::Mutex;
 use socket2::{SockRef, Socket, Type};
 use tokio::net::{TcpListener, UdpSocket};
 use tokio::sync::mpsc;
@@ -40,7 +40,7 @@ impl SocketStore {
 
     /// Duplicates of the inherited sockets with this name, if both exist and `is_expected` accepts their addresses.
     pub(super) fn get(&self, name: &str, is_expected: impl Fn(SocketAddr) -> bool) -> Option<(TcpListener, UdpSocket)> {
-        let inherited = self.inherited();
+        let inherited = self.inherited.lock();
         let find = |kind: Type| {
             let (_, descriptor) = inherited.iter().find(|(stored_name, socket)| {
                 stored_name == name
@@ -58,20 +58,16 @@ impl SocketStore {
 
     /// Whether an inherited socket is bound to this address.
     pub(super) fn contains(&self, local: SocketAddr) -> bool {
-        self.inherited().iter().any(|(_, socket)| local_address(socket) == Some(local))
+        self.inherited.lock().iter().any(|(_, socket)| local_address(socket) == Some(local))
     }
 
     /// Stores these sockets and no others, and closes the inherited ones.
     pub(super) fn replace(&self, sockets: NamedSockets) {
-        self.inherited().clear();
+        self.inherited.lock().clear();
         if let Some(updates) = &self.updates {
             // Without a receiver, the process is exiting.
             let _ = updates.send(sockets);
         }
-    }
-
-    fn inherited(&self) -> MutexGuard<'_, NamedSockets> {
-        self.inherited.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

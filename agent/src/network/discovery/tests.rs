@@ -19,7 +19,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 use super::response::tests::{format_response, query};
 use super::*;
-use crate::testing::{no_engine, upstream};
+use crate::testing::{unreachable_docker, upstream};
 
 const TIMEOUT: Duration = Duration::from_secs(20);
 const NODE: &str = "172.30.0.1";
@@ -101,19 +101,19 @@ fn with_node_and_container(
             let config = orca_dataplane::Config {
                 http: vec![([127, 0, 0, 1], 0).into()],
                 workers: 1,
-                neighbours: Some(Arc::clone(&mesh)),
+                mesh: Some(Arc::clone(&mesh)),
                 ..Default::default()
             };
             let dataplane = DataPlane::start(config, Arc::new(NoModules)).unwrap();
 
             let networks = [("shop", "172.30.0.0/24"), ("blog", "172.31.0.0/24")];
             let networks = networks.map(|(project, network)| (Label::new(project).unwrap(), network.parse().unwrap()));
-            let docker = no_engine();
+            let docker = unreachable_docker();
             let mut tasks = JoinSet::new();
             let callers = Callers::from_networks(networks.into());
             let discovery = Discovery::start_with_callers(
                 callers,
-                Direct::default(),
+                DirectConnections::default(),
                 directory.switch(),
                 docker.clone(),
                 (dataplane.services(), Default::default()),
@@ -150,20 +150,20 @@ struct EchoingPeer;
 
 impl MeshConnector for EchoingPeer {
     fn connect(&self, node: NodeId, replica: ReplicaId, channel: Channel, port: Option<u16>) -> Connecting<'_> {
-        let (ours, mut theirs) = tokio::io::duplex(1024);
+        let (client_end, mut replica_end) = tokio::io::duplex(1024);
         tokio::spawn(async move {
             let port = port.map(|port| format!(":{port}")).unwrap_or_default();
             let greeting = format!("{node} {replica}{port}\n");
             let length = u16::try_from(greeting.len()).unwrap().to_be_bytes();
             let framing = if channel == Channel::Datagrams { &length[..] } else { &[] };
-            theirs.write_all(&[framing, greeting.as_bytes()].concat()).await.unwrap();
+            replica_end.write_all(&[framing, greeting.as_bytes()].concat()).await.unwrap();
             let mut bytes = [0; 1024];
-            while let Ok(length @ 1..) = theirs.read(&mut bytes).await {
-                theirs.write_all(&bytes[..length]).await.unwrap();
+            while let Ok(length @ 1..) = replica_end.read(&mut bytes).await {
+                replica_end.write_all(&bytes[..length]).await.unwrap();
             }
         });
 
-        Box::pin(async { Ok(Box::new(ours) as Box<dyn orca_dataplane::mesh::Duplex>) })
+        Box::pin(async { Ok(Box::new(client_end) as Box<dyn orca_dataplane::mesh::Duplex>) })
     }
 }
 
@@ -251,28 +251,7 @@ fn containers_reach_services_by_name_wherever_their_replicas_are() {
 }
 
 fn reach_services(is_steered: bool) {
-    let services = || {
-        let local = upstream(endpoint(16, false), &[BackendLocation::Local("172.30.0.9:6379".parse().unwrap())]);
-        let remote = upstream(endpoint(18, true), &[BackendLocation::Remote(NodeId(2))]);
-        // The proxy and an unrelated process listen on service ports on all addresses.
-        for (port, is_shared) in [(80, true), (81, false)] {
-            let socket = socket2::Socket::new(socket2::Domain::IPV4, socket2::Type::STREAM, None).unwrap();
-            socket.set_reuse_port(is_shared).unwrap();
-            socket.bind(&SocketAddr::from(([0, 0, 0, 0], port)).into()).unwrap();
-            socket.listen(1).unwrap();
-            std::mem::forget(socket);
-        }
-
-        let web = |last, port| upstream(Endpoint { port: Some(port), ..endpoint(last, false) }, &[replica("web")]);
-        tables([
-            ("shop/web", web(19, 80)),
-            ("shop/shadowed", web(20, 81)),
-            ("shop/near", local),
-            ("shop/cache", upstream(endpoint(17, false), &[replica("cache")])),
-            ("shop/far", remote),
-        ])
-    };
-    with_node_and_container(is_steered, services, move |container| {
+    with_node_and_container(is_steered, cache_and_remote_services, move |container| {
         assert_eq!(container.resolve(IN_SHOP, "near."), "NoError 10.212.0.16 1s");
         assert_eq!(container.resolve(IN_SHOP, "cache."), "NoError 10.212.0.17 1s");
         assert_eq!(container.resolve(IN_BLOG, "far.shop."), "NoError 10.212.0.18 1s");
@@ -310,6 +289,31 @@ fn reach_services(is_steered: bool) {
     });
 }
 
+fn cache_and_remote_services() -> Tables {
+    let local = upstream(endpoint(16, false), &[BackendLocation::Local("172.30.0.9:6379".parse().unwrap())]);
+    let remote = upstream(endpoint(18, true), &[BackendLocation::Remote(NodeId(2))]);
+    // The proxy and an unrelated process listen on service ports on all addresses.
+    for (port, is_shared) in [(80, true), (81, false)] {
+        let socket = socket2::Socket::new(socket2::Domain::IPV4, socket2::Type::STREAM, None).unwrap();
+        socket.set_reuse_port(is_shared).unwrap();
+        socket.bind(&SocketAddr::from(([0, 0, 0, 0], port)).into()).unwrap();
+        socket.listen(1).unwrap();
+        std::mem::forget(socket);
+    }
+
+    tables([
+        ("shop/web", web_upstream(19, 80)),
+        ("shop/shadowed", web_upstream(20, 81)),
+        ("shop/near", local),
+        ("shop/cache", upstream(endpoint(17, false), &[replica("cache")])),
+        ("shop/far", remote),
+    ])
+}
+
+fn web_upstream(last: u8, port: u16) -> Arc<Upstream> {
+    upstream(Endpoint { port: Some(port), ..endpoint(last, false) }, &[replica("web")])
+}
+
 #[test]
 fn a_project_reaches_every_port_of_its_services() {
     if is_root() {
@@ -318,16 +322,7 @@ fn a_project_reaches_every_port_of_its_services() {
 }
 
 fn reach_every_port(is_steered: bool) {
-    let services = || {
-        replica_at(9000, "admin");
-        let portless = |last| Endpoint { port: None, ..endpoint(last, true) };
-        tables([
-            ("shop/cache", upstream(endpoint(16, true), &[replica("cache")])),
-            ("shop/worker", upstream(portless(17), &[BackendLocation::Local((Ipv4Addr::LOCALHOST, 0).into())])),
-            ("shop/far", upstream(portless(18), &[BackendLocation::Remote(NodeId(2))])),
-        ])
-    };
-    with_node_and_container(is_steered, services, |container| {
+    with_node_and_container(is_steered, services_with_undeclared_ports, |container| {
         assert_eq!(container.resolve(IN_SHOP, "far."), "NoError 10.212.0.18 1s");
         assert_eq!(container.request(IN_BLOG, "10.212.0.16:6379", "a").unwrap(), "cache a");
 
@@ -351,6 +346,19 @@ fn reach_every_port(is_steered: bool) {
         fragmented.send_to(&[b'x'; 4000], "10.212.0.17:9000").unwrap();
         assert_eq!(fragmented.recv(&mut [0; 5000]).unwrap(), "admin ".len() + 4000);
     });
+}
+
+fn services_with_undeclared_ports() -> Tables {
+    replica_at(9000, "admin");
+    tables([
+        ("shop/cache", upstream(endpoint(16, true), &[replica("cache")])),
+        ("shop/worker", upstream(portless_endpoint(17), &[BackendLocation::Local((Ipv4Addr::LOCALHOST, 0).into())])),
+        ("shop/far", upstream(portless_endpoint(18), &[BackendLocation::Remote(NodeId(2))])),
+    ])
+}
+
+fn portless_endpoint(last: u8) -> Endpoint {
+    Endpoint { port: None, ..endpoint(last, true) }
 }
 
 /// Services whose only replicas are unready. They hold no connections.
@@ -396,18 +404,19 @@ fn only_its_own_project_reaches_an_unready_replica() {
     }
 }
 
+fn stopped_service() -> Tables {
+    let mut stopped = upstream(endpoint(16, false), &[]);
+    Arc::make_mut(&mut stopped).absence = orca_model::route::NoBackendReason::Stopped;
+    tables([("shop/stopped", stopped)])
+}
+
 #[test]
 fn a_service_without_a_ready_replica_resolves_and_resets_connections() {
     if !is_root() {
         return;
     }
 
-    let services = || {
-        let mut stopped = upstream(endpoint(16, false), &[]);
-        Arc::make_mut(&mut stopped).absence = orca_model::route::NoBackendReason::Stopped;
-        tables([("shop/stopped", stopped)])
-    };
-    with_node_and_container(true, services, |container| {
+    with_node_and_container(true, stopped_service, |container| {
         assert_eq!(container.resolve(IN_SHOP, "stopped.shop."), "NoError 10.212.0.16 1s");
         let refused = container.request(IN_SHOP, "10.212.0.16:6379", "get a").unwrap_err();
         assert_eq!(refused.kind(), io::ErrorKind::ConnectionReset);

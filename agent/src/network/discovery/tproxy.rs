@@ -17,7 +17,7 @@ use tracing::warn;
 
 use super::socket_store::FORWARDER;
 use super::{DiscoveryState, route};
-use crate::network::socket::{self, Datagrams, Share};
+use crate::network::socket::{self, Datagrams, PortSharing};
 
 /// IANA has not assigned this port, so no host process is expected to use it.
 const PORT: u16 = 4;
@@ -86,13 +86,13 @@ fn open_sockets(range: Ipv4Net, state: &DiscoveryState) -> io::Result<(TcpListen
     let address = SocketAddr::V4(listener_address(range));
     let (connections, datagrams) = match state.sockets.get(FORWARDER, |local| local == address) {
         Some(inherited) => inherited,
-        None => socket::bind_tcp_and_udp(address, Share::WithOwn)?,
+        None => socket::bind_tcp_and_udp(address, PortSharing::WithOtherOrcaProcess)?,
     };
 
     SockRef::from(&connections).set_ip_transparent_v4(true)?;
     SockRef::from(&datagrams).set_ip_transparent_v4(true)?;
 
-    Ok((connections, Datagrams::steered(datagrams, range.network())?))
+    Ok((connections, Datagrams::from_steered_socket(datagrams, range.network())?))
 }
 
 async fn install(range: Ipv4Net, state: &DiscoveryState) -> io::Result<()> {

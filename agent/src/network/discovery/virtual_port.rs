@@ -18,14 +18,14 @@ use orca_dataplane::l4::lookup::{Destination, Listener, Lookup, Sockets};
 use orca_model::id::ServiceName;
 use orca_model::network;
 use orca_model::route::Tables;
-use orca_wire::cause::chain;
+use orca_wire::cause::error_chain;
 use tokio::net::TcpListener;
 use tokio::task::{JoinSet, spawn_blocking};
 use tracing::warn;
 
 use super::socket_store::{FORWARDER, RESOLVER, duplicate};
 use super::{DiscoveryState, route, server, tproxy};
-use crate::network::socket::{Datagrams, Share};
+use crate::network::socket::{Datagrams, PortSharing};
 use crate::network::{replica_addresses, socket};
 
 /// Dropping the listeners stops new connections; accepted connections continue.
@@ -44,7 +44,7 @@ enum Mode {
 
 /// Why the `sk_lookup` program is not used.
 #[derive(Debug, thiserror::Error)]
-pub enum NotSteered {
+pub enum SteeringUnavailable {
     #[error("eBPF is disabled on this node; enable it with `orca dataplane on`")]
     Disabled,
     #[error("`service_cidr` contains {0}, an address of this host; choose another range in cluster.toml")]
@@ -62,10 +62,14 @@ pub enum NotSteered {
 
 impl Listeners {
     /// Serves the resolver and all services through the `sk_lookup` program.
-    pub async fn steer(range: Ipv4Net, pins: PathBuf, state: &Arc<DiscoveryState>) -> Result<Listeners, NotSteered> {
+    pub async fn steer(
+        range: Ipv4Net,
+        pins: PathBuf,
+        state: &Arc<DiscoveryState>,
+    ) -> Result<Listeners, SteeringUnavailable> {
         // The program would refuse all connections to that address, including SSH.
         if let Some(address) = route::host_address_in(range) {
-            return Err(NotSteered::HostAddress(address));
+            return Err(SteeringUnavailable::HostAddress(address));
         }
 
         let destinations = destinations(range, &state.tables.borrow());
@@ -122,7 +126,7 @@ impl Listeners {
     pub fn limitation(&self) -> Option<String> {
         match &self.mode {
             Mode::Steered(_) | Mode::Tproxy => None,
-            Mode::Bound { reason, .. } => Some(chain(reason)),
+            Mode::Bound { reason, .. } => Some(error_chain(reason)),
         }
     }
 
@@ -136,7 +140,10 @@ impl Listeners {
             Mode::Steered(lookup) => {
                 let desired = destinations(range, tables);
                 if let Err(error) = lookup.apply(&desired) {
-                    warn!(error = chain(&error), "cannot update the kernel's table of service addresses; retrying");
+                    warn!(
+                        error = error_chain(&error),
+                        "cannot update the kernel's table of service addresses; retrying"
+                    );
                 }
                 desired
                     .keys()
@@ -155,7 +162,7 @@ impl Listeners {
 pub fn serve_inherited_resolver(state: &Arc<DiscoveryState>) -> Option<JoinSet<()>> {
     let range = state.tables.borrow().service_cidr?;
     let (connections, datagrams) = state.sockets.get(RESOLVER, |address| is_steered_address(address, range))?;
-    let datagrams = Datagrams::steered(datagrams, range.network()).ok()?;
+    let datagrams = Datagrams::from_steered_socket(datagrams, range.network()).ok()?;
     Some(server::serve(vec![(connections, datagrams)], range, state))
 }
 
@@ -166,7 +173,8 @@ fn resolver_addresses(range: Ipv4Net) -> [Ipv4Addr; 2] {
 fn bind_resolver(address: Ipv4Addr, state: &DiscoveryState) -> io::Result<(TcpListener, Datagrams)> {
     // A service may expose this port on all addresses of the node. The resolver's socket takes precedence.
     let is_exposed = state.tables.borrow().exposed.keys().any(|port| port.number.get() == server::PORT);
-    let share = if state.is_successor || is_exposed { Share::WithOwn } else { Share::Exclusive };
+    let share =
+        if state.is_successor || is_exposed { PortSharing::WithOtherOrcaProcess } else { PortSharing::Exclusive };
 
     let address = SocketAddr::from((address, server::PORT));
     let inherited = state.sockets.get(RESOLVER, |local| local == address);
@@ -180,13 +188,17 @@ fn is_steered_address(address: SocketAddr, range: Ipv4Net) -> bool {
 }
 
 /// The inherited sockets with this name, or new ones.
-fn steered_sockets(name: &str, range: Ipv4Net, state: &DiscoveryState) -> Result<(TcpListener, Datagrams), NotSteered> {
+fn steered_sockets(
+    name: &str,
+    range: Ipv4Net,
+    state: &DiscoveryState,
+) -> Result<(TcpListener, Datagrams), SteeringUnavailable> {
     let (connections, datagrams) = match state.sockets.get(name, |address| is_steered_address(address, range)) {
         Some(inherited) => inherited,
-        None => socket::bind_tcp_and_udp(SocketAddr::from((network::resolver(range), 0)), Share::Exclusive)?,
+        None => socket::bind_tcp_and_udp(SocketAddr::from((network::resolver(range), 0)), PortSharing::Exclusive)?,
     };
-    match Datagrams::steered(datagrams, range.network()) {
-        Err(error) if error.kind() == io::ErrorKind::PermissionDenied => Err(NotSteered::NoRawSockets),
+    match Datagrams::from_steered_socket(datagrams, range.network()) {
+        Err(error) if error.kind() == io::ErrorKind::PermissionDenied => Err(SteeringUnavailable::NoRawSockets),
         datagrams => Ok((connections, datagrams?)),
     }
 }

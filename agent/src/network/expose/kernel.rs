@@ -24,7 +24,7 @@ use orca_model::report::network::{PortPath, PortPathKind};
 use orca_model::report::port_traffic::{DropReason, PortTraffic, PortsTraffic};
 use orca_model::route::Tables;
 use orca_model::spec::{ExposedPort, PortLimits, Transport};
-use orca_wire::cause::chain;
+use orca_wire::cause::error_chain;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 use tracing::{debug, info, warn};
@@ -210,7 +210,7 @@ impl KernelForwarder {
         let Ok((kernel, has_changed)) = maintained.await else { return true };
         self.kernel = Some(kernel);
         has_changed.unwrap_or_else(|error| {
-            debug!(error = chain(&error), "cannot check the state of eBPF forwarding");
+            debug!(error = error_chain(&error), "cannot check the state of eBPF forwarding");
             true
         })
     }
@@ -282,11 +282,14 @@ impl KernelForwarder {
         match applied.await {
             Ok((kernel, Ok(unreached))) => {
                 for container in unreached {
-                    debug!(id = container.id, why = container.why, "eBPF forwarding cannot reach a container");
+                    debug!(id = container.id, why = container.reason, "eBPF forwarding cannot reach a container");
                 }
                 self.set_description(kernel.summary());
-                let by_port = |path: l4::PortPath| Some((exposed_port(path.port, path.protocol)?, path));
-                self.paths = kernel.paths().into_iter().filter_map(by_port).collect();
+                self.paths = kernel
+                    .paths()
+                    .into_iter()
+                    .filter_map(|path| Some((exposed_port(path.port, path.protocol)?, path)))
+                    .collect();
                 self.failure = None;
                 self.kernel = Some(kernel);
             }
@@ -294,10 +297,10 @@ impl KernelForwarder {
             // clients instead.
             Ok((_, Err(error))) => {
                 warn!(
-                    error = chain(&error),
+                    error = error_chain(&error),
                     "cannot update eBPF forwarding for exposed ports; falling back to userspace"
                 );
-                self.fall_back(&chain(&error)).await;
+                self.fall_back(&error_chain(&error)).await;
             }
             Err(panicked) => {
                 warn!(%panicked, "cannot update eBPF forwarding for exposed ports; falling back to userspace");
@@ -412,7 +415,7 @@ impl KernelForwarder {
 
             container.in_flight.truncate(connections);
             while container.in_flight.len() < connections {
-                container.in_flight.push(self.services.board(replica));
+                container.in_flight.push(self.services.begin_in_flight(replica));
             }
         }
     }
@@ -428,7 +431,7 @@ impl KernelForwarder {
     async fn open_kernel(&mut self, tables: &Tables) -> bool {
         let devices = self.devices.clone();
         // Other nodes recognise this node's relayed connections by these addresses.
-        let addresses = self.mesh.advertised().map(|mesh| mesh.ip().to_canonical()).into_iter().collect();
+        let addresses = self.mesh.advertised_address().map(|mesh| mesh.ip().to_canonical()).into_iter().collect();
         let config = l4::Config { pins: self.pins.clone(), devices, addresses, xdp: tables.xdp };
 
         let opened = match config.devices.is_empty() {
@@ -436,7 +439,7 @@ impl KernelForwarder {
                 Err("this node has no default route, so the network interface for client traffic is unknown".to_owned())
             }
             false => match spawn_blocking(move || Kernel::open(&config)).await {
-                Ok(opened) => opened.map_err(|error| chain(&error)),
+                Ok(opened) => opened.map_err(|error| error_chain(&error)),
                 Err(panicked) => Err(panicked.to_string()),
             },
         };
@@ -558,7 +561,7 @@ fn outgoing_ports() -> RangeInclusive<u16> {
 /// Orca, and are counted elsewhere.
 fn count_external_connections(pid: u32, ports: &BTreeSet<u16>, overlay: Option<Ipv4Net>) -> usize {
     let read = |table: &str| fs::read_to_string(format!("/proc/{pid}/net/{table}")).unwrap_or_default();
-    let mut own_networks = routes::connected(&read("route"));
+    let mut own_networks = routes::on_link_networks(&read("route"));
     own_networks.extend(overlay.map(IpNet::V4));
     let is_external = |address: IpAddr| {
         let address = address.to_canonical();

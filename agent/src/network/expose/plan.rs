@@ -130,15 +130,11 @@ mod tests {
     use super::*;
     use crate::testing::upstream;
 
-    const OUTGOING: RangeInclusive<u16> = 32768..=60999;
+    const EPHEMERAL_PORTS: RangeInclusive<u16> = 32768..=60999;
 
     /// Replicas with their weights. Node 1 is this node.
     fn tables(replicas: &[(u8, u16)]) -> Tables {
-        let reach = |(node, _): &(u8, u16)| match node {
-            1 => BackendLocation::Local(([172, 18, 0, 2], 80).into()),
-            _ => BackendLocation::Remote(NodeId(u64::from(*node))),
-        };
-        let mut upstream = upstream(Default::default(), &replicas.iter().map(reach).collect::<Vec<_>>());
+        let mut upstream = upstream(Default::default(), &replicas.iter().map(backend_location).collect::<Vec<_>>());
         for (backend, (_, weight)) in Arc::make_mut(&mut upstream).backends.iter_mut().zip(replicas) {
             backend.weight = *weight;
         }
@@ -155,6 +151,13 @@ mod tests {
         }
     }
 
+    fn backend_location((node, _): &(u8, u16)) -> BackendLocation {
+        match node {
+            1 => BackendLocation::Local(([172, 18, 0, 2], 80).into()),
+            _ => BackendLocation::Remote(NodeId(u64::from(*node))),
+        }
+    }
+
     fn exposed(tables: &mut Tables) -> &mut Exposed {
         tables.exposed.values_mut().next().unwrap()
     }
@@ -168,48 +171,55 @@ mod tests {
         l4::Node { id: id.into(), address: [10, 0, 0, id].into(), weight }
     }
 
+    fn plan_for(replicas: &[(u8, u16)]) -> Forwarding {
+        plan(&tables(replicas), EPHEMERAL_PORTS)
+    }
+
     #[test]
     fn other_nodes_get_their_share_only_during_a_canary() {
-        let plan = |replicas: &[(u8, u16)]| plan(&tables(replicas), OUTGOING);
-        assert_eq!(plan(&[(1, 1), (2, 1), (2, 1)]), Forwarding::LocalFirst { nodes: vec![node(2, 2)] });
+        assert_eq!(plan_for(&[(1, 1), (2, 1), (2, 1)]), Forwarding::LocalFirst { nodes: vec![node(2, 2)] });
         assert_eq!(
-            plan(&[(1, 400), (2, 400), (2, 100), (3, 100)]),
+            plan_for(&[(1, 400), (2, 400), (2, 100), (3, 100)]),
             Forwarding::Weighted { nodes: vec![node(2, 500), node(3, 100)] }
         );
         // A canary of 50 % can have equal weights.
-        assert_eq!(plan(&[(1, 500), (2, 500)]), Forwarding::Weighted { nodes: vec![node(2, 500)] });
+        assert_eq!(plan_for(&[(1, 500), (2, 500)]), Forwarding::Weighted { nodes: vec![node(2, 500)] });
+    }
+
+    fn canary_tables() -> Tables {
+        tables(&[(1, 800), (2, 200)])
     }
 
     #[test]
     fn a_canary_that_the_kernel_cannot_reach_moves_new_clients_to_the_forwarder() {
-        let canary = || tables(&[(1, 800), (2, 200)]);
-        let mut restricted = canary();
-        let mut closed = canary();
-        let mut ipv6 = canary();
+        let mut restricted = canary_tables();
+        let mut closed = canary_tables();
+        let mut ipv6 = canary_tables();
         exposed(&mut restricted).exposure.from.insert("10.0.0.0/8".parse().unwrap());
         exposed(&mut closed).closed_on.insert(NodeId(2));
         ipv6.mesh_peers.insert(NodeId(2), "[2001:db8::2]:6882".parse().unwrap());
 
         for (tables, outgoing, cause) in [
-            (restricted, OUTGOING, "`from`"),
-            (closed, OUTGOING, "has not opened the port"),
-            (ipv6, OUTGOING, "IPv6"),
-            (canary(), 10_000..=60_999, "start it at 32768"),
+            (restricted, EPHEMERAL_PORTS, "`from`"),
+            (closed, EPHEMERAL_PORTS, "has not opened the port"),
+            (ipv6, EPHEMERAL_PORTS, "IPv6"),
+            (canary_tables(), 10_000..=60_999, "start it at 32768"),
         ] {
             let Forwarding::OpenConnectionsOnly { reason } = plan(&tables, outgoing) else { panic!("{cause}") };
             assert!(reason.contains("canary") && reason.contains(cause), "{reason}");
         }
     }
 
+    fn plan_restricted(replicas: &[(u8, u16)]) -> Forwarding {
+        let mut tables = tables(replicas);
+        exposed(&mut tables).exposure.from.insert("10.0.0.0/8".parse().unwrap());
+        plan(&tables, EPHEMERAL_PORTS)
+    }
+
     #[test]
-    fn a_port_with_from_stays_in_the_kernel_while_it_needs_no_other_node() {
-        let restricted = |replicas: &[(u8, u16)]| {
-            let mut tables = tables(replicas);
-            exposed(&mut tables).exposure.from.insert("10.0.0.0/8".parse().unwrap());
-            plan(&tables, OUTGOING)
-        };
-        assert!(matches!(restricted(&[(1, 1), (2, 1)]), Forwarding::LocalOnly { .. }));
-        assert_eq!(restricted(&[(1, 800), (1, 200)]), Forwarding::Weighted { nodes: Vec::new() });
+    fn a_port_with_a_source_allowlist_uses_ebpf_unless_it_needs_another_node() {
+        assert!(matches!(plan_restricted(&[(1, 1), (2, 1)]), Forwarding::LocalOnly { .. }));
+        assert_eq!(plan_restricted(&[(1, 800), (1, 200)]), Forwarding::Weighted { nodes: Vec::new() });
     }
 
     #[test]
@@ -217,6 +227,6 @@ mod tests {
         let mut tables = tables(&[(1, 1)]);
         assert!(matches!(plan(&tables, 1024..=60_999), Forwarding::LimitsOnly { .. }));
         exposed(&mut tables).exposure.proxy_protocol = true;
-        assert!(matches!(plan(&tables, OUTGOING), Forwarding::LimitsOnly { .. }));
+        assert!(matches!(plan(&tables, EPHEMERAL_PORTS), Forwarding::LimitsOnly { .. }));
     }
 }

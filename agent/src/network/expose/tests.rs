@@ -13,7 +13,7 @@ use tokio::net::{TcpListener, TcpSocket, TcpStream, UdpSocket};
 use tokio::time::{Instant, timeout};
 
 use super::*;
-use crate::testing::{no_engine, upstream};
+use crate::testing::{unreachable_docker, upstream};
 
 const TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -45,11 +45,12 @@ impl Node {
     fn new(replica: SocketAddr) -> Node {
         let http = vec![([127, 0, 0, 1], 0).into()];
         let peer = Arc::new(EchoingPeer);
-        let config = orca_dataplane::Config { http, workers: 1, neighbours: Some(peer), ..Default::default() };
+        let config = orca_dataplane::Config { http, workers: 1, mesh: Some(peer), ..Default::default() };
         let dataplane = DataPlane::start(config, Arc::new(NoModules)).unwrap();
         let mut tasks = JoinSet::new();
         // If nothing can be pinned, the userspace sockets handle all traffic.
-        let kernel = KernelForwarder::new("/proc/nowhere".into(), no_engine(), dataplane.services(), Arc::default());
+        let kernel =
+            KernelForwarder::new("/proc/nowhere".into(), unreachable_docker(), dataplane.services(), Arc::default());
         let ports = ExposedPorts::start(dataplane.services(), kernel, Config::default(), &mut tasks);
         Node { dataplane, ports, replica, _tasks: tasks }
     }

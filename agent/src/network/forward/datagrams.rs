@@ -18,7 +18,7 @@ use tokio::time::timeout;
 use tracing::debug;
 
 use super::{ERROR_DELAY, ForwardTarget, Forwarder, Ingress, NextHop};
-use crate::network::socket::{Datagrams, Received};
+use crate::network::socket::{Datagrams, ReceivedDatagram};
 
 /// A flow expires after being idle for this long.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -58,8 +58,8 @@ impl Forwarder {
     }
 
     /// Queues a datagram in its flow, and starts the flow if there is none.
-    fn dispatch(&self, received: Received, socket: &Arc<Datagrams>, flows: &mut Flows) {
-        let Received { datagram, from, to } = received;
+    fn dispatch(&self, received: ReceivedDatagram, socket: &Arc<Datagrams>, flows: &mut Flows) {
+        let ReceivedDatagram { datagram, from, to } = received;
         if self.client_limits(from).is_some_and(|limits| !limits.admits_packet()) {
             return;
         }
@@ -214,7 +214,7 @@ impl Flow {
     fn is_replica_removed(&mut self, selected: &SelectedReplica) -> bool {
         let has_changed = self.tables.has_changed().unwrap_or_default();
         self.tables.mark_unchanged();
-        has_changed && !selected.still_leads_there()
+        has_changed && !selected.is_still_current()
     }
 }
 

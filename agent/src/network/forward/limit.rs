@@ -44,7 +44,7 @@ pub struct ClientLimits {
 
 /// A client's connection, from which data is read no faster than its packet limit allows.
 #[derive(Debug)]
-pub struct Throttled<S> {
+pub struct ThrottledStream<S> {
     stream: S,
     limits: ClientLimits,
     segment_bytes: usize,
@@ -55,8 +55,8 @@ pub struct Throttled<S> {
 
 /// Whether the kernel of another node relayed this client. That node has applied the limits and has selected this node.
 pub fn is_relayed(tables: &Tables, from: SocketAddr) -> bool {
-    let is_source = |node: &SocketAddr| node.ip().to_canonical() == from.ip().to_canonical();
-    RELAY_PORTS.contains(&from.port()) && tables.mesh_peers.values().any(is_source)
+    RELAY_PORTS.contains(&from.port())
+        && tables.mesh_peers.values().any(|node| node.ip().to_canonical() == from.ip().to_canonical())
 }
 
 impl PortLimiter {
@@ -113,9 +113,9 @@ impl ClientLimits {
     }
 
     /// Applies the packet limit to a connection whose maximum segment size is `segment_bytes`.
-    pub fn throttle<S>(self, stream: S, segment_bytes: usize) -> Throttled<S> {
+    pub fn throttle<S>(self, stream: S, segment_bytes: usize) -> ThrottledStream<S> {
         let segment_bytes = segment_bytes.max(SEGMENT_BYTES_MIN);
-        Throttled { stream, limits: self, segment_bytes, uncharged: 0, delay_timer: None }
+        ThrottledStream { stream, limits: self, segment_bytes, uncharged: 0, delay_timer: None }
     }
 
     fn charge_packet(&self) -> Result<(), Duration> {
@@ -133,7 +133,7 @@ impl ClientLimits {
     }
 }
 
-impl<S: AsyncRead + Unpin> AsyncRead for Throttled<S> {
+impl<S: AsyncRead + Unpin> AsyncRead for ThrottledStream<S> {
     fn poll_read(self: Pin<&mut Self>, context: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let this = self.get_mut();
         while this.uncharged > 0 {
@@ -154,7 +154,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for Throttled<S> {
     }
 }
 
-impl<S: AsyncWrite + Unpin> AsyncWrite for Throttled<S> {
+impl<S: AsyncWrite + Unpin> AsyncWrite for ThrottledStream<S> {
     fn poll_write(self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         Pin::new(&mut self.get_mut().stream).poll_write(context, bytes)
     }

@@ -50,14 +50,14 @@ async fn respond(request: Request<Incoming>, service: &ServiceName, services: &S
 
         // If all replicas were busy, the request waits for a slot at one of them.
         let is_retry = refused.contains(&selected.replica());
-        let when_busy = if is_retry { WhenBusy::Wait } else { WhenBusy::GiveBack };
+        let when_busy = if is_retry { WhenBusy::Wait } else { WhenBusy::Return };
         match selected.call(request, when_busy) {
             Ok(pending) => {
                 let result = pending.await;
                 selected.count(result.as_ref().ok().map(Response::status));
                 return match result {
                     Ok(mut response) => {
-                        selected.succeeded();
+                        selected.record_success();
                         strip_hop_fields(response.headers_mut());
                         response.map(|body| InFlightBody { body, _selected: Some(selected) })
                     }
@@ -82,7 +82,7 @@ async fn respond(request: Request<Incoming>, service: &ServiceName, services: &S
 }
 
 fn error_response(status: StatusCode, message: &str) -> Response<InFlightBody> {
-    let mut response = Response::new(InFlightBody { body: Body::whole(format!("{message}\n")), _selected: None });
+    let mut response = Response::new(InFlightBody { body: Body::from_bytes(format!("{message}\n")), _selected: None });
     *response.status_mut() = status;
     response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
     response

@@ -16,13 +16,14 @@ use std::collections::BTreeMap;
 use std::future::pending;
 use std::os::fd::{BorrowedFd, OwnedFd};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex as BlockingMutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 use std::{fmt, io};
 
 use orca_dataplane::Services;
-use orca_dataplane::drain::{Active, Stage};
+use orca_dataplane::drain::{ActivityGuard, Stage};
 use orca_model::id::ReplicaId;
+use parking_lot::Mutex as BlockingMutex;
 use tokio::net::TcpStream;
 use tokio::sync::{Mutex, watch};
 use tokio::task::spawn_blocking;
@@ -115,7 +116,7 @@ struct StorageState {
     /// Set before the descriptors are sent, because the connection may end meanwhile.
     needs_removal: bool,
     /// Makes a stopping process wait for the connection. A stored one needs no such wait.
-    unstored: Option<Active>,
+    unstored: Option<ActivityGuard>,
 }
 
 impl ConnectionStore {
@@ -171,7 +172,7 @@ impl PersistentConnections {
             return None;
         }
 
-        let spare = self.spare_pipes().pop();
+        let spare = self.spare_pipes.lock().pop();
         let pipes = spare.map_or_else(Pipes::open, Ok);
         let pipes = pipes.inspect_err(|error| debug!(%error, "cannot open the pipes for a connection")).ok()?;
         Some(Reservation { connections: self.clone(), pipes, slot })
@@ -240,7 +241,7 @@ impl PersistentConnections {
     fn spawn(&self, connection: Connection, storage: StorageState, store_after: Option<Duration>) {
         let (Destination::Local(replica) | Destination::Tunnel(replica)) = connection.name.destination;
         let connections = self.clone();
-        let in_flight = self.services.board(replica);
+        let in_flight = self.services.begin_in_flight(replica);
         self.tasks.spawn(async move {
             if let Err(error) = connections.run(Arc::new(connection), storage, store_after).await {
                 debug!(%replica, %error, "a connection was interrupted");
@@ -292,14 +293,10 @@ impl PersistentConnections {
     }
 
     fn keep_pipes(&self, pipes: Pipes) {
-        let mut spare = self.spare_pipes();
+        let mut spare = self.spare_pipes.lock();
         if spare.len() < SPARE_PIPES_MAX {
             spare.push(pipes);
         }
-    }
-
-    fn spare_pipes(&self) -> MutexGuard<'_, Vec<Pipes>> {
-        self.spare_pipes.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     async fn copy(&self, connection: &Connection) -> io::Result<()> {
@@ -362,7 +359,7 @@ impl PersistentConnections {
         drop(phases.wait_for(is_reached).await);
     }
 
-    fn start_activity(&self) -> Active {
+    fn start_activity(&self) -> ActivityGuard {
         self.services.activity().begin(Stage::Connection)
     }
 }
@@ -389,7 +386,6 @@ impl Reservation {
 
 impl ConnectionName {
     fn parse(text: &str) -> Option<ConnectionName> {
-        let parse_hex = |digits: &str| u64::from_str_radix(digits, 16).ok();
         let (path, rest) = text.strip_prefix("tcp-")?.split_once('-')?;
         let (replica, cookie) = rest.split_once('-')?;
         let replica = ReplicaId(parse_hex(replica)?);
@@ -400,6 +396,10 @@ impl ConnectionName {
         };
         Some(ConnectionName { destination, cookie: parse_hex(cookie)? })
     }
+}
+
+fn parse_hex(digits: &str) -> Option<u64> {
+    u64::from_str_radix(digits, 16).ok()
 }
 
 /// Later releases must parse this format. It is short because of the limit on `LISTEN_FDNAMES`.

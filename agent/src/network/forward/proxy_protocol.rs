@@ -33,13 +33,16 @@ fn ipv6_octets(address: IpAddr) -> [u8; 16] {
 mod tests {
     use super::*;
 
+    fn header_between(from: &str, to: &str) -> Vec<u8> {
+        header(from.parse().unwrap(), to.parse().unwrap())
+    }
+
     #[test]
-    fn a_header_has_both_addresses_in_the_shorter_form_that_fits_them() {
-        let header = |from: &str, to: &str| header(from.parse().unwrap(), to.parse().unwrap());
-        let v4 = header("[::ffff:192.0.2.7]:1000", "[::ffff:10.0.0.1]:5432");
+    fn a_header_uses_the_shortest_address_family_that_fits_both_addresses() {
+        let v4 = header_between("[::ffff:192.0.2.7]:1000", "[::ffff:10.0.0.1]:5432");
         assert_eq!(v4[..12], *b"\r\n\r\n\0\r\nQUIT\n");
         assert_eq!(v4[12..], [0x21, 0x11, 0, 12, 192, 0, 2, 7, 10, 0, 0, 1, 3, 232, 21, 56]);
-        let v6 = header("[2001:db8::7]:1000", "[2001:db8::1]:5432");
+        let v6 = header_between("[2001:db8::7]:1000", "[2001:db8::1]:5432");
         assert_eq!((v6[12..16].to_vec(), v6.len()), (vec![0x21, 0x21, 0, 36], 52));
     }
 }

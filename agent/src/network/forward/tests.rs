@@ -27,7 +27,7 @@ impl MeshConnector for LaggingPeer {
 async fn a_held_connection_reaches_a_successor_whose_node_applies_its_tables_late() {
     let mesh: Arc<dyn MeshConnector> = Arc::new(LaggingPeer::default());
     let http = vec![([127, 0, 0, 1], 0).into()];
-    let config = Config { http, workers: 1, neighbours: Some(Arc::clone(&mesh)), ..Config::default() };
+    let config = Config { http, workers: 1, mesh: Some(Arc::clone(&mesh)), ..Config::default() };
     let dataplane = DataPlane::start(config, Arc::new(NoModules)).unwrap();
 
     let service: ServiceName = "shop/db".parse().unwrap();

@@ -11,7 +11,7 @@ use std::os::fd::AsRawFd as _;
 use socket2::{Domain, MsgHdr, Protocol, SockAddr, SockRef, Socket, Type};
 use tokio::net::UdpSocket;
 
-use super::Received;
+use super::ReceivedDatagram;
 
 const HEADER_LENGTH: usize = 8;
 /// All services share the socket. The kernel limits the value to `net.core.rmem_max`.
@@ -82,7 +82,7 @@ pub fn prepare(socket: &UdpSocket) -> io::Result<()> {
 }
 
 /// Receives one datagram from a [prepared](prepare) socket, without blocking.
-pub fn receive(socket: &UdpSocket, bytes: &mut [u8]) -> io::Result<Received> {
+pub fn receive(socket: &UdpSocket, bytes: &mut [u8]) -> io::Result<ReceivedDatagram> {
     // SAFETY: these C structures consist of integers and pointers, for which zero is a valid value.
     let (mut message, mut from, mut control): (libc::msghdr, libc::sockaddr_in, Control<libc::sockaddr_in>) =
         unsafe { std::mem::zeroed() };
@@ -101,7 +101,7 @@ pub fn receive(socket: &UdpSocket, bytes: &mut [u8]) -> io::Result<Received> {
         return Err(io::Error::other("the kernel did not report the destination of a datagram"));
     }
 
-    Ok(Received {
+    Ok(ReceivedDatagram {
         datagram: bytes[..length].to_vec(),
         from: to_socket_address(from),
         to: to_socket_address(control.payload),

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use orca_model::time::Timestamp;
 
-const TOLERATED_FOR: Duration = Duration::from_secs(5);
+const FAILURE_GRACE_PERIOD: Duration = Duration::from_secs(5);
 
 /// Consecutive failures of one operation.
 #[derive(Debug, Default)]
@@ -17,7 +17,7 @@ pub struct Failures {
 impl Failures {
     /// Records a failure, and returns whether the operation has been failing for too long.
     pub fn record_and_check_expired(&mut self, now: Timestamp) -> bool {
-        now.since(*self.since.get_or_insert(now)) >= TOLERATED_FOR
+        now.since(*self.since.get_or_insert(now)) >= FAILURE_GRACE_PERIOD
     }
 }
 

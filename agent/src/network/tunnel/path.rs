@@ -27,14 +27,14 @@ pub enum PathState {
     Working,
     /// No probe returns.
     Blocked,
-    /// Only small probes return.
+    /// Only small probes get a response.
     MtuExceeded,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ProbeSize {
     Small,
-    /// As large as the tunnel's MTU.
+    /// The probe is as large as the tunnel's MTU.
     Full,
 }
 
@@ -130,8 +130,9 @@ mod tests {
         let mut sent = path.poll_probes(now);
         let mut states = String::new();
         for round in rounds.chars() {
-            let returns = |size: &&ProbeSize| round == 'F' || (round == 's' && **size == ProbeSize::Small);
-            sent.iter().filter(returns).for_each(|size| path.handle_response(*size));
+            sent.iter()
+                .filter(|size| round == 'F' || (round == 's' && **size == ProbeSize::Small))
+                .for_each(|size| path.handle_response(*size));
             now = path.poll_timeout();
             assert!(path.poll_probes(Timestamp(now.0 - 1)).is_empty());
             sent = path.poll_probes(now);

@@ -51,7 +51,7 @@ impl DesiredTunnel {
 
         let internal_ports = desired.replicas.iter().filter_map(|(id, replica)| {
             let is_internal = tables.services.get(&replica.service)?.endpoint.internal;
-            (is_internal && replica.availability != DesiredPhase::Once).then_some((*id, replica.port?))
+            (is_internal && replica.phase != DesiredPhase::RunOnce).then_some((*id, replica.port?))
         });
 
         let mut backends = tables.services.values().flat_map(|upstream| &upstream.backends);
@@ -133,12 +133,6 @@ mod tests {
 
     /// Nodes 2 to 6 have a block, and all but node 3 have a key.
     fn overlay() -> Overlay {
-        let peer = |node: u8| {
-            (
-                NodeId(node.into()),
-                TunnelPeer { block: block(node), key: (node != 3).then_some(WireguardKey([node; 32])) },
-            )
-        };
         Overlay {
             kind: TunnelKind::Wireguard,
             port: 6885,
@@ -146,8 +140,12 @@ mod tests {
             range: CONTAINER_CIDR,
             block: block(1),
             projects: BTreeMap::new(),
-            peers: (2..=6).map(peer).collect(),
+            peers: (2..=6).map(tunnel_peer).collect(),
         }
+    }
+
+    fn tunnel_peer(node: u8) -> (NodeId, TunnelPeer) {
+        (NodeId(node.into()), TunnelPeer { block: block(node), key: (node != 3).then_some(WireguardKey([node; 32])) })
     }
 
     #[test]
@@ -167,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn a_service_that_exposes_the_port_of_the_tunnel_keeps_it() {
+    fn an_exposed_port_takes_precedence_over_the_tunnel_port() {
         let service: ServiceName = "media/torrent".parse().unwrap();
         let owner = |transport: Transport, number: u16| {
             let port = ExposedPort { number: number.try_into().unwrap(), transport };
@@ -181,13 +179,16 @@ mod tests {
         assert_eq!((owner(Transport::Tcp, 6885), owner(Transport::Udp, 6886)), (None, None));
     }
 
+    fn path_in_state(state: PathState) -> PeerPath {
+        probed_path(&overlay(), 1420, address(2), state)
+    }
+
     #[test]
     fn a_failed_probe_is_reported_with_the_next_step() {
-        let path = |state| probed_path(&overlay(), 1420, address(2), state);
-        assert_eq!(path(PathState::Working), PeerPath { kind: PeerPathKind::Wireguard, reason: None });
+        assert_eq!(path_in_state(PathState::Working), PeerPath { kind: PeerPathKind::Wireguard, reason: None });
         for (state, step) in [(PathState::Blocked, "allow UDP port 6885"), (PathState::MtuExceeded, "set the MTU")] {
-            assert_eq!(path(state).kind, PeerPathKind::Mesh);
-            assert!(path(state).reason.unwrap().contains(step));
+            assert_eq!(path_in_state(state).kind, PeerPathKind::Mesh);
+            assert!(path_in_state(state).reason.unwrap().contains(step));
         }
     }
 }

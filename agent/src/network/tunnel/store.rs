@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
 use orca_model::id::NodeId;
-use orca_wire::cause::chain;
+use orca_wire::cause::error_chain;
 use orca_wire::identity::file::{self, PrivateFileError};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
@@ -26,7 +26,7 @@ pub struct KnownPeer {
     pub is_reachable: bool,
 }
 
-/// Loads the key, or generates it. A corrupt key is replaced, because peers learn the new one from the node's reports.
+/// Loads the key, or generates it. A corrupt key is replaced, because peers get the new one from the node's reports.
 pub fn private_key(directory: &Path) -> Result<PrivateKey, PrivateFileError> {
     let path = directory.join(KEY_FILE);
     match file::read(&path).map(|bytes| <[u8; 32]>::try_from(bytes.as_slice())) {
@@ -51,7 +51,7 @@ pub async fn save_peers(directory: PathBuf, mut peers: watch::Receiver<KnownPeer
         let bytes = serde_json::to_vec(&*peers.borrow_and_update()).expect("peers can be written as JSON");
         let path = directory.join(PEERS_FILE);
         if let Ok(Err(error)) = spawn_blocking(move || file::replace(&path, &bytes)).await {
-            debug!(error = chain(&error), "cannot store the tunnel's peers");
+            debug!(error = error_chain(&error), "cannot store the tunnel's peers");
         }
     }
 }
@@ -75,7 +75,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_next_process_knows_the_reachable_peers() {
+    async fn reachable_peers_are_persisted_for_the_next_process() {
         let directory = tempfile::tempdir().unwrap();
         assert_eq!(known_peers(directory.path()), KnownPeers::new());
         let peers = KnownPeers::from([(NodeId(2), KnownPeer { underlay: [192, 0, 2, 2].into(), is_reachable: true })]);

@@ -6,22 +6,25 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, UdpSocket};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 use std::{fs, io};
 
 use orca_dataplane::tunnel::{Config, Kind, Peer, Tunnel, public_key};
 use orca_model::id::{NodeId, ReplicaId};
 use orca_model::network::overlay::{Overlay, TunnelKind, WireguardKey, node_address};
-use orca_model::report::network::{HostRoute, PeerPath, ROUTES_MAX};
+use orca_model::report::network::{PeerPath, ROUTES_MAX};
 use orca_model::time::Timestamp;
-use orca_wire::cause::chain;
+use orca_wire::cause::error_chain;
+use orca_wire::identity::file::PrivateFileError;
+use parking_lot::Mutex;
 use rustix::net::sockopt::{ip_mtu, ipv6_mtu};
 use tokio::sync::{mpsc, watch};
 use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::timeout;
 use tracing::{debug, info, warn};
 
+use super::closed::ClosedReason;
 use super::containers::Attachments;
 use super::failures::Failures;
 use super::path::{PathMonitor, PathState};
@@ -29,7 +32,7 @@ use super::plan::{self, DesiredTunnel, PeerPlan};
 use super::probe::{self, Prober};
 use super::store::{self, KnownPeer, KnownPeers, PrivateKey};
 use super::{Channels, Routing, publish};
-use crate::clock::{steady, until};
+use crate::clock::{monotonic_now, sleep_until_deadline};
 use crate::docker::{Docker, RunningContainer, StartedContainer};
 use crate::host::{mtu, routes};
 use crate::network::expose::{EbpfSwitch, remove_from_kernel};
@@ -39,14 +42,13 @@ const RECONCILE_INTERVAL: Duration = Duration::from_secs(30);
 /// How often the setting of `orca dataplane off` and the device are checked, while there are peers.
 const CHECK_INTERVAL_MILLIS: u64 = 1000;
 /// The delay before a tunnel that failed is opened again with the same configuration.
-const OPEN_RETRY: Duration = Duration::from_secs(60);
-const SCAN_RETRY: Duration = Duration::from_secs(2);
+const OPEN_RETRY_DELAY: Duration = Duration::from_secs(60);
+const SCAN_RETRY_DELAY: Duration = Duration::from_secs(2);
 /// After a restart, Docker inspects every container.
 const SCAN_TIMEOUT: Duration = Duration::from_secs(30);
 /// The MTU that a socket reports for a route over the loopback device.
 const LOOPBACK_MTU: u32 = 65_535;
 
-const DISABLED: &str = "eBPF is disabled on this node; enable it with `orca dataplane on`";
 const NOT_SCANNED: &str = "waiting for Docker to list this node's containers";
 
 pub struct TunnelTask {
@@ -55,13 +57,13 @@ pub struct TunnelTask {
     pins: PathBuf,
     docker: Docker,
     channels: Arc<Channels>,
-    key: Result<PrivateKey, String>,
+    key: Result<PrivateKey, Arc<PrivateFileError>>,
     known_peers: watch::Sender<KnownPeers>,
     desired: Option<Arc<DesiredTunnel>>,
     peers: PeerPlan,
     was_off: bool,
     /// The tunnel, or why it is closed.
-    tunnel: Result<OpenTunnel, String>,
+    tunnel: Result<OpenTunnel, ClosedReason>,
     /// The configuration that failed, and the time of the next attempt.
     failed: Option<(Config, Timestamp)>,
     adoption_failures: Failures,
@@ -97,14 +99,14 @@ impl TunnelTask {
             switch,
             docker,
             channels,
-            key: load_key(directory),
+            key: store::private_key(directory).map_err(Arc::new),
             known_peers: watch::Sender::new(store::known_peers(directory)),
             desired: None,
             peers: PeerPlan::default(),
-            tunnel: Err(String::new()),
+            tunnel: Err(ClosedReason::NotOpenedYet),
             failed: None,
             adoption_failures: Failures::default(),
-            reconcile_at: steady(),
+            reconcile_at: monotonic_now(),
         };
 
         if !task.was_off && task.is_in_kernel() {
@@ -134,7 +136,7 @@ impl TunnelTask {
         desired.mark_changed();
 
         loop {
-            let deadline = self.next_timeout(steady());
+            let deadline = self.next_timeout(monotonic_now());
             tokio::select! {
                 // The desired state precedes the containers that it starts.
                 biased;
@@ -146,7 +148,7 @@ impl TunnelTask {
                 Some(request) = requested.recv() => self.handle_started(request).await,
                 running = scan_result(&mut self.tunnel) => self.handle_scan(running).await,
                 () = channels.scan_requested.notified() => self.handle_scan_request(),
-                () = until(Some(deadline)) => self.handle_timeout().await,
+                () = sleep_until_deadline(Some(deadline)) => self.handle_timeout().await,
             }
             self.publish_paths();
         }
@@ -167,14 +169,14 @@ impl TunnelTask {
         // `orca dataplane off` on the node itself removes the device without notifying this process.
         let is_removed = self.tunnel.as_ref().is_ok_and(|open| open.prober.device() != open.device);
         if is_removed {
-            self.close(DISABLED.to_owned()).await;
+            self.close(ClosedReason::Disabled).await;
         }
 
-        if is_removed || steady() >= self.reconcile_at || self.switch.is_off() != self.was_off {
+        if is_removed || monotonic_now() >= self.reconcile_at || self.switch.is_off() != self.was_off {
             self.reconcile().await;
         }
 
-        let now = steady();
+        let now = monotonic_now();
         let Ok(open) = &mut self.tunnel else { return };
         if open.scans.is_empty() && open.scan_at.take_if(|at| *at <= now).is_some() {
             let docker = self.docker.clone();
@@ -198,7 +200,7 @@ impl TunnelTask {
                 run_blocking(&open.attachments, move |attachments| attachments.attach(&overlay, vec![container])).await;
             if let Err(error) = attached {
                 debug!(%error, "retrying with the next scan");
-                open.scan_at.get_or_insert(steady() + SCAN_RETRY);
+                open.scan_at.get_or_insert(monotonic_now() + SCAN_RETRY_DELAY);
             }
             self.update().await;
         }
@@ -207,11 +209,10 @@ impl TunnelTask {
     }
 
     fn handle_scan_request(&mut self) {
-        let reconnected =
-            std::mem::take(&mut *self.channels.reconnected.lock().unwrap_or_else(PoisonError::into_inner));
+        let reconnected = std::mem::take(&mut *self.channels.reconnected.lock());
         if let Ok(open) = &mut self.tunnel {
             open.reconnected.extend(reconnected);
-            open.scan_at = Some(steady());
+            open.scan_at = Some(monotonic_now());
         }
     }
 
@@ -221,9 +222,9 @@ impl TunnelTask {
         let Some(running) = running else {
             // A node without Docker still sends to its peers.
             match desired.has_routed_replicas {
-                true => open.scan_at = Some(steady() + SCAN_RETRY),
+                true => open.scan_at = Some(monotonic_now() + SCAN_RETRY_DELAY),
                 false => {
-                    open.scan_at = Some(steady() + RECONCILE_INTERVAL);
+                    open.scan_at = Some(monotonic_now() + RECONCILE_INTERVAL);
                     open.suspended = None;
                 }
             }
@@ -241,11 +242,11 @@ impl TunnelTask {
                 open.suspended = None;
             }
             Err(error) => {
-                let has_failed = open.attach_failures.record_and_check_expired(steady());
+                let has_failed = open.attach_failures.record_and_check_expired(monotonic_now());
                 if has_failed {
                     open.suspended = Some(format!("{error}; restart that replica"));
                 }
-                open.scan_at = Some(steady() + if has_failed { RECONCILE_INTERVAL } else { SCAN_RETRY });
+                open.scan_at = Some(monotonic_now() + if has_failed { RECONCILE_INTERVAL } else { SCAN_RETRY_DELAY });
             }
         }
 
@@ -271,10 +272,10 @@ impl TunnelTask {
             // Opening adopts the device and changes its MTU.
             Ok(open) if Config { mtu: config.mtu, ..open.config.clone() } == config => self.open(config, overlay).await,
             Ok(_) => {
-                self.close("the tunnel's settings have changed".to_owned()).await;
+                self.close(ClosedReason::SettingsChanged).await;
                 self.open(config, overlay).await;
             }
-            Err(_) if self.failed.as_ref().is_some_and(|(failed, at)| *failed == config && steady() < *at) => {}
+            Err(_) if self.failed.as_ref().is_some_and(|(failed, at)| *failed == config && monotonic_now() < *at) => {}
             Err(_) => self.open(config, overlay).await,
         }
 
@@ -282,34 +283,31 @@ impl TunnelTask {
     }
 
     fn refresh_host_state(&mut self) {
-        self.reconcile_at = steady() + RECONCILE_INTERVAL;
+        self.reconcile_at = monotonic_now() + RECONCILE_INTERVAL;
         self.was_off = self.switch.is_off();
         if self.key.is_err() {
-            self.key = load_key(&self.directory);
+            self.key = store::private_key(&self.directory).map_err(Arc::new);
         }
 
         self.channels.report.send_modify(|report| {
             report.key = self.key.as_ref().ok().map(|key| WireguardKey(public_key(key)));
-            report.routes = routes::foreign();
+            report.routes = routes::foreign_routes();
             report.routes.truncate(ROUTES_MAX);
         });
     }
 
     /// The configuration of the tunnel, or why there must be none.
-    fn config(&self, desired: &DesiredTunnel) -> Result<(Config, Arc<Overlay>), String> {
+    fn config(&self, desired: &DesiredTunnel) -> Result<(Config, Arc<Overlay>), ClosedReason> {
         let overlay = desired.overlay.clone().filter(|_| !self.peers.eligible.is_empty());
-        let overlay = overlay.ok_or("there is no peer on another machine")?;
+        let overlay = overlay.ok_or(ClosedReason::NoPeers)?;
         if self.was_off {
-            return Err(DISABLED.to_owned());
+            return Err(ClosedReason::Disabled);
         }
 
         let Overlay { port, vni, range, block, .. } = *overlay;
         let nodes = desired.addresses.values().copied().chain(self.peers.eligible.values().map(|peer| peer.underlay));
-        if let Some(address) = routes::hidden_address(&overlay, nodes) {
-            return Err(format!(
-                "`container_cidr` {range} contains {address}, the address of a node or DNS server; set another range \
-                 under [network] in cluster.toml"
-            ));
+        if let Some(address) = routes::first_shadowed_address(&overlay, nodes) {
+            return Err(ClosedReason::RangeContainsAddress { range, address });
         }
 
         // A route that appears later does not close the tunnel, which would break its connections.
@@ -317,22 +315,19 @@ impl TunnelTask {
             Ok(open) => open.config.range == range,
             Err(_) => self.is_in_kernel(),
         };
-        if !keeps_range && let Some(HostRoute { network, device }) = routes::overlapping(range) {
-            return Err(format!(
-                "`container_cidr` {range} overlaps this node's route to {network} on {device}; set another range under \
-                 [network] in cluster.toml"
-            ));
+        if !keeps_range && let Some(route) = routes::first_overlapping_route(range) {
+            return Err(ClosedReason::RangeOverlapsRoute { range, route });
         }
 
         if let Some(service) = &desired.port_owner {
-            return Err(format!("{service} exposes UDP port {port}; change `[network] tunnel_port` in cluster.toml"));
+            return Err(ClosedReason::PortExposed { service: service.clone(), port });
         }
 
         let kind = match overlay.kind {
             TunnelKind::Wireguard => Kind::Wireguard,
             TunnelKind::Vxlan => Kind::Vxlan,
         };
-        let private_key = **self.key.as_ref().map_err(String::clone)?;
+        let private_key = **self.key.as_ref().map_err(|error| ClosedReason::Key(Arc::clone(error)))?;
         let mtu = self.mtu(&overlay);
         Ok((Config { kind, port, vni, range, block, mtu, private_key }, overlay))
     }
@@ -355,25 +350,24 @@ impl TunnelTask {
     async fn open(&mut self, config: Config, overlay: Arc<Overlay>) {
         // The previous process may have stopped before it had attached the containers.
         let is_serving = self.is_in_kernel() && self.known_peers.borrow().values().any(|peer| peer.is_reachable);
-        self.tunnel = Err(String::new());
+        self.tunnel = Err(ClosedReason::NotOpenedYet);
 
         let pins = self.pins.clone();
         let requested = config.clone();
-        let opened = spawn_blocking(move || -> Result<(Tunnel, Prober), String> {
+        let opened = spawn_blocking(move || -> Result<(Tunnel, Prober), ClosedReason> {
             let address = node_address(requested.block);
             let mtu = requested.mtu;
-            let tunnel = Tunnel::open(&pins, requested).map_err(|error| chain(&error))?;
-            let prober =
-                Prober::open(address, mtu).map_err(|error| format!("cannot open the probe socket: {error}"))?;
+            let tunnel = Tunnel::open(&pins, requested).map_err(ClosedReason::Kernel)?;
+            let prober = Prober::open(address, mtu).map_err(ClosedReason::ProbeSocket)?;
             Ok((tunnel, prober))
         });
 
-        let (tunnel, prober) = match opened.await.unwrap_or_else(|panicked| Err(panicked.to_string())) {
+        let (tunnel, prober) = match opened.await.unwrap_or_else(|panicked| Err(ClosedReason::Panicked(panicked))) {
             Ok(opened) => opened,
             // The previous process's tunnel still carries connections.
-            Err(reason) if self.is_in_kernel() && !self.adoption_failures.record_and_check_expired(steady()) => {
+            Err(reason) if self.is_in_kernel() && !self.adoption_failures.record_and_check_expired(monotonic_now()) => {
                 self.tunnel = Err(reason);
-                self.reconcile_at = steady() + SCAN_RETRY;
+                self.reconcile_at = monotonic_now() + SCAN_RETRY_DELAY;
                 return;
             }
             Err(reason) => return self.fail(config, reason).await,
@@ -392,7 +386,7 @@ impl TunnelTask {
             written: None,
             paths: BTreeMap::new(),
             scans: JoinSet::new(),
-            scan_at: Some(steady()),
+            scan_at: Some(monotonic_now()),
             reconnected: BTreeSet::new(),
             attach_failures: Failures::default(),
         });
@@ -433,18 +427,18 @@ impl TunnelTask {
             Err(error) => {
                 let config = open.config.clone();
                 warn!(%error, "cannot update the tunnel; traffic between nodes uses the mesh");
-                self.fail(config, format!("cannot update the tunnel: {error}")).await;
+                self.fail(config, ClosedReason::Update(error)).await;
             }
         }
     }
 
-    async fn fail(&mut self, config: Config, reason: String) {
-        self.failed = Some((config, steady() + OPEN_RETRY));
+    async fn fail(&mut self, config: Config, reason: ClosedReason) {
+        self.failed = Some((config, monotonic_now() + OPEN_RETRY_DELAY));
         self.close(reason).await;
     }
 
     /// Removes the tunnel from the kernel, including one that an earlier process left.
-    async fn close(&mut self, reason: String) {
+    async fn close(&mut self, reason: ClosedReason) {
         let open = std::mem::replace(&mut self.tunnel, Err(reason)).ok();
         self.publish_paths();
         publish(&self.channels.attached, BTreeMap::new());
@@ -468,10 +462,10 @@ impl TunnelTask {
         );
         self.docker.postpone_migration(self.channels.routing.borrow().reachable.is_empty());
 
-        let known_peer = |(node, peer): (&NodeId, &Peer)| {
-            (*node, KnownPeer { underlay: peer.underlay, is_reachable: is_reachable(node) })
-        };
-        publish(&self.known_peers, eligible.iter().map(known_peer).collect());
+        let known_peers = eligible
+            .iter()
+            .map(|(node, peer)| (*node, KnownPeer { underlay: peer.underlay, is_reachable: is_reachable(node) }));
+        publish(&self.known_peers, known_peers.collect());
 
         let excluded = self.peers.excluded.iter().map(|(node, reason)| (*node, plan::mesh_path(*reason)));
         let paths: BTreeMap<NodeId, PeerPath> =
@@ -490,7 +484,8 @@ impl TunnelTask {
     /// The path of the traffic to a peer that is eligible for the tunnel.
     fn peer_path(&self, node: &NodeId, peer: &Peer) -> PeerPath {
         match &self.tunnel {
-            Err(reason) | Ok(OpenTunnel { suspended: Some(reason), .. }) => plan::mesh_path(reason.as_str()),
+            Err(reason) => plan::mesh_path(error_chain(reason)),
+            Ok(OpenTunnel { suspended: Some(reason), .. }) => plan::mesh_path(reason.as_str()),
             Ok(open) => {
                 let state = open.paths.get(node).map_or(PathState::Undecided, PathMonitor::state);
                 plan::probed_path(&open.overlay, open.config.mtu, peer.underlay, state)
@@ -503,12 +498,8 @@ fn device_mtu(device: &str) -> Option<u32> {
     fs::read_to_string(format!("/sys/class/net/{device}/mtu")).ok()?.trim().parse().ok()
 }
 
-fn load_key(directory: &Path) -> Result<PrivateKey, String> {
-    store::private_key(directory).map_err(|error| format!("the tunnel key cannot be used: {}", chain(&error)))
-}
-
 /// Waits for the current scan, or forever if there is none.
-async fn scan_result(tunnel: &mut Result<OpenTunnel, String>) -> Option<Vec<RunningContainer>> {
+async fn scan_result(tunnel: &mut Result<OpenTunnel, ClosedReason>) -> Option<Vec<RunningContainer>> {
     if let Ok(open) = tunnel
         && let Some(result) = open.scans.join_next().await
     {
@@ -522,7 +513,7 @@ fn run_blocking<T: Send + 'static, F: FnOnce(&mut Attachments) -> io::Result<T> 
     work: F,
 ) -> impl Future<Output = io::Result<T>> + use<T, F> {
     let attachments = Arc::clone(attachments);
-    let running = spawn_blocking(move || work(&mut attachments.lock().unwrap_or_else(PoisonError::into_inner)));
+    let running = spawn_blocking(move || work(&mut attachments.lock()));
     async move { running.await.map_err(io::Error::other)? }
 }
 
@@ -552,15 +543,20 @@ mod tests {
 
     use super::super::TunnelHandle;
     use super::*;
-    use crate::testing::no_engine;
+    use crate::testing::unreachable_docker;
 
     #[tokio::test]
     async fn nodes_on_one_machine_report_a_key_and_open_no_tunnel() {
         let directory = tempfile::tempdir().unwrap();
         let switch = EbpfSwitch::of(directory.path().to_owned());
         let mut tasks = JoinSet::new();
-        let handle =
-            TunnelHandle::start(directory.path(), switch.clone(), no_engine(), CancellationToken::new(), &mut tasks);
+        let handle = TunnelHandle::start(
+            directory.path(),
+            switch.clone(),
+            unreachable_docker(),
+            CancellationToken::new(),
+            &mut tasks,
+        );
         let key = handle.report().key;
         assert!(key.is_some());
 

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use orca_model::id::ReplicaId;
-use orca_model::secret::Opaque;
+use orca_model::secret::OpaqueBytes;
 use orca_wire::message::agent::{AttachInput, InputProgress};
 use orca_wire::stream::{Receiver, StreamError};
 use tokio::io::AsyncWriteExt as _;
@@ -128,7 +128,7 @@ fn accept(progress: &mut InputProgress, message: AttachInput) -> Result<Option<A
                 .unwrap_or_default();
             let offset = progress.bytes;
             progress.bytes += rest.len() as u64;
-            Ok((!rest.is_empty()).then(|| AttachInput::Bytes { offset, bytes: Opaque(rest.to_vec()) }))
+            Ok((!rest.is_empty()).then(|| AttachInput::Bytes { offset, bytes: OpaqueBytes(rest.to_vec()) }))
         }
     }
 }
@@ -138,7 +138,7 @@ mod tests {
     use super::*;
 
     fn bytes(offset: u64, text: &str) -> AttachInput {
-        AttachInput::Bytes { offset, bytes: Opaque(text.as_bytes().to_vec()) }
+        AttachInput::Bytes { offset, bytes: OpaqueBytes(text.as_bytes().to_vec()) }
     }
 
     #[test]

@@ -10,7 +10,6 @@ use std::time::Duration;
 
 use futures_util::StreamExt as _;
 use orca_model::id::ReplicaId;
-use orca_wire::cause::chain;
 use rustix::io::Errno;
 use rustix::process::{Pid, test_kill_process};
 use tokio::sync::{Notify, Semaphore, mpsc};
@@ -36,8 +35,20 @@ pub enum Event {
     Attached,
     /// The receiver returns its [`permits`] to the semaphore.
     Output(Output),
-    /// All output was read, or the reason why not.
-    Finished(Result<(), String>),
+    /// All output was read, or reading has failed.
+    Finished(Result<(), ReadError>),
+}
+
+#[derive(Debug, thiserror::Error)]
+pub enum ReadError {
+    #[error("the container started before the client had connected")]
+    AlreadyStarted,
+    #[error(transparent)]
+    Docker(#[from] Error),
+    #[error("the connection to Docker failed: {0}")]
+    Connection(io::Error),
+    #[error("Docker closed the output of a running container")]
+    ClosedWhileRunning,
 }
 
 #[derive(Debug)]
@@ -58,24 +69,24 @@ impl Reader<'_> {
         std::future::pending().await
     }
 
-    async fn read(&self) -> Result<(), String> {
+    async fn read(&self) -> Result<(), ReadError> {
         loop {
             let attachment = match Box::pin(self.docker.attach(self.replica)).await {
                 Ok(Some(attachment)) => attachment,
-                Ok(None) => return Err("the container started before the client had connected".to_owned()),
+                Ok(None) => return Err(ReadError::AlreadyStarted),
                 // Its image is being pulled. If that fails, the client sees the attempt's result and disconnects.
                 Err(Error::NoReplica(_)) => {
                     sleep(POLL_INTERVAL).await;
                     continue;
                 }
-                Err(error) => return Err(chain(&error)),
+                Err(error) => return Err(error.into()),
             };
 
             self.send(Event::Attached);
-            self.copy(attachment).await.map_err(|error| format!("the connection to Docker failed: {error}"))?;
-            match self.state_after_output().await.map_err(|error| chain(&error))? {
+            self.copy(attachment).await.map_err(ReadError::Connection)?;
+            match self.state_after_output().await? {
                 RunState::Finished => return Ok(()),
-                RunState::Running => return Err("Docker closed the output of a running container".to_owned()),
+                RunState::Running => return Err(ReadError::ClosedWhileRunning),
                 // A failed start closes the output too, and may be repeated.
                 RunState::NotStarted => sleep(POLL_INTERVAL).await,
             }

@@ -4,25 +4,26 @@
 //! the volume holds anything but the backup. A host directory is staged in a sibling directory.
 
 use std::collections::BTreeMap;
+use std::fs;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
 use std::time::Instant;
-use std::{fs, io};
 
 use orca_backup::{Outcome, Task};
 use orca_model::backup::{Drill, Snapshot, VolumeName};
 use orca_model::desired::drill::Check;
 use orca_model::volume::Location;
-use orca_wire::cause::chain;
-use orca_wire::message::backup::{BackupStep, Staging};
+use orca_wire::cause::error_chain;
+use orca_wire::message::backup::{BackupStep, StagedCopyRequest};
+use parking_lot::Mutex;
 use tracing::warn;
 
-use super::{Backups, STAGING_DIRECTORY, exchange_directories, remove_directory, sibling_path, unexpected_outcome};
+use super::error::{BackupError, path_error, unexpected_outcome};
+use super::{Backups, STAGING_DIRECTORY, exchange_directories, remove_directory, sibling_path};
 use crate::clock::now;
+use crate::docker::Docker;
 use crate::docker::storage::renames;
 use crate::docker::storage::renames::{Rename, sync_parent};
-use crate::docker::{Docker, cause_message};
 
 const MARKER: &str = ".orca-staged";
 
@@ -31,15 +32,19 @@ const MARKER: &str = ".orca-staged";
 static STAGED_HOST_DIRECTORIES: Mutex<BTreeMap<String, PathBuf>> = Mutex::new(BTreeMap::new());
 
 impl Backups<'_> {
-    pub(super) async fn stage_copies(&self, copies: BTreeMap<VolumeName, Staging>) -> Result<(), String> {
-        for (volume, Staging { snapshot, location, in_place, is_elsewhere }) in copies {
+    pub(super) async fn stage_copies(
+        &self,
+        copies: BTreeMap<VolumeName, StagedCopyRequest>,
+    ) -> Result<(), BackupError> {
+        for (volume, StagedCopyRequest { snapshot, location, in_place, is_elsewhere }) in copies {
             let staged = match &location {
                 Location::Docker(_) => self.stage_in_docker(&volume, snapshot, is_elsewhere).await,
                 Location::Host(path) => self.stage_on_host(&volume, snapshot, path, in_place).await,
             };
-            let (location, snapshot) = staged.map_err(|reason| format!("{volume}: {reason}"))?;
+            let (location, snapshot) =
+                staged.map_err(|error| BackupError::InVolume { volume: volume.clone(), source: Box::new(error) })?;
             self.report(BackupStep::Staged(snapshot)).await;
-            self.report(BackupStep::Spare { volume, location }).await;
+            self.report(BackupStep::StagedLocation { volume, location }).await;
         }
         Ok(())
     }
@@ -49,10 +54,10 @@ impl Backups<'_> {
         volume: &VolumeName,
         snapshot_id: String,
         use_plain_name: bool,
-    ) -> Result<(Location, Snapshot), String> {
+    ) -> Result<(Location, Snapshot), BackupError> {
         let location = match use_plain_name {
-            true => self.docker.create_volume(volume).await.map_err(|error| chain(&error))?,
-            false => self.docker.create_spare(volume).await.map_err(|cause| cause_message(&cause))?,
+            true => self.docker.create_volume(volume).await?,
+            false => self.docker.create_scratch_volume(volume).await.map_err(BackupError::Engine)?,
         };
         let directory = self.directory_of(&location).await?;
         fs::write(sibling_path(&directory, MARKER), "").map_err(path_error(&directory))?;
@@ -69,7 +74,7 @@ impl Backups<'_> {
         snapshot_id: String,
         path: &str,
         in_place: bool,
-    ) -> Result<(Location, Snapshot), String> {
+    ) -> Result<(Location, Snapshot), BackupError> {
         // This also checks that the path may be mounted and contains no symbolic link.
         let directory = self.directory_of(&Location::Host(path.to_owned())).await;
 
@@ -78,17 +83,17 @@ impl Backups<'_> {
         if !(is_absent && fs::canonicalize(parent).is_ok_and(|resolved| resolved == parent)) {
             let directory = directory?;
             if device_of(&directory)? != device_of(parent)? {
-                return Err(format!("{path} is a mount point and cannot be replaced; restore it with `restic`"));
+                return Err(BackupError::MountPoint(path.to_owned()));
             }
             if !in_place && fs::read_dir(&directory).map_err(path_error(&directory))?.next().is_some() {
-                return Err(format!("{path} is not empty on this node; move it away first"));
+                return Err(BackupError::NotEmpty(path.to_owned()));
             }
         }
 
         let target = PathBuf::from(format!("{path}{STAGING_DIRECTORY}"));
         let spare = if in_place { format!("{path}.orca-replaced-{}", now().0) } else { path.to_owned() };
         let restored = target.join(volume.volume.hyphenated());
-        STAGED_HOST_DIRECTORIES.lock().unwrap_or_else(PoisonError::into_inner).insert(spare.clone(), restored);
+        STAGED_HOST_DIRECTORIES.lock().insert(spare.clone(), restored);
         let (_, snapshot) = self.restore_into(volume, snapshot_id, target).await?;
 
         if in_place {
@@ -104,19 +109,19 @@ impl Backups<'_> {
         volume: &VolumeName,
         snapshot_id: String,
         target: PathBuf,
-    ) -> Result<(PathBuf, Snapshot), String> {
+    ) -> Result<(PathBuf, Snapshot), BackupError> {
         remove_directory(target.clone()).await?;
         let restored = target.join(volume.volume.hyphenated());
         let task =
             Task::Restore { volume: volume.clone(), snapshot: Some(snapshot_id), host: String::new(), into: target };
         match self.run_job(Some(volume), task).await? {
             Outcome::Restored(snapshot) => Ok((restored, snapshot)),
-            other => Err(unexpected_outcome(&other)),
+            other => Err(unexpected_outcome(other)),
         }
     }
 
     /// Puts staged copies into service. Each pair has a staged copy and the current copy that it replaces, if any.
-    pub(super) async fn commit(&self, copies: &[(Location, Option<Location>)]) -> Result<(), String> {
+    pub(super) async fn commit(&self, copies: &[(Location, Option<Location>)]) -> Result<(), BackupError> {
         let current: Vec<Location> = copies.iter().filter_map(|(_, current)| current.clone()).collect();
         self.docker.check_no_writers(&current).await?;
 
@@ -139,11 +144,11 @@ impl Backups<'_> {
             }
         }
 
-        renames::apply(self.docker.restore_journal(), planned)
+        Ok(renames::apply(self.docker.restore_journal(), planned)?)
     }
 
     /// Makes a staged copy permanent, and returns its directory.
-    async fn make_permanent(&self, spare: &Location) -> Result<PathBuf, String> {
+    async fn make_permanent(&self, spare: &Location) -> Result<PathBuf, BackupError> {
         let directory = match spare {
             Location::Docker(_) => {
                 let directory = self.directory_of(spare).await?;
@@ -155,17 +160,18 @@ impl Backups<'_> {
                 PathBuf::from(path)
             }
         };
-        sync_parent(&directory).map(|()| directory)
+        sync_parent(&directory)?;
+        Ok(directory)
     }
 
     /// Tests a restore of several volumes together, and runs `command` on the restored copies. With `check`, it also
     /// checks the integrity of the repository.
-    pub(super) async fn drill_set(
+    pub(super) async fn test_restore_of_set(
         &self,
         snapshots: BTreeMap<VolumeName, String>,
         command: Option<Box<Check>>,
         check: bool,
-    ) -> Result<(), String> {
+    ) -> Result<(), BackupError> {
         let mut drills = Vec::new();
         let mut copies = BTreeMap::new();
         for (volume, snapshot_id) in snapshots {
@@ -178,21 +184,22 @@ impl Backups<'_> {
                     copies.insert(volume.clone(), location);
                     Drill { at, snapshot: Some((snapshot.id, snapshot.at)), took_ms, reason: None }
                 }
-                Err(reason) => Drill { at, snapshot: None, took_ms, reason: Some(reason) },
+                Err(error) => Drill { at, snapshot: None, took_ms, reason: Some(error_chain(&error)) },
             };
             drills.push((volume, drill));
         }
 
         let mut check_error = match command {
             Some(command) if copies.len() == drills.len() => {
-                self.with_heartbeats(Box::pin(self.docker.check_restored(&command, &copies))).await.err()
+                let checked = self.with_heartbeats(Box::pin(self.docker.run_restore_check(&command, &copies))).await;
+                checked.err().map(|error| error_chain(&error))
             }
             Some(_) => Some("the check command did not run, because another volume cannot be restored".to_owned()),
             None => None,
         };
         self.with_heartbeats(super::remove_temporary_data(self.docker)).await;
         if check {
-            check_error = check_error.or(self.run_job(None, Task::Check).await.err());
+            check_error = check_error.or(self.run_job(None, Task::Check).await.err().map(|error| error_chain(&error)));
         }
 
         for (volume, mut drill) in drills {
@@ -205,33 +212,28 @@ impl Backups<'_> {
 
 /// Deletes check containers and uncommitted copies. `directories` are those of the cluster's Docker volumes.
 pub(super) async fn discard(docker: &Docker, directories: &[PathBuf]) {
-    let mut results = vec![docker.remove_checks().await.map_err(|cause| cause_message(&cause))];
+    let mut results = vec![docker.remove_check_containers().await.map_err(BackupError::Engine)];
     for directory in directories.iter().filter(|directory| sibling_path(directory, MARKER).is_file()) {
         // Docker stores a volume in `NAME/_data`.
         let Some(name) = directory.parent().and_then(Path::file_name) else { continue };
-        results.push(docker.remove_spare(&name.to_string_lossy()).await.map_err(|cause| cause_message(&cause)));
+        results.push(docker.remove_scratch_volume(&name.to_string_lossy()).await.map_err(BackupError::Engine));
     }
 
-    let host_directories = std::mem::take(&mut *STAGED_HOST_DIRECTORIES.lock().unwrap_or_else(PoisonError::into_inner));
+    let host_directories = std::mem::take(&mut *STAGED_HOST_DIRECTORIES.lock());
     for directory in host_directories.values().filter_map(|restored| restored.parent()) {
         results.push(remove_directory(directory.to_owned()).await);
     }
 
     for error in results.into_iter().filter_map(Result::err) {
-        warn!(error, "cannot delete the temporary data of a restore or drill");
+        warn!(error = error_chain(&error), "cannot delete the temporary data of a restore or drill");
     }
 }
 
-fn staged_host_directory(path: &str) -> Result<PathBuf, String> {
-    let staged = STAGED_HOST_DIRECTORIES.lock().unwrap_or_else(PoisonError::into_inner).get(path).cloned();
-    staged.ok_or_else(|| format!("the restored data for {path} was discarded"))
+fn staged_host_directory(path: &str) -> Result<PathBuf, BackupError> {
+    let staged = STAGED_HOST_DIRECTORIES.lock().get(path).cloned();
+    staged.ok_or_else(|| BackupError::Discarded(path.to_owned()))
 }
 
-fn device_of(path: &Path) -> Result<u64, String> {
+fn device_of(path: &Path) -> Result<u64, BackupError> {
     fs::metadata(path).map(|metadata| metadata.dev()).map_err(path_error(path))
-}
-
-fn path_error(path: &Path) -> impl Fn(io::Error) -> String {
-    let path = path.to_owned();
-    move |error| format!("{}: {error}", path.display())
 }

@@ -4,11 +4,12 @@ use std::path::Path;
 
 use orca_backup::{Access, Job, Outcome, RunningJob, Task, WorkerMessage};
 use orca_wire::Stream;
-use orca_wire::cause::chain;
+use orca_wire::cause::error_chain;
 use orca_wire::message::backup::BackupStep;
 use orca_wire::stream::StreamError;
 
-use super::{OWN_BINARY, unexpected_outcome};
+use super::OWN_BINARY;
+use super::error::{BackupError, unexpected_outcome};
 
 /// Stores the cluster state that follows on the stream. If the client disconnects, the backup process exits.
 pub async fn create(access: Access, task: Task, mut stream: Stream) -> Result<(), StreamError> {
@@ -16,8 +17,8 @@ pub async fn create(access: Access, task: Task, mut stream: Stream) -> Result<()
     let work = async {
         let step = match run_create_job(access, task, &mut stream).await? {
             Ok(Outcome::StateCreated(backup)) => BackupStep::StateCreated(backup),
-            Ok(other) => BackupStep::Failed { volume: None, reason: unexpected_outcome(&other) },
-            Err(reason) => BackupStep::Failed { volume: None, reason },
+            Ok(other) => BackupStep::Failed { volume: None, reason: error_chain(&unexpected_outcome(other)) },
+            Err(error) => BackupStep::Failed { volume: None, reason: error_chain(&error) },
         };
         stream.respond(&step).await
     };
@@ -33,11 +34,11 @@ async fn run_create_job(
     access: Access,
     task: Task,
     stream: &mut Stream,
-) -> Result<Result<Outcome, String>, StreamError> {
+) -> Result<Result<Outcome, BackupError>, StreamError> {
     let job = Job { access, task };
     let mut worker = match RunningJob::start(Path::new(OWN_BINARY), &job).await {
         Ok(worker) => worker,
-        Err(error) => return Ok(Err(chain(&error))),
+        Err(error) => return Ok(Err(error.into())),
     };
 
     let mut accepts_input = true;
@@ -49,9 +50,9 @@ async fn run_create_job(
     loop {
         match worker.next().await {
             Ok(WorkerMessage::Ended(outcome)) => return Ok(Ok(outcome)),
-            Ok(WorkerMessage::Failed(reason)) => return Ok(Err(reason)),
+            Ok(WorkerMessage::Failed(reason)) => return Ok(Err(BackupError::JobFailed(reason))),
             Ok(_) => {}
-            Err(error) => return Ok(Err(chain(&error))),
+            Err(error) => return Ok(Err(error.into())),
         }
     }
 }
@@ -63,7 +64,7 @@ pub async fn read(access: Access, id: String, mut stream: Stream) -> Result<(), 
         let job = Job { access, task: Task::ReadState { id } };
         let failure = match RunningJob::start(Path::new(OWN_BINARY), &job).await {
             Ok(worker) => forward_state(worker, &mut stream).await?,
-            Err(error) => Some(chain(&error)),
+            Err(error) => Some(error_chain(&error)),
         };
         match failure {
             None => stream.finish().await,
@@ -92,7 +93,7 @@ async fn forward_state(mut worker: RunningJob, stream: &mut Stream) -> Result<Op
                 | WorkerMessage::CheckIdle,
             ) => {}
             Ok(WorkerMessage::Failed(reason)) => return Ok(Some(reason)),
-            Err(error) => return Ok(Some(chain(&error))),
+            Err(error) => return Ok(Some(error_chain(&error))),
         }
     }
 }

@@ -4,7 +4,7 @@ use std::process::ExitCode;
 
 use clap::Args;
 
-use crate::commands::done;
+use crate::commands::exit_success;
 use crate::exit::Failure;
 use crate::output::Output;
 
@@ -14,9 +14,9 @@ pub struct CompletionsArgs {
     pub shell: clap_complete::Shell,
 }
 
-pub fn run(args: &CompletionsArgs, mut tree: clap::Command, output: &Output) -> Result<ExitCode, Failure> {
+pub fn run(args: &CompletionsArgs, mut root_command: clap::Command, output: &Output) -> Result<ExitCode, Failure> {
     let mut script = Vec::new();
-    clap_complete::generate(args.shell, &mut tree, "orca", &mut script);
+    clap_complete::generate(args.shell, &mut root_command, "orca", &mut script);
     output.print(&String::from_utf8_lossy(&script));
-    done()
+    exit_success()
 }

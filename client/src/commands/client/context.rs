@@ -9,16 +9,16 @@ use orca_wire::identity::Identity;
 use orca_wire::message::client::{Request, Response};
 use serde::Serialize;
 
-use crate::commands::{done, terminal};
+use crate::commands::{exit_success, terminal};
 use crate::context::{ClientEnvironment, ClusterTarget, Credential, Origin, parse_token, with_port};
 use crate::exit::{Exit, Failure};
-use crate::moment;
 use crate::output::Output;
 use crate::output::text::{Align, Text, TextStyle, table};
 use crate::session::Session;
+use crate::time;
 
 #[derive(Debug, Subcommand)]
-pub enum Contexts {
+pub enum ContextCommand {
     /// Add a context for a cluster; the token is read from standard input, a prompt or $ORCA_TOKEN
     Add(ContextAddArgs),
     /// Set the current context
@@ -51,14 +51,14 @@ pub struct ContextUseArgs {
     pub name: String,
 }
 
-pub async fn run(command: Contexts, output: &Output) -> Result<ExitCode, Failure> {
+pub async fn run(command: ContextCommand, output: &Output) -> Result<ExitCode, Failure> {
     match command {
-        Contexts::Add(args) => add(args, output).await,
-        Contexts::Use(ContextUseArgs { name }) => {
+        ContextCommand::Add(args) => add(args, output).await,
+        ContextCommand::Use(ContextUseArgs { name }) => {
             ClientEnvironment::read().file()?.make_current(&name)?;
             print_result(output, &name, "this is now the current context")
         }
-        Contexts::List => list(output),
+        ContextCommand::List => list(output),
     }
 }
 
@@ -69,19 +69,19 @@ async fn add(args: ContextAddArgs, output: &Output) -> Result<ExitCode, Failure>
     let file = environment.file()?;
     if !replace && file.load()?.contexts.contains_key(&name) {
         return Err(Failure::new(Exit::Conflict, format!("the context `{name}` already exists"))
-            .fix("choose another name, or replace it with --replace"));
+            .with_fix("choose another name, or replace it with --replace"));
     }
 
     let access = match identity {
         Some(directory) => {
-            let identity = Identity::load(&directory, None, moment::now())
+            let identity = Identity::load(&directory, None, time::now())
                 .map_err(|error| Failure::from_error(Exit::Unauthorised, &error))?;
             Access::Certificate(identity)
         }
         None => {
             let text = match environment.token {
                 Some(token) => token.into(),
-                None => terminal::secret("Token")?,
+                None => terminal::read_secret("Token")?,
             };
             Access::Token(parse_token(&text)?)
         }
@@ -93,7 +93,7 @@ async fn add(args: ContextAddArgs, output: &Output) -> Result<ExitCode, Failure>
     let response = match response {
         // An unreachable server may come back. A wrong server or rejected credentials are permanent errors.
         Err(failure) if failure.exit != Exit::Unreachable || failure.untrusted_peer => {
-            return Err(failure.why(format!("the context `{name}` was not added")));
+            return Err(failure.with_cause(format!("the context `{name}` was not added")));
         }
         response => response,
     };
@@ -113,7 +113,7 @@ async fn add(args: ContextAddArgs, output: &Output) -> Result<ExitCode, Failure>
         Err(failure) => {
             let hint = format!("when the cluster is reachable, switch to it: orca context use {name}");
             output.warn(&format!("`{name}` was added, but {}; {hint}", failure.message));
-            done()
+            exit_success()
         }
     }
 }
@@ -123,12 +123,13 @@ fn print_result(output: &Output, name: &str, text: &str) -> Result<ExitCode, Fai
     struct ContextOutput<'a> {
         context: &'a str,
     }
+
     if output.json {
-        output.object("context", &ContextOutput { context: name });
+        output.print_json("context", &ContextOutput { context: name });
     } else {
         output.print(&format!("{name}: {text}.\n"));
     }
-    done()
+    exit_success()
 }
 
 fn list(output: &Output) -> Result<ExitCode, Failure> {
@@ -156,17 +157,20 @@ fn list(output: &Output) -> Result<ExitCode, Failure> {
     let rows: Vec<ContextRow> = rows.collect();
 
     if output.json {
-        output.object("contexts", &ContextList { contexts: rows });
-        return done();
+        output.print_json("contexts", &ContextList { contexts: rows });
+        return exit_success();
     }
     if rows.is_empty() {
-        output.notice(&Text::plain(format!("There are no contexts in {}", file.path().display())));
+        output.print_notice(&Text::plain(format!("There are no contexts in {}", file.path().display())));
     }
 
     let rows = rows.into_iter().map(|row| {
-        let mark = if row.current { Text::of(TextStyle::Green, "●") } else { Text::plain(" ") };
-        vec![mark.and(TextStyle::Plain, format!(" {}", row.name)), Text::of(TextStyle::Dim, row.addresses.join(", "))]
+        let mark = if row.current { Text::styled(TextStyle::Green, "●") } else { Text::plain(" ") };
+        vec![
+            mark.append(TextStyle::Plain, format!(" {}", row.name)),
+            Text::styled(TextStyle::Dim, row.addresses.join(", ")),
+        ]
     });
-    output.lines(&table(0, &[Align::Left, Align::Left], rows.collect()));
-    done()
+    output.print_lines(&table(0, &[Align::Left, Align::Left], rows.collect()));
+    exit_success()
 }

@@ -8,7 +8,7 @@ use clap::Args;
 use clap_mangen::Man;
 use clap_mangen::roff::{Roff, roman};
 
-use crate::commands::done;
+use crate::commands::exit_success;
 use crate::exit::Failure;
 
 #[derive(Debug, Clone, Args)]
@@ -17,14 +17,15 @@ pub struct ManArgs {
     pub directory: PathBuf,
 }
 
-pub fn run(args: &ManArgs, mut tree: clap::Command) -> Result<ExitCode, Failure> {
+pub fn run(args: &ManArgs, mut root_command: clap::Command) -> Result<ExitCode, Failure> {
     // Building gives each subcommand the global options and its full name, such as `orca-job-run`.
-    tree.build();
+    root_command.build();
     let directory = &args.directory;
-    fs::create_dir_all(directory).and_then(|()| write_pages(&tree, directory)).map_err(|error| {
-        Failure::input(format!("cannot write the manual pages to {}", directory.display())).why(error.to_string())
+    fs::create_dir_all(directory).and_then(|()| write_pages(&root_command, directory)).map_err(|error| {
+        Failure::invalid_input(format!("cannot write the manual pages to {}", directory.display()))
+            .with_cause(error.to_string())
     })?;
-    done()
+    exit_success()
 }
 
 /// Writes the page of a command and the pages of its visible subcommands.
@@ -34,16 +35,19 @@ fn write_pages(command: &clap::Command, directory: &Path) -> io::Result<()> {
         .date("\"\"")
         .source(concat!("Orca ", env!("CARGO_PKG_VERSION")))
         .manual("Orca Manual");
+
     let mut page = Vec::new();
     man.render(&mut page)?;
-    sections(&command.get_after_help().map(ToString::to_string).unwrap_or_default()).to_writer(&mut page)?;
+    help_sections(&command.get_after_help().map(ToString::to_string).unwrap_or_default()).to_writer(&mut page)?;
     fs::write(directory.join(man.get_filename()), page)?;
-    command.get_subcommands().filter(|below| !below.is_hide_set()).try_for_each(|below| write_pages(below, directory))
+
+    let mut visible = command.get_subcommands().filter(|subcommand| !subcommand.is_hide_set());
+    visible.try_for_each(|subcommand| write_pages(subcommand, directory))
 }
 
 /// Converts the examples, environment variables and exit codes of the help to sections. clap_mangen would join all
 /// their lines into one paragraph.
-fn sections(help: &str) -> Roff {
+fn help_sections(help: &str) -> Roff {
     let mut roff = Roff::new();
     for block in help.split("\n\n") {
         let Some((heading, body)) = block.split_once(":\n") else { continue };

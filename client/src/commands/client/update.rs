@@ -14,16 +14,15 @@ use orca_model::release;
 use orca_model::release::{Release, Version};
 use orca_model::spec::Update;
 use orca_model::status::NodeStatus;
-use orca_wire::message::client::{Request, Response};
+use orca_wire::message::call;
 use serde::Serialize;
 
 use self::source::Source;
-use crate::commands::{done, session};
+use crate::commands::{connect_session, exit_success};
 use crate::exit::Failure;
 use crate::options::GlobalOptions;
 use crate::output::Output;
 use crate::output::text::{Align, Text, TextStyle, table};
-use crate::session::{Session, unexpected};
 
 #[derive(Debug, Clone, Args)]
 pub struct UpdateArgs {
@@ -69,24 +68,27 @@ pub async fn run(args: &UpdateArgs, global: &GlobalOptions, output: &Output) -> 
         return check(args, global, output).await;
     }
     // Scripts without `--check` and without `-y` get a usage error, whatever the state of the cluster.
-    if !output.yes && !output.is_interactive {
-        return Err(Failure::input("confirmation is required to update the cluster")
-            .fix("pass -y to confirm, or --check to only report the newest release"));
+    if !output.assume_yes && !output.is_interactive {
+        return Err(Failure::invalid_input("confirmation is required to update the cluster")
+            .with_fix("pass -y to confirm, or --check to only report the newest release"));
     }
-    let session = session(global).await?;
+    let session = connect_session(global).await?;
     if args.rollback {
         return Box::pin(cluster::roll_back(&session, output)).await;
     }
-    let source = Source::new(args.from.as_deref(), args.key.as_deref(), configured(&session).await?)?;
+    let source = Source::new(args.from.as_deref(), args.key.as_deref(), session.call(call::UpdateSource).await?)?;
     Box::pin(cluster::update(&session, &source, args.snapshot.clone(), global, output)).await
 }
 
 async fn check(args: &UpdateArgs, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
-    let (configured, nodes) = match versions(global).await {
-        Ok(versions) => versions,
+    let (configured, nodes) = match settings_and_nodes(global).await {
+        Ok(result) => result,
         // Without a cluster, this binary can still be checked.
         Err(failure) => {
-            output.notice(&Text::of(TextStyle::Dim, format!("The versions of the nodes are unknown: {failure}")));
+            output.print_notice(&Text::styled(
+                TextStyle::Dim,
+                format!("The versions of the nodes are unknown: {failure}"),
+            ));
             (None, Vec::new())
         }
     };
@@ -94,7 +96,7 @@ async fn check(args: &UpdateArgs, global: &GlobalOptions, output: &Output) -> Re
     let source = Source::new(args.from.as_deref(), args.key.as_deref(), configured)?;
     let key_text = source.required_key()?;
     let index = &source.index;
-    let target = release::own_target();
+    let target = release::current_platform();
     let list = source.list().await?;
     let newest = release::newest(&list.releases, &target)
         .ok_or_else(|| Failure::general(format!("{index} lists no release for this machine ({target})")))?;
@@ -102,72 +104,68 @@ async fn check(args: &UpdateArgs, global: &GlobalOptions, output: &Output) -> Re
     // If the key had to be passed to this command, the install script may need it too.
     let key = if args.key.is_some() { format!(" --key {key_text}") } else { String::new() };
     print_check_result(output, index, &key, newest, nodes);
-    done()
+    exit_success()
 }
 
 /// The cluster's `[update]` settings and its nodes.
-async fn versions(global: &GlobalOptions) -> Result<(Option<Update>, Vec<NodeStatus>), Failure> {
-    let session = session(global).await?;
-    let update = configured(&session).await?;
-    match session.request(&Request::Nodes).await? {
-        Response::Nodes { nodes } => Ok((update, nodes)),
-        other => Err(unexpected(&other)),
-    }
-}
-
-/// The `[update]` settings of the cluster.
-pub async fn configured(session: &Session) -> Result<Option<Update>, Failure> {
-    match session.request(&Request::UpdateSource).await? {
-        Response::UpdateSource { update } => Ok(update),
-        other => Err(unexpected(&other)),
-    }
+async fn settings_and_nodes(global: &GlobalOptions) -> Result<(Option<Update>, Vec<NodeStatus>), Failure> {
+    let session = connect_session(global).await?;
+    let update = session.call(call::UpdateSource).await?;
+    let nodes = session.call(call::Nodes).await?;
+    Ok((update, nodes))
 }
 
 /// `key` is the `--key` argument to append to the install command, or an empty string.
 fn print_check_result(output: &Output, index: &str, key: &str, newest: &Release, nodes: Vec<NodeStatus>) {
     let client = env!("CARGO_PKG_VERSION");
     let base = index.rsplit_once('/').map_or(index, |(base, _)| base);
-    let is_old = |version: &str| version.parse::<Version>().is_ok_and(|version| version < newest.version);
-    let node_version =
-        |node: NodeStatus| NodeVersion { node: node.name, version: node.facts.map(|facts| facts.version) };
-    let nodes: Vec<NodeVersion> = nodes.into_iter().map(node_version).collect();
-    let old_nodes = nodes.iter().filter(|node| node.version.as_deref().is_some_and(is_old)).count();
+    let nodes: Vec<NodeVersion> = nodes
+        .into_iter()
+        .map(|node| NodeVersion { node: node.name, version: node.facts.map(|facts| facts.version) })
+        .collect();
+    let node_versions = nodes.iter().filter_map(|node| node.version.as_deref());
+    let old_nodes = node_versions.filter(|version| is_older(version, newest)).count();
 
     let report = UpdateOutput {
         client,
         newest,
         url: format!("{base}/{}", newest.file),
-        outdated: is_old(client) || old_nodes > 0,
+        outdated: is_older(client, newest) || old_nodes > 0,
         nodes,
         install: format!("curl -fsSL {base}/install.sh | sh -s -- --from {base}{key}"),
     };
     if output.json {
-        output.object("update", &report);
+        output.print_json("update", &report);
         return;
     }
 
     let version = &newest.version;
-    let line = match (is_old(client), old_nodes) {
+    let line = match (is_older(client, newest), old_nodes) {
         (true, _) => format!("Orca {version} is available; this binary is version {client}"),
         (false, 0) => format!("Orca {client} is up to date; the newest release is {version}"),
         (false, old) => format!("Orca {version} is available; {} run an older version", count(old as u64, "node")),
     };
     output.print(&format!("{line}\n"));
 
-    let row = |node: &NodeVersion| {
-        let version = match &node.version {
-            Some(version) => {
-                Text::of(if is_old(version) { TextStyle::Yellow } else { TextStyle::Plain }, version.clone())
-            }
-            None => Text::of(TextStyle::Dim, "unknown (not reported)"),
-        };
-        vec![Text::of(TextStyle::Bold, node.node.clone()), version]
-    };
-    output.lines(&table(2, &[Align::Left; 2], report.nodes.iter().map(row).collect()));
+    let rows = report.nodes.iter().map(|node| node_row(node, newest));
+    output.print_lines(&table(2, &[Align::Left; 2], rows.collect()));
 
     if report.outdated {
         output.print(&format!("Install it on each machine: {}\n", report.install));
-        output.notice(&Text::of(TextStyle::Dim, "Without --check, this command installs it on all nodes."));
-        output.notice(&Text::of(TextStyle::Dim, format!("sha256 of {}: {}", newest.file, newest.sha256)));
+        output.print_notice(&Text::styled(TextStyle::Dim, "Without --check, this command installs it on all nodes."));
+        output.print_notice(&Text::styled(TextStyle::Dim, format!("sha256 of {}: {}", newest.file, newest.sha256)));
     }
+}
+
+fn is_older(version: &str, release: &Release) -> bool {
+    version.parse::<Version>().is_ok_and(|version| version < release.version)
+}
+
+fn node_row(node: &NodeVersion, newest: &Release) -> Vec<Text> {
+    let version = match &node.version {
+        Some(version) if is_older(version, newest) => Text::styled(TextStyle::Yellow, version.clone()),
+        Some(version) => Text::plain(version.clone()),
+        None => Text::styled(TextStyle::Dim, "unknown (not reported)"),
+    };
+    vec![Text::styled(TextStyle::Bold, node.node.clone()), version]
 }

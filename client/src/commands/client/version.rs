@@ -5,7 +5,7 @@ use std::process::ExitCode;
 use orca_wire::message::client::{Request, Response};
 use serde::Serialize;
 
-use crate::commands::{done, session};
+use crate::commands::{connect_session, exit_success};
 use crate::exit::Failure;
 use crate::options::GlobalOptions;
 use crate::output::Output;
@@ -20,7 +20,7 @@ pub async fn run(global: &GlobalOptions, output: &Output) -> Result<ExitCode, Fa
     }
 
     let client = env!("CARGO_PKG_VERSION");
-    let response = async { session(global).await?.request(&Request::Whoami).await }.await;
+    let response = async { connect_session(global).await?.request(&Request::Whoami).await }.await;
     let server = match &response {
         Ok(Response::Whoami { version, cluster, .. }) => Some((version.as_str(), cluster.as_str())),
         Ok(_) | Err(_) => None,
@@ -28,16 +28,16 @@ pub async fn run(global: &GlobalOptions, output: &Output) -> Result<ExitCode, Fa
 
     if output.json {
         let (server, cluster) = server.unzip();
-        output.object("version", &Versions { client, server, cluster });
-        return done();
+        output.print_json("version", &Versions { client, server, cluster });
+        return exit_success();
     }
 
     output.print(&format!("orca {client}\n"));
     match (server, &response) {
         (Some((server, cluster)), _) => output.print(&format!("server {server} (cluster {cluster})\n")),
         // An unavailable server is not a failure of this command.
-        (None, Err(failure)) => output.notice(&Text::of(TextStyle::Dim, format!("server: {failure}"))),
+        (None, Err(failure)) => output.print_notice(&Text::styled(TextStyle::Dim, format!("server: {failure}"))),
         (None, Ok(_)) => {}
     }
-    done()
+    exit_success()
 }

@@ -10,17 +10,17 @@ use std::time::Duration;
 use clap::Args;
 use orca_config::generate::{Draft, draft};
 use orca_model::id::Label;
-use orca_wire::message::client::{Ask, AskResponse, Conversation, Generate, Generated, Request, Response};
+use orca_wire::message::call;
+use orca_wire::message::client::{Ask, AskResponse, Conversation, Generate, Generated};
 use serde::Serialize;
 
-use self::output as screen;
+use self::output as display;
 use crate::commands::project::init;
-use crate::commands::{done, open_session};
+use crate::commands::{exit_success, open_session};
 use crate::exit::{Exit, Failure};
 use crate::options::GlobalOptions;
 use crate::output::Output;
 use crate::output::text::{Text, TextStyle};
-use crate::session::unexpected;
 
 /// Longer than the server's own timeout for the language model.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(100);
@@ -56,40 +56,37 @@ pub struct GenerateArgs {
 pub async fn ask(args: AskArgs, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
     let session = open_session(global, global.timeout.or(Some(RESPONSE_TIMEOUT))).await?;
     let mut question = args.question.join(" ");
-    let mut before: Option<Conversation> = None;
+    let mut conversation: Option<Conversation> = None;
 
     loop {
-        let ask = Ask { question: question.clone(), before: before.clone(), without_model: args.no_model };
-        let response = match session.request(&Request::Ask(Box::new(ask))).await? {
-            Response::AskResponse(response) => *response,
-            other => return Err(unexpected(&other)),
-        };
+        let ask = Ask { question: question.clone(), before: conversation.clone(), without_model: args.no_model };
+        let response = session.call(call::Ask(Box::new(ask))).await?;
         if output.json {
-            output.object("answer", &response);
-            return done();
+            output.print_json("answer", &response);
+            return exit_success();
         }
 
-        let display = output.screen(response.answer.at);
-        output.lines(&screen::render_response(&display, &response, before.is_none()));
+        let screen = output.screen(response.answer.at);
+        output.print_lines(&display::render_response(&screen, &response, conversation.is_none()));
         if let Some(reason) = &response.model_failed {
             output.warn(&format!("this is the built-in answer, because the model did not write one: {reason}"));
         }
 
         // Only a model can handle follow-up questions.
-        let AskResponse { answer, explanation: Some(explanation), .. } = response else { return done() };
-        if !output.is_interactive || !output.out_is_terminal || output.quiet {
-            return done();
+        let AskResponse { answer, explanation: Some(explanation), .. } = response else { return exit_success() };
+        if !output.is_interactive || !output.stdout_is_terminal || output.quiet {
+            return exit_success();
         }
 
         let claims: Vec<String> = explanation.claims.iter().map(|claim| claim.text.clone()).collect();
-        let mut turns = before.map(|before| before.turns).unwrap_or_default();
+        let mut turns = conversation.map(|conversation| conversation.turns).unwrap_or_default();
         turns.push((question, claims.join(" ")));
-        before = Some(Conversation { answer, turns });
+        conversation = Some(Conversation { answer, turns });
 
         output.print_to_stderr("\nask more, or press Enter to end: ");
         question = match read_line().await {
             Some(line) if !line.trim().is_empty() => line.trim().to_owned(),
-            Some(_) | None => return done(),
+            Some(_) | None => return exit_success(),
         };
     }
 }
@@ -117,10 +114,7 @@ pub async fn generate(args: GenerateArgs, global: &GlobalOptions, output: &Outpu
         (false, Err(failure)) => return Err(failure),
         (false, Ok(session)) => {
             let generate = Generate { description, project, without_model: false };
-            match session.request(&Request::Generate(generate)).await? {
-                Response::Generated(generated) => generated,
-                other => return Err(unexpected(&other)),
-            }
+            session.call(call::Generate(generate)).await?
         }
     };
 
@@ -135,8 +129,8 @@ pub async fn generate(args: GenerateArgs, global: &GlobalOptions, output: &Outpu
     }
 
     if output.json {
-        output.object("generated", &GenerateOutput { generated: &generated, written: path });
-        return done();
+        output.print_json("generated", &GenerateOutput { generated: &generated, written: path });
+        return exit_success();
     }
 
     match path {
@@ -147,15 +141,15 @@ pub async fn generate(args: GenerateArgs, global: &GlobalOptions, output: &Outpu
         output.warn(&format!("this file is made of templates, because the model did not write one: {reason}"));
     }
     for note in &generated.notes {
-        output.notice(&Text::of(TextStyle::Dim, "  note  ").and(TextStyle::Plain, note));
+        output.print_notice(&Text::styled(TextStyle::Dim, "  note  ").append(TextStyle::Plain, note));
     }
-    done()
+    exit_success()
 }
 
 fn generate_from_templates(description: &str, project: &Label) -> Result<Generated, Failure> {
     let Draft { file, notes } = draft(description, project);
     let Some(file) = file else {
-        return Err(Failure::input("nothing in this is known").fix(
+        return Err(Failure::invalid_input("nothing in this is known").with_fix(
             "name what should run, for example \"postgres and a web app on example.com\"; `orca init` lists templates",
         ));
     };

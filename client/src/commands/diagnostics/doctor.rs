@@ -11,17 +11,19 @@ use orca_diagnose::doctor;
 use orca_model::diagnosis::finding::Finding;
 use orca_model::report::replica::Engine;
 use orca_transfer::docker::socket_from_environment;
-use orca_wire::message::client::{Request, Response};
+use orca_wire::message::call;
+use orca_wire::message::client::Request;
+use orca_wire::message::output::Whoami;
 use serde::Serialize;
 
-use crate::commands::{chosen, done};
+use crate::commands::{exit_success, selected_cluster};
 use crate::context::ClientEnvironment;
 use crate::exit::{Exit, Failure};
 use crate::host::Host;
 use crate::options::GlobalOptions;
 use crate::output::Output;
 use crate::output::text::{Text, TextStyle};
-use crate::session::{Session, unexpected};
+use crate::session::{Session, decode};
 
 #[derive(Debug, Clone, Args)]
 pub struct DoctorArgs {
@@ -43,11 +45,12 @@ pub async fn run(
 
     let environment = ClientEnvironment::read();
     let machine = host.inspect();
-    let mut findings = if machine.is_witness { Vec::new() } else { vec![docker()] };
-    findings.extend(args.unseal_key.as_deref().map(unseal_key));
+    let mut findings = if machine.is_witness { Vec::new() } else { vec![check_docker()] };
+    findings.extend(args.unseal_key.as_deref().map(check_unseal_key));
     findings.extend(machine.findings);
 
-    let is_unconfigured = chosen(global, &environment).is_err_and(|failure| failure.exit == Exit::Unreachable);
+    let is_unconfigured =
+        selected_cluster(global, &environment).is_err_and(|failure| failure.exit == Exit::Unreachable);
     let (connection_findings, server_findings) = match is_unconfigured && machine.is_agent {
         true => {
             let message = "not checked, because this machine is an agent and has no context";
@@ -56,7 +59,7 @@ pub async fn run(
                 Vec::new(),
             )
         }
-        false => cluster(global, &environment).await,
+        false => check_cluster(global, &environment).await,
     };
 
     let runs_here = machine.is_running || connection_findings.first().is_some_and(|finding| finding.ok);
@@ -69,14 +72,14 @@ pub async fn run(
 
     let problem_count = findings.iter().filter(|finding| !finding.ok).count();
     if output.json {
-        output.object("doctor", &DoctorOutput { findings });
+        output.print_json("doctor", &DoctorOutput { findings });
     } else {
-        output.lines(&findings.iter().flat_map(lines).collect::<Vec<_>>());
+        output.print_lines(&findings.iter().flat_map(finding_lines).collect::<Vec<_>>());
     }
-    if problem_count > 0 { Ok(Exit::General.into()) } else { done() }
+    if problem_count > 0 { Ok(Exit::General.into()) } else { exit_success() }
 }
 
-pub fn lines(finding: &Finding) -> Vec<Text> {
+pub fn finding_lines(finding: &Finding) -> Vec<Text> {
     let (style, mark) = match (finding.ok, &finding.fix) {
         (true, _) if finding.unknown => (TextStyle::Yellow, "?"),
         (true, None) => (TextStyle::Green, "✔"),
@@ -84,42 +87,39 @@ pub fn lines(finding: &Finding) -> Vec<Text> {
         (false, _) => (TextStyle::Red, "✖"),
     };
     let mut lines = vec![
-        Text::of(style, format!("{mark} "))
-            .and(TextStyle::Bold, finding.subject.clone())
-            .and(TextStyle::Plain, format!("  {}", finding.message)),
+        Text::styled(style, format!("{mark} "))
+            .append(TextStyle::Bold, finding.subject.clone())
+            .append(TextStyle::Plain, format!("  {}", finding.message)),
     ];
     if let Some(fix) = &finding.fix {
-        lines.push(Text::of(TextStyle::Cyan, "    fix ").and(TextStyle::Plain, fix.clone()));
+        lines.push(Text::styled(TextStyle::Cyan, "    fix ").append(TextStyle::Plain, fix.clone()));
     }
     lines
 }
 
 /// Returns the findings about the connection to the cluster, and the findings that the server reports.
-async fn cluster(global: &GlobalOptions, environment: &ClientEnvironment) -> (Vec<Finding>, Vec<Finding>) {
+async fn check_cluster(global: &GlobalOptions, environment: &ClientEnvironment) -> (Vec<Finding>, Vec<Finding>) {
     const SUBJECT: &str = "cluster";
     let started = Instant::now();
     let connecting = async {
-        let target = chosen(global, environment)?;
+        let target = selected_cluster(global, environment)?;
         let origin = target.origin.clone();
         let session = Session::open(target, global.timeout).await?;
-        match session.request(&Request::Whoami).await? {
-            Response::Whoami { cluster, role, version, .. } => {
-                let elapsed_ms = started.elapsed().as_millis();
-                let role = format!("{role:?}").to_lowercase();
-                let text =
-                    format!("{cluster} ({origin}) responds in {elapsed_ms} ms; orca {version}, your role: {role}");
-                Ok((session, Finding::good(SUBJECT, text), version))
-            }
-            other => Err(unexpected(&other)),
-        }
+        let Whoami { cluster, role, version, .. } = session.call(call::Whoami).await?;
+
+        let elapsed_ms = started.elapsed().as_millis();
+        let role = format!("{role:?}").to_lowercase();
+        let text = format!("{cluster} ({origin}) responds in {elapsed_ms} ms; orca {version}, your role: {role}");
+        Ok::<_, Failure>((session, Finding::passed(SUBJECT, text), version))
     };
 
     let (session, connection_finding, version) = match connecting.await {
         Ok(connected) => connected,
         Err(failure) => {
-            let causes: Vec<&str> = std::iter::once(&failure.message).chain(&failure.why).map(String::as_str).collect();
-            let fix = failure.fix.join("; ");
-            return (vec![Finding::bad(SUBJECT, causes.join(": "), fix)], Vec::new());
+            let causes: Vec<&str> =
+                std::iter::once(&failure.message).chain(&failure.causes).map(String::as_str).collect();
+            let fix = failure.fixes.join("; ");
+            return (vec![Finding::failed(SUBJECT, causes.join(": "), fix)], Vec::new());
         }
     };
 
@@ -127,22 +127,22 @@ async fn cluster(global: &GlobalOptions, environment: &ClientEnvironment) -> (Ve
     let client_version = env!("CARGO_PKG_VERSION");
     if version != client_version {
         let text = format!("this is orca {client_version}, but the server runs {version}");
-        findings.push(Finding::bad("version", text, "update the older one"));
+        findings.push(Finding::failed("version", text, "update the older one"));
     }
 
-    let server = match session.request(&Request::Doctor).await {
-        Ok(Response::Doctor { findings }) => findings,
-        Ok(other) => vec![Finding::bad("server", unexpected(&other).to_string(), "update the older one")],
-        Err(failure) => vec![Finding::bad("server", failure.message.clone(), failure.fix.join("; "))],
+    let server = match session.request(&Request::Doctor).await.map(decode::<Vec<Finding>>) {
+        Ok(Ok(findings)) => findings,
+        Ok(Err(mismatch)) => vec![Finding::failed("server", mismatch.to_string(), "update the older one")],
+        Err(failure) => vec![Finding::failed("server", failure.message.clone(), failure.fixes.join("; "))],
     };
     (findings, server)
 }
 
-fn docker() -> Finding {
+fn check_docker() -> Finding {
     const SUBJECT: &str = "docker";
     let socket = socket_from_environment();
     match UnixStream::connect(&socket) {
-        Ok(_) => Finding::good(SUBJECT, format!("a Docker engine listens on {}", socket.display())),
+        Ok(_) => Finding::passed(SUBJECT, format!("a Docker engine listens on {}", socket.display())),
         Err(error) => {
             let reason = format!("{}: {error}", socket.display());
             // A remote cluster needs no engine here. A server reports whether its own node needs one.
@@ -151,7 +151,7 @@ fn docker() -> Finding {
     }
 }
 
-fn unseal_key(path: &Path) -> Finding {
+fn check_unseal_key(path: &Path) -> Finding {
     let mode = std::fs::metadata(path).map(|data| data.permissions().mode());
     let success_message = format!("only its owner can read {}", path.display());
     doctor::unseal_key(path, mode.map_err(|error| error.to_string()), &success_message)

@@ -4,42 +4,40 @@ use std::process::ExitCode;
 
 use clap::Subcommand;
 use orca_model::diagnosis::finding::Finding;
-use orca_wire::message::client::{Request, Response};
+use orca_wire::message::call;
 use serde::Serialize;
 
 use crate::commands::diagnostics::doctor;
-use crate::commands::{done, session};
+use crate::commands::{connect_session, exit_success};
 use crate::exit::{Exit, Failure};
 use crate::options::GlobalOptions;
 use crate::output::Output;
 use crate::output::text::Text;
-use crate::session::unexpected;
 
 #[derive(Debug, Subcommand)]
-pub enum Notifications {
+pub enum NotifyCommand {
     /// Send a test message to every receiver in `[[notify]]` and `[observability]`
     Test,
 }
 
-pub async fn run(command: Notifications, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
+pub async fn run(command: NotifyCommand, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
     #[derive(Serialize)]
     struct NotifyOutput {
         receivers: Vec<Finding>,
     }
-    let Notifications::Test = command;
-    let receivers = match session(global).await?.request(&Request::TestNotify).await? {
-        Response::Doctor { findings } => findings,
-        other => return Err(unexpected(&other)),
-    };
+
+    let NotifyCommand::Test = command;
+    let receivers = connect_session(global).await?.call(call::TestNotify).await?;
     let has_failed = receivers.iter().any(|receiver| !receiver.ok);
+
     if output.json {
-        output.object("notify", &NotifyOutput { receivers });
+        output.print_json("notify", &NotifyOutput { receivers });
     } else if receivers.is_empty() {
-        output.notice(&Text::plain(
+        output.print_notice(&Text::plain(
             "No notification channels are configured; add `[[notify]]` to cluster.toml and deploy it",
         ));
     } else {
-        output.lines(&receivers.iter().flat_map(doctor::lines).collect::<Vec<_>>());
+        output.print_lines(&receivers.iter().flat_map(doctor::finding_lines).collect::<Vec<_>>());
     }
-    if has_failed { Ok(Exit::General.into()) } else { done() }
+    if has_failed { Ok(Exit::General.into()) } else { exit_success() }
 }

@@ -10,20 +10,22 @@ use orca_model::webhook::PushOutcome;
 use orca_model::webhook::delivery::Commit;
 use orca_model::webhook::pull_request::PreviewRules;
 use orca_model::webhook::repo::{Branch, Repo};
-use orca_wire::message::client::{NewWebhook, Request, Response, WebhookInfo};
+use orca_wire::message::call;
+use orca_wire::message::client::{NewWebhook, WebhookInfo};
+use orca_wire::message::output::{CreatedWebhook, WebhookTested};
 use serde::Serialize;
 
-use crate::commands::project::preview::service_image;
-use crate::commands::{changed, done, session, terminal};
+use crate::commands::project::preview::parse_service_image;
+use crate::commands::{connect_session, exit_success, report_change, terminal};
 use crate::exit::Failure;
-use crate::moment;
 use crate::options::{GlobalOptions, RoleArg};
 use crate::output::text::{Align, Text, TextStyle, table};
 use crate::output::{Output, Screen};
-use crate::session::{Session, unexpected};
+use crate::session::Session;
+use crate::time;
 
 #[derive(Debug, Subcommand)]
-pub enum Webhooks {
+pub enum WebhookCommand {
     /// Create a webhook and print the settings to enter at the Git host
     Add(Box<WebhookAddArgs>),
     /// List webhooks with the result of the most recent push
@@ -71,13 +73,13 @@ pub struct WebhookAddArgs {
 pub struct PreviewRuleArgs {
     /// With --previews: image of a service, in which `{number}`, `{commit}` and `{short_commit}` are replaced; can be
     /// repeated
-    #[arg(long = "image", value_name = "SERVICE=IMAGE", value_parser = service_image, requires = "previews")]
+    #[arg(long = "image", value_name = "SERVICE=IMAGE", value_parser = parse_service_image, requires = "previews")]
     pub images: Vec<(Label, String)>,
     /// With --previews: start each preview with copies of the project's volumes
     #[arg(long, requires = "previews")]
     pub with_data: bool,
     /// With --previews: lifetime of a preview after its last update [default: 3d]
-    #[arg(long, value_name = "SPAN", value_parser = moment::parse_span, requires = "previews")]
+    #[arg(long, value_name = "SPAN", value_parser = time::parse_duration, requires = "previews")]
     pub ttl: Option<Duration>,
     /// With --previews: start of the previews' names [default: pr]
     #[arg(long, value_name = "NAME", requires = "previews")]
@@ -102,20 +104,20 @@ pub struct WebhookTestArgs {
     pub deploy: bool,
 }
 
-pub async fn run(command: Webhooks, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
+pub async fn run(command: WebhookCommand, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
     match command {
-        Webhooks::Add(args) => {
-            let secret = args.own_secret.then(|| terminal::secret("Webhook signing secret")).transpose()?;
-            add(&session(global).await?, output, *args, secret.map(|secret| secret.to_string())).await
+        WebhookCommand::Add(args) => {
+            let secret = args.own_secret.then(|| terminal::read_secret("Webhook signing secret")).transpose()?;
+            add(&connect_session(global).await?, output, *args, secret.map(|secret| secret.to_string())).await
         }
-        Webhooks::List => list(&session(global).await?, output).await,
-        Webhooks::Rm(args) => {
-            let session = session(global).await?;
+        WebhookCommand::List => list(&connect_session(global).await?, output).await,
+        WebhookCommand::Rm(args) => {
+            let session = connect_session(global).await?;
             output.confirm(&format!("Remove webhook {}?", args.webhook))?;
-            let response = session.request(&Request::RemoveWebhook { webhook: args.webhook.clone() }).await?;
-            changed(output, response, &format!("Removed {}", args.webhook))
+            let change = session.call(call::RemoveWebhook { webhook: args.webhook.clone() }).await?;
+            report_change(output, change, &format!("Removed {}", args.webhook))
         }
-        Webhooks::Test(args) => test(&session(global).await?, output, args).await,
+        WebhookCommand::Test(args) => test(&connect_session(global).await?, output, args).await,
     }
 }
 
@@ -144,14 +146,11 @@ async fn add(
     let role = Some(role.into());
     let webhook = NewWebhook { repo, service_name, branch, secret, infra, path, credential, role, previews };
 
-    let (id, name, url, secret) = match session.request(&Request::AddWebhook(Box::new(webhook))).await? {
-        Response::Webhook { id, name, url, secret } => (id, name, url, secret),
-        other => return Err(unexpected(&other)),
-    };
+    let CreatedWebhook { id, name, url, secret } = session.call(call::AddWebhook(Box::new(webhook))).await?;
 
     if output.json {
-        output.object("webhook", &WebhookOutput { id: &id, name: &name, url: &url, secret: secret.as_deref() });
-        return done();
+        output.print_json("webhook", &WebhookOutput { id: &id, name: &name, url: &url, secret: secret.as_deref() });
+        return exit_success();
     }
 
     output.print(&format!(
@@ -159,9 +158,9 @@ async fn add(
     ));
     if let Some(secret) = &secret {
         output.print(&format!("  Secret  {secret}\n"));
-        output.notice(&Text::of(TextStyle::Dim, "The secret is shown only once."));
+        output.print_notice(&Text::styled(TextStyle::Dim, "The secret is shown only once."));
     }
-    done()
+    exit_success()
 }
 
 async fn list(session: &Session, output: &Output) -> Result<ExitCode, Failure> {
@@ -169,37 +168,37 @@ async fn list(session: &Session, output: &Output) -> Result<ExitCode, Failure> {
     struct WebhookList {
         webhooks: Vec<WebhookInfo>,
     }
-    let webhooks = match session.request(&Request::ListWebhooks).await? {
-        Response::Webhooks { webhooks } => webhooks,
-        other => return Err(unexpected(&other)),
-    };
+
+    let webhooks = session.call(call::ListWebhooks).await?;
     if output.json {
-        output.object("webhooks", &WebhookList { webhooks });
-        return done();
+        output.print_json("webhooks", &WebhookList { webhooks });
+        return exit_success();
     }
+
     if webhooks.is_empty() {
-        output.notice(&Text::of(
+        output.print_notice(&Text::styled(
             TextStyle::Dim,
             "There are no webhooks. Create one: orca webhooks add OWNER/REPO --infra",
         ));
     }
-    output.lines(&rows(&output.screen(moment::now()), &webhooks));
-    done()
+    output.print_lines(&rows(&output.screen(time::now()), &webhooks));
+    exit_success()
 }
 
 fn rows(screen: &Screen, webhooks: &[WebhookInfo]) -> Vec<Text> {
     let rows = webhooks.iter().map(|webhook| {
         let last = match &webhook.last {
-            _ if webhook.is_deploying() => Text::of(TextStyle::Cyan, "a push is being deployed"),
-            None => Text::of(TextStyle::Dim, "no push yet"),
+            _ if webhook.is_deploying() => Text::styled(TextStyle::Cyan, "a push is being deployed"),
+            None => Text::styled(TextStyle::Dim, "no push yet"),
             Some(last) => {
                 let style = if last.ending == PushOutcome::Failed { TextStyle::Red } else { TextStyle::Plain };
-                Text::of(style, last.outcome.clone()).and(TextStyle::Dim, format!(", {} ago", screen.ago(last.at)))
+                Text::styled(style, last.outcome.clone())
+                    .append(TextStyle::Dim, format!(", {} ago", screen.age_of(last.at)))
             }
         };
         vec![
             Text::plain(webhook.name.clone()),
-            Text::of(TextStyle::Dim, webhook.id.to_string()),
+            Text::styled(TextStyle::Dim, webhook.id.to_string()),
             Text::plain(format!("{} {}", webhook.repo, webhook.branch)),
             Text::plain(webhook.describe_action()),
             last,
@@ -215,18 +214,17 @@ async fn test(session: &Session, output: &Output, args: WebhookTestArgs) -> Resu
         #[serde(rename = "would")]
         planned_changes: Vec<String>,
     }
+
     let WebhookTestArgs { webhook, deploy } = args;
-    let (commit, planned_changes) = match session.request(&Request::TestWebhook { webhook, deploy }).await? {
-        Response::WebhookTested { commit, planned_changes } => (commit, planned_changes),
-        other => return Err(unexpected(&other)),
-    };
+    let WebhookTested { commit, planned_changes } = session.call(call::TestWebhook { webhook, deploy }).await?;
     if output.json {
-        output.object("test", &WebhookTestOutput { commit, planned_changes });
-        return done();
+        output.print_json("test", &WebhookTestOutput { commit, planned_changes });
+        return exit_success();
     }
+
     if let Some(commit) = &commit {
         output.print(&format!("{} by {}: {}\n", commit.short(), commit.author, commit.subject));
     }
     planned_changes.iter().for_each(|line| output.print(&format!("  {line}\n")));
-    done()
+    exit_success()
 }

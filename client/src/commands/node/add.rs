@@ -1,5 +1,5 @@
-//! `node add`: makes machines nodes over SSH. It inspects all hosts, plans the missing steps, and changes nothing until
-//! the plan is confirmed. No progress is stored: after a failure, the same command plans the remaining steps.
+//! `node add`: installs Orca on machines over SSH. It inspects all hosts, plans the missing steps, and changes nothing
+//! until the plan is confirmed. No progress is stored: after a failure, the same command plans the remaining steps.
 //!
 //! Docker and the binary are installed on all hosts before any of them joins, so the most likely failures leave the
 //! cluster unchanged. Hosts join one at a time, and each must report to the leader before the next one starts.
@@ -25,21 +25,21 @@ use serde::Serialize;
 
 use self::arguments::NodeAddArgs;
 use self::binary::{OWN_VERSION, Payload};
-use self::cluster::{Cluster, not_joinable, retry};
+use self::cluster::{Cluster, not_joinable_failure, retry};
 use self::destination::Destination;
-use self::facts::{Facts, Member};
-use self::plan::{ClusterView, DockerStep, Host, HostPlan, Membership, PORT, REMOVE_NODE};
+use self::facts::{HostInfo, Member};
+use self::plan::{CONTROL_PORT, ClusterView, DockerStep, Host, HostPlan, Membership, REMOVE_NODE_STEP};
 use self::ssh::Ssh;
-use crate::commands::done;
+use crate::commands::exit_success;
 use crate::context::ClientEnvironment;
 use crate::exit::{Exit, Failure};
-use crate::moment;
 use crate::options::GlobalOptions;
 use crate::output::text::{Align, Text, TextStyle, table};
-use crate::output::{Output, megabytes};
+use crate::output::{Output, format_bytes};
+use crate::time;
 
 /// The default time for a started node to report. It normally takes a few seconds.
-const READY_MAX: Duration = Duration::from_secs(60);
+const READY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The payload for each architecture.
 type Payloads = BTreeMap<String, Payload>;
@@ -84,37 +84,44 @@ struct AddedNode {
     changed: bool,
 }
 
+/// `contains_server` is false for the client-only binary, which cannot be installed on a node.
 pub async fn run(
     mut args: NodeAddArgs,
     contains_server: bool,
     global: &GlobalOptions,
     output: &Output,
 ) -> Result<ExitCode, Failure> {
-    let mut settings = acme::requested(&args)?;
+    let mut settings = acme::requested_settings(&args)?;
     let (hosts, connections) = Box::pin(connect(&args, output)).await?;
     let existing = plan::existing_cluster(&hosts)?;
     let (cluster, view) = Box::pin(Cluster::find(global, args.new_cluster, existing)).await?;
     plan::check(&hosts, view.as_ref(), &args)?;
     if cluster.is_none() && existing.is_some() && !hosts.iter().any(is_server) {
-        return Err(no_server());
+        return Err(no_server_failure());
     }
+
     let payloads = Box::pin(load_binaries(&hosts, cluster.as_ref().zip(view.as_ref()), &args, contains_server)).await?;
 
     let mut plans = plan_hosts(&hosts, view.as_ref(), &payloads, &args);
     show_plan(&hosts, &plans, view.as_ref(), args.dry_run, output);
     warn_if_unoptimized(&hosts, &plans, &payloads, output);
     if args.dry_run {
-        return done();
+        return exit_success();
     }
+
     if plans.iter().any(|plan| !plan.steps().is_empty()) {
-        args.no_docker |= !offer("Set up Docker", |plan| !plan.docker.is_empty(), &hosts, &plans, output)?;
-        args.no_firewall |= !offer("Open the firewall", |plan| plan.firewall.is_some(), &hosts, &plans, output)?;
+        args.no_docker |=
+            !confirm_optional_step("Set up Docker", |plan| !plan.docker.is_empty(), &hosts, &plans, output)?;
+        args.no_firewall |=
+            !confirm_optional_step("Open the firewall", |plan| plan.firewall.is_some(), &hosts, &plans, output)?;
         plans = plan_hosts(&hosts, view.as_ref(), &payloads, &args);
     }
+
     let is_new = plans.iter().any(|plan| plan.membership == Membership::Bootstrap);
-    if is_new && settings.is_none() && output.is_interactive && !output.yes {
+    if is_new && settings.is_none() && output.is_interactive && !output.assume_yes {
         settings = acme::prompt(output);
     }
+
     for (host, plan) in hosts.iter().zip(&plans) {
         plan.warnings.iter().for_each(|warning| output.warn(&format!("{}: {warning}", host.destination)));
     }
@@ -126,9 +133,9 @@ pub async fn run(
     let mut machines: Vec<Machine> = machines.collect();
     let report = Box::pin(apply(&mut machines, cluster, &payloads, settings.as_ref(), &args, global, output))
         .await
-        .map_err(|failure| failure.fix(acme::repeat_advice(&args, settings.as_ref())))?;
+        .map_err(|failure| failure.with_fix(acme::retry_hint(&args, settings.as_ref())))?;
     show_result(&report, output);
-    done()
+    exit_success()
 }
 
 fn plan_hosts(hosts: &[Host], cluster: Option<&ClusterView>, payloads: &Payloads, args: &NodeAddArgs) -> Vec<HostPlan> {
@@ -159,13 +166,14 @@ async fn connect(args: &NodeAddArgs, output: &Output) -> Result<(Vec<Host>, Vec<
             Err(failure) => failures.push(failure),
         }
     }
-    Failure::of_all(failures).map_or(Ok((hosts, connections)), Err)
+    Failure::combine(failures).map_or(Ok((hosts, connections)), Err)
 }
 
-async fn inspect(ssh: &Ssh, destination: &Destination) -> Result<Facts, Failure> {
+async fn inspect(ssh: &Ssh, destination: &Destination) -> Result<HostInfo, Failure> {
     let reply = ssh.call("run the checks", &["inspect"], b"").await?;
-    Facts::parse(&reply.stdout, moment::now())
-        .map_err(|reason| Failure::general(format!("cannot determine the state of {destination}")).why(reason))
+    HostInfo::parse(&reply.stdout, time::now()).map_err(|error| {
+        Failure::general(format!("cannot determine the state of {destination}")).with_cause(error.to_string())
+    })
 }
 
 async fn load_binaries(
@@ -178,7 +186,7 @@ async fn load_binaries(
         hosts.iter().filter(|host| host.needs_binary()).map(|host| host.facts.architecture.as_str()).collect();
     let (version, settings) = match cluster {
         // The settings only provide a default for --from, and older servers do not have the request.
-        Some((cluster, view)) => (view.version.as_str(), cluster.update_settings().await.ok().flatten()),
+        Some((cluster, view)) => (view.version.as_str(), cluster.fetch_update_settings().await.ok().flatten()),
         None => {
             let mut nodes = hosts.iter().filter(|host| !host.needs_binary());
             (nodes.find_map(|host| host.facts.orca.version.as_deref()).unwrap_or(OWN_VERSION), None)
@@ -200,7 +208,7 @@ fn warn_if_unoptimized(hosts: &[Host], plans: &[HostPlan], payloads: &Payloads, 
 }
 
 /// Prompts for an optional step if a host needs it, and returns false if the user declines.
-fn offer(
+fn confirm_optional_step(
     step: &str,
     is_needed: fn(&HostPlan) -> bool,
     hosts: &[Host],
@@ -219,6 +227,7 @@ fn offer(
     }
 }
 
+/// Performs the planned steps on all machines. Without a `cluster`, it also saves a context for their cluster.
 async fn apply(
     machines: &mut [Machine],
     cluster: Option<Cluster>,
@@ -228,11 +237,12 @@ async fn apply(
     global: &GlobalOptions,
     output: &Output,
 ) -> Result<AddReport, Failure> {
-    let limit = global.timeout.unwrap_or(READY_MAX);
+    let timeout = global.timeout.unwrap_or(READY_TIMEOUT);
     for machine in machines.iter() {
         machine.install_docker(output).await?;
         machine.copy_binary(payloads, output).await?;
     }
+
     for machine in machines.iter_mut().filter(|machine| machine.plan.membership != Membership::Join) {
         machine.install_service(None, output).await?;
         machine.start(output).await?;
@@ -240,24 +250,25 @@ async fn apply(
 
     let (cluster, view) = match cluster {
         Some(cluster) => {
-            let view = retry(limit, Failure::is_transient, || cluster.view()).await;
+            let view = retry(timeout, Failure::is_transient, || cluster.view()).await;
             (cluster, view)
         }
         None => {
-            let cluster = Box::pin(save_context(machines, global.context.as_deref(), args, limit)).await?;
+            let cluster = Box::pin(save_context(machines, global.context.as_deref(), args, timeout)).await?;
             let view = cluster.view().await;
             (cluster, view)
         }
     };
     let view = view.map_err(|failure| {
-        failure.fix("this machine must reach UDP port 6880 of a server; check the provider's firewall too")
+        failure.with_fix("this machine must reach UDP port 6880 of a server; check the provider's firewall too")
     })?;
+
     // The cluster may not have responded before its hosts were started.
     let hosts: Vec<Host> = machines.iter().map(|machine| machine.host.clone()).collect();
     plan::check(&hosts, Some(&view), args)?;
     // This precedes the joins, because a repeated command does not prompt for the address again.
     if let Some(settings) = settings {
-        retry(limit, Failure::is_transient, || acme::enable(&cluster, settings, output)).await?;
+        retry(timeout, Failure::is_transient, || acme::enable(&cluster, settings, output)).await?;
     }
 
     let mut nodes = Vec::new();
@@ -267,7 +278,8 @@ async fn apply(
         if machine.plan.membership == Membership::Join {
             Box::pin(machine.join(&cluster, output)).await?;
         }
-        let NodeStatus { name, role, witness, .. } = Box::pin(machine.wait_until_ready(&cluster, limit)).await?;
+        let NodeStatus { name, role, witness, .. } = Box::pin(machine.wait_until_ready(&cluster, timeout)).await?;
+
         // The addresses that servers advertise may be private, so the context also gets those that SSH uses.
         if let Some(context) = cluster.context().filter(|_| role == NodeRole::Server)
             && let Some(address) = machine.public_address().await
@@ -281,20 +293,21 @@ async fn apply(
     Ok(AddReport { cluster: view.name, context: cluster.context().map(str::to_owned), nodes })
 }
 
+/// Creates an admin token on one of the servers, and saves it as the current context.
 async fn save_context(
     machines: &[Machine],
     name: Option<&str>,
     args: &NodeAddArgs,
-    limit: Duration,
+    timeout: Duration,
 ) -> Result<Cluster, Failure> {
-    let server = machines.iter().find(|machine| is_server(&machine.host)).ok_or_else(no_server)?;
+    let server = machines.iter().find(|machine| is_server(&machine.host)).ok_or_else(no_server_failure)?;
     let facts = &server.host.facts;
     let node_address = args.network.and_then(|network| facts.address_in(network)).or(facts.default_address);
     let node_address =
-        node_address.map(|address| SocketAddr::new(address, facts.orca.port.unwrap_or(PORT)).to_string());
+        node_address.map(|address| SocketAddr::new(address, facts.orca.port.unwrap_or(CONTROL_PORT)).to_string());
     let mut addresses: Vec<String> = server.public_address().await.into_iter().chain(node_address).collect();
     addresses.dedup();
-    Cluster::save_context(&server.ssh, server.host.program(), server.member()?.cluster, name, addresses, limit).await
+    Cluster::save_context(&server.ssh, server.host.program(), server.member()?.cluster, name, addresses, timeout).await
 }
 
 impl Machine {
@@ -302,18 +315,19 @@ impl Machine {
         for step in &self.plan.docker {
             let action = step.description();
             show_progress(output, &self.host.destination, action);
-            let words = match step {
-                DockerStep::Install(family) => vec!["install_packages", family.word(), "engine"],
+            let command = match step {
+                DockerStep::Install(family) => vec!["install_packages", family.script_name(), "engine"],
                 DockerStep::Start => vec!["start_unit", "docker.service"],
-                DockerStep::InstallBuildx(family) => vec!["install_packages", family.word(), "buildx"],
+                DockerStep::InstallBuildx(family) => vec!["install_packages", family.script_name(), "buildx"],
             };
             // Without buildx, the node still runs containers. The check below reports it.
-            if let Err(failure) = self.ssh.call(action, &words, b"").await
+            if let Err(failure) = self.ssh.call(action, &command, b"").await
                 && !matches!(step, DockerStep::InstallBuildx(_))
             {
-                return Err(failure.fix("correct the cause, install Docker manually, or pass --no-docker"));
+                return Err(failure.with_fix("correct the cause, install Docker manually, or pass --no-docker"));
             }
         }
+
         let destination = &self.host.destination;
         if !self.plan.docker.is_empty() && !inspect(&self.ssh, destination).await?.can_build {
             output.warn(&format!(
@@ -326,22 +340,27 @@ impl Machine {
 
     async fn copy_binary(&self, payloads: &Payloads, output: &Output) -> Result<(), Failure> {
         let payload = payloads.get(&self.host.facts.architecture).filter(|_| self.plan.copies_binary);
-        let Some(Payload { bytes, checksum, member }) = payload else { return Ok(()) };
-        show_progress(output, &self.host.destination, &format!("copy the binary ({})", megabytes(bytes.len() as u64)));
-        let words: Vec<&str> = ["install_binary", checksum.as_str()].into_iter().chain(member.as_deref()).collect();
-        self.ssh.call("install the binary", &words, bytes).await.map(drop).map_err(|failure| {
-            failure.fix("if the host lacks a library or has an older glibc, use --binary FILE or --from URL")
+        let Some(Payload { bytes, checksum, path_in_archive }) = payload else { return Ok(()) };
+        show_progress(
+            output,
+            &self.host.destination,
+            &format!("copy the binary ({})", format_bytes(bytes.len() as u64)),
+        );
+        let command: Vec<&str> =
+            ["install_binary", checksum.as_str()].into_iter().chain(path_in_archive.as_deref()).collect();
+        self.ssh.call("install the binary", &command, bytes).await.map(drop).map_err(|failure| {
+            failure.with_fix("if the host lacks a library or has an older glibc, use --binary FILE or --from URL")
         })
     }
 
     /// `join` is the address of a server and a join token.
     async fn install_service(&self, join: Option<(&str, &str)>, output: &Output) -> Result<(), Failure> {
-        let Some(mut words) = self.plan.install.clone() else { return Ok(()) };
+        let Some(mut command) = self.plan.install_command.clone() else { return Ok(()) };
         let action = if join.is_some() { "join the cluster" } else { "install the service" };
         show_progress(output, &self.host.destination, action);
         let (leader, token) = join.unzip();
-        words.extend(leader.map(|leader| format!("--leader={leader}")));
-        let reply = self.ssh.call(action, &words, token.unwrap_or_default().as_bytes()).await?;
+        command.extend(leader.map(|leader| format!("--leader={leader}")));
+        let reply = self.ssh.call(action, &command, token.unwrap_or_default().as_bytes()).await?;
         for line in reply.stderr {
             output.warn(&format!("{}: {}", self.host.destination, line.trim_start_matches("warning: ")));
         }
@@ -350,7 +369,7 @@ impl Machine {
 
     /// Starts the service, and reads the identity that the host has now.
     async fn start(&mut self, output: &Output) -> Result<(), Failure> {
-        if !self.plan.starts {
+        if !self.plan.starts_orca {
             return Ok(());
         }
         let destination = &self.host.destination;
@@ -368,14 +387,15 @@ impl Machine {
 
     async fn join(&mut self, cluster: &Cluster, output: &Output) -> Result<(), Failure> {
         let view = cluster.view().await?;
-        let leader = view.address.as_deref().ok_or_else(|| not_joinable(&view))?;
+        let leader = view.address.as_deref().ok_or_else(|| not_joinable_failure(&view))?;
         if self.host.has_incomplete_join(&view) {
-            show_progress(output, &self.host.destination, REMOVE_NODE);
+            show_progress(output, &self.host.destination, REMOVE_NODE_STEP);
             cluster.remove(self.host.node_name()).await?;
         }
+
         let token = cluster.join_token().await?;
         self.install_service(Some((leader, token.as_str())), output).await.map_err(|failure| {
-            failure.fix(format!(
+            failure.with_fix(format!(
                 "if {leader} did not respond, allow UDP ports 6880 to 6885 between the nodes in the provider's \
                  firewall, and check --network"
             ))
@@ -383,18 +403,18 @@ impl Machine {
         self.start(output).await
     }
 
-    async fn wait_until_ready(&self, cluster: &Cluster, limit: Duration) -> Result<NodeStatus, Failure> {
+    async fn wait_until_ready(&self, cluster: &Cluster, timeout: Duration) -> Result<NodeStatus, Failure> {
         let node = self.member()?.node;
         let destination = &self.host.destination;
-        retry(limit, Failure::is_transient, || cluster.ready_node(node))
-            .await
-            .map_err(|failure| failure.why(format!("`journalctl -u orca` on {destination} shows the log of the node")))
+        retry(timeout, Failure::is_transient, || cluster.ready_node(node)).await.map_err(|failure| {
+            failure.with_cause(format!("`journalctl -u orca` on {destination} shows the log of the node"))
+        })
     }
 
     fn member(&self) -> Result<Member, Failure> {
         self.host.facts.orca.member.ok_or_else(|| {
             Failure::general(format!("Orca has started on {}, but has no node identity", self.host.destination))
-                .fix("check `journalctl -u orca` on that host")
+                .with_fix("check `journalctl -u orca` on that host")
         })
     }
 
@@ -402,10 +422,10 @@ impl Machine {
     /// for a name that only a jump host resolves.
     async fn public_address(&self) -> Option<String> {
         let host = self.ssh.host_name().await;
-        let port = self.host.facts.orca.port.unwrap_or(PORT);
+        let port = self.host.facts.orca.port.unwrap_or(CONTROL_PORT);
         let address = if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") };
         let mut resolved = tokio::net::lookup_host(address.clone()).await.ok()?;
-        resolved.any(|found| !found.ip().is_loopback()).then_some(address)
+        resolved.any(|resolved_address| !resolved_address.ip().is_loopback()).then_some(address)
     }
 }
 
@@ -413,14 +433,14 @@ fn is_server(host: &Host) -> bool {
     host.facts.orca.member.is_some_and(|member| member.is_server)
 }
 
-fn no_server() -> Failure {
+fn no_server_failure() -> Failure {
     Failure::new(Exit::Unauthorised, "there is no context for the cluster that these hosts belong to")
-        .why("only a server can create a token, and none of the hosts is a server")
-        .fix("also list one of its servers, or select its context with --context")
+        .with_cause("only a server can create a token, and none of the hosts is a server")
+        .with_fix("also list one of its servers, or select its context with --context")
 }
 
 fn show_progress(output: &Output, destination: &Destination, step: &str) {
-    output.notice(&Text::of(TextStyle::Dim, format!("{destination}: {step}")));
+    output.print_notice(&Text::styled(TextStyle::Dim, format!("{destination}: {step}")));
 }
 
 fn show_plan(hosts: &[Host], plans: &[HostPlan], cluster: Option<&ClusterView>, is_dry_run: bool, output: &Output) {
@@ -432,7 +452,7 @@ fn show_plan(hosts: &[Host], plans: &[HostPlan], cluster: Option<&ClusterView>, 
     });
     let report = PlanReport { cluster: cluster.map(|view| view.name.as_str()), hosts: planned.collect() };
     if is_dry_run && output.json {
-        return output.object("node_plan", &report);
+        return output.print_json("node_plan", &report);
     }
 
     let mut text = report.cluster.map_or_else(|| "Plan:\n".to_owned(), |name| format!("Plan for cluster `{name}`:\n"));
@@ -445,16 +465,16 @@ fn show_plan(hosts: &[Host], plans: &[HostPlan], cluster: Option<&ClusterView>, 
 
     if is_dry_run {
         output.print(&text);
-    } else if (output.is_interactive && !output.yes) || (!output.quiet && !output.json) {
+    } else if (output.is_interactive && !output.assume_yes) || (!output.quiet && !output.json) {
         output.print_to_stderr(&text);
     }
 }
 
 fn show_result(report: &AddReport, output: &Output) {
     if output.json {
-        return output.object("node_add", report);
+        return output.print_json("node_add", report);
     }
-    output.lines(&table(0, &[Align::Left; 4], report.nodes.iter().map(node_row).collect()));
+    output.print_lines(&table(0, &[Align::Left; 4], report.nodes.iter().map(node_row).collect()));
     let context = report.context.as_ref().map(|name| format!(" (context `{name}`)")).unwrap_or_default();
     output.print(&format!("These machines are nodes of cluster `{}`{context}.\n", report.cluster));
 }
@@ -466,6 +486,6 @@ fn node_row(node: &AddedNode) -> Vec<Text> {
         NodeRole::Agent => "agent",
     };
     let state = if node.changed { "ready" } else { "unchanged" };
-    let name = Text::of(TextStyle::Bold, node.name.clone());
-    vec![name, Text::plain(role), Text::of(TextStyle::Dim, node.host.clone()), Text::plain(state)]
+    let name = Text::styled(TextStyle::Bold, node.name.clone());
+    vec![name, Text::plain(role), Text::styled(TextStyle::Dim, node.host.clone()), Text::plain(state)]
 }

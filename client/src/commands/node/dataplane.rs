@@ -7,19 +7,18 @@ use clap::{Args, Subcommand};
 use orca_model::network::xdp::DeviceHook;
 use orca_model::report::network::{PeerPath, PeerPathKind, PortPath, PortPathKind};
 use orca_model::status::NodePaths;
-use orca_wire::message::client::{Request, Response};
+use orca_wire::message::call;
 use serde::Serialize;
 
-use crate::commands::{done, session};
+use crate::commands::{connect_session, exit_success};
 use crate::exit::Failure;
 use crate::host::Host;
 use crate::options::GlobalOptions;
 use crate::output::Output;
 use crate::output::text::{Align, Text, TextStyle, table};
-use crate::session::unexpected;
 
 #[derive(Debug, Subcommand)]
-pub enum DataPlanes {
+pub enum DataPlaneCommand {
     /// Show the path between each pair of nodes and of each exposed port, and why it is not a faster one
     Status,
     /// Disable eBPF forwarding on a node and forward exposed ports in userspace. Connections forwarded by the kernel
@@ -40,15 +39,15 @@ pub struct DataPlaneArgs {
 }
 
 pub async fn run(
-    command: Option<DataPlanes>,
+    command: Option<DataPlaneCommand>,
     host: &dyn Host,
     global: &GlobalOptions,
     output: &Output,
 ) -> Result<ExitCode, Failure> {
     match command {
-        None | Some(DataPlanes::Status) => status(global, output).await,
-        Some(DataPlanes::Off(args)) => set_ebpf(args, false, host, global, output).await,
-        Some(DataPlanes::On(args)) => set_ebpf(args, true, host, global, output).await,
+        None | Some(DataPlaneCommand::Status) => status(global, output).await,
+        Some(DataPlaneCommand::Off(args)) => set_ebpf(args, false, host, global, output).await,
+        Some(DataPlaneCommand::On(args)) => set_ebpf(args, true, host, global, output).await,
     }
 }
 
@@ -68,14 +67,11 @@ struct NodeForwarding<'a> {
 
 async fn status(global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
     #[derive(Serialize)]
-    struct Nodes<'a> {
+    struct DataPlaneOutput<'a> {
         nodes: Vec<NodeForwarding<'a>>,
     }
 
-    let nodes = match session(global).await?.request(&Request::Nodes).await? {
-        Response::Nodes { nodes } => nodes,
-        other => return Err(unexpected(&other)),
-    };
+    let nodes = connect_session(global).await?.call(call::Nodes).await?;
     let forwarding = nodes.iter().map(|node| NodeForwarding {
         node: node.name.as_str(),
         exposed_ports: node.facts.as_ref().and_then(|facts| facts.exposes.as_deref()),
@@ -84,25 +80,21 @@ async fn status(global: &GlobalOptions, output: &Output) -> Result<ExitCode, Fai
     });
 
     if output.json {
-        output.object("dataplane", &Nodes { nodes: forwarding.collect() });
-        return done();
+        output.print_json("dataplane", &DataPlaneOutput { nodes: forwarding.collect() });
+        return exit_success();
     }
     let rows = forwarding.clone().map(|NodeForwarding { node, exposed_ports, .. }| {
         let description = exposed_ports.map(str::to_owned);
-        let description = description.map_or_else(|| Text::of(TextStyle::Dim, "has no exposed ports"), Text::plain);
+        let description = description.map_or_else(|| Text::styled(TextStyle::Dim, "has no exposed ports"), Text::plain);
         vec![Text::plain(node.to_owned()), description]
     });
-    output.lines(&table(2, &[Align::Left, Align::Left], rows.collect()));
-    output.lines(&path_lines(&forwarding.collect::<Vec<_>>()));
-    done()
+    output.print_lines(&table(2, &[Align::Left, Align::Left], rows.collect()));
+    output.print_lines(&path_lines(&forwarding.collect::<Vec<_>>()));
+    exit_success()
 }
 
 /// One section for the pairs of nodes and one for the exposed ports. Empty sections are omitted.
 fn path_lines(nodes: &[NodeForwarding<'_>]) -> Vec<Text> {
-    let row = |subject: String, kind: &str, reason: Option<&str>| {
-        vec![Text::plain(subject), Text::plain(kind.to_owned()), Text::plain(reason.unwrap_or_default().to_owned())]
-    };
-
     let mut peers = Vec::new();
     let mut ports = Vec::new();
     for NodeForwarding { node, paths, .. } in nodes {
@@ -112,7 +104,7 @@ fn path_lines(nodes: &[NodeForwarding<'_>]) -> Vec<Text> {
                 PeerPathKind::Vxlan => "VXLAN",
                 PeerPathKind::Mesh => "mesh",
             };
-            peers.push(row(format!("{node} -> {peer}"), kind, reason.as_deref()));
+            peers.push(path_row(format!("{node} -> {peer}"), kind, reason.as_deref()));
         }
         for (port, PortPath { kind, reason }) in &paths.ports {
             let kind = match kind {
@@ -121,7 +113,7 @@ fn path_lines(nodes: &[NodeForwarding<'_>]) -> Vec<Text> {
                 PortPathKind::Relay => "kernel relay",
                 PortPathKind::Userspace => "userspace",
             };
-            ports.push(row(format!("{node} {port}"), kind, reason.as_deref()));
+            ports.push(path_row(format!("{node} {port}"), kind, reason.as_deref()));
         }
     }
 
@@ -135,6 +127,10 @@ fn path_lines(nodes: &[NodeForwarding<'_>]) -> Vec<Text> {
     lines
 }
 
+fn path_row(subject: String, kind: &str, reason: Option<&str>) -> Vec<Text> {
+    vec![Text::plain(subject), Text::plain(kind.to_owned()), Text::plain(reason.unwrap_or_default().to_owned())]
+}
+
 async fn set_ebpf(
     args: DataPlaneArgs,
     on: bool,
@@ -146,10 +142,7 @@ async fn set_ebpf(
     let (node, description) = match node {
         Some(node) => {
             let description =
-                match session(global).await?.request(&Request::SetDataPlane { node: node.clone(), on }).await? {
-                    Response::DataPlane { description } => description,
-                    other => return Err(unexpected(&other)),
-                };
+                connect_session(global).await?.call(call::SetDataPlane { node: node.clone(), on }).await?.description;
             (node, description)
         }
         None => {
@@ -160,11 +153,11 @@ async fn set_ebpf(
 
     if output.json {
         let paths = &NodePaths::default();
-        output.object(
+        output.print_json(
             "dataplane",
             &NodeForwarding { node: &node, exposed_ports: description.as_deref(), hooks: &[], paths },
         );
-        return done();
+        return exit_success();
     }
     output.print(&match on {
         false => format!(
@@ -174,9 +167,9 @@ async fn set_ebpf(
         true => format!("Enabled eBPF forwarding on {node}. Existing connections are not affected.\n"),
     });
     if let Some(description) = description.filter(|_| on) {
-        output.notice(&Text::of(TextStyle::Dim, format!("{node} {description}")));
+        output.print_notice(&Text::styled(TextStyle::Dim, format!("{node} {description}")));
     }
-    done()
+    exit_success()
 }
 
 #[cfg(test)]

@@ -10,18 +10,18 @@ use clap::Args;
 use orca_model::human::count;
 use orca_model::id::ReplicaId;
 use orca_model::status::moves::{MoveState, MoveStatus};
-use orca_wire::message::client::{Request, Response};
+use orca_wire::message::call;
 use serde::Serialize;
 use tokio::time::sleep;
 
-use self::output as screen;
+use self::output as display;
 use crate::commands::wait::{StopReason, WaitLimit};
-use crate::commands::{done, stopped, waiting_session};
+use crate::commands::{connect_session_for_wait, exit_success, report_interrupted};
 use crate::exit::{Exit, Failure};
 use crate::options::{GlobalOptions, Wait};
 use crate::output::Output;
 use crate::output::text::{Text, TextStyle};
-use crate::session::{Session, unexpected};
+use crate::session::Session;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -43,51 +43,39 @@ struct Report<'a> {
 }
 
 pub async fn run(args: &RebalanceArgs, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
-    let session = waiting_session(global).await?;
-    let earlier = moves(&session).await?;
-    if earlier.iter().any(MoveStatus::is_running) {
+    let session = connect_session_for_wait(global).await?;
+    let previous_moves = session.call(call::Moves).await?;
+    if previous_moves.iter().any(MoveStatus::is_running) {
         if args.dry_run || args.wait.detach {
             if !output.json {
-                output.lines(&earlier.iter().map(screen::progress).collect::<Vec<_>>());
+                output.print_lines(&previous_moves.iter().map(display::render_progress).collect::<Vec<_>>());
             }
-            return finish(output, "running", &earlier, "A rebalance is in progress.");
+            return print_result(output, "running", &previous_moves, "A rebalance is in progress.");
         }
-        output.notice(&Text::plain("Following the rebalance that is in progress."));
-        return wait(&session, global, output, earlier.iter().map(|entry| entry.replica).collect()).await;
+        output.print_notice(&Text::plain("Following the rebalance that is in progress."));
+        return wait(&session, global, output, previous_moves.iter().map(|entry| entry.replica).collect()).await;
     }
 
-    let plan = match session.request(&Request::PlanRebalance).await? {
-        Response::RebalancePlan(plan) => plan,
-        other => return Err(unexpected(&other)),
-    };
+    let plan = session.call(call::PlanRebalance).await?;
     if output.json {
-        output.object("rebalance_plan", &plan);
+        output.print_json("rebalance_plan", &plan);
     } else {
-        output.lines(&screen::plan(&plan));
+        output.print_lines(&display::render_plan(&plan));
     }
     if plan.moves.is_empty() {
-        return finish(output, "unchanged", &[], "Nothing to move: no movable replica has a better node.");
+        return print_result(output, "unchanged", &[], "Nothing to move: no movable replica has a better node.");
     }
     if args.dry_run {
-        return finish(output, "planned", &[], "Dry run: nothing was moved.");
+        return print_result(output, "planned", &[], "Dry run: nothing was moved.");
     }
+
     let replicas = count(plan.moves.len() as u64, "replica");
     output.confirm(&format!("Move {replicas}? Each is drained when its replacement is ready"))?;
-    match session.request(&Request::Rebalance { targets: plan.targets() }).await? {
-        Response::Done { .. } => {}
-        other => return Err(unexpected(&other)),
-    }
+    session.call(call::Rebalance { targets: plan.targets() }).await?;
     if args.wait.detach {
-        return finish(output, "started", &[], &format!("Moving {replicas}. To follow: orca rebalance"));
+        return print_result(output, "started", &[], &format!("Moving {replicas}. To follow: orca rebalance"));
     }
     wait(&session, global, output, plan.moves.iter().map(|entry| entry.replica).collect()).await
-}
-
-async fn moves(session: &Session) -> Result<Vec<MoveStatus>, Failure> {
-    match session.request(&Request::Moves).await? {
-        Response::Moves { moves } => Ok(moves),
-        other => Err(unexpected(&other)),
-    }
 }
 
 /// Succeeds only if every one of these replicas has moved.
@@ -101,26 +89,28 @@ async fn wait(
         Ok(moves) => moves?,
         Err(reason) => {
             if reason == StopReason::Interrupted {
-                stopped(output);
+                report_interrupted(output);
             }
-            return Err(reason.failure("the cluster continues the moves").fix("follow them with `orca rebalance`"));
+            return Err(reason
+                .failure("the cluster continues the moves")
+                .with_fix("follow them with `orca rebalance`"));
         }
     };
 
     let failed: Vec<&MoveStatus> = moves.iter().filter(|status| status.state == MoveState::Failed).collect();
     let move_count = count(moves.len() as u64, "move");
     let Some(first) = failed.first() else {
-        return finish(output, "done", &moves, &format!("Moved {}.", count(moves.len() as u64, "replica")));
+        return print_result(output, "done", &moves, &format!("Moved {}.", count(moves.len() as u64, "replica")));
     };
 
     if output.json {
-        output.object("result", &Report { outcome: "failed", exit_code: Exit::General.code(), moves: &moves });
+        output.print_json("result", &Report { outcome: "failed", exit_code: Exit::General.code(), moves: &moves });
     }
-    let reasons: Vec<String> = failed.iter().map(|status| screen::progress(status).render(false)).collect();
+    let reasons: Vec<String> = failed.iter().map(|status| display::render_progress(status).render(false)).collect();
     Err(Failure::general(format!("{} of {move_count} failed", failed.len()))
-        .why(reasons.join("; "))
-        .fix("correct the cause, then run `orca rebalance` again")
-        .more(format!("orca events {}", first.service)))
+        .with_cause(reasons.join("; "))
+        .with_fix("correct the cause, then run `orca rebalance` again")
+        .with_see_also(format!("orca events {}", first.service)))
 }
 
 /// Prints each change until no move is running.
@@ -129,16 +119,16 @@ async fn follow(session: &Session, output: &Output, replicas: &[ReplicaId]) -> R
     let mut is_unreachable = false;
 
     loop {
-        match moves(session).await {
+        match session.call(call::Moves).await {
             Ok(moves) if !moves.iter().map(|status| status.replica).eq(replicas.iter().copied()) => {
                 let failure = Failure::new(Exit::Conflict, "another rebalance started before the result was read");
-                return Err(failure.fix("`orca events` shows the result of each move"));
+                return Err(failure.with_fix("`orca events` shows the result of each move"));
             }
             Ok(moves) => {
                 for status in
                     moves.iter().filter(|status| status.state != MoveState::Pending && !shown.contains(*status))
                 {
-                    output.notice(&screen::progress(status));
+                    output.print_notice(&display::render_progress(status));
                 }
                 if !moves.iter().any(MoveStatus::is_running) {
                     return Ok(moves);
@@ -150,7 +140,7 @@ async fn follow(session: &Session, output: &Output, replicas: &[ReplicaId]) -> R
             Err(failure) if failure.is_transient() => {
                 session.reset_failover();
                 if !std::mem::replace(&mut is_unreachable, true) {
-                    output.notice(&Text::of(TextStyle::Yellow, format!("{failure}; retrying")));
+                    output.print_notice(&Text::styled(TextStyle::Yellow, format!("{failure}; retrying")));
                 }
             }
             Err(failure) => return Err(failure),
@@ -159,11 +149,11 @@ async fn follow(session: &Session, output: &Output, replicas: &[ReplicaId]) -> R
     }
 }
 
-fn finish(output: &Output, outcome: &'static str, moves: &[MoveStatus], text: &str) -> Result<ExitCode, Failure> {
+fn print_result(output: &Output, outcome: &'static str, moves: &[MoveStatus], text: &str) -> Result<ExitCode, Failure> {
     if output.json {
-        output.object("result", &Report { outcome, exit_code: Exit::Done.code(), moves });
+        output.print_json("result", &Report { outcome, exit_code: Exit::Success.code(), moves });
     } else {
         output.print(&format!("{text}\n"));
     }
-    done()
+    exit_success()
 }

@@ -14,23 +14,25 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::Args;
-use orca_model::certificate::Untrusted;
+use orca_model::certificate::UntrustedReason;
 use orca_model::command::put::{PutOutcome, ServiceOutcome};
 use orca_model::human::count;
 use orca_model::id::{Generation, Label, ServiceName};
 use orca_model::report::replica::Engine;
-use orca_model::spec::{Allowance, Project, Settings};
+use orca_model::spec::{Allowance, Project, Service, Settings};
 use orca_model::status::{NodeCondition, NodeStatus};
+use orca_wire::message::call;
 use orca_wire::message::client::{Deploy, Request, Response};
+use orca_wire::message::output::{Change, Planned};
 use serde::Serialize;
 use tokio::time::{Instant, sleep};
 
 use self::build::Builds;
-use self::plan as screen;
+use self::plan as display;
 use self::schedule::NextRuns;
 use crate::commands::wait::rollout::{RolloutResult, WaitPolicy};
 use crate::commands::wait::{WaitLimit, rollout};
-use crate::commands::{done, session, waiting_session};
+use crate::commands::{connect_session, connect_session_for_wait, exit_success};
 use crate::exit::{Exit, Failure};
 use crate::files;
 use crate::files::ProjectFiles;
@@ -38,7 +40,7 @@ use crate::options::{GlobalOptions, ServiceArg, Wait};
 use crate::output::Output;
 use crate::output::progress::ServiceDependencies;
 use crate::output::text::{Text, TextStyle};
-use crate::session::{Session, pick, unexpected};
+use crate::session::{Session, decode, select_service};
 
 /// The interval between requests while nodes have not reported their container engine yet.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -133,6 +135,7 @@ impl DeployOptions {
     }
 }
 
+/// The outcome of each service of a deploy.
 type Services = BTreeMap<ServiceName, ServiceOutcome>;
 
 #[derive(Debug, Serialize)]
@@ -151,7 +154,7 @@ struct PlanOutput<'a> {
     revoked_host_access: &'a BTreeMap<ServiceName, BTreeSet<Allowance>>,
     /// Hosts whose certificate clients will not trust.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    untrusted: &'a BTreeMap<String, Untrusted>,
+    untrusted: &'a BTreeMap<String, UntrustedReason>,
     /// Services that currently have too few eligible nodes.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     unplaced: &'a BTreeMap<ServiceName, orca_model::state::RolloutFailure>,
@@ -169,11 +172,11 @@ pub async fn run(args: DeployArgs, global: &GlobalOptions, output: &Output) -> R
         ..DeployOptions::of(services, &files)
     };
 
-    let mut project_files = files::read(&files.files, output.side_screen(crate::moment::now()).colour)?;
-    let session = waiting_session(global).await?;
+    let mut project_files = files::read(&files.files, output.stderr_screen(crate::time::now()).colour)?;
+    let session = connect_session_for_wait(global).await?;
     if dry_run {
         show_plan(&session, output, &mut project_files, &options).await?;
-        return done();
+        return exit_success();
     }
     deploy(&session, output, project_files, &options).await?.report(output)
 }
@@ -181,10 +184,10 @@ pub async fn run(args: DeployArgs, global: &GlobalOptions, output: &Output) -> R
 pub async fn plan(args: PlanArgs, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
     let PlanArgs { services, files, exit_code } = args;
     let options = DeployOptions::of(services, &files);
-    let mut project_files = files::read(&files.files, output.side_screen(crate::moment::now()).colour)?;
-    let session = session(global).await?;
+    let mut project_files = files::read(&files.files, output.stderr_screen(crate::time::now()).colour)?;
+    let session = connect_session(global).await?;
     let outcome = show_plan(&session, output, &mut project_files, &options).await?;
-    if exit_code && outcome.changes_anything() { Ok(Exit::Changes.into()) } else { done() }
+    if exit_code && outcome.changes_anything() { Ok(Exit::Changes.into()) } else { exit_success() }
 }
 
 /// Shows the changes that a deploy would apply.
@@ -201,24 +204,26 @@ async fn show_plan(
             let planned = Box::pin(compose::plan(session, output, files, converted, options)).await?;
             (planned.index, planned.outcome)
         }
-        None => DeployTarget::of(files, options)?.plan(session).await.map_err(|failure| files.place(failure))?,
+        None => {
+            DeployTarget::of(files, options)?.plan(session).await.map_err(|failure| files.locate_conflicts(failure))?
+        }
     };
 
     print_plan(output, index, &outcome, files);
     builds.show(output);
-    files.variables().into_iter().for_each(|line| output.notice(&Text::of(TextStyle::Dim, line)));
+    files.variables().into_iter().for_each(|line| output.print_notice(&Text::styled(TextStyle::Dim, line)));
     show_notices(output, &outcome);
-    if let Some(text) = screen::revoked_host_access(&outcome.revoked_host_access) {
-        output.notice(&Text::of(TextStyle::Yellow, text));
+    if let Some(text) = display::revoked_host_access_notice(&outcome.revoked_host_access) {
+        output.print_notice(&Text::styled(TextStyle::Yellow, text));
     }
 
     Ok(outcome)
 }
 
 fn show_notices(output: &Output, outcome: &PutOutcome) {
-    screen::unlisted(&outcome.unlisted).iter().for_each(|line| output.notice(line));
-    screen::untrusted(&outcome.untrusted).iter().for_each(|line| output.notice(line));
-    screen::unplaced(&outcome.unplaced).iter().for_each(|line| output.notice(line));
+    display::unlisted_services_notice(&outcome.unlisted).iter().for_each(|line| output.print_notice(line));
+    display::untrusted_host_notices(&outcome.untrusted).iter().for_each(|line| output.print_notice(line));
+    display::unplaced_service_notices(&outcome.unplaced).iter().for_each(|line| output.print_notice(line));
     outcome.warnings.iter().for_each(|warning| output.warn(warning));
 }
 
@@ -230,8 +235,8 @@ async fn resolve_builds(
     options: &DeployOptions,
 ) -> Result<Builds, Failure> {
     if let Some(text) = &files.assumed {
-        output.notice(&Text::plain("There is no service.toml, so this one is assumed. To change it, save it:"));
-        text.lines().for_each(|line| output.notice(&Text::of(TextStyle::Dim, format!("  {line}"))));
+        output.print_notice(&Text::plain("There is no service.toml, so this one is assumed. To change it, save it:"));
+        text.lines().for_each(|line| output.print_notice(&Text::styled(TextStyle::Dim, format!("  {line}"))));
     }
     compose::omit_unsupported_aliases(session, output, files).await?;
     let target = DeployTarget::of(files, options)?;
@@ -255,26 +260,26 @@ pub async fn deploy(
     };
 
     let target = DeployTarget::of(&files, options)?;
-    let (index, outcome) = target.plan(session).await.map_err(|failure| files.place(failure))?;
+    let (index, outcome) = target.plan(session).await.map_err(|failure| files.locate_conflicts(failure))?;
     let is_up_to_date = !builds.is_needed()
         && options.seeds.is_empty()
         && !outcome.changes_anything()
-        && outcome.services.values().all(|service_outcome| rollout::awaited(service_outcome).is_none());
+        && outcome.services.values().all(|service_outcome| rollout::awaited_condition(service_outcome).is_none());
 
     if output.json {
         print_plan(output, index, &outcome, &files);
     } else if !is_up_to_date {
-        plan_lines(index, &outcome, &files).iter().for_each(|line| output.notice(line));
+        plan_lines(index, &outcome, &files).iter().for_each(|line| output.print_notice(line));
         builds.show(output);
-        files.variables().into_iter().for_each(|line| output.notice(&Text::of(TextStyle::Dim, line)));
+        files.variables().into_iter().for_each(|line| output.print_notice(&Text::styled(TextStyle::Dim, line)));
     }
     show_notices(output, &outcome);
-    if let Some(text) = screen::revoked_host_access(&outcome.revoked_host_access) {
+    if let Some(text) = display::revoked_host_access_notice(&outcome.revoked_host_access) {
         output.confirm(&format!("{text}. Continue?"))?;
     }
 
     if is_up_to_date {
-        let jobs = if options.detach { Vec::new() } else { jobs::awaited(&files.projects, &outcome.services) };
+        let jobs = if options.detach { Vec::new() } else { jobs::awaited_jobs(&files.projects, &outcome.services) };
         let mut limit = options.wait_policy.limit();
         return Ok(Box::pin(jobs::wait(session, output, &jobs, RolloutResult::unchanged(index), &mut limit)).await);
     }
@@ -282,17 +287,17 @@ pub async fn deploy(
     for (name, service_outcome) in &outcome.services {
         if let ServiceOutcome::Unchanged { rolling_out: false, proven: false, .. } = service_outcome {
             let text = format!("  {name} is unchanged, but has not become ready yet");
-            output.notice(&Text::of(TextStyle::Yellow, text));
+            output.print_notice(&Text::styled(TextStyle::Yellow, text));
         }
     }
-    let starting = containers(&files.projects).into_iter();
+    let starting = container_services(&files.projects).into_iter();
     let starting: Vec<ServiceName> =
         starting.filter(|name| outcome.services.get(name).is_some_and(starts_replicas)).collect();
     if !starting.is_empty()
-        && let Some(failure) = no_engine(&nodes(session, Duration::ZERO).await?, &starting)
+        && let Some(failure) = no_engine_failure(&wait_for_node_reports(session, Duration::ZERO).await?, &starting)
     {
         // The container engine may come back. Deployed services wait for it as long as they may take to become ready.
-        output.warn(&format!("{failure}: {}; to fix it: {}", failure.why.join("; "), failure.fix.join("; ")));
+        output.warn(&format!("{failure}: {}; to fix it: {}", failure.causes.join("; "), failure.fixes.join("; ")));
     }
 
     let removed =
@@ -310,7 +315,7 @@ pub async fn deploy(
     let sending = Box::pin(async {
         upload_modules(session, output, &files).await?;
         Box::pin(compose::seed::run(session, output, &options.seeds)).await?;
-        target.deploy(session).await.map_err(|failure| files.place(failure))
+        target.deploy(session).await.map_err(|failure| files.locate_conflicts(failure))
     });
     let sent = limit.run(sending).await;
     let (generation, deployed) =
@@ -324,7 +329,7 @@ pub async fn deploy(
 
     let awaited: Vec<_> = services
         .iter()
-        .filter_map(|(name, service_outcome)| Some((name.clone(), rollout::awaited(service_outcome)?)))
+        .filter_map(|(name, service_outcome)| Some((name.clone(), rollout::awaited_condition(service_outcome)?)))
         .collect();
     if awaited.is_empty() {
         return Ok(match outcome.settings.is_empty() {
@@ -336,11 +341,17 @@ pub async fn deploy(
         return Ok(RolloutResult::detached());
     }
 
-    let jobs = jobs::awaited(&files.projects, &services);
+    let jobs = jobs::awaited_jobs(&files.projects, &services);
     let mut limit = options.wait_policy.limit();
-    let rollouts =
-        Box::pin(rollout::within(session, output, awaited, dependencies(&files.projects), generation, &mut limit));
-    let result = jobs::unless_blocked(session, &jobs, rollouts).await;
+    let rollouts = Box::pin(rollout::wait_with_limit(
+        session,
+        output,
+        awaited,
+        dependencies(&files.projects),
+        generation,
+        &mut limit,
+    ));
+    let result = jobs::wait_unless_job_fails(session, &jobs, rollouts).await;
     if !result.has_failed() {
         Box::pin(late_warnings::show(session, output, &files, &services, &outcome.warnings)).await;
     }
@@ -362,20 +373,17 @@ fn starts_replicas(outcome: &ServiceOutcome) -> bool {
 }
 
 /// The services that are containers.
-pub fn containers(projects: &[Project]) -> Vec<ServiceName> {
+pub fn container_services(projects: &[Project]) -> Vec<ServiceName> {
     let all = projects.iter().flat_map(|project| project.services.values().map(move |service| (project, service)));
     let containers = all.filter(|(_, service)| !service.is_module());
     containers.map(|(project, service)| project.service_name(&service.name)).collect()
 }
 
 /// The status of the nodes after each has reported its container engine, or after `timeout` at the latest.
-pub async fn nodes(session: &Session, timeout: Duration) -> Result<Vec<NodeStatus>, Failure> {
+pub async fn wait_for_node_reports(session: &Session, timeout: Duration) -> Result<Vec<NodeStatus>, Failure> {
     let deadline = Instant::now() + timeout;
     loop {
-        let nodes = match session.request(&Request::Nodes).await? {
-            Response::Nodes { nodes } => nodes,
-            other => return Err(unexpected(&other)),
-        };
+        let nodes = session.call(call::Nodes).await?;
         if nodes.iter().all(has_reported) || Instant::now() >= deadline {
             return Ok(nodes);
         }
@@ -395,7 +403,7 @@ fn has_reported(node: &NodeStatus) -> bool {
 }
 
 /// The failure to report if every node that is not dead has reported an unreachable container engine.
-pub fn no_engine(nodes: &[NodeStatus], containers: &[ServiceName]) -> Option<Failure> {
+pub fn no_engine_failure(nodes: &[NodeStatus], containers: &[ServiceName]) -> Option<Failure> {
     let mut reasons = Vec::new();
     for node in nodes.iter().filter(|node| node.condition != NodeCondition::Dead) {
         match node.facts.as_ref().map(|facts| &facts.containers) {
@@ -410,8 +418,10 @@ pub fn no_engine(nodes: &[NodeStatus], containers: &[ServiceName]) -> Option<Fai
     let names: Vec<String> = containers.iter().map(ToString::to_string).collect();
     let are = if names.len() == 1 { "is a container" } else { "are containers" };
     let mut failure = Failure::general(format!("no Docker engine is reachable, but {} {are}", names.join(", ")));
-    failure.why = reasons;
-    Some(failure.fix("install Docker (Debian: `apt-get install docker.io`) or start it (`systemctl start docker`)"))
+    failure.causes = reasons;
+    Some(
+        failure.with_fix("install Docker (Debian: `apt-get install docker.io`) or start it (`systemctl start docker`)"),
+    )
 }
 
 fn dependencies(projects: &[Project]) -> ServiceDependencies {
@@ -437,7 +447,9 @@ impl DeployTarget {
     /// Omits the projects that contain no selected service.
     fn of(files: &ProjectFiles, options: &DeployOptions) -> Result<DeployTarget, Failure> {
         let ProjectFiles { projects, settings, .. } = files;
-        if let (true, Some(settings)) = (projects.is_empty(), settings) {
+        if projects.is_empty()
+            && let Some(settings) = settings
+        {
             return Ok(DeployTarget::Settings(Box::new(settings.clone())));
         }
 
@@ -454,24 +466,26 @@ impl DeployTarget {
                 selection.entry(project.clone()).or_default().extend(in_project.map(|name| name.service.clone()));
                 continue;
             }
-            let (name, _) = pick(arg, known.iter(), "specify another file or directory with -f")?;
+            let (name, _) = select_service(arg, known.iter(), "specify another file or directory with -f")?;
             if !known.contains(&name) {
                 return Err(Failure::new(Exit::NotFound, format!("there is no service {name} in these files"))
-                    .fix("specify another file or directory with -f"));
+                    .with_fix("specify another file or directory with -f"));
             }
             selection.entry(name.project).or_default().push(name.service);
         }
 
-        let is_selected = |project: &&Project| options.services.is_empty() || selection.contains_key(&project.name);
-        let selected: Vec<&Project> = projects.iter().filter(is_selected).collect();
+        let selected: Vec<&Project> = projects
+            .iter()
+            .filter(|project| options.services.is_empty() || selection.contains_key(&project.name))
+            .collect();
         if options.if_index.is_some() && selected.len() > 1 {
-            return Err(Failure::input(
+            return Err(Failure::invalid_input(
                 "--if-index works with one project only: deploying the first changes the index",
             )
-            .fix("deploy them one at a time, with -f"));
+            .with_fix("deploy them one at a time, with -f"));
         }
 
-        let deploy = |project: &Project| Deploy {
+        let deploys = selected.into_iter().map(|project| Deploy {
             project: project.clone(),
             only: selection.get(&project.name).cloned().unwrap_or_default(),
             prune: options.prune,
@@ -481,14 +495,14 @@ impl DeployTarget {
             allow_host: options.allow_host.clone(),
             allow_empty_volumes: options.allow_empty_volumes,
             omitted: Some(BTreeSet::new()),
-        };
-        Ok(DeployTarget::Projects(selected.into_iter().map(deploy).collect()))
+        });
+        Ok(DeployTarget::Projects(deploys.collect()))
     }
 
     fn without_settled(self, planned: &PutOutcome) -> DeployTarget {
         match self {
             DeployTarget::Projects(deploys) => DeployTarget::Projects(
-                deploys.into_iter().filter_map(|deploy| changed::reduce(deploy, planned)).collect(),
+                deploys.into_iter().filter_map(|deploy| changed::without_settled_services(deploy, planned)).collect(),
             ),
             DeployTarget::Settings(settings) => DeployTarget::Settings(settings),
         }
@@ -513,7 +527,9 @@ impl DeployTarget {
 
         for request in requests {
             match session.request(&request).await {
-                Ok(Response::Planned { generation, outcome }) => {
+                Ok(Response::Unchanged { generation }) => index = index.max(generation),
+                Ok(response) => {
+                    let Planned { generation, outcome } = decode(response)?;
                     index = index.max(generation);
                     combined.services.extend(outcome.services);
                     combined.settings = outcome.settings;
@@ -525,8 +541,6 @@ impl DeployTarget {
                     combined.warnings.retain(|warning| !outcome.warnings.contains(warning));
                     combined.warnings.extend(outcome.warnings);
                 }
-                Ok(Response::Unchanged { generation }) => index = index.max(generation),
-                Ok(other) => return Err(unexpected(&other)),
                 Err(failure) if failure.conflicts.is_empty() => return Err(failure),
                 // Continue with the other projects, so that all failures are reported together.
                 Err(failure) => {
@@ -557,10 +571,8 @@ impl DeployTarget {
                     latest = latest.max(generation);
                     services.extend(outcome.services);
                 }
-                Response::Done { generation } => latest = generation,
-                // Another client has applied the same change since the plan.
-                Response::Unchanged { generation } => latest = latest.max(generation),
-                other => return Err(unexpected(&other)),
+                // Only the settings were sent, or another client has applied the same change since the plan.
+                other => latest = latest.max(decode::<Change>(other)?.generation()),
             }
         }
 
@@ -575,21 +587,19 @@ async fn upload_modules(session: &Session, output: &Output, files: &ProjectFiles
     }
 
     let digests: Vec<String> = files.modules.keys().cloned().collect();
-    let missing = match session.request(&Request::MissingModules { digests }).await? {
-        Response::MissingModules { digests } => digests,
-        other => return Err(unexpected(&other)),
-    };
+    let missing = session.call(call::MissingModules { digests }).await?.digests;
 
     for digest in missing {
         let Some(bytes) = files.modules.get(&digest) else { continue };
         let size = bytes.len() as u64;
         let mut stream = session.stream(&Request::PutModule { digest: digest.clone(), size }).await?;
-        stream.send_bytes(bytes).await.map_err(|error| session.broken(&error))?;
-        stream.finish().await.map_err(|error| session.broken(&error))?;
+        stream.send_bytes(bytes).await.map_err(|error| session.stream_failure(&error))?;
+        stream.finish().await.map_err(|error| session.stream_failure(&error))?;
         session.read_response(&mut stream).await?;
 
-        let text = format!("uploaded module {}, {}", &digest[..12.min(digest.len())], crate::output::megabytes(size));
-        output.notice(&Text::of(TextStyle::Dim, format!("  {text}")));
+        let text =
+            format!("uploaded module {}, {}", &digest[..12.min(digest.len())], crate::output::format_bytes(size));
+        output.print_notice(&Text::styled(TextStyle::Dim, format!("  {text}")));
     }
     Ok(())
 }
@@ -611,25 +621,33 @@ fn print_plan(output: &Output, index: Generation, outcome: &PutOutcome, files: &
             unplaced,
             warnings,
         };
-        output.object("plan", &planned);
+        output.print_json("plan", &planned);
     } else {
-        output.lines(&plan_lines(index, outcome, files));
+        output.print_lines(&plan_lines(index, outcome, files));
     }
 }
 
 fn plan_lines(index: Generation, outcome: &PutOutcome, files: &ProjectFiles) -> Vec<Text> {
-    let spec = |name: &ServiceName| {
-        let project = files.projects.iter().find(|project| project.name == name.project)?;
-        project.services.get(&name.service)
-    };
-    let changes =
-        outcome.services.iter().map(|(name, service_outcome)| (name, (service_outcome, spec(name)))).collect();
-    let mut lines = screen::plan(index, &changes, &outcome.settings);
+    let changes = outcome
+        .services
+        .iter()
+        .map(|(name, service_outcome)| (name, (service_outcome, find_spec(files, name))))
+        .collect();
+    let mut lines = display::render_plan(index, &changes, &outcome.settings);
     lines.extend(next_runs(outcome, files).iter().map(NextRuns::line));
     lines
 }
 
+fn find_spec<'a>(files: &'a ProjectFiles, name: &ServiceName) -> Option<&'a Service> {
+    let project = files.projects.iter().find(|project| project.name == name.project)?;
+    project.services.get(&name.service)
+}
+
 fn next_runs(outcome: &PutOutcome, files: &ProjectFiles) -> Vec<NextRuns> {
-    let is_planned = |name: &ServiceName| outcome.services.contains_key(name);
-    schedule::next_runs(&files.projects, files.settings.as_ref(), is_planned, crate::moment::now())
+    schedule::next_runs(
+        &files.projects,
+        files.settings.as_ref(),
+        |name| outcome.services.contains_key(name),
+        crate::time::now(),
+    )
 }

@@ -9,18 +9,18 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use clap::{Args, Subcommand};
-use orca_compose::{Imported, Note, NoteSeverity};
+use orca_compose::{ImportResult, Note, NoteSeverity};
 use orca_model::human::count;
 use serde::Serialize;
 
-use crate::commands::done;
+use crate::commands::exit_success;
 use crate::exit::{Exit, Failure};
 use crate::output::Output;
 use crate::output::text::{Text, TextStyle};
-use crate::{files, moment};
+use crate::{files, time};
 
 #[derive(Debug, Subcommand)]
-pub enum Imports {
+pub enum ImportCommand {
     /// Convert a Compose project to a service.toml and list the differences in behaviour
     Compose(ImportComposeArgs),
 }
@@ -50,10 +50,10 @@ pub struct ImportComposeArgs {
     pub force: bool,
 }
 
-pub fn compose(args: ImportComposeArgs, output: &Output) -> Result<ExitCode, Failure> {
+pub fn import_compose(args: ImportComposeArgs, output: &Output) -> Result<ExitCode, Failure> {
     let paths = if args.files.is_empty() { find(args.path.as_deref())? } else { args.files.clone() };
-    let directory = files::compose::directory(&paths[0]);
-    let colour = output.side_screen(moment::now()).colour;
+    let directory = files::compose::project_directory(&paths[0]);
+    let colour = output.stderr_screen(time::now()).colour;
     let imported = files::compose::convert(&paths, args.profiles.clone(), "nothing was written", colour)?;
     let target = args.output.clone().unwrap_or_else(|| {
         // The path appears in messages, so it has no leading `./`.
@@ -78,8 +78,8 @@ pub fn compose(args: ImportComposeArgs, output: &Output) -> Result<ExitCode, Fai
 
     let next = next_commands(&args, &target, &imported);
     if output.json {
-        output.object("import", &ImportOutput::new(&target, &imported, &next, to_stdout));
-        return done();
+        output.print_json("import", &ImportOutput::new(&target, &imported, &next, to_stdout));
+        return exit_success();
     }
 
     let mut lines = Vec::new();
@@ -90,21 +90,23 @@ pub fn compose(args: ImportComposeArgs, output: &Output) -> Result<ExitCode, Fai
         lines.push(Text::plain(format!("Wrote {}: {services}{jobs}.", target.display())));
     }
     lines.extend(secrets.map(Text::plain));
-    lines.extend(notes(&imported.notes, output.screen(moment::now()).width));
+    lines.extend(render_notes(&imported.notes, output.screen(time::now()).width));
     if !to_stdout {
         lines.extend(validation_errors(&target));
     }
     lines.push(Text::new());
-    lines.extend(next.into_iter().map(|command| Text::of(TextStyle::Dim, "  then  ").and(TextStyle::Plain, command)));
+    lines.extend(
+        next.into_iter().map(|command| Text::styled(TextStyle::Dim, "  then  ").append(TextStyle::Plain, command)),
+    );
 
     if to_stdout {
         // The file alone goes to standard output.
         let text: String = lines.iter().map(|line| line.render(colour) + "\n").collect();
         output.print_to_stderr(&text);
     } else {
-        output.lines(&lines);
+        output.print_lines(&lines);
     }
-    done()
+    exit_success()
 }
 
 #[derive(Serialize)]
@@ -121,7 +123,7 @@ struct ImportOutput<'a> {
 }
 
 impl<'a> ImportOutput<'a> {
-    fn new(file: &'a Path, imported: &'a Imported, next: &'a [String], with_text: bool) -> ImportOutput<'a> {
+    fn new(file: &'a Path, imported: &'a ImportResult, next: &'a [String], with_text: bool) -> ImportOutput<'a> {
         ImportOutput {
             file,
             project: &imported.project,
@@ -144,25 +146,27 @@ fn find(path: Option<&Path>) -> Result<Vec<PathBuf>, Failure> {
     let found = files::compose::find(path);
     if found.is_empty() {
         let message = format!("there is no Compose file in {}", path.display());
-        return Err(Failure::input(message)
-            .why(format!("expected one of {}", files::compose::FILES.join(", ")))
-            .fix("specify the file: orca import compose -f FILE"));
+        return Err(Failure::invalid_input(message)
+            .with_cause(format!("expected one of {}", files::compose::COMPOSE_FILES.join(", ")))
+            .with_fix("specify the file: orca import compose -f FILE"));
     }
     Ok(found)
 }
 
 fn write(path: &Path, text: &str, force: bool, mode: u32) -> Result<(), Failure> {
-    let write_failure =
-        |error: io::Error| Failure::input(format!("{} cannot be written", path.display())).why(error.to_string());
     let mut options = OpenOptions::new();
     options.write(true).create(true).truncate(true).create_new(!force).mode(mode);
     let mut file = options.open(path).map_err(|error| match error.kind() {
-        io::ErrorKind::AlreadyExists => Failure::input(format!("{} already exists", path.display()))
-            .fix("show the differences: orca import compose --check")
-            .fix("write another file with --output, or replace this one with --force"),
-        _ => write_failure(error),
+        io::ErrorKind::AlreadyExists => Failure::invalid_input(format!("{} already exists", path.display()))
+            .with_fix("show the differences: orca import compose --check")
+            .with_fix("write another file with --output, or replace this one with --force"),
+        _ => write_failure(path, &error),
     })?;
-    file.write_all(text.as_bytes()).map_err(write_failure)
+    file.write_all(text.as_bytes()).map_err(|error| write_failure(path, &error))
+}
+
+fn write_failure(path: &Path, error: &io::Error) -> Failure {
+    Failure::invalid_input(format!("{} cannot be written", path.display())).with_cause(error.to_string())
 }
 
 /// Writes the secrets in the format of `orca secrets import`, to a new file that only its owner can read.
@@ -191,7 +195,7 @@ fn write_secrets(path: &Path, secrets: &BTreeMap<String, Option<String>>) -> Res
 }
 
 /// The commands that the user runs next to deploy the project.
-fn next_commands(args: &ImportComposeArgs, target: &Path, imported: &Imported) -> Vec<String> {
+fn next_commands(args: &ImportComposeArgs, target: &Path, imported: &ImportResult) -> Vec<String> {
     let mut next = Vec::new();
     let project = &imported.project;
     if !imported.secrets.is_empty() {
@@ -212,8 +216,8 @@ fn next_commands(args: &ImportComposeArgs, target: &Path, imported: &Imported) -
     next
 }
 
-/// Renders the notes by weight. Notes with the same text are listed once, with all their locations.
-pub(super) fn notes(notes: &[Note], width: usize) -> Vec<Text> {
+/// Renders the notes by severity. Notes with the same text are listed once, with all their locations.
+pub(super) fn render_notes(notes: &[Note], width: usize) -> Vec<Text> {
     let mut lines = Vec::new();
     for (severity, title, style) in [
         (NoteSeverity::ToDo, "To do", TextStyle::Yellow),
@@ -231,9 +235,11 @@ pub(super) fn notes(notes: &[Note], width: usize) -> Vec<Text> {
         if groups.is_empty() {
             continue;
         }
-        lines.extend([Text::new(), Text::of(style, title)]);
+        lines.extend([Text::new(), Text::styled(style, title)]);
         for (text, locations) in groups {
-            lines.extend(wrap(&locations.join(", "), width, 2).into_iter().map(|line| Text::of(TextStyle::Bold, line)));
+            lines.extend(
+                wrap(&locations.join(", "), width, 2).into_iter().map(|line| Text::styled(TextStyle::Bold, line)),
+            );
             lines.extend(wrap(text, width, 6).into_iter().map(Text::plain));
         }
     }
@@ -259,12 +265,12 @@ fn wrap(text: &str, width: usize, indent: usize) -> Vec<String> {
 /// The validation errors of the written file. A project that is valid for Compose can be invalid for Orca.
 fn validation_errors(target: &Path) -> Vec<Text> {
     let Err(failure) = files::read(&[target.to_owned()], false) else { return Vec::new() };
-    let title = Text::of(TextStyle::Yellow, "Correct this before you deploy");
+    let title = Text::styled(TextStyle::Yellow, "Correct this before you deploy");
     let problems = failure.problems.iter().map(|problem| Text::plain(format!("  {problem}")));
     [Text::new(), title].into_iter().chain(problems).collect()
 }
 
-fn check(target: &Path, imported: &Imported, output: &Output) -> Result<ExitCode, Failure> {
+fn check(target: &Path, imported: &ImportResult, output: &Output) -> Result<ExitCode, Failure> {
     #[derive(Serialize)]
     struct ImportCheckOutput<'a> {
         file: &'a Path,
@@ -276,13 +282,15 @@ fn check(target: &Path, imported: &Imported, output: &Output) -> Result<ExitCode
         Ok(text) => Some(text),
         Err(error) if error.kind() == io::ErrorKind::NotFound => None,
         Err(error) => {
-            return Err(Failure::input(format!("{} cannot be read", target.display())).why(error.to_string()));
+            return Err(
+                Failure::invalid_input(format!("{} cannot be read", target.display())).with_cause(error.to_string())
+            );
         }
     };
     let changed = current.as_deref() != Some(&imported.text);
 
     if output.json {
-        output.object("import_check", &ImportCheckOutput { file: target, changed, notes: &imported.notes });
+        output.print_json("import_check", &ImportCheckOutput { file: target, changed, notes: &imported.notes });
     } else {
         let mut lines = Vec::new();
         let file = target.display();
@@ -297,16 +305,16 @@ fn check(target: &Path, imported: &Imported, output: &Output) -> Result<ExitCode
                 lines.extend(unique_lines(&new, &old, '+', TextStyle::Green));
             }
         }
-        lines.extend(notes(&imported.notes, output.screen(moment::now()).width));
-        output.lines(&lines);
+        lines.extend(render_notes(&imported.notes, output.screen(time::now()).width));
+        output.print_lines(&lines);
     }
-    Ok(if changed { Exit::Changes } else { Exit::Done }.into())
+    Ok(if changed { Exit::Changes } else { Exit::Success }.into())
 }
 
 /// The non-empty lines of `lines` that `others` lacks, each prefixed with `mark`.
 fn unique_lines(lines: &[&str], others: &[&str], mark: char, style: TextStyle) -> Vec<Text> {
     let missing = lines.iter().filter(|line| !line.trim().is_empty() && !others.contains(line));
-    missing.map(|line| Text::of(style, format!("  {mark} {line}"))).collect()
+    missing.map(|line| Text::styled(style, format!("  {mark} {line}"))).collect()
 }
 
 #[cfg(test)]
@@ -334,7 +342,7 @@ mod tests {
         let tree = tempfile::tempdir().unwrap();
         let write = |name: &str, text: &str| fs::write(tree.path().join(name), text).unwrap();
         let output = Output::new(&crate::options::GlobalOptions { quiet: true, ..Default::default() });
-        let missing = compose(args(tree.path()), &output).unwrap_err();
+        let missing = import_compose(args(tree.path()), &output).unwrap_err();
         assert!(missing.message.contains("there is no Compose file"), "{missing}");
 
         write("docker-compose.yml", "services: {old: {image: old}}\n");
@@ -344,11 +352,11 @@ mod tests {
         );
         write("compose.override.yaml", "services:\n  web:\n    image: web:2\n");
         let check = ImportComposeArgs { check: true, ..args(tree.path()) };
-        assert_eq!(compose(check.clone(), &output).unwrap(), Exit::Changes.into());
+        assert_eq!(import_compose(check.clone(), &output).unwrap(), Exit::Changes.into());
         let secrets = tree.path().join("secrets.env");
         let with_secrets = ImportComposeArgs { secrets: Some(secrets.clone()), ..args(tree.path()) };
-        assert_eq!(compose(with_secrets, &output).unwrap(), Exit::Done.into());
-        assert_eq!(compose(check, &output).unwrap(), Exit::Done.into());
+        assert_eq!(import_compose(with_secrets, &output).unwrap(), Exit::Success.into());
+        assert_eq!(import_compose(check, &output).unwrap(), Exit::Success.into());
         let text = fs::read_to_string(tree.path().join("service.toml")).unwrap();
         expect_test::expect![[r#"
             project = "shop"
@@ -361,7 +369,7 @@ mod tests {
         .assert_eq(&text);
         assert_eq!(fs::read_to_string(&secrets).unwrap(), "API_KEY=\"hidden-value\"\n");
         assert_eq!(fs::metadata(&secrets).unwrap().permissions().mode() & 0o777, 0o600);
-        let repeated = compose(args(tree.path()), &output).unwrap_err();
+        let repeated = import_compose(args(tree.path()), &output).unwrap_err();
         assert!(repeated.message.contains("already exists"), "{repeated}");
     }
 
@@ -370,8 +378,8 @@ mod tests {
         let tree = tempfile::tempdir().unwrap();
         fs::write(tree.path().join("compose.yaml"), "\u{feff}services:\r\n  web:\r\n    imgae: web\r\n").unwrap();
         let output = Output::new(&crate::options::GlobalOptions::default());
-        let failure = compose(args(tree.path()), &output).unwrap_err();
-        assert_eq!(failure.exit, Exit::Input);
+        let failure = import_compose(args(tree.path()), &output).unwrap_err();
+        assert_eq!(failure.exit, Exit::InvalidInput);
         assert!(
             failure.report.contains("3 |     imgae: web\n") && failure.report.contains("^^^^^"),
             "{}",

@@ -14,7 +14,7 @@ use orca_model::spec::Project;
 use serde::Serialize;
 
 use self::scaffold::{CreatedFiles, TemplateFile};
-use crate::commands::done;
+use crate::commands::exit_success;
 use crate::exit::Failure;
 use crate::files;
 use crate::output::Output;
@@ -109,7 +109,7 @@ impl TemplateInfo {
     }
 
     /// The commands to run next.
-    fn next(&self, project: &Label, path: &Path) -> Vec<String> {
+    fn next_commands(&self, project: &Label, path: &Path) -> Vec<String> {
         let steps = match self.source {
             Source::Image => vec![deploy_command(path)],
             // This is the first project of a new user, who has no server yet.
@@ -128,71 +128,75 @@ pub fn run(args: &InitArgs, output: &Output) -> Result<ExitCode, Failure> {
         files: &'a [PathBuf],
         next: &'a [String],
     }
+
     let Some(template) = args.template else { return list(output) };
     let info = template_info(template);
     let path = &args.file;
     if !args.force && scaffold::exists(path) {
-        return Err(already_exists(path));
+        return Err(already_exists_failure(path));
     }
+
     let directory = path.parent().unwrap_or(Path::new(""));
-    std::fs::create_dir_all(directory).map_err(|error| unwritable(path, &error))?;
+    std::fs::create_dir_all(directory).map_err(|error| write_failure(path, &error))?;
     let project = project_of(path)?;
 
-    let conflict = scaffold::conflict(directory, info.files());
-    if let (Some(other), Source::EmbeddedModule) = (&conflict, info.source) {
-        return Err(Failure::input(format!("{} already exists", other.display()))
-            .fix("move it, or use another directory: orca init hello --file hello/service.toml"));
+    let conflict = scaffold::find_conflict(directory, info.files());
+    if let Some(other) = &conflict
+        && info.source == Source::EmbeddedModule
+    {
+        return Err(Failure::invalid_input(format!("{} already exists", other.display()))
+            .with_fix("move it, or use another directory: orca init hello --file hello/service.toml"));
     }
     // An existing Rust project only needs the service.toml, and /dev/stdout is not in a project directory.
     let skips_project_files = conflict.is_some() || directory == Path::new("/dev");
     let extra = if skips_project_files { &[] } else { info.files() };
-    let created = CreatedFiles::create(directory, extra).map_err(|(path, error)| unwritable(&path, &error))?;
+    let created = CreatedFiles::create(directory, extra).map_err(|(path, error)| write_failure(&path, &error))?;
     write(path, &info.text(&project), args.force)?;
     let mut written = created.keep();
     written.insert(0, path.clone());
 
-    let next = info.next(&project, path);
+    let next = info.next_commands(&project, path);
     if output.json {
-        output.object("file", &InitOutput { file: path, files: &written, next: &next });
-        return done();
+        output.print_json("file", &InitOutput { file: path, files: &written, next: &next });
+        return exit_success();
     }
     for file in &written {
         output.print(&format!("Wrote {}.\n", file.display()));
     }
     if let Some(other) = conflict {
-        output.notice(&Text::plain(format!(
+        output.print_notice(&Text::plain(format!(
             "{} already exists, so no Rust project was created. Set `module` in {} to the path of your component.",
             other.display(),
             path.display()
         )));
     }
     for command in next {
-        output.notice(&Text::of(TextStyle::Dim, "  then  ").and(TextStyle::Plain, command));
+        output.print_notice(&Text::styled(TextStyle::Dim, "  then  ").append(TextStyle::Plain, command));
     }
-    done()
+    exit_success()
 }
 
 /// The project of a file that is yet to be written.
 pub fn project_of(path: &Path) -> Result<Label, Failure> {
     let directory = path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
-    files::name_of(directory)
+    files::project_name_from_directory(directory)
 }
 
-fn unwritable(path: &Path, error: &io::Error) -> Failure {
-    Failure::input(format!("{} cannot be written", path.display())).why(error.to_string())
+fn write_failure(path: &Path, error: &io::Error) -> Failure {
+    Failure::invalid_input(format!("{} cannot be written", path.display())).with_cause(error.to_string())
 }
 
-fn already_exists(path: &Path) -> Failure {
-    Failure::input(format!("{} already exists", path.display()))
-        .fix("write another file with --file, or replace this one with --force")
+fn already_exists_failure(path: &Path) -> Failure {
+    Failure::invalid_input(format!("{} already exists", path.display()))
+        .with_fix("write another file with --file, or replace this one with --force")
 }
 
 /// Writes a new file. With `force`, replaces an existing one.
 pub fn write(path: &Path, text: &str, force: bool) -> Result<(), Failure> {
     let write = if force { scaffold::replace } else { scaffold::create };
     write(path, text.as_bytes()).map_err(|error| match error.kind() {
-        io::ErrorKind::AlreadyExists if !force => already_exists(path),
-        _ => unwritable(path, &error),
+        io::ErrorKind::AlreadyExists if !force => already_exists_failure(path),
+        _ => write_failure(path, &error),
     })
 }
 
@@ -232,19 +236,23 @@ fn list(output: &Output) -> Result<ExitCode, Failure> {
         name: String,
         about: &'static str,
     }
+
     let rows = Template::value_variants().iter().filter_map(|template| {
         let name = template.to_possible_value()?.get_name().to_owned();
         Some(TemplateRow { name, about: template_info(*template).description })
     });
     let rows: Vec<TemplateRow> = rows.collect();
+
     if output.json {
-        output.object("templates", &TemplateList { templates: rows });
-        return done();
+        output.print_json("templates", &TemplateList { templates: rows });
+        return exit_success();
     }
-    let rows = rows.into_iter().map(|row| vec![Text::plain(row.name), Text::of(TextStyle::Dim, row.about)]).collect();
-    output.lines(&table(2, &[Align::Left, Align::Left], rows));
-    output.notice(&Text::of(TextStyle::Dim, "Create a service.toml from one of them with `orca init NAME`."));
-    done()
+
+    let rows =
+        rows.into_iter().map(|row| vec![Text::plain(row.name), Text::styled(TextStyle::Dim, row.about)]).collect();
+    output.print_lines(&table(2, &[Align::Left, Align::Left], rows));
+    output.print_notice(&Text::styled(TextStyle::Dim, "Create a service.toml from one of them with `orca init NAME`."));
+    exit_success()
 }
 
 #[cfg(test)]
@@ -272,7 +280,7 @@ mod tests {
         for template in Template::value_variants() {
             let info = template_info(*template);
             assert!(!info.text(&demo).contains("{project}"), "{template:?}");
-            let next = info.next(&demo, Path::new("service.toml"));
+            let next = info.next_commands(&demo, Path::new("service.toml"));
             let generating = next.iter().filter_map(|step| step.strip_prefix("orca secrets generate "));
             let words: Vec<&str> = generating.flat_map(|arguments| arguments.split([' ', '='])).collect();
             for secret in info.project(&demo).services.values().flat_map(|service| service.secrets()) {

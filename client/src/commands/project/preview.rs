@@ -8,28 +8,30 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use orca_cluster::verdict::Awaited;
+use orca_cluster::verdict::AwaitedChange;
 use orca_model::human::age;
-use orca_model::id::{Generation, Label};
+use orca_model::id::{Generation, Label, LabelError};
 use orca_model::secret::SecretName;
 use orca_model::state::preview::PreviewParams;
+use orca_wire::message::call;
 use orca_wire::message::client::{PreviewInfo, PreviewRequest, Request, Response, SetSecret};
+use orca_wire::message::output::Previewed;
 use orca_wire::stream::StreamError;
 use serde::Serialize;
 
 use self::directory::LocalProject;
-use crate::commands::security::secrets::{GLOBAL, import};
+use crate::commands::security::secrets::{GLOBAL_SCOPE, import};
 use crate::commands::wait::{WaitLimit, rollout};
-use crate::commands::{done, session, waiting_session};
+use crate::commands::{connect_session, connect_session_for_wait, exit_success};
 use crate::exit::{Exit, Failure};
-use crate::moment;
 use crate::options::{GlobalOptions, Wait};
 use crate::output::text::{Align, Text, TextStyle, table};
 use crate::output::{Output, Screen};
-use crate::session::{Session, unexpected};
+use crate::session::{Session, decode};
+use crate::time;
 
 #[derive(Debug, Subcommand)]
-pub enum Envs {
+pub enum EnvCommand {
     /// Create a preview of a project, or update an existing preview and renew its lifetime
     Create(EnvCreateArgs),
     /// List previews with their remaining lifetime
@@ -49,10 +51,10 @@ pub struct EnvCreateArgs {
     #[arg(long)]
     pub with_data: bool,
     /// Time until the preview is removed, such as 12h or 3d
-    #[arg(long, value_name = "SPAN", value_parser = moment::parse_span, default_value = "3d")]
+    #[arg(long, value_name = "SPAN", value_parser = time::parse_duration, default_value = "3d")]
     pub ttl: Duration,
     /// Override the image of a service; can be repeated
-    #[arg(long = "image", value_name = "SERVICE=IMAGE", value_parser = service_image)]
+    #[arg(long = "image", value_name = "SERVICE=IMAGE", value_parser = parse_service_image)]
     pub images: Vec<(Label, String)>,
     /// Also run scheduled jobs and modules
     #[arg(long)]
@@ -67,10 +69,18 @@ pub struct EnvCreateArgs {
     pub wait: Wait,
 }
 
-/// Splits at the first `=`, which a service name cannot contain.
-pub fn service_image(text: &str) -> Result<(Label, String), String> {
-    let (service, image) = text.split_once('=').ok_or("expected SERVICE=IMAGE, such as api=myorg/api:pr-123")?;
-    Ok((Label::new(service).map_err(|error| error.to_string())?, image.to_owned()))
+#[derive(Debug, thiserror::Error)]
+pub enum ServiceImageError {
+    #[error("expected SERVICE=IMAGE, such as api=myorg/api:pr-123")]
+    MissingSeparator,
+    #[error(transparent)]
+    ServiceName(#[from] LabelError),
+}
+
+/// Parses `SERVICE=IMAGE`. It splits at the first `=`, which a service name cannot contain.
+pub fn parse_service_image(text: &str) -> Result<(Label, String), ServiceImageError> {
+    let (service, image) = text.split_once('=').ok_or(ServiceImageError::MissingSeparator)?;
+    Ok((Label::new(service)?, image.to_owned()))
 }
 
 #[derive(Debug, Clone, Args)]
@@ -84,11 +94,11 @@ pub struct EnvRmArgs {
     pub wait: Wait,
 }
 
-pub async fn run(command: Envs, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
+pub async fn run(command: EnvCommand, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
     match command {
-        Envs::Create(args) => create(args, global, output).await,
-        Envs::List => list(global, output).await,
-        Envs::Rm(args) => remove(args, global, output).await,
+        EnvCommand::Create(args) => create(args, global, output).await,
+        EnvCommand::List => list(global, output).await,
+        EnvCommand::Rm(args) => remove(args, global, output).await,
     }
 }
 
@@ -103,14 +113,14 @@ async fn create(args: EnvCreateArgs, global: &GlobalOptions, output: &Output) ->
     }
 
     let EnvCreateArgs { name, from, with_data, ttl, images, schedules, secrets, inherit, wait } = args;
-    let secrets = secrets.map(|file| import(&file, &GLOBAL)).transpose()?.unwrap_or_default();
+    let secrets = secrets.map(|file| import(&file, &GLOBAL_SCOPE)).transpose()?.unwrap_or_default();
     let secrets = secrets.into_iter().map(|(name, value)| SetSecret { name, value: value.to_string() }).collect();
     let mut images: BTreeMap<Label, String> = images.into_iter().collect();
     let (session, from) = match from {
-        Some(from) => (waiting_session(global).await?, from),
+        Some(from) => (connect_session_for_wait(global).await?, from),
         None => {
             let local = LocalProject::read(output)?;
-            let session = waiting_session(global).await?;
+            let session = connect_session_for_wait(global).await?;
             let from = local.name().clone();
             Box::pin(local.build(&session, output, &mut images)).await?;
             (session, from)
@@ -118,39 +128,33 @@ async fn create(args: EnvCreateArgs, global: &GlobalOptions, output: &Output) ->
     };
 
     let params = PreviewParams { from, name, lifetime: ttl, images, schedules };
-    let request = Request::PutPreview(PreviewRequest { params, secrets, inherit, with_data });
-    let response = match with_data {
-        true => Box::pin(put_with_data(&session, &request, global, output)).await?,
-        false => session.request(&request).await?,
-    };
-    let (index, preview, outcome, notes, inherited) = match response {
-        Response::Previewed { generation, preview, outcome, notes, inherited_secrets } => {
-            (generation, preview, outcome, notes, inherited_secrets)
-        }
-        other => return Err(unexpected(&other)),
+    let request = call::PutPreview(PreviewRequest { params, secrets, inherit, with_data });
+    let Previewed { generation: index, preview, outcome, notes, inherited_secrets: inherited } = match with_data {
+        true => Box::pin(put_with_data(&session, &request.into(), global, output)).await?,
+        false => session.call(request).await?,
     };
 
     if output.json {
-        output.object(
+        output.print_json(
             "preview",
             &PreviewOutput { index, preview: &preview, notes: &notes, inherited_secrets: &inherited },
         );
     } else {
         // Add a second, so that the time just elapsed does not round three days down to two.
-        let remaining = age(preview.ends.since(moment::now()) + Duration::from_secs(1));
-        output.notice(
-            &Text::of(TextStyle::Bold, preview.project.as_str())
-                .and(TextStyle::Plain, format!(" expires in {remaining}")),
+        let remaining = age(preview.ends.since(time::now()) + Duration::from_secs(1));
+        output.print_notice(
+            &Text::styled(TextStyle::Bold, preview.project.as_str())
+                .append(TextStyle::Plain, format!(" expires in {remaining}")),
         );
         for note in &notes {
             match note.strip_prefix("warning: ") {
                 Some(warning) => output.warn(warning),
-                None => output.notice(&Text::of(TextStyle::Dim, format!("  {note}"))),
+                None => output.print_notice(&Text::styled(TextStyle::Dim, format!("  {note}"))),
             }
         }
         if !inherited.is_empty() {
             let names: Vec<String> = inherited.iter().map(ToString::to_string).collect();
-            output.notice(&Text::plain(format!(
+            output.print_notice(&Text::plain(format!(
                 "  inherited secrets: {}; override with --secrets FILE",
                 names.join(", ")
             )));
@@ -159,7 +163,8 @@ async fn create(args: EnvCreateArgs, global: &GlobalOptions, output: &Output) ->
     }
 
     let services = outcome.services.iter();
-    let awaited = services.filter_map(|(name, outcome)| Some((name.clone(), rollout::awaited(outcome)?))).collect();
+    let awaited =
+        services.filter_map(|(name, outcome)| Some((name.clone(), rollout::awaited_condition(outcome)?))).collect();
     rollout::follow(&session, output, global, &wait, awaited, index).await.report(output)
 }
 
@@ -169,23 +174,18 @@ async fn put_with_data(
     request: &Request,
     global: &GlobalOptions,
     output: &Output,
-) -> Result<Response, Failure> {
+) -> Result<Previewed, Failure> {
     let mut stream = session.stream(request).await?;
-    output.notice(&Text::plain("Preparing the preview's volumes"));
+    output.print_notice(&Text::plain("Preparing the preview's volumes"));
     // A signal handler would outlive this wait, and the wait for the rollout installs its own.
     let response = WaitLimit::without_signals(global.timeout).run(stream.next::<Response>()).await;
     let response = response.map_err(|reason| reason.failure("the preview starts when its volumes are copied"))?;
     match response.and_then(|response| response.ok_or(StreamError::Ended)) {
         Ok(Response::Refused(refused)) => Err(refused.into()),
-        Ok(response) => Ok(response),
-        Err(error) => Err(session.broken(&error).fix("`orca env list` shows whether the preview was created")),
-    }
-}
-
-async fn previews(session: &Session) -> Result<Vec<PreviewInfo>, Failure> {
-    match session.request(&Request::Previews).await? {
-        Response::Previews { previews } => Ok(previews),
-        other => Err(unexpected(&other)),
+        Ok(response) => decode(response),
+        Err(error) => {
+            Err(session.stream_failure(&error).with_fix("`orca env list` shows whether the preview was created"))
+        }
     }
 }
 
@@ -194,15 +194,16 @@ async fn list(global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failu
     struct PreviewList {
         previews: Vec<PreviewInfo>,
     }
-    let previews = previews(&session(global).await?).await?;
+
+    let previews = connect_session(global).await?.call(call::Previews).await?;
     if output.json {
-        output.object("previews", &PreviewList { previews });
+        output.print_json("previews", &PreviewList { previews });
     } else if previews.is_empty() {
-        output.notice(&Text::plain("There are no previews. Create one: orca env create NAME"));
+        output.print_notice(&Text::plain("There are no previews. Create one: orca env create NAME"));
     } else {
-        output.lines(&rows(&output.screen(moment::now()), &previews));
+        output.print_lines(&rows(&output.screen(time::now()), &previews));
     }
-    done()
+    exit_success()
 }
 
 fn rows(screen: &Screen, previews: &[PreviewInfo]) -> Vec<Text> {
@@ -211,47 +212,46 @@ fn rows(screen: &Screen, previews: &[PreviewInfo]) -> Vec<Text> {
 
 fn row(screen: &Screen, preview: &PreviewInfo) -> Vec<Text> {
     let remaining = match preview.ending {
-        true => Text::of(TextStyle::Yellow, "being removed"),
+        true => Text::styled(TextStyle::Yellow, "being removed"),
         false => Text::plain(format!("{} left", age(preview.ends.since(screen.now)))),
     };
     vec![
-        Text::of(TextStyle::Bold, preview.name.as_str()),
+        Text::styled(TextStyle::Bold, preview.name.as_str()),
         Text::plain(format!("of {}", preview.from)),
         remaining,
         Text::plain(preview.project.as_str()),
-        Text::of(TextStyle::Dim, preview.hosts.join(", ")),
+        Text::styled(TextStyle::Dim, preview.hosts.join(", ")),
     ]
 }
 
 async fn remove(args: EnvRmArgs, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
     let EnvRmArgs { name, from, wait } = args;
-    let session = waiting_session(global).await?;
-    let project = find_preview_project(&previews(&session).await?, &name, from.as_ref())?;
+    let session = connect_session_for_wait(global).await?;
+    let project = find_preview_project(&session.call(call::Previews).await?, &name, from.as_ref())?;
     output.confirm(&format!("Remove {project}, and its volumes with all their data?"))?;
 
     let status = session.status(None).await?;
     let services = status.services.iter().filter(|service| service.name.project == project);
-    let awaited = services.map(|service| (service.name.clone(), Awaited::Removed)).collect();
-    let index = match session.request(&Request::RemovePreview { project }).await? {
-        Response::Done { generation } | Response::Unchanged { generation } => generation,
-        other => return Err(unexpected(&other)),
-    };
+    let awaited = services.map(|service| (service.name.clone(), AwaitedChange::Removed)).collect();
+    let index = session.call(call::RemovePreview { project }).await?.generation();
     rollout::follow(&session, output, global, &wait, awaited, index).await.report(output)
 }
 
 /// The project of the only preview that matches `name` and `from`.
 fn find_preview_project(previews: &[PreviewInfo], name: &Label, from: Option<&Label>) -> Result<Label, Failure> {
-    let is_match = |preview: &&PreviewInfo| {
-        (preview.name == *name || preview.project == *name) && from.is_none_or(|from| preview.from == *from)
-    };
-    let matches: Vec<&PreviewInfo> = previews.iter().filter(is_match).collect();
+    let matches: Vec<&PreviewInfo> = previews
+        .iter()
+        .filter(|preview| {
+            (preview.name == *name || preview.project == *name) && from.is_none_or(|from| preview.from == *from)
+        })
+        .collect();
     match matches.as_slice() {
         [preview] => Ok(preview.project.clone()),
-        [] => Err(Failure::new(Exit::NotFound, format!("there is no preview {name}")).fix("orca env list")),
+        [] => Err(Failure::new(Exit::NotFound, format!("there is no preview {name}")).with_fix("orca env list")),
         ambiguous => {
             let projects: Vec<&str> = ambiguous.iter().map(|preview| preview.project.as_str()).collect();
-            Err(Failure::input(format!("{name} is ambiguous: it matches {}", projects.join(" and ")))
-                .fix("specify the project with --from"))
+            Err(Failure::invalid_input(format!("{name} is ambiguous: it matches {}", projects.join(" and ")))
+                .with_fix("specify the project with --from"))
         }
     }
 }

@@ -5,30 +5,30 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode};
 
 use clap::{Args, Subcommand};
-use orca_model::certificate::{Untrusted, wildcard_of};
+use orca_model::certificate::{UntrustedReason, wildcard_of};
 use orca_model::human::age;
 use orca_model::status::certificate::{CertificateStatus, Origin};
 use orca_model::time::Timestamp;
-use orca_wire::message::client::{Request, Response};
+use orca_wire::message::call;
 use serde::Serialize;
 
-use crate::commands::{changed, done, session};
+use crate::commands::{connect_session, exit_success, report_change};
 use crate::exit::{Exit, Failure};
-use crate::moment;
 use crate::options::GlobalOptions;
 use crate::output::text::{Align, Text, TextStyle, table};
 use crate::output::{Output, Screen};
-use crate::session::{Session, unexpected};
+use crate::session::Session;
+use crate::time;
 
 /// The directory of local CA certificates on Debian, Ubuntu and Alpine.
 const CA_DIRECTORY: &str = "/usr/local/share/ca-certificates";
 /// The command that adds the certificates in that directory to the trust store.
-const UPDATE_CA: &str = "update-ca-certificates";
+const UPDATE_CA_COMMAND: &str = "update-ca-certificates";
 /// A certificate that expires in fewer days is highlighted, because it should have been renewed already.
 const EXPIRY_WARNING_DAYS: u64 = 7;
 
 #[derive(Debug, Subcommand)]
-pub enum Certs {
+pub enum CertsCommand {
     /// Retry a failed certificate order immediately
     Retry(CertsRetryArgs),
     /// Trust the cluster's certificates for localhost on this machine
@@ -51,40 +51,33 @@ pub struct CertsTrustArgs {
     pub api: bool,
 }
 
-pub async fn run(command: Option<Certs>, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
-    let session = session(global).await?;
+pub async fn run(command: Option<CertsCommand>, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
+    let session = connect_session(global).await?;
     match command {
         None => list(&session, output).await,
-        Some(Certs::Retry(args)) => retry(&session, args.host, output).await,
-        Some(Certs::Trust(args)) => trust(&session, &args, output).await,
+        Some(CertsCommand::Retry(args)) => retry(&session, args.host, output).await,
+        Some(CertsCommand::Trust(args)) => trust(&session, &args, output).await,
     }
 }
 
 async fn fetch(session: &Session) -> Result<Vec<CertificateStatus>, Failure> {
-    match session.request(&Request::Certificates).await? {
-        Response::Certificates { certificates, .. } => Ok(certificates),
-        other => Err(unexpected(&other)),
-    }
+    Ok(session.call(call::Certificates).await?.certificates)
 }
 
 async fn retry(session: &Session, host: Option<String>, output: &Output) -> Result<ExitCode, Failure> {
-    let request = Request::RetryCertificates { host: host.clone() };
+    let request = call::RetryCertificates { host: host.clone() };
     if output.json {
-        let response = session.request(&request).await?;
-        return changed(output, response, "");
+        return report_change(output, session.call(request).await?, "");
     }
 
     let before = fetch(session).await?;
-    match session.request(&request).await? {
-        Response::Done { .. } | Response::Unchanged { .. } => {}
-        other => return Err(unexpected(&other)),
-    }
+    session.call(request).await?;
 
     let after = fetch(session).await?;
-    for line in retry_results(host.as_deref(), &before, &after, moment::now()) {
+    for line in retry_results(host.as_deref(), &before, &after, time::now()) {
         output.print(&format!("{line}.\n"));
     }
-    done()
+    exit_success()
 }
 
 /// Describes the effect of a retry, from the certificates before and after the request.
@@ -94,15 +87,18 @@ fn retry_results(
     after: &[CertificateStatus],
     now: Timestamp,
 ) -> Vec<String> {
-    let find_host = |name: &str| before.iter().find(|certificate| certificate.host == name);
     let retried: Vec<&CertificateStatus> = match host {
-        Some(host) => find_host(host).or_else(|| find_host(&wildcard_of(host)?)).into_iter().collect(),
+        Some(host) => find_host(before, host).or_else(|| find_host(before, &wildcard_of(host)?)).into_iter().collect(),
         None => before.iter().filter(|certificate| certificate.failure.is_some()).collect(),
     };
     if retried.is_empty() {
         return vec!["No failed order to retry".to_owned()];
     }
     retried.into_iter().map(|old| describe_retry(old, after, now)).collect()
+}
+
+fn find_host<'a>(certificates: &'a [CertificateStatus], host: &str) -> Option<&'a CertificateStatus> {
+    certificates.iter().find(|certificate| certificate.host == host)
 }
 
 fn describe_retry(old: &CertificateStatus, after: &[CertificateStatus], now: Timestamp) -> String {
@@ -128,55 +124,62 @@ async fn list(session: &Session, output: &Output) -> Result<ExitCode, Failure> {
     struct CertificateList {
         certificates: Vec<CertificateStatus>,
     }
+
     let certificates = fetch(session).await?;
     if output.json {
-        output.object("certificates", &CertificateList { certificates });
+        output.print_json("certificates", &CertificateList { certificates });
     } else if certificates.is_empty() {
-        output.notice(&Text::plain("No service has a domain"));
+        output.print_notice(&Text::plain("No service has a domain"));
     } else {
-        output.lines(&rows(&output.screen(moment::now()), &certificates));
+        output.print_lines(&rows(&output.screen(time::now()), &certificates));
     }
-    done()
+    exit_success()
 }
 
-pub fn issuer(certificate: &CertificateStatus) -> Text {
+pub fn issuer_text(certificate: &CertificateStatus) -> Text {
     match (&certificate.issuer, certificate.origin) {
         (Some(issuer), _) => Text::plain(issuer.clone()),
-        (None, Origin::Own) => Text::of(TextStyle::Red, "custom certificate (unreadable)"),
-        (None, _) => Text::of(TextStyle::Dim, "cluster CA"),
+        (None, Origin::Custom) => Text::styled(TextStyle::Red, "custom certificate (unreadable)"),
+        (None, _) => Text::styled(TextStyle::Dim, "cluster CA"),
     }
 }
 
 /// Describes the failure of the certificate's last order, if it failed.
-pub fn last_failure(screen: &Screen, certificate: &CertificateStatus) -> Option<Text> {
+pub fn last_failure_text(screen: &Screen, certificate: &CertificateStatus) -> Option<Text> {
     let failure = certificate.failure.as_ref()?;
-    let ago = screen.ago(failure.at);
+    let ago = screen.age_of(failure.at);
     Some(
-        Text::of(TextStyle::Red, failure.problem.to_string())
-            .and(TextStyle::Dim, format!(", {ago} ago: {}", failure.detail)),
+        Text::styled(TextStyle::Red, failure.problem.to_string())
+            .append(TextStyle::Dim, format!(", {ago} ago: {}", failure.detail)),
     )
 }
 
 fn rows(screen: &Screen, certificates: &[CertificateStatus]) -> Vec<Text> {
     let rows = certificates.iter().map(|certificate| {
-        let issuer = issuer(certificate);
-        vec![Text::plain(certificate.host.clone()), issuer, left(screen, certificate), next(screen, certificate)]
+        let issuer = issuer_text(certificate);
+        vec![
+            Text::plain(certificate.host.clone()),
+            issuer,
+            expiry_text(screen, certificate),
+            next_order_text(screen, certificate),
+        ]
     });
     let rows = table(0, &[Align::Left; 4], rows.collect());
     let failures = certificates
         .iter()
-        .map(|certificate| last_failure(screen, certificate).map(|text| Text::plain("  ").then(text)));
+        .map(|certificate| last_failure_text(screen, certificate).map(|text| Text::plain("  ").concat(text)));
     rows.into_iter().zip(failures).flat_map(|(row, failure)| std::iter::once(row).chain(failure)).collect()
 }
 
-pub fn left(screen: &Screen, certificate: &CertificateStatus) -> Text {
+/// The time until the certificate expires, or since it expired.
+pub fn expiry_text(screen: &Screen, certificate: &CertificateStatus) -> Text {
     match certificate.not_after {
         None => Text::new(),
-        Some(at) if at <= screen.now => Text::of(TextStyle::Red, format!("expired {} ago", screen.ago(at))),
+        Some(at) if at <= screen.now => Text::styled(TextStyle::Red, format!("expired {} ago", screen.age_of(at))),
         Some(at) => {
             let days = at.since(screen.now).as_secs() / 86_400;
             let style = if days < EXPIRY_WARNING_DAYS { TextStyle::Yellow } else { TextStyle::Plain };
-            Text::of(style, format!("{} left", age(at.since(screen.now))))
+            Text::styled(style, format!("{} left", age(at.since(screen.now))))
         }
     }
 }
@@ -187,38 +190,41 @@ fn is_local(host: &str) -> bool {
 }
 
 /// Describes the next order or renewal, or the reason why there is none.
-pub fn next(screen: &Screen, certificate: &CertificateStatus) -> Text {
-    let relative_time = |at: Timestamp| match at <= screen.now {
-        true => "now".to_owned(),
-        false => format!("in {}", age(at.since(screen.now))),
-    };
-
+pub fn next_order_text(screen: &Screen, certificate: &CertificateStatus) -> Text {
     match (certificate.origin, certificate.order_at) {
-        (Origin::Acme, _) if certificate.ordering => Text::of(TextStyle::Yellow, "order in progress"),
+        (Origin::Acme, _) if certificate.ordering => Text::styled(TextStyle::Yellow, "order in progress"),
         (Origin::Acme, Some(at)) if certificate.failure.is_some() => {
-            Text::of(TextStyle::Yellow, format!("next attempt {}", relative_time(at)))
+            Text::styled(TextStyle::Yellow, format!("next attempt {}", relative_time(screen, at)))
         }
         (Origin::Acme, Some(at)) if certificate.issuer.is_some() => {
-            Text::of(TextStyle::Dim, format!("renews {}", relative_time(at)))
+            Text::styled(TextStyle::Dim, format!("renews {}", relative_time(screen, at)))
         }
-        (Origin::Acme, _) => Text::of(TextStyle::Yellow, "order queued"),
-        (Origin::Own, _) => Text::of(TextStyle::Dim, "from the service's secrets"),
+        (Origin::Acme, _) => Text::styled(TextStyle::Yellow, "order queued"),
+        (Origin::Custom, _) => Text::styled(TextStyle::Dim, "from the service's secrets"),
         (Origin::Edge, _) => match certificate.untrusted {
-            None | Some(Untrusted::NotPublic) if is_local(&certificate.host) => {
-                Text::of(TextStyle::Dim, "local name; run `orca certs trust` to trust it on this machine")
+            None | Some(UntrustedReason::NotPublic) if is_local(&certificate.host) => {
+                Text::styled(TextStyle::Dim, "local name; run `orca certs trust` to trust it on this machine")
             }
-            None | Some(Untrusted::NotPublic) => Text::of(
+            None | Some(UntrustedReason::NotPublic) => Text::styled(
                 TextStyle::Dim,
                 "no public CA issues certificates for this name; use NAME.localhost, or provide a certificate with `tls`",
             ),
-            Some(Untrusted::NoEmail) => {
-                Text::of(TextStyle::Yellow, "set `acme_email` in cluster.toml to get a publicly trusted certificate")
-            }
-            Some(Untrusted::Wildcard) => Text::of(
+            Some(UntrustedReason::NoEmail) => Text::styled(
+                TextStyle::Yellow,
+                "set `acme_email` in cluster.toml to get a publicly trusted certificate",
+            ),
+            Some(UntrustedReason::Wildcard) => Text::styled(
                 TextStyle::Yellow,
                 "add its zone to [[acme.dns]] in cluster.toml, or provide a certificate with `tls`",
             ),
         },
+    }
+}
+
+fn relative_time(screen: &Screen, at: Timestamp) -> String {
+    match at <= screen.now {
+        true => "now".to_owned(),
+        false => format!("in {}", age(at.since(screen.now))),
     }
 }
 
@@ -230,32 +236,26 @@ async fn trust(session: &Session, args: &CertsTrustArgs, output: &Output) -> Res
         installed: Option<&'a Path>,
     }
 
-    let authority = match session.request(&Request::Certificates).await? {
-        Response::Certificates { api_authority, .. } if args.api => api_authority,
-        Response::Certificates { authority, .. } => authority,
-        other => return Err(unexpected(&other)),
-    };
+    let certificates = session.call(call::Certificates).await?;
+    let authority = if args.api { certificates.api_authority } else { certificates.authority };
     let authority = authority.ok_or_else(|| {
-        Failure::new(Exit::Conflict, "the cluster CA has not been created yet").fix("try again in a moment")
+        Failure::new(Exit::Conflict, "the cluster CA has not been created yet").with_fix("try again in a moment")
     })?;
 
     let only_prints = args.print || args.api;
     if only_prints && !output.json {
         output.print(&authority);
-        return done();
+        return exit_success();
     }
 
-    let cluster = match session.request(&Request::Whoami).await? {
-        Response::Whoami { cluster, .. } => cluster,
-        other => return Err(unexpected(&other)),
-    };
+    let cluster = session.call(call::Whoami).await?.cluster;
     let file = Path::new(CA_DIRECTORY).join(format!("orca-{cluster}.crt"));
     let can_install = !only_prints && rustix::process::geteuid().is_root() && Path::new(CA_DIRECTORY).is_dir();
     let installed = if can_install { Some(install(file.clone(), &authority)?) } else { None };
 
     if output.json {
-        output.object("authority", &TrustOutput { certificate: &authority, installed: installed.as_deref() });
-        return done();
+        output.print_json("authority", &TrustOutput { certificate: &authority, installed: installed.as_deref() });
+        return exit_success();
     }
     match installed {
         Some(file) => {
@@ -265,28 +265,32 @@ async fn trust(session: &Session, args: &CertsTrustArgs, output: &Output) -> Res
             let file = file.display();
             output.print(&format!(
                 "To trust the cluster's certificates for localhost on this machine:\n  orca certs trust --print | sudo \
-                 tee {file} >/dev/null && sudo {UPDATE_CA}\nOn macOS:\n  orca certs trust --print >orca.pem && sudo \
+                 tee {file} >/dev/null && sudo {UPDATE_CA_COMMAND}\nOn macOS:\n  orca certs trust --print >orca.pem && sudo \
                  security add-trusted-cert -d -k /Library/Keychains/System.keychain orca.pem\n"
             ));
         }
     }
-    output.notice(&Text::of(
+    output.print_notice(&Text::styled(
         TextStyle::Dim,
         "Firefox and Chromium on Linux use their own trust store; import the file in their certificate settings",
     ));
-    done()
+    exit_success()
 }
 
 fn install(file: PathBuf, authority: &str) -> Result<PathBuf, Failure> {
-    std::fs::write(&file, authority)
-        .map_err(|error| Failure::general(format!("{} cannot be written", file.display())).why(error.to_string()))?;
-    let update_failure =
-        |reason: String| Failure::general(format!("`{UPDATE_CA}` failed")).why(reason).fix("run it manually as root");
-    let updated = Command::new(UPDATE_CA).output().map_err(|error| update_failure(error.to_string()))?;
+    std::fs::write(&file, authority).map_err(|error| {
+        Failure::general(format!("{} cannot be written", file.display())).with_cause(error.to_string())
+    })?;
+
+    let updated = Command::new(UPDATE_CA_COMMAND).output().map_err(|error| update_failure(error.to_string()))?;
     match updated.status.success() {
         true => Ok(file),
         false => Err(update_failure(String::from_utf8_lossy(&updated.stderr).trim().to_owned())),
     }
+}
+
+fn update_failure(reason: String) -> Failure {
+    Failure::general(format!("`{UPDATE_CA_COMMAND}` failed")).with_cause(reason).with_fix("run it manually as root")
 }
 
 #[cfg(test)]
@@ -295,17 +299,20 @@ mod tests {
 
     use expect_test::expect;
     use jiff::tz::TimeZone;
-    use orca_model::certificate::{CertificateFailure as Failed, Problem};
+    use orca_model::certificate::{CertificateFailure, Problem};
 
     use super::*;
 
     const DAY: Duration = Duration::from_secs(86_400);
 
+    fn order_failure(at: Timestamp) -> Option<CertificateFailure> {
+        Some(CertificateFailure { at, problem: Problem::Dns, detail: String::new(), retry_at: None })
+    }
+
     #[test]
     fn retry_reports_an_order_only_if_one_starts() {
         let now = Timestamp(1_800_000_000_000);
         let later = Some(now + Duration::from_secs(11 * 60));
-        let failed = |at| Some(Failed { at, problem: Problem::Dns, detail: String::new(), retry_at: None });
         let waiting = CertificateStatus {
             host: "a.test".to_owned(),
             origin: Origin::Acme,
@@ -315,10 +322,10 @@ mod tests {
             not_after: None,
             order_at: later,
             ordering: false,
-            failure: failed(now - DAY),
+            failure: order_failure(now - DAY),
         };
         let ordering = CertificateStatus { ordering: true, order_at: None, ..waiting.clone() };
-        let failed_again = CertificateStatus { failure: failed(now), ..waiting.clone() };
+        let failed_again = CertificateStatus { failure: order_failure(now), ..waiting.clone() };
         let healthy = CertificateStatus { failure: None, ..waiting.clone() };
 
         let cases = [
@@ -341,11 +348,8 @@ mod tests {
         .assert_eq(&lines.concat());
     }
 
-    #[test]
-    fn each_host_is_listed_with_its_issuer_and_next_order() {
-        let now = Timestamp(1_800_000_000_000);
-        let screen = Screen { width: 100, colour: false, now, zone: TimeZone::UTC };
-        let host = |host: &str, origin| CertificateStatus {
+    fn host(host: &str, origin: Origin) -> CertificateStatus {
+        CertificateStatus {
             host: host.to_owned(),
             origin,
             untrusted: None,
@@ -355,8 +359,14 @@ mod tests {
             order_at: None,
             ordering: false,
             failure: None,
-        };
-        let failure = Failed {
+        }
+    }
+
+    #[test]
+    fn each_host_is_listed_with_its_issuer_and_next_order() {
+        let now = Timestamp(1_800_000_000_000);
+        let screen = Screen { width: 100, colour: false, now, zone: TimeZone::UTC };
+        let failure = CertificateFailure {
             at: now - Duration::from_secs(180),
             problem: Problem::Dns,
             detail: "NXDOMAIN looking up A for new.example.com".to_owned(),
@@ -379,10 +389,10 @@ mod tests {
             CertificateStatus {
                 issuer: Some("Example Corp CA".to_owned()),
                 not_after: Some(now + 3 * DAY),
-                ..host("intra.example.com", Origin::Own)
+                ..host("intra.example.com", Origin::Custom)
             },
             host("shop.localhost", Origin::Edge),
-            CertificateStatus { untrusted: Some(Untrusted::NoEmail), ..host("blog.example.com", Origin::Edge) },
+            CertificateStatus { untrusted: Some(UntrustedReason::NoEmail), ..host("blog.example.com", Origin::Edge) },
         ];
 
         let lines: String = rows(&screen, &certificates).iter().map(|line| line.render(false) + "\n").collect();

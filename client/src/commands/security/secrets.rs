@@ -13,29 +13,30 @@ use orca_config::env_file;
 use orca_model::command::Refusal;
 use orca_model::human::count;
 use orca_model::id::{Label, ServiceName};
-use orca_model::secret::{Opaque, SecretName};
+use orca_model::secret::{OpaqueBytes, SecretName};
 use orca_model::version::{ClusterVersion, Requirement};
-use orca_wire::message::client::{Request, Response, SecretInfo, SetSecret};
+use orca_wire::message::call;
+use orca_wire::message::client::{Request, SecretInfo, SetSecret};
 use serde::Serialize;
 use zeroize::Zeroizing;
 
 use self::generation::SecretGeneration;
 use crate::commands::service::change;
-use crate::commands::{changed, done, session, terminal, waiting_session};
+use crate::commands::{connect_session, connect_session_for_wait, exit_success, report_change, terminal};
 use crate::exit::{Exit, Failure};
-use crate::moment;
 use crate::options::GlobalOptions;
 use crate::output::text::{Align, Text, TextStyle, table};
 use crate::output::{Output, Screen};
-use crate::session::{Session, unexpected};
+use crate::session::{Session, decode};
+use crate::time;
 
-pub const GLOBAL: SecretScopeArgs = SecretScopeArgs { project: None, settings: false };
+pub const GLOBAL_SCOPE: SecretScopeArgs = SecretScopeArgs { project: None, settings: false };
 
 /// The maximum size of a value or a .env file.
 const FILE_BYTES_MAX: u64 = 1 << 20;
 
 #[derive(Debug, Subcommand)]
-pub enum Secrets {
+pub enum SecretsCommand {
     /// Set a secret from standard input, a prompt or a file
     Set(SecretSetArgs),
     /// Set secrets to random values, unless they are already set
@@ -113,17 +114,17 @@ pub struct SecretImportArgs {
     pub scope: SecretScopeArgs,
 }
 
-pub async fn run(command: Secrets, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
+pub async fn run(command: SecretsCommand, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
     match command {
-        Secrets::Set(SecretSetArgs { name, scope, file, restart }) => {
+        SecretsCommand::Set(SecretSetArgs { name, scope, file, restart }) => {
             if name.contains('=') {
-                return Err(value_in_arguments(&name));
+                return Err(value_in_arguments_failure(&name));
             }
             let name = secret_name(&scope, &name).map_err(|_| {
                 // Do not echo the argument, because it may be the secret value.
-                Failure::input("this is not a valid secret name; nothing was set")
-                    .why("use letters, digits and underscores, and do not start with a digit")
-                    .fix(
+                Failure::invalid_input("this is not a valid secret name; nothing was set")
+                    .with_cause("use letters, digits and underscores, and do not start with a digit")
+                    .with_fix(
                         "pass only the name, then type the value at a prompt or pipe it in: orca secrets set NAME \
                          --project PROJECT",
                     )
@@ -134,75 +135,80 @@ pub async fn run(command: Secrets, global: &GlobalOptions, output: &Output) -> R
                 Ok(text) => {
                     Request::SetSecrets { secrets: vec![SetSecret { name: name.clone(), value: text.to_owned() }] }
                 }
-                Err(_) => Request::SetBinarySecret { name: name.clone(), value: Opaque(value.to_vec()) },
+                Err(_) => Request::SetBinarySecret { name: name.clone(), value: OpaqueBytes(value.to_vec()) },
             };
 
             if restart {
                 return Box::pin(set_and_restart(&name, &request, global, output)).await;
             }
-            let session = session(global).await?;
-            changed(output, session.request(&request).await?, &summary(&[name]))
+            let session = connect_session(global).await?;
+            report_change(output, decode(session.request(&request).await?)?, &summary(&[name]))
         }
-        Secrets::Generate(args) => generate(&args, global, output).await,
-        Secrets::Import(SecretImportArgs { file, scope }) => {
+        SecretsCommand::Generate(args) => generate(&args, global, output).await,
+        SecretsCommand::Import(SecretImportArgs { file, scope }) => {
             let secrets = import(&file, &scope)?;
-            let session = session(global).await?;
+            let session = connect_session(global).await?;
             let names: Vec<SecretName> = secrets.iter().map(|(name, _)| name.clone()).collect();
             let secrets =
                 secrets.into_iter().map(|(name, value)| SetSecret { name, value: value.to_string() }).collect();
-            changed(output, session.request(&Request::SetSecrets { secrets }).await?, &summary(&names))
+            report_change(output, session.call(call::SetSecrets { secrets }).await?, &summary(&names))
         }
-        Secrets::List(ProjectArgs { project }) => list(&session(global).await?, output, project).await,
-        Secrets::Rm(SecretRmArgs { name, scope }) => {
+        SecretsCommand::List(ProjectArgs { project }) => list(&connect_session(global).await?, output, project).await,
+        SecretsCommand::Rm(SecretRmArgs { name, scope }) => {
             let name = secret_name(&scope, &name)?;
-            let session = session(global).await?;
+            let session = connect_session(global).await?;
             // Do not prompt for a removal that the cluster will reject.
             check_removable(&session, &name).await?;
             output.confirm(&format!("Remove secret {name}?"))?;
-            changed(
+            report_change(
                 output,
-                session.request(&Request::RemoveSecret { name: name.clone() }).await?,
+                session.call(call::RemoveSecret { name: name.clone() }).await?,
                 &format!("Removed {name}"),
             )
         }
-        Secrets::Rotate(ProjectArgs { project }) => rotate(&session(global).await?, output, project).await,
+        SecretsCommand::Rotate(ProjectArgs { project }) => {
+            rotate(&connect_session(global).await?, output, project).await
+        }
     }
 }
 
 /// The error for a secret value on the command line. It never repeats the value, because others may see the screen.
-pub fn value_in_arguments(argument: &str) -> Failure {
+pub fn value_in_arguments_failure(argument: &str) -> Failure {
     let name = argument.split(['=', ':']).next().unwrap_or_default();
-    let is_name = |name: &str| {
-        let first = name.bytes().next();
-        first.is_some_and(|c| c.is_ascii_alphabetic() || c == b'_')
-            && name.bytes().all(|c| c.is_ascii_alphanumeric() || c == b'_')
-    };
-    let is_project =
-        |name: &str| !name.is_empty() && name.chars().all(|c| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-');
 
     let project = argument.contains('/').then(|| name.split_once('/')).flatten();
     let name = match project {
-        Some((project, name)) if is_name(name) && is_project(project) => format!("{project}/{name}"),
+        Some((project, name)) if is_secret_name(name) && is_project_name(project) => format!("{project}/{name}"),
         Some(_) => "NAME".to_owned(),
-        None if is_name(name) => name.to_owned(),
+        None if is_secret_name(name) => name.to_owned(),
         None => "NAME".to_owned(),
     };
 
-    Failure::input("do not pass the value of a secret as an argument; nothing was set")
-        .why("arguments are visible to all users of this machine (`ps`) and are saved in the shell history")
-        .fix(format!("enter it at a hidden prompt: orca secrets set {name}"))
-        .fix(format!("or pipe it in: orca secrets set {name} < FILE"))
-        .fix("to set several secrets, import a file of NAME=value lines: orca secrets import FILE")
+    Failure::invalid_input("do not pass the value of a secret as an argument; nothing was set")
+        .with_cause("arguments are visible to all users of this machine (`ps`) and are saved in the shell history")
+        .with_fix(format!("enter it at a hidden prompt: orca secrets set {name}"))
+        .with_fix(format!("or pipe it in: orca secrets set {name} < FILE"))
+        .with_fix("to set several secrets, import a file of NAME=value lines: orca secrets import FILE")
+}
+
+fn is_secret_name(name: &str) -> bool {
+    let first = name.bytes().next();
+    first.is_some_and(|c| c.is_ascii_alphabetic() || c == b'_')
+        && name.bytes().all(|c| c.is_ascii_alphanumeric() || c == b'_')
+}
+
+fn is_project_name(name: &str) -> bool {
+    !name.is_empty() && name.chars().all(|c| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-')
 }
 
 fn secret_name(scope: &SecretScopeArgs, text: &str) -> Result<SecretName, Failure> {
     let name = match &scope.project {
         Some(project) => SecretName::new(Some(project.clone()), text),
-        None if scope.settings => SecretName::new(None, text).map(|name| name.in_settings()),
+        None if scope.settings => SecretName::new(None, text).map(|name| name.to_settings_scope()),
         // `shop/DB_URL` already specifies the project.
         None => text.parse(),
     };
-    name.map_err(|error| Failure::input(error.to_string()))
+    name.map_err(|error| Failure::invalid_input(error.to_string()))
 }
 
 async fn generate(args: &SecretGenerateArgs, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
@@ -212,21 +218,18 @@ async fn generate(args: &SecretGenerateArgs, global: &GlobalOptions, output: &Ou
         kept: Vec<SecretName>,
     }
 
-    let generation = generation_of(args)?;
-    let session = session(global).await?;
+    let generation = parse_generation_request(args)?;
+    let session = connect_session(global).await?;
     let stored = list_secrets(&session, args.scope.project.clone()).await?;
-    let (secrets, kept) = generation.values(&stored, moment::now())?;
+    let (secrets, kept) = generation.values(&stored, time::now())?;
     let generated: Vec<SecretName> = secrets.iter().map(|secret| secret.name.clone()).collect();
     if !secrets.is_empty() {
-        match session.request(&Request::SetSecrets { secrets }).await? {
-            Response::Done { .. } | Response::Unchanged { .. } => {}
-            other => return Err(unexpected(&other)),
-        }
+        session.call(call::SetSecrets { secrets }).await?;
     }
 
     if output.json {
-        output.object("generated_secrets", &GeneratedSecrets { generated, kept });
-        return done();
+        output.print_json("generated_secrets", &GeneratedSecrets { generated, kept });
+        return exit_success();
     }
     for name in &generated {
         let scope = if name.is_global() { ", readable by every project" } else { "" };
@@ -235,56 +238,61 @@ async fn generate(args: &SecretGenerateArgs, global: &GlobalOptions, output: &Ou
     for name in &kept {
         output.print(&format!("Kept {name}, which is already set.\n"));
     }
-    done()
+    exit_success()
 }
 
-fn generation_of(args: &SecretGenerateArgs) -> Result<SecretGeneration, Failure> {
-    let parse_name = |text: &String| match text.contains('=') {
-        true => Err(value_in_arguments(text)),
-        false => secret_name(&args.scope, text),
-    };
-    let parse_token = |text: &String| match text.split_once('=').filter(|(_, role)| !role.is_empty()) {
-        Some((name, role)) => secret_name(&args.scope, name).map(|name| (name, role.to_owned())),
-        None => Err(Failure::input(format!("`--jwt {text}` has no role")).fix("use TOKEN=ROLE, such as ANON_KEY=anon")),
-    };
-    let names = args.names.iter().map(parse_name).collect::<Result<_, _>>()?;
-    let tokens = args.jwt.iter().map(parse_token).collect::<Result<_, _>>()?;
+fn parse_generation_request(args: &SecretGenerateArgs) -> Result<SecretGeneration, Failure> {
+    let names = args.names.iter().map(|text| parse_generated_name(&args.scope, text)).collect::<Result<_, _>>()?;
+    let tokens = args.jwt.iter().map(|text| parse_jwt_option(&args.scope, text)).collect::<Result<_, _>>()?;
     SecretGeneration::new(names, tokens, usize::from(args.length))
+}
+
+fn parse_generated_name(scope: &SecretScopeArgs, text: &str) -> Result<SecretName, Failure> {
+    match text.contains('=') {
+        true => Err(value_in_arguments_failure(text)),
+        false => secret_name(scope, text),
+    }
+}
+
+/// Parses `TOKEN=ROLE`.
+fn parse_jwt_option(scope: &SecretScopeArgs, text: &str) -> Result<(SecretName, String), Failure> {
+    match text.split_once('=').filter(|(_, role)| !role.is_empty()) {
+        Some((name, role)) => secret_name(scope, name).map(|name| (name, role.to_owned())),
+        None => Err(Failure::invalid_input(format!("`--jwt {text}` has no role"))
+            .with_fix("use TOKEN=ROLE, such as ANON_KEY=anon")),
+    }
 }
 
 /// Re-encrypts the secrets of one project, or of every scope that the caller may change, one scope at a time.
 async fn rotate(session: &Session, output: &Output, project: Option<Label>) -> Result<ExitCode, Failure> {
     let scopes = match project {
         Some(project) => BTreeSet::from([Some(project)]),
-        None => scopes(session).await?,
+        None => writable_scopes(session).await?,
     };
 
     let mut rotated: Vec<String> = Vec::new();
-    let mut last_response = None;
+    let mut last_change = None;
     for project in scopes {
         let scope =
             project.as_ref().map_or_else(|| "global secrets".to_owned(), |project| format!("project {project}"));
-        last_response = Some(session.request(&Request::RotateSecrets { project }).await.map_err(|failure| {
-            let failure = failure.why(format!("re-encryption failed for {scope}"));
+        last_change = Some(session.call(call::RotateSecrets { project }).await.map_err(|failure| {
+            let failure = failure.with_cause(format!("re-encryption failed for {scope}"));
             if rotated.is_empty() {
                 failure
             } else {
-                failure.why(format!("already re-encrypted: {}", rotated.join(", ")))
+                failure.with_cause(format!("already re-encrypted: {}", rotated.join(", ")))
             }
         })?);
         rotated.push(scope);
     }
 
-    let last_response = last_response.expect("there is one scope at least");
-    changed(output, last_response, &format!("Secrets re-encrypted with new keys: {}", rotated.join(", ")))
+    let last_change = last_change.expect("there is one scope at least");
+    report_change(output, last_change, &format!("Secrets re-encrypted with new keys: {}", rotated.join(", ")))
 }
 
 /// The scopes that the caller may change. Each is a project, or `None` for the global secrets.
-async fn scopes(session: &Session) -> Result<BTreeSet<Option<Label>>, Failure> {
-    let own_project = match session.request(&Request::Whoami).await? {
-        Response::Whoami { project, .. } => project,
-        other => return Err(unexpected(&other)),
-    };
+async fn writable_scopes(session: &Session) -> Result<BTreeSet<Option<Label>>, Failure> {
+    let own_project = session.call(call::Whoami).await?.project;
     // A project-scoped caller also sees the global secrets, but may not change them.
     if own_project.is_some() {
         return Ok(BTreeSet::from([own_project]));
@@ -296,10 +304,10 @@ async fn scopes(session: &Session) -> Result<BTreeSet<Option<Label>>, Failure> {
 /// The value for `secrets set`: from a file, a prompt or standard input.
 fn read_value(name: &SecretName, file: Option<&Path>) -> Result<Zeroizing<Vec<u8>>, Failure> {
     if file.is_none() && io::stdin().is_terminal() {
-        let typed = terminal::secret(&format!("Value of {name}"))?;
+        let typed = terminal::read_secret(&format!("Value of {name}"))?;
         if terminal::discard_input() {
-            return Err(Failure::input("the prompt accepts only one line; nothing was set")
-                .fix(format!("read the value from a file: orca secrets set {name} --file FILE")));
+            return Err(Failure::invalid_input("the prompt accepts only one line; nothing was set")
+                .with_fix(format!("read the value from a file: orca secrets set {name} --file FILE")));
         }
         return Ok(Zeroizing::new(typed.as_bytes().to_vec()));
     }
@@ -307,14 +315,14 @@ fn read_value(name: &SecretName, file: Option<&Path>) -> Result<Zeroizing<Vec<u8
     let path = file.unwrap_or(Path::new("-"));
     let mut bytes = read(path, &source_name(path))?;
     if bytes.len() as u64 > FILE_BYTES_MAX {
-        return Err(Failure::input(format!("a value can have at most {FILE_BYTES_MAX} bytes")));
+        return Err(Failure::invalid_input(format!("a value can have at most {FILE_BYTES_MAX} bytes")));
     }
     if file.is_none() {
         let length = without_line_end(&bytes).len();
         bytes.truncate(length);
     }
     if bytes.is_empty() {
-        return Err(Failure::input("the value is empty").fix("pipe it in, or type it at the prompt"));
+        return Err(Failure::invalid_input("the value is empty").with_fix("pipe it in, or type it at the prompt"));
     }
     Ok(bytes)
 }
@@ -332,27 +340,27 @@ async fn set_and_restart(
     global: &GlobalOptions,
     output: &Output,
 ) -> Result<ExitCode, Failure> {
-    let session = waiting_session(global).await?;
+    let session = connect_session_for_wait(global).await?;
     // An older server reports no outdated secrets, so nothing would be restarted.
     let version = session.status(None).await?.nodes.first().map_or(ClusterVersion::NEWEST, |node| node.cluster_version);
     Requirement::new(ClusterVersion::V2, "`--restart`").check(version).map_err(|error| {
         Failure::new(Exit::Conflict, error.to_string())
-            .why("nothing was set")
-            .fix("set the secret without --restart, then run `orca restart SERVICE`")
+            .with_cause("nothing was set")
+            .with_fix("set the secret without --restart, then run `orca restart SERVICE`")
     })?;
 
-    let response = session.request(request).await?;
+    let change = decode(session.request(request).await?)?;
     let status = session.status(None).await.map_err(|failure| {
-        failure.why(format!("{name} was set, but no service was restarted")).fix("run the command again")
+        failure.with_cause(format!("{name} was set, but no service was restarted")).with_fix("run the command again")
     })?;
     let outdated = status.services.into_iter().filter(|service| service.outdated_secrets.contains(name));
     let services: Vec<ServiceName> = outdated.map(|service| service.name).collect();
     if services.is_empty() {
-        return changed(output, response, &format!("Set {name}. No service runs with an older value"));
+        return report_change(output, change, &format!("Set {name}. No service runs with an older value"));
     }
 
     let service_list = services.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
-    changed(output, response, &format!("Set {name}. Restarting {service_list}"))?;
+    report_change(output, change, &format!("Set {name}. Restarting {service_list}"))?;
     change::restart_all(&session, services, global, output).await
 }
 
@@ -361,7 +369,7 @@ fn summary(names: &[SecretName]) -> String {
         [name] => format!("Set {name}"),
         several => format!("Set {}", count(several.len() as u64, "secret")),
     };
-    let is_for_services = names.iter().any(|name| !name.is_in_settings());
+    let is_for_services = names.iter().any(|name| !name.is_in_settings_scope());
     let restart_hint = if is_for_services { ". Running services keep the old value until `orca restart`" } else { "" };
     let scope = if names.iter().any(SecretName::is_global) { ", readable by every project" } else { "" };
     format!("{action}{scope}{restart_hint}")
@@ -371,12 +379,12 @@ async fn check_removable(session: &Session, name: &SecretName) -> Result<(), Fai
     let secrets = list_secrets(session, name.project().cloned()).await?;
     match secrets.into_iter().find(|secret| secret.name == *name) {
         None => Err(Failure::new(Exit::NotFound, Refusal::NoSecret(name.clone()).to_string())
-            .fix("`orca secrets list` lists all secrets")),
+            .with_fix("`orca secrets list` lists all secrets")),
         Some(SecretInfo { used_by, settings, .. }) if used_by.is_empty() && settings.is_empty() => Ok(()),
         Some(SecretInfo { name, used_by, settings, .. }) if used_by.is_empty() => {
             let users = settings.join(", ");
             Err(Failure::new(Exit::Conflict, format!("secret {name} is used by {users}"))
-                .fix("first remove it from the settings (`orca deploy -f cluster.toml`), or remove the webhook"))
+                .with_fix("first remove it from the settings (`orca deploy -f cluster.toml`), or remove the webhook"))
         }
         Some(SecretInfo { name, used_by: by, .. }) => {
             Err(Failure::new(Exit::Conflict, Refusal::SecretInUse { name, by }.to_string()))
@@ -385,10 +393,8 @@ async fn check_removable(session: &Session, name: &SecretName) -> Result<(), Fai
 }
 
 async fn list_secrets(session: &Session, project: Option<Label>) -> Result<Vec<SecretInfo>, Failure> {
-    match session.request(&Request::ListSecrets { project }).await? {
-        Response::Secrets { secrets, settings_secrets } => Ok([secrets, settings_secrets].concat()),
-        other => Err(unexpected(&other)),
-    }
+    let listed = session.call(call::ListSecrets { project }).await?;
+    Ok([listed.secrets, listed.settings_secrets].concat())
 }
 
 async fn list(session: &Session, output: &Output, project: Option<Label>) -> Result<ExitCode, Failure> {
@@ -396,27 +402,28 @@ async fn list(session: &Session, output: &Output, project: Option<Label>) -> Res
     struct SecretList {
         secrets: Vec<SecretInfo>,
     }
+
     let secrets = list_secrets(session, project).await?;
     if output.json {
-        output.object("secrets", &SecretList { secrets });
+        output.print_json("secrets", &SecretList { secrets });
     } else {
         if secrets.is_empty() {
-            output.notice(&Text::of(TextStyle::Dim, "No secrets are set."));
+            output.print_notice(&Text::styled(TextStyle::Dim, "No secrets are set."));
         }
-        output.lines(&rows(&output.screen(moment::now()), &secrets));
+        output.print_lines(&rows(&output.screen(time::now()), &secrets));
     }
-    done()
+    exit_success()
 }
 
 fn rows(screen: &Screen, secrets: &[SecretInfo]) -> Vec<Text> {
     let rows = secrets.iter().map(|secret| {
         let settings = secret.settings.iter().cloned();
         let used: Vec<String> = secret.used_by.iter().map(ToString::to_string).chain(settings).collect();
-        let used = if used.is_empty() { Text::of(TextStyle::Dim, "unused") } else { Text::plain(used.join(", ")) };
+        let used = if used.is_empty() { Text::styled(TextStyle::Dim, "unused") } else { Text::plain(used.join(", ")) };
         vec![
             Text::plain(secret.name.to_string()),
-            Text::of(TextStyle::Dim, format!("version {}", secret.version)),
-            Text::of(TextStyle::Dim, format!("{} ago by {}", screen.ago(secret.at), secret.by)),
+            Text::styled(TextStyle::Dim, format!("version {}", secret.version)),
+            Text::styled(TextStyle::Dim, format!("{} ago by {}", screen.age_of(secret.at), secret.by)),
             used,
         ]
     });
@@ -427,34 +434,33 @@ pub fn import(path: &Path, scope: &SecretScopeArgs) -> Result<Vec<(SecretName, Z
     let source = source_name(path);
     // This is an unlikely file name and may be a secret passed by mistake.
     if path.to_string_lossy().contains('=') && !path.exists() {
-        return Err(value_in_arguments(&path.to_string_lossy()));
+        return Err(value_in_arguments_failure(&path.to_string_lossy()));
     }
 
     let bytes = read(path, &source)?;
     if bytes.len() as u64 > FILE_BYTES_MAX {
         // The truncated input may end in the middle of a value.
-        return Err(Failure::input(format!("{source} is larger than {} KiB", FILE_BYTES_MAX >> 10))
-            .why("nothing was set")
-            .fix("split it into several files"));
+        return Err(Failure::invalid_input(format!("{source} is larger than {} KiB", FILE_BYTES_MAX >> 10))
+            .with_cause("nothing was set")
+            .with_fix("split it into several files"));
     }
 
-    let text = decode(&bytes).ok_or_else(|| {
-        Failure::input(format!("{source} is not UTF-8 text"))
-            .why("nothing was set")
-            .fix("save it as UTF-8; to set a binary value: orca secrets set NAME --file FILE")
+    let text = decode_text(&bytes).ok_or_else(|| {
+        Failure::invalid_input(format!("{source} is not UTF-8 text"))
+            .with_cause("nothing was set")
+            .with_fix("save it as UTF-8; to set a binary value: orca secrets set NAME --file FILE")
     })?;
     let pairs = env_file::assignments(&text).map_err(|line| {
         // Report only the line number, because the line may contain a secret.
-        Failure::new(Exit::Input, format!("{source}:{line}: expected NAME=value"))
-            .why("nothing was set")
-            .fix("put a multi-line value in quotes, and close every quote")
+        Failure::new(Exit::InvalidInput, format!("{source}:{line}: expected NAME=value"))
+            .with_cause("nothing was set")
+            .with_fix("put a multi-line value in quotes, and close every quote")
     })?;
     if pairs.is_empty() {
-        return Err(Failure::input(format!("{source} contains no NAME=value lines")));
+        return Err(Failure::invalid_input(format!("{source} contains no NAME=value lines")));
     }
 
-    let to_secret = |(name, value): (&str, String)| Ok((secret_name(scope, name)?, Zeroizing::new(value)));
-    pairs.into_iter().map(to_secret).collect()
+    pairs.into_iter().map(|(name, value)| Ok((secret_name(scope, name)?, Zeroizing::new(value)))).collect()
 }
 
 fn source_name(path: &Path) -> String {
@@ -463,18 +469,17 @@ fn source_name(path: &Path) -> String {
 
 /// A file, or standard input for `-`. Reads one byte more than the limit, so that the caller can detect an excess.
 fn read(path: &Path, source: &str) -> Result<Zeroizing<Vec<u8>>, Failure> {
-    let read_failure = |error: io::Error| Failure::input(format!("{source} cannot be read")).why(error.to_string());
     let mut bytes = Zeroizing::new(Vec::new());
-    match path == Path::new("-") {
+    let result = match path == Path::new("-") {
         true => io::stdin().lock().take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes),
-        false => fs::File::open(path).map_err(read_failure)?.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes),
-    }
-    .map_err(read_failure)?;
+        false => fs::File::open(path).and_then(|file| file.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes)),
+    };
+    result.map_err(|error| Failure::invalid_input(format!("{source} cannot be read")).with_cause(error.to_string()))?;
     Ok(bytes)
 }
 
 /// UTF-8, or UTF-16 with a byte order mark, as Windows PowerShell writes it.
-fn decode(bytes: &[u8]) -> Option<Zeroizing<String>> {
+fn decode_text(bytes: &[u8]) -> Option<Zeroizing<String>> {
     let Some(rest) = bytes.strip_prefix(b"\xff\xfe") else {
         return str::from_utf8(bytes).ok().map(|text| Zeroizing::new(text.to_owned()));
     };
@@ -493,9 +498,9 @@ mod tests {
         let file = tempfile::NamedTempFile::new().unwrap();
         let longest = format!("A={}", "x".repeat(usize::try_from(FILE_BYTES_MAX).unwrap() - 2));
         fs::write(file.path(), &longest).unwrap();
-        assert_eq!(import(file.path(), &GLOBAL).unwrap()[0].1.len(), longest.len() - 2);
+        assert_eq!(import(file.path(), &GLOBAL_SCOPE).unwrap()[0].1.len(), longest.len() - 2);
         fs::write(file.path(), longest + "x").unwrap();
-        let failure = import(file.path(), &GLOBAL).unwrap_err();
+        let failure = import(file.path(), &GLOBAL_SCOPE).unwrap_err();
         assert!(failure.message.contains("larger than 1024 KiB"), "{}", failure.message);
     }
 
@@ -506,11 +511,11 @@ mod tests {
         let utf16: Vec<u8> = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
         for bytes in [text.as_bytes(), utf16.as_slice()] {
             fs::write(file.path(), bytes).unwrap();
-            let secrets = import(file.path(), &GLOBAL).unwrap();
+            let secrets = import(file.path(), &GLOBAL_SCOPE).unwrap();
             assert_eq!((secrets[0].0.name(), secrets[0].1.as_str()), ("KEY", "\u{e4}\nb\n"));
         }
         fs::write(file.path(), b"KEY=\xe4\n").unwrap();
-        assert!(import(file.path(), &GLOBAL).unwrap_err().message.contains("is not UTF-8"));
+        assert!(import(file.path(), &GLOBAL_SCOPE).unwrap_err().message.contains("is not UTF-8"));
     }
 
     #[test]

@@ -10,19 +10,21 @@ use orca_model::id::Label;
 use orca_model::secret::{TokenId, display_token_name};
 use orca_model::state::Role;
 use orca_model::time::Timestamp;
-use orca_wire::message::client::{CreateToken, Request, Response, TokenInfo};
+use orca_wire::message::call;
+use orca_wire::message::client::{CreateToken, TokenInfo};
+use orca_wire::message::output::CreatedToken;
 use serde::Serialize;
 
-use crate::commands::{changed, done, session};
+use crate::commands::{connect_session, exit_success, report_change};
 use crate::exit::{Exit, Failure};
-use crate::moment;
 use crate::options::{GlobalOptions, RoleArg, node_role};
 use crate::output::text::{Align, Text, TextStyle, table};
 use crate::output::{Output, Screen};
-use crate::session::{Session, unexpected};
+use crate::session::Session;
+use crate::time;
 
 #[derive(Debug, Subcommand)]
-pub enum Tokens {
+pub enum TokenCommand {
     /// Create a token; it is shown only once
     Create(TokenCreateArgs),
     /// List tokens without their secret parts
@@ -43,7 +45,7 @@ pub struct TokenCreateArgs {
     #[arg(short, long, conflicts_with = "join")]
     pub project: Option<Label>,
     /// Lifetime of the token, such as 24h or 90d [default: valid until revoked]
-    #[arg(long, value_name = "SPAN", value_parser = moment::parse_span, conflicts_with = "join")]
+    #[arg(long, value_name = "SPAN", value_parser = time::parse_duration, conflicts_with = "join")]
     pub expires: Option<Duration>,
     /// Create a join token for one machine and print the join command
     #[arg(long)]
@@ -56,7 +58,7 @@ pub struct TokenCreateArgs {
     #[arg(long, requires = "join")]
     pub agent: bool,
     /// With --join: lifetime of the join token
-    #[arg(long, value_name = "SPAN", value_parser = moment::parse_span, requires = "join", default_value = "1h")]
+    #[arg(long, value_name = "SPAN", value_parser = time::parse_duration, requires = "join", default_value = "1h")]
     pub ttl: Duration,
 }
 
@@ -66,30 +68,22 @@ pub struct TokenRevokeArgs {
     pub id: String,
 }
 
-pub async fn run(command: Tokens, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
-    let session = session(global).await?;
+pub async fn run(command: TokenCommand, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
+    let session = connect_session(global).await?;
     match command {
-        Tokens::Create(args) if args.join => join(&session, &args, output).await,
-        Tokens::Create(TokenCreateArgs { name, role, project, expires, .. }) => {
+        TokenCommand::Create(args) if args.join => create_join_token(&session, &args, output).await,
+        TokenCommand::Create(TokenCreateArgs { name, role, project, expires, .. }) => {
             let (name, role) = name.zip(role).expect("clap requires both without --join");
-            let expires = expires.map(|span| moment::now() + span);
+            let expires = expires.map(|span| time::now() + span);
             let request = CreateToken { name, role: role.into(), project, expires };
-            match session.request(&Request::CreateToken(request)).await? {
-                Response::Token { id, text } => print_token(output, &id, &text),
-                other => Err(unexpected(&other)),
-            }
+            let token = session.call(call::CreateToken(request)).await?;
+            print_token(output, &token.id, &token.text)
         }
-        Tokens::List => match session.request(&Request::ListTokens).await? {
-            Response::Tokens { tokens } => list(output, tokens),
-            other => Err(unexpected(&other)),
-        },
-        Tokens::Revoke(args) => {
-            let id = match session.request(&Request::ListTokens).await? {
-                Response::Tokens { tokens } => find(&tokens, &args.id)?,
-                other => return Err(unexpected(&other)),
-            };
-            let response = session.request(&Request::RevokeToken { id: id.clone() }).await?;
-            changed(output, response, &format!("Revoked {id}"))
+        TokenCommand::List => list(output, session.call(call::ListTokens).await?),
+        TokenCommand::Revoke(args) => {
+            let id = find(&session.call(call::ListTokens).await?, &args.id)?;
+            let change = session.call(call::RevokeToken { id: id.clone() }).await?;
+            report_change(output, change, &format!("Revoked {id}"))
         }
     }
 }
@@ -106,17 +100,17 @@ fn find(tokens: &[TokenInfo], text: &str) -> Result<TokenId, Failure> {
         [] => text.parse().map_err(|_| {
             // The text is not repeated: it can be a whole token, with its secret.
             Failure::new(Exit::NotFound, "there is no token with this ID or name")
-                .fix("`orca token list` lists all tokens")
+                .with_fix("`orca token list` lists all tokens")
         }),
         ids => {
-            let failure = Failure::input(format!("{} tokens are named {text:?}", ids.len()));
-            Err(ids.iter().fold(failure, |failure, id| failure.fix(format!("orca token revoke {id}"))))
+            let failure = Failure::invalid_input(format!("{} tokens are named {text:?}", ids.len()));
+            Err(ids.iter().fold(failure, |failure, id| failure.with_fix(format!("orca token revoke {id}"))))
         }
     }
 }
 
 /// Creates a join token for one machine, and prints the command to run there.
-async fn join(session: &Session, args: &TokenCreateArgs, output: &Output) -> Result<ExitCode, Failure> {
+async fn create_join_token(session: &Session, args: &TokenCreateArgs, output: &Output) -> Result<ExitCode, Failure> {
     #[derive(Serialize)]
     struct TokenOutput<'a> {
         id: &'a TokenId,
@@ -126,24 +120,18 @@ async fn join(session: &Session, args: &TokenCreateArgs, output: &Output) -> Res
         expires: Timestamp,
     }
 
-    let servers = match session.request(&Request::Whoami).await? {
-        Response::Whoami { servers, .. } => servers,
-        other => return Err(unexpected(&other)),
-    };
-    let server = server_for_others(session.addresses(), &servers);
+    let servers = session.call(call::Whoami).await?.servers;
+    let server = reachable_server_address(session.addresses(), &servers);
     let is_local_only = server.is_none();
     let server = server.or_else(|| session.addresses().first().map(ToString::to_string)).unwrap_or_default();
 
     let role = node_role(args.as_server, args.agent);
-    let expires = moment::now() + args.ttl;
-    let (id, text) = match session.request(&Request::CreateJoinToken { role, expires }).await? {
-        Response::Token { id, text } => (id, text),
-        other => return Err(unexpected(&other)),
-    };
+    let expires = time::now() + args.ttl;
+    let CreatedToken { id, text } = session.call(call::CreateJoinToken { role, expires }).await?;
 
     let command = format!("orca join {server} --token {text}");
     if output.json {
-        output.object("join", &TokenOutput { id: &id, token: &text, server: &server, command: &command, expires });
+        output.print_json("join", &TokenOutput { id: &id, token: &text, server: &server, command: &command, expires });
     } else {
         output.print(&format!("{command}\n"));
         let span = age(args.ttl);
@@ -151,26 +139,27 @@ async fn join(session: &Session, args: &TokenCreateArgs, output: &Output) -> Res
             format!("Run this on the new machine within {span}; the token is valid for one machine."),
             format!("To install it as a service there: orca install-service --leader {server} (prompts for the token)"),
         ];
-        lines.into_iter().for_each(|line| output.notice(&Text::of(TextStyle::Dim, line)));
+        lines.into_iter().for_each(|line| output.print_notice(&Text::styled(TextStyle::Dim, line)));
         if is_local_only {
-            output.notice(&Text::plain(format!(
+            output.print_notice(&Text::plain(format!(
                 "{server} is only reachable from this machine. To let other machines join, restart the server on a \
                  network address: orca server --listen 10.0.0.5:6880"
             )));
         }
     }
-    done()
+    exit_success()
 }
 
 /// A server address that other machines can reach. Prefers an address that this client used, unless it is local, to
 /// one that the cluster reports.
-fn server_for_others(used: &[SocketAddr], known: &[String]) -> Option<String> {
+fn reachable_server_address(used: &[SocketAddr], known: &[String]) -> Option<String> {
     let used = used.iter().find(|address| !is_local(address.ip())).map(ToString::to_string);
-    let is_reachable = |address: &&String| {
-        let host = address.rsplit_once(':').map_or(address.as_str(), |(host, _)| host).trim_matches(['[', ']']);
-        host != "localhost" && !host.parse().is_ok_and(is_local)
-    };
-    used.or_else(|| known.iter().find(is_reachable).cloned())
+    used.or_else(|| known.iter().find(|address| is_reachable_by_others(address)).cloned())
+}
+
+fn is_reachable_by_others(address: &str) -> bool {
+    let host = address.rsplit_once(':').map_or(address, |(host, _)| host).trim_matches(['[', ']']);
+    host != "localhost" && !host.parse().is_ok_and(is_local)
 }
 
 fn is_local(ip: IpAddr) -> bool {
@@ -184,12 +173,15 @@ fn print_token(output: &Output, id: &TokenId, text: &str) -> Result<ExitCode, Fa
         token: &'a str,
     }
     if output.json {
-        output.object("token", &TokenOutput { id, token: text });
+        output.print_json("token", &TokenOutput { id, token: text });
     } else {
         output.print(&format!("{text}\n"));
-        output.notice(&Text::of(TextStyle::Dim, format!("Shown only once. Revoke it with: orca token revoke {id}")));
+        output.print_notice(&Text::styled(
+            TextStyle::Dim,
+            format!("Shown only once. Revoke it with: orca token revoke {id}"),
+        ));
     }
-    done()
+    exit_success()
 }
 
 fn list(output: &Output, tokens: Vec<TokenInfo>) -> Result<ExitCode, Failure> {
@@ -198,11 +190,11 @@ fn list(output: &Output, tokens: Vec<TokenInfo>) -> Result<ExitCode, Failure> {
         tokens: Vec<TokenInfo>,
     }
     if output.json {
-        output.object("tokens", &TokenList { tokens });
+        output.print_json("tokens", &TokenList { tokens });
     } else {
-        output.lines(&rows(&output.screen(moment::now()), &tokens));
+        output.print_lines(&rows(&output.screen(time::now()), &tokens));
     }
-    done()
+    exit_success()
 }
 
 fn rows(screen: &Screen, tokens: &[TokenInfo]) -> Vec<Text> {
@@ -214,8 +206,8 @@ fn rows(screen: &Screen, tokens: &[TokenInfo]) -> Vec<Text> {
         };
         let project = token.project.as_ref().map_or_else(|| "all projects".to_owned(), ToString::to_string);
         let expires = match token.expires {
-            None => Text::of(TextStyle::Dim, "does not expire"),
-            Some(at) if at <= screen.now => Text::of(TextStyle::Red, "expired"),
+            None => Text::styled(TextStyle::Dim, "does not expire"),
+            Some(at) if at <= screen.now => Text::styled(TextStyle::Red, "expired"),
             Some(at) => Text::plain(format!("expires in {}", age(at.since(screen.now)))),
         };
         vec![
@@ -223,7 +215,7 @@ fn rows(screen: &Screen, tokens: &[TokenInfo]) -> Vec<Text> {
             Text::plain(display_token_name(&token.name, token.id.as_str())),
             Text::plain(role),
             Text::plain(project),
-            Text::of(TextStyle::Dim, format!("created {} ago", screen.ago(token.created))),
+            Text::styled(TextStyle::Dim, format!("created {} ago", screen.age_of(token.created))),
             expires,
         ]
     });
@@ -248,17 +240,18 @@ mod tests {
         for (text, id) in [("ci", "aaaaaaaa"), ("aaaaaaaa", "aaaaaaaa"), ("join2345", "join2345")] {
             assert_eq!(find(&tokens, text).unwrap().as_str(), id);
         }
-        assert_eq!(find(&tokens, "restorer").unwrap_err().fix.len(), 2);
+        assert_eq!(find(&tokens, "restorer").unwrap_err().fixes.len(), 2);
         assert_eq!(find(&tokens, "anna").unwrap_err().exit, Exit::NotFound);
+    }
+
+    fn select(used: &[&str], known: &[&str]) -> Option<String> {
+        let used: Vec<SocketAddr> = used.iter().map(|address| address.parse().unwrap()).collect();
+        let known: Vec<String> = known.iter().map(|address| (*address).to_owned()).collect();
+        reachable_server_address(&used, &known)
     }
 
     #[test]
     fn the_join_command_has_an_address_that_other_machines_can_reach() {
-        let select = |used: &[&str], known: &[&str]| {
-            let used: Vec<SocketAddr> = used.iter().map(|address| address.parse().unwrap()).collect();
-            let known: Vec<String> = known.iter().map(|address| (*address).to_owned()).collect();
-            server_for_others(&used, &known)
-        };
         let servers = ["127.0.0.1:6880", "10.0.0.5:6880"];
         assert_eq!(select(&["127.0.0.1:6880"], &servers).as_deref(), Some("10.0.0.5:6880"));
         assert_eq!(select(&["192.0.2.1:6880"], &servers).as_deref(), Some("192.0.2.1:6880"));

@@ -3,20 +3,21 @@
 use std::process::ExitCode;
 
 use clap::Args;
-use orca_cluster::verdict::{Awaited, Verdict};
+use orca_cluster::verdict::{AwaitedChange, Verdict};
 use orca_model::human::count;
 use orca_model::id::{Generation, Label, Revision, ServiceName};
-use orca_wire::message::client::{Request, Response};
+use orca_wire::message::client::Request;
+use orca_wire::message::output::Change;
 use serde::Serialize;
 
 use super::redeploy_warnings;
 use crate::commands::wait::rollout;
-use crate::commands::{done, waiting_session};
+use crate::commands::{connect_session_for_wait, exit_success};
 use crate::exit::{Exit, Failure};
 use crate::options::{GlobalOptions, ServiceArg, Wait};
 use crate::output::Output;
 use crate::output::text::Text;
-use crate::session::{CommandTarget, Session, unexpected};
+use crate::session::{CommandTarget, Session, decode};
 
 #[derive(Debug, Clone, Args)]
 pub struct ChangeArgs {
@@ -91,7 +92,7 @@ struct ChangeOutput<'a> {
 }
 
 /// A change to one service or to all services of a project. It sends one request per service and waits for the results.
-struct Change<'a> {
+struct PendingChange<'a> {
     session: &'a Session,
     output: &'a Output,
     global: &'a GlobalOptions,
@@ -99,11 +100,15 @@ struct Change<'a> {
     names: Vec<ServiceName>,
 }
 
-impl Change<'_> {
+impl PendingChange<'_> {
     /// `awaited` is the condition to wait for if the change creates no revision. A request that is rejected for one
     /// service does not prevent the change of the others.
-    async fn execute(self, awaited: Awaited, request: impl Fn(ServiceName) -> Request) -> Result<ExitCode, Failure> {
-        let Change { session, output, global, wait, names } = self;
+    async fn execute(
+        self,
+        awaited: AwaitedChange,
+        request: impl Fn(ServiceName) -> Request,
+    ) -> Result<ExitCode, Failure> {
+        let PendingChange { session, output, global, wait, names } = self;
         let mut latest_generation = Generation::default();
         let mut conditions = Vec::new();
         let mut failures = Vec::new();
@@ -112,18 +117,8 @@ impl Change<'_> {
 
         for name in names {
             let request = request(name.clone());
-            let (index, revision) = match session.request(&request).await {
-                Ok(Response::Unchanged { generation }) => {
-                    latest_generation = latest_generation.max(generation);
-                    // An earlier command, which may have timed out, made the same change.
-                    if !wait.detach && is_in_progress(session, &name, awaited).await? {
-                        conditions.push((name, awaited));
-                    }
-                    continue;
-                }
-                Ok(Response::Done { generation }) => (generation, None),
-                Ok(Response::Revised { generation, revision }) => (generation, Some(revision)),
-                Ok(other) => return Err(unexpected(&other)),
+            let change: Change = match session.request(&request).await {
+                Ok(response) => decode(response)?,
                 Err(failure) if has_several && is_service_specific(&failure) => {
                     failures.push(with_service_name(&name, failure));
                     continue;
@@ -132,19 +127,25 @@ impl Change<'_> {
                 Err(failure) => return Err(failure),
             };
 
+            let index = change.generation();
             latest_generation = latest_generation.max(index);
+            if !change.is_changed() {
+                // An earlier command, which may have timed out, made the same change.
+                if !wait.detach && is_in_progress(session, &name, awaited).await? {
+                    conditions.push((name, awaited));
+                }
+                continue;
+            }
+
+            let revision = change.revision();
             if output.json {
-                output.object("change", &ChangeOutput { service: &name, index, revision });
+                output.print_json("change", &ChangeOutput { service: &name, index, revision });
             }
             if matches!(request, Request::Redeploy { .. }) && !wait.detach {
                 redeployed.push(name.clone());
             }
 
-            let revision_condition = |revision| match &request {
-                Request::Scale { replicas, .. } => Awaited::Scaled(revision, *replicas),
-                _ => Awaited::Revision(revision),
-            };
-            conditions.push((name, revision.map_or(awaited, revision_condition)));
+            conditions.push((name, revision.map_or(awaited, |revision| revision_condition(&request, revision))));
         }
 
         let result = rollout::follow(session, output, global, &wait, conditions, latest_generation).await;
@@ -157,9 +158,16 @@ impl Change<'_> {
     }
 }
 
-async fn is_in_progress(session: &Session, name: &ServiceName, awaited: Awaited) -> Result<bool, Failure> {
+fn revision_condition(request: &Request, revision: Revision) -> AwaitedChange {
+    match request {
+        Request::Scale { replicas, .. } => AwaitedChange::Scaled(revision, *replicas),
+        _ => AwaitedChange::Revision(revision),
+    }
+}
+
+async fn is_in_progress(session: &Session, name: &ServiceName, awaited: AwaitedChange) -> Result<bool, Failure> {
     match session.status(Some(name.clone())).await {
-        Ok(status) => Ok(awaited.verdict(status.services.first()) == Verdict::Going),
+        Ok(status) => Ok(awaited.verdict(status.services.first()) == Verdict::InProgress),
         Err(failure) if failure.exit == Exit::NotFound => Ok(false),
         Err(failure) => Err(failure),
     }
@@ -168,9 +176,9 @@ async fn is_in_progress(session: &Session, name: &ServiceName, awaited: Awaited)
 /// Whether a failure concerns only one service, so that the request for the next service may still succeed.
 fn is_service_specific(failure: &Failure) -> bool {
     match failure.exit {
-        Exit::Conflict | Exit::NotFound | Exit::Input | Exit::General => true,
+        Exit::Conflict | Exit::NotFound | Exit::InvalidInput | Exit::General => true,
         Exit::Unauthorised | Exit::Unreachable | Exit::NoQuorum | Exit::TimedOut | Exit::Interrupted => false,
-        Exit::Done | Exit::Changes | Exit::RolledBack | Exit::Degraded => false,
+        Exit::Success | Exit::Changes | Exit::RolledBack | Exit::Degraded => false,
     }
 }
 
@@ -188,20 +196,20 @@ async fn change(
     wait: Wait,
     global: &GlobalOptions,
     output: &Output,
-    awaited: Awaited,
+    awaited: AwaitedChange,
     request: impl Fn(ServiceName) -> Request,
 ) -> Result<ExitCode, Failure> {
-    let session = waiting_session(global).await?;
+    let session = connect_session_for_wait(global).await?;
     let target = session.resolve_target(service).await?;
     if let CommandTarget::Project(project, names) = &target {
         let names: Vec<&str> = names.iter().map(|name| name.service.as_str()).collect();
-        output.notice(&Text::plain(format!(
+        output.print_notice(&Text::plain(format!(
             "{} of {project}: {}",
             count(names.len() as u64, "service"),
             names.join(", ")
         )));
     }
-    Change { session: &session, output, global, wait, names: target.services() }.execute(awaited, request).await
+    PendingChange { session: &session, output, global, wait, names: target.services() }.execute(awaited, request).await
 }
 
 /// Changes exactly one service.
@@ -212,17 +220,21 @@ async fn change_one(
     output: &Output,
     request: impl Fn(ServiceName) -> Request,
 ) -> Result<ExitCode, Failure> {
-    let session = waiting_session(global).await?;
+    let session = connect_session_for_wait(global).await?;
     let (name, _) = session.resolve(service).await?;
-    Change { session: &session, output, global, wait, names: vec![name] }.execute(Awaited::Settled, request).await
+    PendingChange { session: &session, output, global, wait, names: vec![name] }
+        .execute(AwaitedChange::Settled, request)
+        .await
 }
 
 pub async fn redeploy(args: ChangeArgs, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
-    change(&args.service, args.wait, global, output, Awaited::Settled, |service| Request::Redeploy { service }).await
+    change(&args.service, args.wait, global, output, AwaitedChange::Settled, |service| Request::Redeploy { service })
+        .await
 }
 
 pub async fn restart(args: ChangeArgs, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
-    change(&args.service, args.wait, global, output, Awaited::Settled, |service| Request::Restart { service }).await
+    change(&args.service, args.wait, global, output, AwaitedChange::Settled, |service| Request::Restart { service })
+        .await
 }
 
 /// Restarts these services, and waits for them.
@@ -232,27 +244,27 @@ pub async fn restart_all(
     global: &GlobalOptions,
     output: &Output,
 ) -> Result<ExitCode, Failure> {
-    let change = Change { session, output, global, wait: Wait::default(), names };
-    change.execute(Awaited::Settled, |service| Request::Restart { service }).await
+    let change = PendingChange { session, output, global, wait: Wait::default(), names };
+    change.execute(AwaitedChange::Settled, |service| Request::Restart { service }).await
 }
 
 pub async fn start(args: ChangeArgs, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
-    change(&args.service, args.wait, global, output, Awaited::Started, |service| Request::Start { service }).await
+    change(&args.service, args.wait, global, output, AwaitedChange::Started, |service| Request::Start { service }).await
 }
 
 pub async fn stop(args: ChangeArgs, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
-    change(&args.service, args.wait, global, output, Awaited::Stopped, |service| Request::Stop { service }).await
+    change(&args.service, args.wait, global, output, AwaitedChange::Stopped, |service| Request::Stop { service }).await
 }
 
 pub async fn promote(args: PromoteArgs, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
-    let session = waiting_session(global).await?;
+    let session = connect_session_for_wait(global).await?;
     let (name, _) = session.resolve(&args.service).await?;
     // Read the revision before it is promoted. Afterwards, its receipt shows the result.
     let status = session.status(Some(name.clone())).await?;
     let rollout =
         status.services.iter().find(|service| service.name == name).and_then(|service| service.rollout.clone());
-    let awaited = rollout.map_or(Awaited::Settled, |rollout| Awaited::Promoted(rollout.to));
-    let change = Change { session: &session, output, global, wait: args.wait, names: vec![name] };
+    let awaited = rollout.map_or(AwaitedChange::Settled, |rollout| AwaitedChange::Promoted(rollout.to));
+    let change = PendingChange { session: &session, output, global, wait: args.wait, names: vec![name] };
     change.execute(awaited, |service| Request::Promote { service }).await
 }
 
@@ -269,7 +281,7 @@ pub async fn rollback(args: RollbackArgs, global: &GlobalOptions, output: &Outpu
 
 pub async fn remove(args: RmArgs, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
     let RmArgs { service, removal: RemovalOptions { volumes, wait, dry_run } } = args;
-    let session = waiting_session(global).await?;
+    let session = connect_session_for_wait(global).await?;
     let target = session.resolve_target(&service).await?;
     let names = target.services();
     let status = match &target {
@@ -295,23 +307,23 @@ pub async fn remove(args: RmArgs, global: &GlobalOptions, output: &Output) -> Re
     };
 
     if dry_run {
-        output.notice(&Text::plain(format!("Would remove {subject}")));
+        output.print_notice(&Text::plain(format!("Would remove {subject}")));
         if output.json {
             match &target {
                 CommandTarget::Service(name, _) => {
-                    output.object("plan", &ServiceRemoval { service: name, replicas, volumes })
+                    output.print_json("plan", &ServiceRemoval { service: name, replicas, volumes })
                 }
                 CommandTarget::Project(project, services) => {
-                    output.object("plan", &ProjectRemoval { project, services, replicas, volumes });
+                    output.print_json("plan", &ProjectRemoval { project, services, replicas, volumes });
                 }
             }
         }
-        return done();
+        return exit_success();
     }
 
     output.confirm(&format!("Remove {subject}?"))?;
-    let change = Change { session: &session, output, global, wait, names };
-    change.execute(Awaited::Removed, |service| Request::Remove { service, volumes }).await
+    let change = PendingChange { session: &session, output, global, wait, names };
+    change.execute(AwaitedChange::Removed, |service| Request::Remove { service, volumes }).await
 }
 
 #[derive(Debug, Serialize)]

@@ -5,7 +5,7 @@ use std::process::ExitCode;
 
 use clap::Args;
 use orca_model::id::ReplicaId;
-use orca_model::secret::Opaque;
+use orca_model::secret::OpaqueBytes;
 use orca_wire::Stream;
 use orca_wire::message::agent::{ExecInput, ExecOutput};
 use orca_wire::message::client::{Exec, Request};
@@ -13,7 +13,7 @@ use orca_wire::stream::Sender;
 use tokio::io::AsyncReadExt as _;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
-use crate::commands::{session, terminal};
+use crate::commands::{connect_session, terminal};
 use crate::exit::{Exit, Failure};
 use crate::options::{GlobalOptions, ServiceArg};
 use crate::session::{ResponseStream, Session};
@@ -38,10 +38,10 @@ pub struct ExecArgs {
 
 pub async fn run(args: ExecArgs, global: &GlobalOptions) -> Result<ExitCode, Failure> {
     let ExecArgs { service, replica, no_tty, command } = args;
-    let session = session(global).await?;
+    let session = connect_session(global).await?;
     let (service, named_replica) = session.resolve(&service).await?;
     let wants_terminal = !no_tty && terminal::is_interactive();
-    let size = wants_terminal.then(terminal::size);
+    let size = wants_terminal.then(terminal::window_size);
     let request = Exec { service, replica: replica.or(named_replica), command, terminal: size, stdin: true };
 
     let mut stream = session.stream(&Request::Exec(request)).await?;
@@ -51,7 +51,7 @@ pub async fn run(args: ExecArgs, global: &GlobalOptions) -> Result<ExitCode, Fai
     let raw_mode = match size {
         Some(_) => Some(
             terminal::TerminalMode::raw()
-                .map_err(|error| Failure::general("the terminal cannot be used").why(error.to_string()))?,
+                .map_err(|error| Failure::general("the terminal cannot be used").with_cause(error.to_string()))?,
         ),
         None => None,
     };
@@ -80,7 +80,7 @@ async fn relay(session: &Session, stream: Stream, resizes: bool) -> Result<ExitC
                     return Ok(ExitCode::from(u8::try_from(code).unwrap_or(Exit::General.code())));
                 }
                 Ok(Some(ExecOutput::Failed { reason })) => {
-                    return Err(Failure::general("the command could not be run").why(reason));
+                    return Err(Failure::general("the command could not be run").with_cause(reason));
                 }
                 Ok(None) => return Err(Failure::general("the connection closed before the command finished")),
                 Err(error) => return Err(error.into_failure(session)),
@@ -99,7 +99,7 @@ async fn relay(session: &Session, stream: Stream, resizes: bool) -> Result<ExitC
 }
 
 fn listen(kind: SignalKind) -> Result<Signal, Failure> {
-    signal(kind).map_err(|error| Failure::general("cannot install a signal handler").why(error.to_string()))
+    signal(kind).map_err(|error| Failure::general("cannot install a signal handler").with_cause(error.to_string()))
 }
 
 /// Sends standard input and, if `resizes` is set, each change of the window size.
@@ -111,9 +111,9 @@ async fn forward_input(sender: &mut Sender, resizes: bool) -> io::Result<()> {
         let input = tokio::select! {
             read = stdin.read(&mut chunk) => match read? {
                 0 => ExecInput::End,
-                length => ExecInput::Bytes(Opaque(chunk[..length].to_vec())),
+                length => ExecInput::Bytes(OpaqueBytes(chunk[..length].to_vec())),
             },
-            _ = resized.recv(), if resizes => ExecInput::Resize(terminal::size()),
+            _ = resized.recv(), if resizes => ExecInput::Resize(terminal::window_size()),
         };
         let is_last = matches!(input, ExecInput::End);
         sender.send(&input).await.map_err(io::Error::other)?;
@@ -123,7 +123,7 @@ async fn forward_input(sender: &mut Sender, resizes: bool) -> io::Result<()> {
     }
 }
 
-fn write(out: &mut impl io::Write, bytes: &Opaque) -> Result<(), Failure> {
+fn write(out: &mut impl io::Write, bytes: &OpaqueBytes) -> Result<(), Failure> {
     let written = out.write_all(&bytes.0).and_then(|()| out.flush());
-    written.map_err(|error| Failure::general("cannot write the output of the command").why(error.to_string()))
+    written.map_err(|error| Failure::general("cannot write the output of the command").with_cause(error.to_string()))
 }

@@ -14,21 +14,21 @@ use orca_model::id::ServiceName;
 use orca_model::input::InputMode;
 use orca_model::state::attempt::AttemptPurpose;
 use orca_model::status::attempt::{AttemptStatus, ServiceAttempts};
-use orca_wire::message::client::{Request, Response};
+use orca_wire::message::call;
 use serde::Serialize;
 
 use self::input::Input;
-use self::output as screen;
-use self::run::{Run, RunKind};
+use self::output as display;
+use self::run::{Run, RunKind, single_service};
 use super::logs::{self, LogsArgs};
 use crate::commands::wait::WaitLimit;
-use crate::commands::{done, session, waiting_session};
+use crate::commands::{connect_session, connect_session_for_wait, exit_success};
 use crate::exit::{Exit, Failure};
-use crate::moment;
 use crate::options::{GlobalOptions, ServiceArg, ServiceArgs};
 use crate::output::Output;
 use crate::output::text::{Text, TextStyle};
-use crate::session::{Session, unexpected};
+use crate::session::Session;
+use crate::time;
 
 #[derive(Debug, Clone, Args)]
 pub struct RunArgs {
@@ -46,7 +46,7 @@ pub struct RunArgs {
 }
 
 #[derive(Debug, Subcommand)]
-pub enum Jobs {
+pub enum JobCommand {
     /// Run a job now, show its output, and exit with its exit code
     Run(JobRunArgs),
     /// List jobs with their next run time and last result
@@ -81,20 +81,20 @@ pub struct JobLogsArgs {
     pub timestamps: bool,
 }
 
-pub async fn run(command: Jobs, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
+pub async fn run(command: JobCommand, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
     match command {
-        Jobs::Run(args) => run_job(args, global, output).await,
-        Jobs::Ls => list(global, output).await,
-        Jobs::Logs(args) => job_logs(args, global, output).await,
-        Jobs::History(args) => {
-            let session = session(global).await?;
+        JobCommand::Run(args) => run_job(args, global, output).await,
+        JobCommand::Ls => list(global, output).await,
+        JobCommand::Logs(args) => job_logs(args, global, output).await,
+        JobCommand::History(args) => {
+            let session = connect_session(global).await?;
             let (name, _) = session.resolve(&args.service).await?;
-            let history = attempts(&session, &name).await?;
+            let history = fetch_attempts(&session, &name).await?;
             match output.json {
-                true => output.object("attempts", &history),
-                false => output.lines(&screen::history(&output.screen(moment::now()), &history)),
+                true => output.print_json("attempts", &history),
+                false => output.print_lines(&display::render_history(&output.screen(time::now()), &history)),
             }
-            done()
+            exit_success()
         }
     }
 }
@@ -102,7 +102,7 @@ pub async fn run(command: Jobs, global: &GlobalOptions, output: &Output) -> Resu
 /// Runs a single command in a container of its own.
 pub async fn run_command(args: RunArgs, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
     let RunArgs { service, interactive, no_tty, command } = args;
-    let session = waiting_session(global).await?;
+    let session = connect_session_for_wait(global).await?;
     let (service, _) = session.resolve(&service).await?;
     let input = Input::open(interactive, !no_tty && !output.json);
     if input.is_none() && Input::is_available() {
@@ -117,18 +117,18 @@ pub async fn run_command(args: RunArgs, global: &GlobalOptions, output: &Output)
 
 async fn run_job(args: JobRunArgs, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
     let JobRunArgs { service, detach } = args;
-    let session = waiting_session(global).await?;
+    let session = connect_session_for_wait(global).await?;
     let (service, _) = session.resolve(&service).await?;
     if detach {
         let number = request_attempt(&session, &service, Vec::new(), false, None).await?;
         match output.json {
-            true => output.object("run", &RunOutput { service: &service, attempt: number }),
-            false => output.notice(
+            true => output.print_json("run", &RunOutput { service: &service, attempt: number }),
+            false => output.print_notice(
                 &Text::plain(format!("Started as attempt {number}. "))
-                    .and(TextStyle::Dim, format!("Follow it: orca job logs {service} -f")),
+                    .append(TextStyle::Dim, format!("Follow it: orca job logs {service} -f")),
             ),
         }
-        return done();
+        return exit_success();
     }
     let limit = WaitLimit::start(global.timeout);
     let number = request_attempt(&session, &service, Vec::new(), true, None).await?;
@@ -149,17 +149,11 @@ async fn request_attempt(
     attach: bool,
     input: Option<InputMode>,
 ) -> Result<u64, Failure> {
-    match session.request(&Request::RunOnce { service: service.clone(), command, attach, input }).await? {
-        Response::AttemptRequested { attempt, .. } => Ok(attempt),
-        other => Err(unexpected(&other)),
-    }
+    Ok(session.call(call::RunOnce { service: service.clone(), command, attach, input }).await?.attempt)
 }
 
-async fn attempts(session: &Session, service: &ServiceName) -> Result<ServiceAttempts, Failure> {
-    match session.request(&Request::Attempts { service: Some(service.clone()) }).await? {
-        Response::Attempts { mut services } if services.len() == 1 => Ok(services.remove(0)),
-        other => Err(unexpected(&other)),
-    }
+async fn fetch_attempts(session: &Session, service: &ServiceName) -> Result<ServiceAttempts, Failure> {
+    single_service(session.call(call::Attempts { service: Some(service.clone()) }).await?)
 }
 
 async fn list(global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
@@ -167,38 +161,32 @@ async fn list(global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failu
     struct JobList {
         jobs: Vec<ServiceAttempts>,
     }
-    let session = session(global).await?;
-    let mut jobs = match session.request(&Request::Attempts { service: None }).await? {
-        Response::Attempts { services } => services,
-        other => return Err(unexpected(&other)),
-    };
+    let session = connect_session(global).await?;
+    let mut jobs = session.call(call::Attempts { service: None }).await?;
     jobs.retain(|service| service.job);
     if output.json {
-        output.object("jobs", &JobList { jobs });
+        output.print_json("jobs", &JobList { jobs });
     } else if jobs.is_empty() {
-        output.notice(&Text::plain("There are no jobs; define one with `[[job]]` in service.toml"));
+        output.print_notice(&Text::plain("There are no jobs; define one with `[[job]]` in service.toml"));
     } else {
-        output.lines(&screen::list(&output.screen(moment::now()), &jobs));
+        output.print_lines(&display::render_list(&output.screen(time::now()), &jobs));
     }
-    done()
+    exit_success()
 }
 
 /// Shows the log of the specified attempt or, by default, of the newest run.
 async fn job_logs(args: JobLogsArgs, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
     let JobLogsArgs { service, attempt, follow, timestamps } = args;
-    let session = session(global).await?;
+    let session = connect_session(global).await?;
     let (name, _) = session.resolve(&service).await?;
-    let history = attempts(&session, &name).await?;
+    let history = fetch_attempts(&session, &name).await?;
 
-    let is_selected = |status: &&AttemptStatus| match attempt {
-        Some(number) => status.number == number,
-        None => matches!(status.purpose, AttemptPurpose::Job { .. }) && status.replica.is_some(),
-    };
-    let replica = history.attempts.iter().rev().find(is_selected).and_then(|status| status.replica);
+    let replica =
+        history.attempts.iter().rev().find(|status| matches_attempt(status, attempt)).and_then(|status| status.replica);
     let Some(replica) = replica else {
         let problem = attempt.map_or_else(|| "has not run yet".to_owned(), |number| format!("has no attempt {number}"));
         let failure = Failure::new(Exit::NotFound, format!("{name} {problem}"));
-        return Err(failure.fix(format!("orca job history {name}")));
+        return Err(failure.with_fix(format!("orca job history {name}")));
     };
 
     let args = LogsArgs {
@@ -211,4 +199,12 @@ async fn job_logs(args: JobLogsArgs, global: &GlobalOptions, output: &Output) ->
         timestamps,
     };
     logs::logs(args, global, output).await
+}
+
+/// Without a number, every job run that has a replica matches.
+fn matches_attempt(status: &AttemptStatus, attempt: Option<u64>) -> bool {
+    match attempt {
+        Some(number) => status.number == number,
+        None => matches!(status.purpose, AttemptPurpose::Job { .. }) && status.replica.is_some(),
+    }
 }

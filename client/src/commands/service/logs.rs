@@ -21,17 +21,17 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
-use self::output as screen;
-use crate::commands::{session, stopped};
+use self::output as display;
+use crate::commands::{connect_session, report_interrupted};
 use crate::exit::{Exit, Failure};
-use crate::moment;
 use crate::options::{GlobalOptions, ServiceArg};
 use crate::output::Output;
 use crate::output::text::{Text, TextStyle};
 use crate::session::{CommandTarget, ResponseStreamError, Session};
+use crate::time;
 
 /// The number of earlier lines that are shown when following.
-const TAIL_FOLLOWING: u32 = 100;
+const DEFAULT_FOLLOW_TAIL: u32 = 100;
 /// The pause between reconnection attempts.
 const RECONNECT_PAUSE: Duration = Duration::from_millis(500);
 /// The capacity of a service's line queue. It is small because a project may have hundreds of services.
@@ -69,13 +69,17 @@ pub enum Tail {
     Lines(u32),
 }
 
-impl FromStr for Tail {
-    type Err = String;
+#[derive(Debug, thiserror::Error)]
+#[error("expected a number of lines, or `all`")]
+pub struct InvalidTail;
 
-    fn from_str(text: &str) -> Result<Tail, String> {
+impl FromStr for Tail {
+    type Err = InvalidTail;
+
+    fn from_str(text: &str) -> Result<Tail, InvalidTail> {
         match text {
             "all" => Ok(Tail::All),
-            _ => text.parse().map(Tail::Lines).map_err(|_| "expected a number of lines, or `all`".to_owned()),
+            _ => text.parse().map(Tail::Lines).map_err(|_| InvalidTail),
         }
     }
 }
@@ -101,18 +105,25 @@ pub struct EventsArgs {
 pub async fn logs(args: LogsArgs, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
     let LogsArgs { service, follow, since, tail, replica, grep, timestamps } = args;
     let since = parse_since(since)?;
-    let session = session(global).await?;
+    let session = connect_session(global).await?;
 
     let tail = match tail {
         Some(Tail::Lines(lines)) => Some(lines),
         Some(Tail::All) => None,
-        None => (follow && since.is_none()).then_some(TAIL_FOLLOWING),
+        None => (follow && since.is_none()).then_some(DEFAULT_FOLLOW_TAIL),
     };
     let (service, named_replica) = match session.resolve_target(&service).await? {
         CommandTarget::Service(service, named_replica) => (service, named_replica),
         CommandTarget::Project(_, services) => {
-            let query = |service| LogsQuery { service, replica, since, tail, follow, grep: grep.clone() };
-            return project_logs(session, output, services.into_iter().map(query).collect(), timestamps).await;
+            let queries = services.into_iter().map(|service| LogsQuery {
+                service,
+                replica,
+                since,
+                tail,
+                follow,
+                grep: grep.clone(),
+            });
+            return project_logs(session, output, queries.collect(), timestamps).await;
         }
     };
 
@@ -123,12 +134,12 @@ pub async fn logs(args: LogsArgs, global: &GlobalOptions, output: &Output) -> Re
         Some(_) => Request::Logs(LogsQuery { since: after, tail: None, ..initial_query.clone() }),
     };
 
-    let screen = output.screen(moment::now());
+    let screen = output.screen(time::now());
     let show = |line: &LogLine| {
         if output.json {
-            output.object("log", line);
+            output.print_json("log", line);
         } else {
-            output.print(&screen::log(&screen, line, None, replica.is_none(), timestamps));
+            output.print(&display::render_log_line(&screen, line, None, replica.is_none(), timestamps));
         }
         line.at
     };
@@ -172,16 +183,16 @@ async fn project_logs(
     }
     drop(shared_sender);
 
-    let screen = output.screen(moment::now());
+    let screen = output.screen(time::now());
     let mut count = 0;
     let mut failures = Vec::new();
     let mut show_item = |(service, item): StreamItem| match item {
         Ok(line) => {
             count += 1;
             if output.json {
-                output.object("log", &ServiceLine { service: &service, line: &line });
+                output.print_json("log", &ServiceLine { service: &service, line: &line });
             } else {
-                output.print(&screen::log(&screen, &line, Some(&service.service), true, timestamps));
+                output.print(&display::render_log_line(&screen, &line, Some(&service.service), true, timestamps));
             }
         }
         Err(mut failure) => {
@@ -198,13 +209,13 @@ async fn project_logs(
     };
     tokio::select! {
         () = reading => {}
-        _ = tokio::signal::ctrl_c() => return Ok(stopped(output)),
+        _ = tokio::signal::ctrl_c() => return Ok(report_interrupted(output)),
     }
 
-    if let Some(failure) = Failure::of_all(failures) {
+    if let Some(failure) = Failure::combine(failures) {
         return Err(failure);
     }
-    Ok(finished(output, count))
+    Ok(report_stream_end(output, count))
 }
 
 async fn show_in_arrival_order(
@@ -224,14 +235,17 @@ async fn show_in_time_order(receivers: Vec<mpsc::Receiver<StreamItem>>, show_ite
         heads.extend(head.map(|head| (head, receiver)));
     }
 
-    // A failure is the last item of its stream and is reported immediately.
-    let timestamp_of = |(_, item): &StreamItem| item.as_ref().map_or(Timestamp(0), |line| line.at);
     while let Some(earliest) = (0..heads.len()).min_by_key(|index| timestamp_of(&heads[*index].0)) {
         match heads[earliest].1.recv().await {
             Some(next) => show_item(std::mem::replace(&mut heads[earliest].0, next)),
             None => show_item(heads.remove(earliest).0),
         }
     }
+}
+
+/// A failure is the last item of its stream and is reported immediately.
+fn timestamp_of((_, item): &StreamItem) -> Timestamp {
+    item.as_ref().map_or(Timestamp(0), |line| line.at)
 }
 
 /// Forwards the log lines of one service. When following, it reconnects after a lost connection.
@@ -277,7 +291,7 @@ async fn forward_lines(session: Arc<Session>, initial_query: LogsQuery, sender: 
 pub async fn events(args: EventsArgs, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
     let EventsArgs { service, project, since, last, follow } = args;
     let since = parse_since(since)?;
-    let session = session(global).await?;
+    let session = connect_session(global).await?;
 
     let (service, project) = match service {
         Some(service) => match session.resolve_target(&service).await? {
@@ -293,12 +307,12 @@ pub async fn events(args: EventsArgs, global: &GlobalOptions, output: &Output) -
         Some(_) => Request::Events(EventsQuery { since: after, last: None, ..initial_query.clone() }),
     };
 
-    let screen = output.screen(moment::now());
+    let screen = output.screen(time::now());
     let show = |event: &Event| {
         if output.json {
-            output.object("event", event);
+            output.print_json("event", event);
         } else {
-            output.lines(&[screen::event(&screen, event)]);
+            output.print_lines(&[display::render_event_line(&screen, event)]);
         }
         event.at
     };
@@ -307,7 +321,8 @@ pub async fn events(args: EventsArgs, global: &GlobalOptions, output: &Output) -
 }
 
 fn parse_since(text: Option<String>) -> Result<Option<Timestamp>, Failure> {
-    text.map(|text| moment::parse_moment(&text, moment::now(), &TimeZone::system())).transpose().map_err(Failure::input)
+    let since = text.map(|text| time::parse_timestamp(&text, time::now(), &TimeZone::system()));
+    since.transpose().map_err(|error| Failure::invalid_input(error.to_string()))
 }
 
 /// Shows each item of a stream. When following, it reconnects after a lost connection and resumes after the timestamp
@@ -329,7 +344,7 @@ async fn show_stream<T: DeserializeOwned>(
             match stream_error {
                 ResponseStreamError::Lost(error) if follow => {
                     let text = format!("connection lost ({error}); reconnecting");
-                    output.notice(&Text::of(TextStyle::Yellow, text));
+                    output.print_notice(&Text::styled(TextStyle::Yellow, text));
                     sleep(RECONNECT_PAUSE).await;
                 }
                 stream_error => return Err(stream_error.into_failure(session)),
@@ -339,19 +354,19 @@ async fn show_stream<T: DeserializeOwned>(
 
     let result = tokio::select! {
         result = reading => result,
-        _ = tokio::signal::ctrl_c() => return Ok(stopped(output)),
+        _ = tokio::signal::ctrl_c() => return Ok(report_interrupted(output)),
     };
     result?;
-    Ok(finished(output, position.count))
+    Ok(report_stream_end(output, position.count))
 }
 
 /// Prints the last line of a JSON stream, which includes the exit code of the process.
-fn finished(output: &Output, count: u64) -> ExitCode {
+fn report_stream_end(output: &Output, count: u64) -> ExitCode {
     if output.json {
-        let exit = if output.staleness().is_some() { Exit::NoQuorum } else { Exit::Done };
-        output.object("result", &StreamResult { outcome: "done", exit_code: exit.code(), count });
+        let exit = if output.staleness().is_some() { Exit::NoQuorum } else { Exit::Success };
+        output.print_json("result", &StreamResult { outcome: "done", exit_code: exit.code(), count });
     }
-    Exit::Done.into()
+    Exit::Success.into()
 }
 
 #[derive(Serialize)]

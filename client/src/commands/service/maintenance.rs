@@ -4,18 +4,17 @@ use std::process::ExitCode;
 
 use clap::{Args, Subcommand};
 use orca_model::id::{Generation, ServiceName};
-use orca_wire::message::client::{Request, Response};
+use orca_wire::message::call;
 use serde::Serialize;
 
-use crate::commands::waiting_session;
+use crate::commands::connect_session_for_wait;
 use crate::exit::Failure;
 use crate::options::{GlobalOptions, ServiceArg};
 use crate::output::Output;
 use crate::output::text::Text;
-use crate::session::unexpected;
 
 #[derive(Debug, Clone, Subcommand)]
-pub enum Maintenance {
+pub enum MaintenanceCommand {
     /// Respond to external requests with the maintenance page
     On(MaintenanceArgs),
     /// Forward external requests to the service again
@@ -35,22 +34,19 @@ struct MaintenanceOutput<'a> {
     maintenance: bool,
 }
 
-pub async fn run(command: Maintenance, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
+pub async fn run(command: MaintenanceCommand, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
     let (args, enabled) = match command {
-        Maintenance::On(args) => (args, true),
-        Maintenance::Off(args) => (args, false),
+        MaintenanceCommand::On(args) => (args, true),
+        MaintenanceCommand::Off(args) => (args, false),
     };
-    let session = waiting_session(global).await?;
+    let session = connect_session_for_wait(global).await?;
     for service in session.resolve_target(&args.service).await?.services() {
-        let index = match session.request(&Request::SetMaintenance { service: service.clone(), enabled }).await? {
-            Response::Done { generation } | Response::Unchanged { generation } => generation,
-            other => return Err(unexpected(&other)),
-        };
+        let index = session.call(call::SetMaintenance { service: service.clone(), enabled }).await?.generation();
         if output.json {
-            output.object("change", &MaintenanceOutput { service: &service, index, maintenance: enabled });
+            output.print_json("change", &MaintenanceOutput { service: &service, index, maintenance: enabled });
         } else {
             let state = if enabled { "on" } else { "off" };
-            output.notice(&Text::plain(format!("Maintenance mode is {state} for {service}")));
+            output.print_notice(&Text::plain(format!("Maintenance mode is {state} for {service}")));
         }
     }
     Ok(ExitCode::SUCCESS)

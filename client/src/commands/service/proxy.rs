@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use clap::Args;
 use orca_model::id::ServiceName;
-use orca_model::secret::Opaque;
+use orca_model::secret::OpaqueBytes;
 use orca_wire::Stream;
 use orca_wire::message::agent::{ExecInput, ExecOutput};
 use orca_wire::message::client::{Connect, Request};
@@ -16,7 +16,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 
-use crate::commands::session;
+use crate::commands::connect_session;
 use crate::exit::{Exit, Failure};
 use crate::options::{GlobalOptions, ServiceArg};
 use crate::output::Output;
@@ -41,16 +41,28 @@ pub struct ProxyPorts {
     pub port: u16,
 }
 
+#[derive(Debug, thiserror::Error)]
+pub enum ProxyPortsError {
+    #[error("`{0}` is not a port")]
+    InvalidPort(String),
+    #[error("the container port cannot be 0")]
+    ZeroContainerPort,
+}
+
 impl FromStr for ProxyPorts {
-    type Err = String;
-    fn from_str(text: &str) -> Result<ProxyPorts, String> {
-        let parse_port = |text: &str| text.parse::<u16>().map_err(|_| format!("`{text}` is not a port"));
+    type Err = ProxyPortsError;
+
+    fn from_str(text: &str) -> Result<ProxyPorts, ProxyPortsError> {
         let (local, port) = text.split_once(':').unwrap_or((text, text));
         match (parse_port(local)?, parse_port(port)?) {
-            (_, 0) => Err("the container port cannot be 0".to_owned()),
+            (_, 0) => Err(ProxyPortsError::ZeroContainerPort),
             (local, port) => Ok(ProxyPorts { local, port }),
         }
     }
+}
+
+fn parse_port(text: &str) -> Result<u16, ProxyPortsError> {
+    text.parse().map_err(|_| ProxyPortsError::InvalidPort(text.to_owned()))
 }
 
 #[derive(Debug, Serialize)]
@@ -62,22 +74,23 @@ struct ProxyOutput<'a> {
 
 pub async fn run(args: ProxyArgs, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
     let ProxyArgs { service, ports: ProxyPorts { local, port } } = args;
-    let session = Arc::new(session(global).await?);
+    let session = Arc::new(connect_session(global).await?);
     let (service, replica) = session.resolve(&service).await?;
     if session.status(Some(service.clone())).await?.services.is_empty() {
         return Err(Failure::new(Exit::NotFound, format!("there is no service {service}"))
-            .fix("`orca status` lists all services"));
+            .with_fix("`orca status` lists all services"));
     }
 
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, local)).await.map_err(|error| {
         Failure::general(format!("cannot listen on local port {local}"))
-            .why(error.to_string())
-            .fix(format!("choose another port: orca proxy {service} 0:{port}"))
+            .with_cause(error.to_string())
+            .with_fix(format!("choose another port: orca proxy {service} 0:{port}"))
     })?;
     let address = listener.local_addr().map_err(|error| Failure::general(error.to_string()))?.to_string();
-    output.notice(&Text::plain(format!("Forwarding {address} to port {port} of {service}. Press Ctrl-C to stop.")));
+    output
+        .print_notice(&Text::plain(format!("Forwarding {address} to port {port} of {service}. Press Ctrl-C to stop.")));
     if output.json {
-        output.object("proxy", &ProxyOutput { service: &service, port, address });
+        output.print_json("proxy", &ProxyOutput { service: &service, port, address });
     }
 
     let interrupted = tokio::signal::ctrl_c();
@@ -91,14 +104,14 @@ pub async fn run(args: ProxyArgs, global: &GlobalOptions, output: &Output) -> Re
                     let target = Connect { service: service.clone(), replica, port };
                     connections.spawn(relay(Arc::clone(&session), client, target));
                 }
-                Err(error) => return Err(Failure::general("cannot accept connections").why(error.to_string())),
+                Err(error) => return Err(Failure::general("cannot accept connections").with_cause(error.to_string())),
             },
             Some(result) = connections.join_next() => match result {
                 Ok(Ok(())) => {}
                 // The next connection may succeed, because the replica may be about to start.
                 Ok(Err(failure)) => {
-                    let reason = failure.why.first().map_or_else(String::new, |reason| format!(": {reason}"));
-                    output.notice(&Text::plain(format!("a connection failed: {}{reason}", failure.message)));
+                    let reason = failure.causes.first().map_or_else(String::new, |reason| format!(": {reason}"));
+                    output.print_notice(&Text::plain(format!("a connection failed: {}{reason}", failure.message)));
                 }
                 Err(panicked) => return Err(Failure::general(panicked.to_string())),
             },
@@ -119,7 +132,7 @@ async fn relay(session: Arc<Session>, client: TcpStream, target: Connect) -> Res
         loop {
             let input = match reader.read(&mut chunk).await {
                 Ok(0) => ExecInput::End,
-                Ok(length) => ExecInput::Bytes(Opaque(chunk[..length].to_vec())),
+                Ok(length) => ExecInput::Bytes(OpaqueBytes(chunk[..length].to_vec())),
                 // The client has disconnected and expects no response.
                 Err(_) => return,
             };
@@ -135,14 +148,14 @@ async fn relay(session: Arc<Session>, client: TcpStream, target: Connect) -> Res
     let service_to_client = async {
         loop {
             match responses.next::<ExecOutput>().await {
-                Ok(Some(ExecOutput::Stdout(Opaque(bytes)) | ExecOutput::Stderr(Opaque(bytes)))) => {
+                Ok(Some(ExecOutput::Stdout(OpaqueBytes(bytes)) | ExecOutput::Stderr(OpaqueBytes(bytes)))) => {
                     if writer.write_all(&bytes).await.is_err() {
                         return Ok(());
                     }
                 }
                 Ok(Some(ExecOutput::Exit { .. }) | None) => return Ok(()),
                 Ok(Some(ExecOutput::Failed { reason })) => {
-                    return Err(Failure::general("the service did not accept the connection").why(reason));
+                    return Err(Failure::general("the service did not accept the connection").with_cause(reason));
                 }
                 Err(error) => return Err(error.into_failure(&session)),
             }

@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use orca_model::id::ServiceName;
 use orca_model::spec::Project;
-use orca_wire::message::client::{Deploy, Request, Response};
+use orca_wire::message::call;
+use orca_wire::message::client::Deploy;
 use tokio::time::timeout;
 
 use crate::output::Output;
@@ -23,9 +24,7 @@ pub(super) async fn show(session: &Session, output: &Output, name: &ServiceName)
 
 /// `None` for a service without writable mounts.
 async fn plan_warnings(session: &Session, name: &ServiceName) -> Option<Vec<String>> {
-    let Ok(Response::Spec { spec, .. }) = session.request(&Request::Spec { service: name.clone() }).await else {
-        return None;
-    };
+    let spec = session.call(call::Spec { service: name.clone() }).await.ok()?.spec;
     spec.data_mounts().next()?;
 
     let deploy = Deploy {
@@ -39,7 +38,7 @@ async fn plan_warnings(session: &Session, name: &ServiceName) -> Option<Vec<Stri
         allow_empty_volumes: false,
         omitted: None,
     };
-    let Ok(Response::Planned { outcome, .. }) = session.request(&Request::Plan(deploy)).await else { return None };
+    let planned = session.call(call::Plan(deploy)).await.ok()?;
 
-    Some(outcome.warnings)
+    Some(planned.outcome.warnings)
 }

@@ -10,17 +10,19 @@ use orca_model::diagnosis::health::HealthCheck;
 use orca_model::id::{Label, ServiceName};
 use orca_model::state::Receipt;
 use orca_model::status::{ReplicaStatus, ServiceStatus, Status};
-use orca_wire::message::client::{Request, Response, RevisionInfo};
+use orca_wire::message::call;
+use orca_wire::message::client::RevisionInfo;
+use orca_wire::message::output::Explanation;
 use serde::Serialize;
 use tokio::time::sleep;
 
-use crate::commands::{done, history_of, session, stopped};
+use crate::commands::{connect_session, exit_success, report_interrupted, service_history};
 use crate::exit::{Exit, Failure};
 use crate::options::{GlobalOptions, ServiceArg, ServiceArgs};
-use crate::output::board::{LiveBlock, OutputStream};
+use crate::output::live_block::{LiveBlock, OutputStream};
 use crate::output::text::{Text, TextStyle};
-use crate::output::{Output, Screen, history as history_screen, status as screen, why as why_screen};
-use crate::session::{CommandTarget, Session, unexpected};
+use crate::output::{Output, Screen, history as history_display, status as display, why as why_display};
+use crate::session::{CommandTarget, Session};
 use crate::signals::Signals;
 
 /// The interval between status requests when following.
@@ -57,18 +59,18 @@ pub struct WhyArgs {
 }
 
 pub async fn status(args: StatusArgs, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
-    let session = session(global).await?;
+    let session = connect_session(global).await?;
     let view = resolve_view(&session, args.service.as_ref()).await?;
     if args.follow {
         return follow(&session, output, &view, render_status).await;
     }
     let snapshot = StatusSnapshot::fetch(&session, &view).await?;
     if output.json {
-        output.object("status", &snapshot.status);
+        output.print_json("status", &snapshot.status);
     } else {
-        output.lines(&render_status(&output.screen(snapshot.status.at), &snapshot));
+        output.print_lines(&render_status(&output.screen(snapshot.status.at), &snapshot));
     }
-    done()
+    exit_success()
 }
 
 async fn resolve_view(session: &Session, arg: Option<&ServiceArg>) -> Result<View, Failure> {
@@ -98,7 +100,6 @@ struct StatusSnapshot {
 
 impl StatusSnapshot {
     async fn fetch(session: &Session, view: &View) -> Result<StatusSnapshot, Failure> {
-        let not_found = |message: String| Failure::new(Exit::NotFound, message).fix("`orca status` lists all services");
         let (status, revisions) = match view {
             View::Cluster => (session.status(None).await?, Vec::new()),
             View::Project(project) => {
@@ -120,17 +121,23 @@ impl StatusSnapshot {
                 if status.services.is_empty() {
                     return Err(not_found(format!("there is no service {name}")));
                 }
-                (status, history_of(session, name).await?.0)
+                (status, service_history(session, name).await?.0)
             }
         };
         Ok(StatusSnapshot { view: view.clone(), status, revisions })
     }
 }
 
+fn not_found(message: String) -> Failure {
+    Failure::new(Exit::NotFound, message).with_fix("`orca status` lists all services")
+}
+
 fn render_status(screen: &Screen, snapshot: &StatusSnapshot) -> Vec<Text> {
     match (&snapshot.view, snapshot.status.services.as_slice()) {
-        (View::Service(_), [service]) => screen::service(screen, &snapshot.status.nodes, service, &snapshot.revisions),
-        (View::Service(_) | View::Project(_) | View::Cluster, _) => screen::cluster(screen, &snapshot.status),
+        (View::Service(_), [service]) => {
+            display::render_service(screen, &snapshot.status.nodes, service, &snapshot.revisions)
+        }
+        (View::Service(_) | View::Project(_) | View::Cluster, _) => display::render_cluster(screen, &snapshot.status),
     }
 }
 
@@ -146,23 +153,23 @@ async fn follow(
     view: &View,
     show: impl Fn(&Screen, &StatusSnapshot) -> Vec<Text>,
 ) -> Result<ExitCode, Failure> {
-    let mut board = LiveBlock::new(OutputStream::Out);
+    let mut live_block = LiveBlock::new(OutputStream::Stdout);
     let mut last_state = Vec::new();
     let mut signals = Signals::install();
 
     loop {
         let snapshot = tokio::select! {
             snapshot = StatusSnapshot::fetch(session, view) => snapshot,
-            () = signals.recv() => return Ok(stopped(output)),
+            () = signals.recv() => return Ok(report_interrupted(output)),
         };
         let snapshot = match snapshot {
             Ok(snapshot) => snapshot,
             // Keep watching, because the server may become reachable again.
             Err(failure) if failure.exit == Exit::Unreachable => {
-                output.notice(&Text::of(TextStyle::Yellow, format!("{failure}; trying again")));
+                output.print_notice(&Text::styled(TextStyle::Yellow, format!("{failure}; trying again")));
                 tokio::select! {
                     () = sleep(POLL_INTERVAL) => continue,
-                    () = signals.recv() => return Ok(stopped(output)),
+                    () = signals.recv() => return Ok(report_interrupted(output)),
                 }
             }
             Err(failure) => return Err(failure),
@@ -170,13 +177,13 @@ async fn follow(
 
         let screen = output.screen(snapshot.status.at);
         if output.json {
-            output.object("status", &snapshot.status);
+            output.print_json("status", &snapshot.status);
         } else {
             let lines = show(&screen, &snapshot);
-            if output.out_is_terminal {
-                board.draw(&lines, screen.width, screen.colour);
+            if output.stdout_is_terminal {
+                live_block.draw(&lines, screen.width, screen.colour);
             } else if significant_state(&snapshot.status) != last_state {
-                output.lines(&lines);
+                output.print_lines(&lines);
                 output.print("\n");
                 last_state = significant_state(&snapshot.status);
             }
@@ -184,7 +191,7 @@ async fn follow(
 
         tokio::select! {
             () = sleep(POLL_INTERVAL) => {}
-            () = signals.recv() => return Ok(stopped(output)),
+            () = signals.recv() => return Ok(report_interrupted(output)),
         }
     }
 }
@@ -202,7 +209,7 @@ fn significant_state(status: &Status) -> Vec<String> {
 }
 
 pub async fn ps(args: PsArgs, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
-    let session = session(global).await?;
+    let session = connect_session(global).await?;
     let view = resolve_view(&session, args.service.as_ref()).await?;
     let snapshot = StatusSnapshot::fetch(&session, &view).await?;
     let services = snapshot.status.services;
@@ -210,11 +217,11 @@ pub async fn ps(args: PsArgs, global: &GlobalOptions, output: &Output) -> Result
         let rows = services
             .iter()
             .flat_map(|service| service.replicas.iter().map(|replica| ReplicaRow { service: &service.name, replica }));
-        output.object("replicas", &Replicas { replicas: rows.collect() });
+        output.print_json("replicas", &Replicas { replicas: rows.collect() });
     } else {
-        output.lines(&screen::replicas(&output.screen(snapshot.status.at), &services, true));
+        output.print_lines(&display::render_replicas(&output.screen(snapshot.status.at), &services, true));
     }
-    done()
+    exit_success()
 }
 
 #[derive(Serialize)]
@@ -230,24 +237,27 @@ struct ReplicaRow<'a> {
 }
 
 pub async fn top(args: TopArgs, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
-    let session = session(global).await?;
+    let session = connect_session(global).await?;
     let view = resolve_view(&session, args.service.as_ref()).await?;
-    let show = |screen: &Screen, snapshot: &StatusSnapshot| screen::top(screen, &snapshot.status);
     if !args.once {
-        return follow(&session, output, &view, show).await;
+        return follow(&session, output, &view, render_top).await;
     }
     let snapshot = StatusSnapshot::fetch(&session, &view).await?;
     if output.json {
-        output.object("status", &snapshot.status);
+        output.print_json("status", &snapshot.status);
     } else {
-        output.lines(&show(&output.screen(snapshot.status.at), &snapshot));
+        output.print_lines(&render_top(&output.screen(snapshot.status.at), &snapshot));
     }
-    done()
+    exit_success()
+}
+
+fn render_top(screen: &Screen, snapshot: &StatusSnapshot) -> Vec<Text> {
+    display::render_usage_table(screen, &snapshot.status)
 }
 
 pub async fn why(args: WhyArgs, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
     #[derive(Serialize)]
-    struct Why<'a> {
+    struct WhyOutput<'a> {
         service: &'a ServiceName,
         state: orca_model::status::ServiceState,
         diagnosis: Option<&'a Diagnosis>,
@@ -256,16 +266,13 @@ pub async fn why(args: WhyArgs, global: &GlobalOptions, output: &Output) -> Resu
         autoscale: Option<&'a AutoscaleStatus>,
     }
 
-    let session = session(global).await?;
+    let session = connect_session(global).await?;
     for (index, service) in session.resolve_target(&args.service).await?.services().into_iter().enumerate() {
-        let (status, diagnosis, checks) = match session.request(&Request::Why { service }).await? {
-            Response::Why { service, diagnosis, checks } => (service, diagnosis, checks),
-            other => return Err(unexpected(&other)),
-        };
+        let Explanation { service: status, diagnosis, checks } = session.call(call::Why { service }).await?;
         if output.json {
-            output.object(
+            output.print_json(
                 "why",
-                &Why {
+                &WhyOutput {
                     service: &status.name,
                     state: status.state,
                     diagnosis: diagnosis.as_ref(),
@@ -278,12 +285,12 @@ pub async fn why(args: WhyArgs, global: &GlobalOptions, output: &Output) -> Resu
         if index > 0 {
             output.print("\n");
         }
-        output.lines(&why_screen::why(&status, diagnosis.as_ref()));
+        output.print_lines(&why_display::render_explanation(&status, diagnosis.as_ref()));
         if diagnosis.is_none() {
-            output.lines(&screen::checks(&checks));
+            output.print_lines(&display::render_checks(&checks));
         }
     }
-    done()
+    exit_success()
 }
 
 pub async fn history(args: ServiceArgs, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
@@ -293,14 +300,14 @@ pub async fn history(args: ServiceArgs, global: &GlobalOptions, output: &Output)
         revisions: &'a [RevisionInfo],
         receipts: &'a [Receipt],
     }
-    let session = session(global).await?;
+    let session = connect_session(global).await?;
     let (service, _) = session.resolve(&args.service).await?;
-    let (revisions, receipts) = history_of(&session, &service).await?;
+    let (revisions, receipts) = service_history(&session, &service).await?;
     if output.json {
-        output.object("history", &History { service: &service, revisions: &revisions, receipts: &receipts });
+        output.print_json("history", &History { service: &service, revisions: &revisions, receipts: &receipts });
     } else {
-        let screen = output.screen(crate::moment::now());
-        output.lines(&history_screen::history(&screen, &service, &revisions, &receipts));
+        let screen = output.screen(crate::time::now());
+        output.print_lines(&history_display::render_history(&screen, &service, &revisions, &receipts));
     }
-    done()
+    exit_success()
 }

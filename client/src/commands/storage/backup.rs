@@ -7,31 +7,33 @@ use std::time::{Duration, Instant};
 use clap::{Args, Subcommand};
 use orca_model::backup::Snapshot;
 use orca_model::id::ServiceName;
-use orca_model::secret::Opaque;
+use orca_model::secret::OpaqueBytes;
 use orca_wire::message::backup::BackupStep;
-use orca_wire::message::client::{Request, Response};
+use orca_wire::message::call;
+use orca_wire::message::client::Request;
+use orca_wire::message::output::BackupKey;
 use orca_wire::message::volume::RestoreTarget;
 use serde::Serialize;
 
-use super::snapshot::from_backup;
-use crate::commands::wait::{STARTS_MAX, WaitLimit, reconnect};
-use crate::commands::{done, open_session, terminal};
+use super::snapshot::save_from_backup;
+use crate::commands::wait::{ATTEMPTS_MAX, WaitLimit, reconnect};
+use crate::commands::{exit_success, open_session, terminal};
 use crate::exit::{Exit, Failure};
-use crate::moment;
 use crate::options::{GlobalOptions, ServiceArg};
 use crate::output::text::{Text, TextStyle};
-use crate::output::{Output, backup as screen, megabytes};
-use crate::session::{Session, unexpected};
+use crate::output::{Output, backup as display, format_bytes};
+use crate::session::Session;
+use crate::time;
 
 /// Opening a large repository is slow, especially on a busy machine.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10 * 60);
 /// The minimum interval between progress lines.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 /// The outcome of an operation whose command stops waiting.
-const CONTINUES: &str = "a running operation continues in the cluster, and a queued one is cancelled";
+const CONTINUES_MESSAGE: &str = "a running operation continues in the cluster, and a queued one is cancelled";
 
 #[derive(Debug, Subcommand)]
-pub enum Backups {
+pub enum BackupCommand {
     /// Back up the volumes of one service, or all volumes and the cluster state
     Create(BackupCreateArgs),
     /// List backups with their time and verification status
@@ -95,18 +97,18 @@ pub struct BackupKeyArgs {
     pub set: bool,
 }
 
-pub async fn run(command: Backups, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
+pub async fn run(command: BackupCommand, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
     let session = open_session(global, global.timeout.or(Some(RESPONSE_TIMEOUT))).await?;
     match command {
-        Backups::Create(args) => {
+        BackupCommand::Create(args) => {
             let service = resolve_service(&session, args.service.as_ref()).await?;
             let request = Request::CreateBackup { service, exclude: args.exclude };
             let summary = run_with_limit(global, Box::pin(follow_with_restarts(&session, output, &request))).await?;
             if summary.volumes == 0 {
-                output.notice(&Text::plain("No service has a volume to back up"));
+                output.print_notice(&Text::plain("No service has a volume to back up"));
             // If the backup includes the state, the server reports the keys needed to restore it.
             } else if summary.succeeded && !summary.has_state && !output.json {
-                output.notice(&Text::of(
+                output.print_notice(&Text::styled(
                     TextStyle::Dim,
                     "The repository key is stored encrypted in this cluster, and backups cannot be read without it. \
                      An administrator can display it with `orca backup key`; keep a copy outside the cluster.",
@@ -114,14 +116,14 @@ pub async fn run(command: Backups, global: &GlobalOptions, output: &Output) -> R
             }
             summary.exit_code()
         }
-        Backups::List(args) => list(&session, &args, output).await,
-        Backups::Restore(args) => restore(&session, args, global, output).await,
-        Backups::Drill(args) => {
+        BackupCommand::List(args) => list(&session, &args, output).await,
+        BackupCommand::Restore(args) => restore(&session, args, global, output).await,
+        BackupCommand::Drill(args) => {
             let service = resolve_service(&session, args.service.as_ref()).await?;
             let request = Request::DrillBackups { service };
             run_with_limit(global, Box::pin(follow_with_restarts(&session, output, &request))).await?.exit_code()
         }
-        Backups::Key(args) => key(&session, &args, output).await,
+        BackupCommand::Key(args) => show_or_set_key(&session, &args, output).await,
     }
 }
 
@@ -142,7 +144,7 @@ struct BackupSummary {
 
 impl BackupSummary {
     fn exit_code(self) -> Result<ExitCode, Failure> {
-        if self.succeeded { done() } else { Ok(Exit::General.into()) }
+        if self.succeeded { exit_success() } else { Ok(Exit::General.into()) }
     }
 }
 
@@ -151,24 +153,30 @@ async fn run_with_limit<T>(
     work: impl Future<Output = Result<T, Failure>>,
 ) -> Result<T, Failure> {
     let result = WaitLimit::start(global.timeout).run(work).await;
-    result.map_err(|reason| reason.failure(CONTINUES).fix("`orca backup list` and `orca events` show the result"))?
+    result.map_err(|reason| {
+        reason.failure(CONTINUES_MESSAGE).with_fix("`orca backup list` and `orca events` show the result")
+    })?
 }
 
 /// Follows a backup or a drill. Both end with their leader and are safe to repeat, so the next leader starts again.
 async fn follow_with_restarts(session: &Session, output: &Output, request: &Request) -> Result<BackupSummary, Failure> {
-    let explain_unknown_outcome = |failure: Failure| match failure.is_transient() {
-        true => failure.why("the operation continues only if the leader has not changed").more("orca backup list"),
-        false => failure,
-    };
-
-    for _ in 1..STARTS_MAX {
+    for _ in 1..ATTEMPTS_MAX {
         match follow(session, output, request).await {
             Ok(summary) => return Ok(summary),
             Err(failure) => reconnect(session, output, failure).await.map_err(explain_unknown_outcome)?,
         }
-        output.notice(&Text::plain("Restarting the operation"));
+        output.print_notice(&Text::plain("Restarting the operation"));
     }
     follow(session, output, request).await.map_err(explain_unknown_outcome)
+}
+
+fn explain_unknown_outcome(failure: Failure) -> Failure {
+    match failure.is_transient() {
+        true => failure
+            .with_cause("the operation continues only if the leader has not changed")
+            .with_see_also("orca backup list"),
+        false => failure,
+    }
 }
 
 async fn follow(session: &Session, output: &Output, request: &Request) -> Result<BackupSummary, Failure> {
@@ -180,7 +188,7 @@ async fn follow(session: &Session, output: &Output, request: &Request) -> Result
         match &step {
             BackupStep::Progress { .. } if last_progress.elapsed() < PROGRESS_INTERVAL => continue,
             BackupStep::Progress { .. } => last_progress = Instant::now(),
-            BackupStep::Note(_) | BackupStep::Working => {}
+            BackupStep::Note(_) | BackupStep::KeepAlive => {}
             BackupStep::StateCreated(_) | BackupStep::StateFailed { .. } | BackupStep::StateDrilled(_) => {
                 summary.has_state = true;
             }
@@ -193,7 +201,7 @@ async fn follow(session: &Session, output: &Output, request: &Request) -> Result
         };
 
         if output.json {
-            output.object("backup", &step);
+            output.print_json("backup", &step);
         } else {
             show(output, &step);
         }
@@ -203,41 +211,48 @@ async fn follow(session: &Session, output: &Output, request: &Request) -> Result
 }
 
 fn show(output: &Output, step: &BackupStep) {
-    let screen = output.screen(moment::now());
-    let date_of = |snapshot: &Snapshot| moment::date(snapshot.at, &screen.zone);
+    let screen = output.screen(time::now());
+    let date_of = |snapshot: &Snapshot| time::format_date_time(snapshot.at, &screen.zone);
 
     let line = match step {
-        BackupStep::Note(text) => return output.notice(&Text::of(TextStyle::Dim, text.clone())),
+        BackupStep::Note(text) => return output.print_notice(&Text::styled(TextStyle::Dim, text.clone())),
         BackupStep::Progress { volume, done, of } => {
-            let total = if *of > 0 { format!(" of {}", megabytes(*of)) } else { String::new() };
-            return output.notice(&Text::of(TextStyle::Dim, format!("{volume}: {}{total}", megabytes(*done))));
+            let total = if *of > 0 { format!(" of {}", format_bytes(*of)) } else { String::new() };
+            return output
+                .print_notice(&Text::styled(TextStyle::Dim, format!("{volume}: {}{total}", format_bytes(*done))));
         }
-        BackupStep::Listed(_) | BackupStep::StatesListed(_) | BackupStep::Spare { .. } | BackupStep::Working => return,
-        BackupStep::StateCreated(snapshot) => Text::of(TextStyle::Green, "✔ ")
-            .and(TextStyle::Bold, screen::STATE)
-            .and(TextStyle::Plain, format!("  {}", snapshot.short_id()))
-            .and(TextStyle::Dim, format!("  {}, {} new", megabytes(snapshot.bytes), megabytes(snapshot.added))),
-        BackupStep::StateFailed { reason: why } => Text::of(TextStyle::Red, "✘ ")
-            .and(TextStyle::Bold, format!("{}  ", screen::STATE))
-            .and(TextStyle::Plain, why.clone()),
+        BackupStep::Listed(_)
+        | BackupStep::StatesListed(_)
+        | BackupStep::StagedLocation { .. }
+        | BackupStep::KeepAlive => return,
+        BackupStep::StateCreated(snapshot) => Text::styled(TextStyle::Green, "✔ ")
+            .append(TextStyle::Bold, display::STATE_LABEL)
+            .append(TextStyle::Plain, format!("  {}", snapshot.short_id()))
+            .append(
+                TextStyle::Dim,
+                format!("  {}, {} new", format_bytes(snapshot.bytes), format_bytes(snapshot.added)),
+            ),
+        BackupStep::StateFailed { reason } => Text::styled(TextStyle::Red, "✘ ")
+            .append(TextStyle::Bold, format!("{}  ", display::STATE_LABEL))
+            .append(TextStyle::Plain, reason.clone()),
         BackupStep::StateDrilled(drill) => Text::new()
-            .and(TextStyle::Bold, screen::STATE)
-            .and(TextStyle::Plain, "  ")
-            .then(screen::drill(&screen, drill)),
+            .append(TextStyle::Bold, display::STATE_LABEL)
+            .append(TextStyle::Plain, "  ")
+            .concat(display::render_drill(&screen, drill)),
         BackupStep::Created(snapshot) => {
             let Snapshot { volume, bytes, added, .. } = snapshot;
-            let size = format!("  {}, {} new", megabytes(*bytes), megabytes(*added));
-            let line = Text::of(TextStyle::Green, "✔ ")
-                .and(TextStyle::Bold, volume.to_string())
-                .and(TextStyle::Plain, format!("  {}", snapshot.short_id()))
-                .and(TextStyle::Dim, size);
-            output.lines(&[line]);
+            let size = format!("  {}, {} new", format_bytes(*bytes), format_bytes(*added));
+            let line = Text::styled(TextStyle::Green, "✔ ")
+                .append(TextStyle::Bold, volume.to_string())
+                .append(TextStyle::Plain, format!("  {}", snapshot.short_id()))
+                .append(TextStyle::Dim, size);
+            output.print_lines(&[line]);
             if let Some(warning) = snapshot.warning() {
                 let advice = format!(
                     "  warning: {warning}. A database may be inconsistent after a restore. Raise `pause_secs` in \
                      `[service.backup]`, or write a dump with `before`"
                 );
-                output.lines(&[Text::of(TextStyle::Yellow, advice)]);
+                output.print_lines(&[Text::styled(TextStyle::Yellow, advice)]);
             }
             return;
         }
@@ -247,7 +262,7 @@ fn show(output: &Output, step: &BackupStep) {
                     "{}: these files changed size during the backup and are restored as they were read: {:?}",
                     snapshot.volume, snapshot.resized
                 );
-                output.lines(&[Text::of(TextStyle::Yellow, warning)]);
+                output.print_lines(&[Text::styled(TextStyle::Yellow, warning)]);
             }
             let text = format!(
                 "{}: downloaded and verified backup {} from {}",
@@ -255,29 +270,26 @@ fn show(output: &Output, step: &BackupStep) {
                 snapshot.short_id(),
                 date_of(snapshot)
             );
-            return output.notice(&Text::of(TextStyle::Dim, text));
+            return output.print_notice(&Text::styled(TextStyle::Dim, text));
         }
-        BackupStep::Restored(snapshot) => Text::of(TextStyle::Green, "✔ ")
-            .and(TextStyle::Bold, snapshot.volume.to_string())
-            .and(TextStyle::Plain, format!("  restored to the backup from {}", date_of(snapshot))),
+        BackupStep::Restored(snapshot) => Text::styled(TextStyle::Green, "✔ ")
+            .append(TextStyle::Bold, snapshot.volume.to_string())
+            .append(TextStyle::Plain, format!("  restored to the backup from {}", date_of(snapshot))),
         BackupStep::Drilled { volume, drill } => Text::new()
-            .and(TextStyle::Bold, volume.to_string())
-            .and(TextStyle::Plain, "  ")
-            .then(screen::drill(&screen, drill)),
-        BackupStep::Failed { volume, reason: why } => {
+            .append(TextStyle::Bold, volume.to_string())
+            .append(TextStyle::Plain, "  ")
+            .concat(display::render_drill(&screen, drill)),
+        BackupStep::Failed { volume, reason } => {
             let volume = volume.as_ref().map(|volume| format!("{volume}  ")).unwrap_or_default();
-            Text::of(TextStyle::Red, "✘ ").and(TextStyle::Bold, volume).and(TextStyle::Plain, why.clone())
+            Text::styled(TextStyle::Red, "✘ ").append(TextStyle::Bold, volume).append(TextStyle::Plain, reason.clone())
         }
     };
-    output.lines(&[line]);
+    output.print_lines(&[line]);
 }
 
 async fn list(session: &Session, args: &BackupListArgs, output: &Output) -> Result<ExitCode, Failure> {
     let service = resolve_service(session, args.service.as_ref()).await?;
-    let mut backups = match session.request(&Request::Backups).await? {
-        Response::Backups(backups) => *backups,
-        other => return Err(unexpected(&other)),
-    };
+    let mut backups = session.call(call::Backups).await?;
 
     if let Some(service) = &service {
         if backups.volumes.iter().any(|volume| volume.services.contains(service)) {
@@ -292,14 +304,16 @@ async fn list(session: &Session, args: &BackupListArgs, output: &Output) -> Resu
     }
 
     if output.json {
-        output.object("backups", &backups);
+        output.print_json("backups", &backups);
     } else if backups.repository.is_none() {
-        output.notice(&Text::plain("Backups are not configured. Add `[backup]` to cluster.toml: see docs/backups.md"));
+        output.print_notice(&Text::plain(
+            "Backups are not configured. Add `[backup]` to cluster.toml: see docs/backups.md",
+        ));
     } else {
         let all = service.is_some() || args.all;
-        output.lines(&screen::list(&output.screen(moment::now()), &backups, all));
+        output.print_lines(&display::render_list(&output.screen(time::now()), &backups, all));
     }
-    done()
+    exit_success()
 }
 
 async fn restore(
@@ -311,12 +325,13 @@ async fn restore(
     let BackupRestoreArgs { service, state, snapshot, node, force } = args;
     let service = match (service, state) {
         (_, Some(file)) => {
-            let result =
-                WaitLimit::start(global.timeout).run(Box::pin(from_backup(&file, snapshot, session, output))).await;
+            let result = WaitLimit::start(global.timeout)
+                .run(Box::pin(save_from_backup(&file, snapshot, session, output)))
+                .await;
             return result.map_err(|reason| reason.failure("the download is cancelled"))?;
         }
         (Some(service), None) => session.resolve(&service).await?.0,
-        (None, None) => return Err(Failure::input("specify a service, or a file with --state")),
+        (None, None) => return Err(Failure::invalid_input("specify a service, or a file with --state")),
     };
 
     let backup = snapshot.as_ref().map_or_else(|| "the newest backup".to_owned(), |id| format!("backup {id}"));
@@ -328,17 +343,24 @@ async fn restore(
     let request = Request::RestoreBackup { service, snapshot, target };
 
     // Never repeated: if the first restore finished, a second one would replace the data written since.
-    let explain_unknown_outcome = |failure: Failure| match failure.is_transient() {
-        true => failure
-            .why("the restore continues only if the leader has not changed; a new leader starts the stopped services")
-            .fix(format!("repeat the command unless `{events}` shows that the backup was restored")),
-        false => failure,
+    let restoring = async {
+        follow(session, output, &request).await.map_err(|failure| explain_unknown_restore_outcome(failure, &events))
     };
-    let restoring = async { follow(session, output, &request).await.map_err(explain_unknown_outcome) };
     run_with_limit(global, Box::pin(restoring)).await?.exit_code()
 }
 
-async fn key(session: &Session, args: &BackupKeyArgs, output: &Output) -> Result<ExitCode, Failure> {
+fn explain_unknown_restore_outcome(failure: Failure, events: &str) -> Failure {
+    match failure.is_transient() {
+        true => failure
+            .with_cause(
+                "the restore continues only if the leader has not changed; a new leader starts the stopped services",
+            )
+            .with_fix(format!("repeat the command unless `{events}` shows that the backup was restored")),
+        false => failure,
+    }
+}
+
+async fn show_or_set_key(session: &Session, args: &BackupKeyArgs, output: &Output) -> Result<ExitCode, Failure> {
     #[derive(Serialize)]
     struct KeyOutput<'a> {
         repository: Option<&'a str>,
@@ -350,50 +372,46 @@ async fn key(session: &Session, args: &BackupKeyArgs, output: &Output) -> Result
         former_key: Option<&'a str>,
     }
 
-    let request_key = async |set: Option<Opaque>| match session.request(&Request::BackupKey { set }).await? {
-        Response::BackupKey { repository, key } => Ok((repository, key)),
-        other => Err(unexpected(&other)),
-    };
-    let (repository, current_key) = request_key(None).await?;
+    let BackupKey { repository, key: current_key } = session.call(call::BackupKey { set: None }).await?;
     let show = |key: Option<&str>, former_key: Option<&str>| {
-        output.object("backup_key", &KeyOutput { repository: repository.as_deref(), key, former_key });
+        output.print_json("backup_key", &KeyOutput { repository: repository.as_deref(), key, former_key });
     };
 
     if args.set {
-        let key = terminal::secret("Repository key")?;
+        let key = terminal::read_secret("Repository key")?;
         let former = current_key.filter(|current_key| *current_key != *key);
-        let result = request_key(Some(Opaque(key.as_bytes().to_vec()))).await;
+        let result = session.call(call::BackupKey { set: Some(OpaqueBytes(key.as_bytes().to_vec())) }).await;
 
         // Only a rejection guarantees that the key is unchanged. After any other failure, both keys are needed.
-        let refusals = [Exit::Input, Exit::Unauthorised, Exit::NotFound, Exit::Conflict];
+        let refusals = [Exit::InvalidInput, Exit::Unauthorised, Exit::NotFound, Exit::Conflict];
         let is_refused = result.as_ref().is_err_and(|failure| refusals.contains(&failure.exit));
         match &former {
             _ if is_refused => {}
             former if output.json => show(None, former.as_deref()),
             Some(former) => {
                 let text = "Existing backups can only be read with the previous key. Keep a copy of it:";
-                output.notice(&Text::plain(text));
+                output.print_notice(&Text::plain(text));
                 output.print(&format!("{former}\n"));
             }
             None => {}
         }
 
         result?;
-        output.notice(&Text::plain("The new key is now used to encrypt and decrypt backups"));
-        return done();
+        output.print_notice(&Text::plain("The new key is now used to encrypt and decrypt backups"));
+        return exit_success();
     }
 
-    let no_key = || Failure::new(Exit::Conflict, "there is no key yet").fix("orca backup create");
-    let key = current_key.ok_or_else(no_key)?;
+    let key = current_key
+        .ok_or_else(|| Failure::new(Exit::Conflict, "there is no key yet").with_fix("orca backup create"))?;
     if output.json {
         show(Some(&key), None);
-        return done();
+        return exit_success();
     }
 
     output.print(&format!("{key}\n"));
     if let Some(repository) = repository {
         let text = format!("This key is the password for `restic -r {repository}`. Keep a copy outside the cluster.");
-        output.notice(&Text::of(TextStyle::Dim, text));
+        output.print_notice(&Text::styled(TextStyle::Dim, text));
     }
-    done()
+    exit_success()
 }

@@ -6,24 +6,25 @@ use std::process::ExitCode;
 use clap::{Args, Subcommand};
 use orca_model::time::Timestamp;
 use orca_wire::identity::file as private;
-use orca_wire::message::client::{Request, Response};
+use orca_wire::message::client::Request;
+use orca_wire::message::output::SnapshotHeader;
 use serde::Serialize;
 
-use crate::commands::{done, session};
+use crate::commands::{connect_session, exit_success};
 use crate::exit::{Exit, Failure};
 use crate::host::SnapshotRestoreArgs;
-use crate::moment;
 use crate::options::GlobalOptions;
 use crate::output::text::{Text, TextStyle};
-use crate::output::{Output, megabytes};
-use crate::session::{Session, unexpected};
+use crate::output::{Output, format_bytes};
+use crate::session::{Session, decode};
+use crate::time;
 
 /// The most memory that is reserved for the announced size. A larger snapshot grows the buffer as it arrives.
 const PREALLOCATION_MAX: u64 = 64 << 20;
 
 #[derive(Debug, Subcommand)]
 #[expect(clippy::large_enum_variant, reason = "there is one of it in each process")]
-pub enum Snapshots {
+pub enum SnapshotCommand {
     /// Write the cluster state to a file, including services, encrypted secrets, tokens and history
     Save(SnapshotSaveArgs),
     /// Create a server from a snapshot in an empty data directory; other machines must join again
@@ -44,23 +45,23 @@ pub async fn save(args: &SnapshotSaveArgs, global: &GlobalOptions, output: &Outp
     if !force {
         check_absent(file, "choose another file, or replace it with --force")?;
     }
-    let session = session(global).await?;
+    let session = connect_session(global).await?;
     let received = receive(&session, &Request::SaveSnapshot).await?;
     let size = write(file, &received, *force)?;
 
     if output.json {
-        output.object("snapshot", &SnapshotOutput { file, bytes: size, at: None });
+        output.print_json("snapshot", &SnapshotOutput { file, bytes: size, at: None });
     } else {
-        output.print(&format!("Saved the cluster's state in {} ({}).\n", file.display(), megabytes(size)));
+        output.print(&format!("Saved the cluster's state in {} ({}).\n", file.display(), format_bytes(size)));
         let text =
             "The snapshot does not include volumes; `orca backup create` saves both volumes and the cluster state.";
-        output.notice(&Text::of(TextStyle::Dim, format!("{} {text}", received.unseal_key_notice())));
+        output.print_notice(&Text::styled(TextStyle::Dim, format!("{} {text}", received.unseal_key_notice())));
     }
-    done()
+    exit_success()
 }
 
 /// Implements `orca backup restore --state FILE`: writes the cluster state from a backup to a file.
-pub async fn from_backup(
+pub async fn save_from_backup(
     file: &Path,
     backup: Option<String>,
     session: &Session,
@@ -71,21 +72,21 @@ pub async fn from_backup(
     let size = write(file, &received, false)?;
 
     if output.json {
-        output.object("snapshot", &SnapshotOutput { file, bytes: size, at: received.at });
-        return done();
+        output.print_json("snapshot", &SnapshotOutput { file, bytes: size, at: received.at });
+        return exit_success();
     }
 
-    let zone = output.screen(moment::now()).zone;
-    let at = received.at.map_or_else(String::new, |at| format!(" as of {}", moment::date(at, &zone)));
-    output.print(&format!("Wrote the cluster's state{at} to {} ({}).\n", file.display(), megabytes(size)));
+    let zone = output.screen(time::now()).zone;
+    let at = received.at.map_or_else(String::new, |at| format!(" as of {}", time::format_date_time(at, &zone)));
+    output.print(&format!("Wrote the cluster's state{at} to {} ({}).\n", file.display(), format_bytes(size)));
     let next = format!(
         "This cluster was not changed. Only if all of its servers are lost, create a new cluster with \
          `orca snapshot restore {} --data-dir DIR`. Two copies of a cluster would stop each other's containers and \
          delete each other's backups.",
         file.display()
     );
-    output.notice(&Text::of(TextStyle::Dim, format!("{next} {}", received.unseal_key_notice())));
-    done()
+    output.print_notice(&Text::styled(TextStyle::Dim, format!("{next} {}", received.unseal_key_notice())));
+    exit_success()
 }
 
 #[derive(Serialize)]
@@ -112,21 +113,18 @@ impl DownloadedSnapshot {
 
 fn check_absent(file: &Path, fix: &str) -> Result<(), Failure> {
     match file.exists() {
-        true => Err(Failure::new(Exit::Conflict, format!("{} already exists", file.display())).fix(fix)),
+        true => Err(Failure::new(Exit::Conflict, format!("{} already exists", file.display())).with_fix(fix)),
         false => Ok(()),
     }
 }
 
 async fn receive(session: &Session, request: &Request) -> Result<DownloadedSnapshot, Failure> {
     let mut stream = session.stream(request).await?;
-    stream.finish().await.map_err(|error| session.broken(&error))?;
-    let (size, unseal_key, at) = match session.read_response(&mut stream).await? {
-        Response::Snapshot { size, unseal_key, at } => (size, unseal_key, at),
-        other => return Err(unexpected(&other)),
-    };
+    stream.finish().await.map_err(|error| session.stream_failure(&error))?;
+    let SnapshotHeader { size, unseal_key, at } = decode(session.read_response(&mut stream).await?)?;
 
     let mut snapshot = Vec::with_capacity(usize::try_from(size.min(PREALLOCATION_MAX)).unwrap_or(0));
-    while let Some(bytes) = stream.next_bytes().await.map_err(|error| session.broken(&error))? {
+    while let Some(bytes) = stream.next_bytes().await.map_err(|error| session.stream_failure(&error))? {
         snapshot.extend_from_slice(&bytes);
     }
     if snapshot.len() as u64 != size {
@@ -134,8 +132,8 @@ async fn receive(session: &Session, request: &Request) -> Result<DownloadedSnaps
             "the snapshot download stopped after {} of {size} bytes",
             snapshot.len()
         ))
-        .why("nothing was written")
-        .fix("try again"));
+        .with_cause("nothing was written")
+        .with_fix("try again"));
     }
     Ok(DownloadedSnapshot { snapshot, unseal_key, at })
 }

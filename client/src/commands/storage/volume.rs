@@ -7,28 +7,29 @@ use std::time::{Duration, Instant};
 
 use clap::{Args, Subcommand};
 use orca_cluster::deletion::{DeletionScope, SelectedCopies};
-use orca_cluster::verdict::Awaited;
+use orca_cluster::verdict::AwaitedChange;
 use orca_model::backup::VolumeName;
 use orca_model::id::{Generation, Label, ServiceName};
 use orca_model::status::moves::MovePlan;
 use orca_model::status::volume::{ListedVolume, StoredAt};
 use orca_model::volume::{Location, VolumeStatus};
-use orca_wire::message::client::{Request, Response};
+use orca_wire::message::call;
+use orca_wire::message::client::Request;
 use orca_wire::message::volume::{MoveStep, Moved, VolumeRequest};
 use serde::Serialize;
 
-use self::output as screen;
+use self::output as display;
 use crate::commands::wait::rollout::RolloutResult;
-use crate::commands::wait::{STARTS_MAX, WaitLimit, reconnect, rollout};
-use crate::commands::{changed, done, session, waiting_session};
+use crate::commands::wait::{ATTEMPTS_MAX, WaitLimit, reconnect, rollout};
+use crate::commands::{connect_session, connect_session_for_wait, exit_success, report_change};
 use crate::exit::{Exit, Failure};
-use crate::moment;
 use crate::options::GlobalOptions;
-use crate::output::board::{LiveBlock, OutputStream};
+use crate::output::live_block::{LiveBlock, OutputStream};
 use crate::output::progress::ServiceDependencies;
 use crate::output::text::{Text, TextStyle};
-use crate::output::{Output, megabytes};
-use crate::session::{ResponseStreamError, Session, unexpected};
+use crate::output::{Output, format_bytes};
+use crate::session::{ResponseStreamError, Session};
+use crate::time;
 
 /// The interval between progress lines if they cannot be redrawn in place.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
@@ -36,7 +37,7 @@ const DATA_HINT: &str = "`orca volume ls` shows where the data is, and its servi
                          has not moved, repeat the command";
 
 #[derive(Debug, Subcommand)]
-pub enum Volumes {
+pub enum VolumeCommand {
     /// List volumes with their node, status and retained copies
     #[command(alias = "list")]
     Ls,
@@ -82,20 +83,17 @@ pub struct VolumeMoveArgs {
     pub to: String,
 }
 
-pub async fn run(command: Volumes, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
+pub async fn run(command: VolumeCommand, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
     match command {
-        Volumes::Ls => list(global, output).await,
-        Volumes::Rm(args) => remove(&args, global, output).await,
-        Volumes::Rename(args) => rename(&args, global, output).await,
-        Volumes::Move(args) => move_to(args, global, output).await,
+        VolumeCommand::Ls => list(global, output).await,
+        VolumeCommand::Rm(args) => remove(&args, global, output).await,
+        VolumeCommand::Rename(args) => rename(&args, global, output).await,
+        VolumeCommand::Move(args) => move_to(args, global, output).await,
     }
 }
 
-pub async fn listed(session: &Session) -> Result<Vec<ListedVolume>, Failure> {
-    match session.request(&Request::Volume(VolumeRequest::List)).await? {
-        Response::Volumes { volumes } => Ok(volumes),
-        other => Err(unexpected(&other)),
-    }
+pub async fn fetch_volumes(session: &Session) -> Result<Vec<ListedVolume>, Failure> {
+    session.call(call::ListVolumes).await
 }
 
 async fn list(global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
@@ -103,15 +101,15 @@ async fn list(global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failu
     struct VolumeList {
         volumes: Vec<ListedVolume>,
     }
-    let volumes = listed(&session(global).await?).await?;
+    let volumes = fetch_volumes(&connect_session(global).await?).await?;
     if output.json {
-        output.object("volumes", &VolumeList { volumes });
+        output.print_json("volumes", &VolumeList { volumes });
     } else if volumes.is_empty() {
-        output.notice(&Text::plain("There are no volumes"));
+        output.print_notice(&Text::plain("There are no volumes"));
     } else {
-        output.lines(&screen::list(&output.screen(moment::now()), &volumes));
+        output.print_lines(&display::render_list(&output.screen(time::now()), &volumes));
     }
-    done()
+    exit_success()
 }
 
 /// Whether the record has a current copy, whose data may be missing.
@@ -121,29 +119,34 @@ pub fn is_current(volume: &ListedVolume) -> bool {
 
 /// The volume with this name, which may lack its project. With `or_service`, a service's name selects one of its volumes.
 fn find<'a>(volumes: &'a [ListedVolume], text: &str, or_service: bool) -> Result<&'a ListedVolume, Failure> {
-    let matches_text = |full: String| full == text || full.split_once('/').is_some_and(|(_, short)| short == text);
-    let has_service = |volume: &&ListedVolume| {
-        or_service && is_current(volume) && volume.services.iter().any(|name| matches_text(name.to_string()))
-    };
-    let mut candidates: Vec<&ListedVolume> = volumes.iter().filter(has_service).collect();
-    candidates.extend(volumes.iter().filter(|volume| matches_text(volume.name.to_string())));
+    let mut candidates: Vec<&ListedVolume> = volumes
+        .iter()
+        .filter(|volume| or_service && is_current(volume))
+        .filter(|volume| volume.services.iter().any(|name| matches_name(&name.to_string(), text)))
+        .collect();
+    candidates.extend(volumes.iter().filter(|volume| matches_name(&volume.name.to_string(), text)));
 
     let Some(first) = candidates.first().copied() else {
         let kind = if or_service { "volume, or service with a volume," } else { "volume" };
         let failure = Failure::new(Exit::NotFound, format!("there is no {kind} named `{text}`"));
-        return Err(failure.fix("`orca volume ls` lists all volumes"));
+        return Err(failure.with_fix("`orca volume ls` lists all volumes"));
     };
     if candidates.iter().any(|other| other.name.project != first.name.project) {
         let names: Vec<String> = candidates.iter().map(|volume| volume.name.to_string()).collect();
-        let failure = Failure::input(format!("several projects have `{text}`"));
-        return Err(failure.fix(format!("specify one of {}", names.join(", "))));
+        let failure = Failure::invalid_input(format!("several projects have `{text}`"));
+        return Err(failure.with_fix(format!("specify one of {}", names.join(", "))));
     }
     Ok(first)
 }
 
+/// Whether `text` is this name, with or without its project.
+fn matches_name(full: &str, text: &str) -> bool {
+    full == text || full.split_once('/').is_some_and(|(_, short)| short == text)
+}
+
 async fn remove(args: &VolumeRmArgs, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
-    let session = session(global).await?;
-    let volumes = listed(&session).await?;
+    let session = connect_session(global).await?;
+    let volumes = fetch_volumes(&session).await?;
     let volume = find(&volumes, &args.volume, false)?;
     let name = &volume.name;
 
@@ -154,7 +157,7 @@ async fn remove(args: &VolumeRmArgs, global: &GlobalOptions, output: &Output) ->
     };
     let Some(selected) = SelectedCopies::new(volume, scope) else {
         return Err(Failure::new(Exit::NotFound, format!("volume {name} has no such retained copy"))
-            .fix("`orca volume ls` lists all copies"));
+            .with_fix("`orca volume ls` lists all copies"));
     };
 
     let current = selected.current;
@@ -162,15 +165,17 @@ async fn remove(args: &VolumeRmArgs, global: &GlobalOptions, output: &Output) ->
     let services: Vec<String> = volume.services.iter().map(ToString::to_string).collect();
     if current.is_some() && !has_no_data && !services.is_empty() {
         return Err(Failure::new(Exit::Conflict, format!("volume {name} is in use by {}", services.join(", ")))
-            .fix("remove the service or deploy it without the volume; --retained deletes only retained copies"));
+            .with_fix("remove the service or deploy it without the volume; --retained deletes only retained copies"));
     }
 
     let mut parts = Vec::new();
     if current.is_some() {
-        parts.push(describe_deletion(&volume.stored, &screen::word(&volume.status), volume.generation));
+        parts.push(describe_deletion(&volume.stored, &display::status_label(&volume.status), volume.generation));
     }
     parts.extend(
-        copies.iter().map(|copy| describe_deletion(&copy.stored, &screen::word(&copy.status), copy.generation)),
+        copies
+            .iter()
+            .map(|copy| describe_deletion(&copy.stored, &display::status_label(&copy.status), copy.generation)),
     );
     if current.is_some() && !services.is_empty() {
         parts.push(format!("{} will start with an empty volume", services.join(", ")));
@@ -178,8 +183,8 @@ async fn remove(args: &VolumeRmArgs, global: &GlobalOptions, output: &Output) ->
 
     let subject = if current.is_some() { format!("volume {name}") } else { format!("retained copies of {name}") };
     output.confirm(&format!("Remove {subject}? {}.", parts.join("; ")))?;
-    let response = session.request(&Request::Volume(VolumeRequest::Remove(selected.deletion()))).await?;
-    changed(output, response, &format!("Removing {subject}: {}", parts.join("; ")))
+    let change = session.call(call::RemoveVolume(selected.deletion())).await?;
+    report_change(output, change, &format!("Removing {subject}: {}", parts.join("; ")))
 }
 
 fn describe_deletion(stored: &StoredAt, status: &str, generation: u32) -> String {
@@ -187,18 +192,18 @@ fn describe_deletion(stored: &StoredAt, status: &str, generation: u32) -> String
         Location::Docker(_) if !stored.node_removed => "will be deleted",
         Location::Docker(_) | Location::Host(_) => "will no longer be listed, and its files stay on that machine",
     };
-    format!("the {} on {} ({status}, generation {generation}) {effect}", stored.location, screen::node(stored))
+    format!("the {} on {} ({status}, generation {generation}) {effect}", stored.location, display::node_label(stored))
 }
 
 async fn rename(args: &VolumeRenameArgs, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
-    let session = session(global).await?;
-    let volumes = listed(&session).await?;
+    let session = connect_session(global).await?;
+    let volumes = fetch_volumes(&session).await?;
     let volume = find(&volumes, &args.volume, false)?;
     let name = &volume.name;
 
     let label = args.new_name.strip_prefix(&format!("{}/", name.project)).unwrap_or(&args.new_name);
     let to = Label::new(label).map_err(|error| {
-        Failure::input(format!("`{label}` is not a volume name in project {}: {error}", name.project))
+        Failure::invalid_input(format!("`{label}` is not a volume name in project {}: {error}", name.project))
     })?;
     let next_step = match volume.kind.path() {
         Some(path) => format!("mount it at {path}"),
@@ -206,15 +211,12 @@ async fn rename(args: &VolumeRenameArgs, global: &GlobalOptions, output: &Output
     };
     let message = format!("Renamed volume {name} to {to}; {next_step} in your files before the next deploy");
 
-    let response = session.request(&Request::Volume(VolumeRequest::Rename { volume: name.clone(), to })).await?;
-    changed(output, response, &message)
+    let change = session.call(call::RenameVolume { volume: name.clone(), to }).await?;
+    report_change(output, change, &message)
 }
 
 pub async fn plan_move(session: &Session, volume: &VolumeName, to: Option<String>) -> Result<MovePlan, Failure> {
-    match session.request(&Request::Volume(VolumeRequest::PlanMove { volume: volume.clone(), to })).await? {
-        Response::MovePlan(plan) => Ok(*plan),
-        other => Err(unexpected(&other)),
-    }
+    session.call(call::PlanVolumeMove { volume: volume.clone(), to }).await
 }
 
 fn join_names<T: ToString>(names: impl IntoIterator<Item = T>) -> String {
@@ -222,16 +224,16 @@ fn join_names<T: ToString>(names: impl IntoIterator<Item = T>) -> String {
 }
 
 async fn move_to(args: VolumeMoveArgs, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
-    let session = waiting_session(global).await?;
-    let volume = find(&listed(&session).await?, &args.name, true)?.name.clone();
+    let session = connect_session_for_wait(global).await?;
+    let volume = find(&fetch_volumes(&session).await?, &args.name, true)?.name.clone();
     let plan = plan_move(&session, &volume, Some(args.to)).await?;
     let volumes = join_names(&plan.volumes);
     if plan.from_id == plan.to_id {
         if output.json {
-            output.object("volume_move", &plan);
+            output.print_json("volume_move", &plan);
         }
-        output.notice(&Text::plain(format!("Nothing to move: the current copy of {volumes} is on {}", plan.to)));
-        return done();
+        output.print_notice(&Text::plain(format!("Nothing to move: the current copy of {volumes} is on {}", plan.to)));
+        return exit_success();
     }
 
     let stop_notice = match plan.services.is_empty() {
@@ -241,7 +243,9 @@ async fn move_to(args: VolumeMoveArgs, global: &GlobalOptions, output: &Output) 
     output.confirm(&format!("Move {volumes} from {} to {}?{stop_notice}", plan.from, plan.to))?;
 
     let mut limit = WaitLimit::start(global.timeout);
-    execute_move(&session, &volume, &plan, &mut limit, output).await?.map_or_else(done, |result| result.report(output))
+    execute_move(&session, &volume, &plan, &mut limit, output)
+        .await?
+        .map_or_else(exit_success, |result| result.report(output))
 }
 
 /// Moves a volume with its group, and waits for the services that start again, if there are any.
@@ -252,16 +256,22 @@ pub async fn execute_move(
     limit: &mut WaitLimit,
     output: &Output,
 ) -> Result<Option<RolloutResult>, Failure> {
-    output.notice(&Text::plain(format!("Moving {} from {} to {}", join_names(&plan.volumes), plan.from, plan.to)));
+    output.print_notice(&Text::plain(format!(
+        "Moving {} from {} to {}",
+        join_names(&plan.volumes),
+        plan.from,
+        plan.to
+    )));
     let moved = limit.run(Box::pin(move_group(session, volume, plan, output))).await;
-    let (restarted, index) = moved
-        .map_err(|reason| reason.failure("the move is cancelled unless its final copy has started").fix(DATA_HINT))??;
+    let (restarted, index) = moved.map_err(|reason| {
+        reason.failure("the move is cancelled unless its final copy has started").with_fix(DATA_HINT)
+    })??;
     if restarted.is_empty() {
         return Ok(None);
     }
 
-    let awaited = restarted.into_iter().map(|service| (service, Awaited::Settled)).collect();
-    Ok(Some(rollout::within(session, output, awaited, ServiceDependencies::new(), index, limit).await))
+    let awaited = restarted.into_iter().map(|service| (service, AwaitedChange::Settled)).collect();
+    Ok(Some(rollout::wait_with_limit(session, output, awaited, ServiceDependencies::new(), index, limit).await))
 }
 
 /// Returns the services to wait for, and an index at which the new copies are current. A new leader aborts an unfinished
@@ -280,15 +290,15 @@ async fn move_group(
                 show_moved(output, volume, &moved);
                 return Ok((moved.restarted.into_iter().collect(), moved.index));
             }
-            Err(failure) if starts == STARTS_MAX => return Err(failure),
+            Err(failure) if starts == ATTEMPTS_MAX => return Err(failure),
             Err(failure) => reconnect(session, output, failure).await?,
         }
 
-        let volumes = listed(session).await.map_err(|failure| failure.fix(DATA_HINT))?;
+        let volumes = fetch_volumes(session).await.map_err(|failure| failure.with_fix(DATA_HINT))?;
         if volumes.iter().any(|candidate| candidate.name == *volume && candidate.stored.node_id == plan.to_id) {
             // The move finished, and only its report was lost.
             if output.json {
-                output.object("volume_move", plan);
+                output.print_json("volume_move", plan);
             } else {
                 output.print(&format!("Moved {} to {}.\n", join_names(&plan.volumes), plan.to));
             }
@@ -296,18 +306,18 @@ async fn move_group(
             return Ok((plan.services.iter().cloned().collect(), index));
         }
 
-        output.notice(&Text::plain(format!("The data is still on {}; starting the move again", plan.from)));
+        output.print_notice(&Text::plain(format!("The data is still on {}; starting the move again", plan.from)));
         starts += 1;
     }
 }
 
 fn show_moved(output: &Output, volume: &VolumeName, moved: &Moved) {
     if output.json {
-        return output.object("volume_move", moved);
+        return output.print_json("volume_move", moved);
     }
     let volumes = join_names(&moved.volumes);
-    let sent = megabytes(moved.bytes);
-    let took = moment::took(Duration::from_millis(moved.stopped_ms));
+    let sent = format_bytes(moved.bytes);
+    let took = time::format_elapsed(Duration::from_millis(moved.stopped_ms));
     output.print(&format!(
         "Moved {volumes} to {}: {sent} sent and verified; stopping and the final copy took {took}.\n\
          The old copy stays on {} until you delete it: orca volume rm {volume} --retained\n",
@@ -317,30 +327,30 @@ fn show_moved(output: &Output, volume: &VolumeName, moved: &Moved) {
 
 async fn follow(session: &Session, request: &Request, output: &Output) -> Result<Moved, Failure> {
     let mut stream = session.follow(request).await?;
-    let mut board = LiveBlock::new(OutputStream::Err);
+    let mut live_block = LiveBlock::new(OutputStream::Stderr);
     let mut last_shown: Option<(u32, Instant)> = None;
 
     loop {
         let step = stream.next::<MoveStep>().await.map_err(|error| match error {
             ResponseStreamError::Refused(failure) => failure,
-            lost @ ResponseStreamError::Lost(_) => lost.into_wait_failure(session).fix(DATA_HINT),
+            lost @ ResponseStreamError::Lost(_) => lost.into_wait_failure(session).with_fix(DATA_HINT),
         })?;
-        match step.ok_or_else(|| Failure::general("the server did not report the result").fix(DATA_HINT))? {
+        match step.ok_or_else(|| Failure::general("the server did not report the result").with_fix(DATA_HINT))? {
             MoveStep::Moved(moved) => return Ok(moved),
             MoveStep::Note(text) => {
-                board = LiveBlock::new(OutputStream::Err);
-                output.notice(&Text::of(TextStyle::Dim, text));
+                live_block = LiveBlock::new(OutputStream::Stderr);
+                output.print_notice(&Text::styled(TextStyle::Dim, text));
             }
             MoveStep::Progress { pass, is_final, done, total } => {
-                let line = screen::progress(pass, is_final, done, total);
-                if output.live {
-                    let side = output.side_screen(moment::now());
-                    board.draw(&[line], side.width, side.colour);
+                let line = display::render_progress(pass, is_final, done, total);
+                if output.can_redraw {
+                    let side = output.stderr_screen(time::now());
+                    live_block.draw(&[line], side.width, side.colour);
                 } else if done == total
                     || last_shown.is_none_or(|(last, at)| last != pass || at.elapsed() >= PROGRESS_INTERVAL)
                 {
                     last_shown = Some((pass, Instant::now()));
-                    output.notice(&line);
+                    output.print_notice(&line);
                 }
             }
         }

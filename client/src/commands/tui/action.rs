@@ -4,7 +4,7 @@
 use std::fs::{self, OpenOptions};
 use std::io::{self, Write as _};
 use std::os::unix::fs::OpenOptionsExt as _;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -16,16 +16,28 @@ use orca_model::state::Availability;
 use orca_model::webhook::settings::WebhookSettings;
 use orca_tui::{BackupAction, Change, ModelUpdate, NodeChange, OperationStep, Report, WebhookAction};
 use orca_wire::message::backup::BackupStep;
+use orca_wire::message::call;
 use orca_wire::message::client::{NewWebhook, Request, Response};
+use orca_wire::message::output::Change as AppliedChange;
 
-use super::feed::{FeedConnection, FeedMessage, Sender, one_line, send};
-use crate::context::{ClientEnvironment, choose};
+use super::feed::{FeedConnection, FeedMessage, Sender, failure_line, send};
+use crate::context::{ClientEnvironment, select_cluster};
 use crate::exit::Failure;
-use crate::output::backup::STATE;
-use crate::session::{ResponseStreamError, Session, unexpected};
+use crate::output::backup::STATE_LABEL;
+use crate::session::{ResponseStreamError, Session, decode};
+
+#[derive(Debug, thiserror::Error)]
+pub enum ExportError {
+    #[error("{0} has not been loaded")]
+    NotLoaded(ServiceName),
+    #[error("{} already exists; choose another directory", .0.display())]
+    Exists(PathBuf),
+    #[error("cannot write {}: {error}", .path.display())]
+    Unwritable { path: PathBuf, error: io::Error },
+}
 
 /// Requests a change. Its progress appears in the updates that the cluster pushes.
-pub async fn change(connection: Arc<FeedConnection>, sender: Sender, service: ServiceName, change: Change) {
+pub async fn request_change(connection: Arc<FeedConnection>, sender: Sender, service: ServiceName, change: Change) {
     let name = service.clone();
     let (request, success_message) = match change {
         Change::Restart => (Request::Restart { service }, format!("{name} is being restarted")),
@@ -52,23 +64,31 @@ pub async fn change(connection: Arc<FeedConnection>, sender: Sender, service: Se
     };
 
     let result = connection.session.request(&request).await;
-    send(&sender, notice(outcome(result, &name.to_string(), success_message))).await;
+    send(&sender, notice_update(result_message(result, &name.to_string(), success_message))).await;
 }
 
-fn outcome(result: Result<Response, Failure>, subject: &str, success_message: String) -> Result<String, String> {
-    match result {
-        Ok(Response::Unchanged { .. }) => Ok(format!("nothing to change: {subject} is already in that state")),
-        Ok(Response::Done { .. } | Response::Revised { .. } | Response::AttemptRequested { .. }) => Ok(success_message),
-        Ok(other) => Err(one_line(&unexpected(&other))),
-        Err(failure) => Err(one_line(&failure)),
-    }
+/// The message for the response to a change of `subject`.
+fn result_message(
+    result: Result<Response, Failure>,
+    subject: &str,
+    success_message: String,
+) -> Result<String, Failure> {
+    let change: AppliedChange = decode(result?)?;
+    Ok(match change.is_changed() {
+        true => success_message,
+        false => format!("nothing to change: {subject} is already in that state"),
+    })
 }
 
-pub fn notice(result: Result<String, String>) -> ModelUpdate {
-    result.map_or_else(ModelUpdate::Failed, ModelUpdate::Done)
+fn notice_update(result: Result<String, Failure>) -> ModelUpdate {
+    result.map_or_else(|failure| ModelUpdate::Failed(failure_line(&failure)), ModelUpdate::Done)
 }
 
-pub async fn node(connection: Arc<FeedConnection>, sender: Sender, NodeChange { node, availability }: NodeChange) {
+pub async fn change_node(
+    connection: Arc<FeedConnection>,
+    sender: Sender,
+    NodeChange { node, availability }: NodeChange,
+) {
     let success_message = match availability {
         Availability::Serve => format!("{node} accepts replicas again"),
         Availability::Drain | Availability::Leave => format!("{node} is being drained"),
@@ -76,15 +96,15 @@ pub async fn node(connection: Arc<FeedConnection>, sender: Sender, NodeChange { 
 
     let request = Request::SetNodeAvailability { node: node.clone(), availability };
     let result = connection.session.request(&request).await;
-    send(&sender, notice(outcome(result, &node, success_message))).await;
+    send(&sender, notice_update(result_message(result, &node, success_message))).await;
 
     // The next poll would show the change only after seconds. It also reports errors.
-    if let Ok(Response::Nodes { nodes }) = connection.session.request(&Request::Nodes).await {
+    if let Ok(nodes) = connection.session.call(call::Nodes).await {
         send(&sender, ModelUpdate::Nodes(nodes)).await;
     }
 }
 
-pub async fn webhook(connection: Arc<FeedConnection>, sender: Sender, name: String, action: WebhookAction) {
+pub async fn run_webhook_action(connection: Arc<FeedConnection>, sender: Sender, name: String, action: WebhookAction) {
     let session = &connection.session;
     let webhook = name.clone();
     let is_form = matches!(action, WebhookAction::AddInfra(_) | WebhookAction::AddService(_) | WebhookAction::Edit(_));
@@ -112,13 +132,14 @@ pub async fn webhook(connection: Arc<FeedConnection>, sender: Sender, name: Stri
                 is_test.then(|| Report { title: format!("Changes that a push to {name} would apply"), lines }),
             )
         }
-        other => (outcome(other, &name, success_message), None),
+        other => (result_message(other, &name, success_message), None),
     };
 
     if is_form {
-        send(&sender, ModelUpdate::Saved(result.clone().map(drop))).await;
+        let saved = result.as_ref().map(|_| ()).map_err(failure_line);
+        send(&sender, ModelUpdate::Saved(saved)).await;
     }
-    send(&sender, notice(result)).await;
+    send(&sender, notice_update(result)).await;
     if let Some(report) = report {
         send(&sender, ModelUpdate::Report(report)).await;
     }
@@ -141,7 +162,7 @@ fn created_report(name: &str, url: &str, secret: Option<String>) -> Report {
     Report { title: format!("Created webhook {name}"), lines }
 }
 
-pub async fn backup(connection: Arc<FeedConnection>, sender: Sender, action: BackupAction) {
+pub async fn run_backup_action(connection: Arc<FeedConnection>, sender: Sender, action: BackupAction) {
     let request = match action {
         BackupAction::Create(service) => Request::CreateBackup { service, exclude: Vec::new() },
         BackupAction::Drill(service) => Request::DrillBackups { service },
@@ -153,7 +174,7 @@ pub async fn backup(connection: Arc<FeedConnection>, sender: Sender, action: Bac
         Ok(mut stream) => loop {
             match stream.next::<BackupStep>().await {
                 Ok(Some(step)) => {
-                    for step in steps(step) {
+                    for step in operation_steps(step) {
                         send(&sender, ModelUpdate::Step(step)).await;
                     }
                 }
@@ -166,9 +187,9 @@ pub async fn backup(connection: Arc<FeedConnection>, sender: Sender, action: Bac
     let interruption = match result {
         Ok(()) => None,
         // The operation may continue after the server has lost the leader.
-        Err(ResponseStreamError::Refused(failure)) if failure.is_transient() => Some(one_line(&failure)),
+        Err(ResponseStreamError::Refused(failure)) if failure.is_transient() => Some(failure_line(&failure)),
         Err(ResponseStreamError::Refused(failure)) => {
-            send(&sender, ModelUpdate::Step(OperationStep::Failed(one_line(&failure)))).await;
+            send(&sender, ModelUpdate::Step(OperationStep::Failed(failure_line(&failure)))).await;
             None
         }
         Err(ResponseStreamError::Lost(_)) => {
@@ -178,16 +199,7 @@ pub async fn backup(connection: Arc<FeedConnection>, sender: Sender, action: Bac
     send(&sender, ModelUpdate::OperationEnded(interruption)).await;
 }
 
-fn steps(step: BackupStep) -> Vec<OperationStep> {
-    let backup_step = |subject: &str, id: &str, bytes: u64, added: u64| {
-        OperationStep::Done(format!("{subject}: backup {id}, {}, {} new", Memory(bytes), Memory(added)))
-    };
-    let drill_step = |subject: &str, drill: Drill| match drill.reason {
-        Some(reason) => OperationStep::Failed(format!("{subject} cannot be restored: {reason}")),
-        None => OperationStep::Done(format!("{subject} can be restored")),
-    };
-    let warning = |snapshot: &Snapshot, text: String| OperationStep::Warning(format!("{}: {text}", snapshot.volume));
-
+fn operation_steps(step: BackupStep) -> Vec<OperationStep> {
     match step {
         BackupStep::Note(text) => vec![OperationStep::Note(text)],
         BackupStep::Progress { volume, done, of } => {
@@ -195,12 +207,13 @@ fn steps(step: BackupStep) -> Vec<OperationStep> {
         }
         BackupStep::Created(snapshot) => {
             let done = backup_step(&snapshot.volume.to_string(), snapshot.short_id(), snapshot.bytes, snapshot.added);
-            std::iter::once(done).chain(snapshot.warning().map(|text| warning(&snapshot, text))).collect()
+            std::iter::once(done).chain(snapshot.warning().map(|text| warning_step(&snapshot, &text))).collect()
         }
         BackupStep::Staged(staged) => {
             let note = format!("{}: downloaded and verified backup {}", staged.volume, staged.short_id());
-            let resized = (!staged.resized.is_empty())
-                .then(|| warning(&staged, format!("changed size during the backup: {}", staged.resized.join(", "))));
+            let resized = (!staged.resized.is_empty()).then(|| {
+                warning_step(&staged, &format!("changed size during the backup: {}", staged.resized.join(", ")))
+            });
             std::iter::once(OperationStep::Note(note)).chain(resized).collect()
         }
         BackupStep::Restored(restored) => {
@@ -212,21 +225,37 @@ fn steps(step: BackupStep) -> Vec<OperationStep> {
         }
         BackupStep::Failed { volume: None, reason } => vec![OperationStep::Failed(reason)],
         BackupStep::StateCreated(snapshot) => {
-            vec![backup_step(STATE, snapshot.short_id(), snapshot.bytes, snapshot.added)]
+            vec![backup_step(STATE_LABEL, snapshot.short_id(), snapshot.bytes, snapshot.added)]
         }
-        BackupStep::StateFailed { reason } => vec![OperationStep::Failed(format!("{STATE}: {reason}"))],
-        BackupStep::StateDrilled(drill) => vec![drill_step(STATE, drill)],
-        BackupStep::Working | BackupStep::Listed(_) | BackupStep::StatesListed(_) | BackupStep::Spare { .. } => {
-            Vec::new()
-        }
+        BackupStep::StateFailed { reason } => vec![OperationStep::Failed(format!("{STATE_LABEL}: {reason}"))],
+        BackupStep::StateDrilled(drill) => vec![drill_step(STATE_LABEL, drill)],
+        BackupStep::KeepAlive
+        | BackupStep::Listed(_)
+        | BackupStep::StatesListed(_)
+        | BackupStep::StagedLocation { .. } => Vec::new(),
     }
+}
+
+fn backup_step(subject: &str, id: &str, bytes: u64, added: u64) -> OperationStep {
+    OperationStep::Done(format!("{subject}: backup {id}, {}, {} new", Memory(bytes), Memory(added)))
+}
+
+fn drill_step(subject: &str, drill: Drill) -> OperationStep {
+    match drill.reason {
+        Some(reason) => OperationStep::Failed(format!("{subject} cannot be restored: {reason}")),
+        None => OperationStep::Done(format!("{subject} can be restored")),
+    }
+}
+
+fn warning_step(snapshot: &Snapshot, text: &str) -> OperationStep {
+    OperationStep::Warning(format!("{}: {text}", snapshot.volume))
 }
 
 /// Connects through another context. The current context of the CLI is not changed.
 pub async fn connect(sender: Sender, context: String, timeout: Option<Duration>) {
     let message = match Box::pin(open(&context, timeout)).await {
         Ok(session) => FeedMessage::Connected(context, Box::new(session)),
-        Err(failure) => FeedMessage::Update(ModelUpdate::SwitchFailed(one_line(&failure))),
+        Err(failure) => FeedMessage::Update(ModelUpdate::SwitchFailed(failure_line(&failure))),
     };
     // The receiver is dropped only together with this task.
     drop(sender.send(message).await);
@@ -234,16 +263,17 @@ pub async fn connect(sender: Sender, context: String, timeout: Option<Duration>)
 
 async fn open(context: &str, timeout: Option<Duration>) -> Result<Session, Failure> {
     let environment = ClientEnvironment::read();
-    let target = choose(Some(context), &environment)?;
+    let target = select_cluster(Some(context), &environment)?;
     let session = Session::open(target, timeout).await?;
     // After the switch, rejected credentials would end the dashboard.
-    session.request(&Request::Whoami).await?;
-    session.learn_servers(environment);
+    session.call(call::Whoami).await?;
+    session.refresh_server_list(environment);
     Ok(session)
 }
 
-/// Never replaces a file. Only the owner can read the files, because variables may contain passwords.
-pub fn write_export(export: &Export, directory: &Path) -> Result<String, String> {
+/// Returns the path of the service file. Never replaces a file. Only the owner can read the files, because
+/// variables may contain passwords.
+pub fn write_export(export: &Export, directory: &Path) -> Result<PathBuf, ExportError> {
     // No shell has expanded the path.
     let directory = &match (directory.strip_prefix("~"), ClientEnvironment::read().home) {
         (Ok(rest), Some(home)) => home.join(rest),
@@ -253,16 +283,16 @@ pub fn write_export(export: &Export, directory: &Path) -> Result<String, String>
     let pages = export.pages.iter().map(|(name, html)| (directory.join(name), html));
     let files: Vec<_> = pages.chain([(directory.join(SERVICE_FILE), &export.text)]).collect();
     if let Some((path, _)) = files.iter().find(|(path, _)| path.exists()) {
-        return Err(format!("{} already exists; choose another directory", path.display()));
+        return Err(ExportError::Exists(path.clone()));
     }
 
-    let failure_text = |path: &Path, error: io::Error| format!("cannot write {}: {error}", path.display());
-    fs::create_dir_all(directory).map_err(|error| failure_text(directory, error))?;
+    fs::create_dir_all(directory).map_err(|error| ExportError::Unwritable { path: directory.clone(), error })?;
     for (path, content) in &files {
         let file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(path);
-        file.and_then(|mut file| file.write_all(content.as_bytes())).map_err(|error| failure_text(path, error))?;
+        file.and_then(|mut file| file.write_all(content.as_bytes()))
+            .map_err(|error| ExportError::Unwritable { path: path.clone(), error })?;
     }
-    Ok(format!("wrote {}", directory.join(SERVICE_FILE).display()))
+    Ok(directory.join(SERVICE_FILE))
 }
 
 #[cfg(test)]
@@ -281,7 +311,7 @@ mod tests {
         let pages = BTreeMap::from([("api.503.html".to_owned(), "busy".to_owned())]);
         write_export(&Export { text: "first".to_owned(), pages }, &directory).unwrap();
         let second = Export { text: "second".to_owned(), pages: BTreeMap::new() };
-        assert!(write_export(&second, &directory).unwrap_err().contains("service.toml already exists"));
+        assert!(write_export(&second, &directory).unwrap_err().to_string().contains("service.toml already exists"));
         let read = |name: &str| fs::read_to_string(directory.join(name)).unwrap();
         assert_eq!([read(SERVICE_FILE), read("api.503.html")], ["first", "busy"]);
     }
@@ -291,7 +321,7 @@ mod tests {
         let drill =
             Drill { at: Timestamp(0), snapshot: None, took_ms: 1, reason: Some("a pack is corrupt".to_owned()) };
         let failed = OperationStep::Failed("cluster state cannot be restored: a pack is corrupt".to_owned());
-        assert_eq!(steps(BackupStep::StateDrilled(drill)), [failed]);
+        assert_eq!(operation_steps(BackupStep::StateDrilled(drill)), [failed]);
         let snapshot = Snapshot {
             id: "0123456789abcdef".to_owned(),
             volume: "shop/data".parse().unwrap(),
@@ -305,6 +335,6 @@ mod tests {
         };
         let done = OperationStep::Done("shop/data: backup 01234567, 2Mi, 1Ki new".to_owned());
         let warning = OperationStep::Warning("shop/data: not a point-in-time copy".to_owned());
-        assert_eq!(steps(BackupStep::Created(snapshot)), [done, warning]);
+        assert_eq!(operation_steps(BackupStep::Created(snapshot)), [done, warning]);
     }
 }

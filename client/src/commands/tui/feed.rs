@@ -10,14 +10,16 @@ use orca_model::state::Receipt;
 use orca_model::time::Timestamp;
 use orca_tui::{CurrentUser, Load, LogRow, LogSelector, ModelUpdate, Stream};
 use orca_wire::message::agent::{LogLine, LogStream};
-use orca_wire::message::client::{EventsQuery, LogsQuery, Progress, Request, Response, RevisionInfo};
+use orca_wire::message::call;
+use orca_wire::message::client::{EventsQuery, LogsQuery, Progress, Request, RevisionInfo};
+use orca_wire::message::output::Whoami;
 use orca_wire::stream::StreamError;
 use serde::de::DeserializeOwned;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{sleep, timeout};
 
 use crate::exit::{Exit, Failure};
-use crate::session::{ResponseStream, ResponseStreamError, Session, unexpected};
+use crate::session::{ResponseStream, ResponseStreamError, Session};
 
 /// The pause between reconnection attempts.
 const RECONNECT_PAUSE: Duration = Duration::from_secs(1);
@@ -25,7 +27,7 @@ const RECONNECT_PAUSE: Duration = Duration::from_secs(1);
 /// machine that lost power appears healthy for half a minute.
 const NODES_POLL_INTERVAL: Duration = Duration::from_secs(4);
 const NODES_TIMEOUT: Duration = Duration::from_secs(3);
-/// Findings are not pushed either.
+/// The cluster does not push health findings, so they are polled.
 const HEALTH_POLL_INTERVAL: Duration = Duration::from_secs(5);
 const NOT_RESPONDING: &str = "the server is not responding";
 const INITIAL_EVENTS: u32 = 500;
@@ -82,21 +84,21 @@ pub async fn send(sender: &Sender, update: ModelUpdate) {
     drop(sender.send(FeedMessage::Update(update)).await);
 }
 
-/// A failure on one line.
-pub fn one_line(failure: &Failure) -> String {
+/// Formats a failure as a single line.
+pub fn failure_line(failure: &Failure) -> String {
     let mut parts = vec![failure.message.clone()];
-    parts.extend(failure.why.iter().chain(&failure.fix).cloned());
+    parts.extend(failure.causes.iter().chain(&failure.fixes).cloned());
     parts.join("; ")
 }
 
 /// Streams the changes of all services.
-pub async fn cluster(connection: Arc<FeedConnection>, sender: Sender) {
+pub async fn stream_cluster_changes(connection: Arc<FeedConnection>, sender: Sender) {
     loop {
         let Err(failure) = follow(&connection, &sender).await else { return };
         if failure.exit == Exit::Unauthorised {
             return drop(sender.send(FeedMessage::Fatal(failure)).await);
         }
-        let reason = failure.why.first().unwrap_or(&failure.message).clone();
+        let reason = failure.causes.first().unwrap_or(&failure.message).clone();
         send(&sender, ModelUpdate::ConnectionLost(reason)).await;
         sleep(RECONNECT_PAUSE).await;
     }
@@ -107,12 +109,8 @@ async fn follow(connection: &FeedConnection, sender: &Sender) -> Result<(), Fail
     let mut server_lost = connection.server_lost.subscribe();
     // Fails immediately if no server is reachable.
     session.connect().await?;
-    match session.request(&Request::Whoami).await? {
-        Response::Whoami { name, role, project, .. } => {
-            send(sender, ModelUpdate::CurrentUser(CurrentUser { name, role, project })).await
-        }
-        other => return Err(unexpected(&other)),
-    }
+    let Whoami { name, role, project, .. } = session.call(call::Whoami).await?;
+    send(sender, ModelUpdate::CurrentUser(CurrentUser { name, role, project })).await;
 
     // Subscribe to changes before reading the current state, so that none is missed.
     let mut responses = session.follow(&Request::Watch { services: Vec::new(), changes: true }).await?;
@@ -120,9 +118,9 @@ async fn follow(connection: &FeedConnection, sender: &Sender) -> Result<(), Fail
 
     loop {
         match next::<Progress>(&mut responses, &mut server_lost).await {
-            Ok(Some(Progress { generation, services, removed: gone, .. })) => {
-                let gone = gone.unwrap_or_default();
-                send(sender, ModelUpdate::Changed { generation, services, removed: gone }).await;
+            Ok(Some(Progress { generation, services, removed, .. })) => {
+                let removed = removed.unwrap_or_default();
+                send(sender, ModelUpdate::Changed { generation, services, removed }).await;
             }
             Ok(None) => return Err(Failure::new(Exit::Unreachable, "the server closed the connection")),
             Err(ResponseStreamError::Refused(failure)) => return Err(failure),
@@ -131,7 +129,7 @@ async fn follow(connection: &FeedConnection, sender: &Sender) -> Result<(), Fail
     }
 }
 
-pub async fn events(connection: Arc<FeedConnection>, sender: Sender) {
+pub async fn stream_events(connection: Arc<FeedConnection>, sender: Sender) {
     let mut last: Option<Timestamp> = None;
     loop {
         // The last event is delivered again and recognized by its index.
@@ -148,13 +146,13 @@ pub async fn events(connection: Arc<FeedConnection>, sender: Sender) {
     }
 }
 
-pub async fn nodes(connection: Arc<FeedConnection>, sender: Sender) {
+pub async fn poll_nodes(connection: Arc<FeedConnection>, sender: Sender) {
     loop {
         sleep(NODES_POLL_INTERVAL).await;
-        match timeout(NODES_TIMEOUT, connection.session.request(&Request::Nodes)).await {
-            Ok(Ok(Response::Nodes { nodes })) => send(&sender, ModelUpdate::Nodes(nodes)).await,
+        match timeout(NODES_TIMEOUT, connection.session.call(call::Nodes)).await {
+            Ok(Ok(nodes)) => send(&sender, ModelUpdate::Nodes(nodes)).await,
             // The feeds that reconnect report why there is no response.
-            Ok(_) => {}
+            Ok(Err(_)) => {}
             Err(_) => {
                 // Also adds the servers that the cluster named, because the context may list only this one.
                 connection.session.reset_failover();
@@ -165,7 +163,7 @@ pub async fn nodes(connection: Arc<FeedConnection>, sender: Sender) {
     }
 }
 
-pub async fn health(connection: Arc<FeedConnection>, sender: Sender) {
+pub async fn poll_health(connection: Arc<FeedConnection>, sender: Sender) {
     loop {
         sleep(HEALTH_POLL_INTERVAL).await;
         // The other feeds report a lost connection.
@@ -176,7 +174,7 @@ pub async fn health(connection: Arc<FeedConnection>, sender: Sender) {
 }
 
 /// Streams new log lines or, with `past`, all existing ones.
-pub async fn logs(connection: Arc<FeedConnection>, sender: Sender, selector: LogSelector) {
+pub async fn stream_logs(connection: Arc<FeedConnection>, sender: Sender, selector: LogSelector) {
     let mut last: Option<Timestamp> = None;
     loop {
         let tail = if selector.past { PAST_LINES } else { INITIAL_LINES };
@@ -192,7 +190,7 @@ pub async fn logs(connection: Arc<FeedConnection>, sender: Sender, selector: Log
         let mut server_lost = connection.server_lost.subscribe();
         let end_reason = match connection.session.follow(&Request::Logs(query)).await {
             Err(failure) if failure.exit == Exit::Unreachable => None,
-            Err(failure) => Some(one_line(&failure)),
+            Err(failure) => Some(failure_line(&failure)),
             Ok(mut responses) => loop {
                 match next::<LogLine>(&mut responses, &mut server_lost).await {
                     Ok(Some(line)) => {
@@ -200,7 +198,7 @@ pub async fn logs(connection: Arc<FeedConnection>, sender: Sender, selector: Log
                         send(&sender, ModelUpdate::Lines(selector.clone(), vec![log_row(line)])).await;
                     }
                     Ok(None) => break Some("no more lines".to_owned()),
-                    Err(ResponseStreamError::Refused(failure)) => break Some(one_line(&failure)),
+                    Err(ResponseStreamError::Refused(failure)) => break Some(failure_line(&failure)),
                     Err(ResponseStreamError::Lost(_)) => break None,
                 }
             },

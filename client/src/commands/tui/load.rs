@@ -12,16 +12,18 @@ use orca_model::webhook::settings::WebhookSettings;
 use orca_model::webhook::{PushOutcome, WebhookTarget};
 use orca_tui::{BackupListing, CertificateRow, ContextRow, Load, ModelUpdate, SecretRow, WebhookKind, WebhookRow};
 use orca_wire::message::backup::BackupList;
-use orca_wire::message::client::{EventsQuery, Request, Response, SecretInfo, WebhookInfo};
+use orca_wire::message::call;
+use orca_wire::message::client::{EventsQuery, Request, SecretInfo, WebhookInfo};
+use orca_wire::message::output::{History, Secrets};
 
-use super::feed::{FeedConnection, FeedMessage, Sender, one_line};
+use super::feed::{FeedConnection, FeedMessage, Sender, failure_line};
 use super::page;
 use crate::commands::security::certs;
 use crate::commands::storage::volume;
 use crate::context::ClientEnvironment;
 use crate::exit::{Exit, Failure};
 use crate::output::Screen;
-use crate::session::{Session, unexpected};
+use crate::session::Session;
 
 /// The running loads. A burst of events repeats a load once, instead of starting it once for each event.
 #[derive(Debug, Default)]
@@ -30,7 +32,7 @@ pub struct RunningLoads(Vec<RunningLoad>);
 #[derive(Debug)]
 struct RunningLoad {
     load: Load,
-    /// It was requested again, so its response may be out of date.
+    /// Whether the load was requested again while it ran, so that its response may be out of date.
     repeats: bool,
 }
 
@@ -57,9 +59,9 @@ pub async fn load(connection: Arc<FeedConnection>, sender: Sender, load: Load) {
         Ok(message) => message,
         // The text of these pages is written outside the model.
         Err(failure) if matches!(load, Load::History(_) | Load::Spec(_)) => {
-            FeedMessage::PageUnavailable(one_line(&failure))
+            FeedMessage::PageUnavailable(failure_line(&failure))
         }
-        Err(failure) => FeedMessage::Update(ModelUpdate::Refused(load.clone(), one_line(&failure))),
+        Err(failure) => FeedMessage::Update(ModelUpdate::Refused(load.clone(), failure_line(&failure))),
     };
     for message in [message, FeedMessage::Loaded(load)] {
         // The receiver is dropped only together with this task.
@@ -69,68 +71,59 @@ pub async fn load(connection: Arc<FeedConnection>, sender: Sender, load: Load) {
 
 async fn request(connection: &FeedConnection, load: &Load) -> Result<FeedMessage, Failure> {
     let session = &connection.session;
-    let request = match load {
-        Load::Secrets => Request::ListSecrets { project: None },
-        Load::Certificates => Request::Certificates,
-        Load::Webhooks => Request::ListWebhooks,
-        Load::Jobs => Request::Attempts { service: None },
-        Load::Backups => Request::Backups,
-        Load::Metrics(subject) => Request::Metrics { subject: subject.clone() },
-        Load::History(service) => Request::History { service: service.clone() },
-        Load::Spec(service) => return Ok(FeedMessage::Export(service.clone(), export(session, service).await?)),
-        Load::Volumes => return Ok(FeedMessage::Update(ModelUpdate::Volumes(volume::listed(session).await?))),
-        Load::Contexts => {
-            return Ok(FeedMessage::Update(ModelUpdate::Contexts(contexts(connection.context.as_deref())?)));
+    let update = match load {
+        Load::Secrets => {
+            let Secrets { secrets, settings_secrets } = session.call(call::ListSecrets { project: None }).await?;
+            ModelUpdate::Secrets(secrets.into_iter().chain(settings_secrets).map(secret_row).collect())
         }
-        Load::Deliveries(webhook) => {
-            let events = stored_events(session).await?;
-            return Ok(FeedMessage::Update(ModelUpdate::Deliveries(webhook.clone(), events)));
-        }
-    };
-
-    let response = match load {
-        Load::Backups => session.request_slow(&request).await?,
-        _ => session.request(&request).await?,
-    };
-
-    Ok(FeedMessage::Update(match (response, load) {
-        (Response::Secrets { secrets, settings_secrets }, _) => {
-            ModelUpdate::Secrets(secrets.into_iter().chain(settings_secrets).map(secret).collect())
-        }
-        (Response::Certificates { certificates, .. }, _) => {
-            let now = crate::moment::now();
+        Load::Certificates => {
+            let certificates = session.call(call::Certificates).await?.certificates;
+            let now = crate::time::now();
             let screen = Screen { width: 0, colour: true, now, zone: jiff::tz::TimeZone::system() };
-            ModelUpdate::Certificates(certificates.into_iter().map(|status| certificate(&screen, status)).collect())
+            ModelUpdate::Certificates(certificates.into_iter().map(|status| certificate_row(&screen, status)).collect())
         }
-        (Response::Webhooks { webhooks }, _) => ModelUpdate::Webhooks(webhooks.into_iter().map(webhook).collect()),
-        (Response::Attempts { services }, _) => ModelUpdate::Jobs(services),
-        (Response::Backups(list), _) => {
-            let BackupList { repository, volumes, states, read_errors } = *list;
+        Load::Webhooks => {
+            let webhooks = session.call(call::ListWebhooks).await?;
+            ModelUpdate::Webhooks(webhooks.into_iter().map(webhook_row).collect())
+        }
+        Load::Jobs => ModelUpdate::Jobs(session.call(call::Attempts { service: None }).await?),
+        Load::Backups => {
+            let BackupList { repository, volumes, states, read_errors } = session.call_slow(call::Backups).await?;
             ModelUpdate::Backups(BackupListing { repository, volumes, states, errors: read_errors })
         }
-        (Response::Metrics(history), Load::Metrics(subject)) => ModelUpdate::Metrics(subject.clone(), history),
-        (Response::History { service, revisions, receipts }, _) => {
+        Load::Metrics(subject) => {
+            let history = session.call(call::Metrics { subject: subject.clone() }).await?;
+            ModelUpdate::Metrics(subject.clone(), Box::new(history))
+        }
+        Load::Volumes => ModelUpdate::Volumes(volume::fetch_volumes(session).await?),
+        Load::Contexts => ModelUpdate::Contexts(context_rows(connection.context.as_deref())?),
+        Load::Deliveries(webhook) => ModelUpdate::Deliveries(webhook.clone(), stored_events(session).await?),
+        Load::History(service) => {
+            let History { service, revisions, receipts } =
+                session.call(call::History { service: service.clone() }).await?;
             return Ok(FeedMessage::History(service, revisions, receipts));
         }
-        (other, _) => return Err(unexpected(&other)),
-    }))
+        Load::Spec(service) => {
+            return Ok(FeedMessage::Export(service.clone(), export_service(session, service).await?));
+        }
+    };
+
+    Ok(FeedMessage::Update(update))
 }
 
 /// Includes the services that it refers to, because a file without them is invalid.
-async fn export(session: &Session, service: &ServiceName) -> Result<Export, Failure> {
+async fn export_service(session: &Session, service: &ServiceName) -> Result<Export, Failure> {
     let mut project = Project { name: service.project.clone(), services: BTreeMap::new() };
     let mut missing = vec![service.service.clone()];
     while let Some(name) = missing.pop() {
         if project.services.contains_key(&name) {
             continue;
         }
-        let request = Request::Spec { service: project.service_name(&name) };
-        match session.request(&request).await {
-            Ok(Response::Spec { spec, .. }) => {
-                missing.extend(required_services(&spec).cloned());
-                project.services.insert(name, *spec);
+        match session.call(call::Spec { service: project.service_name(&name) }).await {
+            Ok(response) => {
+                missing.extend(required_services(&response.spec).cloned());
+                project.services.insert(name, *response.spec);
             }
-            Ok(other) => return Err(unexpected(&other)),
             // The export warns about a dependency that was removed.
             Err(failure) if failure.exit == Exit::NotFound && name != service.service => {}
             Err(failure) => return Err(failure),
@@ -150,7 +143,7 @@ async fn stored_events(session: &Session) -> Result<Vec<Event>, Failure> {
     Ok(events)
 }
 
-fn contexts(active: Option<&str>) -> Result<Vec<ContextRow>, Failure> {
+fn context_rows(active: Option<&str>) -> Result<Vec<ContextRow>, Failure> {
     let contexts = ClientEnvironment::read().file()?.load()?.contexts.into_iter();
     let rows = contexts.map(|(name, entry)| {
         let is_active = active == Some(name.as_str());
@@ -159,23 +152,24 @@ fn contexts(active: Option<&str>) -> Result<Vec<ContextRow>, Failure> {
     Ok(rows.collect())
 }
 
-fn secret(secret: SecretInfo) -> SecretRow {
+fn secret_row(secret: SecretInfo) -> SecretRow {
     let SecretInfo { name, version, at, by, used_by, settings } = secret;
     SecretRow { name: name.to_string(), version, at, by, used_by, settings }
 }
 
-fn certificate(screen: &Screen, certificate: CertificateStatus) -> CertificateRow {
-    let next = certs::last_failure(screen, &certificate).unwrap_or_else(|| certs::next(screen, &certificate));
+fn certificate_row(screen: &Screen, certificate: CertificateStatus) -> CertificateRow {
+    let next =
+        certs::last_failure_text(screen, &certificate).unwrap_or_else(|| certs::next_order_text(screen, &certificate));
     CertificateRow {
-        issuer: page::line(&certs::issuer(&certificate)),
-        next: page::line(&next),
+        issuer: page::to_tui_line(&certs::issuer_text(&certificate)),
+        next: page::to_tui_line(&next),
         host: certificate.host,
         services: certificate.services,
         not_after: certificate.not_after,
     }
 }
 
-fn webhook(webhook: WebhookInfo) -> WebhookRow {
+fn webhook_row(webhook: WebhookInfo) -> WebhookRow {
     let target = webhook.describe_action();
     let is_deploying = webhook.is_deploying();
     let WebhookInfo { name, repo, branch, credential, role, url, last, target: effect, .. } = webhook;

@@ -3,7 +3,7 @@
 use orca_config::export::Export;
 use orca_model::id::ServiceName;
 use orca_model::state::Receipt;
-use orca_tui::paint::{BLUE, BOLD, CYAN, DIM, GREEN, MAGENTA, PLAIN, RED, YELLOW, clean};
+use orca_tui::paint::{BLUE, BOLD, CYAN, DIM, GREEN, MAGENTA, PLAIN, RED, YELLOW, sanitize};
 use orca_tui::{Model, Page};
 use orca_wire::message::client::RevisionInfo;
 use ratatui::style::Style;
@@ -30,28 +30,28 @@ impl Pages {
             return vec![Line::raw(format!("there is no service {name}"))];
         };
         let text = match page {
-            Page::Why(_) => why::why(service, service.why.as_ref()),
+            Page::Why(_) => why::render_explanation(service, service.why.as_ref()),
             Page::Spec(_) => match self.export_of(name) {
                 Some(export) => return export.text.lines().map(toml_line).collect(),
                 None => vec![self.placeholder()],
             },
             Page::Runs(_) => match model.job(name) {
-                Some(attempts) => job::output::history(screen, attempts),
-                None => vec![Text::of(TextStyle::Dim, "the runs are not available")],
+                Some(attempts) => job::output::render_history(screen, attempts),
+                None => vec![Text::styled(TextStyle::Dim, "the runs are not available")],
             },
             Page::Service(_) => {
-                let mut text = status::service(screen, model.nodes(), service, &[]);
+                let mut text = status::render_service(screen, model.nodes(), service, &[]);
                 if let Some((_, revisions, receipts)) = self.history.as_ref().filter(|(owner, _, _)| owner == name) {
                     text.push(Text::new());
-                    text.push(Text::of(TextStyle::Dim, "revisions and rollout statistics"));
-                    text.extend(history::revisions(screen, revisions, receipts));
+                    text.push(Text::styled(TextStyle::Dim, "revisions and rollout statistics"));
+                    text.extend(history::render_revisions(screen, revisions, receipts));
                 } else {
                     text.extend([Text::new(), self.placeholder()]);
                 }
                 text
             }
         };
-        text.iter().map(line).collect()
+        text.iter().map(to_tui_line).collect()
     }
 
     pub fn export_of(&self, service: &ServiceName) -> Option<&Export> {
@@ -61,8 +61,8 @@ impl Pages {
     /// The placeholder text for missing data.
     fn placeholder(&self) -> Text {
         match &self.error {
-            Some(reason) => Text::of(TextStyle::Yellow, reason),
-            None => Text::of(TextStyle::Dim, "loading"),
+            Some(reason) => Text::styled(TextStyle::Yellow, reason),
+            None => Text::styled(TextStyle::Dim, "loading"),
         }
     }
 }
@@ -73,14 +73,14 @@ fn toml_line(line: &str) -> Line<'static> {
         Some('[') => CYAN,
         Some(_) | None => PLAIN,
     };
-    Line::from(Span::styled(clean(line), style))
+    Line::from(Span::styled(sanitize(line), style))
 }
 
-pub fn line(text: &Text) -> Line<'static> {
-    text.spans().map(|(text_style, text)| Span::styled(text.to_owned(), style(text_style))).collect()
+pub fn to_tui_line(text: &Text) -> Line<'static> {
+    text.spans().map(|(text_style, text)| Span::styled(text.to_owned(), to_tui_style(text_style))).collect()
 }
 
-pub fn style(text_style: TextStyle) -> Style {
+pub fn to_tui_style(text_style: TextStyle) -> Style {
     match text_style {
         TextStyle::Plain => PLAIN,
         TextStyle::Bold => BOLD,
@@ -103,8 +103,8 @@ mod tests {
     use orca_tui::{DisplayOptions, ModelUpdate, labels};
 
     use super::*;
-    use crate::moment;
-    use crate::output::sample::{self, NOW, name, receipt, screen};
+    use crate::output::sample::{self, NOW, receipt, screen, service_name};
+    use crate::time;
 
     #[test]
     fn the_dashboard_and_the_cli_use_the_same_labels() {
@@ -114,8 +114,8 @@ mod tests {
         let states =
             [Running, Starting, Updating, RollingBack, Canary, Degraded, Failing, CrashLooping, Stopped, Removing];
         for state in states {
-            let (text_style, symbol, word) = status::state(state);
-            assert_eq!(labels::state(state), (style(text_style), symbol, word));
+            let (text_style, symbol, word) = status::state_appearance(state);
+            assert_eq!(labels::state(state), (to_tui_style(text_style), symbol, word));
         }
 
         let phases = [
@@ -134,24 +134,40 @@ mod tests {
         ];
         for (phase, leaving) in phases.into_iter().flat_map(|phase| [(phase, false), (phase, true)]) {
             let replica = orca_model::status::ReplicaStatus { leaving, ..sample::replica(1, 1, phase) };
-            let (text_style, word) = status::phase(&replica);
-            assert_eq!(labels::phase(&replica), (style(text_style), word));
+            let (text_style, word) = status::phase_appearance(&replica);
+            assert_eq!(labels::phase(&replica), (to_tui_style(text_style), word));
         }
     }
 
     fn render(page: &Page, pages: &Pages) -> String {
-        let date = |at: orca_model::time::Timestamp| moment::date(at, &jiff::tz::TimeZone::UTC);
         let mut model = Model::new(DisplayOptions { colour: false, date }, NOW);
         model.apply_update(ModelUpdate::Status(Box::new(sample::status())));
         let lines = pages.write(&Screen { width: 80, ..screen() }, &model, page);
         lines.iter().map(|line| line.to_string().trim_end().to_owned() + "\n").collect()
     }
 
+    fn date(at: orca_model::time::Timestamp) -> String {
+        time::format_date_time(at, &jiff::tz::TimeZone::UTC)
+    }
+
     #[test]
     fn a_service_is_shown_with_its_revisions_and_rollout_statistics() {
-        let revision = |number: u64| RevisionInfo {
+        let history =
+            (service_name("shop/api"), vec![revision_info(4), revision_info(5)], vec![receipt(5, Outcome::Done, None)]);
+        let pages = Pages { history: Some(history), ..Pages::default() };
+        let service = render(&Page::Service(service_name("shop/api")), &pages);
+        for part in
+            ["shop/api  ● running  3/3 ready", "r3  n1  v5  ready", "● v5", "done in 11.6s, 3 replicas replaced"]
+        {
+            assert!(service.contains(part), "no `{part}`: {service}");
+        }
+        assert!(render(&Page::Service(service_name("shop/gone")), &pages).contains("there is no service shop/gone"));
+    }
+
+    fn revision_info(number: u64) -> RevisionInfo {
+        RevisionInfo {
             revision: Revision(number),
-            at: sample::at(7_200),
+            at: sample::timestamp_at(7_200),
             by: "alice".to_owned(),
             note: "image".to_owned(),
             source: "docker.io/myorg/api:1.4.3".to_owned(),
@@ -160,16 +176,7 @@ mod tests {
             is_target: number == 5,
             is_settled: number == 5,
             rescale_of: None,
-        };
-        let history = (name("shop/api"), vec![revision(4), revision(5)], vec![receipt(5, Outcome::Done, None)]);
-        let pages = Pages { history: Some(history), ..Pages::default() };
-        let service = render(&Page::Service(name("shop/api")), &pages);
-        for part in
-            ["shop/api  ● running  3/3 ready", "r3  n1  v5  ready", "● v5", "done in 11.6s, 3 replicas replaced"]
-        {
-            assert!(service.contains(part), "no `{part}`: {service}");
         }
-        assert!(render(&Page::Service(name("shop/gone")), &pages).contains("there is no service shop/gone"));
     }
 
     #[test]
@@ -178,10 +185,10 @@ mod tests {
                     domain = \"shop.example.com\"\nhealth = \"/healthz\"\n[service.env]\nDB = \"${secrets.DB_URL}\"\n\
                     [service.resources]\nmemory = \"512Mi\"\ncpu = 1.5\n";
         let file = orca_config::toml::SourceFile { name: "service.toml".to_owned(), text: text.to_owned() };
-        let project = orca_config::toml::project(&file, &name("shop/api").project).unwrap();
-        let export = Some((name("shop/api"), Export::new(&project, "api")));
-        let text = render(&Page::Spec(name("shop/api")), &Pages { export, ..Pages::default() });
+        let project = orca_config::toml::project(&file, &service_name("shop/api").project).unwrap();
+        let export = Some((service_name("shop/api"), Export::new(&project, "api")));
+        let text = render(&Page::Spec(service_name("shop/api")), &Pages { export, ..Pages::default() });
         let displayed = orca_config::toml::SourceFile { text, ..file };
-        assert_eq!(orca_config::toml::project(&displayed, &name("other/api").project).unwrap(), project);
+        assert_eq!(orca_config::toml::project(&displayed, &service_name("other/api").project).unwrap(), project);
     }
 }

@@ -14,8 +14,8 @@ use ratatui::crossterm::terminal::{EnterAlternateScreen, enable_raw_mode};
 use tokio::process::Command;
 use tokio::sync::mpsc;
 
-/// The best shell that an image has.
-const SHELL: &str = "command -v bash >/dev/null && exec bash || exec sh";
+/// Starts the best shell that is available in the container.
+const SHELL_COMMAND: &str = "command -v bash >/dev/null && exec bash || exec sh";
 
 pub struct Screen {
     terminal: Terminal<CrosstermBackend<Stdout>>,
@@ -58,7 +58,7 @@ impl Drop for Screen {
 
 /// Opens a shell in a replica, like `orca exec`, and returns its error message. It is a separate process, so it reads
 /// the terminal only until it exits and consumes no key meant for the dashboard.
-pub async fn shell(context: Option<&str>, name: &str) -> Option<String> {
+pub async fn open_shell(context: Option<&str>, name: &str) -> Option<String> {
     let failure_text = |error: io::Error| format!("cannot open a shell in {name}: {error}");
     let program = match std::env::current_exe() {
         Ok(program) => program,
@@ -67,7 +67,7 @@ pub async fn shell(context: Option<&str>, name: &str) -> Option<String> {
 
     let mut command = Command::new(program);
     command.arg("exec").args(context.map(|context| format!("--context={context}")));
-    command.args([name, "--", "sh", "-c", SHELL]).stderr(Stdio::piped());
+    command.args([name, "--", "sh", "-c", SHELL_COMMAND]).stderr(Stdio::piped());
 
     // The shell writes to standard output, so standard error carries only Orca's errors.
     let output = match command.spawn() {
@@ -84,7 +84,7 @@ pub async fn shell(context: Option<&str>, name: &str) -> Option<String> {
     }
 }
 
-/// A line of an error as the command line prints it.
+/// Removes the label from a line of a CLI error.
 fn without_label(line: &str) -> &str {
     let line = line.trim();
     let labels = ["error:", "why  ", "fix  ", "seen ", "more "];

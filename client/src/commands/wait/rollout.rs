@@ -6,25 +6,25 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use orca_cluster::verdict::trace::Trace;
-use orca_cluster::verdict::{Awaited, Verdict};
+use orca_cluster::verdict::{AwaitedChange, Verdict};
 use orca_model::command::put::ServiceOutcome;
 use orca_model::id::{Generation, ServiceName};
-use orca_model::report::waiting::Waiting;
+use orca_model::report::waiting::WaitReason;
 use orca_wire::message::client::{Progress, Request};
 use serde::Serialize;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, interval_at, sleep, sleep_until};
 
 use super::{RECONNECT_PAUSE, StopReason, WaitLimit};
-use crate::commands::history_of;
+use crate::commands::service_history;
 use crate::exit::{Exit, Failure};
-use crate::moment;
 use crate::options::{GlobalOptions, Wait};
 use crate::output::Output;
-use crate::output::board::{LiveBlock, OutputStream};
+use crate::output::live_block::{LiveBlock, OutputStream};
 use crate::output::progress::{ServiceDependencies, Tracker};
 use crate::output::text::{Text, TextStyle};
 use crate::session::{ResponseStreamError, Session};
+use crate::time;
 
 /// The URLs of each service.
 pub type Urls = BTreeMap<ServiceName, Vec<String>>;
@@ -38,7 +38,7 @@ const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(10);
 const FRAME_INTERVAL: Duration = Duration::from_millis(200);
 /// The queue length for reports to be drawn. Each report supersedes the previous one.
 const REPORT_QUEUE_MAX: usize = 16;
-const CONTINUES: &str = "the cluster continues in the background";
+const CONTINUES_MESSAGE: &str = "the cluster continues in the background";
 
 /// The timeout and signal handling of a wait.
 #[derive(Debug, Clone, Copy, Default)]
@@ -116,7 +116,7 @@ impl RolloutResult {
     pub fn detached() -> RolloutResult {
         RolloutResult::immediate(
             Outcome::Started,
-            Text::plain("Started. ").and(TextStyle::Dim, "Follow it: orca status -f"),
+            Text::plain("Started. ").append(TextStyle::Dim, "Follow it: orca status -f"),
         )
     }
 
@@ -136,7 +136,7 @@ impl RolloutResult {
 
     /// There was nothing to wait for.
     fn immediate(outcome: Outcome, line: Text) -> RolloutResult {
-        let exit_code = Exit::Done.code();
+        let exit_code = Exit::Success.code();
         RolloutResult { outcome, exit_code, services: Vec::new(), urls: None, error: None, summary: vec![line] }
     }
 
@@ -161,7 +161,7 @@ impl RolloutResult {
             None => (Vec::new(), Vec::new()),
         };
 
-        let error = Failure::of_all(before.into_iter().chain(others).chain(refused));
+        let error = Failure::combine(before.into_iter().chain(others).chain(refused));
         let exit_code = error.as_ref().map_or(self.exit_code, |failure| failure.exit.code());
         let outcome = match outcome {
             Outcome::Settled(verdict) if verdict.is_failure() => outcome,
@@ -177,32 +177,33 @@ impl RolloutResult {
 
     pub fn report(self, output: &Output) -> Result<ExitCode, Failure> {
         if output.json {
-            output.object("result", &self);
+            output.print_json("result", &self);
         } else if let Outcome::Started = self.outcome {
-            self.summary.iter().for_each(|line| output.notice(line));
+            self.summary.iter().for_each(|line| output.print_notice(line));
         } else {
-            output.lines(&self.summary);
+            output.print_lines(&self.summary);
         }
         if !output.json {
             let all = self.urls.iter().flatten();
             let lines = all.flat_map(|(name, urls)| urls.iter().map(move |url| (name.service.as_str(), url)));
-            output.lines(&lines.map(|(name, url)| Text::plain(format!("  {name:<20} {url}"))).collect::<Vec<_>>());
+            output
+                .print_lines(&lines.map(|(name, url)| Text::plain(format!("  {name:<20} {url}"))).collect::<Vec<_>>());
         }
-        self.error.map_or(Ok(Exit::Done.into()), Err)
+        self.error.map_or(Ok(Exit::Success.into()), Err)
     }
 }
 
 /// The condition to wait for after a deploy, or `None` if there is none.
-pub fn awaited(outcome: &ServiceOutcome) -> Option<Awaited> {
+pub fn awaited_condition(outcome: &ServiceOutcome) -> Option<AwaitedChange> {
     match outcome {
         ServiceOutcome::Created { revision, .. } | ServiceOutcome::Changed { revision, .. } => {
-            Some(Awaited::Revision(*revision))
+            Some(AwaitedChange::Revision(*revision))
         }
-        ServiceOutcome::Unchanged { revision, rolling_out: true, .. } => Some(Awaited::Revision(*revision)),
+        ServiceOutcome::Unchanged { revision, rolling_out: true, .. } => Some(AwaitedChange::Revision(*revision)),
         // Repeating a failed first deploy changes nothing, but must not count as a success.
-        ServiceOutcome::Unchanged { rolling_out: false, proven: false, .. } => Some(Awaited::Settled),
+        ServiceOutcome::Unchanged { rolling_out: false, proven: false, .. } => Some(AwaitedChange::Settled),
         ServiceOutcome::Unchanged { rolling_out: false, proven: true, .. } => None,
-        ServiceOutcome::Removed => Some(Awaited::Removed),
+        ServiceOutcome::Removed => Some(AwaitedChange::Removed),
     }
 }
 
@@ -212,7 +213,7 @@ pub async fn follow(
     output: &Output,
     global: &GlobalOptions,
     wait: &Wait,
-    waiting: Vec<(ServiceName, Awaited)>,
+    waiting: Vec<(ServiceName, AwaitedChange)>,
     generation: Generation,
 ) -> RolloutResult {
     match (waiting.is_empty(), wait.detach) {
@@ -220,42 +221,42 @@ pub async fn follow(
         (false, true) => RolloutResult::detached(),
         (false, false) => {
             let wait_policy = WaitPolicy::at_most(global.timeout);
-            settle(session, output, waiting, ServiceDependencies::new(), generation, wait_policy).await
+            wait_until_settled(session, output, waiting, ServiceDependencies::new(), generation, wait_policy).await
         }
     }
 }
 
 /// Watches until every awaited change has completed or failed. Reports older than `since` predate the request.
-pub async fn settle(
+pub async fn wait_until_settled(
     session: &Session,
     output: &Output,
-    awaited: Vec<(ServiceName, Awaited)>,
+    awaited: Vec<(ServiceName, AwaitedChange)>,
     dependencies: ServiceDependencies,
     since: Generation,
     wait_policy: WaitPolicy,
 ) -> RolloutResult {
     let mut limit = wait_policy.limit();
-    within(session, output, awaited, dependencies, since, &mut limit).await
+    wait_with_limit(session, output, awaited, dependencies, since, &mut limit).await
 }
 
-/// As [`settle`], for a command that has waited before.
-pub async fn within(
+/// Watches the awaited changes under the limit of a command that has already waited for something else.
+pub async fn wait_with_limit(
     session: &Session,
     output: &Output,
-    awaited: Vec<(ServiceName, Awaited)>,
+    awaited: Vec<(ServiceName, AwaitedChange)>,
     dependencies: ServiceDependencies,
     since: Generation,
     limit: &mut WaitLimit,
 ) -> RolloutResult {
-    let mut tracker = Tracker::new(awaited.clone(), dependencies, moment::now());
-    let mut watch = RolloutWatcher { output, board: LiveBlock::new(OutputStream::Err), since };
+    let mut tracker = Tracker::new(awaited.clone(), dependencies, time::now());
+    let mut watch = RolloutWatcher { output, live_block: LiveBlock::new(OutputStream::Stderr), since };
     let (outcome, error) = match Box::pin(watch.run(session, &awaited, &mut tracker, limit)).await {
         Ok(()) => (Outcome::Settled(tracker.verdict()), tracker.failure()),
         Err(failure) if failure.exit == Exit::TimedOut => {
-            let failure = tracker.explain(failure, &output.side_screen(moment::now()));
-            (Outcome::Settled(Verdict::Going), Some(failure))
+            let failure = tracker.explain(failure, &output.stderr_screen(time::now()));
+            (Outcome::Settled(Verdict::InProgress), Some(failure))
         }
-        Err(failure) => (Outcome::Failed, Some(failure.why(CONTINUES))),
+        Err(failure) => (Outcome::Failed, Some(failure.with_cause(CONTINUES_MESSAGE))),
     };
 
     let services = tracker.verdicts().map(|(service, verdict, receipt)| ServiceResult {
@@ -266,11 +267,11 @@ pub async fn within(
     });
     RolloutResult {
         outcome,
-        exit_code: error.as_ref().map_or(Exit::Done, |failure| failure.exit).code(),
+        exit_code: error.as_ref().map_or(Exit::Success, |failure| failure.exit).code(),
         services: services.collect(),
         urls: None,
         error,
-        summary: tracker.summary(&output.screen(moment::now())),
+        summary: tracker.summary(&output.screen(time::now())),
     }
 }
 
@@ -282,7 +283,7 @@ struct Report {
 
 struct RolloutWatcher<'a> {
     output: &'a Output,
-    board: LiveBlock,
+    live_block: LiveBlock,
     since: Generation,
 }
 
@@ -290,7 +291,7 @@ impl RolloutWatcher<'_> {
     async fn run(
         &mut self,
         session: &Session,
-        awaited: &[(ServiceName, Awaited)],
+        awaited: &[(ServiceName, AwaitedChange)],
         tracker: &mut Tracker,
         limit: &mut WaitLimit,
     ) -> Result<(), Failure> {
@@ -307,19 +308,19 @@ impl RolloutWatcher<'_> {
         let result = loop {
             tokio::select! {
                 Some(report) = receiver.recv() => {
-                    if let Some(trial) = trial_left(&report.progress) {
+                    if let Some(trial) = remaining_trial_time(&report.progress) {
                         default_timeout = default_timeout.max(now.elapsed() + trial + WAIT_TIMEOUT);
                     }
                     if self.apply_report(report, tracker) {
                         heartbeat.reset();
                     }
-                    if tracker.is_over() {
+                    if tracker.is_finished() {
                         break Ok(());
                     }
                 }
                 failure = &mut forwarding => break Err(failure),
                 _ = heartbeat.tick() => self.print_heartbeat(tracker),
-                _ = frame.tick(), if self.output.live => self.draw(tracker),
+                _ = frame.tick(), if self.output.can_redraw => self.draw(tracker),
                 reason = limit.reached() => break Err(stop_failure(reason, awaited)),
                 () = sleep_until(now + default_timeout), if !has_timeout => {
                     break Err(stop_failure(StopReason::TimedOut(default_timeout), awaited));
@@ -327,7 +328,7 @@ impl RolloutWatcher<'_> {
             }
         };
 
-        if self.output.live {
+        if self.output.can_redraw {
             // The final frame stays on the screen.
             self.draw(tracker);
         }
@@ -338,7 +339,7 @@ impl RolloutWatcher<'_> {
     fn apply_report(&mut self, report: Report, tracker: &mut Tracker) -> bool {
         let Report { mut progress, traces } = report;
         if self.output.json {
-            self.output.object("progress", &progress);
+            self.output.print_json("progress", &progress);
         }
 
         for service in &mut progress.services {
@@ -348,47 +349,50 @@ impl RolloutWatcher<'_> {
             }
         }
 
-        let lines = tracker.take(&progress);
-        if self.output.live {
+        let lines = tracker.apply(&progress);
+        if self.output.can_redraw {
             self.draw(tracker);
         } else {
-            lines.iter().for_each(|line| self.output.notice(line));
+            lines.iter().for_each(|line| self.output.print_notice(line));
         }
         !lines.is_empty()
     }
 
     fn print_heartbeat(&self, tracker: &Tracker) {
-        if !self.output.live {
-            tracker.heartbeat(&self.output.side_screen(moment::now())).iter().for_each(|line| self.output.notice(line));
+        if !self.output.can_redraw {
+            tracker
+                .heartbeat(&self.output.stderr_screen(time::now()))
+                .iter()
+                .for_each(|line| self.output.print_notice(line));
         }
     }
 
     fn draw(&mut self, tracker: &Tracker) {
-        let screen = self.output.side_screen(moment::now());
-        self.board.draw(&tracker.draw(&screen), screen.width, screen.colour);
+        let screen = self.output.stderr_screen(time::now());
+        self.live_block.draw(&tracker.draw(&screen), screen.width, screen.colour);
     }
 }
 
 /// The time until the last canary trial or `min_healthy_secs` ends, if that is in the future.
-fn trial_left(progress: &Progress) -> Option<Duration> {
-    let left = progress.services.iter().flat_map(|service| &service.waiting).filter_map(|waiting| {
-        let (Waiting::ForMeasurement { until, .. } | Waiting::ForMinHealthy { until, .. }) = waiting else {
+fn remaining_trial_time(progress: &Progress) -> Option<Duration> {
+    let remaining = progress.services.iter().flat_map(|service| &service.waiting).filter_map(|waiting| {
+        let (WaitReason::ForMeasurement { until, .. } | WaitReason::ForMinHealthy { until, .. }) = waiting else {
             return None;
         };
         Some(until.since(progress.at))
     });
-    left.max().filter(|left| !left.is_zero())
+    remaining.max().filter(|remaining| !remaining.is_zero())
 }
 
-/// Forwards the cluster's reports, over as many connections as it takes. Ends only with a failure that is not transient.
+/// Forwards the cluster's reports, and reconnects when necessary. Ends only with a failure that is not transient.
 async fn forward_reports(
     session: &Session,
-    awaited: &[(ServiceName, Awaited)],
+    awaited: &[(ServiceName, AwaitedChange)],
     since: Generation,
     reports: mpsc::Sender<Report>,
 ) -> Failure {
     let request = Request::Watch { services: awaited.iter().map(|(name, _)| name.clone()).collect(), changes: true };
-    let mut awaited: BTreeMap<ServiceName, Awaited> = awaited.iter().cloned().collect();
+    let mut awaited: BTreeMap<ServiceName, AwaitedChange> = awaited.iter().cloned().collect();
     loop {
         match forward_stream(session, &request, &mut awaited, since, &reports).await {
             Err(failure) if !failure.is_transient() => return failure,
@@ -404,7 +408,7 @@ async fn forward_reports(
 async fn forward_stream(
     session: &Session,
     request: &Request,
-    awaited: &mut BTreeMap<ServiceName, Awaited>,
+    awaited: &mut BTreeMap<ServiceName, AwaitedChange>,
     since: Generation,
     reports: &mpsc::Sender<Report>,
 ) -> Result<(), Failure> {
@@ -427,8 +431,8 @@ async fn forward_stream(
             else {
                 continue;
             };
-            let (revisions, receipts) = match history_of(session, &service.name).await {
-                // It was removed after this report, as the next one will show.
+            let (revisions, receipts) = match service_history(session, &service.name).await {
+                // The service was removed after this report; the next report shows that.
                 Err(failure) if failure.exit == Exit::NotFound => continue,
                 history => history?,
             };
@@ -445,24 +449,24 @@ async fn forward_stream(
 }
 
 /// The exit code is 9 even after a signal, because only the wait was interrupted.
-fn stop_failure(reason: StopReason, awaited: &[(ServiceName, Awaited)]) -> Failure {
+fn stop_failure(reason: StopReason, awaited: &[(ServiceName, AwaitedChange)]) -> Failure {
     let failure = match reason {
         StopReason::Interrupted => {
-            Failure::new(Exit::TimedOut, format!("detached; {CONTINUES}")).fix("follow it: orca status -f")
+            Failure::new(Exit::TimedOut, format!("detached; {CONTINUES_MESSAGE}")).with_fix("follow it: orca status -f")
         }
         StopReason::TimedOut(_) => {
-            reason.failure(CONTINUES).fix("follow it: orca status -f, or wait longer with --timeout")
+            reason.failure(CONTINUES_MESSAGE).with_fix("follow it: orca status -f, or wait longer with --timeout")
         }
     };
 
     let undo = awaited.iter().filter_map(|(name, awaited)| match awaited {
-        Awaited::Revision(_) | Awaited::Promoted(_) => Some(format!("orca rollback {name}")),
-        Awaited::Stopped => Some(format!("orca start {name}")),
-        Awaited::Started => Some(format!("orca stop {name}")),
-        Awaited::Scaled(..) | Awaited::Settled | Awaited::Removed => None,
+        AwaitedChange::Revision(_) | AwaitedChange::Promoted(_) => Some(format!("orca rollback {name}")),
+        AwaitedChange::Stopped => Some(format!("orca start {name}")),
+        AwaitedChange::Started => Some(format!("orca stop {name}")),
+        AwaitedChange::Scaled(..) | AwaitedChange::Settled | AwaitedChange::Removed => None,
     });
     let undo: Vec<String> = undo.collect();
-    if undo.is_empty() { failure } else { failure.fix(format!("undo it: {}", undo.join("; "))) }
+    if undo.is_empty() { failure } else { failure.with_fix(format!("undo it: {}", undo.join("; "))) }
 }
 
 #[cfg(test)]
@@ -474,25 +478,28 @@ mod tests {
 
     #[test]
     fn the_default_timeout_is_extended_only_while_a_trial_is_running() {
-        let left = |until| {
-            let mut progress = sample::update().remove(0);
-            progress.at = sample::at(900);
-            let revision = Revision(5);
-            progress.services[0].waiting =
-                vec![Waiting::ForMeasurement { revision, weight: 10, until, requests: 0, requests_min: 20 }];
-            trial_left(&progress)
-        };
-        assert_eq!(left(sample::at(0)), Some(Duration::from_secs(900)));
-        assert_eq!(left(sample::at(901)), None);
+        assert_eq!(remaining_time_until(sample::timestamp_at(0)), Some(Duration::from_secs(900)));
+        assert_eq!(remaining_time_until(sample::timestamp_at(901)), None);
+    }
+
+    fn remaining_time_until(until: orca_model::time::Timestamp) -> Option<Duration> {
+        let mut progress = sample::update_reports().remove(0);
+        progress.at = sample::timestamp_at(900);
+        let revision = Revision(5);
+        progress.services[0].waiting =
+            vec![WaitReason::ForMeasurement { revision, weight: 10, until, requests: 0, requests_min: 20 }];
+        remaining_trial_time(&progress)
     }
 
     #[test]
     fn the_undo_hint_reverses_the_interrupted_command() {
-        let undo =
-            |awaited| stop_failure(StopReason::Interrupted, &[(sample::name("shop/api"), awaited)]).fix.get(1).cloned();
-        assert_eq!(undo(Awaited::Revision(Revision(5))).unwrap(), "undo it: orca rollback shop/api");
-        assert_eq!(undo(Awaited::Stopped).unwrap(), "undo it: orca start shop/api");
-        assert_eq!(undo(Awaited::Removed), None);
+        assert_eq!(undo_hint(AwaitedChange::Revision(Revision(5))).unwrap(), "undo it: orca rollback shop/api");
+        assert_eq!(undo_hint(AwaitedChange::Stopped).unwrap(), "undo it: orca start shop/api");
+        assert_eq!(undo_hint(AwaitedChange::Removed), None);
+    }
+
+    fn undo_hint(awaited: AwaitedChange) -> Option<String> {
+        stop_failure(StopReason::Interrupted, &[(sample::service_name("shop/api"), awaited)]).fixes.get(1).cloned()
     }
 
     #[test]
@@ -501,7 +508,7 @@ mod tests {
             Outcome::Unchanged,
             Outcome::Started,
             Outcome::Failed,
-            Outcome::Settled(Verdict::Going),
+            Outcome::Settled(Verdict::InProgress),
             Outcome::Settled(Verdict::RolledBack),
         ];
         let words = serde_json::to_value(all).unwrap();

@@ -16,9 +16,9 @@ use crate::exit::Failure;
 
 /// Limits the time for which an unused link in a terminal's scrollback is valid.
 pub const LINK_LIFETIME: Duration = Duration::from_secs(600);
-/// Each session is one browser. Another one replaces the oldest.
+/// Each browser has one session. At this limit, a new session replaces the oldest.
 const SESSIONS_MAX: usize = 16;
-const NEW_LINK: &str = "press Enter in the terminal of `orca web`, or run it again, and open the new link";
+const NEW_LINK_HINT: &str = "press Enter in the terminal of `orca web`, or run it again, and open the new link";
 
 #[derive(Debug)]
 pub struct Access {
@@ -56,35 +56,44 @@ impl Access {
     /// Returns the route of a request that may be served. Admitting [`Route::SignIn`] invalidates the link.
     pub fn admit<B>(&mut self, request: &Request<B>, now: Instant) -> Result<Route, Rejection> {
         let headers = request.headers();
-        let host = single(headers, HOST).filter(|host| self.is_own(host)).ok_or(Rejection::ForeignHost)?;
+        let host = single_header(headers, HOST).filter(|host| self.is_own_host(host)).ok_or(Rejection::ForeignHost)?;
         // Browsers omit `Origin` from the GET requests of the page itself.
         let needs_origin = request.method() != Method::GET || headers.contains_key(ORIGIN);
-        if needs_origin && single(headers, ORIGIN).and_then(|origin| origin.strip_prefix("http://")) != Some(host) {
+        if needs_origin
+            && single_header(headers, ORIGIN).and_then(|origin| origin.strip_prefix("http://")) != Some(host)
+        {
             return Err(Rejection::ForeignOrigin);
         }
+
         let route = Route::parse(request.method(), request.uri().path()).ok_or(Rejection::UnknownRoute)?;
-        let bearer = single(headers, AUTHORIZATION).and_then(|value| value.strip_prefix("Bearer ")).unwrap_or_default();
-        let is_presented = |secret: &str| verify_slices_are_equal(secret.as_bytes(), bearer.as_bytes()).is_ok();
+        let bearer =
+            single_header(headers, AUTHORIZATION).and_then(|value| value.strip_prefix("Bearer ")).unwrap_or_default();
         match route {
             Route::Asset(_) => {}
             Route::SignIn => {
                 self.link
-                    .take_if(|(code, expiry)| now < *expiry && is_presented(code))
+                    .take_if(|(code, expiry)| now < *expiry && matches_secret(bearer, code))
                     .ok_or(Rejection::InvalidLink)?;
             }
             Route::Identity | Route::Cluster(_) => {
-                if !self.session_keys.iter().any(|key| is_presented(key)) {
+                if !self.session_keys.iter().any(|key| matches_secret(bearer, key)) {
                     return Err(Rejection::NoSession);
                 }
             }
         }
+
         Ok(route)
     }
 
-    fn is_own(&self, host: &str) -> bool {
+    fn is_own_host(&self, host: &str) -> bool {
         let (name, port) = host.split_once(':').unwrap_or((host, "80"));
         matches!(name, "127.0.0.1" | "localhost") && port == self.port.to_string()
     }
+}
+
+/// Compares in constant time, so that the response time reveals nothing about the secret.
+fn matches_secret(bearer: &str, secret: &str) -> bool {
+    verify_slices_are_equal(secret.as_bytes(), bearer.as_bytes()).is_ok()
 }
 
 impl Rejection {
@@ -98,19 +107,21 @@ impl Rejection {
 
     pub fn failure(self) -> Failure {
         match self {
-            Rejection::ForeignHost => Failure::input("the Host header does not name the dashboard")
-                .fix("use the address and port that `orca web` printed; an SSH tunnel needs the same local port"),
-            Rejection::ForeignOrigin => Failure::input("the Origin header does not name the dashboard")
-                .fix("use the dashboard's own pages, or the cluster's HTTP API in a script"),
-            Rejection::UnknownRoute => Failure::input("the dashboard has no such page or operation"),
-            Rejection::InvalidLink => Failure::input("this link has been used or has expired").fix(NEW_LINK),
-            Rejection::NoSession => Failure::input("this browser has no session").fix(NEW_LINK),
+            Rejection::ForeignHost => Failure::invalid_input("the Host header does not name the dashboard")
+                .with_fix("use the address and port that `orca web` printed; an SSH tunnel needs the same local port"),
+            Rejection::ForeignOrigin => Failure::invalid_input("the Origin header does not name the dashboard")
+                .with_fix("use the dashboard's own pages, or the cluster's HTTP API in a script"),
+            Rejection::UnknownRoute => Failure::invalid_input("the dashboard has no such page or operation"),
+            Rejection::InvalidLink => {
+                Failure::invalid_input("this link has been used or has expired").with_fix(NEW_LINK_HINT)
+            }
+            Rejection::NoSession => Failure::invalid_input("this browser has no session").with_fix(NEW_LINK_HINT),
         }
     }
 }
 
 /// The value of a header that occurs exactly once.
-fn single(headers: &HeaderMap, name: HeaderName) -> Option<&str> {
+fn single_header(headers: &HeaderMap, name: HeaderName) -> Option<&str> {
     let mut values = headers.get_all(name).iter();
     values.next().filter(|_| values.next().is_none())?.to_str().ok()
 }
@@ -126,8 +137,8 @@ mod tests {
 
     fn request(line: &str, headers: &[(&str, &str)]) -> Request<()> {
         let (method, path) = line.split_once(' ').unwrap();
-        let start = Request::builder().method(method).uri(path);
-        headers.iter().fold(start, |request, (name, value)| request.header(*name, *value)).body(()).unwrap()
+        let builder = Request::builder().method(method).uri(path);
+        headers.iter().fold(builder, |request, (name, value)| request.header(*name, *value)).body(()).unwrap()
     }
 
     /// The rejection by a dashboard with one session and one unused link.
@@ -146,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_loopback_host_with_the_own_port_is_served() {
+    fn only_the_loopback_host_with_the_dashboard_port_is_served() {
         for line in ["GET /", "GET /api/overview"] {
             for host in ["127.0.0.1:7000", "localhost:7000"] {
                 assert_eq!(rejection(line, &[("host", host), SESSION]), None, "{host}");
@@ -184,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn a_link_works_once_and_a_wrong_code_does_not_use_it_up() {
+    fn a_link_works_once_and_a_wrong_code_does_not_invalidate_it() {
         let mut access = Access::new(7000);
         let now = Instant::now();
         access.set_link("code".to_owned(), now);

@@ -41,7 +41,7 @@ struct Table {
 
 #[derive(Debug, Default, Serialize)]
 struct Row {
-    /// One for each column. The first identifies the row.
+    /// One cell for each column. The first cell identifies the row.
     cells: Vec<Text>,
     /// Lines below the row.
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -64,24 +64,24 @@ struct Finding {
 }
 
 impl Block {
-    /// A table, or a sentence if there are no rows.
-    fn table_or(columns: &'static [&'static str], rows: Vec<Row>, empty: &str) -> Block {
+    /// A table, or `placeholder` if there are no rows.
+    fn table_or(columns: &'static [&'static str], rows: Vec<Row>, placeholder: &str) -> Block {
         match rows.is_empty() {
-            true => Block::Lines(vec![dim(empty)]),
+            true => Block::Lines(vec![dim(placeholder)]),
             false => Block::Table(Table { columns, rows }),
         }
     }
 }
 
-/// Pairs of a class of `style.css` and a text.
+/// Each span is serialized as a pair of its class in `style.css` and its text.
 impl Serialize for Text {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let spans = self.spans().filter(|(_, text)| !text.is_empty());
-        serializer.collect_seq(spans.map(|(style, text)| (class(style), text)))
+        serializer.collect_seq(spans.map(|(style, text)| (css_class(style), text)))
     }
 }
 
-fn class(style: TextStyle) -> &'static str {
+fn css_class(style: TextStyle) -> &'static str {
     match style {
         TextStyle::Plain => "plain",
         TextStyle::Bold => "bold",
@@ -96,15 +96,15 @@ fn class(style: TextStyle) -> &'static str {
 }
 
 fn dim(text: impl Into<String>) -> Text {
-    Text::of(TextStyle::Dim, text)
+    Text::styled(TextStyle::Dim, text)
 }
 
 fn state_label(service: &ServiceStatus) -> Text {
     let (style, symbol, word) = match service.state {
         ServiceState::Running if service.job => (TextStyle::Dim, "○", "job"),
-        other => status::state(other),
+        other => status::state_appearance(other),
     };
-    Text::of(style, format!("{symbol} {word}"))
+    Text::styled(style, format!("{symbol} {word}"))
 }
 
 #[cfg(test)]
@@ -117,34 +117,38 @@ mod tests {
             let mut text = String::new();
             for row in &self.rows {
                 assert_eq!(row.cells.len(), self.columns.len(), "{row:?}");
-                let cell = |cell: &Text| if cell.width() == 0 { "-".to_owned() } else { cell.render(false) };
-                text += &(row.cells.iter().map(cell).collect::<Vec<_>>().join(" | ") + "\n");
+                text += &(row.cells.iter().map(outline_cell).collect::<Vec<_>>().join(" | ") + "\n");
                 text.extend(row.notes.iter().map(|note| format!("  {}\n", note.render(false).trim())));
             }
             text
         }
     }
 
+    fn outline_cell(cell: &Text) -> String {
+        if cell.width() == 0 { "-".to_owned() } else { cell.render(false) }
+    }
+
     impl Section {
         pub(super) fn outline(&self) -> String {
-            let block = |block: &Block| -> String {
-                match block {
-                    Block::Lines(lines) => lines.iter().map(|line| line.render(false) + "\n").collect(),
-                    Block::Fields(fields) => {
-                        fields.iter().map(|(name, value)| [*name, ": ", &value.render(false), "\n"].concat()).collect()
-                    }
-                    Block::Table(table) => table.outline(),
-                    Block::Findings(findings) => findings.iter().map(|finding| finding.cause.clone() + "\n").collect(),
-                    Block::Progress { done, total } => format!("progress {done}/{total}\n"),
-                }
-            };
-            self.blocks.iter().map(block).collect()
+            self.blocks.iter().map(outline_block).collect()
+        }
+    }
+
+    fn outline_block(block: &Block) -> String {
+        match block {
+            Block::Lines(lines) => lines.iter().map(|line| line.render(false) + "\n").collect(),
+            Block::Fields(fields) => {
+                fields.iter().map(|(name, value)| [*name, ": ", &value.render(false), "\n"].concat()).collect()
+            }
+            Block::Table(table) => table.outline(),
+            Block::Findings(findings) => findings.iter().map(|finding| finding.cause.clone() + "\n").collect(),
+            Block::Progress { done, total } => format!("progress {done}/{total}\n"),
         }
     }
 
     #[test]
     fn blocks_have_the_form_that_the_script_reads() {
-        let cells = vec![Text::plain("<b>").and(TextStyle::Red, "").and(TextStyle::Dim, "v2")];
+        let cells = vec![Text::plain("<b>").append(TextStyle::Red, "").append(TextStyle::Dim, "v2")];
         let rows = vec![Row { cells, rollback: Some(Revision(2)), ..Row::default() }];
         let blocks = [Block::table_or(&["Name"], rows, "none"), Block::Progress { done: 1, total: 3 }];
         let row = serde_json::json!({ "cells": [[["plain", "<b>"], ["dim", "v2"]]], "rollback": 2 });

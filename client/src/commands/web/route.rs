@@ -8,7 +8,7 @@ use orca_wire::message::client::{LogsQuery, Request};
 
 /// The number of earlier lines with which a log stream starts.
 const LOG_TAIL: u32 = 500;
-const SCRIPT: &str = "text/javascript; charset=utf-8";
+const JAVASCRIPT_TYPE: &str = "text/javascript; charset=utf-8";
 
 macro_rules! asset {
     ($name:literal, $content_type:expr) => {
@@ -20,14 +20,14 @@ static ASSETS: [Asset; 11] = [
     asset!("index.html", "text/html; charset=utf-8"),
     asset!("icon.svg", "image/svg+xml"),
     asset!("style.css", "text/css; charset=utf-8"),
-    asset!("actions.js", SCRIPT),
-    asset!("api.js", SCRIPT),
-    asset!("blocks.js", SCRIPT),
-    asset!("dom.js", SCRIPT),
-    asset!("logs.js", SCRIPT),
-    asset!("main.js", SCRIPT),
-    asset!("pages.js", SCRIPT),
-    asset!("plots.js", SCRIPT),
+    asset!("actions.js", JAVASCRIPT_TYPE),
+    asset!("api.js", JAVASCRIPT_TYPE),
+    asset!("blocks.js", JAVASCRIPT_TYPE),
+    asset!("dom.js", JAVASCRIPT_TYPE),
+    asset!("logs.js", JAVASCRIPT_TYPE),
+    asset!("main.js", JAVASCRIPT_TYPE),
+    asset!("pages.js", JAVASCRIPT_TYPE),
+    asset!("plots.js", JAVASCRIPT_TYPE),
 ];
 
 /// A file of `client/web/src`.

@@ -2,7 +2,7 @@
 
 use std::convert::Infallible;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
@@ -13,6 +13,7 @@ use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper::{Request, Response, StatusCode};
 use hyper_util::rt::{TokioIo, TokioTimer};
+use parking_lot::Mutex;
 use serde::Serialize;
 use tokio::net::TcpStream;
 use tokio::sync::mpsc;
@@ -56,7 +57,7 @@ enum Body {
 }
 
 #[derive(Serialize)]
-struct SignedIn {
+struct SignInResponse {
     key: String,
 }
 
@@ -68,17 +69,18 @@ impl Server {
     /// Creates the code of a one-time link, and invalidates the previous one.
     pub fn new_code(&self) -> Result<String, Failure> {
         let code = random_secret()?;
-        self.access().set_link(code.clone(), Instant::now());
+        self.access.lock().set_link(code.clone(), Instant::now());
         Ok(code)
     }
 
     /// Serves one connection until it closes.
     pub async fn serve(self: Arc<Self>, socket: TcpStream) {
         let service = service_fn(move |request: Request<Incoming>| {
-            let admitted = self.access().admit(&request, Instant::now());
+            let admitted = self.access.lock().admit(&request, Instant::now());
             let server = Arc::clone(&self);
             Box::pin(async move { Ok::<_, Infallible>(server.respond(admitted).await) })
         });
+
         let connection = http1::Builder::new()
             .timer(TokioTimer::new())
             .header_read_timeout(HEADER_TIMEOUT)
@@ -90,30 +92,27 @@ impl Server {
 
     async fn respond(&self, admitted: Result<Route, Rejection>) -> Response<Body> {
         let reply = match admitted {
-            Err(rejection) => return json(rejection.status(), api::error_json(&rejection.failure())),
+            Err(rejection) => return json_response(rejection.status(), api::error_json(&rejection.failure())),
             Ok(Route::Asset(asset)) => {
                 let body = Body::Complete(Some(Bytes::from_static(asset.text.as_bytes())));
-                return response(StatusCode::OK, asset.content_type, body);
+                return build_response(StatusCode::OK, asset.content_type, body);
             }
             Ok(Route::SignIn) => self.sign_in(),
             Ok(Route::Identity) => Ok(Reply::Json(api::to_json(&self.identity))),
             Ok(Route::Cluster(request)) => Box::pin(api::execute(&self.session, &request)).await,
         };
+
         match reply {
-            Ok(Reply::Json(bytes)) => json(StatusCode::OK, bytes),
-            Ok(Reply::Lines(lines)) => response(StatusCode::OK, "application/x-ndjson", Body::Stream(lines)),
-            Err(failure) => json(status_of(failure.exit), api::error_json(&failure)),
+            Ok(Reply::Json(bytes)) => json_response(StatusCode::OK, bytes),
+            Ok(Reply::Lines(lines)) => build_response(StatusCode::OK, "application/x-ndjson", Body::Stream(lines)),
+            Err(failure) => json_response(http_status(failure.exit), api::error_json(&failure)),
         }
     }
 
     fn sign_in(&self) -> Result<Reply, Failure> {
         let key = random_secret()?;
-        self.access().add_session(key.clone());
-        Ok(Reply::Json(api::to_json(&SignedIn { key })))
-    }
-
-    fn access(&self) -> MutexGuard<'_, Access> {
-        self.access.lock().unwrap_or_else(PoisonError::into_inner)
+        self.access.lock().add_session(key.clone());
+        Ok(Reply::Json(api::to_json(&SignInResponse { key })))
     }
 }
 
@@ -140,14 +139,14 @@ impl hyper::body::Body for Body {
 fn random_secret() -> Result<String, Failure> {
     let mut bytes = [0_u8; SECRET_BYTES];
     aws_lc_rs::rand::fill(&mut bytes).map_err(|_| Failure::general("the operating system returned no random bytes"))?;
-    Ok(bytes.map(|byte| format!("{byte:02x}")).concat())
+    Ok(hex::encode(bytes))
 }
 
-fn json(status: StatusCode, bytes: Bytes) -> Response<Body> {
-    response(status, "application/json", Body::Complete(Some(bytes)))
+fn json_response(status: StatusCode, bytes: Bytes) -> Response<Body> {
+    build_response(status, "application/json", Body::Complete(Some(bytes)))
 }
 
-fn response(status: StatusCode, content_type: &'static str, body: Body) -> Response<Body> {
+fn build_response(status: StatusCode, content_type: &'static str, body: Body) -> Response<Body> {
     let mut response = Response::new(body);
     *response.status_mut() = status;
     let headers = response.headers_mut();
@@ -158,15 +157,15 @@ fn response(status: StatusCode, content_type: &'static str, body: Body) -> Respo
     response
 }
 
-fn status_of(exit: Exit) -> StatusCode {
+fn http_status(exit: Exit) -> StatusCode {
     match exit {
-        Exit::Input => StatusCode::BAD_REQUEST,
+        Exit::InvalidInput => StatusCode::BAD_REQUEST,
         Exit::Unauthorised => StatusCode::FORBIDDEN,
         Exit::NotFound => StatusCode::NOT_FOUND,
         Exit::Conflict => StatusCode::CONFLICT,
         Exit::TimedOut => StatusCode::GATEWAY_TIMEOUT,
         Exit::Unreachable | Exit::NoQuorum => StatusCode::SERVICE_UNAVAILABLE,
-        Exit::Done | Exit::General | Exit::Changes | Exit::RolledBack | Exit::Degraded | Exit::Interrupted => {
+        Exit::Success | Exit::General | Exit::Changes | Exit::RolledBack | Exit::Degraded | Exit::Interrupted => {
             StatusCode::INTERNAL_SERVER_ERROR
         }
     }

@@ -9,14 +9,14 @@ use crate::api::backup;
 use crate::auth::{Caller, Object, Verb};
 use crate::core::Core;
 use crate::raft::archive;
-use crate::refusal::failed;
+use crate::refusal::operation_failed;
 
 /// Sends the current state.
 pub async fn save(core: &Core, caller: &Caller, stream: Stream) -> Result<(), StreamError> {
     let saved = async {
         core.authorize(caller, Verb::ChangeNodes, Object::Cluster)?;
         core.read().await?;
-        archive::export(&core.raft, &core.blobs).await.map(|exported| (exported.file, None)).map_err(failed)
+        archive::export(&core.raft, &core.blobs).await.map(|exported| (exported.file, None)).map_err(operation_failed)
     };
     send(core, saved.await, stream).await
 }
@@ -40,7 +40,9 @@ async fn send(
         Err(refused) => return stream.respond(&Response::Refused(refused)).await,
     };
 
-    stream.send(&Response::Snapshot { size: bytes.len() as u64, unseal_key: backup::unseal_key(core), at }).await?;
+    stream
+        .send(&Response::Snapshot { size: bytes.len() as u64, unseal_key: backup::unseal_key_location(core), at })
+        .await?;
     let received = stream.closed();
     stream.send_bytes(&bytes).await?;
     stream.finish().await?;

@@ -8,13 +8,13 @@ use orca_model::spec::build::BuildRepo;
 use orca_model::webhook::Progress;
 use orca_model::webhook::delivery::Commit;
 use orca_model::webhook::repo::Scheme;
-use orca_wire::cause::chain;
+use orca_wire::cause::error_chain;
 use orca_wire::message::client::Refused;
 
 use crate::api::secret;
 use crate::core::Core;
-use crate::git::{FetchRequest, GitError, Mirror, Scratch, Tree, directory};
-use crate::refusal::{failed, invalid};
+use crate::git::{FetchRequest, GitError, Mirror, ScratchDir, Tree, mirrors_directory};
+use crate::refusal::{invalid_request, operation_failed};
 
 /// The files of one commit. They are deleted on drop.
 #[derive(Debug)]
@@ -23,7 +23,7 @@ pub struct Checkout {
     /// An announced commit that the branch does not have. `commit` was checked out instead.
     pub missing: Option<Commit>,
     pub(super) tree: Arc<Tree>,
-    _mirror: Scratch,
+    _mirror: ScratchDir,
 }
 
 /// Selects a commit of the branch. The default is its head.
@@ -31,7 +31,7 @@ pub struct Checkout {
 pub struct CommitSelector<'a> {
     /// The commit that the branch must have, and the progress of the webhook that accepted it.
     pub pushed: Option<(&'a Commit, &'a Progress)>,
-    /// The caller will not wait any longer for the host to serve that commit.
+    /// Whether this is the last attempt to fetch that commit from the Git host.
     pub is_last_attempt: bool,
 }
 
@@ -47,14 +47,15 @@ impl Checkout {
         let BuildRepo { url, branch, credential } = repo;
         // Without a key, ssh uses those of the server's user.
         if url.scheme() == Scheme::Ssh && credential.is_none() && !may_reach_host {
-            return Err(invalid(format!("{url} needs an SSH key"), Some("set `credential` in the build")));
+            return Err(invalid_request(format!("{url} needs an SSH key"), Some("set `credential` in the build")));
         }
 
         let state = core.read().await?;
-        let credential = credential.as_ref().map(|name| secret::of_project(core, &state, project, name)).transpose()?;
+        let credential =
+            credential.as_ref().map(|name| secret::open_project_secret(core, &state, project, name)).transpose()?;
         let rules = state.settings.gitops.clone().unwrap_or_default();
-        let scratch = Scratch(directory(core).join(format!("build-{:x}", rand::random::<u64>())));
-        let mirror = Mirror::at(scratch.0.clone());
+        let scratch = ScratchDir(mirrors_directory(core).join(format!("build-{:x}", rand::random::<u64>())));
+        let mirror = Mirror::new(scratch.0.clone());
 
         let request = FetchRequest { repo: url, branch, credential: credential.as_ref(), rules: &rules };
         let pushed_id = selector.pushed.map(|(pushed, _)| pushed.id.as_str());
@@ -69,7 +70,9 @@ impl Checkout {
                 Some(id) => Box::pin(mirror.commit(id)).await.map_err(git_refusal)?,
                 None => {
                     let short = pushed.short();
-                    return Err(failed(format!("the branch {branch} of {url} does not have the commit {short}")));
+                    return Err(operation_failed(format!(
+                        "the branch {branch} of {url} does not have the commit {short}"
+                    )));
                 }
             };
             missing = (!fetched.has_pushed).then(|| pushed.clone());
@@ -80,11 +83,11 @@ impl Checkout {
     }
 }
 
-/// The latest commit of the branch that the webhook knows. Each delivery replaces the pending one, and neither their order
-/// nor commit times show which commit is later, so only this choice includes every accepted push.
+/// The latest commit of the branch that was announced to the webhook. Each delivery replaces the pending one, and
+/// neither their order nor commit times show which commit is later, so only this choice includes every accepted push.
 ///
-/// If the branch lacks the pushed commit, the host is late or a force push has removed it. The last attempt then builds
-/// the push that its delivery may have replaced, unless that one was built already.
+/// If the branch lacks the pushed commit, the Git host does not serve it yet or a force push has removed it. The last
+/// attempt then builds the push that its delivery may have replaced, unless that one was built already.
 fn choose_commit<'a>(
     history: &'a [String],
     progress: &Progress,
@@ -98,17 +101,17 @@ fn choose_commit<'a>(
 
 fn git_refusal(error: GitError) -> Refused {
     match error {
-        GitError::Refused(_) | GitError::Private { .. } | GitError::Redirected { .. } | GitError::TooLarge => {
-            invalid(chain(&error), None)
+        GitError::Refused(_) | GitError::PrivateAddress { .. } | GitError::Redirected { .. } | GitError::TooLarge => {
+            invalid_request(error_chain(&error), None)
         }
-        GitError::Missing
+        GitError::NotInstalled
         | GitError::TooOld
         | GitError::Unresolved { .. }
         | GitError::Fetch { .. }
-        | GitError::OtherKey { .. }
-        | GitError::Slow { .. }
+        | GitError::HostKeyChanged { .. }
+        | GitError::TimedOut { .. }
         | GitError::Failed(_)
-        | GitError::Write(_) => failed(chain(&error)),
+        | GitError::Write(_) => operation_failed(error_chain(&error)),
     }
 }
 

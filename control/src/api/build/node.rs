@@ -25,6 +25,15 @@ pub struct Candidate {
     unavailable: Option<&'static str>,
 }
 
+/// The reason why no node can build a service.
+#[derive(Debug, thiserror::Error)]
+pub enum NoBuilder {
+    #[error("no reachable node matches its placement, so its architecture is unknown")]
+    UnknownArchitecture,
+    #[error("no {architecture} node is available: {}", .reasons.join(", "))]
+    Unavailable { architecture: String, reasons: Vec<String> },
+}
+
 /// All nodes except witnesses.
 pub fn candidates(
     (state, inventory): (&State, &Inventory),
@@ -68,19 +77,19 @@ pub fn accepts(candidates: &[Candidate], architecture: &str) -> bool {
 }
 
 /// The nodes to try, in order. The image is built for the architecture of most eligible nodes, on one of them if possible.
-pub fn rank(candidates: &[Candidate], service: &ServiceName) -> Result<Vec<NodeId>, String> {
+pub fn rank(candidates: &[Candidate], service: &ServiceName) -> Result<Vec<NodeId>, NoBuilder> {
     let architectures = candidates.iter().filter(|node| node.is_eligible).map(|node| node.architecture.as_str());
     let Some(architecture) =
         architectures.max_by_key(|architecture| (eligible_counts(candidates, architecture), Reverse(*architecture)))
     else {
-        return Err("no reachable node matches its placement, so its architecture is unknown".to_owned());
+        return Err(NoBuilder::UnknownArchitecture);
     };
 
     let mut nodes: Vec<&Candidate> = candidates.iter().filter(|node| node.architecture == architecture).collect();
     if nodes.iter().all(|node| node.unavailable.is_some()) {
         let reasons: Vec<String> =
             nodes.iter().map(|node| format!("{} {}", node.name, node.unavailable.unwrap_or_default())).collect();
-        return Err(format!("no {architecture} node is available: {}", reasons.join(", ")));
+        return Err(NoBuilder::Unavailable { architecture: architecture.to_owned(), reasons });
     }
 
     nodes.retain(|node| node.unavailable.is_none());
@@ -103,25 +112,26 @@ mod tests {
     use super::*;
 
     fn nodes(architectures: &[&str]) -> Vec<Candidate> {
-        let node = |(id, architecture): (u64, &&str)| Candidate {
+        let candidates = (0..).zip(architectures).map(|(id, architecture)| Candidate {
             id: NodeId(id),
             name: format!("n{id}"),
             architecture: (*architecture).to_owned(),
             is_eligible: true,
             unavailable: None,
-        };
-        (0..).zip(architectures).map(node).collect()
+        });
+        candidates.collect()
     }
 
-    fn order(nodes: &[Candidate], service: &str) -> Result<Vec<NodeId>, String> {
+    fn order(nodes: &[Candidate], service: &str) -> Result<Vec<NodeId>, NoBuilder> {
         rank(nodes, &service.parse().unwrap())
     }
 
     #[test]
     fn services_are_spread_and_each_keeps_its_node_while_that_is_available() {
         let mut nodes = nodes(&["amd64"; 3]);
-        let chosen: BTreeSet<NodeId> = (0..50).map(|n| order(&nodes, &format!("shop/s{n}")).unwrap()[0]).collect();
-        assert_eq!(chosen.len(), 3);
+        let first_choices: BTreeSet<NodeId> =
+            (0..50).map(|n| order(&nodes, &format!("shop/s{n}")).unwrap()[0]).collect();
+        assert_eq!(first_choices.len(), 3);
 
         let before = order(&nodes, "shop/api").unwrap();
         nodes.iter_mut().find(|node| node.id == before[1]).unwrap().unavailable = Some("is drained");
@@ -141,10 +151,10 @@ mod tests {
 
         nodes[3].unavailable = Some("is drained");
         nodes[4].unavailable = Some("is unreachable");
-        let refusal = order(&nodes, "shop/api").unwrap_err();
+        let refusal = order(&nodes, "shop/api").unwrap_err().to_string();
         assert_eq!(refusal, "no arm64 node is available: n3 is drained, n4 is unreachable");
 
         nodes[4].is_eligible = false;
-        assert!(order(&nodes, "shop/api").unwrap_err().contains("placement"));
+        assert!(order(&nodes, "shop/api").unwrap_err().to_string().contains("placement"));
     }
 }

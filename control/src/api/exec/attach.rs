@@ -3,7 +3,7 @@
 
 use orca_model::id::{NodeId, ReplicaId, ServiceName};
 use orca_wire::Stream;
-use orca_wire::cause::chain;
+use orca_wire::cause::error_chain;
 use orca_wire::message::agent::AgentRpc;
 use orca_wire::message::client::{Refused, Response, Resume};
 use orca_wire::stream::{RelayError, StreamError};
@@ -11,7 +11,7 @@ use orca_wire::stream::{RelayError, StreamError};
 use crate::api::deploy;
 use crate::auth::{Caller, Object, Verb};
 use crate::core::Core;
-use crate::refusal::{failed, no_service, not_found};
+use crate::refusal::{no_service, not_found, operation_failed};
 
 pub async fn attach(
     core: &Core,
@@ -24,7 +24,7 @@ pub async fn attach(
     let opened = async {
         let (replica, node) = find_container(core, caller, service, attempt, resume).await?;
         let rpc = AgentRpc::Attach { replica, resume_at: resume.map(|resume| resume.offset) };
-        core.call_agent(node, &rpc).await.map_err(|error| failed(chain(&error)))
+        core.call_agent(node, &rpc).await.map_err(|error| operation_failed(error_chain(&error)))
     };
     let mut agent = match opened.await {
         Ok(agent) => agent,
@@ -70,7 +70,7 @@ async fn find_container(
     }
     // Input can run further commands in the container.
     if attempt.input.is_some() {
-        deploy::has_revision_with_host_access(core, caller, deployed)?;
+        deploy::authorize_host_access(core, caller, deployed)?;
     }
 
     let replica = attempt.replica.ok_or_else(missing)?;

@@ -12,10 +12,10 @@ use orca_wire::message::client::{Refused, Response};
 use tokio::task::spawn_blocking;
 
 use crate::auth::{Caller, Object, Verb};
-use crate::clock::steady;
-use crate::core::{ApiResult, Core, TRIES_MAX};
+use crate::clock::monotonic_now;
+use crate::core::{ApiResult, CONFLICT_ATTEMPTS_MAX, Core};
 use crate::leader::Overview;
-use crate::refusal::{conflict, failed, refused};
+use crate::refusal::{conflict, operation_failed, refusal_to_error};
 
 pub async fn plan(core: &Core, caller: &Caller) -> ApiResult {
     core.authorize(caller, Verb::See, Object::Cluster)?;
@@ -25,9 +25,9 @@ pub async fn plan(core: &Core, caller: &Caller) -> ApiResult {
 /// Starts the confirmed moves, if they are still the plan.
 pub async fn start(core: &Core, caller: &Caller, targets: BTreeMap<ReplicaId, NodeId>) -> ApiResult {
     core.authorize(caller, Verb::ChangeNodes, Object::Cluster)?;
-    for _ in 0..TRIES_MAX {
+    for _ in 0..CONFLICT_ATTEMPTS_MAX {
         let overview = complete_overview(core).await?;
-        if moves::moves(overview.view(steady())).iter().any(MoveStatus::is_running) {
+        if moves::moves(overview.view(monotonic_now())).iter().any(MoveStatus::is_running) {
             return Err(conflict("another rebalance is in progress".to_owned(), "`orca rebalance` shows its progress"));
         }
 
@@ -38,7 +38,7 @@ pub async fn start(core: &Core, caller: &Caller, targets: BTreeMap<ReplicaId, No
         match core.apply(caller, Command::Rebalance { parent, targets: targets.clone() }).await? {
             Ok(changed) => return Ok(changed.response()),
             Err(Refusal::StalePlan { .. }) => {}
-            Err(refusal) => return Err(refused(refusal)),
+            Err(refusal) => return Err(refusal_to_error(refusal)),
         }
     }
 
@@ -48,13 +48,13 @@ pub async fn start(core: &Core, caller: &Caller, targets: BTreeMap<ReplicaId, No
 
 pub async fn progress(core: &Core, caller: &Caller) -> ApiResult {
     core.authorize(caller, Verb::See, Object::Cluster)?;
-    Ok(Response::Moves { moves: moves::moves(core.overview().await?.view(steady())) })
+    Ok(Response::Moves { moves: moves::moves(core.overview().await?.view(monotonic_now())) })
 }
 
 /// The overview, if all nodes have reported. Until then, a new leader knows of no ready replica and would plan no move.
 async fn complete_overview(core: &Core) -> Result<Overview, Refused> {
     let overview = core.overview().await?;
-    if !overview.view(steady()).is_informed() {
+    if !overview.view(monotonic_now()).has_initial_reports() {
         let message = "the leader has just changed, and not all nodes have reported to it yet".to_owned();
         return Err(conflict(message, "try again in a few seconds"));
     }
@@ -63,7 +63,7 @@ async fn complete_overview(core: &Core) -> Result<Overview, Refused> {
 
 /// Planning compares every replica with every node repeatedly, so it does not run on the runtime's threads.
 async fn compute_plan(overview: Overview) -> Result<Rebalance, Refused> {
-    let now = steady();
+    let now = monotonic_now();
     let plan = spawn_blocking(move || rebalance::plan(overview.view(now))).await;
-    plan.map_err(|error| failed(format!("planning failed, which is a bug in Orca: {error}")))
+    plan.map_err(|error| operation_failed(format!("planning failed, which is a bug in Orca: {error}")))
 }

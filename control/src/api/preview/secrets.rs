@@ -7,7 +7,7 @@ use orca_cluster::preview::database::connections;
 use orca_model::id::Label;
 use orca_model::secret::{Scope, SealedValue, SecretName};
 use orca_model::spec::Service;
-use orca_model::state::{SecretRecord, State};
+use orca_model::state::State;
 use orca_wire::message::client::{Refused, SetSecret};
 use zeroize::Zeroizing;
 
@@ -15,7 +15,7 @@ use crate::api::secret::{data_key, vault_refusal};
 use crate::auth::Caller;
 use crate::core::Core;
 use crate::pki::vault::{SealContext, Secret};
-use crate::refusal::{conflict, invalid};
+use crate::refusal::{conflict, invalid_request};
 
 /// Seals the values that differ from those that the preview has.
 pub async fn seal(
@@ -27,14 +27,17 @@ pub async fn seal(
     let mut sealed = BTreeMap::new();
     for SetSecret { name, value } in secrets {
         if !name.is_global() {
-            return Err(invalid(format!("secret {name} must not include a scope"), Some("specify only its name")));
+            return Err(invalid_request(
+                format!("secret {name} must not include a scope"),
+                Some("specify only its name"),
+            ));
         }
 
         let name = SecretName::new(Some(project.clone()), name.name()).expect("it is the name of a secret");
         let key = data_key(core, caller, Scope::Project(project.clone())).await?;
         let state = core.raft.state();
         let record = state.secrets.get(&name);
-        if record.and_then(|record| open(core, &state, &name, record)).is_some_and(|stored| *stored == *value) {
+        if open_text(core, &state, &name).is_some_and(|stored| *stored == *value) {
             continue;
         }
 
@@ -45,15 +48,14 @@ pub async fn seal(
     Ok(sealed)
 }
 
-fn open(core: &Core, state: &State, name: &SecretName, record: &SecretRecord) -> Option<Zeroizing<String>> {
-    let key = state.data_keys.get(&record.value.key)?;
-    let opened = core.vault.open_value(&key.key, &SealContext::secret(name, record.version), &record.value).ok()?;
+fn open_text(core: &Core, state: &State, name: &SecretName) -> Option<Zeroizing<String>> {
+    let opened = core.vault.open_secret(state, name).ok()??;
     Some(Zeroizing::new(String::from_utf8_lossy(opened.expose()).into_owned()))
 }
 
 /// The secrets that a preview reads from its original or from the global scope.
 #[derive(Debug, Default)]
-pub struct Inherited {
+pub struct InheritedSecrets {
     pub names: BTreeSet<SecretName>,
     pub warnings: BTreeSet<String>,
 }
@@ -67,13 +69,11 @@ pub fn check(
     services: &BTreeMap<Label, Service>,
     addresses: &Addresses,
     accepted: &BTreeSet<String>,
-) -> Result<Inherited, Refused> {
-    let mut inherited = Inherited::default();
+) -> Result<InheritedSecrets, Refused> {
+    let mut inherited = InheritedSecrets::default();
     let mut refusals = BTreeMap::new();
     let inherited_name =
         |name: &str| Some(state.secret(project, name)?.0).filter(|full_name| full_name.project() != Some(project));
-    let secret_value =
-        |name: &str| state.secret(project, name).and_then(|(full_name, record)| open(core, state, &full_name, record));
 
     for spec in services.values() {
         inherited.names.extend(spec.secrets().into_iter().filter_map(inherited_name));
@@ -89,7 +89,9 @@ pub fn check(
 
         for (template, secrets, is_database) in texts {
             // A missing secret is refused with the other errors of the services.
-            let Ok(text) = template.resolve(|name| Some(secret_value(name)?.to_string())).map(Zeroizing::new) else {
+            let resolved =
+                template.resolve(|name| Some(open_text(core, state, &state.secret(project, name)?.0)?.to_string()));
+            let Ok(text) = resolved.map(Zeroizing::new) else {
                 continue;
             };
             let (finding, is_blocking) = if *Zeroizing::new(addresses.rewrite(&text)) != *text {

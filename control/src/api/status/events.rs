@@ -9,17 +9,17 @@ use orca_wire::message::client::{EventsQuery, Refused};
 use tokio::sync::mpsc;
 
 use crate::auth::{Caller, Object, Verb};
-use crate::core::{Core, Items, STREAM_QUEUE};
+use crate::core::{Core, ItemStream, STREAM_QUEUE_CAPACITY};
 
 /// Returns the matching events, oldest first, and future ones when following. A caller limited to a project sees only
 /// the events of its services.
-pub async fn events(core: &Arc<Core>, caller: &Caller, query: EventsQuery) -> Result<Items<Event>, Refused> {
+pub async fn events(core: &Arc<Core>, caller: &Caller, query: EventsQuery) -> Result<ItemStream<Event>, Refused> {
     let project = query.service.as_ref().map(|service| &service.project).or(query.project.as_ref());
     let object = Object::from(project.or(caller.project.as_ref()));
     core.authorize(caller, Verb::See, object)?;
     let state = core.read().await?;
 
-    let (sender, events) = mpsc::channel(STREAM_QUEUE);
+    let (sender, events) = mpsc::channel(STREAM_QUEUE_CAPACITY);
     let core = core.clone();
     let caller_project = caller.project.clone();
     tokio::spawn(async move {

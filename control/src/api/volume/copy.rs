@@ -4,7 +4,6 @@
 //! have unique names, and the entry that creates the preview adopts them, so no container sees a partial copy.
 
 use std::collections::BTreeMap;
-use std::sync::PoisonError;
 use std::time::Instant;
 
 use orca_cluster::preview::data::{self, CopyError, CopyGroup};
@@ -21,21 +20,20 @@ use tracing::{info, warn};
 use super::seed;
 use crate::auth::Caller;
 use crate::core::Core;
-use crate::refusal::{conflict, failed, no_quorum};
-use crate::volume::check_space;
-use crate::volume::relay;
-use crate::volume::relay::{LIVE_PASSES_MAX, SHORT_PASS, Transfer};
+use crate::refusal::{conflict, no_quorum};
+use crate::volume::relay::{LIVE_PASSES_MAX, SHORT_PASS_DURATION, Transfer};
+use crate::volume::{check_space, relay};
 
 /// The copies for one preview, by their name in it. The caller either lets the preview adopt them, or discards them.
 #[derive(Debug, Default)]
-pub struct Copies(pub BTreeMap<VolumeName, CopiedVolume>);
+pub struct VolumeCopies(pub BTreeMap<VolumeName, CopiedVolume>);
 
-impl Copies {
+impl VolumeCopies {
     /// Copies the volumes of `from` that the preview's services mount. After an error, the copies are incomplete.
     pub async fn create(&mut self, core: &Core, from: &Label, preview: &PutServices) -> Result<(), Refused> {
         // Backups pause containers too, and restores and moves replace the sources.
-        let _lock = core.backups.lock().await;
-        *core.backup_work.lock().unwrap_or_else(PoisonError::into_inner) = "a copy of volumes for a preview".to_owned();
+        let _lock = core.backup_lock.lock().await;
+        *core.backup_lock_holder.lock() = "a copy of volumes for a preview".to_owned();
 
         let groups = data::groups(&*core.read().await?, from, &preview.services)
             .map_err(|error| conflict(error.to_string(), copy_error_hint(&error)))?;
@@ -72,18 +70,19 @@ impl Copies {
         }
 
         let send = TransferRpc::SendInUse { locations: sources, pause: group.pause };
-        let mut source = Transfer::open(core, group.node, send).await.map_err(failed)?;
-        let mut target = Transfer::open(core, node, TransferRpc::Receive(targets)).await.map_err(failed)?;
+        let mut source = Transfer::open(core, group.node, send).await?;
+        let mut target = Transfer::open(core, node, TransferRpc::Receive(targets)).await?;
 
         for _ in 0..LIVE_PASSES_MAX {
             let started = Instant::now();
-            relay::pass(&mut source, &mut target, false, |_| {}).await.map_err(failed)?;
-            if started.elapsed() < SHORT_PASS {
+            relay::copy_pass(&mut source, &mut target, false, |_| {}).await?;
+            if started.elapsed() < SHORT_PASS_DURATION {
                 break;
             }
         }
 
-        relay::pass(&mut source, &mut target, true, |_| {}).await.map(drop).map_err(failed)
+        relay::copy_pass(&mut source, &mut target, true, |_| {}).await?;
+        Ok(())
     }
 
     /// Schedules the copies for deletion. This changes nothing for those that a preview has adopted after all.
@@ -106,14 +105,16 @@ fn copy_error_hint(error: &CopyError) -> &'static str {
 }
 
 async fn check_target_space(core: &Core, from: NodeId, sources: &[Location], to: NodeId) -> Result<(), Refused> {
-    let name = |node: NodeId| core.raft.state().node_name(node);
-    let measured = relay::request(core, from, TransferRpc::Measure(sources.to_vec())).await.map_err(failed)?;
-    let TransferReply::Measured { bytes } = measured else { return Err(failed(relay::unexpected_reply(&name(from)))) };
-
-    let prepare = TransferRpc::Prepare { volumes: BTreeMap::new(), replicas: Vec::new(), secrets: BTreeMap::new() };
-    let TransferReply::Prepared { free_bytes, .. } = relay::request(core, to, prepare).await.map_err(failed)? else {
-        return Err(failed(relay::unexpected_reply(&name(to))));
+    let state = core.raft.state();
+    let measured = relay::request(core, from, TransferRpc::Measure(sources.to_vec())).await?;
+    let TransferReply::Measured { bytes } = measured else {
+        return Err(relay::unexpected_reply(&state.node_name(from)).into());
     };
 
-    check_space(&name(to), bytes, free_bytes)
+    let prepare = TransferRpc::Prepare { volumes: BTreeMap::new(), replicas: Vec::new(), secrets: BTreeMap::new() };
+    let TransferReply::Prepared { free_bytes, .. } = relay::request(core, to, prepare).await? else {
+        return Err(relay::unexpected_reply(&state.node_name(to)).into());
+    };
+
+    check_space(&state.node_name(to), bytes, free_bytes)
 }

@@ -1,4 +1,5 @@
-//! Runs [`orca_cluster::guard`] for deploys, scaling and rollbacks, with current facts from the nodes.
+//! Checks that a deploy, scaling or rollback does not endanger the data in volumes. It runs [`orca_cluster::guard`]
+//! with current measurements from the nodes.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,16 +13,16 @@ use orca_wire::message::volume::{TransferReply, TransferRpc};
 use tokio::sync::MutexGuard;
 use tokio::time::timeout;
 
-use crate::clock::steady;
+use crate::clock::monotonic_now;
 use crate::core::Core;
 use crate::refusal::conflict;
 use crate::volume::relay;
 
-/// The volume was empty at the last scan, so only an unreachable node needs longer to measure it.
+/// The timeout for measuring a volume. It was empty at the last scan, so only an unreachable node takes longer.
 const MEASURE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The intent of a deploy whose request describes all services of the files.
-pub fn intent_of(deploy: &Deploy) -> Intent {
+pub fn deploy_intent(deploy: &Deploy) -> Intent {
     let services = deploy.project.services.iter();
     let unselected = services.filter(|(label, _)| !deploy.only.is_empty() && !deploy.only.contains(label));
 
@@ -34,20 +35,20 @@ pub fn intent_of(deploy: &Deploy) -> Intent {
 }
 
 /// Checks a planned command, and returns its warnings.
-pub async fn preview(core: &Core, command: &Command, intent: &Intent) -> Result<Vec<String>, Refused> {
+pub async fn check_dry_run(core: &Core, command: &Command, intent: &Intent) -> Result<Vec<String>, Refused> {
     let unrecorded = Box::pin(unrecorded_data(core, command, intent)).await?;
     check(core, command, intent, unrecorded)
 }
 
 /// Checks a command that is about to be proposed. The caller keeps the lock until the command is applied, so that two
 /// concurrent deploys cannot each add the only writer of a volume.
-pub async fn admit<'a>(
+pub async fn check_and_lock<'a>(
     core: &'a Core,
     command: &Command,
     intent: &Intent,
 ) -> Result<Option<MutexGuard<'a, ()>>, Refused> {
     let unrecorded = Box::pin(unrecorded_data(core, command, intent)).await?;
-    let lock = if may_add_mount(command) { Some(core.mount_changes.lock().await) } else { None };
+    let lock = if may_add_mount(command) { Some(core.mount_change_lock.lock().await) } else { None };
 
     check(core, command, intent, unrecorded)?;
     Ok(lock)
@@ -76,13 +77,13 @@ fn check(
 
 async fn unrecorded_data(core: &Core, command: &Command, intent: &Intent) -> Result<Vec<UnrecordedVolume>, Refused> {
     let overview = core.overview().await?;
-    let volumes = guard::unrecorded_volumes(overview.view(steady()), command, intent);
+    let volumes = guard::unrecorded_volumes(overview.view(monotonic_now()), command, intent);
     let measured = join_all(volumes.into_iter().map(|volume| keep_if_not_empty(core, volume))).await;
 
     Ok(measured.into_iter().flatten().collect())
 }
 
-/// Returns the volume unless it is empty. The last report decides if the node does not respond.
+/// Returns the volume unless it is empty. If the node does not respond, its last report is used.
 async fn keep_if_not_empty(core: &Core, volume: UnrecordedVolume) -> Option<UnrecordedVolume> {
     if volume.reported.content == Content::Data {
         return Some(volume);

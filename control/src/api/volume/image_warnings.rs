@@ -13,16 +13,16 @@ use tokio::time::timeout;
 use crate::api::image;
 use crate::core::Core;
 
-/// A webhook handles its next push only after this wait.
+/// How long to wait for a node to pull the images. A webhook handles its next push only after this wait.
 const PULL_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The warnings for a planned deploy.
-pub async fn of_plan(core: &Core, state: &State, put: &PutServices) -> Vec<String> {
+pub async fn for_planned_deploy(core: &Core, state: &State, put: &PutServices) -> Vec<String> {
     collect_warnings(core, state, updates(state, put)).await
 }
 
 /// The warnings for services that were just deployed. Waits until a node has pulled the images of those with data.
-pub async fn after_pull(core: &Core, services: &[ServiceName]) -> Vec<String> {
+pub async fn collect_after_pull(core: &Core, services: &[ServiceName]) -> Vec<String> {
     // A linearizable read ensures that the state includes the deploy.
     if services.is_empty() || core.read().await.is_err() {
         return Vec::new();

@@ -1,8 +1,8 @@
 //! Creates a volume with initial content, from the client or from another Docker volume on a node.
 //!
 //! The content is written to a Docker volume with a unique name, and one log entry then makes it the volume's first copy,
-//! unless the volume exists by then. Only an earlier seed that no service has mounted is replaced. No container can
-//! therefore see a partial copy, and no written data is lost.
+//! unless the volume exists by then. Only earlier initial content (a seed) that no service has mounted is replaced. No
+//! container can therefore see a partial copy, and no written data is lost.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -17,7 +17,7 @@ use orca_model::id::NodeId;
 use orca_model::spec::Service;
 use orca_model::volume::Location;
 use orca_wire::Stream;
-use orca_wire::cause::chain;
+use orca_wire::cause::error_chain;
 use orca_wire::message::client::Refused;
 use orca_wire::message::seed::SeedMessage;
 use orca_wire::message::volume::{FoundVolumes, NodeVolume, Seed, TransferReply, TransferRpc};
@@ -27,17 +27,17 @@ use tokio::time::timeout;
 use tracing::warn;
 
 use crate::auth::{self, Caller, Object, Verb};
-use crate::clock::steady;
-use crate::core::{Core, Items, version};
-use crate::refusal::{conflict, failed};
+use crate::clock::monotonic_now;
+use crate::core::{Core, ItemStream, find_node, version};
+use crate::refusal::{conflict, operation_failed};
 use crate::volume::relay;
 use crate::volume::relay::{FREE_BYTES_MIN, Transfer};
 
-/// An engine lists its volumes in milliseconds.
+/// The timeout for a node to list its Docker volumes, which normally takes milliseconds.
 const FIND_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Looks for Docker volumes on every node.
-pub async fn find(core: &Core, caller: &Caller, names: &BTreeSet<String>) -> Result<Items<FoundVolumes>, Refused> {
+pub async fn find(core: &Core, caller: &Caller, names: &BTreeSet<String>) -> Result<ItemStream<FoundVolumes>, Refused> {
     core.authorize(caller, Verb::Plan, Object::from(caller.project.as_ref()))?;
     let state = core.read().await?;
     VOLUME_COMMANDS.check(state.version).map_err(|error| version::unsupported(core, error))?;
@@ -63,8 +63,8 @@ async fn find_on(core: &Core, id: NodeId, node: String, names: &BTreeSet<String>
     }
     let names = match timeout(FIND_TIMEOUT, relay::request(core, id, TransferRpc::Find(names.clone()))).await {
         Ok(Ok(TransferReply::Found { names })) => Ok(names),
-        Ok(Ok(_)) => Err(relay::unexpected_reply(&node)),
-        Ok(Err(reason)) => Err(reason),
+        Ok(Ok(_)) => Err(relay::unexpected_reply(&node).to_string()),
+        Ok(Err(error)) => Err(error_chain(&error)),
         Err(_) => Err(format!("{node} has not responded")),
     };
     FoundVolumes { node, names }
@@ -91,7 +91,7 @@ async fn create(core: &Core, caller: &Caller, request: &Seed, client: &mut Strea
         return Err(conflict(format!("volume {volume} already exists"), "deploy again to use its current data"));
     }
 
-    let from = source.as_ref().map(|source| crate::core::find_node(&state, &source.node)).transpose()?;
+    let from = source.as_ref().map(|source| find_node(&state, &source.node)).transpose()?;
     let node = choose_node(core, volume, services, from).await?;
     let location = unique_location(volume);
     let seed_command = |is_complete| {
@@ -101,7 +101,7 @@ async fn create(core: &Core, caller: &Caller, request: &Seed, client: &mut Strea
     let rpc = TransferRpc::Receive(vec![(volume.clone(), location.clone())]);
     let created = match copy(core, from.zip(source.as_ref()), (node, rpc), client).await {
         Ok(bytes) => core.propose(caller, seed_command(true)).await.map(|_| bytes),
-        Err(reason) => Err(failed(reason)),
+        Err(refused) => Err(refused),
     };
 
     // This changes nothing if the first entry was committed after all.
@@ -121,7 +121,7 @@ pub(super) async fn choose_node(
     preferred: Option<NodeId>,
 ) -> Result<NodeId, Refused> {
     let overview = core.overview().await?;
-    seed::node(overview.view(steady()), &volume.project, services, preferred).map_err(|refused| {
+    seed::node(overview.view(monotonic_now()), &volume.project, services, preferred).map_err(|refused| {
         let reasons: Vec<String> =
             refused.iter().map(|(id, reason)| format!("{}: {reason}", overview.state.node_name(*id))).collect();
         let message = format!("no node can run all services of volume {volume} ({})", reasons.join("; "));
@@ -142,11 +142,11 @@ async fn copy(
     source: Option<(NodeId, &NodeVolume)>,
     (to, receive): (NodeId, TransferRpc),
     client: &mut Stream,
-) -> Result<u64, String> {
+) -> Result<u64, Refused> {
     let node = core.raft.state().node_name(to);
     let prepare = TransferRpc::Prepare { volumes: BTreeMap::new(), replicas: Vec::new(), secrets: BTreeMap::new() };
     let TransferReply::Prepared { free_bytes, .. } = relay::request(core, to, prepare).await? else {
-        return Err(relay::unexpected_reply(&node));
+        return Err(relay::unexpected_reply(&node).into());
     };
     let bytes_max = free_bytes.saturating_sub(FREE_BYTES_MIN);
 
@@ -159,14 +159,14 @@ async fn copy(
 
     let mut target = Transfer::open(core, to, receive).await?;
     client.allow_long_pauses();
-    client.send(&SeedMessage::Started { node }).await.map_err(|error| chain(&error))?;
+    client.send(&SeedMessage::Started { node }).await.map_err(|error| operation_failed(error_chain(&error)))?;
 
     let Some(mut sender) = sender else {
-        return relay::seed(("the client", &mut client.receiver), &mut target, bytes_max).await;
+        return Ok(relay::copy_initial_content(("the client", &mut client.receiver), &mut target, bytes_max).await?);
     };
     let cancelled = client.closed();
     tokio::select! {
-        copied = relay::seed(sender.incoming(), &mut target, bytes_max) => copied,
-        () = cancelled => Err("the client disconnected".to_owned()),
+        copied = relay::copy_initial_content(sender.name_and_receiver(), &mut target, bytes_max) => Ok(copied?),
+        () = cancelled => Err(operation_failed("the client disconnected".to_owned())),
     }
 }

@@ -17,10 +17,10 @@ use tokio::sync::mpsc;
 use super::{JsonResult, ServicePath, json_response, ndjson_response, optional_json, service_name};
 use crate::api::{backup, volume};
 use crate::auth::Caller;
-use crate::core::{Core, Items};
+use crate::core::{Core, ItemStream};
 use crate::http::body::{BufferedBody, JsonBody};
 use crate::http::problem::{Authenticated, PathParams, Problem, QueryParams};
-use crate::refusal::{failed, invalid};
+use crate::refusal::{invalid_request, operation_failed};
 
 type StepsResult = Result<Response, Problem>;
 
@@ -126,7 +126,7 @@ pub async fn restore(
 ) -> StepsResult {
     let NewRestore { snapshot, node, force } = optional_json(&body)?;
     if force && node.is_none() {
-        return Err(invalid("`force` requires `node`".to_owned(), None).into());
+        return Err(invalid_request("`force` requires `node`".to_owned(), None).into());
     }
     let target = node.map(|node| RestoreTarget { node, force });
     let steps = backup::restore(&core, &caller, service_name(path), snapshot, target)?;
@@ -145,7 +145,7 @@ pub async fn remove_volume(
 ) -> JsonResult {
     if !retained && (node.is_some() || generation.is_some()) {
         let message = "`node` and `generation` select retained copies".to_owned();
-        return Err(invalid(message, Some("add `retained=true`")).into());
+        return Err(invalid_request(message, Some("add `retained=true`")).into());
     }
     let scope = match retained {
         true => DeletionScope::Retained { node: node.as_deref(), generation },
@@ -186,7 +186,7 @@ pub async fn move_volume(
 async fn stream_steps<T: Serialize + Send + 'static>(
     core: Arc<Core>,
     caller: Caller,
-    mut steps: Items<T>,
+    mut steps: ItemStream<T>,
     failure_message: fn(&T) -> Option<String>,
 ) -> StepsResult {
     let first = steps.recv().await.transpose()?;
@@ -199,7 +199,7 @@ async fn stream_steps<T: Serialize + Send + 'static>(
 /// repeated as the final error. Otherwise a script would take the response for a success.
 async fn relay_steps<T>(
     first: Option<T>,
-    mut rest: Items<T>,
+    mut rest: ItemStream<T>,
     sender: mpsc::Sender<Result<T, Refused>>,
     failure_message: fn(&T) -> Option<String>,
 ) {
@@ -219,7 +219,7 @@ async fn relay_steps<T>(
 
     if let Some(message) = first_failure {
         // The client may have disconnected.
-        let _ = sender.send(Err(failed(message))).await;
+        let _ = sender.send(Err(operation_failed(message))).await;
     }
 }
 
@@ -231,12 +231,12 @@ fn backup_failure(step: &BackupStep) -> Option<String> {
         BackupStep::Drilled { volume, drill } => drill.reason.as_ref().map(|why| format!("{volume}: {why}")),
         BackupStep::StateDrilled(drill) => drill.reason.as_ref().map(|why| format!("the cluster state: {why}")),
         BackupStep::Note(_)
-        | BackupStep::Working
+        | BackupStep::KeepAlive
         | BackupStep::Progress { .. }
         | BackupStep::Created(_)
         | BackupStep::Listed(_)
         | BackupStep::Staged(_)
-        | BackupStep::Spare { .. }
+        | BackupStep::StagedLocation { .. }
         | BackupStep::Restored(_)
         | BackupStep::StateCreated(_)
         | BackupStep::StatesListed(_) => None,

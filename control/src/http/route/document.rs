@@ -19,7 +19,7 @@ fn document() -> Value {
         "info": { "title": "Orca", "version": env!("CARGO_PKG_VERSION"), "description": DESCRIPTION },
         "paths": paths,
         "components": {
-            "schemas": schema::named(),
+            "schemas": schema::all_schemas(),
             "securitySchemes": {
                 "token": { "type": "http", "scheme": "bearer" },
                 "signature": { "type": "apiKey", "in": "header", "name": "X-Hub-Signature-256" },
@@ -36,11 +36,11 @@ fn operation(route: &Route) -> Value {
     let path_parameters = path_parameters
         .map(|name| json!({ "name": name, "in": "path", "required": true, "schema": path_parameter(name) }));
     let query_parameters = route.query.iter().map(|(name, type_name, text)| {
-        json!({ "name": name, "in": "query", "required": false, "description": text, "schema": schema::of_type(type_name) })
+        json!({ "name": name, "in": "query", "required": false, "description": text, "schema": schema::for_type(type_name) })
     });
     let parameters: Vec<Value> = path_parameters.chain(query_parameters).collect();
 
-    let security = match (route.open, route.signed) {
+    let security = match (route.is_public, route.is_signed) {
         (true, _) => json!([]),
         (false, true) => json!([{ "signature": [] }]),
         (false, false) => json!([{ "token": [] }]),
@@ -64,12 +64,12 @@ fn operation(route: &Route) -> Value {
 fn content(types: &[(&str, &str)]) -> Map<String, Value> {
     types
         .iter()
-        .map(|&(media, type_name)| (media.to_owned(), json!({ "schema": schema::of_type(type_name) })))
+        .map(|&(media, type_name)| (media.to_owned(), json!({ "schema": schema::for_type(type_name) })))
         .collect()
 }
 
 fn path_parameter(name: &str) -> Value {
-    schema::of_type(match name {
+    schema::for_type(match name {
         "project" | "service" | "volume" => "Label",
         "name" => "SecretVariable",
         "id" => "TokenId",
@@ -88,7 +88,7 @@ fn the_committed_document_is_up_to_date() {
 
 #[test]
 fn every_referenced_schema_is_defined() {
-    let schemas = schema::named();
+    let schemas = schema::all_schemas();
     for part in document().to_string().split("#/components/schemas/").skip(1) {
         let name = part.split('"').next().unwrap();
         assert!(schemas.contains_key(name), "{name} is not defined; add it in schema.rs");

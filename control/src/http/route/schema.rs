@@ -42,16 +42,16 @@ const VARIANTS: &[(&str, &[&str])] = &[
 ];
 
 /// All named schemas. A type that occurs in both requests and responses is described as in a response.
-pub fn named() -> Schemas {
+pub fn all_schemas() -> Schemas {
     let mut schemas = requests();
     schemas.extend(responses());
     schemas
 }
 
 /// The schema of a type in the notation of the route table.
-pub fn of_type(text: &str) -> Value {
+pub fn for_type(text: &str) -> Value {
     if let Some(item) = text.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')) {
-        return json!({ "type": "array", "items": of_type(item) });
+        return json!({ "type": "array", "items": for_type(item) });
     }
     match text {
         "string" | "integer" | "boolean" => json!({ "type": text }),
@@ -133,9 +133,9 @@ fn name_service_outcomes(schemas: &mut Schemas) {
             _ => continue,
         };
         if let Some(fields) = fields {
-            schemas.insert(fields.to_owned(), std::mem::replace(&mut variant["properties"][&tag], of_type(fields)));
+            schemas.insert(fields.to_owned(), std::mem::replace(&mut variant["properties"][&tag], for_type(fields)));
         }
-        schemas.insert(name.to_owned(), std::mem::replace(variant, of_type(name)));
+        schemas.insert(name.to_owned(), std::mem::replace(variant, for_type(name)));
     }
     schemas.insert("ServiceOutcome".to_owned(), outcome);
 }
@@ -190,7 +190,7 @@ fn simplify(schema: &mut Schema) {
 
 #[test]
 fn no_two_types_have_the_same_schema_name() {
-    let schemas = named();
+    let schemas = all_schemas();
     // schemars appends a number to a name that is taken.
     for name in schemas.keys() {
         assert!(!schemas.contains_key(&format!("{name}2")), "give one {name} a `schemars(rename)` attribute");
@@ -199,7 +199,7 @@ fn no_two_types_have_the_same_schema_name() {
 
 #[test]
 fn only_requests_may_omit_nullable_fields() {
-    let schemas = named();
+    let schemas = all_schemas();
     assert_eq!(schemas["NewToken"]["required"], json!(["name", "role"]));
     assert_eq!(schemas["Pulling"]["required"], json!(["bytes", "total"]));
     assert_eq!(schemas["Changed"]["required"], json!(["generation"]));

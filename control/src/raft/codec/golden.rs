@@ -8,10 +8,10 @@ use orca_cluster::apply::Apply as _;
 use orca_config::toml;
 use orca_config::toml::SourceFile;
 use orca_model::command::put::PutServices;
-use orca_model::command::{Announcement, Applied, Command};
+use orca_model::command::{Announcement, Command, CommandResult};
 use orca_model::event::{Actor, EventKind};
 use orca_model::limit::Limits;
-use orca_model::secret::{Ciphertext, DataKeyId, Opaque, Scope, SealedDataKey, SealedValue, SecretName};
+use orca_model::secret::{Ciphertext, DataKeyId, OpaqueBytes, Scope, SealedDataKey, SealedValue, SecretName};
 use orca_model::spec::{Project, Settings, Source, check};
 use orca_model::time::Timestamp;
 use orca_model::webhook::WebhookUpdate;
@@ -47,7 +47,7 @@ fn change() -> orca_model::command::Entry {
 }
 
 fn ciphertext() -> Ciphertext {
-    Ciphertext { nonce: Opaque(vec![1, 2]), bytes: Opaque(vec![3, 4]) }
+    Ciphertext { nonce: OpaqueBytes(vec![1, 2]), bytes: OpaqueBytes(vec![3, 4]) }
 }
 
 /// Commands that came after the first version: one of each, with a secret's ciphertext in it.
@@ -119,7 +119,7 @@ fn ballot() -> Ballot {
 }
 
 fn request(body: RequestBody) -> Request {
-    Request { to: RaftId(5), ask: body }
+    Request { to: RaftId(5), body }
 }
 
 /// A name, the current encoding, and a function that decodes bytes and encodes them again.
@@ -154,10 +154,10 @@ fn samples() -> Vec<Sample> {
         sample("request-vote", request(RequestBody::Vote(ballot()))),
         sample("request-snapshot", request(RequestBody::Snapshot { vote: VOTE, snapshot: Box::new(snapshot()) })),
         sample("request-transfer", request(RequestBody::Transfer { from: VOTE, to: RaftId(5), last: Some(LOG_ID) })),
-        sample("response-append-all", Response::Append(Appended::All)),
-        sample("response-append-upto", Response::Append(Appended::Upto(Some(LOG_ID)))),
-        sample("response-append-conflict", Response::Append(Appended::Conflict)),
-        sample("response-append-higher-vote", Response::Append(Appended::HigherVote(VOTE))),
+        sample("response-append-all", Response::Append(AppendResult::All)),
+        sample("response-append-upto", Response::Append(AppendResult::Upto(Some(LOG_ID)))),
+        sample("response-append-conflict", Response::Append(AppendResult::Conflict)),
+        sample("response-append-higher-vote", Response::Append(AppendResult::HigherVote(VOTE))),
         sample("response-vote", Response::Vote { vote: VOTE, granted: true, last: Some(LOG_ID) }),
         sample("response-snapshot", Response::Snapshot { vote: VOTE }),
         sample("response-transferred", Response::Transferred { accepted: true }),
@@ -247,7 +247,7 @@ fn stricter_validation_does_not_prevent_the_store_from_opening() {
         let entry = orca_model::command::Entry { command, ..change() };
         let stored = encode(&Entry { term: 1, index, payload: Payload::Change(entry.into()) });
         let Payload::Change(entry) = decode::<Entry>(&stored).unwrap().payload else { panic!("it was a change") };
-        assert!(matches!(state.apply(index, entry.into_entry()), Applied::Done { .. }));
+        assert!(matches!(state.apply(index, entry.into_entry()), CommandResult::Done { .. }));
     }
 
     let snapshot = Snapshot { state: state.clone(), ..snapshot() };
@@ -263,14 +263,14 @@ fn an_entry_is_stored_and_forwarded_with_the_fields_that_this_build_does_not_kno
     assert_eq!(encode(&Entry::from(stored.clone())), received);
 
     let append = RequestBody::Append { vote: VOTE, previous: None, committed: None, entries: vec![stored.into()] };
-    let RequestBody::Append { entries, .. } = decode::<Request>(&encode(&request(append))).unwrap().ask else {
+    let RequestBody::Append { entries, .. } = decode::<Request>(&encode(&request(append))).unwrap().body else {
         panic!()
     };
     assert_eq!(encode(&entries[0]), received);
 }
 
 #[test]
-fn every_frame_with_a_version_raise_has_a_format_that_older_releases_reject() {
+fn older_releases_reject_every_frame_that_raises_the_cluster_version() {
     let command = Command::RaiseVersion { parent: State::default().generation, to: ClusterVersion::V2 };
     let raise = orca_model::command::Entry { command, ..change() };
     let mut state = State::default();
@@ -297,7 +297,7 @@ fn a_membership_with_an_unknown_voter_is_rejected() {
     let mut invalid = membership();
     invalid.voters[0].insert(RaftId(77));
     let refused = RaftMembership::try_from(invalid).unwrap_err();
-    assert!(matches!(refused, CodecError::Contradiction { what: "membership", .. }), "{refused}");
+    assert!(matches!(refused, CodecError::Contradiction { subject: "membership", .. }), "{refused}");
 }
 
 fn mutate_bytes(bytes: &mut Vec<u8>, mutations: &[(usize, u8, u8)]) {
@@ -326,7 +326,7 @@ proptest! {
         match reencode(&mutated) {
             // Truncating and appending can reproduce the original.
             Ok(_) => prop_assert!(mutated == original, "{name} was corrupted without an error"),
-            Err(CodecError::Damaged { .. }) => {}
+            Err(CodecError::Corrupt { .. }) => {}
             Err(other) => prop_assert!(false, "{name}: {other}"),
         }
     }

@@ -17,16 +17,15 @@ const LIMITS: Limits = Limits { timeout: Duration::from_secs(5), bytes: 16 << 10
 const ADDRESSES_MAX: usize = 32;
 
 /// Whether every address of the host serves this cluster's check. With `target`, only that address is checked.
-pub async fn passes(client: &Client, state: &State, host: &str, target: Option<SocketAddr>) -> bool {
+pub async fn is_reachable(client: &Client, state: &State, host: &str, target: Option<SocketAddr>) -> bool {
     let Some(challenge) = reachability::challenge(state) else { return false };
     if let Some(target) = target {
-        return all_serve(client, host, &[target], &challenge).await;
+        return all_serve_challenge(client, host, &[target], &challenge).await;
     }
 
     let addresses = resolve(host).await;
     // Any deployer can choose a domain, which must not direct requests to other hosts of the private network.
-    let is_node = |address: IpAddr| state.nodes.values().any(|node| reachability::address(node) == Some(address));
-    if !addresses.iter().all(|address| is_public(*address) || is_node(*address)) {
+    if !addresses.iter().all(|address| is_public(*address) || is_node_address(state, *address)) {
         return false;
     }
 
@@ -34,7 +33,7 @@ pub async fn passes(client: &Client, state: &State, host: &str, target: Option<S
     let has_ipv4 = addresses.iter().any(IpAddr::is_ipv4);
     let addresses = addresses.into_iter().filter(|address| address.is_ipv4() || !has_ipv4);
     let addresses: Vec<SocketAddr> = addresses.map(|address| SocketAddr::new(address, 80)).collect();
-    all_serve(client, host, &addresses, &challenge).await
+    all_serve_challenge(client, host, &addresses, &challenge).await
 }
 
 /// The addresses of a host, or none if the lookup fails. Names for testing (RFC 6761) are not sent to the resolver.
@@ -49,7 +48,7 @@ pub async fn resolve(host: &str) -> Vec<IpAddr> {
     }
 }
 
-async fn all_serve(client: &Client, host: &str, addresses: &[SocketAddr], challenge: &Challenge) -> bool {
+async fn all_serve_challenge(client: &Client, host: &str, addresses: &[SocketAddr], challenge: &Challenge) -> bool {
     let path = format!("/.well-known/acme-challenge/{}", challenge.token);
     for address in addresses {
         let mut response = get(client, format!("http://{address}{path}"), Some(host)).await;
@@ -83,6 +82,10 @@ async fn get(client: &Client, url: String, host: Option<&str>) -> Option<Respons
     client.send(request, LIMITS).await.ok()
 }
 
+fn is_node_address(state: &State, address: IpAddr) -> bool {
+    state.nodes.values().any(|node| reachability::address(node) == Some(address))
+}
+
 #[cfg(test)]
 mod tests {
     use axum::Router;
@@ -111,12 +114,12 @@ mod tests {
     #[tokio::test]
     async fn every_address_must_serve_the_response_of_this_cluster() {
         let challenge = Challenge { token: "check".to_owned(), authorization: "check.1".to_owned() };
-        let ours = server("check.1").await;
+        let cluster_server = server("check.1").await;
         let other = server("check.2").await;
         let client = Client::new(None);
 
-        assert!(all_serve(&client, "shop.test", &[ours], &challenge).await);
-        assert!(!all_serve(&client, "shop.test", &[ours, other], &challenge).await);
-        assert!(!all_serve(&client, "shop.test", &[], &challenge).await);
+        assert!(all_serve_challenge(&client, "shop.test", &[cluster_server], &challenge).await);
+        assert!(!all_serve_challenge(&client, "shop.test", &[cluster_server, other], &challenge).await);
+        assert!(!all_serve_challenge(&client, "shop.test", &[], &challenge).await);
     }
 }

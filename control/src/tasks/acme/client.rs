@@ -12,10 +12,10 @@ use instant_acme::{BodyWrapper, BytesResponse, Error, HttpClient, Problem};
 use orca_model::time::Timestamp;
 use orca_outbound::{self as outbound, Limits};
 
-/// CAs sign while the request waits, and chains are a few KiB.
+/// The limits for one response. A CA may sign before it responds, and chains are a few KiB.
 const LIMITS: Limits = Limits { timeout: Duration::from_secs(30), bytes: 1 << 20 };
 
-/// The longest `Retry-After` that is honored, so that a wrong clock at the CA cannot cost a certificate.
+/// The longest `Retry-After` that is honored, so that a wrong clock at the CA cannot prevent a renewal.
 const RETRY_AFTER_MAX: Duration = Duration::from_secs(7 * 24 * 60 * 60);
 
 /// The reason that a request got no usable response.
@@ -26,7 +26,7 @@ pub enum AcmeError {
     #[error("{host} responded with {status}{}", .problem.as_ref().map_or_else(String::new, |problem| format!(": {}", problem_text(problem))))]
     Refused { host: String, status: StatusCode, problem: Option<Problem>, retry_at: Option<Timestamp> },
     #[error("`{0}` is not a valid CA URL; it must start with https://")]
-    Address(Uri),
+    InvalidUrl(Uri),
 }
 
 /// The user-facing text of a problem.
@@ -49,7 +49,7 @@ impl Client {
     async fn send_request(&self, request: Request<BodyWrapper<Bytes>>) -> Result<BytesResponse, AcmeError> {
         let uri = request.uri();
         let Some(host) = uri.host().filter(|_| uri.scheme_str() == Some("https")).map(str::to_owned) else {
-            return Err(AcmeError::Address(outbound::without_credentials(uri)));
+            return Err(AcmeError::InvalidUrl(outbound::without_credentials(uri)));
         };
 
         let (parts, body) = request.into_parts();
@@ -61,7 +61,7 @@ impl Client {
         let response = self.0.send(Request::from_parts(parts, body), LIMITS).await?;
         // A bad request is returned to the caller, which may have to retry with another nonce.
         if response.status().as_u16() > 400 {
-            return Err(refused(&host, &response));
+            return Err(rejection_error(&host, &response));
         }
 
         let (parts, body) = response.into_parts();
@@ -69,7 +69,7 @@ impl Client {
     }
 }
 
-fn refused(host: &str, response: &Response<Bytes>) -> AcmeError {
+fn rejection_error(host: &str, response: &Response<Bytes>) -> AcmeError {
     let retry_after = response.headers().get(RETRY_AFTER).and_then(|after| after.to_str().ok());
     let retry_at = retry_after.and_then(|after| retry_at(after.trim(), SystemTime::now()));
     let problem = serde_json::from_slice(response.body()).ok();

@@ -1,5 +1,4 @@
-//! Publishes and removes the TXT records of DNS-01 challenges (RFC 8555, section 8.4). An error is a message for the
-//! operator and contains no credential.
+//! Publishes and removes the TXT records of DNS-01 challenges (RFC 8555, section 8.4).
 
 mod cloudflare;
 mod exec;
@@ -10,11 +9,13 @@ mod transport;
 use orca_model::spec::acme::{DnsProvider, DnsZone};
 use orca_model::spec::template::Template;
 use orca_outbound::Client;
+use orca_wire::cause::error_chain;
 use tracing::warn;
 use zeroize::Zeroizing;
 
 use self::cloudflare::Cloudflare;
 use self::rfc2136::Rfc2136;
+use super::error::{CredentialError, DnsError};
 
 /// The TTL for dynamic updates. It is short because a domain and its wildcard are validated in sequence under one record
 /// name, and the CA must not use a cached value.
@@ -31,8 +32,8 @@ impl Provider {
     pub fn new(
         zone: &DnsZone,
         client: Client,
-        secret: impl Fn(&Template) -> Result<Zeroizing<String>, String>,
-    ) -> Result<Provider, String> {
+        secret: impl Fn(&Template) -> Result<Zeroizing<String>, CredentialError>,
+    ) -> Result<Provider, DnsError> {
         Ok(match &zone.provider {
             DnsProvider::Cloudflare { token } => {
                 Provider::Cloudflare(Cloudflare::new(client, &zone.zone, secret(token)?))
@@ -45,7 +46,7 @@ impl Provider {
         })
     }
 
-    async fn add(&self, name: &str, value: &str) -> Result<(), String> {
+    async fn add(&self, name: &str, value: &str) -> Result<(), DnsError> {
         match self {
             Provider::Cloudflare(api) => Box::pin(api.add(name, value)).await,
             Provider::Rfc2136(server) => Box::pin(server.add(name, value, TTL)).await,
@@ -60,7 +61,7 @@ impl Provider {
             Provider::Exec(program) => Box::pin(exec::run(program, "cleanup", name, value)).await,
         };
         if let Err(error) = removed {
-            warn!(name, error, "cannot remove the TXT record of a DNS-01 challenge");
+            warn!(name, error = error_chain(&error), "cannot remove the TXT record of a DNS-01 challenge");
         }
     }
 }
@@ -69,23 +70,23 @@ impl Provider {
 /// the same pending challenge, and a late removal would delete the record that the new order depends on.
 pub struct TxtRecord {
     provider: Provider,
-    /// Without a final dot.
+    /// The record's name, without a final dot.
     pub name: String,
     pub value: String,
 }
 
 impl TxtRecord {
-    pub async fn add(provider: Provider, host: &str, value: String) -> Result<TxtRecord, String> {
+    pub async fn add(provider: Provider, host: &str, value: String) -> Result<TxtRecord, DnsError> {
         let name = format!("_acme-challenge.{}", host.trim_start_matches("*."));
         let record = TxtRecord { provider, name, value };
         let added = record.provider.add(&record.name, &record.value).await;
         match added {
             Ok(()) => Ok(record),
             Err(error) => {
-                let message = format!("cannot create the TXT record {}: {error}", record.name);
+                let error = DnsError::CreateRecord { name: record.name.clone(), source: Box::new(error) };
                 // A request that fails or times out may still have created the record.
                 record.remove().await;
-                Err(message)
+                Err(error)
             }
         }
     }

@@ -17,21 +17,24 @@ use orca_model::state::{Role, State};
 use orca_model::time::Timestamp;
 use orca_model::webhook::delivery::Commit;
 use orca_model::webhook::{
-    PushOutcome, PushResult, Relation, SyncTrigger, Webhook, WebhookTarget, check_deploy_needed,
+    CommitRelation, PushOutcome, PushResult, SyncTrigger, Webhook, WebhookTarget, check_deploy_needed,
 };
-use orca_wire::cause::chain;
+use orca_wire::cause::error_chain;
 use orca_wire::message::client::{Deploy, Reason, Refused, Response};
+use tokio::task::JoinError;
 use tokio::time::{sleep, timeout};
 
 use super::{
-    READ_PAUSES, handled, one_line, open_credential, record_outcome, retry_while_unavailable, with_image_warnings,
+    READ_PAUSES, error_on_one_line, open_credential, push_result, record_outcome, retry_while_unavailable,
+    with_image_warnings,
 };
 use crate::api::build::Build;
 use crate::api::deploy;
 use crate::auth::Caller;
 use crate::core::Core;
-use crate::git::{FetchRequest, Fetched, GitError, Mirror, Scratch, Tree, directory};
-use crate::webhook::caller;
+use crate::git::{FetchRequest, FetchedHead, GitError, Mirror, ScratchDir, Tree, mirrors_directory};
+use crate::refusal::blob_refusal;
+use crate::webhook::webhook_caller;
 
 /// The delays between retries of a push whose repository stayed unreadable. The last delay repeats. A host may be down
 /// for hours, and one that never recovers costs only an occasional request.
@@ -40,6 +43,28 @@ const UNREADABLE_PAUSES: [Duration; 4] =
 const UNREADABLE_PAUSE_MAX: Duration = Duration::from_secs(600);
 /// Maximum file errors to report. `orca plan` shows all.
 const PROBLEMS_MAX: usize = 3;
+
+/// The reason why the projects of a repository were not deployed, or only some of them.
+#[derive(Debug, thiserror::Error)]
+pub enum InfraError {
+    #[error("the webhook does not read a repository")]
+    NoRepository,
+    #[error(transparent)]
+    Git(#[from] GitError),
+    /// The configuration reader's errors, on one line.
+    #[error("{0}")]
+    InvalidFiles(String),
+    #[error("reading the files panicked: {0}")]
+    ReaderPanicked(JoinError),
+    #[error("nothing was deployed: {}", error_on_one_line(.0))]
+    Build(Refused),
+    #[error("nothing was deployed: {}", .errors.join("; "))]
+    Plan { errors: Vec<String> },
+    #[error("nothing was deployed: {0}")]
+    ModuleUpload(Refused),
+    #[error("{}; {summary}", .errors.join("; "))]
+    Deploy { errors: Vec<String>, summary: String },
+}
 
 /// A repository with projects, and the permissions for deploying them.
 pub struct InfraSource {
@@ -53,14 +78,14 @@ pub struct InfraSource {
 }
 
 /// Plans a push to the webhook's repository without deploying it. Returns the commit and a line for each change.
-pub async fn dry_run(core: &Core, id: &TokenId, webhook: &Webhook) -> Result<(Commit, Vec<String>), String> {
+pub async fn dry_run(core: &Core, id: &TokenId, webhook: &Webhook) -> Result<(Commit, Vec<String>), InfraError> {
     let WebhookTarget::Infra { path } = &webhook.target else {
-        return Err("the webhook does not read a repository".to_owned());
+        return Err(InfraError::NoRepository);
     };
 
-    let directory = directory(core).join(format!("test-{id}-{:x}", rand::random::<u64>()));
-    let scratch = Scratch(directory);
-    let mirror = Mirror::at(scratch.0.clone());
+    let directory = mirrors_directory(core).join(format!("test-{id}-{:x}", rand::random::<u64>()));
+    let scratch = ScratchDir(directory);
+    let mirror = Mirror::new(scratch.0.clone());
     let source = InfraSource {
         webhook: webhook.clone(),
         id: id.clone(),
@@ -69,9 +94,9 @@ pub async fn dry_run(core: &Core, id: &TokenId, webhook: &Webhook) -> Result<(Co
         trigger: SyncTrigger::Manual,
     };
 
-    let Fetched { commit, .. } = source.fetch(core, None).await.map_err(|error| chain(&error))?;
-    let tree = source.mirror.check_out(&commit, &webhook.repo).await.map_err(|error| chain(&error))?;
-    let caller = caller(id, webhook, Some(&commit));
+    let FetchedHead { commit, .. } = source.fetch(core, None).await?;
+    let tree = source.mirror.check_out(&commit, &webhook.repo).await?;
+    let caller = webhook_caller(id, webhook, Some(&commit));
     let config = Box::pin(source.build(core, &caller, tree, true)).await?;
     let plans = source.plan(core, &caller, &config).await?;
 
@@ -113,14 +138,15 @@ impl InfraSource {
 
         loop {
             let error = match Box::pin(self.sync(core, pushed)).await {
-                Ok(handled) => return Some(handled),
+                Ok(result) => return Some(result),
                 Err(error) => error,
             };
 
-            let outcome = format!("the push is pending and will be retried: {}", chain(&error));
+            let outcome = format!("the push is pending and will be retried: {}", error_chain(&error));
             if last_recorded.as_ref() != Some(&outcome) {
                 last_recorded = Some(outcome.clone());
-                record_outcome(core, Some(self.id.clone()), None, handled(None, PushOutcome::Failed, outcome)).await;
+                record_outcome(core, Some(self.id.clone()), None, push_result(None, PushOutcome::Failed, outcome))
+                    .await;
             }
 
             let pause = pauses.next().unwrap_or(UNREADABLE_PAUSE_MAX);
@@ -144,25 +170,25 @@ impl InfraSource {
 
     /// Deploys the head of the branch if it is due. Fails if the repository cannot be read.
     pub async fn sync(&self, core: &Core, pushed: Option<&Commit>) -> Result<PushResult, GitError> {
-        let Fetched { commit, relation, has_pushed } = self.fetch_pushed(core, pushed).await?;
+        let FetchedHead { commit, relation, has_pushed } = self.fetch_pushed(core, pushed).await?;
         if let Err(reason) = check_deploy_needed(self.trigger, relation, self.webhook.progress.has_failed()) {
             if let Some(pushed) = pushed
-                && relation == Relation::Same
+                && relation == CommitRelation::Same
                 && !has_pushed
             {
                 let pushed = pushed.short();
                 let name = &self.webhook.name;
                 let reason =
                     format!("the Git host does not have this commit on the branch; orca webhooks test {name} --deploy");
-                return Ok(handled(None, PushOutcome::Failed, format!("{pushed}: {reason}")));
+                return Ok(push_result(None, PushOutcome::Failed, format!("{pushed}: {reason}")));
             }
 
-            if matches!(relation, Relation::Precedes | Relation::Rewritten) {
+            if matches!(relation, CommitRelation::Precedes | CommitRelation::Rewritten) {
                 let commit = commit.short();
                 let name = &self.webhook.name;
                 let outcome = format!("{commit}: {reason}; to deploy it anyway: orca webhooks test {name} --deploy");
                 // A failure raises an alert. With a commit, it would also accept the rewritten history.
-                return Ok(handled(None, PushOutcome::Failed, outcome));
+                return Ok(push_result(None, PushOutcome::Failed, outcome));
             }
 
             let last = self.webhook.progress.last.as_ref();
@@ -170,25 +196,25 @@ impl InfraSource {
             if let Some(last) = last.filter(|last| last.commit.as_ref().is_some_and(|known| known.id == commit.id)) {
                 return Ok(last.clone());
             }
-            return Ok(handled(Some(&commit), PushOutcome::Ignored, format!("{}: {reason}", commit.short())));
+            return Ok(push_result(Some(&commit), PushOutcome::Ignored, format!("{}: {reason}", commit.short())));
         }
 
-        let caller = caller(&self.id, &self.webhook, Some(&commit));
+        let caller = webhook_caller(&self.id, &self.webhook, Some(&commit));
         let deployed = match self.mirror.check_out(&commit, &self.webhook.repo).await {
             Ok(tree) => Box::pin(self.deploy(core, &caller, tree)).await,
-            Err(error @ GitError::TooLarge) => Err(chain(&error)),
+            Err(error @ GitError::TooLarge) => Err(InfraError::Git(error)),
             Err(error) => return Err(error),
         };
 
         let (status, outcome) = match deployed {
             Ok(outcome) => (PushOutcome::Done, outcome),
-            Err(reason) => (PushOutcome::Failed, reason),
+            Err(error) => (PushOutcome::Failed, error_chain(&error)),
         };
-        Ok(handled(Some(&commit), status, format!("{}: {outcome}", commit.short())))
+        Ok(push_result(Some(&commit), status, format!("{}: {outcome}", commit.short())))
     }
 
     /// Fetches with retries: a host may not serve a commit that it has just announced yet, or may be briefly unreachable.
-    async fn fetch_pushed(&self, core: &Core, pushed: Option<&Commit>) -> Result<Fetched, GitError> {
+    async fn fetch_pushed(&self, core: &Core, pushed: Option<&Commit>) -> Result<FetchedHead, GitError> {
         for pause in READ_PAUSES {
             let fetched = self.fetch(core, pushed).await;
             let should_retry = match &fetched {
@@ -205,7 +231,7 @@ impl InfraSource {
         self.fetch(core, pushed).await
     }
 
-    async fn fetch(&self, core: &Core, pushed: Option<&Commit>) -> Result<Fetched, GitError> {
+    async fn fetch(&self, core: &Core, pushed: Option<&Commit>) -> Result<FetchedHead, GitError> {
         let state = core.raft.state();
         let rules = state.settings.gitops.clone().unwrap_or_default();
         let credential =
@@ -219,31 +245,32 @@ impl InfraSource {
     }
 
     /// The projects of a commit, as `orca deploy` would read them there.
-    async fn read(&self, tree: Arc<Tree>) -> Result<LoadedConfig, String> {
+    async fn read(&self, tree: Arc<Tree>) -> Result<LoadedConfig, InfraError> {
         let path = self.path.clone();
         let reading = tokio::task::spawn_blocking(move || {
             let root = format!("{}/", tree.root.display());
             read_files(&tree, path.as_deref()).map_err(|error| format_load_error(&error).replace(&root, ""))
         });
-        reading.await.map_err(|error| format!("reading the files panicked: {error}"))?
+        reading.await.map_err(InfraError::ReaderPanicked)?.map_err(InfraError::InvalidFiles)
     }
 
     /// Reads the projects of a commit and builds their images. A dry run only determines the images' names.
-    async fn build(&self, core: &Core, caller: &Caller, tree: Tree, dry_run: bool) -> Result<LoadedConfig, String> {
+    async fn build(&self, core: &Core, caller: &Caller, tree: Tree, dry_run: bool) -> Result<LoadedConfig, InfraError> {
         let tree = Arc::new(tree);
         let mut config = self.read(Arc::clone(&tree)).await?;
-        let failed = |refused: Refused| format!("nothing was deployed: {}", one_line(&refused));
 
         for (project, file) in config.projects.iter_mut().zip(&config.sources) {
             let directory = Path::new(&file.name).parent().unwrap_or(&tree.root);
             for service in project.services.values_mut() {
-                let build = Build::for_service(core, caller, &project.name, service, dry_run).await.map_err(failed)?;
+                let build = Build::for_service(core, caller, &project.name, service, dry_run)
+                    .await
+                    .map_err(InfraError::Build)?;
                 let Some(mut build) = build else { continue };
                 let built = match service.build.as_ref().is_some_and(|spec| spec.repo.is_some()) {
                     true => Box::pin(build.build_repository()).await,
                     false => Box::pin(build.build_directory(&tree, directory.to_owned())).await,
                 };
-                service.source = spec::Source::Image(built.map_err(failed)?.image);
+                service.source = spec::Source::Image(built.map_err(InfraError::Build)?.image);
             }
         }
         Ok(config)
@@ -255,7 +282,7 @@ impl InfraSource {
         core: &Core,
         caller: &Caller,
         config: &LoadedConfig,
-    ) -> Result<Vec<(Deploy, PutOutcome)>, String> {
+    ) -> Result<Vec<(Deploy, PutOutcome)>, InfraError> {
         let is_admin = self.webhook.role == Role::Admin && self.webhook.project.is_none();
         let mut planned = Vec::new();
         let mut errors = Vec::new();
@@ -283,17 +310,15 @@ impl InfraSource {
             }
         }
 
-        if errors.is_empty() { Ok(planned) } else { Err(format!("nothing was deployed: {}", errors.join("; "))) }
+        if errors.is_empty() { Ok(planned) } else { Err(InfraError::Plan { errors }) }
     }
 
-    async fn deploy(&self, core: &Core, caller: &Caller, tree: Tree) -> Result<String, String> {
+    async fn deploy(&self, core: &Core, caller: &Caller, tree: Tree) -> Result<String, InfraError> {
         let config = Box::pin(self.build(core, caller, tree, false)).await?;
         let planned = self.plan(core, caller, &config).await?;
 
         for (digest, bytes) in &config.modules {
-            upload_module(core, caller, digest, bytes)
-                .await
-                .map_err(|refused| format!("nothing was deployed: {refused}"))?;
+            upload_module(core, caller, digest, bytes).await.map_err(InfraError::ModuleUpload)?;
         }
 
         let mut changes = Vec::new();
@@ -328,7 +353,7 @@ impl InfraSource {
             false => format!("deployed {}", changes.join(", ")),
         };
         let summary = with_image_warnings(core, [vec![deployed], notes].concat().join("; "), &replaced).await;
-        if errors.is_empty() { Ok(summary) } else { Err(format!("{}; {summary}", errors.join("; "))) }
+        if errors.is_empty() { Ok(summary) } else { Err(InfraError::Deploy { errors, summary }) }
     }
 }
 
@@ -362,7 +387,7 @@ fn read_files(tree: &Tree, path: Option<&str>) -> Result<LoadedConfig, ConfigLoa
         return Err(load_error(message));
     }
 
-    orca_config::files::read(&found, ReadOptions { root: Some(&tree.root), not_a_module })
+    orca_config::files::read(&found, ReadOptions { root: Some(&tree.root), describe_invalid_module })
 }
 
 fn load_error(message: String) -> ConfigLoadError {
@@ -370,7 +395,7 @@ fn load_error(message: String) -> ConfigLoadError {
 }
 
 /// The description and the hint for a module file that is not WebAssembly.
-fn not_a_module(bytes: &[u8]) -> Option<(&'static str, &'static str)> {
+fn describe_invalid_module(bytes: &[u8]) -> Option<(&'static str, &'static str)> {
     match bytes.starts_with(b"version https://git-lfs") {
         true => Some(("a Git LFS pointer, not the file itself", "commit the module itself")),
         false => Some(("not WebAssembly", "commit the .wasm file that your build produces")),
@@ -386,10 +411,10 @@ fn format_load_error(error: &ConfigLoadError) -> String {
 }
 
 async fn upload_module(core: &Core, caller: &Caller, digest: &str, bytes: &[u8]) -> Result<(), Refused> {
-    if core.blobs.has(digest).map_err(crate::refusal::blob_refusal)? {
+    if core.blobs.has(digest).map_err(blob_refusal)? {
         return Ok(());
     }
     let mut upload = deploy::receive_module(core, caller, digest, bytes.len() as u64).await?;
-    upload.push(&Bytes::copy_from_slice(bytes)).await.map_err(crate::refusal::blob_refusal)?;
+    upload.push(&Bytes::copy_from_slice(bytes)).await.map_err(blob_refusal)?;
     deploy::store_module(core, upload).await.map(drop)
 }

@@ -19,19 +19,24 @@ use orca_model::webhook::delivery::Commit;
 use orca_model::webhook::pull_request::{Head, PreviewRules};
 use orca_model::webhook::repo::Repo;
 use orca_model::webhook::{PushOutcome, Webhook, WebhookTarget, WebhookUpdate};
-use orca_wire::cause::chain;
+use orca_wire::cause::error_chain;
 use orca_wire::message::client::{PreviewRequest, Refused, Response};
 use tokio::time::sleep;
 use tracing::info;
 
-use super::{READ_PAUSES, handled, one_line, open_credential, propose_until_committed, retry_while_unavailable};
+use super::{
+    READ_PAUSES, error_on_one_line, open_credential, propose_until_committed, push_result, retry_while_unavailable,
+};
 use crate::api::build::Build;
 use crate::api::preview;
 use crate::auth::Caller;
 use crate::core::Core;
-use crate::git::{FetchRequest, GitError, Mirror, Scratch, Tree, directory};
-use crate::refusal::{failed, invalid, refused};
-use crate::webhook::caller;
+use crate::git::{FetchRequest, GitError, Mirror, ScratchDir, Tree, mirrors_directory};
+use crate::refusal::{invalid_request, operation_failed, refusal_to_error};
+use crate::webhook::{check_encryption, webhook_caller};
+
+/// The name of each service's image.
+type ServiceImages = BTreeMap<Label, String>;
 
 /// The work for one pull request.
 struct PreviewUpdate<'a> {
@@ -52,13 +57,13 @@ pub fn check(state: &State, project: &Label, repo: &Repo, rules: &PreviewRules) 
         Ok(copied) => Some(copied.project.services),
         // These depend on the number, or on the previews that exist at the time.
         Err(PreviewError::Taken(_) | PreviewError::NameInUse { .. } | PreviewError::TooMany { .. }) => None,
-        Err(error) => return Err(refused(Refusal::Preview(error))),
+        Err(error) => return Err(refusal_to_error(Refusal::Preview(error))),
     };
 
     let mut built = built_services(state, project, repo, rules);
     built.retain(|service| copied.as_ref().is_none_or(|copied| copied.contains_key(&service.name)));
     if !built.is_empty() {
-        crate::webhook::check_encryption(state, repo)?;
+        check_encryption(state, repo)?;
     }
 
     let built = built.iter().map(|service| format!("{project}/{}: builds the pull request's commit", service.name));
@@ -66,13 +71,16 @@ pub fn check(state: &State, project: &Label, repo: &Repo, rules: &PreviewRules) 
     let lines: Vec<String> = built.chain(pulled).collect();
     if lines.is_empty() {
         let message = format!("no service of {project} is built from {repo}, so a pull request would change nothing");
-        return Err(invalid(message, Some("name the images that CI publishes: --image 'api=myorg/api:{commit}'")));
+        return Err(invalid_request(
+            message,
+            Some("name the images that CI publishes: --image 'api=myorg/api:{commit}'"),
+        ));
     }
     Ok(lines)
 }
 
 fn preview_name(rules: &PreviewRules, number: u64) -> Result<Label, Refused> {
-    rules.preview_name(number).map_err(|error| invalid(format!("the preview's name is invalid: {error}"), None))
+    rules.preview_name(number).map_err(|error| invalid_request(format!("the preview's name is invalid: {error}"), None))
 }
 
 fn preview_params(
@@ -109,7 +117,7 @@ pub async fn update_next(core: &Arc<Core>, id: &TokenId, webhook: &Webhook) {
     let Some((since, request)) = webhook.progress.pull_requests.next_pending() else { return };
     let number = request.number;
     let commit = request.head.as_ref().map(|head| &head.commit);
-    let caller = caller(id, webhook, commit);
+    let caller = webhook_caller(id, webhook, commit);
 
     let update = PreviewUpdate { core, caller: &caller, webhook, project, path: path.as_deref(), rules, number };
     let result = match &request.head {
@@ -119,10 +127,10 @@ pub async fn update_next(core: &Arc<Core>, id: &TokenId, webhook: &Webhook) {
 
     let (status, outcome) = match result {
         Ok(outcome) => (PushOutcome::Done, outcome),
-        Err(error) => (PushOutcome::Failed, one_line(&error)),
+        Err(error) => (PushOutcome::Failed, error_on_one_line(&error)),
     };
     info!(webhook = %id, number, outcome, "pull request processed");
-    let handled = handled(commit, status, format!("pull request {number}: {outcome}"));
+    let handled = push_result(commit, status, format!("pull request {number}: {outcome}"));
     propose_until_committed(core, &caller, WebhookUpdate::FinishPullRequest { id: id.clone(), number, since, handled })
         .await;
 }
@@ -136,7 +144,7 @@ impl PreviewUpdate<'_> {
 
         let state = core.raft.state();
         // Nothing is built for a preview that would be refused, or for a service that it omits.
-        let copied = copy(&state, &params).map_err(|error| refused(Refusal::Preview(error)))?.project.services;
+        let copied = copy(&state, &params).map_err(|error| refusal_to_error(Refusal::Preview(error)))?.project.services;
         let mut services = built_services(&state, self.project, &self.webhook.repo, rules);
         services.retain(|service| copied.contains_key(&service.name));
         params.images.extend(Box::pin(self.build(&services, head)).await?);
@@ -146,7 +154,9 @@ impl PreviewUpdate<'_> {
         let Response::Previewed { preview: info, .. } =
             Box::pin(retry_while_unavailable(|| preview::put(core, self.caller, request.clone()))).await?
         else {
-            return Err(failed("creating the preview returned an unexpected result; this is a bug in Orca".to_owned()));
+            return Err(operation_failed(
+                "creating the preview returned an unexpected result; this is a bug in Orca".to_owned(),
+            ));
         };
 
         let hosts = if info.hosts.is_empty() { String::new() } else { format!(" ({})", info.hosts.join(", ")) };
@@ -165,15 +175,15 @@ impl PreviewUpdate<'_> {
         Ok(format!("closed; removed {project}"))
     }
 
-    /// Returns the image of each service.
-    async fn build(&self, services: &[Service], head: &Head) -> Result<BTreeMap<Label, String>, Refused> {
+    /// Builds these services from the head of the pull request.
+    async fn build(&self, services: &[Service], head: &Head) -> Result<ServiceImages, Refused> {
         let mut images = BTreeMap::new();
         if services.is_empty() {
             return Ok(images);
         }
 
-        let scratch = Scratch(directory(self.core).join(format!("preview-{:x}", rand::random::<u64>())));
-        let tree = Arc::new(Box::pin(self.check_out(&Mirror::at(scratch.0.clone()), head)).await?);
+        let scratch = ScratchDir(mirrors_directory(self.core).join(format!("preview-{:x}", rand::random::<u64>())));
+        let tree = Arc::new(Box::pin(self.check_out(&Mirror::new(scratch.0.clone()), head)).await?);
 
         for service in services {
             let Some(mut build) = Build::for_service(self.core, self.caller, self.project, service, false).await?
@@ -189,13 +199,12 @@ impl PreviewUpdate<'_> {
 
     /// Fetches with retries: a host may not serve a commit that it has just announced yet, or may be briefly unreachable.
     async fn check_out(&self, mirror: &Mirror, head: &Head) -> Result<Tree, Refused> {
-        let unreadable = |error: GitError| failed(chain(&error));
         let state = self.core.raft.state();
         let repo = &self.webhook.repo;
         let branch = &head.branch;
         let rules = state.settings.gitops.clone().unwrap_or_default();
         let credential = self.webhook.credential.as_ref().map(|name| open_credential(self.core, &state, name));
-        let credential = credential.transpose().map_err(unreadable)?;
+        let credential = credential.transpose().map_err(git_failure)?;
         let request = FetchRequest { repo, branch, credential: credential.as_ref(), rules: &rules };
 
         let mut pauses = READ_PAUSES.into_iter();
@@ -205,14 +214,20 @@ impl PreviewUpdate<'_> {
                 (Ok(_) | Err(GitError::Fetch { .. } | GitError::Unresolved { .. }), Some(pause)) => sleep(pause).await,
                 (Ok(_), None) => {
                     let short = head.commit.short();
-                    return Err(failed(format!("the branch {branch} of {repo} does not have the commit {short}")));
+                    return Err(operation_failed(format!(
+                        "the branch {branch} of {repo} does not have the commit {short}"
+                    )));
                 }
-                (Err(error), _) => return Err(unreadable(error)),
+                (Err(error), _) => return Err(git_failure(error)),
             }
         }
 
-        Box::pin(mirror.check_out(&head.commit, repo)).await.map_err(unreadable)
+        Box::pin(mirror.check_out(&head.commit, repo)).await.map_err(git_failure)
     }
+}
+
+fn git_failure(error: GitError) -> Refused {
+    operation_failed(error_chain(&error))
 }
 
 #[cfg(test)]
@@ -220,7 +235,7 @@ mod tests {
     use orca_cluster::apply::Apply as _;
     use orca_config::toml::{SourceFile, project};
     use orca_model::command::put::PutServices;
-    use orca_model::command::{Applied, Command, Entry};
+    use orca_model::command::{Command, CommandResult, Entry};
     use orca_model::event::Actor;
     use orca_model::version::ClusterVersion;
 
@@ -231,10 +246,10 @@ mod tests {
         let shop = Label::new("shop").unwrap();
         let text = "[[service]]\nname = \"web\"\nimage = \"web:1\"\n".to_owned();
         let project = project(&SourceFile { name: "service.toml".to_owned(), text }, &shop).unwrap();
-        let command = Command::PutServices(PutServices::replacing(project));
+        let command = Command::PutServices(PutServices::replacing_project(project));
         let mut state = State { version: ClusterVersion::NEWEST, ..State::default() };
         let applied = state.apply(1, Entry { at: Timestamp::default(), actor: Actor::Orca, source: None, command });
-        assert!(matches!(applied, Applied::Done { .. }), "{applied:?}");
+        assert!(matches!(applied, CommandResult::Done { .. }), "{applied:?}");
         let deployed = state.services.get_mut(&"shop/web".parse().unwrap()).unwrap();
         deployed.revisions.values_mut().for_each(|record| record.spec.build = Some(Box::default()));
 

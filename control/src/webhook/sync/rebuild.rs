@@ -11,13 +11,15 @@ use orca_model::webhook::{PushOutcome, PushResult, Webhook};
 use orca_wire::message::client::{Deploy, Reason, Refused, Response};
 use tokio::time::sleep;
 
-use super::{PROPOSAL_PAUSE, READ_PAUSES, handled, one_line, retry_while_unavailable, with_image_warnings};
+use super::{
+    PROPOSAL_PAUSE, READ_PAUSES, error_on_one_line, push_result, retry_while_unavailable, with_image_warnings,
+};
 use crate::api::build::{Build, CommitSelector};
 use crate::api::deploy;
 use crate::auth::Caller;
 use crate::core::Core;
-use crate::refusal::{invalid, no_service};
-use crate::webhook::caller;
+use crate::refusal::{invalid_request, no_service};
+use crate::webhook::webhook_caller;
 
 /// Builds the latest announced commit of the service's repository, or the head of its branch, and deploys the image.
 pub async fn rebuild(
@@ -29,11 +31,11 @@ pub async fn rebuild(
 ) -> PushResult {
     // CI may have reported on an earlier commit again since the last push.
     let pushed = pushed.map(|pushed| webhook.progress.newest.as_ref().unwrap_or(pushed));
-    let builder = caller(id, webhook, pushed);
+    let builder = webhook_caller(id, webhook, pushed);
     let request = CommitSelector { pushed: pushed.map(|pushed| (pushed, &webhook.progress)), is_last_attempt: false };
     let (commit, missing, result) = match Box::pin(build_commit(core, &builder, name, request)).await {
         Ok((commit, missing, built)) => {
-            let deployer = caller(id, webhook, Some(&commit));
+            let deployer = webhook_caller(id, webhook, Some(&commit));
             (Some(commit), missing, Box::pin(deploy_image(core, &deployer, name, &built)).await)
         }
         Err(refused) => (pushed.cloned(), None, Err(refused)),
@@ -45,7 +47,7 @@ pub async fn rebuild(
             (PushOutcome::Done, with_image_warnings(core, outcome, slice::from_ref(name)).await)
         }
         Ok(false) => (PushOutcome::Done, format!("the source of {name} is unchanged")),
-        Err(refused) => (PushOutcome::Failed, format!("{name} was not deployed: {}", one_line(&refused))),
+        Err(refused) => (PushOutcome::Failed, format!("{name} was not deployed: {}", error_on_one_line(&refused))),
     };
     let (status, outcome) = match missing {
         Some(missing) => {
@@ -55,7 +57,7 @@ pub async fn rebuild(
     };
 
     let prefix = commit.as_ref().map(|commit| format!("{}: ", commit.short())).unwrap_or_default();
-    handled(commit.as_ref(), status, format!("{prefix}{outcome}"))
+    push_result(commit.as_ref(), status, format!("{prefix}{outcome}"))
 }
 
 /// Returns the commit, the announced commit if the branch lacks it, and the service's current specification with
@@ -68,7 +70,7 @@ async fn build_commit(
 ) -> Result<(Commit, Option<Commit>, Service), Refused> {
     let mut service = current_spec(&core.raft.state(), name)?;
     let build = Build::for_service(core, caller, &name.project, &service, false).await?;
-    let mut build = build.ok_or_else(|| invalid("it no longer has a build".to_owned(), None))?;
+    let mut build = build.ok_or_else(|| invalid_request("it no longer has a build".to_owned(), None))?;
 
     let mut pauses = READ_PAUSES.into_iter();
     let checkout = loop {
@@ -92,7 +94,7 @@ async fn deploy_image(core: &Core, caller: &Caller, name: &ServiceName, built: &
         let state = core.raft.state();
         let service = Service { source: built.source.clone(), ..current_spec(&state, name)? };
         if service.build != built.build {
-            return Err(invalid("its build settings changed during the build".to_owned(), None));
+            return Err(invalid_request("its build settings changed during the build".to_owned(), None));
         }
 
         let deploy = Deploy {

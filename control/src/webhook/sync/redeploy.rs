@@ -11,10 +11,10 @@ use orca_model::webhook::{PushOutcome, PushResult, Webhook};
 use orca_wire::message::client::{Reason, Refused, Response};
 use tokio::time::{Instant, timeout};
 
-use super::{ROLLOUT_TIMEOUT, handled, retry_while_unavailable, with_image_warnings};
+use super::{ROLLOUT_TIMEOUT, push_result, retry_while_unavailable, with_image_warnings};
 use crate::api::service;
 use crate::core::Core;
-use crate::webhook::caller;
+use crate::webhook::webhook_caller;
 
 /// Replaces the replicas with the image that the name resolves to now. Waits for a rollout in progress, which may have
 /// started before the push.
@@ -25,18 +25,18 @@ pub async fn redeploy(
     name: &ServiceName,
     commit: Option<&Commit>,
 ) -> PushResult {
-    let caller = caller(id, webhook, commit);
+    let caller = webhook_caller(id, webhook, commit);
     let deadline = Instant::now() + ROLLOUT_TIMEOUT;
 
     loop {
         match retry_while_unavailable(|| service::redeploy(core, &caller, name.clone())).await {
             Ok(Response::Revised { revision, .. }) => {
                 let (status, outcome) = redeploy_outcome(name, wait_for_pull(core, name, revision).await);
-                return handled(commit, status, with_image_warnings(core, outcome, slice::from_ref(name)).await);
+                return push_result(commit, status, with_image_warnings(core, outcome, slice::from_ref(name)).await);
             }
             Ok(_) => {
                 let (status, outcome) = redeploy_outcome(name, PullResult::Unchanged);
-                return handled(commit, status, outcome);
+                return push_result(commit, status, outcome);
             }
             Err(Refused { reason: Reason::Conflict, .. }) if Instant::now() < deadline && is_rolling(core, name) => {
                 let mut states = core.raft.watch();
@@ -46,7 +46,7 @@ pub async fn redeploy(
                 let _ = timeout(ROLLOUT_TIMEOUT, finished).await;
             }
             Err(refused) => {
-                return handled(commit, PushOutcome::Failed, format!("{name} was not redeployed: {refused}"));
+                return push_result(commit, PushOutcome::Failed, format!("{name} was not redeployed: {refused}"));
             }
         }
     }

@@ -218,7 +218,8 @@ impl Index {
 
     fn read(&self, id: &Id) -> RusticResult<IndexFile> {
         let json = self.cipher.decode_file(&self.store.read_full(FileType::Index, id)?).ok();
-        json.and_then(|json| serde_json::from_slice(&json).ok()).ok_or_else(|| store::corrupt(FileType::Index, id))
+        json.and_then(|json| serde_json::from_slice(&json).ok())
+            .ok_or_else(|| store::corruption_error(FileType::Index, id))
     }
 
     fn write(&mut self, content: Vec<u8>) -> RusticResult<()> {

@@ -102,8 +102,7 @@ fn header(blobs: &[Blob]) -> Vec<u8> {
             header.extend_from_slice(&length.get().to_le_bytes());
         }
         // `Id` exposes its bytes only as hexadecimal digits.
-        let digit = |digit: u8| if digit <= b'9' { digit - b'0' } else { digit - b'a' + 10 };
-        header.extend(id.to_hex().as_bytes().chunks_exact(2).map(|pair| digit(pair[0]) << 4 | digit(pair[1])));
+        header.extend(hex::decode(id.to_hex().as_str()).expect("an ID is formatted as hexadecimal digits"));
     }
     header
 }

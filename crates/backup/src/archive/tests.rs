@@ -160,7 +160,7 @@ fn a_file_that_is_replaced_by_a_larger_one_during_the_backup_is_not_truncated() 
 }
 
 #[test]
-fn a_backup_of_an_earlier_release_restores_with_a_report_of_wrong_sizes_and_shares_its_blobs() {
+fn a_legacy_backup_is_restored_with_a_size_warning_and_its_blobs_are_reused() {
     let fixture = Fixture::new();
     fs::write(fixture.path("volume/large"), random_bytes(1, 4 << 20)).unwrap();
     for name in ["grown", "was-empty"] {

@@ -84,7 +84,7 @@ fn a_lock_is_removed_only_if_it_is_stale() {
 }
 
 #[test]
-fn a_late_holder_refreshes_its_lock_unless_it_has_expired() {
+fn an_overdue_refresh_succeeds_unless_the_lock_has_expired() {
     let fixture = Fixture::new();
     let lock = fixture.acquire(Mode::Shared).unwrap();
     let initial_locks = fixture.locks();

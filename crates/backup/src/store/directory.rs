@@ -1,9 +1,9 @@
 //! A repository in a local directory. Writes are atomic: each file is written under a temporary name, synced, and
 //! renamed.
 
-use std::fs::{self, File, OpenOptions};
+use std::fs::{self, File};
 use std::io::{self, Write as _};
-use std::os::unix::fs::{DirBuilderExt as _, FileExt as _, OpenOptionsExt as _};
+use std::os::unix::fs::{DirBuilderExt as _, FileExt as _};
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
@@ -36,7 +36,7 @@ impl Directory {
                 Directory::collect_files(&entry.path(), files)?;
             } else if let Some(id) = entry.file_name().to_str().and_then(|name| name.parse::<Id>().ok()) {
                 // Another process may have removed it since the listing.
-                if let Some(metadata) = if_present(entry.metadata())? {
+                if let Some(metadata) = none_if_not_found(entry.metadata())? {
                     files.push((id, u32::try_from(metadata.len()).unwrap_or(u32::MAX)));
                 }
             }
@@ -45,29 +45,14 @@ impl Directory {
     }
 
     fn write(path: &Path, content: &BytesList) -> io::Result<()> {
-        let directory = path.parent().unwrap_or(path);
-        create_directory(directory)?;
-        let mut temporary_path = path.as_os_str().to_owned();
-        temporary_path.push("-tmp-");
-
-        let written = (|| {
-            let mut file =
-                OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&temporary_path)?;
-            content.slice().iter().try_for_each(|bytes| file.write_all(bytes))?;
-            file.sync_all()?;
-            fs::rename(&temporary_path, path)?;
-            File::open(directory)?.sync_all()
-        })();
-
-        if written.is_err() {
-            // A leftover temporary file is ignored because of its name.
-            let _ = fs::remove_file(&temporary_path);
-        }
-        written
+        create_directory(path.parent().unwrap_or(path))?;
+        orca_files::replace_with(path, orca_files::PRIVATE, |file| {
+            content.slice().iter().try_for_each(|bytes| file.write_all(bytes))
+        })
     }
 }
 
-fn if_present<T>(result: io::Result<T>) -> io::Result<Option<T>> {
+fn none_if_not_found<T>(result: io::Result<T>) -> io::Result<Option<T>> {
     match result {
         Ok(value) => Ok(Some(value)),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
@@ -133,7 +118,7 @@ impl WriteBackend for Directory {
     }
 
     fn remove(&self, file_type: FileType, id: &Id, _: bool) -> RusticResult<()> {
-        let removed = if_present(fs::remove_file(self.path(file_type, id)));
+        let removed = none_if_not_found(fs::remove_file(self.path(file_type, id)));
         removed.map(drop).map_err(|error| store::access_error("removed", &store::path(file_type, id), error))
     }
 }
@@ -148,7 +133,7 @@ impl Store for Directory {
 
     fn read_lock(&self, id: &Id) -> RusticResult<Option<Bytes>> {
         let path = store::lock_path(id);
-        let read = if_present(fs::read(self.root.join(&path)).map(Bytes::from));
+        let read = none_if_not_found(fs::read(self.root.join(&path)).map(Bytes::from));
         read.map_err(|error| store::access_error("read", &path, error))
     }
 
@@ -160,7 +145,7 @@ impl Store for Directory {
 
     fn remove_lock(&self, id: &Id) -> RusticResult<()> {
         let path = store::lock_path(id);
-        let removed = if_present(fs::remove_file(self.root.join(&path)));
+        let removed = none_if_not_found(fs::remove_file(self.root.join(&path)));
         removed.map(drop).map_err(|error| store::access_error("removed", &path, error))
     }
 }

@@ -19,7 +19,7 @@ use rustic_core::{BytesList, FileType, Id, ReadBackend, RusticResult, WriteBacke
 use rusty_s3::{Bucket, Credentials, S3Action, UrlStyle};
 use tokio::runtime::Handle;
 
-use self::retry::{Backoff, Failure};
+use self::retry::{Failure, RetryState};
 use crate::Access;
 use crate::store::{self, LOCKS, Store};
 
@@ -43,7 +43,7 @@ pub struct S3 {
     runtime: Handle,
     client: Client,
     has_responded: AtomicBool,
-    /// Set when a request has used up its retries, and cleared by a success. Cleaning up must not wait as long again.
+    /// Set when a request has used up its retries, and cleared by a success. While set, no request is retried.
     is_failing: AtomicBool,
     /// Waits between attempts.
     pub pause: fn(Duration),
@@ -97,7 +97,7 @@ impl S3 {
     /// Sends a request, and repeats it after transient errors. Each attempt is signed again.
     fn send_with_retries(&self, request: impl Fn() -> Request<Bytes>) -> Result<Response<Bytes>, S3Error> {
         let limits = Limits { timeout: REQUEST_TIMEOUT, bytes: BYTES_MAX };
-        let mut backoff = Backoff::default();
+        let mut retries = RetryState::default();
         let mut first_failure = None;
         loop {
             let response = self.runtime.block_on(self.client.send(request(), limits));
@@ -112,7 +112,7 @@ impl S3 {
 
             let failure = self.classify(&error);
             let elapsed = first_failure.get_or_insert_with(Instant::now).elapsed();
-            match backoff.next_pause(failure, elapsed, rand::random()) {
+            match retries.next_pause(failure, elapsed, rand::random()) {
                 Some(pause) if !self.is_failing.load(Ordering::Relaxed) => (self.pause)(pause),
                 Some(_) | None => {
                     self.is_failing.fetch_or(failure != Failure::Permanent, Ordering::Relaxed);
@@ -166,7 +166,9 @@ impl S3 {
     /// The content of an object, or `None` if it does not exist.
     fn get(&self, key: &str) -> Result<Option<Bytes>, S3Error> {
         let action = self.bucket.get_object(Some(&self.credentials), key);
-        if_present(self.send_with_retries(|| request(Method::GET, &action, Bytes::new())).map(Response::into_body))
+        none_if_not_found(
+            self.send_with_retries(|| request(Method::GET, &action, Bytes::new())).map(Response::into_body),
+        )
     }
 
     fn put(&self, key: &str, body: &Bytes) -> Result<(), S3Error> {
@@ -188,7 +190,7 @@ impl S3 {
     /// Some servers respond with 404 if the object does not exist, as after an attempt whose response was lost.
     fn delete(&self, key: &str) -> Result<(), S3Error> {
         let action = self.bucket.delete_object(Some(&self.credentials), key);
-        if_present(self.send_with_retries(|| request(Method::DELETE, &action, Bytes::new()))).map(drop)
+        none_if_not_found(self.send_with_retries(|| request(Method::DELETE, &action, Bytes::new()))).map(drop)
     }
 
     fn read(&self, file_type: FileType, id: &Id, range: Option<(u32, u32)>) -> Result<Bytes, S3Error> {
@@ -219,7 +221,7 @@ fn request<'a>(method: Method, action: &impl S3Action<'a>, body: Bytes) -> Reque
     Request::builder().method(method).uri(uri.as_str()).body(body).expect("a URL is a URI")
 }
 
-fn if_present<T>(result: Result<T, S3Error>) -> Result<Option<T>, S3Error> {
+fn none_if_not_found<T>(result: Result<T, S3Error>) -> Result<Option<T>, S3Error> {
     match result {
         Ok(value) => Ok(Some(value)),
         Err(S3Error::Refused { status: StatusCode::NOT_FOUND, code, .. }) if code != "NoSuchBucket" => Ok(None),

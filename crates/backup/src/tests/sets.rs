@@ -18,7 +18,7 @@ impl Fixture {
     /// A request for the fixture's volume and `shop/wal`, labelled as prepared by a `before` command.
     fn two_volumes(&self) -> CreateRequest {
         let mut creation =
-            CreateRequest { copied: CopyConsistency::Prepared, pause: PAUSE, ..self.creation(HOST, &[]) };
+            CreateRequest { copied: CopyConsistency::Prepared, pause: PAUSE, ..self.create_request(HOST, &[]) };
         let volume = "shop/wal".parse().unwrap();
         creation.volumes.push(SetMember { volume, directory: self.path("wal"), lineage: None });
         creation
@@ -91,7 +91,7 @@ fn a_set_with_an_unreadable_volume_stores_no_snapshot() {
 #[test]
 fn a_volume_is_at_rest_only_if_no_container_appeared_during_the_backup() {
     let fixture = Fixture::in_directory();
-    let at_rest = CreateRequest { copied: CopyConsistency::AtRest, pause: PAUSE, ..fixture.creation(HOST, &[]) };
+    let at_rest = CreateRequest { copied: CopyConsistency::AtRest, pause: PAUSE, ..fixture.create_request(HOST, &[]) };
     fixture.create_set(at_rest.clone(), ScriptedWriters::default()).unwrap();
     fixture.create_set(at_rest, ScriptedWriters { before_pause: Some(Box::new(|| {})), on_resume: None }).unwrap();
     assert_eq!(
@@ -104,7 +104,7 @@ fn a_volume_is_at_rest_only_if_no_container_appeared_during_the_backup() {
 fn retention_keeps_the_last_backup_of_a_replaced_volume() {
     let fixture = Fixture::in_directory();
     let create = |id: Option<u64>| {
-        let mut creation = CreateRequest { copied: CopyConsistency::AtRest, ..fixture.creation(HOST, &[]) };
+        let mut creation = CreateRequest { copied: CopyConsistency::AtRest, ..fixture.create_request(HOST, &[]) };
         creation.volumes[0].lineage = id.map(|id| Lineage { id: VolumeId(id), generation: 1 });
         fixture.create_set(creation, ScriptedWriters::default()).unwrap().remove(0)
     };

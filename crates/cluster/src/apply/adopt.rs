@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 use std::mem::discriminant;
 use std::time::Duration;
 
-use orca_model::autoscale::{Autoscaled, ReplicaLoad, ScalingChange};
+use orca_model::autoscale::{AutoscaledCount, ReplicaLoad, ScalingChange};
 use orca_model::command::step::Step;
-use orca_model::command::{Announcement, Detail, Refusal};
+use orca_model::command::{Announcement, CommandDetail, Refusal};
 use orca_model::event::EventKind;
 use orca_model::gpu::GpuId;
 use orca_model::human::count;
@@ -16,8 +16,8 @@ use orca_model::report::traffic::TrafficBaseline;
 use orca_model::route::RouteKey;
 use orca_model::state::verification::Verification;
 use orca_model::state::{
-    Baseline, Deployed, Direction, LastRun, Outcome, Placement, PlacementState, Receipt, Rollout, RolloutFailure, Run,
-    RunOutcome, ScheduleRecord, Trial, Window,
+    Baseline, DeployedService, Direction, LastRun, Outcome, Placement, PlacementState, Receipt, Rollout,
+    RolloutFailure, Run, RunOutcome, ScheduleRecord, Trial, Window,
 };
 use orca_model::time::Timestamp;
 use orca_model::version::ClusterVersion;
@@ -35,7 +35,7 @@ impl Change<'_> {
         parent: Generation,
         steps: Vec<Step>,
         announcements: Vec<Announcement>,
-    ) -> Result<Option<Detail>, Refusal> {
+    ) -> Result<Option<CommandDetail>, Refusal> {
         if parent != self.state.generation {
             return Err(Refusal::StalePlan { planned: parent, now: self.state.generation });
         }
@@ -60,12 +60,12 @@ impl Change<'_> {
             Step::Volume { volume, step } => self.apply_volume_step(&volume, step),
             Step::Drain { replica } => self.drain(replica),
             Step::Stop { replica, erase } => self.stop(replica, erase),
-            Step::Cut { replica, connections } => self.record_cut_connections(replica, connections),
+            Step::CutConnections { replica, connections } => self.record_cut_connections(replica, connections),
             Step::StartMove { service, replica } => self.start_move(&service, replica),
             Step::EndMove { service, replica, failure } => self.end_move(&service, replica, failure),
             Step::Forget { replica } => self.forget(replica),
             Step::StartRollout { service, baseline } => self.record_baseline(&service, baseline),
-            Step::Pin { service, revision, digest } => self.pin_digest(&service, revision, &digest),
+            Step::PinImage { service, revision, digest } => self.pin_digest(&service, revision, &digest),
             Step::StartVerification { service, verification } => self.start_verification(&service, verification),
             Step::PassVerification { service } => self.pass_verification(&service),
             Step::StartTrial { service, trial } => self.start_trial(&service, trial),
@@ -74,10 +74,10 @@ impl Change<'_> {
             Step::Settle { service, receipt } => self.settle(&service, *receipt),
             Step::Complete { service, revision, after } => self.complete_receipt(&service, revision, after),
             Step::Recover { service } => self.recover(&service),
-            Step::Down { service } => self.set_down(&service, true),
-            Step::Up { service } => self.set_down(&service, false),
+            Step::MarkServiceDown { service } => self.set_down_status(&service, true),
+            Step::MarkServiceUp { service } => self.set_down_status(&service, false),
             Step::Schedule { service, next } => self.set_schedules(&service, next),
-            Step::Reset { service, cron, next } => self.reset_schedule(&service, &cron, next),
+            Step::ResetSchedule { service, cron, next } => self.reset_schedule(&service, &cron, next),
             Step::Run { service, cron, due, replica, next } => {
                 self.start_run(&service, &cron, Run { due, replica }, next)
             }
@@ -88,10 +88,10 @@ impl Change<'_> {
             Step::PlaceAttempt { service, number, node } => self.place_attempt(&service, number, node),
             Step::CancelAttempt { service, number, cancelled } => self.cancel_attempt(&service, number, cancelled),
             Step::EndAttempt { service, number, result } => self.end_attempt(&service, number, result),
-            Step::Clock { ahead, set } => self.set_clock(ahead, set),
-            Step::Route { route, service } => self.set_route(route, service),
+            Step::RecordClock { ahead, set } => self.set_clock(ahead, set),
+            Step::AssignRoute { route, service } => self.set_route(route, service),
             Step::Delete { service } => self.delete(&service),
-            Step::AnnouncePreview { project } => self.announce_preview(&project),
+            Step::AnnouncePreview { project } => self.announce_preview_expiry(&project),
             Step::EndPreview { project } => self.end_preview(&project),
             Step::ForgetPreview { project } => self.forget_preview(&project),
             Step::MarkNodeDead { node } => self.mark_dead(node),
@@ -105,7 +105,7 @@ impl Change<'_> {
         let deployed = self.deployed(service)?;
         let revision = deployed.template();
         if deployed.spec().writes_named_volume() {
-            deployed.home = Some(node);
+            deployed.data_node = Some(node);
         }
         self.assign_volumes(service, revision, node);
         self.place_revision(service, revision, node, state);
@@ -135,7 +135,7 @@ impl Change<'_> {
         let at = self.wall();
         let deployed = self.deployed(service)?;
         let change = ScalingChange { at, from: deployed.desired_replicas(), to: replicas, load };
-        deployed.autoscaled = Some(Autoscaled { replicas, last_change: Some(change) });
+        deployed.autoscaled = Some(AutoscaledCount { replicas, last_change: Some(change) });
         self.emit(EventKind::Scaled, Some(service), change.to_string());
         Some(())
     }
@@ -153,7 +153,7 @@ impl Change<'_> {
 
     fn erase(&mut self, service: &ServiceName, node: NodeId) -> Option<()> {
         let deployed = self.deployed(service)?;
-        deployed.home = None;
+        deployed.data_node = None;
         let revision = deployed.template();
         let replica = self.new_replica(service, revision, node, PlacementState::Stop { erase: true });
         let name = self.state.node_name(node);
@@ -185,7 +185,7 @@ impl Change<'_> {
         let has_exclusive_data = self.state.has_exclusive_data(&placement.service);
         let others = || self.state.placements_of(&placement.service).filter(|(id, _)| *id != replica);
         // No replica serves until the successor has its GPUs, so requests are held.
-        let yields_last_gpus = !placement.gpus.is_empty()
+        let hands_over_last_gpus = !placement.gpus.is_empty()
             && others().any(|(_, other)| other.shares_gpu_with(placement))
             && others().all(|(_, other)| other.state != PlacementState::Serve);
         let placement = self.state.placements.get_mut(&replica)?;
@@ -198,7 +198,7 @@ impl Change<'_> {
         let revision = placement.revision;
         let template = deployed.template();
         let stops_before_replacement =
-            deployed.spec().stops_before_replacement() || has_exclusive_data || yields_last_gpus;
+            deployed.spec().stops_before_replacement() || has_exclusive_data || hands_over_last_gpus;
         if let Some(rollout) = deployed.rollout.as_mut().filter(|_| stops_before_replacement && revision != template) {
             rollout.downtime_start = rollout.downtime_start.or(Some(self.at));
         }
@@ -209,7 +209,7 @@ impl Change<'_> {
             rollout.replaced += 1;
         }
 
-        self.hold_for_waiting_writers(&service);
+        self.hold_requests_of_waiting_writers(&service);
         self.emit(EventKind::RolloutStep, Some(&service), format!("{replica} ({revision}) is draining"));
         Some(())
     }
@@ -218,8 +218,8 @@ impl Change<'_> {
         let placement = self.state.placements.get_mut(&replica)?;
         let deployed = self.state.services.get_mut(&placement.service)?;
         placement.state = PlacementState::Stop { erase };
-        if erase && deployed.home == Some(placement.node) {
-            deployed.home = None;
+        if erase && deployed.data_node == Some(placement.node) {
+            deployed.data_node = None;
         }
         Some(())
     }
@@ -257,7 +257,7 @@ impl Change<'_> {
         let deployed = self.deployed(service)?;
         for record in deployed.revisions.values_mut().filter(|record| record.template == revision) {
             record.digest = Some(digest.to_owned());
-            // A pull found another image in a registry.
+            // A pull resolved the tag to a registry image, which supersedes the local one.
             if record.local.take_if(|local| local.content != digest).is_some() {
                 record.built_on.clear();
             }
@@ -299,7 +299,7 @@ impl Change<'_> {
             Some(receipt) => {
                 let expected = if receipt.was_ready { "stay healthy" } else { "become ready" };
                 deployed.rollout = None;
-                keep_receipt(deployed, *receipt);
+                append_receipt(deployed, *receipt);
                 self.forget_old_revisions(service);
                 format!("{target} did not {expected}: {}", failure.cause)
             }
@@ -323,7 +323,9 @@ impl Change<'_> {
         let (kind, text) = match receipt.outcome {
             // A revision that has never had a ready replica is not a rollback target. It is evaluated when it starts.
             Outcome::Done
-                if deployed.desired_replicas() == 0 && !deployed.is_proven() && deployed.spec().job.is_none() =>
+                if deployed.desired_replicas() == 0
+                    && !deployed.target_uses_settled_template()
+                    && deployed.spec().job.is_none() =>
             {
                 (EventKind::RolloutDone, format!("{revision} will run at the next start"))
             }
@@ -343,7 +345,7 @@ impl Change<'_> {
             }
         };
 
-        keep_receipt(deployed, receipt);
+        append_receipt(deployed, receipt);
         self.forget_old_revisions(service);
         self.emit(kind, Some(service), text);
         Some(())
@@ -363,9 +365,9 @@ impl Change<'_> {
         Some(())
     }
 
-    fn set_down(&mut self, service: &ServiceName, down: bool) -> Option<()> {
-        self.deployed(service)?.down = down;
-        let (kind, text) = match down {
+    fn set_down_status(&mut self, service: &ServiceName, is_down: bool) -> Option<()> {
+        self.deployed(service)?.is_down = is_down;
+        let (kind, text) = match is_down {
             true => (EventKind::ServiceDown, "no replica has been ready for a minute"),
             false => (EventKind::ServiceRecovered, "a replica has been ready again for a minute"),
         };
@@ -394,8 +396,8 @@ impl Change<'_> {
             let direction = if to > from { "forward" } else { "back" };
             let text = format!(
                 "the clock of this server was set {direction}, from {} to {}; deadlines are not affected",
-                from.to_minute(),
-                to.to_minute()
+                from.format_utc_minute(),
+                to.format_utc_minute()
             );
             self.emit(EventKind::ClockSet, None, text);
         }
@@ -406,7 +408,7 @@ impl Change<'_> {
         let record = self.schedule_record(service, cron)?;
         record.decided = record.decided.max(record.next);
         record.next = Some(next);
-        let text = format!("`{cron}`: the clock was set back; the next run is due at {}", next.to_minute());
+        let text = format!("`{cron}`: the clock was set back; the next run is due at {}", next.format_utc_minute());
         self.emit(EventKind::ScheduleSkipped, Some(service), text);
         Some(())
     }
@@ -459,7 +461,7 @@ impl Change<'_> {
                 (EventKind::ScheduleFailed, format!("may have started{on_replica}; its result is unknown: {reason}"))
             }
         };
-        let mut text = format!("`{cron}` due at {}: {summary}", due.to_minute());
+        let mut text = format!("`{cron}` due at {}: {summary}", due.format_utc_minute());
         record.last = Some(last);
         if is_repeated && at.since(record.last_reported_at) < REPEATED_OUTCOME_INTERVAL {
             record.unreported_runs += 1;
@@ -478,7 +480,7 @@ impl Change<'_> {
     fn set_route(&mut self, route: RouteKey, service: Option<ServiceName>) -> Option<()> {
         let before = match &service {
             Some(to) => self.state.routes.insert(route.clone(), to.clone()),
-            // The route may just have been deleted along with its holder.
+            // The route may just have been deleted along with the service that owned it.
             None => self.state.routes.remove(&route),
         };
 
@@ -494,10 +496,10 @@ impl Change<'_> {
     }
 
     fn delete(&mut self, service: &ServiceName) -> Option<()> {
-        // Erased volumes no longer have a home node.
+        // `data_node` is the node that stores the service's volumes. Unless they were erased, they outlive the service.
         let deployed = self.state.services.get(service)?;
         let is_erased = self.state.has_volume_records() && deployed.removal.is_some_and(|removal| removal.volumes);
-        if deployed.home.is_some() && !is_erased {
+        if deployed.data_node.is_some() && !is_erased {
             self.state.kept_volumes.insert(service.project.clone());
         }
         self.remember_mounts(service);
@@ -510,16 +512,16 @@ impl Change<'_> {
     fn mark_dead(&mut self, node: NodeId) -> Option<()> {
         let record = self.state.nodes.get_mut(&node)?;
         record.dead = true;
-        let text = format!("{} is unreachable; its replicas are being rescheduled", record.name);
-        self.emit(EventKind::NodeDead, None, text);
+        let name = record.name.clone();
+        self.emit_change(EventKind::NodeDead, &name, "is unreachable; its replicas are being rescheduled");
         Some(())
     }
 
     fn mark_alive(&mut self, node: NodeId) -> Option<()> {
         let record = self.state.nodes.get_mut(&node)?;
         record.dead = false;
-        let text = format!("{} is reachable again", record.name);
-        self.emit(EventKind::NodeAlive, None, text);
+        let name = record.name.clone();
+        self.emit_change(EventKind::NodeAlive, &name, "is reachable again");
         Some(())
     }
 
@@ -529,7 +531,7 @@ impl Change<'_> {
         Some(())
     }
 
-    fn deployed(&mut self, service: &ServiceName) -> Option<&mut Deployed> {
+    fn deployed(&mut self, service: &ServiceName) -> Option<&mut DeployedService> {
         self.state.services.get_mut(service)
     }
 
@@ -542,7 +544,7 @@ impl Change<'_> {
     }
 }
 
-fn keep_receipt(deployed: &mut Deployed, receipt: Receipt) {
+fn append_receipt(deployed: &mut DeployedService, receipt: Receipt) {
     if deployed.receipts.len() == RECEIPTS_KEPT {
         deployed.receipts.pop_front();
     }
@@ -551,7 +553,7 @@ fn keep_receipt(deployed: &mut Deployed, receipt: Receipt) {
 
 #[cfg(test)]
 mod tests {
-    use orca_model::command::{Applied, Command};
+    use orca_model::command::{Command, CommandResult};
     use orca_model::spec::{Host, Route};
     use orca_model::state::State;
 
@@ -563,10 +565,10 @@ mod tests {
         let mut state = State::default();
         let route = RouteKey(Route { host: Host::Any, path: "/x".to_owned() });
         for service in ["shop/old", "shop/new"] {
-            let steps = vec![Step::Route { route: route.clone(), service: Some(service.parse().unwrap()) }];
+            let steps = vec![Step::AssignRoute { route: route.clone(), service: Some(service.parse().unwrap()) }];
             let parent = state.generation;
-            let applied = apply(&mut state, Command::Adopt { parent, steps, announcements: Vec::new() });
-            assert!(matches!(applied, Applied::Done { .. }), "{applied:?}");
+            let applied = apply(&mut state, Command::ApplyPlan { parent, steps, announcements: Vec::new() });
+            assert!(matches!(applied, CommandResult::Done { .. }), "{applied:?}");
         }
         let events: Vec<&str> = state.events.iter().map(|event| event.text.as_str()).collect();
         assert_eq!(events, ["/x/* now routes to this service instead of shop/old"]);

@@ -1,21 +1,23 @@
 //! Records the results of backup operations.
 
-use orca_model::backup::{BackupFailure, BackupUpdate, Drill, FAILURE_MESSAGE_LENGTH_MAX, Schedulable, Snapshot};
-use orca_model::command::{Detail, Refusal};
+use orca_model::backup::{BackupFailure, BackupUpdate, Drill, FAILURE_MESSAGE_LENGTH_MAX, ScheduledOperation};
+use orca_model::command::{CommandDetail, Refusal};
 use orca_model::event::EventKind;
 use orca_model::spec::Settings;
+use orca_model::spec::backup::Repository;
 
 use super::Change;
 
-const STATE: &str = "the cluster state";
+const STATE_SUBJECT: &str = "the cluster state";
 
+/// The event for the result of a drill, which is a test restore of the latest backup.
 fn drill_event(subject: &str, drill: &Drill) -> (EventKind, String) {
     match drill {
         Drill { reason: Some(reason), .. } => {
             (EventKind::BackupFailed, format!("the backup of {subject} cannot be restored: {reason}"))
         }
         Drill { snapshot, took_ms, .. } => {
-            let created_at = snapshot.as_ref().map_or_else(String::new, |(_, at)| at.to_minute());
+            let created_at = snapshot.as_ref().map_or_else(String::new, |(_, at)| at.format_utc_minute());
             let secs = took_ms.div_ceil(1000);
             (EventKind::BackupDrilled, format!("{subject} is restorable as of {created_at}; restoring took {secs} s"))
         }
@@ -23,14 +25,14 @@ fn drill_event(subject: &str, drill: &Drill) -> (EventKind, String) {
 }
 
 impl Change<'_> {
-    pub(super) fn update_backups(&mut self, update: BackupUpdate) -> Result<Option<Detail>, Refusal> {
+    pub(super) fn update_backups(&mut self, update: BackupUpdate) -> Result<Option<CommandDetail>, Refusal> {
         let now = self.wall();
         let has_records = self.state.has_volume_records();
         let backups = &mut self.state.backups;
         match update {
             BackupUpdate::Written { node, repository } => _ = backups.written.insert(node, repository),
             BackupUpdate::Stopping(services) => backups.stopped = services,
-            BackupUpdate::Resume => self.resume_restored(),
+            BackupUpdate::Resume => self.restart_services_stopped_for_restore(),
             BackupUpdate::Key(key) => backups.key = Some(key),
             BackupUpdate::MarkHandled { operation: task, at } => _ = backups.handled_until.insert(task, at),
             BackupUpdate::Created(mut snapshot) => {
@@ -62,8 +64,10 @@ impl Change<'_> {
                 self.emit(kind, None, text);
             }
             BackupUpdate::Restored { service, snapshots } => {
-                let describe = |snapshot: &Snapshot| format!("{} of {}", snapshot.volume, snapshot.at.to_minute());
-                let restored: Vec<String> = snapshots.iter().map(describe).collect();
+                let restored: Vec<String> = snapshots
+                    .iter()
+                    .map(|snapshot| format!("{} of {}", snapshot.volume, snapshot.at.format_utc_minute()))
+                    .collect();
                 for snapshot in &snapshots {
                     if let Some(record) = backups.volumes.get_mut(&snapshot.volume) {
                         // Otherwise users would keep restoring the volume, overwriting newer data.
@@ -75,14 +79,14 @@ impl Change<'_> {
                 self.emit(EventKind::BackupRestored, Some(&service), format!("restored {}", restored.join(", ")));
             }
             BackupUpdate::StateCreated(backup) => {
-                let text = format!("{STATE} backed up as {}", backup.short_id());
+                let text = format!("{STATE_SUBJECT} backed up as {}", backup.short_id());
                 backups.state.last = Some(backup);
                 backups.state.failure = None;
                 self.emit(EventKind::BackupCreated, None, text);
             }
             BackupUpdate::StateFailed { reason } => {
                 let reason = truncate_reason(&reason);
-                let text = format!("{STATE} was not backed up: {reason}");
+                let text = format!("{STATE_SUBJECT} was not backed up: {reason}");
                 backups.state.failure = Some(BackupFailure { at: now, reason });
                 self.emit(EventKind::BackupFailed, None, text);
             }
@@ -90,17 +94,17 @@ impl Change<'_> {
                 if let Some(reason) = &mut drill.reason {
                     *reason = truncate_reason(reason);
                 }
-                let (kind, text) = drill_event(STATE, &drill);
+                let (kind, text) = drill_event(STATE_SUBJECT, &drill);
                 backups.state.drill = Some(drill);
                 self.emit(kind, None, text);
             }
         }
 
-        Ok(Some(Detail::None))
+        Ok(Some(CommandDetail::None))
     }
 
     /// Starts the services that an abandoned restore had stopped.
-    fn resume_restored(&mut self) {
+    fn restart_services_stopped_for_restore(&mut self) {
         for service in std::mem::take(&mut self.state.backups.stopped) {
             // A service that has since been removed, or was not yet stopped, is left unchanged.
             if let Ok(Some(_)) = self.set_stopped(&service, false) {
@@ -111,10 +115,9 @@ impl Change<'_> {
         }
     }
 
-    /// After the setting is changed or temporarily removed, no existing repository is expected.
+    /// Forgets which nodes have written to the repository when its setting changes, so that the new one may be empty.
     pub(super) fn forget_repositories(&mut self, before: &Settings) {
-        let repository = |settings: &Settings| settings.backup.as_ref().map(|backup| backup.repository.clone());
-        if repository(before) != repository(&self.state.settings) {
+        if configured_repository(before) != configured_repository(&self.state.settings) {
             self.state.backups.written.clear();
         }
     }
@@ -124,7 +127,7 @@ impl Change<'_> {
         let old = schedules(before);
         let new = schedules(&self.state.settings);
         let now = self.wall();
-        for (index, task) in [Schedulable::Backup, Schedulable::Drill].into_iter().enumerate() {
+        for (index, task) in [ScheduledOperation::Backup, ScheduledOperation::Drill].into_iter().enumerate() {
             if old[index] != new[index] {
                 match &new[index] {
                     Some(_) => _ = self.state.backups.handled_until.insert(task, now),
@@ -133,6 +136,10 @@ impl Change<'_> {
             }
         }
     }
+}
+
+fn configured_repository(settings: &Settings) -> Option<&Repository> {
+    settings.backup.as_ref().map(|backup| &backup.repository)
 }
 
 /// The schedules of backups and of restore tests, in that order.
@@ -151,7 +158,7 @@ mod tests {
 
     use orca_model::backup::state::StateBackup;
     use orca_model::backup::{BackupUpdate, Backups, CopyConsistency, Snapshot};
-    use orca_model::command::{Applied, Command, Entry};
+    use orca_model::command::{Command, CommandResult, Entry};
     use orca_model::event::{Actor, EventKind};
     use orca_model::id::{NodeId, ServiceName};
     use orca_model::spec::backup::Repository;
@@ -170,7 +177,7 @@ mod tests {
     fn apply(state: &mut State, at: Timestamp, command: Command) {
         let entry = Entry { at, actor: Actor::Orca, source: None, command };
         let index = state.generation.0 + 1;
-        assert!(matches!(state.apply(index, entry), Applied::Done { .. }));
+        assert!(matches!(state.apply(index, entry), CommandResult::Done { .. }));
     }
 
     fn update(state: &mut State, at: Timestamp, update: BackupUpdate) {
@@ -202,9 +209,9 @@ mod tests {
 
         // Three days without a leader.
         let late = START + 76 * HOUR;
-        assert_eq!(state.due_backup(late), Some(Schedulable::Backup));
+        assert_eq!(state.due_backup(late), Some(ScheduledOperation::Backup));
 
-        update(&mut state, late, BackupUpdate::MarkHandled { operation: Schedulable::Backup, at: late });
+        update(&mut state, late, BackupUpdate::MarkHandled { operation: ScheduledOperation::Backup, at: late });
         assert_eq!(state.due_backup(late), None);
         assert_eq!(state.next_backup(late), Some(START + 99 * HOUR));
 
@@ -219,7 +226,7 @@ mod tests {
         let mut state = State::default();
         apply(&mut state, START, Command::SetSettings(Box::new(settings("0 3 * * *"))));
         let run = START + 3 * HOUR;
-        update(&mut state, run, BackupUpdate::MarkHandled { operation: Schedulable::Backup, at: run });
+        update(&mut state, run, BackupUpdate::MarkHandled { operation: ScheduledOperation::Backup, at: run });
         assert_eq!(state.backup_retry(), None);
 
         for (failed, due) in [(1, 31), (31, 62), (600, 1_200), (36_000, 50_400)] {
@@ -238,55 +245,59 @@ mod tests {
         let mut state = State::default();
         apply(&mut state, START, Command::SetSettings(Box::new(settings("0 3 * * *"))));
         let failed = START + 3 * HOUR;
-        let begin = BackupUpdate::MarkHandled { operation: Schedulable::Backup, at: failed + Duration::from_secs(2) };
+        let mark_handled =
+            BackupUpdate::MarkHandled { operation: ScheduledOperation::Backup, at: failed + Duration::from_secs(2) };
         update(&mut state, failed, BackupUpdate::StateFailed { reason: "connection refused".to_owned() });
-        update(&mut state, failed, begin.clone());
+        update(&mut state, failed, mark_handled.clone());
         assert_eq!(state.backup_retry(), Some(failed + Duration::from_secs(30)));
         apply(&mut state, failed, Command::SetSettings(Box::default()));
-        update(&mut state, failed, begin);
+        update(&mut state, failed, mark_handled);
         assert_eq!(state.backup_retry(), None);
     }
 
     #[test]
     fn the_longest_overdue_task_runs_first() {
         let mut state = State::default();
-        let mut both = settings("0 * * * *");
-        both.backup.as_mut().unwrap().drill = Some("30 1 * * *".to_owned());
-        apply(&mut state, START, Command::SetSettings(Box::new(both)));
-        assert_eq!(state.due_backup(START + 2 * HOUR), Some(Schedulable::Backup));
-        // That took an hour and a half, and the next one is due again.
-        update(&mut state, START, BackupUpdate::MarkHandled { operation: Schedulable::Backup, at: START + 2 * HOUR });
-        assert_eq!(state.due_backup(START + 4 * HOUR), Some(Schedulable::Drill));
+        let mut with_drill = settings("0 * * * *");
+        with_drill.backup.as_mut().unwrap().drill = Some("30 1 * * *".to_owned());
+        apply(&mut state, START, Command::SetSettings(Box::new(with_drill)));
+        assert_eq!(state.due_backup(START + 2 * HOUR), Some(ScheduledOperation::Backup));
+        // The backup ran for so long that both the drill and the next backup are overdue.
+        update(
+            &mut state,
+            START,
+            BackupUpdate::MarkHandled { operation: ScheduledOperation::Backup, at: START + 2 * HOUR },
+        );
+        assert_eq!(state.due_backup(START + 4 * HOUR), Some(ScheduledOperation::Drill));
     }
 
     #[test]
     fn a_repository_is_expected_where_one_was_written_until_another_is_set() {
         let mut state = State::default();
-        let repository = |text: &str| text.parse::<Repository>().unwrap();
-        let disk = repository("/mnt/backups");
-        let bucket = repository("s3:https://s3.example.com/orca");
+        let disk: Repository = "/mnt/backups".parse().unwrap();
+        let bucket: Repository = "s3:https://s3.example.com/orca".parse().unwrap();
         apply(&mut state, START, Command::SetSettings(Box::new(settings("0 3 * * *"))));
-        assert!(!state.backups.expects(NodeId(1), &disk));
+        assert!(!state.backups.expects_repository(NodeId(1), &disk));
 
         update(&mut state, START, BackupUpdate::Written { node: NodeId(1), repository: disk.clone() });
-        assert!(state.backups.expects(NodeId(1), &disk));
-        assert!(!state.backups.expects(NodeId(2), &disk), "each node has its own directory");
+        assert!(state.backups.expects_repository(NodeId(1), &disk));
+        assert!(!state.backups.expects_repository(NodeId(2), &disk), "each node has its own directory");
 
         apply(&mut state, START, Command::SetSettings(Box::new(settings("0 4 * * *"))));
-        assert!(state.backups.expects(NodeId(1), &disk));
+        assert!(state.backups.expects_repository(NodeId(1), &disk));
         apply(&mut state, START, Command::SetSettings(Box::default()));
-        assert!(!state.backups.expects(NodeId(1), &disk));
+        assert!(!state.backups.expects_repository(NodeId(1), &disk));
 
         update(&mut state, START, BackupUpdate::Written { node: NodeId(1), repository: bucket.clone() });
-        assert!(state.backups.expects(NodeId(2), &bucket), "all nodes see one bucket");
+        assert!(state.backups.expects_repository(NodeId(2), &bucket), "all nodes see one bucket");
     }
 
     #[test]
     fn services_stopped_by_an_abandoned_restore_are_restarted() {
         let mut state = State::default();
         deploy(&mut state, "shop", "[[service]]\nname = \"web\"\nimage = \"web:1\"\n");
-        let gone: ServiceName = "shop/gone".parse().unwrap();
-        update(&mut state, START, BackupUpdate::Stopping([web(), gone].into()));
+        let removed_service: ServiceName = "shop/gone".parse().unwrap();
+        update(&mut state, START, BackupUpdate::Stopping([web(), removed_service].into()));
         apply(&mut state, START, Command::Stop { service: web() });
         update(&mut state, START, BackupUpdate::Resume);
         assert!(!deployed(&mut state).stopped && state.backups.stopped.is_empty());
@@ -305,8 +316,8 @@ mod tests {
     fn a_failure_shows_until_the_next_backup_and_a_failed_drill_until_the_next_drill() {
         let mut state = State::default();
         let volume: orca_model::backup::VolumeName = "shop/data".parse().unwrap();
-        let why = "x".repeat(2 * FAILURE_MESSAGE_LENGTH_MAX);
-        update(&mut state, START, BackupUpdate::Failed { volume: volume.clone(), reason: why });
+        let long_reason = "x".repeat(2 * FAILURE_MESSAGE_LENGTH_MAX);
+        update(&mut state, START, BackupUpdate::Failed { volume: volume.clone(), reason: long_reason });
         assert_eq!(state.backups.volumes[&volume].current_error().map(str::len), Some(FAILURE_MESSAGE_LENGTH_MAX));
 
         let backup = Snapshot {

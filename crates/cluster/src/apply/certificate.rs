@@ -1,10 +1,10 @@
 //! Records the progress of certificate orders.
 
 use orca_model::certificate::{
-    CHAIN_BYTES_MAX, CHALLENGE_BYTES_MAX, CertificateFailure, CertificateUpdate, DETAIL_LENGTH_MAX, FAILURES_KEPT,
-    HostCertificate, Order, Problem,
+    CHAIN_BYTES_MAX, CHALLENGE_BYTES_MAX, CertificateFailure, CertificateUpdate, DETAIL_LENGTH_MAX, HostCertificate,
+    Order, Problem, STORED_FAILURES_MAX,
 };
-use orca_model::command::{Detail, Refusal};
+use orca_model::command::{CommandDetail, Refusal};
 use orca_model::event::EventKind;
 use orca_model::id::Generation;
 use orca_model::secret::SecretName;
@@ -14,13 +14,13 @@ use orca_model::time::Timestamp;
 use super::Change;
 
 impl Change<'_> {
-    pub(super) fn update_certificates(&mut self, update: CertificateUpdate) -> Result<Option<Detail>, Refusal> {
+    pub(super) fn update_certificates(&mut self, update: CertificateUpdate) -> Result<Option<CommandDetail>, Refusal> {
         let now = self.wall();
         // The generation that this change produces, which is the first to contain the challenge.
         let generation = Generation(self.state.generation.0 + 1);
         let certificates = &mut self.state.certificates;
         match update {
-            CertificateUpdate::Own(own) => certificates.own = Some(own),
+            CertificateUpdate::SetInternalCredentials(own) => certificates.own = Some(own),
             CertificateUpdate::Account(account) => certificates.account = Some(account),
             CertificateUpdate::StartOrder { host } => {
                 let record = certificates.hosts.entry(host).or_default();
@@ -30,20 +30,20 @@ impl Change<'_> {
             CertificateUpdate::PublishChallenge { host, challenge }
                 if challenge.token.len() + challenge.authorization.len() > CHALLENGE_BYTES_MAX =>
             {
-                self.fail_certificate(host, too_large(now, "the certificate authority's challenge"));
+                self.fail_certificate(host, size_limit_failure(now, "the certificate authority's challenge"));
             }
             CertificateUpdate::PublishChallenge { host, challenge } => {
                 let order = certificates.hosts.get_mut(&host).and_then(|record| record.order.as_mut());
                 order.ok_or(Refusal::NoOrder { host })?.challenge = Some((challenge, generation));
             }
             CertificateUpdate::Issue { host, issued } if issued.chain.len() > CHAIN_BYTES_MAX => {
-                self.fail_certificate(host, too_large(now, "the certificate"));
+                self.fail_certificate(host, size_limit_failure(now, "the certificate"));
             }
             CertificateUpdate::Issue { host, issued } => {
                 let text = format!(
                     "certificate for {host} issued by {}, valid until {}",
                     issued.issuer,
-                    issued.not_after.to_minute()
+                    issued.not_after.format_utc_minute()
                 );
                 certificates.hosts.insert(host, HostCertificate { issued: Some(issued), ..HostCertificate::default() });
                 self.emit(EventKind::CertificateIssued, None, text);
@@ -70,7 +70,7 @@ impl Change<'_> {
             }
         }
 
-        Ok(Some(Detail::None))
+        Ok(Some(CommandDetail::None))
     }
 
     fn fail_certificate(&mut self, host: String, mut failure: CertificateFailure) {
@@ -83,7 +83,7 @@ impl Change<'_> {
         // The loss of a leader is reported separately, and the order restarts immediately.
         let is_reported = *problem != Problem::Interrupted;
         record.failures.push_back(failure);
-        while record.failures.len() > FAILURES_KEPT {
+        while record.failures.len() > STORED_FAILURES_MAX {
             record.failures.pop_front();
         }
 
@@ -111,7 +111,7 @@ impl Change<'_> {
     }
 
     /// Ends the backoff of failed orders when a secret of `[acme]` has been set.
-    pub(super) fn retry_certificates_with(&mut self, secret: &SecretName) {
+    pub(super) fn retry_certificates_using_secret(&mut self, secret: &SecretName) {
         if !self.state.secret_settings(secret).iter().any(|table| table == "[acme]") {
             return;
         }
@@ -122,17 +122,17 @@ impl Change<'_> {
     }
 }
 
-fn too_large(at: Timestamp, subject: &str) -> CertificateFailure {
+fn size_limit_failure(at: Timestamp, subject: &str) -> CertificateFailure {
     let detail = format!("{subject} exceeds the size limit");
     CertificateFailure { at, problem: Problem::Other, detail, retry_at: None }
 }
 
 #[cfg(test)]
 mod tests {
-    use orca_model::certificate::{Challenge, Issued};
-    use orca_model::command::{Applied, Command, Entry};
+    use orca_model::certificate::{Challenge, IssuedCertificate};
+    use orca_model::command::{Command, CommandResult, Entry};
     use orca_model::event::Actor;
-    use orca_model::secret::{Ciphertext, DataKeyId, Opaque, Scope, SealedValue};
+    use orca_model::secret::{Ciphertext, DataKeyId, OpaqueBytes, Scope, SealedValue};
     use orca_model::state::State;
 
     use super::*;
@@ -141,15 +141,15 @@ mod tests {
     const HOST: &str = "shop.example.com";
 
     #[derive(Default)]
-    struct World(State);
+    struct Fixture(State);
 
-    impl World {
-        fn apply(&mut self, command: Command) -> Applied {
+    impl Fixture {
+        fn apply(&mut self, command: Command) -> CommandResult {
             let index = self.0.generation.0 + 1;
             self.0.apply(index, Entry { at: Timestamp(index), actor: Actor::Orca, source: None, command })
         }
 
-        fn update(&mut self, update: CertificateUpdate) -> Applied {
+        fn update(&mut self, update: CertificateUpdate) -> CommandResult {
             self.apply(Command::Certificate(Box::new(update)))
         }
 
@@ -164,8 +164,8 @@ mod tests {
     }
 
     fn issued(chain: &str) -> CertificateUpdate {
-        let value = Ciphertext { nonce: Opaque(vec![]), bytes: Opaque(vec![]) };
-        let issued = Issued {
+        let value = Ciphertext { nonce: OpaqueBytes(vec![]), bytes: OpaqueBytes(vec![]) };
+        let issued = IssuedCertificate {
             chain: chain.to_owned(),
             key: SealedValue { key: DataKeyId { scope: Scope::Cluster, version: 1 }, version: 1, value },
             directory: Settings::ACME_DIRECTORY.to_owned(),
@@ -178,32 +178,32 @@ mod tests {
     }
 
     #[test]
-    fn a_challenge_is_shown_from_the_generation_that_has_it() {
-        let mut world = World::default();
+    fn a_challenge_records_the_generation_that_published_it() {
+        let mut fixture = Fixture::default();
         let challenge = Challenge { token: "t".to_owned(), authorization: "t.k".to_owned() };
-        let show = CertificateUpdate::PublishChallenge { host: HOST.to_owned(), challenge: challenge.clone() };
-        assert!(matches!(world.update(show.clone()), Applied::Refused(Refusal::NoOrder { .. })));
-        world.update(CertificateUpdate::StartOrder { host: HOST.to_owned() });
-        let Applied::Done { generation, .. } = world.update(show) else { panic!("it is refused") };
-        assert_eq!(world.record().order.as_ref().unwrap().challenge, Some((challenge, generation)));
-        world.update(issued("PEM"));
-        assert_eq!((world.record().order.clone(), world.record().failures.len()), (None, 0));
+        let publish = CertificateUpdate::PublishChallenge { host: HOST.to_owned(), challenge: challenge.clone() };
+        assert!(matches!(fixture.update(publish.clone()), CommandResult::Refused(Refusal::NoOrder { .. })));
+        fixture.update(CertificateUpdate::StartOrder { host: HOST.to_owned() });
+        let CommandResult::Done { generation, .. } = fixture.update(publish) else { panic!("it is refused") };
+        assert_eq!(fixture.record().order.as_ref().unwrap().challenge, Some((challenge, generation)));
+        fixture.update(issued("PEM"));
+        assert_eq!((fixture.record().order.clone(), fixture.record().failures.len()), (None, 0));
     }
 
     #[test]
     fn oversized_ca_responses_do_not_grow_a_record() {
-        let mut world = World::default();
-        for _ in 0..2 * FAILURES_KEPT {
-            world.fail(Problem::Other, &"ü".repeat(100_000));
+        let mut fixture = Fixture::default();
+        for _ in 0..2 * STORED_FAILURES_MAX {
+            fixture.fail(Problem::Other, &"ü".repeat(100_000));
         }
-        assert_eq!(world.record().failures.len(), FAILURES_KEPT);
-        assert!(world.record().failures.iter().all(|failure| failure.detail.chars().count() == DETAIL_LENGTH_MAX));
+        assert_eq!(fixture.record().failures.len(), STORED_FAILURES_MAX);
+        assert!(fixture.record().failures.iter().all(|failure| failure.detail.chars().count() == DETAIL_LENGTH_MAX));
 
-        world.update(CertificateUpdate::StartOrder { host: HOST.to_owned() });
+        fixture.update(CertificateUpdate::StartOrder { host: HOST.to_owned() });
         let challenge = Challenge { token: "t".repeat(CHALLENGE_BYTES_MAX), authorization: "k".to_owned() };
-        world.update(CertificateUpdate::PublishChallenge { host: HOST.to_owned(), challenge });
-        world.update(issued(&"x".repeat(CHAIN_BYTES_MAX + 1)));
-        assert_eq!((&world.record().order, &world.record().issued), (&None, &None));
+        fixture.update(CertificateUpdate::PublishChallenge { host: HOST.to_owned(), challenge });
+        fixture.update(issued(&"x".repeat(CHAIN_BYTES_MAX + 1)));
+        assert_eq!((&fixture.record().order, &fixture.record().issued), (&None, &None));
     }
 
     fn set_acme(email: &str, directory: Option<&str>) -> Command {
@@ -214,25 +214,25 @@ mod tests {
 
     #[test]
     fn changed_settings_retry_only_failed_orders() {
-        let mut world = World::default();
-        world.apply(set_acme("a@example.com", None));
-        world.fail(Problem::Rejected, "that address is no good");
-        world.apply(set_acme("b@example.com", None));
-        assert!(world.record().retry_requested);
-        world.apply(set_acme("b@example.com", Some("https://ca.example.com/dir")));
-        assert!(world.record().failures.is_empty());
-        world.update(issued("PEM"));
-        world.apply(set_acme("c@example.com", Some("https://ca.example.com/dir")));
-        assert!(!world.record().retry_requested);
+        let mut fixture = Fixture::default();
+        fixture.apply(set_acme("a@example.com", None));
+        fixture.fail(Problem::Rejected, "that address is no good");
+        fixture.apply(set_acme("b@example.com", None));
+        assert!(fixture.record().retry_requested);
+        fixture.apply(set_acme("b@example.com", Some("https://ca.example.com/dir")));
+        assert!(fixture.record().failures.is_empty());
+        fixture.update(issued("PEM"));
+        fixture.apply(set_acme("c@example.com", Some("https://ca.example.com/dir")));
+        assert!(!fixture.record().retry_requested);
     }
 
     #[test]
     fn a_retry_for_an_unknown_host_creates_no_record() {
-        let mut world = World::default();
+        let mut fixture = Fixture::default();
         let retry = CertificateUpdate::Retry { host: HOST.to_owned() };
-        assert!(matches!(world.update(retry.clone()), Applied::Unchanged { .. }));
-        world.fail(Problem::Dns, "");
-        assert!(matches!(world.update(retry.clone()), Applied::Done { .. }));
-        assert!(matches!(world.update(retry), Applied::Unchanged { .. }));
+        assert!(matches!(fixture.update(retry.clone()), CommandResult::Unchanged { .. }));
+        fixture.fail(Problem::Dns, "");
+        assert!(matches!(fixture.update(retry.clone()), CommandResult::Done { .. }));
+        assert!(matches!(fixture.update(retry), CommandResult::Unchanged { .. }));
     }
 }

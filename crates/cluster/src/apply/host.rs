@@ -5,36 +5,36 @@
 use orca_model::command::Refusal;
 use orca_model::id::ServiceName;
 use orca_model::spec::{Host, Service};
-use orca_model::state::{Deployed, State};
+use orca_model::state::{DeployedService, State};
 
 /// Checks the hosts of a service deployed with project-level permissions: none may belong to a service of another
 /// project. The project's existing routes are exempt.
 pub fn check(state: &State, service: &ServiceName, spec: &Service) -> Result<(), Refusal> {
     // A preview and its original have the same owner.
     let has_same_owner = |name: &ServiceName| state.owner(&name.project) == state.owner(&service.project);
-    let active_services = || state.services.iter().filter(|(_, deployed)| deployed.removal.is_none());
-    let current = state.services.get(service).filter(|deployed| deployed.removal.is_none()).map(Deployed::spec);
+    let current = state.services.get(service).filter(|deployed| deployed.removal.is_none()).map(DeployedService::spec);
 
     // The service's own routes are skipped first, because a scan for each of them is slow in a large project.
     for route in spec.routes.iter().filter(|route| current.is_none_or(|current| !current.routes.contains(*route))) {
-        if active_services().any(|(name, deployed)| has_same_owner(name) && deployed.spec().routes.contains(route)) {
+        if active_services(state).any(|(name, deployed)| has_same_owner(name) && deployed.spec().routes.contains(route))
+        {
             continue;
         }
         // The host of the API belongs to no project.
         if matches!(&route.host, Host::Exact(name) if Some(name) == state.settings.domain.as_ref()) {
             let service = service.clone();
             let host = Box::new(route.host.clone());
-            return Err(Refusal::HostOfCluster { service, host });
+            return Err(Refusal::HostReservedForApi { service, host });
         }
         for covering_host in covering_hosts(&route.host) {
-            let mut holders = active_services()
+            let mut serving = active_services(state)
                 .filter(|(_, deployed)| serves_host(deployed, &covering_host))
                 .map(|(name, _)| name)
                 .peekable();
-            if holders.peek().is_none() {
+            if serving.peek().is_none() {
                 continue;
             }
-            if let Some(owner) = holders.find(|name| !has_same_owner(name)) {
+            if let Some(owner) = serving.find(|name| !has_same_owner(name)) {
                 let host = Box::new(route.host.clone());
                 let covering_host = Box::new(covering_host);
                 let service = service.clone();
@@ -47,6 +47,11 @@ pub fn check(state: &State, service: &ServiceName, spec: &Service) -> Result<(),
     }
 
     Ok(())
+}
+
+/// The services that are not being removed.
+fn active_services(state: &State) -> impl Iterator<Item = (&ServiceName, &DeployedService)> {
+    state.services.iter().filter(|(_, deployed)| deployed.removal.is_none())
 }
 
 /// The hosts that match requests to this one, in the proxy's order of preference. A route without a host name conflicts
@@ -64,7 +69,7 @@ fn covering_hosts(host: &Host) -> Vec<Host> {
 }
 
 /// Whether the service receives requests to this host, either now or after a failed rollout.
-fn serves_host(deployed: &Deployed, host: &Host) -> bool {
+fn serves_host(deployed: &DeployedService, host: &Host) -> bool {
     deployed.target_and_fallback_records().any(|record| record.spec.routes.iter().any(|route| route.host == *host))
 }
 
@@ -83,7 +88,7 @@ mod tests {
         state.settings.domain = Some("orca.test".to_owned());
         let text = "[[service]]\nname = \"web\"\nimage = \"web:1\"\nport = 80\ndomain = \"orca.test\"\n";
         let refused = preview(&state, &put("blog", text), CallerScope::Project);
-        assert!(matches!(refused, Err(Refusal::HostOfCluster { .. })), "{refused:?}");
+        assert!(matches!(refused, Err(Refusal::HostReservedForApi { .. })), "{refused:?}");
         assert!(preview(&state, &put("blog", text), CallerScope::Cluster).is_ok());
     }
 
@@ -107,7 +112,7 @@ mod tests {
         let mut state = State::default();
         deploy(&mut state, "shop", &with_domain("*.a.test", "/*"));
         deploy(&mut state, "blog", &with_domain("blog.test", "/*"));
-        for (domain, route, taken) in [
+        for (domain, route, is_taken) in [
             ("www.a.test", "/x", true),
             ("*.a.test", "/x", true),
             ("*.b.a.test", "/*", true),
@@ -120,10 +125,13 @@ mod tests {
                 preview(&state, &put, CallerScope::Project),
                 Err(Refusal::HostTaken { owner, .. }) if owner == web()
             );
-            assert_eq!(refused, taken, "{domain}{route}");
+            assert_eq!(refused, is_taken, "{domain}{route}");
             assert!(preview(&state, &put, CallerScope::Cluster).is_ok(), "{domain}{route}");
         }
-        assert!(preview(&state, &request("shop", "www.a.test", "/*"), CallerScope::Project).is_ok(), "its own");
+        assert!(
+            preview(&state, &request("shop", "www.a.test", "/*"), CallerScope::Project).is_ok(),
+            "a project may use a host below its own wildcard"
+        );
 
         // A longer path also takes requests from a route without a host name. A route with its own host name does not.
         deploy(&mut state, "hello", &without_domain("/*"));

@@ -1,14 +1,14 @@
 //! Records the image that a revision runs, and whether an image without a registry is on two nodes.
 
 use orca_model::command::image::{ImageCommand, ResolvedImage};
-use orca_model::command::{Detail, Refusal};
+use orca_model::command::{CommandDetail, Refusal};
 use orca_model::id::ServiceName;
 use orca_model::spec::container::PullPolicy;
 
 use super::Change;
 
 impl Change<'_> {
-    pub(super) fn apply_image(&mut self, command: ImageCommand) -> Result<Option<Detail>, Refusal> {
+    pub(super) fn apply_image(&mut self, command: ImageCommand) -> Result<Option<CommandDetail>, Refusal> {
         match command {
             ImageCommand::Redeploy { service, local } => {
                 let detail = self.restart(&service, true)?;
@@ -22,7 +22,7 @@ impl Change<'_> {
                     if local.content == content && !local.is_replicated {
                         local.is_replicated = error.is_none();
                         local.copy_error = error.clone();
-                        detail = Some(Detail::None);
+                        detail = Some(CommandDetail::None);
                     }
                 }
                 Ok(detail)
@@ -30,7 +30,7 @@ impl Change<'_> {
         }
     }
 
-    /// Sets the image of the template that was just created.
+    /// Records the resolved image in the revision that was just created.
     pub(super) fn set_image(&mut self, name: &ServiceName, image: Option<ResolvedImage>) {
         let Some(image) = image else { return };
         let deployed = self.state.services.get_mut(name).expect("it was just deployed");
@@ -47,7 +47,7 @@ impl Change<'_> {
 
 #[cfg(test)]
 mod tests {
-    use orca_model::command::image::successor;
+    use orca_model::command::image::replacement_image;
     use orca_model::command::put::PutServices;
     use orca_model::command::{Command, Entry};
     use orca_model::event::Actor;
@@ -73,29 +73,31 @@ mod tests {
         apply(state, Command::PutServices(PutServices { resolved, replace: true, ..put("shop", &text) }));
     }
 
+    /// Records the result of copying an image to a second node, and returns the replication status of `shop/web`.
+    fn record_copy(state: &mut State, content: &str, error: Option<&str>) -> (bool, Option<String>) {
+        let web: ServiceName = "shop/web".parse().unwrap();
+        let service = web.clone();
+        let content = content.to_owned();
+        let error = error.map(str::to_owned);
+        apply(state, Command::Image(ImageCommand::Replicated { service, content, error }));
+        let local = state.services[&web].target_record().local.clone().unwrap();
+        (local.is_replicated, local.copy_error)
+    }
+
     #[test]
     fn a_local_image_is_replicated_only_by_a_successful_copy() {
         let mut state = State::default();
-        let web: ServiceName = "shop/web".parse().unwrap();
         deploy(&mut state, "web:1", "a");
-        let mut copied = |content: &str, error: Option<&str>| {
-            let service = web.clone();
-            let content = content.to_owned();
-            let error = error.map(str::to_owned);
-            apply(&mut state, Command::Image(ImageCommand::Replicated { service, content, error }));
-            let local = state.services[&web].target_record().local.clone().unwrap();
-            (local.is_replicated, local.copy_error)
-        };
-        assert_eq!(copied("other", None), (false, None));
-        assert_eq!(copied("a", Some("disk full")), (false, Some("disk full".to_owned())));
-        assert_eq!(copied("a", None), (true, None));
+        assert_eq!(record_copy(&mut state, "other", None), (false, None));
+        assert_eq!(record_copy(&mut state, "a", Some("disk full")), (false, Some("disk full".to_owned())));
+        assert_eq!(record_copy(&mut state, "a", None), (true, None));
     }
 
     fn replaced_by(state: &State, content: &str, at: u64) -> Option<String> {
         let content = Some(content.to_owned());
         let changed_at = Some(Timestamp(at));
         let image = LocalImage { content, changed_at, ..LocalImage::default() };
-        successor(state, "web:2", &image).map(|local| local.content.clone())
+        replacement_image(state, "web:2", &image).map(|local| local.content.clone())
     }
 
     #[test]

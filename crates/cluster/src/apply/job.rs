@@ -1,12 +1,12 @@
 //! Commands and planner steps for one-off attempts. An attempt is marked `ended` only when its container is known to
 //! have stopped, so it is always safe to start the next attempt after that.
 
-use orca_model::command::{Detail, Refusal};
+use orca_model::command::{CommandDetail, Refusal};
 use orca_model::event::EventKind;
 use orca_model::id::{NodeId, ServiceName};
 use orca_model::input::InputMode;
 use orca_model::state::PlacementState;
-use orca_model::state::attempt::{Attempt, AttemptEnd, AttemptPurpose, AttemptResult, Cancelled};
+use orca_model::state::attempt::{Attempt, AttemptEnd, AttemptPurpose, AttemptResult, CancelReason};
 use orca_model::time::Timestamp;
 
 use super::Change;
@@ -23,7 +23,7 @@ impl Change<'_> {
         command: Vec<String>,
         attached: bool,
         input: Option<InputMode>,
-    ) -> Result<Option<Detail>, Refusal> {
+    ) -> Result<Option<CommandDetail>, Refusal> {
         let at = self.at;
         let deployed = self.active_service(name)?;
         let refuse = |reason: String| Err(Refusal::CannotRun { service: name.clone(), reason });
@@ -47,10 +47,10 @@ impl Change<'_> {
             return refuse("its last run failed and is about to be retried".to_owned());
         }
 
-        let is_contended = !is_job && deployed.spec().is_exclusive() && deployed.desired_replicas() > 0;
+        let has_exclusive_replica = !is_job && deployed.spec().is_exclusive() && deployed.desired_replicas() > 0;
         let has_host_port = deployed.spec().host.network && deployed.spec().port.is_some();
         // Only a client that attaches shows the notice about omitted volumes.
-        if is_contended && (has_host_port || !attached) {
+        if has_exclusive_replica && (has_host_port || !attached) {
             let conflict = "its replica has a volume or a host port that two containers cannot use at the same time";
             return refuse(format!("{conflict}; run the command in it: orca exec {name} -- CMD"));
         }
@@ -68,7 +68,7 @@ impl Change<'_> {
             AttemptPurpose::Release | AttemptPurpose::Command { .. } => "command requested".to_owned(),
         };
         let spec = deployed.revisions.get(&template).map_or(deployed.spec(), |record| &record.spec);
-        let omitted_volumes = spec.written_volumes().filter(|_| is_contended && attached).cloned().collect();
+        let omitted_volumes = spec.written_volumes().filter(|_| has_exclusive_replica && attached).cloned().collect();
 
         let attempt = deployed.attempts.add(purpose, template, 1, at);
         attempt.attached = attached;
@@ -76,32 +76,32 @@ impl Change<'_> {
         attempt.omitted_volumes = omitted_volumes;
         let number = attempt.number;
         self.emit(EventKind::RunRequested, Some(name), format!("{description} as attempt {number}"));
-        Ok(Some(Detail::Attempt(number)))
+        Ok(Some(CommandDetail::Attempt(number)))
     }
 
-    pub(super) fn stop_attempt(&mut self, name: &ServiceName, number: u64) -> Result<Option<Detail>, Refusal> {
+    pub(super) fn stop_attempt(&mut self, name: &ServiceName, number: u64) -> Result<Option<CommandDetail>, Refusal> {
         let attempt = self.active_service(name)?.attempts.get(number);
         let is_active = attempt.is_some_and(|attempt| attempt.ended.is_none() && attempt.cancelled.is_none());
         if !is_active {
             return Ok(None);
         }
         let reason = format!("{} asked for it", self.actor);
-        self.cancel_attempt(name, number, Cancelled::Aborted { reason });
-        Ok(Some(Detail::None))
+        self.cancel_attempt(name, number, CancelReason::Aborted { reason });
+        Ok(Some(CommandDetail::None))
     }
 
     pub(super) fn add_attempt(&mut self, name: &ServiceName, purpose: AttemptPurpose, tries: u32) -> Option<()> {
         let at = self.at;
         let deployed = self.state.services.get_mut(name)?;
         let template = deployed.template();
-        // The client follows a run to its last try.
+        // A retry stays attached, because the client streams the output of a run until its last attempt.
         let is_retry = tries > 1 && matches!(purpose, AttemptPurpose::Job { .. });
         let attached = is_retry && deployed.attempts.last_run().is_some_and(|last| last.attached);
         deployed.attempts.add(purpose, template, tries, at).attached = attached;
         Some(())
     }
 
-    /// Records the decision for a job's current due time, and its next due time.
+    /// Adds an attempt for a job's scheduled run, and records when the next run is due.
     pub(super) fn run_due(
         &mut self,
         name: &ServiceName,
@@ -117,10 +117,10 @@ impl Change<'_> {
         let deployed = self.state.services.get_mut(name)?;
         let revision = deployed.attempts.get(number).filter(|attempt| attempt.replica.is_none())?.revision;
         if deployed.revisions.get(&revision)?.spec.writes_named_volume() {
-            deployed.home = Some(node);
+            deployed.data_node = Some(node);
         }
         self.assign_volumes(name, revision, node);
-        let replica = self.new_replica(name, revision, node, PlacementState::Once { stop: false });
+        let replica = self.new_replica(name, revision, node, PlacementState::RunOnce { stop: false });
         self.state.services.get_mut(name)?.attempts.get_mut(number)?.replica = Some(replica);
         let node = self.state.node_name(node);
         let description = self.describe_attempt(name, number)?;
@@ -129,12 +129,12 @@ impl Change<'_> {
     }
 
     /// Requests that the attempt stop. It counts as ended only when its node reports that.
-    pub(super) fn cancel_attempt(&mut self, name: &ServiceName, number: u64, cancelled: Cancelled) -> Option<()> {
+    pub(super) fn cancel_attempt(&mut self, name: &ServiceName, number: u64, cancelled: CancelReason) -> Option<()> {
         let attempt = self.state.services.get_mut(name)?.attempts.get_mut(number)?;
         attempt.cancelled = Some(cancelled.clone());
         match attempt.replica {
             Some(replica) => {
-                self.state.placements.get_mut(&replica)?.state = PlacementState::Once { stop: true };
+                self.state.placements.get_mut(&replica)?.state = PlacementState::RunOnce { stop: true };
                 Some(())
             }
             None => self.end_attempt(name, number, AttemptResult::Cancelled(cancelled)),

@@ -1,7 +1,7 @@
 //! Enforces limits on commands: which commands are subject to them, and the checks during `apply` and before a
 //! proposal.
 
-use orca_model::command::{Applied, Command, Detail, Entry, Refusal};
+use orca_model::command::{Command, CommandDetail, CommandResult, Entry, Refusal};
 use orca_model::event::Actor;
 use orca_model::limit::Limits;
 use orca_model::state::State;
@@ -17,7 +17,7 @@ impl Change<'_> {
         &mut self,
         limits: &Limits,
         command: Command,
-    ) -> Result<Option<Detail>, Refusal> {
+    ) -> Result<Option<CommandDetail>, Refusal> {
         let mut candidate = self.state.clone();
         let mut change = Change {
             state: &mut candidate,
@@ -48,10 +48,10 @@ pub fn exceeded_limit(limits: &Limits, state: &State, command: &Command, sizes: 
     let entry = Entry { at: Timestamp::default(), actor: Actor::Orca, source: None, command };
     let mut candidate = state.clone();
     match candidate.apply(0, entry) {
-        Applied::Refused(refusal) => Some(refusal),
-        Applied::Done { .. } => {
+        CommandResult::Refused(refusal) => Some(refusal),
+        CommandResult::Done { .. } => {
             crate::limit::check_desired_state(limits, state, &candidate, sizes).err().map(Refusal::LimitExceeded)
         }
-        Applied::Unchanged { .. } => None,
+        CommandResult::Unchanged { .. } => None,
     }
 }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use orca_model::command::{Detail, NewNode, Refusal};
+use orca_model::command::{CommandDetail, NewNode, Refusal};
 use orca_model::event::EventKind;
 use orca_model::id::NodeId;
 use orca_model::secret::TokenId;
@@ -12,7 +12,7 @@ use orca_model::time::Timestamp;
 use super::Change;
 
 impl Change<'_> {
-    pub(super) fn admit(&mut self, node: NewNode) -> Result<Option<Detail>, Refusal> {
+    pub(super) fn admit(&mut self, node: NewNode) -> Result<Option<CommandDetail>, Refusal> {
         let id = NodeId(self.index);
         let NewNode { name, address, sealing_key, role, token, root, witness } = node;
         if let Some(token) = &token {
@@ -21,7 +21,7 @@ impl Change<'_> {
             if let Some(used_by) = record.used {
                 // The node is retrying because the response was lost.
                 return match self.state.nodes.get(&used_by) {
-                    Some(known) if known.sealing_key == sealing_key => Ok(Some(Detail::Node(used_by))),
+                    Some(known) if known.sealing_key == sealing_key => Ok(Some(CommandDetail::Node(used_by))),
                     Some(_) | None => Err(Refusal::JoinTokenUsed { by: self.state.node_name(used_by) }),
                 };
             }
@@ -42,7 +42,7 @@ impl Change<'_> {
             record.used = Some(id);
         }
 
-        self.emit(EventKind::NodeAdmitted, None, format!("node {name} admitted to the cluster"));
+        self.emit_change(EventKind::NodeAdmitted, &name, "admitted to the cluster");
         let node = Node {
             name,
             address,
@@ -56,52 +56,54 @@ impl Change<'_> {
         };
 
         self.state.nodes.insert(id, node);
-        Ok(Some(Detail::Node(id)))
+        Ok(Some(CommandDetail::Node(id)))
     }
 
-    pub(super) fn create_join_token(&mut self, id: TokenId, token: JoinToken) -> Result<Option<Detail>, Refusal> {
+    pub(super) fn create_join_token(
+        &mut self,
+        id: TokenId,
+        token: JoinToken,
+    ) -> Result<Option<CommandDetail>, Refusal> {
         let now = self.wall();
         self.state.join_tokens.retain(|_, token| now < token.expires);
         self.emit(EventKind::TokenCreated, None, format!("join token {id} created"));
         self.state.join_tokens.insert(id, token);
-        Ok(Some(Detail::None))
+        Ok(Some(CommandDetail::None))
     }
 
     pub(super) fn set_node_availability(
         &mut self,
         id: NodeId,
         availability: Availability,
-    ) -> Result<Option<Detail>, Refusal> {
-        let is_remaining_server = |(other, node): (&NodeId, &Node)| {
+    ) -> Result<Option<CommandDetail>, Refusal> {
+        let is_last_server = !self.state.nodes.iter().any(|(other, node)| {
             *other != id && node.role == NodeRole::Server && node.availability != Availability::Leave
-        };
-
-        let is_last = !self.state.nodes.iter().any(is_remaining_server);
+        });
         let node = self.state.nodes.get_mut(&id).ok_or(Refusal::NoNode(id))?;
         if node.availability == availability {
             return Ok(None);
         }
-        if availability == Availability::Leave && node.role == NodeRole::Server && is_last {
+        if availability == Availability::Leave && node.role == NodeRole::Server && is_last_server {
             return Err(Refusal::LastServer(node.name.clone()));
         }
 
         node.availability = availability;
         let name = node.name.clone();
-        let text = match availability {
-            Availability::Serve => format!("node {name} accepts replicas again"),
-            Availability::Drain => format!("node {name} is being drained"),
-            Availability::Leave => format!("node {name} is being drained and will then be removed"),
+        let change = match availability {
+            Availability::Serve => "accepts replicas again",
+            Availability::Drain => "is being drained",
+            Availability::Leave => "is being drained and will then be removed",
         };
 
-        self.emit(EventKind::NodeDrained, None, text);
-        Ok(Some(Detail::None))
+        self.emit_change(EventKind::NodeDrained, &name, change);
+        Ok(Some(CommandDetail::None))
     }
 
-    pub(crate) fn remove_node(&mut self, id: NodeId) -> Result<Option<Detail>, Refusal> {
+    pub(crate) fn remove_node(&mut self, id: NodeId) -> Result<Option<CommandDetail>, Refusal> {
         let node = self.state.nodes.get(&id).ok_or(Refusal::NoNode(id))?;
         let name = node.name.clone();
-        let is_server = |node: &Node| node.role == NodeRole::Server;
-        if is_server(node) && self.state.nodes.values().filter(|node| is_server(node)).count() == 1 {
+        let server_count = self.state.nodes.values().filter(|node| node.role == NodeRole::Server).count();
+        if node.role == NodeRole::Server && server_count == 1 {
             return Err(Refusal::LastServer(name));
         }
 
@@ -112,18 +114,18 @@ impl Change<'_> {
         }
 
         self.state.nodes.remove(&id);
-        self.state.lose_volume_records(|node| node == id);
+        self.state.mark_volumes_lost(|node| node == id);
         self.emit(EventKind::NodeRemoved, None, format!("node {name} removed"));
-        Ok(Some(Detail::None))
+        Ok(Some(CommandDetail::None))
     }
 
-    pub(super) fn move_node(&mut self, id: NodeId, address: String) -> Result<Option<Detail>, Refusal> {
+    pub(super) fn move_node(&mut self, id: NodeId, address: String) -> Result<Option<CommandDetail>, Refusal> {
         let node = self.state.nodes.get_mut(&id).ok_or(Refusal::NoNode(id))?;
         if node.address == address {
             return Ok(None);
         }
         node.address = address;
-        Ok(Some(Detail::None))
+        Ok(Some(CommandDetail::None))
     }
 }
 
@@ -163,12 +165,12 @@ mod tests {
     use orca_model::backup::{BackupUpdate, CopyConsistency, Snapshot};
     use orca_model::command::Command;
     use orca_model::id::ServiceName;
-    use orca_model::secret::{Opaque, SealingPublicKey};
+    use orca_model::secret::{OpaqueBytes, SealingPublicKey};
     use orca_model::volume::VolumeStatus;
 
     use super::*;
     use crate::apply::service::tests::{apply, deploy};
-    use crate::plan::backup::without_data;
+    use crate::plan::backup::services_without_data;
 
     const DB: &str =
         "[[service]]\nname = \"db\"\nimage = \"db:1\"\n[[service.volume]]\nname = \"data\"\npath = \"/data\"\n";
@@ -178,7 +180,7 @@ mod tests {
         let mut state = State::default();
         deploy(&mut state, "shop", DB);
         let db: ServiceName = "shop/db".parse().unwrap();
-        state.services.get_mut(&db).unwrap().home = Some(NodeId(7));
+        state.services.get_mut(&db).unwrap().data_node = Some(NodeId(7));
         let snapshot = Snapshot {
             id: "0123456789abcdef".to_owned(),
             volume: "shop/data".parse().unwrap(),
@@ -191,15 +193,15 @@ mod tests {
             origin: None,
         };
         apply(&mut state, Command::Backup(Box::new(BackupUpdate::Created(snapshot.clone()))));
-        assert_eq!(without_data(&state), []);
+        assert_eq!(services_without_data(&state), []);
 
-        let node = NewNode::server("n1", "", SealingPublicKey(Opaque(vec![])));
+        let node = NewNode::server("n1", "", SealingPublicKey(OpaqueBytes(vec![])));
         bootstrap_again(&mut state, NodeId(9), node, Timestamp(2));
         let (_, record) = state.unavailable_volume(&db, state.services[&db].spec()).expect("the service waits");
         assert_eq!(record.status, VolumeStatus::Lost, "also from a version 1 state");
-        assert_eq!(without_data(&state), std::slice::from_ref(&db));
+        assert_eq!(services_without_data(&state), std::slice::from_ref(&db));
         let restored = BackupUpdate::Restored { service: db, snapshots: vec![snapshot] };
         apply(&mut state, Command::Backup(Box::new(restored)));
-        assert_eq!(without_data(&state), []);
+        assert_eq!(services_without_data(&state), []);
     }
 }

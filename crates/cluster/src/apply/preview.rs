@@ -6,7 +6,7 @@ use std::time::Duration;
 use orca_model::backup::VolumeName;
 use orca_model::command::put::{PutPreview, PutServices, ServiceOutcome};
 use orca_model::command::volume::VolumeRefusal;
-use orca_model::command::{Detail, Refusal};
+use orca_model::command::{CommandDetail, Refusal};
 use orca_model::event::EventKind;
 use orca_model::id::{Label, ServiceName};
 use orca_model::state::Removal;
@@ -17,14 +17,14 @@ use orca_model::volume::{CopiedVolume, VolumeStatus};
 use super::Change;
 use crate::preview::Preview;
 
-/// Bounds the state of a cluster that creates a preview for every pull request. The oldest entry is dropped.
+/// The number of removed previews that are remembered, which bounds the state. The oldest entry is dropped.
 const ENDED_PREVIEWS_MAX: usize = 2_000;
 
 /// Also deletes the volumes and their data.
-const WITH_VOLUMES: Removal = Removal { volumes: true, hands_over: false };
+const WITH_VOLUMES: Removal = Removal { volumes: true, awaits_route_handover: false };
 
 impl Change<'_> {
-    pub(super) fn put_preview(&mut self, preview: PutPreview) -> Result<Option<Detail>, Refusal> {
+    pub(super) fn put_preview(&mut self, preview: PutPreview) -> Result<Option<CommandDetail>, Refusal> {
         // A refusal of the services must also undo the secrets and their events.
         let before = (!preview.secrets.is_empty()).then(|| self.state.clone());
         let result = self.link_and_put(preview);
@@ -35,14 +35,14 @@ impl Change<'_> {
     }
 
     /// Repeats the check of the API, since a preview can be created between that check and this entry.
-    pub(super) fn put_project(&mut self, put: PutServices) -> Result<Option<Detail>, Refusal> {
+    pub(super) fn put_project(&mut self, put: PutServices) -> Result<Option<CommandDetail>, Refusal> {
         if self.state.version >= ClusterVersion::V2 {
             self.state.check_not_preview(&put.project, false).map_err(Refusal::Preview)?;
         }
         self.put_services(put)
     }
 
-    fn link_and_put(&mut self, preview: PutPreview) -> Result<Option<Detail>, Refusal> {
+    fn link_and_put(&mut self, preview: PutPreview) -> Result<Option<CommandDetail>, Refusal> {
         let PutPreview { name, from, lifetime, limit, put, secrets, volumes } = preview;
         let project = put.project.clone();
         self.state.can_preview(&project, &from, limit).map_err(Refusal::Preview)?;
@@ -60,12 +60,12 @@ impl Change<'_> {
             self.set_secret(name, value.version, value)?;
         }
 
-        let text = format!("{project}, a preview of {from}, is kept for {}", Span(lifetime));
+        let text = format!("{project}, a preview of {from}, is kept for {}", HumanDuration(lifetime));
         let preview = Preview { name, from, since: self.at, lifetime, announced: false };
         // Link the preview first, because its services need the original's secrets.
         let before = self.state.previews.insert(project.clone(), preview);
         let detail = match self.put_services(put) {
-            Ok(detail) => detail.unwrap_or(Detail::None),
+            Ok(detail) => detail.unwrap_or(CommandDetail::None),
             Err(refusal) => {
                 match before {
                     Some(before) => self.state.previews.insert(project, before),
@@ -75,19 +75,19 @@ impl Change<'_> {
             }
         };
 
-        if let Detail::Put(outcome) = &detail {
+        if let CommandDetail::Put(outcome) = &detail {
             let removed = outcome.services.iter().filter(|(_, change)| matches!(change, ServiceOutcome::Removed));
             for (name, _) in removed {
                 self.remove(name, WITH_VOLUMES)?;
             }
         }
 
-        self.adopt_copies(volumes);
+        self.record_copied_volumes(volumes);
         self.emit(EventKind::PreviewCreated, None, text);
         Ok(Some(detail))
     }
 
-    fn adopt_copies(&mut self, volumes: BTreeMap<VolumeName, CopiedVolume>) {
+    fn record_copied_volumes(&mut self, volumes: BTreeMap<VolumeName, CopiedVolume>) {
         if volumes.is_empty() {
             return;
         }
@@ -99,11 +99,11 @@ impl Change<'_> {
             let service = self.state.services_using(&volume).pop_first();
             self.emit(EventKind::VolumeAdopted, service.as_ref(), text);
         }
-        self.state.update_homes();
+        self.state.update_data_nodes();
     }
 
     /// Removes the preview and its volumes. The leader drops the record once the last service is gone.
-    pub(super) fn remove_preview(&mut self, project: &Label) -> Result<Option<Detail>, Refusal> {
+    pub(super) fn remove_preview(&mut self, project: &Label) -> Result<Option<CommandDetail>, Refusal> {
         if !self.state.previews.contains_key(project) {
             return Err(Refusal::Preview(PreviewError::Absent(project.clone())));
         }
@@ -118,14 +118,14 @@ impl Change<'_> {
             self.remove(name, WITH_VOLUMES)?;
         }
 
-        Ok((!services.is_empty()).then_some(Detail::None))
+        Ok((!services.is_empty()).then_some(CommandDetail::None))
     }
 
-    pub(super) fn announce_preview(&mut self, project: &Label) -> Option<()> {
+    pub(super) fn announce_preview_expiry(&mut self, project: &Label) -> Option<()> {
         let at = self.at;
         let preview = self.state.previews.get_mut(project)?;
         preview.announced = true;
-        let remaining = Span(preview.expires_at().since(at));
+        let remaining = HumanDuration(preview.expires_at().since(at));
         let renew_command = format!("orca env create {} --from {}", preview.name, preview.from);
         let text = format!("{project} will be removed in {remaining}, with its volumes; to keep it: {renew_command}");
         self.emit(EventKind::PreviewEnds, None, text);
@@ -133,7 +133,7 @@ impl Change<'_> {
     }
 
     pub(super) fn end_preview(&mut self, project: &Label) -> Option<()> {
-        let lifetime = Span(self.state.previews.get(project)?.lifetime);
+        let lifetime = HumanDuration(self.state.previews.get(project)?.lifetime);
         self.emit(
             EventKind::PreviewEnds,
             None,
@@ -164,9 +164,9 @@ impl Change<'_> {
 }
 
 /// A length of time in its largest unit.
-struct Span(Duration);
+struct HumanDuration(Duration);
 
-impl std::fmt::Display for Span {
+impl std::fmt::Display for HumanDuration {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let secs = self.0.as_secs();
         match secs {
@@ -181,23 +181,24 @@ impl std::fmt::Display for Span {
 #[cfg(test)]
 mod tests {
     use orca_model::command::step::Step;
-    use orca_model::command::{Applied, Command};
-    use orca_model::secret::{Ciphertext, DataKeyId, Opaque, SealedDataKey, SealedValue, SecretName};
+    use orca_model::command::{Command, CommandResult};
+    use orca_model::secret::{Ciphertext, DataKeyId, OpaqueBytes, SealedDataKey, SealedValue, SecretName};
     use orca_model::state::State;
     use orca_model::time::Timestamp;
+    use orca_model::volume::{Location, VolumeKind};
 
     use super::*;
     use crate::apply::put::tests::put;
     use crate::apply::service::tests::{apply, deploy};
 
-    const TEXT: &str = "[[service]]\nname = \"web\"\nimage = \"web:1\"\nenv = { KEY = \"${secrets.KEY}\" }\n";
+    const SERVICE_FILE: &str = "[[service]]\nname = \"web\"\nimage = \"web:1\"\nenv = { KEY = \"${secrets.KEY}\" }\n";
 
     fn label(text: &str) -> Label {
         Label::new(text).unwrap()
     }
 
     fn preview(name: &str, from: &str, limit: u64) -> Command {
-        let put = PutServices { prune: true, ..put(&format!("{from}-{name}"), TEXT) };
+        let put = PutServices { prune: true, ..put(&format!("{from}-{name}"), SERVICE_FILE) };
         let name = label(name);
         let from = label(from);
         Command::PutPreview(Box::new(PutPreview {
@@ -211,38 +212,41 @@ mod tests {
         }))
     }
 
+    fn ciphertext() -> Ciphertext {
+        Ciphertext { nonce: OpaqueBytes(vec![]), bytes: OpaqueBytes(vec![1]) }
+    }
+
     fn set_secret(state: &mut State, name: &str) {
         let name: SecretName = name.parse().unwrap();
         let key = DataKeyId { scope: name.scope(), version: 1 };
-        let ciphertext = || Ciphertext { nonce: Opaque(vec![]), bytes: Opaque(vec![1]) };
         let data_key = SealedDataKey { id: key.clone(), root: 1, created: Timestamp(1), key: ciphertext() };
         apply(state, Command::AddDataKey(data_key));
         let value = SealedValue { key, version: 1, value: ciphertext() };
         let applied = apply(state, Command::SetSecret { name, version: 1, value });
-        assert!(matches!(applied, Applied::Done { .. }), "{applied:?}");
+        assert!(matches!(applied, CommandResult::Done { .. }), "{applied:?}");
     }
 
     fn shop() -> State {
         let mut state = State::default();
         set_secret(&mut state, "shop/KEY");
-        deploy(&mut state, "shop", TEXT);
+        deploy(&mut state, "shop", SERVICE_FILE);
         state
     }
 
-    fn refusal_message(applied: &Applied) -> String {
+    fn refusal_message(applied: &CommandResult) -> String {
         match applied {
-            Applied::Refused(refusal) => refusal.to_string(),
-            Applied::Done { .. } | Applied::Unchanged { .. } => panic!("not refused: {applied:?}"),
+            CommandResult::Refused(refusal) => refusal.to_string(),
+            CommandResult::Done { .. } | CommandResult::Unchanged { .. } => panic!("not refused: {applied:?}"),
         }
     }
 
     #[test]
     fn only_a_preview_reads_the_secrets_of_another_project_and_only_of_its_original() {
         let mut state = shop();
-        // The same services without the link.
-        let other = apply(&mut state, Command::PutServices(put("shop-pr-1", TEXT)));
+        // An ordinary project with the same name and services cannot read the secret.
+        let other = apply(&mut state, Command::PutServices(put("shop-pr-1", SERVICE_FILE)));
         assert!(refusal_message(&other).contains("needs secret KEY"), "{other:?}");
-        assert!(matches!(apply(&mut state, preview("pr-1", "shop", 5)), Applied::Done { .. }));
+        assert!(matches!(apply(&mut state, preview("pr-1", "shop", 5)), CommandResult::Done { .. }));
 
         let (name, _) = state.secret(&label("shop-pr-1"), "KEY").unwrap();
         assert_eq!(name.to_string(), "shop/KEY");
@@ -255,7 +259,7 @@ mod tests {
 
         let steps = vec![Step::ForgetPreview { project: label("shop-pr-1") }];
         let parent = state.generation;
-        apply(&mut state, Command::Adopt { parent, steps, announcements: Vec::new() });
+        apply(&mut state, Command::ApplyPlan { parent, steps, announcements: Vec::new() });
         assert!(state.secret(&label("shop-pr-1"), "KEY").is_none(), "the link ends with the preview");
     }
 
@@ -268,14 +272,23 @@ mod tests {
         assert!(state.previews.is_empty());
 
         let mut state = shop();
-        assert!(matches!(apply(&mut state, preview("pr-1", "shop", 1)), Applied::Done { .. }));
-        let more = apply(&mut state, preview("pr-2", "shop", 1));
-        assert!(refusal_message(&more).contains("shop has 1 previews"), "{more:?}");
+        assert!(matches!(apply(&mut state, preview("pr-1", "shop", 1)), CommandResult::Done { .. }));
+        let over_limit = apply(&mut state, preview("pr-2", "shop", 1));
+        assert!(refusal_message(&over_limit).contains("shop has 1 previews"), "{over_limit:?}");
 
         // The project name alone does not grant access to the project's secrets.
         set_secret(&mut state, "shop-pr-3/KEY");
         let taken = apply(&mut state, preview("pr-3", "shop", 5));
         assert!(refusal_message(&taken).contains("already exists"), "{taken:?}");
+    }
+
+    fn ledger_service(image: &str) -> String {
+        format!("[[service]]\nname = \"ledger\"\nimage = \"{image}\"\n")
+    }
+
+    /// Whether each of the previews `pr-1` and `pr-2` is permanent.
+    fn permanence(state: &State) -> [bool; 2] {
+        ["shop-pr-1", "shop-pr-2"].map(|project| state.is_permanent_preview(&label(project)))
     }
 
     #[test]
@@ -284,45 +297,44 @@ mod tests {
         for name in ["pr-1", "pr-2"] {
             apply(&mut state, preview(name, "shop", 5));
         }
-        let ledger_service = |image: &str| format!("[[service]]\nname = \"ledger\"\nimage = \"{image}\"\n");
-        assert!(matches!(deploy(&mut state, "shop-pr-1", &ledger_service("a")), Applied::Done { .. }));
-        let permanent =
-            |state: &State| ["shop-pr-1", "shop-pr-2"].map(|project| state.is_permanent_preview(&label(project)));
-        assert_eq!(permanent(&state), [true, false]);
+        assert!(matches!(deploy(&mut state, "shop-pr-1", &ledger_service("a")), CommandResult::Done { .. }));
+        assert_eq!(permanence(&state), [true, false]);
 
         let parent = state.generation;
         apply(&mut state, Command::RaiseVersion { parent, to: ClusterVersion::V2 });
         state.events.clear();
-        assert_eq!(permanent(&state), [true, false]);
-        assert!(matches!(deploy(&mut state, "shop-pr-1", &ledger_service("b")), Applied::Done { .. }));
+        assert_eq!(permanence(&state), [true, false]);
+        assert!(matches!(deploy(&mut state, "shop-pr-1", &ledger_service("b")), CommandResult::Done { .. }));
         assert!(
             refusal_message(&deploy(&mut state, "shop-pr-2", &ledger_service("b"))).contains("is a preview of shop")
         );
+    }
+
+    fn docker_volume(name: &str) -> Location {
+        Location::Docker(name.to_owned())
     }
 
     #[test]
     fn copied_volumes_belong_to_a_new_preview_and_never_replace_data() {
         use orca_model::command::NewNode;
         use orca_model::secret::SealingPublicKey;
-        use orca_model::volume::{Location, VolumeKind};
 
         let mut state = shop();
         state.version = ClusterVersion::V2;
-        apply(&mut state, Command::Admit(NewNode::server("a", "", SealingPublicKey(Opaque(vec![])))));
+        apply(&mut state, Command::Admit(NewNode::server("a", "", SealingPublicKey(OpaqueBytes(vec![])))));
         let node = *state.nodes.keys().next().unwrap();
         let volume: VolumeName = "shop-pr-1/data".parse().unwrap();
-        let location = |name: &str| Location::Docker(name.to_owned());
         let with_data = |name: &str| {
             let Command::PutPreview(mut command) = preview("pr-1", "shop", 5) else { unreachable!("it is a preview") };
-            command.put = put("shop-pr-1", &format!("{TEXT}volume = {{ name = \"data\", path = \"/d\" }}\n"));
-            let copy = CopiedVolume { kind: VolumeKind::Named, node, location: location(name) };
+            command.put = put("shop-pr-1", &format!("{SERVICE_FILE}volume = {{ name = \"data\", path = \"/d\" }}\n"));
+            let copy = CopiedVolume { kind: VolumeKind::Named, node, location: docker_volume(name) };
             command.volumes.insert(volume.clone(), copy);
             Command::PutPreview(command)
         };
-        assert!(matches!(apply(&mut state, with_data("first")), Applied::Done { .. }));
+        assert!(matches!(apply(&mut state, with_data("first")), CommandResult::Done { .. }));
         assert_eq!(state.data_node(&"shop-pr-1/web".parse().unwrap()), Some(node));
         assert!(refusal_message(&apply(&mut state, with_data("second"))).contains("in the meantime"));
-        assert_eq!(state.volumes[&volume].location, location("first"));
+        assert_eq!(state.volumes[&volume].location, docker_volume("first"));
     }
 
     #[test]
@@ -331,12 +343,15 @@ mod tests {
         apply(&mut state, preview("pr-1", "shop", 1));
         let first = state.previews[&label("shop-pr-1")].since;
         let services = state.services.clone();
-        assert!(matches!(apply(&mut state, preview("pr-1", "shop", 1)), Applied::Done { detail: Detail::None, .. }));
+        assert!(matches!(
+            apply(&mut state, preview("pr-1", "shop", 1)),
+            CommandResult::Done { detail: CommandDetail::None, .. }
+        ));
         assert!(state.previews[&label("shop-pr-1")].since > first);
         assert_eq!(state.services, services);
         assert!(matches!(
             apply(&mut state, Command::RemovePreview { project: label("shop-pr-1") }),
-            Applied::Done { .. }
+            CommandResult::Done { .. }
         ));
 
         let removal = state.services[&"shop-pr-1/web".parse().unwrap()].removal;

@@ -1,13 +1,13 @@
 //! Records the problems that the monitor reports, with one event for each change.
 
-use orca_model::command::Detail;
+use orca_model::command::CommandDetail;
 use orca_model::command::problem::ProblemChange;
 use orca_model::event::EventKind;
 
 use super::Change;
 
 impl Change<'_> {
-    pub(super) fn update_problems(&mut self, changes: Vec<ProblemChange>) -> Option<Detail> {
+    pub(super) fn update_problems(&mut self, changes: Vec<ProblemChange>) -> Option<CommandDetail> {
         let mut detail = None;
         for change in changes {
             match change {
@@ -24,7 +24,7 @@ impl Change<'_> {
                     self.emit(EventKind::ProblemCleared, problem.service.as_ref(), text);
                 }
             }
-            detail = Some(Detail::None);
+            detail = Some(CommandDetail::None);
         }
 
         detail

@@ -1,6 +1,6 @@
-//! Checks a project's services against the cluster and stores them. `orca deploy` proposes this command, and `orca
-//! plan` shows its effect without proposing it. All conflicts are reported together, so that the CLI can show each at
-//! its position in the file.
+//! The `PutServices` command (a "put"), which checks a project's services against the cluster and stores them.
+//! `orca deploy` proposes this command, and `orca plan` shows its effect without proposing it. All conflicts are
+//! reported together, so that the CLI can show each at its position in the file.
 
 mod certificates;
 mod conflict;
@@ -19,11 +19,11 @@ use orca_model::spec::image::short_digest;
 use orca_model::spec::{Service, change};
 use orca_model::state::{Direction, Removal, State};
 
-pub use self::certificates::untrusted;
+pub use self::certificates::find_untrusted_hosts;
 pub use self::conflict::conflicts_of;
 use self::conflict::{Rules, find_conflicts};
-pub use self::host_access::{forbidden, revoked_host_access};
-pub use self::locate::{allow, faults};
+pub use self::host_access::{forbidden_host_access, revoked_host_access};
+pub use self::locate::{allowance_hint, validation_errors_of};
 use super::service::{busy_refusal, next_revision};
 use crate::attempts;
 use crate::limit::ServiceSizes;
@@ -39,7 +39,7 @@ pub enum CallerScope {
 /// Computes the effect of `put` on this state.
 pub fn preview(state: &State, put: &PutServices, scope: CallerScope) -> Result<PutOutcome, Refusal> {
     let outcome = preview_with_rules(Rules::Current, state, put, scope)?;
-    Ok(PutOutcome { untrusted: untrusted(state, put.settings.as_deref(), Some(put)), ..outcome })
+    Ok(PutOutcome { untrusted: find_untrusted_hosts(state, put.settings.as_deref(), Some(put)), ..outcome })
 }
 
 fn preview_with_rules(
@@ -73,8 +73,8 @@ fn preview_with_rules(
     }
 
     for (name, deployed) in &state.services {
-        let listed = name.project != put.project || put.services.contains_key(&name.service);
-        if listed || deployed.removal.is_some() {
+        let is_retained = name.project != put.project || put.services.contains_key(&name.service);
+        if is_retained || deployed.removal.is_some() {
             continue;
         }
         if put.prune {
@@ -88,7 +88,7 @@ fn preview_with_rules(
 }
 
 /// Computes the effect of `put`, subject to these limits.
-pub fn preview_within(
+pub fn dry_run_with_limits(
     state: &State,
     put: &PutServices,
     scope: CallerScope,
@@ -118,7 +118,7 @@ fn preview_service(
     };
 
     let cancels_removal = match deployed.removal {
-        Some(Removal { hands_over: true, volumes: false }) if put.cancels_removal => true,
+        Some(Removal { awaits_route_handover: true, volumes: false }) if put.cancels_removal => true,
         Some(_) => return Err(Refusal::Removing(name.clone())),
         None => false,
     };
@@ -140,7 +140,7 @@ fn preview_service(
 
     if difference.is_empty() && !is_rolling_back && !cancels_removal {
         let rolling_out = deployed.rollout.is_some();
-        let proven = deployed.is_proven();
+        let proven = deployed.target_uses_settled_template();
         return Ok(ServiceOutcome::Unchanged { revision: deployed.target, rolling_out, proven });
     }
     if let Some(rollout) = &deployed.rollout

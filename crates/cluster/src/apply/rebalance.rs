@@ -1,8 +1,8 @@
-//! Storing a confirmed rebalance, and the leader's steps that carry out its moves.
+//! Stores a confirmed rebalance, and applies the leader's steps that move its replicas.
 
 use std::collections::BTreeMap;
 
-use orca_model::command::{Detail, Refusal};
+use orca_model::command::{CommandDetail, Refusal};
 use orca_model::event::EventKind;
 use orca_model::human::count;
 use orca_model::id::{Generation, NodeId, ReplicaId, ServiceName};
@@ -12,12 +12,12 @@ use orca_model::state::moves::{Move, MovePhase};
 use super::Change;
 
 impl Change<'_> {
-    /// Changes nothing while an earlier rebalance has open moves.
+    /// Changes nothing while an earlier rebalance has unfinished moves.
     pub(super) fn rebalance(
         &mut self,
         parent: Generation,
         targets: BTreeMap<ReplicaId, NodeId>,
-    ) -> Result<Option<Detail>, Refusal> {
+    ) -> Result<Option<CommandDetail>, Refusal> {
         if parent != self.state.generation {
             return Err(Refusal::StalePlan { planned: parent, now: self.state.generation });
         }
@@ -37,7 +37,7 @@ impl Change<'_> {
         let services = count(moves.len() as u64, "service");
         self.state.moves = moves;
         self.emit(EventKind::Rebalanced, None, format!("rebalance started: moving {replicas} of {services}"));
-        Ok(Some(Detail::None))
+        Ok(Some(CommandDetail::None))
     }
 
     pub(super) fn start_move(&mut self, service: &ServiceName, replica: ReplicaId) -> Option<()> {
@@ -57,11 +57,13 @@ impl Change<'_> {
         failure: Option<String>,
     ) -> Option<()> {
         let Move { from, to, phase, .. } = self.move_of(service, replica)?.clone();
-        let route = format!("from {} to {}", self.state.node_name(from), self.state.node_name(to));
+        let direction = format!("from {} to {}", self.state.node_name(from), self.state.node_name(to));
         let (text, phase) = match (failure, phase) {
-            (Some(reason), _) => (format!("{replica} was not moved {route}: {reason}"), MovePhase::Failed { reason }),
+            (Some(reason), _) => {
+                (format!("{replica} was not moved {direction}: {reason}"), MovePhase::Failed { reason })
+            }
             (None, MovePhase::Starting { successor }) => {
-                (format!("{replica} moved {route}, as {successor}"), MovePhase::Done { successor })
+                (format!("{replica} moved {direction}, as {successor}"), MovePhase::Done { successor })
             }
             (None, MovePhase::Pending | MovePhase::Done { .. } | MovePhase::Failed { .. }) => return None,
         };

@@ -11,19 +11,20 @@ use orca_model::volume::{Location, REPLACED_KEPT, RetainedCopy, RetainedReason, 
 
 use super::Change;
 
-/// The migration to version 2: a record for each named volume of a service that has a home.
-pub(super) fn adopt_homes(state: &mut State) {
+/// The migration to version 2: creates a record for each named volume of a service that is pinned to a node.
+pub(super) fn create_volume_records(state: &mut State) {
     let mut adopted = Vec::new();
     for (name, deployed) in &state.services {
-        let Some(node) = deployed.home else { continue };
+        let Some(node) = deployed.data_node else { continue };
         for volume in deployed.target_and_fallback_records().flat_map(|record| record.spec.written_volumes()) {
             // A revision that has never become ready may not have created its volume.
             let settled = deployed.settled_record();
-            let status = match settled.is_some_and(|record| record.spec.written_volumes().any(|own| own == volume)) {
-                _ if !state.nodes.contains_key(&node) => VolumeStatus::Lost,
-                true => VolumeStatus::Ready,
-                false => VolumeStatus::New,
-            };
+            let status =
+                match settled.is_some_and(|record| record.spec.written_volumes().any(|written| written == volume)) {
+                    _ if !state.nodes.contains_key(&node) => VolumeStatus::Lost,
+                    true => VolumeStatus::Ready,
+                    false => VolumeStatus::New,
+                };
             let created = deployed.revisions.values().next().map(|record| record.at).unwrap_or_default();
             adopted.push((VolumeName::of(name, volume), node, status, created));
         }
@@ -31,7 +32,7 @@ pub(super) fn adopt_homes(state: &mut State) {
 
     for (volume, node, status, created) in adopted {
         if state.volumes.get(&volume).is_none_or(|record| record.status == VolumeStatus::New) {
-            state.put_volume(&volume, (node, Location::named(&volume)), VolumeKind::Named, status, created);
+            state.put_volume(&volume, (node, Location::of_named_volume(&volume)), VolumeKind::Named, status, created);
         }
     }
 }
@@ -45,7 +46,7 @@ impl Change<'_> {
         let new: Vec<_> = written.filter(|volume| self.state.current_volume(volume).is_none()).collect();
         let now = self.wall();
         for volume in new {
-            let default_location = Location::named(&volume);
+            let default_location = Location::of_named_volume(&volume);
             let is_taken =
                 self.state.volumes.get(&volume).is_some_and(|record| record.has_copy(node, &default_location))
                     || self.state.volume_at(&default_location).is_some_and(|owner| *owner != volume)
@@ -65,7 +66,7 @@ impl Change<'_> {
         }
 
         if self.state.is_pinned(service) {
-            self.state.services.get_mut(service).expect("it was looked up above").home = Some(node);
+            self.state.services.get_mut(service).expect("it was looked up above").data_node = Some(node);
         }
     }
 
@@ -87,7 +88,7 @@ impl Change<'_> {
     }
 
     /// Makes the proxies hold the requests of the services that wait for the volumes of this draining one.
-    pub(super) fn hold_for_waiting_writers(&mut self, service: &ServiceName) {
+    pub(super) fn hold_requests_of_waiting_writers(&mut self, service: &ServiceName) {
         let is_removed = self.state.services.get(service).is_some_and(|deployed| deployed.removal.is_some());
         if !is_removed || self.state.version < ClusterVersion::V3 {
             return;
@@ -114,7 +115,7 @@ impl Change<'_> {
             VolumeStep::Found => {
                 let record = self.state.volumes.get_mut(name)?;
                 if std::mem::replace(&mut record.status, VolumeStatus::Ready) == VolumeStatus::Missing {
-                    self.announce_volume(EventKind::VolumeAdopted, name, format!("volume {name} exists again"));
+                    self.emit_volume_event(EventKind::VolumeAdopted, name, format!("volume {name} exists again"));
                 }
             }
             VolumeStep::Missing => {
@@ -123,7 +124,7 @@ impl Change<'_> {
                 let node = record.node;
                 let location = record.location.clone();
                 let text = format!("volume {name} is missing: {} has no {location}", self.state.node_name(node));
-                self.announce_volume(EventKind::VolumeMissing, name, text);
+                self.emit_volume_event(EventKind::VolumeMissing, name, text);
             }
             VolumeStep::Release => {
                 let record = self.state.volumes.get_mut(name)?;
@@ -145,7 +146,7 @@ impl Change<'_> {
                 retained.iter_mut().find(|copy| copy.node == node && copy.location == location)?.deleting = true;
                 let node = self.state.node_name(node);
                 let text = format!("a retained copy of volume {name} has expired and is deleted: {location} on {node}");
-                self.announce_volume(EventKind::VolumeRemoved, name, text);
+                self.emit_volume_event(EventKind::VolumeRemoved, name, text);
             }
             VolumeStep::ForgetCopy { node, location } => {
                 self.state
@@ -165,7 +166,7 @@ impl Change<'_> {
             self.state.volumes.remove(name);
         }
 
-        self.state.update_homes();
+        self.state.update_data_nodes();
         Some(())
     }
 
@@ -185,7 +186,7 @@ impl Change<'_> {
 
         let now = self.wall();
         self.state.put_volume(name, (node, location), kind, VolumeStatus::Ready, now);
-        self.announce_volume(event, name, text);
+        self.emit_volume_event(event, name, text);
     }
 
     fn retain_copy(
@@ -204,19 +205,19 @@ impl Change<'_> {
                 "the data of a replaced replica at {} is kept until {} and then deleted: {copy_location}, a copy of volume \
                  {name}",
                 record.kind.path().unwrap_or_default(),
-                expires.to_minute()
+                expires.format_utc_minute()
             ),
             None => format!("another copy of volume {name} was found and is kept unused: {copy_location}"),
         };
 
         let generation = record.generation;
         record.retained.push(RetainedCopy { node, location, generation, reason, since, expires, deleting: false });
-        self.announce_volume(EventKind::VolumeRetained, name, text);
+        self.emit_volume_event(EventKind::VolumeRetained, name, text);
         Some(())
     }
 
     /// The event belongs to the volume's service, so that tokens of its project see it.
-    pub(super) fn announce_volume(&mut self, kind: EventKind, name: &VolumeName, text: String) {
+    pub(super) fn emit_volume_event(&mut self, kind: EventKind, name: &VolumeName, text: String) {
         let owner = self.state.volumes.get(name).and_then(|record| record.kind.service());
         let owner = owner.map(|service| ServiceName::new(name.project.clone(), service.clone()));
         let service = owner.or_else(|| self.state.services_using(name).pop_first());

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use orca_model::command::{Detail, Refusal};
+use orca_model::command::{CommandDetail, Refusal};
 use orca_model::event::EventKind;
 use orca_model::id::ReplicaId;
 use orca_model::secret::{DataKeyId, SealedDataKey, SealedValue, SecretName};
@@ -17,7 +17,7 @@ impl Change<'_> {
         name: SecretName,
         version: u32,
         value: SealedValue,
-    ) -> Result<Option<Detail>, Refusal> {
+    ) -> Result<Option<CommandDetail>, Refusal> {
         let current = self.state.secrets.get(&name).map_or(0, |record| record.version);
         // The ciphertext is bound to the version, so the version is chosen beforehand. Two concurrent writers would
         // choose the same one.
@@ -32,13 +32,17 @@ impl Change<'_> {
         key.uses += 1;
         let last_replica = (self.state.version >= ClusterVersion::V2).then_some(ReplicaId(self.state.replicas_created));
         let record = SecretRecord { version, value, at: self.wall(), by: self.actor.clone(), last_replica };
-        self.emit(EventKind::SecretSet, None, format!("secret {name} set, version {version}"));
+        self.emit_change(EventKind::SecretSet, &name.to_string(), &format!("set, version {version}"));
         self.state.secrets.insert(name.clone(), record);
-        self.retry_certificates_with(&name);
-        Ok(Some(Detail::None))
+        self.retry_certificates_using_secret(&name);
+        Ok(Some(CommandDetail::None))
     }
 
-    pub(super) fn remove_secret(&mut self, name: SecretName, if_unused: bool) -> Result<Option<Detail>, Refusal> {
+    pub(super) fn remove_secret(
+        &mut self,
+        name: SecretName,
+        if_unused: bool,
+    ) -> Result<Option<CommandDetail>, Refusal> {
         let users = self.state.secret_users(&name);
         if if_unused && !users.is_empty() {
             return Err(Refusal::SecretInUse { name, by: users });
@@ -46,20 +50,20 @@ impl Change<'_> {
         if self.state.secrets.remove(&name).is_none() {
             return Err(Refusal::NoSecret(name));
         }
-        self.emit(EventKind::SecretRemoved, None, format!("secret {name} removed"));
-        Ok(Some(Detail::None))
+        self.emit_change(EventKind::SecretRemoved, &name.to_string(), "removed");
+        Ok(Some(CommandDetail::None))
     }
 
-    pub(super) fn add_data_key(&mut self, key: SealedDataKey) -> Result<Option<Detail>, Refusal> {
+    pub(super) fn add_data_key(&mut self, key: SealedDataKey) -> Result<Option<CommandDetail>, Refusal> {
         let id = key.id.clone();
         if self.state.data_keys.contains_key(&id) {
             return Ok(None);
         }
         self.state.data_keys.insert(id, DataKey { key, uses: 0, rotating: false });
-        Ok(Some(Detail::None))
+        Ok(Some(CommandDetail::None))
     }
 
-    pub(super) fn new_data_key(&mut self, key: SealedDataKey, rotates: bool) -> Result<Option<Detail>, Refusal> {
+    pub(super) fn new_data_key(&mut self, key: SealedDataKey, rotates: bool) -> Result<Option<CommandDetail>, Refusal> {
         let id = key.id.clone();
         // The newest key seals all new values, so a key that arrives late must not appear to be the newest.
         if self.state.data_keys.keys().any(|other| other.scope == id.scope && other.version >= id.version) {
@@ -69,14 +73,14 @@ impl Change<'_> {
         let text = format!("data key {} of {} created {purpose}", id.version, id.scope);
         self.emit(EventKind::DataKeyCreated, None, text);
         self.state.data_keys.insert(id, DataKey { key, uses: 0, rotating: rotates });
-        Ok(Some(Detail::None))
+        Ok(Some(CommandDetail::None))
     }
 
     pub(super) fn reseal(
         &mut self,
         id: &DataKeyId,
         values: BTreeMap<SecretName, SealedValue>,
-    ) -> Result<Option<Detail>, Refusal> {
+    ) -> Result<Option<CommandDetail>, Refusal> {
         let Some(key) = self.state.data_keys.get_mut(id) else {
             return Err(Refusal::NoDataKey(id.clone()));
         };
@@ -85,19 +89,19 @@ impl Change<'_> {
         for (name, value) in values {
             let Some(record) = self.state.secrets.get_mut(&name) else { continue };
             // Skip values that were already resealed or have since been set again. A later step finds any that remain.
-            let is_due = record.version == value.version && record.value.key.version < id.version;
-            if is_due && name.scope() == id.scope && value.key == *id {
+            let needs_resealing = record.version == value.version && record.value.key.version < id.version;
+            if needs_resealing && name.scope() == id.scope && value.key == *id {
                 record.value = value;
                 key.uses += 1;
                 changed = true;
             }
         }
 
-        Ok(changed.then_some(Detail::None))
+        Ok(changed.then_some(CommandDetail::None))
     }
 
-    pub(super) fn finish_rotation(&mut self, id: &DataKeyId) -> Result<Option<Detail>, Refusal> {
-        if let Some((name, _)) = self.state.older_secrets(id).next() {
+    pub(super) fn finish_rotation(&mut self, id: &DataKeyId) -> Result<Option<CommandDetail>, Refusal> {
+        if let Some((name, _)) = self.state.secrets_under_older_keys(id).next() {
             return Err(Refusal::SecretVersionConflict { name: name.clone() });
         }
 
@@ -113,14 +117,14 @@ impl Change<'_> {
         let count = self.state.secrets.keys().filter(|name| name.scope() == id.scope).count();
         let text = format!("{count} secrets of {} re-encrypted with data key {}", id.scope, id.version);
         self.emit(EventKind::SecretsRotated, None, text);
-        Ok(Some(Detail::None))
+        Ok(Some(CommandDetail::None))
     }
 
     pub(super) fn rotate(
         &mut self,
         key: SealedDataKey,
         values: BTreeMap<SecretName, SealedValue>,
-    ) -> Result<Option<Detail>, Refusal> {
+    ) -> Result<Option<CommandDetail>, Refusal> {
         // A second key with the same ID would make values sealed by the first unreadable.
         if self.state.data_keys.contains_key(&key.id) {
             return Err(Refusal::DataKeyTaken(key.id));
@@ -146,22 +150,22 @@ impl Change<'_> {
             None,
             format!("{uses} secrets of {scope} re-encrypted with data key {}", id.version),
         );
-        Ok(Some(Detail::None))
+        Ok(Some(CommandDetail::None))
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use orca_model::command::{Applied, Command, Entry};
-    use orca_model::event::Actor;
-    use orca_model::secret::{Ciphertext, Opaque, Scope};
+    use orca_model::command::{Command, CommandResult};
+
+    use orca_model::secret::{Ciphertext, OpaqueBytes, Scope};
     use orca_model::spec::build::{BuildRepo, BuildSpec};
     use orca_model::spec::repo::Branch;
     use orca_model::state::State;
     use orca_model::time::Timestamp;
 
     use super::*;
-    use crate::apply::Apply as _;
+
     use crate::apply::service::tests::{apply, deploy, settle, web};
 
     fn data_key(byte: u8) -> SealedDataKey {
@@ -169,26 +173,29 @@ mod tests {
             id: DataKeyId { scope: Scope::Global, version: 1 },
             root: 1,
             created: Timestamp(1),
-            key: Ciphertext { nonce: Opaque(vec![byte]), bytes: Opaque(vec![byte]) },
+            key: Ciphertext { nonce: OpaqueBytes(vec![byte]), bytes: OpaqueBytes(vec![byte]) },
         }
+    }
+
+    fn apply_and_read_key(state: &mut State, command: Command) -> (CommandResult, Option<SealedDataKey>) {
+        let applied = apply(state, command);
+        (applied, state.data_keys.values().next().map(|record| record.key.clone()))
     }
 
     #[test]
     fn a_data_key_is_never_replaced_by_another_of_its_id() {
         let mut state = State::default();
-        let mut index = 0;
-        let mut apply = |command| {
-            index += 1;
-            let applied = state.apply(index, Entry { at: Timestamp(1), actor: Actor::Orca, source: None, command });
-            (applied, state.data_keys.values().next().map(|kept| kept.key.clone()))
-        };
 
-        apply(Command::AddDataKey(data_key(1)));
-        let (second, kept) = apply(Command::AddDataKey(data_key(2)));
-        assert!(matches!(second, Applied::Unchanged { .. }) && kept == Some(data_key(1)), "{second:?}");
+        apply_and_read_key(&mut state, Command::AddDataKey(data_key(1)));
+        let (second, stored_key) = apply_and_read_key(&mut state, Command::AddDataKey(data_key(2)));
+        assert!(matches!(second, CommandResult::Unchanged { .. }) && stored_key == Some(data_key(1)), "{second:?}");
 
-        let (rotated, kept) = apply(Command::RotateDataKey { key: data_key(3), values: BTreeMap::new() });
-        assert_eq!((rotated, kept), (Applied::Refused(Refusal::DataKeyTaken(data_key(3).id)), Some(data_key(1))));
+        let (rotated, stored_key) =
+            apply_and_read_key(&mut state, Command::RotateDataKey { key: data_key(3), values: BTreeMap::new() });
+        assert_eq!(
+            (rotated, stored_key),
+            (CommandResult::Refused(Refusal::DataKeyTaken(data_key(3).id)), Some(data_key(1)))
+        );
     }
 
     fn referring_settings(state: &State, project: Option<&str>, name: &str) -> Vec<String> {
@@ -209,28 +216,31 @@ mod tests {
         );
     }
 
+    fn empty_ciphertext() -> Ciphertext {
+        Ciphertext { nonce: OpaqueBytes(vec![]), bytes: OpaqueBytes(vec![]) }
+    }
+
     #[test]
     fn only_an_unreferenced_secret_can_be_removed() {
         let mut state = State::default();
         let scope = Scope::Global;
         let name = SecretName::new(None, "KEY").unwrap();
-        let bytes = || Ciphertext { nonce: Opaque(vec![]), bytes: Opaque(vec![]) };
         let id = DataKeyId { scope, version: 1 };
-        let key = SealedDataKey { id: id.clone(), root: 1, created: Timestamp(1), key: bytes() };
+        let key = SealedDataKey { id: id.clone(), root: 1, created: Timestamp(1), key: empty_ciphertext() };
         apply(&mut state, Command::NewDataKey { key, rotates: false });
-        let value = SealedValue { key: id, version: 1, value: bytes() };
+        let value = SealedValue { key: id, version: 1, value: empty_ciphertext() };
         apply(&mut state, Command::SetSecret { name: name.clone(), version: 1, value });
-        let without = "[[service]]\nname = \"web\"\nimage = \"web:1\"\n";
-        deploy(&mut state, "shop", &format!("{without}[service.env]\nA = \"${{secrets.KEY}}\"\n"));
+        let without_secret = "[[service]]\nname = \"web\"\nimage = \"web:1\"\n";
+        deploy(&mut state, "shop", &format!("{without_secret}[service.env]\nA = \"${{secrets.KEY}}\"\n"));
         settle(&mut state);
         let remove = |if_unused| Command::RemoveSecret { name: name.clone(), if_unused };
-        let in_use = Applied::Refused(Refusal::SecretInUse { name: name.clone(), by: vec![web()] });
+        let in_use = CommandResult::Refused(Refusal::SecretInUse { name: name.clone(), by: vec![web()] });
         assert_eq!(apply(&mut state, remove(true)), in_use);
 
-        deploy(&mut state, "shop", without);
+        deploy(&mut state, "shop", without_secret);
         assert_eq!(apply(&mut state, remove(true)), in_use, "the rollout may have to go back");
         // The entry as an earlier version wrote it.
-        assert!(matches!(apply(&mut state.clone(), remove(false)), Applied::Done { .. }));
+        assert!(matches!(apply(&mut state.clone(), remove(false)), CommandResult::Done { .. }));
 
         settle(&mut state);
         let url = "shop/web".parse().unwrap();
@@ -243,6 +253,6 @@ mod tests {
             deployed.revisions.get_mut(&deployed.target).unwrap().spec.build = Some(Box::new(build));
             assert_eq!(apply(&mut built, remove(true)), in_use, "the next build needs it");
         }
-        assert!(matches!(apply(&mut state, remove(true)), Applied::Done { .. }));
+        assert!(matches!(apply(&mut state, remove(true)), CommandResult::Done { .. }));
     }
 }

@@ -7,9 +7,9 @@ use orca_model::secret::SecretName;
 use orca_model::spec::template::UrlPart;
 use orca_model::state::State;
 
-/// Secrets whose values change the meaning of a URL. The caller has the keys: `is_invalid` tests the value that a name has
-/// in the project.
-pub fn of_urls(put: &PutServices, is_invalid: impl Fn(&str, UrlPart) -> bool) -> BTreeSet<String> {
+/// Secrets whose values change the meaning of a URL. Only the caller can decrypt them, so it supplies
+/// `is_invalid`, which tests the value of the named secret.
+pub fn url_encoding_warnings(put: &PutServices, is_invalid: impl Fn(&str, UrlPart) -> bool) -> BTreeSet<String> {
     let mut warnings = BTreeSet::new();
     for (label, spec) in &put.services {
         for template in spec.templates() {
@@ -27,7 +27,7 @@ pub fn of_urls(put: &PutServices, is_invalid: impl Fn(&str, UrlPart) -> bool) ->
 }
 
 /// Services that run with an outdated secret, and whose replicas this deploy does not replace.
-pub fn of_outdated(state: &State, outcome: &PutOutcome) -> Vec<String> {
+pub fn outdated_secret_warnings(state: &State, outcome: &PutOutcome) -> Vec<String> {
     let mut warnings = Vec::new();
     for (service, change) in &outcome.services {
         let keeps_replicas = match change {
@@ -51,7 +51,7 @@ mod tests {
     use orca_model::command::Command;
     use orca_model::command::requirement::spec::service;
     use orca_model::id::{NodeId, ReplicaId, Revision};
-    use orca_model::secret::{Ciphertext, DataKeyId, Opaque, SealedDataKey, SealedValue};
+    use orca_model::secret::{Ciphertext, DataKeyId, OpaqueBytes, SealedDataKey, SealedValue};
     use orca_model::state::{Placement, PlacementState};
     use orca_model::time::Timestamp;
     use orca_model::version::ClusterVersion;
@@ -64,11 +64,15 @@ mod tests {
     const WEB: &str = "[[service]]\nname = \"web\"\nimage = \"web:1\"\n";
 
     fn url_warnings(put: &PutServices, value: &str) -> BTreeSet<String> {
-        of_urls(put, |_, part| !part.accepts(value.as_bytes()))
+        url_encoding_warnings(put, |_, part| !part.accepts(value.as_bytes()))
     }
 
     fn required_version(put: &PutServices) -> ClusterVersion {
         service(put.services.values().next().unwrap()).version
+    }
+
+    fn put_with_url(key: &str, url: &str) -> PutServices {
+        put("shop", &format!("{WEB}{}\n", key.replace("URL", url)))
     }
 
     #[test]
@@ -79,14 +83,12 @@ mod tests {
             "liveness.exec = [\"check\", \"URL\"]",
             "file = [{ path = \"/etc/db\", content = \"db: URL\" }]",
         ] {
-            let put_with_url = |url: &str| put("shop", &format!("{WEB}{}\n", key.replace("URL", url)));
-
-            let plain = put_with_url("postgres://app:${secrets.PW}@db/app");
+            let plain = put_with_url(key, "postgres://app:${secrets.PW}@db/app");
             let expected = "shop/web uses secret PW in a URL, and its value has characters that must be encoded there; \
                             write ${secrets.PW|urlencode}";
             assert_eq!(Vec::from_iter(url_warnings(&plain, "a/b")), [expected], "{key}");
             assert!(url_warnings(&plain, "ab").is_empty(), "{key}");
-            let encoded = put_with_url("postgres://app:${secrets.PW|urlencode}@db/app");
+            let encoded = put_with_url(key, "postgres://app:${secrets.PW|urlencode}@db/app");
             assert!(url_warnings(&encoded, "a/b").is_empty(), "{key}");
             assert_eq!(
                 (required_version(&plain), required_version(&encoded)),
@@ -96,18 +98,24 @@ mod tests {
         }
     }
 
-    fn set(state: &mut State, name: &str) {
-        let name: SecretName = name.parse().unwrap();
-        let bytes = || Ciphertext { nonce: Opaque(vec![]), bytes: Opaque(vec![]) };
-        let id = DataKeyId { scope: name.scope(), version: 1 };
-        let key = SealedDataKey { id: id.clone(), root: 1, created: Timestamp(1), key: bytes() };
-        apply(state, Command::AddDataKey(key));
-        let version = state.secrets.get(&name).map_or(0, |record| record.version) + 1;
-        apply(state, Command::SetSecret { name, version, value: SealedValue { key: id, version, value: bytes() } });
+    fn empty_ciphertext() -> Ciphertext {
+        Ciphertext { nonce: OpaqueBytes(vec![]), bytes: OpaqueBytes(vec![]) }
     }
 
-    /// Puts replica `number` into this state, as of now.
-    fn place(state: &mut State, number: u64, to: PlacementState) {
+    fn set_secret(state: &mut State, name: &str) {
+        let name: SecretName = name.parse().unwrap();
+        let id = DataKeyId { scope: name.scope(), version: 1 };
+        let key = SealedDataKey { id: id.clone(), root: 1, created: Timestamp(1), key: empty_ciphertext() };
+        apply(state, Command::AddDataKey(key));
+        let version = state.secrets.get(&name).map_or(0, |record| record.version) + 1;
+        apply(
+            state,
+            Command::SetSecret { name, version, value: SealedValue { key: id, version, value: empty_ciphertext() } },
+        );
+    }
+
+    /// Creates or replaces the placement of replica `number`.
+    fn place_replica(state: &mut State, number: u64, to: PlacementState) {
         state.replicas_created = state.replicas_created.max(number);
         let since = Timestamp(state.generation.0);
         let placement =
@@ -116,7 +124,7 @@ mod tests {
     }
 
     fn outdated_warnings(state: &State, text: &str) -> Vec<String> {
-        of_outdated(state, &preview(state, &put("shop", text), CallerScope::Cluster).unwrap())
+        outdated_secret_warnings(state, &preview(state, &put("shop", text), CallerScope::Cluster).unwrap())
     }
 
     #[test]
@@ -126,16 +134,16 @@ mod tests {
             // A new value, and a project's secret in place of the global one.
             for changed in ["KEY", "shop/KEY"] {
                 let mut state = State { version, ..State::default() };
-                set(&mut state, "KEY");
-                set(&mut state, "PROBE");
+                set_secret(&mut state, "KEY");
+                set_secret(&mut state, "PROBE");
                 deploy(&mut state, "shop", &text);
                 settle(&mut state);
-                place(&mut state, 1, PlacementState::Serve);
-                set(&mut state, "PROBE");
+                place_replica(&mut state, 1, PlacementState::Serve);
+                set_secret(&mut state, "PROBE");
                 assert!(outdated_warnings(&state, &text).is_empty());
 
-                set(&mut state, changed);
-                place(&mut state, 2, PlacementState::Serve);
+                set_secret(&mut state, changed);
+                place_replica(&mut state, 2, PlacementState::Serve);
                 let expected = "shop/web runs with an outdated value of secret KEY; run `orca restart shop/web`";
                 assert_eq!(outdated_warnings(&state, &text), [expected]);
                 assert!(
@@ -145,7 +153,7 @@ mod tests {
                 let is_stored = serde_json::to_string(&state).unwrap().contains("last_replica");
                 assert_eq!(is_stored, version == ClusterVersion::V2);
 
-                place(&mut state, 1, PlacementState::Stop { erase: false });
+                place_replica(&mut state, 1, PlacementState::Stop { erase: false });
                 assert!(outdated_warnings(&state, &text).is_empty());
             }
         }

@@ -2,12 +2,12 @@
 
 use std::collections::BTreeMap;
 
-use orca_model::command::{Detail, Refusal};
+use orca_model::command::{CommandDetail, Refusal};
 use orca_model::event::EventKind;
 use orca_model::id::{Revision, ServiceName};
 use orca_model::spec::{Service, Strategy, VolumeSource, check};
 use orca_model::state::{
-    Deployed, Direction, PlacementState, REVISIONS_KEPT, Removal, RevisionRecord, Rollout, RolloutFailure, State,
+    DeployedService, Direction, PlacementState, REVISIONS_KEPT, Removal, RevisionRecord, Rollout, RolloutFailure, State,
 };
 use orca_model::version::ClusterVersion;
 
@@ -17,7 +17,7 @@ use super::Change;
 const AUTOSCALED: &str = "the autoscaler sets its count; change `min` and `max` in [service.autoscale], and deploy it";
 
 impl Change<'_> {
-    pub(super) fn scale(&mut self, name: &ServiceName, replicas: u32) -> Result<Option<Detail>, Refusal> {
+    pub(super) fn scale(&mut self, name: &ServiceName, replicas: u32) -> Result<Option<CommandDetail>, Refusal> {
         let scaled = self.state.version >= ClusterVersion::V2;
         let deployed = self.active_service(name)?;
         let record = deployed.target_record();
@@ -37,19 +37,23 @@ impl Change<'_> {
             self.scale_settled(name, replicas);
         }
         self.emit(EventKind::Scaled, Some(name), format!("scaled from {before} to {replicas} replicas"));
-        Ok(Some(Detail::Revision(revision)))
+        Ok(Some(CommandDetail::Revision(revision)))
     }
 
-    /// The settled revision serves until other replicas have replaced it, and again if they fail, so it gets the count too.
-    /// If only the count changes, it keeps its own: a count that cannot be reached is rolled back.
+    /// Also scales the last successful revision, which serves until the rollout completes and again if it fails.
+    /// If the rollout changes only the count, that revision is left alone, so an unreachable count is rolled back.
     fn scale_settled(&mut self, name: &ServiceName, replicas: u32) {
-        let Some(deployed) = self.state.services.get_mut(name).filter(|deployed| !deployed.is_proven()) else { return };
+        let Some(deployed) =
+            self.state.services.get_mut(name).filter(|deployed| !deployed.target_uses_settled_template())
+        else {
+            return;
+        };
         if let Some(record) = deployed.settled.and_then(|settled| deployed.revisions.get_mut(&settled)) {
-            keep_count(record, replicas);
+            apply_scaled_count(record, replicas);
         }
     }
 
-    pub(super) fn set_stopped(&mut self, name: &ServiceName, stopped: bool) -> Result<Option<Detail>, Refusal> {
+    pub(super) fn set_stopped(&mut self, name: &ServiceName, stopped: bool) -> Result<Option<CommandDetail>, Refusal> {
         let at = self.at;
         let from_zero = self.starts_from_zero(name);
         let deployed = self.active_service(name)?;
@@ -59,16 +63,16 @@ impl Change<'_> {
 
         deployed.stopped = stopped;
         // A deliberate stop is not an outage, and a failure to start again must be reported.
-        deployed.down &= !stopped;
+        deployed.is_down &= !stopped;
         let target = deployed.target;
-        let proven = deployed.is_proven();
+        let has_been_ready = deployed.target_uses_settled_template();
         match &mut deployed.rollout {
             Some(rollout) if !stopped && rollout.direction == Direction::Forward => {
                 rollout.started = at;
                 rollout.from_zero = from_zero;
             }
             // The service was deployed while stopped, so its readiness can only be verified now.
-            None if !stopped && !proven => self.begin(name, target),
+            None if !stopped && !has_been_ready => self.start_rollout(name, target),
             Some(_) | None => {}
         }
 
@@ -77,39 +81,43 @@ impl Change<'_> {
             false => self.emit(EventKind::Started, Some(name), "started".to_owned()),
         }
 
-        Ok(Some(Detail::None))
+        Ok(Some(CommandDetail::None))
     }
 
-    pub(super) fn set_maintenance(&mut self, name: &ServiceName, enabled: bool) -> Result<Option<Detail>, Refusal> {
+    pub(super) fn set_maintenance(
+        &mut self,
+        name: &ServiceName,
+        enabled: bool,
+    ) -> Result<Option<CommandDetail>, Refusal> {
         if std::mem::replace(&mut self.active_service(name)?.maintenance, enabled) == enabled {
             return Ok(None);
         }
         let message = if enabled { "maintenance mode turned on" } else { "maintenance mode turned off" };
         self.emit(EventKind::SettingsChanged, Some(name), message.to_owned());
-        Ok(Some(Detail::None))
+        Ok(Some(CommandDetail::None))
     }
 
-    pub(super) fn restart(&mut self, name: &ServiceName, pull: bool) -> Result<Option<Detail>, Refusal> {
+    pub(super) fn restart(&mut self, name: &ServiceName, pull: bool) -> Result<Option<CommandDetail>, Refusal> {
         let records_promotions = self.state.version >= ClusterVersion::V2;
         let deployed = self.active_service(name)?;
         if let Some(rollout) = &deployed.rollout {
             return Err(busy_refusal(name, rollout));
         }
         let record = deployed.target_record();
-        // A canary that was stopped before its promotion.
+        // A canary that was stopped before its promotion must still be promoted after the restart.
         let stays_canary = records_promotions
             && deployed.settled.is_some()
-            && !deployed.is_proven()
+            && !deployed.target_uses_settled_template()
             && deployed.is_unpromoted_canary(record);
         let record = RevisionRecord {
             template: next_revision(deployed),
-            awaits: if deployed.is_proven() { BTreeMap::new() } else { record.awaits.clone() },
+            awaits: if deployed.target_uses_settled_template() { BTreeMap::new() } else { record.awaits.clone() },
             promoted: false,
             digest: if pull { None } else { record.digest.clone() },
             pull,
             note: if pull { "redeploy" } else { "restart" }.to_owned(),
             // A pull may fetch a different image. A plain restart uses the one already released.
-            unreleased: record.spec.release.is_some() && (pull || deployed.is_unreleased()),
+            unreleased: record.spec.release.is_some() && (pull || deployed.is_release_pending()),
             ..record.clone()
         };
 
@@ -119,10 +127,10 @@ impl Change<'_> {
         }
         let verb = if pull { "redeployed" } else { "restarted" };
         self.emit(EventKind::Restarted, Some(name), format!("{verb} as {revision}"));
-        Ok(Some(Detail::Revision(revision)))
+        Ok(Some(CommandDetail::Revision(revision)))
     }
 
-    pub(super) fn remove(&mut self, name: &ServiceName, removal: Removal) -> Result<Option<Detail>, Refusal> {
+    pub(super) fn remove(&mut self, name: &ServiceName, removal: Removal) -> Result<Option<CommandDetail>, Refusal> {
         let deployed = self.state.services.get_mut(name).ok_or_else(|| Refusal::NoService(name.clone()))?;
         if deployed.removal == Some(removal) {
             return Ok(None);
@@ -131,10 +139,10 @@ impl Change<'_> {
         deployed.rollout = None;
         let text = if removal.volumes { "removed, with its volumes" } else { "removed" };
         self.emit(EventKind::ServiceRemoved, Some(name), text.to_owned());
-        Ok(Some(Detail::None))
+        Ok(Some(CommandDetail::None))
     }
 
-    pub(super) fn promote(&mut self, name: &ServiceName) -> Result<Option<Detail>, Refusal> {
+    pub(super) fn promote(&mut self, name: &ServiceName) -> Result<Option<CommandDetail>, Refusal> {
         let deployed = self.active_service(name)?;
         let canary = matches!(deployed.spec().deploy.strategy, Strategy::Canary { .. });
         match &deployed.rollout {
@@ -142,13 +150,17 @@ impl Change<'_> {
                 let to = rollout.to;
                 self.set_promoted(name);
                 self.emit(EventKind::Promoted, Some(name), format!("{to} promoted"));
-                Ok(Some(Detail::None))
+                Ok(Some(CommandDetail::None))
             }
             _ => Err(Refusal::NothingToPromote(name.clone())),
         }
     }
 
-    pub(super) fn rollback(&mut self, name: &ServiceName, to: Option<Revision>) -> Result<Option<Detail>, Refusal> {
+    pub(super) fn rollback(
+        &mut self,
+        name: &ServiceName,
+        to: Option<Revision>,
+    ) -> Result<Option<CommandDetail>, Refusal> {
         let version = self.state.version;
         let deployed = self.active_service(name)?;
 
@@ -169,12 +181,13 @@ impl Change<'_> {
             };
             self.start_rollback(name, failure);
             self.emit(EventKind::RolledBack, Some(name), format!("rollout of {to} cancelled"));
-            return Ok(Some(Detail::None));
+            return Ok(Some(CommandDetail::None));
         }
 
         // An entry names no revision if there is none to return to, if the rollout has finished since it was proposed, or if
         // an earlier release wrote it.
-        let previous = || if version >= ClusterVersion::V2 { deployed.previous() } else { previous_template(deployed) };
+        let previous =
+            || if version >= ClusterVersion::V2 { deployed.previous_revision() } else { previous_template(deployed) };
         let to = to.or_else(previous).ok_or_else(|| Refusal::NoEarlierRevision(name.clone()))?;
         let Some(record) = deployed.revisions.get(&to) else {
             return Err(Refusal::NoRevision { service: name.clone(), revision: to });
@@ -190,9 +203,9 @@ impl Change<'_> {
         let mut record = record.clone();
         // Naming a revision that differs only in its count undoes the `scale`.
         let target = deployed.target_record();
-        let count = (target.scaled && !record.has_configuration_of(target)).then_some(target.spec.replicas);
-        if let Some(replicas) = count {
-            keep_count(&mut record, replicas);
+        let scaled_count = (target.scaled && !record.has_configuration_of(target)).then_some(target.spec.replicas);
+        if let Some(replicas) = scaled_count {
+            apply_scaled_count(&mut record, replicas);
         }
 
         let has_replicas = self
@@ -216,20 +229,20 @@ impl Change<'_> {
             return Err(Refusal::RouteTaken { service: name.clone(), route, owner });
         }
         let mut ports = record.spec.expose.keys();
-        if let Some((port, owner)) = ports.find_map(|port| Some((*port, self.state.exposes(*port, name)?.clone()))) {
+        if let Some((port, owner)) = ports.find_map(|port| Some((*port, self.state.port_owner(*port, name)?.clone()))) {
             return Err(Refusal::PortTaken { service: name.clone(), port, owner });
         }
 
         let revision = self.add_revision(name, record);
-        if let Some(replicas) = count {
+        if let Some(replicas) = scaled_count {
             self.scale_settled(name, replicas);
         }
         self.set_promoted(name);
         self.emit(EventKind::RolledBack, Some(name), format!("rolled back to {to}, as {revision}"));
-        Ok(Some(Detail::Revision(revision)))
+        Ok(Some(CommandDetail::Revision(revision)))
     }
 
-    /// The target replaces all replicas without a canary phase, or without the rest of it.
+    /// Lets the target revision replace all replicas, skipping any remaining canary phase.
     pub(super) fn set_promoted(&mut self, name: &ServiceName) {
         let is_recorded = self.state.version >= ClusterVersion::V2;
         let Some(deployed) = self.state.services.get_mut(name) else { return };
@@ -243,7 +256,7 @@ impl Change<'_> {
     }
 
     /// A service that exists and is not being removed.
-    pub(super) fn active_service(&mut self, name: &ServiceName) -> Result<&mut Deployed, Refusal> {
+    pub(super) fn active_service(&mut self, name: &ServiceName) -> Result<&mut DeployedService, Refusal> {
         let deployed = self.state.services.get_mut(name).ok_or_else(|| Refusal::NoService(name.clone()))?;
         match deployed.removal {
             Some(_) => Err(Refusal::Removing(name.clone())),
@@ -268,7 +281,7 @@ impl Change<'_> {
         match &mut deployed.rollout {
             // The same replicas are already rolling out, so retarget the rollout to this revision.
             Some(rollout) if has_same_template && rollout.direction == Direction::Forward => rollout.to = revision,
-            Some(_) | None => self.begin(name, revision),
+            Some(_) | None => self.start_rollout(name, revision),
         }
 
         self.forget_old_revisions(name);
@@ -276,7 +289,7 @@ impl Change<'_> {
     }
 
     /// Starts the rollout of the target, replacing any active rollout.
-    pub(super) fn begin(&mut self, name: &ServiceName, to: Revision) {
+    pub(super) fn start_rollout(&mut self, name: &ServiceName, to: Revision) {
         let at = self.at;
         let from_zero = self.starts_from_zero(name);
         let deployed = self.state.services.get_mut(name).expect("the caller has looked it up");
@@ -298,7 +311,7 @@ impl Change<'_> {
         });
     }
 
-    /// See [`Rollout::from_zero`].
+    /// Whether a rollout would start with no serving replica. See [`Rollout::from_zero`].
     fn starts_from_zero(&self, name: &ServiceName) -> bool {
         self.state.version >= ClusterVersion::V2
             && self.state.placements_of(name).all(|(_, placement)| placement.state != PlacementState::Serve)
@@ -317,9 +330,10 @@ impl Change<'_> {
         let in_use: Vec<_> = self.state.placements_of(service).map(|(_, placement)| placement.revision).collect();
         let Some(deployed) = self.state.services.get_mut(service) else { return };
         let rollout = deployed.rollout.as_ref();
-        let rolling: Vec<_> = rollout.iter().flat_map(|rollout| [Some(rollout.to), rollout.from]).flatten().collect();
+        let in_rollout: Vec<_> =
+            rollout.iter().flat_map(|rollout| [Some(rollout.to), rollout.from]).flatten().collect();
         let newest: Vec<_> = deployed.revisions.keys().rev().take(REVISIONS_KEPT).copied().collect();
-        let roots = newest.iter().chain(&in_use).chain(&rolling).chain([&deployed.target]).chain(&deployed.settled);
+        let roots = newest.iter().chain(&in_use).chain(&in_rollout).chain([&deployed.target]).chain(&deployed.settled);
         let kept: std::collections::BTreeSet<_> = roots
             .filter_map(|revision| Some([*revision, deployed.revisions.get(revision)?.template]))
             .flatten()
@@ -329,10 +343,10 @@ impl Change<'_> {
 }
 
 pub(super) fn busy_refusal(name: &ServiceName, rollout: &Rollout) -> Refusal {
-    Refusal::Busy { service: name.clone(), to: rollout.to, since: rollout.started }
+    Refusal::RolloutInProgress { service: name.clone(), to: rollout.to, since: rollout.started }
 }
 
-pub(super) fn next_revision(deployed: &Deployed) -> Revision {
+pub(super) fn next_revision(deployed: &DeployedService) -> Revision {
     let last = deployed.revisions.keys().next_back().copied().unwrap_or_default();
     Revision(last.0 + 1)
 }
@@ -358,15 +372,14 @@ pub fn check_rollback(state: &State, service: &ServiceName, to: Option<Revision>
     let deployed = state.services.get(service);
     if to.is_none()
         && deployed.is_some_and(|deployed| {
-            deployed.rollout.is_none() && deployed.removal.is_none() && deployed.previous().is_none()
+            deployed.rollout.is_none() && deployed.removal.is_none() && deployed.previous_revision().is_none()
         })
     {
         return Err(Refusal::NoEarlierRevision(service.clone()));
     }
 
     let Some(record) = deployed.zip(to).and_then(|(deployed, to)| deployed.revisions.get(&to)) else { return Ok(()) };
-    let is_missing = |secret: &&str| state.secret(&service.project, secret).is_none();
-    let missing = record.spec.secrets().into_iter().filter(is_missing);
+    let missing = record.spec.secrets().into_iter().filter(|secret| state.secret(&service.project, secret).is_none());
     let missing: Vec<_> = missing.map(|secret| (service.clone(), secret.to_owned())).collect();
     if missing.is_empty() { Ok(()) } else { Err(Refusal::SecretsMissing { missing }) }
 }
@@ -396,7 +409,7 @@ fn scale_refusal_reason(spec: &Service) -> Option<String> {
 }
 
 /// Gives a revision the count that `orca scale` set, unless it cannot run that many replicas.
-fn keep_count(record: &mut RevisionRecord, replicas: u32) {
+fn apply_scaled_count(record: &mut RevisionRecord, replicas: u32) {
     let spec = Service { replicas, ..record.spec.clone() };
     if scale_refusal_reason(&spec).is_none() {
         record.spec = spec;
@@ -405,7 +418,7 @@ fn keep_count(record: &mut RevisionRecord, replicas: u32) {
 }
 
 /// The newest revision before the target that has a different template and has served.
-fn previous_template(deployed: &Deployed) -> Option<Revision> {
+fn previous_template(deployed: &DeployedService) -> Option<Revision> {
     let template = deployed.template();
     deployed
         .revisions
@@ -415,13 +428,13 @@ fn previous_template(deployed: &Deployed) -> Option<Revision> {
         .map(|(revision, _)| *revision)
 }
 
-fn has_served(deployed: &Deployed, revision: Revision) -> bool {
+fn has_served(deployed: &DeployedService, revision: Revision) -> bool {
     deployed.has_settled(revision) || deployed.is_done(revision)
 }
 
 #[cfg(test)]
 pub(crate) mod tests {
-    use orca_model::command::{Applied, Command, Entry};
+    use orca_model::command::{Command, CommandResult, Entry};
     use orca_model::event::Actor;
     use orca_model::spec::Source;
     use orca_model::state::{Outcome, Receipt};
@@ -431,11 +444,11 @@ pub(crate) mod tests {
     use crate::apply::Apply as _;
     use crate::apply::put::tests::put;
 
-    pub(crate) fn deploy(state: &mut State, project: &str, text: &str) -> Applied {
+    pub(crate) fn deploy(state: &mut State, project: &str, text: &str) -> CommandResult {
         apply(state, Command::PutServices(put(project, text)))
     }
 
-    pub(crate) fn apply(state: &mut State, command: Command) -> Applied {
+    pub(crate) fn apply(state: &mut State, command: Command) -> CommandResult {
         let index = state.generation.0 + 1;
         state.apply(index, Entry { at: Timestamp(index), actor: Actor::Orca, source: None, command })
     }
@@ -444,7 +457,7 @@ pub(crate) mod tests {
         "shop/web".parse().unwrap()
     }
 
-    pub(in crate::apply) fn deployed(state: &mut State) -> &mut Deployed {
+    pub(in crate::apply) fn deployed(state: &mut State) -> &mut DeployedService {
         state.services.get_mut(&web()).unwrap()
     }
 
@@ -469,32 +482,37 @@ pub(crate) mod tests {
             deploy(&mut state, "shop", &service_file(image, path, replicas));
             settle(&mut state);
             let revision = deployed(&mut state).target;
-            deployed(&mut state).receipts.push_back(served(revision));
+            deployed(&mut state).receipts.push_back(successful_receipt(revision));
         }
-        assert_eq!(deployed(&mut state).previous(), Some(Revision(2)), "only the route differs");
+        assert_eq!(deployed(&mut state).previous_revision(), Some(Revision(2)), "only the route differs");
 
         apply(&mut state, Command::Rollback { service: web(), to: Some(Revision(2)) });
         let target = deployed(&mut state).target_record().clone();
         assert_eq!((target.spec.routes.first().unwrap().path.as_str(), target.spec.replicas), ("/", 1));
     }
 
+    /// Applies the command, completes its rollout with this digest, and returns the service's rollback target.
+    fn complete_rollout(state: &mut State, command: Command, digest: &str) -> Option<Revision> {
+        apply(state, command);
+        settle(state);
+        let deployed = deployed(state);
+        deployed.revisions.get_mut(&deployed.target).unwrap().digest = Some(digest.to_owned());
+        deployed.receipts.push_back(successful_receipt(deployed.target));
+        deployed.rollback_target()
+    }
+
     #[test]
     fn a_redeploy_is_another_configuration_only_if_the_image_has_changed() {
         for (pulled, expected) in [("sha256:2", Revision(1)), ("sha256:3", Revision(2))] {
             let mut state = State::default();
-            let mut finish = |command: Command, digest: &str| {
-                apply(&mut state, command);
-                settle(&mut state);
-                let deployed = deployed(&mut state);
-                deployed.revisions.get_mut(&deployed.target).unwrap().digest = Some(digest.to_owned());
-                deployed.receipts.push_back(served(deployed.target));
-                deployed.rollback_target()
-            };
             for tag in 1..=2 {
                 let text = format!("[[service]]\nname = \"web\"\nimage = \"web:{tag}\"\n");
-                finish(Command::PutServices(put("shop", &text)), &format!("sha256:{tag}"));
+                complete_rollout(&mut state, Command::PutServices(put("shop", &text)), &format!("sha256:{tag}"));
             }
-            assert_eq!(finish(Command::Restart { service: web(), pull: true }, pulled), Some(expected));
+            assert_eq!(
+                complete_rollout(&mut state, Command::Restart { service: web(), pull: true }, pulled),
+                Some(expected)
+            );
         }
     }
 
@@ -504,7 +522,7 @@ pub(crate) mod tests {
             let mut state = State { version, ..State::default() };
             deploy(&mut state, "shop", "[[service]]\nname = \"web\"\nimage = \"web:1\"\n");
             settle(&mut state);
-            deployed(&mut state).receipts.push_back(served(Revision(1)));
+            deployed(&mut state).receipts.push_back(successful_receipt(Revision(1)));
             apply(&mut state, Command::Restart { service: web(), pull: false });
             settle(&mut state);
             assert_eq!(check_rollback(&state, &web(), None), Err(Refusal::NoEarlierRevision(web())));
@@ -563,11 +581,11 @@ pub(crate) mod tests {
 
         assert!(check_scale(&state, &web(), 3).unwrap_err().to_string().contains("[service.autoscale]"));
         let scaled = apply(&mut state, Command::Scale { service: web(), replicas: 3 });
-        assert!(matches!(scaled, Applied::Refused(Refusal::CannotScale { .. })), "{scaled:?}");
+        assert!(matches!(scaled, CommandResult::Refused(Refusal::CannotScale { .. })), "{scaled:?}");
         assert_eq!(deploy_and_count(&mut state, 5, "replicas = 2"), 2);
     }
 
-    fn served(revision: Revision) -> Receipt {
+    fn successful_receipt(revision: Revision) -> Receipt {
         Receipt {
             revision,
             from: None,
@@ -585,6 +603,10 @@ pub(crate) mod tests {
         }
     }
 
+    fn scale(replicas: u32) -> Command {
+        Command::Scale { service: web(), replicas }
+    }
+
     #[test]
     fn applying_a_scale_uses_the_rules_of_the_first_version() {
         let mut state = State::default();
@@ -592,9 +614,8 @@ pub(crate) mod tests {
         // A rule of a later version rejects this.
         let target = deployed(&mut state).target;
         deployed(&mut state).revisions.get_mut(&target).unwrap().spec.source = Source::Image("NOT/an image".to_owned());
-        let scale = |replicas| Command::Scale { service: web(), replicas };
         assert!(matches!(check_scale(&state, &web(), 2), Err(Refusal::CannotScale { .. })));
-        assert!(matches!(apply(&mut state, scale(2)), Applied::Done { .. }));
-        assert!(matches!(apply(&mut state, scale(501)), Applied::Refused(Refusal::CannotScale { .. })));
+        assert!(matches!(apply(&mut state, scale(2)), CommandResult::Done { .. }));
+        assert!(matches!(apply(&mut state, scale(501)), CommandResult::Refused(Refusal::CannotScale { .. })));
     }
 }

@@ -1,6 +1,6 @@
 //! Commands about tokens.
 
-use orca_model::command::{Detail, Refusal};
+use orca_model::command::{CommandDetail, Refusal};
 use orca_model::event::EventKind;
 use orca_model::secret::{TokenId, display_token_name};
 use orca_model::state::{Role, Token};
@@ -8,18 +8,18 @@ use orca_model::state::{Role, Token};
 use super::Change;
 
 impl Change<'_> {
-    pub(super) fn create_token(&mut self, id: TokenId, token: Token) -> Result<Option<Detail>, Refusal> {
+    pub(super) fn create_token(&mut self, id: TokenId, token: Token) -> Result<Option<CommandDetail>, Refusal> {
         let name = display_token_name(&token.name, id.as_str());
         let text = format!("token {id} created for {name} ({:?})", token.role).to_lowercase();
         self.emit(EventKind::TokenCreated, None, text);
         self.state.tokens.insert(id, token);
-        Ok(Some(Detail::None))
+        Ok(Some(CommandDetail::None))
     }
 
-    pub(super) fn revoke_token(&mut self, id: &TokenId) -> Result<Option<Detail>, Refusal> {
+    pub(super) fn revoke_token(&mut self, id: &TokenId) -> Result<Option<CommandDetail>, Refusal> {
         if self.state.join_tokens.remove(id).is_some() {
             self.emit(EventKind::TokenRevoked, None, format!("join token {id} revoked"));
-            return Ok(Some(Detail::None));
+            return Ok(Some(CommandDetail::None));
         }
 
         let Some(token) = self.state.tokens.get(id) else {
@@ -34,7 +34,7 @@ impl Change<'_> {
         let name = display_token_name(&token.name, id.as_str());
         self.state.tokens.remove(id);
         self.emit(EventKind::TokenRevoked, None, format!("token {id} of {name} revoked"));
-        Ok(Some(Detail::None))
+        Ok(Some(CommandDetail::None))
     }
 }
 

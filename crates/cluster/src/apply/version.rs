@@ -1,6 +1,6 @@
 //! Raising the cluster version, and the migrations that go with it.
 
-use orca_model::command::{Detail, Refusal};
+use orca_model::command::{CommandDetail, Refusal};
 use orca_model::event::EventKind;
 use orca_model::id::Generation;
 use orca_model::state::State;
@@ -12,12 +12,16 @@ use super::Change;
 /// once, on every server, and only when no node needs the old form. Like every command, it never changes once released.
 type Migration = (ClusterVersion, fn(&mut State));
 
-/// In ascending order. Blocks and project indexes need no entry: [`State::allocate_overlay`] follows every change.
+/// In ascending order. The overlay network needs no migration: [`State::allocate_overlay`] runs after every change.
 const MIGRATIONS: &[Migration] =
-    &[(ClusterVersion::V2, super::record::adopt_homes), (ClusterVersion::V2, State::keep_deployed_previews)];
+    &[(ClusterVersion::V2, super::record::create_volume_records), (ClusterVersion::V2, State::keep_deployed_previews)];
 
 impl Change<'_> {
-    pub(super) fn raise_version(&mut self, parent: Generation, to: ClusterVersion) -> Result<Option<Detail>, Refusal> {
+    pub(super) fn raise_version(
+        &mut self,
+        parent: Generation,
+        to: ClusterVersion,
+    ) -> Result<Option<CommandDetail>, Refusal> {
         // An older node may have joined since the leader decided.
         if parent != self.state.generation {
             return Err(Refusal::StalePlan { planned: parent, now: self.state.generation });
@@ -29,7 +33,7 @@ impl Change<'_> {
         raise(self.state, to, MIGRATIONS);
         // This reuses an existing kind of event, because an older CLI cannot decode a list of events that has a new one.
         self.emit(EventKind::SettingsChanged, None, format!("cluster version raised from {from} to {to}"));
-        Ok(Some(Detail::None))
+        Ok(Some(CommandDetail::None))
     }
 }
 
@@ -47,24 +51,26 @@ fn raise(state: &mut State, to: ClusterVersion, migrations: &[Migration]) {
 
 #[cfg(test)]
 mod tests {
-    use orca_model::command::{Applied, Command, Entry};
+    use orca_model::command::{Command, CommandResult, Entry};
     use orca_model::event::Actor;
     use orca_model::time::Timestamp;
 
     use super::*;
     use crate::apply::Apply as _;
 
+    /// Returns the result of the command and the resulting cluster version.
+    fn raise_to(state: &mut State, parent: u64, to: u8) -> (CommandResult, u8) {
+        let command = Command::RaiseVersion { parent: Generation(parent), to: ClusterVersion(to) };
+        let applied = state.apply(1, Entry { at: Timestamp(1), actor: Actor::Orca, source: None, command });
+        (applied, state.version.0)
+    }
+
     #[test]
     fn the_version_only_rises_and_only_from_the_state_that_the_leader_saw() {
         let mut state = State::default();
-        let mut apply = |parent, to| {
-            let command = Command::RaiseVersion { parent: Generation(parent), to: ClusterVersion(to) };
-            let applied = state.apply(1, Entry { at: Timestamp(1), actor: Actor::Orca, source: None, command });
-            (applied, state.version.0)
-        };
-        assert!(matches!(apply(7, 2), (Applied::Refused(Refusal::StalePlan { .. }), 1)));
-        assert!(matches!(apply(0, 2), (Applied::Done { .. }, 2)));
-        assert!(matches!(apply(1, 1), (Applied::Unchanged { .. }, 2)));
+        assert!(matches!(raise_to(&mut state, 7, 2), (CommandResult::Refused(Refusal::StalePlan { .. }), 1)));
+        assert!(matches!(raise_to(&mut state, 0, 2), (CommandResult::Done { .. }, 2)));
+        assert!(matches!(raise_to(&mut state, 1, 1), (CommandResult::Unchanged { .. }, 2)));
     }
 
     #[test]

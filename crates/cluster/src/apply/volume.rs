@@ -13,7 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use orca_model::backup::VolumeName;
 use orca_model::command::volume::{NewCopy, VolumeRefusal, VolumeUpdate};
-use orca_model::command::{Detail, Refusal};
+use orca_model::command::{CommandDetail, Refusal};
 use orca_model::event::EventKind;
 use orca_model::id::NodeId;
 use orca_model::state::State;
@@ -22,8 +22,9 @@ use orca_model::volume::{Location, RetainedCopy, RetainedReason, UNUSED_SEED, Vo
 
 use super::Change;
 
-/// Gives each seeded volume that a service mounts its first generation, so that no seed replaces it. This runs after every
-/// change, and therefore before any container can write to the volume.
+/// Protects each seeded volume (one filled from existing data before its first deploy) that a service now mounts. It gets
+/// a regular generation, so that no later seed replaces it. This runs after every change, and therefore before any
+/// container can write to the volume.
 pub(super) fn protect_mounted_seeds(state: &mut State) {
     let seeds = state.volumes.iter().filter(|(_, record)| record.generation == UNUSED_SEED).map(|(name, _)| name);
     let mounted: Vec<VolumeName> = seeds.filter(|name| !state.services_mounting(name).is_empty()).cloned().collect();
@@ -34,7 +35,7 @@ pub(super) fn protect_mounted_seeds(state: &mut State) {
 }
 
 impl Change<'_> {
-    pub(super) fn update_volumes(&mut self, update: VolumeUpdate) -> Result<Option<Detail>, Refusal> {
+    pub(super) fn update_volumes(&mut self, update: VolumeUpdate) -> Result<Option<CommandDetail>, Refusal> {
         match update {
             VolumeUpdate::Switch { node, copies, reason, expires } => {
                 self.switch_volumes(node, copies, reason, expires)?
@@ -48,15 +49,19 @@ impl Change<'_> {
             VolumeUpdate::StopForMove { id } => self.stop_for_volume_move(id)?,
             VolumeUpdate::FinishMove { id } => self.finish_volume_move(id)?,
             VolumeUpdate::AbortMove { id, reason } => {
-                return Ok(self.abort_volume_move(id, &reason).then_some(Detail::None));
+                return Ok(self.abort_volume_move(id, &reason).then_some(CommandDetail::None));
             }
             VolumeUpdate::ForgetMove { id } => {
                 let is_active = self.state.active_move().is_some();
-                return Ok(self.state.volume_move.take_if(|ended| ended.id == id && !is_active).map(|_| Detail::None));
+                return Ok(self
+                    .state
+                    .volume_move
+                    .take_if(|ended| ended.id == id && !is_active)
+                    .map(|_| CommandDetail::None));
             }
         }
 
-        Ok(Some(Detail::None))
+        Ok(Some(CommandDetail::None))
     }
 
     fn seed_volume(
@@ -65,7 +70,7 @@ impl Change<'_> {
         node: NodeId,
         location: Location,
         is_complete: bool,
-    ) -> Result<Option<Detail>, Refusal> {
+    ) -> Result<Option<CommandDetail>, Refusal> {
         if !self.state.nodes.contains_key(&node) {
             return Err(Refusal::NoNode(node));
         }
@@ -96,10 +101,10 @@ impl Change<'_> {
             }
             self.state.put_volume(volume, (node, location), VolumeKind::Named, VolumeStatus::Ready, since);
             self.state.volumes.get_mut(volume).expect("it was just created").generation = UNUSED_SEED;
-            self.state.update_homes();
+            self.state.update_data_nodes();
             let text = format!("volume {volume} was created on {} from existing data", self.state.node_name(node));
             self.emit(EventKind::VolumeAdopted, None, text);
-            return Ok(Some(Detail::None));
+            return Ok(Some(CommandDetail::None));
         }
 
         if !self.state.volumes.contains_key(volume) {
@@ -110,7 +115,7 @@ impl Change<'_> {
         let generation = record.generation;
         let reason = RetainedReason::Incomplete;
         record.retained.push(RetainedCopy { node, location, generation, reason, since, expires: None, deleting: true });
-        Ok(Some(Detail::None))
+        Ok(Some(CommandDetail::None))
     }
 
     fn switch_volumes(
@@ -148,9 +153,9 @@ impl Change<'_> {
         }
         for service in users {
             if let Some(deployed) = self.state.services.get_mut(&service)
-                && (deployed.home.is_some() || deployed.spec().writes_named_volume())
+                && (deployed.data_node.is_some() || deployed.spec().writes_named_volume())
             {
-                deployed.home = Some(node);
+                deployed.data_node = Some(node);
             }
         }
         let since = self.wall();

@@ -9,6 +9,7 @@ use std::collections::BTreeSet;
 
 use orca_model::backup::VolumeName;
 use orca_model::command::put::PutServices;
+use orca_model::event::EventKind;
 use orca_model::id::{Label, ServiceName};
 use orca_model::spec::{Service, Settings, Volume, VolumeSource};
 use orca_model::state::State;
@@ -18,28 +19,31 @@ use orca_model::volume::{Location, VolumeKind};
 use super::put::CallerScope;
 use crate::view::View;
 
-/// `is_complete` says that `put` has all services of the project's files, so that an absent service may have been renamed.
-pub fn of_services(state: &State, put: &PutServices, scope: CallerScope, is_complete: bool) -> Vec<String> {
+/// Warnings about services that would start without their data.
+///
+/// `is_complete` means that `put` has all services of the project's files, so that an absent service may have been renamed.
+pub fn service_warnings(state: &State, put: &PutServices, scope: CallerScope, is_complete: bool) -> Vec<String> {
     let mut warnings = Vec::new();
     for (label, spec) in &put.services {
         let name = ServiceName::new(put.project.clone(), label.clone());
         if is_complete && state.services.get(&name).is_none_or(|deployed| deployed.removal.is_some()) {
-            warnings.extend(renamed_service(state, put, &name, spec));
+            warnings.extend(renamed_service_warning(state, put, &name, spec));
         }
-        warnings
-            .extend(new_volumes(state, &put.project, spec).filter_map(|volume| deleted_volume(state, &name, volume)));
+        warnings.extend(
+            new_volumes(state, &put.project, spec).filter_map(|volume| deleted_volume_warning(state, &name, volume)),
+        );
     }
 
     // The names of other projects are not disclosed to a caller who is limited to one.
     if scope == CallerScope::Cluster {
-        warnings.extend(renamed_project(state, put));
+        warnings.extend(renamed_project_warning(state, put));
     }
 
     warnings
 }
 
 /// Services with several replicas and data that Orca neither pins nor gives to the next replica.
-pub fn of_replicas(view: View<'_>, put: &PutServices) -> Vec<String> {
+pub fn unshared_data_warnings(view: View<'_>, put: &PutServices) -> Vec<String> {
     let mut warnings = Vec::new();
     for (label, spec) in put.services.iter().filter(|(_, spec)| spec.replicas_max() > 1) {
         let name = ServiceName::new(put.project.clone(), label.clone());
@@ -67,7 +71,7 @@ fn unprotected_paths(name: &ServiceName, spec: &Service, reported: &[(&String, &
              after 7 days; use one replica, or list the path in `ephemeral_paths`"
         )
     });
-    let host_warnings = writable(spec).filter(|volume| !spec.declares_path(&volume.path)).filter_map(|volume| {
+    let host_warnings = writable_mounts(spec).filter(|volume| !spec.declares_path(&volume.path)).filter_map(|volume| {
         let VolumeSource::Host(host) = &volume.source else { return None };
         // Before the first report, a socket or device can only be recognized by its name.
         let is_special = host.ends_with(".sock")
@@ -86,9 +90,9 @@ fn unprotected_paths(name: &ServiceName, spec: &Service, reported: &[(&String, &
     image_warnings.chain(host_warnings).collect()
 }
 
-pub fn of_settings(old: &Settings, new: &Settings) -> Vec<String> {
+pub fn settings_warnings(old: &Settings, new: &Settings) -> Vec<String> {
     let mut warnings = Vec::new();
-    let mut warn = |is_due: bool, text: &str| warnings.extend(is_due.then(|| format!("cluster.toml {text}")));
+    let mut warn = |applies: bool, text: &str| warnings.extend(applies.then(|| format!("cluster.toml {text}")));
     match (&old.backup, &new.backup) {
         (Some(_), None) => warn(true, "turns off backups: it has no [backup] table, and replaces all current settings"),
         (Some(old), Some(new)) => {
@@ -103,9 +107,8 @@ pub fn of_settings(old: &Settings, new: &Settings) -> Vec<String> {
         (None, _) => {}
     }
 
-    let events = |settings: &Settings| settings.notify.iter().flat_map(|notify| notify.events.clone()).collect();
-    let before: BTreeSet<_> = events(old);
-    let after: BTreeSet<_> = events(new);
+    let before = subscribed_events(old);
+    let after = subscribed_events(new);
     if new.notify.is_empty() {
         let text = "turns off notifications: it has no [[notify]] table, and replaces all current settings";
         warn(!old.notify.is_empty(), text);
@@ -118,25 +121,29 @@ pub fn of_settings(old: &Settings, new: &Settings) -> Vec<String> {
     warnings
 }
 
+fn subscribed_events(settings: &Settings) -> BTreeSet<EventKind> {
+    settings.notify.iter().flat_map(|notify| notify.events.clone()).collect()
+}
+
 /// A new volume with the name of a deleted one that has backups.
-fn deleted_volume(state: &State, name: &ServiceName, label: &Label) -> Option<String> {
+fn deleted_volume_warning(state: &State, name: &ServiceName, label: &Label) -> Option<String> {
     let volume = VolumeName::of(name, label);
     let last = state.backups.volumes.get(&volume)?.last.as_ref().filter(|last| state.is_own_backup(last))?;
 
     Some(format!(
         "volume {volume} was deleted and starts empty; to restore its backup of {} after the deploy, run `orca backup \
          restore {name} --snapshot {}`",
-        last.at.to_minute(),
+        last.at.format_utc_minute(),
         last.short_id()
     ))
 }
 
 /// A new service, in a project with data that none of the services in its files uses.
-fn renamed_service(state: &State, put: &PutServices, name: &ServiceName, spec: &Service) -> Option<String> {
+fn renamed_service_warning(state: &State, put: &PutServices, name: &ServiceName, spec: &Service) -> Option<String> {
     let has_new_volume = new_volumes(state, &name.project, spec).next().is_some();
-    let is_used = |label: &Label| put.services.values().any(|spec| spec.named_volumes().any(|used| used == label));
     let named = named_volumes(state).into_iter();
-    let named = named.filter(|volume| has_new_volume && volume.project == name.project && !is_used(&volume.volume));
+    let named =
+        named.filter(|volume| has_new_volume && volume.project == name.project && !mounts_volume(put, &volume.volume));
 
     // The volumes of an image are unknown until it runs, so a service is recognized by its image.
     let is_same_image = |service: &Label| {
@@ -144,10 +151,10 @@ fn renamed_service(state: &State, put: &PutServices, name: &ServiceName, spec: &
         former.is_none_or(|former| former.spec().source == spec.source)
     };
 
-    let of_images = image_volumes(state, &name.project)
+    let image_backed = image_volumes(state, &name.project)
         .filter(|(_, service, _)| !put.services.contains_key(*service) && is_same_image(service));
     let unused: Vec<String> =
-        named.chain(of_images.map(|(volume, ..)| volume.clone())).map(|volume| volume.to_string()).collect();
+        named.chain(image_backed.map(|(volume, ..)| volume.clone())).map(|volume| volume.to_string()).collect();
     (!unused.is_empty()).then(|| {
         format!(
             "{name} is new and starts empty, while no service in the files uses the data in {}; if you renamed a \
@@ -157,26 +164,30 @@ fn renamed_service(state: &State, put: &PutServices, name: &ServiceName, spec: &
     })
 }
 
+fn mounts_volume(put: &PutServices, label: &Label) -> bool {
+    put.services.values().any(|spec| spec.named_volumes().any(|used| used == label))
+}
+
 /// A new project with the volumes or stateful services of another. Its name defaults to that of its directory.
-fn renamed_project(state: &State, put: &PutServices) -> Option<String> {
+fn renamed_project_warning(state: &State, put: &PutServices) -> Option<String> {
     let project = &put.project;
     let named = named_volumes(state);
-    if state.services.keys().any(|name| name.project == *project) {
+    if has_services(state, project) {
         return None;
     }
 
-    let fresh: BTreeSet<&Label> = put.services.values().flat_map(|spec| new_volumes(state, project, spec)).collect();
-    let of_images = state.volumes.iter().filter(
+    let new_labels: BTreeSet<&Label> =
+        put.services.values().flat_map(|spec| new_volumes(state, project, spec)).collect();
+    let image_backed = state.volumes.iter().filter(
         |(_, record)| matches!(&record.kind, VolumeKind::Image { service, .. } if put.services.contains_key(service)),
     );
     let similar =
-        named.iter().filter(|volume| fresh.contains(&volume.volume)).chain(of_images.map(|(volume, _)| volume));
-    let is_candidate =
-        |volume: &&VolumeName| volume.project != *project && !state.previews.contains_key(&volume.project);
+        named.iter().filter(|volume| new_labels.contains(&volume.volume)).chain(image_backed.map(|(volume, _)| volume));
 
     // A project that was removed is the likelier original than one that still runs.
-    let is_running = |volume: &&VolumeName| state.services.keys().any(|name| name.project == volume.project);
-    let volume = similar.filter(is_candidate).min_by_key(is_running)?;
+    let volume = similar
+        .filter(|volume| volume.project != *project && !state.previews.contains_key(&volume.project))
+        .min_by_key(|volume| has_services(state, &volume.project))?;
     let other = &volume.project;
     Some(format!(
         "project {project} is new and its volumes start empty, while {volume} has data; if you renamed the project or \
@@ -184,22 +195,26 @@ fn renamed_project(state: &State, put: &PutServices) -> Option<String> {
     ))
 }
 
-fn exists(state: &State, project: &Label, volume: &Label) -> bool {
-    state.volume_home(project, volume).is_some()
+fn has_services(state: &State, project: &Label) -> bool {
+    state.services.keys().any(|name| name.project == *project)
 }
 
-fn writable(spec: &Service) -> impl Iterator<Item = &Volume> {
+fn volume_exists(state: &State, project: &Label, volume: &Label) -> bool {
+    state.node_of_volume(project, volume).is_some()
+}
+
+fn writable_mounts(spec: &Service) -> impl Iterator<Item = &Volume> {
     spec.volumes.iter().filter(|volume| !volume.read_only)
 }
 
 fn new_volumes<'a>(state: &'a State, project: &'a Label, spec: &'a Service) -> impl Iterator<Item = &'a Label> {
-    spec.named_volumes().filter(move |label| !exists(state, project, label))
+    spec.named_volumes().filter(move |label| !volume_exists(state, project, label))
 }
 
 /// All named volumes that exist, including those without a record in a cluster of version 1.
 fn named_volumes(state: &State) -> BTreeSet<VolumeName> {
     let recorded = state.volumes.iter().filter(|(_, record)| record.kind == VolumeKind::Named);
-    let placed = state.services.iter().filter(|(_, deployed)| deployed.home.is_some());
+    let placed = state.services.iter().filter(|(_, deployed)| deployed.data_node.is_some());
     let declared = placed.flat_map(|(name, deployed)| {
         deployed
             .spec()

@@ -1,6 +1,6 @@
 //! Commands about webhooks.
 
-use orca_model::command::{Detail, Refusal};
+use orca_model::command::{CommandDetail, Refusal};
 use orca_model::event::EventKind;
 use orca_model::secret::TokenId;
 use orca_model::time::Timestamp;
@@ -8,20 +8,21 @@ use orca_model::version::ClusterVersion;
 use orca_model::webhook::image::TaggedImage;
 use orca_model::webhook::settings::WebhookSettings;
 use orca_model::webhook::{
-    POLLED, Pending, Polled, Progress, PushOutcome, PushResult, WEBHOOKS_MAX, Webhook, WebhookTarget, WebhookUpdate,
+    POLLED, PendingPush, PolledRepo, Progress, PushOutcome, PushResult, WEBHOOKS_MAX, Webhook, WebhookTarget,
+    WebhookUpdate,
 };
 
 use super::Change;
 
 impl Change<'_> {
-    pub(super) fn update_webhooks(&mut self, update: WebhookUpdate) -> Result<Option<Detail>, Refusal> {
+    pub(super) fn update_webhooks(&mut self, update: WebhookUpdate) -> Result<Option<CommandDetail>, Refusal> {
         match update {
             WebhookUpdate::Add { id, webhook } => self.add_webhook(id, *webhook),
             WebhookUpdate::Edit { id, settings } => self.edit_webhook(&id, *settings),
             WebhookUpdate::Remove { id } => {
                 let webhook = self.state.webhooks.hooks.remove(&id).ok_or(Refusal::NoWebhook(id.to_string()))?;
                 self.emit(EventKind::WebhookRemoved, None, format!("webhook {} removed", webhook.name));
-                Ok(Some(Detail::None))
+                Ok(Some(CommandDetail::None))
             }
             WebhookUpdate::AcceptPush { id, delivery, mut push } => {
                 let at = self.at;
@@ -40,7 +41,7 @@ impl Change<'_> {
                     webhook.progress.await_image(push.commit.id.clone(), wall);
                 }
                 webhook.progress.take(delivery, push, at);
-                Ok(Some(Detail::None))
+                Ok(Some(CommandDetail::None))
             }
             WebhookUpdate::Publish { id, fingerprint } => {
                 let at = self.at;
@@ -49,7 +50,7 @@ impl Change<'_> {
                     return Ok(None);
                 }
                 progress.publish(fingerprint, at);
-                Ok(Some(Detail::None))
+                Ok(Some(CommandDetail::None))
             }
             WebhookUpdate::AcceptPullRequest { id, event } => {
                 let at = self.at;
@@ -58,7 +59,7 @@ impl Change<'_> {
                     return Ok(None);
                 }
                 progress.schedule_pull_requests();
-                Ok(Some(Detail::None))
+                Ok(Some(CommandDetail::None))
             }
             WebhookUpdate::FinishPullRequest { id, number, since, handled } => {
                 Ok(self.finish_pull_request(&id, number, since, handled))
@@ -68,7 +69,7 @@ impl Change<'_> {
                 let progress = &mut self.webhook(&id)?.progress;
                 progress.pull_requests.retry(at);
                 progress.schedule_pull_requests();
-                Ok(Some(Detail::None))
+                Ok(Some(CommandDetail::None))
             }
             WebhookUpdate::RequestSync { id } => {
                 let since = self.at;
@@ -76,8 +77,8 @@ impl Change<'_> {
                     Some(id) => &mut self.webhook(id)?.progress,
                     None => self.polled_progress().ok_or_else(|| Refusal::NoWebhook(POLLED.to_owned()))?,
                 };
-                progress.pending = Some(Pending { since, commit: None });
-                Ok(Some(Detail::None))
+                progress.pending = Some(PendingPush { since, commit: None });
+                Ok(Some(CommandDetail::None))
             }
             WebhookUpdate::Finish { id, since, handled } => self.finish_push(id.as_ref(), since, handled),
         }
@@ -88,7 +89,7 @@ impl Change<'_> {
     }
 
     fn creates_previews(&self, id: &TokenId) -> bool {
-        self.state.webhooks.hooks.get(id).is_some_and(|webhook| webhook.target.is_previews())
+        self.state.webhooks.hooks.get(id).is_some_and(|webhook| webhook.target.targets_previews())
     }
 
     /// Whether the webhook redeploys a service whose image a pull can change.
@@ -102,7 +103,7 @@ impl Change<'_> {
 
     /// The progress is reset when `[gitops]` specifies a different repository or different files.
     fn polled_progress(&mut self) -> Option<&mut Progress> {
-        let configured = Polled::from_settings(self.state.settings.gitops.as_ref()?)?;
+        let configured = PolledRepo::from_settings(self.state.settings.gitops.as_ref()?)?;
         let polled = &mut self.state.webhooks.polled;
         if !polled.as_ref().is_some_and(|polled| polled.is_same(&configured)) {
             *polled = Some(configured);
@@ -110,7 +111,7 @@ impl Change<'_> {
         polled.as_mut().map(|polled| &mut polled.progress)
     }
 
-    fn add_webhook(&mut self, id: TokenId, webhook: Webhook) -> Result<Option<Detail>, Refusal> {
+    fn add_webhook(&mut self, id: TokenId, webhook: Webhook) -> Result<Option<CommandDetail>, Refusal> {
         let hooks = &self.state.webhooks.hooks;
         if hooks.values().any(|other| other.name == webhook.name) || hooks.contains_key(&id) {
             return Err(Refusal::WebhookTaken(webhook.name));
@@ -132,7 +133,7 @@ impl Change<'_> {
             format!("webhook {} created: a {event} to {} of {} {action}", webhook.name, webhook.branch, webhook.repo);
         self.emit(EventKind::WebhookCreated, None, text);
         self.state.webhooks.hooks.insert(id, webhook);
-        Ok(Some(Detail::None))
+        Ok(Some(CommandDetail::None))
     }
 
     /// The webhook may have been removed meanwhile.
@@ -142,7 +143,7 @@ impl Change<'_> {
         number: u64,
         since: Timestamp,
         handled: PushResult,
-    ) -> Option<Detail> {
+    ) -> Option<CommandDetail> {
         let handled = PushResult { at: self.wall(), ..handled };
         let failed = handled.ending == PushOutcome::Failed;
         let Webhook { name, progress, .. } = self.state.webhooks.hooks.get_mut(id)?;
@@ -151,10 +152,10 @@ impl Change<'_> {
         progress.schedule_pull_requests();
         progress.last = Some(handled);
         self.emit(if failed { EventKind::PushFailed } else { EventKind::Pushed }, None, text);
-        Some(Detail::None)
+        Some(CommandDetail::None)
     }
 
-    fn edit_webhook(&mut self, id: &TokenId, settings: WebhookSettings) -> Result<Option<Detail>, Refusal> {
+    fn edit_webhook(&mut self, id: &TokenId, settings: WebhookSettings) -> Result<Option<CommandDetail>, Refusal> {
         let at = self.at;
         let webhook = self.webhook(id)?;
         let mut edited = webhook.with_settings(settings);
@@ -171,7 +172,7 @@ impl Change<'_> {
         let text = format!("webhook {} changed: {} of {}, as {role}", edited.name, edited.branch, edited.repo);
         *webhook = edited;
         self.emit(EventKind::SettingsChanged, None, text);
-        Ok(Some(Detail::None))
+        Ok(Some(CommandDetail::None))
     }
 
     fn finish_push(
@@ -179,7 +180,7 @@ impl Change<'_> {
         id: Option<&TokenId>,
         since: Option<Timestamp>,
         handled: PushResult,
-    ) -> Result<Option<Detail>, Refusal> {
+    ) -> Result<Option<CommandDetail>, Refusal> {
         let handled = PushResult { at: self.wall(), ..handled };
         let text = handled.outcome.clone();
         let version = self.state.version;
@@ -200,6 +201,6 @@ impl Change<'_> {
             self.emit(kind, None, format!("{name}: {text}"));
         }
 
-        Ok(Some(Detail::None))
+        Ok(Some(CommandDetail::None))
     }
 }

@@ -12,7 +12,7 @@ use orca_model::id::{DesiredStateVersion, Generation, NodeId, ReplicaId, Revisio
 use orca_model::network::overlay::{CONTAINER_CIDR, Overlay, TunnelKind, TunnelPeer, WireguardKey};
 use orca_model::network::xdp::XdpMode;
 use orca_model::route::{Certificates, Exposed, NoBackendReason, RouteKey, Tables, Upstream};
-use orca_model::secret::{Opaque, Sealed};
+use orca_model::secret::{NodeSealedValue, OpaqueBytes};
 use orca_model::spec::{ExposedPort, Exposure, Transport};
 use orca_model::volume::scan::DesiredVolumes;
 use proptest::collection::btree_map;
@@ -36,7 +36,7 @@ fn upstream(seconds: u64) -> Upstream {
         response_timeout: Duration::from_secs(seconds),
         response_head_max: None,
         measured: false,
-        follows_deadlines: false,
+        honors_grpc_deadlines: false,
         unready: Vec::new(),
         dotted_aliases: Default::default(),
         rewrites: Default::default(),
@@ -62,10 +62,17 @@ fn overlay(vni: u32) -> Overlay {
     }
 }
 
-fn desired() -> impl Strategy<Value = DesiredState> {
-    let name = |service: u8| -> ServiceName { format!("app/s{service}").parse().unwrap() };
-    let small = || btree_map(0..5u8, 0..3u8, 0..5);
-    (any::<(u64, u64, u64)>(), small(), small(), small(), small()).prop_map(
+fn service_name(service: u8) -> ServiceName {
+    format!("app/s{service}").parse().unwrap()
+}
+
+/// Keys and values come from small ranges, so that two generated maps overlap.
+fn small_map() -> impl Strategy<Value = BTreeMap<u8, u8>> {
+    btree_map(0..5u8, 0..3u8, 0..5)
+}
+
+fn arbitrary_state() -> impl Strategy<Value = DesiredState> {
+    (any::<(u64, u64, u64)>(), small_map(), small_map(), small_map(), small_map()).prop_map(
         move |((count, generation, tables), replicas, routes, services, secrets)| DesiredState {
             number: DesiredStateVersion { term: 1, count },
             generation: Generation(generation),
@@ -75,11 +82,13 @@ fn desired() -> impl Strategy<Value = DesiredState> {
                 number: DesiredStateVersion { term: 1, count: tables },
                 generation: Generation(tables),
                 routes: (routes.into_iter())
-                    .map(|(path, service)| (RouteKey::try_from(format!("a.test/{path}")).unwrap(), name(service)))
+                    .map(|(path, service)| {
+                        (RouteKey::try_from(format!("a.test/{path}")).unwrap(), service_name(service))
+                    })
                     .collect(),
                 services: services
                     .into_iter()
-                    .map(|(index, seconds)| (name(index), Arc::new(upstream(seconds.into()))))
+                    .map(|(index, seconds)| (service_name(index), Arc::new(upstream(seconds.into()))))
                     .collect(),
                 certificates: Certificates {
                     chains: secrets.iter().map(|(index, value)| (format!("{index}.test"), value.to_string())).collect(),
@@ -90,7 +99,10 @@ fn desired() -> impl Strategy<Value = DesiredState> {
                     .collect(),
                 service_cidr: Ipv4Net::new([10, (tables % 3) as u8, 0, 0].into(), 16).ok(),
                 overlay: (tables % 3 > 0).then(|| Arc::new(overlay((tables % 3) as u32))),
-                aliases: secrets.iter().map(|(alias, service)| (name(*alias), name(*service))).collect(),
+                aliases: secrets
+                    .iter()
+                    .map(|(alias, service)| (service_name(*alias), service_name(*service)))
+                    .collect(),
                 http_connections_per_second: (count % 3 > 0).then_some((count % 3) as u32),
                 ingress: (count % 3 > 0).then(|| {
                     Arc::new(orca_model::route::Ingress { is_draining: count % 3 == 1, ..Default::default() })
@@ -106,17 +118,19 @@ fn desired() -> impl Strategy<Value = DesiredState> {
                         };
                         let port =
                             ExposedPort { number: u16::from(*index).try_into().ok()?, transport: Transport::Udp };
-                        Some((port, Exposed::new(name(*index), exposure)))
+                        Some((port, Exposed::new(service_name(*index), exposure)))
                     })
                     .collect(),
             },
             keys: (secrets.iter())
-                .map(|(index, value)| (KeyName::Host(format!("{index}.test")), Sealed(Opaque(vec![*value]))))
+                .map(|(index, value)| {
+                    (KeyName::Host(format!("{index}.test")), NodeSealedValue(OpaqueBytes(vec![*value])))
+                })
                 .collect(),
             forwarding: LogDestinations { node: format!("n{}", generation % 3), ..LogDestinations::default() },
             allow_outbound: (0..generation % 3).map(|index| format!("10.{index}.0.0/16").parse().unwrap()).collect(),
             secrets: (secrets.into_iter())
-                .map(|(index, value)| (format!("S{index}").parse().unwrap(), Sealed(Opaque(vec![value]))))
+                .map(|(index, value)| (format!("S{index}").parse().unwrap(), NodeSealedValue(OpaqueBytes(vec![value]))))
                 .collect(),
         },
     )
@@ -124,7 +138,7 @@ fn desired() -> impl Strategy<Value = DesiredState> {
 
 proptest! {
     #[test]
-    fn applying_a_delta_yields_the_next_desired_state(before in desired(), after in desired()) {
+    fn applying_a_delta_yields_the_next_desired_state(before in arbitrary_state(), after in arbitrary_state()) {
         let sent = serde_json::to_string(&DesiredStateDelta::between(&before, &after)).unwrap();
         let changes: DesiredStateDelta = serde_json::from_str(&sent).unwrap();
         let mut desired = before;
@@ -133,7 +147,7 @@ proptest! {
     }
 
     #[test]
-    fn a_delta_for_another_desired_state_changes_nothing(before in desired(), after in desired(), other in desired()) {
+    fn a_delta_for_another_desired_state_changes_nothing(before in arbitrary_state(), after in arbitrary_state(), other in arbitrary_state()) {
         prop_assume!(other.number != before.number);
         let mut desired = other.clone();
         prop_assert!(!DesiredStateDelta::between(&before, &after).apply_to(&mut desired));

@@ -7,7 +7,7 @@ use orca_model::backup::VolumeName;
 use orca_model::id::ServiceName;
 use orca_model::spec::{Service, Source, Volume, VolumeSource};
 use orca_model::state::backups::declared_name;
-use orca_model::state::{Deployed, State};
+use orca_model::state::{DeployedService, State};
 use orca_model::volume::{VolumeKind, VolumeStatus};
 
 use super::Hazard;
@@ -27,10 +27,10 @@ pub fn losses(proposal: &Proposal<'_>) -> Vec<Hazard> {
     for (name, spec) in proposal.specs() {
         let comparison = Comparison { proposal, state, name: &name, spec };
         match state.services.get(&name) {
-            Some(deployed) => hazards.extend(comparison.with_current(deployed.spec())),
+            Some(deployed) => hazards.extend(comparison.against_current(deployed.spec())),
             None => {
-                hazards.extend(comparison.with_removed());
-                hazards.extend(comparison.with_renamed());
+                hazards.extend(comparison.against_removed());
+                hazards.extend(comparison.against_renamed());
             }
         }
     }
@@ -39,10 +39,10 @@ pub fn losses(proposal: &Proposal<'_>) -> Vec<Hazard> {
 }
 
 impl Comparison<'_> {
-    fn with_current(&self, current: &Service) -> Vec<Hazard> {
+    fn against_current(&self, current: &Service) -> Vec<Hazard> {
         let mut hazards = Vec::new();
         for (path, old) in self.changed_paths(self.name, &current.volumes) {
-            if !current.container.ephemeral_paths.contains(path) && !self.returns_to_data(path, Some(old)) {
+            if !current.container.ephemeral_paths.contains(path) && !self.restores_earlier_data(path, Some(old)) {
                 hazards.push(self.changed_mount(path, old));
             }
         }
@@ -54,7 +54,7 @@ impl Comparison<'_> {
     }
 
     /// The service was removed without its volumes, and is deployed again.
-    fn with_removed(&self) -> Vec<Hazard> {
+    fn against_removed(&self) -> Vec<Hazard> {
         let mut hazards = Vec::new();
         let mounts = self.state.volume_history.removed_mounts.get(self.name).map(Vec::as_slice).unwrap_or_default();
         for (path, old) in self.changed_paths(self.name, mounts) {
@@ -74,11 +74,11 @@ impl Comparison<'_> {
         hazards
     }
 
-    /// The service is new, and one with the same image has left the files.
-    fn with_renamed(&self) -> Vec<Hazard> {
+    /// The service is new, and one with the same image was deleted from the configuration files.
+    fn against_renamed(&self) -> Vec<Hazard> {
         let mut hazards = Vec::new();
         for (former, deployed) in &self.state.services {
-            if !self.proposal.has_left_files(former) || !has_same_image(deployed.spec(), self.spec) {
+            if !self.proposal.was_deleted_from_files(former) || !has_same_image(deployed.spec(), self.spec) {
                 continue;
             }
 
@@ -95,14 +95,14 @@ impl Comparison<'_> {
                 {
                     let cause =
                         format!("the data is in the image volume {volume} of {former}, which is not in the files");
-                    hazards.push(self.hazard(path, &cause, self.naming_hint(volume, path)));
+                    hazards.push(self.hazard(path, &cause, self.image_volume_hint(volume, path)));
                 }
             }
         }
         hazards
     }
 
-    /// The paths at which the `old` mounts of `owner` have data, and which now lead to other files.
+    /// The paths at which the `old` mounts of `owner` have data, and which now resolve to other storage.
     fn changed_paths<'a>(&'a self, owner: &ServiceName, old: &'a [Volume]) -> Vec<(&'a str, &'a Volume)> {
         let writable = old.iter().chain(&self.spec.volumes).filter(|mount| !mount.read_only);
         let paths: BTreeSet<&str> = writable.map(|mount| mount.path.as_str()).collect();
@@ -124,12 +124,12 @@ impl Comparison<'_> {
     }
 
     /// Whether this is a rollback to the data that the earlier revision had, which undoes an accepted loss.
-    fn returns_to_data(&self, path: &str, old: Option<&Volume>) -> bool {
+    fn restores_earlier_data(&self, path: &str, old: Option<&Volume>) -> bool {
         if !matches!(self.proposal.operation, Operation::Rollback { .. }) {
             return false;
         }
 
-        let image_volume = self.state.current_volume(&VolumeName::of_image(self.name, path));
+        let image_volume = self.state.current_volume(&VolumeName::of_image_path(self.name, path));
         Volume::containing(&self.spec.volumes, path).is_some_and(|mount| self.exists(mount))
             || image_volume.is_some() && self.spec.keeps_image_path(path)
             || old.is_some_and(|old| self.spec.writes_to(old))
@@ -181,7 +181,7 @@ impl Comparison<'_> {
         }
 
         let is_disposable = self.spec.container.ephemeral_paths.contains(path);
-        if self.spec.keeps_image_path(path) || is_disposable || self.returns_to_data(path, None) {
+        if self.spec.keeps_image_path(path) || is_disposable || self.restores_earlier_data(path, None) {
             return None;
         }
 
@@ -190,11 +190,11 @@ impl Comparison<'_> {
             self.hazard(path, &cause, replica_hint)
         } else {
             let cause = format!("its image volume {volume} is no longer mounted there");
-            self.hazard(path, &cause, self.naming_hint(volume, path))
+            self.hazard(path, &cause, self.image_volume_hint(volume, path))
         })
     }
 
-    fn naming_hint(&self, volume: &VolumeName, path: &str) -> String {
+    fn image_volume_hint(&self, volume: &VolumeName, path: &str) -> String {
         match self.mount_at(path).map(|mount| &mount.source) {
             Some(VolumeSource::Named(name)) => {
                 format!("to keep the data and its backups, first run `orca volume rename {volume} {name}`")
@@ -235,7 +235,7 @@ fn resolve(mounts: &[Volume], path: &str) -> Option<(VolumeSource, PathBuf)> {
 fn has_data(state: &State, owner: &ServiceName, mount: &Volume) -> bool {
     let volume = declared_name(owner, &mount.source);
     let Some(record) = state.current_volume(&volume) else {
-        return !state.has_volume_records() && state.volume_home(&volume.project, &volume.volume).is_some();
+        return !state.has_volume_records() && state.node_of_volume(&volume.project, &volume.volume).is_some();
     };
 
     // A wrong mount is a common reason why a first deploy fails, and the volume that it created has nothing to protect.
@@ -245,7 +245,7 @@ fn has_data(state: &State, owner: &ServiceName, mount: &Volume) -> bool {
     record.status != VolumeStatus::Deleting && !is_unused
 }
 
-fn was_ever_ready(deployed: &Deployed) -> bool {
+fn was_ever_ready(deployed: &DeployedService) -> bool {
     deployed.settled.is_some()
         || deployed.rollout.as_ref().is_some_and(|rollout| rollout.verification.is_some())
         || deployed.receipts.iter().any(|receipt| receipt.was_ready)

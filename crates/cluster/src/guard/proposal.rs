@@ -27,7 +27,7 @@ pub enum Operation {
         prune: bool,
     },
     Scale,
-    /// To a revision that was created at this time.
+    /// `created` is the creation time of the target revision.
     Rollback {
         created: Timestamp,
     },
@@ -74,7 +74,7 @@ impl<'a> Proposal<'a> {
         spec.filter(|_| name.project == *self.project)
     }
 
-    pub fn has_left_files(&self, name: &ServiceName) -> bool {
+    pub fn was_deleted_from_files(&self, name: &ServiceName) -> bool {
         matches!(self.operation, Operation::Deploy { .. })
             && !self.intent.is_partial
             && name.project == *self.project
@@ -83,14 +83,17 @@ impl<'a> Proposal<'a> {
     }
 
     pub fn removes(&self, name: &ServiceName) -> bool {
-        self.operation == (Operation::Deploy { prune: true }) && self.has_left_files(name)
+        self.operation == (Operation::Deploy { prune: true }) && self.was_deleted_from_files(name)
     }
 
     /// Whether an existing service keeps the image volume at this path now, and may not afterwards.
     pub fn may_abandon(&self, name: &ServiceName, path: &str) -> bool {
         let is_abandoned = match self.services.get(&name.service) {
             Some(spec) => !spec.keeps_image_path(path),
-            None => self.has_left_files(name) && self.specs().any(|(new, _)| !self.state.services.contains_key(&new)),
+            None => {
+                self.was_deleted_from_files(name)
+                    && self.specs().any(|(new, _)| !self.state.services.contains_key(&new))
+            }
         };
         is_abandoned && self.state.services[name].spec().keeps_image_path(path)
     }

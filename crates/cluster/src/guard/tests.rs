@@ -1,6 +1,6 @@
 use expect_test::expect;
 use orca_model::backup::{CopyConsistency, Lineage, Origin, Snapshot};
-use orca_model::command::Applied;
+use orca_model::command::CommandResult;
 use orca_model::command::put::PutServices;
 use orca_model::command::volume::VolumeUpdate;
 use orca_model::id::{Revision, VolumeId};
@@ -26,29 +26,36 @@ fn db() -> ServiceName {
 }
 
 /// `shop/db` has data in these mounts or, without any, in an image volume at `/data`.
-fn running(mounts: &str) -> State {
+fn state_with_data(mounts: &str) -> State {
     let mut state = State { version: ClusterVersion::NEWEST, ..State::default() };
     deploy(&mut state, "shop", &service("db", mounts));
     settle(&mut state);
 
     if mounts.is_empty() {
         let kind = VolumeKind::Image { service: db().service, path: "/data".to_owned() };
-        record(&mut state, &VolumeName::of_image(&db(), "/data"), kind, Location::Docker("0123".to_owned()));
+        add_volume_record(
+            &mut state,
+            &VolumeName::of_image_path(&db(), "/data"),
+            kind,
+            Location::Docker("0123".to_owned()),
+        );
     }
     for mount in state.services[&db()].spec().volumes.clone() {
         let name = declared_name(&db(), &mount.source);
         match mount.source {
-            VolumeSource::Named(_) => record(&mut state, &name, VolumeKind::Named, Location::named(&name)),
+            VolumeSource::Named(_) => {
+                add_volume_record(&mut state, &name, VolumeKind::Named, Location::of_named_volume(&name))
+            }
             VolumeSource::Host(host) => {
                 let kind = VolumeKind::Host { service: db().service, path: mount.path };
-                record(&mut state, &name, kind, Location::Host(host));
+                add_volume_record(&mut state, &name, kind, Location::Host(host));
             }
         }
     }
     state
 }
 
-fn record(state: &mut State, name: &VolumeName, kind: VolumeKind, location: Location) {
+fn add_volume_record(state: &mut State, name: &VolumeName, kind: VolumeKind, location: Location) {
     state.put_volume(name, (NodeId(1), location), kind, VolumeStatus::Ready, Timestamp(1));
 }
 
@@ -58,46 +65,46 @@ fn settle(state: &mut State) {
     deployed.settled = Some(deployed.target);
 }
 
-fn deploying(text: &str) -> Command {
+fn deploy_command(text: &str) -> Command {
     Command::PutServices(put("shop", text))
 }
 
-fn pruning(text: &str) -> Command {
+fn prune_command(text: &str) -> Command {
     Command::PutServices(PutServices { prune: true, ..put("shop", text) })
 }
 
-fn accepting() -> Intent {
+fn allowing_empty_volumes() -> Intent {
     Intent { allow_empty_volumes: true, ..Intent::default() }
 }
 
-fn rename(state: &mut State, from: &str, to: &str) -> Applied {
+fn rename(state: &mut State, from: &str, to: &str) -> CommandResult {
     apply(state, Command::Volume(VolumeUpdate::Rename { volume: from.parse().unwrap(), to: to.parse().unwrap() }))
 }
 
 #[test]
-fn a_change_that_hides_data_needs_the_flag() {
+fn a_change_that_hides_data_needs_allow_empty_volumes() {
     let scale = Command::Scale { service: db(), replicas: 2 };
     let mut messages = Vec::new();
     for (mounts, command) in [
-        (DATA, deploying(&service("db", "{ name = 'pg', path = '/data' }"))),
-        (DATA, deploying(&service("db", "{ name = 'data', subpath = 'pg', path = '/data' }"))),
-        (DATA, deploying(&service("db", "{ name = 'data', path = '/other' }"))),
-        (DATA, deploying(&service("db", &format!("{DATA}, {{ name = 'wal', path = '/data/wal' }}")))),
-        (DATA, deploying(&service("db", ""))),
-        (DATA, deploying(&service("db", HOST))),
-        (DATA, pruning(&service("pg", "{ name = 'pg', path = '/data' }"))),
-        (DATA, pruning(&service("pg", "{ name = 'data', subpath = 'pg', path = '/data' }"))),
-        (HOST, deploying(&service("db", "{ host = '/srv/new', path = '/data' }"))),
+        (DATA, deploy_command(&service("db", "{ name = 'pg', path = '/data' }"))),
+        (DATA, deploy_command(&service("db", "{ name = 'data', subpath = 'pg', path = '/data' }"))),
+        (DATA, deploy_command(&service("db", "{ name = 'data', path = '/other' }"))),
+        (DATA, deploy_command(&service("db", &format!("{DATA}, {{ name = 'wal', path = '/data/wal' }}")))),
+        (DATA, deploy_command(&service("db", ""))),
+        (DATA, deploy_command(&service("db", HOST))),
+        (DATA, prune_command(&service("pg", "{ name = 'pg', path = '/data' }"))),
+        (DATA, prune_command(&service("pg", "{ name = 'data', subpath = 'pg', path = '/data' }"))),
+        (HOST, deploy_command(&service("db", "{ host = '/srv/new', path = '/data' }"))),
         (HOST, scale.clone()),
         ("", scale),
-        ("", deploying(&(service("db", "") + "autoscale = { max = 3, cpu = 70 }"))),
-        ("", deploying(&service("db", DATA))),
-        ("", deploying(&service("pg", ""))),
+        ("", deploy_command(&(service("db", "") + "autoscale = { max = 3, cpu = 70 }"))),
+        ("", deploy_command(&service("db", DATA))),
+        ("", deploy_command(&service("pg", ""))),
     ] {
-        let state = running(mounts);
+        let state = state_with_data(mounts);
         let refusal = check(&state, &command, &Intent::default()).unwrap_err();
         assert!(refusal.hint.ends_with("--allow-empty-volumes"), "{refusal:?}");
-        assert_eq!(check(&state, &command, &accepting()), Ok(vec![refusal.message.clone()]));
+        assert_eq!(check(&state, &command, &allowing_empty_volumes()), Ok(vec![refusal.message.clone()]));
         messages.push(refusal.message);
     }
     expect![[r#"
@@ -122,78 +129,78 @@ fn a_change_that_keeps_the_data_is_accepted() {
     let subpath = "{ name = 'data', subpath = 'a', path = '/data/a' }";
     let read_only = "{ name = 'data', path = '/data', read_only = true }";
     for (mounts, command) in [
-        (DATA, deploying(&service("db", DATA))),
-        (DATA, deploying(&service("db", read_only))),
-        (DATA, deploying(&service("db", &format!("{DATA}, {{ name = 'wal', path = '/wal' }}")))),
-        (DATA, deploying(&(service("db", DATA) + &service("worker", DATA)))),
-        (DATA, deploying(&service("reader", read_only))),
-        (DATA, deploying(&service("cache", "{ name = 'cache', path = '/data' }"))),
-        (DATA, pruning(&service("pg", DATA))),
+        (DATA, deploy_command(&service("db", DATA))),
+        (DATA, deploy_command(&service("db", read_only))),
+        (DATA, deploy_command(&service("db", &format!("{DATA}, {{ name = 'wal', path = '/wal' }}")))),
+        (DATA, deploy_command(&(service("db", DATA) + &service("worker", DATA)))),
+        (DATA, deploy_command(&service("reader", read_only))),
+        (DATA, deploy_command(&service("cache", "{ name = 'cache', path = '/data' }"))),
+        (DATA, prune_command(&service("pg", DATA))),
         (DATA, Command::PutServices(put("blog", &service("db", DATA)))),
-        (subpath, deploying(&service("db", DATA))),
-        (subpath, deploying(&service("other", "{ name = 'data', subpath = 'ab', path = '/data' }"))),
-        (read_only, deploying(&service("db", ""))),
-        (HOST, pruning(&service("pg", HOST))),
-        (HOST, deploying(&(service("pg", HOST) + "placement.node = 'other'"))),
-        (HOST, deploying(&(service("db", HOST) + "replicas = 2\nshared_paths = ['/data']"))),
-        ("", deploying(&(service("db", "") + "replicas = 2\nephemeral_paths = ['/data']"))),
+        (subpath, deploy_command(&service("db", DATA))),
+        (subpath, deploy_command(&service("other", "{ name = 'data', subpath = 'ab', path = '/data' }"))),
+        (read_only, deploy_command(&service("db", ""))),
+        (HOST, prune_command(&service("pg", HOST))),
+        (HOST, deploy_command(&(service("pg", HOST) + "placement.node = 'other'"))),
+        (HOST, deploy_command(&(service("db", HOST) + "replicas = 2\nshared_paths = ['/data']"))),
+        ("", deploy_command(&(service("db", "") + "replicas = 2\nephemeral_paths = ['/data']"))),
         ("", Command::Scale { service: db(), replicas: 0 }),
     ] {
-        assert_eq!(check(&running(mounts), &command, &Intent::default()), Ok(Vec::new()), "{command:?}");
+        assert_eq!(check(&state_with_data(mounts), &command, &Intent::default()), Ok(Vec::new()), "{command:?}");
     }
 }
 
 #[test]
 fn no_flag_allows_an_undeclared_second_writer() {
     for (mounts, command, hint) in [
-        (DATA, deploying(&service("pg", DATA)), "--prune"),
-        (HOST, deploying(&service("pg", HOST)), "--prune"),
-        (DATA, deploying(&service("pg", DATA).replace("[[service]]", "[[job]]")), "--prune"),
-        (DATA, pruning(&(service("db", "") + &service("pg", DATA))), "first deploy only shop/db"),
+        (DATA, deploy_command(&service("pg", DATA)), "--prune"),
+        (HOST, deploy_command(&service("pg", HOST)), "--prune"),
+        (DATA, deploy_command(&service("pg", DATA).replace("[[service]]", "[[job]]")), "--prune"),
+        (DATA, prune_command(&(service("db", "") + &service("pg", DATA))), "first deploy only shop/db"),
         (HOST, Command::PutServices(put("store", &service("db", HOST))), "orca rm shop/db"),
     ] {
-        let refusal = check(&running(mounts), &command, &accepting()).unwrap_err();
+        let refusal = check(&state_with_data(mounts), &command, &allowing_empty_volumes()).unwrap_err();
         assert!(refusal.hint.contains(hint), "{refusal:?}");
     }
 }
 
 #[test]
-fn a_writer_that_a_request_omits_has_not_left_the_files() {
+fn a_writer_that_a_request_omits_does_not_count_as_deleted() {
     let selected = Intent { unselected: put("shop", &service("db", DATA)).services, ..Intent::default() };
     let older_client = Intent { is_partial: true, ..Intent::default() };
     for intent in [selected, older_client] {
-        assert_eq!(check(&running(DATA), &deploying(&service("worker", DATA)), &intent), Ok(Vec::new()));
+        assert_eq!(check(&state_with_data(DATA), &deploy_command(&service("worker", DATA)), &intent), Ok(Vec::new()));
     }
 }
 
 #[test]
 fn the_mount_of_a_failed_first_deploy_can_be_corrected() {
-    let mut state = running(DATA);
+    let mut state = state_with_data(DATA);
     state.services.get_mut(&db()).unwrap().settled = None;
 
-    let corrected = deploying(&service("db", "{ name = 'data', path = '/other' }"));
+    let corrected = deploy_command(&service("db", "{ name = 'data', path = '/other' }"));
     assert_eq!(check(&state, &corrected, &Intent::default()), Ok(Vec::new()));
 }
 
 #[test]
 fn a_rollback_does_not_return_to_a_volume_that_another_service_has_taken() {
-    let mut state = running(DATA);
+    let mut state = state_with_data(DATA);
     deploy(&mut state, "shop", &service("db", ""));
     settle(&mut state);
     deploy(&mut state, "shop", &service("pg", DATA));
 
     let rollback = Command::Rollback { service: db(), to: Some(Revision(1)) };
-    assert!(check(&state, &rollback, &accepting()).unwrap_err().message.contains("would both write"));
+    assert!(check(&state, &rollback, &allowing_empty_volumes()).unwrap_err().message.contains("would both write"));
 }
 
 #[test]
 fn a_rename_never_replaces_another_volume() {
-    let mut state = running(&format!("{DATA}, {{ name = 'wal', path = '/wal' }}"));
-    record(&mut state, &"shop/old".parse().unwrap(), VolumeKind::Named, Location::Docker("old".to_owned()));
+    let mut state = state_with_data(&format!("{DATA}, {{ name = 'wal', path = '/wal' }}"));
+    add_volume_record(&mut state, &"shop/old".parse().unwrap(), VolumeKind::Named, Location::Docker("old".to_owned()));
     let before = state.clone();
 
     for (from, to) in [("shop/data", "data"), ("shop/data", "wal"), ("shop/data", "old"), ("shop/none", "new")] {
-        assert!(matches!(rename(&mut state, from, to), Applied::Refused(_)), "{from} to {to}");
+        assert!(matches!(rename(&mut state, from, to), CommandResult::Refused(_)), "{from} to {to}");
         assert_eq!(state, before);
     }
 }
@@ -215,9 +222,9 @@ fn snapshot(volume: &str, id: u64, at: u64) -> Snapshot {
 
 #[test]
 fn backups_follow_their_volumes_when_two_names_are_exchanged() {
-    let mut state = running(&format!("{DATA}, {{ name = 'wal', path = '/wal' }}"));
+    let mut state = state_with_data(&format!("{DATA}, {{ name = 'wal', path = '/wal' }}"));
     for (from, to) in [("shop/data", "spare"), ("shop/wal", "data"), ("shop/spare", "wal")] {
-        assert!(matches!(rename(&mut state, from, to), Applied::Done { .. }));
+        assert!(matches!(rename(&mut state, from, to), CommandResult::Done { .. }));
     }
 
     for (stored, expected) in [

@@ -3,7 +3,7 @@
 
 use orca_model::id::ServiceName;
 use orca_model::spec::Volume;
-use orca_model::state::Deployed;
+use orca_model::state::DeployedService;
 
 use super::Hazard;
 use super::proposal::{Operation, Proposal};
@@ -12,7 +12,8 @@ pub fn conflicts(proposal: &Proposal<'_>) -> Vec<Hazard> {
     let state = proposal.state;
     let mut hazards = Vec::new();
     for (name, spec) in proposal.specs() {
-        let current = state.services.get(&name).filter(|deployed| deployed.removal.is_none()).map(Deployed::spec);
+        let current =
+            state.services.get(&name).filter(|deployed| deployed.removal.is_none()).map(DeployedService::spec);
         for mount in spec.data_mounts() {
             if current.is_some_and(|current| current.volumes.iter().any(|old| includes(old, mount))) {
                 continue;
@@ -34,7 +35,7 @@ fn includes(old: &Volume, new: &Volume) -> bool {
     old.conflicts_with(new) && new.directory().starts_with(old.directory())
 }
 
-fn is_declared_writer(proposal: &Proposal<'_>, name: &ServiceName, deployed: &Deployed, mount: &Volume) -> bool {
+fn is_declared_writer(proposal: &Proposal<'_>, name: &ServiceName, deployed: &DeployedService, mount: &Volume) -> bool {
     match proposal.operation {
         Operation::Deploy { .. } | Operation::Scale => {
             proposal.declared(name).map_or(proposal.intent.is_partial, |spec| spec.writes_to(mount))
@@ -53,7 +54,7 @@ fn conflict(proposal: &Proposal<'_>, name: &ServiceName, other: &ServiceName, mo
             "if you renamed the project, run `orca rm {other}` first; to share the directory, list {} in `shared_paths`",
             mount.path
         )
-    } else if proposal.has_left_files(other) {
+    } else if proposal.was_deleted_from_files(other) {
         format!(
             "{other} is not in the files: if you renamed it, run `orca deploy --prune`, which stops it first; to share \
              the data, declare both services in the files"

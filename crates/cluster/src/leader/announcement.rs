@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use orca_model::command::Announcement;
 use orca_model::event;
-use orca_model::event::{Event, EventKind};
+use orca_model::event::EventKind;
 use orca_model::id::ReplicaId;
 use orca_model::report::replica::{CRASH_LOOP_AFTER, Phase, ReplicaReport};
 use orca_model::state::PlacementState;
@@ -43,9 +43,10 @@ impl Leader {
         let last_exit =
             events.iter().rev().find(|event| event.kind == EventKind::ReplicaExited && event.replica == Some(replica));
         // Anything older was announced and has since left the history. Events use the wall clock, and exits use the
-        // steady clock.
-        let steady = |event: &Event| self.inventory.clock().to_monotonic(event.at);
-        let exit = last_exit.map(|event| steady(event)).or_else(|| event::complete_since(events));
+        // monotonic clock.
+        let exit = last_exit
+            .map(|event| self.inventory.clock().to_monotonic(event.at))
+            .or_else(|| event::complete_since(events));
         Announced { exit, is_crash_looping: false }
     }
 
@@ -60,7 +61,7 @@ impl Leader {
                 break;
             }
             // The outcome of an attempt has its own event.
-            if matches!(placement.state, PlacementState::Once { .. }) {
+            if matches!(placement.state, PlacementState::RunOnce { .. }) {
                 continue;
             }
             let Some(report) = self.inventory.replica(placement.node, *id) else { continue };

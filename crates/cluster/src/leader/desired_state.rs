@@ -11,7 +11,7 @@ use orca_model::secret::SecretName;
 use orca_model::spec::VolumeSource;
 use orca_model::spec::image::is_mutable_tag;
 use orca_model::state::attempt::AttemptPurpose;
-use orca_model::state::{Deployed, Placement, PlacementState, RevisionRecord};
+use orca_model::state::{DeployedService, Placement, PlacementState, RevisionRecord};
 use orca_model::time::Timestamp;
 use orca_model::version::ClusterVersion;
 use orca_model::volume::Location;
@@ -24,7 +24,7 @@ use crate::plan::{probe_timeouts, volume};
 /// A replica's part of its node's desired state, and the inputs it was built from.
 #[derive(Debug)]
 pub(super) struct CachedReplica {
-    deployed: Arc<Deployed>,
+    deployed: Arc<DeployedService>,
     placement: Placement,
     desired: Arc<DesiredReplica>,
 }
@@ -38,7 +38,7 @@ impl Leader {
             probe_timeouts::policies(self.view(&self.recent, now), tables, |name| self.latest_traffic(name, now));
 
         for node in self.state.nodes.keys() {
-            if self.inventory.heard(*node).is_none() {
+            if self.inventory.last_report_at(*node).is_none() {
                 continue;
             }
 
@@ -49,7 +49,7 @@ impl Leader {
                 }
             }
 
-            let tables = self.table_cache.tables_of(self.view(&BTreeMap::new(), now), tables, *node);
+            let tables = self.table_cache.tables_for_node(self.view(&BTreeMap::new(), now), tables, *node);
             let forwarding = LogDestinations::of(&self.state, *node);
             let rescan = volume::rescans(self.view(&BTreeMap::new(), now), *node);
             let volumes = DesiredVolumes { copies: copies_on(&self.state, *node), rescan };
@@ -62,12 +62,12 @@ impl Leader {
             let secrets = self.secret_versions(&desired);
             let is_unchanged = self.desired_states.get(node).is_some_and(|last| {
                 last.replicas == desired.replicas
-                    && last.tables.is_same(&desired.tables)
+                    && last.tables.has_same_content(&desired.tables)
                     && last.forwarding == desired.forwarding
                     && last.allow_outbound == desired.allow_outbound
                     && last.volumes == desired.volumes
                     && self.secrets_sent.get(node) == Some(&secrets)
-                    && !self.owes_acknowledgement(*node)
+                    && !self.needs_newer_generation(*node)
             });
             if !is_unchanged {
                 changed.push((*node, desired, secrets));
@@ -98,14 +98,14 @@ impl Leader {
 
     /// Whether a replica waits for this node to acknowledge a generation that its last desired state was not built
     /// from. Even if the tables are unchanged, only an acknowledgement of that generation confirms it.
-    fn owes_acknowledgement(&self, node: NodeId) -> bool {
+    fn needs_newer_generation(&self, node: NodeId) -> bool {
         let Some((_, sent)) = self.sent.get(&node) else { return true };
         self.state.placements.values().any(|placement| match placement.state {
             PlacementState::Drain { since, .. } => since > *sent,
             PlacementState::Serve
             | PlacementState::Prepare
             | PlacementState::Stop { .. }
-            | PlacementState::Once { .. } => false,
+            | PlacementState::RunOnce { .. } => false,
         })
     }
 
@@ -130,15 +130,17 @@ impl Leader {
         for (id, placement) in &self.state.placements {
             let Some(deployed) = self.state.services.shared(&placement.service) else { continue };
             let before = before.remove(id);
-            let is_same =
-                |cached: &CachedReplica| Arc::ptr_eq(&cached.deployed, deployed) && cached.placement == *placement;
-            if !volumes_changed && before.as_ref().is_some_and(is_same) {
+            if !volumes_changed
+                && before
+                    .as_ref()
+                    .is_some_and(|cached| Arc::ptr_eq(&cached.deployed, deployed) && cached.placement == *placement)
+            {
                 self.replica_cache.extend(before.map(|cached| (*id, cached)));
                 continue;
             }
 
             let Some(template) = deployed.revisions.get(&placement.revision) else { continue };
-            let newest = deployed.record_for(placement.revision).unwrap_or(template);
+            let newest = deployed.revision_for_template(placement.revision).unwrap_or(template);
             let rebuilt = self.desired_replica(*id, deployed, placement, template, newest);
             let desired = before
                 .map(|cached| cached.desired)
@@ -152,7 +154,7 @@ impl Leader {
     fn desired_replica(
         &self,
         id: ReplicaId,
-        deployed: &Deployed,
+        deployed: &DeployedService,
         placement: &Placement,
         template: &RevisionRecord,
         newest: &RevisionRecord,
@@ -160,8 +162,8 @@ impl Leader {
         let phase = match placement.state {
             PlacementState::Serve | PlacementState::Drain { .. } => DesiredPhase::Run,
             PlacementState::Prepare => DesiredPhase::Prepare,
-            PlacementState::Once { stop: false } => DesiredPhase::Once,
-            PlacementState::Stop { erase: false } | PlacementState::Once { stop: true } => DesiredPhase::Stop,
+            PlacementState::RunOnce { stop: false } => DesiredPhase::RunOnce,
+            PlacementState::Stop { erase: false } | PlacementState::RunOnce { stop: true } => DesiredPhase::Stop,
             PlacementState::Stop { erase: true } => DesiredPhase::StopAndErase,
         };
 
@@ -179,14 +181,17 @@ impl Leader {
                 VolumeSource::Named(name) => {
                     !self.state.is_volume_shared(&placement.service, name)
                         && !self.state.volumes.contains_key(&VolumeName::of(&placement.service, name))
-                        && self.state.volume_at(&Location::named(&VolumeName::of(&placement.service, name))).is_none()
+                        && self
+                            .state
+                            .volume_at(&Location::of_named_volume(&VolumeName::of(&placement.service, name)))
+                            .is_none()
                 }
                 VolumeSource::Host(_) => true,
             });
         }
 
         if let Workload::Container(container) = &mut desired.workload {
-            // The planner pins only the current template. Before version 2, nodes cannot copy the image that it chooses.
+            // The planner pins a digest only for the current template. Before version 2, nodes cannot copy that image.
             container.awaits_digest = container.digest.is_none()
                 && is_mutable_tag(&container.image)
                 && (container.content.is_none() || container.pull)

@@ -13,7 +13,7 @@ use orca_model::resource::Memory;
 use orca_model::route::{Backend, BackendLocation, Endpoint, Exposed, NoBackendReason, Rewrite, RouteKey, Upstream};
 use orca_model::secret::SecretName;
 use orca_model::spec::{Protocol, Route};
-use orca_model::state::{Deployed, PlacementState, RevisionRecord, State};
+use orca_model::state::{DeployedService, PlacementState, RevisionRecord, State};
 use orca_model::time::Timestamp;
 
 use super::json_bytes;
@@ -28,7 +28,7 @@ pub struct ServiceSizes(BTreeMap<ServiceName, Measurement>);
 /// A service's size and the inputs that determine it.
 #[derive(Debug)]
 struct Measurement {
-    deployed: Arc<Deployed>,
+    deployed: Arc<DeployedService>,
     replicas: Replicas,
     held_routes: Vec<Route>,
     bytes: u64,
@@ -41,7 +41,7 @@ pub(super) fn desired_state_bytes(state: &State, sizes: &mut ServiceSizes) -> u6
         let Replicas { serving, leaving } = replicas.entry(&placement.service).or_default();
         let counts = match placement.state {
             PlacementState::Serve | PlacementState::Prepare => serving,
-            PlacementState::Drain { .. } | PlacementState::Stop { .. } | PlacementState::Once { .. } => leaving,
+            PlacementState::Drain { .. } | PlacementState::Stop { .. } | PlacementState::RunOnce { .. } => leaving,
         };
         *counts.entry(placement.revision).or_default() += 1;
     }
@@ -91,7 +91,7 @@ const HOST_BYTES: u64 = (2 << 10) + CHALLENGE_BYTES_MAX as u64;
 /// Counts the hosts that have a certificate or need one.
 fn certificate_bytes(state: &State) -> u64 {
     let known = &state.certificates.hosts;
-    let new = certificate::desired_replicas(state).into_iter().filter(|host| !known.contains_key(host)).count();
+    let new = certificate::desired_hosts(state).into_iter().filter(|host| !known.contains_key(host)).count();
     (known.len() + new) as u64 * (CHAIN_BYTES_MAX as u64 + HOST_BYTES)
 }
 
@@ -108,36 +108,43 @@ struct Replicas {
 /// The maximum size of one service in a desired state: its table rows and all its current and future replicas. Replicas
 /// of the target and of the rollback revision are counted in full even if they do not exist, so that no rollout step,
 /// restart of a stopped service or automatic rollback exceeds the accepted size.
-fn service_bytes(name: &ServiceName, deployed: &Deployed, replicas: Replicas, held_routes: BTreeSet<&Route>) -> u64 {
+fn service_bytes(
+    name: &ServiceName,
+    deployed: &DeployedService,
+    replicas: Replicas,
+    held_routes: BTreeSet<&Route>,
+) -> u64 {
     let target = deployed.target_record();
-    let kept: Vec<&RevisionRecord> = [Some(target), deployed.settled_record()].into_iter().flatten().collect();
+    let retained_records: Vec<&RevisionRecord> =
+        [Some(target), deployed.settled_record()].into_iter().flatten().collect();
     let Replicas { mut serving, leaving } = replicas;
-    for record in &kept {
+    for record in &retained_records {
         let count = serving.entry(record.template).or_default();
         // One-off containers are counted in addition.
-        let once = record.spec.release.is_some() || record.spec.job.is_some();
-        *count = (*count).max(u64::from(record.spec.replicas_max()) + u64::from(once));
+        let has_one_off = record.spec.release.is_some() || record.spec.job.is_some();
+        *count = (*count).max(u64::from(record.spec.replicas_max()) + u64::from(has_one_off));
     }
 
     let mut bytes = UNREADY_LIST_BYTES;
     for (template, count) in serving.iter().chain(&leaving) {
-        bytes += count * replica_bytes(name, deployed, *template, &kept);
+        bytes += count * replica_bytes(name, deployed, *template, &retained_records);
     }
 
     // Includes routes that the service serves only until another service is ready.
-    let routes: BTreeSet<_> = kept.iter().flat_map(|record| &record.spec.routes).chain(held_routes).collect();
+    let routes: BTreeSet<_> =
+        retained_records.iter().flat_map(|record| &record.spec.routes).chain(held_routes).collect();
     let routes = routes.into_iter().map(|route| json_bytes(&(RouteKey(route.clone()), name)));
     // The target's keys are listed too when a failed rollout returns to the settled revision.
     let rewrite = |template: &Revision| {
-        let spec = &deployed.record_for(*template)?.spec;
-        let all = kept.iter().filter_map(|record| Rewrite::between(spec, &record.spec));
+        let spec = &deployed.revision_for_template(*template)?.spec;
+        let all = retained_records.iter().filter_map(|record| Rewrite::between(spec, &record.spec));
         Some((*template, all.max_by_key(json_bytes)?))
     };
 
     let upstream = Upstream {
         backends: vec![],
         unready: vec![],
-        dotted_aliases: kept.iter().flat_map(|record| &record.spec.dotted_aliases).cloned().collect(),
+        dotted_aliases: retained_records.iter().flat_map(|record| &record.spec.dotted_aliases).cloned().collect(),
         absence: NoBackendReason::ScaledToZero,
         response_timeout: Duration::MAX,
         module: false,
@@ -147,7 +154,7 @@ fn service_bytes(name: &ServiceName, deployed: &Deployed, replicas: Replicas, he
         endpoint: Endpoint { address: Some(Ipv4Addr::BROADCAST), port: Some(u16::MAX), internal: true },
         response_head_max: Some(Memory(u64::MAX)),
         measured: target.spec.deploy.auto_promote.is_some(),
-        follows_deadlines: target.spec.follows_deadlines(),
+        honors_grpc_deadlines: target.spec.honors_grpc_deadlines(),
         edge: target.spec.edge.clone(),
         rewrites: serving.keys().filter_map(rewrite).collect(),
         secrets: target
@@ -158,9 +165,9 @@ fn service_bytes(name: &ServiceName, deployed: &Deployed, replicas: Replicas, he
             .collect(),
     };
 
-    let exposed = kept.iter().flat_map(|record| &record.spec.expose);
+    let exposed = retained_records.iter().flat_map(|record| &record.spec.expose);
     let exposed = exposed.map(|(port, exposure)| json_bytes(&(port, Exposed::new(name.clone(), exposure.clone()))));
-    let aliases = kept.iter().flat_map(|record| &record.spec.aliases);
+    let aliases = retained_records.iter().flat_map(|record| &record.spec.aliases);
     let aliases = aliases.map(|alias| json_bytes(&(ServiceName::new(name.project.clone(), alias.clone()), name)));
     bytes + aliases.sum::<u64>() + routes.sum::<u64>() + exposed.sum::<u64>() + json_bytes(&(name, upstream))
 }
@@ -171,7 +178,12 @@ fn longest_secret_name(service: &ServiceName, secret: &str) -> Option<SecretName
 }
 
 /// The maximum size of one replica of a template, including its table row.
-fn replica_bytes(name: &ServiceName, deployed: &Deployed, template: Revision, kept: &[&RevisionRecord]) -> u64 {
+fn replica_bytes(
+    name: &ServiceName,
+    deployed: &DeployedService,
+    template: Revision,
+    retained_records: &[&RevisionRecord],
+) -> u64 {
     let Some(template_record) = deployed.revisions.get(&template) else { return 0 };
     let resolve_secret = |secret: &str| longest_secret_name(name, secret);
     let bytes_with = |newest: &RevisionRecord| {
@@ -194,9 +206,9 @@ fn replica_bytes(name: &ServiceName, deployed: &Deployed, template: Revision, ke
 
     // The applicable record changes during the rollout. A template that belongs to neither uses the newest record that
     // has it.
-    let of_template = |record: &&RevisionRecord| record.template == template;
-    let desired = kept.iter().copied().filter(of_template).map(bytes_with).max();
-    let desired = desired.or_else(|| deployed.revisions.values().rev().find(of_template).map(bytes_with));
+    let has_template = |record: &&RevisionRecord| record.template == template;
+    let desired = retained_records.iter().copied().filter(has_template).map(bytes_with).max();
+    let desired = desired.or_else(|| deployed.revisions.values().rev().find(has_template).map(bytes_with));
     let desired = desired.unwrap_or_else(|| bytes_with(template_record));
     let address = SocketAddrV6::new(Ipv6Addr::from([0xff; 16]), u16::MAX, 0, u32::MAX);
     let backend = Backend {
@@ -209,6 +221,6 @@ fn replica_bytes(name: &ServiceName, deployed: &Deployed, template: Revision, ke
         protocol: Protocol::H2c,
     };
 
-    // In a map its number has quotes around it; in a list a comma follows.
+    // Four more bytes cover the JSON punctuation: the quotes around the ID as a map key, and the commas.
     desired + json_bytes(&backend) + 4
 }

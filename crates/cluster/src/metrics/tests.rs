@@ -3,10 +3,10 @@ use std::sync::Arc;
 use orca_model::command::{Command, Entry, NewNode};
 use orca_model::event::Actor;
 use orca_model::id::{ReplicaId, Revision};
-use orca_model::report::replica::{Observed, ReplicaUsage};
+use orca_model::report::replica::{NodeReport, ReplicaUsage};
 use orca_model::report::traffic::{Counters, HISTOGRAM_BUCKETS, Histogram, ServiceTraffic, Traffic, bucket_of};
 use orca_model::resource::{Cpu, Memory};
-use orca_model::secret::{Opaque, SealingPublicKey};
+use orca_model::secret::{OpaqueBytes, SealingPublicKey};
 use orca_model::state::State;
 
 use super::*;
@@ -19,10 +19,10 @@ const N1: NodeId = NodeId(1);
 const N2: NodeId = NodeId(2);
 
 /// Two nodes and the service `shop/web`. The test changes the nodes' reports between samples.
-struct World {
+struct Fixture {
     state: State,
     inventory: Inventory,
-    reports: BTreeMap<NodeId, Observed>,
+    reports: BTreeMap<NodeId, NodeReport>,
     recorder: MetricRecorder,
     now: Timestamp,
 }
@@ -31,23 +31,23 @@ fn web() -> ServiceName {
     "shop/web".parse().unwrap()
 }
 
-impl World {
-    fn new() -> World {
-        let mut world = World {
+impl Fixture {
+    fn new() -> Fixture {
+        let mut fixture = Fixture {
             state: State::default(),
             inventory: Inventory::new(START),
-            reports: [N1, N2].map(|node| (node, Observed::default())).into(),
+            reports: [N1, N2].map(|node| (node, NodeReport::default())).into(),
             recorder: MetricRecorder::default(),
             now: START,
         };
 
         for name in ["one", "two"] {
-            let node = NewNode::server(name, format!("{name}:6880"), SealingPublicKey(Opaque(Vec::new())));
-            world.apply(Command::Admit(node));
+            let node = NewNode::server(name, format!("{name}:6880"), SealingPublicKey(OpaqueBytes(Vec::new())));
+            fixture.apply(Command::Admit(node));
         }
 
-        world.apply(Command::PutServices(put("shop", "[[service]]\nname = \"web\"\nimage = \"web:1\"\n")));
-        world
+        fixture.apply(Command::PutServices(put("shop", "[[service]]\nname = \"web\"\nimage = \"web:1\"\n")));
+        fixture
     }
 
     fn apply(&mut self, command: Command) {
@@ -70,7 +70,7 @@ impl World {
     }
 
     fn report(&mut self, node: NodeId) {
-        self.inventory.record(node, Observed { at: self.now, ..self.reports[&node].clone() }, self.now);
+        self.inventory.record(node, NodeReport { at: self.now, ..self.reports[&node].clone() }, self.now);
     }
 
     /// Advances to the next sample, for which these nodes report.
@@ -101,18 +101,18 @@ fn rates(history: &MetricHistory) -> Vec<Option<f32>> {
 
 #[test]
 fn a_sample_has_the_requests_of_its_interval_and_the_usage_of_running_replicas() {
-    let mut world = World::new();
-    world.serve(N1, 9_000, 9_000, 5_000);
-    world.step(&[N1, N2]);
-    assert!(world.service().samples.is_empty(), "the first counters are only the baseline");
-    world.serve(N1, 90, 0, 1);
-    world.serve(N2, 10, 5, 100);
+    let mut fixture = Fixture::new();
+    fixture.serve(N1, 9_000, 9_000, 5_000);
+    fixture.step(&[N1, N2]);
+    assert!(fixture.service().samples.is_empty(), "the first counters are only the baseline");
+    fixture.serve(N1, 90, 0, 1);
+    fixture.serve(N2, 10, 5, 100);
     for (id, node, phase) in [(1, N1, Phase::Ready), (2, N2, Phase::Starting), (3, N2, Phase::BackOff)] {
         let usage = ReplicaUsage { memory: Memory(1_000), cpu: Cpu(250) };
         let replica = ReplicaReport { usage, ..ReplicaReport::minimal(web(), Revision(1), phase, START) };
-        world.reports.get_mut(&node).unwrap().replicas.insert(ReplicaId(id), Arc::new(replica));
+        fixture.reports.get_mut(&node).unwrap().replicas.insert(ReplicaId(id), Arc::new(replica));
     }
-    world.step(&[N1, N2]);
+    fixture.step(&[N1, N2]);
     let expected = MetricSample {
         requests: 10.0,
         errors: 0.5,
@@ -122,100 +122,100 @@ fn a_sample_has_the_requests_of_its_interval_and_the_usage_of_running_replicas()
         memory_bytes: 2_000,
         ready: 1,
     };
-    assert_eq!((world.service().samples, world.service().end), (vec![Some(expected)], world.now));
-    assert_eq!(world.query(|recorder, view| recorder.cluster(view)).latest(), Some(expected));
-    let of_node = world.query(|recorder, view| recorder.node(view, N2)).latest().unwrap();
-    assert_eq!((of_node.requests, of_node.cpu_millis, of_node.ready), (1.0, 250, 0));
+    assert_eq!((fixture.service().samples, fixture.service().end), (vec![Some(expected)], fixture.now));
+    assert_eq!(fixture.query(|recorder, view| recorder.cluster(view)).latest(), Some(expected));
+    let node_sample = fixture.query(|recorder, view| recorder.node(view, N2)).latest().unwrap();
+    assert_eq!((node_sample.requests, node_sample.cpu_millis, node_sample.ready), (1.0, 250, 0));
 
-    world.step(&[N1, N2]);
+    fixture.step(&[N1, N2]);
     let idle = MetricSample { requests: 0.0, errors: 0.0, p50_us: None, p99_us: None, ..expected };
-    assert_eq!(world.service().latest(), Some(idle));
+    assert_eq!(fixture.service().latest(), Some(idle));
 }
 
 #[test]
 fn a_restarted_proxy_loses_no_reported_request() {
-    let mut world = World::new();
-    world.serve(N1, 1_000, 0, 1);
-    world.step(&[N1, N2]);
-    world.serve(N1, 30, 0, 1);
-    world.report(N1);
-    *world.traffic(N1) = Traffic { started: world.now, ..Traffic::default() };
-    world.serve(N1, 20, 0, 1);
-    world.step(&[N1, N2]);
-    assert_eq!(rates(&world.service()), [Some(5.0)]);
+    let mut fixture = Fixture::new();
+    fixture.serve(N1, 1_000, 0, 1);
+    fixture.step(&[N1, N2]);
+    fixture.serve(N1, 30, 0, 1);
+    fixture.report(N1);
+    *fixture.traffic(N1) = Traffic { started: fixture.now, ..Traffic::default() };
+    fixture.serve(N1, 20, 0, 1);
+    fixture.step(&[N1, N2]);
+    assert_eq!(rates(&fixture.service()), [Some(5.0)]);
 }
 
 #[test]
 fn an_unreachable_node_has_a_gap_and_its_return_causes_no_spike() {
-    let mut world = World::new();
+    let mut fixture = Fixture::new();
     for nodes in [&[N1, N2][..], &[N1, N2], &[N1], &[N1, N2], &[N1, N2]] {
-        world.serve(N1, 10, 0, 1);
-        world.serve(N2, 20, 0, 1);
-        world.step(nodes);
+        fixture.serve(N1, 10, 0, 1);
+        fixture.serve(N2, 20, 0, 1);
+        fixture.step(nodes);
     }
-    assert_eq!(rates(&world.service()), [Some(3.0), Some(1.0), Some(1.0), Some(3.0)]);
-    assert_eq!(rates(&world.query(|recorder, view| recorder.node(view, N2))), [Some(2.0), None, None, Some(2.0)]);
+    assert_eq!(rates(&fixture.service()), [Some(3.0), Some(1.0), Some(1.0), Some(3.0)]);
+    assert_eq!(rates(&fixture.query(|recorder, view| recorder.node(view, N2))), [Some(2.0), None, None, Some(2.0)]);
 }
 
 #[test]
 fn the_time_under_another_leader_is_a_gap() {
-    let mut world = World::new();
-    (0..2).for_each(|_| world.step(&[N1, N2]));
-    world.now = world.now + STEP * 2;
-    assert_eq!(rates(&world.service()), [Some(0.0), None]);
-    world.serve(N1, 1_000, 0, 1);
-    (0..2).for_each(|_| world.step(&[N1, N2]));
-    assert_eq!(rates(&world.service()), [Some(0.0), None, None, None, Some(0.0)]);
-    world.now = world.now + PERIOD * 2;
-    assert!(world.service().samples.is_empty());
+    let mut fixture = Fixture::new();
+    (0..2).for_each(|_| fixture.step(&[N1, N2]));
+    fixture.now = fixture.now + STEP * 2;
+    assert_eq!(rates(&fixture.service()), [Some(0.0), None]);
+    fixture.serve(N1, 1_000, 0, 1);
+    (0..2).for_each(|_| fixture.step(&[N1, N2]));
+    assert_eq!(rates(&fixture.service()), [Some(0.0), None, None, None, Some(0.0)]);
+    fixture.now = fixture.now + PERIOD * 2;
+    assert!(fixture.service().samples.is_empty());
 }
 
 #[test]
 fn counters_that_wrap_or_decrease_give_no_false_latency() {
-    let mut world = World::new();
-    world.serve(N1, u64::from(u32::MAX), 0, 1);
-    world.step(&[N1]);
-    world.serve(N1, 10, 0, 1);
-    world.step(&[N1]);
-    assert_eq!(world.service().latest().map(|sample| (sample.requests, sample.p99_us)), Some((1.0, Some(1_024))));
-    world.traffic(N1).services.clear();
-    world.serve(N1, 5, 5, 100);
-    world.step(&[N1]);
-    assert_eq!(world.service().latest(), Some(MetricSample::default()));
+    let mut fixture = Fixture::new();
+    fixture.serve(N1, u64::from(u32::MAX), 0, 1);
+    fixture.step(&[N1]);
+    fixture.serve(N1, 10, 0, 1);
+    fixture.step(&[N1]);
+    assert_eq!(fixture.service().latest().map(|sample| (sample.requests, sample.p99_us)), Some((1.0, Some(1_024))));
+    fixture.traffic(N1).services.clear();
+    fixture.serve(N1, 5, 5, 100);
+    fixture.step(&[N1]);
+    assert_eq!(fixture.service().latest(), Some(MetricSample::default()));
 }
 
 #[test]
 fn one_hour_is_kept_in_a_fixed_size_until_the_service_is_removed() {
-    let mut world = World::new();
-    (0..SAMPLES_MAX + 40).for_each(|_| world.step(&[N1, N2]));
-    assert_eq!(world.service().samples.len(), SAMPLES_MAX);
-    let bytes = world.recorder.services[&web()].samples.capacity() * size_of::<Option<MetricSample>>();
+    let mut fixture = Fixture::new();
+    (0..SAMPLES_MAX + 40).for_each(|_| fixture.step(&[N1, N2]));
+    assert_eq!(fixture.service().samples.len(), SAMPLES_MAX);
+    let bytes = fixture.recorder.services[&web()].samples.capacity() * size_of::<Option<MetricSample>>();
     assert!(500 * bytes <= 8_000_000, "{bytes} bytes for each service");
-    world.state.services.remove(&web());
-    world.step(&[N1, N2]);
-    assert!(world.recorder.services.is_empty());
-    assert_eq!(world.query(|recorder, view| recorder.service(view, &web())), None);
+    fixture.state.services.remove(&web());
+    fixture.step(&[N1, N2]);
+    assert!(fixture.recorder.services.is_empty());
+    assert_eq!(fixture.query(|recorder, view| recorder.service(view, &web())), None);
 }
 
-fn marker_notes(world: &World) -> Vec<String> {
-    world.service().deploys.into_iter().map(|marker| marker.note).collect::<Vec<_>>()
+fn marker_notes(fixture: &Fixture) -> Vec<String> {
+    fixture.service().deploys.into_iter().map(|marker| marker.note).collect::<Vec<_>>()
 }
 
 #[test]
 fn the_revisions_of_the_last_hour_are_marked() {
-    let mut world = World::new();
-    world.now = START + PERIOD / 2;
-    world.apply(Command::Scale { service: web(), replicas: 3 });
-    assert_eq!(marker_notes(&world), ["deploy", "scale to 3"]);
-    world.now = START + PERIOD + STEP;
-    assert_eq!(marker_notes(&world), ["scale to 3"]);
-    assert_eq!(world.query(|recorder, view| recorder.cluster(view)).deploys, world.service().deploys);
+    let mut fixture = Fixture::new();
+    fixture.now = START + PERIOD / 2;
+    fixture.apply(Command::Scale { service: web(), replicas: 3 });
+    assert_eq!(marker_notes(&fixture), ["deploy", "scale to 3"]);
+    fixture.now = START + PERIOD + STEP;
+    assert_eq!(marker_notes(&fixture), ["scale to 3"]);
+    assert_eq!(fixture.query(|recorder, view| recorder.cluster(view)).deploys, fixture.service().deploys);
 }
 
 #[test]
 fn a_project_does_not_see_the_samples_of_an_earlier_preview_of_its_name() {
-    let mut world = World::new();
-    (0..4).for_each(|_| world.step(&[N1, N2]));
-    world.state.ended_previews.insert(web().project, world.now - STEP);
-    assert_eq!(world.service().samples.len(), 1);
+    let mut fixture = Fixture::new();
+    (0..4).for_each(|_| fixture.step(&[N1, N2]));
+    fixture.state.ended_previews.insert(web().project, fixture.now - STEP);
+    assert_eq!(fixture.service().samples.len(), 1);
 }

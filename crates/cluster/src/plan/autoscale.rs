@@ -1,5 +1,5 @@
-//! The autoscaler. At a fixed interval it computes the replicas that each service's [`load`] needs, and changes the count
-//! only if every result in the stabilization window agrees on the direction.
+//! The autoscaler. At a fixed interval it computes the replicas that each service's [`load`] needs, and changes the
+//! count only if every result in the stabilization window agrees on the direction.
 //!
 //! Only the count is replicated. The windows are local to the leader, so a new leader keeps the count until it has
 //! measured a whole window. The rollout planner adds and drains the replicas as for any other count.
@@ -12,7 +12,7 @@ use std::time::Duration;
 use orca_model::autoscale::{Autoscale, Evaluation, ScalingConstraint};
 use orca_model::command::step::Step;
 use orca_model::id::ServiceName;
-use orca_model::state::{Deployed, PlacementState};
+use orca_model::state::{DeployedService, PlacementState};
 use orca_model::time::Timestamp;
 
 use self::load::{CpuHistory, Demand, RequestCounts};
@@ -64,21 +64,27 @@ impl Autoscaler {
             let demand = history.measure(view, name, autoscale, current);
             let needed = demand.map_or(current, |demand| demand.needed(current));
             // New replicas distort the load, and a rollback may need the old ones.
-            let is_held = deployed.rollout.is_some() && needed < current;
-            history.record(view.now, if is_held { current } else { needed }, autoscale);
+            let is_blocked_by_rollout = deployed.rollout.is_some() && needed < current;
+            history.record(view.now, if is_blocked_by_rollout { current } else { needed }, autoscale);
             let Some(Demand { load, .. }) = demand else { continue };
 
-            let stable = autoscale.bound(history.stabilized(view.now, current, autoscale));
-            let replicas = match stable > current {
-                true => placeable(view, name, deployed, stable, capacity.get_or_insert_with(|| Capacity::new(view))),
-                false => stable,
+            let stabilized = autoscale.clamp_replicas(history.stabilized(view.now, current, autoscale));
+            let replicas = match stabilized > current {
+                true => max_placeable_count(
+                    view,
+                    name,
+                    deployed,
+                    stabilized,
+                    capacity.get_or_insert_with(|| Capacity::new(view)),
+                ),
+                false => stabilized,
             };
             let constraint = match replicas {
                 _ if replicas == needed => None,
-                _ if replicas < stable => Some(ScalingConstraint::Capacity),
+                _ if replicas < stabilized => Some(ScalingConstraint::Capacity),
                 _ if replicas == autoscale.max && needed > replicas => Some(ScalingConstraint::Max),
                 _ if replicas == autoscale.min && needed < replicas => Some(ScalingConstraint::Min),
-                _ if is_held => Some(ScalingConstraint::Rollout),
+                _ if is_blocked_by_rollout => Some(ScalingConstraint::Rollout),
                 _ => Some(ScalingConstraint::Stabilization),
             };
             decision.evaluations.insert(name.clone(), Evaluation { load, needed, constraint });
@@ -89,7 +95,7 @@ impl Autoscaler {
         Some(decision)
     }
 
-    /// The next evaluation. An overdue one waits for a proposal, not for a timer.
+    /// The time of the next evaluation. An overdue one needs no timer, because it waits for a Raft proposal to finish.
     pub fn deadline(&self, now: Timestamp) -> Option<(Timestamp, &'static str)> {
         (!self.services.is_empty() && self.due > now).then_some((self.due, "the autoscaler measures the load"))
     }
@@ -121,24 +127,28 @@ impl History {
         }
     }
 
-    /// The count that was needed during the whole `scale_up_after`, or that sufficed during the whole `scale_down_after`.
+    /// The count that was needed during the whole `scale_up_after`, or that sufficed during the whole
+    /// `scale_down_after`.
     fn stabilized(&self, now: Timestamp, current: u32, autoscale: &Autoscale) -> u32 {
-        let window = |span: Duration| {
-            let first = self.needed.iter().rposition(|(at, _)| now.since(*at) >= span)?;
-            Some(self.needed.range(first..).map(|(_, needed)| *needed))
-        };
-        let up = window(autoscale.scale_up_after).and_then(Iterator::min).filter(|needed| *needed > current);
-        let down = window(autoscale.scale_down_after).and_then(Iterator::max).filter(|needed| *needed < current);
+        let up = self.window(now, autoscale.scale_up_after).and_then(Iterator::min).filter(|needed| *needed > current);
+        let down =
+            self.window(now, autoscale.scale_down_after).and_then(Iterator::max).filter(|needed| *needed < current);
         up.or(down).unwrap_or(current)
+    }
+
+    /// The counts that were needed during the last `span`, or `None` if the history is shorter than that.
+    fn window(&self, now: Timestamp, span: Duration) -> Option<impl Iterator<Item = u32>> {
+        let first = self.needed.iter().rposition(|(at, _)| now.since(*at) >= span)?;
+        Some(self.needed.range(first..).map(|(_, needed)| *needed))
     }
 }
 
 /// The largest count up to `desired` whose replicas the nodes can take, and at least the current one. A higher count
 /// would make a rollout fail for lack of capacity.
-fn placeable<'a>(
+fn max_placeable_count<'a>(
     view: View<'a>,
     name: &'a ServiceName,
-    deployed: &Deployed,
+    deployed: &DeployedService,
     desired: u32,
     capacity: &mut Capacity<'a>,
 ) -> u32 {
@@ -149,21 +159,31 @@ fn placeable<'a>(
     });
 
     let missing = (current as usize).saturating_sub(placed.count());
-    let mut fits = |count: usize| (0..count).all(|_| capacity.place(name, deployed.spec()).is_ok());
-    if !fits(missing) {
+    if !try_reserve(capacity, name, deployed, missing) {
         return current;
     }
 
     // During a rollout, the old revision may grow too.
-    let placements_per_replica = if deployed.rollout.is_some() && !deployed.is_proven() { 2 } else { 1 };
-    (current..desired).find(|_| !fits(placements_per_replica)).unwrap_or(desired)
+    let placements_per_replica =
+        if deployed.rollout.is_some() && !deployed.target_uses_settled_template() { 2 } else { 1 };
+    (current..desired).find(|_| !try_reserve(capacity, name, deployed, placements_per_replica)).unwrap_or(desired)
+}
+
+/// Reserves capacity for `count` more replicas, and returns whether all of them fit.
+fn try_reserve<'a>(
+    capacity: &mut Capacity<'a>,
+    name: &'a ServiceName,
+    deployed: &DeployedService,
+    count: usize,
+) -> bool {
+    (0..count).all(|_| capacity.place(name, deployed.spec()).is_ok())
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    /// The counts that result from these needs, which are 5 s apart.
+    /// The replica count after each evaluation. `needs` has the count that each evaluation finds necessary, 5 s apart.
     fn counts(up_secs: u64, down_secs: u64, mut current: u32, needs: &[u32]) -> Vec<u32> {
         let autoscale = Autoscale {
             min: 1,

@@ -22,6 +22,7 @@ pub struct Batch {
     pub volumes: BTreeSet<VolumeName>,
     pub copied: CopyConsistency,
     pub before: Vec<PreBackupCommand>,
+    /// The longest time for which containers may be paused for the copy.
     pub pause: Duration,
 }
 
@@ -56,13 +57,20 @@ pub enum BackupBlocker {
 /// The volumes to back up that exist or have existed, and their node.
 fn placed_volumes(state: &State, name: &ServiceName) -> Option<(NodeId, BTreeSet<VolumeName>)> {
     let has_run = state.placements_of(name).next().is_some();
-    let is_new =
-        |volume: &VolumeName| state.volumes.get(volume).is_some_and(|record| record.status == VolumeStatus::New);
-    let home = |volume: &VolumeName| state.volume_home(&volume.project, &volume.volume);
     let mut volumes = state.backed_up_volumes(name);
-    volumes.retain(|volume| home(volume).is_some() && (has_run || !is_new(volume)));
-    let node = home(volumes.iter().min_by_key(|volume| state.backup_skip_reason(volume).is_some())?)?;
+    volumes.retain(|volume| volume_node(state, volume).is_some() && (has_run || !is_new(state, volume)));
+    let node = volume_node(state, volumes.iter().min_by_key(|volume| state.backup_skip_reason(volume).is_some())?)?;
     Some((node, volumes))
+}
+
+/// The node that stores this volume.
+fn volume_node(state: &State, volume: &VolumeName) -> Option<NodeId> {
+    state.node_of_volume(&volume.project, &volume.volume)
+}
+
+/// Whether the volume has a record, but its node has not created it yet.
+fn is_new(state: &State, volume: &VolumeName) -> bool {
+    state.volumes.get(volume).is_some_and(|record| record.status == VolumeStatus::New)
 }
 
 /// The batches of all services, or the one that has this service's volumes.
@@ -81,21 +89,22 @@ pub fn batches(view: View<'_>, only: Option<&ServiceName>) -> Result<Vec<Batch>,
     let is_selected = |name: &ServiceName| only.is_none_or(|only| only == name);
     let mut services: Vec<_> = state.services.iter().filter(|(name, _)| merges_groups || is_selected(name)).collect();
     services.retain(|(name, deployed)| deployed.removal.is_none() || only == Some(*name));
-    services.sort_by_key(|(_, deployed)| deployed.spec().before_backup().is_none());
+    services.sort_by_key(|(_, deployed)| deployed.spec().pre_backup_command().is_none());
     let mut groups: Vec<(Vec<&ServiceName>, NodeId, BTreeSet<VolumeName>)> = Vec::new();
 
     for (name, deployed) in services {
         let Some((node, mut volumes)) = placed_volumes(state, name) else { continue };
         let mut names = vec![name];
         if merges_groups {
-            let (sharing, others): (Vec<_>, _) = groups.into_iter().partition(|group| !group.2.is_disjoint(&volumes));
+            let (sharing, others): (Vec<_>, _) =
+                groups.into_iter().partition(|(_, _, grouped)| !grouped.is_disjoint(&volumes));
             groups = others;
-            for (more_names, _, more_volumes) in sharing {
-                names.extend(more_names);
-                volumes.extend(more_volumes);
+            for (group_names, _, group_volumes) in sharing {
+                names.extend(group_names);
+                volumes.extend(group_volumes);
             }
-        } else if deployed.spec().before_backup().is_none() {
-            volumes.retain(|volume| groups.iter().all(|group| !group.2.contains(volume)));
+        } else if deployed.spec().pre_backup_command().is_none() {
+            volumes.retain(|volume| groups.iter().all(|(_, _, grouped)| !grouped.contains(volume)));
         }
         names.sort();
         groups.push((names, node, volumes));
@@ -109,14 +118,18 @@ pub fn batches(view: View<'_>, only: Option<&ServiceName>) -> Result<Vec<Batch>,
 }
 
 /// Services that have a volume whose data was lost with all nodes and is not restored yet.
-pub fn without_data(state: &State) -> Vec<ServiceName> {
-    let is_lost = |volume: VolumeName| state.backups.volumes.get(&volume).is_some_and(|record| record.lost);
-    let affected = state.services.iter().filter(|(name, _)| state.volumes_of(name).into_iter().any(is_lost));
+pub fn services_without_data(state: &State) -> Vec<ServiceName> {
+    let affected = state.services.iter().filter(|(name, _)| {
+        state
+            .volumes_of(name)
+            .into_iter()
+            .any(|volume| state.backups.volumes.get(&volume).is_some_and(|record| record.lost))
+    });
     affected.map(|(name, _)| name.clone()).collect()
 }
 
 /// Removes volumes from their batches, and returns them with their services.
-pub fn leave_out(
+pub fn exclude_volumes(
     batches: &mut Vec<Batch>,
     is_excluded: impl Fn(&VolumeName) -> bool,
 ) -> Vec<(ServiceName, VolumeName)> {
@@ -134,17 +147,17 @@ pub fn leave_out(
 
 fn batch(view: View<'_>, names: &[&ServiceName], node: NodeId, volumes: BTreeSet<VolumeName>) -> Batch {
     let state = view.state;
-    let members = || names.iter().filter_map(|name| Some((*name, state.services.get(name)?)));
-    let pause = members().filter_map(|(_, deployed)| deployed.spec().backup.as_ref()?.pause).min();
+    let members: Vec<_> = names.iter().filter_map(|name| Some((*name, state.services.get(name)?))).collect();
+    let pause = members.iter().filter_map(|(_, deployed)| deployed.spec().backup.as_ref()?.pause).min();
     let pause =
         pause.or(state.settings.backup.as_ref().and_then(|settings| settings.pause)).unwrap_or(BackupSettings::PAUSE);
     let service = names[0].clone();
-    if is_free(state, &volumes) {
+    if are_volumes_unused(state, &volumes) {
         return Batch { service, node, volumes, copied: CopyConsistency::AtRest, before: Vec::new(), pause };
     }
 
-    let before = members().filter(|(_, deployed)| !deployed.stopped).filter_map(|(name, deployed)| {
-        let command = deployed.spec().before_backup()?.to_vec();
+    let before = members.into_iter().filter(|(_, deployed)| !deployed.stopped).filter_map(|(name, deployed)| {
+        let command = deployed.spec().pre_backup_command()?.to_vec();
         Some(PreBackupCommand { service: name.clone(), replica: running_replica(view, name, node), command })
     });
 
@@ -165,10 +178,11 @@ fn running_replica(view: View<'_>, name: &ServiceName, node: NodeId) -> Option<R
 }
 
 /// Whether no current or pending container uses any of these volumes.
-pub fn is_free(state: &State, volumes: &BTreeSet<VolumeName>) -> bool {
-    users(state, volumes).iter().all(|name| state.placements_of(name).next().is_none())
+pub fn are_volumes_unused(state: &State, volumes: &BTreeSet<VolumeName>) -> bool {
+    services_using_any(state, volumes).iter().all(|name| state.placements_of(name).next().is_none())
 }
 
-fn users(state: &State, volumes: &BTreeSet<VolumeName>) -> BTreeSet<ServiceName> {
+/// The services that mount any of these volumes.
+fn services_using_any(state: &State, volumes: &BTreeSet<VolumeName>) -> BTreeSet<ServiceName> {
     volumes.iter().flat_map(|volume| state.services_using(volume)).collect()
 }

@@ -10,7 +10,7 @@ use orca_model::report::traffic::Counters;
 use orca_model::report::waiting::NodeRejection;
 use orca_model::spec::Service;
 use orca_model::state::attempt::Attempt;
-use orca_model::state::{Deployed, RolloutFailure};
+use orca_model::state::{DeployedService, RolloutFailure};
 use orca_model::volume::VolumeRecord;
 
 use crate::view::View;
@@ -34,7 +34,7 @@ pub enum FailureCause<'a> {
     },
     /// No replica was ready for a scheduled run.
     NoReadyReplica,
-    /// No node had capacity. `refused` has each node's reason, unless capacity has since become available.
+    /// No node had capacity. `refused` has each node's reason, and is `None` if capacity has since become available.
     NoCapacity {
         refused: Option<&'a BTreeMap<NodeId, NodeRejection>>,
     },
@@ -50,7 +50,7 @@ pub enum FailureCause<'a> {
         revision: Revision,
     },
     ReleaseFailed {
-        deployed: &'a Deployed,
+        deployed: &'a DeployedService,
         attempt: &'a Attempt,
     },
     /// The canary missed the success rate of `auto_promote`. `stable` counts the old revision in the same period.
@@ -64,7 +64,7 @@ pub enum FailureCause<'a> {
         new: RequestCounts,
         old: RequestCounts,
     },
-    /// The service got exclusive data during its canary.
+    /// During the canary, the service acquired a volume that only one container may use at a time.
     CanaryInterrupted,
 }
 
@@ -75,8 +75,8 @@ pub struct RequestCounts {
     pub failures: u64,
 }
 
-/// For tests that do not depend on the wording.
+/// An [`Explain`] function for tests that do not depend on the wording.
 #[cfg(test)]
-pub(crate) fn explain_by_debug(_: View<'_>, _: &ServiceName, cause: FailureCause<'_>) -> RolloutFailure {
+pub(crate) fn debug_explanation(_: View<'_>, _: &ServiceName, cause: FailureCause<'_>) -> RolloutFailure {
     RolloutFailure { cause: format!("{cause:?}"), evidence: Vec::new(), fix: None, is_user_requested: false }
 }

@@ -8,13 +8,15 @@ mod tests;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use orca_model::certificate::{Account, HostCertificate, InternalCredentials, Issued, Untrusted, wildcard_of};
-use orca_model::id::Label;
+use orca_model::certificate::{
+    Account, HostCertificate, InternalCredentials, IssuedCertificate, UntrustedReason, wildcard_of,
+};
+use orca_model::id::{Label, ServiceName};
 use orca_model::spec;
 use orca_model::spec::acme::is_staging;
 use orca_model::spec::edge::Tls;
 use orca_model::spec::{Service, Settings};
-use orca_model::state::State;
+use orca_model::state::{DeployedService, State};
 use orca_model::time::Timestamp;
 
 use crate::view::View;
@@ -27,25 +29,30 @@ pub const ORDERS_MAX: usize = 4;
 
 /// The names that need a trusted certificate: those of services, and the cluster's own. A wildcard is written
 /// `*.example.com`.
-pub fn desired_replicas(state: &State) -> BTreeSet<String> {
+pub fn desired_hosts(state: &State) -> BTreeSet<String> {
     let settings = &state.settings;
     if settings.acme_email.is_none() {
         return BTreeSet::new();
     }
 
-    let services = || state.services.iter().filter(|(_, deployed)| deployed.removal.is_none());
-    let own = own_hosts(services().map(|(_, deployed)| deployed.spec()));
-    let needs_order = |host: &&String| is_public(host, settings) && protected_wildcard(state, host).is_none();
-    let mut names: BTreeSet<String> = settings.domain.iter().filter(needs_order).cloned().collect();
+    let supplied = hosts_with_supplied_certificate(active_services(state).map(|(_, deployed)| deployed.spec()));
+    let cluster_domain =
+        settings.domain.iter().filter(|host| is_public(host, settings) && protected_wildcard(state, host).is_none());
+    let mut names: BTreeSet<String> = cluster_domain.cloned().collect();
 
-    for (name, deployed) in services().filter(|(_, deployed)| deployed.spec().edge.tls == Tls::Auto) {
-        let hosts = deployed.spec().routes.iter().map(|route| &route.host).filter(|host| !own.contains(host));
+    for (name, deployed) in active_services(state).filter(|(_, deployed)| deployed.spec().edge.tls == Tls::Auto) {
+        let hosts = deployed.spec().routes.iter().map(|route| &route.host).filter(|host| !supplied.contains(host));
         let subjects = hosts.map(|host| subject(state, &name.project, host));
-        let subjects = subjects.filter(|host| can_order(settings, host) && !own.contains(host));
+        let subjects = subjects.filter(|host| can_order(settings, host) && !supplied.contains(host));
         names.extend(subjects.map(|host| host.to_string()));
     }
 
     names
+}
+
+/// The services that are not being removed.
+fn active_services(state: &State) -> impl Iterator<Item = (&ServiceName, &DeployedService)> {
+    state.services.iter().filter(|(_, deployed)| deployed.removal.is_none())
 }
 
 /// The wildcard of a service's own certificate that a staging certificate for this host would replace.
@@ -55,7 +62,7 @@ pub fn protected_wildcard(state: &State, host: &str) -> Option<spec::Host> {
     }
     let wildcard = spec::Host::Wildcard(host.split_once('.')?.1.to_owned());
     let services = state.services.values().filter(|deployed| deployed.removal.is_none());
-    own_hosts(services.map(|deployed| deployed.spec())).contains(&wildcard).then_some(wildcard)
+    hosts_with_supplied_certificate(services.map(|deployed| deployed.spec())).contains(&wildcard).then_some(wildcard)
 }
 
 /// The name in the certificate for a project's host. Previews share a wildcard where DNS-01 is available, because a CA
@@ -91,20 +98,22 @@ pub fn can_order(settings: &Settings, host: &spec::Host) -> bool {
 
 /// Why clients will not trust this host's certificate unless a custom one is supplied. Local names use the edge's
 /// internal CA.
-pub fn untrusted(settings: &Settings, host: &spec::Host) -> Option<Untrusted> {
+pub fn untrusted_reason(settings: &Settings, host: &spec::Host) -> Option<UntrustedReason> {
     let (spec::Host::Exact(name) | spec::Host::Wildcard(name)) = host else { return None };
     let is_public = is_public(name, settings);
     match host {
         _ if name == "localhost" || name.ends_with(".localhost") => None,
-        spec::Host::Wildcard(_) if settings.dns_zone(name).is_none() => Some(Untrusted::Wildcard),
-        _ if settings.acme_email.is_none() => is_public.then_some(Untrusted::NoEmail),
-        _ => (!is_public).then_some(Untrusted::NotPublic),
+        spec::Host::Wildcard(_) if settings.dns_zone(name).is_none() => Some(UntrustedReason::Wildcard),
+        _ if settings.acme_email.is_none() => is_public.then_some(UntrustedReason::NoEmail),
+        _ => (!is_public).then_some(UntrustedReason::NotPublic),
     }
 }
 
 /// The hosts for which a service supplies a certificate, regardless of the settings of other services on the same host.
-pub fn own_hosts<'a>(services: impl IntoIterator<Item = &'a Service>) -> BTreeSet<&'a spec::Host> {
-    let with_own_certificate = services.into_iter().filter(|spec| matches!(spec.edge.tls, Tls::Own { .. }));
+pub fn hosts_with_supplied_certificate<'a>(
+    services: impl IntoIterator<Item = &'a Service>,
+) -> BTreeSet<&'a spec::Host> {
+    let with_own_certificate = services.into_iter().filter(|spec| matches!(spec.edge.tls, Tls::Custom { .. }));
     with_own_certificate.flat_map(|spec| &spec.routes).map(|route| &route.host).collect()
 }
 
@@ -112,46 +121,56 @@ pub fn own_hosts<'a>(services: impl IntoIterator<Item = &'a Service>) -> BTreeSe
 /// exist publicly (RFC 6761, RFC 6762, RFC 8375, RFC 9476). A private CA may accept others.
 pub fn is_public(host: &str, settings: &Settings) -> bool {
     const RESERVED: [&str; 7] = ["test", "example", "invalid", "local", "internal", "home.arpa", "onion"];
-    let is_below = |top: &str| host.strip_suffix(top).is_some_and(|rest| rest.ends_with('.'));
     let is_numeric = host.rsplit('.').next().is_some_and(|last| last.bytes().all(|byte| byte.is_ascii_digit()));
     let is_lets_encrypt = settings.acme_directory().contains("letsencrypt.org");
-    let is_reserved = is_lets_encrypt && RESERVED.into_iter().any(is_below);
-    host.contains('.') && !is_numeric && !is_below("localhost") && !is_reserved
+    let is_reserved = is_lets_encrypt && RESERVED.into_iter().any(|domain| is_subdomain(host, domain));
+    host.contains('.') && !is_numeric && !is_subdomain(host, "localhost") && !is_reserved
+}
+
+fn is_subdomain(host: &str, domain: &str) -> bool {
+    host.strip_suffix(domain).is_some_and(|rest| rest.ends_with('.'))
 }
 
 /// The hosts whose order should start now, longest waiting first.
-pub fn due(state: &State, wall: Timestamp) -> Vec<String> {
+pub fn hosts_due_for_order(state: &State, wall: Timestamp) -> Vec<String> {
     // The first order creates the account that all others use.
     let concurrency = if account(state).is_some() { ORDERS_MAX } else { 1 };
-    let free = concurrency.saturating_sub(under_way(state).count());
-    let order = |host: String| Some((order_at(state, &host, wall)?, host));
-    let mut due: Vec<_> = desired_replicas(state).into_iter().filter_map(order).collect();
+    let free_slots = concurrency.saturating_sub(orders_in_progress(state).count());
+    let mut due: Vec<_> =
+        desired_hosts(state).into_iter().filter_map(|host| Some((order_at(state, &host, wall)?, host))).collect();
     due.retain(|(at, _)| *at <= wall);
     due.sort();
 
     // A domain and its wildcard use the same TXT record name, which some providers overwrite.
-    let domain = |host: &str| host.trim_start_matches("*.").to_owned();
-    let mut busy: BTreeSet<String> = under_way(state).map(domain).collect();
-    due.into_iter().map(|(_, host)| host).filter(|host| busy.insert(domain(host))).take(free).collect()
+    let mut busy_domains: BTreeSet<String> = orders_in_progress(state).map(base_domain).collect();
+    due.into_iter()
+        .map(|(_, host)| host)
+        .filter(|host| busy_domains.insert(base_domain(host)))
+        .take(free_slots)
+        .collect()
+}
+
+/// The host without its wildcard label, if it has one.
+fn base_domain(host: &str) -> String {
+    host.trim_start_matches("*.").to_owned()
 }
 
 /// The hosts whose order has started. An order that is no longer being processed was interrupted.
-pub fn under_way(state: &State) -> impl Iterator<Item = &str> {
+pub fn orders_in_progress(state: &State) -> impl Iterator<Item = &str> {
     state.certificates.hosts.iter().filter(|(_, record)| record.order.is_some()).map(|(host, _)| host.as_str())
 }
 
 /// The account for orders. `None` if it has not been created yet, or if the settings now specify a different CA or
-/// address.
+/// email address.
 pub fn account(state: &State) -> Option<&Account> {
     let settings = &state.settings;
-    let matches_settings = |account: &&Account| {
+    state.certificates.account.as_ref().filter(|account| {
         account.directory == settings.acme_directory() && Some(&account.email) == settings.acme_email.as_ref()
-    };
-    state.certificates.account.as_ref().filter(matches_settings)
+    })
 }
 
 /// The proxies' internal credentials, if they are valid for the current settings.
-pub fn own(state: &State) -> Option<&InternalCredentials> {
+pub fn internal_credentials(state: &State) -> Option<&InternalCredentials> {
     state.certificates.own.as_ref().filter(|own| own.domain == state.settings.domain)
 }
 
@@ -168,7 +187,7 @@ pub enum ChallengeKind {
 
 /// Uses DNS-01 in the configured zones. Elsewhere, tries port 80 first, and alternates with port 443 while the port is
 /// unreachable.
-pub fn proof(state: &State, host: &str) -> ChallengeKind {
+pub fn select_challenge(state: &State, host: &str) -> ChallengeKind {
     if state.settings.dns_zone(host).is_some() {
         return ChallengeKind::Dns;
     }
@@ -177,22 +196,23 @@ pub fn proof(state: &State, host: &str) -> ChallengeKind {
 }
 
 /// The renewal time if the CA suggests none: after two thirds of the certificate's lifetime.
-pub fn renewal(not_before: Timestamp, not_after: Timestamp) -> Timestamp {
+pub fn default_renewal_time(not_before: Timestamp, not_after: Timestamp) -> Timestamp {
     not_before + not_after.since(not_before) * 2 / 3
 }
 
 /// The renewal time within the CA's suggested window (RFC 9773, section 4.2). An earlier choice is kept while it lies
 /// in the window. The `random` number spreads the load on the CA.
-pub fn renewal_within(start: Timestamp, end: Timestamp, previous: Option<Timestamp>, random: u32) -> Timestamp {
-    let is_within = |at: &Timestamp| (start..=end).contains(at);
+pub fn renewal_time_in_window(start: Timestamp, end: Timestamp, previous: Option<Timestamp>, random: u32) -> Timestamp {
     let offset_ms = end.since(start).as_millis() * u128::from(random) / u128::from(u32::MAX);
-    previous.filter(is_within).unwrap_or(start + Duration::from_millis(u64::try_from(offset_ms).unwrap_or(0)))
+    previous
+        .filter(|at| (start..=end).contains(at))
+        .unwrap_or(start + Duration::from_millis(u64::try_from(offset_ms).unwrap_or(0)))
 }
 
 /// The certificates for which the CA can be queried for renewal information: those that it issued and that will be
 /// renewed.
-pub fn renewable(state: &State) -> impl Iterator<Item = (&str, &Issued)> {
-    let issued = desired_replicas(state).into_iter().filter_map(|host| {
+pub fn renewable(state: &State) -> impl Iterator<Item = (&str, &IssuedCertificate)> {
+    let issued = desired_hosts(state).into_iter().filter_map(|host| {
         let (host, record) = state.certificates.hosts.get_key_value(&host)?;
         Some((host.as_str(), record.issued.as_ref()?))
     });
@@ -201,28 +221,48 @@ pub fn renewable(state: &State) -> impl Iterator<Item = (&str, &Issued)> {
 
 /// The hosts to drop: no service uses them, and their certificate has expired. It is kept until then, so that a
 /// redeployed service needs no new order, unless it hides a wildcard that is being renewed.
-pub fn forgotten(state: &State, wall: Timestamp) -> Vec<&str> {
-    let needed = desired_replicas(state);
-    let is_superseded = |host: &str, issued: &Issued| {
-        let wildcard = wildcard_of(host).filter(|wildcard| needed.contains(wildcard));
-        let other = wildcard.and_then(|wildcard| state.certificates.hosts.get(&wildcard)?.issued.as_ref());
-        other.is_some_and(|other| wall < other.not_after && (issued.is_staging() || !other.is_staging()))
-    };
-
-    let is_obsolete = |host: &str, record: &HostCertificate| {
-        let failed = record.failures.back().is_some_and(|last| wall < last.at + FAILURE_RETENTION);
-        let is_unusable = |issued: &Issued| issued.not_after <= wall || is_superseded(host, issued);
-        record.order.is_none() && !failed && record.issued.as_ref().is_none_or(is_unusable)
-    };
+pub fn obsolete_hosts(state: &State, wall: Timestamp) -> Vec<&str> {
+    let needed = desired_hosts(state);
 
     let hosts = state.certificates.hosts.iter();
-    let hosts = hosts.filter(|(host, record)| !needed.contains(host.as_str()) && is_obsolete(host, record));
+    let hosts = hosts
+        .filter(|(host, record)| !needed.contains(host.as_str()) && is_obsolete(state, &needed, host, record, wall));
     hosts.map(|(host, _)| host.as_str()).collect()
+}
+
+/// Whether a host's record has no order in progress, no recent failure and no usable certificate.
+fn is_obsolete(
+    state: &State,
+    needed: &BTreeSet<String>,
+    host: &str,
+    record: &HostCertificate,
+    wall: Timestamp,
+) -> bool {
+    let has_recent_failure = record.failures.back().is_some_and(|last| wall < last.at + FAILURE_RETENTION);
+    record.order.is_none()
+        && !has_recent_failure
+        && record
+            .issued
+            .as_ref()
+            .is_none_or(|issued| issued.not_after <= wall || is_superseded(state, needed, host, issued, wall))
+}
+
+/// Whether a needed wildcard covers the host with a valid certificate that is at least as trusted as `issued`.
+fn is_superseded(
+    state: &State,
+    needed: &BTreeSet<String>,
+    host: &str,
+    issued: &IssuedCertificate,
+    wall: Timestamp,
+) -> bool {
+    let wildcard = wildcard_of(host).filter(|wildcard| needed.contains(wildcard));
+    let other = wildcard.and_then(|wildcard| state.certificates.hosts.get(&wildcard)?.issued.as_ref());
+    other.is_some_and(|other| wall < other.not_after && (issued.is_staging() || !other.is_staging()))
 }
 
 /// When the next order is due.
 pub fn deadline(state: &State, wall: Timestamp) -> Option<Timestamp> {
-    desired_replicas(state).into_iter().filter_map(|host| order_at(state, &host, wall)).filter(|at| *at > wall).min()
+    desired_hosts(state).into_iter().filter_map(|host| order_at(state, &host, wall)).filter(|at| *at > wall).min()
 }
 
 /// When an order for this host should start, given the wall-clock time `wall`. `None` while an order is in progress.
@@ -230,25 +270,25 @@ pub fn order_at(state: &State, host: &str, wall: Timestamp) -> Option<Timestamp>
     let record = state.certificates.hosts.get(host);
     let at =
         record.map_or(Some(Timestamp::default()), |record| record.order_at(state.settings.acme_directory(), wall))?;
-    Some(at.max(protected_until(state, host).unwrap_or_default()))
+    Some(at.max(trusted_certificate_expiry(state, host).unwrap_or_default()))
 }
 
 /// The expiry time of the trusted certificate that is served for this host, if an order would replace it with a staging
 /// one. A certificate for the exact name would also replace a wildcard.
-pub fn protected_until(state: &State, host: &str) -> Option<Timestamp> {
+pub fn trusted_certificate_expiry(state: &State, host: &str) -> Option<Timestamp> {
     let hosts = &state.certificates.hosts;
     let exact = hosts.get(host).filter(|record| record.issued.is_some());
-    exact.or_else(|| hosts.get(&wildcard_of(host)?))?.protected_until(state.settings.acme_directory())
+    exact.or_else(|| hosts.get(&wildcard_of(host)?))?.trusted_certificate_expiry(state.settings.acme_directory())
 }
 
 /// Whether a valid certificate that is not from a staging environment is served for this host.
-pub fn has_trusted(state: &State, host: &str, wall: Timestamp) -> bool {
+pub fn has_trusted_certificate(state: &State, host: &str, wall: Timestamp) -> bool {
     let names = [Some(host.to_owned()), wildcard_of(host)];
     let served = names.iter().flatten().find_map(|name| state.certificates.hosts.get(name)?.issued.as_ref());
     served.is_some_and(|issued| !issued.is_staging() && wall < issued.not_after)
 }
 
-/// Warnings for a plan about an `[acme]` table that cannot work yet.
+/// Warnings for a deploy plan about an `[acme]` table that cannot work yet.
 pub fn warnings(state: &State, settings: &Settings) -> Vec<String> {
     let Some(acme) = &settings.acme else { return Vec::new() };
     let missing: BTreeSet<&str> = acme.secrets().filter(|name| state.settings_secret(name).is_none()).collect();
@@ -261,7 +301,7 @@ pub fn warnings(state: &State, settings: &Settings) -> Vec<String> {
 
 /// Whether every proxy serves this host's challenge. Validation is requested only then, because the CA checks only
 /// once.
-pub fn is_shown(view: View<'_>, host: &str) -> bool {
+pub fn is_challenge_served(view: View<'_>, host: &str) -> bool {
     let order = view.state.certificates.hosts.get(host).and_then(|record| record.order.as_ref());
     let challenge = order.and_then(|order| order.challenge.as_ref());
     challenge.is_some_and(|(_, generation)| view.acknowledged_by_reachable(*generation))

@@ -1,14 +1,14 @@
 //! Scheduled runs. Each due time runs at most once in the cluster, on a ready replica. A step records the decision, so
 //! no later leader repeats it. A run that was assigned to a replica is never reassigned, because it may have started.
 //!
-//! A run may start up to [`RUN_WITHIN`] late if there is no ready replica or no leader, or if the previous run is still
+//! A run may start up to [`RUN_START_DELAY_MAX`] late if there is no ready replica or no leader, or if the previous run is still
 //! active. If several due times are pending, only the newest runs. A run that does not start is recorded as skipped,
 //! with the reason.
 //!
 //! Due times are wall-clock times. If the clock is set back, a schedule would pause until the clock catches up, so the
-//! next due time is recomputed. Small delays are exempt, so that a daily job does not run twice because the clock was
-//! an hour ahead. If the clock is set forward, the due times in between are skipped, except for the newest one that may
-//! still start. That one is skipped too if it was already decided before the clock was set back.
+//! next due time is recomputed. Small corrections are exempt, so that a daily job does not run twice because the clock
+//! was an hour ahead. If the clock is set forward, the due times in between are skipped, except for the newest one that
+//! may still start. That one is skipped too if it was already decided before the clock was set back.
 
 #[cfg(test)]
 mod tests;
@@ -17,11 +17,11 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use orca_model::command::step::Step;
-use orca_model::desired::RUN_WITHIN;
+use orca_model::desired::RUN_START_DELAY_MAX;
 use orca_model::id::{ReplicaId, ServiceName};
 use orca_model::report::replica::{Phase, RunState};
 use orca_model::spec::cron::{last_before, next_after};
-use orca_model::state::{Deployed, PlacementState, Run, RunOutcome, ScheduleRecord};
+use orca_model::state::{DeployedService, PlacementState, Run, RunOutcome, ScheduleRecord};
 use orca_model::time::Timestamp;
 
 use super::cause::{Explain, FailureCause};
@@ -32,7 +32,7 @@ use crate::view::View;
 pub fn next(
     view: View<'_>,
     name: &ServiceName,
-    deployed: &Deployed,
+    deployed: &DeployedService,
     leaving: &BTreeSet<ReplicaId>,
     explain: Explain,
 ) -> Vec<Step> {
@@ -41,12 +41,12 @@ pub fn next(
         true => deployed.spec().schedules.iter().map(|schedule| schedule.cron.as_str()).collect(),
     };
 
-    let known = deployed.schedules.iter().filter(|(cron, record)| !is_removed_but_running(view, cron, record));
-    if !known.map(|(cron, _)| cron.as_str()).eq(desired.iter().copied()) {
+    let recorded = deployed.schedules.iter().filter(|(cron, record)| !is_removed_but_running(view, cron, record));
+    if !recorded.map(|(cron, _)| cron.as_str()).eq(desired.iter().copied()) {
         let next = desired.into_iter().map(|cron| (cron.to_owned(), next_after(cron, view.wall()))).collect();
         return vec![Step::Schedule { service: name.clone(), next }];
     }
-    let pass = Pass { view, name, deployed, leaving, explain };
+    let pass = CronPass { view, name, deployed, leaving, explain };
     deployed.schedules.iter().flat_map(|(cron, record)| pass.decide(cron, record)).collect()
 }
 
@@ -55,15 +55,16 @@ fn is_removed_but_running(view: View<'_>, cron: &str, record: &ScheduleRecord) -
     record.run.is_some() && record.next.is_none() && next_after(cron, view.wall()).is_some()
 }
 
-struct Pass<'a> {
+/// One planning pass over the schedules of one service.
+struct CronPass<'a> {
     view: View<'a>,
     name: &'a ServiceName,
-    deployed: &'a Deployed,
+    deployed: &'a DeployedService,
     leaving: &'a BTreeSet<ReplicaId>,
     explain: Explain,
 }
 
-impl Pass<'_> {
+impl CronPass<'_> {
     fn decide(&self, cron: &str, record: &ScheduleRecord) -> Vec<Step> {
         let service = self.name.clone();
         let now = self.view.wall();
@@ -74,16 +75,16 @@ impl Pass<'_> {
         }
 
         if let Some(next) = due_after_clock_reset(cron, record, now) {
-            return vec![Step::Reset { service, cron: cron.to_owned(), next }];
+            return vec![Step::ResetSchedule { service, cron: cron.to_owned(), next }];
         }
 
-        let Some(first) = record.next.filter(|at| *at <= now) else { return Vec::new() };
+        let Some(first_due) = record.next.filter(|at| *at <= now) else { return Vec::new() };
         // Find the newest due time that may still start, and the one after it. The search is short, because no schedule
         // is due more than once a minute.
         let mut due = None;
-        let mut next = Some(first);
-        if now.since(first) >= RUN_WITHIN {
-            next = next_after(cron, now - RUN_WITHIN);
+        let mut next = Some(first_due);
+        if now.since(first_due) >= RUN_START_DELAY_MAX {
+            next = next_after(cron, now - RUN_START_DELAY_MAX);
         }
 
         while let Some(at) = next.filter(|at| *at <= now) {
@@ -92,14 +93,17 @@ impl Pass<'_> {
         }
 
         let clock = self.view.inventory.clock();
-        let is_decided = |at: Timestamp| record.decided.is_some_and(|decided| at < decided);
-        let due = due.filter(|at| !(is_decided(*at) && clock.jumped_past(*at).is_some()));
+        let due = due.filter(|at| {
+            let is_decided = record.decided.is_some_and(|decided| *at < decided);
+            !(is_decided && clock.jumped_past(*at).is_some())
+        });
+
         let mut steps = Vec::new();
-        if due != Some(first) {
-            let reason = self.skip_reason(first, record);
+        if due != Some(first_due) {
+            let reason = self.skip_reason(first_due, record);
             let service = service.clone();
             let cron = cron.to_owned();
-            steps.push(Step::Skip { service, cron, due: first, reason, next: due.or(next) });
+            steps.push(Step::Skip { service, cron, due: first_due, reason, next: due.or(next) });
         }
 
         if self.deployed.spec().job.is_some() {
@@ -108,7 +112,8 @@ impl Pass<'_> {
             return steps;
         }
 
-        if let (Some(due), None) = (due, record.run)
+        if let Some(due) = due
+            && record.run.is_none()
             && let Some(replica) = self.ready_replica(cron)
         {
             steps.push(Step::Run { service, cron: cron.to_owned(), due, replica, next });
@@ -119,13 +124,12 @@ impl Pass<'_> {
 
     /// The outcome of a run, or `None` while it may still be active.
     fn run_outcome(&self, cron: &str, run: Run) -> Option<RunOutcome> {
-        let unknown = |reason: String| Some(RunOutcome::Unknown { reason });
         let Some(placement) = self.view.state.placements.get(&run.replica) else {
-            return unknown(format!("{} no longer exists", run.replica));
+            return Some(RunOutcome::Unknown { reason: format!("{} no longer exists", run.replica) });
         };
         let node_name = self.view.state.node_name(placement.node);
         if self.view.state.nodes.get(&placement.node).is_none_or(|node| node.dead) {
-            return unknown(format!("{node_name} became unreachable"));
+            return Some(RunOutcome::Unknown { reason: format!("{node_name} became unreachable") });
         }
 
         let report = self.view.inventory.replica(placement.node, run.replica)?.runs.get(cron)?;
@@ -138,7 +142,9 @@ impl Pass<'_> {
             RunState::NotStarted { reason } => {
                 Some(RunOutcome::Skipped { reason: format!("{}: {reason}", run.replica) })
             }
-            RunState::Unknown => unknown(format!("the agent of {node_name} restarted in the meantime")),
+            RunState::Unknown => {
+                Some(RunOutcome::Unknown { reason: format!("the agent of {node_name} restarted in the meantime") })
+            }
         }
     }
 
@@ -147,7 +153,7 @@ impl Pass<'_> {
     fn ready_replica(&self, cron: &str) -> Option<ReplicaId> {
         let settled = self.deployed.settled_record();
         let ready = self.view.state.placements_of(self.name).filter(|(id, placement)| {
-            let record = self.deployed.record_for(placement.revision);
+            let record = self.deployed.revision_for_template(placement.revision);
             let report = self.view.inventory.replica(placement.node, *id);
             placement.state == PlacementState::Serve
                 && !self.leaving.contains(id)
@@ -156,8 +162,11 @@ impl Pass<'_> {
                 && !self.view.inventory.is_unreachable(placement.node, self.view.now)
         });
 
-        let is_new = |revision| settled.is_some_and(|record| record.template != revision);
-        ready.min_by_key(|(id, placement)| (is_new(placement.revision), *id)).map(|(id, _)| id)
+        let preferred = ready.min_by_key(|(id, placement)| {
+            let is_unproven = settled.is_some_and(|record| record.template != placement.revision);
+            (is_unproven, *id)
+        });
+        preferred.map(|(id, _)| id)
     }
 
     /// Why this due time was not assigned to a replica.
@@ -174,12 +183,12 @@ impl Pass<'_> {
         if let Some((from, to)) = clock.jumped_past(due) {
             return format!(
                 "the clock was set forward past this time, from {} to {}",
-                from.to_minute(),
-                to.to_minute()
+                from.format_utc_minute(),
+                to.format_utc_minute()
             );
         }
 
-        if clock.at(self.view.inventory.began()) >= due + RUN_WITHIN {
+        if clock.at(self.view.inventory.term_started_at()) >= due + RUN_START_DELAY_MAX {
             return "the cluster had no leader at that time".to_owned();
         }
 
@@ -194,19 +203,21 @@ pub fn deadline(view: View<'_>) -> Option<(Timestamp, &'static str)> {
     let deadlines = records.filter_map(|(cron, record)| match record.next? {
         due if due > wall => Some(due),
         // The run waits for a replica, at most until the next run is due.
-        due => [Some(due + RUN_WITHIN), next_after(cron, due)].into_iter().flatten().filter(|at| *at > wall).min(),
+        due => {
+            [Some(due + RUN_START_DELAY_MAX), next_after(cron, due)].into_iter().flatten().filter(|at| *at > wall).min()
+        }
     });
     deadlines.min().map(|at| (view.inventory.clock().to_monotonic(at), "a schedule is due"))
 }
 
 /// The longest tolerated delay of a schedule after the clock was set back. It is shorter for schedules that are due
 /// more than once an hour.
-const WAIT_TIMEOUT_MAX: Duration = Duration::from_secs(60 * 60);
+const CLOCK_RESET_DELAY_MAX: Duration = Duration::from_secs(60 * 60);
 
 /// The new due time of a schedule, if the clock was set back far enough to suspend it for long.
 fn due_after_clock_reset(cron: &str, record: &ScheduleRecord, wall: Timestamp) -> Option<Timestamp> {
     let due = record.next.filter(|due| *due > wall)?;
     let next = next_after(cron, wall).filter(|next| *next < due)?;
     let interval = due.since(last_before(cron, due)?);
-    (due.since(wall) > interval + interval.min(WAIT_TIMEOUT_MAX)).then_some(next)
+    (due.since(wall) > interval + interval.min(CLOCK_RESET_DELAY_MAX)).then_some(next)
 }

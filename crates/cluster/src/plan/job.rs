@@ -1,5 +1,5 @@
-//! Plans one-off attempts from request to completion, and decides when a job runs. [`attempt`](orca_model::state::attempt)
-//! describes the invariants.
+//! Plans one-off attempts from request to completion, and decides when a job runs.
+//! [`attempt`](orca_model::state::attempt) describes the invariants.
 //!
 //! The state of an attempt on an unreachable node is unknown, so no replacement starts until the node returns or an
 //! operator removes it. A cancelled attempt counts as running until its node reports that it has stopped.
@@ -11,31 +11,31 @@ use std::borrow::Cow;
 use std::time::Duration;
 
 use orca_model::command::step::Step;
-use orca_model::desired::RUN_WITHIN;
+use orca_model::desired::RUN_START_DELAY_MAX;
 use orca_model::id::{Label, ReplicaId, ServiceName};
 use orca_model::report::replica::{Exit, Phase, ReplicaError, ReplicaReport};
-use orca_model::report::waiting::Waiting;
+use orca_model::report::waiting::WaitReason;
 use orca_model::spec::{Condition, Job, Release, Service};
-use orca_model::state::attempt::{Attempt, AttemptPurpose, AttemptResult, Cancelled};
-use orca_model::state::{Deployed, Direction, Placement, PlacementState};
+use orca_model::state::attempt::{Attempt, AttemptPurpose, AttemptResult, CancelReason};
+use orca_model::state::{DeployedService, Direction, Placement, PlacementState};
 use orca_model::time::Timestamp;
 
 use super::cause::{Explain, FailureCause};
-use super::next::{Next, ready_from};
+use super::next::{ServicePlan, ready_timeout_start};
 use super::schedule::Capacity;
-use super::volume::is_unscanned;
-use crate::attempts::next_try;
+use super::volume::awaits_volume_scan;
+use crate::attempts::next_retry_at;
 use crate::view::View;
 
 /// The next steps for this service's one-off attempts.
 pub fn next<'a>(
     view: View<'a>,
     name: &'a ServiceName,
-    deployed: &'a Deployed,
+    deployed: &'a DeployedService,
     capacity: &mut Capacity<'a>,
     explain: Explain,
-) -> Next {
-    let mut pass = Pass { view, explain, name, deployed, next: Next::default() };
+) -> ServicePlan {
+    let mut pass = JobPass { view, explain, name, deployed, next: ServicePlan::default() };
     for attempt in deployed.attempts.active() {
         match attempt.replica {
             None => pass.place(attempt, capacity),
@@ -51,29 +51,31 @@ pub fn next<'a>(
     pass.next
 }
 
-struct Pass<'a> {
+/// One planning pass over the attempts of one service.
+struct JobPass<'a> {
     view: View<'a>,
     name: &'a ServiceName,
-    deployed: &'a Deployed,
+    deployed: &'a DeployedService,
     explain: Explain,
-    next: Next,
+    next: ServicePlan,
 }
 
-impl<'a> Pass<'a> {
+impl<'a> JobPass<'a> {
     fn place(&mut self, attempt: &Attempt, capacity: &mut Capacity<'a>) {
         let service = self.name.clone();
         let number = attempt.number;
         if let Some(reason) = self.obsolete_reason(attempt) {
-            return self.cancel(attempt, Cancelled::Aborted { reason });
+            return self.cancel(attempt, CancelReason::Aborted { reason });
         }
 
         let Some(record) = self.deployed.revisions.get(&attempt.revision) else {
-            return self.end(attempt, AttemptResult::NotStarted { reason: "its revision no longer exists".to_owned() });
+            return self
+                .finish(attempt, AttemptResult::NotStarted { reason: "its revision no longer exists".to_owned() });
         };
         if attempt.is_run() && !record.awaits.is_empty() && attempt.revision != self.deployed.template() {
             // Its dependency may have been rolled back.
             let reason = format!("{} is no longer being deployed", attempt.revision);
-            return self.end(attempt, AttemptResult::NotStarted { reason });
+            return self.finish(attempt, AttemptResult::NotStarted { reason });
         }
 
         let is_late = placement_deadline(attempt).is_some_and(|at| self.view.now >= at);
@@ -81,21 +83,21 @@ impl<'a> Pass<'a> {
             && !is_late
             && let Some(dependency) = missing_dependency(self.view, self.name, self.deployed)
         {
-            return self.next.waiting.push(Waiting::ForDependency { service: dependency });
+            return self.next.waiting.push(WaitReason::ForDependency { service: dependency });
         }
 
         if is_late {
             // The caller expects the command to run now, not at an arbitrary later time.
             let reason = "no node had capacity for it in time, or a dependency was not ready".to_owned();
-            return self.end(attempt, AttemptResult::NotStarted { reason });
+            return self.finish(attempt, AttemptResult::NotStarted { reason });
         }
 
         if let Some((volume, _)) = self.view.state.unavailable_volume(self.name, &record.spec) {
-            return self.next.waiting.push(Waiting::ForVolume { volume: volume.clone() });
+            return self.next.waiting.push(WaitReason::ForVolume { volume: volume.clone() });
         }
 
         if let Some((replica, _)) = self.view.state.removed_writers(self.name, &record.spec).first() {
-            return self.next.waiting.push(Waiting::ForStop { replica: *replica });
+            return self.next.waiting.push(WaitReason::ForStop { replica: *replica });
         }
 
         let mut spec = Cow::Borrowed(&record.spec);
@@ -109,40 +111,40 @@ impl<'a> Pass<'a> {
                 self.next.steps.push(Step::PlaceAttempt { service, number, node });
                 self.next.steps.extend(capacity.gpu_step());
             }
-            Err(refused) => self.next.waiting.push(Waiting::ForCapacity { refused }),
+            Err(refused) => self.next.waiting.push(WaitReason::ForCapacity { refused }),
         }
     }
 
     fn monitor(&mut self, attempt: &Attempt, replica: ReplicaId) {
         let View { state, inventory, now, .. } = self.view;
         let Some(placement) = state.placements.get(&replica) else {
-            return self.end(attempt, AttemptResult::Unknown { reason: "its node was removed".to_owned() });
+            return self.finish(attempt, AttemptResult::Unknown { reason: "its node was removed".to_owned() });
         };
         let is_dead = state.nodes.get(&placement.node).is_none_or(|node| node.dead);
         // An exit that the node has reported is final.
         let report = inventory.replica(placement.node, replica);
         if let Some(result) = report.and_then(|report| self.result(attempt, report)) {
             // The data that it has written is recorded before the next container is planned.
-            if !is_dead && is_unscanned(self.view, placement.node, replica) {
-                return self.next.waiting.push(Waiting::ForAttempt { number: attempt.number });
+            if !is_dead && awaits_volume_scan(self.view, placement.node, replica) {
+                return self.next.waiting.push(WaitReason::ForAttempt { number: attempt.number });
             }
-            return self.end(attempt, result);
+            return self.finish(attempt, result);
         }
 
-        self.next.waiting.push(Waiting::ForAttempt { number: attempt.number });
+        self.next.waiting.push(WaitReason::ForAttempt { number: attempt.number });
         if attempt.cancelled.is_some() {
             return;
         }
 
         if let Some(reason) = self.obsolete_reason(attempt) {
-            self.cancel(attempt, Cancelled::Aborted { reason });
+            self.cancel(attempt, CancelReason::Aborted { reason });
         } else if let Some(reason) = report.and_then(|report| self.persistent_start_error(attempt, placement, report)) {
-            self.cancel(attempt, Cancelled::Aborted { reason });
+            self.cancel(attempt, CancelReason::Aborted { reason });
         } else if !is_dead
             && !inventory.is_unreachable(placement.node, now)
             && now >= self.completion_deadline(attempt, placement, report)
         {
-            self.cancel(attempt, Cancelled::TimedOut { after_secs: self.timeout(attempt).as_secs() });
+            self.cancel(attempt, CancelReason::TimedOut { after_secs: self.timeout(attempt).as_secs() });
         }
     }
 
@@ -154,7 +156,7 @@ impl<'a> Pass<'a> {
         placement: &Placement,
         report: &ReplicaReport,
     ) -> Option<String> {
-        let error = report.current_error.as_ref().filter(|error| error.cause.precedes_start())?;
+        let error = report.current_error.as_ref().filter(|error| error.cause.prevents_start())?;
         if self.view.now < start_deadline(self.deployed, placement) {
             return None;
         }
@@ -173,7 +175,7 @@ impl<'a> Pass<'a> {
         placement: &Placement,
         report: Option<&ReplicaReport>,
     ) -> Timestamp {
-        ready_from(placement, report, self.view.now) + self.timeout(attempt)
+        ready_timeout_start(placement, report, self.view.now) + self.timeout(attempt)
     }
 
     fn timeout(&self, attempt: &Attempt) -> Duration {
@@ -182,7 +184,7 @@ impl<'a> Pass<'a> {
 
     /// Why the attempt is no longer needed.
     fn obsolete_reason(&self, attempt: &Attempt) -> Option<String> {
-        let Deployed { removal, stopped, rollout, .. } = self.deployed;
+        let DeployedService { removal, stopped, rollout, .. } = self.deployed;
         if removal.is_some() {
             return Some("its service is being removed".to_owned());
         }
@@ -219,7 +221,7 @@ impl<'a> Pass<'a> {
             return Some(AttemptResult::Unknown { reason: "its container no longer exists".to_owned() });
         };
         let reason = self.describe_start_error(attempt, report, error);
-        Some(match error.cause.precedes_start() {
+        Some(match error.cause.prevents_start() {
             true => AttemptResult::NotStarted { reason },
             false => AttemptResult::Unknown { reason },
         })
@@ -228,7 +230,7 @@ impl<'a> Pass<'a> {
     /// Decides whether an idle job should run.
     fn plan_run(&mut self) {
         let service = self.name.clone();
-        if let Some(at) = next_try(self.deployed) {
+        if let Some(at) = next_retry_at(self.deployed) {
             let last = self.deployed.attempts.last_run().expect("a retry follows an earlier run");
             if self.view.now >= at {
                 let purpose = last.purpose.clone();
@@ -241,13 +243,13 @@ impl<'a> Pass<'a> {
         let template = self.deployed.template();
         let has_run = self.deployed.attempts.all.iter().any(|attempt| attempt.is_run() && attempt.revision == template);
         let runs_on_deploy = self.deployed.spec().job.as_ref().is_some_and(|job| job.run_on_deploy);
-        if !has_run && !self.deployed.is_completed() && (runs_on_deploy || self.is_awaited()) {
+        if !has_run && !self.deployed.is_completed() && (runs_on_deploy || self.has_dependents()) {
             self.next.steps.push(Step::AddAttempt { service, purpose: AttemptPurpose::Job { due: None }, tries: 1 });
         }
     }
 
-    /// Whether a service that should run depends on it.
-    fn is_awaited(&self) -> bool {
+    /// Whether a service that should run depends on this job.
+    fn has_dependents(&self) -> bool {
         self.view.state.services.iter().any(|(name, other)| {
             name.project == self.name.project
                 && other.spec().depends_on.contains(&self.name.service)
@@ -255,13 +257,13 @@ impl<'a> Pass<'a> {
         })
     }
 
-    fn cancel(&mut self, attempt: &Attempt, cancelled: Cancelled) {
+    fn cancel(&mut self, attempt: &Attempt, cancelled: CancelReason) {
         let service = self.name.clone();
         let number = attempt.number;
         self.next.steps.push(Step::CancelAttempt { service, number, cancelled });
     }
 
-    fn end(&mut self, attempt: &Attempt, result: AttemptResult) {
+    fn finish(&mut self, attempt: &Attempt, result: AttemptResult) {
         let service = self.name.clone();
         let number = attempt.number;
         self.next.steps.push(Step::EndAttempt { service, number, result });
@@ -273,25 +275,25 @@ fn placement_deadline(attempt: &Attempt) -> Option<Timestamp> {
     match attempt.purpose {
         AttemptPurpose::Job { due: None } => None,
         AttemptPurpose::Job { due: Some(_) } | AttemptPurpose::Release | AttemptPurpose::Command { .. } => {
-            Some(attempt.requested_at + RUN_WITHIN)
+            Some(attempt.requested_at + RUN_START_DELAY_MAX)
         }
     }
 }
 
-fn timeout(deployed: &Deployed, attempt: &Attempt) -> Duration {
+fn timeout(deployed: &DeployedService, attempt: &Attempt) -> Duration {
     let spec = deployed.revisions.get(&attempt.revision).map(|record| &record.spec);
     match attempt.purpose {
         AttemptPurpose::Release => {
             spec.and_then(|spec| spec.release.as_ref()).map_or(Release::TIMEOUT, |release| release.timeout)
         }
         AttemptPurpose::Job { .. } => spec.and_then(|spec| spec.job.as_ref()).map_or(Job::TIMEOUT, |job| job.timeout),
-        // A user is waiting for the command.
+        // A user is waiting for the command, so it gets the longest timeout.
         AttemptPurpose::Command { .. } => Job::TIMEOUT_MAX,
     }
 }
 
 /// The first dependency that a service must wait for before it starts.
-pub fn missing_dependency(view: View<'_>, name: &ServiceName, deployed: &Deployed) -> Option<Label> {
+pub fn missing_dependency(view: View<'_>, name: &ServiceName, deployed: &DeployedService) -> Option<Label> {
     let awaited = view.state.awaited_revision(name, deployed).map(|awaited| awaited.service.clone());
     awaited.or_else(|| unready_dependency(view, name, deployed.spec()))
 }
@@ -307,35 +309,39 @@ fn is_dependency_met(view: View<'_>, name: &ServiceName, spec: &Service, depende
         return job.is_completed();
     }
 
-    let meets_condition = |phase| match spec.conditions.get(dependency).copied().unwrap_or_default() {
-        Condition::Started => matches!(phase, Phase::Starting | Phase::Ready | Phase::Unready),
-        Condition::Healthy | Condition::Completed => phase == Phase::Ready,
-    };
+    let condition = spec.conditions.get(dependency).copied().unwrap_or_default();
 
     view.state.placements_of(&other).any(|(id, placement)| {
         placement.state == PlacementState::Serve
-            && view.inventory.replica(placement.node, id).is_some_and(|report| meets_condition(report.phase))
+            && view.inventory.replica(placement.node, id).is_some_and(|report| meets_condition(report.phase, condition))
     })
 }
 
+fn meets_condition(phase: Phase, condition: Condition) -> bool {
+    match condition {
+        Condition::Started => matches!(phase, Phase::Starting | Phase::Ready | Phase::Unready),
+        Condition::Healthy | Condition::Completed => phase == Phase::Ready,
+    }
+}
+
 /// The time until which an attempt's start errors are tolerated.
-fn start_deadline(deployed: &Deployed, placement: &Placement) -> Timestamp {
+fn start_deadline(deployed: &DeployedService, placement: &Placement) -> Timestamp {
     placement.since + deployed.spec().deploy.ready_timeout
 }
 
 /// When the result of [`next`] would change with time alone, and why.
 pub fn deadline(view: View<'_>) -> Option<(Timestamp, &'static str)> {
-    let all = view
+    let deadlines = view
         .state
         .services
         .values()
         .filter(|deployed| !deployed.attempts.is_empty())
         .flat_map(|deployed| service_deadlines(view, deployed));
-    all.filter(|(at, _)| *at > view.now).min_by_key(|(at, _)| *at)
+    deadlines.filter(|(at, _)| *at > view.now).min_by_key(|(at, _)| *at)
 }
 
-fn service_deadlines(view: View<'_>, deployed: &Deployed) -> Vec<(Timestamp, &'static str)> {
-    let retry = next_try(deployed).filter(|_| deployed.is_scheduled()).map(|at| (at, "a run is retried"));
+fn service_deadlines(view: View<'_>, deployed: &DeployedService) -> Vec<(Timestamp, &'static str)> {
+    let retry = next_retry_at(deployed).filter(|_| deployed.is_scheduled()).map(|at| (at, "a run is retried"));
     let timeouts = deployed.attempts.active().filter_map(|attempt| {
         let Some(replica) = attempt.replica else {
             return placement_deadline(attempt).map(|at| (at, "an attempt's placement times out"));
@@ -345,7 +351,7 @@ fn service_deadlines(view: View<'_>, deployed: &Deployed) -> Vec<(Timestamp, &'s
         if start_limit > view.now {
             return Some((start_limit, "an attempt's start times out"));
         }
-        let from = ready_from(placement, view.inventory.replica(placement.node, replica), view.now);
+        let from = ready_timeout_start(placement, view.inventory.replica(placement.node, replica), view.now);
         Some((from + timeout(deployed, attempt), "an attempt times out"))
     });
 

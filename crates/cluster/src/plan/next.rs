@@ -1,25 +1,28 @@
-//! The result of planning one service, and the start of a replica's ready timeout. Rollouts and jobs share both.
+//! Definitions that the rollout planner and the job planner share: the result of planning one service, and the start
+//! of a replica's readiness timeout.
 
 use std::time::Duration;
 
 use orca_model::command::step::Step;
 use orca_model::report::replica::{Phase, ReplicaReport};
-use orca_model::report::waiting::Waiting;
+use orca_model::report::waiting::WaitReason;
 use orca_model::state::Placement;
 use orca_model::time::Timestamp;
 
+/// The steps to commit for one service, and the conditions that it is waiting for.
 #[derive(Debug, Default)]
-pub struct Next {
+pub struct ServicePlan {
     pub steps: Vec<Step>,
-    pub waiting: Vec<Waiting>,
+    pub waiting: Vec<WaitReason>,
 }
 
 /// The start of a replica's readiness timeout: its placement time plus the duration of the image pull, which does not
 /// depend on the revision. The node aborts a stalled pull. A failed pull counts like any other start error.
-pub(super) fn ready_from(placement: &Placement, report: Option<&ReplicaReport>, now: Timestamp) -> Timestamp {
+pub(super) fn ready_timeout_start(placement: &Placement, report: Option<&ReplicaReport>, now: Timestamp) -> Timestamp {
     match report {
         Some(report) if report.phase == Phase::Pulling => now,
-        // A prepared replica finished its pull before it was due to start, so the pull cannot extend the timeout.
+        // A replica that was created in advance finished its pull before it was due to start, so that pull does not
+        // extend the timeout.
         Some(ReplicaReport { pulled: Some(pulled), since, .. })
             if *since >= placement.since + Duration::from_millis(pulled.millis / 2) =>
         {

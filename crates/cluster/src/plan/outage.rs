@@ -23,10 +23,12 @@ impl Outages {
         let mut previous = std::mem::take(&mut self.0);
         let mut steps = Vec::new();
         for (name, deployed) in &view.state.services {
-            let has_changed = match deployed.down {
-                true => deployed.removal.is_none() && is_served(view, name),
+            let has_changed = match deployed.is_down {
+                true => deployed.removal.is_none() && has_serving_replica(view, name),
                 // A rollout has its own notifications.
-                false => deployed.desired_replicas() > 0 && deployed.rollout.is_none() && !is_served(view, name),
+                false => {
+                    deployed.desired_replicas() > 0 && deployed.rollout.is_none() && !has_serving_replica(view, name)
+                }
             };
             if !has_changed {
                 continue;
@@ -35,20 +37,24 @@ impl Outages {
             self.0.insert(name.clone(), since);
             if view.now.since(since) >= REPORT_AFTER {
                 let service = name.clone();
-                steps.push(if deployed.down { Step::Up { service } } else { Step::Down { service } });
+                steps.push(if deployed.is_down {
+                    Step::MarkServiceUp { service }
+                } else {
+                    Step::MarkServiceDown { service }
+                });
             }
         }
 
         steps
     }
 
-    /// Overdue entries are skipped, because they are not waiting on a timer.
+    /// When the next notification is due. Overdue ones are skipped, because they are not waiting on a timer.
     pub fn deadline(&self, now: Timestamp) -> Option<(Timestamp, &'static str)> {
         let due = self.0.values().map(|since| *since + REPORT_AFTER).filter(|at| *at > now).min();
         due.map(|at| (at, "an outage or a recovery is due to be reported"))
     }
 }
 
-fn is_served(view: View<'_>, service: &ServiceName) -> bool {
+fn has_serving_replica(view: View<'_>, service: &ServiceName) -> bool {
     view.state.placements_of(service).any(|(id, placement)| view.serving_report(id, placement).is_some())
 }

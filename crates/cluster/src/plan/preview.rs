@@ -1,5 +1,5 @@
-//! The expiry of previews: a warning, the removal of the services, then the removal of the record. Progress is derived
-//! from the preview's services and is not stored.
+//! Expires preview environments in three steps: it announces the expiry, removes the services, and then deletes the
+//! record. Progress is derived from the preview's services and is not stored.
 
 use orca_model::command::step::Step;
 use orca_model::id::Label;
@@ -14,34 +14,37 @@ pub fn next(view: View<'_>) -> Vec<Step> {
 }
 
 fn step(view: View<'_>, project: &Label, preview: &Preview) -> Option<Step> {
-    let project = || project.clone();
-    match remaining_services(view, &project()) {
-        Remaining::Nothing => Some(Step::ForgetPreview { project: project() }),
-        Remaining::Leaving => None,
-        Remaining::Services if view.now < preview.announced_from() || view.state.is_permanent_preview(&project()) => {
+    match remaining_services(view, project) {
+        RemainingServices::Empty => Some(Step::ForgetPreview { project: project.clone() }),
+        RemainingServices::Terminating => None,
+        RemainingServices::Active
+            if view.now < preview.announced_from() || view.state.is_permanent_preview(project) =>
+        {
             None
         }
-        Remaining::Services if view.now >= preview.expires_at() => Some(Step::EndPreview { project: project() }),
-        Remaining::Services if !preview.announced => Some(Step::AnnouncePreview { project: project() }),
-        Remaining::Services => None,
+        RemainingServices::Active if view.now >= preview.expires_at() => {
+            Some(Step::EndPreview { project: project.clone() })
+        }
+        RemainingServices::Active if !preview.announced => Some(Step::AnnouncePreview { project: project.clone() }),
+        RemainingServices::Active => None,
     }
 }
 
 /// The remaining services of a preview.
-enum Remaining {
-    Services,
+enum RemainingServices {
+    Active,
     /// All of them are being removed, with their volumes.
-    Leaving,
-    Nothing,
+    Terminating,
+    Empty,
 }
 
-fn remaining_services(view: View<'_>, project: &Label) -> Remaining {
+fn remaining_services(view: View<'_>, project: &Label) -> RemainingServices {
     let mut services = view.state.services.iter().filter(|(name, _)| name.project == *project).peekable();
     if services.peek().is_none() {
-        return Remaining::Nothing;
+        return RemainingServices::Empty;
     }
-    let is_leaving = services.all(|(_, deployed)| deployed.removal.is_some_and(|removal| removal.volumes));
-    if is_leaving { Remaining::Leaving } else { Remaining::Services }
+    let is_terminating = services.all(|(_, deployed)| deployed.removal.is_some_and(|removal| removal.volumes));
+    if is_terminating { RemainingServices::Terminating } else { RemainingServices::Active }
 }
 
 /// When the result of [`next`] would change with time alone, and why.
@@ -50,12 +53,12 @@ pub fn deadline(view: View<'_>) -> Option<(Timestamp, &'static str)> {
         .state
         .previews
         .iter()
-        .filter(|(project, _)| matches!(remaining_services(view, project), Remaining::Services));
+        .filter(|(project, _)| matches!(remaining_services(view, project), RemainingServices::Active));
 
     let previews = previews.filter(|(_, preview)| preview.lifetime != Preview::PERMANENT);
     let deadlines = previews.flat_map(|(_, preview)| {
-        let announced = (!preview.announced).then(|| preview.announced_from());
-        [announced, Some(preview.expires_at())].into_iter().flatten()
+        let announce_at = (!preview.announced).then(|| preview.announced_from());
+        [announce_at, Some(preview.expires_at())].into_iter().flatten()
     });
 
     deadlines.filter(|at| *at > view.now).min().map(|at| (at, "a preview expires"))

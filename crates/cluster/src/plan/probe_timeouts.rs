@@ -25,7 +25,8 @@ pub fn policies(
             continue;
         }
 
-        // A 5xx status may come from the proxy, which responds for a replica that hangs.
+        // `statuses` counts responses by class, 1xx to 5xx. Only 2xx to 4xx show that a replica responds: a 5xx status
+        // may come from the proxy, which responds for a replica that hangs.
         let [_, responses @ .., _] = latest_traffic(name).statuses;
         let is_responding = responses.iter().any(|count| *count > 0);
         let policy = if is_responding { ProbeTimeoutPolicy::Ignore } else { ProbeTimeoutPolicy::Extend };
@@ -34,7 +35,8 @@ pub fn policies(
     policies
 }
 
+/// Whether the latest probes of this replica have timed out.
 fn is_slow(view: View<'_>, replica: ReplicaId) -> bool {
     let Some(placement) = view.state.placements.get(&replica) else { return false };
-    view.inventory.replica(placement.node, replica).is_some_and(|report| report.slow_probes() > 0)
+    view.inventory.replica(placement.node, replica).is_some_and(|report| report.consecutive_probe_timeouts() > 0)
 }

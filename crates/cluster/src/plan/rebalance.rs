@@ -1,15 +1,15 @@
 //! The plan of `orca rebalance`: which replicas move to which nodes, and why others cannot move.
 //!
-//! A replica moves if the scheduler ranks another node clearly better than the present one. Moves that spread a service come
-//! first; then the most loaded node gives up one replica at a time. Planning ends when no replica has a better node, so
-//! the plan after a successful rebalance is empty. `rollout/moves.rs` carries out the moves.
+//! A replica moves if the scheduler ranks another node clearly better than the present one. Moves that spread a service
+//! come first; then replicas leave the most loaded node one at a time. Planning ends when no replica has a better node,
+//! so the plan after a successful rebalance is empty. `rollout/moves.rs` carries out the moves.
 
 use std::cmp::Reverse;
 
 use orca_model::id::{NodeId, ReplicaId, ServiceName};
 use orca_model::report::replica::Phase;
 use orca_model::spec::{PlacementStrategy, Service, VolumeSource};
-use orca_model::state::{Availability, Deployed, Placement, PlacementState};
+use orca_model::state::{Availability, DeployedService, Placement, PlacementState};
 use orca_model::status::rebalance::{NodeReplicas, PlannedMove, Rebalance, RebalanceBlocker, UnmovableReplica};
 
 use super::job;
@@ -17,7 +17,7 @@ use super::schedule::{Capacity, RelocationReason};
 use crate::view::View;
 
 /// A replica that may move, and its node in the plan so far.
-struct Movable<'a> {
+struct MovableReplica<'a> {
     replica: ReplicaId,
     placement: &'a Placement,
     spec: &'a Service,
@@ -28,36 +28,36 @@ pub fn plan(view: View<'_>) -> Rebalance {
     let state = view.state;
     let mut movable = Vec::new();
     let mut fixed = Vec::new();
-    let mut record_fixed = |replica, placement: &Placement, reason| {
-        let service = placement.service.clone();
-        let node = state.node_name(placement.node);
-        fixed.push(UnmovableReplica { replica, service, node, reason });
-    };
+
     for (name, deployed) in &state.services {
         let blocker = service_blocker(view, name, deployed);
         for (replica, placement) in state.placements_of(name).filter(|(_, placement)| is_serving(placement)) {
             let is_drained =
                 state.nodes.get(&placement.node).is_none_or(|node| node.availability != Availability::Serve);
             match blocker.clone().or(is_drained.then_some(RebalanceBlocker::NodeDrained)) {
-                Some(reason) => record_fixed(replica, placement, reason),
-                None => movable.push(Movable { replica, placement, spec: deployed.spec(), node: placement.node }),
+                Some(reason) => fixed.push(unmovable(view, replica, placement, reason)),
+                None => {
+                    movable.push(MovableReplica { replica, placement, spec: deployed.spec(), node: placement.node })
+                }
             }
         }
     }
+
     let mut capacity = Capacity::without_transient_load(view);
-    improve(&mut capacity, &mut movable, state.nodes.len());
+    relocate_until_balanced(&mut capacity, &mut movable, state.nodes.len());
 
     let mut moves = Vec::new();
-    for &Movable { replica, placement, spec, node } in &movable {
+    for &MovableReplica { replica, placement, spec, node } in &movable {
         if node != placement.node {
             let from = state.node_name(placement.node);
             let to = state.node_name(node);
             moves.push(PlannedMove { replica, service: placement.service.clone(), from, to, to_id: node });
         } else if let Some(refused) = capacity.refused_elsewhere(&placement.service, spec, node) {
             let refused = refused.into_iter().map(|(node, rejection)| (state.node_name(node), rejection)).collect();
-            record_fixed(replica, placement, RebalanceBlocker::NoOtherNode(refused));
+            fixed.push(unmovable(view, replica, placement, RebalanceBlocker::NoOtherNode(refused)));
         }
     }
+
     let nodes = state.nodes.keys().filter(|id| !state.is_witness(**id)).map(|id| {
         let before = state.placements.values().filter(|placement| placement.node == *id && is_serving(placement));
         let before = before.count();
@@ -68,12 +68,16 @@ pub fn plan(view: View<'_>) -> Rebalance {
     Rebalance { moves, fixed, nodes: nodes.collect() }
 }
 
+fn unmovable(view: View<'_>, replica: ReplicaId, placement: &Placement, reason: RebalanceBlocker) -> UnmovableReplica {
+    UnmovableReplica { replica, service: placement.service.clone(), node: view.state.node_name(placement.node), reason }
+}
+
 fn is_serving(placement: &Placement) -> bool {
     placement.state == PlacementState::Serve
 }
 
 /// Why no replica of this service can move.
-fn service_blocker(view: View<'_>, name: &ServiceName, deployed: &Deployed) -> Option<RebalanceBlocker> {
+fn service_blocker(view: View<'_>, name: &ServiceName, deployed: &DeployedService) -> Option<RebalanceBlocker> {
     let spec = deployed.spec();
     if let Some(volume) = spec.volumes.first() {
         return Some(match &volume.source {
@@ -89,8 +93,8 @@ fn service_blocker(view: View<'_>, name: &ServiceName, deployed: &Deployed) -> O
     let serving: Vec<_> = view.state.placements_of(name).filter(|(_, placement)| is_serving(placement)).collect();
     let blockers = [
         (spec.placement.node.is_some(), RebalanceBlocker::Pinned),
-        // Packed replicas would follow the spread ones that leave their node, and the plan would not end.
-        (spec.placement.strategy == PlacementStrategy::Binpack, RebalanceBlocker::Packed),
+        // `binpack` replicas would follow the replicas that leave their node, and planning would not terminate.
+        (spec.placement.strategy == PlacementStrategy::Binpack, RebalanceBlocker::Binpack),
         (spec.stops_before_replacement(), RebalanceBlocker::Recreate),
         (deployed.removal.is_some(), RebalanceBlocker::Removal),
         (deployed.rollout.is_some(), RebalanceBlocker::Rollout),
@@ -105,21 +109,21 @@ fn service_blocker(view: View<'_>, name: &ServiceName, deployed: &Deployed) -> O
     first.or_else(|| job::missing_dependency(view, name, deployed).map(RebalanceBlocker::Dependency))
 }
 
-fn is_ready(view: View<'_>, deployed: &Deployed, id: ReplicaId, placement: &Placement) -> bool {
+fn is_ready(view: View<'_>, deployed: &DeployedService, id: ReplicaId, placement: &Placement) -> bool {
     placement.revision == deployed.template()
         && !view.inventory.is_unreachable(placement.node, view.now)
         && view.inventory.replica(placement.node, id).is_some_and(|report| report.phase == Phase::Ready)
 }
 
-/// Relocates replicas until none has a better node. Each move improves the spread of one service, or keeps it and lowers
-/// the higher load of its two nodes, so this ends long before the bound.
-fn improve<'a>(capacity: &mut Capacity<'a>, movable: &mut [Movable<'a>], nodes: usize) {
+/// Relocates replicas until none has a better node. Each move improves the spread of one service, or keeps it and
+/// lowers the higher load of its two nodes, so this terminates long before the iteration limit.
+fn relocate_until_balanced<'a>(capacity: &mut Capacity<'a>, movable: &mut [MovableReplica<'a>], node_count: usize) {
     for candidate in movable.iter_mut().rev() {
         relocate(capacity, candidate, RelocationReason::Spread);
     }
 
-    for _ in 0..movable.len() * nodes {
-        // The youngest replica moves first, because it has the fewest sessions and the coldest caches.
+    for _ in 0..movable.len() * node_count {
+        // The newest replica moves first, because it has the fewest sessions and the coldest caches.
         movable.sort_by_cached_key(|candidate| Reverse((capacity.load(candidate.node), candidate.replica)));
         if !movable.iter_mut().any(|candidate| relocate(capacity, candidate, RelocationReason::SpreadOrLoad)) {
             break;
@@ -130,7 +134,7 @@ fn improve<'a>(capacity: &mut Capacity<'a>, movable: &mut [Movable<'a>], nodes: 
 }
 
 /// Moves a replica to a better node in the plan. Returns whether there was one.
-fn relocate<'a>(capacity: &mut Capacity<'a>, candidate: &mut Movable<'a>, reason: RelocationReason) -> bool {
+fn relocate<'a>(capacity: &mut Capacity<'a>, candidate: &mut MovableReplica<'a>, reason: RelocationReason) -> bool {
     let placement: &'a Placement = candidate.placement;
     let better = capacity.relocate(&placement.service, candidate.spec, candidate.node, reason);
     candidate.node = better.unwrap_or(candidate.node);

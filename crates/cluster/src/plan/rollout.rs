@@ -2,11 +2,14 @@
 //! observed state, so a change of leader during a rollout is harmless. Rolling, recreate, blue-green and canary differ
 //! only in when a new replica may start and when an old one may stop.
 //!
+//! The *target* is the revision being deployed, and the *settled* revision is the last one whose rollout succeeded. A
+//! *template* is the part of a revision that a container is created from.
+//!
 //! Invariants: the rollout never reduces the ready replicas below the desired count minus `max_unavailable`. A replica
 //! stops only after every proxy has acknowledged its removal from the routing tables and its requests have finished, or
 //! its drain timeout has expired since then. A revision that does not become ready never removes a replica of the
-//! previous revision. A rolling update without a spare GPU is the exception to the first and the last; see `gpus`.
-//! Where replicas can overlap, the old ones also outlast `min_healthy_secs`; see `verification`.
+//! previous revision. A rolling update without a spare GPU is exempt from the first and the third invariant; see
+//! `gpus`. Where replicas can overlap, the old ones are also kept during `min_healthy_secs`; see `verification`.
 //!
 //! TCP connections and UDP flows are drained only while another replica serves. Clients never close pooled connections,
 //! so without another replica the drain would only extend the outage; the process closes them at its stop signal.
@@ -37,17 +40,17 @@ use std::time::Duration;
 use orca_model::command::step::Step;
 use orca_model::id::{Label, ReplicaId, Revision, ServiceName};
 use orca_model::report::replica::{Phase, ReplicaReport};
-use orca_model::report::waiting::Waiting;
+use orca_model::report::waiting::WaitReason;
 use orca_model::route::Tables;
 use orca_model::spec::{Service, Strategy};
 use orca_model::state::attempt::AttemptPurpose;
 use orca_model::state::dependencies::AwaitedRevision;
-use orca_model::state::{Availability, Deployed, Direction, Outcome, Placement, PlacementState, Rollout};
+use orca_model::state::{Availability, DeployedService, Direction, Outcome, Placement, PlacementState, Rollout};
 use orca_model::time::Timestamp;
 
 use self::replica::PlacedReplica;
 use super::cause::{Explain, FailureCause};
-use super::next::{Next, ready_from};
+use super::next::{ServicePlan, ready_timeout_start};
 use super::schedule::Capacity;
 use super::{job, route, volume};
 use crate::view::View;
@@ -55,53 +58,53 @@ use crate::view::View;
 /// The number of exits before first readiness at which a new revision fails. One may be a startup race, and two may be
 /// coincidence.
 pub const FAILURES_MAX: u32 = 3;
-/// How long after a rollout its receipt counts `after`.
+/// How long traffic is measured after a rollout, for the `after` window of its receipt.
 pub const AFTER_WINDOW: Duration = Duration::from_secs(10);
 
 /// One planning pass over one service.
-struct Pass<'a> {
+struct RolloutPass<'a> {
     view: View<'a>,
     name: &'a ServiceName,
-    deployed: &'a Deployed,
+    deployed: &'a DeployedService,
     spec: &'a Service,
     /// The replicas of the target template.
-    fresh: Vec<PlacedReplica<'a>>,
+    updated: Vec<PlacedReplica<'a>>,
     /// The serving replicas that must be replaced.
-    stale: Vec<PlacedReplica<'a>>,
+    outdated: Vec<PlacedReplica<'a>>,
     /// The replicas that are draining or stopping, or were prepared and are no longer needed.
-    leaving: Vec<PlacedReplica<'a>>,
+    terminating: Vec<PlacedReplica<'a>>,
     /// The service's one-off containers, which `plan/job.rs` manages.
     attempts: Vec<PlacedReplica<'a>>,
-    /// Its data is on one node.
+    /// The service's data is on one node.
     is_pinned: bool,
-    /// Two of its containers may not run at the same time.
+    /// Two of the service's containers must not run at the same time.
     is_exclusive: bool,
-    /// The containers of removed services that still have its volumes.
+    /// The containers of removed services that still mount this service's volumes.
     removed_writers: Vec<(ReplicaId, &'a Placement)>,
     explain: Explain,
     default_min_healthy: Duration,
-    next: Next,
+    next: ServicePlan,
 }
 
 /// The next steps for one service.
 pub fn next<'a>(
     view: View<'a>,
     name: &'a ServiceName,
-    deployed: &'a Deployed,
+    deployed: &'a DeployedService,
     tables: &Tables,
     capacity: &mut Capacity<'a>,
     explain: Explain,
     default_min_healthy: Duration,
-) -> Next {
+) -> ServicePlan {
     let removed_writers = view.state.removed_writers(name, deployed.spec());
-    let mut pass = Pass {
+    let mut pass = RolloutPass {
         view,
         name,
         deployed,
         spec: deployed.spec(),
-        fresh: Vec::new(),
-        stale: Vec::new(),
-        leaving: Vec::new(),
+        updated: Vec::new(),
+        outdated: Vec::new(),
+        terminating: Vec::new(),
         attempts: Vec::new(),
         is_pinned: view.state.is_pinned(name),
         is_exclusive: deployed.spec().is_exclusive()
@@ -111,12 +114,12 @@ pub fn next<'a>(
         removed_writers,
         explain,
         default_min_healthy,
-        next: Next::default(),
+        next: ServicePlan::default(),
     };
 
     pass.classify_replicas();
     pass.pin_digest();
-    pass.advance_leaving(tables);
+    pass.advance_terminating(tables);
     pass.complete_receipts();
     if pass.waits_for_scan() {
         return pass.next;
@@ -124,9 +127,9 @@ pub fn next<'a>(
 
     pass.advance_moves(capacity);
     if let Some(removal) = deployed.removal {
-        let unready =
-            route::awaited(view, tables, name).map(|(route, service)| Waiting::ForRouteHandover { route, service });
-        match unready.or_else(|| pass.unverified_successor(tables)).filter(|_| !pass.blocks_new_writer()) {
+        let handover = route::pending_handover(view, tables, name)
+            .map(|(route, service)| WaitReason::ForRouteHandover { route, service });
+        match handover.or_else(|| pass.unverified_successor(tables)).filter(|_| !pass.blocks_new_writer()) {
             Some(waiting) => pass.wait(waiting),
             None => pass.remove(removal.volumes),
         }
@@ -162,42 +165,42 @@ pub fn next<'a>(
     pass.next
 }
 
-impl<'a> Pass<'a> {
+impl<'a> RolloutPass<'a> {
     /// Assigns each of the service's replicas to a group, and forgets those that were lost with their node.
     fn classify_replicas(&mut self) {
         let template = self.deployed.template();
         for (id, placement) in self.view.state.placements_of(self.name) {
             let report = self.view.inventory.replica(placement.node, id);
-            let lost = self.view.state.nodes.get(&placement.node).is_none_or(|node| node.dead);
-            let unreachable = self.view.inventory.is_unreachable(placement.node, self.view.now);
+            let is_node_dead = self.view.state.nodes.get(&placement.node).is_none_or(|node| node.dead);
+            let is_node_unreachable = self.view.inventory.is_unreachable(placement.node, self.view.now);
             let availability =
                 self.view.state.nodes.get(&placement.node).map_or(Availability::Serve, |node| node.availability);
-            let drained = availability != Availability::Serve && !self.is_pinned;
+            let is_node_drained = availability != Availability::Serve && !self.is_pinned;
             let lacks_data = self.is_pinned && volume::lacks_data(self.view, id, placement, self.spec);
             let is_current = placement.revision == template && !lacks_data;
-            let replica = PlacedReplica { id, placement, report, lost, unreachable, drained };
+            let replica = PlacedReplica { id, placement, report, is_node_dead, is_node_unreachable, is_node_drained };
 
             match placement.state {
-                // It is not counted, so a replacement is placed.
-                PlacementState::Serve if lost && self.keeps_until_replaced(id, placement) => {}
-                PlacementState::Serve if lost && (!self.is_pinned || lacks_data) => {
+                // The replica keeps serving but is not counted, so a replacement is placed.
+                PlacementState::Serve if is_node_dead && self.keeps_until_replaced(id, placement) => {}
+                PlacementState::Serve if is_node_dead && (!self.is_pinned || lacks_data) => {
                     self.step(Step::Forget { replica: id });
                 }
-                PlacementState::Serve if lost => {
+                PlacementState::Serve if is_node_dead => {
                     // The replica's volume exists only on that node.
-                    let last_contact_at = self.view.inventory.contact(placement.node);
-                    self.wait(Waiting::ForNode { node: placement.node, last_contact_at });
-                    self.fresh.push(replica);
+                    let last_contact_at = self.view.inventory.last_contact_at(placement.node);
+                    self.wait(WaitReason::ForNode { node: placement.node, last_contact_at });
+                    self.updated.push(replica);
                 }
-                PlacementState::Serve if is_current => self.fresh.push(replica),
-                PlacementState::Serve => self.stale.push(replica),
-                PlacementState::Prepare if lost => self.step(Step::Forget { replica: id }),
-                PlacementState::Prepare if is_current && self.deployed.removal.is_none() && !drained => {
-                    self.fresh.push(replica);
+                PlacementState::Serve if is_current => self.updated.push(replica),
+                PlacementState::Serve => self.outdated.push(replica),
+                PlacementState::Prepare if is_node_dead => self.step(Step::Forget { replica: id }),
+                PlacementState::Prepare if is_current && self.deployed.removal.is_none() && !is_node_drained => {
+                    self.updated.push(replica);
                 }
-                PlacementState::Prepare => self.leaving.push(replica),
-                PlacementState::Drain { .. } | PlacementState::Stop { .. } => self.leaving.push(replica),
-                PlacementState::Once { .. } => self.attempts.push(replica),
+                PlacementState::Prepare => self.terminating.push(replica),
+                PlacementState::Drain { .. } | PlacementState::Stop { .. } => self.terminating.push(replica),
+                PlacementState::RunOnce { .. } => self.attempts.push(replica),
             }
         }
     }
@@ -211,27 +214,26 @@ impl<'a> Pass<'a> {
             return;
         }
 
-        let others = self.attempts.iter().chain(&self.stale).filter(|replica| replica.placement.revision == template);
-        let reported =
-            self.fresh.iter().chain(others).filter_map(|replica| Some((replica.unreachable, replica.report?)));
+        let others =
+            self.attempts.iter().chain(&self.outdated).filter(|replica| replica.placement.revision == template);
+        let reported = self
+            .updated
+            .iter()
+            .chain(others)
+            .filter_map(|replica| Some((replica.is_node_unreachable, replica.report?)));
         let reports: Vec<(bool, &ReplicaReport)> = reported.collect();
 
-        // The cached image of a node that cannot reach the registry must not win against another node's pull.
+        // The cached image of a node that cannot reach the registry must not take precedence over another node's pull.
         let is_pulling = reports.iter().any(|(is_unreachable, report)| {
             !is_unreachable
                 && report.phase == Phase::Pulling
                 && report.digest.is_none()
                 && report.current_error.is_none()
         });
-        let resolved = |is_cached: bool| {
-            reports
-                .iter()
-                .find_map(|(_, report)| report.digest.clone().filter(|_| report.registry_error.is_some() == is_cached))
-        };
-
-        let digest = resolved(false).or_else(|| resolved(true).filter(|_| !is_pulling));
+        let digest =
+            reported_digest(&reports, false).or_else(|| reported_digest(&reports, true).filter(|_| !is_pulling));
         if let Some(digest) = digest {
-            self.step(Step::Pin { service: self.name.clone(), revision: template, digest });
+            self.step(Step::PinImage { service: self.name.clone(), revision: template, digest });
         }
     }
 
@@ -241,19 +243,22 @@ impl<'a> Pass<'a> {
         is_steady && !self.is_pinned && !self.is_stop_first() && self.view.serves_until_replaced(id, placement)
     }
 
+    /// Whether the rollout's target has the same container template as the last successful revision.
     fn is_settled_template(&self, rollout: &Rollout) -> bool {
-        let template_of = |revision: Revision| self.deployed.revisions.get(&revision).map(|record| record.template);
-        self.deployed.settled.and_then(template_of) == template_of(rollout.to)
+        let revisions = &self.deployed.revisions;
+        let settled = self.deployed.settled.and_then(|revision| revisions.get(&revision));
+        settled.map(|record| record.template) == revisions.get(&rollout.to).map(|record| record.template)
     }
 
-    /// Whether the new revision of a dependency in the same deploy must settle first. If that is rolled back, so is this one.
+    /// Whether the new revision of a dependency in the same deploy must settle first. If that is rolled back, so is
+    /// this one.
     fn awaits_dependency(&mut self, rollout: &Rollout) -> bool {
         let is_deploying = self.deployed.is_scheduled() && rollout.direction == Direction::Forward;
         let Some(awaited) = self.view.state.awaited_revision(self.name, self.deployed).filter(|_| is_deploying) else {
             return false;
         };
         let AwaitedRevision { service, revision, is_rolled_back } = awaited;
-        self.wait(Waiting::ForDependency { service: service.clone() });
+        self.wait(WaitReason::ForDependency { service: service.clone() });
         let failure = match is_rolled_back {
             true => Some(self.describe_failure(FailureCause::DependencyRolledBack { service, revision })),
             false => self.stall_failure(rollout),
@@ -269,7 +274,7 @@ impl<'a> Pass<'a> {
     /// Whether the release command must finish before any other step. If it needs an exclusive resource, the old
     /// replica exits first, and the new one, prepared in the meantime, starts after the command.
     fn awaits_release(&mut self, rollout: &Rollout) -> bool {
-        let is_due = self.deployed.is_unreleased() && self.deployed.desired_replicas() > 0;
+        let is_due = self.deployed.is_release_pending() && self.deployed.desired_replicas() > 0;
         if !is_due || rollout.direction != Direction::Forward || self.is_exclusive && self.awaits_old_replicas() {
             return false;
         }
@@ -279,7 +284,7 @@ impl<'a> Pass<'a> {
             return true;
         }
 
-        match self.deployed.attempts.release_of(self.deployed.template()) {
+        match self.deployed.attempts.latest_release_attempt(self.deployed.template()) {
             Some(attempt) if attempt.requested_at >= rollout.started => {
                 if attempt.ended.is_some() {
                     self.abort(
@@ -290,7 +295,7 @@ impl<'a> Pass<'a> {
             }
             Some(_) | None => match self.missing_dependency() {
                 Some(dependency) => {
-                    self.wait(Waiting::ForDependency { service: dependency });
+                    self.wait(WaitReason::ForDependency { service: dependency });
                     if let Some(failure) = self.stall_failure(rollout) {
                         self.abort(rollout, failure);
                     }
@@ -309,7 +314,7 @@ impl<'a> Pass<'a> {
     /// Advances the rollout by one step.
     fn advance_rollout(&mut self, rollout: &Rollout, capacity: &mut Capacity<'a>) {
         if self.awaits_dependency(rollout) || self.awaits_release(rollout) {
-            self.keep_settled(None, capacity);
+            self.maintain_settled_replicas(None, capacity);
             return;
         }
 
@@ -325,7 +330,7 @@ impl<'a> Pass<'a> {
             return;
         }
 
-        let fresh_ready = self.fresh.iter().filter(|replica| replica.is_ready()).count();
+        let updated_ready = self.updated.iter().filter(|replica| replica.is_ready()).count();
         let mut awaits_switch = false;
         match strategy {
             Strategy::Recreate => {
@@ -333,31 +338,31 @@ impl<'a> Pass<'a> {
                 // failed probe must not cause downtime during an image pull. When rolling back from a revision that is
                 // not ready, there is nothing to keep.
                 let keeps_old =
-                    rollout.direction == Direction::Forward || self.stale.iter().any(PlacedReplica::is_ready);
+                    rollout.direction == Direction::Forward || self.outdated.iter().any(PlacedReplica::is_ready);
                 let may_retire = match keeps_old {
                     true => self.could_replace(desired),
-                    false => self.fresh.len() >= desired || self.missing_dependency().is_none(),
+                    false => self.updated.len() >= desired || self.missing_dependency().is_none(),
                 };
                 if may_retire {
-                    self.retire_all_stale();
+                    self.retire_all_outdated();
                 }
                 self.place_up_to(desired, desired, capacity);
             }
             Strategy::BlueGreen => {
-                if fresh_ready >= desired && self.fresh.len() >= desired && !self.retains_old_replicas() {
-                    self.retire_all_stale();
+                if updated_ready >= desired && self.updated.len() >= desired && !self.retains_old_replicas() {
+                    self.retire_all_outdated();
                 } else {
                     self.place_up_to(desired, usize::MAX, capacity);
-                    awaits_switch = rollout.replaced == 0 || !self.stale.is_empty();
+                    awaits_switch = rollout.replaced == 0 || !self.outdated.is_empty();
                 }
             }
             Strategy::Rolling | Strategy::Canary { .. } => {
                 let surge = self.spec.deploy.max_surge as usize;
                 // The surge is added even when scaling down, because an old replica is retired only for a new one that
                 // is ready.
-                let limit = desired.max(self.stale.len()) + surge;
+                let limit = desired.max(self.outdated.len()) + surge;
                 if !self.retains_old_replicas() {
-                    self.retire_stale_safely(desired, self.min_available(desired), limit);
+                    self.retire_outdated_safely(desired, self.min_available(desired), limit);
                 }
                 self.place_up_to(desired, limit, capacity);
                 self.take_over_gpus(capacity);
@@ -365,7 +370,7 @@ impl<'a> Pass<'a> {
         }
 
         self.retire_excess(desired);
-        self.wait_for_fresh();
+        self.wait_for_updated();
         if let Some(failure) = self.stall_failure(rollout) {
             match rollout.direction {
                 Direction::Forward => self.abort(rollout, failure),
@@ -375,11 +380,11 @@ impl<'a> Pass<'a> {
         }
 
         if awaits_switch {
-            self.keep_settled(None, capacity);
+            self.maintain_settled_replicas(None, capacity);
         }
 
         if rollout.direction != Direction::Forward
-            && self.fresh.iter().any(|replica| self.prevents_rollback(replica, rollout))
+            && self.updated.iter().any(|replica| self.prevents_rollback(replica, rollout))
         {
             // The previous revision does not become ready either, and no other rollback target exists.
             self.settle(rollout, Outcome::Failed);
@@ -387,25 +392,26 @@ impl<'a> Pass<'a> {
         }
 
         if !self.next.steps.iter().any(Step::moves_replicas)
-            && self.fresh.len() == desired
-            && self.fresh.iter().all(|replica| {
-                replica.is_settled() || self.predates_rollout(replica, rollout) && !replica.is_on_trial()
+            && self.updated.len() == desired
+            && self.updated.iter().all(|replica| {
+                replica.is_confirmed_ready()
+                    || self.predates_rollout(replica, rollout) && !replica.has_unconfirmed_probe()
             })
             && !self.is_unverified()
-            && self.stale.is_empty()
-            && self.leaving.is_empty()
+            && self.outdated.is_empty()
+            && self.terminating.is_empty()
         {
-            let single_copy = self.deployed.target_record().local.as_ref().filter(|local| !local.is_replicated);
-            if let Some(local) = single_copy.filter(|_| rollout.direction == Direction::Forward) {
-                self.wait(Waiting::ForImageCopy { error: local.copy_error.clone() });
-            } else if self.view.tables_in_use() {
+            let unreplicated_image = self.deployed.target_record().local.as_ref().filter(|local| !local.is_replicated);
+            if let Some(local) = unreplicated_image.filter(|_| rollout.direction == Direction::Forward) {
+                self.wait(WaitReason::ForImageCopy { error: local.copy_error.clone() });
+            } else if self.view.all_nodes_use_latest_tables() {
                 let outcome = match rollout.direction {
                     Direction::Forward => Outcome::Done,
                     Direction::Back { .. } => Outcome::RolledBack,
                 };
                 self.settle(rollout, outcome);
             } else {
-                self.wait(Waiting::ForProxies);
+                self.wait(WaitReason::ForProxies);
             }
         }
     }
@@ -417,47 +423,49 @@ impl<'a> Pass<'a> {
     /// Outside a rollout, maintains the desired number of target replicas, with none on a drained node.
     fn maintain_replicas(&mut self, capacity: &mut Capacity<'a>) {
         let desired = self.deployed.desired_replicas() as usize;
-        if desired > 0 && self.deployed.is_unreleased() {
+        if desired > 0 && self.deployed.is_release_pending() {
             // No replica starts if the release command of a first deploy failed.
-            let release = self.deployed.attempts.release_of(self.deployed.template());
+            let release = self.deployed.attempts.latest_release_attempt(self.deployed.template());
             let number = release.map_or(0, |attempt| attempt.number);
-            self.wait(Waiting::ForAttempt { number });
+            self.wait(WaitReason::ForAttempt { number });
             return;
         }
 
-        // An aborted first deploy may have left a replica that serves after all.
-        let is_left_over = !self.stale.is_empty();
-        self.stale.extend(self.fresh.extract_if(.., |replica| replica.drained));
+        // An aborted first deploy may have left a replica that has become ready since.
+        let has_leftover_replicas = !self.outdated.is_empty();
+        self.outdated.extend(self.updated.extract_if(.., |replica| replica.is_node_drained));
         self.start_prepared();
         self.release_gpus();
 
         match self.is_stop_first() {
-            true if is_left_over || desired == 0 || self.could_replace(desired) => self.retire_all_stale(),
+            true if has_leftover_replicas || desired == 0 || self.could_replace(desired) => self.retire_all_outdated(),
             true => {}
-            false if is_left_over => self.retire_stale_safely(desired, self.min_available(desired), usize::MAX),
+            false if has_leftover_replicas => {
+                self.retire_outdated_safely(desired, self.min_available(desired), usize::MAX)
+            }
             // Other nodes may lack capacity, so replicas stay until they are replaced.
-            false => self.retire_stale_safely(desired, desired, usize::MAX),
+            false => self.retire_outdated_safely(desired, desired, usize::MAX),
         }
 
         self.place_up_to(desired, usize::MAX, capacity);
-        if is_left_over {
+        if has_leftover_replicas {
             self.take_over_gpus(capacity);
         }
 
         self.retire_excess(desired);
-        self.wait_for_fresh();
-        if self.deployed.settled.is_none() && desired > 0 && self.fresh.len() == desired {
+        self.wait_for_updated();
+        if self.deployed.settled.is_none() && desired > 0 && self.updated.len() == desired {
             self.recover();
         }
     }
 
-    fn wait_for_fresh(&mut self) {
-        let waiting: Vec<Waiting> = self
-            .fresh
+    fn wait_for_updated(&mut self) {
+        let waiting: Vec<WaitReason> = self
+            .updated
             .iter()
-            .filter(|replica| !replica.is_ready() && !replica.lost)
+            .filter(|replica| !replica.is_ready() && !replica.is_node_dead)
             .filter(|replica| !(replica.is_prepared() && replica.could_start()))
-            .map(|replica| Waiting::ForReady {
+            .map(|replica| WaitReason::ForReady {
                 replica: replica.id,
                 // The wait restarts for a replica that has been ready. Otherwise it counts from placement, regardless
                 // of retries.
@@ -495,9 +503,16 @@ impl<'a> Pass<'a> {
         self.next.steps.extend(capacity.gpu_step());
     }
 
-    fn wait(&mut self, waiting: Waiting) {
+    fn wait(&mut self, waiting: WaitReason) {
         self.next.waiting.push(waiting);
     }
+}
+
+/// The first reported digest. `is_cached` selects nodes that used a cached image because the registry was unreachable.
+fn reported_digest(reports: &[(bool, &ReplicaReport)], is_cached: bool) -> Option<String> {
+    reports
+        .iter()
+        .find_map(|(_, report)| report.digest.clone().filter(|_| report.registry_error.is_some() == is_cached))
 }
 
 /// When the result of [`next`] would change with time alone, and why.
@@ -511,7 +526,7 @@ pub fn deadline(view: View<'_>) -> Option<(Timestamp, &'static str)> {
                 let report = view.inventory.replica(placement.node, *id);
                 let ready = report.is_some_and(|report| report.phase == Phase::Ready);
                 if deployed.rollout.is_some() && !ready {
-                    let from = ready_from(placement, report, view.now);
+                    let from = ready_timeout_start(placement, report, view.now);
                     let phase_started = report.map_or(from, |report| report.since.max(from));
                     for since in [from, phase_started] {
                         deadlines.push((since + deploy.ready_timeout, "a new replica should be ready"));
@@ -522,14 +537,16 @@ pub fn deadline(view: View<'_>) -> Option<(Timestamp, &'static str)> {
                 let unrouted = view.inventory.unrouted_since(*id);
                 deadlines.extend(unrouted.map(|since| (since + deploy.drain_timeout, "a drain ends")));
             }
-            PlacementState::Stop { .. } | PlacementState::Once { .. } => {}
+            PlacementState::Stop { .. } | PlacementState::RunOnce { .. } => {}
         }
     }
 
     for deployed in view.state.services.values() {
         if let Some(rollout) = &deployed.rollout {
             let deploy = &deployed.spec().deploy;
-            if let (Some(trial), Some(auto)) = (&rollout.trial, deploy.auto_promote) {
+            if let Some(trial) = &rollout.trial
+                && let Some(auto) = deploy.auto_promote
+            {
                 deadlines.push((trial.since + auto.after, "a canary is evaluated"));
             }
             let limit = rollout.started + deploy.ready_timeout + deploy.drain_timeout;

@@ -1,16 +1,16 @@
 //! Computes the complete routing tables of every node from placements and readiness. Requests go only to replicas
-//! that were last reported ready, on nodes that are not suspect. While a peer still reaches a suspect node, its replicas
-//! leave only the tables of the nodes whose probes of it fail. Canary weights are applied here.
+//! that were last reported ready, on nodes that are not suspect. While a peer still reaches a suspect node, its
+//! replicas leave only the tables of the nodes whose probes of it fail. Canary weights are applied here.
 //!
 //! # Route ownership
 //!
 //! Configuration changes immediately, but replicas take time to start. A route that always followed the newest
 //! configuration would return 404 or 503 until a replica is ready, which may never happen. Each route therefore has a
-//! *holder*, stored in [`State::routes`](orca_model::state::State::routes): the last service that had the route in a settled
-//! revision, or the first to serve it.
+//! *holder*, stored in [`State::routes`](orca_model::state::State::routes): the last service that had the route in a
+//! settled revision, or the first to serve it.
 //!
-//! 1. The holder keeps its route as long as it claims it. Other services that claim the route wait, and `why` reports
-//!    this.
+//! 1. The holder keeps its route as long as it claims it. Other services that claim the route wait, and `orca why`
+//!    reports this.
 //! 2. If the holder no longer claims the route, the first service that does serves it as soon as it has a ready replica
 //!    of its target revision, outside a canary trial. That service becomes the holder once it has settled; if its
 //!    rollout is abandoned first, the route reverts.
@@ -44,16 +44,16 @@ use orca_model::state::{Availability, Placement, State};
 
 use self::backends::upstream;
 use self::claims::Claims;
-pub use self::claims::{awaited, next};
+pub use self::claims::{next, pending_handover};
 use crate::plan::certificate::reachability;
 use crate::view::View;
 
-/// The tables for a node without replicas. The sender fills in their number.
+/// The tables for a node without replicas. Their sequence number is set when they are sent.
 pub fn tables(view: View<'_>) -> Tables {
     let services = view.state.services.iter();
     let services =
         services.map(|(name, deployed)| (name.clone(), Arc::new(upstream(view, name, deployed, &[])))).collect();
-    let routes = Claims::new(view).settle(&services);
+    let routes = Claims::new(view).resolve(&services);
     assemble(view, services, routes)
 }
 
@@ -113,10 +113,10 @@ fn aliases(state: &State) -> BTreeMap<ServiceName, ServiceName> {
 /// The target of each exposed port. A service being removed keeps its ports until another service claims them.
 fn exposed(view: View<'_>) -> BTreeMap<ExposedPort, Exposed> {
     let mut exposed = BTreeMap::new();
-    let (staying, leaving): (Vec<_>, Vec<_>) =
+    let (active, terminating): (Vec<_>, Vec<_>) =
         view.state.services.iter().partition(|(_, deployed)| deployed.removal.is_none());
 
-    for (name, deployed) in staying.into_iter().chain(leaving) {
+    for (name, deployed) in active.into_iter().chain(terminating) {
         for (port, exposure) in &deployed.spec().expose {
             exposed.entry(*port).or_insert_with(|| Exposed::new(name.clone(), exposure.clone()));
         }
@@ -135,12 +135,12 @@ fn exposed(view: View<'_>) -> BTreeMap<ExposedPort, Exposed> {
 }
 
 /// The tables for this node, whose local replicas are reached directly.
-pub fn tables_of(view: View<'_>, tables: &Tables, node: NodeId) -> Tables {
-    let mut own = specialize(view, tables, node);
-    for upstream in own.services.values_mut() {
+pub fn tables_for_node(view: View<'_>, tables: &Tables, node: NodeId) -> Tables {
+    let mut node_tables = specialize(view, tables, node);
+    for upstream in node_tables.services.values_mut() {
         localize(view, upstream, node);
     }
-    own
+    node_tables
 }
 
 /// Gives the backends on this node their local addresses.
@@ -160,14 +160,12 @@ fn localize(view: View<'_>, upstream: &mut Arc<Upstream>, node: NodeId) {
 
 /// The tables for this node, except for the addresses of its local replicas.
 fn specialize(view: View<'_>, tables: &Tables, node: NodeId) -> Tables {
-    let mut own = tables.clone();
+    let mut node_tables = tables.clone();
     let hidden: Vec<NodeId> =
         view.state.nodes.keys().copied().filter(|other| view.is_hidden_from(*other, node)).collect();
-    let is_hidden =
-        |backend: &Backend| matches!(backend.reach, BackendLocation::Remote(other) if hidden.contains(&other));
 
-    for (name, shared) in &mut own.services {
-        if shared.replicas().any(is_hidden)
+    for (name, shared) in &mut node_tables.services {
+        if shared.replicas().any(|backend| is_on_any_node(backend, &hidden))
             && let Some(deployed) = view.state.services.get(name)
         {
             // Weights and the choice between revisions depend on the replicas that remain.
@@ -177,15 +175,20 @@ fn specialize(view: View<'_>, tables: &Tables, node: NodeId) -> Tables {
 
     let others =
         view.state.nodes.iter().filter(|(id, other)| **id != node && (!other.dead || stays_in_mesh(view, **id)));
-    own.mesh_peers = others.filter_map(|(id, _)| Some((*id, view.inventory.observed(*id)?.facts.mesh?))).collect();
-    own.overlay = view.state.overlay_of(node).map(Arc::new);
-    if let Some(ingress) = own.ingress.as_mut().filter(|ingress| ingress.settings.health_path.is_some())
+    node_tables.mesh_peers =
+        others.filter_map(|(id, _)| Some((*id, view.inventory.observed(*id)?.facts.mesh?))).collect();
+    node_tables.overlay = view.state.overlay_of(node).map(Arc::new);
+    if let Some(ingress) = node_tables.ingress.as_mut().filter(|ingress| ingress.settings.health_path.is_some())
         && view.state.nodes.get(&node).is_some_and(|node| node.availability != Availability::Serve)
     {
         Arc::make_mut(ingress).is_draining = true;
     }
 
-    own
+    node_tables
+}
+
+fn is_on_any_node(backend: &Backend, nodes: &[NodeId]) -> bool {
+    matches!(backend.reach, BackendLocation::Remote(node) if nodes.contains(&node))
 }
 
 /// Whether a dead node remains a peer of the others. While they reach it, its proxy needs their replicas. While it has
@@ -197,8 +200,8 @@ fn stays_in_mesh(view: View<'_>, node: NodeId) -> bool {
 /// Whether a container's address is in its node's subnet of its project, and therefore unique in the cluster.
 fn is_routed(state: &State, placement: &Placement, address: SocketAddr) -> bool {
     let IpAddr::V4(ip) = address.ip() else { return false };
-    let own = state.overlay.blocks.get(&placement.node).zip(state.overlay.projects.get(&placement.service.project));
-    own.is_some_and(|(block, index)| overlay::subnet(*block, *index).contains(&ip))
+    let subnet = state.overlay.blocks.get(&placement.node).zip(state.overlay.projects.get(&placement.service.project));
+    subnet.is_some_and(|(block, index)| overlay::subnet(*block, *index).contains(&ip))
 }
 
 fn certificates(state: &State) -> Certificates {

@@ -8,7 +8,8 @@
 //!
 //! With the strategy `binpack`, the node with the largest share of its resources reserved is chosen instead.
 //!
-//! A witness is not a candidate. A placed replica moves only if its node is declared dead or drained, or by `orca rebalance`.
+//! A witness (a server that only votes in Raft) is not a candidate. A placed replica moves only if its node is declared
+//! dead or drained, or by `orca rebalance`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,9 +17,9 @@ use orca_model::backup::VolumeName;
 use orca_model::command::step::Step;
 use orca_model::gpu::{GpuId, GpuShortage};
 use orca_model::id::{Label, NodeId, ServiceName};
-use orca_model::report::replica::{Engine, Observed, Phase};
+use orca_model::report::replica::{Engine, NodeReport, Phase};
 use orca_model::report::waiting::NodeRejection;
-use orca_model::resource::{Cpu, GpuRequest, Memory, Resources};
+use orca_model::resource::{Cpu, Memory, Resources};
 use orca_model::spec::{PlacementStrategy, Service, Source, VolumeSource};
 use orca_model::state::{Availability, Placement, PlacementState};
 use orca_model::volume::Location;
@@ -28,7 +29,7 @@ use crate::view::View;
 /// The implicit label of every node: its CPU architecture, as named in images.
 const ARCHITECTURE: &str = "arch";
 
-/// The least memory and CPU that a replica counts with in a node's load. Nothing is reserved by these.
+/// The minimum memory and CPU that a replica adds to a node's load. They affect only the ranking and are not reserved.
 const LOAD_MEMORY_MIN: Memory = Memory(512 << 20);
 const LOAD_CPU_MIN: Cpu = Cpu(500);
 /// Load is counted in millionths of a node's memory or CPU.
@@ -77,7 +78,7 @@ struct ReplicaCount {
 struct Rank {
     /// The availability of the node's engine is not known yet.
     is_engine_unknown: bool,
-    /// It lacks the label over whose values the replicas are spread.
+    /// The node lacks the label over whose values the replicas are spread.
     lacks_label: bool,
     /// Replicas with the same value of that label.
     same_label: u32,
@@ -115,16 +116,14 @@ impl<'a> Capacity<'a> {
             let mut missing = deployed.desired_replicas() as usize;
             let mut old = Vec::new();
             for (_, placement) in view.state.placements_of(name) {
-                let (Some(usage), Some((spec, stays))) = (nodes.get_mut(&placement.node), spec_of(view, placement))
-                else {
-                    continue;
-                };
+                let Some(usage) = nodes.get_mut(&placement.node) else { continue };
+                let Some((spec, stays)) = spec_of(view, placement) else { continue };
                 usage.reserve(name, spec, stays);
                 usage.gpus.extend(&placement.gpus);
                 match placement.state {
                     _ if stays => missing = missing.saturating_sub(1),
                     PlacementState::Serve => old.push((placement.node, usage.load_of(spec))),
-                    PlacementState::Once { .. } => usage.transient_load += usage.load_of(spec),
+                    PlacementState::RunOnce { .. } => usage.transient_load += usage.load_of(spec),
                     PlacementState::Prepare | PlacementState::Drain { .. } | PlacementState::Stop { .. } => {}
                 }
             }
@@ -142,8 +141,9 @@ impl<'a> Capacity<'a> {
     }
 
     /// Releases the capacity of this replica.
-    pub fn give_back(&mut self, placement: &'a Placement) {
-        if let (Some(usage), Some((spec, stays))) = (self.nodes.get_mut(&placement.node), spec_of(self.view, placement))
+    pub fn release_replica(&mut self, placement: &'a Placement) {
+        if let Some(usage) = self.nodes.get_mut(&placement.node)
+            && let Some((spec, stays)) = spec_of(self.view, placement)
         {
             usage.release(&placement.service, spec, stays);
             for gpu in &placement.gpus {
@@ -174,11 +174,11 @@ impl<'a> Capacity<'a> {
         name: &'a ServiceName,
         spec: &Service,
     ) -> Result<NodeId, BTreeMap<NodeId, NodeRejection>> {
-        let mut all = self.clone();
-        for count in all.nodes.values_mut().filter_map(|usage| usage.replicas.get_mut(name)) {
+        let mut all_revisions = self.clone();
+        for count in all_revisions.nodes.values_mut().filter_map(|usage| usage.replicas.get_mut(name)) {
             count.staying = count.all;
         }
-        let (_, node) = all.best_node(name, spec, None)?;
+        let (_, node) = all_revisions.best_node(name, spec, None)?;
         self.reserve_with_gpus(node, name, spec);
         Ok(node)
     }
@@ -191,8 +191,8 @@ impl<'a> Capacity<'a> {
         Ok(())
     }
 
-    /// Moves a replica that stays from this node to a better one, if there is one. Its memory and CPU remain reserved on
-    /// both, since it runs until its successor is ready.
+    /// Moves a replica that stays from this node to a better one, if there is one. Its memory and CPU remain reserved
+    /// on both, since it runs until its successor is ready.
     pub fn relocate(
         &mut self,
         name: &'a ServiceName,
@@ -203,13 +203,13 @@ impl<'a> Capacity<'a> {
         let observed = self.view.inventory.observed(from)?;
         self.nodes.get_mut(&from)?.uncount_replica(name, spec, true);
         let usage = &self.nodes[&from];
-        let present = usage.rank(observed, (name, spec), &self.spread(name, spec));
+        let current = usage.rank(observed, (name, spec), &self.spread(name, spec));
 
         // Without a margin, nodes of almost the same size would exchange replicas for no gain.
         let margin = usage.load_of(spec).div_ceil(2);
         let better = self.best_node(name, spec, Some(from)).ok().filter(|(rank, _)| {
-            let is_lighter = reason == RelocationReason::SpreadOrLoad && rank.load + margin <= present.load;
-            rank.spread() < present.spread() || rank.spread() == present.spread() && is_lighter
+            let has_lower_load = reason == RelocationReason::SpreadOrLoad && rank.load + margin <= current.load;
+            rank.spread() < current.spread() || rank.spread() == current.spread() && has_lower_load
         });
 
         match better {
@@ -262,14 +262,8 @@ impl<'a> Capacity<'a> {
     /// The nodes on which services of the project, present or removed, have written to a host directory that this one
     /// mounts. They are only preferred: the same path may be a separate directory on each node.
     fn nodes_of_host_paths(&self, name: &ServiceName, spec: &Service) -> BTreeSet<NodeId> {
-        let is_mounted = |location: &Location| {
-            spec.volumes.iter().any(
-                |volume| matches!((&volume.source, location), (VolumeSource::Host(own), Location::Host(path)) if own == path),
-            )
-        };
-
         let records = self.view.state.volumes.iter().filter(|(volume, record)| {
-            spec.replicas_max() <= 1 && is_mounted(&record.location) && volume.project == name.project
+            spec.replicas_max() <= 1 && mounts_host_path(spec, &record.location) && volume.project == name.project
         });
         records.map(|(_, record)| record.node).collect()
     }
@@ -280,9 +274,15 @@ impl<'a> Capacity<'a> {
         self.reserve(node, name, spec, gpus);
     }
 
-    /// Repeats the last reservation of a trial in which other replicas had released their capacity.
-    pub fn reserve_as(&mut self, trial: &Capacity<'a>, node: NodeId, name: &'a ServiceName, spec: &Service) {
-        self.reserve(node, name, spec, trial.assigned.clone());
+    /// Repeats the last reservation of `simulated`, a copy in which other replicas had released their capacity.
+    pub fn repeat_reservation(
+        &mut self,
+        simulated: &Capacity<'a>,
+        node: NodeId,
+        name: &'a ServiceName,
+        spec: &Service,
+    ) {
+        self.reserve(node, name, spec, simulated.assigned.clone());
     }
 
     /// The step that must follow the placement of the last reservation, if that has GPUs.
@@ -301,18 +301,22 @@ impl<'a> Capacity<'a> {
         let View { state, inventory, .. } = self.view;
         let observed = inventory.observed(node);
 
-        // A node that was declared dead still runs its old replicas when it returns, and their devices are not recorded.
+        // A node that was declared dead still runs its old replicas when it returns, and their devices are not
+        // recorded.
         let has_orphan = observed.into_iter().flat_map(|observed| &observed.replicas).any(|(id, report)| {
-            let record = || state.services.get(&report.service)?.revisions.get(&report.revision);
             !matches!(report.phase, Phase::Ended | Phase::Gone)
                 && !state.placements.contains_key(id)
-                && record().is_none_or(|record| record.spec.resources.gpu.is_some())
+                && state
+                    .services
+                    .get(&report.service)
+                    .and_then(|deployed| deployed.revisions.get(&report.revision))
+                    .is_none_or(|record| record.spec.resources.gpu.is_some())
         });
 
-        let is_free = |gpu: &GpuId| {
+        let installed = observed.map_or(&[][..], |observed| observed.facts.gpus.as_slice());
+        request.select(installed, |gpu: &GpuId| {
             !has_orphan && self.nodes.get(&node).is_some_and(|usage| usage.gpus.iter().all(|assigned| *assigned != gpu))
-        };
-        request.select(observed.map_or(&[][..], |observed| observed.facts.gpus.as_slice()), is_free)
+        })
     }
 
     fn reserve(&mut self, node: NodeId, name: &'a ServiceName, spec: &Service, gpus: Vec<&'a GpuId>) {
@@ -328,11 +332,13 @@ impl<'a> Capacity<'a> {
         }
     }
 
-    /// A successor was placed on this node: one old replica, on the same node if there is one, no longer counts as load.
+    /// A successor was placed on this node: one old replica, on the same node if there is one, no longer counts as
+    /// load.
     fn release_outgoing(&mut self, node: NodeId, name: &ServiceName) {
-        let has_outgoing =
-            |usage: &NodeUsage<'_>| usage.replicas.get(name).is_some_and(|count| count.outgoing_load > 0);
-        let holders = self.nodes.iter_mut().filter(|(_, usage)| has_outgoing(usage));
+        let holders = self
+            .nodes
+            .iter_mut()
+            .filter(|(_, usage)| usage.replicas.get(name).is_some_and(|count| count.outgoing_load > 0));
         let Some((_, usage)) = holders.min_by_key(|(id, _)| **id != node) else { return };
         let Some(count) = usage.replicas.get_mut(name) else { return };
 
@@ -346,21 +352,23 @@ impl<'a> Capacity<'a> {
     fn volume_nodes(&self, name: &ServiceName, spec: &Service) -> BTreeSet<NodeId> {
         let state = self.view.state;
         if state.has_volume_records() {
-            let is_new = |volume: &&Label| state.current_volume(&VolumeName::of(name, volume)).is_none();
-            let new = spec.named_volumes().filter(is_new).filter_map(|volume| {
+            let unrecorded =
+                spec.named_volumes().filter(|volume| state.current_volume(&VolumeName::of(name, volume)).is_none());
+            let new = unrecorded.filter_map(|volume| {
                 let planned = self.volumes.get(&(name.project.clone(), volume.clone())).copied();
                 planned.or_else(|| state.reader_of_volume(name, volume))
             });
             return state.mounted_volumes(name, spec).map(|(_, record)| record.node).chain(new).collect();
         }
 
-        let own = state.services.get(name).and_then(|deployed| deployed.home).filter(|_| spec.writes_named_volume());
+        let recorded =
+            state.services.get(name).and_then(|deployed| deployed.data_node).filter(|_| spec.writes_named_volume());
         let placed = spec.named_volumes().filter_map(|volume| {
             let new = self.volumes.get(&(name.project.clone(), volume.clone())).copied();
-            state.volume_home(&name.project, volume).or(new).or_else(|| state.reader_of_volume(name, volume))
+            state.node_of_volume(&name.project, volume).or(new).or_else(|| state.reader_of_volume(name, volume))
         });
 
-        own.into_iter().chain(placed).collect()
+        recorded.into_iter().chain(placed).collect()
     }
 
     /// How many replicas stay for each value of the label that they are spread over, if there is one.
@@ -374,6 +382,11 @@ impl<'a> Capacity<'a> {
         label_counts
     }
 
+    fn has_node_with_architecture(&self, architecture: &str) -> bool {
+        let mut reports = self.nodes.keys().filter_map(|node| self.view.inventory.observed(*node));
+        reports.any(|observed| observed.facts.architecture == architecture)
+    }
+
     /// The node's last report, if it can take the replica.
     fn check_node(
         &self,
@@ -381,26 +394,26 @@ impl<'a> Capacity<'a> {
         usage: &NodeUsage<'_>,
         (name, spec): (&ServiceName, &Service),
         volume_nodes: &BTreeSet<NodeId>,
-    ) -> Result<&'a Observed, NodeRejection> {
+    ) -> Result<&'a NodeReport, NodeRejection> {
         let View { state, inventory, now, .. } = self.view;
         let node = state.nodes.get(&id).filter(|node| !node.dead && !inventory.is_unreachable(id, now));
-        let (Some(node), Some(observed)) = (node, inventory.observed(id)) else {
-            return Err(NodeRejection::Unreachable);
-        };
+        let node = node.ok_or(NodeRejection::Unreachable)?;
+        let observed = inventory.observed(id).ok_or(NodeRejection::Unreachable)?;
+
         if let Some(pin) = &spec.placement.node
             && *pin != node.name
         {
             return Err(NodeRejection::Pinned { to: pin.clone() });
         }
 
-        if let Some(home) = volume_nodes.iter().find(|home| **home != id) {
-            return Err(NodeRejection::VolumeElsewhere { on: state.node_name(*home) });
+        if let Some(data_node) = volume_nodes.iter().find(|data_node| **data_node != id) {
+            return Err(NodeRejection::VolumeElsewhere { on: state.node_name(*data_node) });
         }
 
         let deployed = state.services.get(name);
         match node.availability {
             Availability::Serve => {}
-            // A move off this node has failed, and its services return to their data.
+            // A volume move off this node has failed, and its services return to their data.
             Availability::Drain | Availability::Leave
                 if volume_nodes.contains(&id) && state.is_stopped_for_move(name) => {}
             Availability::Drain | Availability::Leave => return Err(NodeRejection::Drained),
@@ -417,11 +430,15 @@ impl<'a> Capacity<'a> {
             }
         }
 
-        if let (Engine::Unreachable { reason }, false) = (&observed.facts.containers, spec.is_module()) {
+        if let Engine::Unreachable { reason } = &observed.facts.containers
+            && !spec.is_module()
+        {
             return Err(NodeRejection::NoEngine { reason: reason.clone() });
         }
 
-        if let (Source::Image(image), Some(deployed)) = (&spec.source, deployed) {
+        if let Source::Image(image) = &spec.source
+            && let Some(deployed) = deployed
+        {
             // Two revisions can have different images of one name.
             let record = deployed.target_and_fallback_records().find(|record| record.spec == *spec);
             let record = record
@@ -430,11 +447,9 @@ impl<'a> Capacity<'a> {
             if let Some(local) = &record.local {
                 let required = &local.architecture;
                 let actual = &observed.facts.architecture;
-                let is_suitable = |node: &NodeId| {
-                    inventory.observed(*node).is_some_and(|other| other.facts.architecture == *required)
-                };
-                // Without a suitable node, the replica is placed and fails immediately, instead of waiting for capacity.
-                if actual != required && self.nodes.keys().any(is_suitable) {
+                // Without a suitable node, the replica is placed and fails immediately, instead of waiting for
+                // capacity.
+                if actual != required && self.has_node_with_architecture(required) {
                     return Err(NodeRejection::Architecture { required: required.clone(), has: actual.clone() });
                 }
             } else if !record.built_on.is_empty() && !record.built_on.contains(&id) {
@@ -464,6 +479,16 @@ impl<'a> Capacity<'a> {
     }
 }
 
+fn mounts_host_path(spec: &Service, location: &Location) -> bool {
+    let Location::Host(path) = location else { return false };
+    spec.volumes.iter().any(|volume| matches!(&volume.source, VolumeSource::Host(mounted) if mounted == path))
+}
+
+/// The share of a total that is not reserved, in units of [`LOAD_SCALE`].
+fn unreserved_share(reserved: u64, total: u64) -> u64 {
+    share(total.saturating_sub(reserved), total)
+}
+
 /// A part of a total, in units of [`LOAD_SCALE`]. An unknown total counts as fully used by any part.
 fn share(part: u64, total: u64) -> u64 {
     let total = total.max(1);
@@ -472,10 +497,10 @@ fn share(part: u64, total: u64) -> u64 {
 }
 
 /// The value of a node's label.
-fn label<'a>(observed: &'a Observed, key: &str) -> Option<&'a str> {
-    let architecture =
-        || Some(observed.facts.architecture.as_str()).filter(|known| key == ARCHITECTURE && !known.is_empty());
-    observed.facts.labels.get(key).map(String::as_str).or_else(architecture)
+fn label<'a>(observed: &'a NodeReport, key: &str) -> Option<&'a str> {
+    let architecture = observed.facts.architecture.as_str();
+    let implicit = (key == ARCHITECTURE && !architecture.is_empty()).then_some(architecture);
+    observed.facts.labels.get(key).map(String::as_str).or(implicit)
 }
 
 impl<'a> NodeUsage<'a> {
@@ -495,22 +520,22 @@ impl<'a> NodeUsage<'a> {
 
     /// The shares of this node's memory, CPU and GPUs that stay unreserved with one more replica. GPUs count only for a
     /// replica that needs some.
-    fn unreserved_with(&self, observed: &Observed, spec: &Service) -> u64 {
+    fn unreserved_with(&self, observed: &NodeReport, spec: &Service) -> u64 {
         let Resources { memory, cpu, gpu } = spec.resources;
-        let unreserved = |reserved: u64, total: u64| share(total.saturating_sub(reserved), total);
         let (Memory(memory_total), Cpu(cpu_total)) = self.capacity;
-        let gpus = |request: GpuRequest| {
-            unreserved(self.gpus.len() as u64 + u64::from(request.count), observed.facts.gpus.len() as u64)
-        };
-        unreserved(self.memory + memory.map_or(0, |memory| memory.0), memory_total)
-            + unreserved(self.cpu + cpu.map_or(0, |cpu| u64::from(cpu.0)), cpu_total.into())
-            + gpu.map_or(0, gpus)
+
+        let memory_share = unreserved_share(self.memory + memory.map_or(0, |memory| memory.0), memory_total);
+        let cpu_share = unreserved_share(self.cpu + cpu.map_or(0, |cpu| u64::from(cpu.0)), cpu_total.into());
+        let gpu_share = gpu.map_or(0, |request| {
+            unreserved_share(self.gpus.len() as u64 + u64::from(request.count), observed.facts.gpus.len() as u64)
+        });
+        memory_share + cpu_share + gpu_share
     }
 
     /// Ranks this node for one more replica of this service. `label_counts` is the result of [`Capacity::spread`].
     fn rank<'s>(
         &self,
-        observed: &'s Observed,
+        observed: &'s NodeReport,
         (name, spec): (&ServiceName, &Service),
         label_counts: &BTreeMap<Option<&'s str>, u32>,
     ) -> Rank {
@@ -559,12 +584,12 @@ impl<'a> NodeUsage<'a> {
     }
 }
 
-/// A replica's specification, and whether the replica stays.
+/// A replica's specification, and whether the replica stays: it has the target template and is not terminating.
 fn spec_of<'a>(view: View<'a>, placement: &Placement) -> Option<(&'a Service, bool)> {
     let deployed = view.state.services.get(&placement.service)?;
     let stays = match placement.state {
         PlacementState::Serve | PlacementState::Prepare => placement.revision == deployed.template(),
-        PlacementState::Drain { .. } | PlacementState::Stop { .. } | PlacementState::Once { .. } => false,
+        PlacementState::Drain { .. } | PlacementState::Stop { .. } | PlacementState::RunOnce { .. } => false,
     };
     deployed.revisions.get(&placement.revision).map(|record| (&record.spec, stays))
 }

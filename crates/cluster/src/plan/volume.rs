@@ -1,5 +1,8 @@
-//! Keeps volume records in line with the nodes' reports: adopts data that has no record, notes missing volumes, and expires
-//! retained copies. These steps precede all others, so a service is always planned from records that cover its data.
+//! Keeps volume records in line with the nodes' reports: adopts data that has no record, notes missing volumes, and
+//! expires retained copies. These steps precede all others, so a service is always planned from records that cover its
+//! data.
+//!
+//! An *image volume* is an anonymous volume that the image declares with `VOLUME`.
 
 use std::collections::BTreeMap;
 
@@ -8,7 +11,7 @@ use orca_model::command::step::Step;
 use orca_model::id::{NodeId, ReplicaId, Revision, ServiceName};
 use orca_model::spec::Service;
 use orca_model::state::attempt::AttemptPurpose;
-use orca_model::state::{Availability, Deployed, Placement, PlacementState, State};
+use orca_model::state::{Availability, DeployedService, Placement, PlacementState, State};
 use orca_model::volume::scan::{Content, Leftover, Presence, VolumeReport};
 use orca_model::volume::step::VolumeStep;
 use orca_model::volume::{Location, RetainedReason, VolumeKind, VolumeRecord, VolumeStatus};
@@ -23,23 +26,23 @@ pub fn next(view: View<'_>) -> Vec<Step> {
 
     let mut steps = BTreeMap::new();
     let record_steps = view.state.volumes.iter().filter_map(|(name, record)| {
-        Some((name.clone(), current_step(view, name, record).or_else(|| retained_step(view, record))?))
+        Some((name.clone(), status_step(view, name, record).or_else(|| retained_copy_step(view, record))?))
     });
     let adoption_steps = view.state.services.iter().flat_map(|(name, deployed)| adoptions(view, name, deployed));
-    let reports = || view.state.nodes.keys().filter_map(|node| Some((*node, fresh_report(view, *node)?)));
-    let leftover_steps = reports().flat_map(|(node, report)| {
+    let reports = view.state.nodes.keys().filter_map(|node| Some((*node, current_report(view, *node)?)));
+    let leftover_steps = reports.clone().flat_map(|(node, report)| {
         report.leftovers.iter().filter_map(move |leftover| leftover_step(view.state, node, leftover))
     });
-    let unrecorded_steps = reports().flat_map(|(node, report)| {
+    let unrecorded_steps = reports.flat_map(|(node, report)| {
         report.unrecorded.iter().filter_map(move |reported| {
             // A node derives the name from the Docker volume, which a rename does not change.
-            let location = Location::named(reported);
+            let location = Location::of_named_volume(reported);
             let name = view.state.volume_at(&location).unwrap_or(reported);
             Some((name.clone(), unrecorded_step(view.state, node, name, location)?))
         })
     });
 
-    // One service at a time gets its records from one node: a later plan sees where the first ones are.
+    // A service's volumes must be on one node, so one plan adopts them only from the first node that reports any.
     let mut adopted_on: BTreeMap<_, NodeId> = BTreeMap::new();
     for (volume, step) in record_steps.chain(adoption_steps).chain(leftover_steps).chain(unrecorded_steps) {
         if let VolumeStep::Adopt { kind, node, .. } = &step
@@ -59,18 +62,18 @@ pub(crate) fn report(view: View<'_>, node: NodeId) -> Option<&VolumeReport> {
     view.inventory.observed(node).map(|observed| &observed.volumes)
 }
 
-fn fresh_report(view: View<'_>, node: NodeId) -> Option<&VolumeReport> {
+fn current_report(view: View<'_>, node: NodeId) -> Option<&VolumeReport> {
     report(view, node).filter(|_| !view.inventory.is_unreachable(node, view.now))
 }
 
 /// Whether the node has yet to report the data that this replica has, or has left behind.
-pub(crate) fn is_unscanned(view: View<'_>, node: NodeId, replica: ReplicaId) -> bool {
+pub(crate) fn awaits_volume_scan(view: View<'_>, node: NodeId, replica: ReplicaId) -> bool {
     view.state.has_volume_records() && report(view, node).is_some_and(|report| report.unscanned.contains(&replica))
 }
 
-fn current_step(view: View<'_>, name: &VolumeName, record: &VolumeRecord) -> Option<VolumeStep> {
+fn status_step(view: View<'_>, name: &VolumeName, record: &VolumeRecord) -> Option<VolumeStep> {
     let state = view.state;
-    let presence = fresh_report(view, record.node).and_then(|report| report.presence(&record.copy_desired_state()));
+    let presence = current_report(view, record.node).and_then(|report| report.presence(&record.copy_desired_state()));
     let is_host = matches!(record.location, Location::Host(_));
 
     match (record.status, presence) {
@@ -81,13 +84,9 @@ fn current_step(view: View<'_>, name: &VolumeName, record: &VolumeRecord) -> Opt
             (is_deleted && !is_mounted(state, name)).then_some(VolumeStep::Forget)
         }
         (VolumeStatus::New | VolumeStatus::Missing, Some(Presence::Present)) => Some(VolumeStep::Found),
-        (VolumeStatus::Ready, Some(Presence::Absent)) if is_superfluous(state, name, record) => {
-            Some(VolumeStep::Forget)
-        }
+        (VolumeStatus::Ready, Some(Presence::Absent)) if is_unused(state, name, record) => Some(VolumeStep::Forget),
         (VolumeStatus::Ready, Some(Presence::Absent)) => Some(VolumeStep::Missing),
-        (VolumeStatus::Missing | VolumeStatus::Lost, _) => {
-            is_superfluous(state, name, record).then_some(VolumeStep::Forget)
-        }
+        (VolumeStatus::Missing | VolumeStatus::Lost, _) => is_unused(state, name, record).then_some(VolumeStep::Forget),
         (VolumeStatus::Ready, _) => is_released(view, name, record).then_some(VolumeStep::Release),
         (VolumeStatus::New, _) => None,
     }
@@ -101,7 +100,7 @@ fn is_mounted(state: &State, volume: &VolumeName) -> bool {
             state.services.get(&placement.service).and_then(|deployed| deployed.revisions.get(&placement.revision));
         may_start
             && revision.is_some_and(|record| {
-                state.mounted_volumes(&placement.service, &record.spec).any(|(own, _)| own == volume)
+                state.mounted_volumes(&placement.service, &record.spec).any(|(mounted, _)| mounted == volume)
             })
     })
 }
@@ -111,7 +110,7 @@ fn settled_owner<'a>(
     state: &'a State,
     name: &VolumeName,
     record: &VolumeRecord,
-) -> Option<(ServiceName, &'a Deployed)> {
+) -> Option<(ServiceName, &'a DeployedService)> {
     let service = ServiceName::new(name.project.clone(), record.kind.service()?.clone());
     let deployed =
         state.services.get(&service).filter(|deployed| deployed.rollout.is_none() && deployed.removal.is_none())?;
@@ -119,38 +118,37 @@ fn settled_owner<'a>(
 }
 
 /// Whether the service of an image or host volume no longer uses it.
-fn is_superfluous(state: &State, name: &VolumeName, record: &VolumeRecord) -> bool {
+fn is_unused(state: &State, name: &VolumeName, record: &VolumeRecord) -> bool {
     settled_owner(state, name, record).is_some_and(|(service, deployed)| {
-        state.detected_volumes(&service, deployed.spec()).all(|(own, _)| own != name)
+        state.detected_volumes(&service, deployed.spec()).all(|(mounted, _)| mounted != name)
     })
 }
 
-/// Whether an image volume was released by scaling or by a declaration, and its last replica is gone. One that another
-/// mount hides stays until a user deletes it.
+/// Whether an image volume is no longer kept, because its service now has several replicas or declares the path
+/// ephemeral, and no replica still uses it. A volume that another mount hides is kept until a user deletes it.
 fn is_released(view: View<'_>, name: &VolumeName, record: &VolumeRecord) -> bool {
-    let (VolumeKind::Image { path, .. }, Some((service, deployed))) =
-        (&record.kind, settled_owner(view.state, name, record))
-    else {
-        return false;
-    };
-    let spec = deployed.spec();
-    let may_use = |(id, placement): (ReplicaId, &Placement)| {
-        placement.node == record.node
-            && fresh_report(view, record.node).is_none_or(|report| {
-                report.unscanned.contains(&id)
-                    || report.paths_of(id).any(|(_, found)| found.location == record.location)
-            })
-    };
+    let VolumeKind::Image { path, .. } = &record.kind else { return false };
+    let Some((service, deployed)) = settled_owner(view.state, name, record) else { return false };
 
+    let spec = deployed.spec();
     (spec.replicas_max() > 1 || spec.container.ephemeral_paths.contains(path))
-        && !view.state.placements_of(&service).any(may_use)
+        && !view.state.placements_of(&service).any(|(id, placement)| may_use_volume(view, id, placement, record))
 }
 
-fn retained_step(view: View<'_>, record: &VolumeRecord) -> Option<VolumeStep> {
+/// Whether a replica uses this volume, or its node has not reported otherwise.
+fn may_use_volume(view: View<'_>, id: ReplicaId, placement: &Placement, record: &VolumeRecord) -> bool {
+    placement.node == record.node
+        && current_report(view, record.node).is_none_or(|report| {
+            report.unscanned.contains(&id)
+                || report.paths_of(id).any(|(_, scanned)| scanned.location == record.location)
+        })
+}
+
+fn retained_copy_step(view: View<'_>, record: &VolumeRecord) -> Option<VolumeStep> {
     record.retained.iter().find_map(|copy| {
         let node = copy.node;
         let location = copy.location.clone();
-        let presence = fresh_report(view, node).and_then(|report| report.presence(&copy.desired(record.id)));
+        let presence = current_report(view, node).and_then(|report| report.presence(&copy.desired(record.id)));
         let is_unreachable = matches!(location, Location::Host(_)) || !view.state.nodes.contains_key(&node);
         if presence == Some(&Presence::Absent) || copy.deleting && is_unreachable {
             return Some(VolumeStep::ForgetCopy { node, location });
@@ -161,37 +159,37 @@ fn retained_step(view: View<'_>, record: &VolumeRecord) -> Option<VolumeStep> {
 }
 
 /// The steps that create records for the data of a service's only replica.
-fn adoptions(view: View<'_>, name: &ServiceName, deployed: &Deployed) -> Vec<(VolumeName, VolumeStep)> {
+fn adoptions(view: View<'_>, name: &ServiceName, deployed: &DeployedService) -> Vec<(VolumeName, VolumeStep)> {
     let state = view.state;
     let spec = deployed.spec();
     if spec.replicas_max() > 1 || deployed.removal.is_some_and(|removal| removal.volumes) {
         return Vec::new();
     }
 
-    let is_source = source_of_data(state, name, deployed);
+    let is_source = data_source_filter(state, name, deployed);
     for (id, placement) in state.placements_of(name).filter(|(id, placement)| is_source(*id, placement)) {
-        let Some(report) = fresh_report(view, placement.node) else { continue };
-        let mut data = report.paths_of(id).filter(|(_, found)| found.content == Content::Data).peekable();
+        let Some(report) = current_report(view, placement.node) else { continue };
+        let mut data = report.paths_of(id).filter(|(_, scanned)| scanned.content == Content::Data).peekable();
         if data.peek().is_none() || !may_adopt_on(state, name, spec, placement.node) {
             continue;
         }
-        let adopt = data.filter_map(|(path, found)| {
+        let adopt = data.filter_map(|(path, scanned)| {
             let service = name.service.clone();
             let path = path.clone();
-            let (volume, kind) = match &found.location {
+            let (volume, kind) = match &scanned.location {
                 Location::Docker(_) if spec.keeps_image_path(&path) => {
-                    (VolumeName::of_image(name, &path), VolumeKind::Image { service, path })
+                    (VolumeName::of_image_path(name, &path), VolumeKind::Image { service, path })
                 }
-                Location::Host(host) if spec.exclusive_host_paths().any(|own| own == host) => {
-                    (VolumeName::of_host(name, host), VolumeKind::Host { service, path })
+                Location::Host(host) if spec.exclusive_host_paths().any(|mounted| mounted == host) => {
+                    (VolumeName::of_host_path(name, host), VolumeKind::Host { service, path })
                 }
                 Location::Docker(_) | Location::Host(_) => return None,
             };
-            let is_free = state.volumes.get(&volume).is_none_or(|record| {
-                record.status == VolumeStatus::Absent && !record.has_copy(placement.node, &found.location)
+            let is_unrecorded = state.volumes.get(&volume).is_none_or(|record| {
+                record.status == VolumeStatus::Absent && !record.has_copy(placement.node, &scanned.location)
             });
-            is_free
-                .then(|| (volume, VolumeStep::Adopt { kind, node: placement.node, location: found.location.clone() }))
+            is_unrecorded
+                .then(|| (volume, VolumeStep::Adopt { kind, node: placement.node, location: scanned.location.clone() }))
         });
         // The records of one service come from one replica.
         return adopt.collect();
@@ -200,12 +198,12 @@ fn adoptions(view: View<'_>, name: &ServiceName, deployed: &Deployed) -> Vec<(Vo
     Vec::new()
 }
 
-/// Selects the containers whose data is the service's: the serving replicas of the oldest revision, since a newer one may
-/// never become ready. Without any, those that have run as the service.
-fn source_of_data<'a>(
+/// Selects the containers whose data is the service's: the serving replicas of the oldest revision, since a newer one
+/// may never become ready. Without any, those that have run as the service.
+fn data_source_filter<'a>(
     state: &State,
     name: &ServiceName,
-    deployed: &'a Deployed,
+    deployed: &'a DeployedService,
 ) -> impl Fn(ReplicaId, &Placement) -> bool + use<'a> {
     let mut placements = state.placements_of(name).map(|(_, placement)| placement);
     let oldest =
@@ -214,7 +212,7 @@ fn source_of_data<'a>(
     move |id, placement| match placement.state {
         PlacementState::Serve => Some(placement.revision) == oldest,
         PlacementState::Prepare => false,
-        PlacementState::Drain { .. } | PlacementState::Stop { .. } | PlacementState::Once { .. } => {
+        PlacementState::Drain { .. } | PlacementState::Stop { .. } | PlacementState::RunOnce { .. } => {
             let is_command = deployed
                 .attempts
                 .of(id)
@@ -231,7 +229,7 @@ fn may_adopt_on(state: &State, name: &ServiceName, spec: &Service, node: NodeId)
 
 fn leftover_step(state: &State, node: NodeId, leftover: &Leftover) -> Option<(VolumeName, VolumeStep)> {
     let Leftover { replica: _, service, path, location } = leftover;
-    let volume = VolumeName::of_image(service, path);
+    let volume = VolumeName::of_image_path(service, path);
     let record = state.volumes.get(&volume);
     if record.is_some_and(|record| record.has_copy(node, location)) {
         return None;
@@ -259,7 +257,7 @@ fn leftover_step(state: &State, node: NodeId, leftover: &Leftover) -> Option<(Vo
     Some((volume, step))
 }
 
-/// Whether the machine of a lost volume is a node again, before any other copy has replaced the volume.
+/// Whether the machine of a lost volume has rejoined the cluster, before any other copy has replaced the volume.
 fn has_returned(record: &VolumeRecord, location: &Location) -> bool {
     record.status == VolumeStatus::Lost && record.location == *location
 }
@@ -282,7 +280,7 @@ fn mounts_named_volume(state: &State, placement: &Placement, volume: &VolumeName
     let revision =
         state.services.get(&placement.service).and_then(|deployed| deployed.revisions.get(&placement.revision));
     placement.service.project == volume.project
-        && revision.is_some_and(|record| record.spec.named_volumes().any(|own| *own == volume.volume))
+        && revision.is_some_and(|record| record.spec.named_volumes().any(|mounted| *mounted == volume.volume))
 }
 
 /// The replicas on a node that it must scan again before they are replaced; see
@@ -293,7 +291,7 @@ pub(crate) fn rescans(view: View<'_>, node: NodeId) -> BTreeMap<ReplicaId, Revis
         let placement = view.state.placements.get(id)?;
         let deployed = view.state.services.get(&placement.service)?;
         let is_due = is_being_replaced(view.state, *id, placement, deployed)
-            && may_get_data(view.state, report, *id, placement, deployed);
+            && may_acquire_data(view.state, report, *id, placement, deployed);
         is_due.then_some((*id, deployed.target))
     });
 
@@ -301,7 +299,7 @@ pub(crate) fn rescans(view: View<'_>, node: NodeId) -> BTreeMap<ReplicaId, Revis
 }
 
 /// The node whose scan decides how the one replica of this service is replaced, if that scan is outstanding.
-pub(crate) fn awaited_scan(view: View<'_>, name: &ServiceName, deployed: &Deployed) -> Option<NodeId> {
+pub(crate) fn awaited_scan(view: View<'_>, name: &ServiceName, deployed: &DeployedService) -> Option<NodeId> {
     let state = view.state;
     state.placements_of(name).find_map(|(id, placement)| {
         let is_alive = state.nodes.get(&placement.node).is_some_and(|node| !node.dead);
@@ -309,7 +307,7 @@ pub(crate) fn awaited_scan(view: View<'_>, name: &ServiceName, deployed: &Deploy
             && is_being_replaced(state, id, placement, deployed)
             && report(view, placement.node).is_none_or(|report| {
                 report.unscanned.contains(&id)
-                    || may_get_data(state, report, id, placement, deployed)
+                    || may_acquire_data(state, report, id, placement, deployed)
                         && report.rescan.get(&id) != Some(&deployed.target)
             });
         is_awaited.then_some(placement.node)
@@ -317,61 +315,69 @@ pub(crate) fn awaited_scan(view: View<'_>, name: &ServiceName, deployed: &Deploy
 }
 
 /// Whether this is a serving container of a one-replica service that a rollout, a drain or a rebalance replaces.
-fn is_being_replaced(state: &State, id: ReplicaId, placement: &Placement, deployed: &Deployed) -> bool {
-    let is_drained = || state.nodes.get(&placement.node).is_some_and(|node| node.availability != Availability::Serve);
-    let moves = || state.moves.get(&placement.service).into_iter().flatten();
+fn is_being_replaced(state: &State, id: ReplicaId, placement: &Placement, deployed: &DeployedService) -> bool {
     state.has_volume_records()
         && placement.state == PlacementState::Serve
         && deployed.desired_replicas() == 1
         && !deployed.spec().is_module()
         && (placement.revision != deployed.template()
-            || is_drained()
-            || moves().any(|planned_move| planned_move.replica == id && planned_move.is_open()))
+            || state.nodes.get(&placement.node).is_some_and(|node| node.availability != Availability::Serve)
+            || state
+                .moves
+                .get(&placement.service)
+                .into_iter()
+                .flatten()
+                .any(|planned_move| planned_move.replica == id && planned_move.is_open()))
 }
 
 /// Whether a replica has an image volume that would be adopted if it had a file.
-fn may_get_data(
+fn may_acquire_data(
     state: &State,
     report: &VolumeReport,
     id: ReplicaId,
     placement: &Placement,
-    deployed: &Deployed,
+    deployed: &DeployedService,
 ) -> bool {
     report.image_paths_of(id).any(|(path, _)| {
         deployed.spec().keeps_image_path(path)
-            && state.current_volume(&VolumeName::of_image(&placement.service, path)).is_none()
+            && state.current_volume(&VolumeName::of_image_path(&placement.service, path)).is_none()
     })
 }
 
-/// Whether a replica is not on the current copies of its service's volumes: it was placed before another replica's data was
-/// adopted.
+/// Whether a replica is not on the current copies of its service's volumes: it was placed before another replica's data
+/// was adopted.
 pub(crate) fn lacks_data(view: View<'_>, id: ReplicaId, placement: &Placement, target: &Service) -> bool {
     let report = report(view, placement.node).filter(|report| !report.unscanned.contains(&id));
     view.state.detected_volumes(&placement.service, target).any(|(_, record)| {
         let mut paths = report.into_iter().flat_map(|report| report.image_paths_of(id));
         // A prepared container is recreated by its node if its mounts have changed.
         let has_other_location = placement.state == PlacementState::Serve
-            && paths
-                .any(|(path, found)| record.kind.path() == Some(path.as_str()) && found.location != record.location);
+            && paths.any(|(path, scanned)| {
+                record.kind.path() == Some(path.as_str()) && scanned.location != record.location
+            });
         record.node != placement.node || has_other_location
     })
 }
 
 /// Whether an old container may write to a host path of the target, and no node has reported that the path is not a
 /// directory. A host directory holds data before its first report, so it cannot wait for a record.
-pub(crate) fn may_share_host_directory(view: View<'_>, name: &ServiceName, deployed: &Deployed) -> bool {
+pub(crate) fn may_share_host_directory(view: View<'_>, name: &ServiceName, deployed: &DeployedService) -> bool {
     let state = view.state;
-    let is_mounted = |host: &String| {
-        let old = state.placements_of(name).filter(|(_, placement)| {
-            placement.revision != deployed.template()
-                || !matches!(placement.state, PlacementState::Serve | PlacementState::Prepare)
-        });
-        let mut specs = old.filter_map(|(_, placement)| deployed.revisions.get(&placement.revision));
-        specs.any(|old| old.spec.written_host_paths().any(|own| own == host))
-    };
-
     state.has_volume_records()
-        && deployed.spec().exclusive_host_paths().any(|host| is_mounted(host) && may_be_directory(view, name, host))
+        && deployed
+            .spec()
+            .exclusive_host_paths()
+            .any(|host| is_written_by_old_container(state, name, deployed, host) && may_be_directory(view, name, host))
+}
+
+/// Whether a container that is not a replica of the target mounts this host path for writing.
+fn is_written_by_old_container(state: &State, name: &ServiceName, deployed: &DeployedService, host: &str) -> bool {
+    let old = state.placements_of(name).filter(|(_, placement)| {
+        placement.revision != deployed.template()
+            || !matches!(placement.state, PlacementState::Serve | PlacementState::Prepare)
+    });
+    let mut records = old.filter_map(|(_, placement)| deployed.revisions.get(&placement.revision));
+    records.any(|record| record.spec.written_host_paths().any(|mounted| mounted == host))
 }
 
 /// Whether no node has reported that this host path of the service is not a directory.
@@ -380,22 +386,22 @@ fn may_be_directory(view: View<'_>, name: &ServiceName, host: &str) -> bool {
     let mut reported = view.state.placements_of(name).flat_map(|(id, placement)| {
         report(view, placement.node).into_iter().flat_map(move |report| report.paths_of(id))
     });
-    !reported.any(|(_, found)| found.location == location && found.content == Content::NotDirectory)
+    !reported.any(|(_, scanned)| scanned.location == location && scanned.content == Content::NotDirectory)
 }
 
-/// The records that `orca rm --volumes` deletes with this service. A preview also takes along volumes that its services no
-/// longer mount.
-pub(crate) fn erased_with<'a>(
+/// The records that `orca rm --volumes` deletes with this service. For a preview, this includes volumes that its
+/// services no longer mount.
+pub(crate) fn volumes_deleted_with<'a>(
     state: &'a State,
     name: &'a ServiceName,
-    deployed: &'a Deployed,
+    deployed: &'a DeployedService,
 ) -> impl Iterator<Item = (&'a VolumeName, &'a VolumeRecord)> {
     let is_preview = state.previews.contains_key(&name.project);
     let named = state.volumes.iter().filter(move |(volume, record)| {
-        let is_own = deployed.spec().named_volumes().any(|own| *own == volume.volume);
+        let is_declared = deployed.spec().named_volumes().any(|mounted| *mounted == volume.volume);
         volume.project == name.project
             && record.kind == VolumeKind::Named
-            && (is_own || is_preview && state.services_using(volume).is_empty())
+            && (is_declared || is_preview && state.services_using(volume).is_empty())
             && !state.is_volume_shared(name, &volume.volume)
     });
 

@@ -1,4 +1,4 @@
-//! Which volumes move together, and whether a node can run their services.
+//! Decides which volumes move to another node together, and whether a node can run their services.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -21,18 +21,18 @@ pub enum VolumeMoveBlocker {
     NoVolume(VolumeName),
     #[error("{volume} is the host directory {path} on {node}, and Orca does not move host directories")]
     HostDirectory { volume: VolumeName, path: String, node: String },
-    #[error("volume {volume} has no data to move: {}", without_data(*.status))]
+    #[error("volume {volume} has no data to move: {}", no_data_reason(*.status))]
     NoData { volume: VolumeName, status: VolumeStatus },
     #[error("{one} and {other} are used together but are on different nodes")]
     Scattered { one: VolumeName, other: VolumeName },
     #[error("the data is on {0}, which is unreachable")]
     SourceUnreachable(String),
     #[error(transparent)]
-    Target(#[from] Unsuitable),
+    Target(#[from] UnsuitableTarget),
     #[error(
         "no other node can take {volume}{}", .reasons.iter().map(|reason| format!("; {reason}")).collect::<String>()
     )]
-    NoTarget { volume: VolumeName, reasons: Vec<Unsuitable> },
+    NoTarget { volume: VolumeName, reasons: Vec<UnsuitableTarget> },
 }
 
 /// Why a node cannot take a group of volumes.
@@ -40,13 +40,13 @@ pub enum VolumeMoveBlocker {
 #[error(
     "{node} cannot take {}: {reason}", .service.as_ref().map_or_else(|| "the volumes".to_owned(), ToString::to_string)
 )]
-pub struct Unsuitable {
+pub struct UnsuitableTarget {
     pub node: String,
     pub service: Option<ServiceName>,
     pub reason: NodeRejection,
 }
 
-fn without_data(status: VolumeStatus) -> &'static str {
+fn no_data_reason(status: VolumeStatus) -> &'static str {
     match status {
         VolumeStatus::New => "its node has not created it yet",
         VolumeStatus::Missing => "it no longer exists on its node",
@@ -69,7 +69,9 @@ pub fn plan(view: View<'_>, volume: &VolumeName, to: Option<NodeId>) -> Result<M
         if record.node != from {
             return Err(VolumeMoveBlocker::Scattered { one: volume.clone(), other: name.clone() });
         }
-        if let (Location::Host(path), true) = (&record.location, to != Some(from)) {
+        if let Location::Host(path) = &record.location
+            && to != Some(from)
+        {
             let node = state.node_name(from);
             return Err(VolumeMoveBlocker::HostDirectory { volume: name.clone(), path: path.clone(), node });
         }
@@ -91,7 +93,7 @@ fn is_reachable(view: View<'_>, node: NodeId) -> bool {
     view.state.nodes.get(&node).is_some_and(|record| !record.dead) && !view.inventory.is_unreachable(node, view.now)
 }
 
-fn choose_target(view: View<'_>, group: &VolumeGroup, from: NodeId) -> Result<NodeId, Vec<Unsuitable>> {
+fn choose_target(view: View<'_>, group: &VolumeGroup, from: NodeId) -> Result<NodeId, Vec<UnsuitableTarget>> {
     let capacity = Capacity::without_transient_load(view);
     let mut nodes: Vec<NodeId> = view.state.nodes.keys().copied().filter(|node| *node != from).collect();
     nodes.sort_by_key(|node| capacity.load(*node));
@@ -108,8 +110,8 @@ fn choose_target(view: View<'_>, group: &VolumeGroup, from: NodeId) -> Result<No
 }
 
 /// Whether the scheduler would place all services of the group on the node, if their volumes were there.
-pub fn check_target(view: View<'_>, group: &VolumeGroup, to: NodeId) -> Result<(), Unsuitable> {
-    let unsuitable = |service: Option<&ServiceName>, reason| Unsuitable {
+pub fn check_target(view: View<'_>, group: &VolumeGroup, to: NodeId) -> Result<(), UnsuitableTarget> {
+    let unsuitable = |service: Option<&ServiceName>, reason| UnsuitableTarget {
         node: view.state.node_name(to),
         service: service.cloned(),
         reason,
@@ -127,6 +129,7 @@ pub fn check_target(view: View<'_>, group: &VolumeGroup, to: NodeId) -> Result<(
         return Err(unsuitable(None, NodeRejection::Drained));
     }
 
+    // Simulate the state after the move.
     let mut moved = view.state.clone();
     for volume in &group.volumes {
         if let Some(record) = moved.volumes.get_mut(volume) {
@@ -140,7 +143,7 @@ pub fn check_target(view: View<'_>, group: &VolumeGroup, to: NodeId) -> Result<(
             moved.placements.remove(&replica);
         }
         if let Some(deployed) = moved.services.get_mut(service) {
-            deployed.home = deployed.home.map(|_| to);
+            deployed.data_node = deployed.data_node.map(|_| to);
         }
     }
 

@@ -31,7 +31,7 @@ pub struct Member {
     /// The number of entries in the leader's log that it lacks.
     pub behind: u64,
     /// The time since its last response to the leader.
-    pub silent: Duration,
+    pub since_last_response: Duration,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -43,36 +43,36 @@ pub enum MembershipStep {
     /// Replaces the set of voters. Former voters stay as learners.
     SetVoters(BTreeSet<NodeId>),
     /// Transfers leadership because the leader is about to lose its vote. The new leader continues the change.
-    HandOver { to: NodeId },
+    TransferLeadership { to: NodeId },
     /// Removes a learner that is no longer a server of the cluster.
     Remove(NodeId),
 }
 
 /// The next membership change, or `None` if none is needed or currently possible. `leader` is the calling node.
 pub fn next(state: &State, members: &BTreeMap<NodeId, Member>, leader: NodeId) -> Option<MembershipStep> {
-    let servers = || state.nodes.iter().filter(|(_, node)| node.role == NodeRole::Server);
+    let servers = state.nodes.iter().filter(|(_, node)| node.role == NodeRole::Server);
     // Update addresses first, because a voter with a stale address appears to be lost.
-    let moved = servers().find(|(id, node)| members.get(id).is_some_and(|member| member.address != node.address));
+    let moved = servers.clone().find(|(id, node)| members.get(id).is_some_and(|member| member.address != node.address));
     if let Some((id, node)) = moved {
         return Some(MembershipStep::Move { node: *id, address: node.address.clone() });
     }
 
-    let staying: BTreeSet<NodeId> = servers().filter(|(_, node)| stays(node)).map(|(id, _)| *id).collect();
-    if let Some(step) = change_voters(&staying, members, leader) {
+    let remaining: BTreeSet<NodeId> =
+        servers.clone().filter(|(_, node)| remains_in_cluster(node)).map(|(id, _)| *id).collect();
+    if let Some(step) = change_voters(&remaining, members, leader) {
         return Some(step);
     }
 
     if let Some(to) = successor_of_witness(state, members, leader) {
-        return Some(MembershipStep::HandOver { to });
+        return Some(MembershipStep::TransferLeadership { to });
     }
 
-    let is_server = |id: &NodeId| state.nodes.get(id).is_some_and(|node| node.role == NodeRole::Server);
-    let removed = members.iter().find(|(id, member)| !member.votes && !is_server(id));
+    let removed = members.iter().find(|(id, member)| !member.votes && !is_server(state, id));
     if let Some((id, _)) = removed {
         return Some(MembershipStep::Remove(*id));
     }
 
-    let missing = servers().filter_map(|(id, node)| {
+    let missing = servers.filter_map(|(id, node)| {
         let address = node.address.clone();
         (!members.contains_key(id)).then_some((node.dead, MembershipStep::AddLearner { node: *id, address }))
     });
@@ -81,19 +81,28 @@ pub fn next(state: &State, members: &BTreeMap<NodeId, Member>, leader: NodeId) -
     missing.min_by_key(|(dead, _)| *dead).map(|(_, step)| step)
 }
 
-/// If a witness leads, a full server that can lead instead: a witness usually has the smallest machine and the slowest link.
+/// If the leader is a witness (a server that runs no replicas), returns a full server that can lead instead. A witness
+/// usually has the smallest machine and the slowest link.
 fn successor_of_witness(state: &State, members: &BTreeMap<NodeId, Member>, leader: NodeId) -> Option<NodeId> {
-    // Two heartbeats. It excludes a server that has just transferred leadership because it is stopping.
+    // This is two heartbeat intervals. It excludes a server that has just transferred leadership because it is
+    // stopping.
     const RESPONSE_AGE_MAX: Duration = Duration::from_millis(500);
     if !state.is_witness(leader) {
         return None;
     }
-    let is_full = |id: &NodeId| state.nodes.get(id).is_some_and(|node| !node.witness && stays(node));
-    let is_current = |member: &Member| member.votes && member.behind == 0 && member.silent < RESPONSE_AGE_MAX;
-    members.iter().find(|(id, member)| is_full(id) && is_current(member)).map(|(id, _)| *id)
+
+    let successor = members.iter().find(|(id, member)| {
+        let is_full_server = state.nodes.get(id).is_some_and(|node| !node.witness && remains_in_cluster(node));
+        is_full_server && member.votes && member.behind == 0 && member.since_last_response < RESPONSE_AGE_MAX
+    });
+    successor.map(|(id, _)| *id)
 }
 
-fn stays(node: &Node) -> bool {
+fn is_server(state: &State, id: &NodeId) -> bool {
+    state.nodes.get(id).is_some_and(|node| node.role == NodeRole::Server)
+}
+
+fn remains_in_cluster(node: &Node) -> bool {
     match node.availability {
         Availability::Serve | Availability::Drain => true,
         Availability::Leave => false,
@@ -101,7 +110,7 @@ fn stays(node: &Node) -> bool {
 }
 
 /// The number of voters for this number of servers.
-pub fn voters_wanted(servers: usize) -> usize {
+pub fn desired_voter_count(servers: usize) -> usize {
     match servers {
         0..=2 => servers,
         3 | 4 => 3,
@@ -110,25 +119,26 @@ pub fn voters_wanted(servers: usize) -> usize {
 }
 
 fn change_voters(
-    staying: &BTreeSet<NodeId>,
+    remaining: &BTreeSet<NodeId>,
     members: &BTreeMap<NodeId, Member>,
     leader: NodeId,
 ) -> Option<MembershipStep> {
-    let is_reachable = |id: NodeId| id == leader || members.get(&id).is_some_and(|member| member.silent < LOST_AFTER);
+    let is_reachable =
+        |id: NodeId| id == leader || members.get(&id).is_some_and(|member| member.since_last_response < LOST_AFTER);
     let voters: BTreeSet<NodeId> = members.iter().filter(|(_, member)| member.votes).map(|(id, _)| *id).collect();
 
     let mut candidates: Vec<(u8, NodeId)> =
-        staying.iter().filter_map(|id| voter_rank(members, leader, *id, is_reachable(*id))).collect();
+        remaining.iter().filter_map(|id| voter_rank(members, leader, *id, is_reachable(*id))).collect();
     candidates.sort_unstable();
-    let count = match voters_wanted(staying.len()).min(candidates.len()) {
+    let count = match desired_voter_count(remaining.len()).min(candidates.len()) {
         4 => 3,
         count => count,
     };
 
     let desired: BTreeSet<NodeId> = candidates.into_iter().take(count).map(|(_, id)| id).collect();
-    let reachable_count = |voters: &BTreeSet<NodeId>| voters.iter().filter(|id| is_reachable(**id)).count();
-    // The new voters would have no quorum, even for another membership change.
-    if desired == voters || reachable_count(&desired) * 2 <= desired.len() {
+    let reachable_count = desired.iter().filter(|id| is_reachable(**id)).count();
+    // Without a reachable majority, the new voters could not even commit another membership change.
+    if desired == voters || reachable_count * 2 <= desired.len() {
         return None;
     }
 
@@ -141,7 +151,7 @@ fn change_voters(
     let successor = successors.min_by_key(|id| members.get(id).map(|member| member.behind));
 
     match successor {
-        Some(to) => Some(MembershipStep::HandOver { to: *to }),
+        Some(to) => Some(MembershipStep::TransferLeadership { to: *to }),
         // The leader stays a voter until another voter can take over.
         None => Some(MembershipStep::SetVoters(desired.into_iter().chain([leader]).collect())),
     }

@@ -3,7 +3,7 @@
 
 use orca_model::id::Revision;
 use orca_model::spec::Project;
-use orca_model::state::{Deployed, Direction, State};
+use orca_model::state::{DeployedService, Direction, State};
 use orca_model::webhook::image::TaggedImage;
 
 /// The result of resolving a service's image again.
@@ -24,7 +24,7 @@ pub enum PullResult {
 
 /// Compares the digest of a redeploy's revision with all earlier ones. The last one is not enough: after a rollback,
 /// the tag still refers to the image that was rolled back.
-pub fn pull_result(deployed: &Deployed, revision: Revision) -> PullResult {
+pub fn pull_result(deployed: &DeployedService, revision: Revision) -> PullResult {
     let Some(record) = deployed.revisions.get(&revision) else { return PullResult::Unresolved };
     if TaggedImage::of(&record.spec.source).is_none() {
         return PullResult::Immutable;
@@ -43,7 +43,7 @@ pub fn pull_result(deployed: &Deployed, revision: Revision) -> PullResult {
 
     match deployed.rollout.as_ref().filter(|rollout| rollout.to == revision).map(|rollout| &rollout.direction) {
         Some(Direction::Forward) => PullResult::Pending,
-        Some(Direction::Back { reason: why }) => PullResult::Failed(why.cause.clone()),
+        Some(Direction::Back { reason }) => PullResult::Failed(reason.cause.clone()),
         None => PullResult::Unresolved,
     }
 }
@@ -51,9 +51,10 @@ pub fn pull_result(deployed: &Deployed, revision: Revision) -> PullResult {
 /// Whether services that are no longer in a project's file may be removed under `[gitops] prune`. An error explains why
 /// they are kept although pruning is enabled.
 pub fn may_prune(state: &State, project: &Project) -> Result<bool, String> {
-    let own =
+    let deployed_services =
         state.services.iter().filter(|(name, deployed)| name.project == project.name && deployed.removal.is_none());
-    let (kept, removed): (Vec<_>, Vec<_>) = own.partition(|(name, _)| project.services.contains_key(&name.service));
+    let (kept, removed): (Vec<_>, Vec<_>) =
+        deployed_services.partition(|(name, _)| project.services.contains_key(&name.service));
     if removed.is_empty() {
         return Ok(false);
     }

@@ -14,7 +14,7 @@ use orca_model::state::State;
 use super::database::{self, Connection, is_host_character};
 
 /// The search domain of containers.
-const INTERNAL: &str = ".orca.internal";
+const INTERNAL_DOMAIN: &str = ".orca.internal";
 
 #[derive(Debug, Clone, Default)]
 pub struct Addresses {
@@ -25,18 +25,18 @@ pub struct Addresses {
     /// Hosts at which exposed ports are reached.
     nodes: BTreeSet<String>,
     /// Hosts that stay within the preview.
-    own: BTreeSet<String>,
+    local_hosts: BTreeSet<String>,
 }
 
 impl Addresses {
     /// `name` is the preview's name, and `project` its project.
     pub fn new(state: &State, from: &Label, name: &Label, project: &Label) -> Addresses {
         let mut addresses = Addresses::default();
-        addresses.own.extend(["localhost", "127.0.0.1", "0.0.0.0", ""].map(str::to_owned));
+        addresses.local_hosts.extend(["localhost", "127.0.0.1", "0.0.0.0", ""].map(str::to_owned));
         for (original, deployed) in state.services.iter().filter(|(original, _)| original.project == *from) {
             let service = &original.service;
             let copy = format!("{service}.{project}");
-            addresses.own.extend([service.to_string(), copy.clone()]);
+            addresses.local_hosts.extend([service.to_string(), copy.clone()]);
             addresses.hosts.insert(format!("{service}.{from}"), copy.clone());
             let address =
                 deployed.address_index.and_then(|index| network::address(state.settings.service_cidr(), index));
@@ -60,7 +60,7 @@ impl Addresses {
         addresses.nodes.extend(state.settings.domain.clone());
         addresses.nodes.extend(["host.docker.internal", "172.17.0.1"].map(str::to_owned));
         // In a container, these are the container itself.
-        addresses.nodes.retain(|host| !addresses.own.contains(host));
+        addresses.nodes.retain(|host| !addresses.local_hosts.contains(host));
         addresses
     }
 
@@ -85,7 +85,7 @@ impl Addresses {
     /// The replacement of a word, and the number of bytes after the word that it replaces too.
     fn replace(&self, before: &str, word: &str, after: &str) -> Option<(&str, usize)> {
         let word = word.trim_end_matches('.').to_ascii_lowercase();
-        let host = word.strip_suffix(INTERNAL).unwrap_or(&word);
+        let host = word.strip_suffix(INTERNAL_DOMAIN).unwrap_or(&word);
         let is_path = before.ends_with('/') && !before.ends_with("//");
         if is_path || before.ends_with("${") {
             return None;
@@ -98,9 +98,8 @@ impl Addresses {
         }
 
         let copy = self.hosts.get(host)?;
-        // In a URL, a scheme or a password comes before the `@`.
-        let has_colon = || before.rsplit(char::is_whitespace).next().is_some_and(|user| user.contains(':'));
-        let is_mailbox = before.ends_with('@') && self.nodes.contains(host) && !has_colon();
+        // Email addresses are not rewritten. A URL is recognized by the colon of its scheme or password before the `@`.
+        let is_mailbox = before.ends_with('@') && self.nodes.contains(host) && !last_word_has_colon(before);
         (!is_mailbox).then_some((copy.as_str(), 0))
     }
 
@@ -111,7 +110,7 @@ impl Addresses {
 
     /// Whether the host of an address is outside the preview.
     pub fn is_external(&self, address: &str) -> bool {
-        !self.own.contains(database::host(address).trim_end_matches(INTERNAL))
+        !self.local_hosts.contains(database::host(address).trim_end_matches(INTERNAL_DOMAIN))
     }
 
     /// Rewrites the variables, commands and files of a service. Returns the names of those that changed.
@@ -154,6 +153,10 @@ impl Addresses {
     }
 }
 
+fn last_word_has_colon(text: &str) -> bool {
+    text.rsplit(char::is_whitespace).next().is_some_and(|word| word.contains(':'))
+}
+
 /// The variables, arguments and files of a service that contain a secret.
 pub fn texts_with_secrets(spec: &Service) -> Vec<Template> {
     let release = spec.release.iter().flat_map(|release| &release.command);
@@ -161,7 +164,7 @@ pub fn texts_with_secrets(spec: &Service) -> Vec<Template> {
     let texts = spec.command.iter().chain(spec.container.entrypoint.iter().flatten()).chain(release).chain(files);
     let texts = texts.filter(|text| argument_secrets(text).next().is_some());
     let variables = spec.env.values().filter(|value| value.secrets().next().is_some()).cloned();
-    variables.chain(texts.map(|text| Template::of_stored_argument(text))).collect()
+    variables.chain(texts.map(|text| Template::parse_stored_argument(text))).collect()
 }
 
 #[cfg(test)]

@@ -1,5 +1,5 @@
-//! Selects the volumes that a preview copies from its original. Volumes that services tie together are copied at one
-//! instant, and to one node.
+//! Selects the volumes that a preview copies from its original. Volumes that are mounted by the same services are
+//! copied at one instant, and to one node.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -94,23 +94,29 @@ mod tests {
         Ok(groups.into_iter().map(|group| group.volumes.into_keys().collect()).collect())
     }
 
+    fn shop_volume(volume: &str) -> VolumeName {
+        format!("shop/{volume}").parse().unwrap()
+    }
+
     #[test]
     fn the_volumes_of_a_service_are_copied_together_and_missing_data_is_refused() {
         let mut state = State::default();
         deploy(&mut state, "shop", SHOP);
-        let name = |volume: &str| -> VolumeName { format!("shop/{volume}").parse().unwrap() };
         let image = VolumeKind::Image { service: Label::new("cache").unwrap(), path: "/data".to_owned() };
         let named = ["data", "wal", "other"].map(|volume| (volume, VolumeKind::Named));
 
         for (volume, kind) in named.into_iter().chain([("cache-data", image)]) {
-            let copy = (NodeId(1), Location::named(&name(volume)));
-            state.put_volume(&name(volume), copy, kind, VolumeStatus::Ready, Timestamp(1));
+            let copy = (NodeId(1), Location::of_named_volume(&shop_volume(volume)));
+            state.put_volume(&shop_volume(volume), copy, kind, VolumeStatus::Ready, Timestamp(1));
         }
-        assert_eq!(copied_volumes(&state), Ok(vec![vec![name("cache-data")], vec![name("data"), name("wal")]]));
+        assert_eq!(
+            copied_volumes(&state),
+            Ok(vec![vec![shop_volume("cache-data")], vec![shop_volume("data"), shop_volume("wal")]])
+        );
 
-        state.volumes.get_mut(&name("wal")).unwrap().status = VolumeStatus::New;
-        assert_eq!(copied_volumes(&state), Ok(vec![vec![name("cache-data")], vec![name("data")]]));
-        state.volumes.get_mut(&name("wal")).unwrap().status = VolumeStatus::Lost;
-        assert_eq!(copied_volumes(&state), Err(CopyError::NoData(name("wal"))));
+        state.volumes.get_mut(&shop_volume("wal")).unwrap().status = VolumeStatus::New;
+        assert_eq!(copied_volumes(&state), Ok(vec![vec![shop_volume("cache-data")], vec![shop_volume("data")]]));
+        state.volumes.get_mut(&shop_volume("wal")).unwrap().status = VolumeStatus::Lost;
+        assert_eq!(copied_volumes(&state), Err(CopyError::NoData(shop_volume("wal"))));
     }
 }

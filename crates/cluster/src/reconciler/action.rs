@@ -8,9 +8,9 @@ use std::time::Duration;
 use orca_model::certificate::KeyName;
 use orca_model::desired::DesiredReplica;
 use orca_model::id::{DesiredStateVersion, Generation, ReplicaId, ServiceName};
-use orca_model::report::replica::{Cause, ProbeFailure, ProbeKind, Pulled, RunState};
+use orca_model::report::replica::{Cause, ProbeFailure, ProbeKind, PullSummary, RunState};
 use orca_model::route::Tables;
-use orca_model::secret::{Sealed, SecretName};
+use orca_model::secret::{NodeSealedValue, SecretName};
 use orca_model::spec::Probe;
 use orca_model::time::Timestamp;
 
@@ -64,9 +64,9 @@ pub enum Task {
 
 /// The sealed secrets of a desired state. The executor unseals them to create a replica and then discards the
 /// plaintext.
-pub type Secrets = BTreeMap<SecretName, Sealed>;
+pub type Secrets = BTreeMap<SecretName, NodeSealedValue>;
 /// The sealed private keys of a desired state. They are unsealed when the routing tables that need them are applied.
-pub type Keys = BTreeMap<KeyName, Sealed>;
+pub type Keys = BTreeMap<KeyName, NodeSealedValue>;
 
 /// The result of an action.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -75,7 +75,7 @@ pub enum ActionResult {
     Fetched {
         image: String,
         digest: Option<String>,
-        pulled: Option<Pulled>,
+        pulled: Option<PullSummary>,
     },
     /// Like [`Fetched`](ActionResult::Fetched), but the local image is used although a new pull was requested. Includes
     /// the reason.

@@ -3,26 +3,31 @@
 
 use std::time::Duration;
 
+use orca_model::backoff::Backoff;
+
 /// The longest delay before a restart.
 pub const DELAY_MAX: Duration = Duration::from_secs(300);
 /// A replica's failure count is reset after it has been ready for this long.
-pub const STABLE_AFTER: Duration = Duration::from_secs(10);
+pub const RESET_FAILURES_AFTER: Duration = Duration::from_secs(10);
 
 /// A container without a probe is ready after this uptime. Most broken containers exit sooner, even if a busy machine
 /// takes a second or two to start them. Docker Swarm monitors updates for the same duration.
-pub const STEADY_AFTER: Duration = Duration::from_secs(5);
+pub const READY_WITHOUT_PROBE_AFTER: Duration = Duration::from_secs(5);
+
+const RESTART_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), DELAY_MAX);
+const SETUP_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(30));
 
 /// The delay after this many consecutive failures, including the latest.
 pub fn restart_delay(failures: u32) -> Duration {
     match failures {
         0 | 1 => Duration::ZERO,
-        n => Duration::from_secs(1 << (n - 2).min(9)).min(DELAY_MAX),
+        n => RESTART_BACKOFF.delay_after(n - 1),
     }
 }
 
 /// The delay before a fetch or create is retried. Nothing has run yet, so the retry is not urgent.
 pub fn setup_delay(failures: u32) -> Duration {
-    Duration::from_secs(1 << failures.saturating_sub(1).min(6)).min(Duration::from_secs(30))
+    SETUP_BACKOFF.delay_after(failures)
 }
 
 #[cfg(test)]

@@ -69,7 +69,7 @@ pub enum Verdict {
     Passed,
     Failed,
     /// The threshold has not been reached yet.
-    Open,
+    BelowThreshold,
 }
 
 impl Health {
@@ -102,7 +102,7 @@ impl Health {
     }
 
     /// `None` while a probe is in progress.
-    pub fn due(&self) -> Option<Timestamp> {
+    pub fn next_probe_at(&self) -> Option<Timestamp> {
         match self.schedule {
             Schedule::Due(due) => Some(due),
             Schedule::InProgress { .. } => None,
@@ -160,14 +160,14 @@ impl Health {
             ProbeOutcome::Fail(failure) => {
                 self.failing = self.failing.saturating_add(1);
                 self.record_failure(failure, now);
-                if self.failing < self.failure_threshold() { Verdict::Open } else { Verdict::Failed }
+                if self.failing < self.failure_threshold() { Verdict::BelowThreshold } else { Verdict::Failed }
             }
             ProbeOutcome::Slow => {
                 self.failing = 0;
                 self.record_failure(ProbeFailure::TimedOut, now);
-                Verdict::Open
+                Verdict::BelowThreshold
             }
-            ProbeOutcome::Unknown => Verdict::Open,
+            ProbeOutcome::Unknown => Verdict::BelowThreshold,
         }
     }
 
@@ -194,7 +194,7 @@ impl Health {
         self.last = None;
         self.passing = self.passing.saturating_add(1);
         if self.passing < self.probe.success_threshold {
-            return Verdict::Open;
+            return Verdict::BelowThreshold;
         }
 
         self.passed_once = true;
@@ -247,18 +247,18 @@ impl Health {
             (Check::Tcp, None) => "connect".to_owned(),
             (Check::Exec(command), _) => format!("`{}`", command.join(" ")),
             (Check::Grpc, _) => "grpc health check".to_owned(),
-            (Check::ImageHealthcheck, _) => CHECK_OF_IMAGE.to_owned(),
+            (Check::ImageHealthcheck, _) => IMAGE_HEALTHCHECK_TEXT.to_owned(),
         }
     }
 }
 
 /// The display text of an image's health check, which also distinguishes it from a user-defined probe.
-pub const CHECK_OF_IMAGE: &str = "HEALTHCHECK of its image";
+pub const IMAGE_HEALTHCHECK_TEXT: &str = "HEALTHCHECK of its image";
 
 /// The probe for a container that has an image health check and no readiness probe. The engine runs the check, counts
 /// failures and reports status changes, so nothing is counted here. Periodic polling covers missed events and refreshes
 /// the check's output.
-fn readiness_of_image() -> Probe {
+fn image_healthcheck_probe() -> Probe {
     Probe {
         check: Check::ImageHealthcheck,
         interval: Duration::from_secs(10),
@@ -273,10 +273,10 @@ fn readiness_of_image() -> Probe {
 
 /// The readiness probe of a container: the configured one, else the image's own check, else that its port accepts
 /// connections, if it has one.
-pub fn readiness_of_container(configured: Option<&Probe>, has_check: bool, port: Option<u16>) -> Option<Probe> {
+pub fn container_readiness_probe(configured: Option<&Probe>, has_check: bool, port: Option<u16>) -> Option<Probe> {
     match (configured, port) {
         (Some(probe), _) => Some(probe.clone()),
-        (None, _) if has_check => Some(readiness_of_image()),
+        (None, _) if has_check => Some(image_healthcheck_probe()),
         (None, Some(_)) => Some(default_readiness()),
         (None, None) => None,
     }

@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use orca_model::desired::{Container, DesiredPhase, DesiredReplica, Workload};
 use orca_model::id::{ReplicaId, Revision, ServiceName};
-use orca_model::report::replica::{Exit, Phase, Pulled, Pulling, ReplicaError, ReplicaReport, ReplicaUsage};
+use orca_model::report::replica::{Exit, Phase, PullProgress, PullSummary, ReplicaError, ReplicaReport, ReplicaUsage};
 use orca_model::time::Timestamp;
 
 use super::health::Health;
@@ -46,12 +46,12 @@ pub struct Replica {
     /// The image defines a health check.
     pub has_check: bool,
     digest: Option<String>,
-    pulled: Option<Pulled>,
+    pulled: Option<PullSummary>,
     /// Why the local image is used although a new pull was requested.
     pull_skip_reason: Option<String>,
-    pub pulling: Option<Pulling>,
+    pub pulling: Option<PullProgress>,
     pub restarts: u32,
-    /// The number of consecutive exits without having been ready for [`backoff::STABLE_AFTER`] in between.
+    /// The number of consecutive exits without having been ready for [`backoff::RESET_FAILURES_AFTER`] in between.
     pub failures: u32,
     /// The number of consecutive failures to fetch, create or start.
     setup_failures: u32,
@@ -186,7 +186,7 @@ impl Replica {
     }
 
     pub fn desired_phase(&self) -> DesiredPhase {
-        self.desired.as_ref().map_or(DesiredPhase::Stop, |desired| desired.availability)
+        self.desired.as_ref().map_or(DesiredPhase::Stop, |desired| desired.phase)
     }
 
     pub fn is_container(&self) -> bool {
@@ -195,7 +195,7 @@ impl Replica {
     }
 
     /// Whether the replica can appear in tables, so that its absence means it was removed from them.
-    pub fn gets_requests(&self) -> bool {
+    pub fn is_routable(&self) -> bool {
         self.desired.as_ref().is_some_and(|desired| desired.port.is_some()) || !self.is_container()
     }
 
@@ -217,11 +217,11 @@ impl Replica {
     /// Records that the process has been running since `since`, whether it was started here or discovered.
     pub fn mark_running(&mut self, address: Option<SocketAddr>, since: Timestamp, now: Timestamp) {
         self.setup_failures = 0;
-        self.error.take_if(|error| error.cause.precedes_start());
+        self.error.take_if(|error| error.cause.prevents_start());
         let is_container = self.is_container();
         let readiness = self.desired_probe(ProbeKind::Readiness);
         let liveness = self.desired_probe(ProbeKind::Liveness);
-        let steady = !is_container || now.since(since) >= backoff::STEADY_AFTER;
+        let steady = !is_container || now.since(since) >= backoff::READY_WITHOUT_PROBE_AFTER;
         let ready = readiness.is_none() && steady;
         let running = Running {
             address,
@@ -264,9 +264,9 @@ impl Replica {
     }
 
     /// Marks a replica without a probe as ready once it has been up long enough. Returns whether it became ready.
-    pub fn mark_ready_if_steady(&mut self, now: Timestamp) -> bool {
+    pub fn mark_ready_after_uptime(&mut self, now: Timestamp) -> bool {
         let Stage::Running(running) = &mut self.stage else { return false };
-        let is_steady = self.exiting_since.is_none() && now.since(running.since) >= backoff::STEADY_AFTER;
+        let is_steady = self.exiting_since.is_none() && now.since(running.since) >= backoff::READY_WITHOUT_PROBE_AFTER;
         if !running.is_unprobed() || !is_steady {
             return false;
         }
@@ -287,8 +287,8 @@ impl Replica {
     /// Handles the replica's removal from the desired state.
     pub fn retire(&mut self) {
         let Some(desired) = &self.desired else { return };
-        if matches!(desired.availability, DesiredPhase::Run | DesiredPhase::Prepare | DesiredPhase::Once) {
-            self.desired = Some(Arc::new(DesiredReplica { availability: DesiredPhase::Stop, ..(**desired).clone() }));
+        if matches!(desired.phase, DesiredPhase::Run | DesiredPhase::Prepare | DesiredPhase::RunOnce) {
+            self.desired = Some(Arc::new(DesiredReplica { phase: DesiredPhase::Stop, ..(**desired).clone() }));
         }
         if matches!((&self.stage, self.is_container()), (Stage::Pending, false)) {
             self.stage = Stage::Gone;
@@ -331,12 +331,12 @@ impl Replica {
             Stage::BackOff { .. } => Phase::BackOff,
             // A replica that should run is waiting for a volume or is about to start.
             Stage::Stopped => match self.desired_phase() {
-                DesiredPhase::Run | DesiredPhase::Once => Phase::Creating,
+                DesiredPhase::Run | DesiredPhase::RunOnce => Phase::Creating,
                 DesiredPhase::Prepare => Phase::Prepared,
                 DesiredPhase::Stop | DesiredPhase::StopAndErase => Phase::Stopping,
             },
             Stage::Ended => match self.desired_phase() {
-                DesiredPhase::Run | DesiredPhase::Prepare | DesiredPhase::Once => Phase::Ended,
+                DesiredPhase::Run | DesiredPhase::Prepare | DesiredPhase::RunOnce => Phase::Ended,
                 DesiredPhase::Stop | DesiredPhase::StopAndErase => Phase::Stopping,
             },
             Stage::Gone => Phase::Gone,
@@ -370,7 +370,7 @@ impl Replica {
             registry_error: self.pull_skip_reason.clone(),
             pulling: self.pulling.filter(|_| self.phase() == Phase::Pulling),
             ready_after_ms: self.ready_after_ms,
-            is_probe_unconfirmed: matches!(&self.stage, Stage::Running(running) if running.is_on_trial()),
+            is_probe_unconfirmed: matches!(&self.stage, Stage::Running(running) if running.has_unconfirmed_probe()),
             runs: BTreeMap::new(),
         }
     }

@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 
-use orca_model::desired::{DesiredState, RUN_WITHIN};
+use orca_model::desired::{DesiredState, RUN_START_DELAY_MAX};
 use orca_model::id::ReplicaId;
 use orca_model::report::replica::{RunReport, RunState};
 use orca_model::time::{Timestamp, WallClock};
@@ -23,7 +23,7 @@ type DueRun = (ReplicaId, String, Timestamp, Timestamp);
 #[derive(Debug)]
 struct Run {
     due: Timestamp,
-    /// The start deadline, in steady time.
+    /// The start deadline, in monotonic time.
     until: Timestamp,
     state: RunState,
     action: Option<ActionId>,
@@ -39,7 +39,7 @@ impl Runs {
                 let key = (*replica, cron.clone());
                 let known = previous.remove(&key).filter(|run| run.due == *due);
                 let run = known.unwrap_or_else(|| {
-                    let remaining = (*due + RUN_WITHIN).since(clock.at(now)).min(RUN_WITHIN);
+                    let remaining = (*due + RUN_START_DELAY_MAX).since(clock.at(now)).min(RUN_START_DELAY_MAX);
                     Run { due: *due, until: now + remaining, state: RunState::Waiting, action: None }
                 });
                 self.all.insert(key, run);
@@ -118,7 +118,7 @@ pub(super) mod tests {
             datagrams: false,
             service: ServiceName::new(label.clone(), label),
             revision: Revision(1),
-            availability: DesiredPhase::Run,
+            phase: DesiredPhase::Run,
             attach_timeout: None,
             input: None,
             workload: Workload::Module(DesiredModule { path: String::new(), digest: String::new(), limits }),
@@ -138,7 +138,7 @@ pub(super) mod tests {
                 ready_timeout: Deploy::READY_TIMEOUT,
                 drain_timeout: Deploy::DRAIN_TIMEOUT,
                 websocket_drain: Deploy::WEBSOCKET_DRAIN,
-                hold: Deploy::HOLD,
+                hold: Deploy::REQUEST_HOLD_TIMEOUT,
                 stop_grace: Deploy::STOP_GRACE,
                 auto_promote: None,
                 min_healthy: None,
@@ -201,10 +201,10 @@ pub(super) mod tests {
     fn a_run_whose_replica_is_not_ready_in_time_never_begins() {
         let mut runs = Runs::default();
         runs.set(&desired(&[("a", DUE)]), &WallClock::default(), DUE);
-        assert_eq!(runs.deadline().map(|(at, _)| at), Some(DUE + RUN_WITHIN));
-        assert_eq!(runs.poll_due(DUE + RUN_WITHIN, |_| false), (vec![], true));
+        assert_eq!(runs.deadline().map(|(at, _)| at), Some(DUE + RUN_START_DELAY_MAX));
+        assert_eq!(runs.poll_due(DUE + RUN_START_DELAY_MAX, |_| false), (vec![], true));
         assert_eq!(
-            (start_due_runs(&mut runs, DUE + RUN_WITHIN, true), states(&runs)),
+            (start_due_runs(&mut runs, DUE + RUN_START_DELAY_MAX, true), states(&runs)),
             (vec![], vec![RunState::TooLate])
         );
 
@@ -226,7 +226,7 @@ pub(super) mod tests {
         let next = DUE + hour;
         clock.read(DUE, now);
         runs.set(&desired(&[("a", next)]), &clock, now);
-        assert_eq!(runs.deadline().map(|(at, _)| at), Some(now + RUN_WITHIN));
+        assert_eq!(runs.deadline().map(|(at, _)| at), Some(now + RUN_START_DELAY_MAX));
 
         // The run was already too late when it arrived.
         let late = DUE - hour;

@@ -1,4 +1,4 @@
-//! When a node scans its volumes, and which replicas the last scan does not cover. One scan runs at a time.
+//! Decides when a node scans its volumes, and tracks which replicas the last scan does not cover. One scan runs at a time.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -24,7 +24,7 @@ pub(super) struct Scans {
     running: Option<BTreeSet<ReplicaId>>,
     is_requested: bool,
     has_failed: bool,
-    next: Timestamp,
+    next_scan_at: Timestamp,
 }
 
 impl Scans {
@@ -41,17 +41,17 @@ impl Scans {
         self.is_requested = true;
     }
 
-    /// Invalidates the scan of a replica only if it may have an image volume that no record names.
+    /// Invalidates the scan of a replica only if it may have an image volume that the cluster has no record of.
     pub(super) fn invalidate_unrecorded(&mut self, replica: ReplicaId) {
-        let is_recorded = |location: &Location| self.desired.copies.iter().any(|copy| copy.location == *location);
-        let has_unrecorded = self.report.image_paths_of(replica).any(|(_, found)| !is_recorded(&found.location));
+        let has_unrecorded =
+            self.report.image_paths_of(replica).any(|(_, found)| !is_recorded(&self.desired, &found.location));
         if has_unrecorded || self.running.as_ref().is_some_and(|covered| covered.contains(&replica)) {
             self.invalidate(replica);
         }
     }
 
     pub(super) fn poll(&mut self, now: Timestamp) -> Option<DesiredVolumes> {
-        let is_due = now >= self.next || self.is_requested && !self.has_failed;
+        let is_due = now >= self.next_scan_at || self.is_requested && !self.has_failed;
         if self.running.is_some() || !is_due {
             return None;
         }
@@ -70,10 +70,10 @@ impl Scans {
         self.has_failed = result.is_none();
         let Some(mut report) = result else {
             self.changed.extend(covered);
-            self.next = now + RETRY_DELAY;
+            self.next_scan_at = now + RETRY_DELAY;
             return (false, BTreeSet::new());
         };
-        self.next = now + SCAN_INTERVAL;
+        self.next_scan_at = now + SCAN_INTERVAL;
         let deleted = self.report.copies.iter().filter(|(copy, presence)| {
             copy.delete && *presence == Presence::Absent && self.desired.copies.contains(copy)
         });
@@ -87,4 +87,8 @@ impl Scans {
         let unscanned = pending.filter(|replica| replicas.contains_key(replica)).copied().collect();
         VolumeReport { unscanned, ..self.report.clone() }
     }
+}
+
+fn is_recorded(desired: &DesiredVolumes, location: &Location) -> bool {
+    desired.copies.iter().any(|copy| copy.location == *location)
 }

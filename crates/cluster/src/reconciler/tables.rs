@@ -7,7 +7,7 @@ use orca_model::route::{BackendLocation, Tables};
 use orca_model::time::Timestamp;
 
 use super::replica::{Replica, Stage};
-use super::{MODULE_WAIT_MAX, ORIENTATION_MAX, Reconciler, Rerouted, Task};
+use super::{AddressCorrections, DISCOVERY_WAIT_MAX, MODULE_WAIT_MAX, Reconciler, Task};
 
 impl Reconciler {
     /// Applies the desired tables unless they are already in use.
@@ -19,12 +19,12 @@ impl Reconciler {
             return;
         }
 
-        let rerouted = self.address_corrections();
+        let corrections = self.address_corrections();
         let has_path_changed = std::mem::take(&mut self.has_path_changed);
-        if self.desired.tables.number > self.applied.0 || rerouted != self.rerouted || has_path_changed {
-            let tables = Arc::new(rerouted_tables(&self.desired.tables, &rerouted));
+        if self.desired.tables.number > self.applied.0 || corrections != self.corrections || has_path_changed {
+            let tables = Arc::new(corrected_tables(&self.desired.tables, &corrections));
             let generation = self.desired.generation;
-            self.rerouting = rerouted;
+            self.pending_corrections = corrections;
             let secrets = Arc::clone(&self.secrets);
             let keys = Arc::new(self.desired.keys.clone());
             self.applying = Some(self.queue_action(None, |_| Task::Apply { tables, generation, secrets, keys }));
@@ -48,20 +48,25 @@ impl Reconciler {
     /// Tables also wait until the containers' addresses are known, because an address may have been reassigned while
     /// the node was down.
     pub(super) fn waits_for_addresses(&self) -> bool {
-        let is_unknown = |id| self.replicas.get(id).is_none_or(|replica| matches!(replica.stage, Stage::Unknown));
-        self.awaits_first_tables() && !self.has_replica_list && self.table_addresses.keys().any(is_unknown)
+        self.awaits_first_tables()
+            && !self.has_replica_list
+            && self
+                .table_addresses
+                .keys()
+                .any(|id| self.replicas.get(id).is_none_or(|replica| matches!(replica.stage, Stage::Unknown)))
     }
 
     /// The deadline for holding back tables. Running containers do not wait for modules, unless a predecessor routes to
     /// both.
     pub(super) fn tables_deadline(&self) -> Timestamp {
-        let containers_are_unrouted = !self.predecessor_chooses() && self.replicas.values().any(Replica::is_container);
-        self.started_at + if containers_are_unrouted { ORIENTATION_MAX } else { MODULE_WAIT_MAX }
+        let containers_are_unrouted =
+            !self.is_predecessor_routing() && self.replicas.values().any(Replica::is_container);
+        self.started_at + if containers_are_unrouted { DISCOVERY_WAIT_MAX } else { MODULE_WAIT_MAX }
     }
 
     /// The differences between the observed container addresses and the desired state's tables. Until a leader sends
     /// corrected tables, these keep requests from going to an address that another container may have.
-    fn address_corrections(&self) -> Rerouted {
+    fn address_corrections(&self) -> AddressCorrections {
         self.table_addresses
             .iter()
             .filter_map(|(id, listed)| {
@@ -73,18 +78,18 @@ impl Reconciler {
 }
 
 /// The leader's tables, with the actual addresses of these replicas.
-fn rerouted_tables(tables: &Tables, rerouted: &Rerouted) -> Tables {
+fn corrected_tables(tables: &Tables, corrections: &AddressCorrections) -> Tables {
     let mut tables = tables.clone();
-    if rerouted.is_empty() {
+    if corrections.is_empty() {
         return tables;
     }
 
     for upstream in tables.services.values_mut() {
-        if !upstream.replicas().any(|backend| rerouted.contains_key(&backend.replica)) {
+        if !upstream.replicas().any(|backend| corrections.contains_key(&backend.replica)) {
             continue;
         }
-        Arc::make_mut(upstream).unready.retain(|backend| !rerouted.contains_key(&backend.replica));
-        Arc::make_mut(upstream).backends.retain_mut(|backend| match rerouted.get(&backend.replica) {
+        Arc::make_mut(upstream).unready.retain(|backend| !corrections.contains_key(&backend.replica));
+        Arc::make_mut(upstream).backends.retain_mut(|backend| match corrections.get(&backend.replica) {
             None => true,
             Some(Some(address)) => {
                 backend.reach = BackendLocation::Local(*address);

@@ -1,4 +1,4 @@
-use orca_model::desired::{Container, DesiredReplica, RUN_WITHIN};
+use orca_model::desired::{Container, DesiredReplica, RUN_START_DELAY_MAX};
 use orca_model::id::{Label, Revision, ServiceName};
 use orca_model::report::replica::ProbeFailure;
 use orca_model::route::{Backend, BackendLocation, NoBackendReason, Tables, Upstream};
@@ -57,28 +57,31 @@ fn next_tables(node: &mut Reconciler) -> Option<(ActionId, DesiredStateVersion)>
     Some((id, tables.number))
 }
 
+fn tables_applied(number: DesiredStateVersion) -> ActionResult {
+    ActionResult::Applied { number, generation: Generation(1) }
+}
+
 #[test]
 fn a_path_change_applies_the_tables_again_after_those_in_progress() {
-    let now = Timestamp(1_000) + ORIENTATION_MAX;
+    let now = Timestamp(1_000) + DISCOVERY_WAIT_MAX;
     let mut node = Reconciler::new(None, Timestamp(1_000));
     node.handle_desired_state(desired(1), now);
     let (first, number) = next_tables(&mut node).unwrap();
     node.handle_path_change(now);
     assert!(next_tables(&mut node).is_none());
 
-    let applied = || ActionResult::Applied { number, generation: Generation(1) };
-    node.handle_finished(first, applied(), now);
+    node.handle_finished(first, tables_applied(number), now);
     let (second, repeated) = next_tables(&mut node).unwrap();
     assert_eq!((repeated, node.observed().1.0), (number, number));
     assert!(node.is_busy());
 
-    node.handle_finished(second, applied(), now);
+    node.handle_finished(second, tables_applied(number), now);
     assert!(next_tables(&mut node).is_none() && !node.is_busy());
 }
 
 #[test]
 fn a_scheduled_run_may_wait_for_its_replica_as_long_as_it_may_be_late() {
-    let start = Timestamp(1_000) + ORIENTATION_MAX;
+    let start = Timestamp(1_000) + DISCOVERY_WAIT_MAX;
     let mut node = Reconciler::new(None, Timestamp(1_000));
     node.handle_desired_state(
         DesiredState { replicas: BTreeMap::from([(ReplicaId(1), Arc::new(job(&[("a", start)])))]), ..desired(1) },
@@ -97,11 +100,11 @@ fn a_scheduled_run_may_wait_for_its_replica_as_long_as_it_may_be_late() {
         };
         node.handle_finished(id, result, start);
     };
-    assert_eq!(run, (start, start + RUN_WITHIN));
+    assert_eq!(run, (start, start + RUN_START_DELAY_MAX));
 }
 
-const FIRST: &str = "172.18.0.2:8080";
-const SECOND: &str = "172.18.0.3:8080";
+const FIRST_ADDRESS: &str = "172.18.0.2:8080";
+const SECOND_ADDRESS: &str = "172.18.0.3:8080";
 
 fn socket(address: &str) -> Option<SocketAddr> {
     Some(address.parse().unwrap())
@@ -129,7 +132,7 @@ fn add_serving_replica(desired: &mut DesiredState, replica: u64, address: &str) 
         module: false,
         response_head_max: None,
         measured: false,
-        follows_deadlines: false,
+        honors_grpc_deadlines: false,
         unready: Vec::new(),
         dotted_aliases: Default::default(),
         rewrites: Default::default(),
@@ -172,11 +175,11 @@ impl Harness {
             self.node.handle_finished(id, result, now);
         }
 
-        self.node.invariants();
+        self.node.assert_invariants();
     }
 
     fn handle_event(&mut self, event: RuntimeEvent, now: Timestamp) {
-        self.node.handle_seen(event, now);
+        self.node.handle_runtime_event(event, now);
         self.run_actions(now);
     }
 
@@ -195,15 +198,15 @@ impl Harness {
 fn a_restart_without_the_engine_keeps_running_containers_in_service() {
     let start = Timestamp(1_000);
     let mut checkpoint = desired(1);
-    add_serving_replica(&mut checkpoint, 1, FIRST);
-    add_serving_replica(&mut checkpoint, 2, SECOND);
+    add_serving_replica(&mut checkpoint, 1, FIRST_ADDRESS);
+    add_serving_replica(&mut checkpoint, 2, SECOND_ADDRESS);
     let upstream = Arc::make_mut(checkpoint.tables.services.values_mut().last().unwrap());
     upstream.unready = std::mem::take(&mut upstream.backends);
 
     let mut node = Reconciler::new(Some(checkpoint), start);
-    for (id, address) in [(1, FIRST), (2, SECOND)] {
+    for (id, address) in [(1, FIRST_ADDRESS), (2, SECOND_ADDRESS)] {
         let running = Condition::Running { address: socket(address), since: start, has_check: true };
-        node.handle_seen(RuntimeEvent::Found(discovered(id, running)), start);
+        node.handle_runtime_event(RuntimeEvent::Found(discovered(id, running)), start);
     }
 
     let phases: Vec<Phase> = node.observed().0.values().map(|report| report.phase).collect();
@@ -212,21 +215,31 @@ fn a_restart_without_the_engine_keeps_running_containers_in_service() {
     assert!(actions.any(|action| matches!(action.task, Task::Apply { .. })), "the addresses are known");
 }
 
+fn running_at(since: Timestamp, address: &str) -> Condition {
+    Condition::Running { address: socket(address), since, has_check: false }
+}
+
 /// Two serving replicas, discovered at the addresses in the checkpoint's tables.
 fn two_serving_replicas(start: Timestamp) -> Harness {
     let mut checkpoint = desired(1);
-    add_serving_replica(&mut checkpoint, 1, FIRST);
-    add_serving_replica(&mut checkpoint, 2, SECOND);
-    let listeners = [(1, FIRST), (2, SECOND)].map(|(id, address)| (ReplicaId(id), socket(address).unwrap()));
+    add_serving_replica(&mut checkpoint, 1, FIRST_ADDRESS);
+    add_serving_replica(&mut checkpoint, 2, SECOND_ADDRESS);
+    let listeners =
+        [(1, FIRST_ADDRESS), (2, SECOND_ADDRESS)].map(|(id, address)| (ReplicaId(id), socket(address).unwrap()));
     let mut node = Reconciler::new(Some(checkpoint), start);
     assert!(node.poll_action().is_none(), "the owners of the addresses are not known yet");
-    assert_eq!(node.poll_timeout().unwrap().0, start + ORIENTATION_MAX);
+    assert_eq!(node.poll_timeout().unwrap().0, start + DISCOVERY_WAIT_MAX);
 
-    let running = |address| Condition::Running { address: socket(address), since: start, has_check: false };
-    node.handle_seen(RuntimeEvent::All(vec![discovered(1, running(FIRST)), discovered(2, running(SECOND))]), start);
+    node.handle_runtime_event(
+        RuntimeEvent::All(vec![
+            discovered(1, running_at(start, FIRST_ADDRESS)),
+            discovered(2, running_at(start, SECOND_ADDRESS)),
+        ]),
+        start,
+    );
     let mut harness = Harness { node, tables: Arc::default(), listeners: listeners.into() };
     harness.run_actions(start);
-    let expected = BTreeMap::from([(1, FIRST.to_owned()), (2, SECOND.to_owned())]);
+    let expected = BTreeMap::from([(1, FIRST_ADDRESS.to_owned()), (2, SECOND_ADDRESS.to_owned())]);
     assert_eq!(harness.routed(), expected);
 
     harness
@@ -242,7 +255,7 @@ fn a_replica_leaves_the_tables_before_its_exit_status_is_known() {
     let later = now + Duration::from_secs(10);
     harness.node.handle_timeout(later);
     harness.run_actions(later);
-    assert_eq!(harness.routed(), BTreeMap::from([(2, SECOND.to_owned())]));
+    assert_eq!(harness.routed(), BTreeMap::from([(2, SECOND_ADDRESS.to_owned())]));
     assert_eq!((harness.report(1).phase, harness.report(1).last_exit), (Phase::Unready, None));
 
     harness.handle_event(RuntimeEvent::Exited { replica, exited: Exited { code: 3, ..Exited::default() } }, later);
@@ -261,7 +274,7 @@ fn a_process_that_exits_before_its_start_returns_is_never_ready() {
     let mut harness = two_serving_replicas(now);
 
     // The first restart has no delay. Its start is not executed yet.
-    harness.node.handle_seen(RuntimeEvent::Exited { replica, exited: Exited::default() }, now);
+    harness.node.handle_runtime_event(RuntimeEvent::Exited { replica, exited: Exited::default() }, now);
     assert_eq!(harness.report(1).phase, Phase::Starting);
 
     harness.handle_event(RuntimeEvent::Exiting { replica }, now);
@@ -292,40 +305,47 @@ fn a_container_with_a_reassigned_address_gets_no_requests_for_its_previous_owner
     assert_eq!(harness.report(1).restarts, 0);
 
     // The replica has a new address but has not responded there yet.
-    harness
-        .handle_event(RuntimeEvent::Running { replica: ReplicaId(2), address: socket(FIRST), has_check: false }, later);
+    harness.handle_event(
+        RuntimeEvent::Running { replica: ReplicaId(2), address: socket(FIRST_ADDRESS), has_check: false },
+        later,
+    );
     assert!(harness.routed().is_empty());
-    harness.listeners =
-        BTreeMap::from([(ReplicaId(2), socket(FIRST).unwrap()), (ReplicaId(1), socket(SECOND).unwrap())]);
+    harness.listeners = BTreeMap::from([
+        (ReplicaId(2), socket(FIRST_ADDRESS).unwrap()),
+        (ReplicaId(1), socket(SECOND_ADDRESS).unwrap()),
+    ]);
     let retry_at = later + Duration::from_secs(1);
     harness.node.handle_timeout(retry_at);
     harness.run_actions(retry_at);
-    // No leader is needed for it.
-    assert_eq!(harness.routed(), BTreeMap::from([(2, FIRST.to_owned())]));
+    // The node corrects its tables without a leader.
+    assert_eq!(harness.routed(), BTreeMap::from([(2, FIRST_ADDRESS.to_owned())]));
     harness.handle_event(
-        RuntimeEvent::Running { replica: ReplicaId(1), address: socket(SECOND), has_check: false },
+        RuntimeEvent::Running { replica: ReplicaId(1), address: socket(SECOND_ADDRESS), has_check: false },
         retry_at,
     );
-    assert_eq!(harness.routed(), BTreeMap::from([(1, SECOND.to_owned()), (2, FIRST.to_owned())]));
+    assert_eq!(harness.routed(), BTreeMap::from([(1, SECOND_ADDRESS.to_owned()), (2, FIRST_ADDRESS.to_owned())]));
     assert_eq!((harness.report(1).phase, harness.report(1).current_error), (Phase::Ready, None));
-    assert_eq!(harness.report(1).address, socket(SECOND));
+    assert_eq!(harness.report(1).address, socket(SECOND_ADDRESS));
 }
 
 #[test]
 fn a_container_that_cannot_be_inspected_after_a_restart_gets_no_requests_until_its_address_is_known() {
     let now = Timestamp(1_000_000);
     let mut checkpoint = desired(1);
-    add_serving_replica(&mut checkpoint, 1, FIRST);
-    add_serving_replica(&mut checkpoint, 2, SECOND);
-    let listeners = [(1, SECOND), (2, FIRST)].map(|(id, address)| (ReplicaId(id), socket(address).unwrap()));
+    add_serving_replica(&mut checkpoint, 1, FIRST_ADDRESS);
+    add_serving_replica(&mut checkpoint, 2, SECOND_ADDRESS);
+    let listeners =
+        [(1, SECOND_ADDRESS), (2, FIRST_ADDRESS)].map(|(id, address)| (ReplicaId(id), socket(address).unwrap()));
     let node = Reconciler::new(Some(checkpoint), now);
     let mut harness = Harness { node, tables: Arc::default(), listeners: listeners.into() };
-    let running = |address| Condition::Running { address: socket(address), since: now, has_check: false };
-    harness.handle_event(RuntimeEvent::All(vec![discovered(1, unreadable()), discovered(2, running(FIRST))]), now);
-    assert_eq!(harness.routed(), BTreeMap::from([(2, FIRST.to_owned())]));
+    harness.handle_event(
+        RuntimeEvent::All(vec![discovered(1, unreadable()), discovered(2, running_at(now, FIRST_ADDRESS))]),
+        now,
+    );
+    assert_eq!(harness.routed(), BTreeMap::from([(2, FIRST_ADDRESS.to_owned())]));
 
-    harness.handle_event(RuntimeEvent::Found(discovered(1, running(SECOND))), now);
-    assert_eq!(harness.routed(), BTreeMap::from([(1, SECOND.to_owned()), (2, FIRST.to_owned())]));
+    harness.handle_event(RuntimeEvent::Found(discovered(1, running_at(now, SECOND_ADDRESS))), now);
+    assert_eq!(harness.routed(), BTreeMap::from([(1, SECOND_ADDRESS.to_owned()), (2, FIRST_ADDRESS.to_owned())]));
 }
 
 #[test]
@@ -333,13 +353,13 @@ fn an_exited_replica_leaves_the_tables_before_its_address_is_reassigned() {
     let now = Timestamp(1_000_000);
     let mut harness = two_serving_replicas(now);
     harness.listeners.insert(ReplicaId(1), socket("172.18.0.4:8080").unwrap());
-    harness.node.handle_seen(RuntimeEvent::Exited { replica: ReplicaId(1), exited: Exited::default() }, now);
+    harness.node.handle_runtime_event(RuntimeEvent::Exited { replica: ReplicaId(1), exited: Exited::default() }, now);
     let (id, number) = next_tables(&mut harness.node).expect("tables are applied before the restart");
     assert!(harness.tables.services.len() == 2, "the route stays and reports the missing backend");
 
     harness.node.handle_finished(id, ActionResult::Applied { number, generation: Generation(1) }, now);
     harness.run_actions(now);
-    let expected = BTreeMap::from([(1, "172.18.0.4:8080".to_owned()), (2, SECOND.to_owned())]);
+    let expected = BTreeMap::from([(1, "172.18.0.4:8080".to_owned()), (2, SECOND_ADDRESS.to_owned())]);
     let later = now + Duration::from_secs(5);
     harness.node.handle_timeout(later);
     harness.run_actions(later);
@@ -351,9 +371,11 @@ fn the_replica_list_reveals_changes_during_a_gap_in_events() {
     let now = Timestamp(1_000_000);
     let mut harness = two_serving_replicas(now);
     let later = now + Duration::from_secs(9);
-    let running = |address, since| Condition::Running { address: socket(address), since, has_check: false };
     harness.handle_event(
-        RuntimeEvent::All(vec![discovered(1, running(SECOND, now)), discovered(2, running(FIRST, now))]),
+        RuntimeEvent::All(vec![
+            discovered(1, running_at(now, SECOND_ADDRESS)),
+            discovered(2, running_at(now, FIRST_ADDRESS)),
+        ]),
         later,
     );
     assert!(harness.routed().is_empty(), "neither has responded at its new address");
@@ -363,7 +385,10 @@ fn the_replica_list_reveals_changes_during_a_gap_in_events() {
     let mut harness = two_serving_replicas(now);
     harness.listeners.clear();
     harness.handle_event(
-        RuntimeEvent::All(vec![discovered(1, running(FIRST, later)), discovered(2, running(SECOND, now))]),
+        RuntimeEvent::All(vec![
+            discovered(1, running_at(later, FIRST_ADDRESS)),
+            discovered(2, running_at(now, SECOND_ADDRESS)),
+        ]),
         later,
     );
     assert_eq!((harness.report(1).phase, harness.report(2).phase), (Phase::Starting, Phase::Ready));
@@ -373,7 +398,7 @@ fn the_replica_list_reveals_changes_during_a_gap_in_events() {
 fn an_address_event_during_a_start_overrides_the_start_result() {
     let now = Timestamp(1_000_000);
     let mut harness = two_serving_replicas(now);
-    harness.node.handle_seen(RuntimeEvent::Exited { replica: ReplicaId(1), exited: Exited::default() }, now);
+    harness.node.handle_runtime_event(RuntimeEvent::Exited { replica: ReplicaId(1), exited: Exited::default() }, now);
     let mut start = None;
 
     while let Some(Action { id, task }) = harness.node.poll_action() {
@@ -389,25 +414,35 @@ fn an_address_event_during_a_start_overrides_the_start_result() {
     }
 
     let start = start.expect("the replica restarts immediately");
+    harness.node.handle_runtime_event(
+        RuntimeEvent::Running { replica: ReplicaId(1), address: socket(FIRST_ADDRESS), has_check: false },
+        now,
+    );
     harness
         .node
-        .handle_seen(RuntimeEvent::Running { replica: ReplicaId(1), address: socket(FIRST), has_check: false }, now);
-    harness.node.handle_seen(RuntimeEvent::Running { replica: ReplicaId(1), address: None, has_check: false }, now);
-    harness.node.handle_finished(start, ActionResult::Started { address: socket(FIRST), has_check: false }, now);
+        .handle_runtime_event(RuntimeEvent::Running { replica: ReplicaId(1), address: None, has_check: false }, now);
+    harness.node.handle_finished(
+        start,
+        ActionResult::Started { address: socket(FIRST_ADDRESS), has_check: false },
+        now,
+    );
     harness.run_actions(now);
     assert_eq!((harness.report(1).phase, harness.report(1).address), (Phase::Unready, None));
     assert!(!harness.routed().contains_key(&1));
 }
 
+fn apply_failure() -> ActionResult {
+    ActionResult::Failed(Cause::Refused { reason: "the agent failed at it".to_owned() })
+}
+
 #[test]
 fn tables_that_could_not_be_applied_are_tried_again_and_do_not_hold_up_later_ones() {
-    let start = Timestamp(1_000) + ORIENTATION_MAX;
+    let start = Timestamp(1_000) + DISCOVERY_WAIT_MAX;
     let mut node = Reconciler::new(None, Timestamp(1_000));
     node.handle_desired_state(desired(1), start);
     let (id, first) = next_tables(&mut node).unwrap();
-    let failed = || ActionResult::Failed(Cause::Refused { reason: "the agent failed at it".to_owned() });
-    node.handle_finished(id, failed(), start);
-    assert!(next_tables(&mut node).is_none(), "it would be tried without a pause");
+    node.handle_finished(id, apply_failure(), start);
+    assert!(next_tables(&mut node).is_none(), "the retry must be delayed");
     assert_eq!(node.observed().1.0, DesiredStateVersion::default(), "they are not acknowledged");
 
     let (retry_at, _reason) = node.poll_timeout().unwrap();
@@ -415,7 +450,7 @@ fn tables_that_could_not_be_applied_are_tried_again_and_do_not_hold_up_later_one
     node.handle_timeout(retry_at);
     let (id, second) = next_tables(&mut node).unwrap();
     assert_eq!(second, first);
-    node.handle_finished(id, failed(), retry_at);
+    node.handle_finished(id, apply_failure(), retry_at);
     node.handle_desired_state(desired(2), retry_at);
     node.handle_timeout(retry_at + APPLY_RETRY_DELAY);
     let (id, third) = next_tables(&mut node).unwrap();
@@ -432,14 +467,14 @@ fn tables_that_could_not_be_applied_are_tried_again_and_do_not_hold_up_later_one
 fn tables_are_acknowledged_once_the_predecessor_stops_routing() {
     let now = Timestamp(1_000);
     let mut node = Reconciler::new(Some(desired(1)), now);
-    node.handle_legacy(HandoverCounters { is_routing: true, ..HandoverCounters::default() }, now);
+    node.handle_predecessor_counters(HandoverCounters { is_routing: true, ..HandoverCounters::default() }, now);
     let (id, number) = next_tables(&mut node).unwrap();
     node.handle_finished(id, ActionResult::Applied { number, generation: Generation(1) }, now);
     assert_eq!(node.observed().1, Default::default());
 
     node.take_changed();
-    node.handle_legacy(HandoverCounters::default(), now);
-    assert!(node.take_changed(), "it is worth a report");
+    node.handle_predecessor_counters(HandoverCounters::default(), now);
+    assert!(node.take_changed(), "the change triggers a report");
     assert_eq!(node.observed().1, (number, Generation(1)));
 }
 
@@ -455,13 +490,13 @@ fn a_restarting_node_loads_its_modules_before_it_applies_tables() {
 
     // It takes longer to compile than a first report waits.
     let (reports, _reason) = node.poll_timeout().unwrap();
-    assert_eq!(reports, start + ORIENTATION_MAX);
+    assert_eq!(reports, start + DISCOVERY_WAIT_MAX);
     node.handle_timeout(reports);
-    assert!(node.is_oriented(reports) && node.poll_action().is_none());
+    assert!(node.is_ready_to_report(reports) && node.poll_action().is_none());
     let later = reports + Duration::from_secs(10);
     // Progress is included in the next report without triggering one, and is cleared when the fetch finishes.
     node.take_changed();
-    let pulling = Pulling { bytes: 1, total: Some(2) };
+    let pulling = PullProgress { bytes: 1, total: Some(2) };
     node.handle_pulls(&BTreeMap::from([(action.id, pulling), (ActionId(99), pulling)]));
     assert!(!node.take_changed());
     assert_eq!(node.observed().0[&ReplicaId(1)].pulling, Some(pulling));
@@ -481,17 +516,20 @@ fn a_module_that_is_never_loaded_does_not_keep_the_others_from_being_served() {
     // Running containers wait for a module no longer than for a first report. Otherwise a longer wait is harmless.
     for (other_replica, predecessor, longest) in [
         (None, false, MODULE_WAIT_MAX),
-        (Some(container.clone()), false, ORIENTATION_MAX),
+        (Some(container.clone()), false, DISCOVERY_WAIT_MAX),
         (Some(container), true, MODULE_WAIT_MAX),
     ] {
         let mut checkpoint = desired(1);
         checkpoint.replicas.insert(ReplicaId(1), Arc::new(job(&[])));
         checkpoint.replicas.extend(other_replica.map(|container| (ReplicaId(2), Arc::new(container))));
         let mut node = Reconciler::new(Some(checkpoint), start);
-        node.handle_legacy(HandoverCounters { is_routing: predecessor, ..HandoverCounters::default() }, start);
+        node.handle_predecessor_counters(
+            HandoverCounters { is_routing: predecessor, ..HandoverCounters::default() },
+            start,
+        );
         let fetch = node.poll_action().expect("the module is fetched");
         assert!(matches!(fetch.task, Task::Fetch { .. }), "{:?}", fetch.task);
-        node.handle_timeout(start + ORIENTATION_MAX - Duration::from_millis(1));
+        node.handle_timeout(start + DISCOVERY_WAIT_MAX - Duration::from_millis(1));
         assert!(next_tables(&mut node).is_none());
         node.handle_timeout(start + longest - Duration::from_millis(1));
         assert!(next_tables(&mut node).is_none());
@@ -508,7 +546,7 @@ fn discover_with_check(desired: DesiredReplica, start: Timestamp) -> (Reconciler
     let (tables, number) = next_tables(&mut node).unwrap();
     node.handle_finished(tables, ActionResult::Applied { number, generation: Generation(1) }, start);
     let running = Condition::Running { address: None, since: start, has_check: true };
-    node.handle_seen(RuntimeEvent::All(vec![discovered(1, running)]), start);
+    node.handle_runtime_event(RuntimeEvent::All(vec![discovered(1, running)]), start);
     let probe = next_probe(&mut node).expect("the check is queried immediately");
     (node, probe)
 }
@@ -535,27 +573,30 @@ fn phase(node: &Reconciler) -> Phase {
     node.observed().0[&ReplicaId(1)].phase
 }
 
+fn check_failure(code: i64) -> ProbeFailure {
+    ProbeFailure::Exit { code, output: "no database".to_owned() }
+}
+
 #[test]
 fn the_check_of_an_image_is_the_readiness_probe_of_a_container_that_has_no_other() {
     let start = Timestamp(1_000_000);
-    let failure = |code| ProbeFailure::Exit { code, output: "no database".to_owned() };
     let (mut node, probe) = discover_with_check(container(), start);
-    node.handle_finished(probe, ActionResult::Probed(Err(failure(1))), start);
+    node.handle_finished(probe, ActionResult::Probed(Err(check_failure(1))), start);
     assert_eq!(phase(&node), Phase::Starting);
     let error = node.observed().0[&ReplicaId(1)].current_error.clone().map(|error| error.cause);
     let Some(Cause::ProbeFailing { check, probe_failure: observed, .. }) = error else { panic!("{error:?}") };
-    assert_eq!((check.as_str(), observed), (health::CHECK_OF_IMAGE, failure(1)));
+    assert_eq!((check.as_str(), observed), (health::IMAGE_HEALTHCHECK_TEXT, check_failure(1)));
 
     // The engine reports that the check passes, and later that it fails. Each event triggers an immediate query.
-    node.handle_seen(RuntimeEvent::Checked { replica: ReplicaId(1) }, start);
+    node.handle_runtime_event(RuntimeEvent::Checked { replica: ReplicaId(1) }, start);
     let probe = next_probe(&mut node).unwrap();
     node.handle_finished(probe, ActionResult::Probed(Ok(())), start);
     assert_eq!(phase(&node), Phase::Ready);
-    node.handle_seen(RuntimeEvent::Checked { replica: ReplicaId(1) }, start);
+    node.handle_runtime_event(RuntimeEvent::Checked { replica: ReplicaId(1) }, start);
     let probe = next_probe(&mut node).unwrap();
     // The status changes again during the query, so the result may be stale.
-    node.handle_seen(RuntimeEvent::Checked { replica: ReplicaId(1) }, start);
-    node.handle_finished(probe, ActionResult::Probed(Err(failure(1))), start);
+    node.handle_runtime_event(RuntimeEvent::Checked { replica: ReplicaId(1) }, start);
+    node.handle_finished(probe, ActionResult::Probed(Err(check_failure(1))), start);
     assert_eq!(phase(&node), Phase::Unready);
     let probe = next_probe(&mut node).expect("the check is queried again");
     node.handle_finished(probe, ActionResult::Probed(Ok(())), start);
@@ -581,7 +622,7 @@ fn an_unresponsive_engine_does_not_change_readiness() {
 
     // After a gap in the engine's events, the check is queried immediately.
     let running = Condition::Running { address: None, since: start, has_check: true };
-    node.handle_seen(RuntimeEvent::All(vec![discovered(1, running)]), now);
+    node.handle_runtime_event(RuntimeEvent::All(vec![discovered(1, running)]), now);
     assert!(next_probe(&mut node).is_some());
 }
 
@@ -595,10 +636,10 @@ fn a_configured_readiness_probe_replaces_the_image_check_until_it_is_removed() {
     let (tables, number) = next_tables(&mut node).unwrap();
     node.handle_finished(tables, ActionResult::Applied { number, generation: Generation(1) }, start);
     let running = Condition::Running { address: None, since: start, has_check: true };
-    node.handle_seen(RuntimeEvent::All(vec![discovered(1, running)]), start);
+    node.handle_runtime_event(RuntimeEvent::All(vec![discovered(1, running)]), start);
     let Action { id, task } = node.poll_action().unwrap();
     assert!(matches!(&task, Task::Probe { probe, .. } if probe.check == Check::Tcp), "{task:?}");
-    node.handle_seen(RuntimeEvent::Checked { replica: ReplicaId(1) }, start);
+    node.handle_runtime_event(RuntimeEvent::Checked { replica: ReplicaId(1) }, start);
     node.handle_finished(id, ActionResult::Probed(Ok(())), start);
     assert!(node.poll_action().is_none(), "the image's check is not queried");
 
@@ -618,35 +659,39 @@ fn an_unreadable_container_does_not_count_as_removed() {
     let mut node = Reconciler::new(Some(checkpoint), start);
     assert!(next_tables(&mut node).is_some());
 
-    node.handle_seen(RuntimeEvent::All(vec![discovered(1, unreadable()), discovered(2, Condition::Created)]), start);
+    node.handle_runtime_event(
+        RuntimeEvent::All(vec![discovered(1, unreadable()), discovered(2, Condition::Created)]),
+        start,
+    );
     assert!(node.poll_action().is_none(), "it may run, and have the volume that the other one needs");
-    assert!(!node.is_oriented(start), "it may be known in a moment, and serve");
-    assert!(node.is_oriented(start + ORIENTATION_MAX));
+    assert!(!node.is_ready_to_report(start), "the replica may be serving, and its state may soon be known");
+    assert!(node.is_ready_to_report(start + DISCOVERY_WAIT_MAX));
     let cause = Cause::Unreadable { container: "0123456789ab".to_owned(), reason: "no".to_owned() };
     assert_eq!(phase_and_cause(&node, 1), (Phase::Pending, Some(cause)));
     let busy = Cause::VolumeBusy { volume: "job/data".to_owned(), by: ReplicaId(1) };
     assert_eq!(phase_and_cause(&node, 2).1, Some(busy));
 
     let running = Condition::Running { address: None, since: Timestamp(1_000), has_check: false };
-    node.handle_seen(RuntimeEvent::Found(discovered(1, running)), start);
+    node.handle_runtime_event(RuntimeEvent::Found(discovered(1, running)), start);
     assert_eq!(phase_and_cause(&node, 1), (Phase::Ready, None));
     // A replica that is unreadable after a gap is not considered gone either.
-    node.handle_seen(RuntimeEvent::All(vec![discovered(1, unreadable()), discovered(2, Condition::Created)]), start);
+    node.handle_runtime_event(
+        RuntimeEvent::All(vec![discovered(1, unreadable()), discovered(2, Condition::Created)]),
+        start,
+    );
     assert_eq!(phase_and_cause(&node, 1), (Phase::Ready, None));
     assert!(node.poll_action().is_none());
-    node.invariants();
+    node.assert_invariants();
 }
 
 #[test]
 fn an_unreadable_container_is_unrouted_and_stopped_before_its_removal() {
     let start = Timestamp(1_000_000);
     let mut checkpoint = desired(1);
-    checkpoint
-        .replicas
-        .insert(ReplicaId(1), Arc::new(DesiredReplica { availability: DesiredPhase::Stop, ..container() }));
+    checkpoint.replicas.insert(ReplicaId(1), Arc::new(DesiredReplica { phase: DesiredPhase::Stop, ..container() }));
     let mut node = Reconciler::new(Some(checkpoint), start);
     let (tables, number) = next_tables(&mut node).unwrap();
-    node.handle_seen(RuntimeEvent::All(vec![discovered(1, unreadable()), discovered(7, unreadable())]), start);
+    node.handle_runtime_event(RuntimeEvent::All(vec![discovered(1, unreadable()), discovered(7, unreadable())]), start);
     assert!(node.poll_action().is_none(), "the proxy may still send it requests");
 
     node.handle_finished(tables, ActionResult::Applied { number, generation: Generation(1) }, start);
@@ -667,9 +712,12 @@ fn an_unreadable_container_is_unrouted_and_stopped_before_its_removal() {
 fn run_one_off(checkpoint: bool, condition: Option<Condition>) -> (Reconciler, Vec<String>) {
     let now = Timestamp(1_000_000);
     let mut desired = desired(1);
-    desired.replicas.insert(ReplicaId(1), Arc::new(DesiredReplica { availability: DesiredPhase::Once, ..container() }));
+    desired.replicas.insert(ReplicaId(1), Arc::new(DesiredReplica { phase: DesiredPhase::RunOnce, ..container() }));
     let mut node = Reconciler::new(checkpoint.then(|| desired.clone()), now);
-    node.handle_seen(RuntimeEvent::All(condition.map(|condition| discovered(1, condition)).into_iter().collect()), now);
+    node.handle_runtime_event(
+        RuntimeEvent::All(condition.map(|condition| discovered(1, condition)).into_iter().collect()),
+        now,
+    );
     node.handle_desired_state(desired, now);
     let mut tasks = Vec::new();
 
@@ -687,26 +735,29 @@ fn run_one_off(checkpoint: bool, condition: Option<Condition>) -> (Reconciler, V
         };
         tasks.extend(Some(name.to_owned()).filter(|name| !name.is_empty()));
         node.handle_finished(id, result, now);
-        node.invariants();
+        node.assert_invariants();
     }
 
     (node, tasks)
 }
 
+fn exit_status(code: i64) -> Exited {
+    Exited { code, ..Exited::default() }
+}
+
 #[test]
 fn a_one_off_container_starts_at_most_once_across_agent_restarts() {
     let now = Timestamp(1_000_000);
-    let exited = |code| Exited { code, ..Exited::default() };
 
     let (mut node, tasks) = run_one_off(false, None);
     assert_eq!(tasks, ["fetch", "create", "start"]);
-    node.handle_seen(RuntimeEvent::Exited { replica: ReplicaId(1), exited: exited(3) }, now);
+    node.handle_runtime_event(RuntimeEvent::Exited { replica: ReplicaId(1), exited: exit_status(3) }, now);
     assert_eq!((node.poll_action().is_none(), phase_and_exit_code(&node)), (true, (Phase::Ended, Some(3))));
     // The container is removed externally, but its result is already known.
-    node.handle_seen(RuntimeEvent::Vanished { replica: ReplicaId(1) }, now);
+    node.handle_runtime_event(RuntimeEvent::Vanished { replica: ReplicaId(1) }, now);
     assert_eq!((node.poll_action().is_none(), phase_and_exit_code(&node)), (true, (Phase::Ended, Some(3))));
 
-    let (node, tasks) = run_one_off(true, Some(Condition::Exited(exited(0))));
+    let (node, tasks) = run_one_off(true, Some(Condition::Exited(exit_status(0))));
     assert_eq!((tasks.len(), phase_and_exit_code(&node)), (0, (Phase::Ended, Some(0))));
     let (_, tasks) = run_one_off(true, Some(Condition::Created));
     assert_eq!(tasks, ["start"]);

@@ -6,15 +6,15 @@
 use orca_model::id::Revision;
 use orca_model::spec::Service;
 use orca_model::spec::change::change;
-use orca_model::state::{Deployed, Receipt, RevisionRecord};
+use orca_model::state::{DeployedService, Receipt, RevisionRecord};
 use orca_model::status::ServiceStatus;
 
-use super::Awaited;
+use super::AwaitedChange;
 
 /// The rollout that decides an awaited change.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Trace {
-    pub awaited: Awaited,
+    pub awaited: AwaitedChange,
     /// Absent if the rollout is still running or was replaced.
     receipt: Option<Receipt>,
 }
@@ -28,12 +28,12 @@ impl Trace {
     }
 }
 
-impl Awaited {
+impl AwaitedChange {
     /// Whether a later revision hides the awaited one from this status.
     pub fn needs_history(self, service: &ServiceStatus) -> bool {
         self.revision().is_some_and(|revision| {
             let is_running = service.rollout.as_ref().is_some_and(|rollout| rollout.to == revision);
-            !is_running && service.receipt_of(revision).is_none() && newest(service) > revision
+            !is_running && service.receipt_of(revision).is_none() && newest_revision(service) > revision
         })
     }
 
@@ -45,17 +45,21 @@ impl Awaited {
             let revision = awaited.revision();
             let receipt = receipts.iter().rev().find(|receipt| Some(receipt.revision) == revision);
             let next = rescales.iter().find(|(earlier, later)| {
-                receipt.is_none() && Some(*earlier) == revision && earlier < later && *later <= newest(service)
+                receipt.is_none() && Some(*earlier) == revision && earlier < later && *later <= newest_revision(service)
             });
             awaited = match (awaited, next) {
-                (Awaited::Revision(_), Some((_, later))) => Awaited::Revision(*later),
-                (Awaited::Promoted(_), Some((_, later))) => Awaited::Promoted(*later),
-                // Another count does not continue a `scale`.
+                (AwaitedChange::Revision(_), Some((_, later))) => AwaitedChange::Revision(*later),
+                (AwaitedChange::Promoted(_), Some((_, later))) => AwaitedChange::Promoted(*later),
+                // A later `scale` supersedes an awaited one instead of continuing it.
                 (
-                    Awaited::Scaled(..) | Awaited::Settled | Awaited::Started | Awaited::Stopped | Awaited::Removed,
+                    AwaitedChange::Scaled(..)
+                    | AwaitedChange::Settled
+                    | AwaitedChange::Started
+                    | AwaitedChange::Stopped
+                    | AwaitedChange::Removed,
                     _,
                 )
-                | (Awaited::Revision(_) | Awaited::Promoted(_), None) => {
+                | (AwaitedChange::Revision(_) | AwaitedChange::Promoted(_), None) => {
                     return Trace { awaited, receipt: receipt.cloned() };
                 }
             };
@@ -64,14 +68,14 @@ impl Awaited {
 }
 
 /// The newest revision that a status mentions.
-fn newest(service: &ServiceStatus) -> Revision {
-    let rolling = service.rollout.as_ref().map(|rollout| rollout.to);
+fn newest_revision(service: &ServiceStatus) -> Revision {
+    let rolling_out = service.rollout.as_ref().map(|rollout| rollout.to);
     let ended = service.last_receipt.as_ref().map(|receipt| receipt.revision);
-    rolling.into_iter().chain(ended).fold(service.revision, Ord::max)
+    rolling_out.into_iter().chain(ended).fold(service.revision, Ord::max)
 }
 
 /// The newest earlier revision from which this one differs at most in the number of replicas.
-pub fn rescale_of(deployed: &Deployed, revision: Revision) -> Option<Revision> {
+pub fn rescale_of(deployed: &DeployedService, revision: Revision) -> Option<Revision> {
     let record = deployed.revisions.get(&revision)?;
     deployed
         .revisions
@@ -82,8 +86,12 @@ pub fn rescale_of(deployed: &Deployed, revision: Revision) -> Option<Revision> {
 }
 
 fn differs_only_in_replicas(earlier: &RevisionRecord, record: &RevisionRecord) -> bool {
-    let rescaled = || Service { replicas: record.spec.replicas, ..earlier.spec.clone() };
-    earlier.template == record.template && change(&rescaled(), &record.spec).is_empty()
+    earlier.template == record.template
+        && change(&with_replicas(&earlier.spec, record.spec.replicas), &record.spec).is_empty()
+}
+
+fn with_replicas(spec: &Service, replicas: u32) -> Service {
+    Service { replicas, ..spec.clone() }
 }
 
 #[cfg(test)]
@@ -101,20 +109,20 @@ mod tests {
     use crate::verdict::Verdict;
     use crate::verdict::tests::{receipt, rollout, service};
 
-    const DEPLOY: Awaited = Awaited::Revision(Revision(5));
+    const DEPLOY: AwaitedChange = AwaitedChange::Revision(Revision(5));
     const SCALES: [(Revision, Revision); 2] = [(Revision(5), Revision(6)), (Revision(6), Revision(7))];
 
-    /// `rolling` is the revision of the running rollout.
+    /// `rolling_out` is the revision of the running rollout.
     fn verdict(
-        awaited: Awaited,
-        (target, rolling): (u64, Option<u64>),
+        awaited: AwaitedChange,
+        (target, rolling_out): (u64, Option<u64>),
         rescales: &[(Revision, Revision)],
         ended: &[(u64, Outcome)],
     ) -> Verdict {
         let receipts: Vec<Receipt> = ended.iter().map(|(revision, outcome)| receipt(*revision, *outcome)).collect();
-        let state = if rolling.is_some() { ServiceState::Updating } else { ServiceState::Running };
+        let state = if rolling_out.is_some() { ServiceState::Updating } else { ServiceState::Running };
         let mut status = service("shop/api", target, state);
-        status.rollout = rolling.map(|to| rollout(to, 4));
+        status.rollout = rolling_out.map(|to| rollout(to, 4));
         status.last_receipt = receipts.last().cloned();
         assert!(awaited.needs_history(&status));
         let trace = awaited.trace(&status, rescales, &receipts);
@@ -124,7 +132,11 @@ mod tests {
 
     #[test]
     fn a_deploy_ends_as_the_rollout_that_a_scale_continued() {
-        assert_eq!(verdict(DEPLOY, (6, Some(6)), &SCALES, &[]), Verdict::Going, "the history is ahead of the status");
+        assert_eq!(
+            verdict(DEPLOY, (6, Some(6)), &SCALES, &[]),
+            Verdict::InProgress,
+            "the history is ahead of the status"
+        );
         assert_eq!(verdict(DEPLOY, (7, None), &SCALES, &[(7, Outcome::Done)]), Verdict::Done);
         assert_eq!(verdict(DEPLOY, (4, None), &SCALES, &[(7, Outcome::RolledBack)]), Verdict::RolledBack);
     }
@@ -141,8 +153,8 @@ mod tests {
 
     #[test]
     fn a_change_that_replaces_the_awaited_one_is_a_conflict() {
-        assert_eq!(verdict(DEPLOY, (6, Some(6)), &[], &[]), Verdict::Overtaken);
-        assert_eq!(verdict(Awaited::Scaled(Revision(5), 3), (6, Some(6)), &SCALES, &[]), Verdict::Overtaken);
+        assert_eq!(verdict(DEPLOY, (6, Some(6)), &[], &[]), Verdict::Superseded);
+        assert_eq!(verdict(AwaitedChange::Scaled(Revision(5), 3), (6, Some(6)), &SCALES, &[]), Verdict::Superseded);
     }
 
     #[test]

@@ -5,7 +5,7 @@ use std::path::Path;
 
 use expect_test::expect_file;
 use orca_compose::keys::{KeySupport, Section, document};
-use orca_compose::{Imported, NoteSeverity};
+use orca_compose::{ImportResult, NoteSeverity};
 
 use crate::support::{MemoryFiles, import_text, notes};
 
@@ -248,7 +248,7 @@ fn the_importer_handles_each_key_as_documented() {
                 (Ok(with_key), Ok(without_key)) => (with_key, without_key),
                 // The file is invalid without a required key, so the result is compared with an empty project.
                 (Ok(with_key), Err(_)) => {
-                    (with_key, Imported { text: String::new(), ..import_text("services: {}", &files).unwrap() })
+                    (with_key, ImportResult { text: String::new(), ..import_text("services: {}", &files).unwrap() })
                 }
                 (Err(problems), _) => {
                     mismatches.push(format!("{section:?} {}: {}\n{with_key}", key.name, problems[0]));

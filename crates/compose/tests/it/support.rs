@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::PathBuf;
 
-use orca_compose::{Files, Imported, PathKind, Request, import};
+use orca_compose::{Files, ImportResult, PathKind, Request, import};
 use orca_config::toml::{Problem, SourceFile};
 
 /// A directory of the repository, which appears as /srv/NAME in the output.
@@ -92,13 +92,13 @@ impl Files for MemoryFiles {
 }
 
 /// Imports one file that is called compose.yaml.
-pub fn import_text(text: &str, files: &dyn Files) -> Result<Imported, Vec<Problem>> {
+pub fn import_text(text: &str, files: &dyn Files) -> Result<ImportResult, Vec<Problem>> {
     let source = SourceFile { name: "compose.yaml".to_owned(), text: text.to_owned() };
     import(Request { sources: vec![source], profiles: Vec::new(), default_name: "shop".to_owned() }, files)
 }
 
 /// The import's notes as text.
-pub fn notes(imported: &Imported) -> String {
+pub fn notes(imported: &ImportResult) -> String {
     let lines = imported
         .notes
         .iter()

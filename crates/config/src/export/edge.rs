@@ -37,7 +37,7 @@ pub(super) fn write(table: &mut Section, service: &Label, edge: &Edge, port_limi
     match tls {
         Tls::Auto => {}
         Tls::Off => table.set("tls", "off"),
-        Tls::Own { certificate, key } => {
+        Tls::Custom { certificate, key } => {
             let mut custom = Section::default();
             custom.set("cert", certificate.to_string());
             custom.set("key", key.to_string());

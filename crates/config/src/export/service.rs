@@ -325,7 +325,7 @@ fn deploy_table(deploy: &Deploy, is_exclusive: bool) -> Section {
         ("ready_timeout_secs", ready_timeout, Deploy::READY_TIMEOUT),
         ("drain_timeout_secs", drain_timeout, Deploy::DRAIN_TIMEOUT),
         ("websocket_drain_secs", websocket_drain, Deploy::WEBSOCKET_DRAIN),
-        ("hold_secs", hold, Deploy::HOLD),
+        ("hold_secs", hold, Deploy::REQUEST_HOLD_TIMEOUT),
         ("stop_grace_secs", stop_grace, Deploy::STOP_GRACE),
     ] {
         table.set_unless_default(key, seconds(*duration), seconds(default));

@@ -40,6 +40,8 @@ pub struct DescribedService {
     pub kind: Kind,
     /// The name used in the description, such as `api`.
     given_name: Option<String>,
+    /// Words that follow the name and describe this service instead of adding one, such as "blog" in "ghost blog".
+    descriptive_words: Vec<String>,
     image: Option<String>,
     pub domain: Option<String>,
     pub path: Option<String>,
@@ -207,18 +209,36 @@ const FILLERS: &[&str] = &[
     "called",
 ];
 
-/// Well-known applications, with their image and port.
-const KNOWN_APPLICATIONS: &[(&str, &str, u16)] = &[
-    ("nginx", "nginx:1", 80),
-    ("httpd", "httpd:2", 80),
-    ("caddy", "caddy:2", 80),
-    ("traefik", "traefik:3", 80),
-    ("whoami", "traefik/whoami:v1.10", 80),
-    ("grafana", "grafana/grafana:12.0.0", 3000),
-    ("gitea", "gitea/gitea:1", 3000),
-    ("ghost", "ghost:5", 2368),
-    ("prometheus", "prom/prometheus:v3.0.0", 9090),
-    ("uptime-kuma", "louislam/uptime-kuma:1", 3001),
+/// A well-known application that has no template of its own.
+struct KnownApplication {
+    name: &'static str,
+    image: &'static str,
+    port: u16,
+    /// The directory in which it stores data. Such an application needs a volume, and can have only one replica.
+    data_path: Option<&'static str>,
+}
+
+const KNOWN_APPLICATIONS: &[KnownApplication] = &[
+    KnownApplication { name: "nginx", image: "nginx:1", port: 80, data_path: None },
+    KnownApplication { name: "httpd", image: "httpd:2", port: 80, data_path: None },
+    KnownApplication { name: "caddy", image: "caddy:2", port: 80, data_path: None },
+    KnownApplication { name: "traefik", image: "traefik:3", port: 80, data_path: None },
+    KnownApplication { name: "whoami", image: "traefik/whoami:v1.10", port: 80, data_path: None },
+    KnownApplication {
+        name: "grafana",
+        image: "grafana/grafana:12.0.0",
+        port: 3000,
+        data_path: Some("/var/lib/grafana"),
+    },
+    KnownApplication { name: "gitea", image: "gitea/gitea:1", port: 3000, data_path: Some("/data") },
+    KnownApplication { name: "ghost", image: "ghost:5", port: 2368, data_path: Some("/var/lib/ghost/content") },
+    KnownApplication {
+        name: "prometheus",
+        image: "prom/prometheus:v3.0.0",
+        port: 9090,
+        data_path: Some("/prometheus"),
+    },
+    KnownApplication { name: "uptime-kuma", image: "louislam/uptime-kuma:1", port: 3001, data_path: Some("/app/data") },
 ];
 
 /// The replica limit for a generated file, which has not been reviewed yet.
@@ -274,6 +294,8 @@ pub const SAMPLE_WORDS: &[&str] = &[
     "at",
     "monday",
     "grafana",
+    "ghost",
+    "blog",
     "rabbitmq",
     "example.com/shop",
 ];
@@ -358,6 +380,7 @@ impl DescribedService {
         DescribedService {
             kind,
             given_name: given_name.map(str::to_owned),
+            descriptive_words: Vec::new(),
             image: None,
             domain: None,
             path: None,
@@ -381,7 +404,29 @@ impl DescribedService {
         is_user_application && self.image.is_none() && !(is_well_known && self.given_name.is_some())
     }
 
+    /// Whether this is a web service for which the description names no software.
+    fn is_placeholder(&self) -> bool {
+        self.kind == Kind::Web && self.image.is_none()
+    }
+
+    /// The well-known application that the image contains, judging by the last part of its name.
+    fn known_application(&self) -> Option<&'static KnownApplication> {
+        let image = self.image.as_deref().filter(|_| self.kind == Kind::Web)?;
+        let name = image.rsplit('/').next()?.split(':').next()?;
+        KNOWN_APPLICATIONS.iter().find(|known| known.name == name)
+    }
+
     pub fn apply(&self, name: &str, editor: &mut TemplateEditor, notes: &mut Vec<String>) {
+        let known_application = self.known_application();
+        let data_path = known_application.and_then(|known| known.data_path);
+        let has_volume = self.volume.is_some() || data_path.is_some();
+
+        for word in &self.descriptive_words {
+            notes.push(format!(
+                "`{word}` was read as a description of {name}: for another service, put `and` before it"
+            ));
+        }
+
         match &self.image {
             Some(image) => {
                 editor.set("image", &quoted(image));
@@ -394,9 +439,7 @@ impl DescribedService {
                     // The health path is unknown, but a connection check works for any application.
                     editor.remove("health");
                     editor.set("readiness.tcp", "true");
-                    let program = image.rsplit('/').next().unwrap_or(image).split(':').next().unwrap_or_default();
-                    let known = KNOWN_APPLICATIONS.iter().find(|(known, ..)| *known == program).map(|(.., port)| *port);
-                    match known.or(self.port) {
+                    match known_application.map(|known| known.port).or(self.port) {
                         Some(port) => editor.set("port", &port.to_string()),
                         None => notes
                             .push(format!("set `port` of {name} to the port that {image} listens on; 8080 is a guess")),
@@ -446,7 +489,7 @@ impl DescribedService {
         }
 
         match self.strategy {
-            Some(strategy) if self.volume.is_none() => editor.set_in("deploy", "strategy", &quoted(strategy)),
+            Some(strategy) if !has_volume => editor.set_in("deploy", "strategy", &quoted(strategy)),
             Some(strategy) => {
                 notes.push(format!("{name} cannot use the {strategy} strategy: only one replica can use its volume"))
             }
@@ -455,7 +498,7 @@ impl DescribedService {
 
         // A job runs one instance at a time.
         if let Some(replicas) = self.replicas.filter(|_| self.kind != Kind::Job) {
-            match self.kind.is_stateful() || self.volume.is_some() {
+            match self.kind.is_stateful() || has_volume {
                 true if replicas > 1 => {
                     notes.push(format!("{name} has one replica, not {replicas}: two processes cannot share one volume"))
                 }
@@ -463,23 +506,26 @@ impl DescribedService {
             }
         }
 
-        if let Some(size) = &self.volume {
-            if !self.kind.is_stateful() {
-                if self.replicas != Some(0) {
-                    editor.set("replicas", "1");
+        // The template of a stateful service already has a volume.
+        if has_volume && !self.kind.is_stateful() {
+            if self.replicas != Some(0) {
+                editor.set("replicas", "1");
+            }
+            editor.add_volume(&format!("{name}-data"), data_path.unwrap_or("/data"));
+            notes.push(match data_path {
+                Some(_) => {
+                    format!("{name} has no template: add the variables that the documentation of its image requires")
                 }
-                editor.add_volume(&format!("{name}-data"), "/data");
-                notes.push(format!(
-                    "the volume of {name} is mounted at /data: change `path` to the application's \
-                     data directory"
-                ));
-            }
-            if let Some(size) = size {
-                notes.push(format!(
-                    "the volume of {name} has no size limit, so {size} was omitted: it can use \
-                         all free disk space on its node"
-                ));
-            }
+                None => format!(
+                    "the volume of {name} is mounted at /data: change `path` to the application's data directory"
+                ),
+            });
+        }
+
+        if let Some(Some(size)) = &self.volume {
+            notes.push(format!(
+                "the volume of {name} has no size limit, so {size} was omitted: it can use all free disk space on its node"
+            ));
         }
     }
 }
@@ -503,6 +549,10 @@ pub fn read(description: &str) -> (Vec<DescribedService>, Vec<String>) {
         let count = parser.count;
 
         if after_last_service == Some(index) && GENERIC_NOUNS.contains(&word) {
+            index += 1;
+            after_last_service = Some(index);
+        } else if after_last_service == Some(index) && parser.describes_last_service(word) {
+            parser.current_service().descriptive_words.push(word.to_owned());
             index += 1;
             after_last_service = Some(index);
         } else if matches!(word, "server" | "servers")
@@ -606,10 +656,10 @@ fn kind_of(word: &str) -> Option<Kind> {
 
 /// The service that a word names: a well-known application, a kind of service or an image.
 fn parse_service(word: &str) -> Option<DescribedService> {
-    if let Some((name, image, _)) = KNOWN_APPLICATIONS.iter().find(|(name, ..)| *name == word) {
+    if let Some(known) = KNOWN_APPLICATIONS.iter().find(|known| known.name == word) {
         return Some(DescribedService {
-            image: Some((*image).to_owned()),
-            ..DescribedService::new(Kind::Web, Some(*name))
+            image: Some(known.image.to_owned()),
+            ..DescribedService::new(Kind::Web, Some(known.name))
         });
     }
 
@@ -669,6 +719,12 @@ impl DescriptionParser {
             || self.services.last().is_some_and(|service| service.kind == Kind::Job)
     }
 
+    /// Whether a word that directly follows a service only names its purpose, as in "ghost blog" or "grafana dashboard".
+    fn describes_last_service(&self, word: &str) -> bool {
+        self.services.last().is_some_and(|last| last.kind.has_routes() && !last.is_placeholder())
+            && parse_service(word).is_some_and(|service| service.is_placeholder())
+    }
+
     /// Adds a schedule phrase to the last or the next job, as in "a job every night" and "a nightly job".
     fn add_schedule(&mut self, schedule_parts: ScheduleParts, words: &[String]) {
         let job = self.services.last_mut().filter(|service| service.kind == Kind::Job);
@@ -684,7 +740,7 @@ impl DescriptionParser {
         let is_well_known = service
             .image
             .as_ref()
-            .is_some_and(|image| KNOWN_APPLICATIONS.iter().any(|(_, known_image, _)| known_image == image));
+            .is_some_and(|image| KNOWN_APPLICATIONS.iter().any(|known| known.image == image.as_str()));
 
         if service.kind == Kind::Web
             && service.image.is_some()
@@ -788,7 +844,7 @@ impl DescriptionParser {
                     return 2;
                 }
                 // The template already has a health check.
-                if self.services.last().is_some_and(|service| service.kind == Kind::Web && service.image.is_none()) {
+                if self.services.last().is_some_and(DescribedService::is_placeholder) {
                     return 1;
                 }
             }

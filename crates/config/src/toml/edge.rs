@@ -98,7 +98,7 @@ fn tls(table: &mut Table<'_>) -> Tls {
             let certificate = certificate_part(tls_table, "cert", "${secrets.CERT}");
             let key = certificate_part(tls_table, "key", "${secrets.KEY}");
             // A placeholder for an invalid value, which has already been reported.
-            certificate.zip(key).map_or(Tls::Auto, |(certificate, key)| Tls::Own { certificate, key })
+            certificate.zip(key).map_or(Tls::Auto, |(certificate, key)| Tls::Custom { certificate, key })
         });
     }
 

@@ -2,7 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use orca_model::spec::host::{Allowance, HostAccess, HostDemand, Unmountable, allowable, mountable};
+use orca_model::spec::host::{
+    Allowance, HostAccess, HostAccessRequest, UnmountableReason, check_allowable, check_mountable,
+};
 use orca_model::spec::{Service, Settings, Volume, VolumeSource};
 
 use crate::toml;
@@ -53,14 +55,18 @@ fn a_service_may_use_only_allowed_host_access_and_paths_below_allowed_ones() {
     ] {
         let service = service_mounting(path);
         let forbidden = settings(&[allowed]).forbidden_access(&service);
-        assert_eq!(forbidden, Vec::from_iter((!is_allowed).then_some(HostDemand::Path(path))), "{allowed} {path}");
+        assert_eq!(
+            forbidden,
+            Vec::from_iter((!is_allowed).then_some(HostAccessRequest::Path(path))),
+            "{allowed} {path}"
+        );
     }
 
     let privileged = service(|service| service.host.privileged = true);
     let both = service(|service| service.host = HostAccess { privileged: true, network: true });
-    assert_eq!(settings(&["/", "network"]).forbidden_access(&privileged), [HostDemand::Privileged]);
+    assert_eq!(settings(&["/", "network"]).forbidden_access(&privileged), [HostAccessRequest::Privileged]);
     assert_eq!(settings(&["privileged"]).forbidden_access(&privileged), []);
-    assert_eq!(settings(&["privileged"]).forbidden_access(&both), [HostDemand::Network]);
+    assert_eq!(settings(&["privileged"]).forbidden_access(&both), [HostAccessRequest::Network]);
     assert_eq!(settings(&["privileged", "network"]).forbidden_access(&both), []);
     assert_eq!(settings(&[]).forbidden_access(&service(|_| {})), []);
 }
@@ -70,12 +76,12 @@ fn allowances_are_stored_as_sorted_strings() {
     let text = r#"["","/","/srv","network","privileged"]"#;
     let allowed: BTreeSet<Allowance> = serde_json::from_str(text).unwrap();
     assert_eq!(serde_json::to_string(&allowed).unwrap(), text);
-    assert_eq!(allowed.iter().nth(2), Some(&Allowance::from(HostDemand::Path("/srv"))));
+    assert_eq!(allowed.iter().nth(2), Some(&Allowance::from(HostAccessRequest::Path("/srv"))));
 }
 
 #[test]
 fn sensitive_host_paths_are_never_mounted_and_parts_of_etc_only_read_only() {
-    use Unmountable::{Exposes, RootDirectory, Writable};
+    use UnmountableReason::{Exposes, RootDirectory, Writable};
     for (path, read_only, expected) in [
         ("/srv/media", false, Ok(())),
         ("/etc/ssl/certs", true, Ok(())),
@@ -93,7 +99,7 @@ fn sensitive_host_paths_are_never_mounted_and_parts_of_etc_only_read_only() {
         ("/var/lib/orca/node", true, Err(Exposes("/var/lib/orca"))),
         ("/etcetera", false, Ok(())),
     ] {
-        assert_eq!(mountable(path, read_only), expected, "{path} {read_only}");
+        assert_eq!(check_mountable(path, read_only), expected, "{path} {read_only}");
     }
 
     for (path, expected) in [
@@ -106,7 +112,7 @@ fn sensitive_host_paths_are_never_mounted_and_parts_of_etc_only_read_only() {
         ("/sys/fs", Err(Exposes("/sys"))),
         ("/", Err(RootDirectory)),
     ] {
-        assert_eq!(allowable(path), expected, "{path}");
+        assert_eq!(check_allowable(path), expected, "{path}");
     }
 }
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 use ::toml::de::DeValue;
 use orca_model::id::Label;
 use orca_model::resource::{Cpu, Memory, Resources};
-use orca_model::spec::build::UNBUILT;
+use orca_model::spec::build::PLACEHOLDER_IMAGE;
 use orca_model::spec::check::{KeyPath, KeySegment, Kind, ValidationError};
 use orca_model::spec::expose::{PortError, PortMapping};
 use orca_model::spec::template::Template;
@@ -131,7 +131,7 @@ pub(super) fn read(table: &mut Table<'_>) -> ServiceDraft {
             ready_timeout: Deploy::READY_TIMEOUT,
             drain_timeout: Deploy::DRAIN_TIMEOUT,
             websocket_drain: Deploy::WEBSOCKET_DRAIN,
-            hold: Deploy::HOLD,
+            hold: Deploy::REQUEST_HOLD_TIMEOUT,
             stop_grace: Deploy::STOP_GRACE,
             auto_promote: None,
             min_healthy: None,
@@ -220,7 +220,7 @@ impl ServiceDraft {
             [KeySegment::Key(key), KeySegment::Key(port), rest @ ..] if key == "expose" => {
                 let rest: KeyPath = rest.iter().cloned().collect();
                 let source_path = self.exposed.iter().find(|(exposed, _)| exposed.to_string() == *port);
-                source_path.map(|(_, source_path)| source_path.within(&rest))
+                source_path.map(|(_, source_path)| source_path.join(&rest))
             }
             [KeySegment::Key(key), KeySegment::Index(index), rest @ ..] => {
                 let source_path = match key.as_ref() {
@@ -231,7 +231,7 @@ impl ServiceDraft {
                     _ => &[],
                 };
                 let rest: KeyPath = rest.iter().cloned().collect();
-                source_path.get(*index).map(|source_path| source_path.within(&rest))
+                source_path.get(*index).map(|source_path| source_path.join(&rest))
             }
             _ => None,
         };
@@ -338,7 +338,7 @@ fn read_source(table: &mut Table<'_>, name: &Label) -> (Source, ModuleLimits) {
                 limits = module_limits;
                 source = source.or(path.map(|path| Source::Module(Module { path, digest: None })));
             }
-            "build" => source = source.or_else(|| Some(Source::Image(UNBUILT.to_owned()))),
+            "build" => source = source.or_else(|| Some(Source::Image(PLACEHOLDER_IMAGE.to_owned()))),
             _ => {
                 if item.string().is_some() {
                     item.report_unsupported(
@@ -916,7 +916,7 @@ fn read_deploy(table: &mut Table<'_>, is_exclusive: bool) -> Deploy {
             min_healthy: deploy.seconds("min_healthy_secs"),
             drain_timeout: deploy.seconds("drain_timeout_secs").unwrap_or(Deploy::DRAIN_TIMEOUT),
             websocket_drain: deploy.seconds("websocket_drain_secs").unwrap_or(Deploy::WEBSOCKET_DRAIN),
-            hold: deploy.seconds("hold_secs").unwrap_or(Deploy::HOLD),
+            hold: deploy.seconds("hold_secs").unwrap_or(Deploy::REQUEST_HOLD_TIMEOUT),
             stop_grace: deploy.seconds("stop_grace_secs").unwrap_or(Deploy::STOP_GRACE),
             auto_promote,
         }

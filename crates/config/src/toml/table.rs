@@ -192,9 +192,9 @@ impl<'f> Report<'f> {
             return;
         }
 
-        let error_path = table_path.within(&error.at);
+        let error_path = table_path.join(&error.at);
         if self.is_reported(table_path, &error_path)
-            || error.related_keys.iter().any(|input| self.is_reported(table_path, &table_path.within(input)))
+            || error.related_keys.iter().any(|input| self.is_reported(table_path, &table_path.join(input)))
         {
             return;
         }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use orca_model::spec::build::{BuildSpec, UNBUILT};
+use orca_model::spec::build::{BuildSpec, PLACEHOLDER_IMAGE};
 use orca_model::spec::change::change;
 use orca_model::spec::{Project, Service, Source};
 
@@ -42,7 +42,7 @@ fn a_job_reads_every_key_and_survives_encoding() {
     assert_eq!((build.path.as_str(), build.dockerfile.as_deref()), ("./jobs/report", Some("../Dockerfile")));
     assert_eq!((build.target.as_deref(), build.args["MODE"].as_str()), (Some("release"), "fast"));
     assert_eq!(build.timeout, Duration::from_secs(60));
-    assert_eq!(job.source, Source::Image(UNBUILT.to_owned()));
+    assert_eq!(job.source, Source::Image(PLACEHOLDER_IMAGE.to_owned()));
     assert_eq!(Vec::from_iter(job.build_secrets()), ["NPMRC", "TOKEN"]);
     assert!(job.secrets().is_empty(), "replicas must not receive the secrets of the build");
     let json = serde_json::to_string(&project).unwrap();

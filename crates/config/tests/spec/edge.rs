@@ -137,7 +137,7 @@ fn a_custom_certificate_needs_two_secret_references() {
     );
 
     let custom = service("tls = { cert = \"${secrets.CERT}\", key = \"${secrets.KEY}\" }");
-    assert!(matches!(custom.edge.tls, Tls::Own { .. }));
+    assert!(matches!(custom.edge.tls, Tls::Custom { .. }));
     assert_eq!(custom.secrets().into_iter().collect::<Vec<_>>(), ["CERT", "KEY"]);
 }
 

@@ -10,7 +10,7 @@ use orca_model::diagnosis::health::Health;
 use orca_model::diagnosis::{Code, Diagnosis};
 use orca_model::event::Event;
 use orca_model::id::{Label, ReplicaId, ServiceName};
-use orca_model::report::waiting::Waiting;
+use orca_model::report::waiting::WaitReason;
 use orca_model::resource::Memory;
 use orca_model::secret::SecretName;
 use orca_model::spec::edge::{Edge, RateLimit};
@@ -80,7 +80,7 @@ impl Facts {
     /// without a project.
     pub fn of(
         view: View<'_>,
-        waiting: &BTreeMap<ServiceName, Vec<Waiting>>,
+        waiting: &BTreeMap<ServiceName, Vec<WaitReason>>,
         can_read: impl Fn(Option<&Label>) -> bool,
     ) -> Facts {
         let status = status::status(view, waiting);
@@ -92,7 +92,7 @@ impl Facts {
             let mut dependencies = find_dependencies(view.state, &name, spec);
             dependencies.retain(|dependency| can_read(Some(&dependency.project)));
             let service = ServiceFacts {
-                diagnoses: why::every(view, &name, waiting, DIAGNOSES_MAX),
+                diagnoses: why::diagnoses(view, &name, waiting, DIAGNOSES_MAX),
                 port: spec.port,
                 memory: spec.resources.memory,
                 hosts: hosts(spec),
@@ -104,12 +104,17 @@ impl Facts {
             Some((name, service))
         });
 
-        let is_visible = |event: &&Arc<Event>| can_read(event.service.as_ref().map(|service| &service.project));
         Facts {
             now: status.at,
             services: services.collect(),
             nodes: status.nodes,
-            events: view.state.events.iter().filter(is_visible).cloned().collect(),
+            events: view
+                .state
+                .events
+                .iter()
+                .filter(|event| can_read(event.service.as_ref().map(|service| &service.project)))
+                .cloned()
+                .collect(),
             lines: BTreeMap::new(),
             findings: Vec::new(),
             health: Health::default(),
@@ -124,13 +129,6 @@ impl Facts {
 
 impl ServiceFacts {
     pub fn is_unhealthy(&self) -> bool {
-        let is_problem = |diagnosis: &Diagnosis| {
-            // After a reboot, the state below shows whether the service has recovered.
-            !matches!(
-                diagnosis.code,
-                Code::Starting | Code::LocalOnlyDns | Code::Stopped | Code::Removing | Code::EndedWithEngine
-            )
-        };
         self.diagnoses.iter().any(is_problem)
             || match self.status.state {
                 ServiceState::Running
@@ -159,8 +157,6 @@ impl ServiceFacts {
 }
 
 fn rejection_rules(edge: &Edge) -> Vec<(u16, &'static str, String)> {
-    let join_networks =
-        |networks: &BTreeSet<IpNet>| networks.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
     let rate = edge.rate_limit.map(|limit| {
         let RateLimit { requests_per_second, burst } = limit;
         let text = format!("each client may send {requests_per_second} requests a second, and {burst} at once");
@@ -184,11 +180,10 @@ fn hosts(spec: &Service) -> BTreeSet<String> {
 }
 
 fn find_dependencies(state: &State, name: &ServiceName, spec: &Service) -> BTreeSet<ServiceName> {
-    let in_same_project = |label: &Label| ServiceName::new(name.project.clone(), label.clone());
-    let mut dependencies: BTreeSet<ServiceName> = spec.depends_on.iter().map(in_same_project).collect();
+    let mut dependencies: BTreeSet<ServiceName> =
+        spec.depends_on.iter().map(|label| ServiceName::new(name.project.clone(), label.clone())).collect();
 
     // A variable may still contain a host name after its secrets are removed.
-    let without_secrets = |value: &Template| value.resolve(|_| Some(String::new())).unwrap_or_default();
     for value in spec.env.values().map(without_secrets) {
         let hosts = value.split(['/', '@', ',', ' ']).filter_map(|part| part.split(':').next());
         dependencies.extend(hosts.filter_map(|host| resolve_host(state, name, host)));
@@ -215,4 +210,20 @@ fn secrets(state: &State, project: &Label, spec: &Service) -> BTreeMap<SecretNam
 
 fn current_version(record: &SecretRecord) -> SecretVersion {
     SecretVersion { at: record.at, by: record.by.to_string(), is_changed: record.version > 1 }
+}
+
+fn is_problem(diagnosis: &Diagnosis) -> bool {
+    // After a reboot, the service's state shows whether it has recovered.
+    !matches!(
+        diagnosis.code,
+        Code::Starting | Code::LocalOnlyDns | Code::Stopped | Code::Removing | Code::EndedWithEngine
+    )
+}
+
+fn join_networks(networks: &BTreeSet<IpNet>) -> String {
+    networks.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
+}
+
+fn without_secrets(value: &Template) -> String {
+    value.resolve(|_| Some(String::new())).unwrap_or_default()
 }

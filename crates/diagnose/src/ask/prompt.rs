@@ -6,7 +6,7 @@ use orca_model::diagnosis::ask::AskResult;
 
 /// The maximum bytes of evidence and causes in a prompt; the most relevant come first. The sender truncates after
 /// redacting secrets, because a partial secret would not be matched.
-pub const SHOWN_MAX: usize = 24 << 10;
+pub const PROMPT_BYTES_MAX: usize = 24 << 10;
 
 /// The instructions for the model.
 pub const RULES: &str = "\
@@ -20,23 +20,23 @@ evidence below and from nothing else.
 - Be brief: the cause first, then the fix. Plain text in short sentences, in the language of the question.";
 
 /// The evidence with its numbers, and the causes that were found without a model.
-pub fn evidence(answer: &AskResult) -> String {
-    let mut text = format!("It is {}.\n\nEvidence:\n", answer.at.to_minute());
+pub fn evidence(result: &AskResult) -> String {
+    let mut text = format!("It is {}.\n\nEvidence:\n", result.at.format_utc_minute());
     // Writing to a String cannot fail.
-    for evidence in &answer.evidence {
-        let at = evidence.at.map(|at| format!("{}, ", at.to_minute())).unwrap_or_default();
+    for evidence in &result.evidence {
+        let at = evidence.at.map(|at| format!("{}, ", at.format_utc_minute())).unwrap_or_default();
         let service_prefix = evidence.service.as_ref().map(|service| format!("{service}: ")).unwrap_or_default();
         let _ = writeln!(text, "[{}] {at}{service_prefix}{}", evidence.number, evidence.text);
     }
 
     text += "\nLikely causes, found by rules, most likely first:\n";
-    for cause in &answer.causes {
+    for cause in &result.causes {
         let numbers: Vec<String> = cause.evidence.iter().map(ToString::to_string).collect();
         let fix = cause.fix.as_ref().map(|fix| format!(" Fix: {fix}.")).unwrap_or_default();
         let _ = writeln!(text, "- {} ({}) [{}].{fix}", cause.text, cause.confidence, numbers.join(", "));
     }
-    if answer.causes.is_empty() {
-        let _ = writeln!(text, "- none: {}", answer.summary);
+    if result.causes.is_empty() {
+        let _ = writeln!(text, "- none: {}", result.summary);
     }
     text
 }

@@ -14,7 +14,7 @@ use crate::line::is_file;
 /// The maximum number of bytes of a question that are parsed.
 pub const QUESTION_LENGTH_MAX: usize = 2_000;
 /// The minimum length of a word that is treated as a misspelt name.
-const MISSPELT_MIN: usize = 4;
+const MISSPELLING_LENGTH_MIN: usize = 4;
 
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Question {
@@ -284,10 +284,9 @@ const COMMON_WORDS: &[&str] = &[
 ];
 
 impl Question {
-    pub fn read(text: &str, facts: &Facts) -> Question {
+    pub fn parse(text: &str, facts: &Facts) -> Question {
         let text = text[..text.floor_char_boundary(QUESTION_LENGTH_MAX)].to_lowercase();
         let mut question = Question::default();
-        let is_word_char = |c: char| c.is_alphanumeric() || matches!(c, '-' | '_' | '.' | '/');
         let words = text.split(|c| !is_word_char(c)).map(|word| word.trim_matches(['.', '-', '/']));
         let words: Vec<&str> = words.filter(|word| !word.is_empty()).collect();
 
@@ -310,17 +309,19 @@ impl Question {
             words.iter().filter_map(|word| word.parse::<u16>().ok()).filter(|status| (400..600).contains(status));
         question.statuses = numbers.chain(named_statuses).collect();
         question.history = parse_history(&words, facts.now);
-        if question.names_something() {
+        if question.has_named_target() {
             return question;
         }
 
         question.match_catch_all_hosts(&words, facts);
-        if question.names_something() || !question.unknown_hosts.is_empty() {
+        if question.has_named_target() || !question.unknown_hosts.is_empty() {
             return question;
         }
 
         // No name matches exactly. The word may be a misspelling, part of a name, or a service's role.
-        for word in words.iter().filter(|word| word.chars().count() >= MISSPELT_MIN && !COMMON_WORDS.contains(word)) {
+        for word in
+            words.iter().filter(|word| word.chars().count() >= MISSPELLING_LENGTH_MIN && !COMMON_WORDS.contains(word))
+        {
             let misspelt = facts.services.keys().filter(|name| is_misspelt(word, name.service.as_str()));
             question.services.extend(misspelt.cloned());
         }
@@ -347,12 +348,15 @@ impl Question {
 
     /// "The api of north" and "north api" exclude the api of project south.
     fn narrow_to_named_project(&mut self, words: &[&str]) {
-        let is_service = |word: &str| self.services.iter().any(|name| label_matches(&name.service, word));
-        let projects: Vec<&str> = words.iter().copied().filter(|word| !is_service(word)).collect();
+        let projects: Vec<&str> = words.iter().copied().filter(|word| !self.has_service_named(word)).collect();
         let is_in_named_project = |name: &ServiceName| projects.iter().any(|word| label_matches(&name.project, word));
         if self.services.iter().any(is_in_named_project) {
             self.services.retain(is_in_named_project);
         }
+    }
+
+    fn has_service_named(&self, word: &str) -> bool {
+        self.services.iter().any(|name| label_matches(&name.service, word))
     }
 
     /// Handles domains that no service lists. A service may serve all hosts.
@@ -363,10 +367,12 @@ impl Question {
             return;
         }
 
-        let serves_all_hosts =
-            |service: &&ServiceFacts| service.status.routes.iter().any(|route| route.starts_with('/'));
-        self.services =
-            facts.services.values().filter(serves_all_hosts).map(|service| service.status.name.clone()).collect();
+        self.services = facts
+            .services
+            .values()
+            .filter(|service| serves_all_hosts(service))
+            .map(|service| service.status.name.clone())
+            .collect();
         match self.services.is_empty() {
             true => self.unknown_hosts = hosts,
             false => self.hosts = hosts,
@@ -397,12 +403,17 @@ impl Question {
             if !words.iter().any(|word| role_words.contains(word)) {
                 continue;
             }
-            let has_role = |service: &&ServiceFacts| images.iter().any(|image| service.status.source.contains(image));
-            self.services.extend(facts.services.values().filter(has_role).map(|service| service.status.name.clone()));
+            self.services.extend(
+                facts
+                    .services
+                    .values()
+                    .filter(|service| runs_any_image(service, images))
+                    .map(|service| service.status.name.clone()),
+            );
         }
     }
 
-    pub fn names_something(&self) -> bool {
+    pub fn has_named_target(&self) -> bool {
         !self.services.is_empty() || !self.nodes.is_empty()
     }
 
@@ -412,13 +423,10 @@ impl Question {
             return self.services.clone();
         }
         if !self.nodes.is_empty() {
-            let runs_on_named_node = |service: &&ServiceFacts| {
-                service.status.replicas.iter().any(|replica| self.nodes.contains(&replica.node))
-            };
             return facts
                 .services
                 .values()
-                .filter(runs_on_named_node)
+                .filter(|service| runs_on_any_node(service, &self.nodes))
                 .map(|service| service.status.name.clone())
                 .collect();
         }
@@ -513,33 +521,33 @@ fn unknown_names(words: &[&str]) -> BTreeSet<String> {
 
 /// Recognizes "what changed yesterday" or "who deployed api", unless the question also mentions a problem.
 fn parse_history(words: &[&str], now: Timestamp) -> Option<History> {
-    let mentions = |keywords: &[&str]| words.iter().any(|word| keywords.contains(word));
     // "Was" is a question word only in German.
     let is_question =
-        mentions(&["who", "what", "when", "wer", "wann", "qui", "quand"]) || words.first() == Some(&"was");
+        has_any_word(words, &["who", "what", "when", "wer", "wann", "qui", "quand"]) || words.first() == Some(&"was");
     let actions: Vec<&[EventKind]> =
-        ACTIONS.iter().filter(|(verbs, _)| mentions(verbs)).map(|(_, kinds)| *kinds).collect();
-    let is_about_latest = mentions(&["last", "latest", "recent", "letzte", "letzten"]) && mentions(ACTION_NOUNS);
+        ACTIONS.iter().filter(|(verbs, _)| has_any_word(words, verbs)).map(|(_, kinds)| *kinds).collect();
+    let is_about_latest =
+        has_any_word(words, &["last", "latest", "recent", "letzte", "letzten"]) && has_any_word(words, ACTION_NOUNS);
     if !is_question
         || actions.is_empty() && !is_about_latest
         || has_word_with_prefix(words, PROBLEM_PREFIXES)
-        || mentions(&["but", "not", "nicht"])
+        || has_any_word(words, &["but", "not", "nicht"])
     {
         return None;
     }
 
     // These words refer to user actions only if the question asks "who".
-    if mentions(&["working", "restarted", "redémarré"]) && !mentions(&["who", "wer", "qui"]) {
+    if has_any_word(words, &["working", "restarted", "redémarré"]) && !has_any_word(words, &["who", "wer", "qui"]) {
         return None;
     }
 
     let today = now.0 - now.0 % DAY;
     let (from, until) = match () {
-        () if mentions(&["yesterday", "gestern", "hier"]) => (today.saturating_sub(DAY), today),
-        () if mentions(&["today", "heute", "aujourd"]) => (today, now.0),
-        () if mentions(&["hour", "stunde", "heure"]) => (now.0.saturating_sub(HOUR), now.0),
-        () if mentions(&["night", "nacht", "nuit"]) => (now.0.saturating_sub(DAY), now.0),
-        () if mentions(&["week", "woche", "semaine"]) => (now.0.saturating_sub(7 * DAY), now.0),
+        () if has_any_word(words, &["yesterday", "gestern", "hier"]) => (today.saturating_sub(DAY), today),
+        () if has_any_word(words, &["today", "heute", "aujourd"]) => (today, now.0),
+        () if has_any_word(words, &["hour", "stunde", "heure"]) => (now.0.saturating_sub(HOUR), now.0),
+        () if has_any_word(words, &["night", "nacht", "nuit"]) => (now.0.saturating_sub(DAY), now.0),
+        () if has_any_word(words, &["week", "woche", "semaine"]) => (now.0.saturating_sub(7 * DAY), now.0),
         () => (0, now.0),
     };
 
@@ -558,5 +566,26 @@ fn parse_history(words: &[&str], now: Timestamp) -> Option<History> {
 /// Allows one typo, or two in a long word.
 fn is_misspelt(word: &str, name: &str) -> bool {
     let typos_max = if name.len() >= 8 { 2 } else { 1 };
-    name.len() >= MISSPELT_MIN && strsim::osa_distance(word, name) <= typos_max
+    name.len() >= MISSPELLING_LENGTH_MIN && strsim::osa_distance(word, name) <= typos_max
+}
+
+fn is_word_char(c: char) -> bool {
+    c.is_alphanumeric() || matches!(c, '-' | '_' | '.' | '/')
+}
+
+/// A route without a host is displayed as its path alone.
+fn serves_all_hosts(service: &ServiceFacts) -> bool {
+    service.status.routes.iter().any(|route| route.starts_with('/'))
+}
+
+fn runs_any_image(service: &ServiceFacts, images: &[&str]) -> bool {
+    images.iter().any(|image| service.status.source.contains(image))
+}
+
+fn runs_on_any_node(service: &ServiceFacts, nodes: &BTreeSet<NodeId>) -> bool {
+    service.status.replicas.iter().any(|replica| nodes.contains(&replica.node))
+}
+
+fn has_any_word(words: &[&str], keywords: &[&str]) -> bool {
+    words.iter().any(|word| keywords.contains(word))
 }

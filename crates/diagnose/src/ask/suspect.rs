@@ -2,20 +2,21 @@
 //! while a failing probe is only a symptom. For a symptom, the search continues in the service's logs, its dependencies
 //! and the preceding changes.
 
-mod asked;
 mod change;
 mod health;
+mod logs;
+mod lookup;
 mod node;
-mod reading;
 
 use std::collections::BTreeSet;
 
 use orca_model::diagnosis::ask::{Evidence, Kind};
+use orca_model::diagnosis::cause::CauseSentence;
 use orca_model::diagnosis::{Code, Diagnosis};
 use orca_model::event;
 use orca_model::id::ServiceName;
 use orca_model::report::replica::{Cause as ReplicaCause, ProbeFailure};
-use orca_model::report::waiting::Waiting;
+use orca_model::report::waiting::WaitReason;
 use orca_model::state::Evidence as DiagnosisEvidence;
 use orca_model::status::ServiceState;
 use orca_model::status::backup::VolumeBackup;
@@ -24,7 +25,7 @@ use orca_model::time::Timestamp;
 use super::facts::{Facts, ServiceFacts};
 use super::question::{Question, Topic};
 use super::summarize_names;
-use crate::line::{self, ERROR, LineError, Peer};
+use crate::line::{self, ERROR_SCORE_MIN, LineError, Peer};
 
 /// The minimum weight of a cause that explains other symptoms.
 const ROOT_CAUSE_MIN: u32 = 70;
@@ -40,6 +41,7 @@ const WEIGHT_MAX: u32 = 99;
 /// The minimum weight of a real symptom, as opposed to a service that is still starting.
 const SYMPTOM_MIN: u32 = 42;
 
+/// A possible cause of the problem in a question.
 #[derive(Debug, Clone)]
 pub struct Suspect {
     /// One sentence that states the cause.
@@ -48,13 +50,30 @@ pub struct Suspect {
     /// The service to fix, if any.
     pub service: Option<ServiceName>,
     pub evidence: Vec<Evidence>,
-    /// Out of 100.
+    /// How much it explains, from 0 to 100.
     pub weight: u32,
     /// Whether it indicates a problem without identifying the cause.
     is_symptom: bool,
     topic: Option<Topic>,
     /// The target services that this cause affects.
     affected: BTreeSet<ServiceName>,
+}
+
+/// How much a diagnosis explains.
+struct Weight {
+    /// How much it explains, from 0 to 100.
+    value: u32,
+    is_symptom: bool,
+}
+
+impl Weight {
+    fn symptom(value: u32) -> Weight {
+        Weight { value, is_symptom: true }
+    }
+
+    fn cause(value: u32) -> Weight {
+        Weight { value, is_symptom: false }
+    }
 }
 
 impl Suspect {
@@ -74,6 +93,10 @@ impl Suspect {
     fn with_evidence(mut self, evidence: impl IntoIterator<Item = Evidence>) -> Suspect {
         self.evidence.extend(evidence);
         self
+    }
+
+    fn is_symptom_of(&self, service: &ServiceName) -> bool {
+        self.is_symptom && self.service.as_ref() == Some(service)
     }
 
     fn with_topic(self, topic: Topic) -> Suspect {
@@ -98,7 +121,7 @@ fn cluster_suspect(weight: u32, text: String, fix: String, evidence: Vec<Evidenc
 /// Returns the possible causes for the question's targets, most likely first.
 pub fn suspects(facts: &Facts, question: &Question, targets: &BTreeSet<ServiceName>) -> Vec<Suspect> {
     if let Some(history) = &question.history {
-        return asked::changes(facts, question, history);
+        return lookup::requested_changes(facts, question, history);
     }
 
     let mut ranked: Vec<Suspect> = Vec::new();
@@ -107,8 +130,8 @@ pub fn suspects(facts: &Facts, question: &Question, targets: &BTreeSet<ServiceNa
             add_or_merge(&mut ranked, suspect);
         }
     }
-    let others = health::of_cluster(facts, question).into_iter().chain(node::of_nodes(facts, question));
-    for suspect in others.chain(asked::about(facts, question)) {
+    let others = health::cluster_suspects(facts, question).into_iter().chain(node::node_suspects(facts, question));
+    for suspect in others.chain(lookup::relevant_facts(facts, question)) {
         add_or_merge(&mut ranked, suspect);
     }
 
@@ -127,10 +150,8 @@ pub fn suspects(facts: &Facts, question: &Question, targets: &BTreeSet<ServiceNa
 
     // The sort is stable, so equal weights keep the order of `why`. A backup fails because its service is down, never
     // the reverse.
-    let is_off_topic_backup =
-        |suspect: &Suspect| suspect.topic == Some(Topic::Backup) && !question.topics.contains(&Topic::Backup);
-    ranked.sort_by_key(|suspect| (is_off_topic_backup(suspect), std::cmp::Reverse(suspect.weight)));
-    asked::unknown(facts, question, ranked)
+    ranked.sort_by_key(|suspect| (is_off_topic_backup(suspect, question), std::cmp::Reverse(suspect.weight)));
+    lookup::prepend_unknown_names(facts, question, ranked)
 }
 
 /// Merges a cause that several services share.
@@ -180,17 +201,18 @@ fn explain(facts: &Facts, target: &ServiceFacts) -> Vec<Suspect> {
         suspects.iter().enumerate().filter(|(_, suspect)| !suspect.is_symptom && suspect.weight >= ROOT_CAUSE_MIN);
     if let Some((index, _)) = root_causes.max_by_key(|(index, suspect)| (suspect.weight, std::cmp::Reverse(*index))) {
         // Symptoms become evidence for the cause that explains them.
-        let is_own_symptom = |suspect: &Suspect| suspect.is_symptom && suspect.service.as_ref() == Some(name);
         let symptoms: Vec<Evidence> = suspects
             .iter()
-            .filter(|suspect| is_own_symptom(suspect))
-            .flat_map(|suspect| std::iter::once(Evidence::seen(name, &suspect.text)).chain(suspect.evidence.clone()))
+            .filter(|suspect| suspect.is_symptom_of(name))
+            .flat_map(|suspect| {
+                std::iter::once(Evidence::observation(name, &suspect.text)).chain(suspect.evidence.clone())
+            })
             .collect();
         suspects[index].evidence.extend(symptoms);
-        suspects.retain(|suspect| !is_own_symptom(suspect));
+        suspects.retain(|suspect| !suspect.is_symptom_of(name));
     }
 
-    if let Some(change) = change::before(facts, target)
+    if let Some(change) = change::preceding_change(facts, target)
         && let Some(likeliest) = suspects.iter_mut().max_by_key(|suspect| suspect.weight)
         && !likeliest.evidence.contains(&change)
     {
@@ -198,7 +220,7 @@ fn explain(facts: &Facts, target: &ServiceFacts) -> Vec<Suspect> {
     }
 
     if suspects.is_empty() {
-        suspects.extend(change::last(facts, target));
+        suspects.extend(change::last_change(facts, target));
     }
     suspects
 }
@@ -213,8 +235,7 @@ fn unhealthy_dependencies<'a>(facts: &'a Facts, target: &ServiceFacts) -> Vec<(&
     for distance in 0..DEPTH_MAX {
         frontier.retain(|name| seen.insert(name.clone()));
         let services: Vec<&ServiceFacts> = frontier.iter().filter_map(|name| facts.services.get(name)).collect();
-        let is_unhealthy = |service: &&ServiceFacts| service.is_unhealthy() || is_unavailable(service);
-        let unhealthy = services.iter().copied().filter(is_unhealthy);
+        let unhealthy = services.iter().copied().filter(|service| service.is_unhealthy() || is_unavailable(service));
         dependencies.extend(unhealthy.map(|service| (service, u32::try_from(distance).unwrap_or(0))));
         frontier = services.iter().flat_map(|service| service.dependencies.iter().cloned()).collect();
     }
@@ -239,8 +260,8 @@ fn services_named_in_logs(facts: &Facts, target: &ServiceFacts) -> Vec<ServiceNa
 
 /// The peer that a log line reports an error about.
 fn peer(line: &str) -> Option<Peer> {
-    match line::read(line)? {
-        LineError::Unreachable(peer) | LineError::Dropped(peer) | LineError::NoSuchHost(peer) => Some(peer),
+    match line::classify(line)? {
+        LineError::Unreachable(peer) | LineError::ConnectionClosed(peer) | LineError::NoSuchHost(peer) => Some(peer),
         _ => None,
     }
 }
@@ -248,7 +269,7 @@ fn peer(line: &str) -> Option<Peer> {
 /// Whether the target's logs or waiting reasons name the dependency.
 fn implicates(facts: &Facts, target: &ServiceFacts, dependency: &ServiceFacts) -> bool {
     let is_waiting = target.status.waiting.iter().any(
-        |waiting| matches!(waiting, Waiting::ForDependency { service } if *service == dependency.status.name.service),
+        |waiting| matches!(waiting, WaitReason::ForDependency { service } if *service == dependency.status.name.service),
     );
     is_waiting
         || lines(facts, target).take(LINES_MAX).filter_map(|(_, line)| peer(line)).any(|peer| match &peer.host {
@@ -264,14 +285,14 @@ fn implicates(facts: &Facts, target: &ServiceFacts, dependency: &ServiceFacts) -
 /// The service's recent log lines with their timestamps, newest first.
 fn lines<'a>(facts: &'a Facts, service: &'a ServiceFacts) -> impl Iterator<Item = (Option<Timestamp>, &'a str)> {
     let exits = service.status.replicas.iter().filter_map(|replica| replica.last_exit.as_ref());
-    let of_exits = exits.flat_map(|exit| exit.last_lines.iter().rev().map(|line| (Some(exit.at), line.as_str())));
+    let exit_lines = exits.flat_map(|exit| exit.last_lines.iter().rev().map(|line| (Some(exit.at), line.as_str())));
     let evidence = service.diagnoses.iter().flat_map(|diagnosis| diagnosis.evidence.iter().rev());
-    let of_diagnoses = evidence.filter_map(|evidence| match evidence {
-        DiagnosisEvidence::Printed(line) => Some((None, line.as_str())),
-        DiagnosisEvidence::Seen(_) => None,
+    let quoted_lines = evidence.filter_map(|evidence| match evidence {
+        DiagnosisEvidence::LogLine(line) => Some((None, line.as_str())),
+        DiagnosisEvidence::Observation(_) => None,
     });
     let fetched = facts.lines.get(&service.status.name).into_iter().flatten().rev();
-    of_exits.chain(of_diagnoses).chain(fetched.map(|line| (Some(line.at), line.text.as_str())))
+    exit_lines.chain(quoted_lines).chain(fetched.map(|line| (Some(line.at), line.text.as_str())))
 }
 
 /// The problems of the service itself.
@@ -284,10 +305,10 @@ fn own_suspects(facts: &Facts, service: &ServiceFacts) -> Vec<Suspect> {
     });
 
     let mut suspects: Vec<Suspect> =
-        distinct.filter_map(|(_, diagnosis)| of_diagnosis(facts, service, diagnosis)).collect();
-    suspects.extend(health::of_service(facts, name));
-    suspects.extend(reading::of_lines(facts, service));
-    suspects.extend(change::errors_since_deploy(facts, service));
+        distinct.filter_map(|(_, diagnosis)| diagnosis_suspect(facts, service, diagnosis)).collect();
+    suspects.extend(health::service_suspects(facts, name));
+    suspects.extend(logs::log_suspects(facts, service));
+    suspects.extend(change::errors_since_deploy(service));
     suspects.extend(service.status.waiting.iter().filter_map(|waiting| pending_canary(name, waiting)));
     suspects.extend(service.status.backups.iter().filter_map(|backup| backup_failure(name, backup)));
     suspects
@@ -305,62 +326,59 @@ fn backup_failure(name: &ServiceName, backup: &VolumeBackup) -> Option<Suspect> 
     let text = format!("{name}: the last backup of its volume {volume} {problem}: {}", reason.trim());
     let fix = "correct the cause, then run: orca backup create";
     let newest = match &record.last {
-        Some(last) => format!("the newest backup of {volume} is of {}", last.at.to_minute()),
+        Some(last) => format!("the newest backup of {volume} is of {}", last.at.format_utc_minute()),
         None => format!("there is no backup of {volume}"),
     };
-    let evidence = [Evidence::of(Kind::Event, Some(at), Some(name), reason.trim()), Evidence::seen(name, newest)];
+    let evidence =
+        [Evidence::of(Kind::Event, Some(at), Some(name), reason.trim()), Evidence::observation(name, newest)];
     Some(Suspect::new(name, 66, text, fix).with_evidence(evidence).with_topic(Topic::Backup))
 }
 
-fn of_diagnosis(facts: &Facts, service: &ServiceFacts, diagnosis: &Diagnosis) -> Option<Suspect> {
+fn diagnosis_suspect(facts: &Facts, service: &ServiceFacts, diagnosis: &Diagnosis) -> Option<Suspect> {
     let name = &service.status.name;
     if diagnosis.code == Code::NodeUnreachable && health::is_on_unreachable_node(facts, name) {
         return None;
     }
 
-    let (weight, is_symptom) = weigh(service, diagnosis)?;
+    let Weight { value: weight, is_symptom } = diagnosis_weight(service, diagnosis);
     let is_serving = service.status.ready >= service.status.desired_replicas && service.status.desired_replicas > 0;
-    let mut text = match diagnosis.cause.strip_prefix("it ") {
-        Some(rest) => format!("{name} {rest}"),
-        None if diagnosis.cause.starts_with(&name.to_string()) => diagnosis.cause.clone(),
-        None => format!("{name}: {}", diagnosis.cause),
-    };
+    let mut text = CauseSentence::decode(&diagnosis.cause).with_service(name);
 
     let mut printed: Vec<&str> = diagnosis
         .evidence
         .iter()
         .filter_map(|item| match item {
-            DiagnosisEvidence::Printed(line) => Some(line.as_str()),
-            DiagnosisEvidence::Seen(_) => None,
+            DiagnosisEvidence::LogLine(line) => Some(line.as_str()),
+            DiagnosisEvidence::Observation(_) => None,
         })
         .collect();
     // The diagnosis cites no log line, but an application that returns errors may have logged the reason.
     let mut logged_error = None;
     if is_symptom && printed.is_empty() && !matches!(diagnosis.code, Code::Starting | Code::Dependency) {
         let newest = lines(facts, service).take(LINES_MAX).max_by_key(|(at, line)| (line::error_score(line), *at));
-        logged_error = newest.filter(|(_, line)| line::error_score(line) >= ERROR);
+        logged_error = newest.filter(|(_, line)| line::error_score(line) >= ERROR_SCORE_MIN);
         printed.extend(logged_error.map(|(_, line)| line));
     }
     // The last log lines are more informative than exit codes.
     if (is_symptom || diagnosis.code == Code::RolledBack)
         && let Some(line) = most_informative(&printed)
-        && !text.contains(&line::quoted(line))
+        && !text.contains(&line::quote(line))
     {
-        text += &format!(": {}", line::quoted(line));
+        text += &format!(": {}", line::quote(line));
     }
 
     let mut evidence: Vec<Evidence> = Vec::new();
-    evidence.extend(stopped_by(facts, name).filter(|_| diagnosis.code == Code::Stopped));
+    evidence.extend(stop_evidence(facts, name).filter(|_| diagnosis.code == Code::Stopped));
     evidence.extend(diagnosis.evidence.iter().map(|item| match item {
-        DiagnosisEvidence::Printed(line) => Evidence::of(Kind::Log, None, Some(name), line),
-        DiagnosisEvidence::Seen(line) => Evidence::seen(name, line),
+        DiagnosisEvidence::LogLine(line) => Evidence::of(Kind::Log, None, Some(name), line),
+        DiagnosisEvidence::Observation(line) => Evidence::observation(name, line),
     }));
     evidence.extend(logged_error.map(|(at, line)| Evidence::of(Kind::Log, at, Some(name), line.trim())));
     evidence.extend(last_failure_event(facts, name));
     if evidence.is_empty() {
         let ready = service.status.ready;
         let desired = service.status.desired_replicas;
-        evidence.push(Evidence::seen(name, format!("{ready} of {desired} replicas are ready")));
+        evidence.push(Evidence::observation(name, format!("{ready} of {desired} replicas are ready")));
     }
 
     Some(Suspect {
@@ -379,27 +397,28 @@ fn most_informative<'a>(lines: &[&'a str]) -> Option<&'a str> {
     lines.iter().copied().max_by_key(|line| line::error_score(line)).filter(|line| line::error_score(line) > 0)
 }
 
-/// The weight of a diagnosis, and whether it is only a symptom. `None` if it is not a problem.
-fn weigh(service: &ServiceFacts, diagnosis: &Diagnosis) -> Option<(u32, bool)> {
-    let symptom = |weight| Some((weight, true));
-    let cause = |weight| Some((weight, false));
+fn diagnosis_weight(service: &ServiceFacts, diagnosis: &Diagnosis) -> Weight {
     match diagnosis.code {
-        Code::Starting => symptom(10),
-        Code::LocalOnlyDns => cause(20),
-        Code::Dependency => symptom(30),
+        Code::Starting => Weight::symptom(10),
+        Code::LocalOnlyDns => Weight::cause(20),
+        Code::Dependency => Weight::symptom(30),
         Code::Exited | Code::CrashLooping => match service.status.state {
             // The service has recovered.
-            ServiceState::Running => symptom(42),
-            _ => symptom(55),
+            ServiceState::Running => Weight::symptom(42),
+            _ => Weight::symptom(55),
         },
-        Code::Errors => symptom(45),
-        Code::Late | Code::NotListening | Code::ProbeFailing | Code::ProbeTimeout | Code::ProbeExit => symptom(50),
-        Code::ProbeStatus if probe_returns_5xx(service) => symptom(48),
-        Code::CertificateNotRenewed | Code::CpuThrottled | Code::RequestsRejected | Code::AutoscaleLimited => cause(60),
-        Code::LinkBlocked | Code::DnsFailing | Code::CallDenied => cause(85),
-        Code::JobFailed | Code::ScheduleFailed => symptom(65),
-        Code::NotAlive | Code::BadResponse | Code::PortLimited | Code::EndedWithEngine => cause(78),
-        Code::RolledBack | Code::Removing | Code::RemovedOutside | Code::Refused => cause(80),
+        Code::Errors => Weight::symptom(45),
+        Code::Late | Code::NotListening | Code::ProbeFailing | Code::ProbeTimeout | Code::ProbeExit => {
+            Weight::symptom(50)
+        }
+        Code::ProbeStatus if probe_returns_5xx(service) => Weight::symptom(48),
+        Code::CertificateNotRenewed | Code::CpuThrottled | Code::RequestsRejected | Code::AutoscaleLimited => {
+            Weight::cause(60)
+        }
+        Code::LinkBlocked | Code::DnsFailing | Code::CallDenied => Weight::cause(85),
+        Code::JobFailed | Code::ScheduleFailed => Weight::symptom(65),
+        Code::NotAlive | Code::BadResponse | Code::PortLimited | Code::EndedWithEngine => Weight::cause(78),
+        Code::RolledBack | Code::Removing | Code::RemovedOutside | Code::Refused => Weight::cause(80),
         Code::ProbeStatus
         | Code::ProbeCommand
         | Code::ProbeGrpc
@@ -407,7 +426,7 @@ fn weigh(service: &ServiceFacts, diagnosis: &Diagnosis) -> Option<(u32, bool)> {
         | Code::CertificateMissing
         | Code::PortClosed
         | Code::VolumeMissing
-        | Code::VolumeBusy => cause(84),
+        | Code::VolumeBusy => Weight::cause(84),
         Code::TooLong
         | Code::DesiredStateNotApplied
         | Code::EngineUnreachable
@@ -421,7 +440,7 @@ fn weigh(service: &ServiceFacts, diagnosis: &Diagnosis) -> Option<(u32, bool)> {
         | Code::NoSuchLabel
         | Code::VolumeElsewhere
         | Code::PortTaken
-        | Code::Disconnected => cause(88),
+        | Code::Disconnected => Weight::cause(88),
         Code::Stopped
         | Code::NoEngine
         | Code::ImageMissing
@@ -440,8 +459,8 @@ fn weigh(service: &ServiceFacts, diagnosis: &Diagnosis) -> Option<(u32, bool)> {
         | Code::ListensOnLoopback
         | Code::ListensElsewhere
         | Code::CertificateExpired
-        | Code::ReleaseFailed => cause(90),
-        Code::NodeUnreachable | Code::OutOfMemory | Code::DiskFull | Code::DiskHangs => cause(93),
+        | Code::ReleaseFailed => Weight::cause(90),
+        Code::NodeUnreachable | Code::OutOfMemory | Code::DiskFull | Code::DiskHangs => Weight::cause(93),
     }
 }
 
@@ -483,38 +502,41 @@ fn topic(code: Code) -> Option<Topic> {
 }
 
 /// A canary is not a problem, but it may be the reason that a user is waiting.
-fn pending_canary(name: &ServiceName, waiting: &Waiting) -> Option<Suspect> {
+fn pending_canary(name: &ServiceName, waiting: &WaitReason) -> Option<Suspect> {
     let (text, fix) = match waiting {
-        Waiting::ForPromotion { revision, weight } => (
+        WaitReason::ForPromotion { revision, weight } => (
             format!("{name}: its canary {revision} gets {weight} % of the requests until it is promoted"),
             format!("orca promote {name}, or orca rollback {name}"),
         ),
-        Waiting::ForMeasurement { revision, weight, until, requests, requests_min } => (
+        WaitReason::ForMeasurement { revision, weight, until, requests, requests_min } => (
             format!(
                 "{name}: its canary {revision} gets {weight} % of the requests and is being measured until {}, or until \
                  it has served {requests_min} requests (now {requests})",
-                until.to_minute()
+                until.format_utc_minute()
             ),
             format!("wait, or decide it yourself: orca promote {name}, or orca rollback {name}"),
         ),
         _ => return None,
     };
 
-    let evidence = Evidence::seen(name, "it runs two revisions at the same time");
+    let evidence = Evidence::observation(name, "it runs two revisions at the same time");
     Some(Suspect::new(name, 86, text, fix).with_evidence([evidence]).with_topic(Topic::Deploy))
 }
 
 /// Evidence of who stopped the service.
-fn stopped_by(facts: &Facts, name: &ServiceName) -> impl Iterator<Item = Evidence> {
-    let is_stop = |kind| matches!(kind, event::EventKind::Stopped | event::EventKind::Scaled);
-    let stops = facts.events.iter().rev().filter(move |event| is_stop(event.kind));
+fn stop_evidence(facts: &Facts, name: &ServiceName) -> impl Iterator<Item = Evidence> {
+    let stops = facts
+        .events
+        .iter()
+        .rev()
+        .filter(|event| matches!(event.kind, event::EventKind::Stopped | event::EventKind::Scaled));
     stops.filter(|event| event.service.as_ref() == Some(name)).take(1).map(|event| event_evidence(event))
 }
 
 /// The service's latest failure event.
 fn last_failure_event(facts: &Facts, name: &ServiceName) -> Option<Evidence> {
-    let mut of_service = facts.events.iter().rev().filter(|event| event.service.as_ref() == Some(name));
-    of_service.find(|event| is_failure(event.kind)).map(|event| event_evidence(event))
+    let mut events = facts.events.iter().rev().filter(|event| event.service.as_ref() == Some(name));
+    events.find(|event| is_failure(event.kind)).map(|event| event_evidence(event))
 }
 
 fn is_failure(kind: event::EventKind) -> bool {
@@ -532,4 +554,8 @@ fn event_evidence(event: &event::Event) -> Evidence {
         actor @ (event::Actor::Token { .. } | event::Actor::Push { .. }) => format!(", by {actor}"),
     };
     Evidence::of(Kind::Event, Some(event.at), event.service.as_ref(), format!("{}{by}", event.text))
+}
+
+fn is_off_topic_backup(suspect: &Suspect, question: &Question) -> bool {
+    suspect.topic == Some(Topic::Backup) && !question.topics.contains(&Topic::Backup)
 }

@@ -30,7 +30,8 @@ pub(super) fn check(inputs: &Inputs<'_>) -> Option<Check> {
         overdue_before,
     ));
     if own.last.is_none() {
-        check.unknown = Some("there is no backup of the cluster's state yet; run `orca backup create`".to_owned());
+        check.unknown_reason =
+            Some("there is no backup of the cluster's state yet; run `orca backup create`".to_owned());
     }
 
     for (volume, record) in &state.backups.volumes {
@@ -64,7 +65,7 @@ fn backup_finding(
         (None, _) => return None,
     };
 
-    let newest = last.map(|at| format!("the newest backup is from {}", at.to_minute()));
+    let newest = last.map(|at| format!("the newest backup is from {}", at.format_utc_minute()));
     let fix = "correct the cause, then run `orca backup create`".to_owned();
     Some(HealthFinding { evidence: newest.into_iter().collect(), ..warning(code, subject, cause, fix) })
 }

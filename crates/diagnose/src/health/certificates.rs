@@ -6,7 +6,7 @@ use orca_model::diagnosis::Code;
 use orca_model::diagnosis::health::HealthFinding;
 use orca_model::report::symptoms::NodeCertificate;
 
-use super::check::{Check, Inputs, severity, warning};
+use super::check::{Check, Inputs, service_cause, severity, warning};
 
 const WARN_BEFORE: Duration = Duration::from_secs(14 * 24 * 60 * 60);
 
@@ -19,16 +19,17 @@ pub(super) fn check(inputs: &Inputs<'_>) -> Check {
         let Some(NodeCertificate { renew_at, not_after }) =
             inputs.symptoms_of(*id).and_then(|symptoms| symptoms.certificate)
         else {
-            check.unknown = Some(format!("{name} has not reported its certificate"));
+            check.unknown_reason = Some(format!("{name} has not reported its certificate"));
             continue;
         };
         if wall > renew_at + not_after.since(renew_at) / 4 {
-            let cause = format!("the certificate of node {name} was not renewed; expiry: {}", not_after.to_minute());
+            let cause =
+                format!("the certificate of node {name} was not renewed; expiry: {}", not_after.format_utc_minute());
             let fix = format!("check the clock of {name}, and look for renewal errors in its log");
             check.findings.push(HealthFinding {
                 severity: severity(wall >= not_after),
                 nodes: vec![name.clone()],
-                evidence: vec![format!("the renewal was due at {}", renew_at.to_minute())],
+                evidence: vec![format!("the renewal was due at {}", renew_at.format_utc_minute())],
                 ..warning("node-certificate-expiring", name, cause, fix)
             });
         }
@@ -36,7 +37,7 @@ pub(super) fn check(inputs: &Inputs<'_>) -> Check {
 
     for (name, not_after) in inputs.own_certificates.iter().filter(|(name, _)| inputs.includes(name)) {
         let Some(not_after) = *not_after else {
-            check.unknown = Some(format!("the certificate of {name} cannot be read"));
+            check.unknown_reason = Some(format!("the certificate of {name} cannot be read"));
             continue;
         };
         if not_after.since(wall) >= WARN_BEFORE {
@@ -46,7 +47,7 @@ pub(super) fn check(inputs: &Inputs<'_>) -> Check {
         let is_expired = wall >= not_after;
         let (code, verb) =
             if is_expired { (Code::CertificateExpired, "expired") } else { (Code::CertificateNotRenewed, "expires") };
-        let cause = format!("{name}: its own certificate {verb} at {}", not_after.to_minute());
+        let cause = service_cause(name, &format!("its own certificate {verb} at {}", not_after.format_utc_minute()));
         let fix = "store a new certificate and key in the secrets that its `tls` setting names".to_owned();
         check.findings.push(HealthFinding {
             key: format!("own-certificate:{name}"),

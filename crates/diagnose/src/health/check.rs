@@ -5,19 +5,20 @@ use std::fmt::Display;
 
 use orca_cluster::view::View;
 use orca_model::diagnosis::Diagnosis;
+use orca_model::diagnosis::cause::ServiceCause;
 use orca_model::diagnosis::health::{HealthFinding, HealthSeverity};
 use orca_model::id::{Label, NodeId, ServiceName};
 use orca_model::replication::ReplicationReport;
 use orca_model::report::symptoms::{ConnectResult, ServiceSymptoms, Symptoms};
-use orca_model::report::waiting::Waiting;
-use orca_model::state::{Deployed, PlacementState};
+use orca_model::report::waiting::WaitReason;
+use orca_model::state::{DeployedService, PlacementState};
 use orca_model::time::Timestamp;
 
 /// The leader's measurements.
 #[derive(Debug, Clone, Copy)]
 pub struct Inputs<'a> {
     pub view: View<'a>,
-    pub waiting: &'a BTreeMap<ServiceName, Vec<Waiting>>,
+    pub waiting: &'a BTreeMap<ServiceName, Vec<WaitReason>>,
     pub scope: Scope<'a>,
     pub replication: Option<&'a ReplicationReport>,
     pub disk: &'a DiskProbe,
@@ -29,7 +30,7 @@ pub struct Inputs<'a> {
 #[derive(Debug, Clone, Copy)]
 pub enum Scope<'a> {
     Cluster,
-    /// Includes the project's previews.
+    /// Includes the project's preview environments.
     Project(&'a Label),
     Service(&'a ServiceName),
 }
@@ -51,25 +52,25 @@ impl<'a> Inputs<'a> {
         }
     }
 
-    pub(super) fn services(&self) -> Vec<(&'a ServiceName, &'a Deployed)> {
+    pub(super) fn services(&self) -> Vec<(&'a ServiceName, &'a DeployedService)> {
         self.view.state.services.iter().filter(|(name, _)| self.includes(name)).collect()
     }
 
     /// Whether the node's last report is current.
-    pub(super) fn reports(&self, node: NodeId) -> bool {
-        self.view.inventory.heard(node).is_some() && !self.view.inventory.is_unreachable(node, self.view.now)
+    pub(super) fn is_reporting(&self, node: NodeId) -> bool {
+        self.view.inventory.last_report_at(node).is_some() && !self.view.inventory.is_unreachable(node, self.view.now)
     }
 
     /// Whether the node has been unreachable for longer than a restart or a short stall explains.
     pub(super) fn is_unreachable(&self, node: NodeId) -> bool {
         let View { state, inventory, now, .. } = self.view;
         let is_dead = state.nodes.get(&node).is_some_and(|record| record.dead);
-        inventory.is_unreachable(node, now) && (is_dead || now >= inventory.dead_at(node))
+        inventory.is_unreachable(node, now) && (is_dead || now >= inventory.declared_dead_at(node))
     }
 
     pub(super) fn symptoms_of(&self, node: NodeId) -> Option<&'a Symptoms> {
         let inventory = self.view.inventory;
-        inventory.observed(node).filter(|_| self.reports(node))?.symptoms.as_deref()
+        inventory.observed(node).filter(|_| self.is_reporting(node))?.symptoms.as_deref()
     }
 
     /// The current symptoms of each node that reports them.
@@ -78,14 +79,14 @@ impl<'a> Inputs<'a> {
     }
 
     /// The reason why the symptoms of workloads are incomplete, if they are.
-    pub(super) fn unmeasured(&self) -> Option<String> {
+    pub(super) fn missing_measurements(&self) -> Option<String> {
         let nodes = self.view.state.nodes.iter().filter(|(id, node)| !node.witness && self.symptoms_of(**id).is_none());
         let names: Vec<&str> = nodes.map(|(_, node)| node.name.as_str()).collect();
         (!names.is_empty()).then(|| format!("no current measurements from {}", names.join(", ")))
     }
 
     /// The services that have a serving replica on a node.
-    pub(super) fn served_on(&self, node: NodeId) -> BTreeSet<ServiceName> {
+    pub(super) fn services_serving_on(&self, node: NodeId) -> BTreeSet<ServiceName> {
         let placements = self.view.state.placements.values();
         let serving = placements.filter(|placement| placement.node == node && placement.state == PlacementState::Serve);
         serving.map(|placement| placement.service.clone()).collect()
@@ -96,22 +97,22 @@ impl<'a> Inputs<'a> {
 pub(super) struct Check {
     pub name: &'static str,
     /// The statement that holds if the check passes.
-    pub passed: &'static str,
+    pub success_text: &'static str,
     /// The reason why the check is incomplete.
-    pub unknown: Option<String>,
+    pub unknown_reason: Option<String>,
     /// A symptom that has no finding here, because the finding of another check explains it.
-    pub failed: Option<String>,
+    pub explained_symptom: Option<String>,
     pub findings: Vec<HealthFinding>,
 }
 
 impl Check {
-    pub fn new(name: &'static str, passed: &'static str) -> Check {
-        Check { name, passed, unknown: None, failed: None, findings: Vec::new() }
+    pub fn new(name: &'static str, success_text: &'static str) -> Check {
+        Check { name, success_text, unknown_reason: None, explained_symptom: None, findings: Vec::new() }
     }
 
     /// Removes the services outside the scope, and the findings that affect no others. For this to be sufficient, the
     /// texts of a finding that spans projects must not name services.
-    pub fn within(mut self, inputs: &Inputs<'_>) -> Check {
+    pub fn restrict_to_scope(mut self, inputs: &Inputs<'_>) -> Check {
         if matches!(inputs.scope, Scope::Cluster) {
             return self;
         }
@@ -122,7 +123,7 @@ impl Check {
             !finding.services.is_empty()
         });
         if self.findings.len() < before {
-            self.passed = "no problem affects the selected services";
+            self.success_text = "no problem affects the selected services";
         }
         self
     }
@@ -143,12 +144,17 @@ pub(super) fn warning(code: impl Display, subject: impl Display, cause: String, 
     }
 }
 
+/// The cause of a finding that is about one service.
+pub(super) fn service_cause(service: &ServiceName, cause: &str) -> String {
+    ServiceCause { service, cause }.to_string()
+}
+
 pub(super) fn severity(is_critical: bool) -> HealthSeverity {
     if is_critical { HealthSeverity::Critical } else { HealthSeverity::Warning }
 }
 
 /// The TCP connections of the last minute whose result matches.
-pub(super) fn connections(symptoms: &ServiceSymptoms, matches: impl Fn(ConnectResult) -> bool) -> u64 {
+pub(super) fn count_connections(symptoms: &ServiceSymptoms, matches: impl Fn(ConnectResult) -> bool) -> u64 {
     let all = symptoms.by_name.iter().chain(&symptoms.by_port);
     all.filter(|(result, _)| matches(**result)).map(|(_, count)| count.last_minute).sum()
 }

@@ -17,9 +17,9 @@ pub(super) fn check(inputs: &Inputs<'_>) -> Check {
     for (id, node) in &inputs.view.state.nodes {
         let name = &node.name;
         let Some((observed, reported_at)) =
-            inventory.observed(*id).zip(inventory.heard(*id)).filter(|_| inputs.reports(*id))
+            inventory.observed(*id).zip(inventory.last_report_at(*id)).filter(|_| inputs.is_reporting(*id))
         else {
-            check.unknown = Some(format!("no current report from {name}"));
+            check.unknown_reason = Some(format!("no current report from {name}"));
             continue;
         };
 

@@ -1,5 +1,5 @@
-//! Clients that a proxy refuses at a connection limit. It closes idle connections first, so every refusal is reported. A
-//! refusal precedes routing, so it can affect any service with routes.
+//! Clients that a proxy refuses at a connection limit. It closes idle connections first, so every refusal is reported.
+//! A refusal precedes routing, so it can affect any service with routes.
 
 use orca_model::diagnosis::Code;
 use orca_model::diagnosis::health::{HealthFinding, HealthSeverity};
@@ -34,7 +34,7 @@ const LIMITS: [Limit; 2] = [
 
 pub(super) fn check(inputs: &Inputs<'_>) -> Check {
     let mut check = Check::new("proxy connections", "no proxy refuses clients at a connection limit");
-    check.unknown = inputs.unmeasured();
+    check.unknown_reason = inputs.missing_measurements();
 
     for (node, symptoms) in inputs.symptoms() {
         for limit in &LIMITS {

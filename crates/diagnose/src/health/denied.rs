@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use orca_model::diagnosis::Code;
 use orca_model::diagnosis::health::HealthFinding;
 use orca_model::id::{Label, ServiceName};
+use orca_model::state::State;
 
 use super::check::{Check, Inputs, warning};
 
@@ -14,7 +15,7 @@ const CALLS_MIN: u64 = 5;
 pub(super) fn check(inputs: &Inputs<'_>) -> Check {
     let state = inputs.view.state;
     let mut check = Check::new("calls between projects", "no calls are denied repeatedly");
-    check.unknown = inputs.unmeasured();
+    check.unknown_reason = inputs.missing_measurements();
 
     let mut denied: BTreeMap<(&Label, &ServiceName), (u64, BTreeSet<ServiceName>)> = BTreeMap::new();
     for (node, symptoms) in inputs.symptoms() {
@@ -22,7 +23,8 @@ pub(super) fn check(inputs: &Inputs<'_>) -> Check {
             for (target, count) in caller.denied.iter().filter(|(_, count)| count.last_minute > 0) {
                 let (calls, callers) = denied.entry((project, target)).or_default();
                 *calls += count.last_minute;
-                callers.extend(inputs.served_on(node).into_iter().filter(|service| service.project == *project));
+                callers
+                    .extend(inputs.services_serving_on(node).into_iter().filter(|service| service.project == *project));
             }
         }
     }
@@ -31,13 +33,11 @@ pub(super) fn check(inputs: &Inputs<'_>) -> Check {
         if calls < CALLS_MIN || state.services.get(target).is_none_or(|deployed| deployed.spec().internal) {
             continue;
         }
-        // Nodes count by project. Prefer the services whose environment names the target.
+        // Nodes count denied calls per project, not per service. Prefer the services whose environment names the
+        // target.
         let host = format!("{}.{}", target.service, target.project);
-        let names_target = |service: &&ServiceName| {
-            let values = state.services.get(service).into_iter().flat_map(|deployed| deployed.spec().env.values());
-            values.filter_map(|value| value.resolve(|_| Some(String::new())).ok()).any(|value| value.contains(&host))
-        };
-        let named: Vec<ServiceName> = callers.iter().filter(names_target).cloned().collect();
+        let named: Vec<ServiceName> =
+            callers.iter().filter(|caller| environment_mentions(state, caller, &host)).cloned().collect();
 
         let cause = format!("calls from project {project} to {target} are denied, because it is in another project");
         let fix = format!("to allow them, set `internal = true` on {target}, and deploy");
@@ -48,4 +48,9 @@ pub(super) fn check(inputs: &Inputs<'_>) -> Check {
         });
     }
     check
+}
+
+fn environment_mentions(state: &State, service: &ServiceName, host: &str) -> bool {
+    let values = state.services.get(service).into_iter().flat_map(|deployed| deployed.spec().env.values());
+    values.filter_map(|value| value.resolve(|_| Some(String::new())).ok()).any(|value| value.contains(host))
 }

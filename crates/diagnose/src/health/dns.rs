@@ -4,6 +4,7 @@ use orca_model::diagnosis::Code;
 use orca_model::diagnosis::health::HealthFinding;
 use orca_model::id::{NodeId, ServiceName};
 use orca_model::report::symptoms::{ResolverCheck, Symptoms, UpstreamResult};
+use orca_model::state::State;
 
 use super::check::{Check, Inputs, warning};
 
@@ -13,25 +14,27 @@ const UPSTREAM_FAILURES_MIN: u64 = 10;
 pub(super) fn check(inputs: &Inputs<'_>) -> Check {
     let state = inputs.view.state;
     let mut check = Check::new("DNS", "the resolver responds in every project network");
-    check.unknown = inputs.unmeasured();
+    check.unknown_reason = inputs.missing_measurements();
 
     for (node, symptoms) in inputs.symptoms() {
         let name = state.node_name(node);
         let mut services = Vec::new();
         let mut reason = None;
-        let is_container =
-            |service: &ServiceName| state.services.get(service).is_some_and(|deployed| !deployed.spec().is_module());
-        for service in inputs.served_on(node).into_iter().filter(|name| inputs.includes(name) && is_container(name)) {
+        for service in inputs
+            .services_serving_on(node)
+            .into_iter()
+            .filter(|name| inputs.includes(name) && is_container(state, name))
+        {
             match symptoms.resolver.get(&service.project) {
                 Some(ResolverCheck::Resolved) => continue,
                 Some(ResolverCheck::TimedOut) => reason = Some("it timed out"),
                 Some(ResolverCheck::Failed { reason: failure }) => reason = Some(failure.as_str()),
                 Some(ResolverCheck::NotRun { reason }) => {
-                    check.unknown = Some(format!("no test query on {name}: {reason}"));
+                    check.unknown_reason = Some(format!("no test query on {name}: {reason}"));
                     continue;
                 }
                 None => {
-                    check.unknown = Some(format!("no test query on {name} yet"));
+                    check.unknown_reason = Some(format!("no test query on {name} yet"));
                     continue;
                 }
             }
@@ -52,19 +55,19 @@ pub(super) fn check(inputs: &Inputs<'_>) -> Check {
             });
         }
 
-        check.findings.extend(upstream(&name, symptoms));
-        check.findings.extend(unstable_names(inputs, node));
+        check.findings.extend(upstream_failure(&name, symptoms));
+        check.findings.extend(unstable_names_finding(inputs, node));
     }
     check
 }
 
-/// Affects the containers that share the node with another service of their project.
-fn unstable_names(inputs: &Inputs<'_>, node: NodeId) -> Option<HealthFinding> {
+/// This finding affects the containers that share the node with another service of their project.
+fn unstable_names_finding(inputs: &Inputs<'_>, node: NodeId) -> Option<HealthFinding> {
     let state = inputs.view.state;
     let reason = inputs.view.inventory.observed(node)?.facts.network.unstable_names.clone()?;
 
-    let mut containers = inputs.served_on(node);
-    containers.retain(|name| state.services.get(name).is_some_and(|deployed| !deployed.spec().is_module()));
+    let mut containers = inputs.services_serving_on(node);
+    containers.retain(|name| is_container(state, name));
     let affected = containers.iter().filter(|name| {
         inputs.includes(name) && containers.iter().any(|other| other != *name && other.project == name.project)
     });
@@ -87,10 +90,9 @@ fn unstable_names(inputs: &Inputs<'_>, node: NodeId) -> Option<HealthFinding> {
     })
 }
 
-fn upstream(node: &str, symptoms: &Symptoms) -> Option<HealthFinding> {
-    let count = |result: UpstreamResult| symptoms.upstream_dns.get(&result).map_or(0, |count| count.last_minute);
-    let failed = count(UpstreamResult::Unreachable) + count(UpstreamResult::Rejected);
-    (failed >= UPSTREAM_FAILURES_MIN && count(UpstreamResult::Responded) == 0).then(|| {
+fn upstream_failure(node: &str, symptoms: &Symptoms) -> Option<HealthFinding> {
+    let failed = query_count(symptoms, UpstreamResult::Unreachable) + query_count(symptoms, UpstreamResult::Rejected);
+    (failed >= UPSTREAM_FAILURES_MIN && query_count(symptoms, UpstreamResult::Responded) == 0).then(|| {
         let cause = format!("containers on {node} cannot resolve external names: the host's DNS servers fail");
         let fix = format!("check the name servers in /etc/resolv.conf on {node}");
         HealthFinding {
@@ -99,4 +101,13 @@ fn upstream(node: &str, symptoms: &Symptoms) -> Option<HealthFinding> {
             ..warning("upstream-dns-failing", node, cause, fix)
         }
     })
+}
+
+fn is_container(state: &State, service: &ServiceName) -> bool {
+    state.services.get(service).is_some_and(|deployed| !deployed.spec().is_module())
+}
+
+/// The upstream queries of the last minute that had this result.
+fn query_count(symptoms: &Symptoms, result: UpstreamResult) -> u64 {
+    symptoms.upstream_dns.get(&result).map_or(0, |count| count.last_minute)
 }

@@ -4,7 +4,7 @@ use orca_model::diagnosis::Code;
 use orca_model::diagnosis::health::{HOST, HOST_UNWRITABLE, HealthFinding, HealthSeverity};
 
 use super::check::{Check, DiskProbe, Inputs, warning};
-use crate::doctor;
+use crate::doctor::{self, NodeFinding};
 
 pub(super) const CHECK: &str = "hosts";
 
@@ -13,7 +13,7 @@ pub(super) fn leader_disk(inputs: &Inputs<'_>) -> Check {
     let mut check = Check::new("leader disk", "a test write completed");
     match inputs.disk {
         DiskProbe::Responds => {}
-        DiskProbe::Pending => check.unknown = Some("a test write is in progress".to_owned()),
+        DiskProbe::Pending => check.unknown_reason = Some("a test write is in progress".to_owned()),
         DiskProbe::Hangs(hang) => check.findings.push(HealthFinding {
             severity: HealthSeverity::Critical,
             ..warning(Code::DiskHangs, "leader", hang.cause.clone(), hang.fix.clone().unwrap_or_default())
@@ -25,15 +25,16 @@ pub(super) fn leader_disk(inputs: &Inputs<'_>) -> Check {
 pub(super) fn check(inputs: &Inputs<'_>) -> Check {
     let view = inputs.view;
     let mut check = Check::new(CHECK, "disk space, Docker and log export work on every node");
-    let needs_engine = doctor::wants_containers(view.state);
+    let needs_engine = doctor::has_containers(view.state);
     for (id, node) in &view.state.nodes {
-        for result in doctor::node(*id, node, view.inventory, needs_engine, view.now) {
+        for NodeFinding { finding: result, is_write_failure } in
+            doctor::node(*id, node, view.inventory, needs_engine, view.now)
+        {
             let cause = format!("{}: {}", result.subject, result.message);
             if result.unknown {
-                check.unknown = Some(cause);
+                check.unknown_reason = Some(cause);
             } else if !result.ok {
-                let is_unwritable = [" ledger", " files"].iter().any(|part| result.subject.ends_with(*part));
-                let code = if is_unwritable { HOST_UNWRITABLE } else { HOST };
+                let code = if is_write_failure { HOST_UNWRITABLE } else { HOST };
                 let finding = warning(code, &result.subject, cause, result.fix.unwrap_or_default());
                 match check.findings.iter_mut().find(|existing| existing.key == finding.key) {
                     Some(existing) => existing.evidence.push(finding.cause),

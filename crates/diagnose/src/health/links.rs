@@ -8,10 +8,10 @@ use orca_model::diagnosis::health::HealthFinding;
 use orca_model::id::NodeId;
 use orca_model::report::peers::{LinkFailure, LinkStatus, PeerLink};
 
-use super::check::{Check, Inputs, connections, is_connect_failure, severity, warning};
+use super::check::{Check, Inputs, count_connections, is_connect_failure, severity, warning};
 
 /// A shorter failure may be a lost probe. A node that has run for less may not have been probed again yet.
-const FAILING_FOR: Duration = Duration::from_secs(10);
+const FAILURE_DURATION_MIN: Duration = Duration::from_secs(10);
 
 pub(super) fn check(inputs: &Inputs<'_>) -> Option<Check> {
     let view = inputs.view;
@@ -20,27 +20,23 @@ pub(super) fn check(inputs: &Inputs<'_>) -> Option<Check> {
         return None;
     }
 
-    let is_stable = |node: NodeId| {
-        inputs.reports(node)
-            && !view.inventory.is_restarting(node)
-            && inputs.symptoms_of(node).is_none_or(|symptoms| symptoms.observed_secs >= FAILING_FOR.as_secs())
-    };
-
     let mut check = Check::new("mesh links", "every node reaches every other node");
     let mut failing: BTreeMap<(NodeId, NodeId), Vec<(NodeId, &PeerLink)>> = BTreeMap::new();
     for &from in &workers {
-        let observed = view.inventory.observed(from).filter(|_| inputs.reports(from));
+        let observed = view.inventory.observed(from).filter(|_| inputs.is_reporting(from));
         for &to in workers.iter().filter(|to| **to != from) {
             let link = observed.and_then(|observed| observed.facts.peers.iter().find(|link| link.node == to));
             match link.map(|link| (link, &link.status)) {
                 Some((_, LinkStatus::Reachable)) => {}
                 Some((link, LinkStatus::Unreachable { since, .. }))
-                    if view.now.since(*since) >= FAILING_FOR && is_stable(from) && is_stable(to) =>
+                    if view.now.since(*since) >= FAILURE_DURATION_MIN
+                        && is_stable(inputs, from)
+                        && is_stable(inputs, to) =>
                 {
                     failing.entry((from.min(to), from.max(to))).or_default().push((from, link));
                 }
                 Some(_) | None => {
-                    check.unknown.get_or_insert_with(|| {
+                    check.unknown_reason.get_or_insert_with(|| {
                         let from = view.state.node_name(from);
                         let to = view.state.node_name(to);
                         format!("no conclusive probe from {from} to {to}")
@@ -50,12 +46,12 @@ pub(super) fn check(inputs: &Inputs<'_>) -> Option<Check> {
         }
     }
 
-    check.findings = failing.into_iter().map(|(pair, links)| blocked(inputs, pair, &links)).collect();
+    check.findings = failing.into_iter().map(|(pair, links)| blocked_link_finding(inputs, pair, &links)).collect();
     Some(check)
 }
 
 /// One finding for both directions.
-fn blocked(inputs: &Inputs<'_>, pair: (NodeId, NodeId), links: &[(NodeId, &PeerLink)]) -> HealthFinding {
+fn blocked_link_finding(inputs: &Inputs<'_>, pair: (NodeId, NodeId), links: &[(NodeId, &PeerLink)]) -> HealthFinding {
     let view = inputs.view;
     let mut services = BTreeSet::new();
     let mut ports = BTreeSet::new();
@@ -70,12 +66,12 @@ fn blocked(inputs: &Inputs<'_>, pair: (NodeId, NodeId), links: &[(NodeId, &PeerL
                 LinkFailure::Timeout => "no response",
                 LinkFailure::Error(error) => error.as_str(),
             };
-            let since = view.inventory.clock().at(*since).to_second();
+            let since = view.inventory.clock().at(*since).format_utc_second();
             evidence.push(format!("probes from {source} to {target} at {} fail since {since}: {result}", link.address));
         }
 
         let mut has_failed_requests = false;
-        for service in inputs.served_on(link.node).into_iter().filter(|service| inputs.includes(service)) {
+        for service in inputs.services_serving_on(link.node).into_iter().filter(|service| inputs.includes(service)) {
             let placements = view.state.placements_of(&service);
             let serving = placements.filter(|(id, placement)| view.serving_report(*id, placement).is_some());
             let nodes: BTreeSet<NodeId> = serving.map(|(_, placement)| placement.node).collect();
@@ -83,8 +79,9 @@ fn blocked(inputs: &Inputs<'_>, pair: (NodeId, NodeId), links: &[(NodeId, &PeerL
                 continue;
             }
             let symptoms = inputs.symptoms_of(from).and_then(|symptoms| symptoms.services.get(&service));
-            let failed = symptoms
-                .is_some_and(|symptoms| symptoms.failures.last_minute + connections(symptoms, is_connect_failure) > 0);
+            let failed = symptoms.is_some_and(|symptoms| {
+                symptoms.failures.last_minute + count_connections(symptoms, is_connect_failure) > 0
+            });
             has_failed_requests |= failed;
             if failed || nodes.len() == 1 {
                 services.insert(service);
@@ -114,4 +111,11 @@ fn blocked(inputs: &Inputs<'_>, pair: (NodeId, NodeId), links: &[(NodeId, &PeerL
         nodes: vec![first, second],
         ..warning(Code::LinkBlocked, subject, cause, fix)
     }
+}
+
+/// Whether the node has run for long enough that a failing probe is not caused by its start.
+fn is_stable(inputs: &Inputs<'_>, node: NodeId) -> bool {
+    inputs.is_reporting(node)
+        && !inputs.view.inventory.is_restarting(node)
+        && inputs.symptoms_of(node).is_none_or(|symptoms| symptoms.observed_secs >= FAILURE_DURATION_MIN.as_secs())
 }

@@ -3,12 +3,13 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use orca_cluster::view::View;
 use orca_model::diagnosis::health::{HealthFinding, NODE_CUT_OFF, NODE_UNREACHABLE};
 use orca_model::id::{NodeId, ServiceName};
 use orca_model::state::Node;
 
 use super::check::{Check, Inputs, severity, warning};
-use crate::why::is_cut_from_leader;
+use crate::why::is_cut_off_from_leader;
 
 /// The time that a new node has for its first contact.
 const JOIN_GRACE: Duration = Duration::from_secs(30);
@@ -16,38 +17,34 @@ const JOIN_GRACE: Duration = Duration::from_secs(30);
 pub(super) fn check(inputs: &Inputs<'_>) -> Check {
     let view = inputs.view;
     let mut check = Check::new("nodes", "every node reports to the leader");
-    for (id, node) in view.state.nodes.iter().filter(|(id, _)| !inputs.reports(**id)) {
-        let is_joining = view.inventory.contact(*id).is_none() && view.now.since(node.admitted) < JOIN_GRACE;
+    for (id, node) in view.state.nodes.iter().filter(|(id, _)| !inputs.is_reporting(**id)) {
+        let is_joining = view.inventory.last_contact_at(*id).is_none() && view.now.since(node.admitted) < JOIN_GRACE;
         if inputs.is_unreachable(*id) && !is_joining {
-            check.findings.push(unreachable(inputs, *id, node));
+            check.findings.push(unreachable_node_finding(inputs, *id, node));
         } else {
-            check.unknown = Some(format!("waiting for a report from {}", node.name));
+            check.unknown_reason = Some(format!("waiting for a report from {}", node.name));
         }
     }
     check
 }
 
-fn unreachable(inputs: &Inputs<'_>, id: NodeId, node: &Node) -> HealthFinding {
+fn unreachable_node_finding(inputs: &Inputs<'_>, id: NodeId, node: &Node) -> HealthFinding {
     let view = inputs.view;
     let name = &node.name;
     let with_volumes: BTreeSet<&ServiceName> = view.state.services_pinned_to(id).collect();
     let placed = view.state.placements.values().filter(|placement| placement.node == id);
     let services: BTreeSet<&ServiceName> =
         placed.map(|placement| &placement.service).chain(with_volumes.clone()).collect();
-    let is_down = |service: &&ServiceName| {
-        view.state.services.get(service).is_some_and(|deployed| deployed.desired_replicas() > 0)
-            && view.state.placements_of(service).all(|(id, placement)| view.serving_report(id, placement).is_none())
-    };
 
-    let mut evidence = vec![match view.inventory.contact(id) {
-        Some(at) => format!("{name} last reported at {}", view.inventory.clock().at(at).to_second()),
+    let mut evidence = vec![match view.inventory.last_contact_at(id) {
+        Some(at) => format!("{name} last reported at {}", view.inventory.clock().at(at).format_utc_second()),
         None => format!("{name} has not reported to this leader"),
     }];
     if with_volumes.iter().any(|service| inputs.includes(service)) {
         evidence.push(format!("services with volumes on {name} cannot move to another node"));
     }
 
-    let finding = if is_cut_from_leader(view, id) {
+    let finding = if is_cut_off_from_leader(view, id) {
         let leader = inputs.replication.map(|report| format!(" {}", view.state.node_name(report.leader)));
         let leader = leader.unwrap_or_default();
         evidence.push(format!("other nodes reach {name} over the mesh"));
@@ -63,10 +60,16 @@ fn unreachable(inputs: &Inputs<'_>, id: NodeId, node: &Node) -> HealthFinding {
     };
 
     HealthFinding {
-        severity: severity(services.iter().any(is_down)),
+        severity: severity(services.iter().any(|service| is_down(view, service))),
         services: services.into_iter().cloned().collect(),
         nodes: vec![name.clone()],
         evidence,
         ..finding
     }
+}
+
+/// Whether the service should run, but no replica serves.
+fn is_down(view: View<'_>, service: &ServiceName) -> bool {
+    view.state.services.get(service).is_some_and(|deployed| deployed.desired_replicas() > 0)
+        && view.state.placements_of(service).all(|(id, placement)| view.serving_report(id, placement).is_none())
 }

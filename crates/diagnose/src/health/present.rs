@@ -1,5 +1,6 @@
 //! Converts the engine's result into the response types of `why` and `doctor`.
 
+use orca_model::diagnosis::cause::ServiceCause;
 use orca_model::diagnosis::finding::Finding;
 use orca_model::diagnosis::health::{
     BACKUP_FAILED, BACKUP_OVERDUE, CLOCK_SKEW, CheckOutcome, HOST, HOST_UNWRITABLE, Health, HealthFinding,
@@ -11,7 +12,8 @@ use orca_model::state::Evidence;
 
 use super::{hosts, replication};
 
-/// The diagnosis of a service: its `own`, unless a finding explains that. The other findings become evidence.
+/// Returns `own`, the service's diagnosis, unless a finding explains it and replaces it. Other findings become
+/// evidence.
 pub fn diagnosis(health: &Health, service: &ServiceName, own: Option<Diagnosis>) -> Option<Diagnosis> {
     let others = health.findings.iter().filter(|finding| !finding.is_service_diagnosis());
     let mut findings: Vec<(Code, &HealthFinding)> = others
@@ -20,27 +22,39 @@ pub fn diagnosis(health: &Health, service: &ServiceName, own: Option<Diagnosis>)
         .collect();
 
     let own_code = own.as_ref().map(|own| own.code);
-    let replaces = |(code, _): &(Code, &HealthFinding)| match own_code {
-        None => true,
-        Some(Code::Errors | Code::BadResponse) => matches!(code, Code::DiskHangs | Code::LinkBlocked),
-        Some(_) => *code == Code::DiskHangs,
-    };
-
-    let prefix = format!("{service}: ");
-    let cause = |finding: &HealthFinding| finding.cause.strip_prefix(&prefix).unwrap_or(&finding.cause).to_owned();
-    let mut diagnosis = match findings.iter().position(replaces) {
+    let mut diagnosis = match findings.iter().position(|(code, _)| takes_precedence(*code, own_code)) {
         Some(index) => {
             let (code, finding) = findings.remove(index);
             let fix = finding.fix.clone();
-            Diagnosis { code, cause: cause(finding), evidence: Vec::new(), fix, replica: None }
-                .seen(finding.evidence.iter().cloned())
-                .seen(own.map(|own| format!("also: {}", own.cause)))
+            Diagnosis {
+                code,
+                cause: cause_without_service(finding, service).to_owned(),
+                evidence: Vec::new(),
+                fix,
+                replica: None,
+            }
+            .with_observations(finding.evidence.iter().cloned())
+            .with_observations(own.map(|own| format!("also: {}", own.cause)))
         }
         None => own?,
     };
 
-    diagnosis.evidence.extend(findings.iter().map(|(_, finding)| Evidence::Seen(format!("also: {}", cause(finding)))));
+    let other_causes = findings.iter().map(|(_, finding)| cause_without_service(finding, service));
+    diagnosis.evidence.extend(other_causes.map(|cause| Evidence::Observation(format!("also: {cause}"))));
     Some(diagnosis)
+}
+
+/// Whether a finding with this code replaces the service's own diagnosis.
+fn takes_precedence(code: Code, own_code: Option<Code>) -> bool {
+    match own_code {
+        None => true,
+        Some(Code::Errors | Code::BadResponse) => matches!(code, Code::DiskHangs | Code::LinkBlocked),
+        Some(_) => code == Code::DiskHangs,
+    }
+}
+
+fn cause_without_service<'a>(finding: &'a HealthFinding, service: &'a ServiceName) -> &'a str {
+    ServiceCause::decode(&finding.cause, service).map_or(finding.cause.as_str(), |decoded| decoded.cause)
 }
 
 /// The lines of `orca doctor`. It shows replication and the hosts in more detail itself, so they are omitted.
@@ -48,7 +62,7 @@ pub fn doctor(health: &Health) -> Vec<Finding> {
     let checks =
         health.checks.iter().filter(|check| ![replication::CHECK, hosts::CHECK].contains(&check.name.as_str()));
     let checks = checks.filter_map(|check| match check.outcome {
-        CheckOutcome::Passed => Some(Finding::good(&check.name, &check.detail)),
+        CheckOutcome::Passed => Some(Finding::passed(&check.name, &check.detail)),
         CheckOutcome::Unknown => Some(Finding::unknown(&check.name, &check.detail)),
         CheckOutcome::Failed => None,
     });
@@ -72,7 +86,7 @@ fn subject(finding: &HealthFinding) -> String {
     }
 }
 
-/// Other warnings are shown as notes.
+/// Whether the finding makes `orca doctor` fail. Other warnings are shown as notes.
 fn fails_doctor(finding: &HealthFinding) -> bool {
     finding.severity == HealthSeverity::Critical
         || [NODE_UNREACHABLE, NODE_CUT_OFF, CLOCK_SKEW, BACKUP_FAILED, BACKUP_OVERDUE].contains(&finding.code.as_str())

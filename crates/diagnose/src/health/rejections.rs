@@ -1,10 +1,10 @@
-//! Requests that the proxy rejects because of a service's own rules. Occasional rejections are their purpose.
+//! Requests that the proxy rejects because of a service's own rules. Occasional rejections are expected.
 
 use orca_model::diagnosis::Code;
 use orca_model::diagnosis::health::HealthFinding;
 use orca_model::report::symptoms::Rejection;
 
-use super::check::{Check, Inputs, warning};
+use super::check::{Check, Inputs, service_cause, warning};
 
 /// The reason, its status, its setting, and the least count per minute and percentage that are reported.
 const RULES: [(Rejection, u16, &str, u64, u64); 4] = [
@@ -20,7 +20,7 @@ const LOOPS_MIN: u64 = 3;
 
 pub(super) fn check(inputs: &Inputs<'_>) -> Check {
     let mut check = Check::new("proxy rules", "the proxy rejects few or no requests");
-    check.unknown = inputs.unmeasured();
+    check.unknown_reason = inputs.missing_measurements();
 
     let nodes = inputs.symptoms();
     for (name, _) in inputs.services() {
@@ -30,9 +30,10 @@ pub(super) fn check(inputs: &Inputs<'_>) -> Check {
         let loops = per_node.iter().filter_map(|symptoms| symptoms.rejections.get(&Rejection::RedirectLoop));
         let loops: u64 = loops.map(|count| count.last_minute).sum();
         if loops >= LOOPS_MIN {
-            let cause = format!(
-                "{name}: the redirect to HTTPS would loop, because a proxy that is not trusted forwards HTTPS requests \
-                 over HTTP"
+            let cause = service_cause(
+                name,
+                "the redirect to HTTPS would loop, because a proxy that is not trusted forwards HTTPS requests \
+                 over HTTP",
             );
             let fix = "add that proxy to `[proxy] trusted_proxies` in cluster.toml, or make it connect over HTTPS";
             check.findings.push(HealthFinding {
@@ -48,7 +49,10 @@ pub(super) fn check(inputs: &Inputs<'_>) -> Check {
             if rejected < count_min || rejected * 100 < requests * percent_min {
                 continue;
             }
-            let cause = format!("{name}: the proxy rejects requests with status {status} because of its {setting}");
+            let cause = service_cause(
+                name,
+                &format!("the proxy rejects requests with status {status} because of its {setting}"),
+            );
             let fix = format!("if these clients should be served, change {setting}, and deploy");
             check.findings.push(HealthFinding {
                 services: vec![name.clone()],

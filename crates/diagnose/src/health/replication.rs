@@ -16,20 +16,20 @@ pub(super) fn check(inputs: &Inputs<'_>) -> Check {
     let view = inputs.view;
     let mut check = Check::new(CHECK, "every voter replicates the log");
     let Some(report) = inputs.replication else {
-        return Check { unknown: Some("the leader has no replication report".to_owned()), ..check };
+        return Check { unknown_reason: Some("the leader has no replication report".to_owned()), ..check };
     };
 
-    let is_new_term = view.now.since(view.inventory.began()) < ELECTION_GRACE;
+    let is_new_term = view.now.since(view.inventory.term_started_at()) < ELECTION_GRACE;
     for server in &report.servers {
         let Some((cause, fix)) = server_problem(server) else { continue };
-        let is_offline = view.inventory.is_restarting(server.node) || !inputs.reports(server.node);
+        let is_offline = view.inventory.is_restarting(server.node) || !inputs.is_reporting(server.node);
         if is_new_term || (is_offline && !inputs.is_unreachable(server.node)) {
-            check.unknown = Some(format!("waiting for a response from {}", server.name));
+            check.unknown_reason = Some(format!("waiting for a response from {}", server.name));
             continue;
         }
         check.findings.push(HealthFinding {
             nodes: vec![server.name.clone()],
-            evidence: vec![format!("voters: {}, spare: {}", report.voters, report.spare_voters())],
+            evidence: vec![format!("voters: {}, spare: {}", report.voters, report.voter_failures_tolerated())],
             ..warning(REPLICATION, &server.name, cause, fix)
         });
     }
@@ -49,7 +49,7 @@ pub fn server_problem(server: &ServerReplication) -> Option<(String, String)> {
         return Some((format!("{name} lost its store or has an older copy, and has not rejoined yet"), see_log));
     }
 
-    if !server.votes || server.replicates() {
+    if !server.votes || server.is_replicating() {
         return None;
     }
     let cause = match server.since_last_response {

@@ -7,17 +7,17 @@ use orca_model::diagnosis::health::{HealthFinding, HealthSeverity};
 use orca_model::id::ServiceName;
 use orca_model::report::symptoms::{ConnectResult, Rejection, ServiceSymptoms};
 
-use super::check::{Check, Inputs, connections, is_connect_failure, severity, warning};
+use super::check::{Check, Inputs, count_connections, is_connect_failure, service_cause, severity, warning};
 
 const FAILURES_MIN: u64 = 10;
 const PERCENT_MIN: u64 = 5;
 /// The one-minute window, and the delay until a sample is reported.
-const COUNTED_FOR: Duration = Duration::from_secs(70);
+const COUNTING_PERIOD: Duration = Duration::from_secs(70);
 
 pub(super) fn check(inputs: &Inputs<'_>, causes: &[HealthFinding]) -> Check {
     let view = inputs.view;
     let mut check = Check::new("requests", "few or no requests failed in the last minute");
-    check.unknown = inputs.unmeasured();
+    check.unknown_reason = inputs.missing_measurements();
 
     let nodes = inputs.symptoms();
     for (name, _) in inputs.services().into_iter().filter(|(_, deployed)| deployed.desired_replicas() > 0) {
@@ -29,7 +29,7 @@ pub(super) fn check(inputs: &Inputs<'_>, causes: &[HealthFinding]) -> Check {
         for (node, symptoms) in &nodes {
             let Some(service) = symptoms.services.get(name) else { continue };
             let failures = count_failures(service, is_settled);
-            let attempts = service.requests.last_minute + connections(service, |_| true);
+            let attempts = service.requests.last_minute + count_connections(service, |_| true);
             failed += failures;
             total += attempts;
             if failures > 0 {
@@ -43,9 +43,10 @@ pub(super) fn check(inputs: &Inputs<'_>, causes: &[HealthFinding]) -> Check {
         if failed < FAILURES_MIN || failed * 100 < total * PERCENT_MIN {
             continue;
         }
-        let symptom = format!("{name}: {failed} of {total} requests and connections failed in the last minute");
+        let symptom =
+            service_cause(name, &format!("{failed} of {total} requests and connections failed in the last minute"));
         if causes.iter().any(|cause| cause.severity == HealthSeverity::Critical && cause.services.contains(name)) {
-            check.failed = Some(symptom);
+            check.explained_symptom = Some(symptom);
             continue;
         }
 
@@ -65,18 +66,19 @@ pub(super) fn check(inputs: &Inputs<'_>, causes: &[HealthFinding]) -> Check {
 fn has_served_for_the_window(inputs: &Inputs<'_>, name: &ServiceName) -> bool {
     let view = inputs.view;
     let mut serving = view.state.placements_of(name).filter_map(|(id, placement)| view.serving_report(id, placement));
-    serving.any(|report| view.now.since(report.since) >= COUNTED_FOR)
+    serving.any(|report| view.now.since(report.since) >= COUNTING_PERIOD)
 }
 
-/// Until the service has settled, failures to reach a replica belong to an outage that has ended or has its own finding.
+/// Until the service has settled, failures to reach a replica belong to an outage that has ended or has its own
+/// finding.
 fn count_failures(symptoms: &ServiceSymptoms, is_settled: bool) -> u64 {
-    let rejected = |reason: Rejection| symptoms.rejections.get(&reason).map_or(0, |count| count.last_minute);
-    let requests = symptoms.failures.last_minute.saturating_sub(rejected(Rejection::Stopped));
+    let requests = symptoms.failures.last_minute.saturating_sub(rejection_count(symptoms, Rejection::Stopped));
     if is_settled {
-        return requests + connections(symptoms, is_connect_failure);
+        return requests + count_connections(symptoms, is_connect_failure);
     }
-    requests.saturating_sub(rejected(Rejection::NoReplica) + rejected(Rejection::ConnectFailed))
-        + connections(symptoms, |result| result == ConnectResult::TimedOut)
+    requests.saturating_sub(
+        rejection_count(symptoms, Rejection::NoReplica) + rejection_count(symptoms, Rejection::ConnectFailed),
+    ) + count_connections(symptoms, |result| result == ConnectResult::TimedOut)
 }
 
 fn proxy_errors(node: &str, symptoms: &ServiceSymptoms) -> Vec<String> {
@@ -95,4 +97,8 @@ fn proxy_errors(node: &str, symptoms: &ServiceSymptoms) -> Vec<String> {
         Some(format!("{} times on {node}: {reason}", count.last_minute))
     });
     errors.collect()
+}
+
+fn rejection_count(symptoms: &ServiceSymptoms, reason: Rejection) -> u64 {
+    symptoms.rejections.get(&reason).map_or(0, |count| count.last_minute)
 }

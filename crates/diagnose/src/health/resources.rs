@@ -4,7 +4,7 @@ use orca_model::diagnosis::Code;
 use orca_model::diagnosis::health::HealthFinding;
 use orca_model::state::PlacementState;
 
-use super::check::{Check, Inputs, warning};
+use super::check::{Check, Inputs, service_cause, warning};
 
 /// Thirty seconds of 100 ms scheduler periods, so that a burst at startup is not reported.
 const THROTTLED_PERIODS_MIN: u64 = 300;
@@ -12,7 +12,7 @@ const THROTTLED_PERIODS_MIN: u64 = 300;
 pub(super) fn check(inputs: &Inputs<'_>) -> Check {
     let state = inputs.view.state;
     let mut check = Check::new("resource limits", "no sustained CPU throttling and no OOM kills");
-    check.unknown = inputs.unmeasured();
+    check.unknown_reason = inputs.missing_measurements();
 
     for (name, _) in inputs.services().into_iter().filter(|(_, deployed)| !deployed.spec().is_module()) {
         let mut throttled = Vec::new();
@@ -23,7 +23,7 @@ pub(super) fn check(inputs: &Inputs<'_>) -> Check {
             let symptoms = inputs.symptoms_of(placement.node).and_then(|symptoms| symptoms.replicas.get(&id));
             let (cpu, kills) = symptoms.map_or((None, None), |symptoms| (symptoms.throttling, symptoms.oom_kills));
             if cpu.is_none() || kills.is_none() {
-                check.unknown.get_or_insert_with(|| format!("no cgroup counters for {name}/{id}"));
+                check.unknown_reason.get_or_insert_with(|| format!("no cgroup counters for {name}/{id}"));
             }
 
             let (throttled_periods, periods) =
@@ -44,7 +44,7 @@ pub(super) fn check(inputs: &Inputs<'_>) -> Check {
         {
             if !evidence.is_empty() {
                 let fix = format!("raise `{key}` in [service.resources], and deploy");
-                let finding = warning(code, name, format!("{name}: {cause}"), fix);
+                let finding = warning(code, name, service_cause(name, cause), fix);
                 check.findings.push(HealthFinding { services: vec![name.clone()], evidence, ..finding });
             }
         }

@@ -5,7 +5,7 @@ use orca_model::diagnosis::{Code, Diagnosis};
 use orca_model::state::Evidence;
 use orca_model::status::{ServiceState, ServiceStatus};
 
-use super::check::{Check, Inputs, severity};
+use super::check::{Check, Inputs, service_cause, severity};
 use crate::{status, why};
 
 pub(super) fn check(inputs: &Inputs<'_>, causes: &[HealthFinding]) -> Check {
@@ -13,8 +13,9 @@ pub(super) fn check(inputs: &Inputs<'_>, causes: &[HealthFinding]) -> Check {
     let mut check = Check::new("services", "all replicas run as deployed");
     for (name, deployed) in inputs.services() {
         let waiting = inputs.waiting.get(name).map_or(&[][..], Vec::as_slice);
-        if view.state.placements_of(name).any(|(_, placement)| view.inventory.heard(placement.node).is_none()) {
-            check.unknown = Some(format!("a node of {name} has not reported yet"));
+        if view.state.placements_of(name).any(|(_, placement)| view.inventory.last_report_at(placement.node).is_none())
+        {
+            check.unknown_reason = Some(format!("a node of {name} has not reported yet"));
         }
 
         // The full status is expensive, and most services need none.
@@ -24,17 +25,12 @@ pub(super) fn check(inputs: &Inputs<'_>, causes: &[HealthFinding]) -> Check {
             continue;
         }
         if is_in_progress(inputs, &service, diagnosis.code) {
-            check.unknown = Some(format!("{name} is not ready yet"));
+            check.unknown_reason = Some(format!("{name} is not ready yet"));
             continue;
         }
 
-        let explains = |cause: &&HealthFinding| match diagnosis.code {
-            Code::NodeUnreachable => [NODE_UNREACHABLE, NODE_CUT_OFF].contains(&cause.code.as_str()),
-            Code::Errors | Code::BadResponse => cause.diagnosis_code() == Some(Code::LinkBlocked),
-            _ => false,
-        };
-        match causes.iter().filter(|cause| cause.services.contains(name)).find(explains) {
-            Some(cause) => check.failed = Some(format!("{name}: {}", cause.cause)),
+        match causes.iter().find(|cause| cause.services.contains(name) && explains(cause, diagnosis.code)) {
+            Some(cause) => check.explained_symptom = Some(service_cause(name, &cause.cause)),
             None => check.findings.push(finding(&service, diagnosis)),
         }
     }
@@ -63,9 +59,10 @@ fn is_in_progress(inputs: &Inputs<'_>, service: &ServiceStatus, code: Code) -> b
         | Code::ProbeTimeout
         | Code::ProbeExit
         | Code::ProbeGrpc => matches!(service.state, ServiceState::Starting | ServiceState::Updating),
-        Code::NodeUnreachable => {
-            service.replicas.iter().any(|replica| !inputs.reports(replica.node) && !inputs.is_unreachable(replica.node))
-        }
+        Code::NodeUnreachable => service
+            .replicas
+            .iter()
+            .any(|replica| !inputs.is_reporting(replica.node) && !inputs.is_unreachable(replica.node)),
         _ => false,
     }
 }
@@ -75,9 +72,6 @@ fn finding(service: &ServiceStatus, diagnosis: Diagnosis) -> HealthFinding {
     let is_down = service.desired_replicas > 0 && service.ready == 0;
     let fails_requests = matches!(diagnosis.code, Code::Errors | Code::CertificateExpired | Code::ModuleMemory);
     let replica = service.replicas.iter().filter(|replica| Some(replica.id) == diagnosis.replica);
-    let text = |evidence: Evidence| match evidence {
-        Evidence::Seen(line) | Evidence::Printed(line) => line,
-    };
 
     HealthFinding {
         key: HealthFinding::service_key(name),
@@ -85,8 +79,23 @@ fn finding(service: &ServiceStatus, diagnosis: Diagnosis) -> HealthFinding {
         severity: severity(is_down || fails_requests),
         services: vec![name.clone()],
         nodes: replica.map(|replica| replica.node_name.clone()).collect(),
-        cause: format!("{name}: {}", diagnosis.cause),
-        evidence: diagnosis.evidence.into_iter().map(text).collect(),
+        cause: service_cause(name, &diagnosis.cause),
+        evidence: diagnosis.evidence.into_iter().map(evidence_text).collect(),
         fix: diagnosis.fix,
+    }
+}
+
+/// Whether the finding of an earlier check is the cause of a diagnosis with this code.
+fn explains(cause: &HealthFinding, code: Code) -> bool {
+    match code {
+        Code::NodeUnreachable => [NODE_UNREACHABLE, NODE_CUT_OFF].contains(&cause.code.as_str()),
+        Code::Errors | Code::BadResponse => cause.diagnosis_code() == Some(Code::LinkBlocked),
+        _ => false,
+    }
+}
+
+fn evidence_text(evidence: Evidence) -> String {
+    match evidence {
+        Evidence::Observation(line) | Evidence::LogLine(line) => line,
     }
 }

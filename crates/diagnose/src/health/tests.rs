@@ -20,19 +20,19 @@ use orca_model::id::{Label, NodeId, ReplicaId, ServiceName};
 use orca_model::replication::{ReplicationReport, ServerReplication};
 use orca_model::report::network::{PeerPath, PeerPathKind};
 use orca_model::report::peers::{LinkFailure, LinkStatus, PeerLink};
-use orca_model::report::replica::{Cause, Engine, Exit, ExitReason, Observed, Phase, ReplicaError, ReplicaReport};
+use orca_model::report::replica::{Cause, Engine, Exit, ExitReason, NodeReport, Phase, ReplicaError, ReplicaReport};
 use orca_model::report::symptoms::{
     Count, NodeCertificate, Rejection, ReplicaSymptoms, ResolverCheck, ServiceSymptoms, Symptoms, Throttling,
     UpstreamResult,
 };
 use orca_model::resource::Memory;
-use orca_model::secret::{Opaque, SealingPublicKey};
+use orca_model::secret::{OpaqueBytes, SealingPublicKey};
 use orca_model::state::{Placement, PlacementState, State, Window};
 use orca_model::time::Timestamp;
-use orca_model::webhook::{Polled, PushOutcome, PushResult};
+use orca_model::webhook::{PolledRepo, PushOutcome, PushResult};
 
 use super::{DiskProbe, Inputs, Scope, evaluate, present};
-use crate::why::{disk_hangs, why};
+use crate::why::{hung_disk_diagnosis, why};
 
 const NOW: Timestamp = Timestamp(1_797_627_600_000);
 const HOUR: Duration = Duration::from_secs(3600);
@@ -55,7 +55,7 @@ fn count(count: u64) -> Count {
 /// `shop/db` runs on n2, and `blog/web` on n1.
 struct World {
     state: State,
-    reports: BTreeMap<NodeId, Observed>,
+    reports: BTreeMap<NodeId, NodeReport>,
     recent: BTreeMap<ServiceName, Window>,
     /// The seconds since the last report of n2.
     unreported_secs: u64,
@@ -77,10 +77,10 @@ impl World {
         };
 
         for (node, peer, name) in [(N1, N2, "n1"), (N2, N1, "n2")] {
-            world.apply(Command::Admit(NewNode::server(name, "", SealingPublicKey(Opaque(vec![])))));
+            world.apply(Command::Admit(NewNode::server(name, "", SealingPublicKey(OpaqueBytes(vec![])))));
             let certificate = Some(NodeCertificate { renew_at: NOW + HOUR, not_after: NOW + HOUR * 9 });
             let symptoms = Symptoms { observed_secs: 300, certificate, ..Symptoms::default() };
-            let mut report = Observed { at: NOW, symptoms: Some(Arc::new(symptoms)), ..Observed::default() };
+            let mut report = NodeReport { at: NOW, symptoms: Some(Arc::new(symptoms)), ..NodeReport::default() };
             report.facts.disk_available = Memory(100 << 30);
             report.facts.containers = Engine::Ready { version: "28".to_owned() };
             let address = "10.0.0.9:6881".parse().unwrap();
@@ -116,7 +116,7 @@ impl World {
     fn deploy_with(&mut self, name: &ServiceName, replica: ReplicaId, node: NodeId, keys: &str) {
         let text = format!("[[service]]\nname = \"{}\"\nimage = \"app:1\"\nport = 80\n{keys}", name.service);
         let parsed = toml::project(&SourceFile { name: "service.toml".to_owned(), text }, &name.project).unwrap();
-        self.apply(Command::PutServices(PutServices::replacing(parsed)));
+        self.apply(Command::PutServices(PutServices::replacing_project(parsed)));
 
         let deployed = self.state.services.get_mut(name).unwrap();
         let revision = deployed.target;
@@ -138,7 +138,7 @@ impl World {
         self.state.settings = toml::settings(&file).unwrap();
     }
 
-    fn report(&mut self, node: NodeId) -> &mut Observed {
+    fn report(&mut self, node: NodeId) -> &mut NodeReport {
         self.reports.get_mut(&node).unwrap()
     }
 
@@ -158,7 +158,7 @@ impl World {
         symptoms
     }
 
-    fn block(&mut self, from: NodeId, seconds: u64) {
+    fn block_link(&mut self, from: NodeId, seconds: u64) {
         let status = LinkStatus::Unreachable { since: ago(seconds), failure: LinkFailure::Timeout };
         self.report(from).facts.peers[0].status = status;
     }
@@ -166,7 +166,7 @@ impl World {
     /// The health, and the diagnosis of `shop/db`.
     fn evaluate(&self, scope: Scope<'_>) -> (Health, Option<Diagnosis>) {
         let mut inventory = Inventory::new(ago(600));
-        inventory.read_clock(NOW, NOW);
+        inventory.record_clock(NOW, NOW);
         for (node, report) in &self.reports {
             inventory.record(*node, report.clone(), ago(if *node == N2 { self.unreported_secs } else { 0 }));
         }
@@ -211,7 +211,7 @@ fn a_healthy_cluster_passes_every_check_and_a_missing_measurement_is_unknown() {
     world.report(N2).symptoms = None;
     let health = world.health();
     assert_eq!(
-        health.checks_with(CheckOutcome::Unknown),
+        health.check_names_with_outcome(CheckOutcome::Unknown),
         "DNS, resource limits, calls between projects, proxy connections, proxy rules, requests, certificates"
     );
     let doctor = present::doctor(&health);
@@ -240,9 +240,9 @@ fn the_mesh_fallback_is_no_finding_and_the_status_shows_it_by_node_name() {
 #[test]
 fn a_blocked_link_and_its_errors_are_one_finding_that_only_the_affected_project_sees() {
     let mut world = World::new();
-    world.block(N1, 3);
+    world.block_link(N1, 3);
     world.assert_findings(&[]);
-    world.block(N1, 20);
+    world.block_link(N1, 20);
     world.traffic(60, 60);
     world.assert_findings(&["link-blocked:n1:n2"]);
     let diagnosis = world.why();
@@ -254,7 +254,7 @@ fn a_blocked_link_and_its_errors_are_one_finding_that_only_the_affected_project_
     let visible = |project: &str| world.evaluate(Scope::Project(&Label::new(project).unwrap())).0;
     assert_eq!(visible("shop").findings.len(), 1);
     assert!(visible("blog").findings.is_empty() && !format!("{:?}", visible("blog")).contains("shop"));
-    world.block(N2, 20);
+    world.block_link(N2, 20);
     world.assert_findings(&["link-blocked:n1:n2"]);
 }
 
@@ -266,7 +266,7 @@ fn a_node_is_unreachable_after_a_delay_and_cut_off_if_a_peer_reaches_it() {
     world.unreported_secs = 30;
     world.assert_findings(&["node-cut-off:n2"]);
     assert!(world.why().cause.starts_with("n2 is running but has no connection to the leader"));
-    world.block(N1, 30);
+    world.block_link(N1, 30);
     world.assert_findings(&["node-unreachable:n2"]);
 }
 
@@ -298,7 +298,7 @@ fn a_start_and_the_failures_of_an_outage_that_has_ended_are_not_findings() {
 fn a_power_failure_is_not_blamed_on_the_application() {
     let mut world = World::new();
     let last_lines = Vec::new();
-    let ending = ExitReason::Own;
+    let ending = ExitReason::ProcessExited;
     world.db().last_exit =
         Some(Exit { at: ago(60), code: 255, out_of_memory: false, after_ms: 1, last_lines, end_reason: ending });
     world.report(N2).traffic.started = ago(58);
@@ -361,7 +361,7 @@ fn repeated_redirect_loops_are_a_finding() {
 }
 
 #[test]
-fn unstable_names_are_a_finding_where_services_of_a_project_share_the_node() {
+fn unstable_dns_names_are_reported_if_services_of_a_project_share_a_node() {
     let mut world = World::new();
     world.report(N2).facts.network.unstable_names = Some("cannot add the nftables rules".to_owned());
     world.assert_findings(&[]);
@@ -372,56 +372,63 @@ fn unstable_names_are_a_finding_where_services_of_a_project_share_the_node() {
 
 #[test]
 fn each_symptom_of_a_node_has_its_finding() {
-    let assert_findings = |change: fn(&mut World), key: &str| {
-        let mut world = World::new();
-        change(&mut world);
-        world.assert_findings(&[key]);
-    };
-    assert_findings(
+    assert_change_causes_finding(
         |world| world.symptoms(N2).resolver.values_mut().for_each(|check| *check = ResolverCheck::TimedOut),
         "dns-failing:n2",
     );
-    assert_findings(
+    assert_change_causes_finding(
         |world| world.symptoms(N2).upstream_dns = [(UpstreamResult::Unreachable, count(10))].into(),
         "upstream-dns-failing:n2",
     );
-    assert_findings(
+    assert_change_causes_finding(
         |world| world.symptoms(N2).replicas.get_mut(&DB).unwrap().oom_kills = Some(count(1)),
         "out-of-memory:shop/db",
     );
-    assert_findings(|world| world.symptoms(N2).wall_ahead_ms = -90_000, "clock-skew:n2");
-    assert_findings(
+    assert_change_causes_finding(|world| world.symptoms(N2).wall_ahead_ms = -90_000, "clock-skew:n2");
+    assert_change_causes_finding(
         |world| world.symptoms(N2).certificate = Some(NodeCertificate { renew_at: NOW - HOUR, not_after: NOW + HOUR }),
         "node-certificate-expiring:n2",
     );
-    assert_findings(
+    assert_change_causes_finding(
         |world| world.certificates = [(name("shop/db"), Some(NOW + HOUR))].into(),
         "own-certificate:shop/db",
     );
-    assert_findings(|world| world.replication.servers[1].lag = 500, "replication:n2");
-    assert_findings(|world| world.report(N2).facts.disk_available = Memory(1 << 20), "host:node n2 disk");
-    assert_findings(|world| world.disk = DiskProbe::Hangs(disk_hangs("/data".as_ref(), HOUR)), "disk-hangs:leader");
+    assert_change_causes_finding(|world| world.replication.servers[1].lag = 500, "replication:n2");
+    assert_change_causes_finding(|world| world.report(N2).facts.disk_available = Memory(1 << 20), "host:node n2 disk");
+    assert_change_causes_finding(
+        |world| world.disk = DiskProbe::Hangs(hung_disk_diagnosis("/data".as_ref(), HOUR)),
+        "disk-hangs:leader",
+    );
+}
+
+fn assert_change_causes_finding(change: fn(&mut World), key: &str) {
+    let mut world = World::new();
+    change(&mut world);
+    world.assert_findings(&[key]);
 }
 
 #[test]
 fn a_backup_is_reported_when_it_fails_or_misses_two_runs() {
     let mut world = World::new();
     world.configure("[backup]\nrepository = \"/backups\"\nschedule = \"0 3 * * *\"\n");
-    assert_eq!(world.health().checks_with(CheckOutcome::Unknown), "backups");
-    let backup = |at| Some(StateBackup { id: String::new(), cluster: String::new(), at, bytes: 0, added: 0 });
-    world.state.backups.state.last = backup(NOW - HOUR * 20);
+    assert_eq!(world.health().check_names_with_outcome(CheckOutcome::Unknown), "backups");
+    world.state.backups.state.last = state_backup_at(NOW - HOUR * 20);
     world.assert_findings(&[]);
-    world.state.backups.state.last = backup(NOW - HOUR * 72);
+    world.state.backups.state.last = state_backup_at(NOW - HOUR * 72);
     world.assert_findings(&["backup-overdue:the cluster's state"]);
     world.state.backups.state.failure = Some(BackupFailure { at: NOW, reason: "no space".to_owned() });
     world.assert_findings(&["backup-failed:the cluster's state"]);
+}
+
+fn state_backup_at(at: Timestamp) -> Option<StateBackup> {
+    Some(StateBackup { id: String::new(), cluster: String::new(), at, bytes: 0, added: 0 })
 }
 
 #[test]
 fn a_failed_push_is_reported_until_one_succeeds() {
     let mut world = World::new();
     world.configure("[gitops]\nrepo = \"https://git.example.com/infra.git\"\n");
-    world.state.webhooks.polled = world.state.settings.gitops.as_ref().and_then(Polled::from_settings);
+    world.state.webhooks.polled = world.state.settings.gitops.as_ref().and_then(PolledRepo::from_settings);
     for (ending, expected) in [(PushOutcome::Failed, &["push-failed:gitops"][..]), (PushOutcome::Done, &[])] {
         let last = Some(PushResult { at: NOW, commit: None, ending, outcome: String::new() });
         world.state.webhooks.polled.as_mut().unwrap().progress.last = last;

@@ -3,12 +3,12 @@
 use orca_model::diagnosis::Code;
 use orca_model::id::ServiceName;
 
-use super::text::quoted;
+use super::text::quote;
 use super::{LineError, Peer};
 
 /// Another service that the writer of a line can connect to.
 #[derive(Debug, Clone)]
-pub struct Reachable {
+pub struct ReachableService {
     pub name: ServiceName,
     pub image: String,
     pub port: Option<u16>,
@@ -17,7 +17,7 @@ pub struct Reachable {
 
 #[derive(Debug, Clone)]
 pub struct Advice {
-    /// Replaces the code of the exit.
+    /// A diagnosis code that replaces the generic one for the process's exit.
     pub code: Option<Code>,
     pub cause: String,
     pub fix: String,
@@ -31,7 +31,7 @@ impl Advice {
     }
 }
 
-impl Reachable {
+impl ReachableService {
     /// Its host name in the containers of `from`.
     fn host(&self, from: &ServiceName) -> String {
         match self.name.project == from.project {
@@ -44,6 +44,16 @@ impl Reachable {
         format!("{}{}", self.host(from), port_suffix(self.port))
     }
 
+    fn is_down_at(&self, port: Option<u16>) -> bool {
+        !self.is_ready && self.port.is_some() && self.port == port
+    }
+
+    /// Whether the first label of a host name is similar to the name or the image of this service.
+    fn resembles(&self, host_label: &str) -> bool {
+        let label = self.name.service.hyphenated();
+        label.contains(host_label) || label.len() > 2 && host_label.contains(label) || self.image.contains(host_label)
+    }
+
     fn has_host_name(&self, from: &ServiceName, host: &str) -> bool {
         let qualified = format!("{}.{}", self.name.service.hyphenated(), self.name.project.hyphenated());
         host == self.host(from) || host == qualified
@@ -51,12 +61,12 @@ impl Reachable {
 }
 
 /// Explains `line`, which `name` wrote and which was classified as `error`.
-pub fn advice(name: &ServiceName, others: &[Reachable], error: &LineError, line: &str) -> Advice {
-    let line = quoted(line);
+pub fn advice(name: &ServiceName, others: &[ReachableService], error: &LineError, line: &str) -> Advice {
+    let line = quote(line);
     match error {
-        LineError::Unreachable(peer) => unreachable(name, others, peer),
-        LineError::NoSuchHost(peer) => no_such_host(name, others, peer),
-        LineError::Dropped(_) => Advice::new(
+        LineError::Unreachable(peer) => unreachable_peer_advice(name, others, peer),
+        LineError::NoSuchHost(peer) => unknown_host_advice(name, others, peer),
+        LineError::ConnectionClosed(_) => Advice::new(
             None,
             format!("a server closed its connection: {line}"),
             "check whether that server restarted (`orca status`), and whether both sides agree on TLS",
@@ -73,7 +83,7 @@ pub fn advice(name: &ServiceName, others: &[Reachable], error: &LineError, line:
             "correct the name in its variables, or create the database: a database image creates one only while its \
              volume is empty",
         ),
-        LineError::Unset(variable) => Advice::new(
+        LineError::MissingVariable(variable) => Advice::new(
             Some(87),
             format!("it requires the variable {variable}, which is missing or empty"),
             format!(
@@ -110,7 +120,7 @@ pub fn advice(name: &ServiceName, others: &[Reachable], error: &LineError, line:
             "give each replica a smaller connection pool (pool size times replicas must stay below the limit), or \
              raise the limit of the database (`max_connections`)",
         ),
-        LineError::Heap => Advice::new(
+        LineError::HeapExhausted => Advice::new(
             Some(90),
             "it ran out of memory: its runtime's heap limit, which is separate from the container's, was reached",
             "raise it (Node.js: NODE_OPTIONS=--max-old-space-size=MiB; Java: -XX:MaxRAMPercentage) together with \
@@ -131,7 +141,7 @@ pub fn advice(name: &ServiceName, others: &[Reachable], error: &LineError, line:
             format!("it does not trust the TLS certificate of a server that it calls: {line}"),
             "add the server's CA to the image (ca-certificates), or renew the certificate if it has expired",
         ),
-        LineError::Schema => Advice::new(
+        LineError::SchemaMismatch => Advice::new(
             Some(72),
             format!("its database does not have the tables that this version expects: {line}"),
             "run the migrations of this version: `release.command` runs them before each deploy",
@@ -157,7 +167,7 @@ fn port_suffix(port: Option<u16>) -> String {
     port.map(|port| format!(":{port}")).unwrap_or_default()
 }
 
-fn unreachable(name: &ServiceName, others: &[Reachable], peer: &Peer) -> Advice {
+fn unreachable_peer_advice(name: &ServiceName, others: &[ReachableService], peer: &Peer) -> Advice {
     const GENERIC_FIX: &str = "compare the host and port in its variables with the services that `orca status` lists";
     let port = port_suffix(peer.port);
     let Some(host) = peer.host.as_deref() else {
@@ -175,11 +185,9 @@ fn unreachable(name: &ServiceName, others: &[Reachable], peer: &Peer) -> Advice 
 
     // Drivers often print the address to which the name resolved.
     let is_address = host.parse::<std::net::IpAddr>().is_ok();
-    let is_down_at_port =
-        |other: &&Reachable| is_address && !other.is_ready && other.port.is_some() && other.port == peer.port;
     let named = others.iter().find(|other| other.has_host_name(name, host));
-    match named.or_else(|| others.iter().find(is_down_at_port)) {
-        Some(other) if !other.is_ready => not_ready(other),
+    match named.or_else(|| others.iter().find(|other| is_address && other.is_down_at(peer.port))) {
+        Some(other) if !other.is_ready => unready_service_advice(other),
         Some(other) if peer.port.is_some() && other.port.is_some() && peer.port != other.port => Advice::new(
             Some(89),
             format!("it connects to {host}{port}, but {} listens at {}", other.name, other.address(name)),
@@ -194,19 +202,19 @@ fn unreachable(name: &ServiceName, others: &[Reachable], peer: &Peer) -> Advice 
     }
 }
 
-fn not_ready(other: &Reachable) -> Advice {
+fn unready_service_advice(other: &ReachableService) -> Advice {
     let other = &other.name;
     Advice::new(None, format!("it cannot connect to {other}, which has no ready replica"), format!("orca why {other}"))
 }
 
-fn no_such_host(name: &ServiceName, others: &[Reachable], peer: &Peer) -> Advice {
+fn unknown_host_advice(name: &ServiceName, others: &[ReachableService], peer: &Peer) -> Advice {
     const GENERIC_FIX: &str = "correct the host in its variables: use SERVICE within the project, or SERVICE.PROJECT \
                                for a service of another project that has `internal = true`";
     let Some(host) = peer.host.as_deref() else {
         return Advice::new(Some(72), "it connects to a host whose name does not resolve", GENERIC_FIX);
     };
     match others.iter().find(|other| other.has_host_name(name, host)) {
-        Some(other) if !other.is_ready => return not_ready(other),
+        Some(other) if !other.is_ready => return unready_service_advice(other),
         Some(other) => {
             let cause = format!("it could not resolve `{host}`, although {} is ready now", other.name);
             let fix = format!("orca restart {name}; to start it after that service, use `depends_on`");
@@ -231,24 +239,18 @@ fn no_such_host(name: &ServiceName, others: &[Reachable], peer: &Peer) -> Advice
 /// The service that was probably intended: by its exact name in another project, its port, a similar name or its image.
 fn intended_service<'a>(
     name: &ServiceName,
-    others: &'a [Reachable],
+    others: &'a [ReachableService],
     host: Option<&str>,
     port: Option<u16>,
-) -> Option<&'a Reachable> {
+) -> Option<&'a ReachableService> {
     let first_label = host.and_then(|host| host.split('.').next()).unwrap_or_default().to_lowercase();
-    let same_project = || others.iter().filter(|other| other.name.project == name.project);
-    let is_similar = |other: &&Reachable| {
-        let label = other.name.service.hyphenated();
-        label.contains(&first_label)
-            || label.len() > 2 && first_label.contains(label)
-            || other.image.contains(&first_label)
-    };
 
     // A name such as api.example.com is outside the cluster.
     let is_external = host.is_some_and(|host| host.matches('.').count() > 1) && matches!(port, None | Some(80 | 443));
+    let mut same_project = others.iter().filter(|other| other.name.project == name.project);
     let exact = others.iter().find(|other| other.name.service.hyphenated() == first_label);
     exact
-        .or_else(|| same_project().find(|other| port.is_some() && other.port == port))
-        .or_else(|| same_project().filter(|_| first_label.len() >= 2).find(is_similar))
+        .or_else(|| same_project.clone().find(|other| port.is_some() && other.port == port))
+        .or_else(|| same_project.find(|other| first_label.len() >= 2 && other.resembles(&first_label)))
         .filter(|_| !is_external)
 }

@@ -6,7 +6,7 @@ use orca_model::diagnosis::Code;
 pub struct Rule {
     /// Alternatives in lower case, separated by `|`. `*` matches any text.
     patterns: &'static str,
-    /// Replaces the code of the exit.
+    /// A diagnosis code that replaces the generic one for the process's exit.
     pub code: Option<Code>,
     pub cause: &'static str,
     /// `{name}` is replaced by the name of the service.
@@ -25,8 +25,12 @@ impl Rule {
 
 /// The first of `rules` that matches a line in lower case.
 pub fn find(rules: &'static [Rule], lowercase: &str) -> Option<&'static Rule> {
-    let matches = |pattern: &str| pattern.split('*').try_fold(lowercase, |rest, part| Some(rest.split_once(part)?.1));
-    rules.iter().find(|rule| rule.patterns.split('|').any(|pattern| matches(pattern).is_some()))
+    rules.iter().find(|rule| rule.patterns.split('|').any(|pattern| matches_pattern(lowercase, pattern)))
+}
+
+/// Whether the line contains the parts of the pattern in order. `*` separates the parts.
+fn matches_pattern(line: &str, pattern: &str) -> bool {
+    pattern.split('*').try_fold(line, |rest, part| Some(rest.split_once(part)?.1)).is_some()
 }
 
 /// Rules that take precedence over the parsers of hosts, names and variables.

@@ -4,12 +4,12 @@ use orca_model::diagnosis::Code;
 
 use super::LineError;
 
-pub fn read(line: &str) -> Option<LineError> {
-    init(line).or_else(|| process_one(line)).or_else(|| loader(line))
+pub fn classify(line: &str) -> Option<LineError> {
+    init_error(line).or_else(|| not_pid_one_error(line)).or_else(|| loader_error(line))
 }
 
 /// Recognizes the errors of s6, runit, busybox, OpenRC and systemd when they do not run as PID 1.
-fn process_one(line: &str) -> Option<LineError> {
+fn not_pid_one_error(line: &str) -> Option<LineError> {
     const PID_ONE: [&str; 6] = ["pid 1", "pid1", "pid=1", "process 1", "process no 1", "process id 1"];
     const REQUIREMENTS: [&str; 9] =
         ["must", "only", "need", "has to", "have to", "should be", "require", "expect", "not running as"];
@@ -34,7 +34,7 @@ fn process_one(line: &str) -> Option<LineError> {
 }
 
 /// The container's init process, when it cannot start the command: `[FATAL tini (7)] exec /app failed: …`.
-fn init(line: &str) -> Option<LineError> {
+fn init_error(line: &str) -> Option<LineError> {
     let (_, rest) = line.strip_prefix("[FATAL tini (")?.split_once("exec ")?;
     let (command, reason) = rest.split_once(" failed: ")?;
     let (code, cause, fix) = match reason {
@@ -58,7 +58,7 @@ fn init(line: &str) -> Option<LineError> {
 
 /// `app: error while loading shared libraries: libx.so.1: cannot open shared object file: …`, or musl's
 /// `Error loading shared library libx.so.1: No such file or directory (needed by /app)`.
-fn loader(line: &str) -> Option<LineError> {
+fn loader_error(line: &str) -> Option<LineError> {
     let (_, rest) = line
         .split_once("error while loading shared libraries: ")
         .or_else(|| line.split_once("Error loading shared library "))?;

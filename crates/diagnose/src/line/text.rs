@@ -3,9 +3,9 @@
 use orca_model::report::excerpt::is_frame;
 
 /// The lowest [`error_score`] of a line that reports an error.
-pub const ERROR: u8 = 2;
+pub const ERROR_SCORE_MIN: u8 = 2;
 /// Characters of a line that a cause quotes.
-const QUOTED_MAX: usize = 240;
+const QUOTE_CHARS_MAX: usize = 240;
 const MASK: &str = "***";
 
 /// How likely a line is to state the cause: 0 for a stack frame, 4 for an exception with its message.
@@ -28,13 +28,12 @@ pub fn error_score(line: &str) -> u8 {
     const EXCEPTION: [&str; 6] = ["Error: ", "Exception: ", "Error)", "Caused by: ", "panic: ", "panicked at "];
 
     let lowercase = line.to_lowercase();
-    let mentions = |words: &[&str]| words.iter().any(|word| lowercase.contains(word));
     match () {
         () if line.trim().is_empty() || is_noise(line) => 0,
-        () if is_epilogue(&lowercase) || is_advisory(line) => 1,
+        () if is_exit_summary(&lowercase) || is_advisory(line) => 1,
         () if EXCEPTION.iter().any(|marker| line.contains(marker)) => 4,
-        () if mentions(&FATAL) => 3,
-        () if mentions(&FAILURE) => ERROR,
+        () if contains_any(&lowercase, &FATAL) => 3,
+        () if contains_any(&lowercase, &FAILURE) => ERROR_SCORE_MIN,
         () => 1,
     }
 }
@@ -60,8 +59,8 @@ pub fn is_advisory(line: &str) -> bool {
 }
 
 /// A launcher's or supervisor's report that the process failed, without the reason.
-fn is_epilogue(lowercase: &str) -> bool {
-    const EPILOGUES: [&str; 17] = [
+fn is_exit_summary(lowercase: &str) -> bool {
+    const EXIT_SUMMARIES: [&str; 17] = [
         "npm err",
         "elifecycle",
         "command failed with exit code",
@@ -80,11 +79,11 @@ fn is_epilogue(lowercase: &str) -> bool {
         "unhandled 'error' event",
         "emitted 'error' event",
     ];
-    EPILOGUES.iter().any(|words| lowercase.contains(words))
+    EXIT_SUMMARIES.iter().any(|words| lowercase.contains(words))
 }
 
 /// The line without color sequences and control characters, and with credentials masked.
-pub fn clean(line: &str) -> String {
+pub fn sanitize(line: &str) -> String {
     let mut plain = String::new();
     let mut chars = line.trim_end().chars();
     while let Some(c) = chars.next() {
@@ -102,13 +101,11 @@ pub fn clean(line: &str) -> String {
 
 /// `scheme://user:password@host`. An unencoded password can contain `/` and `@`.
 fn mask_url(word: &str) -> String {
-    let masked = || {
-        let (scheme, rest) = word.split_once("://")?;
-        let (login, host) = rest.rsplit_once('@')?;
-        let user = login.split_once(':').map(|(user, _)| format!("{user}:")).unwrap_or_default();
-        Some(format!("{scheme}://{user}{MASK}@{host}"))
-    };
-    masked().unwrap_or_else(|| word.to_owned())
+    let Some((scheme, rest)) = word.split_once("://") else { return word.to_owned() };
+    let Some((login, host)) = rest.rsplit_once('@') else { return word.to_owned() };
+
+    let user = login.split_once(':').map(|(user, _)| format!("{user}:")).unwrap_or_default();
+    format!("{scheme}://{user}{MASK}@{host}")
 }
 
 /// `password=value`, `"token": "value"`, `Bearer value`.
@@ -128,8 +125,7 @@ fn mask_values(mut line: String) -> String {
     // From the end, so that a replacement does not move the remaining offsets.
     values.sort_unstable();
     for (start, is_quoted) in values.into_iter().rev() {
-        let is_end = |c: char| matches!(c, '"' | '\'') || !is_quoted && matches!(c, ' ' | ';' | '&');
-        let end = line[start..].find(is_end).map_or(line.len(), |length| start + length);
+        let end = line[start..].find(|c: char| ends_value(c, is_quoted)).map_or(line.len(), |length| start + length);
         if end > start {
             line.replace_range(start..end, MASK);
         }
@@ -138,11 +134,19 @@ fn mask_values(mut line: String) -> String {
 }
 
 /// The line in quotation marks, cleaned and shortened.
-pub fn quoted(line: &str) -> String {
-    let line = clean(line);
+pub fn quote(line: &str) -> String {
+    let line = sanitize(line);
     let line = line.trim();
-    match line.char_indices().nth(QUOTED_MAX) {
+    match line.char_indices().nth(QUOTE_CHARS_MAX) {
         Some((end, _)) => format!("\"{}…\"", &line[..end]),
         None => format!("\"{line}\""),
     }
+}
+
+pub(super) fn contains_any(text: &str, phrases: &[&str]) -> bool {
+    phrases.iter().any(|phrase| text.contains(phrase))
+}
+
+fn ends_value(c: char, is_quoted: bool) -> bool {
+    matches!(c, '"' | '\'') || !is_quoted && matches!(c, ' ' | ';' | '&')
 }

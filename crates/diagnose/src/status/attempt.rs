@@ -1,13 +1,13 @@
 //! The status of jobs and one-off attempts, with wall-clock times.
 
-use orca_cluster::attempts::next_try;
+use orca_cluster::attempts::next_retry_at;
 use orca_cluster::view::View;
 use orca_model::id::ServiceName;
-use orca_model::state::Deployed;
+use orca_model::state::DeployedService;
 use orca_model::state::attempt::Attempt;
 use orca_model::status::attempt::{AttemptStatus, ServiceAttempts};
 
-pub fn attempts(view: View<'_>, name: &ServiceName, deployed: &Deployed) -> ServiceAttempts {
+pub fn attempts(view: View<'_>, name: &ServiceName, deployed: &DeployedService) -> ServiceAttempts {
     let clock = view.inventory.clock();
     let spec = deployed.spec();
     let due = deployed.schedules.values().filter_map(|record| record.next).min();
@@ -16,7 +16,7 @@ pub fn attempts(view: View<'_>, name: &ServiceName, deployed: &Deployed) -> Serv
         service: name.clone(),
         job: spec.job.is_some(),
         schedule: spec.schedules.first().filter(|_| spec.job.is_some()).map(|schedule| schedule.cron.clone()),
-        retry: next_try(deployed).map(|at| clock.at(at)),
+        retry: next_retry_at(deployed).map(|at| clock.at(at)),
         next: due.filter(|_| spec.job.is_some()),
         attempts: deployed.attempts.all.iter().map(|attempt| attempt_status(view, attempt)).collect(),
     }

@@ -7,11 +7,11 @@ use orca_model::backup::{Record, Snapshot, VolumeName};
 use orca_model::id::ServiceName;
 use orca_model::spec::VolumeSource;
 use orca_model::state::backups::declared_name;
-use orca_model::state::{Deployed, State};
+use orca_model::state::{DeployedService, State};
 use orca_model::status::backup::{StateBackups, VolumeBackup, VolumeBackups};
 
 fn volume_backup(state: &State, volume: VolumeName) -> VolumeBackup {
-    let prepared = writers(state, &volume).any(|(_, deployed)| deployed.spec().before_backup().is_some());
+    let prepared = writers(state, &volume).any(|(_, deployed)| deployed.spec().pre_backup_command().is_some());
     let skipped = skip_reason(state, &volume);
     let mut record = state.backups.volumes.get(&volume).cloned().unwrap_or_default();
     record.failure = record.failure.filter(|_| skipped.is_none());
@@ -32,7 +32,7 @@ fn skip_reason(state: &State, volume: &VolumeName) -> Option<String> {
 }
 
 /// The volumes that a service writes to, and its writable host paths even if they have no record.
-fn writable_volumes(state: &State, name: &ServiceName, deployed: &Deployed) -> Vec<VolumeName> {
+fn writable_volumes(state: &State, name: &ServiceName, deployed: &DeployedService) -> Vec<VolumeName> {
     let mut volumes = state.volumes_of(name);
     for volume in deployed.spec().volumes.iter().filter(|volume| !volume.read_only) {
         let declared = declared_name(name, &volume.source);
@@ -43,13 +43,16 @@ fn writable_volumes(state: &State, name: &ServiceName, deployed: &Deployed) -> V
     volumes
 }
 
-fn writers<'a>(state: &'a State, volume: &'a VolumeName) -> impl Iterator<Item = (&'a ServiceName, &'a Deployed)> {
+fn writers<'a>(
+    state: &'a State,
+    volume: &'a VolumeName,
+) -> impl Iterator<Item = (&'a ServiceName, &'a DeployedService)> {
     let in_project = state.services.iter().filter(move |(name, _)| name.project == volume.project);
     in_project.filter(move |(name, deployed)| writable_volumes(state, name, deployed).contains(volume))
 }
 
 /// The backup status of one service. Empty if the cluster has no backups configured.
-pub fn of_service(state: &State, name: &ServiceName, deployed: &Deployed) -> Vec<VolumeBackup> {
+pub fn of_service(state: &State, name: &ServiceName, deployed: &DeployedService) -> Vec<VolumeBackup> {
     if state.settings.backup.is_none() {
         return Vec::new();
     }
@@ -70,7 +73,7 @@ pub fn all(state: &State, snapshots: Vec<Snapshot>) -> Vec<VolumeBackups> {
         VolumeBackups {
             backup: volume_backup(state, volume.clone()),
             services: writers(state, &volume).map(|(name, _)| name.clone()).collect(),
-            node: state.volume_home(&volume.project, &volume.volume).map(|node| state.node_name(node)),
+            node: state.node_of_volume(&volume.project, &volume.volume).map(|node| state.node_name(node)),
             snapshots,
         }
     });

@@ -14,25 +14,24 @@ use orca_model::time::Timestamp;
 /// The routes of a service whose host has a certificate from the ACME CA or from a service.
 pub fn https_routes(state: &State, spec: &Service) -> Vec<String> {
     let services = state.services.values().filter(|deployed| deployed.removal.is_none());
-    let own = certificate::own_hosts(services.map(|deployed| deployed.spec()));
-    let is_issued = |name: &String| state.certificates.hosts.get(name).is_some_and(|record| record.issued.is_some());
-    let is_covered = |name: String| is_issued(&name) || wildcard_of(&name).is_some_and(|wildcard| is_issued(&wildcard));
-    let is_certified = |host: &Host| own.contains(host) || display_name(host).is_some_and(is_covered);
-    let routes = spec.routes.iter().filter(|route| spec.edge.tls != Tls::Off && is_certified(&route.host));
+    let own = certificate::hosts_with_supplied_certificate(services.map(|deployed| deployed.spec()));
+    let routes = spec.routes.iter().filter(|route| {
+        spec.edge.tls != Tls::Off && (own.contains(&route.host) || has_acme_certificate(state, &route.host))
+    });
     routes.map(ToString::to_string).collect()
 }
 
 pub fn certificates(state: &State) -> Vec<CertificateStatus> {
     let services = || state.services.iter().filter(|(_, deployed)| deployed.removal.is_none());
-    let own = certificate::own_hosts(services().map(|(_, deployed)| deployed.spec()));
+    let own = certificate::hosts_with_supplied_certificate(services().map(|(_, deployed)| deployed.spec()));
 
     let mut hosts: BTreeMap<Host, Vec<ServiceName>> = BTreeMap::new();
     for (name, deployed) in services().filter(|(_, deployed)| deployed.spec().edge.tls != Tls::Off) {
-        let subject = |host: &Host| {
-            if own.contains(host) { host.clone() } else { certificate::subject(state, &name.project, host) }
-        };
-        let named: BTreeSet<Host> = deployed.spec().routes.iter().map(|route| subject(&route.host)).collect();
-        for host in named {
+        let subjects = deployed.spec().routes.iter().map(|route| match own.contains(&route.host) {
+            true => route.host.clone(),
+            false => certificate::subject(state, &name.project, &route.host),
+        });
+        for host in subjects.collect::<BTreeSet<Host>>() {
             hosts.entry(host).or_default().push(name.clone());
         }
     }
@@ -47,9 +46,9 @@ pub fn certificates(state: &State) -> Vec<CertificateStatus> {
 /// `is_own` is whether a service provides the host's certificate. Returns `None` for a route that matches all hosts.
 fn host_status(state: &State, host: &Host, is_own: bool, services: Vec<ServiceName>) -> Option<CertificateStatus> {
     let name = display_name(host)?;
-    let untrusted = certificate::untrusted(&state.settings, host).filter(|_| !is_own);
+    let untrusted = certificate::untrusted_reason(&state.settings, host).filter(|_| !is_own);
     let origin = if is_own {
-        Origin::Own
+        Origin::Custom
     } else if untrusted.is_none() && certificate::can_order(&state.settings, host) {
         Origin::Acme
     } else {
@@ -78,4 +77,14 @@ fn display_name(host: &Host) -> Option<String> {
         Host::Wildcard(name) => Some(format!("*.{name}")),
         Host::Any => None,
     }
+}
+
+/// Whether the ACME CA has issued a certificate for the host, or a wildcard certificate that covers it.
+fn has_acme_certificate(state: &State, host: &Host) -> bool {
+    let Some(name) = display_name(host) else { return false };
+    is_issued(state, &name) || wildcard_of(&name).is_some_and(|wildcard| is_issued(state, &wildcard))
+}
+
+fn is_issued(state: &State, name: &str) -> bool {
+    state.certificates.hosts.get(name).is_some_and(|record| record.issued.is_some())
 }

@@ -13,17 +13,13 @@ pub fn moves(view: View<'_>) -> Vec<MoveStatus> {
 }
 
 fn status(view: View<'_>, service: &ServiceName, record: &Move) -> MoveStatus {
-    let is_unready = |id: ReplicaId| {
-        view.state.placements.get(&id).is_some_and(|placement| placement.state == PlacementState::Serve)
-            && view.inventory.replica(record.to, id).is_some_and(|report| report.phase != Phase::Ready)
-    };
     let (state, successor, reason) = match record.phase {
         MovePhase::Pending => (MoveState::Pending, None, None),
         MovePhase::Starting { successor } => (MoveState::Starting, Some(successor), None),
         MovePhase::Done { successor } if view.state.placements.contains_key(&record.replica) => {
             (MoveState::Draining, Some(successor), None)
         }
-        MovePhase::Done { successor } if is_unready(successor) => {
+        MovePhase::Done { successor } if is_unready(view, record, successor) => {
             (MoveState::Failed, Some(successor), Some(format!("its successor {successor} is no longer ready")))
         }
         MovePhase::Done { successor } => (MoveState::Done, Some(successor), None),
@@ -33,4 +29,10 @@ fn status(view: View<'_>, service: &ServiceName, record: &Move) -> MoveStatus {
     let from = view.state.node_name(record.from);
     let to = view.state.node_name(record.to);
     MoveStatus { replica: record.replica, service: service.clone(), from, to, state, successor, reason }
+}
+
+/// Whether the replica should serve, but the move's destination reports that it is not ready.
+fn is_unready(view: View<'_>, record: &Move, id: ReplicaId) -> bool {
+    view.state.placements.get(&id).is_some_and(|placement| placement.state == PlacementState::Serve)
+        && view.inventory.replica(record.to, id).is_some_and(|report| report.phase != Phase::Ready)
 }

@@ -1,10 +1,10 @@
 //! The image and host volumes that pin a service to its node.
 
 use orca_model::id::ServiceName;
-use orca_model::state::{Deployed, State};
+use orca_model::state::{DeployedService, State};
 use orca_model::status::volume::PinnedBy;
 
-pub fn pinned_by(state: &State, name: &ServiceName, deployed: &Deployed) -> Vec<PinnedBy> {
+pub fn pinning_volumes(state: &State, name: &ServiceName, deployed: &DeployedService) -> Vec<PinnedBy> {
     let pins = state.detected_volumes(name, deployed.spec()).filter_map(|(volume, record)| {
         let path = record.kind.path()?.to_owned();
         let hint = record.kind.undo_hint()?;

@@ -16,7 +16,7 @@ fn listed_volume(state: &State, name: &VolumeName, record: &VolumeRecord) -> Lis
         name: name.clone(),
         id: record.id,
         kind: record.kind.clone(),
-        stored: stored_at(state, record.node, &record.location),
+        stored: storage_location(state, record.node, &record.location),
         status: record.status,
         generation: record.generation,
         services: state.services_mounting(name),
@@ -27,7 +27,7 @@ fn listed_volume(state: &State, name: &VolumeName, record: &VolumeRecord) -> Lis
 
 fn retained_copy(state: &State, copy: &RetainedCopy) -> ListedCopy {
     ListedCopy {
-        stored: stored_at(state, copy.node, &copy.location),
+        stored: storage_location(state, copy.node, &copy.location),
         status: copy.reason,
         generation: copy.generation,
         since: Some(copy.since),
@@ -41,7 +41,7 @@ fn incomplete_copy(state: &State, name: &VolumeName) -> Option<ListedCopy> {
     let active = state.active_move()?;
     let destination = active.destinations.get(name)?;
     Some(ListedCopy {
-        stored: stored_at(state, active.to, &destination.location),
+        stored: storage_location(state, active.to, &destination.location),
         status: RetainedReason::Incomplete,
         generation: destination.generation,
         since: None,
@@ -50,7 +50,7 @@ fn incomplete_copy(state: &State, name: &VolumeName) -> Option<ListedCopy> {
     })
 }
 
-fn stored_at(state: &State, node: NodeId, location: &Location) -> StoredAt {
+fn storage_location(state: &State, node: NodeId, location: &Location) -> StoredAt {
     StoredAt {
         node: state.node_name(node),
         node_id: node,

@@ -1,11 +1,11 @@
 //! Explains why a one-off attempt has not finished, or why it failed.
 
-use orca_cluster::attempts::next_try;
+use orca_cluster::attempts::next_retry_at;
 use orca_cluster::view::View;
 use orca_model::diagnosis::{Code, Diagnosis};
 use orca_model::id::ServiceName;
 use orca_model::state::attempt::{Attempt, AttemptPurpose, AttemptResult};
-use orca_model::state::{Deployed, Evidence, RolloutFailure};
+use orca_model::state::{DeployedService, Evidence, RolloutFailure};
 
 fn to_diagnosis(code: Code, failure: RolloutFailure) -> Diagnosis {
     let RolloutFailure { cause, evidence, fix, is_user_requested: _ } = failure;
@@ -13,7 +13,7 @@ fn to_diagnosis(code: Code, failure: RolloutFailure) -> Diagnosis {
 }
 
 /// Diagnoses a service or job that is held up by this attempt.
-pub fn diagnose_wait(view: View<'_>, name: &ServiceName, deployed: &Deployed, number: u64) -> Option<Diagnosis> {
+pub fn diagnose_wait(view: View<'_>, name: &ServiceName, deployed: &DeployedService, number: u64) -> Option<Diagnosis> {
     let attempt = deployed.attempts.get(number)?;
     if attempt.ended.is_some() {
         let failure = release_failure(name, deployed, attempt)?;
@@ -48,14 +48,18 @@ pub fn diagnose_wait(view: View<'_>, name: &ServiceName, deployed: &Deployed, nu
 }
 
 /// A job whose last run failed, and is not tried again.
-pub fn last_run(name: &ServiceName, deployed: &Deployed) -> Option<Diagnosis> {
-    let is_final = !deployed.attempts.active().any(Attempt::is_run) && next_try(deployed).is_none();
+pub fn failed_job(name: &ServiceName, deployed: &DeployedService) -> Option<Diagnosis> {
+    let is_final = !deployed.attempts.active().any(Attempt::is_run) && next_retry_at(deployed).is_none();
     let failure = run_failure(name, deployed).filter(|_| is_final)?;
     Some(to_diagnosis(Code::JobFailed, failure))
 }
 
 /// Why a release command makes its deploy fail.
-pub(super) fn release_failure(name: &ServiceName, deployed: &Deployed, attempt: &Attempt) -> Option<RolloutFailure> {
+pub(super) fn release_failure(
+    name: &ServiceName,
+    deployed: &DeployedService,
+    attempt: &Attempt,
+) -> Option<RolloutFailure> {
     let result = &attempt.ended.as_ref()?.result;
     let spec = &deployed.revisions.get(&attempt.revision)?.spec;
     let command = spec.release.as_ref().map(|release| release.command.join(" ")).unwrap_or_default();
@@ -70,13 +74,13 @@ pub(super) fn release_failure(name: &ServiceName, deployed: &Deployed, attempt: 
 
 fn evidence(result: &AttemptResult) -> Vec<Evidence> {
     match result {
-        AttemptResult::Exited { last_lines, .. } => last_lines.iter().cloned().map(Evidence::Printed).collect(),
+        AttemptResult::Exited { last_lines, .. } => last_lines.iter().cloned().map(Evidence::LogLine).collect(),
         AttemptResult::Cancelled(_) | AttemptResult::NotStarted { .. } | AttemptResult::Unknown { .. } => Vec::new(),
     }
 }
 
 /// Why a job that is a dependency did not succeed.
-pub(super) fn run_failure(name: &ServiceName, deployed: &Deployed) -> Option<RolloutFailure> {
+pub(super) fn run_failure(name: &ServiceName, deployed: &DeployedService) -> Option<RolloutFailure> {
     let last = deployed.attempts.last_run().filter(|last| last.revision == deployed.template() && last.has_failed())?;
     let result = &last.ended.as_ref()?.result;
     let fix = Some(format!("correct it and deploy it, or run it again: orca job run {name}"));

@@ -5,12 +5,12 @@ use std::time::Duration;
 
 use orca_cluster::plan::certificate::{reachability, subject};
 use orca_cluster::view::View;
-use orca_model::certificate::{CertificateFailure, HostCertificate, Issued, Problem};
+use orca_model::certificate::{CertificateFailure, HostCertificate, IssuedCertificate, Problem};
 use orca_model::diagnosis::{Code, Diagnosis};
 use orca_model::id::Label;
 use orca_model::spec::Settings;
 use orca_model::spec::edge::Tls;
-use orca_model::state::Deployed;
+use orca_model::state::DeployedService;
 use orca_model::time::Timestamp;
 
 /// How long a renewal may be overdue before its failure is reported. Certificates are renewed weeks before expiry, and
@@ -18,7 +18,7 @@ use orca_model::time::Timestamp;
 const RENEWAL_GRACE: Duration = Duration::from_secs(24 * 60 * 60);
 
 /// An expired certificate, which browsers reject regardless of the service's response.
-pub(super) fn expired(view: View<'_>, project: &Label, deployed: &Deployed) -> Option<Diagnosis> {
+pub(super) fn diagnose_expiry(view: View<'_>, project: &Label, deployed: &DeployedService) -> Option<Diagnosis> {
     let wall = view.wall();
     let expired = records(view, project, deployed).into_iter().filter_map(|(host, record)| {
         let issued = record.issued.as_ref().filter(|issued| issued.not_after <= wall)?;
@@ -26,7 +26,7 @@ pub(super) fn expired(view: View<'_>, project: &Label, deployed: &Deployed) -> O
     });
     let (expired_at, host, record) = expired.min_by_key(|(expired_at, ..)| *expired_at)?;
 
-    let cause = format!("browsers refuse to open {host}: its certificate expired {}", expired_at.to_minute());
+    let cause = format!("browsers refuse to open {host}: its certificate expired {}", expired_at.format_utc_minute());
     let failure = record.last_failure();
     let fix = match failure {
         _ if view.state.settings.acme_email.is_none() => {
@@ -34,21 +34,20 @@ pub(super) fn expired(view: View<'_>, project: &Label, deployed: &Deployed) -> O
                 .to_owned()
         }
         Some(failure) => fix(view, host, failure),
-        None => format!("correct the clock if it is not {}; then: orca certs retry {host}", wall.to_minute()),
+        None => format!("correct the clock if it is not {}; then: orca certs retry {host}", wall.format_utc_minute()),
     };
 
-    Some(Diagnosis::new(Code::CertificateExpired, cause, fix).seen(evidence(view, record)))
+    Some(Diagnosis::new(Code::CertificateExpired, cause, fix).with_observations(evidence(view, record)))
 }
 
 /// A certificate that cannot be obtained or renewed.
-pub(super) fn failing(view: View<'_>, project: &Label, deployed: &Deployed) -> Option<Diagnosis> {
+pub(super) fn diagnose_order_failure(view: View<'_>, project: &Label, deployed: &DeployedService) -> Option<Diagnosis> {
     view.state.settings.acme_email.as_ref()?;
     let wall = view.wall();
-    if let Some(diagnosis) = blocked_by_staging(view, project, deployed) {
+    if let Some(diagnosis) = diagnose_staging_ca(view, project, deployed) {
         return Some(diagnosis);
     }
 
-    let overdue_at = |issued: &Issued| issued.renew_at + RENEWAL_GRACE.min(issued.not_after.since(issued.renew_at) / 4);
     let failing = records(view, project, deployed).into_iter().filter_map(|(host, record)| {
         let failure = record.last_failure()?;
         let from_current_ca =
@@ -56,8 +55,8 @@ pub(super) fn failing(view: View<'_>, project: &Label, deployed: &Deployed) -> O
         from_current_ca.is_none_or(|issued| overdue_at(issued) <= wall).then_some((host, record, failure))
     });
     // A host without a certificate is more urgent than one whose certificate is still valid.
-    let expiry = |record: &HostCertificate| record.issued.as_ref().map(|issued| issued.not_after);
-    let (host, record, failure) = failing.min_by_key(|(_, record, _)| expiry(record))?;
+    let (host, record, failure) =
+        failing.min_by_key(|(_, record, _)| record.issued.as_ref().map(|issued| issued.not_after))?;
 
     let problem = failure.problem;
     let (code, cause) = match &record.issued {
@@ -65,21 +64,21 @@ pub(super) fn failing(view: View<'_>, project: &Label, deployed: &Deployed) -> O
             Code::CertificateMissing,
             format!("it serves, but {host} has no certificate that browsers trust: {problem}"),
         ),
-        Some(Issued { not_after, .. }) => (
+        Some(IssuedCertificate { not_after, .. }) => (
             Code::CertificateNotRenewed,
             format!(
                 "it serves, but the certificate of {host} expires {} and cannot be renewed: {problem}",
-                not_after.to_minute()
+                not_after.format_utc_minute()
             ),
         ),
     };
-    Some(Diagnosis::new(code, cause, fix(view, host, failure)).seen(evidence(view, record)))
+    Some(Diagnosis::new(code, cause, fix(view, host, failure)).with_observations(evidence(view, record)))
 }
 
 /// A trusted certificate that is due, and is not renewed because the configured CA would issue an untrusted one.
-fn blocked_by_staging(view: View<'_>, project: &Label, deployed: &Deployed) -> Option<Diagnosis> {
+fn diagnose_staging_ca(view: View<'_>, project: &Label, deployed: &DeployedService) -> Option<Diagnosis> {
     records(view, project, deployed).into_iter().find_map(|(host, record)| {
-        let expires = record.protected_until(view.state.settings.acme_directory())?.to_minute();
+        let expires = record.trusted_certificate_expiry(view.state.settings.acme_directory())?.format_utc_minute();
         record.issued.as_ref().filter(|issued| issued.renew_at <= view.wall())?;
         let cause = format!(
             "it serves, but the certificate of {host} expires {expires} and is not renewed: `acme_directory` is a \
@@ -91,7 +90,7 @@ fn blocked_by_staging(view: View<'_>, project: &Label, deployed: &Deployed) -> O
 }
 
 /// The records of the certificates that are ordered for the service's hosts.
-fn records<'a>(view: View<'a>, project: &Label, deployed: &Deployed) -> Vec<(&'a str, &'a HostCertificate)> {
+fn records<'a>(view: View<'a>, project: &Label, deployed: &DeployedService) -> Vec<(&'a str, &'a HostCertificate)> {
     let state = view.state;
     let spec = deployed.spec();
     let routes = spec.routes.iter().filter(|_| spec.edge.tls == Tls::Auto);
@@ -104,12 +103,12 @@ fn records<'a>(view: View<'a>, project: &Label, deployed: &Deployed) -> Vec<(&'a
 fn evidence(view: View<'_>, record: &HostCertificate) -> Vec<String> {
     let failure = record.last_failure();
     let detail = failure.filter(|failure| !failure.detail.is_empty());
-    let detail = detail.map(|failure| format!("{}: {}", failure.at.to_minute(), failure.detail));
+    let detail = detail.map(|failure| format!("{}: {}", failure.at.format_utc_minute(), failure.detail));
     let next_order = match record.order_at(view.state.settings.acme_directory(), Timestamp(u64::MAX)) {
         _ if view.state.settings.acme_email.is_none() => None,
         None => Some("a new order is under way".to_owned()),
         Some(at) if at <= view.wall() => Some("the next try begins now".to_owned()),
-        Some(at) => Some(format!("next try {}", at.to_minute())),
+        Some(at) => Some(format!("next try {}", at.format_utc_minute())),
     };
     let port = failure.filter(|failure| failure.problem == Problem::Connection).and_then(|_| wrong_proxy_port(view));
 
@@ -146,7 +145,7 @@ fn fix(view: View<'_>, host: &str, failure: &CertificateFailure) -> String {
         Problem::Untrusted => format!(
             "correct the control node's clock if it is not {}; for an authority of your own, make the control node \
              trust its root certificate; {retry}",
-            view.wall().to_minute()
+            view.wall().format_utc_minute()
         ),
         Problem::RateLimited => {
             "nothing to do: Orca tries again when the authority allows it; for experiments, set `acme_directory` to its staging \
@@ -180,10 +179,15 @@ fn issuer(settings: &Settings) -> &str {
     if is_lets_encrypt { "`letsencrypt.org`" } else { "your certificate authority" }
 }
 
+/// The time after which a renewal that has not succeeded is reported.
+fn overdue_at(issued: &IssuedCertificate) -> Timestamp {
+    issued.renew_at + RENEWAL_GRACE.min(issued.not_after.since(issued.renew_at) / 4)
+}
+
 #[cfg(test)]
 mod tests {
     use expect_test::{Expect, expect};
-    use orca_model::secret::{Ciphertext, DataKeyId, Opaque, Scope, SealedValue};
+    use orca_model::secret::{Ciphertext, DataKeyId, OpaqueBytes, Scope, SealedValue};
     use orca_model::time::Timestamp;
 
     use super::super::tests::World;
@@ -202,14 +206,14 @@ mod tests {
         world
     }
 
-    fn failed(problem: Problem, detail: &str) -> CertificateFailure {
+    fn certificate_failure(problem: Problem, detail: &str) -> CertificateFailure {
         CertificateFailure { at: NOW - DAY / 24, problem, detail: detail.to_owned(), retry_at: Some(NOW + DAY) }
     }
 
-    fn issued(not_after: Timestamp, renew_at: Timestamp) -> Issued {
-        let value = Ciphertext { nonce: Opaque(vec![]), bytes: Opaque(vec![]) };
+    fn issued_certificate(not_after: Timestamp, renew_at: Timestamp) -> IssuedCertificate {
+        let value = Ciphertext { nonce: OpaqueBytes(vec![]), bytes: OpaqueBytes(vec![]) };
         let key = SealedValue { key: DataKeyId { scope: Scope::Cluster, version: 1 }, version: 1, value };
-        Issued {
+        IssuedCertificate {
             chain: String::new(),
             key,
             directory: Settings::ACME_DIRECTORY.to_owned(),
@@ -222,8 +226,11 @@ mod tests {
 
     #[track_caller]
     fn check_missing(problem: Problem, detail: &str, expect: &Expect) {
-        world(HostCertificate { failures: [failed(problem, detail)].into(), ..HostCertificate::default() })
-            .assert_diagnosis(expect);
+        world(HostCertificate {
+            failures: [certificate_failure(problem, detail)].into(),
+            ..HostCertificate::default()
+        })
+        .assert_diagnosis(expect);
     }
 
     #[test]
@@ -313,8 +320,10 @@ mod tests {
 
     #[test]
     fn a_connection_failure_mentions_a_proxy_that_is_not_on_port_80() {
-        let mut world =
-            world(HostCertificate { failures: [failed(Problem::Connection, "")].into(), ..HostCertificate::default() });
+        let mut world = world(HostCertificate {
+            failures: [certificate_failure(Problem::Connection, "")].into(),
+            ..HostCertificate::default()
+        });
         world.observed.facts.proxy = vec!["0.0.0.0:8080".parse().unwrap()];
         world.assert_diagnosis(&expect![[r#"
             certificate-missing: it serves, but shop.example.com has no certificate that browsers trust: the certificate authority cannot connect to this name
@@ -326,9 +335,9 @@ mod tests {
 
     #[test]
     fn an_expired_certificate_comes_before_one_that_is_missing() {
-        let failures = [failed(Problem::Caa, "CAA record for example.com prevents issuance")];
+        let failures = [certificate_failure(Problem::Caa, "CAA record for example.com prevents issuance")];
         let expired = HostCertificate {
-            issued: Some(issued(NOW - DAY, NOW - 30 * DAY)),
+            issued: Some(issued_certificate(NOW - DAY, NOW - 30 * DAY)),
             failures: failures.into(),
             ..HostCertificate::default()
         };
@@ -359,9 +368,9 @@ mod tests {
     #[test]
     fn a_renewal_that_fails_is_reported_when_it_is_late() {
         let renewing = |renew_at| {
-            let failures = [failed(Problem::Unreachable, "connection refused")].into();
+            let failures = [certificate_failure(Problem::Unreachable, "connection refused")].into();
             world(HostCertificate {
-                issued: Some(issued(NOW + 20 * DAY, renew_at)),
+                issued: Some(issued_certificate(NOW + 20 * DAY, renew_at)),
                 failures,
                 ..HostCertificate::default()
             })
@@ -377,7 +386,7 @@ mod tests {
 
     #[test]
     fn a_renewal_blocked_by_a_staging_ca_is_reported() {
-        let issued = Some(issued(NOW + 20 * DAY, NOW - DAY));
+        let issued = Some(issued_certificate(NOW + 20 * DAY, NOW - DAY));
         let mut world = world(HostCertificate { issued, ..HostCertificate::default() });
         world.state.settings.acme_directory = Some("https://acme-staging-v02.api.letsencrypt.org/directory".to_owned());
         world.assert_diagnosis(&expect![[r#"
@@ -389,7 +398,7 @@ mod tests {
     #[test]
     fn a_service_without_automatic_tls_gets_no_certificate_diagnosis() {
         let mut world = world(HostCertificate {
-            failures: [failed(Problem::Dns, "NXDOMAIN")].into(),
+            failures: [certificate_failure(Problem::Dns, "NXDOMAIN")].into(),
             ..HostCertificate::default()
         });
         let deployed = world.api();

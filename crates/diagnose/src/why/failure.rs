@@ -2,14 +2,14 @@
 
 use orca_cluster::plan::cause::{FailureCause, RequestCounts};
 use orca_cluster::view::View;
-use orca_model::human::{count, grouped, per_cent};
+use orca_model::human::{count, format_percent, format_thousands};
 use orca_model::id::{Label, ServiceName};
 use orca_model::report::traffic::Counters;
 use orca_model::state::RolloutFailure;
-use orca_model::status::traffic::succeeded;
+use orca_model::status::traffic::format_success_rate;
 
 use super::attempt::{release_failure, run_failure};
-use super::{no_room, replica, replica_failure, unready, volume};
+use super::{diagnose_unready, placement_failure, replica, replica_failure, volume};
 
 /// The [`Explain`](orca_cluster::plan::cause::Explain) function of a leader.
 pub fn explain_failure(view: View<'_>, name: &ServiceName, cause: FailureCause<'_>) -> RolloutFailure {
@@ -19,10 +19,10 @@ pub fn explain_failure(view: View<'_>, name: &ServiceName, cause: FailureCause<'
             failure(replica::diagnose_cause(view, name, spec, report, cause).cause, None)
         }
         FailureCause::NoReadyReplica => {
-            let reason = unready(view, name, &[]).map(|diagnosis| format!(": {}", diagnosis.cause));
+            let reason = diagnose_unready(view, name, &[]).map(|diagnosis| format!(": {}", diagnosis.cause));
             failure(format!("no replica was ready{}", reason.unwrap_or_default()), None)
         }
-        FailureCause::NoCapacity { refused } => no_room(view, refused),
+        FailureCause::NoCapacity { refused } => placement_failure(view, refused),
         FailureCause::VolumeUnavailable { volume, record } => volume::volume_failure(view, name, volume, record),
         FailureCause::DependencyNotReady { service } => unready_dependency(view, name, service),
         FailureCause::DependencyRolledBack { service, revision } => failure(
@@ -62,9 +62,9 @@ fn canary_errors(
             "the canary failed {} of {} requests (5xx or no answer); `auto_promote` requires {} to succeed",
             canary.failures(),
             canary.requests,
-            per_cent(success, 10_000)
+            format_percent(success, 10_000)
         ),
-        evidence: vec![format!("{old} at the same time: {}", succeeded(stable)).into()],
+        evidence: vec![format!("{old} at the same time: {}", format_success_rate(stable)).into()],
         fix: Some(format!("read its log: orca logs {name} --since 10m")),
         is_user_requested: false,
     }
@@ -82,7 +82,7 @@ fn request_errors(name: &ServiceName, new: RequestCounts, old: RequestCounts) ->
 }
 
 fn failed_share(counts: RequestCounts) -> String {
-    format!("{} of {}", grouped(counts.failures), count(counts.requests, "request"))
+    format!("{} of {}", format_thousands(counts.failures), count(counts.requests, "request"))
 }
 
 fn failure(cause: String, fix: Option<String>) -> RolloutFailure {

@@ -9,7 +9,11 @@ use orca_model::report::waiting::NodeRejection;
 use orca_model::resource::GpuRequest;
 
 /// Every reachable node has rejected the replica because of its GPU request.
-pub(super) fn unavailable(view: View<'_>, request: GpuRequest, refused: &BTreeMap<NodeId, NodeRejection>) -> Diagnosis {
+pub(super) fn diagnose_shortage(
+    view: View<'_>,
+    request: GpuRequest,
+    refused: &BTreeMap<NodeId, NodeRejection>,
+) -> Diagnosis {
     let is_in_use =
         refused.values().any(|reason| matches!(reason, NodeRejection::Gpu(shortage) if shortage.is_in_use()));
     let (cause, fix) = match is_in_use {
@@ -29,5 +33,5 @@ pub(super) fn unavailable(view: View<'_>, request: GpuRequest, refused: &BTreeMa
         let error = error.map(|error| format!(" ({error})")).unwrap_or_default();
         format!("{}: {reason}{error}", view.state.node_name(*node))
     });
-    Diagnosis::new(Code::NoCapacity, cause, fix).seen(node_reasons)
+    Diagnosis::new(Code::NoCapacity, cause, fix).with_observations(node_reasons)
 }

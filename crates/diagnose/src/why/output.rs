@@ -11,13 +11,13 @@ use orca_model::report::replica::Phase;
 use orca_model::spec::{Service, Source};
 use orca_model::state::Evidence;
 
-use crate::line::{self, Advice, ERROR, LineError, Reachable};
+use crate::line::{self, Advice, ERROR_SCORE_MIN, LineError, ReachableService};
 
 /// The line that best explains a failure.
 #[derive(Debug)]
-pub struct Decisive {
+pub struct DecisiveLine {
     /// Its index in the output.
-    pub at: usize,
+    pub index: usize,
     text: String,
     /// `None` for an error that no rule recognizes.
     error: Option<LineError>,
@@ -42,37 +42,37 @@ pub fn needs_logs(diagnosis: &Diagnosis) -> bool {
 pub fn with_logs(view: View<'_>, name: &ServiceName, mut diagnosis: Diagnosis, lines: &[String]) -> Diagnosis {
     // A failed command carries its own output; the service's log also has the lines of other replicas.
     let printed = diagnosis.evidence.iter().filter_map(|evidence| match evidence {
-        Evidence::Printed(line) => Some(line.clone()),
-        Evidence::Seen(_) => None,
+        Evidence::LogLine(line) => Some(line.clone()),
+        Evidence::Observation(_) => None,
     });
     let printed: Vec<String> = printed.collect();
     let source = if printed.is_empty() { lines } else { printed.as_slice() };
 
-    let (Some(deployed), Some(decisive_line)) = (view.state.services.get(name), decisive(source)) else {
-        return diagnosis;
-    };
-    let advice = decisive_line.explain(name, deployed.spec(), &reachable(view, name));
+    let Some(deployed) = view.state.services.get(name) else { return diagnosis };
+    let Some(decisive_line) = find_decisive_line(source) else { return diagnosis };
+
+    let advice = decisive_line.explain(name, deployed.spec(), &reachable_services(view, name));
     diagnosis.cause = format!("{}; according to its log, {}", diagnosis.cause, advice.cause);
     if decisive_line.is_recognized() {
         diagnosis.fix = Some(advice.fix);
     }
     if printed.is_empty() {
-        diagnosis.evidence.push(Evidence::Printed(line::clean(&lines[decisive_line.at])));
+        diagnosis.evidence.push(Evidence::LogLine(line::sanitize(&lines[decisive_line.index])));
     }
     diagnosis
 }
 
 /// In order of preference: the latest specific error, the latest vague one, the most informative unrecognized error,
 /// and a warning about a failed connection.
-pub fn decisive(lines: &[String]) -> Option<Decisive> {
+pub fn find_decisive_line(lines: &[String]) -> Option<DecisiveLine> {
     let mut messages = messages(lines);
     // Errors before a successful start did not stop the process.
     if let Some(started) = messages.iter().rposition(|(_, text)| is_success(text)) {
         messages.drain(..started);
     }
 
-    let ranked = messages.into_iter().filter_map(|(at, text)| {
-        let error = line::read(&text);
+    let ranked = messages.into_iter().filter_map(|(index, text)| {
+        let error = line::classify(&text);
         let score = line::error_score(&text);
         let rank = match &error {
             // Clients log the connection attempts that they will retry as warnings.
@@ -84,17 +84,17 @@ pub fn decisive(lines: &[String]) -> Option<Decisive> {
             Some(_) if line::is_advisory(&text) => return None,
             Some(error) if error.is_vague() => (2, 0),
             Some(_) => (3, 0),
-            None if score >= ERROR => (1, score),
+            None if score >= ERROR_SCORE_MIN => (1, score),
             None => return None,
         };
-        Some((rank, Decisive { at, text, error }))
+        Some((rank, DecisiveLine { index, text, error }))
     });
     ranked.max_by_key(|(rank, _)| *rank).map(|(_, candidate)| candidate)
 }
 
 /// The cleaned lines with their indexes. A message that spans two lines is joined.
 fn messages(lines: &[String]) -> Vec<(usize, String)> {
-    let cleaned = lines.iter().map(|text| line::clean(text).trim().to_owned()).enumerate();
+    let cleaned = lines.iter().map(|text| line::sanitize(text).trim().to_owned()).enumerate();
     let cleaned: Vec<(usize, String)> = cleaned.filter(|(_, text)| !text.is_empty() && !line::is_noise(text)).collect();
     let joined = cleaned.iter().enumerate().map(|(index, (line_index, text))| {
         let text = match cleaned.get(index + 1) {
@@ -102,7 +102,9 @@ fn messages(lines: &[String]) -> Vec<(usize, String)> {
             Some((_, next)) if next.to_lowercase().starts_with("field required") => {
                 format!("variable {} is required", text.to_uppercase())
             }
-            Some((_, next)) if text.ends_with(':') && line::error_score(text) >= ERROR => format!("{text} {next}"),
+            Some((_, next)) if text.ends_with(':') && line::error_score(text) >= ERROR_SCORE_MIN => {
+                format!("{text} {next}")
+            }
             Some(_) | None => text.clone(),
         };
         (*line_index, text)
@@ -114,11 +116,13 @@ fn is_success(text: &str) -> bool {
     const SUCCESS: [&str; 5] =
         ["ready to accept connections", "startup complete", "successfully connected", "connected to ", "listening on"];
     let lowercase = text.to_lowercase();
-    SUCCESS.iter().any(|words| lowercase.contains(words)) && !lowercase.contains('?') && line::error_score(text) < ERROR
+    SUCCESS.iter().any(|words| lowercase.contains(words))
+        && !lowercase.contains('?')
+        && line::error_score(text) < ERROR_SCORE_MIN
 }
 
 /// The other services of the project, and the internal services of other projects.
-pub fn reachable(view: View<'_>, name: &ServiceName) -> Vec<Reachable> {
+pub fn reachable_services(view: View<'_>, name: &ServiceName) -> Vec<ReachableService> {
     let others = view.state.services.iter().filter(|(other, _)| *other != name);
     let others = others.filter(|(other, deployed)| other.project == name.project || deployed.spec().internal);
     let described = others.map(|(other, deployed)| {
@@ -130,24 +134,24 @@ pub fn reachable(view: View<'_>, name: &ServiceName) -> Vec<Reachable> {
             Source::Image(image) => image.clone(),
             Source::Module(_) => String::new(),
         };
-        Reachable { name: other.clone(), image, port: deployed.spec().port, is_ready }
+        ReachableService { name: other.clone(), image, port: deployed.spec().port, is_ready }
     });
     described.collect()
 }
 
-impl Decisive {
+impl DecisiveLine {
     pub fn is_recognized(&self) -> bool {
         self.error.is_some()
     }
 
     /// Whether the line reports an error, as opposed to a warning.
     pub fn is_error(&self) -> bool {
-        line::error_score(&self.text) >= ERROR
+        line::error_score(&self.text) >= ERROR_SCORE_MIN
     }
 
-    pub fn explain(&self, name: &ServiceName, spec: &Service, others: &[Reachable]) -> Advice {
+    pub fn explain(&self, name: &ServiceName, spec: &Service, others: &[ReachableService]) -> Advice {
         let Some(error) = &self.error else {
-            let cause = format!("it failed with an error that Orca does not recognize: {}", line::quoted(&self.text));
+            let cause = format!("it failed with an error that Orca does not recognize: {}", line::quote(&self.text));
             let fix = format!("read the lines around this error: orca logs {name} --tail 200");
             return Advice { code: None, cause, fix, weight: None };
         };

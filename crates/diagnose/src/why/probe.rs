@@ -2,14 +2,14 @@
 
 use std::net::SocketAddr;
 
-use orca_cluster::reconciler::health::CHECK_OF_IMAGE;
+use orca_cluster::reconciler::health::IMAGE_HEALTHCHECK_TEXT;
 use orca_cluster::view::View;
 use orca_model::diagnosis::{Code, Diagnosis};
 use orca_model::id::ServiceName;
 use orca_model::report::replica::{Cause, ExitReason, Phase, ProbeFailure, ProbeKind, ReplicaReport};
 use orca_model::spec::{Check, Probe, Service};
 
-use super::{Evidence, saw_words};
+use super::{Evidence, describe_probe_failure};
 
 /// Fewer consecutive timeouts are within the default failure threshold.
 const SLOW_PROBES_MIN: u32 = 3;
@@ -24,7 +24,7 @@ pub struct ProbeObservation<'a> {
     pub for_ms: u64,
     pub listening: Option<&'a [SocketAddr]>,
     /// Whether the replica was ready before.
-    pub unready: bool,
+    pub was_ready: bool,
     /// The probed address.
     pub address: Option<SocketAddr>,
 }
@@ -38,6 +38,7 @@ impl ProbeObservation<'_> {
         }
     }
 
+    /// The TOML table that configures the probe.
     fn table(&self) -> &'static str {
         match self.purpose {
             ProbeKind::Readiness => "[service.readiness]",
@@ -54,7 +55,7 @@ impl ProbeObservation<'_> {
     }
 }
 
-pub fn failing(spec: &Service, observation: ProbeObservation<'_>) -> Diagnosis {
+pub fn diagnose_failure(spec: &Service, observation: ProbeObservation<'_>) -> Diagnosis {
     let ProbeObservation { check, probe_failure, tries, for_ms, .. } = observation;
     let duration = format!("{:.1} s", for_ms as f64 / 1000.0);
     let probe = match observation.purpose {
@@ -63,7 +64,7 @@ pub fn failing(spec: &Service, observation: ProbeObservation<'_>) -> Diagnosis {
     };
 
     let mut diagnosis = match probe {
-        None if check == CHECK_OF_IMAGE => diagnose_image_check(observation),
+        None if check == IMAGE_HEALTHCHECK_TEXT => diagnose_image_check(observation),
         Some(Probe { check: Check::Exec(_), timeout, .. }) => diagnose_command(observation, timeout.as_secs()),
         Some(Probe { check: Check::Http(path), timeout, http: request, .. }) => {
             let host = request.host.as_deref().or_else(|| spec.probe_host());
@@ -78,29 +79,29 @@ pub fn failing(spec: &Service, observation: ProbeObservation<'_>) -> Diagnosis {
         }
     };
 
-    if observation.unready {
+    if observation.was_ready {
         diagnosis.cause = format!("it is no longer ready: {}", diagnosis.cause);
     }
 
     let times = if tries == 1 { "1 try".to_owned() } else { format!("{tries} tries") };
-    let attempts = format!("{check} -> {}, {times} in {duration}", saw_words(probe_failure));
-    diagnosis.evidence.insert(0, Evidence::Seen(attempts));
+    let attempts = format!("{check} -> {}, {times} in {duration}", describe_probe_failure(probe_failure));
+    diagnosis.evidence.insert(0, Evidence::Observation(attempts));
     if let ProbeFailure::Exit { output, .. } = probe_failure
         && !output.is_empty()
     {
-        diagnosis.evidence.push(Evidence::Seen(format!("it printed: {output}")));
+        diagnosis.evidence.push(Evidence::Observation(format!("it printed: {output}")));
     }
     diagnosis
 }
 
 /// Diagnoses a replica that keeps its traffic although its probes time out.
-pub fn slow(view: View<'_>, name: &ServiceName) -> Option<Diagnosis> {
+pub fn diagnose_slow_probes(view: View<'_>, name: &ServiceName) -> Option<Diagnosis> {
     view.state.placements_of(name).find_map(|(id, placement)| {
         let report = view.inventory.replica(placement.node, id)?;
         let Cause::ProbeFailing { check, tries, for_ms, .. } = &report.current_error.as_ref()?.cause else {
             return None;
         };
-        if report.slow_probes() < SLOW_PROBES_MIN {
+        if report.consecutive_probe_timeouts() < SLOW_PROBES_MIN {
             return None;
         }
 
@@ -110,7 +111,7 @@ pub fn slow(view: View<'_>, name: &ServiceName) -> Option<Diagnosis> {
             "add replicas or workers; if the check itself is slow, raise the probe's `timeout_secs`",
         );
         let evidence = format!("{check} exceeded its timeout {tries} times in {} s", for_ms / 1000);
-        Some(Diagnosis { replica: Some(id), ..diagnosis.seen([evidence]) })
+        Some(Diagnosis { replica: Some(id), ..diagnosis.with_observations([evidence]) })
     })
 }
 
@@ -129,7 +130,7 @@ pub fn start_timeout_evidence(
     if let Some(exit) = &report.last_exit
         && let ExitReason::NotAlive { start_timeout_secs: Some(seconds), .. } = exit.end_reason
     {
-        return Some(Evidence::Seen(format!("its previous start was aborted after {seconds} s")));
+        return Some(Evidence::Observation(format!("its previous start was aborted after {seconds} s")));
     }
 
     let timeout = spec.deploy.ready_timeout;
@@ -137,7 +138,7 @@ pub fn start_timeout_evidence(
         spec.volumes.iter().any(|volume| !volume.read_only) || view.state.detected_volumes(name, spec).next().is_some();
     (has_data && u128::from(for_ms) > timeout.as_millis()).then(|| {
         let seconds = timeout.as_secs();
-        Evidence::Seen(format!(
+        Evidence::Observation(format!(
             "it has been starting for over {seconds} s, and is not restarted because it may be recovering its data"
         ))
     })
@@ -244,14 +245,17 @@ fn diagnose_image_check(observation: ProbeObservation<'_>) -> Diagnosis {
         ),
         ProbeFailure::Refused | ProbeFailure::Status(_) | ProbeFailure::Error(_) => Diagnosis::new(
             Code::ProbeCommand,
-            format!("the HEALTHCHECK of its image cannot be run: {}", saw_words(observation.probe_failure)),
+            format!(
+                "the HEALTHCHECK of its image cannot be run: {}",
+                describe_probe_failure(observation.probe_failure)
+            ),
             format!("correct it in the image, {ALTERNATIVE}"),
         ),
     }
 }
 
 fn diagnose_grpc(observation: ProbeObservation<'_>) -> Diagnosis {
-    let cause = format!("its gRPC health check fails: {}", saw_words(observation.probe_failure));
+    let cause = format!("its gRPC health check fails: {}", describe_probe_failure(observation.probe_failure));
     Diagnosis::new(
         Code::ProbeGrpc,
         cause,
@@ -260,8 +264,12 @@ fn diagnose_grpc(observation: ProbeObservation<'_>) -> Diagnosis {
 }
 
 fn diagnose_tcp(observation: ProbeObservation<'_>) -> Diagnosis {
-    let cause =
-        format!("its {} fails: {} -> {}", observation.probe(), observation.check, saw_words(observation.probe_failure));
+    let cause = format!(
+        "its {} fails: {} -> {}",
+        observation.probe(),
+        observation.check,
+        describe_probe_failure(observation.probe_failure)
+    );
     Diagnosis::new(Code::ProbeFailing, cause, "read its logs to find out why it does not answer")
 }
 
@@ -286,7 +294,10 @@ fn diagnose_command(observation: ProbeObservation<'_>, timeout: u64) -> Diagnosi
         ),
         ProbeFailure::Refused | ProbeFailure::Status(_) | ProbeFailure::Error(_) => Diagnosis::new(
             Code::ProbeCommand,
-            format!("the command of its {probe} cannot be run in the container: {}", saw_words(probe_failure)),
+            format!(
+                "the command of its {probe} cannot be run in the container: {}",
+                describe_probe_failure(probe_failure)
+            ),
             format!("correct `exec` in {table}: name a program in the image, then its arguments"),
         ),
     }

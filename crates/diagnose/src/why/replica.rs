@@ -3,21 +3,22 @@
 use orca_cluster::view::View;
 use orca_model::diagnosis::{Code, Diagnosis, phase_label};
 use orca_model::id::{ReplicaId, ServiceName};
+use orca_model::report::reason::{CommandReason, ModuleProblem, ModuleReason, RefusalReason};
 use orca_model::report::replica::{
-    CRASH_LOOP_AFTER, Cause, Engine, Exit, ExitReason, Phase, ProbeFailure, Pulling, ReplicaError, ReplicaReport,
+    CRASH_LOOP_AFTER, Cause, Engine, Exit, ExitReason, Phase, ProbeFailure, PullProgress, ReplicaError, ReplicaReport,
 };
 use orca_model::spec::Service;
 use orca_model::spec::image::{is_rate_limit, short_digest};
 use orca_model::spec::size::TooLong;
 
-use super::output::{Decisive, decisive, reachable};
-use super::{Evidence, probe, reboot, saw_words};
-use crate::line::clean;
+use super::output::{DecisiveLine, find_decisive_line, reachable_services};
+use super::{Evidence, describe_probe_failure, probe, reboot};
+use crate::line::sanitize;
 
 /// Lines of a replica's output that are quoted.
-const LINES_QUOTED: usize = 5;
+const QUOTED_LINES_MAX: usize = 5;
 /// A process that has outlived the previous one by this much will not exit for the same reason.
-const OUTLIVED_MS: u64 = 5_000;
+const UPTIME_MARGIN_MS: u64 = 5_000;
 
 /// Diagnoses a replica. Returns `None` if it is ready or shutting down.
 pub fn replica(
@@ -40,7 +41,7 @@ pub fn replica(
         return None;
     }
     let Some(error) = &report.current_error else {
-        return Some(in_progress(name, id, report.phase, report.pulling));
+        return Some(diagnose_start_in_progress(name, id, report.phase, report.pulling));
     };
 
     let mut diagnosis = match (&error.cause, &report.last_exit) {
@@ -54,23 +55,29 @@ pub fn replica(
             && let Some(outage) = engine_outage(view, id) =>
         {
             let cause = format!("{}, and neither does its container, which probably stopped with Docker", outage.cause);
-            Diagnosis { cause, ..outage }.seen([format!("its probe: {}", saw_words(probe_failure))])
+            Diagnosis { cause, ..outage }
+                .with_observations([format!("its probe: {}", describe_probe_failure(probe_failure))])
         }
-        (Cause::Exited | Cause::Vanished, Some(exit)) => exited(view, name, spec, id, report, exit),
+        (Cause::Exited | Cause::RemovedExternally, Some(exit)) => diagnose_exit(view, name, spec, id, report, exit),
         (Cause::ProbeFailing { for_ms, .. }, Some(exit)) if is_about_to_exit_again(report, exit, *for_ms) => {
-            exited(view, name, spec, id, report, exit)
+            diagnose_exit(view, name, spec, id, report, exit)
         }
         (cause, _) => diagnose_cause(view, name, spec, report, cause),
     };
 
     diagnosis.evidence.extend(probe::start_timeout_evidence(view, name, spec, report));
-    diagnosis.evidence.extend(next_try(error));
+    diagnosis.evidence.extend(retry_evidence(error));
     diagnosis.replica = Some(id);
     Some(diagnosis)
 }
 
 /// The replica has no problem but is not ready yet.
-pub fn in_progress(name: &ServiceName, id: ReplicaId, phase: Phase, pulling: Option<Pulling>) -> Diagnosis {
+pub fn diagnose_start_in_progress(
+    name: &ServiceName,
+    id: ReplicaId,
+    phase: Phase,
+    pulling: Option<PullProgress>,
+) -> Diagnosis {
     let activity = pulling.map_or_else(|| phase_label(phase).to_owned(), |pulling| pulling.to_string());
     Diagnosis {
         code: Code::Starting,
@@ -89,7 +96,7 @@ pub fn engine_outage(view: View<'_>, id: ReplicaId) -> Option<Diagnosis> {
     let cause = format!("Docker on {node} does not answer");
     let mut diagnosis = Diagnosis::new(Code::EngineUnreachable, cause, format!("on {node}: systemctl start docker"));
     diagnosis.replica = Some(id);
-    Some(diagnosis.seen([reason.clone()]))
+    Some(diagnosis.with_observations([reason.clone()]))
 }
 
 /// A crash-looping replica is unready between exits, but the exits are the real problem.
@@ -98,12 +105,12 @@ fn is_about_to_exit_again(report: &ReplicaReport, exit: &Exit, probed_ms: u64) -
     if matches!(exit.end_reason, ExitReason::NotAlive { start_timeout_secs: Some(_), .. }) {
         return false;
     }
-    report.failures > 0 && report.phase == Phase::Starting && probed_ms < exit.after_ms + OUTLIVED_MS
+    report.failures > 0 && report.phase == Phase::Starting && probed_ms < exit.after_ms + UPTIME_MARGIN_MS
 }
 
-pub fn next_try(error: &ReplicaError) -> Option<Evidence> {
+pub fn retry_evidence(error: &ReplicaError) -> Option<Evidence> {
     let delay = error.retry_at?.since(error.at).as_secs();
-    (delay > 0).then(|| Evidence::Seen(format!("next try after {delay} s")))
+    (delay > 0).then(|| Evidence::Observation(format!("next try after {delay} s")))
 }
 
 pub fn diagnose_cause(
@@ -120,7 +127,7 @@ pub fn diagnose_cause(
             "install Docker (Debian: `apt-get install docker.io`) or start it (`systemctl start docker`); check with \
              `orca doctor`",
         )
-        .seen([reason.clone()]),
+        .with_observations([reason.clone()]),
         Cause::ImageMissing { image, present: true } => Diagnosis::new(
             Code::ImageMissing,
             format!("the registry has no image {image} to pull; the node still has its copy"),
@@ -151,18 +158,13 @@ pub fn diagnose_cause(
                 None => "set `username` and `password` in [service.registry], with the password as a secret",
             },
         ),
-        Cause::PullFailed { image, reason, present } => pull_failed(name, image, reason, *present),
+        Cause::PullFailed { image, reason, present } => diagnose_pull_failure(name, image, reason, *present),
         Cause::WrongArchitecture { image, has, needs } => Diagnosis::new(
             Code::WrongArchitecture,
             format!("image {image} is built for {has}, but the node is {needs}"),
             format!("build it for {needs} (docker build --platform linux/{needs})"),
         ),
-        Cause::NoSuchCommand { command, reason } => Diagnosis::new(
-            Code::NoSuchCommand,
-            format!("`{command}` cannot be run: {}", reason.split(';').next().unwrap_or(reason)),
-            "correct `command` or the image's entry point; the program must exist and be executable",
-        )
-        .seen(reason.split_once("; ").map(|(_, more)| more.to_owned())),
+        Cause::NoSuchCommand { command, reason } => diagnose_missing_command(command, CommandReason::decode(reason)),
         Cause::SecretMissing { name: secret } => Diagnosis::new(
             Code::SecretMissing,
             format!("secret {secret}, which it needs, is not set"),
@@ -182,21 +184,14 @@ pub fn diagnose_cause(
             ),
             "it starts when the other replica has stopped; services that run at the same time need separate volumes",
         ),
-        Cause::VolumeMissing { location } => super::volume::not_found(view, name, spec, location),
+        Cause::VolumeMissing { location } => super::volume::diagnose_not_found(view, name, spec, location),
         Cause::DiskFull { reason } => Diagnosis::new(
             Code::DiskFull,
             "the node's disk is full",
             "free space there (`docker system df` shows how much images and volumes use)",
         )
-        .seen([reason.clone()]),
-        Cause::Refused { reason } => {
-            // For a host path, the node includes the fix in the reason.
-            let with_fix = reason.split_once("; ").filter(|_| reason.starts_with("the host path "));
-            let default_fix = "correct the setting that the reason names; if it is right, check the engine with `orca \
-                               doctor`";
-            let (reason, fix) = with_fix.unwrap_or((reason, default_fix));
-            Diagnosis::new(Code::Refused, format!("it cannot be started: {reason}"), fix)
-        }
+        .with_observations([reason.clone()]),
+        Cause::Refused { reason } => diagnose_refused_start(&RefusalReason::decode(reason)),
         Cause::Unreadable { container, reason } => Diagnosis::new(
             Code::Refused,
             "its state is unknown: the engine cannot inspect its container",
@@ -204,24 +199,19 @@ pub fn diagnose_cause(
                 "Orca keeps asking the engine; if this does not change, run on the node: docker rm --force {container}"
             ),
         )
-        .seen([reason.clone()]),
-        Cause::ModuleInvalid { reason, is_transient: _ } => {
-            let (problem, fix) = reason.split_once("; ").unwrap_or_else(|| (reason, module_fix(reason)));
-            // The details follow ": ". Interface names contain a colon without a space.
-            let (problem, details) =
-                problem.split_once(": ").map_or((problem, None), |(problem, more)| (problem, Some(more)));
-            Diagnosis::new(Code::ModuleInvalid, format!("its module cannot be run: {problem}"), fix)
-                .seen(details.map(str::to_owned))
-        }
+        .with_observations([reason.clone()]),
+        Cause::ModuleInvalid { reason, is_transient: _ } => diagnose_invalid_module(ModuleReason::decode(reason)),
         Cause::ModuleMissing { digest } => Diagnosis::new(
             Code::ModuleMissing,
             "the file of its module is neither on its node nor on a control node",
             "deploy it again from its files, which uploads the module",
         )
-        .seen([format!("sha256:{digest}")]),
-        Cause::NotAlive { check, probe_failure } => not_alive(check, &saw_words(probe_failure), ""),
+        .with_observations([format!("sha256:{digest}")]),
+        Cause::NotAlive { check, probe_failure } => {
+            diagnose_liveness_failure(check, &describe_probe_failure(probe_failure), "")
+        }
         Cause::Exited => Diagnosis::new(Code::Exited, "its process exited", format!("orca logs {name}")),
-        Cause::Vanished => removed(name),
+        Cause::RemovedExternally => diagnose_removal(name),
         Cause::Lost => Diagnosis::new(
             Code::RemovedOutside,
             "it may have run, but its container was removed before its exit status was read",
@@ -244,10 +234,10 @@ pub fn diagnose_cause(
                 tries: *tries,
                 for_ms: *for_ms,
                 listening: listening.as_deref(),
-                unready: report.phase == Phase::Unready,
+                was_ready: report.phase == Phase::Unready,
                 address: report.service_address(),
             };
-            probe::failing(spec, observation)
+            probe::diagnose_failure(spec, observation)
         }
     }
 }
@@ -275,19 +265,39 @@ fn local_copy_fix(name: &ServiceName) -> String {
     format!("to use the node's copy, such as an image built there: orca restart {name}")
 }
 
-fn module_fix(reason: &str) -> &'static str {
-    // Earlier versions reported reasons without a next step.
-    if reason.contains("imports") {
-        "build it without that import: Orca provides WASI 0.2 and wasi:http"
-    } else if reason.contains("compile") {
-        "build it again with current tools; if that does not help, report this and attach the module"
-    } else {
-        "build a component that exports wasi:http/incoming-handler (or wasi:cli/run for schedules)"
-    }
+fn diagnose_missing_command(command: &str, reason: CommandReason) -> Diagnosis {
+    let cause = format!("`{command}` cannot be run: {}", reason.problem);
+    let fix = "correct `command` or the image's entry point; the program must exist and be executable";
+    Diagnosis::new(Code::NoSuchCommand, cause, fix).with_observations(reason.details)
+}
+
+fn diagnose_refused_start(reason: &RefusalReason) -> Diagnosis {
+    const DEFAULT_FIX: &str =
+        "correct the setting that the reason names; if it is right, check the engine with `orca doctor`";
+
+    let cause = format!("it cannot be started: {}", reason.problem());
+    Diagnosis::new(Code::Refused, cause, reason.fix().unwrap_or(DEFAULT_FIX))
+}
+
+fn diagnose_invalid_module(reason: ModuleReason) -> Diagnosis {
+    // Some reasons have no fix, and earlier releases never sent one.
+    let default_fix = match reason.category() {
+        ModuleProblem::Import => "build it without that import: Orca provides WASI 0.2 and wasi:http",
+        ModuleProblem::Compilation => {
+            "build it again with current tools; if that does not help, report this and attach the module"
+        }
+        ModuleProblem::Other => {
+            "build a component that exports wasi:http/incoming-handler (or wasi:cli/run for schedules)"
+        }
+    };
+
+    let cause = format!("its module cannot be run: {}", reason.problem);
+    Diagnosis::new(Code::ModuleInvalid, cause, reason.fix.as_deref().unwrap_or(default_fix))
+        .with_observations(reason.details)
 }
 
 /// Distinguishes an unreachable registry from one that returns an error.
-fn pull_failed(name: &ServiceName, image: &str, reason: &str, present: bool) -> Diagnosis {
+fn diagnose_pull_failure(name: &ServiceName, image: &str, reason: &str, present: bool) -> Diagnosis {
     const UNREACHABLE: [&str; 8] = [
         "connection refused",
         "no such host",
@@ -308,7 +318,7 @@ fn pull_failed(name: &ServiceName, image: &str, reason: &str, present: bool) -> 
             false => (Code::PullFailed, format!("image {image} could not be pulled again")),
         };
         let cause = format!("{problem}; the node still has its copy");
-        return Diagnosis::new(code, cause, local_copy_fix(name)).seen([reason.to_owned()]);
+        return Diagnosis::new(code, cause, local_copy_fix(name)).with_observations([reason.to_owned()]);
     }
 
     if UNREACHABLE.iter().any(|words| reason.contains(words)) {
@@ -317,7 +327,7 @@ fn pull_failed(name: &ServiceName, image: &str, reason: &str, present: bool) -> 
             format!("the node cannot reach registry {host}, and does not have image {image}"),
             "check the registry's name, and the node's network and DNS; Orca keeps trying",
         )
-        .seen([reason.to_owned()]);
+        .with_observations([reason.to_owned()]);
     }
 
     let fix = match is_rate_limit(reason) {
@@ -327,7 +337,7 @@ fn pull_failed(name: &ServiceName, image: &str, reason: &str, present: bool) -> 
     Diagnosis::new(Code::PullFailed, format!("image {image} could not be pulled: {reason}"), fix)
 }
 
-fn not_alive(check: &str, probe_failure: &str, times: &str) -> Diagnosis {
+fn diagnose_liveness_failure(check: &str, probe_failure: &str, times: &str) -> Diagnosis {
     Diagnosis::new(
         Code::NotAlive,
         format!("its liveness probe failed, so it was killed and restarted{times}: {check} -> {probe_failure}"),
@@ -335,7 +345,7 @@ fn not_alive(check: &str, probe_failure: &str, times: &str) -> Diagnosis {
     )
 }
 
-fn removed(name: &ServiceName) -> Diagnosis {
+fn diagnose_removal(name: &ServiceName) -> Diagnosis {
     Diagnosis::new(
         Code::RemovedOutside,
         "its container was removed by something other than Orca",
@@ -345,7 +355,7 @@ fn removed(name: &ServiceName) -> Diagnosis {
     )
 }
 
-fn ended_with_engine() -> Diagnosis {
+fn diagnose_engine_stop() -> Diagnosis {
     Diagnosis::new(
         Code::EndedWithEngine,
         "it stopped when Docker on its node was stopped or restarted",
@@ -355,7 +365,7 @@ fn ended_with_engine() -> Diagnosis {
 }
 
 /// Describes how a replica exited and, if known, why.
-pub fn exited(
+pub fn diagnose_exit(
     view: View<'_>,
     name: &ServiceName,
     spec: &Service,
@@ -364,7 +374,7 @@ pub fn exited(
     exit: &Exit,
 ) -> Diagnosis {
     if report.failures <= 1
-        && let Some(rebooted) = reboot::stopped_with_machine(view, id, exit)
+        && let Some(rebooted) = reboot::diagnose_node_shutdown(view, id, exit)
     {
         return rebooted;
     }
@@ -374,29 +384,30 @@ pub fn exited(
         _ => String::new(),
     };
     // The output of a process that was killed from outside does not explain its exit.
-    let is_own_exit = exit.end_reason == ExitReason::Own && !exit.out_of_memory && !matches!(exit.code, 137 | 143);
-    let decisive_line = is_own_exit.then(|| decisive(&exit.last_lines)).flatten();
+    let is_own_exit =
+        exit.end_reason == ExitReason::ProcessExited && !exit.out_of_memory && !matches!(exit.code, 137 | 143);
+    let decisive_line = is_own_exit.then(|| find_decisive_line(&exit.last_lines)).flatten();
     let decisive_line = decisive_line.filter(|line| exit.code != 0 || line.is_recognized() && line.is_error());
 
     let mut diagnosis = match &exit.end_reason {
-        ExitReason::Removed => removed(name),
+        ExitReason::Removed => diagnose_removal(name),
         ExitReason::NotAlive { check, probe_failure, start_timeout_secs: None } => {
-            not_alive(check, &saw_words(probe_failure), &times)
+            diagnose_liveness_failure(check, &describe_probe_failure(probe_failure), &times)
         }
         ExitReason::NotAlive { check, probe_failure, start_timeout_secs: Some(seconds) } => Diagnosis::new(
             Code::NotAlive,
             format!(
                 "it was not ready within {seconds} s, so it was restarted{times}: {check} -> {}",
-                saw_words(probe_failure)
+                describe_probe_failure(probe_failure)
             ),
             "read its logs to find out what blocks its start; if it is only slow, raise `ready_timeout_secs`",
         ),
-        ExitReason::WithEngine => ended_with_engine(),
-        ExitReason::Own => describe_own_exit(view, name, spec, exit, decisive_line.as_ref(), &times),
+        ExitReason::WithEngine => diagnose_engine_stop(),
+        ExitReason::ProcessExited => describe_own_exit(view, name, spec, exit, decisive_line.as_ref(), &times),
     };
 
     if !matches!(exit.end_reason, ExitReason::Removed | ExitReason::WithEngine) {
-        quote_last_lines(&mut diagnosis.evidence, exit, decisive_line.map(|line| line.at));
+        quote_last_lines(&mut diagnosis.evidence, exit, decisive_line.map(|line| line.index));
     }
     diagnosis.replica = Some(id);
     diagnosis
@@ -408,7 +419,7 @@ fn describe_own_exit(
     name: &ServiceName,
     spec: &Service,
     exit: &Exit,
-    decisive_line: Option<&Decisive>,
+    decisive_line: Option<&DecisiveLine>,
     times: &str,
 ) -> Diagnosis {
     if exit.out_of_memory {
@@ -440,7 +451,7 @@ fn describe_own_exit(
     let summary = format!("{summary} after {:.1} s{times}", exit.after_ms as f64 / 1000.0);
 
     if let Some(decisive_line) = decisive_line {
-        let advice = decisive_line.explain(name, spec, &reachable(view, name));
+        let advice = decisive_line.explain(name, spec, &reachable_services(view, name));
         return Diagnosis::new(advice.code.unwrap_or(code), format!("{summary}: {}", advice.cause), advice.fix);
     }
     if exit.code == 0 {
@@ -489,11 +500,11 @@ fn foreground_fix(spec: &Service, exit: &Exit) -> String {
 
 /// Quotes the last lines, preceded by the line at index `decisive` if it is an earlier one.
 fn quote_last_lines(evidence: &mut Vec<Evidence>, exit: &Exit, decisive: Option<usize>) {
-    let skipped = exit.last_lines.len().saturating_sub(LINES_QUOTED);
+    let skipped = exit.last_lines.len().saturating_sub(QUOTED_LINES_MAX);
     let lines = exit.last_lines.iter().enumerate().filter(|(index, _)| *index >= skipped || Some(*index) == decisive);
-    evidence.extend(lines.map(|(_, line)| Evidence::Printed(clean(line))));
+    evidence.extend(lines.map(|(_, line)| Evidence::LogLine(sanitize(line))));
     if exit.last_lines.is_empty() {
-        evidence.push(Evidence::Seen("it wrote nothing".to_owned()));
+        evidence.push(Evidence::Observation("it wrote nothing".to_owned()));
     }
 }
 

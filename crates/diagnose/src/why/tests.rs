@@ -14,20 +14,21 @@ use orca_model::event::Actor;
 use orca_model::id::{DesiredStateVersion, Generation, Label, NodeId, ReplicaId, Revision, ServiceName};
 use orca_model::report::port_traffic::{DropReason, PortTraffic};
 use orca_model::report::replica::{
-    Cause, Engine, Exit, ExitReason, Observed, Phase, ProbeFailure, ProbeKind, Pulling, ReplicaError, ReplicaReport,
+    Cause, Engine, Exit, ExitReason, NodeReport, Phase, ProbeFailure, ProbeKind, PullProgress, ReplicaError,
+    ReplicaReport,
 };
 use orca_model::report::traffic::{ResponseDefect, ResponseDefects, TrafficBaseline};
-use orca_model::report::waiting::{NodeRejection, Waiting};
+use orca_model::report::waiting::{NodeRejection, WaitReason};
 use orca_model::resource::{Cpu, Memory};
 use orca_model::route::RouteKey;
-use orca_model::secret::{Opaque, SealingPublicKey};
+use orca_model::secret::{OpaqueBytes, SealingPublicKey};
 use orca_model::state::{
-    Deployed, Direction, Evidence, LastRun, Node, Outcome, Placement, PlacementState, Receipt, Removal, RevisionRecord,
-    Rollout, RolloutFailure, RunOutcome, ScheduleRecord, State, Window,
+    DeployedService, Direction, Evidence, LastRun, Node, Outcome, Placement, PlacementState, Receipt, Removal,
+    RevisionRecord, Rollout, RolloutFailure, RunOutcome, ScheduleRecord, State, Window,
 };
 use orca_model::time::Timestamp;
 
-use super::{no_room, why};
+use super::{placement_failure, why};
 use crate::why::replica_failure;
 
 const N1: NodeId = NodeId(1);
@@ -37,9 +38,9 @@ const NOW: Timestamp = Timestamp(1_000_000);
 /// `shop/api` with one replica, r7, on node n1.
 pub(super) struct World {
     pub(super) state: State,
-    pub(super) observed: Observed,
+    pub(super) observed: NodeReport,
     recent: BTreeMap<ServiceName, Window>,
-    waiting: Vec<Waiting>,
+    waiting: Vec<WaitReason>,
     /// The desired state last sent to the node.
     sent: DesiredStateVersion,
     /// The wall-clock time at [`NOW`].
@@ -54,7 +55,7 @@ impl World {
     pub(super) fn new(extra_toml: &str) -> World {
         let mut world = World {
             state: State::default(),
-            observed: Observed::default(),
+            observed: NodeReport::default(),
             recent: BTreeMap::new(),
             waiting: vec![],
             sent: DesiredStateVersion::default(),
@@ -64,7 +65,7 @@ impl World {
         let node = Node {
             name: "n1".to_owned(),
             address: "10.0.0.1:6880".to_owned(),
-            sealing_key: SealingPublicKey(Opaque(vec![0; 32])),
+            sealing_key: SealingPublicKey(OpaqueBytes(vec![0; 32])),
             admitted: NOW,
             dead: false,
             role: Default::default(),
@@ -101,7 +102,7 @@ impl World {
             promoted: false,
         };
 
-        let deployed = Deployed {
+        let deployed = DeployedService {
             revisions: [(revision, record)].into(),
             target: revision,
             settled: None,
@@ -109,11 +110,11 @@ impl World {
             stopped: false,
             removal: None,
             receipts: Default::default(),
-            home: Default::default(),
+            data_node: Default::default(),
             address_index: None,
             schedules: Default::default(),
             attempts: Default::default(),
-            down: false,
+            is_down: false,
             maintenance: false,
             autoscaled: None,
         };
@@ -128,14 +129,14 @@ impl World {
     fn report(&mut self, service: &str, replica: ReplicaId, phase: Phase) -> &mut ReplicaReport {
         let report = ReplicaReport::minimal(name(service), Revision(1), phase, Timestamp(NOW.0 - 9_000));
         self.observed.replicas.insert(replica, Arc::new(report));
-        self.reported(replica)
+        self.replica_report_mut(replica)
     }
 
-    fn reported(&mut self, replica: ReplicaId) -> &mut ReplicaReport {
+    fn replica_report_mut(&mut self, replica: ReplicaId) -> &mut ReplicaReport {
         Arc::make_mut(self.observed.replicas.get_mut(&replica).unwrap())
     }
 
-    pub(super) fn api(&mut self) -> &mut Deployed {
+    pub(super) fn api(&mut self) -> &mut DeployedService {
         self.state.services.get_mut(&name("api")).unwrap()
     }
 
@@ -143,16 +144,16 @@ impl World {
         self.state.placements.get_mut(&R7).unwrap()
     }
 
-    pub(super) fn with<T>(&self, inspect: impl FnOnce(View<'_>) -> T) -> T {
+    pub(super) fn with_view<T>(&self, inspect: impl FnOnce(View<'_>) -> T) -> T {
         let mut inventory = Inventory::new(NOW);
         inventory.record(N1, self.observed.clone(), NOW);
-        inventory.read_clock(self.wall, NOW);
+        inventory.record_clock(self.wall, NOW);
         let sent = BTreeMap::from([(N1, (self.sent, Generation::default()))]);
         inspect(View { state: &self.state, inventory: &inventory, sent: &sent, recent: &self.recent, now: NOW })
     }
 
     fn why(&self) -> Option<Diagnosis> {
-        self.with(|view| why(view, &name("api"), &self.waiting))
+        self.with_view(|view| why(view, &name("api"), &self.waiting))
     }
 
     #[track_caller]
@@ -187,7 +188,7 @@ fn exit(code: i64, lines: &[&str]) -> Exit {
         out_of_memory: false,
         after_ms: 340,
         last_lines: lines.iter().map(|line| (*line).to_owned()).collect(),
-        end_reason: ExitReason::Own,
+        end_reason: ExitReason::ProcessExited,
     }
 }
 
@@ -215,7 +216,7 @@ fn probe(probe_failure: ProbeFailure, listening: Option<&[&str]>) -> Cause {
 }
 
 /// The receipt of a rollout that was abandoned at `ended`.
-fn rolled_back(ended: Timestamp) -> Receipt {
+fn rollback_receipt(ended: Timestamp) -> Receipt {
     Receipt {
         revision: Revision(2),
         from: Some(Revision(1)),
@@ -236,7 +237,7 @@ fn rolled_back(ended: Timestamp) -> Receipt {
 fn rollout_failure() -> RolloutFailure {
     RolloutFailure {
         cause: "it exits with code 1 after 0.3 s".to_owned(),
-        evidence: vec![Evidence::Printed("no DATABASE_URL".to_owned())],
+        evidence: vec![Evidence::LogLine("no DATABASE_URL".to_owned())],
         fix: Some("the reason is in its last lines".to_owned()),
         is_user_requested: false,
     }
@@ -244,11 +245,7 @@ fn rollout_failure() -> RolloutFailure {
 
 #[test]
 fn a_rejected_probe_reports_the_host_header_that_was_sent() {
-    let refused = |extra_toml: &str, status, expect: &Expect| {
-        let extra_toml = format!("readiness.path = \"/healthz\"\n{extra_toml}");
-        check_error(&extra_toml, Phase::Starting, probe(ProbeFailure::Status(status), None), expect);
-    };
-    refused(
+    check_probe_status(
         "domain = \"shop.test\"\n",
         400,
         &expect![[r#"
@@ -257,7 +254,7 @@ fn a_rejected_probe_reports_the_host_header_that_was_sent() {
           fix: make it accept that host, or set `host` in [service.readiness] to one that it accepts
     "#]],
     );
-    refused(
+    check_probe_status(
         "domain = \"shop.test\"\nreadiness.host = \"own.test\"\n",
         421,
         &expect![[r#"
@@ -266,7 +263,7 @@ fn a_rejected_probe_reports_the_host_header_that_was_sent() {
           fix: make it accept that host, or set `host` in [service.readiness] to one that it accepts
     "#]],
     );
-    refused(
+    check_probe_status(
         "",
         403,
         &expect![[r#"
@@ -286,6 +283,11 @@ fn a_rejected_probe_reports_the_host_header_that_was_sent() {
           GET /healthz -> status 400, 14 tries in 10.0 s
           fix: make it accept that host, or set `host` in [service.readiness] to one that it accepts
     "#]]);
+}
+
+fn check_probe_status(extra_toml: &str, status: u16, expect: &Expect) {
+    let extra_toml = format!("readiness.path = \"/healthz\"\n{extra_toml}");
+    check_error(&extra_toml, Phase::Starting, probe(ProbeFailure::Status(status), None), expect);
 }
 
 #[test]
@@ -335,19 +337,11 @@ fn an_init_that_is_not_process_1_is_reported_with_the_fix() {
 
 #[test]
 fn a_failing_image_healthcheck_is_reported_with_its_output() {
-    let check = |probe_failure| Cause::ProbeFailing {
-        purpose: ProbeKind::Readiness,
-        check: orca_cluster::reconciler::health::CHECK_OF_IMAGE.to_owned(),
-        probe_failure,
-        tries: 3,
-        for_ms: 9_000,
-        listening: None,
-    };
     let failed = ProbeFailure::Exit { code: 1, output: "no database".to_owned() };
     check_error(
         "",
         Phase::Unready,
-        check(failed),
+        failing_image_check(failed),
         &expect![[r#"
             probe-exit: it is no longer ready: the HEALTHCHECK of its image fails with exit code 1
               HEALTHCHECK of its image -> exit code 1, 3 tries in 9.0 s
@@ -358,7 +352,7 @@ fn a_failing_image_healthcheck_is_reported_with_its_output() {
     check_error(
         "",
         Phase::Starting,
-        check(ProbeFailure::TimedOut),
+        failing_image_check(ProbeFailure::TimedOut),
         &expect![[r#"
             probe-timeout: the HEALTHCHECK of its image does not finish within the timeout that the image sets
               HEALTHCHECK of its image -> no answer in time, 3 tries in 9.0 s
@@ -368,13 +362,24 @@ fn a_failing_image_healthcheck_is_reported_with_its_output() {
     check_error(
         "",
         Phase::Starting,
-        check(ProbeFailure::Error("\"curl\": executable file not found in $PATH".to_owned())),
+        failing_image_check(ProbeFailure::Error("\"curl\": executable file not found in $PATH".to_owned())),
         &expect![[r#"
             probe-command: the HEALTHCHECK of its image cannot be run: "curl": executable file not found in $PATH
               HEALTHCHECK of its image -> "curl": executable file not found in $PATH, 3 tries in 9.0 s
               fix: correct it in the image, or give the service a `readiness` probe, which replaces this check
         "#]],
     );
+}
+
+fn failing_image_check(probe_failure: ProbeFailure) -> Cause {
+    Cause::ProbeFailing {
+        purpose: ProbeKind::Readiness,
+        check: orca_cluster::reconciler::health::IMAGE_HEALTHCHECK_TEXT.to_owned(),
+        probe_failure,
+        tries: 3,
+        for_ms: 9_000,
+        listening: None,
+    }
 }
 
 #[test]
@@ -385,7 +390,7 @@ fn a_healthy_service_has_no_diagnosis() {
 #[test]
 fn a_requested_stop_takes_precedence_over_replica_progress() {
     let mut world = World::new("");
-    world.report("api", R7, Phase::Pulling).pulling = Some(Pulling { bytes: 12_400_000, total: Some(80_100_000) });
+    world.report("api", R7, Phase::Pulling).pulling = Some(PullProgress { bytes: 12_400_000, total: Some(80_100_000) });
     world.assert_diagnosis(&expect![[r#"
         starting: shop/api/r7 is pulling 12.4 of 80.1 MB
           fix: none
@@ -600,7 +605,7 @@ fn start_errors_are_diagnosed() {
     check_error(
         "",
         Phase::BackOff,
-        Cause::Vanished,
+        Cause::RemovedExternally,
         &expect![[r#"
         removed-outside: its container was removed by something other than Orca
           fix: find out what runs `docker rm` or a clean-up on the node; to stop the service for good: orca stop shop/api
@@ -622,12 +627,11 @@ fn start_errors_are_diagnosed() {
 
 #[test]
 fn module_errors_are_diagnosed() {
-    let invalid = |reason: &str| Cause::ModuleInvalid { reason: reason.to_owned(), is_transient: false };
     let core = "the module is a core module, not a component; build it as a component: `wasm-tools component new`";
     check_error(
         "",
         Phase::BackOff,
-        invalid(core),
+        invalid_module(core),
         &expect![[r#"
         module-invalid: its module cannot be run: the module is a core module, not a component
           fix: build it as a component: `wasm-tools component new`
@@ -637,7 +641,7 @@ fn module_errors_are_diagnosed() {
     check_error(
         "",
         Phase::BackOff,
-        invalid(import),
+        invalid_module(import),
         &expect![[r#"
         module-invalid: its module cannot be run: the module imports `acme:pay/api@1.0.0`, which Orca does not provide
           component imports instance
@@ -654,6 +658,10 @@ fn module_errors_are_diagnosed() {
           fix: deploy it again from its files, which uploads the module
     "#]],
     );
+}
+
+fn invalid_module(reason: &str) -> Cause {
+    Cause::ModuleInvalid { reason: reason.to_owned(), is_transient: false }
 }
 
 #[test]
@@ -800,7 +808,7 @@ fn a_current_or_past_engine_outage_is_reported() {
     report.current_error = Some(ReplicaError { at: NOW, cause: probe(ProbeFailure::TimedOut, None), retry_at: None });
     assert!(!render(world.why()).starts_with("engine-away"), "a module needs no engine");
     world.report("api", R7, Phase::Unready).address = Some("172.18.0.2:8080".parse().unwrap());
-    world.reported(R7).current_error =
+    world.replica_report_mut(R7).current_error =
         Some(ReplicaError { at: NOW, cause: probe(ProbeFailure::TimedOut, None), retry_at: None });
     world.assert_diagnosis(&expect![[r#"
         engine-away: Docker on n1 does not answer, and neither does its container, which probably stopped with Docker
@@ -824,26 +832,27 @@ fn a_start_that_will_exit_again_is_not_blamed_on_its_probe() {
     let mut world = World::new("");
     let report = world.report("api", R7, Phase::Starting);
     (report.failures, report.last_exit) = (2, Some(exit(1, &["no DATABASE_URL"])));
-    let probe_error = |for_ms| {
-        let check = "connect to port 8080".to_owned();
-        let probe_failure = ProbeFailure::Refused;
-        let purpose = ProbeKind::Readiness;
-        let cause = Cause::ProbeFailing { purpose, check, probe_failure, tries: 2, for_ms, listening: None };
-        Some(ReplicaError { at: NOW, cause, retry_at: None })
-    };
-    report.current_error = probe_error(100);
+    report.current_error = refused_probe_error(100);
     world.assert_diagnosis(&expect![[r#"
         exited: it exited with code 1 after 0.3 s
           log: no DATABASE_URL
           fix: read its last lines for the reason; more with `orca logs shop/api`
     "#]]);
 
-    world.reported(R7).current_error = probe_error(20_000);
+    world.replica_report_mut(R7).current_error = refused_probe_error(20_000);
     world.assert_diagnosis(&expect![[r#"
         probe-failing: its readiness probe fails: connect to port 8080 -> connection refused
           connect to port 8080 -> connection refused, 2 tries in 20.0 s
           fix: read its logs to find out why it does not answer
     "#]]);
+}
+
+fn refused_probe_error(for_ms: u64) -> Option<ReplicaError> {
+    let check = "connect to port 8080".to_owned();
+    let probe_failure = ProbeFailure::Refused;
+    let purpose = ProbeKind::Readiness;
+    let cause = Cause::ProbeFailing { purpose, check, probe_failure, tries: 2, for_ms, listening: None };
+    Some(ReplicaError { at: NOW, cause, retry_at: None })
 }
 
 #[test]
@@ -858,18 +867,17 @@ fn an_exit_is_reported_for_a_while_after_recovery() {
     "#]]);
 
     let long_ago = Timestamp(NOW.0 - 601_000);
-    world.reported(R7).last_exit = Some(Exit { at: long_ago, ..exit(1, &[]) });
+    world.replica_report_mut(R7).last_exit = Some(Exit { at: long_ago, ..exit(1, &[]) });
     world.assert_diagnosis(&expect!["nothing"]);
 }
 
 #[test]
 fn a_refused_probe_is_explained_by_the_listening_address() {
     let http = "[service.readiness]\npath = \"/healthz\"";
-    let refused = |sockets: &[&str]| probe(ProbeFailure::Refused, Some(sockets));
     check_error(
         http,
         Phase::Starting,
-        refused(&["127.0.0.1:8080"]),
+        refused_probe(&["127.0.0.1:8080"]),
         &expect![[r#"
         listens-on-loopback: the process listens on 127.0.0.1:8080, but the proxy connects to the container's address
           GET /healthz -> connection refused, 14 tries in 10.0 s
@@ -879,7 +887,7 @@ fn a_refused_probe_is_explained_by_the_listening_address() {
     check_error(
         http,
         Phase::Starting,
-        refused(&["0.0.0.0:3000", "[::]:3000"]),
+        refused_probe(&["0.0.0.0:3000", "[::]:3000"]),
         &expect![[r#"
         listens-elsewhere: the process listens on port 3000, not on 8080
           GET /healthz -> connection refused, 14 tries in 10.0 s
@@ -889,7 +897,7 @@ fn a_refused_probe_is_explained_by_the_listening_address() {
     check_error(
         http,
         Phase::Starting,
-        refused(&[]),
+        refused_probe(&[]),
         &expect![[r#"
         not-listening: the process runs, but listens on no port; expected 8080
           GET /healthz -> connection refused, 14 tries in 10.0 s
@@ -899,7 +907,7 @@ fn a_refused_probe_is_explained_by_the_listening_address() {
     check_error(
         http,
         Phase::Starting,
-        refused(&["0.0.0.0:8080"]),
+        refused_probe(&["0.0.0.0:8080"]),
         &expect![[r#"
         probe-failing: its readiness probe fails: GET /healthz -> connection refused
           GET /healthz -> connection refused, 14 tries in 10.0 s
@@ -916,6 +924,10 @@ fn a_refused_probe_is_explained_by_the_listening_address() {
           fix: read its logs to find out why it does not answer
     "#]],
     );
+}
+
+fn refused_probe(sockets: &[&str]) -> Cause {
+    probe(ProbeFailure::Refused, Some(sockets))
 }
 
 #[test]
@@ -1030,7 +1042,7 @@ fn a_changed_probe_that_fails_on_a_ready_replica_is_reported() {
     world.assert_diagnosis(&expect!["nothing"]);
 
     let error = ReplicaError { at: NOW, cause: probe(ProbeFailure::Status(404), None), retry_at: None };
-    world.reported(R7).current_error = Some(error);
+    world.replica_report_mut(R7).current_error = Some(error);
     world.assert_diagnosis(&expect![[r#"
         probe-status: it serves, but fails its changed probe: its readiness probe requests /healthz, and the service answers 404: the path does not exist
           GET /healthz -> status 404, 14 tries in 10.0 s
@@ -1126,56 +1138,48 @@ fn errors_are_reported_if_most_requests_fail() {
 
 #[test]
 fn invalid_responses_are_reported_with_their_defect() {
-    let diagnose = |extra_toml: &str, ago: u64, counts: &[(ResponseDefect, u64)]| {
-        let mut world = World::new(extra_toml);
-        let defects = ResponseDefects { counts: counts.iter().copied().collect(), last: Timestamp(NOW.0 - ago) };
-        world.observed.traffic.defects.insert(R7, defects);
-        render(world.why())
-    };
-
-    assert_eq!(diagnose("", 0, &[(ResponseDefect::NoResponse, 4)]), "nothing");
-    assert_eq!(diagnose("", 11 * 60_000, &[(ResponseDefect::Length, 6)]), "nothing");
+    assert_eq!(diagnose_defects("", 0, &[(ResponseDefect::NoResponse, 4)]), "nothing");
+    assert_eq!(diagnose_defects("", 11 * 60_000, &[(ResponseDefect::Length, 6)]), "nothing");
     expect![[r#"
         bad-response: it is ready, but 6 responses of shop/api/r7 could not be passed on: its Content-Length is not a single number
           last seen 1970-01-01 00:16 UTC
           also 60 times: it ended in the middle of its body
           fix: make it state the body length exactly once: one Content-Length, or `Transfer-Encoding: chunked`
-    "#]].assert_eq(&diagnose("", 0, &[(ResponseDefect::Length, 6), (ResponseDefect::BodyCut, 60)]));
+    "#]].assert_eq(&diagnose_defects("", 0, &[(ResponseDefect::Length, 6), (ResponseDefect::BodyCut, 60)]));
     expect![[r#"
         bad-response: it is ready, but 6 responses of shop/api/r7 could not be passed on: the connection closed before the response started
           last seen 1970-01-01 00:16 UTC
           fix: find out why it closes connections: orca logs shop/api --tail 50
-    "#]].assert_eq(&diagnose("", 0, &[(ResponseDefect::NoResponse, 6)]));
+    "#]].assert_eq(&diagnose_defects("", 0, &[(ResponseDefect::NoResponse, 6)]));
     expect![[r#"
         bad-response: it is ready, but a response of shop/api/r7 could not be passed on: its header is larger than `response_head_max`
           last seen 1970-01-01 00:16 UTC
           fix: send fewer or smaller header fields (usually cookies), or raise `response_head_max` (now 128Ki)
-    "#]].assert_eq(&diagnose("response_head_max = \"128Ki\"\n", 0, &[(ResponseDefect::HeadTooLarge, 1)]));
+    "#]].assert_eq(&diagnose_defects("response_head_max = \"128Ki\"\n", 0, &[(ResponseDefect::HeadTooLarge, 1)]));
 
-    let no_http = |extra_toml| diagnose(extra_toml, 0, &[(ResponseDefect::Syntax, 1)]);
-    assert!(no_http("").contains("set `protocol = \"h2c\"`"));
-    assert!(no_http("protocol = \"h2c\"\n").contains("remove `protocol = \"h2c\"`"));
+    let diagnose_syntax_error = |extra_toml| diagnose_defects(extra_toml, 0, &[(ResponseDefect::Syntax, 1)]);
+    assert!(diagnose_syntax_error("").contains("set `protocol = \"h2c\"`"));
+    assert!(diagnose_syntax_error("protocol = \"h2c\"\n").contains("remove `protocol = \"h2c\"`"));
     expect![[r#"
         bad-response: it is ready, but 135 responses of shop/api/r7 reached clients incomplete: it ended in the middle of its body
           last seen 1970-01-01 00:16 UTC
           fix: find out why it closes connections: orca logs shop/api --tail 50
-    "#]].assert_eq(&diagnose("", 0, &[(ResponseDefect::BodyCut, 135)]));
+    "#]].assert_eq(&diagnose_defects("", 0, &[(ResponseDefect::BodyCut, 135)]));
+}
+
+fn diagnose_defects(extra_toml: &str, ago: u64, counts: &[(ResponseDefect, u64)]) -> String {
+    let mut world = World::new(extra_toml);
+    let defects = ResponseDefects { counts: counts.iter().copied().collect(), last: Timestamp(NOW.0 - ago) };
+    world.observed.traffic.defects.insert(R7, defects);
+    render(world.why())
 }
 
 #[test]
 fn an_unschedulable_replica_is_explained_by_the_node_rejections() {
-    let check = |reasons: &[NodeRejection], expect: Expect| {
-        let mut world = World::new("");
-        world.state.placements.clear();
-        let refused =
-            reasons.iter().enumerate().map(|(index, reason)| (NodeId(index as u64 + 1), reason.clone())).collect();
-        world.waiting = vec![Waiting::ForCapacity { refused }];
-        world.assert_diagnosis(&expect);
-    };
     let gib = |n: u64| Memory(n << 30);
     let memory = |free| NodeRejection::Memory { required: gib(8), free: gib(free), total: gib(16) };
 
-    check(
+    check_rejections(
         &[memory(2), memory(3)],
         expect![[r#"
         no-room: no node has 8Gi of unreserved memory
@@ -1184,7 +1188,7 @@ fn an_unschedulable_replica_is_explained_by_the_node_rejections() {
           fix: lower [service.resources], stop something, or add a node
     "#]],
     );
-    check(
+    check_rejections(
         &[NodeRejection::Cpu { required: Cpu(4000), free: Cpu(500), total: Cpu(2000) }],
         expect![[r#"
         no-room: no node has 4 unreserved CPUs
@@ -1192,7 +1196,7 @@ fn an_unschedulable_replica_is_explained_by_the_node_rejections() {
           fix: lower [service.resources], stop something, or add a node
     "#]],
     );
-    check(
+    check_rejections(
         &[NodeRejection::Pinned { to: "gpu-box".to_owned() }],
         expect![[r#"
         no-such-node: it is pinned to node `gpu-box`, which does not exist
@@ -1200,7 +1204,7 @@ fn an_unschedulable_replica_is_explained_by_the_node_rejections() {
           fix: correct `node` in [service.placement]; known nodes: `n1`
     "#]],
     );
-    check(
+    check_rejections(
         &[NodeRejection::Unreachable, NodeRejection::Pinned { to: "n1".to_owned() }],
         expect![[r#"
             node-silent: it is pinned to node `n1`, which is unreachable
@@ -1211,7 +1215,7 @@ fn an_unschedulable_replica_is_explained_by_the_node_rejections() {
     );
 
     let elsewhere = NodeRejection::VolumeElsewhere { on: "n1".to_owned() };
-    check(
+    check_rejections(
         &[NodeRejection::Unreachable, elsewhere.clone()],
         expect![[r#"
             node-silent: its volumes are on node `n1`, which is unreachable
@@ -1220,7 +1224,7 @@ fn an_unschedulable_replica_is_explained_by_the_node_rejections() {
               fix: bring that node back: no other node has their data
         "#]],
     );
-    check(
+    check_rejections(
         &[memory(2), elsewhere.clone()],
         expect![[r#"
         no-room: its volumes are on node `n1`, which cannot take it: memory: 8Gi needed, 2Gi of 16Gi unreserved
@@ -1229,7 +1233,7 @@ fn an_unschedulable_replica_is_explained_by_the_node_rejections() {
           fix: lower [service.resources], or stop something else on `n1`
     "#]],
     );
-    check(
+    check_rejections(
         &[NodeRejection::Pinned { to: "n2".to_owned() }, elsewhere],
         expect![[r#"
         volume-elsewhere: its volumes are on node `n1`, which cannot take it: the service is pinned to node `n2`
@@ -1240,7 +1244,7 @@ fn an_unschedulable_replica_is_explained_by_the_node_rejections() {
     );
 
     let label = NodeRejection::Label { key: "zone".to_owned(), required: "eu".to_owned(), has: Some("us".to_owned()) };
-    check(
+    check_rejections(
         std::slice::from_ref(&label),
         expect![[r#"
         no-such-label: no node has the label zone = `eu`, which it requires
@@ -1248,7 +1252,7 @@ fn an_unschedulable_replica_is_explained_by_the_node_rejections() {
           fix: correct `labels` in [service.placement], or start a node with `orca server --label zone=eu`
     "#]],
     );
-    check(
+    check_rejections(
         &[label, memory(1)],
         expect![[r#"
         no-room: none of the 2 nodes can take it, each for a different reason
@@ -1259,7 +1263,7 @@ fn an_unschedulable_replica_is_explained_by_the_node_rejections() {
     );
 
     let no_engine = NodeRejection::NoEngine { reason: "no such file".to_owned() };
-    check(
+    check_rejections(
         &[NodeRejection::Drained, NodeRejection::Unreachable],
         expect![[r#"
             node-drained: every node it could run on is drained
@@ -1268,7 +1272,7 @@ fn an_unschedulable_replica_is_explained_by_the_node_rejections() {
               fix: let one take replicas again (`orca undrain NODE`), or add a node
         "#]],
     );
-    check(
+    check_rejections(
         &[no_engine.clone(), no_engine.clone()],
         expect![[r#"
             no-engine: it is a container, but no Docker engine answers on any node
@@ -1277,7 +1281,7 @@ fn an_unschedulable_replica_is_explained_by_the_node_rejections() {
               fix: install Docker (Debian: `apt-get install docker.io`) or start it (`systemctl start docker`); check with `orca doctor`
         "#]],
     );
-    check(
+    check_rejections(
         &[NodeRejection::Drained, no_engine],
         expect![[r#"
             no-room: none of the 2 nodes can take it, each for a different reason
@@ -1286,7 +1290,7 @@ fn an_unschedulable_replica_is_explained_by_the_node_rejections() {
               fix: lower [service.resources], stop something, or add a node
         "#]],
     );
-    check(
+    check_rejections(
         &[NodeRejection::Drained, NodeRejection::Pinned { to: "n1".to_owned() }],
         expect![[r#"
         node-drained: it is pinned to node `n1`, which cannot take it: it is drained
@@ -1295,7 +1299,7 @@ fn an_unschedulable_replica_is_explained_by_the_node_rejections() {
           fix: orca undrain n1
     "#]],
     );
-    check(
+    check_rejections(
         &[NodeRejection::Drained, NodeRejection::VolumeElsewhere { on: "n1".to_owned() }],
         expect![[r#"
         node-drained: its volumes are on node `n1`, which cannot take it: it is drained
@@ -1304,7 +1308,7 @@ fn an_unschedulable_replica_is_explained_by_the_node_rejections() {
           fix: orca undrain n1
     "#]],
     );
-    check(
+    check_rejections(
         &[NodeRejection::VolumeElsewhere { on: "n7".to_owned() }],
         expect![[r#"
         volume-elsewhere: its volumes were on a node that has been removed
@@ -1314,7 +1318,7 @@ fn an_unschedulable_replica_is_explained_by_the_node_rejections() {
     );
 
     let image = NodeRejection::ImageElsewhere { image: "app:dev".to_owned(), on: vec!["n3".to_owned()] };
-    check(
+    check_rejections(
         &[image.clone(), image],
         expect![[r#"
             image-missing: image app:dev is only on n3, where it was built, and in no registry
@@ -1323,7 +1327,7 @@ fn an_unschedulable_replica_is_explained_by_the_node_rejections() {
               fix: push the image to a registry, or bring a node back that has it
         "#]],
     );
-    check(
+    check_rejections(
         &[NodeRejection::Unreachable],
         expect![[r#"
             no-node: every node it could run on is unreachable
@@ -1331,7 +1335,7 @@ fn an_unschedulable_replica_is_explained_by_the_node_rejections() {
               fix: bring a node back; `orca nodes` lists them
         "#]],
     );
-    check(
+    check_rejections(
         &[],
         expect![[r#"
         no-node: there is no node it could run on
@@ -1340,12 +1344,21 @@ fn an_unschedulable_replica_is_explained_by_the_node_rejections() {
     );
 }
 
+fn check_rejections(reasons: &[NodeRejection], expect: Expect) {
+    let mut world = World::new("");
+    world.state.placements.clear();
+    let refused =
+        reasons.iter().enumerate().map(|(index, reason)| (NodeId(index as u64 + 1), reason.clone())).collect();
+    world.waiting = vec![WaitReason::ForCapacity { refused }];
+    world.assert_diagnosis(&expect);
+}
+
 #[test]
 fn a_dependency_is_named_with_its_own_cause() {
     let mut world = World::new("");
     world.state.placements.clear();
     world.add("db", ReplicaId(8), "");
-    world.waiting = vec![Waiting::ForDependency { service: Label::new("db").unwrap() }];
+    world.waiting = vec![WaitReason::ForDependency { service: Label::new("db").unwrap() }];
     world.assert_diagnosis(&expect![[r#"
         dependency: it waits for `db`, which it depends on, to be ready
           fix: orca why shop/db
@@ -1385,7 +1398,7 @@ fn an_abandoned_update_is_reported_until_the_next_one() {
     "#]]);
 
     world.api().rollout = None;
-    world.api().receipts.push_back(rolled_back(NOW));
+    world.api().receipts.push_back(rollback_receipt(NOW));
     world.assert_diagnosis(&expect![[r#"
         rolled-back: it serves v1, because v2 was abandoned: it exits with code 1 after 0.3 s
           log: no DATABASE_URL
@@ -1411,7 +1424,7 @@ fn an_exit_before_readiness_is_the_cause_of_the_rollout_failure() {
     let report = world.report("api", R7, Phase::Starting);
     (report.failures, report.last_exit) = (2, Some(exit(9, &["no licence"])));
     report.current_error = Some(ReplicaError { at: NOW, cause: probe(ProbeFailure::Refused, None), retry_at: None });
-    let failure = world.with(|view| {
+    let failure = world.with_view(|view| {
         let spec = view.state.services[&name("api")].spec();
         replica_failure(view, &name("api"), spec, R7, view.inventory.replica(N1, R7))
     });
@@ -1422,7 +1435,7 @@ fn an_exit_before_readiness_is_the_cause_of_the_rollout_failure() {
 fn a_start_in_progress_is_not_the_cause_of_a_rollout_failure() {
     let mut world = World::new("");
     world.report("api", R7, Phase::Starting);
-    let failure = world.with(|view| {
+    let failure = world.with_view(|view| {
         let spec = view.state.services[&name("api")].spec();
         replica_failure(view, &name("api"), spec, R7, view.inventory.replica(N1, R7))
     });
@@ -1441,7 +1454,7 @@ fn a_rollout_failure_states_the_cause_and_the_duration() {
     let report = world.report("api", R7, Phase::Starting);
     report.current_error =
         Some(ReplicaError { at: NOW, cause: probe(ProbeFailure::Status(500), None), retry_at: None });
-    let failure = world.with(|view| {
+    let failure = world.with_view(|view| {
         let id = name("api");
         let spec = view.state.services[&name("api")].spec();
         replica_failure(view, &id, spec, R7, view.inventory.replica(N1, R7))
@@ -1453,7 +1466,7 @@ fn a_rollout_failure_states_the_cause_and_the_duration() {
     "#]]
     .assert_eq(&format!("{}\n{}\n", failure.cause, evidence_text(&failure)));
 
-    let none = world.with(|view| no_room(view, Some(&BTreeMap::new())));
+    let none = world.with_view(|view| placement_failure(view, Some(&BTreeMap::new())));
     expect!["there is no node it could run on"].assert_eq(&none.cause);
 }
 
@@ -1468,8 +1481,8 @@ fn routes_are_named_as_they_are_written() {
           fix: remove the route from shop/old or from shop/api, and deploy again
     "#]]);
 
-    world.api().removal = Some(Removal { volumes: false, hands_over: true });
-    world.waiting = vec![Waiting::ForRouteHandover { route: RouteKey(route), service: name("old") }];
+    world.api().removal = Some(Removal { volumes: false, awaits_route_handover: true });
+    world.waiting = vec![WaitReason::ForRouteHandover { route: RouteKey(route), service: name("old") }];
     world.assert_diagnosis(&expect![[r#"
         removing: it is being removed, and answers /x/* until shop/old is ready to take over
           fix: orca why shop/old; to keep it, put `api` back into the files and deploy; to remove it now: orca rm shop/api
@@ -1480,7 +1493,7 @@ fn routes_are_named_as_they_are_written() {
 fn a_replica_that_cannot_be_stopped_is_reported_although_none_serves() {
     let mut world = World::new("");
     world.placement().state = PlacementState::Stop { erase: false };
-    world.waiting = vec![Waiting::ForStop { replica: R7 }];
+    world.waiting = vec![WaitReason::ForStop { replica: R7 }];
     world.assert_diagnosis(&expect!["nothing"]);
 
     let reason = "nothing listens on /run/docker.sock".to_owned();
@@ -1520,7 +1533,7 @@ fn a_replica_that_cannot_be_stopped_is_reported_although_none_serves() {
 fn a_stuck_removal_is_reported_with_its_cause() {
     let mut world = World::new("");
     world.add("other", ReplicaId(8), "");
-    world.api().removal = Some(Removal { volumes: true, hands_over: false });
+    world.api().removal = Some(Removal { volumes: true, awaits_route_handover: false });
     world.placement().state = PlacementState::Stop { erase: true };
     world.report("api", R7, Phase::Stopping);
     world.assert_diagnosis(&expect![[r#"
@@ -1559,7 +1572,7 @@ fn a_node_that_does_not_apply_an_instruction_is_named() {
     "#]]);
 
     let failure =
-        world.with(|view| replica_failure(view, &name("api"), view.state.services[&name("api")].spec(), R7, None));
+        world.with_view(|view| replica_failure(view, &name("api"), view.state.services[&name("api")].spec(), R7, None));
     expect!["it was not ready after 120 s: n1 starts nothing new, because it cannot save its instructions to disk"]
         .assert_eq(&failure.cause);
 }
@@ -1578,7 +1591,7 @@ fn a_proxy_that_does_not_apply_new_routes_is_named() {
     world.assert_diagnosis(&expect!["nothing"]);
 
     world.placement().state = PlacementState::Serve;
-    world.waiting = vec![Waiting::ForProxies];
+    world.waiting = vec![WaitReason::ForProxies];
     world.assert_diagnosis(&expect!["nothing"]);
     world.sent = DesiredStateVersion { term: 1, count: 2 };
     world.assert_diagnosis(&expect![[r#"
@@ -1605,7 +1618,7 @@ fn a_schedule_whose_last_run_failed_is_named() {
     .assert_eq(&diagnose_after(RunOutcome::Failed { reason: "it exited with code 3".to_owned() }));
 
     // It does not depend on any scheduled run.
-    world.waiting = vec![Waiting::ForDependency { service: Label::new("api").unwrap() }];
+    world.waiting = vec![WaitReason::ForDependency { service: Label::new("api").unwrap() }];
     assert!(!render(world.why()).contains("schedule"), "only unreadiness blocks a dependant");
 }
 
@@ -1614,10 +1627,10 @@ fn the_later_of_an_exit_and_a_rollback_is_reported() {
     let mut world = World::new("");
     let report = world.report("api", R7, Phase::Ready);
     (report.restarts, report.last_exit) = (1, Some(exit(137, &[])));
-    world.api().receipts.push_back(rolled_back(NOW));
+    world.api().receipts.push_back(rollback_receipt(NOW));
     assert!(render(world.why()).starts_with("rolled-back: it serves v1, because v2 was abandoned"));
 
-    world.api().receipts = [rolled_back(Timestamp(NOW.0 - 60_000))].into();
+    world.api().receipts = [rollback_receipt(Timestamp(NOW.0 - 60_000))].into();
     assert!(render(world.why()).starts_with("exited: it serves, but was restarted 12 s ago"));
 }
 
@@ -1649,7 +1662,7 @@ fn a_service_whose_volume_is_on_a_dead_node_names_its_backup_and_the_restore() {
         id: VolumeId(1),
         kind: VolumeKind::Named,
         node: N1,
-        location: Location::named(&volume),
+        location: Location::of_named_volume(&volume),
         generation: 1,
         status: VolumeStatus::Ready,
         created: NOW,
@@ -1672,7 +1685,7 @@ fn a_service_whose_volume_is_on_a_dead_node_names_its_backup_and_the_restore() {
 
     let other = Node { name: "n2".to_owned(), ..world.state.nodes[&N1].clone() };
     world.state.nodes.insert(NodeId(2), other);
-    world.waiting = vec![Waiting::ForNode { node: N1, last_contact_at: None }];
+    world.waiting = vec![WaitReason::ForNode { node: N1, last_contact_at: None }];
     assert!(!render(world.why()).contains("backup"), "the node may only be slow");
 
     world.state.nodes.get_mut(&N1).unwrap().dead = true;

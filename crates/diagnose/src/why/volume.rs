@@ -6,7 +6,7 @@ use orca_model::diagnosis::{Code, Diagnosis};
 use orca_model::human::age;
 use orca_model::id::ServiceName;
 use orca_model::spec::Service;
-use orca_model::state::{Availability, Deployed, RolloutFailure};
+use orca_model::state::{Availability, DeployedService, RolloutFailure};
 use orca_model::volume::scan::Presence;
 use orca_model::volume::{Location, VolumeRecord, VolumeStatus};
 
@@ -21,13 +21,17 @@ pub fn volume_failure(
     RolloutFailure { cause, evidence, fix, is_user_requested: false }
 }
 
-pub(super) fn unavailable(view: View<'_>, name: &ServiceName, deployed: &Deployed) -> Option<Diagnosis> {
+pub(super) fn diagnose_unavailable(
+    view: View<'_>,
+    name: &ServiceName,
+    deployed: &DeployedService,
+) -> Option<Diagnosis> {
     let (volume, record) = view.state.unavailable_volume(name, deployed.spec())?;
     Some(diagnose(view, name, volume, record))
 }
 
 /// A node could not create a container without this storage. The record may not reflect that yet.
-pub(super) fn not_found(view: View<'_>, name: &ServiceName, spec: &Service, location: &Location) -> Diagnosis {
+pub(super) fn diagnose_not_found(view: View<'_>, name: &ServiceName, spec: &Service, location: &Location) -> Diagnosis {
     match view.state.mounted_volumes(name, spec).find(|(_, record)| record.location == *location) {
         Some((volume, record)) => diagnose(view, name, volume, record),
         None => Diagnosis::new(Code::VolumeMissing, format!("its node has no {location}"), "orca volume ls"),
@@ -35,7 +39,12 @@ pub(super) fn not_found(view: View<'_>, name: &ServiceName, spec: &Service, loca
 }
 
 /// Adds the newest backup and the commands that restore it, if the service waits for a dead node that has its volume.
-pub(super) fn with_restore(view: View<'_>, name: &ServiceName, deployed: &Deployed, diagnosis: Diagnosis) -> Diagnosis {
+pub(super) fn with_restore_advice(
+    view: View<'_>,
+    name: &ServiceName,
+    deployed: &DeployedService,
+    diagnosis: Diagnosis,
+) -> Diagnosis {
     let state = view.state;
     let backed_up = state.mounted_volumes(name, deployed.spec()).find_map(|(volume, record)| {
         let node = state.nodes.get(&record.node).filter(|node| node.dead)?;
@@ -51,11 +60,11 @@ pub(super) fn with_restore(view: View<'_>, name: &ServiceName, deployed: &Deploy
         "bring {dead_node} back; only if it is lost: orca node rm {dead_node} --force, then orca backup restore \
          {name} --node {target}"
     );
-    Diagnosis { fix: Some(fix), ..diagnosis }.seen([newest_backup(view, snapshot)])
+    Diagnosis { fix: Some(fix), ..diagnosis }.with_observations([newest_backup(view, snapshot)])
 }
 
 /// Why the deletion of a copy of this volume fails, if it does.
-pub(super) fn undeletable(view: View<'_>, volume: &VolumeName) -> Option<Diagnosis> {
+pub(super) fn diagnose_failed_deletion(view: View<'_>, volume: &VolumeName) -> Option<Diagnosis> {
     let record = view.state.volumes.get(volume)?;
     let retained = record.retained.iter().map(|copy| (copy.node, copy.desired(record.id)));
     [(record.node, record.copy_desired_state())].into_iter().chain(retained).find_map(|(node, copy)| {
@@ -72,8 +81,9 @@ fn diagnose(view: View<'_>, name: &ServiceName, volume: &VolumeName, record: &Vo
     let state = view.state;
     if record.status == VolumeStatus::Deleting {
         let fix = "wait until the deletion has finished; the service then starts with an empty volume";
-        let deleting = || Diagnosis::new(Code::VolumeMissing, format!("its volume {volume} is being deleted"), fix);
-        return undeletable(view, volume).unwrap_or_else(deleting);
+        return diagnose_failed_deletion(view, volume).unwrap_or_else(|| {
+            Diagnosis::new(Code::VolumeMissing, format!("its volume {volume} is being deleted"), fix)
+        });
     }
 
     let (cause, node) = match state.nodes.get(&record.node).filter(|_| record.status != VolumeStatus::Lost) {
@@ -99,7 +109,7 @@ fn diagnose(view: View<'_>, name: &ServiceName, volume: &VolumeName, record: &Vo
             ),
             (None, _) => ("it has no backup".to_owned(), start_empty),
         };
-    Diagnosis::new(Code::VolumeMissing, cause, fix).seen([backup])
+    Diagnosis::new(Code::VolumeMissing, cause, fix).with_observations([backup])
 }
 
 /// The name of a node that can take the restored volumes, or a placeholder.
@@ -112,5 +122,5 @@ fn restore_target<'a>(view: View<'a>, name: &ServiceName) -> &'a str {
 
 fn newest_backup(view: View<'_>, last: &Snapshot) -> String {
     let age = age(view.wall().since(last.at));
-    format!("its newest backup is {}, from {} ({age} ago)", last.short_id(), last.at.to_minute())
+    format!("its newest backup is {}, from {} ({age} ago)", last.short_id(), last.at.format_utc_minute())
 }

@@ -3,13 +3,13 @@
 
 use std::collections::BTreeMap;
 
-use orca_model::certificate::{CertificateFailure, HostCertificate, Issued, Problem};
+use orca_model::certificate::{CertificateFailure, HostCertificate, IssuedCertificate, Problem};
 use orca_model::command::Command;
 use orca_model::id::NodeId;
 use orca_model::report::port_traffic::{DropReason, PortTraffic};
 use orca_model::report::replica::{Cause, Engine, ExitReason, ProbeFailure, ProbeKind};
 use orca_model::resource::Memory;
-use orca_model::secret::{Ciphertext, DataKeyId, Opaque, Scope, SealedValue};
+use orca_model::secret::{Ciphertext, DataKeyId, OpaqueBytes, Scope, SealedValue};
 use orca_model::spec::Settings;
 use orca_model::state::Availability;
 use orca_model::time::Timestamp;
@@ -20,7 +20,7 @@ pub struct Fault {
     pub name: &'static str,
     pub question: &'static str,
     pub build: fn() -> World,
-    /// The first cause has all of these in its text or its fix.
+    /// The words that the text or the fix of the first cause must contain.
     pub words: &'static [&'static str],
 }
 
@@ -109,9 +109,9 @@ const DAY: u64 = 24 * 3600 * 1000;
 
 fn set_certificate(world: &mut World, host: &str, not_after: Option<u64>, failure: Option<(Problem, &str)>) {
     let now = world.now;
-    let value = Ciphertext { nonce: Opaque(vec![]), bytes: Opaque(vec![]) };
+    let value = Ciphertext { nonce: OpaqueBytes(vec![]), bytes: OpaqueBytes(vec![]) };
     let key = SealedValue { key: DataKeyId { scope: Scope::Cluster, version: 1 }, version: 1, value };
-    let issued = not_after.map(|not_after| Issued {
+    let issued = not_after.map(|not_after| IssuedCertificate {
         chain: String::new(),
         key,
         directory: Settings::ACME_DIRECTORY.to_owned(),
@@ -570,14 +570,9 @@ pub const FAULTS: &[Fault] = &[
         question: "www.example.net still shows the old site",
         build: || {
             let mut world = World::new(&["n1"]);
-            let site = |name: &str| {
-                format!(
-                    "[[service]]\nname = \"{name}\"\nimage = \"acme/{name}:1\"\nport = 80\ndomain = \"www.example.net\"\n"
-                )
-            };
-            world.deploy("old", &site("legacy"));
+            world.deploy("old", &site_toml("legacy"));
             world.advance_minutes(10);
-            let other = site("relaunch").replace("www.example.net", "beta.example.net");
+            let other = site_toml("relaunch").replace("www.example.net", "beta.example.net");
             world.deploy("new", &other);
             world.advance_minutes(5);
             // Simulates services that were deployed by a version that allowed this.
@@ -648,14 +643,8 @@ pub const FAULTS: &[Fault] = &[
         name: "a canary that nobody promotes",
         question: "rollout of checkout is stuck at 10%",
         build: || {
-            let file = |tag: u32| {
-                format!(
-                    "[[service]]\nname = \"checkout\"\nimage = \"acme/checkout:{tag}\"\nport = 80\nreplicas = 3\n\
-                     domain = \"pay.example.com\"\n[service.deploy]\nstrategy = \"canary\"\n"
-                )
-            };
-            let mut world = single_node(&file(1), "shop/checkout", Behavior::Healthy);
-            world.deploy("shop", &file(2));
+            let mut world = single_node(&canary_toml(1), "shop/checkout", Behavior::Healthy);
+            world.deploy("shop", &canary_toml(2));
             world.advance_minutes(20);
             world
         },
@@ -724,3 +713,14 @@ pub const FAULTS: &[Fault] = &[
         words: &["connections", "db"],
     },
 ];
+
+fn canary_toml(tag: u32) -> String {
+    format!(
+        "[[service]]\nname = \"checkout\"\nimage = \"acme/checkout:{tag}\"\nport = 80\nreplicas = 3\n\
+                     domain = \"pay.example.com\"\n[service.deploy]\nstrategy = \"canary\"\n"
+    )
+}
+
+fn site_toml(name: &str) -> String {
+    format!("[[service]]\nname = \"{name}\"\nimage = \"acme/{name}:1\"\nport = 80\ndomain = \"www.example.net\"\n")
+}

@@ -7,24 +7,23 @@ mod others;
 mod reported;
 mod world;
 
+use std::collections::BTreeSet;
 use std::fmt::Write as _;
 
 use faults::Fault;
 use orca_diagnose::ask::{Question, ask};
 use orca_model::diagnosis::ask::AskResult;
 
-/// The minimum number of the forty faults whose first cause must be correct.
-const CORRECT_MIN: usize = 38;
-/// The same minimum for the twelve other faults.
-const OTHERS_CORRECT_MIN: usize = 9;
+/// The names of the forty faults whose first cause is known to be wrong.
+const KNOWN_MISSES: &[&str] = &["two services with one route"];
 
-fn render(answer: &AskResult) -> String {
-    let mut text = format!("{}\n", answer.summary);
-    for cause in &answer.causes {
+fn render(result: &AskResult) -> String {
+    let mut text = format!("{}\n", result.summary);
+    for cause in &result.causes {
         writeln!(text, "  {}: {} {:?}", cause.confidence, cause.text, cause.evidence).unwrap();
         writeln!(text, "    fix: {}", cause.fix.as_deref().unwrap_or("none")).unwrap();
     }
-    for evidence in &answer.evidence {
+    for evidence in &result.evidence {
         writeln!(text, "  [{}] {:?} {}", evidence.number, evidence.kind, evidence.text).unwrap();
     }
     text
@@ -32,7 +31,7 @@ fn render(answer: &AskResult) -> String {
 
 #[test]
 fn the_right_cause_of_forty_faults_comes_first() {
-    check_first_causes(faults::FAULTS, CORRECT_MIN);
+    check_first_causes(faults::FAULTS, KNOWN_MISSES);
 }
 
 #[test]
@@ -50,48 +49,50 @@ fn services_in_a_question_are_matched_despite_spelling_variations() {
         ("shop is slow", &["shop/api", "shop/cache", "shop/db", "shop/web", "shop/worker"]),
         ("what is wrong", &[]),
     ] {
-        let named: Vec<String> = Question::read(text, &facts).services.iter().map(ToString::to_string).collect();
+        let named: Vec<String> = Question::parse(text, &facts).services.iter().map(ToString::to_string).collect();
         assert_eq!(named, services, "{text}");
     }
-    let answer = ask(&facts, "");
-    assert!(answer.causes.is_empty() && answer.summary.starts_with("nothing is wrong"), "{answer:?}");
+    let result = ask(&facts, "");
+    assert!(result.causes.is_empty() && result.summary.starts_with("nothing is wrong"), "{result:?}");
 }
 
 #[test]
-fn causes_of_other_faults_are_mostly_found_too() {
-    check_first_causes(others::OTHERS, OTHERS_CORRECT_MIN);
+fn the_right_cause_of_twelve_other_faults_comes_first() {
+    check_first_causes(others::ADDITIONAL_FAULTS, &[]);
 }
 
 #[test]
 fn reported_misdiagnoses_stay_fixed() {
-    check_first_causes(reported::REPORTED, reported::REPORTED.len());
+    check_first_causes(reported::REPORTED_FAULTS, &[]);
 }
 
-/// Prints the answer for each fault, and requires at least `correct_min` correct first causes.
-fn check_first_causes(faults: &[Fault], correct_min: usize) {
+/// Prints the result for each fault, and requires that exactly the faults in `known_misses` have a wrong first cause.
+fn check_first_causes(faults: &[Fault], known_misses: &[&str]) {
     let mut table = String::new();
-    let mut correct = 0;
+    let mut misses = BTreeSet::new();
     for fault in faults {
-        let answer = ask(&(fault.build)().facts(), fault.question);
-        let first = answer.causes.first();
+        let result = ask(&(fault.build)().facts(), fault.question);
+        let first = result.causes.first();
         let first_text = first.map(|cause| format!("{}; {}", cause.text, cause.fix.as_deref().unwrap_or_default()));
         let first_text = first_text.unwrap_or_default().to_lowercase();
         let is_correct = first.is_some() && fault.words.iter().all(|word| first_text.contains(word));
-        correct += usize::from(is_correct);
+        if !is_correct {
+            misses.insert(fault.name);
+        }
 
         let mark = if is_correct { "right" } else { "WRONG" };
         writeln!(table, "{mark}  {}: {}", fault.name, fault.question).unwrap();
         match is_correct {
-            true => writeln!(table, "       {}", answer.summary).unwrap(),
-            false => writeln!(table, "{}", render(&answer)).unwrap(),
+            true => writeln!(table, "       {}", result.summary).unwrap(),
+            false => writeln!(table, "{}", render(&result)).unwrap(),
         }
 
         // Every cause must have evidence.
-        for cause in &answer.causes {
+        for cause in &result.causes {
             assert!(!cause.evidence.is_empty(), "{}: {}", fault.name, cause.text);
         }
     }
 
-    eprintln!("{table}{correct} of {} right", faults.len());
-    assert!(correct >= correct_min, "{correct} of {} right:\n{table}", faults.len());
+    eprintln!("{table}{} of {} right", faults.len() - misses.len(), faults.len());
+    assert_eq!(misses, known_misses.iter().copied().collect::<BTreeSet<_>>(), "\n{table}");
 }

@@ -7,7 +7,7 @@ use orca_model::report::replica::{Cause, ProbeFailure, ProbeKind};
 use super::faults::{Fault, shop, single_node};
 use super::world::{Behavior, exit, out_of_memory, service};
 
-pub const OTHERS: &[Fault] = &[
+pub const ADDITIONAL_FAULTS: &[Fault] = &[
     Fault {
         name: "Redis wants a password",
         question: "chat users cant sign in",
@@ -86,13 +86,12 @@ pub const OTHERS: &[Fault] = &[
         name: "a bug in the new version",
         question: "pricing broke after todays release",
         build: || {
-            let text = |tag| format!("[[service]]\nname = \"pricing\"\nimage = \"acme/pricing:{tag}\"\nport = 80\n");
-            let mut world = single_node(&text(1), "shop/pricing", Behavior::Healthy);
+            let mut world = single_node(&pricing_toml(1), "shop/pricing", Behavior::Healthy);
             world.set_next_behavior(
                 "shop/pricing",
                 Behavior::Exits(exit(101, &["thread 'main' panicked at src/tax.rs:40:9: divide by zero"])),
             );
-            world.deploy("shop", &text(2));
+            world.deploy("shop", &pricing_toml(2));
             world.advance_minutes(15);
             world
         },
@@ -160,3 +159,7 @@ pub const OTHERS: &[Fault] = &[
         words: &["3306", "5432"],
     },
 ];
+
+fn pricing_toml(tag: u32) -> String {
+    format!("[[service]]\nname = \"pricing\"\nimage = \"acme/pricing:{tag}\"\nport = 80\n")
+}

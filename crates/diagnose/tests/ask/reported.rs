@@ -30,14 +30,14 @@ fn app_and_store(line: &str) -> World {
     world
 }
 
-fn scaled_yesterday() -> World {
+fn world_scaled_yesterday() -> World {
     let mut world = shop();
     world.apply(Command::Scale { service: service("shop/api"), replicas: 3 });
     world.advance_hours(20);
     world
 }
 
-pub const REPORTED: &[Fault] = &[
+pub const REPORTED_FAULTS: &[Fault] = &[
     Fault {
         name: "a resolver that does not say for which name",
         question: "why is app down",
@@ -163,19 +163,19 @@ pub const REPORTED: &[Fault] = &[
     Fault {
         name: "what was changed",
         question: "what changed yesterday?",
-        build: scaled_yesterday,
+        build: world_scaled_yesterday,
         words: &["shop/api", "from 2 to 3", "alice"],
     },
     Fault {
         name: "who changed it",
         question: "who scaled the api",
-        build: scaled_yesterday,
+        build: world_scaled_yesterday,
         words: &["shop/api", "from 2 to 3", "alice"],
     },
     Fault {
         name: "the last deploy",
         question: "what was deployed last",
-        build: scaled_yesterday,
+        build: world_scaled_yesterday,
         words: &["deployed", "created as v1"],
     },
 ];

@@ -14,15 +14,17 @@ use orca_diagnose::ask::{Facts, Line};
 use orca_diagnose::health::{self, DiskProbe, Inputs, Scope};
 use orca_diagnose::why::explain_failure;
 use orca_model::command::put::PutServices;
-use orca_model::command::{Applied, Command, Entry, NewNode};
+use orca_model::command::{Command, CommandResult, Entry, NewNode};
 use orca_model::event::Actor;
 use orca_model::id::{Label, NodeId, ReplicaId, Revision, ServiceName};
 use orca_model::report::replica::{
-    Cause, Engine, Exit, ExitReason, Observed, Phase, ReplicaError, ReplicaReport, ReplicaUsage,
+    Cause, Engine, Exit, ExitReason, NodeReport, Phase, ReplicaError, ReplicaReport, ReplicaUsage,
 };
 use orca_model::report::traffic::{Counters, ServiceTraffic};
 use orca_model::resource::{Cpu, Memory};
-use orca_model::secret::{Ciphertext, DataKeyId, Opaque, SealedDataKey, SealedValue, SealingPublicKey, SecretName};
+use orca_model::secret::{
+    Ciphertext, DataKeyId, OpaqueBytes, SealedDataKey, SealedValue, SealingPublicKey, SecretName,
+};
 use orca_model::state::{PlacementState, State};
 use orca_model::time::Timestamp;
 
@@ -57,7 +59,7 @@ pub struct World {
     load: BTreeMap<ServiceName, Vec<(Revision, u64, u64)>>,
     traffic: BTreeMap<ServiceName, ServiceTraffic>,
     unreachable: BTreeSet<NodeId>,
-    observed: BTreeMap<NodeId, Observed>,
+    observed: BTreeMap<NodeId, NodeReport>,
     lines: BTreeMap<ServiceName, Vec<Line>>,
 }
 
@@ -66,12 +68,12 @@ pub fn service(name: &str) -> ServiceName {
 }
 
 fn empty_ciphertext() -> Ciphertext {
-    Ciphertext { nonce: Opaque(vec![]), bytes: Opaque(vec![]) }
+    Ciphertext { nonce: OpaqueBytes(vec![]), bytes: OpaqueBytes(vec![]) }
 }
 
 pub fn exit(code: i64, lines: &[&str]) -> Exit {
     let last_lines = lines.iter().map(|line| (*line).to_owned()).collect();
-    Exit { at: START, code, out_of_memory: false, after_ms: 1_300, last_lines, end_reason: ExitReason::Own }
+    Exit { at: START, code, out_of_memory: false, after_ms: 1_300, last_lines, end_reason: ExitReason::ProcessExited }
 }
 
 pub fn out_of_memory() -> Exit {
@@ -96,12 +98,12 @@ impl World {
         };
 
         for name in nodes {
-            let key = SealingPublicKey(Opaque(vec![]));
+            let key = SealingPublicKey(OpaqueBytes(vec![]));
             world.apply(Command::Admit(NewNode::server(*name, format!("{name}:6880"), key)));
         }
 
         for node in world.state.nodes.keys() {
-            let mut observed = Observed::default();
+            let mut observed = NodeReport::default();
             observed.facts.memory = Memory(16 << 30);
             observed.facts.memory_available = Memory(9 << 30);
             observed.facts.disk_available = Memory(120 << 30);
@@ -127,7 +129,7 @@ impl World {
         self.index += 1;
         let entry = Entry { at: self.now, actor, source: None, command };
         let applied = Arc::make_mut(&mut self.state).apply(self.index, entry);
-        assert!(!matches!(applied, Applied::Refused(_)), "{applied:?}");
+        assert!(!matches!(applied, CommandResult::Refused(_)), "{applied:?}");
         self.leader.handle_state(Arc::new((*self.state).clone()), self.now);
     }
 
@@ -149,7 +151,7 @@ impl World {
         let parsed = toml::project(&file, &project).unwrap_or_else(|problems| {
             panic!("{}", problems.iter().map(|problem| render(problem, text, false)).collect::<String>())
         });
-        self.apply(Command::PutServices(PutServices::replacing(parsed)));
+        self.apply(Command::PutServices(PutServices::replacing_project(parsed)));
     }
 
     pub fn settings(&mut self, text: &str) {
@@ -198,7 +200,7 @@ impl World {
     }
 
     /// A node's own report.
-    pub fn observed_mut(&mut self, node: NodeId) -> &mut Observed {
+    pub fn observed_mut(&mut self, node: NodeId) -> &mut NodeReport {
         self.observed.get_mut(&node).unwrap()
     }
 
@@ -246,7 +248,7 @@ impl World {
         }
 
         self.leader.handle_timeout(self.now);
-        while let Some(order) = self.leader.poll_order() {
+        while let Some(order) = self.leader.poll_action() {
             let LeaderAction::Propose(command) = order else { continue };
             self.apply_by(Actor::Orca, command);
             self.leader.handle_proposed(self.now);
@@ -267,11 +269,11 @@ impl World {
         }
     }
 
-    fn report(&self, node: NodeId) -> Observed {
+    fn report(&self, node: NodeId) -> NodeReport {
         let mut observed = self.observed.get(&node).cloned().unwrap_or_default();
         observed.at = self.now;
         observed.traffic.at = self.now;
-        if let Some(sent) = self.leader.sent().get(&node) {
+        if let Some(sent) = self.leader.sent_versions().get(&node) {
             observed.acknowledged = *sent;
         }
 
@@ -315,7 +317,7 @@ impl World {
             PlacementState::Stop { .. } => return ReplicaReport { phase: Phase::Gone, ..report },
             PlacementState::Prepare => return ReplicaReport { phase: Phase::Prepared, ..report },
             PlacementState::Drain { .. } | PlacementState::Serve => false,
-            PlacementState::Once { .. } => true,
+            PlacementState::RunOnce { .. } => true,
         };
 
         let error = |cause| Some(ReplicaError { at: self.now, cause, retry_at: None });
@@ -354,8 +356,8 @@ impl World {
         let view = View {
             state: &self.state,
             inventory: self.leader.inventory(),
-            sent: self.leader.sent(),
-            recent: self.leader.recent(),
+            sent: self.leader.sent_versions(),
+            recent: self.leader.recent_traffic(),
             now: self.now,
         };
         let mut facts = Facts::of(view, self.leader.waiting(), |_| true);

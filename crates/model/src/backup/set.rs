@@ -125,7 +125,7 @@ pub fn select(all: &[Snapshot], query: SnapshotQuery<'_>) -> Result<Selection, U
                 format!(
                     "; the newest point-in-time copy is `--snapshot {}`, taken {}",
                     other.short_id(),
-                    other.at.to_minute()
+                    other.at.format_utc_minute()
                 )
             });
             warnings.push(format!(
@@ -167,7 +167,7 @@ fn find_by_id<'a>(all: &'a [Snapshot], id: &str, volumes: &BTreeSet<VolumeName>)
 /// as one generation.
 ///
 /// An empty snapshot is not good if another has data: a host directory whose disk is not mounted keeps its identity.
-pub fn protected(all: &[Snapshot]) -> BTreeSet<String> {
+pub fn protected_snapshot_ids(all: &[Snapshot]) -> BTreeSet<String> {
     let sets = Sets::of(all);
     let mut generations = BTreeMap::<_, Vec<&Snapshot>>::new();
     for snapshot in all {
@@ -251,7 +251,7 @@ mod tests {
     }
 
     fn protected_ids(sets: &[Vec<Snapshot>]) -> String {
-        Vec::from_iter(protected(&sets.concat())).join(" ")
+        Vec::from_iter(protected_snapshot_ids(&sets.concat())).join(" ")
     }
 
     #[test]

@@ -4,7 +4,8 @@
 
 use std::time::Duration;
 
-use super::{CertificateFailure, FAILURES_KEPT, HostCertificate, Problem};
+use super::{CertificateFailure, HostCertificate, Problem, STORED_FAILURES_MAX};
+use crate::backoff::Backoff;
 use crate::spec::acme::is_staging;
 use crate::time::Timestamp;
 
@@ -30,12 +31,12 @@ impl HostCertificate {
         let due_at = renewal.filter(|_| !self.retry_requested).unwrap_or_default();
         let skips_backoff = self.retry_requested || self.failures.back().is_some_and(|last| last.at > wall);
         let backoff_until = if skips_backoff { Timestamp::default() } else { backoff_end(self) };
-        let protected_until = self.protected_until(directory).unwrap_or_default();
-        Some(due_at.max(backoff_until).max(allowed_at(self, wall)).max(protected_until))
+        let trusted_certificate_expiry = self.trusted_certificate_expiry(directory).unwrap_or_default();
+        Some(due_at.max(backoff_until).max(allowed_at(self, wall)).max(trusted_certificate_expiry))
     }
 
     /// The expiry time of a trusted certificate that an order at `directory` would replace with a staging one.
-    pub fn protected_until(&self, directory: &str) -> Option<Timestamp> {
+    pub fn trusted_certificate_expiry(&self, directory: &str) -> Option<Timestamp> {
         let trusted = self.issued.as_ref().filter(|issued| is_staging(directory) && !issued.is_staging());
         trusted.map(|issued| issued.not_after)
     }
@@ -45,7 +46,7 @@ impl HostCertificate {
         let Some(last) = self.failures.back().filter(|last| last.problem == Problem::Connection) else { return false };
         match consecutive_failures(self) {
             // The count no longer changes, but the orders are now at least an hour apart.
-            FAILURES_KEPT => last.at.since(Timestamp::default()).as_secs() / HOUR.as_secs() % 2 == 1,
+            STORED_FAILURES_MAX => last.at.since(Timestamp::default()).as_secs() / HOUR.as_secs() % 2 == 1,
             count => count % 2 == 1,
         }
     }
@@ -97,8 +98,8 @@ fn backoff_end(record: &HostCertificate) -> Timestamp {
 
 /// A delay that starts at `first` and doubles with each consecutive failure for the same reason, up to `max`.
 fn exponential_delay(record: &HostCertificate, first: Duration, max: Duration) -> Duration {
-    let doublings = u32::try_from(consecutive_failures(record).saturating_sub(1)).unwrap_or(u32::MAX).min(16);
-    first.saturating_mul(1 << doublings).min(max)
+    let failures = u32::try_from(consecutive_failures(record)).unwrap_or(u32::MAX);
+    Backoff::new(first, max).delay_after(failures)
 }
 
 fn failure_count(record: &HostCertificate, problem: Problem) -> usize {
@@ -111,7 +112,7 @@ fn failure_count(record: &HostCertificate, problem: Problem) -> usize {
 fn long_delay(record: &HostCertificate) -> Duration {
     let pairs = record.failures.iter().zip(record.failures.iter().skip(1));
     let shortest = pairs.map(|(earlier, later)| later.at.since(earlier.at)).min().unwrap_or_default();
-    if record.failures.len() < FAILURES_KEPT || shortest < HOUR {
+    if record.failures.len() < STORED_FAILURES_MAX || shortest < HOUR {
         return HOUR;
     }
     // An odd number of hours keeps the ports alternating.
@@ -124,7 +125,7 @@ fn allowed_at(record: &HostCertificate, wall: Timestamp) -> Timestamp {
     let past_failures = record.failures.iter().filter(|failure| failure.at <= wall);
 
     // If older failures may have been dropped, assume that they had emptied the bucket.
-    let oldest = past_failures.clone().next().filter(|_| record.failures.len() >= FAILURES_KEPT);
+    let oldest = past_failures.clone().next().filter(|_| record.failures.len() >= STORED_FAILURES_MAX);
     let mut full_at = oldest.map_or(Timestamp::default(), |oldest| oldest.at + slack);
     for failure in past_failures.filter(|failure| counts_against_limit(failure)) {
         full_at = full_at.max(failure.at) + FAILURE_REFILL;

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use crate::id::ServiceName;
 use crate::spec::Source;
 use crate::spec::image::{LocalImage, LocalSource};
-use crate::state::{Deployed, State};
+use crate::state::{DeployedService, State};
 use crate::time::Timestamp;
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -37,7 +37,7 @@ pub fn newest<'a>(copies: &[&'a LocalImage]) -> Option<&'a LocalImage> {
 pub fn resolve(copies: &[&LocalImage]) -> Option<ResolvedImage> {
     let newest = newest(copies)?;
     if let Some(digest) = newest.digests.first() {
-        return copies.iter().any(|copy| !copy.is(digest)).then(|| ResolvedImage::Registry(digest.clone()));
+        return copies.iter().any(|copy| !copy.has_digest(digest)).then(|| ResolvedImage::Registry(digest.clone()));
     }
     Some(ResolvedImage::Local(LocalSource {
         content: newest.content.clone()?,
@@ -49,7 +49,7 @@ pub fn resolve(copies: &[&LocalImage]) -> Option<ResolvedImage> {
 
 /// The running image that has replaced a node's image of this name. Without it, a deploy would return to the older image
 /// whenever the node with the newer one is down.
-pub fn successor<'a>(state: &'a State, name: &str, image: &LocalImage) -> Option<&'a LocalSource> {
+pub fn replacement_image<'a>(state: &'a State, name: &str, image: &LocalImage) -> Option<&'a LocalSource> {
     state.services.values().find_map(|deployed| {
         let target = deployed.target_record();
         let has_name = matches!(&target.spec.source, Source::Image(source) if source == name);
@@ -63,7 +63,7 @@ pub fn successor<'a>(state: &'a State, name: &str, image: &LocalImage) -> Option
 }
 
 /// The creation time of the service's first revision that runs the local image with this content ID.
-fn first_use(deployed: &Deployed, content: &str) -> Option<Timestamp> {
+fn first_use(deployed: &DeployedService, content: &str) -> Option<Timestamp> {
     let mut records = deployed.revisions.values();
     records.find(|record| record.local.as_ref().is_some_and(|local| local.content == content)).map(|record| record.at)
 }

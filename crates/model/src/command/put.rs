@@ -6,12 +6,12 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use super::image::{ResolvedImage, newest, resolve};
-use crate::certificate::Untrusted;
+use crate::certificate::UntrustedReason;
 use crate::id::{Generation, Label, NodeId, Revision, ServiceName};
 use crate::secret::{SealedValue, SecretName};
 use crate::spec::image::{LocalImage, is_mutable_tag};
 use crate::spec::{Allowance, Project, Service, Settings, Source};
-use crate::state::{Deployed, RolloutFailure, State};
+use crate::state::{DeployedService, RolloutFailure, State};
 
 /// Creates or updates the services of one project.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -50,7 +50,7 @@ pub struct PutServices {
 
 impl PutServices {
     /// The command of `orca deploy --replace` for this project, without settings or image lookups.
-    pub fn replacing(project: Project) -> PutServices {
+    pub fn replacing_project(project: Project) -> PutServices {
         PutServices {
             project: project.name,
             services: project.services,
@@ -91,7 +91,7 @@ impl PutServices {
             let Some(chosen) = newest(&copies).cloned() else { continue };
 
             // A revision inherits the local image of the one before it, unless the name is resolved.
-            let was_local = state.services.values().map(Deployed::target_record).any(|record| {
+            let was_local = state.services.values().map(DeployedService::target_record).any(|record| {
                 record.local.is_some() && matches!(&record.spec.source, Source::Image(image) if *image == name)
             });
             let pulled = chosen.digests.first().filter(|_| was_local).cloned().map(ResolvedImage::Registry);
@@ -116,7 +116,7 @@ impl PutServices {
     pub fn mutable_image_names<'a>(&'a self, state: &'a State) -> BTreeSet<&'a str> {
         let images = self.services.iter().filter_map(|(label, spec)| {
             let deployed = state.services.get(&ServiceName::new(self.project.clone(), label.clone()))?;
-            pinned(deployed, spec).map(|(image, _)| image)
+            pinned_image(deployed, spec).map(|(image, _)| image)
         });
         images.collect()
     }
@@ -128,7 +128,7 @@ impl PutServices {
             let name = ServiceName::new(self.project.clone(), label.clone());
             let Some(deployed) = state.services.get(&name) else { continue };
             if let Some((node, _, _)) = self.find_changed_image(state, &name, deployed, spec)
-                && let Some((image, _)) = pinned(deployed, spec)
+                && let Some((image, _)) = pinned_image(deployed, spec)
             {
                 changed.insert((node, image.to_owned()));
             }
@@ -146,22 +146,22 @@ impl PutServices {
         &self,
         state: &State,
         name: &ServiceName,
-        deployed: &Deployed,
+        deployed: &DeployedService,
         spec: &Service,
     ) -> Option<(NodeId, String, &LocalImage)> {
-        let (image, digest) = pinned(deployed, spec)?;
+        let (image, digest) = pinned_image(deployed, spec)?;
         let placed: BTreeSet<NodeId> = state.placements_of(name).map(|(_, placement)| placement.node).collect();
         // A service without replicas may be placed on any node.
         let relevant = self.images.iter().filter(|(node, _)| placed.is_empty() || placed.contains(*node));
         let mut copies = relevant.filter_map(|(node, images)| Some((*node, images.get(image)?)));
-        let (node, local) = copies.find(|(_, local)| !local.is(digest))?;
+        let (node, local) = copies.find(|(_, local)| !local.has_digest(digest))?;
 
         Some((node, digest.to_owned(), local))
     }
 }
 
 /// The image name and the digest that it resolved to, if the deploy keeps the name and the name is a mutable tag.
-pub fn pinned<'a>(deployed: &'a Deployed, spec: &'a Service) -> Option<(&'a str, &'a str)> {
+pub fn pinned_image<'a>(deployed: &'a DeployedService, spec: &'a Service) -> Option<(&'a str, &'a str)> {
     let Source::Image(image) = &spec.source else { return None };
     let is_same = matches!(&deployed.spec().source, Source::Image(before) if before == image);
     let digest = deployed.revisions.get(&deployed.template())?.digest.as_deref()?;
@@ -188,7 +188,7 @@ pub struct PutOutcome {
     pub revoked_host_access: BTreeMap<ServiceName, BTreeSet<Allowance>>,
     /// Hosts of changed services that will not have a trusted certificate.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub untrusted: BTreeMap<String, Untrusted>,
+    pub untrusted: BTreeMap<String, UntrustedReason>,
     /// Services with too few eligible nodes, and the reason. Only present in a plan.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub unplaced: BTreeMap<ServiceName, RolloutFailure>,

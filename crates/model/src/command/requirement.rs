@@ -13,7 +13,7 @@ use crate::command::{Announcement, BootstrapConfig, Command, NewNode};
 use crate::limit::Limits;
 use crate::report::traffic::{Counters, ProxyCount, ResponseDefect, TrafficBaseline};
 use crate::secret::Role;
-use crate::state::attempt::{AttemptPurpose, AttemptResult, Cancelled};
+use crate::state::attempt::{AttemptPurpose, AttemptResult, CancelReason};
 use crate::state::{
     Availability, Baseline, JoinToken, NodeRole, Outcome, Receipt, RolloutFailure, RunOutcome, Token, Trial, Window,
 };
@@ -55,7 +55,7 @@ pub fn command(value: &Command) -> Requirement {
         Command::Rebalance { parent: _, targets: _ } => REBALANCE,
         Command::SetSettings(settings) => spec::settings(settings),
         Command::PutServices(put) => put_services(put),
-        Command::Adopt { parent: _, steps, announcements } => {
+        Command::ApplyPlan { parent: _, steps, announcements } => {
             Requirement::all(steps.iter().map(step).chain(announcements.iter().map(announcement)))
         }
         Command::CreateToken { id: _, token } => self::token(token),
@@ -103,7 +103,9 @@ fn step(value: &Step) -> Requirement {
         Step::StartMove { service: _, replica: _ } | Step::EndMove { service: _, replica: _, failure: _ } => REBALANCE,
         Step::AssignGpus { gpus: _ } => GPUS,
         Step::Autoscale { service: _, replicas: _, load: _ } => AUTOSCALE,
-        Step::Cut { replica: _, connections: _ } => Requirement::new(ClusterVersion::V2, "counting cut connections"),
+        Step::CutConnections { replica: _, connections: _ } => {
+            Requirement::new(ClusterVersion::V2, "counting cut connections")
+        }
         Step::Volume { volume: _, step: _ } => Requirement::new(ClusterVersion::V2, "volume records"),
         Step::SetTunnelKey { node: _, key: _ } => Requirement::new(ClusterVersion::V2, "tunnel keys"),
         Step::PlaceSettled { service: _, node: _ } => {
@@ -126,20 +128,20 @@ fn step(value: &Step) -> Requirement {
         | Step::Drain { replica: _ }
         | Step::Stop { replica: _, erase: _ }
         | Step::Forget { replica: _ }
-        | Step::Pin { service: _, revision: _, digest: _ }
+        | Step::PinImage { service: _, revision: _, digest: _ }
         | Step::Promote { service: _, reason: _ }
         | Step::Recover { service: _ }
-        | Step::Down { service: _ }
-        | Step::Up { service: _ }
+        | Step::MarkServiceDown { service: _ }
+        | Step::MarkServiceUp { service: _ }
         | Step::Erase { service: _, node: _ }
         | Step::Schedule { service: _, next: _ }
-        | Step::Reset { service: _, cron: _, next: _ }
+        | Step::ResetSchedule { service: _, cron: _, next: _ }
         | Step::Run { service: _, cron: _, due: _, replica: _, next: _ }
         | Step::Skip { service: _, cron: _, due: _, reason: _, next: _ }
         | Step::RunDue { service: _, cron: _, due: _, next: _ }
         | Step::PlaceAttempt { service: _, number: _, node: _ }
-        | Step::Clock { ahead: _, set: _ }
-        | Step::Route { route: _, service: _ }
+        | Step::RecordClock { ahead: _, set: _ }
+        | Step::AssignRoute { route: _, service: _ }
         | Step::Delete { service: _ }
         | Step::AnnouncePreview { project: _ }
         | Step::EndPreview { project: _ }
@@ -263,7 +265,7 @@ fn limits(value: &Limits) -> Requirement {
 
 fn certificate_update(value: &certificate::CertificateUpdate) -> Requirement {
     match value {
-        certificate::CertificateUpdate::Own(_)
+        certificate::CertificateUpdate::SetInternalCredentials(_)
         | certificate::CertificateUpdate::Account(_)
         | certificate::CertificateUpdate::StartOrder { host: _ }
         | certificate::CertificateUpdate::PublishChallenge { host: _, challenge: _ }
@@ -277,7 +279,7 @@ fn certificate_update(value: &certificate::CertificateUpdate) -> Requirement {
 
 fn webhook_update(value: &webhook::WebhookUpdate) -> Requirement {
     match value {
-        webhook::WebhookUpdate::Add { id: _, webhook } if webhook.target.is_previews() => PULL_REQUESTS,
+        webhook::WebhookUpdate::Add { id: _, webhook } if webhook.target.targets_previews() => PULL_REQUESTS,
         webhook::WebhookUpdate::AcceptPullRequest { id: _, event: _ }
         | webhook::WebhookUpdate::FinishPullRequest { id: _, number: _, since: _, handled: _ } => PULL_REQUESTS,
         webhook::WebhookUpdate::Add { id: _, webhook } => {
@@ -421,9 +423,9 @@ fn purpose(value: &AttemptPurpose) -> Requirement {
     }
 }
 
-fn cancelled(value: &Cancelled) -> Requirement {
+fn cancelled(value: &CancelReason) -> Requirement {
     match value {
-        Cancelled::TimedOut { after_secs: _ } | Cancelled::Aborted { reason: _ } => Requirement::NONE,
+        CancelReason::TimedOut { after_secs: _ } | CancelReason::Aborted { reason: _ } => Requirement::NONE,
     }
 }
 

@@ -10,7 +10,7 @@ use crate::gpu::GpuId;
 use crate::id::{Label, NodeId, ReplicaId, Revision, ServiceName};
 use crate::network::overlay::WireguardKey;
 use crate::route::RouteKey;
-use crate::state::attempt::{AttemptPurpose, AttemptResult, Cancelled};
+use crate::state::attempt::{AttemptPurpose, AttemptResult, CancelReason};
 use crate::state::verification::Verification;
 use crate::state::{Baseline, Receipt, RolloutFailure, RunOutcome, Trial, Window};
 use crate::time::Timestamp;
@@ -58,7 +58,8 @@ pub enum Step {
         erase: bool,
     },
     /// The replica is stopped while these TCP connections to it are open.
-    Cut {
+    #[serde(rename = "cut")]
+    CutConnections {
         replica: ReplicaId,
         connections: u32,
     },
@@ -84,7 +85,8 @@ pub enum Step {
         baseline: Baseline,
     },
     /// Records the image that the first replica resolved for this revision.
-    Pin {
+    #[serde(rename = "pin")]
+    PinImage {
         service: ServiceName,
         revision: Revision,
         digest: String,
@@ -133,11 +135,13 @@ pub enum Step {
         service: ServiceName,
     },
     /// None of the service's replicas has been ready for some time.
-    Down {
+    #[serde(rename = "down")]
+    MarkServiceDown {
         service: ServiceName,
     },
     /// A replica is ready again.
-    Up {
+    #[serde(rename = "up")]
+    MarkServiceUp {
         service: ServiceName,
     },
     /// Erases the service's volumes on a node that has no replica whose removal would erase them.
@@ -155,7 +159,8 @@ pub enum Step {
         next: BTreeMap<String, Option<Timestamp>>,
     },
     /// The wall clock was set back. `next` is the first unhandled due time.
-    Reset {
+    #[serde(rename = "reset")]
+    ResetSchedule {
         service: ServiceName,
         cron: String,
         next: Timestamp,
@@ -207,7 +212,7 @@ pub enum Step {
     CancelAttempt {
         service: ServiceName,
         number: u64,
-        cancelled: Cancelled,
+        cancelled: CancelReason,
     },
     /// The attempt's container has stopped or will never run.
     EndAttempt {
@@ -217,12 +222,14 @@ pub enum Step {
     },
     /// Records the wall clock's offset from entry timestamps in milliseconds and, if known, its values before and after
     /// it was set.
-    Clock {
+    #[serde(rename = "clock")]
+    RecordClock {
         ahead: i64,
         set: Option<(Timestamp, Timestamp)>,
     },
     /// Assigns a route to a service, or releases it.
-    Route {
+    #[serde(rename = "route")]
+    AssignRoute {
         route: RouteKey,
         service: Option<ServiceName>,
     },
@@ -278,9 +285,9 @@ impl Step {
             Step::StartRollout { .. }
             | Step::AssignGpus { .. }
             | Step::Autoscale { .. }
-            | Step::Cut { .. }
+            | Step::CutConnections { .. }
             | Step::EndMove { .. }
-            | Step::Pin { .. }
+            | Step::PinImage { .. }
             | Step::StartVerification { .. }
             | Step::PassVerification { .. }
             | Step::StartTrial { .. }
@@ -289,13 +296,13 @@ impl Step {
             | Step::Settle { .. }
             | Step::Complete { .. }
             | Step::Recover { .. }
-            | Step::Down { .. }
-            | Step::Up { .. }
+            | Step::MarkServiceDown { .. }
+            | Step::MarkServiceUp { .. }
             | Step::Erase { .. }
             | Step::Volume { .. }
             | Step::Schedule { .. }
-            | Step::Reset { .. }
-            | Step::Clock { .. }
+            | Step::ResetSchedule { .. }
+            | Step::RecordClock { .. }
             | Step::AddAttempt { .. }
             | Step::RunDue { .. }
             | Step::PlaceAttempt { .. }
@@ -304,7 +311,7 @@ impl Step {
             | Step::Run { .. }
             | Step::FinishRun { .. }
             | Step::Skip { .. }
-            | Step::Route { .. }
+            | Step::AssignRoute { .. }
             | Step::Delete { .. }
             | Step::AnnouncePreview { .. }
             | Step::EndPreview { .. }

@@ -16,7 +16,7 @@ use crate::id::{DesiredStateVersion, Generation, NodeId, ReplicaId, ServiceName}
 use crate::network::overlay::Overlay;
 use crate::network::xdp::XdpMode;
 use crate::route::{Certificates, Exposed, Ingress, RouteKey, Tables, Upstream};
-use crate::secret::{Sealed, SecretName};
+use crate::secret::{NodeSealedValue, SecretName};
 use crate::spec::ExposedPort;
 use crate::volume::scan::DesiredVolumes;
 
@@ -35,9 +35,9 @@ pub struct DesiredStateDelta {
     #[serde(default, skip_serializing_if = "MapDelta::is_empty")]
     pub services: MapDelta<ServiceName, Arc<Upstream>>,
     #[serde(default, skip_serializing_if = "MapDelta::is_empty")]
-    pub secrets: MapDelta<SecretName, Sealed>,
+    pub secrets: MapDelta<SecretName, NodeSealedValue>,
     #[serde(default, skip_serializing_if = "MapDelta::is_empty")]
-    pub keys: MapDelta<KeyName, Sealed>,
+    pub keys: MapDelta<KeyName, NodeSealedValue>,
     /// All certificates, if any has changed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub certificates: Option<Certificates>,

@@ -31,7 +31,7 @@ impl Container {
             let record = match &volume.source {
                 VolumeSource::Named(name) => state.current_volume(&VolumeName::of(service, name)),
                 VolumeSource::Host(host) if target.exclusive_host_paths().any(|path| path == host) => {
-                    state.current_volume(&VolumeName::of_host(service, host))
+                    state.current_volume(&VolumeName::of_host_path(service, host))
                 }
                 VolumeSource::Host(_) => None,
             };
@@ -52,7 +52,7 @@ impl Container {
         // Data from before the declaration is retained like that of any replaced replica.
         let ephemeral = self.options.ephemeral_paths.intersection(&target.container.ephemeral_paths);
         let without_record =
-            ephemeral.filter(|path| state.current_volume(&VolumeName::of_image(service, path)).is_none());
+            ephemeral.filter(|path| state.current_volume(&VolumeName::of_image_path(service, path)).is_none());
         self.options.ephemeral_paths = without_record.cloned().collect();
     }
 }

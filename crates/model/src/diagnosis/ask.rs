@@ -73,7 +73,8 @@ pub enum Kind {
     /// A line that a replica wrote.
     Log,
     /// Current observations: probes, counters and wait reasons.
-    Seen,
+    #[serde(rename = "seen")]
+    Observation,
     /// A node's own report.
     Node,
 }
@@ -139,7 +140,7 @@ impl Evidence {
     }
 
     /// A current observation of a service.
-    pub fn seen(service: &ServiceName, text: impl Into<String>) -> Evidence {
-        Evidence::of(Kind::Seen, None, Some(service), text)
+    pub fn observation(service: &ServiceName, text: impl Into<String>) -> Evidence {
+        Evidence::of(Kind::Observation, None, Some(service), text)
     }
 }

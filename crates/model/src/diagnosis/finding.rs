@@ -20,23 +20,23 @@ pub struct Finding {
 
 impl Finding {
     /// The check passed.
-    pub fn good(subject: impl Into<String>, message: impl Into<String>) -> Finding {
+    pub fn passed(subject: impl Into<String>, message: impl Into<String>) -> Finding {
         let details = BTreeMap::new();
         Finding { subject: subject.into(), ok: true, unknown: false, message: message.into(), fix: None, details }
     }
 
     /// The check could not run, for the reason in `message`.
     pub fn unknown(subject: impl Into<String>, message: impl Into<String>) -> Finding {
-        Finding { unknown: true, ..Finding::good(subject, message) }
+        Finding { unknown: true, ..Finding::passed(subject, message) }
     }
 
     /// The check passed, and `fix` is an optional improvement.
     pub fn note(subject: impl Into<String>, message: impl Into<String>, fix: impl Into<String>) -> Finding {
-        Finding { fix: Some(fix.into()), ..Finding::good(subject, message) }
+        Finding { fix: Some(fix.into()), ..Finding::passed(subject, message) }
     }
 
     /// The check failed.
-    pub fn bad(subject: impl Into<String>, message: impl Into<String>, fix: impl Into<String>) -> Finding {
-        Finding { ok: false, fix: Some(fix.into()), ..Finding::good(subject, message) }
+    pub fn failed(subject: impl Into<String>, message: impl Into<String>, fix: impl Into<String>) -> Finding {
+        Finding { ok: false, fix: Some(fix.into()), ..Finding::passed(subject, message) }
     }
 }

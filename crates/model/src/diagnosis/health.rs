@@ -48,7 +48,7 @@ pub struct HealthFinding {
 
 impl Health {
     /// The names of the checks with this outcome, separated by commas.
-    pub fn checks_with(&self, outcome: CheckOutcome) -> String {
+    pub fn check_names_with_outcome(&self, outcome: CheckOutcome) -> String {
         let checks = self.checks.iter().filter(|check| check.outcome == outcome);
         checks.map(|check| check.name.as_str()).collect::<Vec<_>>().join(", ")
     }

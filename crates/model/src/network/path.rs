@@ -114,11 +114,9 @@ fn unescape(path: &[u8], decode_separators: bool) -> Result<Cow<'_, [u8]>, PathP
 
 /// Decodes the escape at the start of `bytes`.
 fn decode_escape(bytes: &[u8]) -> Option<u8> {
-    u8::try_from(hex_digit(bytes, 1)? << 4 | hex_digit(bytes, 2)?).ok()
-}
-
-fn hex_digit(bytes: &[u8], index: usize) -> Option<u32> {
-    char::from(*bytes.get(index)?).to_digit(16)
+    let mut decoded = [0];
+    hex::decode_to_slice(bytes.get(1..3)?, &mut decoded).ok()?;
+    Some(decoded[0])
 }
 
 /// Whether the byte never needs an escape (RFC 3986, section 2.3).

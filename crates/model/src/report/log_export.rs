@@ -14,7 +14,8 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::human::grouped;
+use crate::backoff::Backoff;
+use crate::human::format_thousands;
 use crate::id::{ReplicaId, ServiceName};
 use crate::time::Timestamp;
 
@@ -24,8 +25,8 @@ pub const BATCH_BYTES: usize = 256 << 10;
 pub const LINE_BYTES: usize = size_of::<Entry>();
 /// How long the first line of a batch waits for others.
 pub const LINGER: Duration = Duration::from_millis(500);
-/// The maximum delay between retries.
-const RETRY_DELAY_MAX: Duration = Duration::from_secs(30);
+/// The delays between retries.
+const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(30));
 /// The cap on a retry delay that a collector requests.
 const RETRY_AFTER_MAX: Duration = Duration::from_secs(300);
 
@@ -117,9 +118,9 @@ impl Loss {
 impl fmt::Display for Loss {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Loss { lines, is_count_incomplete, from, until } = *self;
-        let count = grouped(lines);
+        let count = format_thousands(lines);
         let noun_and_verb = if lines == 1 { "line was" } else { "lines were" };
-        let time = format!("between {} and {}", from.to_second(), until.to_second());
+        let time = format!("between {} and {}", from.format_utc_second(), until.format_utc_second());
 
         match (lines, is_count_incomplete) {
             (0, true) => write!(f, "an unknown number of lines were lost {time}"),
@@ -145,13 +146,12 @@ pub enum ExportResult {
     /// The collector rejected the batch permanently.
     Refused,
     /// The collector did not respond or requested a retry, optionally with a delay.
-    Later { after: Option<Duration> },
+    RetryLater { after: Option<Duration> },
 }
 
 /// The delay after `failures` consecutive failures. `after` is the delay that the receiver requested.
 pub fn retry_delay(failures: u32, after: Option<Duration>) -> Duration {
-    let backoff = Duration::from_secs(1 << failures.saturating_sub(1).min(5)).min(RETRY_DELAY_MAX);
-    after.map_or(backoff, |after| after.min(RETRY_AFTER_MAX))
+    after.map_or(RETRY_BACKOFF.delay_after(failures), |after| after.min(RETRY_AFTER_MAX))
 }
 
 /// The number of lines in each state. `put` counts all lines, and is the sum of the other fields.
@@ -344,7 +344,7 @@ impl Outbox {
                 self.record_loss(&batch, batch.count());
                 None
             }
-            ExportResult::Later { after } => after,
+            ExportResult::RetryLater { after } => after,
         };
 
         self.failures = self.failures.saturating_add(1);
@@ -417,7 +417,7 @@ mod tests {
             4 => (0..3u64).prop_map(|rejected| ExportResult::Accepted { rejected }),
             1 => Just(ExportResult::Refused),
             3 => prop::option::of(0..400u64)
-                .prop_map(|after| ExportResult::Later { after: after.map(Duration::from_secs) }),
+                .prop_map(|after| ExportResult::RetryLater { after: after.map(Duration::from_secs) }),
         ];
         prop_oneof![
             12 => (0..4u64, 0..90_000usize, 0..3u64)
@@ -527,7 +527,7 @@ mod tests {
         let mut delays = Vec::new();
         for after in [None, None, None, None, None, None, None, Some(7), Some(9_999)] {
             assert!(outbox.poll(now).is_some());
-            outbox.handle_result(ExportResult::Later { after: after.map(Duration::from_secs) }, now);
+            outbox.handle_result(ExportResult::RetryLater { after: after.map(Duration::from_secs) }, now);
             let next = outbox.poll_timeout().unwrap();
             delays.push(next.since(now).as_secs());
             now = next;

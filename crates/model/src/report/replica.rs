@@ -31,7 +31,7 @@ use crate::volume::scan::VolumeReport;
 
 /// A complete report of a node. The leader keeps only the newest one.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
-pub struct Observed {
+pub struct NodeReport {
     pub at: Timestamp,
     /// Consecutive reports share the entries that did not change.
     pub replicas: BTreeMap<ReplicaId, Arc<ReplicaReport>>,
@@ -46,9 +46,9 @@ pub struct Observed {
     pub volumes: VolumeReport,
 }
 
-impl Observed {
+impl NodeReport {
     /// Shares the unchanged entries with the previous report, so that they are stored once and compared by pointer.
-    pub fn share(&mut self, before: &Observed) {
+    pub fn share_unchanged_with(&mut self, before: &NodeReport) {
         share(&mut self.replicas, &before.replicas);
         share(&mut self.traffic.services, &before.traffic.services);
     }
@@ -56,7 +56,7 @@ impl Observed {
     /// The report as it would be on a clock that is `millis` behind. Only `at` and the proxy's start time, which
     /// identifies the proxy, are unchanged, because they are never compared with other times.
     #[must_use]
-    pub fn shifted_back(mut self, millis: i64) -> Observed {
+    pub fn shifted_back(mut self, millis: i64) -> NodeReport {
         for report in self.replicas.values_mut() {
             let report = Arc::make_mut(report);
             shift_back(&mut report.since, millis);
@@ -79,8 +79,8 @@ impl Observed {
     }
 
     /// Whether this report may lead to another decision than the previous one. Continuous measurements are ignored.
-    pub fn differs_for_planning(&self, before: &Observed) -> bool {
-        let Observed { at: _, symptoms: _, replicas, acknowledged, traffic, facts, volumes } = self;
+    pub fn differs_for_planning(&self, before: &NodeReport) -> bool {
+        let NodeReport { at: _, symptoms: _, replicas, acknowledged, traffic, facts, volumes } = self;
         *acknowledged != before.acknowledged
             || (traffic.started, traffic.gaps) != (before.traffic.started, before.traffic.gaps)
             || facts.differs_for_planning(&before.facts)
@@ -154,7 +154,7 @@ impl ReplicaReport {
     }
 
     /// The number of consecutive probes that have timed out while the replica stayed ready.
-    pub fn slow_probes(&self) -> u32 {
+    pub fn consecutive_probe_timeouts(&self) -> u32 {
         if self.phase != Phase::Ready || self.is_probe_unconfirmed {
             return 0;
         }
@@ -321,10 +321,10 @@ pub struct ReplicaReport {
     pub current_error: Option<ReplicaError>,
     pub usage: ReplicaUsage,
     /// The size and duration of the finished pull, for display: `12.4 MB in 1.1 s`.
-    pub pulled: Option<Pulled>,
+    pub pulled: Option<PullSummary>,
     /// The progress of a running pull.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub pulling: Option<Pulling>,
+    pub pulling: Option<PullProgress>,
     /// Why the requested pull could not query the registry, so that the node's cached image was used.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[serde(rename = "unasked")]
@@ -421,7 +421,8 @@ pub struct Exit {
 pub enum ExitReason {
     /// The process exited, or was killed by a signal.
     #[default]
-    Own,
+    #[serde(rename = "own")]
+    ProcessExited,
     /// Orca restarted it, because its liveness probe had failed or its start had timed out.
     NotAlive {
         check: String,
@@ -447,7 +448,8 @@ pub struct ReplicaUsage {
 /// The size and duration of a finished image pull.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
-pub struct Pulled {
+#[cfg_attr(feature = "openapi", schemars(rename = "Pulled"))]
+pub struct PullSummary {
     pub bytes: u64,
     pub millis: u64,
 }
@@ -455,13 +457,14 @@ pub struct Pulled {
 /// The progress of an image pull.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
-pub struct Pulling {
+#[cfg_attr(feature = "openapi", schemars(rename = "Pulling"))]
+pub struct PullProgress {
     pub bytes: u64,
     /// The total size in bytes; null until the size of every layer is known.
     pub total: Option<u64>,
 }
 
-impl fmt::Display for Pulling {
+impl fmt::Display for PullProgress {
     /// Writes `pulling 12.4 of 80.1 MB`, or `unpacking 80.1 MB` when the download is complete.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (unit, name, digits) = match self.total.unwrap_or(self.bytes) {
@@ -572,7 +575,8 @@ pub enum Cause {
     /// The process exited; [`ReplicaReport::last_exit`] has the details.
     Exited,
     /// Something other than Orca removed its container; it is created again.
-    Vanished,
+    #[serde(rename = "vanished")]
+    RemovedExternally,
     /// The container of a one-off replica was created and no longer exists. It is not created again.
     Lost,
     /// The container is running, but is unreachable because it was disconnected from its network.
@@ -649,7 +653,7 @@ impl Cause {
             | Cause::Unreadable { .. }
             | Cause::ModuleMissing { .. }
             | Cause::Exited
-            | Cause::Vanished
+            | Cause::RemovedExternally
             | Cause::Disconnected { .. }
             | Cause::ProbeFailing { .. }
             | Cause::NotAlive { .. } => false,
@@ -657,7 +661,7 @@ impl Cause {
     }
 
     /// Whether the error prevents the replica from starting at all.
-    pub fn precedes_start(&self) -> bool {
+    pub fn prevents_start(&self) -> bool {
         match self {
             Cause::NoEngine { .. }
             | Cause::ImageMissing { .. }
@@ -677,7 +681,7 @@ impl Cause {
             | Cause::ModuleInvalid { .. }
             | Cause::ModuleMissing { .. } => true,
             Cause::Exited
-            | Cause::Vanished
+            | Cause::RemovedExternally
             | Cause::Lost
             | Cause::Disconnected { .. }
             | Cause::ProbeFailing { .. }
@@ -698,8 +702,8 @@ mod tests {
 
     #[test]
     fn a_new_key_needs_a_decision_and_a_new_path_does_not() {
-        let before = Observed::default();
-        let mut after = Observed::default();
+        let before = NodeReport::default();
+        let mut after = NodeReport::default();
 
         after.facts.network.peers.insert(NodeId(2), PeerPath { kind: PeerPathKind::Mesh, reason: None });
         assert!(!after.differs_for_planning(&before));
@@ -709,7 +713,7 @@ mod tests {
     }
 
     fn progress(bytes: u64, total: Option<u64>) -> String {
-        Pulling { bytes, total }.to_string()
+        PullProgress { bytes, total }.to_string()
     }
 
     #[test]

@@ -33,7 +33,7 @@ pub struct Symptoms {
     /// Running containers. A replica that is absent was not measured.
     pub replicas: BTreeMap<ReplicaId, ReplicaSymptoms>,
     pub certificate: Option<NodeCertificate>,
-    /// The node's wall clock minus its steady clock, which [`Observed::at`](crate::report::replica::Observed::at) uses.
+    /// The node's wall clock minus its monotonic clock, which [`NodeReport::at`](crate::report::replica::NodeReport::at) uses.
     pub wall_ahead_ms: i64,
     /// Observations that exceeded a size limit and are in no other count.
     pub omitted: Count,

@@ -15,7 +15,7 @@ use crate::time::Timestamp;
 /// The condition that blocks a service from reaching its desired state.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Waiting {
+pub enum WaitReason {
     /// A new replica has not become ready. The error is the latest one that its node reported.
     ForReady {
         replica: ReplicaId,
@@ -164,20 +164,20 @@ impl std::fmt::Display for NodeRejection {
         match self {
             NodeRejection::Pinned { to } => write!(f, "the service is pinned to node `{to}`"),
             NodeRejection::VolumeElsewhere { on } => write!(f, "the service's volumes are on node `{on}`"),
-            NodeRejection::Label { key, required: desired_replicas, has: Some(has) } => {
-                write!(f, "label {key} is `{has}`, not `{desired_replicas}`")
+            NodeRejection::Label { key, required, has: Some(has) } => {
+                write!(f, "label {key} is `{has}`, not `{required}`")
             }
-            NodeRejection::Label { key, required: desired_replicas, has: None } => {
-                write!(f, "it lacks the label {key} = `{desired_replicas}`")
+            NodeRejection::Label { key, required, has: None } => {
+                write!(f, "it lacks the label {key} = `{required}`")
             }
-            NodeRejection::Memory { required: desired_replicas, free, total } => {
-                write!(f, "memory: {desired_replicas} needed, {free} of {total} unreserved")
+            NodeRejection::Memory { required, free, total } => {
+                write!(f, "memory: {required} needed, {free} of {total} unreserved")
             }
-            NodeRejection::Cpu { required: desired_replicas, free, total } => {
-                write!(f, "cpu: {desired_replicas} needed, {free} of {total} unreserved")
+            NodeRejection::Cpu { required, free, total } => {
+                write!(f, "cpu: {required} needed, {free} of {total} unreserved")
             }
-            NodeRejection::Architecture { required: desired_replicas, has } => {
-                write!(f, "it is {has}, and the image is for {desired_replicas}")
+            NodeRejection::Architecture { required, has } => {
+                write!(f, "it is {has}, and the image is for {required}")
             }
             NodeRejection::Gpu(shortage) => write!(f, "{shortage}"),
             NodeRejection::Unreachable => f.write_str("it is unreachable"),

@@ -5,7 +5,7 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-use super::Opaque;
+use super::OpaqueBytes;
 use crate::event::Actor;
 
 /// The length of a [`TokenId`]. Its 40 bits make a collision among the few tokens of a cluster negligible.
@@ -200,7 +200,7 @@ impl fmt::Display for Actor {
 /// is 256 random bits.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
-pub struct TokenHash(pub Opaque);
+pub struct TokenHash(pub OpaqueBytes);
 
 #[cfg(test)]
 mod tests {

@@ -120,7 +120,7 @@ impl Volume {
 
 impl Service {
     /// The command that runs in a replica before a backup.
-    pub fn before_backup(&self) -> Option<&[String]> {
+    pub fn pre_backup_command(&self) -> Option<&[String]> {
         self.backup.as_ref().map(|backup| backup.before.as_slice()).filter(|command| !command.is_empty())
     }
 }

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use super::repo::{Branch, Repo};
 
 /// The placeholder image name of a service with a build, from parsing until the deploy has determined the real name.
-pub const UNBUILT: &str = "unbuilt.orca.invalid/image";
+pub const PLACEHOLDER_IMAGE: &str = "unbuilt.orca.invalid/image";
 
 /// The source and the options of an image build.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -173,9 +173,9 @@ pub fn change(old: &Service, new: &Service) -> Change {
         // Setting the timeout explicitly to its default affects only gRPC calls.
         if old.response_timeout() == new.response_timeout()
             && old.response_timeout != new.response_timeout
-            && old.follows_deadlines() != new.follows_deadlines()
+            && old.honors_grpc_deadlines() != new.honors_grpc_deadlines()
         {
-            let limit = if new.follows_deadlines() { "their deadline" } else { "response_timeout" };
+            let limit = if new.honors_grpc_deadlines() { "their deadline" } else { "response_timeout" };
             change.note(Effect::Reroute, format!("gRPC calls are limited by {limit}"));
         }
         let [old, new] = [old, new].map(Service::response_timeout);

@@ -172,7 +172,7 @@ impl KeyPath {
 
     /// This path with `inner` appended.
     #[must_use]
-    pub fn within(&self, inner: &KeyPath) -> KeyPath {
+    pub fn join(&self, inner: &KeyPath) -> KeyPath {
         KeyPath(self.0.iter().chain(&inner.0).cloned().collect())
     }
 
@@ -350,7 +350,7 @@ pub fn service(service: &Service) -> Vec<ValidationError> {
     }
 
     validator.check_arguments("command", command, *secrets_as);
-    if let Some(too_long) = size::too_long(service, |_| 0) {
+    if let Some(too_long) = size::find_too_long(service, |_| 0) {
         validator.add_at(too_long.key_path(), too_long.to_string()).with_hint(TooLong::HINT);
     }
 

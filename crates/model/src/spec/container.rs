@@ -115,7 +115,7 @@ impl File {
     }
 
     pub fn template(&self) -> Template {
-        Template::of_stored_argument(&self.content)
+        Template::parse_stored_argument(&self.content)
     }
 }
 

@@ -39,7 +39,7 @@ struct Cron {
 }
 
 #[derive(Debug, thiserror::Error)]
-enum CronError {
+pub enum CronError {
     #[error("a schedule must have five fields (minute, hour, day, month, weekday) or be a name such as `@daily`")]
     FieldCount,
     #[error("`{expression}` is not a schedule: {cause}")]
@@ -156,12 +156,12 @@ pub fn last_before(text: &str, at: Timestamp) -> Option<Timestamp> {
 pub fn local_time(text: &str, at: Timestamp) -> String {
     let zone = split_zone(text).0.and_then(|name| time_zone(name).ok()).unwrap_or(TimeZone::UTC);
     let zoned = i64::try_from(at.0 / 1000).ok().and_then(instant).map(|at| at.to_zoned(zone));
-    zoned.map_or_else(|| at.to_minute(), |zoned| zoned.strftime("%a %Y-%m-%d %H:%M %Z").to_string())
+    zoned.map_or_else(|| at.format_utc_minute(), |zoned| zoned.strftime("%a %Y-%m-%d %H:%M %Z").to_string())
 }
 
 /// The canonical spelling of an IANA time zone name.
-pub fn zone_name(name: &str) -> Result<&'static str, String> {
-    zone_rules(name).map(|(canonical_name, _)| canonical_name).map_err(|error| error.to_string())
+pub fn zone_name(name: &str) -> Result<&'static str, CronError> {
+    zone_rules(name).map(|(canonical_name, _)| canonical_name)
 }
 
 /// The stored form of a schedule in a time zone.

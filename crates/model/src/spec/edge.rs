@@ -115,7 +115,8 @@ pub enum Tls {
     /// Plain HTTP only: no certificate is ordered, and no request is redirected to HTTPS.
     Off,
     /// A user-provided chain and its key, both PEM.
-    Own { certificate: Template, key: Template },
+    #[serde(rename = "own")]
+    Custom { certificate: Template, key: Template },
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -224,7 +225,7 @@ impl Edge {
     /// The secrets that it refers to.
     pub fn secrets(&self) -> impl Iterator<Item = &str> {
         let tls_templates = match &self.tls {
-            Tls::Own { certificate, key } => vec![certificate, key],
+            Tls::Custom { certificate, key } => vec![certificate, key],
             Tls::Auto | Tls::Off => Vec::new(),
         };
         tls_templates.into_iter().chain(&self.basic_auth).flat_map(Template::secrets)

@@ -17,7 +17,7 @@ pub struct HostAccess {
 
 /// One kind of host access that a service requests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum HostDemand<'a> {
+pub enum HostAccessRequest<'a> {
     Privileged,
     Network,
     Path(&'a str),
@@ -36,7 +36,7 @@ pub enum HostDemand<'a> {
 pub enum Allowance {
     // The variants are ordered by their text form, which is the stored order.
     /// This path of the host and all below it.
-    Below(String),
+    PathTree(String),
     /// `cap:NET_ADMIN`.
     Capability(String),
     /// `device:/dev/dri`: this device, or those in this directory.
@@ -55,25 +55,25 @@ pub(super) const SYSCTL_PREFIX: &str = "sysctl:";
 
 impl Service {
     /// The host access that this service requests. Empty for nearly all services.
-    pub fn host_demands(&self) -> Vec<HostDemand<'_>> {
+    pub fn requested_host_access(&self) -> Vec<HostAccessRequest<'_>> {
         let mut demands = Vec::new();
         if self.host.privileged {
-            demands.push(HostDemand::Privileged);
+            demands.push(HostAccessRequest::Privileged);
         }
         if self.host.network {
-            demands.push(HostDemand::Network);
+            demands.push(HostAccessRequest::Network);
         }
 
         for volume in &self.volumes {
             if let VolumeSource::Host(path) = &volume.source {
-                demands.push(HostDemand::Path(path));
+                demands.push(HostAccessRequest::Path(path));
             }
         }
 
-        demands.extend(self.container.special_capabilities().map(HostDemand::Capability));
-        demands.extend(self.container.devices.iter().map(|device| HostDemand::Device(Device::of(device).host)));
-        demands.extend(self.container.docker_socket.iter().map(|_| HostDemand::DockerSocket));
-        demands.extend(self.container.sysctls.keys().map(|name| HostDemand::Sysctl(name)));
+        demands.extend(self.container.special_capabilities().map(HostAccessRequest::Capability));
+        demands.extend(self.container.devices.iter().map(|device| HostAccessRequest::Device(Device::of(device).host)));
+        demands.extend(self.container.docker_socket.iter().map(|_| HostAccessRequest::DockerSocket));
+        demands.extend(self.container.sysctls.keys().map(|name| HostAccessRequest::Sysctl(name)));
         demands
     }
 }
@@ -114,7 +114,7 @@ const READ_ONLY_PATHS: [&str; 11] = [
 
 /// The reason why a host path can never be mounted, regardless of the cluster's policy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum Unmountable {
+pub enum UnmountableReason {
     #[error("it is the host's root directory")]
     RootDirectory,
     #[error("it would expose {0} to the container")]
@@ -125,77 +125,85 @@ pub enum Unmountable {
 
 /// The mount rule shared by plans and nodes. Only nodes know about symlinks, their engine's socket path, and other
 /// locations of Orca's state.
-pub fn mountable(path: &str, read_only: bool) -> Result<(), Unmountable> {
+pub fn check_mountable(path: &str, read_only: bool) -> Result<(), UnmountableReason> {
     if path == "/" {
-        return Err(Unmountable::RootDirectory);
+        return Err(UnmountableReason::RootDirectory);
     }
     if READ_ONLY_PATHS.iter().any(|readable| is_within(path, readable)) {
-        return if read_only { Ok(()) } else { Err(Unmountable::Writable) };
+        return if read_only { Ok(()) } else { Err(UnmountableReason::Writable) };
     }
     match PROTECTED_PATHS.iter().find(|protected| is_within(path, protected) || is_within(protected, path)) {
-        Some(protected) => Err(Unmountable::Exposes(protected)),
+        Some(protected) => Err(UnmountableReason::Exposes(protected)),
         None => Ok(()),
     }
 }
 
 /// Checks that allowing a path would have an effect. It has none if neither the path nor anything below it can be
 /// mounted.
-pub fn allowable(path: &str) -> Result<(), Unmountable> {
-    match mountable(path, true) {
+pub fn check_allowable(path: &str) -> Result<(), UnmountableReason> {
+    match check_mountable(path, true) {
         // Some paths below it may be mountable.
-        Err(Unmountable::Exposes(protected)) if is_within(path, protected) => {
+        Err(UnmountableReason::Exposes(protected)) if is_within(path, protected) => {
             let has_readable = READ_ONLY_PATHS.iter().any(|readable| is_within(readable, path));
-            if has_readable { Ok(()) } else { Err(Unmountable::Exposes(protected)) }
+            if has_readable { Ok(()) } else { Err(UnmountableReason::Exposes(protected)) }
         }
-        Err(Unmountable::Exposes(_)) | Ok(()) => Ok(()),
-        Err(unmountable @ (Unmountable::RootDirectory | Unmountable::Writable)) => Err(unmountable),
+        Err(UnmountableReason::Exposes(_)) | Ok(()) => Ok(()),
+        Err(unmountable @ (UnmountableReason::RootDirectory | UnmountableReason::Writable)) => Err(unmountable),
     }
 }
 
-impl Unmountable {
+impl UnmountableReason {
     /// The hint that accompanies the error message.
     pub fn advice(self) -> String {
         match self {
-            Unmountable::RootDirectory => {
+            UnmountableReason::RootDirectory => {
                 "specify only the directory that the service needs, such as \"/srv/media\"".to_owned()
             }
-            Unmountable::Writable => "add `read_only = true`".to_owned(),
-            Unmountable::Exposes("/etc") => {
+            UnmountableReason::Writable => "add `read_only = true`".to_owned(),
+            UnmountableReason::Exposes("/etc") => {
                 "copy the required files into a separate directory, such as \"/srv/NAME\"; from \
                      /etc, only files without secrets can be mounted, read-only: /etc/ssl/certs, \
                      /etc/localtime, /etc/hosts and similar"
                     .to_owned()
             }
-            Unmountable::Exposes("/var/run/docker.sock" | "/run/docker.sock") => {
+            UnmountableReason::Exposes("/var/run/docker.sock" | "/run/docker.sock") => {
                 "mount a separate directory, such as \"/srv/NAME\"; for the socket itself, set `docker_socket`"
                     .to_owned()
             }
-            Unmountable::Exposes(_) => "put the required files into a separate directory, such as \"/srv/NAME\", and \
+            UnmountableReason::Exposes(_) => {
+                "put the required files into a separate directory, such as \"/srv/NAME\", and \
                      mount that directory"
-                .to_owned(),
+                    .to_owned()
+            }
         }
     }
 }
 
 impl Allowance {
-    pub(super) fn allows(&self, demand: HostDemand<'_>) -> bool {
+    pub(super) fn allows(&self, demand: HostAccessRequest<'_>) -> bool {
         match (self, demand) {
             // Compares whole components of canonical paths, so that `/data` allows neither `/database` nor
             // `/data/../etc`.
-            (Allowance::Below(directory), HostDemand::Path(path)) => {
+            (Allowance::PathTree(directory), HostAccessRequest::Path(path)) => {
                 file_path(directory).is_ok() && file_path(path).is_ok() && is_within(path, directory)
             }
-            (Allowance::Capability(allowed), HostDemand::Capability(requested)) => {
+            (Allowance::Capability(allowed), HostAccessRequest::Capability(requested)) => {
                 allowed.strip_prefix(CAPABILITY_PREFIX) == Some(requested)
             }
-            (Allowance::Device(allowed), HostDemand::Device(path)) => allowed
+            (Allowance::Device(allowed), HostAccessRequest::Device(path)) => allowed
                 .strip_prefix(DEVICE_PREFIX)
                 .is_some_and(|allowed| is_device_path(allowed) && is_device_path(path) && is_within(path, allowed)),
-            (Allowance::Sysctl(allowed), HostDemand::Sysctl(name)) => allowed.strip_prefix(SYSCTL_PREFIX) == Some(name),
-            (Allowance::Network, demand) => demand == HostDemand::Network,
-            (Allowance::DockerSocket, demand) => demand == HostDemand::DockerSocket,
-            (Allowance::Privileged, demand) => matches!(demand, HostDemand::Privileged | HostDemand::Capability(_)),
-            (Allowance::Below(_) | Allowance::Capability(_) | Allowance::Device(_) | Allowance::Sysctl(_), _) => false,
+            (Allowance::Sysctl(allowed), HostAccessRequest::Sysctl(name)) => {
+                allowed.strip_prefix(SYSCTL_PREFIX) == Some(name)
+            }
+            (Allowance::Network, demand) => demand == HostAccessRequest::Network,
+            (Allowance::DockerSocket, demand) => demand == HostAccessRequest::DockerSocket,
+            (Allowance::Privileged, demand) => {
+                matches!(demand, HostAccessRequest::Privileged | HostAccessRequest::Capability(_))
+            }
+            (Allowance::PathTree(_) | Allowance::Capability(_) | Allowance::Device(_) | Allowance::Sysctl(_), _) => {
+                false
+            }
         }
     }
 
@@ -209,7 +217,7 @@ impl Allowance {
             Allowance::Sysctl(text) => {
                 format!("the kernel parameter {}", text.strip_prefix(SYSCTL_PREFIX).unwrap_or(text))
             }
-            Allowance::Below(path) => format!("the host's {path}"),
+            Allowance::PathTree(path) => format!("the host's {path}"),
             Allowance::Capability(text) => {
                 format!("the capability {}", text.strip_prefix(CAPABILITY_PREFIX).unwrap_or(text))
             }
@@ -218,7 +226,7 @@ impl Allowance {
 
     pub fn as_str(&self) -> &str {
         match self {
-            Allowance::Below(text)
+            Allowance::PathTree(text)
             | Allowance::Capability(text)
             | Allowance::Device(text)
             | Allowance::Sysctl(text) => text,
@@ -230,16 +238,16 @@ impl Allowance {
 }
 
 /// The narrowest allowance that permits the demand.
-impl From<HostDemand<'_>> for Allowance {
-    fn from(demand: HostDemand<'_>) -> Allowance {
+impl From<HostAccessRequest<'_>> for Allowance {
+    fn from(demand: HostAccessRequest<'_>) -> Allowance {
         match demand {
-            HostDemand::Privileged => Allowance::Privileged,
-            HostDemand::Network => Allowance::Network,
-            HostDemand::DockerSocket => Allowance::DockerSocket,
-            HostDemand::Device(path) => Allowance::Device(format!("{DEVICE_PREFIX}{path}")),
-            HostDemand::Sysctl(name) => Allowance::Sysctl(format!("{SYSCTL_PREFIX}{name}")),
-            HostDemand::Path(path) => Allowance::Below(path.to_owned()),
-            HostDemand::Capability(name) => Allowance::Capability(format!("{CAPABILITY_PREFIX}{name}")),
+            HostAccessRequest::Privileged => Allowance::Privileged,
+            HostAccessRequest::Network => Allowance::Network,
+            HostAccessRequest::DockerSocket => Allowance::DockerSocket,
+            HostAccessRequest::Device(path) => Allowance::Device(format!("{DEVICE_PREFIX}{path}")),
+            HostAccessRequest::Sysctl(name) => Allowance::Sysctl(format!("{SYSCTL_PREFIX}{name}")),
+            HostAccessRequest::Path(path) => Allowance::PathTree(path.to_owned()),
+            HostAccessRequest::Capability(name) => Allowance::Capability(format!("{CAPABILITY_PREFIX}{name}")),
         }
     }
 }
@@ -253,7 +261,7 @@ impl From<String> for Allowance {
             "docker-socket" => Allowance::DockerSocket,
             name if name.starts_with(DEVICE_PREFIX) => Allowance::Device(text),
             name if name.starts_with(SYSCTL_PREFIX) => Allowance::Sysctl(text),
-            _ => Allowance::Below(text),
+            _ => Allowance::PathTree(text),
         }
     }
 }

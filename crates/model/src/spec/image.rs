@@ -55,7 +55,7 @@ pub struct LocalSource {
 
 impl LocalImage {
     /// Whether a revision's recorded digest matches this image's ID, its content ID or one of its registry digests.
-    pub fn is(&self, digest: &str) -> bool {
+    pub fn has_digest(&self, digest: &str) -> bool {
         self.id == digest || self.content.as_deref() == Some(digest) || self.digests.iter().any(|known| known == digest)
     }
 
@@ -66,7 +66,7 @@ impl LocalImage {
 
     /// Whether the two are copies of one image, possibly for different architectures.
     pub fn is_same_as(&self, other: &LocalImage) -> bool {
-        other.digests.iter().chain(&other.content).chain([&other.id]).any(|digest| self.is(digest))
+        other.digests.iter().chain(&other.content).chain([&other.id]).any(|digest| self.has_digest(digest))
     }
 }
 

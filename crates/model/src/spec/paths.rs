@@ -23,6 +23,18 @@ pub enum FilePathError {
     SecretReference,
 }
 
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum RequestPathError {
+    #[error("a path must start with `/`")]
+    Relative,
+    #[error("a path can have at most {} characters", super::PATH_LENGTH_MAX)]
+    TooLong,
+    #[error("{SECRET_IN_PATH}")]
+    SecretReference,
+    #[error("a path cannot contain `{0}`")]
+    InvalidCharacter(char),
+}
+
 /// Checks that a path is absolute and canonical. Paths compared with `[policy] allow_host` must have only one spelling.
 pub fn file_path(text: &str) -> Result<(), FilePathError> {
     if !text.starts_with('/') {
@@ -54,19 +66,19 @@ pub fn is_within(path: &str, directory: &str) -> bool {
 }
 
 /// Checks a GET request target: a path with an optional query.
-pub fn request_path(text: &str) -> Result<(), String> {
+pub fn request_path(text: &str) -> Result<(), RequestPathError> {
     if !text.starts_with('/') {
-        return Err("a path must start with `/`".to_owned());
+        return Err(RequestPathError::Relative);
     }
     if text.len() > super::PATH_LENGTH_MAX {
-        return Err(format!("a path can have at most {} characters", super::PATH_LENGTH_MAX));
+        return Err(RequestPathError::TooLong);
     }
     if text.contains(REFERENCE) {
-        return Err(SECRET_IN_PATH.to_owned());
+        return Err(RequestPathError::SecretReference);
     }
 
     match text.chars().find(|c| !c.is_ascii_graphic() || *c == '#') {
-        Some(invalid) => Err(format!("a path cannot contain `{invalid}`")),
+        Some(invalid) => Err(RequestPathError::InvalidCharacter(invalid)),
         None => Ok(()),
     }
 }

@@ -69,12 +69,12 @@ impl Repo {
 
     /// Whether both URLs refer to one repository, possibly with different protocols.
     pub fn is_same(&self, other: &Repo) -> bool {
-        self.host == other.host && self.is_named(&other.path) && other.is_named(&self.path)
+        self.host == other.host && self.has_full_name(&other.path) && other.has_full_name(&self.path)
     }
 
     /// Whether the repository has this name on its Git host, such as `myorg/infra`. Hosts ignore case and a trailing
     /// `.git`.
-    pub fn is_named(&self, full_name: &str) -> bool {
+    pub fn has_full_name(&self, full_name: &str) -> bool {
         let path = normalize_name(&self.path);
         let name = normalize_name(full_name);
         path == name || path.ends_with(&format!("/{name}"))
@@ -274,9 +274,9 @@ mod tests {
             assert_eq!((repo.as_str(), repo.host(), repo.port()), (url, host, port), "{text}");
         }
 
-        assert!("myorg/infra".parse::<Repo>().unwrap().is_named("MyOrg/infra"));
-        assert!("git@gitlab.com:a/b/c.git".parse::<Repo>().unwrap().is_named("a/b/c"));
-        assert!(!"myorg/infra".parse::<Repo>().unwrap().is_named("other/infra"));
+        assert!("myorg/infra".parse::<Repo>().unwrap().has_full_name("MyOrg/infra"));
+        assert!("git@gitlab.com:a/b/c.git".parse::<Repo>().unwrap().has_full_name("a/b/c"));
+        assert!(!"myorg/infra".parse::<Repo>().unwrap().has_full_name("other/infra"));
     }
 
     #[test]

@@ -8,7 +8,9 @@ use serde::{Deserialize, Serialize};
 use super::ai::Ai;
 use super::gitops::GitOps;
 use super::template::Template;
-use super::{Allowance, BackupSettings, HostDemand, Notify, Observability, ProxySettings, Service, Update, acme};
+use super::{
+    Allowance, BackupSettings, HostAccessRequest, Notify, Observability, ProxySettings, Service, Update, acme,
+};
 use crate::id::Label;
 use crate::network;
 use crate::network::overlay::{CONTAINER_CIDR, DEFAULT_TUNNEL_PORT, TunnelKind, overlaps};
@@ -133,11 +135,11 @@ impl Settings {
     }
 
     /// The host access that a service requests but is not allowed.
-    pub fn forbidden_access<'a>(&self, service: &'a Service) -> Vec<HostDemand<'a>> {
-        service.host_demands().into_iter().filter(|demand| !self.allows(*demand)).collect()
+    pub fn forbidden_access<'a>(&self, service: &'a Service) -> Vec<HostAccessRequest<'a>> {
+        service.requested_host_access().into_iter().filter(|demand| !self.allows(*demand)).collect()
     }
 
-    fn allows(&self, demand: HostDemand<'_>) -> bool {
+    fn allows(&self, demand: HostAccessRequest<'_>) -> bool {
         self.allow_host.iter().any(|allowance| allowance.allows(demand))
     }
 

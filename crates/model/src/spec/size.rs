@@ -67,7 +67,7 @@ impl fmt::Display for TooLong {
 }
 
 /// The first part of a service that exceeds the process limits, given the size of each secret. Modules are exempt.
-pub fn too_long(service: &Service, secret_size: impl Fn(&str) -> usize) -> Option<TooLong> {
+pub fn find_too_long(service: &Service, secret_size: impl Fn(&str) -> usize) -> Option<TooLong> {
     match service.source {
         Source::Image(_) => too_long_for_process(&service.env, &service.command, service.secrets_as, secret_size),
         Source::Module(_) => None,
@@ -86,7 +86,7 @@ fn too_long_for_process(
             (OversizedPart::Variable(name.clone()), bytes)
         });
     let arguments = command.iter().enumerate().map(|(index, text)| {
-        let bytes = Template::of_stored_argument(text).length(&secret_size);
+        let bytes = Template::parse_stored_argument(text).length(&secret_size);
         (OversizedPart::Argument(index), bytes)
     });
     first_too_long(variables.chain(arguments))

@@ -4,6 +4,7 @@
 use std::fmt;
 use std::str::FromStr;
 
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_encode};
 use serde::{Deserialize, Serialize};
 
 pub use crate::secret::{SECRET_NAME_LENGTH_MAX, is_secret_name};
@@ -93,7 +94,7 @@ impl Template {
 
     /// Parses an argument of a command or probe command. Only `${secrets.NAME}` is a reference; `${HOME}` is left for a
     /// shell.
-    pub fn of_argument(text: &str) -> Result<Template, TemplateError> {
+    pub fn parse_argument(text: &str) -> Result<Template, TemplateError> {
         let mut parts = Vec::new();
         for piece in split_argument(text)? {
             match (piece, parts.last_mut()) {
@@ -106,10 +107,10 @@ impl Template {
         Ok(Template { parts })
     }
 
-    /// As [`of_argument`](Template::of_argument), for arguments stored before references were supported in them. An
+    /// As [`parse_argument`](Template::parse_argument), for arguments stored before references were supported in them. An
     /// invalid reference stays literal text.
-    pub fn of_stored_argument(text: &str) -> Template {
-        Template::of_argument(text).unwrap_or_else(|_| Template { parts: vec![Part::Text(text.to_owned())] })
+    pub fn parse_stored_argument(text: &str) -> Template {
+        Template::parse_argument(text).unwrap_or_else(|_| Template { parts: vec![Part::Text(text.to_owned())] })
     }
 
     /// The length in bytes after substitution, given the size of each secret. URL encoding can add more, which the node
@@ -189,11 +190,8 @@ impl UrlPart {
 
 /// Percent-encodes every byte except the unreserved characters of RFC 3986, so the result is valid in any part of a URL.
 pub fn url_encoded(value: &[u8]) -> String {
-    value.iter().copied().map(encode_byte).collect()
-}
-
-fn encode_byte(byte: u8) -> String {
-    if is_unreserved(byte) { char::from(byte).to_string() } else { format!("%{byte:02X}") }
+    const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.').remove(b'~');
+    percent_encode(value, ESCAPED).to_string()
 }
 
 fn is_url_boundary(c: char) -> bool {
@@ -352,7 +350,7 @@ mod tests {
 
     /// Replaces each reference by `<NAME>`. Returns `None` if the argument is invalid.
     fn resolve_argument(text: &str) -> Option<String> {
-        let template = Template::of_argument(text).ok()?;
+        let template = Template::parse_argument(text).ok()?;
         let named: Vec<&str> = argument_secrets(text).collect();
         assert_eq!(named, template.secrets().collect::<Vec<_>>());
         template.resolve(|name| Some(format!("<{name}>"))).ok()
@@ -368,16 +366,16 @@ mod tests {
             ("literal $${secrets.A} and ${secrets.B}", "literal ${secrets.A} and <B>"),
         ] {
             assert_eq!(resolve_argument(text).as_deref(), Some(expected));
-            assert_eq!(Template::of_stored_argument(text), Template::of_argument(text).unwrap());
+            assert_eq!(Template::parse_stored_argument(text), Template::parse_argument(text).unwrap());
         }
 
         for text in ["${secrets.A", "${secrets.9}", "${secrets.}", "a ${secrets.A-B} b"] {
             assert!(resolve_argument(text).is_none(), "{text}");
             assert_eq!(argument_secrets(text).count(), 0);
-            assert_eq!(Template::of_stored_argument(text).resolve(|_| None), Ok(text.to_owned()));
+            assert_eq!(Template::parse_stored_argument(text).resolve(|_| None), Ok(text.to_owned()));
         }
 
-        let template = Template::of_argument("a${secrets.A}bc").unwrap();
+        let template = Template::parse_argument("a${secrets.A}bc").unwrap();
         assert_eq!(template.length(|_| 10), 13);
     }
 
@@ -399,7 +397,7 @@ mod tests {
             "${secrets.A|url}",
             "error: `url` is not a secret filter; the only filter is `urlencode`, as in ${secrets.NAME|urlencode}",
         );
-        let template = Template::of_argument("${secrets.A|urlencode}").unwrap();
+        let template = Template::parse_argument("${secrets.A|urlencode}").unwrap();
         assert_eq!(template.resolve_bytes(|_| Some(b"k3/Zp+q@7#x=\xff")).unwrap(), b"k3%2FZp%2Bq%407%23x%3D%FF");
         assert_eq!((template.has_filter(), template.as_secret()), (true, None));
     }

@@ -55,7 +55,7 @@ pub struct Attempt {
     pub replica: Option<ReplicaId>,
     /// Why the attempt was cancelled.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub cancelled: Option<Cancelled>,
+    pub cancelled: Option<CancelReason>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ended: Option<AttemptEnd>,
 }
@@ -79,7 +79,8 @@ pub enum AttemptPurpose {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
-pub enum Cancelled {
+#[cfg_attr(feature = "openapi", schemars(rename = "Cancelled"))]
+pub enum CancelReason {
     TimedOut {
         after_secs: u64,
     },
@@ -108,7 +109,7 @@ pub enum AttemptResult {
         #[serde(default, skip_serializing_if = "Vec::is_empty")]
         last_lines: Vec<String>,
     },
-    Cancelled(Cancelled),
+    Cancelled(CancelReason),
     /// Its command was never started.
     #[serde(rename = "not_begun")]
     NotStarted {
@@ -149,7 +150,7 @@ impl Attempts {
     }
 
     /// The newest attempt at the release command of this template.
-    pub fn release_of(&self, template: Revision) -> Option<&Attempt> {
+    pub fn latest_release_attempt(&self, template: Revision) -> Option<&Attempt> {
         self.all.iter().rev().find(|attempt| attempt.purpose == AttemptPurpose::Release && attempt.revision == template)
     }
 
@@ -212,11 +213,11 @@ impl AttemptResult {
     }
 }
 
-impl std::fmt::Display for Cancelled {
+impl std::fmt::Display for CancelReason {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
-            Cancelled::TimedOut { after_secs } => write!(f, "it was stopped after {after_secs} s (`timeout_secs`)"),
-            Cancelled::Aborted { reason } => write!(f, "it was stopped: {reason}"),
+            CancelReason::TimedOut { after_secs } => write!(f, "it was stopped after {after_secs} s (`timeout_secs`)"),
+            CancelReason::Aborted { reason } => write!(f, "it was stopped: {reason}"),
         }
     }
 }

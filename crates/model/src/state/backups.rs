@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use crate::backup::{Schedulable, VolumeName};
+use crate::backup::{ScheduledOperation, VolumeName};
 use crate::id::ServiceName;
 use crate::spec::VolumeSource;
 use crate::spec::cron::next_after;
@@ -18,7 +18,7 @@ const RETRY_MAX: Duration = Duration::from_secs(4 * 60 * 60);
 
 impl State {
     /// The scheduled operation that has been due the longest. Runs missed without a leader are caught up once.
-    pub fn due_backup(&self, now: Timestamp) -> Option<Schedulable> {
+    pub fn due_backup(&self, now: Timestamp) -> Option<ScheduledOperation> {
         let due = self.backup_due_times(now).filter(|(_, at)| *at <= now);
         due.min_by_key(|(_, at)| *at).map(|(operation, _)| operation)
     }
@@ -32,7 +32,7 @@ impl State {
     pub fn backup_retry(&self) -> Option<Timestamp> {
         // A run records its start time when it finishes, even if the schedule was removed meanwhile.
         let is_scheduled = self.settings.backup.as_ref().is_some_and(|settings| settings.schedule.is_some());
-        let started_at = *self.backups.handled_until.get(&Schedulable::Backup).filter(|_| is_scheduled)?;
+        let started_at = *self.backups.handled_until.get(&ScheduledOperation::Backup).filter(|_| is_scheduled)?;
 
         let volumes = self.services.keys().flat_map(|name| self.backed_up_volumes(name));
         let volumes = volumes.filter(|volume| self.backup_skip_reason(volume).is_none());
@@ -71,10 +71,13 @@ impl State {
     }
 
     /// The next due time of each scheduled operation.
-    fn backup_due_times(&self, now: Timestamp) -> impl Iterator<Item = (Schedulable, Timestamp)> {
+    fn backup_due_times(&self, now: Timestamp) -> impl Iterator<Item = (ScheduledOperation, Timestamp)> {
         let settings = self.settings.backup.as_ref();
         let schedules = settings.map(|settings| {
-            [(Schedulable::Backup, settings.schedule.as_deref()), (Schedulable::Drill, settings.drill.as_deref())]
+            [
+                (ScheduledOperation::Backup, settings.schedule.as_deref()),
+                (ScheduledOperation::Drill, settings.drill.as_deref()),
+            ]
         });
         schedules.into_iter().flatten().filter_map(move |(operation, cron)| {
             // A clock that was set back must not suppress the schedule.
@@ -88,6 +91,6 @@ impl State {
 pub fn declared_name(service: &ServiceName, source: &VolumeSource) -> VolumeName {
     match source {
         VolumeSource::Named(volume) => VolumeName::of(service, volume),
-        VolumeSource::Host(host) => VolumeName::of_host(service, host),
+        VolumeSource::Host(host) => VolumeName::of_host_path(service, host),
     }
 }

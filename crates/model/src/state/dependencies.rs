@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use super::{Deployed, RevisionRecord, State};
+use super::{DeployedService, RevisionRecord, State};
 use crate::id::{Label, Revision, ServiceName};
 
 /// A revision of a dependency that has not settled.
@@ -31,7 +31,7 @@ impl State {
                 .filter(|dependency| is_listed(&dependency_name) && dependency.spec().job.is_none())?;
 
             // For a job and for a first deploy, the dependency's condition already refers to the new revision.
-            let is_updated = !dependency.is_proven()
+            let is_updated = !dependency.target_uses_settled_template()
                 && !dependency.settled_record()?.has_configuration_of(dependency.target_record());
             is_updated.then(|| (label.clone(), dependency.template()))
         });
@@ -40,9 +40,13 @@ impl State {
 
     /// A dependency's revision that prevents this service's target from starting. One that was rolled back takes
     /// precedence.
-    pub fn awaited_revision<'a>(&self, name: &ServiceName, deployed: &'a Deployed) -> Option<AwaitedRevision<'a>> {
+    pub fn awaited_revision<'a>(
+        &self,
+        name: &ServiceName,
+        deployed: &'a DeployedService,
+    ) -> Option<AwaitedRevision<'a>> {
         let target = deployed.target_record();
-        if target.awaits.is_empty() || deployed.is_proven() {
+        if target.awaits.is_empty() || deployed.target_uses_settled_template() {
             return None;
         }
 
@@ -62,7 +66,7 @@ impl State {
     }
 
     /// Whether a service cannot start until it is deployed again, because the revision that it awaits was rolled back.
-    pub fn awaits_rolled_back_revision(&self, name: &ServiceName, deployed: &Deployed) -> bool {
+    pub fn awaits_rolled_back_revision(&self, name: &ServiceName, deployed: &DeployedService) -> bool {
         deployed.rollout.is_none()
             && self.awaited_revision(name, deployed).is_some_and(|awaited| awaited.is_rolled_back)
     }
@@ -71,7 +75,7 @@ impl State {
 /// Whether `record` includes the change that `revision`, whose record is `awaited`, made to the dependency. A later
 /// deploy includes it. A restart of the old configuration, or a rollback to it, does not.
 fn includes_revision(
-    dependency: &Deployed,
+    dependency: &DeployedService,
     record: &RevisionRecord,
     revision: Revision,
     awaited: &RevisionRecord,

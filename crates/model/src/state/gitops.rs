@@ -5,7 +5,7 @@ use crate::secret::Role;
 use crate::state::State;
 use crate::time::Timestamp;
 use crate::webhook::delivery::Push;
-use crate::webhook::{Ignored, POLLED, Polled, Webhook, WebhookTarget};
+use crate::webhook::{IgnoreReason, POLLED, PolledRepo, Webhook, WebhookTarget};
 
 impl State {
     /// Whether the webhook accepts this push. A build orders commits by the Git history, so its webhook does not
@@ -16,7 +16,7 @@ impl State {
         delivery: Option<&str>,
         push: &Push,
         now: Timestamp,
-    ) -> Result<(), Ignored> {
+    ) -> Result<(), IgnoreReason> {
         let is_built = match &webhook.target {
             WebhookTarget::Redeploy(name) => {
                 self.services.get(name).is_some_and(|deployed| deployed.spec().build.is_some())
@@ -25,17 +25,17 @@ impl State {
         };
 
         match webhook.check_push(delivery, push, now, self.version) {
-            Err(Ignored::Older) if is_built => Ok(()),
+            Err(IgnoreReason::Older) if is_built => Ok(()),
             verdict => verdict,
         }
     }
 
     /// The `[gitops]` repository, represented as a webhook that receives no deliveries.
-    pub fn polled(&self) -> Option<Webhook> {
+    pub fn gitops_webhook(&self) -> Option<Webhook> {
         let gitops = self.settings.gitops.as_ref()?;
-        let configured = Polled::from_settings(gitops)?;
+        let configured = PolledRepo::from_settings(gitops)?;
         let stored = self.webhooks.polled.as_ref().filter(|polled| polled.is_same(&configured));
-        let Polled { repo, branch, path, progress } = stored.cloned().unwrap_or(configured);
+        let PolledRepo { repo, branch, path, progress } = stored.cloned().unwrap_or(configured);
         let cluster = self.cluster.as_ref()?;
 
         Some(Webhook {

@@ -40,7 +40,8 @@ impl State {
         for (name, deployed) in &self.services {
             let mut revisions: BTreeSet<_> =
                 self.placements_of(name).map(|(_, placement)| placement.revision).collect();
-            revisions.extend([Some(deployed.target), deployed.settled, deployed.previous()].into_iter().flatten());
+            revisions
+                .extend([Some(deployed.target), deployed.settled, deployed.previous_revision()].into_iter().flatten());
 
             for (revision, record) in &deployed.revisions {
                 let Source::Image(image) = &record.spec.source else { continue };
@@ -74,7 +75,7 @@ impl State {
 
     /// Marks all volumes as lost with their nodes, so that their services wait for a restore.
     pub fn lose_volumes(&mut self, now: Timestamp) {
-        self.lose_volume_records(|_| true);
+        self.mark_volumes_lost(|_| true);
 
         let lost = self.volumes.iter().filter(|(_, record)| record.status == VolumeStatus::Lost);
         for (volume, _) in lost {

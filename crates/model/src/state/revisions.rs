@@ -1,16 +1,16 @@
 //! Queries on a service's revisions: which have served, which have the same configuration, and which one a rollback
 //! returns to.
 
-use super::{Deployed, Direction, RevisionRecord};
+use super::{DeployedService, Direction, RevisionRecord};
 use crate::id::Revision;
 use crate::spec::change::change;
 use crate::spec::{Service, Strategy};
 
-impl Deployed {
+impl DeployedService {
     /// The revision that `orca rollback` returns to without `--to`. [`None`] if it only cancels the current rollout, or
     /// if there is nothing to return to.
     pub fn rollback_target(&self) -> Option<Revision> {
-        let Some(rollout) = &self.rollout else { return self.previous() };
+        let Some(rollout) = &self.rollout else { return self.previous_revision() };
         let target = self.target_record();
         let settled = self.settled_record()?;
 
@@ -18,11 +18,11 @@ impl Deployed {
         let changes_nothing = rollout.direction == Direction::Forward
             && settled.has_configuration_of(target)
             && (target.scaled || settled.spec.replicas == target.spec.replicas);
-        self.previous().filter(|_| changes_nothing)
+        self.previous_revision().filter(|_| changes_nothing)
     }
 
     /// The newest revision before the target that has another configuration and was rolled out completely.
-    pub fn previous(&self) -> Option<Revision> {
+    pub fn previous_revision(&self) -> Option<Revision> {
         let target = self.target_record();
         let mut before = self.revisions.range(..self.target).rev();
         let found = before.find(|(revision, record)| {

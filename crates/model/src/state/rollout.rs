@@ -82,9 +82,9 @@ pub struct RolloutFailure {
 #[serde(from = "String", into = "String")]
 pub enum Evidence {
     /// A fact that Orca observed.
-    Seen(String),
+    Observation(String),
     /// A line that the replica wrote.
-    Printed(String),
+    LogLine(String),
 }
 
 /// The prefix of a line that a replica wrote.
@@ -93,8 +93,8 @@ const LOG_PREFIX: &str = "log: ";
 impl From<String> for Evidence {
     fn from(line: String) -> Evidence {
         match line.strip_prefix(LOG_PREFIX) {
-            Some(output) => Evidence::Printed(output.to_owned()),
-            None => Evidence::Seen(line),
+            Some(output) => Evidence::LogLine(output.to_owned()),
+            None => Evidence::Observation(line),
         }
     }
 }
@@ -108,8 +108,8 @@ impl From<Evidence> for String {
 impl fmt::Display for Evidence {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Evidence::Seen(line) => f.write_str(line),
-            Evidence::Printed(line) => write!(f, "{LOG_PREFIX}{line}"),
+            Evidence::Observation(line) => f.write_str(line),
+            Evidence::LogLine(line) => write!(f, "{LOG_PREFIX}{line}"),
         }
     }
 }
@@ -234,9 +234,9 @@ mod tests {
         let lines = r#"["status 500","log: ready","log: log: ready"]"#;
         let evidence: Vec<Evidence> = serde_json::from_str(lines).unwrap();
         let expected = [
-            Evidence::Seen("status 500".to_owned()),
-            Evidence::Printed("ready".to_owned()),
-            Evidence::Printed("log: ready".to_owned()),
+            Evidence::Observation("status 500".to_owned()),
+            Evidence::LogLine("ready".to_owned()),
+            Evidence::LogLine("log: ready".to_owned()),
         ];
         assert_eq!(evidence, expected);
         assert_eq!(serde_json::to_string(&evidence).unwrap(), lines);

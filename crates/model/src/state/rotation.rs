@@ -42,7 +42,7 @@ impl State {
         };
         let mut secrets = Vec::new();
         let mut bytes = 0;
-        for (name, record) in self.older_secrets(&key.id) {
+        for (name, record) in self.secrets_under_older_keys(&key.id) {
             bytes += record.value.value.bytes.0.len();
             if bytes > bytes_max && !secrets.is_empty() {
                 break;
@@ -58,7 +58,7 @@ impl State {
     pub fn open_rotations(&self) -> BTreeMap<&Scope, usize> {
         let open = self.data_keys.values().filter(|key| key.rotating).map(|key| &key.key.id);
         // Keys are in version order, so the later key of a scope wins.
-        open.map(|id| (&id.scope, self.older_secrets(id).count())).collect()
+        open.map(|id| (&id.scope, self.secrets_under_older_keys(id).count())).collect()
     }
 
     fn newest_data_key(&self, scope: &Scope) -> Option<&DataKey> {

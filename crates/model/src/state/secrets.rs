@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use super::{Deployed, PlacementState, SecretRecord, State};
+use super::{DeployedService, PlacementState, SecretRecord, State};
 use crate::id::{Label, ServiceName};
 use crate::secret::{DataKeyId, SecretName};
 use crate::time::Timestamp;
@@ -25,7 +25,7 @@ impl State {
         users.map(|(service, _)| service.clone()).collect()
     }
 
-    fn uses_secret(&self, service: &ServiceName, deployed: &Deployed, name: &SecretName) -> bool {
+    fn uses_secret(&self, service: &ServiceName, deployed: &DeployedService, name: &SecretName) -> bool {
         let resolves_to_secret =
             self.secret(&service.project, name.name()).is_some_and(|(resolved, _)| resolved == *name);
         let mut specs = deployed.target_and_fallback_records().map(|record| &record.spec);
@@ -62,8 +62,9 @@ impl State {
     /// Resolves a secret reference in `cluster.toml` or in a webhook. A name without a scope is looked up in the
     /// settings scope first, then in the global one.
     pub fn credential(&self, reference: &SecretName) -> Option<(&SecretName, &SecretRecord)> {
-        let in_settings = reference.is_global().then(|| self.secrets.get_key_value(&reference.in_settings()));
-        in_settings.flatten().or_else(|| self.secrets.get_key_value(reference))
+        let to_settings_scope =
+            reference.is_global().then(|| self.secrets.get_key_value(&reference.to_settings_scope()));
+        to_settings_scope.flatten().or_else(|| self.secrets.get_key_value(reference))
     }
 
     /// Resolves `${secrets.NAME}` in `cluster.toml`.
@@ -89,7 +90,10 @@ impl State {
     }
 
     /// The secrets in this data key's scope that are sealed with an older key.
-    pub fn older_secrets<'a>(&'a self, key: &'a DataKeyId) -> impl Iterator<Item = (&'a SecretName, &'a SecretRecord)> {
+    pub fn secrets_under_older_keys<'a>(
+        &'a self,
+        key: &'a DataKeyId,
+    ) -> impl Iterator<Item = (&'a SecretName, &'a SecretRecord)> {
         let scope = self.secrets.iter().filter(move |(name, _)| name.scope() == key.scope);
         scope.filter(move |(_, record)| record.value.key.version < key.version)
     }

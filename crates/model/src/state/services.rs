@@ -9,24 +9,24 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use super::Deployed;
+use super::DeployedService;
 use crate::id::{Label, ServiceName};
 use crate::shared::chunked::{ChunkedMap, Entries, Iter, Keys, Values};
 
 #[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
 #[serde(transparent)]
-pub struct Services(ChunkedMap<ServiceName, Deployed>);
+pub struct Services(ChunkedMap<ServiceName, DeployedService>);
 
-type Pair<'a> = (&'a ServiceName, &'a Deployed);
-type Pairs<'a> = Iter<'a, ServiceName, Deployed>;
+type Pair<'a> = (&'a ServiceName, &'a DeployedService);
+type Pairs<'a> = Iter<'a, ServiceName, DeployedService>;
 
 impl Services {
-    pub fn get(&self, service: &ServiceName) -> Option<&Deployed> {
+    pub fn get(&self, service: &ServiceName) -> Option<&DeployedService> {
         self.0.get(service)
     }
 
     /// The value that states share. If two states have the same pointer, the service is unchanged.
-    pub fn shared(&self, service: &ServiceName) -> Option<&Arc<Deployed>> {
+    pub fn shared(&self, service: &ServiceName) -> Option<&Arc<DeployedService>> {
         self.0.shared(service)
     }
 
@@ -35,7 +35,7 @@ impl Services {
     }
 
     /// Changes affect only this state.
-    pub fn get_mut(&mut self, service: &ServiceName) -> Option<&mut Deployed> {
+    pub fn get_mut(&mut self, service: &ServiceName) -> Option<&mut DeployedService> {
         self.0.get_mut(service)
     }
 
@@ -48,11 +48,11 @@ impl Services {
     }
 
     /// The services with the values that states share.
-    pub fn entries(&self) -> Entries<'_, ServiceName, Deployed> {
+    pub fn entries(&self) -> Entries<'_, ServiceName, DeployedService> {
         self.0.entries()
     }
 
-    pub fn keys(&self) -> Keys<'_, ServiceName, Deployed> {
+    pub fn keys(&self) -> Keys<'_, ServiceName, DeployedService> {
         self.0.keys()
     }
 
@@ -64,7 +64,7 @@ impl Services {
         first_of_each.map(|name| &name.project)
     }
 
-    pub fn values(&self) -> Values<'_, ServiceName, Deployed> {
+    pub fn values(&self) -> Values<'_, ServiceName, DeployedService> {
         self.0.values()
     }
 
@@ -81,7 +81,7 @@ impl Services {
         self.0.is_empty()
     }
 
-    pub fn insert(&mut self, service: ServiceName, deployed: Deployed) {
+    pub fn insert(&mut self, service: ServiceName, deployed: DeployedService) {
         self.0.insert(service, deployed);
     }
 
@@ -93,9 +93,9 @@ impl Services {
 
 /// The service must exist.
 impl Index<&ServiceName> for Services {
-    type Output = Deployed;
+    type Output = DeployedService;
 
-    fn index(&self, service: &ServiceName) -> &Deployed {
+    fn index(&self, service: &ServiceName) -> &DeployedService {
         &self.0[service]
     }
 }

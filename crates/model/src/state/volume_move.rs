@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use super::{Deployed, PlacementState, State};
+use super::{DeployedService, PlacementState, State};
 use crate::backup::VolumeName;
 use crate::id::{NodeId, ServiceName};
 use crate::spec::Service;
@@ -90,7 +90,12 @@ impl State {
     }
 
     /// Tests the specifications that a service runs, or may run when its rollout ends.
-    pub(super) fn any_spec(&self, name: &ServiceName, deployed: &Deployed, test: impl Fn(&Service) -> bool) -> bool {
+    pub(super) fn any_spec(
+        &self,
+        name: &ServiceName,
+        deployed: &DeployedService,
+        test: impl Fn(&Service) -> bool,
+    ) -> bool {
         let placed = self.placements_of(name).filter_map(|(_, placement)| deployed.revisions.get(&placement.revision));
         deployed.target_and_fallback_records().chain(placed).any(|record| test(&record.spec))
     }

@@ -20,7 +20,7 @@ impl State {
 
     /// The location of a volume's current copy, also in a cluster that has no records yet.
     pub fn volume_location(&self, volume: &VolumeName) -> Location {
-        self.volumes.get(volume).map_or_else(|| Location::named(volume), |record| record.location.clone())
+        self.volumes.get(volume).map_or_else(|| Location::of_named_volume(volume), |record| record.location.clone())
     }
 
     /// The volume with a copy in this Docker volume, on any node. A renamed volume keeps the location of its former name.
@@ -32,17 +32,17 @@ impl State {
     }
 
     /// The node that a volume is on, once a service that writes to it was placed.
-    pub fn volume_home(&self, project: &Label, volume: &Label) -> Option<NodeId> {
+    pub fn node_of_volume(&self, project: &Label, volume: &Label) -> Option<NodeId> {
         match self.volumes.get(&VolumeName { project: project.clone(), volume: volume.clone() }) {
             Some(record) => (record.status != VolumeStatus::Absent).then_some(record.node),
-            None => self.users_of_volume(project, volume).find_map(|(_, deployed)| deployed.home),
+            None => self.users_of_volume(project, volume).find_map(|(_, deployed)| deployed.data_node),
         }
     }
 
     /// The node with the data of a service's target revision. A rollback can change it without changing any record.
     pub fn data_node(&self, service: &ServiceName) -> Option<NodeId> {
         if !self.has_volume_records() {
-            return self.services.get(service)?.home;
+            return self.services.get(service)?.data_node;
         }
         let volumes = self.volumes_of(service);
         let mut records = volumes.iter().filter_map(|volume| self.current_volume(volume));
@@ -185,19 +185,19 @@ impl State {
         );
     }
 
-    /// Sets the `home` of each service to the node that has its data.
-    pub fn update_homes(&mut self) {
+    /// Sets the `data_node` of each service to the node that has its data.
+    pub fn update_data_nodes(&mut self) {
         let changed = self.services.iter().filter_map(|(name, deployed)| {
-            let home = self.data_node(name);
-            (deployed.home != home).then(|| (name.clone(), home))
+            let data_node = self.data_node(name);
+            (deployed.data_node != data_node).then(|| (name.clone(), data_node))
         });
-        for (name, home) in changed.collect::<Vec<_>>() {
-            self.services.get_mut(&name).expect("it was listed above").home = home;
+        for (name, data_node) in changed.collect::<Vec<_>>() {
+            self.services.get_mut(&name).expect("it was listed above").data_node = data_node;
         }
     }
 
     /// Marks the volumes of nodes that are no longer members as lost. One that was never created is forgotten.
-    pub fn lose_volume_records(&mut self, is_removed: impl Fn(NodeId) -> bool) {
+    pub fn mark_volumes_lost(&mut self, is_removed: impl Fn(NodeId) -> bool) {
         if !self.has_volume_records() {
             return;
         }
@@ -208,6 +208,6 @@ impl State {
             };
         }
         self.volumes.retain(|_, record| record.status != VolumeStatus::Absent || !record.retained.is_empty());
-        self.update_homes();
+        self.update_data_nodes();
     }
 }

@@ -3,7 +3,7 @@
 
 use std::path::{Path, PathBuf};
 
-use super::{Deployed, Placement, State};
+use super::{DeployedService, Placement, State};
 use crate::backup::VolumeName;
 use crate::id::{ReplicaId, ServiceName};
 use crate::spec::{Service, Volume, VolumeSource};
@@ -50,7 +50,7 @@ impl Service {
     }
 }
 
-impl Deployed {
+impl DeployedService {
     /// Whether the last revision that is known to have run writes to the files behind this mount.
     fn has_written_to(&self, mount: &Volume) -> bool {
         // A job settles without running.
@@ -69,7 +69,7 @@ impl State {
         name: &'a ServiceName,
         spec: &'a Service,
         mount: &'a Volume,
-    ) -> impl Iterator<Item = (&'a ServiceName, &'a Deployed)> {
+    ) -> impl Iterator<Item = (&'a ServiceName, &'a DeployedService)> {
         self.services.iter().filter(move |(other, deployed)| {
             // A host directory is the only storage that a renamed project keeps.
             let is_host = matches!(mount.source, VolumeSource::Host(_));
@@ -87,7 +87,7 @@ impl State {
     /// A host path counts only if it is recorded as data, which a socket is not, and on a node that `spec` may run on.
     fn may_reach_data_of(&self, owner: &ServiceName, spec: &Service, mount: &Volume) -> bool {
         let VolumeSource::Host(host) = &mount.source else { return true };
-        let Some(record) = self.current_volume(&VolumeName::of_host(owner, host)) else { return false };
+        let Some(record) = self.current_volume(&VolumeName::of_host_path(owner, host)) else { return false };
 
         spec.placement.node.as_ref().is_none_or(|node| *node == self.node_name(record.node))
     }
@@ -118,7 +118,7 @@ impl State {
     pub fn waiting_writers<'a>(
         &'a self,
         removed: &'a ServiceName,
-    ) -> impl Iterator<Item = (&'a ServiceName, &'a Deployed)> {
+    ) -> impl Iterator<Item = (&'a ServiceName, &'a DeployedService)> {
         self.services.iter().filter(move |(name, deployed)| {
             self.removed_writers(name, deployed.spec()).iter().any(|(_, placement)| placement.service == *removed)
         })

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::certificate::{CertificateFailure, Untrusted};
+use crate::certificate::{CertificateFailure, UntrustedReason};
 use crate::id::ServiceName;
 use crate::time::Timestamp;
 
@@ -14,7 +14,7 @@ pub struct CertificateStatus {
     pub host: String,
     pub origin: Origin,
     /// Why clients do not trust the certificate, if an operator can fix it.
-    pub untrusted: Option<Untrusted>,
+    pub untrusted: Option<UntrustedReason>,
     /// The services that use the host; empty for the cluster's own domain.
     pub services: Vec<ServiceName>,
     /// Null until a certificate is issued. Until then, the proxy presents one signed by its own CA.
@@ -36,7 +36,8 @@ pub enum Origin {
     /// The ACME CA issues the certificate.
     Acme,
     /// A service provides the certificate in its `tls` setting.
-    Own,
+    #[serde(rename = "own")]
+    Custom,
     /// The proxy's own CA issues the certificate.
     Edge,
 }

@@ -51,7 +51,8 @@ pub enum RebalanceBlocker {
     HostPath(String),
     Pinned,
     /// Its placement strategy is `binpack`.
-    Packed,
+    #[serde(rename = "packed")]
+    Binpack,
     /// The old replica would have to stop before the new one starts.
     Recreate,
     Rollout,
@@ -76,7 +77,7 @@ impl fmt::Display for RebalanceBlocker {
             RebalanceBlocker::Volume(name) => write!(f, "its volume `{name}` is on this node"),
             RebalanceBlocker::HostPath(path) => write!(f, "it mounts the host path {path}"),
             RebalanceBlocker::Pinned => f.write_str("it is pinned to this node"),
-            RebalanceBlocker::Packed => f.write_str("its placement strategy is \"binpack\""),
+            RebalanceBlocker::Binpack => f.write_str("its placement strategy is \"binpack\""),
             RebalanceBlocker::Recreate => {
                 f.write_str("it must stop before its successor starts, which would interrupt it")
             }

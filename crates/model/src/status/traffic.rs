@@ -1,7 +1,7 @@
 //! Request rates and success rates as text.
 
-use crate::human::grouped;
-use crate::human::per_cent;
+use crate::human::format_percent;
+use crate::human::format_thousands;
 use crate::report::traffic::Counters;
 use crate::state::Window;
 
@@ -14,16 +14,16 @@ pub fn rate(window: &Window) -> String {
     } else if rate < 99.95 {
         format!("{rate:.1}")
     } else {
-        grouped(rate.round() as u64)
+        format_thousands(rate.round() as u64)
     }
 }
 
 /// Formats the success rate, such as `99.93% of 1500 requests succeeded`.
-pub fn succeeded(counters: &Counters) -> String {
+pub fn format_success_rate(counters: &Counters) -> String {
     let requests = counters.requests;
     let failures = counters.failures();
     match requests {
         0 => "no requests".to_owned(),
-        _ => format!("{} of {requests} requests succeeded", per_cent(requests - failures, requests)),
+        _ => format!("{} of {requests} requests succeeded", format_percent(requests - failures, requests)),
     }
 }

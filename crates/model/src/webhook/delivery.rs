@@ -76,20 +76,9 @@ pub fn signature<'a>(
 }
 
 fn decode_hex(digits: &str) -> Option<[u8; 32]> {
-    let digits = digits.as_bytes();
     let mut bytes = [0; 32];
-    if digits.len() != 2 * bytes.len() {
-        return None;
-    }
-
-    for (byte, pair) in bytes.iter_mut().zip(digits.chunks_exact(2)) {
-        *byte = hex_digit(pair[0])? << 4 | hex_digit(pair[1])?;
-    }
+    hex::decode_to_slice(digits, &mut bytes).ok()?;
     Some(bytes)
-}
-
-fn hex_digit(digit: u8) -> Option<u8> {
-    char::from(digit).to_digit(16).and_then(|value| u8::try_from(value).ok())
 }
 
 /// The ID that the Git host has assigned to this delivery. It is not signed.
@@ -379,23 +368,9 @@ pub(super) fn parse_time(text: &str) -> Option<Timestamp> {
 
 /// Decodes one value of a query or of an `application/x-www-form-urlencoded` body.
 pub fn from_form(text: &[u8]) -> Vec<u8> {
-    let mut bytes = Vec::with_capacity(text.len());
-    let mut offset = 0;
-
-    while let Some(byte) = text.get(offset) {
-        let escaped = (*byte == b'%')
-            .then(|| Some(hex_digit(*text.get(offset + 1)?)? * 16 + hex_digit(*text.get(offset + 2)?)?))
-            .flatten();
-        let (byte, length) = match escaped {
-            Some(byte) => (byte, 3),
-            None if *byte == b'+' => (b' ', 1),
-            None => (*byte, 1),
-        };
-        bytes.push(byte);
-        offset += length;
-    }
-
-    bytes
+    // An encoded `+` must stay, so spaces are restored first.
+    let with_spaces: Vec<u8> = text.iter().map(|&byte| if byte == b'+' { b' ' } else { byte }).collect();
+    percent_encoding::percent_decode(&with_spaces).collect()
 }
 
 #[cfg(test)]
@@ -477,9 +452,12 @@ mod tests {
         let Ok(Notification::Push(push)) = parsed else { panic!("{parsed:?}") };
         assert_eq!((push.branch.as_str(), push.before.as_deref()), ("main", Some(BEFORE)));
         assert_eq!((push.commit.author.as_str(), push.commit.subject.as_str()), ("Anna Berg", "Fix the header"));
-        assert_eq!((push.commit.short(), push.commit.at.to_minute().as_str()), ("2222222", "2026-01-02 02:04 UTC"));
+        assert_eq!(
+            (push.commit.short(), push.commit.at.format_utc_minute().as_str()),
+            ("2222222", "2026-01-02 02:04 UTC")
+        );
         let mut form = b"payload=".to_vec();
-        json.bytes().for_each(|byte| form.extend(format!("%{byte:02X}").bytes()));
+        form.extend(json.bytes().flat_map(|byte| percent_encoding::percent_encode_byte(byte).bytes()));
         assert_eq!(parse(headers(&[]), &form), Ok(Notification::Push(push)));
         assert_eq!(form_payload(&form), Some(json.into_bytes()));
     }
@@ -556,8 +534,8 @@ mod tests {
 
         #[test]
         fn a_hexadecimal_signature_round_trips(bytes: [u8; 32]) {
-            let hex: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
-            let fields = [("x-signature-256", hex.as_str())];
+            let digits = hex::encode(bytes);
+            let fields = [("x-signature-256", digits.as_str())];
             prop_assert_eq!(signature(headers(&fields), None), Ok(Signature::Hmac(bytes)));
         }
     }

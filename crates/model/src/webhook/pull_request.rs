@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::Ignored;
+use super::IgnoreReason;
 use super::delivery::Commit;
 use super::repo::{Branch, Repo};
 use crate::id::{Label, LabelError};
@@ -122,16 +122,16 @@ impl PullRequests {
         (repo, branch): (&Repo, &Branch),
         event: PullRequestEvent,
         now: Timestamp,
-    ) -> Result<(), Ignored> {
+    ) -> Result<(), IgnoreReason> {
         // Some hosts sign the deliveries of many repositories with one secret.
-        if !repo.is_named(&event.repo) {
-            return Err(Ignored::OtherBase);
+        if !repo.has_full_name(&event.repo) {
+            return Err(IgnoreReason::OtherBase);
         }
 
         match event.change {
             // A known pull request keeps its preview if its base changes, so that closing it still removes the preview.
             PullRequestChange::Updated { number, base, .. } if base != *branch && self.get(number).is_none() => {
-                Err(Ignored::OtherBase)
+                Err(IgnoreReason::OtherBase)
             }
             PullRequestChange::Updated { number, base: _, head } => self.update(PullRequest {
                 number,
@@ -142,7 +142,7 @@ impl PullRequests {
                 failed: false,
             }),
             PullRequestChange::WorkflowSucceeded { commit } => {
-                let mut result = Err(Ignored::NoChange);
+                let mut result = Err(IgnoreReason::NoChange);
                 for record in &mut self.0 {
                     if record.commit() == Some(commit.as_str()) && record.workflow < event.at {
                         record.workflow = event.at;
@@ -155,15 +155,15 @@ impl PullRequests {
         }
     }
 
-    fn update(&mut self, new: PullRequest) -> Result<(), Ignored> {
+    fn update(&mut self, new: PullRequest) -> Result<(), IgnoreReason> {
         let replaced = match self.0.iter().position(|record| record.number == new.number) {
-            Some(index) if !new.follows(&self.0[index]) => return Err(Ignored::Outdated),
+            Some(index) if !new.follows(&self.0[index]) => return Err(IgnoreReason::Outdated),
             Some(index) => Some(index),
             None if self.0.len() < RECORDS_MAX => None,
             None => {
                 let idle = self.0.iter().enumerate().filter(|(_, record)| record.pending.is_none());
                 let oldest = idle.min_by_key(|(_, record)| record.head.is_some());
-                Some(oldest.ok_or(Ignored::TooManyPending)?.0)
+                Some(oldest.ok_or(IgnoreReason::TooManyPending)?.0)
             }
         };
 
@@ -230,7 +230,7 @@ mod tests {
         PullRequestChange::Updated { number, base: Branch::default(), head }
     }
 
-    fn deliver(pull_requests: &mut PullRequests, at: u64, change: PullRequestChange) -> Result<(), Ignored> {
+    fn deliver(pull_requests: &mut PullRequests, at: u64, change: PullRequestChange) -> Result<(), IgnoreReason> {
         let event = PullRequestEvent { repo: "myorg/shop".to_owned(), at: Timestamp(at), change };
         pull_requests.take((&"myorg/shop".parse().unwrap(), &Branch::default()), event, Timestamp(at))
     }
@@ -251,7 +251,7 @@ mod tests {
             let results = order.map(|index| deliver(&mut pull_requests, events[index].0, update(7, events[index].1)));
             assert_eq!(pull_requests.get(7).unwrap().head, None, "{order:?}: {results:?}");
             for (at, head) in events {
-                assert_eq!(deliver(&mut pull_requests, at, update(7, head)), Err(Ignored::Outdated), "a replay");
+                assert_eq!(deliver(&mut pull_requests, at, update(7, head)), Err(IgnoreReason::Outdated), "a replay");
             }
             assert_eq!(deliver(&mut pull_requests, 3, update(7, Some('b'))), Ok(()), "it is reopened");
         }
@@ -269,9 +269,13 @@ mod tests {
         pull_requests.retry(Timestamp(3));
         assert_eq!(pending_since(&pull_requests), Some(3));
 
-        assert_eq!(deliver(&mut pull_requests, 4, workflow_success('a')), Err(Ignored::NoChange), "an earlier commit");
+        assert_eq!(
+            deliver(&mut pull_requests, 4, workflow_success('a')),
+            Err(IgnoreReason::NoChange),
+            "an earlier commit"
+        );
         assert_eq!(deliver(&mut pull_requests, 4, workflow_success('b')), Ok(()));
-        assert_eq!(deliver(&mut pull_requests, 4, workflow_success('b')), Err(Ignored::NoChange), "a replay");
+        assert_eq!(deliver(&mut pull_requests, 4, workflow_success('b')), Err(IgnoreReason::NoChange), "a replay");
         assert_eq!(pending_since(&pull_requests), Some(4));
     }
 
@@ -279,12 +283,12 @@ mod tests {
     fn other_branches_are_ignored_and_the_records_are_bounded() {
         let mut pull_requests = PullRequests::default();
         let other = PullRequestChange::Updated { number: 1, base: "next".parse().unwrap(), head: None };
-        assert_eq!(deliver(&mut pull_requests, 1, other), Err(Ignored::OtherBase));
+        assert_eq!(deliver(&mut pull_requests, 1, other), Err(IgnoreReason::OtherBase));
         for number in 1..=RECORDS_MAX as u64 {
             deliver(&mut pull_requests, 1, update(number, (number != 2).then_some('a'))).unwrap();
         }
 
-        assert_eq!(deliver(&mut pull_requests, 2, update(999, Some('a'))), Err(Ignored::TooManyPending));
+        assert_eq!(deliver(&mut pull_requests, 2, update(999, Some('a'))), Err(IgnoreReason::TooManyPending));
         pull_requests.finish(1, Timestamp(1), false);
         pull_requests.finish(2, Timestamp(1), false);
         assert_eq!(deliver(&mut pull_requests, 2, update(999, Some('a'))), Ok(()));

@@ -88,9 +88,8 @@ impl<R: Read> Pass<'_, R> {
                 if is_intact { Ok(()) } else { Err(verification_error()) }
             }
             Frame::File { size, is_new, is_sparse, .. } => {
-                let create = || File::options().write(true).create_new(true).mode(0o600).open(&path).map(drop);
                 let entry = match is_new {
-                    true => replace(directory, name, create)?,
+                    true => replace(directory, name, || create_empty_file(&path))?,
                     false => existing.filter(|entry| entry.metadata.is_file()).ok_or_else(verification_error)?,
                 };
                 let attributes = self.receive_content(&entry, *size, *is_sparse)?;
@@ -109,19 +108,21 @@ impl<R: Read> Pass<'_, R> {
                 if existing.is_some_and(|entry| entry.metadata.ino() == target.metadata.ino()) {
                     return Ok(());
                 }
-                let link = || Ok(rustix::fs::linkat(parent, &target_name[..], directory, name, AtFlags::empty())?);
-                replace(directory, name, link).map(drop)
+                replace(directory, name, || {
+                    Ok(rustix::fs::linkat(parent, &target_name[..], directory, name, AtFlags::empty())?)
+                })
+                .map(drop)
             }
             // A symbolic link is always recreated, because the existing one may be a hard link that the source no
             // longer has.
             Frame::Symlink { target, attributes, .. } => {
-                let create = || Ok(rustix::fs::symlinkat(&target[..], directory, name)?);
-                replace(directory, name, create)?.set_attributes(attributes)
+                replace(directory, name, || Ok(rustix::fs::symlinkat(&target[..], directory, name)?))?
+                    .set_attributes(attributes)
             }
             Frame::Special { device, attributes, .. } => {
                 let kind = FileType::from_raw_mode(attributes.mode);
-                let create = || Ok(rustix::fs::mknodat(directory, name, kind, Mode::RUSR, *device)?);
-                replace(directory, name, create)?.set_attributes(attributes)
+                replace(directory, name, || Ok(rustix::fs::mknodat(directory, name, kind, Mode::RUSR, *device)?))?
+                    .set_attributes(attributes)
             }
             Frame::Leave { .. } | Frame::Block { .. } | Frame::End { .. } => Err(malformed("a frame is not an entry")),
         }
@@ -209,4 +210,8 @@ fn punch_hole(file: &File, start: u64, end: u64) -> io::Result<()> {
         }
         result => Ok(result?),
     }
+}
+
+fn create_empty_file(path: &Path) -> io::Result<()> {
+    File::options().write(true).create_new(true).mode(0o600).open(path).map(drop)
 }

@@ -293,7 +293,7 @@ fn read_padded(file: &File, mut block: &mut [u8], mut offset: u64) -> io::Result
 #[cfg(test)]
 impl TreeSender {
     /// Treats every file that was sent as older than the settle time.
-    pub fn settle(&mut self) {
+    pub fn mark_files_settled(&mut self) {
         self.sent.values_mut().for_each(|file| file.is_settled = true);
     }
 }

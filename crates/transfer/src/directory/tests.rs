@@ -196,7 +196,7 @@ fn only_a_file_that_was_old_when_it_was_sent_is_trusted_by_its_timestamp() {
     let was_recent = written.elapsed().as_secs() < 1;
     assert!(is_reread(trees.record()) || !was_recent, "it may have changed within the same tick");
 
-    trees.sender.settle();
+    trees.sender.mark_files_settled();
     assert!(!is_reread(trees.record()));
 
     fs::write(trees.source.join("table"), "more rows").unwrap();

@@ -25,14 +25,14 @@ impl<'a> Reference<'a> {
     }
 
     /// The reference with its digest, or else with its tag, which defaults to `latest`.
-    pub fn normalized(&self) -> String {
+    pub fn to_normalized_string(&self) -> String {
         match (self.digest, self.tag) {
-            (Some(digest), _) => self.pinned(digest),
+            (Some(digest), _) => self.to_string_with_digest(digest),
             (None, tag) => format!("{}:{}", self.name, tag.unwrap_or("latest")),
         }
     }
 
-    pub fn pinned(&self, digest: &str) -> String {
+    pub fn to_string_with_digest(&self, digest: &str) -> String {
         format!("{}@{digest}", self.name)
     }
 
@@ -44,17 +44,17 @@ impl<'a> Reference<'a> {
 
     /// The image's digest in this registry; an image may have been pulled from several.
     pub fn digest_of(&self, image: &ImageInspect) -> Option<String> {
-        self.digests_among(image.repo_digests.as_ref()?).next().map(str::to_owned)
+        self.matching_digests(image.repo_digests.as_ref()?).next().map(str::to_owned)
     }
 
-    pub fn digests_among<'b>(&self, repo_digests: &'b [String]) -> impl Iterator<Item = &'b str> {
+    pub fn matching_digests<'b>(&self, repo_digests: &'b [String]) -> impl Iterator<Item = &'b str> {
         let pairs = repo_digests.iter().filter_map(|repo_digest| repo_digest.split_once('@'));
-        pairs.filter(|(name, _)| familiar(name) == familiar(self.name)).map(|(_, digest)| digest)
+        pairs.filter(|(name, _)| short_image_name(name) == short_image_name(self.name)).map(|(_, digest)| digest)
     }
 }
 
 /// The short form of a Docker Hub name: `redis` for `docker.io/library/redis`.
-pub fn familiar(name: &str) -> &str {
+pub fn short_image_name(name: &str) -> &str {
     let name = name.strip_prefix("index.").unwrap_or(name);
     let name = name.strip_prefix("docker.io/").unwrap_or(name);
     name.strip_prefix("library/").unwrap_or(name)
@@ -67,7 +67,7 @@ mod tests {
     #[track_caller]
     fn check(text: &str, normalized: &str, registry: Option<&str>) {
         let reference = Reference::parse(text);
-        assert_eq!(reference.normalized(), normalized);
+        assert_eq!(reference.to_normalized_string(), normalized);
         assert_eq!(reference.registry(), registry);
     }
 

@@ -57,14 +57,15 @@ impl DockerApi {
     }
 
     /// The name of a running container that can write to this directory, or to one below it.
-    pub async fn writer_of(&self, directory: &Path) -> Result<Option<String>, Error> {
+    pub async fn find_writing_container(&self, directory: &Path) -> Result<Option<String>, Error> {
         let running =
             self.client()?.list_containers(None::<ListContainersOptions>).await.map_err(|error| self.cause(error))?;
 
-        let is_within = |source: &String| fs::canonicalize(source).is_ok_and(|real| real.starts_with(directory));
         let writer = running.into_iter().find(|container| {
             let mut mounts = container.mounts.iter().flatten();
-            mounts.any(|mount| mount.rw != Some(false) && mount.source.as_ref().is_some_and(is_within))
+            mounts.any(|mount| {
+                mount.rw != Some(false) && mount.source.as_ref().is_some_and(|source| is_within(source, directory))
+            })
         });
         let name =
             writer.map(|container| container.names.into_iter().flatten().next().or(container.id).unwrap_or_default());
@@ -78,4 +79,8 @@ pub fn docker_name(location: &Location) -> Result<&str, Error> {
         Location::Docker(name) => Ok(name),
         Location::Host(_) => Err(Error::Refused(format!("the {location} cannot be moved"))),
     }
+}
+
+fn is_within(path: &str, directory: &Path) -> bool {
+    fs::canonicalize(path).is_ok_and(|real| real.starts_with(directory))
 }

@@ -5,12 +5,13 @@
 //! whatever their names.
 
 use std::fs::File;
-use std::io;
+use std::io::{self, Seek as _};
 use std::ops::Range;
 use std::os::unix::fs::FileExt as _;
 
 use serde::Deserialize;
 use serde_json::json;
+use tar::{Archive, EntryType, Header};
 
 use super::identity::sha256;
 
@@ -18,6 +19,8 @@ const BLOCK_SIZE: usize = 512;
 const MANIFEST_BYTES_MAX: u64 = 1 << 20;
 /// An image has at most 127 layers, with a few entries each.
 const ENTRIES_MAX: usize = 10_000;
+/// The largest size in a ustar header. Larger ones need an extension.
+const ENTRY_BYTES_MAX: u64 = (8 << 30) - 1;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Part {
@@ -109,32 +112,42 @@ fn find_entry(entries: &[Entry], name: &str) -> io::Result<usize> {
     entries.iter().position(|entry| entry.name == name).ok_or_else(|| invalid(&format!("{name} is missing")))
 }
 
-fn read_entries(file: &File) -> io::Result<Vec<Entry>> {
+fn read_entries(mut file: &File) -> io::Result<Vec<Entry>> {
+    file.rewind()?;
+    let mut archive = Archive::new(file);
+
     let mut entries = Vec::new();
-    let mut start = 0_u64;
-    let mut header = [0_u8; BLOCK_SIZE];
-
-    while entries.len() < ENTRIES_MAX {
-        file.read_exact_at(&mut header, start)?;
-        if header == [0; BLOCK_SIZE] {
-            return Ok(entries);
+    // In raw mode, every header is an entry, so the ranges have no gaps and no extension is read into memory.
+    for entry in archive.entries_with_seek()?.raw(true) {
+        entries.push(index_entry(&entry?)?);
+        if entries.len() == ENTRIES_MAX {
+            return Err(invalid("it has too many files"));
         }
-
-        // Sizes from 8 GiB need an extended header or base 256.
-        let size = u64::from_str_radix(field_text(&header[124..136]).trim(), 8).ok().filter(|_| header[156] != b'x');
-        let size = size.ok_or_else(|| invalid("a header has an unsupported format"))?;
-        let end = start + BLOCK_SIZE as u64 + size.next_multiple_of(BLOCK_SIZE as u64);
-        let link = (header[156] == b'2').then(|| field_text(&header[157..257]));
-        entries.push(Entry { name: field_text(&header[..100]), link, range: start..end, size });
-        start = end;
     }
 
-    Err(invalid("it has too many files"))
+    // The iterator also ends without an error if the file ends within an entry or before the final block of zeros.
+    let end = entries.last().map_or(0, |entry| entry.range.end);
+    if file.metadata()?.len() < end + BLOCK_SIZE as u64 {
+        return Err(invalid("it is truncated"));
+    }
+
+    Ok(entries)
 }
 
-/// The text of a NUL-terminated header field.
-fn field_text(field: &[u8]) -> String {
-    String::from_utf8_lossy(field.split(|byte| *byte == 0).next().unwrap_or_default()).into_owned()
+fn index_entry(entry: &tar::Entry<'_, &File>) -> io::Result<Entry> {
+    let kind = entry.header().entry_type();
+    let size = entry.size();
+    // An extended header applies to the next entry, and would apply to another if that entry were omitted.
+    if kind.is_pax_local_extensions() || size > ENTRY_BYTES_MAX {
+        return Err(invalid("a header has an unsupported format"));
+    }
+
+    let name = String::from_utf8_lossy(&entry.path_bytes()).into_owned();
+    let link = kind.is_symlink().then(|| entry.link_name_bytes().unwrap_or_default());
+    let link = link.map(|target| String::from_utf8_lossy(&target).into_owned());
+    let end = entry.raw_file_position() + size.next_multiple_of(BLOCK_SIZE as u64);
+
+    Ok(Entry { name, link, range: entry.raw_header_position()..end, size })
 }
 
 /// The entries that describe an image, given the digest and size of its configuration and of its layers.
@@ -168,21 +181,16 @@ fn descriptor(kind: &str, digest: &str, size: u64) -> serde_json::Value {
     json!({"mediaType": media_type(kind), "digest": digest, "size": size})
 }
 
-/// A regular file in the ustar format. Its name has at most 100 bytes.
+/// A regular file in the ustar format. Its name is relative and has at most 100 bytes.
 fn file_entry(name: &str, data: &[u8]) -> Vec<u8> {
-    let mut bytes = vec![0_u8; BLOCK_SIZE];
-    let size = format!("{:011o}", data.len());
-    // The checksum field counts as spaces.
-    for (offset, field) in
-        [(0, name), (100, "0000644"), (124, size.as_str()), (148, "        0"), (257, "ustar\u{0}00")]
-    {
-        bytes[offset..offset + field.len()].copy_from_slice(field.as_bytes());
-    }
+    let mut header = Header::new_ustar();
+    header.set_path(name).expect("the name is relative and short");
+    header.set_entry_type(EntryType::Regular);
+    header.set_mode(0o644);
+    header.set_size(data.len() as u64);
+    header.set_cksum();
 
-    let checksum: u32 = bytes.iter().map(|byte| u32::from(*byte)).sum();
-    bytes[148..155].copy_from_slice(format!("{checksum:06o}\0").as_bytes());
-
-    bytes.extend_from_slice(data);
+    let mut bytes = [header.as_bytes().as_slice(), data].concat();
     bytes.resize(bytes.len().next_multiple_of(BLOCK_SIZE), 0);
     bytes
 }
@@ -193,12 +201,27 @@ fn invalid(reason: &str) -> io::Error {
 
 #[cfg(test)]
 mod tests {
+    use std::io::Write as _;
+
     use super::*;
 
     fn file(bytes: &[u8]) -> File {
-        let file = tempfile::tempfile().unwrap();
-        file.write_all_at(bytes, 0).unwrap();
+        // The position stays at the end, as it does after an image was saved.
+        let mut file = tempfile::tempfile().unwrap();
+        file.write_all(bytes).unwrap();
         file
+    }
+
+    fn empty_entry(name: &str, kind: EntryType, link: Option<&str>) -> Vec<u8> {
+        let mut header = Header::new_ustar();
+        header.set_path(name).unwrap();
+        header.set_entry_type(kind);
+        header.set_size(0);
+        if let Some(target) = link {
+            header.set_link_name(target).unwrap();
+        }
+        header.set_cksum();
+        header.as_bytes().to_vec()
     }
 
     fn select(archive: &[u8], skip: usize) -> Vec<u8> {
@@ -218,14 +241,11 @@ mod tests {
 
     #[test]
     fn lower_layers_are_omitted_and_an_old_archive_becomes_an_oci_layout() {
-        let mut link = file_entry("c/layer.tar", &[]);
-        link[156] = b'2';
-        link[157..171].copy_from_slice(b"../b/layer.tar");
         let manifest = br#"[{"Config":"1.json","Layers":["a/layer.tar","b/layer.tar","c/layer.tar"]}]"#;
         let entries = [
             file_entry("a/layer.tar", &[1; 5000]),
             file_entry("b/layer.tar", &[2; 512]),
-            link,
+            empty_entry("c/layer.tar", EntryType::Symlink, Some("../b/layer.tar")),
             file_entry("1.json", b"{}"),
             file_entry("manifest.json", manifest),
             vec![0; 2 * BLOCK_SIZE],
@@ -239,6 +259,23 @@ mod tests {
         let complete = select(&entries.concat(), 0);
         assert_eq!(names(&complete)[0], "a/layer.tar");
         assert_eq!(select(&complete, 0), complete, "an OCI layout is not changed");
+    }
+
+    #[test]
+    fn truncated_extended_and_overlong_archives_are_not_indexed() {
+        let entry = file_entry("a", &[1; 600]);
+        let end_marker = vec![0; 2 * BLOCK_SIZE];
+        let extended = [empty_entry("a", EntryType::XHeader, None), entry.clone(), end_marker.clone()].concat();
+        let overlong = [file_entry("a", &[]).repeat(ENTRIES_MAX), end_marker].concat();
+
+        for (archive, expected) in [
+            (&entry[..700], "it is truncated"),
+            (&entry[..], "it is truncated"),
+            (&extended[..], "a header has an unsupported format"),
+            (&overlong[..], "it has too many files"),
+        ] {
+            assert_eq!(read_entries(&file(archive)).unwrap_err().to_string(), expected);
+        }
     }
 
     #[test]

@@ -16,30 +16,39 @@ pub fn content_id(image: &ImageInspect) -> Option<String> {
     let config = image.config.clone().unwrap_or_default();
     let check = config.healthcheck.unwrap_or_default();
 
-    // Engines differ in whether they omit empty values. Only arrays are used, whose order is defined.
-    let text = |text: Option<String>| json!(text.unwrap_or_default());
-    let list = |list: Option<Vec<String>>| json!(list.unwrap_or_default());
-    let set = |list: Option<Vec<String>>| json!(list.into_iter().flatten().collect::<BTreeSet<_>>());
-
     let labels: BTreeSet<(String, String)> = config.labels.into_iter().flatten().collect();
     let limits = [check.interval, check.timeout, check.retries, check.start_period].map(Option::unwrap_or_default);
+
+    // Engines differ in whether they omit empty values. Only arrays are used, whose order is defined.
     let fields = Value::Array(vec![
-        text(image.os.clone()),
-        text(image.architecture.clone()),
+        text_value(image.os.clone()),
+        text_value(image.architecture.clone()),
         json!(layers),
-        text(config.user),
-        text(config.working_dir),
-        text(config.stop_signal),
-        list(config.env),
-        list(config.entrypoint),
-        list(config.cmd),
-        set(config.exposed_ports),
-        set(config.volumes),
+        text_value(config.user),
+        text_value(config.working_dir),
+        text_value(config.stop_signal),
+        list_value(config.env),
+        list_value(config.entrypoint),
+        list_value(config.cmd),
+        set_value(config.exposed_ports),
+        set_value(config.volumes),
         json!(labels),
-        list(check.test),
+        list_value(check.test),
         json!(limits),
     ]);
     Some(sha256(&fields.to_string()))
+}
+
+fn text_value(text: Option<String>) -> Value {
+    json!(text.unwrap_or_default())
+}
+
+fn list_value(list: Option<Vec<String>>) -> Value {
+    json!(list.unwrap_or_default())
+}
+
+fn set_value(list: Option<Vec<String>>) -> Value {
+    json!(list.into_iter().flatten().collect::<BTreeSet<_>>())
 }
 
 /// The digests of the uncompressed layers, from the lowest.
@@ -49,8 +58,7 @@ pub fn layers(image: &ImageInspect) -> &[String] {
 
 /// The digest of a text, in the form `sha256:HEX`.
 pub fn sha256(text: &str) -> String {
-    let hex: String = digest(&SHA256, text.as_bytes()).as_ref().iter().map(|byte| format!("{byte:02x}")).collect();
-    format!("sha256:{hex}")
+    format!("sha256:{}", hex::encode(digest(&SHA256, text.as_bytes())))
 }
 
 #[cfg(test)]

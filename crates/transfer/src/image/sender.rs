@@ -5,9 +5,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bollard::models::ImageInspect;
-use orca_model::report::replica::Pulling;
+use orca_model::report::replica::PullProgress;
 use orca_wire::Stream;
-use orca_wire::message::image::{ImageMessage, Offer, TRANSFER_IDLE_TIMEOUT};
+use orca_wire::message::image::{ImageMessage, ImageOffer, TRANSFER_IDLE_TIMEOUT};
 use tokio::sync::OnceCell;
 use tokio::time::sleep;
 
@@ -30,7 +30,7 @@ const SPOOL_RETENTION: Duration = Duration::from_secs(60);
 pub struct Export {
     id: String,
     size: u64,
-    pub offer: Offer,
+    pub offer: ImageOffer,
 }
 
 #[derive(Debug)]
@@ -38,7 +38,7 @@ pub struct ImageSender {
     api: DockerApi,
     /// Holds the saved images.
     directory: PathBuf,
-    /// By image ID.
+    /// Keyed by image ID.
     spools: WeakMap<OnceCell<Spool>>,
 }
 
@@ -46,12 +46,14 @@ impl Export {
     /// Fails if the image is missing or incomplete.
     pub fn of(image: Option<ImageInspect>) -> Result<Export, TransferError> {
         let image = image.ok_or(TransferError::Missing)?;
-        let incomplete_error =
-            || TransferError::Failed("the engine lacks the image's layers; build or pull it again".to_owned());
-        let content = content_id(&image).ok_or_else(incomplete_error)?;
+        let Some(content) = content_id(&image) else {
+            return Err(TransferError::Failed(
+                "the engine lacks the image's layers; build or pull it again".to_owned(),
+            ));
+        };
         let layers = layers(&image).to_vec();
 
-        let offer = Offer { content, architecture: image.architecture.unwrap_or_default(), layers };
+        let offer = ImageOffer { content, architecture: image.architecture.unwrap_or_default(), layers };
         let size = image.size.and_then(|size| u64::try_from(size).ok()).unwrap_or_default();
         Ok(Export { id: image.id.unwrap_or_default(), size, offer })
     }
@@ -63,8 +65,8 @@ impl ImageSender {
         ImageSender { api, directory: directory.unwrap_or_else(temporary_directory), spools: WeakMap::default() }
     }
 
-    pub async fn export_named(&self, name: &str) -> Result<Export, TransferError> {
-        Export::of(self.api.inspect_image(&Reference::parse(name).normalized()).await?)
+    pub async fn export_by_name(&self, name: &str) -> Result<Export, TransferError> {
+        Export::of(self.api.inspect_image(&Reference::parse(name).to_normalized_string()).await?)
     }
 
     /// Sends an image, and returns the number of bytes sent once the receiver has loaded it.
@@ -72,14 +74,14 @@ impl ImageSender {
         &self,
         export: &Export,
         stream: &mut Stream,
-        progress: &mut (dyn FnMut(Pulling) + Send),
+        progress: &mut (dyn FnMut(PullProgress) + Send),
     ) -> Result<u64, TransferError> {
         stream.allow_long_pauses();
         stream.send(&ImageMessage::Offer(export.offer.clone())).await?;
 
         let mut sent = 0;
         for _ in 0..=ARCHIVES_MAX {
-            match stream.next_within(TRANSFER_IDLE_TIMEOUT).await? {
+            match stream.next_with_timeout(TRANSFER_IDLE_TIMEOUT).await? {
                 ImageMessage::Request { skip } => sent += self.send_archive(export, skip, stream, progress).await?,
                 ImageMessage::Loaded => return Ok(sent),
                 other => return Err(other.into()),
@@ -93,7 +95,7 @@ impl ImageSender {
         export: &Export,
         skip: usize,
         stream: &mut Stream,
-        progress: &mut (dyn FnMut(Pulling) + Send),
+        progress: &mut (dyn FnMut(PullProgress) + Send),
     ) -> Result<u64, TransferError> {
         let cell = self.spools.get(&export.id);
         let save_image =
@@ -120,7 +122,7 @@ impl ImageSender {
                         stream.send_bytes(&chunk).await?;
                         range.start += length;
                         bytes += length;
-                        progress(Pulling { bytes, total });
+                        progress(PullProgress { bytes, total });
                     }
                 }
             }

@@ -1,7 +1,9 @@
 //! Shares the state of a transfer between its concurrent users.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
+
+use parking_lot::Mutex;
 
 /// A map that shares each value between its users, and drops it with the last one.
 #[derive(Debug)]
@@ -16,7 +18,7 @@ impl<T> Default for WeakMap<T> {
 impl<T: Default> WeakMap<T> {
     /// The value of a key, which is created if nothing uses it.
     pub fn get(&self, key: &str) -> Arc<T> {
-        let mut values = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut values = self.0.lock();
         values.retain(|_, value| value.strong_count() > 0);
         let value = values.get(key).and_then(Weak::upgrade).unwrap_or_default();
         values.insert(key.to_owned(), Arc::downgrade(&value));

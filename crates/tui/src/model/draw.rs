@@ -1,7 +1,7 @@
 //! Renders one frame. From top to bottom: cluster header, banner, view title, rows, notice and key hints.
 
 use orca_model::diagnosis::health::{BACKUP_OVERDUE, CheckOutcome, HealthSeverity};
-use orca_model::human::{age, count, grouped};
+use orca_model::human::{age, count, format_thousands};
 use orca_model::status::metrics::MetricSubject;
 use ratatui::Frame;
 use ratatui::buffer::Buffer;
@@ -14,7 +14,7 @@ use crate::chart;
 use crate::form::WebhookForm;
 use crate::model::{Mode, Model};
 use crate::page::Page;
-use crate::paint::{BOLD, CYAN, DIM, PLAIN, RED, SELECTED, YELLOW, clean, draw_line, sanitize_frame, text, wrap};
+use crate::paint::{BOLD, CYAN, DIM, PLAIN, RED, SELECTED, YELLOW, draw_line, sanitize, sanitize_frame, text, wrap};
 use crate::view::{Align, ReplicaScope, View, lay_out_columns};
 
 /// The maximum number of rows of a notice.
@@ -27,7 +27,7 @@ const TITLE_HEIGHT_MIN: u16 = 8;
 const DETAIL_HEIGHT_MIN: u16 = 16;
 const DETAIL_ROWS: u16 = 2;
 /// The banner takes at most one in this many rows of the screen.
-const BANNER_SHARE: u16 = 4;
+const BANNER_HEIGHT_DIVISOR: u16 = 4;
 
 /// The layout of a frame. An area is empty if it does not fit.
 #[derive(Debug, Clone, Copy, Default)]
@@ -53,7 +53,7 @@ pub fn areas(model: &Model, width: u16, height: u16) -> Areas {
     let head = u16::from(height >= 4 && model.current_view().view.is_table() && !matches!(model.mode, Mode::Form(_)));
     let header = u16::from(height >= 2);
     let footer = u16::from(height >= 3 || (height == 2 && model.mode != Mode::Browse));
-    let banner = u16::try_from(banner(model, usize::from(height / BANNER_SHARE)).len()).unwrap_or(0);
+    let banner = u16::try_from(banner(model, usize::from(height / BANNER_HEIGHT_DIVISOR)).len()).unwrap_or(0);
     let above = header + banner + title + head;
 
     // These rows are always reserved, so that the layout does not shift when the selection moves.
@@ -85,7 +85,7 @@ pub fn draw(model: &Model, frame: &mut Frame<'_>) {
         (_, View::Logs(_)) => draw_logs(model, buffer, areas.body),
         (_, View::Charts(_)) => draw_charts(model, buffer, areas.body),
         (_, View::Page(_) | View::Report(_) | View::Help) => {
-            let rows = model.text.visible(&model.current_view().filter, usize::from(areas.body.height));
+            let rows = model.text.visible_rows(&model.current_view().filter, usize::from(areas.body.height));
             draw_lines(buffer, areas.body, rows);
         }
         _ => draw_table(model, buffer, &areas),
@@ -149,7 +149,7 @@ fn draw_header(model: &Model, buffer: &mut Buffer, area: Rect) {
 
     let Some(user) = &model.user else { return };
     let role = format!("{:?}", user.role).to_lowercase();
-    let right = Line::from(Span::styled(clean(&format!("{}, {role}", user.name)), DIM));
+    let right = Line::from(Span::styled(sanitize(&format!("{}, {role}", user.name)), DIM));
     let width = u16::try_from(right.width()).unwrap_or(u16::MAX);
 
     if used.saturating_add(width).saturating_add(2) <= area.width {
@@ -168,10 +168,10 @@ fn banner(model: &Model, rows_max: usize) -> Vec<Line<'static>> {
 /// The problems that belong to no single row of the backups view, and the progress of an operation.
 fn backup_status(model: &Model, rows_max: usize) -> Vec<Line<'static>> {
     let errors = model.backup_listing.errors.iter();
-    let errors = errors.map(|reason| text(RED, format!("the repository cannot be read: {}", clean(reason))));
+    let errors = errors.map(|reason| text(RED, format!("the repository cannot be read: {}", sanitize(reason))));
     let findings = model.health.iter().flat_map(|health| &health.findings);
     let overdue =
-        findings.filter(|finding| finding.code == BACKUP_OVERDUE).map(|finding| text(YELLOW, clean(&finding.cause)));
+        findings.filter(|finding| finding.code == BACKUP_OVERDUE).map(|finding| text(YELLOW, sanitize(&finding.cause)));
 
     // Rows are reserved for the operation's heading and its latest step.
     let reserved = model.operation.as_ref().map_or(0, |operation| operation.lines(model.now, 2).len());
@@ -209,7 +209,7 @@ fn findings(model: &Model, rows_max: usize) -> Vec<Line<'static>> {
 }
 
 fn finding_row(label: &'static str, style: Style, text: &str) -> Line<'static> {
-    Line::from(vec![Span::styled(label, style), Span::raw(clean(text))])
+    Line::from(vec![Span::styled(label, style), Span::raw(sanitize(text))])
 }
 
 fn draw_title(model: &Model, buffer: &mut Buffer, area: Rect) {
@@ -226,7 +226,7 @@ fn draw_title(model: &Model, buffer: &mut Buffer, area: Rect) {
         View::Replicas(ReplicaScope::All) => "Replicas".to_owned(),
         View::Replicas(ReplicaScope::Service(service)) => format!("Replicas of {service}"),
         View::Replicas(ReplicaScope::Node(id)) => {
-            let node = model.nodes.iter().find(|node| node.id == *id).map(|node| clean(&node.name));
+            let node = model.nodes.iter().find(|node| node.id == *id).map(|node| sanitize(&node.name));
             format!("Replicas on {}", node.unwrap_or_else(|| id.to_string()))
         }
         View::Rollouts => "Rollouts".to_owned(),
@@ -235,7 +235,7 @@ fn draw_title(model: &Model, buffer: &mut Buffer, area: Rect) {
         View::Secrets => "Secrets".to_owned(),
         View::Certificates => "Certificates".to_owned(),
         View::Webhooks => "Webhooks".to_owned(),
-        View::Deliveries(webhook) => format!("Deliveries of {}", clean(webhook)),
+        View::Deliveries(webhook) => format!("Deliveries of {}", sanitize(webhook)),
         View::Findings => "Findings".to_owned(),
         View::Jobs => "Jobs".to_owned(),
         View::Volumes => "Volumes".to_owned(),
@@ -244,8 +244,8 @@ fn draw_title(model: &Model, buffer: &mut Buffer, area: Rect) {
         View::Contexts => "Contexts".to_owned(),
         View::Charts(MetricSubject::Cluster) => "Last hour of the cluster".to_owned(),
         View::Charts(MetricSubject::Service(service)) => format!("Last hour of {service}"),
-        View::Charts(MetricSubject::Node(node)) => format!("Last hour of {}", clean(node)),
-        View::Report(report) => clean(&report.title),
+        View::Charts(MetricSubject::Node(node)) => format!("Last hour of {}", sanitize(node)),
+        View::Report(report) => sanitize(&report.title),
         View::Logs(selector) => {
             let replica = selector.replica.map(|replica| format!("/{replica}")).unwrap_or_default();
             let past = if selector.past { ", including past replicas" } else { "" };
@@ -265,9 +265,9 @@ fn draw_title(model: &Model, buffer: &mut Buffer, area: Rect) {
         View::Logs(_) if model.log.is_followed() => "  following".to_owned(),
         View::Logs(_) => "  paused; press G to follow".to_owned(),
         View::Backups => {
-            model.backup_listing.repository.iter().map(|repository| format!("  {}", clean(repository))).collect()
+            model.backup_listing.repository.iter().map(|repository| format!("  {}", sanitize(repository))).collect()
         }
-        view if view.is_table() => format!("  {}", grouped(model.items().len() as u64)),
+        view if view.is_table() => format!("  {}", format_thousands(model.items().len() as u64)),
         _ => String::new(),
     };
 
@@ -360,7 +360,7 @@ fn draw_charts(model: &Model, buffer: &mut Buffer, area: Rect) {
 fn draw_logs(model: &Model, buffer: &mut Buffer, area: Rect) {
     let width = usize::from(area.width);
     let height = usize::from(area.height);
-    let rows = model.log.visible(&model.current_view().filter, width, height, model.options.date);
+    let rows = model.log.visible_rows(&model.current_view().filter, width, height, model.options.date);
     if rows.is_empty() {
         let text = match &model.log.ended {
             Some(reason) => reason.clone(),
@@ -377,10 +377,10 @@ fn draw_logs(model: &Model, buffer: &mut Buffer, area: Rect) {
 fn notice(model: &Model, width: usize) -> Vec<Line<'static>> {
     let line = match (&model.mode, &model.notice) {
         (Mode::Confirm(question, ..), _) => Line::from(vec![
-            Span::styled(clean(question), BOLD),
+            Span::styled(sanitize(question), BOLD),
             Span::styled(" y/n", YELLOW.add_modifier(Modifier::BOLD)),
         ]),
-        (Mode::Connecting(context), _) => Line::raw(format!("connecting to context {}", clean(context))),
+        (Mode::Connecting(context), _) => Line::raw(format!("connecting to context {}", sanitize(context))),
         (_, Some(notice)) => Line::from(Span::styled(notice.text.clone(), if notice.failed { RED } else { PLAIN })),
         (_, None) => return Vec::new(),
     };

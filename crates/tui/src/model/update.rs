@@ -8,12 +8,12 @@ use crate::Intent;
 use crate::backups::BackupListing;
 use crate::log::LogSelector;
 use crate::page::Page;
-use crate::paint::clean;
+use crate::paint::sanitize;
 use crate::view::View;
 
 impl Model {
-    /// Applies an update, and may request more data. [`Model::sync_selection`] locates the selected row once before the next
-    /// frame, regardless of the number of updates.
+    /// Applies an update, and may request more data. [`Model::sync_selection`] locates the selected row once before the
+    /// next frame, regardless of the number of updates.
     pub fn apply_update(&mut self, update: ModelUpdate) -> Vec<Intent> {
         let mut intents = Vec::new();
         match update {
@@ -22,7 +22,7 @@ impl Model {
                 let Status { cluster, generation, nodes, mut services, health, .. } = *status;
                 self.health = health;
                 services.sort_by(|left, right| left.name.cmp(&right.name));
-                self.cluster = clean(&cluster);
+                self.cluster = sanitize(&cluster);
                 self.generation = generation;
                 self.nodes = nodes;
                 self.services = services;
@@ -30,9 +30,9 @@ impl Model {
                 self.connection_loss = None;
                 intents.extend(self.view_request());
             }
-            ModelUpdate::Changed { generation, services, removed: gone } => {
+            ModelUpdate::Changed { generation, services, removed } => {
                 self.generation = self.generation.max(generation);
-                self.services.retain(|service| !gone.contains(&service.name));
+                self.services.retain(|service| !removed.contains(&service.name));
                 for service in services {
                     if self.invalidates_page(&service) {
                         intents.extend(self.view_request());
@@ -58,18 +58,18 @@ impl Model {
             }
             ModelUpdate::Lines(selector, lines) if self.is_showing_logs(&selector) => self.log.add(lines),
             ModelUpdate::LinesEnded(selector, reason) if self.is_showing_logs(&selector) => {
-                self.log.ended = Some(clean(&reason))
+                self.log.ended = Some(sanitize(&reason))
             }
             ModelUpdate::Lines(..) | ModelUpdate::LinesEnded(..) => {}
             ModelUpdate::Secrets(secrets) => self.secrets = Loadable::Loaded(secrets),
             ModelUpdate::Certificates(certificates) => self.certificates = Loadable::Loaded(certificates),
             ModelUpdate::Webhooks(webhooks) => self.webhooks = Loadable::Loaded(webhooks),
-            ModelUpdate::Deliveries(webhook, events) if self.needs(Load::Deliveries(webhook.clone())) => {
+            ModelUpdate::Deliveries(webhook, events) if self.is_displayed(Load::Deliveries(webhook.clone())) => {
                 let prefix = format!("{webhook}: ");
                 let pushes = events.into_iter().rev().filter(|event| is_push(event.kind));
                 self.deliveries = Loadable::Loaded(pushes.filter(|event| event.text.starts_with(&prefix)).collect());
             }
-            ModelUpdate::Metrics(subject, history) if self.needs(Load::Metrics(subject.clone())) => {
+            ModelUpdate::Metrics(subject, history) if self.is_displayed(Load::Metrics(subject.clone())) => {
                 self.metrics = Some(Ok(history));
             }
             ModelUpdate::Deliveries(..) | ModelUpdate::Metrics(..) => {}
@@ -95,26 +95,29 @@ impl Model {
                 self.mode = Mode::Browse;
                 self.show_error(reason);
             }
-            ModelUpdate::Refused(Load::Jobs, reason) => self.jobs = Loadable::Refused(clean(&reason)),
-            ModelUpdate::Refused(Load::Volumes, reason) => self.volumes = Loadable::Refused(clean(&reason)),
-            ModelUpdate::Refused(Load::Contexts, reason) => self.contexts = Loadable::Refused(clean(&reason)),
+            ModelUpdate::Refused(Load::Jobs, reason) => self.jobs = Loadable::Refused(sanitize(&reason)),
+            ModelUpdate::Refused(Load::Volumes, reason) => self.volumes = Loadable::Refused(sanitize(&reason)),
+            ModelUpdate::Refused(Load::Contexts, reason) => self.contexts = Loadable::Refused(sanitize(&reason)),
             ModelUpdate::Refused(Load::Backups, reason) => {
-                self.backups = Loadable::Refused(clean(&reason));
+                self.backups = Loadable::Refused(sanitize(&reason));
                 self.backup_listing = BackupListing::default();
             }
-            ModelUpdate::Refused(load @ (Load::Deliveries(_) | Load::Metrics(_)), _) if !self.needs(load.clone()) => {}
-            ModelUpdate::Refused(Load::Deliveries(_), reason) => self.deliveries = Loadable::Refused(clean(&reason)),
-            ModelUpdate::Refused(Load::Metrics(_), reason) => self.metrics = Some(Err(clean(&reason))),
-            ModelUpdate::Refused(Load::Secrets, reason) => self.secrets = Loadable::Refused(clean(&reason)),
-            ModelUpdate::Refused(Load::Certificates, reason) => self.certificates = Loadable::Refused(clean(&reason)),
-            ModelUpdate::Refused(Load::Webhooks, reason) => self.webhooks = Loadable::Refused(clean(&reason)),
+            ModelUpdate::Refused(load @ (Load::Deliveries(_) | Load::Metrics(_)), _)
+                if !self.is_displayed(load.clone()) => {}
+            ModelUpdate::Refused(Load::Deliveries(_), reason) => self.deliveries = Loadable::Refused(sanitize(&reason)),
+            ModelUpdate::Refused(Load::Metrics(_), reason) => self.metrics = Some(Err(sanitize(&reason))),
+            ModelUpdate::Refused(Load::Secrets, reason) => self.secrets = Loadable::Refused(sanitize(&reason)),
+            ModelUpdate::Refused(Load::Certificates, reason) => {
+                self.certificates = Loadable::Refused(sanitize(&reason))
+            }
+            ModelUpdate::Refused(Load::Webhooks, reason) => self.webhooks = Loadable::Refused(sanitize(&reason)),
             ModelUpdate::Refused(Load::History(_) | Load::Spec(_), reason) | ModelUpdate::Failed(reason) => {
                 self.show_error(reason);
             }
             ModelUpdate::Done(text) => self.show_info(text),
             ModelUpdate::ConnectionLost(reason) => {
                 let since = self.connection_loss.as_ref().map_or(self.now, |connection_loss| connection_loss.since);
-                self.connection_loss = Some(ConnectionLoss { since, reason: clean(&reason) });
+                self.connection_loss = Some(ConnectionLoss { since, reason: sanitize(&reason) });
             }
         }
 
@@ -128,7 +131,7 @@ impl Model {
         let text = format!("{} {}", operation.title(), operation.outcome(self.now));
         let failed = operation.has_failed();
         self.show_notice(text, failed);
-        self.needs(Load::Backups).then_some(Intent::Load(Load::Backups))
+        self.is_displayed(Load::Backups).then_some(Intent::Load(Load::Backups))
     }
 
     /// A refused form stays open, so that its input can be corrected.
@@ -148,7 +151,7 @@ impl Model {
     }
 
     /// Whether the current view shows this data.
-    fn needs(&self, load: Load) -> bool {
+    fn is_displayed(&self, load: Load) -> bool {
         self.view_request() == Some(Intent::Load(load))
     }
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 use orca_model::diagnosis::Code;
 use orca_model::diagnosis::health::HealthSeverity;
 use orca_model::event::{Actor, Event, EventKind};
-use orca_model::human::grouped;
+use orca_model::human::format_thousands;
 use orca_model::human::latency;
 use orca_model::human::short_source;
 use orca_model::report::replica::{Engine, Phase};
@@ -20,7 +20,7 @@ use ratatui::text::{Line, Span};
 use super::{Item, jobs, storage};
 use crate::labels;
 use crate::labels::brief_age as age;
-use crate::paint::{BOLD, CYAN, DIM, GREEN, PLAIN, RED, YELLOW, clean, text};
+use crate::paint::{BOLD, CYAN, DIM, GREEN, PLAIN, RED, YELLOW, sanitize, text};
 
 /// A certificate with less time left is highlighted: it should have been renewed.
 const EXPIRY_WARNING: Duration = Duration::from_secs(7 * 86_400);
@@ -50,20 +50,22 @@ impl<'a> Item<'a> {
             && let Some(cause) = problem(service)
         {
             let fix = service.why.as_ref().and_then(|diagnosis| diagnosis.fix.as_deref());
-            return std::iter::once(labelled("why  ", cause)).chain(fix.map(|fix| labelled("fix  ", fix))).collect();
+            return std::iter::once(labelled_line("why  ", cause))
+                .chain(fix.map(|fix| labelled_line("fix  ", fix)))
+                .collect();
         }
 
         let mut lines: Vec<Line<'a>> =
             self.cells(now).pop().into_iter().filter(|last| last.width() > last_column_width).collect();
         match *self {
-            Item::Finding(finding) => lines.extend(finding.fix.as_deref().map(|fix| labelled("fix  ", fix))),
-            Item::Webhook(webhook) => lines.extend(webhook.url.as_deref().map(|url| labelled("URL  ", url))),
+            Item::Finding(finding) => lines.extend(finding.fix.as_deref().map(|fix| labelled_line("fix  ", fix))),
+            Item::Webhook(webhook) => lines.extend(webhook.url.as_deref().map(|url| labelled_line("URL  ", url))),
             Item::Volume(volume) => lines = storage::volume_detail(volume, now),
             Item::Node(node) if node.availability != Availability::Serve && !node.pinned_services.is_empty() => {
                 let services: Vec<String> = node.pinned_services.iter().map(ToString::to_string).collect();
                 lines = vec![
-                    labelled("why  ", &format!("volumes keep these services on it: {}", services.join(", "))),
-                    labelled("fix  ", &format!("orca drain {} --move-volumes", node.name)),
+                    labelled_line("why  ", &format!("volumes keep these services on it: {}", services.join(", "))),
+                    labelled_line("fix  ", &format!("orca drain {} --move-volumes", node.name)),
                 ];
             }
             _ => {}
@@ -87,17 +89,17 @@ impl<'a> Item<'a> {
                     text(DIM, age(now.since(event.at))),
                     text(event_style(event.kind), event.kind.to_string()),
                     event.service.as_ref().map(|service| text(BOLD, service.to_string())).unwrap_or_default(),
-                    Line::from(vec![Span::raw(clean(&event.text)), Span::styled(clean(&actor), DIM)]),
+                    Line::from(vec![Span::raw(sanitize(&event.text)), Span::styled(sanitize(&actor), DIM)]),
                 ]
             }
             Item::Secret(secret) => {
-                let settings = secret.settings.iter().map(|user| clean(user));
+                let settings = secret.settings.iter().map(|user| sanitize(user));
                 let users: Vec<String> = secret.used_by.iter().map(ToString::to_string).chain(settings).collect();
                 vec![
-                    text(PLAIN, clean(&secret.name)),
+                    text(PLAIN, sanitize(&secret.name)),
                     text(DIM, secret.version.to_string()),
                     text(DIM, age(now.since(secret.at))),
-                    text(DIM, clean(&secret.by)),
+                    text(DIM, sanitize(&secret.by)),
                     if users.is_empty() { text(DIM, "unused") } else { text(PLAIN, users.join(", ")) },
                 ]
             }
@@ -107,19 +109,19 @@ impl<'a> Item<'a> {
                     remaining => text(if remaining < EXPIRY_WARNING { YELLOW } else { PLAIN }, age(remaining)),
                 });
                 vec![
-                    text(PLAIN, clean(&certificate.host)),
+                    text(PLAIN, sanitize(&certificate.host)),
                     remaining.unwrap_or_default(),
                     certificate.issuer.clone(),
                     certificate.next.clone(),
                 ]
             }
             Item::Webhook(webhook) => vec![
-                text(PLAIN, clean(&webhook.name)),
-                text(PLAIN, clean(webhook.settings.repo.as_str())),
-                text(PLAIN, clean(webhook.settings.branch.as_str())),
-                text(PLAIN, clean(&webhook.target)),
+                text(PLAIN, sanitize(&webhook.name)),
+                text(PLAIN, sanitize(webhook.settings.repo.as_str())),
+                text(PLAIN, sanitize(webhook.settings.branch.as_str())),
+                text(PLAIN, sanitize(&webhook.target)),
                 text(DIM, webhook.last.map_or_else(|| "never".to_owned(), |time| age(now.since(time)))),
-                text(if webhook.failed { RED } else { PLAIN }, clean(&webhook.outcome)),
+                text(if webhook.failed { RED } else { PLAIN }, sanitize(&webhook.outcome)),
             ],
             Item::Delivery(event) => delivery_cells(event, now),
             Item::Finding(finding) => {
@@ -127,7 +129,7 @@ impl<'a> Item<'a> {
                     HealthSeverity::Critical => text(RED, "critical"),
                     HealthSeverity::Warning => text(YELLOW, "warning"),
                 };
-                vec![severity, text(PLAIN, clean(&finding.cause))]
+                vec![severity, text(PLAIN, sanitize(&finding.cause))]
             }
             Item::Job(job) => jobs::job_cells(job, now),
             Item::Volume(volume) => storage::volume_cells(volume, now),
@@ -135,28 +137,28 @@ impl<'a> Item<'a> {
             Item::Snapshot(_, snapshot) => storage::snapshot_cells(snapshot, now),
             Item::Context(context) => {
                 let mark = Span::styled(if context.is_active { "● " } else { "  " }, GREEN);
-                let name = Line::from(vec![mark, Span::raw(clean(&context.name))]);
-                vec![name, text(DIM, clean(&context.addresses.join(", ")))]
+                let name = Line::from(vec![mark, Span::raw(sanitize(&context.name))]);
+                vec![name, text(DIM, sanitize(&context.addresses.join(", ")))]
             }
         }
     }
 }
 
-fn labelled(label: &'static str, text: &str) -> Line<'static> {
-    Line::from(vec![Span::styled(label, CYAN), Span::styled(clean(text), PLAIN)])
+fn labelled_line(label: &'static str, text: &str) -> Line<'static> {
+    Line::from(vec![Span::styled(label, CYAN), Span::styled(sanitize(text), PLAIN)])
 }
 
 fn node_cells(node: &NodeStatus, now: Timestamp) -> Vec<Line<'static>> {
     let (style, label) = labels::condition(node, node.last_contact_at.map(|time| now.since(time)));
     let mut cells = vec![
-        text(PLAIN, clean(&node.name)),
+        text(PLAIN, sanitize(&node.name)),
         text(style, label),
         text(PLAIN, labels::role(node)),
-        text(PLAIN, grouped(node.replicas.into())),
+        text(PLAIN, format_thousands(node.replicas.into())),
     ];
 
     let Some(facts) = &node.facts else {
-        cells.extend([Line::default(), Line::default(), Line::default(), text(DIM, clean(&node.address))]);
+        cells.extend([Line::default(), Line::default(), Line::default(), text(DIM, sanitize(&node.address))]);
         return cells;
     };
 
@@ -164,14 +166,14 @@ fn node_cells(node: &NodeStatus, now: Timestamp) -> Vec<Line<'static>> {
     cells.push(text(PLAIN, format!("{} of {}", facts.memory_available, facts.memory)));
     cells.push(text(PLAIN, facts.disk_available.to_string()));
     cells.push(match (&facts.error_message, facts.write_errors.first(), &facts.containers) {
-        (Some(error), _, _) => text(YELLOW, clean(&format!("cannot write its local state file: {error}"))),
-        (None, Some(file), _) => text(YELLOW, clean(&format!("cannot write {file}"))),
+        (Some(error), _, _) => text(YELLOW, sanitize(&format!("cannot write its local state file: {error}"))),
+        (None, Some(file), _) => text(YELLOW, sanitize(&format!("cannot write {file}"))),
         (None, None, Engine::Unreachable { reason }) if !node.witness => {
-            text(YELLOW, clean(&format!("no Docker: {reason}")))
+            text(YELLOW, sanitize(&format!("no Docker: {reason}")))
         }
         (None, None, Engine::Ready { .. } | Engine::Unknown | Engine::Unreachable { .. }) => {
             let labels: String = facts.labels.iter().map(|(key, value)| format!(" {key}={value}")).collect();
-            text(DIM, clean(&format!("{} orca {}{labels}", node.address, facts.version)))
+            text(DIM, sanitize(&format!("{} orca {}{labels}", node.address, facts.version)))
         }
     });
 
@@ -188,11 +190,11 @@ fn delivery_cells(event: &Event, now: Timestamp) -> Vec<Line<'static>> {
 
     vec![
         text(DIM, age(now.since(event.at))),
-        text(PLAIN, clean(commit)),
-        text(PLAIN, clean(author)),
+        text(PLAIN, sanitize(commit)),
+        text(PLAIN, sanitize(author)),
         match event.kind {
-            EventKind::PushFailed => text(RED, format!("failed: {}", clean(result))),
-            _ => text(PLAIN, clean(result)),
+            EventKind::PushFailed => text(RED, format!("failed: {}", sanitize(result))),
+            _ => text(PLAIN, sanitize(result)),
         },
     ]
 }
@@ -233,17 +235,17 @@ fn service_cells(service: &ServiceStatus, now: Timestamp) -> Vec<Line<'_>> {
         match recent.errors {
             0 if has_requests => text(DIM, "0"),
             0 => Line::default(),
-            errors => text(RED, grouped(errors)),
+            errors => text(RED, format_thousands(errors)),
         },
         if memory == 0 { Line::default() } else { text(PLAIN, format!("{:.2}", cpu as f64 / 1000.0)) },
         if memory == 0 { Line::default() } else { text(PLAIN, orca_model::resource::Memory(memory).to_string()) },
-        last_changed(service).map(|time| text(DIM, age(now.since(time)))).unwrap_or_default(),
+        last_change_time(service).map(|time| text(DIM, age(now.since(time)))).unwrap_or_default(),
         problem(service).map_or_else(
             || {
                 let revision = Span::styled(format!(" {}", service.revision), DIM);
-                Line::from(vec![Span::raw(clean(&short_source(&service.source))), revision])
+                Line::from(vec![Span::raw(sanitize(&short_source(&service.source))), revision])
             },
-            |cause| text(style, clean(cause)),
+            |cause| text(style, sanitize(cause)),
         ),
     ]
 }
@@ -257,7 +259,7 @@ fn problem(service: &ServiceStatus) -> Option<&str> {
 }
 
 /// The end of the last rollout, or else the time when the oldest replica entered its current state.
-pub fn last_changed(service: &ServiceStatus) -> Option<Timestamp> {
+pub fn last_change_time(service: &ServiceStatus) -> Option<Timestamp> {
     let rollout_ended = service.last_receipt.as_ref().map(|receipt| receipt.ended);
     rollout_ended.or_else(|| service.replicas.iter().map(|replica| replica.since).min())
 }
@@ -276,7 +278,7 @@ fn replica_cells<'a>(service: &'a ServiceStatus, replica: &'a ReplicaStatus, now
     });
 
     let last = match (diagnosis, exit) {
-        (Some(diagnosis), _) => text(style, clean(&diagnosis.cause)),
+        (Some(diagnosis), _) => text(style, sanitize(&diagnosis.cause)),
         (None, Some(exit)) => text(style, exit),
         (None, None) => text(DIM, replica.address.map(|address| address.to_string()).unwrap_or_default()),
     };
@@ -286,7 +288,7 @@ fn replica_cells<'a>(service: &'a ServiceStatus, replica: &'a ReplicaStatus, now
             Span::styled(format!("{}/", service.name), DIM),
             Span::styled(replica.id.to_string(), labels::replica(replica.id.0)),
         ]),
-        text(PLAIN, clean(&replica.node_name)),
+        text(PLAIN, sanitize(&replica.node_name)),
         text(DIM, replica.revision.to_string()),
         text(style, label),
         if is_measured {
@@ -304,7 +306,7 @@ fn replica_cells<'a>(service: &'a ServiceStatus, replica: &'a ReplicaStatus, now
 
 /// A count, or an empty cell if it is zero.
 fn count_cell(number: u64, style: Style) -> Line<'static> {
-    if number == 0 { Line::default() } else { text(style, grouped(number)) }
+    if number == 0 { Line::default() } else { text(style, format_thousands(number)) }
 }
 
 fn rollout_cells(service: &ServiceStatus, now: Timestamp) -> Vec<Line<'_>> {
@@ -321,9 +323,10 @@ fn rollout_cells(service: &ServiceStatus, now: Timestamp) -> Vec<Line<'_>> {
 
         let seconds = receipt.ended.since(receipt.started).as_secs_f64();
         let during = &receipt.during;
-        let traffic = format!("; {} requests, {} 5xx, {} cut", grouped(during.requests), during.errors, during.cut);
+        let traffic =
+            format!("; {} requests, {} 5xx, {} cut", format_thousands(during.requests), during.errors, during.cut);
         let failure_cause =
-            receipt.failure.as_ref().map(|failure| format!("; {}", clean(&failure.cause))).unwrap_or_default();
+            receipt.failure.as_ref().map(|failure| format!("; {}", sanitize(&failure.cause))).unwrap_or_default();
 
         cells.extend([
             text(PLAIN, receipt.revision.to_string()),
@@ -344,8 +347,8 @@ fn rollout_cells(service: &ServiceStatus, now: Timestamp) -> Vec<Line<'_>> {
     let ready = new.filter(|replica| replica.phase == Phase::Ready).count();
     let desired = usize::try_from(service.desired_replicas).unwrap_or(usize::MAX).max(1);
     let filled = (ready * BAR_WIDTH / desired).min(BAR_WIDTH);
-    let reason = rollout.reason.as_ref().map(|reason| text(YELLOW, clean(reason)));
-    let reason = reason.or_else(|| service.why.as_ref().map(|diagnosis| text(PLAIN, clean(&diagnosis.cause))));
+    let reason = rollout.reason.as_ref().map(|reason| text(YELLOW, sanitize(reason)));
+    let reason = reason.or_else(|| service.why.as_ref().map(|diagnosis| text(PLAIN, sanitize(&diagnosis.cause))));
 
     cells.extend([
         text(PLAIN, format!("{from}{}", rollout.to)),

@@ -28,109 +28,134 @@ const GAP: u16 = 2;
 /// The minimum useful width of the last column.
 const LAST_WIDTH_MIN: u16 = 26;
 
-const fn left(heading: &'static str, width: u16, drop_priority: u8) -> Column {
+const fn left_column(heading: &'static str, width: u16, drop_priority: u8) -> Column {
     Column { heading, width, align: Align::Left, drop_priority, sort: None }
 }
 
-const fn right(heading: &'static str, width: u16, drop_priority: u8) -> Column {
+const fn right_column(heading: &'static str, width: u16, drop_priority: u8) -> Column {
     Column { heading, width, align: Align::Right, drop_priority, sort: None }
 }
 
-const fn sortable(column: Column, sort: Sort) -> Column {
+const fn with_sort(column: Column, sort: Sort) -> Column {
     Column { sort: Some(sort), ..column }
 }
 
 const SERVICES: &[Column] = &[
-    sortable(left("SERVICE", 36, 0), Sort::Name),
-    sortable(left("STATE", 13, 1), Sort::State),
-    right("READY", 5, 2),
-    sortable(right("REQ/S", 6, 4), Sort::Requests),
-    sortable(right("P99", 7, 6), Sort::Latency),
-    sortable(right("5XX", 5, 5), Sort::Errors),
-    sortable(right("CPU", 5, 8), Sort::Cpu),
-    sortable(right("MEMORY", 7, 7), Sort::Memory),
-    sortable(right("AGE", 4, 3), Sort::Age),
-    left("SOURCE OR ERROR", 0, 0),
+    with_sort(left_column("SERVICE", 36, 0), Sort::Name),
+    with_sort(left_column("STATE", 13, 1), Sort::State),
+    right_column("READY", 5, 2),
+    with_sort(right_column("REQ/S", 6, 4), Sort::Requests),
+    with_sort(right_column("P99", 7, 6), Sort::Latency),
+    with_sort(right_column("5XX", 5, 5), Sort::Errors),
+    with_sort(right_column("CPU", 5, 8), Sort::Cpu),
+    with_sort(right_column("MEMORY", 7, 7), Sort::Memory),
+    with_sort(right_column("AGE", 4, 3), Sort::Age),
+    left_column("SOURCE OR ERROR", 0, 0),
 ];
 
 const REPLICAS: &[Column] = &[
-    sortable(left("REPLICA", 40, 0), Sort::Name),
-    left("NODE", 10, 2),
-    right("REV", 4, 4),
-    sortable(left("STATE", 16, 0), Sort::State),
-    sortable(right("CPU", 5, 5), Sort::Cpu),
-    sortable(right("MEMORY", 7, 5), Sort::Memory),
-    right("BUSY", 5, 6),
-    right("RESTARTS", 8, 3),
-    sortable(right("AGE", 4, 1), Sort::Age),
-    left("ADDRESS OR ERROR", 0, 0),
+    with_sort(left_column("REPLICA", 40, 0), Sort::Name),
+    left_column("NODE", 10, 2),
+    right_column("REV", 4, 4),
+    with_sort(left_column("STATE", 16, 0), Sort::State),
+    with_sort(right_column("CPU", 5, 5), Sort::Cpu),
+    with_sort(right_column("MEMORY", 7, 5), Sort::Memory),
+    right_column("BUSY", 5, 6),
+    right_column("RESTARTS", 8, 3),
+    with_sort(right_column("AGE", 4, 1), Sort::Age),
+    left_column("ADDRESS OR ERROR", 0, 0),
 ];
 
 const ROLLOUTS: &[Column] = &[
-    left("SERVICE", 36, 0),
-    left("STATE", 13, 2),
-    left("REVISION", 11, 4),
-    left("NEW REPLICAS", 16, 1),
-    right("AGE", 4, 3),
-    left("STATUS OR RESULT", 0, 0),
+    left_column("SERVICE", 36, 0),
+    left_column("STATE", 13, 2),
+    left_column("REVISION", 11, 4),
+    left_column("NEW REPLICAS", 16, 1),
+    right_column("AGE", 4, 3),
+    left_column("STATUS OR RESULT", 0, 0),
 ];
 
 const NODES: &[Column] = &[
-    sortable(left("NODE", 24, 0), Sort::Name),
-    sortable(left("STATE", 18, 0), Sort::State),
-    left("ROLE", 15, 2),
-    right("REPLICAS", 8, 1),
-    sortable(right("CPU", 5, 4), Sort::Cpu),
-    sortable(right("MEMORY FREE", 17, 3), Sort::Memory),
-    right("DISK FREE", 9, 5),
-    left("ADDRESS, VERSION, LABELS", 0, 6),
+    with_sort(left_column("NODE", 24, 0), Sort::Name),
+    with_sort(left_column("STATE", 18, 0), Sort::State),
+    left_column("ROLE", 15, 2),
+    right_column("REPLICAS", 8, 1),
+    with_sort(right_column("CPU", 5, 4), Sort::Cpu),
+    with_sort(right_column("MEMORY FREE", 17, 3), Sort::Memory),
+    right_column("DISK FREE", 9, 5),
+    left_column("ADDRESS, VERSION, LABELS", 0, 6),
 ];
 
-const EVENTS: &[Column] = &[left("AGE", 4, 0), left("EVENT", 18, 0), left("SERVICE", 24, 1), left("DETAILS", 0, 0)];
+const EVENTS: &[Column] = &[
+    left_column("AGE", 4, 0),
+    left_column("EVENT", 18, 0),
+    left_column("SERVICE", 24, 1),
+    left_column("DETAILS", 0, 0),
+];
 
-const SECRETS: &[Column] =
-    &[left("SECRET", 40, 0), right("VERSION", 7, 2), right("SET", 4, 1), left("BY", 14, 3), left("USED BY", 0, 1)];
+const SECRETS: &[Column] = &[
+    left_column("SECRET", 40, 0),
+    right_column("VERSION", 7, 2),
+    right_column("SET", 4, 1),
+    left_column("BY", 14, 3),
+    left_column("USED BY", 0, 1),
+];
 
-const CERTIFICATES: &[Column] =
-    &[left("HOST", 44, 0), right("LEFT", 7, 0), left("ISSUER", 28, 1), left("STATUS", 0, 0)];
+const CERTIFICATES: &[Column] = &[
+    left_column("HOST", 44, 0),
+    right_column("LEFT", 7, 0),
+    left_column("ISSUER", 28, 1),
+    left_column("STATUS", 0, 0),
+];
 
 const WEBHOOKS: &[Column] = &[
-    left("WEBHOOK", 24, 0),
-    left("REPOSITORY", 30, 2),
-    left("BRANCH", 12, 3),
-    left("TARGET", 20, 1),
-    right("LAST", 5, 0),
-    left("OUTCOME", 0, 0),
+    left_column("WEBHOOK", 24, 0),
+    left_column("REPOSITORY", 30, 2),
+    left_column("BRANCH", 12, 3),
+    left_column("TARGET", 20, 1),
+    right_column("LAST", 5, 0),
+    left_column("OUTCOME", 0, 0),
 ];
 
-const DELIVERIES: &[Column] = &[left("AGE", 4, 0), left("COMMIT", 8, 0), left("AUTHOR", 16, 1), left("RESULT", 0, 0)];
+const DELIVERIES: &[Column] =
+    &[left_column("AGE", 4, 0), left_column("COMMIT", 8, 0), left_column("AUTHOR", 16, 1), left_column("RESULT", 0, 0)];
 
-const FINDINGS: &[Column] = &[left("SEVERITY", 8, 0), left("CAUSE", 0, 0)];
+const FINDINGS: &[Column] = &[left_column("SEVERITY", 8, 0), left_column("CAUSE", 0, 0)];
 
-const JOBS: &[Column] = &[left("JOB", 36, 0), left("SCHEDULE", 20, 2), right("NEXT", 4, 1), left("LAST RUN", 0, 0)];
+const JOBS: &[Column] = &[
+    left_column("JOB", 36, 0),
+    left_column("SCHEDULE", 20, 2),
+    right_column("NEXT", 4, 1),
+    left_column("LAST RUN", 0, 0),
+];
 
 const VOLUMES: &[Column] = &[
-    left("VOLUME", 40, 0),
-    left("NODE", 12, 1),
-    left("STATUS", 8, 0),
-    right("RETAINED", 8, 3),
-    right("AGE", 4, 4),
-    left("SERVICES", 0, 2),
+    left_column("VOLUME", 40, 0),
+    left_column("NODE", 12, 1),
+    left_column("STATUS", 8, 0),
+    right_column("RETAINED", 8, 3),
+    right_column("AGE", 4, 4),
+    left_column("SERVICES", 0, 2),
 ];
 
 const BACKUPS: &[Column] = &[
-    left("NODE, VOLUME", 40, 0),
-    left("STATE", 7, 0),
-    right("AGE", 4, 1),
-    right("SIZE", 8, 2),
-    right("KEPT", 5, 3),
-    left("DETAILS OR ERROR", 0, 0),
+    left_column("NODE, VOLUME", 40, 0),
+    left_column("STATE", 7, 0),
+    right_column("AGE", 4, 1),
+    right_column("SIZE", 8, 2),
+    right_column("KEPT", 5, 3),
+    left_column("DETAILS OR ERROR", 0, 0),
 ];
 
-const SNAPSHOTS: &[Column] =
-    &[left("BACKUP", 8, 0), right("AGE", 4, 0), right("SIZE", 8, 2), left("CLUSTER", 14, 1), left("CONSISTENCY", 0, 0)];
+const SNAPSHOTS: &[Column] = &[
+    left_column("BACKUP", 8, 0),
+    right_column("AGE", 4, 0),
+    right_column("SIZE", 8, 2),
+    left_column("CLUSTER", 14, 1),
+    left_column("CONSISTENCY", 0, 0),
+];
 
-const CONTEXTS: &[Column] = &[left("CONTEXT", 32, 0), left("ADDRESSES", 0, 0)];
+const CONTEXTS: &[Column] = &[left_column("CONTEXT", 32, 0), left_column("ADDRESSES", 0, 0)];
 
 impl View {
     pub fn columns(&self) -> &'static [Column] {

@@ -9,7 +9,7 @@ use orca_model::time::Timestamp;
 use ratatui::text::Line;
 
 use crate::labels::brief_age;
-use crate::paint::{CYAN, DIM, GREEN, PLAIN, RED, YELLOW, clean, text};
+use crate::paint::{CYAN, DIM, GREEN, PLAIN, RED, YELLOW, sanitize, text};
 
 /// The latest run of a job. Its other attempts are one-off commands.
 pub fn last_run(job: &ServiceAttempts) -> Option<&AttemptStatus> {
@@ -23,7 +23,7 @@ pub fn job_cells(job: &ServiceAttempts, now: Timestamp) -> Vec<Line<'static>> {
     });
     vec![
         text(PLAIN, job.service.to_string()),
-        job.schedule.as_deref().map_or_else(|| text(DIM, "on demand"), |schedule| text(PLAIN, clean(schedule))),
+        job.schedule.as_deref().map_or_else(|| text(DIM, "on demand"), |schedule| text(PLAIN, sanitize(schedule))),
         next.unwrap_or_default(),
         last_run(job).map_or_else(|| text(DIM, "never"), |run| result(run, now)),
     ]
@@ -33,9 +33,11 @@ fn result(run: &AttemptStatus, now: Timestamp) -> Line<'static> {
     match (&run.result, run.ended, &run.node) {
         (Some(result), Some(ended), _) => {
             let style = if result.exit_code() == Some(0) { GREEN } else { RED };
-            text(style, clean(&format!("{} ago: {result}", brief_age(now.since(ended)))))
+            text(style, sanitize(&format!("{} ago: {result}", brief_age(now.since(ended)))))
         }
-        (_, _, Some(node)) => text(CYAN, clean(&format!("running on {node} for {}", age(now.since(run.requested_at))))),
+        (_, _, Some(node)) => {
+            text(CYAN, sanitize(&format!("running on {node} for {}", age(now.since(run.requested_at)))))
+        }
         (_, _, None) => text(YELLOW, "waiting to start"),
     }
 }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use orca_model::backup::Snapshot;
-use orca_model::human::{count, grouped};
+use orca_model::human::{count, format_thousands};
 use orca_model::resource::Memory;
 use orca_model::status::volume::ListedVolume;
 use orca_model::time::Timestamp;
@@ -12,7 +12,7 @@ use ratatui::text::Line;
 
 use crate::backups::{BackupRow, BackupState, BackupSubject};
 use crate::labels::brief_age;
-use crate::paint::{BOLD, DIM, GREEN, PLAIN, RED, YELLOW, clean, text};
+use crate::paint::{BOLD, DIM, GREEN, PLAIN, RED, YELLOW, sanitize, text};
 
 pub fn volume_cells(volume: &ListedVolume, now: Timestamp) -> Vec<Line<'static>> {
     let (style, status) = match volume.status {
@@ -29,9 +29,9 @@ pub fn volume_cells(volume: &ListedVolume, now: Timestamp) -> Vec<Line<'static>>
     let retained = volume.retained.len() as u64;
     vec![
         text(PLAIN, volume.name.to_string()),
-        text(if volume.stored.node_removed { RED } else { PLAIN }, clean(&volume.stored.node)),
+        text(if volume.stored.node_removed { RED } else { PLAIN }, sanitize(&volume.stored.node)),
         text(style, status),
-        if retained == 0 { Line::default() } else { text(PLAIN, grouped(retained)) },
+        if retained == 0 { Line::default() } else { text(PLAIN, format_thousands(retained)) },
         text(DIM, brief_age(now.since(volume.created))),
         text(PLAIN, services.join(", ")),
     ]
@@ -44,7 +44,7 @@ pub fn volume_detail(volume: &ListedVolume, now: Timestamp) -> Vec<Line<'static>
         Location::Host(path) => format!("host directory {path}"),
     };
     let removed = if volume.stored.node_removed { ", which was removed" } else { "" };
-    let mut lines = vec![text(DIM, clean(&format!("{location} on {}{removed}", volume.stored.node)))];
+    let mut lines = vec![text(DIM, sanitize(&format!("{location} on {}{removed}", volume.stored.node)))];
 
     let copies = volume.retained.iter().map(|copy| match copy.expires.map(|time| time.since(now)) {
         _ if copy.deleting => format!("{} (being deleted)", copy.stored.node),
@@ -55,14 +55,14 @@ pub fn volume_detail(volume: &ListedVolume, now: Timestamp) -> Vec<Line<'static>
 
     let copies: Vec<String> = copies.collect();
     if !copies.is_empty() {
-        lines.push(text(DIM, clean(&format!("retained: {}", copies.join(", ")))));
+        lines.push(text(DIM, sanitize(&format!("retained: {}", copies.join(", ")))));
     }
     lines
 }
 
 pub fn backup_name(row: &BackupRow) -> Line<'static> {
     match &row.subject {
-        BackupSubject::Node(node) => text(BOLD, clean(node)),
+        BackupSubject::Node(node) => text(BOLD, sanitize(node)),
         BackupSubject::Volume(volume) => text(PLAIN, format!("  {volume}")),
         BackupSubject::State => text(BOLD, "cluster state"),
     }
@@ -75,8 +75,8 @@ pub fn backup_cells(row: &BackupRow, now: Timestamp) -> Vec<Line<'static>> {
         text(style, label),
         row.last.map(|time| text(PLAIN, brief_age(now.since(time)))).unwrap_or_default(),
         if row.bytes == 0 { Line::default() } else { text(PLAIN, Memory(row.bytes).to_string()) },
-        text(DIM, grouped(row.backup_count as u64)),
-        text(if row.state > BackupState::Good { style } else { DIM }, clean(&row.details)),
+        text(DIM, format_thousands(row.backup_count as u64)),
+        text(if row.state > BackupState::Good { style } else { DIM }, sanitize(&row.details)),
     ]
 }
 
@@ -85,13 +85,13 @@ pub fn snapshot_cells(snapshot: &Snapshot, now: Timestamp) -> Vec<Line<'static>>
     let set = origin.and_then(|origin| origin.volumes).filter(|volumes| *volumes > 1);
     let set = set.map(|volumes| format!("; one of {}", count(volumes as u64, "volume"))).unwrap_or_default();
     vec![
-        text(PLAIN, clean(snapshot.short_id())),
+        text(PLAIN, sanitize(snapshot.short_id())),
         text(PLAIN, brief_age(now.since(snapshot.at))),
         text(PLAIN, Memory(snapshot.bytes).to_string()),
-        text(DIM, origin.map(|origin| clean(&origin.cluster)).unwrap_or_default()),
+        text(DIM, origin.map(|origin| sanitize(&origin.cluster)).unwrap_or_default()),
         text(
             if snapshot.copied.is_point_in_time() { DIM } else { YELLOW },
-            clean(&(snapshot.describe_consistency() + &set)),
+            sanitize(&(snapshot.describe_consistency() + &set)),
         ),
     ]
 }

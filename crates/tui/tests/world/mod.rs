@@ -54,7 +54,7 @@ pub fn replica(id: u64, node: u64, revision: u64, phase: Phase) -> ReplicaStatus
         pulling: None,
         registry_error: None,
         ready_after_ms: None,
-        once: false,
+        is_one_off: false,
     }
 }
 
@@ -175,7 +175,7 @@ pub fn shop() -> Box<Status> {
         out_of_memory: false,
         after_ms: 300,
         last_lines: vec!["no DATABASE_URL".to_owned()],
-        end_reason: ExitReason::Own,
+        end_reason: ExitReason::ProcessExited,
     });
 
     let mut worker = service("shop/worker", "myorg/worker:2", 2, vec![crashing]);
@@ -183,7 +183,7 @@ pub fn shop() -> Box<Status> {
     worker.why = Some(Diagnosis {
         code: Code::CrashLooping,
         cause: "it exits with code 1 after 0.3 s, 4 times in a row (crash-looping)".to_owned(),
-        evidence: vec![Evidence::Printed("no DATABASE_URL".to_owned())],
+        evidence: vec![Evidence::LogLine("no DATABASE_URL".to_owned())],
         fix: Some("read its last lines for the reason; more with `orca logs shop/worker`".to_owned()),
         replica: Some(ReplicaId(9)),
     });
@@ -199,7 +199,7 @@ pub fn shop() -> Box<Status> {
         to: Revision(2),
         from: Some(Revision(1)),
         started: seconds_ago(4),
-        back: false,
+        is_rollback: false,
         reason: None,
         ready_timeout_secs: 120,
     });

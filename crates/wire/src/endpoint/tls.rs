@@ -41,10 +41,11 @@ fn roots<'a>(
 /// A client certificate is requested and verified if present. Whether one is required is checked once the plane is
 /// known.
 pub(super) fn server(identity: &Identity, planes: &[Plane]) -> Result<QuicServerConfig, rustls::Error> {
-    let client_verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots(identity.trusted())?), provider())
-        .allow_unauthenticated()
-        .build()
-        .map_err(|error| rustls::Error::General(error.to_string()))?;
+    let client_verifier =
+        WebPkiClientVerifier::builder_with_provider(Arc::new(roots(identity.trusted_cas())?), provider())
+            .allow_unauthenticated()
+            .build()
+            .map_err(|error| rustls::Error::General(error.to_string()))?;
     let client_verifier: Arc<dyn ClientCertVerifier> =
         if planes.contains(&Plane::Agent) { Arc::new(RenewalVerifier(client_verifier)) } else { client_verifier };
     let mut config = ServerConfig::builder_with_provider(provider())
@@ -153,7 +154,7 @@ impl ServerVerifier {
         now: UnixTime,
     ) -> Result<(), rustls::Error> {
         let roots = match &self.access {
-            Access::Certificate(identity) => roots(identity.trusted())?,
+            Access::Certificate(identity) => roots(identity.trusted_cas())?,
             Access::Token(token) => {
                 let Some(root) = intermediates.iter().find(|der| ca::fingerprint(der) == Some(token.authority)) else {
                     return Err(self.reject(UntrustedPeer::OtherCa));

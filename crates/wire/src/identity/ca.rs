@@ -5,7 +5,7 @@ use std::fmt;
 use std::time::Duration;
 
 use orca_model::id::{ClusterId, NodeId};
-use orca_model::secret::{Opaque, TokenId};
+use orca_model::secret::{OpaqueBytes, TokenId};
 use orca_model::time::Timestamp;
 use rcgen::{
     BasicConstraints, CertificateParams, CertificateSigningRequestParams, DistinguishedName, DnType,
@@ -42,9 +42,9 @@ pub enum CertificateAuthorityError {
 
 /// The CA's response to a certificate request: the certificate and the CAs to trust from now on.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Issued {
-    pub certificate: Opaque,
-    pub authorities: Vec<Opaque>,
+pub struct IssuedCertificate {
+    pub certificate: OpaqueBytes,
+    pub authorities: Vec<OpaqueBytes>,
 }
 
 /// A server's certificate chain, leaf first, and its private key.
@@ -133,7 +133,7 @@ impl CertificateAuthority {
         node: NodeId,
         raft: Option<u64>,
         now: Timestamp,
-    ) -> Result<Issued, CertificateAuthorityError> {
+    ) -> Result<IssuedCertificate, CertificateAuthorityError> {
         let usages = [ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
         self.issue(request, &Peer::Node { node, raft }, &usages, NODE_CERTIFICATE_LIFE, now)
     }
@@ -145,7 +145,7 @@ impl CertificateAuthority {
         token: TokenId,
         lifetime: Duration,
         now: Timestamp,
-    ) -> Result<Issued, CertificateAuthorityError> {
+    ) -> Result<IssuedCertificate, CertificateAuthorityError> {
         self.issue(request, &Peer::User { token }, &[ExtendedKeyUsagePurpose::ClientAuth], lifetime, now)
     }
 
@@ -168,7 +168,7 @@ impl CertificateAuthority {
         usages: &[ExtendedKeyUsagePurpose],
         lifetime: Duration,
         now: Timestamp,
-    ) -> Result<Issued, CertificateAuthorityError> {
+    ) -> Result<IssuedCertificate, CertificateAuthorityError> {
         // Parsing verifies the signature, which proves that the sender holds the private key.
         let request = CertificateSigningRequestParams::from_der(&CertificateSigningRequestDer::from(request))
             .map_err(CertificateAuthorityError::Request)?;
@@ -180,9 +180,9 @@ impl CertificateAuthority {
         let params = leaf_params(&peer.to_string(), names, usages, lifetime, now);
         let certificate =
             params.signed_by(&request.public_key, &self.issuer).map_err(CertificateAuthorityError::Request)?;
-        Ok(Issued {
-            certificate: Opaque(certificate.der().to_vec()),
-            authorities: vec![Opaque(self.certificate.to_vec())],
+        Ok(IssuedCertificate {
+            certificate: OpaqueBytes(certificate.der().to_vec()),
+            authorities: vec![OpaqueBytes(self.certificate.to_vec())],
         })
     }
 }

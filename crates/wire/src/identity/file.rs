@@ -1,8 +1,8 @@
 //! Private key files: created with mode 0600, replaced atomically, and rejected if other users can read them.
 
-use std::fs::{self, File, OpenOptions};
-use std::io::{self, Read as _, Write as _};
-use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _, PermissionsExt as _};
+use std::fs::{self, File};
+use std::io::{self, Read as _};
+use std::os::unix::fs::{DirBuilderExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 
 use zeroize::Zeroizing;
@@ -36,11 +36,11 @@ pub enum PrivateFileError {
 
 /// Reads a key file.
 pub fn read(path: &Path) -> Result<Zeroizing<Vec<u8>>, PrivateFileError> {
-    read_within(path, FILE_LENGTH_MAX)
+    read_with_limit(path, FILE_LENGTH_MAX)
 }
 
 /// Reads a file that may be larger than a key file.
-pub fn read_within(path: &Path, max: u64) -> Result<Zeroizing<Vec<u8>>, PrivateFileError> {
+pub fn read_with_limit(path: &Path, max: u64) -> Result<Zeroizing<Vec<u8>>, PrivateFileError> {
     let file = File::open(path).map_err(|source| read_error(path, source))?;
     // Checks the open file, because the path may be replaced in between.
     let mode = file.metadata().map_err(|source| read_error(path, source))?.permissions().mode() & 0o7777;
@@ -66,47 +66,31 @@ fn read_error(path: &Path, source: io::Error) -> PrivateFileError {
 /// Creates or replaces the file atomically. Concurrently or after a crash, a reader sees either the old or the new
 /// file.
 pub fn replace(path: &Path, bytes: &[u8]) -> Result<(), PrivateFileError> {
-    write(path, bytes, |temporary| fs::rename(temporary, path))
+    create_parent(path)
+        .and_then(|()| orca_files::replace(path, orca_files::PRIVATE, bytes))
+        .map_err(|source| write_error(path, source))
 }
 
 /// Writes a file that must not exist yet: replacing a key would make the data that it sealed unreadable.
 pub fn create(path: &Path, bytes: &[u8]) -> Result<(), PrivateFileError> {
-    // Unlike a rename, a link refuses to replace.
-    write(path, bytes, |temporary| fs::hard_link(temporary, path).and_then(|()| fs::remove_file(temporary)))
+    create_parent(path)
+        .and_then(|()| orca_files::create(path, orca_files::PRIVATE, bytes))
+        .map_err(|source| write_error(path, source))
 }
 
-fn write(path: &Path, bytes: &[u8], publish: impl FnOnce(&Path) -> io::Result<()>) -> Result<(), PrivateFileError> {
-    let directory = match path.parent() {
-        Some(parent) if parent != Path::new("") => parent,
-        _ => Path::new("."),
-    };
+/// Creates the parent directories, which are private too.
+fn create_parent(path: &Path) -> io::Result<()> {
+    match path.parent() {
+        Some(parent) => fs::DirBuilder::new().recursive(true).mode(0o700).create(parent),
+        None => Ok(()),
+    }
+}
 
-    let mut temporary = path.as_os_str().to_owned();
-    temporary.push(format!(".{}.new", std::process::id()));
-    let temporary = PathBuf::from(temporary);
-    let publish = || {
-        fs::DirBuilder::new().recursive(true).mode(0o700).create(directory)?;
-        // A killed process with the same ID may have left the file; no other process writes to this name.
-        match fs::remove_file(&temporary) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-            _ => {}
-        }
-        let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&temporary)?;
-        file.write_all(bytes)?;
-        file.sync_all()?;
-        publish(&temporary)?;
-        // The new name is durable only once its directory is.
-        File::open(directory)?.sync_all()
-    };
-
-    publish().map_err(|source| {
-        // A failed cleanup is ignored, so that the original error is reported.
-        let _ = fs::remove_file(&temporary);
-        match source.kind() {
-            io::ErrorKind::AlreadyExists => PrivateFileError::Exists { path: path.to_owned() },
-            _ => PrivateFileError::Write { path: path.to_owned(), source },
-        }
-    })
+fn write_error(path: &Path, source: io::Error) -> PrivateFileError {
+    match source.kind() {
+        io::ErrorKind::AlreadyExists => PrivateFileError::Exists { path: path.to_owned() },
+        _ => PrivateFileError::Write { path: path.to_owned(), source },
+    }
 }
 
 #[cfg(test)]

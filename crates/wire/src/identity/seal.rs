@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use orca_model::certificate::KeyName;
 use orca_model::id::{ClusterId, NodeId};
-use orca_model::secret::{Opaque, Sealed, SealingPublicKey, SecretName};
+use orca_model::secret::{NodeSealedValue, OpaqueBytes, SealingPublicKey, SecretName};
 use rustls::crypto::aws_lc_rs::hpke::DH_KEM_X25519_HKDF_SHA256_AES_256 as SUITE;
 use rustls::crypto::hpke::{EncapsulatedSecret, Hpke as _, HpkePrivateKey, HpkePublicKey};
 use zeroize::Zeroizing;
@@ -48,7 +48,7 @@ pub fn key_context(cluster: ClusterId, node: NodeId, name: &KeyName) -> String {
 }
 
 /// Encrypts for the holder of the private key. Decryption requires the same context.
-pub fn seal(recipient: &SealingPublicKey, context: &[u8], plaintext: &[u8]) -> Result<Sealed, SealError> {
+pub fn seal(recipient: &SealingPublicKey, context: &[u8], plaintext: &[u8]) -> Result<NodeSealedValue, SealError> {
     if recipient.0.0.len() != PUBLIC_KEY_LENGTH {
         return Err(SealError::PublicKey);
     }
@@ -57,7 +57,7 @@ pub fn seal(recipient: &SealingPublicKey, context: &[u8], plaintext: &[u8]) -> R
         .map_err(|_| SealError::PublicKey)?;
     let mut bytes = secret.0;
     bytes.extend_from_slice(&ciphertext);
-    Ok(Sealed(Opaque(bytes)))
+    Ok(NodeSealedValue(OpaqueBytes(bytes)))
 }
 
 /// A node's sealing key pair; the private key never leaves the node.
@@ -69,7 +69,7 @@ pub struct SealingKey {
 impl SealingKey {
     pub fn generate() -> SealingKey {
         let (public, private) = SUITE.generate_key_pair().expect("the operating system gives random bytes");
-        SealingKey { public: SealingPublicKey(Opaque(public.0)), private }
+        SealingKey { public: SealingPublicKey(OpaqueBytes(public.0)), private }
     }
 
     /// The file of the key in a node's directory. It may be a symbolic link to a place outside the data directory.
@@ -104,7 +104,7 @@ impl SealingKey {
     }
 
     /// Decrypts a value that was sealed for this key with this context.
-    pub fn open(&self, context: &[u8], sealed: &Sealed) -> Result<Zeroizing<Vec<u8>>, SealError> {
+    pub fn open(&self, context: &[u8], sealed: &NodeSealedValue) -> Result<Zeroizing<Vec<u8>>, SealError> {
         let bytes = &sealed.0.0;
         let (secret, ciphertext) = bytes.split_at_checked(PUBLIC_KEY_LENGTH).ok_or(SealError::Sealed)?;
         SUITE
@@ -128,7 +128,7 @@ impl SealingKey {
         }
 
         let key = SealingKey {
-            public: SealingPublicKey(Opaque(public.to_vec())),
+            public: SealingPublicKey(OpaqueBytes(public.to_vec())),
             private: HpkePrivateKey::from(private.to_vec()),
         };
 
@@ -171,10 +171,10 @@ mod tests {
         }
 
         for length in 0..sealed.0.0.len() {
-            let truncated = Sealed(Opaque(sealed.0.0[..length].to_vec()));
+            let truncated = NodeSealedValue(OpaqueBytes(sealed.0.0[..length].to_vec()));
             assert!(key.open(context.as_bytes(), &truncated).is_err());
         }
-        assert!(seal(&SealingPublicKey(Opaque(vec![1; 31])), b"", b"").is_err());
+        assert!(seal(&SealingPublicKey(OpaqueBytes(vec![1; 31])), b"", b"").is_err());
     }
 
     proptest! {
@@ -185,7 +185,7 @@ mod tests {
             bytes in prop::collection::vec(any::<u8>(), 0..120), at in any::<prop::sample::Index>(), bits in 1u8..,
         ) {
             let key = SealingKey::generate();
-            prop_assert!(key.open(b"c", &Sealed(Opaque(bytes))).is_err());
+            prop_assert!(key.open(b"c", &NodeSealedValue(OpaqueBytes(bytes))).is_err());
             let mut changed = seal(key.public(), b"c", b"hunter2").unwrap();
             let bytes = &mut changed.0.0;
             *at.get_mut(bytes) ^= bits;

@@ -7,7 +7,7 @@ use std::str::FromStr;
 use aws_lc_rs::{constant_time, digest, rand};
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use orca_model::secret::{Opaque, TOKEN_ID_LENGTH, TokenHash, TokenId};
+use orca_model::secret::{OpaqueBytes, TOKEN_ID_LENGTH, TokenHash, TokenId};
 use zeroize::Zeroizing;
 
 /// The first part of every token; a scanner for leaked credentials can look for it.
@@ -37,7 +37,7 @@ pub struct TokenSecret(Zeroizing<[u8; 32]>);
 impl TokenSecret {
     /// The hash that is stored instead of the secret.
     pub fn hash(&self) -> TokenHash {
-        TokenHash(Opaque(digest::digest(&digest::SHA256, &*self.0).as_ref().to_vec()))
+        TokenHash(OpaqueBytes(digest::digest(&digest::SHA256, &*self.0).as_ref().to_vec()))
     }
 
     /// Whether the hash matches this secret. Runs in constant time.

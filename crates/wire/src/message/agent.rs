@@ -9,15 +9,15 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use orca_model::desired::{DesiredState, DesiredStateDelta};
 use orca_model::id::{NodeId, ReplicaId, ServiceName};
-use orca_model::report::replica::{Observed, ReportDelta};
-use orca_model::secret::Opaque;
+use orca_model::report::replica::{NodeReport, ReportDelta};
+use orca_model::secret::OpaqueBytes;
 use orca_model::spec::image::LocalImage;
 use orca_model::time::Timestamp;
 use serde::{Deserialize, Serialize};
 
 use super::backup::BackupRpc;
 use super::volume::TransferRpc;
-use crate::identity::Issued;
+use crate::identity::IssuedCertificate;
 
 /// The prefix of the reason with which a server refuses a node that was removed. The node then stops its replicas.
 pub const REMOVED_PREFIX: &str = "this node was removed from the cluster";
@@ -65,7 +65,7 @@ pub enum ToAgent {
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum FromAgent {
-    Report(Box<Observed>),
+    Report(Box<NodeReport>),
     /// A delta against the previous report on this stream.
     Changes(Box<ReportDelta>),
     /// A heartbeat. If this server becomes the leader, it knows that the node was reachable.
@@ -88,9 +88,9 @@ pub enum AgentRequest {
         content: String,
     },
     /// Requests a new node certificate for this [`KeyRequest`](crate::identity::KeyRequest). The response is a
-    /// [`Renewed`].
+    /// [`RenewResponse`].
     Renew {
-        request: Opaque,
+        request: OpaqueBytes,
     },
     /// This process is about to stop, and the node expects to be back soon. The response is a [`RestartAck`]. It is
     /// sent only to a server with the feature [`RESTART_NOTICE`](crate::version::RESTART_NOTICE).
@@ -107,8 +107,8 @@ pub struct RestartAck;
 /// The response to a certificate renewal.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Renewed {
-    Certificate(Issued),
+pub enum RenewResponse {
+    Certificate(IssuedCertificate),
     Failed { failed: String },
 }
 
@@ -259,7 +259,7 @@ pub enum LogStream {
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum ExecInput {
-    Bytes(Opaque),
+    Bytes(OpaqueBytes),
     Resize(Size),
     End,
 }
@@ -267,8 +267,8 @@ pub enum ExecInput {
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum ExecOutput {
-    Stdout(Opaque),
-    Stderr(Opaque),
+    Stdout(OpaqueBytes),
+    Stderr(OpaqueBytes),
     Exit { code: i64 },
     Failed { reason: String },
 }
@@ -280,7 +280,7 @@ pub enum AttachInput {
     Bytes {
         /// The position of the first byte in the whole input.
         offset: u64,
-        bytes: Opaque,
+        bytes: OpaqueBytes,
     },
     Resize(Size),
     /// Only this message closes the container's input, so a lost connection is never taken for the end.
@@ -303,7 +303,7 @@ pub enum AttachOutput {
         replica: ReplicaId,
         node: NodeId,
     },
-    Stderr(Opaque),
+    Stderr(OpaqueBytes),
     /// Confirms input, which the client then need not repeat after a lost connection.
     Input(InputProgress),
     /// The container has exited, and all of its output was sent. A stream without this message is incomplete.

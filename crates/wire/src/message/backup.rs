@@ -7,7 +7,7 @@ use orca_model::backup::state::StateBackup;
 use orca_model::backup::{CopyConsistency, Drill, Lineage, Snapshot, VolumeName};
 use orca_model::desired::drill::Check;
 use orca_model::id::ReplicaId;
-use orca_model::secret::Opaque;
+use orca_model::secret::OpaqueBytes;
 use orca_model::spec::backup::{Repository, RetentionPolicy};
 use orca_model::status::backup::{StateBackups, VolumeBackups};
 use orca_model::time::Timestamp;
@@ -19,9 +19,9 @@ use serde::{Deserialize, Serialize};
 pub struct Access {
     pub repository: Repository,
     pub region: String,
-    pub password: Opaque,
-    pub access_key: Opaque,
-    pub secret_key: Opaque,
+    pub password: OpaqueBytes,
+    pub access_key: OpaqueBytes,
+    pub secret_key: OpaqueBytes,
     /// This node has written to the repository before, so a missing one is not recreated.
     #[serde(default)]
     pub expected: bool,
@@ -74,10 +74,10 @@ pub enum BackupTask {
         volumes: BTreeSet<VolumeName>,
     },
     /// Restores each snapshot into a new copy and verifies it. The response has a [`BackupStep::Staged`] and a
-    /// [`BackupStep::Spare`] for each. The next task deletes the copies unless it is [`BackupTask::Commit`]. This task
+    /// [`BackupStep::StagedLocation`] for each. The next task deletes the copies unless it is [`BackupTask::Commit`]. This task
     /// and the next two require cluster version 2.
     StageCopies {
-        copies: BTreeMap<VolumeName, Staging>,
+        copies: BTreeMap<VolumeName, StagedCopyRequest>,
     },
     /// Keeps the staged copies. Those with a current location exchange their content with it.
     Commit {
@@ -125,7 +125,7 @@ pub enum BackupTask {
 
 /// The source and the target of one staged copy.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub struct Staging {
+pub struct StagedCopyRequest {
     /// The snapshot's ID.
     pub snapshot: String,
     /// The recorded location of the volume.
@@ -144,7 +144,8 @@ pub enum BackupStep {
     Note(String),
     /// A keep-alive: the node is still working. It is not forwarded to clients.
     #[cfg_attr(feature = "openapi", schemars(skip))]
-    Working,
+    #[serde(rename = "working")]
+    KeepAlive,
     Progress {
         volume: VolumeName,
         done: u64,
@@ -157,7 +158,8 @@ pub enum BackupStep {
     Staged(Snapshot),
     /// The location of a staged copy. It is not forwarded to clients.
     #[cfg_attr(feature = "openapi", schemars(skip))]
-    Spare {
+    #[serde(rename = "spare")]
+    StagedLocation {
         volume: VolumeName,
         location: Location,
     },

@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use orca_model::build::Manifest;
 use orca_model::id::ServiceName;
-use orca_model::secret::Opaque;
+use orca_model::secret::OpaqueBytes;
 use orca_model::spec::{BuildSpec, Placement};
 use serde::{Deserialize, Serialize};
 
@@ -51,14 +51,14 @@ pub enum BuildMessage {
     Log {
         line: String,
     },
-    Done(Built),
+    Done(BuildResult),
     /// Encoded like the response of the same name, which any server on the way may send.
     Refused(Box<Refused>),
 }
 
 /// The result of a build.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Built {
+pub struct BuildResult {
     pub image: String,
     pub outcome: BuildOutcome,
     /// Present if the source is a repository.
@@ -95,7 +95,7 @@ pub struct Job {
     pub spec: BuildSpec,
     pub manifest: Manifest,
     /// Plaintext values, by BuildKit ID.
-    pub secrets: BTreeMap<String, Opaque>,
+    pub secrets: BTreeMap<String, OpaqueBytes>,
     /// The caller may grant host access, so the build may use the node's registry logins and download with `ADD`.
     pub may_reach_host: bool,
     /// See [`BuildRequest::rebuild`].

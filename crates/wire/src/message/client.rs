@@ -1,7 +1,7 @@
 //! Messages of the client plane. The HTTP API offers the same requests, and `control/api` implements both.
 //!
-//! Each request has its own stream. Most receive one [`Response`]. [`Request::Watch`], [`Request::Logs`],
-//! [`Request::Events`] and [`Request::Exec`] receive a stream of their own message type, or [`Response::Refused`].
+//! Each request has its own stream. Most receive one [`Response`]. The others receive a stream of their own message type,
+//! or [`Response::Refused`]. [`call`](super::call) declares the response type and the permissions of each request.
 
 use std::collections::BTreeMap;
 
@@ -13,7 +13,7 @@ use orca_model::diagnosis::health::HealthCheck;
 use orca_model::event::Event;
 use orca_model::id::{Generation, Label, NodeId, ReplicaId, Revision, ServiceName};
 use orca_model::input::InputMode;
-use orca_model::secret::{Opaque, SealingPublicKey, SecretName, TokenId};
+use orca_model::secret::{OpaqueBytes, SealingPublicKey, SecretName, TokenId};
 use orca_model::spec::{Project, Service, Settings, Update};
 use orca_model::state::preview::PreviewParams;
 use orca_model::state::{Availability, NodeRole, Receipt, Role};
@@ -36,7 +36,7 @@ use super::agent::Size;
 use super::backup::BackupList;
 pub use super::refused::{Reason, Refused};
 use super::volume::{RestoreTarget, VolumeRequest};
-use crate::identity::Issued;
+use crate::identity::IssuedCertificate;
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -168,7 +168,7 @@ pub enum Request {
     /// Sets a secret whose value is not UTF-8.
     SetBinarySecret {
         name: SecretName,
-        value: Opaque,
+        value: OpaqueBytes,
     },
     ListSecrets {
         project: Option<Label>,
@@ -298,118 +298,8 @@ pub enum Request {
     },
     /// Returns the key of the backup repository. With `set`, uses that key from now on.
     BackupKey {
-        set: Option<Opaque>,
+        set: Option<OpaqueBytes>,
     },
-}
-
-impl Request {
-    /// Whether the receiving server handles the request itself instead of forwarding it to the leader.
-    pub fn is_local(&self) -> bool {
-        matches!(self, Request::Stale(_) | Request::Whoami | Request::Doctor)
-    }
-
-    /// Whether the request may have side effects, so that it must not be repeated after a lost response.
-    pub fn may_change(&self) -> bool {
-        matches!(self.effect(), Effect::Changes | Effect::Runs)
-    }
-
-    /// Whether the response is a stream that stays open while the client is connected.
-    pub fn is_streaming(&self) -> bool {
-        matches!(self.effect(), Effect::Streams | Effect::Runs)
-    }
-
-    fn effect(&self) -> Effect {
-        match self {
-            Request::Plan(_)
-            | Request::MissingModules { .. }
-            | Request::PlanSettings(_)
-            | Request::Status { .. }
-            | Request::Why { .. }
-            | Request::History { .. }
-            | Request::Metrics { .. }
-            | Request::Attempts { .. }
-            | Request::Nodes
-            | Request::PlanRebalance
-            | Request::Volume(VolumeRequest::List | VolumeRequest::PlanMove { .. })
-            | Request::Moves
-            | Request::ListSecrets { .. }
-            | Request::ListTokens
-            | Request::SaveSnapshot
-            | Request::ReadStateBackup { .. }
-            | Request::Certificates
-            | Request::ListWebhooks
-            | Request::TestWebhook { deploy: false, .. }
-            | Request::UpdateSource
-            | Request::Stale(_)
-            | Request::Previews
-            | Request::Whoami
-            | Request::Doctor
-            | Request::Spec { .. }
-            | Request::Ask(_)
-            | Request::Generate(_)
-            | Request::Backups => Effect::Reads,
-            Request::Watch { .. } | Request::Events(_) | Request::Logs(_) | Request::Attach { .. } => Effect::Streams,
-            Request::PutPreview(request) if request.with_data => Effect::Runs,
-            Request::Update(request) if request.is_upload() => Effect::Runs,
-            Request::Update(_) => Effect::Changes,
-            Request::Exec(_)
-            | Request::PushImage { .. }
-            | Request::Build(_)
-            | Request::Cleanup { .. }
-            | Request::Connect(_)
-            | Request::Volume(VolumeRequest::Move { .. } | VolumeRequest::Find { .. } | VolumeRequest::Seed(_))
-            | Request::CreateBackup { .. }
-            | Request::RestoreBackup { .. }
-            | Request::DrillBackups { .. } => Effect::Runs,
-            Request::Deploy(_)
-            | Request::PutModule { .. }
-            | Request::SetSettings(_)
-            | Request::Scale { .. }
-            | Request::Stop { .. }
-            | Request::Start { .. }
-            | Request::SetMaintenance { .. }
-            | Request::Restart { .. }
-            | Request::Redeploy { .. }
-            | Request::Remove { .. }
-            | Request::RunOnce { .. }
-            | Request::StopAttempt { .. }
-            | Request::Promote { .. }
-            | Request::Rollback { .. }
-            | Request::SetSecrets { .. }
-            | Request::SetBinarySecret { .. }
-            | Request::RemoveSecret { .. }
-            | Request::RotateSecrets { .. }
-            | Request::CreateToken(_)
-            | Request::RevokeToken { .. }
-            | Request::Join(_)
-            | Request::CreateJoinToken { .. }
-            | Request::SetNodeAvailability { .. }
-            | Request::Rebalance { .. }
-            | Request::Volume(VolumeRequest::Remove(_) | VolumeRequest::Rename { .. })
-            | Request::SetDataPlane { .. }
-            | Request::RemoveNode { .. }
-            | Request::AddWebhook(_)
-            | Request::EditWebhook { .. }
-            | Request::RemoveWebhook { .. }
-            | Request::TestWebhook { deploy: true, .. }
-            | Request::RetryCertificates { .. }
-            | Request::PutPreview(_)
-            | Request::RemovePreview { .. }
-            | Request::BackupKey { .. }
-            | Request::TestNotify => Effect::Changes,
-        }
-    }
-}
-
-/// The kind of work that a request causes.
-enum Effect {
-    /// Reads, and has one response.
-    Reads,
-    /// Reads, and streams responses while the client is connected.
-    Streams,
-    /// Runs an operation, and streams its progress while the client is connected.
-    Runs,
-    Changes,
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -524,7 +414,7 @@ pub struct Join {
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub witness: bool,
     /// The certificate request; see [`KeyRequest`](crate::identity::KeyRequest).
-    pub key: Opaque,
+    pub key: OpaqueBytes,
     pub sealing_key: SealingPublicKey,
     pub version: String,
     /// The machine's wall-clock time.
@@ -533,13 +423,13 @@ pub struct Join {
 
 /// The identity and cluster details that a machine needs after it has joined.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub struct Joined {
+pub struct JoinResponse {
     pub node: NodeId,
     pub role: NodeRole,
     /// The node is a server that runs no workloads.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub witness: bool,
-    pub issued: Issued,
+    pub issued: IssuedCertificate,
     /// The cluster's name.
     pub cluster: String,
     /// `host:port` of each server, by node.
@@ -679,7 +569,7 @@ pub enum Response {
         tokens: Vec<TokenInfo>,
     },
     #[cfg_attr(feature = "openapi", schemars(skip))]
-    Joined(Box<Joined>),
+    Joined(Box<JoinResponse>),
     Snapshot {
         size: u64,
         /// A description of the location of the unseal key, which is required to restore the snapshot.
@@ -1027,13 +917,13 @@ pub(super) mod tests {
         }
     }
 
-    fn progress(services: &[(&str, u32)], gone: Option<&[&str]>) -> Progress {
+    fn progress(services: &[(&str, u32)], removed: Option<&[&str]>) -> Progress {
         Progress {
             generation: Generation(1),
             at: Timestamp(1),
             services: services.iter().map(|(name, ready)| service(name, *ready)).collect(),
             events: Vec::new(),
-            removed: gone.map(|gone| gone.iter().map(|name| name.parse().unwrap()).collect()),
+            removed: removed.map(|removed| removed.iter().map(|name| name.parse().unwrap()).collect()),
         }
     }
 

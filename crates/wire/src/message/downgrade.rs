@@ -5,7 +5,7 @@
 use orca_model::diagnosis::{Code, Diagnosis};
 use orca_model::event::{Event, EventKind};
 use orca_model::report::replica::{Cause, ReplicaError};
-use orca_model::report::waiting::{NodeRejection, Waiting};
+use orca_model::report::waiting::{NodeRejection, WaitReason};
 use orca_model::status::ServiceStatus;
 use orca_model::version::ClusterVersion;
 
@@ -49,7 +49,7 @@ impl Downgrade for Response {
             diagnosis.iter_mut().for_each(Downgrade::downgrade_to_v1);
         } else if let Response::Webhooks { webhooks } = self {
             // Any known target would claim that a push deploys something.
-            webhooks.retain(|webhook| !webhook.target.is_previews());
+            webhooks.retain(|webhook| !webhook.target.targets_previews());
         }
     }
 }
@@ -86,16 +86,17 @@ impl Downgrade for Event {
 
 impl Downgrade for ServiceStatus {
     fn downgrade_to_v2(&mut self) {
-        self.waiting.retain(|waiting| !matches!(waiting, Waiting::ForMinHealthy { .. }));
+        self.waiting.retain(|waiting| !matches!(waiting, WaitReason::ForMinHealthy { .. }));
     }
 
     fn downgrade_to_v1(&mut self) {
         // The diagnosis names the volume.
-        self.waiting.retain(|waiting| !matches!(waiting, Waiting::ForVolume { .. } | Waiting::ForImageCopy { .. }));
+        self.waiting
+            .retain(|waiting| !matches!(waiting, WaitReason::ForVolume { .. } | WaitReason::ForImageCopy { .. }));
         for waiting in &mut self.waiting {
-            if let Waiting::ForReady { current_error: Some(current_error), .. } = waiting {
+            if let WaitReason::ForReady { current_error: Some(current_error), .. } = waiting {
                 current_error.downgrade_to_v1();
-            } else if let Waiting::ForCapacity { refused } = waiting {
+            } else if let WaitReason::ForCapacity { refused } = waiting {
                 refused.values_mut().for_each(Downgrade::downgrade_to_v1);
             }
         }
@@ -110,12 +111,8 @@ impl Downgrade for ServiceStatus {
 
 impl Downgrade for NodeRejection {
     fn downgrade_to_v1(&mut self) {
-        if let NodeRejection::Architecture { required: desired_replicas, has } = self {
-            *self = NodeRejection::Label {
-                key: "arch".to_owned(),
-                required: desired_replicas.clone(),
-                has: Some(has.clone()),
-            };
+        if let NodeRejection::Architecture { required, has } = self {
+            *self = NodeRejection::Label { key: "arch".to_owned(), required: required.clone(), has: Some(has.clone()) };
         } else if let NodeRejection::Gpu(shortage) = self {
             *self = NodeRejection::Label { key: "gpu".to_owned(), required: shortage.required.to_string(), has: None };
         }
@@ -170,7 +167,7 @@ mod tests {
     fn a_client_of_version_2_does_not_receive_the_wait_for_min_healthy_secs() {
         let at = Timestamp(1);
         let mut web = service("shop/web", 1);
-        web.waiting = vec![Waiting::ForMinHealthy { revision: web.revision, until: at }];
+        web.waiting = vec![WaitReason::ForMinHealthy { revision: web.revision, until: at }];
         let progress =
             Progress { generation: Generation(1), at, services: vec![web], events: Vec::new(), removed: None };
 
@@ -185,8 +182,8 @@ mod tests {
         let current_error = Some(ReplicaError { at, cause, retry_at: None });
         let mut db = service("shop/db", 0);
         db.waiting = vec![
-            Waiting::ForVolume { volume: "shop/data".parse().unwrap() },
-            Waiting::ForReady { replica: ReplicaId(1), since: at, current_error },
+            WaitReason::ForVolume { volume: "shop/data".parse().unwrap() },
+            WaitReason::ForReady { replica: ReplicaId(1), since: at, current_error },
         ];
 
         let cause = "its volume is gone".to_owned();

@@ -33,7 +33,7 @@ pub enum ImageRpc {
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum ImageMessage {
-    Offer(Offer),
+    Offer(ImageOffer),
     /// Instead of an offer: the sender does not have the image.
     Missing,
     /// The receiver has the lowest `skip` layers.
@@ -63,7 +63,7 @@ pub enum ImageMessage {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Offer {
+pub struct ImageOffer {
     pub content: String,
     pub architecture: String,
     /// The digests of the uncompressed layers, lowest first.

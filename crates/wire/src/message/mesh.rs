@@ -33,7 +33,7 @@ pub enum TunnelMode {
 /// The response to a [`Connect`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Connected {
+pub enum ConnectResponse {
     #[serde(rename = "here")]
     Established,
     /// The replica is not, or no longer, on this node. No data was forwarded.
@@ -90,7 +90,7 @@ mod tests {
         #[test]
         fn decoding_arbitrary_bytes_never_panics(bytes in prop::collection::vec(any::<u8>(), 0..100)) {
             let _ = decode::<Connect>(&bytes);
-            let _ = decode::<Connected>(&bytes);
+            let _ = decode::<ConnectResponse>(&bytes);
         }
     }
 }

@@ -7,7 +7,7 @@ use orca_model::backup::VolumeName;
 use orca_model::command::volume::Deletion;
 use orca_model::desired::DesiredReplica;
 use orca_model::id::{Generation, Label, ServiceName};
-use orca_model::secret::{Opaque, SecretName};
+use orca_model::secret::{OpaqueBytes, SecretName};
 use orca_model::spec::Service;
 use orca_model::volume::Location;
 use serde::{Deserialize, Serialize};
@@ -117,7 +117,7 @@ pub enum TransferRpc {
         volumes: BTreeMap<VolumeName, BTreeSet<Location>>,
         replicas: Vec<DesiredReplica>,
         /// Registry credentials.
-        secrets: BTreeMap<SecretName, Opaque>,
+        secrets: BTreeMap<SecretName, OpaqueBytes>,
     },
     /// For each [`SendPass`] that follows, the node sends the volumes in this order as raw bytes, then
     /// [`TransferReply::PassDone`].

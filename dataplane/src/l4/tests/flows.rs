@@ -14,7 +14,7 @@ use crate::l4::host_flows::HostFlows;
 use crate::l4::tables::Raw;
 
 const CLIENT: &str = "198.51.100.7:1234";
-const FRONT: &str = "192.0.2.1:443";
+const FRONTEND: &str = "192.0.2.1:443";
 const NODE: [u8; 4] = [192, 0, 2, 8];
 
 fn container(id: u8, weight: u16) -> Backend {
@@ -28,7 +28,7 @@ fn port(protocol: Protocol, backends: Vec<Backend>, node_weight: Option<u16>) ->
 
 /// Where the first packet of each of 400 clients goes; `None` stands for the host.
 fn destinations(harness: &mut Harness, protocol: Protocol, source: &str) -> Vec<Option<IpAddr>> {
-    let packet = |port: u16| Packet::new(protocol, &format!("{source}:{port}"), FRONT).flags(SYN);
+    let packet = |port: u16| Packet::new(protocol, &format!("{source}:{port}"), FRONTEND).flags(SYN);
     (20_000..20_400).map(|port| harness.forward("enter", &packet(port)).map(|[_, to]| to.ip())).collect()
 }
 
@@ -53,7 +53,7 @@ fn a_client_port_can_be_reused_with_another_frontend() {
     let Some(mut harness) = harness_with(LOOPBACK, &[443, 444, 445].map(|port| exposed(port, Protocol::Tcp))) else {
         return;
     };
-    for frontend in ["192.0.2.4:443", FRONT, "192.0.2.1:444", "192.0.2.1:445", FRONT] {
+    for frontend in ["192.0.2.4:443", FRONTEND, "192.0.2.1:444", "192.0.2.1:445", FRONTEND] {
         harness.forward("enter", &tcp(CLIENT, frontend, SYN)).unwrap();
         let [source, _] = harness.forward("leave", &tcp("10.9.0.2:8080", CLIENT, SYN | ACK)).unwrap();
         assert_eq!(source.to_string(), frontend);
@@ -64,7 +64,7 @@ fn a_client_port_can_be_reused_with_another_frontend() {
 fn cached_senders_follow_other_frontends_and_removed_containers() {
     let Some(mut harness) = harness_with(LOOPBACK, &[exposed(443, Protocol::Tcp)]) else { return };
 
-    assert_eq!(reply_source(&mut harness, CLIENT).unwrap(), FRONT);
+    assert_eq!(reply_source(&mut harness, CLIENT).unwrap(), FRONTEND);
     assert_eq!(reply_source(&mut harness, "10.9.0.3:1234"), None);
 
     harness.apply(&[]);
@@ -88,12 +88,12 @@ fn established_connections_reach_the_container_of_their_syn_on_the_short_path() 
 
     for client in (1000..1064).map(|port| format!("198.51.100.7:{port}")) {
         let [opened, continued] =
-            [SYN, ACK].map(|flags| harness.forward("guard_and_enter", &tcp(&client, FRONT, flags)));
+            [SYN, ACK].map(|flags| harness.forward("guard_and_enter", &tcp(&client, FRONTEND, flags)));
         assert!(opened.is_some() && opened == continued, "{opened:?} {continued:?}");
     }
     assert_eq!(harness.counts().iter().map(|counts| counts.packets).sum::<u64>(), 2 * 64);
 
-    let data = tcp(CLIENT, FRONT, ACK);
+    let data = tcp(CLIENT, FRONTEND, ACK);
     harness.apply(&[Exposed { from: vec!["203.0.113.0/24".parse().unwrap()], ..ports[0].clone() }]);
     assert_eq!(harness.verdict("guard_and_enter", &data.bytes()).0, "dropped");
     harness.apply(&ports);
@@ -110,12 +110,15 @@ fn the_checksum_is_valid_if_the_new_address_has_the_same_sum_as_the_old() {
     let backend = Backend { address: "2.1.192.0:8080".parse().unwrap(), ..container(2, 1) };
     let Some(mut harness) = harness_with(LOOPBACK, &[port(Protocol::Tcp, vec![backend], None)]) else { return };
     let [source, _] = harness.forward("leave", &tcp("2.1.192.0:8080", CLIENT, ACK)).unwrap();
-    assert_eq!(source.to_string(), FRONT);
+    assert_eq!(source.to_string(), FRONTEND);
+}
+
+fn udp_port(backends: Vec<Backend>) -> [Exposed; 1] {
+    [port(Protocol::Udp, backends, None)]
 }
 
 #[test]
 fn udp_flows_survive_scaling_until_they_are_idle_or_their_container_leaves() {
-    let udp_port = |backends: Vec<Backend>| [port(Protocol::Udp, backends, None)];
     let Some(mut harness) = harness_with(LOOPBACK, &udp_port(vec![container(2, 1)])) else { return };
     assert_eq!(count(&udp_destinations(&mut harness), [10, 9, 0, 2]), 400);
     harness.apply(&udp_port(vec![container(2, 1), container(3, 1)]));
@@ -142,10 +145,20 @@ fn relayed_udp_flows_stay_with_their_node_until_it_leaves() {
     assert_eq!(count(&udp_destinations(&mut harness), NODE), 400);
     harness.apply(&[port(Protocol::Udp, vec![container(2, 1)], Some(1))]);
     assert_eq!(count(&udp_destinations(&mut harness), NODE), 400);
-    let [_, to] = harness.forward("enter", &udp(CLIENT, FRONT)).unwrap();
+    let [_, to] = harness.forward("enter", &udp(CLIENT, FRONTEND)).unwrap();
     assert_eq!(to, container(2, 1).address);
     harness.apply(&[port(Protocol::Udp, vec![container(2, 1)], None)]);
     assert_eq!(count(&udp_destinations(&mut harness), [10, 9, 0, 2]), 400);
+}
+
+fn counts_by_destination(all: &[Option<IpAddr>]) -> [usize; 4] {
+    let host = all.iter().filter(|to| to.is_none()).count();
+    [count(all, [10, 9, 0, 2]), count(all, [10, 9, 0, 3]), count(all, NODE), host]
+}
+
+/// Whether a count is within four standard deviations of the expected one.
+fn is_close((actual, expected): (usize, usize)) -> bool {
+    actual.abs_diff(expected) <= expected.min(40)
 }
 
 #[test]
@@ -155,18 +168,16 @@ fn weights_span_nodes_and_relayed_clients_are_not_divided_again() {
         // There is no next hop to this node.
         canary.nodes.push(Node { id: 3, address: [192, 0, 2, 99].into(), weight: 20 });
         let Some(mut harness) = harness_with(LOOPBACK, &[canary]) else { return };
-        let shares = |all: &[Option<IpAddr>]| {
-            let host = all.iter().filter(|to| to.is_none()).count();
-            [count(all, [10, 9, 0, 2]), count(all, [10, 9, 0, 3]), count(all, NODE), host]
-        };
 
         for (source, expected) in [("198.51.100.7", [80, 120, 120, 80]), ("192.0.2.8", [160, 240, 0, 0])] {
-            let actual = shares(&destinations(&mut harness, protocol, source));
-            // Four standard deviations.
-            let is_close = |(actual, expected): (usize, usize)| actual.abs_diff(expected) <= expected.min(40);
+            let actual = counts_by_destination(&destinations(&mut harness, protocol, source));
             assert!(actual.into_iter().zip(expected).all(is_close), "{protocol} from {source}: {actual:?}");
         }
     }
+}
+
+fn mss_option(packet: &[u8]) -> u16 {
+    u16::from_be_bytes([packet[56], packet[57]])
 }
 
 #[test]
@@ -175,12 +186,11 @@ fn the_mss_of_a_relayed_connection_is_clamped_in_both_directions() {
     harness.node_mtu = 1450;
     harness.apply(&[port(Protocol::Tcp, Vec::new(), Some(1))]);
 
-    let mss = |packet: &[u8]| u16::from_be_bytes([packet[56], packet[57]]);
-    let (_, syn) = harness.verdict("enter", &tcp(CLIENT, FRONT, SYN).mss(1460).bytes());
+    let (_, syn) = harness.verdict("enter", &tcp(CLIENT, FRONTEND, SYN).mss(1460).bytes());
     let [source, node] = addresses(&syn).map(|address| address.to_string());
     let (_, reply) = harness.verdict("enter", &tcp(&node, &source, SYN | ACK).mss(1460).bytes());
     assert_eq!(addresses(&reply)[1].to_string(), CLIENT);
-    assert_eq!([mss(&syn), mss(&reply)], [1410, 1410]);
+    assert_eq!([mss_option(&syn), mss_option(&reply)], [1410, 1410]);
 }
 
 #[test]
@@ -188,7 +198,7 @@ fn merged_packets_count_individually_toward_the_limit() {
     // The offsets of `gso_segs` and `gso_size` in `struct __sk_buff`, and a value that means about 100 packets.
     for (offset, value) in [(164, 100_u32), (176, 10)] {
         let Some(mut harness) = harness(|exposed| exposed.packets_per_second = Some(2)) else { return };
-        let packet = tcp(CLIENT, FRONT, ACK).payload(1000).bytes();
+        let packet = tcp(CLIENT, FRONTEND, ACK).payload(1000).bytes();
         let mut context = [0_u8; 180];
         context[offset..offset + 4].copy_from_slice(&value.to_ne_bytes());
         let options = TestRunOptions { data_in: Some(&packet), ctx_in: Some(&context), ..TestRunOptions::new() };
@@ -197,21 +207,22 @@ fn merged_packets_count_individually_toward_the_limit() {
     }
 }
 
+fn does_socket_lookup(harness: &Harness) -> bool {
+    let service = harness.tables.read().unwrap().services.into_values().next().unwrap().service;
+    service.flags & Service::HOST_FLOWS != 0 || harness.tables.has_passed_syn(&service).unwrap()
+}
+
 #[test]
 fn the_socket_lookup_stops_when_unused_and_resumes_after_a_syn_passes_to_the_host() {
     let Some(mut harness) = harness_with(LOOPBACK, &[exposed(443, Protocol::Tcp)]) else { return };
-    let does_socket_lookup = |harness: &Harness| {
-        let service = harness.tables.read().unwrap().services.into_values().next().unwrap().service;
-        service.flags & Service::HOST_FLOWS != 0 || harness.tables.has_passed_syn(&service).unwrap()
-    };
 
     let mut host_flows = HostFlows::default();
     for _ in 0..3 {
         assert!(does_socket_lookup(&harness));
         host_flows.check(&mut harness.tables, &mut harness.contents).unwrap();
     }
-    harness.forward("enter", &tcp(CLIENT, FRONT, SYN)).unwrap();
+    harness.forward("enter", &tcp(CLIENT, FRONTEND, SYN)).unwrap();
     assert!(!does_socket_lookup(&harness));
-    assert_eq!(harness.forward("enter", &tcp("10.9.0.9:1234", FRONT, SYN)), None);
+    assert_eq!(harness.forward("enter", &tcp("10.9.0.9:1234", FRONTEND, SYN)), None);
     assert!(does_socket_lookup(&harness));
 }

@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 
 use super::packet::{Packet, reassemble};
-use super::{Exposed, Harness, LOOPBACK, Protocol, addresses, exposed_elsewhere, harness, harness_with, udp};
+use super::{Exposed, Harness, LOOPBACK, Protocol, addresses, exposed_on_other_node, harness, harness_with, udp};
 
 /// Three fragments, of which the last has a single byte.
 const PAYLOAD: usize = 2 * 1200 - 8 + 1;
@@ -27,15 +27,15 @@ fn parse(ends: [&str; 2]) -> [SocketAddr; 2] {
 #[test]
 fn fragments_reach_a_container_and_return_from_the_address_that_the_client_used() {
     let Some(mut harness) = harness(|_| {}) else { return };
-    for (client, fronts, container) in [
+    for (client, frontends, container) in [
         ("198.51.100.7:1234", ["192.0.2.4:443", "192.0.2.1:443"], "10.9.0.2:8080"),
         ("[2001:db8:7::7]:1234", ["[2001:db8::4]:443", "[2001:db8::1]:443"], "[fd00::2]:8080"),
     ] {
-        for front in fronts {
+        for front in frontends {
             assert_eq!(forward(&mut harness, "guard_and_enter", udp(client, front)), parse([client, container]));
             assert_eq!(forward(&mut harness, "leave", udp(container, client)), parse([front, client]));
         }
-        for fragment in udp(client, &fronts[1].replace(":443", ":53")).payload(PAYLOAD).fragments(7) {
+        for fragment in udp(client, &frontends[1].replace(":443", ":53")).payload(PAYLOAD).fragments(7) {
             assert_eq!(harness.verdict("guard_and_enter", &fragment), ("passed", fragment));
         }
     }
@@ -43,7 +43,7 @@ fn fragments_reach_a_container_and_return_from_the_address_that_the_client_used(
 
 #[test]
 fn fragments_are_relayed_in_both_directions() {
-    let Some(mut harness) = harness_with(LOOPBACK, &[exposed_elsewhere(443, Protocol::Udp)]) else { return };
+    let Some(mut harness) = harness_with(LOOPBACK, &[exposed_on_other_node(443, Protocol::Udp)]) else { return };
     for (client, front, node) in [
         ("198.51.100.7:1234", "192.0.2.1:443", "192.0.2.8:443"),
         ("[2001:db8:7::7]:1234", "[2001:db8::1]:443", "[2001:db8::8]:443"),

@@ -8,17 +8,17 @@ use expect_test::expect_file;
 use orca_ebpf::gcra;
 
 use super::packet::{Packet, describe, packet_too_big};
-use super::{ACK, Exposed, LOOPBACK, Protocol, SYN, exposed, exposed_elsewhere, harness_with};
+use super::{ACK, Exposed, LOOPBACK, Protocol, SYN, exposed, exposed_on_other_node, harness_with};
 
 const FIN: u8 = 1;
 const RST: u8 = 4;
 
 /// Every source exceeds this limit, because all cells are full.
-fn limited(exposed: Exposed) -> Exposed {
+fn with_rate_limits(exposed: Exposed) -> Exposed {
     Exposed { packets_per_second: Some(1), connections_per_second: Some(1), ..exposed }
 }
 
-fn restricted(exposed: Exposed) -> Exposed {
+fn with_allow_list(exposed: Exposed) -> Exposed {
     Exposed { from: ["203.0.113.0/24", "2001:db8:9::/64"].map(|network| network.parse().unwrap()).into(), ..exposed }
 }
 
@@ -27,10 +27,10 @@ fn verdicts_match_the_golden_file() {
     let ports = [Protocol::Tcp, Protocol::Udp].map(|protocol| {
         [
             exposed(443, protocol),
-            restricted(exposed(444, protocol)),
-            limited(exposed(445, protocol)),
-            exposed_elsewhere(446, protocol),
-            restricted(exposed_elsewhere(447, protocol)),
+            with_allow_list(exposed(444, protocol)),
+            with_rate_limits(exposed(445, protocol)),
+            exposed_on_other_node(446, protocol),
+            with_allow_list(exposed_on_other_node(447, protocol)),
             Exposed { backends: Vec::new(), ..exposed(448, protocol) },
         ]
     });

@@ -32,7 +32,7 @@ fn open(name: &str, object: &[u8], without: CapabilitySet) -> Result<String, Una
 }
 
 /// The object with an invalid first instruction in one program.
-fn with_invalid(program: &str) -> Vec<u8> {
+fn with_invalid_instruction(program: &str) -> Vec<u8> {
     let file = object::File::parse(OBJECT).unwrap();
     let symbol = file.symbol_by_name(program).unwrap();
     let (section, _) = file.section_by_index(symbol.section_index().unwrap()).unwrap().file_range().unwrap();
@@ -43,26 +43,26 @@ fn with_invalid(program: &str) -> Vec<u8> {
 
 #[test]
 fn a_rejected_program_is_reported_with_the_verifiers_reason() {
-    if skip::unless_root() {
+    if skip::should_skip_without_root() {
         return;
     }
-    let error = open("rejected", &with_invalid("leave"), CapabilitySet::empty()).unwrap_err().to_string();
+    let error = open("rejected", &with_invalid_instruction("leave"), CapabilitySet::empty()).unwrap_err().to_string();
     assert!(error.starts_with("the kernel's verifier rejected") && error.contains("R5 !read_ok"), "{error}");
     assert!(!error.contains("root"), "{error}");
 }
 
 #[test]
 fn tc_takes_over_when_the_xdp_program_does_not_load() {
-    if skip::unless_root() {
+    if skip::should_skip_without_root() {
         return;
     }
-    let summary = open("xdp", &with_invalid("guard"), CapabilitySet::empty()).unwrap();
+    let summary = open("xdp", &with_invalid_instruction("guard"), CapabilitySet::empty()).unwrap();
     assert!(summary.contains("tap0 uses tc") && summary.contains("R5 !read_ok"), "{summary}");
 }
 
 #[test]
 fn the_error_names_the_capability_that_root_lacks() {
-    if skip::unless_root() {
+    if skip::should_skip_without_root() {
         return;
     }
     for (name, capability) in [

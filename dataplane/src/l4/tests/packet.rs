@@ -194,11 +194,14 @@ fn ipv6_at(bytes: &[u8], offset: usize) -> IpAddr {
 }
 
 fn pseudo_header(from: IpAddr, to: IpAddr, protocol: u8, length: usize) -> Vec<u8> {
-    let octets = |address| match address {
+    [address_octets(from), address_octets(to), vec![0, protocol], (length as u16).to_be_bytes().to_vec()].concat()
+}
+
+fn address_octets(address: IpAddr) -> Vec<u8> {
+    match address {
         IpAddr::V4(address) => address.octets().to_vec(),
         IpAddr::V6(address) => address.octets().to_vec(),
-    };
-    [octets(from), octets(to), vec![0, protocol], (length as u16).to_be_bytes().to_vec()].concat()
+    }
 }
 
 /// The 16-bit ones' complement sum; only the last part may have an odd length.

@@ -8,7 +8,7 @@ use orca_ebpf::{Relay, relay};
 use rustix::thread::{UnshareFlags, unshare_unsafe};
 
 use super::packet::{Packet, describe, packet_too_big};
-use super::{ACK, Harness, Protocol, SYN, exposed_elsewhere, harness_with, tcp};
+use super::{ACK, Harness, Protocol, SYN, exposed_on_other_node, harness_with, tcp};
 use crate::l4::tables::Raw;
 
 /// The ingress device of these tests.
@@ -19,7 +19,7 @@ const RST: u8 = 4;
 /// A node that has only a route to another node.
 fn harness() -> Option<Harness> {
     let harness =
-        harness_with(DEVICE, &[Protocol::Tcp, Protocol::Udp].map(|protocol| exposed_elsewhere(443, protocol)))?;
+        harness_with(DEVICE, &[Protocol::Tcp, Protocol::Udp].map(|protocol| exposed_on_other_node(443, protocol)))?;
     enter_network();
     Some(harness)
 }
@@ -32,19 +32,20 @@ pub fn enter_network() {
         fs::write(format!("/proc/sys/net/{file}"), "1").unwrap();
     }
 
-    let ip = |arguments: &str| {
-        assert!(Command::new("ip").args(arguments.split(' ')).status().unwrap().success(), "ip {arguments}");
-    };
-    ip(&format!("link add name d0 index {DEVICE} type veth peer name d1"));
-    ip("link set d1 up");
-    ip("link set d0 up");
-    ip("addr add 192.0.2.77/24 dev d0");
-    ip("addr add 2001:db8::77/64 dev d0 nodad");
-    ip("route add default dev d0");
-    ip("-6 route add default dev d0");
+    run_ip(&format!("link add name d0 index {DEVICE} type veth peer name d1"));
+    run_ip("link set d1 up");
+    run_ip("link set d0 up");
+    run_ip("addr add 192.0.2.77/24 dev d0");
+    run_ip("addr add 2001:db8::77/64 dev d0 nodad");
+    run_ip("route add default dev d0");
+    run_ip("-6 route add default dev d0");
     for neighbour in ["192.0.2.8", "192.0.2.1", "198.51.100.7", "2001:db8::8", "2001:db8::1", "2001:db8:7::7"] {
-        ip(&format!("neigh add {neighbour} lladdr 02:00:00:00:00:01 dev d0"));
+        run_ip(&format!("neigh add {neighbour} lladdr 02:00:00:00:00:01 dev d0"));
     }
+}
+
+fn run_ip(arguments: &str) {
+    assert!(Command::new("ip").args(arguments.split(' ')).status().unwrap().success(), "ip {arguments}");
 }
 
 /// The source and destination of a packet, as text.

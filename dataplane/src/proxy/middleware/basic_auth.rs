@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, HashSet};
 use std::fmt;
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use argon2::{Argon2, PasswordVerifier as _};
@@ -15,6 +15,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use http::HeaderValue;
 use orca_model::spec::edge::{RateLimit, password_hash};
+use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use zeroize::Zeroizing;
 
@@ -23,19 +24,19 @@ use super::rate_limit::{Limiter, Quota};
 /// Maximum requests waiting for verification: more than the images of a page, and 25 seconds of work if all differ.
 const WAITING_MAX: usize = 256;
 /// Maximum cached logins. Beyond this, all are verified again.
-const KNOWN_MAX: usize = 4096;
+const CACHED_LOGINS_MAX: usize = 4096;
 /// Limits the password verifications that each client may cause.
-const CHECKS: RateLimit = RateLimit { requests_per_second: 1, burst: 20 };
+const VERIFICATION_LIMIT: RateLimit = RateLimit { requests_per_second: 1, burst: 20 };
 
 /// Limits the waiting requests per client: enough for a page with its images, but not the whole queue.
-const WAITS: RateLimit = RateLimit { requests_per_second: 10, burst: 128 };
+const QUEUEING_LIMIT: RateLimit = RateLimit { requests_per_second: 10, burst: 128 };
 
 /// The users of one service.
 #[derive(Default)]
 pub struct Users(BTreeMap<String, Arc<str>>);
 
 /// Checks the logins of all services.
-pub struct Logins {
+pub struct Authenticator {
     limiter: Arc<Limiter>,
     key: hmac::Key,
     known: Mutex<HashSet<[u8; 32]>>,
@@ -47,9 +48,9 @@ pub struct Logins {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum AuthError {
     /// The credentials are missing or invalid.
-    Unknown,
+    InvalidCredentials,
     /// The client made too many attempts and may retry after this delay.
-    Guessing(Duration),
+    TooManyAttempts(Duration),
     /// The verification queue is full.
     Busy,
 }
@@ -73,32 +74,32 @@ impl Users {
     }
 }
 
-impl Logins {
-    pub fn new(limiter: Arc<Limiter>) -> Logins {
+impl Authenticator {
+    pub fn new(limiter: Arc<Limiter>) -> Authenticator {
         let key = hmac::Key::new(hmac::HMAC_SHA256, &rand::random::<[u8; 32]>());
         let queue_slots = Semaphore::new(WAITING_MAX);
         let verifier = Arc::new(Semaphore::new(1));
-        Logins { limiter, key, known: Mutex::default(), queue_slots, verifier }
+        Authenticator { limiter, key, known: Mutex::default(), queue_slots, verifier }
     }
 
     /// Whether a client may pass with the `Authorization` that it sent.
     pub async fn check(
-        self: &Arc<Logins>,
+        self: &Arc<Authenticator>,
         users: &Users,
         authorization: Option<&HeaderValue>,
         client: IpAddr,
     ) -> Result<(), AuthError> {
-        let (name, password) = authorization.and_then(credentials).ok_or(AuthError::Unknown)?;
+        let (name, password) = authorization.and_then(credentials).ok_or(AuthError::InvalidCredentials)?;
         let user = users.0.get(name.as_str());
         // The timing must not reveal whether the user exists.
-        let hash = Arc::clone(user.or_else(|| users.0.values().next()).ok_or(AuthError::Unknown)?);
+        let hash = Arc::clone(user.or_else(|| users.0.values().next()).ok_or(AuthError::InvalidCredentials)?);
         let login = self.cache_key(&hash, &password);
         if user.is_some() && self.is_cached(&login) {
             return Ok(());
         }
 
         let waits = self.limiter.key("login queue", client);
-        self.limiter.admit(Quota::new(&WAITS), waits, Instant::now()).map_err(AuthError::Guessing)?;
+        self.limiter.admit(Quota::new(&QUEUEING_LIMIT), waits, Instant::now()).map_err(AuthError::TooManyAttempts)?;
         let _slot = self.queue_slots.try_acquire().map_err(|_| AuthError::Busy)?;
         let permit = Arc::clone(&self.verifier).acquire_owned().await.map_err(|_| AuthError::Busy)?;
         // An earlier request in the queue may have had the same credentials.
@@ -107,7 +108,7 @@ impl Logins {
         }
 
         let key = self.limiter.key("login", client);
-        self.limiter.admit(Quota::new(&CHECKS), key, Instant::now()).map_err(AuthError::Guessing)?;
+        self.limiter.admit(Quota::new(&VERIFICATION_LIMIT), key, Instant::now()).map_err(AuthError::TooManyAttempts)?;
 
         let is_user = user.is_some();
         let logins = Arc::clone(self);
@@ -123,7 +124,7 @@ impl Logins {
 
         match checked.await {
             Ok(true) => Ok(()),
-            Ok(false) | Err(_) => Err(AuthError::Unknown),
+            Ok(false) | Err(_) => Err(AuthError::InvalidCredentials),
         }
     }
 
@@ -137,12 +138,12 @@ impl Logins {
     }
 
     fn is_cached(&self, login: &[u8; 32]) -> bool {
-        self.known.lock().unwrap_or_else(PoisonError::into_inner).contains(login)
+        self.known.lock().contains(login)
     }
 
     fn cache_login(&self, login: [u8; 32]) {
-        let mut known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
-        if known.len() >= KNOWN_MAX {
+        let mut known = self.known.lock();
+        if known.len() >= CACHED_LOGINS_MAX {
             known.clear();
         }
         known.insert(login);
@@ -172,7 +173,7 @@ impl fmt::Debug for Users {
     }
 }
 
-impl fmt::Debug for Logins {
+impl fmt::Debug for Authenticator {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Logins").finish_non_exhaustive()
     }
@@ -191,16 +192,17 @@ mod tests {
     }
 
     fn users(passwords: &[(&str, &str)]) -> Users {
-        let line = |(name, password): &(&str, &str)| {
-            format!("{name}:{}", bcrypt::hash_with_salt(password, 4, [7; 16]).unwrap())
-        };
-        let (users, invalid) = Users::new(passwords.iter().map(line));
+        let (users, invalid) = Users::new(passwords.iter().map(htpasswd_line));
         assert_eq!(invalid, 0);
         users
     }
 
-    fn logins() -> Arc<Logins> {
-        Arc::new(Logins::new(Arc::new(Limiter::new())))
+    fn htpasswd_line((name, password): &(&str, &str)) -> String {
+        format!("{name}:{}", bcrypt::hash_with_salt(password, 4, [7; 16]).unwrap())
+    }
+
+    fn logins() -> Arc<Authenticator> {
+        Arc::new(Authenticator::new(Arc::new(Limiter::new())))
     }
 
     #[tokio::test]
@@ -211,14 +213,14 @@ mod tests {
         // The second attempt uses the cache.
         for _ in 0..2 {
             assert_eq!(check("ann", "one:two").await, Ok(()));
-            assert_eq!(check("ann", "three").await, Err(AuthError::Unknown));
-            assert_eq!(check("bob", "one:two").await, Err(AuthError::Unknown));
-            assert_eq!(check("eve", "one:two").await, Err(AuthError::Unknown));
+            assert_eq!(check("ann", "three").await, Err(AuthError::InvalidCredentials));
+            assert_eq!(check("bob", "one:two").await, Err(AuthError::InvalidCredentials));
+            assert_eq!(check("eve", "one:two").await, Err(AuthError::InvalidCredentials));
         }
 
-        assert_eq!(logins.check(&users, None, CLIENT).await, Err(AuthError::Unknown));
+        assert_eq!(logins.check(&users, None, CLIENT).await, Err(AuthError::InvalidCredentials));
         let bearer = HeaderValue::from_static("Bearer YW5uOm9uZTp0d28=");
-        assert_eq!(logins.check(&users, Some(&bearer), CLIENT).await, Err(AuthError::Unknown));
+        assert_eq!(logins.check(&users, Some(&bearer), CLIENT).await, Err(AuthError::InvalidCredentials));
     }
 
     #[tokio::test]
@@ -242,14 +244,15 @@ mod tests {
     async fn concurrent_requests_with_the_same_login_cost_one_verification() {
         let logins = logins();
         let users = Arc::new(users(&[("ann", "secret")]));
-        let check = |_| {
-            let logins = Arc::clone(&logins);
-            let users = Arc::clone(&users);
-            tokio::spawn(async move { logins.check(&users, Some(&field("ann", "secret")), CLIENT).await })
-        };
 
         // Exceeds the verification limit of one client.
-        let tasks: Vec<_> = (0..100).map(check).collect();
+        let tasks: Vec<_> = (0..100)
+            .map(|_| {
+                let logins = Arc::clone(&logins);
+                let users = Arc::clone(&users);
+                tokio::spawn(async move { logins.check(&users, Some(&field("ann", "secret")), CLIENT).await })
+            })
+            .collect();
 
         for checked in tasks {
             assert_eq!(checked.await.unwrap(), Ok(()));
@@ -264,7 +267,7 @@ mod tests {
         for guess in 0..40 {
             denied.extend(logins.check(&users, Some(&field("ann", &guess.to_string())), CLIENT).await.err());
         }
-        assert!(matches!(denied.last(), Some(AuthError::Guessing(_))), "{denied:?}");
+        assert!(matches!(denied.last(), Some(AuthError::TooManyAttempts(_))), "{denied:?}");
         let other = "10.0.0.1".parse().unwrap();
         assert_eq!(logins.check(&users, Some(&field("ann", "secret")), other).await, Ok(()));
         assert_eq!(logins.check(&users, Some(&field("ann", "secret")), CLIENT).await, Ok(()), "it is known by now");

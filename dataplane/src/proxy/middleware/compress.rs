@@ -27,7 +27,7 @@ use crate::proxy::protocol::body::BodyError;
 const ENCODERS_MAX: usize = 64;
 /// A smaller response needs the same number of packets with or without compression.
 const BYTES_MIN: u64 = 1 << 10;
-/// Low levels: the next ones save a few per cent more, for twice the CPU.
+/// The levels are low, because higher ones save only a few per cent more for twice the CPU.
 const GZIP_LEVEL: u32 = 3;
 const BROTLI_LEVEL: i32 = 3;
 const ZSTD_LEVEL: i32 = 2;
@@ -58,7 +58,7 @@ pub struct Encoder {
     /// Sent after the last data.
     trailers: Option<HeaderMap>,
     /// The error to return once all preceding data has been sent.
-    broken: Option<BodyError>,
+    pending_error: Option<BodyError>,
     _permit: OwnedSemaphorePermit,
 }
 
@@ -80,7 +80,7 @@ impl Coding {
     }
 
     /// The client's preferred supported coding; `None` if it prefers no compression.
-    pub fn accepted(request: &HeaderMap) -> Option<Coding> {
+    pub fn negotiate(request: &HeaderMap) -> Option<Coding> {
         let fields = request.get_all(header::ACCEPT_ENCODING).iter().filter_map(|field| field.to_str().ok());
         let weighted: Vec<(&str, u16)> = fields.flat_map(|field| field.split(',')).filter_map(parse_weighted).collect();
         let weight =
@@ -116,7 +116,7 @@ pub fn should_compress(status: StatusCode, headers: &HeaderMap, length: Option<u
     (is_whole || is_error_page)
         && length.is_none_or(|length| length >= BYTES_MIN)
         && !must_not_change
-        && headers.get(header::CONTENT_TYPE).and_then(|kind| kind.to_str().ok()).is_some_and(is_text)
+        && headers.get(header::CONTENT_TYPE).and_then(|media_type| media_type.to_str().ok()).is_some_and(is_text)
         && headers.get_all(header::CACHE_CONTROL).iter().all(allows_transformation)
 }
 
@@ -127,7 +127,7 @@ fn allows_transformation(cache_control: &HeaderValue) -> bool {
 /// Whether a response without the complete body describes a representation that may be compressed. It needs the same
 /// `Vary` as the complete response (RFC 9110, sections 9.3.2, 15.3.7 and 15.4.5).
 pub fn describes_compressible(status: StatusCode, headers: &HeaderMap, is_head: bool) -> bool {
-    let has_text = headers.get(header::CONTENT_TYPE).map(|kind| kind.to_str().is_ok_and(is_text));
+    let has_text = headers.get(header::CONTENT_TYPE).map(|media_type| media_type.to_str().is_ok_and(is_text));
     match status {
         // A 304 usually omits the media type.
         StatusCode::NOT_MODIFIED => has_text.unwrap_or(true),
@@ -138,9 +138,9 @@ pub fn describes_compressible(status: StatusCode, headers: &HeaderMap, is_head: 
 
 /// Whether a media type is text or similarly compressible. Event streams are excluded: each line must be sent
 /// immediately.
-fn is_text(kind: &str) -> bool {
-    let kind = kind.split(';').next().unwrap_or_default().trim().to_ascii_lowercase();
-    match kind.split_once('/') {
+fn is_text(media_type: &str) -> bool {
+    let media_type = media_type.split(';').next().unwrap_or_default().trim().to_ascii_lowercase();
+    match media_type.split_once('/') {
         Some(("text", "event-stream")) => false,
         Some(("text", _)) => true,
         Some(("application", rest)) => {
@@ -165,7 +165,7 @@ fn is_text(kind: &str) -> bool {
 
 /// Sets `Vary`, so that caches take the accepted codings into account. Applies to all compressible responses, encoded
 /// or not.
-pub fn mark_varying(headers: &mut HeaderMap) {
+pub fn add_vary_header(headers: &mut HeaderMap) {
     let fields = headers.get_all(header::VARY).iter().filter_map(|field| field.to_str().ok());
     let mut names = fields.flat_map(|field| field.split(',')).map(str::trim);
     if !names.any(|name| name == "*" || name.eq_ignore_ascii_case("accept-encoding")) {
@@ -209,7 +209,7 @@ impl Encoders {
             Coding::Gzip => Codec::Gzip(GzEncoder::new(Vec::new(), Compression::new(GZIP_LEVEL))),
         };
 
-        Some(Encoder { codec: Some(codec), has_unflushed: false, trailers: None, broken: None, _permit: permit })
+        Some(Encoder { codec: Some(codec), has_unflushed: false, trailers: None, pending_error: None, _permit: permit })
     }
 }
 
@@ -227,7 +227,7 @@ impl Encoder {
         mut next: impl FnMut(&mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BodyError>>>,
     ) -> Poll<Option<Result<Frame<Bytes>, BodyError>>> {
         loop {
-            if let Some(error) = self.broken.take() {
+            if let Some(error) = self.pending_error.take() {
                 return Poll::Ready(Some(Err(error)));
             }
 
@@ -245,7 +245,7 @@ impl Encoder {
                 },
                 Poll::Ready(None) => self.finish(),
                 Poll::Ready(Some(Err(error))) => {
-                    self.broken = Some(error);
+                    self.pending_error = Some(error);
                     self.flush()
                 }
                 Poll::Pending if self.has_unflushed => self.flush(),
@@ -351,19 +351,19 @@ mod tests {
             ("gzip;q=x", None),
             ("", None),
         ] {
-            assert_eq!(Coding::accepted(&headers(&[("accept-encoding", accepted)])), expected, "{accepted}");
+            assert_eq!(Coding::negotiate(&headers(&[("accept-encoding", accepted)])), expected, "{accepted}");
         }
 
-        assert_eq!(Coding::accepted(&HeaderMap::new()), None);
+        assert_eq!(Coding::negotiate(&HeaderMap::new()), None);
+    }
+
+    fn is_compressible(status: u16, fields: &[(&'static str, &'static str)], length: Option<u64>) -> bool {
+        should_compress(StatusCode::from_u16(status).unwrap(), &headers(fields), length)
     }
 
     #[test]
     fn only_compressible_and_transformable_responses_are_encoded() {
-        let is_worth = |status: u16, fields: &[(&'static str, &'static str)], length| {
-            should_compress(StatusCode::from_u16(status).unwrap(), &headers(fields), length)
-        };
-
-        for kind in [
+        for media_type in [
             "text/html; charset=utf-8",
             "TEXT/CSS",
             "application/json",
@@ -372,10 +372,10 @@ mod tests {
             "application/javascript",
             "application/wasm",
         ] {
-            assert!(is_worth(200, &[("content-type", kind)], None), "{kind}");
+            assert!(is_compressible(200, &[("content-type", media_type)], None), "{media_type}");
         }
 
-        for kind in [
+        for media_type in [
             "text/event-stream",
             "image/png",
             "application/octet-stream",
@@ -384,12 +384,16 @@ mod tests {
             "font/woff2",
             "x",
         ] {
-            assert!(!is_worth(200, &[("content-type", kind)], None), "{kind}");
+            assert!(!is_compressible(200, &[("content-type", media_type)], None), "{media_type}");
         }
 
         let text = ("content-type", "text/html");
-        assert!(is_worth(404, &[text], Some(1024)) && !is_worth(200, &[text], Some(1023)));
-        assert!(!is_worth(206, &[text], None) && !is_worth(304, &[text], None) && !is_worth(200, &[], None));
+        assert!(is_compressible(404, &[text], Some(1024)) && !is_compressible(200, &[text], Some(1023)));
+        assert!(
+            !is_compressible(206, &[text], None)
+                && !is_compressible(304, &[text], None)
+                && !is_compressible(200, &[], None)
+        );
 
         for field in [
             ("content-encoding", "br"),
@@ -397,7 +401,7 @@ mod tests {
             ("cache-control", "public, No-Transform"),
             ("content-digest", "x"),
         ] {
-            assert!(!is_worth(200, &[text, field], None), "{field:?}");
+            assert!(!is_compressible(200, &[text, field], None), "{field:?}");
         }
     }
 
@@ -405,8 +409,8 @@ mod tests {
     fn an_encoded_response_has_updated_headers() {
         let mut all =
             headers(&[("etag", "\"1\""), ("content-length", "5"), ("accept-ranges", "bytes"), ("vary", "cookie")]);
-        mark_varying(&mut all);
-        mark_varying(&mut all);
+        add_vary_header(&mut all);
+        add_vary_header(&mut all);
         mark_encoded(&mut all, Coding::Brotli);
         assert_eq!(
             all,
@@ -494,8 +498,8 @@ mod tests {
     #[test]
     fn data_received_before_an_error_is_delivered() {
         let mut encoder = Encoders::new().begin(Coding::Gzip).unwrap();
-        let broken = || BodyError::Replica(io::ErrorKind::UnexpectedEof.into());
-        let mut frames = vec![Err(broken()), Ok(Frame::data(Bytes::from_static(b"data")))];
+        let pending_error = || BodyError::Replica(io::ErrorKind::UnexpectedEof.into());
+        let mut frames = vec![Err(pending_error()), Ok(Frame::data(Bytes::from_static(b"data")))];
         let mut context = Context::from_waker(Waker::noop());
         let mut next = || encoder.poll_frame(&mut context, |_| Poll::Ready(frames.pop()));
         let Poll::Ready(Some(Ok(frame))) = next() else { panic!("there is data") };

@@ -24,34 +24,34 @@ use crate::proxy::upstream::wasm::ModuleError;
 #[derive(Debug)]
 pub enum Refusal {
     /// `Host` is missing, repeated or invalid.
-    Host,
+    InvalidHost,
     /// `CONNECT`: this is not a forward proxy.
-    Method,
+    UnsupportedMethod,
     TooManyFields,
     /// The request target has no path.
-    Target,
+    InvalidTarget,
     /// The path is ambiguous.
-    Path(PathProblem),
+    AmbiguousPath(PathProblem),
     NoRoute,
     /// The client's address is not allowed.
     Forbidden,
     /// The client exceeded a rate limit and may retry after this delay. The policy is the service's, if it has one.
-    Limited {
+    RateLimited {
         after: Duration,
         policy: Option<HeaderValue>,
     },
     /// The required credentials are missing or invalid.
-    Login,
+    Unauthorized,
     /// Too many logins wait to be checked.
     LoginBusy,
     /// The request body exceeds this many bytes.
     TooLarge(u64),
     /// A plain-text request arrived on a TLS port; holds the correct URL.
-    Misplaced(String),
+    PlainHttpOnTlsPort(String),
     /// The service is not served by TLS.
     TlsOff,
     /// The service is served only over TLS.
-    TlsNeeded,
+    TlsRequired,
     /// A proxy that is not trusted has forwarded an HTTPS request over HTTP.
     RedirectLoop,
     /// `orca maintenance on`.
@@ -61,45 +61,47 @@ pub enum Refusal {
     /// The service that `forward_auth` names gave no response, for this reason.
     AuthFailed(Box<Refusal>),
     /// The request body was truncated.
-    Incomplete,
+    IncompleteBody,
     /// The service has no replica to send requests to.
-    Absent(NoBackendReason),
+    NoBackend(NoBackendReason),
     /// The service has no replica during a replacement.
     Replacing,
     /// The service has replicas, but none accepts a connection.
-    Refusing,
+    ConnectionRefused,
     /// The connection broke before a response came.
-    Broken,
+    ConnectionLost,
     /// The response cannot be forwarded.
-    Fault(ResponseDefect),
+    InvalidResponse(ResponseDefect),
     /// No response started within this time.
-    Late(Duration),
+    ResponseTimeout(Duration),
     /// The client's deadline has passed.
-    Deadline,
+    DeadlineExceeded,
     Module(ModuleError),
 }
 
 impl Refusal {
     pub fn status(&self) -> StatusCode {
         match self {
-            Refusal::Host | Refusal::Target | Refusal::Path(_) | Refusal::Incomplete | Refusal::Misplaced(_) => {
-                StatusCode::BAD_REQUEST
-            }
-            Refusal::TlsOff | Refusal::TlsNeeded | Refusal::RedirectLoop => StatusCode::MISDIRECTED_REQUEST,
+            Refusal::InvalidHost
+            | Refusal::InvalidTarget
+            | Refusal::AmbiguousPath(_)
+            | Refusal::IncompleteBody
+            | Refusal::PlainHttpOnTlsPort(_) => StatusCode::BAD_REQUEST,
+            Refusal::TlsOff | Refusal::TlsRequired | Refusal::RedirectLoop => StatusCode::MISDIRECTED_REQUEST,
             Refusal::Maintenance => StatusCode::SERVICE_UNAVAILABLE,
             Refusal::AuthFailed(cause) if cause.status().is_server_error() => cause.status(),
             Refusal::NoAuthService | Refusal::AuthFailed(_) => StatusCode::BAD_GATEWAY,
-            Refusal::Method => StatusCode::METHOD_NOT_ALLOWED,
+            Refusal::UnsupportedMethod => StatusCode::METHOD_NOT_ALLOWED,
             Refusal::TooManyFields => Violation::TooManyFields.status(),
             Refusal::NoRoute => StatusCode::NOT_FOUND,
             Refusal::Forbidden => StatusCode::FORBIDDEN,
-            Refusal::Limited { .. } => StatusCode::TOO_MANY_REQUESTS,
-            Refusal::Login => StatusCode::UNAUTHORIZED,
+            Refusal::RateLimited { .. } => StatusCode::TOO_MANY_REQUESTS,
+            Refusal::Unauthorized => StatusCode::UNAUTHORIZED,
             Refusal::LoginBusy => StatusCode::SERVICE_UNAVAILABLE,
             Refusal::TooLarge(_) => StatusCode::PAYLOAD_TOO_LARGE,
-            Refusal::Absent(_) | Refusal::Replacing | Refusal::Refusing => StatusCode::SERVICE_UNAVAILABLE,
-            Refusal::Broken | Refusal::Fault(_) => StatusCode::BAD_GATEWAY,
-            Refusal::Late(_) | Refusal::Deadline => StatusCode::GATEWAY_TIMEOUT,
+            Refusal::NoBackend(_) | Refusal::Replacing | Refusal::ConnectionRefused => StatusCode::SERVICE_UNAVAILABLE,
+            Refusal::ConnectionLost | Refusal::InvalidResponse(_) => StatusCode::BAD_GATEWAY,
+            Refusal::ResponseTimeout(_) | Refusal::DeadlineExceeded => StatusCode::GATEWAY_TIMEOUT,
             Refusal::Module(ModuleError::Trapped) => StatusCode::INTERNAL_SERVER_ERROR,
             Refusal::Module(ModuleError::TooMuchMemory) => StatusCode::INTERNAL_SERVER_ERROR,
             Refusal::Module(ModuleError::TimedOut) => StatusCode::GATEWAY_TIMEOUT,
@@ -112,35 +114,35 @@ impl Refusal {
     /// A machine-readable reason.
     pub fn reason(&self) -> &'static str {
         match self {
-            Refusal::Host => "bad_host",
-            Refusal::Method => "method_not_allowed",
+            Refusal::InvalidHost => "bad_host",
+            Refusal::UnsupportedMethod => "method_not_allowed",
             Refusal::TooManyFields => Violation::TooManyFields.reason(),
-            Refusal::Target => "bad_target",
-            Refusal::Path(_) => "bad_path",
+            Refusal::InvalidTarget => "bad_target",
+            Refusal::AmbiguousPath(_) => "bad_path",
             Refusal::NoRoute => "no_route",
             Refusal::Forbidden => "address_denied",
-            Refusal::Limited { .. } => "rate_limited",
-            Refusal::Login => "login_required",
+            Refusal::RateLimited { .. } => "rate_limited",
+            Refusal::Unauthorized => "login_required",
             Refusal::LoginBusy => "login_busy",
             Refusal::TooLarge(_) => "body_too_large",
-            Refusal::Misplaced(_) => "http_on_https_port",
+            Refusal::PlainHttpOnTlsPort(_) => "http_on_https_port",
             Refusal::TlsOff => "tls_off",
-            Refusal::TlsNeeded => "tls_needed",
+            Refusal::TlsRequired => "tls_needed",
             Refusal::RedirectLoop => "redirect_loop",
             Refusal::Maintenance => "maintenance",
             Refusal::NoAuthService => "auth_service_missing",
             Refusal::AuthFailed(_) => "auth_service_failed",
-            Refusal::Incomplete => "incomplete_request",
-            Refusal::Absent(NoBackendReason::Starting) => "service_starting",
-            Refusal::Absent(NoBackendReason::Stopped) => "service_stopped",
-            Refusal::Absent(NoBackendReason::ScaledToZero) => "service_scaled_to_zero",
-            Refusal::Absent(NoBackendReason::Failing) => "service_failing",
+            Refusal::IncompleteBody => "incomplete_request",
+            Refusal::NoBackend(NoBackendReason::Starting) => "service_starting",
+            Refusal::NoBackend(NoBackendReason::Stopped) => "service_stopped",
+            Refusal::NoBackend(NoBackendReason::ScaledToZero) => "service_scaled_to_zero",
+            Refusal::NoBackend(NoBackendReason::Failing) => "service_failing",
             Refusal::Replacing => "service_replacing",
-            Refusal::Refusing => "replica_refuses",
-            Refusal::Broken => "replica_broke_off",
-            Refusal::Fault(_) => "bad_response",
-            Refusal::Late(_) => "replica_timed_out",
-            Refusal::Deadline => "deadline_exceeded",
+            Refusal::ConnectionRefused => "replica_refuses",
+            Refusal::ConnectionLost => "replica_broke_off",
+            Refusal::InvalidResponse(_) => "bad_response",
+            Refusal::ResponseTimeout(_) => "replica_timed_out",
+            Refusal::DeadlineExceeded => "deadline_exceeded",
             Refusal::Module(ModuleError::Trapped) => "module_trapped",
             Refusal::Module(ModuleError::TooMuchMemory) => "module_out_of_memory",
             Refusal::Module(ModuleError::TimedOut) => "module_timed_out",
@@ -153,33 +155,33 @@ impl Refusal {
     /// The category in which the node reports it.
     pub fn rejection(&self) -> Rejection {
         match self {
-            Refusal::Host
-            | Refusal::Method
+            Refusal::InvalidHost
+            | Refusal::UnsupportedMethod
             | Refusal::TooManyFields
-            | Refusal::Target
-            | Refusal::Path(_)
+            | Refusal::InvalidTarget
+            | Refusal::AmbiguousPath(_)
             | Refusal::NoRoute
-            | Refusal::Misplaced(_)
+            | Refusal::PlainHttpOnTlsPort(_)
             | Refusal::TlsOff
-            | Refusal::TlsNeeded
-            | Refusal::Incomplete => Rejection::BadRequest,
+            | Refusal::TlsRequired
+            | Refusal::IncompleteBody => Rejection::BadRequest,
             Refusal::RedirectLoop => Rejection::RedirectLoop,
             Refusal::Maintenance => Rejection::Stopped,
             Refusal::NoAuthService => Rejection::Other,
             Refusal::AuthFailed(cause) => cause.rejection(),
             Refusal::Forbidden => Rejection::AddressDenied,
-            Refusal::Limited { .. } => Rejection::RateLimited,
-            Refusal::Login => Rejection::LoginRequired,
+            Refusal::RateLimited { .. } => Rejection::RateLimited,
+            Refusal::Unauthorized => Rejection::LoginRequired,
             Refusal::LoginBusy => Rejection::LoginBusy,
             Refusal::TooLarge(_) => Rejection::BodyTooLarge,
-            Refusal::Absent(NoBackendReason::Stopped | NoBackendReason::ScaledToZero) => Rejection::Stopped,
-            Refusal::Absent(NoBackendReason::Starting | NoBackendReason::Failing)
+            Refusal::NoBackend(NoBackendReason::Stopped | NoBackendReason::ScaledToZero) => Rejection::Stopped,
+            Refusal::NoBackend(NoBackendReason::Starting | NoBackendReason::Failing)
             | Refusal::Replacing
             | Refusal::Module(ModuleError::Unavailable) => Rejection::NoReplica,
-            Refusal::Refusing => Rejection::ConnectFailed,
-            Refusal::Broken | Refusal::Fault(_) => Rejection::BadResponse,
-            Refusal::Late(_) => Rejection::ResponseTimeout,
-            Refusal::Deadline => Rejection::ClientDeadline,
+            Refusal::ConnectionRefused => Rejection::ConnectFailed,
+            Refusal::ConnectionLost | Refusal::InvalidResponse(_) => Rejection::BadResponse,
+            Refusal::ResponseTimeout(_) => Rejection::ResponseTimeout,
+            Refusal::DeadlineExceeded => Rejection::ClientDeadline,
             Refusal::Module(ModuleError::Trapped) => Rejection::ModuleTrapped,
             Refusal::Module(ModuleError::TooMuchMemory) => Rejection::ModuleOutOfMemory,
             Refusal::Module(ModuleError::TimedOut) => Rejection::ModuleTimeout,
@@ -189,32 +191,36 @@ impl Refusal {
     }
 
     /// Whether a rule in the service file caused the rejection.
-    pub fn is_by_rule(&self) -> bool {
+    pub fn is_caused_by_rule(&self) -> bool {
         matches!(
             self,
-            Refusal::Forbidden | Refusal::Limited { .. } | Refusal::Login | Refusal::LoginBusy | Refusal::TooLarge(_)
+            Refusal::Forbidden
+                | Refusal::RateLimited { .. }
+                | Refusal::Unauthorized
+                | Refusal::LoginBusy
+                | Refusal::TooLarge(_)
         )
     }
 
     fn message(&self, service: Option<&ServiceName>) -> String {
         let service = service.map_or_else(|| "the service".to_owned(), |name| format!("the service {name}"));
         match self {
-            Refusal::Host => "the request must name exactly one valid host".to_owned(),
-            Refusal::Method => "CONNECT is not supported: this server does not open tunnels".to_owned(),
+            Refusal::InvalidHost => "the request must name exactly one valid host".to_owned(),
+            Refusal::UnsupportedMethod => "CONNECT is not supported: this server does not open tunnels".to_owned(),
             Refusal::TooManyFields => Violation::TooManyFields.to_string(),
-            Refusal::Target => "the request target must be a path that starts with `/`".to_owned(),
-            Refusal::Path(problem) => problem.to_string(),
+            Refusal::InvalidTarget => "the request target must be a path that starts with `/`".to_owned(),
+            Refusal::AmbiguousPath(problem) => problem.to_string(),
             Refusal::NoRoute => "no service has a route for this host and path".to_owned(),
             Refusal::Forbidden => format!("{service} does not accept requests from your address"),
-            Refusal::Limited { after, .. } => {
+            Refusal::RateLimited { after, .. } => {
                 format!("too many requests from your address; try again in {} s", seconds(*after))
             }
-            Refusal::Login => format!("{service} requires a user name and password"),
+            Refusal::Unauthorized => format!("{service} requires a user name and password"),
             Refusal::LoginBusy => "too many logins are in progress; try again soon".to_owned(),
             Refusal::TooLarge(max) => format!("{service} accepts request bodies of at most {}", Memory(*max)),
-            Refusal::Misplaced(url) => format!("a plain HTTP request was sent to an HTTPS port; use {url}"),
+            Refusal::PlainHttpOnTlsPort(url) => format!("a plain HTTP request was sent to an HTTPS port; use {url}"),
             Refusal::TlsOff => format!("{service} is served over plain HTTP only (`tls = \"off\"`); use http://"),
-            Refusal::TlsNeeded => format!("{service} is served over HTTPS only; use https://"),
+            Refusal::TlsRequired => format!("{service} is served over HTTPS only; use https://"),
             Refusal::RedirectLoop => {
                 "a redirect to HTTPS would loop, because a proxy forwards HTTPS requests over HTTP; the operator must \
                  add it to `trusted_proxies` or make it connect over HTTPS"
@@ -227,23 +233,25 @@ impl Refusal {
             Refusal::AuthFailed(cause) => {
                 format!("the `forward_auth` service of {service} did not respond ({})", cause.reason())
             }
-            Refusal::Incomplete => "the request body is incomplete".to_owned(),
-            Refusal::Absent(NoBackendReason::Starting) => {
+            Refusal::IncompleteBody => "the request body is incomplete".to_owned(),
+            Refusal::NoBackend(NoBackendReason::Starting) => {
                 format!("{service} is starting and is not ready yet; try again soon")
             }
-            Refusal::Absent(NoBackendReason::Stopped) => format!("{service} was stopped by its operator"),
-            Refusal::Absent(NoBackendReason::ScaledToZero) => format!("{service} has no replicas: it is scaled to 0"),
-            Refusal::Absent(NoBackendReason::Failing) => format!("{service} has no ready replica"),
+            Refusal::NoBackend(NoBackendReason::Stopped) => format!("{service} was stopped by its operator"),
+            Refusal::NoBackend(NoBackendReason::ScaledToZero) => {
+                format!("{service} has no replicas: it is scaled to 0")
+            }
+            Refusal::NoBackend(NoBackendReason::Failing) => format!("{service} has no ready replica"),
             Refusal::Replacing => {
                 format!("{service} is being replaced, and its new replica is not ready yet; try again soon")
             }
-            Refusal::Refusing => format!("{service} is not accepting connections; try again soon"),
-            Refusal::Broken => format!("{service} closed the connection before it responded"),
-            Refusal::Fault(defect) => format!("{service} sent a response that cannot be forwarded: {defect}"),
-            Refusal::Late(limit) => {
+            Refusal::ConnectionRefused => format!("{service} is not accepting connections; try again soon"),
+            Refusal::ConnectionLost => format!("{service} closed the connection before it responded"),
+            Refusal::InvalidResponse(defect) => format!("{service} sent a response that cannot be forwarded: {defect}"),
+            Refusal::ResponseTimeout(limit) => {
                 format!("{service} did not start to respond within {} s (`response_timeout_secs`)", limit.as_secs_f64())
             }
-            Refusal::Deadline => format!("{service} did not respond within the deadline of the call"),
+            Refusal::DeadlineExceeded => format!("{service} did not respond within the deadline of the call"),
             Refusal::Module(ModuleError::Trapped) => format!("{service} failed while handling the request"),
             Refusal::Module(ModuleError::TooMuchMemory) => format!("{service} exceeded its memory limit"),
             Refusal::Module(ModuleError::TimedOut) => {
@@ -264,14 +272,14 @@ impl Refusal {
     /// Adds the headers that a client needs to handle the error.
     fn add_fields(&self, headers: &mut HeaderMap, service: Option<&ServiceName>) {
         match self {
-            Refusal::Login => {
+            Refusal::Unauthorized => {
                 // Each service has its own realm, because services on one host have separate logins.
                 let realm = service.map(ToString::to_string).unwrap_or_default();
                 if let Ok(challenge) = HeaderValue::try_from(format!("Basic realm=\"{realm}\", charset=\"UTF-8\"")) {
                     headers.insert(header::WWW_AUTHENTICATE, challenge);
                 }
             }
-            Refusal::Limited { after, policy } => {
+            Refusal::RateLimited { after, policy } => {
                 let after = seconds(*after);
                 headers.insert(header::RETRY_AFTER, HeaderValue::from(after));
                 // Follows draft-ietf-httpapi-ratelimit-headers-10. Accepted requests do not need these headers.
@@ -290,7 +298,7 @@ impl Refusal {
 
     /// Whether a prompt retry may succeed.
     fn is_transient(&self) -> bool {
-        let is_permanent = matches!(self, Refusal::Absent(absence) if !absence.may_recover_soon());
+        let is_permanent = matches!(self, Refusal::NoBackend(absence) if !absence.may_recover_soon());
         self.status() == StatusCode::SERVICE_UNAVAILABLE && !is_permanent
     }
 }
@@ -315,14 +323,14 @@ pub fn page(refusal: &Refusal, service: Option<&ServiceName>, id: &HeaderValue, 
     let title = status.canonical_reason().unwrap_or("error");
     let message = refusal.message(service);
     if let Some(call) = &format.call {
-        let mut response = call.failed(Code::of(status), &message);
+        let mut response = call.error_response(Code::of(status), &message);
         response.headers_mut().insert(X_REQUEST_ID.clone(), id.clone());
         return response;
     }
 
     let id_text = id.to_str().unwrap_or_default();
     let accept = format.accept.as_ref().and_then(|accept| accept.to_str().ok()).unwrap_or_default();
-    let (kind, text) = if accept.contains("text/html") {
+    let (content_type, text) = if accept.contains("text/html") {
         let html = format!(
             "<!doctype html>\n<html lang=\"en\"><head><meta charset=\"utf-8\"><title>{code} {title}</title>\n\
              <style>body{{font:16px/1.5 system-ui,sans-serif;margin:15vh auto;max-width:36em;padding:0 1em;\
@@ -348,13 +356,13 @@ pub fn page(refusal: &Refusal, service: Option<&ServiceName>, id: &HeaderValue, 
     let mut response = Response::new(Body::empty());
     *response.status_mut() = status;
     let headers = response.headers_mut();
-    headers.insert(header::CONTENT_TYPE, HeaderValue::from_static(kind));
+    headers.insert(header::CONTENT_TYPE, HeaderValue::from_static(content_type));
     headers.insert(header::CONTENT_LENGTH, HeaderValue::from(text.len()));
     headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
     headers.insert(X_REQUEST_ID.clone(), id.clone());
     refusal.add_fields(headers, service);
     if format.method != Method::HEAD {
-        *response.body_mut() = Body::whole(text);
+        *response.body_mut() = Body::from_bytes(text);
     }
     response
 }
@@ -363,7 +371,11 @@ pub fn page(refusal: &Refusal, service: Option<&ServiceName>, id: &HeaderValue, 
 pub fn customize(pages: &BTreeMap<String, String>, refusal: &Refusal, method: &Method, page: &mut Response<Body>) {
     let of_maintenance = pages.get(Edge::MAINTENANCE_PAGE).filter(|_| matches!(refusal, Refusal::Maintenance));
     let Some(html) = of_maintenance.or_else(|| pages.get(refusal.status().as_str())) else { return };
-    if !page.headers().get(header::CONTENT_TYPE).is_some_and(|kind| kind.as_bytes().starts_with(b"text/html")) {
+    if !page
+        .headers()
+        .get(header::CONTENT_TYPE)
+        .is_some_and(|content_type| content_type.as_bytes().starts_with(b"text/html"))
+    {
         return;
     }
 
@@ -371,7 +383,7 @@ pub fn customize(pages: &BTreeMap<String, String>, refusal: &Refusal, method: &M
     let html = html.replace("{{request_id}}", id);
     page.headers_mut().insert(header::CONTENT_LENGTH, HeaderValue::from(html.len()));
     if *method != Method::HEAD {
-        *page.body_mut() = Body::whole(html);
+        *page.body_mut() = Body::from_bytes(html);
     }
 }
 
@@ -401,17 +413,17 @@ fn plain_response(status: StatusCode, message: &str) -> Vec<u8> {
 mod tests {
     use super::*;
 
-    fn kind(accept: Option<&'static str>) -> String {
+    fn content_type(accept: Option<&'static str>) -> String {
         let format = PageFormat { accept: accept.map(HeaderValue::from_static), method: Method::GET, call: None };
-        let page = page(&Refusal::Broken, None, &HeaderValue::from_static("7"), &format);
+        let page = page(&Refusal::ConnectionLost, None, &HeaderValue::from_static("7"), &format);
         page.headers()[header::CONTENT_TYPE].to_str().expect("text").to_owned()
     }
 
     #[test]
     fn the_accept_header_selects_the_page_format() {
-        assert_eq!(kind(None), "text/plain; charset=utf-8");
-        assert_eq!(kind(Some("*/*")), "text/plain; charset=utf-8");
-        assert_eq!(kind(Some("text/html,application/xhtml+xml,*/*;q=0.8")), "text/html; charset=utf-8");
-        assert_eq!(kind(Some("application/json")), "application/json");
+        assert_eq!(content_type(None), "text/plain; charset=utf-8");
+        assert_eq!(content_type(Some("*/*")), "text/plain; charset=utf-8");
+        assert_eq!(content_type(Some("text/html,application/xhtml+xml,*/*;q=0.8")), "text/html; charset=utf-8");
+        assert_eq!(content_type(Some("application/json")), "application/json");
     }
 }

@@ -46,7 +46,7 @@ pub struct ForwardAuth {
 
 /// The request that is to be authorized.
 #[derive(Debug)]
-pub struct Subject<'a> {
+pub struct OriginalRequest<'a> {
     pub method: &'a Method,
     /// The normalized target.
     pub uri: &'a Uri,
@@ -93,8 +93,8 @@ impl ForwardAuth {
 }
 
 /// Turns a copy of a request's headers into those of its authorization request.
-pub fn describe(headers: &mut HeaderMap, subject: Subject<'_>) -> Option<()> {
-    let Subject { method, uri, client, credentials } = subject;
+pub fn describe(headers: &mut HeaderMap, subject: OriginalRequest<'_>) -> Option<()> {
+    let OriginalRequest { method, uri, client, credentials } = subject;
     remove_all_spellings(headers, &WITHHELD);
     headers.extend(credentials);
     // Authorization services read the first address of the list, which a client can write behind a trusted proxy.

@@ -4,7 +4,7 @@
 use http::header::{HeaderMap, HeaderName, HeaderValue};
 use orca_model::spec::edge::HeaderRules;
 
-use crate::proxy::protocol::header::{folded, is_of_hop, is_ours};
+use crate::proxy::protocol::header::{folded, is_framing_or_hop_by_hop, is_set_by_proxy};
 
 /// Header rules, applied in the order of the fields.
 #[derive(Debug, Clone, Default)]
@@ -16,11 +16,11 @@ pub struct FieldRules {
 
 impl FieldRules {
     pub fn of_request(rules: &HeaderRules) -> FieldRules {
-        FieldRules::new(rules, |name| !is_of_hop(name) && !is_ours(name))
+        FieldRules::new(rules, |name| !is_framing_or_hop_by_hop(name) && !is_set_by_proxy(name))
     }
 
     pub fn of_response(rules: &HeaderRules) -> FieldRules {
-        FieldRules::new(rules, |name| !is_of_hop(name))
+        FieldRules::new(rules, |name| !is_framing_or_hop_by_hop(name))
     }
 
     fn new(rules: &HeaderRules, may_change: impl Fn(&HeaderName) -> bool) -> FieldRules {
@@ -95,8 +95,11 @@ impl FieldRules {
 
 /// Removes these headers and their spellings with other punctuation, which a replica may treat as the same header.
 pub fn remove_all_spellings(headers: &mut HeaderMap, names: &[HeaderName]) {
-    let is_listed = |name: &&HeaderName| names.iter().any(|listed| canonical(listed) == canonical(name));
-    let found: Vec<HeaderName> = headers.keys().filter(is_listed).cloned().collect();
+    let found: Vec<HeaderName> = headers
+        .keys()
+        .filter(|name| names.iter().any(|listed| canonical(listed) == canonical(name)))
+        .cloned()
+        .collect();
     for name in found {
         headers.remove(name);
     }

@@ -24,7 +24,7 @@ pub struct HttpsPolicy {
 pub enum TlsRequirement {
     /// `tls = "off"`: it is not served by TLS.
     Never,
-    /// Served over TLS as soon as clients trust its certificate.
+    /// The service is served over TLS as soon as clients trust its certificate.
     Preferred,
     /// Served only over TLS, because its requests are confidential.
     Always,
@@ -32,13 +32,13 @@ pub enum TlsRequirement {
 
 /// The transport security of a request.
 #[derive(Debug, Clone, Copy)]
-pub struct Arrival {
+pub struct TransportSecurity {
     pub is_secure: bool,
     /// A trusted proxy reports that its client used HTTPS.
-    pub is_secure_elsewhere: bool,
+    pub is_forwarded_https: bool,
     /// Clients trust the certificate of its host.
-    pub is_certified: bool,
-    /// There is a port for HTTPS.
+    pub has_trusted_certificate: bool,
+    /// The proxy has an HTTPS listener.
     pub has_port: bool,
 }
 
@@ -56,26 +56,28 @@ impl HttpsPolicy {
     pub fn of(edge: &Edge) -> HttpsPolicy {
         let tls = match edge.tls {
             Tls::Off => TlsRequirement::Never,
-            Tls::Auto | Tls::Own { .. } => TlsRequirement::Preferred,
+            Tls::Auto | Tls::Custom { .. } => TlsRequirement::Preferred,
         };
         HttpsPolicy { tls, hsts: edge.hsts.map(hsts_value) }
     }
 
-    pub fn decide(&self, arrival: Arrival) -> HttpsDecision {
-        let Arrival { is_secure, is_secure_elsewhere, is_certified, has_port } = arrival;
+    pub fn decide(&self, arrival: TransportSecurity) -> HttpsDecision {
+        let TransportSecurity { is_secure, is_forwarded_https, has_trusted_certificate, has_port } = arrival;
         match self.tls {
             TlsRequirement::Never if is_secure => HttpsDecision::Misdirected,
             TlsRequirement::Never => HttpsDecision::Pass,
             // Behind a trusted proxy, clients see that proxy's certificate.
             TlsRequirement::Preferred | TlsRequirement::Always
-                if ((is_secure && is_certified) || is_secure_elsewhere) && self.hsts.is_some() =>
+                if ((is_secure && has_trusted_certificate) || is_forwarded_https) && self.hsts.is_some() =>
             {
                 HttpsDecision::PassWithHsts
             }
-            TlsRequirement::Preferred | TlsRequirement::Always if is_secure || is_secure_elsewhere => {
+            TlsRequirement::Preferred | TlsRequirement::Always if is_secure || is_forwarded_https => {
                 HttpsDecision::Pass
             }
-            TlsRequirement::Preferred | TlsRequirement::Always if is_certified && has_port => HttpsDecision::Redirect,
+            TlsRequirement::Preferred | TlsRequirement::Always if has_trusted_certificate && has_port => {
+                HttpsDecision::Redirect
+            }
             TlsRequirement::Preferred => HttpsDecision::Pass,
             TlsRequirement::Always => HttpsDecision::Misdirected,
         }
@@ -113,32 +115,42 @@ pub fn redirect(url: &str) -> Option<Response<Body>> {
 mod tests {
     use super::*;
 
-    const PLAIN_HTTP: Arrival =
-        Arrival { is_secure: false, is_secure_elsewhere: false, is_certified: true, has_port: true };
+    const PLAIN_HTTP: TransportSecurity = TransportSecurity {
+        is_secure: false,
+        is_forwarded_https: false,
+        has_trusted_certificate: true,
+        has_port: true,
+    };
 
-    fn decide(edge: &Edge, arrival: Arrival) -> HttpsDecision {
+    fn decide(edge: &Edge, arrival: TransportSecurity) -> HttpsDecision {
         HttpsPolicy::of(edge).decide(arrival)
     }
 
     #[test]
-    fn only_hosts_that_clients_trust_are_moved_to_https() {
+    fn only_hosts_with_a_trusted_certificate_are_redirected_to_https() {
         let auto = Edge::default();
         assert_eq!(decide(&auto, PLAIN_HTTP), HttpsDecision::Redirect);
-        assert_eq!(decide(&auto, Arrival { is_certified: false, ..PLAIN_HTTP }), HttpsDecision::Pass);
-        assert_eq!(decide(&auto, Arrival { has_port: false, ..PLAIN_HTTP }), HttpsDecision::Pass);
-        assert_eq!(decide(&auto, Arrival { is_secure_elsewhere: true, ..PLAIN_HTTP }), HttpsDecision::Pass);
+        assert_eq!(
+            decide(&auto, TransportSecurity { has_trusted_certificate: false, ..PLAIN_HTTP }),
+            HttpsDecision::Pass
+        );
+        assert_eq!(decide(&auto, TransportSecurity { has_port: false, ..PLAIN_HTTP }), HttpsDecision::Pass);
+        assert_eq!(decide(&auto, TransportSecurity { is_forwarded_https: true, ..PLAIN_HTTP }), HttpsDecision::Pass);
         let off = Edge { tls: Tls::Off, ..Edge::default() };
         assert_eq!(decide(&off, PLAIN_HTTP), HttpsDecision::Pass);
-        assert_eq!(decide(&off, Arrival { is_secure: true, ..PLAIN_HTTP }), HttpsDecision::Misdirected);
+        assert_eq!(decide(&off, TransportSecurity { is_secure: true, ..PLAIN_HTTP }), HttpsDecision::Misdirected);
     }
 
     #[test]
     fn hsts_needs_a_trusted_certificate_or_a_trusted_proxy() {
         let edge = Edge { hsts: Some(Duration::from_secs(60)), ..Edge::default() };
-        let secure = Arrival { is_secure: true, ..PLAIN_HTTP };
+        let secure = TransportSecurity { is_secure: true, ..PLAIN_HTTP };
         assert_eq!(decide(&edge, secure), HttpsDecision::PassWithHsts);
-        assert_eq!(decide(&edge, Arrival { is_certified: false, ..secure }), HttpsDecision::Pass);
-        assert_eq!(decide(&edge, Arrival { is_secure_elsewhere: true, ..PLAIN_HTTP }), HttpsDecision::PassWithHsts);
+        assert_eq!(decide(&edge, TransportSecurity { has_trusted_certificate: false, ..secure }), HttpsDecision::Pass);
+        assert_eq!(
+            decide(&edge, TransportSecurity { is_forwarded_https: true, ..PLAIN_HTTP }),
+            HttpsDecision::PassWithHsts
+        );
         assert_eq!(HttpsPolicy::of(&edge).hsts.unwrap(), "max-age=60");
     }
 
@@ -146,12 +158,18 @@ mod tests {
     fn a_confidential_service_is_never_served_without_tls() {
         let api = HttpsPolicy { tls: TlsRequirement::Always, hsts: None };
         assert_eq!(api.decide(PLAIN_HTTP), HttpsDecision::Redirect);
-        assert_eq!(api.decide(Arrival { is_certified: false, ..PLAIN_HTTP }), HttpsDecision::Misdirected);
-        assert_eq!(api.decide(Arrival { is_certified: false, is_secure: true, ..PLAIN_HTTP }), HttpsDecision::Pass);
+        assert_eq!(
+            api.decide(TransportSecurity { has_trusted_certificate: false, ..PLAIN_HTTP }),
+            HttpsDecision::Misdirected
+        );
+        assert_eq!(
+            api.decide(TransportSecurity { has_trusted_certificate: false, is_secure: true, ..PLAIN_HTTP }),
+            HttpsDecision::Pass
+        );
     }
 
     #[test]
-    fn a_url_names_the_port_only_if_it_has_to() {
+    fn a_url_omits_the_default_port() {
         let target = PathAndQuery::from_static("/a?b=c");
         assert_eq!(url("a.test", 443, Some(&target)), "https://a.test/a?b=c");
         assert_eq!(url("[::1]", 8443, Some(&target)), "https://[::1]:8443/a?b=c");

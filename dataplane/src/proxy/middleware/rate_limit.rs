@@ -27,7 +27,7 @@ const ENTRIES_PER_BUCKET: usize = 8;
 const TIME_BITS: u32 = 40;
 const TIME_MASK: u64 = (1 << TIME_BITS) - 1;
 /// Half the wrap-around period. Times up to this far before now are in the past; the others are in the future.
-const HALF_ROUND: u64 = 1 << (TIME_BITS - 1);
+const HALF_PERIOD: u64 = 1 << (TIME_BITS - 1);
 /// Another worker may change an entry between the read and the update. A request that loses this race too often is
 /// admitted.
 const TRIES_MAX: usize = 16;
@@ -38,7 +38,7 @@ pub struct Limiter {
     hasher: RandomState,
     started: Instant,
     /// The half period to which the entries belong.
-    half_round: AtomicU64,
+    half_period: AtomicU64,
 }
 
 #[repr(align(64))]
@@ -47,26 +47,25 @@ struct Bucket([AtomicU64; ENTRIES_PER_BUCKET]);
 /// The rate and burst allowed for each client.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Quota {
-    /// Microseconds for each request.
+    /// The time between two requests at the sustained rate, in microseconds.
     interval: u64,
-    /// How far ahead a client may be before a request.
-    ahead_max: u64,
+    /// How far a client's theoretical arrival time may be in the future for a request to be admitted.
+    burst_tolerance: u64,
 }
 
 impl Quota {
     pub fn new(limit: &RateLimit) -> Quota {
         let interval = (1_000_000 / u64::from(limit.requests_per_second.max(1))).max(1);
         // A larger value would be indistinguishable from a past time.
-        let ahead_max = (interval * u64::from(limit.burst.max(1) - 1)).min(HALF_ROUND / 2);
-        Quota { interval, ahead_max }
+        let burst_tolerance = (interval * u64::from(limit.burst.max(1) - 1)).min(HALF_PERIOD / 2);
+        Quota { interval, burst_tolerance }
     }
 }
 
 impl Limiter {
     pub fn new() -> Limiter {
-        let bucket = || Bucket(Default::default());
-        let buckets = std::iter::repeat_with(bucket).take(BUCKETS).collect();
-        Limiter { buckets, hasher: RandomState::new(), started: Instant::now(), half_round: AtomicU64::new(0) }
+        let buckets = std::iter::repeat_with(|| Bucket(Default::default())).take(BUCKETS).collect();
+        Limiter { buckets, hasher: RandomState::new(), started: Instant::now(), half_period: AtomicU64::new(0) }
     }
 
     /// The key of a client's allowance; `resource` identifies the limited resource.
@@ -91,18 +90,18 @@ impl Limiter {
 
             for slot in entries {
                 let entry = slot.load(Relaxed);
-                let ahead_here = ahead_of(now, entry);
+                let entry_ahead = ahead_of(now, entry);
                 if entry >> TIME_BITS == tag {
-                    (ahead, least) = (ahead_here, (ahead_here, slot, entry));
+                    (ahead, least) = (entry_ahead, (entry_ahead, slot, entry));
                     break;
                 }
-                if ahead_here < least.0 {
-                    least = (ahead_here, slot, entry);
+                if entry_ahead < least.0 {
+                    least = (entry_ahead, slot, entry);
                 }
             }
 
-            if ahead > quota.ahead_max {
-                return Err(Duration::from_micros(ahead - quota.ahead_max));
+            if ahead > quota.burst_tolerance {
+                return Err(Duration::from_micros(ahead - quota.burst_tolerance));
             }
 
             let (_, slot, before) = least;
@@ -116,8 +115,10 @@ impl Limiter {
 
     /// Clears all entries every six days, before their times become ambiguous. Each client may then get one extra
     /// burst.
-    fn start_period(&self, half_round: u64, now: u64) {
-        if half_round > self.half_round.load(Relaxed) && half_round > self.half_round.fetch_max(half_round, Relaxed) {
+    fn start_period(&self, half_period: u64, now: u64) {
+        if half_period > self.half_period.load(Relaxed)
+            && half_period > self.half_period.fetch_max(half_period, Relaxed)
+        {
             for entry in self.buckets.iter().flat_map(|Bucket(entries)| entries) {
                 entry.store(now & TIME_MASK, Relaxed);
             }
@@ -128,7 +129,7 @@ impl Limiter {
 /// How far an entry's time is in the future; zero if it has passed.
 fn ahead_of(now: u64, entry: u64) -> u64 {
     let distance = entry.wrapping_sub(now) & TIME_MASK;
-    if distance < HALF_ROUND { distance } else { 0 }
+    if distance < HALF_PERIOD { distance } else { 0 }
 }
 
 /// Identifies a client by its IPv4 address, or by the IPv6 /64 that is assigned to a household or machine. No such
@@ -195,7 +196,7 @@ mod tests {
             let Bucket(entries) = &limiter.buckets[key as usize % BUCKETS];
             let found =
                 entries.iter().map(|entry| entry.load(Relaxed)).find(|entry| entry >> TIME_BITS == key >> TIME_BITS);
-            found.is_some_and(|entry| ahead_of(1, entry) > quota.ahead_max)
+            found.is_some_and(|entry| ahead_of(1, entry) > quota.burst_tolerance)
         };
 
         let refused = (1_000_000..2_000_000).filter(is_refused).count();
@@ -227,7 +228,7 @@ mod tests {
     #[test]
     fn clock_wraparound_limits_no_client() {
         let quota = quota(1, 1);
-        for pause in [HALF_ROUND - 2, HALF_ROUND, HALF_ROUND + 1, TIME_MASK, TIME_MASK + 1, 3 * HALF_ROUND] {
+        for pause in [HALF_PERIOD - 2, HALF_PERIOD, HALF_PERIOD + 1, TIME_MASK, TIME_MASK + 1, 3 * HALF_PERIOD] {
             let limiter = Limiter::new();
             let key = limiter.key(1, address(1));
             for round in 0..10 {
@@ -241,9 +242,10 @@ mod tests {
         let limiter = Limiter::new();
         let quota = quota(1, 1000);
         let key = limiter.key(1, address(1));
-        let count = || (0..2000).filter(|_| limiter.admit_at(quota, key, 0).is_ok()).count();
         let total: usize = std::thread::scope(|scope| {
-            let counting: Vec<_> = (0..4).map(|_| scope.spawn(count)).collect();
+            let counting: Vec<_> = (0..4)
+                .map(|_| scope.spawn(|| (0..2000).filter(|_| limiter.admit_at(quota, key, 0).is_ok()).count()))
+                .collect();
             counting.into_iter().map(|counted| counted.join().unwrap()).sum()
         });
         // Two threads may insert a new client concurrently.
@@ -265,7 +267,7 @@ mod tests {
                 now += pause;
                 let time = times.entry(client).or_default();
                 let start = now.max(*time);
-                let expected = start - now <= quota.ahead_max;
+                let expected = start - now <= quota.burst_tolerance;
                 if expected {
                     *time = start + quota.interval;
                 }

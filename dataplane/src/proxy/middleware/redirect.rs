@@ -6,6 +6,7 @@ use http::{HeaderValue, StatusCode};
 use orca_model::network::path::covers;
 use orca_model::spec::edge;
 use orca_model::spec::edge::RedirectFrom;
+use percent_encoding::{AsciiSet, CONTROLS, percent_encode};
 
 /// Redirect rules in configuration order. The first match applies.
 #[derive(Debug)]
@@ -14,16 +15,16 @@ pub struct Redirects(Vec<Redirect>);
 #[derive(Debug)]
 struct Redirect {
     from: RedirectFrom,
-    to: To,
+    to: RedirectTarget,
     status: StatusCode,
 }
 
 #[derive(Debug)]
-enum To {
+enum RedirectTarget {
     /// A fixed location.
     Fixed(String),
     /// The part that `*` matched is appended, with its leading slash.
-    Below(String),
+    Prefix(String),
     /// A URL without a path; the request path is appended.
     Host(String),
 }
@@ -61,7 +62,7 @@ impl Redirect {
     fn new(redirect: &edge::Redirect) -> Redirect {
         Redirect {
             from: redirect.from.clone(),
-            to: To::new(&redirect.to),
+            to: RedirectTarget::new(&redirect.to),
             status: StatusCode::from_u16(redirect.status)
                 .ok()
                 .filter(StatusCode::is_redirection)
@@ -70,21 +71,21 @@ impl Redirect {
     }
 }
 
-impl To {
-    fn new(to: &str) -> To {
+impl RedirectTarget {
+    fn new(to: &str) -> RedirectTarget {
         let authority = to.find("://").map(|scheme| scheme + 3);
         match (to.strip_suffix('*'), authority) {
-            (Some(base), _) => To::Below(base.strip_suffix('/').unwrap_or(base).to_owned()),
-            (None, Some(start)) if !to[start..].contains(['/', '?', '#']) => To::Host(to.to_owned()),
-            (None, _) => To::Fixed(to.to_owned()),
+            (Some(base), _) => RedirectTarget::Prefix(base.strip_suffix('/').unwrap_or(base).to_owned()),
+            (None, Some(start)) if !to[start..].contains(['/', '?', '#']) => RedirectTarget::Host(to.to_owned()),
+            (None, _) => RedirectTarget::Fixed(to.to_owned()),
         }
     }
 
     fn location(&self, path: &[u8], rest: &[u8], query: &[u8]) -> Vec<u8> {
         let (base, suffix) = match self {
-            To::Fixed(to) => (to, &b""[..]),
-            To::Below(base) => (base, rest),
-            To::Host(base) => (base, path),
+            RedirectTarget::Fixed(to) => (to, &b""[..]),
+            RedirectTarget::Prefix(base) => (base, rest),
+            RedirectTarget::Host(base) => (base, path),
         };
 
         let mut location = base.clone().into_bytes();
@@ -111,13 +112,9 @@ pub fn without_prefix<'a>(prefix: &str, path: &'a [u8]) -> Option<&'a [u8]> {
 
 /// Percent-encodes bytes that clients send although they are invalid in a URL.
 fn push_escaped(to: &mut Vec<u8>, bytes: &[u8]) {
-    for byte in bytes {
-        match byte {
-            b'"' | b'<' | b'>' | b'`' | b'\\' | ..=b' ' | 0x7f.. => {
-                to.extend_from_slice(format!("%{byte:02X}").as_bytes())
-            }
-            byte => to.push(*byte),
-        }
+    const ESCAPED: &AsciiSet = &CONTROLS.add(b' ').add(b'"').add(b'<').add(b'>').add(b'`').add(b'\\');
+    for part in percent_encode(bytes, ESCAPED) {
+        to.extend_from_slice(part.as_bytes());
     }
 }
 
@@ -191,11 +188,11 @@ mod tests {
             let Ok(path) = resolve(path.as_bytes()) else { return Ok(()) };
             let Some(found) = redirects(&[("/old/*", to)]).find(None, &path, b"?//evil.test") else { return Ok(()) };
             let location = found.location.to_str().unwrap();
-            let is_ours = match to.starts_with('/') {
+            let is_same_host = match to.starts_with('/') {
                 true => location.starts_with('/') && !location.starts_with("//") && !location.contains('\\'),
                 false => location.starts_with("https://a.test/") || location == "https://a.test?//evil.test",
             };
-            prop_assert!(is_ours, "{}", location);
+            prop_assert!(is_same_host, "{}", location);
         }
     }
 }

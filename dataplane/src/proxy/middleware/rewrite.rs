@@ -10,7 +10,7 @@ use orca_model::spec::edge::HeaderRules;
 
 use super::headers::FieldRules;
 use super::redirect::without_prefix;
-use crate::proxy::protocol::uri::{escaped, split_query, with_path};
+use crate::proxy::protocol::uri::{escape_target, split_query, with_path};
 
 static X_FORWARDED_PREFIX: HeaderName = HeaderName::from_static("x-forwarded-prefix");
 
@@ -111,7 +111,7 @@ impl Head {
         let rest = if rest.is_empty() { &b"/"[..] } else { rest };
         let (uri, raw) = if self.raw.is_some() {
             let raw = [rest, query].concat();
-            (escaped(&raw)?, Some(raw))
+            (escape_target(&raw)?, Some(raw))
         } else {
             (with_path(&self.uri, rest.to_vec()), None)
         };
@@ -156,13 +156,17 @@ mod tests {
         Head::new(Uri::from_static("/api/%22?q=1"), raw.map(<[u8]>::to_vec), fields.into_iter().collect())
     }
 
+    fn new_field(name: &str) -> BTreeMap<String, String> {
+        BTreeMap::from([(name.to_owned(), "new".to_owned())])
+    }
+
     #[test]
     fn other_rules_replace_the_first_ones_completely() {
-        let field = |name: &str| BTreeMap::from([(name.to_owned(), "new".to_owned())]);
         let remove = BTreeSet::from(["x-debug".to_owned()]);
-        let rules = HeaderRules { remove, set: field("x-team"), add: field("x-plan") };
+        let rules = HeaderRules { remove, set: new_field("x-team"), add: new_field("x-plan") };
         let first = Rewrite::new(Some("/api"), &rules).map(Rc::new);
-        let second = Rewrite::new(None, &HeaderRules { set: field("x-other"), ..HeaderRules::default() }).map(Rc::new);
+        let second =
+            Rewrite::new(None, &HeaderRules { set: new_field("x-other"), ..HeaderRules::default() }).map(Rc::new);
 
         for (raw, stripped) in [(None, &b"/%22?q=1"[..]), (Some(&b"/api/\"?q=1"[..]), &b"/\"?q=1"[..])] {
             for next in [None, first.as_ref(), second.as_ref()] {

@@ -14,12 +14,11 @@ use http::{Method, Response};
 use ipnet::IpNet;
 use orca_model::certificate::KeyName;
 use orca_model::id::{ReplicaId, Revision, ServiceName};
-use orca_model::route;
 use orca_model::route::{Tables, Upstream};
 use orca_model::spec::edge;
 use orca_model::spec::edge::{Edge, RateLimit};
 
-use super::basic_auth::{AuthError, Logins, Users, credentials};
+use super::basic_auth::{AuthError, Authenticator, Users, credentials};
 use super::compress::{self, Coding, Encoder, Encoders};
 use super::error_page::{Refusal, customize};
 use super::forward_auth::ForwardAuth;
@@ -38,7 +37,7 @@ static X_FORWARDED_USER: HeaderName = HeaderName::from_static("x-forwarded-user"
 #[derive(Debug)]
 pub struct RuleCompiler {
     limiter: Arc<Limiter>,
-    logins: Arc<Logins>,
+    logins: Arc<Authenticator>,
     encoders: Encoders,
 }
 
@@ -50,14 +49,14 @@ pub struct Rules {
     /// `None` allows all clients that are not denied.
     allow: Option<Networks>,
     limit: Option<Limit>,
-    login: Option<(Users, Arc<Logins>)>,
+    login: Option<(Users, Arc<Authenticator>)>,
     pub forward_auth: Option<ForwardAuth>,
     allows_preflight: bool,
     rewrites_location: bool,
     error_pages: BTreeMap<String, String>,
     /// Maximum size of a request body in bytes.
     pub body_max: Option<u64>,
-    /// For replicas of all revisions but those in `rewrites`.
+    /// The request rewrite for all revisions that have no entry in `rewrites`.
     rewrite: Option<Rewrite>,
     rewrites: BTreeMap<Revision, Option<Rewrite>>,
     response: FieldRules,
@@ -99,7 +98,7 @@ pub struct ClientInfo {
 impl RuleCompiler {
     pub fn new() -> RuleCompiler {
         let limiter = Arc::new(Limiter::new());
-        RuleCompiler { logins: Arc::new(Logins::new(Arc::clone(&limiter))), limiter, encoders: Encoders::new() }
+        RuleCompiler { logins: Arc::new(Authenticator::new(Arc::clone(&limiter))), limiter, encoders: Encoders::new() }
     }
 
     /// The rules of all services that have any.
@@ -126,12 +125,6 @@ impl RuleCompiler {
             error_pages,
             ..
         } = &upstream.edge;
-        let limit = |limit: &RateLimit| Limit {
-            limiter: Arc::clone(&self.limiter),
-            quota: Quota::new(limit),
-            service: name.clone(),
-            policy: policy(limit),
-        };
 
         let sticky = match (sticky, decrypted.keys.get(&KeyName::Edge)) {
             (edge::Sticky::Off, _) => None,
@@ -146,15 +139,16 @@ impl RuleCompiler {
             }
         };
 
-        let of_revision = |(revision, keys): (&Revision, &route::Rewrite)| {
-            (*revision, Rewrite::new(keys.strip_prefix.as_deref(), &keys.headers))
-        };
-
         Rules {
             redirects: Redirects::new(redirects),
             deny: Networks::new(deny.iter().copied()),
             allow: (!allow.is_empty()).then(|| Networks::new(allow.iter().copied())),
-            limit: rate_limit.as_ref().map(limit),
+            limit: rate_limit.as_ref().map(|limit| Limit {
+                limiter: Arc::clone(&self.limiter),
+                quota: Quota::new(limit),
+                service: name.clone(),
+                policy: policy(limit),
+            }),
             login: (!basic_auth.is_empty()).then(|| (users(name, upstream, decrypted), Arc::clone(&self.logins))),
             forward_auth: forward_auth.as_deref().map(|auth| ForwardAuth::new(name, auth)),
             allows_preflight: *allow_preflight,
@@ -162,7 +156,11 @@ impl RuleCompiler {
             error_pages: error_pages.clone(),
             body_max: max_body.map(|size| size.0),
             rewrite: Rewrite::new(strip_prefix.as_deref(), &headers.request),
-            rewrites: upstream.rewrites.iter().map(of_revision).collect(),
+            rewrites: upstream
+                .rewrites
+                .iter()
+                .map(|(revision, keys)| (*revision, Rewrite::new(keys.strip_prefix.as_deref(), &keys.headers)))
+                .collect(),
             response: FieldRules::of_response(&headers.response),
             encoders: compress.then(|| self.encoders.clone()),
             sticky,
@@ -208,12 +206,13 @@ impl Rules {
 
     /// Checks whether a client may send a request now.
     pub fn admit(&self, client: IpAddr, arrived: Instant) -> Result<(), Refusal> {
-        if self.deny.contain(client) || self.allow.as_ref().is_some_and(|allow| !allow.contain(client)) {
+        if self.deny.contains(client) || self.allow.as_ref().is_some_and(|allow| !allow.contains(client)) {
             return Err(Refusal::Forbidden);
         }
         let Some(Limit { limiter, quota, service, policy }) = &self.limit else { return Ok(()) };
-        let limited = |after| Refusal::Limited { after, policy: Some(policy.clone()) };
-        limiter.admit(*quota, limiter.key(service, client), arrived).map_err(limited)
+        limiter
+            .admit(*quota, limiter.key(service, client), arrived)
+            .map_err(|after| Refusal::RateLimited { after, policy: Some(policy.clone()) })
     }
 
     pub fn requires_login(&self) -> bool {
@@ -222,7 +221,7 @@ impl Rules {
 
     /// Whether a request is a CORS preflight that needs no authentication. A preflight has no body and no upgrade, so
     /// call it before the hop-by-hop headers are removed.
-    pub fn exempts(&self, method: &Method, headers: &HeaderMap, is_body_empty: bool) -> bool {
+    pub fn is_exempt_preflight(&self, method: &Method, headers: &HeaderMap, is_body_empty: bool) -> bool {
         self.allows_preflight
             && is_body_empty
             && !headers.contains_key(header::UPGRADE)
@@ -232,7 +231,7 @@ impl Rules {
     }
 
     /// Verifies a request's credentials and returns the user name. They are meant for the proxy and are not forwarded.
-    pub async fn log_in(
+    pub async fn authenticate(
         &self,
         client: IpAddr,
         is_exempt: bool,
@@ -245,17 +244,17 @@ impl Rules {
         }
 
         logins.check(users, authorization.as_ref(), client).await.map_err(|denied| match denied {
-            AuthError::Unknown => Refusal::Login,
-            AuthError::Guessing(after) => Refusal::Limited { after, policy: None },
+            AuthError::InvalidCredentials => Refusal::Unauthorized,
+            AuthError::TooManyAttempts(after) => Refusal::RateLimited { after, policy: None },
             AuthError::Busy => Refusal::LoginBusy,
         })?;
 
         Ok(authorization.as_ref().and_then(credentials).and_then(|(name, _)| HeaderValue::try_from(name).ok()))
     }
 
-    /// Replaces any identity that a request claims with the result of [`log_in`](Rules::log_in). Call it after the
+    /// Replaces any identity that a request claims with the result of [`authenticate`](Rules::authenticate). Call it after the
     /// hop-by-hop headers are removed, so that `Connection` cannot remove the name.
-    pub fn identify(&self, user: Option<HeaderValue>, headers: &mut HeaderMap) {
+    pub fn set_user_header(&self, user: Option<HeaderValue>, headers: &mut HeaderMap) {
         if let Some(auth) = &self.forward_auth {
             auth.remove_identity(headers);
         }
@@ -288,7 +287,7 @@ impl Rules {
                 cookies.append(header::COOKIE, cookie.clone());
             }
         }
-        let coding = self.encoders.as_ref().and_then(|_| Coding::accepted(headers));
+        let coding = self.encoders.as_ref().and_then(|_| Coding::negotiate(headers));
         let host = if self.rewrites_location { headers.get(header::HOST).cloned() } else { None };
         ClientInfo { client, is_head, is_secure, coding, cookies, host }
     }
@@ -298,7 +297,7 @@ impl Rules {
         match &self.sticky {
             None => Affinity::Any,
             Some(Sticky::Cookie(sessions)) => sessions.affinity(&client_info.cookies),
-            Some(Sticky::Address) => Affinity::of_address(client_info.client),
+            Some(Sticky::Address) => Affinity::for_address(client_info.client),
         }
     }
 
@@ -319,7 +318,7 @@ impl Rules {
     }
 
     /// Sets the session cookie, unless the client's cookie already identifies this replica.
-    pub fn keep_session(&self, client_info: &ClientInfo, replica: ReplicaId, headers: &mut HeaderMap) {
+    pub fn set_session_cookie(&self, client_info: &ClientInfo, replica: ReplicaId, headers: &mut HeaderMap) {
         let Some(Sticky::Cookie(sessions)) = &self.sticky else { return };
         if sessions.affinity(&client_info.cookies) == Affinity::Replica(replica) || is_publicly_cacheable(headers) {
             return;
@@ -338,10 +337,10 @@ impl Rules {
         length: Option<u64>,
     ) -> Option<Encoder> {
         if self.encoders.is_some() && compress::describes_compressible(status, headers, client_info.is_head) {
-            compress::mark_varying(headers);
+            compress::add_vary_header(headers);
         }
         let encoders = self.encoders.as_ref().filter(|_| compress::should_compress(status, headers, length))?;
-        compress::mark_varying(headers);
+        compress::add_vary_header(headers);
         let coding = client_info.coding.filter(|_| !client_info.is_head)?;
         let encoder = encoders.begin(coding)?;
         compress::mark_encoded(headers, coding);
@@ -370,7 +369,7 @@ impl BodyRules for Rules {
         for rewrite in self.rewrites.values().flatten().chain(&self.rewrite) {
             rewrite.fields.apply_to_trailers(trailers);
         }
-        self.identify(None, trailers);
+        self.set_user_header(None, trailers);
     }
 }
 
@@ -381,7 +380,7 @@ impl Networks {
         Networks(all)
     }
 
-    fn contain(&self, address: IpAddr) -> bool {
+    fn contains(&self, address: IpAddr) -> bool {
         let after = self.0.partition_point(|network| network.network() <= address);
         after > 0 && self.0[after - 1].contains(&address)
     }
@@ -414,7 +413,7 @@ mod tests {
         fn merged_networks_match_the_same_addresses_as_the_originals(all in proptest::collection::vec(network(), 0..10), low in 0_u32..64) {
             let networks = Networks::new(all.iter().copied());
             for address in [IpAddr::V4((0x0a00_0000 | low).into()), IpAddr::V6(u128::from(low).into())] {
-                prop_assert_eq!(networks.contain(address), all.iter().any(|network| network.contains(&address)), "{}", address);
+                prop_assert_eq!(networks.contains(address), all.iter().any(|network| network.contains(&address)), "{}", address);
             }
         }
     }

@@ -18,7 +18,7 @@ use orca_model::id::{ReplicaId, ServiceName};
 
 use super::rate_limit::network;
 
-const NAME: &[u8] = b"orca_route=";
+const COOKIE_NAME: &[u8] = b"orca_route=";
 /// The lengths in characters of the service code and the following replica code in a cookie part: 48 and 96 bits.
 const SERVICE_LENGTH: usize = 8;
 const PART_LENGTH: usize = 24;
@@ -48,7 +48,7 @@ pub enum Affinity {
 }
 
 impl Affinity {
-    pub fn of_address(client: IpAddr) -> Affinity {
+    pub fn for_address(client: IpAddr) -> Affinity {
         Affinity::Client(network(client))
     }
 }
@@ -91,7 +91,7 @@ impl Sessions {
         }
 
         let kept = others.len().saturating_sub(PARTS_MAX - 1);
-        let mut cookie = [NAME, &others[kept..].concat(), self.service.as_bytes(), code.as_bytes()].concat();
+        let mut cookie = [COOKIE_NAME, &others[kept..].concat(), self.service.as_bytes(), code.as_bytes()].concat();
         cookie.extend_from_slice(b"; Path=/; HttpOnly; SameSite=Lax");
         if is_secure {
             cookie.extend_from_slice(b"; Secure");
@@ -108,7 +108,7 @@ fn sign(key: &[u8], text: &[u8]) -> hmac::Tag {
 /// The parts of the affinity cookies. Only well-formed parts are returned, because they may be sent back.
 fn parts(request: &HeaderMap) -> impl Iterator<Item = &[u8]> {
     let cookies = request.get_all(header::COOKIE).iter().flat_map(|field| field.as_bytes().split(|byte| *byte == b';'));
-    let values = cookies.filter_map(|cookie| cookie.trim_ascii().strip_prefix(NAME));
+    let values = cookies.filter_map(|cookie| cookie.trim_ascii().strip_prefix(COOKIE_NAME));
     values.flat_map(|value| value.chunks_exact(PART_LENGTH)).filter(|part| is_base64url(part))
 }
 
@@ -157,7 +157,7 @@ mod tests {
     }
 
     /// The cookie as a browser returns it.
-    fn returned(cookie: &HeaderValue) -> String {
+    fn as_request_cookie(cookie: &HeaderValue) -> String {
         cookie.to_str().unwrap().split(';').next().unwrap().to_owned()
     }
 
@@ -165,7 +165,7 @@ mod tests {
     fn a_session_stays_until_its_replica_is_gone() {
         let old = sessions("shop/web", &[1, 2, 3]);
         let cookie = old.cookie(ReplicaId(2), &request(&["a=b"]), false).unwrap();
-        let request = request(&["a=b; x", &format!("theme=dark;  {} ; b=c", returned(&cookie))]);
+        let request = request(&["a=b; x", &format!("theme=dark;  {} ; b=c", as_request_cookie(&cookie))]);
         assert_eq!(old.affinity(&request), Affinity::Replica(ReplicaId(2)));
         assert_eq!(sessions("shop/web", &[3, 2, 4]).affinity(&request), Affinity::Replica(ReplicaId(2)));
         assert_eq!(sessions("shop/web", &[3, 4]).affinity(&request), Affinity::Newest);
@@ -185,47 +185,52 @@ mod tests {
         assert_eq!(attributes(true), "Path=/; HttpOnly; SameSite=Lax; Secure");
     }
 
+    fn expected_affinity(index: u64) -> Affinity {
+        if index < 2 { Affinity::NewSession } else { Affinity::Replica(ReplicaId(index % 2 + 1)) }
+    }
+
     #[test]
     fn services_under_one_host_leave_each_others_sessions_alone() {
         let all: Vec<Sessions> = (0..PARTS_MAX + 2).map(|index| sessions(&format!("shop/s{index}"), &[1, 2])).collect();
         let mut cookie = String::new();
         for (index, service) in all.iter().enumerate() {
-            cookie = returned(&service.cookie(ReplicaId(index as u64 % 2 + 1), &request(&[&cookie]), false).unwrap());
+            cookie = as_request_cookie(
+                &service.cookie(ReplicaId(index as u64 % 2 + 1), &request(&[&cookie]), false).unwrap(),
+            );
         }
         let affinities: Vec<Affinity> = all.iter().map(|service| service.affinity(&request(&[&cookie]))).collect();
-        let expected =
-            |index: u64| if index < 2 { Affinity::NewSession } else { Affinity::Replica(ReplicaId(index % 2 + 1)) };
-        assert_eq!(affinities, (0..all.len() as u64).map(expected).collect::<Vec<_>>());
+        assert_eq!(affinities, (0..all.len() as u64).map(expected_affinity).collect::<Vec<_>>());
+    }
+
+    fn allows_shared_caches(value: &'static str) -> bool {
+        is_publicly_cacheable(&HeaderMap::from_iter([(header::CACHE_CONTROL, HeaderValue::from_static(value))]))
     }
 
     #[test]
     fn a_publicly_cacheable_response_is_recognized() {
-        let is_publicly_cacheable = |value: &'static str| {
-            is_publicly_cacheable(&HeaderMap::from_iter([(header::CACHE_CONTROL, HeaderValue::from_static(value))]))
-        };
-        assert!(is_publicly_cacheable("Public, max-age=60") && is_publicly_cacheable("max-age=0, s-maxage=60"));
-        assert!(!is_publicly_cacheable("max-age=60") && !is_publicly_cacheable("private"));
+        assert!(allows_shared_caches("Public, max-age=60") && allows_shared_caches("max-age=0, s-maxage=60"));
+        assert!(!allows_shared_caches("max-age=60") && !allows_shared_caches("private"));
+    }
+
+    fn rendezvous_winner(client: u64, replicas: &[(u64, u16)]) -> u64 {
+        let rendezvous_score = |&(id, weight): &(u64, u16)| rendezvous_score(client, ReplicaId(id), weight);
+        replicas.iter().max_by(|a, b| rendezvous_score(a).total_cmp(&rendezvous_score(b))).unwrap().0
     }
 
     #[test]
     fn scores_follow_weights_and_only_a_removed_replicas_clients_move() {
-        let winner = |client: u64, replicas: &[(u64, u16)]| {
-            let rendezvous_score = |&(id, weight): &(u64, u16)| rendezvous_score(client, ReplicaId(id), weight);
-            replicas.iter().max_by(|a, b| rendezvous_score(a).total_cmp(&rendezvous_score(b))).unwrap().0
-        };
-
         let all = [(1, 40), (2, 40), (3, 20)];
-        let mut won: BTreeMap<u64, u32> = BTreeMap::new();
+        let mut wins: BTreeMap<u64, u32> = BTreeMap::new();
 
         for client in 0..20_000 {
-            let first = winner(client, &all);
-            *won.entry(first).or_default() += 1;
+            let first = rendezvous_winner(client, &all);
+            *wins.entry(first).or_default() += 1;
             if first != 2 {
-                assert_eq!(winner(client, &[all[0], all[2]]), first);
+                assert_eq!(rendezvous_winner(client, &[all[0], all[2]]), first);
             }
         }
 
-        assert!((7_700..8_300).contains(&won[&1]) && (3_700..4_300).contains(&won[&3]), "{won:?}");
+        assert!((7_700..8_300).contains(&wins[&1]) && (3_700..4_300).contains(&wins[&3]), "{wins:?}");
     }
 
     proptest! {

@@ -57,8 +57,8 @@ pub struct Body(Kind);
 enum Kind {
     #[default]
     Empty,
-    Whole(Bytes),
-    Wire(ClientBody),
+    Full(Bytes),
+    Unfiltered(ClientBody),
     /// A client's body, whose trailers are filtered like its headers. The flag is true for a trusted proxy.
     Client(ClientBody, bool),
     /// A client's body with a service's rules applied.
@@ -94,16 +94,16 @@ impl Body {
         Body(Kind::Empty)
     }
 
-    pub fn whole(bytes: impl Into<Bytes>) -> Body {
+    pub fn from_bytes(bytes: impl Into<Bytes>) -> Body {
         let bytes = bytes.into();
-        Body(if bytes.is_empty() { Kind::Empty } else { Kind::Whole(bytes) })
+        Body(if bytes.is_empty() { Kind::Empty } else { Kind::Full(bytes) })
     }
 
-    pub(crate) fn of_client(body: ClientBody, is_trusted: bool) -> Body {
+    pub(crate) fn from_client(body: ClientBody, is_trusted: bool) -> Body {
         Body(Kind::Client(body, is_trusted))
     }
 
-    pub(crate) fn of_client_with_rules(
+    pub(crate) fn from_client_with_rules(
         rules: Arc<impl BodyRules + 'static>,
         body: ClientBody,
         is_trusted: bool,
@@ -132,7 +132,7 @@ impl From<Incoming> for Body {
 
 impl From<ClientBody> for Body {
     fn from(body: ClientBody) -> Body {
-        Body(Kind::Wire(body))
+        Body(Kind::Unfiltered(body))
     }
 }
 
@@ -181,12 +181,12 @@ impl http_body::Body for Body {
     ) -> Poll<Option<Result<Frame<Bytes>, BodyError>>> {
         match &mut self.0 {
             Kind::Empty => Poll::Ready(None),
-            Kind::Whole(bytes) => {
+            Kind::Full(bytes) => {
                 let bytes = std::mem::take(bytes);
                 self.0 = Kind::Empty;
                 Poll::Ready(Some(Ok(Frame::data(bytes))))
             }
-            Kind::Wire(body) => Pin::new(body).poll_frame(context),
+            Kind::Unfiltered(body) => Pin::new(body).poll_frame(context),
             Kind::Client(body, is_trusted) => {
                 let frame = ready!(Pin::new(body).poll_frame(context));
                 Poll::Ready(frame.map(|frame| {
@@ -213,8 +213,8 @@ impl http_body::Body for Body {
     fn is_end_stream(&self) -> bool {
         match &self.0 {
             Kind::Empty => true,
-            Kind::Whole(_) => false,
-            Kind::Wire(body) | Kind::Client(body, _) => body.is_end_stream(),
+            Kind::Full(_) => false,
+            Kind::Unfiltered(body) | Kind::Client(body, _) => body.is_end_stream(),
             Kind::WithRules(with_rules) => with_rules.body.is_end_stream(),
             Kind::Stream(body) => body.is_end_stream(),
             Kind::Tracked(body, _) => body.is_end_stream(),
@@ -224,8 +224,8 @@ impl http_body::Body for Body {
     fn size_hint(&self) -> SizeHint {
         match &self.0 {
             Kind::Empty => SizeHint::with_exact(0),
-            Kind::Whole(bytes) => SizeHint::with_exact(bytes.len() as u64),
-            Kind::Wire(body) | Kind::Client(body, _) => body.size_hint(),
+            Kind::Full(bytes) => SizeHint::with_exact(bytes.len() as u64),
+            Kind::Unfiltered(body) | Kind::Client(body, _) => body.size_hint(),
             Kind::WithRules(with_rules) => with_rules.body.size_hint(),
             Kind::Stream(body) => body.size_hint(),
             Kind::Tracked(body, _) => body.size_hint(),

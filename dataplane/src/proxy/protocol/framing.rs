@@ -24,7 +24,7 @@ pub struct Framing {
     /// The number of complete heads.
     heads: u64,
     /// The number of the last request whose body has started.
-    body_of: u64,
+    last_body_request: u64,
     /// The beginning of the last request line.
     line: Vec<u8>,
     raw_targets: RawTarget,
@@ -37,8 +37,8 @@ pub struct Framing {
 #[derive(Debug, Default)]
 pub struct RawTarget {
     /// The ranges of request lines in the last input that contain such bytes.
-    pub places: Vec<Range<usize>>,
-    /// Whole targets, with the number of their request.
+    pub ranges: Vec<Range<usize>>,
+    /// The complete original targets, with the number of their request.
     pub targets: Vec<(u64, Vec<u8>)>,
     /// The length of the input.
     fed: usize,
@@ -73,7 +73,7 @@ pub enum Violation {
     #[error("a line does not end in CR LF")]
     LineEnd,
     #[error("a header field is folded over several lines")]
-    Folded,
+    ObsoleteLineFolding,
     #[error("Content-Length is not a single number")]
     Length,
     #[error("the request has both Content-Length and Transfer-Encoding")]
@@ -93,7 +93,7 @@ pub enum Violation {
     #[error("the value of a header field contains a control character")]
     FieldValue,
     #[error("an HTTP/1.0 request cannot have Transfer-Encoding")]
-    EncodingTooEarly,
+    ChunkedInHttp10,
 }
 
 impl Violation {
@@ -103,7 +103,7 @@ impl Violation {
             Violation::HeadTooLarge => "head_too_large",
             Violation::TooManyFields => "too_many_fields",
             Violation::LineEnd => "bad_line_end",
-            Violation::Folded => "folded_field",
+            Violation::ObsoleteLineFolding => "folded_field",
             Violation::Length => "bad_length",
             Violation::LengthAndEncoding => "length_and_encoding",
             Violation::Encoding => "bad_encoding",
@@ -113,7 +113,7 @@ impl Violation {
             Violation::Target => "bad_target",
             Violation::FieldName => "bad_field_name",
             Violation::FieldValue => "bad_field_value",
-            Violation::EncodingTooEarly => "encoding_too_early",
+            Violation::ChunkedInHttp10 => "encoding_too_early",
         }
     }
 
@@ -123,14 +123,14 @@ impl Violation {
             Violation::Encoding => http::StatusCode::NOT_IMPLEMENTED,
             Violation::Version => http::StatusCode::HTTP_VERSION_NOT_SUPPORTED,
             Violation::LineEnd
-            | Violation::Folded
+            | Violation::ObsoleteLineFolding
             | Violation::Length
             | Violation::LengthAndEncoding
             | Violation::RequestLine
             | Violation::Target
             | Violation::FieldName
             | Violation::FieldValue
-            | Violation::EncodingTooEarly
+            | Violation::ChunkedInHttp10
             | Violation::Chunk => http::StatusCode::BAD_REQUEST,
         }
     }
@@ -168,7 +168,7 @@ impl Framing {
             partial: Vec::new(),
             head: Head::default(),
             heads: 0,
-            body_of: 0,
+            last_body_request: 0,
             line: Vec::new(),
             raw_targets: RawTarget::default(),
             is_paused: false,
@@ -176,12 +176,12 @@ impl Framing {
     }
 
     /// The number of complete heads, and the number of the last request whose body has started.
-    pub fn arrived(&self) -> (u64, u64) {
-        (self.heads, self.body_of)
+    pub fn progress(&self) -> (u64, u64) {
+        (self.heads, self.last_body_request)
     }
 
     /// The parts of the last input that must not reach hyper unchanged.
-    pub fn odd(&mut self) -> &mut RawTarget {
+    pub fn raw_targets(&mut self) -> &mut RawTarget {
         &mut self.raw_targets
     }
 
@@ -224,7 +224,7 @@ impl Framing {
 
         while !bytes.is_empty() && !self.is_paused {
             if self.state != FramingState::Head {
-                self.body_of = self.heads;
+                self.last_body_request = self.heads;
             }
 
             match self.state {
@@ -246,7 +246,7 @@ impl Framing {
         Ok(fed - bytes.len())
     }
 
-    /// Takes bytes to the end of a line, or all of them if it does not end here.
+    /// Consumes bytes up to the end of a line, or all of them if the line is incomplete.
     fn read_line(&mut self, bytes: &mut &[u8]) -> Result<(), Violation> {
         let rest = *bytes;
         // A CR at the end of the previous input is checked against the first byte of this one.
@@ -296,7 +296,7 @@ impl Framing {
             && piece.iter().any(|byte| is_rejected_by_hyper(*byte))
         {
             let start = self.raw_targets.fed - remaining;
-            self.raw_targets.places.push(start..start + piece.len());
+            self.raw_targets.ranges.push(start..start + piece.len());
         }
     }
 
@@ -344,7 +344,7 @@ impl Framing {
     fn process_line(&mut self, line: &[u8]) -> Result<(), Violation> {
         match self.state {
             FramingState::Head if line.is_empty() && self.head.lines == 0 => {
-                // An empty line before a request is allowed and means nothing.
+                // An empty line before a request is allowed and ignored.
                 self.head.bytes = 0;
             }
             FramingState::Head if line.is_empty() => {
@@ -352,7 +352,7 @@ impl Framing {
                 self.heads += 1;
                 self.state = match (head.chunked, head.length) {
                     (true, Some(_)) => return Err(Violation::LengthAndEncoding),
-                    (true, None) if head.is_http_10 => return Err(Violation::EncodingTooEarly),
+                    (true, None) if head.is_http_10 => return Err(Violation::ChunkedInHttp10),
                     (true, None) => FramingState::ChunkSize,
                     (false, Some(0) | None) => FramingState::Head,
                     (false, Some(length)) => FramingState::Sized(length),
@@ -461,7 +461,7 @@ impl Framing {
 /// Validates a partially received header line.
 fn validate_field(line: &[u8], has_ended: bool) -> Result<(), Violation> {
     if matches!(line[0], b' ' | b'\t') {
-        return Err(Violation::Folded);
+        return Err(Violation::ObsoleteLineFolding);
     }
     let name = line.iter().take_while(|byte| is_token(**byte)).count();
     match line.get(name) {
@@ -563,7 +563,7 @@ fn value_of<'a>(line: &'a [u8], name: &[u8]) -> Option<&'a [u8]> {
     start.eq_ignore_ascii_case(name).then(|| value.trim_ascii())
 }
 
-/// A length as the standard writes it: digits and nothing else.
+/// Parses a length, which the standard restricts to digits.
 pub fn decimal(text: &[u8]) -> Option<u64> {
     if text.is_empty() || text.len() > 19 || !text.iter().all(u8::is_ascii_digit) {
         return None;
@@ -630,7 +630,7 @@ mod tests {
             ("X: a\n\r\n", LineEnd),
             ("X: a\rb\r\n", LineEnd),
             ("X: a\r\r\n", LineEnd),
-            ("X: a\r\n b\r\n", Folded),
+            ("X: a\r\n b\r\n", ObsoleteLineFolding),
             ("A: 1\r\nB: 1\r\nC: 1\r\nD: 1\r\n", TooManyFields),
             ("Transfer-Encoding: chunked\r\n\r\nx\r\n", Chunk),
             ("Transfer-Encoding: chunked\r\n\r\n3 \r\nabc", Chunk),
@@ -672,7 +672,7 @@ mod tests {
             ("GET / HTTP/1.1\r\n\u{e4}: b\r\n", FieldName),
             ("GET / HTTP/1.1\r\nA: b\0\r\n", FieldValue),
             ("GET / HTTP/1.1\r\nA: b\u{7f}\r\n", FieldValue),
-            ("POST / HTTP/1.0\r\nTransfer-Encoding: chunked\r\n\r\n", EncodingTooEarly),
+            ("POST / HTTP/1.0\r\nTransfer-Encoding: chunked\r\n\r\n", ChunkedInHttp10),
         ] {
             assert_eq!(feed(head).err(), Some(expected), "{head:?}");
         }
@@ -696,7 +696,7 @@ mod tests {
             ("GET / HTTP/1.1\r\nA b", FieldName),
             ("GET / HTTP/1.1\r\nA\r", FieldName),
             ("GET / HTTP/1.1\r\nA: \0", FieldValue),
-            ("GET / HTTP/1.1\r\n A", Folded),
+            ("GET / HTTP/1.1\r\n A", ObsoleteLineFolding),
         ] {
             assert_eq!(feed(partial).err(), Some(expected), "{partial:?}");
         }
@@ -719,17 +719,17 @@ mod tests {
             for piece in text.chunks(size) {
                 framing.feed(piece).expect("fine");
                 let mut piece = piece.to_vec();
-                for range in framing.odd().places.drain(..) {
+                for range in framing.raw_targets().ranges.drain(..) {
                     insert_placeholders(&mut piece[range]);
                 }
-                targets.append(&mut framing.odd().targets);
+                targets.append(&mut framing.raw_targets().targets);
                 sanitized.extend(piece);
             }
 
             let expected = "GET /a HTTP/1.1\r\n\r\nGET /!!!!!{|}^?!b! HTTP/1.1\r\nA: \"\r\n\r\n";
             assert_eq!(String::from_utf8_lossy(&sanitized), expected, "in pieces of {size}");
             assert_eq!(targets, [(2, b"/\"<\xff>`{|}^?\"b\"".to_vec())]);
-            assert_eq!(framing.arrived(), (2, 0));
+            assert_eq!(framing.progress(), (2, 0));
         }
     }
 
@@ -740,18 +740,21 @@ mod tests {
         assert!(framing.is_in_head());
     }
 
+    fn is_in_head_and_body(text: &str) -> (bool, bool) {
+        feed(text).map(|f| (f.is_in_head(), f.is_in_body())).expect("fine")
+    }
+
     #[test]
     fn the_state_shows_whether_a_head_or_a_body_is_in_progress() {
-        let state = |text: &str| feed(text).map(|f| (f.is_in_head(), f.is_in_body())).expect("fine");
-        assert_eq!(state(""), (false, false));
-        assert_eq!(state("\r\n"), (false, false));
-        assert_eq!(state("G"), (true, false));
-        assert_eq!(state("GET / HTTP/1.1\r\n\r\n"), (false, false));
-        assert_eq!(state("GET / HTTP/1.1\r\nContent-Length: 2\r\n\r\na"), (false, true));
-        assert_eq!(state("GET / HTTP/1.1\r\nContent-Length: 2\r\n\r\nab"), (false, false));
+        assert_eq!(is_in_head_and_body(""), (false, false));
+        assert_eq!(is_in_head_and_body("\r\n"), (false, false));
+        assert_eq!(is_in_head_and_body("G"), (true, false));
+        assert_eq!(is_in_head_and_body("GET / HTTP/1.1\r\n\r\n"), (false, false));
+        assert_eq!(is_in_head_and_body("GET / HTTP/1.1\r\nContent-Length: 2\r\n\r\na"), (false, true));
+        assert_eq!(is_in_head_and_body("GET / HTTP/1.1\r\nContent-Length: 2\r\n\r\nab"), (false, false));
         let chunks = "GET / HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\n2;x=y\r\nab\r\n0\r\nT: x\r\n";
-        assert_eq!(state(chunks), (false, true));
-        assert_eq!(state(&format!("{chunks}\r\n")), (false, false));
+        assert_eq!(is_in_head_and_body(chunks), (false, true));
+        assert_eq!(is_in_head_and_body(&format!("{chunks}\r\n")), (false, false));
     }
 
     fn request() -> impl Strategy<Value = Vec<u8>> {
@@ -802,7 +805,7 @@ mod tests {
                 if framing.feed(&sanitized).is_err() {
                     break;
                 }
-                for range in framing.odd().places.drain(..) {
+                for range in framing.raw_targets().ranges.drain(..) {
                     insert_placeholders(&mut sanitized[range]);
                 }
                 let mut fields = [httparse::EMPTY_HEADER; 4];
@@ -810,9 +813,9 @@ mod tests {
             }
 
             let mut framing = Framing::new(LIMITS);
-            if framing.feed(text.as_bytes()).is_ok() && framing.arrived().0 == 1 {
+            if framing.feed(text.as_bytes()).is_ok() && framing.progress().0 == 1 {
                 let mut sanitized = text.into_bytes();
-                for range in framing.odd().places.drain(..) {
+                for range in framing.raw_targets().ranges.drain(..) {
                     insert_placeholders(&mut sanitized[range]);
                 }
                 let mut fields = [httparse::EMPTY_HEADER; 4];

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use http::header::{self, HeaderMap, HeaderName, HeaderValue};
 use http::{Response, StatusCode};
+use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
 
 use crate::proxy::protocol::body::Body;
 
@@ -69,7 +70,7 @@ impl Call {
     }
 
     /// The whole response to a call that failed.
-    pub fn failed(&self, code: Code, message: &str) -> Response<Body> {
+    pub fn error_response(&self, code: Code, message: &str) -> Response<Body> {
         let mut response = Response::new(Body::empty());
         *response.headers_mut() = trailers(code, message);
         response.headers_mut().insert(header::CONTENT_TYPE, self.content_type.clone());
@@ -119,15 +120,10 @@ fn timeout(value: &[u8]) -> Option<Duration> {
     })
 }
 
-/// All but visible ASCII and spaces as `%XX`, and the `%` itself.
+/// Percent-encodes `%` and every byte other than visible ASCII and spaces.
 fn percent_encoded(message: &str) -> HeaderValue {
-    let mut encoded = String::with_capacity(message.len());
-    for byte in message.bytes() {
-        match byte {
-            b'%' | ..b' ' | 0x7f.. => encoded.push_str(&format!("%{byte:02X}")),
-            byte => encoded.push(char::from(byte)),
-        }
-    }
+    const ESCAPED: &AsciiSet = &CONTROLS.add(b'%');
+    let encoded = utf8_percent_encode(message, ESCAPED).to_string();
     HeaderValue::try_from(encoded).expect("only visible ASCII and spaces are left")
 }
 
@@ -142,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn a_call_is_known_by_its_content_type() {
+    fn a_call_is_recognized_by_its_content_type() {
         for content_type in ["application/grpc", "application/grpc+proto", "application/grpc-web+proto"] {
             assert!(call(&[("content-type", content_type)]).is_some(), "{content_type}");
         }
@@ -152,26 +148,28 @@ mod tests {
         assert!(call(&[]).is_none());
     }
 
+    fn timeout_of(text: &'static str) -> Option<Duration> {
+        call(&[("content-type", "application/grpc"), ("grpc-timeout", text)]).expect("it is a call").timeout
+    }
+
     #[test]
     fn a_timeout_is_parsed_in_every_unit() {
-        let read =
-            |text| call(&[("content-type", "application/grpc"), ("grpc-timeout", text)]).expect("it is a call").timeout;
-        assert_eq!(read("2H"), Some(Duration::from_secs(7200)));
-        assert_eq!(read("1M"), Some(Duration::from_secs(60)));
-        assert_eq!(read("3S"), Some(Duration::from_secs(3)));
-        assert_eq!(read("99999999m"), Some(Duration::from_millis(99_999_999)));
-        assert_eq!(read("5u"), Some(Duration::from_micros(5)));
-        assert_eq!(read("7n"), Some(Duration::from_nanos(7)));
+        assert_eq!(timeout_of("2H"), Some(Duration::from_secs(7200)));
+        assert_eq!(timeout_of("1M"), Some(Duration::from_secs(60)));
+        assert_eq!(timeout_of("3S"), Some(Duration::from_secs(3)));
+        assert_eq!(timeout_of("99999999m"), Some(Duration::from_millis(99_999_999)));
+        assert_eq!(timeout_of("5u"), Some(Duration::from_micros(5)));
+        assert_eq!(timeout_of("7n"), Some(Duration::from_nanos(7)));
 
         for text in ["", "S", "1", "1s", "-1S", "+1S", "123456789S", "1 S"] {
-            assert_eq!(read(text), None, "{text:?}");
+            assert_eq!(timeout_of(text), None, "{text:?}");
         }
     }
 
     #[test]
     fn a_failure_is_a_header_without_a_body() {
         let call = call(&[("content-type", "application/grpc+proto")]).expect("it is a call");
-        let response = call.failed(Code::of(StatusCode::SERVICE_UNAVAILABLE), "100 %, für shop/web\n");
+        let response = call.error_response(Code::of(StatusCode::SERVICE_UNAVAILABLE), "100 %, für shop/web\n");
         assert_eq!(response.status(), StatusCode::OK);
         assert!(http_body::Body::is_end_stream(response.body()));
         let header_value = |name: &str| response.headers()[name].to_str().expect("ASCII").to_owned();

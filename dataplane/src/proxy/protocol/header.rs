@@ -17,7 +17,7 @@ pub static X_REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
 /// A bit set of hop-by-hop headers. Most messages have few or none, so one scan of the names is cheaper than a lookup
 /// for each header.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Found(u16);
+struct HopHeaderSet(u16);
 
 /// Headers that are never forwarded, regardless of the sender.
 static HOP_BY_HOP: [HeaderName; 8] = [
@@ -31,34 +31,32 @@ static HOP_BY_HOP: [HeaderName; 8] = [
     HeaderName::from_static("http2-settings"),
 ];
 
-/// Headers about the client that only a trusted proxy may set, besides those with a prefix in [`CLAIM_PREFIXES`].
-const CLAIMS: [&str; 6] =
+/// Headers about the client that only a trusted proxy may set, besides those with a prefix in [`FORWARDING_PREFIXES`].
+const FORWARDING_HEADERS: [&str; 6] =
     ["forwarded", "x-real-ip", "x-client-ip", "x-cluster-client-ip", "true-client-ip", "cf-connecting-ip"];
-const CLAIM_PREFIXES: [&str; 2] = ["x-forwarded-", "x-original-"];
+const FORWARDING_PREFIXES: [&str; 2] = ["x-forwarded-", "x-original-"];
 
-impl Found {
-    const CONNECTION: Found = Found(1);
-    const TE: Found = Found(1 << 1);
-    const UPGRADE: Found = Found(1 << 2);
+impl HopHeaderSet {
+    const CONNECTION: HopHeaderSet = HopHeaderSet(1);
+    const TE: HopHeaderSet = HopHeaderSet(1 << 1);
+    const UPGRADE: HopHeaderSet = HopHeaderSet(1 << 2);
     /// A field whose name is suspect: see [`is_suspect`].
-    const SUSPECT: Found = Found(1 << 15);
+    const SUSPECT: HopHeaderSet = HopHeaderSet(1 << 15);
 
-    /// In the order of [`HOP_BY_HOP`].
-    fn of(headers: &HeaderMap) -> Found {
-        Found(headers.keys().fold(0, |found, name| found | Found::name(name.as_str()).0))
+    /// Finds the hop-by-hop headers. The bits are in the order of [`HOP_BY_HOP`].
+    fn of(headers: &HeaderMap) -> HopHeaderSet {
+        HopHeaderSet(headers.keys().fold(0, |found, name| found | HopHeaderSet::name(name.as_str()).0))
     }
 
     /// Like `of`, and also detects suspect names.
-    fn of_request(headers: &HeaderMap) -> Found {
-        Found(
-            headers.keys().map(HeaderName::as_str).fold(0, |found, name| {
-                found | Found::name(name).0 | if is_suspect(name) { Found::SUSPECT.0 } else { 0 }
-            }),
-        )
+    fn of_request(headers: &HeaderMap) -> HopHeaderSet {
+        HopHeaderSet(headers.keys().map(HeaderName::as_str).fold(0, |found, name| {
+            found | HopHeaderSet::name(name).0 | if is_suspect(name) { HopHeaderSet::SUSPECT.0 } else { 0 }
+        }))
     }
 
-    fn name(name: &str) -> Found {
-        Found(match name {
+    fn name(name: &str) -> HopHeaderSet {
+        HopHeaderSet(match name {
             "connection" => 1,
             "te" => 1 << 1,
             "upgrade" => 1 << 2,
@@ -71,12 +69,12 @@ impl Found {
         })
     }
 
-    fn has(self, other: Found) -> bool {
+    fn has(self, other: HopHeaderSet) -> bool {
         self.0 & other.0 != 0
     }
 
     fn remove(self, headers: &mut HeaderMap) {
-        let mut left = self.0 & !Found::SUSPECT.0;
+        let mut left = self.0 & !HopHeaderSet::SUSPECT.0;
         while left != 0 {
             headers.remove(&HOP_BY_HOP[left.trailing_zeros() as usize]);
             left &= left - 1;
@@ -86,17 +84,17 @@ impl Found {
 
 /// The hop-by-hop information of a request.
 #[derive(Debug, Default)]
-pub struct Hop {
+pub struct HopByHopInfo {
     /// The protocol to which the client requests an upgrade.
     pub upgrade: Option<HeaderValue>,
-    /// The client can take trailers.
+    /// The client accepts trailers.
     pub trailers: bool,
 }
 
-/// Whether a name is a claim about the client, or might be confused with another name. Such names are rare, so the
+/// Whether a name is a forwarding header, or might be confused with another name. Such names are rare, so the
 /// check makes one pass and compares only if the first bytes match.
 fn is_suspect(name: &str) -> bool {
-    has_other_separator(name) || is_claim(name)
+    has_other_separator(name) || is_forwarding_header(name)
 }
 
 fn has_other_separator(name: &str) -> bool {
@@ -113,10 +111,10 @@ pub fn folded(name: &HeaderName) -> Option<HeaderName> {
     name.replace(|character: char| !character.is_ascii_alphanumeric(), "-").parse().ok()
 }
 
-fn is_claim(folded: &str) -> bool {
+fn is_forwarding_header(folded: &str) -> bool {
     match folded.as_bytes() {
-        [b'x', b'-', b'f' | b'o', ..] => CLAIM_PREFIXES.iter().any(|start| folded.starts_with(start)),
-        [b'f' | b'x' | b't' | b'c', ..] => CLAIMS.contains(&folded),
+        [b'x', b'-', b'f' | b'o', ..] => FORWARDING_PREFIXES.iter().any(|start| folded.starts_with(start)),
+        [b'f' | b'x' | b't' | b'c', ..] => FORWARDING_HEADERS.contains(&folded),
         _ => false,
     }
 }
@@ -126,8 +124,8 @@ fn is_reserved(folded: &HeaderName) -> bool {
     *folded == X_REQUEST_ID || *folded == header::CONTENT_LENGTH || HOP_BY_HOP.contains(folded)
 }
 
-/// Whether a field frames a message or is about one hop. No rule of a service's file changes it.
-pub fn is_of_hop(name: &HeaderName) -> bool {
+/// Whether a field is a framing or hop-by-hop header. A service's header rules cannot change it.
+pub fn is_framing_or_hop_by_hop(name: &HeaderName) -> bool {
     let folded = folded(name);
     let name = folded.as_ref().unwrap_or(name);
     let framing = [&header::HOST, &header::CONTENT_LENGTH, &header::TRAILER, &header::EXPECT];
@@ -135,10 +133,10 @@ pub fn is_of_hop(name: &HeaderName) -> bool {
 }
 
 /// Whether the proxy sets this request header itself.
-pub fn is_ours(name: &HeaderName) -> bool {
+pub fn is_set_by_proxy(name: &HeaderName) -> bool {
     let folded = folded(name);
-    let ours = [&X_FORWARDED_FOR, &X_FORWARDED_PROTO, &X_FORWARDED_HOST, &X_REQUEST_ID];
-    ours.contains(&folded.as_ref().unwrap_or(name))
+    let set_by_proxy = [&X_FORWARDED_FOR, &X_FORWARDED_PROTO, &X_FORWARDED_HOST, &X_REQUEST_ID];
+    set_by_proxy.contains(&folded.as_ref().unwrap_or(name))
 }
 
 /// Removes headers that a client may not set, and headers that a replica could confuse with others in the request.
@@ -149,15 +147,16 @@ fn strip_suspect(headers: &mut HeaderMap, is_trusted: bool) {
 
     for name in headers.keys().filter(|name| is_suspect(name.as_str())) {
         let Some(folded) = folded(name) else {
-            if !is_trusted && is_claim(name.as_str()) {
+            if !is_trusted && is_forwarding_header(name.as_str()) {
                 removed.push(name.clone());
             }
             continue;
         };
 
         let collision = seen.iter().find(|(other, _)| *other == folded).map(|(_, first)| (*first).clone());
-        let is_taken =
-            headers.contains_key(&folded) || is_reserved(&folded) || (is_claim(folded.as_str()) && !is_trusted);
+        let is_taken = headers.contains_key(&folded)
+            || is_reserved(&folded)
+            || (is_forwarding_header(folded.as_str()) && !is_trusted);
         if is_taken || collision.is_some() {
             removed.push(name.clone());
         }
@@ -188,16 +187,16 @@ pub fn strip_trailers(trailers: &mut HeaderMap, is_trusted: bool) {
 }
 
 /// Removes request headers that must not reach the next hop.
-pub fn strip_request(headers: &mut HeaderMap, is_trusted: bool) -> Hop {
-    let found = Found::of_request(headers);
-    let mut hop = Hop::default();
-    if found.has(Found::TE)
+pub fn strip_request(headers: &mut HeaderMap, is_trusted: bool) -> HopByHopInfo {
+    let found = HopHeaderSet::of_request(headers);
+    let mut hop = HopByHopInfo::default();
+    if found.has(HopHeaderSet::TE)
         && let Some(te) = headers.get(header::TE)
     {
         hop.trailers = has_token(te, "trailers");
     }
 
-    if found.has(Found::UPGRADE) && headers.get_all(header::CONNECTION).iter().any(|v| has_token(v, "upgrade")) {
+    if found.has(HopHeaderSet::UPGRADE) && headers.get_all(header::CONNECTION).iter().any(|v| has_token(v, "upgrade")) {
         // An upgrade to cleartext HTTP/2 would let further requests bypass the proxy's checks on this connection.
         let mut protocols = headers.get_all(header::UPGRADE).iter();
         hop.upgrade = match (protocols.next(), protocols.next()) {
@@ -207,7 +206,7 @@ pub fn strip_request(headers: &mut HeaderMap, is_trusted: bool) -> Hop {
     }
 
     remove_hop_headers(headers, found);
-    if found.has(Found::SUSPECT) {
+    if found.has(HopHeaderSet::SUSPECT) {
         strip_suspect(headers, is_trusted);
     }
     hop
@@ -215,12 +214,12 @@ pub fn strip_request(headers: &mut HeaderMap, is_trusted: bool) -> Hop {
 
 /// Removes the hop-by-hop headers of a message, including those that `Connection` lists.
 pub fn strip(headers: &mut HeaderMap) {
-    let found = Found::of(headers);
+    let found = HopHeaderSet::of(headers);
     remove_hop_headers(headers, found);
 }
 
-fn remove_hop_headers(headers: &mut HeaderMap, found: Found) {
-    if found.has(Found::CONNECTION) {
+fn remove_hop_headers(headers: &mut HeaderMap, found: HopHeaderSet) {
+    if found.has(HopHeaderSet::CONNECTION) {
         let listed: Vec<HeaderName> = headers
             .get_all(header::CONNECTION)
             .iter()
@@ -230,7 +229,7 @@ fn remove_hop_headers(headers: &mut HeaderMap, found: Found) {
             // The most common values; neither names a header that would be forwarded.
             .filter(|token| !token.eq_ignore_ascii_case("keep-alive") && !token.eq_ignore_ascii_case("close"))
             .filter_map(|token| token.parse().ok())
-            // Without these two the message would mean something else.
+            // Removing these two headers would change the meaning of the message.
             .filter(|name| *name != header::HOST && *name != header::CONTENT_LENGTH)
             .collect();
         for name in listed {
@@ -260,10 +259,12 @@ mod tests {
     use super::*;
 
     fn headers(fields: &[(&str, &str)]) -> HeaderMap {
-        let parse = |&(name, value): &(&str, &str)| {
-            (name.parse::<HeaderName>().expect("a name"), value.parse::<HeaderValue>().expect("a value"))
-        };
-        fields.iter().map(parse).collect()
+        fields
+            .iter()
+            .map(|&(name, value)| {
+                (name.parse::<HeaderName>().expect("a name"), value.parse::<HeaderValue>().expect("a value"))
+            })
+            .collect()
     }
 
     fn names(headers: &HeaderMap) -> BTreeSet<&str> {
@@ -291,24 +292,30 @@ mod tests {
     }
 
     #[test]
-    fn every_claim_is_known_by_its_first_bytes() {
-        assert!(CLAIMS.iter().all(|name| is_claim(name)));
-        assert!(CLAIM_PREFIXES.iter().all(|start| is_claim(start) && is_claim(&format!("{start}anything"))));
+    fn every_forwarding_header_is_recognized_by_its_first_bytes() {
+        assert!(FORWARDING_HEADERS.iter().all(|name| is_forwarding_header(name)));
         assert!(
-            !["x-f", "x-forwarded", "x-original", "x-client", "true", "accept", "f", "x"].into_iter().any(is_claim)
+            FORWARDING_PREFIXES
+                .iter()
+                .all(|start| is_forwarding_header(start) && is_forwarding_header(&format!("{start}anything")))
+        );
+        assert!(
+            !["x-f", "x-forwarded", "x-original", "x-client", "true", "accept", "f", "x"]
+                .into_iter()
+                .any(is_forwarding_header)
         );
     }
 
     #[test]
     fn each_hop_by_hop_field_has_the_bit_of_its_index() {
         for (index, name) in HOP_BY_HOP.iter().enumerate() {
-            assert_eq!(Found::of(&headers(&[(name.as_str(), "x")])), Found(1 << index), "{name}");
+            assert_eq!(HopHeaderSet::of(&headers(&[(name.as_str(), "x")])), HopHeaderSet(1 << index), "{name}");
         }
-        assert_eq!(Found::of(&headers(&[("accept", "x"), ("connectiom", "x")])), Found(0));
+        assert_eq!(HopHeaderSet::of(&headers(&[("accept", "x"), ("connectiom", "x")])), HopHeaderSet(0));
     }
 
     #[test]
-    fn client_claims_are_removed_in_every_spelling() {
+    fn client_forwarding_headers_are_removed_in_every_spelling() {
         let claims = [
             "Forwarded",
             "X-Forwarded-For",
@@ -436,8 +443,8 @@ mod tests {
                 .collect();
             for name in before.keys() {
                 let is_needed = *name == header::HOST || *name == header::CONTENT_LENGTH;
-                let ends_here = HOP_BY_HOP.contains(name) || is_claim(name.as_str()) || listed.iter().any(|token| token == name.as_str());
-                prop_assert_eq!(all.contains_key(name), is_needed || !ends_here, "{} in {:?}", name, before);
+                let is_removed = HOP_BY_HOP.contains(name) || is_forwarding_header(name.as_str()) || listed.iter().any(|token| token == name.as_str());
+                prop_assert_eq!(all.contains_key(name), is_needed || !is_removed, "{} in {:?}", name, before);
             }
         }
     }

@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use http::Uri;
 use http::uri::PathAndQuery;
+use percent_encoding::{AsciiSet, percent_encode};
 
 /// Converts a target to origin form: its path and query. hyper has parsed the same target, except for the bytes
 /// replaced by placeholders.
@@ -23,13 +24,12 @@ pub fn split_query(target: &[u8]) -> (&[u8], &[u8]) {
 }
 
 /// The target with standard-conforming escapes, as a module receives it.
-pub fn escaped(target: &[u8]) -> Option<Uri> {
+pub fn escape_target(target: &[u8]) -> Option<Uri> {
+    const ESCAPED: &AsciiSet = &AsciiSet::EMPTY.add(b'"').add(b'<').add(b'>').add(b'`');
+
     let mut escaped = Vec::with_capacity(target.len() + 16);
-    for byte in target {
-        match byte {
-            b'"' | b'<' | b'>' | b'`' | 0x80.. => escaped.extend_from_slice(format!("%{byte:02X}").as_bytes()),
-            byte => escaped.push(*byte),
-        }
+    for part in percent_encode(target, ESCAPED) {
+        escaped.extend_from_slice(part.as_bytes());
     }
     Uri::from_maybe_shared(Bytes::from(escaped)).ok()
 }

@@ -33,17 +33,17 @@ impl Frames {
     }
 
     /// Whether a complete Close frame has been received. Later data is meaningless.
-    pub fn is_over(&self) -> bool {
-        self.closed && self.is_between()
+    pub fn has_complete_close(&self) -> bool {
+        self.closed && self.is_at_frame_boundary()
     }
 
     /// Whether the stream is at a frame boundary.
-    pub fn is_between(&self) -> bool {
+    pub fn is_at_frame_boundary(&self) -> bool {
         self.filled == 0 && self.payload == 0
     }
 
     pub fn read(&mut self, mut bytes: &[u8]) {
-        while !bytes.is_empty() && !self.is_over() {
+        while !bytes.is_empty() && !self.has_complete_close() {
             let consumed = self.consume(bytes);
             bytes = &bytes[consumed..];
         }
@@ -52,7 +52,7 @@ impl Frames {
     /// Reads to the end of the current frame, and returns how many of these bytes belong to it.
     pub fn read_rest(&mut self, bytes: &[u8]) -> usize {
         let mut consumed = 0;
-        while consumed < bytes.len() && !self.is_between() {
+        while consumed < bytes.len() && !self.is_at_frame_boundary() {
             consumed += self.consume(&bytes[consumed..]);
         }
         consumed
@@ -150,12 +150,12 @@ mod tests {
             let before: Vec<u8> = frames.iter().flat_map(|(opcode, length)| frame(*opcode, *length)).collect();
             let mut tracker = Frames::default();
             before.chunks(piece).for_each(|bytes| tracker.read(bytes));
-            prop_assert!(!tracker.is_closed() && tracker.is_between());
+            prop_assert!(!tracker.is_closed() && tracker.is_at_frame_boundary());
             let close = frame(CLOSE, 2);
             tracker.read(&close[..7]);
-            prop_assert!(tracker.is_closed() && !tracker.is_over());
+            prop_assert!(tracker.is_closed() && !tracker.has_complete_close());
             tracker.read(&close[7..]);
-            prop_assert!(tracker.is_over());
+            prop_assert!(tracker.has_complete_close());
         }
 
         #[test]
@@ -179,7 +179,7 @@ mod tests {
             for frame in [close_to_client(), close_to_replica(mask).to_vec()] {
                 let mut tracker = Frames::default();
                 tracker.read(&frame);
-                prop_assert!(tracker.is_over());
+                prop_assert!(tracker.has_complete_close());
             }
         }
 

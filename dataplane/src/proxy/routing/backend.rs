@@ -11,7 +11,7 @@ use orca_model::route;
 use orca_model::route::Upstream;
 use orca_model::spec::Protocol;
 
-use super::balance::{Candidate, is_our_shortage};
+use super::balance::{Candidate, is_local_shortage};
 use crate::mesh::RESTARTING;
 use crate::proxy::telemetry::metrics::{ReplicaTraffic, TrafficKind};
 use crate::proxy::upstream::target::Target;
@@ -35,7 +35,7 @@ pub trait ReplicaHandle {
 
     fn is_ejected(&self, now: u64) -> bool;
 
-    fn flight(&self) -> &ReplicaTraffic;
+    fn replica_traffic(&self) -> &ReplicaTraffic;
 }
 
 impl<R: ReplicaHandle, D> BackendEntry<R, D> {
@@ -55,15 +55,15 @@ impl<R: ReplicaHandle, D> BackendEntry<R, D> {
     /// The input to load balancing for this kind of traffic.
     pub fn candidate(&self, usage: TrafficKind, available: bool) -> Candidate {
         let load = match usage {
-            TrafficKind::Request | TrafficKind::Upgraded => self.replica.flight().load(),
-            TrafficKind::Connection | TrafficKind::Flow => self.replica.flight().l4_load(),
+            TrafficKind::Request | TrafficKind::Upgraded => self.replica.replica_traffic().load(),
+            TrafficKind::Connection | TrafficKind::Flow => self.replica.replica_traffic().l4_load(),
         };
-        let is_far = self.target.node().is_some();
-        Candidate { weight: self.weight, load, available, revision: self.revision, is_far }
+        let is_remote = self.target.node().is_some();
+        Candidate { weight: self.weight, load, available, revision: self.revision, is_remote }
     }
 }
 
 /// Whether a connection error counts towards ejection. A local resource shortage and a restarting node do not.
 pub fn is_replica_failure(error: &io::Error) -> bool {
-    !is_our_shortage(error) && error.kind() != RESTARTING
+    !is_local_shortage(error) && error.kind() != RESTARTING
 }

@@ -9,12 +9,13 @@
 use std::io;
 use std::time::Duration;
 
+use orca_model::backoff::Backoff;
 use orca_model::id::Revision;
 
-/// Failures in a row after which a replica is ejected: one is noise, and each costs a retried request.
+/// Consecutive failures after which a replica is ejected. A single one may be transient, but each causes a retry.
 const FAILURES_TO_EJECT: u32 = 3;
-const EJECTION_MIN: Duration = Duration::from_secs(1);
-const EJECTION_MAX: Duration = Duration::from_secs(30);
+/// The durations of consecutive ejections.
+const EJECTION_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(30));
 
 /// With [`Locality::Preferred`], a local replica is chosen while its load is at most this factor times the load of a
 /// remote one, plus this margin.
@@ -30,13 +31,13 @@ pub struct Candidate {
     pub available: bool,
     pub revision: Revision,
     /// It is on another node.
-    pub is_far: bool,
+    pub is_remote: bool,
 }
 
 /// The effect of a replica's node on the choice.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Locality {
-    /// None. For a new sticky session, which outlasts the present load.
+    /// The node has no effect. Used for a new sticky session, which outlasts the present load.
     Ignored,
     /// Of two replicas of one revision with equal load the local one is chosen. For HTTP requests.
     BreaksTie,
@@ -65,7 +66,7 @@ where
         Locality::Ignored => best_of_draws(first, peers, random[1], |c| c.load),
         // Locality does not decide between revisions, or a rollout could not verify a new replica on another node.
         Locality::BreaksTie => {
-            best_of_draws(first, peers, random[1], |c| (c.load, c.revision != first.1.revision, c.is_far))
+            best_of_draws(first, peers, random[1], |c| (c.load, c.revision != first.1.revision, c.is_remote))
         }
         Locality::Preferred => local_first(peers, random)?,
     };
@@ -98,8 +99,8 @@ fn local_first(
 ) -> Option<(usize, Candidate)> {
     // The high bits of the first number have selected the revision.
     let random = random.map(|number| number.wrapping_mul(0x9E37_79B9));
-    let best = |is_far: bool| {
-        let side = peers.clone().filter(move |(_, c)| c.is_far == is_far);
+    let best = |is_remote: bool| {
+        let side = peers.clone().filter(move |(_, c)| c.is_remote == is_remote);
         Some(best_of_draws(draw(side.clone(), random[0])?, side, random[1], |c| c.load))
     };
 
@@ -141,7 +142,7 @@ impl Health {
     }
 
     /// Records that the replica refused a connection or aborted it before responding. Returns whether this ejects it.
-    pub fn failed(&mut self, now: u64) -> bool {
+    pub fn record_failure(&mut self, now: u64) -> bool {
         if !self.is_available(now) {
             return false;
         }
@@ -151,10 +152,9 @@ impl Health {
             return false;
         }
 
-        let factor = 1_u32 << self.ejections.min(5);
-        let span = EJECTION_MIN.saturating_mul(factor).min(EJECTION_MAX);
-        self.ejected_until = now + u64::try_from(span.as_millis()).unwrap_or(u64::MAX);
         self.ejections += 1;
+        let duration = EJECTION_BACKOFF.delay_after(self.ejections);
+        self.ejected_until = now + u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
         // One more failure after the ejection ends is enough for the next.
         self.failures = FAILURES_TO_EJECT - 1;
         true
@@ -162,7 +162,7 @@ impl Health {
 }
 
 /// Whether a connection failed because of a local shortage of descriptors, ports or memory.
-pub fn is_our_shortage(error: &io::Error) -> bool {
+pub fn is_local_shortage(error: &io::Error) -> bool {
     use rustix::io::Errno;
     let shortages = [Errno::MFILE, Errno::NFILE, Errno::NOBUFS, Errno::NOMEM, Errno::ADDRNOTAVAIL];
     Errno::from_io_error(error).is_some_and(|errno| shortages.contains(&errno))
@@ -174,8 +174,8 @@ mod tests {
 
     use super::*;
 
-    const NEAR: Candidate = Candidate { weight: 1, load: 0, available: true, revision: Revision(1), is_far: false };
-    const FAR: Candidate = Candidate { is_far: true, ..NEAR };
+    const LOCAL: Candidate = Candidate { weight: 1, load: 0, available: true, revision: Revision(1), is_remote: false };
+    const REMOTE: Candidate = Candidate { is_remote: true, ..LOCAL };
 
     const LOCALITIES: [Locality; 3] = [Locality::Ignored, Locality::BreaksTie, Locality::Preferred];
 
@@ -198,42 +198,45 @@ mod tests {
     #[test]
     fn locality_only_breaks_a_tie_between_the_two_that_are_drawn() {
         let shares = |all| shares(Locality::BreaksTie, all);
-        assert_about(shares([NEAR, FAR, FAR]), [6_667, 1_667, 1_667]);
-        assert_about(shares([Candidate { load: 1, ..NEAR }, FAR, FAR]), [0, 5_000, 5_000]);
+        assert_about(shares([LOCAL, REMOTE, REMOTE]), [6_667, 1_667, 1_667]);
+        assert_about(shares([Candidate { load: 1, ..LOCAL }, REMOTE, REMOTE]), [0, 5_000, 5_000]);
     }
 
     #[test]
     fn a_new_revision_on_another_node_receives_requests_beside_an_idle_local_replica() {
-        assert_about(shares(Locality::BreaksTie, [NEAR, Candidate { revision: Revision(2), ..FAR }]), [5_000; 2]);
+        assert_about(shares(Locality::BreaksTie, [LOCAL, Candidate { revision: Revision(2), ..REMOTE }]), [5_000; 2]);
     }
 
     #[test]
-    fn a_third_is_drawn_if_both_are_busy_and_no_fourth() {
-        let busy = Candidate { load: 1, ..NEAR };
-        assert_eq!(shares(Locality::BreaksTie, [busy, busy, FAR])[2], 10_000);
-        let idle = shares(Locality::BreaksTie, [busy, busy, busy, busy, busy, FAR])[5];
+    fn at_most_one_more_candidate_is_drawn_if_the_first_two_are_busy() {
+        let busy = Candidate { load: 1, ..LOCAL };
+        assert_eq!(shares(Locality::BreaksTie, [busy, busy, REMOTE])[2], 10_000);
+        let idle = shares(Locality::BreaksTie, [busy, busy, busy, busy, busy, REMOTE])[5];
         assert!((4_500..5_500).contains(&idle), "{idle}");
     }
 
     #[test]
     fn new_sessions_are_spread_evenly_over_idle_replicas_and_avoid_busy_ones() {
-        assert_about(shares(Locality::Ignored, [NEAR, FAR, FAR]), [3_333; 3]);
-        assert_about(shares(Locality::Ignored, [NEAR, FAR, Candidate { load: 1, ..FAR }]), [5_000, 5_000, 0]);
+        assert_about(shares(Locality::Ignored, [LOCAL, REMOTE, REMOTE]), [3_333; 3]);
+        assert_about(shares(Locality::Ignored, [LOCAL, REMOTE, Candidate { load: 1, ..REMOTE }]), [5_000, 5_000, 0]);
+    }
+
+    fn local_share(local: Candidate, remote: Candidate) -> u32 {
+        shares(Locality::Preferred, [local, remote])[0]
     }
 
     #[test]
     fn connections_stay_on_this_node_until_its_replicas_have_much_more_load() {
-        let local_share = |local, remote| shares(Locality::Preferred, [local, remote])[0];
-        assert_eq!(local_share(Candidate { load: 8, ..NEAR }, FAR), 10_000);
-        assert_eq!(local_share(Candidate { load: 9, ..NEAR }, FAR), 0);
-        assert_eq!(local_share(Candidate { load: 38, ..NEAR }, Candidate { load: 10, ..FAR }), 10_000);
-        assert_eq!(local_share(Candidate { available: false, ..NEAR }, FAR), 0);
+        assert_eq!(local_share(Candidate { load: 8, ..LOCAL }, REMOTE), 10_000);
+        assert_eq!(local_share(Candidate { load: 9, ..LOCAL }, REMOTE), 0);
+        assert_eq!(local_share(Candidate { load: 38, ..LOCAL }, Candidate { load: 10, ..REMOTE }), 10_000);
+        assert_eq!(local_share(Candidate { available: false, ..LOCAL }, REMOTE), 0);
     }
 
     #[test]
     fn a_canary_gets_its_share_regardless_of_node_and_load() {
         for locality in LOCALITIES {
-            for (old, new) in [(NEAR, NEAR), (NEAR, FAR), (FAR, NEAR)] {
+            for (old, new) in [(LOCAL, LOCAL), (LOCAL, REMOTE), (REMOTE, LOCAL)] {
                 for (old_load, new_load) in [(0, 0), (50, 0), (0, 50)] {
                     let old = Candidate { weight: 400, load: old_load, ..old };
                     let new = Candidate { weight: 200, load: new_load, revision: Revision(2), ..new };
@@ -246,12 +249,12 @@ mod tests {
 
     fn candidates() -> impl Strategy<Value = Vec<Candidate>> {
         let one = (1_u16..1000, 0_u32..100, any::<bool>(), 0_u64..3, any::<bool>());
-        let one = one.prop_map(|(weight, load, available, revision, is_far)| Candidate {
+        let one = one.prop_map(|(weight, load, available, revision, is_remote)| Candidate {
             weight,
             load,
             available,
             revision: Revision(revision),
-            is_far,
+            is_remote,
         });
         proptest::collection::vec(one, 1..8)
     }
@@ -269,7 +272,7 @@ mod tests {
         fn without_load_the_first_draw_decides_by_weight(
             weights in proptest::collection::vec(1_u16..100, 2..6), random in any::<[u32; 2]>(),
         ) {
-            let candidate = |index: usize| Candidate { weight: weights[index], ..NEAR };
+            let candidate = |index: usize| Candidate { weight: weights[index], ..LOCAL };
             let total: u64 = weights.iter().map(|&w| u64::from(w)).sum();
             let point = (u64::from(random[0]) * total) >> 32;
             let chosen = choose(weights.len(), candidate, Locality::BreaksTie, random).expect("there are candidates");
@@ -281,7 +284,7 @@ mod tests {
     #[test]
     fn the_less_loaded_of_two_replicas_is_chosen() {
         let loads = [9, 3];
-        let candidate = |index: usize| Candidate { load: loads[index], ..NEAR };
+        let candidate = |index: usize| Candidate { load: loads[index], ..LOCAL };
         for random in [[0, 0], [0, u32::MAX], [u32::MAX, 0]] {
             assert_eq!(choose(2, candidate, Locality::BreaksTie, random), Some(1));
         }
@@ -295,9 +298,9 @@ mod tests {
     #[test]
     fn ejection_doubles() {
         let mut health = Health::default();
-        assert!(!health.failed(0) && !health.failed(0) && health.failed(0));
+        assert!(!health.record_failure(0) && !health.record_failure(0) && health.record_failure(0));
         assert!(!health.is_available(999) && health.is_available(1000));
-        assert!(health.failed(1000), "one more failure is enough");
+        assert!(health.record_failure(1000), "one more failure is enough");
         assert!(!health.is_available(2999) && health.is_available(3000));
     }
 }

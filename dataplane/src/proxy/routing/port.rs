@@ -25,7 +25,7 @@ impl Scope {
         let mut scopes = BTreeSet::new();
 
         for outer in &routes {
-            // Each entry is within itself.
+            // Every entry matches its own scope.
             let within = routes.iter().filter(|inner| {
                 (inner.domain.is_none() || inner.domain == outer.domain)
                     && covers(outer.path.as_bytes(), inner.path.as_bytes())

@@ -29,7 +29,7 @@ impl Attempts {
     }
 
     pub fn when_busy(&self) -> WhenBusy {
-        if self.all_busy { WhenBusy::Wait } else { WhenBusy::GiveBack }
+        if self.all_busy { WhenBusy::Wait } else { WhenBusy::Return }
     }
 
     pub fn avoid(&mut self, replica: ReplicaId) {
@@ -38,7 +38,7 @@ impl Attempts {
 
     /// Records that a module returned the request. If `all_busy`, the request queues at the next module, which is selected
     /// by weight as if none had been tried.
-    pub fn given_back(&mut self, replica: ReplicaId, all_busy: bool) {
+    pub fn record_returned(&mut self, replica: ReplicaId, all_busy: bool) {
         if all_busy {
             self.all_busy = true;
             self.avoided.clear();

@@ -190,12 +190,13 @@ mod tests {
     fn find_by_scan<'a>(keys: &'a [RouteKey], host: &str, path: &str) -> Option<&'a RouteKey> {
         let claimed = keys.iter().filter_map(|key| rank(key, host)).max()?;
         let of_host = keys.iter().filter(|key| rank(key, host) == Some(claimed));
-        let is_prefix = |key: &&RouteKey| {
-            let prefix_segments: Vec<&str> = key.0.path.split('/').filter(|part| !part.is_empty()).collect();
-            let path_segments: Vec<&str> = path.split('/').skip(1).collect();
-            path_segments.starts_with(&prefix_segments)
-        };
-        of_host.filter(is_prefix).max_by_key(|key| key.0.path.len())
+        of_host
+            .filter(|key| {
+                let prefix_segments: Vec<&str> = key.0.path.split('/').filter(|part| !part.is_empty()).collect();
+                let path_segments: Vec<&str> = path.split('/').skip(1).collect();
+                path_segments.starts_with(&prefix_segments)
+            })
+            .max_by_key(|key| key.0.path.len())
     }
 
     /// How specifically a route matches a host. A higher rank wins.

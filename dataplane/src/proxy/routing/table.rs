@@ -9,7 +9,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use http::{HeaderValue, Response, StatusCode, header};
-use orca_model::certificate::Challenge;
 use orca_model::id::{Label, ReplicaId, Revision, ServiceName};
 use orca_model::network::path::{covers, is_api_path};
 use orca_model::resource::Memory;
@@ -93,7 +92,7 @@ pub struct Service {
     /// Other projects may use it for `forward_auth`.
     pub is_internal: bool,
     /// The deadline of a gRPC call overrides `response_timeout`.
-    follows_deadlines: bool,
+    honors_grpc_deadlines: bool,
     /// The requests that an element of `port_routes` serves; `None` for the service itself.
     scope: Option<Scope>,
     /// The same service at other ports of its replicas. The first match applies.
@@ -123,9 +122,9 @@ pub struct Replica {
     pub port: Option<u16>,
     pub pool: RefCell<Pool>,
     /// The pool for a service whose replicas use HTTP/2.
-    pub shared: H2Pool,
+    pub h2_pool: H2Pool,
     pub health: Cell<Health>,
-    pub flight: Arc<ReplicaTraffic>,
+    pub replica_traffic: Arc<ReplicaTraffic>,
     drain: Cell<Option<Drain>>,
     /// Notified when the drain starts or its time is shortened.
     drain_changed: Notify,
@@ -214,7 +213,7 @@ impl Table {
                     host: None,
                     is_in_maintenance: ingress.maintenance.contains(name),
                     is_internal: upstream.endpoint.internal,
-                    follows_deadlines: upstream.follows_deadlines,
+                    honors_grpc_deadlines: upstream.honors_grpc_deadlines,
                     scope,
                     port_routes: Vec::new(),
                     source: Some(Arc::clone(upstream)),
@@ -254,7 +253,6 @@ impl Table {
         };
 
         let certificate_info = &tables.certificates;
-        let challenge = |challenge: &Challenge| (challenge.token.clone(), challenge.authorization.clone());
         let api = certificate_info
             .api_host
             .clone()
@@ -265,7 +263,11 @@ impl Table {
             destinations,
             services,
             certificates,
-            challenges: certificate_info.challenges.values().map(challenge).collect(),
+            challenges: certificate_info
+                .challenges
+                .values()
+                .map(|challenge| (challenge.token.clone(), challenge.authorization.clone()))
+                .collect(),
             api,
             ingress,
         }
@@ -309,7 +311,7 @@ impl Table {
             false => (StatusCode::OK, "ok\n"),
         };
 
-        let mut response = Response::new(if is_head { Body::empty() } else { Body::whole(text.to_owned()) });
+        let mut response = Response::new(if is_head { Body::empty() } else { Body::from_bytes(text.to_owned()) });
         *response.status_mut() = status;
         response.headers_mut().insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
         Some(response)
@@ -332,9 +334,8 @@ fn api_service(replica: &Rc<Replica>) -> Service {
     let protocol = Protocol::Http1;
     let data = BackendData { rewrite: None, cell: Arc::default() };
     let target = replica.target.get().unwrap_or(Target::Module);
-    let label = |text: &str| Label::new(text).expect("a word is a label");
     Service {
-        name: ServiceName::new(label("orca"), label("api")),
+        name: ServiceName::new(static_label("orca"), static_label("api")),
         backends: vec![Backend { replica: Rc::clone(replica), revision, target, protocol, weight, data }],
         absence: NoBackendReason::Failing,
         response_timeout: API_TIME_MAX,
@@ -342,17 +343,21 @@ fn api_service(replica: &Rc<Replica>) -> Service {
         response_head_max: usize::try_from(spec::Service::RESPONSE_HEAD_MAX.0).unwrap_or(usize::MAX),
         unserved: Arc::default(),
         rules: None,
-        // Tokens are sent to it.
+        // Requests to it contain tokens.
         https: HttpsPolicy { tls: TlsRequirement::Always, hsts: None },
         // The API accepts only local host names.
         host: Some(HeaderValue::from_static("localhost")),
         is_in_maintenance: false,
         is_internal: false,
-        follows_deadlines: false,
+        honors_grpc_deadlines: false,
         scope: None,
         port_routes: Vec::new(),
         source: None,
     }
+}
+
+fn static_label(text: &'static str) -> Label {
+    Label::new(text).expect("a word is a label")
 }
 
 impl Service {
@@ -363,7 +368,7 @@ impl Service {
     /// The response timeout of a gRPC call. Its deadline, which is enforced separately, overrides the default timeout.
     pub fn call_timeout(&self, deadline: Option<Duration>) -> Duration {
         match deadline {
-            Some(deadline) if self.follows_deadlines => deadline.saturating_add(self.response_timeout),
+            Some(deadline) if self.honors_grpc_deadlines => deadline.saturating_add(self.response_timeout),
             Some(_) | None => self.response_timeout,
         }
     }
@@ -380,7 +385,7 @@ impl Service {
                     return Some(backend);
                 }
             }
-            // While a revision is on trial, it gets no more than its share.
+            // A canary revision gets no more than its share.
             Affinity::Newest if self.backends.iter().any(|backend| backend.weight > 1) => {}
             Affinity::Newest => newest = available().map(|backend| backend.revision).max(),
             Affinity::Client(client) => {
@@ -404,29 +409,29 @@ impl Service {
 }
 
 impl Replica {
-    fn new(id: ReplicaId, port: Option<u16>, flight: Arc<ReplicaTraffic>) -> Replica {
+    fn new(id: ReplicaId, port: Option<u16>, replica_traffic: Arc<ReplicaTraffic>) -> Replica {
         Replica {
             id,
             target: Cell::default(),
             port,
             pool: RefCell::default(),
-            shared: H2Pool::default(),
+            h2_pool: H2Pool::default(),
             health: Cell::default(),
-            flight,
+            replica_traffic,
             drain: Cell::default(),
             drain_changed: Notify::default(),
         }
     }
 
     /// The cluster's HTTP API, which is not in any table.
-    pub fn of_api(address: SocketAddr) -> Replica {
+    pub fn for_api(address: SocketAddr) -> Replica {
         let replica = Replica::new(ReplicaId(u64::MAX), None, Arc::default());
         replica.target.set(Some(Target::Address(address)));
         replica
     }
 
     /// Records a response. Returns whether the replica had failed before.
-    pub fn succeeded(&self) -> bool {
+    pub fn record_success(&self) -> bool {
         self.health.replace(Health::default()) != Health::default()
     }
 
@@ -468,18 +473,18 @@ impl Replica {
         // An HTTP/2 connection may have been opened after the replica left the tables.
         let idle_max = if self.target.get().is_some() { idle_max } else { 0 };
         self.pool.borrow_mut().sweep(now, idle_max);
-        self.shared.sweep(now, idle_max);
+        self.h2_pool.sweep(now, idle_max);
     }
 
     /// Closes all pooled connections. Requests in flight continue.
     pub fn disconnect(&self) {
         self.pool.borrow_mut().clear();
-        self.shared.clear();
+        self.h2_pool.clear();
     }
 
-    pub fn failed(&self, now: u64) {
+    pub fn record_failure(&self, now: u64) {
         let mut health = self.health.get();
-        if health.failed(now) {
+        if health.record_failure(now) {
             tracing::info!(replica = %self.id, "replica ejected from load balancing after consecutive failures");
         }
         self.health.set(health);
@@ -495,15 +500,16 @@ impl ReplicaHandle for Rc<Replica> {
         !self.health.get().is_available(now)
     }
 
-    fn flight(&self) -> &ReplicaTraffic {
-        &self.flight
+    fn replica_traffic(&self) -> &ReplicaTraffic {
+        &self.replica_traffic
     }
 }
 
 impl Replicas {
     fn replica(&mut self, id: ReplicaId, port: Option<u16>, registry: &MetricsRegistry) -> Rc<Replica> {
-        let new = || Rc::new(Replica::new(id, port, registry.flight(id)));
-        Rc::clone(self.0.entry((id, port)).or_insert_with(new))
+        Rc::clone(
+            self.0.entry((id, port)).or_insert_with(|| Rc::new(Replica::new(id, port, registry.replica_traffic(id)))),
+        )
     }
 
     /// Notifies the replicas that are draining according to `tables`.
@@ -604,7 +610,7 @@ mod tests {
 
     #[test]
     fn no_route_receives_requests_for_the_api() {
-        let api = Rc::new(Replica::of_api(SocketAddr::from(([127, 0, 0, 1], 1))));
+        let api = Rc::new(Replica::for_api(SocketAddr::from(([127, 0, 0, 1], 1))));
         let registry = MetricsRegistry::default();
 
         for host in ["orca.corp.test", "*.corp.test", "*"] {
@@ -630,12 +636,12 @@ mod tests {
 
     #[test]
     fn a_grpc_deadline_overrides_only_the_default_timeout() {
-        let mut service = api_service(&Rc::new(Replica::of_api(SocketAddr::from(([127, 0, 0, 1], 1)))));
+        let mut service = api_service(&Rc::new(Replica::for_api(SocketAddr::from(([127, 0, 0, 1], 1)))));
         let deadline = Duration::from_secs(600);
-        (service.response_timeout, service.follows_deadlines) = (spec::Service::RESPONSE_TIMEOUT, true);
+        (service.response_timeout, service.honors_grpc_deadlines) = (spec::Service::RESPONSE_TIMEOUT, true);
         assert!(service.call_timeout(Some(deadline)) > deadline);
         assert_eq!(service.call_timeout(None), spec::Service::RESPONSE_TIMEOUT);
-        service.follows_deadlines = false;
+        service.honors_grpc_deadlines = false;
         assert_eq!(service.call_timeout(Some(deadline)), spec::Service::RESPONSE_TIMEOUT);
     }
 }

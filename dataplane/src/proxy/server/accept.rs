@@ -31,7 +31,7 @@ const TICK: Duration = Duration::from_millis(100);
 const IDLE_TICK: Duration = Duration::from_secs(1);
 /// The pause after a failed accept, so that file descriptors, the most likely cause, can be freed.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
-/// More than a listener's backlog. It ends the loop over queued connections if new ones keep arriving.
+/// Bounds the loop over queued connections if new ones keep arriving. It exceeds a listener's backlog.
 const QUEUED_MAX: usize = 16_384;
 
 /// A command sent to a worker.
@@ -101,7 +101,7 @@ pub async fn run(
                 // All handles were dropped, so a graceful shutdown is unnecessary.
                 None => break (Duration::ZERO, Vec::new()),
             },
-            () = worker.resumed() => ticks.reset(),
+            () = worker.wait_for_resume() => ticks.reset(),
             _ = ticks.tick() => {
                 worker.tick();
                 if worker.try_idle() {
@@ -127,8 +127,8 @@ pub async fn run(
     while worker.has_open() {
         tokio::select! {
             biased;
-            () = &mut deadline, if !worker.is_cut() => worker.enter(Phase::Cut),
-            () = worker.closed_one() => {}
+            () = &mut deadline, if !worker.is_aborting() => worker.enter(Phase::Aborting),
+            () = worker.wait_for_connection_close() => {}
             Some(command) = commands.recv() => match command {
                 WorkerCommand::Apply { tables, certificates, rules, .. } => worker.apply(&tables, certificates, &rules),
                 WorkerCommand::Adopt { .. } | WorkerCommand::EndKeepAlive { .. } => {}
@@ -152,7 +152,7 @@ pub async fn run(
 async fn wait_for_idle(worker: Rc<Worker>, done: oneshot::Sender<()>) {
     let all_closed = async {
         while worker.has_open() {
-            worker.closed_one().await;
+            worker.wait_for_connection_close().await;
         }
     };
     // Connections that remain after this time are busy or new.
@@ -181,7 +181,7 @@ async fn accept(worker: Rc<Worker>, listener: std::net::TcpListener, scheme: Sch
     while worker.is_accepting() {
         let accepted = tokio::select! {
             biased;
-            () = worker.closing() => break,
+            () = worker.wait_for_closing() => break,
             accepted = listener.accept() => accepted,
         };
 
@@ -235,13 +235,13 @@ fn admit_proxied(worker: &Rc<Worker>, mut stream: TcpStream, peer: SocketAddr, s
     worker.resume();
     let Some(permit) = worker.admit(peer) else { return reject(stream) };
 
-    let guards = (worker.open(), worker.metrics.request_source());
+    let guards = (worker.shutdown_guard(), worker.metrics.request_source());
     let time_max = worker.table().ingress.settings.header_timeout.unwrap_or(worker.limits.head_time_max);
     let worker = Rc::clone(worker);
     spawn_local(async move {
         let client = tokio::select! {
             biased;
-            () = worker.cut() => return,
+            () = worker.wait_for_abort() => return,
             client = proxy_protocol::read_client(&mut stream, time_max) => client,
         };
 
@@ -250,7 +250,7 @@ fn admit_proxied(worker: &Rc<Worker>, mut stream: TcpStream, peer: SocketAddr, s
             Ok(client) => admit_client(&worker, stream, client.unwrap_or(peer), scheme),
             Err(error) => {
                 if error.kind() == io::ErrorKind::InvalidData {
-                    worker.metrics.refused("bad_proxy_header");
+                    worker.metrics.record_refusal("bad_proxy_header");
                 }
                 tracing::debug!(%peer, %error, "failed to read a PROXY header");
             }
@@ -280,7 +280,7 @@ fn adopt(worker: &Rc<Worker>, stream: std::net::TcpStream, callee: Box<ServiceNa
 }
 
 fn spawn(connection: Connection, stream: TcpStream, scheme: Scheme) {
-    let open = connection.worker.open();
+    let open = connection.worker.shutdown_guard();
     let request_source = connection.worker.metrics.request_source();
     let connection = Box::new(connection);
     spawn_local(async move {

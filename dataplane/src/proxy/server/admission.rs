@@ -14,19 +14,20 @@ mod tests;
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::IpAddr;
+use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::Waker;
 use std::time::Instant;
 
 use orca_model::report::traffic::{ADDRESS_CONNECTION_LIMIT, NODE_CONNECTION_LIMIT};
+use parking_lot::Mutex;
 
 use crate::config::Limits;
 
 /// Evicted connections hold a file descriptor until they close, so there is at most one for this many slots.
 const SLOTS_PER_EVICTED: usize = 4;
-/// Even a small node can evict enough connections for all streams of one HTTP/2 client.
+/// The lower bound of that limit, so that even a small node can evict enough for all streams of one HTTP/2 client.
 const EVICTED_MIN: usize = 128;
 /// The value of [`Slot::idle_since`] while a connection is in use.
 const BUSY: u64 = 0;
@@ -116,7 +117,7 @@ impl Admission {
 
     /// Takes a slot for a new connection, which starts as busy.
     pub fn admit(self: &Arc<Admission>, address: IpAddr) -> Result<Permit, LimitReached> {
-        let mut registry = self.lock();
+        let mut registry = self.registry.lock();
         let source = registry.add_connection(address);
         if let Err(limit) = self.take_or_evict(&mut registry, &source) {
             registry.remove_connection(address);
@@ -176,17 +177,13 @@ impl Admission {
     fn now(&self) -> u64 {
         u64::try_from(self.started.elapsed().as_nanos()).unwrap_or(u64::MAX).max(BUSY + 1)
     }
-
-    fn lock(&self) -> MutexGuard<'_, Registry> {
-        self.registry.lock().unwrap_or_else(PoisonError::into_inner)
-    }
 }
 
 impl Permit {
     /// Takes a slot for an additional concurrent request.
     pub fn add_stream(&self) -> Result<(), LimitReached> {
         if self.admission.take(&self.slot.source).is_err() {
-            self.admission.take_or_evict(&mut self.admission.lock(), &self.slot.source)?;
+            self.admission.take_or_evict(&mut self.admission.registry.lock(), &self.slot.source)?;
         }
 
         self.streams.set(self.streams.get() + 1);
@@ -213,7 +210,7 @@ impl Permit {
             return;
         }
 
-        let mut registry = self.admission.lock();
+        let mut registry = self.admission.registry.lock();
         if !self.is_evicted() {
             // A concurrent search may have listed it meanwhile.
             registry.unlist(&self.slot);
@@ -233,7 +230,7 @@ impl Permit {
             return;
         }
 
-        let mut registry = self.admission.lock();
+        let mut registry = self.admission.registry.lock();
         if self.admission.take_or_evict(&mut registry, &self.slot.source).is_ok() {
             self.slot.is_evicted.store(false, SeqCst);
             registry.evicted -= 1;
@@ -248,7 +245,7 @@ impl Permit {
 
 impl Drop for Permit {
     fn drop(&mut self) {
-        let mut registry = self.admission.lock();
+        let mut registry = self.admission.registry.lock();
         registry.unlist(&self.slot);
         registry.remove_connection(self.slot.source.address);
 

@@ -85,7 +85,7 @@ mod tests {
     const RATE: ClientRate = ClientRate { per_second: 10, is_in_kernel: false };
 
     /// How many of 100 simultaneous attempts are admitted.
-    fn admitted(limiter: &ClientLimiter, port: u16, client: &str, rate: ClientRate, now: Instant) -> usize {
+    fn count_admitted(limiter: &ClientLimiter, port: u16, client: &str, rate: ClientRate, now: Instant) -> usize {
         (0..100).filter(|_| limiter.admit(port, client.parse().unwrap(), rate, now).is_ok()).count()
     }
 
@@ -94,15 +94,15 @@ mod tests {
         let limiter = ClientLimiter::default();
         let now = Instant::now();
         let clients = ["192.0.2.1", "::ffff:192.0.2.1", "::ffff:192.0.2.2", "2001:db8::1", "2001:db8::2"];
-        assert_eq!(clients.map(|client| admitted(&limiter, 80, client, RATE, now)), [10, 0, 10, 10, 0]);
-        assert_eq!(admitted(&limiter, 443, "192.0.2.1", RATE, now), 10);
+        assert_eq!(clients.map(|client| count_admitted(&limiter, 80, client, RATE, now)), [10, 0, 10, 10, 0]);
+        assert_eq!(count_admitted(&limiter, 443, "192.0.2.1", RATE, now), 10);
     }
 
     #[test]
     fn traffic_that_the_kernel_admitted_passes_after_a_second_in_a_queue() {
         let rate = ClientRate { is_in_kernel: true, ..RATE };
         // The kernel's burst, and what it admits in the following second.
-        assert_eq!(admitted(&ClientLimiter::default(), 80, "192.0.2.1", rate, Instant::now()), 20);
+        assert_eq!(count_admitted(&ClientLimiter::default(), 80, "192.0.2.1", rate, Instant::now()), 20);
     }
 
     #[test]

@@ -62,7 +62,7 @@ impl Connection {
         }
     }
 
-    pub fn secured(&self) -> Option<&TlsInfo> {
+    pub fn tls_info(&self) -> Option<&TlsInfo> {
         match &self.security {
             Security::Tls(secured) => Some(secured),
             Security::None | Security::Missing => None,

@@ -21,7 +21,7 @@ use crate::proxy::protocol::body::{Body, ClientBody};
 use crate::proxy::transport::activity::ActivityTracker;
 use crate::proxy::transport::h2_stream::H2Stream;
 use crate::proxy::transport::side_channel::{OutputMark, OutputProgress, SideChannel};
-use crate::proxy::transport::splice::Bypass;
+use crate::proxy::transport::splice::Splicer;
 use crate::proxy::upstream::h1::PendingUpload;
 
 /// The protocol-specific state of a [`RequestChannel`].
@@ -46,8 +46,8 @@ pub enum PendingUpgrade {
 pub struct RequestChannel {
     pub connection: Rc<Connection>,
     pub activity: Arc<ActivityTracker>,
-    /// For large bodies, if the client's socket supports the bypass.
-    pub bypass: Option<Arc<Bypass>>,
+    /// Splices large bodies, if the client's socket supports that.
+    pub splicer: Option<Arc<Splicer>>,
     kind: ChannelKind,
     /// The unsent remainder of the request whose response has started.
     pending_upload: RefCell<Option<PendingUpload>>,
@@ -63,13 +63,13 @@ impl RequestChannel {
     pub fn new(
         connection: Rc<Connection>,
         activity: Arc<ActivityTracker>,
-        bypass: Option<Arc<Bypass>>,
+        splicer: Option<Arc<Splicer>>,
         kind: ChannelKind,
     ) -> RequestChannel {
         RequestChannel {
             connection,
             activity,
-            bypass,
+            splicer,
             kind,
             pending_upload: RefCell::default(),
             upgrade: RefCell::default(),
@@ -146,8 +146,8 @@ impl RequestContext {
         Some((self.channel.side_channel()?, self.number))
     }
 
-    pub fn bypass(&self) -> Option<&Arc<Bypass>> {
-        self.channel.bypass.as_ref()
+    pub fn splicer(&self) -> Option<&Arc<Splicer>> {
+        self.channel.splicer.as_ref()
     }
 
     /// Stores the handle that receives the socket after an upgrade request. An HTTP/2 stream already has one.
@@ -185,7 +185,7 @@ impl RequestContext {
         activity.start_response_timer(time_max);
         let output = poll_fn(|context| match response.as_mut().poll(context) {
             Poll::Ready(output) => Poll::Ready(Some(output)),
-            Poll::Pending if activity.is_late() => Poll::Ready(None),
+            Poll::Pending if activity.is_response_overdue() => Poll::Ready(None),
             Poll::Pending => Poll::Pending,
         })
         .await;
@@ -222,7 +222,7 @@ impl RequestContext {
         self.channel.activity.set_upgraded();
     }
 
-    /// Marks the end of the output so far. The task is woken when the mark is [past](RequestContext::is_past).
+    /// Marks the end of the output so far. The task is woken when the mark is [flushed](RequestContext::is_flushed_to).
     pub fn mark(&self) -> OutputMark {
         match &self.channel.kind {
             ChannelKind::Http1(side_channel) => side_channel.mark(),
@@ -230,10 +230,10 @@ impl RequestContext {
         }
     }
 
-    pub fn is_past(&self, mark: OutputMark) -> bool {
+    pub fn is_flushed_to(&self, mark: OutputMark) -> bool {
         match &self.channel.kind {
-            ChannelKind::Http1(side_channel) => side_channel.is_past(mark),
-            ChannelKind::Http2(output, _) => output.is_past(mark),
+            ChannelKind::Http1(side_channel) => side_channel.is_flushed_to(mark),
+            ChannelKind::Http2(output, _) => output.is_flushed_to(mark),
         }
     }
 
@@ -247,7 +247,7 @@ impl RequestContext {
 
     /// Whether the proxy aborted the request, if it ended early.
     pub fn is_aborted_by_proxy(&self) -> bool {
-        self.channel.is_aborted_by_proxy.get() || self.worker().is_cut()
+        self.channel.is_aborted_by_proxy.get() || self.worker().is_aborting()
     }
 
     /// Finishes the request. Subsequent bytes are HTTP unless `is_upgraded`.

@@ -20,7 +20,7 @@ use tokio::time::Sleep;
 
 use super::connection::Connection;
 use super::context::RequestContext;
-use crate::drain::{Active, Stage};
+use crate::drain::{ActivityGuard, Stage};
 use crate::now;
 use crate::proxy::middleware::compress::Encoder;
 use crate::proxy::protocol::body::{Body, BodyError, ClientBody};
@@ -38,7 +38,7 @@ use crate::proxy::upstream::h2;
 #[derive(Debug)]
 pub struct Exchange {
     pub request_context: RequestContext,
-    active: Active,
+    active: ActivityGuard,
     started: Instant,
     status: Option<StatusCode>,
     /// The status to count if the actual status does not show the failure.
@@ -48,7 +48,7 @@ pub struct Exchange {
     in_flight: Option<InFlightGuard>,
     /// The replica of the last attempt.
     replica: Option<ReplicaId>,
-    end: End,
+    end: Outcome,
     latency: Option<std::time::Duration>,
     bytes: u64,
     /// The reason why the proxy itself responds.
@@ -58,7 +58,7 @@ pub struct Exchange {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum End {
+enum Outcome {
     /// The default: an unexplained abort is attributed to the client.
     ClientLeft,
     Done,
@@ -90,7 +90,7 @@ impl Exchange {
             );
             Box::new(LogEntry {
                 via: forwarded_address.map(|_| client.peer),
-                tls: client.secured().cloned(),
+                tls: client.tls_info().cloned(),
                 ..log_entry
             })
         });
@@ -104,7 +104,7 @@ impl Exchange {
             cell: None,
             in_flight: None,
             replica: None,
-            end: End::ClientLeft,
+            end: Outcome::ClientLeft,
             latency: None,
             bytes: 0,
             refused: None,
@@ -113,7 +113,7 @@ impl Exchange {
         }
     }
 
-    pub fn arrived(&self) -> Instant {
+    pub fn arrival_time(&self) -> Instant {
         self.started
     }
 
@@ -145,7 +145,7 @@ impl Exchange {
     /// and counting.
     pub fn record_attempt(&mut self, backend: &Backend) {
         self.cell = Some(Arc::clone(&backend.data.cell));
-        self.in_flight = Some(backend.replica.flight.board(TrafficKind::Request));
+        self.in_flight = Some(backend.replica.replica_traffic.begin_in_flight(TrafficKind::Request));
         self.replica = Some(backend.replica.id);
         if let Some(log_entry) = &mut self.log_entry {
             log_entry.revision = Some(backend.revision);
@@ -163,7 +163,7 @@ impl Exchange {
     /// Records the response. The request is not sent to another replica.
     pub fn record_response(&mut self, status: StatusCode) {
         self.request_context.discard_interim();
-        self.active.responds();
+        self.active.record_response_start();
         if self.status.replace(status).is_none() {
             self.request_context.record_response();
         }
@@ -195,10 +195,10 @@ impl Exchange {
     /// Records that the last replica's response was not forwarded, or only in part.
     pub fn record_defect(&mut self, defect: ResponseDefect) {
         if let Some(cell) = &self.cell {
-            cell.fault(defect);
+            cell.record_defect(defect);
         }
         if let Some(in_flight) = &self.in_flight {
-            in_flight.fault(defect, now());
+            in_flight.record_defect(defect, now());
         }
     }
 
@@ -224,23 +224,23 @@ impl Exchange {
         self.bytes += bytes;
     }
 
-    pub fn done(mut self) {
-        self.end = End::Done;
+    pub fn finish(mut self) {
+        self.end = Outcome::Done;
     }
 
     /// Records that the proxy or the replica aborted the exchange.
-    pub fn cut(mut self) {
-        self.end = End::Cut;
+    pub fn abort(mut self) {
+        self.end = Outcome::Cut;
     }
 
     /// Records that the client was asked to reconnect and was given the reason.
     pub fn finish_as_moved(mut self) {
-        self.end = End::Moved;
+        self.end = Outcome::Moved;
     }
 
     /// Records that the replica aborted the response while the received part is still being sent.
     fn record_interruption(&mut self, error: &BodyError) {
-        self.end = End::Cut;
+        self.end = Outcome::Cut;
         let defect = match error {
             BodyError::Replica(error) if error.kind() == io::ErrorKind::InvalidData => ResponseDefect::Chunk,
             BodyError::Replica(_)
@@ -259,20 +259,20 @@ impl Exchange {
 
 impl Drop for Exchange {
     fn drop(&mut self) {
-        if self.end == End::ClientLeft && self.request_context.is_aborted_by_proxy() {
-            self.end = End::Cut;
+        if self.end == Outcome::ClientLeft && self.request_context.is_aborted_by_proxy() {
+            self.end = Outcome::Cut;
         }
 
         let latency = self.latency.unwrap_or_else(|| self.started.elapsed());
         if self.cell.is_none()
             && let Some(reason) = self.refused
         {
-            self.request_context.worker().metrics.refused(reason);
+            self.request_context.worker().metrics.record_refusal(reason);
         }
 
         if let Some(cell) = &self.cell {
-            let cut = self.end == End::Cut;
-            let moved = self.end == End::Moved;
+            let cut = self.end == Outcome::Cut;
+            let moved = self.end == Outcome::Moved;
             let status = self.status.and(self.counts_as).or(self.status);
             cell.count(FinishedRequest { status, cut, moved, latency });
         }
@@ -289,10 +289,10 @@ impl Drop for Exchange {
             log_entry.bytes = self.bytes;
             log_entry.micros = u64::try_from(latency.as_micros()).unwrap_or(u64::MAX);
             log_entry.end = match self.end {
-                End::ClientLeft => "left",
-                End::Done => "done",
-                End::Cut => "cut",
-                End::Moved => "moved",
+                Outcome::ClientLeft => "left",
+                Outcome::Done => "done",
+                Outcome::Cut => "cut",
+                Outcome::Moved => "moved",
             };
             log.write(log_entry);
         }
@@ -331,7 +331,7 @@ pub struct CountedBody {
     exchange: Option<Exchange>,
     /// A body error, deferred until the client has all received bytes, because hyper discards unwritten data when a
     /// body fails.
-    broken: Option<(BodyError, OutputMark)>,
+    pending_error: Option<(BodyError, OutputMark)>,
     /// Set for a gRPC call, whose failure is reported differently.
     call: Option<Box<Call>>,
 }
@@ -347,9 +347,9 @@ struct Call {
 pub enum Content {
     /// A generated page or a module's response.
     Local(Body),
-    Relayed(Box<Incoming>, Rc<Replica>),
-    /// From a connection that other requests use too.
-    Shared(Box<h2::Incoming>),
+    Http1(Box<Incoming>, Rc<Replica>),
+    /// A replica's response on a shared HTTP/2 connection.
+    Http2(Box<h2::Incoming>),
     /// Other content, compressed.
     Encoded(Box<Encoder>, Box<Content>),
 }
@@ -357,18 +357,18 @@ pub enum Content {
 impl Content {
     pub fn encoded(self, encoder: Encoder) -> Content {
         let mut content = self;
-        if let Content::Relayed(body, _) = &mut content {
+        if let Content::Http1(body, _) = &mut content {
             body.disable_splice();
         }
         Content::Encoded(Box::new(encoder), Box::new(content))
     }
 
-    /// How many bytes there are, if that is known.
+    /// The length of the body, if it is known.
     pub fn length(&self) -> Option<u64> {
         match self {
             Content::Local(body) => body.size_hint().exact(),
-            Content::Relayed(body, _) => body.size_hint().exact(),
-            Content::Shared(body) => body.size_hint().exact(),
+            Content::Http1(body, _) => body.size_hint().exact(),
+            Content::Http2(body) => body.size_hint().exact(),
             Content::Encoded(..) => None,
         }
     }
@@ -376,8 +376,8 @@ impl Content {
     /// The unsent remainder of the request.
     fn pending_upload(&self) -> Option<PendingUpload> {
         match self {
-            Content::Local(_) | Content::Shared(_) => None,
-            Content::Relayed(body, _) => body.pending_upload(),
+            Content::Local(_) | Content::Http2(_) => None,
+            Content::Http1(body, _) => body.pending_upload(),
             Content::Encoded(_, content) => content.pending_upload(),
         }
     }
@@ -385,8 +385,8 @@ impl Content {
     /// Returns the replica's connection to the pool.
     fn end(self, now: u64) {
         match self {
-            Content::Local(_) | Content::Shared(_) => {}
-            Content::Relayed(body, replica) => {
+            Content::Local(_) | Content::Http2(_) => {}
+            Content::Http1(body, replica) => {
                 // An idle connection to a replica that has left the tables would delay its drain.
                 if let Some(connection) =
                     body.into_connection().filter(|connection| replica.target.get() == Some(connection.target))
@@ -401,8 +401,8 @@ impl Content {
     fn poll_frame(&mut self, context: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BodyError>>> {
         match self {
             Content::Local(body) => Pin::new(body).poll_frame(context),
-            Content::Relayed(body, _) => Pin::new(&mut **body).poll_frame(context),
-            Content::Shared(body) => Pin::new(&mut **body).poll_frame(context),
+            Content::Http1(body, _) => Pin::new(&mut **body).poll_frame(context),
+            Content::Http2(body) => Pin::new(&mut **body).poll_frame(context),
             Content::Encoded(encoder, content) => encoder.poll_frame(context, |context| content.poll_frame(context)),
         }
     }
@@ -411,16 +411,16 @@ impl Content {
 impl CountedBody {
     pub fn new(content: Content, exchange: Exchange) -> CountedBody {
         exchange.request_context.set_pending_upload(content.pending_upload());
-        CountedBody { content, exchange: Some(exchange), broken: None, call: None }
+        CountedBody { content, exchange: Some(exchange), pending_error: None, call: None }
     }
 
-    /// For a response whose exchange continues elsewhere.
+    /// An empty body, for a response whose exchange continues elsewhere.
     pub fn uncounted() -> CountedBody {
-        CountedBody { content: Content::Local(Body::empty()), exchange: None, broken: None, call: None }
+        CountedBody { content: Content::Local(Body::empty()), exchange: None, pending_error: None, call: None }
     }
 
     /// Creates the response body of a gRPC call.
-    pub fn of_call(content: Content, exchange: Exchange, deadline: Option<Pin<Box<Sleep>>>) -> CountedBody {
+    pub fn for_grpc_call(content: Content, exchange: Exchange, deadline: Option<Pin<Box<Sleep>>>) -> CountedBody {
         let mut counted = CountedBody::new(content, exchange);
         counted.call = Some(Box::new(Call { deadline }));
         counted
@@ -444,7 +444,7 @@ impl CountedBody {
             return Poll::Ready(Some(Ok(Frame::trailers(grpc::trailers(code, message)))));
         }
 
-        self.broken = self.exchange.as_ref().map(|exchange| (error, exchange.request_context.mark()));
+        self.pending_error = self.exchange.as_ref().map(|exchange| (error, exchange.request_context.mark()));
         Poll::Pending
     }
 
@@ -453,12 +453,12 @@ impl CountedBody {
         deadline.is_some_and(|deadline| deadline.as_mut().poll(context).is_ready())
     }
 
-    fn done(&mut self) {
+    fn finish(&mut self) {
         let Some(exchange) = self.exchange.take() else { return };
         exchange.request_context.release_upload();
         std::mem::replace(&mut self.content, Content::Local(Body::empty()))
             .end(exchange.request_context.worker().now());
-        exchange.done();
+        exchange.finish();
     }
 }
 
@@ -470,13 +470,13 @@ impl http_body::Body for CountedBody {
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, BodyError>>> {
-        if let Some((_, mark)) = &self.broken
+        if let Some((_, mark)) = &self.pending_error
             && let Some(exchange) = &self.exchange
         {
-            return match exchange.request_context.is_past(*mark) {
+            return match exchange.request_context.is_flushed_to(*mark) {
                 true => {
                     drop(self.exchange.take());
-                    Poll::Ready(self.broken.take().map(|(error, _)| Err(error)))
+                    Poll::Ready(self.pending_error.take().map(|(error, _)| Err(error)))
                 }
                 false => Poll::Pending,
             };
@@ -503,7 +503,7 @@ impl http_body::Body for CountedBody {
 
         match &polled {
             Poll::Pending | Poll::Ready(Some(Err(_))) => {}
-            Poll::Ready(None) => self.done(),
+            Poll::Ready(None) => self.finish(),
             Poll::Ready(Some(Ok(frame))) => {
                 if let Some(data) = frame.data_ref()
                     && let Some(exchange) = &mut self.exchange
@@ -519,7 +519,7 @@ impl http_body::Body for CountedBody {
                 }
 
                 if self.is_end_stream() {
-                    self.done();
+                    self.finish();
                 }
             }
         }
@@ -529,8 +529,8 @@ impl http_body::Body for CountedBody {
     fn is_end_stream(&self) -> bool {
         match &self.content {
             Content::Local(body) => body.is_end_stream(),
-            Content::Relayed(body, _) => body.is_end_stream(),
-            Content::Shared(body) => body.is_end_stream(),
+            Content::Http1(body, _) => body.is_end_stream(),
+            Content::Http2(body) => body.is_end_stream(),
             Content::Encoded(encoder, _) => encoder.is_at_end(),
         }
     }
@@ -538,8 +538,8 @@ impl http_body::Body for CountedBody {
     fn size_hint(&self) -> SizeHint {
         match &self.content {
             Content::Local(body) => body.size_hint(),
-            Content::Relayed(body, _) => body.size_hint(),
-            Content::Shared(body) => body.size_hint(),
+            Content::Http1(body, _) => body.size_hint(),
+            Content::Http2(body) => body.size_hint(),
             Content::Encoded(..) => SizeHint::default(),
         }
     }
@@ -551,8 +551,8 @@ impl Drop for CountedBody {
             exchange.request_context.release_upload();
         }
         // hyper does not poll a body that reports end of stream.
-        if self.broken.is_none() && self.is_end_stream() {
-            self.done();
+        if self.pending_error.is_none() && self.is_end_stream() {
+            self.finish();
         }
     }
 }

@@ -29,7 +29,7 @@ use crate::proxy::protocol::body::{Body, ClientBody};
 use crate::proxy::protocol::grpc;
 use crate::proxy::protocol::grpc::Call;
 use crate::proxy::routing::table::{Replica, Service};
-use crate::proxy::transport::socket::End;
+use crate::proxy::transport::socket::PrefixedStream;
 use crate::proxy::upstream::stream::Stream;
 
 /// A request that is being forwarded.
@@ -52,7 +52,7 @@ enum ProxyResponse {
     Upgrade {
         headers: HeaderMap,
         replica: Rc<Replica>,
-        end: End<Stream>,
+        transport: PrefixedStream<Stream>,
         client_upgrade: PendingUpgrade,
     },
 }
@@ -73,13 +73,13 @@ pub async fn serve(request_context: RequestContext, request: Request<ClientBody>
     let page_format = PageFormat { accept, method, call: Call::of(headers) };
     let mut deadline = page_format.call.as_ref().and_then(|call| call.timeout).map(|timeout| {
         // Boxed, because the timer is large and other requests have none.
-        Box::pin(tokio::time::sleep_until(Instant::from(exchange.arrived()) + timeout))
+        Box::pin(tokio::time::sleep_until(Instant::from(exchange.arrival_time()) + timeout))
     });
 
     request_context.allow_idle(false);
 
     let id = request_id(request_context.worker().random());
-    let hold = Hold::new(&request_context, exchange.arrived().into());
+    let hold = Hold::new(&request_context, exchange.arrival_time().into());
     let mut proxy_request = ProxyRequest {
         request_context: &request_context,
         exchange: &mut exchange,
@@ -94,7 +94,7 @@ pub async fn serve(request_context: RequestContext, request: Request<ClientBody>
         let mut routing = pin!(proxy_request.route_request(request));
         // Dropping the future cancels any pending operation.
         poll_fn(|context| match (routing.as_mut().poll(context), &mut deadline) {
-            (Poll::Pending, Some(deadline)) => deadline.as_mut().poll(context).map(|()| Err(Refusal::Deadline)),
+            (Poll::Pending, Some(deadline)) => deadline.as_mut().poll(context).map(|()| Err(Refusal::DeadlineExceeded)),
             (polled, _) => polled,
         })
         .await
@@ -115,9 +115,9 @@ pub async fn serve(request_context: RequestContext, request: Request<ClientBody>
                 exchange.counts_as(status);
             }
 
-            response.map(|content| CountedBody::of_call(content, exchange, deadline))
+            response.map(|content| CountedBody::for_grpc_call(content, exchange, deadline))
         }
-        Ok(ProxyResponse::Upgrade { headers, replica, end, client_upgrade }) => {
+        Ok(ProxyResponse::Upgrade { headers, replica, transport, client_upgrade }) => {
             let mut response = Response::new(CountedBody::uncounted());
             *response.status_mut() = StatusCode::SWITCHING_PROTOCOLS;
             *response.headers_mut() = headers;
@@ -127,8 +127,8 @@ pub async fn serve(request_context: RequestContext, request: Request<ClientBody>
 
             let protocol = response.headers().get(header::UPGRADE);
             let is_websocket = protocol.is_some_and(|name| name.as_bytes().eq_ignore_ascii_case(b"websocket"));
-            let websocket_of = is_websocket.then_some(replica);
-            tokio::task::spawn_local(upgrade::run(client_upgrade, end, websocket_of, exchange));
+            let websocket_replica = is_websocket.then_some(replica);
+            tokio::task::spawn_local(upgrade::run(client_upgrade, transport, websocket_replica, exchange));
             response
         }
         Err(refusal) => {
@@ -145,14 +145,14 @@ pub async fn serve(request_context: RequestContext, request: Request<ClientBody>
                 rules.apply_to_page(&refusal, &page_format.method, &mut page);
             }
 
-            if refusal.is_by_rule() {
-                request_context.worker().metrics.refused(refusal.reason());
+            if refusal.is_caused_by_rule() {
+                request_context.worker().metrics.record_refusal(refusal.reason());
             }
 
             exchange.record_refusal(refusal.reason(), refusal.rejection());
             exchange.record_response(page.status());
             // The client set the deadline, so its expiry does not indicate a replica failure.
-            if !matches!(refusal, Refusal::Deadline) {
+            if !matches!(refusal, Refusal::DeadlineExceeded) {
                 exchange.counts_as(refusal.status());
             }
 
@@ -162,11 +162,7 @@ pub async fn serve(request_context: RequestContext, request: Request<ClientBody>
 }
 
 fn request_id(random: u64) -> HeaderValue {
-    const DIGITS: &[u8; 16] = b"0123456789abcdef";
     let mut text = [0; 16];
-    for (index, byte) in random.to_be_bytes().into_iter().enumerate() {
-        text[2 * index] = DIGITS[usize::from(byte >> 4)];
-        text[2 * index + 1] = DIGITS[usize::from(byte & 15)];
-    }
+    hex::encode_to_slice(random.to_be_bytes(), &mut text).expect("8 bytes have 16 hexadecimal digits");
     HeaderValue::from_bytes(&text).expect("hexadecimal digits are visible ASCII")
 }

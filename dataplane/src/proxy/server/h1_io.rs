@@ -16,9 +16,9 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use crate::proxy::protocol::framing::{Framing, Violation, insert_placeholders};
 use crate::proxy::transport::activity::ActivityTracker;
 use crate::proxy::transport::side_channel::{CONTINUE, SideChannel};
-use crate::proxy::transport::socket::{End, Socket};
+use crate::proxy::transport::socket::{PrefixedStream, Socket};
 use crate::proxy::transport::splice;
-use crate::proxy::transport::splice::Bypass;
+use crate::proxy::transport::splice::Splicer;
 
 /// The bytes read before hyper is started, equal to the size of its first read.
 const READ_AHEAD_BYTES: usize = 8 << 10;
@@ -29,8 +29,8 @@ pub struct H1Io {
     pub stream: Socket,
     pub framing: Framing,
     activity: Arc<ActivityTracker>,
-    /// For large bodies, unless they have to be encrypted.
-    bypass: Option<Arc<Bypass>>,
+    /// Splices large bodies, unless they have to be encrypted.
+    splicer: Option<Arc<Splicer>>,
     side_channel: Arc<SideChannel>,
     pub violation: Option<Violation>,
     /// Validated bytes that hyper has not read yet.
@@ -44,14 +44,14 @@ impl H1Io {
         stream: Socket,
         framing: Framing,
         activity: Arc<ActivityTracker>,
-        bypass: Option<Arc<Bypass>>,
+        splicer: Option<Arc<Splicer>>,
         side_channel: Arc<SideChannel>,
     ) -> H1Io {
         H1Io {
             stream,
             framing,
             activity,
-            bypass,
+            splicer,
             side_channel,
             violation: None,
             validated: Bytes::new(),
@@ -60,8 +60,8 @@ impl H1Io {
     }
 
     /// The socket of an upgraded connection and the bytes read since the upgrade request.
-    pub fn into_end(self) -> End<Socket> {
-        End { stream: self.stream, early: self.unvalidated }
+    pub fn into_prefixed_stream(self) -> PrefixedStream<Socket> {
+        PrefixedStream { stream: self.stream, prefix: self.unvalidated }
     }
 
     /// Waits until it is known whether the next bytes are HTTP. They stay in the socket; only EOF is detected.
@@ -121,7 +121,7 @@ impl H1Io {
 
     /// Whether the received bytes start an HTTP/2 connection (RFC 9113, section 3.4). No HTTP/1.1 request has that
     /// prefix.
-    pub fn begins_http2(&self) -> bool {
+    pub fn has_http2_preface(&self) -> bool {
         self.unvalidated.starts_with(b"PRI * HTTP/2")
     }
 
@@ -137,7 +137,7 @@ impl H1Io {
         // The end of a response may still be unsent after its request has finished.
         let awaits_response = self.activity.busy.load(Ordering::Relaxed)
             || self.activity.is_blocked()
-            || self.framing.arrived().0 > self.side_channel.request();
+            || self.framing.progress().0 > self.side_channel.request();
         let is_waiting = awaits_response && !self.framing.is_in_body();
         if !is_waiting || self.activity.upgraded.load(Ordering::Relaxed) {
             return Poll::Ready(Ok(()));
@@ -155,7 +155,7 @@ impl H1Io {
     fn poll_side_channel(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         ready!(self.poll_interim(context))?;
         ready!(self.poll_flush_stream(context))?;
-        self.side_channel.flushed();
+        self.side_channel.record_flush();
         // The future that waits for this write is polled earlier in the same task.
         context.waker().wake_by_ref();
         Poll::Ready(Ok(()))
@@ -181,10 +181,10 @@ impl H1Io {
 
     /// Checks whether an announced body arrives before it is requested. hyper does not read it until then.
     fn check_for_body(&mut self, context: &mut Context<'_>) {
-        let (heads, body_of) = self.framing.arrived();
+        let (heads, last_body_request) = self.framing.progress();
         let peeked = self.stream.poll_peek(context);
-        if body_of < heads && peeked.is_ready() {
-            self.side_channel.arrived(heads, heads);
+        if last_body_request < heads && peeked.is_ready() {
+            self.side_channel.record_progress(heads, heads);
             context.waker().wake_by_ref();
         }
     }
@@ -203,7 +203,7 @@ impl H1Io {
         let blocked = result.is_pending();
         self.activity.blocked.store(blocked, Ordering::Relaxed);
         if !blocked {
-            self.activity.moved.store(self.activity.now(), Ordering::Relaxed);
+            self.activity.last_io_at.store(self.activity.now(), Ordering::Relaxed);
         }
     }
 
@@ -230,7 +230,7 @@ impl H1Io {
         }
 
         let now = self.activity.now();
-        self.activity.moved.store(now, Ordering::Relaxed);
+        self.activity.last_io_at.store(now, Ordering::Relaxed);
         if self.activity.upgraded.load(Ordering::Relaxed) {
             return result;
         }
@@ -254,16 +254,16 @@ impl H1Io {
             }
         }
 
-        let (heads, body_of) = self.framing.arrived();
-        self.side_channel.arrived(heads, body_of);
+        let (heads, last_body_request) = self.framing.progress();
+        self.side_channel.record_progress(heads, last_body_request);
         if self.framing.is_paused() {
             self.side_channel.pause(heads);
         }
 
-        let raw_targets = self.framing.odd();
-        if !raw_targets.places.is_empty() {
+        let raw_targets = self.framing.raw_targets();
+        if !raw_targets.ranges.is_empty() {
             let read = &mut buffer.filled_mut()[before..];
-            raw_targets.places.drain(..).for_each(|range| insert_placeholders(&mut read[range]));
+            raw_targets.ranges.drain(..).for_each(|range| insert_placeholders(&mut read[range]));
         }
 
         // A target is known only at the end of its request line, possibly long after its unusual bytes arrived.
@@ -290,8 +290,8 @@ impl AsyncRead for H1Io {
 
         let result = this.poll_framed(context, buffer);
         // hyper reads only when its buffer is empty or holds an incomplete message.
-        let is_between = !this.framing.is_in_head() && !this.framing.is_in_body() && !this.framing.is_paused();
-        this.activity.drained.store(result.is_pending() && is_between, Ordering::Relaxed);
+        let is_between_requests = !this.framing.is_in_head() && !this.framing.is_in_body() && !this.framing.is_paused();
+        this.activity.drained.store(result.is_pending() && is_between_requests, Ordering::Relaxed);
         result
     }
 }
@@ -326,12 +326,12 @@ impl AsyncWrite for H1Io {
         // hyper has the end of the last response and shuts the socket down next, so the FIN can share its segment.
         let is_final =
             this.side_channel.is_last() && !this.activity.busy.load(Ordering::Relaxed) && this.violation.is_none();
-        let result = match (&mut this.stream, &this.bypass) {
-            (Socket::Plain(stream), Some(bypass)) => match splice::before_placeholder(slices) {
+        let result = match (&mut this.stream, &this.splicer) {
+            (Socket::Plain(stream), Some(splicer)) => match splice::before_placeholder(slices) {
                 leading if leading.len() == slices.len() && !is_final => {
                     Pin::new(stream).poll_write_vectored(context, slices)
                 }
-                [] => bypass.poll_drain(stream, &slices[0], context),
+                [] => splicer.poll_drain(stream, &slices[0], context),
                 leading => splice::poll_write_more(stream, leading, context),
             },
             (stream, _) => Pin::new(stream).poll_write_vectored(context, slices),

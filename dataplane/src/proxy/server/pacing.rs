@@ -24,7 +24,7 @@ pub struct Pacing {
 
 /// A released request. Dropping it releases the next one.
 #[derive(Debug)]
-pub struct Paced(#[expect(dead_code, reason = "its end is what is waited for")] oneshot::Sender<()>);
+pub struct PacingPermit(#[expect(dead_code, reason = "its end is what is waited for")] oneshot::Sender<()>);
 
 impl Pacing {
     pub fn new(concurrency_max: usize, time_max: Duration) -> Pacing {
@@ -32,7 +32,7 @@ impl Pacing {
     }
 
     /// Queues behind earlier requests. Returns `None` on timeout, and the request then continues unpaced.
-    pub async fn wait(&self, service: &ServiceName, until: Instant) -> Option<Paced> {
+    pub async fn wait(&self, service: &ServiceName, until: Instant) -> Option<PacingPermit> {
         let semaphore = {
             let mut services = self.services.borrow_mut();
             // Both waiting and released requests hold a reference to their service's entry.
@@ -51,6 +51,6 @@ impl Pacing {
             drop(permit);
         });
 
-        Some(Paced(paced))
+        Some(PacingPermit(paced))
     }
 }

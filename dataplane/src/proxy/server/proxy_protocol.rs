@@ -195,7 +195,7 @@ mod tests {
         #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
 
         #[test]
-        fn a_header_has_one_meaning_however_it_is_split(
+        fn a_header_parses_the_same_however_it_is_split(
             address in any::<IpAddr>(),
             port in any::<u16>(),
             extensions in vec(any::<u8>(), 0..200),
@@ -214,7 +214,7 @@ mod tests {
         }
 
         #[test]
-        fn a_full_buffer_is_always_decided(tail in vec(any::<u8>(), PEEK_BYTES)) {
+        fn a_full_buffer_never_parses_as_incomplete(tail in vec(any::<u8>(), PEEK_BYTES)) {
             for signature in [V1_SIGNATURE, V2_SIGNATURE, b"\r\n\r\n\0\r\nQUIT\n\x21\x21".as_slice()] {
                 let bytes = [signature, tail.as_slice()].concat();
                 prop_assert_ne!(parse(&bytes[..PEEK_BYTES]), Parsed::Incomplete);

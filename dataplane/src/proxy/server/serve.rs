@@ -12,7 +12,7 @@ use tokio::net::TcpStream;
 use super::connection::{Connection, Security};
 use crate::proxy::telemetry::metrics::RequestSource;
 use crate::proxy::tls::handshake::{HandshakeResult, perform_handshake};
-use crate::proxy::transport::socket::{End, Socket};
+use crate::proxy::transport::socket::{PrefixedStream, Socket};
 
 /// The protocol of a listening port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -33,13 +33,13 @@ pub async fn serve(mut connection: Box<Connection>, stream: TcpStream, scheme: S
     };
 
     let connection: Rc<Connection> = Rc::from(connection);
-    if connection.secured().is_some_and(|secured| secured.is_http2) {
-        let end = End { stream, early: Bytes::new() };
-        Box::pin(h2::serve(connection, end, request_source)).await;
-    } else if let Some(h1::H2Handoff { connection, end, request_source }) =
+    if connection.tls_info().is_some_and(|secured| secured.is_http2) {
+        let transport = PrefixedStream { stream, prefix: Bytes::new() };
+        Box::pin(h2::serve(connection, transport, request_source)).await;
+    } else if let Some(h1::H2Handoff { connection, transport, request_source }) =
         h1::serve(connection, stream, request_source).await
     {
-        Box::pin(h2::serve(connection, end, request_source)).await;
+        Box::pin(h2::serve(connection, transport, request_source)).await;
     }
 }
 
@@ -49,12 +49,12 @@ async fn accept_tls(connection: &mut Connection, stream: TcpStream) -> Option<So
     let config = worker.tls_config(address)?;
     let handshake = tokio::select! {
         biased;
-        () = worker.cut() => return None,
+        () = worker.wait_for_abort() => return None,
         handshake = perform_handshake(stream, config) => handshake,
     };
 
     match handshake {
-        Ok(HandshakeResult::Secured(stream, secured)) => {
+        Ok(HandshakeResult::Established(stream, secured)) => {
             connection.security = Security::Tls(secured);
             Some(Socket::Tls(stream))
         }
@@ -62,9 +62,9 @@ async fn accept_tls(connection: &mut Connection, stream: TcpStream) -> Option<So
             connection.security = Security::Missing;
             Some(Socket::Plain(stream))
         }
-        Ok(HandshakeResult::Proven) => None,
+        Ok(HandshakeResult::ChallengeServed) => None,
         Err(failure) => {
-            worker.metrics.refused(failure.reason());
+            worker.metrics.record_refusal(failure.reason());
             tracing::debug!(client = %connection.peer, why = failure.reason(), "a TLS handshake failed");
             None
         }

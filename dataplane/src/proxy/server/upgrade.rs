@@ -25,7 +25,7 @@ use super::h1_io::socket_of;
 use super::worker::Worker;
 use crate::proxy::protocol::websocket::{Frames, close_to_client, close_to_replica};
 use crate::proxy::routing::table::Replica;
-use crate::proxy::transport::socket::{End, Socket};
+use crate::proxy::transport::socket::{PrefixedStream, Socket};
 use crate::proxy::upstream::stream::{ReadHalf, Stream, WriteHalf};
 
 /// Which side ended the connection.
@@ -35,15 +35,20 @@ enum Side {
     Replica,
 }
 
-/// Relays an upgraded connection until it closes. `websocket_of` is set for a WebSocket, which tracks the side that
+/// Relays an upgraded connection until it closes. `websocket_replica` is set for a WebSocket, which tracks the side that
 /// initiated the close and is closed when that replica drains.
-pub async fn run(client: PendingUpgrade, replica: End<Stream>, websocket_of: Option<Rc<Replica>>, exchange: Exchange) {
+pub async fn run(
+    client: PendingUpgrade,
+    replica: PrefixedStream<Stream>,
+    websocket_replica: Option<Rc<Replica>>,
+    exchange: Exchange,
+) {
     let worker = Rc::clone(exchange.request_context.worker());
-    let _open = worker.open();
+    let _open = worker.shutdown_guard();
     let client = match client {
-        PendingUpgrade::Http1(upgrade) => upgrade.await.ok().and_then(socket_of).map(|io| io.into_end()),
+        PendingUpgrade::Http1(upgrade) => upgrade.await.ok().and_then(socket_of).map(|io| io.into_prefixed_stream()),
         PendingUpgrade::Http2(upgrade) => {
-            upgrade.await.ok().map(|stream| End { stream: Socket::Stream(stream), early: Bytes::new() })
+            upgrade.await.ok().map(|stream| PrefixedStream { stream: Socket::Stream(stream), prefix: Bytes::new() })
         }
     };
 
@@ -54,14 +59,14 @@ pub async fn run(client: PendingUpgrade, replica: End<Stream>, websocket_of: Opt
 
     let ended = tokio::select! {
         biased;
-        () = worker.cut() => None,
-        ended = copy(&worker, client, replica, websocket_of.as_deref()) => Some(ended),
+        () = worker.wait_for_abort() => None,
+        ended = copy(&worker, client, replica, websocket_replica.as_deref()) => Some(ended),
     };
 
     let is_cut = match ended {
         None => true,
         Some(CloseReason::Moved) => return exchange.finish_as_moved(),
-        Some(CloseReason::Late) => true,
+        Some(CloseReason::DrainTimedOut) => true,
         Some(CloseReason::Closed { close_initiator, first, clean }) => {
             match (close_initiator.unwrap_or(first), close_initiator) {
                 (Side::Client, _) => false,
@@ -72,7 +77,7 @@ pub async fn run(client: PendingUpgrade, replica: End<Stream>, websocket_of: Opt
         }
     };
 
-    if is_cut { exchange.cut() } else { exchange.done() }
+    if is_cut { exchange.abort() } else { exchange.finish() }
 }
 
 enum CloseReason {
@@ -86,7 +91,7 @@ enum CloseReason {
     /// The replica is draining, and the client was asked to reconnect.
     Moved,
     /// The replica is draining, but no frame boundary was reached in time.
-    Late,
+    DrainTimedOut,
 }
 
 /// The connection state that both directions share.
@@ -101,27 +106,27 @@ struct RelayState {
     /// The proxy's complete Close frame has been sent to the client.
     is_close_sent: Cell<bool>,
     /// The data sent to the replica ends on a frame boundary.
-    is_between: Cell<bool>,
+    is_at_frame_boundary: Cell<bool>,
 }
 
 async fn copy(
     worker: &Worker,
-    mut client: End<Socket>,
-    replica: End<Stream>,
-    websocket_of: Option<&Replica>,
+    mut client: PrefixedStream<Socket>,
+    replica: PrefixedStream<Stream>,
+    websocket_replica: Option<&Replica>,
 ) -> CloseReason {
     let state = RelayState::default();
     let (from_replica, mut to_replica) = replica.stream.into_split();
-    let mut replica = Halves { read: from_replica, write: &mut to_replica, early: &replica.early };
-    let early = &client.early;
+    let mut replica = Halves { read: from_replica, write: &mut to_replica, prefix: &replica.prefix };
+    let prefix = &client.prefix;
     let ended = match &mut client.stream {
         Socket::Plain(stream) => {
             let (read, write) = stream.split();
-            relay(worker, Halves { read, write, early }, &mut replica, websocket_of, &state).await
+            relay(worker, Halves { read, write, prefix }, &mut replica, websocket_replica, &state).await
         }
         stream @ (Socket::Tls(_) | Socket::Stream(_)) => {
             let (read, write) = tokio::io::split(stream);
-            relay(worker, Halves { read, write, early }, &mut replica, websocket_of, &state).await
+            relay(worker, Halves { read, write, prefix }, &mut replica, websocket_replica, &state).await
         }
     };
 
@@ -130,7 +135,7 @@ async fn copy(
     }
 
     // If the client replied, its Close frame has already been forwarded to the replica.
-    if state.close_initiator.get() != Some(Side::Client) && state.is_between.get() {
+    if state.close_initiator.get() != Some(Side::Client) && state.is_at_frame_boundary.get() {
         let [.., a, b, c, d] = worker.random().to_be_bytes();
         // If the write would block, the replica only sees the connection close.
         let _ = to_replica.try_write(&close_to_replica([a, b, c, d]));
@@ -145,22 +150,22 @@ async fn copy(
 struct Halves<'a, R, W> {
     read: R,
     write: W,
-    early: &'a [u8],
+    prefix: &'a [u8],
 }
 
 async fn relay<R: AsyncRead + Unpin, W: AsyncWrite + Unpin>(
     worker: &Worker,
     client: Halves<'_, R, W>,
     replica: &mut Halves<'_, ReadHalf, &mut WriteHalf>,
-    websocket_of: Option<&Replica>,
+    websocket_replica: Option<&Replica>,
     state: &RelayState,
 ) -> CloseReason {
-    let Halves { read: from_replica, write: to_replica, early } = replica;
-    let direction = |side| Direction { side, state, frames: websocket_of.map(|_| Frames::default()) };
-    let up = copy_direction(worker, client.read, &mut **to_replica, client.early, direction(Side::Client));
-    let down = copy_direction(worker, from_replica, client.write, early, direction(Side::Replica));
+    let Halves { read: from_replica, write: to_replica, prefix } = replica;
+    let direction = |side| Direction { side, state, frames: websocket_replica.map(|_| Frames::default()) };
+    let up = copy_direction(worker, client.read, &mut **to_replica, client.prefix, direction(Side::Client));
+    let down = copy_direction(worker, from_replica, client.write, prefix, direction(Side::Replica));
     let draining = async {
-        match websocket_of {
+        match websocket_replica {
             Some(replica) => replica.wait_for_drain(worker.random() as f64 / u64::MAX as f64).await,
             None => std::future::pending().await,
         }
@@ -206,7 +211,7 @@ async fn relay<R: AsyncRead + Unpin, W: AsyncWrite + Unpin>(
     };
 
     state.must_close.set(true);
-    timeout_at(until, both).await.unwrap_or(CloseReason::Late)
+    timeout_at(until, both).await.unwrap_or(CloseReason::DrainTimedOut)
 }
 
 /// One direction of a connection.
@@ -249,7 +254,7 @@ impl Direction<'_> {
         if self.side == Side::Client
             && let Some(frames) = &self.frames
         {
-            self.state.is_between.set(frames.is_between());
+            self.state.is_at_frame_boundary.set(frames.is_at_frame_boundary());
         }
     }
 
@@ -257,15 +262,17 @@ impl Direction<'_> {
     fn should_send_close(&self) -> bool {
         let RelayState { close_initiator, must_close, is_forwarding_stopped, is_close_sent, .. } = self.state;
         let is_due = || {
-            let is_between = self.frames.as_ref().is_some_and(Frames::is_between);
-            must_close.get() && close_initiator.get().is_none() && is_between
+            let is_at_frame_boundary = self.frames.as_ref().is_some_and(Frames::is_at_frame_boundary);
+            must_close.get() && close_initiator.get().is_none() && is_at_frame_boundary
         };
         self.side == Side::Replica && !is_close_sent.get() && (is_forwarding_stopped.get() || is_due())
     }
 
     /// Whether the client has replied to the Close frame.
     fn has_close_reply(&self) -> bool {
-        self.side == Side::Client && self.state.is_close_sent.get() && self.frames.as_ref().is_some_and(Frames::is_over)
+        self.side == Side::Client
+            && self.state.is_close_sent.get()
+            && self.frames.as_ref().is_some_and(Frames::has_complete_close)
     }
 }
 
@@ -280,7 +287,7 @@ enum Step {
     /// The proxy sends the client a Close frame.
     SendClose,
     /// The source has ended.
-    End,
+    Eof,
     /// All bytes except these were forwarded.
     Unwritten(Vec<u8>),
 }
@@ -290,11 +297,11 @@ async fn copy_direction<R: AsyncRead + Unpin, W: AsyncWrite + Unpin>(
     worker: &Worker,
     mut from: R,
     mut to: W,
-    early: &[u8],
+    prefix: &[u8],
     mut direction: Direction<'_>,
 ) -> Result<(), RelayError> {
-    let forwarded = direction.inspect(early);
-    to.write_all(&early[..forwarded]).await.map_err(RelayError::Writing)?;
+    let forwarded = direction.inspect(prefix);
+    to.write_all(&prefix[..forwarded]).await.map_err(RelayError::Writing)?;
     to.flush().await.map_err(RelayError::Writing)?;
     direction.record_forwarded();
 
@@ -310,7 +317,7 @@ async fn copy_direction<R: AsyncRead + Unpin, W: AsyncWrite + Unpin>(
             ready!(Pin::new(&mut from).poll_read(context, &mut buffer)).map_err(RelayError::Reading)?;
             let read = buffer.filled();
             if read.is_empty() {
-                return Poll::Ready(Ok(Step::End));
+                return Poll::Ready(Ok(Step::Eof));
             }
 
             let forwarded = direction.inspect(read);
@@ -331,12 +338,15 @@ async fn copy_direction<R: AsyncRead + Unpin, W: AsyncWrite + Unpin>(
                 direction.state.is_close_sent.set(true);
                 continue;
             }
-            Step::End => break,
+            Step::Eof => break,
             Step::Unwritten(unwritten) => unwritten,
         };
 
         if !unwritten.is_empty() {
-            direction.state.is_between.set(direction.side == Side::Replica && direction.state.is_between.get());
+            direction
+                .state
+                .is_at_frame_boundary
+                .set(direction.side == Side::Replica && direction.state.is_at_frame_boundary.get());
             to.write_all(&unwritten).await.map_err(RelayError::Writing)?;
         }
 

@@ -32,25 +32,25 @@ use crate::proxy::telemetry::metrics::MetricsRegistry;
 use crate::proxy::tls::certificate::Certificates;
 use crate::proxy::tls::handshake::Tls;
 use crate::proxy::transport::activity::{ActivityTracker, Timeouts};
-use crate::proxy::transport::splice::{Bypass, Pipes};
+use crate::proxy::transport::splice::{Pipes, Splicer};
 use crate::proxy::transport::window::{ReceiveWindow, WindowBudget};
 use crate::proxy::upstream::routed::RoutedReplicas;
 use crate::proxy::upstream::wasm::Modules;
 
 /// How often pooled replica connections are checked.
-const SWEEP_EVERY: Duration = Duration::from_secs(1);
+const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 /// How long an idle connection stays open once the worker is closing. A client that is about to send learns from the
 /// response that it is the last; closing immediately could lose its request.
 pub const CLOSE_IDLE_AFTER: Duration = Duration::from_secs(1);
 /// The copy buffer size for upgraded connections.
 const SCRATCH_BYTES: usize = 64 << 10;
 /// How long an idle connection keeps hyper's two 8 KiB buffers.
-const BUFFERS_KEPT: Duration = Duration::from_secs(1);
+const BUFFER_RETENTION: Duration = Duration::from_secs(1);
 /// Above this many connections with buffers, each frees them as soon as it is idle.
-const SERVED_MANY: usize = 256;
+const BUFFERED_CONNECTIONS_MAX: usize = 256;
 /// The same limit for a connection whose requests are infrequent. The allocator rarely returns freed buffers to the
 /// system, so a burst of such connections must not hold many at once.
-const SERVED_FEW: usize = 16;
+const INFREQUENT_BUFFERED_CONNECTIONS_MAX: usize = 16;
 /// The minimum interval between log messages about refused connections.
 const REFUSAL_LOG_INTERVAL_MS: u64 = 60_000;
 
@@ -59,7 +59,7 @@ pub struct WorkerConfig {
     pub limits: Limits,
     pub trusted_proxies: Vec<IpNet>,
     pub modules: Arc<dyn Modules>,
-    pub neighbours: Arc<dyn MeshConnector>,
+    pub mesh: Arc<dyn MeshConnector>,
     pub routed: RoutedReplicas,
     pub metrics: Arc<MetricsRegistry>,
     pub admission: Arc<Admission>,
@@ -103,7 +103,7 @@ pub struct Worker {
     /// Whether ticks are infrequent, so that the clock may be far behind.
     is_idle: Cell<bool>,
     resumed: Notify,
-    watched: RefCell<HashMap<u64, Watched>>,
+    watched: RefCell<HashMap<u64, WatchedConnection>>,
     /// The total number of connections watched, used as the next key.
     watched_count: Cell<u64>,
     random: Cell<u64>,
@@ -112,7 +112,7 @@ pub struct Worker {
     phase_changed: Notify,
     /// Open connections, including upgraded ones. A shutdown completes when the last one closes.
     open: Cell<usize>,
-    closed_one: Notify,
+    connection_closed: Notify,
     /// Connections that hyper currently serves.
     served: Cell<usize>,
     /// Connections and streams refused because of a connection limit, and when that was last logged.
@@ -125,24 +125,24 @@ pub struct Worker {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Phase {
     Serving,
-    /// Still accepts, but keeps no connection alive.
+    /// Still accepts connections, but closes each after its next response.
     LastRequests,
     Closing,
-    Cut,
+    Aborting,
 }
 
-struct Watched {
+struct WatchedConnection {
     activity: Arc<ActivityTracker>,
     waker: Waker,
 }
 
 /// Removes a connection from the set that the tick checks.
-pub struct Watch {
+pub struct WatchGuard {
     worker: Rc<Worker>,
     key: u64,
 }
 
-impl Drop for Watch {
+impl Drop for WatchGuard {
     fn drop(&mut self) {
         self.worker.watched.borrow_mut().remove(&self.key);
     }
@@ -163,7 +163,7 @@ impl Worker {
             limits: config.limits,
             trusted_proxies: config.trusted_proxies,
             modules: config.modules,
-            mesh: config.neighbours,
+            mesh: config.mesh,
             routed: config.routed,
             log: config.log,
             metrics: config.metrics,
@@ -171,7 +171,7 @@ impl Worker {
             windows: config.windows,
             https_port: config.https_port,
             tls: RefCell::default(),
-            api: config.api.map(|address| Rc::new(Replica::of_api(address))),
+            api: config.api.map(|address| Rc::new(Replica::for_api(address))),
             table: RefCell::default(),
             replicas: RefCell::default(),
             routed_count: Cell::new(0),
@@ -190,7 +190,7 @@ impl Worker {
             refusal_logged_at: Cell::new(None),
             phase_changed: Notify::new(),
             open: Cell::new(0),
-            closed_one: Notify::new(),
+            connection_closed: Notify::new(),
             served: Cell::new(0),
             scratch: RefCell::default(),
             pipes: Arc::default(),
@@ -238,14 +238,14 @@ impl Worker {
         self.connect_time_max.get()
     }
 
-    pub fn watch(self: &Rc<Worker>, activity: Arc<ActivityTracker>, waker: Waker) -> Watch {
+    pub fn watch(self: &Rc<Worker>, activity: Arc<ActivityTracker>, waker: Waker) -> WatchGuard {
         let key = self.watched_count.get();
         self.watched_count.set(key + 1);
-        self.watched.borrow_mut().insert(key, Watched { activity, waker });
-        Watch { worker: Rc::clone(self), key }
+        self.watched.borrow_mut().insert(key, WatchedConnection { activity, waker });
+        WatchGuard { worker: Rc::clone(self), key }
     }
 
-    /// SplitMix64: good enough to choose replicas and to name requests, and a handful of instructions.
+    /// SplitMix64: fast, and random enough for replica selection and request IDs.
     pub fn random(&self) -> u64 {
         let state = self.random.get().wrapping_add(0x9E37_79B9_7F4A_7C15);
         self.random.set(state);
@@ -269,24 +269,25 @@ impl Worker {
 
     /// Whether a connection that was accepted at this time is closed now if it is idle.
     pub fn is_closing_idle(&self, accepted: u64) -> bool {
-        let is_due = |since: u64| self.now().saturating_sub(since.max(accepted)) >= millis(CLOSE_IDLE_AFTER);
-        self.closing_since.get().is_some_and(is_due)
+        self.closing_since
+            .get()
+            .is_some_and(|since| self.now().saturating_sub(since.max(accepted)) >= millis(CLOSE_IDLE_AFTER))
     }
 
-    pub fn is_cut(&self) -> bool {
-        self.phase.get() == Phase::Cut
+    pub fn is_aborting(&self) -> bool {
+        self.phase.get() == Phase::Aborting
     }
 
     /// Completes when the worker must stop accepting.
-    pub async fn closing(&self) {
+    pub async fn wait_for_closing(&self) {
         while self.is_accepting() {
             self.phase_changed.notified().await;
         }
     }
 
     /// Completes when the remaining connections must be aborted.
-    pub async fn cut(&self) {
-        while !self.is_cut() {
+    pub async fn wait_for_abort(&self) {
+        while !self.is_aborting() {
             self.phase_changed.notified().await;
         }
     }
@@ -297,17 +298,17 @@ impl Worker {
         scratch
     }
 
-    pub fn window(&self) -> ReceiveWindow {
+    pub fn new_receive_window(&self) -> ReceiveWindow {
         ReceiveWindow::new(Arc::clone(&self.windows))
     }
 
-    pub fn bypass(&self) -> Bypass {
-        Bypass::new(Arc::clone(&self.pipes))
+    pub fn splicer(&self) -> Splicer {
+        Splicer::new(Arc::clone(&self.pipes))
     }
 
-    pub fn served(self: &Rc<Worker>) -> ServedGuard {
+    pub fn buffer_guard(self: &Rc<Worker>) -> BufferGuard {
         self.served.set(self.served.get() + 1);
-        ServedGuard(Rc::clone(self))
+        BufferGuard(Rc::clone(self))
     }
 
     pub fn has_open(&self) -> bool {
@@ -315,11 +316,11 @@ impl Worker {
     }
 
     /// Completes when an open connection closes.
-    pub async fn closed_one(&self) {
-        self.closed_one.notified().await;
+    pub async fn wait_for_connection_close(&self) {
+        self.connection_closed.notified().await;
     }
 
-    pub fn open(self: &Rc<Worker>) -> ShutdownGuard {
+    pub fn shutdown_guard(self: &Rc<Worker>) -> ShutdownGuard {
         self.open.set(self.open.get() + 1);
         ShutdownGuard(Rc::clone(self))
     }
@@ -365,7 +366,7 @@ impl Worker {
     }
 
     /// Completes when an idle worker needs frequent ticks again.
-    pub async fn resumed(&self) {
+    pub async fn wait_for_resume(&self) {
         self.resumed.notified().await;
     }
 
@@ -383,7 +384,7 @@ impl Worker {
 
         let idle_max = millis(self.limits.replica_idle_time_max);
         // With hundreds of replicas, this sweep is most of an idle proxy's work.
-        if now.saturating_sub(self.swept_at.get()) >= millis(SWEEP_EVERY).min(idle_max / 10) {
+        if now.saturating_sub(self.swept_at.get()) >= millis(SWEEP_INTERVAL).min(idle_max / 10) {
             self.swept_at.set(now);
             for replica in self.replicas.borrow().iter().chain(&self.api) {
                 replica.sweep(now, idle_max);
@@ -435,7 +436,7 @@ impl Worker {
     /// Counts a refused connection or stream. It is logged once a minute at most: an attack must not fill the log too.
     pub fn record_refusal(&self, peer: IpAddr, limit: LimitReached) {
         let reason = limit.reason();
-        self.metrics.refused(reason);
+        self.metrics.record_refusal(reason);
 
         let refused = self.refused.get() + 1;
         self.refused.set(refused);
@@ -454,7 +455,7 @@ fn resolve_timeouts(limits: &Limits, settings: &ProxySettings) -> Timeouts {
         idle: millis(settings.idle_timeout.unwrap_or(limits.idle_time_max)),
         body: millis(settings.body_timeout.unwrap_or(limits.body_idle_time_max)),
         send: millis(settings.send_timeout.unwrap_or(limits.send_idle_time_max)),
-        buffers: millis(BUFFERS_KEPT),
+        buffers: millis(BUFFER_RETENTION),
     }
 }
 
@@ -468,21 +469,21 @@ pub struct ShutdownGuard(Rc<Worker>);
 impl Drop for ShutdownGuard {
     fn drop(&mut self) {
         self.0.open.set(self.0.open.get() - 1);
-        self.0.closed_one.notify_waiters();
+        self.0.connection_closed.notify_waiters();
     }
 }
 
 /// A connection that currently has a hyper instance.
-pub struct ServedGuard(Rc<Worker>);
+pub struct BufferGuard(Rc<Worker>);
 
-impl ServedGuard {
+impl BufferGuard {
     /// Whether the connection should free its buffers as soon as it is idle.
     pub fn should_free_buffers(&self, is_frequent: bool) -> bool {
-        self.0.served.get() > if is_frequent { SERVED_MANY } else { SERVED_FEW }
+        self.0.served.get() > if is_frequent { BUFFERED_CONNECTIONS_MAX } else { INFREQUENT_BUFFERED_CONNECTIONS_MAX }
     }
 }
 
-impl Drop for ServedGuard {
+impl Drop for BufferGuard {
     fn drop(&mut self) {
         self.0.served.set(self.0.served.get() - 1);
     }
@@ -504,7 +505,7 @@ mod tests {
             limits: Limits::default(),
             trusted_proxies: Vec::new(),
             modules: Arc::new(NoModules),
-            neighbours: Arc::new(NoMesh),
+            mesh: Arc::new(NoMesh),
             routed: RoutedReplicas::default(),
             metrics: Arc::default(),
             admission: Arc::new(Admission::new(&Limits::default())),
@@ -516,7 +517,7 @@ mod tests {
     }
 
     fn has_resumed(worker: &Worker) -> bool {
-        pin!(worker.resumed()).poll(&mut Context::from_waker(Waker::noop())).is_ready()
+        pin!(worker.wait_for_resume()).poll(&mut Context::from_waker(Waker::noop())).is_ready()
     }
 
     #[test]
@@ -548,7 +549,7 @@ mod tests {
     #[test]
     fn a_worker_is_not_idle_with_a_connection_or_while_it_closes() {
         let worker = Rc::new(worker());
-        let connection = worker.open();
+        let connection = worker.shutdown_guard();
         assert!(!worker.try_idle());
         drop(connection);
         assert!(worker.try_idle());

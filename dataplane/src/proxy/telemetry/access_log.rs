@@ -10,14 +10,15 @@ use std::io::{self, Write};
 use std::net::IpAddr;
 use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, TrySendError, sync_channel};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use http::Version;
 use orca_model::id::{NodeId, ReplicaId, Revision, ServiceName};
 use orca_model::time::Timestamp;
+use parking_lot::Mutex;
 use serde::Serialize;
 
 use crate::proxy::tls::handshake::TlsInfo;
@@ -94,7 +95,7 @@ impl LogEntry {
         }
     }
 
-    pub fn refused(self, status: http::StatusCode, reason: &'static str) -> LogEntry {
+    pub fn with_refusal(self, status: http::StatusCode, reason: &'static str) -> LogEntry {
         LogEntry { status: Some(status.as_u16()), end: "done", reason: Some(reason), ..self }
     }
 }
@@ -135,7 +136,7 @@ impl Log {
         Ok(Log { lines, dropped, status })
     }
 
-    pub fn fault(&self) -> WriteStatus {
+    pub fn write_status(&self) -> WriteStatus {
         Arc::clone(&self.status)
     }
 
@@ -215,8 +216,7 @@ impl Writer {
         let result = self.follow_path().and_then(|()| self.write_pending());
         self.since = (!self.pending.is_empty()).then(Instant::now);
         let log = self.path.display();
-        *self.status.lock().unwrap_or_else(PoisonError::into_inner) =
-            result.as_ref().err().map(|error| format!("the access log {log}: {error}"));
+        *self.status.lock() = result.as_ref().err().map(|error| format!("the access log {log}: {error}"));
         match result {
             Ok(()) if self.is_failing => tracing::info!(%log, "the access log is writable again"),
             Ok(()) => {}
@@ -334,16 +334,19 @@ mod tests {
         }
     }
 
+    fn file_mode(path: &Path) -> u32 {
+        fs::metadata(path).unwrap().permissions().mode() & 0o777
+    }
+
     #[test]
     fn a_new_file_is_private_and_an_existing_file_keeps_its_permissions() {
         let directory = tempfile::tempdir().unwrap();
-        let mode = |path: &Path| fs::metadata(path).unwrap().permissions().mode() & 0o777;
         let new = directory.path().join("new");
         open(&new).unwrap().write_all(b"one").unwrap();
-        assert_eq!(mode(&new), 0o600);
+        assert_eq!(file_mode(&new), 0o600);
         fs::set_permissions(&new, Permissions::from_mode(0o640)).unwrap();
         open(&new).unwrap().write_all(b"two").unwrap();
-        assert_eq!((mode(&new), fs::read(&new).unwrap()), (0o640, b"onetwo".to_vec()));
+        assert_eq!((file_mode(&new), fs::read(&new).unwrap()), (0o640, b"onetwo".to_vec()));
     }
 
     #[test]

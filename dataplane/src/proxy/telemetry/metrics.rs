@@ -6,8 +6,8 @@
 //! each worker alone would see only idle replicas.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use orca_model::id::{ReplicaId, Revision, ServiceName};
@@ -16,10 +16,11 @@ use orca_model::report::traffic::{
     Counters, HISTOGRAM_BUCKETS, Histogram, InFlight, ResponseDefect, ResponseDefects, Traffic, bucket_of,
 };
 use orca_model::time::Timestamp;
+use parking_lot::Mutex;
 
 use crate::drain::Activity;
 
-/// How many revisions without replicas in the tables keep separate counters, newest first. A revision on trial may be
+/// How many revisions without replicas in the tables keep separate counters, newest first. A canary revision may be
 /// absent briefly.
 const IDLE_REVISIONS_MAX: usize = 4;
 /// How many removed services still have their counters reported. Beyond this, the earliest removed are discarded.
@@ -70,7 +71,7 @@ pub struct FinishedRequest {
 
 impl Cell {
     pub fn count(&self, request: FinishedRequest) {
-        let mut tally = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut tally = self.0.lock();
         tally.requests += 1;
         tally.cut += u64::from(request.cut);
         tally.moved += u64::from(request.moved);
@@ -83,18 +84,18 @@ impl Cell {
         }
     }
 
-    pub fn fault(&self, defect: ResponseDefect) {
-        let mut tally = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+    pub fn record_defect(&self, defect: ResponseDefect) {
+        let mut tally = self.0.lock();
         *tally.defects.entry(defect).or_default() += 1;
     }
 
     pub fn reject(&self, rejection: Rejection) {
-        let mut tally = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut tally = self.0.lock();
         *tally.rejections.entry(rejection).or_default() += 1;
     }
 
     fn read(&self) -> Counters {
-        let tally = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let tally = self.0.lock();
         // Most services on a node are usually idle, and every report reads all of them.
         if tally.requests == 0 && tally.defects.is_empty() {
             return Counters::default();
@@ -139,13 +140,13 @@ pub enum TrafficKind {
 /// Counts as in flight in a [`ReplicaTraffic`] until it is dropped.
 #[derive(Debug)]
 pub struct InFlightGuard {
-    flight: Arc<ReplicaTraffic>,
+    replica_traffic: Arc<ReplicaTraffic>,
     usage: TrafficKind,
 }
 
 impl TrafficKind {
-    /// A TCP connection may be idle for days, and most of those to local replicas bypass this process: they are no measure
-    /// of the load that a request meets.
+    /// A TCP connection may be idle for days, and most of those to local replicas bypass this process: they do not
+    /// indicate the request load of a replica.
     fn is_load(self) -> bool {
         match self {
             TrafficKind::Request | TrafficKind::Upgraded => true,
@@ -155,12 +156,12 @@ impl TrafficKind {
 }
 
 impl ReplicaTraffic {
-    pub fn board(self: &Arc<ReplicaTraffic>, usage: TrafficKind) -> InFlightGuard {
+    pub fn begin_in_flight(self: &Arc<ReplicaTraffic>, usage: TrafficKind) -> InFlightGuard {
         self.counter(usage).fetch_add(1, Ordering::Relaxed);
         if usage.is_load() {
             self.load.fetch_add(1, Ordering::Relaxed);
         }
-        InFlightGuard { flight: Arc::clone(self), usage }
+        InFlightGuard { replica_traffic: Arc::clone(self), usage }
     }
 
     /// HTTP requests and upgraded connections from the whole node.
@@ -185,8 +186,8 @@ impl ReplicaTraffic {
 
 impl InFlightGuard {
     /// Records that the replica's response was not forwarded, or only in part.
-    pub fn fault(&self, defect: ResponseDefect, now: Timestamp) {
-        self.flight.defects.lock().unwrap_or_else(PoisonError::into_inner).note(defect, now);
+    pub fn record_defect(&self, defect: ResponseDefect, now: Timestamp) {
+        self.replica_traffic.defects.lock().note(defect, now);
     }
 
     /// Recounts the request as an upgraded connection. It always counts as at least one of the two, so a drain cannot
@@ -194,17 +195,17 @@ impl InFlightGuard {
     pub fn upgrade(&mut self) {
         if self.usage == TrafficKind::Request {
             self.usage = TrafficKind::Upgraded;
-            self.flight.upgraded.fetch_add(1, Ordering::Relaxed);
-            self.flight.requests.fetch_sub(1, Ordering::Release);
+            self.replica_traffic.upgraded.fetch_add(1, Ordering::Relaxed);
+            self.replica_traffic.requests.fetch_sub(1, Ordering::Release);
         }
     }
 }
 
 impl Drop for InFlightGuard {
     fn drop(&mut self) {
-        self.flight.counter(self.usage).fetch_sub(1, Ordering::Relaxed);
+        self.replica_traffic.counter(self.usage).fetch_sub(1, Ordering::Relaxed);
         if self.usage.is_load() {
-            self.flight.load.fetch_sub(1, Ordering::Relaxed);
+            self.replica_traffic.load.fetch_sub(1, Ordering::Relaxed);
         }
     }
 }
@@ -311,8 +312,8 @@ impl MetricsRegistry {
         self.held.load(Ordering::Relaxed)
     }
 
-    pub fn refused(&self, reason: &'static str) {
-        *self.refused.lock().unwrap_or_else(PoisonError::into_inner).entry(reason).or_default() += 1;
+    pub fn record_refusal(&self, reason: &'static str) {
+        *self.refused.lock().entry(reason).or_default() += 1;
     }
 
     pub fn request_source(self: &Arc<MetricsRegistry>) -> RequestSource {
@@ -326,34 +327,34 @@ impl MetricsRegistry {
     }
 
     pub fn revision(&self, service: &ServiceName, revision: Revision) -> Arc<Cell> {
-        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.state.lock();
         let cells = state.services.entry(service.clone()).or_default();
         Arc::clone(cells.revisions.entry(revision).or_default())
     }
 
     pub fn unserved(&self, service: &ServiceName) -> Arc<Cell> {
-        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.state.lock();
         Arc::clone(&state.services.entry(service.clone()).or_default().unserved)
     }
 
-    pub fn flight(&self, replica: ReplicaId) -> Arc<ReplicaTraffic> {
-        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+    pub fn replica_traffic(&self, replica: ReplicaId) -> Arc<ReplicaTraffic> {
+        let mut state = self.state.lock();
         Arc::clone(state.flights.entry(replica).or_insert_with(|| self.new_traffic(replica)))
     }
 
     /// Creates this worker's counters for a replica, linked to the load counter that all workers share.
     fn new_traffic(&self, replica: ReplicaId) -> Arc<ReplicaTraffic> {
-        let mut loads = self.loads.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut loads = self.loads.lock();
         Arc::new(ReplicaTraffic { load: Arc::clone(loads.entry(replica).or_default()), ..ReplicaTraffic::default() })
     }
 
     /// Removes replicas that only this registry refers to, and merges or discards the counters of removed revisions and
     /// services.
     pub fn prune(&self) {
-        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.state.lock();
         let RegistryState { services, flights, prunes } = &mut *state;
-        flights.retain(|_, flight| Arc::strong_count(flight) > 1);
-        self.loads.lock().unwrap_or_else(PoisonError::into_inner).retain(|_, load| Arc::strong_count(load) > 1);
+        flights.retain(|_, replica_traffic| Arc::strong_count(replica_traffic) > 1);
+        self.loads.lock().retain(|_, load| Arc::strong_count(load) > 1);
         *prunes += 1;
         let mut removed = Vec::new();
 
@@ -371,10 +372,10 @@ impl MetricsRegistry {
 
     /// Moves the rejections since the last call into `observations`.
     pub fn take_rejections(&self, observations: &mut Observations) {
-        let state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let state = self.state.lock();
         for (name, cells) in &state.services {
             for cell in cells.revisions.values().chain([&cells.unserved]) {
-                let taken = std::mem::take(&mut cell.0.lock().unwrap_or_else(PoisonError::into_inner).rejections);
+                let taken = std::mem::take(&mut cell.0.lock().rejections);
                 for (rejection, count) in taken {
                     observations.add(Observation::Rejected(name.clone(), rejection), count);
                 }
@@ -383,11 +384,11 @@ impl MetricsRegistry {
     }
 
     pub fn add_to(&self, traffic: &mut Traffic) {
-        for (reason, count) in &*self.refused.lock().unwrap_or_else(PoisonError::into_inner) {
+        for (reason, count) in &*self.refused.lock() {
             *traffic.refused.entry((*reason).to_owned()).or_default() += count;
         }
 
-        let state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let state = self.state.lock();
 
         for (name, cells) in &state.services {
             let service = Arc::make_mut(traffic.services.entry(name.clone()).or_default());
@@ -398,18 +399,18 @@ impl MetricsRegistry {
             }
         }
 
-        for (replica, flight) in &state.flights {
+        for (replica, replica_traffic) in &state.flights {
             // The order matters: a request moves from the first counter to the second, so reading the second last may
             // count it twice but never misses it.
-            let requests = flight.requests.load(Ordering::Acquire);
-            let upgraded = flight.upgraded.load(Ordering::Acquire);
-            let defects = flight.defects.lock().unwrap_or_else(PoisonError::into_inner);
+            let requests = replica_traffic.requests.load(Ordering::Acquire);
+            let upgraded = replica_traffic.upgraded.load(Ordering::Acquire);
+            let defects = replica_traffic.defects.lock();
             if !defects.counts.is_empty() {
                 traffic.defects.entry(*replica).or_default().add(&defects);
             }
 
-            let connections = flight.connections.load(Ordering::Acquire);
-            let flows = flight.flows.load(Ordering::Acquire);
+            let connections = replica_traffic.connections.load(Ordering::Acquire);
+            let flows = replica_traffic.flows.load(Ordering::Acquire);
             let busy = InFlight { requests: requests + connections + flows, upgraded, connections, flows };
             if busy != InFlight::default() {
                 traffic.in_flight.entry(*replica).or_default().add(busy);
@@ -475,21 +476,24 @@ mod tests {
         assert_eq!((reported[&name].revisions.len(), reported[&name].total().requests), (0, 101));
     }
 
+    fn numbered_service(number: usize) -> ServiceName {
+        format!("shop/web-{number}").parse().unwrap()
+    }
+
     #[test]
     fn only_the_most_recently_removed_services_are_reported() {
         let registry = MetricsRegistry::default();
-        let name = |number: usize| -> ServiceName { format!("shop/web-{number}").parse().unwrap() };
-        let kept = registry.unserved(&name(0));
+        let kept = registry.unserved(&numbered_service(0));
 
         for number in (1..=REMOVED_SERVICES_MAX + 50).rev() {
-            registry.revision(&name(number), Revision(1)).count(OK);
+            registry.revision(&numbered_service(number), Revision(1)).count(OK);
             registry.prune();
         }
 
         let reported = reported(&registry);
         assert_eq!(reported.len(), 1 + REMOVED_SERVICES_MAX);
-        assert!((1..=REMOVED_SERVICES_MAX).all(|number| reported[&name(number)].total().requests == 1));
-        assert!(reported.contains_key(&name(0)));
+        assert!((1..=REMOVED_SERVICES_MAX).all(|number| reported[&numbered_service(number)].total().requests == 1));
+        assert!(reported.contains_key(&numbered_service(0)));
         drop(kept);
     }
 

@@ -5,7 +5,7 @@
 use std::collections::{HashMap, HashSet};
 use std::fmt;
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use aws_lc_rs::digest::{SHA256, digest};
@@ -13,6 +13,7 @@ use orca_model::certificate::KeyName;
 use orca_model::route::{RouteKey, Tables, Upstream};
 use orca_model::spec::Host;
 use orca_model::spec::edge::Tls;
+use parking_lot::Mutex;
 use rcgen::{
     BasicConstraints, CertificateParams, CustomExtension, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
     KeyUsagePurpose,
@@ -31,7 +32,7 @@ const LEAVES_MAX: usize = 256;
 /// The validity of such a certificate, and the age at which it is reissued.
 const LEAF_VALIDITY: Duration = Duration::from_secs(7 * 24 * 60 * 60);
 const LEAF_REISSUE_AGE: Duration = Duration::from_secs(24 * 60 * 60);
-/// For clients whose clock is behind.
+/// Certificates are backdated by this much, for clients whose clock is behind.
 const CLOCK_SKEW_MAX: Duration = Duration::from_secs(24 * 60 * 60);
 /// The validity of the per-process CA that is used until the tables provide one.
 const TEMPORARY_CA_VALIDITY: Duration = Duration::from_secs(365 * 24 * 60 * 60);
@@ -45,7 +46,7 @@ pub struct Certificates {
     /// Keyed by name. A wildcard name starts with a dot.
     served: HashMap<Box<str>, ServedCertificate>,
     /// Whether clients trust any of them.
-    has_trusted: bool,
+    has_trusted_certificate: bool,
     /// ACME challenge certificates by host (RFC 8737).
     challenges: HashMap<Box<str>, Arc<CertifiedKey>>,
     internal_ca: Arc<InternalCa>,
@@ -58,7 +59,7 @@ pub struct Certificates {
 #[derive(Debug, Clone)]
 struct ServedCertificate {
     key: Arc<CertifiedKey>,
-    /// Clients trust it, as far as can be known here.
+    /// Whether clients are expected to trust the certificate.
     is_trusted: bool,
     fingerprint: Fingerprint,
 }
@@ -95,13 +96,13 @@ impl Certificates {
             }
             None => {
                 let known = previous.map(|previous| (Arc::clone(&previous.tickets), previous.tickets_fingerprint));
-                known.unwrap_or_else(|| (Arc::new(Tickets::of_this_process()), None))
+                known.unwrap_or_else(|| (Arc::new(Tickets::with_random_secret()), None))
             }
         };
 
         let mut certificates = Certificates {
             served: HashMap::new(),
-            has_trusted: false,
+            has_trusted_certificate: false,
             challenges: HashMap::new(),
             internal_ca: InternalCa::of(certificate_info.authority.as_deref(), decrypted, previous, provider),
             tickets,
@@ -112,12 +113,12 @@ impl Certificates {
         // The first entry wins: a service's own certificate takes precedence over an ordered one.
         for (RouteKey(route), name) in &tables.routes {
             if let Some(upstream) = tables.services.get(name)
-                && let Tls::Own { .. } = upstream.edge.tls
+                && let Tls::Custom { .. } = upstream.edge.tls
                 && let Some(host) = certificate_name(&route.host)
             {
                 let own = own_certificate(upstream, decrypted);
                 let pair = own.as_ref().map(|(chain, key)| (chain.as_bytes(), key.as_bytes()));
-                certificates.add(&host, pair, is_issued, previous, provider);
+                certificates.add(&host, pair, is_ca_issued, previous, provider);
             }
         }
 
@@ -134,7 +135,7 @@ impl Certificates {
             }
         }
 
-        certificates.has_trusted = certificates.served.values().any(|served| served.is_trusted);
+        certificates.has_trusted_certificate = certificates.served.values().any(|served| served.is_trusted);
         certificates
     }
 
@@ -178,27 +179,26 @@ impl Certificates {
     }
 
     /// The certificate for a requested host name. A wildcard matches one label.
-    pub fn of_name(&self, name: &str) -> Option<Arc<CertifiedKey>> {
+    pub fn for_name(&self, name: &str) -> Option<Arc<CertifiedKey>> {
         self.find(name).map(|served| Arc::clone(&served.key)).or_else(|| self.internal_ca.leaf(name))
     }
 
     /// The certificate for a client that connects by address and therefore sends no name.
-    pub fn of_address(&self, address: IpAddr) -> Option<Arc<CertifiedKey>> {
+    pub fn for_address(&self, address: IpAddr) -> Option<Arc<CertifiedKey>> {
         self.internal_ca.leaf(&address.to_string())
     }
 
-    pub fn of_challenge(&self, name: &str) -> Option<Arc<CertifiedKey>> {
+    pub fn for_challenge(&self, name: &str) -> Option<Arc<CertifiedKey>> {
         self.challenges.get(name).cloned()
     }
 
     /// Whether clients trust this host's certificate. HTTPS redirects and HSTS require that.
-    pub fn are_trusted(&self, host: &str) -> bool {
-        self.has_trusted && self.find(host).is_some_and(|served| served.is_trusted)
+    pub fn is_trusted_for(&self, host: &str) -> bool {
+        self.has_trusted_certificate && self.find(host).is_some_and(|served| served.is_trusted)
     }
 
     fn find(&self, name: &str) -> Option<&ServedCertificate> {
-        let wildcard = || self.served.get(&name[name.find('.')?..]);
-        self.served.get(name).or_else(wildcard)
+        self.served.get(name).or_else(|| self.served.get(&name[name.find('.')?..]))
     }
 }
 
@@ -216,7 +216,7 @@ fn own_certificate(
     upstream: &Upstream,
     decrypted: &DecryptedSecrets,
 ) -> Result<(String, Zeroizing<String>), CertificateError> {
-    let Tls::Own { certificate, key } = &upstream.edge.tls else { return Err(CertificateError::NoKey) };
+    let Tls::Custom { certificate, key } = &upstream.edge.tls else { return Err(CertificateError::NoKey) };
     let value = |name: &str| Some(decrypted.secrets.get(upstream.secrets.get(name)?)?.to_string());
     let chain = certificate.resolve(value).map_err(|name| CertificateError::NoSecret(name.to_owned()))?;
     let key = key.resolve(value).map_err(|name| CertificateError::NoSecret(name.to_owned()))?;
@@ -241,7 +241,7 @@ fn private_key(key: &[u8]) -> Result<PrivateKeyDer<'static>, CertificateError> {
 }
 
 /// Whether the certificate is not self-signed. Clients trust a self-signed one only if configured to.
-fn is_issued(certificate: &CertificateDer<'_>) -> bool {
+fn is_ca_issued(certificate: &CertificateDer<'_>) -> bool {
     x509_parser::parse_x509_certificate(certificate)
         .is_ok_and(|(_, parsed)| parsed.issuer().as_raw() != parsed.subject().as_raw())
 }
@@ -311,17 +311,13 @@ impl InternalCa {
         InternalCa { issuer, key, signing_key, fingerprint: of, leaves: Mutex::default() }
     }
 
-    fn lock_leaves(&self) -> MutexGuard<'_, HashMap<Box<str>, Leaf>> {
-        self.leaves.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// A certificate for a name or an address, if it can have one.
     fn leaf(&self, name: &str) -> Option<Arc<CertifiedKey>> {
         let now = SystemTime::now();
 
         // If the clock was set back, the certificate counts as stale, which is harmless.
         let is_fresh = |issued_at: SystemTime| now.duration_since(issued_at).is_ok_and(|age| age < LEAF_REISSUE_AGE);
-        if let Some((leaf, _)) = self.lock_leaves().get(name).filter(|(_, issued_at)| is_fresh(*issued_at)) {
+        if let Some((leaf, _)) = self.leaves.lock().get(name).filter(|(_, issued_at)| is_fresh(*issued_at)) {
             return Some(Arc::clone(leaf));
         }
 
@@ -337,7 +333,7 @@ impl InternalCa {
         let certificate = params.signed_by(&self.key, &self.issuer).ok()?.der().clone();
         let leaf = Arc::new(CertifiedKey::new(vec![certificate], Arc::clone(&self.signing_key)));
 
-        let mut leaves = self.lock_leaves();
+        let mut leaves = self.leaves.lock();
         if leaves.len() >= LEAVES_MAX {
             leaves.clear();
         }

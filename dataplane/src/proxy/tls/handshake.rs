@@ -18,7 +18,7 @@ use tokio_rustls::server::TlsStream;
 
 use super::certificate::Certificates;
 
-/// Measured from the accept. An incomplete handshake uses a few KiB and counts as a connection.
+/// The handshake timeout, measured from the accept. An incomplete handshake uses a few KiB and counts as a connection.
 const HANDSHAKE_TIME_MAX: Duration = Duration::from_secs(5);
 /// The number of local addresses that are cached. A machine has only a few.
 const ADDRESSES_MAX: usize = 64;
@@ -47,24 +47,24 @@ pub struct TlsInfo {
 /// The result of a handshake.
 #[derive(Debug)]
 pub enum HandshakeResult {
-    Secured(Box<TlsStream<TcpStream>>, TlsInfo),
+    Established(Box<TlsStream<TcpStream>>, TlsInfo),
     /// The client does not use TLS. No bytes were consumed.
     Plain(TcpStream),
     /// The client was an ACME CA and has received its challenge certificate.
-    Proven,
+    ChallengeServed,
 }
 
 /// Why a handshake failed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum HandshakeError {
-    Late,
-    Left,
+    TimedOut,
+    Disconnected,
     /// The client offers no secure version or cipher.
     OldClient,
     /// The client offers no supported protocol.
     Protocol,
     /// The client does not trust the certificate.
-    Distrusted,
+    CertificateRejected,
     /// The client requested an unknown challenge or a name that cannot have a certificate.
     UnknownName,
     Malformed,
@@ -74,11 +74,11 @@ impl HandshakeError {
     /// A machine-readable reason.
     pub fn reason(self) -> &'static str {
         match self {
-            HandshakeError::Late => "tls_slow",
-            HandshakeError::Left => "tls_left",
+            HandshakeError::TimedOut => "tls_slow",
+            HandshakeError::Disconnected => "tls_left",
             HandshakeError::OldClient => "tls_old_client",
             HandshakeError::Protocol => "tls_no_protocol",
-            HandshakeError::Distrusted => "tls_distrusted",
+            HandshakeError::CertificateRejected => "tls_distrusted",
             HandshakeError::UnknownName => "tls_unknown_name",
             HandshakeError::Malformed => "tls_malformed",
         }
@@ -87,7 +87,7 @@ impl HandshakeError {
     fn of(error: &io::Error) -> HandshakeError {
         use rustls::{AlertDescription as Alert, Error};
         let Some(error) = error.get_ref().and_then(|error| error.downcast_ref::<Error>()) else {
-            return HandshakeError::Left;
+            return HandshakeError::Disconnected;
         };
 
         match error {
@@ -101,9 +101,9 @@ impl HandshakeError {
                 | Alert::UnsupportedCertificate
                 // The issuer has the same name as a CA that the client knows.
                 | Alert::DecryptError,
-            ) => HandshakeError::Distrusted,
+            ) => HandshakeError::CertificateRejected,
             Error::AlertReceived(Alert::ProtocolVersion | Alert::HandshakeFailure) => HandshakeError::OldClient,
-            Error::AlertReceived(_) => HandshakeError::Left,
+            Error::AlertReceived(_) => HandshakeError::Disconnected,
             // Reported when the resolver returns no certificate.
             Error::General(_) => HandshakeError::UnknownName,
             _ => HandshakeError::Malformed,
@@ -140,7 +140,7 @@ impl Tls {
         // All cipher suites are secure, but TLS scanners expect a server preference order.
         config.ignore_client_order = true;
         config.ticketer = tickets;
-        // All that a session needs is in its ticket.
+        // Tickets contain the complete session state.
         config.session_storage = Arc::new(NoServerSessionStorage {});
         let config = Arc::new(config);
         if self.configs.len() >= ADDRESSES_MAX {
@@ -163,11 +163,11 @@ impl ResolvesServerCert for Resolver {
         let name = hello.server_name().map(str::to_ascii_lowercase);
         // An ACME CA offers no other protocol (RFC 8737, section 3).
         if hello.alpn().is_some_and(|mut protocols| protocols.next() == Some(ACME)) {
-            return self.certificates.of_challenge(&name?);
+            return self.certificates.for_challenge(&name?);
         }
         match name {
-            Some(name) => self.certificates.of_name(&name),
-            None => self.certificates.of_address(self.address),
+            Some(name) => self.certificates.for_name(&name),
+            None => self.certificates.for_address(self.address),
         }
     }
 }
@@ -176,13 +176,13 @@ pub async fn perform_handshake(
     stream: TcpStream,
     config: Arc<ServerConfig>,
 ) -> Result<HandshakeResult, HandshakeError> {
-    timeout(HANDSHAKE_TIME_MAX, handshake(stream, config)).await.unwrap_or(Err(HandshakeError::Late))
+    timeout(HANDSHAKE_TIME_MAX, handshake(stream, config)).await.unwrap_or(Err(HandshakeError::TimedOut))
 }
 
 async fn handshake(stream: TcpStream, config: Arc<ServerConfig>) -> Result<HandshakeResult, HandshakeError> {
     let mut first = [0];
     match stream.peek(&mut first).await {
-        Ok(0) | Err(_) => return Err(HandshakeError::Left),
+        Ok(0) | Err(_) => return Err(HandshakeError::Disconnected),
         Ok(_) if first[0] != HANDSHAKE_RECORD => return Ok(HandshakeResult::Plain(stream)),
         Ok(_) => {}
     }
@@ -190,7 +190,7 @@ async fn handshake(stream: TcpStream, config: Arc<ServerConfig>) -> Result<Hands
     let stream = TlsAcceptor::from(config).accept(stream).await.map_err(|error| HandshakeError::of(&error))?;
     let (_, session) = stream.get_ref();
     if session.alpn_protocol() == Some(ACME) {
-        return Ok(HandshakeResult::Proven);
+        return Ok(HandshakeResult::ChallengeServed);
     }
 
     let version = match session.protocol_version() {
@@ -200,5 +200,5 @@ async fn handshake(stream: TcpStream, config: Arc<ServerConfig>) -> Result<Hands
 
     let is_http2 = session.alpn_protocol() == Some(H2);
     let secured = TlsInfo { version, name: session.server_name().map(Into::into), is_http2 };
-    Ok(HandshakeResult::Secured(Box::new(stream), secured))
+    Ok(HandshakeResult::Established(Box::new(stream), secured))
 }

@@ -3,11 +3,12 @@
 //! day's key is valid until the end of the next day and is then discarded.
 
 use std::fmt;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use aws_lc_rs::aead::{AES_256_GCM, Aad, NONCE_LEN, Nonce, RandomizedNonceKey};
 use aws_lc_rs::hkdf::{HKDF_SHA256, Prk, Salt};
+use parking_lot::Mutex;
 use rustls::server::ProducesTickets;
 use zeroize::Zeroizing;
 
@@ -28,7 +29,7 @@ impl Tickets {
     }
 
     /// Creates the ticket keys for a process that has no secret yet.
-    pub fn of_this_process() -> Tickets {
+    pub fn with_random_secret() -> Tickets {
         Tickets::new(&rand::random::<[u8; 32]>())
     }
 
@@ -39,7 +40,7 @@ impl Tickets {
             return None;
         }
 
-        let mut keys = self.keys.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut keys = self.keys.lock();
         if let Some((_, key)) = keys.iter().find(|(of, _)| *of == day) {
             return Some(Arc::clone(key));
         }
@@ -119,6 +120,6 @@ mod tests {
             assert_eq!(one.open(&ticket[..cut], 100), None);
         }
 
-        assert!(one.keys.lock().unwrap().len() <= 3);
+        assert!(one.keys.lock().len() <= 3);
     }
 }

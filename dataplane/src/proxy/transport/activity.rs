@@ -15,7 +15,7 @@ const NEW_HEAD: u64 = u64::MAX;
 pub struct ActivityTracker {
     clock: Arc<AtomicU64>,
     /// The time of the last read or write.
-    pub moved: AtomicU64,
+    pub last_io_at: AtomicU64,
     /// The first tick after an unfinished head began, or [`NO_HEAD`], or [`NEW_HEAD`].
     head: AtomicU64,
     /// Some of a request's body is still to come.
@@ -30,7 +30,7 @@ pub struct ActivityTracker {
     expecting: AtomicBool,
     /// The exchange may last indefinitely, so an idle client does not time out.
     is_idle_allowed: AtomicBool,
-    /// The client sends nothing more, and may still want to read.
+    /// The client has closed its sending side, but may still be reading.
     pub half_closed: AtomicBool,
     /// hyper has consumed all received bytes, and they formed complete requests.
     pub drained: AtomicBool,
@@ -59,7 +59,7 @@ pub struct Timeouts {
     pub idle: u64,
     pub body: u64,
     pub send: u64,
-    /// How long an idle connection keeps the library's buffers.
+    /// How long an idle connection keeps hyper's buffers.
     pub buffers: u64,
 }
 
@@ -68,7 +68,7 @@ impl ActivityTracker {
         let now = clock.load(Ordering::Relaxed).max(1);
         ActivityTracker {
             clock,
-            moved: AtomicU64::new(now),
+            last_io_at: AtomicU64::new(now),
             // The head timeout runs from the start, so a connection that sends nothing does not get the full idle time.
             head: AtomicU64::new(NEW_HEAD),
             uploading: AtomicBool::new(false),
@@ -86,7 +86,7 @@ impl ActivityTracker {
     }
 
     /// Creates a tracker for an HTTP/2 stream, whose head has already arrived.
-    pub fn of_stream(clock: Arc<AtomicU64>) -> ActivityTracker {
+    pub fn for_stream(clock: Arc<AtomicU64>) -> ActivityTracker {
         ActivityTracker { head: AtomicU64::new(NO_HEAD), busy: AtomicBool::new(true), ..ActivityTracker::new(clock) }
     }
 
@@ -105,12 +105,12 @@ impl ActivityTracker {
     }
 
     /// Whether the response timeout has expired. It does not expire while the client is still sending.
-    pub fn is_late(&self) -> bool {
+    pub fn is_response_overdue(&self) -> bool {
         let time_max = self.waiting_max.load(Ordering::Relaxed);
         if time_max == 0 || self.is_uploading() {
             return false;
         }
-        let since = self.waiting_since.load(Ordering::Relaxed).max(self.moved.load(Ordering::Relaxed));
+        let since = self.waiting_since.load(Ordering::Relaxed).max(self.last_io_at.load(Ordering::Relaxed));
         self.now().saturating_sub(since) >= time_max
     }
 
@@ -136,18 +136,18 @@ impl ActivityTracker {
     pub fn record_upload_progress(&self, is_ready: bool) {
         self.uploading.store(!is_ready, Ordering::Relaxed);
         if is_ready {
-            self.moved.store(self.now(), Ordering::Relaxed);
+            self.last_io_at.store(self.now(), Ordering::Relaxed);
         }
     }
 
     /// Records that the client received output or is ready for more.
     pub fn record_output(&self, has_output: bool) {
         self.blocked.store(has_output, Ordering::Relaxed);
-        self.moved.store(self.now(), Ordering::Relaxed);
+        self.last_io_at.store(self.now(), Ordering::Relaxed);
     }
 
     /// Records that output is pending and the client has no room for it.
-    pub fn block(&self) {
+    pub fn record_blocked(&self) {
         self.blocked.store(true, Ordering::Relaxed);
     }
 
@@ -180,9 +180,9 @@ impl ActivityTracker {
         }
     }
 
-    pub fn overdue(&self, timeouts: Timeouts) -> Option<TimeoutKind> {
+    pub fn expired_timeout(&self, timeouts: Timeouts) -> Option<TimeoutKind> {
         let now = self.now();
-        let idle_ms = now.saturating_sub(self.moved.load(Ordering::Relaxed));
+        let idle_ms = now.saturating_sub(self.last_io_at.load(Ordering::Relaxed));
         if self.busy.load(Ordering::Relaxed) {
             // A half-closed client may no longer be reading, so it times out if it is also inactive.
             let may_be_gone = self.is_half_closed() && self.waiting_max.load(Ordering::Relaxed) == 0;
@@ -216,15 +216,15 @@ impl ActivityTracker {
     pub fn should_free_buffers(&self, timeouts: Timeouts) -> bool {
         self.served.load(Ordering::Relaxed)
             && self.is_idle()
-            && self.now().saturating_sub(self.moved.load(Ordering::Relaxed)) >= timeouts.buffers
+            && self.now().saturating_sub(self.last_io_at.load(Ordering::Relaxed)) >= timeouts.buffers
     }
 
     /// Whether the connection's task has a timeout to handle.
     pub fn is_due(&self, timeouts: Timeouts) -> bool {
-        self.is_late()
+        self.is_response_overdue()
             || self.is_half_closed()
             || self.should_free_buffers(timeouts)
-            || self.overdue(timeouts).is_some()
+            || self.expired_timeout(timeouts).is_some()
     }
 }
 
@@ -238,13 +238,13 @@ mod tests {
     fn a_client_that_stops_reading_gets_the_send_timeout() {
         for is_busy in [true, false] {
             let clock = Arc::new(AtomicU64::new(1));
-            let tracker = ActivityTracker::of_stream(Arc::clone(&clock));
+            let tracker = ActivityTracker::for_stream(Arc::clone(&clock));
             tracker.busy.store(is_busy, Ordering::Relaxed);
-            tracker.block();
+            tracker.record_blocked();
             clock.store(300, Ordering::Relaxed);
-            assert_eq!(tracker.overdue(TIMEOUTS), None);
+            assert_eq!(tracker.expired_timeout(TIMEOUTS), None);
             clock.store(301, Ordering::Relaxed);
-            assert_eq!(tracker.overdue(TIMEOUTS), Some(TimeoutKind::Body));
+            assert_eq!(tracker.expired_timeout(TIMEOUTS), Some(TimeoutKind::Body));
         }
     }
 }

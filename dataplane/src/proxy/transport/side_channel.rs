@@ -8,17 +8,17 @@
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::task::Waker;
 
 use http::{HeaderMap, StatusCode};
+use parking_lot::{Mutex, MutexGuard};
 
 /// The response that hyper writes automatically when a body announced with `Expect` is read.
 pub const CONTINUE: &[u8] = b"HTTP/1.1 100 Continue\r\n\r\n";
 
 #[derive(Debug, Default)]
 pub struct SideChannel {
-    /// To be written as soon as the library has nothing left to write.
+    /// Interim responses, written as soon as hyper has no pending output.
     interim: Mutex<Vec<u8>>,
     /// An interim response is partly written. Nothing else may be written until it is complete.
     is_interim_partial: AtomicBool,
@@ -31,9 +31,9 @@ pub struct SideChannel {
     /// The number of the latest started request.
     latest_request: AtomicU64,
     /// The latest request for which body bytes have arrived.
-    body_of: AtomicU64,
+    last_body_request: AtomicU64,
     /// Suppresses hyper's `100 Continue`, because the client has already started sending.
-    is_mute: AtomicBool,
+    is_continue_suppressed: AtomicBool,
     /// The connection closes after the response to the latest started request.
     is_last: AtomicBool,
     /// The originals of targets that were altered for hyper, with their request numbers.
@@ -51,9 +51,9 @@ pub struct SideChannel {
 pub struct OutputMark(u64);
 
 impl SideChannel {
-    /// Queues an interim response. No other output may follow until it is [past](SideChannel::is_past).
+    /// Queues an interim response. No other output may follow until it is [flushed](SideChannel::is_flushed_to).
     pub fn queue_interim(&self, status: StatusCode, headers: &HeaderMap) -> OutputMark {
-        let mut interim = lock(&self.interim);
+        let mut interim = self.interim.lock();
         interim.extend_from_slice(b"HTTP/1.1 ");
         interim.extend_from_slice(status.as_str().as_bytes());
         interim.push(b' ');
@@ -78,7 +78,7 @@ impl SideChannel {
         OutputMark(self.flushes.load(Ordering::Relaxed))
     }
 
-    pub fn is_past(&self, OutputMark(mark): OutputMark) -> bool {
+    pub fn is_flushed_to(&self, OutputMark(mark): OutputMark) -> bool {
         self.flushes.load(Ordering::Relaxed) > mark
     }
 
@@ -88,12 +88,12 @@ impl SideChannel {
 
     /// The pending interim output, for the writer.
     pub fn interim(&self) -> MutexGuard<'_, Vec<u8>> {
-        lock(&self.interim)
+        self.interim.lock()
     }
 
     /// Frees the buffer of output that has been written.
     pub fn release_buffers(&self) {
-        let mut interim = lock(&self.interim);
+        let mut interim = self.interim.lock();
         if interim.is_empty() {
             *interim = Vec::new();
         }
@@ -112,19 +112,19 @@ impl SideChannel {
     /// to the next request.
     pub fn discard_interim(&self) {
         if self.needs_flush() && !self.is_interim_partial() {
-            lock(&self.interim).clear();
+            self.interim.lock().clear();
         }
     }
 
     /// Records that all output is written.
-    pub fn flushed(&self) {
+    pub fn record_flush(&self) {
         self.needs_flush.store(false, Ordering::Relaxed);
         self.flushes.fetch_add(1, Ordering::Relaxed);
     }
 
     /// Starts a request and returns its number.
     pub fn start_request(&self) -> u64 {
-        self.mute(false);
+        self.suppress_continue(false);
         self.latest_request.fetch_add(1, Ordering::Relaxed) + 1
     }
 
@@ -150,41 +150,41 @@ impl SideChannel {
     /// Records that this request has finished without an upgrade.
     pub fn finish_request(&self, request: u64) {
         if self.paused.load(Ordering::Relaxed) == request {
-            *lock(&self.resume_mark) = Some(self.mark());
+            *self.resume_mark.lock() = Some(self.mark());
         }
     }
 
     /// Whether reading can resume after it was [paused](SideChannel::pause). The task is woken when it can.
     pub fn can_resume(&self) -> bool {
-        let mut resume_mark = lock(&self.resume_mark);
-        resume_mark.take_if(|mark| self.is_past(*mark)).is_some()
+        let mut resume_mark = self.resume_mark.lock();
+        resume_mark.take_if(|mark| self.is_flushed_to(*mark)).is_some()
     }
 
-    pub fn arrived(&self, heads: u64, body_of: u64) {
+    pub fn record_progress(&self, heads: u64, last_body_request: u64) {
         self.heads.store(heads, Ordering::Relaxed);
-        self.body_of.store(body_of, Ordering::Relaxed);
+        self.last_body_request.store(last_body_request, Ordering::Relaxed);
     }
 
     /// Whether some of a request's body has arrived.
-    pub fn has_body_of(&self, request: u64) -> bool {
+    pub fn has_received_body(&self, request: u64) -> bool {
         // The next head can only arrive after this request's body.
-        self.body_of.load(Ordering::Relaxed) >= request || self.heads.load(Ordering::Relaxed) > request
+        self.last_body_request.load(Ordering::Relaxed) >= request || self.heads.load(Ordering::Relaxed) > request
     }
 
     /// Suppresses hyper's `100 Continue` for this request.
-    pub fn mute(&self, is_mute: bool) {
-        self.is_mute.store(is_mute, Ordering::Relaxed);
+    pub fn suppress_continue(&self, is_continue_suppressed: bool) {
+        self.is_continue_suppressed.store(is_continue_suppressed, Ordering::Relaxed);
     }
 
     /// Whether these bytes start with the suppressed `100 Continue`. Returns `true` only once.
     pub fn suppresses(&self, bytes: &[u8]) -> bool {
-        self.is_mute.load(Ordering::Relaxed)
+        self.is_continue_suppressed.load(Ordering::Relaxed)
             && bytes.starts_with(CONTINUE)
-            && self.is_mute.swap(false, Ordering::Relaxed)
+            && self.is_continue_suppressed.swap(false, Ordering::Relaxed)
     }
 
     pub fn put_target(&self, request: u64, target: Vec<u8>) {
-        lock(&self.targets).push_back((request, target));
+        self.targets.lock().push_back((request, target));
         self.has_targets.store(true, Ordering::Relaxed);
     }
 
@@ -193,7 +193,7 @@ impl SideChannel {
         if !self.has_targets.load(Ordering::Relaxed) {
             return None;
         }
-        let mut targets = lock(&self.targets);
+        let mut targets = self.targets.lock();
         let (_, target) = targets.pop_front_if(|(of, _)| *of == request)?;
         self.has_targets.store(!targets.is_empty(), Ordering::Relaxed);
         Some(target)
@@ -226,19 +226,15 @@ impl OutputProgress {
         OutputMark(self.flushes.get())
     }
 
-    pub fn is_past(&self, OutputMark(mark): OutputMark) -> bool {
+    pub fn is_flushed_to(&self, OutputMark(mark): OutputMark) -> bool {
         self.flushes.get() > mark
     }
 
     /// Records that all output for which the client has room is written.
-    pub fn flushed(&self) {
+    pub fn record_flush(&self) {
         self.flushes.set(self.flushes.get() + 1);
         self.waiting.take().into_iter().for_each(Waker::wake);
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]
@@ -268,11 +264,11 @@ mod tests {
     #[test]
     fn a_body_counts_as_arrived_after_its_first_bytes_or_the_next_head() {
         let channel = SideChannel::default();
-        channel.arrived(1, 0);
-        assert!(!channel.has_body_of(1));
-        channel.arrived(1, 1);
-        assert!(channel.has_body_of(1));
-        channel.arrived(2, 1);
-        assert!(channel.has_body_of(1) && !channel.has_body_of(2));
+        channel.record_progress(1, 0);
+        assert!(!channel.has_received_body(1));
+        channel.record_progress(1, 1);
+        assert!(channel.has_received_body(1));
+        channel.record_progress(2, 1);
+        assert!(channel.has_received_body(1) && !channel.has_received_body(2));
     }
 }

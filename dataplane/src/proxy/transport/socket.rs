@@ -23,9 +23,9 @@ pub enum Socket {
 
 /// A socket and the bytes that were read from it after the head.
 #[derive(Debug)]
-pub struct End<S> {
+pub struct PrefixedStream<S> {
     pub stream: S,
-    pub early: Bytes,
+    pub prefix: Bytes,
 }
 
 impl Socket {

@@ -7,23 +7,24 @@
 //! long as the socket supports vectored writes (`is_write_vectored`).
 
 use std::io::{self, IoSlice};
-use std::os::fd::OwnedFd;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, LazyLock};
 use std::task::{Context, Poll, Waker, ready};
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use rustix::net::{SendAncillaryBuffer, SendFlags, sendmsg};
-use rustix::pipe::{PipeFlags, SpliceFlags, fcntl_setpipe_size, pipe_with, splice};
 use tokio::io::Interest;
 use tokio::net::TcpStream;
 
-/// A body with less left than this is copied.
+use crate::splice::{Pipe, UrgentData, poll_io};
+
+/// A body with fewer remaining bytes is copied instead of spliced.
 pub const SPLICE_BYTES_MIN: u64 = 32 << 10;
 /// The pipe capacity. It is small relative to socket buffers and keeps one worker's pipes below the kernel's limit for
 /// unprivileged users (`/proc/sys/fs/pipe-user-pages-soft`).
 const PIPE_BYTES: usize = 256 << 10;
-/// Pipes of one worker, two descriptors each. Bodies beyond that are copied.
+/// The maximum number of pipes per worker, with two descriptors each. Further bodies are copied.
 pub const PIPES_MAX: usize = 32;
 
 /// Placeholders for bytes in a pipe. They are never accessed, so the kernel allocates no memory for them.
@@ -32,12 +33,6 @@ static PLACEHOLDERS: LazyLock<&[u8]> = LazyLock::new(|| vec![0; PIPE_BYTES].leak
 /// Whether a slice stands for bytes in a pipe.
 fn is_placeholder(slice: &[u8]) -> bool {
     PLACEHOLDERS.as_ptr_range().contains(&slice.as_ptr())
-}
-
-#[derive(Debug)]
-struct Pipe {
-    read: OwnedFd,
-    write: OwnedFd,
 }
 
 /// The pipes of one worker that are not in use. They are empty.
@@ -50,7 +45,7 @@ pub struct Pipes {
 
 impl Pipes {
     fn take(&self) -> Option<Pipe> {
-        if let Some(pipe) = lock(&self.idle).pop() {
+        if let Some(pipe) = self.idle.lock().pop() {
             return Some(pipe);
         }
 
@@ -59,12 +54,8 @@ impl Pipes {
             return None;
         }
 
-        match pipe_with(PipeFlags::CLOEXEC | PipeFlags::NONBLOCK) {
-            Ok((read, write)) => {
-                // If resizing is not allowed, a transfer only takes more rounds.
-                let _ = fcntl_setpipe_size(&write, PIPE_BYTES);
-                Some(Pipe { read, write })
-            }
+        match Pipe::open(PIPE_BYTES) {
+            Ok(pipe) => Some(pipe),
             Err(error) => {
                 tracing::debug!(%error, "no pipe is available for splice; copying the body instead");
                 self.count.fetch_sub(1, Ordering::Relaxed);
@@ -74,97 +65,86 @@ impl Pipes {
     }
 
     fn put(&self, pipe: Pipe) {
-        lock(&self.idle).push(pipe);
+        self.idle.lock().push(pipe);
     }
 }
 
 /// The splice state of a client connection. Only the connection's task uses it.
 #[derive(Debug)]
-pub struct Bypass {
+pub struct Splicer {
     pipes: Arc<Pipes>,
-    flow: Mutex<Flow>,
+    transfer: Mutex<Transfer>,
 }
 
 #[derive(Debug, Default)]
-struct Flow {
+struct Transfer {
     pipe: Option<Pipe>,
     /// Bytes in the pipe.
-    held: usize,
+    buffered_bytes: usize,
     /// Woken when the pipe is empty.
-    waiting: Option<Waker>,
+    waker: Option<Waker>,
 }
 
-/// The result of filling a [`Bypass`].
+/// The result of filling a [`Splicer`].
 #[derive(Debug)]
-pub enum Filled {
+pub enum FillResult {
     /// Placeholders for the pipe's current contents.
-    With(Bytes),
+    Data(Bytes),
     /// The source has ended.
     Ended,
     /// No pipe is available.
     Unavailable,
 }
 
-impl Bypass {
-    pub fn new(pipes: Arc<Pipes>) -> Bypass {
-        Bypass { pipes, flow: Mutex::default() }
+impl Splicer {
+    pub fn new(pipes: Arc<Pipes>) -> Splicer {
+        Splicer { pipes, transfer: Mutex::default() }
     }
 
     /// Moves up to `bytes_max` received bytes into the pipe once it is empty.
-    pub fn poll_fill(&self, from: &TcpStream, bytes_max: u64, context: &mut Context<'_>) -> Poll<io::Result<Filled>> {
-        let mut flow = lock(&self.flow);
+    pub fn poll_fill(
+        &self,
+        from: &TcpStream,
+        bytes_max: u64,
+        context: &mut Context<'_>,
+    ) -> Poll<io::Result<FillResult>> {
+        let mut transfer = self.transfer.lock();
         // Fill only an empty pipe, because a full pipe is indistinguishable from an empty socket.
-        if flow.held > 0 {
-            flow.waiting = Some(context.waker().clone());
+        if transfer.buffered_bytes > 0 {
+            transfer.waker = Some(context.waker().clone());
             return Poll::Pending;
         }
 
-        let pipe = match flow.pipe.take().or_else(|| self.pipes.take()) {
-            Some(pipe) => flow.pipe.insert(pipe),
-            None => return Poll::Ready(Ok(Filled::Unavailable)),
+        let pipe = match transfer.pipe.take().or_else(|| self.pipes.take()) {
+            Some(pipe) => transfer.pipe.insert(pipe),
+            None => return Poll::Ready(Ok(FillResult::Unavailable)),
         };
 
         let bytes_max = usize::try_from(bytes_max).unwrap_or(usize::MAX).min(PLACEHOLDERS.len());
-        let moved = loop {
-            ready!(from.poll_read_ready(context))?;
-            let moved =
-                from.try_io(Interest::READABLE, || Ok(splice(from, None, &pipe.write, None, bytes_max, FLAGS)?));
-            match moved {
-                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
-                moved => break moved?,
-            }
-        };
+        let moved = ready!(pipe.poll_fill(from, bytes_max, UrgentData::Stop, context))?;
 
-        flow.held = moved;
+        transfer.buffered_bytes = moved;
         Poll::Ready(Ok(if moved == 0 {
-            Filled::Ended
+            FillResult::Ended
         } else {
-            Filled::With(Bytes::from_static(&PLACEHOLDERS[..moved]))
+            FillResult::Data(Bytes::from_static(&PLACEHOLDERS[..moved]))
         }))
     }
 
     /// Writes the pipe bytes that `placeholder` represents.
     pub fn poll_drain(&self, to: &TcpStream, placeholder: &[u8], context: &mut Context<'_>) -> Poll<io::Result<usize>> {
-        let mut flow = lock(&self.flow);
-        let count = placeholder.len().min(flow.held);
-        let (Some(pipe), true) = (&flow.pipe, count > 0) else {
+        let mut transfer = self.transfer.lock();
+        let count = placeholder.len().min(transfer.buffered_bytes);
+        let Some(pipe) = transfer.pipe.as_ref().filter(|_| count > 0) else {
             return Poll::Ready(Err(io::Error::other("the spliced body data is no longer available")));
         };
 
-        let moved = loop {
-            ready!(to.poll_write_ready(context))?;
-            let moved = to.try_io(Interest::WRITABLE, || Ok(splice(&pipe.read, None, to, None, count, FLAGS)?));
-            match moved {
-                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
-                moved => break moved?,
-            }
-        };
-
-        flow.held -= moved;
-        if flow.held == 0 {
-            self.pipes.put(flow.pipe.take().expect("the pipe was present for the splice above"));
-            if let Some(waiting) = flow.waiting.take() {
-                waiting.wake();
+        let moved = ready!(pipe.poll_drain(to, count, context))?;
+        transfer.buffered_bytes -= moved;
+        if transfer.buffered_bytes == 0 {
+            self.pipes.put(transfer.pipe.take().expect("the pipe was present for the splice above"));
+            if let Some(waker) = transfer.waker.take() {
+                waker.wake();
             }
         }
 
@@ -172,16 +152,14 @@ impl Bypass {
     }
 }
 
-impl Drop for Bypass {
+impl Drop for Splicer {
     fn drop(&mut self) {
         // The pipe still holds bytes that are no longer needed.
-        if lock(&self.flow).pipe.take().is_some() {
+        if self.transfer.lock().pipe.take().is_some() {
             self.pipes.count.fetch_sub(1, Ordering::Relaxed);
         }
     }
 }
-
-const FLAGS: SpliceFlags = SpliceFlags::NONBLOCK.union(SpliceFlags::MOVE);
 
 /// The slices before the first placeholder.
 pub fn before_placeholder<'a, 'b>(slices: &'a [IoSlice<'b>]) -> &'a [IoSlice<'b>] {
@@ -191,20 +169,9 @@ pub fn before_placeholder<'a, 'b>(slices: &'a [IoSlice<'b>]) -> &'a [IoSlice<'b>
 
 /// Writes data that spliced bytes or a shutdown follow immediately, so that both can share a segment.
 pub fn poll_write_more(to: &TcpStream, slices: &[IoSlice<'_>], context: &mut Context<'_>) -> Poll<io::Result<usize>> {
-    loop {
-        ready!(to.poll_write_ready(context))?;
-        let sent = to.try_io(Interest::WRITABLE, || {
-            Ok(sendmsg(to, slices, &mut SendAncillaryBuffer::default(), SendFlags::MORE | SendFlags::NOSIGNAL)?)
-        });
-        match sent {
-            Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
-            sent => return Poll::Ready(sent),
-        }
-    }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+    poll_io(to, Interest::WRITABLE, context, || {
+        sendmsg(to, slices, &mut SendAncillaryBuffer::default(), SendFlags::MORE | SendFlags::NOSIGNAL)
+    })
 }
 
 #[cfg(test)]
@@ -219,8 +186,8 @@ mod tests {
     /// Both ends of a connection.
     async fn connection() -> (TcpStream, TcpStream) {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port is free");
-        let near = TcpStream::connect(listener.local_addr().expect("it is bound")).await.expect("it listens");
-        (near, listener.accept().await.expect("it was connected to").0)
+        let client = TcpStream::connect(listener.local_addr().expect("it is bound")).await.expect("it listens");
+        (client, listener.accept().await.expect("it was connected to").0)
     }
 
     #[tokio::test]
@@ -228,7 +195,7 @@ mod tests {
         let (mut server, source) = connection().await;
         let (sink, mut client) = connection().await;
         let pipes = Arc::new(Pipes::default());
-        let bypass = Bypass::new(Arc::clone(&pipes));
+        let splicer = Splicer::new(Arc::clone(&pipes));
         let body: Vec<u8> = (0..50_000_u32).map(|number| (number % 251) as u8).collect();
         server.write_all(&body).await.expect("it fits in the socket");
         drop(server);
@@ -237,16 +204,16 @@ mod tests {
 
         while received.len() < body.len() {
             let left = (body.len() - received.len()) as u64;
-            let filled = poll_fn(|context| bypass.poll_fill(&source, left, context)).await.expect("it can be read");
-            let Filled::With(mut placeholder) = filled else { panic!("{filled:?}") };
+            let filled = poll_fn(|context| splicer.poll_fill(&source, left, context)).await.expect("it can be read");
+            let FillResult::Data(mut placeholder) = filled else { panic!("{filled:?}") };
             assert!(is_placeholder(&placeholder));
             assert!(before_placeholder(&[IoSlice::new(b"head"), IoSlice::new(&placeholder)]).len() == 1);
             let mut context = Context::from_waker(Waker::noop());
-            assert!(bypass.poll_fill(&source, left, &mut context).is_pending(), "nothing is mixed");
+            assert!(splicer.poll_fill(&source, left, &mut context).is_pending(), "nothing is mixed");
 
             while !placeholder.is_empty() {
                 let drained =
-                    poll_fn(|context| bypass.poll_drain(&sink, &placeholder, context)).await.expect("it is open");
+                    poll_fn(|context| splicer.poll_drain(&sink, &placeholder, context)).await.expect("it is open");
                 bytes::Buf::advance(&mut placeholder, drained);
                 let before = received.len();
                 received.resize(before + drained, 0);
@@ -255,9 +222,9 @@ mod tests {
         }
 
         assert!(received == body);
-        let ended = poll_fn(|context| bypass.poll_fill(&source, 1, context)).await;
-        assert!(matches!(ended, Ok(Filled::Ended)));
-        let nothing = poll_fn(|context| bypass.poll_drain(&sink, &PLACEHOLDERS[..1], context)).await;
+        let ended = poll_fn(|context| splicer.poll_fill(&source, 1, context)).await;
+        assert!(matches!(ended, Ok(FillResult::Ended)));
+        let nothing = poll_fn(|context| splicer.poll_drain(&sink, &PLACEHOLDERS[..1], context)).await;
         assert!(nothing.is_err(), "an empty pipe cannot be drained");
     }
 
@@ -269,17 +236,17 @@ mod tests {
         for _ in 0..PIPES_MAX {
             let (mut server, source) = connection().await;
             server.write_all(b"some").await.expect("it fits in the socket");
-            let bypass = Bypass::new(Arc::clone(&pipes));
-            let filled = poll_fn(|context| bypass.poll_fill(&source, 4, context)).await;
-            assert!(matches!(filled, Ok(Filled::With(_))));
-            open.push((server, source, bypass));
+            let splicer = Splicer::new(Arc::clone(&pipes));
+            let filled = poll_fn(|context| splicer.poll_fill(&source, 4, context)).await;
+            assert!(matches!(filled, Ok(FillResult::Data(_))));
+            open.push((server, source, splicer));
         }
 
-        let last = Bypass::new(Arc::clone(&pipes));
+        let last = Splicer::new(Arc::clone(&pipes));
         let filled = poll_fn(|context| last.poll_fill(&open[0].1, 4, context)).await;
-        assert!(matches!(filled, Ok(Filled::Unavailable)));
+        assert!(matches!(filled, Ok(FillResult::Unavailable)));
         open.clear();
         assert_eq!(pipes.count.load(Ordering::Relaxed), 0);
-        assert!(lock(&pipes.idle).is_empty());
+        assert!(pipes.idle.lock().is_empty());
     }
 }

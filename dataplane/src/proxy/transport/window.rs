@@ -5,12 +5,13 @@
 //! An advertised window cannot be revoked, so it counts against the budget until the client has used it. A body of known
 //! length is never granted more than its remainder, and leaves nothing reserved when it ends.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
 use h2::{FlowControl, RecvStream};
 use http::HeaderMap;
+use parking_lot::Mutex;
 
 /// The initial window of a connection (RFC 9113, section 6.9.2). It does not count against the budget.
 const CONNECTION_BYTES_MIN: u32 = 65_535;
@@ -90,7 +91,7 @@ impl ReceiveWindow {
     pub fn open(&self, mut stream: RecvStream, length: Option<u64>) -> ReceiveStream {
         let id = stream.stream_id().as_u32();
         let flow = stream.flow_control().clone();
-        lock(&self.bodies).open.push(OpenBody { id, flow, demand: Demand { remaining: length, recent: 0 } });
+        self.bodies.lock().open.push(OpenBody { id, flow, demand: Demand { remaining: length, recent: 0 } });
         ReceiveStream { stream, id, remaining: length, bodies: Arc::clone(&self.bodies) }
     }
 
@@ -101,7 +102,7 @@ impl ReceiveWindow {
             self.halved = now;
         }
 
-        let mut bodies = lock(&self.bodies);
+        let mut bodies = self.bodies.lock();
         let is_shared = bodies.open.len() > 1;
         let mut desired = 0;
 
@@ -136,7 +137,7 @@ impl Reservation {
         if desired == self.target && (consumed == 0 || self.reserved == 0) {
             return;
         }
-        let mut total = lock(&self.budget.0);
+        let mut total = self.budget.0.lock();
         let others = *total - self.reserved;
         self.target = desired.min((BUDGET_BYTES - others) / SHARES);
         self.reserved = self.target.max(self.reserved.saturating_sub(consumed));
@@ -144,21 +145,21 @@ impl Reservation {
     }
 
     fn is_wasteful(&self) -> bool {
-        self.reserved - self.target > CONNECTION_BYTES_MIN && *lock(&self.budget.0) > BUDGET_BYTES / 2
+        self.reserved - self.target > CONNECTION_BYTES_MIN && *self.budget.0.lock() > BUDGET_BYTES / 2
     }
 }
 
 impl Drop for Reservation {
     fn drop(&mut self) {
-        *lock(&self.budget.0) -= self.reserved;
+        *self.budget.0.lock() -= self.reserved;
     }
 }
 
 impl Demand {
     /// The bytes that the body adds to the connection's window, including `unread` bytes that are buffered.
     fn bytes(self, unread: u64) -> u64 {
-        let earned = self.recent.saturating_mul(GROWTH).max(unread);
-        earned.min(self.remaining.unwrap_or(u64::MAX)).min(u64::from(STREAM_BYTES_MAX))
+        let desired = self.recent.saturating_mul(GROWTH).max(unread);
+        desired.min(self.remaining.unwrap_or(u64::MAX)).min(u64::from(STREAM_BYTES_MAX))
     }
 }
 
@@ -189,7 +190,7 @@ impl ReceiveStream {
         let bytes = count as u64;
         self.remaining = self.remaining.map(|remaining| remaining.saturating_sub(bytes));
 
-        let mut bodies = lock(&self.bodies);
+        let mut bodies = self.bodies.lock();
         bodies.consumed += bytes;
         if let Some(OpenBody { demand, .. }) = bodies.open.iter_mut().find(|body| body.id == self.id) {
             *demand = Demand { remaining: self.remaining, recent: demand.recent + bytes };
@@ -202,16 +203,12 @@ impl ReceiveStream {
 
 impl Drop for ReceiveStream {
     fn drop(&mut self) {
-        lock(&self.bodies).open.retain(|body| body.id != self.id);
+        self.bodies.lock().open.retain(|body| body.id != self.id);
     }
 }
 
 fn saturated(bytes: u64) -> u32 {
     u32::try_from(bytes).unwrap_or(u32::MAX)
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]
@@ -223,10 +220,10 @@ mod tests {
     const FRAME: u32 = 16 << 10;
 
     fn total(budget: &WindowBudget) -> u32 {
-        *lock(&budget.0)
+        *budget.0.lock()
     }
 
-    fn uploading(budget: &Arc<WindowBudget>) -> Reservation {
+    fn uploading_reservation(budget: &Arc<WindowBudget>) -> Reservation {
         let mut reservation = Reservation::new(Arc::clone(budget));
         reservation.resize(STREAM_BYTES_MAX, 0);
         reservation
@@ -238,7 +235,7 @@ mod tests {
         let mut idle: Vec<ReceiveWindow> = (0..1000).map(|_| ReceiveWindow::new(Arc::clone(&budget))).collect();
         assert!(idle.iter_mut().all(|window| window.adjust(1000).is_none()));
         assert_eq!(total(&budget), 0);
-        assert_eq!(uploading(&budget).target, STREAM_BYTES_MAX);
+        assert_eq!(uploading_reservation(&budget).target, STREAM_BYTES_MAX);
     }
 
     #[test]
@@ -268,7 +265,7 @@ mod tests {
     #[test]
     fn an_advertised_window_stays_reserved_until_it_is_used_or_the_connection_closes() {
         let budget = Arc::<WindowBudget>::default();
-        let mut reservation = uploading(&budget);
+        let mut reservation = uploading_reservation(&budget);
         reservation.resize(0, 0);
         assert_eq!(total(&budget), STREAM_BYTES_MAX);
         reservation.resize(0, FRAME);
@@ -280,10 +277,10 @@ mod tests {
     #[test]
     fn an_unused_window_is_wasteful_only_while_the_budget_is_scarce() {
         let budget = Arc::<WindowBudget>::default();
-        let mut finished = uploading(&budget);
+        let mut finished = uploading_reservation(&budget);
         finished.resize(0, 0);
         assert!(!finished.is_wasteful());
-        let others: Vec<Reservation> = (0..20).map(|_| uploading(&budget)).collect();
+        let others: Vec<Reservation> = (0..20).map(|_| uploading_reservation(&budget)).collect();
         assert!(finished.is_wasteful());
         assert!(!others.iter().any(Reservation::is_wasteful));
     }
@@ -291,7 +288,7 @@ mod tests {
     #[test]
     fn concurrent_uploads_converge_on_equal_shares() {
         let budget = Arc::<WindowBudget>::default();
-        let mut reservations: Vec<Reservation> = (0..100).map(|_| uploading(&budget)).collect();
+        let mut reservations: Vec<Reservation> = (0..100).map(|_| uploading_reservation(&budget)).collect();
         for _ in 0..200 {
             for reservation in &mut reservations {
                 reservation.resize(STREAM_BYTES_MAX, FRAME);

@@ -29,12 +29,12 @@ use crate::proxy::protocol::body::BodyError;
 use crate::proxy::protocol::header::strip;
 use crate::proxy::transport::side_channel::SideChannel;
 use crate::proxy::transport::splice;
-use crate::proxy::transport::splice::{Bypass, Filled};
+use crate::proxy::transport::splice::{FillResult, Splicer};
 
-/// Enough for a typical response. Larger ones are read in larger chunks or spliced.
+/// The minimum read size, enough for a typical response. Larger ones are read in larger chunks or spliced.
 const READ_BYTES_MIN: usize = 8 << 10;
-/// Enough for a typical head. Body bytes can be spliced only if they have not been read.
-const HEAD_BYTES_USUAL: usize = 1 << 10;
+/// The read size for a typical head. Body bytes can be spliced only if they have not been read.
+const TYPICAL_HEAD_BYTES: usize = 1 << 10;
 const READ_BYTES_MAX: usize = 64 << 10;
 /// The first read after a large response that was copied. With the headers that the proxy adds, it fits in rustls's
 /// 64 KiB send buffer.
@@ -71,8 +71,8 @@ pub struct ResponseOptions<'a> {
     pub is_head: bool,
     /// The maximum size of the response head in bytes.
     pub head_bytes_max: usize,
-    /// For a large body, if the client's socket supports the bypass.
-    pub bypass: Option<&'a Arc<Bypass>>,
+    /// Splices a large body, if the client's socket supports that.
+    pub splicer: Option<&'a Arc<Splicer>>,
     /// The client's channel for interim responses, and the number of this request.
     pub side_channel: Option<(&'a SideChannel, u64)>,
 }
@@ -84,7 +84,7 @@ pub enum H1Error {
     Unsent(io::Error),
     /// The request was sent, and the connection failed before any response byte.
     Broken(io::Error),
-    Fault(ResponseDefect),
+    InvalidResponse(ResponseDefect),
     /// The client aborted the request body.
     Client(BodyError),
 }
@@ -110,8 +110,8 @@ impl H1Connection {
     }
 
     /// Whether the connection is reusable: the server has neither closed it nor sent unsolicited data.
-    pub fn is_quiet(&mut self) -> bool {
-        self.read.is_empty() && !self.lease.as_ref().is_some_and(Lease::is_revoked) && self.reader.is_quiet()
+    pub fn is_open_and_idle(&mut self) -> bool {
+        self.read.is_empty() && !self.lease.as_ref().is_some_and(Lease::is_revoked) && self.reader.is_open_and_idle()
     }
 
     /// Sends a request and waits for the response head. The request is consumed only if there is a response.
@@ -133,9 +133,9 @@ impl H1Connection {
                 // The client is sending the body without waiting, so forward it.
                 if request.is_held()
                     && let Some((side_channel, number)) = options.side_channel
-                    && side_channel.has_body_of(number)
+                    && side_channel.has_received_body(number)
                 {
-                    side_channel.mute(true);
+                    side_channel.suppress_continue(true);
                     request.release();
                 }
 
@@ -156,7 +156,7 @@ impl H1Connection {
                 if let Some(mark) = interim_mark
                     && let Some((side_channel, _)) = options.side_channel
                 {
-                    if !side_channel.is_past(mark) {
+                    if !side_channel.is_flushed_to(mark) {
                         return Poll::Pending;
                     }
                     interim_mark = None;
@@ -181,19 +181,19 @@ impl H1Connection {
                 unreachable!("the loop above checked both");
             };
 
-            Poll::Ready(connection.build_response(head, upload, options.bypass))
+            Poll::Ready(connection.build_response(head, upload, options.splicer))
         })
         .await
     }
 
     fn read_head(&mut self, options: &ResponseOptions<'_>, context: &mut Context<'_>) -> Poll<Result<Head, H1Error>> {
         // Leave a large body in the socket if it can be spliced.
-        let bytes_max = if options.bypass.is_some() { self.first_read.min(READ_BYTES_MIN) } else { self.first_read };
+        let bytes_max = if options.splicer.is_some() { self.first_read.min(READ_BYTES_MIN) } else { self.first_read };
 
         loop {
             if !self.read.is_empty()
-                && let Some(head) =
-                    take_head(&mut self.read, options.head_bytes_max, options.is_head).map_err(H1Error::Fault)?
+                && let Some(head) = take_head(&mut self.read, options.head_bytes_max, options.is_head)
+                    .map_err(H1Error::InvalidResponse)?
             {
                 return Poll::Ready(Ok(head));
             }
@@ -208,7 +208,7 @@ impl H1Connection {
             return Poll::Ready(Err(if received_nothing {
                 H1Error::Broken(error)
             } else {
-                H1Error::Fault(ResponseDefect::HeadCut)
+                H1Error::InvalidResponse(ResponseDefect::HeadCut)
             }));
         }
     }
@@ -217,7 +217,7 @@ impl H1Connection {
         self,
         head: Head,
         upload: Upload,
-        bypass: Option<&Arc<Bypass>>,
+        splicer: Option<&Arc<Splicer>>,
     ) -> Result<UpstreamResponse, H1Error> {
         let Head { status, reason, headers, body_length, keeps_alive } = head;
         let H1Connection { target, lease, reader, writer, read, .. } = self;
@@ -229,12 +229,12 @@ impl H1Connection {
         let remaining = match body_length {
             BodyLength::Sized(size) => Remaining::Sized(size),
             BodyLength::Chunked => Remaining::Chunked(Chunks::default()),
-            BodyLength::Open => Remaining::Open,
+            BodyLength::UntilClose => Remaining::UntilClose,
         };
 
         let is_large = matches!(remaining, Remaining::Sized(size) if size >= splice::SPLICE_BYTES_MIN);
         let can_splice = reader.socket().is_some() && is_large;
-        let bypass = bypass.filter(|_| can_splice).cloned();
+        let splicer = splicer.filter(|_| can_splice).cloned();
 
         // A body that the replica did not request is never sent, and the replica may wait for it.
         let is_body_withheld = upload.is_held();
@@ -251,7 +251,7 @@ impl H1Connection {
             remaining,
             keeps_alive,
             is_large,
-            bypass,
+            splicer,
             is_body_withheld,
         };
 
@@ -317,7 +317,7 @@ pub struct Incoming {
     /// The body has a known length that is worth splicing or reading in large chunks.
     is_large: bool,
     /// Set if the body is large enough to splice.
-    bypass: Option<Arc<Bypass>>,
+    splicer: Option<Arc<Splicer>>,
     /// The replica responded without requesting the body that the client was withholding.
     pub is_body_withheld: bool,
 }
@@ -333,8 +333,8 @@ enum Remaining {
     Sized(u64),
     Chunked(Chunks),
     /// Until the connection ends.
-    Open,
-    Nothing,
+    UntilClose,
+    Finished,
 }
 
 impl Incoming {
@@ -348,7 +348,7 @@ impl Incoming {
 
     /// Disables splicing, because all body bytes will be inspected.
     pub fn disable_splice(&mut self) {
-        self.bypass = None;
+        self.splicer = None;
     }
 
     /// The connection, if it is reusable. No other reference to the pending upload may remain.
@@ -365,8 +365,8 @@ impl Incoming {
 
         // Keep capacity for a typical response, not the largest so far. A read fills the whole buffer, so a buffer for
         // heads only is reallocated.
-        let (read, first_read) = match self.bypass {
-            Some(_) => (BytesMut::new(), HEAD_BYTES_USUAL),
+        let (read, first_read) = match self.splicer {
+            Some(_) => (BytesMut::new(), TYPICAL_HEAD_BYTES),
             None if self.is_large => (BytesMut::new(), FIRST_READ_BYTES_MAX),
             None if self.read.capacity() <= READ_BYTES_MIN => (self.read, READ_BYTES_MIN),
             None => (BytesMut::new(), READ_BYTES_MIN),
@@ -385,9 +385,9 @@ impl Incoming {
 
     fn is_at_end(&self) -> bool {
         match &self.remaining {
-            Remaining::Nothing | Remaining::Sized(0) => true,
+            Remaining::Finished | Remaining::Sized(0) => true,
             Remaining::Chunked(chunks) => chunks.is_at_end(),
-            Remaining::Sized(_) | Remaining::Open => false,
+            Remaining::Sized(_) | Remaining::UntilClose => false,
         }
     }
 
@@ -396,13 +396,13 @@ impl Incoming {
             let count = self.read.len().min(usize::try_from(remaining).unwrap_or(usize::MAX));
             self.read.split_to(count).freeze()
         } else if remaining >= splice::SPLICE_BYTES_MIN
-            && let (Some(bypass), Some(socket)) = (&self.bypass, self.reader.socket())
+            && let (Some(splicer), Some(socket)) = (&self.splicer, self.reader.socket())
         {
-            match ready!(bypass.poll_fill(socket, remaining, context))? {
-                Filled::With(placeholder) => placeholder,
-                Filled::Ended => return Poll::Ready(Err(io::ErrorKind::UnexpectedEof.into())),
-                Filled::Unavailable => {
-                    self.bypass = None;
+            match ready!(splicer.poll_fill(socket, remaining, context))? {
+                FillResult::Data(placeholder) => placeholder,
+                FillResult::Ended => return Poll::Ready(Err(io::ErrorKind::UnexpectedEof.into())),
+                FillResult::Unavailable => {
+                    self.splicer = None;
                     return self.poll_sized(remaining, context);
                 }
             }
@@ -438,7 +438,7 @@ impl Incoming {
 
     fn poll_open(&mut self, context: &mut Context<'_>) -> Poll<io::Result<Option<Bytes>>> {
         if self.read.is_empty() && ready!(poll_read(&mut self.reader, &mut self.read, READ_BYTES_MAX, context))? == 0 {
-            self.remaining = Remaining::Nothing;
+            self.remaining = Remaining::Finished;
             return Poll::Ready(Ok(None));
         }
         Poll::Ready(Ok(Some(self.read.split().freeze())))
@@ -459,12 +459,12 @@ impl http_body::Body for Incoming {
         }
 
         let frame = match this.remaining {
-            Remaining::Nothing | Remaining::Sized(0) => return Poll::Ready(None),
+            Remaining::Finished | Remaining::Sized(0) => return Poll::Ready(None),
             Remaining::Sized(remaining) => {
                 ready!(this.poll_sized(remaining, context)).map(|data| Some(Frame::data(data)))
             }
             Remaining::Chunked(_) => ready!(this.poll_chunked(context)),
-            Remaining::Open => ready!(this.poll_open(context)).map(|data| data.map(Frame::data)),
+            Remaining::UntilClose => ready!(this.poll_open(context)).map(|data| data.map(Frame::data)),
         };
 
         Poll::Ready(frame.map_err(BodyError::Replica).transpose())
@@ -476,9 +476,9 @@ impl http_body::Body for Incoming {
 
     fn size_hint(&self) -> SizeHint {
         match self.remaining {
-            Remaining::Nothing => SizeHint::with_exact(0),
+            Remaining::Finished => SizeHint::with_exact(0),
             Remaining::Sized(remaining) => SizeHint::with_exact(remaining),
-            Remaining::Chunked(_) | Remaining::Open => SizeHint::default(),
+            Remaining::Chunked(_) | Remaining::UntilClose => SizeHint::default(),
         }
     }
 }
@@ -496,7 +496,8 @@ mod tests {
     async fn receive(mut connection: H1Connection, server: &mut TcpStream, size: usize) -> H1Connection {
         let response = format!("HTTP/1.1 200 OK\r\ncontent-length: {size}\r\n\r\n{}", "x".repeat(size));
         let receiving = async {
-            let options = ResponseOptions { is_head: false, head_bytes_max: 1 << 10, bypass: None, side_channel: None };
+            let options =
+                ResponseOptions { is_head: false, head_bytes_max: 1 << 10, splicer: None, side_channel: None };
             let head = poll_fn(|context| connection.read_head(&options, context)).await.unwrap();
             let headers = HeaderMap::new();
             let mut upload = Upload::new(&http::Method::GET, b"/", &headers, std::iter::empty(), Body::empty(), false);

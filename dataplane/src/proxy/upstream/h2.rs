@@ -106,7 +106,7 @@ pub enum H2Error {
     Unprocessed(Option<Body>, Unprocessed),
     /// The request was sent, and there is no response.
     Broken(io::Error),
-    Fault(ResponseDefect),
+    InvalidResponse(ResponseDefect),
     /// The client aborted the request body.
     Client(BodyError),
 }
@@ -346,7 +346,7 @@ impl StreamSlot {
 
             loop {
                 // No output may overtake the interim response.
-                if interim_mark.zip(channel).is_some_and(|(mark, channel)| !channel.is_past(mark)) {
+                if interim_mark.zip(channel).is_some_and(|(mark, channel)| !channel.is_flushed_to(mark)) {
                     return Poll::Pending;
                 }
                 let Poll::Ready(Some(Ok(mut interim))) = response_future.poll_informational(context) else { break };
@@ -368,7 +368,7 @@ impl StreamSlot {
         };
 
         self.connection.has_responded.set(true);
-        let rest = upload.filter(|upload| !upload.is_over()).map(|mut upload| {
+        let rest = upload.filter(|upload| !upload.is_finished()).map(|mut upload| {
             upload.body.discard_copy();
             UploadTask(spawn_local(async move {
                 if let Err(error) = poll_fn(|context| upload.poll(context)).await {
@@ -395,7 +395,7 @@ impl StreamSlot {
 
         match unprocessed {
             Some(reason) => H2Error::Unprocessed(body, reason),
-            None if error.is_library() => H2Error::Fault(ResponseDefect::Syntax),
+            None if error.is_library() => H2Error::InvalidResponse(ResponseDefect::Syntax),
             None => H2Error::Broken(io_error(error)),
         }
     }
@@ -444,20 +444,20 @@ struct Upload {
 }
 
 impl Upload {
-    fn is_over(&self) -> bool {
-        self.body.is_over
+    fn is_finished(&self) -> bool {
+        self.body.is_finished
     }
 
     /// Ready when the whole body is sent or the replica wants no more. Fails if the client aborts the body.
     fn poll(&mut self, context: &mut Context<'_>) -> Poll<Result<(), BodyError>> {
-        while !self.body.is_over {
+        while !self.body.is_finished {
             self.to.reserve_capacity(1);
             while self.to.capacity() == 0 {
                 match ready!(self.to.poll_capacity(context)) {
                     Some(Ok(_)) => {}
                     // The response reports the reason.
                     Some(Err(_)) | None => {
-                        self.body.is_over = true;
+                        self.body.is_finished = true;
                         return Poll::Ready(Ok(()));
                     }
                 }
@@ -465,17 +465,17 @@ impl Upload {
 
             let frame = ready!(self.body.poll_frame(context)).transpose()?;
             let sent = match frame.map(Frame::into_data) {
-                Some(Ok(data)) if data.is_empty() && !self.body.is_over => continue,
-                Some(Ok(data)) => self.to.send_data(data, self.body.is_over),
+                Some(Ok(data)) if data.is_empty() && !self.body.is_finished => continue,
+                Some(Ok(data)) => self.to.send_data(data, self.body.is_finished),
                 Some(Err(frame)) => {
-                    self.body.is_over = true;
+                    self.body.is_finished = true;
                     self.to.send_trailers(frame.into_trailers().unwrap_or_default())
                 }
                 None => self.to.send_data(Bytes::new(), true),
             };
 
             if sent.is_err() {
-                self.body.is_over = true;
+                self.body.is_finished = true;
             }
         }
 
@@ -487,7 +487,7 @@ impl Upload {
 #[derive(Debug)]
 struct ReplayBuffer {
     body: Body,
-    is_over: bool,
+    is_finished: bool,
     taken: Option<VecDeque<Piece>>,
     bytes: usize,
     pool: Rc<State>,
@@ -501,12 +501,12 @@ enum Piece {
 
 impl ReplayBuffer {
     fn new(body: Body, pool: &Rc<State>) -> ReplayBuffer {
-        ReplayBuffer { body, is_over: false, taken: Some(VecDeque::new()), bytes: 0, pool: Rc::clone(pool) }
+        ReplayBuffer { body, is_finished: false, taken: Some(VecDeque::new()), bytes: 0, pool: Rc::clone(pool) }
     }
 
     fn poll_frame(&mut self, context: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BodyError>>> {
         let frame = ready!(Pin::new(&mut self.body).poll_frame(context));
-        self.is_over = frame.is_none() || self.body.is_end_stream();
+        self.is_finished = frame.is_none() || self.body.is_end_stream();
         match &frame {
             Some(Ok(frame)) => self.buffer_frame(frame),
             Some(Err(_)) => self.discard_copy(),
@@ -613,18 +613,17 @@ impl http_body::Body for Incoming {
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, BodyError>>> {
-        let broken = |error| BodyError::Replica(io_error(error));
         if self.has_data {
             if let Some(data) = ready!(self.from.poll_data(context)) {
-                let data = data.map_err(broken)?;
+                let data = data.map_err(replica_body_error)?;
                 // A reader that polls for data has consumed the previous data, so the replica may send that much again.
-                self.from.flow_control().release_capacity(data.len()).map_err(broken)?;
+                self.from.flow_control().release_capacity(data.len()).map_err(replica_body_error)?;
                 return Poll::Ready(Some(Ok(Frame::data(data))));
             }
             self.has_data = false;
         }
 
-        let trailers = ready!(self.from.poll_trailers(context)).map_err(broken)?;
+        let trailers = ready!(self.from.poll_trailers(context)).map_err(replica_body_error)?;
         Poll::Ready(trailers.map(|trailers| Ok(Frame::trailers(trailers))))
     }
 
@@ -635,4 +634,8 @@ impl http_body::Body for Incoming {
     fn size_hint(&self) -> SizeHint {
         if self.is_end_stream() { SizeHint::with_exact(0) } else { SizeHint::default() }
     }
+}
+
+fn replica_body_error(error: h2::Error) -> BodyError {
+    BodyError::Replica(io_error(error))
 }

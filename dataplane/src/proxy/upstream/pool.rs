@@ -14,7 +14,7 @@ const IDLE_MAX: usize = 1024;
 
 #[derive(Debug, Default)]
 pub struct Pool {
-    /// Those with the longest idle time first.
+    /// The connections and the times at which they became idle, oldest first.
     idle: Vec<(H1Connection, u64)>,
 }
 
@@ -24,7 +24,7 @@ impl Pool {
     /// pool.
     pub fn take(&mut self, target: Target, idle_since_min: u64) -> Option<H1Connection> {
         while let Some((mut connection, _)) = self.idle.pop_if(|(_, since)| *since >= idle_since_min) {
-            if connection.target == target && connection.is_quiet() {
+            if connection.target == target && connection.is_open_and_idle() {
                 return Some(connection);
             }
         }
@@ -39,7 +39,8 @@ impl Pool {
 
     /// Closes connections that have been idle for `idle_max` milliseconds.
     pub fn sweep(&mut self, now: u64, idle_max: u64) {
-        self.idle.retain_mut(|(connection, since)| now.saturating_sub(*since) < idle_max && connection.is_quiet());
+        self.idle
+            .retain_mut(|(connection, since)| now.saturating_sub(*since) < idle_max && connection.is_open_and_idle());
     }
 
     pub fn clear(&mut self) {

@@ -17,8 +17,8 @@ use crate::proxy::upstream::stream::WriteHalf;
 
 /// Smaller body chunks are appended to the preceding output. Larger ones are written without copying.
 const COPIED_MAX: usize = 4 << 10;
-const HEAD_BYTES_USUAL: usize = 512;
-const FIELD_BYTES_USUAL: usize = 64;
+const TYPICAL_HEAD_BYTES: usize = 512;
+const TYPICAL_FIELD_BYTES: usize = 64;
 
 #[derive(Debug)]
 pub struct Upload {
@@ -277,7 +277,7 @@ fn encode<'a>(
     headers: &'a HeaderMap,
     extra_headers: impl Iterator<Item = (&'a HeaderName, &'a HeaderValue)>,
 ) -> Vec<u8> {
-    let mut head = Vec::with_capacity(HEAD_BYTES_USUAL.max(headers.len() * FIELD_BYTES_USUAL));
+    let mut head = Vec::with_capacity(TYPICAL_HEAD_BYTES.max(headers.len() * TYPICAL_FIELD_BYTES));
     head.extend_from_slice(method.as_str().as_bytes());
     head.push(b' ');
     // `*` refers to the whole server.

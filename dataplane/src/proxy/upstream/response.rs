@@ -12,7 +12,7 @@ use orca_model::report::traffic::ResponseDefect;
 use crate::proxy::protocol::framing::decimal;
 
 /// The number of header fields that can be parsed without allocating.
-const FIELDS_USUAL: usize = 128;
+const TYPICAL_FIELD_COUNT: usize = 128;
 /// The maximum number of fields in a head. The byte limit is set for each service; the shortest field takes four bytes.
 const FIELDS_MAX: usize = 8192;
 /// The maximum length of a chunk size line in bytes.
@@ -37,7 +37,7 @@ pub enum BodyLength {
     Sized(u64),
     Chunked,
     /// The body ends when the connection closes.
-    Open,
+    UntilClose,
 }
 
 /// Removes and parses a head from the start of the buffer, if it is complete.
@@ -46,8 +46,8 @@ pub fn take_head(
     bytes_max: usize,
     is_head_response: bool,
 ) -> Result<Option<Head>, ResponseDefect> {
-    let mut offsets = [[0_u32; 4]; FIELDS_USUAL];
-    let mut fields = [const { MaybeUninit::uninit() }; FIELDS_USUAL];
+    let mut offsets = [[0_u32; 4]; TYPICAL_FIELD_COUNT];
+    let mut fields = [const { MaybeUninit::uninit() }; TYPICAL_FIELD_COUNT];
     match parse(&read[..read.len().min(bytes_max)], &mut fields, &mut offsets) {
         Ok(Some(line)) => build_head(read, line, &offsets, is_head_response).map(Some),
         Ok(None) if read.len() >= bytes_max => Err(ResponseDefect::HeadTooLarge),
@@ -93,7 +93,7 @@ fn field_name(line: &[u8]) -> Option<Vec<u8>> {
 }
 
 /// A parsed head without its fields.
-struct Line {
+struct HeadSummary {
     status: Option<u16>,
     reason: Option<Bytes>,
     version: Option<u8>,
@@ -106,7 +106,7 @@ fn parse<'a>(
     bytes: &'a [u8],
     fields: &mut [MaybeUninit<httparse::Header<'a>>],
     offsets: &mut [[u32; 4]],
-) -> Result<Option<Line>, httparse::Error> {
+) -> Result<Option<HeadSummary>, httparse::Error> {
     let mut response = httparse::Response::new(&mut []);
     let parsed = httparse::ParserConfig::default().parse_response_with_uninit_headers(&mut response, bytes, fields)?;
     let httparse::Status::Complete(length) = parsed else { return Ok(None) };
@@ -122,7 +122,7 @@ fn parse<'a>(
     let usual = response.code.and_then(|code| StatusCode::from_u16(code).ok()).and_then(|code| code.canonical_reason());
     let is_unusual = |reason: &&str| usual != Some(*reason) && !(reason.is_empty() && usual.is_some());
     let reason = response.reason.filter(is_unusual);
-    Ok(Some(Line {
+    Ok(Some(HeadSummary {
         status: response.code,
         reason: reason.map(|reason| Bytes::copy_from_slice(reason.as_bytes())),
         version: response.version,
@@ -133,11 +133,11 @@ fn parse<'a>(
 
 fn build_head(
     read: &mut BytesMut,
-    line: Line,
+    line: HeadSummary,
     offsets: &[[u32; 4]],
     is_head_response: bool,
 ) -> Result<Head, ResponseDefect> {
-    let Line { status, reason, version, length, fields: count } = line;
+    let HeadSummary { status, reason, version, length, fields: count } = line;
     let status = status.and_then(|code| StatusCode::from_u16(code).ok()).ok_or(ResponseDefect::Syntax)?;
     let version = if version == Some(0) { Version::HTTP_10 } else { Version::HTTP_11 };
 
@@ -163,7 +163,7 @@ fn build_head(
         framing.body_length()?
     };
 
-    Ok(Head { status, reason, headers, body_length, keeps_alive: keeps_alive && body_length != BodyLength::Open })
+    Ok(Head { status, reason, headers, body_length, keeps_alive: keeps_alive && body_length != BodyLength::UntilClose })
 }
 
 /// The header values that determine where the body ends and whether the connection closes.
@@ -206,7 +206,7 @@ impl FramingHeaders {
             (true, Some(_)) => Err(ResponseDefect::LengthAndEncoding),
             (true, None) => Ok(BodyLength::Chunked),
             (false, Some(length)) => Ok(BodyLength::Sized(length)),
-            (false, None) => Ok(BodyLength::Open),
+            (false, None) => Ok(BodyLength::UntilClose),
         }
     }
 }
@@ -315,7 +315,7 @@ mod tests {
 
     #[test]
     fn ambiguous_body_framing_is_rejected() {
-        assert_eq!(body_length(""), Ok(BodyLength::Open));
+        assert_eq!(body_length(""), Ok(BodyLength::UntilClose));
         assert_eq!(body_length("Content-Length: 0\r\n"), Ok(BodyLength::Sized(0)));
         assert_eq!(body_length("content-length:12 \r\n"), Ok(BodyLength::Sized(12)));
         assert_eq!(body_length("Content-Length: 12\r\nContent-Length: 12\r\n"), Ok(BodyLength::Sized(12)));
@@ -353,15 +353,18 @@ mod tests {
         assert_eq!(head.headers["content-length"], "5");
     }
 
+    fn keeps_connection(text: &str) -> bool {
+        head(text).expect("valid").expect("whole").keeps_alive
+    }
+
     #[test]
     fn a_connection_is_reused_only_with_unambiguous_framing() {
-        let keeps = |text: &str| head(text).expect("valid").expect("whole").keeps_alive;
-        assert!(keeps("HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n"));
-        assert!(!keeps("HTTP/1.1 200 OK\r\nContent-Length: 0\r\nConnection: x, Close\r\n\r\n"));
-        assert!(!keeps("HTTP/1.1 200 OK\r\n\r\n"));
-        assert!(!keeps("HTTP/1.0 200 OK\r\nContent-Length: 0\r\n\r\n"));
-        assert!(keeps("HTTP/1.0 200 OK\r\nContent-Length: 0\r\nConnection: keep-alive\r\n\r\n"));
-        assert!(!keeps("HTTP/1.0 200 OK\r\nTransfer-Encoding: chunked\r\nConnection: keep-alive\r\n\r\n"));
+        assert!(keeps_connection("HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n"));
+        assert!(!keeps_connection("HTTP/1.1 200 OK\r\nContent-Length: 0\r\nConnection: x, Close\r\n\r\n"));
+        assert!(!keeps_connection("HTTP/1.1 200 OK\r\n\r\n"));
+        assert!(!keeps_connection("HTTP/1.0 200 OK\r\nContent-Length: 0\r\n\r\n"));
+        assert!(keeps_connection("HTTP/1.0 200 OK\r\nContent-Length: 0\r\nConnection: keep-alive\r\n\r\n"));
+        assert!(!keeps_connection("HTTP/1.0 200 OK\r\nTransfer-Encoding: chunked\r\nConnection: keep-alive\r\n\r\n"));
     }
 
     #[test]
@@ -376,9 +379,12 @@ mod tests {
         }
     }
 
+    fn reason_phrase(line: &str) -> Option<Bytes> {
+        head(&format!("{line}\r\n\r\n")).expect("valid").expect("whole").reason
+    }
+
     #[test]
     fn a_non_standard_reason_phrase_is_kept() {
-        let reason = |line: &str| head(&format!("{line}\r\n\r\n")).expect("valid").expect("whole").reason;
         for (line, expected) in [
             ("HTTP/1.1 200 OK", None),
             ("HTTP/1.1 200 ", None),
@@ -387,7 +393,7 @@ mod tests {
             ("HTTP/1.1 599 Disk on fire", Some("Disk on fire")),
             ("HTTP/1.1 599 ", Some("")),
         ] {
-            assert_eq!(reason(line).as_deref(), expected.map(str::as_bytes), "{line}");
+            assert_eq!(reason_phrase(line).as_deref(), expected.map(str::as_bytes), "{line}");
         }
     }
 
@@ -404,10 +410,10 @@ mod tests {
     }
 
     /// A body, its trailers and the bytes that follow.
-    type Unchunked = (Vec<u8>, Option<HeaderMap>, Vec<u8>);
+    type DecodedBody = (Vec<u8>, Option<HeaderMap>, Vec<u8>);
 
     /// All pieces of a body that comes in parts of this size.
-    fn unchunk(bytes: &[u8], size: usize) -> Result<Unchunked, ResponseDefect> {
+    fn decode_chunks(bytes: &[u8], size: usize) -> Result<DecodedBody, ResponseDefect> {
         let mut chunks = Chunks::default();
         let mut read = BytesMut::new();
         let mut body = Vec::new();
@@ -444,13 +450,13 @@ mod tests {
             "11111111111111111\r\n",
             "3\nabc\r\n",
         ] {
-            assert_eq!(unchunk(text.as_bytes(), 100).err(), Some(ResponseDefect::Chunk), "{text:?}");
+            assert_eq!(decode_chunks(text.as_bytes(), 100).err(), Some(ResponseDefect::Chunk), "{text:?}");
         }
 
         let endless = format!("1;{}", "x".repeat(CHUNK_LINE_BYTES_MAX));
-        assert_eq!(unchunk(endless.as_bytes(), 100).err(), Some(ResponseDefect::Chunk));
+        assert_eq!(decode_chunks(endless.as_bytes(), 100).err(), Some(ResponseDefect::Chunk));
         let trailers = format!("0\r\n{}", "a: b\r\n".repeat(TRAILER_FIELDS_MAX + 1));
-        assert_eq!(unchunk(trailers.as_bytes(), 1000).err(), Some(ResponseDefect::Chunk));
+        assert_eq!(decode_chunks(trailers.as_bytes(), 1000).err(), Some(ResponseDefect::Chunk));
     }
 
     proptest! {
@@ -467,7 +473,7 @@ mod tests {
             }
 
             coded.extend(if has_trailers { &b"0\r\nx-sum: 1\r\n\r\nrest"[..] } else { b"0\r\n\r\nrest" });
-            let (body, trailers, rest) = unchunk(&coded, size).expect("well formed");
+            let (body, trailers, rest) = decode_chunks(&coded, size).expect("well formed");
             prop_assert_eq!(body, data.concat());
             prop_assert_eq!(trailers.is_some(), has_trailers);
             prop_assert_eq!(rest, b"rest");
@@ -510,15 +516,15 @@ mod tests {
             size in 1_usize..8,
         ) {
             let bytes = parts.concat().into_bytes();
-            prop_assert_eq!(unchunk(&bytes, size), unchunk(&bytes, bytes.len().max(1)));
+            prop_assert_eq!(decode_chunks(&bytes, size), decode_chunks(&bytes, bytes.len().max(1)));
         }
 
         #[test]
         fn arbitrary_input_does_not_panic(bytes in proptest::collection::vec(any::<u8>(), 0..400), size in 1_usize..100) {
             let _ = take_head(&mut BytesMut::from(&bytes[..]), HEAD_BYTES_MAX, false);
             let _ = take_head(&mut BytesMut::from(&[b"HTTP/1.1 200 OK\r\n", &bytes[..]].concat()[..]), HEAD_BYTES_MAX, false);
-            let _ = unchunk(&bytes, size);
-            let _ = unchunk(&[b"3\r\nabc\r\n", &bytes[..]].concat(), size);
+            let _ = decode_chunks(&bytes, size);
+            let _ = decode_chunks(&[b"3\r\nabc\r\n", &bytes[..]].concat(), size);
         }
     }
 }

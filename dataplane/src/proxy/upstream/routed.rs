@@ -10,11 +10,12 @@ use std::io::{self, IoSlice};
 use std::net::{IpAddr, SocketAddr};
 use std::os::fd::AsRawFd as _;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
 use orca_model::route::Tables;
+use parking_lot::Mutex;
 use socket2::{SockRef, TcpKeepalive};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
@@ -113,30 +114,26 @@ impl RoutedStream {
 
         Ok(RoutedStream { socket, is_shut_down: false, _monitor: AbortOnDropHandle::new(task) })
     }
-
-    fn socket(&self) -> MutexGuard<'_, TcpStream> {
-        self.socket.lock().unwrap_or_else(PoisonError::into_inner)
-    }
 }
 
 impl Drop for RoutedStream {
     fn drop(&mut self) {
         if !self.is_shut_down {
             // On failure the replica sees a clean close.
-            let _ = self.socket().set_zero_linger();
+            let _ = self.socket.lock().set_zero_linger();
         }
     }
 }
 
 impl AsyncRead for RoutedStream {
     fn poll_read(self: Pin<&mut Self>, context: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut *self.socket()).poll_read(context, buffer)
+        Pin::new(&mut *self.socket.lock()).poll_read(context, buffer)
     }
 }
 
 impl AsyncWrite for RoutedStream {
     fn poll_write(self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        Pin::new(&mut *self.socket()).poll_write(context, bytes)
+        Pin::new(&mut *self.socket.lock()).poll_write(context, bytes)
     }
 
     fn poll_write_vectored(
@@ -144,7 +141,7 @@ impl AsyncWrite for RoutedStream {
         context: &mut Context<'_>,
         slices: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut *self.socket()).poll_write_vectored(context, slices)
+        Pin::new(&mut *self.socket.lock()).poll_write_vectored(context, slices)
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -152,12 +149,12 @@ impl AsyncWrite for RoutedStream {
     }
 
     fn poll_flush(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut *self.socket()).poll_flush(context)
+        Pin::new(&mut *self.socket.lock()).poll_flush(context)
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         self.is_shut_down = true;
-        Pin::new(&mut *self.socket()).poll_shutdown(context)
+        Pin::new(&mut *self.socket.lock()).poll_shutdown(context)
     }
 }
 
@@ -170,7 +167,7 @@ impl Monitored for TcpStream {
 impl Monitored for Weak<Mutex<TcpStream>> {
     fn with<T>(&self, operation: impl FnOnce(&TcpStream) -> io::Result<T>) -> io::Result<T> {
         let socket = self.upgrade().ok_or(io::ErrorKind::NotConnected)?;
-        let locked = socket.lock().unwrap_or_else(PoisonError::into_inner);
+        let locked = socket.lock();
         operation(&locked)
     }
 }

@@ -123,7 +123,7 @@ impl ReadHalf {
     }
 
     /// Whether the stream is open and has no unread data. Needs no system call unless an event has occurred.
-    pub fn is_quiet(&mut self) -> bool {
+    pub fn is_open_and_idle(&mut self) -> bool {
         match self {
             ReadHalf::Socket(from) => {
                 matches!(from.try_read(&mut [0]), Err(error) if error.kind() == io::ErrorKind::WouldBlock)

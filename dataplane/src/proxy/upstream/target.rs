@@ -11,11 +11,11 @@ use orca_model::route::BackendLocation;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Target {
     Address(SocketAddr),
-    /// It runs in this process.
+    /// A Wasm module, which runs in this process.
     Module,
-    /// It is on another node, and is reached through the mesh.
+    /// A replica on another node, reached through the mesh.
     Via(NodeId),
-    /// It is on another node, and the tunnel leads to its address. The mesh is the fallback.
+    /// A replica on another node, reached at its address through the tunnel. The mesh is the fallback.
     Routed(NodeId, SocketAddr),
 }
 

@@ -40,10 +40,15 @@ struct Encrypted<S>(TlsStream<S>);
 #[derive(Debug)]
 struct AnyCertificate(WebPkiSupportedAlgorithms);
 
+/// A connector for HTTP/1.1 that accepts any certificate. It still verifies the signature of the handshake.
+pub fn replica_tls_connector() -> TlsConnector {
+    TlsConnector::from(Arc::clone(&CONFIG))
+}
+
 /// Performs the handshake on a connection to a replica.
 pub async fn connect<S: Duplex + 'static>(stream: S) -> io::Result<Box<dyn Duplex>> {
     let name = ServerName::try_from("localhost").expect("a valid DNS name");
-    let stream = TlsConnector::from(Arc::clone(&CONFIG)).connect(name, stream).await?;
+    let stream = replica_tls_connector().connect(name, stream).await?;
     Ok(Box::new(Encrypted(stream)))
 }
 

@@ -17,7 +17,7 @@ pub trait Modules: Send + Sync + 'static {
 pub enum WhenBusy {
     /// The request waits briefly, then fails with [`ModuleError::Busy`].
     Wait,
-    GiveBack,
+    Return,
 }
 
 /// The result of offering a request to a module. The request is returned unchanged if the module is not loaded, or is
@@ -44,7 +44,7 @@ pub enum ModuleError {
     Unavailable,
 }
 
-/// For a node without modules.
+/// The implementation for a node without Wasm modules.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct NoModules;
 

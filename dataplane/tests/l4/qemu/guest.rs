@@ -11,15 +11,15 @@ use std::{fs, thread};
 
 use tempfile::TempDir;
 
-use crate::world::Host;
+use crate::topology::Host;
 
-/// Set in the guest.
-const INSIDE: &str = "ORCA_TEST_IN_GUEST";
+/// The environment variable that is set only in the guest.
+const GUEST_VARIABLE: &str = "ORCA_TEST_IN_GUEST";
 /// Precedes each line that the host waits for.
-const MARK: &str = "orca-step: ";
-/// For each step. The longest ones include the boot or the verifier, on an emulated processor of a busy machine.
+const STEP_MARKER: &str = "orca-step: ";
+/// The timeout of a step. The longest ones include the boot or the verifier, on an emulated processor of a busy machine.
 const STEP_TIME_MAX: Duration = Duration::from_secs(240);
-/// In the order of their dependencies, below the kernel's module directory.
+/// The kernel modules to load, in dependency order, relative to the kernel's module directory.
 const MODULES: [&str; 24] = [
     "drivers/virtio/virtio_ring",
     "drivers/virtio/virtio",
@@ -47,20 +47,20 @@ const MODULES: [&str; 24] = [
     "drivers/net/wireguard/wireguard",
 ];
 
-/// The host's side. Dropping it stops the machine.
+/// The host's handle to the virtual machine. Dropping it stops the machine.
 pub struct Guest {
     qemu: Child,
     console: Receiver<String>,
     _files: TempDir,
 }
 
-pub fn is_inside() -> bool {
-    std::env::var_os(INSIDE).is_some()
+pub fn is_guest() -> bool {
+    std::env::var_os(GUEST_VARIABLE).is_some()
 }
 
 /// In the guest: announces a step and waits until the host has done its part.
 pub fn step(name: &str) {
-    eprintln!("{MARK}{name}");
+    eprintln!("{STEP_MARKER}{name}");
     std::io::stdin().read_line(&mut String::new()).unwrap();
 }
 
@@ -82,7 +82,7 @@ impl Guest {
         qemu.arg("-initrd").arg(initramfs);
         qemu.args(["-netdev", &format!("tap,id=net,ifname={tap},script=no,downscript=no")]);
         qemu.args(["-device", "virtio-net-pci,netdev=net,romfile="]);
-        let mut qemu = host.inside(|| qemu.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()).unwrap();
+        let mut qemu = host.run_in_namespace(|| qemu.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()).unwrap();
 
         let (lines, console) = mpsc::channel();
         let output = BufReader::new(qemu.stdout.take().unwrap());
@@ -100,7 +100,7 @@ impl Guest {
     }
 
     /// Waits until the guest announces a step, does the host's part of it, and lets the guest continue.
-    pub fn at<T>(&mut self, step: &str, work: impl FnOnce() -> T) -> T {
+    pub fn at_step<T>(&mut self, step: &str, work: impl FnOnce() -> T) -> T {
         self.wait_for(step);
         let result = work();
         self.qemu.stdin.as_mut().unwrap().write_all(b"\n").unwrap();
@@ -117,7 +117,7 @@ impl Guest {
         loop {
             let line = self.console.recv_timeout(deadline.saturating_duration_since(Instant::now()));
             let line = line.unwrap_or_else(|error| panic!("the guest did not reach `{step}`: {error}"));
-            if let Some((_, reached)) = line.split_once(MARK) {
+            if let Some((_, reached)) = line.split_once(STEP_MARKER) {
                 return assert_eq!(reached, step, "the guest's console output is above");
             }
         }
@@ -135,26 +135,24 @@ impl Drop for Guest {
 /// Writes an archive with this binary, the programs that it runs, their libraries and the kernel modules.
 fn build_initramfs(directory: &Path, modules: &Path, test: &str) -> PathBuf {
     let root = directory.join("root");
-    let copy = |from: &Path, to: &str| {
-        let to = root.join(to.trim_start_matches('/'));
-        fs::create_dir_all(to.parent().unwrap()).unwrap();
-        fs::copy(from, to).unwrap_or_else(|error| panic!("cannot copy {}: {error}", from.display()));
-    };
 
     let programs = ["busybox", "ip", "tc"].map(|name| (name, find_program(name)));
     for (name, program) in programs.into_iter().chain([("tests", std::env::current_exe().unwrap())]) {
-        copy(&program, &format!("bin/{name}"));
+        copy_into(&root, &program, &format!("bin/{name}"));
         // A static program has no libraries, and `ldd` then prints no path.
         let libraries = String::from_utf8(Command::new("ldd").arg(&program).output().unwrap().stdout).unwrap();
-        libraries.split_whitespace().filter(|word| word.starts_with('/')).for_each(|path| copy(path.as_ref(), path));
+        libraries
+            .split_whitespace()
+            .filter(|word| word.starts_with('/'))
+            .for_each(|path| copy_into(&root, path.as_ref(), path));
     }
     for (index, module) in MODULES.iter().enumerate() {
-        copy(&modules.join(format!("{module}.ko")), &format!("modules/{index:02}.ko"));
+        copy_into(&root, &modules.join(format!("{module}.ko")), &format!("modules/{index:02}.ko"));
     }
 
     let init = format!(
         "#!/bin/busybox sh
-        export PATH=/bin {INSIDE}=1
+        export PATH=/bin {GUEST_VARIABLE}=1
         busybox mkdir -p /proc /sys /dev /run /var
         busybox ln -s /run /var/run
         busybox mount -t proc proc /proc
@@ -163,7 +161,7 @@ fn build_initramfs(directory: &Path, modules: &Path, test: &str) -> PathBuf {
         busybox mount -t cgroup2 cgroup2 /sys/fs/cgroup
         for module in /modules/*; do busybox insmod $module; done
         /bin/tests --exact {test} --nocapture
-        echo \"{MARK}exit $?\"
+        echo \"{STEP_MARKER}exit $?\"
         busybox poweroff -f\n"
     );
     fs::write(root.join("init"), init).unwrap();
@@ -173,6 +171,12 @@ fn build_initramfs(directory: &Path, modules: &Path, test: &str) -> PathBuf {
     archive.args(["-c", "find . | cpio --quiet --create --format=newc > ../initramfs"]).current_dir(&root);
     assert!(archive.status().unwrap().success());
     directory.join("initramfs")
+}
+
+fn copy_into(root: &Path, from: &Path, to: &str) {
+    let to = root.join(to.trim_start_matches('/'));
+    fs::create_dir_all(to.parent().unwrap()).unwrap();
+    fs::copy(from, to).unwrap_or_else(|error| panic!("cannot copy {}: {error}", from.display()));
 }
 
 fn find_program(program: &str) -> PathBuf {

@@ -12,13 +12,13 @@ use std::process::{Command, Stdio};
 use cluster::{exchange, udp};
 use orca_dataplane::tunnel::{Container, DEVICE, Kind, Tunnel};
 
-/// Set in the child process: the node's pins, and the address and namespace of its container.
-const CHILD: &str = "ORCA_TEST_TUNNEL_CHILD";
+/// The environment variable of the child process: the node's pins, and the address and namespace of its container.
+const CHILD_VARIABLE: &str = "ORCA_TEST_TUNNEL_CHILD";
 const READY: &str = "the tunnel is ready";
 
 /// In the child process: sets up the tunnel and waits to be killed. Returns false in any other process.
 pub fn run_child() -> bool {
-    let Ok(arguments) = std::env::var(CHILD) else { return false };
+    let Ok(arguments) = std::env::var(CHILD_VARIABLE) else { return false };
     let [pins, address, namespace] = arguments.split(' ').collect::<Vec<_>>()[..] else { panic!("{arguments}") };
     let mut tunnel = Tunnel::open(pins.as_ref(), cluster::config(Kind::Wireguard, 0)).unwrap();
     tunnel.set_peers(&[cluster::peer(1)]).unwrap();
@@ -46,8 +46,11 @@ pub fn connection_survives_kill(test: &str) {
 
     let mut command = Command::new(std::env::current_exe().unwrap());
     command.args(["--exact", test, "--nocapture"]).stdin(Stdio::piped()).stderr(Stdio::piped());
-    command.env(CHILD, format!("{} {} {}", first.pins.display(), client.address, client.host.namespace().display()));
-    let mut child = first.host.inside(|| command.spawn()).unwrap();
+    command.env(
+        CHILD_VARIABLE,
+        format!("{} {} {}", first.pins.display(), client.address, client.host.namespace().display()),
+    );
+    let mut child = first.host.run_in_namespace(|| command.spawn()).unwrap();
     let lines = BufReader::new(child.stderr.take().unwrap()).lines().map_while(Result::ok);
     let is_ready = lines.inspect(|line| eprintln!("{line}")).any(|line| line == READY);
     assert!(is_ready, "the child process failed");
@@ -69,6 +72,6 @@ pub fn connection_survives_kill(test: &str) {
     let mut adopted = first.open();
     connections.iter_mut().for_each(|connection| connection.echo());
     first.probe(&second).unwrap();
-    first.host.inside(|| adopted.set_peers(&[])).unwrap();
+    first.host.run_in_namespace(|| adopted.set_peers(&[])).unwrap();
     assert!(first.probe(&second).is_err());
 }

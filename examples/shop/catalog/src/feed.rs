@@ -1,4 +1,4 @@
-//! The feed: every order, to everyone who looks at the page, over WebSocket (RFC 6455).
+//! Broadcasts each order to all visitors of the page over WebSocket (RFC 6455).
 
 use std::io::{self, Read as _, Write as _};
 use std::sync::Mutex;
@@ -8,14 +8,14 @@ use std::time::Duration;
 use crate::http::{Connection, Request};
 use crate::sha1::sha1;
 
-/// Orders that wait for one visitor. One who is further behind is let go, and comes back.
-const WAITING_MAX: usize = 32;
-/// A ping this often tells who has gone without a word.
+/// The maximum number of queued orders per visitor. A slower visitor is disconnected, and the page reconnects.
+const QUEUE_CAPACITY: usize = 32;
+/// Pings detect visitors that disappeared without closing their connection.
 const PING_INTERVAL: Duration = Duration::from_secs(20);
 /// Appended to the visitor's key before hashing (RFC 6455, section 1.3).
-const MAGIC: &str = "258EAFA5-E914-47DA-95CA-C5AB0DC85B11";
-const TEXT: u8 = 0x81;
-const PING: u8 = 0x89;
+const HANDSHAKE_GUID: &str = "258EAFA5-E914-47DA-95CA-C5AB0DC85B11";
+const TEXT_FRAME: u8 = 0x81;
+const PING_FRAME: u8 = 0x89;
 
 #[derive(Default)]
 pub struct Feed {
@@ -32,31 +32,31 @@ impl Feed {
     }
 
     pub fn serve(&self, mut connection: Connection, request: &Request) -> io::Result<()> {
-        let key = request.key.as_deref().unwrap_or_default();
-        let accept = base64(&sha1(format!("{key}{MAGIC}").as_bytes()));
-        let mut to = connection.stream.get_ref().try_clone()?;
+        let key = request.websocket_key.as_deref().unwrap_or_default();
+        let accept = base64(&sha1(format!("{key}{HANDSHAKE_GUID}").as_bytes()));
+        let mut writer = connection.stream.get_ref().try_clone()?;
         let head = "HTTP/1.1 101 Switching Protocols\r\nupgrade: websocket\r\nconnection: upgrade\r\n";
-        to.write_all(format!("{head}sec-websocket-accept: {accept}\r\n\r\n").as_bytes())?;
+        writer.write_all(format!("{head}sec-websocket-accept: {accept}\r\n\r\n").as_bytes())?;
 
-        let (sender, orders) = sync_channel(WAITING_MAX);
+        let (sender, orders) = sync_channel(QUEUE_CAPACITY);
         self.visitors.lock().expect("nobody panics with it").push(sender);
         std::thread::spawn(move || {
-            // What a visitor says does not matter, only that there is one: pongs, and in the end a close.
+            // Incoming frames (pongs and the final Close) are discarded. Reading them detects a disconnect.
             let _ = io::copy(&mut connection.stream.by_ref(), &mut io::sink());
             let _ = connection.stream.get_ref().shutdown(std::net::Shutdown::Both);
         });
         loop {
             match orders.recv_timeout(PING_INTERVAL) {
-                Ok(order) => send(&mut to, TEXT, order.as_bytes())?,
-                Err(RecvTimeoutError::Timeout) => send(&mut to, PING, b"")?,
-                Err(RecvTimeoutError::Disconnected) => return to.shutdown(std::net::Shutdown::Both),
+                Ok(order) => send_frame(&mut writer, TEXT_FRAME, order.as_bytes())?,
+                Err(RecvTimeoutError::Timeout) => send_frame(&mut writer, PING_FRAME, b"")?,
+                Err(RecvTimeoutError::Disconnected) => return writer.shutdown(std::net::Shutdown::Both),
             }
         }
     }
 }
 
-fn send(to: &mut impl io::Write, kind: u8, payload: &[u8]) -> io::Result<()> {
-    let mut frame = vec![kind];
+fn send_frame(writer: &mut impl io::Write, frame_type: u8, payload: &[u8]) -> io::Result<()> {
+    let mut frame = vec![frame_type];
     match payload.len() {
         short @ 0..126 => frame.push(short as u8),
         long => {
@@ -65,7 +65,7 @@ fn send(to: &mut impl io::Write, kind: u8, payload: &[u8]) -> io::Result<()> {
         }
     }
     frame.extend(payload);
-    to.write_all(&frame)
+    writer.write_all(&frame)
 }
 
 fn base64(bytes: &[u8]) -> String {
@@ -73,9 +73,9 @@ fn base64(bytes: &[u8]) -> String {
     let mut text = String::new();
     for group in bytes.chunks(3) {
         let bits = group.iter().fold(0u32, |bits, byte| bits << 8 | u32::from(*byte)) << (8 * (3 - group.len()));
-        for place in 0..4 {
-            let character = char::from(ALPHABET[(bits >> (18 - 6 * place) & 63) as usize]);
-            text.push(if place <= group.len() { character } else { '=' });
+        for index in 0..4 {
+            let character = char::from(ALPHABET[(bits >> (18 - 6 * index) & 63) as usize]);
+            text.push(if index <= group.len() { character } else { '=' });
         }
     }
     text

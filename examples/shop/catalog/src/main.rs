@@ -1,7 +1,7 @@
-//! The shop's front: a page, a small API, and a feed of orders over WebSocket. Everything it knows is in `db`, so
-//! there can be as many of it as wanted, and each shows the orders taken by any.
+//! The shop's frontend: a page, a small API, and a feed of orders over WebSocket. All state is in Redis, so the
+//! service can have any number of replicas, and each shows the orders of all.
 //!
-//! A thread for each connection and no dependencies: this is about what runs around it, not about what is in it.
+//! The example demonstrates deployment, so the program is minimal: one thread per connection and no dependencies.
 
 mod feed;
 mod http;
@@ -18,7 +18,7 @@ use feed::Feed;
 use http::{Connection, Request};
 use redis::{Database, Value};
 
-/// What is for sale: key, name, price in cents, picture, and how many there are on the first day.
+/// The products: key, name, price in cents, picture and initial stock.
 const GOODS: [(&str, &str, u32, &str, u32); 6] = [
     ("kelp", "Kelp crisps", 350, "🌿", 120),
     ("shrimp", "Popping shrimp", 890, "🦐", 80),
@@ -27,99 +27,100 @@ const GOODS: [(&str, &str, u32, &str, u32); 6] = [
     ("shell", "Singing shell", 1_250, "🐚", 25),
     ("bottle", "Message in a bottle", 1_900, "🍾", 12),
 ];
-/// Connections at once; the proxy in front keeps a few, and every visitor's feed is one.
+/// The maximum number of concurrent connections. The proxy keeps a few open, and each visitor's feed uses one.
 const CONNECTIONS_MAX: usize = 1_000;
-/// Most of one thing in one order.
+/// The maximum quantity in one order.
 const COUNT_MAX: u32 = 24;
-/// Orders that are shown to someone who has just come in.
-const SHOWN: &str = "12";
+/// The index of the last recent order that a new visitor sees, as an argument of LRANGE.
+const RECENT_ORDERS_LAST_INDEX: &str = "12";
 
 struct Shop {
     database: Database,
     feed: Feed,
     replica: String,
-    open: AtomicUsize,
+    open_connections: AtomicUsize,
 }
 
 fn main() -> io::Result<()> {
     let variable = |name: &str| std::env::var(name).unwrap_or_default();
     let database = Database { address: variable("DB"), password: variable("DB_PASSWORD") };
-    let shop = Arc::new(Shop { database, feed: Feed::default(), replica: variable("HOSTNAME"), open: 0.into() });
+    let shop =
+        Arc::new(Shop { database, feed: Feed::default(), replica: variable("HOSTNAME"), open_connections: 0.into() });
 
     let listener = TcpListener::bind("0.0.0.0:8080")?;
     println!("catalog listens on 0.0.0.0:8080, its database is {}", shop.database.address);
-    let follower = Arc::clone(&shop);
-    thread::spawn(move || follower.database.follow("orders", |order| follower.feed.publish(order)));
+    let subscriber = Arc::clone(&shop);
+    thread::spawn(move || subscriber.database.subscribe("orders", |order| subscriber.feed.publish(order)));
 
     for stream in listener.incoming() {
         let stream = stream?;
-        if shop.open.fetch_add(1, Ordering::Relaxed) >= CONNECTIONS_MAX {
-            shop.open.fetch_sub(1, Ordering::Relaxed);
+        if shop.open_connections.fetch_add(1, Ordering::Relaxed) >= CONNECTIONS_MAX {
+            shop.open_connections.fetch_sub(1, Ordering::Relaxed);
             continue;
         }
         let shop = Arc::clone(&shop);
         thread::spawn(move || {
-            // Whoever leaves in the middle of something has nobody left to tell.
+            // An error means that the connection is unusable, so it cannot be reported to the client.
             let _ = shop.serve(stream);
-            shop.open.fetch_sub(1, Ordering::Relaxed);
+            shop.open_connections.fetch_sub(1, Ordering::Relaxed);
         });
     }
     Ok(())
 }
 
 impl Shop {
-    /// One connection, for as many requests as its owner has.
+    /// Serves the requests of one connection until it closes.
     fn serve(&self, stream: TcpStream) -> io::Result<()> {
         stream.set_nodelay(true)?;
         let mut connection = Connection::new(stream)?;
-        while let Some(request) = connection.read()? {
-            if request.path == "/feed" && request.key.is_some() {
+        while let Some(request) = connection.read_request()? {
+            if request.path == "/feed" && request.websocket_key.is_some() {
                 return self.feed.serve(connection, &request);
             }
-            let (status, kind, body) = self.answer(&request).unwrap_or_else(|error| {
+            let (status, content_type, body) = self.handle_request(&request).unwrap_or_else(|error| {
                 eprintln!("{} {}: the database: {error}", request.method, request.path);
                 (503, "application/json", r#"{"error":"the database does not answer"}"#.to_owned())
             });
-            connection.respond(status, kind, &body)?;
+            connection.respond(status, content_type, &body)?;
         }
         Ok(())
     }
 
-    fn answer(&self, request: &Request) -> io::Result<(u16, &'static str, String)> {
+    fn handle_request(&self, request: &Request) -> io::Result<(u16, &'static str, String)> {
         const JSON: &str = "application/json";
         let mut path = request.path.trim_start_matches('/').split('/');
         Ok(match (request.method.as_str(), path.next(), path.next(), path.next()) {
             ("GET", Some(""), None, None) => (200, "text/html; charset=utf-8", include_str!("page.html").to_owned()),
             ("GET", Some("ready"), None, None) => {
-                self.stock_up()?;
+                self.initialize_stock()?;
                 (200, "text/plain", "open\n".to_owned())
             }
-            ("GET", Some("api"), Some("goods"), None) => (200, JSON, self.goods()?),
+            ("GET", Some("api"), Some("goods"), None) => (200, JSON, self.goods_json()?),
             ("GET", Some("api"), Some("goods"), Some(key)) => match GOODS.iter().find(|good| good.0 == key) {
                 Some((_, name, cents, ..)) => (200, JSON, format!(r#"{{"name":"{name}","cents":{cents}}}"#)),
                 None => (404, JSON, r#"{"error":"not for sale"}"#.to_owned()),
             },
             ("GET", Some("api"), Some("orders"), None) => {
-                let orders = self.database.ask(&["LRANGE", "orders", "0", SHOWN])?;
-                (200, JSON, format!("[{}]", orders.texts().join(",")))
+                let orders = self.database.execute(&["LRANGE", "orders", "0", RECENT_ORDERS_LAST_INDEX])?;
+                (200, JSON, format!("[{}]", orders.into_strings().join(",")))
             }
-            ("POST", Some("api"), Some("orders"), Some(key)) => self.order(key, &request.query)?,
+            ("POST", Some("api"), Some("orders"), Some(key)) => self.place_order(key, &request.query)?,
             _ => (404, JSON, r#"{"error":"no such page"}"#.to_owned()),
         })
     }
 
-    /// Puts the first day's goods on the shelves, unless that has been done.
-    fn stock_up(&self) -> io::Result<()> {
+    /// Sets the initial stock of each product that has no stock entry yet.
+    fn initialize_stock(&self) -> io::Result<()> {
         for (key, .., stock) in GOODS {
-            self.database.ask(&["HSETNX", "stock", key, &stock.to_string()])?;
+            self.database.execute(&["HSETNX", "stock", key, &stock.to_string()])?;
         }
         Ok(())
     }
 
-    fn goods(&self) -> io::Result<String> {
+    fn goods_json(&self) -> io::Result<String> {
         let keys = GOODS.map(|(key, ..)| key);
-        let stock = self.database.ask(&[&["HMGET", "stock"], &keys[..]].concat())?;
-        let goods = GOODS.iter().zip(stock.texts()).map(|((key, name, cents, picture, _), stock)| {
+        let stock = self.database.execute(&[&["HMGET", "stock"], &keys[..]].concat())?;
+        let goods = GOODS.iter().zip(stock.into_strings()).map(|((key, name, cents, picture, _), stock)| {
             let stock: i64 = stock.parse().unwrap_or(0);
             format!(r#"{{"key":"{key}","name":"{name}","cents":{cents},"picture":"{picture}","stock":{stock}}}"#)
         });
@@ -127,8 +128,8 @@ impl Shop {
         Ok(format!(r#"{{"replica":"{}","goods":[{}]}}"#, self.replica, goods.join(",")))
     }
 
-    /// Takes goods off the shelf, writes the order down and tells every replica, or does none of it.
-    fn order(&self, key: &str, query: &str) -> io::Result<(u16, &'static str, String)> {
+    /// Atomically reduces the stock, stores the order and publishes it to all replicas.
+    fn place_order(&self, key: &str, query: &str) -> io::Result<(u16, &'static str, String)> {
         const JSON: &str = "application/json";
         let count = query.strip_prefix("count=").and_then(|count| count.parse().ok()).unwrap_or(1);
         let Some((_, name, _, picture, _)) = GOODS.iter().find(|good| good.0 == key) else {
@@ -137,7 +138,7 @@ impl Shop {
         if !(1..=COUNT_MAX).contains(&count) {
             return Ok((422, JSON, format!(r#"{{"error":"between 1 and {COUNT_MAX}, please"}}"#)));
         }
-        // In one script: two customers never get the last bottle.
+        // A script runs atomically, so two customers cannot both buy the last item.
         const SCRIPT: &str = "local left = tonumber(redis.call('HGET', KEYS[1], ARGV[1]) or '0') - ARGV[2] \
              if left < 0 then return -1 end \
              redis.call('HSET', KEYS[1], ARGV[1], left) \
@@ -149,9 +150,8 @@ impl Shop {
             r#"{{"number":%d,"left":%d,"at":%d,"key":"{key}","name":"{name}","picture":"{picture}","count":{count}}}"#
         );
         let count = count.to_string();
-        let answer =
-            self.database.ask(&["EVAL", SCRIPT, "3", "stock", "orders", "number", key, &count, &order])?;
-        Ok(match answer {
+        let result = self.database.execute(&["EVAL", SCRIPT, "3", "stock", "orders", "number", key, &count, &order])?;
+        Ok(match result {
             Value::Number(number) if number >= 0 => (201, JSON, format!(r#"{{"number":{number}}}"#)),
             _ => (409, JSON, r#"{"error":"not that many are left"}"#.to_owned()),
         })

@@ -1,4 +1,4 @@
-//! SHA-1 (FIPS 180-4), which the WebSocket handshake wants. Not for anything that must be safe.
+//! SHA-1 (FIPS 180-4), as required by the WebSocket handshake. Do not use it for security.
 
 pub fn sha1(message: &[u8]) -> [u8; 20] {
     let mut padded = message.to_vec();

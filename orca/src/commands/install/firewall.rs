@@ -10,6 +10,9 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::Path;
 
 use ipnet::Ipv4Net;
+use orca_client::exit::Failure;
+use orca_client::host::{PORT_PUBLIC, ServerArgs, default_https_address};
+use orca_client::shell;
 use orca_model::network::SERVICE_CIDR;
 use orca_model::network::overlay::DEFAULT_TUNNEL_PORT;
 use orca_model::route::Tables;
@@ -17,13 +20,9 @@ use orca_model::spec::Transport;
 use serde::{Deserialize, Serialize};
 
 use super::system;
-use orca_client::exit::Failure;
-use orca_client::host::ServerArgs;
-use orca_client::host::{PORT_PUBLIC, default_https_address};
-use orca_client::shell;
 
-/// The rules that Orca added, so that it never removes one of the operator's.
-const RECORD: &str = "/etc/orca/firewall.json";
+/// The file that lists the rules that Orca added, so that it never removes one of the operator's.
+const ADDED_RULES_FILE: &str = "/etc/orca/firewall.json";
 /// The mesh listens on the first free one of this many ports after the control plane's.
 const MESH_PORTS: u16 = 4;
 
@@ -54,20 +53,20 @@ pub enum Purpose {
 
 /// Traffic that has to reach the node.
 #[derive(Debug, Clone, Copy)]
-pub struct Need {
+pub struct RequiredTraffic {
     pub purpose: Purpose,
     pub traffic: Traffic,
     /// The local address at which it arrives.
     pub address: IpAddr,
 }
 
-/// How far the current rules allow some traffic.
+/// The extent to which the current rules allow some traffic.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Verdict {
     Blocked,
     /// A rule allows all ports for some sources, which may or may not include the intended ones.
     Uncertain,
-    /// Also by a rule for these ports that names its sources: the operator chose those.
+    /// This includes a rule for these ports that names its sources, because the operator chose them.
     Allowed,
 }
 
@@ -78,10 +77,10 @@ pub enum Rule {
     Firewalld { zone: String, traffic: Traffic },
 }
 
-/// A need that an active firewall does not clearly allow, and the rule that allows it.
+/// A requirement that an active firewall does not clearly allow, and the rule that allows it.
 #[derive(Debug)]
-pub struct Gap {
-    pub need: Need,
+pub struct MissingRule {
+    pub need: RequiredTraffic,
     pub verdict: Verdict,
     pub rule: Rule,
 }
@@ -90,11 +89,25 @@ pub struct Gap {
 pub struct Inspection {
     /// The names of the active firewalls.
     pub active: Vec<&'static str>,
-    pub gaps: Vec<Gap>,
+    pub gaps: Vec<MissingRule>,
+}
+
+impl RequiredTraffic {
+    fn new(purpose: Purpose, traffic: Traffic, address: IpAddr) -> RequiredTraffic {
+        RequiredTraffic { purpose, traffic, address }
+    }
 }
 
 impl Traffic {
-    /// The protocol and the port range, unless all ports are meant.
+    fn tcp(port: u16) -> Traffic {
+        Traffic::Tcp { first: port, last: port }
+    }
+
+    fn udp(port: u16) -> Traffic {
+        Traffic::Udp { first: port, last: port }
+    }
+
+    /// The protocol and the port range, or `None` for traffic to all ports.
     fn ports(self) -> Option<(&'static str, u16, u16)> {
         match self {
             Traffic::Tcp { first, last } => Some(("tcp", first, last)),
@@ -130,8 +143,13 @@ impl fmt::Display for Purpose {
 
 impl Rule {
     /// The commands that add the rule, as a line for a shell.
-    pub fn shown(&self) -> String {
-        self.commands(Change::Add).iter().map(|words| shell::line(words)).collect::<Vec<_>>().join(" && ")
+    pub fn shell_command(&self) -> String {
+        self.commands(Change::Add).iter().map(|words| shell::quote_command(words)).collect::<Vec<_>>().join(" && ")
+    }
+
+    fn traffic(&self) -> Traffic {
+        let (Rule::Ufw { traffic } | Rule::Firewalld { traffic, .. }) = self;
+        *traffic
     }
 
     fn commands(&self, change: Change) -> Vec<Vec<String>> {
@@ -153,53 +171,53 @@ enum Change {
 }
 
 /// The traffic that a node needs. `tables` are its last routing tables, if it has run before.
-pub fn needs(server: &ServerArgs, listen: SocketAddr, tables: Option<&Tables>) -> Vec<Need> {
+pub fn required_traffic(server: &ServerArgs, listen: SocketAddr, tables: Option<&Tables>) -> Vec<RequiredTraffic> {
     let any = IpAddr::from(Ipv4Addr::UNSPECIFIED);
-    let tcp = |port| Traffic::Tcp { first: port, last: port };
-    let need = |purpose, traffic, address| Need { purpose, traffic, address };
 
     let nodes = Traffic::Udp { first: listen.port(), last: listen.port().saturating_add(MESH_PORTS) };
     let http = server.http.unwrap_or(SocketAddr::new(any, PORT_PUBLIC));
     let https = server.https.or_else(|| default_https_address(http));
     let range = tables.and_then(|tables| tables.service_cidr).unwrap_or(SERVICE_CIDR);
     let tunnel = tables.and_then(|tables| tables.overlay.as_ref()).map_or(DEFAULT_TUNNEL_PORT, |overlay| overlay.port);
-    let exposed = tables.into_iter().flat_map(|tables| tables.exposed.keys()).map(|port| {
-        let number = port.number.get();
-        match port.transport {
-            Transport::Tcp => tcp(number),
-            Transport::Udp => Traffic::Udp { first: number, last: number },
-        }
+    let exposed = tables.into_iter().flat_map(|tables| tables.exposed.keys()).map(|port| match port.transport {
+        Transport::Tcp => Traffic::tcp(port.number.get()),
+        Transport::Udp => Traffic::udp(port.number.get()),
     });
 
-    [need(Purpose::Nodes, nodes, listen.ip()), need(Purpose::Api, tcp(listen.port()), listen.ip())]
-        .into_iter()
-        .chain([http].into_iter().chain(https).map(|address| need(Purpose::Proxy, tcp(address.port()), address.ip())))
-        .chain([need(Purpose::ServiceNames, Traffic::To(range), any)])
-        .chain([need(Purpose::Tunnel, Traffic::Udp { first: tunnel, last: tunnel }, listen.ip())])
-        .chain(exposed.map(|traffic| need(Purpose::ExposedPort, traffic, any)))
-        .filter(|need| !need.address.to_canonical().is_loopback())
-        .collect()
+    let mut needs = vec![
+        RequiredTraffic::new(Purpose::Nodes, nodes, listen.ip()),
+        RequiredTraffic::new(Purpose::Api, Traffic::tcp(listen.port()), listen.ip()),
+    ];
+    for address in [http].into_iter().chain(https) {
+        needs.push(RequiredTraffic::new(Purpose::Proxy, Traffic::tcp(address.port()), address.ip()));
+    }
+    needs.push(RequiredTraffic::new(Purpose::ServiceNames, Traffic::To(range), any));
+    needs.push(RequiredTraffic::new(Purpose::Tunnel, Traffic::udp(tunnel), listen.ip()));
+    needs.extend(exposed.map(|traffic| RequiredTraffic::new(Purpose::ExposedPort, traffic, any)));
+
+    without_loopback(needs)
 }
 
 /// A witness has no mesh and no proxy.
-pub fn witness_needs(listen: SocketAddr) -> Vec<Need> {
-    let first = listen.port();
-    let last = first;
-    let address = listen.ip();
-    [(Purpose::Nodes, Traffic::Udp { first, last }), (Purpose::Api, Traffic::Tcp { first, last })]
-        .into_iter()
-        .map(|(purpose, traffic)| Need { purpose, traffic, address })
-        .filter(|need| !need.address.to_canonical().is_loopback())
-        .collect()
+pub fn required_witness_traffic(listen: SocketAddr) -> Vec<RequiredTraffic> {
+    without_loopback(vec![
+        RequiredTraffic::new(Purpose::Nodes, Traffic::udp(listen.port()), listen.ip()),
+        RequiredTraffic::new(Purpose::Api, Traffic::tcp(listen.port()), listen.ip()),
+    ])
 }
 
-/// Compares the needs with the rules of each active firewall. This requires root.
-pub fn inspect(needs: &[Need]) -> Result<Inspection, Failure> {
+fn without_loopback(mut needs: Vec<RequiredTraffic>) -> Vec<RequiredTraffic> {
+    needs.retain(|need| !need.address.to_canonical().is_loopback());
+    needs
+}
+
+/// Compares the requirements with the rules of each active firewall. This requires root.
+pub fn inspect(needs: &[RequiredTraffic]) -> Result<Inspection, Failure> {
     let mut inspection = Inspection::default();
     if let Some(status) = ufw::Status::read()? {
         inspection.active.push("ufw");
         for need in needs {
-            inspection.gaps.push(Gap {
+            inspection.gaps.push(MissingRule {
                 need: *need,
                 verdict: status.verdict(need),
                 rule: Rule::Ufw { traffic: need.traffic },
@@ -210,7 +228,11 @@ pub fn inspect(needs: &[Need]) -> Result<Inspection, Failure> {
         inspection.active.push("firewalld");
         for need in needs {
             let (zone, verdict) = zones.verdict(need)?;
-            inspection.gaps.push(Gap { need: *need, verdict, rule: Rule::Firewalld { zone, traffic: need.traffic } });
+            inspection.gaps.push(MissingRule {
+                need: *need,
+                verdict,
+                rule: Rule::Firewalld { zone, traffic: need.traffic },
+            });
         }
     }
 
@@ -219,62 +241,63 @@ pub fn inspect(needs: &[Need]) -> Result<Inspection, Failure> {
 }
 
 /// Adds the rules, and removes those added earlier that are no longer needed.
-pub fn open(needs: &[Need], rules: &[Rule]) -> Result<(), Failure> {
-    let mut recorded = recorded()?;
+pub fn add_rules(needs: &[RequiredTraffic], rules: &[Rule]) -> Result<(), Failure> {
+    let mut recorded = read_added_rules()?;
     for rule in rules {
         // The rule is recorded first, because removing a rule that was never added is harmless.
         if !recorded.contains(rule) {
             recorded.push(rule.clone());
-            record(&recorded)?;
+            save_added_rules(&recorded)?;
         }
         rule.apply(Change::Add)?;
     }
 
-    let is_obsolete = |rule: &Rule| {
-        let (Rule::Ufw { traffic } | Rule::Firewalld { traffic, .. }) = rule;
-        !needs.iter().any(|need| need.traffic == *traffic)
-    };
-    remove(is_obsolete).map(drop)
+    remove(|rule| !needs.iter().any(|need| need.traffic == rule.traffic())).map(drop)
 }
 
 /// Removes the selected rules among those that Orca added, and returns their number.
 pub fn remove(is_selected: impl Fn(&Rule) -> bool) -> Result<usize, Failure> {
-    let (selected, others): (Vec<Rule>, Vec<Rule>) = recorded()?.into_iter().partition(is_selected);
+    let (selected, others): (Vec<Rule>, Vec<Rule>) = read_added_rules()?.into_iter().partition(is_selected);
     for rule in &selected {
-        let manual = format!("start the firewall and try again, or remove the rule manually and delete {RECORD}");
-        rule.apply(Change::Remove).map_err(|failure| failure.fix(manual))?;
+        let manual =
+            format!("start the firewall and try again, or remove the rule manually and delete {ADDED_RULES_FILE}");
+        rule.apply(Change::Remove).map_err(|failure| failure.with_fix(manual))?;
     }
-    record(&others)?;
+    save_added_rules(&others)?;
     Ok(selected.len())
 }
 
 /// Whether rules that Orca added remain.
 pub fn has_rules() -> bool {
-    Path::new(RECORD).exists()
+    Path::new(ADDED_RULES_FILE).exists()
 }
 
-fn recorded() -> Result<Vec<Rule>, Failure> {
-    let unreadable = |reason: String| {
-        Failure::general(format!("cannot read {RECORD}"))
-            .why(reason)
-            .fix("delete it; the firewall rules that Orca added must then be removed manually")
-    };
-    match std::fs::read(RECORD) {
-        Ok(bytes) => serde_json::from_slice(&bytes).map_err(|error| unreadable(error.to_string())),
+fn read_added_rules() -> Result<Vec<Rule>, Failure> {
+    match std::fs::read(ADDED_RULES_FILE) {
+        Ok(bytes) => serde_json::from_slice(&bytes).map_err(|error| unreadable_rules_failure(error.to_string())),
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(Vec::new()),
-        Err(error) => Err(unreadable(error.to_string())),
+        Err(error) => Err(unreadable_rules_failure(error.to_string())),
     }
 }
 
-fn record(rules: &[Rule]) -> Result<(), Failure> {
+fn unreadable_rules_failure(reason: String) -> Failure {
+    Failure::general(format!("cannot read {ADDED_RULES_FILE}"))
+        .with_cause(reason)
+        .with_fix("delete it; the firewall rules that Orca added must then be removed manually")
+}
+
+fn save_added_rules(rules: &[Rule]) -> Result<(), Failure> {
     if rules.is_empty() {
-        return system::remove(Path::new(RECORD));
+        return system::remove(Path::new(ADDED_RULES_FILE));
     }
-    system::write(Path::new(RECORD), &serde_json::to_string_pretty(rules).expect("rules can be written as JSON"))
+    system::write(
+        Path::new(ADDED_RULES_FILE),
+        &serde_json::to_string_pretty(rules).expect("rules can be written as JSON"),
+    )
 }
 
 /// Whether a list such as `80,443` or `6880:6884` includes the port.
-fn includes(list: &str, port: u16) -> bool {
+fn includes_port(list: &str, port: u16) -> bool {
     list.split(',').any(|item| {
         let (first, last) = item.split_once([':', '-']).unwrap_or((item, item));
         first.parse::<u16>().is_ok_and(|first| first <= port) && last.parse::<u16>().is_ok_and(|last| port <= last)
@@ -282,7 +305,7 @@ fn includes(list: &str, port: u16) -> bool {
 }
 
 /// An address or a network in CIDR notation.
-fn network(text: &str) -> Option<Ipv4Net> {
+fn parse_network(text: &str) -> Option<Ipv4Net> {
     text.parse().ok().or_else(|| text.parse::<Ipv4Addr>().ok().map(Ipv4Net::from))
 }
 
@@ -291,12 +314,12 @@ mod tests {
     use super::*;
     use crate::commands::install::settings;
 
-    /// The needs of a default installation.
-    pub fn default_needs() -> Vec<Need> {
-        needs(&settings::parse(&[]).unwrap(), "0.0.0.0:6880".parse().unwrap(), None)
+    /// The requirements of a default installation.
+    pub fn default_required_traffic() -> Vec<RequiredTraffic> {
+        required_traffic(&settings::parse(&[]).unwrap(), "0.0.0.0:6880".parse().unwrap(), None)
     }
 
-    /// Seeded texts made of these words, in any order.
+    /// Pseudo-random texts that consist of these words.
     pub fn random_texts(words: &str) -> impl Iterator<Item = String> {
         let words: Vec<&str> = words.split_inclusive([' ', '\n', '/', ':', '"']).collect();
         (0..2000_u64).map(move |mut state| {
@@ -308,15 +331,19 @@ mod tests {
         })
     }
 
+    fn needed_traffic(flags: &str, listen: &str) -> String {
+        let server = settings::parse(&flags.split_whitespace().map(str::to_owned).collect::<Vec<_>>()).unwrap();
+        let needs = required_traffic(&server, listen.parse().unwrap(), None);
+        needs.iter().map(|need| need.traffic.to_string()).collect::<Vec<_>>().join(" ")
+    }
+
     #[test]
-    fn needs_follow_the_addresses_and_leave_out_loopback() {
-        let shown = |flags: &str, listen: &str| {
-            let server = settings::parse(&flags.split_whitespace().map(str::to_owned).collect::<Vec<_>>()).unwrap();
-            let needs = needs(&server, listen.parse().unwrap(), None);
-            needs.iter().map(|need| need.traffic.to_string()).collect::<Vec<_>>().join(" ")
-        };
-        assert_eq!(shown("", "0.0.0.0:6880"), "6880-6884/udp 6880/tcp 80/tcp 443/tcp 10.212.0.0/16 6885/udp");
-        assert_eq!(shown("--http 0.0.0.0:8080", "127.0.0.1:6880"), "8080/tcp 8443/tcp 10.212.0.0/16");
-        assert_eq!(shown("--http 127.0.0.1:80", "10.0.0.5:7000"), "7000-7004/udp 7000/tcp 10.212.0.0/16 6885/udp");
+    fn requirements_depend_on_the_addresses_and_exclude_loopback() {
+        assert_eq!(needed_traffic("", "0.0.0.0:6880"), "6880-6884/udp 6880/tcp 80/tcp 443/tcp 10.212.0.0/16 6885/udp");
+        assert_eq!(needed_traffic("--http 0.0.0.0:8080", "127.0.0.1:6880"), "8080/tcp 8443/tcp 10.212.0.0/16");
+        assert_eq!(
+            needed_traffic("--http 127.0.0.1:80", "10.0.0.5:7000"),
+            "7000-7004/udp 7000/tcp 10.212.0.0/16 6885/udp"
+        );
     }
 }

@@ -8,21 +8,22 @@ use std::fs;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
-use super::system;
 use orca_client::exit::Failure;
 
+use super::system;
+
 /// The files that containers mount: secrets and `[[service.file]]`.
-pub const RUNTIME: &str = "/run/orca";
+pub const RUNTIME_DIR: &str = "/run/orca";
 /// The pinned eBPF objects of all nodes on this machine.
-pub const PINS: &str = "/sys/fs/bpf/orca";
+pub const EBPF_PIN_DIR: &str = "/sys/fs/bpf/orca";
 /// The default directory for keys.
-pub const KEYS: &str = "/etc/orca";
+pub const KEY_DIR: &str = "/etc/orca";
 /// Earlier installations created the user with the first file, and gave it the pins at each boot with the second.
-const OBSOLETE: [&str; 2] = ["/etc/sysusers.d/orca.conf", "/etc/tmpfiles.d/orca.conf"];
+const OBSOLETE_FILES: [&str; 2] = ["/etc/sysusers.d/orca.conf", "/etc/tmpfiles.d/orca.conf"];
 
 /// The commands that give the files of the node to root; none if root owns the data directory.
 pub fn commands(data: &Path) -> Vec<Vec<String>> {
-    let Some(owner) = fs::metadata(data).ok().map(|found| found.uid()).filter(|owner| *owner != 0) else {
+    let Some(owner) = fs::metadata(data).ok().map(|metadata| metadata.uid()).filter(|owner| *owner != 0) else {
         return Vec::new();
     };
     // With `/.`, a data directory that is a symbolic link is followed.
@@ -30,15 +31,15 @@ pub fn commands(data: &Path) -> Vec<Vec<String>> {
     let data = format!("{}/.", data.display());
     let commands: [&[&str]; 3] = [
         // Not recursive: the files below keep their owners, because running containers read them.
-        &["chown", "--quiet", &from, "0:0", RUNTIME],
-        &["chmod", "--quiet", "700", RUNTIME],
-        &["chown", "--quiet", "--recursive", "--no-dereference", &from, "0:0", PINS, KEYS, &data],
+        &["chown", "--quiet", &from, "0:0", RUNTIME_DIR],
+        &["chmod", "--quiet", "700", RUNTIME_DIR],
+        &["chown", "--quiet", "--recursive", "--no-dereference", &from, "0:0", EBPF_PIN_DIR, KEY_DIR, &data],
     ];
     commands.map(|words| words.iter().map(|word| (*word).to_owned()).collect()).into()
 }
 
 /// Runs the commands now. No server may be running.
-pub fn transfer(data: &Path) {
+pub fn transfer_to_root(data: &Path) {
     for command in commands(data) {
         // A command also fails for a path that does not exist. The caller locks the data directory next, which checks its owner.
         let _ = system::run(&command);
@@ -46,5 +47,5 @@ pub fn transfer(data: &Path) {
 }
 
 pub fn remove_obsolete_files() -> Result<(), Failure> {
-    OBSOLETE.into_iter().try_for_each(|file| system::remove(Path::new(file)))
+    OBSOLETE_FILES.into_iter().try_for_each(|file| system::remove(Path::new(file)))
 }

@@ -1,20 +1,18 @@
 //! The flags of `orca server` in the unit. They are the only record of the settings, so a repeated installation reads them
 //! from the installed unit and applies the given flags on top.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use clap::{Args as _, FromArgMatches as _};
-
 use orca_client::exit::Failure;
-use orca_client::host::InstallArgs;
-use orca_client::host::ServerArgs;
+use orca_client::host::{InstallArgs, ServerArgs};
 use orca_client::options::LogFormat;
 
 const LABEL: &str = "--label";
 const TRUSTED_PROXY: &str = "--trusted-proxy";
 const LOG_FORMAT: &str = "--log-format";
 /// These identify the node, so `--reset` keeps them.
-const LOCATIONS: [&str; 2] = ["--data-dir", "--unseal-key"];
+const LOCATION_FLAGS: [&str; 2] = ["--data-dir", "--unseal-key"];
 
 /// A flag and its value.
 type Setting = (&'static str, String);
@@ -25,6 +23,11 @@ pub struct MergedSettings {
     /// The arguments that were taken from the installed unit.
     pub kept: Vec<String>,
 }
+
+/// Arguments that `orca server` rejects. The message is the first line of clap's, without its usage text.
+#[derive(Debug, thiserror::Error)]
+#[error("{}", .0.to_string().lines().next().unwrap_or_default().trim_start_matches("error: "))]
+pub struct InvalidArguments(clap::Error);
 
 /// Applies the given flags to the earlier settings. `has_log_format` tells `--log-format text` from the flag's default.
 pub fn merge(
@@ -39,8 +42,8 @@ pub fn merge(
         let count = kept.len();
         kept.retain(|setting| key(setting) != key(&removed));
         if kept.len() == count {
-            return Err(Failure::input(format!("the installed unit has no {} {}", removed.0, removed.1))
-                .fix("`systemctl cat orca` shows the current settings"));
+            return Err(Failure::invalid_input(format!("the installed unit has no {} {}", removed.0, removed.1))
+                .with_fix("`systemctl cat orca` shows the current settings"));
         }
     }
 
@@ -48,12 +51,13 @@ pub fn merge(
     kept.retain(|setting| {
         let is_replaced =
             given.iter().any(|new| key(new) == key(setting)) || (setting.0 == LOG_FORMAT && has_log_format);
-        !is_replaced && (!args.reset || LOCATIONS.contains(&setting.0))
+        !is_replaced && (!args.reset || LOCATION_FLAGS.contains(&setting.0))
     });
 
     let kept = flatten(kept);
-    let server = parse(&[kept.clone(), flatten(given)].concat()).map_err(|reason| {
-        Failure::input("the given flags conflict with the settings of the installed unit").why(reason)
+    let server = parse(&[kept.clone(), flatten(given)].concat()).map_err(|error| {
+        Failure::invalid_input("the given flags conflict with the settings of the installed unit")
+            .with_cause(error.to_string())
     })?;
     Ok(MergedSettings { server, kept })
 }
@@ -68,11 +72,10 @@ fn key((flag, value): &Setting) -> (&'static str, &str) {
 }
 
 /// Parses the arguments that follow `orca server`.
-pub fn parse(arguments: &[String]) -> Result<ServerArgs, String> {
+pub fn parse(arguments: &[String]) -> Result<ServerArgs, InvalidArguments> {
     let command = ServerArgs::augment_args(clap::Command::new("server").no_binary_name(true));
     let parsed = command.try_get_matches_from(arguments).and_then(|matches| ServerArgs::from_arg_matches(&matches));
-    parsed
-        .map_err(|error| error.to_string().lines().next().unwrap_or_default().trim_start_matches("error: ").to_owned())
+    parsed.map_err(InvalidArguments)
 }
 
 /// The arguments of `orca server` that reproduce these settings.
@@ -81,11 +84,20 @@ pub fn arguments(server: &ServerArgs) -> Vec<String> {
 }
 
 fn flatten(settings: Vec<Setting>) -> Vec<String> {
-    let words = |(flag, value): Setting| match value.starts_with('-') {
+    settings.into_iter().flat_map(setting_words).collect()
+}
+
+/// A value that starts with a hyphen is attached to its flag, because it would otherwise be parsed as a flag.
+fn setting_words((flag, value): Setting) -> Vec<String> {
+    match value.starts_with('-') {
         true => vec![format!("{flag}={value}")],
         false => vec![flag.to_owned(), value],
-    };
-    settings.into_iter().flat_map(words).collect()
+    }
+}
+
+/// The service has another working directory than the command that installs it.
+fn absolute_path(path: &Path) -> String {
+    std::path::absolute(path).unwrap_or_else(|_| path.to_owned()).display().to_string()
 }
 
 fn settings(server: &ServerArgs) -> Vec<Setting> {
@@ -107,12 +119,9 @@ fn settings(server: &ServerArgs) -> Vec<Setting> {
 
     let mut settings = Vec::new();
     let mut add = |flag: &'static str, value: Option<String>| settings.extend(value.map(|value| (flag, value)));
-    // The service has another working directory than the command that installs it.
-    let absolute = |path: &Path| std::path::absolute(path).unwrap_or_else(|_| path.to_owned());
-    let path = |path: &Option<PathBuf>| path.as_deref().map(|path| absolute(path).display().to_string());
 
-    add("--data-dir", path(data_dir));
-    add("--unseal-key", path(unseal_key));
+    add("--data-dir", data_dir.as_deref().map(absolute_path));
+    add("--unseal-key", unseal_key.as_deref().map(absolute_path));
     add("--name", name.clone());
     labels.iter().for_each(|(key, value)| add(LABEL, Some(format!("{key}={value}"))));
     add("--listen", listen.map(|address| address.to_string()));
@@ -121,7 +130,7 @@ fn settings(server: &ServerArgs) -> Vec<Setting> {
     add("--https", https.map(|address| address.to_string()));
     trusted_proxies.iter().for_each(|network| add(TRUSTED_PROXY, Some(network.to_string())));
     add("--module-memory", module_memory.map(|memory| memory.to_string()));
-    add("--access-log", path(access_log));
+    add("--access-log", access_log.as_deref().map(absolute_path));
     add(
         LOG_FORMAT,
         match log_format {

@@ -3,8 +3,19 @@
 use std::fmt::Write as _;
 use std::path::Path;
 
+/// Why the words of an `Exec...=` line cannot be determined.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum SyntaxError {
+    #[error("it uses `{0}` for a value that systemd fills in")]
+    Substitution(char),
+    #[error("it has an unsupported escape sequence")]
+    UnsupportedEscape,
+    #[error("it has an unclosed quotation mark")]
+    UnclosedQuote,
+}
+
 /// The logical lines of a unit: comments and empty lines are removed, and continuation lines are joined.
-pub fn lines(text: &str) -> Vec<String> {
+pub fn logical_lines(text: &str) -> Vec<String> {
     let mut lines = Vec::new();
     let mut current = String::new();
     for line in text.lines().map(str::trim).filter(|line| !line.starts_with(['#', ';'])) {
@@ -21,8 +32,8 @@ pub fn lines(text: &str) -> Vec<String> {
 }
 
 /// The last value that a unit assigns to `key`.
-pub fn value(text: &str, key: &str) -> Option<String> {
-    lines(text).iter().rev().find_map(|line| {
+pub fn last_value(text: &str, key: &str) -> Option<String> {
+    logical_lines(text).iter().rev().find_map(|line| {
         let (name, value) = line.split_once('=')?;
         (name.trim() == key).then(|| value.trim().to_owned())
     })
@@ -30,20 +41,21 @@ pub fn value(text: &str, key: &str) -> Option<String> {
 
 /// The value of an `Exec...=` line that passes exactly these words to the program.
 pub fn command_line(words: &[String]) -> String {
-    words.iter().map(|word| quoted(&word.replace('$', "$$"))).collect::<Vec<_>>().join(" ")
+    words.iter().map(|word| quote_word(&word.replace('$', "$$"))).collect::<Vec<_>>().join(" ")
 }
 
 /// An item of a list of paths, where `$` has no special meaning.
-pub fn path(path: &Path) -> String {
-    quoted(&path.display().to_string())
+pub fn quote_path(path: &Path) -> String {
+    quote_word(&path.display().to_string())
 }
 
-fn quoted(word: &str) -> String {
+fn quote_word(word: &str) -> String {
     let word = word.replace('%', "%%");
     let is_plain = |c: char| c.is_ascii_alphanumeric() || "/.,:=_-+@%$[]".contains(c);
     if !word.is_empty() && word.chars().all(is_plain) {
         return word;
     }
+
     let mut text = String::from('"');
     for c in word.chars() {
         match c {
@@ -56,7 +68,7 @@ fn quoted(word: &str) -> String {
 }
 
 /// The words of an `Exec...=` line. Variables and specifiers are an error, because only systemd knows their values.
-pub fn words(line: &str) -> Result<Vec<String>, String> {
+pub fn parse_words(line: &str) -> Result<Vec<String>, SyntaxError> {
     let mut words = Vec::new();
     let mut word = None::<String>;
     let mut quote = None;
@@ -72,22 +84,21 @@ pub fn words(line: &str) -> Result<Vec<String>, String> {
                 word.get_or_insert_default();
                 continue;
             }
-            '%' | '$' if chars.next() != Some(c) => {
-                return Err(format!("it uses `{c}` for a value that systemd fills in"));
-            }
-            '\\' => unescaped(&mut chars).ok_or("it has an unsupported escape sequence")?,
+            '%' | '$' if chars.next() != Some(c) => return Err(SyntaxError::Substitution(c)),
+            '\\' => parse_escape(&mut chars).ok_or(SyntaxError::UnsupportedEscape)?,
             c => c,
         };
         word.get_or_insert_default().push(literal);
     }
+
     if quote.is_some() {
-        return Err("it has an unclosed quotation mark".to_owned());
+        return Err(SyntaxError::UnclosedQuote);
     }
     words.extend(word);
     Ok(words)
 }
 
-fn unescaped(chars: &mut std::str::Chars<'_>) -> Option<char> {
+fn parse_escape(chars: &mut std::str::Chars<'_>) -> Option<char> {
     match chars.next()? {
         c @ ('\\' | '"' | '\'') => Some(c),
         's' => Some(' '),
@@ -111,10 +122,10 @@ mod tests {
     #[test]
     fn a_unit_that_was_edited_by_hand_is_read() {
         let text = "ExecStart=/bin/old\n; note\nExecStart = /bin/orca server \\\n# note\n  --label='a=b c' \\\n --name n\\s1\n";
-        let line = value(text, "ExecStart").unwrap();
-        assert_eq!(words(&line).unwrap(), ["/bin/orca", "server", "--label=a=b c", "--name", "n 1"]);
+        let line = last_value(text, "ExecStart").unwrap();
+        assert_eq!(parse_words(&line).unwrap(), ["/bin/orca", "server", "--label=a=b c", "--name", "n 1"]);
         for line in ["orca $FLAGS", "orca --name %H", "orca \"open", "orca \\q", "orca \\"] {
-            assert!(words(line).is_err(), "{line}");
+            assert!(parse_words(line).is_err(), "{line}");
         }
     }
 
@@ -130,9 +141,9 @@ mod tests {
             let given: Vec<String> =
                 (0..=below(4)).map(|_| (0..below(8)).map(|_| alphabet[below(alphabet.len())]).collect()).collect();
             let text = format!("[Service]\nExecStart={}\nRestart=always\n", command_line(&given));
-            assert_eq!(words(&value(&text, "ExecStart").unwrap()), Ok(given.clone()), "seed {seed}");
-            if let Ok(read) = words(&given.concat()) {
-                assert_eq!(words(&command_line(&read)), Ok(read), "seed {seed}");
+            assert_eq!(parse_words(&last_value(&text, "ExecStart").unwrap()), Ok(given.clone()), "seed {seed}");
+            if let Ok(read) = parse_words(&given.concat()) {
+                assert_eq!(parse_words(&command_line(&read)), Ok(read), "seed {seed}");
             }
         }
     }

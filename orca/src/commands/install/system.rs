@@ -1,7 +1,7 @@
 //! Runs the programs and writes the files of the operating system.
 
-use std::fs::{self, File};
-use std::io::{self, Write as _};
+use std::fs;
+use std::io;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -14,36 +14,28 @@ pub fn run(words: &[impl AsRef<str>]) -> Result<String, Failure> {
     let line = words.join(" ");
     // Callers parse the output, so it must not be translated.
     let output = Command::new(locate(words[0])).args(&words[1..]).env("LC_ALL", "C").env_remove("LANGUAGE").output();
-    let output = output.map_err(|error| Failure::general(format!("cannot run `{line}`")).why(error.to_string()))?;
+    let output =
+        output.map_err(|error| Failure::general(format!("cannot run `{line}`")).with_cause(error.to_string()))?;
     if output.status.success() {
         return Ok(String::from_utf8_lossy(&output.stdout).into_owned());
     }
     let errors = String::from_utf8_lossy(&output.stderr).into_owned();
-    Err(errors.trim().lines().fold(Failure::general(format!("`{line}` failed")), Failure::why))
+    Err(errors.trim().lines().fold(Failure::general(format!("`{line}` failed")), Failure::with_cause))
 }
 
 /// Replaces a file atomically. An existing file keeps its mode.
 pub fn write(file: &Path, text: &str) -> Result<(), Failure> {
-    let replace = || {
-        let directory = file.parent().unwrap_or(Path::new("/"));
-        fs::create_dir_all(directory)?;
-        let mode = fs::metadata(file).map_or(fs::Permissions::from_mode(0o644), |found| found.permissions());
-        let temporary = file.with_extension("new");
-        let mut new = File::create(&temporary)?;
-        new.set_permissions(mode)?;
-        new.write_all(text.as_bytes())?;
-        new.sync_all()?;
-        fs::rename(temporary, file)?;
-        File::open(directory)?.sync_all()
-    };
-    replace().map_err(|error| Failure::general(format!("cannot write {}", file.display())).why(error.to_string()))
+    let mode = fs::metadata(file).map_or(orca_files::PUBLIC, |metadata| metadata.permissions().mode() & 0o7777);
+    fs::create_dir_all(file.parent().unwrap_or(Path::new("/")))
+        .and_then(|()| orca_files::replace(file, mode, text.as_bytes()))
+        .map_err(|error| Failure::general(format!("cannot write {}", file.display())).with_cause(error.to_string()))
 }
 
 /// Removes a file if it exists.
 pub fn remove(file: &Path) -> Result<(), Failure> {
     match fs::remove_file(file) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => {
-            Err(Failure::general(format!("cannot remove {}", file.display())).why(error.to_string()))
+            Err(Failure::general(format!("cannot remove {}", file.display())).with_cause(error.to_string()))
         }
         _ => Ok(()),
     }

@@ -6,6 +6,11 @@ use std::process::ExitCode;
 use std::{fs, io};
 
 use orca_agent::EbpfSwitch;
+use orca_client::commands::exit_success;
+use orca_client::exit::{Exit, Failure};
+use orca_client::host::{ServerArgs, UninstallArgs};
+use orca_client::output::Output;
+use orca_client::shell;
 use orca_control::{Layout, UnsealSource};
 use orca_model::network::SERVICE_CIDR;
 use orca_model::time::Timestamp;
@@ -16,12 +21,6 @@ use serde::Serialize;
 use super::installed::InstalledUnit;
 use super::{firewall, installed, migrate, settings, sudo, system};
 use crate::daemon::data_dir;
-use orca_client::commands::done;
-use orca_client::exit::{Exit, Failure};
-use orca_client::host::ServerArgs;
-use orca_client::host::UninstallArgs;
-use orca_client::output::Output;
-use orca_client::shell;
 
 #[derive(Serialize)]
 struct UninstallReport {
@@ -39,31 +38,39 @@ struct UninstallReport {
 
 pub fn run(args: &UninstallArgs, output: &Output) -> Result<ExitCode, Failure> {
     if !geteuid().is_root() {
-        return sudo::repeat(&[], None, output);
+        return sudo::rerun_as_root(&[], None, output);
     }
+
     let installed = InstalledUnit::find()?;
     let mut server = match installed.as_ref().map(InstalledUnit::command) {
         Some(Ok((_, server))) => server,
-        Some(Err(failure)) if args.data_dir.is_none() => return Err(failure.fix("or specify --data-dir DIR")),
-        Some(Err(_)) | None => settings::parse(&[]).map_err(Failure::general)?,
+        Some(Err(failure)) if args.data_dir.is_none() => return Err(failure.with_fix("or specify --data-dir DIR")),
+        Some(Err(_)) | None => settings::parse(&[]).map_err(|error| Failure::general(error.to_string()))?,
     };
-    if let (Some(own), Some(given)) = (&server.data_dir, &args.data_dir)
-        && fs::canonicalize(own).ok() != fs::canonicalize(given).ok()
+    if let Some(unit_data) = &server.data_dir
+        && let Some(given) = &args.data_dir
+        && fs::canonicalize(unit_data).ok() != fs::canonicalize(given).ok()
     {
-        return Err(Failure::input(format!("the installed unit uses {}, not {}", own.display(), given.display()))
-            .fix("omit --data-dir"));
+        return Err(Failure::invalid_input(format!(
+            "the installed unit uses {}, not {}",
+            unit_data.display(),
+            given.display()
+        ))
+        .with_fix("omit --data-dir"));
     }
+
     server.data_dir = server.data_dir.or_else(|| args.data_dir.clone());
-    let data = server.data_dir.clone().unwrap_or_else(|| super::DATA.into());
+    let data = server.data_dir.clone().unwrap_or_else(|| super::DEFAULT_DATA_DIR.into());
     let switch = EbpfSwitch::of(data.join("agent"));
     let cluster =
-        Identity::load(&Layout::new(&data).node(), None, Timestamp(0)).ok().map(|node| node.cluster().to_string());
+        Identity::load(&Layout::new(&data).node_dir(), None, Timestamp(0)).ok().map(|node| node.cluster().to_string());
     if installed.is_none() && cluster.is_none() && !switch.has_node() && !firewall::has_rules() {
         return Err(Failure::new(Exit::NotFound, "Orca is not installed on this machine")
-            .why(format!("there is no unit, and no node in {}", data.display()))
-            .fix("if its data is elsewhere, specify --data-dir DIR"));
+            .with_cause(format!("there is no unit, and no node in {}", data.display()))
+            .with_fix("if its data is elsewhere, specify --data-dir DIR"));
     }
-    // A directory without the identity of a node may be anything.
+
+    // A directory without the identity of a node may contain unrelated files.
     let purged = args.purge && cluster.is_some();
     if purged {
         output
@@ -76,14 +83,20 @@ pub fn run(args: &UninstallArgs, output: &Output) -> Result<ExitCode, Failure> {
         system::run(&["systemctl", "--quiet", "disable", "--now", installed.name])?;
     }
     super::check_unused(&data)?;
+
     orca_agent::update::uninstall()
-        .map_err(|error| Failure::general("cannot remove the files of `orca update`").why(error.to_string()))?;
-    switch.clear().map_err(|error| Failure::general("cannot remove the eBPF programs").why(error.to_string()))?;
+        .map_err(|error| Failure::general("cannot remove the files of `orca update`").with_cause(error.to_string()))?;
+    switch
+        .clear()
+        .map_err(|error| Failure::general("cannot remove the eBPF programs").with_cause(error.to_string()))?;
     let table = switch.tproxy_table();
-    table.remove().map_err(|error| Failure::general("cannot remove the nftables table").why(error.to_string()))?;
+    table
+        .remove()
+        .map_err(|error| Failure::general("cannot remove the nftables table").with_cause(error.to_string()))?;
     // These fail while another node on this machine has files there.
-    let _ = (fs::remove_dir(migrate::PINS), fs::remove_dir(migrate::RUNTIME));
+    let _ = (fs::remove_dir(migrate::EBPF_PIN_DIR), fs::remove_dir(migrate::RUNTIME_DIR));
     remove_route(&data)?;
+
     // This comes late, because a repeated run finds the data directory in the unit.
     let firewall_rules_removed = firewall::remove(|_| true)?;
     let unseal_key = cluster.as_deref().filter(|_| purged).map(|id| purge(&server, &data, id)).transpose()?.flatten();
@@ -92,18 +105,19 @@ pub fn run(args: &UninstallArgs, output: &Output) -> Result<ExitCode, Failure> {
         migrate::remove_obsolete_files()?;
         system::run(&["systemctl", "daemon-reload"])?;
     }
+
     let unit = installed.map(|installed| installed.name);
     let arguments = settings::arguments(&server);
-    show(
+    print_report(
         &UninstallReport { unit, arguments, data, purged, unseal_key, firewall_rules_removed, cluster_id: cluster },
         output,
     );
-    done()
+    exit_success()
 }
 
 /// Removes the route that makes the service range local.
 fn remove_route(data: &Path) -> Result<(), Failure> {
-    let range = super::tables(data).and_then(|tables| tables.service_cidr).unwrap_or(SERVICE_CIDR).to_string();
+    let range = super::load_tables(data).and_then(|tables| tables.service_cidr).unwrap_or(SERVICE_CIDR).to_string();
     if system::run(&["ip", "route", "show", "table", "local", "exact", &range, "dev", "lo"])?.trim().is_empty() {
         return Ok(());
     }
@@ -113,39 +127,44 @@ fn remove_route(data: &Path) -> Result<(), Failure> {
 /// Deletes the data directory and the sealing key. Backups of the cluster state need the unseal key, so it is only renamed,
 /// which lets a new cluster start here. Returns its new name.
 fn purge(server: &ServerArgs, data: &Path, cluster: &str) -> Result<Option<PathBuf>, Failure> {
-    let failed = |path: &Path, error: io::Error| {
-        Failure::general(format!("cannot remove {}", path.display())).why(error.to_string())
-    };
     let mut renamed = None;
     if let UnsealSource::File(key) = data_dir::unseal_source(server, data)?
         && key.exists()
     {
         let name = PathBuf::from(format!("{}.{cluster}", key.display()));
-        fs::rename(&key, &name).map_err(|error| failed(&key, error))?;
+        fs::rename(&key, &name).map_err(|error| removal_failure(&key, error))?;
         renamed = Some(name);
     }
-    let node = Layout::new(data).node();
+
+    let node = Layout::new(data).node_dir();
     if let Ok(sealing) = fs::read_link(SealingKey::file(&node)) {
         system::remove(&sealing)?;
     }
+
     let entries =
         fs::read_dir(data).and_then(|entries| entries.map(|entry| Ok(entry?.path())).collect::<io::Result<Vec<_>>>());
-    let mut entries = entries.map_err(|error| failed(data, error))?;
-    // The identity goes last, so that a repeated run still recognizes the directory.
+    let mut entries = entries.map_err(|error| removal_failure(data, error))?;
+    // The identity is removed last, so that a repeated run still recognizes the directory.
     entries.sort_by_key(|entry| *entry == node);
     for entry in entries {
         let removed = if entry.is_dir() { fs::remove_dir_all(&entry) } else { fs::remove_file(&entry) };
-        removed.map_err(|error| failed(&entry, error))?;
+        removed.map_err(|error| removal_failure(&entry, error))?;
     }
-    // The first may be a mount point, and the second may hold the unseal key.
-    let _ = (fs::remove_dir(data), fs::remove_dir(migrate::KEYS));
+
+    // These fail if the data directory is a mount point, or if the key directory holds the unseal key.
+    let _ = (fs::remove_dir(data), fs::remove_dir(migrate::KEY_DIR));
     Ok(renamed)
 }
 
-fn show(report: &UninstallReport, output: &Output) {
+fn removal_failure(path: &Path, error: io::Error) -> Failure {
+    Failure::general(format!("cannot remove {}", path.display())).with_cause(error.to_string())
+}
+
+fn print_report(report: &UninstallReport, output: &Output) {
     if output.json {
-        return output.object("uninstalled", report);
+        return output.print_json("uninstalled", report);
     }
+
     let UninstallReport { unit, arguments, data, purged, unseal_key, firewall_rules_removed, cluster_id } = report;
     let mut lines: Vec<String> = unit.iter().map(|unit| format!("Stopped and removed the unit {unit}.")).collect();
     lines.push(format!("Removed the service route, the eBPF programs and {firewall_rules_removed} firewall rules."));
@@ -154,7 +173,7 @@ fn show(report: &UninstallReport, output: &Output) {
         false => format!(
             "Kept {} (--purge deletes it). To run this node again: orca install-service {}",
             data.display(),
-            shell::line(arguments)
+            shell::quote_command(arguments)
         ),
     });
     lines.extend(

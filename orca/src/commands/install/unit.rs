@@ -10,12 +10,12 @@ use std::path::PathBuf;
 use super::syntax;
 use crate::daemon::reload;
 
-pub const SERVER: &str = "orca";
-/// On a machine that only runs services. Either name works for both.
-pub const AGENT: &str = "orca-agent";
-pub const NAMES: [&str; 2] = [SERVER, AGENT];
+pub const SERVER_UNIT: &str = "orca";
+/// The unit name on a machine that only runs services. Each of the two names is an alias of the other.
+pub const AGENT_UNIT: &str = "orca-agent";
+pub const UNIT_NAMES: [&str; 2] = [SERVER_UNIT, AGENT_UNIT];
 /// The one variable that the unit sets itself.
-pub const CONTEXTS: &str = "ORCA_CONTEXT=";
+pub const CONTEXTS_VARIABLE: &str = "ORCA_CONTEXT=";
 
 #[derive(Debug)]
 pub struct Unit {
@@ -32,14 +32,16 @@ pub struct Unit {
 impl Unit {
     pub fn text(&self) -> String {
         let Unit { name, program, arguments, data, environment, migration } = self;
-        let other = NAMES.into_iter().find(|other| other != name).unwrap_or_default();
+        let other = UNIT_NAMES.into_iter().find(|other| other != name).unwrap_or_default();
         let command = [&[program.display().to_string(), "server".to_owned()], arguments.as_slice()].concat();
         let command = syntax::command_line(&command);
-        let contexts = syntax::path(format!("{CONTEXTS}{}", data.join("contexts.toml").display()).as_ref());
+        let contexts =
+            syntax::quote_path(format!("{CONTEXTS_VARIABLE}{}", data.join("contexts.toml").display()).as_ref());
         let reload = syntax::command_line(&[program.display().to_string(), reload::ARGUMENT.to_owned()]);
-        let data = syntax::path(data);
+        let data = syntax::quote_path(data);
         let migration = migration.iter().map(|words| format!("ExecStartPre=-{}", syntax::command_line(words)));
         let extra: String = environment.iter().cloned().chain(migration).map(|line| line + "\n").collect();
+
         format!(
             "# Written by `orca install-service`, which replaces this file. To add settings: systemctl edit {name}
 #
@@ -90,7 +92,7 @@ Alias={other}.service
 
 /// The lines of a unit that determine how the service runs. Migration commands have no effect after their first run.
 pub fn directives(text: &str) -> Vec<String> {
-    syntax::lines(text).into_iter().filter(|line| !line.starts_with("ExecStartPre=-")).collect()
+    syntax::logical_lines(text).into_iter().filter(|line| !line.starts_with("ExecStartPre=-")).collect()
 }
 
 #[cfg(test)]
@@ -100,7 +102,7 @@ mod tests {
     #[test]
     fn migration_commands_precede_the_server_and_do_not_count_as_a_change() {
         let unit = Unit {
-            name: AGENT,
+            name: AGENT_UNIT,
             program: "/usr/local/bin/orca".into(),
             arguments: vec!["--data-dir".to_owned(), "/srv/my $data".to_owned()],
             data: "/srv/my $data".into(),

@@ -7,14 +7,16 @@ use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use orca_model::secret::TokenName;
-use orca_model::state::Role;
-use orca_wire::message::client::{CreateToken, Request, Response};
-
-use super::system;
 use orca_client::context::ClusterTarget;
 use orca_client::exit::Failure;
-use orca_client::session::{Session, unexpected};
+use orca_client::session::Session;
+use orca_model::secret::TokenName;
+use orca_model::state::Role;
+use orca_wire::message::call;
+use orca_wire::message::client::CreateToken;
+use orca_wire::message::output::{CreatedToken, Whoami};
+
+use super::system;
 
 #[derive(Debug)]
 pub struct User {
@@ -39,24 +41,21 @@ impl User {
     pub async fn save_context(&self, program: &Path, server: ClusterTarget) -> Result<String, Failure> {
         let address = server.addresses.first().cloned().unwrap_or_default();
         let session = Session::open(server, None).await?;
-        let context = match session.request(&Request::Whoami).await? {
-            // The name includes part of the ID, because clusters are named after hosts, and two may have the same name.
-            Response::Whoami { cluster, cluster_id, .. } => format!("{cluster:.50}-{cluster_id:.6}"),
-            other => return Err(unexpected(&other)),
-        };
+        let Whoami { cluster, cluster_id, .. } = session.call(call::Whoami).await?;
+
+        // The name includes part of the ID, because clusters are named after hosts, and two may have the same name.
+        let context = format!("{cluster:.50}-{cluster_id:.6}");
         if self.run(program, &["--context", &context, "nodes"], "").is_ok() {
             return Ok(context);
         }
+
         let request =
             CreateToken { name: self.token_name(&session).await?, role: Role::Admin, project: None, expires: None };
-        let (id, token) = match session.request(&Request::CreateToken(request)).await? {
-            Response::Token { id, text } => (id, text),
-            other => return Err(unexpected(&other)),
-        };
+        let CreatedToken { id, text: token } = session.call(call::CreateToken(request)).await?;
         if let Err(failure) =
             self.run(program, &["context", "add", &context, "--replace", "--address", &address], &token)
         {
-            session.request(&Request::RevokeToken { id }).await?;
+            session.call(call::RevokeToken { id }).await?;
             return Err(failure);
         }
         Ok(context)
@@ -64,34 +63,36 @@ impl User {
 
     /// The user's name, followed by a number if a token already has that name.
     async fn token_name(&self, session: &Session) -> Result<String, Failure> {
-        let taken = match session.request(&Request::ListTokens).await? {
-            Response::Tokens { tokens } => tokens,
-            other => return Err(unexpected(&other)),
-        };
+        let tokens = session.call(call::ListTokens).await?;
+
         let base = Some(format!("{:.32}", self.name.to_lowercase())).filter(|name| TokenName::new(name).is_ok());
         let base = base.unwrap_or_else(|| format!("user-{}", self.uid));
         let mut names = std::iter::once(base.clone()).chain((2..).map(|number| format!("{base}-{number}")));
-        Ok(names.find(|name| taken.iter().all(|token| token.name != *name)).expect("there is always another number"))
+        Ok(names.find(|name| tokens.iter().all(|token| token.name != *name)).expect("there is always another number"))
     }
 
     /// Runs `orca` as this user.
     fn run(&self, program: &Path, arguments: &[&str], input: &str) -> Result<(), Failure> {
         let failure = || Failure::general(format!("`{}` failed for the user {}", arguments.join(" "), self.name));
+
         let mut command = Command::new(program);
         command.args(arguments).uid(self.uid).gid(self.gid).current_dir("/").env_clear().env("HOME", &self.home);
         command.envs(self.contexts.iter().map(|file| ("ORCA_CONTEXT", file)));
         command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::piped());
-        let ended = command.spawn().and_then(|mut child| {
+
+        let exited = command.spawn().and_then(|mut child| {
             if let Some(mut stdin) = child.stdin.take() {
-                // If the command has already exited, its message tells why.
+                // If the command has already exited, its message gives the cause.
                 let _ = stdin.write_all(input.as_bytes());
             }
             child.wait_with_output()
         });
-        let ended = ended.map_err(|error| failure().why(error.to_string()))?;
-        match ended.status.success() {
+        let exited = exited.map_err(|error| failure().with_cause(error.to_string()))?;
+        match exited.status.success() {
             true => Ok(()),
-            false => Err(String::from_utf8_lossy(&ended.stderr).lines().map(str::trim).fold(failure(), Failure::why)),
+            false => {
+                Err(String::from_utf8_lossy(&exited.stderr).lines().map(str::trim).fold(failure(), Failure::with_cause))
+            }
         }
     }
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use crate::sim::World;
 
-/// (4) Two running containers of one node never hold the same volume, and two replicas that the state knows never hold
+/// (4) Two running containers of one node never hold the same volume, and two replicas in the cluster state never hold
 /// volumes of one name on two nodes: only one of them would have the data. Invariant 19 covers two services.
 pub fn check(world: &World) {
     let mut node_by_volume = BTreeMap::new();

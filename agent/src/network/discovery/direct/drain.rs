@@ -22,7 +22,7 @@ use crate::host::routes;
 pub const COUNT_INTERVAL: Duration = Duration::from_millis(250);
 /// How long a remote replica counts as busy after it has been removed from this node's connect hooks. Its own node
 /// needs one count and one report to notice a connection that was opened just before.
-const REMOTE_HOLD: Duration = Duration::from_millis(500);
+const REMOTE_HOLD_DURATION: Duration = Duration::from_millis(500);
 
 #[derive(Debug, Default)]
 pub struct Drains {
@@ -68,7 +68,7 @@ impl Drains {
         self.range = tables.overlay.as_ref().map(|overlay| overlay.range);
 
         for replica in std::mem::replace(&mut self.remote, remote).difference(&ready) {
-            self.remote_guards.push((Instant::now() + REMOTE_HOLD, services.delay_drain(*replica)));
+            self.remote_guards.push((Instant::now() + REMOTE_HOLD_DURATION, services.delay_drain(*replica)));
         }
 
         self.draining.retain(|replica, _| !ready.contains(replica));
@@ -102,7 +102,7 @@ impl Drains {
         self.remote_guards.retain(|(expiry, _)| now < *expiry);
         self.draining.retain(|replica, draining| {
             let Some(connections) = count_direct_connections(draining.pid, draining.port, range) else { return false };
-            draining.in_flight.resize_with(connections, || services.board(*replica));
+            draining.in_flight.resize_with(connections, || services.begin_in_flight(*replica));
             true
         });
     }
@@ -111,14 +111,13 @@ impl Drains {
 /// The number of TCP connections that other containers have opened to a process. `None` if it has exited, or if it has
 /// neither a declared nor a listening port.
 fn count_direct_connections(pid: u32, declared_port: u16, range: Option<Ipv4Net>) -> Option<usize> {
-    let read_table = |table: &str| fs::read_to_string(format!("/proc/{pid}/net/{table}"));
-    let routes = read_table("route").ok()?;
-    let networks = routes::connected(&routes);
+    let routes = read_network_table(pid, "route").ok()?;
+    let networks = routes::on_link_networks(&routes);
     let host_addresses = routes::routers(&routes);
 
     // A kernel without IPv6 has no such table.
-    let tables = [read_table("tcp").ok()?, read_table("tcp6").unwrap_or_default()];
-    let listeners = tables.iter().flat_map(|table| listening::listening(table));
+    let tables = [read_network_table(pid, "tcp").ok()?, read_network_table(pid, "tcp6").unwrap_or_default()];
+    let listeners = tables.iter().flat_map(|table| listening::parse_listening_addresses(table));
     let listeners = listeners.filter(|address| !address.ip().to_canonical().is_loopback());
     let ports: BTreeSet<u16> =
         listeners.map(|address| address.port()).chain([declared_port]).filter(|port| *port != 0).collect();
@@ -131,17 +130,21 @@ fn count_direct_connections(pid: u32, declared_port: u16, range: Option<Ipv4Net>
     (!ports.is_empty()).then(|| connections.filter(is_direct).count())
 }
 
+fn read_network_table(pid: u32, table: &str) -> std::io::Result<String> {
+    fs::read_to_string(format!("/proc/{pid}/net/{table}"))
+}
+
 #[cfg(test)]
 mod tests {
     use orca_model::id::NodeId;
     use orca_model::route::{BackendLocation, Endpoint};
 
     use super::*;
-    use crate::testing::{no_engine, upstream};
+    use crate::testing::{unreachable_docker, upstream};
 
     #[tokio::test(start_paused = true)]
-    async fn a_remote_replica_stays_busy_until_its_node_has_counted() {
-        let docker = no_engine();
+    async fn a_remote_replica_stays_busy_until_its_node_has_counted_its_connections() {
+        let docker = unreachable_docker();
         let services = Services::default();
         let mut drains = Drains::default();
         let db = upstream(Endpoint::default(), &[BackendLocation::Remote(NodeId(2))]);
@@ -153,7 +156,7 @@ mod tests {
         drains.update(&Tables::default(), BTreeMap::new(), BTreeSet::new(), &docker, &services).await;
         assert!(drains.needs_count());
 
-        tokio::time::advance(REMOTE_HOLD).await;
+        tokio::time::advance(REMOTE_HOLD_DURATION).await;
         drains.count(&services);
         assert!(!drains.needs_count());
     }

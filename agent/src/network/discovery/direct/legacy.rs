@@ -21,7 +21,7 @@ use tracing::warn;
 use crate::docker::{Docker, NetworkMember};
 
 /// The delay between attempts to list the containers while Docker is unavailable.
-const LIST_RETRY: Duration = Duration::from_secs(2);
+const LIST_RETRY_DELAY: Duration = Duration::from_secs(2);
 
 #[derive(Debug)]
 pub struct LegacyAddresses {
@@ -72,7 +72,10 @@ impl LegacyAddresses {
 
         let path = self.path.clone();
         let containers = self.containers.clone();
-        if let Ok(Err(error)) = spawn_blocking(move || fs::write(path, serde_json::to_vec(&containers)?)).await {
+        if let Ok(Err(error)) =
+            spawn_blocking(move || orca_files::replace(&path, orca_files::PRIVATE, &serde_json::to_vec(&containers)?))
+                .await
+        {
             warn!(%error, path = %self.path.display(), "cannot store the addresses of containers from before the upgrade");
         }
 
@@ -116,7 +119,7 @@ async fn list_legacy_containers(docker: &Docker) -> Containers {
             return containers.collect();
         }
 
-        tokio::time::sleep(LIST_RETRY).await;
+        tokio::time::sleep(LIST_RETRY_DELAY).await;
     }
 }
 
@@ -147,7 +150,7 @@ mod tests {
     use orca_model::route::{BackendLocation, Endpoint};
 
     use super::*;
-    use crate::testing::{no_engine, upstream};
+    use crate::testing::{unreachable_docker, upstream};
 
     const ADDRESS: Ipv4Addr = Ipv4Addr::new(10, 224, 1, 2);
     const OLD: ReplicaId = ReplicaId(7);
@@ -168,7 +171,7 @@ mod tests {
     async fn an_address_is_redirected_from_the_replacement_of_its_container_until_it_is_reused() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("addresses.json");
-        let mut legacy = LegacyAddresses::load(path.clone(), no_engine());
+        let mut legacy = LegacyAddresses::load(path.clone(), unreachable_docker());
         let service = "shop/php".parse().unwrap();
         let network = "10.224.1.0/24".parse().unwrap();
         legacy.containers.insert(ADDRESS, Container { replica: OLD, service, network, has_left: false });
@@ -176,7 +179,7 @@ mod tests {
         assert!(!is_redirected(&mut legacy, tables(&[], None)).await, "it is only restarting");
         assert!(is_redirected(&mut legacy, tables(&[], Some(OLD))).await);
 
-        let mut restarted = LegacyAddresses::load(path, no_engine());
+        let mut restarted = LegacyAddresses::load(path, unreachable_docker());
         assert!(is_redirected(&mut restarted, tables(&[], None)).await);
         assert!(!is_redirected(&mut restarted, tables(&[BackendLocation::Local((ADDRESS, 0).into())], None)).await);
         assert!(restarted.containers.is_empty());

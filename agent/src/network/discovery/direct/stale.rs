@@ -23,7 +23,7 @@ use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 use tracing::{debug, info};
 
-use crate::docker::listening::connected;
+use crate::docker::listening::parse_connected_sockets;
 use crate::network::namespace::Namespace;
 
 /// The containers to examine, and the state of their possible destinations.
@@ -89,7 +89,8 @@ fn repair_all(destinations: &Destinations) {
         let mut stale = BTreeMap::new();
         for &(table, transport) in tables {
             let text = fs::read_to_string(format!("/proc/{}/net/{table}", caller.pid)).unwrap_or_default();
-            let sockets = connected(&text).filter(|(remote, _)| destinations.is_stale(transport, remote.ip()));
+            let sockets =
+                parse_connected_sockets(&text).filter(|(remote, _)| destinations.is_stale(transport, remote.ip()));
             stale.extend(sockets.map(|(remote, inode)| (inode, (transport, remote))));
         }
         if !stale.is_empty() {
@@ -152,9 +153,12 @@ mod tests {
         Ipv4Net::new(Ipv4Addr::new(10, second, 0, 0), 16).unwrap()
     }
 
+    fn tunnel_peer(node: u8) -> (NodeId, TunnelPeer) {
+        (NodeId(node.into()), TunnelPeer { block: block(224 + node), key: None })
+    }
+
     #[test]
-    fn a_node_is_lost_only_without_probes_and_without_replicas() {
-        let peer = |node: u8| (NodeId(node.into()), TunnelPeer { block: block(224 + node), key: None });
+    fn a_node_is_lost_only_if_its_probes_fail_and_it_has_no_replicas() {
         let overlay = Overlay {
             kind: TunnelKind::Vxlan,
             port: 6885,
@@ -162,7 +166,7 @@ mod tests {
             range: CONTAINER_CIDR,
             block: block(224),
             projects: BTreeMap::new(),
-            peers: [1, 2, 3].map(peer).into(),
+            peers: [1, 2, 3].map(tunnel_peer).into(),
         };
         let services =
             [("shop/db".parse().unwrap(), upstream(Endpoint::default(), &[BackendLocation::Remote(NodeId(1))]))].into();
@@ -172,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn udp_follows_the_replicas_and_tcp_only_the_nodes() {
+    fn udp_destinations_are_lost_with_their_replica_and_tcp_only_with_their_node() {
         let replicas = [Ipv4Addr::new(10, 225, 1, 2)].into();
         let networks = vec![CONTAINER_CIDR];
         let lost = [block(226)].into();
@@ -202,15 +206,16 @@ mod tests {
         assert!(lost.have_shrunk(&before) && !before.have_shrunk(&lost));
     }
 
+    fn connected_pair(address: &str) -> (TcpStream, TcpStream) {
+        let listener = TcpListener::bind((address, 0)).unwrap();
+        (TcpStream::connect(listener.local_addr().unwrap()).unwrap(), listener.accept().unwrap().0)
+    }
+
     #[test]
     fn a_connection_to_a_lost_node_is_reset_and_others_are_kept() {
         // No other test uses these loopback addresses.
-        let connect = |address: &str| {
-            let listener = TcpListener::bind((address, 0)).unwrap();
-            (TcpStream::connect(listener.local_addr().unwrap()).unwrap(), listener.accept().unwrap().0)
-        };
-        let (mut lost, _lost_peer) = connect("127.226.0.2");
-        let (mut kept, mut peer) = connect("127.225.0.2");
+        let (mut lost, _lost_peer) = connected_pair("127.226.0.2");
+        let (mut kept, mut peer) = connected_pair("127.225.0.2");
 
         let callers = [Namespace::open(std::process::id()).unwrap().0].into();
         let blocks = ["127.226.0.0/16".parse().unwrap()].into();

@@ -32,10 +32,17 @@ impl Process {
             let mut tasks = JoinSet::new();
             let callers = Callers::from_networks(Vec::new());
             let forwarding = (dataplane.services(), Default::default());
-            let direct = Direct::default();
+            let direct = DirectConnections::default();
             let switch = directory.switch();
-            let discovery =
-                Discovery::start_with_callers(callers, direct, switch, no_engine(), forwarding, previous, &mut tasks);
+            let discovery = Discovery::start_with_callers(
+                callers,
+                direct,
+                switch,
+                unreachable_docker(),
+                forwarding,
+                previous,
+                &mut tasks,
+            );
             (discovery, tasks, dataplane)
         });
 
@@ -47,7 +54,7 @@ impl Process {
         self.runtime.block_on(async {
             self.dataplane.apply(Arc::clone(&tables)).await;
             self.discovery.apply(tables).await;
-            self.discovery.opened().await;
+            self.discovery.wait_until_listening().await;
         });
     }
 }
@@ -207,7 +214,7 @@ fn nftables_replaces_ebpf_while_it_is_disabled() {
             orca.discovery.connection_description().is_some_and(|description| description.contains("orca dataplane on"))
         });
         assert_served("cache");
-        assert_eq!(orca.discovery.unstable_names(), None);
+        assert_eq!(orca.discovery.unstable_names_reason(), None);
 
         // A firewall that reloads its configuration may delete all tables.
         let table = directory.switch().tproxy_table();
@@ -223,12 +230,12 @@ fn nftables_replaces_ebpf_while_it_is_disabled() {
 }
 
 #[test]
-fn a_route_that_overlaps_the_range_is_reported_as_unstable_names() {
+fn a_route_that_overlaps_the_service_range_is_reported() {
     with_host(|directory| {
         ip("route add 10.0.0.0/8 dev lo");
         let orca = Process::start(directory, "cache", false);
 
-        assert!(orca.discovery.unstable_names().unwrap().contains("overlap 10.0.0.0/8"));
+        assert!(orca.discovery.unstable_names_reason().unwrap().contains("overlap 10.0.0.0/8"));
     });
 }
 
@@ -241,7 +248,7 @@ fn a_host_address_in_the_range_stays_reachable() {
         assert!(orca.discovery.connection_description().unwrap().contains("10.212.7.7, an address of this host"));
         TcpStream::connect("10.212.7.7:22").unwrap();
 
-        assert!(orca.discovery.unstable_names().unwrap().contains("10.212.7.7"));
+        assert!(orca.discovery.unstable_names_reason().unwrap().contains("10.212.7.7"));
         assert_served("cache");
     });
 }

@@ -1,17 +1,16 @@
 //! Copies a TCP connection with splice(2). Every byte is in a socket or in a pipe at all times, so any process that has the
 //! four descriptors can continue the copy, wherever another one stopped.
 
-use std::fs::File;
+use std::future::poll_fn;
 use std::io;
-use std::os::fd::{AsFd, AsRawFd as _, BorrowedFd, OwnedFd};
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::time::Duration;
 
+use orca_dataplane::splice::{Pipe, UrgentData};
 use rustix::fs::fstat;
-use rustix::io::{Errno, ioctl_fionread, write};
+use rustix::io::Errno;
 use rustix::net::sockopt::{set_socket_linger, socket_cookie};
-use rustix::net::{RecvFlags, Shutdown, connect_unspec, recv, shutdown};
-use rustix::pipe::{SpliceFlags, fcntl_setpipe_size, splice};
-use tokio::io::Interest;
+use rustix::net::{Shutdown, connect_unspec, shutdown};
 use tokio::net::TcpStream;
 
 /// Half the default. The capacity counts towards `fs.pipe-user-pages-soft`, which root shares with containers.
@@ -30,16 +29,17 @@ pub struct SplicedConnection {
 /// The pipe with the lower inode number carries the caller's bytes, because systemd returns descriptors in any order.
 #[derive(Debug)]
 pub struct Pipes {
-    to_replica: OwnedFd,
-    to_caller: OwnedFd,
+    to_replica: Pipe,
+    to_caller: Pipe,
 }
 
 impl Pipes {
+    /// Each pipe has one descriptor for both ends, which halves the pipes' share of systemd's descriptor store.
     pub fn open() -> io::Result<Pipes> {
-        Pipes::assign([open_pipe()?, open_pipe()?])
+        Pipes::assign([Pipe::open_adoptable(PIPE_BYTES)?, Pipe::open_adoptable(PIPE_BYTES)?])
     }
 
-    fn assign([first, second]: [OwnedFd; 2]) -> io::Result<Pipes> {
+    fn assign([first, second]: [Pipe; 2]) -> io::Result<Pipes> {
         Ok(match fstat(&first)?.st_ino < fstat(&second)?.st_ino {
             true => Pipes { to_replica: first, to_caller: second },
             false => Pipes { to_replica: second, to_caller: first },
@@ -71,7 +71,7 @@ impl SplicedConnection {
 
         let [caller] = exactly::<1>(callers)?;
         let [replica] = exactly::<1>(replicas)?;
-        let pipes = exactly::<2>(pipes)?;
+        let pipes = exactly::<2>(pipes)?.map(Pipe::adopt);
         Ok(SplicedConnection { caller: register(caller)?, replica: register(replica)?, pipes: Pipes::assign(pipes)? })
     }
 
@@ -113,15 +113,6 @@ pub fn reset(socket: impl AsFd) {
     let _ = connect_unspec(socket);
 }
 
-/// Opens a pipe with one descriptor for both ends, which halves the pipes' share of the store.
-fn open_pipe() -> io::Result<OwnedFd> {
-    let (reader, _writer) = io::pipe()?;
-    let pipe_file = File::options().read(true).write(true).open(format!("/proc/self/fd/{}", reader.as_raw_fd()))?;
-    // An error is ignored, because any capacity works.
-    let _ = fcntl_setpipe_size(&pipe_file, PIPE_BYTES);
-    Ok(pipe_file.into())
-}
-
 fn exactly<const COUNT: usize>(descriptors: Vec<OwnedFd>) -> io::Result<[OwnedFd; COUNT]> {
     descriptors.try_into().map_err(|_| io::Error::other("some of the connection's descriptors are missing"))
 }
@@ -132,18 +123,16 @@ fn register(socket: OwnedFd) -> io::Result<TcpStream> {
     TcpStream::from_std(socket)
 }
 
-/// The pipe is filled only while it is empty, so `EAGAIN` always refers to the socket.
-async fn copy_direction(from: &TcpStream, pipe: &OwnedFd, to: &TcpStream) -> io::Result<()> {
-    let mut pending = usize::try_from(ioctl_fionread(pipe)?).map_err(io::Error::other)?;
+/// Copies one direction, starting with the bytes that an earlier process left in the pipe.
+async fn copy_direction(from: &TcpStream, pipe: &Pipe, to: &TcpStream) -> io::Result<()> {
+    let mut pending = pipe.buffered_bytes()?;
     loop {
         while pending > 0 {
-            let send = move || splice(pipe, None, to, None, pending, SpliceFlags::NONBLOCK).map_err(io::Error::from);
-            match to.async_io(Interest::WRITABLE, send).await? {
-                0 => return Err(io::ErrorKind::WriteZero.into()),
-                sent => pending -= sent,
-            }
+            let sent = poll_fn(|context| pipe.poll_drain(to, pending, context)).await?;
+            pending -= sent;
         }
-        pending = from.async_io(Interest::READABLE, || fill(from, pipe).map_err(io::Error::from)).await?;
+
+        pending = poll_fn(|context| pipe.poll_fill(from, PIPE_BYTES, UrgentData::Skip, context)).await?;
         if pending == 0 {
             // The stream is complete, and a reset on close would discard its end.
             set_socket_linger(to, None)?;
@@ -153,28 +142,5 @@ async fn copy_direction(from: &TcpStream, pipe: &OwnedFd, to: &TcpStream) -> io:
                 Err(error) => Err(error.into()),
             };
         }
-    }
-}
-
-/// Moves received bytes into the empty pipe. Returns 0 at the end of the stream.
-fn fill(from: &TcpStream, pipe: &OwnedFd) -> Result<usize, Errno> {
-    let receive = || match splice(from, None, pipe, None, PIPE_BYTES, SpliceFlags::NONBLOCK) {
-        Err(Errno::AGAIN) => Ok(0),
-        other => other,
-    };
-
-    let moved = receive()?;
-    let mut byte = [0_u8; 1];
-    if moved > 0 || recv(from, &mut byte[..], RecvFlags::PEEK)?.0 == 0 {
-        return Ok(moved);
-    }
-
-    match receive()? {
-        // splice(2) never gets past urgent data (`MSG_OOB`). recv(2) skips it.
-        0 => {
-            let (length, _) = recv(from, &mut byte[..], RecvFlags::empty())?;
-            write(pipe, &byte[..length])
-        }
-        moved => Ok(moved),
     }
 }

@@ -1,11 +1,11 @@
 use std::io::{Read as _, Write as _};
 use std::net::{Shutdown, TcpListener, TcpStream as Peer};
-use std::sync::{Condvar, Mutex as BlockingMutex};
 use std::thread;
 use std::time::Instant;
 
 use orca_dataplane::{Config, DataPlane, NoModules};
 use orca_model::time::Timestamp;
+use parking_lot::{Condvar, Mutex as BlockingMutex};
 use rand::rngs::StdRng;
 use rand::{RngCore as _, SeedableRng as _};
 use socket2::SockRef;
@@ -39,7 +39,7 @@ struct Process {
 
 impl DescriptorStore for Arc<ServiceManager> {
     fn add(&self, name: &str, descriptors: &[BorrowedFd<'_>]) -> io::Result<()> {
-        let mut stored = self.descriptors.lock().unwrap();
+        let mut stored = self.descriptors.lock();
         for descriptor in descriptors {
             stored.insert(0, (name.to_owned(), descriptor.try_clone_to_owned()?));
         }
@@ -48,7 +48,7 @@ impl DescriptorStore for Arc<ServiceManager> {
     }
 
     fn remove(&self, name: &str) -> io::Result<()> {
-        self.descriptors.lock().unwrap().retain(|(stored_name, _)| stored_name != name);
+        self.descriptors.lock().retain(|(stored_name, _)| stored_name != name);
         self.changed.notify_all();
         Ok(())
     }
@@ -61,7 +61,7 @@ impl Machine {
 
     fn start(&self) -> Process {
         let stored = self.manager.as_ref().map(|manager| {
-            let stored = manager.descriptors.lock().unwrap();
+            let stored = manager.descriptors.lock();
             stored.iter().map(|(name, descriptor)| (name.clone(), descriptor.try_clone().unwrap())).collect::<Vec<_>>()
         });
         self.start_with(stored.unwrap_or_default(), false)
@@ -90,8 +90,8 @@ impl Machine {
     #[track_caller]
     fn wait_for_stored(&self, count: usize) {
         let manager = self.manager.as_ref().unwrap();
-        let stored = manager.descriptors.lock().unwrap();
-        let (stored, _) = manager.changed.wait_timeout_while(stored, TIMEOUT, |stored| stored.len() != count).unwrap();
+        let mut stored = manager.descriptors.lock();
+        manager.changed.wait_while_for(&mut stored, |stored| stored.len() != count, TIMEOUT);
         assert_eq!(stored.len(), count);
     }
 }
@@ -230,7 +230,7 @@ fn an_adopted_connection_is_in_flight_and_keeps_its_half_close() {
 }
 
 #[test]
-fn a_reset_reaches_the_other_peer_also_across_a_crash() {
+fn a_reset_reaches_the_other_peer_even_after_a_crash() {
     for crashes in [false, true] {
         let machine = Machine::new();
         let mut process = Some(machine.start());
@@ -255,7 +255,7 @@ fn a_connection_with_a_missing_descriptor_is_reset_and_removed() {
         let (client, server) = process.connect(Destination::Local(REPLICA));
         machine.wait_for_stored(DESCRIPTORS);
         drop(process);
-        machine.manager.as_ref().unwrap().descriptors.lock().unwrap().remove(missing);
+        machine.manager.as_ref().unwrap().descriptors.lock().remove(missing);
         let _process = machine.start();
         for peer in [client, server] {
             assert_eq!(receive_all(&peer), Err(io::ErrorKind::ConnectionReset));
@@ -265,7 +265,7 @@ fn a_connection_with_a_missing_descriptor_is_reset_and_removed() {
 }
 
 #[test]
-fn a_connection_that_no_successor_accepts_leaves_the_store_and_is_reset_with_its_process() {
+fn a_connection_that_no_successor_accepts_is_removed_from_the_store_and_reset_on_exit() {
     let machine = Machine::new();
     let process = machine.start_successor();
     let (client, server) = process.connect(Destination::Local(REPLICA));
@@ -294,7 +294,7 @@ fn pipes_are_reused_only_after_a_complete_connection_that_was_never_stored() {
             SockRef::from(&server).set_linger((!is_complete).then_some(Duration::ZERO)).unwrap();
             drop(server);
             process.runtime.block_on(async { timeout(TIMEOUT, process.connections.tasks.wait()).await }).unwrap();
-            assert_eq!(process.connections.spare_pipes().len(), spare);
+            assert_eq!(process.connections.spare_pipes.lock().len(), spare);
         }
     }
 }

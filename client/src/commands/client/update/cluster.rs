@@ -6,7 +6,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use bytes::Bytes;
-use orca_cluster::update::{NODE_MAX, Step, Update, unavailability};
+use orca_cluster::update::{NODE_UPDATE_TIMEOUT, Step, Update, unavailability};
 use orca_model::human::count;
 use orca_model::release::installation::{InstallPhase, NodeUpdate};
 use orca_model::release::{self, Release};
@@ -16,20 +16,20 @@ use orca_wire::message::update::{UpdateEvent, UpdateOperation};
 use serde::Serialize;
 use tokio::time::{Instant, sleep};
 
-use super::nodes::{NodeError, Nodes, POLL};
+use super::nodes::{NodeError, Nodes, POLL_INTERVAL};
 use super::source::{SignedList, Source};
-use crate::commands::done;
+use crate::commands::exit_success;
 use crate::commands::storage::snapshot::{self, SnapshotSaveArgs};
 use crate::exit::{Exit, Failure};
-use crate::moment;
 use crate::options::GlobalOptions;
 use crate::output::Output;
 use crate::output::text::{Text, TextStyle};
 use crate::session::Session;
+use crate::time;
 
-/// A leader change interrupts an upload.
+/// An upload is repeated because a leader change interrupts it.
 const UPLOAD_ATTEMPTS: u32 = 3;
-const UPLOAD_PAUSE: Duration = Duration::from_secs(3);
+const UPLOAD_RETRY_DELAY: Duration = Duration::from_secs(3);
 
 #[derive(Debug, Serialize)]
 struct ProgressOutput<'a> {
@@ -47,6 +47,7 @@ struct UpdatedOutput<'a> {
 #[derive(Debug)]
 struct Rollback {
     cause: String,
+    /// The nodes that may still run the new binary.
     remaining: Vec<String>,
 }
 
@@ -58,29 +59,33 @@ pub async fn update(
     output: &Output,
 ) -> Result<ExitCode, Failure> {
     let nodes = Nodes::new(session, session.status(None).await?)?;
-    check_versions(&nodes.before)?;
-    if let Some((node, problem)) = nodes.before.nodes.iter().find_map(|node| Some((node, unavailability(node)?))) {
-        return Err(not_ready(&node.name, &problem));
+    check_versions(&nodes.initial_status)?;
+    if let Some((node, problem)) =
+        nodes.initial_status.nodes.iter().find_map(|node| Some((node, unavailability(node)?)))
+    {
+        return Err(not_ready_failure(&node.name, &problem));
     }
+
     let list = source.list().await?;
     let work = async {
         let mut statuses = BTreeMap::new();
         for node in nodes.names() {
             let status = nodes.call(node, UpdateOperation::Acquire).await.map_err(|error| error.into_failure(node))?;
             if let Some(problem) = &status.replication_error {
-                return Err(not_ready(node, problem));
+                return Err(not_ready_failure(node, problem));
             }
             statuses.insert(node, status);
         }
-        let (version, releases) = select(source, &list, &statuses)?;
-        if nodes.before.nodes.iter().filter(|node| node.votes).count() < 3 {
+
+        let (version, releases) = select_releases(source, &list, &statuses)?;
+        if nodes.initial_status.nodes.iter().filter(|node| node.votes).count() < 3 {
             output.warn(
                 "with fewer than three voting servers, the API is unavailable while a server hands over or rolls back",
             );
         }
         output.confirm(&format!("Update {} to Orca {version}?", count(statuses.len() as u64, "node")))?;
-        let file =
-            snapshot_file.unwrap_or_else(|| format!("orca-before-{version}-{}.snapshot", moment::now().0).into());
+
+        let file = snapshot_file.unwrap_or_else(|| format!("orca-before-{version}-{}.snapshot", time::now().0).into());
         snapshot::save(&SnapshotSaveArgs { file, force: false }, global, output).await?;
 
         let mut archives: BTreeMap<&str, Bytes> = BTreeMap::new();
@@ -93,7 +98,7 @@ pub async fn update(
                 archives.insert(&release.file, source.archive(release).await?);
             }
             stage(&nodes, node, &list, release, &archives[release.file.as_str()]).await?;
-            progress(output, node, "staged");
+            show_progress(output, node, "staged");
         }
         install(&nodes, &version, output).await
     };
@@ -103,13 +108,13 @@ pub async fn update(
 /// `--rollback`. Unlike an update, it also runs while a node is down.
 pub async fn roll_back(session: &Session, output: &Output) -> Result<ExitCode, Failure> {
     let nodes = Nodes::new(session, session.status(None).await?)?;
-    check_versions(&nodes.before)?;
+    check_versions(&nodes.initial_status)?;
     let work = async {
         let mut update = Update::default();
-        let mut updated = 0;
+        let mut updated_count = 0;
         for node in nodes.names() {
             match nodes.call(node, UpdateOperation::Acquire).await {
-                Ok(status) => updated += u64::from(status.phase().is_some_and(InstallPhase::is_reversible)),
+                Ok(status) => updated_count += u64::from(status.phase().is_some_and(InstallPhase::is_reversible)),
                 Err(NodeError::Unreachable(cause)) => {
                     output.warn(&format!("{node} is skipped: {cause}"));
                     update.skip(node);
@@ -117,15 +122,15 @@ pub async fn roll_back(session: &Session, output: &Output) -> Result<ExitCode, F
                 Err(error) => return Err(error.into_failure(node)),
             }
         }
-        if updated == 0 {
+        if updated_count == 0 {
             return Err(Failure::new(Exit::NotFound, "there is no unfinished update to roll back"));
         }
 
-        output.confirm(&format!("Return {} to the previous binary?", count(updated, "node")))?;
+        output.confirm(&format!("Return {} to the previous binary?", count(updated_count, "node")))?;
         update.fail("an administrator requested a rollback".to_owned(), Duration::ZERO);
-        match drive(&nodes, update, output).await? {
+        match run_steps(&nodes, update, output).await? {
             Some(rollback) if !rollback.remaining.is_empty() => Err(rollback.into_failure()),
-            Some(_) | None => done(),
+            Some(_) | None => exit_success(),
         }
     };
     with_leases(&nodes, Box::pin(work)).await
@@ -147,7 +152,7 @@ async fn with_leases(
     result
 }
 
-/// Releases of cluster version 1 cannot install a release.
+/// Refuses nodes whose binary supports only cluster version 1, because it cannot install a release.
 fn check_versions(status: &Status) -> Result<(), Failure> {
     let old = status.nodes.iter().filter(|node| {
         node.cluster_version < ClusterVersion::V2
@@ -158,42 +163,47 @@ fn check_versions(status: &Status) -> Result<(), Failure> {
         return Ok(());
     }
     Err(Failure::new(Exit::Conflict, "this cluster must be upgraded manually once before it supports `orca update`")
-        .why(format!("these nodes do not report support for it: {}", old.join(", ")))
-        .fix(
+        .with_cause(format!("these nodes do not report support for it: {}", old.join(", ")))
+        .with_fix(
             "on each node in turn, install the new binary and run `sudo orca install-service` and \
              `sudo systemctl restart orca`",
         ))
 }
 
-fn not_ready(node: &str, problem: &str) -> Failure {
+fn not_ready_failure(node: &str, problem: &str) -> Failure {
     Failure::new(Exit::Conflict, "an update requires all nodes to be available")
-        .why(format!("{node}: {problem}"))
-        .fix(format!("repair the node, or remove it with `orca node rm {node}`"))
-        .more("orca doctor")
+        .with_cause(format!("{node}: {problem}"))
+        .with_fix(format!("repair the node, or remove it with `orca node rm {node}`"))
+        .with_see_also("orca doctor")
 }
 
 /// The version, and the archive for each node in the order of `statuses`.
-fn select<'a>(
+fn select_releases<'a>(
     source: &Source,
     list: &'a SignedList,
     statuses: &BTreeMap<&str, NodeUpdate>,
 ) -> Result<(String, Vec<&'a Release>), Failure> {
-    let not_listed = |description: &str| {
-        Failure::general(format!("{} does not list {description}", source.index))
-            .fix("choose another release with --from")
-    };
     let targets: Vec<&str> = statuses.values().map(|status| status.target.as_str()).collect();
     let version = release::version_for(&list.releases, &targets, source.file.as_deref())
-        .ok_or_else(|| not_listed(source.file.as_deref().unwrap_or("a release for these nodes")))?;
+        .ok_or_else(|| not_listed_failure(source, source.file.as_deref().unwrap_or("a release for these nodes")))?;
 
-    let archive = |(node, status): (&&str, &NodeUpdate)| {
+    let mut releases = Vec::new();
+    for (node, NodeUpdate { target, .. }) in statuses {
         let release =
-            list.releases.iter().find(|release| release.version == *version && release.target == status.target);
-        release.ok_or_else(|| not_listed(&format!("Orca {version} for {}, the platform of {node}", status.target)))
-    };
-    Ok((version.to_string(), statuses.iter().map(archive).collect::<Result<_, _>>()?))
+            list.releases.iter().find(|release| release.version == *version && release.target == *target).ok_or_else(
+                || not_listed_failure(source, &format!("Orca {version} for {target}, the platform of {node}")),
+            )?;
+        releases.push(release);
+    }
+    Ok((version.to_string(), releases))
 }
 
+fn not_listed_failure(source: &Source, description: &str) -> Failure {
+    Failure::general(format!("{} does not list {description}", source.index))
+        .with_fix("choose another release with --from")
+}
+
+/// Uploads a release to a node, which verifies and unpacks it without installing it.
 async fn stage(
     nodes: &Nodes<'_>,
     node: &str,
@@ -206,36 +216,41 @@ async fn stage(
         signature: list.signature.clone(),
         file: release.file.clone(),
     };
+
     let mut attempts = 1;
     loop {
         match nodes.upload(node, operation.clone(), archive).await {
             Err(NodeError::Unreachable(_)) if attempts < UPLOAD_ATTEMPTS => attempts += 1,
             result => return result.map(drop).map_err(|error| error.into_failure(node)),
         }
-        sleep(UPLOAD_PAUSE).await;
+        sleep(UPLOAD_RETRY_DELAY).await;
     }
 }
 
 async fn install(nodes: &Nodes<'_>, version: &str, output: &Output) -> Result<ExitCode, Failure> {
-    record(nodes, UpdateEvent::Started { version: version.to_owned() }, output).await;
-    if let Some(rollback) = drive(nodes, Update::default(), output).await? {
+    record_event(nodes, UpdateEvent::Started { version: version.to_owned() }, output).await;
+    if let Some(rollback) = run_steps(nodes, Update::default(), output).await? {
         return Err(rollback.into_failure());
     }
+
     for node in nodes.names() {
-        finish(nodes, node).await.map_err(|failure| failure.fix("run `orca update` again to finish the update"))?;
+        finish(nodes, node)
+            .await
+            .map_err(|failure| failure.with_fix("run `orca update` again to finish the update"))?;
     }
-    record(nodes, UpdateEvent::Completed { version: version.to_owned() }, output).await;
+    record_event(nodes, UpdateEvent::Completed { version: version.to_owned() }, output).await;
+
     let names = nodes.names();
     if output.json {
-        output.object("updated", &UpdatedOutput { version, nodes: names });
+        output.print_json("updated", &UpdatedOutput { version, nodes: names });
     } else {
         output.print(&format!("Orca {version} runs on {}.\n", count(names.len() as u64, "node")));
     }
-    done()
+    exit_success()
 }
 
-/// Performs steps until all nodes are updated or the rollback is over.
-async fn drive(nodes: &Nodes<'_>, mut update: Update, output: &Output) -> Result<Option<Rollback>, Failure> {
+/// Performs steps until all nodes are updated or a rollback has finished. Returns the rollback, if there was one.
+async fn run_steps(nodes: &Nodes<'_>, mut update: Update, output: &Output) -> Result<Option<Rollback>, Failure> {
     let started = Instant::now();
     let mut shown = BTreeSet::new();
     let mut is_failure_shown = update.failure().is_some();
@@ -244,18 +259,21 @@ async fn drive(nodes: &Nodes<'_>, mut update: Update, output: &Output) -> Result
         let views = nodes.observe(update.skipped()).await?;
         let step = update.next(&views, started.elapsed());
         if let Some(cause) = update.failure().filter(|_| !is_failure_shown) {
-            output.notice(&Text::of(TextStyle::Yellow, format!("The update failed and is being rolled back: {cause}")));
+            output.print_notice(&Text::styled(
+                TextStyle::Yellow,
+                format!("The update failed and is being rolled back: {cause}"),
+            ));
             is_failure_shown = true;
         }
 
         let (node, operation, label) = match step {
             Step::Wait => {
-                sleep(POLL).await;
+                sleep(POLL_INTERVAL).await;
                 continue;
             }
             Step::Complete => return Ok(None),
             Step::Failed { cause, remaining } => {
-                record(nodes, UpdateEvent::Failed { cause: cause.clone() }, output).await;
+                record_event(nodes, UpdateEvent::Failed { cause: cause.clone() }, output).await;
                 return Ok(Some(Rollback { cause, remaining }));
             }
             Step::Install(node) => (node, UpdateOperation::Install, "installing"),
@@ -265,7 +283,7 @@ async fn drive(nodes: &Nodes<'_>, mut update: Update, output: &Output) -> Result
 
         let result = nodes.call(&node, operation).await;
         if shown.insert((node.clone(), label)) {
-            progress(output, &node, label);
+            show_progress(output, &node, label);
         }
         match result {
             // The next status shows whether the operation was performed.
@@ -273,13 +291,13 @@ async fn drive(nodes: &Nodes<'_>, mut update: Update, output: &Output) -> Result
             Err(NodeError::Refused(cause)) => update.fail(format!("{node}: {cause}"), started.elapsed()),
             Err(NodeError::Fatal(failure)) => return Err(failure),
         }
-        sleep(POLL).await;
+        sleep(POLL_INTERVAL).await;
     }
 }
 
 /// Waits until the node has deleted its previous binary.
 async fn finish(nodes: &Nodes<'_>, node: &str) -> Result<(), Failure> {
-    let deadline = Instant::now() + NODE_MAX;
+    let deadline = Instant::now() + NODE_UPDATE_TIMEOUT;
     loop {
         let status = nodes.call_with_retry(node, UpdateOperation::Finish).await;
         match status.map_err(|error| error.into_failure(node))?.installation {
@@ -287,24 +305,24 @@ async fn finish(nodes: &Nodes<'_>, node: &str) -> Result<(), Failure> {
             Some(installation) if installation.phase == InstallPhase::Finishing && Instant::now() < deadline => {}
             Some(installation) => {
                 let failure = Failure::general(format!("{node} did not finish the update"));
-                return Err(installation.cause.into_iter().fold(failure, Failure::why));
+                return Err(installation.cause.into_iter().fold(failure, Failure::with_cause));
             }
         }
-        sleep(POLL).await;
+        sleep(POLL_INTERVAL).await;
     }
 }
 
-async fn record(nodes: &Nodes<'_>, event: UpdateEvent, output: &Output) {
+async fn record_event(nodes: &Nodes<'_>, event: UpdateEvent, output: &Output) {
     if let Err(failure) = nodes.record(event).await {
         output.warn(&format!("cannot record the update in the cluster's events: {failure}"));
     }
 }
 
-fn progress(output: &Output, node: &str, step: &str) {
+fn show_progress(output: &Output, node: &str, step: &str) {
     if output.json {
-        output.object("update-progress", &ProgressOutput { node, step });
+        output.print_json("update-progress", &ProgressOutput { node, step });
     } else {
-        output.notice(&Text::of(TextStyle::Bold, node).and(TextStyle::Plain, format!(": {step}")));
+        output.print_notice(&Text::styled(TextStyle::Bold, node).append(TextStyle::Plain, format!(": {step}")));
     }
 }
 
@@ -313,18 +331,22 @@ impl Rollback {
         let Rollback { cause, remaining } = self;
         if remaining.is_empty() {
             return Failure::new(Exit::RolledBack, "the update failed, and all nodes run their previous binary")
-                .why(cause)
-                .fix("read the logs on that node with `journalctl -u 'orca*'`");
+                .with_cause(cause)
+                .with_fix("read the logs on that node with `journalctl -u 'orca*'`");
         }
         Failure::general(format!("the rollback is incomplete: {} may still run the new binary", remaining.join(", ")))
-            .why(cause)
-            .fix("when these nodes are reachable, run `orca update --rollback`")
+            .with_cause(cause)
+            .with_fix("when these nodes are reachable, run `orca update --rollback`")
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    fn status(target: &str) -> NodeUpdate {
+        NodeUpdate { target: target.to_owned(), running: String::new(), installation: None, replication_error: None }
+    }
 
     /// The archives for an ARM64 node and an x86-64 node, from a list of these versions and architectures.
     fn archives(from: &str, listed: &[(&str, &str)]) -> Option<Vec<String>> {
@@ -333,14 +355,8 @@ mod tests {
             text.push_str(&format!("{version} {arch}-linux {} orca-{version}-{arch}.tar.gz\n", "0".repeat(64)));
         }
         let list = SignedList { releases: release::read(&text).unwrap(), text, signature: String::new() };
-        let status = |target: &str| NodeUpdate {
-            target: target.to_owned(),
-            running: String::new(),
-            installation: None,
-            replication_error: None,
-        };
         let statuses = BTreeMap::from([("n1", status("aarch64-linux")), ("n2", status("x86_64-linux"))]);
-        let (_, releases) = select(&Source::new(Some(from), None, None).unwrap(), &list, &statuses).ok()?;
+        let (_, releases) = select_releases(&Source::new(Some(from), None, None).unwrap(), &list, &statuses).ok()?;
         Some(releases.iter().map(|release| release.file.clone()).collect())
     }
 

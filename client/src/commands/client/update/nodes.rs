@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::time::Duration;
 
-use orca_cluster::update::{LEASE, NodeView, Rank};
+use orca_cluster::update::{LEASE_DURATION, NodeView, Rank};
 use orca_model::release::installation::NodeUpdate;
 use orca_model::status::Status;
 use orca_wire::message::client::{Request, Response};
@@ -12,20 +12,21 @@ use orca_wire::message::update::{UpdateEvent, UpdateOperation, UpdateRequest, Up
 use tokio::time::{Instant, sleep};
 
 use crate::exit::{Exit, Failure};
-use crate::session::{Session, unexpected};
+use crate::session::{Session, decode};
 
-pub const POLL: Duration = Duration::from_millis(500);
+pub const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// The time allowed for a request that needs an election or a reconnect.
-const RETRY_MAX: Duration = Duration::from_secs(30);
+const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
 /// The time allowed for a node to receive the buffered rest of an archive, and to unpack it.
-const UNPACK_MAX: Duration = Duration::from_secs(180);
+const UNPACK_TIMEOUT: Duration = Duration::from_secs(180);
 
 #[derive(Debug)]
 pub struct Nodes<'a> {
     session: &'a Session,
+    /// A random number that identifies this run as the holder of the leases.
     owner: u64,
     /// The status at the start of the run.
-    pub before: Status,
+    pub initial_status: Status,
 }
 
 #[derive(Debug)]
@@ -42,36 +43,36 @@ impl NodeError {
         match self {
             NodeError::Fatal(failure) => failure,
             NodeError::Refused(cause) | NodeError::Unreachable(cause) => {
-                Failure::general(format!("{node} cannot be updated")).why(cause)
+                Failure::general(format!("{node} cannot be updated")).with_cause(cause)
             }
         }
     }
 }
 
 impl<'a> Nodes<'a> {
-    pub fn new(session: &'a Session, before: Status) -> Result<Nodes<'a>, Failure> {
+    pub fn new(session: &'a Session, initial_status: Status) -> Result<Nodes<'a>, Failure> {
         let mut owner = [0; 8];
         aws_lc_rs::rand::fill(&mut owner).map_err(|_| Failure::general("cannot generate a random number"))?;
-        Ok(Nodes { session, owner: u64::from_le_bytes(owner), before })
+        Ok(Nodes { session, owner: u64::from_le_bytes(owner), initial_status })
     }
 
     /// The order is the same for every run, so that two concurrent runs conflict at the first node's lease.
     pub fn names(&self) -> Vec<&str> {
-        let mut names: Vec<&str> = self.before.nodes.iter().map(|node| node.name.as_str()).collect();
+        let mut names: Vec<&str> = self.initial_status.nodes.iter().map(|node| node.name.as_str()).collect();
         names.sort_unstable();
         names
     }
 
     pub async fn call(&self, node: &str, operation: UpdateOperation) -> Result<NodeUpdate, NodeError> {
-        self.interpret(self.session.request(&self.request(node, operation)).await)
+        self.parse_response(self.session.request(&self.request(node, operation)).await)
     }
 
     /// Repeats the request while the node is unreachable.
     pub async fn call_with_retry(&self, node: &str, operation: UpdateOperation) -> Result<NodeUpdate, NodeError> {
-        let deadline = Instant::now() + RETRY_MAX;
+        let deadline = Instant::now() + RETRY_TIMEOUT;
         loop {
             match self.call(node, operation.clone()).await {
-                Err(NodeError::Unreachable(_)) if Instant::now() < deadline => sleep(POLL).await,
+                Err(NodeError::Unreachable(_)) if Instant::now() < deadline => sleep(POLL_INTERVAL).await,
                 result => return result,
             }
         }
@@ -89,18 +90,22 @@ impl<'a> Nodes<'a> {
             if stream.send_bytes(archive).await.is_ok() {
                 let _ = stream.finish().await;
             }
-            match stream.next_within::<Response>(UNPACK_MAX).await.map_err(|error| self.session.broken(&error))? {
+            match stream
+                .next_with_timeout::<Response>(UNPACK_TIMEOUT)
+                .await
+                .map_err(|error| self.session.stream_failure(&error))?
+            {
                 Response::Refused(refused) => Err(Failure::from(refused)),
                 response => Ok(response),
             }
         };
-        self.interpret(response.await)
+        self.parse_response(response.await)
     }
 
     /// Keeps the leases during downloads and uploads.
     pub async fn renew_leases(&self) -> Infallible {
         loop {
-            sleep(LEASE / 6).await;
+            sleep(LEASE_DURATION / 6).await;
             for node in self.names() {
                 // The next operation on the node reports a lost lease.
                 let _ = self.call(node, UpdateOperation::Status).await;
@@ -111,18 +116,12 @@ impl<'a> Nodes<'a> {
     /// The current status of the nodes that were members at the start and still are. This run may not hold the lease
     /// of a `skipped` node, so those are not queried.
     pub async fn observe(&self, skipped: &BTreeSet<String>) -> Result<Vec<NodeView>, Failure> {
-        let unknown = |cause: &str| -> Vec<NodeView> {
-            let view = |name: &str| {
-                let problem = Some(format!("its status is unknown: {cause}"));
-                NodeView { name: name.to_owned(), rank: Rank::Follower, problem, update: None }
-            };
-            self.names().into_iter().map(view).collect()
-        };
-        let status = match self.session.status(None).await.map_err(|failure| self.classify(failure)) {
+        let status = match self.session.status(None).await.map_err(|failure| self.classify_failure(failure)) {
             Ok(status) => status,
             Err(NodeError::Fatal(failure)) => return Err(failure),
-            Err(NodeError::Refused(cause) | NodeError::Unreachable(cause)) => return Ok(unknown(&cause)),
+            Err(NodeError::Refused(cause) | NodeError::Unreachable(cause)) => return Ok(self.unknown_views(&cause)),
         };
+
         let mut views = Vec::new();
         for name in self.names() {
             if skipped.contains(name) {
@@ -134,9 +133,20 @@ impl<'a> Nodes<'a> {
                 Err(NodeError::Fatal(failure)) => return Err(failure),
                 Err(NodeError::Refused(cause) | NodeError::Unreachable(cause)) => Err(cause),
             };
-            views.push(NodeView::new(node, update, &status, &self.before));
+            views.push(NodeView::new(node, update, &status, &self.initial_status));
         }
         Ok(views)
+    }
+
+    /// The view of every node when the status of the cluster is unavailable.
+    fn unknown_views(&self, cause: &str) -> Vec<NodeView> {
+        let views = self.names().into_iter().map(|name| NodeView {
+            name: name.to_owned(),
+            rank: Rank::Follower,
+            problem: Some(format!("its status is unknown: {cause}")),
+            update: None,
+        });
+        views.collect()
     }
 
     pub async fn record(&self, event: UpdateEvent) -> Result<(), Failure> {
@@ -147,20 +157,22 @@ impl<'a> Nodes<'a> {
         Request::Update(UpdateRequest::Node { node: node.to_owned(), rpc: UpdateRpc { owner: self.owner, operation } })
     }
 
-    fn interpret(&self, response: Result<Response, Failure>) -> Result<NodeUpdate, NodeError> {
-        match response.map_err(|failure| self.classify(failure))? {
-            Response::Update(UpdateResponse::Status(status)) => Ok(*status),
-            Response::Update(UpdateResponse::Failed { failed }) => Err(NodeError::Refused(failed)),
-            Response::Update(UpdateResponse::Unreachable { cause }) => Err(NodeError::Unreachable(cause)),
-            Response::Update(UpdateResponse::Locked) => Err(NodeError::Fatal(
-                Failure::new(Exit::Conflict, "another `orca update` is in progress")
-                    .fix(format!("wait until it has finished; if it was interrupted, retry in {} s", LEASE.as_secs())),
+    fn parse_response(&self, response: Result<Response, Failure>) -> Result<NodeUpdate, NodeError> {
+        let response = response.map_err(|failure| self.classify_failure(failure))?;
+        match decode::<UpdateResponse>(response).map_err(NodeError::Fatal)? {
+            UpdateResponse::Status(status) => Ok(*status),
+            UpdateResponse::Failed { failed } => Err(NodeError::Refused(failed)),
+            UpdateResponse::Unreachable { cause } => Err(NodeError::Unreachable(cause)),
+            UpdateResponse::Locked => Err(NodeError::Fatal(
+                Failure::new(Exit::Conflict, "another `orca update` is in progress").with_fix(format!(
+                    "wait until it has finished; if it was interrupted, retry in {} s",
+                    LEASE_DURATION.as_secs()
+                )),
             )),
-            other => Err(NodeError::Fatal(unexpected(&other))),
         }
     }
 
-    fn classify(&self, failure: Failure) -> NodeError {
+    fn classify_failure(&self, failure: Failure) -> NodeError {
         if matches!(failure.exit, Exit::Unauthorised | Exit::Conflict) {
             return NodeError::Fatal(failure);
         }

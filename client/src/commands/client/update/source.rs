@@ -11,15 +11,16 @@ use orca_model::release::{self, ARCHIVE_BYTES_MAX, LIST_BYTES_MAX, Release};
 use orca_model::spec::Update;
 use orca_outbound::{Client, Limits};
 use orca_transfer::release::{BUILT_IN_KEY, is_signed};
-use orca_wire::cause::chain;
+use orca_wire::cause::error_chain;
 
 use crate::exit::Failure;
 
-const LIST: Limits = Limits { timeout: Duration::from_secs(20), bytes: LIST_BYTES_MAX };
-const ARCHIVE: Limits = Limits { timeout: Duration::from_secs(30 * 60), bytes: ARCHIVE_BYTES_MAX };
+const LIST_LIMITS: Limits = Limits { timeout: Duration::from_secs(20), bytes: LIST_BYTES_MAX };
+const ARCHIVE_LIMITS: Limits = Limits { timeout: Duration::from_secs(30 * 60), bytes: ARCHIVE_BYTES_MAX };
 /// Set by `cargo xtask dist`.
 const BUILT_IN_INDEX: Option<&str> = option_env!("ORCA_RELEASE_INDEX");
 
+/// The location of a release list, and the key that verifies it.
 #[derive(Debug)]
 pub struct Source {
     /// The URL or path of the list.
@@ -28,7 +29,7 @@ pub struct Source {
     pub index: String,
     /// The archive that the user named, which selects a version.
     pub file: Option<String>,
-    /// The key and its text.
+    /// The Base64 text of the public key, and the parsed key.
     key: Option<(String, PublicKey)>,
 }
 
@@ -44,95 +45,118 @@ impl Source {
     pub fn new(from: Option<&str>, key: Option<&str>, configured: Option<Update>) -> Result<Source, Failure> {
         let (index, configured_key) = configured.map_or((None, None), |Update { index, key }| (Some(index), key));
         let from = from.or(index.as_deref()).or(BUILT_IN_INDEX).ok_or_else(|| {
-            Failure::input("no release list is configured")
-                .fix("specify the list with --from URL, or set `index` under [update] in cluster.toml")
+            Failure::invalid_input("no release list is configured")
+                .with_fix("specify the list with --from URL, or set `index` under [update] in cluster.toml")
         })?;
+
         let (location, file) = if from.ends_with(".txt") {
             (from.to_owned(), None)
         } else if from.ends_with(".tar.gz") {
-            (sibling(from, "releases.txt"), from.rsplit('/').next().map(str::to_owned))
+            (sibling_location(from, "releases.txt"), from.rsplit('/').next().map(str::to_owned))
         } else {
             (format!("{}/releases.txt", from.trim_end_matches('/')), None)
         };
-        Ok(Source { index: shown(&location), location, file, key: public_key(key, configured_key.as_deref())? })
-    }
-
-    /// For a command in which no node verifies the list.
-    pub fn required_key(&self) -> Result<&str, Failure> {
-        self.key.as_ref().map(|(text, _)| text.as_str()).ok_or_else(|| {
-            Failure::input("there is no public key to verify the release list")
-                .why("this build of Orca has no built-in key")
-                .fix("specify the release publisher's key with --key, or with `key` under [update] in cluster.toml")
+        Ok(Source {
+            index: display_location(&location),
+            location,
+            file,
+            key: public_key(key, configured_key.as_deref())?,
         })
     }
 
-    /// Verifies the signature if this machine has a key.
+    /// The public key in Base64. A command in which no node verifies the list must not continue without one.
+    pub fn required_key(&self) -> Result<&str, Failure> {
+        self.key.as_ref().map(|(text, _)| text.as_str()).ok_or_else(|| {
+            Failure::invalid_input("there is no public key to verify the release list")
+                .with_cause("this build of Orca has no built-in key")
+                .with_fix(
+                    "specify the release publisher's key with --key, or with `key` under [update] in cluster.toml",
+                )
+        })
+    }
+
+    /// Fetches the release list, and verifies its signature if this machine has a key.
     pub async fn list(&self) -> Result<SignedList, Failure> {
         let Source { location, index, .. } = self;
-        let text = String::from_utf8_lossy(&fetch(location, LIST).await?).into_owned();
-        let signature = String::from_utf8_lossy(&fetch(&format!("{location}.minisig"), LIST).await?).into_owned();
+        let text = String::from_utf8_lossy(&fetch(location, LIST_LIMITS).await?).into_owned();
+        let signature =
+            String::from_utf8_lossy(&fetch(&format!("{location}.minisig"), LIST_LIMITS).await?).into_owned();
         if self.key.as_ref().is_some_and(|(_, key)| !is_signed(key, &text, &signature)) {
             return Err(Failure::general(format!("{index} is not signed by the expected key and was ignored"))
-                .fix("confirm the key with the release publisher before you install anything from this source"));
+                .with_fix("confirm the key with the release publisher before you install anything from this source"));
         }
+
         let releases = release::read(&text)
-            .map_err(|error| Failure::general(format!("{index} cannot be read")).why(error.to_string()))?;
+            .map_err(|error| Failure::general(format!("{index} cannot be read")).with_cause(error.to_string()))?;
         Ok(SignedList { text, signature, releases })
     }
 
     pub async fn archive(&self, release: &Release) -> Result<Bytes, Failure> {
-        let location = sibling(&self.location, &release.file);
-        let bytes = fetch(&location, ARCHIVE).await?;
-        let sum: String = digest(&SHA256, &bytes).as_ref().iter().map(|byte| format!("{byte:02x}")).collect();
-        if sum != release.sha256 {
-            return Err(Failure::general(format!("{} is corrupt", shown(&location)))
-                .why("its checksum differs from the release list")
-                .fix("download the release again"));
+        let location = sibling_location(&self.location, &release.file);
+        let bytes = fetch(&location, ARCHIVE_LIMITS).await?;
+        if hex::encode(digest(&SHA256, &bytes)) != release.sha256 {
+            return Err(Failure::general(format!("{} is corrupt", display_location(&location)))
+                .with_cause("its checksum differs from the release list")
+                .with_fix("download the release again"));
         }
         Ok(bytes)
     }
 }
 
-fn sibling(location: &str, name: &str) -> String {
+/// The location of the file `name` in the same directory as `location`.
+fn sibling_location(location: &str, name: &str) -> String {
     location.rsplit_once('/').map_or_else(|| name.to_owned(), |(directory, _)| format!("{directory}/{name}"))
 }
 
 /// A path, or a URL without its user name and password.
-fn shown(location: &str) -> String {
+fn display_location(location: &str) -> String {
     if !location.contains("://") {
         return location.to_owned();
     }
     location.parse().map_or_else(|_| "the URL".to_owned(), |uri| orca_outbound::without_credentials(&uri).to_string())
 }
 
-fn public_key(given: Option<&str>, configured: Option<&str>) -> Result<Option<(String, PublicKey)>, Failure> {
-    let text = match (given, configured.or(BUILT_IN_KEY)) {
+fn public_key(key_or_file: Option<&str>, configured: Option<&str>) -> Result<Option<(String, PublicKey)>, Failure> {
+    let text = match (key_or_file, configured.or(BUILT_IN_KEY)) {
         (Some(key), _) if Update::is_key(key) => key.to_owned(),
         (Some(file), _) => fs::read_to_string(file).map_err(|error| {
-            Failure::input(format!("{file} is neither a public key nor a readable key file")).why(error.to_string())
+            Failure::invalid_input(format!("{file} is neither a public key nor a readable key file"))
+                .with_cause(error.to_string())
         })?,
         (None, Some(key)) => key.to_owned(),
         (None, None) => return Ok(None),
     };
-    // A file has a comment above it.
+
+    // In a key file, a comment line precedes the key.
     let text = text.trim().lines().next_back().unwrap_or_default();
     let key = PublicKey::from_base64(text);
-    let key = key.map_err(|error| Failure::input("this is not a valid minisign public key").why(error.to_string()))?;
+    let key = key.map_err(|error| {
+        Failure::invalid_input("this is not a valid minisign public key").with_cause(error.to_string())
+    })?;
     Ok(Some((text.to_owned(), key)))
 }
 
 async fn fetch(location: &str, limits: Limits) -> Result<Bytes, Failure> {
-    let wrong = |why: String| Failure::general(format!("{} cannot be fetched", shown(location))).why(why);
     if !location.contains("://") {
-        return tokio::fs::read(location).await.map(Bytes::from).map_err(|error| wrong(error.to_string()));
+        return tokio::fs::read(location)
+            .await
+            .map(Bytes::from)
+            .map_err(|error| fetch_failure(location, error.to_string()));
     }
+
     let request = Request::get(location).body(Bytes::new());
-    let request = request.map_err(|error| Failure::input(format!("{}: {error}", shown(location))))?;
-    let response = Client::new(None).send(request, limits).await.map_err(|error| wrong(chain(&error)))?;
+    let request =
+        request.map_err(|error| Failure::invalid_input(format!("{}: {error}", display_location(location))))?;
+    let response =
+        Client::new(None).send(request, limits).await.map_err(|error| fetch_failure(location, error_chain(&error)))?;
     match response.status() {
         StatusCode::OK => Ok(response.into_body()),
-        status => Err(wrong(format!("the server responded with {status}"))),
+        status => Err(fetch_failure(location, format!("the server responded with {status}"))),
     }
+}
+
+fn fetch_failure(location: &str, cause: String) -> Failure {
+    Failure::general(format!("{} cannot be fetched", display_location(location))).with_cause(cause)
 }
 
 #[cfg(test)]

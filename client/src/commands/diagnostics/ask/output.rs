@@ -5,9 +5,9 @@ use std::time::Duration;
 use orca_model::diagnosis::ask::{Cause, Claim, Confidence, Evidence, Kind};
 use orca_wire::message::client::AskResponse;
 
-use crate::moment;
 use crate::output::Screen;
 use crate::output::text::{Text, TextStyle};
+use crate::time;
 
 /// Older times are shown with their date.
 const CLOCK_TIME_AGE_MAX: Duration = Duration::from_secs(12 * 60 * 60);
@@ -19,7 +19,7 @@ pub fn render_response(screen: &Screen, response: &AskResponse, is_first: bool) 
     if let Some(explanation) = explanation {
         lines.extend(paragraphs(&explanation.claims));
         if explanation.claims.iter().any(|claim| claim.is_unsupported) {
-            lines.push(Text::of(TextStyle::Dim, "[?] cites no evidence: check it before you rely on it"));
+            lines.push(Text::styled(TextStyle::Dim, "[?] cites no evidence: check it before you rely on it"));
         }
         lines.extend(is_first.then(Text::new));
     }
@@ -43,12 +43,12 @@ fn paragraphs(claims: &[Claim]) -> Vec<Text> {
     let mut line = Text::new();
     for claim in claims {
         if line.width() > 0 {
-            line = line.and(TextStyle::Plain, " ");
+            line = line.append(TextStyle::Plain, " ");
         }
-        line = line.and(TextStyle::Plain, &claim.text);
+        line = line.append(TextStyle::Plain, &claim.text);
         line = match claim.is_unsupported {
-            true => line.and(TextStyle::Yellow, " [?]"),
-            false => line.and(TextStyle::Cyan, format!(" {}", citation(&claim.cites))),
+            true => line.append(TextStyle::Yellow, " [?]"),
+            false => line.append(TextStyle::Cyan, format!(" {}", citation(&claim.cites))),
         };
         if claim.ends_paragraph {
             lines.push(std::mem::take(&mut line));
@@ -69,31 +69,31 @@ fn cause_lines(number: usize, cause: &Cause) -> Vec<Text> {
 
     let mut lines = vec![
         Text::plain(format!("{number}. "))
-            .and(text_style, &cause.text)
-            .and(TextStyle::Cyan, format!(" {}", citation(&cause.evidence))),
+            .append(text_style, &cause.text)
+            .append(TextStyle::Cyan, format!(" {}", citation(&cause.evidence))),
     ];
     let fix = cause.fix.as_deref().filter(|fix| !fix.is_empty()).unwrap_or("none known");
     lines.push(
-        Text::of(confidence_style, format!("   {}", cause.confidence))
-            .and(TextStyle::Cyan, "  fix  ")
-            .and(TextStyle::Plain, fix),
+        Text::styled(confidence_style, format!("   {}", cause.confidence))
+            .append(TextStyle::Cyan, "  fix  ")
+            .append(TextStyle::Plain, fix),
     );
     lines
 }
 
 fn evidence_line(screen: &Screen, evidence: &Evidence) -> Text {
     let at = evidence.at.map(|at| match screen.now.since(at) < CLOCK_TIME_AGE_MAX {
-        true => moment::clock(at, &screen.zone),
-        false => moment::date(at, &screen.zone),
+        true => time::format_time_of_day(at, &screen.zone),
+        false => time::format_date_time(at, &screen.zone),
     });
     let at = at.map(|at| format!("{at}  ")).unwrap_or_default();
     let service_prefix = evidence.service.as_ref().map(|service| format!("{service}  ")).unwrap_or_default();
     let style = if evidence.kind == Kind::Log { TextStyle::Dim } else { TextStyle::Plain };
 
-    Text::of(TextStyle::Cyan, format!("  {:>4} ", format!("[{}]", evidence.number)))
-        .and(TextStyle::Dim, at)
-        .and(TextStyle::Plain, service_prefix)
-        .and(style, &evidence.text)
+    Text::styled(TextStyle::Cyan, format!("  {:>4} ", format!("[{}]", evidence.number)))
+        .append(TextStyle::Dim, at)
+        .append(TextStyle::Plain, service_prefix)
+        .append(style, &evidence.text)
 }
 
 fn citation(numbers: &[u32]) -> String {
@@ -109,16 +109,13 @@ mod tests {
     use orca_wire::message::client::ModelExplanation;
 
     use super::*;
-    use crate::output::sample::{self, show};
+    use crate::output::sample::{self, to_plain_text};
 
-    fn sample_answer() -> AskResult {
-        let evidence = |number, kind, at, text: &str| Evidence {
-            number,
-            kind,
-            at,
-            service: Some("shop/db".parse().unwrap()),
-            text: text.to_owned(),
-        };
+    fn evidence(number: u32, kind: Kind, at: Option<Timestamp>, text: &str) -> Evidence {
+        Evidence { number, kind, at, service: Some("shop/db".parse().unwrap()), text: text.to_owned() }
+    }
+
+    fn sample_result() -> AskResult {
         AskResult {
             at: Timestamp(0),
             summary: "shop/db: the node's disk is full; shop/api needs it".to_owned(),
@@ -132,14 +129,14 @@ mod tests {
             }],
             evidence: vec![
                 evidence(1, Kind::Log, None, "No space left on device"),
-                evidence(2, Kind::Seen, None, "next try after 4 s"),
+                evidence(2, Kind::Observation, None, "next try after 4 s"),
             ],
         }
     }
 
     #[test]
-    fn causes_cite_their_evidence_and_unfounded_claims_are_marked() {
-        let mut response = AskResponse { answer: sample_answer(), explanation: None, model_failed: None };
+    fn causes_cite_their_evidence_and_unsupported_claims_are_marked() {
+        let mut response = AskResponse { answer: sample_result(), explanation: None, model_failed: None };
         let screen = sample::screen();
         expect![[r#"
             1. shop/db: the node's disk is full; shop/api needs it [1, 2]
@@ -148,7 +145,7 @@ mod tests {
                [1] shop/db  No space left on device
                [2] shop/db  next try after 4 s
         "#]]
-        .assert_eq(&show(&render_response(&screen, &response, true)));
+        .assert_eq(&to_plain_text(&render_response(&screen, &response, true)));
         let claims =
             orca_diagnose::ask::cite::claims("The disk is full [1]. A gremlin did it.\n\nFree some space [2].", 2);
         response.explanation = Some(ModelExplanation { model: "small".to_owned(), claims });
@@ -157,6 +154,6 @@ mod tests {
             Free some space. [2]
             [?] cites no evidence: check it before you rely on it
         "#]]
-        .assert_eq(&show(&render_response(&screen, &response, false)));
+        .assert_eq(&to_plain_text(&render_response(&screen, &response, false)));
     }
 }

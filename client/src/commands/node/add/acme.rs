@@ -13,7 +13,7 @@ use crate::output::Output;
 use crate::shell;
 
 /// The settings that the flags request, if any.
-pub fn requested(args: &NodeAddArgs) -> Result<Option<Settings>, Failure> {
+pub fn requested_settings(args: &NodeAddArgs) -> Result<Option<Settings>, Failure> {
     args.acme_email.as_deref().map(|email| settings(email, args.acme_directory.as_deref())).transpose()
 }
 
@@ -34,9 +34,10 @@ pub fn prompt(output: &Output) -> Option<Settings> {
 }
 
 /// The next step after a failure. Once the cluster exists, a repeated command does not prompt for the address.
-pub fn repeat_advice(args: &NodeAddArgs, settings: Option<&Settings>) -> String {
+pub fn retry_hint(args: &NodeAddArgs, settings: Option<&Settings>) -> String {
     let prompted = settings.and_then(|settings| settings.acme_email.clone()).filter(|_| args.acme_email.is_none());
-    let flag = prompted.map(|email| format!(" with --acme-email {}", shell::line(&[email]))).unwrap_or_default();
+    let flag =
+        prompted.map(|email| format!(" with --acme-email {}", shell::quote_command(&[email]))).unwrap_or_default();
     format!("repeat this command{flag}; it skips the steps that are complete")
 }
 
@@ -51,34 +52,42 @@ pub async fn enable(cluster: &Cluster, settings: &Settings, output: &Output) -> 
     Ok(())
 }
 
+/// The default settings with this ACME account. An error names the flag that has the invalid value.
 fn settings(email: &str, directory: Option<&str>) -> Result<Settings, Failure> {
     let acme_directory = directory.filter(|url| *url != Settings::ACME_DIRECTORY).map(str::to_owned);
     let settings = Settings { acme_email: Some(email.to_owned()), acme_directory, ..Settings::default() };
-    let Some(fault) = check::settings(&settings).into_iter().next() else { return Ok(settings) };
-    let key = fault.at.to_string();
+    let Some(violation) = check::settings(&settings).into_iter().next() else { return Ok(settings) };
+
+    let key = violation.at.to_string();
     let flag = key.trim_start_matches("cluster.").replace('_', "-");
-    Err(fault.hint.into_iter().fold(Failure::input(format!("invalid --{flag}: {}", fault.message)), Failure::fix))
+    Err(violation
+        .hint
+        .into_iter()
+        .fold(Failure::invalid_input(format!("invalid --{flag}: {}", violation.message)), Failure::with_fix))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
+    fn error_message(email: &str, directory: Option<&str>) -> String {
+        settings(email, directory).unwrap_err().to_string()
+    }
+
     #[test]
     fn an_invalid_value_is_reported_with_its_flag() {
-        let message = |email, directory| settings(email, directory).unwrap_err().to_string();
-        assert!(message("ops", None).contains("invalid --acme-email"));
-        assert!(message("ops@example.com", Some("http://ca.example.com")).contains("invalid --acme-directory"));
+        assert!(error_message("ops", None).contains("invalid --acme-email"));
+        assert!(error_message("ops@example.com", Some("http://ca.example.com")).contains("invalid --acme-directory"));
     }
 
     #[test]
     fn an_address_from_the_prompt_is_not_lost_after_a_failure() {
         let prompted = settings("ops@example.com", None).unwrap();
         let mut args = NodeAddArgs::default();
-        assert!(repeat_advice(&args, Some(&prompted)).contains("with --acme-email ops@example.com;"));
-        assert!(repeat_advice(&args, None).starts_with("repeat this command;"));
+        assert!(retry_hint(&args, Some(&prompted)).contains("with --acme-email ops@example.com;"));
+        assert!(retry_hint(&args, None).starts_with("repeat this command;"));
         args.acme_email = Some("ops@example.com".to_owned());
-        assert!(repeat_advice(&args, Some(&prompted)).starts_with("repeat this command;"));
+        assert!(retry_hint(&args, Some(&prompted)).starts_with("repeat this command;"));
     }
 
     #[test]

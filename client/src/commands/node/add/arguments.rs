@@ -8,7 +8,7 @@ use ipnet::IpNet;
 use orca_model::spec::check::node_label;
 
 use super::destination::Destination;
-use crate::host::network;
+use crate::host::parse_network;
 
 #[derive(Debug, Clone, Default, Args)]
 pub struct NodeAddArgs {
@@ -40,7 +40,7 @@ pub struct NodeAddArgs {
     pub labels: Vec<(String, String)>,
     /// Network for the traffic between nodes, such as 10.0.0.0/24 [default: the network of the first server's default
     /// route]
-    #[arg(long, value_name = "CIDR", value_parser = network)]
+    #[arg(long, value_name = "CIDR", value_parser = parse_network)]
     pub network: Option<IpNet>,
     /// HTTP listen address of the proxy on the new nodes [default: port 80]
     #[arg(long, value_name = "ADDR:PORT")]

@@ -28,7 +28,7 @@ pub struct Payload {
     pub bytes: Bytes,
     pub checksum: String,
     /// The path of the binary, if the file is an archive.
-    pub member: Option<String>,
+    pub path_in_archive: Option<String>,
 }
 
 impl Payload {
@@ -57,22 +57,25 @@ pub async fn load(
     for file in &args.binaries {
         let payload = read(file).await?;
         let architecture = architecture_of(&payload.bytes).ok_or_else(|| {
-            Failure::input(format!("{} is not a binary for a supported architecture", file.display()))
-                .fix("specify an `orca` executable, or a release archive with --from")
+            Failure::invalid_input(format!("{} is not a binary for a supported architecture", file.display()))
+                .with_fix("specify an `orca` executable, or a release archive with --from")
         })?;
         payloads.insert(architecture.to_owned(), payload);
     }
+
     for architecture in architectures {
         if payloads.contains_key(architecture) {
             continue;
         }
-        let payload = if contains_server && fits_own_binary(architecture, version, args) {
+        let payload = if contains_server && can_use_own_binary(architecture, version, args) {
             read(Path::new(OWN_BINARY)).await?
         } else {
             Box::pin(download(architecture, version, args, configured.clone())).await.map_err(|failure| {
                 failure
-                    .why(format!("a host needs Orca {version} for {architecture}; this is {OWN_VERSION} for {ARCH}"))
-                    .fix("or specify a binary with --binary FILE")
+                    .with_cause(format!(
+                        "a host needs Orca {version} for {architecture}; this is {OWN_VERSION} for {ARCH}"
+                    ))
+                    .with_fix("or specify a binary with --binary FILE")
             })?
         };
         payloads.insert(architecture.to_owned(), payload);
@@ -80,16 +83,16 @@ pub async fn load(
     Ok(payloads)
 }
 
-fn fits_own_binary(architecture: &str, version: &str, args: &NodeAddArgs) -> bool {
+fn can_use_own_binary(architecture: &str, version: &str, args: &NodeAddArgs) -> bool {
     architecture == ARCH && version == OWN_VERSION && args.from.is_none()
 }
 
 async fn read(file: &Path) -> Result<Payload, Failure> {
-    let bytes = tokio::fs::read(file)
-        .await
-        .map_err(|error| Failure::input(format!("cannot read {}", file.display())).why(error.to_string()))?;
-    let checksum = digest(&SHA256, &bytes).as_ref().iter().map(|byte| format!("{byte:02x}")).collect();
-    Ok(Payload { bytes: bytes.into(), checksum, member: None })
+    let bytes = tokio::fs::read(file).await.map_err(|error| {
+        Failure::invalid_input(format!("cannot read {}", file.display())).with_cause(error.to_string())
+    })?;
+    let checksum = hex::encode(digest(&SHA256, &bytes));
+    Ok(Payload { bytes: bytes.into(), checksum, path_in_archive: None })
 }
 
 /// The architecture in the header of a 64-bit, little-endian ELF file, as `uname -m` names it.
@@ -111,17 +114,23 @@ async fn download(
     let source = Source::new(args.from.as_deref(), args.key.as_deref(), configured)?;
     // A new host has no key of its own, so only this machine can verify the release.
     source.required_key()?;
+
     let releases = source.list().await?.releases;
-    let release = select(&releases, architecture, version, source.file.as_deref()).ok_or_else(|| {
+    let release = select_release(&releases, architecture, version, source.file.as_deref()).ok_or_else(|| {
         Failure::general(format!("{} lists no matching release for {architecture}", source.index))
-            .fix("specify another release with --from URL")
+            .with_fix("specify another release with --from URL")
     })?;
-    let member = Some(format!("orca-{}-{}/orca", release.version, release.target));
-    Ok(Payload { bytes: source.archive(release).await?, checksum: release.sha256.clone(), member })
+    let path_in_archive = Some(format!("orca-{}-{}/orca", release.version, release.target));
+    Ok(Payload { bytes: source.archive(release).await?, checksum: release.sha256.clone(), path_in_archive })
 }
 
 /// An archive that the user named determines the version for all architectures.
-fn select<'a>(releases: &'a [Release], architecture: &str, version: &str, file: Option<&str>) -> Option<&'a Release> {
+fn select_release<'a>(
+    releases: &'a [Release],
+    architecture: &str,
+    version: &str,
+    file: Option<&str>,
+) -> Option<&'a Release> {
     let version = match file {
         Some(file) => releases.iter().find(|release| release.file == file)?.version.clone(),
         None => version.parse().ok()?,
@@ -139,9 +148,9 @@ mod tests {
     #[test]
     fn this_binary_is_used_only_for_its_own_architecture_and_version() {
         let args = NodeAddArgs::default();
-        assert!(fits_own_binary(ARCH, OWN_VERSION, &args));
-        assert!(!fits_own_binary("s390x", OWN_VERSION, &args) && !fits_own_binary(ARCH, "0.0.0", &args));
-        assert!(!fits_own_binary(ARCH, OWN_VERSION, &NodeAddArgs { from: Some("dist".to_owned()), ..args }));
+        assert!(can_use_own_binary(ARCH, OWN_VERSION, &args));
+        assert!(!can_use_own_binary("s390x", OWN_VERSION, &args) && !can_use_own_binary(ARCH, "0.0.0", &args));
+        assert!(!can_use_own_binary(ARCH, OWN_VERSION, &NodeAddArgs { from: Some("dist".to_owned()), ..args }));
     }
 
     #[tokio::test]
@@ -154,7 +163,7 @@ mod tests {
     async fn a_client_without_the_server_does_not_send_itself() {
         let args = NodeAddArgs::default();
         let failure = load([ARCH].into(), OWN_VERSION, &args, None, false).await.unwrap_err();
-        assert!(failure.fix.iter().any(|fix| fix.contains("--binary")), "{failure:?}");
+        assert!(failure.fixes.iter().any(|fix| fix.contains("--binary")), "{failure:?}");
     }
 
     #[test]
@@ -168,16 +177,20 @@ mod tests {
         assert_eq!(architecture_of(b"#!/bin/sh\nexec orca \"$@\"\n"), None);
     }
 
+    /// The archive for a host of a cluster that runs 1.0.0, from a list that also has 2.0.0.
+    fn selected_file(arch: &str, named_archive: Option<&str>) -> Option<String> {
+        let checksum = "0".repeat(64);
+        let lines = [("1.0.0", "x86_64"), ("1.0.0", "aarch64"), ("2.0.0", "x86_64"), ("2.0.0", "aarch64")]
+            .map(|(version, arch)| format!("{version} {arch}-linux {checksum} orca-{version}-{arch}\n"));
+        let releases = orca_model::release::read(&format!("orca-releases 1\n{}", lines.concat())).unwrap();
+        select_release(&releases, arch, "1.0.0", named_archive).map(|release| release.file.clone())
+    }
+
     #[test]
     fn a_release_has_the_architecture_of_the_host_and_the_version_of_the_cluster() {
-        let sum = "0".repeat(64);
-        let line = |(version, arch): (&str, &str)| format!("{version} {arch}-linux {sum} orca-{version}-{arch}\n");
-        let lines = [("1.0.0", "x86_64"), ("1.0.0", "aarch64"), ("2.0.0", "x86_64"), ("2.0.0", "aarch64")].map(line);
-        let releases = orca_model::release::read(&format!("orca-releases 1\n{}", lines.concat())).unwrap();
-        let file = |arch: &str, named: Option<&str>| select(&releases, arch, "1.0.0", named).map(|it| it.file.clone());
-        assert_eq!(file("aarch64", None).as_deref(), Some("orca-1.0.0-aarch64"));
-        assert_eq!(file("aarch64", Some("orca-2.0.0-x86_64")).as_deref(), Some("orca-2.0.0-aarch64"));
-        assert_eq!(file("riscv64", None), None);
-        assert_eq!(file("x86_64", Some("orca-3.0.0-x86_64")), None);
+        assert_eq!(selected_file("aarch64", None).as_deref(), Some("orca-1.0.0-aarch64"));
+        assert_eq!(selected_file("aarch64", Some("orca-2.0.0-x86_64")).as_deref(), Some("orca-2.0.0-aarch64"));
+        assert_eq!(selected_file("riscv64", None), None);
+        assert_eq!(selected_file("x86_64", Some("orca-3.0.0-x86_64")), None);
     }
 }

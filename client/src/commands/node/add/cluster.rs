@@ -9,7 +9,8 @@ use orca_model::spec::{Settings, Update};
 use orca_model::state::{NodeRole, Role};
 use orca_model::status::{NodeCondition, NodeStatus};
 use orca_wire::Access;
-use orca_wire::message::client::{Request, Response};
+use orca_wire::message::call::{self, Call};
+use orca_wire::message::output::Whoami;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use tokio::time::{Instant, sleep};
@@ -17,17 +18,16 @@ use zeroize::Zeroizing;
 
 use super::plan::{ClusterView, KnownNode};
 use super::ssh::Ssh;
-use crate::commands::chosen;
-use crate::commands::client::update;
+use crate::commands::selected_cluster;
 use crate::context::{ClientEnvironment, ClusterTarget, Credential, Origin, check_name, parse_token};
 use crate::exit::{Exit, Failure};
 use crate::options::GlobalOptions;
-use crate::session::{Session, unexpected};
-use crate::{host, moment};
+use crate::session::Session;
+use crate::{host, time};
 
 /// A join token is used immediately. Its lifetime allows for the difference between the clocks.
 const JOIN_TOKEN_LIFETIME: Duration = Duration::from_secs(15 * 60);
-const RETRY_PAUSE: Duration = Duration::from_millis(250);
+const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Access to a cluster. Each request has its own connection, because minutes can pass between two of them.
 #[derive(Debug)]
@@ -61,7 +61,7 @@ impl Cluster {
         };
 
         let is_current = context.is_none();
-        let cluster = match chosen(&GlobalOptions { context, ..global.clone() }, &environment) {
+        let cluster = match selected_cluster(&GlobalOptions { context, ..global.clone() }, &environment) {
             Ok(target) => Cluster { target },
             Err(failure) if failure.exit == Exit::Unreachable => return Ok((None, None)),
             Err(failure) => return Err(failure),
@@ -72,13 +72,15 @@ impl Cluster {
             Ok(view) if view.address.is_some() => Ok((Some(cluster), Some(view))),
             // `orca up` leaves the context of a cluster that no other machine can join.
             Ok(_) if is_current && is_local => Ok((None, None)),
-            Ok(view) => Err(not_joinable(&view)),
+            Ok(view) => Err(not_joinable_failure(&view)),
             Err(failure) if failure.exit == Exit::Unreachable && is_current && is_local => Ok((None, None)),
             // Starting the hosts may make it available.
             Err(failure) if failure.is_transient() && existing.is_some() => Ok((Some(cluster), None)),
             Err(failure) => Err(failure
-                .why(format!("the hosts would join the cluster of {}", cluster.target.origin))
-                .fix("for a new cluster or new credentials, pass --new-cluster --context NAME with an unused name")),
+                .with_cause(format!("the hosts would join the cluster of {}", cluster.target.origin))
+                .with_fix(
+                    "for a new cluster or new credentials, pass --new-cluster --context NAME with an unused name",
+                )),
         }
     }
 
@@ -89,14 +91,14 @@ impl Cluster {
         id: ClusterId,
         name: Option<&str>,
         addresses: Vec<String>,
-        limit: Duration,
+        timeout: Duration,
     ) -> Result<Cluster, Failure> {
         #[derive(Deserialize)]
         struct TokenList {
-            tokens: Vec<Named>,
+            tokens: Vec<ListedToken>,
         }
         #[derive(Deserialize)]
-        struct Named {
+        struct ListedToken {
             name: String,
         }
         #[derive(Deserialize)]
@@ -104,20 +106,20 @@ impl Cluster {
             cluster: Option<String>,
         }
         #[derive(Deserialize)]
-        struct Created {
+        struct CreatedToken {
             token: String,
         }
 
         // A server that has just started may not have a leader yet.
         let list = [program, "token", "list", "--json"];
-        let TokenList { tokens } = retry(limit, |_| true, || call_json(server, "list the tokens", &list)).await?;
-        let taken: Vec<String> = tokens.into_iter().map(|token| token.name).collect();
+        let TokenList { tokens } = retry(timeout, |_| true, || call_json(server, "list the tokens", &list)).await?;
+        let used_names: Vec<String> = tokens.into_iter().map(|token| token.name).collect();
         let Versions { cluster } = call_json(server, "read the cluster name", &[program, "version", "--json"]).await?;
         let name = name.map_or_else(|| context_name(cluster.as_deref().unwrap_or("orca"), id), str::to_owned);
 
-        let owner = token_name(&std::env::var("USER").unwrap_or_default(), &host::host_name(), &taken);
+        let owner = token_name(&std::env::var("USER").unwrap_or_default(), &host::host_name(), &used_names);
         let create = [program, "token", "create", owner.as_str(), "--role", "admin", "--json"];
-        let Created { token } = call_json(server, "create an admin token", &create).await?;
+        let CreatedToken { token } = call_json(server, "create an admin token", &create).await?;
         let token = parse_token(&Zeroizing::new(token))?;
 
         // Saved before the first connection, so that a repeated command does not create another token.
@@ -133,75 +135,62 @@ impl Cluster {
     }
 
     pub async fn view(&self) -> Result<ClusterView, Failure> {
-        let (role, project, name, id, version) = match self.request(&Request::Whoami).await? {
-            Response::Whoami { role, project, cluster, cluster_id, version, .. } => {
-                (role, project, cluster, cluster_id, version)
-            }
-            other => return Err(unexpected(&other)),
-        };
+        let Whoami { role, project, cluster: name, cluster_id: id, version, .. } = self.call(call::Whoami).await?;
         if role != Role::Admin || project.is_some() {
             return Err(Failure::new(Exit::Unauthorised, "only an admin of the whole cluster can add nodes"));
         }
 
         let id = id.parse::<ClusterId>().map_err(|error| Failure::from_error(Exit::General, &error))?;
-        let nodes = self.nodes().await?;
+        let nodes = self.call(call::Nodes).await?;
         let servers = nodes.iter().filter(|node| node.role == NodeRole::Server && !is_loopback(&node.address));
         let server = servers.max_by_key(|node| (node.is_leader, node.condition == NodeCondition::Alive));
         let address = server.map(|node| node.address.clone());
         Ok(ClusterView { id, name, version, address, nodes: nodes.into_iter().map(known_node).collect() })
     }
 
-    pub async fn update_settings(&self) -> Result<Option<Update>, Failure> {
-        Box::pin(update::configured(&self.session().await?)).await
+    pub async fn fetch_update_settings(&self) -> Result<Option<Update>, Failure> {
+        self.call(call::UpdateSource).await
     }
 
     /// Whether these are exactly the settings of the cluster.
     pub async fn has_settings(&self, settings: &Settings) -> Result<bool, Failure> {
-        match Box::pin(self.request(&Request::PlanSettings(settings.clone()))).await {
-            Ok(Response::Planned { outcome, .. }) => Ok(outcome.settings.is_empty()),
-            Ok(other) => Err(unexpected(&other)),
-            // Only a change is validated, such as that of a network range in use.
-            Err(failure) if failure.exit == Exit::Input => Ok(false),
+        match Box::pin(self.call(call::PlanSettings(settings.clone()))).await {
+            Ok(planned) => Ok(planned.outcome.settings.is_empty()),
+            // The cluster refuses only settings that differ from its own, such as a change to a network range in use.
+            Err(failure) if failure.exit == Exit::InvalidInput => Ok(false),
             Err(failure) => Err(failure),
         }
     }
 
     pub async fn set_settings(&self, settings: &Settings) -> Result<(), Failure> {
-        Box::pin(self.request(&Request::SetSettings(settings.clone()))).await.map(drop)
+        Box::pin(self.call(call::SetSettings(settings.clone()))).await.map(drop)
     }
 
     pub async fn join_token(&self) -> Result<Zeroizing<String>, Failure> {
-        let expires = moment::now() + JOIN_TOKEN_LIFETIME;
-        match self.request(&Request::CreateJoinToken { role: None, expires }).await? {
-            Response::Token { text, .. } => Ok(Zeroizing::new(text)),
-            other => Err(unexpected(&other)),
-        }
+        let expires = time::now() + JOIN_TOKEN_LIFETIME;
+        let token = self.call(call::CreateJoinToken { role: None, expires }).await?;
+        Ok(Zeroizing::new(token.text))
     }
 
     pub async fn remove(&self, node: &str) -> Result<(), Failure> {
-        self.request(&Request::RemoveNode { node: node.to_owned() }).await.map(drop)
+        self.call(call::RemoveNode { node: node.to_owned() }).await.map(drop)
     }
 
     /// The status of a node that is alive and has reported. Until then, the failure is transient.
     pub async fn ready_node(&self, id: NodeId) -> Result<NodeStatus, Failure> {
-        let is_ready =
-            |node: &NodeStatus| node.id == id && node.condition == NodeCondition::Alive && node.facts.is_some();
-        self.nodes().await?.into_iter().find(is_ready).ok_or_else(|| {
+        let nodes = self.call(call::Nodes).await?;
+        let ready = nodes
+            .into_iter()
+            .find(|node| node.id == id && node.condition == NodeCondition::Alive && node.facts.is_some());
+        ready.ok_or_else(|| {
             Failure::new(Exit::TimedOut, "the node has not reported to the cluster")
-                .fix("allow UDP ports 6880 to 6885 between the nodes, also in the provider's firewall")
+                .with_fix("allow UDP ports 6880 to 6885 between the nodes, also in the provider's firewall")
         })
     }
 
-    async fn nodes(&self) -> Result<Vec<NodeStatus>, Failure> {
-        match self.request(&Request::Nodes).await? {
-            Response::Nodes { nodes } => Ok(nodes),
-            other => Err(unexpected(&other)),
-        }
-    }
-
-    async fn request(&self, request: &Request) -> Result<Response, Failure> {
+    async fn call<C: Call>(&self, call: C) -> Result<C::Output, Failure> {
         let session = self.session().await?;
-        Box::pin(session.request(request)).await
+        Box::pin(session.call(call)).await
     }
 
     async fn session(&self) -> Result<Session, Failure> {
@@ -211,26 +200,26 @@ impl Cluster {
     }
 }
 
-/// Repeats an attempt while its failure is temporary, for at most `limit`.
+/// Repeats an attempt while its failure is transient, for at most `timeout`.
 pub async fn retry<T, F: Future<Output = Result<T, Failure>>>(
-    limit: Duration,
-    is_temporary: fn(&Failure) -> bool,
+    timeout: Duration,
+    is_transient: fn(&Failure) -> bool,
     mut attempt: impl FnMut() -> F,
 ) -> Result<T, Failure> {
     let started = Instant::now();
     loop {
         match Box::pin(attempt()).await {
-            Err(failure) if is_temporary(&failure) && started.elapsed() < limit => {}
+            Err(failure) if is_transient(&failure) && started.elapsed() < timeout => {}
             result => return result,
         }
-        sleep(RETRY_PAUSE).await;
+        sleep(RETRY_INTERVAL).await;
     }
 }
 
-pub fn not_joinable(view: &ClusterView) -> Failure {
+pub fn not_joinable_failure(view: &ClusterView) -> Failure {
     Failure::general(format!("other machines cannot reach cluster `{}`", view.name))
-        .why("its servers listen only on a loopback address")
-        .fix("restart its server with --listen ADDR:PORT, or create another cluster with --new-cluster")
+        .with_cause("its servers listen only on a loopback address")
+        .with_fix("restart its server with --listen ADDR:PORT, or create another cluster with --new-cluster")
 }
 
 fn known_node(node: NodeStatus) -> KnownNode {
@@ -247,7 +236,8 @@ fn is_loopback(address: &str) -> bool {
     address.starts_with("localhost:") || address.parse::<SocketAddr>().is_ok_and(|address| address.ip().is_loopback())
 }
 
-/// `requested` is the value of `--context`, and `names` are the saved contexts.
+/// Selects the cluster to join. `requested` is the value of `--context`, `is_new` that of `--new-cluster`, and `names`
+/// are the saved contexts.
 fn select(
     requested: Option<&str>,
     is_new: bool,
@@ -266,15 +256,15 @@ fn select(
     if names.iter().any(|name| name == requested) {
         if is_new && existing.is_none() {
             return Err(Failure::new(Exit::Conflict, format!("the context `{requested}` already exists"))
-                .fix("choose another name, or omit --new-cluster to join its cluster"));
+                .with_fix("choose another name, or omit --new-cluster to join its cluster"));
         }
         return Ok(Selection::Context(requested.to_owned()));
     }
     // A misspelt name must not create a second cluster.
     if !is_new && existing.is_none() && !names.is_empty() {
         return Err(Failure::new(Exit::NotFound, format!("there is no context `{requested}`"))
-            .fix("to create a cluster with this context, pass --new-cluster")
-            .more("orca context list"));
+            .with_fix("to create a cluster with this context, pass --new-cluster")
+            .with_see_also("orca context list"));
     }
     check_name(requested).map(|()| Selection::Unsaved)
 }
@@ -286,18 +276,19 @@ fn context_name(cluster: &str, id: ClusterId) -> String {
 }
 
 /// A name that identifies the user and this machine, and that no token has yet.
-fn token_name(user: &str, machine: &str, taken: &[String]) -> String {
+fn token_name(user: &str, machine: &str, used_names: &[String]) -> String {
     let base = format!("{user:.24}.{machine:.32}").to_lowercase();
     let base = if TokenName::new(&base).is_ok() { base } else { "operator".to_owned() };
     let mut names = std::iter::once(base.clone()).chain((2..).map(|number| format!("{base}-{number}")));
-    names.find(|name| !taken.contains(name)).expect("there is always another number")
+    names.find(|name| !used_names.contains(name)).expect("there is always another number")
 }
 
 /// Runs an Orca command on a server. Its output is never quoted in a failure, because it can contain a token.
-async fn call_json<T: DeserializeOwned>(server: &Ssh, action: &str, words: &[&str]) -> Result<T, Failure> {
-    let output = Zeroizing::new(server.call(action, words, b"").await?.stdout);
-    serde_json::from_str(&output)
-        .map_err(|_| Failure::general(format!("cannot {action}")).why("the server printed an unexpected response"))
+async fn call_json<T: DeserializeOwned>(server: &Ssh, action: &str, command: &[&str]) -> Result<T, Failure> {
+    let output = Zeroizing::new(server.call(action, command, b"").await?.stdout);
+    serde_json::from_str(&output).map_err(|_| {
+        Failure::general(format!("cannot {action}")).with_cause("the server printed an unexpected response")
+    })
 }
 
 #[cfg(test)]
@@ -306,22 +297,24 @@ mod tests {
 
     const ID: ClusterId = ClusterId(0x00ab_cdef << 104);
 
+    /// The selection when the contexts `prod` and `web1-abcdef` are saved.
+    fn selection(requested: Option<&str>, is_new: bool, existing: Option<ClusterId>) -> Result<Selection, Exit> {
+        let names = ["prod".to_owned(), context_name("web1", ID)];
+        select(requested, is_new, existing, &names).map_err(|failure| failure.exit)
+    }
+
     #[test]
     fn the_cluster_is_selected_by_the_flag_then_by_the_hosts_then_by_the_current_context() {
-        let names = ["prod".to_owned(), context_name("web1", ID)];
-        let selection =
-            |requested, is_new, existing| select(requested, is_new, existing, &names).map_err(|failure| failure.exit);
-        let context = |name: &str| Ok::<_, Exit>(Selection::Context(name.to_owned()));
         assert_eq!(selection(None, false, None), Ok(Selection::Current));
         assert_eq!(selection(None, true, None), Ok(Selection::Unsaved));
-        assert_eq!(selection(None, true, Some(ID)), context("web1-abcdef"));
+        assert_eq!(selection(None, true, Some(ID)), Ok(Selection::Context("web1-abcdef".to_owned())));
         assert_eq!(selection(None, false, Some(ClusterId(1))), Ok(Selection::Current));
-        assert_eq!(selection(Some("prod"), false, None), context("prod"));
-        assert_eq!(selection(Some("prod"), true, Some(ID)), context("prod"));
+        assert_eq!(selection(Some("prod"), false, None), Ok(Selection::Context("prod".to_owned())));
+        assert_eq!(selection(Some("prod"), true, Some(ID)), Ok(Selection::Context("prod".to_owned())));
         assert_eq!(selection(Some("prod"), true, None), Err(Exit::Conflict));
         assert_eq!(selection(Some("prdo"), false, None), Err(Exit::NotFound));
         assert_eq!(selection(Some("test"), true, None), Ok(Selection::Unsaved));
-        assert_eq!(selection(Some("a/b"), true, None), Err(Exit::Input));
+        assert_eq!(selection(Some("a/b"), true, None), Err(Exit::InvalidInput));
         assert_eq!(select(Some("first"), false, None, &[]).unwrap(), Selection::Unsaved);
     }
 

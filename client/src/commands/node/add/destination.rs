@@ -7,7 +7,7 @@ use std::num::NonZeroU16;
 use std::str::FromStr;
 
 /// The maximum length of a DNS name.
-const WORD_LENGTH_MAX: usize = 253;
+const NAME_LENGTH_MAX: usize = 253;
 
 /// `[NAME=][USER@]HOST[:PORT]`.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -19,27 +19,42 @@ pub struct Destination {
     pub port: Option<NonZeroU16>,
 }
 
-impl FromStr for Destination {
-    type Err = String;
+#[derive(Debug, thiserror::Error)]
+pub enum DestinationError {
+    #[error("{0:?} is not a port number")]
+    Port(String),
+    #[error(
+        "{text:?} is not a valid {kind}; write [NAME=][USER@]HOST[:PORT] with letters, digits, dots, hyphens and \
+         underscores"
+    )]
+    Name { kind: &'static str, text: String },
+}
 
-    fn from_str(text: &str) -> Result<Destination, String> {
+impl FromStr for Destination {
+    type Err = DestinationError;
+
+    fn from_str(text: &str) -> Result<Destination, DestinationError> {
         let (name, rest) = text.split_once('=').map_or((None, text), |(name, rest)| (Some(name), rest));
         let (user, rest) = rest.rsplit_once('@').map_or((None, rest), |(user, rest)| (Some(user), rest));
-        let is_ipv6 = |host: &str| host.parse::<Ipv6Addr>().is_ok();
         let (host, port) = match rest.rsplit_once(':') {
             Some((host, port)) if !is_ipv6(rest) && !rest.ends_with(']') => (host, Some(port)),
             Some(_) | None => (rest, None),
         };
         let host = host.strip_prefix('[').and_then(|host| host.strip_suffix(']')).unwrap_or(host);
-        let port = port.map(|port| port.parse().map_err(|_| format!("{port:?} is not a port number"))).transpose()?;
+        let port = port.map(|port| port.parse().map_err(|_| DestinationError::Port(port.to_owned()))).transpose()?;
+
         Ok(Destination {
-            name: name.map(|name| word("node name", name, "")).transpose()?,
+            name: name.map(|name| parse_name("node name", name, "")).transpose()?,
             // Directory services use names such as anna@example.com.
-            user: user.map(|user| word("user name", user, "@")).transpose()?,
-            host: if is_ipv6(host) { host.to_owned() } else { word("host name", host, "")? },
+            user: user.map(|user| parse_name("user name", user, "@")).transpose()?,
+            host: if is_ipv6(host) { host.to_owned() } else { parse_name("host name", host, "")? },
             port,
         })
     }
+}
+
+fn is_ipv6(host: &str) -> bool {
+    host.parse::<Ipv6Addr>().is_ok()
 }
 
 /// Shows the host and the port, which identify the machine in messages.
@@ -53,15 +68,14 @@ impl fmt::Display for Destination {
     }
 }
 
-fn word(kind: &str, text: &str, also_allowed: &str) -> Result<String, String> {
-    let is_allowed = |c: char| c.is_ascii_alphanumeric() || "._-".contains(c) || also_allowed.contains(c);
-    if (1..=WORD_LENGTH_MAX).contains(&text.len()) && !text.starts_with('-') && text.chars().all(is_allowed) {
+/// Validates a node, user or host name. `kind` identifies it in the error.
+fn parse_name(kind: &'static str, text: &str, also_allowed: &str) -> Result<String, DestinationError> {
+    let has_allowed_characters =
+        text.chars().all(|c| c.is_ascii_alphanumeric() || "._-".contains(c) || also_allowed.contains(c));
+    if (1..=NAME_LENGTH_MAX).contains(&text.len()) && !text.starts_with('-') && has_allowed_characters {
         return Ok(text.to_owned());
     }
-    Err(format!(
-        "{text:?} is not a valid {kind}; write [NAME=][USER@]HOST[:PORT] with letters, digits, dots, hyphens and \
-         underscores"
-    ))
+    Err(DestinationError::Name { kind, text: text.to_owned() })
 }
 
 #[cfg(test)]
@@ -70,7 +84,7 @@ mod tests {
 
     #[test]
     fn each_part_except_the_host_is_optional() {
-        for (text, name, user, shown) in [
+        for (text, name, user, displayed) in [
             ("web1", None, None, "web1"),
             ("root@10.0.0.5", None, Some("root"), "10.0.0.5"),
             ("db=anna@example.com@h.example.com:2222", Some("db"), Some("anna@example.com"), "h.example.com:2222"),
@@ -80,7 +94,7 @@ mod tests {
         ] {
             let parsed: Destination = text.parse().unwrap();
             assert_eq!((parsed.name.as_deref(), parsed.user.as_deref()), (name, user), "{text}");
-            assert_eq!(parsed.to_string(), shown);
+            assert_eq!(parsed.to_string(), displayed);
         }
     }
 

@@ -13,12 +13,12 @@ const BUILDX_REQUIRED_FROM: u32 = 23;
 const URI_TAG: u8 = 0x86;
 
 #[derive(Debug, Clone, Default)]
-pub struct Facts {
+pub struct HostInfo {
     pub system: String,
     /// As in the platform of a release, such as `x86_64`.
     pub architecture: String,
     pub host_name: String,
-    pub family: Option<Family>,
+    pub family: Option<DistroFamily>,
     pub has_systemd: bool,
     pub missing_programs: Vec<String>,
     /// The difference between the clocks of the host and of this machine.
@@ -33,7 +33,7 @@ pub struct Facts {
     pub firewall: Option<String>,
     /// Whether Orca has added firewall rules before.
     pub is_firewall_opened: bool,
-    pub docker: Docker,
+    pub docker: DockerState,
     /// Whether the Docker client can use BuildKit.
     pub can_build: bool,
     pub orca: Installation,
@@ -41,7 +41,7 @@ pub struct Facts {
 
 /// Distributions that install Docker in the same way.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Family {
+pub enum DistroFamily {
     Debian,
     Fedora,
     Rhel,
@@ -50,7 +50,7 @@ pub enum Family {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub enum Docker {
+pub enum DockerState {
     #[default]
     Missing,
     Stopped,
@@ -92,56 +92,65 @@ pub struct Member {
     pub is_server: bool,
 }
 
-impl Facts {
-    /// `now` is the time on this machine.
-    pub fn parse(text: &str, now: Timestamp) -> Result<Facts, String> {
-        let values = |key: &str| -> Vec<&str> {
-            text.lines().filter_map(|line| line.strip_prefix(key)?.strip_prefix('=')).collect()
-        };
-        let last_value = |key: &str| values(key).pop();
-        let has = |key: &str| last_value(key).is_some();
-        let printable = |value: &str| value.replace(char::is_control, " ");
-        let required =
-            |key: &str| last_value(key).map(printable).ok_or_else(|| format!("the host did not report its {key}"));
-        let word = |key: &str, index: usize| last_value(key).and_then(|line| line.split_whitespace().nth(index));
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum HostInfoError {
+    #[error("the host did not report its {key}")]
+    Missing { key: &'static str },
+    #[error("the host reported an invalid time")]
+    InvalidTime,
+    #[error("node/identity.pem in its data directory is not a valid node identity")]
+    InvalidIdentity,
+}
 
-        let time: u64 = required("time")?.parse().map_err(|_| "the host reported an invalid time")?;
-        let missing_programs: Vec<String> = values("missing").into_iter().map(printable).collect();
-        let member = last_value("certificate").and_then(member);
-        if has("certificate") && member.is_none() && missing_programs.is_empty() {
-            return Err("node/identity.pem in its data directory is not a valid node identity".to_owned());
+/// The `KEY=VALUE` lines of a host. A key can occur several times.
+struct Report<'a>(&'a str);
+
+impl HostInfo {
+    /// `now` is the time on this machine.
+    pub fn parse(text: &str, now: Timestamp) -> Result<HostInfo, HostInfoError> {
+        let report = Report(text);
+
+        let time: u64 = report.required("time")?.parse().map_err(|_| HostInfoError::InvalidTime)?;
+        let missing_programs: Vec<String> = report.values("missing").into_iter().map(sanitize).collect();
+        let member = report.last_value("certificate").and_then(parse_member);
+        if report.has("certificate") && member.is_none() && missing_programs.is_empty() {
+            return Err(HostInfoError::InvalidIdentity);
         }
 
-        let client = word("docker_client", 2).and_then(|version| version.split('.').next()?.parse::<u32>().ok());
-        Ok(Facts {
-            system: required("system")?,
-            architecture: required("architecture")?,
-            host_name: required("host_name")?,
-            family: Family::of(&values("distribution")),
-            has_systemd: has("systemd"),
+        let client_major_version =
+            report.word("docker_client", 2).and_then(|version| version.split('.').next()?.parse::<u32>().ok());
+        Ok(HostInfo {
+            system: report.required("system")?,
+            architecture: report.required("architecture")?,
+            host_name: report.required("host_name")?,
+            family: DistroFamily::of(&report.values("distribution")),
+            has_systemd: report.has("systemd"),
             missing_programs,
             clock_offset: Duration::from_secs(time.abs_diff(now.0 / 1000)),
-            free_bytes: word("disk", 3).and_then(|free| free.parse::<u64>().ok()?.checked_mul(1024)),
-            addresses: values("address").into_iter().filter_map(address).collect(),
-            default_address: last_value("route").and_then(source_address),
-            listeners: values("listener").into_iter().filter_map(listener).collect(),
-            firewall: last_value("firewall").map(printable),
-            is_firewall_opened: has("firewall_opened"),
-            docker: match (has("docker_running"), has("docker_unit")) {
-                (true, _) => Docker::Running,
-                (false, true) => Docker::Stopped,
-                (false, false) => Docker::Missing,
+            free_bytes: report.word("disk", 3).and_then(|free| free.parse::<u64>().ok()?.checked_mul(1024)),
+            addresses: report.values("address").into_iter().filter_map(parse_address).collect(),
+            default_address: report.last_value("route").and_then(source_address),
+            listeners: report.values("listener").into_iter().filter_map(parse_listener).collect(),
+            firewall: report.last_value("firewall").map(sanitize),
+            is_firewall_opened: report.has("firewall_opened"),
+            docker: match (report.has("docker_running"), report.has("docker_unit")) {
+                (true, _) => DockerState::Running,
+                (false, true) => DockerState::Stopped,
+                (false, false) => DockerState::Missing,
             },
-            can_build: has("buildx") || client.is_some_and(|major| major < BUILDX_REQUIRED_FROM),
+            can_build: report.has("buildx") || client_major_version.is_some_and(|major| major < BUILDX_REQUIRED_FROM),
             orca: Installation {
-                program: last_value("program").map(str::to_owned),
-                version: word("version", 1).map(printable),
-                checksum: word("checksum", 0).map(str::to_owned),
-                is_enabled: has("enabled"),
-                is_running: has("running"),
-                is_witness: has("witness"),
-                has_sealing_key: has("sealing_key"),
-                port: last_value("listen").and_then(|text| text.parse::<SocketAddr>().ok()).map(|listen| listen.port()),
+                program: report.last_value("program").map(str::to_owned),
+                version: report.word("version", 1).map(sanitize),
+                checksum: report.word("checksum", 0).map(str::to_owned),
+                is_enabled: report.has("enabled"),
+                is_running: report.has("running"),
+                is_witness: report.has("witness"),
+                has_sealing_key: report.has("sealing_key"),
+                port: report
+                    .last_value("listen")
+                    .and_then(|text| text.parse::<SocketAddr>().ok())
+                    .map(|listen| listen.port()),
                 member,
             },
         })
@@ -153,49 +162,80 @@ impl Facts {
     }
 }
 
-impl Family {
+impl<'a> Report<'a> {
+    fn values(&self, key: &str) -> Vec<&'a str> {
+        self.0.lines().filter_map(|line| line.strip_prefix(key)?.strip_prefix('=')).collect()
+    }
+
+    fn last_value(&self, key: &str) -> Option<&'a str> {
+        self.values(key).pop()
+    }
+
+    fn has(&self, key: &str) -> bool {
+        self.last_value(key).is_some()
+    }
+
+    fn required(&self, key: &'static str) -> Result<String, HostInfoError> {
+        self.last_value(key).map(sanitize).ok_or(HostInfoError::Missing { key })
+    }
+
+    /// The word at `index` in the last value of a key.
+    fn word(&self, key: &str, index: usize) -> Option<&'a str> {
+        self.last_value(key)?.split_whitespace().nth(index)
+    }
+}
+
+impl DistroFamily {
     /// `values` are `ID` and `ID_LIKE` of os-release(5). Derivatives also name their ancestors, so the order matters.
-    fn of(values: &[&str]) -> Option<Family> {
+    fn of(values: &[&str]) -> Option<DistroFamily> {
         let ids: Vec<&str> = values.iter().flat_map(|value| value.split([' ', '"', '\''])).collect();
         let known = [
-            ("debian", Family::Debian),
-            ("ubuntu", Family::Debian),
-            ("amzn", Family::Amazon),
-            ("rhel", Family::Rhel),
-            ("ol", Family::Rhel),
-            ("fedora", Family::Fedora),
-            ("suse", Family::Suse),
+            ("debian", DistroFamily::Debian),
+            ("ubuntu", DistroFamily::Debian),
+            ("amzn", DistroFamily::Amazon),
+            ("rhel", DistroFamily::Rhel),
+            ("ol", DistroFamily::Rhel),
+            ("fedora", DistroFamily::Fedora),
+            ("suse", DistroFamily::Suse),
         ];
         known.into_iter().find(|(id, _)| ids.contains(id)).map(|(_, family)| family)
     }
 
     /// The suffix of its `packages_` function in `host.sh`.
-    pub fn word(self) -> &'static str {
+    pub fn script_name(self) -> &'static str {
         match self {
-            Family::Debian => "debian",
-            Family::Fedora => "fedora",
-            Family::Rhel => "rhel",
-            Family::Amazon => "amazon",
-            Family::Suse => "suse",
+            DistroFamily::Debian => "debian",
+            DistroFamily::Fedora => "fedora",
+            DistroFamily::Rhel => "rhel",
+            DistroFamily::Amazon => "amazon",
+            DistroFamily::Suse => "suse",
         }
     }
 }
 
+/// Replaces control characters, so that a host cannot send escape sequences to the terminal.
+fn sanitize(text: &str) -> String {
+    text.replace(char::is_control, " ")
+}
+
 /// Reads the URIs `spiffe://CLUSTER/node/ID` and `spiffe://CLUSTER/raft/ID` from a certificate in hexadecimal bytes.
-fn member(hex: &str) -> Option<Member> {
+fn parse_member(hex: &str) -> Option<Member> {
     let der: Vec<u8> = hex.split_whitespace().map(|byte| u8::from_str_radix(byte, 16).ok()).collect::<Option<_>>()?;
-    let uri_at = |index: usize| {
-        let [URI_TAG, length, rest @ ..] = &der[index..] else { return None };
-        str::from_utf8(rest.get(..usize::from(*length))?).ok()?.strip_prefix("spiffe://")
-    };
-    let uris: Vec<&str> = (0..der.len()).filter_map(uri_at).collect();
+    let uris: Vec<&str> = (0..der.len()).filter_map(|index| spiffe_uri(&der[index..])).collect();
+
     let (cluster, node) = uris.iter().find_map(|uri| uri.split_once("/node/"))?;
     let is_server = uris.iter().any(|uri| uri.contains("/raft/"));
     Some(Member { cluster: cluster.parse().ok()?, node: node.parse().ok()?, is_server })
 }
 
+/// The SPIFFE URI at the start of these DER bytes, without its scheme.
+fn spiffe_uri(der: &[u8]) -> Option<&str> {
+    let [URI_TAG, length, rest @ ..] = der else { return None };
+    str::from_utf8(rest.get(..usize::from(*length))?).ok()?.strip_prefix("spiffe://")
+}
+
 /// Parses a line of `ip -o address`.
-fn address(line: &str) -> Option<IpNet> {
+fn parse_address(line: &str) -> Option<IpNet> {
     let words: Vec<&str> = line.split_whitespace().collect();
     let [_, device, _, address, ..] = words[..] else { return None };
     if ["docker", "br-", "orca"].iter().any(|prefix| device.starts_with(prefix)) {
@@ -211,7 +251,7 @@ fn source_address(line: &str) -> Option<IpAddr> {
 }
 
 /// Parses a line of `ss -Hlntup`.
-fn listener(line: &str) -> Option<Listener> {
+fn parse_listener(line: &str) -> Option<Listener> {
     let words: Vec<&str> = line.split_whitespace().collect();
     let [protocol, _, _, _, local, ..] = words[..] else { return None };
     let (address, port) = local.rsplit_once(':')?;
@@ -220,7 +260,7 @@ fn listener(line: &str) -> Option<Listener> {
         protocol: protocol.to_owned(),
         address: address.filter(|address| !address.is_unspecified()),
         port: port.parse().ok()?,
-        process: line.split('"').nth(1).map(|name| name.replace(char::is_control, " ")),
+        process: line.split('"').nth(1).map(sanitize),
     })
 }
 
@@ -246,14 +286,14 @@ docker_unit=yes
 time=1000
 "#;
 
-    fn parse(extra_lines: &str) -> Result<Facts, String> {
-        Facts::parse(&format!("{HOST}{extra_lines}"), Timestamp(1_007_000))
+    fn parse(extra_lines: &str) -> Result<HostInfo, HostInfoError> {
+        HostInfo::parse(&format!("{HOST}{extra_lines}"), Timestamp(1_007_000))
     }
 
     #[test]
     fn the_output_of_the_system_tools_is_parsed() {
         let facts = parse("").unwrap();
-        assert_eq!((facts.architecture.as_str(), facts.family), ("aarch64", Some(Family::Debian)));
+        assert_eq!((facts.architecture.as_str(), facts.family), ("aarch64", Some(DistroFamily::Debian)));
         assert_eq!((facts.clock_offset.as_secs(), facts.free_bytes), (7, Some(3000 * 1024)));
         assert_eq!(facts.addresses, ["10.0.0.5/24".parse::<IpNet>().unwrap()]);
         assert_eq!(facts.default_address, "10.0.0.5".parse().ok());
@@ -263,13 +303,19 @@ time=1000
             .map(|listener| (listener.address, listener.port, listener.process.as_deref()))
             .collect();
         assert_eq!(listeners, [(None, 80, Some("nginx")), ("127.0.0.53".parse().ok(), 53, None)]);
-        assert_eq!((facts.docker, facts.firewall.as_deref(), facts.orca.member), (Docker::Stopped, Some("ufw"), None));
-        assert!(Facts::parse("Welcome", Timestamp(0)).is_err());
+        assert_eq!(
+            (facts.docker, facts.firewall.as_deref(), facts.orca.member),
+            (DockerState::Stopped, Some("ufw"), None)
+        );
+        assert!(HostInfo::parse("Welcome", Timestamp(0)).is_err());
+    }
+
+    fn can_build(extra_lines: &str) -> bool {
+        parse(extra_lines).unwrap().can_build
     }
 
     #[test]
     fn only_newer_docker_clients_need_buildx() {
-        let can_build = |extra_lines: &str| parse(extra_lines).unwrap().can_build;
         assert!(can_build("docker_client=Docker version 20.10.24+dfsg1, build 297e128"));
         assert!(!can_build("docker_client=Docker version 28.2.2, build e6534b4"));
         assert!(can_build("docker_client=Docker version 28.2.2, build e6534b4\nbuildx=yes"));
@@ -278,28 +324,30 @@ time=1000
 
     #[test]
     fn a_derivative_belongs_to_its_closest_family() {
-        assert_eq!(Family::of(&["\"rocky\"", "\"rhel centos fedora\""]), Some(Family::Rhel));
-        assert_eq!(Family::of(&["\"amzn\"", "\"fedora\""]), Some(Family::Amazon));
-        assert_eq!(Family::of(&["nixos"]), None);
+        assert_eq!(DistroFamily::of(&["\"rocky\"", "\"rhel centos fedora\""]), Some(DistroFamily::Rhel));
+        assert_eq!(DistroFamily::of(&["\"amzn\"", "\"fedora\""]), Some(DistroFamily::Amazon));
+        assert_eq!(DistroFamily::of(&["nixos"]), None);
+    }
+
+    /// Parses a host whose certificate has the SPIFFE URIs with these paths.
+    fn member_of(cluster: ClusterId, paths: &[&str]) -> Result<Option<Member>, HostInfoError> {
+        let mut der = Vec::new();
+        for uri in paths.iter().map(|path| format!("spiffe://{cluster}/{path}")) {
+            der.extend([URI_TAG, u8::try_from(uri.len()).unwrap()]);
+            der.extend(uri.bytes());
+        }
+        // The tag of the next element is also the ASCII digit 0, which must not become part of the node ID.
+        der.push(0x30);
+        let hex: Vec<String> = der.iter().map(|byte| format!("{byte:02x}")).collect();
+        parse(&format!("certificate={}", hex.join(" "))).map(|facts| facts.orca.member)
     }
 
     #[test]
     fn the_certificate_identifies_the_cluster_and_the_node() {
         let cluster = ClusterId(0xabc);
         let node = NodeId(12);
-        let member_of = |paths: &[&str]| {
-            let mut der = Vec::new();
-            for uri in paths.iter().map(|path| format!("spiffe://{cluster}/{path}")) {
-                der.extend([URI_TAG, u8::try_from(uri.len()).unwrap()]);
-                der.extend(uri.bytes());
-            }
-            // The tag of the next element is also the digit 0.
-            der.push(0x30);
-            let hex: Vec<String> = der.iter().map(|byte| format!("{byte:02x}")).collect();
-            parse(&format!("certificate={}", hex.join(" "))).map(|facts| facts.orca.member)
-        };
-        assert_eq!(member_of(&["node/n12"]), Ok(Some(Member { cluster, node, is_server: false })));
-        assert_eq!(member_of(&["node/n12", "raft/12"]), Ok(Some(Member { cluster, node, is_server: true })));
-        assert!(member_of(&["user/abcd2345"]).is_err());
+        assert_eq!(member_of(cluster, &["node/n12"]), Ok(Some(Member { cluster, node, is_server: false })));
+        assert_eq!(member_of(cluster, &["node/n12", "raft/12"]), Ok(Some(Member { cluster, node, is_server: true })));
+        assert!(member_of(cluster, &["user/abcd2345"]).is_err());
     }
 }

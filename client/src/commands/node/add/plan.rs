@@ -12,15 +12,15 @@ use orca_model::network::overlay::CONTAINER_CIDR;
 
 use super::arguments::NodeAddArgs;
 use super::destination::Destination;
-use super::facts::{Docker, Facts, Family, Listener};
+use super::facts::{DistroFamily, DockerState, HostInfo};
 use crate::exit::{Exit, Failure};
 use crate::host::{PORT_PUBLIC, default_https_address};
 
 /// The port of the control plane on new nodes.
-pub const PORT: u16 = 6880;
-pub const REMOVE_NODE: &str = "remove the unused node of an interrupted join";
+pub const CONTROL_PORT: u16 = 6880;
+pub const REMOVE_NODE_STEP: &str = "remove the unused node of an interrupted join";
 /// The location at which `host.sh` installs the binary.
-const PROGRAM: &str = "/usr/local/bin/orca";
+const BINARY_PATH: &str = "/usr/local/bin/orca";
 /// A leader refuses a machine whose clock differs by more.
 const CLOCK_OFFSET_MAX: Duration = Duration::from_secs(5 * 60);
 /// Docker, Orca and a first image need about this much space.
@@ -29,7 +29,7 @@ const FREE_BYTES_MIN: u64 = 2 << 30;
 #[derive(Debug, Clone)]
 pub struct Host {
     pub destination: Destination,
-    pub facts: Facts,
+    pub facts: HostInfo,
 }
 
 /// The cluster that the hosts join, as it reported itself.
@@ -62,9 +62,9 @@ pub enum Membership {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DockerStep {
-    Install(Family),
+    Install(DistroFamily),
     Start,
-    InstallBuildx(Family),
+    InstallBuildx(DistroFamily),
 }
 
 /// The remaining steps for one host, in their order.
@@ -78,8 +78,8 @@ pub struct HostPlan {
     pub removes_node: bool,
     pub membership: Membership,
     /// The `orca install-service` command, without `--leader`.
-    pub install: Option<Vec<String>>,
-    pub starts: bool,
+    pub install_command: Option<Vec<String>>,
+    pub starts_orca: bool,
     pub warnings: Vec<String>,
 }
 
@@ -94,17 +94,17 @@ impl Host {
     }
 
     pub fn program(&self) -> &str {
-        self.facts.orca.program.as_deref().filter(|_| !self.needs_binary()).unwrap_or(PROGRAM)
+        self.facts.orca.program.as_deref().filter(|_| !self.needs_binary()).unwrap_or(BINARY_PATH)
     }
 
     /// Whether the cluster has admitted this host, but the host has not received or stored the response.
     pub fn has_incomplete_join(&self, cluster: &ClusterView) -> bool {
         let has_tried = self.facts.orca.has_sealing_key && self.facts.orca.member.is_none();
-        let is_this_host = |node: &KnownNode| {
-            node.name == self.node_name()
-                && self.facts.addresses.iter().any(|network| Some(network.addr()) == node.address)
-        };
-        has_tried && cluster.nodes.iter().any(|node| node.is_unused && is_this_host(node))
+        has_tried && cluster.nodes.iter().any(|node| node.is_unused && self.has_name_and_address_of(node))
+    }
+
+    fn has_name_and_address_of(&self, node: &KnownNode) -> bool {
+        node.name == self.node_name() && self.facts.addresses.iter().any(|network| Some(network.addr()) == node.address)
     }
 }
 
@@ -117,12 +117,17 @@ impl HostPlan {
             Membership::Join => Some("join the cluster"),
             Membership::Existing => None,
         };
-        let service = self.install.as_ref().map(|_| "install the service");
+        let service = self.install_command.as_ref().map(|_| "install the service");
         docker
-            .chain(self.copies_binary.then(|| format!("copy the binary to {PROGRAM}")))
-            .chain(self.removes_node.then(|| REMOVE_NODE.to_owned()))
+            .chain(self.copies_binary.then(|| format!("copy the binary to {BINARY_PATH}")))
+            .chain(self.removes_node.then(|| REMOVE_NODE_STEP.to_owned()))
             .chain(self.firewall.iter().map(|name| format!("open Orca's ports in {name}")))
-            .chain([service, membership, self.starts.then_some("start Orca")].into_iter().flatten().map(str::to_owned))
+            .chain(
+                [service, membership, self.starts_orca.then_some("start Orca")]
+                    .into_iter()
+                    .flatten()
+                    .map(str::to_owned),
+            )
             .collect()
     }
 }
@@ -130,10 +135,10 @@ impl HostPlan {
 impl DockerStep {
     pub fn description(self) -> &'static str {
         match self {
-            DockerStep::Install(Family::Rhel) => "install Docker from download.docker.com",
-            DockerStep::Install(Family::Debian | Family::Fedora | Family::Amazon | Family::Suse) => {
-                "install the distribution's Docker packages"
-            }
+            DockerStep::Install(DistroFamily::Rhel) => "install Docker from download.docker.com",
+            DockerStep::Install(
+                DistroFamily::Debian | DistroFamily::Fedora | DistroFamily::Amazon | DistroFamily::Suse,
+            ) => "install the distribution's Docker packages",
             DockerStep::Start => "start Docker",
             DockerStep::InstallBuildx(_) => "install buildx",
         }
@@ -148,7 +153,7 @@ pub fn existing_cluster(hosts: &[Host]) -> Result<Option<ClusterId>, Failure> {
         None => Ok(Some(cluster)),
         Some((other, _)) => {
             Err(Failure::new(Exit::Conflict, format!("{first} and {other} belong to different clusters"))
-                .fix("omit one of them, or delete its node with `orca uninstall --purge` on that host"))
+                .with_fix("omit one of them, or delete its node with `orca uninstall --purge` on that host"))
         }
     }
 }
@@ -164,7 +169,7 @@ pub fn check(hosts: &[Host], cluster: Option<&ClusterView>, args: &NodeAddArgs) 
             failures.extend(check_address(hosts, index, membership(hosts, index, cluster), args.network).err());
         }
     }
-    Failure::of_all(failures).map_or(Ok(()), Err)
+    Failure::combine(failures).map_or(Ok(()), Err)
 }
 
 /// The steps for `hosts[index]`. `checksum` is that of the file that would be copied to it.
@@ -187,19 +192,19 @@ pub fn host_plan(
     // The rules are added before the unit, so an installed node that has some of them has all of them.
     let is_open = is_installed && facts.is_firewall_opened;
     let firewall = facts.firewall.clone().filter(|_| !args.no_firewall && !is_open);
-    let install = (!is_installed || firewall.is_some()).then(|| {
+    let install_command = (!is_installed || firewall.is_some()).then(|| {
         let mut words = [host.program(), "install-service", "--quiet"].map(str::to_owned).to_vec();
         words.extend(firewall.as_ref().map(|_| "--open-firewall".to_owned()));
         if !is_installed {
-            words.extend(settings(host, membership, args));
+            words.extend(install_flags(host, membership, args));
         }
         words
     });
 
     let copies_binary = host.needs_binary() && facts.orca.checksum.as_deref() != checksum;
     let removes_node = cluster.is_some_and(|cluster| host.has_incomplete_join(cluster));
-    let starts = !facts.orca.is_running;
-    HostPlan { docker, copies_binary, firewall, removes_node, membership, install, starts, warnings }
+    let starts_orca = !facts.orca.is_running;
+    HostPlan { docker, copies_binary, firewall, removes_node, membership, install_command, starts_orca, warnings }
 }
 
 fn membership(hosts: &[Host], index: usize, cluster: Option<&ClusterView>) -> Membership {
@@ -213,37 +218,36 @@ fn membership(hosts: &[Host], index: usize, cluster: Option<&ClusterView>) -> Me
 
 fn check_system(Host { destination, facts }: &Host) -> Result<(), Failure> {
     if facts.system != "Linux" {
-        return Err(Failure::general(format!("{destination} runs {}", facts.system)).fix("use a Linux machine"));
+        return Err(Failure::general(format!("{destination} runs {}", facts.system)).with_fix("use a Linux machine"));
     }
     if !facts.has_systemd {
         return Err(Failure::general(format!("{destination} does not use systemd"))
-            .fix("install Orca manually, and configure the service manager to run `orca server` as root"));
+            .with_fix("install Orca manually, and configure the service manager to run `orca server` as root"));
     }
     if !facts.missing_programs.is_empty() {
         return Err(Failure::general(format!("{destination} lacks {}", facts.missing_programs.join(", ")))
-            .fix("install coreutils and iproute2"));
+            .with_fix("install coreutils and iproute2"));
     }
     if facts.clock_offset > CLOCK_OFFSET_MAX {
         let offset = age(facts.clock_offset);
         return Err(Failure::general(format!("the clocks of {destination} and this machine differ by {offset}"))
-            .fix("correct the wrong clock; `timedatectl set-ntp true` keeps it synchronized"));
+            .with_fix("correct the wrong clock; `timedatectl set-ntp true` keeps it synchronized"));
     }
     Ok(())
 }
 
 fn check_membership(host: &Host, earlier: &[Host], cluster: Option<&ClusterView>) -> Result<(), Failure> {
     let Host { destination, facts } = host;
-    let conflict = |message: String| Failure::new(Exit::Conflict, message);
     let purge_hint = "to add it as a new node, first run `orca uninstall --purge` on it, which deletes its data";
     if let Some(member) = facts.orca.member {
         return match cluster {
             Some(cluster) if cluster.id != member.cluster => {
                 Err(conflict(format!("{destination} belongs to another cluster than `{}`", cluster.name))
-                    .fix("to use its cluster, select that context with --context, or save one with --new-cluster")
-                    .fix(purge_hint))
+                    .with_fix("to use its cluster, select that context with --context, or save one with --new-cluster")
+                    .with_fix(purge_hint))
             }
             Some(cluster) if cluster.nodes.iter().all(|node| node.id != member.node) => {
-                Err(conflict(format!("{destination} was removed from cluster `{}`", cluster.name)).fix(purge_hint))
+                Err(conflict(format!("{destination} was removed from cluster `{}`", cluster.name)).with_fix(purge_hint))
             }
             Some(_) | None => Ok(()),
         };
@@ -251,31 +255,34 @@ fn check_membership(host: &Host, earlier: &[Host], cluster: Option<&ClusterView>
 
     if facts.orca.is_running {
         return Err(conflict(format!("{destination} runs Orca, but its node identity was not found"))
-            .fix("check `journalctl -u orca` on that host; if Orca was still starting, repeat this command")
-            .fix(purge_hint));
+            .with_fix("check `journalctl -u orca` on that host; if Orca was still starting, repeat this command")
+            .with_fix(purge_hint));
     }
 
     let name = host.node_name();
     let rename_hint = format!("choose another node name by writing the host as NAME={destination}");
     if let Some(other) = earlier.iter().find(|other| other.facts.orca.member.is_none() && other.node_name() == name) {
         let message = format!("{} and {destination} would both be named `{name}`", other.destination);
-        return Err(conflict(message).fix(rename_hint));
+        return Err(conflict(message).with_fix(rename_hint));
     }
     match cluster {
         Some(cluster) if cluster.nodes.iter().any(|node| node.name == name) && !host.has_incomplete_join(cluster) => {
             Err(conflict(format!("cluster `{}` already has a node named `{name}`", cluster.name))
-                .fix(rename_hint)
-                .fix(format!("if {destination} replaces that node: orca node rm {name} --force")))
+                .with_fix(rename_hint)
+                .with_fix(format!("if {destination} replaces that node: orca node rm {name} --force")))
         }
         Some(_) | None => Ok(()),
     }
 }
 
+fn conflict(message: String) -> Failure {
+    Failure::new(Exit::Conflict, message)
+}
+
 fn port_conflicts(host: &Host, args: &NodeAddArgs) -> Vec<Failure> {
-    let any = |port| SocketAddr::from((Ipv4Addr::UNSPECIFIED, port));
-    let mut needed = vec![("udp", any(PORT), ""), ("tcp", any(PORT), "")];
+    let mut needed = vec![("udp", wildcard_address(CONTROL_PORT), ""), ("tcp", wildcard_address(CONTROL_PORT), "")];
     if !args.witness {
-        let http = args.http.unwrap_or(any(PORT_PUBLIC));
+        let http = args.http.unwrap_or(wildcard_address(PORT_PUBLIC));
         needed.push(("tcp", http, ", or choose another address with --http"));
         let https = args.https.or_else(|| default_https_address(http));
         needed.extend(https.map(|https| ("tcp", https, ", or choose another address with --https")));
@@ -287,6 +294,10 @@ fn port_conflicts(host: &Host, args: &NodeAddArgs) -> Vec<Failure> {
         .collect()
 }
 
+fn wildcard_address(port: u16) -> SocketAddr {
+    SocketAddr::from((Ipv4Addr::UNSPECIFIED, port))
+}
+
 /// `alternative` completes the suggested fix.
 fn port_conflict(
     Host { destination, facts }: &Host,
@@ -294,28 +305,26 @@ fn port_conflict(
     address: SocketAddr,
     alternative: &str,
 ) -> Option<Failure> {
-    let overlaps =
-        |listener: &Listener| address.ip().is_unspecified() || listener.address.is_none_or(|ip| ip == address.ip());
-    let listener = facts
-        .listeners
-        .iter()
-        .find(|listener| listener.protocol == protocol && listener.port == address.port() && overlaps(listener))?;
+    let mut on_port =
+        facts.listeners.iter().filter(|listener| listener.protocol == protocol && listener.port == address.port());
+    let listener = on_port
+        .find(|listener| address.ip().is_unspecified() || listener.address.is_none_or(|ip| ip == address.ip()))?;
 
     let process = listener.process.as_deref().unwrap_or("another process");
     let message = format!("port {}/{protocol} on {destination} is in use by {process}", listener.port);
-    Some(Failure::general(message).fix(format!("stop that process{alternative}")))
+    Some(Failure::general(message).with_fix(format!("stop that process{alternative}")))
 }
 
-/// Without `--network`, the first server advertises the address of its default route.
+/// Checks the address that the host will advertise. Without `--network`, the first server advertises the address of its
+/// default route.
 fn check_address(hosts: &[Host], index: usize, membership: Membership, network: Option<IpNet>) -> Result<(), Failure> {
     let Host { destination, facts } = &hosts[index];
-    let is_shared = |address| hosts.iter().filter(|host| host.facts.default_address == Some(address)).count() > 1;
     let message = match (network, facts.default_address) {
         (Some(network), _) if facts.address_in(network).is_none() => {
             format!("{destination} has no address in {network}")
         }
         (None, None) if membership == Membership::Bootstrap => format!("{destination} has no IPv4 default route"),
-        (None, Some(address)) if membership == Membership::Bootstrap && is_shared(address) => {
+        (None, Some(address)) if membership == Membership::Bootstrap && is_shared_default_address(hosts, address) => {
             format!("{destination} and another host have the same address, {address}")
         }
         _ => return Ok(()),
@@ -323,11 +332,15 @@ fn check_address(hosts: &[Host], index: usize, membership: Membership, network: 
 
     let addresses: Vec<String> = facts.addresses.iter().map(ToString::to_string).collect();
     Err(Failure::general(message)
-        .why(format!("its addresses are: {}", addresses.join(", ")))
-        .fix("specify the network that connects the nodes with --network CIDR"))
+        .with_cause(format!("its addresses are: {}", addresses.join(", ")))
+        .with_fix("specify the network that connects the nodes with --network CIDR"))
 }
 
-fn resource_warnings(facts: &Facts) -> Vec<String> {
+fn is_shared_default_address(hosts: &[Host], address: IpAddr) -> bool {
+    hosts.iter().filter(|host| host.facts.default_address == Some(address)).count() > 1
+}
+
+fn resource_warnings(facts: &HostInfo) -> Vec<String> {
     let mut warnings = Vec::new();
     if let Some(free) = facts.free_bytes.filter(|free| *free < FREE_BYTES_MIN) {
         warnings.push(format!("only {} MiB are free in /var/lib", free >> 20));
@@ -342,13 +355,13 @@ fn resource_warnings(facts: &Facts) -> Vec<String> {
     warnings
 }
 
-fn docker_steps(facts: &Facts, is_declined: bool, warnings: &mut Vec<String>) -> Vec<DockerStep> {
+fn docker_steps(facts: &HostInfo, is_declined: bool, warnings: &mut Vec<String>) -> Vec<DockerStep> {
     let family = facts.family.filter(|_| !is_declined);
     let mut steps = match (facts.docker, family) {
-        (Docker::Missing, Some(family)) => return vec![DockerStep::Install(family), DockerStep::Start],
-        (Docker::Running, _) => Vec::new(),
-        (Docker::Stopped, _) if !is_declined => vec![DockerStep::Start],
-        (Docker::Missing | Docker::Stopped, _) => {
+        (DockerState::Missing, Some(family)) => return vec![DockerStep::Install(family), DockerStep::Start],
+        (DockerState::Running, _) => Vec::new(),
+        (DockerState::Stopped, _) if !is_declined => vec![DockerStep::Start],
+        (DockerState::Missing | DockerState::Stopped, _) => {
             warnings.push("until Docker is installed and running, the node runs Wasm services only".to_owned());
             return Vec::new();
         }
@@ -363,7 +376,7 @@ fn docker_steps(facts: &Facts, is_declined: bool, warnings: &mut Vec<String>) ->
 }
 
 /// The flags of `orca install-service` for a host that has no unit yet.
-fn settings(host: &Host, membership: Membership, args: &NodeAddArgs) -> Vec<String> {
+fn install_flags(host: &Host, membership: Membership, args: &NodeAddArgs) -> Vec<String> {
     let mut words = Vec::new();
     words.extend(host.destination.name.iter().map(|name| format!("--name={name}")));
     words.extend(args.labels.iter().map(|(key, value)| format!("--label={key}={value}")));
@@ -372,8 +385,8 @@ fn settings(host: &Host, membership: Membership, args: &NodeAddArgs) -> Vec<Stri
     if let Some(address) = args.network.and_then(|network| host.facts.address_in(network)) {
         // On all interfaces, because the CLI usually connects from outside that network.
         let any: IpAddr = if address.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
-        words.push(format!("--listen={}", SocketAddr::new(any, PORT)));
-        words.push(format!("--advertise={}", SocketAddr::new(address, PORT)));
+        words.push(format!("--listen={}", SocketAddr::new(any, CONTROL_PORT)));
+        words.push(format!("--advertise={}", SocketAddr::new(address, CONTROL_PORT)));
     }
     if membership == Membership::Join {
         let roles = [(args.as_server, "--server"), (args.agent, "--agent"), (args.witness, "--witness")];
@@ -384,46 +397,49 @@ fn settings(host: &Host, membership: Membership, args: &NodeAddArgs) -> Vec<Stri
 
 #[cfg(test)]
 mod tests {
-    use super::super::facts::{Installation, Member};
+    use super::super::facts::{Installation, Listener, Member};
     use super::*;
 
     const CLUSTER: ClusterId = ClusterId(7);
 
     /// A host with Docker and without Orca.
     fn host(number: u8) -> Host {
-        let facts = Facts {
+        let facts = HostInfo {
             system: "Linux".to_owned(),
             host_name: format!("web{number}"),
-            family: Some(Family::Debian),
+            family: Some(DistroFamily::Debian),
             has_systemd: true,
             addresses: vec![format!("10.0.0.{number}/24").parse().unwrap()],
             default_address: Some(Ipv4Addr::new(192, 0, 2, number).into()),
-            docker: Docker::Running,
+            docker: DockerState::Running,
             can_build: true,
-            ..Facts::default()
+            ..HostInfo::default()
         };
         Host { destination: format!("root@h{number}").parse().unwrap(), facts }
     }
 
-    fn changed(mut host: Host, change: impl FnOnce(&mut Facts)) -> Host {
+    fn with_facts(mut host: Host, change: impl FnOnce(&mut HostInfo)) -> Host {
         change(&mut host.facts);
         host
     }
 
+    /// A host that runs a server of `CLUSTER`.
     fn node(number: u8) -> Host {
         let member = Some(Member { cluster: CLUSTER, node: NodeId(number.into()), is_server: true });
         let program = Some("/opt/orca".to_owned());
         let orca = Installation { member, program, is_enabled: true, is_running: true, ..Installation::default() };
-        changed(host(number), |facts| facts.orca = orca)
+        with_facts(host(number), |facts| facts.orca = orca)
     }
 
+    /// A cluster whose only node is `web1`.
     fn cluster(is_unused: bool) -> ClusterView {
         let address = "10.0.0.1".parse().ok();
         let nodes = vec![KnownNode { id: NodeId(1), name: "web1".to_owned(), address, is_unused }];
         ClusterView { id: CLUSTER, name: "prod".to_owned(), version: "1.0.0".to_owned(), address: None, nodes }
     }
 
-    fn problem(hosts: &[Host], cluster: Option<&ClusterView>, args: &NodeAddArgs) -> String {
+    /// The message of the first failed check, or an empty string.
+    fn check_error(hosts: &[Host], cluster: Option<&ClusterView>, args: &NodeAddArgs) -> String {
         check(hosts, cluster, args).err().map(|failure| failure.message.clone()).unwrap_or_default()
     }
 
@@ -431,28 +447,37 @@ mod tests {
         host_plan(&[host], 0, Some(&cluster(false)), Some("sum"), args)
     }
 
+    fn memberships(hosts: &[Host], cluster: Option<&ClusterView>) -> [Membership; 2] {
+        [0, 1].map(|index| membership(hosts, index, cluster))
+    }
+
     #[test]
     fn the_first_host_creates_a_cluster_only_if_there_is_none() {
-        let memberships =
-            |hosts: &[Host], cluster: Option<&ClusterView>| [0, 1].map(|index| membership(hosts, index, cluster));
         assert_eq!(memberships(&[host(1), host(2)], None), [Membership::Bootstrap, Membership::Join]);
         assert_eq!(memberships(&[host(2), host(3)], Some(&cluster(false))), [Membership::Join, Membership::Join]);
         assert_eq!(memberships(&[host(2), node(1)], None), [Membership::Join, Membership::Existing]);
     }
 
+    fn steps(host: Host) -> String {
+        plan(host, &NodeAddArgs::default()).steps().join(", ")
+    }
+
     #[test]
     fn a_repeated_command_plans_only_the_remaining_steps() {
-        let steps = |host| plan(host, &NodeAddArgs::default()).steps().join(", ");
         let join = "install the service, join the cluster, start Orca";
-        assert_eq!(steps(host(2)), format!("copy the binary to {PROGRAM}, {join}"));
-        assert_eq!(steps(changed(host(2), |facts| facts.orca.checksum = Some("sum".to_owned()))), join);
-        let stopped = changed(node(1), |facts| facts.orca.is_running = false);
+        assert_eq!(steps(host(2)), format!("copy the binary to {BINARY_PATH}, {join}"));
+        assert_eq!(steps(with_facts(host(2), |facts| facts.orca.checksum = Some("sum".to_owned()))), join);
+        let stopped = with_facts(node(1), |facts| facts.orca.is_running = false);
         assert_eq!(
-            steps(changed(stopped.clone(), |facts| facts.orca.is_enabled = false)),
+            steps(with_facts(stopped.clone(), |facts| facts.orca.is_enabled = false)),
             "install the service, start Orca"
         );
         assert_eq!(steps(stopped), "start Orca");
         assert_eq!(steps(node(1)), "");
+    }
+
+    fn behind_ufw(host: Host) -> Host {
+        with_facts(host, |facts| facts.firewall = Some("ufw".to_owned()))
     }
 
     #[test]
@@ -463,53 +488,66 @@ mod tests {
             network: "10.0.0.0/24".parse().ok(),
             ..NodeAddArgs::default()
         };
-        let behind_ufw = |host| changed(host, |facts| facts.firewall = Some("ufw".to_owned()));
         let named = Host { destination: "db=h2".parse().unwrap(), ..host(2) };
         assert_eq!(
-            plan(behind_ufw(named), &args).install.unwrap().join(" "),
+            plan(behind_ufw(named), &args).install_command.unwrap().join(" "),
             "/usr/local/bin/orca install-service --quiet --open-firewall --name=db --label=zone=a \
              --listen=0.0.0.0:6880 --advertise=10.0.0.2:6880 --agent"
         );
-        assert!(!settings(&host(1), Membership::Bootstrap, &args).contains(&"--agent".to_owned()));
+        assert!(!install_flags(&host(1), Membership::Bootstrap, &args).contains(&"--agent".to_owned()));
         let existing = behind_ufw(node(1));
-        let command = plan(existing.clone(), &args).install.unwrap().join(" ");
+        let command = plan(existing.clone(), &args).install_command.unwrap().join(" ");
         assert_eq!(command, "/opt/orca install-service --quiet --open-firewall");
-        assert_eq!(plan(changed(existing.clone(), |facts| facts.is_firewall_opened = true), &args).install, None);
-        assert_eq!(plan(existing, &NodeAddArgs { no_firewall: true, ..args }).install, None);
+        assert_eq!(
+            plan(with_facts(existing.clone(), |facts| facts.is_firewall_opened = true), &args).install_command,
+            None
+        );
+        assert_eq!(plan(existing, &NodeAddArgs { no_firewall: true, ..args }).install_command, None);
+    }
+
+    /// The Docker steps and the number of warnings for a host that cannot build images.
+    fn docker_plan(docker: DockerState, family: Option<DistroFamily>, args: &NodeAddArgs) -> (Vec<DockerStep>, usize) {
+        let host = with_facts(host(2), |facts| {
+            facts.docker = docker;
+            facts.family = family;
+            facts.can_build = false;
+        });
+        let plan = plan(host, args);
+        (plan.docker, plan.warnings.len())
     }
 
     #[test]
     fn docker_is_completed_unless_it_is_declined_or_not_needed() {
-        let docker_plan = |docker, family, args: &NodeAddArgs| {
-            let plan = plan(
-                changed(host(2), |facts| (facts.docker, facts.family, facts.can_build) = (docker, family, false)),
-                args,
-            );
-            (plan.docker, plan.warnings.len())
-        };
         let args = NodeAddArgs::default();
-        let debian = Some(Family::Debian);
-        let install = DockerStep::Install(Family::Debian);
-        let buildx = DockerStep::InstallBuildx(Family::Debian);
-        assert_eq!(docker_plan(Docker::Missing, debian, &args), (vec![install, DockerStep::Start], 0));
-        assert_eq!(docker_plan(Docker::Stopped, debian, &args), (vec![DockerStep::Start, buildx], 0));
-        assert_eq!(docker_plan(Docker::Running, debian, &args), (vec![buildx], 0));
-        assert_eq!(docker_plan(Docker::Missing, None, &args), (vec![], 1));
-        assert_eq!(docker_plan(Docker::Stopped, debian, &NodeAddArgs { no_docker: true, ..args.clone() }), (vec![], 1));
-        assert_eq!(docker_plan(Docker::Missing, debian, &NodeAddArgs { witness: true, ..args }), (vec![], 0));
+        let debian = Some(DistroFamily::Debian);
+        let install = DockerStep::Install(DistroFamily::Debian);
+        let buildx = DockerStep::InstallBuildx(DistroFamily::Debian);
+        assert_eq!(docker_plan(DockerState::Missing, debian, &args), (vec![install, DockerStep::Start], 0));
+        assert_eq!(docker_plan(DockerState::Stopped, debian, &args), (vec![DockerStep::Start, buildx], 0));
+        assert_eq!(docker_plan(DockerState::Running, debian, &args), (vec![buildx], 0));
+        assert_eq!(docker_plan(DockerState::Missing, None, &args), (vec![], 1));
+        assert_eq!(
+            docker_plan(DockerState::Stopped, debian, &NodeAddArgs { no_docker: true, ..args.clone() }),
+            (vec![], 1)
+        );
+        assert_eq!(docker_plan(DockerState::Missing, debian, &NodeAddArgs { witness: true, ..args }), (vec![], 0));
+    }
+
+    /// The error for two hosts, of which the first has modified facts.
+    fn error_with(change: fn(&mut HostInfo)) -> String {
+        let args = NodeAddArgs::default();
+        check_error(&[with_facts(host(1), change), host(2)], None, &args)
     }
 
     #[test]
     fn an_unsuitable_host_is_refused_with_the_cause() {
-        let args = NodeAddArgs::default();
-        let problem_with = |change: fn(&mut Facts)| problem(&[changed(host(1), change), host(2)], None, &args);
-        assert_eq!(problem_with(|_| {}), "");
-        assert_eq!(problem_with(|facts| facts.system = "Darwin".to_owned()), "h1 runs Darwin");
-        assert_eq!(problem_with(|facts| facts.has_systemd = false), "h1 does not use systemd");
-        assert!(problem_with(|facts| facts.clock_offset = Duration::from_secs(301)).starts_with("the clocks of h1"));
-        assert_eq!(problem_with(|facts| facts.host_name = "web2".to_owned()), "h1 and h2 would both be named `web2`");
-        assert_eq!(problem_with(|facts| facts.default_address = None), "h1 has no IPv4 default route");
-        assert!(problem_with(|facts| facts.default_address = "192.0.2.2".parse().ok()).contains("the same address"));
+        assert_eq!(error_with(|_| {}), "");
+        assert_eq!(error_with(|facts| facts.system = "Darwin".to_owned()), "h1 runs Darwin");
+        assert_eq!(error_with(|facts| facts.has_systemd = false), "h1 does not use systemd");
+        assert!(error_with(|facts| facts.clock_offset = Duration::from_secs(301)).starts_with("the clocks of h1"));
+        assert_eq!(error_with(|facts| facts.host_name = "web2".to_owned()), "h1 and h2 would both be named `web2`");
+        assert_eq!(error_with(|facts| facts.default_address = None), "h1 has no IPv4 default route");
+        assert!(error_with(|facts| facts.default_address = "192.0.2.2".parse().ok()).contains("the same address"));
         let elsewhere = NodeAddArgs { network: "10.1.0.0/16".parse().ok(), ..NodeAddArgs::default() };
         let failure = check(&[host(1), host(2)], None, &elsewhere).unwrap_err();
         assert_eq!((failure.message.as_str(), failure.others.len()), ("h1 has no address in 10.1.0.0/16", 1));
@@ -518,40 +556,44 @@ mod tests {
     #[test]
     fn only_the_ports_that_the_node_will_use_must_be_free() {
         let nginx = Listener { protocol: "tcp".to_owned(), address: None, port: 80, process: Some("nginx".to_owned()) };
-        let hosts = [changed(host(1), |facts| facts.listeners = vec![nginx])];
-        assert_eq!(problem(&hosts, None, &NodeAddArgs::default()), "port 80/tcp on h1 is in use by nginx");
+        let hosts = [with_facts(host(1), |facts| facts.listeners = vec![nginx])];
+        assert_eq!(check_error(&hosts, None, &NodeAddArgs::default()), "port 80/tcp on h1 is in use by nginx");
         let moved = NodeAddArgs { http: "0.0.0.0:8080".parse().ok(), ..NodeAddArgs::default() };
-        assert_eq!(problem(&hosts, None, &moved), "");
+        assert_eq!(check_error(&hosts, None, &moved), "");
     }
 
     #[test]
     fn a_node_of_another_cluster_and_a_removed_node_are_refused() {
         let args = NodeAddArgs::default();
         let view = cluster(false);
-        assert_eq!(problem(&[node(1)], Some(&view), &args), "");
-        assert_eq!(problem(&[node(2)], Some(&view), &args), "h2 was removed from cluster `prod`");
-        let foreign = changed(node(2), |facts| facts.orca.member.as_mut().unwrap().cluster = ClusterId(8));
+        assert_eq!(check_error(&[node(1)], Some(&view), &args), "");
+        assert_eq!(check_error(&[node(2)], Some(&view), &args), "h2 was removed from cluster `prod`");
+        let foreign = with_facts(node(2), |facts| facts.orca.member.as_mut().unwrap().cluster = ClusterId(8));
         assert_eq!(existing_cluster(&[host(3), node(1)]).unwrap(), Some(CLUSTER));
         assert_eq!(existing_cluster(&[node(1), foreign.clone()]).unwrap_err().exit, Exit::Conflict);
-        assert_eq!(problem(&[foreign], Some(&view), &args), "h2 belongs to another cluster than `prod`");
+        assert_eq!(check_error(&[foreign], Some(&view), &args), "h2 belongs to another cluster than `prod`");
+    }
+
+    fn join_error(host: Host, is_unused: bool) -> String {
+        check_error(&[host], Some(&cluster(is_unused)), &NodeAddArgs::default())
     }
 
     #[test]
     fn a_name_is_reused_only_after_an_interrupted_join_of_that_host() {
-        let interrupted = changed(host(1), |facts| facts.orca.has_sealing_key = true);
+        let interrupted = with_facts(host(1), |facts| facts.orca.has_sealing_key = true);
         assert!(interrupted.has_incomplete_join(&cluster(true)));
-        let elsewhere = changed(interrupted.clone(), |facts| facts.addresses.clear());
+        let elsewhere = with_facts(interrupted.clone(), |facts| facts.addresses.clear());
         assert!(!elsewhere.has_incomplete_join(&cluster(true)));
-        let problem_with = |host, is_unused| problem(&[host], Some(&cluster(is_unused)), &NodeAddArgs::default());
-        assert_eq!(problem_with(interrupted.clone(), true), "");
-        assert_eq!(problem_with(interrupted, false), "cluster `prod` already has a node named `web1`");
-        assert_eq!(problem_with(host(1), true), "cluster `prod` already has a node named `web1`");
+
+        assert_eq!(join_error(interrupted.clone(), true), "");
+        assert_eq!(join_error(interrupted, false), "cluster `prod` already has a node named `web1`");
+        assert_eq!(join_error(host(1), true), "cluster `prod` already has a node named `web1`");
     }
 
     #[test]
     fn a_small_disk_and_an_overlapping_network_are_warnings() {
         let addresses = vec!["10.212.3.4/24".parse().unwrap()];
-        let warnings = resource_warnings(&Facts { free_bytes: Some(1 << 30), addresses, ..Facts::default() });
+        let warnings = resource_warnings(&HostInfo { free_bytes: Some(1 << 30), addresses, ..HostInfo::default() });
         assert!(warnings.len() == 2 && warnings[1].contains("service_cidr"), "{warnings:?}");
     }
 }

@@ -27,19 +27,19 @@ use crate::commands::terminal;
 use crate::exit::{Exit, Failure};
 use crate::shell;
 
-const SCRIPT: &str = include_str!("host.sh");
+const HOST_SCRIPT: &str = include_str!("host.sh");
 /// Separates the output of a call from that of the user's login scripts.
-const MARKER: &str = "--- orca output ---";
+const OUTPUT_MARKER: &str = "--- orca output ---";
 /// The exit code of `ssh` for its own errors.
 const CONNECTION_FAILED: i32 = 255;
 /// Enough to install Docker or to copy the binary over a slow link.
-const CALL_MAX: Duration = Duration::from_secs(30 * 60);
+const CALL_TIMEOUT: Duration = Duration::from_secs(30 * 60);
 /// The number of lines from the end of standard error that a failure quotes.
 const ERROR_LINES_MAX: usize = 20;
 /// `-k` ignores cached credentials, so that sudo always consumes the password.
 const SUDO_WITH_PASSWORD: &str = "sudo -k -S -p ''";
 /// `ssh` uses the first value of an option, so those of the user take precedence.
-const OPTIONS: [&str; 8] = [
+const DEFAULT_OPTIONS: [&str; 8] = [
     "ControlMaster=auto",
     "ControlPersist=300",
     "ConnectTimeout=15",
@@ -82,24 +82,25 @@ impl Ssh {
         let directory = private_directory()?;
         let arguments = arguments(destination, args, &directory.join("control").to_string_lossy(), is_interactive);
         let mut ssh = Ssh { destination: destination.clone(), arguments, directory, privilege: Privilege::Login };
-        let no_root = |why: &str| {
-            Failure::new(Exit::Unauthorised, format!("cannot become root on {destination}"))
-                .why(why)
-                .fix("connect as root, or as a user who can run sudo without a password")
-        };
+
         let reply = ssh.call("run a shell", &["privilege"], b"").await?;
         ssh.privilege = match reply.stdout.trim() {
             "root" => Privilege::Login,
             "sudo" => Privilege::Sudo,
             "password" if is_interactive => {
-                let password = terminal::secret(&format!("sudo password on {destination}"))?;
+                let password = terminal::read_secret(&format!("sudo password on {destination}"))?;
                 // The password is tried separately, because sudo would read the lines of a script as further attempts.
                 let command = format!("{SUDO_WITH_PASSWORD} true");
                 ssh.execute("run sudo", &command, &[password.as_bytes(), b"\n"]).await?;
                 Privilege::SudoWithPassword(password)
             }
-            "password" => return Err(no_root("sudo requires a password, and there is no terminal for a prompt")),
-            _ => return Err(no_root("sudo is not installed")),
+            "password" => {
+                return Err(root_failure(
+                    destination,
+                    "sudo requires a password, and there is no terminal for a prompt",
+                ));
+            }
+            _ => return Err(root_failure(destination, "sudo is not installed")),
         };
         Ok(ssh)
     }
@@ -123,21 +124,19 @@ impl Ssh {
             }
         };
         input.extend([script.as_bytes(), data]);
+
         let Reply { stdout, stderr } = self.execute(action, &command, &input).await?;
-        let Some((_, stdout)) = stdout.split_once(&format!("{MARKER}\n")) else {
+        let Some((_, stdout)) = stdout.split_once(&format!("{OUTPUT_MARKER}\n")) else {
             let failure = Failure::general(format!("cannot {action} on {}", self.destination))
-                .why("the account did not run the command")
-                .fix("use an account that has a shell and no forced command");
-            return Err(stderr.into_iter().fold(failure, Failure::why));
+                .with_cause("the account did not run the command")
+                .with_fix("use an account that has a shell and no forced command");
+            return Err(stderr.into_iter().fold(failure, Failure::with_cause));
         };
         Ok(Reply { stdout: stdout.to_owned(), stderr })
     }
 
     async fn execute(&self, action: &str, command: &str, input: &[&[u8]]) -> Result<Reply, Failure> {
         let host = &self.destination;
-        let spawn_failure = |error: std::io::Error| {
-            Failure::general("cannot run ssh").why(error.to_string()).fix("install the OpenSSH client")
-        };
 
         let mut ssh = Command::new("ssh");
         ssh.args(&self.arguments).arg(command).kill_on_drop(true);
@@ -154,9 +153,11 @@ impl Ssh {
             }
         };
         let exchange = Box::pin(async { tokio::join!(send, child.wait_with_output()).1 });
-        let Ok(output) = timeout(CALL_MAX, exchange).await else {
+        let Ok(output) = timeout(CALL_TIMEOUT, exchange).await else {
             let failure = Failure::new(Exit::TimedOut, format!("cannot {action} on {host}"));
-            return Err(failure.why(format!("the step did not finish in {} minutes", CALL_MAX.as_secs() / 60)));
+            return Err(
+                failure.with_cause(format!("the step did not finish in {} minutes", CALL_TIMEOUT.as_secs() / 60))
+            );
         };
 
         let output = output.map_err(spawn_failure)?;
@@ -164,11 +165,21 @@ impl Ssh {
         let failure = match output.status.code() {
             Some(0) => return Ok(Reply { stdout: String::from_utf8_lossy(&output.stdout).into_owned(), stderr }),
             Some(CONNECTION_FAILED) => Failure::new(Exit::Unreachable, format!("the SSH connection to {host} failed"))
-                .fix("check that `ssh` can log in with the same user and options, and that it knows the host key"),
+                .with_fix("check that `ssh` can log in with the same user and options, and that it knows the host key"),
             Some(_) | None => Failure::general(format!("cannot {action} on {host}")),
         };
-        Err(stderr.into_iter().fold(failure, Failure::why))
+        Err(stderr.into_iter().fold(failure, Failure::with_cause))
     }
+}
+
+fn spawn_failure(error: std::io::Error) -> Failure {
+    Failure::general("cannot run ssh").with_cause(error.to_string()).with_fix("install the OpenSSH client")
+}
+
+fn root_failure(destination: &Destination, cause: &str) -> Failure {
+    Failure::new(Exit::Unauthorised, format!("cannot become root on {destination}"))
+        .with_cause(cause)
+        .with_fix("connect as root, or as a user who can run sudo without a password")
 }
 
 impl Drop for Ssh {
@@ -182,46 +193,50 @@ impl Drop for Ssh {
     }
 }
 
-/// Not in `TMPDIR`, which can be too long for the path of a socket.
+/// Creates the directory of the control socket. It is not in `TMPDIR`, which can be too long for the path of a socket.
 fn private_directory() -> Result<PathBuf, Failure> {
     let mut bytes = [0; 8];
     aws_lc_rs::rand::fill(&mut bytes).map_err(|_| Failure::general("the operating system returned no random bytes"))?;
     let directory = PathBuf::from(format!("/tmp/orca-ssh-{:016x}", u64::from_le_bytes(bytes)));
-    DirBuilder::new()
-        .mode(0o700)
-        .create(&directory)
-        .map_err(|error| Failure::general(format!("cannot create {}", directory.display())).why(error.to_string()))?;
+    DirBuilder::new().mode(0o700).create(&directory).map_err(|error| {
+        Failure::general(format!("cannot create {}", directory.display())).with_cause(error.to_string())
+    })?;
     Ok(directory)
 }
 
 fn arguments(destination: &Destination, args: &NodeAddArgs, socket: &str, is_interactive: bool) -> Vec<OsString> {
-    // No terminal, which would alter the data, and no forwarding of the agent or of X11.
+    // These flags disable the terminal, which would alter the data, and the forwarding of the agent and of X11.
     let mut words: Vec<OsString> = vec!["-T".into(), "-a".into(), "-x".into()];
-    let mut add = |flag: &str, value: Option<OsString>| {
+    let flags = [
+        ("-S", Some(OsString::from(socket))),
+        ("-F", args.ssh_config.clone().map(OsString::from)),
+        ("-i", args.ssh_key.clone().map(OsString::from)),
+        ("-l", destination.user.clone().map(OsString::from)),
+        ("-p", destination.port.map(|port| OsString::from(port.to_string()))),
+    ];
+    for (flag, value) in flags {
         if let Some(value) = value {
             words.extend([OsString::from(flag), value]);
         }
-    };
-    add("-S", Some(socket.into()));
-    add("-F", args.ssh_config.clone().map(OsString::from));
-    add("-i", args.ssh_key.clone().map(OsString::from));
-    add("-l", destination.user.clone().map(OsString::from));
-    add("-p", destination.port.map(|port| port.to_string().into()));
-    let batch = (!is_interactive).then_some("BatchMode=yes");
-    for option in args.ssh_options.iter().map(String::as_str).chain(OPTIONS).chain(batch) {
-        add("-o", Some(option.into()));
     }
+
+    let batch_mode = (!is_interactive).then_some("BatchMode=yes");
+    for option in args.ssh_options.iter().map(String::as_str).chain(DEFAULT_OPTIONS).chain(batch_mode) {
+        words.extend(["-o", option].map(OsString::from));
+    }
+
     words.extend([OsString::from("--"), OsString::from(&destination.host)]);
     words
 }
 
-/// The braces make a truncated script a syntax error, so that no partial call runs.
+/// `host.sh` followed by one call. The braces make a truncated script a syntax error, so that no partial call runs.
 fn script(words: &[impl AsRef<str>]) -> String {
     let words: Vec<String> = words.iter().map(|word| word.as_ref().to_owned()).collect();
-    format!("{{\n{SCRIPT}\necho '{MARKER}'\n{}\n}}", shell::line(&words))
+    format!("{{\n{HOST_SCRIPT}\necho '{OUTPUT_MARKER}'\n{}\n}}", shell::quote_command(&words))
 }
 
-/// `dd` reads single bytes, and so leaves the data after the script for the call.
+/// The command that reads the script from standard input and runs it. `dd` reads single bytes, and so leaves the data
+/// after the script for the call.
 fn remote_command(script: &str) -> String {
     format!("sh -c 'eval \"$(dd bs=1 count={} 2>/dev/null)\"'", script.len())
 }
@@ -254,7 +269,7 @@ mod tests {
         let command = remote_command(&script);
         assert!(!command.contains("echo"), "{command}");
         let output = run_locally(&command, &format!("{script}token"));
-        assert_eq!(String::from_utf8_lossy(&output.stdout), format!("{MARKER}\n{text}|token"));
+        assert_eq!(String::from_utf8_lossy(&output.stdout), format!("{OUTPUT_MARKER}\n{text}|token"));
     }
 
     #[test]
@@ -278,7 +293,7 @@ mod tests {
             ("--data-dir \"/srv/my $$data 5%%\" --label \"a=b c\"", "/srv/my $data 5%\n"),
         ] {
             let output = run_function(&["data_directory", &format!("/usr/local/bin/orca server {flags}")]);
-            assert_eq!(String::from_utf8_lossy(&output.stdout), format!("{MARKER}\n{expected}"));
+            assert_eq!(String::from_utf8_lossy(&output.stdout), format!("{OUTPUT_MARKER}\n{expected}"));
         }
     }
 
@@ -292,14 +307,17 @@ mod tests {
         }
     }
 
+    fn command_line(is_interactive: bool) -> String {
+        let args = NodeAddArgs { ssh_options: vec!["ConnectTimeout=1".to_owned()], ..NodeAddArgs::default() };
+        let words = arguments(&"anna@web1:2222".parse().unwrap(), &args, "/tmp/s", is_interactive);
+        words.iter().map(|word| word.to_str().unwrap()).collect::<Vec<_>>().join(" ")
+    }
+
     #[test]
     fn the_options_of_the_user_come_first_and_the_host_is_never_an_option() {
-        let args = NodeAddArgs { ssh_options: vec!["ConnectTimeout=1".to_owned()], ..NodeAddArgs::default() };
-        let line = |is_interactive| {
-            let words = arguments(&"anna@web1:2222".parse().unwrap(), &args, "/tmp/s", is_interactive);
-            words.iter().map(|word| word.to_str().unwrap()).collect::<Vec<_>>().join(" ")
-        };
-        assert!(line(true).starts_with("-T -a -x -S /tmp/s -l anna -p 2222 -o ConnectTimeout=1 -o "));
-        assert!(line(false).ends_with(" -o BatchMode=yes -- web1") && !line(true).contains("BatchMode"));
+        assert!(command_line(true).starts_with("-T -a -x -S /tmp/s -l anna -p 2222 -o ConnectTimeout=1 -o "));
+        assert!(
+            command_line(false).ends_with(" -o BatchMode=yes -- web1") && !command_line(true).contains("BatchMode")
+        );
     }
 }

@@ -11,7 +11,7 @@ use orca_model::id::ServiceName;
 use orca_model::spec::{BuildSpec, Placement};
 use orca_source::{Context, SourceError};
 use orca_wire::Stream;
-use orca_wire::message::build::{BuildMessage, BuildOutcome, BuildRequest, Built};
+use orca_wire::message::build::{BuildMessage, BuildOutcome, BuildRequest, BuildResult};
 use orca_wire::message::client::{Deploy, Request};
 use orca_wire::stream::StreamError;
 use serde::Serialize;
@@ -19,17 +19,17 @@ use serde::Serialize;
 use crate::exit::Failure;
 use crate::files::ProjectFiles;
 use crate::output::text::{Text, TextStyle};
-use crate::output::{Output, megabytes};
+use crate::output::{Output, format_bytes};
 use crate::session::Session;
 
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 /// How long a server that stopped reading may take to send the reason.
-const REASON_WAIT_MAX: Duration = Duration::from_secs(2);
+const ERROR_RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Small files are combined into writes of this size.
 const CHUNK_BYTES: usize = 256 << 10;
 
 /// The builds of one deploy, each with the result of its dry run.
-pub struct Builds(Vec<(Build, Built)>);
+pub struct Builds(Vec<(Build, BuildResult)>);
 
 struct Build {
     service: ServiceName,
@@ -89,8 +89,8 @@ impl Builds {
         }
 
         if rebuild && builds.is_empty() {
-            return Err(Failure::input("--rebuild has no effect, because none of these services has a build")
-                .fix("to pull an image again, run `orca redeploy SERVICE`"));
+            return Err(Failure::invalid_input("--rebuild has no effect, because none of these services has a build")
+                .with_fix("to pull an image again, run `orca redeploy SERVICE`"));
         }
         Ok(Builds(builds))
     }
@@ -100,7 +100,7 @@ impl Builds {
         self.needed().next().is_some()
     }
 
-    fn needed(&self) -> impl Iterator<Item = &(Build, Built)> {
+    fn needed(&self) -> impl Iterator<Item = &(Build, BuildResult)> {
         self.0.iter().filter(|(_, built)| built.outcome == BuildOutcome::Needed)
     }
 
@@ -111,10 +111,10 @@ impl Builds {
                 Some(repo) => format!("{} ({})", repo.url, repo.branch),
                 None => spec.path.clone(),
             };
-            output.notice(&Text::plain(format!("{service} will be built from {source}")));
+            output.print_notice(&Text::plain(format!("{service} will be built from {source}")));
             if let Some(plan) = context.as_ref().and_then(|context| context.generated.as_deref()) {
-                output.notice(&Text::plain("There is no Dockerfile. To change this plan, add a nixpacks.toml:"));
-                plan.lines().for_each(|line| output.notice(&Text::of(TextStyle::Dim, line)));
+                output.print_notice(&Text::plain("There is no Dockerfile. To change this plan, add a nixpacks.toml:"));
+                plan.lines().for_each(|line| output.print_notice(&Text::styled(TextStyle::Dim, line)));
             }
         }
     }
@@ -134,11 +134,11 @@ impl Builds {
             if output.json {
                 let image = built.image.as_str();
                 let commit = built.commit.as_deref();
-                output.object("build", &BuildOutput { service, image, built: is_new, bytes_sent, commit });
+                output.print_json("build", &BuildOutput { service, image, built: is_new, bytes_sent, commit });
             } else if is_new {
                 let seconds = started.elapsed().as_secs_f64();
-                let sent = megabytes(bytes_sent);
-                output.notice(&Text::plain(format!("Built {service} in {seconds:.1}s, {sent} sent")));
+                let sent = format_bytes(bytes_sent);
+                output.print_notice(&Text::plain(format!("Built {service} in {seconds:.1}s, {sent} sent")));
             }
         }
         Ok(())
@@ -147,7 +147,7 @@ impl Builds {
 
 impl Build {
     /// Returns the result and the number of bytes of files that were sent. The server enforces the time limit.
-    async fn request(&self, session: &Session, output: &Output, dry_run: bool) -> Result<(Built, u64), Failure> {
+    async fn request(&self, session: &Session, output: &Output, dry_run: bool) -> Result<(BuildResult, u64), Failure> {
         let service = &self.service;
         let request = BuildRequest {
             service: service.clone(),
@@ -164,23 +164,25 @@ impl Build {
         loop {
             let message = stream.next::<BuildMessage>().await.and_then(|message| message.ok_or(StreamError::Ended));
             match message.map_err(|error| self.interrupted(session, &error))? {
-                BuildMessage::Started { node } => output.notice(&Text::plain(format!("Building {service} on {node}"))),
+                BuildMessage::Started { node } => {
+                    output.print_notice(&Text::plain(format!("Building {service} on {node}")))
+                }
                 BuildMessage::Missing { paths } => match self.upload(&paths, &mut stream, output).await {
                     Ok(bytes) => bytes_sent += bytes,
                     Err(UploadError::Source(failure)) => return Err(failure),
                     Err(UploadError::Stream(error)) => {
-                        return Err(match stream.next_within::<BuildMessage>(REASON_WAIT_MAX).await {
+                        return Err(match stream.next_with_timeout::<BuildMessage>(ERROR_RESPONSE_TIMEOUT).await {
                             Ok(BuildMessage::Refused(refused)) => (*refused).into(),
                             Ok(_) | Err(_) => self.interrupted(session, &error),
                         });
                     }
                 },
                 BuildMessage::Log { line } if !output.json => {
-                    output.notice(&Text::of(TextStyle::Dim, format!("  {line}")));
+                    output.print_notice(&Text::styled(TextStyle::Dim, format!("  {line}")));
                 }
                 // The output of `orca plan --json` is one object.
                 BuildMessage::Log { .. } if dry_run || output.quiet => {}
-                BuildMessage::Log { line } => output.object("build_log", &LogOutput { service, line: &line }),
+                BuildMessage::Log { line } => output.print_json("build_log", &LogOutput { service, line: &line }),
                 BuildMessage::Done(built) => return Ok((built, bytes_sent)),
                 BuildMessage::Refused(refused) => {
                     return Err(with_logs((*refused).into(), output.json || output.quiet));
@@ -191,11 +193,7 @@ impl Build {
 
     /// Sends the contents of these files, and returns their total size.
     async fn upload(&self, paths: &[String], stream: &mut Stream, output: &Output) -> Result<u64, UploadError> {
-        let source_error = |reason: String| {
-            let failure = Failure::general(format!("cannot send the source of {}", self.service));
-            UploadError::Source(failure.why(reason).fix("run the deploy again"))
-        };
-        let context = self.context.as_ref().ok_or_else(|| source_error("it has no local files".to_owned()))?;
+        let context = self.context.as_ref().ok_or_else(|| self.source_error("it has no local files".to_owned()))?;
         let total = context.manifest.size_of(paths);
 
         let mut chunk = Vec::new();
@@ -203,13 +201,14 @@ impl Build {
         let mut last_progress = Instant::now();
         for path in paths {
             let Some(Entry::File { size, .. }) = context.manifest.entries.get(path) else {
-                return Err(source_error(format!("the server requested {path}, which is not one of its files")));
+                return Err(self.source_error(format!("the server requested {path}, which is not one of its files")));
             };
-            let mut file = context.open(path).map_err(|error| source_error(error.message))?.take(*size);
+            let mut file = context.open(path).map_err(|error| self.source_error(error.message))?.take(*size);
             while file.limit() > 0 {
                 let length = file.by_ref().take(CHUNK_BYTES as u64).read_to_end(&mut chunk);
-                if length.map_err(|error: io::Error| source_error(format!("{path} cannot be read: {error}")))? == 0 {
-                    return Err(source_error(format!("{path} changed during the deploy")));
+                if length.map_err(|error: io::Error| self.source_error(format!("{path} cannot be read: {error}")))? == 0
+                {
+                    return Err(self.source_error(format!("{path} changed during the deploy")));
                 }
                 if chunk.len() >= CHUNK_BYTES {
                     stream.send_bytes(&chunk).await.map_err(UploadError::Stream)?;
@@ -218,7 +217,11 @@ impl Build {
                 }
                 if last_progress.elapsed() >= PROGRESS_INTERVAL {
                     last_progress = Instant::now();
-                    output.notice(&Text::plain(format!("  Sent {} of {}", megabytes(sent), megabytes(total))));
+                    output.print_notice(&Text::plain(format!(
+                        "  Sent {} of {}",
+                        format_bytes(sent),
+                        format_bytes(total)
+                    )));
                 }
             }
         }
@@ -226,11 +229,16 @@ impl Build {
         Ok(total)
     }
 
+    fn source_error(&self, reason: String) -> UploadError {
+        let failure = Failure::general(format!("cannot send the source of {}", self.service));
+        UploadError::Source(failure.with_cause(reason).with_fix("run the deploy again"))
+    }
+
     fn interrupted(&self, session: &Session, error: &StreamError) -> Failure {
-        let cause = session.broken(error);
+        let cause = session.stream_failure(error);
         Failure::new(cause.exit, format!("the build of {} was interrupted; nothing was deployed", self.service))
-            .why(cause.message.clone())
-            .fix("run the command again")
+            .with_cause(cause.message.clone())
+            .with_fix("run the command again")
     }
 }
 
@@ -240,9 +248,9 @@ async fn read_context(service: ServiceName, build: BuildSpec, directory: PathBuf
         let request =
             orca_source::Request { service: &service, build: &build, directory: &directory, checkout_root: None };
         orca_source::read(request).map_err(|SourceError { message, why, fix }| {
-            let mut failure = Failure::input(format!("{service}: {message}"));
-            failure.why = why;
-            failure.fix = fix;
+            let mut failure = Failure::invalid_input(format!("{service}: {message}"));
+            failure.causes = why;
+            failure.fixes = fix;
             failure
         })
     });

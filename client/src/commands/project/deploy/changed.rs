@@ -1,5 +1,6 @@
 //! Reduces a deploy to the services that its plan does not show as settled. Every server decodes, validates and stores
-//! the services of a deploy, which is most of the cost of changing one service in a large project.
+//! the services of a deploy, which is most of the cost of changing one service in a large project. A service is
+//! settled if it is unchanged, has become ready, and has no rollout in progress.
 
 use std::collections::BTreeSet;
 
@@ -9,17 +10,18 @@ use orca_model::spec::Project;
 use orca_wire::message::client::Deploy;
 
 /// The deploy without its settled services, or `None` if it has no others.
-pub fn reduce(mut deploy: Deploy, planned: &PutOutcome) -> Option<Deploy> {
+pub fn without_settled_services(mut deploy: Deploy, planned: &PutOutcome) -> Option<Deploy> {
     let project = &mut deploy.project;
     let mut outcomes = planned.services.iter().filter(|(name, _)| name.project == project.name);
     // Pruning needs the complete list, and new settings are checked against every service.
     if !planned.settings.is_empty() || outcomes.any(|(_, outcome)| *outcome == ServiceOutcome::Removed) {
         return Some(deploy);
     }
+
     let needed = project.services.iter().filter(|(label, service)| {
+        let outcome = planned.services.get(&project.service_name(label));
         // A build may produce another image than the plan assumed.
-        let is_needed = |outcome: &ServiceOutcome| !outcome.is_settled() || service.build.is_some();
-        planned.services.get(&project.service_name(label)).is_some_and(is_needed)
+        outcome.is_some_and(|outcome| !outcome.is_settled() || service.build.is_some())
     });
     let only: Vec<Label> = needed.map(|(label, _)| label.clone()).collect();
     if only.is_empty() {
@@ -67,8 +69,9 @@ mod tests {
     ];
 
     fn deploy() -> Deploy {
-        let service = |(name, keys)| format!("[[service]]\nname = \"{name}\"\nimage = \"a\"\nport = 80\n{keys}\n");
-        let file = SourceFile { name: "service.toml".to_owned(), text: SERVICES.map(service).concat() };
+        let services =
+            SERVICES.map(|(name, keys)| format!("[[service]]\nname = \"{name}\"\nimage = \"a\"\nport = 80\n{keys}\n"));
+        let file = SourceFile { name: "service.toml".to_owned(), text: services.concat() };
         Deploy {
             project: toml::project(&file, &"shop".parse().unwrap()).unwrap(),
             only: Vec::new(),
@@ -96,7 +99,7 @@ mod tests {
         let created = ServiceOutcome::Created { revision: Revision(1), replicas: 1 };
         let unproven = ServiceOutcome::Unchanged { revision: Revision(1), rolling_out: false, proven: false };
         for outcome in [created.clone(), unproven] {
-            let reduced = reduce(deploy(), &plan("shop/web", outcome)).unwrap();
+            let reduced = without_settled_services(deploy(), &plan("shop/web", outcome)).unwrap();
             assert_eq!(Vec::from_iter(reduced.only.iter().map(Label::as_str)), ["web"]);
             assert_eq!(
                 Vec::from_iter(reduced.project.services.keys().map(Label::as_str)),
@@ -104,14 +107,14 @@ mod tests {
             );
             assert!(!reduced.prune && check::project(&reduced.project).is_empty());
         }
-        assert!(reduce(deploy(), &plan("blog/web", created)).is_none());
+        assert!(without_settled_services(deploy(), &plan("blog/web", created)).is_none());
     }
 
     #[test]
     fn a_deploy_that_prunes_or_changes_the_settings_is_sent_completely() {
         let settings = PutOutcome { settings: vec!["log level".to_owned()], ..PutOutcome::default() };
         for planned in [plan("shop/old", ServiceOutcome::Removed), settings] {
-            let sent = reduce(deploy(), &planned).unwrap();
+            let sent = without_settled_services(deploy(), &planned).unwrap();
             assert!(sent.prune && sent.only.is_empty() && sent.project.services.len() == SERVICES.len());
         }
     }

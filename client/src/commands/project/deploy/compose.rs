@@ -8,14 +8,15 @@ pub mod seed;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use orca_compose::NoteSeverity;
+use orca_compose::{Note, NoteSeverity};
 use orca_model::command::Refusal;
 use orca_model::command::put::PutOutcome;
 use orca_model::id::Generation;
 use orca_model::secret::SecretName;
 use orca_model::spec::Allowance;
 use orca_model::version::ClusterVersion;
-use orca_wire::message::client::{Request, Response, SetSecret};
+use orca_wire::message::call;
+use orca_wire::message::client::SetSecret;
 
 use self::seed::PlannedSeed;
 use super::{DeployOptions, DeployTarget};
@@ -23,7 +24,7 @@ use crate::exit::{Exit, Failure};
 use crate::files::{Converted, ProjectFiles};
 use crate::output::Output;
 use crate::output::text::{Text, TextStyle};
-use crate::session::{Session, unexpected};
+use crate::session::Session;
 
 /// The plan of a Compose project, with the changes that must precede its deploy.
 pub struct Preparation {
@@ -34,7 +35,8 @@ pub struct Preparation {
     seeds: Vec<PlannedSeed>,
 }
 
-/// Earlier releases omitted a container name with a dot. Such a project must stay deployable until the cluster is upgraded.
+/// Drops the aliases that contain a dot if the cluster is too old for them. Earlier releases omitted such a container
+/// name, so the project must stay deployable until the cluster is upgraded.
 pub async fn omit_unsupported_aliases(
     session: &Session,
     output: &Output,
@@ -46,7 +48,7 @@ pub async fn omit_unsupported_aliases(
         return Ok(());
     }
 
-    let nodes = super::nodes(session, Duration::ZERO).await?;
+    let nodes = super::wait_for_node_reports(session, Duration::ZERO).await?;
     if nodes.iter().any(|node| node.cluster_version >= ClusterVersion::V3) {
         return Ok(());
     }
@@ -72,16 +74,7 @@ pub async fn plan(
     options: &DeployOptions,
 ) -> Result<Preparation, Failure> {
     let imported = &converted.imported;
-    let width = output.side_screen(crate::moment::now()).width;
-    // These two notes list the host access and the existing data, which a direct deploy handles.
-    let is_handled = |key: &str| matches!(key, "services" | "volumes");
-    let important =
-        imported.notes.iter().filter(|note| note.severity != NoteSeverity::NotNeeded && !is_handled(&note.key));
-    let important: Vec<_> = important.cloned().collect();
-    crate::commands::project::import::notes(&important, width).iter().for_each(|line| output.notice(line));
-
-    let unneeded = imported.notes.iter().filter(|note| note.severity == NoteSeverity::NotNeeded);
-    show_names(output, "not needed in Orca", unneeded.map(|note| note.key.as_str()).collect());
+    show_notes(output, &imported.notes);
 
     let target = DeployTarget::of(files, options)?;
     let mut allow_host = BTreeSet::new();
@@ -89,8 +82,8 @@ pub async fn plan(
     let first_plan = target.plan(session).await;
     for refusal in first_plan.as_ref().err().iter().flat_map(|failure| failure.conflicts.iter()) {
         if let Refusal::SecretsMissing { missing: missing_secrets } = refusal {
-            let is_known = |name: &&String| converted.value(name).is_some();
-            missing.extend(missing_secrets.iter().map(|(_, name)| name).filter(is_known).cloned());
+            let names = missing_secrets.iter().map(|(_, name)| name);
+            missing.extend(names.filter(|name| converted.value(name).is_some()).cloned());
         } else if let Refusal::HostForbidden { required_access: allowance, .. } = refusal
             // The next deploy of that cluster.toml would revoke the access again.
             && files.settings.is_none()
@@ -105,7 +98,7 @@ pub async fn plan(
         let target = DeployTarget::of(&files.without_secrets(&missing)?, &assumed)?;
         target.plan(session).await
     };
-    let (index, outcome) = planned.map_err(|failure| files.place(failure))?;
+    let (index, outcome) = planned.map_err(|failure| files.locate_conflicts(failure))?;
 
     let mut secrets = Vec::new();
     let mut kept = Vec::new();
@@ -121,13 +114,10 @@ pub async fn plan(
         if used.is_empty() {
             continue;
         }
-        let stored = match session.request(&Request::ListSecrets { project: project.clone() }).await? {
-            Response::Secrets { secrets, .. } => secrets,
-            other => return Err(unexpected(&other)),
-        };
+        let stored = session.call(call::ListSecrets { project: project.clone() }).await?.secrets;
         for text in used {
-            let name =
-                SecretName::new(project.clone(), text).map_err(|error| Failure::from_error(Exit::Input, &error))?;
+            let name = SecretName::new(project.clone(), text)
+                .map_err(|error| Failure::from_error(Exit::InvalidInput, &error))?;
             match imported.secrets.get(text).and_then(Option::as_ref) {
                 Some(_) if !options.update_secrets && stored.iter().any(|secret| secret.name == name) => {
                     kept.push(text)
@@ -151,9 +141,22 @@ pub async fn plan(
     Ok(Preparation { index, outcome, allow_host, secrets, seeds })
 }
 
+fn show_notes(output: &Output, notes: &[Note]) {
+    let width = output.stderr_screen(crate::time::now()).width;
+    // The notes for these two keys list the host access and the existing data, which a direct deploy handles.
+    let important = notes.iter().filter(|note| {
+        note.severity != NoteSeverity::NotNeeded && !matches!(note.key.as_str(), "services" | "volumes")
+    });
+    let important: Vec<_> = important.cloned().collect();
+    crate::commands::project::import::render_notes(&important, width).iter().for_each(|line| output.print_notice(line));
+
+    let unneeded = notes.iter().filter(|note| note.severity == NoteSeverity::NotNeeded);
+    show_names(output, "not needed in Orca", unneeded.map(|note| note.key.as_str()).collect());
+}
+
 fn show_names(output: &Output, label: &str, names: Vec<&str>) {
     if !names.is_empty() {
-        output.notice(&Text::of(TextStyle::Dim, format!("{label}: {}", names.join(", "))));
+        output.print_notice(&Text::styled(TextStyle::Dim, format!("{label}: {}", names.join(", "))));
     }
 }
 
@@ -167,8 +170,10 @@ impl Preparation {
     ) -> Result<DeployOptions, Failure> {
         let Preparation { allow_host, secrets, seeds, .. } = self;
         if options.if_index.is_some() && !seeds.is_empty() {
-            return Err(Failure::input("copying data into a new volume changes the index that --if-index checks")
-                .fix("deploy once without --if-index"));
+            return Err(Failure::invalid_input(
+                "copying data into a new volume changes the index that --if-index checks",
+            )
+            .with_fix("deploy once without --if-index"));
         }
 
         let copies = seeds.iter().filter(|seed| seed.needs_confirmation());
@@ -181,11 +186,9 @@ impl Preparation {
 
         let mut options = DeployOptions { allow_host, seeds, ..options.clone() };
         if !secrets.is_empty() {
-            match session.request(&Request::SetSecrets { secrets }).await? {
-                // The plan has checked the caller's index, and storing a secret advances it.
-                Response::Done { generation } => options.if_index = options.if_index.map(|_| generation),
-                other => return Err(unexpected(&other)),
-            }
+            let change = session.call(call::SetSecrets { secrets }).await?;
+            // The plan has checked the caller's index, and storing a secret advances it.
+            options.if_index = options.if_index.map(|_| change.generation());
         }
         Ok(options)
     }

@@ -8,7 +8,8 @@ use orca_model::id::{Revision, ServiceName};
 use orca_model::spec::Project;
 use orca_model::state::attempt::{AttemptPurpose, AttemptResult};
 use orca_model::status::attempt::{AttemptStatus, ServiceAttempts};
-use orca_wire::message::client::{Request, Response};
+use orca_wire::message::call;
+use orca_wire::message::client::Response;
 use tokio::time::{Instant, sleep};
 
 use crate::commands::wait::rollout::{RolloutResult, WAIT_TIMEOUT};
@@ -16,13 +17,13 @@ use crate::commands::wait::{StopReason, WaitLimit, reconnect};
 use crate::exit::{Exit, Failure};
 use crate::output::Output;
 use crate::output::text::Text;
-use crate::session::{Session, unexpected};
+use crate::session::{Session, unexpected_response};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const BLOCKING_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// How long the leader may take to request a run. Not every change leads to one: the job's dependents may be stopped.
 const REQUEST_WAIT_MAX: Duration = Duration::from_secs(5);
-const CONTINUES: &str = "the job continues in the background";
+const JOB_CONTINUES: &str = "the job continues in the background";
 
 /// A job that runs once after each change.
 #[derive(Debug)]
@@ -42,8 +43,9 @@ enum RunState<'a> {
     Failed(&'a AttemptResult),
 }
 
-/// Includes unchanged jobs with `run_on_deploy`, because repeating a failed deploy must not count as a success.
-pub fn awaited(projects: &[Project], outcomes: &BTreeMap<ServiceName, ServiceOutcome>) -> Vec<AwaitedJob> {
+/// The jobs that a deploy waits for. They include unchanged jobs with `run_on_deploy`, because repeating a failed
+/// deploy must not count as a success.
+pub fn awaited_jobs(projects: &[Project], outcomes: &BTreeMap<ServiceName, ServiceOutcome>) -> Vec<AwaitedJob> {
     let mut jobs = Vec::new();
     for project in projects {
         for (label, service) in &project.services {
@@ -83,7 +85,7 @@ fn is_starting(outcome: &ServiceOutcome) -> bool {
 }
 
 /// Waits for the rollouts, unless a job that they depend on fails first.
-pub async fn unless_blocked(
+pub async fn wait_unless_job_fails(
     session: &Session,
     jobs: &[AwaitedJob],
     rollouts: impl Future<Output = RolloutResult>,
@@ -99,26 +101,27 @@ async fn first_blocking_failure(session: &Session, jobs: &[AwaitedJob]) -> Failu
         sleep(BLOCKING_POLL_INTERVAL).await;
         for AwaitedJob { name, revision, .. } in jobs.iter().filter(|job| job.is_blocking) {
             // The wait for the rollouts handles connection errors.
-            let Ok(history) = attempts(session, name).await else { continue };
+            let Ok(history) = fetch_attempts(session, name).await else { continue };
             if let RunState::Failed(result) = run_state(&history, *revision) {
                 return job_failure(name, result)
-                    .why("the services that depend on it start only after a successful run");
+                    .with_cause("the services that depend on it start only after a successful run");
             }
         }
     }
 }
 
-async fn attempts(session: &Session, name: &ServiceName) -> Result<ServiceAttempts, Failure> {
-    match session.request(&Request::Attempts { service: Some(name.clone()) }).await? {
-        Response::Attempts { mut services } if services.len() == 1 => Ok(services.remove(0)),
-        other => Err(unexpected(&other)),
+async fn fetch_attempts(session: &Session, name: &ServiceName) -> Result<ServiceAttempts, Failure> {
+    let mut services = session.call(call::Attempts { service: Some(name.clone()) }).await?;
+    if services.len() != 1 {
+        return Err(unexpected_response(&Response::Attempts { services }));
     }
+    Ok(services.remove(0))
 }
 
 fn job_failure(name: &ServiceName, result: &AttemptResult) -> Failure {
     Failure::general(format!("the job {name} {result}"))
-        .fix(format!("read its output: orca job logs {name}"))
-        .fix(format!("run it again: orca job run {name}"))
+        .with_fix(format!("read its output: orca job logs {name}"))
+        .with_fix(format!("run it again: orca job run {name}"))
 }
 
 /// Adds the failures of the jobs to a successful result.
@@ -139,8 +142,8 @@ pub async fn wait(
             Ok(Ok(())) => continue,
             Ok(Err(failure)) => failure,
             // Only the wait was interrupted.
-            Err(StopReason::Interrupted) => Failure::new(Exit::TimedOut, format!("detached; {CONTINUES}")),
-            Err(reason) => reason.failure(CONTINUES),
+            Err(StopReason::Interrupted) => Failure::new(Exit::TimedOut, format!("detached; {JOB_CONTINUES}")),
+            Err(reason) => reason.failure(JOB_CONTINUES),
         };
         return result.with_failures(vec![failure]);
     }
@@ -152,7 +155,7 @@ async fn follow(session: &Session, output: &Output, job: &AwaitedJob, timeout: D
     let started = Instant::now();
     let mut is_announced = false;
     loop {
-        let history = match attempts(session, name).await {
+        let history = match fetch_attempts(session, name).await {
             Ok(history) => history,
             Err(failure) => {
                 Box::pin(reconnect(session, output, failure)).await?;
@@ -169,11 +172,11 @@ async fn follow(session: &Session, output: &Output, job: &AwaitedJob, timeout: D
                 return Ok(());
             }
             RunState::Running if started.elapsed() >= timeout => {
-                return Err(StopReason::TimedOut(timeout).failure(CONTINUES));
+                return Err(StopReason::TimedOut(timeout).failure(JOB_CONTINUES));
             }
             RunState::Running if !is_announced => {
                 is_announced = true;
-                output.notice(&Text::plain(format!("Waiting for the job {name}")));
+                output.print_notice(&Text::plain(format!("Waiting for the job {name}")));
             }
             RunState::NotRequested | RunState::Running => {}
         }
@@ -183,14 +186,15 @@ async fn follow(session: &Session, output: &Output, job: &AwaitedJob, timeout: D
 
 /// The state of the newest revision that has a run, if it is not older than `since`. One successful run is enough.
 fn run_state(history: &ServiceAttempts, since: Option<Revision>) -> RunState<'_> {
-    let is_run = |attempt: &&AttemptStatus| matches!(attempt.purpose, AttemptPurpose::Job { .. });
-    let Some(last) = history.attempts.iter().rfind(is_run) else { return RunState::NotRequested };
+    let Some(last) = history.attempts.iter().rfind(|attempt| is_job_run(attempt)) else {
+        return RunState::NotRequested;
+    };
     if since.is_some_and(|since| last.revision < since) {
         // The new run starts after the previous one.
         return if last.result.is_none() { RunState::Running } else { RunState::NotRequested };
     }
 
-    let mut runs = history.attempts.iter().filter(is_run).filter(|attempt| attempt.revision == last.revision);
+    let mut runs = history.attempts.iter().filter(|attempt| is_job_run(attempt) && attempt.revision == last.revision);
     if runs.any(|attempt| attempt.result.as_ref().is_some_and(|result| result.exit_code() == Some(0))) {
         return RunState::Succeeded;
     }
@@ -198,6 +202,10 @@ fn run_state(history: &ServiceAttempts, since: Option<Revision>) -> RunState<'_>
         Some(result) if history.retry.is_none() => RunState::Failed(result),
         Some(_) | None => RunState::Running,
     }
+}
+
+fn is_job_run(attempt: &AttemptStatus) -> bool {
+    matches!(attempt.purpose, AttemptPurpose::Job { .. })
 }
 
 #[cfg(test)]
@@ -208,41 +216,43 @@ mod tests {
         AttemptResult::Exited { code, out_of_memory: false, last_lines: Vec::new() }
     }
 
-    /// Runs by their revision and exit code.
+    /// A history with one run for each pair of a revision and an exit code.
     fn history(runs: &[(u64, Option<i64>)]) -> ServiceAttempts {
-        let attempt = |&(number, code): &(u64, Option<i64>)| AttemptStatus {
+        let attempts = runs.iter().map(|&(number, code)| AttemptStatus {
             number: 1,
             purpose: AttemptPurpose::Job { due: None },
             revision: Revision(number),
             tries: 1,
-            requested_at: crate::moment::now(),
+            requested_at: crate::time::now(),
             attached: false,
             omitted_volumes: Vec::new(),
             replica: None,
             node: None,
             ended: None,
             result: code.map(exited),
-        };
+        });
         let service = ServiceName::new("shop".parse().unwrap(), "migrate".parse().unwrap());
-        let attempts = runs.iter().map(attempt).collect();
-        ServiceAttempts { service, job: true, schedule: None, retry: None, next: None, attempts }
+        ServiceAttempts { service, job: true, schedule: None, retry: None, next: None, attempts: attempts.collect() }
+    }
+
+    /// Whether each awaited job blocks, for these outcomes of a job and of the service `web` that depends on it.
+    fn blocking_flags(job: &ServiceOutcome, web: &ServiceOutcome) -> Vec<bool> {
+        let text = "[[job]]\nname = 'migrate'\nimage = 'a'\n[[service]]\nname = 'web'\nimage = 'a'\ndepends_on = ['migrate']\n";
+        let file = orca_config::toml::SourceFile { name: "service.toml".to_owned(), text: text.to_owned() };
+        let projects = [orca_config::toml::project(&file, &"shop".parse().unwrap()).unwrap()];
+
+        let outcomes = [("migrate", job), ("web", web)]
+            .map(|(name, outcome)| (projects[0].service_name(&name.parse().unwrap()), outcome.clone()));
+        awaited_jobs(&projects, &BTreeMap::from(outcomes)).iter().map(|job| job.is_blocking).collect()
     }
 
     #[test]
     fn a_job_blocks_only_a_dependent_service_that_starts() {
-        let text = "[[job]]\nname = 'migrate'\nimage = 'a'\n[[service]]\nname = 'web'\nimage = 'a'\ndepends_on = ['migrate']\n";
-        let file = orca_config::toml::SourceFile { name: "service.toml".to_owned(), text: text.to_owned() };
-        let projects = [orca_config::toml::project(&file, &"shop".parse().unwrap()).unwrap()];
         let created = ServiceOutcome::Created { revision: Revision(1), replicas: 1 };
         let unchanged = ServiceOutcome::Unchanged { revision: Revision(1), rolling_out: false, proven: true };
-        let blocking = |job: &ServiceOutcome, web: &ServiceOutcome| -> Vec<bool> {
-            let name = |text: &str| projects[0].service_name(&text.parse().unwrap());
-            let outcomes = BTreeMap::from([(name("migrate"), job.clone()), (name("web"), web.clone())]);
-            awaited(&projects, &outcomes).iter().map(|job| job.is_blocking).collect()
-        };
-        assert_eq!(blocking(&unchanged, &created), [true]);
-        assert_eq!(blocking(&created, &unchanged), [false]);
-        assert!(blocking(&unchanged, &unchanged).is_empty());
+        assert_eq!(blocking_flags(&unchanged, &created), [true]);
+        assert_eq!(blocking_flags(&created, &unchanged), [false]);
+        assert!(blocking_flags(&unchanged, &unchanged).is_empty());
     }
 
     #[test]
@@ -254,7 +264,7 @@ mod tests {
         let mut failed = history(&[(1, Some(0)), (2, Some(3))]);
         assert_eq!(run_state(&failed, new), RunState::Failed(&exited(3)));
         assert_eq!(run_state(&failed, None), RunState::Failed(&exited(3)));
-        failed.retry = Some(crate::moment::now());
+        failed.retry = Some(crate::time::now());
         assert_eq!(run_state(&failed, new), RunState::Running);
     }
 }

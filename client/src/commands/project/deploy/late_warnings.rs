@@ -25,7 +25,7 @@ pub(super) async fn show(
 ) {
     let Ok(DeployTarget::Projects(mut deploys)) = DeployTarget::of(files, &DeployOptions::default()) else { return };
     for deploy in &mut deploys {
-        deploy.only = replaced_with_data(&deploy.project, deployed);
+        deploy.only = replaced_services_with_data(&deploy.project, deployed);
         deploy.settings = None;
     }
     deploys.retain(|deploy| !deploy.only.is_empty());
@@ -39,7 +39,7 @@ pub(super) async fn show(
     }
 }
 
-fn replaced_with_data(project: &Project, deployed: &Services) -> Vec<Label> {
+fn replaced_services_with_data(project: &Project, deployed: &Services) -> Vec<Label> {
     let replaced = project.services.iter().filter(|(label, spec)| {
         let outcome = deployed.get(&project.service_name(label));
         matches!(outcome, Some(ServiceOutcome::Changed { replaces: true, .. })) && spec.data_mounts().next().is_some()

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use orca_model::certificate::Untrusted;
+use orca_model::certificate::UntrustedReason;
 use orca_model::command::put::ServiceOutcome;
 use orca_model::human::{count, short_source};
 use orca_model::id::{Generation, Label, ServiceName};
@@ -15,19 +15,16 @@ use crate::output::text::{Align, Text, TextStyle, table};
 pub type Changes<'a> = BTreeMap<&'a ServiceName, (&'a ServiceOutcome, Option<&'a Service>)>;
 
 /// Renders the plan, including changes to the cluster's settings.
-pub fn plan(generation: Generation, changes: &Changes<'_>, settings: &[String]) -> Vec<Text> {
-    let count_matching = |predicate: fn(&ServiceOutcome) -> bool| {
-        changes.values().filter(|(outcome, _)| predicate(outcome)).count() as u64
-    };
-    let created = count_matching(|outcome| matches!(outcome, ServiceOutcome::Created { .. }));
-    let removed = count_matching(|outcome| matches!(outcome, ServiceOutcome::Removed));
-    let changed = count_matching(|outcome| matches!(outcome, ServiceOutcome::Changed { .. }));
+pub fn render_plan(generation: Generation, changes: &Changes<'_>, settings: &[String]) -> Vec<Text> {
+    let created = count_outcomes(changes, |outcome| matches!(outcome, ServiceOutcome::Created { .. }));
+    let removed = count_outcomes(changes, |outcome| matches!(outcome, ServiceOutcome::Removed));
+    let changed = count_outcomes(changes, |outcome| matches!(outcome, ServiceOutcome::Changed { .. }));
     if created + removed + changed == 0 && settings.is_empty() {
         return vec![Text::plain(format!("Nothing to change (index {generation})"))];
     }
 
     let replaced: Vec<&Service> =
-        changes.values().filter_map(|(outcome, spec)| replaces(outcome).then_some(*spec)?).collect();
+        changes.values().filter_map(|(outcome, spec)| replaces_replicas(outcome).then_some(*spec)?).collect();
     let mut summary = count(created + removed + changed, "service");
     if !replaced.is_empty() {
         let replicas: u64 = replaced.iter().map(|spec| u64::from(spec.replicas)).sum();
@@ -35,12 +32,13 @@ pub fn plan(generation: Generation, changes: &Changes<'_>, settings: &[String]) 
         summary.push_str(&format!(", {} replaced{pace}", count(replicas, "replica")));
     }
     summary.push_str(&format!(", {created} created, {removed} removed"));
-    let mut lines =
-        vec![Text::of(TextStyle::Bold, "Plan").and(TextStyle::Plain, format!(" (index {generation}): {summary}"))];
+    let mut lines = vec![
+        Text::styled(TextStyle::Bold, "Plan").append(TextStyle::Plain, format!(" (index {generation}): {summary}")),
+    ];
 
     let cluster_row = (!settings.is_empty()).then(|| {
-        let name = Text::of(TextStyle::Yellow, "~ cluster.toml");
-        vec![name, Text::plain(settings.join(", ")), Text::of(TextStyle::Dim, "cluster-wide settings")]
+        let name = Text::styled(TextStyle::Yellow, "~ cluster.toml");
+        vec![name, Text::plain(settings.join(", ")), Text::styled(TextStyle::Dim, "cluster-wide settings")]
     });
     let service_rows = changes.iter().filter_map(|(name, (outcome, spec))| row(name, outcome, *spec));
     let rows = cluster_row.into_iter().chain(service_rows).collect();
@@ -48,66 +46,74 @@ pub fn plan(generation: Generation, changes: &Changes<'_>, settings: &[String]) 
 
     let hold_warnings =
         changes.iter().filter_map(|(name, (outcome, spec))| hold_timeout_warning(name, outcome, (*spec)?));
-    lines.extend(hold_warnings.map(|text| Text::of(TextStyle::Yellow, format!("  {text}"))));
+    lines.extend(hold_warnings.map(|text| Text::styled(TextStyle::Yellow, format!("  {text}"))));
     lines.extend(opened_port_notices(changes));
     lines.extend(shared_volume_notices(changes));
     lines
 }
 
+fn count_outcomes(changes: &Changes<'_>, predicate: fn(&ServiceOutcome) -> bool) -> u64 {
+    changes.values().filter(|(outcome, _)| predicate(outcome)).count() as u64
+}
+
 /// A notice about services that remain although they are not in the files, if any.
-pub fn unlisted(names: &BTreeSet<ServiceName>) -> Option<Text> {
-    let them = if names.len() == 1 { "it" } else { "them" };
+pub fn unlisted_services_notice(names: &BTreeSet<ServiceName>) -> Option<Text> {
+    let pronoun = if names.len() == 1 { "it" } else { "them" };
     let list = names.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
-    let text = format!("not in the files, left unchanged: {list} (`orca deploy --prune` removes {them})");
-    (!names.is_empty()).then(|| Text::of(TextStyle::Yellow, text))
+    let text = format!("not in the files, left unchanged: {list} (`orca deploy --prune` removes {pronoun})");
+    (!names.is_empty()).then(|| Text::styled(TextStyle::Yellow, text))
 }
 
 /// A notice about allowances that services lose under the new settings, if any.
-pub fn revoked_host_access(lost: &BTreeMap<ServiceName, BTreeSet<Allowance>>) -> Option<String> {
+pub fn revoked_host_access_notice(lost: &BTreeMap<ServiceName, BTreeSet<Allowance>>) -> Option<String> {
     if lost.is_empty() {
         return None;
     }
-    let join_allowances =
-        |allowances: &BTreeSet<Allowance>| allowances.iter().map(Allowance::as_str).collect::<Vec<_>>().join(", ");
+
     let services: Vec<String> =
         lost.iter().map(|(name, allowances)| format!("{name} ({})", join_allowances(allowances))).collect();
-    let (is, it) =
+    let (subject, consequence) =
         if lost.len() == 1 { ("a service uses", "it keeps running") } else { ("services use", "they keep running") };
     Some(format!(
-        "cluster.toml no longer allows host access that {is}: {}; {it}, but the next deploy will be refused",
+        "cluster.toml no longer allows host access that {subject}: {}; {consequence}, but the next deploy will be \
+         refused",
         services.join(", ")
     ))
 }
 
+fn join_allowances(allowances: &BTreeSet<Allowance>) -> String {
+    allowances.iter().map(Allowance::as_str).collect::<Vec<_>>().join(", ")
+}
+
 /// Notices about hosts that clients will not trust, with the fix: one line for each reason.
-pub fn untrusted(hosts: &BTreeMap<String, Untrusted>) -> Vec<Text> {
-    let mut by_reason: BTreeMap<Untrusted, Vec<&str>> = BTreeMap::new();
+pub fn untrusted_host_notices(hosts: &BTreeMap<String, UntrustedReason>) -> Vec<Text> {
+    let mut by_reason: BTreeMap<UntrustedReason, Vec<&str>> = BTreeMap::new();
     for (host, reason) in hosts {
         by_reason.entry(*reason).or_default().push(host);
     }
     by_reason.into_iter().map(|(reason, hosts)| untrusted_notice(reason, &hosts)).collect()
 }
 
-fn untrusted_notice(reason: Untrusted, hosts: &[&str]) -> Text {
+fn untrusted_notice(reason: UntrustedReason, hosts: &[&str]) -> Text {
     /// The first few names are enough to identify the problem.
-    const NAMED_MAX: usize = 3;
+    const HOSTS_SHOWN_MAX: usize = 3;
 
     let advice = match reason {
-        Untrusted::NoEmail => {
+        UntrustedReason::NoEmail => {
             "no certificate is requested. Set `acme_email` under [cluster] in cluster.toml, which accepts the terms of \
              the certificate authority; behind a proxy that has a certificate, set `tls = \"off\"`"
         }
-        Untrusted::NotPublic => {
+        UntrustedReason::NotPublic => {
             "public CAs do not issue certificates for this name. Use a public domain, or set `tls` to your own certificate"
         }
-        Untrusted::Wildcard => "a wildcard needs a DNS provider. Add its zone to [[acme.dns]] in cluster.toml",
+        UntrustedReason::Wildcard => "a wildcard needs a DNS provider. Add its zone to [[acme.dns]] in cluster.toml",
     };
 
-    let mut names = hosts.iter().take(NAMED_MAX).copied().collect::<Vec<_>>().join(", ");
-    if let more @ 1.. = hosts.len().saturating_sub(NAMED_MAX) {
+    let mut names = hosts.iter().take(HOSTS_SHOWN_MAX).copied().collect::<Vec<_>>().join(", ");
+    if let more @ 1.. = hosts.len().saturating_sub(HOSTS_SHOWN_MAX) {
         names.push_str(&format!(" and {more} more"));
     }
-    Text::of(TextStyle::Yellow, format!("browsers will not trust {names}: {advice}"))
+    Text::styled(TextStyle::Yellow, format!("browsers will not trust {names}: {advice}"))
 }
 
 /// The ports that will be opened on every node, with their allowed clients.
@@ -129,7 +135,7 @@ fn opened_port_notices(changes: &Changes<'_>) -> Vec<Text> {
                     true => "all clients; use `from` to restrict access".to_owned(),
                     false => exposure.from.iter().map(ToString::to_string).collect::<Vec<_>>().join(", "),
                 };
-                lines.push(Text::of(
+                lines.push(Text::styled(
                     TextStyle::Yellow,
                     format!("  {name} opens port {port} on every node, for {clients}"),
                 ));
@@ -150,11 +156,14 @@ fn shared_volume_notices(changes: &Changes<'_>) -> Vec<Text> {
 
     let shared_volumes =
         users.into_iter().filter(|(_, users)| users.len() > 1 && users.iter().any(|(_, is_new)| *is_new));
-    let line = |((_, volume), users): ((&Label, &Label), Vec<(&ServiceName, bool)>)| {
+    let lines = shared_volumes.map(|((_, volume), users)| {
         let names: Vec<String> = users.iter().map(|(name, _)| name.to_string()).collect();
-        Text::of(TextStyle::Yellow, format!("  {} share the volume {volume}, and run on one node", names.join(" and ")))
-    };
-    shared_volumes.map(line).collect()
+        Text::styled(
+            TextStyle::Yellow,
+            format!("  {} share the volume {volume}, and run on one node", names.join(" and ")),
+        )
+    });
+    lines.collect()
 }
 
 fn changes_volumes(outcome: &ServiceOutcome) -> bool {
@@ -166,16 +175,16 @@ fn changes_volumes(outcome: &ServiceOutcome) -> bool {
 }
 
 /// Notices about services with too few eligible nodes, and the reason each node is excluded.
-pub fn unplaced(services: &BTreeMap<ServiceName, RolloutFailure>) -> Vec<Text> {
+pub fn unplaced_service_notices(services: &BTreeMap<ServiceName, RolloutFailure>) -> Vec<Text> {
     let lines = services.iter().flat_map(|(name, reason)| {
         let evidence = reason.evidence.iter().map(|item| format!("  {item}"));
         let fix = reason.fix.iter().map(|fix| format!("  fix: {fix}"));
         [format!("{name} cannot be placed now: {}", reason.cause)].into_iter().chain(evidence).chain(fix)
     });
-    lines.map(|line| Text::of(TextStyle::Yellow, line)).collect()
+    lines.map(|line| Text::styled(TextStyle::Yellow, line)).collect()
 }
 
-fn replaces(outcome: &ServiceOutcome) -> bool {
+fn replaces_replicas(outcome: &ServiceOutcome) -> bool {
     matches!(outcome, ServiceOutcome::Changed { replaces: true, stopped: false, .. })
 }
 
@@ -193,30 +202,31 @@ fn row(name: &ServiceName, outcome: &ServiceOutcome, spec: Option<&Service>) -> 
         ServiceOutcome::Created { replicas, .. } => {
             let method = match spec {
                 Some(spec) if spec.job.is_some() => describe_job(spec),
-                Some(spec) => count(*replicas, "replica") + &after_release(spec),
+                Some(spec) => count(*replicas, "replica") + &describe_release_step(spec),
                 None => count(*replicas, "replica"),
             };
-            (TextStyle::Green, "+", spec.map(source).unwrap_or_default(), method)
+            (TextStyle::Green, "+", spec.map(describe_source).unwrap_or_default(), method)
         }
         ServiceOutcome::Removed => {
             (TextStyle::Red, "-", "no longer in the files".to_owned(), "drain and stop; volumes are kept".to_owned())
         }
         ServiceOutcome::Changed { replaces, differences, stopped, gap_ms, .. } => {
-            let differences: Vec<String> = differences.iter().map(|difference| shorten(difference)).collect();
+            let differences: Vec<String> =
+                differences.iter().map(|difference| shorten_image_change(difference)).collect();
             let method = match (stopped, replaces, spec) {
                 (true, ..) => "stopped; `orca start` runs it".to_owned(),
                 (false, _, Some(spec)) if spec.job.is_some() => describe_job(spec),
                 (false, true, Some(spec)) if stops_first(outcome, spec) => {
-                    describe_swap(spec, *gap_ms) + &after_release(spec)
+                    describe_stop_first(spec, *gap_ms) + &describe_release_step(spec)
                 }
-                (false, true, Some(spec)) => describe_strategy(spec.deploy.strategy) + &after_release(spec),
+                (false, true, Some(spec)) => describe_strategy(spec.deploy.strategy) + &describe_release_step(spec),
                 (false, true, None) => "replaced".to_owned(),
                 (false, false, _) => "nothing restarted".to_owned(),
             };
             (TextStyle::Yellow, "~", differences.join(", "), method)
         }
     };
-    Some(vec![Text::of(style, format!("{sign} {name}")), Text::plain(text), Text::of(TextStyle::Dim, method)])
+    Some(vec![Text::styled(style, format!("{sign} {name}")), Text::plain(text), Text::styled(TextStyle::Dim, method)])
 }
 
 /// When a job runs.
@@ -228,12 +238,12 @@ fn describe_job(spec: &Service) -> String {
 }
 
 /// Describes the step that runs before the new replicas, if any.
-fn after_release(spec: &Service) -> String {
+fn describe_release_step(spec: &Service) -> String {
     let command = spec.release.as_ref().map(|release| release.command.join(" "));
-    command.map_or_else(String::new, |command| format!(", after `{}`", shorten(&command)))
+    command.map_or_else(String::new, |command| format!(", after `{}`", shorten_image_change(&command)))
 }
 
-fn source(spec: &Service) -> String {
+fn describe_source(spec: &Service) -> String {
     match &spec.source {
         Source::Image(image) => short_source(image),
         Source::Module(module) => module.path.clone(),
@@ -241,13 +251,13 @@ fn source(spec: &Service) -> String {
 }
 
 /// Describes the effect on requests when the old replica stops before the new one starts, based on the last measured
-/// gap.
-fn describe_swap(spec: &Service, gap_ms: Option<u64>) -> String {
+/// time between the two (`gap_ms`).
+fn describe_stop_first(spec: &Service, gap_ms: Option<u64>) -> String {
     let hold = spec.deploy.hold.as_secs();
     let cost = match gap_ms {
         _ if spec.routes.is_empty() => return describe_strategy(Strategy::Recreate),
         _ if hold == 0 => "requests get 503 in the meantime".to_owned(),
-        Some(gap_ms) => format!("requests wait for about {} s", seconds(gap_ms)),
+        Some(gap_ms) => format!("requests wait for about {} s", seconds_rounded_up(gap_ms)),
         None => format!("requests wait up to {hold} s in the meantime"),
     };
     format!("{}; {cost}", describe_strategy(Strategy::Recreate))
@@ -258,15 +268,15 @@ fn hold_timeout_warning(name: &ServiceName, outcome: &ServiceOutcome, spec: &Ser
     let ServiceOutcome::Changed { gap_ms, .. } = outcome else { return None };
     let hold = spec.deploy.hold;
     let grace = spec.deploy.stop_grace;
-    if !replaces(outcome) || !stops_first(outcome, spec) || spec.routes.is_empty() || hold.is_zero() {
+    if !replaces_replicas(outcome) || !stops_first(outcome, spec) || spec.routes.is_empty() || hold.is_zero() {
         return None;
     }
     let hold = hold.as_secs();
     match gap_ms {
-        Some(gap_ms) if seconds(*gap_ms) > hold => Some(format!(
+        Some(gap_ms) if seconds_rounded_up(*gap_ms) > hold => Some(format!(
             "{name}: the last stop and start took {} s, but requests wait for `hold_secs` = {hold} at most, so some \
              will get 503. Raise it, up to {}",
-            seconds(*gap_ms),
+            seconds_rounded_up(*gap_ms),
             Deploy::HOLD_MAX.as_secs()
         )),
         Some(_) => None,
@@ -279,7 +289,7 @@ fn hold_timeout_warning(name: &ServiceName, outcome: &ServiceOutcome, spec: &Ser
 }
 
 /// Rounds up to whole seconds.
-fn seconds(millis: u64) -> u64 {
+fn seconds_rounded_up(millis: u64) -> u64 {
     millis.div_ceil(1000)
 }
 
@@ -295,7 +305,7 @@ fn describe_strategy(strategy: Strategy) -> String {
 }
 
 /// `image myorg/api:1.4.2 -> myorg/api:1.4.3` becomes `myorg/api:1.4.2 -> 1.4.3`.
-fn shorten(difference: &str) -> String {
+fn shorten_image_change(difference: &str) -> String {
     let images = difference.strip_prefix("image ").and_then(|rest| rest.split_once(" -> "));
     // Image names contain no spaces. Other differences with this prefix describe a change to an image.
     let images = images.filter(|(old, _)| !old.contains(' '));
@@ -319,7 +329,7 @@ mod tests {
     use orca_model::id::Revision;
 
     use super::*;
-    use crate::output::sample::{name, show};
+    use crate::output::sample::{service_name, to_plain_text};
 
     #[test]
     fn only_image_name_differences_are_shortened() {
@@ -328,7 +338,7 @@ mod tests {
             ("image changed: sha256:0123456789ab -> sha256:ba9876543210", ""),
             ("port 80 -> 81", ""),
         ] {
-            assert_eq!(shorten(difference), if short.is_empty() { difference } else { short });
+            assert_eq!(shorten_image_change(difference), if short.is_empty() { difference } else { short });
         }
     }
 
@@ -339,10 +349,10 @@ mod tests {
         let file = SourceFile { name: "service.toml".to_owned(), text: text.to_owned() };
         let project = project(&file, &Label::new("shop").unwrap()).unwrap();
         let spec = |label: &str| project.services.get(&Label::new(label).unwrap());
-        let api = name("shop/api");
-        let cron = name("shop/cron");
-        let db = name("shop/db");
-        let old = name("shop/old");
+        let api = service_name("shop/api");
+        let cron = service_name("shop/cron");
+        let db = service_name("shop/db");
+        let old = service_name("shop/old");
 
         let changed = ServiceOutcome::Changed {
             from: Revision(4),
@@ -367,7 +377,7 @@ mod tests {
               + shop/db   postgres:17                                  1 replica
               - shop/old  no longer in the files                       drain and stop; volumes are kept
         "#]]
-        .assert_eq(&show(&plan(Generation(4182), &changes, &[])));
+        .assert_eq(&to_plain_text(&render_plan(Generation(4182), &changes, &[])));
 
         let stopped = ServiceOutcome::Changed {
             from: Revision(4),
@@ -383,56 +393,57 @@ mod tests {
             Plan (index 4182): 1 service, 0 created, 0 removed
               ~ shop/api  replicas 1 -> 2  stopped; `orca start` runs it
         "#]]
-        .assert_eq(&show(&plan(Generation(4182), &changes, &[])));
+        .assert_eq(&to_plain_text(&render_plan(Generation(4182), &changes, &[])));
 
         let widened = ["allow_host /srv added".to_owned()];
         expect![[r#"
             Plan (index 4182): 0 services, 0 created, 0 removed
               ~ cluster.toml  allow_host /srv added  cluster-wide settings
         "#]]
-        .assert_eq(&show(&plan(Generation(4182), &Changes::new(), &widened)));
+        .assert_eq(&to_plain_text(&render_plan(Generation(4182), &Changes::new(), &widened)));
 
         let nothing: Changes<'_> = BTreeMap::from([(&cron, (&unchanged, None))]);
         expect![[r#"
             Nothing to change (index 4182)
         "#]]
-        .assert_eq(&show(&plan(Generation(4182), &nothing, &[])));
+        .assert_eq(&to_plain_text(&render_plan(Generation(4182), &nothing, &[])));
+    }
+
+    /// The rows of a plan that replaces a service with a volume.
+    fn render_replacement(deploy: &str, extra: &str, gap_ms: Option<u64>) -> String {
+        let text = format!(
+            "[[service]]\nname = \"db\"\nimage = \"db:2\"\n{extra}\nvolume = {{ name = \"d\", path = \"/d\" }}\n\
+             [service.deploy]\n{deploy}\n"
+        );
+        let file = SourceFile { name: "service.toml".to_owned(), text };
+        let project = project(&file, &Label::new("shop").unwrap()).unwrap();
+        let differences = vec!["image db:1 -> db:2".to_owned()];
+        let from = Revision(1);
+        let revision = Revision(2);
+        let outcome = ServiceOutcome::Changed {
+            from,
+            revision,
+            replaces: true,
+            differences,
+            stopped: false,
+            gap_ms,
+            pinned: false,
+        };
+        let db = service_name("shop/db");
+        let changes: Changes<'_> = BTreeMap::from([(&db, (&outcome, project.services.values().next()))]);
+        to_plain_text(&render_plan(Generation(4), &changes, &[]).split_off(1))
     }
 
     #[test]
     fn a_plan_shows_how_long_requests_wait_while_a_replica_is_replaced() {
-        let render = |deploy: &str, extra: &str, gap_ms| {
-            let text = format!(
-                "[[service]]\nname = \"db\"\nimage = \"db:2\"\n{extra}\nvolume = {{ name = \"d\", path = \"/d\" }}\n\
-                 [service.deploy]\n{deploy}\n"
-            );
-            let file = SourceFile { name: "service.toml".to_owned(), text };
-            let project = project(&file, &Label::new("shop").unwrap()).unwrap();
-            let differences = vec!["image db:1 -> db:2".to_owned()];
-            let from = Revision(1);
-            let revision = Revision(2);
-            let outcome = ServiceOutcome::Changed {
-                from,
-                revision,
-                replaces: true,
-                differences,
-                stopped: false,
-                gap_ms,
-                pinned: false,
-            };
-            let db = name("shop/db");
-            let changes: Changes<'_> = BTreeMap::from([(&db, (&outcome, project.services.values().next()))]);
-            show(&plan(Generation(4), &changes, &[]).split_off(1))
-        };
-
         let routed = "port = 80\ndomain = \"a.test\"";
         let all = [
-            render("", routed, None),
-            render("", routed, Some(2_100)),
-            render("", routed, Some(14_100)),
-            render("stop_grace_secs = 30", routed, None),
-            render("hold_secs = 0", routed, Some(2_100)),
-            render("", "", Some(2_100)),
+            render_replacement("", routed, None),
+            render_replacement("", routed, Some(2_100)),
+            render_replacement("", routed, Some(14_100)),
+            render_replacement("stop_grace_secs = 30", routed, None),
+            render_replacement("hold_secs = 0", routed, Some(2_100)),
+            render_replacement("", "", Some(2_100)),
         ];
         expect![[r#"
             plans
@@ -461,48 +472,62 @@ mod tests {
             gap_ms: None,
             pinned: true,
         };
-        let db = name("shop/db");
+        let db = service_name("shop/db");
         let changes: Changes<'_> = BTreeMap::from([(&db, (&outcome, project.services.values().next()))]);
-        let shown = show(&plan(Generation(4), &changes, &[]));
+        let shown = to_plain_text(&render_plan(Generation(4), &changes, &[]));
         assert!(shown.contains("stop old, then start new"), "{shown}");
+    }
+
+    fn unlisted_notice(names: &[&str]) -> Option<Text> {
+        unlisted_services_notice(&names.iter().map(|text| service_name(text)).collect())
     }
 
     #[test]
     fn services_missing_from_the_files_are_listed() {
-        let render = |names: &[&str]| unlisted(&names.iter().map(|text| name(text)).collect());
-        assert!(render(&[]).is_none());
+        assert!(unlisted_notice(&[]).is_none());
         expect![[r#"
             not in the files, left unchanged: shop/old (`orca deploy --prune` removes it)
             not in the files, left unchanged: shop/old, shop/older (`orca deploy --prune` removes them)
         "#]]
-        .assert_eq(&show(&[render(&["shop/old"]).unwrap(), render(&["shop/old", "shop/older"]).unwrap()]));
+        .assert_eq(&to_plain_text(&[
+            unlisted_notice(&["shop/old"]).unwrap(),
+            unlisted_notice(&["shop/old", "shop/older"]).unwrap(),
+        ]));
+    }
+
+    fn with_reason(reason: UntrustedReason, names: &[&str]) -> Vec<(String, UntrustedReason)> {
+        names.iter().map(|name| ((*name).to_owned(), reason)).collect()
     }
 
     #[test]
     fn untrusted_hosts_are_grouped_by_their_fix() {
-        let with_reason =
-            |reason, names: &[&str]| names.iter().map(|name| ((*name).to_owned(), reason)).collect::<Vec<_>>();
         let all = [
-            with_reason(Untrusted::NoEmail, &["a.example.com", "b.example.com", "c.example.com", "d.example.com"]),
-            with_reason(Untrusted::NotPublic, &["shop.test"]),
-            with_reason(Untrusted::Wildcard, &["*.example.com"]),
+            with_reason(
+                UntrustedReason::NoEmail,
+                &["a.example.com", "b.example.com", "c.example.com", "d.example.com"],
+            ),
+            with_reason(UntrustedReason::NotPublic, &["shop.test"]),
+            with_reason(UntrustedReason::Wildcard, &["*.example.com"]),
         ];
         expect![[r#"
             browsers will not trust a.example.com, b.example.com, c.example.com and 1 more: no certificate is requested. Set `acme_email` under [cluster] in cluster.toml, which accepts the terms of the certificate authority; behind a proxy that has a certificate, set `tls = "off"`
             browsers will not trust shop.test: public CAs do not issue certificates for this name. Use a public domain, or set `tls` to your own certificate
             browsers will not trust *.example.com: a wildcard needs a DNS provider. Add its zone to [[acme.dns]] in cluster.toml
-        "#]].assert_eq(&show(&untrusted(&all.concat().into_iter().collect())));
+        "#]].assert_eq(&to_plain_text(&untrusted_host_notices(&all.concat().into_iter().collect())));
+    }
+
+    fn allowance(text: &str) -> Allowance {
+        Allowance::from(text.to_owned())
     }
 
     #[test]
     fn revoked_allowances_are_listed_with_their_services() {
-        let allowance = |text: &str| Allowance::from(text.to_owned());
-        assert_eq!(revoked_host_access(&BTreeMap::new()), None);
+        assert_eq!(revoked_host_access_notice(&BTreeMap::new()), None);
         let lost = BTreeMap::from([
-            (name("pola/w"), BTreeSet::from([allowance("/srv/share")])),
-            (name("shop/db"), BTreeSet::from([allowance("/srv/db"), allowance("network")])),
+            (service_name("pola/w"), BTreeSet::from([allowance("/srv/share")])),
+            (service_name("shop/db"), BTreeSet::from([allowance("/srv/db"), allowance("network")])),
         ]);
         expect![[r#"cluster.toml no longer allows host access that services use: pola/w (/srv/share), shop/db (/srv/db, network); they keep running, but the next deploy will be refused"#]]
-            .assert_eq(&revoked_host_access(&lost).unwrap());
+            .assert_eq(&revoked_host_access_notice(&lost).unwrap());
     }
 }

@@ -10,7 +10,7 @@ use serde::Serialize;
 use crate::output::text::{Text, TextStyle};
 
 /// Enough to show both the interval and an uneven step.
-const RUNS: usize = 3;
+const RUNS_SHOWN: usize = 3;
 
 #[derive(Debug, Serialize)]
 pub struct NextRuns {
@@ -28,30 +28,32 @@ pub fn next_runs(
     now: Timestamp,
 ) -> Vec<NextRuns> {
     let mut all = Vec::new();
-    let mut add = |name: String, schedule: &str| {
-        let next = successors(cron::next_after(schedule, now), |due| cron::next_after(schedule, *due));
-        all.push(NextRuns { name, schedule: schedule.to_owned(), next: next.take(RUNS).collect() });
-    };
     for project in projects {
         for (label, spec) in &project.services {
             let name = project.service_name(label);
             if is_planned(&name) {
-                spec.schedules.iter().for_each(|schedule| add(name.to_string(), &schedule.cron));
+                all.extend(spec.schedules.iter().map(|schedule| NextRuns::new(name.to_string(), &schedule.cron, now)));
             }
         }
     }
+
     if let Some(backup) = settings.and_then(|settings| settings.backup.as_ref()) {
-        backup.schedule.iter().for_each(|schedule| add("backup".to_owned(), schedule));
-        backup.drill.iter().for_each(|schedule| add("backup drill".to_owned(), schedule));
+        all.extend(backup.schedule.iter().map(|schedule| NextRuns::new("backup".to_owned(), schedule, now)));
+        all.extend(backup.drill.iter().map(|schedule| NextRuns::new("backup drill".to_owned(), schedule, now)));
     }
     all
 }
 
 impl NextRuns {
+    fn new(name: String, schedule: &str, now: Timestamp) -> NextRuns {
+        let next = successors(cron::next_after(schedule, now), |due| cron::next_after(schedule, *due));
+        NextRuns { name, schedule: schedule.to_owned(), next: next.take(RUNS_SHOWN).collect() }
+    }
+
     pub fn line(&self) -> Text {
         let NextRuns { name, schedule, next } = self;
         let times: Vec<String> = next.iter().map(|due| cron::local_time(schedule, *due)).collect();
-        Text::of(TextStyle::Dim, format!("  next runs of {name} (`{schedule}`): {}", times.join(", ")))
+        Text::styled(TextStyle::Dim, format!("  next runs of {name} (`{schedule}`): {}", times.join(", ")))
     }
 }
 
@@ -62,10 +64,16 @@ mod tests {
 
     use super::*;
 
+    fn file(text: &str) -> SourceFile {
+        SourceFile { name: "a.toml".to_owned(), text: text.to_owned() }
+    }
+
+    fn job(name: &str) -> String {
+        format!("[[job]]\nname = '{name}'\nimage = 'a'\nschedule = '*/45 * * * *'\n")
+    }
+
     #[test]
     fn a_plan_lists_three_runs_of_each_schedule_in_its_time_zone() {
-        let file = |text: &str| SourceFile { name: "a.toml".to_owned(), text: text.to_owned() };
-        let job = |name: &str| format!("[[job]]\nname = '{name}'\nimage = 'a'\nschedule = '*/45 * * * *'\n");
         let projects = [project(&file(&(job("tick") + &job("other"))), &"shop".parse().unwrap()).unwrap()];
         let backup = "[backup]\nrepository = '/mnt/a'\nschedule = '@daily'\ntimezone = 'Europe/Berlin'\n";
         let settings = settings(&file(backup)).unwrap();

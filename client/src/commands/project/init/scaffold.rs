@@ -5,6 +5,7 @@
 
 use std::fs::{self, OpenOptions};
 use std::io::{self, Write as _};
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
 /// A file that is embedded in the binary.
@@ -23,7 +24,7 @@ pub const RUST_PROJECT: &[TemplateFile] = &[
 ];
 
 /// The first of the files that exists in `directory` with different content.
-pub fn conflict(directory: &Path, files: &[TemplateFile]) -> Option<PathBuf> {
+pub fn find_conflict(directory: &Path, files: &[TemplateFile]) -> Option<PathBuf> {
     files.iter().find_map(|file| {
         let path = directory.join(file.name);
         let is_same = path.is_file() && fs::read(&path).is_ok_and(|content| content == file.content);
@@ -97,9 +98,5 @@ pub fn replace(path: &Path, content: &[u8]) -> io::Result<()> {
         // A rename would replace the link or the device itself.
         return fs::write(path, content);
     }
-    let temporary = path.with_file_name(format!(".orca-{}.tmp", std::process::id()));
-    create(&temporary, content)?;
-    fs::set_permissions(&temporary, old.permissions()).and_then(|()| fs::rename(&temporary, path)).inspect_err(|_| {
-        let _ = fs::remove_file(&temporary); // The original error is the one to report.
-    })
+    orca_files::replace(path, old.permissions().mode() & 0o7777, content)
 }

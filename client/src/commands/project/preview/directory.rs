@@ -11,11 +11,11 @@ use orca_wire::message::client::Deploy;
 use crate::commands::project::deploy::build::Builds;
 use crate::exit::Failure;
 use crate::files::{self, ProjectFiles};
-use crate::moment;
 use crate::output::Output;
 use crate::session::Session;
+use crate::time;
 
-const ALTERNATIVE: &str = "name the project with --from PROJECT";
+const FROM_FLAG_HINT: &str = "name the project with --from PROJECT";
 
 /// Files with exactly one project.
 #[derive(Debug)]
@@ -23,15 +23,15 @@ pub struct LocalProject(ProjectFiles);
 
 impl LocalProject {
     pub fn read(output: &Output) -> Result<LocalProject, Failure> {
-        let files = files::read(&[], output.side_screen(moment::now()).colour).map_err(|mut failure| {
+        let files = files::read(&[], output.stderr_screen(time::now()).colour).map_err(|mut failure| {
             // This command has no `-f`.
-            failure.fix.retain(|fix| !fix.contains(" -f"));
-            failure.fix(ALTERNATIVE)
+            failure.fixes.retain(|fix| !fix.contains(" -f"));
+            failure.with_fix(FROM_FLAG_HINT)
         })?;
         if files.projects.len() != 1 {
             let names: Vec<&str> = files.projects.iter().map(|project| project.name.as_str()).collect();
-            let failure = Failure::input(format!("this directory has several projects: {}", names.join(", ")));
-            return Err(failure.fix("change to the directory of one of them").fix(ALTERNATIVE));
+            let failure = Failure::invalid_input(format!("this directory has several projects: {}", names.join(", ")));
+            return Err(failure.with_fix("change to the directory of one of them").with_fix(FROM_FLAG_HINT));
         }
         Ok(LocalProject(files))
     }
@@ -97,5 +97,5 @@ impl LocalProject {
 
 /// A preview omits the services that have host access.
 fn is_built_locally(service: &Service) -> bool {
-    service.build.as_ref().is_some_and(|build| build.repo.is_none()) && service.host_demands().is_empty()
+    service.build.as_ref().is_some_and(|build| build.repo.is_none()) && service.requested_host_access().is_empty()
 }

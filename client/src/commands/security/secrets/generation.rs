@@ -31,14 +31,15 @@ impl SecretGeneration {
         length: usize,
     ) -> Result<SecretGeneration, Failure> {
         if !tokens.is_empty() && names.len() != 1 {
-            return Err(Failure::input("--jwt needs exactly one NAME, which is the signing key")
-                .fix("generate the other secrets with another command"));
+            return Err(Failure::invalid_input("--jwt needs exactly one NAME, which is the signing key")
+                .with_fix("generate the other secrets with another command"));
         }
+
         let generation = SecretGeneration { names, tokens, length };
         let mut seen = BTreeSet::new();
         let repeated = generation.all().find(|name| !seen.insert(*name)).cloned();
         match repeated {
-            Some(name) => Err(Failure::input(format!("{name} is specified more than once"))),
+            Some(name) => Err(Failure::invalid_input(format!("{name} is specified more than once"))),
             None => Ok(generation),
         }
     }
@@ -49,17 +50,20 @@ impl SecretGeneration {
 
     /// The new secrets, and the existing ones that are kept.
     pub fn values(&self, stored: &[SecretInfo], now: Timestamp) -> Result<(Vec<SetSecret>, Vec<SecretName>), Failure> {
-        let kept: Vec<SecretName> = self.all().filter_map(|name| existing(name, stored)).cloned().collect();
+        let kept: Vec<SecretName> = self.all().filter_map(|name| find_existing(name, stored)).cloned().collect();
         if !self.tokens.is_empty() && !kept.is_empty() && kept.len() < self.all().count() {
             let kept: Vec<String> = kept.iter().map(ToString::to_string).collect();
             let message = "a signing key and its tokens can only be generated together; nothing was set";
             return Err(Failure::new(Exit::Conflict, message)
-                .why(format!("already set: {}", kept.join(", ")))
-                .fix("set the others with `orca secrets set`, or remove these with `orca secrets rm` and try again"));
+                .with_cause(format!("already set: {}", kept.join(", ")))
+                .with_fix(
+                    "set the others with `orca secrets set`, or remove these with `orca secrets rm` and try again",
+                ));
         }
+
         let expiry = now.0 / 1000 + TOKEN_LIFETIME_SECS;
         let mut secrets = Vec::new();
-        for name in self.names.iter().filter(|name| existing(name, stored).is_none()) {
+        for name in self.names.iter().filter(|name| find_existing(name, stored).is_none()) {
             let value = random_text(self.length)
                 .map_err(|_| Failure::general("the operating system returned no random bytes"))?;
             for (token, role) in &self.tokens {
@@ -73,12 +77,13 @@ impl SecretGeneration {
 }
 
 /// The secret of this name, or the global one that the project's services use and that a new one would hide.
-fn existing<'a>(name: &SecretName, stored: &'a [SecretInfo]) -> Option<&'a SecretName> {
-    let would_be_hidden = |secret: &SecretInfo| {
-        let is_used = secret.used_by.iter().any(|service| Some(&service.project) == name.project());
-        secret.name.is_global() && secret.name.name() == name.name() && is_used
-    };
-    stored.iter().find(|secret| secret.name == *name || would_be_hidden(secret)).map(|secret| &secret.name)
+fn find_existing<'a>(name: &SecretName, stored: &'a [SecretInfo]) -> Option<&'a SecretName> {
+    stored.iter().find(|secret| secret.name == *name || would_hide(name, secret)).map(|secret| &secret.name)
+}
+
+fn would_hide(name: &SecretName, secret: &SecretInfo) -> bool {
+    let is_used = secret.used_by.iter().any(|service| Some(&service.project) == name.project());
+    secret.name.is_global() && secret.name.name() == name.name() && is_used
 }
 
 #[cfg(test)]
@@ -91,10 +96,10 @@ mod tests {
         text.parse().unwrap()
     }
 
-    fn stored(text: &str, used_by: Option<&str>) -> SecretInfo {
-        let service =
-            |project: &str| ServiceName { project: Label::new(project).unwrap(), service: Label::new("db").unwrap() };
-        let used_by = used_by.map(service).into_iter().collect();
+    fn stored_secret(text: &str, used_by: Option<&str>) -> SecretInfo {
+        let service = used_by
+            .map(|project| ServiceName { project: Label::new(project).unwrap(), service: Label::new("db").unwrap() });
+        let used_by = service.into_iter().collect();
         SecretInfo { name: name(text), version: 1, at: Timestamp(0), by: String::new(), used_by, settings: Vec::new() }
     }
 
@@ -106,8 +111,12 @@ mod tests {
     #[test]
     fn a_value_that_the_project_uses_is_never_replaced_or_hidden() {
         let names = ["shop/A", "shop/B", "shop/C", "shop/D"].map(name).to_vec();
-        let stored =
-            [stored("shop/A", None), stored("B", Some("shop")), stored("C", Some("blog")), stored("blog/D", None)];
+        let stored = [
+            stored_secret("shop/A", None),
+            stored_secret("B", Some("shop")),
+            stored_secret("C", Some("blog")),
+            stored_secret("blog/D", None),
+        ];
         let generation = SecretGeneration::new(names, Vec::new(), 20).unwrap();
         let (secrets, kept) = generation.values(&stored, Timestamp(0)).unwrap();
         assert_eq!(kept, ["shop/A", "B"].map(name));
@@ -127,10 +136,10 @@ mod tests {
     #[test]
     fn a_key_and_its_tokens_are_generated_together_or_not_at_all() {
         let generation = with_token(&["shop/KEY"]).unwrap();
-        let both = [stored("shop/KEY", None), stored("shop/ANON", None)];
+        let both = [stored_secret("shop/KEY", None), stored_secret("shop/ANON", None)];
         assert!(generation.values(&both, Timestamp(0)).unwrap().0.is_empty());
-        for one in both.chunks(1) {
-            assert_eq!(generation.values(one, Timestamp(0)).unwrap_err().exit, Exit::Conflict);
+        for partial in both.chunks(1) {
+            assert_eq!(generation.values(partial, Timestamp(0)).unwrap_err().exit, Exit::Conflict);
         }
     }
 

@@ -17,8 +17,8 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::run::{AbandonReason, AttemptOutcome, POLL_INTERVAL, Run};
 use crate::commands::terminal::TerminalMode;
-use crate::moment;
 use crate::session::ResponseStream;
+use crate::time;
 
 /// How long the node keeps the output for a client that resumes.
 const RESUME_TIME_MAX: Duration = Duration::from_secs(60);
@@ -80,7 +80,7 @@ pub async fn follow(run: &Run<'_>, number: u64) -> Result<AttemptOutcome, Abando
     let loss = match timeout(LATE_OUTPUT_MAX, &mut receiving).await {
         Ok(loss) => loss?,
         Err(_late) if has_run() => receiving.await?,
-        Err(_late) => never_connected(&result).inspect(|loss| warn_of_loss(run, loss)),
+        Err(_late) => missed_output_reason(&result).inspect(|loss| warn_of_missing_output(run, loss)),
     };
     Ok(AttemptOutcome { result, loss })
 }
@@ -95,11 +95,11 @@ async fn wait_for_result(run: &Run<'_>, number: u64) -> Result<AttemptResult, Ab
 }
 
 /// The reason why output is missing if the attempt ran and finished before the client received any.
-fn never_connected(result: &AttemptResult) -> Option<String> {
+fn missed_output_reason(result: &AttemptResult) -> Option<String> {
     result.exit_code().map(|_| NEVER_CONNECTED.to_owned())
 }
 
-fn warn_of_loss(run: &Run<'_>, loss: &str) {
+fn warn_of_missing_output(run: &Run<'_>, loss: &str) {
     run.output.warn(&format!("output may be missing from here on: {loss}"));
 }
 
@@ -110,7 +110,7 @@ impl Receiver<'_> {
             if self.position.get().is_none() {
                 let status = self.run.attempt(self.number).await?;
                 if let Some(result) = &status.result {
-                    break never_connected(result);
+                    break missed_output_reason(result);
                 }
                 if status.replica.is_none() {
                     sleep(POLL_INTERVAL).await;
@@ -132,7 +132,7 @@ impl Receiver<'_> {
 
         let partial_lines = [LogStream::Stdout, LogStream::Stderr].into_iter().zip(&self.unfinished);
         partial_lines.filter(|(_, rest)| !rest.is_empty()).for_each(|(stream, rest)| self.print_line(stream, rest));
-        Ok(loss.inspect(|loss| warn_of_loss(self.run, loss)))
+        Ok(loss.inspect(|loss| warn_of_missing_output(self.run, loss)))
     }
 
     /// Receives one stream. Returns an error only if this process's own input or output fails.
@@ -217,7 +217,7 @@ impl Receiver<'_> {
     fn print_line(&self, stream: LogStream, line: &[u8]) {
         if let Some((replica, node)) = self.container {
             let text = String::from_utf8_lossy(line).trim_end_matches(['\r', '\n']).to_owned();
-            self.run.output.object("log", &LogLine { at: moment::now(), replica, node, stream, text });
+            self.run.output.print_json("log", &LogLine { at: time::now(), replica, node, stream, text });
         }
     }
 }
@@ -244,7 +244,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lines_are_the_same_however_the_output_is_cut() {
+    fn lines_do_not_depend_on_chunk_boundaries() {
         let output = "größer\n\nlast".as_bytes();
         for length in 1..=output.len() {
             let mut rest = Vec::new();

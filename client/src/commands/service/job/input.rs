@@ -4,7 +4,7 @@
 use std::io::{self, IsTerminal as _};
 
 use orca_model::input::InputMode;
-use orca_model::secret::Opaque;
+use orca_model::secret::OpaqueBytes;
 use orca_wire::message::agent::{AttachInput, InputProgress};
 use orca_wire::stream::{Sender, StreamError};
 use tokio::io::{AsyncReadExt as _, Stdin};
@@ -14,7 +14,7 @@ use tokio::sync::{Mutex, watch};
 use crate::commands::terminal;
 
 const CHUNK_BYTES: usize = 64 << 10;
-/// Unconfirmed input at which reading pauses. It covers the round trip through two servers.
+/// Reading pauses at this many unconfirmed bytes, which is enough for a round trip through two servers.
 const UNCONFIRMED_MAX: usize = 2 << 20;
 
 #[derive(Debug)]
@@ -42,9 +42,9 @@ enum SendError {
 impl Input {
     /// Returns `None` if the command gets no input. It then runs independently of this process.
     ///
-    /// A pipe or a file is read only on request, because it may be the rest of a script or the list of a loop.
+    /// A pipe or a file is read only on request, because it may be the rest of a script or the input of a shell loop.
     pub fn open(is_requested: bool, may_use_terminal: bool) -> Option<Input> {
-        let size = (may_use_terminal && terminal::is_interactive()).then(terminal::size);
+        let size = (may_use_terminal && terminal::is_interactive()).then(terminal::window_size);
         if terminal::is_in_background() || (size.is_none() && !is_requested) {
             return None;
         }
@@ -85,7 +85,7 @@ impl Input {
         let mut confirmed = self.confirmed.subscribe();
         let mut resized = signal(SignalKind::window_change()).map_err(SendError::Read)?;
         if is_terminal {
-            stream.send(&AttachInput::Resize(terminal::size())).await.map_err(SendError::Stream)?;
+            stream.send(&AttachInput::Resize(terminal::window_size())).await.map_err(SendError::Stream)?;
         }
         unconfirmed.release(confirmed.borrow_and_update().bytes);
         for message in unconfirmed.messages() {
@@ -105,7 +105,7 @@ impl Input {
                     unconfirmed.release(confirmed.borrow_and_update().bytes);
                     continue;
                 }
-                _ = resized.recv(), if is_terminal => AttachInput::Resize(terminal::size()),
+                _ = resized.recv(), if is_terminal => AttachInput::Resize(terminal::window_size()),
             };
             stream.send(&message).await.map_err(SendError::Stream)?;
         }
@@ -122,7 +122,7 @@ impl Unconfirmed {
         }
         let offset = self.offset + self.bytes.len() as u64;
         self.bytes.extend_from_slice(read);
-        AttachInput::Bytes { offset, bytes: Opaque(read.to_vec()) }
+        AttachInput::Bytes { offset, bytes: OpaqueBytes(read.to_vec()) }
     }
 
     /// Drops the input before this position.
@@ -135,7 +135,7 @@ impl Unconfirmed {
     /// The messages with which a new stream starts.
     fn messages(&self) -> Vec<AttachInput> {
         let chunks = (self.offset..).step_by(CHUNK_BYTES).zip(self.bytes.chunks(CHUNK_BYTES));
-        let bytes = chunks.map(|(offset, chunk)| AttachInput::Bytes { offset, bytes: Opaque(chunk.to_vec()) });
+        let bytes = chunks.map(|(offset, chunk)| AttachInput::Bytes { offset, bytes: OpaqueBytes(chunk.to_vec()) });
         bytes.chain(self.has_ended.then_some(AttachInput::End)).collect()
     }
 }
@@ -146,21 +146,26 @@ mod tests {
 
     #[test]
     fn a_new_stream_repeats_exactly_the_unconfirmed_input() {
-        let repeated = |input: &Unconfirmed| -> Vec<Option<(u64, usize)>> {
-            let range = |message: AttachInput| match message {
-                AttachInput::Bytes { offset, bytes } => Some((offset, bytes.0.len())),
-                AttachInput::End | AttachInput::Resize(_) => None,
-            };
-            input.messages().into_iter().map(range).collect()
-        };
         let mut input = Unconfirmed::default();
         input.push(&vec![1; CHUNK_BYTES]);
         input.push(b"abcde");
         input.release(3);
-        assert_eq!(repeated(&input), [Some((3, CHUNK_BYTES)), Some((CHUNK_BYTES as u64 + 3, 2))]);
+        assert_eq!(resent_ranges(&input), [Some((3, CHUNK_BYTES)), Some((CHUNK_BYTES as u64 + 3, 2))]);
         input.release(CHUNK_BYTES as u64 + 4);
         input.push(b"");
-        assert_eq!(repeated(&input), [Some((CHUNK_BYTES as u64 + 4, 1)), None]);
+        assert_eq!(resent_ranges(&input), [Some((CHUNK_BYTES as u64 + 4, 1)), None]);
         assert_eq!(input.bytes, b"e");
+    }
+
+    /// The offset and length of each message that would be sent again. `None` is a message without bytes.
+    fn resent_ranges(input: &Unconfirmed) -> Vec<Option<(u64, usize)>> {
+        input.messages().into_iter().map(byte_range).collect()
+    }
+
+    fn byte_range(message: AttachInput) -> Option<(u64, usize)> {
+        match message {
+            AttachInput::Bytes { offset, bytes } => Some((offset, bytes.0.len())),
+            AttachInput::End | AttachInput::Resize(_) => None,
+        }
     }
 }

@@ -16,7 +16,7 @@ use crate::session::ResponseStream;
 
 /// The maximum number of log requests after the attempt has finished.
 const FINAL_READS_MAX: u32 = 25;
-/// How long a followed log may be idle before the lines that only it could deliver are given up.
+/// How long a followed log may be idle before the client stops waiting for lines that the stored log lacks.
 const CATCH_UP_IDLE_MAX: Duration = Duration::from_secs(5);
 
 struct LogReader<'a> {
@@ -34,7 +34,7 @@ struct LogPosition {
 
 pub async fn follow(run: &Run<'_>, number: u64) -> Result<AttemptOutcome, Failure> {
     let notice = "Until the cluster is upgraded, this output is read from the log and is not byte-exact";
-    run.output.notice(&Text::of(TextStyle::Dim, notice));
+    run.output.print_notice(&Text::styled(TextStyle::Dim, notice));
     LogReader { run }.follow(number).await
 }
 
@@ -140,7 +140,8 @@ impl LogReader<'_> {
         }
     }
 
-    /// Shows the followed log until it is past a gap in the stored log: its reader on the node keeps deleted files open.
+    /// Shows the followed log until it has passed a gap in the stored log. It still has those lines, because its reader
+    /// on the node keeps deleted files open.
     async fn catch_up(&self, live_log: &mut Option<ResponseStream>, gap: Timestamp, position: &mut LogPosition) {
         while let Some(lines) = live_log {
             match timeout(CATCH_UP_IDLE_MAX, lines.next::<LogLine>()).await {
@@ -166,7 +167,7 @@ impl LogReader<'_> {
         }
 
         if self.run.output.json {
-            self.run.output.object("log", line);
+            self.run.output.print_json("log", line);
             return;
         }
         let text = format!("{}\n", line.text);

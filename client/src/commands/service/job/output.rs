@@ -1,17 +1,15 @@
 //! The tables of jobs and their runs.
 
-use std::time::Duration;
-
 use orca_model::human::age;
 use orca_model::state::attempt::{AttemptPurpose, AttemptResult};
 use orca_model::status::attempt::{AttemptStatus, ServiceAttempts};
 
-use crate::moment;
 use crate::output::Screen;
 use crate::output::text::{Align, Text, TextStyle, table};
+use crate::time;
 
-pub fn list(screen: &Screen, jobs: &[ServiceAttempts]) -> Vec<Text> {
-    let header = ["JOB", "SCHEDULE", "NEXT", "LAST RUN"].map(|word| Text::of(TextStyle::Dim, word));
+pub fn render_list(screen: &Screen, jobs: &[ServiceAttempts]) -> Vec<Text> {
+    let header = ["JOB", "SCHEDULE", "NEXT", "LAST RUN"].map(|word| Text::styled(TextStyle::Dim, word));
     let rows = jobs.iter().map(|job| {
         let last = job.attempts.iter().rev().find(|attempt| matches!(attempt.purpose, AttemptPurpose::Job { .. }));
         let next = job.retry.or(job.next);
@@ -22,13 +20,13 @@ pub fn list(screen: &Screen, jobs: &[ServiceAttempts]) -> Vec<Text> {
                 true => "now".to_owned(),
                 false => format!("in {}", age(at.since(screen.now))),
             })),
-            last.map_or_else(|| Text::of(TextStyle::Dim, "never"), |last| describe_result(screen, last)),
+            last.map_or_else(|| Text::styled(TextStyle::Dim, "never"), |last| describe_result(screen, last)),
         ]
     });
     table(0, &[Align::Left; 4], std::iter::once(header.to_vec()).chain(rows).collect())
 }
 
-pub fn history(screen: &Screen, job: &ServiceAttempts) -> Vec<Text> {
+pub fn render_history(screen: &Screen, job: &ServiceAttempts) -> Vec<Text> {
     if job.attempts.is_empty() {
         return vec![Text::plain(format!("{} has not run yet", job.service))];
     }
@@ -36,7 +34,7 @@ pub fn history(screen: &Screen, job: &ServiceAttempts) -> Vec<Text> {
     let rows = job.attempts.iter().rev().map(|attempt| {
         vec![
             Text::plain(format!("#{}", attempt.number)),
-            Text::plain(moment::date(attempt.requested_at, &screen.zone)),
+            Text::plain(time::format_date_time(attempt.requested_at, &screen.zone)),
             Text::plain(describe_purpose(attempt)),
             describe_result(screen, attempt),
         ]
@@ -49,17 +47,18 @@ pub fn history(screen: &Screen, job: &ServiceAttempts) -> Vec<Text> {
             &[]
         }
     });
-    let quote_lines = |lines: &[String]| -> Vec<Text> {
-        lines.iter().map(|line| Text::of(TextStyle::Dim, format!("      {line}"))).collect()
-    };
     rows.into_iter().zip(lines).flat_map(|(row, lines)| std::iter::once(row).chain(quote_lines(lines))).collect()
+}
+
+fn quote_lines(lines: &[String]) -> Vec<Text> {
+    lines.iter().map(|line| Text::styled(TextStyle::Dim, format!("      {line}"))).collect()
 }
 
 fn describe_purpose(attempt: &AttemptStatus) -> String {
     let AttemptStatus { revision, tries, .. } = attempt;
     let purpose = match &attempt.purpose {
         AttemptPurpose::Release => format!("release command of {revision}"),
-        AttemptPurpose::Job { due: Some(due) } => format!("{revision}, due {}", due.to_minute()),
+        AttemptPurpose::Job { due: Some(due) } => format!("{revision}, due {}", due.format_utc_minute()),
         AttemptPurpose::Job { due: None } => format!("{revision}, started manually"),
         AttemptPurpose::Command { command } => format!("`{}`", command.join(" ")),
     };
@@ -67,20 +66,19 @@ fn describe_purpose(attempt: &AttemptStatus) -> String {
 }
 
 fn describe_result(screen: &Screen, attempt: &AttemptStatus) -> Text {
-    let took = |elapsed| moment::took(Duration::max(elapsed, Duration::ZERO));
     match (&attempt.result, attempt.ended) {
         (Some(result), Some(ended)) => {
             let style = if result.exit_code() == Some(0) { TextStyle::Green } else { TextStyle::Red };
-            let duration = took(ended.since(attempt.requested_at));
-            Text::of(style, result.to_string())
-                .and(TextStyle::Dim, format!(" after {duration}, {} ago", screen.ago(ended)))
+            let duration = time::format_elapsed(ended.since(attempt.requested_at));
+            Text::styled(style, result.to_string())
+                .append(TextStyle::Dim, format!(" after {duration}, {} ago", screen.age_of(ended)))
         }
         (Some(_) | None, _) => match &attempt.node {
-            Some(node) => Text::of(
+            Some(node) => Text::styled(
                 TextStyle::Cyan,
-                format!("running on {node} for {}", took(screen.now.since(attempt.requested_at))),
+                format!("running on {node} for {}", time::format_elapsed(screen.now.since(attempt.requested_at))),
             ),
-            None => Text::of(TextStyle::Yellow, "waiting to start"),
+            None => Text::styled(TextStyle::Yellow, "waiting to start"),
         },
     }
 }

@@ -12,7 +12,7 @@ use tokio::time::{Instant, sleep, timeout};
 use super::input::Input;
 use crate::exit::{Exit, Failure};
 use crate::output::Output;
-use crate::session::{Session, unexpected};
+use crate::session::{Session, decode, unexpected_response};
 
 /// The interval between requests for the status of an attempt.
 pub const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -70,10 +70,8 @@ impl Run<'_> {
     }
 
     pub async fn attempts(&self) -> Result<ServiceAttempts, Failure> {
-        match self.request(&Request::Attempts { service: Some(self.service.clone()) }).await? {
-            Response::Attempts { mut services } if services.len() == 1 => Ok(services.remove(0)),
-            other => Err(unexpected(&other)),
-        }
+        let response = self.request(&Request::Attempts { service: Some(self.service.clone()) }).await?;
+        single_service(decode(response)?)
     }
 
     /// Whether the command may still wait for input from this process.
@@ -102,9 +100,17 @@ impl Run<'_> {
                 return Err(failure);
             }
             if failure.exit == Exit::TimedOut {
-                self.session.leave_server();
+                self.session.abandon_server();
             }
             sleep(POLL_INTERVAL).await;
         }
+    }
+}
+
+/// The only entry in the response to a request for the attempts of one service.
+pub fn single_service(mut services: Vec<ServiceAttempts>) -> Result<ServiceAttempts, Failure> {
+    match services.len() {
+        1 => Ok(services.remove(0)),
+        _ => Err(unexpected_response(&Response::Attempts { services })),
     }
 }

@@ -67,7 +67,8 @@ impl Run<'_> {
             let may_retry = self.kind == RunKind::Job && result.exit_code() != Some(0);
             let next = if may_retry { self.next_try(number).await? } else { None };
             let Some(next) = next else { return Ok((number, AttemptOutcome { result, loss })) };
-            self.output.notice(&Text::of(TextStyle::Yellow, format!("Attempt {number} {result}; trying again")));
+            self.output
+                .print_notice(&Text::styled(TextStyle::Yellow, format!("Attempt {number} {result}; trying again")));
             number = next;
             earlier_loss = loss;
         }
@@ -93,7 +94,7 @@ impl Run<'_> {
             let outcome = if exit_code == 0 { "done" } else { "failed" };
             let output_incomplete = loss.as_deref();
             self.output
-                .object("result", &RunResult { service, attempt, outcome, exit_code, result, output_incomplete });
+                .print_json("result", &RunResult { service, attempt, outcome, exit_code, result, output_incomplete });
             return Ok(ExitCode::from(exit_code));
         }
 
@@ -104,10 +105,10 @@ impl Run<'_> {
                 let failure =
                     Failure::general(format!("{service} exited with code 0, but its output may be incomplete"));
                 return Err(failure
-                    .why(loss)
-                    .fix(format!("read its log: orca job logs {service} --attempt {attempt}")));
+                    .with_cause(loss)
+                    .with_fix(format!("read its log: orca job logs {service} --attempt {attempt}")));
             }
-            (Some(_), _) => self.output.notice(&Text::of(TextStyle::Red, format!("{service} {result}"))),
+            (Some(_), _) => self.output.print_notice(&Text::styled(TextStyle::Red, format!("{service} {result}"))),
         }
         Ok(ExitCode::from(exit_code))
     }
@@ -116,8 +117,8 @@ impl Run<'_> {
     /// if it still depends on this process for input.
     async fn abandon(&self, number: u64, reason: AbandonReason) -> Failure {
         let is_command = self.kind == RunKind::Command;
-        let is_unwanted = is_command && matches!(reason, AbandonReason::Signal | AbandonReason::Unwritable(_));
-        let should_stop = is_unwanted || self.has_pending_input();
+        let is_cancelled_by_user = is_command && matches!(reason, AbandonReason::Signal | AbandonReason::Unwritable(_));
+        let should_stop = is_cancelled_by_user || self.has_pending_input();
         let is_unknown = matches!(reason, AbandonReason::Cluster(_));
         let mut failure = match reason {
             AbandonReason::Signal if is_command => Failure::new(Exit::Interrupted, "interrupted"),
@@ -125,8 +126,12 @@ impl Run<'_> {
             AbandonReason::Timeout => {
                 Failure::new(Exit::TimedOut, format!("stopped waiting after {}", age(self.timeout.unwrap_or_default())))
             }
-            AbandonReason::Unwritable(error) => Failure::general("the output cannot be written").why(error.to_string()),
-            AbandonReason::Unreadable(error) => Failure::general("the input cannot be read").why(error.to_string()),
+            AbandonReason::Unwritable(error) => {
+                Failure::general("the output cannot be written").with_cause(error.to_string())
+            }
+            AbandonReason::Unreadable(error) => {
+                Failure::general("the input cannot be read").with_cause(error.to_string())
+            }
             AbandonReason::Cluster(failure) => failure,
         };
 
@@ -140,10 +145,10 @@ impl Run<'_> {
         failure.message = format!("{}; the {subject} {state}", failure.message);
         let service = &self.service;
         match self.kind {
-            RunKind::Command => failure.fix(format!("follow it: orca job logs {service} --attempt {number} -f")),
+            RunKind::Command => failure.with_fix(format!("follow it: orca job logs {service} --attempt {number} -f")),
             RunKind::Job => failure
-                .fix(format!("follow it: orca job logs {service} -f"))
-                .fix(format!("stop it: orca stop {service}")),
+                .with_fix(format!("follow it: orca job logs {service} -f"))
+                .with_fix(format!("stop it: orca stop {service}")),
         }
     }
 }
@@ -160,10 +165,19 @@ mod tests {
 
     #[test]
     fn incomplete_output_is_never_a_success() {
-        let exited = |code, loss: Option<&str>| {
-            let result = AttemptResult::Exited { code, out_of_memory: false, last_lines: Vec::new() };
-            exit_code(&AttemptOutcome { result, loss: loss.map(str::to_owned) })
-        };
-        assert_eq!([exited(0, None), exited(0, Some("cut")), exited(4, Some("cut")), exited(256, None)], [0, 1, 4, 1]);
+        assert_eq!(
+            [
+                client_exit_code(0, None),
+                client_exit_code(0, Some("cut")),
+                client_exit_code(4, Some("cut")),
+                client_exit_code(256, None)
+            ],
+            [0, 1, 4, 1]
+        );
+    }
+
+    fn client_exit_code(code: i64, loss: Option<&str>) -> u8 {
+        let result = AttemptResult::Exited { code, out_of_memory: false, last_lines: Vec::new() };
+        exit_code(&AttemptOutcome { result, loss: loss.map(str::to_owned) })
     }
 }

@@ -2,7 +2,7 @@
 //! clipboard.
 
 /// Keeps tabs, and keeps colour sequences if `colour` is set. Other control characters become U+FFFD.
-pub fn neutralize(line: &str, colour: bool) -> String {
+pub fn sanitize_line(line: &str, colour: bool) -> String {
     let mut rest = line.trim_end_matches(['\r', '\n']);
     let mut shown = String::with_capacity(rest.len());
     let mut is_styled = false;
@@ -36,9 +36,9 @@ mod tests {
 
     #[test]
     fn only_colours_and_tabs_reach_the_terminal() {
-        assert_eq!(neutralize("\x1b[1;31mü\tb\r\n", true), "\x1b[1;31mü\tb\x1b[0m");
-        assert_eq!(neutralize("\x1b[1;31mü\tb\x1b[m", false), "ü\tb");
-        let shown = neutralize("a\r\x1b[2J\x1b]0;title\x07\u{9b}", true);
+        assert_eq!(sanitize_line("\x1b[1;31mü\tb\r\n", true), "\x1b[1;31mü\tb\x1b[0m");
+        assert_eq!(sanitize_line("\x1b[1;31mü\tb\x1b[m", false), "ü\tb");
+        let shown = sanitize_line("a\r\x1b[2J\x1b]0;title\x07\u{9b}", true);
         assert_eq!(shown, "a\u{fffd}\u{fffd}[2J\u{fffd}]0;title\u{fffd}\u{fffd}");
     }
 }

@@ -6,11 +6,11 @@ use orca_model::event::{Actor, Event, EventKind};
 use orca_model::id::{Label, ReplicaId};
 use orca_wire::message::agent::{LogLine, LogStream};
 
-use crate::moment;
 use crate::output::Screen;
 use crate::output::text::{Text, TextStyle};
+use crate::time;
 
-pub fn event(screen: &Screen, event: &Event) -> Text {
+pub fn render_event_line(screen: &Screen, event: &Event) -> Text {
     let style = match event.kind {
         EventKind::NodeDead
         | EventKind::RolloutFailed
@@ -81,19 +81,16 @@ pub fn event(screen: &Screen, event: &Event) -> Text {
     };
 
     let service = event.service.as_ref().map(|service| format!("{service}: ")).unwrap_or_default();
-    Text::of(TextStyle::Dim, moment::date(event.at, &screen.zone))
-        .and(style, format!("  {:<18}", event.kind.to_string()))
-        .and(TextStyle::Bold, service)
-        .and(TextStyle::Plain, event.text.clone())
-        .and(TextStyle::Dim, format!("  ({})", author(event)))
+    Text::styled(TextStyle::Dim, time::format_date_time(event.at, &screen.zone))
+        .append(style, format!("  {:<18}", event.kind.to_string()))
+        .append(TextStyle::Bold, service)
+        .append(TextStyle::Plain, event.text.clone())
+        .append(TextStyle::Dim, format!("  ({})", describe_author(event)))
 }
 
 /// `by alice from 10.0.0.7`. An event with an address but no token comes from an unauthenticated client.
-fn author(event: &Event) -> String {
+fn describe_author(event: &Event) -> String {
     // Omit the port, which differs for each connection.
-    let without_port = |source: &str| {
-        source.parse().map_or_else(|_| source.to_owned(), |address: SocketAddr| address.ip().to_string())
-    };
     match (&event.actor, event.source.as_deref().map(without_port)) {
         (actor @ Actor::Token { .. }, Some(from)) => format!("by {actor} from {from}"),
         (Actor::Orca, Some(from)) => format!("from {from}"),
@@ -101,24 +98,34 @@ fn author(event: &Event) -> String {
     }
 }
 
+fn without_port(source: &str) -> String {
+    source.parse().map_or_else(|_| source.to_owned(), |address: SocketAddr| address.ip().to_string())
+}
+
 /// Renders a replica's log line. The text is unchanged, including the application's colours. If several services are
 /// shown, each line starts with its service.
-pub fn log(screen: &Screen, line: &LogLine, service: Option<&Label>, prefix: bool, timestamps: bool) -> String {
+pub fn render_log_line(
+    screen: &Screen,
+    line: &LogLine,
+    service: Option<&Label>,
+    prefix: bool,
+    timestamps: bool,
+) -> String {
     let mut line_prefix = Text::new();
     if timestamps {
-        line_prefix = line_prefix.and(TextStyle::Dim, format!("{} ", moment::precise(line.at)));
+        line_prefix = line_prefix.append(TextStyle::Dim, format!("{} ", time::format_rfc3339(line.at)));
     }
     if prefix {
         let service = service.map(|service| format!("{service}/")).unwrap_or_default();
-        line_prefix = line_prefix.and(replica_style(line.replica), format!("{service}{} ", line.replica));
+        line_prefix = line_prefix.append(replica_style(line.replica), format!("{service}{} ", line.replica));
         let (style, bar) = match line.stream {
             LogStream::Stdout => (TextStyle::Dim, "| "),
             LogStream::Stderr => (TextStyle::Red, "| "),
         };
-        line_prefix = line_prefix.and(style, bar);
+        line_prefix = line_prefix.append(style, bar);
     }
 
-    format!("{}{}\n", line_prefix.render(screen.colour), super::escape::neutralize(&line.text, screen.colour))
+    format!("{}{}\n", line_prefix.render(screen.colour), super::escape::sanitize_line(&line.text, screen.colour))
 }
 
 /// The style of a replica, which is stable for its lifetime.
@@ -133,17 +140,10 @@ mod tests {
     use expect_test::expect;
 
     use super::*;
-    use crate::output::sample::{at, name, screen, show};
+    use crate::output::sample::{screen, service_name, timestamp_at, to_plain_text};
 
     #[test]
     fn an_event_shows_its_actor_and_source_address() {
-        let render = |actor: Actor, source: Option<&str>, kind: EventKind, text: &str| {
-            let service = (kind == EventKind::Deployed).then(|| name("shop/api"));
-            let source = source.map(str::to_owned);
-            let text = text.to_owned();
-            event(&screen(), &Event { index: (1, 0), at: at(9), actor, source, kind, service, replica: None, text })
-        };
-        let alice = || Actor::Token { id: "abcd2345".to_owned(), name: "alice".to_owned() };
         expect![[r#"
             2026-01-31 14:02:02  deployed          shop/api: created as v1  (by alice from 10.0.0.7)
             2026-01-31 14:02:02  token-created     token ci made  (by alice from fd00::7)
@@ -151,12 +151,26 @@ mod tests {
             2026-01-31 14:02:02  rollout-done      v1 serves  (by orca)
             2026-01-31 14:02:02  refused           an invalid token was used  (from 10.0.0.9)
         "#]]
-        .assert_eq(&show(&[
-            render(alice(), Some("10.0.0.7:51234"), EventKind::Deployed, "created as v1"),
-            render(alice(), Some("[fd00::7]:51234"), EventKind::TokenCreated, "token ci made"),
-            render(alice(), None, EventKind::ClusterBootstrapped, "main"),
-            render(Actor::Orca, None, EventKind::RolloutDone, "v1 serves"),
-            render(Actor::Orca, Some("10.0.0.9:4"), EventKind::Refused, "an invalid token was used"),
+        .assert_eq(&to_plain_text(&[
+            render_event(alice(), Some("10.0.0.7:51234"), EventKind::Deployed, "created as v1"),
+            render_event(alice(), Some("[fd00::7]:51234"), EventKind::TokenCreated, "token ci made"),
+            render_event(alice(), None, EventKind::ClusterBootstrapped, "main"),
+            render_event(Actor::Orca, None, EventKind::RolloutDone, "v1 serves"),
+            render_event(Actor::Orca, Some("10.0.0.9:4"), EventKind::Refused, "an invalid token was used"),
         ]));
+    }
+
+    fn render_event(actor: Actor, source: Option<&str>, kind: EventKind, text: &str) -> Text {
+        let service = (kind == EventKind::Deployed).then(|| service_name("shop/api"));
+        let source = source.map(str::to_owned);
+        let text = text.to_owned();
+        render_event_line(
+            &screen(),
+            &Event { index: (1, 0), at: timestamp_at(9), actor, source, kind, service, replica: None, text },
+        )
+    }
+
+    fn alice() -> Actor {
+        Actor::Token { id: "abcd2345".to_owned(), name: "alice".to_owned() }
     }
 }

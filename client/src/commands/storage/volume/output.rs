@@ -4,28 +4,28 @@ use orca_model::status::volume::{ListedCopy, ListedVolume, StoredAt};
 use orca_model::volume::{Location, VolumeStatus};
 use serde::Serialize;
 
-use crate::moment;
 use crate::output::text::{Text, TextStyle, table};
-use crate::output::{Screen, megabytes};
+use crate::output::{Screen, format_bytes};
+use crate::time;
 
 const BAR_WIDTH: u64 = 24;
 
-pub fn list(screen: &Screen, volumes: &[ListedVolume]) -> Vec<Text> {
+pub fn render_list(screen: &Screen, volumes: &[ListedVolume]) -> Vec<Text> {
     let heading = ["VOLUME", "NODE", "STATUS", "GENERATION", "LOCATION", "SERVICES OR EXPIRY"];
-    let mut rows = vec![heading.map(|text| Text::of(TextStyle::Dim, text)).to_vec()];
+    let mut rows = vec![heading.map(|text| Text::styled(TextStyle::Dim, text)).to_vec()];
     for volume in volumes {
         let status = match volume.status {
-            VolumeStatus::Ready if volume.services.is_empty() => Text::of(TextStyle::Yellow, "unused"),
-            VolumeStatus::Missing | VolumeStatus::Lost => Text::of(TextStyle::Red, word(&volume.status)),
-            _ => Text::plain(word(&volume.status)),
+            VolumeStatus::Ready if volume.services.is_empty() => Text::styled(TextStyle::Yellow, "unused"),
+            VolumeStatus::Missing | VolumeStatus::Lost => Text::styled(TextStyle::Red, status_label(&volume.status)),
+            _ => Text::plain(status_label(&volume.status)),
         };
         let services: Vec<&str> = volume.services.iter().map(|name| name.service.as_str()).collect();
-        let name = Text::of(TextStyle::Bold, volume.name.to_string());
+        let name = Text::styled(TextStyle::Bold, volume.name.to_string());
         rows.push(row(name, &volume.stored, status, volume.generation, services.join(", ")));
         for copy in &volume.retained {
-            let name = Text::of(TextStyle::Dim, "  retained copy");
-            let status = Text::plain(word(&copy.status));
-            rows.push(row(name, &copy.stored, status, copy.generation, expiry(screen, copy)));
+            let name = Text::styled(TextStyle::Dim, "  retained copy");
+            let status = Text::plain(status_label(&copy.status));
+            rows.push(row(name, &copy.stored, status, copy.generation, describe_expiry(screen, copy)));
         }
     }
     table(0, &[], rows)
@@ -35,31 +35,31 @@ fn row(name: Text, stored: &StoredAt, status: Text, generation: u32, last: Strin
     let (Location::Docker(location) | Location::Host(location)) = &stored.location;
     let generation = Text::plain(generation.to_string());
     let location = Text::plain(location);
-    vec![name, Text::plain(node(stored)), status, generation, location, Text::plain(last)]
+    vec![name, Text::plain(node_label(stored)), status, generation, location, Text::plain(last)]
 }
 
 /// The same word as in `--json`.
-pub fn word(status: &impl Serialize) -> String {
+pub fn status_label(status: &impl Serialize) -> String {
     serde_json::to_value(status).ok().and_then(|value| Some(value.as_str()?.to_owned())).unwrap_or_default()
 }
 
-pub fn node(stored: &StoredAt) -> String {
+pub fn node_label(stored: &StoredAt) -> String {
     if stored.node_removed { format!("{} (removed)", stored.node) } else { stored.node.clone() }
 }
 
-fn expiry(screen: &Screen, copy: &ListedCopy) -> String {
+fn describe_expiry(screen: &Screen, copy: &ListedCopy) -> String {
     match copy.expires {
         _ if copy.deleting => "being deleted".to_owned(),
-        Some(at) => format!("expires {}", moment::date(at, &screen.zone)),
+        Some(at) => format!("expires {}", time::format_date_time(at, &screen.zone)),
         None => "kept until removed".to_owned(),
     }
 }
 
-pub fn progress(pass: u32, is_final: bool, done: u64, total: u64) -> Text {
+pub fn render_progress(pass: u32, is_final: bool, done: u64, total: u64) -> Text {
     let full = (done.min(total).saturating_mul(BAR_WIDTH).checked_div(total).unwrap_or(0)) as usize;
     let title = if is_final { "final pass".to_owned() } else { format!("pass {pass}") };
     Text::plain(format!("{title:<10} ["))
-        .and(TextStyle::Cyan, "#".repeat(full))
-        .and(TextStyle::Dim, "-".repeat(BAR_WIDTH as usize - full))
-        .and(TextStyle::Plain, format!("] {} of {}", megabytes(done), megabytes(total)))
+        .append(TextStyle::Cyan, "#".repeat(full))
+        .append(TextStyle::Dim, "-".repeat(BAR_WIDTH as usize - full))
+        .append(TextStyle::Plain, format!("] {} of {}", format_bytes(done), format_bytes(total)))
 }

@@ -7,7 +7,7 @@ use orca_wire::message::backup::BackupList;
 
 use super::{Block, Row, Section, Table, dim};
 use crate::output::text::{Text, TextStyle};
-use crate::output::{Screen, backup, megabytes};
+use crate::output::{Screen, backup, format_bytes};
 
 const VOLUME_COLUMNS: &[&str] = &["Volume", "Node", "Backups", "Last backup", "Restore test"];
 const STATE_COLUMNS: &[&str] = &["Cluster", "Backups", "Last backup", "Restore test"];
@@ -15,9 +15,13 @@ const STATE_COLUMNS: &[&str] = &["Cluster", "Backups", "Last backup", "Restore t
 pub fn page(screen: &Screen, list: &BackupList) -> Vec<Section> {
     let mut repository = vec![match &list.repository {
         Some(repository) => Text::plain(repository),
-        None => Text::of(TextStyle::Yellow, "No backups are configured. Set `repository` in [backup] of cluster.toml."),
+        None => {
+            Text::styled(TextStyle::Yellow, "No backups are configured. Set `repository` in [backup] of cluster.toml.")
+        }
     }];
-    repository.extend(list.read_errors.iter().map(|why| Text::of(TextStyle::Red, format!("Cannot be read: {why}"))));
+    repository
+        .extend(list.read_errors.iter().map(|error| Text::styled(TextStyle::Red, format!("Cannot be read: {error}"))));
+
     let volumes = list.volumes.iter().map(|volume| volume_row(screen, volume)).collect();
     let mut sections = vec![
         Section { title: "Repository", blocks: vec![Block::Lines(repository)] },
@@ -32,17 +36,18 @@ pub fn page(screen: &Screen, list: &BackupList) -> Vec<Section> {
 }
 
 fn volume_row(screen: &Screen, volume: &VolumeBackups) -> Row {
-    let newest = backup::newest(volume);
+    let newest = backup::newest_snapshot(volume);
     let cells = vec![
         Text::plain(volume.backup.volume.to_string()),
         volume.node.as_ref().map_or_else(|| dim("not used in this cluster"), Text::plain),
         Text::plain(volume.snapshots.len().to_string()),
         last_backup(screen, newest.map(|snapshot| (snapshot.at, snapshot.bytes))),
     ];
-    let mut row = with_record(screen, cells, &volume.backup.record);
-    let skipped = volume.backup.skipped.as_ref().map(|why| format!("not backed up: {why}"));
+
+    let mut row = complete_row(screen, cells, &volume.backup.record);
+    let skipped = volume.backup.skipped.as_ref().map(|reason| format!("not backed up: {reason}"));
     let warnings = skipped.into_iter().chain(newest.and_then(Snapshot::warning));
-    row.notes.extend(warnings.map(|warning| Text::of(TextStyle::Yellow, warning)));
+    row.notes.extend(warnings.map(|warning| Text::styled(TextStyle::Yellow, warning)));
     row
 }
 
@@ -53,28 +58,32 @@ fn state_row(screen: &Screen, state: &StateBackups) -> Row {
         Text::plain(state.backups.len().to_string()),
         last_backup(screen, newest.map(|last| (last.at, last.bytes))),
     ];
-    with_record(screen, cells, &state.record)
+    complete_row(screen, cells, &state.record)
 }
 
 fn last_backup(screen: &Screen, time_and_size: Option<(Timestamp, u64)>) -> Text {
     match time_and_size {
-        Some((at, bytes)) => Text::plain(format!("{} ago, {}", screen.ago(at), megabytes(bytes))),
-        None => Text::of(TextStyle::Yellow, "never"),
+        Some((at, bytes)) => Text::plain(format!("{} ago, {}", screen.age_of(at), format_bytes(bytes))),
+        None => Text::styled(TextStyle::Yellow, "never"),
     }
 }
 
 /// Completes a row with the last restore test and the last failure.
-fn with_record<B>(screen: &Screen, mut cells: Vec<Text>, record: &Record<B>) -> Row {
-    cells.push(record.drill.as_ref().map_or_else(|| dim("none"), |drill| backup::drill(screen, drill)));
+fn complete_row<B>(screen: &Screen, mut cells: Vec<Text>, record: &Record<B>) -> Row {
+    cells.push(record.drill.as_ref().map_or_else(|| dim("none"), |drill| backup::render_drill(screen, drill)));
+
     let mut notes = Vec::new();
     if let Some(failure) = &record.failure {
-        notes.push(Text::of(
+        notes.push(Text::styled(
             TextStyle::Red,
-            format!("backup failed {} ago: {}", screen.ago(failure.at), failure.reason),
+            format!("backup failed {} ago: {}", screen.age_of(failure.at), failure.reason),
         ));
     }
     if record.lost {
-        notes.push(Text::of(TextStyle::Red, "not yet restored after the cluster was recreated from its saved state"));
+        notes.push(Text::styled(
+            TextStyle::Red,
+            "not yet restored after the cluster was recreated from its saved state",
+        ));
     }
     Row { cells, notes, ..Row::default() }
 }
@@ -89,7 +98,7 @@ mod tests {
     #[test]
     fn a_failed_backup_is_shown_with_its_cause() {
         let volume = VolumeBackups {
-            backup: sample::unbacked("shop/data"),
+            backup: sample::failing_backup("shop/data"),
             services: Vec::new(),
             node: Some("n1".to_owned()),
             snapshots: Vec::new(),

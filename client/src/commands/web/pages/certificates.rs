@@ -10,17 +10,19 @@ use crate::output::text::Text;
 const COLUMNS: &[&str] = &["Host", "Issuer", "Validity", "Services", "Next step"];
 
 pub fn page(screen: &Screen, certificates: &[CertificateStatus]) -> Vec<Section> {
-    let row = |certificate: &CertificateStatus| {
-        let services: Vec<String> = certificate.services.iter().map(ToString::to_string).collect();
-        let cells = vec![
-            Text::plain(&certificate.host),
-            certs::issuer(certificate),
-            certs::left(screen, certificate),
-            Text::plain(services.join(", ")),
-            certs::next(screen, certificate),
-        ];
-        Row { cells, notes: certs::last_failure(screen, certificate).into_iter().collect(), ..Row::default() }
-    };
-    let table = Block::table_or(COLUMNS, certificates.iter().map(row).collect(), "No service has a domain.");
+    let rows = certificates.iter().map(|certificate| certificate_row(screen, certificate)).collect();
+    let table = Block::table_or(COLUMNS, rows, "No service has a domain.");
     vec![Section { title: "Hosts", blocks: vec![table] }]
+}
+
+fn certificate_row(screen: &Screen, certificate: &CertificateStatus) -> Row {
+    let services: Vec<String> = certificate.services.iter().map(ToString::to_string).collect();
+    let cells = vec![
+        Text::plain(&certificate.host),
+        certs::issuer_text(certificate),
+        certs::expiry_text(screen, certificate),
+        Text::plain(services.join(", ")),
+        certs::next_order_text(screen, certificate),
+    ];
+    Row { cells, notes: certs::last_failure_text(screen, certificate).into_iter().collect(), ..Row::default() }
 }

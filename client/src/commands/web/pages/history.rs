@@ -5,34 +5,38 @@ use orca_model::state::Receipt;
 use orca_wire::message::client::RevisionInfo;
 
 use super::{Block, Row, Section, Table, dim};
-use crate::moment;
 use crate::output::text::{Text, TextStyle};
 use crate::output::{Screen, history};
+use crate::time;
 
 const COLUMNS: &[&str] = &["Revision", "Created", "By", "Change", "Source", "Replicas", ""];
 
 pub fn page(screen: &Screen, revisions: &[RevisionInfo], receipts: &[Receipt]) -> Vec<Section> {
-    let row = |info: &RevisionInfo| {
-        let cells = vec![
-            Text::plain(info.revision.to_string()),
-            dim(moment::date(info.at, &screen.zone)),
-            Text::plain(&info.by),
-            Text::plain(&info.note),
-            Text::plain(short_source(&info.source)),
-            Text::plain(info.replicas.to_string()),
-            match (info.is_target, info.is_settled) {
-                (true, true) => Text::of(TextStyle::Green, "current"),
-                (true, false) => Text::of(TextStyle::Cyan, "current, not settled"),
-                (false, _) => Text::new(),
-            },
-        ];
-        let mut notes = Vec::new();
-        for receipt in receipts.iter().filter(|receipt| receipt.revision == info.revision) {
-            notes.push(history::receipt_line(screen, receipt));
-            notes.extend(receipt.failure.iter().flat_map(history::failed));
-        }
-        Row { cells, notes, service: None, rollback: (!info.is_target).then_some(info.revision) }
-    };
-    let table = Table { columns: COLUMNS, rows: revisions.iter().rev().map(row).collect() };
+    let rows = revisions.iter().rev().map(|info| revision_row(screen, info, receipts)).collect();
+    let table = Table { columns: COLUMNS, rows };
     vec![Section { title: "Revisions", blocks: vec![Block::Table(table)] }]
+}
+
+fn revision_row(screen: &Screen, info: &RevisionInfo, receipts: &[Receipt]) -> Row {
+    let cells = vec![
+        Text::plain(info.revision.to_string()),
+        dim(time::format_date_time(info.at, &screen.zone)),
+        Text::plain(&info.by),
+        Text::plain(&info.note),
+        Text::plain(short_source(&info.source)),
+        Text::plain(info.replicas.to_string()),
+        match (info.is_target, info.is_settled) {
+            (true, true) => Text::styled(TextStyle::Green, "current"),
+            (true, false) => Text::styled(TextStyle::Cyan, "current, not settled"),
+            (false, _) => Text::new(),
+        },
+    ];
+
+    let mut notes = Vec::new();
+    for receipt in receipts.iter().filter(|receipt| receipt.revision == info.revision) {
+        notes.push(history::receipt_line(screen, receipt));
+        notes.extend(receipt.failure.iter().flat_map(history::failure_details));
+    }
+
+    Row { cells, notes, service: None, rollback: (!info.is_target).then_some(info.revision) }
 }

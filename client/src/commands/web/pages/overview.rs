@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use orca_model::diagnosis::Code;
 use orca_model::diagnosis::health::{Health, HealthFinding, HealthSeverity};
-use orca_model::human::{grouped, latency, short_source};
+use orca_model::human::{format_thousands, latency, short_source};
 use orca_model::report::network::PeerPathKind;
 use orca_model::status::traffic::rate;
 use orca_model::status::{NodeCondition, NodeStatus, ServiceState, ServiceStatus, Status};
@@ -20,57 +20,63 @@ const SERVICE_COLUMNS: &[&str] = &["Service", "Status", "Ready", "Source", "Requ
 #[derive(Debug, Serialize)]
 pub struct Overview {
     sections: [Section; 2],
-    /// Separate, because the page filters it.
+    /// This is not a section, because the page filters its rows.
     services: Table,
 }
 
 pub fn page(screen: &Screen, cluster: &Status) -> Overview {
     let nodes =
         Table { columns: NODE_COLUMNS, rows: cluster.nodes.iter().map(|node| node_row(screen, node)).collect() };
+
     let mut services: Vec<&ServiceStatus> = cluster.services.iter().collect();
-    // The page initially shows only the first rows.
+    // Unhealthy services come first, because the page initially shows only the first rows.
     services.sort_by_key(|service| {
         !matches!(service.state, ServiceState::Degraded | ServiceState::Failing | ServiceState::CrashLooping)
     });
+
     Overview {
         sections: [
-            Section { title: "Findings", blocks: findings(cluster.health.as_ref()) },
+            Section { title: "Findings", blocks: finding_blocks(cluster.health.as_ref()) },
             Section { title: "Nodes", blocks: vec![Block::Table(nodes)] },
         ],
         services: Table { columns: SERVICE_COLUMNS, rows: services.into_iter().map(service_row).collect() },
     }
 }
 
-fn findings(health: Option<&Health>) -> Vec<Block> {
+fn finding_blocks(health: Option<&Health>) -> Vec<Block> {
     let Some(health) = health else {
         let text = "Unknown: the server is too old to report findings. Upgrade it with `orca update`.";
-        return vec![Block::Lines(vec![Text::of(TextStyle::Yellow, text)])];
+        return vec![Block::Lines(vec![Text::styled(TextStyle::Yellow, text)])];
     };
-    let finding = |finding: &HealthFinding| Finding {
+
+    let problems = match health.findings.is_empty() {
+        true => Block::Lines(vec![Text::styled(TextStyle::Green, "No problems were found.")]),
+        false => Block::Findings(health.findings.iter().map(page_finding).collect()),
+    };
+    vec![problems, Block::Lines(status::render_checks(&health.checks))]
+}
+
+fn page_finding(finding: &HealthFinding) -> Finding {
+    Finding {
         critical: finding.severity == HealthSeverity::Critical,
         cause: finding.cause.clone(),
         evidence: finding.evidence.clone(),
         fix: finding.fix.clone(),
         services: finding.services.clone(),
-    };
-    let problems = match health.findings.is_empty() {
-        true => Block::Lines(vec![Text::of(TextStyle::Green, "No problems were found.")]),
-        false => Block::Findings(health.findings.iter().map(finding).collect()),
-    };
-    vec![problems, Block::Lines(status::checks(&health.checks))]
+    }
 }
 
 fn node_row(screen: &Screen, node: &NodeStatus) -> Row {
     // The last report of an unreachable node no longer describes it.
     let is_current = node.condition == NodeCondition::Alive;
     let facts = node.facts.as_ref().filter(|_| is_current);
-    let (links, notes) = if is_current { links(node) } else { (dim("unknown"), Vec::new()) };
+    let (links, notes) = if is_current { render_links(node) } else { (dim("unknown"), Vec::new()) };
     let cells = vec![
         Text::plain(&node.name),
-        status::condition(screen, node),
-        status::role(node),
+        status::condition_text(screen, node),
+        status::role_text(node),
         dim(&node.address),
-        Text::plain(grouped(u64::from(node.replicas))),
+        Text::plain(format_thousands(u64::from(node.replicas))),
         facts.map_or_else(Text::new, |facts| Text::plain(format!("{} of {}", facts.memory_available, facts.memory))),
         facts.map_or_else(Text::new, |facts| Text::plain(facts.disk_available.to_string())),
         links,
@@ -79,7 +85,7 @@ fn node_row(screen: &Screen, node: &NodeStatus) -> Row {
 }
 
 /// The peers of a node by kind of path, and one line for each reason why a path is not the fastest.
-fn links(node: &NodeStatus) -> (Text, Vec<Text>) {
+fn render_links(node: &NodeStatus) -> (Text, Vec<Text>) {
     let mut by_kind: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
     let mut by_reason: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
     for (peer, path) in &node.paths.peers {
@@ -93,10 +99,11 @@ fn links(node: &NodeStatus) -> (Text, Vec<Text>) {
             by_reason.entry(reason).or_default().push(peer);
         }
     }
+
     let kinds: Vec<String> = by_kind.iter().map(|(kind, peers)| format!("{kind}: {}", peers.join(", "))).collect();
     let reasons = by_reason
         .iter()
-        .map(|(reason, peers)| Text::of(TextStyle::Yellow, format!("to {}: {reason}", peers.join(", "))));
+        .map(|(reason, peers)| Text::styled(TextStyle::Yellow, format!("to {}: {reason}", peers.join(", "))));
     (Text::plain(kinds.join("; ")), reasons.collect())
 }
 
@@ -106,17 +113,26 @@ fn service_row(service: &ServiceStatus) -> Row {
         Text::plain(service.name.to_string()),
         state_label(service),
         if service.job { Text::new() } else { Text::plain(status::ready_count(service)) },
-        Text::plain(short_source(&service.source)).and(TextStyle::Dim, format!(" {}", service.revision)),
+        Text::plain(short_source(&service.source)).append(TextStyle::Dim, format!(" {}", service.revision)),
     ];
     if recent.requests > 0 {
         cells.extend([
             Text::plain(format!("{}/s", rate(recent))),
-            Text::of(if recent.errors > 0 { TextStyle::Red } else { TextStyle::Plain }, grouped(recent.errors)),
+            Text::styled(
+                if recent.errors > 0 { TextStyle::Red } else { TextStyle::Plain },
+                format_thousands(recent.errors),
+            ),
             Text::plain(recent.p99_us.map(latency).unwrap_or_default()),
         ]);
     }
     cells.resize(SERVICE_COLUMNS.len(), Text::new());
-    let notes = service.why.iter().filter(|why| why.code != Code::Starting).map(|why| dim(&why.cause)).collect();
+
+    let notes = service
+        .why
+        .iter()
+        .filter(|diagnosis| diagnosis.code != Code::Starting)
+        .map(|diagnosis| dim(&diagnosis.cause))
+        .collect();
     Row { cells, notes, service: Some(service.name.clone()), rollback: None }
 }
 

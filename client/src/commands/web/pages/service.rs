@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use orca_model::diagnosis::Code;
-use orca_model::human::{count, grouped, latency, short_source};
+use orca_model::human::{count, format_thousands, latency, short_source};
 use orca_model::id::Revision;
 use orca_model::report::replica::Phase;
 use orca_model::state::{Receipt, Window};
@@ -12,9 +12,9 @@ use orca_model::status::{NodeStatus, ReplicaStatus, ServiceState, ServiceStatus}
 use serde::Serialize;
 
 use super::{Block, Finding, Row, Section, Table, dim, state_label};
-use crate::moment;
 use crate::output::text::{Text, TextStyle};
 use crate::output::{Screen, backup, history, status};
+use crate::time;
 
 const REPLICA_COLUMNS: &[&str] = &["Replica", "Status", "Node", "Revision", "Usage", "Restarts", "Since"];
 const RECEIPT_COLUMNS: &[&str] = &["Period", "Duration", "Requests", "5xx", "Cut", "p99"];
@@ -25,7 +25,7 @@ pub struct ServiceDetails {
     urls: Vec<String>,
     /// The desired number of replicas. A job has none.
     replicas: Option<u32>,
-    /// Shown on every tab.
+    /// The diagnosis and the rollout in progress, which are shown on every tab.
     current: Vec<Section>,
     /// Shown below the plots.
     sections: Vec<Section>,
@@ -34,45 +34,51 @@ pub struct ServiceDetails {
 pub fn page(screen: &Screen, nodes: &[NodeStatus], service: &ServiceStatus) -> ServiceDetails {
     let ready = if service.job { String::new() } else { format!(" · {} ready", status::ready_count(service)) };
     let source = format!(" · {} {}", short_source(&service.source), service.revision);
+
     let rows = service.replicas.iter().map(|replica| replica_row(screen, replica)).collect();
     let replicas = Block::table_or(REPLICA_COLUMNS, rows, "The service has no replicas.");
     let mut sections = vec![Section { title: "Replicas", blocks: vec![replicas] }];
-    sections.extend(service.last_receipt.as_ref().map(|last| receipt(screen, last)));
-    sections.push(details(screen, service));
+    sections.extend(service.last_receipt.as_ref().map(|last| receipt_section(screen, last)));
+    sections.push(details_section(screen, service));
+
     ServiceDetails {
-        summary: state_label(service).and(TextStyle::Plain, ready).and(TextStyle::Dim, source),
-        urls: status::urls(service, nodes),
+        summary: state_label(service).append(TextStyle::Plain, ready).append(TextStyle::Dim, source),
+        urls: status::service_urls(service, nodes),
         replicas: (!service.job).then_some(service.desired_replicas),
-        current: diagnosis(service).into_iter().chain(rollout(screen, nodes, service)).collect(),
+        current: diagnosis_section(service).into_iter().chain(rollout_section(screen, nodes, service)).collect(),
         sections,
     }
 }
 
-fn diagnosis(service: &ServiceStatus) -> Option<Section> {
-    let why = service.why.as_ref().filter(|why| why.code != Code::Starting)?;
+fn diagnosis_section(service: &ServiceStatus) -> Option<Section> {
+    let diagnosis = service.why.as_ref().filter(|diagnosis| diagnosis.code != Code::Starting)?;
     let finding = Finding {
         critical: matches!(service.state, ServiceState::Failing | ServiceState::CrashLooping),
-        cause: why.cause.clone(),
-        evidence: why.evidence.iter().map(ToString::to_string).collect(),
-        fix: why.fix.clone(),
+        cause: diagnosis.cause.clone(),
+        evidence: diagnosis.evidence.iter().map(ToString::to_string).collect(),
+        fix: diagnosis.fix.clone(),
         services: Vec::new(),
     };
     Some(Section { title: "Diagnosis", blocks: vec![Block::Findings(vec![finding])] })
 }
 
-fn rollout(screen: &Screen, nodes: &[NodeStatus], service: &ServiceStatus) -> Option<Section> {
+fn rollout_section(screen: &Screen, nodes: &[NodeStatus], service: &ServiceStatus) -> Option<Section> {
     let rollout = service.rollout.as_ref()?;
     let mut ready: BTreeMap<Revision, usize> = BTreeMap::new();
-    for replica in service.replicas.iter().filter(|replica| !replica.once) {
+    for replica in service.replicas.iter().filter(|replica| !replica.is_one_off) {
         *ready.entry(replica.revision).or_default() += usize::from(replica.phase == Phase::Ready && !replica.leaving);
     }
-    let verb = if rollout.back { "Rolling back to" } else { "Rolling out" };
+
+    let verb = if rollout.is_rollback { "Rolling back to" } else { "Rolling out" };
     let reason = rollout.reason.as_ref().map(|reason| format!(": {reason}")).unwrap_or_default();
-    let mut lines = vec![Text::plain(format!("{verb} {} for {}{reason}", rollout.to, screen.ago(rollout.started)))];
+    let mut lines = vec![Text::plain(format!("{verb} {} for {}{reason}", rollout.to, screen.age_of(rollout.started)))];
     for (revision, number) in &ready {
         lines.push(Text::plain(format!("{revision}: {}", count(*number as u64, "ready replica"))));
     }
-    lines.extend(status::waits(screen, nodes, service).into_iter().map(|reason| dim(format!("Waiting {reason}"))));
+    lines.extend(
+        status::wait_reasons(screen, nodes, service).into_iter().map(|reason| dim(format!("Waiting {reason}"))),
+    );
+
     let mut blocks = vec![Block::Lines(lines)];
     // A revision that only scales or reroutes has no replicas of its own.
     blocks.extend(ready.get(&rollout.to).map(|done| Block::Progress { done: *done, total: service.desired_replicas }));
@@ -80,26 +86,28 @@ fn rollout(screen: &Screen, nodes: &[NodeStatus], service: &ServiceStatus) -> Op
 }
 
 fn replica_row(screen: &Screen, replica: &ReplicaStatus) -> Row {
-    let (style, phase) = status::phase(replica);
+    let (style, phase) = status::phase_appearance(replica);
     let cells = vec![
         Text::plain(replica.id.to_string()),
-        Text::of(style, phase),
+        Text::styled(style, phase),
         Text::plain(&replica.node_name),
         Text::plain(replica.revision.to_string()),
-        Text::plain(status::usage(replica)),
-        status::restarts(replica),
-        dim(screen.ago(replica.since)),
+        Text::plain(status::describe_usage(replica)),
+        status::restarts_text(replica),
+        dim(screen.age_of(replica.since)),
     ];
     Row { cells, ..Row::default() }
 }
 
-fn receipt(screen: &Screen, receipt: &Receipt) -> Section {
-    let revision = Text::of(TextStyle::Bold, format!("{} ", receipt.revision));
-    let mut lines = vec![revision.then(history::ending(screen, receipt))];
-    lines.extend(receipt.failure.iter().flat_map(history::failed));
+fn receipt_section(screen: &Screen, receipt: &Receipt) -> Section {
+    let revision = Text::styled(TextStyle::Bold, format!("{} ", receipt.revision));
+    let mut lines = vec![revision.concat(history::outcome_text(screen, receipt))];
+    lines.extend(receipt.failure.iter().flat_map(history::failure_details));
     if let Some(gap_ms) = receipt.gap_ms {
-        lines.push(Text::plain(format!("Requests waited for {}.", moment::took(Duration::from_millis(gap_ms)))));
+        lines
+            .push(Text::plain(format!("Requests waited for {}.", time::format_elapsed(Duration::from_millis(gap_ms)))));
     }
+
     let rows = vec![
         window_row("Before", Some(&receipt.before)),
         window_row("During", Some(&receipt.during)),
@@ -115,15 +123,11 @@ fn window_row(period: &str, window: Option<&Window>) -> Row {
         None => cells.push(dim("not counted yet")),
         Some(window) if window.from == window.to => cells.push(dim("not counted")),
         Some(window) => {
-            let failures = |number: u64| {
-                let style = if number > 0 { TextStyle::Red } else { TextStyle::Plain };
-                Text::of(style, grouped(number))
-            };
             cells.extend([
-                Text::plain(moment::took(window.to.since(window.from))),
-                Text::plain(format!("{}{}", history::at_least(window), grouped(window.requests))),
-                failures(window.errors),
-                failures(window.cut),
+                Text::plain(time::format_elapsed(window.to.since(window.from))),
+                Text::plain(format!("{}{}", history::lower_bound_prefix(window), format_thousands(window.requests))),
+                failure_count(window.errors),
+                failure_count(window.cut),
                 Text::plain(window.p99_us.map(latency).unwrap_or_default()),
             ]);
         }
@@ -132,23 +136,31 @@ fn window_row(period: &str, window: Option<&Window>) -> Row {
     Row { cells, ..Row::default() }
 }
 
-fn details(screen: &Screen, service: &ServiceStatus) -> Section {
+/// The number is red unless it is zero.
+fn failure_count(number: u64) -> Text {
+    let style = if number > 0 { TextStyle::Red } else { TextStyle::Plain };
+    Text::styled(style, format_thousands(number))
+}
+
+fn details_section(screen: &Screen, service: &ServiceStatus) -> Section {
     let mut fields = vec![("Source", Text::plain(&service.source))];
     fields.extend(service.digest.as_ref().map(|digest| ("Digest", Text::plain(digest))));
-    fields.push(("Strategy", Text::plain(status::strategy_words(service.strategy))));
+    fields.push(("Strategy", Text::plain(status::describe_strategy(service.strategy))));
     if let Some(autoscale) = &service.autoscale {
         let text = format!("{} to {} replicas; {}", autoscale.min, autoscale.max, autoscale.reason);
         fields.push(("Autoscaling", Text::plain(text)));
     }
     for (port, traffic) in &service.ports {
-        fields.push(("Port", Text::plain(format!("{port}, ")).then(status::port_traffic(traffic))));
+        fields.push(("Port", Text::plain(format!("{port}, ")).concat(status::port_traffic_text(traffic))));
     }
-    fields.extend(service.schedules.iter().map(|(cron, record)| ("Schedule", status::schedule(screen, cron, record))));
-    fields.extend(status::outdated_secrets(service).map(|text| ("Secrets", text)));
+    fields.extend(
+        service.schedules.iter().map(|(cron, record)| ("Schedule", status::schedule_text(screen, cron, record))),
+    );
+    fields.extend(status::outdated_secrets_line(service).map(|text| ("Secrets", text)));
     for pin in &service.pinned_by {
         fields.push(("Pinned", Text::plain(format!("to {} by the data in {}; {}", pin.node, pin.path, pin.hint))));
     }
-    fields.extend(service.backups.iter().map(|volume| ("Backup", backup::of_service(screen, volume))));
+    fields.extend(service.backups.iter().map(|volume| ("Backup", backup::render_volume_status(screen, volume))));
     Section { title: "Details", blocks: vec![Block::Fields(fields)] }
 }
 
@@ -161,7 +173,7 @@ mod tests {
 
     #[test]
     fn a_rollout_counts_only_the_new_replicas_as_progress_and_ends_with_its_receipt() {
-        let mut steps = sample::update().into_iter().map(|step| page(&screen(), &[], &step.services[0]));
+        let mut steps = sample::update_reports().into_iter().map(|step| page(&screen(), &[], &step.services[0]));
         expect![[r#"
             Rolling out v5 for 4s
             v4: 1 ready replica

@@ -6,16 +6,17 @@ use bytes::Bytes;
 use hyper::header::{AUTHORIZATION, CONTENT_TYPE};
 use hyper::{Method, Request, StatusCode};
 use orca_outbound::{Client, Limits};
-use orca_wire::cause::chain;
 use serde_json::{Value, json};
 use zeroize::Zeroizing;
+
+use crate::tasks::acme::error::{CredentialError, DnsError};
 
 const API: &str = "https://api.cloudflare.com/client/v4";
 const LIMITS: Limits = Limits { timeout: Duration::from_secs(30), bytes: 1 << 20 };
 /// The lowest TTL that every plan accepts.
 const TTL: u32 = 60;
 /// The error codes for a record that already exists with the same content.
-const DUPLICATE: [u64; 2] = [81_057, 81_058];
+const DUPLICATE_RECORD_CODES: [u64; 2] = [81_057, 81_058];
 
 pub struct Cloudflare {
     client: Client,
@@ -24,35 +25,25 @@ pub struct Cloudflare {
     token: Zeroizing<String>,
 }
 
-struct ApiError {
-    /// Cloudflare's error code, if it responded with one.
-    code: Option<u64>,
-    message: String,
-}
-
-impl From<ApiError> for String {
-    fn from(error: ApiError) -> String {
-        error.message
-    }
-}
-
 impl Cloudflare {
     pub fn new(client: Client, zone: &str, token: Zeroizing<String>) -> Cloudflare {
         Cloudflare { client, api: API.to_owned(), zone: zone.to_owned(), token }
     }
 
-    pub async fn add(&self, name: &str, value: &str) -> Result<(), String> {
+    pub async fn add(&self, name: &str, value: &str) -> Result<(), DnsError> {
         let records = self.records_path().await?;
         let record = json!({ "type": "TXT", "name": name, "content": format!("\"{value}\""), "ttl": TTL });
         match self.call(Method::POST, &records, Bytes::from(record.to_string())).await {
             Ok(_) => Ok(()),
             // An interrupted order may have left the same record.
-            Err(error) if error.code.is_some_and(|code| DUPLICATE.contains(&code)) => Ok(()),
-            Err(error) => Err(error.message),
+            Err(DnsError::CloudflareRefused { code: Some(code), .. }) if DUPLICATE_RECORD_CODES.contains(&code) => {
+                Ok(())
+            }
+            Err(error) => Err(error),
         }
     }
 
-    pub async fn remove(&self, name: &str, value: &str) -> Result<(), String> {
+    pub async fn remove(&self, name: &str, value: &str) -> Result<(), DnsError> {
         let records = self.records_path().await?;
         for id in self.find(&records, name, value).await? {
             self.call(Method::DELETE, &format!("{records}/{id}"), Bytes::new()).await?;
@@ -60,21 +51,18 @@ impl Cloudflare {
         Ok(())
     }
 
-    async fn records_path(&self) -> Result<String, String> {
+    async fn records_path(&self) -> Result<String, DnsError> {
         let zones = self.call(Method::GET, &format!("/zones?name={}", self.zone), Bytes::new()).await?;
         // Another account may have a pending or moved zone of the same name, which serves no queries.
         let active = zones.as_array().into_iter().flatten().find(|zone| zone["status"] == "active");
         match active.unwrap_or(&zones[0])["id"].as_str() {
             Some(id) => Ok(format!("/zones/{id}/dns_records")),
-            None => Err(format!(
-                "Cloudflare has no zone {} that the token can read; `zone` must be the name in its dashboard",
-                self.zone
-            )),
+            None => Err(DnsError::CloudflareZoneNotFound { zone: self.zone.clone() }),
         }
     }
 
     /// The IDs of the TXT records with this name and value. The filter on the value keeps the result to one page.
-    async fn find(&self, records: &str, name: &str, value: &str) -> Result<Vec<String>, String> {
+    async fn find(&self, records: &str, name: &str, value: &str) -> Result<Vec<String>, DnsError> {
         let path = format!("{records}?type=TXT&name.exact={name}&content.contains={value}");
         let found = self.call(Method::GET, &path, Bytes::new()).await?;
         let matching = found.as_array().into_iter().flatten().filter(|record| has_value(record, value));
@@ -82,17 +70,16 @@ impl Cloudflare {
     }
 
     /// Returns the `result` of a successful request.
-    async fn call(&self, method: Method, path: &str, body: Bytes) -> Result<Value, ApiError> {
-        let failed = |message: String| ApiError { code: None, message };
+    async fn call(&self, method: Method, path: &str, body: Bytes) -> Result<Value, DnsError> {
         let request = Request::builder()
             .method(method)
             .uri(format!("{}{path}", self.api))
             .header(AUTHORIZATION, format!("Bearer {}", self.token.as_str()))
             .header(CONTENT_TYPE, "application/json")
             .body(body)
-            .map_err(|_| failed("the Cloudflare token contains invalid characters".to_owned()))?;
+            .map_err(|_| CredentialError::InvalidCloudflareToken)?;
 
-        let response = self.client.send(request, LIMITS).await.map_err(|error| failed(chain(&error)))?;
+        let response = self.client.send(request, LIMITS).await?;
         let body: Value = serde_json::from_slice(response.body()).unwrap_or_default();
         if response.status().is_success() && body["success"].as_bool() != Some(false) {
             return Ok(body["result"].clone());
@@ -105,7 +92,7 @@ fn has_value(record: &Value, value: &str) -> bool {
     record["content"].as_str().is_some_and(|text| text.trim_matches('"') == value)
 }
 
-fn api_error(status: StatusCode, error: &Value) -> ApiError {
+fn api_error(status: StatusCode, error: &Value) -> DnsError {
     let reason = error["message"].as_str().unwrap_or("no reason was given");
     let cause = error["error_chain"][0]["message"].as_str().map(|cause| format!(": {cause}")).unwrap_or_default();
     let hint = match status.as_u16() {
@@ -113,8 +100,7 @@ fn api_error(status: StatusCode, error: &Value) -> ApiError {
         429 => "; its API limit was reached, which blocks the account for up to 5 minutes",
         _ => "",
     };
-    let message = format!("Cloudflare responded with {status}: {reason}{cause}{hint}");
-    ApiError { code: error["code"].as_u64(), message }
+    DnsError::CloudflareRefused { status, code: error["code"].as_u64(), reason: format!("{reason}{cause}"), hint }
 }
 
 #[cfg(test)]
@@ -198,9 +184,9 @@ mod tests {
         let remaining: Vec<Value> = records.lock().unwrap().clone();
         assert_eq!(remaining, [expected]);
 
-        let refused = provider("example.test", "bad").add(NAME, "one").await.unwrap_err();
+        let refused = provider("example.test", "bad").add(NAME, "one").await.unwrap_err().to_string();
         assert!(refused.starts_with("Cloudflare responded with 403 Forbidden: Invalid access token; use"), "{refused}");
-        let unknown = provider("other.test", "good").add(NAME, "one").await.unwrap_err();
+        let unknown = provider("other.test", "good").add(NAME, "one").await.unwrap_err().to_string();
         assert!(unknown.starts_with("Cloudflare has no zone other.test that the token can read"), "{unknown}");
     }
 
@@ -208,7 +194,7 @@ mod tests {
     fn an_error_includes_its_cause() {
         let error = json!({ "message": "Invalid request headers", "error_chain": [{ "message": "Invalid format" }] });
         let expected = "Cloudflare responded with 400 Bad Request: Invalid request headers: Invalid format";
-        assert_eq!(api_error(StatusCode::BAD_REQUEST, &error).message, expected);
-        assert!(api_error(StatusCode::TOO_MANY_REQUESTS, &Value::Null).message.contains("API limit"));
+        assert_eq!(api_error(StatusCode::BAD_REQUEST, &error).to_string(), expected);
+        assert!(api_error(StatusCode::TOO_MANY_REQUESTS, &Value::Null).to_string().contains("API limit"));
     }
 }

@@ -9,16 +9,17 @@ use orca_model::spec::acme::DnsZone;
 use tokio::net::lookup_host;
 use tokio::time::{sleep, timeout};
 
-use super::transport::{PORT, absolute, query, with_port};
+use super::transport::{PORT, fully_qualified_name, query, with_port};
+use crate::tasks::acme::error::DnsError;
 
 const INTERVAL: Duration = Duration::from_secs(2);
 /// DNS providers serve one address from many sites, and the site that the CA reaches may get the record later.
 const ANYCAST_DELAY: Duration = Duration::from_secs(10);
 
 /// Returns when every server has the record, or with the reason after the zone's timeout.
-pub async fn wait(zone: &DnsZone, name: &str, value: &str) -> Result<(), String> {
-    let zone_name = absolute(&zone.zone)?;
-    let name = absolute(name)?;
+pub async fn wait(zone: &DnsZone, name: &str, value: &str) -> Result<(), DnsError> {
+    let zone_name = fully_qualified_name(&zone.zone)?;
+    let name = fully_qualified_name(name)?;
     let mut servers: Vec<String> = zone.name_servers.iter().map(|server| with_port(server)).collect();
 
     let polling = async {
@@ -44,8 +45,8 @@ pub async fn wait(zone: &DnsZone, name: &str, value: &str) -> Result<(), String>
             sleep(delay(zone)).await;
             Ok(())
         }
-        (Err(_), Some(server)) => Err(format!("{server} did not return the TXT record within {seconds} s")),
-        (Err(_), None) => Err(format!("no name servers were found for zone {}", zone.zone)),
+        (Err(_), Some(server)) => Err(DnsError::NotPropagated { server: server.clone(), seconds }),
+        (Err(_), None) => Err(DnsError::NoNameServers { zone: zone.zone.clone() }),
     }
 }
 
@@ -132,7 +133,7 @@ mod tests {
             assert_eq!(record.name, NAME);
         }
         for value in &values {
-            assert_eq!(wait(&zone_on(&server), NAME, value).await, Ok(()));
+            wait(&zone_on(&server), NAME, value).await.unwrap();
         }
     }
 
@@ -148,12 +149,12 @@ mod tests {
         updater.remove(NAME, "one").await.unwrap();
 
         let zone = zone_on(&server);
-        assert_eq!(wait(&zone, NAME, "two").await, Ok(()));
-        let brief = DnsZone { propagation_timeout: Some(Duration::from_millis(100)), ..zone };
-        let missing = wait(&brief, NAME, "one").await.unwrap_err();
+        wait(&zone, NAME, "two").await.unwrap();
+        let short_timeout_zone = DnsZone { propagation_timeout: Some(Duration::from_millis(100)), ..zone };
+        let missing = wait(&short_timeout_zone, NAME, "one").await.unwrap_err().to_string();
         assert!(missing.starts_with(&format!("{server} did not return")), "{missing}");
 
-        let refused = with_key("d3Jvbmc=").unwrap().add(NAME, "three", 60).await.unwrap_err();
+        let refused = with_key("d3Jvbmc=").unwrap().add(NAME, "three", 60).await.unwrap_err().to_string();
         assert!(refused.contains("check `key`"), "{refused}");
         assert!(with_key("not base64").is_err());
     }

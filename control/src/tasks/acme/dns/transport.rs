@@ -10,14 +10,16 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpStream, UdpSocket};
 use tokio::time::timeout;
 
+use crate::tasks::acme::error::DnsError;
+
 pub const PORT: u16 = 53;
 const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 const UPDATE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The fully qualified form of a name.
-pub fn absolute(name: &str) -> Result<Name, String> {
+pub fn fully_qualified_name(name: &str) -> Result<Name, DnsError> {
     let text = format!("{}.", name.trim_end_matches('.').to_ascii_lowercase());
-    Name::from_ascii(text).map_err(|error| format!("`{name}` is not a valid DNS name: {error}"))
+    Name::from_ascii(text).map_err(|error| DnsError::InvalidName { name: name.to_owned(), error })
 }
 
 /// Adds the default port to a server from the settings.

@@ -3,13 +3,13 @@
 use std::time::Duration;
 
 use hyper::StatusCode;
+use orca_model::backoff::Backoff;
 
-const PAUSE_FIRST: Duration = Duration::from_millis(500);
-const PAUSE_MAX: Duration = Duration::from_secs(30);
-/// Outlasts throttling and the restart of a server.
-const TRANSIENT_MAX: Duration = Duration::from_secs(5 * 60);
-/// A server that has never responded probably has another address, and the user should learn that soon.
-const UNREACHABLE_MAX: Duration = Duration::from_secs(5);
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(500), Duration::from_secs(30));
+/// How long transient errors are retried: longer than throttling or a server restart lasts.
+const TRANSIENT_RETRY_TIMEOUT: Duration = Duration::from_secs(5 * 60);
+/// How long a server that has never responded is retried. Its address is probably wrong, so the error is reported soon.
+const UNREACHABLE_RETRY_TIMEOUT: Duration = Duration::from_secs(5);
 /// Transient errors that servers send with a status of 400, 403 or 409, and `SlowDown`, whose status varies.
 const TRANSIENT_CODES: [&str; 11] = [
     "SlowDown",
@@ -36,7 +36,7 @@ pub enum Failure {
 
 /// The pauses between the attempts of one request.
 #[derive(Debug, Default)]
-pub struct Backoff {
+pub struct RetryState {
     attempts: u32,
     paused: Duration,
 }
@@ -53,13 +53,13 @@ impl Failure {
     }
 }
 
-impl Backoff {
+impl RetryState {
     /// The pause before the next attempt, or `None` to give up. `elapsed` counts from the first failure. `jitter`,
-    /// between 0 and 1, keeps throttled clients from returning together.
+    /// between 0 and 1, keeps throttled clients from retrying at the same time.
     pub fn next_pause(&mut self, failure: Failure, elapsed: Duration, jitter: f64) -> Option<Duration> {
         let limit = match failure {
-            Failure::Transient => TRANSIENT_MAX,
-            Failure::Unreachable => UNREACHABLE_MAX,
+            Failure::Transient => TRANSIENT_RETRY_TIMEOUT,
+            Failure::Unreachable => UNREACHABLE_RETRY_TIMEOUT,
             Failure::Permanent => return None,
         };
 
@@ -67,9 +67,8 @@ impl Backoff {
             return None;
         }
 
-        let longest = PAUSE_FIRST.saturating_mul(2_u32.saturating_pow(self.attempts)).min(PAUSE_MAX);
-        let pause = longest.mul_f64(0.5 + jitter / 2.0);
         self.attempts += 1;
+        let pause = BACKOFF.delay_after(self.attempts).mul_f64(0.5 + jitter / 2.0);
         self.paused += pause;
         Some(pause)
     }

@@ -101,9 +101,9 @@ fn a_permanent_error_is_not_retried_and_a_transient_one_is_reported_after_the_la
 #[test]
 fn transient_errors_are_retried_for_five_minutes() {
     for jitter in [0.0, 1.0] {
-        let mut backoff = Backoff::default();
+        let mut retries = RetryState::default();
         let total: Duration =
-            std::iter::from_fn(|| backoff.next_pause(Failure::Transient, Duration::ZERO, jitter)).sum();
+            std::iter::from_fn(|| retries.next_pause(Failure::Transient, Duration::ZERO, jitter)).sum();
         assert!((300..=330).contains(&total.as_secs()), "{total:?}");
     }
 }

@@ -2,12 +2,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use orca_model::certificate::Untrusted;
+use orca_model::certificate::UntrustedReason;
 use orca_model::command::put::PutServices;
 use orca_model::id::ServiceName;
 use orca_model::spec::edge::Tls;
 use orca_model::spec::{Host, Service, Settings};
-use orca_model::state::{Deployed, State};
+use orca_model::state::{DeployedService, State};
 
 use crate::plan::certificate;
 
@@ -24,20 +24,22 @@ pub(super) fn uncertified_wildcards(
         return BTreeSet::new();
     }
 
-    let served = state.services.get(name).map(Deployed::spec);
+    let served = state.services.get(name).map(DeployedService::spec);
     let is_served = |host: &Host| served.is_some_and(|spec| spec.routes.iter().any(|route| route.host == *host));
     let hosts = spec.routes.iter().map(|route| &route.host);
-    let wildcards = hosts.filter(|host| certificate::untrusted(settings, host) == Some(Untrusted::Wildcard));
+    let wildcards =
+        hosts.filter(|host| certificate::untrusted_reason(settings, host) == Some(UntrustedReason::Wildcard));
     wildcards.filter(|host| !is_served(host)).cloned().map(Box::new).collect()
 }
 
 /// The hosts whose certificate clients will not trust, with the reason. Covers the services that this put changes, or
 /// all services if a setting that affects them all changes.
-pub fn untrusted(state: &State, settings: Option<&Settings>, put: Option<&PutServices>) -> BTreeMap<String, Untrusted> {
-    let ca_settings = |settings: &Settings| {
-        (settings.acme_email.is_some(), settings.acme_directory().to_owned(), settings.acme.clone())
-    };
-    let affects_all = settings.is_some_and(|settings| ca_settings(settings) != ca_settings(&state.settings));
+pub fn find_untrusted_hosts(
+    state: &State,
+    settings: Option<&Settings>,
+    put: Option<&PutServices>,
+) -> BTreeMap<String, UntrustedReason> {
+    let affects_all = settings.is_some_and(|settings| !has_same_ca_settings(&state.settings, settings));
     let settings = settings.unwrap_or(&state.settings);
 
     let proposed = put.iter().flat_map(|put| {
@@ -48,7 +50,8 @@ pub fn untrusted(state: &State, settings: Option<&Settings>, put: Option<&PutSer
     let existing: BTreeMap<&ServiceName, &Service> = existing.map(|(name, deployed)| (name, deployed.spec())).collect();
     let untouched = existing.iter().filter(|(name, _)| !proposed.contains_key(**name)).map(|(_, spec)| *spec);
 
-    let custom_certificate_hosts = certificate::own_hosts(untouched.clone().chain(proposed.values().copied()));
+    let custom_certificate_hosts =
+        certificate::hosts_with_supplied_certificate(untouched.clone().chain(proposed.values().copied()));
     let changed =
         proposed.iter().filter(|(name, spec)| affects_all || existing.get(name) != Some(*spec)).map(|(_, spec)| *spec);
     let affected = changed.chain(untouched.filter(|_| affects_all)).filter(|spec| spec.edge.tls == Tls::Auto);
@@ -57,5 +60,11 @@ pub fn untrusted(state: &State, settings: Option<&Settings>, put: Option<&PutSer
         .flat_map(|spec| &spec.routes)
         .map(|route| &route.host)
         .filter(|host| !custom_certificate_hosts.contains(host));
-    hosts.filter_map(|host| Some((host.to_string(), certificate::untrusted(settings, host)?))).collect()
+    hosts.filter_map(|host| Some((host.to_string(), certificate::untrusted_reason(settings, host)?))).collect()
+}
+
+fn has_same_ca_settings(old: &Settings, new: &Settings) -> bool {
+    old.acme_email.is_some() == new.acme_email.is_some()
+        && old.acme_directory() == new.acme_directory()
+        && old.acme == new.acme
 }

@@ -42,7 +42,7 @@ pub(super) fn find_conflicts(rules: Rules, state: &State, put: &PutServices, sco
         let secret_length =
             |secret: &str| state.secret(&put.project, secret).map_or(0, |(_, record)| record.value.length());
         if rules == Rules::Current
-            && let Some(too_long) = size::too_long(spec, secret_length)
+            && let Some(too_long) = size::find_too_long(spec, secret_length)
         {
             conflicts.push(Refusal::TooLong { service: name.clone(), too_long });
         }
@@ -58,7 +58,7 @@ pub(super) fn find_conflicts(rules: Rules, state: &State, put: &PutServices, sco
         }
 
         for port in spec.expose.keys() {
-            if let Some(owner) = state.exposes(*port, &name)
+            if let Some(owner) = state.port_owner(*port, &name)
                 && !changes_or_removes(put, owner)
             {
                 conflicts.push(Refusal::PortTaken { service: name.clone(), port: *port, owner: owner.clone() });
@@ -96,7 +96,7 @@ pub fn conflicts_of(refusal: &Refusal) -> &[Refusal] {
         Refusal::RouteTaken { .. }
         | Refusal::PortTaken { .. }
         | Refusal::HostTaken { .. }
-        | Refusal::HostOfCluster { .. }
+        | Refusal::HostReservedForApi { .. }
         | Refusal::HostForbidden { .. }
         | Refusal::NoDependency { .. }
         | Refusal::TooLong { .. }
@@ -114,7 +114,7 @@ pub fn conflicts_of(refusal: &Refusal) -> &[Refusal] {
         | Refusal::JoinTokenExpired
         | Refusal::LastServer(_)
         | Refusal::StalePlan { .. }
-        | Refusal::Busy { .. }
+        | Refusal::RolloutInProgress { .. }
         | Refusal::CannotScale { .. }
         | Refusal::CannotRun { .. }
         | Refusal::Removing(_)

@@ -12,7 +12,7 @@ use super::preview_service;
 
 /// Host access that services request and the settings do not allow. An unchanged service keeps its access. Not checked
 /// when a put is applied, because the effect of a log entry must not change with the rules.
-pub fn forbidden(state: &State, put: &PutServices) -> Vec<Refusal> {
+pub fn forbidden_host_access(state: &State, put: &PutServices) -> Vec<Refusal> {
     let settings = put.settings.as_deref().unwrap_or(&state.settings);
     let mut refusals = Vec::new();
     for (label, spec) in &put.services {

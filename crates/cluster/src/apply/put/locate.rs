@@ -6,10 +6,10 @@ use orca_model::spec::check::{KeyPath, Kind, ValidationError};
 use orca_model::spec::edge::Tls;
 use orca_model::spec::size::TooLong;
 use orca_model::spec::template::{Template, argument_secrets};
-use orca_model::spec::{Allowance, Check, Exposure, Host, Project, Service, Volume, VolumeSource};
+use orca_model::spec::{Allowance, Check, Exposure, Host, Project, Service, VolumeSource};
 
 /// Converts refusals to validation errors of their services, so that they can be located in the files.
-pub fn faults(project: &Project, refusals: &[Refusal]) -> Vec<(Label, ValidationError)> {
+pub fn validation_errors_of(project: &Project, refusals: &[Refusal]) -> Vec<(Label, ValidationError)> {
     let mut errors = Vec::new();
     let mut add_error = |service: &ServiceName, kind: Kind, at: KeyPath, message: String, hint: String| {
         if service.project == project.name {
@@ -32,7 +32,7 @@ pub fn faults(project: &Project, refusals: &[Refusal]) -> Vec<(Label, Validation
                 let message = format!("`{port}` is already exposed by `{owner}`");
                 add_error(service, Kind::Conflict, at, message, Exposure::PORT_CONFLICT_HINT.to_owned());
             }
-            Refusal::HostOfCluster { service, host } => {
+            Refusal::HostReservedForApi { service, host } => {
                 let message = format!("`{host}` is the host name of this cluster's API");
                 let hint = "give it another domain, or deploy it with a token that is not limited to a project";
                 add_error(
@@ -68,16 +68,18 @@ pub fn faults(project: &Project, refusals: &[Refusal]) -> Vec<(Label, Validation
                     Allowance::Device(_) => KeyPath::of("devices"),
                     Allowance::DockerSocket => KeyPath::of("docker_socket"),
                     Allowance::Sysctl(_) => KeyPath::of("sysctls"),
-                    Allowance::Below(path) => {
-                        let mounts_path =
-                            |volume: &Volume| matches!(&volume.source, VolumeSource::Host(host) if host == path);
-                        let index = spec.volumes.iter().position(mounts_path).unwrap_or_default();
+                    Allowance::PathTree(path) => {
+                        let index = spec
+                            .volumes
+                            .iter()
+                            .position(|volume| matches!(&volume.source, VolumeSource::Host(host) if host == path))
+                            .unwrap_or_default();
                         KeyPath::of("volume").index(index).key("host")
                     }
                 };
                 let message =
                     format!("`{}` needs {}, which this cluster does not allow", service.service, allowance.describe());
-                add_error(service, Kind::Value, at, message, allow(allowance));
+                add_error(service, Kind::Value, at, message, allowance_hint(allowance));
             }
             Refusal::NoDependency { service, needs } => {
                 let at = KeyPath::of("depends_on").key(needs.to_string());
@@ -112,7 +114,7 @@ pub fn faults(project: &Project, refusals: &[Refusal]) -> Vec<(Label, Validation
             | Refusal::JoinTokenExpired
             | Refusal::LastServer(_)
             | Refusal::StalePlan { .. }
-            | Refusal::Busy { .. }
+            | Refusal::RolloutInProgress { .. }
             | Refusal::CannotScale { .. }
             | Refusal::CannotRun { .. }
             | Refusal::Removing(_)
@@ -137,7 +139,7 @@ pub fn faults(project: &Project, refusals: &[Refusal]) -> Vec<(Label, Validation
 }
 
 /// Describes how to grant this allowance.
-pub fn allow(allowance: &Allowance) -> String {
+pub fn allowance_hint(allowance: &Allowance) -> String {
     format!(
         "ask an administrator to add \"{allowance}\" to the list `allow_host` under [policy] in cluster.toml and to \
          deploy it"
@@ -146,39 +148,37 @@ pub fn allow(allowance: &Allowance) -> String {
 
 /// Where a service first refers to a secret.
 fn secret_key_path(spec: &Service, secret: &str) -> KeyPath {
-    let variable = spec.env.iter().find(|(_, value)| value.secrets().any(|name| name == secret));
+    let variable = spec.env.iter().find(|(_, value)| uses_secret(value, secret));
     if let Some((variable, _)) = variable {
         return KeyPath::of("env").key(variable.clone());
     }
 
-    let argument_uses_secret = |argument: &String| argument_secrets(argument).any(|name| name == secret);
-    if let Some(index) = spec.command.iter().position(argument_uses_secret) {
+    if let Some(index) = position_of_secret(&spec.command, secret) {
         return KeyPath::of("command").index(index);
     }
 
     for (table, probe) in [("liveness", &spec.liveness), ("readiness", &spec.readiness)] {
         let Some(probe) = probe else { continue };
         if let Check::Exec(command) = &probe.check
-            && let Some(index) = command.iter().position(argument_uses_secret)
+            && let Some(index) = position_of_secret(command, secret)
         {
             return KeyPath::of(table).key("exec").index(index);
         }
-        let header = probe.http.headers.iter().find(|(_, value)| value.secrets().any(|name| name == secret));
+        let header = probe.http.headers.iter().find(|(_, value)| uses_secret(value, secret));
         if let Some((header, _)) = header {
             return KeyPath::of(table).key("headers").key(header.clone());
         }
     }
 
-    let template_uses_secret = |template: &Template| template.secrets().any(|name| name == secret);
-    if let Tls::Own { certificate, key } = &spec.edge.tls {
+    if let Tls::Custom { certificate, key } = &spec.edge.tls {
         for (key_path, template) in [("tls.cert", certificate), ("tls.key", key)] {
-            if template_uses_secret(template) {
+            if uses_secret(template, secret) {
                 return KeyPath::of(key_path);
             }
         }
     }
 
-    if let Some(index) = spec.edge.basic_auth.iter().position(template_uses_secret) {
+    if let Some(index) = spec.edge.basic_auth.iter().position(|template| uses_secret(template, secret)) {
         return KeyPath::of("basic_auth").index(index);
     }
     if let Some(build) = &spec.build {
@@ -190,7 +190,15 @@ fn secret_key_path(spec: &Service, secret: &str) -> KeyPath {
         }
     }
 
-    let is_username =
-        spec.registry.as_ref().is_some_and(|registry| registry.username.secrets().any(|name| name == secret));
+    let is_username = spec.registry.as_ref().is_some_and(|registry| uses_secret(&registry.username, secret));
     KeyPath::of(if is_username { "registry.username" } else { "registry.password" })
+}
+
+fn uses_secret(template: &Template, secret: &str) -> bool {
+    template.secrets().any(|name| name == secret)
+}
+
+/// The index of the first argument that refers to the secret.
+fn position_of_secret(arguments: &[String], secret: &str) -> Option<usize> {
+    arguments.iter().position(|argument| argument_secrets(argument).any(|name| name == secret))
 }

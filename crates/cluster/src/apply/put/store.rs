@@ -3,11 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use orca_model::command::put::{PutOutcome, PutServices, ServiceOutcome};
-use orca_model::command::{Detail, Refusal};
+use orca_model::command::{CommandDetail, Refusal};
 use orca_model::event::EventKind;
 use orca_model::id::{NodeId, Revision, ServiceName};
 use orca_model::spec::{Service, Source};
-use orca_model::state::{Deployed, Removal, RevisionRecord};
+use orca_model::state::{DeployedService, Removal, RevisionRecord};
 use orca_model::version::ClusterVersion;
 
 use super::conflict::Rules;
@@ -15,8 +15,8 @@ use super::{CallerScope, preview_with_rules};
 use crate::apply::Change;
 
 impl Change<'_> {
-    pub(in crate::apply) fn put_services(&mut self, put: PutServices) -> Result<Option<Detail>, Refusal> {
-        // The caller's scope was already checked against this state, because such a put is bound to its generation.
+    pub(in crate::apply) fn put_services(&mut self, put: PutServices) -> Result<Option<CommandDetail>, Refusal> {
+        // The caller's scope was already checked against this state, because a project-scoped put sets `if_generation`.
         let outcome = preview_with_rules(Rules::First, self.state, &put, CallerScope::Cluster)?;
         if !outcome.changes_anything() {
             return Ok(None);
@@ -35,15 +35,6 @@ impl Change<'_> {
             resolved,
             addresses,
         } = put;
-        let build_nodes = |spec: &Service| match &spec.source {
-            Source::Image(image) => built.get(image).cloned().unwrap_or_default(),
-            Source::Module(_) => BTreeSet::new(),
-        };
-
-        let resolved_image = |spec: &Service| match &spec.source {
-            Source::Image(image) => resolved.get(image).cloned(),
-            Source::Module(_) => None,
-        };
 
         if let Some(settings) = settings {
             self.set_settings(*settings)?;
@@ -53,20 +44,20 @@ impl Change<'_> {
             match service_outcome {
                 ServiceOutcome::Unchanged { .. } => {}
                 ServiceOutcome::Removed => {
-                    self.remove(name, Removal { volumes: false, hands_over: true })?;
+                    self.remove(name, Removal { volumes: false, awaits_route_handover: true })?;
                 }
                 ServiceOutcome::Created { revision, .. } => {
                     let spec = services.remove(&name.service).expect("previewed from this map");
-                    let built_on = build_nodes(&spec);
-                    let image = resolved_image(&spec);
+                    let built_on = for_image(&built, &spec).unwrap_or_default();
+                    let image = for_image(&resolved, &spec);
                     self.create(name, *revision, spec, built_on);
                     self.set_image(name, image);
                     self.emit(EventKind::Deployed, Some(name), format!("created as {revision}"));
                 }
                 ServiceOutcome::Changed { revision, replaces, differences, .. } => {
                     let spec = services.remove(&name.service).expect("previewed from this map");
-                    let built_on = build_nodes(&spec);
-                    let image = resolved_image(&spec);
+                    let built_on = for_image(&built, &spec).unwrap_or_default();
+                    let image = for_image(&resolved, &spec);
                     self.update(name, *revision, *replaces, spec, built_on);
                     self.set_image(name, image.filter(|_| *replaces));
                     self.emit(EventKind::Deployed, Some(name), format!("{revision}: {}", differences.join(", ")));
@@ -75,19 +66,19 @@ impl Change<'_> {
         }
 
         if self.state.version >= ClusterVersion::V2 {
-            self.order_dependants(&outcome);
+            self.record_awaited_dependencies(&outcome);
         }
         if addresses {
             self.state.allocate_addresses();
         }
 
         debug_assert!(outcome.services.keys().all(|name| name.project == project));
-        Ok(Some(Detail::Put(outcome)))
+        Ok(Some(CommandDetail::Put(outcome)))
     }
 
     /// Records the dependencies whose rollouts each new template waits for. See
     /// [`dependencies`](orca_model::state::dependencies).
-    fn order_dependants(&mut self, outcome: &PutOutcome) {
+    fn record_awaited_dependencies(&mut self, outcome: &PutOutcome) {
         for (name, service_outcome) in &outcome.services {
             if !matches!(
                 service_outcome,
@@ -119,7 +110,7 @@ impl Change<'_> {
             awaits: BTreeMap::new(),
         };
 
-        let deployed = Deployed {
+        let deployed = DeployedService {
             revisions: [(revision, record)].into(),
             target: revision,
             settled: None,
@@ -127,17 +118,17 @@ impl Change<'_> {
             stopped: false,
             removal: None,
             receipts: Default::default(),
-            home: None,
+            data_node: None,
             address_index: None,
             schedules: BTreeMap::new(),
             attempts: Default::default(),
-            down: false,
+            is_down: false,
             maintenance: false,
             autoscaled: None,
         };
 
         self.state.services.insert(name.clone(), deployed);
-        self.begin(name, revision);
+        self.start_rollout(name, revision);
     }
 
     fn update(
@@ -169,9 +160,21 @@ impl Change<'_> {
             unreleased,
             scaled: false,
             promoted: false,
-            awaits: if replaces || deployed.is_proven() { BTreeMap::new() } else { previous.awaits.clone() },
+            awaits: if replaces || deployed.target_uses_settled_template() {
+                BTreeMap::new()
+            } else {
+                previous.awaits.clone()
+            },
         };
 
         self.add_revision(name, record);
+    }
+}
+
+/// The entry for the service's image. A Wasm module has none.
+fn for_image<T: Clone>(by_image: &BTreeMap<String, T>, spec: &Service) -> Option<T> {
+    match &spec.source {
+        Source::Image(image) => by_image.get(image).cloned(),
+        Source::Module(_) => None,
     }
 }

@@ -1,8 +1,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use orca_config::toml::{SourceFile, project};
-use orca_model::certificate::Untrusted;
-use orca_model::command::{Applied, Detail, Entry};
+use orca_model::certificate::UntrustedReason;
+use orca_model::command::{CommandDetail, CommandResult, Entry};
 use orca_model::event::Actor;
 use orca_model::id::NodeId;
 use orca_model::spec::check::Kind;
@@ -60,7 +60,7 @@ fn missing_secrets_of_commands_and_probes_are_reported() {
     let request = put("shop", text);
     let refusal = preview(&state, &request, CallerScope::Cluster).unwrap_err();
     let project = Project { name: request.project.clone(), services: request.services.clone() };
-    let faults = faults(&project, conflicts_of(&refusal));
+    let faults = validation_errors_of(&project, conflicts_of(&refusal));
     let locations: Vec<String> = faults.iter().map(|(_, error)| error.to_string()).collect();
     assert_eq!(
         locations,
@@ -73,7 +73,7 @@ fn missing_secrets_of_commands_and_probes_are_reported() {
 
     // A log entry that the first version accepted must always be accepted.
     let entry = Entry { at: Timestamp(1), actor: Actor::Orca, source: None, command: Command::PutServices(request) };
-    assert!(matches!(State::default().apply(1, entry), Applied::Done { .. }));
+    assert!(matches!(State::default().apply(1, entry), CommandResult::Done { .. }));
 }
 
 #[test]
@@ -84,7 +84,7 @@ fn missing_tls_and_basic_auth_secrets_are_reported_at_their_keys() {
     let refusal = preview(&State::default(), &request, CallerScope::Cluster).unwrap_err();
     let project = Project { name: request.project, services: request.services };
     let locations: Vec<String> =
-        faults(&project, conflicts_of(&refusal)).iter().map(|(_, error)| error.at.to_string()).collect();
+        validation_errors_of(&project, conflicts_of(&refusal)).iter().map(|(_, error)| error.at.to_string()).collect();
     assert_eq!(locations, ["basic_auth[0]", "tls.cert", "tls.key"]);
 }
 
@@ -103,24 +103,27 @@ fn web(keys: &str) -> String {
     format!("[[service]]\nname = \"web\"\nimage = \"a\"\nport = 1\n{keys}\n")
 }
 
-fn untrusted_hosts(state: &State, keys: &str) -> Vec<(String, Untrusted)> {
+fn untrusted_hosts(state: &State, keys: &str) -> Vec<(String, UntrustedReason)> {
     let outcome = preview(state, &put("shop", &web(keys)), CallerScope::Cluster).unwrap();
     outcome.untrusted.into_iter().collect::<Vec<_>>()
 }
 
+fn single_host(host: &str, reason: UntrustedReason) -> Vec<(String, UntrustedReason)> {
+    vec![(host.to_owned(), reason)]
+}
+
 #[test]
 fn untrusted_hosts_are_reported_when_their_service_changes() {
-    use Untrusted::{NoEmail, NotPublic, Wildcard};
-    let only = |host: &str, reason| vec![(host.to_owned(), reason)];
+    use UntrustedReason::{NoEmail, NotPublic, Wildcard};
     let without_email = state_with(None, "shop", "");
     let with_email = state_with(Some("ops@example.com"), "shop", "");
     let public = "domain = \"shop.example.com\"";
-    assert_eq!(untrusted_hosts(&without_email, public), only("shop.example.com", NoEmail));
+    assert_eq!(untrusted_hosts(&without_email, public), single_host("shop.example.com", NoEmail));
     assert_eq!(untrusted_hosts(&with_email, public), []);
-    assert_eq!(untrusted_hosts(&without_email, "domain = \"*.example.com\""), only("*.example.com", Wildcard));
+    assert_eq!(untrusted_hosts(&without_email, "domain = \"*.example.com\""), single_host("*.example.com", Wildcard));
     // No certificate is expected for such hosts until ordering is enabled.
     assert_eq!(untrusted_hosts(&without_email, "domain = \"shop.test\""), []);
-    assert_eq!(untrusted_hosts(&with_email, "domain = \"shop.test\""), only("shop.test", NotPublic));
+    assert_eq!(untrusted_hosts(&with_email, "domain = \"shop.test\""), single_host("shop.test", NotPublic));
     for keys in ["domain = \"shop.localhost\"", "routes = [\"/*\"]", "domain = \"a.example.com\"\ntls = \"off\""] {
         assert_eq!(untrusted_hosts(&without_email, keys), [], "{keys}");
         assert_eq!(untrusted_hosts(&with_email, keys), [], "{keys}");
@@ -135,10 +138,10 @@ fn untrusted_hosts_are_reported_when_their_service_changes() {
     let state = state_with(None, "blog", &web("domain = \"*.example.com\""));
     let settings = Settings { acme_email: Some("ops@example.com".to_owned()), ..Settings::default() };
     assert_eq!(
-        untrusted(&state, Some(&settings), None).into_iter().collect::<Vec<_>>(),
-        only("*.example.com", Wildcard)
+        find_untrusted_hosts(&state, Some(&settings), None).into_iter().collect::<Vec<_>>(),
+        single_host("*.example.com", Wildcard)
     );
-    assert_eq!(untrusted(&state, Some(&Settings::default()), None), BTreeMap::new());
+    assert_eq!(find_untrusted_hosts(&state, Some(&Settings::default()), None), BTreeMap::new());
 }
 
 #[test]
@@ -148,21 +151,21 @@ fn a_new_wildcard_without_a_certificate_is_refused_and_one_that_is_served_stays(
     let request = put("shop", &wildcard);
     let refusal = preview(&with_email, &request, CallerScope::Cluster).unwrap_err();
     let project = Project { name: request.project.clone(), services: request.services.clone() };
-    let (_, error) = faults(&project, conflicts_of(&refusal)).remove(0);
+    let (_, error) = validation_errors_of(&project, conflicts_of(&refusal)).remove(0);
     assert_eq!((error.at.to_string().as_str(), error.kind), ("domain.*.example.com", Kind::Value));
 
     // The wildcard was deployed before certificates were ordered, and works over HTTP.
     let served = state_with(Some("ops@example.com"), "shop", &wildcard);
     let other = put("shop", &wildcard.replace("port = 1", "port = 2"));
     let outcome = preview(&served, &other, CallerScope::Cluster).unwrap();
-    assert_eq!(outcome.untrusted, BTreeMap::from([("*.example.com".to_owned(), Untrusted::Wildcard)]));
+    assert_eq!(outcome.untrusted, BTreeMap::from([("*.example.com".to_owned(), UntrustedReason::Wildcard)]));
 }
 
 fn first_error(state: &State, text: &str) -> Option<String> {
     let request = put("shop", &format!("[[service]]\nname = \"api\"\nimage = \"a\"\n{text}"));
     let refusal = preview(state, &request, CallerScope::Cluster).err()?;
     let project = Project { name: request.project.clone(), services: request.services };
-    Some(faults(&project, conflicts_of(&refusal)).remove(0).1.to_string())
+    Some(validation_errors_of(&project, conflicts_of(&refusal)).remove(0).1.to_string())
 }
 
 #[test]
@@ -170,8 +173,8 @@ fn a_value_that_its_secrets_make_too_long_is_refused_at_its_key() {
     let mut state = State::default();
     let key = orca_model::secret::DataKeyId { scope: orca_model::secret::Scope::Global, version: 1 };
     let value = orca_model::secret::Ciphertext {
-        nonce: orca_model::secret::Opaque(vec![]),
-        bytes: orca_model::secret::Opaque(vec![0; 64 * 1024 + 16]),
+        nonce: orca_model::secret::OpaqueBytes(vec![]),
+        bytes: orca_model::secret::OpaqueBytes(vec![0; 64 * 1024 + 16]),
     };
 
     let value = orca_model::secret::SealedValue { key, version: 1, value };
@@ -195,33 +198,35 @@ fn a_value_that_its_secrets_make_too_long_is_refused_at_its_key() {
     );
 }
 
+fn apply_and_snapshot(state: &mut State, index: u64, put: PutServices) -> (CommandResult, State) {
+    let command = Command::PutServices(put);
+    let applied = state.apply(index, Entry { at: Timestamp(1), actor: Actor::Orca, source: None, command });
+    (applied, state.clone())
+}
+
 #[test]
 fn settings_and_services_are_applied_atomically() {
     let settings = Settings { allow_host: [Allowance::from("/srv".to_owned())].into(), ..Settings::default() };
     let with_settings = |text: &str| PutServices { settings: Some(Box::new(settings.clone())), ..put("shop", text) };
     let mut state = State::default();
-    let mut apply = |index, put: PutServices| {
-        let command = Command::PutServices(put);
-        let applied = state.apply(index, Entry { at: Timestamp(1), actor: Actor::Orca, source: None, command });
-        (applied, state.clone())
-    };
     let missing_secret = "[[service]]\nname = \"api\"\nimage = \"a\"\nenv = { A = \"${secrets.A}\" }\n";
-    let (applied, after) = apply(1, with_settings(missing_secret));
-    assert!(matches!(applied, Applied::Refused(Refusal::SecretsMissing { .. })), "{applied:?}");
+    let (applied, after) = apply_and_snapshot(&mut state, 1, with_settings(missing_secret));
+    assert!(matches!(applied, CommandResult::Refused(Refusal::SecretsMissing { .. })), "{applied:?}");
     assert_eq!(after.settings, Settings::default());
 
     let web = "[[service]]\nname = \"web\"\nmodule = \"./web.wasm\"\n";
-    let (done, after) = apply(2, with_settings(web));
-    let Applied::Done { detail: Detail::Put(outcome), .. } = done else { panic!("{done:?}") };
+    let (done, after) = apply_and_snapshot(&mut state, 2, with_settings(web));
+    let CommandResult::Done { detail: CommandDetail::Put(outcome), .. } = done else { panic!("{done:?}") };
     assert_eq!((outcome.settings, outcome.services.len()), (vec!["allow_host /srv added".to_owned()], 1));
     assert_eq!(after.settings, settings);
     let events: Vec<&str> = after.events.iter().map(|event| event.text.as_str()).collect();
     assert_eq!(events, ["cluster settings changed: allow_host /srv added", "created as v1"]);
 
-    let (again, _) = apply(3, with_settings(web));
-    assert!(matches!(again, Applied::Unchanged { .. }), "{again:?}");
+    let (again, _) = apply_and_snapshot(&mut state, 3, with_settings(web));
+    assert!(matches!(again, CommandResult::Unchanged { .. }), "{again:?}");
     // A file without settings leaves them unchanged.
-    let (_, after) = apply(4, put("shop", "[[service]]\nname = \"web\"\nmodule = \"./other.wasm\"\n"));
+    let (_, after) =
+        apply_and_snapshot(&mut state, 4, put("shop", "[[service]]\nname = \"web\"\nmodule = \"./other.wasm\"\n"));
     assert_eq!(after.settings, settings);
 }
 
@@ -232,35 +237,37 @@ fn services(names: &[&str]) -> String {
 #[test]
 fn unlisted_services_are_pruned_or_reported() {
     let mut state = State::default();
-    let mut apply = |put: PutServices| {
-        let entry = Entry { at: Timestamp(1), actor: Actor::Orca, source: None, command: Command::PutServices(put) };
-        state.apply(1, entry);
-        state.clone()
-    };
-    apply(put("blog", &services(&["web"])));
-    let state = apply(put("shop", &services(&["api", "old", "older"])));
-    let kept = put("shop", &services(&["api"]));
-    let pruned = PutServices { prune: true, ..kept.clone() };
+    apply_put(&mut state, put("blog", &services(&["web"])));
+    apply_put(&mut state, put("shop", &services(&["api", "old", "older"])));
+    let without_pruning = put("shop", &services(&["api"]));
+    let with_pruning = PutServices { prune: true, ..without_pruning.clone() };
     let names: BTreeSet<ServiceName> = ["shop/old", "shop/older"].map(|name| name.parse().unwrap()).into();
 
-    let outcome = preview(&state, &kept, CallerScope::Cluster).unwrap();
+    let outcome = preview(&state, &without_pruning, CallerScope::Cluster).unwrap();
     assert_eq!((&outcome.unlisted, outcome.services.len(), outcome.changes_anything()), (&names, 1, false));
     assert!(outcome.without_unlisted().unlisted.is_empty());
-    let outcome = preview(&state, &pruned, CallerScope::Cluster).unwrap();
+    let outcome = preview(&state, &with_pruning, CallerScope::Cluster).unwrap();
     assert!(outcome.unlisted.is_empty());
     assert!(names.iter().all(|name| outcome.services[name] == ServiceOutcome::Removed));
     // A service that is already being removed counts as neither.
-    let state = apply(pruned);
-    assert!(preview(&state, &kept, CallerScope::Cluster).unwrap().unlisted.is_empty());
+    apply_put(&mut state, with_pruning);
+    assert!(preview(&state, &without_pruning, CallerScope::Cluster).unwrap().unlisted.is_empty());
 }
 
-fn apply_put(state: &mut State, put: PutServices) -> Applied {
+fn apply_put(state: &mut State, put: PutServices) -> CommandResult {
     let entry = Entry { at: Timestamp(1), actor: Actor::Orca, source: None, command: Command::PutServices(put) };
     state.apply(1, entry)
 }
 
 fn first_outcome(state: &State, put: &PutServices) -> ServiceOutcome {
     preview(state, put, CallerScope::Cluster).unwrap().services.into_values().next().unwrap()
+}
+
+fn put_with_local_image(text: &str, id: &str, digests: &[&str]) -> PutServices {
+    let digests = digests.iter().map(|digest| (*digest).to_owned()).collect();
+    let image = LocalImage { id: id.to_owned(), digests, ..LocalImage::default() };
+    let images = BTreeMap::from([("web:latest".to_owned(), image)]);
+    PutServices { images: BTreeMap::from([(NodeId(1), images)]), ..put("shop", text) }
 }
 
 #[test]
@@ -280,21 +287,17 @@ fn a_tag_that_resolves_to_another_image_is_a_change() {
     let other_tag = put("shop", &text.replace("latest", "2"));
     assert!(other_tag.mutable_image_names(&state).is_empty(), "a different tag is a change in any case");
 
-    let local = |id: &str, digests: &[&str]| {
-        let digests = digests.iter().map(|digest| (*digest).to_owned()).collect();
-        let image = LocalImage { id: id.to_owned(), digests, ..LocalImage::default() };
-        let images = BTreeMap::from([("web:latest".to_owned(), image)]);
-        PutServices { images: BTreeMap::from([(NodeId(1), images)]), ..put("shop", text) }
-    };
-    for mut same in [local(&old, &[]), local(&new, &[&old]), put("shop", text)] {
-        assert!(matches!(first_outcome(&state, &same), ServiceOutcome::Unchanged { .. }));
-        same.retain_changed_images(&state);
-        assert!(same.images.is_empty());
+    for mut same_image in
+        [put_with_local_image(text, &old, &[]), put_with_local_image(text, &new, &[&old]), put("shop", text)]
+    {
+        assert!(matches!(first_outcome(&state, &same_image), ServiceOutcome::Unchanged { .. }));
+        same_image.retain_changed_images(&state);
+        assert!(same_image.images.is_empty());
     }
-    let mut moved = local(&new, &[]);
-    let reported = moved.images.clone();
-    moved.retain_changed_images(&state);
-    assert_eq!(moved.images, reported);
+    let mut retagged = put_with_local_image(text, &new, &[]);
+    let reported = retagged.images.clone();
+    retagged.retain_changed_images(&state);
+    assert_eq!(retagged.images, reported);
     let expected = ServiceOutcome::Changed {
         from: Revision(1),
         revision: Revision(2),
@@ -304,15 +307,15 @@ fn a_tag_that_resolves_to_another_image_is_a_change() {
         gap_ms: None,
         pinned: false,
     };
-    assert_eq!(first_outcome(&state, &moved), expected);
-    apply_put(&mut state, moved);
+    assert_eq!(first_outcome(&state, &retagged), expected);
+    apply_put(&mut state, retagged);
     let deployed = &state.services[&name];
     assert_eq!((deployed.target, deployed.template()), (Revision(2), Revision(2)));
     assert_eq!(deployed.target_record().digest, None, "the first replica resolves the digest");
     assert_eq!(deployed.revisions[&Revision(1)].digest, Some(old), "a rollback returns to the old digest");
 }
 
-fn mounting(path: &str) -> String {
+fn service_with_host_mount(path: &str) -> String {
     format!("[[service]]\nname = \"web\"\nimage = \"web:1\"\n[[service.volume]]\nhost = \"{path}\"\npath = \"/m\"\n")
 }
 
@@ -321,32 +324,45 @@ fn settings_allowing(paths: &[&str]) -> Settings {
     Settings { allow_host, ..Settings::default() }
 }
 
+fn host_access_refusals(state: &State, put: &PutServices) -> Vec<String> {
+    forbidden_host_access(state, put).iter().map(ToString::to_string).collect::<Vec<_>>()
+}
+
 #[test]
 fn forbidden_host_access_is_refused_unless_the_service_is_unchanged() {
     let mut state = State { settings: settings_allowing(&["/srv"]), ..State::default() };
-    crate::apply::service::tests::deploy(&mut state, "shop", &mounting("/srv/a"));
-    let refusals = |put: &PutServices| forbidden(&state, put).iter().map(ToString::to_string).collect::<Vec<_>>();
-    assert!(refusals(&put("blog", &mounting("/srv/b"))).is_empty());
-    let opt = put("blog", &mounting("/opt"));
-    assert_eq!(refusals(&opt), ["blog/web needs the host's /opt, which this cluster does not allow"]);
-    assert!(refusals(&PutServices { settings: Some(Box::new(settings_allowing(&["/opt"]))), ..opt }).is_empty());
+    crate::apply::service::tests::deploy(&mut state, "shop", &service_with_host_mount("/srv/a"));
+    assert!(host_access_refusals(&state, &put("blog", &service_with_host_mount("/srv/b"))).is_empty());
+    let opt = put("blog", &service_with_host_mount("/opt"));
+    assert_eq!(
+        host_access_refusals(&state, &opt),
+        ["blog/web needs the host's /opt, which this cluster does not allow"]
+    );
+    assert!(
+        host_access_refusals(&state, &PutServices { settings: Some(Box::new(settings_allowing(&["/opt"]))), ..opt })
+            .is_empty()
+    );
 
     // Another project's cluster.toml revokes an allowance of shop/web. shop itself can still be deployed unchanged.
-    let narrower =
-        PutServices { settings: Some(Box::new(settings_allowing(&["/opt"]))), ..put("blog", &mounting("/opt")) };
+    let narrower = PutServices {
+        settings: Some(Box::new(settings_allowing(&["/opt"]))),
+        ..put("blog", &service_with_host_mount("/opt"))
+    };
     let outcome = preview(&state, &narrower, CallerScope::Cluster).unwrap();
     let revoked = BTreeMap::from([(crate::apply::service::tests::web(), BTreeSet::from(["/srv/a".to_owned().into()]))]);
     assert_eq!(outcome.revoked_host_access, revoked);
     assert_eq!(revoked_host_access(&state, &settings_allowing(&[]), None), revoked);
     assert!(revoked_host_access(&state, &settings_allowing(&["/srv/a"]), None).is_empty());
-    let unchanged =
-        PutServices { settings: Some(Box::new(settings_allowing(&[]))), ..put("shop", &mounting("/srv/a")) };
-    assert!(forbidden(&state, &unchanged).is_empty());
+    let unchanged = PutServices {
+        settings: Some(Box::new(settings_allowing(&[]))),
+        ..put("shop", &service_with_host_mount("/srv/a"))
+    };
+    assert!(forbidden_host_access(&state, &unchanged).is_empty());
     assert_eq!(preview(&state, &unchanged, CallerScope::Cluster).unwrap().revoked_host_access, revoked);
     // A service that stops using the allowance is not affected.
-    let without = PutServices {
+    let without_mount = PutServices {
         settings: Some(Box::new(settings_allowing(&[]))),
         ..put("shop", "[[service]]\nname = \"web\"\nimage = \"web:1\"\n")
     };
-    assert!(preview(&state, &without, CallerScope::Cluster).unwrap().revoked_host_access.is_empty());
+    assert!(preview(&state, &without_mount, CallerScope::Cluster).unwrap().revoked_host_access.is_empty());
 }

@@ -26,27 +26,27 @@ fn deploy(state: &mut State, index: u64, names: &BTreeSet<u8>, addresses: bool) 
     }
 }
 
-fn indices(state: &State) -> Vec<(String, Option<u32>)> {
+fn address_indices(state: &State) -> Vec<(String, Option<u32>)> {
     state.services.iter().map(|(name, deployed)| (name.service.to_string(), deployed.address_index)).collect()
 }
 
 proptest! {
     #[test]
-    fn addresses_are_unique_low_and_kept(deploys in vec(prop::collection::btree_set(0..20u8, 1..10), 1..10)) {
+    fn addresses_are_unique_compact_and_stable(deploys in vec(prop::collection::btree_set(0..20u8, 1..10), 1..10)) {
         let mut state = State::default();
         for (index, names) in (1..).zip(&deploys) {
-            let before = indices(&state);
+            let before = address_indices(&state);
             deploy(&mut state, index, names, true);
-            let after = indices(&state);
+            let after = address_indices(&state);
             let allocated: BTreeSet<u32> = after.iter().filter_map(|(_, index)| *index).collect();
             prop_assert_eq!(allocated.len(), names.len());
             let services_max = deploys.iter().map(BTreeSet::len).max().unwrap_or_default();
             // Services being removed keep their addresses until they are deleted.
             prop_assert!(allocated.iter().all(|index| (FIRST..FIRST + 2 * services_max as u32).contains(index)), "{:?}", allocated);
-            let is_kept = |(name, index): &(String, Option<u32>)| {
+            let keeps_address = |(name, index): &(String, Option<u32>)| {
                 after.iter().find(|(other, _)| name == other).is_none_or(|(_, now)| now == index)
             };
-            prop_assert!(before.iter().all(is_kept));
+            prop_assert!(before.iter().all(keeps_address));
         }
     }
 }
@@ -55,8 +55,8 @@ proptest! {
 fn older_entries_allocate_no_addresses_and_the_next_deploy_does() {
     let mut state = State::default();
     deploy(&mut state, 1, &[3, 2].into(), false);
-    assert_eq!(indices(&state), [("s2".to_owned(), None), ("s3".to_owned(), None)]);
+    assert_eq!(address_indices(&state), [("s2".to_owned(), None), ("s3".to_owned(), None)]);
     deploy(&mut state, 2, &[1, 2, 3].into(), true);
-    let allocated: Vec<_> = indices(&state).into_iter().map(|(_, index)| index.unwrap()).collect();
+    let allocated: Vec<_> = address_indices(&state).into_iter().map(|(_, index)| index.unwrap()).collect();
     assert_eq!(allocated, [FIRST, FIRST + 1, FIRST + 2]);
 }

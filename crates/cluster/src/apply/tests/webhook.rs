@@ -1,9 +1,9 @@
 use std::collections::BTreeMap;
 
-use orca_model::command::{Applied, Command, Entry};
+use orca_model::command::{Command, CommandResult, Entry};
 use orca_model::event::{Actor, EventKind};
 use orca_model::id::{Revision, ServiceName};
-use orca_model::secret::{Ciphertext, DataKeyId, Opaque, Role, Scope, SealedValue, TokenId};
+use orca_model::secret::{Ciphertext, DataKeyId, OpaqueBytes, Role, Scope, SealedValue, TokenId};
 use orca_model::spec::gitops::GitOps;
 use orca_model::spec::{Project, Settings};
 use orca_model::state::State;
@@ -20,18 +20,18 @@ use crate::plan::webhook::{PullResult, may_prune, pull_result};
 
 const MINUTE: u64 = 60_000;
 
-fn hex(number: u32) -> String {
+fn commit_id(number: u32) -> String {
     format!("{number:040x}")
 }
 
 fn commit(number: u32) -> Commit {
-    Commit::new(&hex(number), "Anna", "Fix it", Timestamp(u64::from(number) * 1_000)).unwrap()
+    Commit::new(&commit_id(number), "Anna", "Fix it", Timestamp(u64::from(number) * 1_000)).unwrap()
 }
 
 /// A push from one commit to another. Consecutive commits are one second apart.
 fn push(before: u32, after: u32) -> Push {
-    let with = (before + 1..=after).map(hex).collect();
-    Push { branch: Branch::default(), repo: None, before: Some(hex(before)), commit: commit(after), with }
+    let with = (before + 1..=after).map(commit_id).collect();
+    Push { branch: Branch::default(), repo: None, before: Some(commit_id(before)), commit: commit(after), with }
 }
 
 fn redeploy_target() -> WebhookTarget {
@@ -39,7 +39,7 @@ fn redeploy_target() -> WebhookTarget {
 }
 
 fn webhook(target: WebhookTarget) -> Webhook {
-    let ciphertext = Ciphertext { nonce: Opaque(vec![]), bytes: Opaque(vec![]) };
+    let ciphertext = Ciphertext { nonce: OpaqueBytes(vec![]), bytes: OpaqueBytes(vec![]) };
     let key = DataKeyId { scope: Scope::Cluster, version: 1 };
     Webhook {
         name: "infra".to_owned(),
@@ -56,52 +56,52 @@ fn webhook(target: WebhookTarget) -> Webhook {
     }
 }
 
-struct World {
+struct Fixture {
     state: State,
     id: TokenId,
     index: u64,
 }
 
-impl World {
-    fn new() -> World {
-        World::of(WebhookTarget::Infra { path: None })
+impl Fixture {
+    fn new() -> Fixture {
+        Fixture::with_target(WebhookTarget::Infra { path: None })
     }
 
-    fn of(target: WebhookTarget) -> World {
-        let mut world = World { state: State::default(), id: "abcd2345".parse().unwrap(), index: 0 };
-        let add = WebhookUpdate::Add { id: world.id.clone(), webhook: Box::new(webhook(target)) };
-        assert!(matches!(world.apply(0, add), Applied::Done { .. }));
-        world
+    fn with_target(target: WebhookTarget) -> Fixture {
+        let mut fixture = Fixture { state: State::default(), id: "abcd2345".parse().unwrap(), index: 0 };
+        let add = WebhookUpdate::Add { id: fixture.id.clone(), webhook: Box::new(webhook(target)) };
+        assert!(matches!(fixture.apply(0, add), CommandResult::Done { .. }));
+        fixture
     }
 
     /// A webhook for a service with this image.
-    fn with_image(image: &str, version: ClusterVersion) -> World {
-        let mut world = World::of(redeploy_target());
-        world.state.version = version;
+    fn with_image(image: &str, version: ClusterVersion) -> Fixture {
+        let mut fixture = Fixture::with_target(redeploy_target());
+        fixture.state.version = version;
         let text = format!("[[service]]\nname = \"api\"\nimage = \"{image}\"\n");
-        assert!(matches!(world.run(1, Command::PutServices(put("shop", &text))), Applied::Done { .. }));
-        world
+        assert!(matches!(fixture.run(1, Command::PutServices(put("shop", &text))), CommandResult::Done { .. }));
+        fixture
     }
 
-    fn run(&mut self, at: u64, command: Command) -> Applied {
+    fn run(&mut self, at: u64, command: Command) -> CommandResult {
         self.index += 1;
         self.state.apply(self.index, Entry { at: Timestamp(at), actor: Actor::Orca, source: None, command })
     }
 
-    fn apply(&mut self, at: u64, update: WebhookUpdate) -> Applied {
+    fn apply(&mut self, at: u64, update: WebhookUpdate) -> CommandResult {
         self.run(at, Command::Webhook(Box::new(update)))
     }
 
     /// Completes the pending push.
     fn finish(&mut self, at: u64, ending: PushOutcome) {
-        let Pending { since, commit } = self.webhook().progress.pending.clone().unwrap();
+        let PendingPush { since, commit } = self.webhook().progress.pending.clone().unwrap();
         let handled = PushResult { at: Timestamp(0), commit, ending, outcome: String::new() };
         self.apply(at, WebhookUpdate::Finish { id: Some(self.id.clone()), since: Some(since), handled });
     }
 
     fn receive_push(&mut self, at: u64, delivery: &str, push: Push) -> bool {
         let update = WebhookUpdate::AcceptPush { id: self.id.clone(), delivery: Some(delivery.to_owned()), push };
-        matches!(self.apply(at, update), Applied::Done { .. })
+        matches!(self.apply(at, update), CommandResult::Done { .. })
     }
 
     fn webhook(&self) -> &Webhook {
@@ -118,68 +118,71 @@ impl World {
             role: Role::Deployer,
         };
         let update = WebhookUpdate::Edit { id: self.id.clone(), settings: Box::new(settings) };
-        matches!(self.apply(at, update), Applied::Done { .. })
+        matches!(self.apply(at, update), CommandResult::Done { .. })
     }
 }
 
-fn pending_since(world: &World) -> Option<Timestamp> {
-    world.webhook().progress.pending.as_ref().map(|pending| pending.since)
+fn pending_since(fixture: &Fixture) -> Option<Timestamp> {
+    fixture.webhook().progress.pending.as_ref().map(|pending| pending.since)
+}
+
+fn push_to_release() -> Push {
+    Push { branch: "release".parse().unwrap(), ..push(1, 2) }
 }
 
 #[test]
 fn an_edit_keeps_a_pending_push_unless_the_source_changes() {
-    let mut world = World::new();
-    world.state.version = ClusterVersion::V2;
-    assert!(world.receive_push(1, "d1", push(1, 2)));
-    assert!(!world.edit(2, "main", None));
+    let mut fixture = Fixture::new();
+    fixture.state.version = ClusterVersion::V2;
+    assert!(fixture.receive_push(1, "d1", push(1, 2)));
+    assert!(!fixture.edit(2, "main", None));
 
-    let before = pending_since(&world);
-    assert!(world.edit(3, "main", Some("GIT_TOKEN")));
-    assert!(pending_since(&world) > before, "the push is retried with the new credential");
-    assert!(world.edit(4, "release", None));
-    assert_eq!(pending_since(&world), None);
+    let before = pending_since(&fixture);
+    assert!(fixture.edit(3, "main", Some("GIT_TOKEN")));
+    assert!(pending_since(&fixture) > before, "the push is retried with the new credential");
+    assert!(fixture.edit(4, "release", None));
+    assert_eq!(pending_since(&fixture), None);
 
     // The commit is new on this branch, but a recorded delivery is still a replay.
-    let to_release = || Push { branch: "release".parse().unwrap(), ..push(1, 2) };
-    assert!(!world.receive_push(5, "d1", to_release()));
-    assert!(!world.receive_push(6, "d2", push(2, 3)));
-    assert!(world.receive_push(7, "d3", to_release()));
+    assert!(!fixture.receive_push(5, "d1", push_to_release()));
+    assert!(!fixture.receive_push(6, "d2", push(2, 3)));
+    assert!(fixture.receive_push(7, "d3", push_to_release()));
 }
 
 #[test]
 fn a_push_is_accepted_once_under_any_delivery_id() {
-    let mut world = World::new();
-    assert!(world.receive_push(MINUTE, "a", push(1, 4)));
-    assert_eq!(world.webhook().progress.pending.as_ref().unwrap().commit, Some(commit(4)));
-    assert!(!world.receive_push(MINUTE, "a", push(4, 5)), "the delivery was seen");
-    assert!(!world.receive_push(MINUTE, "b", push(1, 4)), "the commit was taken, under another id");
-    assert!(!world.receive_push(MINUTE, "c", push(1, 3)), "the commit was part of the first push");
-    assert!(!world.receive_push(MINUTE, "d", push(0, 1)), "the commit precedes the first push");
-    assert!(world.receive_push(2 * MINUTE, "e", push(4, 5)));
+    let mut fixture = Fixture::new();
+    assert!(fixture.receive_push(MINUTE, "a", push(1, 4)));
+    assert_eq!(fixture.webhook().progress.pending.as_ref().unwrap().commit, Some(commit(4)));
+    assert!(!fixture.receive_push(MINUTE, "a", push(4, 5)), "the delivery was seen");
+    assert!(!fixture.receive_push(MINUTE, "b", push(1, 4)), "the commit was accepted under another delivery ID");
+    assert!(!fixture.receive_push(MINUTE, "c", push(1, 3)), "the commit was part of the first push");
+    assert!(!fixture.receive_push(MINUTE, "d", push(0, 1)), "the commit precedes the first push");
+    assert!(fixture.receive_push(2 * MINUTE, "e", push(4, 5)));
 }
 
 #[test]
 fn a_commit_is_accepted_again_until_a_new_image_is_deployed() {
-    let mut world = World::with_image("myorg/api:main", ClusterVersion::V2);
-    assert!(world.receive_push(MINUTE, "push", push(1, 2)));
-    assert!(!world.receive_push(MINUTE, "push", push(1, 2)), "the delivery was seen");
-    world.finish(2 * MINUTE, PushOutcome::Ignored);
-    assert!(world.receive_push(3 * MINUTE, "lint", push(1, 2)));
-    world.finish(4 * MINUTE, PushOutcome::Failed);
-    assert!(world.receive_push(5 * MINUTE, "build", push(1, 2)));
-    world.finish(6 * MINUTE, PushOutcome::Done);
-    assert!(!world.receive_push(7 * MINUTE, "replay", push(1, 2)));
+    let mut fixture = Fixture::with_image("myorg/api:main", ClusterVersion::V2);
+    assert!(fixture.receive_push(MINUTE, "push", push(1, 2)));
+    assert!(!fixture.receive_push(MINUTE, "push", push(1, 2)), "the delivery was seen");
+    fixture.finish(2 * MINUTE, PushOutcome::Ignored);
+    assert!(fixture.receive_push(3 * MINUTE, "lint", push(1, 2)));
+    fixture.finish(4 * MINUTE, PushOutcome::Failed);
+    assert!(fixture.receive_push(5 * MINUTE, "build", push(1, 2)));
+    fixture.finish(6 * MINUTE, PushOutcome::Done);
+    assert!(!fixture.receive_push(7 * MINUTE, "replay", push(1, 2)));
 }
 
 #[test]
 fn the_image_of_the_previous_commit_does_not_complete_a_commit() {
-    let mut world = World::with_image("myorg/api:main", ClusterVersion::V2);
-    assert!(world.receive_push(MINUTE, "push 2", push(1, 2)));
-    world.finish(2 * MINUTE, PushOutcome::Ignored);
-    assert!(world.receive_push(3 * MINUTE, "push 3", push(2, 3)));
-    world.finish(4 * MINUTE, PushOutcome::Done);
-    assert!(!world.receive_push(5 * MINUTE, "build 2", push(1, 2)));
-    assert!(world.receive_push(6 * MINUTE, "build 3", push(2, 3)));
+    let mut fixture = Fixture::with_image("myorg/api:main", ClusterVersion::V2);
+    assert!(fixture.receive_push(MINUTE, "push 2", push(1, 2)));
+    fixture.finish(2 * MINUTE, PushOutcome::Ignored);
+    assert!(fixture.receive_push(3 * MINUTE, "push 3", push(2, 3)));
+    fixture.finish(4 * MINUTE, PushOutcome::Done);
+    assert!(!fixture.receive_push(5 * MINUTE, "build 2", push(1, 2)));
+    assert!(fixture.receive_push(6 * MINUTE, "build 3", push(2, 3)));
 }
 
 #[test]
@@ -191,10 +194,10 @@ fn an_image_is_awaited_for_a_day_and_only_for_a_tag_from_version_2() {
         ("myorg/api", ClusterVersion::V1, 2, false),
         (pinned.as_str(), ClusterVersion::V2, 2, false),
     ] {
-        let mut world = World::with_image(image, version);
-        assert!(world.receive_push(MINUTE, "push", push(1, 2)));
+        let mut fixture = Fixture::with_image(image, version);
+        assert!(fixture.receive_push(MINUTE, "push", push(1, 2)));
         assert_eq!(
-            world.receive_push(minutes * MINUTE, "build", push(1, 2)),
+            fixture.receive_push(minutes * MINUTE, "build", push(1, 2)),
             is_accepted,
             "{image} {version} {minutes}"
         );
@@ -203,18 +206,18 @@ fn an_image_is_awaited_for_a_day_and_only_for_a_tag_from_version_2() {
 
 #[test]
 fn a_published_image_is_accepted_once_and_keeps_the_pending_commit() {
-    let mut world = World::with_image("myorg/api:main", ClusterVersion::V2);
-    assert!(world.receive_push(MINUTE, "push", push(1, 2)));
-    let publish = WebhookUpdate::Publish { id: world.id.clone(), fingerprint: "a".to_owned() };
-    assert!(matches!(world.apply(2 * MINUTE, publish.clone()), Applied::Done { .. }));
-    assert!(matches!(world.apply(3 * MINUTE, publish), Applied::Unchanged { .. }));
-    let pending = Pending { since: Timestamp(2 * MINUTE), commit: Some(commit(2)) };
-    assert_eq!(world.webhook().progress.pending, Some(pending));
+    let mut fixture = Fixture::with_image("myorg/api:main", ClusterVersion::V2);
+    assert!(fixture.receive_push(MINUTE, "push", push(1, 2)));
+    let publish = WebhookUpdate::Publish { id: fixture.id.clone(), fingerprint: "a".to_owned() };
+    assert!(matches!(fixture.apply(2 * MINUTE, publish.clone()), CommandResult::Done { .. }));
+    assert!(matches!(fixture.apply(3 * MINUTE, publish), CommandResult::Unchanged { .. }));
+    let pending = PendingPush { since: Timestamp(2 * MINUTE), commit: Some(commit(2)) };
+    assert_eq!(fixture.webhook().progress.pending, Some(pending));
 }
 
 #[test]
 fn an_image_is_new_only_if_no_earlier_revision_has_its_digest() {
-    let mut world = World::with_image("myorg/api:main", ClusterVersion::V2);
+    let mut fixture = Fixture::with_image("myorg/api:main", ClusterVersion::V2);
     let service: ServiceName = "shop/api".parse().unwrap();
     let digests = [
         ("a", PullResult::Unchanged),
@@ -224,7 +227,7 @@ fn an_image_is_new_only_if_no_earlier_revision_has_its_digest() {
     ];
 
     for (digest, expected) in digests {
-        let deployed = world.state.services.get_mut(&service).unwrap();
+        let deployed = fixture.state.services.get_mut(&service).unwrap();
         let revision = deployed.target;
         assert_eq!(pull_result(deployed, revision), PullResult::Pending);
         deployed.rollout = None;
@@ -232,139 +235,142 @@ fn an_image_is_new_only_if_no_earlier_revision_has_its_digest() {
         deployed.revisions.get_mut(&revision).unwrap().digest = Some(digest.to_owned());
         deployed.settled = Some(revision);
         assert_eq!(pull_result(deployed, revision), expected, "{revision}");
-        world.run(MINUTE, Command::Restart { service: service.clone(), pull: true });
+        fixture.run(MINUTE, Command::Restart { service: service.clone(), pull: true });
     }
 
-    let pinned = World::with_image(&format!("myorg/api@sha256:{}", "0".repeat(64)), ClusterVersion::V2);
+    let pinned = Fixture::with_image(&format!("myorg/api@sha256:{}", "0".repeat(64)), ClusterVersion::V2);
     assert_eq!(pull_result(&pinned.state.services[&service], Revision(1)), PullResult::Immutable);
 }
 
 #[test]
 fn a_force_push_to_a_known_commit_is_accepted_once() {
-    let mut world = World::new();
-    world.state.version = ClusterVersion::V2;
-    assert!(world.receive_push(MINUTE, "a", push(1, 2)));
-    assert!(world.receive_push(2 * MINUTE, "b", push(2, 3)));
-    world.finish(3 * MINUTE, PushOutcome::Done);
-    let reset = Push { with: Vec::new(), before: Some(hex(3)), ..push(0, 1) };
-    assert!(world.receive_push(4 * MINUTE, "c", reset.clone()));
-    assert!(!world.receive_push(5 * MINUTE, "d", reset));
-    assert!(!world.receive_push(6 * MINUTE, "e", push(1, 2)), "a replay of the first push");
-    assert!(world.receive_push(7 * MINUTE, "f", push(1, 3)), "the deployed commit is restored");
+    let mut fixture = Fixture::new();
+    fixture.state.version = ClusterVersion::V2;
+    assert!(fixture.receive_push(MINUTE, "a", push(1, 2)));
+    assert!(fixture.receive_push(2 * MINUTE, "b", push(2, 3)));
+    fixture.finish(3 * MINUTE, PushOutcome::Done);
+    let reset = Push { with: Vec::new(), before: Some(commit_id(3)), ..push(0, 1) };
+    assert!(fixture.receive_push(4 * MINUTE, "c", reset.clone()));
+    assert!(!fixture.receive_push(5 * MINUTE, "d", reset));
+    assert!(!fixture.receive_push(6 * MINUTE, "e", push(1, 2)), "a replay of the first push");
+    assert!(fixture.receive_push(7 * MINUTE, "f", push(1, 3)), "the deployed commit is restored");
 }
 
 #[test]
 fn pushes_that_arrive_in_another_order_end_with_the_newest() {
-    let mut world = World::of(redeploy_target());
-    assert!(world.receive_push(MINUTE, "c", push(12, 13)));
+    let mut fixture = Fixture::with_target(redeploy_target());
+    assert!(fixture.receive_push(MINUTE, "c", push(12, 13)));
     for (delivery, before, after) in [("b", 11, 12), ("a", 10, 11), ("0", 1, 9)] {
-        assert!(!world.receive_push(MINUTE, delivery, push(before, after)), "{after}");
+        assert!(!fixture.receive_push(MINUTE, delivery, push(before, after)), "{after}");
     }
     // An amended commit replaces the last one, and may have an older timestamp.
     let amended = Push { commit: Commit { at: Timestamp(1), ..commit(99) }, ..push(13, 99) };
-    assert!(world.receive_push(MINUTE, "d", amended));
+    assert!(fixture.receive_push(MINUTE, "d", amended));
 }
 
-fn newest_commit(world: &World) -> String {
-    world.webhook().progress.newest.clone().unwrap().id
+fn newest_commit(fixture: &Fixture) -> String {
+    fixture.webhook().progress.newest.clone().unwrap().id
 }
 
 #[test]
 fn finishing_an_earlier_commit_does_not_make_it_the_newest() {
     for time in [commit(3).at, Timestamp(MINUTE)] {
-        let mut world = World::with_image("myorg/api:main", ClusterVersion::V2);
+        let mut fixture = Fixture::with_image("myorg/api:main", ClusterVersion::V2);
         let first = Push { commit: Commit { at: time, ..commit(2) }, ..push(1, 2) };
-        assert!(world.receive_push(MINUTE, "push 2", first.clone()));
-        assert!(world.receive_push(2 * MINUTE, "push 3", push(2, 3)));
+        assert!(fixture.receive_push(MINUTE, "push 2", first.clone()));
+        assert!(fixture.receive_push(2 * MINUTE, "push 3", push(2, 3)));
         let commit = Some(first.commit.clone());
         let handled = PushResult { at: Timestamp(0), commit, ending: PushOutcome::Failed, outcome: String::new() };
-        let id = Some(world.id.clone());
+        let id = Some(fixture.id.clone());
         let since = Some(Timestamp(MINUTE));
-        world.apply(3 * MINUTE, WebhookUpdate::Finish { id, since, handled });
-        assert_eq!(newest_commit(&world), hex(3));
-        assert!(world.receive_push(4 * MINUTE, "workflow 2", Push { before: None, with: Vec::new(), ..first }));
-        assert_eq!(newest_commit(&world), hex(3));
-        world.finish(5 * MINUTE, PushOutcome::Done);
-        assert_eq!(newest_commit(&world), hex(3));
+        fixture.apply(3 * MINUTE, WebhookUpdate::Finish { id, since, handled });
+        assert_eq!(newest_commit(&fixture), commit_id(3));
+        assert!(fixture.receive_push(4 * MINUTE, "workflow 2", Push { before: None, with: Vec::new(), ..first }));
+        assert_eq!(newest_commit(&fixture), commit_id(3));
+        fixture.finish(5 * MINUTE, PushOutcome::Done);
+        assert_eq!(newest_commit(&fixture), commit_id(3));
     }
 }
 
 #[test]
 fn a_service_with_a_build_accepts_a_new_commit_with_an_older_time() {
-    let mut world = World::with_image("myorg/api:main", ClusterVersion::V2);
-    assert!(world.receive_push(MINUTE, "a", push(4, 5)));
+    let mut fixture = Fixture::with_image("myorg/api:main", ClusterVersion::V2);
+    assert!(fixture.receive_push(MINUTE, "a", push(4, 5)));
     let workflow = Push { before: None, with: Vec::new(), ..push(1, 2) };
-    assert!(!world.receive_push(2 * MINUTE, "b", workflow.clone()));
-    let deployed = world.state.services.get_mut(&"shop/api".parse().unwrap()).unwrap();
+    assert!(!fixture.receive_push(2 * MINUTE, "b", workflow.clone()));
+    let deployed = fixture.state.services.get_mut(&"shop/api".parse().unwrap()).unwrap();
     deployed.revisions.values_mut().for_each(|record| record.spec.build = Some(Box::default()));
-    assert!(world.receive_push(3 * MINUTE, "c", workflow));
-    assert!(world.webhook().progress.commits.contains(&hex(5)), "the build chooses between the two");
+    assert!(fixture.receive_push(3 * MINUTE, "c", workflow));
+    assert!(fixture.webhook().progress.commits.contains(&commit_id(5)), "the build chooses between the two");
 }
 
 #[test]
 fn a_push_to_another_branch_or_repository_does_nothing() {
-    let mut world = World::new();
-    assert!(!world.receive_push(MINUTE, "a", Push { branch: "other".parse().unwrap(), ..push(1, 2) }));
-    assert!(!world.receive_push(MINUTE, "b", Push { repo: Some("myorg/app".to_owned()), ..push(1, 2) }));
-    assert!(world.receive_push(MINUTE, "c", push(1, 2)));
+    let mut fixture = Fixture::new();
+    assert!(!fixture.receive_push(MINUTE, "a", Push { branch: "other".parse().unwrap(), ..push(1, 2) }));
+    assert!(!fixture.receive_push(MINUTE, "b", Push { repo: Some("myorg/app".to_owned()), ..push(1, 2) }));
+    assert!(fixture.receive_push(MINUTE, "c", push(1, 2)));
 }
 
 #[test]
 fn a_burst_keeps_its_last_push_and_starts_ten_syncs_a_minute() {
-    let mut world = World::new();
+    let mut fixture = Fixture::new();
     let mut throttle = PushThrottle::default();
     let mut count = 0;
     for number in 0..100 {
         let now = MINUTE + u64::from(number) * 600;
-        assert!(world.receive_push(now, &number.to_string(), push(number, number + 1)));
+        assert!(fixture.receive_push(now, &number.to_string(), push(number, number + 1)));
         if throttle.wait(Timestamp(now)).is_zero() {
             throttle.begin(Timestamp(now));
             count += 1;
         }
     }
-    assert_eq!(world.webhook().progress.pending.as_ref().unwrap().commit, Some(commit(100)));
+    assert_eq!(fixture.webhook().progress.pending.as_ref().unwrap().commit, Some(commit(100)));
     assert_eq!(count, RATE_MAX);
     assert!(throttle.wait(Timestamp(2 * MINUTE)).is_zero(), "the last push can start");
 }
 
+fn commit_at(number: u32, at: u64) -> Commit {
+    Commit { at: Timestamp(at), ..commit(number) }
+}
+
 #[test]
-fn a_clock_that_is_ahead_and_a_delivery_that_never_came_block_no_later_push() {
+fn a_future_commit_time_or_a_lost_delivery_does_not_block_later_pushes() {
     for target in [WebhookTarget::Infra { path: None }, redeploy_target()] {
-        let mut world = World::of(target);
-        let commit_at = |number, at| Commit { at: Timestamp(at), ..commit(number) };
-        assert!(world.receive_push(MINUTE, "a", Push { commit: commit_at(2, 60 * MINUTE), ..push(1, 2) }));
-        assert!(world.receive_push(3 * MINUTE, "c", Push { commit: commit_at(4, 3 * MINUTE), ..push(3, 4) }));
+        let mut fixture = Fixture::with_target(target);
+        assert!(fixture.receive_push(MINUTE, "a", Push { commit: commit_at(2, 60 * MINUTE), ..push(1, 2) }));
+        assert!(fixture.receive_push(3 * MINUTE, "c", Push { commit: commit_at(4, 3 * MINUTE), ..push(3, 4) }));
     }
 }
 
 #[test]
 fn a_push_to_an_unreadable_repository_stays_pending_and_is_reported_once() {
-    let mut world = World::new();
-    assert!(world.receive_push(MINUTE, "a", push(1, 2)));
+    let mut fixture = Fixture::new();
+    assert!(fixture.receive_push(MINUTE, "a", push(1, 2)));
     let outcome = "the host is away".to_owned();
     let handled = PushResult { at: Timestamp(0), commit: None, ending: PushOutcome::Failed, outcome };
 
     for later in 1..4 {
-        let id = Some(world.id.clone());
-        world.apply(MINUTE + later, WebhookUpdate::Finish { id, since: None, handled: handled.clone() });
+        let id = Some(fixture.id.clone());
+        fixture.apply(MINUTE + later, WebhookUpdate::Finish { id, since: None, handled: handled.clone() });
     }
-    assert_eq!(world.webhook().progress.pending.as_ref().unwrap().commit, Some(commit(2)));
+    assert_eq!(fixture.webhook().progress.pending.as_ref().unwrap().commit, Some(commit(2)));
 
-    let kinds: Vec<EventKind> = world.state.events.iter().map(|event| event.kind).collect();
+    let kinds: Vec<EventKind> = fixture.state.events.iter().map(|event| event.kind).collect();
     assert_eq!(kinds, [EventKind::WebhookCreated, EventKind::PushFailed]);
 }
 
 #[test]
 fn the_push_history_is_bounded_and_older_commits_are_recognized_by_time() {
-    let mut world = World::of(redeploy_target());
+    let mut fixture = Fixture::with_target(redeploy_target());
     for number in 0..2_000 {
-        assert!(world.receive_push(u64::from(number) * MINUTE, &number.to_string(), push(number, number + 1)));
+        assert!(fixture.receive_push(u64::from(number) * MINUTE, &number.to_string(), push(number, number + 1)));
     }
-    let progress = &world.webhook().progress;
+    let progress = &fixture.webhook().progress;
     assert!(progress.deliveries.len() <= DELIVERIES_MAX && progress.commits.len() <= COMMITS_MAX);
     assert_eq!(
-        world.webhook().check_push(Some("again"), &push(3, 4), Timestamp(0), ClusterVersion::V2),
-        Err(Ignored::Older)
+        fixture.webhook().check_push(Some("again"), &push(3, 4), Timestamp(0), ClusterVersion::V2),
+        Err(IgnoreReason::Older)
     );
 }
 
@@ -378,27 +384,27 @@ fn finish_update(since: u64, number: u32, ending: PushOutcome) -> WebhookUpdate 
 
 #[test]
 fn a_push_that_arrives_during_a_sync_stays_pending() {
-    let mut world = World::new();
-    assert!(world.receive_push(MINUTE, "a", push(1, 2)));
-    assert!(world.receive_push(MINUTE + 1, "b", push(2, 3)));
+    let mut fixture = Fixture::new();
+    assert!(fixture.receive_push(MINUTE, "a", push(1, 2)));
+    assert!(fixture.receive_push(MINUTE + 1, "b", push(2, 3)));
 
-    world.apply(MINUTE + 2, finish_update(MINUTE, 2, PushOutcome::Done));
-    assert!(world.webhook().progress.pending.is_some());
-    world.apply(MINUTE + 3, finish_update(MINUTE + 1, 3, PushOutcome::Done));
-    assert!(world.webhook().progress.pending.is_none());
-    assert_eq!(world.webhook().progress.head, Some(hex(3)));
+    fixture.apply(MINUTE + 2, finish_update(MINUTE, 2, PushOutcome::Done));
+    assert!(fixture.webhook().progress.pending.is_some());
+    fixture.apply(MINUTE + 3, finish_update(MINUTE + 1, 3, PushOutcome::Done));
+    assert!(fixture.webhook().progress.pending.is_none());
+    assert_eq!(fixture.webhook().progress.head, Some(commit_id(3)));
 
     // Rewinding a branch changes nothing, including the commit that the next push must follow.
-    world.apply(MINUTE + 4, finish_update(0, 1, PushOutcome::Ignored));
-    assert_eq!(world.webhook().progress.head, Some(hex(3)));
+    fixture.apply(MINUTE + 4, finish_update(0, 1, PushOutcome::Ignored));
+    assert_eq!(fixture.webhook().progress.head, Some(commit_id(3)));
 
-    let kinds: Vec<EventKind> = world.state.events.iter().map(|event| event.kind).collect();
+    let kinds: Vec<EventKind> = fixture.state.events.iter().map(|event| event.kind).collect();
     assert_eq!(kinds, [EventKind::WebhookCreated, EventKind::Pushed, EventKind::Pushed, EventKind::Pushed]);
 }
 
 #[test]
 fn only_descendant_commits_are_deployed_unless_a_user_requests_a_sync() {
-    use Relation::{First, Follows, Precedes, Rewritten, Same};
+    use CommitRelation::{First, Follows, Precedes, Rewritten, Same};
     for relation in [First, Same, Follows, Precedes, Rewritten] {
         assert!(check_deploy_needed(SyncTrigger::Manual, relation, false).is_ok());
         let is_new = matches!(relation, First | Follows);
@@ -426,8 +432,8 @@ fn pruning_is_refused_when_it_is_probably_a_mistake() {
     assert_eq!(may_prune(&state, &project(&["a", "b"])), Ok(true));
     assert!(may_prune(&state, &project(&["a"])).unwrap_err().contains("3 of 4 services of shop"));
 
-    let none = Project { services: BTreeMap::new(), ..project(&["a"]) };
-    assert!(may_prune(&state, &none).is_err());
+    let empty_project = Project { services: BTreeMap::new(), ..project(&["a"]) };
+    assert!(may_prune(&state, &empty_project).is_err());
     let stop = Command::Stop { service: "shop/d".parse().unwrap() };
     state.apply(2, Entry { at: Timestamp(2), actor: Actor::Orca, source: None, command: stop });
     assert!(may_prune(&state, &project(&["a", "b", "c"])).unwrap_err().contains("stopped manually"));
@@ -449,23 +455,24 @@ fn polled_head(state: &State) -> Option<String> {
     state.webhooks.polled.as_ref().unwrap().progress.head.clone()
 }
 
+fn apply_next(state: &mut State, command: Command) -> CommandResult {
+    let index = state.generation.0 + 1;
+    state.apply(index, Entry { at: Timestamp(index), actor: Actor::Orca, source: None, command })
+}
+
 #[test]
 fn changing_the_polled_repository_or_directory_resets_the_progress() {
     let mut state = State::default();
-    let mut at = 0;
-    let mut apply = |state: &mut State, command| {
-        at += 1;
-        state.apply(at, Entry { at: Timestamp(at), actor: Actor::Orca, source: None, command })
-    };
-    assert!(matches!(apply(&mut state, finish_poll(1)), Applied::Unchanged { .. }), "nothing is polled");
 
-    apply(&mut state, set_gitops("a/b", None));
-    apply(&mut state, finish_poll(1));
+    assert!(matches!(apply_next(&mut state, finish_poll(1)), CommandResult::Unchanged { .. }), "nothing is polled");
+
+    apply_next(&mut state, set_gitops("a/b", None));
+    apply_next(&mut state, finish_poll(1));
     for (repo, path) in [("a/c", None), ("a/c", Some("prod"))] {
-        assert_eq!(polled_head(&state), Some(hex(1)));
-        apply(&mut state, set_gitops(repo, path));
-        apply(&mut state, Command::Webhook(Box::new(WebhookUpdate::RequestSync { id: None })));
+        assert_eq!(polled_head(&state), Some(commit_id(1)));
+        apply_next(&mut state, set_gitops(repo, path));
+        apply_next(&mut state, Command::Webhook(Box::new(WebhookUpdate::RequestSync { id: None })));
         assert_eq!(polled_head(&state), None);
-        apply(&mut state, finish_poll(1));
+        apply_next(&mut state, finish_poll(1));
     }
 }

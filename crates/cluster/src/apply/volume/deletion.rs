@@ -3,7 +3,8 @@
 use orca_model::command::Refusal;
 use orca_model::command::volume::{Deletion, VolumeRefusal};
 use orca_model::event::EventKind;
-use orca_model::volume::VolumeStatus;
+use orca_model::id::NodeId;
+use orca_model::volume::{Location, VolumeRecord, VolumeStatus};
 
 use crate::apply::Change;
 
@@ -11,13 +12,10 @@ impl Change<'_> {
     pub(super) fn delete_volume_copies(&mut self, deletion: Deletion) -> Result<(), Refusal> {
         let Deletion { volume, id, generation, current, copies } = deletion;
         let record = self.state.volumes.get(&volume).ok_or_else(|| VolumeRefusal::NoVolume(volume.clone()))?;
-        let is_retained = |(node, location): &(_, _)| {
-            record.retained.iter().any(|copy| copy.node == *node && copy.location == *location)
-        };
-        let is_as_confirmed = (record.id, record.generation) == (id, generation)
+        let matches_confirmation = (record.id, record.generation) == (id, generation)
             && current.is_none_or(|status| status == record.status)
-            && copies.iter().all(is_retained);
-        if !is_as_confirmed {
+            && copies.iter().all(|(node, location)| is_retained(record, *node, location));
+        if !matches_confirmation {
             return Err(VolumeRefusal::Changed(volume).into());
         }
         if self.state.active_move().is_some_and(|active| active.destinations.contains_key(&volume)) {
@@ -44,4 +42,8 @@ impl Change<'_> {
         self.emit(EventKind::VolumeRemoved, None, format!("{subject} {volume} removed: {}", deleted.join(", ")));
         Ok(())
     }
+}
+
+fn is_retained(record: &VolumeRecord, node: NodeId, location: &Location) -> bool {
+    record.retained.iter().any(|copy| copy.node == node && copy.location == *location)
 }

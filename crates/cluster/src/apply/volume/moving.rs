@@ -1,10 +1,10 @@
-//! The steps of a volume move. Each one checks, in its place in the log, that the copy can still be complete.
+//! The steps of a volume move. Each one checks, when it is applied, that no other change has invalidated the copy.
 
 use std::collections::BTreeMap;
 
 use orca_model::backup::{FAILURE_MESSAGE_LENGTH_MAX, VolumeName};
 use orca_model::command::volume::{NewCopy, VolumeRefusal};
-use orca_model::command::{Detail, Refusal};
+use orca_model::command::{CommandDetail, Refusal};
 use orca_model::event::EventKind;
 use orca_model::id::{NodeId, ServiceName};
 use orca_model::state::volume_move::{Destination, VolumeGroup, VolumeMove, VolumeMovePhase};
@@ -43,43 +43,49 @@ impl Change<'_> {
     }
 
     pub(super) fn stop_for_volume_move(&mut self, id: u64) -> Result<(), Refusal> {
-        let (mut current, group) = self.checked_move(id, VolumeMovePhase::Copying)?;
+        let (mut volume_move, group) = self.checked_move(id, VolumeMovePhase::Copying)?;
         for service in group.services {
             // A service that is stopped already stays stopped, and one that is being removed stops anyway.
             if let Ok(Some(_)) = self.set_stopped(&service, true) {
-                current.stopped.insert(service);
+                volume_move.stopped.insert(service);
             }
         }
-        self.state.volume_move = Some(VolumeMove { phase: VolumeMovePhase::FinalCopy, ..current });
+        self.state.volume_move = Some(VolumeMove { phase: VolumeMovePhase::FinalCopy, ..volume_move });
         Ok(())
     }
 
     pub(super) fn finish_volume_move(&mut self, id: u64) -> Result<(), Refusal> {
-        let (current, _) = self.checked_move(id, VolumeMovePhase::FinalCopy)?;
-        if let Some(service) = current.interrupted_by {
+        let (volume_move, _) = self.checked_move(id, VolumeMovePhase::FinalCopy)?;
+        if let Some(service) = volume_move.interrupted_by {
             return Err(VolumeRefusal::Interrupted(service).into());
         }
 
         let mut copies = BTreeMap::new();
-        for (volume, Destination { generation, location }) in current.destinations {
-            let is_placed = |service: &ServiceName| self.state.placements_of(service).next().is_some();
-            if let Some(service) = self.state.services_using(&volume).into_iter().find(is_placed) {
+        for (volume, Destination { generation, location }) in volume_move.destinations {
+            if let Some(service) = self
+                .state
+                .services_using(&volume)
+                .into_iter()
+                .find(|service| self.state.placements_of(service).next().is_some())
+            {
                 return Err(VolumeRefusal::InUse { volume, service }.into());
             }
             copies.insert(volume, NewCopy { generation, location, previous: None });
         }
 
-        self.switch_volumes(current.to, copies, RetainedReason::Superseded, None)?;
+        self.switch_volumes(volume_move.to, copies, RetainedReason::Superseded, None)?;
         self.end_volume_move();
         Ok(())
     }
 
     /// Aborts the move and marks its incomplete copies for deletion. Returns whether a move with this ID was active.
     pub(super) fn abort_volume_move(&mut self, id: u64, cause: &str) -> bool {
-        let Some(current) = self.state.active_move().filter(|current| current.id == id).cloned() else { return false };
-        let node = current.to;
+        let Some(volume_move) = self.state.active_move().filter(|volume_move| volume_move.id == id).cloned() else {
+            return false;
+        };
+        let node = volume_move.to;
         let since = self.wall();
-        for (volume, Destination { generation, location }) in current.destinations.clone() {
+        for (volume, Destination { generation, location }) in volume_move.destinations.clone() {
             let Some(record) = self.state.volumes.get_mut(&volume) else { continue };
             if (record.node, &record.location) != (node, &location) {
                 record.retained.retain(|copy| (copy.node, &copy.location) != (node, &location));
@@ -95,28 +101,29 @@ impl Change<'_> {
             }
         }
 
-        let volumes: Vec<String> = current.destinations.keys().map(ToString::to_string).collect();
+        let volumes: Vec<String> = volume_move.destinations.keys().map(ToString::to_string).collect();
         let cause: String = cause.chars().take(FAILURE_MESSAGE_LENGTH_MAX).collect();
-        let text = format!("cannot move {} to {}: {cause}", volumes.join(", "), self.state.node_name(current.to));
+        let text = format!("cannot move {} to {}: {cause}", volumes.join(", "), self.state.node_name(volume_move.to));
         self.emit(EventKind::VolumeMoveFailed, None, text);
         self.end_volume_move();
         true
     }
 
     fn end_volume_move(&mut self) {
-        let Some(current) = self.state.volume_move.take() else { return };
-        for service in &current.stopped {
+        let Some(volume_move) = self.state.volume_move.take() else { return };
+        for service in &volume_move.stopped {
             // It is refused only for a service that was removed meanwhile.
             let _ = self.set_stopped(service, false);
         }
-        self.state.volume_move = Some(VolumeMove { phase: VolumeMovePhase::Ended, ..current });
+        self.state.volume_move = Some(VolumeMove { phase: VolumeMovePhase::Ended, ..volume_move });
     }
 
     /// The move, if it is in this phase and still covers exactly the current data of its services.
     fn checked_move(&self, id: u64, phase: VolumeMovePhase) -> Result<(VolumeMove, VolumeGroup), VolumeRefusal> {
-        let current = self.state.volume_move.as_ref().filter(|current| current.id == id && current.phase == phase);
-        let current = current.ok_or(VolumeRefusal::MoveEnded)?;
-        for (volume, Destination { generation, .. }) in &current.destinations {
+        let volume_move =
+            self.state.volume_move.as_ref().filter(|volume_move| volume_move.id == id && volume_move.phase == phase);
+        let volume_move = volume_move.ok_or(VolumeRefusal::MoveEnded)?;
+        for (volume, Destination { generation, .. }) in &volume_move.destinations {
             let record = self.state.volumes.get(volume);
             let is_unchanged =
                 record.is_some_and(|record| record.generation == *generation && record.status == VolumeStatus::Ready);
@@ -125,10 +132,10 @@ impl Change<'_> {
             }
         }
 
-        let group = self.state.volume_group(current.destinations.keys());
-        match group.volumes.iter().find(|volume| !current.destinations.contains_key(volume)) {
+        let group = self.state.volume_group(volume_move.destinations.keys());
+        match group.volumes.iter().find(|volume| !volume_move.destinations.contains_key(volume)) {
             Some(volume) => Err(VolumeRefusal::Added(volume.clone())),
-            None => Ok((current.clone(), group)),
+            None => Ok((volume_move.clone(), group)),
         }
     }
 
@@ -137,27 +144,31 @@ impl Change<'_> {
         &mut self,
         service: &ServiceName,
         stopped: bool,
-    ) -> Result<Option<Detail>, Refusal> {
+    ) -> Result<Option<CommandDetail>, Refusal> {
         if !stopped && self.is_in_final_copy(service) {
             return Err(VolumeRefusal::StoppedForMove(service.clone()).into());
         }
         let changed = self.set_stopped(service, stopped)?;
-        let current = self.state.volume_move.as_mut().filter(|_| stopped);
-        Ok(changed.or(current.is_some_and(|current| current.stopped.remove(service)).then_some(Detail::None)))
+        let volume_move = self.state.volume_move.as_mut().filter(|_| stopped);
+        Ok(changed.or(volume_move
+            .is_some_and(|volume_move| volume_move.stopped.remove(service))
+            .then_some(CommandDetail::None)))
     }
 
     /// Records that a container of this service was placed during the final copy, which invalidates that copy.
     pub(in crate::apply) fn note_placement_during_move(&mut self, service: &ServiceName) {
         if self.is_in_final_copy(service)
-            && let Some(current) = &mut self.state.volume_move
+            && let Some(volume_move) = &mut self.state.volume_move
         {
-            current.interrupted_by.get_or_insert_with(|| service.clone());
+            volume_move.interrupted_by.get_or_insert_with(|| service.clone());
         }
     }
 
     fn is_in_final_copy(&self, service: &ServiceName) -> bool {
-        let current = self.state.volume_move.as_ref().filter(|current| current.phase == VolumeMovePhase::FinalCopy);
-        let is_used = |volume: &VolumeName| self.state.services_using(volume).contains(service);
-        current.is_some_and(|current| current.destinations.keys().any(is_used))
+        let volume_move =
+            self.state.volume_move.as_ref().filter(|volume_move| volume_move.phase == VolumeMovePhase::FinalCopy);
+        volume_move.is_some_and(|volume_move| {
+            volume_move.destinations.keys().any(|volume| self.state.services_using(volume).contains(service))
+        })
     }
 }

@@ -16,22 +16,22 @@ use crate::apply::Change;
 
 impl Change<'_> {
     pub(super) fn rename_volume(&mut self, volume: &VolumeName, to: &Label) -> Result<(), VolumeRefusal> {
-        check(self.state, volume, to)?;
-        self.rename_checked(volume, to);
+        check_rename(self.state, volume, to)?;
+        self.perform_rename(volume, to);
 
         // The next update of a preview copies the new name from its original.
         let previews = self.state.previews.iter().filter(|(_, preview)| preview.from == volume.project);
         let projects: Vec<Label> = previews.map(|(project, _)| project.clone()).collect();
         for project in projects {
             let copy = VolumeName { project, volume: volume.volume.clone() };
-            if check(self.state, &copy, to).is_ok() {
-                self.rename_checked(&copy, to);
+            if check_rename(self.state, &copy, to).is_ok() {
+                self.perform_rename(&copy, to);
             }
         }
         Ok(())
     }
 
-    fn rename_checked(&mut self, volume: &VolumeName, to: &Label) {
+    fn perform_rename(&mut self, volume: &VolumeName, to: &Label) {
         let renamed = VolumeName { project: volume.project.clone(), volume: to.clone() };
         let mut record = self.state.volumes.remove(volume).expect("the rename was checked");
         let kind = std::mem::replace(&mut record.kind, VolumeKind::Named);
@@ -56,11 +56,11 @@ impl Change<'_> {
             }
         }
 
-        self.announce_volume(EventKind::VolumeAdopted, &renamed, format!("volume {volume} was renamed to {renamed}"));
+        self.emit_volume_event(EventKind::VolumeAdopted, &renamed, format!("volume {volume} was renamed to {renamed}"));
     }
 }
 
-fn check(state: &State, volume: &VolumeName, to: &Label) -> Result<(), VolumeRefusal> {
+fn check_rename(state: &State, volume: &VolumeName, to: &Label) -> Result<(), VolumeRefusal> {
     let record = state.current_volume(volume).ok_or_else(|| VolumeRefusal::NoVolume(volume.clone()))?;
     if state.active_move().is_some_and(|active| active.destinations.contains_key(volume)) {
         return Err(VolumeRefusal::MoveInProgress);

@@ -1,9 +1,9 @@
 use orca_model::command::step::Step;
 use orca_model::command::volume::Deletion;
-use orca_model::command::{Applied, Command, Entry, NewNode};
+use orca_model::command::{Command, CommandResult, Entry, NewNode};
 use orca_model::event::Actor;
 use orca_model::id::ServiceName;
-use orca_model::secret::{Opaque, SealingPublicKey};
+use orca_model::secret::{OpaqueBytes, SealingPublicKey};
 use orca_model::state::State;
 use orca_model::state::volume_move::Destination;
 use orca_model::version::ClusterVersion;
@@ -24,13 +24,15 @@ image = "report:1"
 volume = [{ name = "data", path = "/data", read_only = true }]
 "#;
 
+const MOVE_ID: u64 = 7;
+
 struct MoveFixture {
     state: State,
     from: NodeId,
     to: NodeId,
 }
 
-fn data() -> VolumeName {
+fn data_volume() -> VolumeName {
     "shop/data".parse().unwrap()
 }
 
@@ -38,11 +40,11 @@ fn db() -> ServiceName {
     "shop/db".parse().unwrap()
 }
 
-fn apply(state: &mut State, command: Command) -> Result<(), String> {
+fn apply(state: &mut State, command: Command) -> Result<(), Refusal> {
     let entry = Entry { at: Timestamp(1), actor: Actor::Orca, source: None, command };
     match state.apply(state.generation.0 + 1, entry) {
-        Applied::Refused(refusal) => Err(refusal.to_string()),
-        Applied::Done { .. } | Applied::Unchanged { .. } => Ok(()),
+        CommandResult::Refused(refusal) => Err(refusal),
+        CommandResult::Done { .. } | CommandResult::Unchanged { .. } => Ok(()),
     }
 }
 
@@ -51,13 +53,14 @@ impl MoveFixture {
     fn new() -> MoveFixture {
         let mut state = State { version: ClusterVersion::V2, ..State::default() };
         for name in ["a", "b"] {
-            apply(&mut state, Command::Admit(NewNode::server(name, "", SealingPublicKey(Opaque(vec![]))))).unwrap();
+            apply(&mut state, Command::Admit(NewNode::server(name, "", SealingPublicKey(OpaqueBytes(vec![])))))
+                .unwrap();
         }
 
         deploy(&mut state, "shop", FILE);
         let from = NodeId(1);
         let to = NodeId(2);
-        let location = Location::named(&data());
+        let location = Location::of_named_volume(&data_volume());
         let record = VolumeRecord {
             id: VolumeId(1),
             kind: VolumeKind::Named,
@@ -69,21 +72,21 @@ impl MoveFixture {
             retained: Vec::new(),
         };
 
-        state.volumes.insert(data(), record);
+        state.volumes.insert(data_volume(), record);
         let mut fixture = MoveFixture { state, from, to };
-        let destinations = [(data(), Destination { generation: 1, location })].into();
-        fixture.update(VolumeUpdate::BeginMove { id: 7, to, destinations }).unwrap();
-        fixture.update(VolumeUpdate::StopForMove { id: 7 }).unwrap();
+        let destinations = [(data_volume(), Destination { generation: 1, location })].into();
+        fixture.update(VolumeUpdate::BeginMove { id: MOVE_ID, to, destinations }).unwrap();
+        fixture.update(VolumeUpdate::StopForMove { id: MOVE_ID }).unwrap();
         assert_eq!(fixture.stopped(), [true, true]);
         fixture
     }
 
-    fn update(&mut self, update: VolumeUpdate) -> Result<(), String> {
+    fn update(&mut self, update: VolumeUpdate) -> Result<(), Refusal> {
         apply(&mut self.state, Command::Volume(update))
     }
 
     fn step(&mut self, step: Step) {
-        let adopt = Command::Adopt { parent: self.state.generation, steps: vec![step], announcements: Vec::new() };
+        let adopt = Command::ApplyPlan { parent: self.state.generation, steps: vec![step], announcements: Vec::new() };
         apply(&mut self.state, adopt).unwrap();
     }
 
@@ -93,7 +96,7 @@ impl MoveFixture {
 
     /// The node and generation of the current copy, and the one retained copy.
     fn copies(&self) -> (NodeId, u32, (NodeId, RetainedReason, bool)) {
-        let record = &self.state.volumes[&data()];
+        let record = &self.state.volumes[&data_volume()];
         let [copy] = &record.retained[..] else { panic!("{record:?}") };
         (record.node, record.generation, (copy.node, copy.reason, copy.deleting))
     }
@@ -102,12 +105,17 @@ impl MoveFixture {
 #[test]
 fn a_start_during_the_final_copy_is_refused_and_a_stop_outlasts_the_move() {
     let mut fixture = MoveFixture::new();
-    assert!(apply(&mut fixture.state, Command::Start { service: db() }).unwrap_err().contains("starts automatically"));
+    assert!(
+        apply(&mut fixture.state, Command::Start { service: db() })
+            .unwrap_err()
+            .to_string()
+            .contains("starts automatically")
+    );
     apply(&mut fixture.state, Command::Stop { service: "shop/report".parse().unwrap() }).unwrap();
-    fixture.update(VolumeUpdate::FinishMove { id: 7 }).unwrap();
+    fixture.update(VolumeUpdate::FinishMove { id: MOVE_ID }).unwrap();
     assert_eq!(fixture.stopped(), [false, true]);
     // The leader may not have learned that the switch was committed.
-    fixture.update(VolumeUpdate::AbortMove { id: 7, reason: "timeout".to_owned() }).unwrap();
+    fixture.update(VolumeUpdate::AbortMove { id: MOVE_ID, reason: "timeout".to_owned() }).unwrap();
     assert_eq!(fixture.copies(), (fixture.to, 2, (fixture.from, RetainedReason::Superseded, false)));
 }
 
@@ -116,21 +124,30 @@ fn a_container_placed_during_the_final_copy_prevents_the_switch() {
     let mut fixture = MoveFixture::new();
     fixture.step(Step::Place { service: db(), node: fixture.from });
     fixture.step(Step::Forget { replica: orca_model::id::ReplicaId(fixture.state.replicas_created) });
-    assert!(fixture.update(VolumeUpdate::FinishMove { id: 7 }).unwrap_err().contains("during the final copy"));
+    assert!(
+        fixture
+            .update(VolumeUpdate::FinishMove { id: MOVE_ID })
+            .unwrap_err()
+            .to_string()
+            .contains("during the final copy")
+    );
 }
 
 #[test]
 fn an_aborted_move_starts_the_services_on_the_old_copy_and_cannot_be_finished_later() {
     let mut fixture = MoveFixture::new();
-    fixture.update(VolumeUpdate::AbortMove { id: 7, reason: "the leader was lost".to_owned() }).unwrap();
-    assert_eq!(fixture.update(VolumeUpdate::FinishMove { id: 7 }), Err("the move was cancelled".to_owned()));
+    fixture.update(VolumeUpdate::AbortMove { id: MOVE_ID, reason: "the leader was lost".to_owned() }).unwrap();
+    assert_eq!(
+        fixture.update(VolumeUpdate::FinishMove { id: MOVE_ID }).unwrap_err().to_string(),
+        "the move was cancelled"
+    );
     assert_eq!(fixture.stopped(), [false, false]);
     assert_eq!(fixture.copies(), (fixture.from, 1, (fixture.to, RetainedReason::Incomplete, true)));
 }
 
 fn delete(generation: u32, status: VolumeStatus) -> VolumeUpdate {
     VolumeUpdate::Delete(Deletion {
-        volume: data(),
+        volume: data_volume(),
         id: VolumeId(1),
         generation,
         current: Some(status),
@@ -141,13 +158,13 @@ fn delete(generation: u32, status: VolumeStatus) -> VolumeUpdate {
 #[test]
 fn a_volume_in_use_is_removed_only_if_it_has_no_data_and_is_as_the_user_saw_it() {
     let mut fixture = MoveFixture::new();
-    fixture.update(VolumeUpdate::FinishMove { id: 7 }).unwrap();
-    assert!(fixture.update(delete(2, VolumeStatus::Ready)).unwrap_err().contains("in use by shop/db"));
-    assert!(fixture.update(delete(2, VolumeStatus::Missing)).unwrap_err().contains("in the meantime"));
-    fixture.state.volumes.get_mut(&data()).unwrap().status = VolumeStatus::Missing;
-    assert!(fixture.update(delete(1, VolumeStatus::Missing)).unwrap_err().contains("in the meantime"));
+    fixture.update(VolumeUpdate::FinishMove { id: MOVE_ID }).unwrap();
+    assert!(fixture.update(delete(2, VolumeStatus::Ready)).unwrap_err().to_string().contains("in use by shop/db"));
+    assert!(fixture.update(delete(2, VolumeStatus::Missing)).unwrap_err().to_string().contains("in the meantime"));
+    fixture.state.volumes.get_mut(&data_volume()).unwrap().status = VolumeStatus::Missing;
+    assert!(fixture.update(delete(1, VolumeStatus::Missing)).unwrap_err().to_string().contains("in the meantime"));
     fixture.update(delete(2, VolumeStatus::Missing)).unwrap();
-    assert_eq!(fixture.state.volumes[&data()].status, VolumeStatus::Deleting);
+    assert_eq!(fixture.state.volumes[&data_volume()].status, VolumeStatus::Deleting);
     assert_eq!(fixture.copies().2, (fixture.from, RetainedReason::Superseded, false), "it may be the only data left");
 }
 
@@ -156,13 +173,14 @@ fn a_service_counts_as_restarting_until_it_has_a_new_replica_even_if_another_mov
     let mut fixture = MoveFixture::new();
     fixture.step(Step::Place { service: db(), node: fixture.from });
     fixture.step(Step::Drain { replica: orca_model::id::ReplicaId(fixture.state.replicas_created) });
-    fixture.update(VolumeUpdate::AbortMove { id: 7, reason: "the leader was lost".to_owned() }).unwrap();
+    fixture.update(VolumeUpdate::AbortMove { id: MOVE_ID, reason: "the leader was lost".to_owned() }).unwrap();
     let report: ServiceName = "shop/report".parse().unwrap();
     fixture.step(Step::Place { service: report.clone(), node: fixture.from });
     assert_eq!(fixture.state.restarting_after_move(), BTreeSet::from([db()]), "its old replica is still stopping");
 
-    let destinations = [(data(), Destination { generation: 1, location: Location::Docker("other".to_owned()) })].into();
-    fixture.update(VolumeUpdate::BeginMove { id: 8, to: fixture.to, destinations }).unwrap();
+    let destinations =
+        [(data_volume(), Destination { generation: 1, location: Location::Docker("other".to_owned()) })].into();
+    fixture.update(VolumeUpdate::BeginMove { id: MOVE_ID + 1, to: fixture.to, destinations }).unwrap();
     assert!(fixture.state.is_stopped_for_move(&db()) && !fixture.state.is_stopped_for_move(&report));
 }
 
@@ -178,7 +196,7 @@ volume = [{ host = "/srv/shared", path = "/shared" }, { host = "/srv/own", path 
 "#;
     deploy(&mut fixture.state, "blog", file);
     let web: ServiceName = "blog/web".parse().unwrap();
-    let template = fixture.state.volumes[&data()].clone();
+    let template = fixture.state.volumes[&data_volume()].clone();
 
     for (path, host, is_used) in [
         ("/shared", Some("/srv/shared"), false),
@@ -189,55 +207,60 @@ volume = [{ host = "/srv/shared", path = "/shared" }, { host = "/srv/own", path 
         let service = web.service.clone();
         let path = path.to_owned();
         let (volume, location, kind) = match host {
-            Some(host) => {
-                (VolumeName::of_host(&web, host), Location::Host(host.to_owned()), VolumeKind::Host { service, path })
-            }
-            None => {
-                (VolumeName::of_image(&web, &path), Location::Docker(path.clone()), VolumeKind::Image { service, path })
-            }
+            Some(host) => (
+                VolumeName::of_host_path(&web, host),
+                Location::Host(host.to_owned()),
+                VolumeKind::Host { service, path },
+            ),
+            None => (
+                VolumeName::of_image_path(&web, &path),
+                Location::Docker(path.clone()),
+                VolumeKind::Image { service, path },
+            ),
         };
         fixture.state.volumes.insert(volume.clone(), VolumeRecord { kind, location, ..template.clone() });
-        let moves_along = fixture.state.volume_group([&volume]).services.contains(&web);
-        assert_eq!(moves_along, is_used || host.is_none(), "{volume}");
+        let moves_with_volume = fixture.state.volume_group([&volume]).services.contains(&web);
+        assert_eq!(moves_with_volume, is_used || host.is_none(), "{volume}");
         let current = Some(VolumeStatus::Ready);
         let deletion = Deletion { volume: volume.clone(), id: template.id, generation: 1, current, copies: Vec::new() };
         assert_eq!(fixture.update(VolumeUpdate::Delete(deletion)).is_err(), is_used, "{volume}");
     }
 }
 
-fn docker(name: &str) -> Location {
+fn docker_volume(name: &str) -> Location {
     Location::Docker(name.to_owned())
 }
 
-fn seed(state: &mut State, name: &str, is_complete: bool) -> Result<(), String> {
-    let update = VolumeUpdate::Seed { volume: data(), node: NodeId(1), location: docker(name), is_complete };
+fn seed(state: &mut State, name: &str, is_complete: bool) -> Result<(), Refusal> {
+    let update =
+        VolumeUpdate::Seed { volume: data_volume(), node: NodeId(1), location: docker_volume(name), is_complete };
     apply(state, Command::Volume(update))
 }
 
 #[test]
 fn only_a_complete_seed_creates_a_volume_and_none_replaces_one_that_was_mounted() {
     let mut state = State { version: ClusterVersion::V2, ..State::default() };
-    apply(&mut state, Command::Admit(NewNode::server("a", "", SealingPublicKey(Opaque(vec![]))))).unwrap();
+    apply(&mut state, Command::Admit(NewNode::server("a", "", SealingPublicKey(OpaqueBytes(vec![]))))).unwrap();
     seed(&mut state, "partial", false).unwrap();
-    assert!(state.current_volume(&data()).is_none());
+    assert!(state.current_volume(&data_volume()).is_none());
 
     seed(&mut state, "outdated", true).unwrap();
     seed(&mut state, "failed", false).unwrap();
-    assert_eq!(state.volumes[&data()].location, docker("outdated"));
+    assert_eq!(state.volumes[&data_volume()].location, docker_volume("outdated"));
 
     seed(&mut state, "whole", true).unwrap();
-    // A server that has not learned the result of its first entry.
+    // A server that missed the result of the previous command reports the same copy as incomplete.
     seed(&mut state, "whole", false).unwrap();
-    assert!(state.volumes[&data()].is_unused_seed());
+    assert!(state.volumes[&data_volume()].is_unused_seed());
 
     deploy(&mut state, "shop", FILE);
     seed(&mut state, "late", true).unwrap_err();
     assert!(state.services.remove(&db()) && state.services.remove(&"shop/report".parse().unwrap()));
 
     seed(&mut state, "after the removal of its services", true).unwrap_err();
-    let record = &state.volumes[&data()];
-    assert_eq!((&record.location, record.status), (&docker("whole"), VolumeStatus::Ready));
+    let record = &state.volumes[&data_volume()];
+    assert_eq!((&record.location, record.status), (&docker_volume("whole"), VolumeStatus::Ready));
 
     let retained: Vec<_> = record.retained.iter().map(|copy| (copy.location.clone(), copy.deleting)).collect();
-    assert_eq!(retained, ["partial", "failed", "outdated"].map(|name| (docker(name), true)));
+    assert_eq!(retained, ["partial", "failed", "outdated"].map(|name| (docker_volume(name), true)));
 }

@@ -12,7 +12,7 @@ use orca_model::command::put::PutServices;
 use orca_model::id::{NodeId, ServiceName};
 use orca_model::spec::image::{ImageDataPaths, LocalImage};
 use orca_model::spec::{Service, Source, Volume};
-use orca_model::state::{Deployed, State};
+use orca_model::state::{DeployedService, State};
 
 const PGDATA: &str = "PGDATA";
 
@@ -22,14 +22,14 @@ type NodeImages = BTreeMap<NodeId, BTreeMap<String, LocalImage>>;
 #[derive(Debug)]
 pub struct ImageUpdate<'a> {
     name: ServiceName,
-    /// Absent if the tag has moved, so that the previous image cannot be looked up.
+    /// `None` if the same tag now refers to another image, so that the previous image cannot be looked up.
     old: Option<&'a Service>,
     new: &'a Service,
 }
 
 pub fn updates<'a>(state: &'a State, put: &'a PutServices) -> Vec<ImageUpdate<'a>> {
-    let with_data = put.services.iter().filter(|(_, spec)| spec.data_mounts().next().is_some());
-    with_data
+    let stateful = put.services.iter().filter(|(_, spec)| spec.data_mounts().next().is_some());
+    stateful
         .filter_map(|(label, spec)| update(state, put, ServiceName::new(put.project.clone(), label.clone()), spec))
         .collect()
 }
@@ -43,29 +43,33 @@ fn update<'a>(state: &'a State, put: &PutServices, name: ServiceName, new: &'a S
         return Some(ImageUpdate { name, old: None, new });
     }
 
-    since_previous_revision(name, deployed, new)
+    update_since_previous_revision(name, deployed, new)
 }
 
 /// The update that the target revision of a service has made, if the service has writable mounts.
 pub fn deployed_update<'a>(state: &'a State, name: &ServiceName) -> Option<ImageUpdate<'a>> {
-    let deployed = with_data(state, name)?;
-    since_previous_revision(name.clone(), deployed, deployed.spec())
+    let deployed = service_with_data(state, name)?;
+    update_since_previous_revision(name.clone(), deployed, deployed.spec())
 }
 
 /// Whether a service with writable mounts is rolling out an image that no node has resolved yet.
 pub fn is_awaiting_image(state: &State, name: &ServiceName) -> bool {
-    with_data(state, name).is_some_and(|deployed| {
+    service_with_data(state, name).is_some_and(|deployed| {
         let template = deployed.revisions.get(&deployed.template());
         deployed.rollout.is_some() && template.is_some_and(|record| record.digest.is_none())
     })
 }
 
-fn with_data<'a>(state: &'a State, name: &ServiceName) -> Option<&'a Deployed> {
+fn service_with_data<'a>(state: &'a State, name: &ServiceName) -> Option<&'a DeployedService> {
     state.services.get(name).filter(|deployed| deployed.spec().data_mounts().next().is_some())
 }
 
-fn since_previous_revision<'a>(name: ServiceName, deployed: &'a Deployed, new: &'a Service) -> Option<ImageUpdate<'a>> {
-    let previous = deployed.revisions.get(&deployed.previous()?)?;
+fn update_since_previous_revision<'a>(
+    name: ServiceName,
+    deployed: &'a DeployedService,
+    new: &'a Service,
+) -> Option<ImageUpdate<'a>> {
+    let previous = deployed.revisions.get(&deployed.previous_revision()?)?;
     if may_move_data(&previous.spec, new) {
         return Some(ImageUpdate { name, old: Some(&previous.spec), new });
     }

@@ -1,5 +1,5 @@
 //! Warnings about values that are accepted but cannot take effect. They are not errors, because files with such values
-//! already deploy. A key that is set to its default cannot be told from an absent one, and is not reported.
+//! already deploy. A key that is set to its default cannot be distinguished from an absent one, and is not reported.
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::time::Duration;
@@ -17,7 +17,7 @@ use orca_model::state::State;
 #[derive(Default)]
 struct Warnings(Vec<String>);
 
-pub fn of_services(state: &State, put: &PutServices) -> Vec<String> {
+pub fn service_warnings(state: &State, put: &PutServices) -> Vec<String> {
     let settings = put.settings.as_deref().unwrap_or(&state.settings);
     let mut all = Vec::new();
     for (label, spec) in &put.services {
@@ -27,18 +27,18 @@ pub fn of_services(state: &State, put: &PutServices) -> Vec<String> {
     all
 }
 
-pub fn of_settings(settings: &Settings) -> Vec<String> {
+pub fn settings_warnings(settings: &Settings) -> Vec<String> {
     let mut warnings = Warnings::default();
     let is_unused = settings.acme_directory.is_some() && settings.acme_email.is_none();
-    warnings.ignored(is_unused, "acme_directory", "no certificate is ordered without `acme_email`");
+    warnings.add_if_ignored(is_unused, "acme_directory", "no certificate is ordered without `acme_email`");
     let reason = "`service_cidr` overlaps the default `container_cidr`; change one of the two ranges";
-    warnings.ignored(settings.container_cidr().is_none(), "[network] tunnel", reason);
+    warnings.add_if_ignored(settings.container_cidr().is_none(), "[network] tunnel", reason);
     for network in &settings.allow_outbound {
         let ends = [network.network(), network.broadcast()];
-        // The ends of `0.0.0.0/0` or `::/0` are refused, but it opens the addresses between them.
+        // The first and last addresses of `0.0.0.0/0` and `::/0` are refused, but those between them are allowed.
         let is_refused = network.prefix_len() > 0 && ends.into_iter().all(outbound::is_always_refused);
         let reason = format!("{network} is link-local, multicast or unspecified, and is always refused");
-        warnings.ignored(is_refused, "[policy] allow_outbound", &reason);
+        warnings.add_if_ignored(is_refused, "[policy] allow_outbound", &reason);
     }
 
     if let Some(gitops) = settings.gitops.as_ref().filter(|gitops| gitops.repo.is_none()) {
@@ -48,18 +48,18 @@ pub fn of_settings(settings: &Settings) -> Vec<String> {
             ("[gitops] interval", gitops.interval_secs.is_some()),
             ("[gitops] credential", gitops.credential.is_some()),
         ] {
-            warnings.ignored(is_set, key, "it applies only to `repo`, which is not set");
+            warnings.add_if_ignored(is_set, key, "it applies only to `repo`, which is not set");
         }
     }
 
     if let Some(backup) = &settings.backup {
         let is_unused = backup.region.is_some() && backup.repository.is_directory();
-        warnings.ignored(is_unused, "[backup] region", "the repository is a directory");
+        warnings.add_if_ignored(is_unused, "[backup] region", "the repository is a directory");
         backup.schedule.iter().chain(&backup.drill).for_each(|schedule| warnings.schedule(schedule));
     }
 
     let has_no_events = settings.notify.iter().any(|notify| notify.events.is_empty());
-    warnings.ignored(
+    warnings.add_if_ignored(
         has_no_events,
         "[[notify]]",
         "its `events` list is empty; remove the key to get the default events",
@@ -81,12 +81,12 @@ fn of_service(spec: &Service, settings: &Settings) -> Vec<String> {
     }
 
     let is_pinned = spec.placement.node.is_some() && spec.placement.spread.is_some();
-    warnings.ignored(is_pinned, "placement.spread", "`placement.node` puts all replicas on one node");
+    warnings.add_if_ignored(is_pinned, "placement.spread", "`placement.node` puts all replicas on one node");
     warnings.0
 }
 
 impl Warnings {
-    fn ignored(&mut self, is_ignored: bool, key: &str, reason: &str) {
+    fn add_if_ignored(&mut self, is_ignored: bool, key: &str, reason: &str) {
         self.0.extend(is_ignored.then(|| format!("`{key}` has no effect: {reason}")));
     }
 
@@ -110,17 +110,18 @@ impl Warnings {
         let deploy = &spec.deploy;
         if matches!(deploy.strategy, Strategy::BlueGreen | Strategy::Recreate) {
             let reason = "only the strategies \"rolling\" and \"canary\" replace replicas in steps";
-            self.ignored(deploy.max_surge != 1, "deploy.max_surge", reason);
-            self.ignored(deploy.max_unavailable != 0, "deploy.max_unavailable", reason);
+            self.add_if_ignored(deploy.max_surge != 1, "deploy.max_surge", reason);
+            self.add_if_ignored(deploy.max_unavailable != 0, "deploy.max_unavailable", reason);
         }
 
         // A single replica may be replaced stop-first because of a volume in its image.
-        let is_never_held = deploy.hold != Deploy::HOLD && !spec.stops_before_replacement() && spec.replicas > 1;
-        self.ignored(is_never_held, "deploy.hold_secs", "new replicas start before the old ones stop");
+        let is_never_held =
+            deploy.hold != Deploy::REQUEST_HOLD_TIMEOUT && !spec.stops_before_replacement() && spec.replicas > 1;
+        self.add_if_ignored(is_never_held, "deploy.hold_secs", "new replicas start before the old ones stop");
         if deploy.websocket_drain != Deploy::WEBSOCKET_DRAIN && !deploy.websocket_drain.is_zero() {
             let key = "deploy.websocket_drain_secs";
             if spec.stops_before_replacement() {
-                self.ignored(true, key, "the old replica stops first, so its WebSockets are closed immediately");
+                self.add_if_ignored(true, key, "the old replica stops first, so its WebSockets are closed immediately");
             } else if deploy.websocket_drain > deploy.drain_timeout {
                 self.0.push(format!("`{key}` is never reached: `deploy.drain_timeout_secs` is shorter"));
             }
@@ -129,7 +130,7 @@ impl Warnings {
 
     fn probes(&mut self, spec: &Service) {
         let is_set = spec.liveness.as_ref().is_some_and(|probe| probe.success_threshold != Probe::SUCCESS_THRESHOLD);
-        self.ignored(is_set, "liveness.success_threshold", "one success resets the count of failures");
+        self.add_if_ignored(is_set, "liveness.success_threshold", "one success resets the count of failures");
         let earliest = spec.readiness.as_ref().map_or(Duration::ZERO, |probe| {
             probe.initial_delay + probe.interval * probe.success_threshold.saturating_sub(1)
         });
@@ -146,15 +147,15 @@ impl Warnings {
     fn edge(&mut self, spec: &Service) {
         let edge = &spec.edge;
         let is_single = edge.sticky != Sticky::Off && spec.writes_named_volume();
-        self.ignored(is_single, "sticky", "a service with a writable named volume has only one replica");
+        self.add_if_ignored(is_single, "sticky", "a service with a writable named volume has only one replica");
         for allowed in &edge.allow {
             let is_denied = edge.deny.iter().any(|denied| denied.contains(allowed));
-            self.ignored(is_denied, "allow", &format!("`deny` contains {allowed} and takes precedence"));
+            self.add_if_ignored(is_denied, "allow", &format!("`deny` contains {allowed} and takes precedence"));
         }
 
         for denied in edge.deny.iter().filter(|_| !edge.allow.is_empty()) {
             let overlaps = edge.allow.iter().any(|allowed| allowed.contains(denied) || denied.contains(allowed));
-            self.ignored(!overlaps, "deny", &format!("{denied} is outside `allow`, and is refused already"));
+            self.add_if_ignored(!overlaps, "deny", &format!("{denied} is outside `allow`, and is refused already"));
         }
 
         for (index, redirect) in edge.redirects.iter().enumerate() {
@@ -163,31 +164,34 @@ impl Warnings {
                 RedirectFrom::Path(path) => (path, false),
                 RedirectFrom::Prefix(path) => (path, true),
             };
-            let is_below = |prefix: &str| covers(prefix.as_bytes(), path.as_bytes());
             let is_shadowed = edge.redirects[..index]
                 .iter()
-                .any(|earlier| matches!(&earlier.from, RedirectFrom::Prefix(prefix) if is_below(prefix)));
+                .any(|earlier| matches!(&earlier.from, RedirectFrom::Prefix(prefix) if is_below(path, prefix)));
             let is_routed = spec
                 .routes
                 .iter()
-                .any(|route| is_below(&route.path) || (is_prefix && covers(path.as_bytes(), route.path.as_bytes())));
-            self.ignored(is_shadowed, "redirects", &format!("an earlier redirect matches {path}; move this one up"));
-            self.ignored(!is_routed, "redirects", &format!("{path} is not in `routes`"));
+                .any(|route| is_below(path, &route.path) || (is_prefix && is_below(&route.path, path)));
+            self.add_if_ignored(
+                is_shadowed,
+                "redirects",
+                &format!("an earlier redirect matches {path}; move this one up"),
+            );
+            self.add_if_ignored(!is_routed, "redirects", &format!("{path} is not in `routes`"));
         }
     }
 
     fn volumes(&mut self, spec: &Service, settings: &Settings) {
         if settings.backup.is_none() {
             let reason = "cluster.toml has no [backup] table";
-            self.ignored(spec.backup.is_some(), "[service.backup]", reason);
-            self.ignored(spec.volumes.iter().any(|volume| volume.backup == Some(true)), "volume.backup", reason);
+            self.add_if_ignored(spec.backup.is_some(), "[service.backup]", reason);
+            self.add_if_ignored(spec.volumes.iter().any(|volume| volume.backup == Some(true)), "volume.backup", reason);
         }
-        let has_no_replica = spec.job.is_some() && spec.before_backup().is_some();
-        self.ignored(has_no_replica, "backup.before", "it runs in a replica, and a job has none");
+        let has_no_replica = spec.job.is_some() && spec.pre_backup_command().is_some();
+        self.add_if_ignored(has_no_replica, "backup.before", "it runs in a replica, and a job has none");
         for volume in spec.volumes.iter().filter(|volume| volume.read_only) {
             let reason = format!("{} is mounted read-only", volume.path);
-            self.ignored(spec.container.shared_paths.contains(&volume.path), "shared_paths", &reason);
-            self.ignored(spec.container.ephemeral_paths.contains(&volume.path), "ephemeral_paths", &reason);
+            self.add_if_ignored(spec.container.shared_paths.contains(&volume.path), "shared_paths", &reason);
+            self.add_if_ignored(spec.container.ephemeral_paths.contains(&volume.path), "ephemeral_paths", &reason);
         }
     }
 
@@ -195,15 +199,15 @@ impl Warnings {
         let options = &spec.container;
         let has_secrets = spec.env.values().any(|value| value.secrets().next().is_some());
         let is_unused = spec.secrets_as == SecretsAs::Files && !has_secrets;
-        self.ignored(is_unused, "secrets_as", "no variable in `env` refers to a secret");
+        self.add_if_ignored(is_unused, "secrets_as", "no variable in `env` refers to a secret");
         let is_unused = spec.registry.is_some() && options.pull_policy == PullPolicy::Never;
-        self.ignored(is_unused, "registry", "`pull_policy` is \"never\"");
+        self.add_if_ignored(is_unused, "registry", "`pull_policy` is \"never\"");
         let is_pinned = options.pull_policy == PullPolicy::Always && image.contains("@sha256:");
-        self.ignored(is_pinned, "pull_policy", "a digest always refers to the same image");
+        self.add_if_ignored(is_pinned, "pull_policy", "a digest always refers to the same image");
         if spec.host.privileged {
             let reason = "a privileged container has all capabilities";
-            self.ignored(!options.cap_add.is_empty(), "cap_add", reason);
-            self.ignored(!options.cap_drop.is_empty(), "cap_drop", reason);
+            self.add_if_ignored(!options.cap_add.is_empty(), "cap_add", reason);
+            self.add_if_ignored(!options.cap_drop.is_empty(), "cap_drop", reason);
         }
 
         for name in options.cap_drop.intersection(&options.cap_add) {
@@ -212,7 +216,7 @@ impl Warnings {
 
         let is_killed = matches!(options.stop_signal.as_deref(), Some("SIGKILL" | "KILL" | "9"));
         let is_unused = is_killed && spec.deploy.stop_grace != Deploy::STOP_GRACE && !spec.deploy.stop_grace.is_zero();
-        self.ignored(is_unused, "deploy.stop_grace_secs", "`stop_signal` kills the process immediately");
+        self.add_if_ignored(is_unused, "deploy.stop_grace_secs", "`stop_signal` kills the process immediately");
         if options.shm_size.zip(spec.resources.memory).is_some_and(|(shared, memory)| shared > memory) {
             self.0.push("`shm_size` is larger than `resources.memory`, which also limits shared memory".to_owned());
         }
@@ -236,11 +240,15 @@ impl Warnings {
                 "localhost" => Some(IpAddr::V4(Ipv4Addr::LOCALHOST)),
                 host => host.parse().ok(),
             };
-            let is_closed = address.is_some_and(|address| !outbound::is_permitted(&settings.allow_outbound, address));
+            let is_blocked = address.is_some_and(|address| !outbound::is_permitted(&settings.allow_outbound, address));
             let reason = format!("{entry} is not public, and `[policy] allow_outbound` does not allow it");
-            self.ignored(is_closed, "module.outbound", &reason);
+            self.add_if_ignored(is_blocked, "module.outbound", &reason);
         }
     }
+}
+
+fn is_below(path: &str, prefix: &str) -> bool {
+    covers(prefix.as_bytes(), path.as_bytes())
 }
 
 #[cfg(test)]
@@ -258,7 +266,7 @@ mod tests {
     fn warnings(cluster: &str, keys: &str) -> Vec<String> {
         let mut put = put("shop", &format!("[[service]]\nname = \"web\"\n{keys}\n"));
         put.settings = Some(Box::new(settings(cluster)));
-        of_services(&State::default(), &put)
+        service_warnings(&State::default(), &put)
     }
 
     #[track_caller]
@@ -279,7 +287,7 @@ mod tests {
         let web = "image = 'web:1'\nport = 80\nroutes = ['/a/*']\n";
         let data = "volume = [{ name = 'data', path = '/data' }]";
         let certs = "volume = [{ host = '/srv/a', path = '/a', read_only = true }]";
-        for (keys, more, expected) in [
+        for (keys, extra_keys, expected) in [
             ("deploy = { strategy = 'blue-green', max_surge = 2 }", "", "shop/web: `deploy.max_surge`"),
             ("deploy.max_unavailable = 1", data, "`deploy.max_unavailable`"),
             ("deploy.hold_secs = 30", "replicas = 2", "`deploy.hold_secs`"),
@@ -304,14 +312,14 @@ mod tests {
             ("shm_size = '1Gi'", "resources.memory = '512Mi'", "`shm_size`"),
             ("placement = { node = 'n1', spread = 'rack' }", "", "`placement.spread`"),
         ] {
-            assert_one(&warnings("", &format!("{web}{keys}\n{more}")), expected);
+            assert_one(&warnings("", &format!("{web}{keys}\n{extra_keys}")), expected);
         }
 
         let pinned = format!("image = 'web@sha256:{}'\npull_policy = 'always'", "a".repeat(64));
         assert_one(&warnings("", &pinned), "`pull_policy`");
         let mut job = put("shop", "[[job]]\nname = 'a'\nimage = 'a'\nbackup.before = ['sync']\n");
         job.settings = Some(Box::new(settings("backup.repository = '/mnt/a'")));
-        assert_one(&of_services(&State::default(), &job), "a job has none");
+        assert_one(&service_warnings(&State::default(), &job), "a job has none");
     }
 
     #[test]
@@ -337,18 +345,18 @@ mod tests {
             ("backup = { repository = '/mnt/a', drill = '0 */36 * * *' }", "`*/36` means daily"),
             ("[[notify]]\nwebhook = 'https://a.test'\nevents = []", "`events` list is empty"),
         ] {
-            assert_one(&of_settings(&settings(text)), expected);
+            assert_one(&settings_warnings(&settings(text)), expected);
         }
     }
 
     #[test]
     fn effective_values_get_no_warning() {
         let cluster = include_str!("../../../../../docs/cluster.toml");
-        assert_eq!(of_settings(&settings(cluster)), Vec::<String>::new());
+        assert_eq!(settings_warnings(&settings(cluster)), Vec::<String>::new());
         let mut documented = put("shop", include_str!("../../../../../docs/service.toml"));
         documented.settings = Some(Box::new(settings(cluster)));
         // The reference shows every key, so it has both `node` and `spread`.
-        assert_one(&of_services(&State::default(), &documented), "`placement.spread`");
+        assert_one(&service_warnings(&State::default(), &documented), "`placement.spread`");
         assert_eq!(warnings(cluster, "module = { path = 'a.wasm', outbound = ['10.0.5.1'] }"), Vec::<String>::new());
     }
 }

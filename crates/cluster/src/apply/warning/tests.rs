@@ -12,32 +12,32 @@ fn service(name: &str, volume: &str) -> String {
     format!("[[service]]\nname = \"{name}\"\nimage = \"postgres:17\"\nvolume = [{volume}]\n")
 }
 
-fn named(volume: &str) -> String {
+fn named_mount(volume: &str) -> String {
     format!("{{ name = \"{volume}\", path = \"/data\" }}")
 }
 
 /// `shop/db` has been placed with this volume.
-fn running(volume: &str) -> State {
+fn state_with_db(volume: &str) -> State {
     let mut state = State::default();
     deploy(&mut state, "shop", &service("db", volume));
-    state.services.get_mut(&"shop/db".parse().unwrap()).unwrap().home = Some(NodeId(1));
+    state.services.get_mut(&"shop/db".parse().unwrap()).unwrap().data_node = Some(NodeId(1));
     state
 }
 
 fn warnings(state: &State, project: &str, text: &str) -> String {
-    of_services(state, &put(project, text), CallerScope::Cluster, true).join("\n")
+    service_warnings(state, &put(project, text), CallerScope::Cluster, true).join("\n")
 }
 
 #[test]
-fn a_renamed_service_or_project_is_reported_with_the_place_of_the_data() {
-    let state = running(&named("data"));
-    assert!(warnings(&state, "shop", &service("pg", &named("pg"))).contains("uses the data in shop/data"));
-    assert!(warnings(&state, "shop-2", &service("db", &named("data"))).contains("set `project = \"shop\"`"));
+fn a_renamed_service_or_project_is_reported_with_the_location_of_the_data() {
+    let state = state_with_db(&named_mount("data"));
+    assert!(warnings(&state, "shop", &service("pg", &named_mount("pg"))).contains("uses the data in shop/data"));
+    assert!(warnings(&state, "shop-2", &service("db", &named_mount("data"))).contains("set `project = \"shop\"`"));
 }
 
 #[test]
 fn data_in_an_image_volume_is_reported_when_its_service_or_project_is_renamed() {
-    let mut state = running("");
+    let mut state = state_with_db("");
     let record = VolumeRecord {
         id: VolumeId(1),
         kind: VolumeKind::Image { service: "db".parse().unwrap(), path: "/data".to_owned() },
@@ -58,17 +58,21 @@ fn data_in_an_image_volume_is_reported_when_its_service_or_project_is_renamed() 
 
 #[test]
 fn changes_that_keep_the_data_cause_no_warning() {
-    let state = running(&named("data"));
-    let db = service("db", &named("data"));
-    for text in [db.clone(), service("pg", &named("data")), db.clone() + &service("cache", &named("cache"))] {
+    let state = state_with_db(&named_mount("data"));
+    let db = service("db", &named_mount("data"));
+    for text in [db.clone(), service("pg", &named_mount("data")), db.clone() + &service("cache", &named_mount("cache"))]
+    {
         assert_eq!(warnings(&state, "shop", &text), "", "{text}");
     }
-    assert_eq!(warnings(&state, "blog", &service("db", &named("posts"))), "");
+    assert_eq!(warnings(&state, "blog", &service("db", &named_mount("posts"))), "");
 
-    let picked = put("shop", &service("cache", &named("cache")));
-    assert!(of_services(&state, &picked, CallerScope::Cluster, false).is_empty(), "the files may still have `db`");
+    let partial = put("shop", &service("cache", &named_mount("cache")));
     assert!(
-        of_services(&state, &put("blog", &db), CallerScope::Project, true).is_empty(),
+        service_warnings(&state, &partial, CallerScope::Cluster, false).is_empty(),
+        "the files may still have `db`"
+    );
+    assert!(
+        service_warnings(&state, &put("blog", &db), CallerScope::Project, true).is_empty(),
         "other projects stay hidden"
     );
 }
@@ -82,18 +86,20 @@ fn notify_table(events: &str) -> String {
 }
 
 #[test]
-fn settings_that_turn_off_backups_or_notifications_are_reported() {
+fn settings_that_disable_backups_or_notifications_are_reported() {
     let backup = "[backup]\nrepository = \"/mnt/a\"\n";
     let schedule = "schedule = \"0 3 * * *\"\n";
     let all = parse_settings(&format!("{backup}{schedule}{}", notify_table("\"node_dead\", \"backup_failed\"")));
-    assert!(of_settings(&all, &all).is_empty() && of_settings(&parse_settings(""), &all).is_empty());
+    assert!(settings_warnings(&all, &all).is_empty() && settings_warnings(&parse_settings(""), &all).is_empty());
     expect![[r#"
         cluster.toml turns off backups: it has no [backup] table, and replaces all current settings
         cluster.toml turns off notifications: it has no [[notify]] table, and replaces all current settings"#]]
-    .assert_eq(&of_settings(&all, &parse_settings("")).join("\n"));
+    .assert_eq(&settings_warnings(&all, &parse_settings("")).join("\n"));
 
-    let fewer =
-        of_settings(&all, &parse_settings(&format!("{}{}", backup.replace("/a", "/b"), notify_table("\"node_dead\""))));
+    let fewer = settings_warnings(
+        &all,
+        &parse_settings(&format!("{}{}", backup.replace("/a", "/b"), notify_table("\"node_dead\""))),
+    );
     expect![[r#"
         cluster.toml turns off scheduled backups: `schedule` is missing
         cluster.toml changes the backup repository: existing backups stay in /mnt/a
@@ -101,19 +107,20 @@ fn settings_that_turn_off_backups_or_notifications_are_reported() {
     .assert_eq(&fewer.join("\n"));
 }
 
+/// The warnings for two replicas of `shop/db`, whose image volume at `/cache` has this content.
+fn replica_warnings(volume: &str, extra_keys: &str, content: Content) -> String {
+    let name = "shop/db".parse().unwrap();
+    let path = "/cache".to_owned();
+    let reported = DataPath { location: Location::Docker("0123".to_owned()), content };
+    let put = put("shop", &format!("{}replicas = 2\n{extra_keys}", service("db", volume)));
+    unprotected_paths(&name, put.services.values().next().unwrap(), &[(&path, &reported)]).join("\n")
+}
+
 #[test]
 fn several_replicas_with_undeclared_data_are_reported() {
-    let found = |content| DataPath { location: Location::Docker("0123".to_owned()), content };
-    let path = "/cache".to_owned();
-    let name = "shop/db".parse().unwrap();
-    let warnings = |volume: &str, more: &str, content| {
-        let put = put("shop", &format!("{}replicas = 2\n{more}", service("db", volume)));
-        unprotected_paths(&name, put.services.values().next().unwrap(), &[(&path, &found(content))]).join("\n")
-    };
-
     let host = "{ host = \"/opt/a\", path = \"/data\" }";
-    assert!(warnings("", "", Content::Data).contains("an empty /cache"));
-    assert!(warnings(host, "", Content::Empty).contains("list /data in `shared_paths`"));
-    assert_eq!(warnings("{ host = \"/run/a.sock\", path = \"/a\" }", "", Content::Empty), "");
-    assert_eq!(warnings(host, "shared_paths = [\"/data\"]\nephemeral_paths = [\"/cache\"]", Content::Data), "");
+    assert!(replica_warnings("", "", Content::Data).contains("an empty /cache"));
+    assert!(replica_warnings(host, "", Content::Empty).contains("list /data in `shared_paths`"));
+    assert_eq!(replica_warnings("{ host = \"/run/a.sock\", path = \"/a\" }", "", Content::Empty), "");
+    assert_eq!(replica_warnings(host, "shared_paths = [\"/data\"]\nephemeral_paths = [\"/cache\"]", Content::Data), "");
 }

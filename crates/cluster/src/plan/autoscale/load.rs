@@ -16,20 +16,22 @@ use orca_model::time::Timestamp;
 use crate::inventory::REPORT_INTERVAL;
 use crate::view::View;
 
-/// The load must exceed the target by this many percent before replicas are added. Replicas are removed only if the rest
-/// stay within the target, so a load that varies by less than this changes the count at most once.
+/// The load must exceed the target by this many percent before replicas are added. Replicas are removed only if the
+/// rest stay within the target, so a load that varies by less than this changes the count at most once.
 const TOLERANCE_PERCENT: u64 = 10;
 /// A replica's CPU use counts once it has been ready for this long. Nodes sample it every 5 s, and a sample must not
 /// include the start of the process.
 const WARM_UP: Duration = Duration::from_secs(12);
 /// Replicas that use this many percent of their CPU limit are throttled, so their use understates the demand.
 const SATURATED_PERCENT: u64 = 95;
-/// Saturation starts at least this many points above the target, so that normal variation around a high target is none.
+/// Saturation starts at least this many percentage points above the target, so that normal variation around a high
+/// target is not mistaken for it.
 const SATURATED_MARGIN: u64 = 8;
 /// A load that saturates the replicas is assumed to have grown by this factor. Measuring new replicas takes about 20 s,
-/// so a step is served within 30 s only if the first estimate covers it.
+/// so a sudden increase is served within 30 s only if the first estimate covers it.
 const STEP_FACTOR: u64 = 10;
-/// The load before a step is the lowest of this many measurements, because the last ones may include its start.
+/// The load before a sudden increase is the lowest of this many measurements, because the last ones may include its
+/// start.
 const BASELINE_MEASUREMENTS: usize = 4;
 /// Loads are counted in thousandths of their unit.
 const SCALE: u64 = 1_000;
@@ -50,7 +52,7 @@ pub(super) struct RequestCounts(BTreeMap<NodeId, RequestCount>);
 
 #[derive(Debug, Clone, Copy)]
 struct RequestCount {
-    /// Identifies the proxy. Another one counts from zero.
+    /// When the proxy started. A restarted proxy counts from zero.
     started: Timestamp,
     at: Timestamp,
     requests: u64,
@@ -106,24 +108,26 @@ impl RequestCounts {
         RequestCounts(counts.collect())
     }
 
-    /// The demand of the requests since `earlier`. Each proxy has its own interval, because nodes report at different times.
+    /// The demand of the requests since `earlier`. Each proxy has its own interval, because nodes report at different
+    /// times.
     pub fn demand(&self, view: View<'_>, earlier: &RequestCounts, target: u32, current: u32) -> Demand {
-        let rate = |node: &NodeId| {
-            let latest = self.0.get(node)?;
-            let previous = earlier.0.get(node)?;
-            let millis = latest
-                .at
-                .0
-                .checked_sub(previous.at.0)
-                .filter(|millis| *millis > 0 && latest.started == previous.started)?;
-            Some(latest.requests.saturating_sub(previous.requests).saturating_mul(1_000 * SCALE) / millis)
-        };
-
         let proxies = view.state.nodes.iter().filter(|(_, node)| !node.dead && !node.witness);
-        let rates: Vec<Option<u64>> = proxies.map(|(id, _)| rate(id)).collect();
+        let rates: Vec<Option<u64>> = proxies.map(|(id, _)| self.rate_since(earlier, id)).collect();
         let total = rates.iter().flatten().fold(0_u64, |total, rate| total.saturating_add(*rate));
         let demand = Demand::new(ScalingMetric::Requests, total, current, target, current);
         if rates.contains(&None) { Demand { at_most: u32::MAX, ..demand } } else { demand }
+    }
+
+    /// One proxy's rate in thousandths of a request per second. `None` if it has restarted or a count is missing.
+    fn rate_since(&self, earlier: &RequestCounts, node: &NodeId) -> Option<u64> {
+        let latest = self.0.get(node)?;
+        let previous = earlier.0.get(node)?;
+        let millis = latest
+            .at
+            .0
+            .checked_sub(previous.at.0)
+            .filter(|millis| *millis > 0 && latest.started == previous.started)?;
+        Some(latest.requests.saturating_sub(previous.requests).saturating_mul(1_000 * SCALE) / millis)
     }
 }
 
@@ -137,7 +141,7 @@ impl CpuHistory {
         for (id, placement) in
             view.state.placements_of(name).filter(|(_, placement)| placement.state == PlacementState::Serve)
         {
-            // A running container uses some memory, so none means that the node has no sample yet.
+            // A running container uses some memory, so zero means that the node has no sample yet.
             let report = view.inventory.replica(placement.node, id).filter(|report| {
                 is_warm(report.phase, view.now.since(report.since), warm.get(&id) == Some(&report.restarts))
                     && report.usage.memory.0 > 0
@@ -160,13 +164,13 @@ impl CpuHistory {
     }
 
     fn demand(&mut self, usage: CpuUse, target: u32, current: u32) -> Demand {
-        let demand_for = |total: u64| Demand::new(ScalingMetric::Cpu, total, usage.measured, target, current);
-        let demand = demand_for(usage.total);
+        let demand = Demand::new(ScalingMetric::Cpu, usage.total, usage.measured, target, current);
         let mut at_least = demand.at_least;
         if usage.is_limited && demand.load.value >= SATURATED_PERCENT.max(u64::from(target) + SATURATED_MARGIN) {
             // The baseline stays the same during saturation, so the estimate does not grow while new replicas start.
             let baseline = self.unsaturated.iter().copied().min().unwrap_or(0);
-            let estimate = demand_for(baseline.saturating_mul(STEP_FACTOR)).at_least;
+            let estimated_total = baseline.saturating_mul(STEP_FACTOR);
+            let estimate = Demand::new(ScalingMetric::Cpu, estimated_total, usage.measured, target, current).at_least;
             at_least = at_least.max(estimate).max(2 * usage.measured.min(current));
         } else {
             self.unsaturated.push_back(usage.total);
@@ -192,21 +196,27 @@ fn is_warm(phase: Phase, in_phase_for: Duration, was_warm: bool) -> bool {
 mod tests {
     use super::*;
 
+    /// The demand of this total request rate on four replicas with a target of 100 requests per second each.
+    fn request_demand(rate: u64) -> Demand {
+        Demand::new(ScalingMetric::Requests, rate * SCALE, 4, 100, 4)
+    }
+
     #[test]
     fn a_load_within_the_tolerance_keeps_the_count() {
-        let needed = |rate: u64| Demand::new(ScalingMetric::Requests, rate * SCALE, 4, 100, 4).needed(4);
-        assert_eq!([0, 300, 301, 400, 440, 441, 4_000].map(needed), [0, 3, 4, 4, 4, 5, 40]);
+        assert_eq!(
+            [0, 300, 301, 400, 440, 441, 4_000].map(|rate| request_demand(rate).needed(4)),
+            [0, 3, 4, 4, 4, 5, 40]
+        );
     }
 
     #[test]
     fn an_incomplete_measurement_adds_replicas_but_removes_none() {
-        let needed = |rate: u64| {
-            Demand { at_most: u32::MAX, ..Demand::new(ScalingMetric::Requests, rate * SCALE, 4, 100, 4) }.needed(4)
-        };
-        assert_eq!([0, 900].map(needed), [4, 9]);
+        let counts = [0, 900].map(|rate| Demand { at_most: u32::MAX, ..request_demand(rate) }.needed(4));
+        assert_eq!(counts, [4, 9]);
     }
 
-    /// The counts that limited replicas need. Each measurement has their number and the percentage that each uses.
+    /// The replica count after each measurement. A measurement is the number of measured replicas and the percentage of
+    /// its CPU limit that each uses.
     fn cpu_counts(target: u32, mut current: u32, measurements: &[(u32, u64)]) -> Vec<u32> {
         let mut history = CpuHistory::default();
         let mut counts = Vec::new();
@@ -240,10 +250,10 @@ mod tests {
 
     #[test]
     fn a_warm_replica_is_measured_while_it_fails_its_readiness_probe() {
-        let briefly = Duration::from_secs(1);
+        let one_second = Duration::from_secs(1);
         assert!(is_warm(Phase::Ready, WARM_UP, false));
-        assert!(!is_warm(Phase::Ready, briefly, false) && !is_warm(Phase::Unready, WARM_UP, false));
-        assert!(is_warm(Phase::Unready, briefly, true) && is_warm(Phase::Ready, briefly, true));
+        assert!(!is_warm(Phase::Ready, one_second, false) && !is_warm(Phase::Unready, WARM_UP, false));
+        assert!(is_warm(Phase::Unready, one_second, true) && is_warm(Phase::Ready, one_second, true));
         assert!(!is_warm(Phase::BackOff, WARM_UP, true));
     }
 }

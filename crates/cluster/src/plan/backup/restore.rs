@@ -1,4 +1,5 @@
-//! The node and the volumes of a restore, the services that it stops, and the check container of a drill.
+//! The node and the volumes of a restore, the services that it stops, and the check container of a drill
+//! (a test restore).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -13,11 +14,11 @@ use orca_model::state::State;
 use orca_model::state::backups::declared_name;
 use orca_model::volume::VolumeStatus;
 
-use super::{BackupBlocker, users};
+use super::{BackupBlocker, services_using_any, volume_node};
 use crate::desired::workload;
 
 /// How long the data that a restore replaces is kept.
-pub const RESTORED_KEPT: Duration = Duration::from_secs(7 * 24 * 60 * 60);
+pub const REPLACED_DATA_RETENTION: Duration = Duration::from_secs(7 * 24 * 60 * 60);
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Restore {
@@ -27,52 +28,70 @@ pub struct Restore {
     pub required: BTreeSet<VolumeName>,
 }
 
-/// Plans the restore of a service on `node`. The default is the node of its volumes, or the only possible one if that is gone.
+/// Plans the restore of a service on `node`. The default is the node of its volumes. If that node was removed,
+/// the default is the only node that can run the service, if there is exactly one.
 pub fn plan(state: &State, name: &ServiceName, node: Option<NodeId>) -> Result<Restore, BackupBlocker> {
     let deployed = state.services.get(name).ok_or_else(|| BackupBlocker::NoService(name.clone()))?;
     let mut volumes = state.backed_up_volumes(name);
     if volumes.is_empty() {
         return Err(BackupBlocker::NoVolume(name.clone()));
     }
-    let home = |volume: &VolumeName| state.volume_home(&volume.project, &volume.volume);
-    volumes.retain(|volume| home(volume).is_some());
+    volumes.retain(|volume| volume_node(state, volume).is_some());
     if volumes.is_empty() {
         return Err(BackupBlocker::NoHome(name.clone()));
     }
+
     let pinned = deployed.spec().placement.node.as_ref().map(ToString::to_string);
-    let is_possible = |id: &NodeId| pinned.as_ref().is_none_or(|pinned| *pinned == state.node_name(*id));
-    let possible: Vec<NodeId> =
-        state.nodes.keys().copied().filter(|id| !state.is_witness(*id)).filter(is_possible).collect();
-    let only = if let [only] = possible[..] { Some(only) } else { None };
-    let node = node.or_else(|| volumes.iter().filter_map(home).find(|home| state.nodes.contains_key(home))).or(only);
+    let candidates: Vec<NodeId> = state
+        .nodes
+        .keys()
+        .copied()
+        .filter(|id| !state.is_witness(*id))
+        .filter(|id| pinned.as_ref().is_none_or(|pinned| *pinned == state.node_name(*id)))
+        .collect();
+    let only_candidate = if let [only] = candidates[..] { Some(only) } else { None };
+    let mut volume_nodes = volumes.iter().filter_map(|volume| volume_node(state, volume));
+    let node = node.or_else(|| volume_nodes.find(|node| state.nodes.contains_key(node))).or(only_candidate);
     let node = node.filter(|node| !state.is_witness(*node)).ok_or_else(|| BackupBlocker::NoNode(name.clone()))?;
 
-    let is_elsewhere = |volume: &VolumeName| home(volume).is_some_and(|home| home != node);
-    let is_movable = |volume: &VolumeName| volumes.contains(volume) && state.volumes.contains_key(volume);
-    // A volume that is lost anyway does not prevent the restore of the others.
-    let stays =
-        |volume: &VolumeName| is_elsewhere(volume) && !is_movable(volume) && state.backup_skip_reason(volume).is_none();
-    if let Some(volume) = state.volumes_of(name).into_iter().find(stays) {
+    if let Some(volume) =
+        state.volumes_of(name).into_iter().find(|volume| stays_on_other_node(state, volume, &volumes, node))
+    {
         return Err(BackupBlocker::Immovable(volume));
     }
+
     // A service whose volumes are on two nodes can run on neither.
-    let shared = state.volume_group(&volumes).volumes.into_iter().find(stays);
-    if let Some(volume) = shared.filter(|_| volumes.iter().any(is_elsewhere)) {
+    let group = state.volume_group(&volumes);
+    let shared = group.volumes.into_iter().find(|volume| stays_on_other_node(state, volume, &volumes, node));
+    if let Some(volume) = shared.filter(|_| volumes.iter().any(|volume| is_on_other_node(state, volume, node))) {
         return Err(BackupBlocker::Shared(volume));
     }
-    let lacks_data = |volume: &VolumeName| {
-        let status = state.volumes.get(volume).map(|record| record.status);
-        is_elsewhere(volume) || matches!(status, Some(VolumeStatus::Missing | VolumeStatus::Lost))
-    };
-    let required = volumes.iter().filter(|volume| lacks_data(volume)).cloned().collect();
+
+    let required = volumes.iter().filter(|volume| lacks_data_on(state, volume, node)).cloned().collect();
     Ok(Restore { node, volumes, required })
+}
+
+fn is_on_other_node(state: &State, volume: &VolumeName, target: NodeId) -> bool {
+    volume_node(state, volume).is_some_and(|node| node != target)
+}
+
+/// Whether a volume would remain on another node after the volumes in `restored` were restored on `target`.
+fn stays_on_other_node(state: &State, volume: &VolumeName, restored: &BTreeSet<VolumeName>, target: NodeId) -> bool {
+    let is_movable = restored.contains(volume) && state.volumes.contains_key(volume);
+    // A volume that is lost anyway does not prevent the restore of the others.
+    is_on_other_node(state, volume, target) && !is_movable && state.backup_skip_reason(volume).is_none()
+}
+
+fn lacks_data_on(state: &State, volume: &VolumeName, target: NodeId) -> bool {
+    let status = state.volumes.get(volume).map(|record| record.status);
+    is_on_other_node(state, volume, target) || matches!(status, Some(VolumeStatus::Missing | VolumeStatus::Lost))
 }
 
 impl Restore {
     /// The services to stop and start again.
-    pub fn stops(&self, state: &State) -> Result<Vec<ServiceName>, BackupBlocker> {
+    pub fn services_to_stop(&self, state: &State) -> Result<Vec<ServiceName>, BackupBlocker> {
         let mut stops = Vec::new();
-        for name in users(state, &self.volumes) {
+        for name in services_using_any(state, &self.volumes) {
             let Some(deployed) = state.services.get(&name) else { continue };
             // A rollout that waits for a volume cannot finish before the restore.
             if deployed.rollout.is_some() && self.required.is_empty() {
@@ -88,7 +107,7 @@ impl Restore {
 
     /// Warnings for a restore of the newest backups. `snapshots` is the content of the node's repository, which lacks
     /// the backups of other nodes if each has its own directory, and those from before a change of `repository`.
-    pub fn newer_elsewhere(&self, state: &State, snapshots: &[Snapshot]) -> Vec<String> {
+    pub fn missing_backup_warnings(&self, state: &State, snapshots: &[Snapshot]) -> Vec<String> {
         let recorded = self.volumes.iter().filter_map(|volume| state.backups.volumes.get(volume)?.last.as_ref());
         let absent = recorded
             .filter(|last| !snapshots.iter().any(|snapshot| snapshot.volume == last.volume && snapshot.at >= last.at));
@@ -98,7 +117,7 @@ impl Restore {
                  used",
                 last.volume,
                 last.short_id(),
-                last.at.to_minute(),
+                last.at.format_utc_minute(),
                 state.node_name(self.node)
             )
         });
@@ -107,36 +126,37 @@ impl Restore {
     }
 
     /// Whether the volumes can be replaced. Replicas on another node that is dead are ignored.
-    pub fn is_free(&self, state: &State) -> bool {
-        let is_abandoned = |node: NodeId| node != self.node && state.nodes.get(&node).is_none_or(|node| node.dead);
-        let is_stopped =
-            |name: &ServiceName| state.placements_of(name).all(|(_, placement)| is_abandoned(placement.node));
-        users(state, &self.volumes).iter().all(is_stopped)
+    pub fn can_replace_volumes(&self, state: &State) -> bool {
+        services_using_any(state, &self.volumes).iter().all(|name| {
+            state.placements_of(name).all(|(_, placement)| {
+                placement.node != self.node && state.nodes.get(&placement.node).is_none_or(|node| node.dead)
+            })
+        })
     }
 }
 
 /// Warns if the newest backup is of a volume that was created after another one of the same name was deleted.
-pub fn recreated_volume_warning(chosen: &Snapshot, snapshots: &[Snapshot]) -> Option<String> {
-    let id = chosen.volume_id()?;
-    let cluster = &chosen.origin.as_ref()?.cluster;
+pub fn recreated_volume_warning(selected: &Snapshot, snapshots: &[Snapshot]) -> Option<String> {
+    let id = selected.volume_id()?;
+    let cluster = &selected.origin.as_ref()?.cluster;
     let earlier = snapshots
         .iter()
-        .filter(|other| other.volume == chosen.volume && other.volume_id().is_some_and(|other| other != id))
+        .filter(|other| other.volume == selected.volume && other.volume_id().is_some_and(|other| other != id))
         .filter(|other| other.origin.as_ref().is_some_and(|origin| origin.cluster == *cluster))
         .max_by_key(|other| other.at)?;
 
     Some(format!(
         "{} was deleted and created again before backup {}; the last backup of the deleted volume is `--snapshot {}`, \
          taken {}",
-        chosen.volume,
-        chosen.short_id(),
+        selected.volume,
+        selected.short_id(),
         earlier.short_id(),
-        earlier.at.to_minute()
+        earlier.at.format_utc_minute()
     ))
 }
 
-/// The IDs of the snapshots that a drill restores. Those of an earlier project of the same name are left out, because a check
-/// command could print their data.
+/// The IDs of the snapshots that a drill restores. Those of an earlier project of the same name are left out, because a
+/// check command could print their data.
 pub fn drill_snapshots(
     state: &State,
     mut snapshots: Vec<Snapshot>,
@@ -177,7 +197,7 @@ mod tests {
     use orca_model::backup::CopyConsistency;
     use orca_model::command::{Command, Entry, NewNode};
     use orca_model::event::Actor;
-    use orca_model::secret::{Opaque, SealingPublicKey};
+    use orca_model::secret::{OpaqueBytes, SealingPublicKey};
     use orca_model::time::Timestamp;
     use orca_model::version::ClusterVersion;
     use orca_model::volume::{Location, VolumeId, VolumeKind, VolumeRecord};
@@ -201,7 +221,7 @@ volume = [{ name = "data", path = "/data", read_only = true }, { name = "out", p
     fn two_nodes() -> State {
         let mut state = State { version: ClusterVersion::V2, ..State::default() };
         for (index, name) in [(1, "a"), (2, "b")] {
-            let command = Command::Admit(NewNode::server(name, "", SealingPublicKey(Opaque(vec![]))));
+            let command = Command::Admit(NewNode::server(name, "", SealingPublicKey(OpaqueBytes(vec![]))));
             let _applied = state.apply(index, Entry { at: Timestamp(1), actor: Actor::Orca, source: None, command });
         }
 
@@ -211,7 +231,7 @@ volume = [{ name = "data", path = "/data", read_only = true }, { name = "out", p
                 id: VolumeId(id),
                 kind: VolumeKind::Named,
                 node: NodeId(1),
-                location: Location::named(&volume(name)),
+                location: Location::of_named_volume(&volume(name)),
                 generation: 1,
                 status: VolumeStatus::Ready,
                 created: Timestamp(0),
@@ -250,8 +270,11 @@ volume = [{ name = "data", path = "/data", read_only = true }, { name = "out", p
         let mut state = two_nodes();
         state.backups.volumes.entry(volume("data")).or_default().last = Some(snapshot("data", 5));
         let restore = plan(&state, &db(), None).unwrap();
-        assert_eq!(restore.newer_elsewhere(&state, &[snapshot("data", 1), snapshot("data", 5)]), Vec::<String>::new());
-        let warnings = restore.newer_elsewhere(&state, &[snapshot("data", 1), snapshot("out", 5)]);
+        assert_eq!(
+            restore.missing_backup_warnings(&state, &[snapshot("data", 1), snapshot("data", 5)]),
+            Vec::<String>::new()
+        );
+        let warnings = restore.missing_backup_warnings(&state, &[snapshot("data", 1), snapshot("out", 5)]);
         assert!(warnings.concat().starts_with("the newest backup of shop/data is data5"), "{warnings:?}");
     }
 
@@ -268,10 +291,15 @@ volume = [{ name = "data", path = "/data", read_only = true }, { name = "out", p
     #[test]
     fn a_drill_does_not_restore_the_backups_of_an_earlier_project_of_the_same_name() {
         let volumes = BTreeSet::from([volume("data")]);
-        let drilled = |state: &State| drill_snapshots(state, vec![snapshot("data", 1)], &volumes, "prod");
         let mut state = State::default();
-        assert_eq!(drilled(&state), Ok(BTreeMap::from([(volume("data"), "data1".to_owned())])));
+        assert_eq!(
+            drill_snapshots(&state, vec![snapshot("data", 1)], &volumes, "prod"),
+            Ok(BTreeMap::from([(volume("data"), "data1".to_owned())]))
+        );
         state.ended_previews.insert(volume("data").project, Timestamp(2));
-        assert_eq!(drilled(&state), Err(Unavailable::NoBackup(volume("data"))));
+        assert_eq!(
+            drill_snapshots(&state, vec![snapshot("data", 1)], &volumes, "prod"),
+            Err(Unavailable::NoBackup(volume("data")))
+        );
     }
 }

@@ -42,16 +42,16 @@ impl Reachability {
     /// Updates the checks from the state. `needed_hosts` has the hosts that need a certificate. Returns those to order
     /// again because a node has returned.
     pub fn handle_state(&mut self, state: &State, needed_hosts: &BTreeSet<String>, now: Timestamp) -> Vec<String> {
-        let failing: BTreeSet<&String> = failing(state).filter(|host| needed_hosts.contains(*host)).collect();
-        self.checks.retain(|host, _| failing.contains(host));
-        for host in failing {
+        let hosts: BTreeSet<&String> = failing_hosts(state).filter(|host| needed_hosts.contains(*host)).collect();
+        self.checks.retain(|host, _| hosts.contains(host));
+        for host in hosts {
             let check = Check { since: now, next: Some(now + INTERVAL), passed: false, second_order: None };
             self.checks.entry(host.clone()).or_insert(check);
         }
 
         let has_returned = self.dead.iter().any(|id| state.nodes.get(id).is_some_and(|node| !node.dead));
         self.dead = state.nodes.iter().filter(|(_, node)| node.dead).map(|(id, _)| *id).collect();
-        self.checks.keys().filter(|host| has_returned && is_waiting(state, host)).cloned().collect()
+        self.checks.keys().filter(|host| has_returned && is_in_backoff(state, host)).cloned().collect()
     }
 
     /// The next host to check now.
@@ -67,13 +67,13 @@ impl Reachability {
         self.checks.values().filter_map(|check| check.next).min().filter(|_| running < CONCURRENT_CHECKS)
     }
 
-    /// Records the result of a check, and returns whether to order now. A change to success starts at most two
-    /// orders, because a firewall may block the CA and not this node.
+    /// Records the result of a check, and returns whether to order now. A check that begins to pass starts at most
+    /// two orders, because a firewall may block the CA and not this node.
     pub fn handle_result(&mut self, state: &State, host: &str, passed: bool, now: Timestamp) -> bool {
         let Some(check) = self.checks.get_mut(host) else { return false };
         check.next = Some(now + if now.since(check.since) < SLOW_AFTER { INTERVAL } else { SLOW_INTERVAL });
-        // An order in progress may have been validated before the change.
-        if !is_waiting(state, host) {
+        // An order in progress may have been validated before the host became reachable.
+        if !is_in_backoff(state, host) {
             return false;
         }
 
@@ -94,26 +94,28 @@ impl Reachability {
 }
 
 /// The hosts at which the CA did not reach this cluster.
-fn failing(state: &State) -> impl Iterator<Item = &String> {
+fn failing_hosts(state: &State) -> impl Iterator<Item = &String> {
     let hosts = state.certificates.hosts.iter();
     hosts
-        .filter(|(host, record)| is_misdirected(record) && state.settings.dns_zone(host).is_none())
+        .filter(|(host, record)| has_reachability_failure(record) && state.settings.dns_zone(host).is_none())
         .map(|(host, _)| host)
 }
 
-fn is_misdirected(record: &HostCertificate) -> bool {
+/// Whether the last order failed because the CA's validation request did not reach this cluster.
+fn has_reachability_failure(record: &HostCertificate) -> bool {
     let problem = record.last_failure().map(|failure| failure.problem);
     matches!(problem, Some(Problem::Dns | Problem::Connection | Problem::WrongResponse))
 }
 
-fn is_waiting(state: &State, host: &str) -> bool {
-    state.certificates.hosts.get(host).is_some_and(|record| record.order.is_none() && is_misdirected(record))
+/// Whether the CA did not reach this host, and no new order is in progress.
+fn is_in_backoff(state: &State, host: &str) -> bool {
+    state.certificates.hosts.get(host).is_some_and(|record| record.order.is_none() && has_reachability_failure(record))
 }
 
 /// The response that identifies this cluster. The proxies serve it like an HTTP-01 challenge while a host is failing,
 /// so that it takes the same path through a CDN.
 pub fn challenge(state: &State) -> Option<Challenge> {
-    failing(state).next()?;
+    failing_hosts(state).next()?;
     let authorization = format!("orca-check.{}", state.cluster.as_ref()?.id);
     Some(Challenge { token: "orca-check".to_owned(), authorization })
 }
@@ -132,25 +134,24 @@ pub fn dead_nodes(state: &State, resolved: &[IpAddr], detail: &str) -> Vec<Strin
     });
 
     let addresses: BTreeSet<IpAddr> = mentioned.chain(resolved.iter().copied()).collect();
-    let describe = |node: &Node| {
+    let matching = state.nodes.values().filter(|node| node.dead).filter_map(|node| {
         let address = address(node).filter(|address| addresses.contains(address))?;
         Some(format!("{} ({address})", node.name))
-    };
-
-    state.nodes.values().filter(|node| node.dead).filter_map(describe).collect()
+    });
+    matching.collect()
 }
 
 #[cfg(test)]
 mod tests {
     use orca_model::certificate::{CertificateFailure, Order};
-    use orca_model::secret::{Opaque, SealingPublicKey};
+    use orca_model::secret::{OpaqueBytes, SealingPublicKey};
     use orca_model::state::{Availability, NodeRole};
 
     use super::*;
 
     const HOST: &str = "shop.example.com";
 
-    fn failed(problem: Problem) -> State {
+    fn state_with_failure(problem: Problem) -> State {
         let mut state = State::default();
         let failure = CertificateFailure { at: Timestamp(0), problem, detail: String::new(), retry_at: None };
         let record = HostCertificate { failures: [failure].into(), ..HostCertificate::default() };
@@ -162,7 +163,7 @@ mod tests {
         let node = Node {
             name: "n2".to_owned(),
             address: address.to_owned(),
-            sealing_key: SealingPublicKey(Opaque(Vec::new())),
+            sealing_key: SealingPublicKey(OpaqueBytes(Vec::new())),
             admitted: Timestamp(0),
             dead,
             role: NodeRole::Server,
@@ -188,7 +189,7 @@ mod tests {
 
     #[test]
     fn an_order_starts_once_when_the_check_begins_to_pass() {
-        let state = failed(Problem::Dns);
+        let state = state_with_failure(Problem::Dns);
         let mut checks = Reachability::default();
         assert!(checks.handle_state(&state, &needed_hosts(), Timestamp(0)).is_empty());
         assert_eq!(checks.poll_check(Timestamp(0)), None);
@@ -198,7 +199,7 @@ mod tests {
 
     #[test]
     fn a_failed_early_order_is_repeated_once() {
-        let state = failed(Problem::Dns);
+        let state = state_with_failure(Problem::Dns);
         let mut checks = Reachability::default();
         checks.handle_state(&state, &needed_hosts(), Timestamp(0));
         let orders: Vec<usize> = (0..200).filter(|_| check(&mut checks, &state, true)).collect();
@@ -207,27 +208,27 @@ mod tests {
 
     #[test]
     fn a_check_that_passes_during_an_order_counts_after_that_order_fails() {
-        let mut state = failed(Problem::Dns);
+        let mut state = state_with_failure(Problem::Dns);
         let mut checks = Reachability::default();
         state.certificates.hosts.get_mut(HOST).unwrap().order =
             Some(Order { started_at: Timestamp(0), challenge: None });
         checks.handle_state(&state, &needed_hosts(), Timestamp(0));
         assert!(!check(&mut checks, &state, true));
-        assert!(check(&mut checks, &failed(Problem::Dns), true));
+        assert!(check(&mut checks, &state_with_failure(Problem::Dns), true));
     }
 
     #[test]
     fn other_failures_and_unused_hosts_are_not_checked() {
         for (problem, needed_hosts) in [(Problem::RateLimited, needed_hosts()), (Problem::Dns, BTreeSet::new())] {
             let mut checks = Reachability::default();
-            checks.handle_state(&failed(problem), &needed_hosts, Timestamp(0));
+            checks.handle_state(&state_with_failure(problem), &needed_hosts, Timestamp(0));
             assert_eq!(checks.poll_timeout(), None);
         }
     }
 
     #[test]
     fn an_order_starts_when_a_node_returns() {
-        let mut state = failed(Problem::Connection);
+        let mut state = state_with_failure(Problem::Connection);
         let mut checks = Reachability::default();
         let orders = [false, true, false, false].map(|dead| {
             set_node(&mut state, "192.0.2.7:6880", dead);

@@ -1,10 +1,10 @@
-//! Detects a revision that fails nearly all requests where the previous one served them. Errors that both revisions have,
-//! as during a database outage, are no reason to roll back: the deploy may be the fix.
+//! Detects a revision that fails nearly all requests where the previous one served them. Errors that both revisions
+//! have, as during a database outage, are no reason to roll back: the deploy may be the fix.
 
 use orca_model::id::ServiceName;
 use orca_model::report::traffic::Counters;
 use orca_model::state::verification::Verification;
-use orca_model::state::{Deployed, Rollout, Window};
+use orca_model::state::{DeployedService, Rollout, Window};
 
 use crate::plan::cause::RequestCounts;
 use crate::view::View;
@@ -16,7 +16,7 @@ const NEW_FAILURES_PERCENT_MIN: u64 = 90;
 /// The previous revision counts as working if it served most of its requests.
 const OLD_FAILURES_PERCENT_MAX: u64 = 50;
 
-/// The requests of the new and of the settled revision.
+/// The requests of the new revision and of the last successful one.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Comparison {
     pub new: RequestCounts,
@@ -35,16 +35,18 @@ impl Comparison {
     pub fn measure(
         view: View<'_>,
         name: &ServiceName,
-        deployed: &Deployed,
+        deployed: &DeployedService,
         rollout: &Rollout,
         verification: &Verification,
     ) -> Comparison {
         let Some(settled) = deployed.settled_record() else { return Comparison::default() };
-        let new = view.counted_of_template(name, deployed.template(), &verification.new_traffic, verification.started);
-        let old = view.counted_of_template(name, settled.template, &verification.old_traffic, verification.started);
+        let new =
+            view.template_traffic_since(name, deployed.template(), &verification.new_traffic, verification.started);
+        let old = view.template_traffic_since(name, settled.template, &verification.old_traffic, verification.started);
 
         // Two revisions with the same replicas share their counters.
-        let mut old = if deployed.is_proven() { RequestCounts::default() } else { counts(&old.counters) };
+        let mut old =
+            if deployed.target_uses_settled_template() { RequestCounts::default() } else { counts(&old.counters) };
 
         // The old revision may be stopped or rarely used. Its earlier requests then count, the most recent ones first.
         if let Some(baseline) = rollout.baseline.as_ref().filter(|_| old.requests < REQUESTS_MIN) {
@@ -76,8 +78,9 @@ impl Comparison {
     }
 }
 
-/// The latest window without the errors of abandoned revisions. Otherwise a broken deploy would pass when it is repeated.
-fn before_failed_rollouts<'a>(deployed: &'a Deployed, latest: &'a Window) -> &'a Window {
+/// The latest traffic window that does not overlap a failed rollout. Otherwise the errors of a broken deploy would be
+/// attributed to the old revision, and the same deploy would pass when it is repeated.
+fn before_failed_rollouts<'a>(deployed: &'a DeployedService, latest: &'a Window) -> &'a Window {
     let abandoned = deployed.receipts.iter().rev().take_while(|receipt| !receipt.outcome.is_done());
 
     abandoned.fold(latest, |window, receipt| if receipt.during.to > window.from { &receipt.before } else { window })
@@ -96,7 +99,7 @@ fn failure_percent(counts: RequestCounts) -> Option<u64> {
 mod tests {
     use super::*;
 
-    fn failed((failures, requests): (u64, u64)) -> RequestCounts {
+    fn request_counts((failures, requests): (u64, u64)) -> RequestCounts {
         RequestCounts { requests, failures }
     }
 
@@ -111,7 +114,7 @@ mod tests {
             ((100, 100), (50, 100), ErrorVerdict::Acceptable),
             ((100, 100), (0, 0), ErrorVerdict::Acceptable),
         ] {
-            let comparison = Comparison { new: failed(new), old: failed(old) };
+            let comparison = Comparison { new: request_counts(new), old: request_counts(old) };
             assert_eq!(comparison.verdict(), expected, "{comparison:?}");
         }
     }

@@ -1,23 +1,24 @@
-//! Carrying out the moves of `orca rebalance`, one replica of a service at a time. The successor starts on the new node as
-//! an extra replica, and the old one drains only when the successor is ready. If the successor fails, it is removed and the
-//! old replica keeps serving. A rollout, a removal or a drain of either node takes precedence and cancels the move.
+//! Executes the moves of `orca rebalance`, one replica of a service at a time. The successor starts on the new node as
+//! an extra replica, and the old one drains only when the successor is ready. If the successor fails, it is removed and
+//! the old replica keeps serving. A rollout, a removal or a drain of either node takes precedence and cancels the move.
 
 use orca_model::command::step::Step;
 use orca_model::id::{NodeId, ReplicaId};
-use orca_model::report::waiting::Waiting;
+use orca_model::report::waiting::WaitReason;
 use orca_model::state::moves::{Move, MovePhase};
 
-use super::{Capacity, Pass, PlacedReplica};
+use super::{Capacity, PlacedReplica, RolloutPass};
 use crate::plan::cause::FailureCause;
 
-impl<'a> Pass<'a> {
-    /// Leaves in `fresh` only the replicas that count towards the desired number.
+impl<'a> RolloutPass<'a> {
+    /// Advances the open moves. A successor that is still starting is removed from `updated`, so that it does not count
+    /// towards the desired number of replicas.
     pub(super) fn advance_moves(&mut self, capacity: &mut Capacity<'a>) {
         let state = self.view.state;
         let Some(moves) = state.moves.get(self.name) else { return };
 
-        let mut is_busy = !self.leaving.is_empty() || !self.next.steps.is_empty();
-        // At most one is starting, and all pending ones come after it.
+        let mut is_busy = !self.terminating.is_empty() || !self.next.steps.is_empty();
+        // At most one move is starting, and all pending ones come after it.
         for planned_move in moves.iter().filter(|planned_move| planned_move.is_open()) {
             match (self.check_movable(planned_move), &planned_move.phase) {
                 (Err(reason), _) => self.end_move(planned_move, Some(reason.to_owned())),
@@ -29,7 +30,7 @@ impl<'a> Pass<'a> {
         }
     }
 
-    /// Whether the move still applies. If not, its successor becomes an ordinary replica, which may be one too many.
+    /// Whether the move still applies. If not, its successor becomes an ordinary replica, which may be surplus.
     fn check_movable(&self, planned_move: &Move) -> Result<(), &'static str> {
         if self.deployed.removal.is_some() || self.deployed.desired_replicas() == 0 {
             return Err("the service was stopped or removed");
@@ -43,9 +44,9 @@ impl<'a> Pass<'a> {
             return Err("the service has data on its node");
         }
 
-        match self.fresh.iter().find(|replica| replica.id == planned_move.replica) {
+        match self.updated.iter().find(|replica| replica.id == planned_move.replica) {
             None => Err("the replica no longer exists"),
-            Some(old) if old.drained => Err("its node is being drained"),
+            Some(old) if old.is_node_drained => Err("its node is being drained"),
             Some(_) => Ok(()),
         }
     }
@@ -66,10 +67,10 @@ impl<'a> Pass<'a> {
     }
 
     fn await_successor(&mut self, planned_move: &Move, id: ReplicaId) {
-        let Some(successor) = self.take_fresh(id) else {
+        let Some(successor) = self.take_updated(id) else {
             return self.end_move(planned_move, Some(format!("its successor {id} was lost with its node")));
         };
-        let failure = if successor.drained {
+        let failure = if successor.is_node_drained {
             Some(self.rejection_message(planned_move.to, &"it is drained"))
         } else if successor.is_ready() {
             None
@@ -79,24 +80,24 @@ impl<'a> Pass<'a> {
             Some(format!("its successor {id} did not become ready: {cause}"))
         } else {
             let error = successor.report.and_then(|report| report.current_error.clone());
-            return self.wait(Waiting::ForReady {
+            return self.wait(WaitReason::ForReady {
                 replica: id,
                 since: successor.placement.since,
                 current_error: error,
             });
         };
         if failure.is_none() {
-            self.take_fresh(planned_move.replica);
-            self.fresh.push(successor);
+            self.take_updated(planned_move.replica);
+            self.updated.push(successor);
         }
 
         self.step(Step::Drain { replica: if failure.is_none() { planned_move.replica } else { id } });
         self.end_move(planned_move, failure);
     }
 
-    fn take_fresh(&mut self, id: ReplicaId) -> Option<PlacedReplica<'a>> {
-        let index = self.fresh.iter().position(|replica| replica.id == id)?;
-        Some(self.fresh.remove(index))
+    fn take_updated(&mut self, id: ReplicaId) -> Option<PlacedReplica<'a>> {
+        let index = self.updated.iter().position(|replica| replica.id == id)?;
+        Some(self.updated.remove(index))
     }
 
     fn rejection_message(&self, node: NodeId, rejection: &dyn std::fmt::Display) -> String {

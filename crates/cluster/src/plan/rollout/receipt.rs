@@ -1,20 +1,21 @@
-//! Measures a service's traffic before, during and after a rollout, and records it in the rollout's receipt.
+//! Measures a service's traffic before, during and after a rollout, and records it in the rollout's receipt, the
+//! summary that is stored when a rollout finishes.
 
 use orca_model::command::step::Step;
 use orca_model::state::{Baseline, Direction, Outcome, Receipt, Rollout, RolloutFailure, Window};
 
-use super::{AFTER_WINDOW, Pass};
+use super::{AFTER_WINDOW, RolloutPass};
 
-impl Pass<'_> {
+impl RolloutPass<'_> {
     /// Whether the rollout's baseline counters are missing or can be taken closer to its start. The initial baseline is
     /// the last counts before the rollout, which may be one report old. The first counts after the start are better, as
-    /// long as the rollout cannot have affected requests: no table lists its replicas, and none is leaving.
+    /// long as the rollout cannot have affected requests: no routing table lists its replicas, and none is terminating.
     pub(super) fn needs_baseline(&self, rollout: &Rollout) -> bool {
         let Some(baseline) = &rollout.baseline else { return true };
         baseline.at < rollout.started
             && self.view.inventory.all().all(|(_, observed)| observed.traffic.at >= rollout.started)
-            && self.leaving.is_empty()
-            && !self.fresh.iter().any(|replica| replica.placement.since >= rollout.started && replica.is_ready())
+            && self.terminating.is_empty()
+            && !self.updated.iter().any(|replica| replica.placement.since >= rollout.started && replica.is_ready())
             && self.view.proxy_counters(self.name) != baseline.proxy_counters
     }
 
@@ -25,10 +26,11 @@ impl Pass<'_> {
         self.step(Step::StartRollout { service: self.name.clone(), baseline: Baseline { at, proxy_counters, before } });
     }
 
+    /// Finishes the rollout with this outcome and stores its receipt.
     pub(super) fn settle(&mut self, rollout: &Rollout, outcome: Outcome) {
         let failure = match &rollout.direction {
             Direction::Forward => None,
-            Direction::Back { reason: why } => Some(why.clone()),
+            Direction::Back { reason } => Some(reason.clone()),
         };
         let receipt = Box::new(self.receipt(rollout, outcome, failure));
         self.step(Step::Settle { service: self.name.clone(), receipt });
@@ -66,10 +68,12 @@ impl Pass<'_> {
     fn gap_ms(&self, rollout: &Rollout, outcome: Outcome) -> Option<u64> {
         let downtime_start = rollout.downtime_start.filter(|_| outcome == Outcome::Done)?;
         let verified_from = rollout.verification.as_ref().map(|verification| verification.started);
-        let served = verified_from.filter(|started| *started >= downtime_start).unwrap_or(self.view.now);
-        u64::try_from(served.since(downtime_start).as_millis()).ok()
+        let served_at = verified_from.filter(|started| *started >= downtime_start).unwrap_or(self.view.now);
+        u64::try_from(served_at.since(downtime_start).as_millis()).ok()
     }
 
+    /// Adds the traffic after the last rollout to its receipt, once [`AFTER_WINDOW`] has passed or a new rollout
+    /// starts.
     pub(super) fn complete_receipts(&mut self) {
         let Some(receipt) = self.deployed.receipts.back() else { return };
         let due = receipt.during.to + AFTER_WINDOW;

@@ -3,40 +3,40 @@
 use std::cmp::Reverse;
 
 use orca_model::command::step::Step;
-use orca_model::report::waiting::Waiting;
+use orca_model::report::waiting::WaitReason;
 use orca_model::spec::PlacementStrategy;
 use orca_model::state::Direction;
 
-use super::{Pass, PlacedReplica};
+use super::{PlacedReplica, RolloutPass};
 use crate::plan::schedule::Capacity;
 
-impl<'a> Pass<'a> {
+impl<'a> RolloutPass<'a> {
     /// Places up to `desired` new replicas while the total number of serving replicas is below `limit`.
     pub(super) fn place_up_to(&mut self, desired: usize, limit: usize, capacity: &mut Capacity<'a>) {
-        if self.fresh.len() >= desired {
+        if self.updated.len() >= desired {
             return;
         }
 
         if let Some(dependency) = self.missing_dependency() {
-            self.wait(Waiting::ForDependency { service: dependency });
+            self.wait(WaitReason::ForDependency { service: dependency });
             return;
         }
 
-        // A volume has a single holder, which must be gone, not merely stopping.
+        // Only one container may use the volumes at a time, so the old one must have exited, not merely be stopping.
         if self.awaits_old_replicas() {
             self.prepare_up_to(desired, capacity);
             return;
         }
 
         let draining = self.next.steps.iter().filter(|step| matches!(step, Step::Drain { .. })).count();
-        let serving = self.fresh.len() + self.stale.len() - draining.min(self.stale.len());
-        let missing = desired - self.fresh.len();
+        let serving = self.updated.len() + self.outdated.len() - draining.min(self.outdated.len());
+        let missing = desired - self.updated.len();
 
         for _ in 0..missing.min(limit.saturating_sub(serving)) {
             match capacity.place(self.name, self.spec) {
                 Ok(node) => self.place(Step::Place { service: self.name.clone(), node }, capacity),
                 Err(refused) => {
-                    self.wait(Waiting::ForCapacity { refused });
+                    self.wait(WaitReason::ForCapacity { refused });
                     return;
                 }
             }
@@ -45,28 +45,29 @@ impl<'a> Pass<'a> {
 
     /// Whether new replicas must wait until the existing ones are gone.
     pub(super) fn awaits_old_replicas(&self) -> bool {
-        self.is_stop_first() && !(self.stale.is_empty() && self.leaving.is_empty() && self.removed_writers.is_empty())
+        self.is_stop_first()
+            && !(self.outdated.is_empty() && self.terminating.is_empty() && self.removed_writers.is_empty())
     }
 
     /// Places prepared replicas, which start after the existing ones have exited and reuse their capacity.
     fn prepare_up_to(&mut self, desired: usize, capacity: &mut Capacity<'a>) {
         let mut after_exit = capacity.clone();
-        for replica in self.stale.iter().chain(&self.leaving) {
-            after_exit.give_back(replica.placement);
+        for replica in self.outdated.iter().chain(&self.terminating) {
+            after_exit.release_replica(replica.placement);
         }
 
         for (_, placement) in &self.removed_writers {
-            after_exit.give_back(placement);
+            after_exit.release_replica(placement);
         }
 
-        for _ in self.fresh.len()..desired {
+        for _ in self.updated.len()..desired {
             match after_exit.place(self.name, self.spec) {
                 Ok(node) => {
-                    capacity.reserve_as(&after_exit, node, self.name, self.spec);
+                    capacity.repeat_reservation(&after_exit, node, self.name, self.spec);
                     self.place(Step::Prepare { service: self.name.clone(), node }, capacity);
                 }
                 Err(refused) => {
-                    self.wait(Waiting::ForCapacity { refused });
+                    self.wait(WaitReason::ForCapacity { refused });
                     return;
                 }
             }
@@ -75,7 +76,7 @@ impl<'a> Pass<'a> {
 
     /// Whether the new replicas are only waiting for the old ones to exit.
     pub(super) fn could_replace(&self, desired: usize) -> bool {
-        self.fresh.len() >= desired && self.fresh.iter().all(PlacedReplica::could_start)
+        self.updated.len() >= desired && self.updated.iter().all(PlacedReplica::could_start)
     }
 
     /// Starts prepared replicas as soon as nothing blocks them.
@@ -83,14 +84,14 @@ impl<'a> Pass<'a> {
         if self.awaits_old_replicas() {
             return;
         }
-        let startable = self.fresh.iter().filter(|replica| replica.is_prepared() && !self.awaits_gpus(replica));
+        let startable = self.updated.iter().filter(|replica| replica.is_prepared() && !self.awaits_gpus(replica));
         for replica in startable.map(|replica| replica.id).collect::<Vec<_>>() {
             self.step(Step::Start { replica });
         }
     }
 
-    pub(super) fn retire_all_stale(&mut self) {
-        for replica in self.stale.iter().map(|replica| replica.id).collect::<Vec<_>>() {
+    pub(super) fn retire_all_outdated(&mut self) {
+        for replica in self.outdated.iter().map(|replica| replica.id).collect::<Vec<_>>() {
             self.step(Step::Drain { replica });
         }
     }
@@ -102,30 +103,30 @@ impl<'a> Pass<'a> {
 
     /// Retires as many old replicas as possible while `min_ready` stay ready. Unready ones go first, because they do
     /// not reduce availability.
-    pub(super) fn retire_stale_safely(&mut self, desired: usize, min_ready: usize, limit: usize) {
-        let mut ready = self.fresh.iter().chain(&self.stale).filter(|replica| replica.is_ready()).count();
-        let mut stale = self.stale.clone();
-        stale.sort_by_key(|replica| (replica.is_ready(), replica.id));
+    pub(super) fn retire_outdated_safely(&mut self, desired: usize, min_ready: usize, limit: usize) {
+        let mut ready = self.updated.iter().chain(&self.outdated).filter(|replica| replica.is_ready()).count();
+        let mut outdated = self.outdated.clone();
+        outdated.sort_by_key(|replica| (replica.is_ready(), replica.id));
 
-        // An unready stale replica may be the only one and about to recover. It is retired only when a new one is ready
+        // An unready old replica may be the only one and about to recover. It is retired only when a new one is ready
         // or no replicas are desired.
-        let fresh_ready = self.fresh.iter().filter(|replica| replica.is_ready()).count();
-        let is_proven = fresh_ready > 0 || desired == 0 || self.spec.deploy.max_surge == 0;
+        let updated_ready = self.updated.iter().filter(|replica| replica.is_ready()).count();
+        let may_replace = updated_ready > 0 || desired == 0 || self.spec.deploy.max_surge == 0;
 
-        // It is also retired if its revision was abandoned.
+        // An unready old replica is also retired if its revision was abandoned.
         let is_forward = self.deployed.rollout.as_ref().is_some_and(|rollout| rollout.direction == Direction::Forward);
-        let mut total = self.fresh.len() + stale.len();
+        let mut total = self.updated.len() + outdated.len();
 
-        for replica in stale {
+        for replica in outdated {
             // Without surge, and if no ready replica can be retired, an unready one frees the slot.
-            let frees_slot = self.fresh.len() < desired && total >= limit && ready <= min_ready;
+            let frees_slot = self.updated.len() < desired && total >= limit && ready <= min_ready;
             let may_retire = match replica.is_ready() {
-                true => ready > min_ready && is_proven,
+                true => ready > min_ready && may_replace,
                 // The replica may be healthy, and its node may soon be reachable again.
-                false if replica.unreachable && !replica.lost => {
-                    is_proven && (ready >= min_ready.max(1) || desired == 0)
+                false if replica.is_node_unreachable && !replica.is_node_dead => {
+                    may_replace && (ready >= min_ready.max(1) || desired == 0)
                 }
-                false => fresh_ready > 0 || ready >= min_ready.max(1) || desired == 0 || !is_forward || frees_slot,
+                false => updated_ready > 0 || ready >= min_ready.max(1) || desired == 0 || !is_forward || frees_slot,
             };
             if !may_retire {
                 continue;
@@ -139,27 +140,26 @@ impl<'a> Pass<'a> {
     }
 
     /// Retires surplus replicas: unready ones first, then those on a drained node or the node with the most replicas,
-    /// then the newest. A packed service instead empties the node with the fewest of its replicas.
+    /// then the newest. A `binpack` service instead empties the node with the fewest of its replicas.
     pub(super) fn retire_excess(&mut self, desired: usize) {
-        let excess = self.fresh.len().saturating_sub(desired);
-        let mut fresh = self.fresh.clone();
+        let excess = self.updated.len().saturating_sub(desired);
+        let mut updated = self.updated.clone();
 
         if self.spec.placement.strategy == PlacementStrategy::Binpack && self.spec.placement.spread.is_none() {
-            let count_on = |node| self.fresh.iter().filter(|other| other.placement.node == node).count();
-            fresh.sort_by_key(|replica| {
+            updated.sort_by_key(|replica| {
                 (
                     replica.is_ready(),
-                    !replica.drained,
-                    count_on(replica.placement.node),
+                    !replica.is_node_drained,
+                    self.updated.iter().filter(|other| other.placement.node == replica.placement.node).count(),
                     Reverse((replica.placement.node, replica.id)),
                 )
             });
         } else {
-            fresh.sort_by_key(|replica| {
-                (replica.is_ready(), Reverse((replica.drained, self.older_on_same_node(replica), replica.id)))
+            updated.sort_by_key(|replica| {
+                (replica.is_ready(), Reverse((replica.is_node_drained, self.older_on_same_node(replica), replica.id)))
             });
         }
-        for replica in fresh.into_iter().take(excess) {
+        for replica in updated.into_iter().take(excess) {
             self.step(match replica.is_prepared() {
                 true => Step::Stop { replica: replica.id, erase: false },
                 false => Step::Drain { replica: replica.id },
@@ -169,7 +169,7 @@ impl<'a> Pass<'a> {
 
     /// The number of older target replicas on this replica's node.
     fn older_on_same_node(&self, replica: &PlacedReplica<'_>) -> usize {
-        self.fresh
+        self.updated
             .iter()
             .filter(|other| other.placement.node == replica.placement.node && other.id < replica.id)
             .count()

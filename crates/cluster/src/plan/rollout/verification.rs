@@ -1,43 +1,43 @@
 //! Enforces `min_healthy_secs`. One ready report does not show that a revision works: a process can open its port and
 //! crash a second later, or respond to every request with an error.
 //!
-//! The period starts once per rollout, when the new replicas that have started are all ready. They receive requests, and
-//! the old replicas are kept until it has passed, so a rollback needs no new container. A crash or a failing probe rolls
-//! back. An interruption that the revision did not cause, such as the loss of a node, restarts the period.
+//! The period starts once per rollout, when the new replicas that have started are all ready. They receive requests,
+//! and the old replicas are kept until it has passed, so a rollback needs no new container. A crash or a failing probe
+//! rolls back. An interruption that the revision did not cause, such as the loss of a node, restarts the period.
 
 use std::time::Duration;
 
 use orca_model::command::step::Step;
 use orca_model::report::replica::{Cause, ExitReason, Phase, ReplicaReport};
-use orca_model::report::waiting::Waiting;
+use orca_model::report::waiting::WaitReason;
 use orca_model::route::Tables;
 use orca_model::spec::Strategy;
 use orca_model::state::verification::Verification;
-use orca_model::state::{Deployed, Direction, Rollout, RolloutFailure};
+use orca_model::state::{DeployedService, Direction, Rollout, RolloutFailure};
 use orca_model::time::Timestamp;
 use orca_model::version::ClusterVersion;
 
 use super::error_rate::{Comparison, ErrorVerdict};
-use super::{Pass, PlacedReplica};
+use super::{PlacedReplica, RolloutPass};
 use crate::plan::cause::FailureCause;
 
-/// Errors cause no rollback before this time, or the end of a shorter period, because some applications respond with 503
-/// while they warm up.
+/// Errors cause no rollback before this time, or the end of a shorter period, because some applications respond with
+/// 503 while they warm up.
 const WARM_UP: Duration = Duration::from_secs(5);
 /// The longest extension of the period while the requests fail but are too few for a decision.
 const EXTENSION_MAX: Duration = Duration::from_secs(30);
 
-impl<'a> Pass<'a> {
+impl<'a> RolloutPass<'a> {
     /// The time for which the target's replicas must stay healthy. It is zero if there is nothing new to verify.
     fn min_healthy(&self) -> Duration {
-        if self.deployed.is_proven() && !self.changes_protocol() {
+        if self.deployed.target_uses_settled_template() && !self.changes_protocol() {
             return Duration::ZERO;
         }
 
         self.configured_period(self.deployed)
     }
 
-    fn configured_period(&self, deployed: &Deployed) -> Duration {
+    fn configured_period(&self, deployed: &DeployedService) -> Duration {
         if self.view.state.version < ClusterVersion::V3 || deployed.desired_replicas() == 0 {
             return Duration::ZERO;
         }
@@ -45,23 +45,23 @@ impl<'a> Pass<'a> {
         deployed.spec().min_healthy(self.default_min_healthy)
     }
 
-    /// Another `protocol` replaces no replica, but can fail every request. Existing replicas have no readiness deadline,
-    /// so the change is verified only while they are ready.
+    /// Changing `protocol` replaces no replica, but can fail every request. Existing replicas have no readiness
+    /// deadline, so the change is verified only while they are ready.
     fn changes_protocol(&self) -> bool {
         let settled = self.deployed.settled_record();
 
         settled.is_some_and(|settled| settled.spec.edge.protocol != self.spec.edge.protocol)
-            && self.fresh.iter().all(PlacedReplica::is_ready)
+            && self.updated.iter().all(PlacedReplica::is_ready)
     }
 
-    /// Whether the target has yet to pass its period.
+    /// Whether the target revision has yet to pass its `min_healthy_secs` period.
     pub(super) fn is_unverified(&self) -> bool {
-        !has_passed(self.deployed) && !self.min_healthy().is_zero()
+        !has_passed_verification(self.deployed) && !self.min_healthy().is_zero()
     }
 
     /// Whether old replicas are kept although a successor is ready.
     pub(super) fn retains_old_replicas(&self) -> bool {
-        self.is_unverified() && self.fresh.iter().any(PlacedReplica::is_ready)
+        self.is_unverified() && self.updated.iter().any(PlacedReplica::is_ready)
     }
 
     /// Starts the period, waits for its end or records that it has passed.
@@ -85,17 +85,17 @@ impl<'a> Pass<'a> {
         if self.have_reported_since(&monitored, until) {
             self.step(Step::PassVerification { service: self.name.clone() });
         } else {
-            self.wait(Waiting::ForMinHealthy { revision: rollout.to, until });
+            self.wait(WaitReason::ForMinHealthy { revision: rollout.to, until });
         }
     }
 
     /// Reports end a period instead of a timer, because a node that has just become unreachable cannot report a crash.
     fn have_reported_since(&self, replicas: &[PlacedReplica<'_>], time: Timestamp) -> bool {
-        replicas.iter().all(|replica| self.view.inventory.heard(replica.placement.node) >= Some(time))
+        replicas.iter().all(|replica| self.view.inventory.last_report_at(replica.placement.node) >= Some(time))
     }
 
     fn start_verification(&mut self) {
-        let started: Vec<_> = self.fresh.iter().filter(|replica| !replica.is_prepared()).copied().collect();
+        let started: Vec<_> = self.updated.iter().filter(|replica| !replica.is_prepared()).copied().collect();
         // The start of the period switches the traffic of a blue-green rollout.
         let required =
             if self.strategy() == Strategy::BlueGreen { self.deployed.desired_replicas() as usize } else { 1 };
@@ -104,15 +104,15 @@ impl<'a> Pass<'a> {
         }
 
         // Existing replicas serve with the old `protocol` until the proxies have the new tables.
-        if self.deployed.is_proven() && !self.view.tables_in_use() {
-            return self.wait(Waiting::ForProxies);
+        if self.deployed.target_uses_settled_template() && !self.view.all_nodes_use_latest_tables() {
+            return self.wait(WaitReason::ForProxies);
         }
 
         let verification = Verification {
             started: self.view.now,
             restarts: started.iter().filter_map(|replica| Some((replica.id, replica.report?.restarts))).collect(),
-            new_traffic: self.view.tally_of_template(self.name, self.deployed.template()),
-            old_traffic: self.view.tally_of_template(self.name, self.settled_template()),
+            new_traffic: self.view.baseline_of_template(self.name, self.deployed.template()),
+            old_traffic: self.view.baseline_of_template(self.name, self.settled_template()),
             passed: false,
         };
         self.step(Step::StartVerification { service: self.name.clone(), verification: Box::new(verification) });
@@ -134,15 +134,15 @@ impl<'a> Pass<'a> {
             return None;
         }
 
-        // A first deploy has no rollback target, and may crash only until the services beside it have started. Its
-        // period restarts, within the limits on exits and time that apply before readiness.
+        // A first deploy has no rollback target, and may crash only until the other services of its project have
+        // started. Its period restarts, within the limits on exits and time that apply before readiness.
         let is_first_deploy = self.deployed.settled.is_none();
-        let has_time = self.view.now < verification.started + period + self.spec.deploy.ready_timeout;
+        let is_within_timeout = self.view.now < verification.started + period + self.spec.deploy.ready_timeout;
 
         self.monitored(verification).into_iter().find_map(|replica| {
             let report = replica.report?;
             let is_unhealthy = has_crashed(report, verification.restarts[&replica.id]) || fails_probe(report);
-            let is_tolerated = is_first_deploy && (has_time || replica.is_ready());
+            let is_tolerated = is_first_deploy && (is_within_timeout || replica.is_ready());
 
             let cause = FailureCause::Replica { spec: self.spec, id: replica.id, report: Some(report) };
             (is_unhealthy && !is_tolerated).then(|| self.describe_failure(cause))
@@ -171,26 +171,28 @@ impl<'a> Pass<'a> {
     }
 
     fn monitored(&self, verification: &Verification) -> Vec<PlacedReplica<'a>> {
-        self.fresh.iter().filter(|replica| verification.restarts.contains_key(&replica.id)).copied().collect()
+        self.updated.iter().filter(|replica| verification.restarts.contains_key(&replica.id)).copied().collect()
     }
 
-    /// Settles a failed first deploy whose replicas have stayed ready. A crash loop is briefly ready after each restart.
+    /// Marks a failed first deploy as successful once its replicas have stayed ready for the period. One ready report
+    /// is not enough, because a crash-looping replica is briefly ready after each restart.
     pub(super) fn recover(&mut self) {
-        let Some(ready_since) = all_ready_since(&self.fresh) else { return };
+        let Some(ready_since) = all_ready_since(&self.updated) else { return };
         let period = self.min_healthy();
         let until = ready_since + period;
 
-        if period.is_zero() || self.have_reported_since(&self.fresh, until) {
+        if period.is_zero() || self.have_reported_since(&self.updated, until) {
             self.step(Step::Recover { service: self.name.clone() });
         } else {
-            self.wait(Waiting::ForMinHealthy { revision: self.deployed.target, until });
+            self.wait(WaitReason::ForMinHealthy { revision: self.deployed.target, until });
         }
     }
 
-    /// A pruned service is the old revision of the service that takes its route, so it is kept for that one's period.
-    pub(super) fn unverified_successor(&self, tables: &Tables) -> Option<Waiting> {
-        let hands_over = self.deployed.removal.is_some_and(|removal| removal.hands_over);
-        if !hands_over || self.fresh.is_empty() && self.stale.is_empty() {
+    /// A pruned service acts as the old revision of the service that takes over its route, so it is kept until that
+    /// service has passed its `min_healthy_secs` period.
+    pub(super) fn unverified_successor(&self, tables: &Tables) -> Option<WaitReason> {
+        let awaits_route_handover = self.deployed.removal.is_some_and(|removal| removal.awaits_route_handover);
+        if !awaits_route_handover || self.updated.is_empty() && self.outdated.is_empty() {
             return None;
         }
 
@@ -199,16 +201,17 @@ impl<'a> Pass<'a> {
             let successor = tables.routes.get(route)?;
             let is_serving = !tables.services.get(successor)?.backends.is_empty();
             let deployed = self.view.state.services.get(successor)?;
-            let is_verified =
-                deployed.is_proven() || has_passed(deployed) || self.configured_period(deployed).is_zero();
+            let is_verified = deployed.target_uses_settled_template()
+                || has_passed_verification(deployed)
+                || self.configured_period(deployed).is_zero();
 
             (is_serving && !is_verified)
-                .then(|| Waiting::ForRouteHandover { route: route.clone(), service: successor.clone() })
+                .then(|| WaitReason::ForRouteHandover { route: route.clone(), service: successor.clone() })
         })
     }
 }
 
-fn has_passed(deployed: &Deployed) -> bool {
+fn has_passed_verification(deployed: &DeployedService) -> bool {
     let verification = deployed.rollout.as_ref().and_then(|rollout| rollout.verification.as_ref());
 
     verification.is_some_and(|verification| verification.passed)
@@ -228,7 +231,7 @@ fn has_crashed(report: &ReplicaReport, restarts: u32) -> bool {
     let Some(exit) = &report.last_exit else { return false };
 
     match exit.end_reason {
-        ExitReason::Own | ExitReason::NotAlive { .. } => {
+        ExitReason::ProcessExited | ExitReason::NotAlive { .. } => {
             report.restarts != restarts || matches!(report.phase, Phase::BackOff | Phase::Starting)
         }
         ExitReason::Removed | ExitReason::WithEngine => false,

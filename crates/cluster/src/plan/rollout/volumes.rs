@@ -2,27 +2,27 @@
 //! writes to them, and a removal waits for their deletion.
 
 use orca_model::command::step::Step;
-use orca_model::id::ServiceName;
+use orca_model::id::{NodeId, ServiceName};
 use orca_model::report::replica::Phase;
-use orca_model::report::waiting::Waiting;
-use orca_model::state::{Deployed, Direction, Outcome, PlacementState};
+use orca_model::report::waiting::WaitReason;
+use orca_model::state::{DeployedService, Direction, Outcome, PlacementState, State};
 use orca_model::volume::VolumeStatus;
 use orca_model::volume::step::VolumeStep;
 
-use super::Pass;
+use super::RolloutPass;
 use crate::plan::cause::FailureCause;
 use crate::plan::job::missing_dependency;
-use crate::plan::volume::{awaited_scan, erased_with};
+use crate::plan::volume::{awaited_scan, volumes_deleted_with};
 use crate::view::View;
 
-impl Pass<'_> {
+impl RolloutPass<'_> {
     /// Whether nothing may be started because a volume is unavailable. Replicas that are not ready are removed, since a
-    /// restore needs the volume free.
+    /// restore requires that no container uses the volume.
     pub(super) fn waits_for_volume(&mut self) -> bool {
         let unavailable = self.view.state.unavailable_volume(self.name, self.spec);
         let Some((volume, record)) = unavailable.filter(|_| self.deployed.desired_replicas() > 0) else { return false };
 
-        self.wait(Waiting::ForVolume { volume: volume.clone() });
+        self.wait(WaitReason::ForVolume { volume: volume.clone() });
         let is_deleting = record.status == VolumeStatus::Deleting;
         match &self.deployed.rollout {
             Some(rollout) if !is_deleting => match rollout.direction {
@@ -32,11 +32,11 @@ impl Pass<'_> {
                 Direction::Back { .. } => self.settle(rollout, Outcome::Failed),
             },
             Some(_) | None => {
-                for placed in self.fresh.iter().chain(&self.stale).copied().collect::<Vec<_>>() {
+                for placed in self.updated.iter().chain(&self.outdated).copied().collect::<Vec<_>>() {
                     let replica = placed.id;
                     if placed.is_prepared() {
                         self.step(Step::Stop { replica, erase: false });
-                    } else if is_deleting || !placed.is_ready() && !placed.unreachable {
+                    } else if is_deleting || !placed.is_ready() && !placed.is_node_unreachable {
                         self.step(Step::Drain { replica });
                     }
                 }
@@ -48,57 +48,60 @@ impl Pass<'_> {
 
     pub(super) fn wait_for_removed_writers(&mut self) {
         if self.deployed.desired_replicas() > 0 {
-            let waiting = self.removed_writers.iter().map(|(replica, _)| Waiting::ForStop { replica: *replica });
+            let waiting = self.removed_writers.iter().map(|(replica, _)| WaitReason::ForStop { replica: *replica });
             self.next.waiting.extend(waiting);
         }
     }
 
-    /// Whether this removed service must stop before its routes are taken over, because another service waits only for
-    /// its volumes.
+    /// Whether this removed service must stop before its routes are taken over, because another service is ready to
+    /// start and only waits for this one to release their shared volumes.
     pub(super) fn blocks_new_writer(&self) -> bool {
         self.view.state.waiting_writers(self.name).any(|(name, deployed)| is_ready_to_start(self.view, name, deployed))
     }
 
     /// Whether the choice between start-first and stop-first waits for a scan of the old replica's volumes.
     pub(super) fn waits_for_scan(&mut self) -> bool {
-        let has_successor = self.fresh.len() + self.stale.len() > 1 && !self.fresh.is_empty();
+        let has_successor = self.updated.len() + self.outdated.len() > 1 && !self.updated.is_empty();
         let awaited = awaited_scan(self.view, self.name, self.deployed).filter(|_| !has_successor);
         if let Some(node) = awaited.filter(|node| self.view.inventory.is_unreachable(*node, self.view.now)) {
-            self.wait(Waiting::ForNode { node, last_contact_at: self.view.inventory.contact(node) });
+            self.wait(WaitReason::ForNode { node, last_contact_at: self.view.inventory.last_contact_at(node) });
         }
         awaited.is_some()
     }
 
     /// Whether the removal waits for the deletion of volumes. A dead node deletes its copies when it returns.
-    pub(super) fn erases_volumes(&mut self) -> bool {
+    pub(super) fn waits_for_volume_deletion(&mut self) -> bool {
         let state = self.view.state;
-        let is_alive = |node| state.nodes.get(&node).is_some_and(|node| !node.dead);
-        let mut waits = false;
+        let mut must_wait = false;
 
-        for (volume, record) in erased_with(state, self.name, self.deployed) {
+        for (volume, record) in volumes_deleted_with(state, self.name, self.deployed) {
             let is_marked = matches!(record.status, VolumeStatus::Deleting | VolumeStatus::Absent)
                 && record.retained.iter().all(|copy| copy.deleting);
-            let is_pending = record.status == VolumeStatus::Deleting && is_alive(record.node)
-                || record.retained.iter().any(|copy| is_alive(copy.node));
+            let is_pending = record.status == VolumeStatus::Deleting && is_alive(state, record.node)
+                || record.retained.iter().any(|copy| is_alive(state, copy.node));
             if !is_marked {
                 self.step(Step::Volume { volume: volume.clone(), step: VolumeStep::Delete });
             } else if is_pending {
-                self.wait(Waiting::ForVolume { volume: volume.clone() });
+                self.wait(WaitReason::ForVolume { volume: volume.clone() });
             }
-            waits |= !is_marked || is_pending;
+            must_wait |= !is_marked || is_pending;
         }
 
-        waits
+        must_wait
     }
 }
 
+fn is_alive(state: &State, node: NodeId) -> bool {
+    state.nodes.get(&node).is_some_and(|node| !node.dead)
+}
+
 /// Whether a service has a prepared replica, or a job run that is due.
-fn is_ready_to_start(view: View<'_>, name: &ServiceName, deployed: &Deployed) -> bool {
+fn is_ready_to_start(view: View<'_>, name: &ServiceName, deployed: &DeployedService) -> bool {
     if deployed.attempts.active().any(|attempt| attempt.is_run() && attempt.replica.is_none()) {
         return missing_dependency(view, name, deployed).is_none();
     }
     // A release command runs only in a rollout.
-    if deployed.desired_replicas() == 0 || deployed.is_unreleased() && deployed.rollout.is_none() {
+    if deployed.desired_replicas() == 0 || deployed.is_release_pending() && deployed.rollout.is_none() {
         return false;
     }
 

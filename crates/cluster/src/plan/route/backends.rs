@@ -7,7 +7,7 @@ use orca_model::id::{NodeId, Revision, ServiceName};
 use orca_model::network;
 use orca_model::route::{Backend, BackendLocation, Endpoint, NoBackendReason, Rewrite, Upstream};
 use orca_model::spec::{Service, Strategy};
-use orca_model::state::{Deployed, Direction, Placement, PlacementState, Rollout, State};
+use orca_model::state::{DeployedService, Direction, Placement, PlacementState, Rollout, State};
 use orca_model::version::ClusterVersion;
 
 use super::{is_routed, unready};
@@ -22,16 +22,14 @@ const CLOSE_TIME: Duration = Duration::from_secs(1);
 
 /// A service's entry in the tables, without its replicas on the `hidden` nodes. A new input must also be compared in
 /// [`cache`](super::cache).
-pub(super) fn upstream(view: View<'_>, name: &ServiceName, deployed: &Deployed, hidden: &[NodeId]) -> Upstream {
+pub(super) fn upstream(view: View<'_>, name: &ServiceName, deployed: &DeployedService, hidden: &[NodeId]) -> Upstream {
     let spec = deployed.spec();
-    // A service may be switching between a container and a module.
-    let is_module =
-        |revision| deployed.revisions.get(&revision).map_or(spec.is_module(), |record| record.spec.is_module());
+
     let template = deployed.template();
     let mut old = Vec::new();
     let mut new = Vec::new();
     let mut has_placement = false;
-    let lists_portless = lists_portless(view.state, name, deployed);
+    let lists_portless_replicas = lists_portless_replicas(view.state, name, deployed);
 
     for (replica, placement) in view.state.placements_of(name) {
         if placement.state != PlacementState::Serve {
@@ -40,14 +38,15 @@ pub(super) fn upstream(view: View<'_>, name: &ServiceName, deployed: &Deployed, 
         has_placement = true;
 
         let Some(report) = view.serving_report(replica, placement) else { continue };
-        let address = if lists_portless { report.address } else { report.service_address() };
-        let reachable = is_module(placement.revision) || address.is_some();
+        let address = if lists_portless_replicas { report.address } else { report.service_address() };
+        let reachable = is_module(deployed, placement.revision) || address.is_some();
         if !reachable || hidden.contains(&placement.node) {
             continue;
         }
 
         let Placement { revision, node, .. } = *placement;
-        let protocol = deployed.record_for(revision).map_or(spec.edge.protocol, |record| record.spec.edge.protocol);
+        let protocol =
+            deployed.revision_for_template(revision).map_or(spec.edge.protocol, |record| record.spec.edge.protocol);
         let routed = address.filter(|address| is_routed(view.state, placement, *address));
         let backend = Backend { replica, revision, reach: BackendLocation::Remote(node), routed, weight: 1, protocol };
         if placement.revision == template { new.push(backend) } else { old.push(backend) }
@@ -62,9 +61,9 @@ pub(super) fn upstream(view: View<'_>, name: &ServiceName, deployed: &Deployed, 
 
     let is_abandoned = deployed.settled.is_none() && deployed.rollout.is_none();
     let stops_before_replacement = deployed.rollout.as_ref().is_some_and(|rollout| rollout.downtime_start.is_some());
-    let is_moved = view.state.is_stopped_for_move(name) && deployed.removal.is_none();
+    let is_stopped_for_move = view.state.is_stopped_for_move(name) && deployed.removal.is_none();
     let absence = match deployed.desired_replicas() {
-        _ if is_moved => NoBackendReason::Failing,
+        _ if is_stopped_for_move => NoBackendReason::Failing,
         _ if deployed.stopped || deployed.removal.is_some() => NoBackendReason::Stopped,
         0 => NoBackendReason::ScaledToZero,
         _ if stops_before_replacement || is_abandoned || has_placement && deployed.settled.is_some() => {
@@ -75,19 +74,19 @@ pub(super) fn upstream(view: View<'_>, name: &ServiceName, deployed: &Deployed, 
 
     let module = match backends.as_slice() {
         [] => spec.is_module(),
-        backends => backends.iter().any(|backend| is_module(backend.revision)),
+        backends => backends.iter().any(|backend| is_module(deployed, backend.revision)),
     };
 
     // With replicas of two revisions, use the longest timeout so that neither is cut short by the other's setting.
-    let records = backends.iter().filter_map(|backend| deployed.record_for(backend.revision));
+    let records = backends.iter().filter_map(|backend| deployed.revision_for_template(backend.revision));
     let response_timeout =
         records.clone().map(|record| record.spec.response_timeout()).max().unwrap_or_else(|| spec.response_timeout());
     let response_head_max = records.filter_map(|record| record.spec.response_head_max).max().or(spec.response_head_max);
 
     let deploy = &spec.deploy;
-    let hold = (stops_before_replacement || is_moved).then_some(deploy.hold);
+    let hold = (stops_before_replacement || is_stopped_for_move).then_some(deploy.hold);
     let websocket_drain = match stops_before_replacement {
-        // Their backend stops now, and no replacement is available in the meantime.
+        // The backend stops now, and no replacement is available in the meantime.
         true => Duration::ZERO,
         // Leave clients time to respond before the drain timeout.
         false => deploy.websocket_drain.min(deploy.drain_timeout.saturating_sub(CLOSE_TIME)),
@@ -97,7 +96,7 @@ pub(super) fn upstream(view: View<'_>, name: &ServiceName, deployed: &Deployed, 
         .state
         .placements_of(name)
         .filter_map(|(replica, placement)| match placement.state {
-            PlacementState::Serve | PlacementState::Prepare | PlacementState::Once { .. } => None,
+            PlacementState::Serve | PlacementState::Prepare | PlacementState::RunOnce { .. } => None,
             PlacementState::Drain { .. } => Some((replica, websocket_drain)),
             PlacementState::Stop { .. } => Some((replica, Duration::ZERO)),
         })
@@ -134,12 +133,21 @@ pub(super) fn upstream(view: View<'_>, name: &ServiceName, deployed: &Deployed, 
         endpoint,
         dotted_aliases: spec.dotted_aliases.iter().filter(|_| deployed.removal.is_none()).cloned().collect(),
         measured,
-        follows_deadlines: is_v2 && spec.follows_deadlines(),
+        honors_grpc_deadlines: is_v2 && spec.honors_grpc_deadlines(),
     }
 }
 
+/// Whether this revision runs a WebAssembly module. A service may be switching between a container and a module.
+fn is_module(deployed: &DeployedService, revision: Revision) -> bool {
+    deployed.revisions.get(&revision).map_or(deployed.spec(), |record| &record.spec).is_module()
+}
+
+fn has_port(spec: &Service) -> bool {
+    spec.is_module() || spec.main_port().is_some()
+}
+
 /// Removes or weights backends according to the rollout's strategy. `new` has those of the current template.
-fn split_traffic(deployed: &Deployed, rollout: &Rollout, old: &mut Vec<Backend>, new: &mut Vec<Backend>) {
+fn split_traffic(deployed: &DeployedService, rollout: &Rollout, old: &mut Vec<Backend>, new: &mut Vec<Backend>) {
     // During a rollback, the replicas of the new revision leave.
     let is_forward = rollout.direction == Direction::Forward;
     let is_complete = new.len() >= deployed.desired_replicas() as usize;
@@ -163,7 +171,7 @@ fn split_traffic(deployed: &Deployed, rollout: &Rollout, old: &mut Vec<Backend>,
 }
 
 /// The share of requests that an unpromoted canary receives.
-pub(super) fn canary_weight(deployed: &Deployed) -> Option<u8> {
+pub(super) fn canary_weight(deployed: &DeployedService) -> Option<u8> {
     let rollout = deployed.rollout.as_ref().filter(|rollout| rollout.direction == Direction::Forward)?;
     match deployed.revisions.get(&rollout.to)?.spec.deploy.strategy {
         Strategy::Canary { weight } if !rollout.promoted => Some(weight),
@@ -171,17 +179,17 @@ pub(super) fn canary_weight(deployed: &Deployed) -> Option<u8> {
     }
 }
 
-/// Whether a canary with `auto_promote` runs. This includes its start, so that connections opened meanwhile count later.
-fn is_measured(deployed: &Deployed) -> bool {
+/// Whether requests must be counted for a canary with `auto_promote`. Counting begins before the canary is ready, so
+/// that connections opened in the meantime are included.
+fn is_measured(deployed: &DeployedService) -> bool {
     canary_weight(deployed).is_some()
         && deployed.spec().deploy.auto_promote.is_some()
         && deployed.settled_record().is_some_and(|settled| settled.template != deployed.template())
 }
 
 /// Whether the replicas of a service without a port are listed, with port 0, so that its name works on every node. They
-/// are not while a port is being added or removed, because routes and exposed ports could then lead to them.
-fn lists_portless(state: &State, name: &ServiceName, deployed: &Deployed) -> bool {
-    let has_port = |spec: &Service| spec.is_module() || spec.main_port().is_some();
+/// are not while a port is being added or removed, because routes and exposed ports could then be routed to them.
+fn lists_portless_replicas(state: &State, name: &ServiceName, deployed: &DeployedService) -> bool {
     if state.version < ClusterVersion::V2 || has_port(deployed.spec()) {
         return false;
     }
@@ -196,10 +204,14 @@ fn lists_portless(state: &State, name: &ServiceName, deployed: &Deployed) -> boo
     !serves_port && !has_route
 }
 
-fn rewrites(deployed: &Deployed, backends: &[Backend]) -> BTreeMap<Revision, Rewrite> {
-    let rewrite = |revision| Some((revision, Rewrite::between(&deployed.record_for(revision)?.spec, deployed.spec())?));
+/// For each old revision among the backends, the request settings in which it differs from the target.
+fn rewrites(deployed: &DeployedService, backends: &[Backend]) -> BTreeMap<Revision, Rewrite> {
     let others = backends.iter().map(|backend| backend.revision).filter(|revision| *revision != deployed.template());
-    others.filter_map(rewrite).collect()
+    others
+        .filter_map(|revision| {
+            Some((revision, Rewrite::between(&deployed.revision_for_template(revision)?.spec, deployed.spec())?))
+        })
+        .collect()
 }
 
 /// Sets equal weights, so that these backends together receive this percentage of the requests.

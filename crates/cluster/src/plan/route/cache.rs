@@ -11,14 +11,14 @@ use orca_model::id::{NodeId, ReplicaId, ServiceName};
 use orca_model::report::replica::share;
 use orca_model::route::{BackendLocation, RouteKey, Tables, Upstream};
 use orca_model::shared::CowMap;
-use orca_model::state::{Deployed, Placement, State};
+use orca_model::state::{DeployedService, Placement, State};
 
 use super::{Claims, assemble, localize, specialize, unready, upstream};
 use crate::view::View;
 
 #[derive(Debug, Default)]
 pub struct TableCache {
-    /// The state of the last tables.
+    /// The cluster state from which the last tables were built.
     state: Option<Arc<State>>,
     /// Sorted by name.
     entries: Vec<Entry>,
@@ -29,8 +29,8 @@ pub struct TableCache {
 #[derive(Debug)]
 struct Entry {
     name: ServiceName,
-    deployed: Arc<Deployed>,
-    replicas: Vec<(ReplicaId, Placement, Serving)>,
+    deployed: Arc<DeployedService>,
+    replicas: Vec<(ReplicaId, Placement, ServingStatus)>,
     upstream: Arc<Upstream>,
     /// The entry for each node that has one of the backends.
     local: BTreeMap<NodeId, Arc<Upstream>>,
@@ -38,7 +38,7 @@ struct Entry {
 
 /// Whether a replica may receive requests, with its reported address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Serving {
+enum ServingStatus {
     Ready(Option<SocketAddr>),
     Unready(SocketAddr),
     Unlisted,
@@ -68,7 +68,7 @@ impl TableCache {
             entries.iter().map(|entry| (entry.name.clone(), Arc::clone(&entry.upstream))).collect();
         self.entries = entries;
         if has_changed {
-            let routes = Claims::new(view).settle(&services);
+            let routes = Claims::new(view).resolve(&services);
             if routes != self.routes {
                 self.routes = routes;
             }
@@ -79,11 +79,11 @@ impl TableCache {
         tables
     }
 
-    /// Returns the same as [`super::tables_of`] for the last tables and their view.
-    pub fn tables_of(&self, view: View<'_>, tables: &Tables, node: NodeId) -> Tables {
-        let mut own = specialize(view, tables, node);
+    /// Returns the same as [`super::tables_for_node`] for the last tables and their view.
+    pub fn tables_for_node(&self, view: View<'_>, tables: &Tables, node: NodeId) -> Tables {
+        let mut localized = specialize(view, tables, node);
         let mut entries = self.entries.iter();
-        for shared in own.services.values_mut() {
+        for shared in localized.services.values_mut() {
             let entry = entries.next().filter(|entry| Arc::ptr_eq(&entry.upstream, &*shared));
             match entry.and_then(|entry| entry.local.get(&node)) {
                 Some(local) => *shared = Arc::clone(local),
@@ -91,22 +91,22 @@ impl TableCache {
             }
         }
 
-        debug_assert_eq!(own, super::tables_of(view, tables, node));
-        own
+        debug_assert_eq!(localized, super::tables_for_node(view, tables, node));
+        localized
     }
 }
 
 impl Entry {
     /// The parts that equal those of the `outdated` entry keep their pointers.
-    fn new(view: View<'_>, name: &ServiceName, deployed: &Arc<Deployed>, outdated: Option<Entry>) -> Entry {
+    fn new(view: View<'_>, name: &ServiceName, deployed: &Arc<DeployedService>, outdated: Option<Entry>) -> Entry {
         let mut shared = Arc::new(upstream(view, name, deployed, &[]));
         let mut local: BTreeMap<NodeId, Arc<Upstream>> = BTreeMap::new();
         for backend in shared.replicas() {
             if let BackendLocation::Remote(node) = backend.reach {
                 local.entry(node).or_insert_with(|| {
-                    let mut own = Arc::clone(&shared);
-                    localize(view, &mut own, node);
-                    own
+                    let mut localized = Arc::clone(&shared);
+                    localize(view, &mut localized, node);
+                    localized
                 });
             }
         }
@@ -119,7 +119,7 @@ impl Entry {
         }
 
         let placements = view.state.placements_of(name);
-        let replicas = placements.map(|(id, placement)| (id, placement.clone(), serving(view, id, placement)));
+        let replicas = placements.map(|(id, placement)| (id, placement.clone(), serving_status(view, id, placement)));
         Entry {
             name: name.clone(),
             deployed: Arc::clone(deployed),
@@ -129,18 +129,20 @@ impl Entry {
         }
     }
 
-    fn is_current(&self, view: View<'_>, deployed: &Arc<Deployed>) -> bool {
+    fn is_current(&self, view: View<'_>, deployed: &Arc<DeployedService>) -> bool {
         let placements = view.state.placements_of(&self.name);
-        let current = placements.map(|(id, placement)| (id, placement, serving(view, id, placement)));
-        let previous = self.replicas.iter().map(|(id, placement, address)| (*id, placement, *address));
+        let current = placements.map(|(id, placement)| (id, placement, serving_status(view, id, placement)));
+        let previous = self.replicas.iter().map(|(id, placement, status)| (*id, placement, *status));
         Arc::ptr_eq(&self.deployed, deployed) && current.eq(previous)
     }
 }
 
-fn serving(view: View<'_>, replica: ReplicaId, placement: &Placement) -> Serving {
+fn serving_status(view: View<'_>, replica: ReplicaId, placement: &Placement) -> ServingStatus {
     match view.serving_report(replica, placement) {
-        Some(report) => Serving::Ready(report.address),
-        None => unready::running_address(view, replica, placement).map_or(Serving::Unlisted, Serving::Unready),
+        Some(report) => ServingStatus::Ready(report.address),
+        None => {
+            unready::running_address(view, replica, placement).map_or(ServingStatus::Unlisted, ServingStatus::Unready)
+        }
     }
 }
 

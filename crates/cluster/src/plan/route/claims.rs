@@ -8,7 +8,7 @@ use orca_model::id::ServiceName;
 use orca_model::route::{Backend, RouteKey, Tables, Upstream};
 use orca_model::shared::CowMap;
 use orca_model::spec::Route;
-use orca_model::state::{Deployed, PlacementState, State};
+use orca_model::state::{DeployedService, PlacementState, State};
 
 use super::backends::canary_weight;
 use crate::view::View;
@@ -20,35 +20,32 @@ pub fn next(view: View<'_>, tables: &Tables) -> Vec<Step> {
         return Vec::new();
     }
 
-    let taken = tables
+    let acquired = tables
         .routes
         .iter()
         .filter(|(route, name)| match held.get(*route) {
             Some(holder) => holder != *name && has_settled_with(view.state, name, &route.0),
             None => has_settled_with(view.state, name, &route.0) || has_backends(&tables.services, name),
         })
-        .map(|(route, name)| Step::Route { route: route.clone(), service: Some(name.clone()) });
+        .map(|(route, name)| Step::AssignRoute { route: route.clone(), service: Some(name.clone()) });
     let dropped = held.keys().filter(|route| !tables.routes.contains_key(*route));
-    taken.chain(dropped.map(|route| Step::Route { route: route.clone(), service: None })).collect()
+    acquired.chain(dropped.map(|route| Step::AssignRoute { route: route.clone(), service: None })).collect()
 }
 
 /// Whether the settled revision of a service has this route.
 fn has_settled_with(state: &State, name: &ServiceName, route: &Route) -> bool {
-    let settled = state.services.get(name).and_then(Deployed::settled_record);
+    let settled = state.services.get(name).and_then(DeployedService::settled_record);
     settled.is_some_and(|record| record.spec.routes.contains(route))
 }
 
 /// The route that blocks a service's removal, and the successor that does not serve it yet. This also applies while the
 /// service is unready, because it may soon recover.
-pub fn awaited(view: View<'_>, tables: &Tables, name: &ServiceName) -> Option<(RouteKey, ServiceName)> {
-    view.state.services.get(name)?.removal.filter(|removal| removal.hands_over)?;
+pub fn pending_handover(view: View<'_>, tables: &Tables, name: &ServiceName) -> Option<(RouteKey, ServiceName)> {
+    view.state.services.get(name)?.removal.filter(|removal| removal.awaits_route_handover)?;
     view.state.placements_of(name).find(|(_, placement)| placement.state == PlacementState::Serve)?;
-    let is_taken = |route| {
-        let serving = tables.routes.get(route).filter(|serving| *serving != name);
-        serving.is_some_and(|serving| is_ready_for_new(view, serving, &tables.services))
-    };
 
-    let held = view.state.routes.iter().filter(|(route, holder)| *holder == name && !is_taken(*route));
+    let held =
+        view.state.routes.iter().filter(|(route, holder)| *holder == name && !is_taken_over(view, tables, route, name));
     // Includes routes that it serves in place of an unavailable holder.
     let served = tables.routes.iter().filter(|(_, serving)| *serving == name);
 
@@ -59,8 +56,14 @@ pub fn awaited(view: View<'_>, tables: &Tables, name: &ServiceName) -> Option<(R
     })
 }
 
+/// Whether a service other than `holder` is ready and serves this route.
+fn is_taken_over(view: View<'_>, tables: &Tables, route: &RouteKey, holder: &ServiceName) -> bool {
+    let serving = tables.routes.get(route).filter(|serving| *serving != holder);
+    serving.is_some_and(|serving| is_ready_for_new_route(view, serving, &tables.services))
+}
+
 /// Whether a user requested this route for the service. That rollout may have since been aborted, and may be retried.
-fn was_requested_for(deployed: &Deployed, route: &Route) -> bool {
+fn was_requested_for(deployed: &DeployedService, route: &Route) -> bool {
     deployed.removal.is_none()
         && (deployed.newest_record().spec.routes.contains(route) || deployed.spec().routes.contains(route))
 }
@@ -126,7 +129,7 @@ impl<'a> Claims<'a> {
     }
 
     /// The service for each route. Routes that no service serves are omitted.
-    pub(super) fn settle(&self, services: &BTreeMap<ServiceName, Arc<Upstream>>) -> CowMap<RouteKey, ServiceName> {
+    pub(super) fn resolve(&self, services: &BTreeMap<ServiceName, Arc<Upstream>>) -> CowMap<RouteKey, ServiceName> {
         let mut held = Vec::with_capacity(self.routes.len());
         for (route, claim) in &self.routes {
             if let Some(holder) = claim.holder
@@ -148,10 +151,11 @@ impl<'a> Claims<'a> {
         let mut new = BTreeMap::new();
 
         for (route, claim) in self.routes.iter().filter(|(_, claim)| claim.holder.is_none()) {
-            let ready = claim.claimants.iter().find(|name| is_ready_for_new(self.view, name, services));
-            let first =
-                || claim.claimants.first().filter(|name| !is_served_by_another(&serving, route, name, services));
-            new.extend(ready.or_else(first).map(|name| (*route, *name)));
+            let ready = claim.claimants.iter().find(|name| is_ready_for_new_route(self.view, name, services));
+            let selected = ready.or_else(|| {
+                claim.claimants.first().filter(|name| !is_served_by_another(&serving, route, name, services))
+            });
+            new.extend(selected.map(|name| (*route, *name)));
         }
 
         serving.extend(new);
@@ -170,17 +174,17 @@ impl<'a> Claims<'a> {
             return Some(holder);
         }
 
-        if let Some(successor) = claim.claimants.iter().find(|name| is_ready_for_new(self.view, name, services)) {
+        if let Some(successor) = claim.claimants.iter().find(|name| is_ready_for_new_route(self.view, name, services)) {
             return Some(successor);
         }
 
         let mut others = claim.requesters.iter().chain(&claim.claimants);
-        // A holder that cannot serve leaves the page to its successor, if there is one.
-        let is_awaited =
+        // If the holder has no backends and another service claims the route, that service's error page is shown.
+        let awaits_successor =
             others.any(|name| *name != holder) && (has_backends(services, holder) || claim.claimants.is_empty());
         let keeps_route = self.view.state.services.get(holder).is_some_and(|deployed| match deployed.removal {
-            None => is_awaited || deployed.claims(route),
-            Some(removal) => is_awaited && removal.hands_over,
+            None => awaits_successor || deployed.claims(route),
+            Some(removal) => awaits_successor && removal.awaits_route_handover,
         });
 
         if keeps_route { Some(holder) } else { claim.claimants.first().copied() }
@@ -198,7 +202,7 @@ impl<'a> Claims<'a> {
             return None;
         }
         let mut requesters = claim.claimants.iter().filter(|name| **name != holder && claim.requesters.contains(*name));
-        requesters.find(|name| is_ready_for_new(self.view, name, services)).copied()
+        requesters.find(|name| is_ready_for_new_route(self.view, name, services)).copied()
     }
 
     /// The service that has served a route since a deploy that was superseded before it settled. It can do so while
@@ -208,8 +212,8 @@ impl<'a> Claims<'a> {
         route: &Route,
         services: &BTreeMap<ServiceName, Arc<Upstream>>,
     ) -> Option<&'a ServiceName> {
-        let mut all = self.view.state.services.iter().filter(|(_, deployed)| deployed.removal.is_none());
-        let (name, _) = all.find(|(name, deployed)| {
+        let mut active = self.view.state.services.iter().filter(|(_, deployed)| deployed.removal.is_none());
+        let (name, _) = active.find(|(name, deployed)| {
             services.get(*name).is_some_and(|upstream| {
                 upstream.backends.iter().any(|backend| is_superseded_with_route(deployed, backend, route))
             })
@@ -220,22 +224,22 @@ impl<'a> Claims<'a> {
 }
 
 /// Whether a backend belongs to a superseded deploy that has this route.
-fn is_superseded_with_route(deployed: &Deployed, backend: &Backend, route: &Route) -> bool {
+fn is_superseded_with_route(deployed: &DeployedService, backend: &Backend, route: &Route) -> bool {
     let template = backend.revision;
     let settled = deployed.settled_record().map(|record| record.template);
     let is_superseded = template != deployed.template() && settled != Some(template);
-    let record = deployed.record_for(template).filter(|_| is_superseded);
+    let record = deployed.revision_for_template(template).filter(|_| is_superseded);
     record.is_some_and(|record| record.spec.routes.contains(route))
 }
 
 /// Whether a service has a ready replica of its target that is not just a canary. A canary runs beside replicas that
 /// may not support a new route.
-fn is_ready_for_new(view: View<'_>, name: &ServiceName, services: &BTreeMap<ServiceName, Arc<Upstream>>) -> bool {
+fn is_ready_for_new_route(view: View<'_>, name: &ServiceName, services: &BTreeMap<ServiceName, Arc<Upstream>>) -> bool {
     let Some(deployed) = view.state.services.get(name) else { return false };
     let backends = services.get(name).map_or(&[][..], |upstream| &upstream.backends);
     let template = deployed.template();
-    let fresh = backends.iter().filter(|backend| backend.revision == template).count();
-    fresh > 0 && (fresh == backends.len() || canary_weight(deployed).is_none())
+    let updated_count = backends.iter().filter(|backend| backend.revision == template).count();
+    updated_count > 0 && (updated_count == backends.len() || canary_weight(deployed).is_none())
 }
 
 fn has_backends(services: &BTreeMap<ServiceName, Arc<Upstream>>, name: &ServiceName) -> bool {
@@ -250,9 +254,9 @@ fn is_served_by_another(
     services: &BTreeMap<ServiceName, Arc<Upstream>>,
 ) -> bool {
     // A host that has a route of its own never falls through to a more general one.
-    let is_known = serving.keys().any(|other| other.host == route.host);
+    let host_has_route = serving.keys().any(|other| other.host == route.host);
     serving.iter().any(|(other, owner)| {
-        let may_serve = !is_known || other.host == route.host;
+        let may_serve = !host_has_route || other.host == route.host;
         let is_related = owner.project == name.project || other.host == route.host;
         may_serve && is_related && other.covers(route) && *owner != name && has_backends(services, owner)
     })

@@ -1,5 +1,5 @@
-//! Lists the containers that run but receive no requests. The members of a database cluster must reach each other before
-//! any of them becomes ready, so service discovery needs these too.
+//! Lists the containers that run but receive no requests. The members of a database cluster must reach each other
+//! before any of them becomes ready, so service discovery needs these too.
 
 use std::net::SocketAddr;
 
@@ -12,7 +12,8 @@ use orca_model::state::{Placement, PlacementState};
 use super::is_routed;
 use crate::view::View;
 
-/// The running containers of a service, except for its `backends` and those on `hidden` nodes.
+/// The running containers of a service, except for its `backends` and those on `hidden` nodes, which the node that
+/// receives the tables cannot reach.
 pub(super) fn replicas(view: View<'_>, name: &ServiceName, backends: &[Backend], hidden: &[NodeId]) -> Vec<Backend> {
     let mut unready = Vec::new();
 
@@ -35,7 +36,7 @@ pub(super) fn replicas(view: View<'_>, name: &ServiceName, backends: &[Backend],
     unready
 }
 
-/// The address of a container that runs on a reachable node and is not leaving.
+/// The address of a container that runs on a reachable node and is not terminating.
 pub(super) fn running_address(view: View<'_>, replica: ReplicaId, placement: &Placement) -> Option<SocketAddr> {
     let report = view.inventory.replica(placement.node, replica)?;
     let is_running = matches!(report.phase, Phase::Starting | Phase::Ready | Phase::Unready);

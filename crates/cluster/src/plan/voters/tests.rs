@@ -1,4 +1,6 @@
-use orca_model::secret::{Opaque, SealingPublicKey};
+use std::ops::Range;
+
+use orca_model::secret::{OpaqueBytes, SealingPublicKey};
 use orca_model::time::Timestamp;
 use proptest::collection::vec;
 use proptest::prelude::*;
@@ -6,7 +8,7 @@ use proptest::prelude::*;
 use super::*;
 
 #[derive(Debug, Clone)]
-struct World {
+struct TestCluster {
     state: State,
     members: BTreeMap<NodeId, Member>,
     leader: NodeId,
@@ -17,7 +19,7 @@ fn node(id: NodeId, role: NodeRole, availability: Availability) -> Node {
     Node {
         name: id.to_string(),
         address: format!("{id}:6880"),
-        sealing_key: SealingPublicKey(Opaque(vec![])),
+        sealing_key: SealingPublicKey(OpaqueBytes(vec![])),
         admitted: Timestamp(1),
         dead: false,
         role,
@@ -27,20 +29,21 @@ fn node(id: NodeId, role: NodeRole, availability: Availability) -> Node {
     }
 }
 
-impl World {
+impl TestCluster {
     /// A cluster with this many servers, of which one is initially a voter.
-    fn new(servers: u64) -> World {
+    fn new(servers: u64) -> TestCluster {
         let leader = NodeId(1);
-        let member = Member { address: "n1:6880".to_owned(), votes: true, behind: 0, silent: Duration::ZERO };
-        let mut world = World {
+        let member =
+            Member { address: "n1:6880".to_owned(), votes: true, behind: 0, since_last_response: Duration::ZERO };
+        let mut cluster = TestCluster {
             state: State::default(),
             members: BTreeMap::from([(leader, member)]),
             leader,
             alive: BTreeSet::new(),
         };
 
-        (1..=servers).for_each(|id| world.join(id));
-        world
+        (1..=servers).for_each(|id| cluster.join(id));
+        cluster
     }
 
     fn join(&mut self, id: u64) {
@@ -48,7 +51,7 @@ impl World {
         self.alive.insert(NodeId(id));
     }
 
-    fn lose(&mut self, id: u64) {
+    fn fail_server(&mut self, id: u64) {
         self.alive.remove(&NodeId(id));
         if self.leader == NodeId(id) {
             let reachable = self.members.iter().find(|(id, member)| member.votes && self.alive.contains(*id));
@@ -60,10 +63,13 @@ impl World {
         self.members.iter().filter(|(_, member)| member.votes).map(|(id, _)| *id).collect()
     }
 
-    /// Whether no other server stays.
-    fn is_last(&self, id: u64) -> bool {
-        let is_other = |other: &NodeId, node: &Node| *other != NodeId(id) && node.role == NodeRole::Server;
-        !self.state.nodes.iter().any(|(other, node)| is_other(other, node) && stays(node))
+    /// Whether no other server remains in the cluster.
+    fn is_last_server(&self, id: u64) -> bool {
+        !self
+            .state
+            .nodes
+            .iter()
+            .any(|(other, node)| *other != NodeId(id) && node.role == NodeRole::Server && remains_in_cluster(node))
     }
 
     fn has_quorum(&self, voters: &BTreeSet<NodeId>) -> bool {
@@ -71,10 +77,10 @@ impl World {
     }
 
     /// Applies the steps of `next` until it returns none.
-    fn settle(&mut self) {
+    fn converge(&mut self) {
         for _ in 0..100 {
             for (id, member) in &mut self.members {
-                member.silent = if self.alive.contains(id) { Duration::ZERO } else { LOST_AFTER };
+                member.since_last_response = if self.alive.contains(id) { Duration::ZERO } else { LOST_AFTER };
             }
             match next(&self.state, &self.members, self.leader) {
                 Some(step) => self.apply_step(step),
@@ -95,14 +101,14 @@ impl World {
     fn apply_step(&mut self, step: MembershipStep) {
         match step {
             MembershipStep::AddLearner { node, address } => {
-                let member = Member { address, votes: false, behind: 1_000, silent: Duration::ZERO };
+                let member = Member { address, votes: false, behind: 1_000, since_last_response: Duration::ZERO };
                 assert!(self.members.insert(node, member).is_none());
             }
             MembershipStep::Move { node, address } => self.members.get_mut(&node).unwrap().address = address,
             MembershipStep::SetVoters(voters) => {
                 let before = self.voters();
                 assert!(self.has_quorum(&before) && self.has_quorum(&voters), "{before:?} to {voters:?}: {self:?}");
-                assert!(voters.contains(&self.leader), "the leader votes itself out");
+                assert!(voters.contains(&self.leader), "the leader must remain a voter");
                 for id in voters.difference(&before) {
                     assert!(self.members[id].behind <= LAG_MAX && self.alive.contains(id));
                 }
@@ -110,12 +116,12 @@ impl World {
                     member.votes = voters.contains(id);
                 }
             }
-            MembershipStep::HandOver { to } => {
+            MembershipStep::TransferLeadership { to } => {
                 assert!(to != self.leader && self.members[&to].votes && self.alive.contains(&to));
                 self.leader = to;
             }
             MembershipStep::Remove(id) => {
-                assert!(!self.members.remove(&id).unwrap().votes, "it is a learner first");
+                assert!(!self.members.remove(&id).unwrap().votes, "only a learner may be removed");
             }
         }
     }
@@ -123,16 +129,19 @@ impl World {
 
 #[test]
 fn a_witness_leads_only_until_a_full_server_is_up_to_date() {
-    let mut world = World::new(3);
-    world.settle();
-    world.state.nodes.get_mut(&NodeId(1)).unwrap().witness = true;
-    world.members.get_mut(&NodeId(2)).unwrap().silent = Duration::from_secs(1);
-    world.members.get_mut(&NodeId(3)).unwrap().behind = 1;
-    assert_eq!(next(&world.state, &world.members, NodeId(1)), None);
+    let mut cluster = TestCluster::new(3);
+    cluster.converge();
+    cluster.state.nodes.get_mut(&NodeId(1)).unwrap().witness = true;
+    cluster.members.get_mut(&NodeId(2)).unwrap().since_last_response = Duration::from_secs(1);
+    cluster.members.get_mut(&NodeId(3)).unwrap().behind = 1;
+    assert_eq!(next(&cluster.state, &cluster.members, NodeId(1)), None);
 
-    world.members.get_mut(&NodeId(3)).unwrap().behind = 0;
-    assert_eq!(next(&world.state, &world.members, NodeId(1)), Some(MembershipStep::HandOver { to: NodeId(3) }));
-    assert_eq!(next(&world.state, &world.members, NodeId(3)), None);
+    cluster.members.get_mut(&NodeId(3)).unwrap().behind = 0;
+    assert_eq!(
+        next(&cluster.state, &cluster.members, NodeId(1)),
+        Some(MembershipStep::TransferLeadership { to: NodeId(3) })
+    );
+    assert_eq!(next(&cluster.state, &cluster.members, NodeId(3)), None);
 }
 
 fn ids(ids: &[u64]) -> BTreeSet<NodeId> {
@@ -141,140 +150,138 @@ fn ids(ids: &[u64]) -> BTreeSet<NodeId> {
 
 #[test]
 fn the_number_of_voters_follows_the_number_of_servers() {
-    let count = |servers| {
-        let mut world = World::new(servers);
-        world.settle();
-        assert_eq!(world.members.len() as u64, servers, "all have the log");
-        world.voters().len()
-    };
-    assert_eq!((1..=8).map(count).collect::<Vec<_>>(), [1, 2, 3, 3, 5, 5, 5, 5]);
+    for (servers, voters) in (1..=8).zip([1, 2, 3, 3, 5, 5, 5, 5]) {
+        let mut cluster = TestCluster::new(servers);
+        cluster.converge();
+        assert_eq!(cluster.members.len() as u64, servers, "every server has the log");
+        assert_eq!(cluster.voters().len(), voters, "{servers} servers");
+    }
 }
 
 #[test]
-fn a_lost_voter_is_replaced_and_is_no_voter_when_it_comes_back() {
-    let mut world = World::new(4);
-    world.settle();
-    world.lose(1);
-    world.settle();
-    assert_eq!(world.voters(), ids(&[2, 3, 4]));
-    world.alive.insert(NodeId(1));
-    world.settle();
-    assert_eq!(world.voters(), ids(&[2, 3, 4]));
+fn a_failed_voter_is_replaced_and_returns_as_a_learner() {
+    let mut cluster = TestCluster::new(4);
+    cluster.converge();
+    cluster.fail_server(1);
+    cluster.converge();
+    assert_eq!(cluster.voters(), ids(&[2, 3, 4]));
+    cluster.alive.insert(NodeId(1));
+    cluster.converge();
+    assert_eq!(cluster.voters(), ids(&[2, 3, 4]));
 }
 
 #[test]
 fn a_lost_voter_keeps_its_vote_without_a_replacement() {
-    let mut world = World::new(3);
-    world.settle();
-    world.lose(2);
-    world.settle();
-    assert_eq!(world.voters(), ids(&[1, 2, 3]));
+    let mut cluster = TestCluster::new(3);
+    cluster.converge();
+    cluster.fail_server(2);
+    cluster.converge();
+    assert_eq!(cluster.voters(), ids(&[1, 2, 3]));
 }
 
 #[test]
 fn a_leader_that_leaves_hands_over_first_and_is_removed_with_its_node() {
     for servers in [2, 3, 5] {
-        let mut world = World::new(servers);
-        world.settle();
-        world.state.nodes.get_mut(&NodeId(1)).unwrap().availability = Availability::Leave;
-        world.settle();
-        assert!(world.leader != NodeId(1) && !world.members[&NodeId(1)].votes);
-        world.state.nodes.remove(&NodeId(1));
-        world.settle();
-        assert!(!world.members.contains_key(&NodeId(1)));
-        assert_eq!(world.voters().len(), voters_wanted(servers as usize - 1));
+        let mut cluster = TestCluster::new(servers);
+        cluster.converge();
+        cluster.state.nodes.get_mut(&NodeId(1)).unwrap().availability = Availability::Leave;
+        cluster.converge();
+        assert!(cluster.leader != NodeId(1) && !cluster.members[&NodeId(1)].votes);
+        cluster.state.nodes.remove(&NodeId(1));
+        cluster.converge();
+        assert!(!cluster.members.contains_key(&NodeId(1)));
+        assert_eq!(cluster.voters().len(), desired_voter_count(servers as usize - 1));
     }
 }
 
 #[test]
 fn a_member_follows_the_new_address_of_its_server() {
-    let mut world = World::new(3);
-    world.settle();
-    world.state.nodes.get_mut(&NodeId(2)).unwrap().address = "elsewhere:1".to_owned();
-    world.settle();
-    assert_eq!((world.members[&NodeId(2)].address.as_str(), world.voters()), ("elsewhere:1", ids(&[1, 2, 3])));
+    let mut cluster = TestCluster::new(3);
+    cluster.converge();
+    cluster.state.nodes.get_mut(&NodeId(2)).unwrap().address = "elsewhere:1".to_owned();
+    cluster.converge();
+    assert_eq!((cluster.members[&NodeId(2)].address.as_str(), cluster.voters()), ("elsewhere:1", ids(&[1, 2, 3])));
 }
 
 #[derive(Debug, Clone, Copy)]
 enum Event {
-    Join,
-    Agent,
-    Lose(u64),
-    Return(u64),
+    JoinServer,
+    JoinAgent,
+    Fail(u64),
+    Recover(u64),
     Leave(u64),
     Remove(u64),
-    Move(u64),
+    ChangeAddress(u64),
 }
 
 fn event() -> impl Strategy<Value = Event> {
-    let id = || 1..12_u64;
+    const IDS: Range<u64> = 1..12;
     prop_oneof![
-        3 => Just(Event::Join),
-        1 => Just(Event::Agent),
-        2 => id().prop_map(Event::Lose),
-        2 => id().prop_map(Event::Return),
-        1 => id().prop_map(Event::Leave),
-        1 => id().prop_map(Event::Remove),
-        1 => id().prop_map(Event::Move),
+        3 => Just(Event::JoinServer),
+        1 => Just(Event::JoinAgent),
+        2 => IDS.prop_map(Event::Fail),
+        2 => IDS.prop_map(Event::Recover),
+        1 => IDS.prop_map(Event::Leave),
+        1 => IDS.prop_map(Event::Remove),
+        1 => IDS.prop_map(Event::ChangeAddress),
     ]
 }
 
 proptest! {
-    /// Quorum, catching up and "learner before removal" are asserted wherever a step is carried out.
+    /// `apply_step` asserts that a quorum exists, that new voters have caught up, and that only learners are removed.
     #[test]
     fn the_voters_keep_a_quorum_and_converge_after_any_events(events in vec(event(), 1..40)) {
-        let mut world = World::new(1);
+        let mut cluster = TestCluster::new(1);
         let mut last_id = 1;
         for event in events {
             match event {
-                Event::Join => {
+                Event::JoinServer => {
                     last_id += 1;
-                    world.join(last_id);
+                    cluster.join(last_id);
                 }
-                Event::Agent => {
+                Event::JoinAgent => {
                     last_id += 1;
                     let id = NodeId(last_id);
-                    world.state.nodes.insert(id, node(id, NodeRole::Agent, Availability::Serve));
+                    cluster.state.nodes.insert(id, node(id, NodeRole::Agent, Availability::Serve));
                 }
                 // Without a majority there is no leader to plan steps.
-                Event::Lose(id) => {
-                    let mut without = world.clone();
-                    without.alive.remove(&NodeId(id));
-                    if without.has_quorum(&world.voters()) {
-                        world.lose(id);
+                Event::Fail(id) => {
+                    let mut after_failure = cluster.clone();
+                    after_failure.alive.remove(&NodeId(id));
+                    if after_failure.has_quorum(&cluster.voters()) {
+                        cluster.fail_server(id);
                     }
                 }
-                Event::Return(id) if world.members.contains_key(&NodeId(id)) => {
-                    world.alive.insert(NodeId(id));
+                Event::Recover(id) if cluster.members.contains_key(&NodeId(id)) => {
+                    cluster.alive.insert(NodeId(id));
                 }
                 // The last server is never removed.
-                Event::Leave(id) | Event::Remove(id) if world.is_last(id) => {}
+                Event::Leave(id) | Event::Remove(id) if cluster.is_last_server(id) => {}
                 Event::Leave(id) => {
-                    if let Some(node) = world.state.nodes.get_mut(&NodeId(id)) {
+                    if let Some(node) = cluster.state.nodes.get_mut(&NodeId(id)) {
                         node.availability = Availability::Leave;
                     }
                 }
-                Event::Remove(id) if !world.voters().contains(&NodeId(id)) => {
-                    world.state.nodes.remove(&NodeId(id));
+                Event::Remove(id) if !cluster.voters().contains(&NodeId(id)) => {
+                    cluster.state.nodes.remove(&NodeId(id));
                 }
-                Event::Move(id) => {
-                    if let Some(node) = world.state.nodes.get_mut(&NodeId(id)) {
+                Event::ChangeAddress(id) => {
+                    if let Some(node) = cluster.state.nodes.get_mut(&NodeId(id)) {
                         node.address.push('0');
                     }
                 }
-                Event::Return(_) | Event::Remove(_) => {}
+                Event::Recover(_) | Event::Remove(_) => {}
             }
-            world.settle();
-            prop_assert!(world.has_quorum(&world.voters()));
-
+            cluster.converge();
+            prop_assert!(cluster.has_quorum(&cluster.voters()));
         }
 
         // Once all servers are back, the voters match the rule.
-        world.alive.extend(world.state.nodes.keys());
-        world.settle();
-        let servers = world.state.nodes.iter().filter(|(_, node)| node.role == NodeRole::Server);
-        let staying = servers.clone().filter(|(_, node)| stays(node)).count();
-        prop_assert_eq!(world.voters().len(), voters_wanted(staying));
-        prop_assert!(world.members.keys().eq(servers.map(|(id, _)| id)));
+        cluster.alive.extend(cluster.state.nodes.keys());
+        cluster.converge();
+        let servers = cluster.state.nodes.iter().filter(|(_, node)| node.role == NodeRole::Server);
+        let remaining = servers.clone().filter(|(_, node)| remains_in_cluster(node)).count();
+        prop_assert_eq!(cluster.voters().len(), desired_voter_count(remaining));
+        prop_assert!(cluster.members.keys().eq(servers.map(|(id, _)| id)));
     }
 }

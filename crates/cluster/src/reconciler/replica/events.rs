@@ -56,7 +56,7 @@ impl Replica {
                 // list.
                 let during_outage = matches!(self.stage, Stage::Running(_));
                 match self.desired_phase() {
-                    DesiredPhase::Run | DesiredPhase::Once => self.handle_exit(exited, now),
+                    DesiredPhase::Run | DesiredPhase::RunOnce => self.handle_exit(exited, now),
                     DesiredPhase::Prepare | DesiredPhase::Stop | DesiredPhase::StopAndErase => {
                         self.enter(Stage::Stopped, now)
                     }
@@ -67,7 +67,7 @@ impl Replica {
             }
             // A one-off replica has run although the success of its start was never reported.
             (Stage::Pending | Stage::BackOff { .. } | Stage::Stopped, Condition::Exited(exited))
-                if self.desired_phase() == DesiredPhase::Once =>
+                if self.desired_phase() == DesiredPhase::RunOnce =>
             {
                 self.handle_exit(exited, now);
             }
@@ -144,7 +144,7 @@ impl Replica {
     pub fn handle_exiting(&mut self, now: Timestamp) {
         let has_process = matches!(self.stage, Stage::Running(_) | Stage::Busy(_, PendingOperation::Starting));
         // A one-off replica receives no requests, and only its exit status matters.
-        if !has_process || self.desired_phase() == DesiredPhase::Once {
+        if !has_process || self.desired_phase() == DesiredPhase::RunOnce {
             return;
         }
 
@@ -160,7 +160,7 @@ impl Replica {
         let (uptime, was_stable) = match &self.stage {
             Stage::Running(running) => {
                 let ready_for = running.ready_since.map_or(Duration::ZERO, |since| now.since(since));
-                (now.since(running.since), ready_for >= backoff::STABLE_AFTER)
+                (now.since(running.since), ready_for >= backoff::RESET_FAILURES_AFTER)
             }
             _ => (now.since(self.start_requested_at), false),
         };
@@ -168,8 +168,9 @@ impl Replica {
         self.failures = if was_stable { 1 } else { self.failures.saturating_add(1) };
         let after_ms = u64::try_from(uptime.as_millis()).unwrap_or(u64::MAX);
         let Exited { code, out_of_memory, last_lines } = exited;
-        self.last_exit = Some(Exit { at: now, code, out_of_memory, after_ms, last_lines, end_reason: ExitReason::Own });
-        if self.desired_phase() == DesiredPhase::Once {
+        self.last_exit =
+            Some(Exit { at: now, code, out_of_memory, after_ms, last_lines, end_reason: ExitReason::ProcessExited });
+        if self.desired_phase() == DesiredPhase::RunOnce {
             self.error = None;
             return self.enter(Stage::Ended, now);
         }
@@ -198,20 +199,20 @@ impl Replica {
     pub fn handle_vanished(&mut self, now: Timestamp) {
         self.expects_exit = false;
         if matches!(self.stage, Stage::Running(_))
-            && matches!(self.desired_phase(), DesiredPhase::Run | DesiredPhase::Once)
+            && matches!(self.desired_phase(), DesiredPhase::Run | DesiredPhase::RunOnce)
         {
             // No exit was observed, so the removal killed the process.
             self.handle_exit(Exited { code: SIGKILLED, ..Exited::default() }, now);
-            if self.desired_phase() == DesiredPhase::Once {
+            if self.desired_phase() == DesiredPhase::RunOnce {
                 self.attribute_exit_to_removal();
             }
         }
 
         match (&self.stage, self.desired_phase()) {
-            (Stage::Ended, DesiredPhase::Once) | (Stage::Busy(..) | Stage::Gone | Stage::Pending, _) => {}
+            (Stage::Ended, DesiredPhase::RunOnce) | (Stage::Busy(..) | Stage::Gone | Stage::Pending, _) => {}
             (
                 Stage::BackOff { retry_from: RetryFrom::Fetch, .. },
-                DesiredPhase::Run | DesiredPhase::Prepare | DesiredPhase::Once,
+                DesiredPhase::Run | DesiredPhase::Prepare | DesiredPhase::RunOnce,
             ) => {}
             (&Stage::BackOff { until, retry_from: RetryFrom::Start }, DesiredPhase::Run) => {
                 self.image = None;
@@ -219,7 +220,7 @@ impl Replica {
                 self.enter(Stage::BackOff { until, retry_from: RetryFrom::Fetch }, now);
             }
             // The executor knows whether a one-off replica already had a container, and does not create a second.
-            (_, DesiredPhase::Run | DesiredPhase::Prepare | DesiredPhase::Once) => {
+            (_, DesiredPhase::Run | DesiredPhase::Prepare | DesiredPhase::RunOnce) => {
                 self.image = None;
                 self.enter(Stage::Pending, now);
             }
@@ -247,7 +248,7 @@ impl Replica {
     /// replica. This does not apply to exit codes that an engine shutdown does not produce.
     pub(super) fn attribute_exit_to_engine(&mut self) {
         if let Some(exit) = &mut self.last_exit
-            && exit.end_reason == ExitReason::Own
+            && exit.end_reason == ExitReason::ProcessExited
             && !exit.out_of_memory
             && matches!(exit.code, 0 | SIGKILLED | SIGTERMED)
         {

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use orca_model::desired::DesiredPhase;
-use orca_model::report::replica::{Cause, Pulled, ReplicaError};
+use orca_model::report::replica::{Cause, PullSummary, ReplicaError};
 use orca_model::time::Timestamp;
 
 use super::{ENGINE_STOP_MAX, NextOperation, PendingOperation, Replica, RetryFrom, SIGTERMED, Stage};
@@ -23,15 +23,16 @@ impl Replica {
                 Some(NextOperation::Remove { erase })
             }
             (Stage::Unknown | Stage::Gone | Stage::Busy(..), _)
-            | (Stage::Unreadable(_) | Stage::Ended, DesiredPhase::Run | DesiredPhase::Prepare | DesiredPhase::Once) => {
-                None
-            }
-            (Stage::Pending, DesiredPhase::Run | DesiredPhase::Prepare | DesiredPhase::Once)
+            | (
+                Stage::Unreadable(_) | Stage::Ended,
+                DesiredPhase::Run | DesiredPhase::Prepare | DesiredPhase::RunOnce,
+            ) => None,
+            (Stage::Pending, DesiredPhase::Run | DesiredPhase::Prepare | DesiredPhase::RunOnce)
                 if self.image.is_none() || self.has_other_image() =>
             {
                 Some(NextOperation::Fetch)
             }
-            (Stage::Pending, DesiredPhase::Run | DesiredPhase::Prepare | DesiredPhase::Once) => {
+            (Stage::Pending, DesiredPhase::Run | DesiredPhase::Prepare | DesiredPhase::RunOnce) => {
                 let awaits_digest = self.container().is_some_and(|container| container.awaits_digest);
                 (!awaits_digest).then_some(NextOperation::Create)
             }
@@ -39,7 +40,7 @@ impl Replica {
             (Stage::BackOff { until, retry_from: RetryFrom::Fetch }, DesiredPhase::Prepare) => {
                 (now >= *until).then_some(NextOperation::Fetch)
             }
-            (Stage::BackOff { until, retry_from }, DesiredPhase::Run | DesiredPhase::Once) => (now >= *until)
+            (Stage::BackOff { until, retry_from }, DesiredPhase::Run | DesiredPhase::RunOnce) => (now >= *until)
                 .then_some(match retry_from {
                     RetryFrom::Fetch => NextOperation::Fetch,
                     RetryFrom::Start => NextOperation::Start,
@@ -53,13 +54,13 @@ impl Replica {
             (Stage::BackOff { until, retry_from: RetryFrom::Remove }, _) => {
                 (now >= *until).then_some(NextOperation::Remove { erase })
             }
-            (Stage::Stopped, DesiredPhase::Run | DesiredPhase::Once) => Some(NextOperation::Start),
+            (Stage::Stopped, DesiredPhase::Run | DesiredPhase::RunOnce) => Some(NextOperation::Start),
             (Stage::Stopped, DesiredPhase::Prepare) => None,
             // The replica was started externally.
             (Stage::Running(_), DesiredPhase::Prepare) => Some(NextOperation::Stop),
             (Stage::Running(running), DesiredPhase::Run) => running.next_operation(now),
             // A one-off replica is not probed and runs until it exits.
-            (Stage::Running(_), DesiredPhase::Once) => None,
+            (Stage::Running(_), DesiredPhase::RunOnce) => None,
             (Stage::Running(_) | Stage::Unreadable(_), DesiredPhase::Stop | DesiredPhase::StopAndErase) => {
                 Some(NextOperation::Stop)
             }
@@ -81,9 +82,9 @@ impl Replica {
         match &self.stage {
             Stage::BackOff { until, .. } => Some((*until, "a replica is retried")),
             // The replica waits for its removal from the tables, not for a timer.
-            Stage::Running(_) if !matches!(self.desired_phase(), DesiredPhase::Run | DesiredPhase::Once) => None,
+            Stage::Running(_) if !matches!(self.desired_phase(), DesiredPhase::Run | DesiredPhase::RunOnce) => None,
             Stage::Running(running) if running.is_unprobed() && self.exiting_since.is_none() => {
-                Some((running.since + backoff::STEADY_AFTER, "a replica's backoff is reset"))
+                Some((running.since + backoff::READY_WITHOUT_PROBE_AFTER, "a replica's backoff is reset"))
             }
             Stage::Running(running) => running.deadline(),
             Stage::Unknown
@@ -119,7 +120,7 @@ impl Replica {
             }
             NextOperation::Restart => {
                 if let Stage::Running(running) = &self.stage
-                    && running.ready_since.is_some_and(|since| now.since(since) >= backoff::STABLE_AFTER)
+                    && running.ready_since.is_some_and(|since| now.since(since) >= backoff::RESET_FAILURES_AFTER)
                 {
                     self.failures = 0;
                 }
@@ -163,7 +164,7 @@ impl Replica {
                 }
                 if let Some(exited) = self.early_exit.take() {
                     match self.desired_phase() {
-                        DesiredPhase::Run | DesiredPhase::Once => self.handle_exit(exited, now),
+                        DesiredPhase::Run | DesiredPhase::RunOnce => self.handle_exit(exited, now),
                         DesiredPhase::Prepare | DesiredPhase::Stop | DesiredPhase::StopAndErase => {
                             self.enter(Stage::Stopped, now)
                         }
@@ -187,7 +188,7 @@ impl Replica {
                 ActionResult::Failed(cause),
             ) => {
                 match cause {
-                    Cause::Vanished => self.attribute_exit_to_removal(),
+                    Cause::RemovedExternally => self.attribute_exit_to_removal(),
                     Cause::NoEngine { .. } if self.has_exited_within(ENGINE_STOP_MAX, now) => {
                         self.attribute_exit_to_engine()
                     }
@@ -208,7 +209,7 @@ impl Replica {
         }
     }
 
-    pub fn record_fetch(&mut self, image: String, digest: Option<String>, pulled: Option<Pulled>, now: Timestamp) {
+    pub fn record_fetch(&mut self, image: String, digest: Option<String>, pulled: Option<PullSummary>, now: Timestamp) {
         self.image = Some(image);
         self.digest = digest;
         self.pulled = pulled.or(self.pulled);
@@ -227,7 +228,7 @@ impl Replica {
             self.image = None;
         }
 
-        if self.desired_phase() == DesiredPhase::Once && is_final {
+        if self.desired_phase() == DesiredPhase::RunOnce && is_final {
             return self.enter(Stage::Ended, now);
         }
 

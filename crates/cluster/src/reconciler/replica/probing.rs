@@ -16,7 +16,7 @@ use orca_model::spec::{Check, Probe};
 use orca_model::time::Timestamp;
 
 use super::{INSPECT_AFTER, NextOperation, Replica, Running, Stage};
-use crate::reconciler::health::{Health, ProbeOutcome, Verdict, readiness_of_container};
+use crate::reconciler::health::{Health, ProbeOutcome, Verdict, container_readiness_probe};
 use crate::reconciler::{ActionId, Secrets, Task};
 
 const PROBE_KINDS: [ProbeKind; 2] = [ProbeKind::Readiness, ProbeKind::Liveness];
@@ -34,9 +34,9 @@ impl Replica {
         let desired = self.desired.as_ref()?;
         match kind {
             ProbeKind::Liveness => desired.liveness.clone(),
-            ProbeKind::Readiness if desired.availability == DesiredPhase::Once => None,
+            ProbeKind::Readiness if desired.phase == DesiredPhase::RunOnce => None,
             ProbeKind::Readiness if self.is_container() => {
-                readiness_of_container(desired.readiness.as_ref(), self.has_check, desired.tcp_port())
+                container_readiness_probe(desired.readiness.as_ref(), self.has_check, desired.tcp_port())
             }
             ProbeKind::Readiness => desired.readiness.clone(),
         }
@@ -54,7 +54,7 @@ impl Replica {
         }
 
         // An earlier probe's error no longer applies to a ready replica.
-        if running.ready && !running.is_on_trial() {
+        if running.ready && !running.has_unconfirmed_probe() {
             self.error = None;
         }
     }
@@ -147,14 +147,14 @@ impl Replica {
         let Some(health) = running.health_mut(kind) else { return false };
 
         let is_unknown = outcome == ProbeOutcome::Unknown;
-        let was_on_trial = health.is_probe_unconfirmed;
+        let was_unconfirmed = health.is_probe_unconfirmed;
         let verdict = health.handle_outcome(outcome, now);
         if is_unknown {
             return self.keep_routed(now);
         }
 
         match kind {
-            _ if was_on_trial => self.handle_trial_verdict(kind, verdict),
+            _ if was_unconfirmed => self.handle_unconfirmed_verdict(kind, verdict),
             ProbeKind::Readiness => self.handle_readiness_verdict(verdict, now),
             ProbeKind::Liveness => self.handle_liveness_verdict(verdict, now),
         }
@@ -178,12 +178,12 @@ impl Replica {
     }
 
     /// A replacement probe only reports whether it passes.
-    fn handle_trial_verdict(&mut self, kind: ProbeKind, verdict: Verdict) {
+    fn handle_unconfirmed_verdict(&mut self, kind: ProbeKind, verdict: Verdict) {
         let Stage::Running(running) = &self.stage else { return };
         match verdict {
-            Verdict::Passed if !running.is_on_trial() => self.error = None,
+            Verdict::Passed if !running.has_unconfirmed_probe() => self.error = None,
             Verdict::Failed => self.error = running.health(kind).and_then(|health| health.error(self.port(), None)),
-            Verdict::Passed | Verdict::Open => {}
+            Verdict::Passed | Verdict::BelowThreshold => {}
         }
     }
 
@@ -251,7 +251,7 @@ impl Replica {
     /// The probe timeouts of a replica that is still ready.
     pub(super) fn slow_probe_error(&self) -> Option<ReplicaError> {
         let Stage::Running(running) = &self.stage else { return None };
-        if self.phase() != Phase::Ready || running.is_on_trial() {
+        if self.phase() != Phase::Ready || running.has_unconfirmed_probe() {
             return None;
         }
 
@@ -306,7 +306,7 @@ impl Running {
     }
 
     /// Whether a probe was changed and has not passed yet.
-    pub(super) fn is_on_trial(&self) -> bool {
+    pub(super) fn has_unconfirmed_probe(&self) -> bool {
         [&self.readiness, &self.liveness].into_iter().flatten().any(|health| health.is_probe_unconfirmed)
     }
 
@@ -349,6 +349,6 @@ impl Running {
         if kind == ProbeKind::Liveness && self.is_starting() {
             return None;
         }
-        self.health(kind)?.due()
+        self.health(kind)?.next_probe_at()
     }
 }

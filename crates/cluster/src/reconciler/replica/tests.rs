@@ -7,7 +7,7 @@ use crate::reconciler::{ActionResult, Condition};
 const START: Timestamp = Timestamp(1_000_000);
 
 /// A replica that has run for a minute and has been ready for nearly as long.
-fn serving() -> Replica {
+fn serving_replica() -> Replica {
     let label = Label::new("web").unwrap();
     let service = ServiceName::new(label.clone(), label);
     let mut replica = Replica::new(ReplicaId(1), service, Revision(1), Stage::Stopped, START);
@@ -46,7 +46,7 @@ fn exit_reason_and_failures(replica: &Replica) -> (Option<ExitReason>, u32) {
 
 #[test]
 fn the_wait_for_an_exit_status_does_not_count_as_uptime() {
-    let mut replica = serving();
+    let mut replica = serving_replica();
     let Stage::Running(running) = &mut replica.stage else { panic!("the replica is running") };
     running.ready = false;
     running.ready_since = None;
@@ -54,16 +54,16 @@ fn the_wait_for_an_exit_status_does_not_count_as_uptime() {
     replica.failures = 2;
     replica.handle_exiting(START);
     assert_eq!(replica.deadline(), None);
-    assert!(!replica.mark_ready_if_steady(START + backoff::STEADY_AFTER));
+    assert!(!replica.mark_ready_after_uptime(START + backoff::READY_WITHOUT_PROBE_AFTER));
     assert_eq!((replica.phase(), replica.ready_after_ms), (Phase::Starting, None));
 
-    replica.handle_exit(Exited::default(), START + backoff::STEADY_AFTER + backoff::STABLE_AFTER);
+    replica.handle_exit(Exited::default(), START + backoff::READY_WITHOUT_PROBE_AFTER + backoff::RESET_FAILURES_AFTER);
     assert_eq!(replica.failures, 3);
 }
 
 #[test]
 fn a_process_that_listens_late_is_inspected_again() {
-    let mut replica = serving();
+    let mut replica = serving_replica();
     replica.desired = Some(Arc::new(DesiredReplica {
         readiness: Some(crate::reconciler::health::default_readiness()),
         ..crate::reconciler::run::tests::job(&[])
@@ -82,7 +82,7 @@ fn a_process_that_listens_late_is_inspected_again() {
 
 #[test]
 fn a_restart_that_the_engine_refuses_is_tried_again() {
-    let mut replica = serving();
+    let mut replica = serving_replica();
     replica.stage = Stage::Busy(ActionId(9), PendingOperation::Restarting);
     let no_engine = Cause::NoEngine { reason: "connection refused".to_owned() };
     replica.handle_result(ActionId(9), ActionResult::Failed(no_engine.clone()), START);
@@ -101,23 +101,23 @@ fn an_exit_during_an_engine_outage_is_a_failure_only_with_an_error_code() {
     for (code, expected) in [
         (SIGTERMED, (Some(ExitReason::WithEngine), 0)),
         (0, (Some(ExitReason::WithEngine), 0)),
-        (1, (Some(ExitReason::Own), 1)),
+        (1, (Some(ExitReason::ProcessExited), 1)),
     ] {
-        let mut replica = serving();
+        let mut replica = serving_replica();
         replica.handle_discovery(None, exited(code), later);
         assert_eq!(exit_reason_and_failures(&replica), expected, "{code}");
     }
 
     // The very first list implies nothing about when or why the replica exited.
-    let mut replica = serving();
+    let mut replica = serving_replica();
     replica.stage = Stage::Unknown;
     replica.handle_discovery(None, exited(SIGTERMED), later);
-    assert_eq!(exit_reason_and_failures(&replica), (Some(ExitReason::Own), 1));
+    assert_eq!(exit_reason_and_failures(&replica), (Some(ExitReason::ProcessExited), 1));
 }
 
 #[test]
 fn setup_errors_are_cleared_when_the_replica_starts() {
-    let mut replica = serving();
+    let mut replica = serving_replica();
 
     set_busy(&mut replica, PendingOperation::Fetching);
     let cause = Cause::PullFailed { image: "web:1".to_owned(), reason: "EOF".to_owned(), present: false };
@@ -144,18 +144,22 @@ fn setup_errors_are_cleared_when_the_replica_starts() {
     assert_eq!(replica.error.map(|error| error.cause), Some(Cause::Exited));
 }
 
+fn engine_unavailable() -> ActionResult {
+    ActionResult::Failed(Cause::NoEngine { reason: "connection refused".to_owned() })
+}
+
 #[test]
 fn an_exit_just_before_an_engine_outage_is_attributed_to_the_engine() {
-    let no_engine = || ActionResult::Failed(Cause::NoEngine { reason: "connection refused".to_owned() });
-    for (pause, expected) in
-        [(Duration::from_secs(2), (Some(ExitReason::WithEngine), 0)), (ENGINE_STOP_MAX * 2, (Some(ExitReason::Own), 1))]
-    {
-        let mut replica = serving();
+    for (pause, expected) in [
+        (Duration::from_secs(2), (Some(ExitReason::WithEngine), 0)),
+        (ENGINE_STOP_MAX * 2, (Some(ExitReason::ProcessExited), 1)),
+    ] {
+        let mut replica = serving_replica();
         replica.handle_exit(Exited { code: SIGTERMED, ..Exited::default() }, START + Duration::from_secs(60));
-        assert_eq!(exit_reason_and_failures(&replica), (Some(ExitReason::Own), 1));
+        assert_eq!(exit_reason_and_failures(&replica), (Some(ExitReason::ProcessExited), 1));
         let now = START + Duration::from_secs(60) + pause;
         replica.stage = Stage::Busy(ActionId(9), PendingOperation::Starting);
-        replica.handle_result(ActionId(9), no_engine(), now);
+        replica.handle_result(ActionId(9), engine_unavailable(), now);
         assert_eq!(exit_reason_and_failures(&replica), expected);
     }
 }

@@ -51,20 +51,23 @@ impl Replica {
     /// The first image volume or host directory that the two replicas cannot use concurrently. These become exclusive
     /// while replicas run, so two may hold one until the leader has stopped one of them.
     pub fn contended_mount(&self, other: &Replica) -> Option<String> {
-        let is_contended = |own: &&Location| other.exclusive_mounts().any(|other_mount| other_mount == *own);
-        let contended = self.exclusive_mounts().find(is_contended).filter(|_| self.service == other.service);
+        let contended = self
+            .exclusive_mounts()
+            .find(|mount| other.exclusive_mounts().any(|other_mount| other_mount == *mount))
+            .filter(|_| self.service == other.service);
         contended.map(|(Location::Docker(name) | Location::Host(name))| name.clone())
     }
 
     /// A Docker volume or host path to which both replicas write, whatever their services are.
     pub fn common_storage(&self, other: &Replica) -> Option<String> {
-        let own = self.container()?;
+        let container = self.container()?;
         let common = other.exclusive_mounts().find(|location| match location {
             Location::Docker(_) => self.exclusive_mounts().any(|mounted| mounted == *location),
             // The host directory of a new service has no record yet.
-            Location::Host(path) => {
-                own.volumes.iter().any(|mount| !mount.read_only && mount.source == VolumeSource::Host(path.clone()))
-            }
+            Location::Host(path) => container
+                .volumes
+                .iter()
+                .any(|mount| !mount.read_only && mount.source == VolumeSource::Host(path.clone())),
         });
 
         common.map(|(Location::Docker(name) | Location::Host(name))| name.clone())

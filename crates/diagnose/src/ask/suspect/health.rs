@@ -2,6 +2,7 @@
 
 use orca_model::diagnosis::Code;
 use orca_model::diagnosis::ask::{Evidence, Kind};
+use orca_model::diagnosis::cause::ServiceCause;
 use orca_model::diagnosis::health::{
     BACKUP_FAILED, HOST, HOST_UNWRITABLE, HealthFinding, HealthSeverity, NODE_CUT_OFF, NODE_UNREACHABLE,
 };
@@ -12,16 +13,16 @@ use crate::ask::facts::Facts;
 use crate::ask::question::Question;
 use crate::ask::summarize_names;
 
-pub fn of_service(facts: &Facts, name: &ServiceName) -> Vec<Suspect> {
+pub fn service_suspects(facts: &Facts, name: &ServiceName) -> Vec<Suspect> {
     findings(facts).filter(|finding| finding.services.contains(name)).map(suspect).collect()
 }
 
 /// The findings about the nodes in the question; all findings if it names nothing.
-pub fn of_cluster(facts: &Facts, question: &Question) -> Vec<Suspect> {
-    let is_named = |finding: &HealthFinding| {
-        facts.nodes.iter().any(|node| question.nodes.contains(&node.id) && finding.nodes.contains(&node.name))
-    };
-    findings(facts).filter(|finding| !question.names_something() || is_named(finding)).map(suspect).collect()
+pub fn cluster_suspects(facts: &Facts, question: &Question) -> Vec<Suspect> {
+    findings(facts)
+        .filter(|finding| !question.has_named_target() || is_about_named_node(finding, facts, question))
+        .map(suspect)
+        .collect()
 }
 
 pub fn is_on_unreachable_node(facts: &Facts, name: &ServiceName) -> bool {
@@ -32,10 +33,9 @@ fn is_unreachable_node(finding: &HealthFinding) -> bool {
     [NODE_UNREACHABLE, NODE_CUT_OFF].contains(&finding.code.as_str())
 }
 
-/// Omits the findings that the parent module presents from a service's status.
+/// The engine's findings, except those that the parent module derives from a service's status.
 fn findings(facts: &Facts) -> impl Iterator<Item = &HealthFinding> {
-    let is_volume_backup = |finding: &HealthFinding| finding.code == BACKUP_FAILED && !finding.services.is_empty();
-    facts.health.findings.iter().filter(move |finding| !(finding.is_service_diagnosis() || is_volume_backup(finding)))
+    facts.health.findings.iter().filter(|finding| !(finding.is_service_diagnosis() || is_volume_backup(finding)))
 }
 
 fn suspect(finding: &HealthFinding) -> Suspect {
@@ -53,7 +53,7 @@ fn suspect(finding: &HealthFinding) -> Suspect {
     };
 
     let service = match finding.services.as_slice() {
-        [only] if finding.cause.starts_with(&format!("{only}: ")) => Some(only),
+        [only] if ServiceCause::decode(&finding.cause, only).is_some() => Some(only),
         _ => None,
     };
     let mut text = finding.cause.clone();
@@ -61,9 +61,17 @@ fn suspect(finding: &HealthFinding) -> Suspect {
         text += &format!("; this affects {}", summarize_names(finding.services.iter().map(ToString::to_string)));
     }
 
-    let kind = if service.is_some() { Kind::Seen } else { Kind::Node };
+    let kind = if service.is_some() { Kind::Observation } else { Kind::Node };
     let lines = if finding.evidence.is_empty() { std::slice::from_ref(&finding.cause) } else { &finding.evidence[..] };
     let evidence = lines.iter().map(|line| Evidence::of(kind, None, service, line)).collect();
     let suspect = cluster_suspect(weight, text, finding.fix.clone().unwrap_or_default(), evidence);
     Suspect { service: service.cloned(), is_symptom, topic: code.and_then(topic), ..suspect }
+}
+
+fn is_about_named_node(finding: &HealthFinding, facts: &Facts, question: &Question) -> bool {
+    facts.nodes.iter().any(|node| question.nodes.contains(&node.id) && finding.nodes.contains(&node.name))
+}
+
+fn is_volume_backup(finding: &HealthFinding) -> bool {
+    finding.code == BACKUP_FAILED && !finding.services.is_empty()
 }

@@ -1,7 +1,8 @@
 //! Facts about nodes that are not findings of the diagnosis engine, and the local checks of the responding server.
 
 use orca_model::diagnosis::ask::{Evidence, Kind};
-use orca_model::event;
+use orca_model::event::text::ChangeText;
+use orca_model::event::{Event, EventKind};
 use orca_model::report::replica::Engine;
 use orca_model::state::Availability;
 use orca_model::status::{NodeCondition, NodeStatus};
@@ -11,24 +12,15 @@ use crate::ask::facts::Facts;
 use crate::ask::question::Question;
 
 fn last_event(facts: &Facts, node: &str) -> Option<Evidence> {
-    let is_about_node = |event: &&std::sync::Arc<event::Event>| {
-        let kinds = [
-            event::EventKind::NodeDead,
-            event::EventKind::NodeAlive,
-            event::EventKind::NodeDrained,
-            event::EventKind::NodeAdmitted,
-        ];
-        kinds.contains(&event.kind) && event.text.split([' ', ';']).any(|word| word == node)
-    };
-    facts.events.iter().rev().find(is_about_node).map(|event| super::event_evidence(event))
+    facts.events.iter().rev().find(|event| is_about_node(event, node)).map(|event| super::event_evidence(event))
 }
 
 /// The problems of the nodes in the question, or of all nodes if it names none.
-pub fn of_nodes(facts: &Facts, question: &Question) -> Vec<Suspect> {
-    let is_named = |node: &&NodeStatus| question.nodes.contains(&node.id);
-    let is_about_all = !question.names_something();
-    let nodes = facts.nodes.iter().filter(|node| is_about_all || is_named(node));
-    let mut suspects: Vec<Suspect> = nodes.flat_map(|node| node_problems(facts, node, is_named(&node))).collect();
+pub fn node_suspects(facts: &Facts, question: &Question) -> Vec<Suspect> {
+    let is_about_all = !question.has_named_target();
+    let nodes = facts.nodes.iter().filter(|node| is_about_all || question.nodes.contains(&node.id));
+    let mut suspects: Vec<Suspect> =
+        nodes.flat_map(|node| node_problems(facts, node, question.nodes.contains(&node.id))).collect();
     if is_about_all {
         let failed_checks = facts.findings.iter().filter(|finding| !finding.ok);
         suspects.extend(failed_checks.map(|finding| {
@@ -68,4 +60,9 @@ fn node_problems(facts: &Facts, node: &NodeStatus, is_named: bool) -> Vec<Suspec
         ));
     }
     suspects
+}
+
+fn is_about_node(event: &Event, node: &str) -> bool {
+    matches!(event.kind, EventKind::NodeDead | EventKind::NodeAlive | EventKind::NodeDrained | EventKind::NodeAdmitted)
+        && ChangeText::decode(event.kind, &event.text).is_some_and(|text| text.name == node)
 }

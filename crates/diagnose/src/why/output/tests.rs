@@ -55,25 +55,23 @@ fn api() -> ServiceName {
 
 #[test]
 fn application_faults_are_explained() {
-    let other = |name: &str, image: &str, port, is_ready| Reachable {
-        name: name.parse().unwrap(),
-        image: image.to_owned(),
-        port: Some(port),
-        is_ready,
-    };
     let others = [
-        other("shop/db", "postgres:17", 5432, true),
-        other("shop/cache", "redis:7", 6379, false),
-        other("tools/search", "opensearch:2", 9200, true),
+        reachable_service("shop/db", "postgres:17", 5432, true),
+        reachable_service("shop/cache", "redis:7", 6379, false),
+        reachable_service("tools/search", "opensearch:2", 9200, true),
     ];
 
-    World::new("").with(|view| {
+    World::new("").with_view(|view| {
         let spec = view.state.services[&api()].spec();
         for (output, expected) in CASES {
-            let advice = decisive(&lines(output)).expect(output).explain(&api(), spec, &others);
+            let advice = find_decisive_line(&lines(output)).expect(output).explain(&api(), spec, &others);
             assert!(format!("{}; {}", advice.cause, advice.fix).contains(expected), "{output}: {advice:?}");
         }
     });
+}
+
+fn reachable_service(name: &str, image: &str, port: u16, is_ready: bool) -> ReachableService {
+    ReachableService { name: name.parse().unwrap(), image: image.to_owned(), port: Some(port), is_ready }
 }
 
 #[test]
@@ -84,14 +82,14 @@ fn ordinary_output_is_not_a_cause() {
         "started pid 1",
         "10.0.0.9 \"GET /error?EACCES HTTP/1.1\" 404",
     ] {
-        assert!(decisive(&lines(output)).is_none(), "{output}");
+        assert!(find_decisive_line(&lines(output)).is_none(), "{output}");
     }
 }
 
 #[test]
 fn credentials_are_masked() {
     let text = "Error: postgres://app:a/b@c@db/app Password=hunter2;Port=1 {\"token\":\"x y\"}";
-    assert_eq!(line::clean(text), "Error: postgres://app:***@db/app Password=***;Port=1 {\"token\":\"***\"}");
+    assert_eq!(line::sanitize(text), "Error: postgres://app:***@db/app Password=***;Port=1 {\"token\":\"***\"}");
 }
 
 #[test]
@@ -100,12 +98,12 @@ fn the_log_explains_server_errors() {
     assert!(needs_logs(&symptom));
     let world = World::new("[service.env]\nDB_HOST = \"localhost\"\n");
     let output = lines("SQLSTATE[HY000] [2002] Connection refused");
-    let diagnosis = world.with(|view| with_logs(view, &api(), symptom, &output));
+    let diagnosis = world.with_view(|view| with_logs(view, &api(), symptom, &output));
     assert_eq!(diagnosis.code, Code::Errors);
     assert!(
         diagnosis.cause.ends_with("DB_HOST points to localhost, which is its own container"),
         "{}",
         diagnosis.cause
     );
-    assert_eq!(diagnosis.evidence, [Evidence::Printed(output[0].clone())]);
+    assert_eq!(diagnosis.evidence, [Evidence::LogLine(output[0].clone())]);
 }

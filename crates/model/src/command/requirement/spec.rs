@@ -89,7 +89,7 @@ fn dns_zone(value: &DnsZone) -> Requirement {
 
 fn allowance(value: &Allowance) -> Requirement {
     match value {
-        Allowance::Below(_) | Allowance::Capability(_) | Allowance::Network | Allowance::Privileged => {
+        Allowance::PathTree(_) | Allowance::Capability(_) | Allowance::Network | Allowance::Privileged => {
             Requirement::NONE
         }
         Allowance::Device(_) | Allowance::DockerSocket | Allowance::Sysctl(_) => {
@@ -497,7 +497,7 @@ fn edge(value: &Edge) -> Requirement {
 
 fn tls(value: &Tls) -> Requirement {
     match value {
-        Tls::Auto | Tls::Off | Tls::Own { certificate: _, key: _ } => Requirement::NONE,
+        Tls::Auto | Tls::Off | Tls::Custom { certificate: _, key: _ } => Requirement::NONE,
     }
 }
 

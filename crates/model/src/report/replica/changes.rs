@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use super::{HostFacts, Observed, ReplicaReport};
+use super::{HostFacts, NodeReport, ReplicaReport};
 use crate::id::{DesiredStateVersion, Generation, ReplicaId, ServiceName};
 use crate::report::symptoms::Symptoms;
 use crate::report::traffic::Traffic;
@@ -40,8 +40,8 @@ pub struct ReportDelta {
 }
 
 impl ReportDelta {
-    pub fn between(before: &Observed, after: &Observed) -> ReportDelta {
-        let Observed { at, symptoms, replicas, acknowledged, traffic, facts, volumes } = after;
+    pub fn between(before: &NodeReport, after: &NodeReport) -> ReportDelta {
+        let NodeReport { at, symptoms, replicas, acknowledged, traffic, facts, volumes } = after;
         let Traffic { at: counted_at, started, gaps, services, in_flight, defects, refused } = traffic;
 
         ReportDelta {
@@ -67,7 +67,7 @@ impl ReportDelta {
     }
 
     /// Applies the delta to its base report.
-    pub fn apply_to(self, report: &mut Observed) {
+    pub fn apply_to(self, report: &mut NodeReport) {
         let ReportDelta {
             at,
             symptoms,
@@ -144,12 +144,12 @@ mod tests {
         }
     }
 
-    fn observed() -> impl Strategy<Value = Observed> {
+    fn observed() -> impl Strategy<Value = NodeReport> {
         let services = btree_map(0..4u8, 0..3u64, 0..4);
         let in_flight = btree_map(0..3u64, 0..3u32, 0..3);
 
         (any::<u64>(), btree_map(0..5u64, 0..3u32, 0..5), services, in_flight, 0..3u64).prop_map(
-            |(at, replicas, services, in_flight, facts)| Observed {
+            |(at, replicas, services, in_flight, facts)| NodeReport {
                 at: Timestamp(at),
                 volumes: VolumeReport { unscanned: [ReplicaId(facts)].into(), ..VolumeReport::default() },
                 replicas: replicas
@@ -193,8 +193,8 @@ mod tests {
     #[test]
     fn the_delta_of_an_idle_node_is_small() {
         let replicas = (1..=500).map(|id| (ReplicaId(id), Arc::new(report(0)))).collect();
-        let before = Observed { at: Timestamp(1_700_000_000_000), replicas, ..Observed::default() };
-        let after = Observed { at: Timestamp(1_700_000_001_000), ..before.clone() };
+        let before = NodeReport { at: Timestamp(1_700_000_000_000), replicas, ..NodeReport::default() };
+        let after = NodeReport { at: Timestamp(1_700_000_001_000), ..before.clone() };
 
         let delta = ReportDelta::between(&before, &after);
         assert_eq!((delta.replicas.len(), delta.facts.is_some()), (0, false));

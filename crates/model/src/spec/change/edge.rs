@@ -90,7 +90,7 @@ fn tls_text(tls: &Tls) -> String {
     match tls {
         Tls::Auto => "auto".to_owned(),
         Tls::Off => "off".to_owned(),
-        Tls::Own { certificate, key } => {
+        Tls::Custom { certificate, key } => {
             let [certificate, key] = [certificate, key].map(|template| template.as_secret().unwrap_or("a secret"));
             format!("custom certificate ({certificate}, {key})")
         }

@@ -225,7 +225,7 @@ impl SpecValidator {
         for (index, file) in files.iter().enumerate().take(FILES_MAX) {
             let File { path, content, mode, owner: _ } = file;
             let key_path = KeyPath::of("file").index(index);
-            if let Err(error) = Template::of_argument(content) {
+            if let Err(error) = Template::parse_argument(content) {
                 self.add_at(key_path.key("content"), error.to_string())
                     .with_hint("write `${secrets.NAME}` for a secret, or `$${secrets.` for a literal `${secrets.`");
             }

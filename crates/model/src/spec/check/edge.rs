@@ -158,7 +158,7 @@ impl SpecValidator {
                     .related_to(&["tls"]);
             }
             Tls::Off => {}
-            Tls::Own { certificate, key } => {
+            Tls::Custom { certificate, key } => {
                 for (at, description, text) in
                     [("tls.cert", "certificate", certificate), ("tls.key", "certificate's private key", key)]
                 {

@@ -18,7 +18,7 @@ impl SpecValidator {
         match check {
             Check::Http(path) => {
                 if let Err(problem) = request_path(path) {
-                    self.add_at(key_path.key("path"), problem)
+                    self.add_at(key_path.key("path"), problem.to_string())
                         .with_hint("for example \"/healthz\"")
                         .related_to(&["health"]);
                 }
@@ -41,7 +41,7 @@ impl SpecValidator {
                     exec_validator
                         .errors
                         .into_iter()
-                        .map(|error| ValidationError { at: key_path.within(&error.at), ..error }),
+                        .map(|error| ValidationError { at: key_path.join(&error.at), ..error }),
                 );
             }
         }

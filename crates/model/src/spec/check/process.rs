@@ -32,7 +32,7 @@ impl SpecValidator {
 
         for (index, argument) in arguments.iter().enumerate().take(ARGUMENTS_MAX) {
             let key_path = KeyPath::of(at).index(index);
-            match Template::of_argument(argument) {
+            match Template::parse_argument(argument) {
                 Err(error) => {
                     self.add_at(key_path, error.to_string())
                         .with_hint("write `${secrets.NAME}` for a secret, or `$${secrets.` for a literal `${secrets.`");

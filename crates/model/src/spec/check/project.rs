@@ -30,7 +30,7 @@ pub fn project(project: &Project) -> Vec<ValidationError> {
 
 /// Prefixes the key of an error with `services.NAME`.
 fn under_service(name: &Label, error: ValidationError) -> ValidationError {
-    ValidationError { at: KeyPath::of("services").key(name.to_string()).within(&error.at), ..error }
+    ValidationError { at: KeyPath::of("services").key(name.to_string()).join(&error.at), ..error }
 }
 
 /// Validates the relations between a project's services. Each error has the index of the offending service.

@@ -9,7 +9,7 @@ use crate::network;
 use crate::spec::ai::Ai;
 use crate::spec::device::{is_device_path, is_namespaced};
 use crate::spec::gitops::GitOps;
-use crate::spec::host::{DEVICE_PREFIX, SYSCTL_PREFIX, allowable};
+use crate::spec::host::{DEVICE_PREFIX, SYSCTL_PREFIX, check_allowable};
 use crate::spec::paths::file_path;
 use crate::spec::{Allowance, Host, PATH_LENGTH_MAX, Settings, Update, host_name};
 
@@ -138,10 +138,10 @@ pub fn settings(settings: &Settings) -> Vec<ValidationError> {
                 Some((_, name)) if crate::spec::container::capabilities().any(|known| known == name) => continue,
                 _ => format!("`{text}` is not a known capability"),
             },
-            Allowance::Below(path) => match file_path(path) {
+            Allowance::PathTree(path) => match file_path(path) {
                 Err(problem) => problem.to_string(),
                 Ok(()) if path == "/" => "`/` would allow every host path".to_owned(),
-                Ok(()) => match allowable(path) {
+                Ok(()) => match check_allowable(path) {
                     Ok(()) => continue,
                     Err(unmountable) => format!("`{path}` can never be mounted: {unmountable}"),
                 },

@@ -1,7 +1,7 @@
 //! Validation of volumes and host mounts.
 
 use super::{KeyPath, SECRETS_PATH, SpecValidator, VOLUMES_MAX};
-use crate::spec::host::mountable;
+use crate::spec::host::check_mountable;
 use crate::spec::paths::{file_path, is_within};
 use crate::spec::{SecretsAs, Volume, VolumeSource};
 
@@ -30,7 +30,7 @@ impl SpecValidator {
                 if let Err(problem) = file_path(host) {
                     self.add_at(key_path.key("host"), problem.to_string())
                         .with_hint("use an absolute host path: \"/srv/media\"");
-                } else if let Err(unmountable) = mountable(host, *read_only) {
+                } else if let Err(unmountable) = check_mountable(host, *read_only) {
                     self.add_at(key_path.key("host"), format!("`{host}` cannot be mounted: {unmountable}"))
                         .with_hint(unmountable.advice());
                 }

@@ -7,14 +7,14 @@ use serde::Deserialize;
 
 use super::{Head, PullRequestChange, PullRequestEvent};
 use crate::time::Timestamp;
-use crate::webhook::Ignored;
+use crate::webhook::IgnoreReason;
 use crate::webhook::delivery::{Commit, NotAPush, event_type, parse_json, parse_time};
 use crate::webhook::repo::Branch;
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum PayloadError {
     #[error(transparent)]
-    Ignored(#[from] Ignored),
+    Ignored(#[from] IgnoreReason),
     #[error(transparent)]
     Invalid(#[from] NotAPush),
 }
@@ -117,20 +117,20 @@ pub fn parse<'a>(header: impl Fn(&str) -> Option<&'a str>, body: &[u8]) -> Resul
         "pull_request" => parse_pull_request(parse_json(body)?),
         "merge request hook" => parse_merge_request(parse_json(body)?),
         "workflow_run" => parse_workflow(parse_json(body)?),
-        _ => Err(Ignored::PullRequestsOnly.into()),
+        _ => Err(IgnoreReason::PullRequestsOnly.into()),
     }
 }
 
 fn parse_pull_request(payload: PullRequestPayload) -> Result<PullRequestEvent, PayloadError> {
     let PullRequestFields { number, title, user, updated_at, head: source, base } = payload.pull_request;
     let repo = base.repo.filter(|base| source.repo.as_ref().is_some_and(|source| source.id == base.id));
-    let repo = repo.ok_or(Ignored::Fork)?.full_name;
+    let repo = repo.ok_or(IgnoreReason::Fork)?.full_name;
     let head = match payload.action.as_str() {
         "opened" | "reopened" | "synchronize" | "synchronized" => {
             Some(parse_head(&source.r#ref, &source.sha, user.and_then(|user| user.login), title)?)
         }
         "closed" => None,
-        _ => return Err(Ignored::NoChange.into()),
+        _ => return Err(IgnoreReason::NoChange.into()),
     };
 
     let change = PullRequestChange::Updated { number, base: parse_branch(&base.r#ref)?, head };
@@ -140,16 +140,16 @@ fn parse_pull_request(payload: PullRequestPayload) -> Result<PullRequestEvent, P
 fn parse_merge_request(payload: MergeRequestPayload) -> Result<PullRequestEvent, PayloadError> {
     let MergeRequestPayload { project, user, object_attributes: request } = payload;
     if request.source_project_id != Some(request.target_project_id) {
-        return Err(Ignored::Fork.into());
+        return Err(IgnoreReason::Fork.into());
     }
 
     let head = match (request.action.as_deref(), request.state.as_str(), request.oldrev.is_some()) {
         (Some("open" | "reopen"), "opened", _) | (Some("update"), "opened", true) => {
-            let commit = request.last_commit.ok_or(Ignored::NoChange)?.id;
+            let commit = request.last_commit.ok_or(IgnoreReason::NoChange)?.id;
             Some(parse_head(&request.source_branch, &commit, user.and_then(|user| user.username), request.title)?)
         }
         (Some("close" | "merge"), _, _) => None,
-        _ => return Err(Ignored::NoChange.into()),
+        _ => return Err(IgnoreReason::NoChange.into()),
     };
 
     let change = PullRequestChange::Updated { number: request.iid, base: parse_branch(&request.target_branch)?, head };
@@ -159,10 +159,10 @@ fn parse_merge_request(payload: MergeRequestPayload) -> Result<PullRequestEvent,
 fn parse_workflow(payload: WorkflowPayload) -> Result<PullRequestEvent, PayloadError> {
     let WorkflowPayload { workflow_run: run, repository } = payload;
     if run.head_repository.is_some_and(|head| head.id != repository.id) {
-        return Err(Ignored::Fork.into());
+        return Err(IgnoreReason::Fork.into());
     }
     if run.conclusion.as_deref() != Some("success") {
-        return Err(Ignored::NoChange.into());
+        return Err(IgnoreReason::NoChange.into());
     }
     let at = parse_host_time(&run.updated_at.or(run.completed_at).unwrap_or_default())?;
     let commit = Commit::new(&run.head_sha, "", "", at).ok_or_else(|| invalid("`head_sha` is not a commit ID"))?.id;
@@ -172,7 +172,7 @@ fn parse_workflow(payload: WorkflowPayload) -> Result<PullRequestEvent, PayloadE
 fn parse_head(name: &str, id: &str, author: Option<String>, title: Option<String>) -> Result<Head, PayloadError> {
     // With Gitea's AGit workflow, any user who can read the repository opens a pull request without a fork or a branch.
     if name.starts_with("refs/") {
-        return Err(Ignored::Fork.into());
+        return Err(IgnoreReason::Fork.into());
     }
     let commit = Commit::new(id, &author.unwrap_or_default(), &title.unwrap_or_default(), Timestamp::default());
     Ok(Head { branch: parse_branch(name)?, commit: commit.ok_or_else(|| invalid("the head is not a commit ID"))? })
@@ -260,7 +260,7 @@ mod tests {
         assert!(matches!(closed.change, PullRequestChange::Updated { head: None, .. }));
         assert_eq!(gitlab_event("merge", "merged", None, 1), Ok(closed));
         for other in [github_event("labeled", "fix", &same_repository), gitlab_event("update", "opened", None, 1)] {
-            assert_eq!(other, Err(PayloadError::Ignored(Ignored::NoChange)));
+            assert_eq!(other, Err(PayloadError::Ignored(IgnoreReason::NoChange)));
         }
     }
 
@@ -278,7 +278,7 @@ mod tests {
             gitlab_event("open", "opened", None, 2),
             parse_event("workflow_run", &json!({ "workflow_run": run, "repository": repository(1) })),
         ] {
-            assert_eq!(fork, Err(PayloadError::Ignored(Ignored::Fork)));
+            assert_eq!(fork, Err(PayloadError::Ignored(IgnoreReason::Fork)));
         }
 
         assert!(parse_event("workflow_run", &json!({ "workflow_run": run, "repository": repository(2) })).is_ok());

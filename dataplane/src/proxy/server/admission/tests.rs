@@ -78,7 +78,7 @@ fn concurrent_workers_keep_the_limit_and_leak_nothing() {
         }
     });
 
-    let registry = admission.lock();
+    let registry = admission.registry.lock();
     assert_eq!(admission.used.load(SeqCst), 0);
     assert_eq!(registry.evicted, 0);
     assert!(registry.sources.is_empty() && registry.idle.is_empty() && registry.idle_by_address.is_empty());

@@ -21,7 +21,7 @@ use crate::proxy::routing::backend::is_replica_failure;
 use crate::proxy::routing::table::{Backend, Replica, Service};
 use crate::proxy::server::context::RequestContext;
 use crate::proxy::server::exchange::Content;
-use crate::proxy::transport::socket::End;
+use crate::proxy::transport::socket::PrefixedStream;
 use crate::proxy::upstream::h1::{H1Connection, ResponseOptions, UpstreamResponse};
 use crate::proxy::upstream::h2::Unprocessed;
 use crate::proxy::upstream::request::Upload;
@@ -35,7 +35,7 @@ pub(super) enum AttemptError {
     /// Nothing was sent: the replica accepts no connection.
     Refused(io::Error),
     /// Nothing was sent: the module is busy or not loaded.
-    GivenBack,
+    Returned,
     /// Nothing was sent: a pooled connection was closed, or the replica is no longer at that address.
     Stale,
     /// The request was sent, and the connection failed before any response byte.
@@ -44,8 +44,8 @@ pub(super) enum AttemptError {
         error: io::Error,
     },
     /// The response cannot be forwarded.
-    Fault(ResponseDefect),
-    Late,
+    InvalidResponse(ResponseDefect),
+    TimedOut,
     /// The client aborted the request.
     Client(BodyError),
     Module(ModuleError),
@@ -87,7 +87,7 @@ impl ProxyRequest<'_> {
 
                 connected.map_err(|error| {
                     if is_replica_failure(&error) {
-                        replica.failed(worker.now());
+                        replica.record_failure(worker.now());
                     }
                     AttemptError::Refused(error)
                 })?
@@ -100,8 +100,8 @@ impl ProxyRequest<'_> {
         let options = ResponseOptions {
             is_head: outgoing.method == Method::HEAD,
             head_bytes_max: service.response_head_max,
-            bypass: self.request_context.bypass(),
-            side_channel: self.request_context.side_channel().filter(|_| outgoing.takes_interim),
+            splicer: self.request_context.splicer(),
+            side_channel: self.request_context.side_channel().filter(|_| outgoing.accepts_interim),
         };
 
         self.request_context.set_expecting(outgoing.expects);
@@ -111,20 +111,20 @@ impl ProxyRequest<'_> {
             .await;
         self.request_context.set_expecting(false);
         match result {
-            None => Err(AttemptError::Late),
+            None => Err(AttemptError::TimedOut),
             Some(Ok(response)) => {
-                if replica.succeeded() {
+                if replica.record_success() {
                     worker.reachable.notify_waiters();
                 }
                 convert_response(response, outgoing.may_upgrade.then_some(self.request_context), replica)
             }
-            Some(Err(h1::H1Error::Fault(defect))) => Err(AttemptError::Fault(defect)),
+            Some(Err(h1::H1Error::InvalidResponse(defect))) => Err(AttemptError::InvalidResponse(defect)),
             Some(Err(h1::H1Error::Client(error))) => Err(AttemptError::Client(error)),
             Some(Err(h1::H1Error::Unsent(error) | h1::H1Error::Broken(error))) => {
                 // The replica's other pooled connections were probably closed too.
                 replica.pool.borrow_mut().clear();
                 if !reused {
-                    replica.failed(worker.now());
+                    replica.record_failure(worker.now());
                 }
                 match outgoing.upload {
                     Some(Upload { has_started: false, .. }) if reused => Err(AttemptError::Stale),
@@ -154,18 +154,19 @@ impl ProxyRequest<'_> {
         let replica = &backend.replica;
         let worker = self.request_context.worker();
         let time_max = worker.connect_time_max();
-        let slot = replica.shared.reserve_stream(&self.destination(backend), service.response_head_max, time_max).await;
+        let slot =
+            replica.h2_pool.reserve_stream(&self.destination(backend), service.response_head_max, time_max).await;
         if replica.target.get() != Some(backend.target) {
             return Err(AttemptError::Stale);
         }
 
         let slot = slot.map_err(|error| {
             if error.kind() == io::ErrorKind::InvalidData {
-                return AttemptError::Fault(ResponseDefect::Syntax);
+                return AttemptError::InvalidResponse(ResponseDefect::Syntax);
             }
             // A replica that is at capacity is still healthy.
             if is_replica_failure(&error) && error.kind() != io::ErrorKind::QuotaExceeded {
-                replica.failed(worker.now());
+                replica.record_failure(worker.now());
             }
             AttemptError::Refused(error)
         })?;
@@ -188,18 +189,23 @@ impl ProxyRequest<'_> {
         let side_channel = self
             .request_context
             .side_channel()
-            .filter(|_| outgoing.takes_interim)
+            .filter(|_| outgoing.accepts_interim)
             .map(|(side_channel, _)| side_channel);
         let pending_response = slot.exchange(head, body, side_channel);
-        match self.request_context.await_response(response_timeout, pending_response).await.ok_or(AttemptError::Late)? {
+        match self
+            .request_context
+            .await_response(response_timeout, pending_response)
+            .await
+            .ok_or(AttemptError::TimedOut)?
+        {
             Ok(mut response) => {
-                if replica.succeeded() {
+                if replica.record_success() {
                     worker.reachable.notify_waiters();
                 }
 
                 strip(response.headers_mut());
                 *response.version_mut() = Version::HTTP_11;
-                Ok(ProxyResponse::Response(response.map(|body| Content::Shared(Box::new(body)))))
+                Ok(ProxyResponse::Response(response.map(|body| Content::Http2(Box::new(body)))))
             }
             Err(h2::H2Error::Unprocessed(body, reason)) => {
                 outgoing.body = body.ok_or_else(broken_pipe)?;
@@ -210,11 +216,11 @@ impl ProxyRequest<'_> {
             }
             Err(h2::H2Error::Broken(error)) => {
                 if !reused {
-                    replica.failed(worker.now());
+                    replica.record_failure(worker.now());
                 }
                 Err(AttemptError::Broken { reused, error })
             }
-            Err(h2::H2Error::Fault(defect)) => Err(AttemptError::Fault(defect)),
+            Err(h2::H2Error::InvalidResponse(defect)) => Err(AttemptError::InvalidResponse(defect)),
             Err(h2::H2Error::Client(error)) => Err(AttemptError::Client(error)),
         }
     }
@@ -231,15 +237,15 @@ impl ProxyRequest<'_> {
         let request = outgoing.request().ok_or(AttemptError::Module(ModuleError::Unavailable))?;
         let pending_response =
             self.request_context.worker().modules.call(backend.replica.id, request, when_busy).map_err(|request| {
-                outgoing.take_back(*request);
-                AttemptError::GivenBack
+                outgoing.restore(*request);
+                AttemptError::Returned
             })?;
         self.hold.release_slot();
 
         let result = self.request_context.await_response(service.response_timeout, pending_response).await;
         let mut response = result.unwrap_or(Err(ModuleError::TimedOut)).map_err(AttemptError::Module)?;
         if response.status().is_informational() {
-            return Err(AttemptError::Fault(ResponseDefect::Switch));
+            return Err(AttemptError::InvalidResponse(ResponseDefect::Switch));
         }
 
         strip(response.headers_mut());
@@ -259,9 +265,10 @@ fn convert_response(
     replica: &Rc<Replica>,
 ) -> Result<ProxyResponse, AttemptError> {
     match upstream_response {
-        UpstreamResponse::Switched(mut headers, stream, early) => {
-            let client_upgrade =
-                upgrading.and_then(RequestContext::take_upgrade).ok_or(AttemptError::Fault(ResponseDefect::Switch))?;
+        UpstreamResponse::Switched(mut headers, stream, prefix) => {
+            let client_upgrade = upgrading
+                .and_then(RequestContext::take_upgrade)
+                .ok_or(AttemptError::InvalidResponse(ResponseDefect::Switch))?;
             let protocol = headers.remove(header::UPGRADE);
             strip(&mut headers);
             headers.insert(header::CONNECTION, HeaderValue::from_static("upgrade"));
@@ -270,8 +277,8 @@ fn convert_response(
             }
 
             let replica = Rc::clone(replica);
-            let end = End { stream, early };
-            Ok(ProxyResponse::Upgrade { headers, replica, end, client_upgrade })
+            let transport = PrefixedStream { stream, prefix };
+            Ok(ProxyResponse::Upgrade { headers, replica, transport, client_upgrade })
         }
         UpstreamResponse::Response(status, reason, mut headers, body) => {
             strip(&mut headers);
@@ -279,7 +286,7 @@ fn convert_response(
                 headers.insert(header::CONNECTION, HeaderValue::from_static("close"));
             }
 
-            let mut response = Response::new(Content::Relayed(body, Rc::clone(replica)));
+            let mut response = Response::new(Content::Http1(body, Rc::clone(replica)));
             *response.status_mut() = status;
             *response.headers_mut() = headers;
             if let Some(reason) = reason.and_then(|reason| ReasonPhrase::try_from(reason).ok()) {

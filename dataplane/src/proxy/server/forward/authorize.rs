@@ -14,7 +14,7 @@ use super::forwarded::ProxyHeaders;
 use super::outgoing::OutgoingRequest;
 use super::{ProxyRequest, ProxyResponse};
 use crate::proxy::middleware::error_page::Refusal;
-use crate::proxy::middleware::forward_auth::{ForwardAuth, Subject, describe};
+use crate::proxy::middleware::forward_auth::{ForwardAuth, OriginalRequest, describe};
 use crate::proxy::middleware::rewrite::Head;
 use crate::proxy::protocol::body::Body;
 use crate::proxy::routing::table::Service;
@@ -29,7 +29,7 @@ impl ProxyRequest<'_> {
         &mut self,
         auth: &ForwardAuth,
         protected: &Rc<Service>,
-        subject: Subject<'_>,
+        subject: OriginalRequest<'_>,
         headers: &mut HeaderMap,
         proxy_headers: &ProxyHeaders,
     ) -> Result<Option<ProxyResponse>, Refusal> {
@@ -40,14 +40,14 @@ impl ProxyRequest<'_> {
         let mut fields = headers.clone();
         fields.extend(proxy_headers.fields().map(|(name, value)| (name.clone(), value.clone())));
         let is_head = *subject.method == Method::HEAD;
-        describe(&mut fields, subject).ok_or(Refusal::Target)?;
+        describe(&mut fields, subject).ok_or(Refusal::InvalidTarget)?;
         let mut request = OutgoingRequest {
             method: Method::GET,
             head: Head::new(target, None, fields),
             proxy_headers: None,
             body: Body::empty(),
             expects: false,
-            takes_interim: false,
+            accepts_interim: false,
             may_upgrade: false,
             upload: None,
             is_repeatable: true,
@@ -59,11 +59,11 @@ impl ProxyRequest<'_> {
         // An error page is that of the protected service. The failure still counts for the authorization service.
         self.service = Some(Rc::clone(protected));
 
-        let failed = |cause: Refusal| Refusal::AuthFailed(Box::new(cause));
-        let mut response = match delivered.map_err(|_| failed(Refusal::Late(time_max)))?.map_err(failed)? {
-            ProxyResponse::Response(response) => response,
-            ProxyResponse::Upgrade { .. } => return Err(failed(Refusal::Broken)),
-        };
+        let mut response =
+            match delivered.map_err(|_| auth_failure(Refusal::ResponseTimeout(time_max)))?.map_err(auth_failure)? {
+                ProxyResponse::Response(response) => response,
+                ProxyResponse::Upgrade { .. } => return Err(auth_failure(Refusal::ConnectionLost)),
+            };
 
         if !response.status().is_success() {
             if let Some(rules) = &protected.rules {
@@ -80,9 +80,13 @@ impl ProxyRequest<'_> {
     }
 }
 
+fn auth_failure(cause: Refusal) -> Refusal {
+    Refusal::AuthFailed(Box::new(cause))
+}
+
 /// Drops a body without waiting for it, and returns its connection to the pool if all of it has arrived.
 fn discard(content: Content, now: u64) {
-    let Content::Relayed(mut body, replica) = content else { return };
+    let Content::Http1(mut body, replica) = content else { return };
     body.disable_splice();
     let mut context = Context::from_waker(Waker::noop());
 

@@ -53,7 +53,7 @@ impl ProxyRequest<'_> {
             let is_last = chosen.is_none_or(|backend| attempts.is_last(service.tries_max(backend.target)));
 
             let failure = match chosen {
-                None if !service.absence.may_recover_soon() => return Err(Refusal::Absent(service.absence)),
+                None if !service.absence.may_recover_soon() => return Err(Refusal::NoBackend(service.absence)),
                 None => None,
                 Some(backend) => match self.attempt(&service, backend, when_busy, outgoing).await {
                     Ok(response) => return Ok(response),
@@ -78,16 +78,16 @@ impl ProxyRequest<'_> {
                     }
                     is_last
                 }
-                Some((AttemptTarget { replica, .. }, AttemptError::GivenBack)) => {
-                    let all_busy = is_last && when_busy == WhenBusy::GiveBack;
-                    attempts.given_back(replica, all_busy);
+                Some((AttemptTarget { replica, .. }, AttemptError::Returned)) => {
+                    let all_busy = is_last && when_busy == WhenBusy::Return;
+                    attempts.record_returned(replica, all_busy);
                     is_last && !all_busy
                 }
                 Some((AttemptTarget { replica, at }, AttemptError::Broken { reused, error })) => {
                     tracing::debug!(%replica, %at, reused, %error, "a replica closed the connection before it responded");
                     if !outgoing.is_repeatable || retries >= worker.limits.retries_max {
                         self.exchange.record_defect(ResponseDefect::NoResponse);
-                        return Err(Refusal::Broken);
+                        return Err(Refusal::ConnectionLost);
                     }
 
                     retries += 1;
@@ -97,15 +97,15 @@ impl ProxyRequest<'_> {
                     }
                     false
                 }
-                Some((AttemptTarget { replica, at }, AttemptError::Fault(defect))) => {
+                Some((AttemptTarget { replica, at }, AttemptError::InvalidResponse(defect))) => {
                     tracing::warn!(service = %service.name, %replica, %at, why = %defect, "a replica sent a response that cannot be forwarded");
                     self.exchange.record_defect(defect);
-                    return Err(Refusal::Fault(defect));
+                    return Err(Refusal::InvalidResponse(defect));
                 }
-                Some((AttemptTarget { replica, at }, AttemptError::Late)) => {
+                Some((AttemptTarget { replica, at }, AttemptError::TimedOut)) => {
                     self.exchange.record_defect(ResponseDefect::Late);
                     tracing::debug!(%replica, %at, "a replica did not respond within the timeout");
-                    return Err(Refusal::Late(service.response_timeout));
+                    return Err(Refusal::ResponseTimeout(service.response_timeout));
                 }
                 Some((_, AttemptError::Client(BodyError::TooLarge))) => {
                     let body_max = service.rules.as_ref().and_then(|rules| rules.body_max);
@@ -113,7 +113,7 @@ impl ProxyRequest<'_> {
                 }
                 Some((_, AttemptError::Client(error))) => {
                     tracing::debug!(%error, "a client closed the connection before its request was complete");
-                    return Err(Refusal::Incomplete);
+                    return Err(Refusal::IncompleteBody);
                 }
                 // Treated like a refused connection: the module has just been stopped.
                 Some((AttemptTarget { replica, .. }, AttemptError::Module(ModuleError::Unavailable)))
@@ -129,7 +129,7 @@ impl ProxyRequest<'_> {
                 let is_absent = service.backends.is_empty();
                 self.exchange.record_route(&service);
                 if !self.hold.pause(&service, || outgoing.buffered_bytes()).await {
-                    return Err(if is_absent { service.absence_refusal() } else { Refusal::Refusing });
+                    return Err(if is_absent { service.absence_refusal() } else { Refusal::ConnectionRefused });
                 }
                 attempts.next_round();
             }
@@ -144,7 +144,7 @@ impl Service {
     /// The refusal for a service that has no replica.
     fn absence_refusal(&self) -> Refusal {
         let is_replacing = self.hold.is_some() && self.absence == NoBackendReason::Failing;
-        if is_replacing { Refusal::Replacing } else { Refusal::Absent(self.absence) }
+        if is_replacing { Refusal::Replacing } else { Refusal::NoBackend(self.absence) }
     }
 
     fn replicas_on_node(&self, node: NodeId) -> impl Iterator<Item = ReplicaId> {
@@ -152,7 +152,7 @@ impl Service {
         backends.map(|backend| backend.replica.id)
     }
 
-    /// How many replicas of this kind a round tries. Requesting a slot from a module is free.
+    /// How many replicas of this kind a round tries. Trying a module is cheap.
     fn tries_max(&self, target: Target) -> usize {
         match target {
             Target::Address(_) | Target::Via(_) | Target::Routed(..) => Attempts::CONNECTS_MAX.min(self.backends.len()),

@@ -5,18 +5,18 @@ use std::future::poll_fn;
 use std::task::Poll;
 use std::time::Duration;
 
+use orca_model::backoff::Backoff;
 use tokio::time::Instant;
 
 use crate::mesh::RESTART_WAIT_MAX;
 use crate::proxy::routing::table::Service;
 use crate::proxy::server::context::RequestContext;
-use crate::proxy::server::pacing::Paced;
+use crate::proxy::server::pacing::PacingPermit;
 use crate::proxy::telemetry::metrics::HoldSlot;
 
 /// The pause between two rounds of attempts. It is short relative to process startup at first, then grows, because many
 /// requests may be waiting. The first to succeed wakes the others.
-const HOLD_PAUSE_MIN: Duration = Duration::from_millis(10);
-const HOLD_PAUSE_MAX: Duration = Duration::from_millis(160);
+const HOLD_BACKOFF: Backoff = Backoff::new(Duration::from_millis(10), Duration::from_millis(160));
 
 /// A request that waits until its service can be reached.
 pub(super) struct Hold<'a> {
@@ -27,23 +27,16 @@ pub(super) struct Hold<'a> {
     /// Held while the request waits.
     slot: Option<HoldSlot>,
     /// Held from the request's release until its response.
-    paced: Option<Paced>,
-    pause: Duration,
-    /// A replica is on a node that restarts.
+    paced: Option<PacingPermit>,
+    /// The number of pauses so far.
+    pause_count: u32,
+    /// The request is waiting for a replica whose node is restarting.
     pub(super) awaits_restart: bool,
 }
 
 impl<'a> Hold<'a> {
     pub(super) fn new(request_context: &'a RequestContext, arrived: Instant) -> Hold<'a> {
-        Hold {
-            request_context,
-            arrived,
-            since: None,
-            slot: None,
-            paced: None,
-            pause: HOLD_PAUSE_MIN,
-            awaits_restart: false,
-        }
+        Hold { request_context, arrived, since: None, slot: None, paced: None, pause_count: 0, awaits_restart: false }
     }
 
     /// Frees the slot for another request once a replica has accepted this one.
@@ -70,9 +63,8 @@ impl<'a> Hold<'a> {
 
         let since = *self.since.get_or_insert(now);
         // A request interrupted by a swap may be older than the hold limit without having waited yet.
-        let at_least = |hold: Duration| since + hold.min(limits.hold_time_max);
         let until = match service.hold {
-            Some(hold) => (self.arrived + hold).max(at_least(hold)),
+            Some(hold) => (self.arrived + hold).max(since + hold.min(limits.hold_time_max)),
             None => since + limits.hold_time_max,
         };
 
@@ -81,11 +73,12 @@ impl<'a> Hold<'a> {
             return false;
         }
 
-        let pause = if needs_new_table { until } else { until.min(now + self.pause) };
-        self.pause = (self.pause * 2).min(HOLD_PAUSE_MAX);
+        self.pause_count = self.pause_count.saturating_add(1);
+        let pause = if needs_new_table { until } else { until.min(now + HOLD_BACKOFF.delay_after(self.pause_count)) };
+
         // A half-closed client may no longer be reading, so its request is held, but not through a swap.
         let abandon_at = since + limits.hold_time_max;
-        let client_gone = poll_fn(|_| match request_context.is_half_closed() && Instant::now() >= abandon_at {
+        let client_closed = poll_fn(|_| match request_context.is_half_closed() && Instant::now() >= abandon_at {
             true => Poll::Ready(()),
             // The worker's tick ensures that this is polled again.
             false => Poll::Pending,
@@ -94,7 +87,7 @@ impl<'a> Hold<'a> {
         let should_retry = tokio::select! {
             () = worker.reachable.notified() => true,
             () = tokio::time::sleep_until(pause) => !needs_new_table,
-            () = client_gone => false,
+            () = client_closed => false,
         };
 
         if should_retry {

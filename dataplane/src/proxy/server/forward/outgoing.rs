@@ -10,7 +10,7 @@ use crate::proxy::protocol::body::Body;
 use crate::proxy::upstream::request::Upload;
 
 /// The approximate size of the buffer that is read with a head and holds the start of the body.
-const BODY_HELD: usize = 8 << 10;
+const HELD_BODY_BYTES: usize = 8 << 10;
 
 /// A request that is ready to be sent to a replica.
 pub(super) struct OutgoingRequest {
@@ -22,7 +22,7 @@ pub(super) struct OutgoingRequest {
     /// The client waits for `100 Continue` before sending the body.
     pub(super) expects: bool,
     /// The client accepts interim responses.
-    pub(super) takes_interim: bool,
+    pub(super) accepts_interim: bool,
     /// The client requests a protocol upgrade.
     pub(super) may_upgrade: bool,
     /// The request in wire format, set at the first attempt to send it.
@@ -99,11 +99,11 @@ impl OutgoingRequest {
         let fields =
             self.head.headers.iter().chain(proxy_fields).map(|(name, value)| name.as_str().len() + value.len());
         let target = self.head.uri.path_and_query().map_or(0, |target| target.as_str().len());
-        target + fields.sum::<usize>() + if self.is_repeatable { 0 } else { BODY_HELD }
+        target + fields.sum::<usize>() + if self.is_repeatable { 0 } else { HELD_BODY_BYTES }
     }
 
     /// Restores the request so that it can be sent elsewhere.
-    pub(super) fn take_back(&mut self, request: Request<Body>) {
+    pub(super) fn restore(&mut self, request: Request<Body>) {
         let (head, body) = request.into_parts();
         (self.head.uri, self.head.headers, self.body) = (head.uri, head.headers, body);
     }

@@ -16,17 +16,17 @@ use super::forwarded::{ForwardedInfo, ProxyHeaders};
 use super::outgoing::OutgoingRequest;
 use super::{ProxyRequest, ProxyResponse};
 use crate::proxy::middleware::error_page::Refusal;
-use crate::proxy::middleware::forward_auth::Subject;
+use crate::proxy::middleware::forward_auth::OriginalRequest;
 use crate::proxy::middleware::https;
-use crate::proxy::middleware::https::{Arrival, HttpsDecision, redirect};
+use crate::proxy::middleware::https::{HttpsDecision, TransportSecurity, redirect};
 use crate::proxy::middleware::rewrite::Head;
 use crate::proxy::middleware::rules::ClientInfo;
 use crate::proxy::protocol::body::{Body, ClientBody};
 use crate::proxy::protocol::grpc::Call;
 use crate::proxy::protocol::header::{
-    Hop, X_FORWARDED_FOR, X_FORWARDED_HOST, X_FORWARDED_PROTO, X_REQUEST_ID, strip_request,
+    HopByHopInfo, X_FORWARDED_FOR, X_FORWARDED_HOST, X_FORWARDED_PROTO, X_REQUEST_ID, strip_request,
 };
-use crate::proxy::protocol::uri::{escaped, in_origin_form, origin_form, split_query, with_path};
+use crate::proxy::protocol::uri::{escape_target, in_origin_form, origin_form, split_query, with_path};
 use crate::proxy::routing::route::host_name;
 use crate::proxy::routing::table::{Service, Table};
 use crate::proxy::server::connection::Security;
@@ -38,7 +38,7 @@ impl ProxyRequest<'_> {
         let client = self.request_context.connection();
         let worker = self.request_context.worker();
         if request.method() == Method::CONNECT {
-            return Err(Refusal::Method);
+            return Err(Refusal::UnsupportedMethod);
         }
 
         // With HTTP/1.1, such a head is rejected earlier.
@@ -60,8 +60,8 @@ impl ProxyRequest<'_> {
         let host = match &authority {
             None => None,
             Some(value) => {
-                let text = value.to_str().map_err(|_| Refusal::Host)?;
-                Some(host_name(text).ok_or(Refusal::Host)?)
+                let text = value.to_str().map_err(|_| Refusal::InvalidHost)?;
+                Some(host_name(text).ok_or(Refusal::InvalidHost)?)
             }
         };
 
@@ -72,11 +72,11 @@ impl ProxyRequest<'_> {
         let raw_target = self.exchange.target().map(|target| in_origin_form(&target));
         if client.security == Security::Missing {
             let url = self.https_url(host.as_deref(), &parts.uri, raw_target.as_deref());
-            return Err(Refusal::Misplaced(url.unwrap_or_else(|| "https://".to_owned())));
+            return Err(Refusal::PlainHttpOnTlsPort(url.unwrap_or_else(|| "https://".to_owned())));
         }
 
         let path = raw_target.as_deref().map_or(path, |raw_target| split_query(raw_target).0);
-        let path = resolve(path).map_err(Refusal::Path)?;
+        let path = resolve(path).map_err(Refusal::AmbiguousPath)?;
 
         let mut service = {
             let table = worker.table();
@@ -113,16 +113,16 @@ impl ProxyRequest<'_> {
                 address = forwarded_client(client, &headers).unwrap_or(address);
             }
 
-            rules.admit(address, self.exchange.arrived())?;
+            rules.admit(address, self.exchange.arrival_time())?;
             // The authorization service would decide on another path than the one that the replica serves.
             if rules.forward_auth.is_some() && hides_dot_segment(&path) {
-                return Err(Refusal::Path(PathProblem::HiddenDotSegment));
+                return Err(Refusal::AmbiguousPath(PathProblem::HiddenDotSegment));
             }
 
-            is_exempt = rules.exempts(&parts.method, &headers, body.is_end_stream());
+            is_exempt = rules.is_exempt_preflight(&parts.method, &headers, body.is_end_stream());
             if rules.requires_login() {
                 // Boxed, to keep the future small for other requests.
-                user = Box::pin(rules.log_in(address, is_exempt, &mut headers)).await?;
+                user = Box::pin(rules.authenticate(address, is_exempt, &mut headers)).await?;
                 // The table may have changed during the wait, so select from the current one.
                 service = worker.table().current(&service).ok_or(Refusal::NoRoute)?;
             }
@@ -134,7 +134,7 @@ impl ProxyRequest<'_> {
         let (uri, raw_target) = match (&raw_target, path) {
             (Some(raw_target), path) => {
                 let target = [&*path, split_query(raw_target).1].concat();
-                (escaped(&target).ok_or(Refusal::Target)?, Some(target))
+                (escape_target(&target).ok_or(Refusal::InvalidTarget)?, Some(target))
             }
             (None, Cow::Owned(path)) => (with_path(&parts.uri, path), None),
             (None, Cow::Borrowed(_)) => (origin_form(parts.uri), None),
@@ -154,9 +154,9 @@ impl ProxyRequest<'_> {
         if let Some(rules) = &rules {
             let auth = rules.forward_auth.as_ref().filter(|_| !is_exempt);
             let auth = auth.map(|auth| (auth, auth.credentials(&headers)));
-            rules.identify(user, &mut headers);
+            rules.set_user_header(user, &mut headers);
             if let Some((auth, credentials)) = auth {
-                let subject = Subject { method: &parts.method, uri: &uri, client: address, credentials };
+                let subject = OriginalRequest { method: &parts.method, uri: &uri, client: address, credentials };
                 // Boxed, to keep the future small for other requests.
                 let authorized = Box::pin(self.authorize(auth, &service, subject, &mut headers, &proxy_headers));
                 if let Some(denial) = authorized.await? {
@@ -170,8 +170,8 @@ impl ProxyRequest<'_> {
         let client_info =
             rules.as_ref().map(|rules| rules.client_info(address, is_head, proxy_headers.proto == "https", &headers));
         let body = match &rules {
-            Some(rules) if !body.is_end_stream() => Body::of_client_with_rules(Arc::clone(rules), body, is_trusted),
-            _ => Body::of_client(body, is_trusted),
+            Some(rules) if !body.is_end_stream() => Body::from_client_with_rules(Arc::clone(rules), body, is_trusted),
+            _ => Body::from_client(body, is_trusted),
         };
 
         let mut outgoing =
@@ -192,7 +192,7 @@ impl ProxyRequest<'_> {
         // Challenges are also served over TLS, because a CDN may redirect the CA to HTTPS.
         if let Some(proof) = table.acme_response(path) {
             self.exchange.record_local_response("acme_challenge");
-            return Some(Response::new(Body::whole(proof.to_owned())));
+            return Some(Response::new(Body::from_bytes(proof.to_owned())));
         }
 
         // A process that hands its listeners to a successor stops accepting first, and the node stays healthy.
@@ -231,7 +231,7 @@ impl ProxyRequest<'_> {
         match decision {
             HttpsDecision::Pass | HttpsDecision::PassWithHsts => Ok(None),
             // A gRPC client cannot follow a redirect.
-            HttpsDecision::Redirect if Call::of(&parts.headers).is_some() => Err(Refusal::TlsNeeded),
+            HttpsDecision::Redirect if Call::of(&parts.headers).is_some() => Err(Refusal::TlsRequired),
             HttpsDecision::Redirect if https::would_loop(&parts.headers) => {
                 self.exchange.record_route(service);
                 Err(Refusal::RedirectLoop)
@@ -243,15 +243,17 @@ impl ProxyRequest<'_> {
                 }
                 Ok(response)
             }
-            HttpsDecision::Misdirected if self.request_context.connection().secured().is_some() => Err(Refusal::TlsOff),
-            HttpsDecision::Misdirected => Err(Refusal::TlsNeeded),
+            HttpsDecision::Misdirected if self.request_context.connection().tls_info().is_some() => {
+                Err(Refusal::TlsOff)
+            }
+            HttpsDecision::Misdirected => Err(Refusal::TlsRequired),
         }
     }
 
     /// The headers that the proxy adds. The values that a trusted proxy reports take precedence.
     fn build_proxy_headers(&self, forwarded: ForwardedInfo, authority: Option<HeaderValue>) -> ProxyHeaders {
         let client = self.request_context.connection();
-        let scheme = if client.secured().is_some() { "https" } else { "http" };
+        let scheme = if client.tls_info().is_some() { "https" } else { "http" };
 
         ProxyHeaders {
             forwarded_for: forwarded.chain_with(&client.forwarded_for),
@@ -278,12 +280,12 @@ impl ProxyRequest<'_> {
         if !headers.contains_key(header::HOST) {
             // HTTP/2 carries the host in the target, and HTTP/1.0 may omit it.
             let host = uri.authority().map_or(callee.service.as_str(), Authority::as_str);
-            headers.insert(header::HOST, HeaderValue::from_str(host).map_err(|_| Refusal::Host)?);
+            headers.insert(header::HOST, HeaderValue::from_str(host).map_err(|_| Refusal::InvalidHost)?);
         }
 
         let raw_target = self.exchange.target().map(|target| in_origin_form(&target));
         let uri = match &raw_target {
-            Some(raw_target) => escaped(raw_target).ok_or(Refusal::Target)?,
+            Some(raw_target) => escape_target(raw_target).ok_or(Refusal::InvalidTarget)?,
             None => origin_form(uri),
         };
 
@@ -301,7 +303,7 @@ impl ProxyRequest<'_> {
         method: Method,
         version: Version,
         mut head: Head,
-        hop: Hop,
+        hop: HopByHopInfo,
         body: Body,
     ) -> OutgoingRequest {
         let headers = &mut head.headers;
@@ -326,7 +328,7 @@ impl ProxyRequest<'_> {
             proxy_headers: None,
             body: self.request_context.track_upload(body),
             expects,
-            takes_interim: version == Version::HTTP_11,
+            accepts_interim: version == Version::HTTP_11,
             may_upgrade,
             upload: None,
         }
@@ -350,7 +352,7 @@ impl ProxyRequest<'_> {
 
                 rules.apply_to_response(&mut head.headers);
                 if let Some(replica) = replica {
-                    rules.keep_session(client_info, replica, &mut head.headers);
+                    rules.set_session_cookie(client_info, replica, &mut head.headers);
                 }
 
                 let length = content.length();
@@ -360,9 +362,9 @@ impl ProxyRequest<'_> {
 
                 ProxyResponse::Response(Response::from_parts(head, content))
             }
-            ProxyResponse::Upgrade { mut headers, replica, end, client_upgrade } => {
-                rules.keep_session(client_info, replica.id, &mut headers);
-                ProxyResponse::Upgrade { headers, replica, end, client_upgrade }
+            ProxyResponse::Upgrade { mut headers, replica, transport: end, client_upgrade } => {
+                rules.set_session_cookie(client_info, replica.id, &mut headers);
+                ProxyResponse::Upgrade { headers, replica, transport: end, client_upgrade }
             }
         }
     }
@@ -373,17 +375,17 @@ impl ProxyRequest<'_> {
         let worker = self.request_context.worker();
         let table = worker.table();
         let certificates = table.certificates.as_ref().zip(host);
-        service.https.decide(Arrival {
-            is_secure: client.secured().is_some(),
-            is_secure_elsewhere: forwarded.proto.as_ref().is_some_and(|proto| proto == "https"),
-            is_certified: certificates.is_some_and(|(certificates, host)| certificates.are_trusted(host)),
+        service.https.decide(TransportSecurity {
+            is_secure: client.tls_info().is_some(),
+            is_forwarded_https: forwarded.proto.as_ref().is_some_and(|proto| proto == "https"),
+            has_trusted_certificate: certificates.is_some_and(|(certificates, host)| certificates.is_trusted_for(host)),
             has_port: worker.https_port.is_some(),
         })
     }
 
     /// The HTTPS URL of the request.
     fn https_url(&self, host: Option<&str>, uri: &Uri, raw_target: Option<&[u8]>) -> Option<String> {
-        let escaped = raw_target.and_then(escaped);
+        let escaped = raw_target.and_then(escape_target);
         let target = escaped.as_ref().unwrap_or(uri).path_and_query();
         Some(https::url(host?, self.request_context.worker().https_port?, target))
     }
@@ -394,10 +396,10 @@ fn find_service(table: &Table, host: Option<&str>, path: &[u8]) -> Result<Rc<Ser
     let service = table.find(host, path);
 
     // A replica that decodes an escaped slash sees a path that may match another service's route.
-    if let Some(decoded) = with_separators(path).map_err(Refusal::Path)?
+    if let Some(decoded) = with_separators(path).map_err(Refusal::AmbiguousPath)?
         && table.find(host, &decoded).map(Rc::as_ptr) != service.map(Rc::as_ptr)
     {
-        return Err(Refusal::Path(PathProblem::HiddenSeparator));
+        return Err(Refusal::AmbiguousPath(PathProblem::HiddenSeparator));
     }
 
     Ok(Rc::clone(service.ok_or(Refusal::NoRoute)?))
@@ -405,7 +407,7 @@ fn find_service(table: &Table, host: Option<&str>, path: &[u8]) -> Result<Rc<Ser
 
 /// Removes the hop-by-hop headers and the client's values for the headers that the proxy sets. The values from a trusted
 /// proxy must have been read before.
-fn strip_client_headers(headers: &mut HeaderMap, is_trusted: bool) -> Hop {
+fn strip_client_headers(headers: &mut HeaderMap, is_trusted: bool) -> HopByHopInfo {
     let hop = strip_request(headers, is_trusted);
 
     headers.remove(&X_REQUEST_ID);
@@ -422,16 +424,16 @@ fn authority(uri: &Uri, version: Version, headers: &HeaderMap) -> Result<Option<
     let mut hosts = headers.get_all(header::HOST).iter();
     let host = hosts.next();
     if hosts.next().is_some() || (host.is_none() && version == Version::HTTP_11) {
-        return Err(Refusal::Host);
+        return Err(Refusal::InvalidHost);
     }
 
     match uri.authority() {
         // Servers would interpret the request differently depending on which of the two they read (RFC 9113, section
         // 8.3.1).
         Some(authority) if version == Version::HTTP_2 && host.is_some_and(|host| !is_same_host(host, authority)) => {
-            Err(Refusal::Host)
+            Err(Refusal::InvalidHost)
         }
-        Some(authority) => HeaderValue::from_str(authority.as_str()).map(Some).map_err(|_| Refusal::Host),
+        Some(authority) => HeaderValue::from_str(authority.as_str()).map(Some).map_err(|_| Refusal::InvalidHost),
         None => Ok(host.cloned()),
     }
 }
@@ -444,11 +446,11 @@ fn is_same_host(host: &HeaderValue, authority: &Authority) -> bool {
 fn request_path<'a>(method: &Method, uri: &'a Uri) -> Result<&'a [u8], Refusal> {
     match uri.path() {
         "*" if *method == Method::OPTIONS => Ok(b"/"),
-        "*" => Err(Refusal::Target),
+        "*" => Err(Refusal::InvalidTarget),
         // `http://host?query`
         "" if uri.scheme().is_some() => Ok(b"/"),
         path if path.starts_with('/') => Ok(path.as_bytes()),
-        _ => Err(Refusal::Target),
+        _ => Err(Refusal::InvalidTarget),
     }
 }
 

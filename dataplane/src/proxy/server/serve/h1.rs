@@ -49,20 +49,20 @@ const HYPER_FIELDS: usize = 100;
 const HYPER_BUFFER_MIN: usize = 8 << 10;
 
 /// Why hyper stopped serving a connection.
-enum End {
+enum StopReason {
     /// The connection is idle, and hyper's buffers should be freed.
     Idle,
     /// hyper has finished, with or without an error.
     Finished,
     Overdue(TimeoutKind),
     /// The shutdown grace period has expired.
-    Cut,
+    Aborted,
 }
 
 /// A connection that turned out to use HTTP/2, with the bytes already read from it.
 pub struct H2Handoff {
     pub connection: Rc<Connection>,
-    pub end: socket::End<Socket>,
+    pub transport: socket::PrefixedStream<Socket>,
     pub request_source: RequestSource,
 }
 
@@ -70,14 +70,14 @@ pub struct H2Handoff {
 pub async fn serve(connection: Rc<Connection>, stream: Socket, request_source: RequestSource) -> Option<H2Handoff> {
     let worker = Rc::clone(&connection.worker);
     let activity = Arc::new(ActivityTracker::new(worker.clock()));
-    let bypass = matches!(stream, Socket::Plain(_)).then(|| Arc::new(worker.bypass()));
+    let splicer = matches!(stream, Socket::Plain(_)).then(|| Arc::new(worker.splicer()));
     let side_channel = Arc::new(SideChannel::default());
     let framing = Framing::new(worker.head_limits());
     // Boxed, because it is moved many times, and every future that takes it keeps a copy.
     let mut h1_io =
-        Box::new(H1Io::new(stream, framing, Arc::clone(&activity), bypass.clone(), Arc::clone(&side_channel)));
+        Box::new(H1Io::new(stream, framing, Arc::clone(&activity), splicer.clone(), Arc::clone(&side_channel)));
     let channel =
-        Rc::new(RequestChannel::new(connection, Arc::clone(&activity), bypass, ChannelKind::Http1(side_channel)));
+        Rc::new(RequestChannel::new(connection, Arc::clone(&activity), splicer, ChannelKind::Http1(side_channel)));
 
     let waker = poll_fn(|context| Poll::Ready(context.waker().clone())).await;
     let _watch = worker.watch(activity, waker);
@@ -87,9 +87,13 @@ pub async fn serve(connection: Rc<Connection>, stream: Socket, request_source: R
     let mut released: Option<u64> = None;
 
     while wait_for_request(&channel, &mut h1_io, released.is_some()).await {
-        if std::mem::take(&mut is_new) && h1_io.begins_http2() {
+        if std::mem::take(&mut is_new) && h1_io.has_http2_preface() {
             let connection = Rc::clone(&channel.connection);
-            return Some(H2Handoff { connection, end: h1_io.into_end(), request_source: request_source.take()? });
+            return Some(H2Handoff {
+                connection,
+                transport: h1_io.into_prefixed_stream(),
+                request_source: request_source.take()?,
+            });
         }
 
         let is_frequent = released.is_some_and(|at| worker.now().saturating_sub(at) < worker.timeouts().buffers);
@@ -115,7 +119,7 @@ pub async fn serve(connection: Rc<Connection>, stream: Socket, request_source: R
 async fn wait_for_request(channel: &RequestChannel, h1_io: &mut H1Io, is_reused: bool) -> bool {
     let worker = &channel.connection.worker;
     poll_fn(|context| {
-        if worker.is_cut() {
+        if worker.is_aborting() {
             return Poll::Ready(false);
         }
 
@@ -124,7 +128,7 @@ async fn wait_for_request(channel: &RequestChannel, h1_io: &mut H1Io, is_reused:
             Poll::Ready(Err(_)) => Poll::Ready(false),
             // Checked after the read, because newly arrived data means that the connection is not idle.
             Poll::Pending if channel.connection.is_closing_idle() => Poll::Ready(false),
-            Poll::Pending if channel.activity.overdue(worker.timeouts()).is_some() => Poll::Ready(false),
+            Poll::Pending if channel.activity.expired_timeout(worker.timeouts()).is_some() => Poll::Ready(false),
             Poll::Pending if channel.connection.permit.is_evicted() => Poll::Ready(false),
             Poll::Pending => {
                 if is_reused {
@@ -163,15 +167,15 @@ async fn serve_requests(
         }
     });
 
-    let served = worker.served();
+    let served = worker.buffer_guard();
     activity.served.store(true, Ordering::Relaxed);
     let mut connection = http_builder(&worker.limits).serve_connection(TokioIo::new(h1_io), service).with_upgrades();
 
     let mut is_closing = false;
     let mut is_rejected_by_hyper = false;
-    let end = poll_fn(|context| {
-        if worker.is_cut() {
-            return Poll::Ready(End::Cut);
+    let stop_reason = poll_fn(|context| {
+        if worker.is_aborting() {
+            return Poll::Ready(StopReason::Aborted);
         }
 
         if !is_closing && worker.is_closing() && channel.connection.is_busy() {
@@ -193,14 +197,14 @@ async fn serve_requests(
             *request_source = None;
         }
 
-        match (polled, activity.overdue(worker.timeouts())) {
+        match (polled, activity.expired_timeout(worker.timeouts())) {
             // `Framing` should reject everything that hyper rejects. Report any exception.
             (Poll::Ready(Err(error)), _) if error.is_parse() && !error.is_incomplete_message() => {
                 is_rejected_by_hyper = true;
-                Poll::Ready(End::Finished)
+                Poll::Ready(StopReason::Finished)
             }
-            (Poll::Ready(_), _) => Poll::Ready(End::Finished),
-            (Poll::Pending, Some(overdue)) => Poll::Ready(End::Overdue(overdue)),
+            (Poll::Ready(_), _) => Poll::Ready(StopReason::Finished),
+            (Poll::Pending, Some(overdue)) => Poll::Ready(StopReason::Overdue(overdue)),
             (Poll::Pending, None) => {
                 let permit = &channel.connection.permit;
                 if !activity.is_idle() {
@@ -212,7 +216,7 @@ async fn serve_requests(
                 let should_release = activity.should_free_buffers(worker.timeouts())
                     || served.should_free_buffers(is_frequent)
                     || permit.is_evicted();
-                if should_release && !is_closing { Poll::Ready(End::Idle) } else { Poll::Pending }
+                if should_release && !is_closing { Poll::Ready(StopReason::Idle) } else { Poll::Pending }
             }
         }
     })
@@ -220,18 +224,21 @@ async fn serve_requests(
 
     drop(served);
     activity.served.store(false, Ordering::Relaxed);
-    if !matches!(end, End::Idle) {
+    if !matches!(stop_reason, StopReason::Idle) {
         *request_source = None;
     }
 
     // A client that has disconnected does not count as cut off, even if that is detected late.
     let has_disconnected = activity.is_half_closed();
-    channel.is_aborted_by_proxy.set(matches!(end, End::Cut) || matches!(end, End::Overdue(_)) && !has_disconnected);
+    channel.is_aborted_by_proxy.set(
+        matches!(stop_reason, StopReason::Aborted)
+            || matches!(stop_reason, StopReason::Overdue(_)) && !has_disconnected,
+    );
 
     // Read before the connection is dismantled, which aborts requests in progress.
     let is_fully_sent = channel.is_fully_sent();
     let mut h1_io: Box<H1Io> = match connection.into_parts() {
-        Some(parts) if matches!(end, End::Idle) => {
+        Some(parts) if matches!(stop_reason, StopReason::Idle) => {
             let mut h1_io = parts.io.into_inner();
             h1_io.release_buffers();
             // Empty lines between requests are ignored. Other bytes are not expected here and would misalign the next
@@ -249,31 +256,32 @@ async fn serve_requests(
 
     // A violation inside a body belongs to a request, which has its own log line.
     let is_outside_request = !h1_io.framing.is_in_body() || h1_io.violation.is_some_and(|_| !activity.is_uploading());
-    let refused = match (&end, h1_io.violation) {
-        (End::Finished, Some(violation)) if is_outside_request => Some((violation.status(), violation.reason())),
-        (End::Finished, None) if is_rejected_by_hyper => Some((StatusCode::BAD_REQUEST, "bad_request")),
-        (End::Overdue(TimeoutKind::Head), _) if h1_io.framing.is_in_head() => {
+    let refused = match (&stop_reason, h1_io.violation) {
+        (StopReason::Finished, Some(violation)) if is_outside_request => Some((violation.status(), violation.reason())),
+        (StopReason::Finished, None) if is_rejected_by_hyper => Some((StatusCode::BAD_REQUEST, "bad_request")),
+        (StopReason::Overdue(TimeoutKind::Head), _) if h1_io.framing.is_in_head() => {
             Some((StatusCode::REQUEST_TIMEOUT, "slow_head"))
         }
-        (End::Idle | End::Finished | End::Overdue(_) | End::Cut, _) => None,
+        (StopReason::Idle | StopReason::Finished | StopReason::Overdue(_) | StopReason::Aborted, _) => None,
     };
 
     if let Some((status, reason)) = refused {
         record_rejection(&channel.connection, h1_io.framing.request_line(), status, reason);
     }
 
-    let response = match (end, h1_io.violation) {
-        (End::Idle | End::Cut, _) | (End::Overdue(TimeoutKind::Idle | TimeoutKind::Body), _) => return None,
-        (End::Overdue(TimeoutKind::Head), _) if h1_io.framing.is_in_head() => Some(error_page::timed_out()),
-        (End::Overdue(TimeoutKind::Head), _) => return None,
+    let response = match (stop_reason, h1_io.violation) {
+        (StopReason::Idle | StopReason::Aborted, _)
+        | (StopReason::Overdue(TimeoutKind::Idle | TimeoutKind::Body), _) => return None,
+        (StopReason::Overdue(TimeoutKind::Head), _) if h1_io.framing.is_in_head() => Some(error_page::timed_out()),
+        (StopReason::Overdue(TimeoutKind::Head), _) => return None,
         // Close without an error page. It would be mistaken for part of the current response, or for the response to an
         // earlier, valid request.
-        (End::Finished, Some(_)) if !is_fully_sent => return None,
+        (StopReason::Finished, Some(_)) if !is_fully_sent => return None,
         // The request with the invalid body already has a response.
-        (End::Finished, Some(_)) if activity.is_uploading() => None,
-        (End::Finished, Some(violation)) => Some(error_page::violation(violation)),
-        (End::Finished, None) if h1_io.framing.is_in_body() => None,
-        (End::Finished, None) => return None,
+        (StopReason::Finished, Some(_)) if activity.is_uploading() => None,
+        (StopReason::Finished, Some(violation)) => Some(error_page::violation(violation)),
+        (StopReason::Finished, None) if h1_io.framing.is_in_body() => None,
+        (StopReason::Finished, None) => return None,
     };
 
     // The connection closes whether or not the client receives the page.
@@ -307,14 +315,14 @@ fn http_builder(limits: &Limits) -> http1::Builder {
 
 /// Counts and logs input that was rejected before it became a request.
 fn record_rejection(connection: &Connection, request_line: &[u8], status: StatusCode, reason: &'static str) {
-    connection.worker.metrics.refused(reason);
+    connection.worker.metrics.record_refusal(reason);
     let Some(log) = &connection.worker.log else { return };
     let mut words = request_line.split(|byte| *byte == b' ').map(|word| String::from_utf8_lossy(word).into_owned());
     let method = words.next().unwrap_or_default();
     let target = words.next().unwrap_or_default();
     let path = target.split('?').next().unwrap_or_default().to_owned();
     let line = LogEntry::new(now(), connection.peer, Version::HTTP_11, method, path);
-    log.write(Box::new(LogEntry { tls: connection.secured().cloned(), ..line }.refused(status, reason)));
+    log.write(Box::new(LogEntry { tls: connection.tls_info().cloned(), ..line }.with_refusal(status, reason)));
 }
 
 async fn linger(stream: &mut Socket, response: Option<Vec<u8>>) -> io::Result<()> {

@@ -28,7 +28,7 @@ use crate::config::Limits;
 use crate::proxy::server::connection::Connection;
 use crate::proxy::telemetry::metrics::RequestSource;
 use crate::proxy::transport::activity::{ActivityTracker, Timeouts};
-use crate::proxy::transport::socket::{End, Socket};
+use crate::proxy::transport::socket::{PrefixedStream, Socket};
 use crate::proxy::transport::window::{ReceiveWindow, STREAM_BYTES_MAX};
 
 /// Concurrent requests on one connection: the value that browsers and load balancers expect, and no more than a page
@@ -73,16 +73,16 @@ struct Driver<'a> {
 }
 
 /// Serves one connection until it closes.
-pub async fn serve(connection: Rc<Connection>, end: End<Socket>, request_source: RequestSource) {
+pub async fn serve(connection: Rc<Connection>, transport: PrefixedStream<Socket>, request_source: RequestSource) {
     let worker = Rc::clone(&connection.worker);
-    let socket = BatchedSocket::new(end);
+    let socket = BatchedSocket::new(transport);
     let waker = poll_fn(|context| Poll::Ready(context.waker().clone())).await;
     let mut driver = Driver {
         connection,
         socket: &socket,
         activity: Arc::new(ActivityTracker::new(worker.clock())),
         shared: Rc::new(SharedState::new(waker.clone())),
-        window: worker.window(),
+        window: worker.new_receive_window(),
         pending: Rc::default(),
         request_source: Some(request_source),
         closing_since: None,
@@ -94,7 +94,7 @@ pub async fn serve(connection: Rc<Connection>, end: End<Socket>, request_source:
     let mut codec: Codec<'_> = {
         let mut handshake = settings(&worker.limits).handshake::<_, Bytes>(&socket);
         let codec = poll_fn(|context| {
-            if worker.is_cut() {
+            if worker.is_aborting() {
                 return Poll::Ready(None);
             }
             if let Poll::Ready(codec) = Pin::new(&mut handshake).poll(context) {
@@ -112,7 +112,7 @@ pub async fn serve(connection: Rc<Connection>, end: End<Socket>, request_source:
 
     // From here on, the connection may be idle.
     driver.activity.set_in_head(false);
-    driver.activity.moved.store(driver.activity.now(), Ordering::Relaxed);
+    driver.activity.last_io_at.store(driver.activity.now(), Ordering::Relaxed);
     if driver.closing_since.is_some() {
         codec.graceful_shutdown();
     }
@@ -122,7 +122,8 @@ pub async fn serve(connection: Rc<Connection>, end: End<Socket>, request_source:
     drop(driver.request_source.take());
     if driver.closing_since.is_some() && socket.is_shut_down() {
         // The kernel resets a closed socket that receives a WINDOW_UPDATE, and discards the output that it still has.
-        let closed = poll_fn(|context| if worker.is_cut() { Poll::Ready(()) } else { socket.poll_discard(context) });
+        let closed =
+            poll_fn(|context| if worker.is_aborting() { Poll::Ready(()) } else { socket.poll_discard(context) });
         tokio::select! {
             _ = tokio::time::timeout(CLOSING_TIME_MAX, closed) => {}
             () = wait_for_delivery(&socket), if driver.is_evicted => {}
@@ -155,7 +156,7 @@ fn settings(limits: &Limits) -> Builder {
 impl Driver<'_> {
     /// Ready when the connection is to be dropped.
     fn poll(&mut self, codec: &mut Codec<'_>, context: &mut Context<'_>) -> Poll<()> {
-        if self.connection.worker.is_cut() {
+        if self.connection.worker.is_aborting() {
             return Poll::Ready(());
         }
 
@@ -187,7 +188,7 @@ impl Driver<'_> {
         let was_responding = self.is_responding;
         self.is_responding = is_busy || (was_responding && is_blocked);
         if was_busy || is_busy || was_responding != self.is_responding {
-            self.activity.moved.store(self.activity.now(), Ordering::Relaxed);
+            self.activity.last_io_at.store(self.activity.now(), Ordering::Relaxed);
         }
 
         if !is_busy && !is_blocked {
@@ -225,7 +226,7 @@ impl Driver<'_> {
     }
 
     fn is_due_to_close(&self) -> bool {
-        self.connection.is_closing() || self.activity.overdue(self.connection.worker.timeouts()).is_some()
+        self.connection.is_closing() || self.activity.expired_timeout(self.connection.worker.timeouts()).is_some()
     }
 
     /// Sends GOAWAY once.
@@ -269,7 +270,7 @@ impl Driver<'_> {
         let sent = self.socket.poll_send(context);
         self.shared.output.is_blocked.set(sent.is_pending());
         if sent.is_ready() {
-            self.shared.output.flushed();
+            self.shared.output.record_flush();
         }
         !matches!(sent, Poll::Ready(Err(_)))
     }
@@ -288,10 +289,10 @@ impl Driver<'_> {
 /// Whether a connection that has been closing since the given time can be dropped. The end of a response may be unsent
 /// after its request has finished, and is only given up after the send timeout.
 fn may_drop(activity: &ActivityTracker, timeouts: Timeouts, since: u64) -> bool {
-    let idle_ms = activity.now().saturating_sub(since.max(activity.moved.load(Ordering::Relaxed)));
+    let idle_ms = activity.now().saturating_sub(since.max(activity.last_io_at.load(Ordering::Relaxed)));
     Duration::from_millis(idle_ms) >= CLOSING_TIME_MAX
         && !activity.busy.load(Ordering::Relaxed)
-        && (!activity.is_blocked() || activity.overdue(timeouts).is_some())
+        && (!activity.is_blocked() || activity.expired_timeout(timeouts).is_some())
 }
 
 #[cfg(test)]
@@ -305,7 +306,7 @@ mod tests {
     #[test]
     fn a_closing_connection_waits_for_the_end_of_its_last_response() {
         let clock = Arc::new(AtomicU64::new(20_000));
-        let activity = ActivityTracker::of_stream(Arc::clone(&clock));
+        let activity = ActivityTracker::for_stream(Arc::clone(&clock));
         let is_dropped_at = |now: u64| {
             clock.store(now, Ordering::Relaxed);
             may_drop(&activity, TIMEOUTS, 1)
@@ -315,7 +316,7 @@ mod tests {
         activity.busy.store(false, Ordering::Relaxed);
         assert!(!is_dropped_at(24_999), "the kernel may still have output");
         assert!(is_dropped_at(25_000));
-        activity.block();
+        activity.record_blocked();
         assert!(!is_dropped_at(319_999), "the client may still read");
         assert!(is_dropped_at(320_000));
     }

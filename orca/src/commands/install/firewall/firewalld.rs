@@ -3,10 +3,11 @@
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
 
-use super::{Change, Need, Traffic, Verdict, includes, network};
-use crate::commands::install::system;
-use crate::daemon::towards;
 use orca_client::exit::Failure;
+
+use super::{Change, RequiredTraffic, Traffic, Verdict, includes_port, parse_network};
+use crate::commands::install::system;
+use crate::daemon::source_address_for;
 
 const COMMAND: &str = "firewall-cmd";
 /// Docker creates this zone for its bridges, with the target ACCEPT.
@@ -56,11 +57,11 @@ impl Zones {
     }
 
     /// The zone in which the traffic arrives, and whether that zone allows it.
-    pub fn verdict(&mut self, need: &Need) -> Result<(String, Verdict), Failure> {
+    pub fn verdict(&mut self, need: &RequiredTraffic) -> Result<(String, Verdict), Failure> {
         let zone = match need.traffic {
             Traffic::To(_) if self.zones.contains_key(DOCKER_ZONE) => DOCKER_ZONE.to_owned(),
             Traffic::To(_) => self.default.clone(),
-            Traffic::Tcp { .. } | Traffic::Udp { .. } => self.zone_of(interface(need.address).as_deref()),
+            Traffic::Tcp { .. } | Traffic::Udp { .. } => self.zone_of(interface_for(need.address).as_deref()),
         };
         for service in self.zones.get(&zone).into_iter().flat_map(Fields::services) {
             if !self.services.contains_key(service) {
@@ -69,16 +70,19 @@ impl Zones {
                 self.services.insert(service.to_owned(), ports.unwrap_or_default());
             }
         }
-        let verdict = self.judge(&zone, need.traffic);
+        let verdict = self.zone_verdict(&zone, need.traffic);
         Ok((zone, verdict))
     }
 
     fn zone_of(&self, interface: Option<&str>) -> String {
-        let has_it = |fields: &Fields| fields.get("interfaces").split(' ').any(|name| Some(name) == interface);
-        self.zones.iter().find(|(_, fields)| has_it(fields)).map_or(&self.default, |(name, _)| name).clone()
+        self.zones
+            .iter()
+            .find(|(_, fields)| fields.has_interface(interface))
+            .map_or(&self.default, |(name, _)| name)
+            .clone()
     }
 
-    fn judge(&self, zone: &str, traffic: Traffic) -> Verdict {
+    fn zone_verdict(&self, zone: &str, traffic: Traffic) -> Verdict {
         let allows = |fields: &Fields| fields.get("target") == "ACCEPT" || self.lists(fields, traffic);
         if self.zones.get(zone).is_some_and(allows) {
             return Verdict::Allowed;
@@ -90,20 +94,19 @@ impl Zones {
     /// Whether the ports, services or rich rules of a zone name the traffic.
     fn lists(&self, zone: &Fields, traffic: Traffic) -> bool {
         let Some((protocol, first, last)) = traffic.ports() else {
-            let covers = |rule: &&str| {
-                let destination = attribute(rule, "destination address").and_then(network);
-                !rule.contains(" port")
-                    && destination.is_some_and(|to| matches!(traffic, Traffic::To(range) if to.contains(&range)))
-            };
-            return zone.accepting().any(|rule| covers(&rule));
+            return zone.accept_rules().any(|rule| covers_destination(rule, traffic));
         };
         let services = zone.services().filter_map(|name| self.services.get(name).map(String::as_str));
         let listed =
             services.chain([zone.get("ports")]).flat_map(str::split_whitespace).filter_map(|item| item.split_once('/'));
-        let rich = zone.accepting().filter_map(|rule| attribute(rule, " port port").zip(attribute(rule, "protocol")));
-        let ranges: Vec<&str> =
-            listed.chain(rich).filter(|(_, own)| *own == protocol).map(|(range, _)| range).collect();
-        (first..=last).all(|port| ranges.iter().any(|range| includes(range, port)))
+        let rich =
+            zone.accept_rules().filter_map(|rule| attribute(rule, " port port").zip(attribute(rule, "protocol")));
+        let ranges: Vec<&str> = listed
+            .chain(rich)
+            .filter(|(_, rule_protocol)| *rule_protocol == protocol)
+            .map(|(range, _)| range)
+            .collect();
+        (first..=last).all(|port| ranges.iter().any(|range| includes_port(range, port)))
     }
 }
 
@@ -112,14 +115,18 @@ impl Fields {
         self.values.get(key).map_or("", String::as_str)
     }
 
-    fn accepting(&self) -> impl Iterator<Item = &str> {
+    fn has_interface(&self, interface: Option<&str>) -> bool {
+        self.get("interfaces").split(' ').any(|name| Some(name) == interface)
+    }
+
+    fn accept_rules(&self) -> impl Iterator<Item = &str> {
         self.rich_rules.iter().map(String::as_str).filter(|rule| rule.split(' ').any(|word| word == "accept"))
     }
 
     fn services(&self) -> impl Iterator<Item = &str> {
         self.get("services")
             .split_whitespace()
-            .chain(self.accepting().filter_map(|rule| attribute(rule, "service name")))
+            .chain(self.accept_rules().filter_map(|rule| attribute(rule, "service name")))
     }
 }
 
@@ -147,16 +154,24 @@ fn attribute<'a>(rule: &'a str, name: &str) -> Option<&'a str> {
 }
 
 /// The interface with this address; for the unspecified address, the interface of the default route.
-fn interface(address: IpAddr) -> Option<String> {
+fn interface_for(address: IpAddr) -> Option<String> {
     // A documentation address (RFC 5737) takes the default route. Nothing is sent.
-    let address = if address.is_unspecified() { towards((Ipv4Addr::new(192, 0, 2, 1), 9).into())? } else { address };
+    let address =
+        if address.is_unspecified() { source_address_for((Ipv4Addr::new(192, 0, 2, 1), 9).into())? } else { address };
     let line = system::run(&["ip", "-oneline", "address", "show", "to", &address.to_string()]).ok()?;
     line.split_whitespace().nth(1).map(str::to_owned)
 }
 
+/// Whether a rich rule applies to all ports of the traffic's destination addresses.
+fn covers_destination(rule: &str, traffic: Traffic) -> bool {
+    let destination = attribute(rule, "destination address").and_then(parse_network);
+    !rule.contains(" port")
+        && destination.is_some_and(|to| matches!(traffic, Traffic::To(range) if to.contains(&range)))
+}
+
 #[cfg(test)]
 mod tests {
-    use super::super::tests::{default_needs, random_texts};
+    use super::super::tests::{default_required_traffic, random_texts};
     use super::*;
 
     const ZONES: &str = "\
@@ -194,7 +209,10 @@ trusted
     /// The verdicts for nodes, API, HTTP, HTTPS, service names and the tunnel.
     fn verdicts(text: &str, zone: &str) -> String {
         let zones = zones(text);
-        default_needs().iter().map(|need| format!("{:?}", zones.judge(zone, need.traffic)).remove(0)).collect()
+        default_required_traffic()
+            .iter()
+            .map(|need| format!("{:?}", zones.zone_verdict(zone, need.traffic)).remove(0))
+            .collect()
     }
 
     #[test]
@@ -209,7 +227,7 @@ trusted
     }
 
     #[test]
-    fn other_zones_do_not_change_what_a_zone_allows() {
+    fn other_zones_do_not_change_the_verdict_of_a_zone() {
         for noise in random_texts(ZONES) {
             let text = format!("{noise}\n{ZONES}");
             assert_eq!(verdicts(&text, "internal").replace('U', "B"), "AABBAA", "{noise}");

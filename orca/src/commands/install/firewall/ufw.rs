@@ -3,15 +3,15 @@
 use std::net::{IpAddr, Ipv4Addr};
 
 use ipnet::Ipv4Net;
+use orca_client::exit::Failure;
 use orca_model::network::overlay::CONTAINER_CIDR;
 
-use super::{Change, Need, Traffic, Verdict, includes, network};
+use super::{Change, RequiredTraffic, Traffic, Verdict, includes_port, parse_network};
 use crate::commands::install::system;
-use orca_client::exit::Failure;
 
 const ANYWHERE: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::UNSPECIFIED, 0);
 /// The default `container_cidr`, and the first network that Docker gives to a project without a subnet of that range.
-const CONTAINERS: [Ipv4Net; 2] = [CONTAINER_CIDR, Ipv4Net::new_assert(Ipv4Addr::new(172, 18, 0, 0), 16)];
+const CONTAINER_NETWORKS: [Ipv4Net; 2] = [CONTAINER_CIDR, Ipv4Net::new_assert(Ipv4Addr::new(172, 18, 0, 0), 16)];
 
 #[derive(Debug)]
 pub struct Status {
@@ -62,17 +62,17 @@ impl Status {
         Some(Status { allows_by_default, entries: text.lines().filter_map(Entry::parse).collect() })
     }
 
-    pub fn verdict(&self, need: &Need) -> Verdict {
+    pub fn verdict(&self, need: &RequiredTraffic) -> Verdict {
         let worst = match need.traffic.ports() {
             Some((protocol, first, last)) => {
                 (first..=last).map(|port| self.first_match(need, ANYWHERE, Some((protocol, port)))).min()
             }
-            None => CONTAINERS.into_iter().map(|sources| self.first_match(need, sources, None)).min(),
+            None => CONTAINER_NETWORKS.into_iter().map(|sources| self.first_match(need, sources, None)).min(),
         };
         worst.unwrap_or(Verdict::Allowed)
     }
 
-    fn first_match(&self, need: &Need, sources: Ipv4Net, port: Option<(&str, u16)>) -> Verdict {
+    fn first_match(&self, need: &RequiredTraffic, sources: Ipv4Net, port: Option<(&str, u16)>) -> Verdict {
         let mut verdict = if self.allows_by_default { Verdict::Allowed } else { Verdict::Blocked };
         // From the last rule to the first, because an earlier rule takes precedence.
         for Entry { allows, to, from } in self.entries.iter().rev().filter(|entry| entry.to.matches(need, port)) {
@@ -115,28 +115,31 @@ impl Endpoint {
                 ports if !ports.contains("::") && ports.chars().all(|c| c.is_ascii_digit() || ",:".contains(c)) => {
                     endpoint.ports = Some(ports.to_owned());
                 }
-                address => endpoint.network = network(address)?,
+                address => endpoint.network = parse_network(address)?,
             }
         }
         Some(endpoint)
     }
 
-    fn matches(&self, need: &Need, port: Option<(&str, u16)>) -> bool {
+    fn matches(&self, need: &RequiredTraffic, port: Option<(&str, u16)>) -> bool {
         let has_address = match (need.traffic, need.address) {
             (Traffic::To(range), _) => self.network.contains(&range),
             (_, IpAddr::V4(address)) if !address.is_unspecified() => self.network.contains(&address),
             // A rule that names ports is for an address of this machine; one without may be for the service range.
             _ => self.network == ANYWHERE || self.ports.is_some(),
         };
-        let has_port = self.ports.as_deref().is_none_or(|list| port.is_some_and(|(_, port)| includes(list, port)));
-        let has_protocol = self.protocol.as_deref().is_none_or(|own| port.is_some_and(|(protocol, _)| protocol == own));
+        let has_port = self.ports.as_deref().is_none_or(|list| port.is_some_and(|(_, port)| includes_port(list, port)));
+        let has_protocol = self
+            .protocol
+            .as_deref()
+            .is_none_or(|rule_protocol| port.is_some_and(|(protocol, _)| protocol == rule_protocol));
         has_address && has_port && has_protocol
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::super::tests::{default_needs, random_texts};
+    use super::super::tests::{default_required_traffic, random_texts};
     use super::*;
 
     const RULES: &str = "\
@@ -151,7 +154,7 @@ mod tests {
     fn verdicts(policy: &str, rules: &str) -> String {
         let text = format!("Status: active\nDefault: {policy} (incoming), allow (outgoing), deny (routed)\n\n{rules}");
         let status = Status::parse(&text).unwrap();
-        default_needs().iter().map(|need| format!("{:?}", status.verdict(need)).remove(0)).collect()
+        default_required_traffic().iter().map(|need| format!("{:?}", status.verdict(need)).remove(0)).collect()
     }
 
     #[test]
@@ -177,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn no_later_line_changes_what_earlier_rules_allow() {
+    fn a_later_line_does_not_block_traffic_that_earlier_rules_allow() {
         for noise in random_texts(&format!("{RULES} DENY IN on (v6) 0:65535 ::/0 é ")) {
             assert_eq!(verdicts("deny", &format!("{RULES}{noise}")), "AAAAAA", "{noise}");
         }

@@ -10,21 +10,22 @@ use orca_model::backup::VolumeName;
 use orca_model::id::Label;
 use orca_model::spec::Service;
 use orca_model::volume::{UNUSED_SEED, VolumeStatus};
-use orca_transfer::docker::{DockerApi, Error as DockerError, socket_from_environment};
+use orca_transfer::docker::{DockerApi, socket_from_environment};
 use orca_wire::Stream;
-use orca_wire::message::client::{Deploy, Request, Response};
+use orca_wire::message::call;
+use orca_wire::message::client::{Deploy, Request};
 use orca_wire::message::seed::SeedMessage;
 use orca_wire::message::volume::{FoundVolumes, NodeVolume, Seed, VolumeRequest};
 use orca_wire::stream::StreamError;
 
 use crate::exit::Failure;
 use crate::output::text::{Text, TextStyle};
-use crate::output::{Output, megabytes};
-use crate::session::{Session, unexpected};
+use crate::output::{Output, format_bytes};
+use crate::session::Session;
 
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 /// How long a server that stopped reading may take to send the reason.
-const REASON_WAIT_MAX: Duration = Duration::from_secs(2);
+const ERROR_RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 const STOP_HINT: &str = "stop the containers that use the data (`docker compose stop`), then deploy again";
 const PRIVILEGES_HINT: &str = "if only root can read the files, run the deploy with `sudo -E`";
 const SKIP_HINT: &str = "to start the volumes that were not copied empty, pass --no-seed";
@@ -41,6 +42,7 @@ pub struct PlannedSeed {
 enum Origin {
     Directory {
         path: PathBuf,
+        /// Whether containers write to it. Other directories are copied even with `--no-seed`.
         is_data: bool,
     },
     LocalVolume {
@@ -57,7 +59,7 @@ enum Origin {
 
 /// The result of the search for Compose's Docker volumes.
 #[derive(Debug, Default)]
-struct Search {
+struct VolumeSearch {
     /// The nodes that have each volume.
     on_nodes: BTreeMap<String, Vec<String>>,
     node_errors: BTreeSet<String>,
@@ -65,7 +67,7 @@ struct Search {
     local_error: Option<String>,
 }
 
-impl Search {
+impl VolumeSearch {
     /// The source of a Docker volume's data, or `None` if it is certain that there is none.
     fn origin(&self, name: String, subpath: String) -> Result<Option<Origin>, Failure> {
         // A server's volume takes precedence over one on a workstation.
@@ -79,7 +81,9 @@ impl Search {
             [node] => Some(Origin::Node(NodeVolume { node: node.clone(), name, subpath })),
             nodes => {
                 let message = format!("the Docker volume {name} exists on several nodes: {}", nodes.join(", "));
-                return Err(Failure::input(message).fix("keep it on only the node with the right data").fix(SKIP_HINT));
+                return Err(Failure::invalid_input(message)
+                    .with_fix("keep it on only the node with the right data")
+                    .with_fix(SKIP_HINT));
             }
         })
     }
@@ -92,7 +96,7 @@ impl PlannedSeed {
     }
 
     fn failure(&self, reason: impl Into<String>) -> Failure {
-        Failure::general(format!("cannot copy {self}; nothing was deployed")).why(reason)
+        Failure::general(format!("cannot copy {self}; nothing was deployed")).with_cause(reason)
     }
 }
 
@@ -119,31 +123,29 @@ pub async fn plan(
     let project_services = &deploy.project.services;
     let selected = project_services.iter().filter(|(name, _)| deploy.only.is_empty() || deploy.only.contains(*name));
     let mounted: BTreeSet<&Label> = selected.flat_map(|(_, service)| service.named_volumes()).collect();
-    let name = |label: &Label| VolumeName { project: deploy.project.name.clone(), volume: label.clone() };
-    let mut new_volumes: BTreeMap<VolumeName, &SeedSource> =
-        mounted.into_iter().filter_map(|label| Some((name(label), sources.get(label.as_str())?))).collect();
+    let mut new_volumes: BTreeMap<VolumeName, &SeedSource> = mounted
+        .into_iter()
+        .filter_map(|label| Some((volume_name(deploy, label), sources.get(label.as_str())?)))
+        .collect();
     new_volumes.retain(|_, source| !skips_data || matches!(source, SeedSource::Directory { is_data: false, .. }));
     if new_volumes.is_empty() {
         return Ok(Vec::new());
     }
 
-    let listed = match session.request(&Request::Volume(VolumeRequest::List)).await {
-        Ok(Response::Volumes { volumes }) => volumes,
-        Ok(other) => return Err(unexpected(&other)),
-        Err(failure) => return Err(failure.fix(SKIP_HINT)),
-    };
+    let listed = session.call(call::ListVolumes).await.map_err(|failure| failure.with_fix(SKIP_HINT))?;
 
-    // A deploy that failed left these. They are copied again, because their sources may have changed since.
+    // A failed deploy left these volumes. They are copied again, because their sources may have changed since.
     let unused =
         listed.iter().filter(|volume| volume.generation == UNUSED_SEED && volume.status == VolumeStatus::Ready);
     let unused: BTreeSet<&VolumeName> = unused.map(|volume| &volume.name).collect();
     for existing in
         listed.iter().filter(|volume| volume.status != VolumeStatus::Absent && !unused.contains(&volume.name))
     {
-        let (volume, Some(source)) = (&existing.name, new_volumes.remove(&existing.name)) else { continue };
+        let volume = &existing.name;
+        let Some(source) = new_volumes.remove(volume) else { continue };
         if existing.status == VolumeStatus::Deleting {
             let message = format!("volume {volume} is being deleted");
-            return Err(Failure::general(message).fix("deploy again when `orca volume ls` no longer lists it"));
+            return Err(Failure::general(message).with_fix("deploy again when `orca volume ls` no longer lists it"));
         }
         if existing.services.is_empty() && !matches!(source, SeedSource::Directory { is_data: false, .. }) {
             output.warn(&format!(
@@ -154,7 +156,7 @@ pub async fn plan(
 
     let mut similar_projects = BTreeSet::new();
     for other in listed.iter().filter(|volume| volume.status != VolumeStatus::Absent) {
-        let is_new = new_volumes.contains_key(&name(&other.name.volume));
+        let is_new = new_volumes.contains_key(&volume_name(deploy, &other.name.volume));
         if is_new
             && !other.services.is_empty()
             && other.services.iter().all(|user| project_services.contains_key(&user.service))
@@ -174,7 +176,7 @@ pub async fn plan(
         SeedSource::Directory { .. } => None,
     });
     let docker_names: BTreeSet<String> = docker_names.collect();
-    let found = search(session, &docker_names).await?;
+    let found = search_volumes(session, &docker_names).await?;
 
     let mut seeds = Vec::new();
     for (volume, source) in new_volumes {
@@ -184,26 +186,30 @@ pub async fn plan(
                 let Some(origin) = found.origin(name.clone(), subpath)? else {
                     let result = if unused.contains(&volume) { "keeps its earlier copy" } else { "starts empty" };
                     let text = format!("Volume {volume} {result}: no Docker volume {name} was found.");
-                    output.notice(&Text::of(TextStyle::Dim, text));
+                    output.print_notice(&Text::styled(TextStyle::Dim, text));
                     continue;
                 };
                 origin
             }
         };
-        let seed = PlannedSeed { services: colocated(project_services, &volume.volume), volume, origin };
+        let seed = PlannedSeed { services: colocated_services(project_services, &volume.volume), volume, origin };
         if let Origin::Unknown { reason, .. } = &seed.origin {
             output.warn(&format!("cannot copy {seed}, so a deploy without --no-seed fails: {reason}"));
         } else {
-            output.notice(&Text::plain(format!("The deploy copies {seed}.")));
+            output.print_notice(&Text::plain(format!("The deploy copies {seed}.")));
         }
         seeds.push(seed);
     }
     Ok(seeds)
 }
 
+fn volume_name(deploy: &Deploy, label: &Label) -> VolumeName {
+    VolumeName { project: deploy.project.name.clone(), volume: label.clone() }
+}
+
 /// Looks for these Docker volumes on every node and on this machine.
-async fn search(session: &Session, names: &BTreeSet<String>) -> Result<Search, Failure> {
-    let mut search = Search::default();
+async fn search_volumes(session: &Session, names: &BTreeSet<String>) -> Result<VolumeSearch, Failure> {
+    let mut search = VolumeSearch::default();
     if names.is_empty() {
         return Ok(search);
     }
@@ -228,11 +234,13 @@ async fn search(session: &Session, names: &BTreeSet<String>) -> Result<Search, F
 }
 
 /// The services that mount a volume, and those that must run on their node because of other volumes.
-fn colocated(project_services: &BTreeMap<Label, Service>, volume: &Label) -> Vec<Service> {
+fn colocated_services(project_services: &BTreeMap<Label, Service>, volume: &Label) -> Vec<Service> {
     let mut volumes = BTreeSet::from([volume]);
     loop {
-        let shares_volume = |service: &&Service| service.named_volumes().any(|mounted| volumes.contains(mounted));
-        let services: Vec<&Service> = project_services.values().filter(shares_volume).collect();
+        let services: Vec<&Service> = project_services
+            .values()
+            .filter(|service| service.named_volumes().any(|mounted| volumes.contains(mounted)))
+            .collect();
         let before = volumes.len();
         volumes.extend(services.iter().copied().flat_map(Service::named_volumes));
         if volumes.len() == before {
@@ -243,12 +251,13 @@ fn colocated(project_services: &BTreeMap<Label, Service>, volume: &Label) -> Vec
 
 /// Creates the volumes. It is the last step before the deploy, so that Compose is stopped as briefly as possible.
 pub async fn run(session: &Session, output: &Output, seeds: &[PlannedSeed]) -> Result<(), Failure> {
-    // A source that is in use must not leave the other volumes with older data than its own.
+    // All sources are checked before any is copied, so that one in use does not leave the volumes with data of
+    // different ages.
     for seed in seeds {
         local_directory(seed).await?;
         if let Origin::Directory { path, is_data: true } = &seed.origin
             && socket_from_environment().exists()
-            && let Err(error) = DockerApi::from_environment().writer_of(path).await
+            && let Err(error) = DockerApi::from_environment().find_writing_container(path).await
         {
             output.warn(&format!("cannot check whether a container writes to {}: {error}", path.display()));
         }
@@ -268,23 +277,23 @@ pub async fn run(session: &Session, output: &Output, seeds: &[PlannedSeed]) -> R
         stream.allow_long_pauses();
         loop {
             let message = stream.next::<SeedMessage>().await.and_then(|message| message.ok_or(StreamError::Ended));
-            match message.map_err(|error| session.broken(&error))? {
+            match message.map_err(|error| session.stream_failure(&error))? {
                 SeedMessage::Started { node } => {
-                    output.notice(&Text::plain(format!("Copying {seed} on {node}")));
+                    output.print_notice(&Text::plain(format!("Copying {seed} on {node}")));
                     if let Some(directory) = &directory {
                         Box::pin(upload(session, output, seed, directory, &mut stream)).await?;
                     }
                 }
                 SeedMessage::Done { bytes } => {
-                    output.notice(&Text::of(TextStyle::Dim, format!("  copied {}", megabytes(bytes))));
+                    output.print_notice(&Text::styled(TextStyle::Dim, format!("  copied {}", format_bytes(bytes))));
                     break;
                 }
                 SeedMessage::Refused(refused) => {
                     let mut failure = Failure::from(*refused);
                     if directory.is_none() {
-                        failure = failure.fix(format!("on its node, {STOP_HINT}"));
+                        failure = failure.with_fix(format!("on its node, {STOP_HINT}"));
                     }
-                    return Err(failure.fix(SKIP_HINT));
+                    return Err(failure.with_fix(SKIP_HINT));
                 }
             }
         }
@@ -299,7 +308,9 @@ fn check_complete(seeds: &[PlannedSeed]) -> Result<(), Failure> {
     for seed in seeds {
         if let Origin::Unknown { reason, .. } = &seed.origin {
             let failure = seed.failure(format!("the search for it is incomplete: {reason}"));
-            return Err(failure.fix("deploy again as an admin, when Docker responds on every machine").fix(SKIP_HINT));
+            return Err(failure
+                .with_fix("deploy again as an admin, when Docker responds on every machine")
+                .with_fix(SKIP_HINT));
         }
     }
     Ok(())
@@ -310,18 +321,20 @@ async fn local_directory(seed: &PlannedSeed) -> Result<Option<PathBuf>, Failure>
     match &seed.origin {
         Origin::Node(_) | Origin::Unknown { .. } => Ok(None),
         Origin::LocalVolume { name, subpath } => {
-            let refused =
-                |error: DockerError| seed.failure(error.to_string()).fix(STOP_HINT).fix(PRIVILEGES_HINT).fix(SKIP_HINT);
-            DockerApi::from_environment().seed_directory(name, subpath).await.map_err(refused)
+            let directory = DockerApi::from_environment().seed_directory(name, subpath).await;
+            directory.map_err(|error| {
+                seed.failure(error.to_string()).with_fix(STOP_HINT).with_fix(PRIVILEGES_HINT).with_fix(SKIP_HINT)
+            })
         }
         Origin::Directory { path, is_data } => {
-            let directory = fs::canonicalize(path).map_err(|error| unreadable(seed, &error))?;
+            let directory = fs::canonicalize(path).map_err(|error| read_failure(seed, &error))?;
             // This machine need not have an engine.
-            if *is_data && let Ok(Some(writer)) = DockerApi::from_environment().writer_of(&directory).await {
+            if *is_data && let Ok(Some(writer)) = DockerApi::from_environment().find_writing_container(&directory).await
+            {
                 return Err(seed
                     .failure(format!("the container {writer} still uses it"))
-                    .fix(STOP_HINT)
-                    .fix(SKIP_HINT));
+                    .with_fix(STOP_HINT)
+                    .with_fix(SKIP_HINT));
             }
             Ok(Some(directory))
         }
@@ -339,22 +352,22 @@ async fn upload(
     let progress = |bytes: u64| {
         if last_progress.elapsed() >= PROGRESS_INTERVAL {
             last_progress = Instant::now();
-            output.notice(&Text::of(TextStyle::Dim, format!("  sent {}", megabytes(bytes))));
+            output.print_notice(&Text::styled(TextStyle::Dim, format!("  sent {}", format_bytes(bytes))));
         }
     };
 
     match orca_transfer::directory::upload(directory.to_owned(), stream, progress).await {
-        Ok(read) => read.map_err(|error| unreadable(seed, &error)),
-        Err(error) => match stream.next_within::<SeedMessage>(REASON_WAIT_MAX).await {
+        Ok(read) => read.map_err(|error| read_failure(seed, &error)),
+        Err(error) => match stream.next_with_timeout::<SeedMessage>(ERROR_RESPONSE_TIMEOUT).await {
             Ok(SeedMessage::Refused(refused)) => Err((*refused).into()),
-            Ok(SeedMessage::Started { .. } | SeedMessage::Done { .. }) | Err(_) => Err(session.broken(&error)),
+            Ok(SeedMessage::Started { .. } | SeedMessage::Done { .. }) | Err(_) => Err(session.stream_failure(&error)),
         },
     }
 }
 
-fn unreadable(seed: &PlannedSeed, error: &io::Error) -> Failure {
+fn read_failure(seed: &PlannedSeed, error: &io::Error) -> Failure {
     let fix = if error.kind() == io::ErrorKind::PermissionDenied { PRIVILEGES_HINT } else { STOP_HINT };
-    seed.failure(error.to_string()).fix(fix).fix(SKIP_HINT)
+    seed.failure(error.to_string()).with_fix(fix).with_fix(SKIP_HINT)
 }
 
 #[cfg(test)]
@@ -363,15 +376,19 @@ mod tests {
 
     use super::*;
 
+    fn origin(search: &VolumeSearch) -> Option<Origin> {
+        search.origin("db".to_owned(), String::new()).unwrap()
+    }
+
+    fn failure(search: &VolumeSearch) -> String {
+        let volume = "shop/db".parse().unwrap();
+        let origin = origin(search).unwrap();
+        check_complete(&[PlannedSeed { volume, services: Vec::new(), origin }]).unwrap_err().causes.concat()
+    }
+
     #[test]
     fn a_volume_starts_empty_only_after_a_complete_search() {
-        let origin = |search: &Search| search.origin("db".to_owned(), String::new()).unwrap();
-        let failure = |search: &Search| {
-            let volume = "shop/db".parse().unwrap();
-            let origin = origin(search).unwrap();
-            check_complete(&[PlannedSeed { volume, services: Vec::new(), origin }]).unwrap_err().why.concat()
-        };
-        let mut search = Search::default();
+        let mut search = VolumeSearch::default();
         assert!(origin(&search).is_none());
         search.local_error = Some("permission denied".to_owned());
         assert!(failure(&search).contains("permission denied"));
@@ -384,17 +401,18 @@ mod tests {
         assert!(matches!(origin(&search), Some(Origin::Node(_))));
     }
 
+    fn service(name: &str, volumes: &[&str]) -> String {
+        let volumes: Vec<String> =
+            volumes.iter().map(|volume| format!("{{ name = '{volume}', path = '/{volume}' }}")).collect();
+        format!("[[service]]\nname = '{name}'\nimage = 'a'\nvolume = [{}]\n", volumes.join(", "))
+    }
+
     #[test]
     fn services_are_colocated_through_all_their_volumes() {
-        let service = |name: &str, volumes: &[&str]| {
-            let volumes: Vec<String> =
-                volumes.iter().map(|volume| format!("{{ name = '{volume}', path = '/{volume}' }}")).collect();
-            format!("[[service]]\nname = '{name}'\nimage = 'a'\nvolume = [{}]\n", volumes.join(", "))
-        };
         let text =
             [service("a", &["x"]), service("b", &["x", "y"]), service("c", &["y"]), service("d", &["z"])].concat();
         let project = project(&SourceFile { name: "service.toml".to_owned(), text }, &"p".parse().unwrap()).unwrap();
-        let services = colocated(&project.services, &"x".parse().unwrap());
+        let services = colocated_services(&project.services, &"x".parse().unwrap());
         assert_eq!(Vec::from_iter(services.iter().map(|service| service.name.as_str())), ["a", "b", "c"]);
     }
 }

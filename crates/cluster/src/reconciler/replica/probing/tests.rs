@@ -175,7 +175,7 @@ fn the_timeout_policy_protects_slow_replicas_but_not_failing_ones() {
     ] {
         let mut harness = Harness::start_ready(DesiredReplica { probe_timeouts, ..web() });
         harness.run(40, response, response);
-        assert_eq!(harness.replica.report().slow_probes() > 0, is_protected, "{probe_timeouts:?}");
+        assert_eq!(harness.replica.report().consecutive_probe_timeouts() > 0, is_protected, "{probe_timeouts:?}");
         assert_eq!(harness.replica.phase() == Phase::Ready, is_protected, "{probe_timeouts:?}");
 
         harness.run(200, response, response);

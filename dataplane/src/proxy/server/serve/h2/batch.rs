@@ -8,7 +8,7 @@ use std::task::{Context, Poll, ready};
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-use crate::proxy::transport::socket::{End, Socket};
+use crate::proxy::transport::socket::{PrefixedStream, Socket};
 
 /// The most output that is collected. It is the amount that rustls encrypts in one call.
 const BATCH_BYTES_MAX: usize = 64 << 10;
@@ -25,7 +25,7 @@ pub struct BatchedSocket<S>(RefCell<State<S>>);
 
 #[derive(Debug)]
 struct State<S> {
-    end: End<S>,
+    transport: PrefixedStream<S>,
     /// Has no allocation while it is empty.
     batch: Vec<u8>,
     /// The bytes at the start of the batch that the socket has accepted.
@@ -40,9 +40,9 @@ struct State<S> {
 }
 
 impl<S: AsyncWrite + Unpin> BatchedSocket<S> {
-    pub fn new(end: End<S>) -> BatchedSocket<S> {
+    pub fn new(transport: PrefixedStream<S>) -> BatchedSocket<S> {
         BatchedSocket(RefCell::new(State {
-            end,
+            transport,
             batch: Vec::new(),
             written: 0,
             is_writer_waiting: false,
@@ -67,7 +67,7 @@ impl<S: AsyncWrite + Unpin> BatchedSocket<S> {
             return Poll::Pending;
         }
 
-        Pin::new(&mut state.end.stream).poll_flush(context)
+        Pin::new(&mut state.transport.stream).poll_flush(context)
     }
 
     pub fn is_shut_down(&self) -> bool {
@@ -77,7 +77,7 @@ impl<S: AsyncWrite + Unpin> BatchedSocket<S> {
 
 impl BatchedSocket<Socket> {
     pub fn has_unacknowledged_output(&self) -> bool {
-        self.0.borrow().end.stream.has_unacknowledged_output()
+        self.0.borrow().transport.stream.has_unacknowledged_output()
     }
 }
 
@@ -88,7 +88,7 @@ impl<S: AsyncRead + Unpin> BatchedSocket<S> {
         let mut bytes = [0; 4096];
         loop {
             let mut buffer = ReadBuf::new(&mut bytes);
-            let read = ready!(Pin::new(&mut state.end.stream).poll_read(context, &mut buffer));
+            let read = ready!(Pin::new(&mut state.transport.stream).poll_read(context, &mut buffer));
             if read.is_err() || buffer.filled().is_empty() {
                 return Poll::Ready(());
             }
@@ -99,7 +99,7 @@ impl<S: AsyncRead + Unpin> BatchedSocket<S> {
 impl<S: AsyncWrite + Unpin> State<S> {
     fn poll_drain(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         while self.written < self.batch.len() {
-            match ready!(Pin::new(&mut self.end.stream).poll_write(context, &self.batch[self.written..]))? {
+            match ready!(Pin::new(&mut self.transport.stream).poll_write(context, &self.batch[self.written..]))? {
                 0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
                 written => self.written += written,
             }
@@ -113,19 +113,19 @@ impl<S: AsyncWrite + Unpin> State<S> {
 impl<S: AsyncRead + Unpin> AsyncRead for &BatchedSocket<S> {
     fn poll_read(self: Pin<&mut Self>, context: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let mut state = self.0.borrow_mut();
-        let State { end: End { stream, early }, is_read_pending, .. } = &mut *state;
+        let State { transport: PrefixedStream { stream, prefix }, is_read_pending, .. } = &mut *state;
         if *is_read_pending {
             return Poll::Pending;
         }
 
-        if early.is_empty() {
+        if prefix.is_empty() {
             let read = Pin::new(stream).poll_read(context, buffer);
             *is_read_pending = read.is_pending();
             return read;
         }
 
-        let count = early.len().min(buffer.remaining());
-        buffer.put_slice(&early.split_to(count));
+        let count = prefix.len().min(buffer.remaining());
+        buffer.put_slice(&prefix.split_to(count));
         Poll::Ready(Ok(()))
     }
 }
@@ -175,7 +175,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for &BatchedSocket<S> {
         state.is_writer_waiting = true;
         ready!(state.poll_drain(context))?;
         state.is_writer_waiting = false;
-        ready!(Pin::new(&mut state.end.stream).poll_shutdown(context))?;
+        ready!(Pin::new(&mut state.transport.stream).poll_shutdown(context))?;
         state.is_shut_down = true;
         Poll::Ready(Ok(()))
     }
@@ -193,7 +193,7 @@ mod tests {
 
     fn pair(capacity: usize) -> (BatchedSocket<DuplexStream>, DuplexStream) {
         let (stream, client) = duplex(capacity);
-        (BatchedSocket::new(End { stream, early: Bytes::new() }), client)
+        (BatchedSocket::new(PrefixedStream { stream, prefix: Bytes::new() }), client)
     }
 
     #[tokio::test]

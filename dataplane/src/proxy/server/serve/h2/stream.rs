@@ -93,11 +93,11 @@ impl AcceptedStream {
 /// Runs a stream until it completes, times out or is aborted by a shutdown.
 pub async fn run(connection: Rc<Connection>, shared: Rc<SharedState>, stream: AcceptedStream) {
     let worker = Rc::clone(&connection.worker);
-    let _open = worker.open();
+    let _open = worker.shutdown_guard();
     // Held while the request may still be sent to a replica.
     let mut request_source = Some(worker.metrics.request_source());
 
-    let activity = Arc::new(ActivityTracker::of_stream(worker.clock()));
+    let activity = Arc::new(ActivityTracker::for_stream(worker.clock()));
     let waker = poll_fn(|context| Poll::Ready(context.waker().clone())).await;
     let _watch = worker.watch(Arc::clone(&activity), waker.clone());
     let kind = ChannelKind::Http2(Rc::clone(&shared.output), waker);
@@ -106,7 +106,7 @@ pub async fn run(connection: Rc<Connection>, shared: Rc<SharedState>, stream: Ac
     // Boxed, because spawning a task copies its future several times.
     let mut serving = Box::pin(serve(&channel, &shared, stream));
     poll_fn(|context| {
-        if worker.is_cut() {
+        if worker.is_aborting() {
             return Poll::Ready(());
         }
 
@@ -116,7 +116,7 @@ pub async fn run(connection: Rc<Connection>, shared: Rc<SharedState>, stream: Ac
             request_source = None;
         }
 
-        if polled.is_pending() && channel.activity.overdue(worker.timeouts()).is_some() {
+        if polled.is_pending() && channel.activity.expired_timeout(worker.timeouts()).is_some() {
             channel.is_aborted_by_proxy.set(true);
             return Poll::Ready(());
         }
@@ -270,7 +270,7 @@ async fn send_body(
 
             // A client may advertise open windows without reading its socket (CVE-2019-9517).
             if output.is_blocked.get() {
-                activity.block();
+                activity.record_blocked();
                 output.mark(context.waker().clone());
                 return Poll::Pending;
             }
@@ -310,7 +310,7 @@ async fn send_body(
 mod tests {
     use super::*;
 
-    fn completed(fields: &[(&'static str, &'static str)], length: Option<u64>) -> HeaderMap {
+    fn completed_headers(fields: &[(&'static str, &'static str)], length: Option<u64>) -> HeaderMap {
         let mut headers = HeaderMap::new();
         for &(name, value) in fields {
             headers.insert(name, HeaderValue::from_static(value));
@@ -321,21 +321,21 @@ mod tests {
 
     #[test]
     fn a_response_gets_a_date_and_a_length_unless_it_has_them() {
-        let added = completed(&[], Some(5));
+        let added = completed_headers(&[], Some(5));
         assert!(httpdate::parse_http_date(added["date"].to_str().unwrap()).is_ok());
         assert_eq!(added["content-length"], "5");
-        let kept = completed(&[("date", "yesterday"), ("content-length", "7")], Some(5));
+        let kept = completed_headers(&[("date", "yesterday"), ("content-length", "7")], Some(5));
         assert_eq!(kept["date"], "yesterday");
         assert_eq!(kept["content-length"], "7");
-        assert!(!completed(&[], None).contains_key("content-length"));
+        assert!(!completed_headers(&[], None).contains_key("content-length"));
     }
 
     #[test]
     fn connection_specific_fields_are_removed() {
         for name in CONNECTION_FIELDS {
-            assert!(!completed(&[(name, "x")], None).contains_key(name), "{name}");
+            assert!(!completed_headers(&[(name, "x")], None).contains_key(name), "{name}");
         }
-        let headers = completed(&[("connection", "x-hop"), ("x-hop", "1"), ("x-end", "1")], None);
+        let headers = completed_headers(&[("connection", "x-hop"), ("x-hop", "1"), ("x-end", "1")], None);
         assert!(!headers.contains_key("x-hop") && headers.contains_key("x-end"));
     }
 }

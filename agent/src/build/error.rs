@@ -1,0 +1,42 @@
+//! The failure of a build.
+
+use std::io;
+use std::path::PathBuf;
+use std::process::ExitStatus;
+use std::time::Duration;
+
+use orca_model::report::replica::Cause;
+use orca_wire::stream::StreamError;
+
+use super::DOCKERFILE_BYTES_MAX;
+use super::policy::PolicyError;
+use crate::docker::cause_message;
+
+#[derive(Debug, thiserror::Error)]
+pub enum BuildError {
+    #[error("the connection to the leader was interrupted")]
+    Interrupted(#[from] StreamError),
+    /// The message of the specification's own validation.
+    #[error("{0}")]
+    InvalidSpec(String),
+    #[error("{}", cause_message(.0))]
+    Engine(Cause),
+    #[error("cannot store the build context")]
+    StoreContext(#[source] io::Error),
+    #[error("the Dockerfile is larger than {} MiB", DOCKERFILE_BYTES_MAX >> 20)]
+    DockerfileTooLarge,
+    #[error("cannot read the Dockerfile")]
+    ReadDockerfile(#[source] io::Error),
+    #[error(transparent)]
+    Policy(#[from] PolicyError),
+    #[error("the build secret `{0}` contains a NUL byte; store it in base64")]
+    NulInSecret(String),
+    #[error("cannot run {}", program.display())]
+    Run { program: PathBuf, source: io::Error },
+    #[error("`docker build` failed ({0})")]
+    Exited(ExitStatus),
+    #[error("it exceeded its time limit of {} s; set `timeout_secs` to raise the limit", .0.as_secs())]
+    TimedOut(Duration),
+    #[error("it produced no image with layers; a Dockerfile must add at least one file")]
+    NoLayers,
+}

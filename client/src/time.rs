@@ -1,0 +1,150 @@
+//! Parses and formats timestamps and durations for the command line.
+
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use jiff::civil::DateTime;
+use jiff::tz::TimeZone;
+use orca_model::human::age;
+use orca_model::time::Timestamp;
+
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum TimeError {
+    #[error("`{0}` is not a duration; use a value such as 30s, 10m, 2h or 7d")]
+    InvalidDuration(String),
+    #[error(
+        "`{0}` is neither a duration (10m, 2h, 1w) nor a date (2026-01-31, 2026-01-31T14:00, 2026-01-31T14:00:00Z)"
+    )]
+    InvalidTimestamp(String),
+}
+
+/// The only place where the CLI reads the wall clock.
+pub fn now() -> Timestamp {
+    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    Timestamp(u64::try_from(since.as_millis()).unwrap_or(u64::MAX))
+}
+
+/// Parses `500ms`, `30s`, `10m`, `2h`, `7d`, `2w`, or several together: `1h30m`.
+pub fn parse_duration(text: &str) -> Result<Duration, TimeError> {
+    parse_millis(text).map(Duration::from_millis).ok_or_else(|| TimeError::InvalidDuration(text.to_owned()))
+}
+
+fn parse_millis(text: &str) -> Option<u64> {
+    let mut rest = text.trim();
+    let mut millis: u64 = 0;
+    if rest.is_empty() {
+        return None;
+    }
+
+    while !rest.is_empty() {
+        let digits = rest.bytes().take_while(u8::is_ascii_digit).count();
+        let (number, after) = rest.split_at(digits);
+        let letters = after.bytes().take_while(u8::is_ascii_alphabetic).count();
+        let (unit, after) = after.split_at(letters);
+
+        let factor: u64 = match unit {
+            "ms" => 1,
+            "s" => 1_000,
+            "m" | "min" => 60_000,
+            "h" => 3_600_000,
+            "d" => 86_400_000,
+            "w" => 604_800_000,
+            _ => return None,
+        };
+
+        let number: u64 = number.parse().ok()?;
+        millis = millis.checked_add(number.checked_mul(factor)?)?;
+        rest = after;
+    }
+    Some(millis)
+}
+
+/// Parses a point in time: a duration before now (`10m`), or a date with an optional time and offset
+/// (`2026-01-31T14:00:00Z`). Without an offset, `zone` applies.
+pub fn parse_timestamp(text: &str, now: Timestamp, zone: &TimeZone) -> Result<Timestamp, TimeError> {
+    if let Ok(span) = parse_duration(text) {
+        return Ok(now - span);
+    }
+    match text.parse::<jiff::Timestamp>().ok().or_else(|| parse_local_time(text, zone)) {
+        // An earlier date is clamped to the Unix epoch.
+        Some(at) => Ok(Timestamp(u64::try_from(at.as_millisecond()).unwrap_or_default())),
+        None => Err(TimeError::InvalidTimestamp(text.to_owned())),
+    }
+}
+
+fn parse_local_time(text: &str, zone: &TimeZone) -> Option<jiff::Timestamp> {
+    Some(text.parse::<DateTime>().ok()?.to_zoned(zone.clone()).ok()?.timestamp())
+}
+
+/// Formats as `14:02:11`.
+pub fn format_time_of_day(at: Timestamp, zone: &TimeZone) -> String {
+    to_zoned(at, zone).strftime("%H:%M:%S").to_string()
+}
+
+/// Formats as `2026-01-31 14:02:11`.
+pub fn format_date_time(at: Timestamp, zone: &TimeZone) -> String {
+    to_zoned(at, zone).strftime("%Y-%m-%d %H:%M:%S").to_string()
+}
+
+/// Formats as `2026-01-31T14:02:11.123Z`.
+pub fn format_rfc3339(at: Timestamp) -> String {
+    to_zoned(at, &TimeZone::UTC).strftime("%Y-%m-%dT%H:%M:%S%.3fZ").to_string()
+}
+
+fn to_zoned(at: Timestamp, zone: &TimeZone) -> jiff::Zoned {
+    let millis = i64::try_from(at.0).unwrap_or(i64::MAX);
+    jiff::Timestamp::from_millisecond(millis).unwrap_or(jiff::Timestamp::MAX).to_zoned(zone.clone())
+}
+
+/// Formats an elapsed time: `40ms`, `0.8s`, `11.6s`, `2m 5s`.
+pub fn format_elapsed(span: Duration) -> String {
+    let seconds = span.as_secs_f64();
+    match span.as_millis() {
+        millis @ 0..100 => format!("{millis}ms"),
+        100..59_950 => format!("{seconds:.1}s"),
+        _ => age(span),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn durations_are_parsed_with_one_or_several_units() {
+        for (text, millis) in
+            [("500ms", 500), ("30s", 30_000), ("10m", 600_000), ("1h30m", 5_400_000), ("2d", 172_800_000)]
+        {
+            assert_eq!(parse_duration(text), Ok(Duration::from_millis(millis)), "{text}");
+        }
+        for text in ["", "10", "m", "10x", "-5s", "1h-", "99999999999999999999s", "999999999999999999d"] {
+            assert!(parse_duration(text).is_err(), "{text}");
+        }
+    }
+
+    #[test]
+    fn a_timestamp_is_parsed_from_a_duration_or_a_date() {
+        let now = Timestamp(1_000_000_000);
+        let zone = TimeZone::fixed(jiff::tz::offset(1));
+        for (text, millis) in [
+            ("10m", 999_400_000),
+            ("1w", 395_200_000),
+            ("1970-01-01T00:00:02Z", 2_000),
+            ("1970-01-01T02:00:02+02:00", 2_000),
+            ("1970-01-02", 82_800_000),
+            ("1970-01-01T01:01", 60_000),
+            ("1970-01-01 01:01:05", 65_000),
+            ("1969-01-01", 0),
+        ] {
+            assert_eq!(parse_timestamp(text, now, &zone), Ok(Timestamp(millis)), "{text}");
+        }
+        for text in ["yesterday", "2026-02-30", "10", ""] {
+            assert!(parse_timestamp(text, now, &zone).is_err(), "{text}");
+        }
+    }
+
+    #[test]
+    fn durations_are_formatted_compactly() {
+        assert_eq!([80, 11_640, 125_000].map(Duration::from_millis).map(format_elapsed), ["80ms", "11.6s", "2m 5s"]);
+        assert_eq!(age(Duration::from_secs(7_300)), "2h");
+    }
+}

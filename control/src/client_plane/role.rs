@@ -1,0 +1,32 @@
+//! Enforces the minimum role that a request [declares](orca_wire::message::call), before its handler runs. The handlers
+//! have their own checks, because the HTTP API and webhooks call them too, and because some permissions depend on the
+//! cluster's state.
+
+use orca_wire::message::client::{Refused, Request};
+use orca_wire::message::permission::{Permission, Target};
+
+use crate::auth::{Caller, Object};
+use crate::core::Core;
+
+/// Refuses a caller whose role is too low for the request. The refusal and its event are those of the handler's check.
+pub(super) async fn check(core: &Core, caller: &Caller, request: &Request) -> Result<(), Refused> {
+    if caller.role >= request.minimum_role() {
+        return Ok(());
+    }
+
+    for Permission { verb, target } in request.permissions() {
+        match target {
+            Target::Cluster => core.authorize(caller, verb, Object::Cluster)?,
+            Target::Project(project) => core.authorize(caller, verb, Object::Project(project))?,
+            Target::ProjectName(project) => core.authorize_name(caller, verb, Object::Project(project))?,
+            Target::CallerScope => core.authorize(caller, verb, Object::from(caller.project.as_ref()))?,
+            Target::TokenScope(id) => {
+                let state = core.read().await?;
+                let project = state.tokens.get(id).and_then(|token| token.project.as_ref());
+                core.authorize_name(caller, verb, Object::from(project))?;
+            }
+            Target::ResolvedByHandler => {}
+        }
+    }
+    Ok(())
+}

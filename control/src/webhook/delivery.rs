@@ -1,0 +1,160 @@
+//! Accepts deliveries from Git hosts and registries. A delivery is authenticated by its signature, which requires the
+//! webhook's secret. It is only recorded in the cluster state here; [`sync`](super::sync) acts on it later.
+
+use std::net::SocketAddr;
+
+use aws_lc_rs::{constant_time, digest, hmac};
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use orca_model::command::Refusal;
+use orca_model::secret::TokenId;
+use orca_model::state::State;
+use orca_model::webhook::delivery::{Push, Signature, form_payload, from_form};
+use orca_model::webhook::image::TaggedImage;
+use orca_model::webhook::pull_request::{PullRequestChange, PullRequestEvent};
+use orca_model::webhook::{IgnoreReason, Webhook, WebhookTarget, WebhookUpdate};
+use orca_wire::message::client::Refused;
+
+use super::{propose_update, seal_name, webhook_caller};
+use crate::api::secret::vault_refusal;
+use crate::auth::Caller;
+use crate::clock::now;
+use crate::core::Core;
+use crate::pki::vault::{Secret, VaultError};
+use crate::refusal::refusal_to_error;
+
+/// The ID of the commit or the name of the image that a delivery was accepted for, or the reason for ignoring it.
+type DeliveryResult = Result<Result<String, IgnoreReason>, Refused>;
+
+/// Whether the body is signed with the secret of this webhook.
+pub fn verify_signature(core: &Core, id: &TokenId, signature: Signature<'_>, body: &[u8]) -> Result<bool, Refused> {
+    let state = core.raft.state();
+    let Some(webhook) = state.webhooks.hooks.get(id) else { return Ok(false) };
+
+    let secret = core.vault.open_key(&state, &seal_name(id), &webhook.secret).map_err(vault_refusal)?;
+    let secret = secret
+        .ok_or_else(|| vault_refusal(VaultError::Value { place: format!("the secret of webhook {}", webhook.name) }))?;
+
+    Ok(match signature {
+        Signature::Hmac(tag) => {
+            let key = hmac::Key::new(hmac::HMAC_SHA256, secret.expose());
+            let is_signed = |bytes: &[u8]| hmac::verify(&key, bytes, &tag).is_ok();
+            is_signed(body) || form_payload(body).is_some_and(|payload| is_signed(&payload))
+        }
+        Signature::Token(presented) => matches_secret(id, presented.as_bytes(), &secret),
+        Signature::Query(encoded) => matches_secret(id, &from_form(encoded.as_bytes()), &secret),
+    })
+}
+
+/// Compares HMACs, which have equal lengths, so that the secret's length does not leak.
+fn matches_secret(id: &TokenId, presented: &[u8], secret: &Secret) -> bool {
+    let key = hmac::Key::new(hmac::HMAC_SHA256, id.as_str().as_bytes());
+    let presented = hmac::sign(&key, presented);
+    let expected = hmac::sign(&key, secret.expose());
+    constant_time::verify_slices_are_equal(presented.as_ref(), expected.as_ref()).is_ok()
+}
+
+/// Accepts a push with a valid signature. It is executed after the response, by the leader at that time.
+pub async fn deliver_push(
+    core: &Core,
+    source: SocketAddr,
+    id: &TokenId,
+    delivery: Option<String>,
+    push: Push,
+) -> DeliveryResult {
+    let state = core.read().await?;
+    let webhook = webhook_by_id(&state, id)?;
+
+    // An ignored push creates no log entry.
+    if let Err(ignored) = state.check_webhook_push(webhook, delivery.as_deref(), &push, now()) {
+        return Ok(Err(ignored));
+    }
+
+    let commit = push.commit.clone();
+    let caller = Caller { source, ..webhook_caller(id, webhook, Some(&commit)) };
+    let accepted = propose_update(core, &caller, WebhookUpdate::AcceptPush { id: id.clone(), delivery, push }).await?;
+    Ok(if accepted.detail.is_some() { Ok(commit.id) } else { Err(IgnoreReason::KnownCommit) })
+}
+
+/// Accepts a successful workflow as a push of its commit.
+pub async fn deliver_workflow(
+    core: &Core,
+    source: SocketAddr,
+    id: &TokenId,
+    delivery: Option<String>,
+    push: Push,
+) -> DeliveryResult {
+    let state = core.read().await?;
+    match webhook_by_id(&state, id)?.target {
+        WebhookTarget::Redeploy(_) => deliver_push(core, source, id, delivery, push).await,
+        // It would deploy the head of the branch, which the workflow may not have tested.
+        WebhookTarget::Infra { .. } => Ok(Err(IgnoreReason::PushesOnly)),
+        WebhookTarget::Previews { .. } => Ok(Err(IgnoreReason::PullRequestsOnly)),
+    }
+}
+
+/// Accepts a registry's announcement of the image that the webhook's service uses.
+pub async fn deliver_image(
+    core: &Core,
+    source: SocketAddr,
+    id: &TokenId,
+    image: &TaggedImage,
+    body: &[u8],
+) -> DeliveryResult {
+    let state = core.read().await?;
+    let webhook = webhook_by_id(&state, id)?;
+    let WebhookTarget::Redeploy(service) = &webhook.target else { return Ok(Err(IgnoreReason::PushesOnly)) };
+    let deployed = state.services.get(service).ok_or_else(|| refusal_to_error(Refusal::NoService(service.clone())))?;
+    if !image.is_used_by(&deployed.spec().source) {
+        return Ok(Err(IgnoreReason::OtherImage));
+    }
+
+    // The same signed payload can be sent in many forms.
+    let fingerprint = STANDARD.encode(digest::digest(&digest::SHA256, form_payload(body).as_deref().unwrap_or(body)));
+    if webhook.progress.has_received(&fingerprint) {
+        return Ok(Err(IgnoreReason::DuplicateDelivery));
+    }
+
+    let caller = Caller { source, ..webhook_caller(id, webhook, None) };
+    let accepted = propose_update(core, &caller, WebhookUpdate::Publish { id: id.clone(), fingerprint }).await?;
+    Ok(if accepted.detail.is_some() {
+        Ok(format!("{}:{}", image.name, image.tag))
+    } else {
+        Err(IgnoreReason::DuplicateDelivery)
+    })
+}
+
+pub async fn creates_previews(core: &Core, id: &TokenId) -> Result<bool, Refused> {
+    let state = core.read().await?;
+    Ok(webhook_by_id(&state, id)?.target.targets_previews())
+}
+
+/// Accepts an event of a pull request. Its preview is changed after the response, by the leader at that time.
+pub async fn deliver_pull_request(
+    core: &Core,
+    source: SocketAddr,
+    id: &TokenId,
+    event: PullRequestEvent,
+) -> DeliveryResult {
+    let state = core.read().await?;
+    let webhook = webhook_by_id(&state, id)?;
+
+    // An ignored event creates no log entry.
+    let mut pull_requests = webhook.progress.pull_requests.clone();
+    if let Err(ignored) = pull_requests.take((&webhook.repo, &webhook.branch), event.clone(), now()) {
+        return Ok(Err(ignored));
+    }
+
+    let subject = match &event.change {
+        PullRequestChange::Updated { number, .. } => format!("pull request {number}"),
+        PullRequestChange::WorkflowSucceeded { commit } => commit.clone(),
+    };
+
+    let caller = Caller { source, ..webhook_caller(id, webhook, None) };
+    let accepted = propose_update(core, &caller, WebhookUpdate::AcceptPullRequest { id: id.clone(), event }).await?;
+    Ok(if accepted.detail.is_some() { Ok(subject) } else { Err(IgnoreReason::Outdated) })
+}
+
+fn webhook_by_id<'a>(state: &'a State, id: &TokenId) -> Result<&'a Webhook, Refused> {
+    state.webhooks.hooks.get(id).ok_or_else(|| refusal_to_error(Refusal::NoWebhook(id.to_string())))
+}

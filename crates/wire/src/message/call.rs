@@ -1,0 +1,819 @@
+//! The table of client requests. Each entry declares a typed request, named like its variant of [`Request`], and:
+//!
+//! - `response`, the output of a [`Call`], or `items`, the message type of a [`StreamingCall`].
+//! - `permissions`, in the order in which the handler checks them. A caller whose role is too low for one of them is
+//!   refused before the handler runs. The handler also checks those that depend on the cluster's state, such as host
+//!   access.
+//! - `effect`, which determines whether the request may be repeated and whether shutdown waits for it.
+//! - `routing`, which determines the server that handles it.
+//! - `version`, the cluster version that it needs. An older server drops the fields that it does not know and reports
+//!   success, so a request is never sent or forwarded to a server that lacks its version. The rules for new requests
+//!   and fields are in [`orca_model::version`].
+//!
+//! An entry lists every field of its variant, so a new request or field does not compile until it is declared here.
+
+mod table_macros;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use orca_model::backup::VolumeName;
+use orca_model::command::requirement;
+use orca_model::command::volume::Deletion;
+use orca_model::diagnosis::finding::Finding;
+use orca_model::event::Event;
+use orca_model::id::{Label, NodeId, ReplicaId, Revision, ServiceName};
+use orca_model::input::InputMode;
+use orca_model::secret::{OpaqueBytes, SecretName, TokenId};
+use orca_model::spec::{self, Project, Settings};
+use orca_model::state::{Availability, NodeRole, Role};
+use orca_model::status::attempt::ServiceAttempts;
+use orca_model::status::metrics::{MetricHistory, MetricSubject};
+use orca_model::status::moves::{MovePlan, MoveStatus};
+use orca_model::status::volume::ListedVolume;
+use orca_model::status::{self, NodeStatus};
+use orca_model::time::Timestamp;
+use orca_model::version::{ClusterVersion, Requirement};
+use orca_model::webhook::settings::WebhookSettings;
+
+use self::table_macros::{request_struct, request_variant, requests};
+use super::agent::{AttachOutput, ExecOutput, LogLine};
+use super::backup::{BackupList, BackupStep};
+use super::build::{BuildMessage, BuildRequest};
+use super::client::{
+    self, AskResponse, EventsQuery, Generated, JoinResponse, LogsQuery, NewWebhook, PreviewInfo, PreviewRequest,
+    Progress, Request, Resume, SetSecret, Staleness, TokenInfo, WebhookInfo,
+};
+use super::image::{ImageMessage, NodeCleanup};
+use super::output::{
+    self, Change, CreatedToken, CreatedWebhook, DataPlane, Deployed, Explanation, FromResponse, Planned, Previewed,
+    RequestedAttempt, Secrets, SnapshotHeader, WebhookTested,
+};
+use super::permission::{Permission, Target, Verb};
+use super::seed::SeedMessage;
+use super::update::{UpdateRequest, UpdateResponse};
+use super::volume::{FoundVolumes, MoveStep, RestoreTarget, Seed, VolumeRequest};
+
+/// A request that has one response.
+pub trait Call: Into<Request> {
+    type Output: FromResponse;
+}
+
+/// A request whose response is a stream.
+pub trait StreamingCall: Into<Request> {
+    type Item;
+}
+
+/// The message type of a streaming request.
+pub type ItemOf<C> = <C as StreamingCall>::Item;
+
+/// The kind of work that a request causes.
+enum Effect {
+    /// Reads, and has one response.
+    Reads,
+    /// Reads, and streams responses while the client is connected.
+    Streams,
+    /// Runs an operation, and streams its progress while the client is connected.
+    Runs,
+    Changes,
+}
+
+/// The server that handles a request.
+enum Routing {
+    Leader,
+    /// The leader or, in a cluster without quorum, any server from its own copy of the state. The client must request
+    /// that with [`Request::Stale`], so it never receives stale data in place of current data. Plans and streams that
+    /// follow changes do not qualify.
+    LeaderOrStale,
+    /// The server that receives the request.
+    Local,
+}
+
+requests! {
+    // Deploys and settings
+
+    Plan(deploy: client::Deploy) => {
+        response: Planned,
+        permissions: [Verb::Plan.on(&deploy.project.name)],
+        effect: Effect::Reads,
+        routing: Routing::Leader,
+        version: deploy.requirement(),
+    }
+    Deploy(deploy: client::Deploy) => {
+        response: Deployed,
+        permissions: [Verb::Deploy.on(&deploy.project.name)],
+        effect: Effect::Changes,
+        routing: Routing::Leader,
+        version: deploy.requirement(),
+    }
+    PlanSettings(settings: Settings) => {
+        response: Planned,
+        permissions: [Verb::Plan.on(Target::Cluster)],
+        effect: Effect::Reads,
+        routing: Routing::Leader,
+        version: requirement::spec::settings(settings),
+    }
+    SetSettings(settings: Settings) => {
+        response: Change,
+        permissions: [Verb::ChangeSettings.on(Target::Cluster)],
+        effect: Effect::Changes,
+        routing: Routing::Leader,
+        version: requirement::spec::settings(settings),
+    }
+
+    // Modules and images
+
+    MissingModules { digests: Vec<String> } => {
+        response: output::MissingModules,
+        permissions: [Verb::UploadModule.on(Target::Cluster)],
+        effect: Effect::Reads,
+        routing: Routing::Leader,
+        version: Requirement::NONE,
+    }
+    PutModule { digest: String, size: u64 } => {
+        response: Change,
+        permissions: [Verb::UploadModule.on(Target::Cluster)],
+        effect: Effect::Changes,
+        routing: Routing::Leader,
+        version: Requirement::NONE,
+    }
+    PushImage { name: String } => {
+        items: ImageMessage,
+        permissions: [Verb::ChangeNodes.on(Target::Cluster)],
+        effect: Effect::Runs,
+        routing: Routing::Leader,
+        version: requirement::IMAGE_COMMANDS,
+    }
+    Build(build: Box<BuildRequest>) => {
+        items: BuildMessage,
+        permissions: [build_permission(build)],
+        effect: Effect::Runs,
+        routing: Routing::Leader,
+        version: requirement::BUILDS,
+    }
+    Cleanup { dry_run: bool, recent: bool } => {
+        items: NodeCleanup,
+        permissions: [Verb::ChangeNodes.on(Target::Cluster)],
+        effect: Effect::Runs,
+        routing: Routing::Leader,
+        version: requirement::IMAGE_COMMANDS,
+    }
+
+    // Status and diagnosis
+
+    Status { service: Option<ServiceName> } => {
+        response: status::Status,
+        permissions: [Verb::See.on(Target::or_caller_scope(service.as_ref()))],
+        effect: Effect::Reads,
+        routing: Routing::LeaderOrStale,
+        version: Requirement::NONE,
+    }
+    Watch { services: Vec<ServiceName>, changes: bool } => {
+        items: Progress,
+        permissions: watch_permissions(services),
+        effect: Effect::Streams,
+        routing: Routing::Leader,
+        version: Requirement::NONE,
+    }
+    Why { service: ServiceName } => {
+        response: Explanation,
+        permissions: [Verb::See.on(service)],
+        effect: Effect::Reads,
+        routing: Routing::LeaderOrStale,
+        version: Requirement::NONE,
+    }
+    History { service: ServiceName } => {
+        response: output::History,
+        permissions: [Verb::See.on(service)],
+        effect: Effect::Reads,
+        routing: Routing::LeaderOrStale,
+        version: Requirement::NONE,
+    }
+    Spec { service: ServiceName } => {
+        response: output::Spec,
+        permissions: [Verb::Deploy.on(service)],
+        effect: Effect::Reads,
+        routing: Routing::LeaderOrStale,
+        version: Requirement::NONE,
+    }
+    Metrics { subject: MetricSubject } => {
+        response: MetricHistory,
+        permissions: match subject {
+            MetricSubject::Service(service) => [Verb::See.on(service)],
+            MetricSubject::Cluster | MetricSubject::Node(_) => [Verb::See.on(Target::Cluster)],
+        },
+        effect: Effect::Reads,
+        routing: Routing::Leader,
+        version: Requirement::new(ClusterVersion::V2, "the metric history"),
+    }
+    Events(query: EventsQuery) => {
+        items: Event,
+        permissions: match &query.service {
+            Some(service) => [Verb::See.on(service)],
+            None => [Verb::See.on(Target::or_caller_scope(query.project.as_ref()))],
+        },
+        effect: Effect::Streams,
+        routing: if query.follow { Routing::Leader } else { Routing::LeaderOrStale },
+        version: Requirement::NONE,
+    }
+    Logs(query: LogsQuery) => {
+        items: LogLine,
+        permissions: [Verb::Logs.on(&query.service)],
+        effect: Effect::Streams,
+        routing: if query.follow { Routing::Leader } else { Routing::LeaderOrStale },
+        version: Requirement::NONE,
+    }
+    Doctor => {
+        response: Vec<Finding>,
+        permissions: [Verb::Diagnose.on(Target::Cluster)],
+        effect: Effect::Reads,
+        routing: Routing::Local,
+        version: Requirement::NONE,
+    }
+    Ask(question: Box<client::Ask>) => {
+        response: AskResponse,
+        permissions: [Verb::See.on(Target::CallerScope)],
+        effect: Effect::Reads,
+        routing: Routing::LeaderOrStale,
+        version: Requirement::NONE,
+    }
+    Generate(generate: client::Generate) => {
+        response: Generated,
+        permissions: [Verb::Plan.on(&generate.project)],
+        effect: Effect::Reads,
+        routing: Routing::Leader,
+        version: Requirement::NONE,
+    }
+    // The permissions of the enclosed read are checked when it is dispatched.
+    Stale(read: Box<Request>) => {
+        response: Staleness,
+        permissions: [],
+        effect: Effect::Reads,
+        routing: Routing::Local,
+        version: Requirement::new(ClusterVersion::V2, "a stale read"),
+    }
+
+    // Services and jobs
+
+    Exec(exec: client::Exec) => {
+        items: ExecOutput,
+        permissions: [Verb::Exec.on(&exec.service)],
+        effect: Effect::Runs,
+        routing: Routing::Leader,
+        version: Requirement::NONE,
+    }
+    Connect(connect: client::Connect) => {
+        items: ExecOutput,
+        permissions: [Verb::Exec.on(&connect.service)],
+        effect: Effect::Runs,
+        routing: Routing::Leader,
+        version: Requirement::NONE,
+    }
+    Scale { service: ServiceName, replicas: u32, allow_empty_volumes: bool } => {
+        response: Change,
+        permissions: [Verb::Operate.on(service)],
+        effect: Effect::Changes,
+        routing: Routing::Leader,
+        version: Requirement::NONE,
+    }
+    Stop { service: ServiceName } => {
+        response: Change,
+        permissions: [Verb::Operate.on(service)],
+        effect: Effect::Changes,
+        routing: Routing::Leader,
+        version: Requirement::NONE,
+    }
+    Start { service: ServiceName } => {
+        response: Change,
+        permissions: [Verb::Operate.on(service)],
+        effect: Effect::Changes,
+        routing: Routing::Leader,
+        version: Requirement::NONE,
+    }
+    Restart { service: ServiceName } => {
+        response: Change,
+        permissions: [Verb::Operate.on(service)],
+        effect: Effect::Changes,
+        routing: Routing::Leader,
+        version: Requirement::NONE,
+    }
+    Redeploy { service: ServiceName } => {
+        response: Change,
+        permissions: [Verb::Operate.on(service)],
+        effect: Effect::Changes,
+        routing: Routing::Leader,
+        version: Requirement::NONE,
+    }
+    Promote { service: ServiceName } => {
+        response: Change,
+        permissions: [Verb::Operate.on(service)],
+        effect: Effect::Changes,
+        routing: Routing::Leader,
+        version: Requirement::NONE,
+    }
+    Rollback { service: ServiceName, to: Option<Revision>, allow_empty_volumes: bool } => {
+        response: Change,
+        permissions: [Verb::Operate.on(service)],
+        effect: Effect::Changes,
+        routing: Routing::Leader,
+        version: Requirement::NONE,
+    }
+    SetMaintenance { service: ServiceName, enabled: bool } => {
+        response: Change,
+        permissions: [Verb::Operate.on(service)],
+        effect: Effect::Changes,
+        routing: Routing::Leader,
+        version: requirement::MAINTENANCE,
+    }
+    Remove { service: ServiceName, volumes: bool } => {
+        response: Change,
+        permissions: [Verb::Remove.on(service)],
+        effect: Effect::Changes,
+        routing: Routing::Leader,
+        version: Requirement::NONE,
+    }
+    RunOnce { service: ServiceName, command: Vec<String>, attach: bool, input: Option<InputMode> } => {
+        response: RequestedAttempt,
+        permissions: if command.is_empty() { [Verb::Operate.on(service)] } else { [Verb::Exec.on(service)] },
+        effect: Effect::Changes,
+        routing: Routing::Leader,
+        version: if matches!(input, Some(InputMode::Pipe)) { requirement::ATTACH } else { Requirement::NONE },
+    }
+    Attach { service: ServiceName, attempt: u64, resume: Option<Resume> } => {
+        items: AttachOutput,
+        permissions: [Verb::Operate.on(service)],
+        effect: Effect::Streams,
+        routing: Routing::Leader,
+        version: requirement::ATTACH,
+    }
+    StopAttempt { service: ServiceName, attempt: u64 } => {
+        response: Change,
+        permissions: [Verb::Operate.on(service)],
+        effect: Effect::Changes,
+        routing: Routing::Leader,
+        version: Requirement::NONE,
+    }
+    Attempts { service: Option<ServiceName> } => {
+        response: Vec<ServiceAttempts>,
+        permissions: [Verb::See.on(Target::or_caller_scope(service.as_ref()))],
+        effect: Effect::Reads,
+        routing: Routing::LeaderOrStale,
+        version: Requirement::NONE,
+    }
+
+    // Secrets and tokens
+
+    SetSecrets { secrets: Vec<SetSecret> } => {
+        response: Change,
+        permissions: secrets.iter().map(|secret| secret_permission(&secret.name)),
+        effect: Effect::Changes,
+        routing: Routing::Leader,
+        version: Requirement::all(secrets.iter().map(|secret| requirement::spec::secret_scope(&secret.name.scope()))),
+    }
+    SetBinarySecret { name: SecretName, value: OpaqueBytes } => {
+        response: Change,
+        permissions: [secret_permission(name)],
+        effect: Effect::Changes,
+        routing: Routing::Leader,
+        version: requirement::BINARY_SECRET,
+    }
+    ListSecrets { project: Option<Label> } => {
+        response: Secrets,
+        permissions: [Verb::ListSecrets.on(Target::or_caller_scope(project.as_ref()))],
+        effect: Effect::Reads,
+        routing: Routing::LeaderOrStale,
+        version: Requirement::NONE,
+    }
+    RemoveSecret { name: SecretName } => {
+        response: Change,
+        permissions: [secret_permission(name)],
+        effect: Effect::Changes,
+        routing: Routing::Leader,
+        version: requirement::spec::secret_scope(&name.scope()),
+    }
+    RotateSecrets { project: Option<Label> } => {
+        response: Change,
+        permissions: [Verb::ChangeSecrets.on(Target::or_cluster(project.as_ref()))],
+        effect: Effect::Changes,
+        routing: Routing::Leader,
+        version: Requirement::NONE,
+    }
+    CreateToken(token: client::CreateToken) => {
+        response: CreatedToken,
+        permissions: [Verb::ChangeTokens.on(token.project.as_ref().map_or(Target::Cluster, Target::ProjectName))],
+        effect: Effect::Changes,
+        routing: Routing::Leader,
+        version: Requirement::NONE,
+    }
+    ListTokens => {
+        response: Vec<TokenInfo>,
+        permissions: [Verb::ListTokens.on(Target::CallerScope)],
+        effect: Effect::Reads,
+        routing: Routing::LeaderOrStale,
+        version: Requirement::NONE,
+    }
+    RevokeToken { id: TokenId } => {
+        response: Change,
+        permissions: [Verb::ChangeTokens.on(Target::TokenScope(id))],
+        effect: Effect::Changes,
+        routing: Routing::Leader,
+        version: Requirement::NONE,
+    }
+    Whoami => {
+        response: output::Whoami,
+        permissions: [Verb::Whoami.on(Target::Cluster)],
+        effect: Effect::Reads,
+        routing: Routing::Local,
+        version: Requirement::NONE,
+    }
+
+    // Nodes
+
+    Nodes => {
+        response: Vec<NodeStatus>,
+        permissions: [Verb::See.on(Target::CallerScope)],
+        effect: Effect::Reads,
+        routing: Routing::LeaderOrStale,
+        version: Requirement::NONE,
+    }
+    // It needs a join token, which has no role.
+    Join(join: Box<client::Join>) => {
+        response: JoinResponse,
+        permissions: [],
+        effect: Effect::Changes,
+        routing: Routing::Leader,
+        version: requirement::witness(join.witness),
+    }
+    CreateJoinToken { role: Option<NodeRole>, expires: Timestamp } => {
+        response: CreatedToken,
+        permissions: [Verb::ChangeNodes.on(Target::Cluster)],
+        effect: Effect::Changes,
+        routing: Routing::Leader,
+        version: Requirement::NONE,
+    }
+    SetNodeAvailability { node: String, availability: Availability } => {
+        response: Change,
+        permissions: [Verb::ChangeNodes.on(Target::Cluster)],
+        effect: Effect::Changes,
+        routing: Routing::Leader,
+        version: Requirement::NONE,
+    }
+    SetDataPlane { node: String, on: bool } => {
+        response: DataPlane,
+        permissions: [Verb::ChangeNodes.on(Target::Cluster)],
+        effect: Effect::Changes,
+        routing: Routing::Leader,
+        version: Requirement::NONE,
+    }
+    RemoveNode { node: String } => {
+        response: Change,
+        permissions: [Verb::ChangeNodes.on(Target::Cluster)],
+        effect: Effect::Changes,
+        routing: Routing::Leader,
+        version: Requirement::NONE,
+    }
+    PlanRebalance => {
+        response: status::rebalance::Rebalance,
+        permissions: [Verb::See.on(Target::Cluster)],
+        effect: Effect::Reads,
+        routing: Routing::Leader,
+        version: requirement::REBALANCE,
+    }
+    Rebalance { targets: BTreeMap<ReplicaId, NodeId> } => {
+        response: Change,
+        permissions: [Verb::ChangeNodes.on(Target::Cluster)],
+        effect: Effect::Changes,
+        routing: Routing::Leader,
+        version: requirement::REBALANCE,
+    }
+    Moves => {
+        response: Vec<MoveStatus>,
+        permissions: [Verb::See.on(Target::Cluster)],
+        effect: Effect::Reads,
+        routing: Routing::Leader,
+        version: requirement::REBALANCE,
+    }
+    UpdateSource => {
+        response: Option<spec::Update>,
+        permissions: [Verb::See.on(Target::CallerScope)],
+        effect: Effect::Reads,
+        routing: Routing::Leader,
+        version: Requirement::NONE,
+    }
+    // The response to `UpdateRequest::Record` is a `Change` instead.
+    Update(step: UpdateRequest) => {
+        response: UpdateResponse,
+        permissions: [Verb::ChangeNodes.on(Target::Cluster)],
+        effect: if step.is_upload() { Effect::Runs } else { Effect::Changes },
+        routing: Routing::Leader,
+        version: Requirement::new(ClusterVersion::V2, "`orca update`"),
+    }
+
+    // Certificates, webhooks, previews and notifications
+
+    Certificates => {
+        response: output::Certificates,
+        permissions: [Verb::See.on(Target::CallerScope)],
+        effect: Effect::Reads,
+        routing: Routing::LeaderOrStale,
+        version: Requirement::NONE,
+    }
+    RetryCertificates { host: Option<String> } => {
+        response: Change,
+        permissions: [Verb::Operate.on(Target::CallerScope)],
+        effect: Effect::Changes,
+        routing: Routing::Leader,
+        version: Requirement::NONE,
+    }
+    AddWebhook(webhook: Box<NewWebhook>) => {
+        response: CreatedWebhook,
+        permissions: [Verb::ChangeTokens.on(Target::ResolvedByHandler)],
+        effect: Effect::Changes,
+        routing: Routing::Leader,
+        version: if webhook.previews.is_some() { requirement::PULL_REQUESTS } else { Requirement::NONE },
+    }
+    ListWebhooks => {
+        response: Vec<WebhookInfo>,
+        permissions: [Verb::ListTokens.on(Target::CallerScope)],
+        effect: Effect::Reads,
+        routing: Routing::LeaderOrStale,
+        version: Requirement::NONE,
+    }
+    EditWebhook { webhook: String, settings: Box<WebhookSettings> } => {
+        response: Change,
+        permissions: [Verb::ChangeTokens.on(Target::CallerScope)],
+        effect: Effect::Changes,
+        routing: Routing::Leader,
+        version: requirement::WEBHOOK_EDIT,
+    }
+    RemoveWebhook { webhook: String } => {
+        response: Change,
+        permissions: [Verb::ChangeTokens.on(Target::CallerScope)],
+        effect: Effect::Changes,
+        routing: Routing::Leader,
+        version: Requirement::NONE,
+    }
+    TestWebhook { webhook: String, deploy: bool } => {
+        response: WebhookTested,
+        permissions: [if *deploy { Verb::ChangeTokens } else { Verb::ListTokens }.on(Target::CallerScope)],
+        effect: if *deploy { Effect::Changes } else { Effect::Reads },
+        routing: Routing::Leader,
+        version: Requirement::NONE,
+    }
+    Previews => {
+        response: Vec<PreviewInfo>,
+        permissions: [Verb::See.on(Target::CallerScope)],
+        effect: Effect::Reads,
+        routing: Routing::LeaderOrStale,
+        version: Requirement::NONE,
+    }
+    PutPreview(preview: PreviewRequest) => {
+        response: Previewed,
+        permissions: [Verb::Deploy.on(&preview.params.from)],
+        effect: if preview.with_data { Effect::Runs } else { Effect::Changes },
+        routing: Routing::Leader,
+        version: requirement::preview_secrets(!preview.secrets.is_empty())
+            .max(requirement::preview_data(preview.with_data)),
+    }
+    RemovePreview { project: Label } => {
+        response: Change,
+        permissions: [Verb::Remove.on(project)],
+        effect: Effect::Changes,
+        routing: Routing::Leader,
+        version: Requirement::NONE,
+    }
+    TestNotify => {
+        response: Vec<Finding>,
+        permissions: [Verb::ChangeSettings.on(Target::Cluster)],
+        effect: Effect::Changes,
+        routing: Routing::Leader,
+        version: Requirement::NONE,
+    }
+
+    // Volumes
+
+    ListVolumes as VolumeRequest::List => {
+        response: Vec<ListedVolume>,
+        permissions: [Verb::See.on(Target::CallerScope)],
+        effect: Effect::Reads,
+        routing: Routing::LeaderOrStale,
+        version: requirement::VOLUME_COMMANDS,
+    }
+    RemoveVolume(deletion: Deletion) as VolumeRequest::Remove => {
+        response: Change,
+        permissions: [Verb::Remove.on(&deletion.volume.project)],
+        effect: Effect::Changes,
+        routing: Routing::Leader,
+        version: requirement::VOLUME_COMMANDS,
+    }
+    RenameVolume { volume: VolumeName, to: Label } as VolumeRequest::Rename => {
+        response: Change,
+        permissions: [Verb::Deploy.on(&volume.project)],
+        effect: Effect::Changes,
+        routing: Routing::Leader,
+        version: requirement::VOLUME_RENAME,
+    }
+    PlanVolumeMove { volume: VolumeName, to: Option<String> } as VolumeRequest::PlanMove => {
+        response: MovePlan,
+        permissions: [Verb::Operate.on(&volume.project)],
+        effect: Effect::Reads,
+        routing: Routing::Leader,
+        version: requirement::VOLUME_COMMANDS,
+    }
+    MoveVolume { volume: VolumeName, to: String } as VolumeRequest::Move => {
+        items: MoveStep,
+        permissions: [Verb::Operate.on(&volume.project)],
+        effect: Effect::Runs,
+        routing: Routing::Leader,
+        version: requirement::VOLUME_COMMANDS,
+    }
+    FindVolumes { names: BTreeSet<String> } as VolumeRequest::Find => {
+        items: FoundVolumes,
+        permissions: [Verb::Plan.on(Target::CallerScope)],
+        effect: Effect::Runs,
+        routing: Routing::Leader,
+        version: requirement::VOLUME_COMMANDS,
+    }
+    SeedVolume(seed: Box<Seed>) as VolumeRequest::Seed => {
+        items: SeedMessage,
+        permissions: seed_permissions(seed),
+        effect: Effect::Runs,
+        routing: Routing::Leader,
+        version: requirement::VOLUME_COMMANDS,
+    }
+
+    // Backups and snapshots
+
+    Backups => {
+        response: BackupList,
+        permissions: [Verb::See.on(Target::CallerScope)],
+        effect: Effect::Reads,
+        routing: Routing::LeaderOrStale,
+        version: Requirement::NONE,
+    }
+    CreateBackup { service: Option<ServiceName>, exclude: Vec<String> } => {
+        items: BackupStep,
+        permissions: [Verb::Operate.on(Target::or_cluster(service.as_ref()))],
+        effect: Effect::Runs,
+        routing: Routing::Leader,
+        version: Requirement::when(!exclude.is_empty(), ClusterVersion::V2, "`--exclude`"),
+    }
+    RestoreBackup { service: ServiceName, snapshot: Option<String>, target: Option<RestoreTarget> } => {
+        items: BackupStep,
+        permissions: [Verb::Remove.on(service)],
+        effect: Effect::Runs,
+        routing: Routing::Leader,
+        version: if target.is_some() { requirement::VOLUME_COMMANDS } else { Requirement::NONE },
+    }
+    DrillBackups { service: Option<ServiceName> } => {
+        items: BackupStep,
+        permissions: [Verb::Operate.on(Target::or_cluster(service.as_ref()))],
+        effect: Effect::Runs,
+        routing: Routing::Leader,
+        version: Requirement::NONE,
+    }
+    BackupKey { set: Option<OpaqueBytes> } => {
+        response: output::BackupKey,
+        permissions: [Verb::ChangeNodes.on(Target::Cluster)],
+        effect: Effect::Changes,
+        routing: Routing::Leader,
+        version: Requirement::NONE,
+    }
+    SaveSnapshot => {
+        response: SnapshotHeader,
+        permissions: [Verb::ChangeNodes.on(Target::Cluster)],
+        effect: Effect::Reads,
+        routing: Routing::LeaderOrStale,
+        version: Requirement::NONE,
+    }
+    ReadStateBackup { backup: Option<String> } => {
+        response: SnapshotHeader,
+        permissions: [Verb::ChangeNodes.on(Target::Cluster)],
+        effect: Effect::Reads,
+        routing: Routing::Leader,
+        version: Requirement::NONE,
+    }
+}
+
+impl Request {
+    /// The lowest role that has all the [`permissions`](Request::permissions) of the request.
+    pub fn minimum_role(&self) -> Role {
+        self.permissions().iter().map(|permission| permission.verb.minimum_role()).max().unwrap_or(Role::Viewer)
+    }
+
+    /// Whether the request may have side effects, so that it must not be repeated after a lost response.
+    pub fn may_change(&self) -> bool {
+        matches!(self.effect(), Effect::Changes | Effect::Runs)
+    }
+
+    /// Whether the response is a stream that stays open while the client is connected.
+    pub fn is_streaming(&self) -> bool {
+        matches!(self.effect(), Effect::Streams | Effect::Runs)
+    }
+
+    /// Whether the receiving server handles the request itself instead of forwarding it to the leader.
+    pub fn is_local(&self) -> bool {
+        matches!(self.routing(), Routing::Local)
+    }
+
+    /// Whether [`Request::Stale`] may contain this request.
+    pub fn allows_stale(&self) -> bool {
+        matches!(self.routing(), Routing::LeaderOrStale)
+    }
+}
+
+impl client::Deploy {
+    /// The cluster version that the services and settings need.
+    pub fn requirement(&self) -> Requirement {
+        let client::Deploy {
+            project,
+            only: _,
+            prune: _,
+            replace: _,
+            if_generation: _,
+            settings,
+            allow_host: _,
+            allow_empty_volumes: _,
+            omitted: _,
+        } = self;
+
+        let Project { name: _, services } = project;
+        let service_requirements = services.values().map(requirement::spec::service);
+        Requirement::all(service_requirements.chain(settings.iter().map(requirement::spec::settings)))
+    }
+}
+
+/// Even a dry run sends the repository's credential to a host of the caller's choice.
+fn build_permission(build: &BuildRequest) -> Permission<'_> {
+    let has_credential = build.spec.repo.as_ref().is_some_and(|repo| repo.credential.is_some());
+    let verb = if build.dry_run && !has_credential { Verb::Plan } else { Verb::Deploy };
+    verb.on(&build.service)
+}
+
+fn watch_permissions(services: &[ServiceName]) -> Vec<Permission<'_>> {
+    match services.is_empty() {
+        true => vec![Verb::See.on(Target::CallerScope)],
+        false => services.iter().map(|service| Verb::See.on(service)).collect(),
+    }
+}
+
+/// A secret in the settings scope is part of the settings.
+fn secret_permission(name: &SecretName) -> Permission<'_> {
+    let verb = if name.is_in_settings_scope() { Verb::ChangeSettings } else { Verb::ChangeSecrets };
+    verb.on(Target::or_cluster(name.project()))
+}
+
+/// Copying a Docker volume of a node is host access.
+fn seed_permissions(seed: &Seed) -> Vec<Permission<'_>> {
+    let mut permissions = vec![Verb::Deploy.on(&seed.volume.project)];
+    if seed.source.is_some() {
+        permissions.push(Verb::ReachHost.on(Target::Cluster));
+    }
+    permissions
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn is_sent_to_v1(input: Option<InputMode>) -> bool {
+        let service = "shop/db".parse().unwrap();
+        let command = vec!["psql".to_owned()];
+        Request::RunOnce { service, command, attach: true, input }.requirement().version.is_first()
+    }
+
+    #[test]
+    fn an_older_server_may_omit_a_terminal_but_not_piped_input() {
+        assert!(is_sent_to_v1(None) && is_sent_to_v1(Some(InputMode::Terminal { columns: 80, rows: 24 })));
+        assert!(!is_sent_to_v1(Some(InputMode::Pipe)));
+    }
+
+    fn events(follow: bool) -> Request {
+        Request::Events(EventsQuery { service: None, project: None, since: None, last: None, follow })
+    }
+
+    #[test]
+    fn only_reads_that_finish_may_be_stale() {
+        for request in [Request::Nodes, Request::SaveSnapshot, events(false)] {
+            assert!(request.allows_stale(), "{request:?}");
+        }
+        let watch = Request::Watch { services: Vec::new(), changes: false };
+        let nested = Request::Stale(Box::new(Request::Nodes));
+        for request in [events(true), watch, nested, Request::PlanRebalance, Request::RotateSecrets { project: None }] {
+            assert!(!request.allows_stale(), "{request:?}");
+        }
+    }
+
+    #[test]
+    fn a_typed_request_converts_to_its_variant() {
+        let scale = Scale { service: "shop/web".parse().unwrap(), replicas: 3, allow_empty_volumes: false };
+        for (request, kind, json) in [
+            (Request::from(Nodes), "Nodes", r#""nodes""#),
+            (Request::from(scale), "Scale", r#"{"scale":{"service":"shop/web","replicas":3}}"#),
+            (Request::from(ListVolumes), "ListVolumes", r#"{"volume":"list"}"#),
+            (Request::from(Stale(Box::new(Request::Nodes))), "Stale", r#"{"stale":"nodes"}"#),
+        ] {
+            assert_eq!(request.kind(), kind);
+            assert_eq!(serde_json::to_string(&request).unwrap(), json);
+        }
+    }
+}
