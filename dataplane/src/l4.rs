@@ -46,12 +46,13 @@ use orca_ebpf::{BACKENDS_MAX, Counts, Endpoint, Port, RELAYED_MAX, Service};
 pub use orca_ebpf::{Protocol, Reason};
 pub use orca_model::network::xdp::XdpMode;
 
+pub use self::hook::Hook;
 use self::hook::NoXdp;
-pub use self::hook::{Hook, TcAttachment};
 use self::host_flows::HostFlows;
 use self::network::{Network, NetworkChanges, ProbeHost};
 pub use self::paths::{PathKind, PortPath};
 use self::paths::{Reachability, RelayTarget};
+pub use self::pins::TcAttachment;
 use self::pins::{AttachError, Pins};
 use self::plan::{HostNetwork, MapContents, NextHop, TrackedConnections};
 use self::tables::{Layout, Tables};

@@ -8,7 +8,7 @@ use std::{fmt, io};
 
 use orca_model::network::xdp::{DeviceHook, XdpMode};
 
-use super::pins::AttachError;
+use super::pins::{AttachError, TcAttachment};
 use super::unavailable::Unavailable;
 
 /// Drivers that keep checksum offload and GRO with an XDP program. Where LRO is enabled and conflicts with XDP, they reject the
@@ -24,13 +24,6 @@ pub struct Hook {
     pub tc: TcAttachment,
     /// Why XDP is used, or why it is not.
     pub reason: String,
-}
-
-/// The kernel interface by which a tc program is attached.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum TcAttachment {
-    Tcx,
-    Clsact,
 }
 
 /// The properties of a device that decide its hook.

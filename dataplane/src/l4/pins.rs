@@ -25,7 +25,6 @@ use rustix::io::Errno;
 use rustix::mount::{MountFlags, mount};
 
 use super::clsact::Filter;
-use super::hook::TcAttachment;
 use super::unavailable::{Unavailable, denied};
 
 /// The standard mount point of the BPF file system.
@@ -35,6 +34,13 @@ const MAGIC: u32 = 0xcafe_4a11;
 /// Commands of bpf(2).
 const BPF_OBJ_GET: libc::c_long = 7;
 const BPF_LINK_DETACH: libc::c_long = 34;
+
+/// The kernel interface by which a tc program is attached.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum TcAttachment {
+    Tcx,
+    Clsact,
+}
 
 /// A failure to attach a program to a device.
 #[derive(Debug, thiserror::Error)]
