@@ -34,9 +34,9 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
 
         let mesh = Arc::new(Mesh::default());
         let limits = Limits { connections_per_source_max: u32::MAX, ..Limits::default() };
-        let neighbours = Some(mesh.clone() as Arc<_>);
-        let config = Config { http: vec![listen], workers: 1, limits, mesh: neighbours, ..Config::default() };
-        let plane = DataPlane::start(config, Arc::new(NoModules))?;
+        let mesh_connector = Some(mesh.clone() as Arc<_>);
+        let config = Config { http: vec![listen], workers: 1, limits, mesh: mesh_connector, ..Config::default() };
+        let dataplane = DataPlane::start(config, Arc::new(NoModules))?;
 
         let (_, identity) = watch::channel(identity);
         let mesh_address = SocketAddr::new(listen.ip(), 0);
@@ -45,21 +45,21 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
             MeshConfig { listen: mesh_address, advertise: mesh_address },
             reset_key,
             identity,
-            plane.services(),
+            dataplane.services(),
         )?;
-        nodes.push((node, address, mesh, plane));
+        nodes.push((node, address, mesh, dataplane));
     }
 
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     runtime.block_on(async {
-        for (node, _, mesh, plane) in &nodes {
+        for (node, _, mesh, dataplane) in &nodes {
             let peers = nodes.iter().filter(|(other, ..)| other != node);
             let mesh_peers = peers.map(|(other, address, ..)| (*other, *address)).collect();
             let reach =
                 if *node == NODES[1] { BackendLocation::Local(server) } else { BackendLocation::Remote(NODES[1]) };
             let tables = Tables { mesh_peers, ..route_tables(reach)? };
             mesh.apply(&tables);
-            plane.apply(Arc::new(tables)).await;
+            dataplane.apply(Arc::new(tables)).await;
         }
         tokio::signal::ctrl_c().await?;
         Ok(())
@@ -73,15 +73,15 @@ fn route_tables(reach: BackendLocation) -> Result<Tables, Box<dyn std::error::Er
     let protocol = Default::default();
     let upstream = Upstream {
         endpoint: Default::default(),
-        backends: vec![Backend { replica, revision, reach, routed: None, weight: 1, protocol }],
-        absence: NoBackendReason::Starting,
+        backends: vec![Backend { replica, revision, location: reach, overlay_address: None, weight: 1, protocol }],
+        no_backend_reason: NoBackendReason::Starting,
         response_timeout: Duration::from_secs(60),
         response_head_max: None,
-        measured: false,
+        is_canary_measured: false,
         honors_grpc_deadlines: false,
         unready: Vec::new(),
         dotted_aliases: Default::default(),
-        rewrites: Default::default(),
+        revision_overrides: Default::default(),
         edge: Default::default(),
         secrets: Default::default(),
         module: false,

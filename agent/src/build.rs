@@ -48,7 +48,7 @@ const DOCKERFILE_BYTES_MAX: u64 = 1 << 20;
 /// The builds of this node; cheap to clone.
 #[derive(Debug, Clone)]
 pub struct Builds {
-    services: PathBuf,
+    services_directory: PathBuf,
     history: Arc<HistoryFile>,
     locks: Arc<Mutex<BTreeMap<ServiceName, ServiceLock>>>,
 }
@@ -64,11 +64,11 @@ struct Workspace {
 impl Builds {
     pub fn new(directory: &Path) -> Builds {
         let history = Arc::new(HistoryFile::new(directory.join("history.json")));
-        Builds { services: directory.join("services"), history, locks: Arc::default() }
+        Builds { services_directory: directory.join("services"), history, locks: Arc::default() }
     }
 
     pub async fn serve(&self, docker: &Docker, rpc: BuildRpc, mut stream: Stream) -> Result<(), StreamError> {
-        let is_check = match rpc {
+        let is_check_only = match rpc {
             BuildRpc::Cleanup(cleanup) => return stream.respond(&self.clean_up(docker, cleanup).await).await,
             BuildRpc::Check => true,
             BuildRpc::Run => false,
@@ -80,7 +80,7 @@ impl Builds {
         };
 
         stream.send(&NodeMessage::Ready).await?;
-        if is_check {
+        if is_check_only {
             return stream.finish().await;
         }
 
@@ -145,7 +145,7 @@ impl Builds {
     }
 
     fn directory_of(&self, service: &ServiceName) -> PathBuf {
-        self.services.join(service.project.as_str()).join(service.service.as_str())
+        self.services_directory.join(service.project.as_str()).join(service.service.as_str())
     }
 
     async fn clean_up(&self, docker: &Docker, cleanup: BuildCleanup) -> BuildsCleaned {
@@ -169,8 +169,8 @@ impl Builds {
     /// Removes the directories of services that no longer exist, and returns their size.
     fn remove_contexts(&self, cleanup: &BuildCleanup) -> io::Result<u64> {
         let mut bytes = 0;
-        for directory in children(&self.services).flat_map(|project| children(&project)) {
-            let name = directory.strip_prefix(&self.services).ok().and_then(Path::to_str);
+        for directory in children(&self.services_directory).flat_map(|project| children(&project)) {
+            let name = directory.strip_prefix(&self.services_directory).ok().and_then(Path::to_str);
             let Some(service) = name.and_then(|name| name.parse::<ServiceName>().ok()) else { continue };
             let Ok(_guard) = self.lock_of(&service).try_lock_owned() else { continue };
             // A recent directory is kept, because a service's first build precedes its deploy.

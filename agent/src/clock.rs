@@ -1,7 +1,7 @@
 //! The agent's clocks: monotonic time for the reconciler, and wall-clock time for timestamps shown to users.
 
 use orca_model::time::Timestamp;
-pub use orca_wire::clock::{monotonic_now, wall as now};
+pub use orca_wire::clock::{monotonic_now, wall_now as now};
 
 /// Waits until a monotonic time, or forever if `None`.
 pub async fn sleep_until_deadline(time: Option<Timestamp>) {

@@ -124,7 +124,7 @@ struct Inner {
     attached: watch::Sender<BTreeSet<ReplicaId>>,
     processes: process::Processes,
     /// Receives each container that this client starts; see [`Docker::started_containers`].
-    started: parking_lot::Mutex<Option<mpsc::Sender<StartedContainer>>>,
+    start_listener: parking_lot::Mutex<Option<mpsc::Sender<StartedContainer>>>,
 }
 
 impl Docker {
@@ -147,7 +147,7 @@ impl Docker {
             pause_state: watch::Sender::default(),
             attached: watch::Sender::default(),
             processes: process::Processes::default(),
-            started: parking_lot::Mutex::default(),
+            start_listener: parking_lot::Mutex::default(),
         };
         Docker { inner: Arc::new(inner) }
     }
@@ -226,7 +226,7 @@ impl Docker {
 
     /// Describes an Orca container from its labels and state.
     async fn discover_replica(&self, inspected: &ContainerInspectResponse) -> Option<DiscoveredReplica> {
-        let identity = Identity::of(inspected.config.as_ref()?.labels.as_ref()?)?;
+        let identity = Identity::from_labels(inspected.config.as_ref()?.labels.as_ref()?)?;
         let state = inspected.state.as_ref()?;
 
         let condition = match state.status? {
@@ -237,7 +237,7 @@ impl Docker {
             | ContainerStateStatusEnum::STOPPING => Condition::Running {
                 address: address(inspected),
                 since: state.started_at.as_deref().and_then(timestamp).unwrap_or_default(),
-                has_check: healthcheck::has_check(inspected),
+                has_healthcheck: healthcheck::has_healthcheck(inspected),
             },
             ContainerStateStatusEnum::EXITED | ContainerStateStatusEnum::DEAD => Condition::Exited(Exited {
                 code: state.exit_code.unwrap_or_default(),
@@ -261,7 +261,7 @@ struct Identity {
 }
 
 impl Identity {
-    fn of(labels: &HashMap<String, String>) -> Option<Identity> {
+    fn from_labels(labels: &HashMap<String, String>) -> Option<Identity> {
         Some(Identity {
             cluster: labels.get(LABEL_CLUSTER)?.clone(),
             replica: labels.get(LABEL_REPLICA)?.parse().ok()?,
@@ -305,9 +305,9 @@ fn project_endpoint<'a>(
     networks: &'a HashMap<String, EndpointSettings>,
     project: &Label,
 ) -> Option<(&'a String, &'a EndpointSettings)> {
-    let of_project = networks.iter().filter(|(name, _)| network_project(name).as_ref() == Some(project));
+    let project_networks = networks.iter().filter(|(name, _)| network_project(name).as_ref() == Some(project));
     // If it was connected to a second one manually, the result must not depend on the order of the map.
-    of_project.min_by_key(|&(name, endpoint)| (endpoint.ipam_config.is_none(), name))
+    project_networks.min_by_key(|&(name, endpoint)| (endpoint.ipam_config.is_none(), name))
 }
 
 /// The project of a network named `orca-PROJECT` or `orca-PROJECT.NUMBER`.

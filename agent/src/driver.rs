@@ -40,7 +40,7 @@ pub const USAGE_INTERVAL: Duration = Duration::from_secs(5);
 
 #[derive(Debug)]
 pub struct Driver {
-    pub state_machine: Reconciler,
+    pub reconciler: Reconciler,
     pub executor: Arc<Executor>,
     pub results: mpsc::UnboundedReceiver<(ActionId, ActionResult)>,
     pub checkpoint: Checkpoint,
@@ -79,40 +79,40 @@ impl Driver {
         let mut links = self.mesh.links();
         let mut routing = self.tunnel.routing();
         let mut is_fenced = false;
-        let mut newest_version = self.state_machine.desired().number;
+        let mut newest_version = self.reconciler.desired().number;
 
         loop {
-            self.state_machine.handle_clock(now(), monotonic_now());
-            while let Some(mut action) = self.state_machine.poll_action() {
+            self.reconciler.handle_clock(now(), monotonic_now());
+            while let Some(mut action) = self.reconciler.poll_action() {
                 if let Task::Apply { tables, .. } = &mut action.task {
                     self.tunnel.filter(tables);
                 }
                 self.executor.start(action);
             }
-            if let Some(desired) = self.state_machine.poll_scan(monotonic_now()) {
+            if let Some(desired) = self.reconciler.poll_scan(monotonic_now()) {
                 scans.spawn(Arc::clone(&self.executor).scan_volumes(desired));
             }
 
-            has_changes |= self.state_machine.take_changed();
-            let mut report_due = reported_at + self.state_machine.report_interval();
+            has_changes |= self.reconciler.take_changed();
+            let mut report_due = reported_at + self.reconciler.report_interval();
             if has_changes {
                 let earliest = reported_at + REPORT_INTERVAL_MIN;
-                let limit = deferred_until.filter(|_| self.state_machine.is_busy());
+                let limit = deferred_until.filter(|_| self.reconciler.is_busy());
                 report_due = report_due.min(limit.map_or(earliest, |limit| limit.max(earliest)));
             }
             if Instant::now() >= report_due {
                 reported_at = Instant::now();
                 has_changes = false;
                 deferred_until = None;
-                report_due = reported_at + self.state_machine.report_interval();
+                report_due = reported_at + self.reconciler.report_interval();
                 self.report(&engine, checkpoint_queue.error().as_deref());
             }
 
-            let wake_at = self.state_machine.poll_timeout().map(|(at, _reason)| at);
+            let wake_at = self.reconciler.poll_timeout().map(|(at, _reason)| at);
             tokio::select! {
                 desired = self.desired_states.recv() => match desired {
                     Some(desired)
-                        if desired.number > self.state_machine.desired().number && !self.fence.is_fenced() =>
+                        if desired.number > self.reconciler.desired().number && !self.fence.is_fenced() =>
                     {
                         newest_version = newest_version.max(desired.number);
                         checkpoint_queue.enqueue(desired);
@@ -123,28 +123,28 @@ impl Driver {
                 () = self.fence.wait_until_fenced(), if !is_fenced => {
                     is_fenced = true;
                     // Do not wait for the checkpoint, because an unwritable disk must not keep replicas running.
-                    self.state_machine.handle_desired_state(empty_desired_state(newest_version), monotonic_now());
+                    self.reconciler.handle_desired_state(empty_desired_state(newest_version), monotonic_now());
                     self.configure();
                     checkpoint_queue.enqueue(empty_desired_state(newest_version));
                 }
                 desired = checkpoint_queue.next_persisted() => {
                     // A rollout's baseline needs the counters from before its first replica is ready.
-                    let known = &self.state_machine.desired().replicas;
+                    let known = &self.reconciler.desired().replicas;
                     let adds_replica = desired.replicas.keys().any(|id| !known.contains_key(id));
                     deferred_until = (!adds_replica && !has_changes).then(|| Instant::now() + REPORT_INTERVAL_MIN);
-                    self.state_machine.handle_desired_state(desired, monotonic_now());
+                    self.reconciler.handle_desired_state(desired, monotonic_now());
                     self.configure();
                     self.sweep_modules(&mut module_digests);
                 }
-                Some((id, result)) = self.results.recv() => self.state_machine.handle_finished(id, result, monotonic_now()),
+                Some((id, result)) = self.results.recv() => self.reconciler.handle_finished(id, result, monotonic_now()),
                 event = self.events.next() => match event {
-                    ContainerEvent::Seen(runtime_event) => {
+                    ContainerEvent::Runtime(runtime_event) => {
                         if let RuntimeEvent::Running { replica, .. } = &runtime_event {
                             self.tunnel.request_scan(Some(*replica));
-                        } else if matches!(runtime_event, RuntimeEvent::All(_) | RuntimeEvent::Found(_)) {
+                        } else if matches!(runtime_event, RuntimeEvent::ReplicaList(_) | RuntimeEvent::Found(_)) {
                             self.tunnel.request_scan(None);
                         }
-                        self.state_machine.handle_runtime_event(runtime_event, monotonic_now());
+                        self.reconciler.handle_runtime_event(runtime_event, monotonic_now());
                     }
                     ContainerEvent::Engine(status) => {
                         engine = status;
@@ -152,26 +152,26 @@ impl Driver {
                     }
                 },
                 counters = next_handover_counters(&mut self.handover_counters) => {
-                    self.state_machine.handle_predecessor_counters(counters, monotonic_now());
+                    self.reconciler.handle_predecessor_counters(counters, monotonic_now());
                 }
-                Some(scan) = scans.join_next() => self.state_machine.handle_scan(scan.ok().flatten(), monotonic_now()),
-                usage = self.usage.next() => self.state_machine.handle_usage(usage),
+                Some(scan) = scans.join_next() => self.reconciler.handle_scan(scan.ok().flatten(), monotonic_now()),
+                usage = self.usage.next() => self.reconciler.handle_usage(usage),
                 Ok(()) = links.changed() => has_changes = true,
-                Ok(()) = routing.changed() => self.state_machine.handle_path_change(monotonic_now()),
+                Ok(()) = routing.changed() => self.reconciler.handle_path_change(monotonic_now()),
                 () = sleep_until(report_due) => {}
-                () = sleep_until_deadline(wake_at) => self.state_machine.handle_timeout(monotonic_now()),
+                () = sleep_until_deadline(wake_at) => self.reconciler.handle_timeout(monotonic_now()),
             }
         }
     }
 
     fn configure(&self) {
-        self.executor.configure(self.state_machine.desired());
-        self.tunnel.configure(self.state_machine.desired());
+        self.executor.configure(self.reconciler.desired());
+        self.tunnel.configure(self.reconciler.desired());
     }
 
     /// Deletes unused module files if the set of desired modules has changed since the last call.
     fn sweep_modules(&self, previous_digests: &mut BTreeSet<String>) {
-        let digests = module_files::desired_digests(self.state_machine.desired());
+        let digests = module_files::desired_digests(self.reconciler.desired());
         if digests != *previous_digests {
             previous_digests.clone_from(&digests);
             self.executor.sweep_modules(digests);
@@ -181,15 +181,15 @@ impl Driver {
     /// Publishes the observed state, unless the node is still discovering its replicas.
     fn report(&mut self, engine: &Engine, checkpoint_error: Option<&str>) {
         let now = monotonic_now();
-        if !self.state_machine.is_ready_to_report(now) {
+        if !self.reconciler.is_ready_to_report(now) {
             return;
         }
 
-        self.state_machine.handle_pulls(&self.executor.pulls());
+        self.reconciler.handle_pulls(&self.executor.pulls());
         // The acknowledgement is read first, so that the count includes every request that earlier tables admitted.
-        let (replicas, acknowledged) = self.state_machine.observed();
+        let (replicas, acknowledged) = self.reconciler.observed();
         let mut traffic = self.dataplane.traffic(now);
-        if let Some(counters) = self.state_machine.predecessor_counters() {
+        if let Some(counters) = self.reconciler.predecessor_counters() {
             traffic.inherit(&counters.traffic);
         }
 
@@ -202,7 +202,7 @@ impl Driver {
             acknowledged,
             traffic,
             facts,
-            volumes: self.state_machine.volumes(),
+            volumes: self.reconciler.volumes(),
         };
 
         if let Some(previous) = &*self.reports.borrow() {
@@ -212,7 +212,7 @@ impl Driver {
     }
 
     fn facts(&self, engine: &Engine, checkpoint_error: Option<&str>) -> HostFacts {
-        let PortsStatus { closed: closed_ports, served: exposes, hooks, traffic: ports } =
+        let PortsStatus { closed: closed_ports, forwarding_description: exposes, hooks, traffic: ports } =
             self.executor.exposed_ports().status();
         let peers = self.mesh.links().borrow().clone();
         let HostGpus { devices, error: gpu_error } = self.gpus.borrow().clone();
@@ -220,30 +220,30 @@ impl Driver {
         HostFacts {
             gpus: devices.into_iter().map(|device| device.gpu).collect(),
             gpu_error,
-            containers: engine.clone(),
-            proxy: self.dataplane.addresses(),
-            https: self.dataplane.secure_addresses(),
-            mesh: self.mesh.advertised_address(),
+            container_engine: engine.clone(),
+            http_addresses: self.dataplane.addresses(),
+            https_addresses: self.dataplane.secure_addresses(),
+            mesh_address: self.mesh.advertised_address(),
             peers,
             version: self.version.clone(),
             labels: self.labels.clone(),
             error_message: checkpoint_error.map(str::to_owned),
             write_errors: self.executor.write_errors(),
             module_memory: self.executor.module_memory(),
-            names: self.executor.discovery().resolution_error(),
-            connects: self.executor.discovery().connection_description(),
+            dns_error: self.executor.discovery().resolution_error(),
+            local_connection_path: self.executor.discovery().connection_description(),
             local_dns_replicas: self.executor.discovery().local_dns_replicas(),
             closed_ports,
-            exposes,
+            port_forwarding_path: exposes,
             hooks,
             ports,
             network: NetworkReport {
                 ports: self.executor.exposed_ports().paths(),
-                unstable_names: self.executor.discovery().unstable_names_reason(),
+                virtual_address_error: self.executor.discovery().unstable_names_reason(),
                 ..self.tunnel.report()
             },
-            forwarded: self.executor.log_exporter().statuses(),
-            ..facts::host(&self.directory)
+            log_exports: self.executor.log_exporter().statuses(),
+            ..facts::read_host_facts(&self.directory)
         }
     }
 }
@@ -337,7 +337,7 @@ mod tests {
         let (desired_states, desired_receiver) = mpsc::channel(4);
         let (reports, report_receiver) = watch::channel(None);
         let driver = Driver {
-            state_machine: Reconciler::new(None, monotonic_now()),
+            reconciler: Reconciler::new(None, monotonic_now()),
             executor,
             results,
             checkpoint: Checkpoint::in_directory(directory),

@@ -45,7 +45,7 @@ use self::run_once::RunOnceMarkers;
 use self::secret_sets::SecretSets;
 use crate::clock::monotonic_now;
 use crate::docker::{Docker, LogRequest, UnsealError, arguments, redact_secrets, resolve};
-use crate::health::{ContainerProbe, Get, ProbeRequest, probe};
+use crate::health::{ContainerProbe, HttpGet, ProbeRequest, probe};
 use crate::logs::{HeaderError, LogExporter};
 use crate::mesh::Mesh;
 use crate::network::discovery::Discovery;
@@ -159,7 +159,7 @@ impl Executor {
 
     /// Configures log export from the desired state.
     fn configure_log_export(&self, desired: &DesiredState) {
-        let headers = desired.forwarding.to.headers.iter();
+        let headers = desired.log_destinations.to.headers.iter();
         let headers = headers.map(|(name, template)| self.resolve_export_header(desired, name, template));
         self.config.log_exporter.apply(desired, headers.collect());
     }
@@ -171,9 +171,9 @@ impl Executor {
         name: &str,
         template: &Template,
     ) -> Result<(HeaderName, HeaderValue), HeaderError> {
-        let secrets = &desired.forwarding.secrets;
+        let secrets = &desired.log_destinations.secrets;
         let value = template
-            .resolve(|name: &str| Some(self.open_text(&desired.secrets, secrets.get(name)?).ok()?.to_string()))
+            .resolve(|name: &str| Some(self.unseal_text(&desired.secrets, secrets.get(name)?).ok()?.to_string()))
             .map_err(|missing| HeaderError::SecretMissing(missing.to_string()))?;
 
         let name = HeaderName::from_bytes(name.as_bytes()).map_err(|_| HeaderError::InvalidName)?;
@@ -230,13 +230,13 @@ impl Executor {
         match task {
             Task::Fetch { replica, desired, secrets } => match &desired.workload {
                 Workload::Container(container) => {
-                    let open = |name: &SecretName| self.open(&secrets, name);
-                    let progress = |pulling| {
-                        self.pulls.lock().insert(action, pulling);
+                    let unseal = |name: &SecretName| self.unseal(&secrets, name);
+                    let progress = |pull_progress| {
+                        self.pulls.lock().insert(action, pull_progress);
                     };
                     let docker = &self.config.docker;
                     let session = &self.config.session;
-                    Box::pin(image::fetch(docker, session, (&*desired, container), &open, progress)).await
+                    Box::pin(image::fetch(docker, session, (&*desired, container), &unseal, progress)).await
                 }
                 Workload::Module(module) => self.fetch_module(replica, module).await,
             },
@@ -266,8 +266,8 @@ impl Executor {
                 let result = match &desired.workload {
                     Workload::Container(_) => {
                         let stored = self.config.secret_sets.read(replica, &desired);
-                        let open = |name: &SecretName| self.open_stored_or_current(&stored, &secrets, name);
-                        self.config.docker.start(replica, &desired, &open).await
+                        let unseal = |name: &SecretName| self.unseal_stored_or_current(&stored, &secrets, name);
+                        self.config.docker.start(replica, &desired, &unseal).await
                     }
                     Workload::Module(module) => {
                         self.start_module(replica, &desired, module, &secrets).unwrap_or_else(ActionResult::Failed)
@@ -282,7 +282,7 @@ impl Executor {
                     Workload::Container(_) => self.config.docker.confirm_probe(replica, address, probing).await,
                     Workload::Module(_) => probing.await,
                 };
-                result.map_or(ActionResult::Unprobed, ActionResult::Probed)
+                result.map_or(ActionResult::ProbeNotRun, ActionResult::Probed)
             }
             Task::Inspect { replica } => ActionResult::Listening(self.config.docker.listening_addresses(replica).await),
             Task::Stop { replica, grace } => match self.config.replicas.remove(replica) {
@@ -300,7 +300,7 @@ impl Executor {
                 removed
             }
             Task::Apply { tables, generation, secrets, keys } => {
-                let decrypted = self.open_for_tables(&tables, &secrets, keys);
+                let decrypted = self.unseal_for_tables(&tables, &secrets, keys);
 
                 // Update the mesh first, because the new tables may route requests to a new node.
                 self.config.mesh.apply(&tables);
@@ -330,8 +330,8 @@ impl Executor {
             }
         }
 
-        let open = |name: &SecretName| self.open_stored_or_current(&stored, secrets, name);
-        let created = docker.create(replica, desired, image, &[], &open).await;
+        let unseal = |name: &SecretName| self.unseal_stored_or_current(&stored, secrets, name);
+        let created = docker.create(replica, desired, image, &[], &unseal).await;
         if stored.is_empty()
             && matches!(created, ActionResult::Failed(_))
             && matches!(docker.has_container(replica).await, Ok(false))
@@ -354,7 +354,7 @@ impl Executor {
     ) -> Option<Result<(), ProbeFailure>> {
         let has_secrets = spec.secrets().next().is_some();
         let stored = if has_secrets { self.config.secret_sets.read(replica, desired) } else { Secrets::new() };
-        let open = |name: &SecretName| self.open_stored_or_current(&stored, secrets, name);
+        let unseal = |name: &SecretName| self.unseal_stored_or_current(&stored, secrets, name);
 
         let resolved = match &spec.check {
             Check::ImageHealthcheck => return self.config.docker.health_check_result(replica).await,
@@ -365,17 +365,17 @@ impl Executor {
                 }))
             }
             Check::Grpc => Ok(ContainerProbe::Network(ProbeRequest::Grpc)),
-            Check::Exec(command) => arguments(command, desired, &open).map(ContainerProbe::Command),
+            Check::Exec(command) => arguments(command, desired, &unseal).map(ContainerProbe::Command),
             Check::Http(path) => {
                 let HttpRequest { host, headers, scheme, protocol } = &spec.http;
                 let headers = headers
                     .iter()
-                    .map(|(name, value)| Ok((name.clone(), resolve(value, desired, &open)?)))
+                    .map(|(name, value)| Ok((name.clone(), resolve(value, desired, &unseal)?)))
                     .collect::<Result<_, Cause>>();
 
                 headers
                     .map(|headers| {
-                        ProbeRequest::Http(Get {
+                        ProbeRequest::Http(HttpGet {
                             path: path.clone(),
                             host: host.clone(),
                             headers,
@@ -411,8 +411,10 @@ impl Executor {
         };
 
         // An error quotes the command, and a command may print its arguments.
-        let secret_values: Vec<_> =
-            spec.secrets().filter_map(|name| Some((name.to_owned(), open(desired.secrets.get(name)?).ok()?))).collect();
+        let secret_values: Vec<_> = spec
+            .secrets()
+            .filter_map(|name| Some((name.to_owned(), unseal(desired.secrets.get(name)?).ok()?)))
+            .collect();
         Some(result.map_err(|failure| match failure {
             ProbeFailure::Exit { code, output } => {
                 ProbeFailure::Exit { code, output: docker::output_tail(&redact_secrets(output, &secret_values)) }
@@ -423,7 +425,7 @@ impl Executor {
     }
 
     /// Decrypts a secret of the desired state with the node's key.
-    fn open(&self, secrets: &Secrets, name: &SecretName) -> Result<Zeroizing<Vec<u8>>, UnsealError> {
+    fn unseal(&self, secrets: &Secrets, name: &SecretName) -> Result<Zeroizing<Vec<u8>>, UnsealError> {
         let sealed = secrets.get(name).ok_or(UnsealError::Absent)?;
         let context = secret_context(self.config.cluster, self.config.node, name);
         let opened = self.config.sealing_key.open(context.as_bytes(), sealed);
@@ -432,20 +434,20 @@ impl Executor {
 
     /// Decrypts a secret from the replica's stored set, or else its current value. The scope is ignored, because a
     /// project's secret may have replaced a global one since the replica was created.
-    fn open_stored_or_current(
+    fn unseal_stored_or_current(
         &self,
         stored: &Secrets,
         current: &Secrets,
         name: &SecretName,
     ) -> Result<Zeroizing<Vec<u8>>, UnsealError> {
         match stored.keys().find(|stored_name| stored_name.name() == name.name()) {
-            Some(stored_name) => self.open(stored, stored_name),
-            None => self.open(current, name),
+            Some(stored_name) => self.unseal(stored, stored_name),
+            None => self.unseal(current, name),
         }
     }
 
-    fn open_text(&self, secrets: &Secrets, name: &SecretName) -> Result<Zeroizing<String>, UnsealError> {
-        let bytes = self.open(secrets, name)?;
+    fn unseal_text(&self, secrets: &Secrets, name: &SecretName) -> Result<Zeroizing<String>, UnsealError> {
+        let bytes = self.unseal(secrets, name)?;
         let text = std::str::from_utf8(&bytes)
             .map_err(|_| UnsealError::Undecryptable(format!("secret {name} is not valid UTF-8")))?;
         Ok(Zeroizing::new(text.to_owned()))
@@ -453,19 +455,19 @@ impl Executor {
 
     /// Decrypts the secrets that the tables refer to. Those that cannot be decrypted are omitted: the proxy runs
     /// without the certificate or refuses the request, and reports that.
-    fn open_for_tables(&self, tables: &Tables, secrets: &Arc<Secrets>, keys: Arc<Keys>) -> Arc<DecryptedSecrets> {
+    fn unseal_for_tables(&self, tables: &Tables, secrets: &Arc<Secrets>, keys: Arc<Keys>) -> Arc<DecryptedSecrets> {
         let names = tables.services.values().flat_map(|upstream| upstream.secrets.values()).cloned().collect();
         let sealed = SealedValues { names, secrets: Arc::clone(secrets), keys };
 
         self.proxy_secrets.lock().update(
             sealed,
-            |name| self.open_proxy_secret(secrets, name),
-            |name, sealed| self.open_proxy_key(name, sealed),
+            |name| self.unseal_proxy_secret(secrets, name),
+            |name, sealed| self.unseal_proxy_key(name, sealed),
         )
     }
 
-    fn open_proxy_secret(&self, secrets: &Secrets, name: &SecretName) -> Option<Zeroizing<String>> {
-        match self.open_text(secrets, name) {
+    fn unseal_proxy_secret(&self, secrets: &Secrets, name: &SecretName) -> Option<Zeroizing<String>> {
+        match self.unseal_text(secrets, name) {
             Ok(value) => Some(value),
             Err(error) => {
                 warn!(secret = %name, why = ?error, "cannot decrypt a secret that the proxy needs");
@@ -474,7 +476,7 @@ impl Executor {
         }
     }
 
-    fn open_proxy_key(&self, name: &KeyName, sealed: &NodeSealedValue) -> Option<Zeroizing<Vec<u8>>> {
+    fn unseal_proxy_key(&self, name: &KeyName, sealed: &NodeSealedValue) -> Option<Zeroizing<Vec<u8>>> {
         let context = key_context(self.config.cluster, self.config.node, name);
         match self.config.sealing_key.open(context.as_bytes(), sealed) {
             Ok(key) => Some(key),
@@ -601,11 +603,11 @@ impl Executor {
         let component = component.ok_or_else(|| missing_module_cause(&module.digest))?;
 
         let stored = self.config.secret_sets.read(replica, desired);
-        let open = |name: &SecretName| self.open_stored_or_current(&stored, secrets, name);
+        let unseal = |name: &SecretName| self.unseal_stored_or_current(&stored, secrets, name);
         let env = desired
             .env
             .iter()
-            .map(|(name, template)| Ok((name.clone(), resolve(template, desired, &open)?)))
+            .map(|(name, template)| Ok((name.clone(), resolve(template, desired, &unseal)?)))
             .collect::<Result<Vec<_>, Cause>>()?;
 
         // A module receives all of its secrets at once, so it can start without a stored set.
@@ -626,7 +628,7 @@ impl Executor {
             services: self.config.dataplane.services(),
         };
         self.config.replicas.insert(self.config.wasm.start(&component, replica_config));
-        Ok(ActionResult::Started { address: None, has_check: false })
+        Ok(ActionResult::Started { address: None, has_healthcheck: false })
     }
 
     async fn remove(
@@ -639,7 +641,11 @@ impl Executor {
         let Some(desired) = desired else {
             self.save_last_log_lines(replica, service).await;
             self.config.run_once.remove(replica);
-            return self.config.docker.retire((replica, service), None, false, &self.config.anonymous_volumes).await;
+            return self
+                .config
+                .docker
+                .remove_and_retain_data((replica, service), None, false, &self.config.anonymous_volumes)
+                .await;
         };
 
         self.components.lock().remove(&replica);
@@ -649,7 +655,7 @@ impl Executor {
                 let removed = self
                     .config
                     .docker
-                    .retire((replica, service), Some(desired), erase, &self.config.anonymous_volumes)
+                    .remove_and_retain_data((replica, service), Some(desired), erase, &self.config.anonymous_volumes)
                     .await;
                 if removed == ActionResult::Removed {
                     self.config.run_once.remove(replica);

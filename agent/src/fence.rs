@@ -11,7 +11,7 @@ use std::sync::Arc;
 use orca_model::desired::DesiredState;
 use orca_model::id::DesiredStateVersion;
 use orca_model::route::Tables;
-use orca_wire::message::agent::{CLONE_MARKER, CLONED, REMOVED_PREFIX};
+use orca_wire::message::agent::{CLONE_MARKER, CLONE_REFUSAL_REASON, REMOVED_PREFIX};
 use tokio::sync::watch;
 use tracing::error;
 
@@ -27,13 +27,14 @@ impl Fence {
     pub fn new(key_directory: &Path) -> Fence {
         let fence = Fence { key_directory: Some(key_directory.to_owned()), is_fenced: Arc::default() };
         if fence.is_clone() {
-            fence.activate(CLONED);
+            fence.activate(CLONE_REFUSAL_REASON);
         }
         fence
     }
 
-    /// Identifies this boot of this machine with this data directory. The value does not change across a handover.
-    pub fn instance(&self) -> Option<String> {
+    /// Identifies this boot of this machine with this data directory. The value stays the same when a new Orca process
+    /// takes over from this one.
+    pub fn instance_id(&self) -> Option<String> {
         let boot_id = fs::read_to_string("/proc/sys/kernel/random/boot_id").ok()?;
         let network_namespace = fs::metadata("/proc/self/ns/net").ok()?;
         let key_directory = fs::metadata(self.key_directory.as_ref()?).ok()?;
@@ -46,10 +47,12 @@ impl Fence {
 
     /// Fences the node if a server refused or closed a connection because the node was removed or is a clone.
     pub fn handle_refusal(&self, reason: &str) {
-        if reason.contains(CLONED) {
+        if reason.contains(CLONE_REFUSAL_REASON) {
             if let Some(key_directory) = self.key_directory.as_ref().filter(|_| !self.is_clone())
-                && let Err(error) =
-                    orca_wire::identity::file::replace(&key_directory.join(CLONE_MARKER), CLONED.as_bytes())
+                && let Err(error) = orca_wire::identity::file::replace(
+                    &key_directory.join(CLONE_MARKER),
+                    CLONE_REFUSAL_REASON.as_bytes(),
+                )
             {
                 error!(%error, "cannot record that this machine is a clone");
             }

@@ -42,7 +42,7 @@ pub enum ContainerProbe {
 
 #[expect(missing_debug_implementations, reason = "it has secrets in it")]
 pub enum ProbeRequest {
-    Http(Get),
+    Http(HttpGet),
     Tcp,
     /// A TCP connection, and any response to an HTTP request within `wait`.
     Startup {
@@ -53,7 +53,7 @@ pub enum ProbeRequest {
 }
 
 #[expect(missing_debug_implementations, reason = "it has secrets in it")]
-pub struct Get {
+pub struct HttpGet {
     pub path: String,
     /// The `Host` header; defaults to the probed address.
     pub host: Option<String>,
@@ -100,8 +100,8 @@ async fn connect(address: SocketAddr) -> Result<TcpStream, ProbeFailure> {
 }
 
 /// Redirects count as success and are not followed, because they may point anywhere.
-async fn probe_http(address: SocketAddr, get: &Get) -> Result<(), ProbeFailure> {
-    let Get { path, host, headers, scheme, protocol } = get;
+async fn probe_http(address: SocketAddr, get: &HttpGet) -> Result<(), ProbeFailure> {
+    let HttpGet { path, host, headers, scheme, protocol } = get;
     let host = host.clone().unwrap_or_else(|| address.to_string());
     let mut request = Request::builder()
         .method(Method::GET)
@@ -353,7 +353,7 @@ mod tests {
     }
 
     fn get(path: &str) -> ProbeRequest {
-        ProbeRequest::Http(Get {
+        ProbeRequest::Http(HttpGet {
             path: path.to_owned(),
             host: None,
             headers: vec![],
@@ -405,7 +405,7 @@ mod tests {
         });
 
         let headers = headers.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned().into())).collect();
-        let get = Get {
+        let get = HttpGet {
             path: "/up?x".to_owned(),
             host: host.map(str::to_owned),
             headers,
@@ -435,7 +435,8 @@ mod tests {
     async fn an_invalid_header_value_is_omitted_from_the_error() {
         let (_listener, address) = listen().await;
         let headers = vec![("X-Key".to_owned(), "CANARY\n".to_owned().into())];
-        let get = Get { path: "/".to_owned(), host: None, headers, scheme: Scheme::Http, protocol: Protocol::Http1 };
+        let get =
+            HttpGet { path: "/".to_owned(), host: None, headers, scheme: Scheme::Http, protocol: Protocol::Http1 };
         let Err(ProbeFailure::Error(reason)) = check(ProbeRequest::Http(get), address, SECOND).await else {
             panic!("the invalid header was sent")
         };
@@ -468,7 +469,7 @@ mod tests {
 
         let get = || {
             let host = Some("shop.test:8443".to_owned());
-            ProbeRequest::Http(Get {
+            ProbeRequest::Http(HttpGet {
                 path: "/".to_owned(),
                 host,
                 headers: vec![],
@@ -526,7 +527,7 @@ mod tests {
             let headers = vec![("X-Probe".to_owned(), "1".to_owned().into())];
             let path = "/up?x".to_owned();
             let host = Some("shop.test".to_owned());
-            ProbeRequest::Http(Get { path, host, headers, scheme: Scheme::Http, protocol: Protocol::H2c })
+            ProbeRequest::Http(HttpGet { path, host, headers, scheme: Scheme::Http, protocol: Protocol::H2c })
         };
         assert_eq!(check(get(), address, SECOND * 20).await, Ok(()));
 

@@ -91,7 +91,7 @@ struct Shared {
     /// `None` until the first desired state arrives.
     config: watch::Sender<Option<ExportConfig>>,
     /// The number of replica starts. A replica that had exited may write again after one.
-    starts: watch::Sender<u64>,
+    replica_starts: watch::Sender<u64>,
     queues: Mutex<Vec<Arc<Queue>>>,
 }
 
@@ -126,12 +126,13 @@ impl LogExporter {
             let is_module = matches!(replica.workload, Workload::Module(_));
             (*id, Source { service: replica.service.clone(), is_module })
         });
-        let collectors = desired.forwarding.to.collectors().map(|(protocol, address)| (protocol, address.to_owned()));
+        let collectors =
+            desired.log_destinations.to.collectors().map(|(protocol, address)| (protocol, address.to_owned()));
         let collectors: Vec<_> = collectors.collect();
         let config = match collectors.is_empty() {
             true => ExportConfig::default(),
             false => ExportConfig {
-                node: desired.forwarding.node.clone(),
+                node: desired.log_destinations.node.clone(),
                 collectors,
                 headers,
                 replicas: replicas.collect(),
@@ -147,7 +148,7 @@ impl LogExporter {
 
     /// Notifies the exporter that a replica has started.
     pub fn notify_replica_started(&self) {
-        self.0.starts.send_modify(|starts| *starts += 1);
+        self.0.replica_starts.send_modify(|count| *count += 1);
     }
 
     /// The export status of each collector.
@@ -354,7 +355,7 @@ impl Queue {
     }
 
     fn key(&self) -> String {
-        position::key(self.protocol, &self.address)
+        position::collector_key(self.protocol, &self.address)
     }
 
     /// Sends batches until this task holds the only reference to the queue.

@@ -155,7 +155,7 @@ impl Mesh {
     pub fn apply(&self, tables: &Tables) {
         let backends = tables.services.values().flat_map(|upstream| &upstream.backends);
         let serving: BTreeSet<NodeId> = backends
-            .filter_map(|backend| match backend.reach {
+            .filter_map(|backend| match backend.location {
                 BackendLocation::Remote(node) => Some(node),
                 BackendLocation::Local(_) | BackendLocation::Module => None,
             })

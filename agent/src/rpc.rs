@@ -158,8 +158,8 @@ impl RpcHandler {
         let logs = self.logs.clone();
         let response = match tokio::task::spawn_blocking(move || logs.retained_replicas(&service)).await {
             Ok(Ok(replicas)) => PastLogs::Found(replicas),
-            Ok(Err(error)) => PastLogs::Failed { failed: error.to_string() },
-            Err(error) => PastLogs::Failed { failed: error.to_string() },
+            Ok(Err(error)) => PastLogs::Failed { reason: error.to_string() },
+            Err(error) => PastLogs::Failed { reason: error.to_string() },
         };
         stream.respond(&response).await
     }
@@ -167,7 +167,7 @@ impl RpcHandler {
     async fn images(&self, names: &BTreeSet<String>, stream: Stream) -> Result<(), StreamError> {
         let response = match self.docker.images(names).await {
             Ok(images) => Images::Found(images),
-            Err(error) => Images::Failed { failed: error_chain(&error) },
+            Err(error) => Images::Failed { reason: error_chain(&error) },
         };
         stream.respond(&response).await
     }
@@ -175,7 +175,7 @@ impl RpcHandler {
     async fn switch_dataplane(&self, on: bool, stream: Stream) -> Result<(), StreamError> {
         let response = match self.exposed_ports.set_ebpf_enabled(on).await {
             Ok(description) => DataPlaneSwitched::Done { description },
-            Err(error) => DataPlaneSwitched::Failed { failed: error.to_string() },
+            Err(error) => DataPlaneSwitched::Failed { reason: error.to_string() },
         };
         stream.respond(&response).await
     }
@@ -224,7 +224,7 @@ impl RpcHandler {
                 }
             }
 
-            let code = control.code().await;
+            let code = control.exit_code().await;
             let (last, exit_code) = filter.end(*code.as_ref().unwrap_or(&0));
             if let Some(last) = last {
                 sender.send(&exec_output(last)).await?;
@@ -312,7 +312,7 @@ async fn finish_log(mut stream: Stream, error: &docker::Error) -> Result<(), Str
 }
 
 fn log_failure(error: &dyn std::error::Error) -> LogRead {
-    LogRead::Failed { failed: error_chain(error) }
+    LogRead::Failed { reason: error_chain(error) }
 }
 
 fn exec_output(output: docker::Output) -> ExecOutput {
@@ -423,7 +423,7 @@ mod tests {
             std::fs::create_dir_all(directory.path().join(format!("logs/{REPLICA}.log"))).unwrap();
             rpc_handler.run(logs_request(module, follow), agent_stream).await;
             let read = read_all(control_stream).await;
-            let [LogRead::Failed { failed }] = read.as_slice() else { panic!("{read:?}") };
+            let [LogRead::Failed { reason: failed }] = read.as_slice() else { panic!("{read:?}") };
             assert!(failed.contains(if module { "directory" } else { "docker.sock does not exist" }), "{failed}");
         }
     }

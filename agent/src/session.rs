@@ -51,19 +51,19 @@ const NOTICE_TIMEOUT: Duration = Duration::from_secs(1);
 pub struct Servers {
     addresses: BTreeMap<NodeId, String>,
     /// The address at which a server reaches itself, regardless of the one that other nodes use.
-    own: Option<(NodeId, SocketAddr)>,
+    own_address: Option<(NodeId, SocketAddr)>,
     file: PathBuf,
 }
 
 impl Servers {
     /// Loads the stored addresses.
-    pub fn open(file: PathBuf, own: Option<(NodeId, SocketAddr)>) -> Servers {
+    pub fn open(file: PathBuf, own_address: Option<(NodeId, SocketAddr)>) -> Servers {
         let content = std::fs::read(&file).ok();
         let addresses = content.and_then(|text| {
             let parsed = serde_json::from_slice(&text);
             parsed.inspect_err(|error| warn!(%error, file = %file.display(), "the server list file is corrupt")).ok()
         });
-        let mut servers = Servers { addresses: addresses.unwrap_or_default(), own, file };
+        let mut servers = Servers { addresses: addresses.unwrap_or_default(), own_address, file };
         servers.insert_own_address();
         servers
     }
@@ -81,8 +81,8 @@ impl Servers {
 
     /// Applies the list that a server reported, and saves the result if it has changed.
     fn update(&mut self, reported: ServerAddresses) {
-        let ServerAddresses { servers: mut addresses, by_leader } = reported;
-        if !by_leader {
+        let ServerAddresses { servers: mut addresses, is_from_leader } = reported;
+        if !is_from_leader {
             addresses.extend(self.addresses.iter().map(|(node, address)| (*node, address.clone())));
         }
         if addresses == self.addresses {
@@ -97,7 +97,7 @@ impl Servers {
     }
 
     fn insert_own_address(&mut self) {
-        if let Some((node, address)) = self.own {
+        if let Some((node, address)) = self.own_address {
             self.addresses.insert(node, address.to_string());
         }
     }
@@ -121,7 +121,7 @@ pub struct Session {
     connected: Arc<ServerConnections>,
     /// Server addresses that followers have reported since the leader's last list. They may be outdated, so they are tried
     /// only when the stored address fails.
-    alternatives: Arc<watch::Sender<BTreeMap<NodeId, BTreeSet<String>>>>,
+    alternative_addresses: Arc<watch::Sender<BTreeMap<NodeId, BTreeSet<String>>>>,
     /// The restart notice, which has to be repeated in every new session.
     notice: Arc<OnceLock<AgentRequest>>,
     stall_timeout: Duration,
@@ -136,8 +136,8 @@ pub enum FetchError {
     Stream(#[from] StreamError),
     #[error("the module has {0} bytes; at most {MODULE_BYTES_MAX} are accepted")]
     TooLarge(u64),
-    #[error("the transfer stopped after {got} of {size} bytes")]
-    Short { got: u64, size: u64 },
+    #[error("the transfer stopped after {received} of {size} bytes")]
+    Short { received: u64, size: u64 },
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -165,7 +165,7 @@ enum ConnectError {
 struct ServerAddresses {
     servers: BTreeMap<NodeId, String>,
     /// Followers may lag, so their lists only add addresses and never remove any.
-    by_leader: bool,
+    is_from_leader: bool,
 }
 
 /// The channels and handles that a session needs from the rest of the agent.
@@ -183,7 +183,7 @@ impl Session {
             endpoint,
             address,
             connected: Arc::default(),
-            alternatives: Arc::default(),
+            alternative_addresses: Arc::default(),
             notice: Arc::default(),
             stall_timeout: STALL_TIMEOUT,
             fence: Fence::default(),
@@ -246,7 +246,7 @@ impl Session {
             let chunk = timeout(self.stall_timeout, stream.next_bytes()).await;
             match chunk.map_err(|_| StreamError::Deadline(self.stall_timeout))?? {
                 Some(chunk) => bytes.extend_from_slice(&chunk),
-                None => return Err(FetchError::Short { got: bytes.len() as u64, size }),
+                None => return Err(FetchError::Short { received: bytes.len() as u64, size }),
             }
         }
         Ok(Some(bytes.freeze()))
@@ -319,12 +319,12 @@ impl Session {
     }
 
     fn record_alternatives(&self, reported: &ServerAddresses) {
-        self.alternatives.send_modify(|alternatives| {
-            if reported.by_leader {
-                return alternatives.clear();
+        self.alternative_addresses.send_modify(|alternative_addresses| {
+            if reported.is_from_leader {
+                return alternative_addresses.clear();
             }
             for (node, address) in &reported.servers {
-                alternatives.entry(*node).or_default().insert(address.clone());
+                alternative_addresses.entry(*node).or_default().insert(address.clone());
             }
         });
     }
@@ -378,8 +378,8 @@ impl Session {
             Err(error) => error,
         };
 
-        let alternatives = self.alternatives.borrow().get(&server).cloned().unwrap_or_default();
-        for alternative in alternatives {
+        let alternative_addresses = self.alternative_addresses.borrow().get(&server).cloned().unwrap_or_default();
+        for alternative in alternative_addresses {
             if alternative != address
                 && let Ok(connection) = self.dial(server, &alternative).await
             {
@@ -415,7 +415,7 @@ impl Session {
     async fn attach(&self, server: NodeId, connection: &Connection, channels: &mut SessionChannels) -> String {
         let version = env!("CARGO_PKG_VERSION").to_owned();
         let address = self.address.clone();
-        let instance = self.fence.instance();
+        let instance = self.fence.instance_id();
         let is_clone = self.fence.is_clone();
         let attach = AgentRequest::Attach(Attach { version, address, instance, is_clone });
         let stream = match connection.open(&attach).await {
@@ -491,8 +491,8 @@ impl Session {
                         continue;
                     }
                     Ok(Some(ToAgent::Servers(servers))) => {
-                        let by_leader = leadership.borrow().is_some();
-                        if server_lists.send(ServerAddresses { servers, by_leader }).await.is_err() {
+                        let is_from_leader = leadership.borrow().is_some();
+                        if server_lists.send(ServerAddresses { servers, is_from_leader }).await.is_err() {
                             return "the agent is stopping".to_owned();
                         }
                         continue;
@@ -524,7 +524,7 @@ async fn renew(server: &Connection) -> Result<Identity, RenewalError> {
     let response: RenewResponse = server.request(&request, CONNECT_DEADLINE).await.map_err(FetchError::Stream)?;
     match response {
         RenewResponse::Certificate(issued) => Ok(key.into_identity(&issued)?),
-        RenewResponse::Failed { failed } => Err(RenewalError::Refused(failed)),
+        RenewResponse::Failed { reason: failed } => Err(RenewalError::Refused(failed)),
     }
 }
 
@@ -598,8 +598,8 @@ mod tests {
         let (reports, reported) = watch::channel(Some(Arc::new(NodeReport::default())));
         let (desired_states, desired_receiver) = mpsc::channel(1);
         let session = Session::new(agent, None);
-        let own = Some((SERVER, server.local_address().unwrap()));
-        let servers = Servers::open(directory.path().join("servers"), own);
+        let own_address = Some((SERVER, server.local_address().unwrap()));
+        let servers = Servers::open(directory.path().join("servers"), own_address);
         let session_task = tokio::spawn(session.clone().run(servers, reported, desired_states, rpc_handler));
         Fixture {
             session,
@@ -618,7 +618,7 @@ mod tests {
         let session = Session::new(agent, None);
         let moved = server.local_address().unwrap();
         let reported =
-            |by_leader| ServerAddresses { servers: BTreeMap::from([(SERVER, moved.to_string())]), by_leader };
+            |is_from_leader| ServerAddresses { servers: BTreeMap::from([(SERVER, moved.to_string())]), is_from_leader };
         // Without a port, it fails immediately.
         let stored = "127.0.0.1";
         assert!(session.dial_any_address(SERVER, stored).await.is_err());

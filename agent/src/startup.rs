@@ -82,7 +82,7 @@ pub struct Config {
     /// The node's last desired state, as [loaded](Agent::load_checkpoint) from the checkpoint.
     pub desired: Option<DesiredState>,
     /// The counters of the predecessor proxy in a handover, from before this proxy accepts connections.
-    pub legacy: Option<watch::Receiver<HandoverCounters>>,
+    pub predecessor_counters: Option<watch::Receiver<HandoverCounters>>,
     /// Keeps the sockets of service discovery open between processes.
     pub sockets: SocketStore,
     /// Keeps forwarded connections open between processes.
@@ -191,7 +191,7 @@ impl Agent {
             is_witness,
             labels,
             desired,
-            mut legacy,
+            mut predecessor_counters,
             sockets,
             connections,
         } = config;
@@ -234,9 +234,10 @@ impl Agent {
         let session = Session::new(endpoint.clone(), address).with_fence(fence.clone());
 
         let mut network_tasks = JoinSet::new();
-        let forwarded = ForwardedConnections::start(dataplane.services(), connections, &directory, legacy.is_some());
+        let forwarded =
+            ForwardedConnections::start(dataplane.services(), connections, &directory, predecessor_counters.is_some());
         let forwarders = (dataplane.services(), forwarded.clone());
-        let switch = EbpfSwitch::of(directory.clone());
+        let switch = EbpfSwitch::in_directory(directory.clone());
         let kernel = KernelForwarder::new(switch.pins(), docker.clone(), dataplane.services(), mesh.clone());
         let handed_over = CancellationToken::new();
         let services = dataplane.services();
@@ -253,14 +254,14 @@ impl Agent {
         );
 
         let tables = desired.as_ref().map(|desired| desired.tables.clone()).unwrap_or_default();
-        let previous = PreviousProcess { is_serving: legacy.is_some(), sockets, tables };
+        let previous = PreviousProcess { is_serving: predecessor_counters.is_some(), sockets, tables };
         let discovery =
             Discovery::start(direct, switch.clone(), docker.clone(), forwarders, previous, &mut network_tasks);
 
         let ports = expose::Config {
             own_ports: dataplane.addresses().iter().map(SocketAddr::port).collect(),
             http_limit: expose::HttpLimit::new(&dataplane),
-            is_successor: legacy.is_some(),
+            is_successor: predecessor_counters.is_some(),
             handed_over: handed_over.clone(),
             forwarded: forwarded.clone(),
             switch: Some(switch),
@@ -314,12 +315,12 @@ impl Agent {
         };
 
         let now = crate::clock::monotonic_now();
-        let mut state_machine = Reconciler::new(desired, now);
-        if let Some(legacy) = &mut legacy {
-            state_machine.handle_predecessor_counters(legacy.borrow_and_update().clone(), now);
+        let mut reconciler = Reconciler::new(desired, now);
+        if let Some(predecessor_counters) = &mut predecessor_counters {
+            reconciler.handle_predecessor_counters(predecessor_counters.borrow_and_update().clone(), now);
         }
         let driver = Driver {
-            state_machine,
+            reconciler,
             executor,
             results,
             checkpoint: Checkpoint::in_directory(&directory),
@@ -330,7 +331,7 @@ impl Agent {
             dataplane,
             desired_states: desired_receiver,
             fence,
-            handover_counters: legacy,
+            handover_counters: predecessor_counters,
             reports,
             directory,
             mesh,
@@ -376,7 +377,7 @@ impl Agent {
     }
 
     /// Stops the agent, except for service discovery, which continues until the result is dropped.
-    pub fn leave(self) -> Resolver {
+    pub fn stop_except_discovery(self) -> Resolver {
         self.resolver.handed_over.cancel();
         self.resolver
     }
@@ -403,8 +404,8 @@ async fn report_as_witness(
         let mut report = reports.borrow_and_update().clone();
         if let Some(report) = &mut report {
             let facts = &mut Arc::make_mut(report).facts;
-            facts.proxy.clear();
-            facts.containers = Engine::Unreachable { reason: "this node is a witness".to_owned() };
+            facts.http_addresses.clear();
+            facts.container_engine = Engine::Unreachable { reason: "this node is a witness".to_owned() };
         }
         filtered.send_replace(report);
     }

@@ -1,4 +1,5 @@
-//! Samples the node's [`Symptoms`] for its reports. It runs outside the driver, which must not wait for Docker.
+//! Samples the node's [`Symptoms`] for its reports: recent counts of failures, throttling and OOM kills, and the state
+//! of its DNS, certificate and clock. It runs outside the agent's event loop, which must not wait for Docker.
 
 mod replicas;
 
@@ -87,8 +88,9 @@ fn add_increases(previous: &Totals, current: &Totals, observations: &mut Observa
     }
 }
 
-fn wall_ahead_ms(wall: Timestamp, steady: Timestamp) -> i64 {
-    let ahead = i128::from(wall.0) - i128::from(steady.0);
+/// How far the wall clock is ahead of the monotonic clock, rounded to [`CLOCK_RESOLUTION_MS`].
+fn wall_ahead_ms(wall: Timestamp, monotonic: Timestamp) -> i64 {
+    let ahead = i128::from(wall.0) - i128::from(monotonic.0);
     let rounded = (ahead + CLOCK_RESOLUTION_MS / 2).div_euclid(CLOCK_RESOLUTION_MS) * CLOCK_RESOLUTION_MS;
     i64::try_from(rounded).unwrap_or(0)
 }

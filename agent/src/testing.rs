@@ -44,14 +44,14 @@ pub fn unreachable_docker() -> Docker {
 pub fn upstream(endpoint: route::Endpoint, locations: &[BackendLocation]) -> Arc<Upstream> {
     Arc::new(Upstream {
         backends: (1..).zip(locations).map(|(number, location)| backend(ReplicaId(number), *location)).collect(),
-        absence: NoBackendReason::Failing,
+        no_backend_reason: NoBackendReason::Failing,
         response_timeout: Duration::from_secs(5),
         response_head_max: None,
-        measured: false,
+        is_canary_measured: false,
         honors_grpc_deadlines: false,
         unready: Vec::new(),
         dotted_aliases: Default::default(),
-        rewrites: Default::default(),
+        revision_overrides: Default::default(),
         module: false,
         hold: None,
         leaving: BTreeMap::new(),
@@ -62,5 +62,5 @@ pub fn upstream(endpoint: route::Endpoint, locations: &[BackendLocation]) -> Arc
 }
 
 fn backend(replica: ReplicaId, location: BackendLocation) -> Backend {
-    Backend { replica, revision: Revision(1), reach: location, routed: None, weight: 1, protocol: Default::default() }
+    Backend { replica, revision: Revision(1), location, overlay_address: None, weight: 1, protocol: Default::default() }
 }

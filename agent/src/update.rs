@@ -19,7 +19,7 @@ use orca_wire::message::update::{UpdateOperation, UpdateResponse, UpdateRpc};
 use orca_wire::stream::StreamError;
 
 pub use self::store::UpdateError;
-use self::store::{OWN_BINARY, Record, Store, sha256};
+use self::store::{OWN_BINARY, Store, UpdateRecord, sha256};
 use crate::clock::now;
 
 const VERSION: &str = env!("CARGO_PKG_VERSION");
@@ -28,7 +28,7 @@ pub async fn serve(rpc: UpdateRpc, mut stream: Stream) -> Result<(), StreamError
     let response = match handle(rpc, &mut stream).await {
         Ok(status) => UpdateResponse::Status(Box::new(status)),
         Err(UpdateError::Locked) => UpdateResponse::Locked,
-        Err(UpdateError::Failed(failed)) => UpdateResponse::Failed { failed },
+        Err(UpdateError::Failed(failed)) => UpdateResponse::Failed { reason: failed },
     };
     stream.respond(&response).await
 }
@@ -47,23 +47,23 @@ pub fn reported_cluster_version() -> ClusterVersion {
     supported_version(Store::system().record().ok().flatten().as_ref())
 }
 
-fn supported_version(record: Option<&Record>) -> ClusterVersion {
+fn supported_version(record: Option<&UpdateRecord>) -> ClusterVersion {
     record
         .filter(|record| limits_cluster_version(record))
         .map_or(ClusterVersion::NEWEST, |record| record.previous_cluster_version)
 }
 
 /// Whether the node may still return to the previous binary of this record.
-fn limits_cluster_version(record: &Record) -> bool {
+fn limits_cluster_version(record: &UpdateRecord) -> bool {
     let phase = record.installation.phase;
     // If the versions differ, another version was installed manually, and the record does not apply to it.
     record.installation.version == VERSION && (phase.is_reversible() || phase == InstallPhase::RollingBack)
 }
 
 async fn handle(rpc: UpdateRpc, stream: &mut Stream) -> Result<NodeUpdate, UpdateError> {
-    let UpdateRpc { owner, operation } = rpc;
+    let UpdateRpc { lease_owner: owner, operation } = rpc;
     let mut upload = None;
-    if let UpdateOperation::Stage { list, signature, file } = &operation {
+    if let UpdateOperation::Stage { release_list: list, signature, archive_name: file } = &operation {
         run_blocking(move || Store::system().lock()?.renew(owner, now())).await?;
         let release = stage::verify(&stage::trusted_keys()?, list, signature, file, VERSION)?;
         let archive = stage::receive(&Store::system(), &release, stream).await?;
@@ -82,33 +82,33 @@ async fn handle(rpc: UpdateRpc, stream: &mut Stream) -> Result<NodeUpdate, Updat
         let locked = store.lock()?;
         locked.renew(owner, now())?;
 
-        let before = store.record()?;
-        let after = match upload {
-            Some((release, archive)) => Some(stage::unpack(before.as_ref(), &release, archive, &running_digest)?),
-            None => transition(before.clone(), &operation, &running_digest)?,
+        let old_record = store.record()?;
+        let new_record = match upload {
+            Some((release, archive)) => Some(stage::unpack(old_record.as_ref(), &release, archive, &running_digest)?),
+            None => transition(old_record.clone(), &operation, &running_digest)?,
         };
 
-        match (&before, &after) {
-            (Some(before), Some(after))
-                if before.installation.phase == InstallPhase::Staged
-                    && after.installation.phase == InstallPhase::Switching =>
+        match (&old_record, &new_record) {
+            (Some(old_record), Some(new_record))
+                if old_record.installation.phase == InstallPhase::Staged
+                    && new_record.installation.phase == InstallPhase::Switching =>
             {
                 // The guard starts before the phase is stored, so that the phase never lacks a guard. It waits for the
                 // lock.
-                unit::start_guard(&store, &after.previous_path())?;
+                unit::start_guard(&store, &new_record.previous_path())?;
             }
-            (Some(before), None) => before.remove_binaries(),
+            (Some(old_record), None) => old_record.remove_binaries(),
             _ => {}
         }
 
-        if after != before {
-            locked.write(after.as_ref())?;
+        if new_record != old_record {
+            locked.write(new_record.as_ref())?;
         }
         if matches!(operation, UpdateOperation::Release) {
             locked.release()?;
         }
 
-        let installation = after.map(|record| record.installation);
+        let installation = new_record.map(|record| record.installation);
         Ok(NodeUpdate {
             target: release::current_platform(),
             running: running_digest,
@@ -122,10 +122,10 @@ async fn handle(rpc: UpdateRpc, stream: &mut Stream) -> Result<NodeUpdate, Updat
 /// The record after an operation. An operation that does not apply to the phase changes nothing: it is a repetition,
 /// or the guard was faster, and the caller sees the phase in the response.
 fn transition(
-    record: Option<Record>,
+    record: Option<UpdateRecord>,
     operation: &UpdateOperation,
     running_digest: &str,
-) -> Result<Option<Record>, UpdateError> {
+) -> Result<Option<UpdateRecord>, UpdateError> {
     let Some(mut record) = record else { return Ok(None) };
     let phase = record.installation.phase;
     record.installation.phase = match (operation, phase) {
@@ -170,11 +170,11 @@ mod tests {
 
     use super::*;
 
-    fn record(phase: InstallPhase) -> Record {
+    fn record(phase: InstallPhase) -> UpdateRecord {
         let version = VERSION.to_owned();
         let archive = "archive".to_owned();
         let binary = "new".to_owned();
-        Record {
+        UpdateRecord {
             installation: Installation { version, archive, binary, phase, cause: None },
             unit: "orca".to_owned(),
             program: "/usr/local/bin/orca".into(),

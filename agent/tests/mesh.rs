@@ -49,7 +49,7 @@ impl Modules for Echo {
 
 struct Node {
     mesh: Arc<Mesh>,
-    plane: DataPlane,
+    dataplane: DataPlane,
     identity: watch::Sender<Identity>,
     reset_key: ResetKey,
     /// The mesh address advertised to the other nodes.
@@ -78,15 +78,15 @@ impl Node {
 
     fn with_workers(workers: usize, identity: Identity, listen: SocketAddr, reset_key: ResetKey) -> Node {
         let mesh = Arc::new(Mesh::default());
-        let neighbours = Some(mesh.clone() as Arc<_>);
+        let mesh_connector = Some(mesh.clone() as Arc<_>);
         let config =
-            Config { http: vec![ANY_PORT], workers, limits: test_limits(), mesh: neighbours, ..Default::default() };
-        let plane = DataPlane::start(config, Arc::new(Echo)).unwrap();
+            Config { http: vec![ANY_PORT], workers, limits: test_limits(), mesh: mesh_connector, ..Default::default() };
+        let dataplane = DataPlane::start(config, Arc::new(Echo)).unwrap();
 
         let (identity_sender, identity_receiver) = watch::channel(identity);
         let config = MeshConfig { listen, advertise: listen };
-        let address = mesh.open(config, reset_key.clone(), identity_receiver, plane.services()).unwrap();
-        Node { mesh, plane, identity: identity_sender, reset_key, address }
+        let address = mesh.open(config, reset_key.clone(), identity_receiver, dataplane.services()).unwrap();
+        Node { mesh, dataplane, identity: identity_sender, reset_key, address }
     }
 }
 
@@ -107,7 +107,8 @@ impl Cluster {
         let placeholder = SocketAddr::from(([0, 0, 0, 0], 0));
         let mut upstream = upstream(&replicas.iter().map(|(id, ..)| (*id, placeholder)).collect::<Vec<_>>());
         for (backend, (_, replica_node, reach)) in upstream.backends.iter_mut().zip(replicas) {
-            backend.reach = if *replica_node == node { *reach } else { BackendLocation::Remote(NodeId(*replica_node)) };
+            backend.location =
+                if *replica_node == node { *reach } else { BackendLocation::Remote(NodeId(*replica_node)) };
             backend.revision = Revision(1);
         }
         change(&mut upstream);
@@ -121,7 +122,7 @@ impl Cluster {
         // Sticky sessions need a key.
         let keys = BTreeMap::from([(KeyName::Edge, b"the same on every node".to_vec().into())]);
         target
-            .plane
+            .dataplane
             .apply_with(Arc::new(tables), Arc::new(DecryptedSecrets { keys, ..DecryptedSecrets::default() }))
             .await;
     }
@@ -133,7 +134,7 @@ impl Cluster {
     }
 
     async fn client(&self, node: u64) -> Client {
-        Client::connect(&self.nodes[&node].plane).await
+        Client::connect(&self.nodes[&node].dataplane).await
     }
 }
 
@@ -222,14 +223,14 @@ async fn a_proxy_reaches_replicas_of_another_node_as_it_does_its_own() {
         assert_eq!(client.read_reply_with(true).await.unwrap().status, 200);
     }
 
-    let node_traffic = traffic(&cluster.nodes[&1].plane);
+    let node_traffic = traffic(&cluster.nodes[&1].dataplane);
     assert_eq!(
         node_traffic.services[&test_service_name()].total().requests,
         5,
         "requests are counted on the ingress node"
     );
-    assert_eq!(traffic(&cluster.nodes[&2].plane).services[&test_service_name()].total().requests, 5);
-    wait_until("nothing is in flight", || traffic(&cluster.nodes[&1].plane).in_flight.is_empty()).await;
+    assert_eq!(traffic(&cluster.nodes[&2].dataplane).services[&test_service_name()].total().requests, 5);
+    wait_until("nothing is in flight", || traffic(&cluster.nodes[&1].dataplane).in_flight.is_empty()).await;
 }
 
 #[tokio::test]
@@ -244,7 +245,7 @@ async fn sixteen_workers_never_send_a_request_to_the_busiest_replica() {
     cluster.apply_tables_to_all(&replicas).await;
 
     let loads = || {
-        let in_flight = traffic(&cluster.nodes[&1].plane).in_flight;
+        let in_flight = traffic(&cluster.nodes[&1].dataplane).in_flight;
         [1, 2, 3].map(|number| in_flight.get(&ReplicaId(number)).map_or(0, |busy| busy.requests))
     };
 
@@ -282,7 +283,7 @@ async fn new_sticky_sessions_go_to_other_nodes_too() {
 }
 
 #[tokio::test]
-async fn the_local_of_two_idle_replicas_is_preferred_and_the_remote_one_is_the_fallback() {
+async fn an_idle_local_replica_is_preferred_and_a_remote_one_is_the_fallback() {
     let cluster = Cluster::new(2);
     let near = spawn_named_server("near").await;
     let far = spawn_named_server("far").await;
@@ -443,8 +444,8 @@ async fn a_node_that_restarts_after_a_crash_resets_its_previous_connections() {
     assert_eq!(client.read_reply().await.unwrap().status, 101);
 
     // The node's mesh stops with its process, without notifying its peers.
-    let Node { mesh, plane, reset_key, address, .. } = cluster.nodes.remove(&2).unwrap();
-    plane.shutdown(Duration::ZERO).await;
+    let Node { mesh, dataplane, reset_key, address, .. } = cluster.nodes.remove(&2).unwrap();
+    dataplane.shutdown(Duration::ZERO).await;
     drop(mesh);
     wait_until("its port is free", || std::net::UdpSocket::bind(address).is_ok()).await;
     cluster.nodes.insert(2, Node::start(issue_identity(&cluster.authority, 2), address, reset_key));
@@ -458,7 +459,7 @@ async fn a_node_that_restarts_after_a_crash_resets_its_previous_connections() {
 }
 
 #[tokio::test]
-async fn a_write_waits_for_a_node_that_restarts_and_is_never_sent_on_a_pooled_stream() {
+async fn a_post_request_waits_for_a_restarting_node_and_is_never_sent_on_a_pooled_stream() {
     const WRITE: &str = "POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 4\r\n\r\nbody";
     let mut cluster = Cluster::new(2);
     let replicas = [(1, 2, BackendLocation::Local(spawn_named_server("there").await))];
@@ -467,17 +468,17 @@ async fn a_write_waits_for_a_node_that_restarts_and_is_never_sent_on_a_pooled_st
     client.send(WRITE).await;
     assert_eq!(client.read_reply().await.unwrap().text(), "there");
 
-    let Node { mesh, plane, reset_key, address, .. } = cluster.nodes.remove(&2).unwrap();
+    let Node { mesh, dataplane, reset_key, address, .. } = cluster.nodes.remove(&2).unwrap();
     let lease = cluster.nodes[&1].mesh.lease(NodeId(2)).unwrap();
     mesh.drain();
     wait_until("the notice has arrived", || lease.is_revoked()).await;
     client.send(WRITE).await;
     assert_eq!(client.read_reply().await.unwrap().text(), "there", "it serves while it drains");
-    wait_until("no stream is pooled", || plane.unfinished().count == 0).await;
+    wait_until("no stream is pooled", || dataplane.unfinished().count == 0).await;
 
     mesh.refuse_new_streams();
     client.send(WRITE).await;
-    wait_until("the request is held", || cluster.nodes[&1].plane.held() == 1).await;
+    wait_until("the request is held", || cluster.nodes[&1].dataplane.held() == 1).await;
     mesh.close("it restarts").await;
     wait_until("its port is free", || std::net::UdpSocket::bind(address).is_ok()).await;
     let refused = cluster.nodes[&1].mesh.connect(NodeId(2), ReplicaId(1), Channel::Stream, None).await;

@@ -61,7 +61,7 @@ fn header_processing(criterion: &mut Criterion) {
     let names = common_names.into_iter().map(str::to_owned).chain((0..12).map(|number| format!("x-field-{number}")));
     let headers: HeaderMap = names.map(field).collect();
 
-    let rules = FieldRules::of_request(&HeaderRules {
+    let rules = FieldRules::for_request(&HeaderRules {
         remove: ["x-field-3".to_owned()].into(),
         set: [rule_entry("x-team"), rule_entry("x-field-5")].into(),
         add: [rule_entry("x-plan")].into(),

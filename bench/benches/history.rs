@@ -57,6 +57,7 @@ unsafe impl GlobalAlloc for CountingAllocator {
 
 fn main() {
     let state = cluster();
+    // The leader's view also needs the sent desired states and the recent traffic, which are irrelevant here.
     let sent = BTreeMap::new();
     let recent = BTreeMap::new();
     let mut inventory = Inventory::new(START);
@@ -69,13 +70,19 @@ fn main() {
         for node in (1..=NODES).map(NodeId) {
             inventory.record(node, report(&state, node, round, now), now);
         }
-        let view = View { state: &state, inventory: &inventory, sent: &sent, recent: &recent, now };
+        let view = View { state: &state, inventory: &inventory, sent_versions: &sent, recent_traffic: &recent, now };
         let started = Instant::now();
         recorder.record(view);
         times.push(started.elapsed());
     }
 
-    let history = recorder.cluster(View { state: &state, inventory: &inventory, sent: &sent, recent: &recent, now });
+    let history = recorder.cluster(View {
+        state: &state,
+        inventory: &inventory,
+        sent_versions: &sent,
+        recent_traffic: &recent,
+        now,
+    });
     assert_eq!(history.samples.iter().flatten().filter(|sample| sample.ready == 2_000).count(), SAMPLES_MAX);
 
     let before = ALLOCATED.load(Ordering::Relaxed);

@@ -1,4 +1,5 @@
-//! The eBPF computations for exposed ports that also run in userspace: ring slot assignment and per-source limits.
+//! The eBPF computations for exposed ports that also run in userspace: assigning the slots of the consistent-hash ring
+//! to backends, and per-source rate limits (GCRA).
 //! `cargo bench -p orca-bench --bench l4`; `bench/network` measures the kernel itself.
 
 use std::cell::RefCell;
@@ -9,7 +10,7 @@ use orca_ebpf::gcra::{self, CELLS, Cells, ROWS};
 use orca_ebpf::hash::mix;
 use orca_ebpf::maglev::{Member, SLOTS, fill};
 
-fn rings(criterion: &mut Criterion) {
+fn bench_ring_fill(criterion: &mut Criterion) {
     let mut group = criterion.benchmark_group("fill a ring");
     group.throughput(Throughput::Elements(SLOTS as u64));
     for backends in [2, 20, 200] {
@@ -20,6 +21,7 @@ fn rings(criterion: &mut Criterion) {
     }
 }
 
+/// An in-memory version of the eBPF array in which the rate limiter keeps a timestamp for each hash bucket.
 struct Sketch(RefCell<Vec<u64>>);
 
 impl Cells for Sketch {
@@ -32,7 +34,7 @@ impl Cells for Sketch {
     }
 }
 
-fn limits(criterion: &mut Criterion) {
+fn bench_rate_limit(criterion: &mut Criterion) {
     let mut group = criterion.benchmark_group("limit a packet");
     group.throughput(Throughput::Elements(1));
     for sources in [1, 1 << 20] {
@@ -48,5 +50,5 @@ fn limits(criterion: &mut Criterion) {
     }
 }
 
-criterion_group!(benches, rings, limits);
+criterion_group!(benches, bench_ring_fill, bench_rate_limit);
 criterion_main!(benches);

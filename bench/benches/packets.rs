@@ -19,7 +19,7 @@ use aya::maps::{Array, HashMap};
 use aya::programs::{Program, TestRun as _, TestRunOptions};
 use aya::{Ebpf, EbpfLoader};
 use criterion::{Criterion, Throughput};
-use orca_dataplane::l4::{Backend, CALLS_TO_SETTLE, Config, Exposed, Kernel, Node, Protocol, XdpMode};
+use orca_dataplane::l4::{Backend, CALLS_TO_SETTLE, Config, EbpfBalancer, ExposedPortConfig, Node, Protocol, XdpMode};
 use orca_ebpf::{Address, BACKENDS_MAX, DefaultFrontend, Family, FlowTuple, Plain, Port, Relay, Service};
 use rustix::thread::{UnshareFlags, unshare_unsafe};
 
@@ -63,7 +63,7 @@ fn main() -> Result<()> {
     let pins = PathBuf::from(format!("/sys/fs/bpf/orca-bench-{}", std::process::id()));
     for measure in [measure_packets, measure_changes] {
         let result = measure(&mut criterion, &pins);
-        Kernel::remove(&pins)?;
+        EbpfBalancer::remove(&pins)?;
         result?;
     }
     criterion.final_summary();
@@ -75,8 +75,8 @@ fn ip(arguments: String) -> Result<()> {
     if status.success() { Ok(()) } else { Err(format!("`ip {arguments}` failed").into()) }
 }
 
-fn exposed(port: u16, backends: Vec<Backend>, nodes: Vec<Node>) -> Exposed {
-    Exposed {
+fn exposed(port: u16, backends: Vec<Backend>, nodes: Vec<Node>) -> ExposedPortConfig {
+    ExposedPortConfig {
         port,
         protocol: Protocol::Tcp,
         from: Vec::new(),
@@ -89,7 +89,7 @@ fn exposed(port: u16, backends: Vec<Backend>, nodes: Vec<Node>) -> Exposed {
 }
 
 /// Reaches the state that a running agent has a few seconds after a change.
-fn settle(kernel: &mut Kernel) -> Result<()> {
+fn settle(kernel: &mut EbpfBalancer) -> Result<()> {
     for _ in 0..CALLS_TO_SETTLE {
         kernel.maintain()?;
     }
@@ -161,10 +161,12 @@ fn measure_packets(criterion: &mut Criterion, pins: &Path) -> Result<()> {
             ("inbound SYN", tcp((client, CLIENT_PORT), (node, LOCAL_PORT), SYN), [false, true]),
             ("relayed data", tcp((other, RELAYED_PORT), (client, relay_port), ACK), [true, true]),
         ] {
+            // `guard` is the XDP program, and `guard_and_enter` the tc program for a device without XDP.
             for (program, is_forwarded) in ["guard", "guard_and_enter"].into_iter().zip(verdicts) {
                 add(program, &format!("IPv{} {name}", family.version()), &packet, is_forwarded);
             }
         }
+        // `leave` is the tc program on a container's veth pair, which sends replies to clients.
         let reply = tcp((node, LOCAL_PORT), (client, CLIENT_PORT), ACK);
         add("leave", &format!("IPv{} reply", family.version()), &reply, true);
     }
@@ -248,7 +250,7 @@ fn measure_changes(criterion: &mut Criterion, pins: &Path) -> Result<()> {
 
     let config =
         Config { pins: pins.to_owned(), devices: vec!["eth0".to_owned()], addresses: Vec::new(), xdp: XdpMode::Off };
-    let mut kernel = Kernel::open(&config)?;
+    let mut kernel = EbpfBalancer::open(&config)?;
     let nodes = BTreeSet::new();
     if let Some(failure) = kernel.apply(&ports, &nodes)?.pop() {
         return Err(failure.reason.into());
@@ -270,7 +272,7 @@ fn measure_changes(criterion: &mut Criterion, pins: &Path) -> Result<()> {
 }
 
 /// Drains or restores the second container of the first port, and returns the time to apply that change.
-fn time_change(kernel: &mut Kernel, ports: &mut [Exposed], nodes: &BTreeSet<IpAddr>) -> Duration {
+fn time_change(kernel: &mut EbpfBalancer, ports: &mut [ExposedPortConfig], nodes: &BTreeSet<IpAddr>) -> Duration {
     settle(kernel).expect("the maps exist");
     ports[0].backends[1].draining ^= true;
 
@@ -308,7 +310,7 @@ fn load(pins: &Path, addresses: &[[IpAddr; 4]; 2]) -> Result<Ebpf> {
         exposed(RELAYED_PORT, Vec::new(), others.map(|address| Node { id: 2, address, weight: 1 }).into()),
     ];
 
-    let mut kernel = Kernel::open(&config)?;
+    let mut kernel = EbpfBalancer::open(&config)?;
     if let Some(failure) = kernel.apply(&ports, &BTreeSet::from(others))?.pop() {
         return Err(failure.reason.into());
     }

@@ -70,7 +70,7 @@ impl World {
         while world.state.services.values().filter(|deployed| deployed.rollout.is_none()).count() < expected {
             world.step();
         }
-        // The receipts are completed ten seconds later.
+        // The leader finalizes the record of each rollout ten seconds after it has finished.
         for _ in 0..30 {
             world.step();
         }
@@ -111,7 +111,7 @@ impl World {
             cpu: Cpu(64_000),
             memory: Memory(256 << 30),
             memory_available: Memory(256 << 30),
-            containers: Engine::Ready { version: "28".to_owned() },
+            container_engine: Engine::Ready { version: "28".to_owned() },
             ..HostFacts::default()
         };
 
@@ -179,7 +179,7 @@ fn service_toml(number: usize, index: usize, replicas: u32) -> String {
 fn with_view(world: &World, state: &State, work: &mut dyn FnMut(View<'_>)) {
     let inventory = world.leader.inventory();
     let sent = world.leader.sent_versions();
-    work(View { state, inventory, sent, recent: &BTreeMap::new(), now: world.now });
+    work(View { state, inventory, sent_versions: sent, recent_traffic: &BTreeMap::new(), now: world.now });
 }
 
 fn planning(criterion: &mut Criterion) {
@@ -246,7 +246,7 @@ fn service_name(number: u64) -> ServiceName {
     format!("p{project}/s{service}").parse().expect("a name")
 }
 
-fn applying(criterion: &mut Criterion) {
+fn command_application(criterion: &mut Criterion) {
     let world = World::new();
     let mut group = criterion.benchmark_group("apply");
     group.throughput(Throughput::Elements(1));
@@ -257,7 +257,7 @@ fn applying(criterion: &mut Criterion) {
         group.bench_function(name, |bencher| {
             bencher.iter(|| {
                 index += 1;
-                // Each state has a reader, so every command creates a new one.
+                // As in production, a reader holds the previous state, so applying a command must copy it.
                 let reader = Arc::clone(&state);
                 let command = Limits::IN_ENTRIES.wrap_command(command(&state, index));
                 let entry = Entry { at: world.now, actor: actor.clone(), source: None, command };
@@ -275,7 +275,7 @@ fn applying(criterion: &mut Criterion) {
     });
 
     measure("note a replica's image", Actor::Orca, &|state, index| {
-        adopt(
+        apply_plan_command(
             state,
             vec![Step::PinImage {
                 service: service_name(index),
@@ -287,7 +287,7 @@ fn applying(criterion: &mut Criterion) {
 
     measure("replace a replica", Actor::Orca, &|state, _| {
         let (replica, old) = state.placements.iter().next().expect("there are 2,000");
-        adopt(
+        apply_plan_command(
             state,
             vec![Step::Place { service: old.service.clone(), node: old.node }, Step::Forget { replica: *replica }],
         )
@@ -295,9 +295,9 @@ fn applying(criterion: &mut Criterion) {
     group.finish();
 }
 
-fn adopt(state: &State, steps: Vec<Step>) -> Command {
+fn apply_plan_command(state: &State, steps: Vec<Step>) -> Command {
     Command::ApplyPlan { parent: state.generation, steps, announcements: Vec::new() }
 }
 
-criterion_group!(benches, planning, applying);
+criterion_group!(benches, planning, command_application);
 criterion_main!(benches);

@@ -55,15 +55,16 @@ struct Dashboard {
 }
 
 impl Dashboard {
-    /// Every service also has a job, a volume with backups, and a finding.
+    /// Every service also has a job, a volume with backups, and a failed health check.
     fn open(keys: &str) -> Dashboard {
+        // `large` and `resources` are the fixtures of the dashboard's tests.
         let status = large(SERVICES, REPLICAS);
         let names: Vec<String> = status.services.iter().map(|service| service.name.to_string()).collect();
         let placed = || names.iter().enumerate().map(|(index, name)| (name, format!("n{}", index % NODES + 1)));
         let findings = names.iter().map(|name| resources::finding(BACKUP_FAILED, name)).collect();
         let backups = placed().map(|(name, node)| resources::backups(name, &node, name, BACKUPS_PER_VOLUME));
 
-        let mut model = Model::new(DisplayOptions { colour: true, date }, NOW);
+        let mut model = Model::new(DisplayOptions { colour: true, format_date: date }, NOW);
         model.resize(WIDTH, HEIGHT);
         for update in [
             ModelUpdate::Status(status),
@@ -115,7 +116,7 @@ fn frames(criterion: &mut Criterion) {
             bencher.iter(|| {
                 number += 1;
                 let mut changed = services[number % services.len()].clone();
-                changed.recent.requests = number as u64;
+                changed.recent_traffic.requests = number as u64;
                 dashboard.frame(vec![changed]);
             });
         });

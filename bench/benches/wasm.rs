@@ -31,12 +31,12 @@ const CONCURRENCY: usize = 16;
 /// The time allowed for a proxy to finish its work after responding.
 const IDLE_DELAY: Duration = Duration::from_micros(300);
 /// The argument that runs this binary as the benchmark client.
-const CLIENT: &str = "client-of";
+const CLIENT_ARGUMENT: &str = "client-of";
 
 fn main() {
     let arguments: Vec<String> = std::env::args().collect();
     if let [_, role, module, native] = &arguments[..]
-        && role == CLIENT
+        && role == CLIENT_ARGUMENT
     {
         return run_client(module, native);
     }
@@ -117,7 +117,9 @@ fn main() {
     // The client is a separate process, as in production. A thread of this process would be involved in every change to
     // its memory mappings.
     let client = std::env::current_exe().map(|executable| {
-        Command::new(executable).args([CLIENT, &module_address.to_string(), &native_address.to_string()]).status()
+        Command::new(executable)
+            .args([CLIENT_ARGUMENT, &module_address.to_string(), &native_address.to_string()])
+            .status()
     });
     assert!(client.is_ok_and(|status| status.is_ok_and(|status| status.success())), "the client fails");
     modules.shutdown_background();
@@ -215,17 +217,18 @@ fn serve(runtime: &tokio::runtime::Runtime, modules: Arc<dyn Modules>) -> (DataP
     let replica = ReplicaId(1);
     let revision = Revision(1);
     let protocol = Default::default();
-    let backend = Backend { replica, revision, reach: BackendLocation::Module, routed: None, weight: 1, protocol };
+    let backend =
+        Backend { replica, revision, location: BackendLocation::Module, overlay_address: None, weight: 1, protocol };
     let upstream = Upstream {
         backends: vec![backend],
-        absence: NoBackendReason::Starting,
+        no_backend_reason: NoBackendReason::Starting,
         response_timeout: Duration::from_secs(30),
         response_head_max: None,
-        measured: false,
+        is_canary_measured: false,
         honors_grpc_deadlines: false,
         unready: Vec::new(),
         dotted_aliases: Default::default(),
-        rewrites: Default::default(),
+        revision_overrides: Default::default(),
         edge: Default::default(),
         secrets: Default::default(),
         module: true,

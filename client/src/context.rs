@@ -49,8 +49,8 @@ pub struct ContextEntry {
     /// The `host:port` of some of the cluster's servers, as the user entered them.
     pub addresses: Vec<String>,
     /// The addresses of all servers, as one of them last reported. They are tried after `addresses`, which may be the
-    /// only ones reachable from here. Stored in [`SERVERS_FILE`]; one release wrote the key, and the one before rejects
-    /// it.
+    /// only ones reachable from here. Stored in [`SERVERS_FILE`]; one release wrote this key to the TOML file, but the
+    /// release before it rejects the key.
     #[serde(default, skip_serializing)]
     pub servers: Vec<String>,
     /// The fingerprint of the cluster's certificate authority.
@@ -301,7 +301,7 @@ impl ContextFile {
         is_name(name).then(|| self.directory().join(directory).join(SERVERS_FILE))
     }
 
-    /// The list is a cache: if it cannot be read, the next command learns it again.
+    /// The server list is a cache: if it cannot be read, the next command learns it again.
     fn servers(&self, name: &str, entry: &ContextEntry) -> Vec<String> {
         let text = self.servers_file(name, entry).and_then(|path| std::fs::read_to_string(path).ok());
         text.unwrap_or_default().lines().map(str::to_owned).collect()

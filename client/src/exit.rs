@@ -19,6 +19,7 @@ pub enum Exit {
     General = 1,
     #[serde(rename = "input")]
     InvalidInput = 2,
+    /// A plan or a check has found changes.
     Changes = 3,
     Unauthorised = 4,
     NotFound = 5,

@@ -36,7 +36,7 @@ pub struct ProjectFiles {
     /// Present if the project comes from Compose files.
     pub converted: Option<Converted>,
     /// The service.toml that is assumed for a directory that has only source code.
-    pub assumed: Option<String>,
+    pub assumed_service_file: Option<String>,
     colour: bool,
 }
 
@@ -168,8 +168,11 @@ pub fn read(paths: &[PathBuf], colour: bool) -> Result<ProjectFiles, Failure> {
     }
 
     if let Some((file, settings)) = find_source(paths)? {
-        let assumed = Some(file.text.clone());
-        return Ok(ProjectFiles { assumed, ..parse_converted(vec![file], read_settings(settings, colour)?, colour)? });
+        let assumed_service_file = Some(file.text.clone());
+        return Ok(ProjectFiles {
+            assumed_service_file,
+            ..parse_converted(vec![file], read_settings(settings, colour)?, colour)?
+        });
     }
 
     let found = find(paths)?;
@@ -191,7 +194,7 @@ pub fn read(paths: &[PathBuf], colour: bool) -> Result<ProjectFiles, Failure> {
         modules: read.modules,
         sources: read.sources,
         converted: None,
-        assumed: None,
+        assumed_service_file: None,
         colour,
     })
 }
@@ -250,14 +253,14 @@ fn parse_converted(
     colour: bool,
 ) -> Result<ProjectFiles, Failure> {
     // The conversion has substituted the variables, and has named the project.
-    let beside = |file: &SourceFile, path: &str| match path {
+    let read_sibling_file = |file: &SourceFile, path: &str| match path {
         toml::VARIABLES_FILE => Err(FileReadError::Absent),
         _ => READ_OPTIONS.read_referenced_file(file, path),
     };
 
     let name = Label::new("default").expect("this is a label");
     let named: Vec<(SourceFile, Label)> = sources.iter().map(|source| (source.clone(), name.clone())).collect();
-    let projects = toml::projects(&named, &beside).map_err(|problems| {
+    let projects = toml::projects(&named, &read_sibling_file).map_err(|problems| {
         let with_text = |problem: Problem| {
             let text = sources.iter().find(|source| source.name == problem.file).map(|source| source.text.clone());
             (problem, text.unwrap_or_default().into())
@@ -266,7 +269,15 @@ fn parse_converted(
             .with_fix("change the Compose file, or run `orca import compose` and edit the service.toml")
     })?;
 
-    Ok(ProjectFiles { projects, settings, modules: BTreeMap::new(), sources, converted: None, assumed: None, colour })
+    Ok(ProjectFiles {
+        projects,
+        settings,
+        modules: BTreeMap::new(),
+        sources,
+        converted: None,
+        assumed_service_file: None,
+        colour,
+    })
 }
 
 /// A failure that shows each problem in its file. `consequence` ends its message.
@@ -340,7 +351,7 @@ pub fn default_project_name(path: &Path) -> Result<Label, Failure> {
 
 /// The name of a project in this directory.
 pub fn project_name_from_directory(directory: &Path) -> Result<Label, Failure> {
-    Ok(orca_config::files::name_of(directory)?)
+    Ok(orca_config::files::default_name_for_directory(directory)?)
 }
 
 #[cfg(test)]
@@ -404,11 +415,11 @@ mod tests {
             let project = &files.projects[0];
             let service = &project.services[&project.name];
             assert_eq!((project.name.as_str(), service.port, service.routes.len()), ("my-app", Some(port), 1));
-            assert!(service.build.is_some() && files.assumed.as_ref().unwrap().contains(file));
+            assert!(service.build.is_some() && files.assumed_service_file.as_ref().unwrap().contains(file));
             assert_eq!(files.directory(&project.name), paths[0]);
         }
         write(&paths[0], "service.toml", WEB);
-        assert!(read(&paths, false).unwrap().assumed.is_none());
+        assert!(read(&paths, false).unwrap().assumed_service_file.is_none());
     }
 
     #[test]

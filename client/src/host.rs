@@ -18,7 +18,7 @@ use orca_model::diagnosis::finding::Finding;
 pub use self::arguments::{
     InstallArgs, JoinArgs, RecoverArgs, SnapshotRestoreArgs, UninstallArgs, UpArgs, WitnessArgs,
 };
-pub use self::defaults::{PORT_PUBLIC, PORT_UNPRIVILEGED, default_https_address, host_name};
+pub use self::defaults::{DEFAULT_HTTP_PORT, FALLBACK_HTTP_PORT, default_https_address, host_name};
 pub use self::server_arguments::{ServerArgs, parse_network};
 use crate::context::ClusterTarget;
 use crate::exit::Failure;
@@ -49,7 +49,7 @@ pub enum HostCommand {
     RestoreSnapshot(Box<SnapshotRestoreArgs>),
 }
 
-/// The node that is installed on this machine.
+/// The results of the `orca doctor` checks for the node that is installed on this machine.
 #[derive(Debug, Default)]
 pub struct InstallFindings {
     pub findings: Vec<Finding>,

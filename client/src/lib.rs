@@ -32,14 +32,14 @@ use self::stale::StalePolicy;
 const CLOSE_YIELDS: usize = 8;
 
 pub fn main(host: &dyn Host) -> ExitCode {
-    let mut tree = cli::command();
-    let matches = match tree.try_get_matches_from_mut(std::env::args_os()) {
+    let mut command_tree = cli::command();
+    let matches = match command_tree.try_get_matches_from_mut(std::env::args_os()) {
         Ok(matches) => matches,
-        Err(error) => return report_usage_error(&error, &tree),
+        Err(error) => return report_usage_error(&error, &command_tree),
     };
     let mut cli = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
     // A server runs for a long time, and does not need the definitions and help texts of all commands.
-    drop((matches, tree));
+    drop((matches, command_tree));
 
     let policy = StalePolicy::of(&cli.command);
     cli.global.stale = (policy != StalePolicy::Refuse).then(StaleMarker::default);
@@ -64,9 +64,9 @@ pub fn main(host: &dyn Host) -> ExitCode {
 }
 
 /// Reports a usage error, with a specific hint if there is one and with clap's message otherwise.
-fn report_usage_error(error: &clap::Error, tree: &clap::Command) -> ExitCode {
+fn report_usage_error(error: &clap::Error, command_tree: &clap::Command) -> ExitCode {
     let arguments: Vec<String> = std::env::args_os().map(|word| word.to_string_lossy().into_owned()).collect();
-    let Some(failure) = hints::explain_usage_error(error, &arguments, tree) else { error.exit() };
+    let Some(failure) = hints::explain_usage_error(error, &arguments, command_tree) else { error.exit() };
     let before_command = arguments.iter().take_while(|word| *word != "--");
     let global =
         GlobalOptions { json: before_command.into_iter().any(|word| word == "--json"), ..GlobalOptions::default() };

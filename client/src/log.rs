@@ -24,28 +24,29 @@ pub fn init_for_command(verbose: u8) {
 }
 
 pub fn init_for_server(format: LogFormat, level: Level) {
-    let lines = fmt::layer().with_ansi(io::stderr().is_terminal()).with_writer(io::stderr);
+    let formatter = fmt::layer().with_ansi(io::stderr().is_terminal()).with_writer(io::stderr);
     let layer = match format {
-        LogFormat::Text => lines.with_target(false).boxed(),
-        LogFormat::Json => lines.json().boxed(),
+        LogFormat::Text => formatter.with_target(false).boxed(),
+        LogFormat::Json => formatter.json().boxed(),
     };
 
     // These limits apply at any requested level: bollard logs its requests to the engine, including secrets.
-    let quiet = ["bollard", "hyper", "wasmtime", "cranelift", "openraft"].map(|library| (library, LevelFilter::WARN));
+    let library_limits =
+        ["bollard", "hyper", "wasmtime", "cranelift", "openraft"].map(|library| (library, LevelFilter::WARN));
     // By default, libraries log only errors. Their warnings concern Orca's developers, not operators.
     let default_filter = Targets::new().with_default(LevelFilter::ERROR).with_target("orca", level);
-    init(layer, default_filter, |requested| requested.with_targets(quiet));
+    init(layer, default_filter, |requested| requested.with_targets(library_limits));
 }
 
 fn init(
     layer: Box<dyn Layer<Registry> + Send + Sync>,
     default_filter: Targets,
-    limit: impl FnOnce(Targets) -> Targets,
+    apply_limits: impl FnOnce(Targets) -> Targets,
 ) {
     let requested = std::env::var("ORCA_LOG").ok().map(|requested| requested.parse::<Targets>());
     let (filter, problem) = match requested {
         None => (default_filter, None),
-        Some(Ok(filter)) => (limit(filter), None),
+        Some(Ok(filter)) => (apply_limits(filter), None),
         Some(Err(problem)) => (default_filter, Some(problem)),
     };
 

@@ -48,7 +48,7 @@ pub struct Session {
     client: Arc<Client>,
     addresses: Vec<SocketAddr>,
     origin: Origin,
-    deadline: Duration,
+    response_timeout: Duration,
     /// All servers that the cluster named, including those that the context or `ORCA_ADDRESS` lacks.
     servers: Arc<OnceLock<Vec<SocketAddr>>>,
     /// Aborted when the session is dropped.
@@ -135,11 +135,19 @@ impl Session {
 
         let endpoint = Endpoint::client(access).map_err(|error| Failure::from_error(Exit::General, &error))?;
         let client = Arc::new(Client::new(endpoint.clone(), Plane::Client, resolved.clone()));
-        let deadline = response_timeout.unwrap_or(RESPONSE_TIMEOUT);
+        let response_timeout = response_timeout.unwrap_or(RESPONSE_TIMEOUT);
         let servers = Arc::default();
         let discovery = Mutex::default();
-        let session =
-            Session { endpoint, client, addresses: resolved, origin, deadline, servers, discovery, stale: None };
+        let session = Session {
+            endpoint,
+            client,
+            addresses: resolved,
+            origin,
+            response_timeout,
+            servers,
+            discovery,
+            stale: None,
+        };
 
         session.connect().await?;
         Ok(session)
@@ -152,7 +160,7 @@ impl Session {
         let origin = self.origin.clone();
         let known_servers = Arc::clone(&self.servers);
 
-        let learn = async move {
+        let discover_servers = async move {
             let response = client.request(&Request::Whoami, RESPONSE_TIMEOUT).await;
             let Ok(Response::Whoami { servers, .. }) = response else { return };
             if let Origin::Context(name) = origin
@@ -169,14 +177,18 @@ impl Session {
             known_servers.get_or_init(|| resolved);
         };
 
-        self.discovery.lock().spawn(learn);
+        self.discovery.lock().spawn(discover_servers);
     }
 
     /// For a command that only prints data: switches to a server with a quorum, or to stale reads if there is none.
     pub async fn allow_stale(&mut self, marker: StaleMarker) -> Result<(), Failure> {
-        let outcome =
-            quorum::search_for_quorum(Arc::clone(&self.client), || self.client_for_each_server(), probe, self.deadline)
-                .await;
+        let outcome = quorum::search_for_quorum(
+            Arc::clone(&self.client),
+            || self.client_for_each_server(),
+            probe,
+            self.response_timeout,
+        )
+        .await;
         match outcome {
             Outcome::Quorum(client) => self.client = client,
             Outcome::NoQuorum(client) => {
@@ -185,7 +197,7 @@ impl Session {
             }
             // The command's own request reports the cause.
             Outcome::Failed => {}
-            Outcome::TimedOut => return Err(self.stream_failure(&StreamError::Deadline(self.deadline))),
+            Outcome::TimedOut => return Err(self.stream_failure(&StreamError::Deadline(self.response_timeout))),
         }
         Ok(())
     }
@@ -262,7 +274,7 @@ impl Session {
             return self.read_response(&mut stream).await;
         }
 
-        quorum::retry_during_leader_change(self.deadline, || self.request_from_each_server(request)).await
+        quorum::retry_during_leader_change(self.response_timeout, || self.request_from_each_server(request)).await
     }
 
     async fn request_from_each_server(&self, request: &Request) -> Result<Response, Failure> {
@@ -270,7 +282,7 @@ impl Session {
         // Each server is tried at most once.
         for _ in 0..=self.addresses.len() {
             self.check_server(request).await?;
-            match self.client.request(request, self.deadline).await {
+            match self.client.request(request, self.response_timeout).await {
                 // This server may be the partitioned one, and the request had no effect.
                 Ok(Response::Refused(refused))
                     if refused.reason == Reason::NoQuorum && self.client.skip_current_server() =>
@@ -302,7 +314,7 @@ impl Session {
         }
 
         let address = SocketAddr::new(server.remote_address().ip().to_canonical(), server.remote_address().port());
-        let node = match self.client.request(&Request::Nodes, self.deadline).await {
+        let node = match self.client.request(&Request::Nodes, self.response_timeout).await {
             Ok(Response::Nodes { nodes }) => nodes.into_iter().find(|node| node.address == address.to_string()),
             // The address alone identifies the server too.
             Ok(_) | Err(_) => None,
@@ -352,7 +364,7 @@ impl Session {
 
     /// Reads the response after the data has been sent on a stream.
     pub async fn read_response(&self, stream: &mut Stream) -> Result<Response, Failure> {
-        match stream.next_with_timeout(self.deadline).await {
+        match stream.next_with_timeout(self.response_timeout).await {
             Ok(Response::Refused(refused)) => Err(refused.into()),
             Ok(response) => Ok(response),
             Err(error) => Err(self.stream_failure(&error)),
@@ -474,9 +486,9 @@ impl Session {
     /// The failure for a stream that did not deliver the response.
     pub fn stream_failure(&self, error: &StreamError) -> Failure {
         match error {
-            StreamError::Deadline(deadline) => Failure::new(
+            StreamError::Deadline(response_timeout) => Failure::new(
                 Exit::TimedOut,
-                format!("no response within {} s; the request may still be carried out", deadline.as_secs()),
+                format!("no response within {} s; the request may still be carried out", response_timeout.as_secs()),
             )
             .with_fix("check with `orca status` before trying again, or use a longer --timeout"),
             StreamError::Lost(_) => Failure::from_error(Exit::Unreachable, error)
@@ -750,7 +762,7 @@ mod tests {
         assert_eq!(read::<Progress>(&serde_json::to_string(&progress).unwrap()), progress);
         assert!(matches!(read(r#"{"exit":{"code":3}}"#), ExecOutput::Exit { code: 3 }));
         let failed = r#"{"failed":"the file is gone"}"#;
-        assert_eq!(read::<LogRead>(failed), LogRead::Failed { failed: "the file is gone".to_owned() });
+        assert_eq!(read::<LogRead>(failed), LogRead::Failed { reason: "the file is gone".to_owned() });
 
         let refused = Refused {
             reason: Reason::Unauthorised,

@@ -18,7 +18,7 @@ use crate::exit::{Exit, Failure};
 pub enum StalePolicy {
     /// The command acts on its reads or waits for changes, so it must not see stale data.
     Refuse,
-    /// The command prints stale data and exits with 11.
+    /// The command prints stale data and exits with `Exit::NoQuorum` (11).
     Print,
     /// The command succeeds with a warning.
     Accept,
@@ -99,11 +99,11 @@ mod tests {
         let done = ExitCode::from(Exit::Success);
         assert_eq!(StalePolicy::Print.apply_to_result(Ok(done)).unwrap_err().exit, Exit::NoQuorum);
         assert_eq!(StalePolicy::Accept.apply_to_result(Ok(done)).unwrap(), done);
-        assert_eq!(concluded_exit(Exit::NotFound), Exit::NoQuorum);
-        assert_eq!(concluded_exit(Exit::Unauthorised), Exit::Unauthorised);
+        assert_eq!(exit_after_stale_read(Exit::NotFound), Exit::NoQuorum);
+        assert_eq!(exit_after_stale_read(Exit::Unauthorised), Exit::Unauthorised);
     }
 
-    fn concluded_exit(exit: Exit) -> Exit {
+    fn exit_after_stale_read(exit: Exit) -> Exit {
         StalePolicy::Print.apply_to_result(Err(Failure::new(exit, "failed"))).unwrap_err().exit
     }
 }

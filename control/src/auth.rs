@@ -29,7 +29,7 @@ pub struct Caller {
     /// The only project that the caller may access.
     pub project: Option<Label>,
     pub source: SocketAddr,
-    /// The actor that changes are attributed to, if the caller acts for a push.
+    /// The actor that changes are attributed to, if the caller acts for a Git push.
     pub push: Option<Actor>,
 }
 
@@ -47,7 +47,7 @@ impl Caller {
     }
 
     /// Whether this project is visible to the caller.
-    pub fn sees(&self, project: &Label) -> bool {
+    pub fn can_see(&self, project: &Label) -> bool {
         self.project.as_ref().is_none_or(|own_project| own_project == project)
     }
 }
@@ -223,7 +223,7 @@ pub const BLOCKED_MESSAGE: &str = "too many attempts with invalid tokens; wait a
 #[derive(Debug)]
 pub struct Refusals {
     window: Mutex<Window>,
-    announce: mpsc::Sender<Refusal>,
+    event_sender: mpsc::Sender<Refusal>,
     total: AtomicU64,
 }
 
@@ -233,14 +233,15 @@ struct Window {
     failures: HashMap<IpAddr, u32>,
     /// The shared counter for sources beyond [`SOURCES_MAX`].
     untracked_failures: u32,
+    /// How often each source has been refused with each message.
     announced: BTreeMap<(IpAddr, String), u32>,
-    total: u32,
+    announced_count: u32,
 }
 
 impl Refusals {
     pub fn new() -> (Refusals, mpsc::Receiver<Refusal>) {
-        let (announce, announcements) = mpsc::channel(QUEUE_MAX);
-        (Refusals { window: Mutex::default(), announce, total: AtomicU64::new(0) }, announcements)
+        let (event_sender, announcements) = mpsc::channel(QUEUE_MAX);
+        (Refusals { window: Mutex::default(), event_sender, total: AtomicU64::new(0) }, announcements)
     }
 
     /// Whether this source has failed so often that its further failures are refused as blocked and are not
@@ -253,7 +254,7 @@ impl Refusals {
     }
 
     /// Records a failed authentication, which counts towards blocking its source.
-    pub fn unauthenticated(&self, source: SocketAddr, now: Timestamp) {
+    pub fn record_unauthenticated(&self, source: SocketAddr, now: Timestamp) {
         self.with_window(now, |window| {
             let is_tracked = window.failures.len() < SOURCES_MAX || window.failures.contains_key(&network(source.ip()));
             let count = match is_tracked {
@@ -266,13 +267,13 @@ impl Refusals {
     }
 
     /// Records a request that the caller's token does not permit.
-    pub fn denied(&self, caller: &Caller, denied: &Denied, now: Timestamp) {
+    pub fn record_denied(&self, caller: &Caller, denied: &Denied, now: Timestamp) {
         self.announce(caller.actor(), caller.source, denied.to_string(), now);
     }
 
     /// Records a webhook delivery without a valid signature. A Git host's customers share its addresses, so the address
     /// is not blocked.
-    pub fn unsigned(&self, source: SocketAddr, now: Timestamp) {
+    pub fn record_unsigned_delivery(&self, source: SocketAddr, now: Timestamp) {
         self.announce(Actor::Orca, source, "a webhook delivery without a valid signature was refused".to_owned(), now);
     }
 
@@ -285,20 +286,20 @@ impl Refusals {
     fn announce(&self, actor: Actor, source: SocketAddr, text: String, now: Timestamp) {
         self.total.fetch_add(1, Ordering::Relaxed);
         let should_announce = self.with_window(now, |window| {
-            if window.total >= ANNOUNCED_MAX {
+            if window.announced_count >= ANNOUNCED_MAX {
                 return false;
             }
             let count = window.announced.entry((network(source.ip()), text.clone())).or_default();
             *count += 1;
             let is_first = *count == 1;
-            window.total += u32::from(is_first);
+            window.announced_count += u32::from(is_first);
             is_first
         });
 
         if should_announce {
             let announcement = Announcement { kind: EventKind::Refused, service: None, replica: None, text };
             // If the queue is full, enough refusals are already being reported.
-            let _ = self.announce.try_send(Refusal { actor, source, announcement });
+            let _ = self.event_sender.try_send(Refusal { actor, source, announcement });
         }
     }
 
@@ -430,7 +431,7 @@ mod tests {
         let now = Timestamp(1_000_000);
         for _ in 0..FAILURES_MAX {
             assert!(!refusals.is_blocked(SOURCE.ip(), now));
-            refusals.unauthenticated(SOURCE, now);
+            refusals.record_unauthenticated(SOURCE, now);
         }
         assert!(refusals.is_blocked(SOURCE.ip(), now));
         assert!(!refusals.is_blocked("192.0.2.1".parse().unwrap(), now), "others are not affected");
@@ -444,7 +445,7 @@ mod tests {
         let (refusals, mut announced) = Refusals::new();
         let now = Timestamp(1_000_000);
         for address in 0..10_000u32 {
-            refusals.unauthenticated(SocketAddr::new(IpAddr::V4(address.into()), 1), now);
+            refusals.record_unauthenticated(SocketAddr::new(IpAddr::V4(address.into()), 1), now);
         }
         assert_eq!(std::iter::from_fn(|| announced.try_recv().ok()).count(), ANNOUNCED_MAX as usize);
         assert_eq!(refusals.with_window(now, |window| window.failures.len()), SOURCES_MAX);

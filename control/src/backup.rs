@@ -155,12 +155,12 @@ fn blocker_to_error(error: BackupBlocker) -> Refused {
         BackupBlocker::NoService(_) => not_found(error.to_string(), Some("`orca status` lists all services")),
         BackupBlocker::NoVolume(_) => invalid_request(error.to_string(), None),
         BackupBlocker::NoNode(_) => conflict(error.to_string(), "name the node to restore on with `--node`"),
-        BackupBlocker::Immovable(_) | BackupBlocker::Shared(_) => conflict(
+        BackupBlocker::Immovable(_) | BackupBlocker::SharedVolume(_) => conflict(
             error.to_string(),
             "`orca volume move` moves a volume with its data; if its node is lost, remove it first: orca node rm NODE \
              --force",
         ),
-        BackupBlocker::NoHome(_) | BackupBlocker::Busy(_) => {
+        BackupBlocker::NeverPlaced(_) | BackupBlocker::RolloutInProgress(_) => {
             conflict(error.to_string(), "`orca status` shows its current state")
         }
     }
@@ -265,7 +265,7 @@ fn access_with_password(core: &Core, state: &State, password: &str) -> Result<Ac
         access_key: resolve_credential(core, state, settings.access_key.as_ref())?,
         secret_key: resolve_credential(core, state, settings.secret_key.as_ref())?,
         // `call_node` sets this for each node.
-        expected: false,
+        repository_must_exist: false,
     })
 }
 
@@ -316,7 +316,8 @@ struct BackupCall {
 /// Starts a task on a node. A failure to connect is reported by [`BackupCall::finish`].
 async fn call_node(core: &Core, node: NodeId, access: &Access, task: BackupTask) -> BackupCall {
     let state = core.raft.state();
-    let access = Access { expected: state.backups.expects_repository(node, &access.repository), ..access.clone() };
+    let access =
+        Access { repository_must_exist: state.backups.expects_repository(node, &access.repository), ..access.clone() };
     let rpc = AgentRpc::Backup(Box::new(BackupRpc { access, task }));
     let name = state.node_name(node);
 

@@ -55,10 +55,10 @@ pub struct BootstrapInfo {
     pub name: Label,
     /// The whole token, secret included.
     pub token: Zeroizing<String>,
-    /// The key and certificate that represent the token.
+    /// The administrator's identity: the key and certificate that represent the token.
     pub user: Identity,
-    /// Set if the key was just generated. A backup of the data is useless without it, so the user should be advised to
-    /// keep it.
+    /// The path of the unseal key, if it was just generated. A backup of the data is useless without it, so the user
+    /// should be advised to keep it.
     pub unseal_key: Option<PathBuf>,
     /// Whether the cluster was restored from a saved state.
     pub is_restored: bool,
@@ -226,12 +226,12 @@ pub async fn create_cluster(config: &Config, layout: &Layout, now: Timestamp) ->
     let authority = CertificateAuthority::create(cluster, now);
     let ca_key = vault.seal(&data_key, &SealContext::authority(1), &authority.key().into())?;
 
-    let (token, user, first_user) = create_administrator(FIRST_TOKEN_NAME, &authority, layout, now)?;
+    let (token, user, token_record) = create_administrator(FIRST_TOKEN_NAME, &authority, layout, now)?;
 
     let request = KeyRequest::generate();
     let issued = authority.issue_node(&request.request(), NodeId(FIRST_NODE_ID), Some(FIRST_NODE_ID), now)?;
     request.into_identity(&issued)?.save(&layout.node_dir())?;
-    let sealing = SealingKey::load_or_create(&layout.node_dir())?;
+    let sealing_key = SealingKey::load_or_create(&layout.node_dir())?;
 
     let ca_certificate = pem::encode(&pem::Pem::new("CERTIFICATE", authority.certificate().to_vec()));
     let bootstrap_config = BootstrapConfig {
@@ -241,8 +241,8 @@ pub async fn create_cluster(config: &Config, layout: &Layout, now: Timestamp) ->
         ca_key,
         root,
         data_key,
-        token: (token.id.clone(), first_user),
-        node: NewNode::server(config.node_name.clone(), advertise.clone(), sealing.public().clone()),
+        token: (token.id.clone(), token_record),
+        node: NewNode::server(config.node_name.clone(), advertise.clone(), sealing_key.public().clone()),
         version: ClusterVersion::NEWEST,
     };
     let member = Member { id: RaftId(FIRST_NODE_ID), name: config.node_name.clone(), address: advertise };

@@ -1,4 +1,5 @@
-//! Serves the QUIC connections of clients: identifies the caller of each request and calls its handler.
+//! The client plane, which is the QUIC protocol that the CLI uses. This module identifies the caller of each request
+//! and calls its handler.
 
 pub mod forward;
 mod role;

@@ -1,3 +1,3 @@
 //! The clocks of this crate. Decision logic receives the time as an argument. Durations use the monotonic clock.
 
-pub use orca_wire::clock::{advance, monotonic_now, wall as now};
+pub use orca_wire::clock::{advance, monotonic_now, wall_now as now};

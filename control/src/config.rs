@@ -102,7 +102,7 @@ impl Layout {
         self.root.join("admin")
     }
 
-    /// Bootstrap information that has not been displayed yet. Deleted once it has.
+    /// The credentials of a new cluster, saved until they have been displayed to the user.
     pub fn pending_bootstrap_info(&self) -> PathBuf {
         self.admin_dir().join("untold")
     }

@@ -47,20 +47,27 @@ pub type ItemStream<T> = mpsc::Receiver<Result<T, Refused>>;
 #[derive(Debug)]
 pub struct Core {
     pub raft: Raft,
+    /// The connections to the other servers.
     pub peers: Peers,
     pub vault: Arc<Vault>,
     pub cluster: ClusterId,
     pub ca_fingerprint: Fingerprint,
+    /// The stored Wasm modules.
     pub blobs: Blobs,
+    /// The connected agents.
     pub sessions: Sessions,
+    /// The agents' reports that the leader has not processed yet.
     pub inbox: Arc<Inbox>,
+    /// The leader's latest view of the cluster state and the nodes' reports.
     pub overview: watch::Receiver<Arc<Overview>>,
     pub metrics: Mutex<MetricRecorder>,
+    /// A cache for checking the cluster's size limits.
     pub service_sizes: Mutex<ServiceSizes>,
+    /// Counts and rate-limits failed authentication and authorization.
     pub refusals: Arc<Refusals>,
     pub data_dir: PathBuf,
     pub disk: DiskMonitor,
-    pub unseal: UnsealKeyOrigin,
+    pub unseal_key_origin: UnsealKeyOrigin,
     /// The number of changes proposed so far.
     pub proposal_count: AtomicU64,
     /// Held while a backup is created, restored or tested, and while volumes are moved or copied.

@@ -8,7 +8,7 @@ use orca_model::time::Timestamp;
 use orca_wire::Peer;
 use orca_wire::endpoint::LocalError;
 use orca_wire::identity::{IdentityError, SealError};
-use orca_wire::message::agent::CLONED;
+use orca_wire::message::agent::CLONE_REFUSAL_REASON;
 
 use crate::bootstrap::BootstrapError;
 use crate::pki::cluster_ca::CaError;
@@ -55,14 +55,15 @@ pub enum StartError {
     PlainHttp { address: SocketAddr },
     #[error(
         "this machine's clock shows {}, but the certificate of this node is valid from {}; set the clock",
-        .clock.format_utc_minute(), .from.format_utc_minute()
+        .clock.format_utc_minute(), .valid_from.format_utc_minute()
     )]
-    TooEarly { clock: Timestamp, from: Timestamp },
+    CertificateNotYetValid { clock: Timestamp, valid_from: Timestamp },
     #[error(transparent)]
     Raft(#[from] raft::StartError),
     #[error(transparent)]
     Vault(#[from] VaultError),
-    #[error("{CLONED}")]
+    /// Another machine runs with the identity of this node.
+    #[error("{CLONE_REFUSAL_REASON}")]
     Cloned,
     #[error("the sealing key of this server cannot be used")]
     SealingKey(#[source] SealError),
@@ -71,7 +72,7 @@ pub enum StartError {
     #[error("the node's new certificate could not be saved")]
     Renewal(#[source] IdentityError),
     #[error("the node's new certificate cannot be used")]
-    Local(#[source] LocalError),
+    ActivateCertificate(#[source] LocalError),
     #[error(transparent)]
     Modules(#[from] BlobError),
     #[error("the store contains no cluster after {} s; are the other control nodes running?", .0.as_secs())]
@@ -87,13 +88,14 @@ impl StartError {
     }
 }
 
-/// The reason why a control node stopped. Reopening it reports how to recover.
+/// The reason why a control node stopped. The `StartError` of the next start explains how to recover.
 #[derive(Debug, thiserror::Error)]
 pub enum RunError {
     #[error(transparent)]
     Raft(#[from] Fatal),
     #[error("the QUIC endpoint on {0} can no longer be used")]
     Endpoint(SocketAddr),
-    #[error("{CLONED}")]
+    /// Another machine runs with the identity of this node.
+    #[error("{CLONE_REFUSAL_REASON}")]
     Cloned,
 }

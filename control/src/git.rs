@@ -106,6 +106,7 @@ pub struct FetchRequest<'a> {
     pub repo: &'a Repo,
     pub branch: &'a Branch,
     pub credential: Option<&'a Secret>,
+    /// The `[gitops]` settings, which restrict the hosts and protocols.
     pub rules: &'a GitOps,
 }
 
@@ -116,7 +117,7 @@ pub struct FetchedHead {
     /// The relation to the last deployed commit.
     pub relation: CommitRelation,
     /// False if a commit was announced, and is neither the head nor one of its ancestors.
-    pub has_pushed: bool,
+    pub contains_pushed_commit: bool,
 }
 
 /// A local copy of a repository's branch, which makes later fetches incremental.
@@ -196,7 +197,7 @@ impl Mirror {
         let search_key = |head: &Commit| format!("{} {}", last.unwrap_or_default(), head.id);
         for depth in SEARCH_DEPTHS {
             let lacks_last = fetched.relation == CommitRelation::Rewritten && searched != search_key(&fetched.commit);
-            let lacks_pushed = !fetched.has_pushed && depth <= PUSHED_DEPTH_MAX;
+            let lacks_pushed = !fetched.contains_pushed_commit && depth <= PUSHED_DEPTH_MAX;
             let is_complete = !self.directory.join("shallow").exists();
             if is_complete || !(lacks_last || lacks_pushed) {
                 break;
@@ -217,11 +218,11 @@ impl Mirror {
     async fn locate(&self, last: Option<&str>, pushed: Option<&str>) -> Result<FetchedHead, GitError> {
         let commit = self.commit(BRANCH_REF).await?;
         let relation = self.relation(last, &commit.id).await?;
-        let has_pushed = match self.relation(pushed, &commit.id).await? {
+        let contains_pushed_commit = match self.relation(pushed, &commit.id).await? {
             CommitRelation::First | CommitRelation::Same | CommitRelation::Follows => true,
             CommitRelation::Precedes | CommitRelation::Rewritten => false,
         };
-        Ok(FetchedHead { commit, relation, has_pushed })
+        Ok(FetchedHead { commit, relation, contains_pushed_commit })
     }
 
     async fn fetch_to_depth(&self, request: FetchRequest<'_>, version: (u32, u32), depth: u32) -> Result<(), GitError> {

@@ -35,18 +35,22 @@ use crate::session::inbox::{Inbox, PendingInput};
 /// failure causes no busy loop.
 const PROPOSAL_PAUSE: Duration = Duration::from_millis(300);
 
-/// A read-only view of the state and the nodes' reports. Replaced after every decision.
+/// A read-only view of the state and the nodes' reports. Replaced after every step of the state machine.
 #[derive(Debug, Clone)]
 pub struct Overview {
     /// The term in which this node leads. If `None`, all fields except the state are empty.
     pub term: Option<Term>,
+    /// When this view was taken, on the monotonic clock.
     pub at: Timestamp,
     pub state: Arc<State>,
+    /// The nodes' latest reports.
     pub inventory: Arc<Inventory>,
+    /// The reasons why each service cannot make progress.
     pub waiting: Arc<BTreeMap<ServiceName, Vec<WaitReason>>>,
-    pub sent: Arc<BTreeMap<NodeId, (DesiredStateVersion, Generation)>>,
+    /// The version of the desired state that was last sent to each node.
+    pub sent_versions: Arc<BTreeMap<NodeId, (DesiredStateVersion, Generation)>>,
     /// Each service's traffic in the last minute.
-    pub recent: Arc<BTreeMap<ServiceName, Window>>,
+    pub recent_traffic: Arc<BTreeMap<ServiceName, Window>>,
 }
 
 impl Overview {
@@ -57,8 +61,8 @@ impl Overview {
             state,
             inventory: Arc::new(Inventory::new(monotonic_now())),
             waiting: Arc::default(),
-            sent: Arc::default(),
-            recent: Arc::default(),
+            sent_versions: Arc::default(),
+            recent_traffic: Arc::default(),
         }
     }
 
@@ -69,13 +73,19 @@ impl Overview {
             state: state_machine.state().clone(),
             inventory: Arc::new(state_machine.inventory().clone()),
             waiting: Arc::new(state_machine.waiting().clone()),
-            sent: Arc::new(state_machine.sent_versions().clone()),
-            recent: state_machine.recent_traffic().clone(),
+            sent_versions: Arc::new(state_machine.sent_versions().clone()),
+            recent_traffic: state_machine.recent_traffic().clone(),
         }
     }
 
     pub fn view(&self, now: Timestamp) -> View<'_> {
-        View { state: &self.state, inventory: &self.inventory, sent: &self.sent, recent: &self.recent, now }
+        View {
+            state: &self.state,
+            inventory: &self.inventory,
+            sent_versions: &self.sent_versions,
+            recent_traffic: &self.recent_traffic,
+            now,
+        }
     }
 }
 
@@ -93,7 +103,7 @@ pub struct LeaderDriver {
     pub cluster: ClusterId,
     pub inbox: Arc<Inbox>,
     pub sessions: Sessions,
-    pub published: watch::Sender<Arc<Overview>>,
+    pub overview_sender: watch::Sender<Arc<Overview>>,
     pub default_min_healthy: Duration,
 }
 
@@ -111,7 +121,7 @@ impl LeaderDriver {
         loop {
             let Some(term) = *leadership.borrow_and_update() else {
                 // Another server makes the decisions, but the state is still readable here.
-                self.published.send_replace(Arc::new(Overview::empty(states.borrow_and_update().clone())));
+                self.overview_sender.send_replace(Arc::new(Overview::empty(states.borrow_and_update().clone())));
                 let has_stopped = tokio::select! {
                     changed = leadership.changed() => changed.is_err(),
                     changed = states.changed() => changed.is_err(),
@@ -140,14 +150,14 @@ impl LeaderDriver {
     async fn lead(&self, term: Term, is_resumed: bool) {
         let mut states = self.raft.watch();
         // If the clock was set back before this process started, stored timestamps are in the future.
-        advance(states.borrow_and_update().newest());
+        advance(states.borrow_and_update().latest_timestamp());
         let mut state_machine =
             Leader::new(term.0, states.borrow_and_update().clone(), monotonic_now(), explain_failure);
         state_machine.set_default_min_healthy(self.default_min_healthy);
         if is_resumed {
-            // Desired states were already sent in this term, and nodes reject older versions. Fewer were sent than
-            // milliseconds have elapsed.
-            state_machine.number_versions_from(monotonic_now().0);
+            // Desired states were already sent in this term, and nodes reject lower version numbers. The clock's
+            // milliseconds are certain to exceed the number that were sent.
+            state_machine.continue_version_numbers_from(monotonic_now().0);
         }
         read_clock(&mut state_machine);
 
@@ -173,7 +183,7 @@ impl LeaderDriver {
                     }
                 }
             }
-            self.published.send_replace(Arc::new(Overview::from_leader(term, &state_machine)));
+            self.overview_sender.send_replace(Arc::new(Overview::from_leader(term, &state_machine)));
 
             read_clock(&mut state_machine);
             let timeout = state_machine

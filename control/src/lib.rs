@@ -14,7 +14,7 @@
 //!   client_plane, http, tasks   the QUIC and HTTP transports, and the background tasks
 //!   webhook                     webhook management, deliveries, and the deploys that follow them
 //!   api                         one handler for each client request
-//!   backup                      backups, restores and drills
+//!   backup                      backups, restores and test restores
 //!   git, llm, volume            repository mirrors, the language model client, and volume transfers
 //!   core                        shared state, authorization, reads and proposals
 //!   refusal                     the errors that clients receive

@@ -301,7 +301,7 @@ fn admit_user(
     };
 
     identified.map(|_| ()).map_err(|error| {
-        refusals.unauthenticated(dialer.address, now);
+        refusals.record_unauthenticated(dialer.address, now);
         Rejection::Denied(error.to_string())
     })
 }

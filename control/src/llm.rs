@@ -78,7 +78,9 @@ pub struct Model {
     client: Client,
     url: String,
     host: String,
+    /// The name of the model, as the endpoint knows it.
     name: String,
+    /// The `Authorization` header with the API key.
     key: Option<HeaderValue>,
     redactor: Redactor,
 }

@@ -1,4 +1,5 @@
-//! Keys and certificates: the vault, the cluster CA, the edge CA and certificate chains.
+//! Keys and certificates: the vault that encrypts secrets, the cluster CA for nodes and users, the edge CA for the
+//! HTTPS proxies, and certificate chains.
 
 pub(crate) mod chain;
 pub mod cluster_ca;

@@ -157,7 +157,7 @@ pub enum LeaderLocation {
 
 #[derive(Debug, Clone)]
 pub struct RaftConfig {
-    /// The ID for a new store. An existing store may have a later incarnation of it.
+    /// The ID for a new store. An existing store may have a later ID of the same node.
     pub id: RaftId,
     /// The cluster ID. A store created for another cluster is refused.
     pub cluster: String,
@@ -343,6 +343,7 @@ struct Inner {
     leadership: watch::Receiver<Option<Term>>,
     store_failure: watch::Receiver<Option<StoreError>>,
     applied: watch::Receiver<AppliedState>,
+    /// Stops this server if its store turns out to be an outdated copy.
     fence: Arc<Fence>,
     /// The servers whose state differed from this one's at the last comparison, with the applied index.
     mismatches: Mutex<BTreeMap<RaftId, u64>>,

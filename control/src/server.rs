@@ -60,8 +60,10 @@ pub struct Control {
     agent_server: AgentServer,
     api_listener: ApiListener,
     listener: OwnedMutexGuard<Listener>,
+    /// Rejected requests that are to be recorded as audit events.
     refused: mpsc::Receiver<Refusal>,
     layout: Layout,
+    /// The host names and addresses in the HTTP API's certificate.
     names: Vec<String>,
     bootstrap_info: Option<BootstrapInfo>,
     stop: CancellationToken,

@@ -51,14 +51,15 @@ const REFUSAL_PAUSE: Duration = Duration::from_secs(3);
 #[derive(Debug, Clone)]
 pub struct Sessions {
     table: Arc<Mutex<SessionTable>>,
-    expected: ExpectedAgents,
+    expected_agents: ExpectedAgents,
 }
 
 #[derive(Debug, Default)]
 struct SessionTable {
     /// Numbers sessions, so that closing an old one is not mistaken for closing its successor.
-    opened: u64,
+    last_serial: u64,
     sessions: BTreeMap<NodeId, Session>,
+    /// The machines that were already reported for using the identity of another node.
     reported_clones: BTreeSet<(NodeId, IpAddr)>,
 }
 
@@ -67,7 +68,9 @@ struct Session {
     serial: u64,
     connection: Connection,
     desired: watch::Sender<Option<Arc<DesiredState>>>,
+    /// Identifies the agent's machine and boot, to detect two machines with one identity.
     instance: Option<String>,
+    /// Whether the node only votes in Raft, and runs no replicas.
     is_witness: bool,
 }
 
@@ -88,7 +91,7 @@ impl Sessions {
     /// to connect.
     pub fn new(state: &State, wait: Duration) -> Sessions {
         let nodes = state.nodes.iter().filter(|(_, node)| !node.dead).map(|(id, _)| *id).collect();
-        Sessions { table: Arc::default(), expected: ExpectedAgents::new(nodes, wait) }
+        Sessions { table: Arc::default(), expected_agents: ExpectedAgents::new(nodes, wait) }
     }
 
     /// Sends a node its desired state. A disconnected node receives it on reconnecting, because the state machine is
@@ -109,7 +112,7 @@ impl Sessions {
     /// The connected nodes that can have replicas, images and volumes: all except witnesses. Just after the server's
     /// start, it waits for the agents to connect, as [`rpc`](Sessions::rpc) does.
     pub async fn workers(&self) -> Vec<NodeId> {
-        self.expected.wait_for_all().await;
+        self.expected_agents.wait_for_all().await;
         self.with_table(|table| {
             table.sessions.iter().filter(|(_, session)| !session.is_witness).map(|(node, _)| *node).collect()
         })
@@ -117,7 +120,7 @@ impl Sessions {
 
     /// Opens an RPC stream to the agent of a node. `name` identifies the node in errors.
     pub async fn rpc(&self, node: NodeId, name: &str, rpc: &AgentRpc) -> Result<Stream, AgentRpcError> {
-        self.expected.wait_for(node).await;
+        self.expected_agents.wait_for(node).await;
         let connection = self.with_table(|table| table.sessions.get(&node).map(|session| session.connection.clone()));
         let connection = connection.ok_or_else(|| AgentRpcError::NotConnected(name.to_owned()))?;
 
@@ -138,12 +141,12 @@ impl Sessions {
     ) -> (u64, watch::Receiver<Option<Arc<DesiredState>>>) {
         let (desired, desired_states) = watch::channel(None);
         let (serial, older) = self.with_table(|table| {
-            table.opened += 1;
-            let session = Session { serial: table.opened, connection, desired, instance: None, is_witness };
-            (table.opened, table.sessions.insert(node, session))
+            table.last_serial += 1;
+            let session = Session { serial: table.last_serial, connection, desired, instance: None, is_witness };
+            (table.last_serial, table.sessions.insert(node, session))
         });
 
-        self.expected.note_connected(node);
+        self.expected_agents.note_connected(node);
         if let Some(older) = older {
             older.connection.close("this node has a newer session");
         }
@@ -398,17 +401,18 @@ impl AgentServer {
         });
     }
 
-    /// A certificate for the same node with another key. `raft` must come from the certificate that is being replaced.
-    fn renew(&self, node: NodeId, raft: Option<u64>, request: &OpaqueBytes) -> RenewResponse {
+    /// A certificate for the same node with another key. `raft_id` must come from the certificate that is being
+    /// replaced.
+    fn renew(&self, node: NodeId, raft_id: Option<u64>, request: &OpaqueBytes) -> RenewResponse {
         let state = self.raft.state();
         let issued = open_authority(&state, &self.vault)
-            .and_then(|authority| Ok(authority.issue_node(&request.0, node, raft, now())?));
+            .and_then(|authority| Ok(authority.issue_node(&request.0, node, raft_id, now())?));
         match issued {
             Ok(issued) => {
                 info!(node = %state.node_name(node), "node certificate renewed");
                 RenewResponse::Certificate(issued)
             }
-            Err(error) => RenewResponse::Failed { failed: error_chain(&error) },
+            Err(error) => RenewResponse::Failed { reason: error_chain(&error) },
         }
     }
 }

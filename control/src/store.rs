@@ -260,7 +260,7 @@ impl Store {
         self.write(Write::Truncate { from }).await
     }
 
-    /// Removes all entries up to `upto`, which the snapshot must cover. On disk when this returns.
+    /// Removes all entries up to `up_to`, which the snapshot must cover. On disk when this returns.
     pub async fn purge(&self, up_to: u64, record: Vec<u8>) -> Result<(), StoreError> {
         self.write(Write::Purge { up_to, record }).await
     }

@@ -19,7 +19,8 @@ use crate::clock::monotonic_now;
 use crate::core::{Core, find_node, version};
 use crate::refusal::{conflict, not_found};
 
-/// The node that the user chose for a restore, if it can run the service and the old node cannot keep running it.
+/// The node that the user chose for a restore. Fails if it cannot run the service or, without `force`, if the volumes
+/// are on another node that is still a member.
 pub async fn restore_node(
     core: &Core,
     service: &ServiceName,
@@ -34,11 +35,12 @@ pub async fn restore_node(
     let data_nodes = group.volumes.iter().map(|volume| state.volumes[volume].node);
     let other_nodes: Vec<NodeId> = data_nodes.filter(|data_node| *data_node != target).collect();
     if let Some(member) = other_nodes.iter().find(|data_node| state.nodes.contains_key(data_node) && !force) {
-        let old = state.node_name(*member);
-        let message = format!("the volumes of {service} are on {old}, which is still a member and may have newer data");
+        let current_node = state.node_name(*member);
+        let message =
+            format!("the volumes of {service} are on {current_node}, which is still a member and may have newer data");
         let hint = format!(
-            "if {old} is lost, remove it first (orca node rm {old} --force) or pass --force; otherwise: orca volume \
-             move {service} --to {node}"
+            "if {current_node} is lost, remove it first (orca node rm {current_node} --force) or pass --force; \
+             otherwise: orca volume move {service} --to {node}"
         );
         return Err(conflict(message, &hint));
     }

@@ -63,14 +63,14 @@ fn main() -> Result<(), Box<dyn Error>> {
 fn upstream(number: u64) -> Upstream {
     Upstream {
         backends: vec![local_backend(2 * number + 1), local_backend(2 * number + 2)],
-        absence: NoBackendReason::Starting,
+        no_backend_reason: NoBackendReason::Starting,
         response_timeout: Duration::from_secs(60),
         response_head_max: None,
-        measured: false,
+        is_canary_measured: false,
         honors_grpc_deadlines: false,
         unready: Vec::new(),
         dotted_aliases: Default::default(),
-        rewrites: BTreeMap::new(),
+        revision_overrides: BTreeMap::new(),
         edge: Edge { compress: true, ..Edge::default() },
         secrets: BTreeMap::new(),
         module: false,
@@ -84,8 +84,8 @@ fn local_backend(replica: u64) -> Backend {
     Backend {
         replica: ReplicaId(replica),
         revision: Revision(1),
-        reach: BackendLocation::Local(SocketAddr::from(([127, 0, 0, 1], 1))),
-        routed: None,
+        location: BackendLocation::Local(SocketAddr::from(([127, 0, 0, 1], 1))),
+        overlay_address: None,
         weight: 1,
         protocol: Protocol::Http1,
     }

@@ -36,17 +36,17 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let replica = ReplicaId(1);
     let revision = Revision(1);
     let reach = BackendLocation::Local(server);
-    let backend = Backend { replica, revision, reach, routed: None, weight: 1, protocol };
+    let backend = Backend { replica, revision, location: reach, overlay_address: None, weight: 1, protocol };
     let upstream = Upstream {
         backends: vec![backend],
-        absence: NoBackendReason::Starting,
+        no_backend_reason: NoBackendReason::Starting,
         response_timeout: Duration::from_secs(60),
         response_head_max: None,
-        measured: false,
+        is_canary_measured: false,
         honors_grpc_deadlines: false,
         unready: Vec::new(),
         dotted_aliases: Default::default(),
-        rewrites: Default::default(),
+        revision_overrides: Default::default(),
         edge: Default::default(),
         secrets: Default::default(),
         module: false,

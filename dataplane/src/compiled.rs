@@ -25,7 +25,7 @@ pub struct CompiledTables {
 }
 
 impl CompiledTables {
-    /// Compiles the next tables.
+    /// Compiles new tables, and reuses the parts of `self` whose inputs are unchanged.
     pub fn next(
         &self,
         tables: Arc<Tables>,
@@ -41,15 +41,15 @@ impl CompiledTables {
         });
 
         let mut rules = HashMap::with_capacity(self.rules.len());
-        let mut changed = Tables::default();
+        let mut changed_services = Tables::default();
         for (name, upstream) in &tables.services {
             if !has_same_secrets || self.tables.services.get(name) != Some(upstream) {
-                changed.services.insert(name.clone(), Arc::clone(upstream));
+                changed_services.services.insert(name.clone(), Arc::clone(upstream));
             } else if let Some(before) = self.rules.get(name) {
                 rules.insert(name.clone(), Arc::clone(before));
             }
         }
-        rules.extend(compiler.read(&changed, &secrets));
+        rules.extend(compiler.compile(&changed_services, &secrets));
 
         CompiledTables { tables, secrets, certificates, rules: Arc::new(rules) }
     }
@@ -58,16 +58,16 @@ impl CompiledTables {
 fn has_same_certificates(before: &Tables, after: &Tables) -> bool {
     // Checking the services first is much cheaper than finding the service of every route.
     before.certificates == after.certificates
-        && (!(has_own_certificate(before) || has_own_certificate(after))
-            || own_certificates(before).eq(own_certificates(after)))
+        && (!(has_custom_certificate(before) || has_custom_certificate(after))
+            || custom_certificates(before).eq(custom_certificates(after)))
 }
 
-fn has_own_certificate(tables: &Tables) -> bool {
+fn has_custom_certificate(tables: &Tables) -> bool {
     tables.services.values().any(|upstream| matches!(upstream.edge.tls, Tls::Custom { .. }))
 }
 
 /// The routes of services that supply their own certificate, with the settings that determine it.
-fn own_certificates(tables: &Tables) -> impl Iterator<Item = (&RouteKey, &Tls, &BTreeMap<String, SecretName>)> {
+fn custom_certificates(tables: &Tables) -> impl Iterator<Item = (&RouteKey, &Tls, &BTreeMap<String, SecretName>)> {
     tables.routes.iter().filter_map(|(route, name)| {
         let upstream = tables.services.get(name)?;
         matches!(upstream.edge.tls, Tls::Custom { .. }).then_some((route, &upstream.edge.tls, &upstream.secrets))
@@ -130,7 +130,7 @@ pub(crate) mod tests {
     #[test]
     fn a_readiness_change_recompiles_only_its_service() {
         let mut after = tables();
-        change(&mut after, "web", |upstream| upstream.absence = NoBackendReason::Failing);
+        change(&mut after, "web", |upstream| upstream.no_backend_reason = NoBackendReason::Failing);
         let (compiled, reused) = update(after, DecryptedSecrets::default());
         assert_eq!(reused, ["certificates", "api"]);
         assert_eq!(compiled.rules.len(), 2);

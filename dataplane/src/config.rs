@@ -48,6 +48,7 @@ pub struct Limits {
     /// Timeout for receiving a request head, measured from its first byte or from the accept.
     pub head_time_max: Duration,
     pub head_bytes_max: usize,
+    /// Maximum header fields in a request.
     pub fields_max: usize,
     /// Idle timeout of a client connection between requests.
     pub idle_time_max: Duration,
@@ -69,8 +70,8 @@ pub struct Limits {
     /// How long a request waits for a service that temporarily has no available replica. During a replacement, the
     /// tables specify the time.
     pub hold_time_max: Duration,
-    /// Maximum held requests per worker, and their total size: heads and received body data. Further requests are
-    /// rejected immediately.
+    /// Maximum held (waiting) requests per worker, and their total size: heads and received body data. Further requests
+    /// are rejected immediately.
     pub held_max: usize,
     pub held_bytes_max: usize,
     /// Maximum held requests that one worker releases concurrently to a service. The next is released when one of them

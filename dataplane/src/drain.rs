@@ -23,7 +23,7 @@ const RESPONSE_AGE_MAX: Duration = Duration::from_secs(1);
 #[derive(Debug, Default)]
 pub struct Activity {
     /// Work that started before ages were recorded.
-    untimed: AtomicUsize,
+    untimed_count: AtomicUsize,
     is_timed: AtomicBool,
     timed: Mutex<TimedEntries>,
 }
@@ -52,11 +52,11 @@ pub struct ActivityGuard {
 
 /// A summary of the work in flight.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Unfinished {
+pub struct UnfinishedWork {
     pub count: usize,
     /// Some work started before the shutdown or is slow: closing the listeners now would make clients wait for it.
     pub has_slow: bool,
-    /// Some of it looks like an ordinary request and not like a stream.
+    /// Some work is recent enough to be an ordinary request, and not a long poll or a stream.
     pub has_ordinary: bool,
 }
 
@@ -69,23 +69,23 @@ impl Activity {
             timed.entries.insert(key, (Instant::now(), stage));
             Some(key)
         } else {
-            self.untimed.fetch_add(1, Ordering::Relaxed);
+            self.untimed_count.fetch_add(1, Ordering::Relaxed);
             None
         };
         ActivityGuard { activity: Arc::clone(self), key }
     }
 
-    pub fn unfinished(&self, now: Instant) -> Unfinished {
+    pub fn unfinished(&self, now: Instant) -> UnfinishedWork {
         self.is_timed.store(true, Ordering::Relaxed);
-        let count = self.untimed.load(Ordering::Relaxed);
-        let untimed = Unfinished { count, has_slow: count > 0, has_ordinary: false };
+        let count = self.untimed_count.load(Ordering::Relaxed);
+        let untimed_count = UnfinishedWork { count, has_slow: count > 0, has_ordinary: false };
 
         self.timed
             .lock()
             .entries
             .values()
-            .map(|(started_at, stage)| Unfinished::of(*stage, now.saturating_duration_since(*started_at)))
-            .fold(untimed, Add::add)
+            .map(|(started_at, stage)| UnfinishedWork::for_entry(*stage, now.saturating_duration_since(*started_at)))
+            .fold(untimed_count, Add::add)
     }
 }
 
@@ -104,29 +104,29 @@ impl Drop for ActivityGuard {
     fn drop(&mut self) {
         match self.key {
             Some(key) => _ = self.activity.timed.lock().entries.remove(&key),
-            None => _ = self.activity.untimed.fetch_sub(1, Ordering::Relaxed),
+            None => _ = self.activity.untimed_count.fetch_sub(1, Ordering::Relaxed),
         }
     }
 }
 
-impl Unfinished {
+impl UnfinishedWork {
     /// The summary of a single request or connection.
-    fn of(stage: Stage, age: Duration) -> Unfinished {
+    fn for_entry(stage: Stage, age: Duration) -> UnfinishedWork {
         let has_ordinary = match stage {
             Stage::Request => age < REQUEST_AGE_MAX,
             Stage::Response => age < RESPONSE_AGE_MAX,
             Stage::Connection => false,
         };
 
-        Unfinished { count: 1, has_slow: age >= SLOW_AGE, has_ordinary }
+        UnfinishedWork { count: 1, has_slow: age >= SLOW_AGE, has_ordinary }
     }
 }
 
-impl Add for Unfinished {
-    type Output = Unfinished;
+impl Add for UnfinishedWork {
+    type Output = UnfinishedWork;
 
-    fn add(self, other: Unfinished) -> Unfinished {
-        Unfinished {
+    fn add(self, other: UnfinishedWork) -> UnfinishedWork {
+        UnfinishedWork {
             count: self.count + other.count,
             has_slow: self.has_slow || other.has_slow,
             has_ordinary: self.has_ordinary || other.has_ordinary,
@@ -143,7 +143,7 @@ mod tests {
         let activity = Arc::new(Activity::default());
         let start = Instant::now();
         let summary_at = |now| {
-            let Unfinished { count, has_slow, has_ordinary } = activity.unfinished(now);
+            let UnfinishedWork { count, has_slow, has_ordinary } = activity.unfinished(now);
             (count, has_slow, has_ordinary)
         };
         let earlier = activity.begin(Stage::Request);

@@ -15,7 +15,7 @@ use tokio::sync::{mpsc, oneshot};
 
 use crate::compiled::CompiledTables;
 use crate::config::{AccessLog, Config, DecryptedSecrets};
-use crate::drain::Unfinished;
+use crate::drain::UnfinishedWork;
 use crate::listeners::{Listeners, StartError, addresses_of, bind, ensure_free, worker_share};
 use crate::mesh::NoMesh;
 use crate::now;
@@ -102,7 +102,7 @@ impl DataPlane {
         let routed = RoutedReplicas::default();
         let worker_count = config.workers.max(1);
         let admission = Arc::new(Admission::new(&config.limits));
-        let windows = Arc::<WindowBudget>::default();
+        let window_budget = Arc::<WindowBudget>::default();
         let connection_limit = Arc::<ConnectionLimit>::default();
         let service_metrics = MetricsRegistry::default();
 
@@ -125,7 +125,7 @@ impl DataPlane {
                 routed: routed.clone(),
                 metrics: Arc::clone(&metrics),
                 admission: Arc::clone(&admission),
-                windows: Arc::clone(&windows),
+                window_budget: Arc::clone(&window_budget),
                 log: log.clone(),
                 https_port,
                 api: config.api,
@@ -269,15 +269,15 @@ impl DataPlane {
     }
 
     /// The requests and connections in flight, including those that are forwarded or come from other nodes.
-    pub fn unfinished(&self) -> Unfinished {
+    pub fn unfinished(&self) -> UnfinishedWork {
         self.unfinished_in_proxy() + self.0.services.activity().unfinished(Instant::now())
     }
 
     /// The requests in flight that clients sent to this node's proxy.
-    pub fn unfinished_in_proxy(&self) -> Unfinished {
+    pub fn unfinished_in_proxy(&self) -> UnfinishedWork {
         let now = Instant::now();
         let workers = self.0.workers.iter().map(|worker| worker.metrics.activity.unfinished(now));
-        workers.fold(Unfinished::default(), |total, worker| total + worker)
+        workers.fold(UnfinishedWork::default(), |total, worker| total + worker)
     }
 
     /// Whether a request can still arrive on a listener or a client connection.
@@ -315,7 +315,7 @@ impl DataPlane {
 
 /// Prefers the default port, which a URL does not need to specify.
 fn preferred_https_port(addresses: &[SocketAddr]) -> Option<u16> {
-    addresses.iter().find(|address| address.port() == https::PORT).or(addresses.first()).map(SocketAddr::port)
+    addresses.iter().find(|address| address.port() == https::DEFAULT_PORT).or(addresses.first()).map(SocketAddr::port)
 }
 
 fn duplicate_listeners(listeners: &[TcpListener]) -> io::Result<Vec<TcpListener>> {

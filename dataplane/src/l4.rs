@@ -1,4 +1,4 @@
-//! TCP and UDP load balancing and rate limiting in the kernel. [`Kernel`] loads the programs of the `ebpf` crate,
+//! TCP and UDP load balancing and rate limiting in the kernel. [`EbpfBalancer`] loads the programs of the `ebpf` crate,
 //! attaches them and fills their maps. They then run independently of this process and keep running after it exits or
 //! crashes.
 //!
@@ -57,22 +57,24 @@ use self::pins::{AttachError, Pins};
 use self::plan::{HostNetwork, MapContents, NextHop, TrackedConnections};
 use self::tables::{Layout, Tables};
 pub use self::unavailable::Unavailable;
-use self::unavailable::{describe, load_error, map_error, refused};
+use self::unavailable::{error_chain, load_error, map_error, rejection_error};
 
 /// The programs, as `cargo xtask ebpf` built them.
 static OBJECT: &[u8] = aya::include_bytes_aligned!("l4/kernel.o");
 /// Some network cards reset and renegotiate their link when an XDP program is attached.
-const RESTART_TIME_MAX: Duration = Duration::from_secs(8);
-/// The slower tasks of [`Kernel::maintain`] run once in this many calls.
+const LINK_RESET_TIME_MAX: Duration = Duration::from_secs(8);
+/// The slower tasks of [`EbpfBalancer::maintain`] run once in this many calls of it.
 const CHECK_PERIOD: u32 = 5;
 /// Relayed connections are evicted once in this many calls, down to this many entries.
 const EVICTION_PERIOD: u32 = 12 * CHECK_PERIOD;
 const RELAYED_ENTRIES_MAX: u32 = RELAYED_MAX / 16 * 15;
-/// After this many calls of [`Kernel::maintain`] without a change, the programs skip the socket lookup on every port that
+/// After this many calls of [`EbpfBalancer::maintain`] without a change, the programs skip the socket lookup on every port that
 /// has no connection on the host.
 pub const CALLS_TO_SETTLE: u32 = 3 * CHECK_PERIOD;
-/// The tc programs that are attached to devices.
-const CLASSIFIERS: [&str; 4] = ["enter", "guard_and_enter", "leave", "limit"];
+/// The tc programs. On external devices, `enter` forwards clients' packets, and `guard_and_enter` first enforces the
+/// limits, unless the XDP program `guard` does. `leave` rewrites containers' replies. `limit` enforces the limits on
+/// the other interfaces.
+const TC_PROGRAMS: [&str; 4] = ["enter", "guard_and_enter", "leave", "limit"];
 
 #[derive(Debug, Clone)]
 pub struct Config {
@@ -87,7 +89,7 @@ pub struct Config {
 
 /// The loaded eBPF programs and the only writer of their maps. Dropping it does not affect traffic.
 #[derive(Debug)]
-pub struct Kernel {
+pub struct EbpfBalancer {
     xdp: XdpMode,
     /// The result of loading the XDP program, once a device has needed it.
     xdp_loaded: Option<Result<(), Arc<Unavailable>>>,
@@ -101,25 +103,25 @@ pub struct Kernel {
     contents: MapContents,
     /// The host's network configuration; `None` if it must be read again.
     network: Option<Arc<Network>>,
-    changes: NetworkChanges,
-    /// Whether the network has changed since [`Kernel::maintain`] last reported that.
+    network_changes: NetworkChanges,
+    /// Whether the network has changed since [`EbpfBalancer::maintain`] last reported that.
     has_network_changed: bool,
     /// The interfaces to which this process has attached the `limit` program, or tried to.
-    limited: BTreeSet<u32>,
+    rate_limited_interfaces: BTreeSet<u32>,
     applied: Option<AppliedConfig>,
     /// Whether the maps have changed since the tracked connections were last read.
     needs_cleanup: bool,
     host_flows: HostFlows,
     /// The relay targets that did not respond at the last check.
     unresponsive: BTreeSet<RelayTarget>,
-    /// The number of calls of [`Kernel::maintain`], modulo [`EVICTION_PERIOD`].
-    calls: u32,
+    /// The number of calls of [`EbpfBalancer::maintain`], modulo [`EVICTION_PERIOD`].
+    maintain_calls: u32,
 }
 
-/// The input and the result of the last [`Kernel::apply`].
+/// The input and the result of the last [`EbpfBalancer::apply`].
 #[derive(Debug)]
 struct AppliedConfig {
-    exposed: Vec<Exposed>,
+    exposed: Vec<ExposedPortConfig>,
     host: HostNetwork,
     unreachable_backends: Vec<UnreachableBackend>,
     /// The primary external device.
@@ -129,7 +131,7 @@ struct AppliedConfig {
 /// A port that clients reach on every address of this node. Without backends and nodes, the programs enforce `from` and the
 /// limits, and pass all other packets to the host.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Exposed {
+pub struct ExposedPortConfig {
     pub port: u16,
     pub protocol: Protocol,
     /// The allowed source networks; empty allows all.
@@ -206,15 +208,15 @@ pub enum ApplyError {
     Attach { device: String, source: AttachError },
 }
 
-impl Kernel {
+impl EbpfBalancer {
     /// Adopts the state of an earlier process, or creates it. Programs of an earlier version are replaced atomically.
-    pub fn open(config: &Config) -> Result<Kernel, Unavailable> {
-        Kernel::open_object(config, OBJECT)
+    pub fn open(config: &Config) -> Result<EbpfBalancer, Unavailable> {
+        EbpfBalancer::open_object(config, OBJECT)
     }
 
-    fn open_object(config: &Config, object: &[u8]) -> Result<Kernel, Unavailable> {
+    fn open_object(config: &Config, object: &[u8]) -> Result<EbpfBalancer, Unavailable> {
         // Subscribe first, so that no change is missed.
-        let changes = NetworkChanges::subscribe().map_err(Unavailable::NoNetwork)?;
+        let network_changes = NetworkChanges::subscribe().map_err(Unavailable::NoNetwork)?;
         let network = Arc::new(Network::read().map_err(Unavailable::NoNetwork)?);
         if let Some(missing) = config.devices.iter().find(|name| network.device(name).is_none()) {
             return Err(Unavailable::NoDevice(missing.clone()));
@@ -223,17 +225,17 @@ impl Kernel {
         let pins = Pins::open(&config.pins)?;
         if let Err(error) = pins.inherit(orca_ebpf::COMPATIBLE_LAYOUT, tables::LAYOUTS.map(|(name, ..)| name)) {
             tracing::warn!(%error, "cannot reuse the eBPF maps of the previous release; some connections may be reset");
-            pins.reset().map_err(refused)?;
+            pins.reset().map_err(rejection_error)?;
         }
 
         let mut programs = load(&pins, object, &tables::LAYOUTS)?;
-        for name in CLASSIFIERS {
+        for name in TC_PROGRAMS {
             classifier(&mut programs, name).load().map_err(load_error)?;
         }
-        let tables = Tables::take(&mut programs).map_err(refused)?;
-        let contents = tables.read().map_err(refused)?;
+        let tables = Tables::take(&mut programs).map_err(rejection_error)?;
+        let contents = tables.read().map_err(rejection_error)?;
 
-        let mut kernel = Kernel {
+        let mut balancer = EbpfBalancer {
             xdp: config.xdp,
             xdp_loaded: None,
             hooks: Vec::new(),
@@ -244,23 +246,23 @@ impl Kernel {
             tables,
             contents,
             network: Some(Arc::clone(&network)),
-            changes,
+            network_changes,
             has_network_changed: false,
-            limited: BTreeSet::new(),
+            rate_limited_interfaces: BTreeSet::new(),
             applied: None,
             needs_cleanup: true,
             host_flows: HostFlows::default(),
             unresponsive: BTreeSet::new(),
-            calls: 0,
+            maintain_calls: 0,
         };
 
-        kernel.assume_host_flows().map_err(refused)?;
-        let external = kernel.external_devices(&network);
-        kernel.attach(&network, &external).map_err(|error| Unavailable::NotAttached(error.into()))?;
-        Ok(kernel)
+        balancer.assume_host_flows().map_err(rejection_error)?;
+        let external = balancer.external_devices(&network);
+        balancer.attach(&network, &external).map_err(|error| Unavailable::NotAttached(error.into()))?;
+        Ok(balancer)
     }
 
-    /// Replaces [`Config::devices`] in the next [`Kernel::apply`]. An empty list is ignored, because a default route may be
+    /// Replaces [`Config::devices`] in the next [`EbpfBalancer::apply`]. An empty list is ignored, because a default route may be
     /// absent only briefly.
     pub fn set_devices(&mut self, devices: Vec<String>) {
         if !devices.is_empty() {
@@ -287,10 +289,10 @@ impl Kernel {
         // This may also attach the programs to a new device.
         self.assume_host_flows()?;
 
-        let before = std::mem::replace(&mut self.xdp, mode);
+        let previous_mode = std::mem::replace(&mut self.xdp, mode);
         let attached = self.attach(&network, &self.external_devices(&network));
         attached.map_err(|source| {
-            self.xdp = before;
+            self.xdp = previous_mode;
             ApplyError::Attach { device: self.devices.join("`, `"), source }
         })
     }
@@ -300,7 +302,7 @@ impl Kernel {
     /// forward to.
     pub fn apply(
         &mut self,
-        exposed: &[Exposed],
+        exposed: &[ExposedPortConfig],
         nodes: &BTreeSet<IpAddr>,
     ) -> Result<Vec<UnreachableBackend>, ApplyError> {
         self.applied = None;
@@ -314,7 +316,7 @@ impl Kernel {
 
         let next_hops = self.next_hops(&network, &external, exposed);
         let host = HostNetwork::new(&network, &external, veths).with_nodes(nodes, next_hops);
-        // Retired indices must not cause a shortage.
+        // Free the indices of removed backends before the backend map runs out of indices.
         if self.contents.backends.len() + self.contents.retired.len() > BACKENDS_MAX as usize / 2 {
             self.tables.release(&mut self.contents)?;
         }
@@ -349,17 +351,17 @@ impl Kernel {
         Ok(unreachable_backends)
     }
 
-    /// Does the work that [`Kernel::apply`] defers; call it about once a second. Returns true if the host's network or the
+    /// Does the work that [`EbpfBalancer::apply`] defers; call it about once a second. Returns true if the host's network or the
     /// path of a port has changed, and the ports should be applied again.
     pub fn maintain(&mut self) -> Result<bool, ApplyError> {
         self.poll_changes()?;
 
         let mut has_changed = false;
-        self.calls = (self.calls + 1) % EVICTION_PERIOD;
-        if self.calls == 0 {
+        self.maintain_calls = (self.maintain_calls + 1) % EVICTION_PERIOD;
+        if self.maintain_calls == 0 {
             self.tables.evict_relayed(RELAYED_ENTRIES_MAX as usize)?;
         }
-        if self.calls.is_multiple_of(CHECK_PERIOD) {
+        if self.maintain_calls.is_multiple_of(CHECK_PERIOD) {
             self.clean_up()?;
             self.host_flows.check(&mut self.tables, &mut self.contents)?;
 
@@ -376,7 +378,7 @@ impl Kernel {
         Ok(std::mem::take(&mut self.has_network_changed) || has_changed)
     }
 
-    /// The path of each port of the last successful [`Kernel::apply`].
+    /// The path of each port of the last successful [`EbpfBalancer::apply`].
     pub fn paths(&self) -> Vec<PortPath> {
         let Some(applied) = &self.applied else { return Vec::new() };
         let relayed: BTreeSet<_> = self.relay_targets().into_iter().map(|(_, target)| target).collect();
@@ -395,7 +397,7 @@ impl Kernel {
     /// entries.
     pub fn containers(&self) -> Vec<(u64, SocketAddr, Protocol, u16)> {
         let ports: BTreeMap<u32, &Port> =
-            self.contents.services.iter().map(|(port, balanced)| (balanced.service.index, port)).collect();
+            self.contents.services.iter().map(|(port, balanced_port)| (balanced_port.service.index, port)).collect();
 
         let containers = self.contents.backends.values().filter(|backend| !backend.is_node()).filter_map(|backend| {
             let (protocol, port) = protocol_and_port(ports.get(&backend.service)?);
@@ -408,9 +410,9 @@ impl Kernel {
 
     pub fn counters(&self) -> Result<Vec<Counters>, MapError> {
         let mut ports: BTreeMap<(Protocol, u16), Counts> = BTreeMap::new();
-        for (port, balanced) in &self.contents.services {
+        for (port, balanced_port) in &self.contents.services {
             let sum = ports.entry(protocol_and_port(port)).or_default();
-            *sum = sum.plus(&self.tables.counts(&balanced.service)?);
+            *sum = sum.plus(&self.tables.counts(&balanced_port.service)?);
         }
 
         let counters = ports.into_iter().map(|((protocol, port), counts)| {
@@ -426,14 +428,14 @@ impl Kernel {
     pub fn remove(pins: &Path) -> io::Result<()> {
         // Without services the programs do nothing, including those that cannot be detached immediately.
         Pins::remove(pins, |directory| {
-            if let Err(error) = tables::stop(directory) {
+            if let Err(error) = tables::clear_services(directory) {
                 tracing::debug!(%error, directory = %directory.display(), "failed to clear the eBPF maps; ports stay exposed until their programs are detached");
             }
         })
     }
 
     fn poll_changes(&mut self) -> Result<(), ApplyError> {
-        if self.changes.take().map_err(ApplyError::Network)? {
+        if self.network_changes.take().map_err(ApplyError::Network)? {
             self.network = None;
             self.has_network_changed = true;
         }
@@ -461,19 +463,24 @@ impl Kernel {
         Ok(())
     }
 
-    /// Frees the entries of removed backends, settles the slots that no longer move, and stops looking up relayed
-    /// connections on ports that have none left.
+    /// Frees the entries of removed backends, ends the tracking of Maglev slots whose previous backend has no
+    /// connections left, and stops looking up relayed connections on ports that have none left.
     fn clean_up(&mut self) -> Result<(), ApplyError> {
         let Some(applied) = self.applied.as_ref().filter(|_| self.needs_cleanup) else { return Ok(()) };
         self.tables.release(&mut self.contents)?;
 
         let mut tracked = TrackedConnections::default();
-        if self.contents.services.values().any(|balanced| balanced.slots.is_moving) {
+        if self.contents.services.values().any(|balanced_port| balanced_port.slots.is_moving) {
             tracked.slots = self.tables.tracked()?;
         }
         // Only ports that have a local container again can stop having relayed clients.
-        let both = Service::LOCAL | Service::RELAYED;
-        if self.contents.services.values().any(|balanced| balanced.service.flags & both == both) {
+        let local_and_relayed = Service::LOCAL | Service::RELAYED;
+        if self
+            .contents
+            .services
+            .values()
+            .any(|balanced_port| balanced_port.service.flags & local_and_relayed == local_and_relayed)
+        {
             tracked.relayed = self.tables.relayed()?;
         }
 
@@ -496,9 +503,9 @@ impl Kernel {
     /// Makes the programs look for host sockets on all ports, because the host may have accepted connections that the
     /// programs did not see.
     fn assume_host_flows(&mut self) -> Result<(), MapError> {
-        for (port, balanced) in &self.contents.services {
+        for (port, balanced_port) in &self.contents.services {
             if port.protocol == Protocol::Tcp.number() {
-                self.tables.set_passed_syn(&balanced.service, true)?;
+                self.tables.set_passed_syn(&balanced_port.service, true)?;
             }
         }
         Ok(())
@@ -545,20 +552,20 @@ impl Kernel {
     fn rate_limit_other_interfaces(&mut self, network: &Network, external: &[u32]) -> io::Result<()> {
         let mut interfaces = network.interfaces();
         interfaces.retain(|device, _| !external.contains(device));
-        for (device, name) in interfaces.iter().filter(|(device, _)| !self.limited.contains(*device)) {
+        for (device, name) in interfaces.iter().filter(|(device, _)| !self.rate_limited_interfaces.contains(*device)) {
             // Clients on this interface are served by the forwarder, which also enforces the limits.
             if let Err(error) = self.pins.attach("limit", (*device, *name), classifier(&mut self.programs, "limit")) {
                 tracing::warn!(
                     device = *name,
-                    error = describe(&error),
+                    error = error_chain(&error),
                     "cannot enforce limits with eBPF on an interface"
                 );
             }
         }
 
-        self.limited = interfaces.into_keys().collect();
+        self.rate_limited_interfaces = interfaces.into_keys().collect();
         let attached = self.pins.devices("limit")?;
-        let mut stale = attached.into_iter().filter(|device| !self.limited.contains(device));
+        let mut stale = attached.into_iter().filter(|device| !self.rate_limited_interfaces.contains(device));
         stale.try_for_each(|device| self.pins.detach("limit", device))
     }
 
@@ -583,7 +590,7 @@ impl Kernel {
                 self.pins.detach("guard", *device)?;
             }
 
-            let reason = choice.unwrap_or_else(|error| describe(&error));
+            let reason = choice.unwrap_or_else(|error| error_chain(&error));
             self.hooks.push(Hook { device: name.clone(), is_xdp, tc, reason });
         }
 
@@ -619,7 +626,7 @@ impl Kernel {
         let is_new = self.pins.attach_to_driver("guard", device, program).map_err(NoXdp::Attach)?;
 
         let Some(probe_host) = probe_host.filter(|_| is_new) else { return Ok(()) };
-        match probe_host.responds(RESTART_TIME_MAX) {
+        match probe_host.responds(LINK_RESET_TIME_MAX) {
             Ok(true) => Ok(()),
             Ok(false) => Err(NoXdp::NoPackets),
             Err(error) => Err(NoXdp::Probe(error)),
@@ -628,7 +635,12 @@ impl Kernel {
 
     /// The next hops for relaying clients to other nodes. To be recognized there, packets must come from an address of
     /// this node that the others know, and replies must return through an attached device.
-    fn next_hops(&self, network: &Network, external: &[u32], exposed: &[Exposed]) -> BTreeMap<IpAddr, NextHop> {
+    fn next_hops(
+        &self,
+        network: &Network,
+        external: &[u32],
+        exposed: &[ExposedPortConfig],
+    ) -> BTreeMap<IpAddr, NextHop> {
         let nodes: BTreeSet<IpAddr> =
             exposed.iter().flat_map(|exposed| &exposed.nodes).map(|node| node.address).collect();
         nodes.into_iter().filter_map(|node| Some((node, self.next_hop(network, external, node)?))).collect()
@@ -648,7 +660,7 @@ impl Kernel {
     fn find_veths(
         &self,
         network: &Network,
-        exposed: &[Exposed],
+        exposed: &[ExposedPortConfig],
     ) -> Result<(BTreeMap<IpAddr, u32>, Vec<UnreachableBackend>), ApplyError> {
         let known_devices: BTreeMap<_, _> =
             self.contents.backends.values().map(|entry| ((entry.id, entry.endpoint.address), entry.device)).collect();
@@ -695,7 +707,7 @@ pub(crate) fn load(pins: &Pins, object: &[u8], layouts: &[Layout]) -> Result<Ebp
     }
 
     drop(programs);
-    pins.reset().map_err(refused)?;
+    pins.reset().map_err(rejection_error)?;
     Ok(load_with_pinned_maps(pins, object, layouts)?.0)
 }
 
@@ -707,7 +719,7 @@ fn load_with_pinned_maps(pins: &Pins, object: &[u8], layouts: &[Layout]) -> Resu
     }
 
     let programs = loader.load(object).map_err(map_error)?;
-    let is_compatible = tables::has_layouts(&programs, layouts).map_err(refused)?;
+    let is_compatible = tables::has_layouts(&programs, layouts).map_err(rejection_error)?;
     Ok((programs, is_compatible))
 }
 

@@ -41,7 +41,7 @@ pub use self::config::{AccessLog, Config, DecryptedSecrets, Limits};
 pub use self::handle::{DataPlane, FILES_PER_WORKER};
 pub use self::listeners::{Listeners, StartError, listen_on};
 pub use self::proxy::protocol::body::{Body, BodyError};
-pub use self::proxy::protocol::header::strip as strip_hop_fields;
+pub use self::proxy::protocol::header::strip_hop_fields;
 pub use self::proxy::routing::retry::Attempts;
 pub use self::proxy::server::client_limit::{ClientLimiter, ClientRate, ConnectionLimit};
 pub use self::proxy::server::listen::Families;

@@ -13,7 +13,7 @@ use tokio::runtime::Handle;
 
 /// The error of [`MeshConnector::connect`] while the other node restarts. Nothing was sent, and waiting helps.
 pub const RESTARTING: io::ErrorKind = io::ErrorKind::ResourceBusy;
-/// How long a request waits for such a node if no other node has a replica.
+/// How long a request waits for a restarting node if no other node has a replica.
 pub const RESTART_WAIT_MAX: Duration = Duration::from_secs(15);
 
 /// Permission to reuse connections to one process of another node. It is revoked when that process drains or has been

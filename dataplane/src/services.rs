@@ -32,7 +32,7 @@ use crate::proxy::routing::backend::{BackendEntry, ReplicaHandle, is_replica_fai
 use crate::proxy::routing::balance::{Health, Locality, choose};
 use crate::proxy::server::accept::WorkerCommand;
 use crate::proxy::telemetry::metrics::{
-    Cell, FinishedRequest, InFlightGuard, MetricsRegistry, ReplicaTraffic, TrafficKind,
+    CounterSet, FinishedRequest, InFlightGuard, MetricsRegistry, ReplicaTraffic, TrafficKind,
 };
 use crate::proxy::upstream::routed::RoutedReplicas;
 use crate::proxy::upstream::target::Target;
@@ -61,7 +61,7 @@ pub struct SelectedReplica {
     revision: Revision,
     selection: Selection,
     /// The request's counters and start time, while a canary is measured.
-    measured: Option<(Arc<Cell>, Instant)>,
+    measured: Option<(Arc<CounterSet>, Instant)>,
     services: Arc<Shared>,
     _in_flight: InFlightGuard,
     _active: ActivityGuard,
@@ -129,7 +129,7 @@ struct Table {
     local_unready: HashMap<ReplicaId, LocalTarget>,
     aliases: BTreeMap<ServiceName, ServiceName>,
     /// The container addresses of all nodes, which this node reaches through the tunnel.
-    blocks: Vec<Ipv4Net>,
+    container_blocks: Vec<Ipv4Net>,
 }
 
 #[derive(Debug)]
@@ -138,17 +138,18 @@ struct Service {
     unready: Vec<Backend>,
     /// How long a request may wait for a replica if none is available but one is expected soon.
     hold: Option<Duration>,
-    /// Whether its replica stops before the successor starts, and `hold_secs` is not 0.
-    is_replaced: bool,
+    /// Whether its replica stops before the successor starts, and the service's `hold_secs` lets requests wait for
+    /// that.
+    stops_before_successor: bool,
     /// Whether other projects may use the service too.
     internal: bool,
     /// Present while a canary is measured. Without it, the registry would merge the counts of all revisions as soon as no
     /// replica is ready.
-    measured: Option<Arc<Cell>>,
+    measured: Option<Arc<CounterSet>>,
 }
 
 /// A backend whose `data` holds the counters of its revision while a canary is measured.
-type Backend = BackendEntry<Arc<Replica>, Option<Arc<Cell>>>;
+type Backend = BackendEntry<Arc<Replica>, Option<Arc<CounterSet>>>;
 
 #[derive(Debug)]
 struct Replica {
@@ -265,7 +266,7 @@ impl Services {
     pub fn is_container_address(&self, address: IpAddr) -> bool {
         let IpAddr::V4(address) = address.to_canonical() else { return false };
         let table = self.0.table.read();
-        table.blocks.iter().any(|block| block.contains(&address))
+        table.container_blocks.iter().any(|block| block.contains(&address))
     }
 
     /// Counts an event for the node's report.
@@ -326,8 +327,8 @@ impl Services {
             |index: usize| backends[index].candidate(traffic_kind, backends[index].is_available(now, avoid));
         let chosen = choose(backends.len(), candidate, locality, rand::random())?;
 
-        let Backend { replica, target, revision, data: cell, .. } = backends[chosen];
-        let measured = cell.clone().map(|cell| (cell, Instant::now()));
+        let Backend { replica, target, revision, data: counter_set, .. } = backends[chosen];
+        let measured = counter_set.clone().map(|counter_set| (counter_set, Instant::now()));
         // This happens under the lock, so that every selection from these tables is visible as in flight once newer
         // tables are applied.
         let in_flight = replica.replica_traffic.begin_in_flight(traffic_kind);
@@ -364,8 +365,8 @@ impl Services {
         self.0.registry.replica_traffic(replica).begin_in_flight(TrafficKind::Connection)
     }
 
-    /// Delays the drain of a replica until the result is dropped. It counts as a flow, because a receipt would report
-    /// a connection as cut.
+    /// Delays the drain of a replica until the result is dropped. It counts as a UDP flow, because the rollout's
+    /// summary would report a TCP connection as aborted.
     pub fn delay_drain(&self, replica: ReplicaId) -> InFlightGuard {
         self.0.registry.replica_traffic(replica).begin_in_flight(TrafficKind::Flow)
     }
@@ -380,10 +381,10 @@ impl Services {
     /// The hold time for a TCP connection, which waits longer while the service's replica is being replaced.
     pub fn hold_connection(&self, service: &ServiceName) -> Duration {
         let table = self.0.table.read();
-        let Some(Service { hold: Some(hold), is_replaced, .. }) = table.services.get(service) else {
+        let Some(Service { hold: Some(hold), stops_before_successor, .. }) = table.services.get(service) else {
             return Duration::ZERO;
         };
-        if *is_replaced { CONNECTION_HOLD_MAX.max(*hold) } else { *hold }
+        if *stops_before_successor { CONNECTION_HOLD_MAX.max(*hold) } else { *hold }
     }
 
     /// Completes at the first table change after this call.
@@ -409,28 +410,28 @@ impl Services {
 
 impl Table {
     /// Replica state carries over from the previous table.
-    fn new(tables: &Tables, before: &Table, registry: &MetricsRegistry, hold_time_max: Duration) -> Table {
-        let mut replicas: HashMap<ReplicaId, Arc<Replica>> = HashMap::with_capacity(before.replicas.len());
+    fn new(tables: &Tables, previous: &Table, registry: &MetricsRegistry, hold_time_max: Duration) -> Table {
+        let mut replicas: HashMap<ReplicaId, Arc<Replica>> = HashMap::with_capacity(previous.replicas.len());
         let mut services = HashMap::with_capacity(tables.services.len());
-        let mut local = HashMap::with_capacity(before.local.len());
+        let mut local = HashMap::with_capacity(previous.local.len());
         let mut local_unready = HashMap::new();
 
         for (name, upstream) in &tables.services {
             let mut backends = Vec::with_capacity(upstream.backends.len());
             for (index, backend) in upstream.replicas().enumerate() {
                 let is_ready = index < upstream.backends.len();
-                let target = Target::of(backend);
+                let target = Target::for_backend(backend);
                 let id = backend.replica;
 
                 let local_target = match target {
                     Target::Address(address) => Some(LocalTarget::Address(address)),
                     Target::Module => Some(LocalTarget::Module),
-                    Target::Via(_) | Target::Routed(..) => None,
+                    Target::Mesh(_) | Target::Tunnel(..) => None,
                 };
                 let targets = if is_ready { &mut local } else { &mut local_unready };
                 targets.extend(local_target.map(|target| (id, target)));
 
-                let replica = replicas.entry(id).or_insert_with(|| match before.replicas.get(&id) {
+                let replica = replicas.entry(id).or_insert_with(|| match previous.replicas.get(&id) {
                     Some(known) if is_ready => Arc::clone(known),
                     // Earlier failures must not count against a replica when it becomes ready again.
                     Some(_) | None => Arc::new(Replica {
@@ -439,24 +440,26 @@ impl Table {
                         replica_traffic: registry.replica_traffic(id),
                     }),
                 });
-                let cell = (is_ready && upstream.measured).then(|| registry.revision(name, backend.revision));
-                backends.push(Backend::new(upstream, backend, Arc::clone(replica), cell));
+                let counter_set =
+                    (is_ready && upstream.is_canary_measured).then(|| registry.revision(name, backend.revision));
+                backends.push(Backend::new(upstream, backend, Arc::clone(replica), counter_set));
             }
 
             let unready = backends.split_off(upstream.backends.len());
-            let hold = upstream.absence.may_recover_soon().then(|| upstream.hold.unwrap_or(hold_time_max));
-            let is_replaced = upstream.hold.is_some_and(|hold| !hold.is_zero());
+            let hold = upstream.no_backend_reason.may_recover_soon().then(|| upstream.hold.unwrap_or(hold_time_max));
+            let stops_before_successor = upstream.hold.is_some_and(|hold| !hold.is_zero());
             let internal = upstream.endpoint.internal;
-            let measured = upstream.measured.then(|| registry.unserved(name));
-            services.insert(name.clone(), Service { backends, unready, hold, is_replaced, internal, measured });
+            let measured = upstream.is_canary_measured.then(|| registry.unserved(name));
+            services
+                .insert(name.clone(), Service { backends, unready, hold, stops_before_successor, internal, measured });
         }
 
-        let mut blocks = Vec::new();
+        let mut container_blocks = Vec::new();
         if let Some(overlay) = &tables.overlay {
-            blocks.extend(overlay.peers.values().map(|peer| peer.block).chain([overlay.block]));
+            container_blocks.extend(overlay.peers.values().map(|peer| peer.block).chain([overlay.block]));
         }
 
-        Table { services, replicas, local, local_unready, aliases: tables.aliases.clone(), blocks }
+        Table { services, replicas, local, local_unready, aliases: tables.aliases.clone(), container_blocks }
     }
 }
 
@@ -508,7 +511,7 @@ impl SelectedReplica {
                 stream.set_nodelay(true)?;
                 Ok(ReplicaStream::Other(Box::new(stream)))
             }
-            Target::Via(node) | Target::Routed(node, _) => {
+            Target::Mesh(node) | Target::Tunnel(node, _) => {
                 let started_at = Instant::now();
                 loop {
                     let connected = self.connect_to_node(node, channel, port, tunnel_grace).await;
@@ -526,7 +529,7 @@ impl SelectedReplica {
 
     /// The runtime of the mesh, if the replica is reached only through the mesh.
     pub fn mesh_runtime(&self) -> Option<Handle> {
-        self.services.mesh.upgrade().filter(|_| matches!(self.target, Target::Via(_)))?.runtime()
+        self.services.mesh.upgrade().filter(|_| matches!(self.target, Target::Mesh(_)))?.runtime()
     }
 
     /// Connects through the tunnel if possible, and otherwise through the mesh.
@@ -537,7 +540,7 @@ impl SelectedReplica {
         port: Option<u16>,
         tunnel_grace: Duration,
     ) -> io::Result<ReplicaStream> {
-        if let (Target::Routed(_, address), Channel::Stream) = (self.target, channel) {
+        if let (Target::Tunnel(_, address), Channel::Stream) = (self.target, channel) {
             let address = SocketAddr::new(address.ip(), port.unwrap_or(address.port()));
             if let Some(socket) = RoutedReplicas::connect_socket(address, tunnel_grace).await {
                 return Ok(ReplicaStream::Tunnel(socket));
@@ -587,9 +590,9 @@ impl SelectedReplica {
 
     /// Counts the request if its service's canary is measured. Without a response it counts as 502.
     pub fn count(&self, status: Option<StatusCode>) {
-        if let Some((cell, started_at)) = &self.measured {
+        if let Some((counter_set, started_at)) = &self.measured {
             let status = Some(status.unwrap_or(StatusCode::BAD_GATEWAY));
-            cell.count(FinishedRequest { status, cut: false, moved: false, latency: started_at.elapsed() });
+            counter_set.count(FinishedRequest { status, cut: false, moved: false, latency: started_at.elapsed() });
         }
     }
 
@@ -640,7 +643,7 @@ mod tests {
         let mut traffic = Traffic::default();
         let _guards = [services.delay_drain(replica), services.begin_in_flight(replica)];
         services.0.registry.add_to(&mut traffic);
-        let busy = traffic.in_flight[&replica];
-        assert_eq!((busy.requests, busy.connections), (2, 1));
+        let in_flight = traffic.in_flight[&replica];
+        assert_eq!((in_flight.requests, in_flight.connections), (2, 1));
     }
 }

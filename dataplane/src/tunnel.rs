@@ -28,7 +28,7 @@ pub use self::keys::public_key;
 use crate::l4::clsact::Filter;
 use crate::l4::pins::Pins;
 use crate::l4::tables::{Layout, Raw};
-use crate::l4::unavailable::{load_error, refused};
+use crate::l4::unavailable::{load_error, rejection_error};
 use crate::l4::{self, classifier};
 
 /// The name of the tunnel device.
@@ -119,7 +119,7 @@ pub struct Tunnel {
     device: u32,
     peers: HashMap<MapData, u32, Raw<maps::Peer>>,
     containers: HashMap<MapData, u32, Raw<maps::Container>>,
-    internal: HashMap<MapData, u64, u32>,
+    internal_endpoints: HashMap<MapData, u64, u32>,
     pins: Pins,
     programs: Ebpf,
 }
@@ -196,10 +196,10 @@ impl Tunnel {
         }
 
         let mut map = |name| programs.take_map(name).expect("the object has all maps");
-        let mut settings: Array<_, Raw<Settings>> = map("SETTINGS").try_into().map_err(refused)?;
-        let peers = map("PEERS").try_into().map_err(refused)?;
-        let containers = map("CONTAINERS").try_into().map_err(refused)?;
-        let internal = map("INTERNAL").try_into().map_err(refused)?;
+        let mut settings: Array<_, Raw<Settings>> = map("SETTINGS").try_into().map_err(rejection_error)?;
+        let peers = map("PEERS").try_into().map_err(rejection_error)?;
+        let containers = map("CONTAINERS").try_into().map_err(rejection_error)?;
+        let internal_endpoints = map("INTERNAL").try_into().map_err(rejection_error)?;
 
         let device = device::ensure(existing, &config, owner)?;
         let current = Settings {
@@ -210,14 +210,14 @@ impl Tunnel {
             is_vxlan: (config.kind == Kind::Vxlan).into(),
             vni: config.vni,
         };
-        settings.set(0, Raw(current), 0).map_err(refused)?;
-        pins.remove_stale().map_err(refused)?;
+        settings.set(0, Raw(current), 0).map_err(rejection_error)?;
+        pins.remove_stale().map_err(rejection_error)?;
 
-        let mut tunnel = Tunnel { config, device, peers, containers, internal, pins, programs };
+        let mut tunnel = Tunnel { config, device, peers, containers, internal_endpoints, pins, programs };
         // A new device is still down, so no packet passes it unchecked.
         tunnel.attach_programs().map_err(device_error("attach the eBPF programs of"))?;
         device::start(device, &tunnel.config)?;
-        routes::reserve_own(&tunnel.config).map_err(device_error("add the routes of"))?;
+        routes::reserve_own_block(&tunnel.config).map_err(device_error("add the routes of"))?;
         Ok(tunnel)
     }
 
@@ -231,9 +231,9 @@ impl Tunnel {
             let Some(token) = peer.key.and_then(|key| keys::token(private_key, &key)) else { continue };
             let (underlay, is_ipv6) = match peer.underlay.to_canonical() {
                 IpAddr::V4(address) => ([address.into(), 0, 0, 0], 0),
-                IpAddr::V6(address) => (words(&address.octets()), 1),
+                IpAddr::V6(address) => (to_words(&address.octets()), 1),
             };
-            entries.insert(peer.block.network().into(), Raw(maps::Peer { underlay, is_ipv6, token: words(&token) }));
+            entries.insert(peer.block.network().into(), Raw(maps::Peer { underlay, is_ipv6, token: to_words(&token) }));
             usable.push(peer);
         }
 
@@ -279,7 +279,7 @@ impl Tunnel {
     /// Replaces the local endpoints that accept TCP and UDP from other projects. Established TCP connections continue.
     pub fn set_internal(&mut self, endpoints: &BTreeSet<SocketAddrV4>) -> io::Result<()> {
         let entries = endpoints.iter().map(|endpoint| (maps::endpoint((*endpoint.ip()).into(), endpoint.port()), 1));
-        replace_entries(&mut self.internal, &entries.collect()).map_err(io::Error::other)
+        replace_entries(&mut self.internal_endpoints, &entries.collect()).map_err(io::Error::other)
     }
 
     /// Removes the device, the routes and the programs. The device of another node on this machine stays.
@@ -361,6 +361,6 @@ fn replace_entries<K: Pod + Ord, V: Pod>(
 }
 
 /// The first bytes of a slice, as words with the same representation in memory.
-fn words<const N: usize>(bytes: &[u8]) -> [u32; N] {
+fn to_words<const N: usize>(bytes: &[u8]) -> [u32; N] {
     std::array::from_fn(|index| u32::from_ne_bytes(bytes.as_chunks::<4>().0[index]))
 }

@@ -90,15 +90,15 @@ async fn flood(stream: &mut TcpStream, times: usize, mut next: impl FnMut(u32) -
 }
 
 /// The peak memory use above `before`.
-fn peak_above(before: usize) -> usize {
-    PEAK.load(Ordering::Relaxed).saturating_sub(before)
+fn peak_above(baseline: usize) -> usize {
+    PEAK.load(Ordering::Relaxed).saturating_sub(baseline)
 }
 
 /// Resets the peak, and returns the current memory use.
 fn reset_peak() -> usize {
-    let before = ALLOCATED.load(Ordering::Relaxed);
-    PEAK.store(before, Ordering::Relaxed);
-    before
+    let baseline = ALLOCATED.load(Ordering::Relaxed);
+    PEAK.store(baseline, Ordering::Relaxed);
+    baseline
 }
 
 fn open_and_reset_stream(number: u32) -> Vec<u8> {
@@ -117,31 +117,32 @@ async fn attacks_use_bounded_memory_and_other_clients_are_still_served() {
     })
     .await;
 
-    let any = "127.0.0.1:0".parse().unwrap();
-    let config = Config { http: vec![any], https: vec![any], workers: 1, limits: test_limits(), ..Config::default() };
+    let any_port = "127.0.0.1:0".parse().unwrap();
+    let config =
+        Config { http: vec![any_port], https: vec![any_port], workers: 1, limits: test_limits(), ..Config::default() };
     let dataplane = DataPlane::start(config, Arc::new(NoModules)).unwrap();
     dataplane.apply(routing_tables(&[(1, server)])).await;
     let mut other = Client::connect(&dataplane).await;
     assert_eq!(other.get("/small").await.text(), "ok");
 
-    let before = reset_peak();
+    let baseline = reset_peak();
     let mut stream = attacker(&dataplane, &[]).await;
     assert!(flood(&mut stream, 100_000, open_and_reset_stream).await, "streams that are opened and reset at once");
-    assert!(peak_above(before) < BYTES_MAX, "resets: {}", peak_above(before));
+    assert!(peak_above(baseline) < BYTES_MAX, "resets: {}", peak_above(baseline));
     assert_eq!(other.get("/small").await.text(), "ok");
 
-    let before = reset_peak();
+    let baseline = reset_peak();
     let mut stream = attacker(&dataplane, &[]).await;
     stream.write_all(&frame(1, END_STREAM, 1, GET)).await.unwrap();
-    let more = [0, 1, b'x', 127, 0x81, 0x7c].into_iter().chain([b'y'; 16_000]).collect::<Vec<u8>>();
-    assert!(flood(&mut stream, 10_000, |_| frame(9, 0, 1, &more)).await, "a head that does not end");
-    assert!(peak_above(before) < BYTES_MAX, "continuations: {}", peak_above(before));
+    let continuation = [0, 1, b'x', 127, 0x81, 0x7c].into_iter().chain([b'y'; 16_000]).collect::<Vec<u8>>();
+    assert!(flood(&mut stream, 10_000, |_| frame(9, 0, 1, &continuation)).await, "a head that does not end");
+    assert!(peak_above(baseline) < BYTES_MAX, "continuations: {}", peak_above(baseline));
     assert_eq!(other.get("/small").await.text(), "ok");
 
     // A 4,000-byte field is indexed and then referenced by one byte many thousands of times. The same is repeated with
     // cookies.
     for name in [&b"bomb"[..], b"cookie"] {
-        let before = reset_peak();
+        let baseline = reset_peak();
         let mut stream = attacker(&dataplane, &[]).await;
         let field = [&[0x40, name.len() as u8], name, &[127, 0xa1, 0x1e], &[b'z'; 4000]].concat();
         let heads = |number: u32| {
@@ -149,26 +150,26 @@ async fn attacks_use_bounded_memory_and_other_clients_are_still_served() {
             frame(1, END_HEADERS | END_STREAM, 2 * number + 1, &packed)
         };
         flood(&mut stream, 2000, heads).await;
-        assert!(peak_above(before) < BYTES_MAX, "a bomb of fields: {}", peak_above(before));
+        assert!(peak_above(baseline) < BYTES_MAX, "a bomb of fields: {}", peak_above(baseline));
         assert_eq!(other.get("/small").await.text(), "ok");
     }
 
-    let before = reset_peak();
+    let baseline = reset_peak();
     // The client has no receive window and requests a lot of data.
     let earlier = large_responses.get();
     let mut stream = attacker(&dataplane, &[0, 4, 0, 0, 0, 0]).await;
     flood(&mut stream, 128, |number| frame(1, END_HEADERS | END_STREAM, 2 * number + 1, GET)).await;
     wait_until("the replica has responded to all", || large_responses.get() == earlier + 128).await;
     flood(&mut stream, 10_000, |number| frame(1, END_HEADERS | END_STREAM, 2 * number + 257, GET)).await;
-    assert!(peak_above(before) < BYTES_MAX, "windows that never open: {}", peak_above(before));
+    assert!(peak_above(baseline) < BYTES_MAX, "windows that never open: {}", peak_above(baseline));
     assert_eq!(other.get("/small").await.text(), "ok");
     drop(stream);
 
-    let before = reset_peak();
+    let baseline = reset_peak();
     let mut stream = attacker(&dataplane, &[]).await;
     let priority = frame(2, 0, 1, &[0, 0, 0, 3, 9]);
     flood(&mut stream, 2000, |_| priority.repeat(100)).await;
-    assert!(peak_above(before) < BYTES_MAX, "priorities: {}", peak_above(before));
+    assert!(peak_above(baseline) < BYTES_MAX, "priorities: {}", peak_above(baseline));
     assert_eq!(other.get("/small").await.text(), "ok");
     drop(stream);
 
@@ -179,13 +180,13 @@ async fn attacks_use_bounded_memory_and_other_clients_are_still_served() {
 async fn send_incomplete_handshakes(dataplane: &DataPlane) {
     const HANDSHAKES: usize = 500;
     let roots = rustls::RootCertStore::empty();
-    let trust = Arc::new(rustls::ClientConfig::builder().with_root_certificates(roots).with_no_client_auth());
+    let client_config = Arc::new(rustls::ClientConfig::builder().with_root_certificates(roots).with_no_client_auth());
     let mut hello = Vec::new();
-    let mut client = rustls::ClientConnection::new(trust, "a.test".try_into().unwrap()).unwrap();
+    let mut client = rustls::ClientConnection::new(client_config, "a.test".try_into().unwrap()).unwrap();
     client.write_tls(&mut hello).unwrap();
 
     let mut clients = Vec::with_capacity(HANDSHAKES);
-    let before = reset_peak();
+    let baseline = reset_peak();
     for _ in 0..HANDSHAKES {
         let mut stream = TcpStream::connect(dataplane.secure_addresses()[0]).await.unwrap();
         stream.write_all(&hello).await.unwrap();
@@ -194,8 +195,8 @@ async fn send_incomplete_handshakes(dataplane: &DataPlane) {
         clients.push(stream);
     }
 
-    let each = ALLOCATED.load(Ordering::Relaxed).saturating_sub(before) / HANDSHAKES;
-    assert!(each < HANDSHAKE_BYTES_MAX, "a half handshake: {each}");
+    let bytes_per_handshake = ALLOCATED.load(Ordering::Relaxed).saturating_sub(baseline) / HANDSHAKES;
+    assert!(bytes_per_handshake < HANDSHAKE_BYTES_MAX, "a half handshake: {bytes_per_handshake}");
     // The handshakes time out and are counted.
     wait_until("all are given up", || traffic(dataplane).refused.get("tls_slow") == Some(&(HANDSHAKES as u64))).await;
 }

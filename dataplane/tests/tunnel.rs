@@ -23,7 +23,7 @@ use orca_dataplane::tunnel::{self, Config, DEVICE, Kind, Peer, Tunnel, Unavailab
 use topology::{Host, REFUSAL_TIME};
 
 /// The size of a datagram that needs several fragments.
-const LARGE: usize = 5000;
+const LARGE_DATAGRAM_BYTES: usize = 5000;
 
 /// Each node has one container of the project `web` and one of the project `data`.
 struct Cluster {
@@ -78,7 +78,7 @@ fn containers_of_one_project_reach_every_port_without_host_ip_forwarding() {
         let from = udp(&client.host, client.address, 0);
         let to = udp(&server.host, server.address, port);
         exchange(&from, &to, 1);
-        exchange(&from, &to, LARGE);
+        exchange(&from, &to, LARGE_DATAGRAM_BYTES);
     }
     // The ICMP error of a closed port arrives, and a TTL of 1 suffices.
     let socket = udp(&client.host, client.address, 0);
@@ -106,7 +106,7 @@ fn another_project_reaches_only_internal_endpoints() {
         // The server may only reply.
         send_forbidden(&open, &socket);
         exchange(&udp(&data[0].host, data[0].address, 0), &closed, 1);
-        exchange(&socket, &open, LARGE);
+        exchange(&socket, &open, LARGE_DATAGRAM_BYTES);
     }
 
     let mut established = web[0].host.connect(server.address.into(), internal);
@@ -130,7 +130,7 @@ fn a_container_cannot_use_another_source_address() {
 }
 
 #[test]
-fn a_vxlan_frame_from_a_nodes_address_is_dropped_without_the_token() {
+fn a_vxlan_frame_from_a_nodes_address_is_dropped_without_the_authentication_token() {
     let Some(Cluster { nodes, web: [client, server], .. }) = Cluster::new() else { return };
     let socket = udp(&server.host, server.address, 53);
     let mut ip = [[0x45, 0, 0, 29], [0; 4], [64, 17, 0, 0], client.address.octets(), server.address.octets()].concat();
@@ -151,7 +151,7 @@ fn traffic_that_the_host_forwards_does_not_enter_the_tunnel() {
     let from = udp(&client.host, client.address, 0);
     let to = udp(&server.host, server.address, 53);
     exchange(&from, &to, 1);
-    // Without its program, the container's packets take the host's routes.
+    // Without its eBPF program, the container's packets take the host's routes.
     nodes[0].host.run_in_namespace(|| tunnels[0].retain(&BTreeSet::new())).unwrap();
     send_forbidden(&from, &to);
     exchange(&udp(&nodes[0].host, nodes[0].address(), 0), &to, 1);
@@ -166,11 +166,11 @@ fn a_node_reaches_every_container_but_accepts_only_replies() {
     let mut connection = node.host.connect(remote.address.into(), 80);
     assert_eq!(connection.read_greeting().1, node.address());
     connection.exchange(256 << 10);
-    let own = udp(&node.host, node.address(), 0);
+    let node_socket = udp(&node.host, node.address(), 0);
     let server = udp(&remote.host, remote.address, 53);
-    send_forbidden(&server, &own);
-    exchange(&udp(&other.host, other.address(), 0), &own, 1);
-    exchange(&own, &server, LARGE);
+    send_forbidden(&server, &node_socket);
+    exchange(&udp(&other.host, other.address(), 0), &node_socket, 1);
+    exchange(&node_socket, &server, LARGE_DATAGRAM_BYTES);
 
     assert_times_out(&remote.host, node.address(), 22);
     assert_eq!(local.host.connect(node.address(), 22).read_greeting().0, "node");
@@ -197,7 +197,7 @@ fn connections_and_probes_survive_closing_and_reopening() {
 }
 
 #[test]
-fn the_block_of_a_former_peer_is_unreachable_and_unused_blocks_are_not() {
+fn the_address_block_of_a_former_peer_is_unreachable_and_unused_blocks_are_not() {
     let Some(Cluster { mut tunnels, nodes, .. }) = Cluster::new() else { return };
     let [node, other] = &nodes;
     node.host.run_in_namespace(|| tunnels[0].set_peers(&[Peer { key: None, ..peer(1) }])).unwrap();

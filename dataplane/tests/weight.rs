@@ -39,8 +39,8 @@ unsafe impl GlobalAlloc for CountingAllocator {
 static ALLOCATOR: CountingAllocator = CountingAllocator;
 
 /// Waits until the memory use per connection is low.
-async fn wait_for_low_memory_use(before: usize, description: &str) {
-    wait_until(description, || ALLOCATED.load(Ordering::Relaxed).saturating_sub(before) / CONNECTIONS <= BYTES_MAX)
+async fn wait_for_low_memory_use(baseline: usize, description: &str) {
+    wait_until(description, || ALLOCATED.load(Ordering::Relaxed).saturating_sub(baseline) / CONNECTIONS <= BYTES_MAX)
         .await;
 }
 
@@ -50,12 +50,12 @@ async fn an_idle_connection_takes_little_memory_and_serves_again() {
     // Warm up: allocations left by the first connection are not per-connection costs.
     assert_eq!(Client::connect(&dataplane).await.get("/").await.text(), "one");
 
-    let before = ALLOCATED.load(Ordering::Relaxed);
+    let baseline = ALLOCATED.load(Ordering::Relaxed);
     let mut clients = Vec::with_capacity(CONNECTIONS);
     for _ in 0..CONNECTIONS {
         clients.push(Client::connect(&dataplane).await);
     }
-    wait_for_low_memory_use(before, "little memory before the first request").await;
+    wait_for_low_memory_use(baseline, "little memory before the first request").await;
 
     for _ in 0..2 {
         for client in &mut clients {
@@ -63,6 +63,6 @@ async fn an_idle_connection_takes_little_memory_and_serves_again() {
             client.send(format!("GET / HTTP/1.1\r\nHost: a\r\nCookie: {}\r\n\r\n", "x".repeat(BYTES_MAX))).await;
             assert_eq!(client.read_reply().await.unwrap().text(), "one");
         }
-        wait_for_low_memory_use(before, "little memory between two requests").await;
+        wait_for_low_memory_use(baseline, "little memory between two requests").await;
     }
 }

@@ -8,17 +8,18 @@ const LIMITS: HeadLimits = HeadLimits { head_bytes_max: 256, fields_max: 8 };
 
 #[derive(Debug, PartialEq, Eq)]
 struct Position {
+    /// The number of complete request heads, and the number of the last request whose body has started.
     requests: (u64, u64),
     is_in_head: bool,
     is_in_body: bool,
 }
 
-/// Returns whether the input has a request and no violation.
+/// Returns whether the input has a request and no protocol violation.
 pub fn check(input: &[u8]) -> bool {
     let Some((size, bytes)) = input.split_first() else { return false };
-    let whole = read(bytes, usize::MAX);
-    assert_eq!(read(bytes, usize::from(*size).max(1)), whole);
-    whole.is_some_and(|position| position.requests.0 > 0)
+    let unchunked_result = read(bytes, usize::MAX);
+    assert_eq!(read(bytes, usize::from(*size).max(1)), unchunked_result);
+    unchunked_result.is_some_and(|position| position.requests.0 > 0)
 }
 
 /// `None` after a violation. Which of several violations is found first may depend on the chunk size.
@@ -28,7 +29,7 @@ fn read(bytes: &[u8], size: usize) -> Option<Position> {
         while !chunk.is_empty() {
             let consumed = framing.feed(chunk).ok()?;
             assert!(consumed == chunk.len() || framing.is_paused());
-            // The proxy overwrites these ranges of its input.
+            // The proxy rewrites request targets in place, so their byte ranges must lie within the consumed input.
             assert!(framing.raw_targets().ranges.drain(..).all(|range| range.end <= consumed));
             framing.resume();
             chunk = &chunk[consumed..];

@@ -26,7 +26,7 @@ type Check = fn(&[u8]) -> bool;
 const TARGETS: [(&str, Check); 3] =
     [("http_framing", http_framing::check), ("packet", packet::check), ("wire_frames", wire_frames::check)];
 
-static SELECTED: LazyLock<Check> = LazyLock::new(|| {
+static SELECTED_CHECK: LazyLock<Check> = LazyLock::new(|| {
     let name = env::var("ORCA_FUZZ_TARGET").unwrap_or_default();
     let target = TARGETS.iter().find(|(known, _)| *known == name);
     target.expect("ORCA_FUZZ_TARGET must be the name of a directory in fuzz/seeds").1
@@ -41,7 +41,7 @@ pub unsafe extern "C" fn LLVMFuzzerTestOneInput(data: *const u8, size: usize) ->
     if size > 0 {
         // SAFETY: the caller guarantees that the bytes are readable.
         let input = unsafe { slice::from_raw_parts(data, size) };
-        (*SELECTED)(input);
+        (*SELECTED_CHECK)(input);
     }
     0
 }

@@ -49,6 +49,7 @@ fn parse(frame: &[u8], padding: u8) -> Option<(Packet, bool)> {
     let start = buffer.0.as_ptr().expose_provenance() + FRAME_START;
     let raw = Raw { start, end: start + frame.len(), device: 1 };
 
+    // `parse_steady` is the fast path for IPv4 TCP packets of established connections.
     if let Some(steady) = raw.parse_steady() {
         let general = raw.parse(Family::V4).map(|(packet, _)| packet);
         assert_eq!(general, Some(Packet { tcp: raw.steady_tcp(), ..steady }), "both parsers must agree");

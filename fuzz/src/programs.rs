@@ -1,4 +1,5 @@
-//! Replaces the program contexts of `aya_ebpf`, which the parser names but the target does not use.
+//! Replaces the program contexts of `aya_ebpf`, so that the eBPF packet parser compiles for the host. The fuzz target
+//! never creates one.
 
 #![allow(dead_code, reason = "the target creates no context")]
 

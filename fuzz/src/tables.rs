@@ -37,6 +37,7 @@ impl Fragments {
     }
 }
 
+/// A constant timestamp, in place of the kernel's clock.
 pub fn now() -> u32 {
     1
 }

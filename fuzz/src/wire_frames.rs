@@ -12,9 +12,9 @@ const HEADER_LENGTH: usize = 5;
 /// Returns whether the input has a valid message and no framing error.
 pub fn check(input: &[u8]) -> bool {
     let Some((size, bytes)) = input.split_first() else { return false };
-    let whole = read(bytes, usize::MAX);
-    assert_eq!(read(bytes, usize::from(*size).max(1)), whole);
-    let (frames, end) = whole;
+    let unchunked_result = read(bytes, usize::MAX);
+    assert_eq!(read(bytes, usize::from(*size).max(1)), unchunked_result);
+    let (frames, end) = unchunked_result;
     let messages = frames.iter().filter(|frame| matches!(frame, Frame::Message(body) if is_message(body))).count();
     messages > 0 && end.is_ok()
 }

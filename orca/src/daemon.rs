@@ -2,6 +2,9 @@
 //!
 //! This module holds the main loop. A [`Server`] runs until it receives a signal, a successor requests a handover, or a
 //! component fails permanently. Start-up, handover and shutdown each have their own module.
+//!
+//! In a handover, a new server process (the successor) takes over the sockets of the running one (the predecessor). The
+//! mesh is the userspace transport that carries service traffic between nodes.
 
 mod addresses;
 pub(crate) mod bootstrap;
@@ -51,8 +54,8 @@ use self::supervisor::{ControlPlaneState, wait_for_open_attempt};
 
 /// A running server. [`stop`](Server::stop) shuts it down gracefully; dropping it does not.
 pub struct Server {
-    pub proxy: Vec<SocketAddr>,
-    pub data: PathBuf,
+    pub proxy_addresses: Vec<SocketAddr>,
+    pub data_dir: PathBuf,
     /// The bootstrap credentials, until they have been shown to the operator once.
     pub bootstrap_info: Option<BootstrapInfo>,
     /// The local address of the control plane, if this node has one.
@@ -60,6 +63,7 @@ pub struct Server {
     dataplane: DataPlane,
     mesh: Arc<Mesh>,
     agent: Agent,
+    /// The task that runs the control plane.
     control: JoinHandle<Result<(), Failure>>,
     control_state: watch::Receiver<ControlPlaneState>,
     /// Stops the control plane.
@@ -82,7 +86,7 @@ pub fn run(args: &ServerArgs, output: &Output) -> Result<ExitCode, Failure> {
             show_bootstrap_info(&server, &bootstrap_info, output);
         }
 
-        for address in server.proxy.iter().filter(|_| !data_dir::is_witness(&server.data)) {
+        for address in server.proxy_addresses.iter().filter(|_| !data_dir::is_witness(&server.data_dir)) {
             info!(%address, "proxy is listening");
         }
         for address in server.dataplane.secure_addresses() {
@@ -90,9 +94,9 @@ pub fn run(args: &ServerArgs, output: &Output) -> Result<ExitCode, Failure> {
         }
 
         listeners::store(&server.dataplane);
-        shutdown::report_previous_shutdown(&server.data);
+        shutdown::report_previous_shutdown(&server.data_dir);
         // A reload detects from the new socket that this process is serving.
-        let listener = HandoverListener::open(&server.data);
+        let listener = HandoverListener::open(&server.data_dir);
         if let Err(error) = &listener {
             warn!(%error, "`orca server --take-over` will not find this server; running services are not affected");
         }
@@ -131,7 +135,7 @@ pub fn run(args: &ServerArgs, output: &Output) -> Result<ExitCode, Failure> {
 
 impl Server {
     /// Waits until the control plane has opened or failed to open.
-    pub async fn opened(&mut self) -> Result<(), Failure> {
+    pub async fn wait_for_control_plane(&mut self) -> Result<(), Failure> {
         wait_for_open_attempt(&mut self.control, &mut self.control_state).await?;
         match &*self.control_state.borrow() {
             ControlPlaneState::Failed { reason } => {

@@ -109,7 +109,7 @@ fn a_real_application_survives_deploys_backups_reloads_restarts_and_a_restore() 
         writers.check("the deploy").bodies.iter().filter(|body| body.starts_with("2 ")).count() == 3
     });
 
-    let pre_backup_command = check_clients(&shop, &readers, &writers, "the rollout").acknowledged;
+    let acknowledged_before_backup = check_clients(&shop, &readers, &writers, "the rollout").acknowledged;
     shop.orca(&["backup", "create"]).assert_success();
     let snapshot_under_load = shop.only_snapshot();
     check_clients(&shop, &readers, &writers, "a backup");
@@ -140,7 +140,10 @@ fn a_real_application_survives_deploys_backups_reloads_restarts_and_a_restore() 
     shop.orca(&["backup", "create", "shop/db"]).assert_success();
     shop.restore(&["--snapshot", &snapshot_under_load]);
     let restored = shop.rows();
-    assert!(restored.is_superset(&pre_backup_command), "the backup has every row that was acknowledged before it");
+    assert!(
+        restored.is_superset(&acknowledged_before_backup),
+        "the backup has every row that was acknowledged before it"
+    );
     assert!(restored.len() < stored.len(), "the later rows are not in it");
 
     shop.restore(&[]);
@@ -172,9 +175,10 @@ impl Shop {
         let start_time = Instant::now();
         let machines = Cluster::create_machines(3, Init::Systemd);
         machines.load_images(&["orca-test/postgres:15", "orca-test/orders:1"]);
-        let setup = pebble::Setup { address: machines.machine(2).address(), http: 80, tls: 443, bad_nonces: 0 };
-        let mut pebble = Pebble::start_at(machines.bed().host(), setup);
-        let dns = Knot::start_at(machines.bed().host(), "example.test", machines.machine(2).address());
+        let setup =
+            pebble::Setup { address: machines.machine(2).address(), http: 80, tls: 443, rejected_nonce_percent: 0 };
+        let mut pebble = Pebble::start_at(machines.testbed().host(), setup);
+        let dns = Knot::start_at(machines.testbed().host(), "example.test", machines.machine(2).address());
         pebble.use_dns(dns.address());
 
         for node in NODES {

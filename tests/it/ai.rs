@@ -52,13 +52,13 @@ impl Drop for ModelServer {
 #[test]
 fn a_real_model_responds_to_a_question_and_explains_a_notification() {
     let model = ModelServer::start();
-    let hook = Collector::start();
+    let webhook_receiver = Collector::start();
     let node = Node::start();
     set_api_key(&node, "a-wrong-key");
     let settings = format!(
         "[ai]\nendpoint = \"http://{}/v1\"\nmodel = \"small\"\nkey = \"${{secrets.AI_KEY}}\"\n\
          [[notify]]\nwebhook = \"http://{}/hook\"\nevents = [\"problem_found\"]\n",
-        model.address, hook.address
+        model.address, webhook_receiver.address
     );
     let response = node.api("PUT", "/api/v1/settings", &settings);
     assert_eq!(response.status, 200, "{}", response.body);
@@ -72,8 +72,10 @@ fn a_real_model_responds_to_a_question_and_explains_a_notification() {
     let mut agent = node.join("n2", &["--agent"]);
     agent.kill9();
     let (text, _) = wait_for("the notification about n2", NOTIFIED_WITHIN, || {
-        let mut texts =
-            hook.requests().into_iter().map(|(_, _, body)| body["event"]["text"].as_str().unwrap().to_owned());
+        let mut texts = webhook_receiver
+            .requests()
+            .into_iter()
+            .map(|(_, _, body)| body["event"]["text"].as_str().unwrap().to_owned());
         texts.find(|text| text.contains("n2"))
     });
     let explanation = text.split_once("; AI explanation: ").map(|(_, explanation)| explanation);

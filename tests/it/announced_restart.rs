@@ -47,7 +47,7 @@ fn a_leader_that_restarts_slowly_is_not_declared_dead_and_keeps_its_replica() {
 
     let deaths_before = node_dead_events(&nodes[other]);
     nodes[leader].terminate();
-    // The new leader counts from the start of its term at the latest.
+    // The new leader measures the node's silence from the start of its term at the latest.
     let until = wait_for("a new leader", WAIT_TIMEOUT, || cluster_time_ms(&nodes[other])).0
         + DEAD_AFTER.as_millis() as u64
         + 1_000;
@@ -67,10 +67,11 @@ fn cluster_time_ms(node: &Node) -> Option<u64> {
     status(node)?["at"].as_u64()
 }
 
-/// Its last requests may depend on such connections: an application on another node reconnects to its database here.
+/// A stopping node's last requests may depend on connections from other nodes, for example when an application there
+/// reconnects to a database on this node.
 #[test]
 fn a_stopping_node_accepts_other_nodes_until_its_last_requests_have_finished() {
-    /// The newest request is then far below the age at which the stop no longer waits for it.
+    /// A stopping server waits only for recent requests. Sending one this often ensures that there is always one.
     const REQUEST_INTERVAL: Duration = Duration::from_millis(500);
     let first = Node::start();
     let second = first.join("n2", &[]);

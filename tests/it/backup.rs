@@ -175,7 +175,8 @@ fn a_backup_of_a_volume_in_use_is_point_in_time_and_fails_no_request() {
     });
 
     // The rates are low enough for the requests to fit in the listen backlog of a paused process.
-    let load = Load::start(node.target("web"), Rates { keep_alive: 20, close: 20, ..Rates::default() });
+    let load =
+        Load::start(node.target("web"), Rates { keep_alive_rps: 20, new_connection_rps: 20, ..Rates::default() });
     back_up_frozen(node, &web);
     let tally = load.stop();
     assert_eq!(tally.failure_count(), 0, "{tally}");

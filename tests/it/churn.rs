@@ -123,11 +123,11 @@ fn clients_of_an_exposed_port_survive_updates_kills_and_handovers() {
             orca.restart().unwrap();
             wait_until("Orca after a kill", WAIT_TIMEOUT, || orca.is_healthy());
 
-            let before = machine.run(1, &["pidof", "orca"]).assert_success().stdout;
+            let previous_pids = machine.run(1, &["pidof", "orca"]).assert_success().stdout;
             orca.start_orca(&["server", "--listen", &orca.control_address(), "--take-over"]).unwrap();
             wait_until("a successor alone", WAIT_TIMEOUT, || {
-                let now = machine.run(1, &["pidof", "orca"]).stdout;
-                now.split_whitespace().count() == 1 && now != before && orca.is_healthy()
+                let current_pids = machine.run(1, &["pidof", "orca"]).stdout;
+                current_pids.split_whitespace().count() == 1 && current_pids != previous_pids && orca.is_healthy()
             });
             wait_for_round(address, round);
         }

@@ -11,7 +11,7 @@ use std::{env, fs};
 
 use support::Node;
 
-const NAMES: [&str; 4] = ["compose.yaml", "compose.yml", "docker-compose.yaml", "docker-compose.yml"];
+const COMPOSE_FILE_NAMES: [&str; 4] = ["compose.yaml", "compose.yml", "docker-compose.yaml", "docker-compose.yml"];
 const PASSED_PERCENT_MIN: usize = 90;
 
 #[test]
@@ -25,7 +25,7 @@ fn most_compose_files_pass_plan_unedited() {
             let kind = entry.file_type().unwrap();
             if kind.is_dir() {
                 pending.push(entry.path());
-            } else if kind.is_file() && NAMES.iter().any(|name| entry.file_name() == *name) {
+            } else if kind.is_file() && COMPOSE_FILE_NAMES.iter().any(|name| entry.file_name() == *name) {
                 files.push(entry.path());
             }
         }

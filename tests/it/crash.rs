@@ -46,8 +46,8 @@ fn a_container_that_is_killed_externally_is_restarted_promptly() {
     let start_time = Instant::now();
     docker(&["kill", &killed[0]]);
     wait_until("another start", WAIT_TIMEOUT, || {
-        let now = container_ids(&node, "web");
-        !now.is_empty() && (now != killed || started_at(&now) != before)
+        let running = container_ids(&node, "web");
+        !running.is_empty() && (running != killed || started_at(&running) != before)
     });
 
     wait_for_ready(&node, "web", 1);
@@ -220,7 +220,7 @@ fn a_rollout_that_spans_a_handover_counts_every_request() {
     let load = Load::start(node.target("web"), Rates::default());
     let slow = Load::start(
         node.target("web").with_path("/slow?3000"),
-        Rates { keep_alive: 4, close: 0, ..Rates::http_only() },
+        Rates { keep_alive_rps: 4, new_connection_rps: 0, ..Rates::http_only() },
     );
     load.wait_for_responses(100);
     let deploying = start_update_until_draining(&node, &load);
@@ -247,7 +247,7 @@ fn a_receipt_is_a_lower_bound_if_the_predecessor_is_killed() {
     let load = Load::start(node.target("web"), Rates::http_only());
     let slow = Load::start(
         node.target("web").with_path("/slow?10000"),
-        Rates { keep_alive: 4, close: 0, ..Rates::http_only() },
+        Rates { keep_alive_rps: 4, new_connection_rps: 0, ..Rates::http_only() },
     );
     let deploying = start_update_until_draining(&node, &load);
     let mut predecessor = node.start_successor();
@@ -280,7 +280,7 @@ fn a_stopping_server_lets_requests_finish() {
     node.deploy(&probe_module_toml("web", "")).assert_success();
     let slow = Load::start(
         node.target("web").with_path("/sleep?1000"),
-        Rates { keep_alive: 10, close: 10, ..Rates::http_only() },
+        Rates { keep_alive_rps: 10, new_connection_rps: 10, ..Rates::http_only() },
     );
     wait_until("requests under way", WAIT_TIMEOUT, || slow.success_count() > 5);
     node.terminate();
@@ -767,7 +767,7 @@ fn a_second_signal_stops_the_server_immediately() {
     node.deploy(&probe_module_toml("web", "")).assert_success();
     // These requests take longer than a stopping server waits for them.
     let slow =
-        Load::start(node.target("web").with_path("/sleep?20000"), Rates { keep_alive: 10, ..Rates::http_only() });
+        Load::start(node.target("web").with_path("/sleep?20000"), Rates { keep_alive_rps: 10, ..Rates::http_only() });
     let ready = Load::start(node.target("web"), Rates::http_only());
     ready.wait_for_responses(50);
     signal(node.pid(), "TERM");

@@ -161,7 +161,8 @@ fn require_success(output: CommandOutput) -> Result<(), CommandOutput> {
 }
 
 impl Run {
-    /// The short form must not depend on the machine's speed, so it has fewer writers and a generous pause limit.
+    /// The run in the normal test suite must not depend on the machine's speed, so it has fewer writers, and lets
+    /// backups pause a database for longer.
     fn start(seed: u64, is_long: bool) -> Run {
         let (writers, pause) = if is_long { (NODES.len(), "") } else { (1, "pause_secs = 120\n") };
         let machines = Cluster::create_machines(3, Init::Systemd).without_min_healthy();

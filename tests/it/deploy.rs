@@ -14,7 +14,7 @@ use crate::support::{
 
 /// The share of its request rate that a load must reach for its test to count.
 const RATE_SHARE_MIN: f64 = 0.8;
-/// The ten seconds after a rollout that its receipt covers, plus time to write the result.
+/// A receipt records the traffic before, during and for ten seconds after a rollout. This adds time to write it.
 const FINAL_RECEIPT_TIMEOUT: Duration = Duration::from_secs(25);
 /// The time for an atomically swapped table to take effect, even on a busy machine. It covers the requests in flight at
 /// the swap.
@@ -96,7 +96,7 @@ fn update_under_load(first: &str, second: &str, count: u64, rates: Rates) {
     eprintln!("{tally}\n{deployed}");
     assert_eq!(deployed.code, 0, "{deployed}");
     assert_eq!(tally.failure_count(), 0, "{tally}");
-    assert!(tally.rate() >= RATE_SHARE_MIN * f64::from(rates.keep_alive + rates.close), "{tally}");
+    assert!(tally.rate() >= RATE_SHARE_MIN * f64::from(rates.keep_alive_rps + rates.new_connection_rps), "{tally}");
     assert_eq!(tally.counts_by_body().into_keys().collect::<Vec<_>>(), ["1", "2"], "both versions were reached");
     assert!(tally.records_of_kind(RequestKind::WebSocket).count() >= rates.web_sockets as usize, "{tally}");
     assert_settled(&node, "web", count, "2");
@@ -225,7 +225,7 @@ fn web_sockets_reconnect_after_every_kind_of_replica_removal() {
     );
     assert_eq!(tally.failure_count(), 0, "{tally}");
 
-    let load = Load::start(node.target("web"), Rates { keep_alive: 0, close: 0, ..open });
+    let load = Load::start(node.target("web"), Rates { keep_alive_rps: 0, new_connection_rps: 0, ..open });
     wait_until("messages on all of them", WAIT_TIMEOUT, || load.snapshot().echoes >= 20 * u64::from(WEB_SOCKET_COUNT));
     let stopping = node.start_orca(&["stop", &name]);
     wait_until("all are closed", WAIT_TIMEOUT, || {
@@ -272,7 +272,13 @@ fn a_swap_of_the_only_replica_of_a_volume_costs_no_request_and_waits_for_no_web_
     assert!(plan.stdout.contains("stop old, then start new; requests wait up to 60 s in the meantime"), "{plan}");
 
     let idle = Duration::from_secs(600);
-    let rates = Rates { keep_alive: 60, close: 40, web_sockets: 1, web_socket_lifetime: idle, message_interval: idle };
+    let rates = Rates {
+        keep_alive_rps: 60,
+        new_connection_rps: 40,
+        web_sockets: 1,
+        web_socket_lifetime: idle,
+        message_interval: idle,
+    };
     let load = Load::start(node.target("web"), rates);
     load.wait_for_responses(200);
     let deployed = node.deploy(&service("2")).assert_success();

@@ -163,12 +163,12 @@ fn port_traffic_is_reported_and_kernel_forwarding_can_be_switched_off() {
     wait_until("the forwarder's counter", WAIT_TIMEOUT, || port_traffic(&machine)["forwarded"] == 1);
 
     // The process that carries the connection hands over, and keeps running for it.
-    let before = listening_pids(&machine);
+    let previous_pids = listening_pids(&machine);
     let control = machine.machine(1).control_address();
     machine.machine(1).start_orca(&["server", "--listen", &control, "--take-over"]).unwrap();
     wait_until("only the successor to take connections", WAIT_TIMEOUT, || {
-        let now = listening_pids(&machine);
-        now.len() == 1 && now.is_disjoint(&before)
+        let current_pids = listening_pids(&machine);
+        current_pids.len() == 1 && current_pids.is_disjoint(&previous_pids)
     });
     assert_eq!(
         (forwarded.replica_version(), Client::connect(&machine).replica_version()),
@@ -186,7 +186,7 @@ fn port_traffic_is_reported_and_kernel_forwarding_can_be_switched_off() {
     drop(forwarded);
     wait_until("the predecessor to end", WAIT_TIMEOUT, || {
         let running = machine.run(1, &["pidof", "orca"]).stdout;
-        running.split_whitespace().all(|process| !before.contains(process))
+        running.split_whitespace().all(|process| !previous_pids.contains(process))
     });
 
     let token = machine.orca(1, &["--quiet", "token", "create", "metrics", "--role", "viewer"]).assert_success().stdout;

@@ -10,8 +10,8 @@ use orca_test_bed::{Direction, MachinePart};
 use serde_json::Value;
 
 use crate::support::{
-    Cause, Cluster, Diagnosis, Load, Rates, Recorder, RequestKind, WAIT_TIMEOUT, container_toml, request,
-    requires_machines, wait_for, wait_until,
+    Cluster, DiagnosisChecker, ExpectedCause, LinearizabilityRecorder, Load, Rates, RequestKind, WAIT_TIMEOUT,
+    container_toml, request, requires_machines, wait_for, wait_until,
 };
 
 const SERVERS: u8 = 3;
@@ -20,7 +20,7 @@ const AGENTS: u8 = 1;
 const REPLICAS: u64 = 4;
 /// How long a machine is paused: longer than an election takes.
 const PAUSE: Duration = Duration::from_secs(5);
-/// Misses that are accepted, as [`Diagnosis::finish`] names them.
+/// Misses that are accepted, as [`DiagnosisChecker::finish`] names them.
 const KNOWN_MISSES: [&str; 0] = [];
 
 #[derive(Debug, Clone, Copy)]
@@ -69,12 +69,12 @@ struct FaultTest {
     cluster: Cluster,
     /// Names of secrets that the cluster acknowledged.
     acknowledged: BTreeSet<String>,
-    written: u32,
+    write_count: u32,
 }
 
 impl FaultTest {
     fn nodes(&self) -> Vec<Value> {
-        self.cluster.json_from_here(&["nodes"])["nodes"].as_array().unwrap().clone()
+        self.cluster.json_on_host(&["nodes"])["nodes"].as_array().unwrap().clone()
     }
 
     fn leader(&self) -> u8 {
@@ -87,7 +87,7 @@ impl FaultTest {
 
     /// The replicas of the service that are ready, by the names of their nodes.
     fn nodes_with_ready_replica(&self) -> Vec<String> {
-        let status = self.cluster.json_from_here(&["status", "it/web"]);
+        let status = self.cluster.json_on_host(&["status", "it/web"]);
         let replicas = status["services"][0]["replicas"].as_array().unwrap().clone();
         let ready = replicas.iter().filter(|replica| replica["phase"] == "ready" && replica["leaving"] == false);
         ready.map(|replica| replica["node_name"].as_str().unwrap().to_owned()).collect()
@@ -97,9 +97,9 @@ impl FaultTest {
     fn write(&mut self) -> Duration {
         let start_time = Instant::now();
         wait_until("an acknowledged change", WAIT_TIMEOUT, || {
-            self.written += 1;
-            let name = format!("WRITE_{}", self.written);
-            let output = self.cluster.orca_from_here(&["secrets", "set", &name, "--timeout", "2s"], "value");
+            self.write_count += 1;
+            let name = format!("WRITE_{}", self.write_count);
+            let output = self.cluster.orca_on_host(&["secrets", "set", &name, "--timeout", "2s"], "value");
             output.code == 0 && self.acknowledged.insert(name)
         });
         start_time.elapsed()
@@ -127,7 +127,7 @@ impl FaultTest {
         let all: Vec<u8> = (1..=SERVERS + AGENTS).collect();
         match fault {
             Fault::LeaderKilled | Fault::AgentKilled => machine.kill(MachinePart::Machine),
-            Fault::LeaderCutOff => self.cluster.bed().cut(victim, &all, Direction::Both),
+            Fault::LeaderCutOff => self.cluster.testbed().partition(victim, &all, Direction::Both),
             Fault::LeaderPaused => machine.pause(MachinePart::Machine),
             Fault::OrcaKilled => machine.kill(MachinePart::Orca),
             Fault::EngineKilled => machine.kill(MachinePart::Engine),
@@ -139,7 +139,7 @@ impl FaultTest {
         let machine = self.cluster.machine(victim);
         match fault {
             Fault::LeaderKilled | Fault::AgentKilled | Fault::OrcaKilled | Fault::EngineKilled => machine.restart(),
-            Fault::LeaderCutOff => self.cluster.bed().heal(victim),
+            Fault::LeaderCutOff => self.cluster.testbed().heal(victim),
             Fault::LeaderPaused => machine.resume(MachinePart::Machine),
         }
         .unwrap();
@@ -147,7 +147,7 @@ impl FaultTest {
     }
 
     /// Injects a fault until it is diagnosed. This is separate from the rounds, whose faults can be shorter.
-    fn diagnose(&self, fault: Fault, diagnosis: &mut Diagnosis) {
+    fn diagnose(&self, fault: Fault, diagnosis: &mut DiagnosisChecker) {
         let victim = self.victim(fault);
         let state = format!("{fault:?}");
         let all: Vec<u8> = (1..=SERVERS).collect();
@@ -155,16 +155,19 @@ impl FaultTest {
         self.inject(fault, victim);
         match fault {
             Fault::LeaderKilled | Fault::LeaderPaused | Fault::AgentKilled | Fault::OrcaKilled => {
-                diagnosis.check_broken(&self.cluster, &state, &others, &[Cause::unreachable_node(victim)]);
+                diagnosis.check_broken(&self.cluster, &state, &others, &[ExpectedCause::unreachable_node(victim)]);
             }
             Fault::LeaderCutOff => {
-                diagnosis.check_broken(&self.cluster, &state, &others, &[Cause::unreachable_node(victim)]);
-                let causes = [Cause::no_quorum().affecting("web")];
+                diagnosis.check_broken(&self.cluster, &state, &others, &[ExpectedCause::unreachable_node(victim)]);
+                let causes = [ExpectedCause::no_quorum().affecting("web")];
                 diagnosis.check_broken(&self.cluster, "isolated server", &[victim], &causes);
             }
-            Fault::EngineKilled => {
-                diagnosis.check_broken(&self.cluster, &state, &all, &[Cause::new("host", &format!("n{victim} docker"))])
-            }
+            Fault::EngineKilled => diagnosis.check_broken(
+                &self.cluster,
+                &state,
+                &all,
+                &[ExpectedCause::new("host", &format!("n{victim} docker"))],
+            ),
         }
         self.repair(fault, victim);
         diagnosis.check_healthy(&self.cluster, &format!("after {state}"), &all);
@@ -225,8 +228,8 @@ fn percentile_secs(sorted: &[Duration], percent: usize) -> f64 {
 #[test]
 fn machines_that_break_lose_no_acknowledged_write_and_no_request_to_a_healthy_replica() {
     requires_machines!();
-    let long_form: Option<usize> = std::env::var("ORCA_TEST_ROUNDS").ok().map(|rounds| rounds.parse().unwrap());
-    let rounds = long_form.unwrap_or(1);
+    let configured_rounds: Option<usize> = std::env::var("ORCA_TEST_ROUNDS").ok().map(|rounds| rounds.parse().unwrap());
+    let rounds = configured_rounds.unwrap_or(1);
     let filter = std::env::var("ORCA_TEST_FAULT").unwrap_or_default().to_lowercase().replace('-', "");
     let matches_filter = |fault: &Fault| format!("{fault:?}").to_lowercase().contains(&filter);
     let faults: Vec<Fault> = Fault::ALL.into_iter().filter(matches_filter).collect();
@@ -249,9 +252,9 @@ fn machines_that_break_lose_no_acknowledged_write_and_no_request_to_a_healthy_re
         );
     }
 
-    let mut fault_test = FaultTest { cluster, acknowledged: BTreeSet::new(), written: 0 };
+    let mut fault_test = FaultTest { cluster, acknowledged: BTreeSet::new(), write_count: 0 };
     fault_test.settle();
-    let recorder = Recorder::start(&fault_test.cluster, &Vec::from_iter(1..=SERVERS));
+    let recorder = LinearizabilityRecorder::start(&fault_test.cluster, &Vec::from_iter(1..=SERVERS));
     for &fault in &faults {
         let rounds: Vec<Round> = (0..rounds).map(|_| fault_test.round(fault)).collect();
         eprintln!(
@@ -266,14 +269,14 @@ fn machines_that_break_lose_no_acknowledged_write_and_no_request_to_a_healthy_re
     }
 
     recorder.finish();
-    let stored = fault_test.cluster.json_from_here(&["secrets", "list"]);
+    let stored = fault_test.cluster.json_on_host(&["secrets", "list"]);
     let stored: BTreeSet<&str> =
         stored["secrets"].as_array().unwrap().iter().filter_map(|secret| secret["name"].as_str()).collect();
     let lost: Vec<&String> = fault_test.acknowledged.iter().filter(|name| !stored.contains(name.as_str())).collect();
     assert!(lost.is_empty(), "acknowledged and lost: {lost:?}; there are {stored:?}");
     eprintln!("{} acknowledged changes, none lost", fault_test.acknowledged.len());
-    if long_form.is_some() {
-        let mut diagnosis = Diagnosis::default();
+    if configured_rounds.is_some() {
+        let mut diagnosis = DiagnosisChecker::default();
         for fault in faults {
             fault_test.diagnose(fault, &mut diagnosis);
         }

@@ -53,6 +53,7 @@ fn every_kind_of_call_works_and_none_fails_during_an_update() {
     assert_eq!(deployed.code, 0, "{deployed}");
     assert_eq!(summary["ended"], serde_json::json!({ "OK": CALLS_PER_SECOND * 15 }), "{summary}\n{deployed}");
 
+    // The receipt is the record of the rollout, with the requests that failed or were cut off during it.
     let receipt = node.last_receipt("calls");
     assert!(receipt["during"]["requests"].as_u64() > Some(0), "{receipt}");
     assert_eq!((&receipt["during"]["errors"], &receipt["during"]["cut"]), (&0.into(), &0.into()), "{receipt}");

@@ -30,7 +30,8 @@ impl Site {
             ..NodeSetup::default()
         });
         let IpAddr::V4(address) = node.proxy_address().ip() else { unreachable!("nodes of tests have IPv4 addresses") };
-        let setup = pebble::Setup { address, http: node.proxy_address().port(), tls: https.port(), bad_nonces: 0 };
+        let setup =
+            pebble::Setup { address, http: node.proxy_address().port(), tls: https.port(), rejected_nonce_percent: 0 };
         let mut pebble = Pebble::start(setup);
         if let Some(dns) = dns {
             pebble.use_dns(dns.address());

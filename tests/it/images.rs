@@ -61,7 +61,7 @@ struct RegistryProxy {
 impl RegistryProxy {
     /// Returns the address for the machines.
     fn listen(&self, cluster: &Cluster) -> String {
-        let listener = TcpListener::bind((cluster.bed().host(), 0)).unwrap();
+        let listener = TcpListener::bind((cluster.testbed().host(), 0)).unwrap();
         let address = listener.local_addr().unwrap().to_string();
         let proxy = self.clone();
         thread::spawn(move || {
@@ -125,7 +125,7 @@ fn start() -> Cluster {
     let cluster = Cluster::create_machines(2, Init::Idle);
     let first = cluster.machine(1);
     let second = cluster.machine(2);
-    let mut config = json!({"live-restore": true, "insecure-registries": [format!("{}/32", cluster.bed().host())]});
+    let mut config = json!({"live-restore": true, "insecure-registries": [format!("{}/32", cluster.testbed().host())]});
     cluster.write(1, "/etc/docker/daemon.json", config.to_string());
     cluster.run(1, &["sh", "-ec", "kill -HUP $(cat /run/docker.pid)"]).assert_success();
     config["features"] = json!({"containerd-snapshotter": true});
@@ -152,7 +152,7 @@ fn check_push(cluster: &Cluster) {
     for version in [1, 2] {
         run_on_host(&commit_script(BASE, IMAGE, version, 100));
         let before = received_bytes(cluster);
-        let pushed = cluster.orca_from_here(&["push", IMAGE, "--json"], "").assert_success().json();
+        let pushed = cluster.orca_on_host(&["push", IMAGE, "--json"], "").assert_success().json();
         assert_eq!(pushed["nodes"], json!(["n1", "n2"]));
         let after = received_bytes(cluster);
         for bytes in [pushed["bytes_sent"].as_u64().unwrap(), after[0] - before[0], after[1] - before[1]] {
@@ -256,7 +256,7 @@ fn has_image(cluster: &Cluster, node: u8, version: u32) -> bool {
 
 fn check_build(cluster: &Cluster) {
     cluster.load_images(&["orca-test/busybox:1"]);
-    cluster.orca_from_here(&["secrets", "set", "TOKEN", "--project", "it"], "a build secret").assert_success();
+    cluster.orca_on_host(&["secrets", "set", "TOKEN", "--project", "it"], "a build secret").assert_success();
 
     deploy_with_build_step(
         cluster,

@@ -19,8 +19,8 @@ fn container_starts(node: &Node, service: &str) -> Vec<String> {
     let label = format!("label=orca.service={}", node.qualified_name(service));
     let until = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap().as_secs() + 1;
     let until = until.to_string();
-    let of_starts = ["--filter", "event=start", "--filter", &label, "--format", "{{.Actor.Attributes.name}}"];
-    let events = docker(&[&["events", "--since", "1h", "--until", &until], &of_starts[..]].concat());
+    let start_filters = ["--filter", "event=start", "--filter", &label, "--format", "{{.Actor.Attributes.name}}"];
+    let events = docker(&[&["events", "--since", "1h", "--until", &until], &start_filters[..]].concat());
     events.lines().map(str::to_owned).collect()
 }
 

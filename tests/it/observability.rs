@@ -226,10 +226,11 @@ fn write_lines(id: &str, last: u64) {
 
 #[test]
 fn notifications_are_sent_by_webhook_and_by_mail() {
-    let hook = Collector::start();
+    let webhook_receiver = Collector::start();
     let (mail_server, mails) = mail_server();
     let node = Node::start();
-    node.orca_with_input(&["secrets", "set", "HOOK"], &format!("http://{}/hook/1", hook.address)).assert_success();
+    node.orca_with_input(&["secrets", "set", "HOOK"], &format!("http://{}/hook/1", webhook_receiver.address))
+        .assert_success();
     put_settings(
         &node,
         &format!(
@@ -242,19 +243,19 @@ fn notifications_are_sent_by_webhook_and_by_mail() {
     assert_eq!(tested.code, 0, "{tested}");
 
     let test = "this is a test notification";
-    assert!(hook.requests()[0].2["text"].as_str().unwrap().contains(test));
+    assert!(webhook_receiver.requests()[0].2["text"].as_str().unwrap().contains(test));
     assert!(mails.recv_timeout(WAIT_TIMEOUT).unwrap().contains(test));
 
     node.deploy(&probe_module_toml("web", "")).assert_success();
-    wait_until("the notification of the deploy", WAIT_TIMEOUT, || hook.requests().len() >= 2);
-    let (path, _, notification) = &hook.requests()[1];
+    wait_until("the notification of the deploy", WAIT_TIMEOUT, || webhook_receiver.requests().len() >= 2);
+    let (path, _, notification) = &webhook_receiver.requests()[1];
     assert_eq!((path.as_str(), &notification["event"]["kind"]), ("/hook/1", &Value::from("deployed")));
     assert!(notification["text"].as_str().unwrap().contains(&node.qualified_name("web")), "{notification}");
     let mail = mails.recv_timeout(WAIT_TIMEOUT).unwrap();
     assert!(mail.contains("To: ops@example.com") && mail.contains("deployed"), "{mail}");
 
     // A channel that refuses is reported, and the other keeps working.
-    hook.refuse(404);
+    webhook_receiver.set_rejection_status(404);
     node.deploy(&probe_module_toml("web", "[service.env]\nVERSION = \"2\"\n")).assert_success();
     wait_until("the event of the failure", WAIT_TIMEOUT, || {
         node.orca(&["events"]).stdout.contains("it responded with 404")
@@ -268,7 +269,7 @@ fn notifications_are_sent_by_webhook_and_by_mail() {
     wait_until("an unknown state of the receiver", WAIT_TIMEOUT, || {
         notification_check_outcome(&node).is_some_and(|result| result == "unknown")
     });
-    hook.refuse(0);
+    webhook_receiver.set_rejection_status(0);
     node.orca(&["notify", "test"]).assert_success();
     mails.recv_timeout(WAIT_TIMEOUT).unwrap();
     wait_until("a passed check", WAIT_TIMEOUT, || {

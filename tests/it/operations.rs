@@ -19,13 +19,13 @@ mod operations {
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Instant;
 
-use crate::operations::install::Install;
+use crate::operations::install::Installation;
 use crate::operations::{api, preview, run, tui, web};
 
 /// Selects the steps whose name contains its value.
-const FILTER: &str = "ORCA_TEST_STEPS";
+const FILTER_VARIABLE: &str = "ORCA_TEST_STEPS";
 
-type Step = (&'static str, fn(&Install));
+type Step = (&'static str, fn(&Installation));
 
 /// The steps that stop a server are last, because they are the most likely to affect others.
 const STEPS: &[Step] = &[
@@ -48,11 +48,11 @@ const STEPS: &[Step] = &[
 
 #[test]
 fn every_operation_works_on_three_systemd_machines() {
-    let filter = std::env::var(FILTER).unwrap_or_default();
+    let filter = std::env::var(FILTER_VARIABLE).unwrap_or_default();
     let steps: Vec<Step> = STEPS.iter().copied().filter(|(name, _)| name.contains(&filter)).collect();
     assert!(!steps.is_empty(), "the name of no step contains `{filter}`");
 
-    let install = Install::start();
+    let install = Installation::start();
     let mut results = Vec::new();
     let mut failed = Vec::new();
     for (name, step) in steps {

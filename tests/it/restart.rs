@@ -8,13 +8,14 @@ use orca_test_bed::Init;
 
 use crate::support::{Cluster, Load, Rates, WAIT_TIMEOUT, container_toml, request, requires_machines, wait_until};
 
-/// The installed binary is a mount point, which cannot be replaced by a rename. This makes it a link.
+/// The installed binary is a mount point, which cannot be replaced by a rename. This script turns it into a symbolic
+/// link.
 const MAKE_REPLACEABLE: &str = "touch /opt/orca && mount --bind /usr/local/bin/orca /opt/orca && \
                                 umount /usr/local/bin/orca && ln -sf /opt/orca /usr/local/bin/orca";
 
 /// These rates are low enough for a busy machine to catch up with the requests that waited during a pause.
 fn rates() -> Rates {
-    Rates { keep_alive: 10, close: 10, ..Rates::http_only() }
+    Rates { keep_alive_rps: 10, new_connection_rps: 10, ..Rates::http_only() }
 }
 
 #[track_caller]
@@ -71,7 +72,7 @@ fn no_request_is_lost_by_a_reload_or_a_restart_and_no_connection_is_refused_afte
         assert_eq!(property(&machines, "MainPID"), main);
     }
 
-    // This successor fails after the running process has stopped its control plane.
+    // This time the new process fails after the running process has stopped its control plane.
     sh(&machines, "ln -sf /opt/orca /usr/local/bin/orca; mv /etc/orca/unseal.key /etc/orca/away");
     machines.run(1, &["systemctl", "reload", "orca"]).assert_exit_code(1);
     sh(&machines, "mv /etc/orca/away /etc/orca/unseal.key");
@@ -101,7 +102,7 @@ fn no_request_is_lost_by_a_reload_or_a_restart_and_no_connection_is_refused_afte
     assert!(!tally.failures().any(|record| record.is_refused()), "{tally}");
 
     let headers = request(target().address, "GET", "/headers", &[("host", "web.test")], b"").unwrap().body;
-    assert!(headers.contains(&format!("x-forwarded-for: {}\r\n", machines.bed().host())), "{headers}");
+    assert!(headers.contains(&format!("x-forwarded-for: {}\r\n", machines.testbed().host())), "{headers}");
     if Path::new("/proc/net/if_inet6").exists() {
         sh(&machines, "ip -6 address replace ::1/128 dev lo");
         let script = r"exec 3<>/dev/tcp/::1/443 3<>/dev/tcp/::1/80

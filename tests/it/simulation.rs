@@ -32,7 +32,8 @@ seed_tests! {
     every_invariant_holds_in_seeds_180_to_199: 9,
 }
 
-/// Every third combination, which includes each strategy, phase and disturbance. `cargo xtask sim --workload rollouts` runs all.
+/// Each seed selects a combination of rollout strategy, phase and disturbance. Every third one is enough to include
+/// each of them. `cargo xtask sim --workload rollouts` runs all combinations.
 #[test]
 fn disturbed_rollouts_converge_on_the_requested_configuration() {
     // Rare cases: two rollbacks of a stopped canary, and a node that is lost before it reports its volumes.

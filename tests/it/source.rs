@@ -91,8 +91,9 @@ impl Shop {
         let machines = Cluster::create_machines(3, Init::Systemd);
         machines.load_images(&["orca-test/busybox:1", "orca-test/node:1", "orca-test/postgres:15"]);
         // DNS points at the node behind ufw.
-        let setup = pebble::Setup { address: machines.machine(2).address(), http: 80, tls: 443, bad_nonces: 0 };
-        let pebble = Pebble::start_at(machines.bed().host(), setup);
+        let setup =
+            pebble::Setup { address: machines.machine(2).address(), http: 80, tls: 443, rejected_nonce_percent: 0 };
+        let pebble = Pebble::start_at(machines.testbed().host(), setup);
         for node in NODES {
             machines.shell(node, REMOVE_ORCA);
             // A public CA needs no such root.
@@ -131,7 +132,8 @@ impl Shop {
 
         let deployed = self.deploy().assert_success();
         let images = NODES.map(|node| self.machines.shell(node, "docker images --all --quiet --no-trunc"));
-        // The site has one replica, so only the rule of two copies brings its image to another node.
+        // The site has one replica, so its image is on a second node only because Orca keeps two copies of each built
+        // image.
         let (_, image) = self.image_of_www();
         assert!(images.iter().filter(|listed| listed.contains(&image)).count() >= 2, "{image} in {images:#?}");
         assert_eq!(self.builds.count(), 2);

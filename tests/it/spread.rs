@@ -37,7 +37,10 @@ fn a_rebalance_drops_no_request_and_a_database_is_replaced_despite_idle_connecti
     assert_eq!(replicas_per_node(&cluster), [2, 0]);
 
     // A low rate: after the move every request crosses the mesh, which is slow in a debug build on a busy machine.
-    let load = Load::start(cluster.target(1, "web"), Rates { keep_alive: 10, close: 5, ..Rates::http_only() });
+    let load = Load::start(
+        cluster.target(1, "web"),
+        Rates { keep_alive_rps: 10, new_connection_rps: 5, ..Rates::http_only() },
+    );
     load.wait_for_responses(20);
     let result = &rebalance(&cluster, "-y")[1];
     assert_eq!((&result["outcome"], replicas_per_node(&cluster)), (&"done".into(), vec![1, 1]), "{result}");
@@ -55,7 +58,7 @@ fn a_rebalance_drops_no_request_and_a_database_is_replaced_despite_idle_connecti
         cluster.orca(1, &["events", "it/db"]).assert_success().stdout.contains("was removed")
     });
 
-    // The successor does not listen yet: these are held, at the replica's node and at the other one.
+    // The new replica does not listen yet, so both nodes hold these connections until it does.
     std::thread::scope(|scope| {
         let cluster = &cluster;
         let held = [1, 2].map(|node| scope.spawn(move || connect_and_get_version(cluster, node).0));
@@ -65,6 +68,7 @@ fn a_rebalance_drops_no_request_and_a_database_is_replaced_despite_idle_connecti
     assert_eq!(update_receipt(&cluster)["during"]["cut"], pool.len());
 }
 
+/// The receipt of the database's update: the record of the rollout and its effect on traffic.
 fn update_receipt(cluster: &Cluster) -> Value {
     cluster.orca(1, &["history", "it/db", "--json"]).assert_success().json()["receipts"][1].clone()
 }

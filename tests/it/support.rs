@@ -41,7 +41,7 @@ mod webhook;
 
 pub use cluster::Cluster;
 pub use collector::{Collector, LogRecord};
-pub use diagnosis::{Cause, Diagnosis};
+pub use diagnosis::{DiagnosisChecker, ExpectedCause};
 pub use docker::{container_ids, docker, started_at};
 pub use engine::Engine;
 pub use exec_session::ExecSession;
@@ -50,7 +50,7 @@ pub use node::{
     HttpResponse, Node, NodeSetup, container_toml, module_toml, orca_binary, probe_module_toml, request, signal,
 };
 pub use process::{CommandOutput, RunningCommand};
-pub use recorder::Recorder;
+pub use recorder::LinearizabilityRecorder;
 pub use registry::{PASSWORD_HASH, Registry};
 pub use terminal::Terminal;
 pub use wait::{WAIT_TIMEOUT, wait_for, wait_until};

@@ -248,5 +248,5 @@ fn main() {
 }
 
 fn light_rates() -> Rates {
-    Rates { keep_alive: 5, close: 5, ..Rates::http_only() }
+    Rates { keep_alive_rps: 5, new_connection_rps: 5, ..Rates::http_only() }
 }

@@ -1,5 +1,5 @@
 //! Users' data through restarts, removals and the loss of a volume: with a real engine, and in the simulator, whose
-//! invariants must notice the faults of a cluster without volume records.
+//! invariants must detect the data loss that cluster version 1, which does not track volumes, allowed.
 
 use std::fs;
 use std::panic::catch_unwind;
@@ -35,7 +35,7 @@ fn the_simulator_notices_a_start_without_data() {
 fn the_simulator_notices_two_writers() {
     assert_caught(1, "", "deploy db image=ok:1 host_path=/srv/db\nsettle\nrestart db\nsettle\n", "both write to");
 
-    // Without records, the guard cannot tell a host directory from a socket.
+    // Version 1 does not track volumes, so its deploy checks cannot tell a host directory from a socket.
     let rename = "deploy db image=ok:1 host_path=/srv/db\nsettle\ndeploy pg image=ok:1 host_path=/srv/db\nsettle\n";
     assert_caught(1, "", rename, "both write to");
 }

@@ -6,7 +6,7 @@ use crate::support::{
     Load, Node, Rates, RunningCommand, WAIT_TIMEOUT, probe_module_toml, signal, wait_for, wait_until,
 };
 
-/// Without requests, its canary waits for a verdict indefinitely.
+/// The TOML of a service whose canary is promoted by its success rate. Without requests, it waits indefinitely.
 fn web(version: u32, tables: &str) -> String {
     let deploy = "strategy = \"canary\"\ncanary_weight = 50\nauto_promote = { after_secs = 1, success_rate = 99 }";
     probe_module_toml("web", &format!("[service.env]\nVERSION = \"{version}\"\n[service.deploy]\n{deploy}\n{tables}"))

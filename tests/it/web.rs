@@ -41,8 +41,8 @@ fn the_dashboard_serves_only_its_own_session_and_acts_with_the_role_of_the_cli()
         assert_eq!(request(address, "POST", &format!("/api/{scale}"), &headers, b"").unwrap().status, 403);
     }
 
-    let of_service = ["", "/history", "/metrics"].map(|part| format!("{service}{part}"));
-    for path in of_service.iter().map(String::as_str).chain(["identity", "overview", "backups", "certificates"]) {
+    let service_paths = ["", "/history", "/metrics"].map(|part| format!("{service}{part}"));
+    for path in service_paths.iter().map(String::as_str).chain(["identity", "overview", "backups", "certificates"]) {
         let (status, body) = admin.send("GET", path, &key);
         let text = body.to_string();
         assert_eq!(status, 200, "{path}: {text}");

@@ -47,7 +47,8 @@ fn every_page_and_action_works_by_keyboard_at_both_widths_and_in_both_colour_sch
     fs::write(&file, include_bytes!("../fixtures/probe.wasm")).unwrap();
     node.deploy(&module_toml("markup", &file, "")).assert_success();
 
-    let load = Load::start(node.target("api"), Rates { keep_alive: 5, close: 5, ..Rates::http_only() });
+    let load =
+        Load::start(node.target("api"), Rates { keep_alive_rps: 5, new_connection_rps: 5, ..Rates::http_only() });
     browse(&node, node.token(), "admin");
     let tally = load.stop();
     assert_eq!(tally.failure_count(), 0, "{tally}");

@@ -1,6 +1,6 @@
 //! Measures the accuracy of diagnoses: real faults are injected into real servers with a real engine, and `orca why`
-//! must name the cause of each. The table is in [`faults`]. This module runs its rows, several at a time, and prints
-//! each diagnosis.
+//! must name the cause of each. The faults are listed in [`faults`]. This module injects them, several at a time, and
+//! prints each diagnosis.
 
 mod fault;
 mod faults;
@@ -22,7 +22,7 @@ const CONCURRENT_FAULTS: usize = 8;
 const FAULTS_MIN: usize = 40;
 
 /// The environment in which faults are injected.
-pub struct World {
+pub struct Environment {
     /// A node with a Docker engine.
     node: Node,
     /// A node without a Docker engine.
@@ -34,8 +34,8 @@ pub struct World {
     private_registry: Registry,
 }
 
-impl World {
-    fn start() -> World {
+impl Environment {
+    fn start() -> Environment {
         let images = Images::build();
         let public_registry = Registry::start(None);
         let private_registry = Registry::start(Some(PASSWORD_HASH));
@@ -49,7 +49,7 @@ impl World {
         node.set_secret("WRONG_PASSWORD", "not the password");
         let missing_engine = [("DOCKER_HOST".to_owned(), "unix:///no-such-directory/docker.sock".to_owned())];
         let node_without_engine = Node::start_with(NodeSetup { env: missing_engine.to_vec(), ..NodeSetup::default() });
-        World { node, node_without_engine, images, public_registry, private_registry }
+        Environment { node, node_without_engine, images, public_registry, private_registry }
     }
 
     fn target(&self, target_node: TargetNode) -> &Node {
@@ -64,10 +64,10 @@ impl World {
 fn the_cause_of_every_fault_is_named() {
     requires_docker!();
     let started = Instant::now();
-    let world = World::start();
+    let environment = Environment::start();
     let name_filter = std::env::var("ORCA_TEST_FAULT").unwrap_or_default();
     let faults: Vec<Fault> =
-        faults::all(&world).into_iter().filter(|fault| fault.name.contains(&name_filter)).collect();
+        faults::all(&environment).into_iter().filter(|fault| fault.name.contains(&name_filter)).collect();
     let queue = Mutex::new(faults.iter().enumerate());
     let findings: Mutex<Vec<Option<Finding>>> = Mutex::new(faults.iter().map(|_| None).collect());
     thread::scope(|scope| {
@@ -75,7 +75,7 @@ fn the_cause_of_every_fault_is_named() {
             scope.spawn(|| {
                 loop {
                     let Some((index, fault)) = queue.lock().unwrap().next() else { return };
-                    let outcome = fault.inject(&world);
+                    let outcome = fault.inject(&environment);
                     findings.lock().unwrap()[index] = Some(outcome);
                 }
             });

@@ -1,4 +1,5 @@
-//! Skips tests that need a Docker engine when there is none, and prints the reason. Also removes the tags of test clusters.
+//! Skips tests that need a Docker engine when there is none, and prints the reason. Also removes the image tags that
+//! test clusters create.
 //!
 //! Tests do not detect the engine themselves. `cargo xtask test` sets it up, and sets these variables only if that is
 //! impossible, and never in continuous integration. Otherwise a missing engine is a failure.

@@ -51,6 +51,7 @@ impl History {
         loop {
             version += 1;
             // The version was created after `before` started, and before `after` ended.
+            // `before` is the last read that did not see this version, and `after` the first one that did.
             let before = reads().filter(|read| read.version < version).max_by_key(|read| read.start);
             let after = reads().filter(|read| read.version >= version).min_by_key(|read| read.end);
             if let (Some(later), Some(earlier)) = (before, after)

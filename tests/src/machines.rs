@@ -1,5 +1,5 @@
-//! Skips tests that create machines when that is not permitted, and prints the reason. As with Docker, `cargo xtask
-//! test` detects this.
+//! Skips tests that need simulated machines (network namespaces, which require root) when those are unavailable, and
+//! prints the reason. `cargo xtask test` detects that and sets the variable below.
 
 const SKIP_VARIABLE: &str = "ORCA_TEST_SKIP_MACHINES";
 

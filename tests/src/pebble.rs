@@ -23,7 +23,7 @@ pub struct Setup {
     /// The port used in place of port 443.
     pub tls: u16,
     /// The percentage of nonces that the CA rejects.
-    pub bad_nonces: u8,
+    pub rejected_nonce_percent: u8,
 }
 
 #[derive(Debug)]
@@ -111,7 +111,7 @@ impl Pebble {
         command.arg("-config").arg(self.temp_dir.path().join("pebble.json"));
         command.args(["-dnsserver", &self.resolver.to_string()]);
         command.env("PEBBLE_VA_NOSLEEP", "1").env("PEBBLE_AUTHZREUSE", "0");
-        command.env("PEBBLE_WFE_NONCEREJECT", self.setup.bad_nonces.to_string());
+        command.env("PEBBLE_WFE_NONCEREJECT", self.setup.rejected_nonce_percent.to_string());
         self.process = Some(spawn_logged(&mut command, &self.log_file()));
 
         for port in self.ports {

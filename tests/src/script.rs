@@ -32,7 +32,7 @@ use orca_model::version::ClusterVersion;
 use self::action::try_action;
 use self::query::try_query;
 use self::service_file::service_toml;
-use crate::sim::workload::{project, put, rollback};
+use crate::sim::workload::{deploy_command, project, rollback};
 use crate::sim::{Faults, Setup, World};
 
 const ALLOW_EMPTY: &str = " --allow-empty-volumes";
@@ -112,22 +112,24 @@ fn run_command(world: &mut World, command: &str) -> Option<String> {
     }
 
     let command = match verb {
-        "rebalance" => world.rebalance(),
-        // The downtime of the last stop-first rollout, in whole seconds.
+        "rebalance" => world.rebalance_command(),
+        // The downtime, in whole seconds, of the last rollout that stopped the old replica before starting the new one.
         "gap" => {
             let receipt =
                 world.state.services[&service(arguments, world)].receipts.back().expect("a rollout has ended");
-            return receipt.gap_ms.map(|millis| format!("{} s", millis / 1_000));
+            return receipt.downtime_ms.map(|millis| format!("{} s", millis / 1_000));
         }
         "rename-volume" => {
             let (from, to) = arguments.split_once(' ').expect("rename-volume app/data store");
             Command::Volume(VolumeUpdate::Rename { volume: from.parse().expect("a volume"), to: label(to) })
         }
         "down" => Command::Remove { service: service(arguments, world), volumes: false },
-        "deploy" => put(project(&arguments.split(" ; ").map(service_toml).collect::<String>()), false, false),
+        "deploy" => {
+            deploy_command(project(&arguments.split(" ; ").map(service_toml).collect::<String>()), false, false)
+        }
         // As `deploy`, with images for amd64 that one node has. The second node is arm64.
         "deploy-local" => {
-            let Command::PutServices(mut put) = put(project(&service_toml(arguments)), false, false) else {
+            let Command::PutServices(mut put) = deploy_command(project(&service_toml(arguments)), false, false) else {
                 unreachable!("it puts services")
             };
             for service in put.services.values() {
@@ -135,7 +137,7 @@ fn run_command(world: &mut World, command: &str) -> Option<String> {
                 let content = format!("sha256:{image}");
                 let architecture = "amd64".to_owned();
                 let local = LocalSource { content, architecture, is_replicated: false, copy_error: None };
-                put.resolved.insert(image.clone(), ResolvedImage::Local(local));
+                put.resolved_images.insert(image.clone(), ResolvedImage::Local(local));
             }
 
             Command::PutServices(put)
@@ -143,7 +145,7 @@ fn run_command(world: &mut World, command: &str) -> Option<String> {
         // The service's image has reached a second node.
         "replicated" => {
             let service = service(arguments, world);
-            let local = world.state.services[&service].target_record().local.clone().expect("a local image");
+            let local = world.state.services[&service].target_record().local_image.clone().expect("a local image");
             Command::Image(ImageCommand::Replicated { service, content: local.content, error: None })
         }
         // `preview pr-1 600`: a copy of the project for this many seconds.
@@ -158,7 +160,7 @@ fn run_command(world: &mut World, command: &str) -> Option<String> {
 
             match preview::copy(&world.state, &params) {
                 Ok(copied) => {
-                    let put = put(copied.project, true, true);
+                    let put = deploy_command(copied.project, true, true);
                     let Command::PutServices(put) = put else { unreachable!("it puts services") };
                     let PreviewParams { from, name, lifetime, .. } = params;
                     Command::PutPreview(Box::new(PutPreview {
@@ -175,8 +177,10 @@ fn run_command(world: &mut World, command: &str) -> Option<String> {
             }
         }
         "preview-rm" => Command::RemovePreview { project: label(&format!("app-{arguments}")) },
-        "prune" => put(project(&arguments.split(" ; ").map(service_toml).collect::<String>()), true, false),
-        "replace" => put(project(&arguments.split(" ; ").map(service_toml).collect::<String>()), false, true),
+        "prune" => deploy_command(project(&arguments.split(" ; ").map(service_toml).collect::<String>()), true, false),
+        "replace" => {
+            deploy_command(project(&arguments.split(" ; ").map(service_toml).collect::<String>()), false, true)
+        }
         "scale" => {
             let (name, replicas) = arguments.split_once(' ').expect("scale web 3");
             Command::Scale { service: service(name, world), replicas: replicas.parse().expect("a number") }

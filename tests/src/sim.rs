@@ -91,7 +91,7 @@ pub struct World {
     pub leader: Option<Leader>,
     /// Takes effect at the next election.
     pub default_min_healthy: Duration,
-    /// When the leader is woken next. It has one timer, as in its driver: a newer time replaces an older.
+    /// When the leader is woken next. It has one timer, as in the real server: a newer time replaces an older.
     next_leader_wakeup: Option<Timestamp>,
     pub nodes: BTreeMap<NodeId, Node>,
     pub invariants: invariant::Tracker,
@@ -135,8 +135,8 @@ pub struct Node {
     /// Identifies the agent's session with the leader by term and incarnation; 0 if there is no session.
     session_id: u64,
     /// The arrival times of the last report and the last desired state, because a stream preserves order.
-    report_arrives: Timestamp,
-    desired_state_arrives: Timestamp,
+    last_report_arrival: Timestamp,
+    last_desired_state_arrival: Timestamp,
     /// The last report, with which the next one shares its unchanged parts.
     last_report: Option<NodeReport>,
     /// The term, the incarnation and the content of the last desired state that the leader sent and that was not lost.
@@ -318,8 +318,8 @@ impl World {
                 peers: Vec::new(),
                 disk_full: false,
                 session_id: 0,
-                report_arrives: START,
-                desired_state_arrives: START,
+                last_report_arrival: START,
+                last_desired_state_arrival: START,
                 last_report: None,
                 last_sent: None,
                 last_received: None,
@@ -382,7 +382,7 @@ impl World {
                 quiet_since = self.now;
             }
 
-            // Longer than any backoff that can make progress, and than completing a receipt.
+            // Longer than any backoff that can make progress, and than the time to finalize a rollout's record.
             if self.now.since(quiet_since) >= Duration::from_secs(40) && self.leader.is_some() {
                 return true;
             }

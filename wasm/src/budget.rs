@@ -2,6 +2,8 @@
 //! it is freed, so the total never exceeds the budget. [`module_memory`](orca_model::report::module_memory) decides whether
 //! an allocation fits; this module queues the waiting requests.
 //!
+//! Each service has a guaranteed share of the budget, and competes with the others for a common pool beyond that.
+//!
 //! An instance is charged its initial memory before it is created. If that is not available, its request waits in FIFO
 //! order. Growth of a running instance is granted or refused immediately, because a waiting instance would hold memory
 //! that other waiters need.
@@ -28,7 +30,7 @@ pub(super) struct Budget(Arc<Mutex<BudgetState>>);
 struct BudgetState {
     memory: ModuleMemory,
     waiters: VecDeque<Waiter>,
-    /// Bytes charged to instances that are waiting for a request.
+    /// Bytes charged to spare instances, which are created in advance and wait for a request.
     spare_bytes: u64,
     refused: BTreeMap<ServiceName, RefusedMemory>,
     last_warned_at: Option<std::time::Instant>,

@@ -8,7 +8,7 @@ use wasmtime::{Config, Enabled, Engine, InstanceAllocationStrategy, PoolingAlloc
 use super::inspect;
 
 /// The time slice of a running instance, and the resolution of deadlines.
-pub(super) const TICK: Duration = Duration::from_millis(2);
+pub(super) const EPOCH_TICK: Duration = Duration::from_millis(2);
 /// Maximum concurrent instances on a node, across all services. Each reserves 4 GiB of address space (not memory).
 const INSTANCES_MAX: u32 = 1_000;
 /// Maximum concurrent linear memories, across all instances.
@@ -21,7 +21,7 @@ pub(super) const MEMORIES_MIN: u32 = 64;
 pub(super) const TABLE_ENTRIES_MAX: usize = 20_000;
 /// Maximum modules in one component: the main module, toolchain shims and the parts of an interpreter.
 pub(super) const CORE_INSTANCES_MAX: usize = 64;
-/// Stack of a finished instance that stays resident for reuse.
+/// The part of a finished instance's stack that stays resident for reuse.
 const RESIDENT_STACK_BYTES: usize = 16 << 10;
 /// Idle pool slots that keep resident memory.
 const WARM_SLOTS_MAX: u32 = 32;

@@ -23,7 +23,7 @@ use wasmtime_wasi_http::p2::bindings::ProxyPre;
 use super::budget::Budget;
 use super::cache::{self, Cache, TrustedCode};
 use super::compile::{CompileError, Compiler, Compilers};
-use super::config::{MEMORIES_MAX, TICK, create_engine};
+use super::config::{EPOCH_TICK, MEMORIES_MAX, create_engine};
 use super::guest::Guest;
 use super::inspect;
 use super::keyed_lock::KeyedLock;
@@ -31,12 +31,12 @@ use super::outbound::AllowedNetworks;
 
 /// Maximum modules linked concurrently.
 const LINK_CONCURRENCY_MAX: usize = 4;
-/// Instances that are created ahead of a request are limited to this share of the pool's memories.
-const SPARE_SHARE: u32 = 8;
+/// Instances that are created ahead of a request may use one in this many of the pool's memories.
+const SPARE_MEMORIES_DIVISOR: u32 = 8;
 /// Maximum memory of a finished instance that is cleared and kept for reuse instead of released.
 const RESIDENT_BYTES_MAX: usize = 128 << 10;
-/// Memory kept for reuse is limited to this share of the module memory, because it is not charged to any service.
-const RESIDENT_SHARE: u64 = 8;
+/// Memory kept for reuse is at most the module memory divided by this, because it is not charged to any service.
+const RESIDENT_MEMORY_DIVISOR: u64 = 8;
 
 /// The interface that a module exports to serve requests.
 pub(super) const HANDLER_INTERFACE: &str = "wasi:http/incoming-handler@0.2";
@@ -127,14 +127,14 @@ pub(super) struct Shared {
     pub(super) allowed_networks: AllowedNetworks,
     runtime: tokio::runtime::Handle,
     /// Replicas of one revision share its code.
-    loaded: Mutex<HashMap<String, Weak<Code>>>,
+    loaded_code: Mutex<HashMap<String, Weak<Code>>>,
     /// When replicas load the same module concurrently, one compiles it and the others reuse the result.
     pub(super) load_locks: KeyedLock,
     /// Limits concurrent reading and linking, during which the code is in memory twice.
     link_permits: Semaphore,
     compilers: Compilers,
     ticker: Thread,
-    running: AtomicUsize,
+    running_instances: AtomicUsize,
     spare_permits: Arc<Semaphore>,
     budget: Budget,
     /// The total module memory. The budget is this minus the maximum memory kept for reuse.
@@ -161,7 +161,7 @@ impl Engine {
         memory: Memory,
         compiler: Compiler,
     ) -> Result<Engine, EngineError> {
-        Engine::with_tick_period(cache, runtime, memory, compiler, TICK)
+        Engine::with_tick_period(cache, runtime, memory, compiler, EPOCH_TICK)
     }
 
     /// Creates an engine with the given time slice.
@@ -200,13 +200,13 @@ impl Engine {
             cache,
             allowed_networks: AllowedNetworks::default(),
             runtime,
-            loaded: Mutex::default(),
+            loaded_code: Mutex::default(),
             load_locks: KeyedLock::default(),
             link_permits: Semaphore::new(LINK_CONCURRENCY_MAX),
             compilers,
             ticker: ticker.thread().clone(),
-            running: AtomicUsize::new(0),
-            spare_permits: Arc::new(Semaphore::new((memories / SPARE_SHARE) as usize)),
+            running_instances: AtomicUsize::new(0),
+            spare_permits: Arc::new(Semaphore::new((memories / SPARE_MEMORIES_DIVISOR) as usize)),
             budget: Budget::new(Memory(memory.0 - (resident_bytes as u64 * u64::from(MEMORIES_MAX)).min(memory.0))),
             memory,
         });
@@ -265,14 +265,14 @@ impl Engine {
         };
 
         let code = Arc::new(code);
-        let mut loaded = self.0.loaded.lock();
-        loaded.retain(|_, code| code.strong_count() > 0);
-        loaded.insert(digest.to_owned(), Arc::downgrade(&code));
+        let mut loaded_code = self.0.loaded_code.lock();
+        loaded_code.retain(|_, code| code.strong_count() > 0);
+        loaded_code.insert(digest.to_owned(), Arc::downgrade(&code));
         Ok(Component(code))
     }
 
     fn find_loaded(&self, digest: &str) -> Option<Arc<Code>> {
-        self.0.loaded.lock().get(digest).and_then(Weak::upgrade)
+        self.0.loaded_code.lock().get(digest).and_then(Weak::upgrade)
     }
 
     /// Returns the bytes if they match the digest.
@@ -364,7 +364,7 @@ impl Engine {
 
     /// Counts a running instance, so that the ticker sleeps while there is none.
     pub(super) fn track_running(&self) -> RunningGuard {
-        if self.0.running.fetch_add(1, Ordering::AcqRel) == 0 {
+        if self.0.running_instances.fetch_add(1, Ordering::AcqRel) == 0 {
             self.0.ticker.unpark();
         }
         RunningGuard(self.clone())
@@ -376,7 +376,7 @@ pub(super) struct RunningGuard(Engine);
 
 impl Drop for RunningGuard {
     fn drop(&mut self) {
-        self.0.0.running.fetch_sub(1, Ordering::AcqRel);
+        self.0.0.running_instances.fetch_sub(1, Ordering::AcqRel);
     }
 }
 
@@ -411,8 +411,11 @@ fn missing_import_error(
 /// Increments the epoch once per period while an instance is running. Returns when the engine is dropped.
 fn run_ticker(engine: &wasmtime::EngineWeak, shared: &Weak<Shared>, period: Duration) {
     loop {
-        let Some(running) = shared.upgrade().map(|shared| shared.running.load(Ordering::Acquire)) else { return };
-        if running == 0 {
+        let Some(running_instances) = shared.upgrade().map(|shared| shared.running_instances.load(Ordering::Acquire))
+        else {
+            return;
+        };
+        if running_instances == 0 {
             // After an unpark between the check and this call, `park` returns immediately.
             std::thread::park();
         } else {
@@ -425,7 +428,7 @@ fn run_ticker(engine: &wasmtime::EngineWeak, shared: &Weak<Shared>, period: Dura
 
 /// The memory kept for reuse per finished instance. It shrinks with `memory`.
 fn resident_bytes_per_instance(memory: Memory) -> usize {
-    let per_instance = memory.0 / RESIDENT_SHARE / u64::from(MEMORIES_MAX);
+    let per_instance = memory.0 / RESIDENT_MEMORY_DIVISOR / u64::from(MEMORIES_MAX);
     // The size is rounded down to a multiple of every kernel page size.
     usize::try_from(per_instance).unwrap_or(usize::MAX).min(RESIDENT_BYTES_MAX) >> 16 << 16
 }

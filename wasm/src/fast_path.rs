@@ -13,7 +13,8 @@ const SHORT_SLICE_MAX: Duration = Duration::from_micros(200);
 const SHORT_SLICE_CREDIT: u32 = 25;
 /// The credit at which a module is fast: 64 short time slices without a long one.
 const FAST_THRESHOLD: u32 = 64 * SHORT_SLICE_CREDIT;
-/// The credit cap. A fast module can absorb the delay that a busy machine adds to a time slice, but not a whole tick.
+/// The credit cap. A fast module can absorb the delay that a busy machine adds to a time slice, but not an instance
+/// that runs until it is preempted.
 const CREDIT_MAX: u32 = 2 * FAST_THRESHOLD;
 /// The minimum cost of a time slice that did not finish the call, because running it inline gained nothing.
 const UNFINISHED_COST_MIN: Duration = Duration::from_millis(1);
@@ -31,15 +32,15 @@ impl FastPathCredit {
 
     /// Records the duration of an instance's first time slice; `is_finished` is true if the call finished.
     pub(super) fn record_slice(&self, duration: Duration, is_finished: bool) {
-        let before = self.credit.load(Ordering::Relaxed);
-        let after = if is_finished && duration <= SHORT_SLICE_MAX {
-            (before + SHORT_SLICE_CREDIT).min(CREDIT_MAX)
+        let old_credit = self.credit.load(Ordering::Relaxed);
+        let new_credit = if is_finished && duration <= SHORT_SLICE_MAX {
+            (old_credit + SHORT_SLICE_CREDIT).min(CREDIT_MAX)
         } else {
             let cost = if is_finished { duration } else { duration.max(UNFINISHED_COST_MIN) };
-            before.saturating_sub(u32::try_from(cost.as_micros()).unwrap_or(u32::MAX))
+            old_credit.saturating_sub(u32::try_from(cost.as_micros()).unwrap_or(u32::MAX))
         };
         // Concurrent updates may be lost, which is acceptable for a heuristic.
-        self.credit.store(after, Ordering::Relaxed);
+        self.credit.store(new_credit, Ordering::Relaxed);
     }
 
     /// Resets the credit after an operation that may be slow for any module, such as a disk write.
@@ -50,7 +51,7 @@ impl FastPathCredit {
 
 #[cfg(test)]
 mod tests {
-    use super::super::config::TICK;
+    use super::super::config::EPOCH_TICK;
     use super::*;
 
     const SHORT_SLICE: Duration = Duration::from_micros(20);
@@ -71,7 +72,7 @@ mod tests {
     }
 
     #[test]
-    fn a_fast_module_tolerates_an_occasional_long_slice_but_not_a_whole_tick() {
+    fn a_fast_module_stays_fast_after_an_occasional_long_slice_but_not_after_being_preempted() {
         let fast_path = FastPathCredit::default();
         record_short_slices(&fast_path, 1_000);
         for _ in 0..100 {
@@ -79,7 +80,7 @@ mod tests {
             assert!(fast_path.is_fast());
             record_short_slices(&fast_path, 50);
         }
-        fast_path.record_slice(TICK, false);
+        fast_path.record_slice(EPOCH_TICK, false);
         assert!(!fast_path.is_fast());
     }
 

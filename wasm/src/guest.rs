@@ -98,8 +98,8 @@ impl Guest {
 
     /// Marks the start of execution.
     pub(super) fn start_time_slice(store: &mut Store<Guest>) {
-        // A running instance checks the clock and yields on every tick except the first, which may come immediately,
-        // when most instances have just started and are about to finish.
+        // A running instance checks its deadline and yields on every epoch tick except the first, which may come
+        // immediately, when most instances have just started and are about to finish.
         store.set_epoch_deadline(2);
     }
 
@@ -181,7 +181,7 @@ struct Usage {
     memory_bytes: usize,
     table_entries: usize,
     /// The last approved growth; reverted if the host fails to allocate it.
-    pending: usize,
+    pending_growth: usize,
     memory_denied: bool,
     /// The instance's charge against the shared budget.
     charge: Arc<Charge>,
@@ -195,7 +195,7 @@ impl Usage {
             memory_bytes_max,
             memory_bytes: 0,
             table_entries: 0,
-            pending: 0,
+            pending_growth: 0,
             memory_denied: false,
             charge,
             budget_was_exhausted: false,
@@ -219,13 +219,13 @@ impl ResourceLimiter for Usage {
         }
 
         self.memory_bytes = total;
-        self.pending = growth;
+        self.pending_growth = growth;
         Ok(true)
     }
 
     fn memory_grow_failed(&mut self, _: wasmtime::Error) -> wasmtime::Result<()> {
         // The instance keeps its charge until it exits.
-        self.memory_bytes -= std::mem::take(&mut self.pending);
+        self.memory_bytes -= std::mem::take(&mut self.pending_growth);
         Ok(())
     }
 

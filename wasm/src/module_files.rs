@@ -10,7 +10,7 @@ use std::time::{Duration, SystemTime};
 
 use orca_model::desired::{DesiredState, Workload};
 
-/// Maximum bytes per directory for modules that are not in the desired state: a few earlier revisions of tens of
+/// Maximum bytes per directory for modules that are not in the desired state. It fits a few revisions of tens of
 /// modules.
 const UNREFERENCED_BYTES_MAX: u64 = 512 << 20;
 /// A file without the expected suffix is still being written or was left by a killed process. After this long, it

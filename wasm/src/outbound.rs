@@ -46,7 +46,7 @@ use orca_logs::{Source, Writer};
 const CONNECTIONS_MAX: usize = 256;
 /// The connect timeout, unless the module sets a shorter one.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// The same timeout as in the proxy: a replica is on the local network, and another may be available.
+/// The connect timeout for a replica. It is short, because the replica is on the local network and another may respond.
 const REPLICA_CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The networks in `[policy] allow_outbound`. All replicas of a node share the set, so a change applies to their next
@@ -57,7 +57,7 @@ pub(super) type AllowedNetworks = Arc<RwLock<BTreeSet<IpNet>>>;
 pub(super) struct Policy {
     /// The external hosts in the `outbound` list of the service.
     listed: BTreeSet<String>,
-    allowed: AllowedNetworks,
+    allowed_networks: AllowedNetworks,
     project: Label,
     services: Services,
     log: Writer,
@@ -67,12 +67,19 @@ pub(super) struct Policy {
 impl Policy {
     pub(super) fn new(
         listed: BTreeSet<String>,
-        allowed: AllowedNetworks,
+        allowed_networks: AllowedNetworks,
         project: Label,
         services: Services,
         log: Writer,
     ) -> Policy {
-        Policy { listed, allowed, project, services, log, connections: Arc::new(Semaphore::new(CONNECTIONS_MAX)) }
+        Policy {
+            listed,
+            allowed_networks,
+            project,
+            services,
+            log,
+            connections: Arc::new(Semaphore::new(CONNECTIONS_MAX)),
+        }
     }
 
     async fn send(
@@ -85,7 +92,7 @@ impl Policy {
         let destination = self.destination(&target).await?;
         let permit = Arc::clone(&self.connections).acquire_owned().await.expect("the semaphore is never closed");
 
-        // As for clients, a request waits for a service that temporarily has no replica.
+        // As in the proxy, a request waits for a service that temporarily has no replica.
         let hold_time = match &destination {
             Destination::Service(service) => self.services.hold(service),
             Destination::External(_) => Duration::ZERO,
@@ -96,7 +103,7 @@ impl Policy {
         let mut request = to_origin_form(request);
 
         if let Destination::Service(_) = destination {
-            // As for clients, the path sent to a service must be unambiguous.
+            // As in the proxy, the path sent to a service must be unambiguous.
             if let Err(problem) = resolve_path(&mut request) {
                 return Err(self.refuse(&target, &problem.to_string(), Error::HttpRequestUriInvalid));
             }
@@ -158,7 +165,7 @@ impl Policy {
             return Err(self.refuse(target, problem, Error::HttpRequestDenied));
         }
 
-        match permitted_address(target, &self.allowed).await {
+        match permitted_address(target, &self.allowed_networks).await {
             // A network in `allow_outbound`, such as 10.0.0.0/8, may include the containers of all projects.
             Ok(address) if self.services.is_container_address(address.ip()) => {
                 let problem = "its address is in `container_cidr`; call the service by its name";
@@ -196,8 +203,8 @@ impl Policy {
             match selected.is_module() {
                 false => {
                     let connected = timeout(REPLICA_CONNECT_TIMEOUT, selected.connect()).await;
-                    // The replica was removed from the tables or changed its address, which may have been reassigned.
-                    // The result does not apply to the current replicas.
+                    // The replica was removed from the routing tables or changed its address, which may have been
+                    // reassigned. The result does not apply to the current replicas.
                     if !selected.is_still_current() {
                         continue;
                     }
@@ -345,11 +352,11 @@ enum AddressError {
 }
 
 /// Resolves the target to its first address that is public or in an allowed network.
-async fn permitted_address(target: &Target, allowed: &AllowedNetworks) -> Result<SocketAddr, AddressError> {
+async fn permitted_address(target: &Target, allowed_networks: &AllowedNetworks) -> Result<SocketAddr, AddressError> {
     let mut addresses =
         tokio::net::lookup_host((target.host.as_str(), target.port)).await.map_err(AddressError::Unresolved)?;
-    let allowed = allowed.read();
-    addresses.find(|address| is_permitted(&allowed, address.ip())).ok_or(AddressError::NotPublic)
+    let allowed_networks = allowed_networks.read();
+    addresses.find(|address| is_permitted(&allowed_networks, address.ip())).ok_or(AddressError::NotPublic)
 }
 
 /// Uses the host's CAs, which are loaded once, when a module first needs them.

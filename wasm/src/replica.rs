@@ -39,8 +39,8 @@ use orca_logs::{Source, Writer};
 /// How long a request waits for an instance and for memory before it is rejected. The proxy holds requests for a
 /// restarting service equally long. This is enough for a burst to pass or a busy machine to catch up.
 pub(super) const ADMISSION_WAIT_MAX: Duration = Duration::from_secs(2);
-/// A deadline that fires inside a running instance reports the current function, so waits are cancelled only after this
-/// grace period.
+/// An instance that is interrupted by its own deadline check reports the function that it was in. To let that happen
+/// first, the host cancels an instance only after this grace period.
 const DEADLINE_GRACE: Duration = Duration::from_millis(30);
 
 /// The configuration of a replica. It has no `Debug`, because `env` may contain secrets. These values are zeroed when

@@ -1,9 +1,9 @@
 //! An instance that is created before its request arrives. Instantiation is half the cost of a fast module's request.
 //!
 //! The task that cleans up an instance creates the next one after the response has been sent. Each replica of a fast
-//! module ([`fast_path`](super::fast_path)) has at most one, and it serves a single request. If instantiation fails or
-//! exceeds one time slice, it is abandoned without a report: the next request creates its own instance and gets the
-//! error.
+//! module, which is one that usually responds within microseconds ([`fast_path`](super::fast_path)), has at most one
+//! spare instance, which serves a single request. If instantiation fails or exceeds one time slice, it is abandoned
+//! without a report: the next request creates its own instance and gets the error.
 
 use std::time::Duration;
 

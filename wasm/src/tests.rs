@@ -24,7 +24,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::sync::watch;
 use zeroize::Zeroizing;
 
-use super::config::TICK;
+use super::config::EPOCH_TICK;
 use super::replica::ADMISSION_WAIT_MAX;
 use super::*;
 use orca_logs::{Line, Logs, Query, Source};
@@ -39,6 +39,7 @@ fn read_fixture(path: &str) -> Bytes {
         .into()
 }
 
+/// A test module whose behaviour is selected by the request path, such as `/loop`, `/trap` or `/eat` (exhaust memory).
 fn probe() -> Bytes {
     read_fixture("tests/fixtures/probe.wasm")
 }
@@ -53,7 +54,7 @@ struct Fixture {
 
 impl Fixture {
     fn new() -> Fixture {
-        Fixture::with_limits(TICK, Memory(1 << 30))
+        Fixture::with_limits(EPOCH_TICK, Memory(1 << 30))
     }
 
     fn with_limits(period: Duration, memory: Memory) -> Fixture {
@@ -86,6 +87,7 @@ impl Fixture {
         self.engine.start(&component, config)
     }
 
+    /// A replica of the [`probe`] test module.
     async fn probe(&self, configure: impl FnOnce(&mut ReplicaConfig)) -> Module {
         self.module(probe(), configure).await
     }
@@ -301,7 +303,7 @@ async fn wait_until_idle(module: &Module) {
     }
 }
 
-/// Marks a module as fast. On a busy machine, its measured times might never qualify.
+/// Marks a module as fast, so that it runs on the calling thread. On a busy machine, it might never qualify by itself.
 fn mark_fast(module: &Module) {
     (0..1_000).for_each(|_| module.0.fast_path.record_slice(Duration::ZERO, true));
 }
@@ -387,7 +389,7 @@ fn with_service(service: &str) -> impl FnOnce(&mut ReplicaConfig) {
 #[tokio::test]
 async fn all_instances_share_the_node_budget_and_no_service_takes_the_share_of_another() {
     // Each instance may use 32 MiB, so without a budget they would use 768 MiB together.
-    let fixture = Fixture::with_limits(TICK, Memory(96 << 20));
+    let fixture = Fixture::with_limits(EPOCH_TICK, Memory(96 << 20));
     let hog = fixture.probe(|config| config.limits.concurrency = 24).await;
     let web = fixture.probe(with_service("shop/innocent")).await;
 
@@ -434,7 +436,7 @@ async fn all_instances_share_the_node_budget_and_no_service_takes_the_share_of_a
 
 #[tokio::test]
 async fn a_request_waits_for_memory_and_is_refused_if_none_is_released() {
-    let fixture = Fixture::with_limits(TICK, Memory(16 << 20));
+    let fixture = Fixture::with_limits(EPOCH_TICK, Memory(16 << 20));
     let module = fixture.probe(|_| {}).await;
     let instance_bytes = module.0.instance_bytes();
     assert!(instance_bytes > (1 << 20), "a module from Rust begins with more than a megabyte: {instance_bytes}");
@@ -454,7 +456,7 @@ async fn a_request_waits_for_memory_and_is_refused_if_none_is_released() {
 
 #[tokio::test]
 async fn a_request_for_more_than_the_service_limit_does_not_wait() {
-    let fixture = Fixture::with_limits(TICK, Memory(16 << 20));
+    let fixture = Fixture::with_limits(EPOCH_TICK, Memory(16 << 20));
     let module = fixture.probe(|_| {}).await;
     let service_limit = module.0.share.limits().0;
     let names = (0..8).map(|number| format!("shop/other-{number}").parse().expect("a name"));
@@ -626,18 +628,18 @@ async fn proxy_with_modules(store: Vec<Option<SocketAddr>>, modules: Arc<dyn Mod
         .map(|(address, number)| backend(number, address.map_or(BackendLocation::Module, BackendLocation::Local)));
     let upstream = Upstream {
         backends: backends.collect(),
-        absence: NoBackendReason::Failing,
+        no_backend_reason: NoBackendReason::Failing,
         response_timeout: WAIT_TIMEOUT,
         module,
         hold: None,
         leaving: Default::default(),
         endpoint: Default::default(),
         response_head_max: None,
-        measured: false,
+        is_canary_measured: false,
         honors_grpc_deadlines: false,
         unready: Vec::new(),
         dotted_aliases: Default::default(),
-        rewrites: Default::default(),
+        revision_overrides: Default::default(),
         edge: Default::default(),
         secrets: Default::default(),
     };
@@ -652,8 +654,8 @@ fn backend(number: u64, reach: BackendLocation) -> Backend {
     Backend {
         replica: ReplicaId(number),
         revision: Revision(1),
-        reach,
-        routed: None,
+        location: reach,
+        overlay_address: None,
         weight: 1,
         protocol: Default::default(),
     }
@@ -672,7 +674,7 @@ async fn wait_for_in_flight(proxy: &DataPlane, count: u32) {
     }
 }
 
-/// Tables of `shop/store` with these replicas, during a replacement.
+/// Routing tables in which `shop/store` has these replicas and is being replaced, so that requests are held.
 fn replacement_tables(store: &[SocketAddr]) -> Arc<Tables> {
     let upstream = Upstream {
         backends: store
@@ -680,18 +682,18 @@ fn replacement_tables(store: &[SocketAddr]) -> Arc<Tables> {
             .zip(1..)
             .map(|(address, number)| backend(number, BackendLocation::Local(*address)))
             .collect(),
-        absence: NoBackendReason::Failing,
+        no_backend_reason: NoBackendReason::Failing,
         response_timeout: WAIT_TIMEOUT,
         module: false,
         hold: Some(WAIT_TIMEOUT),
         leaving: Default::default(),
         endpoint: Default::default(),
         response_head_max: None,
-        measured: false,
+        is_canary_measured: false,
         honors_grpc_deadlines: false,
         unready: Vec::new(),
         dotted_aliases: Default::default(),
-        rewrites: Default::default(),
+        revision_overrides: Default::default(),
         edge: Default::default(),
         secrets: Default::default(),
     };
@@ -702,28 +704,28 @@ fn replacement_tables(store: &[SocketAddr]) -> Arc<Tables> {
     })
 }
 
-const STOCK: &str = "/fetch?http://store/stock";
+const FETCH_FROM_STORE_PATH: &str = "/fetch?http://store/stock";
 
 #[tokio::test]
 async fn a_module_reaches_the_services_of_its_project_by_name() {
     let fixture = Fixture::new();
     let proxy = proxy(&[start_backend().await]).await;
     let module = fixture.probe(|config| config.services = proxy.services()).await;
-    assert_eq!(fetch(&module, STOCK).await, (StatusCode::OK, "12 ropes\n".to_owned()));
+    assert_eq!(fetch(&module, FETCH_FROM_STORE_PATH).await, (StatusCode::OK, "12 ropes\n".to_owned()));
 }
 
 #[tokio::test]
-async fn calls_of_a_module_count_for_a_canary_that_is_measured() {
+async fn requests_from_a_module_are_counted_in_the_per_revision_statistics_of_a_canary() {
     let fixture = Fixture::new();
     let proxy = proxy(&[]).await;
     let mut tables = replacement_tables(&[start_backend().await]);
     for upstream in Arc::make_mut(&mut tables).services.values_mut() {
-        Arc::make_mut(upstream).measured = true;
+        Arc::make_mut(upstream).is_canary_measured = true;
     }
 
     proxy.apply(tables).await;
     let module = fixture.probe(|config| config.services = proxy.services()).await;
-    assert_eq!(fetch(&module, STOCK).await.0, StatusCode::OK);
+    assert_eq!(fetch(&module, FETCH_FROM_STORE_PATH).await.0, StatusCode::OK);
 
     let traffic = proxy.traffic(Timestamp(0));
     let store = traffic.services.values().next().expect("there is one service");
@@ -738,13 +740,13 @@ async fn a_module_tries_another_replica_if_one_refuses_the_connection() {
     let both = proxy(&[closed_port, start_backend().await]).await;
     let module = fixture.probe(|config| config.services = both.services()).await;
     for _ in 0..20 {
-        assert_eq!(fetch(&module, STOCK).await, (StatusCode::OK, "12 ropes\n".to_owned()));
+        assert_eq!(fetch(&module, FETCH_FROM_STORE_PATH).await, (StatusCode::OK, "12 ropes\n".to_owned()));
     }
 
     for (store, error) in [(&[closed_port][..], "ConnectionRefused"), (&[], "DestinationUnavailable")] {
         let proxy = proxy(store).await;
         let module = fixture.probe(|config| config.services = proxy.services()).await;
-        let (status, body) = fetch(&module, STOCK).await;
+        let (status, body) = fetch(&module, FETCH_FROM_STORE_PATH).await;
         assert_eq!((status, body.contains(error)), (StatusCode::BAD_GATEWAY, true), "{body}");
     }
 
@@ -757,7 +759,7 @@ async fn an_outbound_request_is_in_flight_until_its_response_is_read() {
     let (stall, is_stalled) = watch::channel(true);
     let proxy = proxy(&[start_stalling_backend(is_stalled).await]).await;
     let module = fixture.probe(|config| config.services = proxy.services()).await;
-    let call = tokio::spawn(async move { fetch(&module, STOCK).await });
+    let call = tokio::spawn(async move { fetch(&module, FETCH_FROM_STORE_PATH).await });
     wait_for_in_flight(&proxy, 1).await;
 
     // Waits until the replica holds the request: a pending connection is abandoned when its replica leaves the tables.
@@ -788,7 +790,7 @@ async fn an_outbound_request_to_a_service_being_replaced_waits_for_the_new_repli
 
     let proxy = proxy(&[old]).await;
     let module = fixture.probe(|config| config.services = proxy.services()).await;
-    let call = tokio::spawn(async move { fetch(&module, STOCK).await });
+    let call = tokio::spawn(async move { fetch(&module, FETCH_FROM_STORE_PATH).await });
     wait_for_in_flight(&proxy, 1).await;
 
     // The replica is removed during the connection attempt, and there is none for a while.
@@ -887,7 +889,7 @@ async fn a_module_cannot_reach_unlisted_hosts_or_private_addresses() {
 }
 
 #[tokio::test]
-async fn a_policy_opens_and_closes_a_private_address_for_running_modules_that_list_it() {
+async fn changing_allow_outbound_affects_running_modules_that_list_the_address() {
     let fixture = Fixture::new();
     let address = start_backend().await;
     let listing = fixture.probe(|config| config.limits.outbound = BTreeSet::from([address.to_string()])).await;
@@ -946,7 +948,7 @@ async fn a_task_runs_with_its_environment_and_reports_its_exit_code() {
 }
 
 #[tokio::test]
-async fn a_task_waits_for_its_replica_longer_than_a_request_does() {
+async fn a_scheduled_run_waits_longer_for_a_free_instance_than_a_request_does() {
     let fixture = Fixture::new();
     let task = fixture.module(read_fixture("tests/fixtures/task.wasm"), |config| config.limits.concurrency = 1).await;
     let other = Arc::clone(&task.0.instances).try_acquire_owned().expect("nothing runs yet");

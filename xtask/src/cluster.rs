@@ -8,7 +8,7 @@ use std::process::{Command, Stdio};
 
 use anyhow::{Context as _, Result, ensure};
 use clap::{Args, Subcommand, ValueEnum};
-use orca_test_bed::{Bed, ClusterSpec, Direction, Init, Machine, MachinePart};
+use orca_test_bed::{ClusterSpec, Direction, Init, Machine, MachinePart, Testbed};
 
 use crate::cargo::{cargo, run as run_cargo};
 use crate::docker;
@@ -17,9 +17,9 @@ use crate::process::run_quietly;
 
 /// The third octet of the cluster's addresses, 0 by default. Two checkouts need different values. Tests reserve theirs
 /// from 1 upwards.
-const SLOT: &str = "ORCA_BED_SLOT";
+const SLOT_VARIABLE: &str = "ORCA_BED_SLOT";
 /// The `orca` to install, instead of a build of this repository.
-const ORCA: &str = "ORCA_TEST_BINARY";
+const ORCA_BINARY_VARIABLE: &str = "ORCA_TEST_BINARY";
 const IMAGES: [&str; 4] = ["orca-test/app:1", "orca-test/app:2", "orca-test/app:3", "orca-test/bare:1"];
 /// The name of the cluster's CLI context, which is stored in a separate file.
 const CONTEXT: &str = "cluster";
@@ -113,26 +113,28 @@ impl FaultTarget {
 pub fn run(root: &Path, task: Task) -> Result<()> {
     ensure_machine_programs()?;
 
-    let slot = std::env::var(SLOT).map_or(Ok(0), |slot| slot.parse());
-    let slot = slot.with_context(|| format!("{SLOT} must be a number from 0 to 255"))?;
-    let bed = Bed::at(slot, &root.join("target/cluster"));
-    let machine = |number| existing_machine(&bed, number);
+    let slot = std::env::var(SLOT_VARIABLE).map_or(Ok(0), |slot| slot.parse());
+    let slot = slot.with_context(|| format!("{SLOT_VARIABLE} must be a number from 0 to 255"))?;
+    let testbed = Testbed::at(slot, &root.join("target/cluster"));
+    let machine = |number| existing_machine(&testbed, number);
 
     match task {
-        Task::Up(args) => up(root, &bed, &args),
-        Task::Down => bed.down(),
+        Task::Up(args) => up(root, &testbed, &args),
+        Task::Down => testbed.down(),
         Task::Kill(target) => machine(target.machine)?.kill(target.part()),
         Task::Start { machine: number } => machine(number)?.restart(),
         Task::Pause(target) => machine(target.machine)?.pause(target.part()),
         Task::Resume(target) => machine(target.machine)?.resume(target.part()),
         Task::Cut { machine: number, from, one_way } => {
             let from: Vec<u8> =
-                if from.is_empty() { bed.machines().iter().map(Machine::number).collect() } else { from };
-            bed.cut(machine(number)?.number(), &from, if one_way { Direction::Out } else { Direction::Both })
+                if from.is_empty() { testbed.machines().iter().map(Machine::number).collect() } else { from };
+            testbed.partition(machine(number)?.number(), &from, if one_way { Direction::Out } else { Direction::Both })
         }
-        Task::Heal { machine: Some(number) } => bed.heal(machine(number)?.number()),
-        Task::Heal { machine: None } => bed.machines().iter().try_for_each(|machine| bed.heal(machine.number())),
-        Task::Lose { percent } => bed.set_packet_loss(percent),
+        Task::Heal { machine: Some(number) } => testbed.heal(machine(number)?.number()),
+        Task::Heal { machine: None } => {
+            testbed.machines().iter().try_for_each(|machine| testbed.heal(machine.number()))
+        }
+        Task::Lose { percent } => testbed.set_packet_loss(percent),
         Task::Logs { machine: number, engine, follow } => show_logs(&machine(number)?, engine, follow),
         Task::Sh { machine: number, command } => {
             let (program, arguments) = match command.split_first() {
@@ -145,8 +147,8 @@ pub fn run(root: &Path, task: Task) -> Result<()> {
     }
 }
 
-fn existing_machine(bed: &Bed, number: u8) -> Result<Machine<'_>> {
-    let machine = bed.machine(number);
+fn existing_machine(testbed: &Testbed, number: u8) -> Result<Machine<'_>> {
+    let machine = testbed.machine(number);
     ensure!(
         machine.directory().exists(),
         "machine {number} does not exist; create the machines with `cargo xtask cluster up`"
@@ -154,15 +156,15 @@ fn existing_machine(bed: &Bed, number: u8) -> Result<Machine<'_>> {
     Ok(machine)
 }
 
-fn up(root: &Path, bed: &Bed, args: &Up) -> Result<()> {
+fn up(root: &Path, testbed: &Testbed, args: &Up) -> Result<()> {
     ensure!(args.servers > 0, "a cluster needs at least one server");
-    ensure!(bed.machines().is_empty(), "the machines already exist; remove them with `cargo xtask cluster down`");
+    ensure!(testbed.machines().is_empty(), "the machines already exist; remove them with `cargo xtask cluster down`");
 
     // Clean up after an interrupted command.
-    bed.down()?;
+    testbed.down()?;
     docker::ensure_engine()?;
 
-    let orca = match std::env::var_os(ORCA) {
+    let orca = match std::env::var_os(ORCA_BINARY_VARIABLE) {
         // No build is needed if a binary is given and the images exist.
         Some(orca) if docker::image_inputs(IMAGES[0]).is_some() => orca.into(),
         orca => {
@@ -171,11 +173,11 @@ fn up(root: &Path, bed: &Bed, args: &Up) -> Result<()> {
         }
     };
 
-    fs::create_dir_all(bed.directory())?;
-    let images = bed.directory().join("images.tar");
+    fs::create_dir_all(testbed.directory())?;
+    let images = testbed.directory().join("images.tar");
     docker::save_images(&IMAGES, &images)?;
 
-    let plan = ClusterSpec {
+    let spec = ClusterSpec {
         servers: args.servers,
         agents: args.agents,
         init: if args.systemd { Init::Systemd } else { Init::Idle },
@@ -183,16 +185,16 @@ fn up(root: &Path, bed: &Bed, args: &Up) -> Result<()> {
         images: Some(images),
     };
     if args.bare {
-        bed.create_machines(&plan)?;
+        testbed.create_machines(&spec)?;
         return print(&format!(
             "Created {} machines with Docker and `orca`. Run `cargo xtask cluster sh 1` for a shell on the first ({}).\n",
-            plan.servers + plan.agents,
-            bed.machine(1).address()
+            spec.servers + spec.agents,
+            testbed.machine(1).address()
         ));
     }
 
-    bed.create_cluster(&plan)?;
-    print_instructions(bed, &plan, &orca)
+    testbed.create_cluster(&spec)?;
+    print_instructions(testbed, &spec, &orca)
 }
 
 fn build_orca(root: &Path) -> Result<PathBuf> {
@@ -201,11 +203,11 @@ fn build_orca(root: &Path) -> Result<PathBuf> {
 }
 
 /// Creates a CLI context on the host and prints example commands.
-fn print_instructions(bed: &Bed, plan: &ClusterSpec, orca: &Path) -> Result<()> {
-    let first = bed.machine(1);
+fn print_instructions(testbed: &Testbed, spec: &ClusterSpec, orca: &Path) -> Result<()> {
+    let first = testbed.machine(1);
     let token = first.orca(&["--quiet", "token", "create", "host", "--role", "admin"])?;
 
-    let contexts = bed.directory().join("contexts.toml");
+    let contexts = testbed.directory().join("contexts.toml");
     let mut add = Command::new(orca);
     add.args(["--quiet", "context", "add", CONTEXT, "--address", &first.control_address()]);
     add.env("ORCA_CONTEXT", &contexts).env("ORCA_TOKEN", token.trim()).env_remove("ORCA_ADDRESS");
@@ -213,8 +215,8 @@ fn print_instructions(bed: &Bed, plan: &ClusterSpec, orca: &Path) -> Result<()> 
 
     let file = contexts.display();
     let orca = orca.display();
-    let servers = describe_machines(bed, 1, plan.servers);
-    let agents = describe_machines(bed, plan.servers + 1, plan.servers + plan.agents);
+    let servers = describe_machines(testbed, 1, spec.servers);
+    let agents = describe_machines(testbed, spec.servers + 1, spec.servers + spec.agents);
     print(&format!(
         "\nservers  {}\nagents   {}\n
 Use the CLI from the host:
@@ -235,8 +237,8 @@ Inject faults:
 }
 
 /// The name and address of each machine from `first` to `last`.
-fn describe_machines(bed: &Bed, first: u8, last: u8) -> Vec<String> {
-    let machines = (first..=last).map(|number| bed.machine(number));
+fn describe_machines(testbed: &Testbed, first: u8, last: u8) -> Vec<String> {
+    let machines = (first..=last).map(|number| testbed.machine(number));
     machines.map(|machine| format!("{} {}", machine.name(), machine.address())).collect()
 }
 

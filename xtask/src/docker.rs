@@ -17,7 +17,7 @@ use crate::packages::{ensure_test_programs, install, is_installed, is_root};
 use crate::process::{run_for_text, run_quietly};
 
 /// An engine normally responds within a second; a loaded machine may need a few more.
-const ENGINE_START_MAX: Duration = Duration::from_secs(60);
+const ENGINE_START_TIMEOUT: Duration = Duration::from_secs(60);
 const ENGINE_LOG: &str = "/var/log/orca-test-dockerd.log";
 /// The label with a hash of an image's inputs, so that the image is rebuilt only when they have changed.
 const INPUTS_LABEL: &str = "orca.test.inputs";
@@ -38,9 +38,9 @@ pub fn ensure_engine() -> Result<()> {
     ensure_test_programs()?;
     start_engine()?;
 
-    let deadline = Instant::now() + ENGINE_START_MAX;
+    let deadline = Instant::now() + ENGINE_START_TIMEOUT;
     while !engine_responds() {
-        ensure!(Instant::now() < deadline, "dockerd did not respond within {ENGINE_START_MAX:?}; see {ENGINE_LOG}");
+        ensure!(Instant::now() < deadline, "dockerd did not respond within {ENGINE_START_TIMEOUT:?}; see {ENGINE_LOG}");
         thread::sleep(Duration::from_millis(100));
     }
     Ok(())

@@ -26,7 +26,7 @@ const OBJECTS: [(&str, &str); 3] = [
     ("orca-kernel-direct", "dataplane/src/l4/direct.o"),
     ("orca-kernel-tunnel", "dataplane/src/tunnel/tunnel.o"),
 ];
-const RECORD: &str = "dataplane/src/l4/kernel.txt";
+const BUILD_RECORD_PATH: &str = "dataplane/src/l4/kernel.txt";
 const LINKER: &str = "bpf-linker";
 const LINKER_VERSION: &str = "0.13.0";
 /// The directory for the linker, below the target directory.
@@ -53,13 +53,13 @@ pub fn build(root: &Path) -> Result<()> {
     }
 
     let record = build_record(root, &compiler, &linker)?;
-    fs::write(root.join(RECORD), record).with_context(|| format!("cannot write {RECORD}"))
+    fs::write(root.join(BUILD_RECORD_PATH), record).with_context(|| format!("cannot write {BUILD_RECORD_PATH}"))
 }
 
 /// Fails if the objects do not match the sources, as far as the installed tools can verify that.
 pub fn check(root: &Path) -> Result<()> {
-    let committed = fs::read_to_string(root.join(RECORD))
-        .with_context(|| format!("cannot read {RECORD}; run `cargo xtask ebpf`"))?;
+    let committed = fs::read_to_string(root.join(BUILD_RECORD_PATH))
+        .with_context(|| format!("cannot read {BUILD_RECORD_PATH}; run `cargo xtask ebpf`"))?;
     let sources = sources_line(root)?;
     ensure!(
         committed.lines().any(|line| line == sources),

@@ -61,7 +61,7 @@ fn prepare(root: &Path) -> Result<()> {
 fn run_tests(root: &Path, target: &str, filter: &str, variables: &[(&str, String)]) -> Result<()> {
     let mut tests = cargo(root, &["test", "--workspace", "--test", target, "--", "--nocapture", "--test-threads=1"]);
     tests.arg(filter);
-    tests.env(test::ORCA, test::target(root).join("debug/orca"));
+    tests.env(test::ORCA_BINARY_VARIABLE, test::target(root).join("debug/orca"));
     tests.envs(variables.iter().map(|(name, value)| (name, value)));
     run(&mut tests)
 }

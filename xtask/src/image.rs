@@ -48,7 +48,7 @@ pub fn build_lookup(root: &Path) -> Result<()> {
     docker::import(&files, TAG, inputs, &changes)
 }
 
-/// Builds the image of the shop's own application, which contains only one static binary.
+/// Builds the image of the `catalog` service of `examples/shop`, which contains only one static binary.
 fn build_catalog(root: &Path) -> Result<()> {
     let output = root.join("target/examples");
     let mut build = cargo(root, &["build", "--quiet", "--release", "--locked"]);

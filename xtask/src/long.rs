@@ -21,13 +21,13 @@ use clap::Subcommand;
 
 use crate::cargo::{cargo, run};
 use crate::packages::ensure_machine_programs;
-use crate::test::{ORCA, target};
+use crate::test::{ORCA_BINARY_VARIABLE, target};
 use crate::{docker, image, sshd, workflows};
 
 /// The commit of the release from which the upgrade is tested.
-const RELEASE: &str = "3cd9543e";
+const RELEASE_COMMIT: &str = "3cd9543e";
 /// The path of an `orca` built from that commit, to use instead of building one.
-const RELEASED_ORCA: &str = "ORCA_TEST_RELEASED_BINARY";
+const RELEASED_BINARY_VARIABLE: &str = "ORCA_TEST_RELEASED_BINARY";
 
 #[derive(Debug, Clone, Subcommand)]
 pub enum Task {
@@ -134,7 +134,7 @@ fn test_node_add(root: &Path) -> Result<()> {
 
     run(&mut cargo(root, &["build", "--workspace", "--bin", "orca", "--test", "node_add"]))?;
     let mut test = cargo(root, &["test", "--workspace", "--test", "node_add"]);
-    run(test.env(ORCA, target(root).join("debug/orca")))
+    run(test.env(ORCA_BINARY_VARIABLE, target(root).join("debug/orca")))
 }
 
 fn test_init(root: &Path) -> Result<()> {
@@ -168,7 +168,7 @@ fn test_stream(root: &Path) -> Result<()> {
     let mut test =
         cargo(root, &["test", "--workspace", "--test", "it", "attach::a_binary_stream", "--", "--nocapture"]);
     test.env("ORCA_TEST_STREAM_BYTES", (1_u64 << 30).to_string());
-    run(test.env(ORCA, target(root).join("debug/orca")))
+    run(test.env(ORCA_BINARY_VARIABLE, target(root).join("debug/orca")))
 }
 
 fn test_data(root: &Path, seed: u32, operations: u32) -> Result<()> {
@@ -179,35 +179,37 @@ fn test_data(root: &Path, seed: u32, operations: u32) -> Result<()> {
     let mut test =
         cargo(root, &["test", "--workspace", "--test", "it", "data::random_operations", "--", "--nocapture"]);
     test.env("ORCA_TEST_SEED", seed.to_string()).env("ORCA_TEST_OPERATIONS", operations.to_string());
-    run(test.env(ORCA, target(root).join("debug/orca")))
+    run(test.env(ORCA_BINARY_VARIABLE, target(root).join("debug/orca")))
 }
 
 fn test_upgrade(root: &Path) -> Result<()> {
-    let released = match std::env::var_os(RELEASED_ORCA) {
+    let released = match std::env::var_os(RELEASED_BINARY_VARIABLE) {
         Some(path) => PathBuf::from(path),
         None => build_release(root)?,
     };
-    ensure!(released.is_file(), "{} is not a file; correct or unset {RELEASED_ORCA}", released.display());
+    ensure!(released.is_file(), "{} is not a file; correct or unset {RELEASED_BINARY_VARIABLE}", released.display());
 
     // Build with the whole workspace, so that dependencies have the features of the normal test build and are reused.
     run(&mut cargo(root, &["build", "--workspace", "--bin", "orca", "--test", "upgrade"]))?;
     let mut test = cargo(root, &["test", "--workspace", "--test", "upgrade"]);
-    run(test.env(ORCA, target(root).join("debug/orca")).env(RELEASED_ORCA, std::path::absolute(released)?))
+    run(test
+        .env(ORCA_BINARY_VARIABLE, target(root).join("debug/orca"))
+        .env(RELEASED_BINARY_VARIABLE, std::path::absolute(released)?))
 }
 
 /// Builds the release from the Git history. Only the binary is kept.
 fn build_release(root: &Path) -> Result<PathBuf> {
     let directory = root.join(target(root)).join("released");
-    let binary = directory.join(format!("orca-{RELEASE}"));
+    let binary = directory.join(format!("orca-{RELEASE_COMMIT}"));
     if binary.is_file() {
         return Ok(binary);
     }
 
-    let source = directory.join(RELEASE);
+    let source = directory.join(RELEASE_COMMIT);
     fs::create_dir_all(&source).with_context(|| format!("cannot create {}", source.display()))?;
     let archive = source.join("source.tar");
-    run(Command::new("git").current_dir(root).args(["archive", RELEASE, "--output"]).arg(&archive)).with_context(
-        || format!("commit {RELEASE} is needed; run `git fetch --unshallow`, or set {RELEASED_ORCA} to a build of it"),
+    run(Command::new("git").current_dir(root).args(["archive", RELEASE_COMMIT, "--output"]).arg(&archive)).with_context(
+        || format!("commit {RELEASE_COMMIT} is needed; run `git fetch --unshallow`, or set {RELEASED_BINARY_VARIABLE} to a build of it"),
     )?;
     run(Command::new("tar").current_dir(&source).arg("-xf").arg(&archive))?;
 

@@ -11,8 +11,8 @@ use crate::directory::recreate_directory;
 use crate::packages::{ensure_machine_programs, ensure_package};
 use crate::process::{run_for_text, run_quietly};
 
-/// Makes the test skip itself, with this reason.
-pub const SKIP: &str = "ORCA_TEST_SKIP_QEMU";
+/// The environment variable that makes the test skip itself. Its value is the reason.
+pub const SKIP_VARIABLE: &str = "ORCA_TEST_SKIP_QEMU";
 /// Programs that the test runs, and their packages.
 const PROGRAMS: [(&str, &str); 4] =
     [("qemu-system-x86_64", "qemu-system-x86"), ("busybox", "busybox-static"), ("cpio", "cpio"), ("tc", "iproute2")];

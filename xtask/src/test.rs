@@ -17,15 +17,15 @@ use crate::cargo::{cargo, has_subcommand, in_ci, run};
 use crate::packages::{ensure_machine_programs, ensure_test_programs};
 use crate::{image, lint, qemu, sim, sshd};
 
-/// The reason why tests that need Docker are skipped.
-const SKIP_DOCKER: &str = "ORCA_TEST_SKIP_DOCKER";
+/// The environment variable with the reason why tests that need Docker are skipped.
+const SKIP_DOCKER_VARIABLE: &str = "ORCA_TEST_SKIP_DOCKER";
 /// The same for tests that create machines.
-const SKIP_MACHINES: &str = "ORCA_TEST_SKIP_MACHINES";
-/// The file to which each skipped test adds a line.
-const SKIPPED: &str = "ORCA_TEST_SKIPPED";
-/// The `orca` that tests of whole processes start.
-pub const ORCA: &str = "ORCA_TEST_BINARY";
-/// The simulator seeds that `tests/it/simulation.rs` runs.
+const SKIP_MACHINES_VARIABLE: &str = "ORCA_TEST_SKIP_MACHINES";
+/// The environment variable that names the file to which each skipped test adds a line.
+const SKIPPED_FILE_VARIABLE: &str = "ORCA_TEST_SKIPPED";
+/// The environment variable with the path of the `orca` binary that end-to-end tests start.
+pub const ORCA_BINARY_VARIABLE: &str = "ORCA_TEST_BINARY";
+/// The number of simulator seeds that `tests/it/simulation.rs` runs.
 const SEEDS: u64 = 200;
 
 /// Installs the prerequisites of a group of tests, given the repository root.
@@ -72,7 +72,7 @@ pub fn run_and_notify(root: &Path, arguments: &Arguments, started: mpsc::Sender<
 
     let skipped = target(root).join("tests-skipped");
     fs::write(&skipped, "").with_context(|| format!("cannot write {}", skipped.display()))?;
-    tests.args(runner).env(SKIPPED, &skipped).env(ORCA, target(root).join("debug/orca"));
+    tests.args(runner).env(SKIPPED_FILE_VARIABLE, &skipped).env(ORCA_BINARY_VARIABLE, target(root).join("debug/orca"));
     let outcome = failures::run(tests, move |line| {
         if line.trim_start().starts_with("Finished ") {
             // The caller may not be interested.
@@ -94,9 +94,9 @@ pub fn run_and_notify(root: &Path, arguments: &Arguments, started: mpsc::Sender<
 /// group. Returns the reasons for skipping.
 fn install_prerequisites(root: &Path, quick: bool, tests: &mut Command) -> Result<Vec<String>> {
     let groups: [(&str, &str, Installer); 3] = [
-        (SKIP_DOCKER, "Docker", image::build),
-        (SKIP_MACHINES, "machines", prepare_machines),
-        (qemu::SKIP, "qemu", |root| qemu::ensure_guest(&target(root))),
+        (SKIP_DOCKER_VARIABLE, "Docker", image::build),
+        (SKIP_MACHINES_VARIABLE, "machines", prepare_machines),
+        (qemu::SKIP_VARIABLE, "qemu", |root| qemu::ensure_guest(&target(root))),
     ];
 
     let mut reasons = Vec::new();

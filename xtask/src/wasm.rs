@@ -18,27 +18,32 @@ use wasm_metadata::{AddMetadata, Producers};
 use wit_component::ComponentEncoder;
 
 /// The source crate and the committed file of a component, relative to the repository root.
-struct Guest {
+struct WasmComponent {
     crate_dir: &'static str,
     crate_name: &'static str,
     committed: &'static str,
 }
 
-const GUESTS: [Guest; 4] = [
-    Guest { crate_dir: "examples/hello", crate_name: "hello", committed: "examples/hello/hello.wasm" },
-    Guest { crate_dir: "examples/shop/pricing", crate_name: "pricing", committed: "examples/shop/pricing.wasm" },
-    Guest { crate_dir: "tests/fixtures/probe", crate_name: "probe", committed: "tests/fixtures/probe.wasm" },
-    Guest { crate_dir: "tests/fixtures/task", crate_name: "task", committed: "tests/fixtures/task.wasm" },
+const COMPONENTS: [WasmComponent; 4] = [
+    WasmComponent { crate_dir: "examples/hello", crate_name: "hello", committed: "examples/hello/hello.wasm" },
+    WasmComponent {
+        crate_dir: "examples/shop/pricing",
+        crate_name: "pricing",
+        committed: "examples/shop/pricing.wasm",
+    },
+    WasmComponent { crate_dir: "tests/fixtures/probe", crate_name: "probe", committed: "tests/fixtures/probe.wasm" },
+    WasmComponent { crate_dir: "tests/fixtures/task", crate_name: "task", committed: "tests/fixtures/task.wasm" },
 ];
 
 /// Builds every component and writes it where it is committed.
 pub fn build(root: &Path) -> Result<()> {
     let compiler = Compiler::find()?;
     eprintln!("building components with {}", compiler.label);
-    for guest in &GUESTS {
-        let bytes = compiler.build(root, guest)?;
-        fs::write(root.join(guest.committed), &bytes).with_context(|| format!("cannot write {}", guest.committed))?;
-        eprintln!("  {} ({} KB)", guest.committed, bytes.len().div_ceil(1000));
+    for component in &COMPONENTS {
+        let bytes = compiler.build(root, component)?;
+        fs::write(root.join(component.committed), &bytes)
+            .with_context(|| format!("cannot write {}", component.committed))?;
+        eprintln!("  {} ({} KB)", component.committed, bytes.len().div_ceil(1000));
     }
     Ok(())
 }
@@ -57,25 +62,28 @@ pub fn verify(root: &Path) -> Result<Verified> {
     let compiler = Compiler::find();
     let mut verified = Verified::default();
     let mut stale = Vec::new();
-    for guest in &GUESTS {
-        let committed = fs::read(root.join(guest.committed))
-            .with_context(|| format!("cannot read {}; run `cargo xtask wasm build`", guest.committed))?;
+    for component in &COMPONENTS {
+        let committed = fs::read(root.join(component.committed))
+            .with_context(|| format!("cannot read {}; run `cargo xtask wasm build`", component.committed))?;
         let built_by = built_by(&committed).unwrap_or_else(|| "an unknown compiler".to_owned());
         match &compiler {
             Ok(compiler) if compiler.label == built_by => {
-                if compiler.build(root, guest)? == committed {
+                if compiler.build(root, component)? == committed {
                     verified.up_to_date += 1;
                 } else {
-                    stale.push(guest.committed);
+                    stale.push(component.committed);
                 }
             }
             Ok(compiler) => {
                 verified.not_compared += 1;
-                eprintln!("{} was built by {built_by}; the installed compiler is {}", guest.committed, compiler.label);
+                eprintln!(
+                    "{} was built by {built_by}; the installed compiler is {}",
+                    component.committed, compiler.label
+                );
             }
             Err(error) => {
                 verified.not_compared += 1;
-                eprintln!("{} was built by {built_by}; {error}", guest.committed);
+                eprintln!("{} was built by {built_by}; {error}", component.committed);
             }
         }
     }
@@ -97,7 +105,7 @@ struct Compiler {
 enum BuildMethod {
     /// The target is installed; cargo writes components.
     InstalledTarget,
-    /// The standard library is compiled too, and linked by the `rust-lld` of any toolchain.
+    /// The standard library is compiled from source, and linked by the `rust-lld` of any toolchain.
     WithStandardLibrary { linker: PathBuf },
 }
 
@@ -138,11 +146,11 @@ impl Compiler {
         Ok(Compiler { rustc: rustc.to_owned(), sysroot: sysroot.to_owned(), method, label })
     }
 
-    fn build(&self, root: &Path, guest: &Guest) -> Result<Vec<u8>> {
+    fn build(&self, root: &Path, component: &WasmComponent) -> Result<Vec<u8>> {
         let target_dir = root.join("target/components");
         let mut cargo = Command::new(env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
         cargo
-            .current_dir(root.join(guest.crate_dir))
+            .current_dir(root.join(component.crate_dir))
             .args(["build", "--quiet", "--release", "--locked", "--target-dir"])
             .arg(&target_dir)
             .env("RUSTC", &self.rustc)
@@ -162,20 +170,20 @@ impl Compiler {
             }
         };
         let status = cargo.status().context("cannot run cargo")?;
-        ensure!(status.success(), "cannot build {}", guest.crate_dir);
+        ensure!(status.success(), "cannot build {}", component.crate_dir);
 
-        let file = target_dir.join(target).join("release").join(guest.crate_name).with_extension("wasm");
+        let file = target_dir.join(target).join("release").join(component.crate_name).with_extension("wasm");
         let mut bytes = fs::read(&file).with_context(|| format!("cannot read {}", file.display()))?;
         if let BuildMethod::WithStandardLibrary { .. } = self.method {
             bytes = ComponentEncoder::default()
                 .module(&bytes)
                 .and_then(|encoder| encoder.validate(true).encode())
-                .with_context(|| format!("{} is not a component", guest.crate_name))?;
+                .with_context(|| format!("{} is not a component", component.crate_name))?;
         }
 
         let mut metadata = AddMetadata::default();
         metadata.processed_by = vec![(PRODUCER.to_owned(), self.label.clone())];
-        metadata.to_wasm(&bytes).with_context(|| format!("cannot record the compiler in {}", guest.crate_name))
+        metadata.to_wasm(&bytes).with_context(|| format!("cannot record the compiler in {}", component.crate_name))
     }
 
     /// Flags that remove local paths from panic messages. Those paths are private, and would make the output differ

@@ -64,7 +64,7 @@ impl HistoryFile {
         let history = self.read();
         let until = now() - age_min;
         // To list the records, Docker 20.10 also measures every volume.
-        if !history.is_due(until) {
+        if !history.is_cleanup_due(until) {
             return Ok(0);
         }
 
@@ -103,20 +103,20 @@ impl HistoryFile {
 
 impl History {
     /// Whether a build has ended between the previous cleanup and `until`.
-    fn is_due(&self, until: Timestamp) -> bool {
+    fn is_cleanup_due(&self, until: Timestamp) -> bool {
         self.builds.iter().any(|(_, end)| self.cleaned_until < *end && *end <= until)
     }
 
     /// Whether the record is Orca's, and no build that ended after `until` has used it.
     fn is_unused(&self, record: &CacheRecord, until: Timestamp) -> bool {
-        let last_build = self.builds.iter().rfind(|build| is_during_build(**build, record.used));
-        self.builds.iter().any(|(start, end)| (*start..=*end).contains(&record.created))
+        let last_build = self.builds.iter().rfind(|build| is_during_build(**build, record.last_used_at));
+        self.builds.iter().any(|(start, end)| (*start..=*end).contains(&record.created_at))
             && last_build.is_some_and(|(_, end)| *end <= until)
     }
 }
 
 fn is_from_build(record: &CacheRecord, build: (Timestamp, Timestamp)) -> bool {
-    is_during_build(build, record.created) || is_during_build(build, record.used)
+    is_during_build(build, record.created_at) || is_during_build(build, record.last_used_at)
 }
 
 fn is_during_build((start, end): (Timestamp, Timestamp), time: Timestamp) -> bool {
@@ -134,8 +134,9 @@ mod tests {
     #[test]
     fn only_old_records_that_orca_created_and_last_used_are_removed() {
         let mut history = History { builds: vec![(at(100), at(110)), (at(200), at(210))], cleaned_until: at(0) };
-        let is_unused = |created, used| {
-            let record = CacheRecord { id: String::new(), bytes: 0, created: at(created), used: at(used) };
+        let is_unused = |created_at, last_used_at| {
+            let record =
+                CacheRecord { id: String::new(), bytes: 0, created_at: at(created_at), last_used_at: at(last_used_at) };
             history.is_unused(&record, at(160))
         };
         assert!(is_unused(105, 111));
@@ -143,8 +144,8 @@ mod tests {
         assert!(!is_unused(105, 150), "another client used it");
         assert!(!is_unused(50, 105) && !is_unused(111, 112), "another client created it");
 
-        assert!(history.is_due(at(160)) && !history.is_due(at(105)));
+        assert!(history.is_cleanup_due(at(160)) && !history.is_cleanup_due(at(105)));
         history.cleaned_until = at(160);
-        assert!(!history.is_due(at(180)) && history.is_due(at(210)));
+        assert!(!history.is_cleanup_due(at(180)) && history.is_cleanup_due(at(210)));
     }
 }

@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 
 /// The `BUILDKIT_` arguments that affect only the image. Others select the frontend or the cache namespace.
-const BUILDKIT_ARGUMENTS: [&str; 2] = ["BUILDKIT_INLINE_CACHE", "BUILDKIT_SANDBOX_HOSTNAME"];
+const ALLOWED_BUILDKIT_ARGUMENTS: [&str; 2] = ["BUILDKIT_INLINE_CACHE", "BUILDKIT_SANDBOX_HOSTNAME"];
 
 /// The refused part of a build. Each message names an alternative.
 #[derive(Debug, thiserror::Error)]
@@ -23,7 +23,7 @@ pub enum PolicyError {
     RemoteSource,
 }
 
-/// Checks a Dockerfile and its build arguments.
+/// Checks a Dockerfile and its build arguments. `may_reach_host` is true for a build that an admin requested.
 pub fn check(dockerfile: &str, args: &BTreeMap<String, String>, may_reach_host: bool) -> Result<(), PolicyError> {
     if let Some(name) = args.keys().find(|name| is_reserved_argument(name)) {
         return Err(PolicyError::ReservedArgument(name.clone()));
@@ -54,7 +54,7 @@ pub fn check(dockerfile: &str, args: &BTreeMap<String, String>, may_reach_host: 
 }
 
 fn is_reserved_argument(name: &str) -> bool {
-    name.starts_with("BUILDKIT_") && !BUILDKIT_ARGUMENTS.contains(&name)
+    name.starts_with("BUILDKIT_") && !ALLOWED_BUILDKIT_ARGUMENTS.contains(&name)
 }
 
 /// Whether the source of an `ADD` is a URL, a Git address, or a variable that could expand to one.

@@ -279,7 +279,7 @@ mod tests {
     }
 
     #[test]
-    fn only_docker_has_a_version() {
+    fn the_version_of_docker_is_parsed_and_that_of_podman_is_not() {
         assert_eq!(major_version("Docker version 20.10.24+dfsg1, build 297e128\n"), Some(20));
         assert_eq!(major_version("Docker version 28.2.2, build e6534b4\n"), Some(28));
         assert_eq!(major_version("podman version 4.3.1\n"), None);

@@ -33,7 +33,7 @@ pub(super) struct Owner {
     pub is_one_off: bool,
 }
 
-/// A start that is in progress until this is dropped.
+/// A container start that is in progress until this is dropped.
 #[derive(Debug)]
 pub(super) struct PendingStart<'a> {
     records: &'a watch::Sender<Records>,
@@ -41,7 +41,7 @@ pub(super) struct PendingStart<'a> {
 }
 
 impl AddressOwners {
-    pub(super) fn start(&self, owner: Owner) -> PendingStart<'_> {
+    pub(super) fn begin_start(&self, owner: Owner) -> PendingStart<'_> {
         PendingStart { records: &self.0, owner }
     }
 
@@ -49,11 +49,11 @@ impl AddressOwners {
         self.0.send_modify(|records| records.owners.retain(|_, owner| owner.replica != replica));
     }
 
-    /// Whether the container at this address is a replica of the service. `is_listed` is the result according to the routing
-    /// tables, which applies to the containers that an earlier process started.
-    pub async fn is_replica_of(&self, address: Ipv4Addr, service: &ServiceName, is_listed: bool) -> bool {
+    /// Whether the container at this address is a replica of the service. `is_replica_in_tables` is the result
+    /// according to the routing tables, which applies to the containers that an earlier process started.
+    pub async fn is_replica_of(&self, address: Ipv4Addr, service: &ServiceName, is_replica_in_tables: bool) -> bool {
         let is_certain = self.wait_until(|records| {
-            let is_replica = records.is_replica_of(address, service, is_listed);
+            let is_replica = records.is_replica_of(address, service, is_replica_in_tables);
             let mut unidentified = records.starting.values().filter(|(_, address)| address.is_none());
 
             !unidentified.any(|(other, _)| other == service || (is_replica && other.project == service.project))
@@ -61,7 +61,7 @@ impl AddressOwners {
         // After a timeout, the current records are the best information.
         let _ = timeout(IDENTIFICATION_TIMEOUT, is_certain).await;
 
-        self.0.borrow().is_replica_of(address, service, is_listed)
+        self.0.borrow().is_replica_of(address, service, is_replica_in_tables)
     }
 
     /// Waits until no container that may have this address is being started.
@@ -80,8 +80,8 @@ impl AddressOwners {
 }
 
 impl Records {
-    fn is_replica_of(&self, address: Ipv4Addr, service: &ServiceName, is_listed: bool) -> bool {
-        self.owners.get(&address).map_or(is_listed, |owner| owner.service == *service && !owner.is_one_off)
+    fn is_replica_of(&self, address: Ipv4Addr, service: &ServiceName, is_replica_in_tables: bool) -> bool {
+        self.owners.get(&address).map_or(is_replica_in_tables, |owner| owner.service == *service && !owner.is_one_off)
     }
 }
 
@@ -122,9 +122,9 @@ mod tests {
         let owners = AddressOwners::default();
         let php = owner(1, "shop/php");
         let web = owner(2, "shop/web");
-        owners.start(php.clone()).set_address(Some(ADDRESS));
+        owners.begin_start(php.clone()).set_address(Some(ADDRESS));
 
-        let start = owners.start(web.clone());
+        let start = owners.begin_start(web.clone());
         start.set_address(None);
         let mut is_php = pin!(owners.is_replica_of(ADDRESS, &php.service, true));
         let mut is_web = pin!(owners.is_replica_of(ADDRESS, &web.service, false));
@@ -140,7 +140,7 @@ mod tests {
     async fn a_one_off_container_is_not_a_replica() {
         let owners = AddressOwners::default();
         let command = Owner { is_one_off: true, ..owner(1, "shop/db") };
-        owners.start(command.clone()).set_address(Some(ADDRESS));
+        owners.begin_start(command.clone()).set_address(Some(ADDRESS));
 
         assert!(!owners.is_replica_of(ADDRESS, &command.service, false).await);
     }

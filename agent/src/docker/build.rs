@@ -23,8 +23,8 @@ pub struct CacheRecord {
     pub id: String,
     /// Zero if an image shares the data.
     pub bytes: u64,
-    pub created: Timestamp,
-    pub used: Timestamp,
+    pub created_at: Timestamp,
+    pub last_used_at: Timestamp,
 }
 
 impl Docker {
@@ -51,7 +51,7 @@ impl Docker {
 
         // A record is newer than its parent, which can be removed only after it.
         let mut records = records.to_vec();
-        records.sort_by_key(|record| std::cmp::Reverse(record.created));
+        records.sort_by_key(|record| std::cmp::Reverse(record.created_at));
 
         let mut freed_bytes = 0;
         for batch in records.chunks(IDS_PER_REQUEST_MAX) {
@@ -70,9 +70,9 @@ impl Docker {
 fn cache_record(record: &Value) -> Option<CacheRecord> {
     // An empty pattern would match every record.
     let id = record["ID"].as_str().filter(|id| !id.is_empty() && record["InUse"] != true)?.to_owned();
-    let created = timestamp(record["CreatedAt"].as_str()?)?;
-    let used = record["LastUsedAt"].as_str().and_then(timestamp).unwrap_or(created);
+    let created_at = timestamp(record["CreatedAt"].as_str()?)?;
+    let last_used_at = record["LastUsedAt"].as_str().and_then(timestamp).unwrap_or(created_at);
     let bytes = record["Size"].as_u64().filter(|_| record["Shared"] != true).unwrap_or_default();
 
-    Some(CacheRecord { id, bytes, created, used })
+    Some(CacheRecord { id, bytes, created_at, last_used_at })
 }

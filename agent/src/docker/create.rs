@@ -39,9 +39,9 @@ impl Docker {
         desired: &DesiredReplica,
         image: &str,
         hosts: &[(String, IpAddr)],
-        open: UnsealSecret<'_>,
+        unseal: UnsealSecret<'_>,
     ) -> ActionResult {
-        self.try_create(replica, desired, image, hosts, open).await.unwrap_or_else(ActionResult::Failed)
+        self.try_create(replica, desired, image, hosts, unseal).await.unwrap_or_else(ActionResult::Failed)
     }
 
     async fn try_create(
@@ -50,9 +50,9 @@ impl Docker {
         desired: &DesiredReplica,
         image: &str,
         hosts: &[(String, IpAddr)],
-        open: UnsealSecret<'_>,
+        unseal: UnsealSecret<'_>,
     ) -> Result<ActionResult, Cause> {
-        let container = container(desired)?;
+        let container = container_spec(desired)?;
         self.create_host_paths(container)?;
         self.check_mounts(container)?;
 
@@ -62,7 +62,7 @@ impl Docker {
             None => !self.has_own_init(container, image).await?,
         };
 
-        let environment = Environment::of(desired, container, open)?;
+        let environment = Environment::resolve(desired, container, unseal)?;
         let tmpfs_files = self.write_files(replica, &environment)?;
         mounts.extend(tmpfs_files.into_iter().map(|(path, source)| Mount {
             target: Some(path),
@@ -182,7 +182,7 @@ impl Docker {
     async fn adopt(&self, replica: ReplicaId, name: &str) -> Result<ActionResult, Cause> {
         let inspected = self.inspect(name).await?;
         let labels = inspected.and_then(|inspected| inspected.config?.labels);
-        match labels.as_ref().and_then(Identity::of) {
+        match labels.as_ref().and_then(Identity::from_labels) {
             Some(identity) if identity.cluster == self.config().cluster && identity.replica == replica => {
                 Ok(ActionResult::Created)
             }
@@ -218,7 +218,8 @@ impl Docker {
         container.options.labels.clone().into_iter().chain(orca_labels).collect()
     }
 
-    /// The volumes of the service's file, and the image volumes that have records.
+    /// The volumes in the service's configuration, and the image's `VOLUME` paths whose location the cluster has
+    /// recorded.
     async fn volume_mounts(&self, desired: &DesiredReplica, container: &Container) -> Result<Vec<Mount>, Cause> {
         let mut mounts = Vec::new();
         for volume in &container.volumes {
@@ -313,7 +314,7 @@ fn image_missing(container: &Container) -> Cause {
 }
 
 /// The parts of a desired state that concern a container; a module has none.
-pub(super) fn container(desired: &DesiredReplica) -> Result<&Container, Cause> {
+pub(super) fn container_spec(desired: &DesiredReplica) -> Result<&Container, Cause> {
     match &desired.workload {
         Workload::Container(container) => Ok(container),
         Workload::Module(module) => {
@@ -327,7 +328,7 @@ pub(super) fn container_name(replica: ReplicaId, desired: &DesiredReplica) -> St
 }
 
 pub(super) fn volume_name(desired: &DesiredReplica, volume: &Label) -> String {
-    super::volume::name(&desired.service.project, volume)
+    super::volume::docker_volume_name(&desired.service.project, volume)
 }
 
 fn host_config(

@@ -52,7 +52,7 @@ const GAP_WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ContainerEvent {
-    Seen(RuntimeEvent),
+    Runtime(RuntimeEvent),
     /// The engine became available or unavailable, or changed version. Sent before any container event from it.
     Engine(Engine),
 }
@@ -72,7 +72,7 @@ impl Events {
     pub async fn next(&mut self) -> ContainerEvent {
         loop {
             if let Some(replica) = self.take_exiting() {
-                return ContainerEvent::Seen(RuntimeEvent::Exiting { replica });
+                return ContainerEvent::Runtime(RuntimeEvent::Exiting { replica });
             }
 
             let event = tokio::select! {
@@ -85,17 +85,17 @@ impl Events {
 
             match (&event, &mut self.exiting) {
                 // The process exited while this event was queued.
-                (ContainerEvent::Seen(RuntimeEvent::Running { replica, .. }), _)
+                (ContainerEvent::Runtime(RuntimeEvent::Running { replica, .. }), _)
                     if self.processes.borrow().get(replica).is_some_and(Process::has_exited) =>
                 {
                     continue;
                 }
                 // Docker may still list an exited process as running, so its exit is reported again.
-                (ContainerEvent::Seen(RuntimeEvent::All(_)), exiting) => *exiting = Some(BTreeMap::new()),
-                (ContainerEvent::Seen(RuntimeEvent::Found(DiscoveredReplica { replica, .. })), exiting) => {
+                (ContainerEvent::Runtime(RuntimeEvent::ReplicaList(_)), exiting) => *exiting = Some(BTreeMap::new()),
+                (ContainerEvent::Runtime(RuntimeEvent::Found(DiscoveredReplica { replica, .. })), exiting) => {
                     exiting.get_or_insert_default().remove(replica);
                 }
-                (ContainerEvent::Seen(RuntimeEvent::Vanished { replica }), Some(exiting)) => {
+                (ContainerEvent::Runtime(RuntimeEvent::Vanished { replica }), Some(exiting)) => {
                     exiting.remove(replica);
                 }
                 _ => {}
@@ -209,8 +209,8 @@ impl EventWatcher {
             if is_ready {
                 match self.follow(&mut reconnect_backoff).await {
                     Ok(()) => {}
-                    Err(Gap::Closed) => return,
-                    Err(Gap::Engine(cause))
+                    Err(StreamEnd::Closed) => return,
+                    Err(StreamEnd::Engine(cause))
                         if last_warning.is_none_or(|last_warning| last_warning.elapsed() >= GAP_WARNING_INTERVAL) =>
                     {
                         last_warning = Some(Instant::now());
@@ -220,7 +220,7 @@ impl EventWatcher {
                             "the Docker event stream was interrupted; Orca will resynchronize after reconnecting"
                         );
                     }
-                    Err(Gap::Engine(cause)) => {
+                    Err(StreamEnd::Engine(cause)) => {
                         tracing::debug!(
                             cause = error::cause_message(&cause),
                             "the Docker event stream was interrupted again"
@@ -233,7 +233,7 @@ impl EventWatcher {
         }
     }
 
-    async fn adopt_without_engine(&self) -> Result<(), Gap> {
+    async fn adopt_without_engine(&self) -> Result<(), StreamEnd> {
         if let Ok(Engine::Ready { .. }) = timeout(FIRST_RESPONSE_TIMEOUT, self.docker.engine()).await {
             return Ok(());
         }
@@ -245,7 +245,7 @@ impl EventWatcher {
     }
 
     /// Lists all containers, then forwards events until the stream is interrupted.
-    async fn follow(&mut self, reconnect_backoff: &mut Backoff) -> Result<(), Gap> {
+    async fn follow(&mut self, reconnect_backoff: &mut Backoff) -> Result<(), StreamEnd> {
         let since = now() - EVENT_OVERLAP;
         self.count_oom_kills();
         self.report_all().await?;
@@ -288,7 +288,7 @@ impl EventWatcher {
     }
 
     /// Discards the tracked state, then lists and reports all containers.
-    async fn report_all(&mut self) -> Result<(), Gap> {
+    async fn report_all(&mut self) -> Result<(), StreamEnd> {
         let mut replicas = Vec::new();
         self.reported_exits.clear();
         self.unreadable.clear();
@@ -297,7 +297,7 @@ impl EventWatcher {
 
         for ContainerSummary { id, labels, .. } in self.docker.list(&[]).await? {
             let Some(id) = id else { continue };
-            if let Some(identity) = labels.as_ref().and_then(Identity::of) {
+            if let Some(identity) = labels.as_ref().and_then(Identity::from_labels) {
                 self.replica_by_container.insert(id.clone(), identity.replica);
             }
 
@@ -307,7 +307,7 @@ impl EventWatcher {
                 Inspection::Unreadable(reason) => {
                     let container = id.chars().take(SHORT_ID_LENGTH).collect();
                     self.schedule_retry(id);
-                    let identity = labels.as_ref().and_then(Identity::of);
+                    let identity = labels.as_ref().and_then(Identity::from_labels);
                     identity.map(|identity| identity.into_discovered(Condition::Unreadable { container, reason }))
                 }
             };
@@ -315,7 +315,7 @@ impl EventWatcher {
         }
 
         self.records.save();
-        self.send_runtime_event(RuntimeEvent::All(replicas)).await
+        self.send_runtime_event(RuntimeEvent::ReplicaList(replicas)).await
     }
 
     /// Describes a container, and records its process if it is running or its exit if it has exited.
@@ -342,7 +342,7 @@ impl EventWatcher {
         self.retry_at = Instant::now() + self.retry_backoff.next_delay();
     }
 
-    async fn retry_inspections(&mut self) -> Result<(), Gap> {
+    async fn retry_inspections(&mut self) -> Result<(), StreamEnd> {
         for id in self.unreadable.clone() {
             match self.inspect_container(&id).await? {
                 Inspection::Present(inspected) => {
@@ -362,7 +362,7 @@ impl EventWatcher {
         Ok(())
     }
 
-    async fn handle_event(&mut self, event: EventMessage) -> Result<(), Gap> {
+    async fn handle_event(&mut self, event: EventMessage) -> Result<(), StreamEnd> {
         let Some(actor) = event.actor else { return Ok(()) };
         let Some(id) = actor.id else { return Ok(()) };
         let labels = actor.attributes.unwrap_or_default();
@@ -416,23 +416,27 @@ impl EventWatcher {
                 self.send_runtime_event(RuntimeEvent::Vanished { replica }).await
             }
             Some(action) if action.starts_with("health_status") => {
-                self.send_runtime_event(RuntimeEvent::Checked { replica }).await
+                self.send_runtime_event(RuntimeEvent::HealthcheckChanged { replica }).await
             }
             _ => Ok(()),
         }
     }
 
     /// Reports a container's current address after it has started, or joined or left a network.
-    async fn report_address(&mut self, id: String, replica: ReplicaId) -> Result<(), Gap> {
+    async fn report_address(&mut self, id: String, replica: ReplicaId) -> Result<(), StreamEnd> {
         match self.inspect_container(&id).await? {
             Inspection::Present(inspected) if is_running(&inspected) => {
                 self.unreadable.remove(&id);
                 self.docker.inner.processes.track(replica, &inspected);
                 self.records.insert(&inspected);
                 self.records.save();
-                let has_check = healthcheck::has_check(&inspected);
-                self.send_runtime_event(RuntimeEvent::Running { replica, address: address(&inspected), has_check })
-                    .await
+                let has_healthcheck = healthcheck::has_healthcheck(&inspected);
+                self.send_runtime_event(RuntimeEvent::Running {
+                    replica,
+                    address: address(&inspected),
+                    has_healthcheck,
+                })
+                .await
             }
             // A separate event reports the container's state.
             Inspection::Present(_) | Inspection::Removed => Ok(()),
@@ -444,7 +448,7 @@ impl EventWatcher {
     }
 
     /// Reports an exit with its last lines, unless the listing has already reported it.
-    async fn report_exit(&mut self, replica: ReplicaId, id: &str, code: i64, end: Timestamp) -> Result<(), Gap> {
+    async fn report_exit(&mut self, replica: ReplicaId, id: &str, code: i64, end: Timestamp) -> Result<(), StreamEnd> {
         let mut exit = Termination { code, oom_killed: false, has_memory_limit: false };
         let mut last_lines = Vec::new();
         if let Inspection::Present(inspected) = self.inspect_container(id).await? {
@@ -467,7 +471,7 @@ impl EventWatcher {
             .await
     }
 
-    async fn inspect_container(&self, id: &str) -> Result<Inspection, Gap> {
+    async fn inspect_container(&self, id: &str) -> Result<Inspection, StreamEnd> {
         match self.docker.inspect(id).await {
             Ok(Some(inspected)) => Ok(Inspection::Present(Box::new(inspected))),
             Ok(None) => Ok(Inspection::Removed),
@@ -487,8 +491,8 @@ impl EventWatcher {
         }
     }
 
-    async fn send_runtime_event(&self, event: RuntimeEvent) -> Result<(), Gap> {
-        self.send(ContainerEvent::Seen(event)).await.map_err(|Closed| Gap::Closed)
+    async fn send_runtime_event(&self, event: RuntimeEvent) -> Result<(), StreamEnd> {
+        self.send(ContainerEvent::Runtime(event)).await.map_err(|Closed| StreamEnd::Closed)
     }
 
     async fn send(&self, event: ContainerEvent) -> Result<(), Closed> {
@@ -497,14 +501,14 @@ impl EventWatcher {
 }
 
 /// The reason the event stream ended.
-enum Gap {
+enum StreamEnd {
     Closed,
     Engine(Cause),
 }
 
-impl From<Cause> for Gap {
-    fn from(cause: Cause) -> Gap {
-        Gap::Engine(cause)
+impl From<Cause> for StreamEnd {
+    fn from(cause: Cause) -> StreamEnd {
+        StreamEnd::Engine(cause)
     }
 }
 

@@ -232,7 +232,7 @@ impl ExecControl {
     }
 
     /// The exit code of a command whose output has ended.
-    pub async fn code(&self) -> Result<i64, Error> {
+    pub async fn exit_code(&self) -> Result<i64, Error> {
         for _ in 0..EXIT_CODE_ATTEMPTS {
             let inspected = self.docker.client()?.inspect_exec(&self.id).await;
             let inspected = inspected.map_err(|error| self.docker.cause(error))?;

@@ -34,13 +34,13 @@ impl Docker {
             return Ok(GpuAccess::default());
         }
         let info = self.api().get_json("/info", RESPONSE_TIMEOUT).await.map_err(|error| self.cause(error))?;
-        GpuAccess::of(assigned, &discover().await, &info)
+        GpuAccess::for_devices(assigned, &discover().await, &info)
     }
 }
 
 impl GpuAccess {
     /// `info` is the engine's system information. It lists CDI devices from API version 1.50.
-    fn of(assigned: &[GpuId], host_gpus: &HostGpus, info: &Value) -> Result<GpuAccess, Cause> {
+    fn for_devices(assigned: &[GpuId], host_gpus: &HostGpus, info: &Value) -> Result<GpuAccess, Cause> {
         let mut uuids = Vec::new();
         let mut files = BTreeSet::new();
         for id in assigned {
@@ -125,7 +125,7 @@ mod tests {
         ];
 
         let assigned: Vec<GpuId> = assigned.iter().map(|id| GpuId((*id).to_owned())).collect();
-        let access = GpuAccess::of(&assigned, &HostGpus { devices, error: None }, info)?;
+        let access = GpuAccess::for_devices(&assigned, &HostGpus { devices, error: None }, info)?;
         Ok(serde_json::to_value(access.add_to(HostConfig::default())).unwrap())
     }
 

@@ -21,7 +21,7 @@ const OUTPUT_MAX: usize = 400;
 const TIMED_OUT: (i64, &str) = (-1, "Health check exceeded timeout");
 
 /// Whether this container has a check that the engine runs.
-pub fn has_check(inspected: &ContainerInspectResponse) -> bool {
+pub fn has_healthcheck(inspected: &ContainerInspectResponse) -> bool {
     config(inspected).is_some()
 }
 
@@ -115,7 +115,7 @@ mod tests {
 
     fn is_enabled(healthcheck: Option<HealthConfig>) -> bool {
         let config = ContainerConfig { healthcheck, ..Default::default() };
-        has_check(&ContainerInspectResponse { config: Some(config), ..Default::default() })
+        has_healthcheck(&ContainerInspectResponse { config: Some(config), ..Default::default() })
     }
 
     fn health(results: &[(i64, &str)]) -> Health {

@@ -38,7 +38,7 @@ const MARKER_PREFIX: &str = "orca.invalid/";
 #[derive(Debug)]
 pub(super) struct ImageCache {
     /// Keyed by image ID. A search inspects only the images that are new since the last one.
-    identities: Mutex<BTreeMap<String, Arc<Identity>>>,
+    identities: Mutex<BTreeMap<String, Arc<ImageIdentity>>>,
     sender: ImageSender,
     /// Keyed by content ID.
     downloads: WeakMap<Download>,
@@ -46,8 +46,9 @@ pub(super) struct ImageCache {
 
 /// The properties of an image that cannot change.
 #[derive(Debug)]
-struct Identity {
+struct ImageIdentity {
     id: String,
+    /// The content ID.
     content: String,
     layers: Vec<String>,
 }
@@ -160,7 +161,7 @@ impl Docker {
         self.client()?.list_images(None::<ListImagesOptions>).await.map_err(|error| self.cause(error))
     }
 
-    async fn newest_images(&self) -> Result<Vec<Arc<Identity>>, Cause> {
+    async fn newest_images(&self) -> Result<Vec<Arc<ImageIdentity>>, Cause> {
         let mut summaries = self.list_images().await?;
         summaries.sort_by_key(|image| std::cmp::Reverse(image.created));
         summaries.truncate(SEARCHED_IMAGES_MAX);
@@ -176,7 +177,7 @@ impl Docker {
             for image in join_all(inspections).await.into_iter().flatten().flatten() {
                 let Some(id) = image.id.clone() else { continue };
                 let Some(content) = content_id(&image) else { continue };
-                identities.insert(id.clone(), Arc::new(Identity { id, content, layers: layers(&image).to_vec() }));
+                identities.insert(id.clone(), Arc::new(ImageIdentity { id, content, layers: layers(&image).to_vec() }));
             }
         }
 
@@ -230,7 +231,7 @@ impl Docker {
     }
 
     /// Whether only another cluster on this engine has recorded the pull. Its cleanup would remove the image.
-    pub(super) fn is_pulled_by_other(&self, image: &ImageInspect) -> bool {
+    pub(super) fn is_pulled_by_other_cluster(&self, image: &ImageInspect) -> bool {
         is_pulled(image) && !self.has_marker(image, Marker::Pulled)
     }
 

@@ -19,7 +19,7 @@ use orca_model::volume::Location;
 use zeroize::Zeroizing;
 
 use super::address_owners::Owner;
-use super::create::{container, volume_name};
+use super::create::{container_spec, volume_name};
 use super::listening::port_holder;
 use super::network::static_address;
 use super::secrets::{Environment, UnsealSecret, redact_secrets};
@@ -42,27 +42,27 @@ const GO_MODE_LINK: u32 = 1 << 27;
 
 impl Docker {
     /// Starts a created or exited container and returns its address. Succeeds if it is already running.
-    pub async fn start(&self, replica: ReplicaId, desired: &DesiredReplica, open: UnsealSecret<'_>) -> ActionResult {
-        self.try_start(replica, desired, open).await.unwrap_or_else(ActionResult::Failed)
+    pub async fn start(&self, replica: ReplicaId, desired: &DesiredReplica, unseal: UnsealSecret<'_>) -> ActionResult {
+        self.try_start(replica, desired, unseal).await.unwrap_or_else(ActionResult::Failed)
     }
 
     async fn try_start(
         &self,
         replica: ReplicaId,
         desired: &DesiredReplica,
-        open: UnsealSecret<'_>,
+        unseal: UnsealSecret<'_>,
     ) -> Result<ActionResult, Cause> {
-        self.start_existing(replica, desired, open).await.map_err(|cause| match cause {
+        self.start_existing(replica, desired, unseal).await.map_err(|cause| match cause {
             // These errors quote the command, which may contain a secret.
             Cause::NoSuchCommand { command, reason } => {
-                let secrets = command_secrets(desired, open);
+                let secrets = command_secrets(desired, unseal);
                 Cause::NoSuchCommand {
                     command: redact_secrets(command, &secrets),
                     reason: redact_secrets(reason, &secrets),
                 }
             }
             Cause::Refused { reason } => {
-                Cause::Refused { reason: redact_secrets(reason, &command_secrets(desired, open)) }
+                Cause::Refused { reason: redact_secrets(reason, &command_secrets(desired, unseal)) }
             }
             cause => cause,
         })
@@ -72,25 +72,26 @@ impl Docker {
         &self,
         replica: ReplicaId,
         desired: &DesiredReplica,
-        open: UnsealSecret<'_>,
+        unseal: UnsealSecret<'_>,
     ) -> Result<ActionResult, Cause> {
         let id = match self.find(replica).await? {
             Some(id) => id,
             None => return Err(Cause::RemovedExternally),
         };
         let is_one_off = desired.phase == DesiredPhase::RunOnce;
-        let start = self.address_owners().start(Owner { replica, service: desired.service.clone(), is_one_off });
+        let pending_start =
+            self.address_owners().begin_start(Owner { replica, service: desired.service.clone(), is_one_off });
 
         let mut assigned = None;
         if let Some(inspected) = self.inspect(&id).await? {
             assigned = assigned_address(&inspected, &desired.service);
             if is_running(&inspected) {
-                start.set_address(ipv4(address(&inspected)));
+                pending_start.set_address(ipv4(address(&inspected)));
                 self.inner.processes.track(replica, &inspected);
                 self.announce_start(replica, &desired.service.project, &inspected).await;
                 return Ok(ActionResult::Started {
                     address: address(&inspected),
-                    has_check: healthcheck::has_check(&inspected),
+                    has_healthcheck: healthcheck::has_healthcheck(&inspected),
                 });
             }
 
@@ -104,8 +105,9 @@ impl Docker {
 
             resolv_conf::restore(replica, &inspected);
             if inspected.state.as_ref().and_then(|state| state.status) == Some(ContainerStateStatusEnum::CREATED) {
-                if desired.phase != DesiredPhase::RunOnce && !has_mounts(&inspected, container(desired)?) {
-                    // The data of its predecessor was adopted after it was prepared.
+                if desired.phase != DesiredPhase::RunOnce && !has_mounts(&inspected, container_spec(desired)?) {
+                    // The container was created before the cluster assigned it the volumes of the replica that it
+                    // replaces.
                     self.remove_container(replica, &desired.service, true).await?;
                     return Err(Cause::RemovedExternally);
                 }
@@ -118,7 +120,7 @@ impl Docker {
             }
         }
 
-        let spec = container(desired)?;
+        let spec = container_spec(desired)?;
         if spec.host.network {
             check_port(desired).await?;
         }
@@ -129,18 +131,18 @@ impl Docker {
         self.check_mounts(spec)?;
         // The files are written again, because a tmpfs does not survive a reboot.
         if spec.secrets_as == SecretsAs::Files || !spec.options.files.is_empty() {
-            self.write_files(replica, &Environment::of(desired, spec, open)?)?;
+            self.write_files(replica, &Environment::resolve(desired, spec, unseal)?)?;
         }
 
         self.wait_for_client(replica, desired).await?;
-        start.set_address(assigned);
+        pending_start.set_address(assigned);
         let mut started = self.client()?.start_container(&id, None::<StartContainerOptions>).await;
 
         let message = started.as_ref().err().map(error::message).unwrap_or_default();
         if !spec.host.network && (is_network_missing(&message) || is_address_unusable(&message)) {
             Box::pin(self.reconnect(&id, desired, !is_address_unusable(&message))).await?;
             self.wait_for_client(replica, desired).await?;
-            start.set_address(None);
+            pending_start.set_address(None);
             started = self.client()?.start_container(&id, None::<StartContainerOptions>).await;
         }
 
@@ -150,9 +152,9 @@ impl Docker {
             Err(error) => return Err(start_cause(&error, desired).unwrap_or_else(|| self.cause(error))),
         }
 
-        let (address, has_check) = self.wait_for_address(replica, &id, desired).await?;
-        start.set_address(ipv4(address));
-        Ok(ActionResult::Started { address, has_check })
+        let (address, has_healthcheck) = self.wait_for_address(replica, &id, desired).await?;
+        pending_start.set_address(ipv4(address));
+        Ok(ActionResult::Started { address, has_healthcheck })
     }
 
     /// Returns the container's address and whether its image has a health check.
@@ -167,15 +169,15 @@ impl Docker {
             self.inner.processes.track(replica, &inspected);
 
             // If the container has exited since its start, a separate event reports the details.
-            let has_check = healthcheck::has_check(&inspected);
+            let has_healthcheck = healthcheck::has_healthcheck(&inspected);
             if !is_running(&inspected) {
-                return Ok((None, has_check));
+                return Ok((None, has_healthcheck));
             }
 
             let address = address(&inspected);
             if address.is_some() || desired.port.is_none() {
                 self.announce_start(replica, &desired.service.project, &inspected).await;
-                return Ok((address, has_check));
+                return Ok((address, has_healthcheck));
             }
             tokio::time::sleep(ADDRESS_POLL_INTERVAL).await;
         }
@@ -263,7 +265,7 @@ impl Docker {
     async fn try_remove(&self, replica: ReplicaId, desired: &DesiredReplica, erase: bool) -> Result<(), Cause> {
         self.remove_container(replica, &desired.service, erase).await?;
         if erase {
-            for volume in &container(desired)?.volumes {
+            for volume in &container_spec(desired)?.volumes {
                 if let VolumeSource::Named(name) = &volume.source {
                     self.erase_volume(&volume_name(desired, name)).await?;
                 }
@@ -369,11 +371,11 @@ fn has_mounts(inspected: &ContainerInspectResponse, container: &Container) -> bo
 }
 
 /// The secrets referenced in a container's command.
-fn command_secrets(desired: &DesiredReplica, open: UnsealSecret<'_>) -> Vec<(String, Zeroizing<Vec<u8>>)> {
-    let Ok(container) = container(desired) else { return Vec::new() };
+fn command_secrets(desired: &DesiredReplica, unseal: UnsealSecret<'_>) -> Vec<(String, Zeroizing<Vec<u8>>)> {
+    let Ok(container) = container_spec(desired) else { return Vec::new() };
     let arguments = container.options.entrypoint.iter().flatten().chain(&container.command);
     let secrets = arguments.flat_map(|argument| argument_secrets(argument));
-    secrets.filter_map(|name| Some((name.to_owned(), open(desired.secrets.get(name)?).ok()?))).collect()
+    secrets.filter_map(|name| Some((name.to_owned(), unseal(desired.secrets.get(name)?).ok()?))).collect()
 }
 
 /// On the host network the port must be free. Otherwise the container would exit without explanation, and probes would

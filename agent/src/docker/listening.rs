@@ -54,9 +54,10 @@ pub fn port_holder(port: u16, transport: Transport, is_ignored: impl Fn(IpAddr) 
 
     for table in tables {
         let text = fs::read_to_string(format!("/proc/net/{table}")).unwrap_or_default();
-        for (_, inode) in sockets(&text, port, state).filter(|(address, _)| !is_ignored(address.to_canonical())) {
+        for (_, inode) in sockets_on_port(&text, port, state).filter(|(address, _)| !is_ignored(address.to_canonical()))
+        {
             is_taken = true;
-            if let Some(owner) = owner(inode) {
+            if let Some(owner) = socket_owner(inode) {
                 return Some(owner);
             }
         }
@@ -66,17 +67,17 @@ pub fn port_holder(port: u16, transport: Transport, is_ignored: impl Fn(IpAddr) 
 }
 
 /// The addresses and inodes of the sockets in this state on this port.
-fn sockets<'a>(table: &'a str, port: u16, state: &str) -> impl Iterator<Item = (IpAddr, &'a str)> {
+fn sockets_on_port<'a>(table: &'a str, port: u16, state: &str) -> impl Iterator<Item = (IpAddr, &'a str)> {
     table.lines().skip(1).filter_map(move |line| {
         let fields: Vec<&str> = line.split_ascii_whitespace().collect();
-        let local = socket(fields.get(1)?)?;
+        let local = parse_socket_address(fields.get(1)?)?;
         let is_match = *fields.get(3)? == state && local.port() == port;
         if is_match { Some((local.ip(), *fields.get(9)?)) } else { None }
     })
 }
 
 /// The name and PID of the process that has the socket with this inode open.
-fn owner(inode: &str) -> Option<String> {
+fn socket_owner(inode: &str) -> Option<String> {
     let link_target = format!("socket:[{inode}]");
     let processes = fs::read_dir("/proc").ok()?.flatten();
     let mut pids = processes.filter_map(|entry| entry.file_name().to_str()?.parse::<u32>().ok());
@@ -101,7 +102,7 @@ pub fn connections(table: &str) -> impl Iterator<Item = (SocketAddr, SocketAddr)
         let local = fields.next()?;
         let remote = fields.next()?;
         let state = fields.next()?;
-        if OPEN.contains(&state) { Some((socket(local)?, socket(remote)?)) } else { None }
+        if OPEN.contains(&state) { Some((parse_socket_address(local)?, parse_socket_address(remote)?)) } else { None }
     })
 }
 
@@ -109,7 +110,7 @@ pub fn connections(table: &str) -> impl Iterator<Item = (SocketAddr, SocketAddr)
 pub fn parse_connected_sockets(table: &str) -> impl Iterator<Item = (SocketAddr, u64)> {
     table.lines().skip(1).filter_map(|line| {
         let mut fields = line.split_ascii_whitespace();
-        let remote = socket(fields.nth(2)?)?;
+        let remote = parse_socket_address(fields.nth(2)?)?;
         let inode = fields.nth(6)?.parse().ok()?;
         // A socket that its process has closed has no inode.
         (remote.port() != 0 && inode != 0).then_some((remote, inode))
@@ -122,12 +123,12 @@ pub fn parse_listening_addresses(table: &str) -> impl Iterator<Item = SocketAddr
         let mut fields = line.split_ascii_whitespace().skip(1);
         let local = fields.next()?;
         let state = fields.nth(1)?;
-        if state == LISTEN { socket(local) } else { None }
+        if state == LISTEN { parse_socket_address(local) } else { None }
     })
 }
 
 /// Parses an address such as `0100007F:1F90`: 32-bit words in native byte order, then the port, all in hexadecimal.
-fn socket(text: &str) -> Option<SocketAddr> {
+fn parse_socket_address(text: &str) -> Option<SocketAddr> {
     let (address, port) = text.split_once(':')?;
     let port = u16::from_str_radix(port, 16).ok()?;
     if !address.is_ascii() {
@@ -197,14 +198,14 @@ mod tests {
     proptest! {
         #[test]
         fn addresses_are_read_as_the_kernel_writes_them(ip: IpAddr, port: u16) {
-            prop_assert_eq!(socket(&format_address((ip, port).into())), Some((ip, port).into()));
+            prop_assert_eq!(parse_socket_address(&format_address((ip, port).into())), Some((ip, port).into()));
         }
 
         #[test]
         fn parsing_an_arbitrary_table_never_panics(text in "\\PC*", rest in "[ 0-9A-F:\n]{0,200}") {
             parse_listening_addresses(&text).count();
             parse_listening_addresses(&rest).count();
-            let _ = socket(&text);
+            let _ = parse_socket_address(&text);
         }
     }
 }

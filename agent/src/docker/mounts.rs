@@ -37,7 +37,9 @@ impl Docker {
         let mut listed =
             container.volumes.iter().filter(|volume| container.options.create_paths.contains(&volume.path));
         listed.try_for_each(|volume| match &volume.source {
-            VolumeSource::Host(path) => create(path, volume.read_only, &self.config().socket, &self.protected_paths()),
+            VolumeSource::Host(path) => {
+                create_host_directory(path, volume.read_only, &self.config().socket, &self.protected_paths())
+            }
             VolumeSource::Named(_) => Ok(()),
         })
     }
@@ -83,35 +85,35 @@ fn create_subpath(root: &Path, subpath: &str) -> Result<(), Errno> {
 }
 
 /// Creates a missing directory, unless it could not be mounted afterwards; [`check`] then reports the path.
-fn create(path: &str, read_only: bool, socket: &Path, state: &[PathBuf]) -> Result<(), Cause> {
+fn create_host_directory(path: &str, read_only: bool, socket: &Path, protected: &[PathBuf]) -> Result<(), Cause> {
     let requested = Path::new(path);
     let Some(existing) = requested.ancestors().find(|ancestor| ancestor.symlink_metadata().is_ok()) else {
         return Ok(());
     };
-    let has_no_link = fs::canonicalize(existing).is_ok_and(|real| real == existing);
-    if existing == requested || !has_no_link || conflict(requested, read_only, socket, state).is_some() {
+    let has_no_link = fs::canonicalize(existing).is_ok_and(|real_path| real_path == existing);
+    if existing == requested || !has_no_link || mount_conflict(requested, read_only, socket, protected).is_some() {
         return Ok(());
     }
 
     fs::create_dir_all(requested).map_err(|error| refusal(path, &format!("cannot be created: {error}"), None))
 }
 
-/// `state` lists the paths of Orca's own state.
-fn check(path: &str, read_only: bool, socket: &Path, state: &[PathBuf]) -> Result<(), Cause> {
-    let real = fs::canonicalize(path).map_err(|error| {
+/// `protected` lists the paths of Orca's own state.
+fn check(path: &str, read_only: bool, socket: &Path, protected: &[PathBuf]) -> Result<(), Cause> {
+    let real_path = fs::canonicalize(path).map_err(|error| {
         let fix = format!("create it on that node: mkdir -p {path}");
         refusal(path, &format!("cannot be mounted: {error}"), Some(fix))
     })?;
 
-    if let Some((problem, fix)) = conflict(&real, read_only, socket, state) {
+    if let Some((problem, fix)) = mount_conflict(&real_path, read_only, socket, protected) {
         return Err(refusal(path, &format!("cannot be mounted: {problem}"), Some(fix)));
     }
-    if real != Path::new(path) && !is_time_zone(path, &real, read_only) {
-        let real = real.display();
+    if real_path != Path::new(path) && !is_time_zone(path, &real_path, read_only) {
+        let real_path = real_path.display();
         let fix = format!(
-            "to mount the target, set `host = \"{real}\"` and ask an administrator to allow it in `[policy] allow_host`"
+            "to mount the target, set `host = \"{real_path}\"` and ask an administrator to allow it in `[policy] allow_host`"
         );
-        return Err(refusal(path, &format!("is a link to {real}"), Some(fix)));
+        return Err(refusal(path, &format!("is a link to {real_path}"), Some(fix)));
     }
     Ok(())
 }
@@ -121,29 +123,31 @@ fn refusal(path: &str, problem: &str, fix: Option<String>) -> Cause {
 }
 
 /// The only link that may be mounted: on most hosts, /etc/localtime points into the time zone database.
-fn is_time_zone(path: &str, real: &Path, read_only: bool) -> bool {
-    read_only && path == "/etc/localtime" && real.starts_with("/usr/share/zoneinfo")
+fn is_time_zone(path: &str, real_path: &Path, read_only: bool) -> bool {
+    read_only && path == "/etc/localtime" && real_path.starts_with("/usr/share/zoneinfo")
 }
 
 /// The reason that the path may not be mounted, and the fix.
-fn conflict(real: &Path, read_only: bool, socket: &Path, state: &[PathBuf]) -> Option<(String, String)> {
-    let Some(text) = real.to_str() else { return Some(("its name is not UTF-8".to_owned(), MOUNT_ADVICE.to_owned())) };
+fn mount_conflict(real_path: &Path, read_only: bool, socket: &Path, protected: &[PathBuf]) -> Option<(String, String)> {
+    let Some(text) = real_path.to_str() else {
+        return Some(("its name is not UTF-8".to_owned(), MOUNT_ADVICE.to_owned()));
+    };
     if let Err(unmountable) = check_mountable(text, read_only) {
         return Some((unmountable.to_string(), unmountable.advice()));
     }
 
     // A directory that contains the socket also exposes the engine.
-    if resolve(socket).starts_with(real) {
+    if canonical_or_original(socket).starts_with(real_path) {
         return Some(("it contains the Docker engine's socket".to_owned(), MOUNT_ADVICE.to_owned()));
     }
 
-    let mut state = state.iter().map(|path| resolve(path));
-    let overlapping = state.find(|state| real.starts_with(state) || state.starts_with(real))?;
+    let mut protected = protected.iter().map(|path| canonical_or_original(path));
+    let overlapping = protected.find(|path| real_path.starts_with(path) || path.starts_with(real_path))?;
     Some((format!("{} contains Orca's own state", overlapping.display()), MOUNT_ADVICE.to_owned()))
 }
 
 /// The canonical path, or the path itself if it cannot be resolved.
-fn resolve(path: &Path) -> PathBuf {
+fn canonical_or_original(path: &Path) -> PathBuf {
     fs::canonicalize(path).unwrap_or_else(|_| path.to_owned())
 }
 
@@ -183,7 +187,7 @@ mod tests {
         symlink(path("state"), path("link")).unwrap();
 
         for name in ["new/data", "state/a", "link/b"] {
-            create(path(name).to_str().unwrap(), false, &path("docker.sock"), &[path("state")]).unwrap();
+            create_host_directory(path(name).to_str().unwrap(), false, &path("docker.sock"), &[path("state")]).unwrap();
         }
         assert!(path("new/data").is_dir());
         assert_eq!(fs::read_dir(path("state")).unwrap().count(), 0);
@@ -229,7 +233,7 @@ mod tests {
         }
 
         // The example from docs/service.toml, on machines where it is a real directory.
-        if fs::canonicalize("/etc/ssl/certs").is_ok_and(|real| real == Path::new("/etc/ssl/certs")) {
+        if fs::canonicalize("/etc/ssl/certs").is_ok_and(|real_path| real_path == Path::new("/etc/ssl/certs")) {
             let certificates = |read_only| super::check("/etc/ssl/certs", read_only, &path("sockets/docker.sock"), &[]);
             assert_eq!(certificates(true), Ok(()));
             assert!(certificates(false).is_err());

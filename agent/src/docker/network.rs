@@ -178,12 +178,12 @@ impl Docker {
         let options = ListNetworksOptionsBuilder::default().filters(&filters).build();
         let networks = self.client()?.list_networks(Some(options)).await.map_err(|error| self.cause(error))?;
 
-        let of_project = networks.into_iter().filter_map(|network| {
+        let project_networks = networks.into_iter().filter_map(|network| {
             let name = network.name.filter(|name| network_project(name).as_ref() == Some(&service.project))?;
             let subnet = network.labels.and_then(|labels| labels.get(LABEL_SUBNET)?.parse().ok());
             Some(ProjectNetwork { name, subnet })
         });
-        Ok(of_project.collect())
+        Ok(project_networks.collect())
     }
 
     /// The project's subnet of the overlay, unless the overlay would hide a route, a node or a DNS server.
@@ -203,11 +203,11 @@ impl Docker {
     /// Whether some of the project's containers find each other only through Docker's DNS, which serves one network.
     async fn needs_one_network(&self, project: &Label, dns_mode: DnsMode) -> Result<bool, Cause> {
         let Some(resolver) = dns_mode.resolver() else { return Ok(true) };
-        let has_unserved = {
+        let has_service_unknown_to_resolver = {
             let settings = self.inner.network_settings.borrow();
             settings.portless.iter().any(|(name, is_served)| name.project == *project && !is_served)
         };
-        Ok(has_unserved || self.has_containers_without_resolver(project, resolver).await?)
+        Ok(has_service_unknown_to_resolver || self.has_containers_without_resolver(project, resolver).await?)
     }
 
     /// Docker 20.10 would create a second network with the same name.
@@ -364,13 +364,14 @@ impl Docker {
         let mut aliases = match self.dns_mode().await {
             DnsMode::Pending | DnsMode::Aliases => {
                 let settings = self.inner.network_settings.borrow();
-                let of_service = settings.aliases.iter().filter(|(_, target)| **target == desired.service);
-                of_service.map(|(alias, _)| alias.service.to_string()).chain([name]).collect::<Vec<String>>()
+                let service_aliases = settings.aliases.iter().filter(|(_, target)| **target == desired.service);
+                service_aliases.map(|(alias, _)| alias.service.to_string()).chain([name]).collect::<Vec<String>>()
             }
             DnsMode::Resolver(resolver) => {
                 let mut aliases = vec![format!("{name}.{SEARCH_DOMAIN}"), format!("{qualified_name}.{SEARCH_DOMAIN}")];
-                let is_unserved = self.inner.network_settings.borrow().portless.get(&desired.service) == Some(&false);
-                if is_unserved {
+                let is_unknown_to_resolver =
+                    self.inner.network_settings.borrow().portless.get(&desired.service) == Some(&false);
+                if is_unknown_to_resolver {
                     // Before cluster version 2, the tables list no replica of a service without a port.
                     aliases.extend([name, qualified_name]);
                 } else if self.has_containers_without_resolver(project, resolver).await? {
@@ -398,7 +399,7 @@ impl Docker {
         let resolver = resolver.to_string();
         let labels = self.list(&[]).await?.into_iter().filter_map(|container| container.labels);
         let others = labels.filter(|labels| labels.get(LABEL_RESOLVER) != Some(&resolver));
-        Ok(others.filter_map(|labels| Identity::of(&labels)).collect())
+        Ok(others.filter_map(|labels| Identity::from_labels(&labels)).collect())
     }
 
     /// The replicas that resolve only this node's services, because they were created while Orca's resolver was
@@ -432,7 +433,7 @@ impl Docker {
     }
 
     /// The project of each network, and its addresses. A project may have several networks.
-    pub async fn projects(&self) -> Result<Vec<(Label, Ipv4Net)>, Cause> {
+    pub async fn project_subnets(&self) -> Result<Vec<(Label, Ipv4Net)>, Cause> {
         let filters = HashMap::from([("label", vec![format!("{LABEL_CLUSTER}={}", self.config().cluster)])]);
         let options = ListNetworksOptionsBuilder::default().filters(&filters).build();
         let networks = self.client()?.list_networks(Some(options)).await.map_err(|error| self.cause(error))?;
@@ -480,7 +481,7 @@ impl DnsMode {
 
     /// The servers to which Docker forwards unknown names: Orca's resolver, then its upstream servers as a fallback.
     pub(super) fn servers(self) -> Option<Vec<String>> {
-        let others = Config::of_containers().servers.into_iter().map(|server| server.to_string());
+        let others = Config::for_containers().servers.into_iter().map(|server| server.to_string());
         Some([self.resolver()?.to_string()].into_iter().chain(others).take(SERVERS_MAX).collect())
     }
 
@@ -494,7 +495,7 @@ impl DnsMode {
     /// Orca's search domain is last, so it is tried only for names that do not resolve otherwise.
     pub(super) fn search(self) -> Option<Vec<String>> {
         self.resolver()?;
-        Some(Config::of_containers().search.into_iter().chain([SEARCH_DOMAIN.to_owned()]).collect())
+        Some(Config::for_containers().search.into_iter().chain([SEARCH_DOMAIN.to_owned()]).collect())
     }
 }
 
@@ -502,7 +503,7 @@ impl DnsMode {
 fn network_member(container: ContainerSummary) -> Option<NetworkMember> {
     let labels = container.labels?;
     let networks = container.network_settings?.networks?;
-    let Identity { replica, service, .. } = Identity::of(&labels)?;
+    let Identity { replica, service, .. } = Identity::from_labels(&labels)?;
     // A stopped container has no address.
     let address = project_endpoint(&networks, &service.project)?.1.ip_address.as_deref()?.parse().ok()?;
 

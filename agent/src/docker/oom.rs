@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::host::facts::cgroup::field;
+use crate::host::facts::cgroup::parse_counter;
 
 const EXIT_BY_SIGKILL: i64 = 137;
 /// How long a kill can be attributed to an exit. It exceeds the longest interval between two samples.
@@ -19,7 +19,7 @@ const KILLS_PER_SAMPLE_MAX: u64 = 256;
 
 /// The number of OOM kills since the host started.
 pub(super) fn kernel_count() -> Option<u64> {
-    field(&std::fs::read_to_string("/proc/vmstat").ok()?, "oom_kill")
+    parse_counter(&std::fs::read_to_string("/proc/vmstat").ok()?, "oom_kill")
 }
 
 /// Docker's information about an exit.
@@ -32,45 +32,46 @@ pub(super) struct Termination {
 
 #[derive(Debug, Default)]
 pub(super) struct OomKills {
-    sample: Option<(u64, Instant)>,
+    last_kill_count: Option<(u64, Instant)>,
     /// The earliest possible time of each kill that is not attributed to an exit.
-    unattributed: VecDeque<Instant>,
+    unattributed_kills: VecDeque<Instant>,
     /// Containers with an `oom` event since their start.
-    reported: BTreeSet<String>,
+    containers_with_oom_event: BTreeSet<String>,
     /// Containers that Docker has sent a signal since their start.
-    signalled: BTreeSet<String>,
+    signalled_containers: BTreeSet<String>,
 }
 
 impl OomKills {
     pub(super) fn record_count(&mut self, count: Option<u64>, now: Instant) {
-        let previous = std::mem::replace(&mut self.sample, count.map(|count| (count, now)));
+        let previous = std::mem::replace(&mut self.last_kill_count, count.map(|count| (count, now)));
         if let (Some((previous, since)), Some(count)) = (previous, count) {
             let kills = count.saturating_sub(previous).min(KILLS_PER_SAMPLE_MAX);
-            self.unattributed.extend((0..kills).map(|_| since));
+            self.unattributed_kills.extend((0..kills).map(|_| since));
         }
-        self.unattributed.retain(|since| now.duration_since(*since) <= KILL_ATTRIBUTION_WINDOW);
+        self.unattributed_kills.retain(|since| now.duration_since(*since) <= KILL_ATTRIBUTION_WINDOW);
     }
 
     pub(super) fn record_oom_event(&mut self, container: String) {
-        self.reported.insert(container);
+        self.containers_with_oom_event.insert(container);
     }
 
     pub(super) fn record_signal(&mut self, container: String) {
-        self.signalled.insert(container);
+        self.signalled_containers.insert(container);
     }
 
     /// Discards the events of a container's previous run.
     pub(super) fn forget(&mut self, container: &str) {
-        self.reported.remove(container);
-        self.signalled.remove(container);
+        self.containers_with_oom_event.remove(container);
+        self.signalled_containers.remove(container);
     }
 
     /// Whether the container ran out of memory. Each kill of the kernel's count is attributed at most once.
     pub(super) fn attribute_oom_kill(&mut self, container: &str, exit: Termination) -> bool {
-        let is_reported = exit.oom_killed || self.reported.contains(container);
-        let is_candidate = exit.code == EXIT_BY_SIGKILL && exit.has_memory_limit && !self.signalled.contains(container);
+        let is_reported = exit.oom_killed || self.containers_with_oom_event.contains(container);
+        let is_candidate =
+            exit.code == EXIT_BY_SIGKILL && exit.has_memory_limit && !self.signalled_containers.contains(container);
         self.forget(container);
-        let is_counted = (is_reported || is_candidate) && self.unattributed.pop_front().is_some();
+        let is_counted = (is_reported || is_candidate) && self.unattributed_kills.pop_front().is_some();
         is_reported || is_counted
     }
 }

@@ -226,10 +226,10 @@ impl Docker {
 
     fn can_write(&self, container: &ContainerSummary, locations: &[Location]) -> bool {
         let cluster = container.labels.as_ref().and_then(|labels| labels.get(LABEL_CLUSTER));
-        let is_own = cluster == Some(&self.config().cluster);
+        let is_in_this_cluster = cluster == Some(&self.config().cluster);
 
         let mut writable = container.mounts.iter().flatten().filter(|mount| mount.rw != Some(false));
-        writable.any(|mount| locations.iter().any(|location| mount_overlaps(mount, location, is_own)))
+        writable.any(|mount| locations.iter().any(|location| mount_overlaps(mount, location, is_in_this_cluster)))
     }
 
     /// Returns a watcher for whether any containers are paused.
@@ -467,13 +467,13 @@ impl PauseWatcher {
     }
 }
 
-/// Whether a mount gives access to a location. `is_own` means that its container belongs to this cluster.
-fn mount_overlaps(mount: &MountPoint, location: &Location, is_own: bool) -> bool {
+/// Whether a mount gives access to a location. `is_in_this_cluster` means that its container belongs to this cluster.
+fn mount_overlaps(mount: &MountPoint, location: &Location, is_in_this_cluster: bool) -> bool {
     match (location, mount.source.as_deref()) {
         (Location::Docker(name), _) => mount.name.as_ref() == Some(name),
         // Foreign containers that mount large parts of the host, such as monitoring agents, are not paused.
         (Location::Host(path), Some(source)) if mount.name.is_none() && !source.is_empty() => {
-            Path::new(source).starts_with(path) || (is_own && Path::new(path).starts_with(source))
+            Path::new(source).starts_with(path) || (is_in_this_cluster && Path::new(path).starts_with(source))
         }
         (Location::Host(_), _) => false,
     }

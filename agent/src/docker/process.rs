@@ -31,7 +31,7 @@ const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(5);
 /// The most recent process of each replica.
 #[derive(Debug, Default)]
 pub(super) struct Processes {
-    latest: watch::Sender<BTreeMap<ReplicaId, Process>>,
+    by_replica: watch::Sender<BTreeMap<ReplicaId, Process>>,
     /// Set once the engine's process or a container's PID has been verified. From then on, a PID that does not exist
     /// means that the process has exited.
     shares_pid_namespace: AtomicBool,
@@ -47,6 +47,7 @@ pub(super) struct Process {
 
 #[derive(Debug, Clone)]
 enum State {
+    /// The process is watched through this pidfd.
     Observed(Arc<AsyncFd<OwnedFd>>),
     /// Whether the process exists can only be queried from the engine.
     Unverified,
@@ -67,17 +68,17 @@ impl Docker {
     pub async fn confirm_probe(
         &self,
         replica: ReplicaId,
-        probed: Option<SocketAddr>,
+        probed_address: Option<SocketAddr>,
         probe: impl Future<Output = Option<Result<(), ProbeFailure>>>,
     ) -> Option<Result<(), ProbeFailure>> {
-        let state = self.inner.processes.latest.borrow().get(&replica).map(|process| process.state.clone());
+        let state = self.inner.processes.by_replica.borrow().get(&replica).map(|process| process.state.clone());
         let result = probe.await?;
 
         let exists = match state {
             Some(State::Observed(pidfd)) => !has_exited(pidfd.get_ref()),
             Some(State::Exited) => false,
             Some(State::Unverified) | None => {
-                match timeout(CONFIRMATION_TIMEOUT, self.runs_at(replica, probed)).await {
+                match timeout(CONFIRMATION_TIMEOUT, self.is_running_at(replica, probed_address)).await {
                     Ok(Ok(exists)) => exists,
                     Ok(Err(_)) | Err(_) => return result.is_err().then_some(result),
                 }
@@ -91,13 +92,13 @@ impl Docker {
     }
 
     /// Whether the engine reports the replica as running, at this address if one is given.
-    async fn runs_at(&self, replica: ReplicaId, probed: Option<SocketAddr>) -> Result<bool, Cause> {
+    async fn is_running_at(&self, replica: ReplicaId, probed_address: Option<SocketAddr>) -> Result<bool, Cause> {
         let Some(id) = self.find(replica).await? else { return Ok(false) };
         let Some(inspected) = self.inspect(&id).await? else { return Ok(false) };
 
         let processes = &self.inner.processes;
         processes.track(replica, &inspected);
-        let has_address = probed.is_none() || address(&inspected) == probed;
+        let has_address = probed_address.is_none() || address(&inspected) == probed_address;
         Ok(is_running(&inspected) && has_address && !processes.has_exited(replica))
     }
 }
@@ -109,8 +110,8 @@ impl Processes {
         let Some(reported) = &inspected.state else { return };
         let started = reported.started_at.clone().unwrap_or_default();
 
-        self.latest.send_if_modified(|latest| {
-            let is_current = latest.get(&replica).is_some_and(|process| match &process.state {
+        self.by_replica.send_if_modified(|by_replica| {
+            let is_current = by_replica.get(&replica).is_some_and(|process| match &process.state {
                 // A container has one main process at a time, so an inspection that differs is outdated.
                 State::Observed(pidfd) if !has_exited(pidfd.get_ref()) => true,
                 State::Observed(_) | State::Exited => process.started == started,
@@ -120,34 +121,34 @@ impl Processes {
                 return false;
             }
 
-            let state = if is_running(inspected) { self.open(id, pid(inspected)) } else { State::Exited };
+            let state = if is_running(inspected) { self.observe_pid(id, pid(inspected)) } else { State::Exited };
             self.watch_exit(replica, &state);
-            latest.insert(replica, Process { started, pid: pid(inspected), state });
+            by_replica.insert(replica, Process { started, pid: pid(inspected), state });
             true
         });
     }
 
     /// Records a process that an earlier Orca process tracked. Returns false unless it still runs in the container.
     pub(super) fn adopt(&self, replica: ReplicaId, container: &str, pid: u32, started: &str) -> bool {
-        let state = self.open(container, Some(pid));
+        let state = self.observe_pid(container, Some(pid));
         if !matches!(state, State::Observed(_)) {
             return false;
         }
 
-        self.latest.send_modify(|latest| {
+        self.by_replica.send_modify(|by_replica| {
             self.watch_exit(replica, &state);
-            latest.insert(replica, Process { started: started.to_owned(), pid: Some(pid), state });
+            by_replica.insert(replica, Process { started: started.to_owned(), pid: Some(pid), state });
         });
         true
     }
 
     fn watch_exit(&self, replica: ReplicaId, state: &State) {
         if let State::Observed(pidfd) = state {
-            tokio::spawn(notify_on_exit(Arc::clone(pidfd), replica, self.latest.clone()));
+            tokio::spawn(notify_on_exit(Arc::clone(pidfd), replica, self.by_replica.clone()));
         }
     }
 
-    fn open(&self, container: &str, pid: Option<u32>) -> State {
+    fn observe_pid(&self, container: &str, pid: Option<u32>) -> State {
         let pid = pid.and_then(|pid| i32::try_from(pid).ok());
         let Some(pid) = pid.and_then(Pid::from_raw) else { return State::Unverified };
 
@@ -182,23 +183,24 @@ impl Processes {
 
     /// Forgets a replica whose container was removed, unless a new container already runs for it.
     pub(super) fn forget(&self, replica: ReplicaId) {
-        self.latest.send_if_modified(|latest| {
-            let is_observed = latest.get(&replica).is_some_and(|process| matches!(process.state, State::Observed(_)));
-            !is_observed && latest.remove(&replica).is_some()
+        self.by_replica.send_if_modified(|by_replica| {
+            let is_observed =
+                by_replica.get(&replica).is_some_and(|process| matches!(process.state, State::Observed(_)));
+            !is_observed && by_replica.remove(&replica).is_some()
         });
     }
 
     pub(super) fn has_exited(&self, replica: ReplicaId) -> bool {
-        self.latest.borrow().get(&replica).is_some_and(Process::has_exited)
+        self.by_replica.borrow().get(&replica).is_some_and(Process::has_exited)
     }
 
     /// The verified PID of a replica whose process exists.
     pub(super) fn observed_pid(&self, replica: ReplicaId) -> Option<u32> {
-        self.latest.borrow().get(&replica).filter(|process| matches!(process.state, State::Observed(_)))?.pid
+        self.by_replica.borrow().get(&replica).filter(|process| matches!(process.state, State::Observed(_)))?.pid
     }
 
     pub(super) fn subscribe(&self) -> watch::Receiver<BTreeMap<ReplicaId, Process>> {
-        self.latest.subscribe()
+        self.by_replica.subscribe()
     }
 }
 
@@ -211,14 +213,14 @@ impl Process {
 async fn notify_on_exit(
     pidfd: Arc<AsyncFd<OwnedFd>>,
     replica: ReplicaId,
-    latest: watch::Sender<BTreeMap<ReplicaId, Process>>,
+    by_replica: watch::Sender<BTreeMap<ReplicaId, Process>>,
 ) {
     // Waiting fails only if the runtime is shutting down.
     if pidfd.readable().await.is_err() {
         return;
     }
-    latest.send_if_modified(|latest| {
-        let Some(process) = latest.get_mut(&replica) else { return false };
+    by_replica.send_if_modified(|by_replica| {
+        let Some(process) = by_replica.get_mut(&replica) else { return false };
         let is_same = matches!(&process.state, State::Observed(observed) if Arc::ptr_eq(observed, &pidfd));
         if is_same {
             process.state = State::Exited;
@@ -245,7 +247,7 @@ mod tests {
         let unrelated = std::process::id();
         let absent = i32::MAX.unsigned_abs();
         for pid in [None, Some(0), Some(u32::MAX), Some(unrelated), Some(absent)] {
-            assert!(matches!(processes.open(&container, pid), State::Unverified), "{pid:?}");
+            assert!(matches!(processes.observe_pid(&container, pid), State::Unverified), "{pid:?}");
         }
     }
 }

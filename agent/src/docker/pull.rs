@@ -18,7 +18,7 @@ use orca_model::spec::image::{is_mutable_tag, is_rate_limit};
 use tokio::time::timeout;
 use tracing::warn;
 
-use super::create::container;
+use super::create::container_spec;
 use super::reference::Reference;
 use super::secrets::{UnsealSecret, resolve};
 use super::{Docker, cause_message, error};
@@ -35,38 +35,38 @@ impl Docker {
     pub async fn fetch(
         &self,
         desired: &DesiredReplica,
-        open: UnsealSecret<'_>,
+        unseal: UnsealSecret<'_>,
         mut progress: impl FnMut(PullProgress) + Send,
     ) -> ActionResult {
-        self.try_fetch(desired, open, &mut progress).await.unwrap_or_else(ActionResult::Failed)
+        self.try_fetch(desired, unseal, &mut progress).await.unwrap_or_else(ActionResult::Failed)
     }
 
     async fn try_fetch(
         &self,
         desired: &DesiredReplica,
-        open: UnsealSecret<'_>,
+        unseal: UnsealSecret<'_>,
         progress: &mut (dyn FnMut(PullProgress) + Send),
     ) -> Result<ActionResult, Cause> {
-        let container = container(desired)?;
+        let container = container_spec(desired)?;
         let reference = Reference::parse(&container.image);
         let requested = requested_name(container, &reference);
         // A digest is immutable, so there is no newer version to check for. An image that Orca built has no registry.
-        let check_registry = container.pull && container.digest.is_none() && !is_built_image(&container.image);
+        let must_check_registry = container.pull && container.digest.is_none() && !is_built_image(&container.image);
 
         let mut found = self.find_local_image(container, &requested).await?;
         let mut pulled = None;
         let mut fallback = None;
-        if found.is_none() || check_registry {
-            if container.content.is_some() && !check_registry {
+        if found.is_none() || must_check_registry {
+            if container.content.is_some() && !must_check_registry {
                 // An image with a content ID has no registry, so it must be copied from another node.
-                return Err(missing(container.image.clone()));
+                return Err(image_missing(container.image.clone()));
             }
             if container.options.pull_policy == PullPolicy::Never {
-                return Err(missing(container.image.clone()));
+                return Err(image_missing(container.image.clone()));
             }
 
             let previous = self.api().inspect_image(&requested).await?;
-            match self.pull(desired, container, &reference, open, progress).await {
+            match self.pull(desired, container, &reference, unseal, progress).await {
                 Ok(result) => {
                     pulled = Some(result);
                     found = self.api().inspect_image(&requested).await?;
@@ -84,7 +84,7 @@ impl Docker {
                         }
                     }
                 }
-                Err(cause) if check_registry => {
+                Err(cause) if must_check_registry => {
                     let Some(image) = &found else { return Err(cause) };
                     let is_local = container.registry.is_none()
                         && (container.content.is_some() || self.registry_digests(image, &reference).await.is_empty());
@@ -97,10 +97,10 @@ impl Docker {
             }
         }
 
-        let Some(image) = found else { return Err(missing(container.image.clone())) };
+        let Some(image) = found else { return Err(image_missing(container.image.clone())) };
         self.check_architecture(container, &image).await?;
         if container.content.is_none()
-            && self.is_pulled_by_other(&image)
+            && self.is_pulled_by_other_cluster(&image)
             && let Err(cause) = self.mark_pulled(&image, None).await
         {
             warn!(image = container.image, error = cause_message(&cause), "cannot tag an image to keep it");
@@ -114,7 +114,7 @@ impl Docker {
 
         Ok(match fallback {
             None => ActionResult::Fetched { image: id, digest: Some(digest), pulled },
-            Some(reason) => ActionResult::Kept { image: id, digest: Some(digest), reason },
+            Some(reason) => ActionResult::UsedCachedImage { image: id, digest: Some(digest), reason },
         })
     }
 
@@ -175,14 +175,14 @@ impl Docker {
         desired: &DesiredReplica,
         container: &Container,
         reference: &Reference<'_>,
-        open: UnsealSecret<'_>,
+        unseal: UnsealSecret<'_>,
         progress: &mut (dyn FnMut(PullProgress) + Send),
     ) -> Result<PullSummary, Cause> {
         let credentials = match &container.registry {
             None => None,
             Some(registry) => Some(DockerCredentials {
-                username: Some(resolve(&registry.username, desired, open)?.to_string()),
-                password: Some(resolve(&registry.password, desired, open)?.to_string()),
+                username: Some(resolve(&registry.username, desired, unseal)?.to_string()),
+                password: Some(resolve(&registry.password, desired, unseal)?.to_string()),
                 serveraddress: Some(reference.registry().unwrap_or(REGISTRY_DEFAULT).to_owned()),
                 ..Default::default()
             }),
@@ -219,12 +219,12 @@ impl Docker {
             let Some(status) = update.status else { continue };
             let detail = update.progress_detail.unwrap_or_default();
             if layers.record_status(layer, &status, byte_count(detail.current), byte_count(detail.total)) {
-                progress(layers.pulling());
+                progress(layers.total_progress());
             }
         }
 
         let millis = u64::try_from(started.elapsed().as_millis()).unwrap_or(u64::MAX);
-        Ok(PullSummary { bytes: layers.pulling().bytes, millis })
+        Ok(PullSummary { bytes: layers.total_progress().bytes, millis })
     }
 
     fn any_pull_progressed_within(&self, duration: Duration) -> bool {
@@ -289,7 +289,7 @@ impl Layers {
         self.0.values().any(|layer| layer.total.is_none())
     }
 
-    fn pulling(&self) -> PullProgress {
+    fn total_progress(&self) -> PullProgress {
         let bytes = self.0.values().map(|layer| layer.bytes).sum();
         PullProgress { bytes, total: self.0.values().map(|layer| layer.total).sum() }
     }
@@ -311,7 +311,7 @@ fn pull_cause(image: String, reason: String, had_credentials: bool) -> Cause {
     // A registry does not reveal to anonymous clients whether an image exists. For an authenticated client, this is a
     // real denial.
     if lower.contains("pull access denied") && !lower.contains("no basic auth credentials") && !had_credentials {
-        return missing(image);
+        return image_missing(image);
     }
 
     if contains_any(
@@ -334,13 +334,13 @@ fn pull_cause(image: String, reason: String, had_credentials: bool) -> Cause {
         || (reason.starts_with("manifest for") && lower.contains("not found"))
         || (lower.contains("failed to resolve reference") && lower.ends_with(": not found"))
     {
-        return missing(image);
+        return image_missing(image);
     }
 
     Cause::PullFailed { image, reason, present: false }
 }
 
-fn missing(image: String) -> Cause {
+fn image_missing(image: String) -> Cause {
     Cause::ImageMissing { image, present: false }
 }
 
@@ -421,7 +421,7 @@ mod tests {
         total: Option<u64>,
     ) -> (u64, Option<u64>) {
         layers.record_status(id.to_owned(), status, current, total);
-        let PullProgress { bytes, total } = layers.pulling();
+        let PullProgress { bytes, total } = layers.total_progress();
         (bytes, total)
     }
 
@@ -460,7 +460,7 @@ mod tests {
              no basic auth credentials",
         );
         assert_eq!(pull_cause("i".to_owned(), anonymous, false), Cause::ImageDenied { image: "i".to_owned() });
-        assert_eq!(cause(&containerd("r/timeout:1: not found")), missing("i".to_owned()));
+        assert_eq!(cause(&containerd("r/timeout:1: not found")), image_missing("i".to_owned()));
 
         for rejected in [
             "unauthorized".to_owned(),
@@ -481,9 +481,9 @@ mod tests {
         let denied = |image| Cause::ImageDenied { image };
         let docker_hub = "pull access denied for nobody/nothing, repository does not exist or may require 'docker login': \
                           denied: requested access to the resource is denied";
-        check(docker_hub, false, missing);
+        check(docker_hub, false, image_missing);
         check(docker_hub, true, denied);
-        check("manifest for localhost:5000/a:1 not found: manifest unknown: manifest unknown", false, missing);
+        check("manifest for localhost:5000/a:1 not found: manifest unknown: manifest unknown", false, image_missing);
         check("Head \"http://localhost:5000/v2/a/manifests/1\": no basic auth credentials", false, denied);
         check("unauthorized: authentication required", true, denied);
         check("no matching manifest for linux/amd64 in the manifest list entries", false, |image| {

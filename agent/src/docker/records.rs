@@ -40,7 +40,9 @@ struct ContainerRecord {
     /// The start time in the engine's format.
     started: String,
     address: Option<SocketAddr>,
-    has_check: bool,
+    /// Whether the image has a `HEALTHCHECK`.
+    #[serde(rename = "has_check")]
+    has_healthcheck: bool,
 }
 
 impl ContainerRecords {
@@ -48,8 +50,8 @@ impl ContainerRecords {
         let config = docker.config();
 
         // Nodes on one machine share the runtime directory, and must not adopt the containers of another engine.
-        let engine = crc32c::crc32c(config.socket.as_os_str().as_encoded_bytes());
-        let path = config.runtime_directory.join(&config.cluster).join(format!("containers-{engine:08x}.json"));
+        let socket_hash = crc32c::crc32c(config.socket.as_os_str().as_encoded_bytes());
+        let path = config.runtime_directory.join(&config.cluster).join(format!("containers-{socket_hash:08x}.json"));
 
         ContainerRecords { path, running: BTreeMap::new() }
     }
@@ -101,7 +103,7 @@ impl ContainerRecord {
             return None;
         }
 
-        let identity = Identity::of(inspected.config.as_ref()?.labels.as_ref()?)?;
+        let identity = Identity::from_labels(inspected.config.as_ref()?.labels.as_ref()?)?;
         Some(ContainerRecord {
             replica: identity.replica,
             service: identity.service,
@@ -111,7 +113,7 @@ impl ContainerRecord {
             pid: pid(inspected)?,
             started: inspected.state.as_ref()?.started_at.clone()?,
             address: address(inspected),
-            has_check: healthcheck::has_check(inspected),
+            has_healthcheck: healthcheck::has_healthcheck(inspected),
         })
     }
 
@@ -122,9 +124,9 @@ impl ContainerRecord {
     }
 
     fn into_discovered(self) -> DiscoveredReplica {
-        let ContainerRecord { replica, service, revision, digest, started, address, has_check, .. } = self;
+        let ContainerRecord { replica, service, revision, digest, started, address, has_healthcheck, .. } = self;
         let since = timestamp(&started).unwrap_or_default();
-        let condition = Condition::Running { address, since, has_check };
+        let condition = Condition::Running { address, since, has_healthcheck };
 
         DiscoveredReplica { replica, service, revision, digest, condition }
     }

@@ -16,7 +16,7 @@ use tracing::warn;
 
 use super::network::RESOLVER_OPTION;
 use super::{Docker, LABEL_NAMESERVER};
-use crate::host::resolv_conf::PATH;
+use crate::host::resolv_conf::RESOLV_CONF_PATH;
 
 pub(super) const FILE_SUFFIX: &str = ".resolv.conf";
 const EMBEDDED_SERVER: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 11);
@@ -62,7 +62,7 @@ impl Docker {
         }
 
         let mount = Mount {
-            target: Some(PATH.to_owned()),
+            target: Some(RESOLV_CONF_PATH.to_owned()),
             source: Some(path.to_str()?.to_owned()),
             typ: Some(MountType::BIND),
             read_only: host.readonly_rootfs,
@@ -124,7 +124,7 @@ fn file_name(replica: ReplicaId) -> String {
 }
 
 fn is_resolv_conf(mount: &Mount) -> bool {
-    mount.target.as_deref().map(Path::new) == Some(Path::new(PATH))
+    mount.target.as_deref().map(Path::new) == Some(Path::new(RESOLV_CONF_PATH))
 }
 
 /// `ndots:0` is Docker's setting: a service's name is tried before the search domains.

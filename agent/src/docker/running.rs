@@ -37,7 +37,7 @@ impl Docker {
     /// Receives each container that this client starts on a project network. Replaces any earlier receiver.
     pub fn started_containers(&self) -> mpsc::Receiver<StartedContainer> {
         let (sender, receiver) = mpsc::channel(QUEUE_CAPACITY);
-        *self.inner.started.lock() = Some(sender);
+        *self.inner.start_listener.lock() = Some(sender);
         receiver
     }
 
@@ -47,7 +47,7 @@ impl Docker {
         project: &Label,
         inspected: &ContainerInspectResponse,
     ) {
-        let sender = self.inner.started.lock().clone();
+        let sender = self.inner.start_listener.lock().clone();
         let Some(sender) = sender.filter(|_| !is_on_host_network(inspected)) else { return };
         let Some(IpAddr::V4(address)) = ip(inspected) else { return };
         let Some(pid) = pid(inspected) else { return };

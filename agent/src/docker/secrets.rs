@@ -54,11 +54,15 @@ pub struct Environment {
 }
 
 impl Environment {
-    pub fn of(desired: &DesiredReplica, container: &Container, open: UnsealSecret<'_>) -> Result<Environment, Cause> {
-        let arguments = arguments(&container.command, desired, open)?;
+    pub fn resolve(
+        desired: &DesiredReplica,
+        container: &Container,
+        unseal: UnsealSecret<'_>,
+    ) -> Result<Environment, Cause> {
+        let arguments = arguments(&container.command, desired, unseal)?;
         let options = &container.options;
-        let entrypoint = options.entrypoint.as_ref().map(|entrypoint| self::arguments(entrypoint, desired, open));
-        let file = |file: &File| Ok((file.clone(), resolve_bytes(&file.template(), desired, open)?));
+        let entrypoint = options.entrypoint.as_ref().map(|entrypoint| self::arguments(entrypoint, desired, unseal));
+        let file = |file: &File| Ok((file.clone(), resolve_bytes(&file.template(), desired, unseal)?));
         let mut environment = Environment {
             variables: Vec::new(),
             secrets: Vec::new(),
@@ -75,11 +79,11 @@ impl Environment {
                 }
                 let file_variable = format!("{name}_FILE={SECRETS_PATH}/{name}");
                 environment.variables.push(file_variable.into());
-                environment.secrets.push((name.clone(), resolve_bytes(template, desired, open)?));
+                environment.secrets.push((name.clone(), resolve_bytes(template, desired, unseal)?));
             } else {
                 environment
                     .variables
-                    .push(format!("{name}={}", *resolve_process_text(template, desired, open)?).into());
+                    .push(format!("{name}={}", *resolve_process_text(template, desired, unseal)?).into());
             }
         }
 
@@ -108,11 +112,11 @@ impl Environment {
 pub fn arguments(
     command: &[String],
     desired: &DesiredReplica,
-    open: UnsealSecret<'_>,
+    unseal: UnsealSecret<'_>,
 ) -> Result<Vec<Zeroizing<String>>, Cause> {
     command
         .iter()
-        .map(|argument| resolve_process_text(&Template::parse_stored_argument(argument), desired, open))
+        .map(|argument| resolve_process_text(&Template::parse_stored_argument(argument), desired, unseal))
         .collect()
 }
 
@@ -120,9 +124,9 @@ pub fn arguments(
 fn resolve_process_text(
     template: &Template,
     desired: &DesiredReplica,
-    open: UnsealSecret<'_>,
+    unseal: UnsealSecret<'_>,
 ) -> Result<Zeroizing<String>, Cause> {
-    let text = resolve(template, desired, open)?;
+    let text = resolve(template, desired, unseal)?;
     if text.contains('\0') && template.secrets().next().is_some() {
         Err(binary_secret_error(template))
     } else {
@@ -150,19 +154,19 @@ pub fn redact_secrets(text: String, secret_values: &[(String, Zeroizing<Vec<u8>>
 pub fn resolve(
     template: &Template,
     desired: &DesiredReplica,
-    open: UnsealSecret<'_>,
+    unseal: UnsealSecret<'_>,
 ) -> Result<Zeroizing<String>, Cause> {
-    let bytes = resolve_bytes(template, desired, open)?;
+    let bytes = resolve_bytes(template, desired, unseal)?;
     str::from_utf8(&bytes).map(|text| Zeroizing::new(text.to_owned())).map_err(|_| binary_secret_error(template))
 }
 
 fn resolve_bytes(
     template: &Template,
     desired: &DesiredReplica,
-    open: UnsealSecret<'_>,
+    unseal: UnsealSecret<'_>,
 ) -> Result<Zeroizing<Vec<u8>>, Cause> {
     let mut decryption_error = None;
-    let resolved = template.resolve_bytes(|name| match open(desired.secrets.get(name)?) {
+    let resolved = template.resolve_bytes(|name| match unseal(desired.secrets.get(name)?) {
         Ok(value) => Some(value),
         Err(UnsealError::Absent) => None,
         Err(UnsealError::Undecryptable(reason)) => {

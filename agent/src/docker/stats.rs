@@ -102,7 +102,7 @@ impl Sampler {
             let options = StatsOptionsBuilder::default().stream(false).one_shot(true).build();
             let response = std::pin::pin!(client.stats(&id, Some(options))).next().await;
             // A container that has just exited has no statistics.
-            Some((replica, Sample::of(&response?.ok()?)?))
+            Some((replica, Sample::from_response(&response?.ok()?)?))
         });
         let samples: Vec<Option<(ReplicaId, Sample)>> = samples.buffer_unordered(CONCURRENT_REQUESTS).collect().await;
         let samples: BTreeMap<ReplicaId, Sample> = samples.into_iter().flatten().collect();
@@ -115,7 +115,7 @@ impl Sampler {
 }
 
 impl Sample {
-    fn of(response: &ContainerStatsResponse) -> Option<Sample> {
+    fn from_response(response: &ContainerStatsResponse) -> Option<Sample> {
         let memory = response.memory_stats.as_ref()?;
         // Inactive file pages are reclaimed before an OOM kill, and `docker stats` excludes them too. Their name
         // differs between cgroup v1 and v2.

@@ -1,4 +1,4 @@
-//! Volume operations for restores, moves and scans.
+//! Volume operations for restores, moves between nodes, and reports to the leader.
 
 pub(crate) mod drill;
 pub(crate) mod renames;

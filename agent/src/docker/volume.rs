@@ -13,13 +13,14 @@ use orca_model::volume::Location;
 
 use super::{Docker, Error, LABEL_CLUSTER, error};
 
-/// Marks a copy that a move or a restore has created, which is never adopted. Its value is the volume's name.
+/// Marks a Docker volume that a move or a restore has created as a copy of an Orca volume. Its value is that volume's
+/// name. Such a copy is never adopted as existing data.
 pub(super) const LABEL_COPY: &str = "orca.copy";
 /// Names that are tried for a new copy. A node retains far fewer copies of one volume.
 const COPY_NAMES_MAX: u32 = 10_000;
 
-/// Labels cannot contain a dot, so the dot distinguishes volume `c` of project `a-b` from `b-c` of project `a`.
-pub fn name(project: &Label, volume: &Label) -> String {
+/// These names cannot contain a dot, so it distinguishes volume `c` of project `a-b` from `b-c` of project `a`.
+pub fn docker_volume_name(project: &Label, volume: &Label) -> String {
     format!("orca-{}.{}", project.hyphenated(), volume.hyphenated())
 }
 
@@ -49,7 +50,7 @@ impl Docker {
 
     /// Creates an empty Docker volume for a new copy: under the plain name if that is free, else with a suffix.
     pub async fn create_volume(&self, volume: &VolumeName) -> Result<Location, Error> {
-        let plain_name = name(&volume.project, &volume.volume);
+        let plain_name = docker_volume_name(&volume.project, &volume.volume);
         for number in 1..=COPY_NAMES_MAX {
             let name = if number == 1 { plain_name.clone() } else { format!("{plain_name}.copy{number}") };
             if self.inspect_volume(&name).await?.is_some() {
@@ -78,7 +79,7 @@ impl Docker {
         }
     }
 
-    /// Whether a volume that a record names may be used. Anonymous volumes have no labels, and their names are random.
+    /// Whether the volume belongs to this cluster. Anonymous volumes have no labels, and their names are random.
     pub(super) fn owns(&self, volume: &Volume) -> bool {
         match volume.labels.get(LABEL_CLUSTER) {
             Some(cluster) => *cluster == self.config().cluster,
@@ -96,7 +97,7 @@ impl Docker {
 
     /// Fails if a container has the volume, running or not.
     pub async fn check_volume_free(&self, volume: &VolumeName) -> Result<(), Error> {
-        match self.volume_user(&name(&volume.project, &volume.volume)).await? {
+        match self.volume_user(&docker_volume_name(&volume.project, &volume.volume)).await? {
             Some(replica) => Err(Error::Refused(format!("the container of {replica} still mounts {volume}"))),
             None => Ok(()),
         }

@@ -14,20 +14,20 @@ pub async fn fetch(
     docker: &Docker,
     session: &Session,
     (desired, container): (&DesiredReplica, &Container),
-    open: UnsealSecret<'_>,
+    unseal: UnsealSecret<'_>,
     mut progress: impl FnMut(PullProgress) + Send,
 ) -> ActionResult {
-    let copied = copy_from_peer(docker, session, container, &mut progress).await;
+    let peer_transfer = copy_from_peer(docker, session, container, &mut progress).await;
     // A registry may still have an image under that name.
     let may_pull = container.pull && container.digest.is_none();
-    let copied = match copied {
+    let peer_transfer = match peer_transfer {
         Err(cause) if !may_pull => return ActionResult::Failed(cause),
         result => result.ok().flatten(),
     };
 
-    match docker.fetch(desired, open, progress).await {
+    match docker.fetch(desired, unseal, progress).await {
         ActionResult::Fetched { image, digest, pulled } => {
-            ActionResult::Fetched { image, digest, pulled: pulled.or(copied) }
+            ActionResult::Fetched { image, digest, pulled: pulled.or(peer_transfer) }
         }
         other => other,
     }

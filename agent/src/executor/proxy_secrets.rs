@@ -10,7 +10,7 @@ use orca_model::certificate::KeyName;
 use orca_model::secret::{NodeSealedValue, SecretName};
 use zeroize::Zeroizing;
 
-/// The sealed values of one set of tables.
+/// The encrypted values that one version of the routing tables needs.
 #[derive(Default, PartialEq)]
 pub struct SealedValues {
     /// The secrets that the tables refer to.
@@ -19,7 +19,7 @@ pub struct SealedValues {
     pub keys: Arc<Keys>,
 }
 
-/// The values of the last tables.
+/// The encrypted and decrypted values of the most recent routing tables.
 #[derive(Default)]
 pub struct ProxySecrets {
     sealed: SealedValues,
@@ -31,21 +31,21 @@ impl ProxySecrets {
     pub fn update(
         &mut self,
         sealed: SealedValues,
-        open_secret: impl Fn(&SecretName) -> Option<Zeroizing<String>>,
-        open_key: impl Fn(&KeyName, &NodeSealedValue) -> Option<Zeroizing<Vec<u8>>>,
+        unseal_secret: impl Fn(&SecretName) -> Option<Zeroizing<String>>,
+        unseal_key: impl Fn(&KeyName, &NodeSealedValue) -> Option<Zeroizing<Vec<u8>>>,
     ) -> Arc<DecryptedSecrets> {
         if sealed != self.sealed {
             let mut decrypted = DecryptedSecrets::default();
             for name in &sealed.names {
                 let is_unchanged = self.sealed.secrets.get(name) == sealed.secrets.get(name);
                 let cached = self.decrypted.secrets.get(name).filter(|_| is_unchanged).cloned();
-                decrypted.secrets.extend(cached.or_else(|| open_secret(name)).map(|value| (name.clone(), value)));
+                decrypted.secrets.extend(cached.or_else(|| unseal_secret(name)).map(|value| (name.clone(), value)));
             }
 
             for (name, key) in sealed.keys.iter() {
                 let is_unchanged = self.sealed.keys.get(name) == Some(key);
                 let cached = self.decrypted.keys.get(name).filter(|_| is_unchanged).cloned();
-                decrypted.keys.extend(cached.or_else(|| open_key(name, key)).map(|value| (name.clone(), value)));
+                decrypted.keys.extend(cached.or_else(|| unseal_key(name, key)).map(|value| (name.clone(), value)));
             }
 
             *self = ProxySecrets { sealed, decrypted: Arc::new(decrypted) };

@@ -14,13 +14,13 @@ use orca_model::resource::{Cpu, Memory};
 
 use self::cgroup::{Cgroups, Limits};
 
-/// Reads the host's current properties, with disk figures for the directory `data`. Makes a few system calls and does
-/// not wait.
-pub fn host(data: &Path) -> HostFacts {
+/// Reads the host's current properties, with disk figures for `data_directory`. Makes a few system calls and does not
+/// wait.
+pub fn read_host_facts(data_directory: &Path) -> HostFacts {
     let uname = rustix::system::uname();
     let machine = AvailableResources::read();
     // A directory that does not exist yet will be on its parent's disk.
-    let disk = data.ancestors().find_map(|directory| rustix::fs::statvfs(directory).ok());
+    let disk = data_directory.ancestors().find_map(|directory| rustix::fs::statvfs(directory).ok());
     HostFacts {
         cluster_version_max: crate::update::reported_cluster_version(),
         host_name: uname.nodename().to_string_lossy().into_owned(),
@@ -154,7 +154,7 @@ mod tests {
 
     #[test]
     fn every_fact_of_this_host_is_read() {
-        let host = host(Path::new("/nonexistent/data"));
+        let host = read_host_facts(Path::new("/nonexistent/data"));
         assert!(!host.host_name.is_empty() && !host.kernel.is_empty() && !host.architecture.is_empty());
         assert!(host.cpu.0 > 0);
         assert!(host.memory_available.0 > 0 && host.memory > host.memory_available);

@@ -8,7 +8,7 @@ use resolv_conf::ScopedIp;
 /// The last entry of a container's search list. Names below it are also Docker aliases, which resolve while Orca is down.
 pub const SEARCH_DOMAIN: &str = "orca.internal";
 
-pub const PATH: &str = "/etc/resolv.conf";
+pub const RESOLV_CONF_PATH: &str = "/etc/resolv.conf";
 /// The upstream servers of systemd-resolved, whose own address only the host can reach.
 const SYSTEMD_UPSTREAM_PATH: &str = "/run/systemd/resolve/resolv.conf";
 /// C libraries ignore further servers.
@@ -22,13 +22,13 @@ pub struct Config {
 
 impl Config {
     /// The host's configuration.
-    pub fn of_host() -> Config {
-        Config::parse(&fs::read_to_string(PATH).unwrap_or_default())
+    pub fn for_host() -> Config {
+        Config::parse(&fs::read_to_string(RESOLV_CONF_PATH).unwrap_or_default())
     }
 
     /// The host's configuration, with only the servers that a container can reach.
-    pub fn of_containers() -> Config {
-        let mut config = Config::of_host();
+    pub fn for_containers() -> Config {
+        let mut config = Config::for_host();
         config.servers.retain(|server| !server.is_loopback());
         if config.servers.is_empty() {
             let upstream = Config::parse(&fs::read_to_string(SYSTEMD_UPSTREAM_PATH).unwrap_or_default());

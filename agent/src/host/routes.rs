@@ -42,11 +42,11 @@ pub fn first_overlapping_route(range: Ipv4Net) -> Option<HostRoute> {
     foreign_routes().into_iter().find(|route| overlaps(route.network, range))
 }
 
-/// The first of these nodes, or of the host's DNS servers, that the blocks of the overlay would make unreachable. It may
-/// have no other route than the default one.
+/// The first of these nodes, or of the host's DNS servers, that the nodes' container subnets would hide. It may have no
+/// other route than the default one.
 pub fn first_shadowed_address(overlay: &Overlay, nodes: impl IntoIterator<Item = IpAddr>) -> Option<IpAddr> {
     let blocks: Vec<Ipv4Net> = overlay.peers.values().map(|peer| peer.block).chain([overlay.block]).collect();
-    first_address_in(&blocks, nodes.into_iter().chain(resolv_conf::Config::of_containers().servers))
+    first_address_in(&blocks, nodes.into_iter().chain(resolv_conf::Config::for_containers().servers))
 }
 
 fn first_address_in(blocks: &[Ipv4Net], addresses: impl IntoIterator<Item = IpAddr>) -> Option<IpAddr> {
@@ -69,7 +69,8 @@ fn parse_foreign(text: &str) -> Vec<HostRoute> {
 
 /// Whether the route belongs to the tunnel or to a project's subnet.
 fn is_own_route(device: &str, network: &Ipv4Net) -> bool {
-    // Docker itself refuses a project's subnet that is in use. A network of another size may hide a whole block.
+    // Docker itself refuses a project's subnet that is in use. A network of another size may hide all containers of a
+    // node.
     device == tunnel::DEVICE || (is_container_device(device) && network.prefix_len() == PROJECT_PREFIX)
 }
 

@@ -40,10 +40,10 @@ enum EndOfLog {
 impl Follower {
     /// Runs until the replica is removed, and returns the position of the last line read.
     pub async fn run(mut self) -> (ReplicaId, ExportPosition) {
-        let mut starts = self.log_exporter.0.starts.subscribe();
+        let mut replica_starts = self.log_exporter.0.replica_starts.subscribe();
         let mut config_updates = self.log_exporter.0.config.subscribe();
         loop {
-            starts.borrow_and_update();
+            replica_starts.borrow_and_update();
             let is_desired = config_updates
                 .borrow_and_update()
                 .as_ref()
@@ -60,7 +60,7 @@ impl Follower {
             }
 
             tokio::select! {
-                _ = starts.changed() => {}
+                _ = replica_starts.changed() => {}
                 _ = config_updates.changed() => {}
                 () = sleep(REOPEN_DELAY) => {}
             }

@@ -17,15 +17,16 @@ use crate::clock::now;
 pub struct Progress {
     /// When the export was enabled. Earlier lines are not exported.
     pub since: Timestamp,
-    /// Replicas that may have lines which no collector has.
+    /// The service of each replica that may still have unexported lines.
     pub services: BTreeMap<ReplicaId, ServiceName>,
+    /// The position that each collector has reached in each replica's log, by [`collector_key`].
     pub collectors: BTreeMap<String, BTreeMap<ReplicaId, ExportPosition>>,
     /// Each collector's losses that have not been reported to it yet.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub losses: BTreeMap<String, Loss>,
 }
 
-pub fn key(protocol: Protocol, address: &str) -> String {
+pub fn collector_key(protocol: Protocol, address: &str) -> String {
     match protocol {
         Protocol::Otlp => format!("otlp {address}"),
         Protocol::Loki => format!("loki {address}"),
@@ -41,18 +42,18 @@ impl Progress {
         &self,
         (protocol, address): &(Protocol, String),
     ) -> Option<&BTreeMap<ReplicaId, ExportPosition>> {
-        self.collectors.get(&key(*protocol, address))
+        self.collectors.get(&collector_key(*protocol, address))
     }
 
     pub fn loss_for_collector(&self, (protocol, address): &(Protocol, String)) -> Option<Loss> {
-        self.losses.get(&key(*protocol, address)).copied()
+        self.losses.get(&collector_key(*protocol, address)).copied()
     }
 
     /// The position in a replica's log that all collectors have passed; `None` if any has received no line of it.
     pub fn earliest_position(&self, replica: ReplicaId) -> Option<ExportPosition> {
         let positions: Option<Vec<&ExportPosition>> =
             self.collectors.values().map(|positions| positions.get(&replica)).collect();
-        // Lines that were already exported are filtered on arrival: see `QueueState::resume_positions`.
+        // Lines that were already exported are skipped by each collector's queue when they are read again.
         positions?.into_iter().min().map(|position| ExportPosition { at: position.at, lines: 0 })
     }
 }

@@ -37,7 +37,7 @@ pub async fn serve_stream(
     services: Services,
     Connect { replica, mode, port }: Connect,
     mut stream: Stream,
-    active: ActivityGuard,
+    activity_guard: ActivityGuard,
 ) {
     let target = services.local_target_at(replica, port);
     let refusal = match (target, mode) {
@@ -65,7 +65,7 @@ pub async fn serve_stream(
                 Ok(_) if services.local_target_at(replica, port) != target => ConnectResponse::NotFound,
                 Ok(socket) => {
                     if stream.send(&ConnectResponse::Established).await.is_ok() {
-                        relay(stream.into_pipe(), socket, &active).await;
+                        relay(stream.into_pipe(), socket, &activity_guard).await;
                     }
                     return;
                 }
@@ -127,13 +127,13 @@ enum End {
 }
 
 /// Relays both directions, forwarding a clean close as a close and a failure as a reset.
-async fn relay(pipe: Pipe, socket: TcpStream, active: &ActivityGuard) {
+async fn relay(pipe: Pipe, socket: TcpStream, activity_guard: &ActivityGuard) {
     let (reader, writer) = pipe.into_split();
     let (replica_reader, replica_writer) = socket.into_split();
 
     let end = {
         let mut upload = pin!(copy_to_replica(reader, replica_writer));
-        let mut download = pin!(copy_from_replica(replica_reader, writer, active));
+        let mut download = pin!(copy_from_replica(replica_reader, writer, activity_guard));
         tokio::select! {
             // The returned half is held until the other direction has also finished.
             (end, _writer) = &mut upload => if end == End::Broken { end } else { download.await.0 },
@@ -173,7 +173,7 @@ async fn copy_to_replica(mut reader: PipeReader, mut replica_writer: OwnedWriteH
 async fn copy_from_replica(
     mut replica_reader: OwnedReadHalf,
     mut writer: PipeWriter,
-    active: &ActivityGuard,
+    activity_guard: &ActivityGuard,
 ) -> (End, OwnedReadHalf) {
     let mut peer_closed = pin!(writer.closed());
     loop {
@@ -183,7 +183,7 @@ async fn copy_from_replica(
             () = &mut peer_closed => return (End::Whole, replica_reader),
         };
 
-        active.record_response_start();
+        activity_guard.record_response_start();
         let sent = match read {
             Ok(bytes) if bytes.is_empty() => {
                 // This fails if the peer has stopped reading, which is equivalent.

@@ -148,7 +148,7 @@ impl MeshPeer {
 
     /// Returns the current connection or a new one. Callers do not wait for a peer that did not
     /// respond last time; it is redialed in the background.
-    pub async fn connection(self: &Arc<MeshPeer>, open: &OpenEndpoint) -> Result<Connection, PeerError> {
+    pub async fn connection(self: &Arc<MeshPeer>, open_endpoint: &OpenEndpoint) -> Result<Connection, PeerError> {
         loop {
             // Register before checking the state, so that a dial that finishes afterwards is not missed.
             let dialed = self.dialed.notified();
@@ -162,7 +162,7 @@ impl MeshPeer {
                 if !state.is_dialing && state.failed_attempt.as_ref().is_none_or(|attempt| now >= attempt.retry_at) {
                     state.is_dialing = true;
                     // Dial on the mesh runtime, because a connection's I/O task stays on the runtime where it started.
-                    open.runtime.spawn(Arc::clone(self).dial(open.clone(), state.address));
+                    open_endpoint.runtime.spawn(Arc::clone(self).dial(open_endpoint.clone(), state.address));
                 }
                 if let Some(failed_attempt) = &state.failed_attempt {
                     return Err(failed_attempt.error.clone());
@@ -172,12 +172,12 @@ impl MeshPeer {
         }
     }
 
-    async fn dial(self: Arc<MeshPeer>, open: OpenEndpoint, address: SocketAddr) {
+    async fn dial(self: Arc<MeshPeer>, open_endpoint: OpenEndpoint, address: SocketAddr) {
         let redial_delay = if self.is_restarting() { RESTART_REDIAL_DELAY } else { REDIAL_DELAY };
         let is_slow = self.state.lock().failed_attempt.as_ref().is_some_and(|attempt| attempt.needs_slow_dial);
         let dialing = timeout(
             if is_slow { SLOW_DIAL_TIMEOUT } else { DIAL_TIMEOUT },
-            open.endpoint.dial(address, Plane::Mesh, ExpectedPeer::Node(self.node)),
+            open_endpoint.endpoint.dial(address, Plane::Mesh, ExpectedPeer::Node(self.node)),
         );
 
         let dialed = dialing.await;
@@ -205,7 +205,7 @@ impl MeshPeer {
                 if state.lease.is_revoked() {
                     state.lease = Lease::default();
                 }
-                open.runtime.spawn(monitor_connection(Arc::clone(&self), connection));
+                open_endpoint.runtime.spawn(monitor_connection(Arc::clone(&self), connection));
             }
             Err(error) => {
                 debug!(%address, why = error_chain(&error), "a peer is unreachable");

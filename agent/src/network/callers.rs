@@ -36,7 +36,7 @@ pub enum Caller {
 impl Caller {
     /// Whether it is a container of this project.
     pub fn is_in(&self, project: &Label) -> bool {
-        matches!(self, Caller::Project { project: own, .. } if own == project)
+        matches!(self, Caller::Project { project: caller_project, .. } if caller_project == project)
     }
 
     pub fn may_use(&self, service: &ServiceName, endpoint: &Endpoint) -> bool {
@@ -55,7 +55,7 @@ pub struct Callers {
     cache: RwLock<NetworkCache>,
     /// Held during a refresh.
     refresh_lock: tokio::sync::Mutex<()>,
-    forwarded: Option<mpsc::Sender<(IpAddr, Caller)>>,
+    forwarded_clients: Option<mpsc::Sender<(IpAddr, Caller)>>,
 }
 
 #[derive(Debug)]
@@ -74,20 +74,20 @@ impl Callers {
     /// Creates a mapping for a fixed set of networks.
     pub fn from_networks(networks: Vec<(Label, Ipv4Net)>) -> Callers {
         let cache = RwLock::new(NetworkCache { networks, last_refresh: None });
-        Callers { docker: None, cache, refresh_lock: tokio::sync::Mutex::default(), forwarded: None }
+        Callers { docker: None, cache, refresh_lock: tokio::sync::Mutex::default(), forwarded_clients: None }
     }
 
     /// Receives the clients whose connections reach the forwarder.
     pub fn subscribe_to_forwarded(&mut self) -> mpsc::Receiver<(IpAddr, Caller)> {
         let (sender, receiver) = mpsc::channel(FORWARDED_QUEUE_MAX);
-        self.forwarded = Some(sender);
+        self.forwarded_clients = Some(sender);
         receiver
     }
 
     pub fn report_forwarded(&self, address: IpAddr, caller: Caller) {
-        if let Some(forwarded) = &self.forwarded {
+        if let Some(forwarded_clients) = &self.forwarded_clients {
             // A full queue must not delay the connection.
-            let _ = forwarded.try_send((address, caller));
+            let _ = forwarded_clients.try_send((address, caller));
         }
     }
 
@@ -117,11 +117,11 @@ impl Callers {
 
     fn is_out_of_date(&self, address: Ipv4Addr, docker: &Docker) -> bool {
         let NetworkCache { networks, last_refresh } = &*self.cache.read();
-        let Some((refreshed_at, changes)) = last_refresh else { return true };
+        let Some((refreshed_at, change_count)) = last_refresh else { return true };
         let is_known = networks.iter().any(|(_, network)| network.contains(&address));
         let age_max = if is_known { CACHE_TTL } else { REFRESH_INTERVAL_MIN };
 
-        *changes != docker.network_changes() || refreshed_at.elapsed() > age_max
+        *change_count != docker.network_changes() || refreshed_at.elapsed() > age_max
     }
 
     async fn refresh(&self, address: Ipv4Addr, docker: &Docker) {
@@ -131,8 +131,8 @@ impl Callers {
         }
 
         // Read the counter first, so that a change during the refresh triggers another.
-        let changes = docker.network_changes();
-        let listed = timeout(DOCKER_TIMEOUT, docker.projects()).await;
+        let change_count = docker.network_changes();
+        let listed = timeout(DOCKER_TIMEOUT, docker.project_subnets()).await;
 
         let mut cache = self.cache.write();
         match listed {
@@ -141,7 +141,7 @@ impl Callers {
             Err(_) => tracing::debug!("timed out listing Docker networks"),
         }
 
-        cache.last_refresh = Some((Instant::now(), changes));
+        cache.last_refresh = Some((Instant::now(), change_count));
     }
 }
 

@@ -64,7 +64,7 @@ const SCAN_INTERVAL: Duration = Duration::from_secs(30);
 #[derive(Debug, Clone, Default)]
 pub struct Discovery {
     tables: watch::Sender<Arc<Tables>>,
-    announced: watch::Sender<DesiredStateVersion>,
+    announced_version: watch::Sender<DesiredStateVersion>,
     status: Arc<Mutex<Status>>,
     /// Cancelled when the first tables have been applied.
     opened: CancellationToken,
@@ -89,9 +89,9 @@ struct Status {
     /// Why containers do not find services of other nodes.
     error: Option<String>,
     /// Why the resolver's port is bound on the host.
-    not_steered: Option<String>,
+    steering_failure: Option<String>,
     /// Why names resolve to the addresses of replicas.
-    unstable_names: Option<String>,
+    virtual_address_error: Option<String>,
 }
 
 /// The state shared by the resolver and the listeners.
@@ -101,7 +101,7 @@ struct DiscoveryState {
     /// Whether tables have been applied. Until then, `tables` is from the checkpoint, and only the resolver runs.
     has_tables: AtomicBool,
     /// See [`Discovery::announce`].
-    announced: watch::Receiver<DesiredStateVersion>,
+    announced_version: watch::Receiver<DesiredStateVersion>,
     docker: Docker,
     sockets: SocketStore,
     services: Services,
@@ -122,7 +122,7 @@ impl DiscoveryState {
             services: self.services.clone(),
             tables: self.tables.clone(),
             forwarded: self.forwarded.clone(),
-            count: Arc::default(),
+            assigned_count: Arc::default(),
         }
     }
 }
@@ -136,10 +136,10 @@ pub enum DiscoveryError {
     )]
     NotPrivileged(Ipv4Net),
     #[error(
-        "the service addresses {range} overlap {taken}, which this node has a route to; set `service_cidr` under \
+        "the service addresses {range} overlap {existing_route}, which this node has a route to; set `service_cidr` under \
          [network] in cluster.toml to another range, and deploy it"
     )]
-    Overlap { range: Ipv4Net, taken: String },
+    Overlap { range: Ipv4Net, existing_route: String },
     #[error(
         "another process is listening on {0}; if it is another Orca server, give one of them a different \
          `service_cidr`"
@@ -198,7 +198,7 @@ impl Discovery {
             switch,
             is_successor,
             coverage: RwLock::default(),
-            announced: discovery.announced.subscribe(),
+            announced_version: discovery.announced_version.subscribe(),
             docker: docker.clone(),
         });
 
@@ -212,12 +212,12 @@ impl Discovery {
     /// Announces tables that are about to be applied. Their containers may start first, so a query for an unknown name
     /// waits for them.
     pub fn announce(&self, version: DesiredStateVersion) {
-        self.announced.send_replace(version);
+        self.announced_version.send_replace(version);
     }
 
     /// Why the resolver returns the addresses of replicas, which change in every deploy.
     pub fn unstable_names_reason(&self) -> Option<String> {
-        self.status.lock().unstable_names.clone()
+        self.status.lock().virtual_address_error.clone()
     }
 
     /// After this returns, the kernel routes no new connection to a replica that is missing from these tables.
@@ -233,8 +233,8 @@ impl Discovery {
 
     /// How containers reach local replicas, and why the resolver's port is bound on the host if it is.
     pub fn connection_description(&self) -> Option<String> {
-        let not_steered = self.status.lock().not_steered.clone();
-        let bound = not_steered
+        let steering_failure = self.status.lock().steering_failure.clone();
+        let bound = steering_failure
             .map(|reason| format!("port 53 conflicts with host processes that listen on all addresses: {reason}"));
         self.direct.description().into_iter().chain(bound).reduce(|direct, bound| format!("{direct}; {bound}"))
     }
@@ -283,11 +283,14 @@ async fn follow_tables(
 
     loop {
         let current = Arc::clone(&tables.borrow_and_update());
-        let is_off = state.switch.is_off();
+        let is_ebpf_disabled = state.switch.is_ebpf_disabled();
         let mut retry = None;
 
         match current.service_cidr {
-            Some(range) if open.as_ref().is_some_and(|open| open.range == range && open.is_off == is_off) => {}
+            Some(range)
+                if open
+                    .as_ref()
+                    .is_some_and(|open| open.range == range && open.is_ebpf_disabled == is_ebpf_disabled) => {}
             // A leader running an older version assigns no addresses.
             None => {
                 open = None;
@@ -295,7 +298,7 @@ async fn follow_tables(
                 docker.set_dns_mode(DnsMode::Aliases);
             }
             Some(range) => {
-                let (opened, not_steered) = ServiceRange::new(range, open.take(), &state).await;
+                let (opened, steering_failure) = ServiceRange::new(range, open.take(), &state).await;
                 let problem = opened.as_ref().err().map(|error| orca_wire::cause::error_chain(error));
                 docker.set_nameserver(network::direct_resolver(range));
                 docker.set_dns_mode(match &opened {
@@ -303,22 +306,23 @@ async fn follow_tables(
                     Err(_) => DnsMode::Aliases,
                 });
 
-                let unstable_names = match &opened {
+                let virtual_address_error = match &opened {
                     Ok(opened) => opened.listeners.limitation(),
                     // Several servers on one machine are a development setup, for which `orca doctor` has a note.
-                    Err(DiscoveryError::Taken(_)) if not_steered.is_none() => None,
+                    Err(DiscoveryError::Taken(_)) if steering_failure.is_none() => None,
                     Err(_) => problem.clone(),
                 };
                 open = opened.ok();
                 retry = problem.is_some().then_some(OPEN_RETRY_DELAY);
 
                 let mut status = status.lock();
-                let not_steered = not_steered.map(|reason| orca_wire::cause::error_chain(&reason));
-                if let Some(reason) = not_steered.as_ref().filter(|_| status.not_steered != not_steered) {
+                let steering_failure = steering_failure.map(|reason| orca_wire::cause::error_chain(&reason));
+                if let Some(reason) = steering_failure.as_ref().filter(|_| status.steering_failure != steering_failure)
+                {
                     info!(why = reason, "virtual addresses are served without eBPF");
                 }
-                status.not_steered = not_steered;
-                status.unstable_names = unstable_names;
+                status.steering_failure = steering_failure;
+                status.virtual_address_error = virtual_address_error;
 
                 if status.error != problem {
                     match &problem {
@@ -338,9 +342,10 @@ async fn follow_tables(
         }
 
         if let Some(open) = &mut open {
-            let taken = open.listeners.apply(open.range, &current, &state);
-            retry = (!taken.is_empty()).then_some(OPEN_RETRY_DELAY);
-            let coverage = ListenerCoverage { only_declared_ports: open.listeners.limitation().is_some(), taken };
+            let occupied_addresses = open.listeners.apply(open.range, &current, &state);
+            retry = (!occupied_addresses.is_empty()).then_some(OPEN_RETRY_DELAY);
+            let coverage =
+                ListenerCoverage { only_declared_ports: open.listeners.limitation().is_some(), occupied_addresses };
             *state.coverage.write() = Arc::new(coverage);
         }
 
@@ -348,14 +353,14 @@ async fn follow_tables(
         tokio::select! {
             changed = tables.changed() => if changed.is_err() { return },
             () = sleep_or_pend(retry) => {}
-            () = wait_for_switch(&state.switch, open.as_ref().map_or(is_off, |open| open.is_off)) => {}
+            () = wait_for_switch(&state.switch, open.as_ref().map_or(is_ebpf_disabled, |open| open.is_ebpf_disabled)) => {}
         }
     }
 }
 
 /// Returns when eBPF has been enabled or disabled.
-async fn wait_for_switch(switch: &EbpfSwitch, was_off: bool) {
-    while switch.is_off() == was_off {
+async fn wait_for_switch(switch: &EbpfSwitch, was_ebpf_disabled: bool) {
+    while switch.is_ebpf_disabled() == was_ebpf_disabled {
         tokio::time::sleep(SWITCH_INTERVAL).await;
     }
 }

@@ -33,7 +33,7 @@ use tracing::{info, warn};
 use self::host_changes::HostChanges;
 pub use self::http_limit::HttpLimit;
 pub use self::kernel::KernelForwarder;
-pub use self::switch::{EbpfSwitch, PINS_OF_SERVICE, remove_from_kernel};
+pub use self::switch::{EbpfSwitch, SERVICE_PIN_DIRECTORY, remove_from_kernel};
 use crate::clock::{monotonic_now, sleep_until_deadline};
 use crate::docker::listening::port_holder;
 use crate::network::forward::{ForwardedConnections, Forwarder, Ingress, PortLimiter};
@@ -76,7 +76,7 @@ pub struct PortsStatus {
     /// Ports that are not open, though they should be, and why.
     pub closed: BTreeMap<ExposedPort, String>,
     /// A description of how connections are forwarded to replicas; `None` if there are no ports.
-    pub served: Option<String>,
+    pub forwarding_description: Option<String>,
     pub hooks: Vec<DeviceHook>,
     pub traffic: PortsTraffic,
 }
@@ -121,7 +121,7 @@ impl ExposedPorts {
             switch.set_enabled(on)?;
         }
         self.send_request(None).await;
-        Ok(self.status().served)
+        Ok(self.status().forwarding_description)
     }
 
     async fn send_request(&self, tables: Option<Arc<Tables>>) {
@@ -154,8 +154,8 @@ async fn run(
     let tables = watch::Sender::<Arc<Tables>>::default();
     let mut retry_at = None;
     let mut open: BTreeMap<ExposedPort, OpenPort> = BTreeMap::new();
-    let is_off = || config.switch.as_ref().is_some_and(EbpfSwitch::is_off);
-    let mut was_off = false;
+    let is_ebpf_disabled = || config.switch.as_ref().is_some_and(EbpfSwitch::is_ebpf_disabled);
+    let mut was_ebpf_disabled = false;
     let mut poll_ticks = interval(POLL_INTERVAL);
     poll_ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let clients = Arc::<ClientLimiter>::default();
@@ -174,11 +174,11 @@ async fn run(
             },
             () = config.handed_over.cancelled() => return std::future::pending().await,
             () = sleep_until_deadline(retry_at) => None,
-            _ = poll_ticks.tick(), if was_off || has_http_limit || !open.is_empty() => {
+            _ = poll_ticks.tick(), if was_ebpf_disabled || has_http_limit || !open.is_empty() => {
                 let kernel_traffic = kernel.traffic();
                 config.http_limit.log_rejections(&kernel_traffic);
                 record_traffic(&open, kernel_traffic, &reported);
-                let has_changed = is_off() != was_off || (!was_off && kernel.maintain().await);
+                let has_changed = is_ebpf_disabled() != was_ebpf_disabled || (!was_ebpf_disabled && kernel.maintain().await);
                 if !has_changed {
                     continue;
                 }
@@ -213,7 +213,7 @@ async fn run(
                 services: services.clone(),
                 tables: tables.subscribe(),
                 forwarded: config.forwarded.clone(),
-                count: Arc::clone(&forwarded),
+                assigned_count: Arc::clone(&forwarded),
             };
             match listen(port, forwarder, &config, current.service_cidr).await {
                 Ok(listening) => {
@@ -227,16 +227,16 @@ async fn run(
         }
 
         retry_at = (!failed.is_empty()).then(|| monotonic_now() + OPEN_RETRY_DELAY);
-        was_off = is_off();
+        was_ebpf_disabled = is_ebpf_disabled();
         has_http_limit = current.http_connections_per_second.is_some();
         // Subscribe before the host's network is read, so that no later change is missed.
-        host_changes = match !was_off && (has_http_limit || !open.is_empty()) {
+        host_changes = match !was_ebpf_disabled && (has_http_limit || !open.is_empty()) {
             true => host_changes.or_else(subscribe_to_host_changes),
             false => None,
         };
 
         let ports: BTreeSet<ExposedPort> = open.keys().copied().collect();
-        match was_off {
+        match was_ebpf_disabled {
             true => kernel.switch_off().await,
             false => kernel.apply(&current, &ports, config.http_limit.ports()).await,
         }
@@ -248,7 +248,7 @@ async fn run(
         let previously_closed = {
             let mut reported = reported.lock();
             reported.paths = ports.iter().map(|port| (*port, kernel.path(*port))).collect();
-            reported.status.served = kernel.description().map(str::to_owned);
+            reported.status.forwarding_description = kernel.description().map(str::to_owned);
             reported.status.hooks = kernel.hooks();
             std::mem::replace(&mut reported.status.closed, failed.clone())
         };
@@ -327,11 +327,11 @@ async fn listen(
 
     let mut tasks = JoinSet::new();
     // The port is shared with the previous process and with Orca's listeners at the virtual addresses.
-    let share = PortSharing::WithOtherOrcaProcess;
+    let sharing = PortSharing::WithOtherOrcaProcess;
     let opened = match port.transport {
-        Transport::Tcp => socket::bind_wildcard(port.number.get(), |address| socket::bind_tcp(address, share))
+        Transport::Tcp => socket::bind_wildcard(port.number.get(), |address| socket::bind_tcp(address, sharing))
             .map(|listener| drop(tasks.spawn(forwarder.serve_connections(listener)))),
-        Transport::Udp => socket::bind_wildcard(port.number.get(), |address| socket::bind_udp(address, share))
+        Transport::Udp => socket::bind_wildcard(port.number.get(), |address| socket::bind_udp(address, sharing))
             .and_then(Datagrams::new)
             .map(|socket| drop(tasks.spawn(forwarder.serve_datagrams(socket)))),
     };

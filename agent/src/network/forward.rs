@@ -106,7 +106,7 @@ pub struct Forwarder {
     pub tables: watch::Receiver<Arc<Tables>>,
     pub forwarded: ForwardedConnections,
     /// The number of connections and UDP flows that were assigned a replica.
-    pub count: Arc<AtomicU64>,
+    pub assigned_count: Arc<AtomicU64>,
 }
 
 /// A listener that accepts its pending connections when dropped. Another process may serve the port, but cannot accept
@@ -247,7 +247,7 @@ impl Forwarder {
 
         let is_declared_port = matches!(self.ingress, Ingress::Name(_)) && target.port.is_none();
         if is_declared_port && self.services.measure(&target.service, &caller).await {
-            self.count.fetch_add(1, Ordering::Relaxed);
+            self.assigned_count.fetch_add(1, Ordering::Relaxed);
             return;
         }
 
@@ -257,7 +257,7 @@ impl Forwarder {
         self.observe(&target.service, Channel::Stream, ConnectResult::Connected);
         // The connection now counts as in flight at its replica.
         drop(unassigned);
-        self.count.fetch_add(1, Ordering::Relaxed);
+        self.assigned_count.fetch_add(1, Ordering::Relaxed);
 
         let header = match self.expects_proxy_header(&target, &next_hop) {
             true => proxy_protocol::header(from, to),
@@ -352,7 +352,7 @@ impl Forwarder {
         let tables = Arc::clone(&self.tables.borrow());
         let backends = tables.services.get(service).into_iter().flat_map(|upstream| &upstream.backends);
         backends
-            .filter(|backend| matches!(backend.reach, BackendLocation::Remote(_)))
+            .filter(|backend| matches!(backend.location, BackendLocation::Remote(_)))
             .map(|backend| backend.replica)
             .collect()
     }

@@ -13,7 +13,7 @@ use socket2::{Domain, Socket, Type};
 use tokio::io::Interest;
 use tokio::net::{TcpListener, UdpSocket};
 
-use self::steered::Replies;
+use self::steered::ReplySocket;
 
 const BACKLOG: i32 = 1024;
 /// The maximum size of a datagram, or of a batch that the kernel coalesces.
@@ -29,17 +29,17 @@ pub enum PortSharing {
 }
 
 /// Binds a TCP listener and a UDP socket to one address.
-pub fn bind_tcp_and_udp(address: SocketAddr, share: PortSharing) -> io::Result<(TcpListener, UdpSocket)> {
-    Ok((bind_tcp(address, share)?, bind_udp(address, share)?))
+pub fn bind_tcp_and_udp(address: SocketAddr, sharing: PortSharing) -> io::Result<(TcpListener, UdpSocket)> {
+    Ok((bind_tcp(address, sharing)?, bind_udp(address, sharing)?))
 }
 
-pub fn bind_tcp(address: SocketAddr, share: PortSharing) -> io::Result<TcpListener> {
-    let socket: StdTcpListener = bind(address, Type::STREAM, share)?.into();
+pub fn bind_tcp(address: SocketAddr, sharing: PortSharing) -> io::Result<TcpListener> {
+    let socket: StdTcpListener = bind(address, Type::STREAM, sharing)?.into();
     TcpListener::from_std(socket)
 }
 
-pub fn bind_udp(address: SocketAddr, share: PortSharing) -> io::Result<UdpSocket> {
-    let socket: StdUdpSocket = bind(address, Type::DGRAM, share)?.into();
+pub fn bind_udp(address: SocketAddr, sharing: PortSharing) -> io::Result<UdpSocket> {
+    let socket: StdUdpSocket = bind(address, Type::DGRAM, sharing)?.into();
     UdpSocket::from_std(socket)
 }
 
@@ -61,7 +61,7 @@ pub struct Datagrams {
 #[derive(Debug)]
 enum Kind {
     Bound { state: UdpSocketState, local: SocketAddr },
-    Steered(Replies),
+    Steered(ReplySocket),
 }
 
 #[derive(Debug)]
@@ -79,11 +79,11 @@ impl Datagrams {
         Ok(Datagrams { kind: Kind::Bound { state, local: socket.local_addr()? }, socket })
     }
 
-    /// Wraps an IPv4 socket that receives datagrams for [other destinations](steered). `unused` is a local address
-    /// without traffic.
-    pub fn from_steered_socket(socket: UdpSocket, unused: Ipv4Addr) -> io::Result<Datagrams> {
+    /// Wraps an IPv4 socket that receives datagrams for [other destinations](steered). `idle_address` is a local
+    /// address without traffic.
+    pub fn from_steered_socket(socket: UdpSocket, idle_address: Ipv4Addr) -> io::Result<Datagrams> {
         steered::prepare(&socket)?;
-        Ok(Datagrams { socket, kind: Kind::Steered(Replies::open(unused)?) })
+        Ok(Datagrams { socket, kind: Kind::Steered(ReplySocket::open(idle_address)?) })
     }
 
     /// Receives the next datagrams. The kernel may return several in one batch, all from one client.
@@ -147,7 +147,7 @@ fn allow_fragmentation(socket: &UdpSocket) -> io::Result<()> {
     if result == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
 }
 
-fn bind(address: SocketAddr, kind: Type, share: PortSharing) -> io::Result<Socket> {
+fn bind(address: SocketAddr, kind: Type, sharing: PortSharing) -> io::Result<Socket> {
     let socket = Socket::new(Domain::for_address(address), kind, None)?;
     socket.set_nonblocking(true)?;
     if kind == Type::STREAM {
@@ -160,7 +160,7 @@ fn bind(address: SocketAddr, kind: Type, share: PortSharing) -> io::Result<Socke
         socket.set_only_v6(false)?;
     }
 
-    socket.set_reuse_port(share == PortSharing::WithOtherOrcaProcess)?;
+    socket.set_reuse_port(sharing == PortSharing::WithOtherOrcaProcess)?;
     socket.bind(&address.into())?;
     if kind == Type::STREAM {
         socket.listen(BACKLOG)?;

@@ -150,8 +150,8 @@ impl TunnelHandle {
 impl Routing {
     fn filter(&self, tables: &mut Arc<Tables>) {
         let is_unreachable = |backend: &Backend| {
-            backend.routed.is_some()
-                && !matches!(backend.reach, BackendLocation::Remote(node) if self.reachable.contains(&node))
+            backend.overlay_address.is_some()
+                && !matches!(backend.location, BackendLocation::Remote(node) if self.reachable.contains(&node))
         };
         // Tables and services that need no change stay shared.
         if !tables.services.values().any(|upstream| upstream.replicas().any(is_unreachable)) {
@@ -162,7 +162,7 @@ impl Routing {
             if upstream.replicas().any(is_unreachable) {
                 for backend in Arc::make_mut(upstream).replicas_mut() {
                     if is_unreachable(backend) {
-                        backend.routed = None;
+                        backend.overlay_address = None;
                     }
                 }
             }
@@ -191,7 +191,7 @@ mod tests {
         let mut db =
             upstream(Endpoint::default(), &[BackendLocation::Remote(NodeId(2)), BackendLocation::Remote(NodeId(3))]);
         for backend in &mut Arc::make_mut(&mut db).backends {
-            backend.routed = Some("10.225.1.2:5432".parse().unwrap());
+            backend.overlay_address = Some("10.225.1.2:5432".parse().unwrap());
         }
 
         let number = DesiredStateVersion { term: 1, count: 7 };
@@ -205,7 +205,7 @@ mod tests {
         let routed = |tables: Arc<Tables>| {
             assert_eq!(tables.number, number);
             let backends = tables.services.values().flat_map(|upstream| &upstream.backends);
-            backends.map(|backend| backend.routed.is_some()).collect::<Vec<_>>()
+            backends.map(|backend| backend.overlay_address.is_some()).collect::<Vec<_>>()
         };
         assert_eq!(routed(filtered(&[])), [false, false]);
         assert_eq!(routed(filtered(&[3])), [false, true]);

@@ -11,7 +11,7 @@ use crate::docker::{Docker, TransferError};
 pub async fn serve(docker: &Docker, rpc: ImageRpc, mut stream: Stream) -> Result<(), StreamError> {
     let mut ignore = |_: PullProgress| {};
     let result = match rpc {
-        ImageRpc::Send { content } => match docker.export_content(&content).await {
+        ImageRpc::Send { content_id: content } => match docker.export_content(&content).await {
             Ok(export) => docker.image_sender().send(&export, &mut stream, &mut ignore).await,
             Err(error) => Err(error),
         },

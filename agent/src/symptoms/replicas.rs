@@ -26,7 +26,7 @@ pub(super) struct ReplicaMeter {
 #[derive(Debug)]
 struct Container {
     restarts: u32,
-    groups: Cgroups,
+    cgroups: Cgroups,
     lookup_due: Option<Instant>,
     /// Whether it started after the first sample, so that all of its counts are recent.
     is_new: bool,
@@ -48,7 +48,7 @@ impl ReplicaMeter {
             }
             let container = self.containers.entry(*id).or_insert_with(|| Container {
                 restarts: replica.restarts,
-                groups: Cgroups::default(),
+                cgroups: Cgroups::default(),
                 lookup_due: Some(now),
                 is_new,
                 counters: CgroupCounters::default(),
@@ -57,17 +57,17 @@ impl ReplicaMeter {
             if container.lookup_due.is_some_and(|due| due <= now) && Instant::now() < deadline {
                 match timeout_at(deadline, docker.process(*id)).await {
                     Ok(Ok(Some((pid, _)))) => {
-                        container.groups = Cgroups::of_process(pid);
+                        container.cgroups = Cgroups::of_process(pid);
                         container.lookup_due = None;
                     }
-                    // It is a module, or it has exited.
+                    // It is a Wasm module, or it has exited.
                     Ok(Ok(None)) => container.lookup_due = None,
                     Ok(Err(_)) => container.lookup_due = Some(now + LOOKUP_RETRY_DELAY),
                     Err(_) => {}
                 }
             }
 
-            let counters = container.groups.counters(|path| std::fs::read_to_string(path).ok());
+            let counters = container.cgroups.counters(|path| std::fs::read_to_string(path).ok());
             container.record(*id, counters, observations);
         }
     }
@@ -75,7 +75,7 @@ impl ReplicaMeter {
     /// Sets the values that were read and have no recent counts to zero, which distinguishes them from unknown ones.
     pub(super) fn mark_measured(&self, replicas: &mut BTreeMap<ReplicaId, ReplicaSymptoms>) {
         for (id, Container { counters, .. }) in &self.containers {
-            if counters.periods.is_some() && counters.throttled.is_some() {
+            if counters.cpu_periods.is_some() && counters.throttled_periods.is_some() {
                 replicas.entry(*id).or_default().throttling.get_or_insert_default();
             }
             if counters.oom_kills.is_some() {
@@ -89,8 +89,8 @@ impl Container {
     fn record(&mut self, id: ReplicaId, counters: CgroupCounters, observations: &mut Observations) {
         let previous = std::mem::replace(&mut self.counters, counters);
         for (observation, previous, current) in [
-            (Observation::CpuPeriod(id), previous.periods, counters.periods),
-            (Observation::ThrottledPeriod(id), previous.throttled, counters.throttled),
+            (Observation::CpuPeriod(id), previous.cpu_periods, counters.cpu_periods),
+            (Observation::ThrottledPeriod(id), previous.throttled_periods, counters.throttled_periods),
             (Observation::OomKill(id), previous.oom_kills, counters.oom_kills),
         ] {
             if let (Some(previous), Some(current)) = (previous.or(self.is_new.then_some(0)), current) {
@@ -115,7 +115,7 @@ mod tests {
         for (is_new, expected) in [(false, 1), (true, 4)] {
             let counters = CgroupCounters::default();
             let mut container =
-                Container { restarts: 0, groups: Cgroups::default(), lookup_due: None, is_new, counters };
+                Container { restarts: 0, cgroups: Cgroups::default(), lookup_due: None, is_new, counters };
             let mut observations = Observations::default();
             for oom_kills in [None, Some(3), Some(4)] {
                 container.record(id, CgroupCounters { oom_kills, ..counters }, &mut observations);

@@ -14,7 +14,7 @@ use orca_cluster::update::CONFIRMATION_TIMEOUT;
 use orca_model::release::installation::InstallPhase;
 use tracing::{error, info, warn};
 
-use super::store::{Record, Store, UpdateError, path_error, sha256, sync};
+use super::store::{Store, UpdateError, UpdateRecord, path_error, sha256, sync};
 pub use super::unit::GUARD_ARGUMENT;
 use super::unit::{self, property, systemctl};
 
@@ -99,12 +99,12 @@ fn supervise_update(store: &Store) -> Result<(), UpdateError> {
 }
 
 /// How often systemd has restarted the unit after its process exited.
-fn restart_count(record: &Record) -> Option<u64> {
+fn restart_count(record: &UpdateRecord) -> Option<u64> {
     property(&record.unit, "NRestarts").ok()?.parse().ok()
 }
 
 /// Installs the new binary and reloads the unit, which hands over to a process of that binary.
-fn switch_binary(record: &Record) -> Result<(), UpdateError> {
+fn switch_binary(record: &UpdateRecord) -> Result<(), UpdateError> {
     info!(version = record.installation.version, "installing the new binary");
     let since = format!("--since=@{}", crate::clock::now().0 / 1000);
     install_release(record)?;
@@ -121,7 +121,7 @@ fn switch_binary(record: &Record) -> Result<(), UpdateError> {
 }
 
 /// Fails if the update must be rolled back.
-fn check_trial(record: &Record, has_crashed: bool, is_trial_expired: bool) -> Result<(), UpdateError> {
+fn check_trial(record: &UpdateRecord, has_crashed: bool, is_trial_expired: bool) -> Result<(), UpdateError> {
     // An operator may have replaced the binary since an interrupted update.
     if has_crashed && sha256(&record.program)? == record.installation.binary {
         return Err(UpdateError::Failed("the new binary crashed".to_owned()));
@@ -133,7 +133,7 @@ fn check_trial(record: &Record, has_crashed: bool, is_trial_expired: bool) -> Re
     Ok(())
 }
 
-fn restore_previous_binary(record: &Record) -> Result<(), UpdateError> {
+fn restore_previous_binary(record: &UpdateRecord) -> Result<(), UpdateError> {
     if !is_previous_binary(record, &record.program) {
         let staged_path = record.staged_path();
         // If it exists and cannot be removed, the next call fails.
@@ -161,7 +161,7 @@ fn restore_previous_binary(record: &Record) -> Result<(), UpdateError> {
 }
 
 /// Installs the staged file, unless the guard was interrupted after it had renamed the file.
-fn install_release(record: &Record) -> Result<(), UpdateError> {
+fn install_release(record: &UpdateRecord) -> Result<(), UpdateError> {
     if !record.staged_path().exists() && sha256(&record.program)? == record.installation.binary {
         return Ok(());
     }
@@ -169,18 +169,18 @@ fn install_release(record: &Record) -> Result<(), UpdateError> {
 }
 
 /// Replaces the installed binary with the staged file.
-fn install(record: &Record) -> Result<(), UpdateError> {
+fn install(record: &UpdateRecord) -> Result<(), UpdateError> {
     fs::rename(record.staged_path(), &record.program).map_err(path_error("replace", &record.program))?;
     record.program.parent().map_or(Ok(()), sync)
 }
 
-fn clean_up(record: &Record) -> Result<(), UpdateError> {
+fn clean_up(record: &UpdateRecord) -> Result<(), UpdateError> {
     unit::remove_guard()?;
     record.remove_binaries();
     Ok(())
 }
 
-fn is_previous_binary(record: &Record, binary: &Path) -> bool {
+fn is_previous_binary(record: &UpdateRecord, binary: &Path) -> bool {
     sha256(binary).is_ok_and(|digest| digest == record.previous_binary)
 }
 

@@ -22,7 +22,7 @@ use orca_wire::cause::error_chain;
 use tokio::io::AsyncWriteExt as _;
 use tokio::time::timeout;
 
-use super::store::{OWN_BINARY, Record, Store, UpdateError, path_error, sha256, sync};
+use super::store::{OWN_BINARY, Store, UpdateError, UpdateRecord, path_error, sha256, sync};
 use super::unit::{self, OwnUnit, run};
 
 const KEY_FILE: &str = "/etc/orca/release.pub";
@@ -42,19 +42,19 @@ pub fn trusted_keys() -> Result<Vec<PublicKey>, UpdateError> {
 /// Returns the entry of the signed list for `file`, if this node may install it.
 pub fn verify(
     keys: &[PublicKey],
-    list: &str,
+    release_list: &str,
     signature: &str,
     file: &str,
     running_version: &str,
 ) -> Result<Release, UpdateError> {
-    if !keys.iter().any(|key| is_signed(key, list, signature)) {
+    if !keys.iter().any(|key| is_signed(key, release_list, signature)) {
         return Err(UpdateError::Failed(format!(
             "the release is not signed by a key that this node trusts; to trust its publisher, add the public key to \
              {KEY_FILE} on every node"
         )));
     }
 
-    let releases = release::read(list).map_err(|error| UpdateError::Failed(error.to_string()))?;
+    let releases = release::read(release_list).map_err(|error| UpdateError::Failed(error.to_string()))?;
     let target = release::current_platform();
     let release = releases.into_iter().find(|release| release.file == file && release.target == target);
     let release = release.ok_or_else(|| UpdateError::Failed(format!("the list has no {file} for {target}")))?;
@@ -102,12 +102,12 @@ pub async fn receive(store: &Store, release: &Release, stream: &mut Stream) -> R
 
 /// Writes the new binary and a copy of the running one, whose SHA-256 is `running_digest`.
 pub fn unpack(
-    current: Option<&Record>,
+    current: Option<&UpdateRecord>,
     release: &Release,
     archive: File,
     running_digest: &str,
-) -> Result<Record, UpdateError> {
-    if let Some(Record { installation, .. }) = current
+) -> Result<UpdateRecord, UpdateError> {
+    if let Some(UpdateRecord { installation, .. }) = current
         && !matches!(installation.phase, InstallPhase::Staged | InstallPhase::RolledBack)
     {
         return Err(UpdateError::Failed(format!(
@@ -117,7 +117,7 @@ pub fn unpack(
     }
 
     let OwnUnit { name, program } = unit::own_unit()?;
-    let mut record = Record {
+    let mut record = UpdateRecord {
         installation: Installation {
             version: release.version.to_string(),
             archive: release.sha256.clone(),
@@ -138,7 +138,7 @@ pub fn unpack(
 }
 
 /// Returns the SHA-256 of the new binary.
-fn write_binaries(record: &Record, release: &Release, mut archive: File) -> Result<String, UpdateError> {
+fn write_binaries(record: &UpdateRecord, release: &Release, mut archive: File) -> Result<String, UpdateError> {
     let staged_path = record.staged_path();
     let previous_path = record.previous_path();
     archive.rewind().map_err(path_error("read", Path::new(&release.file)))?;
@@ -177,20 +177,22 @@ mod tests {
         let [key, other_key] = [&pk, &other_key].map(|key| [PublicKey::from_base64(&key.to_base64()).unwrap()]);
         let target = release::current_platform();
         let checksum = "0".repeat(64);
-        let list = format!("orca-releases 1\n2.0.0 {target} {checksum} orca-a\n2.0.0 other-linux {checksum} orca-b\n");
-        let signature = minisign::sign(Some(&pk), &sk, io::Cursor::new(&list), None, None).unwrap().into_string();
+        let release_list =
+            format!("orca-releases 1\n2.0.0 {target} {checksum} orca-a\n2.0.0 other-linux {checksum} orca-b\n");
+        let signature =
+            minisign::sign(Some(&pk), &sk, io::Cursor::new(&release_list), None, None).unwrap().into_string();
 
         for running in ["1.0.0", "2.0.0"] {
-            assert_eq!(verify(&key, &list, &signature, "orca-a", running).unwrap().file, "orca-a");
+            assert_eq!(verify(&key, &release_list, &signature, "orca-a", running).unwrap().file, "orca-a");
         }
 
         for (result, cause) in [
-            (verify(&[], &list, &signature, "orca-a", "1.0.0"), "not signed"),
-            (verify(&other_key, &list, &signature, "orca-a", "1.0.0"), "not signed"),
-            (verify(&key, &list.replace("2.0.0", "3.0.0"), &signature, "orca-a", "1.0.0"), "not signed"),
-            (verify(&key, &list, "<html>", "orca-a", "1.0.0"), "not signed"),
-            (verify(&key, &list, &signature, "orca-b", "1.0.0"), "has no orca-b"),
-            (verify(&key, &list, &signature, "orca-a", "2.0.1"), "does not downgrade"),
+            (verify(&[], &release_list, &signature, "orca-a", "1.0.0"), "not signed"),
+            (verify(&other_key, &release_list, &signature, "orca-a", "1.0.0"), "not signed"),
+            (verify(&key, &release_list.replace("2.0.0", "3.0.0"), &signature, "orca-a", "1.0.0"), "not signed"),
+            (verify(&key, &release_list, "<html>", "orca-a", "1.0.0"), "not signed"),
+            (verify(&key, &release_list, &signature, "orca-b", "1.0.0"), "has no orca-b"),
+            (verify(&key, &release_list, &signature, "orca-a", "2.0.1"), "does not downgrade"),
         ] {
             let error = result.unwrap_err().to_string();
             assert!(error.contains(cause), "{error}");

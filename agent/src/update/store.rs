@@ -18,7 +18,7 @@ use serde::{Deserialize, Serialize};
 
 /// This is outside the data directory, because it belongs to the machine, like the binary and the unit.
 const DIRECTORY: &str = "/var/lib/orca-update";
-const RECORD: &str = "installation.json";
+const RECORD_FILE: &str = "installation.json";
 const LEASE_FILE: &str = "lease.json";
 /// The running binary, even if its file was replaced.
 pub const OWN_BINARY: &str = "/proc/self/exe";
@@ -33,7 +33,7 @@ pub enum UpdateError {
 
 /// The state of an update on this node. Two releases read and write it, so a new field needs a default.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Record {
+pub struct UpdateRecord {
     pub installation: Installation,
     pub unit: String,
     /// The file that the unit runs.
@@ -47,7 +47,8 @@ pub struct Record {
 #[derive(Debug, Serialize, Deserialize)]
 struct Lease {
     owner: u64,
-    renewed: Timestamp,
+    #[serde(rename = "renewed")]
+    renewed_at: Timestamp,
 }
 
 #[derive(Debug)]
@@ -61,7 +62,7 @@ pub struct LockedStore {
     _lock: File,
 }
 
-impl Record {
+impl UpdateRecord {
     /// The path of the new binary. It is next to the installed one, so that a rename installs it.
     pub fn staged_path(&self) -> PathBuf {
         self.program.with_added_extension("staged")
@@ -83,7 +84,7 @@ impl Record {
 impl Lease {
     /// The age counts in both directions, so that a clock that was set back does not extend the lease.
     fn is_valid(&self, now: Timestamp) -> bool {
-        now.since(self.renewed).max(self.renewed.since(now)) < LEASE_DURATION
+        now.since(self.renewed_at).max(self.renewed_at.since(now)) < LEASE_DURATION
     }
 }
 
@@ -118,8 +119,8 @@ impl Store {
         Ok(LockedStore { store: Store { directory: self.directory.clone() }, _lock: lock })
     }
 
-    pub fn record(&self) -> Result<Option<Record>, UpdateError> {
-        self.read(RECORD)
+    pub fn record(&self) -> Result<Option<UpdateRecord>, UpdateError> {
+        self.read(RECORD_FILE)
     }
 
     fn read<T: DeserializeOwned>(&self, name: &str) -> Result<Option<T>, UpdateError> {
@@ -133,17 +134,17 @@ impl Store {
 }
 
 impl LockedStore {
-    pub fn write(&self, record: Option<&Record>) -> Result<(), UpdateError> {
+    pub fn write(&self, record: Option<&UpdateRecord>) -> Result<(), UpdateError> {
         match record {
-            Some(record) => self.replace(RECORD, record),
-            None => self.remove(RECORD),
+            Some(record) => self.replace(RECORD_FILE, record),
+            None => self.remove(RECORD_FILE),
         }
     }
 
     pub fn acquire(&self, owner: u64, now: Timestamp) -> Result<(), UpdateError> {
         match self.store.read::<Lease>(LEASE_FILE)? {
             Some(lease) if lease.owner != owner && lease.is_valid(now) => Err(UpdateError::Locked),
-            Some(_) | None => self.replace(LEASE_FILE, &Lease { owner, renewed: now }),
+            Some(_) | None => self.replace(LEASE_FILE, &Lease { owner, renewed_at: now }),
         }
     }
 
@@ -152,8 +153,8 @@ impl LockedStore {
         match self.store.read::<Lease>(LEASE_FILE)? {
             Some(lease) if lease.owner != owner => Err(UpdateError::Locked),
             // Most requests need no write.
-            Some(lease) if lease.renewed <= now && now.since(lease.renewed) < LEASE_DURATION / 10 => Ok(()),
-            Some(_) => self.replace(LEASE_FILE, &Lease { owner, renewed: now }),
+            Some(lease) if lease.renewed_at <= now && now.since(lease.renewed_at) < LEASE_DURATION / 10 => Ok(()),
+            Some(_) => self.replace(LEASE_FILE, &Lease { owner, renewed_at: now }),
             None => Err(UpdateError::Locked),
         }
     }
@@ -206,14 +207,14 @@ pub(super) mod tests {
     use super::*;
 
     /// Writes the installed, staged and previous binaries into the directory.
-    pub fn staged_record(directory: &Path) -> Record {
+    pub fn staged_record(directory: &Path) -> UpdateRecord {
         for (name, content) in [("orca", "old"), ("orca.previous", "old"), ("orca.staged", "new")] {
             fs::write(directory.join(name), content).unwrap();
         }
         let [binary, previous_binary] = ["orca.staged", "orca"].map(|name| sha256(&directory.join(name)).unwrap());
         let version = "2.0.0".to_owned();
         let archive = "archive".to_owned();
-        Record {
+        UpdateRecord {
             installation: Installation { version, archive, binary, phase: InstallPhase::Staged, cause: None },
             unit: "orca".to_owned(),
             program: directory.join("orca"),

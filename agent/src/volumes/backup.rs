@@ -119,19 +119,20 @@ fn uses_staging_directories(task: &BackupTask) -> bool {
         | BackupTask::Swap { .. }
         | BackupTask::StageCopies { .. }
         | BackupTask::Commit { .. }
-        | BackupTask::DrillSet { .. }
+        | BackupTask::DrillSnapshots { .. }
         | BackupTask::Discard
         | BackupTask::Drill { .. } => true,
     }
 }
 
 fn decode_access(access: message::Access) -> Access {
-    let message::Access { repository, region, password, access_key, secret_key, expected } = access;
+    let message::Access { repository, region, password, access_key, secret_key, repository_must_exist: expected } =
+        access;
     let password = decode_secret(password);
     let access_key = decode_secret(access_key);
     let secret_key = decode_secret(secret_key);
 
-    Access { repository, region, password, access_key, secret_key, expected }
+    Access { repository, region, password, access_key, secret_key, repository_must_exist: expected }
 }
 
 fn decode_secret(bytes: OpaqueBytes) -> Secret {
@@ -157,14 +158,24 @@ impl Backups<'_> {
         }
 
         let result = match task {
-            BackupTask::Create { volumes, host, copied, before, exclude, more_before, sources, pause } => {
+            BackupTask::Create {
+                volumes,
+                host,
+                consistency: copied,
+                pre_backup_command: before,
+                exclude,
+                other_pre_backup_commands,
+                sources,
+                pause,
+            } => {
                 let pause = pause.unwrap_or(BackupSettings::PAUSE);
-                let creation = CreateRequest { volumes: Vec::new(), host, copied, exclude, pause };
-                self.create(creation, volumes, &sources, before.into_iter().chain(more_before).collect()).await
+                let creation = CreateRequest { volumes: Vec::new(), host, consistency: copied, exclude, pause };
+                self.create(creation, volumes, &sources, before.into_iter().chain(other_pre_backup_commands).collect())
+                    .await
             }
             BackupTask::StageCopies { copies } => self.stage_copies(copies).await,
             BackupTask::Commit { copies } => self.commit(&copies).await,
-            BackupTask::DrillSet { snapshots, command, check } => {
+            BackupTask::DrillSnapshots { snapshots, command, check } => {
                 self.test_restore_of_set(snapshots, command, check).await
             }
             BackupTask::List => self.list().await,
@@ -234,7 +245,9 @@ impl Backups<'_> {
             let step = match (message?, volume.clone()) {
                 (WorkerMessage::Ended(outcome), _) => return Ok(outcome),
                 (WorkerMessage::Failed(reason), _) => return Err(BackupError::JobFailed(reason)),
-                (WorkerMessage::Progress { done, of }, Some(volume)) => BackupStep::Progress { volume, done, of },
+                (WorkerMessage::Progress { done, total: of }, Some(volume)) => {
+                    BackupStep::Progress { volume, done, total: of }
+                }
                 (WorkerMessage::Progress { .. } | WorkerMessage::Working | WorkerMessage::Bytes(_), _) => {
                     BackupStep::KeepAlive
                 }

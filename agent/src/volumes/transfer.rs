@@ -78,10 +78,10 @@ pub async fn run(docker: &Docker, rpc: TransferRpc, mut stream: Stream) -> Resul
         Err(TransferError::Stream(error)) => Err(error),
         Err(error) => {
             // Dropping the stream before the leader has read the reason would report a cancellation instead.
-            let received = stream.closed();
+            let closed = stream.closed();
             stream.send(&TransferReply::Failed { reason: error_chain(&error) }).await?;
             stream.finish().await?;
-            received.await;
+            closed.await;
             Ok(())
         }
     }
@@ -186,7 +186,7 @@ async fn send_paused(
 
 /// Sends a directory of an existing Docker volume as the initial content of a new volume.
 async fn send_seed(docker: &Docker, name: &str, subpath: &str, stream: &mut Stream) -> Result<(), TransferError> {
-    let Some(directory) = docker.api().seed_directory(name, subpath).await? else {
+    let Some(directory) = docker.api().initial_content_directory(name, subpath).await? else {
         return Err(io::Error::other(format!("the Docker volume {name} has no directory {subpath}")).into());
     };
 

@@ -5,9 +5,9 @@ use orca_model::id::ReplicaId;
 
 use super::bed::TestBed;
 
-/// The relay retries after `NoReplica`. After any other error, the client loses the output.
+/// The agent retries an attachment after `NoReplica`. After any other error, the CLI loses the container's output.
 #[tokio::test]
-async fn a_container_that_is_listed_before_it_can_be_addressed_does_not_exist_yet() {
+async fn attaching_to_a_container_that_docker_is_still_creating_returns_no_replica() {
     requires_docker!();
     let bed = TestBed::new("attach");
     let replica = ReplicaId(1);

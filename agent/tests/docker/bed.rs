@@ -53,7 +53,7 @@ impl TestBed {
     /// A replica of the test service with default settings.
     pub fn desired(&self) -> DesiredReplica {
         DesiredReplica {
-            datagrams: false,
+            is_udp_only: false,
             service: ServiceName::new(self.project.clone(), Label::new("web").unwrap()),
             revision: Revision(1),
             phase: DesiredPhase::Run,
@@ -205,7 +205,7 @@ pub async fn wait_for_event<T>(events: &mut Events, mut find: impl FnMut(Contain
 
 pub async fn wait_for_runtime_event(events: &mut Events, is_match: impl Fn(&RuntimeEvent) -> bool) -> RuntimeEvent {
     wait_for_event(events, |container_event| match container_event {
-        ContainerEvent::Seen(event) if is_match(&event) => Some(event),
+        ContainerEvent::Runtime(event) if is_match(&event) => Some(event),
         _ => None,
     })
     .await

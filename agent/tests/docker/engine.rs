@@ -46,7 +46,7 @@ async fn all_containers_are_listed_after_every_reconnection() {
     assert!(
         matches!(wait_for_event(&mut events, engine_status).await, Engine::Ready { version } if !version.is_empty())
     );
-    assert_eq!(wait_for_runtime_event(&mut events, |_| true).await, RuntimeEvent::All(vec![]));
+    assert_eq!(wait_for_runtime_event(&mut events, |_| true).await, RuntimeEvent::ReplicaList(vec![]));
     let replica = ReplicaId(1);
     bed.create_and_start(replica, &bed.desired()).await;
     wait_for_runtime_event(&mut events, |event| matches!(event, RuntimeEvent::Running { .. })).await;
@@ -56,7 +56,7 @@ async fn all_containers_are_listed_after_every_reconnection() {
     run("docker", &["kill", &bed.container(replica)]).unwrap();
     let _relay = Relay::start(&config.socket, &bed.config.socket, |_| None);
     let listing = wait_for_runtime_event(&mut events, |event| !matches!(event, RuntimeEvent::Exiting { .. })).await;
-    let RuntimeEvent::All(replicas) = listing else { panic!("{listing:?}") };
+    let RuntimeEvent::ReplicaList(replicas) = listing else { panic!("{listing:?}") };
     assert!(matches!(&replicas[..], [discovered] if discovered.replica == replica));
 }
 
@@ -75,7 +75,7 @@ async fn a_container_that_cannot_be_inspected_does_not_hide_the_others() {
     let mut events = docker.events();
 
     let listing = wait_for_runtime_event(&mut events, |_| true).await;
-    let RuntimeEvent::All(mut replicas) = listing else { panic!("{listing:?}") };
+    let RuntimeEvent::ReplicaList(mut replicas) = listing else { panic!("{listing:?}") };
     replicas.sort_by_key(|discovered| discovered.replica);
     let [first, second] = &replicas[..] else { panic!("{replicas:?}") };
     assert_eq!((first.replica, &first.service), (broken, &bed.desired().service));
@@ -112,7 +112,7 @@ async fn a_container_is_reported_as_soon_as_its_inspection_succeeds_again() {
     });
 
     let mut events = docker.events();
-    let RuntimeEvent::All(replicas) = wait_for_runtime_event(&mut events, |_| true).await else {
+    let RuntimeEvent::ReplicaList(replicas) = wait_for_runtime_event(&mut events, |_| true).await else {
         panic!("the list comes first")
     };
     assert!(
@@ -146,7 +146,7 @@ async fn an_exit_is_detected_and_fails_a_running_probe_without_an_event_from_doc
     let empty_stream = "HTTP/1.1 200 OK\r\ncontent-type: application/json\r\ntransfer-encoding: chunked\r\n\r\n";
     let (docker, _relay) = bed.with_relay(move |request| request.contains("/events?").then(|| empty_stream.to_owned()));
     let mut events = docker.events();
-    wait_for_runtime_event(&mut events, |event| matches!(event, RuntimeEvent::All(_))).await;
+    wait_for_runtime_event(&mut events, |event| matches!(event, RuntimeEvent::ReplicaList(_))).await;
     assert_eq!(docker.confirm_probe(replica, Some(address), async { Some(Ok(())) }).await, Some(Ok(())));
 
     let probe_served_by_another_container = async {
@@ -220,7 +220,7 @@ fn is_oom_kill(exited: &Exited) -> bool {
 fn engine_status(event: ContainerEvent) -> Option<Engine> {
     match event {
         ContainerEvent::Engine(engine) => Some(engine),
-        ContainerEvent::Seen(_) => None,
+        ContainerEvent::Runtime(_) => None,
     }
 }
 
@@ -255,7 +255,7 @@ async fn an_exit_is_reported_even_if_the_log_response_never_finishes() {
     });
 
     let mut events = docker.events();
-    wait_for_runtime_event(&mut events, |event| matches!(event, RuntimeEvent::All(_))).await;
+    wait_for_runtime_event(&mut events, |event| matches!(event, RuntimeEvent::ReplicaList(_))).await;
     run("docker", &["kill", &bed.container(replica)]).unwrap();
     logs_requested_receiver.wait_for(|is_requested| *is_requested).await.unwrap();
 

@@ -86,7 +86,7 @@ async fn a_command_has_its_streams_and_its_exit_code() {
             written.extend_from_slice(&output.bytes);
         }
         assert_eq!(written, text.as_bytes());
-        assert_eq!(exec.control.code().await, Ok(code));
+        assert_eq!(exec.control.exit_code().await, Ok(code));
     }
 
     let env = ExecRequest { env: argv(&["GIVEN=yes"]), ..exec_request(&["/orca-test-app", "env", "GIVEN"]) };
@@ -101,7 +101,7 @@ async fn a_command_has_its_streams_and_its_exit_code() {
     }
     exec.input.shutdown().await.unwrap();
     assert!(exec.output.next().await.is_none(), "the command exits at the end of its input");
-    assert_eq!(exec.control.code().await, Ok(0));
+    assert_eq!(exec.control.exit_code().await, Ok(0));
 
     assert!(matches!(bed.docker.exec(ReplicaId(9), exec_request(&["x"])).await, Err(Error::NoReplica(_))));
     bed.docker.stop(R1, Duration::from_secs(10)).await;
@@ -135,7 +135,7 @@ async fn a_terminal_can_be_resized() {
     }
 
     assert!(exec.output.next().await.is_none());
-    assert_eq!(exec.control.code().await, Ok(0));
+    assert_eq!(exec.control.exit_code().await, Ok(0));
     exec.control.resize(Size { columns: 1, rows: 1 }).await.unwrap();
 }
 
@@ -151,6 +151,7 @@ async fn usage_is_memory_without_file_pages_and_cpu_between_readings() {
     let before = usage.next().await[&R1];
     assert_eq!(before.cpu, Cpu(0), "CPU usage needs two readings");
 
+    // The test application allocates 50 MiB.
     get(address, "/eat?50").await.unwrap();
     let mut has_used_cpu = false;
     let usage_increased = async {

@@ -130,7 +130,7 @@ async fn an_image_is_pulled_by_name_then_by_digest() {
     drop(registry);
     // A newer image may exist, but the registry is unreachable, so the local image is used and reported as a fallback.
     let kept = bed.docker.fetch(&desired, &unseal, |_| {}).await;
-    let ActionResult::Kept { image, digest: Some(_), reason } = kept else { panic!("{kept:?}") };
+    let ActionResult::UsedCachedImage { image, digest: Some(_), reason } = kept else { panic!("{kept:?}") };
     assert!(image == by_name.trim() && reason.contains("refused"), "{image}: {reason}");
     let _ = run("docker", &["rmi", &tag]);
     let unreachable = bed.fetch(&replica_with_image(&bed, &format!("{address}/org/other:1"), None)).await;

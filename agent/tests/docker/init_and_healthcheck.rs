@@ -90,12 +90,12 @@ async fn the_health_check_of_an_image_follows_the_status_from_the_engine() {
     let health = "HEALTHCHECK --interval=1s --retries=1 CMD [\"/orca-test-app\", \"exit\", \"4\"]";
     let image = Image::derive(&bed, "unhealthy", APP, &[health]);
     let mut events = bed.docker.events();
-    wait_for_runtime_event(&mut events, |event| matches!(event, RuntimeEvent::All(_))).await;
+    wait_for_runtime_event(&mut events, |event| matches!(event, RuntimeEvent::ReplicaList(_))).await;
 
     let desired = replica_with_image(&bed, &image.0, None);
     assert_eq!(bed.create(R1, &desired).await, ActionResult::Created);
     let started = bed.start(R1, &desired).await;
-    assert!(matches!(started, ActionResult::Started { has_check: true, .. }), "{started:?}");
+    assert!(matches!(started, ActionResult::Started { has_healthcheck: true, .. }), "{started:?}");
 
     // The probe fails both while the engine reports `starting` and when it reports `unhealthy`.
     let failed = Err(ProbeFailure::Exit { code: 4, output: "exit 4".to_owned() });
@@ -104,16 +104,17 @@ async fn the_health_check_of_an_image_follows_the_status_from_the_engine() {
         other => Err(other),
     })
     .await;
-    wait_for_runtime_event(&mut events, |event| *event == RuntimeEvent::Checked { replica: R1 }).await;
+    wait_for_runtime_event(&mut events, |event| *event == RuntimeEvent::HealthcheckChanged { replica: R1 }).await;
     let status = ["inspect", "--format", "{{.State.Health.Status}}", &bed.container(R1)];
     assert_eq!(run("docker", &status).unwrap().trim(), "unhealthy");
     assert_eq!(bed.docker.health_check_result(R1).await, Some(failed));
 
     // An agent that starts later also detects the health check.
-    let RuntimeEvent::All(replicas) = wait_for_runtime_event(&mut bed.docker.events(), |_| true).await else {
+    let RuntimeEvent::ReplicaList(replicas) = wait_for_runtime_event(&mut bed.docker.events(), |_| true).await else {
         panic!("the list comes first")
     };
-    let [DiscoveredReplica { condition: Condition::Running { has_check: true, .. }, .. }] = replicas.as_slice() else {
+    let [DiscoveredReplica { condition: Condition::Running { has_healthcheck: true, .. }, .. }] = replicas.as_slice()
+    else {
         panic!("{replicas:?}")
     };
 }
@@ -146,7 +147,7 @@ async fn healthcheck_none_disables_the_check_and_a_missing_container_or_engine_h
     let desired = replica_with_image(&bed, &image.0, None);
     assert_eq!(bed.create(R1, &desired).await, ActionResult::Created);
     let started = bed.start(R1, &desired).await;
-    assert!(matches!(started, ActionResult::Started { has_check: false, .. }), "{started:?}");
+    assert!(matches!(started, ActionResult::Started { has_healthcheck: false, .. }), "{started:?}");
 
     assert_eq!(bed.docker.health_check_result(ReplicaId(9)).await, None);
     let (failing_client, _relay) =

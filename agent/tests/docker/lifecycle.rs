@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use orca_agent::docker::{ContainerEvent, Docker};
-use orca_agent::health::{Get, ProbeRequest, probe};
+use orca_agent::health::{HttpGet, ProbeRequest, probe};
 use orca_cluster::reconciler::{ActionResult, Condition, Exited, RuntimeEvent};
 use orca_model::desired::Workload;
 use orca_model::id::{Label, ReplicaId};
@@ -53,16 +53,16 @@ async fn create_start_stop_and_remove_are_idempotent() {
     let mut events = bed.docker.events();
     wait_for_event(&mut events, |event| (matches!(event, ContainerEvent::Engine(Engine::Ready { .. }))).then_some(()))
         .await;
-    assert_eq!(wait_for_runtime_event(&mut events, |_| true).await, RuntimeEvent::All(vec![]));
+    assert_eq!(wait_for_runtime_event(&mut events, |_| true).await, RuntimeEvent::ReplicaList(vec![]));
 
     for _ in 0..2 {
         assert_eq!(bed.create(R1, &desired).await, ActionResult::Created);
     }
     let first = bed.start(R1, &desired).await;
     assert_eq!(bed.start(R1, &desired).await, first);
-    let ActionResult::Started { address: Some(address), has_check: false } = first else { panic!("{first:?}") };
+    let ActionResult::Started { address: Some(address), has_healthcheck: false } = first else { panic!("{first:?}") };
     let running = wait_for_runtime_event(&mut events, |event| matches!(event, RuntimeEvent::Running { .. })).await;
-    assert_eq!(running, RuntimeEvent::Running { replica: R1, address: Some(address), has_check: false });
+    assert_eq!(running, RuntimeEvent::Running { replica: R1, address: Some(address), has_healthcheck: false });
     assert_eq!(eventually(async || get(address, "/version").await).await, "1\n");
 
     let started_at = Instant::now();
@@ -109,7 +109,7 @@ async fn an_externally_killed_container_is_reported_with_its_last_log_lines() {
     let address = bed.create_and_start(R1, &desired).await;
     eventually(async || get(address, "/healthz").await).await;
     let mut events = bed.docker.events();
-    wait_for_runtime_event(&mut events, |event| matches!(event, RuntimeEvent::All(_))).await;
+    wait_for_runtime_event(&mut events, |event| matches!(event, RuntimeEvent::ReplicaList(_))).await;
 
     run("docker", &["kill", &bed.container(R1)]).unwrap();
     let exited = wait_for_runtime_event(&mut events, |event| matches!(event, RuntimeEvent::Exited { .. })).await;
@@ -131,7 +131,7 @@ async fn exceeding_the_memory_limit_is_reported_as_an_oom_kill() {
     let address = bed.create_and_start(R1, &desired).await;
     let mut events = bed.docker.events();
     // An exit before the listing would be reported as part of the list.
-    wait_for_runtime_event(&mut events, |event| matches!(event, RuntimeEvent::All(_))).await;
+    wait_for_runtime_event(&mut events, |event| matches!(event, RuntimeEvent::ReplicaList(_))).await;
     eventually(async || get(address, "/healthz").await).await;
 
     let _interrupted_response = get(address, "/eat").await;
@@ -149,7 +149,7 @@ async fn an_immediate_exit_reports_its_code_and_only_the_logs_of_that_start() {
     let desired = bed.desired_with(|_, env| env.extend([("EXIT_AT_START", "3")]));
     assert_eq!(bed.create(R1, &desired).await, ActionResult::Created);
     let mut events = bed.docker.events();
-    wait_for_runtime_event(&mut events, |event| matches!(event, RuntimeEvent::All(_))).await;
+    wait_for_runtime_event(&mut events, |event| matches!(event, RuntimeEvent::ReplicaList(_))).await;
 
     for _ in 0..3 {
         let started = bed.start(R1, &desired).await;
@@ -176,7 +176,7 @@ async fn a_new_client_discovers_all_existing_replicas() {
 
     let new_client = Docker::new(bed.config.clone());
     let mut events = new_client.events();
-    let RuntimeEvent::All(mut replicas) = wait_for_runtime_event(&mut events, |_| true).await else {
+    let RuntimeEvent::ReplicaList(mut replicas) = wait_for_runtime_event(&mut events, |_| true).await else {
         panic!("the list comes first")
     };
     replicas.sort_by_key(|discovered| discovered.replica);
@@ -502,7 +502,7 @@ async fn a_foreign_container_with_the_same_name_is_reported_and_not_removed() {
 fn http_probe(path: &str) -> ProbeRequest {
     let scheme = Scheme::Http;
     let protocol = Protocol::Http1;
-    ProbeRequest::Http(Get { path: path.to_owned(), host: None, headers: vec![], scheme, protocol })
+    ProbeRequest::Http(HttpGet { path: path.to_owned(), host: None, headers: vec![], scheme, protocol })
 }
 
 #[tokio::test]
@@ -542,7 +542,7 @@ async fn probes_check_a_real_replica() {
 }
 
 fn has_address(replica: ReplicaId, address: Option<SocketAddr>) -> impl Fn(&RuntimeEvent) -> bool {
-    move |event: &RuntimeEvent| *event == RuntimeEvent::Running { replica, address, has_check: false }
+    move |event: &RuntimeEvent| *event == RuntimeEvent::Running { replica, address, has_healthcheck: false }
 }
 
 #[tokio::test]
@@ -554,7 +554,7 @@ async fn address_changes_on_the_project_network_are_tracked() {
     let first = bed.create_and_start(R1, &desired).await;
     let second = bed.create_and_start(R2, &desired).await;
     let mut events = bed.docker.events();
-    wait_for_runtime_event(&mut events, |event| matches!(event, RuntimeEvent::All(_))).await;
+    wait_for_runtime_event(&mut events, |event| matches!(event, RuntimeEvent::ReplicaList(_))).await;
     let network = desired.network();
 
     // In the other order, each gets the address that the other one had.

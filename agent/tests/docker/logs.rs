@@ -14,6 +14,7 @@ use super::bed::{Relay, TestBed, WAIT_TIMEOUT, eventually, get, run};
 const R1: ReplicaId = ReplicaId(1);
 const FOLLOW: LogRequest = LogRequest { since: None, tail: None, follow: true };
 
+/// Starts the test application with small log files. `/say?N` makes it print N numbered lines.
 async fn start(bed: &TestBed, max_files: u32) -> SocketAddr {
     let mut desired = bed.desired();
     let Workload::Container(container) = &mut desired.workload else { unreachable!() };

@@ -22,17 +22,17 @@ const RESOLVER: DnsMode = DnsMode::Resolver(Ipv4Addr::LOCALHOST);
 fn enable_overlay(bed: &TestBed, index: u8) -> Ipv4Net {
     let upstream = Upstream {
         backends: Vec::new(),
-        absence: NoBackendReason::Failing,
+        no_backend_reason: NoBackendReason::Failing,
         response_timeout: Duration::from_secs(5),
         response_head_max: None,
         module: false,
         hold: None,
         leaving: Default::default(),
         edge: Default::default(),
-        rewrites: Default::default(),
+        revision_overrides: Default::default(),
         secrets: Default::default(),
         endpoint: Endpoint { address: Some(Ipv4Addr::new(10, 212, 0, 16)), port: None, internal: false },
-        measured: false,
+        is_canary_measured: false,
         honors_grpc_deadlines: false,
         unready: Vec::new(),
         dotted_aliases: Default::default(),
@@ -105,13 +105,13 @@ async fn a_project_migrates_to_its_subnet_as_replicas_are_replaced() {
     assert_eq!(new, SocketAddr::from((announced.address, 0)));
     let running = bed.docker.running_containers().await.unwrap();
     assert!(running.len() == 2 && running.contains(&announced), "{running:?}");
-    assert_eq!(bed.docker.projects().await.unwrap().len(), 2);
+    assert_eq!(bed.docker.project_subnets().await.unwrap().len(), 2);
     assert_eq!(eventually(async || get(old, "/version").await).await, "1\n");
 
     assert_eq!(bed.docker.remove(ReplicaId(1), &desired, false).await, ActionResult::Removed);
-    assert_eq!(bed.docker.projects().await.unwrap(), [(bed.project.clone(), subnet)]);
+    assert_eq!(bed.docker.project_subnets().await.unwrap(), [(bed.project.clone(), subnet)]);
     assert_eq!(bed.docker.remove(ReplicaId(2), &portless, false).await, ActionResult::Removed);
-    assert!(bed.docker.projects().await.unwrap().is_empty());
+    assert!(bed.docker.project_subnets().await.unwrap().is_empty());
 }
 
 #[tokio::test]
@@ -125,7 +125,7 @@ async fn a_project_stays_in_one_network_while_the_tunnel_reaches_no_peer() {
 
     bed.docker.postpone_migration(true);
     assert!(!is_in_subnet(subnet, bed.create_and_start(ReplicaId(2), &desired).await));
-    assert_eq!(bed.docker.projects().await.unwrap().len(), 1);
+    assert_eq!(bed.docker.project_subnets().await.unwrap().len(), 1);
 }
 
 #[tokio::test]

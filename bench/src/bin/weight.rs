@@ -2,8 +2,8 @@
 //! together. Drives a private `orca server` through the real CLI and prints a table. CPU-seconds are reliable on a busy
 //! machine; elapsed times are not.
 //!
-//! `weight ORCA [SERVICES] [MODULES] [MINUTES]`: 500 services, 300 distinct modules, 2 minutes of memory; 0 skips a
-//! part.
+//! `weight ORCA [SERVICES] [MODULES] [MINUTES]`: 500 services, 300 distinct modules, 2 minutes of memory sampling; 0
+//! skips a part.
 
 #![expect(clippy::print_stdout, reason = "printing figures is what it does")]
 
@@ -16,7 +16,8 @@ use std::time::{Duration, Instant};
 
 use orca_bench::{Client, Memory, Result, Server, hello_module, with_unique_digest};
 
-/// The delay between a deploy and the idle measurement: receipts are completed ten seconds after a deploy.
+/// The delay between a deploy and the idle measurement: the server finalizes a rollout's record ten seconds after the
+/// deploy.
 const SETTLED_AFTER: Duration = Duration::from_secs(20);
 /// The duration of the idle measurement.
 const IDLE_PERIOD: Duration = Duration::from_secs(30);
@@ -69,7 +70,7 @@ fn measure_many_services(server: &Server, module: &Path, services: usize, minute
     for value in 1..=CHANGES {
         server.write("many.toml", project_toml(module, services, Some(services / 2), value).as_bytes())?;
         changes.push(deploy(server, "many.toml")?);
-        // The receipt of each deploy is completed before the next one starts.
+        // The record of each rollout is finalized before the next one starts.
         std::thread::sleep(SETTLED_AFTER);
     }
     print_row(&format!("one changed service among {services}"), &median(changes).to_string(), "≤ 0.15 s");

@@ -27,7 +27,7 @@ pub const GROUPS: &[(&str, &[&str])] = &[
 pub const COMMANDS_WITHOUT_JSON: [&str; 7] = ["server", "join", "witness", "exec", "completions", "man", "tui"];
 
 /// Commands that pass on the exit code of the process in the container.
-pub const WITH_PROCESS_EXIT_CODE: [&str; 3] = ["exec", "run", "job run"];
+pub const COMMANDS_WITH_PROCESS_EXIT_CODE: [&str; 3] = ["exec", "run", "job run"];
 
 /// Each environment variable with its description.
 pub const ENVIRONMENT: &[(&str, &str)] = &[
@@ -115,7 +115,7 @@ fn after_help(command: &clap::Command, path: &str) -> String {
             text.push_str(&format!("  {:>3}  {}\n", exit.code(), exit.description()));
         }
     }
-    if WITH_PROCESS_EXIT_CODE.contains(&path) {
+    if COMMANDS_WITH_PROCESS_EXIT_CODE.contains(&path) {
         text.push_str("  else the exit code of the process in the container\n");
     }
 
@@ -128,7 +128,7 @@ pub fn shown_examples(command: &clap::Command, path: &str) -> Vec<&'static str> 
         |subcommand: &clap::Command| examples(&subcommand_path(path, subcommand.get_name())).first().copied();
     match examples(path) {
         [] => command.get_subcommands().filter_map(first_example).collect(),
-        own => own.to_vec(),
+        own_examples => own_examples.to_vec(),
     }
 }
 

@@ -7,7 +7,7 @@ use crate::commands::security::secrets::value_in_arguments_failure;
 use crate::exit::Failure;
 
 /// Flags of every command that take the next word as their value.
-const GLOBAL_WITH_VALUE: [&str; 2] = ["--context", "--timeout"];
+const GLOBAL_FLAGS_WITH_VALUE: [&str; 2] = ["--context", "--timeout"];
 const PROJECT_FLAGS: [&str; 2] = ["-p", "--project"];
 
 /// Command names of other tools, and the equivalent Orca commands. `NAME` is replaced with the user's argument.
@@ -20,20 +20,20 @@ const fn alias(foreign_names: &'static [&'static str], hints: &'static [&'static
     CommandAlias { foreign_names, hints }
 }
 
-const DEPLOY: &[&str] = &["deploy the services in service.toml: orca deploy", "create a service.toml: orca init"];
-const LIST: &[&str] = &["list services: orca status", "list their replicas: orca ps"];
-const REMOVE: &[&str] = &["remove a service: orca rm NAME", "remove a whole project: orca rm PROJECT/"];
-const EDIT_FILE: &[&str] = &["change it in service.toml, then: orca deploy"];
-const CHECK: &[&str] = &["validate the files and preview the changes: orca plan"];
-const SHELL: &[&str] = &["open a shell in a replica: orca exec NAME -- sh"];
-const NOT_NEEDED: &[&str] =
+const DEPLOY_HINTS: &[&str] = &["deploy the services in service.toml: orca deploy", "create a service.toml: orca init"];
+const LIST_HINTS: &[&str] = &["list services: orca status", "list their replicas: orca ps"];
+const REMOVE_HINTS: &[&str] = &["remove a service: orca rm NAME", "remove a whole project: orca rm PROJECT/"];
+const EDIT_FILE_HINTS: &[&str] = &["change it in service.toml, then: orca deploy"];
+const VALIDATE_HINTS: &[&str] = &["validate the files and preview the changes: orca plan"];
+const SHELL_HINTS: &[&str] = &["open a shell in a replica: orca exec NAME -- sh"];
+const NETWORK_HINTS: &[&str] =
     &["not needed: each project has its own network, and its services reach each other by name"];
-const NODES: &[&str] = &["list the nodes: orca nodes"];
+const NODE_LIST_HINTS: &[&str] = &["list the nodes: orca nodes"];
 
-const COMMANDS: &[CommandAlias] = &[
-    alias(&["apply", "create", "stack", "launch", "setup", "reload", "upgrade"], DEPLOY),
-    alias(&["list", "get", "services", "service", "svc", "details", "containers", "container", "pods"], LIST),
-    alias(&["delete", "remove", "destroy", "undeploy", "teardown"], REMOVE),
+const TOP_LEVEL_ALIASES: &[CommandAlias] = &[
+    alias(&["apply", "create", "stack", "launch", "setup", "reload", "upgrade"], DEPLOY_HINTS),
+    alias(&["list", "get", "services", "service", "svc", "details", "containers", "container", "pods"], LIST_HINTS),
+    alias(&["delete", "remove", "destroy", "undeploy", "teardown"], REMOVE_HINTS),
     alias(
         &["describe", "inspect"],
         &["show the status of a service: orca status NAME", "diagnose a problem: orca why NAME"],
@@ -53,7 +53,7 @@ const COMMANDS: &[CommandAlias] = &[
         ],
     ),
     alias(&["convert"], &["convert a Compose file to a service.toml: orca import compose"]),
-    alias(&["config", "validate", "lint", "check", "diff"], CHECK),
+    alias(&["config", "validate", "lint", "check", "diff"], VALIDATE_HINTS),
     alias(&["kill"], &["stop a service: orca stop NAME"]),
     alias(&["pause", "unpause"], &["stop a service: orca stop NAME", "start it again: orca start NAME"]),
     alias(&["stats"], &["show resource usage: orca top"]),
@@ -62,7 +62,7 @@ const COMMANDS: &[CommandAlias] = &[
     alias(&["port"], &["show a service and its URLs: orca status NAME"]),
     alias(&["images", "image"], &["show services and their images: orca status"]),
     alias(&["volumes"], &["list volumes: orca volume ls", "remove a service with its volumes: orca rm NAME --volumes"]),
-    alias(&["network", "networks"], NOT_NEEDED),
+    alias(&["network", "networks"], NETWORK_HINTS),
     alias(&["system", "prune"], &["remove services that are no longer in the files: orca deploy --prune"]),
     alias(
         &["rollout"],
@@ -73,12 +73,12 @@ const COMMANDS: &[CommandAlias] = &[
         ],
     ),
     alias(&["undo", "revert"], &["roll back to the previous revision: orca rollback NAME"]),
-    alias(&["edit", "patch", "set", "expose", "autoscale", "annotate"], EDIT_FILE),
+    alias(&["edit", "patch", "set", "expose", "autoscale", "annotate"], EDIT_FILE_HINTS),
     alias(&["cordon"], &["move all replicas off a node for maintenance: orca drain NAME"]),
     alias(&["uncordon"], &["allow replicas on a drained node again: orca undrain NAME"]),
-    alias(&["taint", "label", "machine", "machines"], NODES),
+    alias(&["taint", "label", "machine", "machines"], NODE_LIST_HINTS),
     alias(&["dump"], &["back up volumes: orca backup create", "save the cluster's state: orca snapshot save FILE"]),
-    alias(&["shell", "sh", "bash", "ssh", "console"], SHELL),
+    alias(&["shell", "sh", "bash", "ssh", "console"], SHELL_HINTS),
     alias(&["secret"], &["list secrets: orca secrets list", "set one: orca secrets set KEY --project PROJECT"]),
     alias(&["cert", "certificate", "certificates", "tls", "ssl", "acme"], &["list certificates: orca certs"]),
     alias(&["audit"], &["show the event log: orca events"]),
@@ -99,7 +99,7 @@ const COMMANDS: &[CommandAlias] = &[
 /// Names of other tools. The word after such a name is the command.
 const TOOLS: [&str; 8] = ["compose", "docker", "docker-compose", "podman", "kubectl", "k8s", "kamal", "app"];
 
-const SECRETS: &[CommandAlias] = &[
+const SECRETS_ALIASES: &[CommandAlias] = &[
     alias(&["ls"], &["orca secrets list"]),
     alias(
         &["get", "show", "cat", "read", "view", "export"],
@@ -112,14 +112,14 @@ const SECRETS: &[CommandAlias] = &[
     alias(&["delete", "remove", "unset"], &["orca secrets rm NAME"]),
 ];
 
-const TOKENS: &[CommandAlias] = &[
+const TOKEN_ALIASES: &[CommandAlias] = &[
     alias(&["ls"], &["orca token list"]),
     alias(&["add", "new"], &["orca token create NAME --role deployer"]),
     alias(&["rm", "delete", "remove"], &["orca token revoke ID"]),
 ];
 
-const NODE: &[CommandAlias] = &[
-    alias(&["ls", "list", "ps", "status"], NODES),
+const NODE_ALIASES: &[CommandAlias] = &[
+    alias(&["ls", "list", "ps", "status"], NODE_LIST_HINTS),
     alias(
         &["create", "join"],
         &["add a machine over SSH: orca node add USER@HOST", "or create a join token for it: orca token create --join"],
@@ -128,7 +128,7 @@ const NODE: &[CommandAlias] = &[
     alias(&["drain"], &["orca drain NAME"]),
 ];
 
-const CONTEXTS: &[CommandAlias] = &[
+const CONTEXT_ALIASES: &[CommandAlias] = &[
     alias(&["ls"], &["orca context list"]),
     alias(&["set", "switch", "select", "use-context"], &["orca context use NAME"]),
     alias(&["create", "new"], &["orca context add NAME --address HOST:PORT"]),
@@ -158,7 +158,7 @@ impl<'a> CommandLine<'a> {
             if let Some(found) = found {
                 path.push(word);
                 current = Some(found);
-            } else if GLOBAL_WITH_VALUE.contains(&word) && current.is_some_and(clap::Command::has_subcommands) {
+            } else if GLOBAL_FLAGS_WITH_VALUE.contains(&word) && current.is_some_and(clap::Command::has_subcommands) {
                 words.next();
             } else if !word.starts_with('-') || current.is_some_and(|tree| !tree.has_subcommands()) {
                 rest.push(word);
@@ -173,7 +173,7 @@ impl<'a> CommandLine<'a> {
         let mut is_value = false;
         self.rest.iter().copied().filter(move |word| {
             let is_name = !is_value && !word.starts_with('-');
-            is_value = !is_value && (GLOBAL_WITH_VALUE.contains(word) || PROJECT_FLAGS.contains(word));
+            is_value = !is_value && (GLOBAL_FLAGS_WITH_VALUE.contains(word) || PROJECT_FLAGS.contains(word));
             is_name
         })
     }
@@ -187,13 +187,13 @@ pub fn explain_usage_error(error: &clap::Error, arguments: &[String], tree: &cla
         ErrorKind::InvalidSubcommand => {
             let word = error_context(error, ContextKind::InvalidSubcommand)?;
             let aliases = match command_line.path.as_slice() {
-                [] => COMMANDS,
+                [] => TOP_LEVEL_ALIASES,
                 // The word may contain a secret.
                 ["secrets", ..] if word.contains(['=', ':']) => return Some(value_in_arguments_failure(word)),
-                ["secrets", ..] => SECRETS,
-                ["token", ..] => TOKENS,
-                ["node", ..] => NODE,
-                ["context", ..] => CONTEXTS,
+                ["secrets", ..] => SECRETS_ALIASES,
+                ["token", ..] => TOKEN_ALIASES,
+                ["node", ..] => NODE_ALIASES,
+                ["context", ..] => CONTEXT_ALIASES,
                 _ => return None,
             };
 
@@ -280,7 +280,7 @@ fn explain_foreign_command(aliases: &[CommandAlias], word: &str, following: Vec<
             // Orca may have a command of the same name.
             let hint = match command == word {
                 true => "list all commands: orca --help".to_owned(),
-                false if command == "up" => DEPLOY[0].to_owned(),
+                false if command == "up" => DEPLOY_HINTS[0].to_owned(),
                 false => format!("without `{word}`: orca {command} --help"),
             };
             failure.with_cause(format!("`{word}` is a command of another tool")).with_fix(hint)
@@ -541,9 +541,13 @@ mod tests {
     #[test]
     fn no_alias_is_duplicated_or_is_an_orca_command() {
         let tree = super::super::command();
-        for (aliases, path) in
-            [(COMMANDS, ""), (SECRETS, "secrets"), (TOKENS, "token"), (NODE, "node"), (CONTEXTS, "context")]
-        {
+        for (aliases, path) in [
+            (TOP_LEVEL_ALIASES, ""),
+            (SECRETS_ALIASES, "secrets"),
+            (TOKEN_ALIASES, "token"),
+            (NODE_ALIASES, "node"),
+            (CONTEXT_ALIASES, "context"),
+        ] {
             let tree = tree.find_subcommand(path).unwrap_or(&tree);
             let mut all: Vec<&str> = aliases.iter().flat_map(|alias| alias.foreign_names).copied().collect();
             for word in &all {

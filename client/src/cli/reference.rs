@@ -4,8 +4,8 @@
 use clap::{Arg, Command};
 
 use super::help::{
-    COMMANDS_WITHOUT_JSON, ENVIRONMENT, GROUPS, WITH_PROCESS_EXIT_CODE, exit_codes, is_runnable, shown_examples,
-    subcommand_path,
+    COMMANDS_WITH_PROCESS_EXIT_CODE, COMMANDS_WITHOUT_JSON, ENVIRONMENT, GROUPS, exit_codes, is_runnable,
+    shown_examples, subcommand_path,
 };
 use crate::exit::Exit;
 
@@ -77,13 +77,13 @@ fn details(command: &Command, path: &str, server: &Command) -> String {
     }
 
     let codes: Vec<String> = exit_codes(path).iter().map(|exit| exit.code().to_string()).collect();
-    let other = if WITH_PROCESS_EXIT_CODE.contains(&path) { ", or the exit code of the process" } else { "" };
+    let other = if COMMANDS_WITH_PROCESS_EXIT_CODE.contains(&path) { ", or the exit code of the process" } else { "" };
     text.push_str(&format!("Exit codes: {}{other}.\n", codes.join(", ")));
     text
 }
 
 fn has_argument(command: &Command, arg: &Arg) -> bool {
-    own_arguments(command).any(|own| own.get_id() == arg.get_id())
+    own_arguments(command).any(|candidate| candidate.get_id() == arg.get_id())
 }
 
 fn own_arguments(command: &Command) -> impl Iterator<Item = &Arg> {

@@ -44,7 +44,8 @@ pub struct CleanupArgs {
 #[derive(Serialize)]
 struct PushOutput<'a> {
     image: &'a str,
-    content: &'a str,
+    #[serde(rename = "content")]
+    content_digest: &'a str,
     bytes_sent: u64,
     nodes: &'a [String],
 }
@@ -84,9 +85,9 @@ pub async fn push(args: &PushArgs, global: &GlobalOptions, output: &Output) -> R
         }
     };
 
-    let content = export.offer.content.as_str();
+    let content = export.offer.content_id.as_str();
     if output.json {
-        output.print_json("push", &PushOutput { image, content, bytes_sent, nodes: &nodes });
+        output.print_json("push", &PushOutput { image, content_digest: content, bytes_sent, nodes: &nodes });
     } else {
         let content = short_digest(content);
         let nodes = nodes.join(", ");

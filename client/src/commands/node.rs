@@ -154,13 +154,19 @@ pub async fn drain(args: DrainArgs, global: &GlobalOptions, output: &Output) -> 
     if args.wait.detach {
         return report_change(output, change, &format!("{node} is being drained"));
     }
-    let drain = NodeDrain { node: &node, availability: Availability::Drain, since: change.generation(), volume_users };
+    let drain = NodeDrain {
+        node: &node,
+        availability: Availability::Drain,
+        request_generation: change.generation(),
+        volume_users,
+    };
     wait(&session, output, &mut limit, &drain).await
 }
 
 async fn volumes_on(session: &Session, node: &str) -> Result<Vec<ListedVolume>, Failure> {
     let mut volumes = volume::fetch_volumes(session).await?;
-    volumes.retain(|volume| volume.stored.node == node && !volume.stored.node_removed && volume::is_current(volume));
+    volumes
+        .retain(|volume| volume.stored.node == node && !volume.stored.node_removed && volume::has_current_copy(volume));
     Ok(volumes)
 }
 
@@ -204,7 +210,8 @@ fn describe_volume(volume: &ListedVolume) -> String {
     format!("{} ({})", volume.name, if services.is_empty() { "unused".to_owned() } else { services.join(", ") })
 }
 
-/// Moves one group of volumes at a time. A group that cannot be moved does not block the others.
+/// Moves one group of volumes at a time; volumes that share a service form a group. A group that cannot be moved does
+/// not block the others.
 async fn move_volumes(
     session: &Session,
     node: &str,
@@ -287,9 +294,9 @@ pub async fn remove(args: NodeRmArgs, global: &GlobalOptions, output: &Output) -
         return report_change(output, change, &format!("{node} will be removed after its replicas have moved"));
     }
 
-    let since = change.generation();
+    let request_generation = change.generation();
     let volume_users = named_volume_users(&volumes);
-    let drain = NodeDrain { node: &node, availability: Availability::Leave, since, volume_users };
+    let drain = NodeDrain { node: &node, availability: Availability::Leave, request_generation, volume_users };
     wait(&session, output, &mut WaitLimit::start(global.timeout), &drain).await
 }
 
@@ -316,7 +323,7 @@ fn find_node<'a>(status: &'a Status, text: &str) -> Result<&'a NodeStatus, Failu
 #[derive(Debug, Default, PartialEq, Eq)]
 struct DrainProgress {
     /// `None` if the node has been removed.
-    remaining: Option<u32>,
+    remaining_replicas: Option<u32>,
     wait_reasons: Vec<String>,
 }
 
@@ -332,7 +339,7 @@ impl DrainProgress {
             let wait_reasons = display::wait_reasons(&screen, &status.nodes, service).into_iter();
             wait_reasons.map(|wait| format!("{} waits {wait}", service.name))
         });
-        DrainProgress { remaining: Some(node.replicas), wait_reasons: wait_reasons.collect() }
+        DrainProgress { remaining_replicas: Some(node.replicas), wait_reasons: wait_reasons.collect() }
     }
 }
 
@@ -341,7 +348,7 @@ struct NodeDrain<'a> {
     node: &'a str,
     availability: Availability,
     /// The generation that stored the request. An older status does not show the drain yet.
-    since: Generation,
+    request_generation: Generation,
     /// The services that mount one of the node's named volumes.
     volume_users: BTreeSet<ServiceName>,
 }
@@ -350,7 +357,7 @@ impl NodeDrain<'_> {
     /// Whether another command has cancelled it. A removal includes a drain.
     fn is_cancelled(&self, status: &Status) -> bool {
         let mut matching = status.nodes.iter().filter(|node| node.name == self.node);
-        status.generation >= self.since
+        status.generation >= self.request_generation
             && matching.any(|node| node.availability != self.availability && node.availability != Availability::Leave)
     }
 }
@@ -372,8 +379,8 @@ async fn follow(session: &Session, output: &Output, drain: &NodeDrain<'_>) -> Re
 
                 let progress = DrainProgress::of(&status, node, output);
                 let is_finished = match availability {
-                    Availability::Leave => progress.remaining.is_none(),
-                    Availability::Drain | Availability::Serve => progress.remaining.unwrap_or(0) == 0,
+                    Availability::Leave => progress.remaining_replicas.is_none(),
+                    Availability::Drain | Availability::Serve => progress.remaining_replicas.unwrap_or(0) == 0,
                 };
                 if is_finished {
                     return Ok(());
@@ -453,8 +460,8 @@ async fn wait(
 }
 
 fn show_progress(output: &Output, node: &str, progress: &DrainProgress) {
-    let remaining = progress.remaining.unwrap_or(0);
-    output.print_notice(&Text::plain(format!("{node}: {} to move", count(remaining, "replica"))));
+    let remaining_replicas = progress.remaining_replicas.unwrap_or(0);
+    output.print_notice(&Text::plain(format!("{node}: {} to move", count(remaining_replicas, "replica"))));
     for wait in &progress.wait_reasons {
         output.print_notice(&Text::styled(TextStyle::Dim, format!("  {wait}")));
     }
@@ -467,14 +474,19 @@ mod tests {
     use super::*;
     use crate::output::sample::{replica, service, service_name};
 
-    /// Whether a drain stored in generation `since` counts as cancelled by a status of generation 10.
-    fn is_drain_cancelled(requested: Availability, current: Availability, since: u64) -> bool {
+    /// Whether a drain stored in `request_generation` counts as cancelled by a status of generation 10.
+    fn is_drain_cancelled(requested: Availability, current: Availability, request_generation: u64) -> bool {
         let mut status = crate::output::sample::status();
         status.nodes[0].availability = current;
         status.generation = Generation(10);
         let node = status.nodes[0].name.clone();
-        NodeDrain { node: &node, availability: requested, since: Generation(since), volume_users: BTreeSet::new() }
-            .is_cancelled(&status)
+        NodeDrain {
+            node: &node,
+            availability: requested,
+            request_generation: Generation(request_generation),
+            volume_users: BTreeSet::new(),
+        }
+        .is_cancelled(&status)
     }
 
     #[test]

@@ -38,12 +38,15 @@ struct Projects<'a> {
 #[derive(Debug, Serialize)]
 struct Project<'a> {
     name: &'a Label,
-    services: usize,
-    ready: u32,
+    #[serde(rename = "services")]
+    service_count: usize,
+    #[serde(rename = "ready")]
+    ready_replicas: u32,
     #[serde(rename = "wanted")]
     desired_replicas: u32,
     /// The state of each service that is neither running nor stopped.
-    unsettled: BTreeMap<&'a Label, ServiceState>,
+    #[serde(rename = "unsettled")]
+    unsettled_services: BTreeMap<&'a Label, ServiceState>,
 }
 
 pub async fn list(global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
@@ -59,12 +62,12 @@ pub async fn list(global: &GlobalOptions, output: &Output) -> Result<ExitCode, F
         .into_iter()
         .map(|(name, services)| Project {
             name,
-            services: services.len(),
-            ready: services.iter().map(|service| service.ready).sum(),
+            service_count: services.len(),
+            ready_replicas: services.iter().map(|service| service.ready).sum(),
             desired_replicas: services.iter().map(|service| service.desired_replicas).sum(),
-            unsettled: services
+            unsettled_services: services
                 .iter()
-                .filter(|service| !is_settled(service))
+                .filter(|service| !is_running_or_stopped(service))
                 .map(|service| (&service.name.service, service.state))
                 .collect(),
         })
@@ -82,15 +85,15 @@ pub async fn list(global: &GlobalOptions, output: &Output) -> Result<ExitCode, F
     exit_success()
 }
 
-fn is_settled(service: &ServiceStatus) -> bool {
+fn is_running_or_stopped(service: &ServiceStatus) -> bool {
     matches!(service.state, ServiceState::Running | ServiceState::Stopped)
 }
 
 fn project_row(project: &Project<'_>) -> Vec<Text> {
-    let is_unknown = project.unsettled.values().any(|state| *state == ServiceState::Unknown);
-    let ready = if is_unknown { "?".to_owned() } else { project.ready.to_string() };
-    let unsettled: Vec<String> = project
-        .unsettled
+    let is_unknown = project.unsettled_services.values().any(|state| *state == ServiceState::Unknown);
+    let ready = if is_unknown { "?".to_owned() } else { project.ready_replicas.to_string() };
+    let unsettled_services: Vec<String> = project
+        .unsettled_services
         .iter()
         .map(|(name, state)| {
             let (_, _, word) = crate::output::status::state_appearance(*state);
@@ -100,9 +103,9 @@ fn project_row(project: &Project<'_>) -> Vec<Text> {
 
     vec![
         Text::styled(TextStyle::Bold, project.name.as_str()),
-        Text::plain(count(project.services as u64, "service")),
+        Text::plain(count(project.service_count as u64, "service")),
         Text::plain(format!("{ready}/{} ready", project.desired_replicas)),
-        Text::styled(TextStyle::Yellow, unsettled.join(", ")),
+        Text::styled(TextStyle::Yellow, unsettled_services.join(", ")),
     ]
 }
 

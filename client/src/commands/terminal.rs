@@ -16,7 +16,7 @@ const SECRET_BYTES_MAX: u64 = 1 << 20;
 /// Keeps the terminal in another mode until it is dropped.
 #[derive(Debug)]
 pub struct TerminalMode {
-    before: Termios,
+    original_mode: Termios,
 }
 
 impl TerminalMode {
@@ -31,27 +31,27 @@ impl TerminalMode {
     }
 
     fn change(when: OptionalActions, change: impl FnOnce(&mut Termios)) -> io::Result<TerminalMode> {
-        let before = tcgetattr(io::stdin())?;
-        let mut mode = before.clone();
+        let original_mode = tcgetattr(io::stdin())?;
+        let mut mode = original_mode.clone();
         change(&mut mode);
         tcsetattr(io::stdin(), when, &mode)?;
-        Ok(TerminalMode { before })
+        Ok(TerminalMode { original_mode })
     }
 }
 
 impl Drop for TerminalMode {
     fn drop(&mut self) {
         // The error can be neither reported nor handled here.
-        let _ = tcsetattr(io::stdin(), OptionalActions::Now, &self.before);
+        let _ = tcsetattr(io::stdin(), OptionalActions::Now, &self.original_mode);
     }
 }
 
 /// The window size, or the classic default if the terminal reports none, as in CI.
 pub fn window_size() -> Size {
-    const CLASSIC: Size = Size { columns: 80, rows: 24 };
+    const DEFAULT_SIZE: Size = Size { columns: 80, rows: 24 };
     match tcgetwinsize(io::stdout()) {
         Ok(size) if size.ws_col > 0 && size.ws_row > 0 => Size { columns: size.ws_col, rows: size.ws_row },
-        Ok(_) | Err(_) => CLASSIC,
+        Ok(_) | Err(_) => DEFAULT_SIZE,
     }
 }
 
@@ -68,10 +68,10 @@ pub fn is_in_background() -> bool {
 /// of a pasted key as commands.
 pub fn discard_input() -> bool {
     // Without line buffering, an unfinished last line counts too.
-    let Ok(before) = tcgetattr(io::stdin()) else { return false };
-    let mut unbuffered = before.clone();
+    let Ok(original_mode) = tcgetattr(io::stdin()) else { return false };
+    let mut unbuffered = original_mode.clone();
     unbuffered.local_modes.remove(LocalModes::ICANON);
-    let _restore = TerminalMode { before };
+    let _restore = TerminalMode { original_mode };
     let pending = tcsetattr(io::stdin(), OptionalActions::Now, &unbuffered)
         .and_then(|()| rustix::io::ioctl_fionread(io::stdin()));
     // The result is the same if the input cannot be discarded.

@@ -1,5 +1,5 @@
-//! `tui`: the event loop of the dashboard. It sends updates to the model, executes the model's intents, and redraws
-//! after a change. The logic is in `orca-tui`.
+//! `tui`: the event loop of the dashboard. It sends updates to the model, executes the actions that the model requests
+//! (its intents), and redraws after a change. The logic is in `orca-tui`.
 
 mod action;
 mod feed;
@@ -77,13 +77,13 @@ struct Dashboard<'a> {
     feeds: JoinSet<()>,
     loads: RunningLoads,
     /// The task that fetches the displayed log lines.
-    logs: Option<tokio::task::AbortHandle>,
+    log_task: Option<tokio::task::AbortHandle>,
 }
 
 impl<'a> Dashboard<'a> {
     fn start(session: Session, context: Option<String>, global: GlobalOptions, output: &'a Output) -> Dashboard<'a> {
         let colour = output.screen(time::now()).colour;
-        let mut model = Model::new(DisplayOptions { colour, date: format_date }, time::now());
+        let mut model = Model::new(DisplayOptions { colour, format_date }, time::now());
         if let Some(name) = &context {
             model.set_context(name);
         }
@@ -98,7 +98,7 @@ impl<'a> Dashboard<'a> {
 
         let pages = Pages::default();
         let loads = RunningLoads::default();
-        Dashboard { connection, global, output, model, pages, sender, receiver, feeds, loads, logs: None }
+        Dashboard { connection, global, output, model, pages, sender, receiver, feeds, loads, log_task: None }
     }
 
     async fn run(mut self) -> Result<ExitCode, Failure> {
@@ -121,7 +121,7 @@ impl<'a> Dashboard<'a> {
         loop {
             if needs_redraw && next_frame <= Instant::now() {
                 self.model.sync_selection();
-                self.write_page();
+                self.update_page_text();
                 screen.draw(&self.model).map_err(terminal_failure)?;
                 needs_redraw = false;
                 next_frame = Instant::now() + FRAME_INTERVAL;
@@ -228,12 +228,12 @@ impl<'a> Dashboard<'a> {
     }
 
     /// Text pages are regenerated for each frame that shows one, because the ages in them change.
-    fn write_page(&mut self) {
+    fn update_page_text(&mut self) {
         let Some(page) = self.model.page().cloned() else { return };
         let mut screen = self.output.screen(time::now());
         screen.width = self.model.width();
-        let lines = self.pages.write(&screen, &self.model, &page);
-        self.model.write_page(lines);
+        let lines = self.pages.render(&screen, &self.model, &page);
+        self.model.set_page_text(lines);
     }
 
     fn execute(&mut self, intent: Intent) {
@@ -269,18 +269,18 @@ impl<'a> Dashboard<'a> {
                     Err(error) => ModelUpdate::Failed(error.to_string()),
                 });
             }
-            Intent::Read(selector) => {
-                self.stop_reading();
-                self.logs = Some(self.feeds.spawn(feed::stream_logs(connection, sender, selector)));
+            Intent::StreamLogs(selector) => {
+                self.stop_log_stream();
+                self.log_task = Some(self.feeds.spawn(feed::stream_logs(connection, sender, selector)));
             }
-            Intent::StopReading => self.stop_reading(),
+            Intent::StopLogStream => self.stop_log_stream(),
             Intent::Quit | Intent::Shell(..) => {}
         }
     }
 
-    fn stop_reading(&mut self) {
-        if let Some(logs) = self.logs.take() {
-            logs.abort();
+    fn stop_log_stream(&mut self) {
+        if let Some(log_task) = self.log_task.take() {
+            log_task.abort();
         }
     }
 }

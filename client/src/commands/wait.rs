@@ -85,13 +85,13 @@ impl WaitLimit {
 }
 
 impl StopReason {
-    /// `continues` states whether the work continues without the command.
-    pub fn failure(self, continues: &str) -> Failure {
+    /// `consequence` states whether the work continues without the command.
+    pub fn failure(self, consequence: &str) -> Failure {
         match self {
             StopReason::TimedOut(after) => {
-                Failure::new(Exit::TimedOut, format!("not finished after {}; {continues}", age(after)))
+                Failure::new(Exit::TimedOut, format!("not finished after {}; {consequence}", age(after)))
             }
-            StopReason::Interrupted => Failure::new(Exit::Interrupted, format!("interrupted; {continues}")),
+            StopReason::Interrupted => Failure::new(Exit::Interrupted, format!("interrupted; {consequence}")),
         }
     }
 }

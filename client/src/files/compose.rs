@@ -17,10 +17,11 @@ use crate::exit::Failure;
 pub const COMPOSE_FILES: [&str; 4] = ["compose.yaml", "compose.yml", "docker-compose.yml", "docker-compose.yaml"];
 const OVERRIDE_FILES: [&str; 4] =
     ["compose.override.yml", "compose.override.yaml", "docker-compose.override.yml", "docker-compose.override.yaml"];
-/// Largest file that becomes a part of the deploy.
+/// The maximum size of a mounted file whose content is embedded in the service specification.
 const CONTENT_BYTES_MAX: u64 = 256 << 10;
-/// Largest read-only directory that is uploaded again after each change. Its old versions stay on the node.
-const VERSIONED_BYTES_MAX: u64 = 256 << 20;
+/// The maximum size of a read-only directory that gets a fingerprint, so that it is uploaded again after each change.
+/// Its old versions stay on the node.
+const FINGERPRINTED_BYTES_MAX: u64 = 256 << 20;
 /// Each entry of such a directory counts as at least one disk block.
 const ENTRY_BYTES: u64 = 4096;
 
@@ -168,7 +169,7 @@ impl Files for ProjectDirectory {
             let metadata = fs::symlink_metadata(&path).ok()?;
             let length = if metadata.is_dir() { 0 } else { metadata.len() };
             bytes += length.max(ENTRY_BYTES);
-            if bytes > VERSIONED_BYTES_MAX {
+            if bytes > FINGERPRINTED_BYTES_MAX {
                 return None;
             }
 
@@ -228,7 +229,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_volume_is_seeded_from_the_name_that_compose_gave_it() {
+    fn a_new_volume_is_filled_from_the_docker_volume_that_compose_created() {
         let root = tempfile::tempdir().unwrap();
         for (directory, volume) in [("my_shop", "my_shop_data"), ("Shop.example.com", "shopexamplecom_data")] {
             let file = root.path().join(directory).join("compose.yaml");
@@ -255,7 +256,7 @@ mod tests {
         let files = ProjectDirectory { directory: root.path().to_owned() };
         let [a, b, c] = ["a", "b", "c"].map(|name| files.fingerprint(name).unwrap());
         assert!(a == b && a != c, "{a} {b} {c}");
-        fs::File::create(root.path().join("a/video")).unwrap().set_len(VERSIONED_BYTES_MAX).unwrap();
+        fs::File::create(root.path().join("a/video")).unwrap().set_len(FINGERPRINTED_BYTES_MAX).unwrap();
         assert_eq!(files.fingerprint("a"), None);
     }
 }

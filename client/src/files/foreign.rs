@@ -16,8 +16,8 @@ enum ForeignFormat {
     Procfile,
     Fly,
     Nomad,
-    Variables,
-    Module,
+    EnvFile,
+    WasmModule,
 }
 
 /// Files of other tools that a directory may contain instead of Orca's.
@@ -67,8 +67,8 @@ fn format_by_name(path: &Path) -> Option<ForeignFormat> {
         ("procfile", _) => Some(ForeignFormat::Procfile),
         ("fly.toml", _) => Some(ForeignFormat::Fly),
         (_, Some("hcl" | "nomad" | "tf")) => Some(ForeignFormat::Nomad),
-        (".env", _) | (_, Some("env")) => Some(ForeignFormat::Variables),
-        (_, Some("wasm" | "wat")) => Some(ForeignFormat::Module),
+        (".env", _) | (_, Some("env")) => Some(ForeignFormat::EnvFile),
+        (_, Some("wasm" | "wat")) => Some(ForeignFormat::WasmModule),
         _ => None,
     }
 }
@@ -117,8 +117,8 @@ impl ForeignFormat {
             ForeignFormat::Procfile => "a Procfile",
             ForeignFormat::Fly => "a Fly.io file",
             ForeignFormat::Nomad => "a HashiCorp configuration file",
-            ForeignFormat::Variables => "an environment file",
-            ForeignFormat::Module => "a WebAssembly module",
+            ForeignFormat::EnvFile => "an environment file",
+            ForeignFormat::WasmModule => "a WebAssembly module",
         }
     }
 
@@ -133,8 +133,8 @@ impl ForeignFormat {
             | ForeignFormat::Fly
             | ForeignFormat::Nomad => "Orca reads service.toml, and cannot import other formats yet",
             ForeignFormat::Dockerfile => "it describes an image, but defines no service",
-            ForeignFormat::Variables => "it sets variables, but defines no service",
-            ForeignFormat::Module => "a service.toml lists the modules to run and their routes",
+            ForeignFormat::EnvFile => "it sets variables, but defines no service",
+            ForeignFormat::WasmModule => "a service.toml lists the modules to run and their routes",
         }
     }
 
@@ -154,11 +154,11 @@ impl ForeignFormat {
                 "deploy its directory: `orca deploy -f DIRECTORY`",
                 "or create a service.toml with `orca init web`, and replace `image` with `build = \".\"`",
             ],
-            ForeignFormat::Variables => &[
+            ForeignFormat::EnvFile => &[
                 "import them as secrets: `orca secrets import FILE --project PROJECT`",
                 "or add them under `[service.env]` in service.toml",
             ],
-            ForeignFormat::Module => {
+            ForeignFormat::WasmModule => {
                 &["create a service.toml with `orca init wasm`, and set `module = \"./NAME.wasm\"` in it"]
             }
         }

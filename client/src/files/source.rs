@@ -14,7 +14,7 @@ const DEFAULT_PORT: u16 = 3000;
 /// The text of a service.toml, or `None` if the directory has no recognized source code.
 pub fn default_service_file(directory: &Path) -> Result<Option<SourceFile>, Failure> {
     let Some(detected) = orca_source::detect(directory) else { return Ok(None) };
-    let name = orca_config::files::name_of(directory)?;
+    let name = orca_config::files::default_name_for_directory(directory)?;
     let (port, reason) = match detected.port {
         Some(port) => (port, "from the Dockerfile"),
         None => (DEFAULT_PORT, "the application must listen on $PORT"),

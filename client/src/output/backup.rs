@@ -1,4 +1,6 @@
 //! Renders backups for `backup list`, `status` and `why`.
+//!
+//! A drill is a test restore of the latest backup.
 
 use std::collections::BTreeSet;
 
@@ -35,7 +37,7 @@ pub fn render_list(screen: &Screen, backups_list: &BackupList, shows_all: bool) 
             count,
             newest_snapshot(volume).map_or_else(
                 || Text::styled(TextStyle::Yellow, "never backed up"),
-                |snapshot| snapshot_age(screen, snapshot, snapshot.copied.to_string()),
+                |snapshot| snapshot_age(screen, snapshot, snapshot.consistency.to_string()),
             ),
             volume.backup.record.drill.as_ref().map_or_else(Text::new, |result| render_drill(screen, result)),
         ]
@@ -54,7 +56,7 @@ pub fn render_list(screen: &Screen, backups_list: &BackupList, shows_all: bool) 
         for snapshot in volume.snapshots.iter().filter(|_| shows_all) {
             let at = time::format_date_time(snapshot.at, &screen.zone);
             let text = format!("  {}  {at}  {}", snapshot.short_id(), format_bytes(snapshot.bytes));
-            lines.push(Text::plain(text).append(TextStyle::Dim, format!("  {}", snapshot.copied)));
+            lines.push(Text::plain(text).append(TextStyle::Dim, format!("  {}", snapshot.consistency)));
         }
     }
 
@@ -110,7 +112,7 @@ pub fn newest_snapshot(volume: &VolumeBackups) -> Option<&Snapshot> {
 }
 
 fn snapshot_age(screen: &Screen, snapshot: &Snapshot, consistency: String) -> Text {
-    let style = if snapshot.copied.is_point_in_time() { TextStyle::Dim } else { TextStyle::Yellow };
+    let style = if snapshot.consistency.is_point_in_time() { TextStyle::Dim } else { TextStyle::Yellow };
     Text::plain(format!("{} ago", screen.age_of(snapshot.at))).append(style, format!(", {consistency}"))
 }
 
@@ -150,7 +152,7 @@ pub fn attention_line(services: &[ServiceStatus]) -> Option<Text> {
 }
 
 fn backup_warning(backup: &VolumeBackup) -> Option<String> {
-    backup.record.last.as_ref().filter(|_| backup.skipped.is_none())?.warning()
+    backup.record.last.as_ref().filter(|_| backup.skip_reason.is_none())?.warning()
 }
 
 /// The backup problems of a service, for `why`. They do not prevent it from running.
@@ -165,7 +167,7 @@ fn failure_note(backup: &VolumeBackup) -> Option<Text> {
 
 /// The backup state of one volume, for the status of its service.
 pub fn render_volume_status(screen: &Screen, backup: &VolumeBackup) -> Text {
-    let VolumeBackup { volume, prepared, skipped, record } = backup;
+    let VolumeBackup { volume, has_pre_backup_command: prepared, skip_reason: skipped, record } = backup;
     let Record { last, failure, drill: drilled, lost } = record;
 
     let mut text = Text::plain(format!("{volume}: "));
@@ -174,10 +176,10 @@ pub fn render_volume_status(screen: &Screen, backup: &VolumeBackup) -> Text {
     }
 
     text = match last {
-        Some(last) if *prepared && last.copied == CopyConsistency::Frozen => {
-            text.concat(snapshot_age(screen, last, format!("{}, {}", CopyConsistency::Prepared, last.copied)))
+        Some(last) if *prepared && last.consistency == CopyConsistency::Frozen => {
+            text.concat(snapshot_age(screen, last, format!("{}, {}", CopyConsistency::Prepared, last.consistency)))
         }
-        Some(last) => text.concat(snapshot_age(screen, last, last.copied.to_string())),
+        Some(last) => text.concat(snapshot_age(screen, last, last.consistency.to_string())),
         None => text.append(TextStyle::Yellow, "never backed up"),
     };
 

@@ -1,4 +1,8 @@
 //! The output of `history`: revisions, and the effect of each rollout on traffic.
+//!
+//! A receipt is the record of a finished rollout: its outcome, and the traffic before, during and after it. `cut`
+//! counts the connections that closed before their response ended, and `moved` the WebSockets that were closed so that
+//! their clients reconnect to a new replica.
 
 use orca_model::human::{count, format_thousands, latency, short_source};
 use orca_model::id::ServiceName;
@@ -98,8 +102,8 @@ fn traffic_window_lines(receipt: &Receipt, is_newest: bool) -> Vec<Text> {
         );
     }
 
-    if let Some(gap_ms) = receipt.gap_ms {
-        let gap = time::format_elapsed(std::time::Duration::from_millis(gap_ms));
+    if let Some(downtime_ms) = receipt.downtime_ms {
+        let gap = time::format_elapsed(std::time::Duration::from_millis(downtime_ms));
         rows.push(vec![
             Text::styled(TextStyle::Dim, "gap"),
             Text::plain(gap),
@@ -107,7 +111,7 @@ fn traffic_window_lines(receipt: &Receipt, is_newest: bool) -> Vec<Text> {
         ]);
     }
 
-    let moved: u64 = all_windows().map(|window| window.moved).sum();
+    let moved: u64 = all_windows().map(|window| window.drained_websockets).sum();
     if moved > 0 {
         rows.push(vec![
             Text::styled(TextStyle::Dim, "moved"),
@@ -118,7 +122,7 @@ fn traffic_window_lines(receipt: &Receipt, is_newest: bool) -> Vec<Text> {
 
     let alignments = [Align::Left, Align::Left, Align::Right, Align::Right, Align::Right, Align::Right, Align::Left];
     let mut lines = table(INDENT + 2, &alignments, rows);
-    if all_windows().any(|window| window.at_least) {
+    if all_windows().any(|window| window.is_lower_bound) {
         lines.push(
             Text::plain(" ".repeat(INDENT + 2)).append(TextStyle::Yellow, format!("at least: {INCOMPLETE_REASON}")),
         );
@@ -137,13 +141,13 @@ fn window_row(label: &str, window: &Window, before: &Window) -> Vec<Text> {
     if has_counts(window) {
         row.push(Text::plain(format_thousands(window.requests)));
         row.push(Text::styled(red_if(window.errors > before.errors), format_thousands(window.errors)));
-        row.push(Text::styled(red_if(window.cut > before.cut), format_thousands(window.cut)));
+        row.push(Text::styled(red_if(window.interrupted > before.interrupted), format_thousands(window.interrupted)));
         row.push(Text::plain(window.p99_us.map_or_else(|| "-".to_owned(), latency)));
     } else {
         row.extend([Text::styled(TextStyle::Dim, "no requests"), Text::new(), Text::new(), Text::new()]);
     }
 
-    if window.at_least {
+    if window.is_lower_bound {
         row.push(Text::styled(TextStyle::Yellow, "at least"));
     }
     row
@@ -154,7 +158,7 @@ fn red_if(is_worse: bool) -> TextStyle {
 }
 
 fn has_counts(window: &Window) -> bool {
-    window.requests > 0 || window.errors > 0 || window.cut > 0
+    window.requests > 0 || window.errors > 0 || window.interrupted > 0
 }
 
 /// Why a revision was abandoned, and the last output of its replica, which is kept nowhere else.
@@ -173,12 +177,12 @@ pub fn receipt_line(screen: &Screen, receipt: &Receipt) -> Text {
     let during = &receipt.during;
     let before = &receipt.before;
     let errors = if during.errors > before.errors { TextStyle::Red } else { TextStyle::Plain };
-    let cut = if during.cut > 0 { TextStyle::Red } else { TextStyle::Plain };
-    let moved = match during.moved {
+    let cut = if during.interrupted > 0 { TextStyle::Red } else { TextStyle::Plain };
+    let moved = match during.drained_websockets {
         0 => String::new(),
         moved => format!(", {} WebSockets moved", format_thousands(moved)),
     };
-    let missing = if during.at_least { format!(" ({INCOMPLETE_REASON})") } else { String::new() };
+    let missing = if during.is_lower_bound { format!(" ({INCOMPLETE_REASON})") } else { String::new() };
 
     outcome_label(receipt)
         .append(
@@ -189,7 +193,7 @@ pub fn receipt_line(screen: &Screen, receipt: &Receipt) -> Text {
         .append(TextStyle::Dim, format!(" (before: {})", format_thousands(before.errors)))
         .append(TextStyle::Plain, describe_p99(during, before))
         .append(TextStyle::Plain, ", ")
-        .append(cut, format!("{} cut", format_thousands(during.cut)))
+        .append(cut, format!("{} cut", format_thousands(during.interrupted)))
         .append(TextStyle::Plain, moved)
         .append(TextStyle::Yellow, missing)
         .append(TextStyle::Dim, format!(", {} ago", screen.age_of(receipt.ended)))
@@ -197,13 +201,13 @@ pub fn receipt_line(screen: &Screen, receipt: &Receipt) -> Text {
 
 /// The prefix for a count that may be too low.
 pub fn lower_bound_prefix(window: &Window) -> &'static str {
-    if window.at_least { "at least " } else { "" }
+    if window.is_lower_bound { "at least " } else { "" }
 }
 
 fn describe_p99(during: &Window, before: &Window) -> String {
     match (during.p99_us, before.p99_us) {
-        (Some(now), Some(before)) => format!(", p99 {} (before: {})", latency(now), latency(before)),
-        (Some(now), None) => format!(", p99 {}", latency(now)),
+        (Some(during), Some(before)) => format!(", p99 {} (before: {})", latency(during), latency(before)),
+        (Some(during), None) => format!(", p99 {}", latency(during)),
         (None, _) => String::new(),
     }
 }
@@ -213,13 +217,13 @@ mod tests {
     use expect_test::expect;
     use orca_model::id::Revision;
 
-    use super::super::sample::{self, receipt, screen, service_name, timestamp_at, to_plain_text};
+    use super::super::sample::{self, receipt, screen, seconds_ago, service_name, to_plain_text};
     use super::*;
 
     #[test]
     fn a_receipt_with_incomplete_counts_is_marked() {
         let mut receipt = receipt(4, Outcome::Done, None);
-        receipt.during.at_least = true;
+        receipt.during.is_lower_bound = true;
         expect![[r#"
             done in 11.6s; at least 48,211 requests, 0 5xx (before: 0), p99 41 ms (before: 40 ms), 0 cut (a proxy was restarted or unreachable, so its last counts are missing), 2h ago
         "#]].assert_eq(&to_plain_text(&[receipt_line(&screen(), &receipt)]));
@@ -228,7 +232,7 @@ mod tests {
     fn info(revision: u64, source: &str, is_target: bool) -> RevisionInfo {
         RevisionInfo {
             revision: Revision(revision),
-            at: timestamp_at(7_200),
+            at: seconds_ago(7_200),
             by: "alice".to_owned(),
             note: "deploy".to_owned(),
             source: source.to_owned(),
@@ -245,9 +249,9 @@ mod tests {
         let revisions = [info(4, "myorg/api:1.4.2", true), info(5, "myorg/api:1.4.3", false)];
         let mut done = receipt(4, Outcome::Done, None);
         done.after = Some(Window {
-            from: timestamp_at(7_200),
-            to: timestamp_at(7_190),
-            cut: 2,
+            from: seconds_ago(7_200),
+            to: seconds_ago(7_190),
+            interrupted: 2,
             ..sample::window(84, 1, 39_000)
         });
         let receipts = [done, receipt(5, Outcome::RolledBack, Some(sample::loopback_failure()))];
@@ -282,7 +286,7 @@ mod tests {
         missing.replaced = 1;
         missing.before = idle_window(60, 0);
         missing.after = Some(idle_window(10, 0));
-        missing.during.at_least = true;
+        missing.during.is_lower_bound = true;
         let revisions = [info(3, "myorg/api:1.4.1", false), info(4, "myorg/api:1.4.2", true)];
         expect![[r#"
             shop/api
@@ -308,6 +312,6 @@ mod tests {
     }
 
     fn idle_window(from: u64, to: u64) -> Window {
-        Window { from: timestamp_at(from), to: timestamp_at(to), ..Window::default() }
+        Window { from: seconds_ago(from), to: seconds_ago(to), ..Window::default() }
     }
 }

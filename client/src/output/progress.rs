@@ -28,7 +28,7 @@ struct TrackedRollout {
     /// The replicas that existed before the rollout.
     old: BTreeSet<ReplicaId>,
     replicas: BTreeMap<ReplicaId, TrackedReplica>,
-    latest: Option<ServiceStatus>,
+    latest_status: Option<ServiceStatus>,
     verdict: Verdict,
     /// Whether the rollout's failure has already been printed.
     is_failure_reported: bool,
@@ -126,7 +126,7 @@ impl TrackedRollout {
             awaited,
             old: BTreeSet::new(),
             replicas: BTreeMap::new(),
-            latest: None,
+            latest_status: None,
             verdict: Verdict::InProgress,
             is_failure_reported: false,
             was_canary: false,
@@ -145,7 +145,7 @@ impl TrackedRollout {
 
     /// Describes why the rollout has not finished.
     fn reasons(&self, screen: &Screen) -> String {
-        let Some(service) = &self.latest else { return "for the first report".to_owned() };
+        let Some(service) = &self.latest_status else { return "for the first report".to_owned() };
         let reasons = status::wait_reasons(screen, &[], service);
         if reasons.is_empty() { "for the next report".to_owned() } else { reasons.join("; ") }
     }
@@ -160,7 +160,7 @@ impl TrackedRollout {
             lines.push(line.append(TextStyle::Plain, ": ").append(style, text));
         };
 
-        let is_first_report = self.latest.is_none();
+        let is_first_report = self.latest_status.is_none();
         let replicas = service.map_or(&[][..], |service| &service.replicas);
         for replica in replicas {
             let is_new = self.awaited.revision() == Some(replica.revision);
@@ -231,7 +231,7 @@ impl TrackedRollout {
 
         if let Some(service) = service
             && is_rolling_back(service)
-            && !self.latest.as_ref().is_some_and(is_rolling_back)
+            && !self.latest_status.as_ref().is_some_and(is_rolling_back)
         {
             let reason = service.rollout.as_ref().and_then(|rollout| rollout.reason.clone()).unwrap_or_default();
             emit(None, TextStyle::Red, format!("rolling back to {}: {reason}", service.revision));
@@ -240,7 +240,7 @@ impl TrackedRollout {
         // A removed service keeps its last observed status.
         if let Some(service) = service {
             self.was_canary |= service.state == ServiceState::Canary;
-            self.latest = Some(service.clone());
+            self.latest_status = Some(service.clone());
         }
 
         lines
@@ -248,7 +248,7 @@ impl TrackedRollout {
 
     fn draw(&self, screen: &Screen, name: &ServiceName, has_several: bool) -> Vec<Text> {
         let mut lines = Vec::new();
-        let Some(service) = &self.latest else {
+        let Some(service) = &self.latest_status else {
             return vec![Text::styled(TextStyle::Dim, format!("  {name}: waiting for the first report"))];
         };
 
@@ -307,31 +307,35 @@ fn is_rolling_back(service: &ServiceStatus) -> bool {
     service.rollout.as_ref().is_some_and(|rollout| rollout.is_rollback)
 }
 
-fn report_new_replica(before: Option<&ReplicaStatus>, now: &ReplicaStatus, mut emit: impl FnMut(TextStyle, String)) {
-    if let Some(pulled) = now.pulled
+fn report_new_replica(
+    before: Option<&ReplicaStatus>,
+    current: &ReplicaStatus,
+    mut emit: impl FnMut(TextStyle, String),
+) {
+    if let Some(pulled) = current.pulled
         && before.is_none_or(|before| before.pulled.is_none())
     {
         emit(TextStyle::Plain, pulled_text(pulled));
     }
 
-    if let Some(reason) = &now.registry_error
+    if let Some(reason) = &current.registry_error
         && before.is_none_or(|before| before.registry_error.is_none())
     {
         emit(TextStyle::Yellow, format!("using the node's cached image because the pull failed: {reason}"));
     }
 
     let phase = before.map(|before| before.phase);
-    if phase == Some(now.phase) {
+    if phase == Some(current.phase) {
         return;
     }
 
-    match now.phase {
-        Phase::Ready if now.is_one_off => emit(TextStyle::Plain, "running".to_owned()),
-        Phase::Ready => emit(TextStyle::Green, ready_text(now)),
+    match current.phase {
+        Phase::Ready if current.is_one_off => emit(TextStyle::Plain, "running".to_owned()),
+        Phase::Ready => emit(TextStyle::Green, ready_text(current)),
         Phase::Unknown => emit(TextStyle::Yellow, "its node is unreachable".to_owned()),
         Phase::Unready => emit(TextStyle::Red, "no longer ready".to_owned()),
         Phase::Pulling | Phase::Starting => {
-            let word = phase_label(now.phase);
+            let word = phase_label(current.phase);
             let failed = before.filter(|before| before.phase == Phase::BackOff);
             match failed.and_then(|before| before.current_error.as_ref()) {
                 Some(error) => {
@@ -350,10 +354,10 @@ fn report_new_replica(before: Option<&ReplicaStatus>, now: &ReplicaStatus, mut e
     }
 }
 
-fn has_same_error(before: &ReplicaStatus, now: &ReplicaStatus) -> bool {
+fn has_same_error(before: &ReplicaStatus, current: &ReplicaStatus) -> bool {
     let kind =
         |replica: &ReplicaStatus| replica.current_error.as_ref().map(|error| std::mem::discriminant(&error.cause));
-    kind(before) == kind(now)
+    kind(before) == kind(current)
 }
 
 /// The time of an exit is converted with the leader's clock, so it shifts when that clock drifts or the leader changes.
@@ -446,7 +450,7 @@ fn replica_row(
 
 /// The service's diagnosis if it concerns this replica, or else the replica's own error.
 fn error_text(service: &ServiceStatus, replica: &ReplicaStatus, cause: &Cause) -> String {
-    if let Some(diagnosis) = service.why.as_ref().filter(|diagnosis| diagnosis.replica == Some(replica.id)) {
+    if let Some(diagnosis) = service.diagnosis.as_ref().filter(|diagnosis| diagnosis.replica == Some(replica.id)) {
         return diagnosis.cause.clone();
     }
     match (cause, &replica.last_exit) {
@@ -464,12 +468,12 @@ mod tests {
     use orca_model::status::RolloutStatus;
 
     use super::super::render_failure;
-    use super::super::sample::{self, rollout, screen, service_name, timestamp_at, to_plain_text};
+    use super::super::sample::{self, rollout, screen, seconds_ago, service_name, to_plain_text};
     use super::*;
     use crate::exit::{Exit, Failure};
 
     pub fn tracker(awaited: AwaitedChange) -> Tracker {
-        Tracker::new([(service_name("shop/api"), awaited)], ServiceDependencies::new(), timestamp_at(4))
+        Tracker::new([(service_name("shop/api"), awaited)], ServiceDependencies::new(), seconds_ago(4))
     }
 
     #[test]
@@ -515,13 +519,13 @@ mod tests {
         let mut tracker = Tracker::new(
             [(service_name("shop/worker"), AwaitedChange::Revision(Revision(2)))],
             ServiceDependencies::new(),
-            timestamp_at(200),
+            seconds_ago(200),
         );
         let mut service = sample::worker();
-        service.why = None;
-        service.rollout = Some(RolloutStatus { started: timestamp_at(200), ..rollout(2, 1) });
+        service.diagnosis = None;
+        service.rollout = Some(RolloutStatus { started: seconds_ago(200), ..rollout(2, 1) });
         service.waiting =
-            vec![WaitReason::ForReady { replica: ReplicaId(9), since: timestamp_at(190), current_error: None }];
+            vec![WaitReason::ForReady { replica: ReplicaId(9), since: seconds_ago(190), current_error: None }];
 
         let mut transcript = String::new();
         let pulling = PullProgress { bytes: 12_400_000, total: Some(80_100_000) };
@@ -534,11 +538,11 @@ mod tests {
         ] {
             let replica = sample::replica(9, 2, phase);
             service.replicas =
-                vec![ReplicaStatus { since: timestamp_at(9), placed: timestamp_at(190), pulling, pulled, ..replica }];
+                vec![ReplicaStatus { since: seconds_ago(9), placed: seconds_ago(190), pulling, pulled, ..replica }];
             let services = vec![service.clone()];
             let lines = tracker.apply(&Progress {
                 generation: Generation(1),
-                at: timestamp_at(0),
+                at: seconds_ago(0),
                 services,
                 events: Vec::new(),
                 removed: None,
@@ -573,15 +577,15 @@ mod tests {
         let mut tracker = Tracker::new(
             [(service_name("shop/worker"), AwaitedChange::Revision(Revision(2)))],
             ServiceDependencies::new(),
-            timestamp_at(41),
+            seconds_ago(41),
         );
         let mut service = sample::worker();
-        service.rollout = Some(RolloutStatus { started: timestamp_at(41), ..rollout(2, 1) });
+        service.rollout = Some(RolloutStatus { started: seconds_ago(41), ..rollout(2, 1) });
         service.waiting =
-            vec![WaitReason::ForReady { replica: ReplicaId(9), since: timestamp_at(12), current_error: None }];
+            vec![WaitReason::ForReady { replica: ReplicaId(9), since: seconds_ago(12), current_error: None }];
         let crash = Progress {
             generation: Generation(1),
-            at: timestamp_at(0),
+            at: seconds_ago(0),
             services: vec![service],
             events: Vec::new(),
             removed: None,

@@ -28,7 +28,7 @@ pub fn screen() -> Screen {
     Screen { width: 100, colour: false, now: NOW, zone: TimeZone::UTC }
 }
 
-pub fn timestamp_at(seconds: u64) -> Timestamp {
+pub fn seconds_ago(seconds: u64) -> Timestamp {
     Timestamp(NOW.0 - 1000 * seconds)
 }
 
@@ -48,8 +48,8 @@ pub fn replica(id: u64, revision: u64, phase: Phase) -> ReplicaStatus {
         revision: Revision(revision),
         phase,
         leaving: false,
-        since: timestamp_at(1),
-        placed: timestamp_at(1),
+        since: seconds_ago(1),
+        placed: seconds_ago(1),
         address: Some("172.18.0.4:8080".parse().unwrap()),
         restarts: 0,
         failures: 0,
@@ -86,8 +86,8 @@ pub fn service(text: &str, source: &str, revision: u64) -> ServiceStatus {
         pinned_by: Vec::new(),
         autoscale: None,
         outdated_secrets: Vec::new(),
-        why: None,
-        recent: Window::default(),
+        diagnosis: None,
+        recent_traffic: Window::default(),
         last_receipt: None,
         schedules: BTreeMap::new(),
         backups: Vec::new(),
@@ -97,13 +97,13 @@ pub fn service(text: &str, source: &str, revision: u64) -> ServiceStatus {
 /// A volume whose last backup failed.
 pub fn failing_backup(volume: &str) -> VolumeBackup {
     let failure =
-        Some(backup::BackupFailure { at: timestamp_at(60), reason: "no space is left on the device".to_owned() });
+        Some(backup::BackupFailure { at: seconds_ago(60), reason: "no space is left on the device".to_owned() });
     let record = backup::Record { failure, ..backup::Record::default() };
-    VolumeBackup { volume: volume.parse().unwrap(), prepared: false, skipped: None, record }
+    VolumeBackup { volume: volume.parse().unwrap(), has_pre_backup_command: false, skip_reason: None, record }
 }
 
 pub fn window(requests: u64, errors: u64, p99_us: u64) -> Window {
-    Window { from: timestamp_at(60), to: NOW, requests, errors, p99_us: Some(p99_us), ..Window::default() }
+    Window { from: seconds_ago(60), to: NOW, requests, errors, p99_us: Some(p99_us), ..Window::default() }
 }
 
 pub fn receipt(revision: u64, outcome: Outcome, failure: Option<RolloutFailure>) -> Receipt {
@@ -111,14 +111,14 @@ pub fn receipt(revision: u64, outcome: Outcome, failure: Option<RolloutFailure>)
         revision: Revision(revision),
         from: Some(Revision(revision - 1)),
         outcome,
-        started: Timestamp(timestamp_at(7_200).0 - 11_600),
-        ended: timestamp_at(7_200),
+        started: Timestamp(seconds_ago(7_200).0 - 11_600),
+        ended: seconds_ago(7_200),
         replaced: if outcome.is_done() { 3 } else { 0 },
         before: window(700, 0, 40_000),
         during: window(48_211, 0, 41_000),
         after: None,
         failure,
-        gap_ms: None,
+        downtime_ms: None,
         was_ready: false,
         proxy_counters: TrafficBaseline::default(),
     }
@@ -140,7 +140,7 @@ pub fn rollout(to: u64, from: u64) -> RolloutStatus {
     RolloutStatus {
         to: Revision(to),
         from: Some(Revision(from)),
-        started: timestamp_at(4),
+        started: seconds_ago(4),
         is_rollback: false,
         reason: None,
         ready_timeout_secs: 120,
@@ -160,7 +160,7 @@ pub fn node() -> NodeStatus {
         condition: NodeCondition::Alive,
         restarting: false,
         cut_off: false,
-        last_contact_at: Some(timestamp_at(0)),
+        last_contact_at: Some(seconds_ago(0)),
         replicas: 4,
         pinned_services: Vec::new(),
         cluster_version: Default::default(),
@@ -171,8 +171,8 @@ pub fn node() -> NodeStatus {
             memory: Memory(16 << 30),
             memory_available: Memory(9 << 30),
             disk_available: Memory(120 << 30),
-            containers: Engine::Ready { version: "29.1".to_owned() },
-            proxy: vec!["0.0.0.0:8080".parse().unwrap()],
+            container_engine: Engine::Ready { version: "29.1".to_owned() },
+            http_addresses: vec!["0.0.0.0:8080".parse().unwrap()],
             ..HostFacts::default()
         }),
     }
@@ -185,23 +185,23 @@ pub fn worker() -> ServiceStatus {
     crashing.failures = 4;
     crashing.usage = ReplicaUsage::default();
     crashing.address = None;
-    crashing.since = timestamp_at(12);
-    crashing.placed = timestamp_at(41);
+    crashing.since = seconds_ago(12);
+    crashing.placed = seconds_ago(41);
     crashing.last_exit = Some(Exit {
-        at: timestamp_at(12),
+        at: seconds_ago(12),
         code: 1,
         out_of_memory: false,
         after_ms: 300,
         last_lines: vec!["no DATABASE_URL".to_owned()],
         end_reason: orca_model::report::replica::ExitReason::ProcessExited,
     });
-    crashing.current_error = Some(ReplicaError { at: timestamp_at(12), cause: Cause::Exited, retry_at: None });
+    crashing.current_error = Some(ReplicaError { at: seconds_ago(12), cause: Cause::Exited, retry_at: None });
 
     let mut worker = service("shop/worker", "myorg/worker:2", 2);
     worker.state = ServiceState::CrashLooping;
     worker.ready = 0;
     worker.replicas = vec![crashing];
-    worker.why = Some(Diagnosis {
+    worker.diagnosis = Some(Diagnosis {
         code: Code::CrashLooping,
         cause: "it exits with code 1 after 0.3 s, 4 times in a row (crash-looping)".to_owned(),
         evidence: vec![Evidence::LogLine("no DATABASE_URL".to_owned())],
@@ -216,7 +216,7 @@ pub fn api() -> ServiceStatus {
     api.desired_replicas = 3;
     api.ready = 3;
     api.routes = vec!["shop.example.com/api/*".to_owned(), "/*".to_owned()];
-    api.recent = window(744, 2, 41_000);
+    api.recent_traffic = window(744, 2, 41_000);
     api.last_receipt = Some(receipt(5, Outcome::Done, None));
     api.replicas = (1..=3).map(|id| replica(id, 5, Phase::Ready)).collect();
     api
@@ -268,7 +268,7 @@ pub fn update_reports() -> Vec<Progress> {
 fn progress(second: u64, service: ServiceStatus) -> Progress {
     Progress {
         generation: Generation(4190 + second),
-        at: timestamp_at(4 - second),
+        at: seconds_ago(4 - second),
         services: vec![service],
         events: Vec::new(),
         removed: None,

@@ -1,4 +1,7 @@
 //! The output of `status`, `ps`, `nodes` and `top`.
+//!
+//! A receipt is the record of a finished rollout: its outcome, and the traffic before, during and after it. A witness
+//! is a server that votes in Raft but runs no services.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -97,7 +100,7 @@ fn is_shown_elsewhere(status: &Status, finding: &HealthFinding) -> bool {
 
 fn is_cause_of(finding: &HealthFinding, service: &ServiceStatus) -> bool {
     finding.services == std::slice::from_ref(&service.name)
-        && service.why.as_ref().is_some_and(|diagnosis| finding.cause.ends_with(&diagnosis.cause))
+        && service.diagnosis.as_ref().is_some_and(|diagnosis| finding.cause.ends_with(&diagnosis.cause))
 }
 
 /// The checks that passed, and the checks that could not run, grouped by reason.
@@ -199,7 +202,7 @@ fn service_row(screen: &Screen, nodes: &[NodeStatus], service: &ServiceStatus) -
         },
         Text::plain(short_source(&service.source)).append(TextStyle::Dim, format!(" {}", service.revision)),
     ];
-    row.extend(traffic_cells(&service.recent));
+    row.extend(traffic_cells(&service.recent_traffic));
     row.push(Text::styled(TextStyle::Cyan, first_url(service, nodes)));
     row.push(Text::styled(TextStyle::Dim, service_age(screen, service)));
     row
@@ -240,7 +243,7 @@ fn service_age(screen: &Screen, service: &ServiceStatus) -> String {
 
 /// The problems of a service, shown below the table.
 fn problem_lines(service: &ServiceStatus) -> Vec<Text> {
-    let Some(diagnosis) = &service.why else { return Vec::new() };
+    let Some(diagnosis) = &service.diagnosis else { return Vec::new() };
     if matches!(service.state, ServiceState::Running | ServiceState::Starting) && diagnosis.code == Code::Starting {
         return Vec::new();
     }
@@ -283,8 +286,8 @@ pub fn service_urls(service: &ServiceStatus, nodes: &[NodeStatus]) -> Vec<String
 }
 
 fn route_url(route: &str, is_https: bool, nodes: &[NodeStatus]) -> String {
-    let proxy = nodes.iter().find_map(|node| Some((node, *node.facts.as_ref()?.proxy.first()?)));
-    let https = nodes.iter().find_map(|node| node.facts.as_ref()?.https.first()).filter(|_| is_https);
+    let proxy = nodes.iter().find_map(|node| Some((node, *node.facts.as_ref()?.http_addresses.first()?)));
+    let https = nodes.iter().find_map(|node| node.facts.as_ref()?.https_addresses.first()).filter(|_| is_https);
 
     let (scheme, port) = match https {
         Some(https) => ("https", Some(https.port()).filter(|port| *port != 443)),
@@ -413,7 +416,7 @@ pub fn role_text(node: &NodeStatus) -> Text {
 }
 
 fn engine_text(facts: &HostFacts) -> Text {
-    match &facts.containers {
+    match &facts.container_engine {
         Engine::Ready { version } => Text::styled(TextStyle::Dim, format!("Docker {version}")),
         Engine::Unreachable { .. } => Text::styled(TextStyle::Yellow, "no Docker"),
         Engine::Unknown => Text::new(),
@@ -479,8 +482,8 @@ pub fn render_service(
         push_field("backup", backup::render_volume_status(screen, backup));
     }
 
-    if service.recent.requests > 0 {
-        let recent = &service.recent;
+    if service.recent_traffic.requests > 0 {
+        let recent = &service.recent_traffic;
         let p99 = recent.p99_us.map(|p99| format!(", p99 {}", latency(p99))).unwrap_or_default();
         let mut text = Text::plain(format!("{} requests/s{p99}, ", rate(recent)));
         text =
@@ -500,11 +503,11 @@ pub fn render_service(
         push_field(if index == 0 { "waiting" } else { "" }, Text::plain(reason));
     }
 
-    if let Some(found) = &service.why
-        && found.code != Code::Starting
+    if let Some(diagnosis) = &service.diagnosis
+        && diagnosis.code != Code::Starting
     {
         lines.push(Text::new());
-        lines.extend(render_diagnosis(found));
+        lines.extend(render_diagnosis(diagnosis));
     }
 
     if !service.replicas.is_empty() {
@@ -530,16 +533,16 @@ pub fn render_service(
 }
 
 /// The cause, the evidence and the fix, as `status` and `why` show them.
-pub fn render_diagnosis(found: &Diagnosis) -> Vec<Text> {
+pub fn render_diagnosis(diagnosis: &Diagnosis) -> Vec<Text> {
     let mut lines = Vec::new();
     let mut push_labelled = |label: &str, style: TextStyle, text: &str| {
         lines.push(Text::styled(TextStyle::Cyan, format!("  {label:<5} ")).append(style, text));
     };
-    push_labelled("why", TextStyle::Bold, &found.cause);
+    push_labelled("why", TextStyle::Bold, &diagnosis.cause);
 
     let mut seen = Vec::new();
     let mut logs = Vec::new();
-    for evidence in &found.evidence {
+    for evidence in &diagnosis.evidence {
         match evidence {
             Evidence::Observation(line) => seen.push(line),
             Evidence::LogLine(line) => logs.push(line),
@@ -552,7 +555,7 @@ pub fn render_diagnosis(found: &Diagnosis) -> Vec<Text> {
     for (index, line) in logs.into_iter().enumerate() {
         push_labelled(if index == 0 { "logs" } else { "" }, TextStyle::Dim, line);
     }
-    if let Some(fix) = &found.fix {
+    if let Some(fix) = &diagnosis.fix {
         push_labelled("fix", TextStyle::Plain, fix);
     }
     lines
@@ -703,9 +706,10 @@ fn describe_wait(screen: &Screen, nodes: &[NodeStatus], service: &ServiceStatus,
     let WaitReason::ForReady { replica, current_error: error, .. } = reason else {
         return describe_wait_reason(screen, nodes, &service.replicas, reason);
     };
-    let forward = service.rollout.as_ref().filter(|rollout| !rollout.is_rollback);
+    let forward_rollout = service.rollout.as_ref().filter(|rollout| !rollout.is_rollback);
     let replica = service.replicas.iter().find(|known| known.id == *replica);
-    let Some((rollout, replica)) = forward.zip(replica).filter(|(rollout, replica)| replica.placed >= rollout.started)
+    let Some((rollout, replica)) =
+        forward_rollout.zip(replica).filter(|(rollout, replica)| replica.placed >= rollout.started)
     else {
         return describe_wait_reason(screen, nodes, &service.replicas, reason);
     };
@@ -855,7 +859,7 @@ pub fn render_usage_table(screen: &Screen, status: &Status) -> Vec<Text> {
     lines.push(Text::new());
 
     let mut services: Vec<&ServiceStatus> = status.services.iter().collect();
-    services.sort_by_key(|service| std::cmp::Reverse((total_cpu(service), service.recent.requests)));
+    services.sort_by_key(|service| std::cmp::Reverse((total_cpu(service), service.recent_traffic.requests)));
 
     let headings = ["", "ready", "cpu", "memory", "req/s", "p99", "5xx", "in flight"];
     let mut rows = vec![headings.map(|heading| Text::styled(TextStyle::Dim, heading)).to_vec()];
@@ -867,15 +871,15 @@ pub fn render_usage_table(screen: &Screen, status: &Status) -> Vec<Text> {
             .iter()
             .map(|replica| u64::from(replica.in_flight.requests) + u64::from(replica.in_flight.upgraded))
             .sum();
-        let errors = if service.recent.errors > 0 { TextStyle::Red } else { TextStyle::Plain };
+        let errors = if service.recent_traffic.errors > 0 { TextStyle::Red } else { TextStyle::Plain };
         vec![
             Text::styled(style, symbol).append(TextStyle::Plain, format!(" {}", service.name)),
             Text::plain(ready_count(service)),
             Text::plain(format!("{:.2}", total_cpu(service) as f64 / 1000.0)),
             Text::plain(memory.to_string()),
-            Text::plain(rate(&service.recent)),
-            Text::plain(service.recent.p99_us.map(latency).unwrap_or_else(|| "-".to_owned())),
-            Text::styled(errors, format_thousands(service.recent.errors)),
+            Text::plain(rate(&service.recent_traffic)),
+            Text::plain(service.recent_traffic.p99_us.map(latency).unwrap_or_else(|| "-".to_owned())),
+            Text::styled(errors, format_thousands(service.recent_traffic.errors)),
             Text::plain(format_thousands(in_flight)),
         ]
     }));
@@ -900,7 +904,7 @@ mod tests {
     use orca_model::resource::Memory;
     use orca_model::route::RouteKey;
 
-    use super::super::sample::{self, screen, timestamp_at, to_plain_text};
+    use super::super::sample::{self, screen, seconds_ago, to_plain_text};
     use super::*;
 
     #[test]
@@ -994,7 +998,7 @@ mod tests {
         let learner = NodeStatus {
             name: "n3".to_owned(),
             condition: NodeCondition::Suspect,
-            last_contact_at: Some(timestamp_at(5)),
+            last_contact_at: Some(seconds_ago(5)),
             votes: false,
             is_leader: false,
             facts: None,
@@ -1037,7 +1041,7 @@ mod tests {
 
     #[test]
     fn a_schedule_shows_its_last_outcome_and_its_next_run() {
-        let due = timestamp_at(60);
+        let due = seconds_ago(60);
         let failed = RunOutcome::Failed { reason: "exit code 1".to_owned() };
         let last = |end_reason| Some(LastRun { due, replica: Some(ReplicaId(1)), end_reason });
         let record = ScheduleRecord { next: Some(sample::NOW), ..ScheduleRecord::default() };
@@ -1102,10 +1106,10 @@ mod tests {
         let rejection =
             NodeRejection::Memory { required: Memory(1 << 30), free: Memory(256 << 20), total: Memory(2 << 30) };
         let reasons = [
-            WaitReason::ForReady { replica: ReplicaId(7), since: timestamp_at(12), current_error: None },
+            WaitReason::ForReady { replica: ReplicaId(7), since: seconds_ago(12), current_error: None },
             WaitReason::ForCapacity { refused: BTreeMap::from([(NodeId(1), rejection)]) },
             WaitReason::ForCapacity { refused: BTreeMap::new() },
-            WaitReason::ForNode { node: NodeId(2), last_contact_at: Some(timestamp_at(90)) },
+            WaitReason::ForNode { node: NodeId(2), last_contact_at: Some(seconds_ago(90)) },
             WaitReason::ForDependency { service: Label::new("db").unwrap() },
             WaitReason::ForAttempt { number: 4 },
             WaitReason::ForDrain { replica: ReplicaId(3), in_flight: 31, until: sample::NOW + Duration::from_secs(20) },

@@ -7,7 +7,7 @@ use orca_model::status::{ServiceState, ServiceStatus};
 use super::status::{ready_count, render_diagnosis, state_appearance};
 use super::text::{Text, TextStyle};
 
-pub fn render_explanation(service: &ServiceStatus, found: Option<&Diagnosis>) -> Vec<Text> {
+pub fn render_explanation(service: &ServiceStatus, diagnosis: Option<&Diagnosis>) -> Vec<Text> {
     let (style, symbol, word) = state_appearance(service.state);
     let mut lines = vec![
         Text::styled(TextStyle::Bold, service.name.to_string())
@@ -15,8 +15,8 @@ pub fn render_explanation(service: &ServiceStatus, found: Option<&Diagnosis>) ->
             .append(TextStyle::Plain, format!("  {} ready", ready_count(service))),
     ];
 
-    match found {
-        Some(found) => lines.extend(render_diagnosis(found)),
+    match diagnosis {
+        Some(diagnosis) => lines.extend(render_diagnosis(diagnosis)),
         None if service.state == ServiceState::Unknown => {
             lines.push(Text::plain("  its health is unknown: without a quorum, no server receives health reports"));
         }
@@ -114,7 +114,7 @@ mod tests {
               logs  no DATABASE_URL
               fix   read its last lines for the reason; more with `orca logs shop/worker`
         "#]]
-        .assert_eq(&to_plain_text(&render_explanation(&worker, worker.why.as_ref())));
+        .assert_eq(&to_plain_text(&render_explanation(&worker, worker.diagnosis.as_ref())));
         expect![[r#"
             shop/api  ● running  3/3 ready
               nothing is wrong: it runs as deployed

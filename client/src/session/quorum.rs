@@ -8,7 +8,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 use crate::exit::{Exit, Failure};
 
 /// How long the server in use is probed before the other servers are probed too.
-const HEAD_START: Duration = Duration::from_millis(500);
+const OTHER_PROBES_DELAY: Duration = Duration::from_millis(500);
 /// The shortest search that ends without quorum. It is longer than two elections.
 const SEARCH_TIME_MIN: Duration = Duration::from_secs(3);
 /// The pause before a server without quorum is probed again.
@@ -33,7 +33,7 @@ pub enum Outcome<S> {
     TimedOut,
 }
 
-/// Probes `first`, and after a head start also `others`. A slow response is never taken for a missing quorum.
+/// Probes `first`, and after a short delay also `others`. A slow response is never taken for a missing quorum.
 pub async fn search_for_quorum<S, F>(
     first: S,
     others: impl Fn() -> Vec<S>,
@@ -50,7 +50,7 @@ where
     let mut probes = JoinSet::new();
     probes.spawn(task(first, false));
     let mut without_quorum: Option<S> = None;
-    let mut probes_all = false;
+    let mut is_probing_all = false;
 
     loop {
         let end = start + if without_quorum.is_some() { SEARCH_TIME_MIN } else { limit };
@@ -68,8 +68,8 @@ where
                     }
                 }
             },
-            () = sleep_until(start + HEAD_START), if !probes_all => {
-                probes_all = true;
+            () = sleep_until(start + OTHER_PROBES_DELAY), if !is_probing_all => {
+                is_probing_all = true;
                 for server in others() {
                     probes.spawn(task(server, false));
                 }

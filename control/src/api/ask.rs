@@ -48,11 +48,12 @@ enum GenerationError {
 
 pub async fn ask(core: &Arc<Core>, caller: &Caller, ask: Ask) -> ApiResult {
     core.authorize(caller, Verb::See, caller.project.as_ref().into())?;
-    let Ask { question, before, without_model } = ask;
+    let Ask { question, conversation: before, without_model } = ask;
     check_length(&question)?;
 
+    // The request is served from this node's local, possibly outdated state, so only that problem is reported.
     if stale::is_active() {
-        let response = AskResponse { answer: stale::diagnosis(core), explanation: None, model_failed: None };
+        let response = AskResponse { answer: stale::diagnosis(core), explanation: None, model_error: None };
         return Ok(Response::AskResponse(Box::new(response)));
     }
 
@@ -62,7 +63,7 @@ pub async fn ask(core: &Arc<Core>, caller: &Caller, ask: Ask) -> ApiResult {
     };
 
     let state = core.raft.state();
-    let mut response = AskResponse { answer: diagnosis, explanation: None, model_failed: None };
+    let mut response = AskResponse { answer: diagnosis, explanation: None, model_error: None };
     if let Some(ai) = state.settings.ai.as_ref().filter(|_| !without_model) {
         let summarizing = async {
             let model = Model::open(ai, &state, &core.vault).await?;
@@ -70,7 +71,7 @@ pub async fn ask(core: &Arc<Core>, caller: &Caller, ask: Ask) -> ApiResult {
         };
         match summarizing.await {
             Ok(explanation) => response.explanation = Some(explanation),
-            Err(error) => response.model_failed = Some(format!("{}: {error}", ai.model)),
+            Err(error) => response.model_error = Some(format!("{}: {error}", ai.model)),
         }
     }
 
@@ -93,7 +94,7 @@ async fn diagnose(core: &Arc<Core>, caller: &Caller, question: &str) -> Result<D
     let overview = core.overview().await?;
 
     let is_visible = |project: Option<&_>| match project {
-        Some(project) => caller.sees(overview.state.owner(project)),
+        Some(project) => caller.can_see(overview.state.owner(project)),
         None => caller.project.is_none(),
     };
     let mut facts = Facts::of(overview.view(monotonic_now()), &overview.waiting, is_visible);
@@ -176,15 +177,15 @@ pub async fn generate(core: &Core, caller: &Caller, generate: Generate) -> ApiRe
 }
 
 /// The response for a draft generated from templates.
-fn draft_response(draft: Draft, model_failed: Option<String>) -> ApiResult {
+fn draft_response(draft: Draft, model_error: Option<String>) -> ApiResult {
     let Draft { file, notes } = draft;
     let Some(file) = file else {
         let hint =
             "name what should run, for example \"postgres and a web app on example.com\"; `orca init` lists templates";
-        let reason = model_failed.map(|reason| format!("; {reason}")).unwrap_or_default();
+        let reason = model_error.map(|reason| format!("; {reason}")).unwrap_or_default();
         return Err(invalid_request(format!("nothing in this is known{reason}"), Some(hint)));
     };
-    Ok(Response::Generated(Generated { file, notes, model: None, model_failed }))
+    Ok(Response::Generated(Generated { file, notes, model: None, model_error }))
 }
 
 /// Requests a file from the model, and then corrections for as long as the parser rejects it.
@@ -210,7 +211,7 @@ async fn generate_with_model(
                     file: file.text,
                     notes,
                     model: Some(model.name().to_owned()),
-                    model_failed: None,
+                    model_error: None,
                 });
             }
             Ok(_) => last_error = "the file has no service".to_owned(),

@@ -17,7 +17,7 @@ use tokio::sync::mpsc;
 use zeroize::Zeroizing;
 
 use crate::auth::{Caller, Object, Verb};
-pub use crate::backup::state::{fetch as state, unseal_key_location};
+pub use crate::backup::state::{fetch as fetch_state, unseal_key_location};
 use crate::backup::{self, ProgressSender, RepositoryListing};
 use crate::core::{ApiResult, Core, ItemStream, STREAM_QUEUE_CAPACITY};
 use crate::refusal::{conflict, invalid_request, not_found};
@@ -39,7 +39,7 @@ pub async fn list(core: &Core, caller: &Caller) -> ApiResult {
         snapshots.into_iter().filter(|snapshot| caller.project.is_none() || state.is_own_backup(snapshot)).collect();
     let mut volumes = status::backup::all(&state, snapshots);
     volumes.retain(|entry| caller.project.is_none() || !entry.services.is_empty() || !entry.snapshots.is_empty());
-    volumes.retain(|entry| caller.sees(state.owner(&entry.backup.volume.project)));
+    volumes.retain(|entry| caller.can_see(state.owner(&entry.backup.volume.project)));
 
     let repository = state.settings.backup.as_ref().map(|backup| backup.repository.to_string());
     // State backups cover the whole cluster.
@@ -72,6 +72,7 @@ pub fn create(
     Ok(items)
 }
 
+/// Starts a restore drill, which tests that backups can be restored.
 pub fn drill(
     core: &Arc<Core>,
     caller: &Caller,
@@ -104,7 +105,7 @@ pub fn restore(
     tokio::spawn(async move {
         let restored = async {
             if snapshot.is_none() {
-                check_newest_is_own(&core, &service).await?;
+                check_newest_backup_project(&core, &service).await?;
             }
             let node = match target {
                 Some(_) => restore_node(&core, &service, target).await?,
@@ -117,20 +118,20 @@ pub fn restore(
     Ok(items)
 }
 
-/// In a version 1 cluster, the node selects the newest backup. Refuses if it belongs to an earlier project of this
-/// name.
-async fn check_newest_is_own(core: &Core, service: &ServiceName) -> Result<(), Refused> {
+/// Refuses a restore whose newest backup belongs to a removed project with the same name. Only clusters without volume
+/// records need this check, because there the node restores the newest backup of any origin.
+async fn check_newest_backup_project(core: &Core, service: &ServiceName) -> Result<(), Refused> {
     let state = core.read().await?;
     if state.has_volume_records() || state.history_start(&service.project).is_none() {
         return Ok(());
     }
 
     let snapshots = backup::list(core).await?.snapshots;
-    let newest_is_own = state.volumes_of(service).into_iter().all(|volume| {
+    let belongs_to_project = state.volumes_of(service).into_iter().all(|volume| {
         let newest = snapshots.iter().filter(|snapshot| snapshot.volume == volume).max_by_key(|snapshot| snapshot.at);
         newest.is_some_and(|snapshot| state.is_own_backup(snapshot))
     });
-    if newest_is_own {
+    if belongs_to_project {
         return Ok(());
     }
 

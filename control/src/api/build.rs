@@ -119,7 +119,7 @@ pub async fn build_missing_images(core: &Core, caller: &Caller, put: &mut PutSer
         {
             // An unchanged service must not depend on the nodes that have its image.
             let record = current_record(&state, &name, image);
-            let is_deployed = record.is_some_and(|record| record.local.is_some());
+            let is_deployed = record.is_some_and(|record| record.local_image.is_some());
             let deployed_build = record.and_then(|record| record.spec.build.as_deref());
             let is_stale = deployed_build.is_some_and(|old| needs_build(old, &build.request.spec));
             if !is_stale && (is_deployed || build.is_available(image).await?) {
@@ -293,7 +293,7 @@ impl<'a> Build<'a> {
 
         // Only the node that built an image has its name. The copies are found by their content.
         let record = current_record(&state, &self.request.service, image);
-        let Some(local) = record.and_then(|record| record.local.as_ref()) else { return Ok(false) };
+        let Some(local) = record.and_then(|record| record.local_image.as_ref()) else { return Ok(false) };
         let holders = self.core.sessions.find_holders(&state, &local.content, 1).await;
         Ok(node::accepts(&candidates, &local.architecture) && holders.is_ok_and(|holders| !holders.is_empty()))
     }

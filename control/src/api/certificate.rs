@@ -1,4 +1,5 @@
-//! Lists edge certificates, retries orders, and validates user-provided certificates before they are served.
+//! Lists the proxies' TLS certificates, retries orders, and validates user-provided certificates before they are
+//! served.
 
 use std::collections::BTreeMap;
 
@@ -45,7 +46,7 @@ pub async fn list(core: &Core, caller: &Caller) -> ApiResult {
         }
     }
 
-    let authority = state.certificates.own.as_ref().map(|own| own.authority.clone());
+    let authority = state.certificates.internal_credentials.as_ref().map(|credentials| credentials.authority.clone());
     let api_authority = state.cluster.as_ref().map(|cluster| cluster.ca_certificate.clone());
     Ok(Response::Certificates { certificates, authority, api_authority })
 }
@@ -59,7 +60,7 @@ pub fn custom_certificate_expiry(core: &Core, state: &State, project: &Label, se
 fn visible_certificates(state: &State, caller: &Caller) -> Vec<CertificateStatus> {
     let mut certificates = certificates(state);
     for certificate in &mut certificates {
-        certificate.services.retain(|service| caller.sees(state.owner(&service.project)));
+        certificate.services.retain(|service| caller.can_see(state.owner(&service.project)));
     }
     certificates.retain(|certificate| !certificate.services.is_empty() || caller.project.is_none());
     certificates

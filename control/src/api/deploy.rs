@@ -6,7 +6,7 @@ pub mod replication;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use orca_cluster::apply::put::{CallerScope, conflicts_of, forbidden_host_access, preview};
+use orca_cluster::apply::put::{CallerScope, conflicts_of, dry_run, forbidden_host_access};
 use orca_cluster::apply::{secret_warning, warning};
 use orca_cluster::guard::Intent;
 use orca_cluster::network;
@@ -54,7 +54,7 @@ pub async fn plan(core: &Core, caller: &Caller, deploy: Deploy) -> ApiResult {
     put.settings = changed_settings(core, caller, &state, settings)?.map(Box::new);
     resolve_node_images(core, &state, &mut put).await;
 
-    let dry_run_result = preview(&state, &put, caller_scope(caller));
+    let dry_run_result = dry_run(&state, &put, caller_scope(caller));
     let mut outcome = authorize_put(core, caller, &state, &put, dry_run_result)?.0;
     certificate::check_services(core, &state, &put.project, &put.services)?;
 
@@ -129,7 +129,7 @@ pub async fn deploy(core: &Core, caller: &Caller, deploy: Deploy) -> ApiResult {
         put.settings = changed_settings(core, caller, &state, desired)?.map(Box::new);
         resolve_node_images(core, &state, &mut put).await;
 
-        let dry_run_result = preview(&state, &put, caller_scope(caller));
+        let dry_run_result = dry_run(&state, &put, caller_scope(caller));
         let (outcome, has_host_access) = authorize_put(core, caller, &state, &put, dry_run_result)?;
         certificate::check_services(core, &state, &put.project, &put.services)?;
         if !outcome.changes_anything() {
@@ -194,7 +194,7 @@ fn mark_unchanged(mut outcome: PutOutcome) -> PutOutcome {
     let services = std::mem::take(&mut outcome.services).into_iter().filter_map(|(name, outcome)| {
         let outcome = match outcome {
             ServiceOutcome::Created { revision, .. } | ServiceOutcome::Changed { revision, .. } => {
-                ServiceOutcome::Unchanged { revision, rolling_out: true, proven: false }
+                ServiceOutcome::Unchanged { revision, rolling_out: true, is_known_to_become_ready: false }
             }
             ServiceOutcome::Unchanged { .. } => outcome,
             ServiceOutcome::Removed => return None,
@@ -248,10 +248,10 @@ fn build_command(deploy: Deploy) -> Result<PutServices, Refused> {
         if_generation,
         settings: settings.map(Box::new),
         cancels_removal: true,
-        addresses: true,
+        allocates_addresses: true,
         images: BTreeMap::new(),
-        built: BTreeMap::new(),
-        resolved: BTreeMap::new(),
+        built_images: BTreeMap::new(),
+        resolved_images: BTreeMap::new(),
     })
 }
 
@@ -336,8 +336,8 @@ fn network_refusal(conflict: network::Conflict) -> Refused {
     invalid_request(conflict.message, Some(conflict.hint))
 }
 
-/// Returns the outcome of the put if its host access is authorized, and whether any of its services, changed or not,
-/// has host access. Other conflicts are reported together with authorization errors.
+/// Returns the outcome of the command if its host access is authorized, and whether any of its services, changed or
+/// not, has host access. Other conflicts are reported together with authorization errors.
 pub(super) fn authorize_put(
     core: &Core,
     caller: &Caller,

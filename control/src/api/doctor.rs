@@ -73,7 +73,8 @@ pub async fn doctor(core: &Core, caller: &Caller) -> ApiResult {
         )]
     }));
 
-    // The `servers` check counts spare servers by their agents, which may respond while Raft does not.
+    // A passing `servers` finding is dropped if replication fails. It counts the servers whose agents respond, which
+    // they may do while their Raft instance is down.
     findings.retain(|finding| is_replicating || finding.subject != "servers" || finding.fix.is_some());
     Ok(Response::Doctor { findings })
 }
@@ -109,7 +110,7 @@ async fn check_builders(core: &Core, overview: &Overview) -> Vec<Finding> {
 
     let mut checks = Vec::new();
     for node in connected.into_iter().filter(|node| state.version >= ClusterVersion::V2 && !state.is_witness(*node)) {
-        if overview.inventory.observed(node).is_some_and(has_engine)
+        if overview.inventory.node_report(node).is_some_and(has_engine)
             && !overview.inventory.is_unreachable(node, monotonic_now())
         {
             checks.push(async move {
@@ -124,8 +125,8 @@ async fn check_builders(core: &Core, overview: &Overview) -> Vec<Finding> {
     doctor::check_builders(&results, is_needed).into_iter().collect()
 }
 
-fn has_engine(observed: &NodeReport) -> bool {
-    matches!(observed.facts.containers, Engine::Ready { .. })
+fn has_engine(node_report: &NodeReport) -> bool {
+    matches!(node_report.facts.container_engine, Engine::Ready { .. })
 }
 
 /// The leader's findings. Of its checks of its own machine, only the failures are kept.
@@ -215,7 +216,7 @@ fn check_disk(core: &Core) -> Vec<Finding> {
             let directory = core.data_dir.display();
             vec![
                 doctor::disk(SUBJECT, free, &format!("{free} free for {directory}")),
-                doctor::files("server files", metadata.f_favail, metadata.f_files),
+                doctor::inodes("server files", metadata.f_favail, metadata.f_files),
             ]
         }
         Err(error) => {
@@ -226,7 +227,7 @@ fn check_disk(core: &Core) -> Vec<Finding> {
 
 fn check_unseal_key(core: &Core) -> [Finding; 2] {
     const SUBJECT: &str = "unseal key";
-    let location = match &core.unseal {
+    let location = match &core.unseal_key_origin {
         UnsealKeyOrigin::Variable => Finding::passed(SUBJECT, "it comes from the environment"),
         UnsealKeyOrigin::Server => {
             Finding::passed(SUBJECT, "this server has its own; keep a copy of the first server's key")

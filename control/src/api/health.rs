@@ -64,7 +64,7 @@ pub async fn evaluate_scope(core: &Core, overview: &Overview, scope: Scope<'_>, 
         scope,
         replication: replication.as_ref(),
         disk: &disk,
-        own_certificates: &expiries.collect::<BTreeMap<_, _>>(),
+        supplied_certificates: &expiries.collect::<BTreeMap<_, _>>(),
     })
 }
 

@@ -1,4 +1,5 @@
-//! Looks up images on nodes, receives `orca push`, keeps images without a registry on two nodes, and removes unused ones.
+//! Looks up images on nodes, receives `orca push`, replicates images that are in no registry to two nodes, and removes
+//! unused ones.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -67,10 +68,15 @@ struct Transfer<'a> {
 }
 
 impl Transfer<'_> {
-    /// Copies the image concurrently to those of `nodes` that are `users`. If none of them stores it, the others are
+    /// Copies the image concurrently to those of `nodes` that use it. If none of them stores it, the others are
     /// tried one at a time. Returns the nodes that have stored it.
-    async fn distribute(&self, nodes: Vec<NodeId>, users: &BTreeSet<NodeId>) -> Result<Vec<NodeId>, ImageError> {
-        let (user_nodes, others): (Vec<NodeId>, Vec<NodeId>) = nodes.into_iter().partition(|node| users.contains(node));
+    async fn distribute(
+        &self,
+        nodes: Vec<NodeId>,
+        nodes_using_image: &BTreeSet<NodeId>,
+    ) -> Result<Vec<NodeId>, ImageError> {
+        let (user_nodes, others): (Vec<NodeId>, Vec<NodeId>) =
+            nodes.into_iter().partition(|node| nodes_using_image.contains(node));
         let mut rounds = vec![user_nodes];
         rounds.extend(others.into_iter().map(|node| vec![node]));
 
@@ -139,7 +145,7 @@ async fn images_on(core: &Core, node: NodeId, names: BTreeSet<String>) -> Result
     let mut stream = core.call_agent(node, &AgentRpc::Images(names)).await?;
     match stream.next::<Images>().await? {
         Some(Images::Found(images)) => Ok(images),
-        Some(Images::Failed { failed }) => Err(ImageError::Failed(failed)),
+        Some(Images::Failed { reason: failed }) => Err(ImageError::Failed(failed)),
         None => Err(ImageError::NoResponse),
     }
 }
@@ -197,10 +203,10 @@ async fn store(core: &Core, caller: &Caller, name: &str, client: &mut Stream) ->
 
     // A node with an earlier version needs the fewest layers.
     let earlier = look_up(core, &state, &BTreeSet::from([name.to_owned()])).await;
-    let mut users =
+    let mut nodes_using_image =
         nodes_running(&state, |record| matches!(&record.spec.source, Source::Image(image) if image == name));
-    users.extend(earlier.iter().filter(|(_, images)| !images.is_empty()).map(|(node, _)| *node));
-    nodes.sort_by_key(|node| !users.contains(node));
+    nodes_using_image.extend(earlier.iter().filter(|(_, images)| !images.is_empty()).map(|(node, _)| *node));
+    nodes.sort_by_key(|node| !nodes_using_image.contains(node));
     let Some((&first, others)) = nodes.split_first() else {
         let message = format!("{name} is for {}, and no available node has that architecture", offer.architecture);
         return Err(invalid_request(
@@ -209,18 +215,18 @@ async fn store(core: &Core, caller: &Caller, name: &str, client: &mut Stream) ->
         ));
     };
 
-    let content = offer.content.clone();
+    let content = offer.content_id.clone();
     let mut receiver =
         open_receiver(core, first, Some(name)).await.map_err(|error| operation_failed(error_chain(&error)))?;
     let first_name = state.node_name(first);
     relay(offer, client, &mut receiver).await.map_err(|reason| operation_failed(format!("{first_name}: {reason}")))?;
 
-    let copy_count = others.iter().filter(|node| users.contains(*node)).count().max(1);
+    let copy_count = others.iter().filter(|node| nodes_using_image.contains(*node)).count().max(1);
     for node in others.iter().take(copy_count) {
         client.send(&ImageMessage::Copying { node: state.node_name(*node) }).await.map_err(push_interrupted)?;
     }
     let transfer = Transfer { core, state: &state, content: &content, name: Some(name), from: first };
-    let copies = Box::pin(transfer.distribute(others.to_vec(), &users)).await;
+    let copies = Box::pin(transfer.distribute(others.to_vec(), &nodes_using_image)).await;
     let copies =
         copies.map_err(|error| operation_failed(format!("{name} is on {first_name} only: {}", error_chain(&error))))?;
     Ok(std::iter::once(first).chain(copies).map(|node| state.node_name(node)).collect())
@@ -245,10 +251,11 @@ pub async fn replicate(core: &Core, local: &LocalSource) -> Result<(), String> {
 
     let mut nodes = candidates(core, &state, &local.architecture);
     nodes.retain(|node| *node != from);
-    let users =
-        nodes_running(&state, |record| record.local.as_ref().is_some_and(|source| source.content == local.content));
+    let nodes_using_image = nodes_running(&state, |record| {
+        record.local_image.as_ref().is_some_and(|source| source.content == local.content)
+    });
     let transfer = Transfer { core, state: &state, content: &local.content, name: None, from };
-    Box::pin(transfer.distribute(nodes, &users)).await.map(drop).map_err(|error| error_chain(&error))
+    Box::pin(transfer.distribute(nodes, &nodes_using_image)).await.map(drop).map_err(|error| error_chain(&error))
 }
 
 /// The nodes with a replica, of any revision, of the services whose target revision matches.
@@ -267,12 +274,15 @@ fn candidates(core: &Core, state: &State, architecture: &str) -> Vec<NodeId> {
         state.nodes.iter().filter(|(_, node)| !node.witness && !node.dead && node.availability == Availability::Serve);
     serving
         .map(|(id, _)| *id)
-        .filter(|node| overview.inventory.observed(*node).is_none_or(|observed| can_run(observed, architecture)))
+        .filter(|node| {
+            overview.inventory.node_report(*node).is_none_or(|node_report| can_run(node_report, architecture))
+        })
         .collect()
 }
 
-fn can_run(observed: &NodeReport, architecture: &str) -> bool {
-    observed.facts.architecture == architecture && !matches!(observed.facts.containers, Engine::Unreachable { .. })
+fn can_run(node_report: &NodeReport, architecture: &str) -> bool {
+    node_report.facts.architecture == architecture
+        && !matches!(node_report.facts.container_engine, Engine::Unreachable { .. })
 }
 
 async fn open_receiver(core: &Core, node: NodeId, name: Option<&str>) -> Result<Stream, AgentRpcError> {

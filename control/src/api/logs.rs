@@ -77,7 +77,7 @@ pub async fn logs(core: &Arc<Core>, caller: &Caller, mut query: LogsQuery) -> Re
 
     let state = core.read().await?;
     let service = state.services.get(&query.service);
-    let module = service.ok_or_else(|| no_service(&query.service))?.spec().is_module();
+    let is_module = service.ok_or_else(|| no_service(&query.service))?.spec().is_module();
     let mut sources = current_sources(core, &state, &query);
 
     // A client that only follows does not receive the logs of removed replicas.
@@ -99,7 +99,7 @@ pub async fn logs(core: &Arc<Core>, caller: &Caller, mut query: LogsQuery) -> Re
     if let Some(replica) = query.replica.filter(|_| sources.is_empty()) {
         // The replica's project is no longer known, so this requires cluster-wide read access.
         if caller.project.is_none() && !state.placements.contains_key(&replica) {
-            sources = find_log_holders(core, &query.service, replica, module).await?;
+            sources = find_log_holders(core, &query.service, replica, is_module).await?;
         }
         // The replica was removed and writes no more lines.
         query.follow = false;
@@ -133,7 +133,7 @@ pub async fn logs(core: &Arc<Core>, caller: &Caller, mut query: LogsQuery) -> Re
     let (sender, lines) = mpsc::channel(LINE_QUEUE_CAPACITY);
     let core = core.clone();
     tokio::spawn(async move {
-        let task = LogQueryTask { core, query, module };
+        let task = LogQueryTask { core, query, is_module };
         let closed = sender.clone();
         tokio::select! {
             () = async {
@@ -169,7 +169,7 @@ async fn past_sources(core: &Arc<Core>, query: &LogsQuery) -> BTreeSet<(ReplicaI
         let response = async { core.call_agent(node, &rpc).await.ok()?.next::<PastLogs>().await.ok()? };
         match timeout(PAST_LOGS_TIMEOUT, response).await {
             Ok(Some(PastLogs::Found(replicas))) => replicas.into_iter().map(|replica| (replica, node)).collect(),
-            Ok(Some(PastLogs::Failed { failed })) => {
+            Ok(Some(PastLogs::Failed { reason: failed })) => {
                 warn!(node = %core.raft.state().node_name(node), failed, "the logs of removed replicas cannot be read");
                 Vec::new()
             }
@@ -186,10 +186,10 @@ async fn find_log_holders(
     core: &Arc<Core>,
     service: &ServiceName,
     replica: ReplicaId,
-    module: bool,
+    is_module: bool,
 ) -> Result<BTreeSet<(ReplicaId, NodeId)>, Refused> {
     let service = service.clone();
-    let rpc = LogsRpc { replica, service, module, since: None, tail: Some(1), follow: false };
+    let rpc = LogsRpc { replica, service, module: is_module, since: None, tail: Some(1), follow: false };
 
     let mut requests = JoinSet::new();
     for node in core.sessions.workers().await {
@@ -228,7 +228,7 @@ fn incomplete_logs_error(errors: &[LogReadError]) -> Refused {
 struct LogQueryTask {
     core: Arc<Core>,
     query: LogsQuery,
-    module: bool,
+    is_module: bool,
 }
 
 impl LogQueryTask {
@@ -374,7 +374,7 @@ impl LogQueryTask {
 
     fn rpc(&self, replica: ReplicaId, since: Option<Timestamp>, tail: Option<u32>, follow: bool) -> LogsRpc {
         let service: ServiceName = self.query.service.clone();
-        LogsRpc { replica, service, module: self.module, since, tail, follow }
+        LogsRpc { replica, service, module: self.is_module, since, tail, follow }
     }
 }
 
@@ -414,7 +414,7 @@ async fn forward_lines(
                     return (last_line_at, Ok(()));
                 }
             }
-            Ok(Some(LogRead::Failed { failed })) => return (last_line_at, read_error(failed)),
+            Ok(Some(LogRead::Failed { reason: failed })) => return (last_line_at, read_error(failed)),
             Ok(None) => return (last_line_at, Ok(())),
             Err(error) => return (last_line_at, read_error(error_chain(&error))),
         }

@@ -11,7 +11,7 @@ use crate::refusal::no_service;
 pub async fn history(core: &Core, caller: &Caller, subject: MetricSubject) -> ApiResult {
     let object = match &subject {
         MetricSubject::Service(service) => Object::Project(&service.project),
-        // These include the traffic of every project.
+        // Cluster and node metrics include the traffic of every project.
         MetricSubject::Cluster | MetricSubject::Node(_) => Object::Cluster,
     };
     core.authorize(caller, Verb::See, object)?;

@@ -40,7 +40,7 @@ const DATAPLANE_SWITCH_TIMEOUT: Duration = Duration::from_secs(10);
 const PROBE_ATTEMPTS: u32 = 10;
 const PROBE_TIMEOUT: Duration = Duration::from_millis(300);
 
-/// Admits a machine that presents a join token as a node.
+/// Admits a machine that presents a join token as a node. A witness is a server that only votes and runs no replicas.
 pub async fn join(core: &Core, token: &TokenId, source: SocketAddr, join: Join) -> ApiResult {
     core.wait_for_leadership().await?;
     let state = core.read().await?;
@@ -71,7 +71,7 @@ pub async fn join(core: &Core, token: &TokenId, source: SocketAddr, join: Join) 
         }
         (token_role, requested_role) => {
             token_role.or(requested_role).unwrap_or_else(|| {
-                match record.and_then(|record| state.nodes.get(&record.used?)) {
+                match record.and_then(|record| state.nodes.get(&record.used_by?)) {
                     // A repeated request keeps the role that was assigned.
                     Some(node) => node.role,
                     None => state.next_role(),
@@ -80,7 +80,7 @@ pub async fn join(core: &Core, token: &TokenId, source: SocketAddr, join: Join) 
         }
     };
 
-    let root = match role {
+    let sealed_root_key = match role {
         NodeRole::Server => {
             probe_address(&address).await.map_err(|reason| {
                 let message = format!("other servers cannot reach this machine at {address} over UDP: {reason}");
@@ -101,8 +101,15 @@ pub async fn join(core: &Core, token: &TokenId, source: SocketAddr, join: Join) 
         NodeRole::Agent => source.ip().to_canonical().to_string(),
     };
 
-    let new_node =
-        NewNode { name: name.clone(), address, sealing_key, role, token: Some(token.clone()), root, witness };
+    let new_node = NewNode {
+        name: name.clone(),
+        address,
+        sealing_key,
+        role,
+        token: Some(token.clone()),
+        root: sealed_root_key,
+        witness,
+    };
     let caller =
         Caller { token: token.clone(), name: "join".to_owned(), role: Role::Admin, project: None, source, push: None };
     let changed = core.propose(&caller, Command::Admit(new_node)).await?;
@@ -191,7 +198,7 @@ pub async fn create_join_token(core: &Core, caller: &Caller, role: Option<NodeRo
     }
 
     let token = Token::create(core.ca_fingerprint);
-    let record = JoinToken { hash: token.secret.hash(), role, created, expires, used: None };
+    let record = JoinToken { hash: token.secret.hash(), role, created, expires, used_by: None };
     core.propose(caller, Command::CreateJoinToken { id: token.id.clone(), token: record }).await?;
     Ok(Response::Token { id: token.id.clone(), text: token.reveal().to_string() })
 }
@@ -220,7 +227,7 @@ pub async fn switch_dataplane(core: &Core, caller: &Caller, node: &str, on: bool
             info!(node = state.node_name(id), on, by = caller.name, "eBPF forwarding setting changed");
             return Ok(Response::DataPlane { description });
         }
-        Ok(DataPlaneSwitched::Failed { failed }) | Err(failed) => failed,
+        Ok(DataPlaneSwitched::Failed { reason: failed }) | Err(failed) => failed,
     };
 
     let setting = if on { "on" } else { "off" };

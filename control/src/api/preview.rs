@@ -1,4 +1,4 @@
-//! Preview environments. Managing them requires permission to deploy the project.
+//! Preview environments: temporary copies of a project. Managing them requires permission to deploy the project.
 
 mod secrets;
 
@@ -45,7 +45,7 @@ struct Plan {
 pub async fn list(core: &Core, caller: &Caller) -> ApiResult {
     core.authorize(caller, Verb::See, caller.project.as_ref().into())?;
     let state = core.read().await?;
-    let visible = state.previews.iter().filter(|(_, preview)| caller.sees(&preview.from));
+    let visible = state.previews.iter().filter(|(_, preview)| caller.can_see(&preview.from));
     let previews = visible.map(|(project, preview)| info(&state, project, preview)).collect();
     Ok(Response::Previews { previews })
 }
@@ -102,7 +102,7 @@ pub async fn wait_for_removal(core: &Core, from: &Label, name: &Label) -> Result
 }
 
 fn is_being_removed(state: &State, from: &Label, name: &Label) -> bool {
-    find(state, from, name).is_some_and(|(project, preview)| info(state, project, preview).ending)
+    find(state, from, name).is_some_and(|(project, preview)| info(state, project, preview).is_being_removed)
 }
 
 /// The project and the record of a preview.
@@ -118,7 +118,8 @@ async fn plan(core: &Core, caller: &Caller, request: &PreviewRequest) -> Result<
     let PreviewServices { project, mut notes } =
         preview::copy(&state, params).map_err(|error| refusal_to_error(Refusal::Preview(error)))?;
 
-    // The first value creates a data key. A put that is bound to the generation is then retried.
+    // Sealing the first secret of a project creates its data key, which changes the state's generation. A command with
+    // `if_generation` then conflicts and is retried.
     let secrets = secrets::seal(core, caller, &project.name, own_secrets).await?;
     if !secrets.is_empty() && state.previews.contains_key(&project.name) {
         notes.push("running replicas keep the previous values of changed secrets until `orca restart`".to_owned());
@@ -133,10 +134,10 @@ async fn plan(core: &Core, caller: &Caller, request: &PreviewRequest) -> Result<
         if_generation: caller.project.is_some().then_some(state.generation),
         settings: None,
         cancels_removal: true,
-        addresses: true,
+        allocates_addresses: true,
         images: BTreeMap::new(),
-        built: BTreeMap::new(),
-        resolved: BTreeMap::new(),
+        built_images: BTreeMap::new(),
+        resolved_images: BTreeMap::new(),
     };
     resolve_node_images(core, &state, &mut put).await;
 
@@ -230,8 +231,8 @@ fn info(state: &State, project: &Label, preview: &Preview) -> PreviewInfo {
         name: preview.name.clone(),
         from: preview.from.clone(),
         project: project.clone(),
-        ends: Timestamp(preview.expires_at().0.saturating_add_signed(state.clock_ahead)),
-        ending: services().all(|(_, deployed)| deployed.removal.is_some()),
+        expires_at: Timestamp(preview.expires_at().0.saturating_add_signed(state.wall_clock_offset_ms)),
+        is_being_removed: services().all(|(_, deployed)| deployed.removal.is_some()),
         hosts,
     }
 }

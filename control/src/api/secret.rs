@@ -1,4 +1,5 @@
-//! Secret management. Values are sealed by the vault before they are proposed. No function here returns a value.
+//! Secret management. Values are sealed (encrypted) by the vault before they are proposed. No function here returns a
+//! value.
 
 use orca_model::command::requirement::BINARY_SECRET;
 use orca_model::command::{Command, Refusal};
@@ -149,9 +150,9 @@ pub async fn list(core: &Core, caller: &Caller, project: Option<Label>) -> ApiRe
         used_by: state
             .secret_users(name)
             .into_iter()
-            .filter(|service| caller.sees(state.owner(&service.project)))
+            .filter(|service| caller.can_see(state.owner(&service.project)))
             .collect(),
-        settings: state.secret_settings(name),
+        settings: state.settings_using_secret(name),
     });
 
     let (settings_secrets, secrets) = secrets.partition(|secret| secret.name.is_in_settings_scope());
@@ -161,7 +162,7 @@ pub async fn list(core: &Core, caller: &Caller, project: Option<Label>) -> ApiRe
 pub async fn remove(core: &Core, caller: &Caller, name: SecretName) -> ApiResult {
     authorize_change(core, caller, &name)?;
     // Not checked in `apply`, because existing log entries were accepted without this check.
-    let users = core.read().await?.secret_settings(&name);
+    let users = core.read().await?.settings_using_secret(&name);
     if !users.is_empty() {
         return Err(conflict(
             format!("secret {name} is used by {}", users.join(", ")),

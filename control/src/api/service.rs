@@ -86,7 +86,7 @@ pub async fn set_maintenance(core: &Core, caller: &Caller, service: ServiceName,
     let changed = core.propose(caller, Command::SetMaintenance { service: service.clone(), enabled }).await?;
     let generation = changed.generation;
 
-    // A repeated command changes no tables, but the nodes may not have applied the earlier one yet.
+    // A repeated command changes no routing tables, but the nodes may not have applied the earlier one yet.
     let awaited_generation = changed.detail.is_some().then_some(generation);
     let is_applied = |overview: &Arc<Overview>| {
         overview.term.is_some()
@@ -188,7 +188,7 @@ pub async fn rollback(
         }
         // Checked here instead of at apply time: the effect of a log entry must not change when the rules do.
         check_rollback(&state, &service, to).map_err(refusal_to_error)?;
-        for spec in deployed.specs_to_allow(to) {
+        for spec in deployed.rollback_specs_with_other_host_access(to) {
             deploy::check_service(core, caller, &state.settings, &service, spec)?;
         }
     }

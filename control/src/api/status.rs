@@ -53,13 +53,13 @@ pub async fn status(core: &Core, caller: &Caller, service: Option<ServiceName>) 
 
     status.services.retain(|candidate| match &service {
         Some(requested) => candidate.name == *requested,
-        None => caller.sees(overview.state.owner(&candidate.name.project)),
+        None => caller.can_see(overview.state.owner(&candidate.name.project)),
     });
 
     let scope = service.as_ref().map_or_else(|| health::visible_scope(caller), Scope::Service);
     let health = health::evaluate_scope(core, &overview, scope, disk).await;
     for service in &mut status.services {
-        service.why = present::diagnosis(&health, &service.name, service.why.take());
+        service.diagnosis = present::diagnosis(&health, &service.name, service.diagnosis.take());
     }
     status.health = Some(health);
 
@@ -81,16 +81,16 @@ pub async fn why(core: &Arc<Core>, caller: &Caller, service: ServiceName) -> Api
     }
 
     if !stale::is_active()
-        && let Some(symptom) = status.why.take_if(|diagnosis| why::needs_logs(diagnosis))
+        && let Some(symptom) = status.diagnosis.take_if(|diagnosis| why::needs_logs(diagnosis))
     {
         let (_, lines) = super::ask::recent_log_lines(core, caller, service.clone()).await;
         let lines: Vec<String> = lines.into_iter().map(|line| line.text).collect();
-        status.why = Some(why::with_logs(overview.view(monotonic_now()), &service, symptom, &lines));
+        status.diagnosis = Some(why::with_logs(overview.view(monotonic_now()), &service, symptom, &lines));
     }
 
-    let mut diagnosis = status.why.clone();
+    let mut diagnosis = status.diagnosis.clone();
     diagnosis = present::diagnosis(&health, &service, diagnosis);
-    status.why.clone_from(&diagnosis);
+    status.diagnosis.clone_from(&diagnosis);
     Ok(Response::Why { service: Box::new(status), diagnosis, checks: health.checks })
 }
 
@@ -134,7 +134,8 @@ pub async fn spec(core: &Core, caller: &Caller, service: ServiceName) -> ApiResu
     Ok(Response::Spec { revision: deployed.target, spec: Box::new(deployed.spec().clone()), service })
 }
 
-/// The run-once attempts of this service, or of all services that are visible to the caller and have any.
+/// The executions of jobs and one-off commands of this service, or of all services that are visible to the caller and
+/// have any.
 pub async fn attempts(core: &Core, caller: &Caller, service: Option<ServiceName>) -> ApiResult {
     let object = match &service {
         Some(service) => Object::Project(&service.project),
@@ -148,7 +149,7 @@ pub async fn attempts(core: &Core, caller: &Caller, service: Option<ServiceName>
     let is_selected = |name: &ServiceName, deployed: &DeployedService| match &service {
         Some(requested) => name == requested,
         None => {
-            caller.sees(overview.state.owner(&name.project))
+            caller.can_see(overview.state.owner(&name.project))
                 && (deployed.spec().job.is_some() || !deployed.attempts.is_empty())
         }
     };
@@ -204,7 +205,7 @@ impl WatchTarget {
             WatchTarget::Named(names) => names.clone(),
             WatchTarget::All { project } => {
                 let names = overview.state.services.keys();
-                names.filter(|name| project.as_ref().is_none_or(|own| *own == name.project)).cloned().collect()
+                names.filter(|name| project.as_ref().is_none_or(|project| *project == name.project)).cloned().collect()
             }
         }
     }
@@ -337,7 +338,7 @@ impl SentProgress {
                 continue;
             };
 
-            let recent = std::mem::take(&mut status.recent);
+            let recent = std::mem::take(&mut status.recent_traffic);
             let mut is_changed = self.services.get(name) != Some(&status);
             if is_changed {
                 self.services.insert(name.clone(), status.clone());
@@ -351,7 +352,7 @@ impl SentProgress {
 
             has_changes |= is_changed;
             if is_changed || !only_changes {
-                status.recent = recent;
+                status.recent_traffic = recent;
                 statuses.push(status);
             }
         }
@@ -368,7 +369,7 @@ impl SentProgress {
 }
 
 fn counters_differ(old: &Window, new: &Window) -> bool {
-    (old.requests, old.errors, old.cut, old.p99_us) != (new.requests, new.errors, new.cut, new.p99_us)
+    (old.requests, old.errors, old.interrupted, old.p99_us) != (new.requests, new.errors, new.interrupted, new.p99_us)
 }
 
 /// The services' events after the last one sent. Initially, the events of their current rollouts.

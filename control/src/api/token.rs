@@ -43,7 +43,7 @@ pub async fn create(core: &Core, caller: &Caller, create: CreateToken) -> ApiRes
 
 /// A caller bound to a project sees the tokens of that project only.
 fn is_visible_to(caller: &Caller, token: &TokenRecord) -> bool {
-    caller.project.as_ref().is_none_or(|own| token.project.as_ref() == Some(own))
+    caller.project.as_ref().is_none_or(|project| token.project.as_ref() == Some(project))
 }
 
 pub async fn list(core: &Core, caller: &Caller) -> ApiResult {

@@ -30,7 +30,7 @@ pub async fn list(core: &Core, caller: &Caller) -> ApiResult {
     // Refuse on an old cluster version, where an empty list would wrongly suggest that there is no data.
     VOLUME_COMMANDS.check(state.version).map_err(|error| version::unsupported(core, error))?;
     let mut volumes = volume_list::list(&state);
-    volumes.retain(|volume| caller.sees(state.owner(&volume.name.project)));
+    volumes.retain(|volume| caller.can_see(state.owner(&volume.name.project)));
     Ok(Response::Volumes { volumes })
 }
 
@@ -52,7 +52,8 @@ pub async fn rename(core: &Core, caller: &Caller, volume: VolumeName, to: Label)
     Ok(core.propose(caller, Command::Volume(VolumeUpdate::Rename { volume, to })).await?.response())
 }
 
-/// Deletes the copies that the scope covers now, for a client that has not listed them.
+/// Deletes the volume, or its retained copies that match `scope`. Unlike [`remove`], the caller need not list the
+/// copies.
 pub async fn remove_scope(core: &Core, caller: &Caller, volume: &VolumeName, scope: DeletionScope<'_>) -> ApiResult {
     core.authorize(caller, Verb::Remove, Object::Project(&volume.project))?;
     version::require(core, VOLUME_COMMANDS).await?;

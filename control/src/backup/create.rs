@@ -33,7 +33,7 @@ pub struct BackupScope<'a> {
     pub is_retry: bool,
 }
 
-/// The reason why the backup of a batch cannot start.
+/// The reason why the backup of a batch (volumes that are copied at the same instant) cannot start.
 #[derive(Debug, thiserror::Error)]
 enum BatchError {
     #[error("{volume} is on a different node from the other volumes of {service}")]
@@ -225,14 +225,15 @@ async fn apply_retention(
 
 /// The description that operations see while they wait for this batch.
 fn describe_batch(batch: &Batch) -> String {
-    match batch.before.first().and_then(|before| before.command.first()) {
+    match batch.pre_backup_commands.first().and_then(|before| before.command.first()) {
         Some(program) => format!("the backup of {}, which runs `{program}` first", batch.service),
         None => format!("the backup of {}", batch.service),
     }
 }
 
 fn backup_task(state: &State, batch: &Batch) -> Result<BackupTask, BatchError> {
-    let mut commands = batch.before.iter().map(replica_command).collect::<Result<Vec<_>, _>>()?.into_iter();
+    let mut commands =
+        batch.pre_backup_commands.iter().map(replica_command).collect::<Result<Vec<_>, _>>()?.into_iter();
 
     let mut sources = BTreeMap::new();
     for (volume, record) in batch.volumes.iter().filter_map(|volume| state.volumes.get_key_value(volume)) {
@@ -247,10 +248,10 @@ fn backup_task(state: &State, batch: &Batch) -> Result<BackupTask, BatchError> {
     Ok(BackupTask::Create {
         volumes: batch.volumes.clone(),
         host: cluster_name(state),
-        copied: batch.copied,
-        before: commands.next(),
+        consistency: batch.consistency,
+        pre_backup_command: commands.next(),
         exclude: state.settings.backup.as_ref().map(|settings| settings.exclude.clone()).unwrap_or_default(),
-        more_before: commands.collect(),
+        other_pre_backup_commands: commands.collect(),
         sources,
         pause: Some(batch.pause),
     })

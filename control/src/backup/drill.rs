@@ -38,12 +38,12 @@ pub async fn drill(core: &Core, only: Option<&ServiceName>, progress: &ProgressS
     let state = core.read().await?;
     let access = repository_access(core, &state)?;
 
-    let mut checked = BTreeSet::new();
+    let mut checked_repositories = BTreeSet::new();
     let mut results = BTreeMap::<VolumeName, Drill>::new();
     for Batch { service, node, volumes, .. } in plan_batches(core, only).await? {
         // A lost volume is tested on a node that can restore it.
         let node = restore::plan(&state, &service, None).map_or(node, |plan| plan.node);
-        let check_repository = checked.insert(access.repository.is_directory().then_some(node));
+        let check_repository = checked_repositories.insert(access.repository.is_directory().then_some(node));
         let (tasks, mut failure) = match drill_tasks(core, &state, &access, node, &volumes, check_repository).await {
             Ok(tasks) => (tasks, None),
             Err(error) => (Vec::new(), Some(error_chain(&error))),
@@ -53,7 +53,7 @@ pub async fn drill(core: &Core, only: Option<&ServiceName>, progress: &ProgressS
             let mut call = call_node(core, node, &access, task).await;
             while let Some(step) = call.next().await {
                 match step {
-                    // The first failure counts if several services check a volume.
+                    // If several services check a volume, its first failure is kept.
                     BackupStep::Drilled { volume, .. }
                         if results.get(&volume).is_some_and(|drill| drill.reason.is_some()) => {}
                     BackupStep::Drilled { volume, drill } => _ = results.insert(volume, drill),
@@ -98,8 +98,9 @@ async fn drill_tasks(
         return Ok(vec![BackupTask::Drill { volumes: volumes.clone(), check: check_repository, host: cluster }]);
     }
 
-    let all = snapshots_on(core, node, access).await?;
-    let snapshots = restore::drill_snapshots(state, all, volumes, &cluster).map_err(SelectionError::Unavailable)?;
+    let all_snapshots = snapshots_on(core, node, access).await?;
+    let snapshots =
+        restore::drill_snapshots(state, all_snapshots, volumes, &cluster).map_err(SelectionError::Unavailable)?;
 
     let services: BTreeSet<_> = volumes.iter().flat_map(|volume| state.services_using(volume)).collect();
     let mut commands: Vec<_> = services.iter().filter_map(|name| restore::check(state, name)).map(Some).collect();
@@ -107,7 +108,7 @@ async fn drill_tasks(
         commands.push(None);
     }
 
-    let tasks = commands.into_iter().enumerate().map(|(index, command)| BackupTask::DrillSet {
+    let tasks = commands.into_iter().enumerate().map(|(index, command)| BackupTask::DrillSnapshots {
         snapshots: snapshots.clone(),
         command: command.map(Box::new),
         check: check_repository && index == 0,

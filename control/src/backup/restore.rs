@@ -81,8 +81,9 @@ enum ReplaceError {
 #[derive(Default)]
 struct StagedData {
     snapshots: Vec<Snapshot>,
-    /// Empty if the volumes have no records: the node then keeps the data beside them.
-    spares: BTreeMap<VolumeName, Location>,
+    /// The location of the restored copy of each volume.
+    /// Empty if the cluster state has no records of the volumes: the node then keeps the data beside them.
+    locations: BTreeMap<VolumeName, Location>,
 }
 
 /// Replaces a service's volumes by one set of backups: the newest, or the one that has the snapshot `id`. They are restored on
@@ -228,8 +229,8 @@ async fn select_snapshots(
     let copies = snapshots.into_iter().map(|Snapshot { id, volume, .. }| {
         let location = state.volume_location(&volume);
         let in_place = !plan.required.contains(&volume);
-        let is_elsewhere = state.volumes.get(&volume).is_some_and(|record| record.node != plan.node);
-        (volume, StagedCopyRequest { snapshot: id, location, in_place, is_elsewhere })
+        let is_recorded_on_other_node = state.volumes.get(&volume).is_some_and(|record| record.node != plan.node);
+        (volume, StagedCopyRequest { snapshot: id, location, in_place, is_recorded_on_other_node })
     });
     Ok((BackupTask::StageCopies { copies: copies.collect() }, warnings))
 }
@@ -255,7 +256,7 @@ async fn stage_data(
     while let Some(step) = call.next().await {
         match step {
             BackupStep::Failed { volume: Some(volume), reason } => failure = Some(format!("{volume}: {reason}")),
-            BackupStep::StagedLocation { volume, location } => _ = staged.spares.insert(volume, location),
+            BackupStep::StagedLocation { volume, location } => _ = staged.locations.insert(volume, location),
             BackupStep::Staged(snapshot) => {
                 staged.snapshots.push(snapshot.clone());
                 report_step(progress, BackupStep::Staged(snapshot)).await;
@@ -287,7 +288,7 @@ async fn replace_volumes(
     access: &Access,
 ) -> Result<Vec<String>, ReplaceError> {
     let node = plan.node;
-    if staged.spares.is_empty() {
+    if staged.locations.is_empty() {
         call_node(core, node, access, BackupTask::Swap { volumes: plan.volumes.clone() }).await.finish().await?;
         return Ok(Vec::new());
     }
@@ -298,24 +299,27 @@ async fn replace_volumes(
     let mut new_volumes = BTreeMap::new();
     let mut copies_to_commit = Vec::new();
     let mut retention_notices = Vec::new();
-    for (volume, spare) in &staged.spares {
+    for (volume, staged_location) in &staged.locations {
         let record = state.volumes.get(volume).ok_or_else(|| ReplaceError::NoRecord(volume.clone()))?;
         let generation = record.generation;
         if plan.required.contains(volume) {
-            new_volumes.insert(volume.clone(), NewCopy { generation, location: spare.clone(), previous: None });
-            copies_to_commit.push((spare.clone(), None));
+            new_volumes
+                .insert(volume.clone(), NewCopy { generation, location: staged_location.clone(), previous: None });
+            copies_to_commit.push((staged_location.clone(), None));
         } else {
-            let copy = NewCopy { generation, location: record.location.clone(), previous: Some(spare.clone()) };
-            copies_to_commit.push((spare.clone(), Some(record.location.clone())));
+            let copy =
+                NewCopy { generation, location: record.location.clone(), previous: Some(staged_location.clone()) };
+            copies_to_commit.push((staged_location.clone(), Some(record.location.clone())));
             // Orca never deletes a host directory, so it announces no expiry for one.
-            let (switched, until) = match spare {
+            let (switched, until) = match staged_location {
                 Location::Docker(_) => {
                     (&mut docker_volumes, format!("{}; `orca volume ls` lists it", expires.format_utc_minute()))
                 }
                 Location::Host(_) => (&mut host_directories, "you delete it".to_owned()),
             };
             switched.insert(volume.clone(), copy);
-            retention_notices.push(format!("the replaced data of {volume} is kept in the {spare} until {until}"));
+            retention_notices
+                .push(format!("the replaced data of {volume} is kept in the {staged_location} until {until}"));
         }
     }
 

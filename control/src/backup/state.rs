@@ -209,7 +209,7 @@ async fn read_state(
     }
 }
 
-/// Reads the newest backup back, in each repository that has one.
+/// A drill (test restore): reads the newest backup back, in each repository that has one.
 pub async fn drill(core: &Core, access: &Access, progress: &ProgressSender) -> Result<(), Refused> {
     let state = core.read().await?;
     let cluster = cluster_name(&state);
@@ -331,7 +331,7 @@ pub fn describe_keys(core: &Core) -> String {
 /// The location of the unseal key, as a phrase that follows "it is".
 pub fn unseal_key_location(core: &Core) -> String {
     let server = core.raft.state().node_name(core.raft.id().node());
-    match &core.unseal {
+    match &core.unseal_key_origin {
         UnsealKeyOrigin::File(path) => format!("in {} on {server}", path.display()),
         UnsealKeyOrigin::Variable => format!("in the environment of `orca server` on {server}"),
         UnsealKeyOrigin::Server => {

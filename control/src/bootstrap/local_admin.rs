@@ -1,4 +1,4 @@
-//! Gives the owner of every server's data directory admin access, as the owner of the first server has.
+//! Creates a local admin identity on every server, so that the Unix user who owns its data directory has admin access.
 //!
 //! A server holds the key of the cluster CA, so this grants nothing new. The certificate represents the token that was
 //! created with the cluster: no command is proposed, and revoking that token disables local access on all servers.

@@ -29,7 +29,7 @@ pub enum RestoreError {
     #[error("{} already contains a node; restore into an empty data directory (--data-dir DIR)", .0.display())]
     NotEmpty(PathBuf),
     #[error("this file is not a readable cluster snapshot")]
-    File(#[from] CodecError),
+    UnreadableSnapshot(#[from] CodecError),
     #[error("the snapshot contains no cluster")]
     NoCluster,
     #[error(transparent)]
@@ -45,7 +45,7 @@ pub enum RestoreError {
     #[error("cannot generate the sealing key of this server")]
     Sealing(#[from] SealError),
     #[error(transparent)]
-    Private(#[from] PrivateFileError),
+    PrivateFile(#[from] PrivateFileError),
     #[error("the modules could not be restored")]
     Module(#[from] BlobError),
     #[error("the store could not be written")]
@@ -62,6 +62,7 @@ pub enum RestoreError {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RestoreSummary {
     pub cluster: Label,
+    /// The number of restored services.
     pub services: usize,
     /// Nodes of the old cluster, which have to join again.
     pub nodes: Vec<String>,
@@ -78,7 +79,7 @@ pub async fn restore(config: &Config, snapshot: &[u8], now: Timestamp) -> Result
     let staging = layout.restore_staging_dir();
     let checksum = input_checksum(config, snapshot);
 
-    // The same command has written everything, and no server has started since.
+    // An earlier run with the same input has finished, and no server has started since.
     let is_complete = layout.raft_dir().exists()
         && layout.pending_bootstrap_info().exists()
         && file::read(&layout.restore_checksum_file()).is_ok_and(|known| known[..] == checksum[..]);
@@ -88,9 +89,9 @@ pub async fn restore(config: &Config, snapshot: &[u8], now: Timestamp) -> Result
 
     let archive = Archive::read(snapshot)?;
     let store = &archive.store;
-    let record = store.state.cluster.clone().ok_or(RestoreError::NoCluster)?;
-    let cluster: ClusterId = record.id.parse().map_err(|_| RestoreError::NoCluster)?;
-    let vault = Vault::open(cluster, &UnsealKey::from_source(&config.unseal)?, &record.root)?;
+    let cluster_record = store.state.cluster.clone().ok_or(RestoreError::NoCluster)?;
+    let cluster: ClusterId = cluster_record.id.parse().map_err(|_| RestoreError::NoCluster)?;
+    let vault = Vault::open(cluster, &UnsealKey::from_source(&config.unseal)?, &cluster_record.root)?;
     let authority =
         open_authority(&store.state, &vault).map_err(|error| RestoreError::CertificateAuthority(Box::new(error)))?;
 
@@ -104,22 +105,28 @@ pub async fn restore(config: &Config, snapshot: &[u8], now: Timestamp) -> Result
     let local_images = store.state.local_images();
     let mut store = archive.store;
     let id = NodeId(store.fresh_id());
-    let sealing = SealingKey::load_or_create(&layout.node_dir())?;
-    let node = NewNode::server(config.node_name.clone(), config.advertise.clone(), sealing.public().clone());
+    let sealing_key = SealingKey::load_or_create(&layout.node_dir())?;
+    let node = NewNode::server(config.node_name.clone(), config.advertise.clone(), sealing_key.public().clone());
     let nodes =
         store.state.nodes.values().map(|node| node.name.clone()).filter(|name| *name != config.node_name).collect();
-    orca_cluster::apply::node::bootstrap_again(&mut store.state, id, node, now);
+    orca_cluster::apply::node::bootstrap_restored_cluster(&mut store.state, id, node, now);
 
     let without_data = orca_cluster::plan::backup::services_without_data(&store.state);
     let services = store.state.services.len();
-    let restored =
-        RestoreSummary { cluster: record.name.clone(), services, nodes, without_data, without_module, local_images };
+    let restored = RestoreSummary {
+        cluster: cluster_record.name.clone(),
+        services,
+        nodes,
+        without_data,
+        without_module,
+        local_images,
+    };
     if is_complete {
         return Ok(restored);
     }
 
-    let (token, access) = grant_restorer_access(record.name, &authority, &layout, now)?;
-    store.state.tokens.insert(token, access);
+    let (token, token_record) = grant_restorer_access(cluster_record.name, &authority, &layout, now)?;
+    store.state.tokens.insert(token, token_record);
     file::replace(&layout.restore_checksum_file(), &checksum)?;
     let member = Member { id: RaftId(id.0), name: config.node_name.clone(), address: config.advertise.clone() };
     store.write(&staging, member).await?;

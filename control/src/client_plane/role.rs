@@ -8,7 +8,8 @@ use orca_wire::message::permission::{Permission, Target};
 use crate::auth::{Caller, Object};
 use crate::core::Core;
 
-/// Refuses a caller whose role is too low for the request. The refusal and its event are those of the handler's check.
+/// Refuses a caller whose role is too low for the request. It produces the same error and audit event as
+/// the handler's own check would.
 pub(super) async fn check(core: &Core, caller: &Caller, request: &Request) -> Result<(), Refused> {
     if caller.role >= request.minimum_role() {
         return Ok(());

@@ -1,4 +1,4 @@
-//! Sends the result of a handler to a client of the client plane, as one response or as a stream of items.
+//! Sends the result of a handler to a QUIC client, as one response or as a stream of items.
 
 use orca_wire::Stream;
 use orca_wire::message::client::{Refused, Response};

@@ -40,14 +40,14 @@ pub fn staleness(core: &Core) -> Staleness {
     let metrics = core.raft.metrics();
     let index = metrics.applied_index.unwrap_or(0);
     let unapplied = metrics.last_index.unwrap_or(0).saturating_sub(index);
-    Staleness { server: own_name(core), index, unapplied }
+    Staleness { server: local_server_name(core), index, unapplied }
 }
 
-fn own_name(core: &Core) -> String {
+fn local_server_name(core: &Core) -> String {
     core.raft.state().node_name(core.raft.id().node())
 }
 
-/// The local state, the voters and the last contact with each node. It contains no reports.
+/// The local state, the Raft voters and the last contact with each node. It contains no reports.
 pub fn overview(core: &Core) -> Overview {
     let mut inventory = Inventory::new(monotonic_now());
     inventory.record_clock(now(), monotonic_now());
@@ -79,12 +79,13 @@ pub fn mask_nodes(core: &Core, nodes: &mut [NodeStatus]) {
     }
 }
 
-/// Keeps only the states that follow from a command. The replicas' phases are already unknown without reports.
+/// Marks a service's state as unknown, unless it is stopped or being removed, which the log alone shows. The replicas'
+/// phases are already unknown without reports.
 pub fn mask_service(service: &mut ServiceStatus) {
     if !matches!(service.state, ServiceState::Stopped | ServiceState::Removing) {
         service.state = ServiceState::Unknown;
     }
-    service.why.take_if(|why| !matches!(why.code, Code::Stopped | Code::Removing));
+    service.diagnosis.take_if(|why| !matches!(why.code, Code::Stopped | Code::Removing));
     service.waiting.clear();
 }
 
@@ -92,7 +93,7 @@ pub fn mask_service(service: &mut ServiceStatus) {
 pub fn diagnosis(core: &Core) -> AskResult {
     let state = core.raft.state();
     let connected = connected_nodes(core);
-    let server_name = own_name(core);
+    let server_name = local_server_name(core);
 
     let text = format!("{server_name} cannot reach a quorum of servers, so the health of the services is unknown");
     let mut diagnosis =

@@ -51,11 +51,11 @@ impl Core {
         self.authorize_name(caller, verb, object)
     }
 
-    /// As [`authorize`](Core::authorize), without the rights of a preview's original: for credentials, which outlive a
-    /// preview and then apply to the next project of its name.
+    /// As [`authorize`](Core::authorize), but a preview environment is not mapped to the project that it was copied
+    /// from. Used for credentials, which outlive a preview and would then apply to the next project with its name.
     pub fn authorize_name(&self, caller: &Caller, verb: Verb, object: Object<'_>) -> Result<(), Refused> {
         auth::authorize(caller, verb, object).map_err(|denied| {
-            self.refusals.denied(caller, &denied, now());
+            self.refusals.record_denied(caller, &denied, now());
             Refused {
                 reason: Reason::Unauthorised,
                 message: denied.to_string(),
@@ -65,8 +65,8 @@ impl Core {
         })
     }
 
-    /// The current overview, for which only the leader has enough information. A [stale] read gets the local state
-    /// without reports.
+    /// The cluster state together with the nodes' reports, which only the leader has. A [stale] read gets the local
+    /// state without reports.
     pub async fn overview(&self) -> Result<Overview, Refused> {
         if stale::is_active() {
             return Ok(stale::overview(self));
@@ -79,7 +79,7 @@ impl Core {
             Ok(Err(_)) | Err(_) => return Err(self.not_leader_error()),
         };
 
-        // The overview dates from the last decision; a change that was just acknowledged may be newer.
+        // The overview dates from the leader's last planning step; a change that was just acknowledged may be newer.
         Ok(Overview { state: self.raft.state(), ..overview })
     }
 
@@ -115,7 +115,7 @@ impl Core {
         self.wait_for_leadership().await?;
         self.proposal_count.fetch_add(1, Ordering::Relaxed);
 
-        // For a push, the commit is the relevant source.
+        // A change from a Git push is attributed to its commit instead of an IP address.
         let source = caller.push.is_none().then(|| caller.source.to_string());
         // All other refusals are decided when the command is applied from the log.
         if let Err(refusal) = self.check_limits(&self.raft.state(), &command) {

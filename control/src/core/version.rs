@@ -1,4 +1,5 @@
-//! Refusals that are due to the [cluster version](orca_model::version).
+//! Errors for requests that need a higher [cluster version](orca_model::version), which is the feature level that all
+//! nodes support.
 
 use orca_cluster::plan::version::{Explanation, explain};
 use orca_model::version::{Requirement, Unsupported};
@@ -11,7 +12,7 @@ use crate::raft::{CallError, Member};
 use crate::refusal::conflict;
 use crate::session::outdated_binary_message;
 
-/// Refuses early, so that a plan fails in the same way as the change would.
+/// Checks the requirement before anything is proposed, so that a dry run fails in the same way as the real change.
 pub async fn require(core: &Core, requirement: Requirement) -> Result<(), Refused> {
     if requirement.check(core.raft.state().version).is_ok() {
         return Ok(());

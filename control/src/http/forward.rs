@@ -90,12 +90,13 @@ async fn forward(core: &Arc<Core>, leader: &Member, request: Request) -> Result<
     Ok(response.map(Body::new))
 }
 
-/// Refuses settings or a project in JSON with a key that an older leader would drop. It refuses unknown keys in TOML itself.
+/// Refuses a JSON body with a key that a leader of an older release would silently drop. TOML needs no check, because
+/// the leader rejects unknown keys in it.
 async fn check_body_version(core: &Core, leader: &Member, parts: &Parts, body: Body) -> Result<Body, Problem> {
     let path = parts.uri.path();
     let is_settings = path == "/api/v1/settings";
-    let has_keys = parts.method == Method::PUT && (is_settings || path.starts_with("/api/v1/projects/"));
-    if !has_keys || !is_json(&parts.headers) || core.raft.state().version >= ClusterVersion::NEWEST {
+    let has_configuration = parts.method == Method::PUT && (is_settings || path.starts_with("/api/v1/projects/"));
+    if !has_configuration || !is_json(&parts.headers) || core.raft.state().version >= ClusterVersion::NEWEST {
         return Ok(body);
     }
 

@@ -131,7 +131,7 @@ fn write_traffic(page: &mut MetricsWriter, overview: &Overview) {
 
     page.header("orca_connections_cut_total", "counter", "Responses and upgraded connections that were aborted.");
     for (labels, totals) in &services {
-        page.sample("orca_connections_cut_total", labels, totals.cut);
+        page.sample("orca_connections_cut_total", labels, totals.interrupted);
     }
 
     page.header(
@@ -140,7 +140,7 @@ fn write_traffic(page: &mut MetricsWriter, overview: &Overview) {
         "WebSockets closed with code 1012 because their replica was replaced.",
     );
     for (labels, totals) in &services {
-        page.sample("orca_websockets_moved_total", labels, totals.moved);
+        page.sample("orca_websockets_moved_total", labels, totals.drained_websockets);
     }
 
     page.header("orca_bad_responses_total", "counter", "Responses that were not forwarded completely, by reason.");
@@ -208,7 +208,7 @@ fn write_exposed_ports(page: &mut MetricsWriter, overview: &Overview) {
     for (name, deployed) in &overview.state.services {
         for port in deployed.spec().expose.keys() {
             for (id, node) in &overview.state.nodes {
-                let observed = overview.inventory.observed(*id).and_then(|observed| observed.facts.ports.get(port));
+                let observed = overview.inventory.node_report(*id).and_then(|observed| observed.facts.ports.get(port));
                 let labels = vec![
                     ("project", name.project.to_string()),
                     ("service", name.service.to_string()),
@@ -304,7 +304,7 @@ fn write_nodes(page: &mut MetricsWriter, overview: &Overview) {
 
     page.header("orca_node_disk_free_bytes", "gauge", "Free space on the node's data disk.");
     for (id, node) in &state.nodes {
-        if let Some(observed) = inventory.observed(*id) {
+        if let Some(observed) = inventory.node_report(*id) {
             let free = observed.facts.disk_available.0;
             page.sample("orca_node_disk_free_bytes", &[("node", node.name.clone())], free);
         }
@@ -355,7 +355,7 @@ fn write_module_memory(page: &mut MetricsWriter, overview: &Overview) {
         .state
         .nodes
         .iter()
-        .filter_map(|(id, node)| Some((node, overview.inventory.observed(*id)?.facts.module_memory.as_ref()?)))
+        .filter_map(|(id, node)| Some((node, overview.inventory.node_report(*id)?.facts.module_memory.as_ref()?)))
         .collect();
 
     for (metric, help, is_total) in [
@@ -385,11 +385,11 @@ fn write_module_memory(page: &mut MetricsWriter, overview: &Overview) {
 
 /// The status of each node's log export to collectors.
 fn write_log_export(page: &mut MetricsWriter, overview: &Overview) {
-    let nodes = overview.state.nodes.iter().filter_map(|(id, node)| Some((node, overview.inventory.observed(*id)?)));
+    let nodes = overview.state.nodes.iter().filter_map(|(id, node)| Some((node, overview.inventory.node_report(*id)?)));
     let collectors: Vec<_> = nodes
         .flat_map(|(node, observed)| {
             let labels = |to: &str| [("node", node.name.clone()), ("collector", to.to_owned())];
-            observed.facts.forwarded.iter().map(move |collector| (labels(&collector.to), collector))
+            observed.facts.log_exports.iter().map(move |collector| (labels(&collector.to), collector))
         })
         .collect();
 

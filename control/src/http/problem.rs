@@ -289,7 +289,7 @@ fn reject_unauthenticated(
     }
     // A request without a token does not count as a failed attempt.
     if has_credentials {
-        core.refusals.unauthenticated(source, now);
+        core.refusals.record_unauthenticated(source, now);
     }
     Problem::new(StatusCode::UNAUTHORIZED, unauthenticated(error))
 }

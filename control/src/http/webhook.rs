@@ -90,7 +90,7 @@ pub async fn verify_delivery(core: &Arc<Core>, request: Request) -> Result<Resul
 
 /// Records the refusal of a delivery without a valid signature, and returns the error response.
 fn reject_unsigned(core: &Core, source: SocketAddr) -> Problem {
-    core.refusals.unsigned(source, now());
+    core.refusals.record_unsigned_delivery(source, now());
 
     let message = "the delivery is not signed with the secret of this webhook".to_owned();
     let hint = "configure the Git host with the secret from `orca webhooks add`; for Docker Hub, append \
@@ -133,7 +133,7 @@ pub async fn deliver(
 
     let notification = match delivery::parse(header_value, &body) {
         Ok(notification) => notification,
-        Err(error @ NotAPush::Form(_)) => return Err(invalid_request(error.to_string(), None).into()),
+        Err(error @ NotAPush::Malformed(_)) => return Err(invalid_request(error.to_string(), None).into()),
         Err(other) => return Ok(delivery_response(Err(other))),
     };
     let delivery = delivery::id(header_value);

@@ -91,10 +91,10 @@ pub enum VaultError {
     DataKey { key: DataKeyId },
     #[error("data key {key}, with which secret {name} is encrypted, no longer exists")]
     NoKey { key: DataKeyId, name: SecretName },
-    #[error("{place} cannot be decrypted: it is corrupt, or was encrypted for a different secret")]
-    Value { place: String },
-    #[error("data key {key} does not belong to {place}")]
-    DataKeyMismatch { key: DataKeyId, place: String },
+    #[error("{description} cannot be decrypted: it is corrupt, or was encrypted for a different secret")]
+    Value { description: String },
+    #[error("data key {key} does not belong to {description}")]
+    DataKeyMismatch { key: DataKeyId, description: String },
     #[error("a secret can have at most {SECRET_LENGTH_MAX} bytes, but this one has {0}; keep large data in a volume")]
     TooLong(usize),
 }
@@ -283,7 +283,7 @@ impl Vault {
             return Err(VaultError::TooLong(secret.0.len()));
         }
         if key.id.scope != context.scope {
-            return Err(VaultError::DataKeyMismatch { key: key.id.clone(), place: context.to_string() });
+            return Err(VaultError::DataKeyMismatch { key: key.id.clone(), description: context.to_string() });
         }
 
         let value = self.data_key(key)?.seal(&self.value_associated_data(context, &key.id), secret.expose());
@@ -317,11 +317,11 @@ impl Vault {
         sealed: &SealedValue,
     ) -> Result<Secret, VaultError> {
         if key.id != sealed.key {
-            return Err(VaultError::DataKeyMismatch { key: key.id.clone(), place: context.to_string() });
+            return Err(VaultError::DataKeyMismatch { key: key.id.clone(), description: context.to_string() });
         }
 
         let opened = self.data_key(key)?.open(&self.value_associated_data(context, &key.id), &sealed.value);
-        opened.map(Secret).ok_or_else(|| VaultError::Value { place: context.to_string() })
+        opened.map(Secret).ok_or_else(|| VaultError::Value { description: context.to_string() })
     }
 
     /// Re-encrypts one secret's value from its old data key to a new one.
@@ -589,7 +589,7 @@ mod tests {
         let text = Vault::open(CLUSTER, &other, &root).unwrap_err().to_string();
         assert!(text.contains(path.to_str().unwrap()), "{text}");
         std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o644)).unwrap();
-        assert!(matches!(UnsealKey::load(&path), Err(VaultError::File(PrivateFileError::Open { .. }))));
+        assert!(matches!(UnsealKey::load(&path), Err(VaultError::File(PrivateFileError::ReadableByOthers { .. }))));
 
         let inside = UnsealKey::create(&data.join("unseal.key"), &data);
         assert!(matches!(inside, Err(VaultError::UnsealKeyInData { .. })));

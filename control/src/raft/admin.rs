@@ -82,6 +82,7 @@ impl Raft {
             AdminRequest::Recover { operator } => self.order_recovery(from, &operator).map(AdminResponse::Recovering),
             AdminRequest::StateHash => Ok(AdminResponse::StateHash(self.state_hash().await)),
             AdminRequest::Replication => Ok(AdminResponse::Replication(self.replication_as_leader())),
+            // A floor is a committed entry that a server has flushed, and that its log must always contain.
             AdminRequest::Floors { term, floors } => {
                 let metrics = self.metrics();
                 if metrics.term.0 != term || metrics.leader.map(RaftId::node) != Some(from) {

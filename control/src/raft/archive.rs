@@ -1,4 +1,5 @@
-//! The file that `orca snapshot save` and state backups write: a Raft snapshot, and the modules that it names.
+//! The file that `orca snapshot save` and state backups write: a Raft snapshot, and the Wasm modules that it
+//! references.
 //!
 //! Without modules, and in a version 1 cluster, the file is the snapshot alone, which earlier releases can restore. Otherwise
 //! it is a [frame](crate::store::frame) of parts, each with its length in eight bytes before it: the snapshot, then a digest
@@ -18,7 +19,8 @@ use crate::raft::{Raft, RestoredStore};
 use crate::store::blob::{BlobError, Blobs};
 use crate::store::frame::{self, Kind};
 
-/// The file is built in memory, so modules that only a rollback needs are added up to this size.
+/// The total size limit for the Wasm modules of older revisions, which only a rollback needs. The file is built in
+/// memory.
 const ROLLBACK_BYTES_MAX: u64 = 64 << 20;
 
 #[derive(Debug)]

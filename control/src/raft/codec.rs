@@ -78,7 +78,9 @@ pub enum Payload {
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Snapshot<S = State> {
+    /// The last entry that the snapshot covers.
     pub last: Option<LogId>,
+    /// The entry that set `membership`.
     pub membership_at: Option<LogId>,
     pub membership: Membership,
     pub state: S,
@@ -120,7 +122,7 @@ pub enum RequestBody<S = State> {
         to: RaftId,
         last: Option<LogId>,
     },
-    /// The recipient has lost entries that it had acknowledged to the sender.
+    /// The recipient must stop using its store, because it has lost entries that it had acknowledged to the sender.
     Retire {
         vote: Vote,
     },
@@ -154,7 +156,9 @@ pub struct Floors(pub BTreeMap<RaftId, LogId>);
 #[serde(rename_all = "snake_case")]
 pub enum AdminResponse {
     Status(Status),
+    /// The sender's new Raft ID.
     Rejoined(RaftId),
+    /// The Raft ID that the server will have after the recovery.
     Recovering(RaftId),
     StateHash(Option<StateHash>),
     Replication(Option<ReplicationReport>),
@@ -166,6 +170,7 @@ pub struct Status {
     pub id: RaftId,
     /// Whether it leads, and a majority has recently confirmed that.
     pub is_leader: bool,
+    /// The last log entry.
     pub last: Option<LogId>,
     pub version: ClusterVersion,
     pub membership: Membership,
@@ -173,6 +178,7 @@ pub struct Status {
 
 #[derive(Debug, Serialize, Deserialize)]
 pub struct StateHash {
+    /// The release and the newest cluster version of the server. Only hashes of equal builds are comparable.
     pub build: String,
     pub index: u64,
     pub hash: Vec<u8>,
@@ -182,7 +188,9 @@ pub struct StateHash {
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Ballot {
     pub vote: Vote,
+    /// The last log entry.
     pub last: Option<LogId>,
+    /// Whether the election is part of a leadership transfer.
     pub transfer: bool,
 }
 
@@ -201,7 +209,9 @@ pub enum Response {
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum AppendResult {
+    /// The follower has appended all entries.
     All,
+    /// The follower has appended the entries up to this one.
     Upto(Option<LogId>),
     Conflict,
     HigherVote(Vote),

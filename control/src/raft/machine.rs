@@ -28,32 +28,39 @@ pub type AppliedState = Option<(u64, Arc<State>, BTreeSet<RaftId>)>;
 pub struct StateMachine {
     store: Store,
     state: Arc<State>,
-    last: Option<RaftLogId>,
+    last_applied: Option<RaftLogId>,
     membership: RaftStoredMembership,
-    published: watch::Sender<Arc<State>>,
-    applied: watch::Sender<AppliedState>,
+    state_sender: watch::Sender<Arc<State>>,
+    applied_sender: watch::Sender<AppliedState>,
 }
 
 impl StateMachine {
     /// Creates an empty state machine. Openraft installs the stored snapshot and replays the log.
-    pub fn new(store: Store, published: watch::Sender<Arc<State>>) -> StateMachine {
-        let state = published.borrow().clone();
-        let applied = watch::Sender::new(None);
-        StateMachine { store, state, last: None, membership: RaftStoredMembership::default(), published, applied }
+    pub fn new(store: Store, state_sender: watch::Sender<Arc<State>>) -> StateMachine {
+        let state = state_sender.borrow().clone();
+        let applied_sender = watch::Sender::new(None);
+        StateMachine {
+            store,
+            state,
+            last_applied: None,
+            membership: RaftStoredMembership::default(),
+            state_sender,
+            applied_sender,
+        }
     }
 
     pub fn watch_applied(&self) -> watch::Receiver<AppliedState> {
-        self.applied.subscribe()
+        self.applied_sender.subscribe()
     }
 
     fn publish(&self) {
         let members: BTreeSet<RaftId> = self.membership.nodes().map(|(id, _)| *id).collect();
-        self.applied.send_replace(self.last.map(|last| (last.index, self.state.clone(), members)));
-        self.published.send_replace(self.state.clone());
+        self.applied_sender.send_replace(self.last_applied.map(|last| (last.index, self.state.clone(), members)));
+        self.state_sender.send_replace(self.state.clone());
     }
 
     fn meta(&self) -> RaftSnapshotMeta {
-        RaftSnapshotMeta { last_log_id: self.last, last_membership: self.membership.clone() }
+        RaftSnapshotMeta { last_log_id: self.last_applied, last_membership: self.membership.clone() }
     }
 }
 
@@ -62,7 +69,7 @@ impl RaftStateMachine<Types> for StateMachine {
     type SnapshotBuilder = Builder;
 
     async fn applied_state(&mut self) -> io::Result<(Option<RaftLogId>, RaftStoredMembership)> {
-        Ok((self.last, self.membership.clone()))
+        Ok((self.last_applied, self.membership.clone()))
     }
 
     async fn apply<S>(&mut self, mut entries: S) -> io::Result<()>
@@ -90,7 +97,7 @@ impl RaftStateMachine<Types> for StateMachine {
                 }
             };
 
-            self.last = Some(log_id);
+            self.last_applied = Some(log_id);
             if let Some(responder) = responder {
                 responses.push((responder, applied));
             }
@@ -110,7 +117,7 @@ impl RaftStateMachine<Types> for StateMachine {
 
     async fn install_snapshot(&mut self, meta: &RaftSnapshotMeta, state: Arc<State>) -> io::Result<()> {
         save_snapshot(&self.store, meta, &state).await?;
-        self.last = meta.last_log_id;
+        self.last_applied = meta.last_log_id;
         self.membership = meta.last_membership.clone();
         self.state = state;
         self.publish();

@@ -376,7 +376,8 @@ const REVERTED_REASON: &str = "the store is an older copy: it lacks entries that
 const SUPERSEDED_REASON: &str = "the store is an older copy: this server has replaced it before";
 const RECOVERED_REASON: &str = "the cluster was recovered from another server's store";
 
-/// Applies the rules of [`fence`](super::fence) to a consensus message.
+/// [Fences](super::fence) a consensus message: rejects one from before the last `orca recover` (an earlier epoch), and
+/// retires the local store, which stops its use, if the message shows that it is outdated.
 fn check_fence(local: &Raft, to: RaftId, vote: Vote) -> Result<(), ServeError> {
     let (term, has_log) = {
         let metrics = local.inner.node.metrics();

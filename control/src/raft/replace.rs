@@ -25,21 +25,22 @@ use crate::store::{FILE_NAME, OpenError, RecordKey, Store, StoreError};
 /// [`RecoveryOrder`].
 pub(super) const RECOVER_FILE: &str = "recover";
 
-/// How long `orca recover` waits, and its order is valid. It covers the longest pause before the control plane is
+/// How long `orca recover` waits, and its request is valid. It covers the longest pause before the control plane is
 /// reopened, and the copy of the store.
 pub const REBUILD_TIMEOUT: Duration = Duration::from_secs(60);
 
 const STAGING_DIR: &str = "staging";
 
+/// A saved request of `orca recover` to rebuild the store at the next start.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct RecoveryOrder {
     /// The new ID of this server.
     pub id: RaftId,
-    /// The dropped servers stay as learners, so that the leader contacts them and they retire their stores.
+    /// The dropped servers stay as learners, so that the leader contacts them and they discard their stores.
     pub nodes: BTreeMap<RaftId, Peer>,
     /// The event that records the recovery. Its timestamp is the time of the order.
     pub event: Entry,
-    /// After a reboot, the clock does not prove the age of the order.
+    /// The kernel's boot ID when the order was written. After a reboot, the clock does not prove the age of the order.
     #[serde(default)]
     pub boot: String,
 }

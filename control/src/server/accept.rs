@@ -1,4 +1,5 @@
-//! Accepts QUIC connections, enforces the connection limits, and dispatches each connection by its protocol.
+//! Accepts QUIC connections, enforces the connection limits, and dispatches each connection by its plane: the
+//! protocol for clients, for agents or for peer servers.
 
 use std::future::Future;
 use std::sync::Arc;
@@ -59,7 +60,7 @@ pub(super) async fn accept(
                         let serving = serve_client(core.clone(), slots.clone(), connection.clone());
                         clients.spawn(serve_until_stopped(stop, connection, serving))
                     }
-                    // The mesh has its own endpoint.
+                    // The mesh, which carries application traffic between nodes, has its own endpoint.
                     Plane::Mesh => continue,
                 };
             }

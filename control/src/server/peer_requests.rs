@@ -14,8 +14,8 @@ use crate::raft::peers::receive;
 use crate::raft::{Raft, RaftId};
 use crate::session::{NODE_REMOVED_MESSAGE, send_module};
 
-/// Serves another server until its connection closes. Without `api`, the control plane is not open yet and only Raft is
-/// served, which must provide the state first.
+/// Serves another server until its connection closes. Without `api`, this server is still starting and serves only Raft
+/// requests, through which it obtains the cluster state.
 pub async fn serve(raft: Raft, api: Option<http::ForwardedRequestServer>, connection: Connection) {
     let &Peer::Node { raft: Some(from), .. } = connection.peer() else {
         // The endpoint accepts this protocol only from servers.
@@ -29,7 +29,7 @@ pub async fn serve(raft: Raft, api: Option<http::ForwardedRequestServer>, connec
     let mut states = raft.watch();
 
     // A server that has just joined may not be known here yet.
-    let removed = async {
+    let peer_removed = async {
         let node = NodeId(from.0);
         let is_known = states.wait_for(|state| state.nodes.contains_key(&node)).await.is_ok();
         if !is_known || states.wait_for(|state| !state.nodes.contains_key(&node)).await.is_err() {
@@ -66,7 +66,7 @@ pub async fn serve(raft: Raft, api: Option<http::ForwardedRequestServer>, connec
 
     tokio::select! {
         end = serving => debug!(from = %name, %end, "peer connection closed"),
-        () = removed => connection.close(NODE_REMOVED_MESSAGE),
+        () = peer_removed => connection.close(NODE_REMOVED_MESSAGE),
     }
 }
 

@@ -1,5 +1,5 @@
-//! Opens Raft. A server whose store is missing, corrupt or retired requests a new Raft ID from the leader, and starts
-//! again with an empty store. Nothing is changed unless the other servers have a quorum.
+//! Opens Raft. A server whose store is missing, corrupt or retired (marked as an outdated copy) requests a new Raft ID
+//! from the leader, and starts again with an empty store. Nothing is changed unless the other servers have a quorum.
 //!
 //! Such a server cannot renew its certificate with the CA in its store, so another server renews an expired one first.
 
@@ -148,7 +148,7 @@ async fn request_certificate(
     let response: RenewResponse = connection.request(&request, REJOIN_TIMEOUT).await?;
     let renewed = match response {
         RenewResponse::Certificate(issued) => key.into_identity(&issued)?,
-        RenewResponse::Failed { failed } => return Err(RenewalError::Refused(failed)),
+        RenewResponse::Failed { reason: failed } => return Err(RenewalError::Refused(failed)),
     };
 
     // A server that considers the old certificate valid issues an agent's certificate, which would end this node's

@@ -72,6 +72,6 @@ pub(super) fn renew_identity(
     let identity = request.into_identity(&issued).map_err(StartError::Renewal)?;
 
     identity.save(&layout.node_dir()).map_err(StartError::Renewal)?;
-    endpoint.renew(identity.clone()).map_err(StartError::Local)?;
+    endpoint.renew(identity.clone()).map_err(StartError::ActivateCertificate)?;
     Ok(identity)
 }

@@ -79,9 +79,9 @@ impl Control {
 
         // No peer, including this node's own agent, would accept a certificate that is not valid yet.
         let clock = now();
-        let from = identity.not_before();
-        if clock < from {
-            return Err(StartError::TooEarly { clock, from });
+        let valid_from = identity.not_before();
+        if clock < valid_from {
+            return Err(StartError::CertificateNotYetValid { clock, valid_from });
         }
 
         let cluster = identity.cluster();
@@ -100,7 +100,7 @@ impl Control {
             finish_join(&layout)?;
             unseal_resources(config, &layout, &raft, &record, identity, api_listener.endpoint())
         };
-        let UnsealedResources { vault, unseal, authority, identity, blobs } = match opened.await {
+        let UnsealedResources { vault, unseal_key_origin, authority, identity, blobs } = match opened.await {
             Ok(opened) => opened,
             Err(error) => {
                 let reason = error_chain(&error);
@@ -114,11 +114,11 @@ impl Control {
 
         api_listener.set_identity(identity);
         api_listener.set_certificate(authority.issue_server(&config.names, now()));
-        // The state may date from when the clock was ahead, and a machine without a battery-backed clock learns the
-        // time only after this process has started.
-        clock::advance(raft.state().newest().max(now()));
+        // Stored timestamps may be in the future: the clock may have been ahead when they were written, or the machine
+        // may have no battery-backed clock and not know the time yet. The monotonic clock must not be behind them.
+        clock::advance(raft.state().latest_timestamp().max(now()));
 
-        let published = LeaderDriver::overview_channel(&raft);
+        let overview_sender = LeaderDriver::overview_channel(&raft);
         let vault = Arc::new(vault);
         let inbox = Arc::new(Inbox::default());
         let sessions = Sessions::new(&raft.state(), config.reconnect_wait);
@@ -134,13 +134,13 @@ impl Control {
             blobs: blobs.clone(),
             sessions: sessions.clone(),
             inbox: inbox.clone(),
-            overview: published.subscribe(),
+            overview: overview_sender.subscribe(),
             metrics: parking_lot::Mutex::default(),
             service_sizes: parking_lot::Mutex::default(),
             refusals,
             disk: disk::DiskMonitor::new(&config.data_dir),
             data_dir: config.data_dir.clone(),
-            unseal,
+            unseal_key_origin,
             proposal_count: AtomicU64::new(0),
             backup_lock: tokio::sync::Mutex::default(),
             backup_lock_holder: parking_lot::Mutex::default(),
@@ -156,7 +156,7 @@ impl Control {
             inbox: inbox.clone(),
             blobs,
         };
-        let overview = published.subscribe();
+        let overview = overview_sender.subscribe();
         let acme_issuer = AcmeIssuer {
             raft: raft.clone(),
             vault: vault.clone(),
@@ -164,9 +164,9 @@ impl Control {
             root: config.acme_root.clone(),
             check_address: config.acme_check_address,
         };
-        let notifier = Notifier { raft: raft.clone(), vault: vault.clone(), overview: published.subscribe() };
+        let notifier = Notifier { raft: raft.clone(), vault: vault.clone(), overview: overview_sender.subscribe() };
         let default_min_healthy = config.default_min_healthy;
-        let driver = LeaderDriver { raft, vault, cluster, inbox, sessions, published, default_min_healthy };
+        let driver = LeaderDriver { raft, vault, cluster, inbox, sessions, overview_sender, default_min_healthy };
 
         let stop = CancellationToken::new();
         let handle = Handle { core: core.clone(), api_listener: api_listener.clone(), stop: stop.clone() };

@@ -19,7 +19,7 @@ use crate::store::blob::{Blobs, referenced_modules};
 /// The resources that need both the cluster state and the unseal key.
 pub(super) struct UnsealedResources {
     pub vault: Vault,
-    pub unseal: UnsealKeyOrigin,
+    pub unseal_key_origin: UnsealKeyOrigin,
     pub authority: CertificateAuthority,
     pub identity: Identity,
     pub blobs: Blobs,
@@ -29,11 +29,11 @@ pub(super) fn unseal_resources(
     config: &Config,
     layout: &Layout,
     raft: &Raft,
-    record: &Cluster,
+    cluster_record: &Cluster,
     identity: Identity,
     endpoint: &Endpoint,
 ) -> Result<UnsealedResources, StartError> {
-    let (vault, unseal) = open_vault(config, layout, &raft.state(), record, &identity)?;
+    let (vault, unseal_key_origin) = open_vault(config, layout, &raft.state(), cluster_record, &identity)?;
     let authority = open_authority(&raft.state(), &vault)?;
 
     let identity = match now() >= identity.renew_at() {
@@ -50,7 +50,7 @@ pub(super) fn unseal_resources(
 
     let blobs = Blobs::open(layout.modules_dir())?;
     blobs.sweep(&referenced_modules(&raft.state()))?;
-    Ok(UnsealedResources { vault, unseal, authority, identity, blobs })
+    Ok(UnsealedResources { vault, unseal_key_origin, authority, identity, blobs })
 }
 
 /// Uses the unseal key if there is one, or else the sealed root key that this server received when it joined.
@@ -58,22 +58,22 @@ fn open_vault(
     config: &Config,
     layout: &Layout,
     state: &State,
-    record: &Cluster,
+    cluster_record: &Cluster,
     identity: &Identity,
 ) -> Result<(Vault, UnsealKeyOrigin), StartError> {
     let cluster = identity.cluster();
-    let unseal = match UnsealKey::from_source(&config.unseal) {
+    let unseal_key = match UnsealKey::from_source(&config.unseal) {
         Err(missing @ VaultError::UnsealKeyMissing { .. }) => {
             let Peer::Node { node, .. } = identity.peer() else { return Err(missing.into()) };
             let root = state.nodes.get(node).and_then(|node| node.root.as_ref()).ok_or(missing)?;
             let key = SealingKey::load_or_create(&layout.node_dir()).map_err(StartError::SealingKey)?;
             return Ok((
-                Vault::open_with_sealing_key(cluster, &key, record.root.version, root)?,
+                Vault::open_with_sealing_key(cluster, &key, cluster_record.root.version, root)?,
                 UnsealKeyOrigin::Server,
             ));
         }
         loaded => loaded?,
     };
 
-    Ok((Vault::open(cluster, &unseal, &record.root)?, unseal.origin().clone()))
+    Ok((Vault::open(cluster, &unseal_key, &cluster_record.root)?, unseal_key.origin().clone()))
 }

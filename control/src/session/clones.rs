@@ -1,7 +1,7 @@
 //! Detects two machines that use the identity of one node.
 //!
-//! A node that attaches from another boot or data directory has usually restarted. It is a clone only if the session that
-//! it would replace still responds.
+//! A node whose agent connects with a new instance ID (from another boot or data directory) has usually restarted.
+//! It is a clone only if the session that it would replace still responds.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -11,7 +11,7 @@ use orca_model::event::{Actor, EventKind};
 use orca_model::id::NodeId;
 use orca_model::version::ClusterVersion;
 use orca_wire::Connection;
-use orca_wire::message::agent::{AgentRpc, Attach, CLONED, Images};
+use orca_wire::message::agent::{AgentRpc, Attach, CLONE_REFUSAL_REASON, Images};
 use tracing::{debug, warn};
 
 use super::{AgentServer, REFUSAL_PAUSE};
@@ -25,11 +25,11 @@ impl AgentServer {
         if attach.is_clone {
             return true;
         }
-        let other = self.sessions.with_table(|table| {
+        let previous_connection = self.sessions.with_table(|table| {
             let session = table.sessions.get(&node)?;
             (session.instance.as_ref()? != attach.instance.as_ref()?).then(|| session.connection.clone())
         });
-        is_responsive(other).await
+        is_responsive(previous_connection).await
     }
 
     /// Whether the node has a session with this server that still responds.
@@ -48,7 +48,7 @@ impl AgentServer {
         let state = self.raft.state();
         let address = connection.remote_address().ip().to_canonical();
         let name = state.node_name(node);
-        connection.close(CLONED);
+        connection.close(CLONE_REFUSAL_REASON);
 
         let is_leader = self.raft.leadership().borrow().is_some();
         if !is_leader || !self.sessions.with_table(|table| table.reported_clones.insert((node, address))) {

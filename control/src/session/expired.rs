@@ -2,7 +2,7 @@
 //!
 //! The handshake has verified the certificate and the possession of its key, and the listener has verified the membership.
 //! The connection allows only a renewal: it gets no session, desired state or module. It is closed after a fixed time, and
-//! the agent then connects with its new certificate. Agents of cluster version 1 recover in the same way.
+//! the agent then connects with its new certificate. Agents of older releases recover in the same way.
 
 use std::time::Duration;
 
@@ -16,7 +16,8 @@ use tracing::debug;
 
 use super::{AgentServer, NODE_REMOVED_MESSAGE};
 
-/// How long the connection stays open. It is longer than the clone probe and the delay of a refusal.
+/// How long the connection stays open. It leaves time to check whether the node is a clone (a second machine with
+/// the same identity) and to send the refusal.
 const CONNECTION_LIFETIME: Duration = Duration::from_secs(5);
 
 const EXPIRED_MESSAGE: &str = "the certificate of this connection has expired and is valid only for a renewal";
@@ -54,14 +55,14 @@ impl AgentServer {
         // An old copy of a running node must not obtain a valid certificate.
         if self.is_online(node).await {
             return RenewResponse::Failed {
-                failed: "this node is already connected with another certificate".to_owned(),
+                reason: "this node is already connected with another certificate".to_owned(),
             };
         }
 
         match peer {
             Peer::Node { raft, .. } if self.raft.state().nodes.contains_key(&node) => self.renew(node, *raft, request),
             Peer::Node { .. } | Peer::User { .. } | Peer::Anonymous => {
-                RenewResponse::Failed { failed: NODE_REMOVED_MESSAGE.to_owned() }
+                RenewResponse::Failed { reason: NODE_REMOVED_MESSAGE.to_owned() }
             }
         }
     }

@@ -55,7 +55,7 @@ impl Sessions {
 
     /// [`None`] if the node lacks the image.
     pub async fn offer(&self, node: NodeId, name: String, content: &str) -> Result<Option<ImageHolder>, String> {
-        let rpc = AgentRpc::Image(ImageRpc::Send { content: content.to_owned() });
+        let rpc = AgentRpc::Image(ImageRpc::Send { content_id: content.to_owned() });
         let mut stream = self.rpc(node, &name, &rpc).await.map_err(|error| error_chain(&error))?;
         match stream
             .next_with_timeout(OFFER_WAIT_MAX)

@@ -71,7 +71,8 @@ impl Inbox {
         self.input_added.notify_one();
     }
 
-    /// Records that a node has joined. Its service has yet to start, so it gets the same grace period as a restart.
+    /// Records that a node has joined. Its agent has yet to start, so it gets the same grace period as a restarting
+    /// node.
     pub fn record_admission(&self, node: NodeId, at: Timestamp) {
         // A running node may repeat its request to join.
         if !self.with_shared(|shared| shared.contacts.contains_key(&node)) {

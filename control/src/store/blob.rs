@@ -34,8 +34,8 @@ pub enum BlobError {
          wait: unused modules are deleted one hour after upload"
     )]
     Full(u64),
-    #[error("the module upload stopped after {got} of {size} bytes; send it again")]
-    Truncated { got: u64, size: u64 },
+    #[error("the module upload stopped after {received} of {size} bytes; send it again")]
+    Truncated { received: u64, size: u64 },
     #[error("the module has the digest {found}, not {expected}; send it again")]
     DigestMismatch { expected: String, found: String },
     #[error("{} cannot be written", path.display())]
@@ -56,16 +56,16 @@ pub enum BlobError {
 #[derive(Debug, Clone)]
 pub struct Blobs {
     directory: PathBuf,
-    uploads: Arc<AtomicU64>,
+    upload_count: Arc<AtomicU64>,
     /// The total expected size of uploads in progress.
-    incoming: Arc<AtomicU64>,
+    incoming_bytes: Arc<AtomicU64>,
 }
 
 impl Blobs {
     pub fn open(directory: PathBuf) -> Result<Blobs, BlobError> {
         let created = fs::DirBuilder::new().recursive(true).mode(0o700).create(&directory);
         created.map_err(|source| BlobError::Write { path: directory.clone(), source })?;
-        let blobs = Blobs { directory, uploads: Arc::default(), incoming: Arc::default() };
+        let blobs = Blobs { directory, upload_count: Arc::default(), incoming_bytes: Arc::default() };
         blobs.remove_matching(|name| name.ends_with(PARTIAL_SUFFIX))?;
         Ok(blobs)
     }
@@ -98,7 +98,7 @@ impl Blobs {
             return Err(BlobError::TooLarge(size));
         }
 
-        let incoming = UploadReservation::new(self.incoming.clone(), size);
+        let reservation = UploadReservation::new(self.incoming_bytes.clone(), size);
         if self.pending_bytes(referenced)? > UNUSED_BYTES_MAX {
             self.sweep(referenced)?;
             let pending = self.pending_bytes(referenced)?;
@@ -108,7 +108,7 @@ impl Blobs {
         }
 
         // Two clients may upload the same module concurrently.
-        let serial = self.uploads.fetch_add(1, Ordering::Relaxed);
+        let serial = self.upload_count.fetch_add(1, Ordering::Relaxed);
         let temporary = self.directory.join(format!("{digest}.{serial}{PARTIAL_SUFFIX}"));
         let mut options = fs::OpenOptions::new();
         options.write(true).create_new(true).mode(0o600);
@@ -125,13 +125,13 @@ impl Blobs {
             received: 0,
             hash,
             is_finished: false,
-            _incoming: incoming,
+            _reservation: reservation,
         })
     }
 
     /// The total size of unreferenced modules and of uploads in progress.
     fn pending_bytes(&self, referenced: &BTreeSet<&str>) -> Result<u64, BlobError> {
-        Ok(self.unused_bytes(referenced)?.saturating_add(self.incoming.load(Ordering::Relaxed)))
+        Ok(self.unused_bytes(referenced)?.saturating_add(self.incoming_bytes.load(Ordering::Relaxed)))
     }
 
     /// The total size of complete, unreferenced modules.
@@ -196,10 +196,10 @@ pub struct Upload {
     received: u64,
     hash: Context,
     is_finished: bool,
-    _incoming: UploadReservation,
+    _reservation: UploadReservation,
 }
 
-/// An upload's share of [`Blobs::incoming`] while it is in progress.
+/// An upload's share of [`Blobs::incoming_bytes`] while it is in progress.
 struct UploadReservation {
     total: Arc<AtomicU64>,
     size: u64,
@@ -242,7 +242,7 @@ impl Upload {
 
     pub async fn finish(mut self) -> Result<(), BlobError> {
         if self.received < self.size {
-            return Err(BlobError::Truncated { got: self.received, size: self.size });
+            return Err(BlobError::Truncated { received: self.received, size: self.size });
         }
         let found = hex::encode(self.hash.clone().finish());
         if found != self.digest {

@@ -84,6 +84,7 @@ const RENEWAL_QUERY_INTERVAL_MAX: Duration = Duration::from_secs(24 * 60 * 60);
 const POLL_POLICY: RetryPolicy =
     RetryPolicy::new().initial_delay(Duration::from_millis(100)).backoff(1.5).timeout(Duration::from_secs(120));
 
+/// The length of the key that the proxies share for cookies and sessions.
 const EDGE_KEY_LENGTH: usize = 32;
 
 #[derive(Debug)]
@@ -196,7 +197,8 @@ impl AcmeIssuer {
         }
     }
 
-    /// Work that needs no ACME CA: creates the edge CA, and cleans up interrupted orders and obsolete certificates.
+    /// Work that needs no ACME CA: creates the edge CA (which signs the proxies' fallback certificates), and cleans up
+    /// interrupted orders and obsolete certificates.
     async fn maintain_state(&self, state: &State, order_hosts: &BTreeMap<task::Id, String>, wall_time: Timestamp) {
         if certificate::internal_credentials(state).is_none()
             && let Err(error) = self.create_edge_ca(state).await
@@ -220,11 +222,11 @@ impl AcmeIssuer {
 
     async fn create_edge_ca(&self, state: &State) -> Result<(), VaultError> {
         let Some(cluster) = &state.cluster else { return Ok(()) };
-        let previous = state.certificates.own.as_ref();
+        let previous = state.certificates.internal_credentials.as_ref();
         let domain = state.settings.domain.clone();
         let key = match previous {
             // Cookies and sessions outlive a change of the domain.
-            Some(own) => own.key.clone(),
+            Some(credentials) => credentials.key.clone(),
             None => {
                 let key: [u8; EDGE_KEY_LENGTH] = rand::random();
                 self.seal(&KeyName::Edge, 1, &Secret::new(key.to_vec())).await?
@@ -232,7 +234,7 @@ impl AcmeIssuer {
         };
 
         let (authority, secret) = edge_ca::create(cluster.name.as_str(), domain.as_deref(), now());
-        let version = previous.map_or(0, |own| own.authority_key.version) + 1;
+        let version = previous.map_or(0, |credentials| credentials.authority_key.version) + 1;
         let authority_key = self.seal(&KeyName::Authority, version, &secret.into()).await?;
         self.propose_update(CertificateUpdate::SetInternalCredentials(InternalCredentials {
             key,

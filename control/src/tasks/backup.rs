@@ -1,4 +1,4 @@
-//! Scheduled backups and drills.
+//! Scheduled backups and drills (test restores).
 
 use std::convert::Infallible;
 use std::sync::Arc;

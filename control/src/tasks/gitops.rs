@@ -61,9 +61,9 @@ async fn lead(core: &Arc<Core>) {
         }
 
         let has_polled_repo = state.settings.gitops.as_ref().is_some_and(|gitops| gitops.repo.is_some());
-        let is_requested = state.gitops_webhook().is_some_and(|polled| polled.progress.pending.is_some());
+        let is_sync_requested = state.gitops_webhook().is_some_and(|polled| polled.progress.pending.is_some());
         let is_polling = running.values().any(Option::is_none);
-        if has_polled_repo && !is_polling && (is_requested || poll_at <= Instant::now()) {
+        if has_polled_repo && !is_polling && (is_sync_requested || poll_at <= Instant::now()) {
             running.insert(tasks.spawn(poll(core.clone())).id(), None);
             continue;
         }

@@ -1,5 +1,5 @@
-//! Keeps each image that no registry has on two nodes, and removes unused images. The state records which images await
-//! their second copy, so the next leader continues.
+//! Replicates local images (those that are in no registry) to two nodes, and removes unused images. The cluster state
+//! records which images await their second copy, so the next leader continues.
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;
@@ -116,8 +116,8 @@ async fn maintain(core: &Core) -> Infallible {
 }
 
 fn local_images(state: &State, is_replicated: bool) -> Vec<(ServiceName, LocalSource)> {
-    let present = state.services.iter().filter(|(_, deployed)| deployed.removal.is_none());
-    let local = present.filter_map(|(name, deployed)| Some((name, deployed.target_record().local.as_ref()?)));
+    let active = state.services.iter().filter(|(_, deployed)| deployed.removal.is_none());
+    let local = active.filter_map(|(name, deployed)| Some((name, deployed.target_record().local_image.as_ref()?)));
     let matching = local.filter(|(_, local)| local.is_replicated == is_replicated);
     matching.map(|(name, local)| (name.clone(), local.clone())).collect()
 }

@@ -86,13 +86,13 @@ fn member_statuses(raft: &Raft, current: &[Member], leader_for: Duration) -> BTr
 
     let statuses = current.iter().cloned().map(|Member { id, address, .. }| {
         let matched = metrics.matched.get(&id).copied().flatten().unwrap_or(0);
-        let is_own = id == raft.id();
+        let is_local = id == raft.id();
         let member = voters::Member {
             address,
             votes: metrics.voters.contains(&id),
-            behind: if is_own { 0 } else { last_index.saturating_sub(matched) },
+            entries_behind: if is_local { 0 } else { last_index.saturating_sub(matched) },
             since_last_response: match metrics.since_response.get(&id) {
-                _ if is_own => Duration::ZERO,
+                _ if is_local => Duration::ZERO,
                 Some(unresponsive_for) => *unresponsive_for,
                 // The member has not responded to this leader. A voter may have responded to the previous one.
                 None if metrics.voters.contains(&id) => leader_for,

@@ -9,7 +9,7 @@ use tokio::time::sleep;
 use crate::clock::monotonic_now;
 use crate::core::Core;
 
-/// Runs whenever this node is the leader, until dropped. The history outlives a term.
+/// Runs whenever this node is the leader, until dropped. The history is kept in memory across Raft terms.
 pub async fn run(core: Arc<Core>) -> Infallible {
     core.raft.while_leading(|| sample_periodically(&core)).await
 }

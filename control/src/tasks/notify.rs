@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::time::Duration;
 
-use orca_cluster::notify::{Delivery, Losses, targets};
+use orca_cluster::notify::{Delivery, LogLosses, targets};
 use orca_model::command::{Announcement, Command, Entry};
 use orca_model::event::text::NotifyFailureText;
 use orca_model::event::{Actor, EventKind};
@@ -25,7 +25,8 @@ use crate::notify::{Notifier, Outcome, new_client};
 
 /// The delay before retrying a failed proposal.
 const PROPOSAL_PAUSE: Duration = Duration::from_millis(300);
-/// The minimum interval for recording delivery positions. Losing the leader in between causes duplicates.
+/// The minimum interval for recording each target's last delivered event. Losing the leader in between causes
+/// duplicates.
 const RECORD_INTERVAL: Duration = Duration::from_secs(2);
 
 impl Notifier {
@@ -42,7 +43,8 @@ impl Notifier {
         let mut client = None;
         let mut record_at = Instant::now();
         let mut overviews = self.overview.clone();
-        let mut losses = Losses::default();
+        // Tracks the log lines that nodes could not export to a collector.
+        let mut losses = LogLosses::default();
 
         loop {
             let state = states.borrow_and_update().clone();
@@ -95,7 +97,7 @@ impl Notifier {
                         self.propose(Command::Announce(messages.into_iter().map(log_loss_announcement).collect())).await;
                     }
                 }
-                () = sleep_until_steady(retry_at) => {}
+                () = sleep_until_monotonic(retry_at) => {}
                 () = sleep_until(record_at), if has_unrecorded => {}
             }
         }
@@ -136,7 +138,7 @@ impl Notifier {
 }
 
 /// Waits until this time of the monotonic clock, or forever if there is none.
-async fn sleep_until_steady(time: Option<Timestamp>) {
+async fn sleep_until_monotonic(time: Option<Timestamp>) {
     match time {
         Some(time) => sleep(time.since(monotonic_now())).await,
         None => std::future::pending().await,

@@ -186,7 +186,7 @@ impl Mover<'_> {
         let MovePlan { volumes, from, to, .. } = self.plan.clone();
         let restarted = services.iter().filter(|service| state.is_stopped_for_move(service)).cloned().collect();
         let stopped_ms = u64::try_from(stopping.elapsed().as_millis()).unwrap_or(u64::MAX);
-        Ok(Moved { volumes, from, to, restarted, bytes: copy_progress.sent, stopped_ms, index })
+        Ok(Moved { volumes, from, to, restarted, bytes: copy_progress.sent, stopped_ms, generation: index })
     }
 
     /// Prepares the target and copies the data while the services are running.
@@ -254,7 +254,7 @@ impl Mover<'_> {
         let TransferReply::Measured { bytes } = measured else { return Err(relay::unexpected_reply(from).into()) };
 
         let replicas: Vec<DesiredReplica> =
-            services.iter().filter_map(|service| volume_move::future_replica(state, service)).collect();
+            services.iter().filter_map(|service| volume_move::replica_to_prefetch(state, service)).collect();
         let secrets = self.credentials(state, &replicas)?;
         let volumes =
             volumes.iter().map(|volume| (volume.clone(), retained_locations(state, volume, *to_id).collect()));

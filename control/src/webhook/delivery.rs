@@ -32,8 +32,9 @@ pub fn verify_signature(core: &Core, id: &TokenId, signature: Signature<'_>, bod
     let Some(webhook) = state.webhooks.hooks.get(id) else { return Ok(false) };
 
     let secret = core.vault.open_key(&state, &seal_name(id), &webhook.secret).map_err(vault_refusal)?;
-    let secret = secret
-        .ok_or_else(|| vault_refusal(VaultError::Value { place: format!("the secret of webhook {}", webhook.name) }))?;
+    let secret = secret.ok_or_else(|| {
+        vault_refusal(VaultError::Value { description: format!("the secret of webhook {}", webhook.name) })
+    })?;
 
     Ok(match signature {
         Signature::Hmac(tag) => {
@@ -141,7 +142,7 @@ pub async fn deliver_pull_request(
 
     // An ignored event creates no log entry.
     let mut pull_requests = webhook.progress.pull_requests.clone();
-    if let Err(ignored) = pull_requests.take((&webhook.repo, &webhook.branch), event.clone(), now()) {
+    if let Err(ignored) = pull_requests.accept((&webhook.repo, &webhook.branch), event.clone(), now()) {
         return Ok(Err(ignored));
     }
 

@@ -1,7 +1,7 @@
 //! Changes the settings of a webhook. They pass the same checks as those of a new one.
 
 use orca_model::webhook::settings::WebhookSettings;
-use orca_model::webhook::{POLLED, WebhookTarget, WebhookUpdate};
+use orca_model::webhook::{POLLED_REPO_NAME, WebhookTarget, WebhookUpdate};
 
 use super::manage::{check_credential, check_role, check_ssh_key, find, repository_path};
 use super::{check_encryption, propose_update};
@@ -13,8 +13,8 @@ pub async fn edit(core: &Core, caller: &Caller, name_or_id: &str, mut settings: 
     core.authorize(caller, Verb::ChangeTokens, caller.project.as_ref().into())?;
     let state = core.read().await?;
     let (id, webhook) = find(&state, caller, name_or_id)?;
-    if webhook.name == POLLED {
-        let message = format!("{POLLED} is not a webhook; it is the repository configured in cluster.toml");
+    if webhook.name == POLLED_REPO_NAME {
+        let message = format!("{POLLED_REPO_NAME} is not a webhook; it is the repository configured in cluster.toml");
         return Err(invalid_request(message, Some("change [gitops] in cluster.toml, and deploy that file")));
     }
 
@@ -29,7 +29,7 @@ pub async fn edit(core: &Core, caller: &Caller, name_or_id: &str, mut settings: 
             let message = "a webhook that redeploys a service does not read a repository".to_owned();
             return Err(invalid_request(message, Some("omit `path` and `credential`")));
         }
-        // Its previews belong to the pull requests of one repository and branch.
+        // The existing preview environments belong to the pull requests of one repository and branch.
         WebhookTarget::Previews { .. } => {
             let message = "a webhook for pull requests cannot be edited".to_owned();
             return Err(invalid_request(

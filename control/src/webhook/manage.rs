@@ -6,10 +6,10 @@ use orca_model::command::Refusal;
 use orca_model::command::requirement::PULL_REQUESTS;
 use orca_model::id::{Label, ServiceName};
 use orca_model::secret::{Scope, SecretName, TOKEN_ID_LENGTH, TokenId};
-use orca_model::spec::gitops::{directory, normalize_directory};
+use orca_model::spec::gitops::{check_directory, normalize_directory};
 use orca_model::state::{Role, State};
 use orca_model::webhook::repo::{Repo, Scheme};
-use orca_model::webhook::{POLLED, Progress, Webhook, WebhookTarget, WebhookUpdate};
+use orca_model::webhook::{POLLED_REPO_NAME, Progress, Webhook, WebhookTarget, WebhookUpdate};
 use orca_wire::cause::error_chain;
 use orca_wire::message::client::{NewWebhook, Refused, Response, WebhookInfo};
 
@@ -84,8 +84,8 @@ pub async fn add(core: &Core, caller: &Caller, new: NewWebhook) -> ApiResult {
     if !matches!(target, WebhookTarget::Redeploy(_)) {
         check_ssh_key(caller, &repo, credential.as_ref())?;
     }
-    if name == POLLED {
-        let message = format!("the name {POLLED} is reserved for the repository in cluster.toml");
+    if name == POLLED_REPO_NAME {
+        let message = format!("the name {POLLED_REPO_NAME} is reserved for the repository in cluster.toml");
         return Err(invalid_request(message, Some("choose another `service_name`")));
     }
     role.map_or(Ok(()), check_role)?;
@@ -126,7 +126,7 @@ fn parse_label(service_name: &str) -> Result<Label, Refused> {
 /// A directory of the repository; `None` for its root.
 pub(super) fn repository_path(path: Option<&str>) -> Result<Option<String>, Refused> {
     let Some(path) = path.and_then(normalize_directory) else { return Ok(None) };
-    directory(path).map_err(|problem| invalid_request(format!("path: {problem}"), None))?;
+    check_directory(path).map_err(|problem| invalid_request(format!("path: {problem}"), None))?;
     Ok(Some(path.to_owned()))
 }
 
@@ -167,7 +167,7 @@ pub(super) fn check_role(role: Role) -> Result<(), Refused> {
 
 /// Finds a service by `PROJECT/SERVICE`, or by its own name if only one project has it.
 fn find_service(state: &State, caller: &Caller, text: &str) -> Result<ServiceName, Refused> {
-    let visible = state.services.keys().filter(|name| caller.sees(&name.project));
+    let visible = state.services.keys().filter(|name| caller.can_see(&name.project));
     let mut found = visible.filter(|name| name.to_string() == text || name.service.as_str() == text);
 
     match (found.next(), found.next()) {
@@ -238,8 +238,9 @@ fn is_visible_to(caller: &Caller, webhook: &Webhook) -> bool {
 /// Finds a webhook by name or ID. One that is hidden from the caller is reported as not found.
 pub(super) fn find(state: &State, caller: &Caller, name_or_id: &str) -> Result<(TokenId, Webhook), Refused> {
     let found = state.webhooks.find(name_or_id).map(|(id, webhook)| (id.clone(), webhook.clone()));
-    let found =
-        found.or_else(|| Some((sync::gitops_webhook_id(), state.gitops_webhook().filter(|_| name_or_id == POLLED)?)));
+    let found = found.or_else(|| {
+        Some((sync::gitops_webhook_id(), state.gitops_webhook().filter(|_| name_or_id == POLLED_REPO_NAME)?))
+    });
     let found = found.filter(|(_, webhook)| is_visible_to(caller, webhook));
     found.ok_or_else(|| refusal_to_error(Refusal::NoWebhook(name_or_id.to_owned())))
 }
@@ -250,7 +251,7 @@ pub async fn remove(core: &Core, caller: &Caller, name_or_id: &str) -> ApiResult
     if id == sync::gitops_webhook_id() {
         let hint = "remove `repo` from [gitops] in cluster.toml, and deploy that file";
         return Err(invalid_request(
-            format!("{POLLED} is not a webhook; it is the repository configured in cluster.toml"),
+            format!("{POLLED_REPO_NAME} is not a webhook; it is the repository configured in cluster.toml"),
             Some(hint),
         ));
     }

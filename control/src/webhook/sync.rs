@@ -20,7 +20,7 @@ use orca_model::time::Timestamp;
 use orca_model::webhook::delivery::Commit;
 use orca_model::webhook::repo::{Branch, Repo};
 use orca_model::webhook::{
-    POLLED, PendingPush, PushOutcome, PushResult, SyncTrigger, Webhook, WebhookTarget, WebhookUpdate,
+    POLLED_REPO_NAME, PendingPush, PushOutcome, PushResult, SyncTrigger, Webhook, WebhookTarget, WebhookUpdate,
 };
 use orca_wire::cause::error_chain;
 use orca_wire::message::client::{Reason, Refused};
@@ -63,8 +63,8 @@ pub async fn push(core: Arc<Core>, id: TokenId, webhook: Webhook, pending: Pendi
         }
     };
 
-    info!(webhook = %id, outcome = result.outcome, "push processed");
-    // After an edit, the commit belongs to another source, and its successors must not be compared with it.
+    info!(webhook = %id, outcome = result.summary, "push processed");
+    // If the webhook now follows another repository or branch, later pushes must not be compared with this commit.
     if core.raft.state().webhooks.hooks.get(&id).is_some_and(|current| !current.has_source_of(&original)) {
         return;
     }
@@ -72,14 +72,14 @@ pub async fn push(core: Arc<Core>, id: TokenId, webhook: Webhook, pending: Pendi
 }
 
 /// Synchronizes the `[gitops]` repository if it has changed or a sync was requested.
-#[instrument(name = "operation", skip_all, fields(kind = "git_sync", webhook = %POLLED))]
+#[instrument(name = "operation", skip_all, fields(kind = "git_sync", webhook = %POLLED_REPO_NAME))]
 pub async fn poll(core: Arc<Core>) {
     let Some(webhook) = core.raft.state().gitops_webhook() else { return };
     let last = webhook.progress.last.clone();
     let pending = webhook.progress.pending.clone();
     let trigger = if pending.is_some() { SyncTrigger::Manual } else { SyncTrigger::Poll };
     let WebhookTarget::Infra { path } = webhook.target.clone() else { return };
-    let mirror = Mirror::new(mirrors_directory(&core).join(POLLED));
+    let mirror = Mirror::new(mirrors_directory(&core).join(POLLED_REPO_NAME));
     let source = InfraSource { webhook, id: gitops_webhook_id(), path, mirror, trigger };
 
     // An unreadable repository is polled again anyway.
@@ -104,7 +104,7 @@ fn source_of(webhook: &Webhook) -> (&Repo, &Branch, &WebhookTarget) {
 
 /// Whether two results differ at most in their time.
 fn has_same_outcome(left: &PushResult, right: &PushResult) -> bool {
-    left.ending == right.ending && left.commit == right.commit && left.outcome == right.outcome
+    left.status == right.status && left.commit == right.commit && left.summary == right.summary
 }
 
 /// The placeholder webhook ID for the `[gitops]` repository.
@@ -121,7 +121,7 @@ async fn record_outcome(core: &Core, id: Option<TokenId>, since: Option<Timestam
     });
     let caller = Caller {
         token: gitops_webhook_id(),
-        name: POLLED.to_owned(),
+        name: POLLED_REPO_NAME.to_owned(),
         role: Role::Deployer,
         project: None,
         source: SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 0),
@@ -134,7 +134,7 @@ async fn record_outcome(core: &Core, id: Option<TokenId>, since: Option<Timestam
 /// The name of the webhook with this ID, or else that of the `[gitops]` repository.
 fn webhook_name(core: &Core, id: Option<&TokenId>) -> String {
     let name = id.and_then(|id| Some(core.raft.state().webhooks.hooks.get(id)?.name.clone()));
-    name.unwrap_or_else(|| POLLED.to_owned())
+    name.unwrap_or_else(|| POLLED_REPO_NAME.to_owned())
 }
 
 /// Proposes a result, retrying as long as necessary.
@@ -149,7 +149,7 @@ async fn propose_until_committed(core: &Core, caller: &Caller, update: WebhookUp
 /// The record of a processed push: its commit, its status and a message for the user.
 fn push_result(commit: Option<&Commit>, status: PushOutcome, outcome: String) -> PushResult {
     // The state machine sets the timestamp.
-    PushResult { at: Timestamp::default(), commit: commit.cloned(), ending: status, outcome }
+    PushResult { at: Timestamp::default(), commit: commit.cloned(), status, summary: outcome }
 }
 
 /// Whether Orca builds the image of this service.
@@ -163,7 +163,7 @@ async fn with_image_warnings(core: &Core, outcome: String, replaced: &[ServiceNa
     warnings.iter().fold(outcome, |text, warning| format!("{text}; warning: {warning}"))
 }
 
-/// The error of a build includes its last lines of output.
+/// Joins the lines of an error. That of a failed build includes its last lines of output.
 fn error_on_one_line(refused: &Refused) -> String {
     refused.message.replace('\n', " | ")
 }

@@ -33,7 +33,9 @@ const HOST: &str = "shop.example.test";
 
 /// Responds to the CA on both ports, as the proxy does.
 struct FakeProxy {
+    /// The port for HTTP-01.
     http: u16,
+    /// The port for TLS-ALPN-01.
     tls: u16,
     _serving: JoinSet<()>,
 }
@@ -53,7 +55,7 @@ impl FakeProxy {
     }
 
     fn setup(&self) -> Setup {
-        Setup { address: Ipv4Addr::LOCALHOST, http: self.http, tls: self.tls, bad_nonces: 0 }
+        Setup { address: Ipv4Addr::LOCALHOST, http: self.http, tls: self.tls, rejected_nonce_percent: 0 }
     }
 }
 
@@ -160,7 +162,7 @@ async fn start() -> (Node, Agent, FakeProxy) {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_service_with_a_domain_gets_a_certificate() {
     let (node, mut agent, proxy) = start().await;
-    let pebble = Pebble::start(Setup { bad_nonces: 20, ..proxy.setup() });
+    let pebble = Pebble::start(Setup { rejected_nonce_percent: 20, ..proxy.setup() });
     node.trust(&pebble.root());
     let started_at = std::time::Instant::now();
     deploy(&node, pebble.directory()).await;
@@ -224,7 +226,8 @@ async fn a_passing_reachability_check_starts_an_order_before_the_backoff_ends() 
     let node = Node::with_config(root, node_config).await.unwrap();
     let agent = node.agent().await;
     let tls = bind_listener().await;
-    let setup = Setup { address: Ipv4Addr::LOCALHOST, http: address.port(), tls: port(&tls), bad_nonces: 0 };
+    let setup =
+        Setup { address: Ipv4Addr::LOCALHOST, http: address.port(), tls: port(&tls), rejected_nonce_percent: 0 };
     let pebble = Pebble::start(setup);
     node.trust(&pebble.root());
 
@@ -290,7 +293,7 @@ async fn a_new_leader_records_an_interrupted_order_and_orders_again() {
 
     let http = bind_listener().await;
     let tls = bind_listener().await;
-    let setup = Setup { address: Ipv4Addr::LOCALHOST, http: port(&http), tls: port(&tls), bad_nonces: 0 };
+    let setup = Setup { address: Ipv4Addr::LOCALHOST, http: port(&http), tls: port(&tls), rejected_nonce_percent: 0 };
     let pebble = Pebble::start(setup);
     node.trust(&pebble.root());
     deploy(&node, pebble.directory()).await;

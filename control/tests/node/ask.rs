@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 
-use crate::support::{Client, LEAKED_SECRET, Node, http, web};
+use crate::support::{Client, LEAKED_SECRET, Node, http, web_service_file};
 
 /// Responds to successive requests with these texts, repeating the last, and records the requests.
 struct ModelServer {
@@ -98,7 +98,7 @@ async fn a_question_needs_no_model_and_reveals_only_the_callers_projects() {
     let _agent = node.agent().await;
     let admin = node.admin().await;
 
-    admin.deploy(&web("web:1")).await;
+    admin.deploy(&web_service_file("web:1")).await;
     node.wait_settled("shop/web").await;
     admin.request(Request::Stop { service: "shop/web".parse().unwrap() }).await;
 
@@ -106,14 +106,14 @@ async fn a_question_needs_no_model_and_reveals_only_the_callers_projects() {
     let first = &response.answer.causes[0];
     assert!(first.text.contains("stopped") && first.fix.as_ref().unwrap().contains("orca start shop/web"), "{first:?}");
     assert!(response.answer.evidence.iter().any(|evidence| evidence.text.contains("stopped")), "{response:?}");
-    assert!(response.explanation.is_none() && response.model_failed.is_none());
+    assert!(response.explanation.is_none() && response.model_error.is_none());
 
     let over_http =
         http(&node, Some(&node.token()), "POST", "/api/v1/ask", "{\"question\":\"why is web down?\"}").await;
     assert_eq!(over_http.status, 200, "{}", over_http.body);
     assert_eq!(over_http.json()["answer"]["causes"][0]["text"], Value::from(first.text.clone()));
 
-    let (outsider, _) = node.user(Role::Viewer, Some("blog")).await;
+    let (outsider, _) = node.create_user(Role::Viewer, Some("blog")).await;
     // The same response as for a service that does not exist.
     let [hidden, absent] =
         [ask(&outsider, question("why is shop/web down?")), ask(&outsider, question("why is shop/foo down?"))];
@@ -145,7 +145,7 @@ async fn a_model_is_shown_the_evidence_and_no_secret() {
 
     let conversation =
         Conversation { answer: response.answer, turns: vec![(text, "The login is refused.".to_owned())] };
-    let follow_up = ask(&admin, Ask { before: Some(conversation), ..question("and now?") }).await;
+    let follow_up = ask(&admin, Ask { conversation: Some(conversation), ..question("and now?") }).await;
     assert_eq!(follow_up.explanation.unwrap().claims[0].text, "Restart it.");
 
     let requests = server.requests();
@@ -175,12 +175,12 @@ async fn an_unavailable_model_falls_back_to_the_built_in_diagnosis_with_the_reas
     set_model(&admin, &format!("http://127.0.0.1:{port}/v1")).await;
     let response = ask(&admin, question("")).await;
     assert!(response.explanation.is_none() && !response.answer.summary.is_empty());
-    assert!(response.model_failed.as_ref().unwrap().contains("cannot be reached"), "{response:?}");
+    assert!(response.model_error.as_ref().unwrap().contains("cannot be reached"), "{response:?}");
 
     let unauthorized_server = ModelServer::start(401, &["no"]).await;
     set_model(&admin, &unauthorized_server.url).await;
     let response = ask(&admin, question("")).await;
-    assert!(response.model_failed.as_ref().unwrap().contains("401"), "{response:?}");
+    assert!(response.model_error.as_ref().unwrap().contains("401"), "{response:?}");
     node.stop().await;
 }
 
@@ -209,7 +209,7 @@ async fn a_model_corrects_its_file_until_the_parser_accepts_it() {
     set_model(&admin, &always_wrong.url).await;
     let generated = generate(&admin).await;
     assert_eq!((generated.model.as_deref(), always_wrong.requests().len()), (None, 3));
-    assert!(generated.model_failed.as_ref().unwrap().contains("refused 3 times"), "{generated:?}");
+    assert!(generated.model_error.as_ref().unwrap().contains("refused 3 times"), "{generated:?}");
     assert!(generated.file.contains("redis:7"), "the file comes from a template");
     node.stop().await;
 }

@@ -16,7 +16,7 @@ use orca_wire::message::client::{CreateToken, Deploy, Exec, Reason, Refused, Req
 use orca_wire::message::update::{UpdateEvent, UpdateRequest};
 use orca_wire::message::volume::VolumeRequest;
 
-use crate::support::{Client, Node, deploy_request, http, web};
+use crate::support::{Client, Node, deploy_request, http, web_service_file};
 
 fn service() -> ServiceName {
     "shop/web".parse().unwrap()
@@ -44,12 +44,12 @@ fn http_requests() -> Vec<(Role, Request, (&'static str, &'static str, &'static 
         (Role::Viewer, Request::Doctor, ("GET", "/api/v1/doctor", "")),
         (
             Role::Viewer,
-            Request::Plan(deploy_request(&web("web:1"))),
+            Request::Plan(deploy_request(&web_service_file("web:1"))),
             ("PUT", "/api/v1/projects/shop?dry_run=true", "[[service]]\nname = \"web\"\nimage = \"web:1\"\n"),
         ),
         (
             Role::Deployer,
-            Request::Deploy(deploy_request(&web("web:1"))),
+            Request::Deploy(deploy_request(&web_service_file("web:1"))),
             (
                 "PUT",
                 "/api/v1/projects/shop",
@@ -102,10 +102,10 @@ async fn quic_and_http_require_the_same_role_and_give_the_same_refusal() {
     let node = Node::bootstrap().await;
     let _agent = node.agent().await;
 
-    node.admin().await.deploy(&web("web:1")).await;
+    node.admin().await.deploy(&web_service_file("web:1")).await;
     node.wait_settled("shop/web").await;
     for role in [Role::Viewer, Role::Deployer, Role::Admin] {
-        let (client, token) = node.user(role, None).await;
+        let (client, token) = node.create_user(role, None).await;
         for (minimum_role, request, (method, path, body)) in http_requests() {
             let is_allowed = role >= minimum_role;
             let response = client.request(request.clone()).await;
@@ -138,7 +138,7 @@ async fn only_a_cluster_admin_rebalances_and_only_with_the_current_plan() {
     let node = Node::bootstrap().await;
     let _agent = node.agent().await;
 
-    node.admin().await.deploy(&web("web:1")).await;
+    node.admin().await.deploy(&web_service_file("web:1")).await;
     node.wait_settled("shop/web").await;
     let stale = Request::Rebalance { targets: [("r1".parse().unwrap(), "n9".parse().unwrap())].into() };
     let denied = Some(Reason::Unauthorised);
@@ -148,7 +148,7 @@ async fn only_a_cluster_admin_rebalances_and_only_with_the_current_plan() {
         (Role::Admin, Some("shop"), denied, denied),
         (Role::Admin, None, None, Some(Reason::Conflict)),
     ] {
-        let (client, _) = node.user(role, project).await;
+        let (client, _) = node.create_user(role, project).await;
         for (request, expected) in
             [(Request::PlanRebalance, read_refusal), (Request::Moves, read_refusal), (stale.clone(), start_refusal)]
         {
@@ -181,7 +181,7 @@ async fn only_a_deployer_of_its_project_moves_or_removes_a_volume() {
         (Role::Deployer, Some("shop"), Reason::NotFound),
         (Role::Deployer, None, Reason::NotFound),
     ] {
-        let (client, _) = node.user(role, project).await;
+        let (client, _) = node.create_user(role, project).await;
         let listed = client.request(Request::Volume(VolumeRequest::List)).await;
         assert!(matches!(listed, Response::Volumes { .. }), "{role:?} {project:?}: {listed:?}");
         for request in &requests {
@@ -198,7 +198,7 @@ async fn only_an_administrator_of_the_cluster_may_update_it() {
     let node = Node::bootstrap().await;
     let request = Request::Update(UpdateRequest::Record(UpdateEvent::Started { version: "2.0.0".to_owned() }));
     for (role, project) in [(Role::Viewer, None), (Role::Deployer, None), (Role::Admin, Some("shop"))] {
-        let response = node.user(role, project).await.0.request(request.clone()).await;
+        let response = node.create_user(role, project).await.0.request(request.clone()).await;
         let is_denied = matches!(&response, Response::Refused(refused) if refused.reason == Reason::Unauthorised);
         assert!(is_denied, "{role:?} {project:?}: {response:?}");
     }
@@ -213,9 +213,9 @@ async fn a_project_token_cannot_read_or_change_other_projects() {
     let _agent = node.agent().await;
     let admin = node.admin().await;
 
-    admin.deploy(&web("web:1")).await;
+    admin.deploy(&web_service_file("web:1")).await;
     admin.deploy("project = \"blog\"\n[[service]]\nname = \"web\"\nimage = \"blog:1\"\n").await;
-    let (client, token) = node.user(Role::Admin, Some("blog")).await;
+    let (client, token) = node.create_user(Role::Admin, Some("blog")).await;
     let Response::Status(status) = client.request(Request::Status { service: None }).await else { panic!("no status") };
     let names: Vec<_> = status.services.iter().map(|service| service.name.to_string()).collect();
     assert_eq!(names, ["blog/web"]);
@@ -223,7 +223,7 @@ async fn a_project_token_cannot_read_or_change_other_projects() {
     for request in [
         Request::Why { service: service() },
         Request::Stop { service: service() },
-        Request::Deploy(deploy_request(&web("web:2"))),
+        Request::Deploy(deploy_request(&web_service_file("web:2"))),
         Request::SetSecrets { secrets: vec![SetSecret { name: "A".parse().unwrap(), value: "a".to_owned() }] },
         Request::ListSecrets { project: Some("shop".parse().unwrap()) },
         Request::CreateToken(CreateToken { name: "x".to_owned(), role: Role::Admin, project: None, expires: None }),
@@ -247,7 +247,7 @@ async fn host_access_requires_an_admin_and_an_allowed_path() {
         "[[service]]\nname = \"web\"\nimage = \"web:1\"\n[[service.volume]]\nhost = \"/srv/data\"\npath = \"/data\"\n";
     let node = Node::bootstrap().await;
     let admin = node.admin().await;
-    let (deployer, _) = node.user(Role::Deployer, None).await;
+    let (deployer, _) = node.create_user(Role::Deployer, None).await;
     expect_unauthorized(deployer.deploy(host).await);
 
     let hint = expect_unauthorized(admin.deploy(host).await).hint.unwrap();
@@ -264,7 +264,10 @@ async fn host_access_requires_an_admin_and_an_allowed_path() {
     // A deployer may include unchanged settings in a deploy, but may not change them.
     let deploy_allowing = |allowed_path: &str| {
         let settings = Settings { allow_host: [allowed_path.to_owned().into()].into(), ..Settings::default() };
-        Deploy { settings: Some(settings), ..deploy_request(&web("web:1").replace("\"web\"", "\"plain\"")) }
+        Deploy {
+            settings: Some(settings),
+            ..deploy_request(&web_service_file("web:1").replace("\"web\"", "\"plain\""))
+        }
     };
     let response = deployer.request(Request::Deploy(deploy_allowing("/srv"))).await;
     assert!(matches!(response, Response::Deployed { .. }), "{response:?}");
@@ -311,7 +314,7 @@ async fn host_access_requires_an_admin_and_an_allowed_path() {
 #[tokio::test]
 async fn revoking_a_token_takes_effect_immediately_over_quic_and_http() {
     let node = Node::bootstrap().await;
-    let (client, token) = node.user(Role::Viewer, None).await;
+    let (client, token) = node.create_user(Role::Viewer, None).await;
     assert!(matches!(client.request(Request::Whoami).await, Response::Whoami { .. }));
     assert_eq!(http(&node, Some(&token), "GET", "/api/v1/whoami", "").await.status, 200);
 

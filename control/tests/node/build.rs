@@ -7,7 +7,7 @@ use orca_model::state::Role;
 use orca_wire::message::build::{BuildMessage, BuildOutcome, BuildRequest, BuildResult};
 use orca_wire::message::client::{Reason, Refused, Request, Response};
 
-use crate::support::{Client, Node, WAIT_TIMEOUT, web};
+use crate::support::{Client, Node, WAIT_TIMEOUT, web_service_file};
 
 async fn build(client: &Client, service: &str, path: &str, dry_run: bool) -> Result<BuildResult, Box<Refused>> {
     let file = Entry::File { mode: 0o644, size: 1, sha256: "0".repeat(64) };
@@ -32,8 +32,8 @@ async fn only_a_deployer_of_the_project_builds_and_uses_its_images() {
     let node = Node::bootstrap().await;
     let _agent = node.agent().await;
 
-    let (viewer, _) = node.user(Role::Viewer, Some("shop")).await;
-    let (deployer, _) = node.user(Role::Deployer, Some("shop")).await;
+    let (viewer, _) = node.create_user(Role::Viewer, Some("shop")).await;
+    let (deployer, _) = node.create_user(Role::Deployer, Some("shop")).await;
 
     let planned = build(&viewer, "shop/web", "Dockerfile", true).await.unwrap();
     assert_eq!(planned.outcome, BuildOutcome::Needed);
@@ -52,7 +52,7 @@ async fn only_a_deployer_of_the_project_builds_and_uses_its_images() {
 
     let foreign = image_name(&"blog/web".parse::<ServiceName>().unwrap(), "0123");
     for (text, cause) in [
-        (web(&foreign), "was built for another project"),
+        (web_service_file(&foreign), "was built for another project"),
         ("[[service]]\nname = \"web\"\nbuild = \".\"\n".to_owned(), "no reachable node has its image"),
     ] {
         let response = deployer.deploy(&text).await;

@@ -9,7 +9,9 @@ use orca_wire::message::agent::{ExecOutput, LogLine};
 use orca_wire::message::client::{EventsQuery, Exec, LogsQuery, Progress, Reason, Request, Response};
 use tokio::time::timeout;
 
-use crate::support::{Client, HttpResponse, Node, WAIT_TIMEOUT, deploy_request, http_allow_incomplete, web};
+use crate::support::{
+    Client, HttpResponse, Node, WAIT_TIMEOUT, deploy_request, http_allow_incomplete, web_service_file,
+};
 
 fn service_name() -> ServiceName {
     "shop/web".parse().unwrap()
@@ -41,7 +43,7 @@ async fn a_deploy_reaches_the_node_settles_and_is_idempotent() {
     let mut agent = node.agent().await;
     let admin = node.admin().await;
 
-    let first = outcome(admin.deploy(&web("web:1")).await);
+    let first = outcome(admin.deploy(&web_service_file("web:1")).await);
     assert_eq!(first, ServiceOutcome::Created { revision: Revision(1), replicas: 2 });
 
     let desired = agent.wait_until("two replicas", |desired| desired.replicas.len() == 2).await;
@@ -49,10 +51,13 @@ async fn a_deploy_reaches_the_node_settles_and_is_idempotent() {
 
     node.wait_settled("shop/web").await;
 
-    let second = outcome(admin.deploy(&web("web:1")).await);
-    assert_eq!(second, ServiceOutcome::Unchanged { revision: Revision(1), rolling_out: false, proven: true });
+    let second = outcome(admin.deploy(&web_service_file("web:1")).await);
+    assert_eq!(
+        second,
+        ServiceOutcome::Unchanged { revision: Revision(1), rolling_out: false, is_known_to_become_ready: true }
+    );
 
-    let third = outcome(admin.deploy(&web("web:2")).await);
+    let third = outcome(admin.deploy(&web_service_file("web:2")).await);
     assert!(matches!(third, ServiceOutcome::Changed { replaces: true, .. }), "{third:?}");
 
     let state = node.wait_settled("shop/web").await;
@@ -79,14 +84,15 @@ async fn a_plan_reports_the_outcome_and_changes_nothing() {
     let _agent = node.agent().await;
     let admin = node.admin().await;
 
-    let Response::Planned { outcome, generation } = admin.request(Request::Plan(deploy_request(&web("web:1")))).await
+    let Response::Planned { outcome, generation } =
+        admin.request(Request::Plan(deploy_request(&web_service_file("web:1")))).await
     else {
         panic!("no plan");
     };
     assert_eq!(outcome.services[&service_name()], ServiceOutcome::Created { revision: Revision(1), replicas: 2 });
     assert!(node.handle.state().borrow().services.is_empty());
 
-    let mut deploy = deploy_request(&web("web:1"));
+    let mut deploy = deploy_request(&web_service_file("web:1"));
     deploy.if_generation = Some(orca_model::id::Generation(generation.0 - 1));
     let Response::Refused(refused) = admin.request(Request::Deploy(deploy)).await else { panic!("done") };
     assert_eq!(refused.reason, Reason::Conflict);
@@ -99,8 +105,8 @@ async fn one_of_two_concurrent_deploys_is_a_conflict() {
     let admin = node.admin().await;
 
     // Without an agent neither rollout can finish, so the second overlaps the first.
-    let web_1 = web("web:1");
-    let web_2 = web("web:2");
+    let web_1 = web_service_file("web:1");
+    let web_2 = web_service_file("web:2");
     let (first, second) = tokio::join!(admin.deploy(&web_1), admin.deploy(&web_2));
     let conflicts = [&first, &second].map(|response| match response {
         Response::Refused(refused) => {
@@ -120,7 +126,7 @@ async fn a_watch_reports_each_change_until_the_service_runs() {
     let _agent = node.agent().await;
     let admin = node.admin().await;
 
-    admin.deploy(&web("web:1")).await;
+    admin.deploy(&web_service_file("web:1")).await;
     let mut stream = admin.open(Request::Watch { services: vec![service_name()], changes: false }).await;
     let mut events: Vec<Event> = Vec::new();
     loop {
@@ -142,7 +148,7 @@ async fn an_unfiltered_watch_reports_added_and_removed_services() {
     let admin = node.admin().await;
 
     admin.deploy("project = \"blog\"\n[[service]]\nname = \"web\"\nimage = \"blog:1\"\n").await;
-    let (outsider, _) = node.user(Role::Viewer, Some("blog")).await;
+    let (outsider, _) = node.create_user(Role::Viewer, Some("blog")).await;
     let watch_all = Request::Watch { services: Vec::new(), changes: true };
     let mut stream = admin.open(watch_all.clone()).await;
     let mut outsider_stream = outsider.open(watch_all).await;
@@ -157,7 +163,7 @@ async fn an_unfiltered_watch_reports_added_and_removed_services() {
         }
     };
     wait_for_service_count(1).await;
-    admin.deploy(&web("web:1")).await;
+    admin.deploy(&web_service_file("web:1")).await;
     wait_for_service_count(2).await;
     node.wait_settled("shop/web").await;
     admin.request(Request::Remove { service: service_name(), volumes: false }).await;
@@ -264,7 +270,7 @@ async fn logs_of_all_replicas_are_interleaved_by_time() {
     let _agent = node.agent().await;
     let admin = node.admin().await;
 
-    admin.deploy(&web("web:1")).await;
+    admin.deploy(&web_service_file("web:1")).await;
     node.wait_settled("shop/web").await;
 
     let all = read_logs(&admin, None, None).await;
@@ -292,7 +298,8 @@ async fn an_interrupted_log_ends_with_an_error() {
     let _agent = node.agent().await;
     let admin = node.admin().await;
 
-    admin.deploy(&web("web:1").replace("\"web\"", "\"cut\"")).await;
+    // The fake agent interrupts the log of one replica of a service with this name.
+    admin.deploy(&web_service_file("web:1").replace("\"web\"", "\"cut\"")).await;
     let state = node.wait_settled("shop/cut").await;
     let service: ServiceName = "shop/cut".parse().unwrap();
     let (intact, interrupted): (Vec<_>, Vec<_>) =
@@ -331,7 +338,8 @@ async fn a_log_read_error_is_reported_with_and_without_follow() {
     let _agent = node.agent().await;
     let admin = node.admin().await;
 
-    admin.deploy(&web("web:1").replace("\"web\"", "\"torn\"")).await;
+    // The fake agent reports a read error for one replica of a service with this name.
+    admin.deploy(&web_service_file("web:1").replace("\"web\"", "\"torn\"")).await;
     node.wait_settled("shop/torn").await;
     let service: ServiceName = "shop/torn".parse().unwrap();
     let query = |follow| {
@@ -368,7 +376,7 @@ async fn exec_output_is_relayed_and_an_event_is_recorded() {
     let _agent = node.agent().await;
     let admin = node.admin().await;
 
-    admin.deploy(&web("web:1")).await;
+    admin.deploy(&web_service_file("web:1")).await;
     node.wait_settled("shop/web").await;
     let command = vec!["echo".to_owned(), "hello".to_owned()];
     let exec = Exec { service: service_name(), replica: None, command, terminal: None, stdin: false };

@@ -18,7 +18,7 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 
-use crate::support::{Client, Node, WAIT_TIMEOUT, config, deploy_request, http, http_with, web};
+use crate::support::{Client, Node, WAIT_TIMEOUT, config, deploy_request, http, http_with, web_service_file};
 
 #[tokio::test]
 async fn the_document_and_the_router_have_the_same_routes() {
@@ -43,8 +43,8 @@ async fn the_document_and_the_router_have_the_same_routes() {
         for (method, operation) in item.as_object().unwrap() {
             count += 1;
             let response = http(&node, None, &method.to_uppercase(), &path, "").await;
-            let open = operation["security"].as_array().is_none_or(Vec::is_empty);
-            assert_eq!(response.status, if open { 200 } else { 401 }, "{method} {path}: {}", response.body);
+            let is_public = operation["security"].as_array().is_none_or(Vec::is_empty);
+            assert_eq!(response.status, if is_public { 200 } else { 401 }, "{method} {path}: {}", response.body);
             assert!(operation["summary"].as_str().is_some_and(|text| !text.is_empty()), "{method} {path}");
         }
     }
@@ -53,8 +53,11 @@ async fn the_document_and_the_router_have_the_same_routes() {
     let unknown_path = http(&node, None, "GET", "/api/v1/nothing", "").await;
     assert_eq!((unknown_path.status, unknown_path.json()["reason"].as_str().unwrap()), (404, "not_found"));
 
-    let other = http(&node, None, "PATCH", "/api/v1/services", "").await;
-    assert_eq!((other.status, other.json()["detail"].as_str().unwrap()), (405, "PATCH is not allowed for this path"));
+    let wrong_method = http(&node, None, "PATCH", "/api/v1/services", "").await;
+    assert_eq!(
+        (wrong_method.status, wrong_method.json()["detail"].as_str().unwrap()),
+        (405, "PATCH is not allowed for this path")
+    );
     node.stop().await;
 }
 
@@ -65,7 +68,7 @@ async fn a_project_is_deployed_operated_and_removed() {
     let token = node.token();
 
     let send = async |method: &str, path: &str, body: &str| http(&node, Some(&token), method, path, body).await;
-    let deployed = send("PUT", "/api/v1/projects/shop", &web("web:1")).await;
+    let deployed = send("PUT", "/api/v1/projects/shop", &web_service_file("web:1")).await;
     assert_eq!(deployed.status, 200, "{}", deployed.body);
     assert_eq!(deployed.json()["outcome"]["services"]["shop/web"]["created"]["revision"], 1);
 
@@ -152,7 +155,7 @@ async fn the_response_lists_every_error_in_a_file() {
     let large = "#".repeat(5 << 20);
     assert_eq!(http(&node, Some(&token), "PUT", "/api/v1/projects/shop", &large).await.status, 413);
 
-    let other = format!("project = \"blog\"\n{}", web("web:1"));
+    let other = format!("project = \"blog\"\n{}", web_service_file("web:1"));
     assert_eq!(http(&node, Some(&token), "PUT", "/api/v1/projects/shop", &other).await.status, 400);
     node.stop().await;
 }
@@ -160,15 +163,15 @@ async fn the_response_lists_every_error_in_a_file() {
 #[tokio::test]
 async fn conflicts_with_the_cluster_are_reported_with_their_location() {
     let node = Node::bootstrap().await;
-    let shop = format!("{}domain = \"*.a.test\"\n", web("web:1"));
+    let shop = format!("{}domain = \"*.a.test\"\n", web_service_file("web:1"));
     let deployed = node.admin().await.deploy(&shop).await;
     assert!(matches!(deployed, Response::Deployed { .. }), "{deployed:?}");
 
-    let (client, token) = node.user(Role::Deployer, Some("blog")).await;
+    let (client, token) = node.create_user(Role::Deployer, Some("blog")).await;
     let send = async |path: &str, body: &str, media: Option<&str>| {
         http_with(&node, Some(&token), "PUT", path, body, media).await
     };
-    let blog = format!("project = \"blog\"\n{}domain = \"www.a.test\"\n", web("web:1"));
+    let blog = format!("project = \"blog\"\n{}domain = \"www.a.test\"\n", web_service_file("web:1"));
 
     // A single conflict is reported in the same way as several.
     let Response::Refused(refused) = client.deploy(&blog).await else { panic!("it was accepted") };
@@ -184,7 +187,7 @@ async fn conflicts_with_the_cluster_are_reported_with_their_location() {
 
     // An unknown parameter may have been intended to prevent the change.
     for path in ["/api/v1/projects/blog?dry-run=true", "/api/v1/projects/blog?if-generation=1"] {
-        let response = send(path, &web("web:1"), None).await;
+        let response = send(path, &web_service_file("web:1"), None).await;
         assert_eq!(response.status, 400, "{}", response.body);
         assert!(response.body.contains("unknown field `"), "{}", response.body);
     }
@@ -216,9 +219,9 @@ async fn health_and_metrics_report_the_current_state() {
     let _agent = node.agent().await;
 
     assert_eq!(http(&node, None, "GET", "/api/v1/health", "").await.status, 200);
-    node.admin().await.deploy(&web("web:1")).await;
+    node.admin().await.deploy(&web_service_file("web:1")).await;
     node.wait_settled("shop/web").await;
-    let (client, token) = node.user(Role::Viewer, None).await;
+    let (client, token) = node.create_user(Role::Viewer, None).await;
 
     // Both requests read the overview, and this one waits for it.
     client.request(Request::Status { service: None }).await;
@@ -359,8 +362,8 @@ async fn every_response_matches_its_schema() {
     let previews = "/api/v1/projects/{project}/previews";
     let broken = "[[service]]\nname = \"web\"\nprot = 1\n";
     for (status, method, path, template, body) in [
-        (200, "PUT", "/api/v1/projects/shop", project, web("web:1").as_str()),
-        (200, "PUT", "/api/v1/projects/shop", project, &web("web:1")),
+        (200, "PUT", "/api/v1/projects/shop", project, web_service_file("web:1").as_str()),
+        (200, "PUT", "/api/v1/projects/shop", project, &web_service_file("web:1")),
         (200, "PUT", "/api/v1/projects/shop/secrets/KEY", secret, "value"),
         (200, "POST", "/api/v1/data-keys?project=shop", "/api/v1/data-keys", ""),
         (200, "POST", "/api/v1/projects/shop/previews", previews, "{\"name\":\"pr-1\",\"lifetime_secs\":600}"),
@@ -382,7 +385,7 @@ async fn every_response_matches_its_schema() {
     for (method, path, template, body) in [
         ("POST", "/api/v1/services/shop/web/run", "/api/v1/services/{project}/{service}/run", "{\"command\":[\"ls\"]}"),
         ("POST", "/api/v1/services/shop/web/scale", "/api/v1/services/{project}/{service}/scale", "{\"replicas\":3}"),
-        ("PUT", "/api/v1/projects/shop", project, &web("web:2")),
+        ("PUT", "/api/v1/projects/shop", project, &web_service_file("web:2")),
     ] {
         assert_eq!(send_and_validate(method, path, template, body).await, 200, "{method} {path}");
         node.wait_settled("shop/web").await;
@@ -475,7 +478,7 @@ async fn hundreds_of_idle_unauthenticated_connections_do_not_block_other_clients
 async fn hundreds_of_slow_uploads_of_a_viewer_do_not_block_other_clients() {
     raise_open_file_limit();
     let node = Node::bootstrap().await;
-    let (_viewer, token) = node.user(Role::Viewer, None).await;
+    let (_viewer, token) = node.create_user(Role::Viewer, None).await;
     let head = format!(
         "PUT /api/v1/projects/shop HTTP/1.1\r\nhost: localhost\r\nauthorization: Bearer {}\r\n\
          content-length: 1000000\r\n\r\nx",
@@ -509,7 +512,7 @@ async fn hundreds_of_slow_uploads_of_a_viewer_do_not_block_other_clients() {
 async fn the_quic_connections_of_one_token_do_not_block_other_clients() {
     raise_open_file_limit();
     let node = Node::bootstrap().await;
-    let (_viewer, token) = node.user(Role::Viewer, None).await;
+    let (_viewer, token) = node.create_user(Role::Viewer, None).await;
     let mut clients = Vec::new();
     let mut reason = None;
     while reason.is_none() {
@@ -564,7 +567,7 @@ async fn the_patterns_of_the_document_match_the_parsers() {
         ("SecretVariable", |text| SecretName::new(None, text).is_ok()),
         (
             "TokenName",
-            |text| !matches!(TokenName::new(text), Err(error) if !matches!(error, TokenNameError::Taken { .. })),
+            |text| !matches!(TokenName::new(text), Err(error) if !matches!(error, TokenNameError::ResemblesReserved { .. })),
         ),
         ("TokenId", |text| text.parse::<TokenId>().is_ok()),
         ("Digest", |text| text.len() == 64 && text.bytes().all(|b| matches!(b, b'0'..=b'9' | b'a'..=b'f'))),

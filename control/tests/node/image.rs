@@ -11,7 +11,7 @@ async fn only_an_admin_of_the_cluster_pushes_and_removes_images() {
     let node = Node::bootstrap().await;
     let push = |name: &str| Request::PushImage { name: name.to_owned() };
     for (role, project) in [(Role::Viewer, None), (Role::Deployer, None), (Role::Admin, Some("shop"))] {
-        let (client, _) = node.user(role, project).await;
+        let (client, _) = node.create_user(role, project).await;
         for request in [push("web:1"), Request::Cleanup { dry_run: true, recent: false }] {
             let response = client.request(request).await;
             let is_denied = matches!(&response, Response::Refused(refused) if refused.reason == Reason::Unauthorised);
@@ -19,7 +19,7 @@ async fn only_an_admin_of_the_cluster_pushes_and_removes_images() {
         }
     }
 
-    let (admin, _) = node.user(Role::Admin, None).await;
+    let (admin, _) = node.create_user(Role::Admin, None).await;
     for name in ["Not A Name", "orca.invalid/c1/content:1"] {
         let message = admin.open(push(name)).await.next::<ImageMessage>().await.unwrap();
         let is_invalid = matches!(&message, Some(ImageMessage::Refused(refused)) if refused.reason == Reason::Invalid);

@@ -1,18 +1,19 @@
-//! Requests for the metric history. The samples are tested in `orca-cluster`, because the first one takes 20 seconds.
+//! Requests for the metric history. Sampling is tested in `orca-cluster`, because a real node records its first sample
+//! only after 20 seconds.
 
 use orca_model::id::Revision;
 use orca_model::state::{Outcome, Role};
 use orca_model::status::metrics::MetricSubject;
 use orca_wire::message::client::{Reason, Request, Response};
 
-use crate::support::{Node, web};
+use crate::support::{Node, web_service_file};
 
 #[tokio::test]
 async fn a_viewer_gets_the_history_of_the_subjects_within_its_scope() {
     let node = Node::bootstrap().await;
     let _agent = node.agent().await;
 
-    node.admin().await.deploy(&web("web:1")).await;
+    node.admin().await.deploy(&web_service_file("web:1")).await;
     let state = node.wait_settled("shop/web").await;
     let own_node = MetricSubject::Node(state.nodes.values().next().unwrap().name.clone());
     let service = |name: &str| MetricSubject::Service(name.parse().unwrap());
@@ -27,8 +28,8 @@ async fn a_viewer_gets_the_history_of_the_subjects_within_its_scope() {
         (Some("shop"), MetricSubject::Cluster, Err(Reason::Unauthorised)),
         (Some("shop"), own_node, Err(Reason::Unauthorised)),
     ] {
-        let (viewer, _) = node.user(Role::Viewer, project).await;
-        let markers: Result<Vec<_>, Reason> = match viewer.request(Request::Metrics { subject: subject.clone() }).await
+        let (viewer, _) = node.create_user(Role::Viewer, project).await;
+        let deploys: Result<Vec<_>, Reason> = match viewer.request(Request::Metrics { subject: subject.clone() }).await
         {
             Response::Metrics(history) => {
                 Ok(history.deploys.iter().map(|deploy| (deploy.revision, deploy.outcome)).collect())
@@ -36,7 +37,7 @@ async fn a_viewer_gets_the_history_of_the_subjects_within_its_scope() {
             Response::Refused(refused) => Err(refused.reason),
             other => panic!("{other:?}"),
         };
-        assert_eq!(markers, expected, "{project:?} {subject:?}");
+        assert_eq!(deploys, expected, "{project:?} {subject:?}");
     }
     node.stop().await;
 }

@@ -7,14 +7,14 @@ use orca_wire::identity::Token;
 use orca_wire::message::client::{Request, Response};
 use tempfile::TempDir;
 
-use crate::support::{Node, WAIT_TIMEOUT, config, http, http_allow_incomplete, web};
+use crate::support::{Node, WAIT_TIMEOUT, config, http, http_allow_incomplete, web_service_file};
 
 /// A stopped server with a service, a backup repository and its key.
 async fn stopped_server() -> (Config, Arc<TempDir>, Token) {
     let node = Node::bootstrap().await;
     let _agent = node.agent().await;
     let token = node.token();
-    node.admin().await.deploy(&web("web:1")).await;
+    node.admin().await.deploy(&web_service_file("web:1")).await;
     node.wait_settled("shop/web").await;
     let settings = "[backup]\nrepository = \"/var/backups/orca\"\n";
     assert_eq!(http(&node, Some(&token), "PUT", "/api/v1/settings", settings).await.status, 200);

@@ -11,14 +11,15 @@ use orca_model::state::NodeRole;
 use orca_wire::endpoint::DialError;
 use orca_wire::identity::{Identity, KeyRequest, SealingKey};
 use orca_wire::message::agent::{
-    AgentRequest, AgentRpc, Attach, Blob, CLONED, FromAgent, Images, REMOVED_PREFIX, RenewResponse, ToAgent,
+    AgentRequest, AgentRpc, Attach, Blob, CLONE_REFUSAL_REASON, FromAgent, Images, REMOVED_PREFIX, RenewResponse,
+    ToAgent,
 };
 use orca_wire::message::client::{Join, Request, Response};
 use orca_wire::{Access, Connection, Endpoint, ExpectedPeer, Peer, Plane, Stream};
 use tokio::net::UdpSocket;
 use tokio::time::timeout;
 
-use crate::support::{Client, Node, WAIT_TIMEOUT, config, now, web};
+use crate::support::{Client, Node, WAIT_TIMEOUT, config, now, web_service_file};
 
 const MONTH: Duration = Duration::from_secs(30 * 24 * 60 * 60);
 
@@ -87,7 +88,7 @@ async fn renew(connection: &Connection) -> Result<Identity, RenewalRefused> {
     let response: RenewResponse = connection.request(&request, WAIT_TIMEOUT).await.unwrap();
     match response {
         RenewResponse::Certificate(issued) => Ok(key.into_identity(&issued).unwrap()),
-        RenewResponse::Failed { failed } => Err(RenewalRefused(failed)),
+        RenewResponse::Failed { reason: failed } => Err(RenewalRefused(failed)),
     }
 }
 
@@ -135,21 +136,21 @@ async fn an_old_copy_of_a_connected_node_gets_no_certificate_and_learns_that_it_
 
     let _session = attach(&copy, "copy").await;
     let reason = orca_wire::cause::error_chain(&timeout(WAIT_TIMEOUT, copy.closed()).await.unwrap());
-    assert!(reason.contains(CLONED), "{reason}");
+    assert!(reason.contains(CLONE_REFUSAL_REASON), "{reason}");
 }
 
 #[tokio::test]
 async fn a_server_without_a_store_renews_its_expired_certificate_and_opens_with_the_current_state() {
     let node = Node::bootstrap().await;
     let (id, _) = join(&node, NodeRole::Server, false).await;
-    node.admin().await.deploy(&web("web:1")).await;
+    node.admin().await.deploy(&web_service_file("web:1")).await;
     let state = node.handle.state().borrow().clone();
     let root = tempfile::tempdir().unwrap();
     let listen_quic = state.nodes[&id].address.parse().unwrap();
     let returning = Config { listen_quic, unseal: config(node.root.path()).unseal, ..config(root.path()) };
     expired_identity(&node, id).save(&Layout::new(&returning.data_dir).node_dir()).unwrap();
-    let first = state.nodes.keys().next().unwrap();
-    let servers = std::collections::BTreeMap::from([(*first, node.handle.quic_address().to_string())]);
+    let first_node = state.nodes.keys().next().unwrap();
+    let servers = std::collections::BTreeMap::from([(*first_node, node.handle.quic_address().to_string())]);
     std::fs::write(returning.data_dir.join(SERVERS_FILE), serde_json::to_vec(&servers).unwrap()).unwrap();
 
     let listener = ApiListener::open(&returning).await.unwrap();
@@ -182,7 +183,7 @@ async fn a_witness_receives_nothing_and_does_not_delay_a_rollout() {
     });
     let admin = node.admin().await;
     for image in ["web:1", "web:2"] {
-        admin.deploy(&web(image)).await;
+        admin.deploy(&web_service_file(image)).await;
         let state = node.wait_settled("shop/web").await;
         assert!(state.placements.values().all(|placement| placement.node != id));
     }

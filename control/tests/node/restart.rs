@@ -12,15 +12,15 @@ use orca_wire::message::client::{Request, Response, SetSecret};
 use orca_wire::stream::StreamError;
 use orca_wire::{Access, Endpoint, ExpectedPeer, Plane};
 
-use crate::support::{Client, Node, WAIT_TIMEOUT, config, now, web};
+use crate::support::{Client, Node, WAIT_TIMEOUT, config, now, web_service_file};
 
 #[tokio::test]
 async fn a_restart_keeps_everything() {
     let node = Node::bootstrap().await;
     let mut agent = node.agent().await;
 
-    let (_, token) = node.user(Role::Viewer, None).await;
-    node.admin().await.deploy(&web("web:1")).await;
+    let (_, token) = node.create_user(Role::Viewer, None).await;
+    node.admin().await.deploy(&web_service_file("web:1")).await;
     let secret = SetSecret { name: "shop/A".parse().unwrap(), value: "a".to_owned() };
     node.admin().await.request(Request::SetSecrets { secrets: vec![secret] }).await;
     let before = node.wait_settled("shop/web").await;
@@ -162,7 +162,8 @@ async fn errors_name_the_unusable_address() {
 #[tokio::test]
 async fn a_restart_after_an_interrupted_bootstrap_reports_a_valid_token() {
     /// Each point at which a bootstrap can be killed: its description, the paths that do not exist yet, and whether the
-    /// store has its final name.
+    /// store has its final name. `admin/untold` holds the credentials that were not displayed yet, and `raft.founding`
+    /// is the store before its rename.
     const KILL_POINTS: [(&str, &[&str], bool); 6] = [
         ("after all of it was made", &[], true),
         ("before the store was in its place", &[], false),

@@ -94,7 +94,7 @@ async fn a_failed_storage_operation_never_returns_a_complete_success_response() 
 async fn a_viewer_and_a_token_of_another_project_change_nothing() {
     let node = Node::bootstrap().await;
     for (role, project) in [(Role::Viewer, None), (Role::Admin, Some("blog"))] {
-        let (_, token) = node.user(role, project).await;
+        let (_, token) = node.create_user(role, project).await;
         for (method, path) in [
             ("POST", "services/shop/report/run"),
             ("POST", "services/shop/report/attempts/1/stop"),

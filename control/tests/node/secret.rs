@@ -9,6 +9,7 @@ use orca_wire::message::client::{Reason, Request, Response, SetSecret};
 
 use crate::support::{Client, Node, WAIT_TIMEOUT, deploy_request, http, read_files};
 
+/// A distinctive secret value that the tests search all output for.
 const CANARY: &str = "ORCA-CANARY-5b1f";
 
 fn set_secret(name: &str, value: &str) -> Request {
@@ -216,19 +217,19 @@ async fn services_cannot_read_settings_secrets_and_doctor_reports_global_credent
     assert_eq!(count_credential_findings(&admin).await, 1);
     assert_eq!(refusal_reason(admin.request(remove("KEY")).await), Reason::Conflict);
 
-    let (deployer, _) = node.user(Role::Deployer, None).await;
+    let (deployer, _) = node.create_user(Role::Deployer, None).await;
     assert_eq!(refusal_reason(deployer.request(set_secret("@settings/KEY", CANARY)).await), Reason::Unauthorised);
     assert_done(admin.request(set_secret("@settings/KEY", CANARY)).await);
 
     let name: SecretName = "@settings/KEY".parse().unwrap();
-    agent.wait_until("the new header", |desired| desired.forwarding.secrets.get("KEY") == Some(&name)).await;
+    agent.wait_until("the new header", |desired| desired.log_destinations.secrets.get("KEY") == Some(&name)).await;
     assert_eq!(count_credential_findings(&admin).await, 1, "the global copy is still readable");
     assert_done(admin.request(remove("KEY")).await);
     assert_eq!(count_credential_findings(&admin).await, 0);
     assert_eq!(refusal_reason(admin.request(remove("@settings/KEY")).await), Reason::Conflict);
 
     assert_eq!(refusal_reason(admin.deploy(SERVICE).await), Reason::Invalid, "no service finds it");
-    let (limited, _) = node.user(Role::Admin, Some("shop")).await;
+    let (limited, _) = node.create_user(Role::Admin, Some("shop")).await;
     let listed = serde_json::to_string(&limited.request(Request::ListSecrets { project: None }).await).unwrap();
     assert!(listed.contains("secrets") && !listed.contains("KEY"), "{listed}");
     assert_done(admin.request(Request::RotateSecrets { project: None }).await);

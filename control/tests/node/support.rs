@@ -118,7 +118,7 @@ impl Node {
     }
 
     /// A client with a new token.
-    pub async fn user(&self, role: Role, project: Option<&str>) -> (Client, Token) {
+    pub async fn create_user(&self, role: Role, project: Option<&str>) -> (Client, Token) {
         let project = project.map(|name| Label::new(name).unwrap());
         static TOKEN_COUNT: AtomicU32 = AtomicU32::new(0);
         let name = format!("somebody-{}", TOKEN_COUNT.fetch_add(1, Ordering::Relaxed));
@@ -200,7 +200,7 @@ pub fn deploy_request(text: &str) -> Deploy {
 }
 
 /// A `service.toml` with two replicas of `web`.
-pub fn web(image: &str) -> String {
+pub fn web_service_file(image: &str) -> String {
     format!("[[service]]\nname = \"web\"\nimage = \"{image}\"\nport = 80\nreplicas = 2\n")
 }
 
@@ -365,7 +365,7 @@ async fn handle_rpc(rpc: AgentRpc, mut stream: Stream) {
                 return;
             }
             if rpc.service.service.as_str() == "torn" && rpc.replica.0 % 2 == 1 {
-                let failed = LogRead::Failed { failed: "too many open files".to_owned() };
+                let failed = LogRead::Failed { reason: "too many open files".to_owned() };
                 return stream.respond(&failed).await.unwrap();
             }
             stream.finish().await.unwrap();

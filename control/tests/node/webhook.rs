@@ -7,7 +7,7 @@ use orca_wire::identity::Token;
 use orca_wire::message::client::{Reason, Request, Response};
 use serde_json::{Value, json};
 
-use crate::support::{Client, Node, http, web};
+use crate::support::{Client, Node, http, web_service_file};
 
 async fn send(node: &Node, token: &Token, method: &str, path: &str, body: &str) {
     let response = http(node, Some(token), method, &format!("/api/v1/{path}"), body).await;
@@ -37,7 +37,7 @@ async fn an_edit_passes_the_checks_of_a_new_webhook() {
     let token = node.token();
     let admin = node.admin().await;
 
-    send(&node, &token, "PUT", "projects/shop", &web("web:1")).await;
+    send(&node, &token, "PUT", "projects/shop", &web_service_file("web:1")).await;
     for new in [
         json!({ "repo": "myorg/infra", "service_name": "infra", "infra": true }),
         json!({ "repo": "myorg/shop", "service_name": "shop/web" }),
@@ -76,8 +76,8 @@ async fn a_token_edits_only_its_own_webhooks_and_uses_only_its_own_secrets() {
     let node = Node::bootstrap().await;
     let token = node.token();
 
-    let (blog, blog_token) = node.user(Role::Admin, Some("blog")).await;
-    let (deployer, _) = node.user(Role::Deployer, None).await;
+    let (blog, blog_token) = node.create_user(Role::Admin, Some("blog")).await;
+    let (deployer, _) = node.create_user(Role::Deployer, None).await;
     for (token, name) in [(&token, "infra"), (&blog_token, "blog-infra")] {
         let new = json!({ "repo": "myorg/infra", "service_name": name, "infra": true });
         send(&node, token, "POST", "webhooks", &new.to_string()).await;
@@ -100,8 +100,8 @@ async fn only_an_admin_of_the_cluster_may_fetch_with_the_ssh_keys_of_the_server(
     let _agent = node.agent().await;
     let token = node.token();
 
-    let (shop, shop_token) = node.user(Role::Admin, Some("shop")).await;
-    send(&node, &token, "PUT", "projects/shop", &web("web:1")).await;
+    let (shop, shop_token) = node.create_user(Role::Admin, Some("shop")).await;
+    send(&node, &token, "PUT", "projects/shop", &web_service_file("web:1")).await;
     let own = json!({ "repo": "myorg/infra", "service_name": "own", "infra": true });
     send(&node, &shop_token, "POST", "webhooks", &own.to_string()).await;
     for repo in ["ssh://git@git.example.com/a/b", "git@git.example.com:a/b"] {

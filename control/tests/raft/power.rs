@@ -34,6 +34,7 @@ enum Event {
         offset: u64,
         data: Vec<u8>,
     },
+    /// The file was resized.
     Length(u64),
     Sync,
     /// The store acknowledged the operations up to this one as durable.
@@ -160,9 +161,9 @@ impl Contents {
     fn read(store: &Store) -> Result<Contents, StoreError> {
         let entries = store.entries(0..u64::MAX, usize::MAX)?;
         let mut records = BTreeMap::new();
-        for slot in [RecordKey::Vote, RecordKey::Purged] {
-            if let Some(record) = store.record(slot)? {
-                records.insert(slot as u8, record);
+        for record_key in [RecordKey::Vote, RecordKey::Purged] {
+            if let Some(record) = store.record(record_key)? {
+                records.insert(record_key as u8, record);
             }
         }
         let log = entries.into_iter().map(|(index, frame)| (index, frame.to_vec())).collect();

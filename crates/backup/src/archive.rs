@@ -312,7 +312,7 @@ impl<'a> Pass<'a> {
                     is_unchanged = false;
                 }
             }
-            self.unlink_if_different(&mut node);
+            self.split_hard_link_if_content_differs(&mut node);
             self.summary.total_bytes_processed += node.meta.size;
         }
 
@@ -349,7 +349,7 @@ impl<'a> Pass<'a> {
 
     /// A restore gives all names of an inode the content of the first. If the file has changed since, or another file
     /// has reused the inode, this name is recorded as a separate file.
-    fn unlink_if_different(&mut self, node: &mut Node) {
+    fn split_hard_link_if_content_differs(&mut self, node: &mut Node) {
         if node.meta.links > 1 {
             let inode = (node.meta.device_id, node.meta.inode);
             if *self.hard_links.entry(inode).or_insert_with(|| node.content.clone()) != node.content {

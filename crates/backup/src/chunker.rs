@@ -18,62 +18,62 @@ const READ_MAX: usize = 256 << 10;
 /// One chunker serves all files of a backup, because computing the tables costs more than storing a small file.
 pub struct Chunker {
     /// For each byte value, the term that removes it from the fingerprint when it leaves the window.
-    outgoing: [u64; 256],
+    outgoing_byte_table: [u64; 256],
     /// For each value of the fingerprint's top byte, the term that reduces it modulo the polynomial.
-    reduction: [u64; 256],
+    reduction_table: [u64; 256],
     /// The bit position of the fingerprint's top byte.
     shift: i32,
     buffer: Vec<u8>,
     /// The length of the blob that was returned last, which is at the start of the buffer.
-    consumed: usize,
-    filled: usize,
+    consumed_bytes: usize,
+    filled_bytes: usize,
 }
 
 impl Chunker {
     pub fn new(polynomial: u64) -> Chunker {
         Chunker {
-            outgoing: Rabin64::calculate_out_table(WINDOW, &polynomial),
-            reduction: Rabin64::calculate_mod_table(&polynomial),
+            outgoing_byte_table: Rabin64::calculate_out_table(WINDOW, &polynomial),
+            reduction_table: Rabin64::calculate_mod_table(&polynomial),
             shift: polynomial.degree() - 8,
             buffer: vec![0; SIZE_MAX],
-            consumed: 0,
-            filled: 0,
+            consumed_bytes: 0,
+            filled_bytes: 0,
         }
     }
 
     /// Starts a new file.
     pub fn reset(&mut self) {
-        self.consumed = 0;
-        self.filled = 0;
+        self.consumed_bytes = 0;
+        self.filled_bytes = 0;
     }
 
     /// The next blob of the file, or `None` at its end.
     pub fn next_blob(&mut self, file: &mut impl Read) -> io::Result<Option<&[u8]>> {
-        self.buffer.copy_within(self.consumed..self.filled, 0);
-        self.filled -= std::mem::take(&mut self.consumed);
+        self.buffer.copy_within(self.consumed_bytes..self.filled_bytes, 0);
+        self.filled_bytes -= std::mem::take(&mut self.consumed_bytes);
         let mut searched = SIZE_MIN;
-        self.consumed = loop {
+        self.consumed_bytes = loop {
             if let Some(end) = self.boundary(searched) {
                 break end;
             }
-            if self.filled == SIZE_MAX {
+            if self.filled_bytes == SIZE_MAX {
                 break SIZE_MAX;
             }
-            searched = searched.max(self.filled);
-            match file.read(&mut self.buffer[self.filled..SIZE_MAX.min(self.filled + READ_MAX)]) {
-                Ok(0) => break self.filled,
-                Ok(read) => self.filled += read,
+            searched = searched.max(self.filled_bytes);
+            match file.read(&mut self.buffer[self.filled_bytes..SIZE_MAX.min(self.filled_bytes + READ_MAX)]) {
+                Ok(0) => break self.filled_bytes,
+                Ok(read) => self.filled_bytes += read,
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
                 Err(error) => return Err(error),
             }
         };
 
-        Ok((self.consumed > 0).then(|| &self.buffer[..self.consumed]))
+        Ok((self.consumed_bytes > 0).then(|| &self.buffer[..self.consumed_bytes]))
     }
 
     /// The first position from `start` at which a blob may end.
     fn boundary(&self, start: usize) -> Option<usize> {
-        let bytes = &self.buffer[..self.filled];
+        let bytes = &self.buffer[..self.filled_bytes];
 
         let mut hash = bytes.get(start - WINDOW..start)?.iter().fold(0, |hash, byte| self.append(hash, *byte));
         let mut position = start;
@@ -82,7 +82,7 @@ impl Chunker {
             if position == end {
                 return None;
             }
-            hash = self.append(hash ^ self.outgoing[bytes[position - WINDOW] as usize], bytes[position]);
+            hash = self.append(hash ^ self.outgoing_byte_table[bytes[position - WINDOW] as usize], bytes[position]);
             position += 1;
         }
 
@@ -92,6 +92,6 @@ impl Chunker {
     /// The fingerprint after `byte` has entered the window.
     #[inline]
     fn append(&self, hash: u64, byte: u8) -> u64 {
-        (hash << 8 | byte as u64) ^ self.reduction[(hash >> self.shift) as u8 as usize]
+        (hash << 8 | byte as u64) ^ self.reduction_table[(hash >> self.shift) as u8 as usize]
     }
 }

@@ -14,10 +14,10 @@ use zstd::bulk::{Compressor, Decompressor};
 const NONCE_BYTES: usize = 16;
 const TAG_BYTES: usize = 16;
 /// The first byte of a compressed file. An uncompressed one starts with `{` or `[`.
-const COMPRESSED: u8 = 2;
+const COMPRESSED_MARKER: u8 = 2;
 /// N, r and p of scrypt for a new repository. They need 32 MiB, where the library's default needs 128 MiB for similar
 /// work.
-const SCRYPT: (u32, u32, u32) = (1 << 15, 8, 3);
+const SCRYPT_PARAMETERS: (u32, u32, u32) = (1 << 15, 8, 3);
 
 /// AES-256-CTR with Poly1305-AES. A message consists of the nonce, the ciphertext and the tag.
 #[derive(Clone)]
@@ -68,7 +68,7 @@ impl Cipher {
     pub fn decode_file(&self, message: &[u8]) -> io::Result<Vec<u8>> {
         let plaintext = self.decrypt(message)?;
         match plaintext.split_first() {
-            Some((&COMPRESSED, compressed)) => zstd::decode_all(compressed),
+            Some((&COMPRESSED_MARKER, compressed)) => zstd::decode_all(compressed),
             Some(_) | None => Ok(plaintext),
         }
     }
@@ -118,7 +118,7 @@ impl Encoder {
         let message = match &mut self.zstd {
             Some((compressor, _)) => {
                 let compressed = compressor.compress(&json).map_err(encoding_error)?;
-                self.cipher.encrypt(&[&[COMPRESSED], compressed.as_slice()].concat())
+                self.cipher.encrypt(&[&[COMPRESSED_MARKER], compressed.as_slice()].concat())
             }
             None => self.cipher.encrypt(&json),
         };
@@ -134,7 +134,7 @@ pub fn hash(content: &[u8]) -> Id {
 
 /// The content of a file below `keys/` that protects `key` with `password`.
 pub fn key_file(key: &MasterKey, password: &str) -> RusticResult<Vec<u8>> {
-    let (n, r, p) = SCRYPT;
+    let (n, r, p) = SCRYPT_PARAMETERS;
     let kdf = "scrypt".to_owned();
     let salt = rand::random::<[u8; 64]>().to_vec();
     let mut file = KeyFile { hostname: None, username: None, created: None, kdf, n, r, p, data: Vec::new(), salt };

@@ -47,10 +47,12 @@ pub struct CreateRequest {
     pub volumes: Vec<SetMember>,
     /// The cluster's name, which is the host name for `restic`.
     pub host: String,
-    /// The label of the snapshots unless they are [frozen](CopyConsistency::Frozen).
-    pub copied: CopyConsistency,
+    /// The consistency that is recorded for the snapshots, unless pausing the writers succeeds and makes them
+    /// [`Frozen`](CopyConsistency::Frozen), which means point-in-time copies.
+    #[serde(rename = "copied")]
+    pub consistency: CopyConsistency,
     pub exclude: Vec<String>,
-    /// The longest pause of the writers. With zero they are never paused.
+    /// How long the containers that write to the volumes may be paused. With zero they are never paused.
     pub pause: Duration,
 }
 
@@ -59,6 +61,7 @@ pub struct CreateRequest {
 pub struct SetMember {
     pub volume: VolumeName,
     pub directory: PathBuf,
+    /// The volume's ID and generation, which distinguish it from earlier volumes of the same name.
     pub lineage: Option<Lineage>,
 }
 
@@ -72,7 +75,7 @@ struct FirstPass<'a> {
 impl OpenRepository {
     pub fn create(self, request: &CreateRequest, writers: &mut dyn Writers) -> Result<Vec<Snapshot>> {
         let archiver = self.archiver()?;
-        let mut consistency = request.copied;
+        let mut consistency = request.consistency;
         if consistency == CopyConsistency::AtRest {
             let snapshots = request.single_pass(&archiver, consistency)?;
             if writers.are_absent() {
@@ -91,7 +94,7 @@ impl OpenRepository {
         let partial = store_all_or_none(&archiver, &request.volumes, |member| {
             let files = Arc::new(FirstPassFiles::start(&member.directory));
             tracked_files.push(files.clone());
-            request.archive_live(&archiver, member, files, request.snapshot(tags::PARTIAL, &Zoned::now())?, None)
+            request.archive_live(&archiver, member, files, request.snapshot(tags::PARTIAL_TAG, &Zoned::now())?, None)
         })?;
 
         let passes = request.volumes.iter().zip(tracked_files).zip(partial);
@@ -174,12 +177,12 @@ impl CreateRequest {
                 Err(error) => return Err(error),
             }
 
-            // The engine needs the rest of the limit to pause the containers.
+            // A quarter of the limit is reserved for Docker to pause the containers.
             if started.elapsed() > self.pause * 3 / 4 {
                 first_passes
                     .iter()
                     .zip(&mut copies)
-                    .for_each(|(pass, copies)| copies.skip_settled(&pass.member.directory));
+                    .for_each(|(pass, copies)| copies.skip_settled_files(&pass.member.directory));
                 continue;
             }
 

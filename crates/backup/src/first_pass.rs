@@ -1,4 +1,5 @@
-//! Records the files that the first pass stored, so that the second pass can skip those that are unchanged.
+//! A volume in use is backed up in two passes. This module records the files that the first pass stored, so that the
+//! second pass can skip those that are unchanged.
 
 use std::collections::HashSet;
 use std::collections::hash_map::RandomState;
@@ -12,13 +13,13 @@ use rustic_core::ReadSourceEntry;
 use rustic_core::jiff::Timestamp;
 use rustic_core::repofile::Node;
 
-/// A file whose change time precedes the backup by this much has not changed since. File systems with old inodes record
-/// whole seconds.
+/// A file is settled if its ctime precedes the backup by this much: any later write gives it another ctime. The margin
+/// is this large because some file systems record only whole seconds.
 const SETTLE_TIME: Duration = Duration::from_secs(2);
 /// The resolution of file times on file systems that record fractions of a second, with a margin.
 const FILE_TIME_RESOLUTION: Duration = Duration::from_millis(50);
-/// For a file of this size, waiting up to [`SETTLE_TIME`] is cheaper than copying it and reading it again.
-const WAIT_SIZE_MIN: u64 = 32 << 20;
+/// For a file of at least this size, waiting up to [`SETTLE_TIME`] is cheaper than copying it and reading it again.
+const SETTLE_WAIT_FILE_SIZE_MIN: u64 = 32 << 20;
 /// Maximum files to track. Further files count as changed.
 const TRACKED_FILES_MAX: usize = 2_000_000;
 
@@ -53,7 +54,7 @@ impl FirstPassFiles {
 
     /// Whether any further change to the file will change its time. Waits until a write that set the time has finished.
     fn wait_until_settled(&self, changed_at: Timestamp, size: u64) -> bool {
-        if size >= WAIT_SIZE_MIN
+        if size >= SETTLE_WAIT_FILE_SIZE_MIN
             && changed_at.subsec_nanosecond() != 0
             && changed_at < self.started_at - FILE_TIME_RESOLUTION
         {

@@ -96,8 +96,8 @@ pub struct Copies {
     can_clone: bool,
     end: u64,
     slots: HashMap<PathBuf, Slot>,
-    /// Files that cannot have changed since they were copied.
-    settled: Option<FirstPassFiles>,
+    /// Tracks the files that have stopped changing, so that their copies are not compared again.
+    settled_files: Option<FirstPassFiles>,
 }
 
 /// The copy of one file from an earlier capture.
@@ -129,12 +129,12 @@ impl Copies {
         let file = tempfile::tempfile_in(directory).map_err(|error| copy_error(volume, error))?;
         let probe = tempfile::tempfile_in(directory).map_err(|error| copy_error(volume, error))?;
         let can_clone = rustix::fs::ioctl_ficlone(probe, &file).is_ok();
-        Ok(Copies { file: file.into(), can_clone, end: 0, slots: HashMap::new(), settled: None })
+        Ok(Copies { file: file.into(), can_clone, end: 0, slots: HashMap::new(), settled_files: None })
     }
 
     /// Lets later captures skip the files that have stopped changing. This flushes the file system, so it can be slow.
-    pub fn skip_settled(&mut self, volume: &Path) {
-        self.settled.get_or_insert_with(|| FirstPassFiles::start(volume));
+    pub fn skip_settled_files(&mut self, volume: &Path) {
+        self.settled_files.get_or_insert_with(|| FirstPassFiles::start(volume));
     }
 
     /// Lists the volume and updates the copies of the files that changed since the first pass. Invalidates earlier
@@ -195,11 +195,11 @@ impl Copies {
         let path = &entry.path;
         let size = entry.node.meta.size;
         let earlier = self.slots.get(path).copied();
-        if let Some(settled) = &self.settled {
-            if let Some(slot) = earlier.filter(|slot| slot.is_complete && !settled.is_changed(entry)) {
+        if let Some(settled_files) = &self.settled_files {
+            if let Some(slot) = earlier.filter(|slot| slot.is_complete && !settled_files.is_changed(entry)) {
                 return Ok(Some(slot.location));
             }
-            settled.record(path, &mut entry.node.clone());
+            settled_files.record(path, &mut entry.node.clone());
         }
 
         let file = match File::open(path) {

@@ -37,8 +37,8 @@ pub use self::create::{CreateRequest, SetMember};
 pub use self::process::{ProcessError, RunningJob};
 pub use self::worker::run_worker;
 
-/// The argument that makes the binary run one job.
-pub const ARGUMENT: &str = "back-up";
+/// The command-line argument that starts the binary as a backup worker.
+pub const WORKER_ARGUMENT: &str = "back-up";
 
 /// The worker's niceness, which gives other processes priority.
 const NICE: i32 = 10;
@@ -53,7 +53,8 @@ pub struct Access {
     pub access_key: Secret,
     pub secret_key: Secret,
     /// The repository existed before. If it is missing now, it is not re-created.
-    pub expected: bool,
+    #[serde(rename = "expected")]
+    pub repository_must_exist: bool,
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -74,8 +75,10 @@ pub enum Task {
         volume: VolumeName,
         /// A prefix of the snapshot ID. Defaults to the newest snapshot.
         snapshot: Option<String>,
-        /// The host whose newest snapshot is used. Snapshots of other hosts are used only if it has none.
+        /// The restic host name, which is the cluster's name, whose newest snapshot is used. Snapshots of other hosts
+        /// are used only if it has none.
         host: String,
+        /// The directory to restore into.
         into: PathBuf,
     },
     /// Reads the whole repository. Results in [`Outcome::Done`].
@@ -96,13 +99,14 @@ pub enum WorkerMessage {
     /// Bytes processed, out of the total known so far.
     Progress {
         done: u64,
-        of: u64,
+        #[serde(rename = "of")]
+        total: u64,
     },
     /// The job is still running but has no measurable progress.
     Working,
     /// The next part of the requested file.
     Bytes(OpaqueBytes),
-    /// Further progress is about this volume.
+    /// The following progress messages refer to this volume.
     Reading(VolumeName),
     /// Requests a pause of the containers that write to the volumes. The worker waits for a [`WorkerInput`].
     Pause,

@@ -149,7 +149,7 @@ impl Drop for Lock {
 
 impl Lease {
     fn try_acquire(&self) -> Result<(), LockError> {
-        // Waiting must not write locks: they would make the holder's next command fail.
+        // Check before writing, because even a short-lived lock file could make the holder's next restic command fail.
         self.check_others(None)?;
         let now = Timestamp::now();
         let id = self.write(now).map_err(LockError::Unwritable)?;
@@ -157,12 +157,12 @@ impl Lease {
         self.check_others(Some(id)).inspect_err(|_| self.release())
     }
 
-    /// Fails if another lock conflicts with this one. Removes stale locks.
-    fn check_others(&self, own: Option<Id>) -> Result<(), LockError> {
+    /// Fails if another lock conflicts with this one, whose file is `own_id`. Removes stale locks.
+    fn check_others(&self, own_id: Option<Id>) -> Result<(), LockError> {
         for _ in 0..LISTINGS_MAX {
             let mut is_outdated = false;
             // As in restic, an empty file is an interrupted upload.
-            for (id, _) in self.store.list_locks()?.into_iter().filter(|(id, size)| Some(*id) != own && *size > 0) {
+            for (id, _) in self.store.list_locks()?.into_iter().filter(|(id, size)| Some(*id) != own_id && *size > 0) {
                 match self.store.read_lock(&id)? {
                     Some(content) => self.check_other(&id, &content)?,
                     // The holder has replaced this lock, and the new one may be missing from the listing.
@@ -270,15 +270,15 @@ impl LockFile {
         }
     }
 
-    /// Whether the lock is too old, or its process ran on this machine and has exited. `own` is a new lock of this
+    /// Whether the lock is too old, or its process ran on this machine and has exited. `own_lock` is a new lock of this
     /// process.
-    fn is_stale(&self, own: &LockFile) -> bool {
+    fn is_stale(&self, own_lock: &LockFile) -> bool {
         let (age_max, is_same_scope) = match &self.orca_pid_scope {
-            Some(scope) => (ORCA_STALE_AGE, !scope.is_empty() && self.orca_pid_scope == own.orca_pid_scope),
+            Some(scope) => (ORCA_STALE_AGE, !scope.is_empty() && self.orca_pid_scope == own_lock.orca_pid_scope),
             None => (RESTIC_STALE_AGE, true),
         };
-        let is_old = Duration::try_from(own.time.duration_since(self.time)).is_ok_and(|age| age > age_max);
-        is_old || (is_same_scope && self.hostname == own.hostname && has_exited(self.pid))
+        let is_old = Duration::try_from(own_lock.time.duration_since(self.time)).is_ok_and(|age| age > age_max);
+        is_old || (is_same_scope && self.hostname == own_lock.hostname && has_exited(self.pid))
     }
 }
 

@@ -7,7 +7,7 @@ use std::process::Stdio;
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader, Lines};
 use tokio::process::{Child, ChildStdin, ChildStdout, Command};
 
-use crate::{ARGUMENT, Job, WorkerInput, WorkerMessage};
+use crate::{Job, WORKER_ARGUMENT, WorkerInput, WorkerMessage};
 
 /// The number of threads that read and write a repository.
 const THREADS: &str = "2";
@@ -32,10 +32,10 @@ pub struct RunningJob {
 }
 
 impl RunningJob {
-    /// `program` must call [`run_worker`](crate::run_worker) when its argument is [`ARGUMENT`].
+    /// `program` must call [`run_worker`](crate::run_worker) when its argument is [`WORKER_ARGUMENT`].
     pub async fn start(program: &Path, job: &Job) -> Result<RunningJob, ProcessError> {
         let mut command = Command::new(program);
-        command.arg(ARGUMENT).env_clear().env("RAYON_NUM_THREADS", THREADS);
+        command.arg(WORKER_ARGUMENT).env_clear().env("RAYON_NUM_THREADS", THREADS);
 
         // The HTTP client reads its CA certificates and proxies from the environment.
         for name in ["SSL_CERT_FILE", "SSL_CERT_DIR"].into_iter().chain(orca_outbound::PROXY_VARIABLES) {
@@ -57,7 +57,8 @@ impl RunningJob {
         Ok(RunningJob { child, lines: BufReader::new(stdout).lines(), input: stdin })
     }
 
-    /// Sends more of the file that follows the job. A failed worker does not accept it, and its outcome has the cause.
+    /// Writes input data, such as the cluster state, to the worker. If this fails, the worker's last message has the
+    /// cause.
     pub async fn feed(&mut self, bytes: &[u8]) -> io::Result<()> {
         self.input.write_all(bytes).await
     }

@@ -57,7 +57,7 @@ impl RusticProgress for ByteProgress {
         let mut reported_at = self.reported_at.lock();
         if reported_at.is_none_or(|time| time.elapsed() >= REPORT_INTERVAL) {
             *reported_at = Some(Instant::now());
-            send_message(&WorkerMessage::Progress { done, of: self.total.load(Ordering::Relaxed) });
+            send_message(&WorkerMessage::Progress { done, total: self.total.load(Ordering::Relaxed) });
         }
     }
 

@@ -25,11 +25,11 @@ use crate::progress::ProgressReporter;
 use crate::source::IncompleteBackup;
 use crate::store::directory::Directory;
 use crate::store::s3::S3;
-use crate::store::{DATA_FILE_TYPES, Store, millis, reserved_space, s3, short_message};
-use crate::tags::TAG;
+use crate::store::{DATA_FILE_TYPES, Store, reserved_space, s3, short_message, unix_millis};
+use crate::tags::ORCA_TAG;
 use crate::{Access, frozen};
 
-/// Packs of this size are held in memory, a few at a time. This is restic's default.
+/// The target size of a pack file. A few packs are held in memory at a time. This is restic's default.
 const PACK_SIZE: &str = "16MiB";
 const TREE_PACK_SIZE: &str = "4MiB";
 /// Attempts to read all snapshots while other processes delete some.
@@ -126,7 +126,7 @@ impl RepositoryHandle {
                 return Err(BackupError::NoConfig(location.clone()));
             }
         }
-        if self.access.expected { Err(BackupError::Disappeared(location.clone())) } else { Ok(false) }
+        if self.access.repository_must_exist { Err(BackupError::Disappeared(location.clone())) } else { Ok(false) }
     }
 
     fn credentials(&self) -> Credentials {
@@ -255,7 +255,7 @@ impl OpenRepository {
         let parent = snapshot_path(volume).parent().unwrap_or(Path::new("/")).to_string_lossy().into_owned();
         let node = repository.node_from_snapshot_and_path(&selected, &parent)?;
         let recorded = repository.ls(&node, &LsOptions::default())?;
-        snapshot.resized = resized_files(&repository, recorded.clone())?;
+        snapshot.resized_files = resized_files(&repository, recorded.clone())?;
 
         let files = recorded.map(|entry| {
             let (path, mut node) = entry?;
@@ -328,7 +328,7 @@ impl OpenRepository {
 
         let mut by_path = std::collections::BTreeMap::<String, Vec<SnapshotFile>>::new();
         // Other clusters that share the repository may have volumes of the same name.
-        let backups = self.snapshots()?.into_iter().chain(self.states()?);
+        let backups = self.snapshots()?.into_iter().chain(self.state_snapshots()?);
         for snapshot in backups.filter(|snapshot| snapshot.hostname == host) {
             by_path.entry(snapshot.paths.to_string()).or_default().push(snapshot);
         }
@@ -351,7 +351,7 @@ impl OpenRepository {
         expired.extend(
             own_snapshots
                 .iter()
-                .filter(|snapshot| snapshot.tags.contains(crate::tags::PARTIAL))
+                .filter(|snapshot| snapshot.tags.contains(crate::tags::PARTIAL_TAG))
                 .map(|snapshot| snapshot.id),
         );
 
@@ -378,7 +378,8 @@ fn keep_count(count: u32) -> Option<i32> {
     (count > 0).then(|| i32::try_from(count).unwrap_or(i32::MAX))
 }
 
-/// A snapshot from before a rename has the former name of its volume. The leader selects it by its complete ID.
+/// A snapshot from before a rename has the former name of its volume. Such a snapshot is restored only if `id` is its
+/// complete ID.
 fn may_restore(snapshot: &SnapshotFile, volume: &VolumeName, id: Option<&str>) -> bool {
     parse_snapshot(snapshot).is_some_and(|backup| {
         backup.volume == *volume || backup.volume.project == volume.project && id == Some(backup.id.as_str())
@@ -443,7 +444,7 @@ pub fn snapshot_path(volume: &VolumeName) -> PathBuf {
 
 /// Orca's metadata for a snapshot, if Orca created it.
 pub fn parse_snapshot(snapshot: &SnapshotFile) -> Option<Snapshot> {
-    if !snapshot.tags.contains(TAG) {
+    if !snapshot.tags.contains(ORCA_TAG) {
         return None;
     }
 
@@ -452,11 +453,11 @@ pub fn parse_snapshot(snapshot: &SnapshotFile) -> Option<Snapshot> {
     Some(Snapshot {
         id: snapshot.id.to_hex().as_str().to_owned(),
         volume: path.strip_prefix('/')?.parse().ok()?,
-        at: Timestamp(millis(&snapshot.time)),
+        at: Timestamp(unix_millis(&snapshot.time)),
         bytes: summary.map_or(0, |summary| summary.total_bytes_processed),
-        added: summary.map_or(0, |summary| summary.data_added_packed),
-        resized: Vec::new(),
-        copied: CopyConsistency::ALL.into_iter().find(|copied| snapshot.tags.contains(copied.as_str()))?,
+        added_bytes: summary.map_or(0, |summary| summary.data_added_packed),
+        resized_files: Vec::new(),
+        consistency: CopyConsistency::ALL.into_iter().find(|copied| snapshot.tags.contains(copied.as_str()))?,
         reason: None,
         origin: Some(crate::tags::origin(snapshot)),
     })

@@ -295,7 +295,7 @@ impl ReadSourceOpen for UnopenedFile {
                 // Another file may have been renamed to this path. The listed size would truncate it.
                 let replacement = file.metadata().ok().filter(|metadata| metadata.ino() != self.inode);
                 let size = replacement.map_or(self.size, |metadata| metadata.len());
-                Ok(FileReader { file: file.take(size), opening: self })
+                Ok(FileReader { file: file.take(size), unopened: self })
             }
             Err(error) => {
                 let text = format!("{} cannot be opened: {error}", self.path.display());
@@ -313,7 +313,7 @@ impl ReadSourceOpen for UnopenedFile {
 #[derive(Debug)]
 pub struct FileReader {
     file: io::Take<File>,
-    opening: UnopenedFile,
+    unopened: UnopenedFile,
 }
 
 impl Read for FileReader {
@@ -322,7 +322,9 @@ impl Read for FileReader {
         if let Err(error) = &read
             && error.kind() != io::ErrorKind::Interrupted
         {
-            self.opening.read_summary.record_error(format!("{} cannot be read: {error}", self.opening.path.display()));
+            self.unopened
+                .read_summary
+                .record_error(format!("{} cannot be read: {error}", self.unopened.path.display()));
         }
         read
     }

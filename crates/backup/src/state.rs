@@ -14,19 +14,19 @@ use rustic_core::{ReadSource, ReadSourceEntry, RusticResult, SnapshotOptions, ji
 use crate::WorkerMessage;
 use crate::progress::send_message;
 use crate::repository::{BackupError, OpenRepository, Result};
-use crate::store::millis;
-use crate::tags::TAG;
+use crate::store::unix_millis;
+use crate::tags::ORCA_TAG;
 
-/// The file contains token hashes and sealed secrets.
-const MODE: u32 = 0o600;
+/// The mode of the state file, which contains token hashes and encrypted secrets.
+const STATE_FILE_MODE: u32 = 0o600;
 
-/// The data that follows the job on standard input.
-pub struct Input {
+/// Reads the cluster state, which follows the job's JSON line on the worker's standard input.
+pub struct StdinReader {
     /// Bytes not yet received.
     pub remaining: u64,
 }
 
-impl Read for Input {
+impl Read for StdinReader {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let length = buffer.len().min(usize::try_from(self.remaining).unwrap_or(usize::MAX));
         if length == 0 {
@@ -42,9 +42,9 @@ impl Read for Input {
 }
 
 /// Writes to standard output as worker messages.
-pub struct Output;
+pub struct MessageWriter;
 
-impl Write for Output {
+impl Write for MessageWriter {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         /// A message line with this many bytes is about the capacity of a pipe.
         const BYTES_MAX: usize = 48 << 10;
@@ -99,9 +99,9 @@ impl OpenRepository {
         options.command = Some("orca backup create".to_owned());
         options.time = Some(time.to_zoned(jiff::tz::TimeZone::UTC));
 
-        let snapshot = options.add_tags(TAG)?.to_snapshot()?;
+        let snapshot = options.add_tags(ORCA_TAG)?.to_snapshot()?;
         let meta = Metadata {
-            mode: Some(MODE),
+            mode: Some(STATE_FILE_MODE),
             mtime: Some(time),
             atime: Some(time),
             ctime: Some(time),
@@ -129,7 +129,7 @@ impl OpenRepository {
     /// Writes the state file of a backup to `writer`, and verifies each blob against its hash.
     pub fn read_state(self, id: &str, writer: &mut impl Write) -> Result<StateBackup> {
         let _lock = self.lock_for_reading()?;
-        let mut snapshots = self.states()?;
+        let mut snapshots = self.state_snapshots()?;
         snapshots.retain(|snapshot| snapshot.id.to_hex().as_str() == id);
         let not_found = || BackupError::Volume(format!("backup {id} of the cluster state no longer exists"));
         let snapshot = snapshots.pop().ok_or_else(not_found)?;
@@ -141,10 +141,10 @@ impl OpenRepository {
     }
 
     pub fn list_states(&self) -> Result<Vec<StateBackup>> {
-        Ok(self.states()?.iter().filter_map(parse_state_backup).collect())
+        Ok(self.state_snapshots()?.iter().filter_map(parse_state_backup).collect())
     }
 
-    pub fn states(&self) -> Result<Vec<SnapshotFile>> {
+    pub fn state_snapshots(&self) -> Result<Vec<SnapshotFile>> {
         let mut snapshots = self.all_snapshots()?;
         snapshots.retain(|snapshot| parse_state_backup(snapshot).is_some());
         Ok(snapshots)
@@ -153,7 +153,7 @@ impl OpenRepository {
 
 /// Orca's metadata for a snapshot, if it is a backup of a cluster state.
 fn parse_state_backup(snapshot: &SnapshotFile) -> Option<StateBackup> {
-    if !snapshot.tags.contains(TAG) || snapshot.paths.to_string() != path().to_string_lossy() {
+    if !snapshot.tags.contains(ORCA_TAG) || snapshot.paths.to_string() != path().to_string_lossy() {
         return None;
     }
 
@@ -161,8 +161,8 @@ fn parse_state_backup(snapshot: &SnapshotFile) -> Option<StateBackup> {
     Some(StateBackup {
         id: snapshot.id.to_hex().as_str().to_owned(),
         cluster: snapshot.hostname.clone(),
-        at: Timestamp(millis(&snapshot.time)),
+        at: Timestamp(unix_millis(&snapshot.time)),
         bytes: summary.map_or(0, |summary| summary.total_bytes_processed),
-        added: summary.map_or(0, |summary| summary.data_added_packed),
+        added_bytes: summary.map_or(0, |summary| summary.data_added_packed),
     })
 }

@@ -6,12 +6,12 @@ pub(crate) mod s3;
 use bytes::Bytes;
 use rustic_core::{ErrorKind, FileType, Id, RusticError, RusticResult, WriteBackend};
 
-/// The file types of a used repository, besides its config and its keys.
+/// The types of files that backups add to a repository, as opposed to its config and its keys.
 pub const DATA_FILE_TYPES: [FileType; 3] = [FileType::Snapshot, FileType::Index, FileType::Pack];
 pub const LOCKS: &str = "locks";
 /// A substring that identifies the messages of [`access_error`].
 const ACCESS_ERROR_MARKER: &str = "of the repository cannot be";
-/// The library's error text for corrupt data.
+/// The error text of [`rustic_core`] for corrupt data.
 const DECRYPTION_ERROR: &str = "MAC check failed";
 
 /// A backend that also has lock files, which [`FileType`] does not cover.
@@ -61,7 +61,7 @@ pub fn corruption_error(file_type: FileType, id: &Id) -> Box<RusticError> {
     RusticError::new(ErrorKind::Repository, corruption_message(&path(file_type, id)))
 }
 
-/// A short form of the error. The library's own messages are a page long.
+/// A short form of the error. The messages of [`rustic_core`] are a page long.
 pub fn short_message(error: &RusticError) -> String {
     let text = error.display_log();
     if let Some(file) = corrupt_file(&text) {
@@ -123,7 +123,7 @@ pub fn summarize_findings(errors: &[String]) -> String {
     format!("the repository is corrupt: {}{more}", line.unwrap_or("unknown"))
 }
 
-/// A plain description of a library panic during a file restore.
+/// A plain description of a panic of [`rustic_core`] during a restore. `guidance` is the message field of its error.
 pub fn describe_panic(guidance: &str) -> String {
     match guidance.contains(DECRYPTION_ERROR) {
         true => corruption_message("a file in data/ (run `restic check --read-data` to identify it)"),
@@ -132,7 +132,7 @@ pub fn describe_panic(guidance: &str) -> String {
 }
 
 /// The time of a snapshot, in milliseconds.
-pub fn millis(time: &rustic_core::jiff::Zoned) -> u64 {
+pub fn unix_millis(time: &rustic_core::jiff::Zoned) -> u64 {
     u64::try_from(time.timestamp().as_millisecond()).unwrap_or(0)
 }
 

@@ -1,4 +1,5 @@
-//! The tags of a volume's snapshot, such as `orca,frozen,volumes:2,volume-id:17,generation:1`. Earlier releases wrote
+//! The restic tags of a volume's snapshot, such as `orca,frozen,volumes:2,volume-id:17,generation:1`: Orca's marker,
+//! the consistency of the copy, the number of volumes in the backup, and the volume's identity. Earlier releases wrote
 //! only the first two.
 
 use std::str::FromStr;
@@ -8,25 +9,27 @@ use orca_model::volume::VolumeId;
 use rustic_core::repofile::SnapshotFile;
 
 /// Identifies Orca's snapshots. Other snapshots in the repository are not changed.
-pub const TAG: &str = "orca";
-/// The only tag of the first pass over a volume in use.
-pub const PARTIAL: &str = "orca-partial";
-const VOLUMES: &str = "volumes:";
-const VOLUME_ID: &str = "volume-id:";
-const GENERATION: &str = "generation:";
+pub const ORCA_TAG: &str = "orca";
+/// The only tag of the temporary snapshot that is taken of a volume in use before its containers are paused.
+pub const PARTIAL_TAG: &str = "orca-partial";
+const VOLUME_COUNT_PREFIX: &str = "volumes:";
+const VOLUME_ID_PREFIX: &str = "volume-id:";
+const GENERATION_PREFIX: &str = "generation:";
 
-/// The comma-separated tags of a snapshot. `volumes` is the number of snapshots in the set.
+/// The comma-separated tags of a snapshot. `lineage` distinguishes the volume from earlier ones of the same name.
 pub fn encode(consistency: CopyConsistency, lineage: Option<Lineage>, volumes: usize) -> String {
-    let lineage = lineage.map(|Lineage { id, generation }| format!(",{VOLUME_ID}{},{GENERATION}{generation}", id.0));
-    format!("{TAG},{},{VOLUMES}{volumes}{}", consistency.as_str(), lineage.unwrap_or_default())
+    let lineage = lineage
+        .map(|Lineage { id, generation }| format!(",{VOLUME_ID_PREFIX}{},{GENERATION_PREFIX}{generation}", id.0));
+    format!("{ORCA_TAG},{},{VOLUME_COUNT_PREFIX}{volumes}{}", consistency.as_str(), lineage.unwrap_or_default())
 }
 
+/// Decodes the cluster, the volume's identity and the volume count from a snapshot.
 pub fn origin(snapshot: &SnapshotFile) -> Origin {
-    let lineage = numeric_tag(snapshot, VOLUME_ID).zip(numeric_tag(snapshot, GENERATION));
+    let lineage = numeric_tag(snapshot, VOLUME_ID_PREFIX).zip(numeric_tag(snapshot, GENERATION_PREFIX));
     Origin {
         cluster: snapshot.hostname.clone(),
         lineage: lineage.map(|(id, generation)| Lineage { id: VolumeId(id), generation }),
-        volumes: numeric_tag(snapshot, VOLUMES),
+        volumes: numeric_tag(snapshot, VOLUME_COUNT_PREFIX),
     }
 }
 

@@ -50,7 +50,7 @@ fn access(repository: &str) -> Access {
         region: "us-east-1".to_owned(),
         access_key: secret(KEYS[0]),
         secret_key: secret(KEYS[1]),
-        expected: false,
+        repository_must_exist: false,
     }
 }
 
@@ -113,7 +113,7 @@ impl Fixture {
         run_job(Job { access: self.access.clone(), task }, &mut ScriptedWriters::default())
     }
 
-    /// Backs up a volume that is being written to.
+    /// Creates a point-in-time ("frozen") backup, for which `writers` are paused briefly.
     fn create_frozen(&self, writers: &mut dyn Writers, exclude: &[&str]) -> Snapshot {
         let task = Task::Create(CreateRequest { pause: PAUSE, ..self.create_request(HOST, exclude) });
         match run_job(Job { access: self.access.clone(), task }, writers) {
@@ -130,7 +130,7 @@ impl Fixture {
         CreateRequest {
             volumes: vec![SetMember { volume: volume(), directory: self.path("volume"), lineage: None }],
             host: host.to_owned(),
-            copied: CopyConsistency::InUse,
+            consistency: CopyConsistency::InUse,
             exclude: exclude.iter().map(|pattern| (*pattern).to_owned()).collect(),
             pause: std::time::Duration::ZERO,
         }
@@ -246,12 +246,12 @@ fn describe_tree(root: &Path) -> Vec<String> {
 fn round_trip(fixture: &Fixture) {
     assert_eq!(fixture.list(), [], "a missing repository has no backups");
     let first = fixture.create(&[]).unwrap();
-    assert_eq!((&first.volume, first.copied), (&volume(), CopyConsistency::InUse));
+    assert_eq!((&first.volume, first.consistency), (&volume(), CopyConsistency::InUse));
 
     let original_tree = describe_tree(&fixture.path("volume"));
     fs::write(fixture.path("volume/later"), "later").unwrap();
     let second = fixture.create(&[]).unwrap();
-    assert!(second.added < first.added / 10, "only what is new is added: {second:?}");
+    assert!(second.added_bytes < first.added_bytes / 10, "only what is new is added: {second:?}");
     assert_eq!(fixture.list(), [first.clone(), second]);
 
     assert!(
@@ -337,7 +337,7 @@ fn a_missing_repository_is_created_only_if_it_never_existed() {
 
     fixture.access = access(fixture.repository_root.to_str().unwrap());
     fixture.create(&[]).unwrap();
-    fixture.access.expected = true;
+    fixture.access.repository_must_exist = true;
     fixture.create(&[]).unwrap();
 
     // An unmounted disk leaves an empty mount point.
@@ -431,9 +431,9 @@ fn clusters_that_share_a_repository_restore_and_delete_their_own_backups() {
     let other = fixture.create_as("other", &[]).unwrap();
     assert_eq!(fixture.restore(None, "moved"), Ok(Outcome::Restored(other)), "a new cluster has none of its own");
 
-    let own = fixture.create(&[]).unwrap();
+    let own_snapshot = fixture.create(&[]).unwrap();
     let others = [fixture.create_as("other", &[]).unwrap(), fixture.create_as("other", &[]).unwrap()];
-    assert_eq!(fixture.restore(None, "back"), Ok(Outcome::Restored(own)));
+    assert_eq!(fixture.restore(None, "back"), Ok(Outcome::Restored(own_snapshot)));
 
     let newer = fixture.create(&[]).unwrap();
     assert_eq!(fixture.forget(RetentionPolicy { last: 1, ..RetentionPolicy::default() }), Ok(Outcome::Done));
@@ -541,7 +541,7 @@ fn files_that_are_written_together_are_consistent_in_the_backup() {
                 &mut MutexWriters { write_lock: &write_lock, is_pause_requested: &is_pause_requested, guard: None },
                 &[],
             );
-            assert_eq!((snapshot.copied, snapshot.reason), (CopyConsistency::Frozen, None));
+            assert_eq!((snapshot.consistency, snapshot.reason), (CopyConsistency::Frozen, None));
             let into = format!("back-{round}");
             fixture.restore(Some(&snapshot.id), &into).unwrap();
             let [first, second] =
@@ -590,7 +590,7 @@ fn a_frozen_backup_has_exactly_the_content_at_the_time_of_the_pause() {
         ScriptedWriters { before_pause: Some(Box::new(write)), on_resume: Some(Box::new(write_after_resume)) };
     let snapshot = fixture.create_frozen(&mut writers, &["*.tmp"]);
     drop(writers);
-    assert_eq!((snapshot.copied, snapshot.reason.as_ref()), (CopyConsistency::Frozen, None));
+    assert_eq!((snapshot.consistency, snapshot.reason.as_ref()), (CopyConsistency::Frozen, None));
     assert_eq!(fixture.list(), [first, snapshot]);
 
     fixture.restore(None, "back").unwrap();
@@ -602,21 +602,21 @@ fn a_frozen_backup_has_exactly_the_content_at_the_time_of_the_pause() {
     let again = fixture.create(&["*.tmp"]).unwrap();
     fixture.restore(None, "again").unwrap();
     assert_eq!(fs::read_to_string(fixture.path("again/my-data/grown")).unwrap(), "and again");
-    assert!(again.added < 100_000, "{again:?}");
+    assert!(again.added_bytes < 100_000, "{again:?}");
 }
 
 #[test]
 fn a_backup_that_could_not_be_frozen_is_stored_and_reports_the_reason() {
     let fixture = Fixture::in_directory();
     let refused = fixture.create_frozen(&mut ScriptedWriters::default(), &[]);
-    assert_eq!((refused.copied, refused.reason.as_deref()), (CopyConsistency::InUse, Some("nobody can pause it")));
+    assert_eq!((refused.consistency, refused.reason.as_deref()), (CopyConsistency::InUse, Some("nobody can pause it")));
 
     let on_resume = || Err(BackupError::Volume("it went on too early".to_owned()));
     let early = fixture.create_frozen(
         &mut ScriptedWriters { before_pause: Some(Box::new(|| {})), on_resume: Some(Box::new(on_resume)) },
         &[],
     );
-    assert_eq!((early.copied, early.reason.as_deref()), (CopyConsistency::InUse, Some("it went on too early")));
+    assert_eq!((early.consistency, early.reason.as_deref()), (CopyConsistency::InUse, Some("it went on too early")));
 
     let ids: Vec<String> = fixture.list().into_iter().map(|snapshot| snapshot.id).collect();
     assert_eq!(ids, [refused.id, early.id]);

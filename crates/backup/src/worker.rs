@@ -11,7 +11,7 @@ use tokio::runtime::Handle;
 use crate::create::Writers;
 use crate::progress::{ProgressReporter, send_message};
 use crate::repository::{BackupError, OpenRepository, RepositoryHandle};
-use crate::state::{Input, Output};
+use crate::state::{MessageWriter, StdinReader};
 use crate::{Job, NICE, Outcome, Task, WorkerInput, WorkerMessage};
 
 /// The interval between checks for activity of this process.
@@ -38,7 +38,7 @@ pub fn run_worker() -> ExitCode {
     drop(zeroize::Zeroizing::new(line));
 
     let (response_sender, responses) = mpsc::channel();
-    // A job that is followed by a file detects an early end of input itself, and has little to do after that.
+    // `CreateState` reads the cluster state from standard input, so no other thread may read from it.
     if !matches!(job.task, Task::CreateState { .. }) {
         std::thread::spawn(move || {
             // The input ends when the caller exits.
@@ -60,11 +60,11 @@ pub fn run_worker() -> ExitCode {
     };
     send_message(&result);
 
-    // Library threads may still be blocked.
+    // Threads of `rustic_core` may still be blocked.
     std::process::exit(0)
 }
 
-/// Writers are paused by the parent process.
+/// Pauses and resumes the containers that write to the volumes, by sending requests to the parent process.
 struct RemoteWriters(Receiver<WorkerInput>);
 
 impl RemoteWriters {
@@ -93,17 +93,17 @@ impl Writers for RemoteWriters {
     }
 }
 
-/// Notifies the parent regularly while this process uses CPU time. The library reports no progress while it reads back
-/// a restored volume, which can take hours.
+/// Notifies the parent regularly while this process uses CPU time. `rustic_core` reports no progress while it reads
+/// back a restored volume, which can take hours.
 fn report_activity() {
-    let mut before = cpu_time();
+    let mut previous_cpu_time = cpu_time();
     loop {
         std::thread::sleep(ACTIVITY_CHECK_INTERVAL);
-        let now = cpu_time();
-        if now.saturating_sub(before) > IDLE_CPU_TIME_MAX {
+        let current_cpu_time = cpu_time();
+        if current_cpu_time.saturating_sub(previous_cpu_time) > IDLE_CPU_TIME_MAX {
             send_message(&WorkerMessage::Working);
         }
-        before = now;
+        previous_cpu_time = current_cpu_time;
     }
 }
 
@@ -112,7 +112,7 @@ fn cpu_time() -> Duration {
     Duration::try_from(time).unwrap_or_default()
 }
 
-/// Runs the job and converts a panic into an error, because the library panics when it restores unreadable data.
+/// Runs the job and converts a panic into an error, because `rustic_core` panics when it restores unreadable data.
 pub fn run_job(job: Job, writers: &mut dyn Writers) -> Result<Outcome, JobError> {
     match catch_unwind(AssertUnwindSafe(|| run(job, writers))) {
         Ok(result) => result.map_err(|error| JobError(error.to_string())),
@@ -124,7 +124,7 @@ pub fn run_job(job: Job, writers: &mut dyn Writers) -> Result<Outcome, JobError>
     }
 }
 
-/// Extracts the library's error from a panic message, which contains it in debug format.
+/// Extracts the error of `rustic_core` from a panic message, which contains it in debug format.
 fn panic_reason(message: &str) -> String {
     let guidance = message.split_once("guidance: \"").and_then(|(_, rest)| rest.split_once("\", docs_url"));
     guidance.map_or_else(|| message.to_owned(), |(guidance, _)| crate::store::describe_panic(guidance))
@@ -159,11 +159,16 @@ fn run_on(job: Job, writers: &mut dyn Writers, runtime: Handle) -> Result<Outcom
             with_low_priority(handle.open()?).forget(keep, &host)?;
             Outcome::Done
         }
-        Task::CreateState { host, at, bytes } => Outcome::StateCreated(
-            with_low_priority(handle.open_or_create()?).create_state(&host, at, bytes, Input { remaining: bytes })?,
-        ),
+        Task::CreateState { host, at, bytes } => {
+            Outcome::StateCreated(with_low_priority(handle.open_or_create()?).create_state(
+                &host,
+                at,
+                bytes,
+                StdinReader { remaining: bytes },
+            )?)
+        }
         Task::ReadState { id } => {
-            with_low_priority(handle.open()?).read_state(&id, &mut Output)?;
+            with_low_priority(handle.open()?).read_state(&id, &mut MessageWriter)?;
             Outcome::Done
         }
     })

@@ -40,7 +40,7 @@ use orca_model::time::Timestamp;
 use crate::notify;
 
 /// The application of one command to the state. Collects the resulting events.
-pub(crate) struct Change<'a> {
+pub(crate) struct StateChange<'a> {
     pub state: &'a mut State,
     pub index: u64,
     pub at: Timestamp,
@@ -59,7 +59,7 @@ pub trait Apply {
 impl Apply for State {
     fn apply(&mut self, index: u64, entry: Entry) -> CommandResult {
         let Entry { at, actor, source, command } = entry;
-        let mut change = Change { state: self, index, at, actor, source, events: 0 };
+        let mut change = StateChange { state: self, index, at, actor, source, events: 0 };
 
         match change.execute(command) {
             Ok(Some(detail)) => {
@@ -74,7 +74,7 @@ impl Apply for State {
     }
 }
 
-impl Change<'_> {
+impl StateChange<'_> {
     /// Returns the change, or [`None`] if the command had no effect. An `Err` leaves the state unchanged.
     fn execute(&mut self, command: Command) -> Result<Option<CommandDetail>, Refusal> {
         match command {
@@ -101,7 +101,7 @@ impl Change<'_> {
             Command::Image(command) => self.apply_image(command),
             Command::Promote { service } => self.promote(&service),
             Command::Rollback { service, to } => self.rollback(&service, to),
-            Command::ApplyPlan { parent, steps, announcements } => self.adopt(parent, steps, announcements),
+            Command::ApplyPlan { parent, steps, announcements } => self.apply_plan(parent, steps, announcements),
             Command::AddDataKey(key) => self.add_data_key(key),
             Command::NewDataKey { key, rotates } => self.new_data_key(key, rotates),
             Command::SetSecret { name, version, value } => self.set_secret(name, version, value),
@@ -132,7 +132,7 @@ impl Change<'_> {
         let BootstrapConfig { id, name, ca_certificate, ca_key, root, data_key, token, node, version } = config;
         self.state.version = version;
         self.emit(EventKind::ClusterBootstrapped, None, format!("cluster {name} bootstrapped"));
-        self.state.cluster = Some(Cluster { id, name, created_at: self.wall(), ca_certificate, ca_key, root });
+        self.state.cluster = Some(Cluster { id, name, created_at: self.wall_time(), ca_certificate, ca_key, root });
         // The data key starts with one use, because it seals the CA's key.
         self.state.data_keys.insert(data_key.id.clone(), DataKey { key: data_key, uses: 1, rotating: false });
         self.state.tokens.insert(token.0, token.1);
@@ -165,9 +165,9 @@ impl Change<'_> {
         detail
     }
 
-    /// The time shown to users. Durations are measured from [`Change::at`].
-    pub(crate) fn wall(&self) -> Timestamp {
-        Timestamp(self.at.0.saturating_add_signed(self.state.clock_ahead))
+    /// The time shown to users. Durations are measured from [`StateChange::at`].
+    pub(crate) fn wall_time(&self) -> Timestamp {
+        Timestamp(self.at.0.saturating_add_signed(self.state.wall_clock_offset_ms))
     }
 
     fn announce(&mut self, announcements: Vec<Announcement>) -> Result<Option<CommandDetail>, Refusal> {
@@ -196,7 +196,7 @@ impl Change<'_> {
     ) {
         let event = Event {
             index: (self.index, self.events),
-            at: self.wall(),
+            at: self.wall_time(),
             actor: self.actor.clone(),
             source: self.source.clone(),
             kind,

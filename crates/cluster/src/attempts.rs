@@ -1,5 +1,5 @@
-//! The results of one-off attempts, and whether further attempts are due. The planner and the diagnostics share this
-//! logic.
+//! The results of attempts (single executions of a job or a release command), and whether further attempts are due. The
+//! planner and the diagnostics share this logic.
 
 use orca_model::state::DeployedService;
 use orca_model::state::attempt::{Attempt, AttemptResult, CancelReason};
@@ -21,7 +21,7 @@ pub fn next_retry_at(deployed: &DeployedService) -> Option<Timestamp> {
 }
 
 /// Whether a job has a run that is pending, running, or about to be retried.
-pub fn is_busy(deployed: &DeployedService) -> bool {
+pub fn has_unfinished_run(deployed: &DeployedService) -> bool {
     deployed.attempts.active().any(Attempt::is_run) || next_retry_at(deployed).is_some()
 }
 

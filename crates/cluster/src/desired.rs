@@ -1,4 +1,7 @@
 //! Computes the desired state of a replica from the cluster state.
+//!
+//! A *template* is the revision from which containers are created; later revisions that need no new containers share
+//! it.
 
 #[cfg(test)]
 mod delta_tests;
@@ -36,7 +39,7 @@ pub(crate) fn desired_replica(
         input: None,
         workload: workload(spec, template),
         port: spec.main_port().map(|(port, _)| port),
-        datagrams: matches!(spec.main_port(), Some((_, Transport::Udp))),
+        is_udp_only: matches!(spec.main_port(), Some((_, Transport::Udp))),
         env: spec.env.clone(),
         secrets,
         resources: spec.resources,
@@ -59,7 +62,7 @@ pub(crate) fn desired_attempt(desired: DesiredReplica, command: Option<&[String]
     DesiredReplica {
         workload,
         port: None,
-        datagrams: false,
+        is_udp_only: false,
         liveness: None,
         readiness: None,
         runs: BTreeMap::new(),
@@ -104,7 +107,7 @@ pub(crate) fn workload(spec: &Service, record: &RevisionRecord) -> Workload {
             image: image.clone(),
             digest: record.digest.clone(),
             awaits_digest: false,
-            content: record.local.as_ref().map(|local| local.content.clone()),
+            content: record.local_image.as_ref().map(|local| local.content.clone()),
             pull: (record.pull || spec.container.pull_policy == PullPolicy::Always) && record.digest.is_none(),
             registry: spec.registry.clone(),
             command: spec.command.clone(),
@@ -143,13 +146,13 @@ mod tests {
             template: Revision(1),
             digest: None,
             built_on: BTreeSet::new(),
-            local: None,
+            local_image: None,
             pull: false,
             at: Timestamp(1),
             by: Actor::Orca,
             note: String::new(),
-            unreleased: false,
-            awaits: Default::default(),
+            awaits_release_command: false,
+            awaited_dependencies: Default::default(),
             scaled: false,
             promoted: false,
         }

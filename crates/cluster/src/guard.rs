@@ -96,8 +96,8 @@ pub fn unrecorded_volumes(view: View<'_>, command: &Command, intent: &Intent) ->
             continue;
         }
 
-        let Some(observed) = view.inventory.observed(placement.node) else { continue };
-        for (path, reported) in observed.volumes.image_paths_of(*id) {
+        let Some(node_report) = view.inventory.node_report(placement.node) else { continue };
+        for (path, reported) in node_report.volumes.image_paths_of(*id) {
             let is_recorded = state.current_volume(&VolumeName::of_image_path(service, path)).is_some();
             if !is_recorded && proposal.may_abandon(service, path) {
                 volumes.push(UnrecordedVolume {

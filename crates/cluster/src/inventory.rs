@@ -54,7 +54,7 @@ pub struct Inventory {
     contacts: BTreeMap<NodeId, Timestamp>,
     restarts: BTreeMap<NodeId, Restart>,
     /// The cluster version that each node has reported in its current session.
-    supports: BTreeMap<NodeId, Support>,
+    supported_versions: BTreeMap<NodeId, VersionSupport>,
     /// The voting servers, if known.
     voters: Option<BTreeSet<NodeId>>,
     /// For each draining replica, the time since which no reachable proxy has sent it new traffic.
@@ -75,7 +75,7 @@ pub struct Restart {
 
 /// The newest cluster version that a node supports, and the time when it first reported that version.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Support {
+pub struct VersionSupport {
     pub version: ClusterVersion,
     pub since: Timestamp,
 }
@@ -83,7 +83,7 @@ pub struct Support {
 #[derive(Debug, Clone)]
 struct ReceivedReport {
     at: Timestamp,
-    observed: Arc<NodeReport>,
+    node_report: Arc<NodeReport>,
     /// The milliseconds by which the node's monotonic clock is ahead of the leader's.
     offset_millis: i64,
     /// The last reports of this node's exited proxies, oldest first.
@@ -97,7 +97,7 @@ impl Inventory {
             nodes: BTreeMap::new(),
             contacts: BTreeMap::new(),
             restarts: BTreeMap::new(),
-            supports: BTreeMap::new(),
+            supported_versions: BTreeMap::new(),
             voters: None,
             unrouted: BTreeMap::new(),
             evaluations: Arc::default(),
@@ -106,8 +106,8 @@ impl Inventory {
     }
 
     /// Records the current reading of the leader's wall clock.
-    pub fn record_clock(&mut self, wall: Timestamp, now: Timestamp) {
-        self.clock.read(wall, now);
+    pub fn record_clock(&mut self, wall_time: Timestamp, now: Timestamp) {
+        self.clock.read(wall_time, now);
     }
 
     pub fn clock(&self) -> &WallClock {
@@ -131,12 +131,12 @@ impl Inventory {
 
     /// Forgets the node's supported version, because a new session may come from a different binary.
     pub fn note_session(&mut self, node: NodeId) {
-        self.supports.remove(&node);
+        self.supported_versions.remove(&node);
     }
 
     /// `None` until the node has reported in its current session.
-    pub fn version_support(&self, node: NodeId) -> Option<Support> {
-        self.supports.get(&node).copied()
+    pub fn version_support(&self, node: NodeId) -> Option<VersionSupport> {
+        self.supported_versions.get(&node).copied()
     }
 
     /// Records the voting servers. Returns whether they changed.
@@ -152,17 +152,17 @@ impl Inventory {
     /// Converts a report to the leader's monotonic time. A node that started with a wrong clock can be hours off, and an
     /// operation with a start time in the future would never time out.
     #[must_use]
-    pub fn to_leader_time(&self, node: NodeId, observed: NodeReport, now: Timestamp) -> NodeReport {
-        match self.clock_offset(node, &observed, now) {
-            0 => observed,
-            offset_millis => observed.shifted_back(offset_millis),
+    pub fn to_leader_time(&self, node: NodeId, node_report: NodeReport, now: Timestamp) -> NodeReport {
+        match self.clock_offset(node, &node_report, now) {
+            0 => node_report,
+            offset_millis => node_report.shifted_back(offset_millis),
         }
     }
 
     /// Reuses the previous report's offset unless it has really changed, so that report latency does not affect
     /// comparisons between reports.
-    fn clock_offset(&self, node: NodeId, observed: &NodeReport, now: Timestamp) -> i64 {
-        let offset_millis = i64::try_from(i128::from(observed.at.0) - i128::from(now.0)).unwrap_or(0);
+    fn clock_offset(&self, node: NodeId, node_report: &NodeReport, now: Timestamp) -> i64 {
+        let offset_millis = i64::try_from(i128::from(node_report.at.0) - i128::from(now.0)).unwrap_or(0);
         let before = self.nodes.get(&node).map_or(0, |report| report.offset_millis);
         [before, 0]
             .into_iter()
@@ -171,24 +171,24 @@ impl Inventory {
     }
 
     /// Records a report that was [converted to the leader's time](Inventory::to_leader_time).
-    pub fn record(&mut self, node: NodeId, observed: NodeReport, now: Timestamp) {
-        let offset_millis = self.clock_offset(node, &observed, now);
-        let version = observed.facts.cluster_version_max;
+    pub fn record(&mut self, node: NodeId, node_report: NodeReport, now: Timestamp) {
+        let offset_millis = self.clock_offset(node, &node_report, now);
+        let version = node_report.facts.cluster_version_max;
         if self.version_support(node).is_none_or(|support| support.version != version) {
-            self.supports.insert(node, Support { version, since: now });
+            self.supported_versions.insert(node, VersionSupport { version, since: now });
         }
 
-        let observed = Arc::new(observed);
+        let node_report = Arc::new(node_report);
         let mut exited_proxies = Vec::new();
         if let Some(before) = self.nodes.remove(&node) {
             exited_proxies = before.exited_proxies;
-            if before.observed.traffic.started != observed.traffic.started {
-                exited_proxies.push(before.observed);
+            if before.node_report.traffic.started != node_report.traffic.started {
+                exited_proxies.push(before.node_report);
                 exited_proxies.drain(..exited_proxies.len().saturating_sub(EXITED_PROXIES_KEPT));
             }
         }
 
-        self.nodes.insert(node, ReceivedReport { at: now, observed, offset_millis, exited_proxies });
+        self.nodes.insert(node, ReceivedReport { at: now, node_report, offset_millis, exited_proxies });
         self.record_contact(node, now);
     }
 
@@ -197,32 +197,36 @@ impl Inventory {
         self.nodes.get(&node).map(|report| report.at)
     }
 
-    pub fn observed(&self, node: NodeId) -> Option<&NodeReport> {
-        self.nodes.get(&node).map(|report| &*report.observed)
+    pub fn node_report(&self, node: NodeId) -> Option<&NodeReport> {
+        self.nodes.get(&node).map(|report| &*report.node_report)
     }
 
     /// The newest report of each node.
     pub fn reports(&self) -> impl Iterator<Item = (NodeId, &Arc<NodeReport>)> {
-        self.nodes.iter().map(|(node, report)| (*node, &report.observed))
+        self.nodes.iter().map(|(node, report)| (*node, &report.node_report))
     }
 
     pub fn all(&self) -> impl Iterator<Item = (NodeId, &NodeReport)> {
-        self.nodes.iter().map(|(node, report)| (*node, &*report.observed))
+        self.nodes.iter().map(|(node, report)| (*node, &*report.node_report))
     }
 
     /// The final traffic counters of this node's exited proxies, oldest first.
-    pub fn ended(&self, node: NodeId) -> impl Iterator<Item = &Traffic> {
-        self.nodes.get(&node).into_iter().flat_map(|report| &report.exited_proxies).map(|observed| &observed.traffic)
+    pub fn exited_proxy_traffic(&self, node: NodeId) -> impl Iterator<Item = &Traffic> {
+        self.nodes
+            .get(&node)
+            .into_iter()
+            .flat_map(|report| &report.exited_proxies)
+            .map(|node_report| &node_report.traffic)
     }
 
     /// The node's report on a replica placed on it.
     pub fn replica(&self, node: NodeId, replica: ReplicaId) -> Option<&ReplicaReport> {
-        self.observed(node)?.replicas.get(&replica).map(|report| &**report)
+        self.node_report(node)?.replicas.get(&replica).map(|report| &**report)
     }
 
     /// The result of one node's probes of another, according to its last report.
     pub fn link(&self, from: NodeId, to: NodeId) -> Option<&LinkStatus> {
-        self.observed(from)?.facts.peers.iter().find(|link| link.node == to).map(|link| &link.status)
+        self.node_report(from)?.facts.peers.iter().find(|link| link.node == to).map(|link| &link.status)
     }
 
     /// Records the draining replicas whose removal every reachable proxy has acknowledged. A replica that was already

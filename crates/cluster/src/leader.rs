@@ -37,7 +37,7 @@ use crate::plan::route::cache::TableCache;
 use crate::plan::{cron, job, plan, preview, rollout, version};
 use crate::view::View;
 
-/// The period of traffic before a rollout that its receipt reports as `before`.
+/// The period of traffic before a rollout that its receipt (the stored summary) reports as `before`.
 const RECENT_PERIOD: Duration = Duration::from_secs(60);
 /// The interval between samples of the counters.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
@@ -61,6 +61,7 @@ pub struct Leader {
     cached_secrets: BTreeSet<SecretName>,
     /// The volume records at that time.
     cached_volumes: BTreeMap<VolumeName, VolumeRecord>,
+    /// The version and generation of the desired state last sent to each node.
     sent: BTreeMap<NodeId, (DesiredStateVersion, Generation)>,
     /// The secret versions last sent to each node. Two desired states may differ only in secret values.
     secrets_sent: BTreeMap<NodeId, BTreeMap<SecretName, u32>>,
@@ -134,13 +135,13 @@ impl Leader {
     }
 
     /// Continues the numbering after the desired states that another leader instance sent in this term.
-    pub fn number_versions_from(&mut self, count: u64) {
+    pub fn continue_version_numbers_from(&mut self, count: u64) {
         self.desired_state_count = self.desired_state_count.max(count);
     }
 
     /// Records the current wall-clock time. The driver must call this before passing any other input.
-    pub fn handle_clock(&mut self, wall: Timestamp, now: Timestamp) {
-        self.inventory.record_clock(wall, now);
+    pub fn handle_clock(&mut self, wall_time: Timestamp, now: Timestamp) {
+        self.inventory.record_clock(wall_time, now);
     }
 
     pub fn handle_state(&mut self, state: Arc<State>, now: Timestamp) {
@@ -178,17 +179,17 @@ impl Leader {
     }
 
     /// Records a report. The first one on a connection causes the node's desired state to be resent.
-    pub fn handle_report(&mut self, node: NodeId, observed: NodeReport, now: Timestamp) {
+    pub fn handle_report(&mut self, node: NodeId, node_report: NodeReport, now: Timestamp) {
         if !self.state.nodes.contains_key(&node) {
             return;
         }
 
-        let observed = self.inventory.to_leader_time(node, observed, now);
-        let before = self.inventory.observed(node).filter(|_| !self.inventory.is_unreachable(node, now));
-        let has_changed = before.is_none_or(|before| observed.differs_for_planning(before));
-        let has_new_traffic = before.is_none_or(|before| observed.traffic.services != before.traffic.services);
+        let node_report = self.inventory.to_leader_time(node, node_report, now);
+        let before = self.inventory.node_report(node).filter(|_| !self.inventory.is_unreachable(node, now));
+        let has_changed = before.is_none_or(|before| node_report.differs_for_planning(before));
+        let has_new_traffic = before.is_none_or(|before| node_report.traffic.services != before.traffic.services);
 
-        self.inventory.record(node, observed, now);
+        self.inventory.record(node, node_report, now);
         let is_sampled = self.sample(now);
         if has_changed || !self.is_idle(now) || now.since(self.last_decision) >= IDLE_DECISION_INTERVAL {
             self.decision_due = Some(now);
@@ -287,7 +288,7 @@ impl Leader {
     }
 
     fn view<'a>(&'a self, recent: &'a BTreeMap<ServiceName, Window>, now: Timestamp) -> View<'a> {
-        View { state: &self.state, inventory: &self.inventory, sent: &self.sent, recent, now }
+        View { state: &self.state, inventory: &self.inventory, sent_versions: &self.sent, recent_traffic: recent, now }
     }
 
     fn decide(&mut self, now: Timestamp) {
@@ -388,8 +389,8 @@ impl Leader {
         if is_too_early || !self.has_initial_reports(now) {
             return false;
         }
-        let at = self.view(&BTreeMap::new(), now).counted_at();
-        let nodes = self.inventory.reports().map(|(node, observed)| (node, Arc::clone(observed))).collect();
+        let at = self.view(&BTreeMap::new(), now).counters_read_at();
+        let nodes = self.inventory.reports().map(|(node, node_report)| (node, Arc::clone(node_report))).collect();
         self.samples.push_back(Sample { at, nodes });
         while self.samples.len() > 1 && self.samples.get(1).is_some_and(|sample| now.since(sample.at) >= RECENT_PERIOD)
         {
@@ -406,7 +407,7 @@ impl Leader {
     /// A service's traffic over the last one or two sample intervals.
     fn latest_traffic(&self, name: &ServiceName, now: Timestamp) -> Counters {
         let Some(sample) = self.samples.iter().rev().take(2).next_back() else { return Counters::default() };
-        self.view(&self.recent, now).counted_since_reports(name, &sample.nodes, sample.at).counters
+        self.view(&self.recent, now).traffic_since_reports(name, &sample.nodes, sample.at).counters
     }
 
     /// Each service's traffic from the oldest retained sample until now.
@@ -414,9 +415,9 @@ impl Leader {
         let Some(Sample { at: from, nodes }) = self.samples.front() else { return BTreeMap::new() };
         let recent = BTreeMap::new();
         let view = self.view(&recent, *from);
-        let to = view.counted_at();
+        let to = view.counters_read_at();
         let windows = self.state.services.keys().map(|name| {
-            let counted = view.counted_since_reports(name, nodes, *from);
+            let counted = view.traffic_since_reports(name, nodes, *from);
             (name.clone(), Window::between(*from, to, &counted))
         });
         windows.collect()
@@ -597,9 +598,9 @@ mod tests {
         let start = fixture.now;
         let report_causes_decision = |leader: &mut Leader, millis: u64, report: ReplicaReport| {
             let at = start + Duration::from_millis(millis);
-            let observed =
+            let node_report =
                 NodeReport { at, replicas: BTreeMap::from([(id, Arc::new(report))]), ..NodeReport::default() };
-            leader.handle_report(NODE, observed, at);
+            leader.handle_report(NODE, node_report, at);
             leader.poll_action();
             leader.last_decision == at
         };

@@ -156,11 +156,11 @@ fn check_usage(
     after: &State,
     mut measure: impl FnMut(&State) -> Usage,
 ) -> Result<(), LimitExcess> {
-    let now = measure(after);
-    if now.excess(limits, &Usage::default()).is_none() {
+    let usage_after = measure(after);
+    if usage_after.excess(limits, &Usage::default()).is_none() {
         return Ok(());
     }
-    now.excess(limits, &measure(before)).map_or(Ok(()), Err)
+    usage_after.excess(limits, &measure(before)).map_or(Ok(()), Err)
 }
 
 #[cfg(test)]
@@ -276,7 +276,7 @@ mod tests {
                             let length = json_bytes(&desired);
                             assert!(length <= bound, "{length} bytes exceed the bound of {bound}");
                             longest = length.max(longest);
-                            report = observed(&desired, now);
+                            report = node_report(&desired, now);
                         }
                     }
                 }
@@ -286,7 +286,7 @@ mod tests {
         }
     }
 
-    fn observed(desired: &orca_model::desired::DesiredState, now: Timestamp) -> NodeReport {
+    fn node_report(desired: &orca_model::desired::DesiredState, now: Timestamp) -> NodeReport {
         let replicas = desired.replicas.iter().map(|(id, replica)| {
             let report = ReplicaReport {
                 address: Some("[2001:db8:1111:2222:3333:4444:5555:6666]:65535".parse().unwrap()),

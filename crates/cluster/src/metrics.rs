@@ -30,7 +30,7 @@ const MARKERS_MAX: usize = 200;
 #[derive(Debug, Default)]
 pub struct MetricRecorder {
     /// The time of the last call of [`record`](MetricRecorder::record).
-    recorded: Timestamp,
+    recorded_at: Timestamp,
     /// The counters of the proxies that were reachable at that time.
     proxies: BTreeMap<NodeId, ProxyCounters>,
     cluster: Series,
@@ -42,7 +42,7 @@ pub struct MetricRecorder {
 #[derive(Debug, Default)]
 struct Series {
     samples: VecDeque<Option<MetricSample>>,
-    last: u64,
+    last_interval: u64,
 }
 
 /// The sums over one interval.
@@ -64,11 +64,11 @@ impl MetricRecorder {
     /// when their requests arrived. The same applies to a node that was unreachable.
     pub fn record(&mut self, view: View<'_>) {
         let interval = nearest_interval(view.now);
-        let previous = nearest_interval(self.recorded);
+        let previous = nearest_interval(self.recorded_at);
         if interval <= previous {
             return;
         }
-        let elapsed = view.now.since(std::mem::replace(&mut self.recorded, view.now));
+        let elapsed = view.now.since(std::mem::replace(&mut self.recorded_at, view.now));
         let is_reachable =
             |node: NodeId| view.state.nodes.contains_key(&node) && !view.inventory.is_unreachable(node, view.now);
         self.proxies.retain(|node, _| interval == previous + 1 && is_reachable(*node));
@@ -89,7 +89,7 @@ impl MetricRecorder {
                 self.proxies.insert(node, ProxyCounters::of(&report.traffic));
                 continue;
             };
-            for (name, requests) in proxy.advance(view.inventory.ended(node), &report.traffic) {
+            for (name, requests) in proxy.advance(view.inventory.exited_proxy_traffic(node), &report.traffic) {
                 for totals in [&mut cluster, &mut node_totals, services.entry(name).or_default()] {
                     totals.requests.add(&requests);
                 }
@@ -129,11 +129,11 @@ impl MetricRecorder {
 
     fn history(&self, view: View<'_>, series: Option<&Series>) -> MetricHistory {
         // The interval that has just ended is not a gap while its sample is still due.
-        let last = nearest_interval(self.recorded).max(nearest_interval(view.now).saturating_sub(1));
+        let last_interval = nearest_interval(self.recorded_at).max(nearest_interval(view.now).saturating_sub(1));
         MetricHistory {
-            end: view.inventory.clock().at(Timestamp(last * STEP_MILLIS)),
+            end: view.inventory.clock().at(Timestamp(last_interval * STEP_MILLIS)),
             step_secs: STEP.as_secs() as u32,
-            samples: series.map(|series| series.until(last)).unwrap_or_default(),
+            samples: series.map(|series| series.until(last_interval)).unwrap_or_default(),
             deploys: Vec::new(),
         }
     }
@@ -150,7 +150,7 @@ impl Series {
             }
             self.samples.push_back(sample);
         }
-        self.last = interval;
+        self.last_interval = interval;
     }
 
     /// The samples of the hour that ends with this interval, from the first one that was measured.
@@ -162,7 +162,11 @@ impl Series {
     }
 
     fn gaps_until(&self, interval: u64) -> usize {
-        if self.samples.is_empty() { 0 } else { interval.saturating_sub(self.last).min(SAMPLES_MAX as u64) as usize }
+        if self.samples.is_empty() {
+            0
+        } else {
+            interval.saturating_sub(self.last_interval).min(SAMPLES_MAX as u64) as usize
+        }
     }
 }
 
@@ -204,7 +208,7 @@ fn markers<'a>(
     view: View<'_>,
     services: impl Iterator<Item = (&'a ServiceName, &'a DeployedService)>,
 ) -> Vec<DeployMarker> {
-    let start = view.wall() - PERIOD;
+    let start = view.wall_time() - PERIOD;
     let mut markers = Vec::new();
     for (name, deployed) in services {
         for (revision, record) in deployed.revisions.iter().filter(|(_, record)| record.at >= start) {

@@ -47,7 +47,7 @@ fn check_range(state: &State, inventory: &Inventory, new: &Settings) -> Result<(
 
     let workers = state.workers();
     for node in &workers {
-        let mut routes = inventory.observed(*node).into_iter().flat_map(|report| &report.facts.network.routes);
+        let mut routes = inventory.node_report(*node).into_iter().flat_map(|report| &report.facts.network.routes);
         if let Some(route) =
             routes.find(|route| route.network.prefix_len() >= ROUTE_PREFIX_MIN && overlaps(route.network, range))
         {
@@ -74,7 +74,7 @@ fn check_range(state: &State, inventory: &Inventory, new: &Settings) -> Result<(
 fn check_port(state: &State, inventory: &Inventory, port: u16) -> Result<(), Conflict> {
     let hint = "set `[network] tunnel_port` to a UDP port that is free on every node";
     for (id, node) in &state.nodes {
-        let mesh = inventory.observed(*id).and_then(|report| report.facts.mesh);
+        let mesh = inventory.node_report(*id).and_then(|report| report.facts.mesh_address);
         if mesh.is_some_and(|mesh| mesh.port() == port) || node.address.ends_with(&format!(":{port}")) {
             let message = format!("tunnel_port {port} is already used by Orca on node {}", node.name);
             return Err(Conflict { message, hint });
@@ -137,7 +137,7 @@ mod tests {
 
     use super::*;
     use crate::apply::Apply as _;
-    use crate::apply::node::bootstrap_again;
+    use crate::apply::node::bootstrap_restored_cluster;
     use crate::apply::put::tests::put;
 
     const NOW: Timestamp = Timestamp(1_000);
@@ -171,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn an_existing_cluster_gets_blocks_and_indexes_when_its_version_is_raised() {
+    fn an_existing_cluster_gets_overlay_subnets_when_its_version_is_raised() {
         let mut state = cluster(ClusterVersion::V1);
         assert_eq!(serde_json::to_value(&state).unwrap().get("overlay"), None);
         let raise = Command::RaiseVersion { parent: state.generation, to: ClusterVersion::V2 };
@@ -185,13 +185,13 @@ mod tests {
     }
 
     #[test]
-    fn blocks_follow_the_range_the_nodes_and_a_restore() {
+    fn address_blocks_are_updated_after_a_range_change_a_node_removal_and_a_restore() {
         let mut state = cluster(ClusterVersion::V2);
         apply(&mut state, Command::SetSettings(Box::new(settings("container_cidr = \"10.64.0.0/12\""))));
         assert_eq!(blocks(&state), ["10.64.0.0/16", "10.65.0.0/16"]);
         apply(&mut state, Command::RemoveNode { node: NodeId(1) });
         assert_eq!(blocks(&state), ["10.65.0.0/16"]);
-        bootstrap_again(&mut state, NodeId(9), node("new"), NOW);
+        bootstrap_restored_cluster(&mut state, NodeId(9), node("new"), NOW);
         assert_eq!(state.overlay_of(NodeId(9)).unwrap().block.to_string(), "10.66.0.0/16");
     }
 
@@ -242,7 +242,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_or_alias_of_a_service_that_stays_is_refused() {
+    fn the_name_or_alias_of_another_existing_service_is_refused() {
         let state = cluster(ClusterVersion::V2);
         for (keys, taken) in [("name = \"sql\"", "sql"), ("name = \"web\"\naliases = [\"db\"]", "db")] {
             let conflicting = put("shop", &service_file(keys));

@@ -55,7 +55,7 @@ impl NotificationTarget<'_> {
                 let is_problem = matches!(kind, EventKind::ProblemFound | EventKind::ProblemCleared);
                 has(&kind)
                     || IMPLIED.iter().any(|(implied, by)| *implied == kind && has(by))
-                    || (is_problem && Notify::EVENTS.iter().all(has))
+                    || (is_problem && Notify::DEFAULT_EVENTS.iter().all(has))
             }
             NotificationTarget::Collector(..) => true,
         }
@@ -95,6 +95,7 @@ const AGE_MAX: Duration = Duration::from_secs(24 * 60 * 60);
 pub struct Delivery {
     /// All events up to this index have been handled.
     done: (u64, u32),
+    /// The index of the last event in the request that is in flight.
     sending: Option<(u64, u32)>,
     failures: u32,
     retry_at: Timestamp,
@@ -104,6 +105,7 @@ pub struct Delivery {
 }
 
 impl Delivery {
+    /// Starts the delivery after the event with this index.
     pub fn after(done: (u64, u32)) -> Delivery {
         Delivery {
             done,
@@ -115,6 +117,7 @@ impl Delivery {
         }
     }
 
+    /// The index of the last event that has been handled.
     pub fn done(&self) -> (u64, u32) {
         self.done
     }
@@ -126,13 +129,15 @@ impl Delivery {
         state: &State,
         target: NotificationTarget<'_>,
         now: Timestamp,
-        wall: Timestamp,
+        wall_time: Timestamp,
     ) -> Vec<Arc<Event>> {
         if self.sending.is_some() || now < self.retry_at {
             return Vec::new();
         }
-        let newer =
-            state.events.after(self.done).filter(|event| target.wants(event.kind) && wall.since(event.at) < AGE_MAX);
+        let newer = state
+            .events
+            .after(self.done)
+            .filter(|event| target.wants(event.kind) && wall_time.since(event.at) < AGE_MAX);
         let events: Vec<_> = newer.take(target.batch_size()).cloned().collect();
         self.sending = events.last().map(|event| event.index);
         self.is_idle = events.is_empty();
@@ -197,7 +202,7 @@ const LOSS_REPORT_INTERVAL: Duration = Duration::from_secs(600);
 
 /// The losses of log lines that have been reported in events.
 #[derive(Debug, Default)]
-pub struct Losses(BTreeMap<(NodeId, String), ReportedLoss>);
+pub struct LogLosses(BTreeMap<(NodeId, String), ReportedLoss>);
 
 #[derive(Debug)]
 struct ReportedLoss {
@@ -205,12 +210,12 @@ struct ReportedLoss {
     next_report: Timestamp,
 }
 
-impl Losses {
+impl LogLosses {
     /// Returns new losses once a collector responds again, because the count keeps growing while it is unreachable.
     pub fn take_announcements(&mut self, state: &State, inventory: &Inventory, now: Timestamp) -> Vec<String> {
         let mut messages = Vec::new();
         for (node, report) in inventory.all() {
-            for ExportStatus { to, lost, error_message: error, .. } in &report.facts.forwarded {
+            for ExportStatus { to, lost, error_message: error, .. } in &report.facts.log_exports {
                 // Losses that a new leader finds were reported by its predecessor.
                 let reported =
                     self.0.entry((node, to.clone())).or_insert_with(|| ReportedLoss { lost: *lost, next_report: now });
@@ -315,7 +320,7 @@ mod tests {
     }
 
     #[test]
-    fn a_successful_test_skips_no_waiting_event() {
+    fn a_successful_test_notification_skips_no_pending_event() {
         let mut state = State::default();
         set_settings(&mut state, 1, "[[notify]]\nwebhook = \"https://a.test/x\"\nevents = [\"node_dead\"]\n");
         assert_eq!(first_target_position(&state), None);
@@ -390,7 +395,7 @@ mod tests {
     fn lost_log_lines_are_reported_at_a_limited_rate_once_the_collector_responds() {
         let state = State::default();
         let mut inventory = Inventory::new(NOW);
-        let mut losses = Losses::default();
+        let mut losses = LogLosses::default();
         let mut reported_losses = |lost: u64, error: Option<&str>, minute: u64| {
             let now = NOW + Duration::from_secs(60 * minute);
             let forwarded = ExportStatus {
@@ -399,7 +404,7 @@ mod tests {
                 error_message: error.map(str::to_owned),
                 ..Default::default()
             };
-            let facts = HostFacts { forwarded: vec![forwarded], ..HostFacts::default() };
+            let facts = HostFacts { log_exports: vec![forwarded], ..HostFacts::default() };
             inventory.record(NodeId(1), NodeReport { at: now, facts, ..NodeReport::default() }, now);
             let messages = losses.take_announcements(&state, &inventory, now).into_iter();
             messages.map(|message| message.split(' ').next().unwrap().to_owned()).collect::<Vec<_>>().join(" ")

@@ -91,15 +91,15 @@ fn drained_replica(step: &Step) -> Option<ReplicaId> {
 impl Plan {
     fn update_clock(&mut self, view: View<'_>) {
         let clock = view.inventory.clock();
-        if Duration::from_millis(clock.offset_ms().abs_diff(view.state.clock_ahead)) >= CLOCK_STEP_MIN {
-            self.steps.push(Step::RecordClock { ahead: clock.offset_ms(), set: clock.set() });
+        if Duration::from_millis(clock.offset_ms().abs_diff(view.state.wall_clock_offset_ms)) >= CLOCK_STEP_MIN {
+            self.steps.push(Step::RecordClock { offset_ms: clock.offset_ms(), clock_step: clock.last_step() });
         }
     }
 
     /// Only nodes with an overlay address block need a WireGuard key, and there are none before cluster version 2.
     fn update_tunnel_keys(&mut self, view: View<'_>) {
         for node in view.state.overlay.blocks.keys().copied() {
-            let reported = view.inventory.observed(node).and_then(|observed| observed.facts.network.key);
+            let reported = view.inventory.node_report(node).and_then(|node_report| node_report.facts.network.key);
             if let Some(key) = reported.filter(|key| view.state.overlay.keys.get(&node) != Some(key)) {
                 self.steps.push(Step::SetTunnelKey { node, key });
             }

@@ -471,14 +471,14 @@ mod tests {
             PreviewError::Module(_)
         ));
 
-        state.kept_volumes.insert(label("shop-pr-1"));
+        state.projects_with_kept_volumes.insert(label("shop-pr-1"));
         assert_eq!(
             copy_error(&state, default_params()),
             PreviewError::Taken(label("shop-pr-1")),
             "it would find their data"
         );
 
-        state.kept_volumes.clear();
+        state.projects_with_kept_volumes.clear();
         deploy(&mut state, "shop-pr-1", "[[service]]\nname = \"web\"\nimage = \"web:1\"\n");
         assert_eq!(copy_error(&state, default_params()), PreviewError::Taken(label("shop-pr-1")));
     }

@@ -70,11 +70,11 @@ pub struct Reconciler {
     actions: VecDeque<Action>,
     last_action: u64,
     /// The action that is applying tables, if one is in progress.
-    applying: Option<ActionId>,
+    apply_action: Option<ActionId>,
     /// The earliest retry after tables failed to apply.
     apply_after: Option<Timestamp>,
     /// The version and generation of the tables in use.
-    applied: (DesiredStateVersion, Generation),
+    applied_tables: (DesiredStateVersion, Generation),
     /// The addresses of this node's containers in the tables of the desired state.
     table_addresses: BTreeMap<ReplicaId, SocketAddr>,
     /// The differences between the leader's tables and the tables in use. See [`AddressCorrections`].
@@ -96,7 +96,7 @@ pub struct Reconciler {
     runs: Runs,
     scans: Scans,
     clock: WallClock,
-    /// The counters of the predecessor proxy that handed over to this process.
+    /// The proxy counters of the predecessor: the previous Orca process, which handed over to this one.
     predecessor_counters: Option<HandoverCounters>,
     /// A reportable change has occurred.
     changed: bool,
@@ -113,9 +113,9 @@ impl Reconciler {
             pending_actions: BTreeMap::new(),
             actions: VecDeque::new(),
             last_action: 0,
-            applying: None,
+            apply_action: None,
             apply_after: None,
-            applied: Default::default(),
+            applied_tables: Default::default(),
             table_addresses: BTreeMap::new(),
             corrections: AddressCorrections::new(),
             pending_corrections: AddressCorrections::new(),
@@ -143,18 +143,18 @@ impl Reconciler {
     }
 
     /// Records the current wall-clock time. The driver must call this before passing any other input.
-    pub fn handle_clock(&mut self, wall: Timestamp, now: Timestamp) {
-        self.clock.read(wall, now);
+    pub fn handle_clock(&mut self, wall_time: Timestamp, now: Timestamp) {
+        self.clock.read(wall_time, now);
     }
 
     /// Converts a runtime's wall-clock timestamp to monotonic time. The result is never in the future.
-    fn to_steady_time(&self, wall: Timestamp, now: Timestamp) -> Timestamp {
-        now - self.clock.at(now).since(wall)
+    fn to_monotonic_time(&self, wall_time: Timestamp, now: Timestamp) -> Timestamp {
+        now - self.clock.at(now).since(wall_time)
     }
 
-    fn in_steady_time(&self, mut discovered: DiscoveredReplica, now: Timestamp) -> DiscoveredReplica {
+    fn with_monotonic_time(&self, mut discovered: DiscoveredReplica, now: Timestamp) -> DiscoveredReplica {
         match &mut discovered.condition {
-            Condition::Running { since, .. } => *since = self.to_steady_time(*since, now),
+            Condition::Running { since, .. } => *since = self.to_monotonic_time(*since, now),
             Condition::Created | Condition::Exited(_) | Condition::Unreadable { .. } => {}
         }
         discovered
@@ -180,7 +180,7 @@ impl Reconciler {
     /// Handles an unsolicited runtime event.
     pub fn handle_runtime_event(&mut self, event: RuntimeEvent, now: Timestamp) {
         match event {
-            RuntimeEvent::All(discovered) => self.handle_replica_list(discovered, now),
+            RuntimeEvent::ReplicaList(discovered) => self.handle_replica_list(discovered, now),
             RuntimeEvent::Found(discovered) => self.handle_discovered(discovered, now),
             RuntimeEvent::Exiting { replica } => {
                 if let Some(replica) = self.replicas.get_mut(&replica) {
@@ -188,12 +188,12 @@ impl Reconciler {
                 }
             }
             RuntimeEvent::Exited { replica, exited } => self.handle_exit(replica, exited, now),
-            RuntimeEvent::Running { replica, address, has_check } => {
+            RuntimeEvent::Running { replica, address, has_healthcheck } => {
                 if let Some(replica) = self.replicas.get_mut(&replica) {
-                    replica.handle_running(address, has_check, now);
+                    replica.handle_running(address, has_healthcheck, now);
                 }
             }
-            RuntimeEvent::Checked { replica } => {
+            RuntimeEvent::HealthcheckChanged { replica } => {
                 if let Some(replica) = self.replicas.get_mut(&replica) {
                     replica.handle_check_change(now);
                 }
@@ -211,10 +211,10 @@ impl Reconciler {
 
     /// Handles the result of an action.
     pub fn handle_finished(&mut self, id: ActionId, result: ActionResult, now: Timestamp) {
-        if self.applying == Some(id) {
-            self.applying = None;
+        if self.apply_action == Some(id) {
+            self.apply_action = None;
             if let ActionResult::Applied { number, generation } = result {
-                self.applied = (number, generation);
+                self.applied_tables = (number, generation);
                 self.corrections = std::mem::take(&mut self.pending_corrections);
             } else {
                 // The failure may recur, and must not block later tables.
@@ -308,7 +308,7 @@ impl Reconciler {
 
     /// Whether tables are being applied, or an operation on a replica is in progress.
     pub fn is_busy(&self) -> bool {
-        self.applying.is_some() || !self.pending_actions.is_empty()
+        self.apply_action.is_some() || !self.pending_actions.is_empty()
     }
 
     /// Whether the node can report: it has discovered its replicas, or discovery has timed out.
@@ -324,7 +324,7 @@ impl Reconciler {
             .iter()
             .map(|(id, replica)| (*id, Arc::new(ReplicaReport { runs: self.runs.reports(*id), ..replica.report() })))
             .collect();
-        let acknowledged = if self.is_predecessor_routing() { Default::default() } else { self.applied };
+        let acknowledged = if self.is_predecessor_routing() { Default::default() } else { self.applied_tables };
         (replicas, acknowledged)
     }
 
@@ -406,10 +406,10 @@ impl Reconciler {
         }
 
         self.replicas.retain(|id, replica| desired.replicas.contains_key(id) || !replica.is_gone());
-        self.runs.set(&desired, &self.clock, now);
+        self.runs.set_desired_state(&desired, &self.clock, now);
         self.scans.set_desired_state(&desired.volumes);
         let backends = desired.tables.services.values().flat_map(|upstream| upstream.replicas());
-        let addresses = backends.filter_map(|backend| Some((backend.replica, backend.reach.address()?)));
+        let addresses = backends.filter_map(|backend| Some((backend.replica, backend.location.address()?)));
         self.table_addresses = addresses.filter(|(id, _)| desired.replicas.contains_key(id)).collect();
         self.serving = desired
             .tables
@@ -447,7 +447,7 @@ impl Reconciler {
     }
 
     fn handle_discovered(&mut self, discovered: DiscoveredReplica, now: Timestamp) {
-        let discovered = self.in_steady_time(discovered, now);
+        let discovered = self.with_monotonic_time(discovered, now);
         let DiscoveredReplica { replica: id, service, revision, digest, condition } = discovered;
         self.scans.invalidate(id);
         let replica =
@@ -508,7 +508,7 @@ impl Reconciler {
 
         self.changed |= match result {
             ActionResult::Probed(result) => replica.handle_probe_result(action, Some(&result), now),
-            ActionResult::Unprobed => replica.handle_probe_result(action, None, now),
+            ActionResult::ProbeNotRun => replica.handle_probe_result(action, None, now),
             ActionResult::Listening(sockets) => replica.handle_listening(action, sockets),
             result => {
                 replica.handle_result(action, result, now);

@@ -60,13 +60,13 @@ pub enum Step {
 pub struct Update {
     failure: Option<String>,
     /// The node that was selected last, and when the update last made progress.
-    current: Option<String>,
+    selected_node: Option<String>,
     last_progress_at: Duration,
     /// When a node was last seen during its reload.
     switching_at: Duration,
     healthy_since: Option<Duration>,
     /// Nodes that may run the new binary.
-    changed: BTreeSet<String>,
+    changed_nodes: BTreeSet<String>,
     /// Nodes that the rollback no longer waits for.
     skipped: BTreeSet<String>,
 }
@@ -114,14 +114,14 @@ impl Update {
     pub fn fail(&mut self, cause: String, now: Duration) {
         if self.failure.is_none() {
             self.failure = Some(cause);
-            self.current = None;
+            self.selected_node = None;
             self.last_progress_at = now;
         }
     }
 
     /// Excludes a node from the rollback. Its binary is unknown, so the result lists it as remaining.
     pub fn skip(&mut self, node: &str) {
-        self.changed.insert(node.to_owned());
+        self.changed_nodes.insert(node.to_owned());
         self.skipped.insert(node.to_owned());
     }
 
@@ -137,9 +137,9 @@ impl Update {
     pub fn next(&mut self, nodes: &[NodeView], now: Duration) -> Step {
         for node in nodes.iter().filter(|node| node.update.is_some()) {
             if node.phase().is_some_and(|phase| phase.is_reversible() || phase == InstallPhase::RollingBack) {
-                self.changed.insert(node.name.clone());
+                self.changed_nodes.insert(node.name.clone());
             } else {
-                self.changed.remove(&node.name);
+                self.changed_nodes.remove(&node.name);
             }
         }
 
@@ -153,7 +153,7 @@ impl Update {
 
         self.fail(cause.clone(), now);
         self.roll_back(nodes, now)
-            .unwrap_or_else(|| Step::Failed { cause, remaining: self.changed.iter().cloned().collect() })
+            .unwrap_or_else(|| Step::Failed { cause, remaining: self.changed_nodes.iter().cloned().collect() })
     }
 
     fn advance(&mut self, nodes: &[NodeView], now: Duration) -> Result<Step, NodeFailure> {
@@ -199,7 +199,8 @@ impl Update {
 
         // Prefer the node that is already selected, because its install request may still arrive.
         let outdated = nodes.iter().filter(|node| !node.runs_release());
-        let Some(node) = outdated.min_by_key(|node| (self.current.as_ref() != Some(&node.name), node.rank)) else {
+        let Some(node) = outdated.min_by_key(|node| (self.selected_node.as_ref() != Some(&node.name), node.rank))
+        else {
             return Ok(Step::Complete);
         };
 
@@ -209,7 +210,7 @@ impl Update {
 
         self.select(node, now);
         self.wait(node, "it did not start the installation", now, NODE_UPDATE_TIMEOUT)?;
-        self.changed.insert(node.name.clone());
+        self.changed_nodes.insert(node.name.clone());
         Ok(Step::Install(node.name.clone()))
     }
 
@@ -218,8 +219,8 @@ impl Update {
     }
 
     fn select(&mut self, node: &NodeView, now: Duration) {
-        if self.current.as_ref() != Some(&node.name) {
-            self.current = Some(node.name.clone());
+        if self.selected_node.as_ref() != Some(&node.name) {
+            self.selected_node = Some(node.name.clone());
             self.last_progress_at = now;
         }
     }
@@ -229,7 +230,11 @@ impl Update {
         let candidates = nodes.iter().filter(|node| !self.skipped.contains(&node.name));
         let keyed = candidates.filter_map(|node| {
             Some((
-                (rollback_priority(node, &self.changed)?, self.current.as_ref() != Some(&node.name), node.rank),
+                (
+                    rollback_priority(node, &self.changed_nodes)?,
+                    self.selected_node.as_ref() != Some(&node.name),
+                    node.rank,
+                ),
                 node,
             ))
         });
@@ -252,13 +257,13 @@ fn node_in_phase(nodes: &[NodeView], phase: InstallPhase) -> Option<&NodeView> {
 }
 
 /// Nodes with a lower value are rolled back first. `None` if the node needs no rollback.
-fn rollback_priority(node: &NodeView, changed: &BTreeSet<String>) -> Option<u8> {
+fn rollback_priority(node: &NodeView, changed_nodes: &BTreeSet<String>) -> Option<u8> {
     match node.phase() {
         Some(InstallPhase::RollingBack) => Some(0),
         Some(InstallPhase::Switching | InstallPhase::Trial) => Some(1),
         // It must be healthy again before the next node hands over, or two servers could be unavailable.
         Some(InstallPhase::RolledBack) if node.problem.is_some() => Some(2),
-        None if node.update.is_none() && changed.contains(&node.name) => Some(2),
+        None if node.update.is_none() && changed_nodes.contains(&node.name) => Some(2),
         Some(InstallPhase::Confirmed) => Some(3),
         Some(InstallPhase::Staged | InstallPhase::Finishing | InstallPhase::RolledBack) | None => None,
     }
@@ -282,7 +287,9 @@ fn regression(node: &NodeStatus, status: &Status, before: &Status) -> Option<Str
         if let (None, Some(error)) = (&earlier.error_message, &facts.error_message) {
             return Some(error.clone());
         }
-        if matches!(earlier.containers, Engine::Ready { .. }) && !matches!(facts.containers, Engine::Ready { .. }) {
+        if matches!(earlier.container_engine, Engine::Ready { .. })
+            && !matches!(facts.container_engine, Engine::Ready { .. })
+        {
             return Some("it cannot reach Docker".to_owned());
         }
     }

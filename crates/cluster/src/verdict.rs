@@ -57,7 +57,7 @@ impl Verdict {
 }
 
 impl AwaitedChange {
-    /// The revision whose receipt records the outcome.
+    /// The revision whose receipt (the summary of its finished rollout) records the outcome.
     pub fn revision(self) -> Option<Revision> {
         match self {
             AwaitedChange::Revision(revision)
@@ -248,8 +248,8 @@ pub(crate) mod tests {
             pinned_by: Vec::new(),
             autoscale: None,
             outdated_secrets: Vec::new(),
-            why: None,
-            recent: Window::default(),
+            diagnosis: None,
+            recent_traffic: Window::default(),
             last_receipt: None,
         }
     }
@@ -277,7 +277,7 @@ pub(crate) mod tests {
             during: Window::default(),
             after: None,
             failure: None,
-            gap_ms: None,
+            downtime_ms: None,
             was_ready: false,
             proxy_counters: TrafficBaseline::default(),
         }
@@ -370,7 +370,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_scale_succeeds_if_its_count_outlasts_the_rollout_that_it_joined() {
+    fn scaling_succeeds_if_the_new_count_survives_a_rollback() {
         let mut api = service("shop/api", 4, ServiceState::Running);
         api.last_receipt = Some(receipt(6, Outcome::RolledBack));
         assert_eq!(AwaitedChange::Scaled(Revision(6), 3).verdict(Some(&api)), Verdict::RolledBack);

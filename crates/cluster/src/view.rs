@@ -21,15 +21,15 @@ pub struct View<'a> {
     pub state: &'a State,
     pub inventory: &'a Inventory,
     /// The desired state last sent to each node, and the generation it came from.
-    pub sent: &'a BTreeMap<NodeId, (DesiredStateVersion, Generation)>,
+    pub sent_versions: &'a BTreeMap<NodeId, (DesiredStateVersion, Generation)>,
     /// Each service's traffic in the last minute.
-    pub recent: &'a BTreeMap<ServiceName, Window>,
+    pub recent_traffic: &'a BTreeMap<ServiceName, Window>,
     pub now: Timestamp,
 }
 
 impl View<'_> {
     /// The leader's wall-clock time. Use it for schedules, never for durations.
-    pub fn wall(&self) -> Timestamp {
+    pub fn wall_time(&self) -> Timestamp {
         self.inventory.clock().at(self.now)
     }
 
@@ -41,19 +41,19 @@ impl View<'_> {
 
     /// Whether more than half of the nodes became unreachable together. The fault is then probably on the leader's
     /// side, and reacting would help no replica.
-    pub fn is_cut_off(&self) -> bool {
+    pub fn is_leader_isolated(&self) -> bool {
         let late = self.times_since_contact().filter(|elapsed| *elapsed >= LATE_AFTER).count();
         late * 2 > self.times_since_contact().count()
     }
 
     /// Whether a node has been unreachable for so long that peers should not rely on its replicas.
     pub fn is_suspect(&self, node: NodeId) -> bool {
-        self.inventory.is_unreachable(node, self.now) && !self.is_cut_off()
+        self.inventory.is_unreachable(node, self.now) && !self.is_leader_isolated()
     }
 
     /// Whether a node has been unreachable for so long that its replicas should be rescheduled.
     pub fn is_lost(&self, node: NodeId) -> bool {
-        self.now >= self.inventory.declared_dead_at(node) && !self.is_cut_off()
+        self.now >= self.inventory.declared_dead_at(node) && !self.is_leader_isolated()
     }
 
     /// Whether a node that still reports reaches this one over the mesh. For a suspect node, this means that it is
@@ -131,7 +131,7 @@ impl View<'_> {
     /// tables that they were sent. A node receives a generation only if it changes that node's desired state.
     pub fn nodes_behind(&self, generation: Option<Generation>) -> Vec<NodeId> {
         let is_current = |node: NodeId| {
-            let needed = generation.or_else(|| self.sent.get(&node).map(|(_, sent)| *sent));
+            let needed = generation.or_else(|| self.sent_versions.get(&node).map(|(_, sent)| *sent));
             needed.is_some_and(|needed| self.has_acknowledged(node, needed))
         };
         let proxies = self.workers().filter(|(id, node)| !node.dead || self.is_reporting_again(**id));
@@ -139,13 +139,13 @@ impl View<'_> {
     }
 
     fn has_acknowledged(&self, node: NodeId, generation: Generation) -> bool {
-        self.inventory.observed(node).is_some_and(|observed| observed.acknowledged.1 >= generation)
+        self.inventory.node_report(node).is_some_and(|node_report| node_report.acknowledged.1 >= generation)
     }
 
     /// Whether every serving node uses the newest tables it was sent.
     pub fn all_nodes_use_latest_tables(&self) -> bool {
-        self.serving_nodes().all(|node| match (self.sent.get(&node), self.inventory.observed(node)) {
-            (Some((number, _)), Some(observed)) => observed.acknowledged.0 >= *number,
+        self.serving_nodes().all(|node| match (self.sent_versions.get(&node), self.inventory.node_report(node)) {
+            (Some((number, _)), Some(node_report)) => node_report.acknowledged.0 >= *number,
             _ => false,
         })
     }
@@ -164,7 +164,7 @@ impl View<'_> {
     /// A replica's open traffic, summed over all nodes.
     pub fn open_traffic(&self, replica: ReplicaId) -> InFlight {
         let mut total = InFlight::default();
-        let reports = self.inventory.all().filter_map(|(_, observed)| observed.traffic.in_flight.get(&replica));
+        let reports = self.inventory.all().filter_map(|(_, node_report)| node_report.traffic.in_flight.get(&replica));
         reports.for_each(|busy| total.add(*busy));
         total
     }
@@ -172,8 +172,8 @@ impl View<'_> {
     /// A service's counters, summed over all proxies.
     pub fn totals(&self, service: &ServiceName) -> Counters {
         let mut totals = Counters::default();
-        for (_, observed) in self.inventory.all() {
-            if let Some(traffic) = observed.traffic.services.get(service) {
+        for (_, node_report) in self.inventory.all() {
+            if let Some(traffic) = node_report.traffic.services.get(service) {
                 totals.add(&traffic.total());
             }
         }
@@ -183,8 +183,8 @@ impl View<'_> {
     /// The traffic of an exposed port, summed over all nodes.
     pub fn port(&self, port: ExposedPort) -> PortTraffic {
         let mut total = PortTraffic::default();
-        for (_, observed) in self.inventory.all() {
-            if let Some(traffic) = observed.facts.ports.get(&port) {
+        for (_, node_report) in self.inventory.all() {
+            if let Some(traffic) = node_report.facts.ports.get(&port) {
                 total.add(traffic);
             }
         }
@@ -198,27 +198,27 @@ impl View<'_> {
 
     /// The counters of the requests that replicas of one template have served.
     pub fn baseline_of_template(&self, service: &ServiceName, template: Revision) -> TrafficBaseline {
-        self.baseline_of(|traffic| traffic.of_template(service, template))
+        self.baseline_of(|traffic| traffic.template_counters(service, template))
     }
 
     fn baseline_of(&self, count: impl Fn(&Traffic) -> Counters) -> TrafficBaseline {
-        let proxies = self.inventory.all().map(|(node, observed)| (node, &observed.traffic));
+        let proxies = self.inventory.all().map(|(node, node_report)| (node, &node_report.traffic));
         TrafficBaseline(proxies.map(|(node, traffic)| (node, proxy_count(traffic, count(traffic)))).collect())
     }
 
     /// A service's traffic since this baseline, which was taken at `at`. Each proxy that has run since then is counted
     /// separately. The result is exact unless one exited without a handover.
-    pub fn counted_since(
+    pub fn traffic_since(
         &self,
         service: &ServiceName,
         proxy_counters: &TrafficBaseline,
         at: Timestamp,
     ) -> TrafficDelta {
-        self.difference(proxy_counters, at, |traffic| traffic.total(service))
+        self.traffic_delta(proxy_counters, at, |traffic| traffic.total(service))
     }
 
     /// A service's traffic since these reports, which were each node's newest at that time.
-    pub fn counted_since_reports(
+    pub fn traffic_since_reports(
         &self,
         service: &ServiceName,
         reports: &BTreeMap<NodeId, Arc<NodeReport>>,
@@ -226,36 +226,38 @@ impl View<'_> {
     ) -> TrafficDelta {
         if self.has_no_new_traffic(service, reports) {
             // In a large cluster, most services are idle most of the time.
-            let at_least = reports
+            let is_lower_bound = reports
                 .keys()
                 .any(|node| !self.state.is_witness(*node) && self.inventory.is_unreachable(*node, self.now));
-            return TrafficDelta { at_least, ..TrafficDelta::default() };
+            return TrafficDelta { is_lower_bound, ..TrafficDelta::default() };
         }
 
         let proxy_counters = TrafficBaseline(
             reports
                 .iter()
-                .map(|(node, observed)| (*node, proxy_count(&observed.traffic, observed.traffic.total(service))))
+                .map(|(node, node_report)| {
+                    (*node, proxy_count(&node_report.traffic, node_report.traffic.total(service)))
+                })
                 .collect(),
         );
-        self.counted_since(service, &proxy_counters, at)
+        self.traffic_since(service, &proxy_counters, at)
     }
 
     /// Whether the same proxies report now as in `reports`, and still share the service's counters with those reports.
     fn has_no_new_traffic(&self, service: &ServiceName, reports: &BTreeMap<NodeId, Arc<NodeReport>>) -> bool {
         let mut current = self.inventory.all();
         let is_same = |(node, earlier): (&NodeId, &Arc<NodeReport>)| {
-            let Some((_, observed)) = current.next().filter(|(other, _)| other == node) else { return false };
+            let Some((_, node_report)) = current.next().filter(|(other, _)| other == node) else { return false };
             let earlier = &earlier.traffic;
-            let observed = &observed.traffic;
-            let shares_counters = match (earlier.services.get(service), observed.services.get(service)) {
-                (Some(earlier), Some(observed)) => Arc::ptr_eq(earlier, observed),
+            let node_report = &node_report.traffic;
+            let shares_counters = match (earlier.services.get(service), node_report.services.get(service)) {
+                (Some(earlier), Some(node_report)) => Arc::ptr_eq(earlier, node_report),
                 (None, None) => true,
                 (Some(_), None) | (None, Some(_)) => false,
             };
             shares_counters
-                && (earlier.started, earlier.gaps) == (observed.started, observed.gaps)
-                && self.inventory.ended(*node).all(|traffic| traffic.started < earlier.started)
+                && (earlier.started, earlier.gaps) == (node_report.started, node_report.gaps)
+                && self.inventory.exited_proxy_traffic(*node).all(|traffic| traffic.started < earlier.started)
         };
 
         reports.iter().all(is_same) && current.next().is_none()
@@ -269,40 +271,41 @@ impl View<'_> {
         proxy_counters: &TrafficBaseline,
         at: Timestamp,
     ) -> TrafficDelta {
-        self.difference(proxy_counters, at, |traffic| traffic.of_template(service, template))
+        self.traffic_delta(proxy_counters, at, |traffic| traffic.template_counters(service, template))
     }
 
-    fn difference(
+    fn traffic_delta(
         &self,
         proxy_counters: &TrafficBaseline,
         at: Timestamp,
         count: impl Fn(&Traffic) -> Counters,
     ) -> TrafficDelta {
         let mut counted = TrafficDelta::default();
-        for (node, observed) in self.inventory.all().filter(|(node, _)| !self.state.is_witness(*node)) {
+        for (node, node_report) in self.inventory.all().filter(|(node, _)| !self.state.is_witness(*node)) {
             let base = proxy_counters.0.get(&node);
-            let proxy_processes = self.inventory.ended(node).chain([&observed.traffic]);
+            let proxy_processes = self.inventory.exited_proxy_traffic(node).chain([&node_report.traffic]);
             for traffic in proxy_processes {
                 match base {
                     Some(base) if traffic.started == base.started => {
                         counted.counters.add(&count(traffic).since(&base.counted));
-                        counted.at_least |= traffic.started != observed.traffic.started || traffic.gaps != base.gaps;
+                        counted.is_lower_bound |=
+                            traffic.started != node_report.traffic.started || traffic.gaps != base.gaps;
                     }
                     // This proxy exited before the baseline.
                     Some(base) if traffic.started < base.started => {}
                     Some(_) => {
                         counted.counters.add(&count(traffic));
-                        counted.at_least = true;
+                        counted.is_lower_bound = true;
                     }
                     None if traffic.started >= at => counted.counters.add(&count(traffic)),
                     // This proxy was running but had not reported, so it is unknown how much of its count is new.
-                    None => counted.at_least = true,
+                    None => counted.is_lower_bound = true,
                 }
             }
-            counted.at_least |= self.inventory.is_unreachable(node, self.now);
+            counted.is_lower_bound |= self.inventory.is_unreachable(node, self.now);
         }
 
-        counted.at_least |= proxy_counters
+        counted.is_lower_bound |= proxy_counters
             .0
             .keys()
             .any(|node| !self.state.is_witness(*node) && self.inventory.last_report_at(*node).is_none());
@@ -310,8 +313,8 @@ impl View<'_> {
     }
 
     /// When the counters that [`totals`](View::totals) sums were read.
-    pub fn counted_at(&self) -> Timestamp {
-        self.inventory.all().map(|(_, observed)| observed.traffic.at).max().unwrap_or(self.now)
+    pub fn counters_read_at(&self) -> Timestamp {
+        self.inventory.all().map(|(_, node_report)| node_report.traffic.at).max().unwrap_or(self.now)
     }
 
     /// The nodes that have a proxy and can run replicas: all except witnesses.
@@ -390,17 +393,23 @@ mod tests {
             let state = State::default();
             let sent = BTreeMap::new();
             let recent = BTreeMap::new();
-            query(View { state: &state, inventory: &self.inventory, sent: &sent, recent: &recent, now: self.now })
+            query(View {
+                state: &state,
+                inventory: &self.inventory,
+                sent_versions: &sent,
+                recent_traffic: &recent,
+                now: self.now,
+            })
         }
 
         fn proxy_counters(&self) -> (TrafficBaseline, Timestamp) {
-            self.with_view(|view| (view.proxy_counters(&web()), view.counted_at()))
+            self.with_view(|view| (view.proxy_counters(&web()), view.counters_read_at()))
         }
 
         /// The requests since the baseline, and whether the count is exact.
         fn since(&self, (proxy_counters, at): &(TrafficBaseline, Timestamp)) -> (u64, &'static str) {
-            let counted = self.with_view(|view| view.counted_since(&web(), proxy_counters, *at));
-            (counted.counters.requests, if counted.at_least { "at least" } else { "exactly" })
+            let counted = self.with_view(|view| view.traffic_since(&web(), proxy_counters, *at));
+            (counted.counters.requests, if counted.is_lower_bound { "at least" } else { "exactly" })
         }
     }
 
@@ -464,10 +473,10 @@ mod tests {
             let mut fixture = Fixture::new();
             let (proxy_counters, at) = fixture.report(N1, 0, 100).report(N2, 0, 10).wait(5).proxy_counters();
             let reports: BTreeMap<_, _> =
-                fixture.inventory.reports().map(|(node, observed)| (node, Arc::clone(observed))).collect();
+                fixture.inventory.reports().map(|(node, node_report)| (node, Arc::clone(node_report))).collect();
             fixture.wait(1);
             // The next report of N1 shares all counters with the previous one.
-            let next = fixture.inventory.observed(N1).unwrap().clone();
+            let next = fixture.inventory.node_report(N1).unwrap().clone();
             fixture.inventory.record(N1, next, fixture.now);
             match scenario {
                 "a request" => _ = fixture.report(N2, 0, 11),
@@ -477,8 +486,8 @@ mod tests {
                 "another node" => _ = fixture.report(NodeId(3), 6, 1),
                 _ => {}
             }
-            let by_baseline = fixture.with_view(|view| view.counted_since(&web(), &proxy_counters, at));
-            let by_reports = fixture.with_view(|view| view.counted_since_reports(&web(), &reports, at));
+            let by_baseline = fixture.with_view(|view| view.traffic_since(&web(), &proxy_counters, at));
+            let by_reports = fixture.with_view(|view| view.traffic_since_reports(&web(), &reports, at));
             assert_eq!(by_reports, by_baseline, "{scenario}");
         }
     }

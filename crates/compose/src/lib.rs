@@ -80,19 +80,19 @@ pub struct ImportResult {
     pub project: String,
     /// The text of service.toml.
     pub text: String,
-    pub services: usize,
-    pub jobs: usize,
+    pub service_count: usize,
+    pub job_count: usize,
     /// Sorted by importance, highest first.
     pub notes: Vec<Note>,
-    /// The secrets that the text refers to, with the values that the files have for them.
+    /// The secrets that service.toml refers to, with their values if the Compose project defines them.
     pub secrets: BTreeMap<String, Option<String>>,
     /// The secrets without a value that Compose would treat as empty.
     pub optional_secrets: BTreeSet<String>,
-    /// The initial content of the volumes, by their names. The text does not describe it.
+    /// The existing data to copy into each new volume, by volume name. service.toml cannot express this.
     pub seeds: BTreeMap<String, SeedSource>,
 }
 
-/// Where Compose keeps the content of a volume.
+/// The existing data that a new volume is seeded with.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum SeedSource {
     /// A directory with an absolute path. `is_data` is false if containers only read it.

@@ -72,7 +72,7 @@ const HTTP_PORTS: &[u16] = &[80, 3000, 4200, 5000, 5173, 8000, 8080];
 const PROXY_PORTS: [u16; 2] = [80, 443];
 
 /// How a port is reached from outside.
-enum Role {
+enum PortExposure {
     /// The port is reached through the proxy, by domain.
     Web,
     /// The port is reached directly on every node.
@@ -94,29 +94,29 @@ impl PublishedPort {
         self.span == next.span && self.node_port().checked_add(1) == Some(next.node_port())
     }
 
-    /// `well_known` is the result of [`image_port`] for the service's image.
-    fn is_http(&self, well_known: Option<(u16, bool)>) -> bool {
-        self.is_http.unwrap_or_else(|| match well_known {
+    /// `well_known_port` is the result of [`image_port`] for the service's image.
+    fn is_http(&self, well_known_port: Option<(u16, bool)>) -> bool {
+        self.is_http.unwrap_or_else(|| match well_known_port {
             Some((port, is_http)) if port == self.container => is_http,
             _ => HTTP_PORTS.contains(&self.container) || PROXY_PORTS.contains(&self.host.unwrap_or(self.container)),
         })
     }
 
-    fn role(&self, well_known: Option<(u16, bool)>) -> Role {
+    fn exposure(&self, well_known_port: Option<(u16, bool)>) -> PortExposure {
         match self.address.as_deref() {
-            None | Some("0.0.0.0" | "::") if !self.is_udp && self.is_http(well_known) => Role::Web,
-            None | Some("0.0.0.0" | "::") => Role::Exposed,
-            Some(address) if address.starts_with("127.") || address == "::1" => Role::Loopback,
-            Some(_) => Role::SingleAddress,
+            None | Some("0.0.0.0" | "::") if !self.is_udp && self.is_http(well_known_port) => PortExposure::Web,
+            None | Some("0.0.0.0" | "::") => PortExposure::Exposed,
+            Some(address) if address.starts_with("127.") || address == "::1" => PortExposure::Loopback,
+            Some(_) => PortExposure::SingleAddress,
         }
     }
 }
 
 /// Whether a service has a port that the proxy routes to.
 pub fn is_web(service: &Node) -> bool {
-    let well_known = service.get("image").and_then(Node::text).and_then(|image| image_port(&image.expanded()));
+    let well_known_port = service.get("image").and_then(Node::text).and_then(|image| image_port(&image.expanded()));
     let ports = service.get("ports").map(|node| read_ports(node, "", &mut Report::default())).unwrap_or_default();
-    ports.iter().any(|port| matches!(port.role(well_known), Role::Web))
+    ports.iter().any(|port| matches!(port.exposure(well_known_port), PortExposure::Web))
 }
 
 /// Whether a service is Traefik or nginx-proxy, and publishes port 80 or 443 on only one address.
@@ -129,7 +129,7 @@ pub fn is_private_proxy(service: &Node) -> bool {
     ports.iter().any(|port| {
         let is_entry_point =
             PROXY_PORTS.contains(&port.container) || port.host.is_some_and(|host| PROXY_PORTS.contains(&host));
-        is_entry_point && matches!(port.role(None), Role::Loopback | Role::SingleAddress)
+        is_entry_point && matches!(port.exposure(None), PortExposure::Loopback | PortExposure::SingleAddress)
     })
 }
 
@@ -149,8 +149,8 @@ pub struct PortContext<'a> {
     /// The service's name in the cluster.
     pub name: &'a str,
     pub image: &'a str,
-    /// The port at which other services of the project call it.
-    pub called_at: Option<u16>,
+    /// The port to which other services of the project connect.
+    pub inferred_port: Option<u16>,
     /// The service's existing hosts, taken from proxy labels.
     pub domains: Vec<String>,
     /// The default if `domains` is empty.
@@ -184,22 +184,22 @@ pub fn convert(
         report.note(NoteSeverity::NotNeeded, &key, port.span, "Compose also ignores it on the host's network");
     }
 
-    let well_known = image_port(context.image);
+    let well_known_port = image_port(context.image);
 
     let mut exposed = Vec::new();
     let mut web = Vec::new();
     let mut unexposed = Vec::new();
     for port in &published {
-        match port.role(well_known) {
-            Role::Loopback | Role::SingleAddress => unexposed.push(port),
-            Role::Web
+        match port.exposure(well_known_port) {
+            PortExposure::Loopback | PortExposure::SingleAddress => unexposed.push(port),
+            PortExposure::Web
                 if context.proxied_port.is_some_and(|proxied| proxied != port.container)
                     && port.host.is_some_and(|host| !PROXY_PORTS.contains(&host)) =>
             {
                 exposed.push(port)
             }
-            Role::Web => web.push(port),
-            Role::Exposed => exposed.push(port),
+            PortExposure::Web => web.push(port),
+            PortExposure::Exposed => exposed.push(port),
         }
     }
 
@@ -207,14 +207,14 @@ pub fn convert(
     web.sort_by_key(|port| matches!(port.container, 443 | 8443));
     let web_port = web.first().map(|port| port.container);
 
-    // The service's callers are the best evidence for its port.
+    // Ports to which a proxy or another service is known to connect take precedence.
     let port = context
         .proxied_port
         .or(web_port)
-        .or(context.called_at)
+        .or(context.inferred_port)
         .or_else(|| first_tcp_port(&exposed).or_else(|| first_tcp_port(&unexposed)))
         .or_else(|| internal_ports.first().copied())
-        .or_else(|| well_known.map(|(port, _)| port))
+        .or_else(|| well_known_port.map(|(port, _)| port))
         .or_else(|| exposed.first().map(|port| port.container));
 
     if let Some(port) = port {
@@ -261,7 +261,7 @@ pub fn convert(
         table.set_with_comment("expose", Item::texts(entries), comment);
     }
 
-    report_unexposed(unexposed, well_known, context.name, &key, report);
+    report_unexposed(unexposed, well_known_port, context.name, &key, report);
 
     port
 }
@@ -273,7 +273,7 @@ fn first_tcp_port(ports: &[&PublishedPort]) -> Option<u16> {
 /// Adds a note for each port or range that Compose published on only one address.
 fn report_unexposed(
     mut ports: Vec<&PublishedPort>,
-    well_known: Option<(u16, bool)>,
+    well_known_port: Option<(u16, bool)>,
     service: &str,
     key: &str,
     report: &mut Report,
@@ -283,7 +283,7 @@ fn report_unexposed(
 
     for port in ports {
         let proxy = format!("`orca proxy {} {}`", service, port.container);
-        if let Role::SingleAddress = port.role(well_known)
+        if let PortExposure::SingleAddress = port.exposure(well_known_port)
             && let Some(address) = &port.address
         {
             let text = format!(
@@ -296,7 +296,7 @@ fn report_unexposed(
             continue;
         }
 
-        let text = if port.is_http(well_known) {
+        let text = if port.is_http(well_known_port) {
             format!(
                 "published only on localhost, so it has no domain: set `domain` to make it \
                      public, or connect with {proxy}"

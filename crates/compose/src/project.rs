@@ -13,7 +13,7 @@ use crate::reader::{Fields, NoteSeverity, Report};
 use crate::secret::{Secrets, can_keep_env_file};
 use crate::service::{Converter, Variable};
 use crate::variables::{Variables, assignments};
-use crate::volumes::{Binds, Mounts};
+use crate::volumes::{BindMounts, Mounts};
 use crate::write::Item;
 use crate::yaml::{Entry, Node, Text, Value};
 use crate::{Files, ImportResult, Note, PathKind, Request, SeedSource, label};
@@ -84,10 +84,10 @@ fn convert(
         volumes: BTreeMap::new(),
         configs: BTreeMap::new(),
         secrets: BTreeMap::new(),
-        allowances: BTreeSet::new(),
+        required_host_access: BTreeSet::new(),
         seeds: BTreeMap::new(),
-        unused: BTreeMap::new(),
-        binds: Binds::default(),
+        unused_declarations: BTreeMap::new(),
+        bind_mounts: BindMounts::default(),
         subpaths: BTreeMap::new(),
     };
 
@@ -114,7 +114,7 @@ fn convert(
         .values()
         .flat_map(|environment| environment.values().filter_map(|variable| variable.text.as_ref()).map(Text::expanded))
         .collect();
-    let called_ports = infer_ports(values.iter().map(String::as_str), &names);
+    let inferred_ports = infer_ports(values.iter().map(String::as_str), &names);
     let job_names = find_jobs(&services, &values, report);
     let variable = |name: &str| variables.get(name);
     mounts.record_mounts(&services);
@@ -122,11 +122,11 @@ fn convert(
     let mut converter = Converter {
         project: &project,
         variable: &variable,
-        called_ports,
+        inferred_ports,
         aliases: crate::names::aliases(&services, &job_names, report),
         jobs: job_names,
         has_one_web_service: services.iter().filter(|service| is_web(&service.node)).count() == 1,
-        unselected: unselected_names(&all_service_names(root), &names),
+        unselected_services: unselected_names(&all_service_names(root), &names),
         names: names.iter().map(|name| (*name).to_owned()).collect(),
         environments: &environments,
         proxy: Proxy::from_services(&services),
@@ -148,7 +148,7 @@ fn convert(
         }
         let Some(mut table) = converter.convert_service(key, *key_span, node) else { continue };
         let is_job = converter.jobs.contains(key);
-        if is_job && !is_awaited(&services, key) {
+        if is_job && !is_awaited_for_completion(&services, key) {
             table.set("run_on_deploy", Item::Bool(true));
             table.sort();
         }
@@ -159,7 +159,7 @@ fn convert(
     }
 
     let Converter { mounts, secrets, report, .. } = converter;
-    for (key, span) in &mounts.unused {
+    for (key, span) in &mounts.unused_declarations {
         report.note(NoteSeverity::NotNeeded, key, *span, "no service uses it");
     }
 
@@ -171,16 +171,7 @@ fn convert(
     let optional_secrets = optional.cloned().collect();
     let seeds = mounts.seeds;
 
-    ImportResult {
-        project,
-        text,
-        services: service_count,
-        jobs: job_count,
-        notes: Vec::new(),
-        secrets,
-        optional_secrets,
-        seeds,
-    }
+    ImportResult { project, text, service_count, job_count, notes: Vec::new(), secrets, optional_secrets, seeds }
 }
 
 /// Adds notes for the data that must be copied, and for the host access that an admin must allow.
@@ -195,11 +186,11 @@ fn report_manual_steps(root: &Node, mounts: &Mounts<'_>, report: &mut Report) {
         report.note(NoteSeverity::ToDo, "volumes", top_level_span(root, "volumes"), text);
     }
 
-    if !mounts.allowances.is_empty() {
-        let allowances = Item::texts(mounts.allowances.iter().cloned());
+    if !mounts.required_host_access.is_empty() {
+        let required_host_access = Item::texts(mounts.required_host_access.iter().cloned());
         let text = format!(
             "deploying requires the admin role and this setting under `[policy]` in cluster.toml: \
-                 `allow_host = {allowances}`"
+                 `allow_host = {required_host_access}`"
         );
         report.note(NoteSeverity::ToDo, "services", top_level_span(root, "services"), text);
     }
@@ -297,7 +288,7 @@ fn select_services<'a>(top_level: &mut Fields<'a>, profiles: &[String], report: 
 fn find_jobs(services: &[&Entry], values: &[String], report: &mut Report) -> BTreeSet<String> {
     let mut jobs = BTreeSet::new();
     for service in services {
-        if is_awaited(services, &service.key) {
+        if is_awaited_for_completion(services, &service.key) {
             jobs.insert(service.key.clone());
         }
         let mode =
@@ -333,7 +324,7 @@ fn has_any_key(service: &Node, keys: &[&str]) -> bool {
 }
 
 /// Whether another service waits for this one to complete, which also starts it.
-fn is_awaited(services: &[&Entry], name: &str) -> bool {
+fn is_awaited_for_completion(services: &[&Entry], name: &str) -> bool {
     let mut conditions =
         services.iter().filter_map(|other| other.node.get("depends_on")?.get(name)?.get("condition")?.text());
     conditions.any(|condition| condition.expanded() == "service_completed_successfully")
@@ -395,10 +386,10 @@ fn read_environment(
 
         match assignments(&source.text, &|name| variables.get(name)) {
             Ok(pairs) => {
-                let is_in_file = can_keep_env_file(&source.text, &pairs);
+                let is_in_env_file = can_keep_env_file(&source.text, &pairs);
                 for (name, value) in pairs {
                     order += 1;
-                    environment.insert(name, Variable { text: Some(Text::literal(value)), order, is_in_file });
+                    environment.insert(name, Variable { text: Some(Text::literal(value)), order, is_in_env_file });
                 }
             }
             Err((line, reason)) => {
@@ -439,7 +430,7 @@ fn read_environment(
         }
 
         order += 1;
-        environment.insert(key.clone(), Variable { text, order, is_in_file: false });
+        environment.insert(key.clone(), Variable { text, order, is_in_env_file: false });
     }
 
     environment

@@ -47,7 +47,7 @@ pub struct Route {
     is_sticky: bool,
     rules: Rules,
     /// Middlewares that are left out without widening access.
-    pub omitted: BTreeSet<String>,
+    pub omitted_middlewares: BTreeSet<String>,
 }
 
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -86,7 +86,7 @@ impl Proxy {
     pub fn from_services(services: &[&Entry]) -> Proxy {
         let mut proxy = Proxy::default();
         for Entry { node, .. } in services {
-            proxy.middlewares.extend(objects(node, "middlewares"));
+            proxy.middlewares.extend(traefik_objects(node, "middlewares"));
             proxy.has_entry_point_middlewares |= ["command", "environment"]
                 .iter()
                 .any(|key| mentions(node.get(key), &[".http.middlewares", "_http_middlewares"]));
@@ -110,7 +110,7 @@ impl Proxy {
     }
 
     fn convert(&self, service: &Node) -> Result<Route, RouteError> {
-        let routers = objects(service, "routers");
+        let routers = traefik_objects(service, "routers");
         let enable = nested_string(service, "labels", "traefik.enable");
         if routers.is_empty() || enable.as_ref().is_some_and(|flag| flag.eq_ignore_ascii_case("false")) {
             return self.virtual_hosts(service);
@@ -123,7 +123,7 @@ impl Proxy {
             return Err(RouteError::new("Traefik applies middlewares to a whole entry point"));
         }
 
-        let backends = objects(service, "services");
+        let backends = traefik_objects(service, "services");
         if backends.len() > 1 {
             return Err(RouteError::new("it has several Traefik services; write `port_routes` for the other ports"));
         }
@@ -160,7 +160,7 @@ impl Proxy {
                 return Err(RouteError::router(name, "has a rule with matchers other than `Host` and `PathPrefix`"));
             };
             let mut rules = Rules::default();
-            self.apply_middlewares(option("middlewares"), &mut rules, &mut route.omitted, 0)?;
+            self.apply_middlewares(option("middlewares"), &mut rules, &mut route.omitted_middlewares, 0)?;
             converted.push((matchers, rules));
         }
 
@@ -221,7 +221,7 @@ impl Proxy {
         &self,
         names: &str,
         rules: &mut Rules,
-        omitted: &mut BTreeSet<String>,
+        omitted_middlewares: &mut BTreeSet<String>,
         depth: usize,
     ) -> Result<(), RouteError> {
         for (index, name) in split_list(names).enumerate() {
@@ -235,7 +235,7 @@ impl Proxy {
             for (option, value) in options {
                 let kind = option.split('.').next().unwrap_or_default();
                 match option.as_str() {
-                    "chain.middlewares" => self.apply_middlewares(value, rules, omitted, depth + 1)?,
+                    "chain.middlewares" => self.apply_middlewares(value, rules, omitted_middlewares, depth + 1)?,
                     "basicauth.users" if rules.users.is_empty() => {
                         let users = split_list(value).map(|user| {
                             let (name, hash) = user.split_once(':').filter(|(_, hash)| hash.starts_with("$2"))?;
@@ -265,7 +265,7 @@ impl Proxy {
                     }
                     _ if kind == "redirectscheme" => rules.redirects_to_https = true,
                     _ if NON_RESTRICTING_MIDDLEWARES.contains(&kind) => {
-                        omitted.insert(printable(name));
+                        omitted_middlewares.insert(printable(name));
                     }
                     _ => {
                         return Err(RouteError::middleware(
@@ -313,8 +313,9 @@ impl Route {
 
 /// The container port to which the proxy connects, if the service specifies it.
 pub fn port(service: &Node) -> Option<u16> {
-    let label =
-        objects(service, "services").into_values().find_map(|mut options| options.remove("loadbalancer.server.port"));
+    let label = traefik_objects(service, "services")
+        .into_values()
+        .find_map(|mut options| options.remove("loadbalancer.server.port"));
     label
         .or_else(|| nested_string(service, "environment", "VIRTUAL_PORT"))?
         .trim()
@@ -328,17 +329,17 @@ fn nested_string(service: &Node, mapping: &str, key: &str) -> Option<String> {
 }
 
 /// The labels below `traefik.http.KIND.`. Traefik ignores the case of everything but the object's name.
-fn objects(service: &Node, kind: &str) -> TraefikObjects {
+fn traefik_objects(service: &Node, kind: &str) -> TraefikObjects {
     let prefix = format!("traefik.http.{kind}.");
-    let mut objects = TraefikObjects::new();
+    let mut traefik_objects = TraefikObjects::new();
     for Entry { key, node, .. } in service.get("labels").and_then(Node::map).unwrap_or_default() {
         let Some((start, rest)) = key.split_at_checked(prefix.len()) else { continue };
         if let Some((name, option)) = rest.split_once('.').filter(|_| start.eq_ignore_ascii_case(&prefix)) {
             let value = node.text().map(Text::expanded).unwrap_or_default();
-            objects.entry(name.to_owned()).or_default().insert(option.to_ascii_lowercase(), value);
+            traefik_objects.entry(name.to_owned()).or_default().insert(option.to_ascii_lowercase(), value);
         }
     }
-    objects
+    traefik_objects
 }
 
 /// Whether a key or a string below this node contains one of the lowercase words.

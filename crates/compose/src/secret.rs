@@ -7,8 +7,8 @@ pub use orca_config::env_file::is_secret_name as is_secret;
 
 use crate::yaml::{Part, Text};
 
-/// Whether an env file can be kept as a file. `orca deploy` rejects env files with secrets, and does not expand
-/// variable references in them.
+/// Whether service.toml can refer to an env file instead of copying its variables. `orca deploy` rejects env files with
+/// secrets, and does not expand variable references in them.
 pub fn can_keep_env_file(text: &str, variables: &[(String, String)]) -> bool {
     let pairs = variables.iter().map(|(name, value)| (name.as_str(), value.clone())).collect();
     let is_parsed_identically = orca_config::env_file::assignments(text) == Ok(pairs);
@@ -24,7 +24,7 @@ fn may_be_secret(name: &str, value: &str) -> bool {
 }
 
 /// Whether this value can be a secret. Flags and empty strings cannot, regardless of the variable's name.
-fn can_be_secret(value: &str) -> bool {
+fn is_plausible_secret_value(value: &str) -> bool {
     !matches!(value.to_ascii_lowercase().as_str(), "" | "yes" | "no" | "true" | "false" | "on" | "off" | "0" | "1")
 }
 
@@ -81,7 +81,7 @@ impl Secrets {
     pub fn convert_secret_variable(&mut self, name: &str, text: &Text, service: &str) -> Option<String> {
         let is_unset = matches!(text.parts[..], [Part::Variable { value: None, .. }]);
         let expanded = text.expanded();
-        if !is_secret(name) || !(is_unset || can_be_secret(&expanded)) {
+        if !is_secret(name) || !(is_unset || is_plausible_secret_value(&expanded)) {
             return None;
         }
 
@@ -94,8 +94,8 @@ impl Secrets {
         })
     }
 
-    /// Converts the value of any other variable. A password in an address, as in `postgres://app:password@db`, becomes
-    /// a secret reference.
+    /// Converts the value of a variable whose name does not indicate a secret. A password in an address, as in
+    /// `postgres://app:password@db`, becomes a secret reference.
     pub fn convert_variable(&mut self, name: &str, text: &Text, service: &str) -> String {
         let expanded = text.expanded();
         let Some(range) = password_range(&expanded) else { return self.render(text, service, escape_value) };
@@ -162,7 +162,7 @@ impl Secrets {
 pub fn is_secret_part(part: &Part) -> bool {
     match part {
         Part::Literal(_) => false,
-        Part::Variable { name, value } => is_secret(name) && value.as_deref().is_none_or(can_be_secret),
+        Part::Variable { name, value } => is_secret(name) && value.as_deref().is_none_or(is_plausible_secret_value),
     }
 }
 

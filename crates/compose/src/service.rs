@@ -34,20 +34,20 @@ pub struct Variable {
     /// The position among the service's variables, which the output preserves.
     pub order: usize,
     /// The variable is in an `env_file` that service.toml refers to, so it is not copied to `env`.
-    pub is_in_file: bool,
+    pub is_in_env_file: bool,
 }
 
 pub struct Converter<'a> {
     pub project: &'a str,
     /// Reads a variable from the environment or `.env`.
     pub variable: &'a dyn Fn(&str) -> Option<String>,
-    /// The ports at which services call each other.
-    pub called_ports: BTreeMap<String, u16>,
+    /// For each service, the port to which other services connect, as inferred from their variables.
+    pub inferred_ports: BTreeMap<String, u16>,
     pub jobs: BTreeSet<String>,
     /// Whether exactly one service of the project serves HTTP through the proxy.
     pub has_one_web_service: bool,
-    /// Services of profiles that were not selected.
-    pub unselected: BTreeSet<String>,
+    /// The services that are omitted because none of their Compose profiles was selected.
+    pub unselected_services: BTreeSet<String>,
     /// The services that are imported.
     pub names: BTreeSet<String>,
     /// The aliases of each service.
@@ -88,7 +88,7 @@ impl Converter<'_> {
         let port_context = ports::PortContext {
             name: &orca_name,
             image: &image,
-            called_at: self.called_ports.get(name).copied(),
+            inferred_port: self.inferred_ports.get(name).copied(),
             domains: route.domains,
             proxied_port: proxy::port(node),
             has_host_network: node
@@ -129,7 +129,7 @@ impl Converter<'_> {
         Some(table)
     }
 
-    /// The service's route behind Traefik or nginx-proxy, unless it would lose a restriction.
+    /// The service's route behind Traefik or nginx-proxy. It is empty if an access restriction cannot be converted.
     fn route(&mut self, service: &Node, key: &str, span: SourceSpan) -> Route {
         let route = self.proxy.route(service).unwrap_or_else(|reason| {
             let text = format!(
@@ -140,7 +140,7 @@ impl Converter<'_> {
             Route::default()
         });
 
-        for name in &route.omitted {
+        for name in &route.omitted_middlewares {
             let text = format!("the middleware `{name}` is omitted: see the keys `headers`, `compress` and `max_body`");
             self.report.note(NoteSeverity::ToDo, key, span, text);
         }
@@ -214,13 +214,13 @@ impl Converter<'_> {
         variables.sort_by_key(|(_, variable)| variable.order);
 
         let mut entries = Vec::new();
-        for (variable, Variable { text, is_in_file, .. }) in variables {
+        for (variable, Variable { text, is_in_env_file, .. }) in variables {
             let Some(text) = text else { continue };
             let value = match self.secrets.convert_secret_variable(variable, text, name) {
                 Some(reference) => reference,
                 None => self.secrets.convert_variable(variable, text, name),
             };
-            if !is_in_file {
+            if !is_in_env_file {
                 entries.push((variable.clone(), Item::text(value)));
             }
         }

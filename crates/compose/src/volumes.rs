@@ -10,8 +10,8 @@ use orca_config::toml::Kind;
 use orca_model::spec::device::Device;
 use orca_model::spec::host::{UnmountableReason, check_mountable};
 
-pub use self::directory::Binds;
-use self::directory::{Placement, has_content, volume_name};
+pub use self::directory::BindMounts;
+use self::directory::{DirectoryStorage, has_content, volume_name};
 use self::syntax::{Mount, MountKind, parse_long_syntax, parse_mode, parse_short_syntax};
 use crate::keys::Section;
 use crate::load::{format_path, join};
@@ -27,8 +27,8 @@ const DOCKER_SOCKETS: [&str; 2] = ["/var/run/docker.sock", "/run/docker.sock"];
 /// The storage of a volume that is declared in the top-level `volumes`.
 #[derive(Debug, Clone)]
 pub enum Storage {
-    /// `docker` is the volume's current name in Docker.
-    Volume { docker: String },
+    /// A named Docker volume.
+    Volume { docker_name: String },
     /// A directory of the server that is bound by `driver_opts`.
     Host(String),
 }
@@ -55,12 +55,12 @@ pub struct Mounts<'a> {
     pub configs: BTreeMap<String, Source>,
     pub secrets: BTreeMap<String, Source>,
     /// The host paths and privileges that an admin has to list in `allow_host`.
-    pub allowances: BTreeSet<String>,
+    pub required_host_access: BTreeSet<String>,
     /// The initial content of the volumes that services use, by their names in Orca.
     pub seeds: BTreeMap<String, SeedSource>,
     /// Declarations that have not been mounted yet, by their key in the file.
-    pub unused: BTreeMap<String, SourceSpan>,
-    pub binds: Binds,
+    pub unused_declarations: BTreeMap<String, SourceSpan>,
+    pub bind_mounts: BindMounts,
     /// The mounted parts of each volume, each ending in a slash. The whole volume is `/`.
     pub subpaths: BTreeMap<String, BTreeSet<String>>,
 }
@@ -87,7 +87,7 @@ impl Mounts<'_> {
         if let Some(entry) = root.take("volumes") {
             let path = root.key("volumes");
             for Entry { key, key_span, node } in entries(&entry.node, report) {
-                self.unused.insert(format!("{path}.{key}"), *key_span);
+                self.unused_declarations.insert(format!("{path}.{key}"), *key_span);
                 let storage = self.read_storage(node, key, &format!("{path}.{key}"), report);
                 self.volumes.insert(key.clone(), storage);
             }
@@ -97,7 +97,7 @@ impl Mounts<'_> {
             let Some(entry) = root.take(name) else { continue };
             let path = root.key(name);
             for Entry { key, key_span, node } in entries(&entry.node, report) {
-                self.unused.insert(format!("{path}.{key}"), *key_span);
+                self.unused_declarations.insert(format!("{path}.{key}"), *key_span);
                 let content = self.read_source(node, key, section, &format!("{path}.{key}"), lookup_variable, report);
                 let declared = if section == Section::Config { &mut self.configs } else { &mut self.secrets };
                 declared.insert(key.clone(), content);
@@ -114,7 +114,7 @@ impl Mounts<'_> {
         let declared_name = fields.string("name", report).or_else(|| external?.get("name")?.text().map(Text::expanded));
         let driver = fields.string("driver", report);
         let options = fields.take("driver_opts");
-        let docker = declared_name.unwrap_or_else(|| match is_external {
+        let docker_name = declared_name.unwrap_or_else(|| match is_external {
             true => name.to_owned(),
             false => format!("{}_{name}", self.project),
         });
@@ -129,7 +129,7 @@ impl Mounts<'_> {
             );
         }
 
-        let mut storage = Storage::Volume { docker };
+        let mut storage = Storage::Volume { docker_name };
         if let Some(options) = options {
             let option = |name: &str| options.node.get_string(name).unwrap_or_default();
             let is_bound = option("type") == "none" || option("o").split(',').any(|word| word == "bind");
@@ -222,7 +222,7 @@ impl Mounts<'_> {
                     MountKind::Bind(source) => {
                         let path = join(self.directory(span), &source);
                         if !path.starts_with(['/', '~']) && !self.is_file(&path) {
-                            self.binds.add(path, &target, read_only);
+                            self.bind_mounts.add(path, &target, read_only);
                         }
                     }
                     MountKind::Volume(Some(name)) => {
@@ -293,7 +293,7 @@ impl Mounts<'_> {
         service: &mut ServiceContext<'_>,
     ) {
         if let Some(name) = &name {
-            self.unused.remove(&format!("volumes.{name}"));
+            self.unused_declarations.remove(&format!("volumes.{name}"));
         }
 
         let subpath = join("", subpath.unwrap_or_default());
@@ -308,11 +308,11 @@ impl Mounts<'_> {
             return service.mount(("name", orca_name), "", target, read_only);
         };
 
-        let docker = match self.volumes.get(&name) {
+        let docker_name = match self.volumes.get(&name) {
             Some(Storage::Host(path)) => {
                 return self.mount_host_path(join(path, &subpath), target, read_only, false, service);
             }
-            Some(Storage::Volume { docker }) => docker.clone(),
+            Some(Storage::Volume { docker_name }) => docker_name.clone(),
             None => {
                 let message = format!("there is no volume `{}` in this file", printable(&name));
                 let hint = "add it to the top-level `volumes`, or prefix a path with `./`";
@@ -331,7 +331,7 @@ impl Mounts<'_> {
             service.report.note(NoteSeverity::Changed, service.key, service.span, text);
         }
 
-        let seed = SeedSource::Docker { name: docker, subpath: separate_subpath.to_owned() };
+        let seed = SeedSource::Docker { name: docker_name, subpath: separate_subpath.to_owned() };
 
         if self.seeds.iter().any(|(existing_name, other)| {
             *other != seed && existing_name.replace('_', "-") == orca_name.replace('_', "-")
@@ -383,8 +383,8 @@ impl Mounts<'_> {
         service: &mut ServiceContext<'_>,
     ) {
         let display_path = printable(&format_path(path));
-        match self.binds.placement(path, self.files) {
-            Placement::Data { root, subpath } => {
+        match self.bind_mounts.storage_for(path, self.files) {
+            DirectoryStorage::Data { root, subpath } => {
                 let name = volume_name(root);
                 let mut text = format!("{display_path} is stored in the volume `{name}`");
                 if self.record_seed(&name, root, true) {
@@ -396,7 +396,7 @@ impl Mounts<'_> {
                 service.report.note(NoteSeverity::Changed, service.key, service.span, text);
                 service.mount(("name", name), subpath, target, read_only);
             }
-            Placement::Embedded(names) => {
+            DirectoryStorage::Embedded(names) => {
                 let text = format!(
                     "the files in {display_path} are part of the deploy, and read-only; other writes there are lost on restart"
                 );
@@ -404,10 +404,10 @@ impl Mounts<'_> {
                 for name in names {
                     self.add_file(&join(path, &name), join(&target, &name), service);
                 }
-                // As the bind mount did, it hides the image's files in this directory.
+                // Like the original bind mount, a tmpfs hides the image's files in this directory.
                 service.table.push("tmpfs", target);
             }
-            Placement::ReadOnly => {
+            DirectoryStorage::ReadOnly => {
                 let (name, severity, changes) = match self.files.fingerprint(path) {
                     Some(digest) => {
                         let changes = "each change creates another, and `orca volume rm` deletes old ones";
@@ -467,13 +467,13 @@ impl Mounts<'_> {
             let text = "the Docker socket gives this container root access to its node, even if it is read-only";
             service.report.note(NoteSeverity::Changed, service.key, service.span, text);
             service.table.set("docker_socket", Item::text(target));
-            self.allowances.insert("docker-socket".to_owned());
+            self.required_host_access.insert("docker-socket".to_owned());
             return;
         }
 
         if Device::of(&host).is_valid() && target.starts_with("/dev/") && !["/dev/log", "/dev/shm"].contains(&&*host) {
             service.table.push("devices", format!("{host}:{target}{}", if read_only { ":r" } else { "" }));
-            self.allowances.insert(format!("device:{host}"));
+            self.required_host_access.insert(format!("device:{host}"));
             return;
         }
 
@@ -498,7 +498,7 @@ impl Mounts<'_> {
         }
 
         service.mount(("host", host.clone()), "", target, read_only || is_protected);
-        self.allowances.insert(host);
+        self.required_host_access.insert(host);
     }
 
     /// Converts the `configs` and `secrets` of a service to `[[service.file]]`.
@@ -542,7 +542,7 @@ impl Mounts<'_> {
                 };
 
                 let source = source.unwrap_or_default();
-                self.unused.remove(&format!("{name}.{source}"));
+                self.unused_declarations.remove(&format!("{name}.{source}"));
                 let target = target.unwrap_or(source);
                 let target = if target.starts_with('/') { target } else { format!("{directory}{target}") };
                 let mut file = Table::default();

@@ -17,7 +17,8 @@ pub const EXPANDED_BYTES_MAX: usize = 16 << 20;
 const NODE_BYTES: usize = 64;
 /// The maximum number of entries in a list, a mapping or an env file. Merging takes quadratic time in this number.
 pub const ENTRIES_MAX: usize = 4096;
-/// How often a file is parsed again with a closing bracket indented by one more space.
+/// The parser rejects under-indented closing brackets, which Compose accepts. This limits how often such a bracket is
+/// indented by one more space and the file is parsed again.
 const REPAIRS_MAX: usize = 128;
 
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -16,8 +16,8 @@ use orca_model::spec::VolumeSource;
 use proptest::prelude::*;
 use proptest::test_runner::{Config, RngSeed, TestRunner};
 
-/// The pieces of which values are made.
-const PIECES: [&str; 24] = [
+/// The fragments from which variable values are generated.
+const VALUE_FRAGMENTS: [&str; 24] = [
     "a",
     " ",
     "#",
@@ -44,8 +44,8 @@ const PIECES: [&str; 24] = [
     "{x}",
 ];
 
-/// The pieces of which commands are made. Orca accepts the parentheses and backticks that Compose refuses.
-const WORDS: [&str; 18] =
+/// The fragments from which commands are generated. Parentheses and backticks are omitted: only Compose rejects them.
+const COMMAND_FRAGMENTS: [&str; 18] =
     ["a", "2", " ", "\t", "\n", "#", "'", "\"", "\\", "é", "''", "\"c d\"", "\\ ", "\\n", ";", "&&", "|", ">"];
 const PORTS: [&str; 6] =
     ["7001:7000", "7002:7000/udp", "7010-7012:7020-7022", "7030:7040-7041", "0.0.0.0:7003:7004", "127.0.0.1:7005:7006"];
@@ -113,7 +113,7 @@ fn imported_settings(text: &str) -> Option<Settings> {
 
 /// Generates a Compose document with a command, ports and volumes.
 fn document() -> impl Strategy<Value = String> {
-    let words = prop::collection::vec(prop::sample::select(WORDS.to_vec()), 0..5);
+    let words = prop::collection::vec(prop::sample::select(COMMAND_FRAGMENTS.to_vec()), 0..5);
     let lists = (prop::sample::subsequence(PORTS.to_vec(), 0..2), prop::sample::subsequence(VOLUMES.to_vec(), 0..2));
     (words, lists).prop_map(|(words, (ports, volumes))| {
         let command = format!("run {}", words.concat());
@@ -123,7 +123,7 @@ fn document() -> impl Strategy<Value = String> {
 }
 
 #[test]
-fn commands_ports_and_volumes_of_merged_documents_are_those_of_compose() {
+fn merged_commands_ports_and_volumes_match_docker_compose() {
     let binary = std::env::var("ORCA_TEST_COMPOSE").expect("ORCA_TEST_COMPOSE is the path of docker-compose");
     let directory = tempfile::tempdir().unwrap();
 
@@ -142,10 +142,11 @@ fn commands_ports_and_volumes_of_merged_documents_are_those_of_compose() {
 }
 
 #[test]
-fn values_are_those_of_compose() {
+fn substituted_values_match_docker_compose() {
     let binary = std::env::var("ORCA_TEST_COMPOSE").expect("ORCA_TEST_COMPOSE is the path of docker-compose");
     let directory = tempfile::tempdir().unwrap();
-    let value = prop::collection::vec(prop::sample::select(PIECES.to_vec()), 0..5).prop_map(|pieces| pieces.concat());
+    let value =
+        prop::collection::vec(prop::sample::select(VALUE_FRAGMENTS.to_vec()), 0..5).prop_map(|pieces| pieces.concat());
     let quote = prop::sample::select(vec!["", "'", "\""]);
     let line_end = prop::sample::select(vec!["\n", "\r\n"]);
     let config = Config { cases: 1000, failure_persistence: None, rng_seed: RngSeed::Fixed(1), ..Config::default() };

@@ -97,7 +97,7 @@ const fn absent(name: &'static str, remark: &'static str) -> Key {
 }
 
 const fn unsupported_build_key(name: &'static str) -> Key {
-    absent(name, NO_BUILD_OPTION)
+    absent(name, BUILD_OPTION_REMARK)
 }
 
 impl Section {
@@ -160,37 +160,37 @@ impl Section {
     }
 }
 
-const ONE_NETWORK: &str = "all services of a project share one network and reach each other by name";
-const CPU_SHARE: &str = "only the number of CPUs can be limited; set `cpu` in `[service.resources]`";
-const MEMORY_ONLY: &str = "only total memory can be limited; set `memory` in `[service.resources]`";
-const DOCKER_DEFAULT: &str = "containers use the Docker engine's default, which cannot be changed per service";
-const DNS: &str = "containers use Orca's DNS, which forwards to the host's resolver; configure DNS on the host";
-const DEVICES: &str = "devices can be mapped only by path; list them in the service's `devices`";
-const GPUS: &str = "NVIDIA and AMD GPUs only; `all` becomes one GPU, and `device_ids` become a count";
+const SHARED_NETWORK_REMARK: &str = "all services of a project share one network and reach each other by name";
+const CPU_LIMIT_REMARK: &str = "only the number of CPUs can be limited; set `cpu` in `[service.resources]`";
+const MEMORY_LIMIT_REMARK: &str = "only total memory can be limited; set `memory` in `[service.resources]`";
+const DOCKER_DEFAULT_REMARK: &str = "containers use the Docker engine's default, which cannot be changed per service";
+const DNS_REMARK: &str = "containers use Orca's DNS, which forwards to the host's resolver; configure DNS on the host";
+const DEVICES_REMARK: &str = "devices can be mapped only by path; list them in the service's `devices`";
+const GPUS_REMARK: &str = "NVIDIA and AMD GPUs only; `all` becomes one GPU, and `device_ids` become a count";
 const GPU_HINT: &str = "add `gpu = { count = 1 }` to `[service.resources]`";
-const RESERVATION: &str = "a reservation is not imported, because Orca would also enforce it as a limit";
+const RESERVATION_REMARK: &str = "a reservation is not imported, because Orca would also enforce it as a limit";
 const ALIAS_HINT: &str = "services reach each other by name; add other names to `aliases`";
-const HOOKS: &str =
+const HOOKS_REMARK: &str =
     "hooks are not supported; use the command instead: `command = [\"sh\", \"-c\", \"prepare && exec serve\"]`";
-const MODELS: &str = "models are not supported; run the model as a service and pass its address in `env`";
-const NO_TERMINAL: &str = "`orca exec NAME -- sh` opens a terminal in any container";
-const UPDATES: &str =
+const MODELS_REMARK: &str = "models are not supported; run the model as a service and pass its address in `env`";
+const TERMINAL_REMARK: &str = "`orca exec NAME -- sh` opens a terminal in any container";
+const UPDATES_REMARK: &str =
     "Orca replaces replicas one at a time and rolls back a failed deploy; configure this in `[service.deploy]`";
-const ADDRESSES: &str = "addresses and interfaces are assigned automatically; use service names";
-const SPREAD: &str =
+const ADDRESSES_REMARK: &str = "addresses and interfaces are assigned automatically; use service names";
+const SPREAD_REMARK: &str =
     "replicas are spread across nodes; to spread them by a label, set `spread` in `[service.placement]`";
-const NO_BUILD_OPTION: &str =
+const BUILD_OPTION_REMARK: &str =
     "builds do not have this option; if the image needs it, build it yourself and use `orca push`";
-const NO_LABELS: &str = "Orca does not use this metadata";
-const OTHER_PROJECT: &str =
+const LABELS_REMARK: &str = "Orca does not use this metadata";
+const OTHER_PROJECT_REMARK: &str =
     "to reach a service in another project, set `internal = true` on it and use http://NAME.PROJECT";
-const PIDS: &str =
+const PIDS_REMARK: &str =
     "there is no per-container process limit; `ulimits = { nproc = 100 }` limits the processes of a user";
-const RESTARTS: &str =
+const RESTART_REMARK: &str =
     "Orca always restarts a service that exits, with increasing delays; use a `[[job]]` for a one-off task";
-const VOLUME_DRIVER: &str =
+const VOLUME_DRIVER_REMARK: &str =
     "a volume is a directory on the node's disk; mount other storage on the host and refer to it with `host`";
-const NEW_VOLUME: &str = "Orca creates its own volume, and the first deploy copies the data into it";
+const NEW_VOLUME_REMARK: &str = "Orca creates its own volume, and the first deploy copies the data into it";
 const CPU_HINT: &str = "set the number of CPUs in `[service.resources]`: `cpu = 1.5`";
 const MEMORY_HINT: &str = "set `memory = \"512Mi\"` in `[service.resources]`; it is both the limit and the reservation";
 const RESOURCES_HINT: &str =
@@ -213,7 +213,7 @@ const FILE: &[Key] = &[
         .with_hint("set `project = \"…\"` to name the project; the `name` of a service belongs under `[[service]]`"),
     renamed("services", "[[service]]", "or `[[job]]` if other services wait for it to complete")
         .with_hint("start each service with a `[[service]]` line, followed by `name = \"…\"`"),
-    differs("networks", "", ONE_NETWORK).with_hint(NETWORKS_HINT),
+    differs("networks", "", SHARED_NETWORK_REMARK).with_hint(NETWORKS_HINT),
     renamed("volumes", "[[service.volume]]", "declared in the service that mounts it").with_hint(VOLUME_HINT),
     renamed("configs", "[[service.file]]", "declared in the service that mounts it").with_hint(FILE_HINT),
     renamed(
@@ -229,7 +229,7 @@ const FILE: &[Key] = &[
         "pass each file on the command line: `orca deploy -f A/service.toml -f B/service.toml`; each \
          file is one project",
     ),
-    absent("models", MODELS),
+    absent("models", MODELS_REMARK),
 ];
 
 const INCLUDE: &[Key] = &[
@@ -239,7 +239,7 @@ const INCLUDE: &[Key] = &[
 ];
 
 const SERVICE: &[Key] = &[
-    unnecessary("annotations", NO_LABELS),
+    unnecessary("annotations", LABELS_REMARK),
     unnecessary("attach", "`orca logs NAME` shows the output of any service"),
     absent("blkio_config", "disk I/O cannot be limited per service; limit it on the host"),
     same_with_remark("build", "the image is built on a node, and `image` is ignored"),
@@ -248,31 +248,31 @@ const SERVICE: &[Key] = &[
         "capabilities beyond Docker's defaults require the admin role and `[policy] allow_host` in cluster.toml",
     ),
     same("cap_drop"),
-    absent("cgroup", DOCKER_DEFAULT),
-    absent("cgroup_parent", DOCKER_DEFAULT),
+    absent("cgroup", DOCKER_DEFAULT_REMARK),
+    absent("cgroup_parent", DOCKER_DEFAULT_REMARK),
     same_with_remark("command", "always a list; a string is split by shell rules"),
     renamed("configs", "[[service.file]]", "").with_hint(FILE_HINT),
     renamed("container_name", "aliases", "the name resolves within the project").with_hint(ALIAS_HINT),
     differs("cpu_count", "resources.cpu", "also reserved on the node").with_hint(CPU_HINT),
-    absent("cpu_percent", CPU_SHARE),
-    absent("cpu_period", CPU_SHARE),
-    absent("cpu_quota", CPU_SHARE),
-    absent("cpu_rt_period", CPU_SHARE),
-    absent("cpu_rt_runtime", CPU_SHARE),
-    absent("cpu_shares", CPU_SHARE),
+    absent("cpu_percent", CPU_LIMIT_REMARK),
+    absent("cpu_period", CPU_LIMIT_REMARK),
+    absent("cpu_quota", CPU_LIMIT_REMARK),
+    absent("cpu_rt_period", CPU_LIMIT_REMARK),
+    absent("cpu_rt_runtime", CPU_LIMIT_REMARK),
+    absent("cpu_shares", CPU_LIMIT_REMARK),
     differs("cpus", "resources.cpu", "also reserved on the node").with_hint(CPU_HINT),
-    absent("cpuset", CPU_SHARE),
+    absent("cpuset", CPU_LIMIT_REMARK),
     absent("credential_spec", "it applies only to Windows containers"),
     differs("depends_on", "depends_on", "the list form waits until the services are ready, not just started"),
     renamed("deploy", "", "see below"),
     absent("develop", "files are not watched; rebuild the image and run `orca deploy`"),
-    absent("device_cgroup_rules", DEVICES),
+    absent("device_cgroup_rules", DEVICES_REMARK),
     same_with_remark("devices", "each requires the admin role and `[policy] allow_host` in cluster.toml"),
-    absent("dns", DNS),
-    absent("dns_opt", DNS),
-    absent("dns_search", DNS),
+    absent("dns", DNS_REMARK),
+    absent("dns_opt", DNS_REMARK),
+    absent("dns_search", DNS_REMARK),
     absent("domainname", "there is no separate domain name; put the fully qualified name in `hostname`"),
-    absent("driver_opts", ADDRESSES),
+    absent("driver_opts", ADDRESSES_REMARK),
     same("entrypoint"),
     same_with_remark("env_file", "a file that contains secrets is converted to `env`, with secret references"),
     renamed("environment", "env", "values that look like secrets become `${secrets.NAME}`")
@@ -284,9 +284,9 @@ const SERVICE: &[Key] = &[
     ),
     renamed("extends", "", "the keys of the extended service are copied")
         .with_hint("copy the keys of the other service into this one"),
-    absent("external_links", OTHER_PROJECT),
+    absent("external_links", OTHER_PROJECT_REMARK),
     same("extra_hosts"),
-    differs("gpus", "resources.gpu", GPUS).with_hint(GPU_HINT),
+    differs("gpus", "resources.gpu", GPUS_REMARK).with_hint(GPU_HINT),
     absent(
         "group_add",
         "supplementary groups cannot be set; specify the group in `user`, or add the user to it in the image",
@@ -299,7 +299,7 @@ const SERVICE: &[Key] = &[
     same_with_remark("hostname", "also becomes an alias"),
     same("image"),
     differs("init", "init", "enabled by default, unless the image has its own init"),
-    absent("ipc", DOCKER_DEFAULT),
+    absent("ipc", DOCKER_DEFAULT_REMARK),
     absent("isolation", "it applies only to Windows containers"),
     absent("label_file", "label files are not read; list the labels in `labels`"),
     same_with_remark("labels", "Traefik routers become `domain`, `routes`, `basic_auth` and `allow`"),
@@ -311,23 +311,23 @@ const SERVICE: &[Key] = &[
         "only `max-size` and `max-file`; the driver is fixed because `orca logs` reads the output",
     )
     .with_hint(LOG_HINT),
-    absent("mac_address", ADDRESSES),
+    absent("mac_address", ADDRESSES_REMARK),
     differs("mem_limit", "resources.memory", "also reserved on the node").with_hint(MEMORY_HINT),
-    absent("mem_reservation", RESERVATION).with_hint(MEMORY_HINT),
-    absent("mem_swappiness", MEMORY_ONLY),
-    absent("memswap_limit", MEMORY_ONLY),
-    absent("models", MODELS),
+    absent("mem_reservation", RESERVATION_REMARK).with_hint(MEMORY_HINT),
+    absent("mem_swappiness", MEMORY_LIMIT_REMARK),
+    absent("memswap_limit", MEMORY_LIMIT_REMARK),
+    absent("models", MODELS_REMARK),
     renamed(
         "network_mode",
         "network",
         "only `host`, which requires the admin role and `[policy] allow_host` in cluster.toml",
     )
     .with_hint(NETWORK_HINT),
-    unnecessary("networks", ONE_NETWORK),
-    absent("oom_kill_disable", MEMORY_ONLY),
-    absent("oom_score_adj", MEMORY_ONLY),
-    absent("pid", DOCKER_DEFAULT),
-    absent("pids_limit", PIDS),
+    unnecessary("networks", SHARED_NETWORK_REMARK),
+    absent("oom_kill_disable", MEMORY_LIMIT_REMARK),
+    absent("oom_score_adj", MEMORY_LIMIT_REMARK),
+    absent("pid", DOCKER_DEFAULT_REMARK),
+    absent("pids_limit", PIDS_REMARK),
     absent("platform", "the node's platform is used; select nodes with `[service.placement]`"),
     differs(
         "ports",
@@ -339,7 +339,7 @@ const SERVICE: &[Key] = &[
         "set `port = 80` to the container's listening port, and `domain` or `routes` to receive \
          requests; for protocols other than HTTP, use `expose = [\"5432/tcp\"]`",
     ),
-    absent("post_start", HOOKS),
+    absent("post_start", HOOKS_REMARK),
     absent(
         "pre_stop",
         "hooks are not supported; handle SIGTERM in the process, and set the grace period with `stop_grace_secs`",
@@ -353,28 +353,28 @@ const SERVICE: &[Key] = &[
     ),
     same("pull_policy"),
     same("read_only"),
-    differs("restart", "", RESTARTS).with_hint(RESTART_HINT),
-    absent("runtime", DOCKER_DEFAULT),
+    differs("restart", "", RESTART_REMARK).with_hint(RESTART_HINT),
+    absent("runtime", DOCKER_DEFAULT_REMARK),
     renamed("scale", "replicas", "").with_hint("set `replicas = 3`; change it at any time with `orca scale NAME 3`"),
     renamed("secrets", "[[service.file]]", "mounted at the same path, /run/secrets/NAME").with_hint(
         "add `NAME = \"${secrets.NAME}\"` to `[service.env]`; with `secrets_as = \"files\"` it is \
          mounted as a file in /run/secrets",
     ),
-    absent("security_opt", DOCKER_DEFAULT),
+    absent("security_opt", DOCKER_DEFAULT_REMARK),
     same("shm_size"),
-    unnecessary("stdin_open", NO_TERMINAL),
+    unnecessary("stdin_open", TERMINAL_REMARK),
     renamed("stop_grace_period", "deploy.stop_grace_secs", "")
         .with_hint("set `stop_grace_secs = 10` in `[service.deploy]`"),
     same("stop_signal"),
     absent("storage_opt", "the size of a container's writable layer cannot be limited"),
     same_with_remark("sysctls", "each requires the admin role and `[policy] allow_host` in cluster.toml"),
     same("tmpfs"),
-    unnecessary("tty", NO_TERMINAL),
+    unnecessary("tty", TERMINAL_REMARK),
     same("ulimits"),
     absent("use_api_socket", "mount /var/run/docker.sock instead, which becomes `docker_socket`"),
     same("user"),
-    absent("userns_mode", DOCKER_DEFAULT),
-    absent("uts", DOCKER_DEFAULT),
+    absent("userns_mode", DOCKER_DEFAULT_REMARK),
+    absent("uts", DOCKER_DEFAULT_REMARK),
     renamed("volumes", "[[service.volume]]", "or `[[service.file]]`; see [bind mounts](#bind-mounts)")
         .with_hint(VOLUME_HINT),
     absent("volumes_from", "volumes are not inherited; add a `[[service.volume]]` with the same `name`"),
@@ -464,14 +464,14 @@ const FILE_MOUNT: &[Key] = &[
 
 const SERVICE_NETWORK: &[Key] = &[
     renamed("aliases", "aliases", "an alias is a DNS name, and is unique in its project"),
-    absent("driver_opts", ADDRESSES),
-    unnecessary("gw_priority", ONE_NETWORK),
-    absent("interface_name", ADDRESSES),
-    absent("ipv4_address", ADDRESSES),
-    absent("ipv6_address", ADDRESSES),
-    absent("link_local_ips", ADDRESSES),
-    absent("mac_address", ADDRESSES),
-    unnecessary("priority", ONE_NETWORK),
+    absent("driver_opts", ADDRESSES_REMARK),
+    unnecessary("gw_priority", SHARED_NETWORK_REMARK),
+    absent("interface_name", ADDRESSES_REMARK),
+    absent("ipv4_address", ADDRESSES_REMARK),
+    absent("ipv6_address", ADDRESSES_REMARK),
+    absent("link_local_ips", ADDRESSES_REMARK),
+    absent("mac_address", ADDRESSES_REMARK),
+    unnecessary("priority", SHARED_NETWORK_REMARK),
 ];
 
 /// Listed individually so that a misspelled key is detected.
@@ -506,15 +506,15 @@ const BUILD: &[Key] = &[
 
 const DEPLOY: &[Key] = &[
     unnecessary("endpoint_mode", "Orca's proxy distributes requests and connections"),
-    unnecessary("labels", NO_LABELS),
+    unnecessary("labels", LABELS_REMARK),
     differs("mode", "replicas", "`global` is not supported; set `replicas` to the number of nodes")
         .with_hint("remove it, and set `replicas = 3` directly under `[[service]]`"),
     renamed("placement", "placement", "").with_hint("move it to `[service.placement]`"),
     same("replicas").with_hint("move it to the service: set `replicas = 3` directly under `[[service]]`"),
     renamed("resources", "resources", "").with_hint("set `memory` and `cpu` in `[service.resources]`"),
-    differs("restart_policy", "", RESTARTS).with_hint(RESTART_HINT),
-    unnecessary("rollback_config", UPDATES),
-    unnecessary("update_config", UPDATES).with_hint(SURGE_HINT),
+    differs("restart_policy", "", RESTART_REMARK).with_hint(RESTART_HINT),
+    unnecessary("rollback_config", UPDATES_REMARK),
+    unnecessary("update_config", UPDATES_REMARK).with_hint(SURGE_HINT),
 ];
 
 const RESOURCES: &[Key] = &[
@@ -530,14 +530,14 @@ const RESOURCES: &[Key] = &[
 const LIMITS: &[Key] = &[
     differs("cpus", "resources.cpu", "also reserved on the node").with_hint(CPU_HINT),
     differs("memory", "resources.memory", "also reserved on the node"),
-    absent("pids", PIDS),
+    absent("pids", PIDS_REMARK),
 ];
 
 const RESERVATIONS: &[Key] = &[
-    absent("cpus", RESERVATION),
-    absent("memory", RESERVATION),
-    differs("devices", "resources.gpu", GPUS).with_hint(GPU_HINT),
-    absent("generic_resources", DEVICES),
+    absent("cpus", RESERVATION_REMARK),
+    absent("memory", RESERVATION_REMARK),
+    differs("devices", "resources.gpu", GPUS_REMARK).with_hint(GPU_HINT),
+    absent("generic_resources", DEVICES_REMARK),
 ];
 
 const PLACEMENT: &[Key] = &[
@@ -547,39 +547,39 @@ const PLACEMENT: &[Key] = &[
         "`node.hostname` becomes `node` and `node.labels` becomes `labels`; only `==` is supported",
     )
     .with_hint("set `node = \"n1\"`, or `labels = { zone = \"eu-1\" }` to select nodes by label"),
-    absent("max_replicas_per_node", SPREAD),
-    absent("preferences", SPREAD),
+    absent("max_replicas_per_node", SPREAD_REMARK),
+    absent("preferences", SPREAD_REMARK),
 ];
 
 const RESTART_POLICY: &[Key] = &[
-    differs("condition", "", RESTARTS),
+    differs("condition", "", RESTART_REMARK),
     unnecessary("delay", "the first restart is immediate; later ones have increasing delays"),
     differs("max_attempts", "retries", "applies only to jobs; a service is restarted indefinitely"),
     unnecessary("window", "a replica counts as started once it is ready"),
 ];
 
 const VOLUME: &[Key] = &[
-    absent("driver", VOLUME_DRIVER),
+    absent("driver", VOLUME_DRIVER_REMARK),
     differs("driver_opts", "host", "only a bind mount of a directory is supported; it becomes `host`")
         .with_hint(HOST_HINT),
-    differs("external", "name", NEW_VOLUME).with_hint(
+    differs("external", "name", NEW_VOLUME_REMARK).with_hint(
         "remove it: Orca creates a volume on first use; services of a project share it by using the same `name`",
     ),
-    unnecessary("labels", NO_LABELS),
-    differs("name", "name", NEW_VOLUME),
+    unnecessary("labels", LABELS_REMARK),
+    differs("name", "name", NEW_VOLUME_REMARK),
 ];
 
 const NETWORK: &[Key] = &[
-    unnecessary("attachable", ONE_NETWORK),
-    unnecessary("driver", ONE_NETWORK),
-    unnecessary("driver_opts", ONE_NETWORK),
-    unnecessary("enable_ipv4", ONE_NETWORK),
-    unnecessary("enable_ipv6", ONE_NETWORK),
-    absent("external", OTHER_PROJECT),
+    unnecessary("attachable", SHARED_NETWORK_REMARK),
+    unnecessary("driver", SHARED_NETWORK_REMARK),
+    unnecessary("driver_opts", SHARED_NETWORK_REMARK),
+    unnecessary("enable_ipv4", SHARED_NETWORK_REMARK),
+    unnecessary("enable_ipv6", SHARED_NETWORK_REMARK),
+    absent("external", OTHER_PROJECT_REMARK),
     absent("internal", "containers can always connect to the internet; block this with a firewall on the host"),
-    absent("ipam", ADDRESSES),
-    unnecessary("labels", NO_LABELS),
-    unnecessary("name", ONE_NETWORK),
+    absent("ipam", ADDRESSES_REMARK),
+    unnecessary("labels", LABELS_REMARK),
+    unnecessary("name", SHARED_NETWORK_REMARK),
 ];
 
 const CONFIG: &[Key] = &[
@@ -587,7 +587,7 @@ const CONFIG: &[Key] = &[
     same("content"),
     renamed("environment", "content", "the value of the variable"),
     absent("external", "external configs are not supported; put the text in `content`, or specify a file in `source`"),
-    unnecessary("labels", NO_LABELS),
+    unnecessary("labels", LABELS_REMARK),
     unnecessary("name", "a file is identified by its path"),
     absent("template_driver", "only `${secrets.NAME}` is substituted"),
 ];
@@ -598,7 +598,7 @@ const SECRET: &[Key] = &[
     renamed("external", "content", "`${secrets.NAME}`; set its value with `orca secrets set`"),
     absent("driver", "the cluster stores secrets itself; use `orca secrets set NAME`"),
     absent("driver_opts", "the cluster stores secrets itself; use `orca secrets set NAME`"),
-    unnecessary("labels", NO_LABELS),
+    unnecessary("labels", LABELS_REMARK),
     differs("name", "content", "the secret is named after its key"),
     absent("template_driver", "secret values are not templated"),
 ];
@@ -609,7 +609,7 @@ pub(crate) const LEGACY_SERVICE: &[Key] = &[
     renamed("log_driver", "log", "").with_hint(LOG_HINT),
     renamed("log_opt", "log", "").with_hint(LOG_HINT),
     renamed("net", "network", "").with_hint(NETWORK_HINT),
-    absent("volume_driver", VOLUME_DRIVER),
+    absent("volume_driver", VOLUME_DRIVER_REMARK),
 ];
 
 /// The keys of `deploy.update_config`. The importer skips that mapping; the TOML reader has hints for them.

@@ -1,7 +1,7 @@
 //! Parses dotenv files as shells and Compose do: the `.env` next to a service file, the files listed in `env_file`, and
 //! the input of `orca secrets import`.
 
-use orca_model::spec::template::REFERENCE;
+use orca_model::spec::template::SECRET_REFERENCE_PREFIX;
 
 /// Parses `NAME=value` lines, with support for comments, `export`, and single and double quotes. A quoted value can
 /// span lines, which end in LF in the result. The error is a line number.
@@ -85,15 +85,16 @@ fn unescape(text: &str) -> String {
     out
 }
 
-/// Whether a variable looks like a secret, by its name or by a password in its address. Plain values are stored
+/// Whether a variable looks like a secret, by its name or by a password in a URL value. Plain values are stored
 /// readable by all users, so such a mistake must be caught.
 pub fn is_secret(name: &str, value: &str) -> bool {
-    !value.is_empty() && !value.contains(REFERENCE) && (is_secret_name(name) || has_password(value))
+    !value.is_empty() && !value.contains(SECRET_REFERENCE_PREFIX) && (is_secret_name(name) || has_password(value))
 }
 
 /// Whether the text contains a private key or a variable that looks like a secret.
 pub fn contains_secrets(text: &str) -> bool {
-    // Line by line: a file with a multi-line value is accepted, as in earlier releases.
+    // Each line is parsed separately, so a file with a multi-line value yields no variables. Earlier releases accepted
+    // such files too.
     let lines: Result<Vec<_>, _> = text.lines().map(assignments).collect();
     let variables = lines.unwrap_or_default().concat();
     text.contains("PRIVATE KEY-----") || variables.iter().any(|(name, value)| is_secret(name, value))

@@ -48,7 +48,9 @@ impl Export {
             let header = if service.job.is_some() { "job" } else { "service" };
             service::section(service).write(&mut export.text, header, true);
             let pages = service.edge.error_pages.iter();
-            export.pages.extend(pages.map(|(key, html)| (edge::page_file(&service.name, key), html.clone())));
+            export
+                .pages
+                .extend(pages.map(|(key, html)| (edge::error_page_file_name(&service.name, key), html.clone())));
         }
 
         if let Err(mismatch) = export.check(project) {

@@ -294,11 +294,11 @@ impl ReadOptions<'_> {
 /// A project without an explicit name is named after its directory.
 pub fn default_name(path: &Path) -> Result<Label, ConfigLoadError> {
     let canonical = fs::canonicalize(path).map_err(|error| unreadable(path, &error))?;
-    name_of(canonical.parent().unwrap_or(&canonical))
+    default_name_for_directory(canonical.parent().unwrap_or(&canonical))
 }
 
 /// The default name of a project in this directory.
-pub fn name_of(directory: &Path) -> Result<Label, ConfigLoadError> {
+pub fn default_name_for_directory(directory: &Path) -> Result<Label, ConfigLoadError> {
     let canonical = fs::canonicalize(directory).map_err(|error| unreadable(directory, &error))?;
     let directory = canonical.file_name().map(|name| name.to_string_lossy().to_lowercase());
     let name: String =

@@ -108,19 +108,19 @@ fn render_services(services: &[DescribedService], notes: &mut Vec<String>) -> St
 struct TemplateEditor {
     text: String,
     /// The parent of the template's tables: `service` or `job`.
-    owner: &'static str,
+    parent_table: &'static str,
 }
 
 impl TemplateEditor {
     fn new(template: &str) -> TemplateEditor {
-        let owner = if template.contains("[[job]]") { "job" } else { "service" };
+        let parent_table = if template.contains("[[job]]") { "job" } else { "service" };
         // The placeholder for the project's name occurs only in comments.
-        TemplateEditor { text: template.replace(" --project {project}", ""), owner }
+        TemplateEditor { text: template.replace(" --project {project}", ""), parent_table }
     }
 
     /// The offset at which the service's own keys end and its subtables start.
     fn end_of_keys(&self) -> usize {
-        let tables = [format!("\n[{}.", self.owner), format!("\n[[{}.", self.owner)];
+        let tables = [format!("\n[{}.", self.parent_table), format!("\n[[{}.", self.parent_table)];
         tables.iter().filter_map(|table| self.text.find(table)).min().map_or(self.text.len(), |offset| offset + 1)
     }
 
@@ -159,7 +159,7 @@ impl TemplateEditor {
 
     /// Sets a key in a subtable of the service, creating the table if necessary.
     fn set_in(&mut self, table: &str, key: &str, value: &str) {
-        let header = format!("[{}.{table}]\n", self.owner);
+        let header = format!("[{}.{table}]\n", self.parent_table);
         let Some(offset) = self.text.find(&header) else {
             let end = self.end_of_keys();
             let gap = if self.text[..end].ends_with("\n\n") { "" } else { "\n" };
@@ -203,7 +203,8 @@ impl TemplateEditor {
 
     fn add_volume(&mut self, name: &str, path: &str) {
         let gap = if self.text.ends_with("\n\n") { "" } else { "\n" };
-        self.text += &format!("{gap}[[{}.volume]]\nname = {}\npath = {}\n", self.owner, quoted(name), quoted(path));
+        self.text +=
+            &format!("{gap}[[{}.volume]]\nname = {}\npath = {}\n", self.parent_table, quoted(name), quoted(path));
     }
 }
 
@@ -251,14 +252,14 @@ mod tests {
 
     use super::*;
 
-    fn check(prompt: &str, expect: &Expect) {
+    fn assert_draft(prompt: &str, expect: &Expect) {
         let Draft { file, notes } = draft(prompt, &Label::new("shop").unwrap());
         expect.assert_eq(&format!("{}---\n{}\n", file.unwrap_or_default(), notes.join("\n")));
     }
 
     #[test]
     fn a_database_and_a_web_app_are_connected() {
-        check(
+        assert_draft(
             "postgres with a 10 GB volume and a web app on example.com",
             &expect![[r##"
             # PostgreSQL. Other services of this project reach it at postgres:5432.
@@ -316,7 +317,7 @@ mod tests {
 
     #[test]
     fn numbers_images_and_names_apply_to_the_right_service() {
-        check(
+        assert_draft(
             "3 replicas of ghcr.io/acme/api:7 on port 9000 with 512 MB memory, two workers, redis 8 and a nightly backup job",
             &expect![[r##"
                 # An HTTP service from an image. Deploy it with `orca deploy`; check it with `orca status`.
@@ -487,14 +488,14 @@ mod tests {
 
     #[test]
     fn unrecognized_words_are_reported() {
-        check(
+        assert_draft(
             "a quantum blockchain",
             &expect![[r#"
             ---
             not recognized, and omitted from the file: quantum, blockchain
         "#]],
         );
-        check(
+        assert_draft(
             "an api with frobnication on api.example.com",
             &expect![[r##"
             # An HTTP service from an image. Deploy it with `orca deploy`; check it with `orca status`.

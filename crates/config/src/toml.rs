@@ -95,7 +95,7 @@ pub fn projects(files: &[(SourceFile, Label)], read_file: FileReader<'_>) -> Res
     let mut problems = Vec::new();
     let mut names: BTreeMap<Label, &SourceFile> = BTreeMap::new();
 
-    // Each claim maps to the index of its file, its service and its location as `file:line`.
+    // Each route or port maps to the index of its file, its service and its location as `file:line`.
     let mut claimed: BTreeMap<Claim, (usize, ServiceName, String)> = BTreeMap::new();
     let budget = Budget::default();
 
@@ -240,7 +240,7 @@ fn read_project(
         }
 
         root.report.report_misplaced_secrets(service::allows_secrets);
-        check_together(root.report, &drafts);
+        check_service_relations(root.report, &drafts);
 
         let report = root.report;
         let claims = drafts.iter().flat_map(|draft| {
@@ -282,7 +282,7 @@ fn read_drafts(root: &mut Table<'_>) -> Vec<ServiceDraft> {
 }
 
 /// Checks the rules between services, for those that have a name.
-fn check_together(report: &Report<'_>, drafts: &[ServiceDraft]) {
+fn check_service_relations(report: &Report<'_>, drafts: &[ServiceDraft]) {
     let named: Vec<&ServiceDraft> = drafts.iter().filter(|draft| draft.name == NameState::Valid).collect();
     let services: Vec<&Service> = named.iter().map(|draft| &draft.service).collect();
     for (index, mut error) in check::service_relations(&services) {
@@ -353,7 +353,7 @@ fn parse<T>(
         report.add_at(0..0, Kind::Syntax, &message, None);
     }
 
-    for variables::Secret { name, span } in secrets.into_iter().take(PROBLEMS_MAX) {
+    for variables::SecretVariableUse { name, span } in secrets.into_iter().take(PROBLEMS_MAX) {
         let message =
             format!("`{name}` in `{}` looks like a secret, and would be stored in plain text", variables::FILE);
         report.add_at(span, Kind::Value, &message, Some(&secret_import_hint(variables::FILE, &name)));

@@ -18,7 +18,7 @@ use orca_model::id::ServiceName;
 
 pub use self::facts::{Facts, Line, ServiceFacts};
 pub use self::question::{QUESTION_LENGTH_MAX, Question};
-use self::suspect::{Suspect, suspects};
+use self::suspect::{CandidateCause, candidates};
 
 /// The maximum number of causes reported. A longer list does not help the user.
 const CAUSES_MAX: usize = 5;
@@ -31,25 +31,25 @@ const LOGS_MAX: usize = 5;
 pub fn ask(facts: &Facts, text: &str) -> AskResult {
     let question = Question::parse(text, facts);
     let targets = question.targets(facts);
-    let suspects = suspects(facts, &question, &targets);
+    let candidates = candidates(facts, &question, &targets);
 
     let mut result = AskResult {
         at: facts.now,
-        summary: summary(facts, &question, &suspects),
+        summary: summary(facts, &question, &candidates),
         services: targets.iter().cloned().collect(),
         causes: Vec::new(),
         evidence: Vec::new(),
     };
 
-    for suspect in suspects.into_iter().take(CAUSES_MAX) {
-        let evidence = suspect.evidence.into_iter().take(EVIDENCE_OF_CAUSE_MAX);
+    for candidate in candidates.into_iter().take(CAUSES_MAX) {
+        let evidence = candidate.evidence.into_iter().take(EVIDENCE_OF_CAUSE_MAX);
         let numbers = evidence.map(|evidence| result.number(evidence)).collect();
-        let confidence = match suspect.weight {
+        let confidence = match candidate.weight {
             80.. => Confidence::Certain,
             50..80 => Confidence::Likely,
             0..50 => Confidence::Possible,
         };
-        let Suspect { text, fix, service, .. } = suspect;
+        let CandidateCause { text, fix, service, .. } = candidate;
         result.causes.push(Cause { text, confidence, service, fix, evidence: numbers });
     }
 
@@ -68,8 +68,8 @@ pub fn services_needing_logs(facts: &Facts, text: &str) -> Vec<ServiceName> {
     services.take(LOGS_MAX).cloned().collect()
 }
 
-fn summary(facts: &Facts, question: &Question, suspects: &[Suspect]) -> String {
-    if let Some(first) = suspects.first() {
+fn summary(facts: &Facts, question: &Question, candidates: &[CandidateCause]) -> String {
+    if let Some(first) = candidates.first() {
         return first.text.clone();
     }
     if facts.services.is_empty() {

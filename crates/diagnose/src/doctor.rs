@@ -31,11 +31,11 @@ pub fn disk(subject: &str, free: Memory, message: &str) -> Finding {
 }
 
 /// With fewer free inodes, file creation will soon fail regardless of free space.
-const FILES_MIN: u64 = 10_000;
+const FREE_INODES_MIN: u64 = 10_000;
 
 /// Checks the free inodes. A file system that does not count them reports 0 of 0.
-pub fn files(subject: &str, free: u64, total: u64) -> Finding {
-    if total > 0 && free < FILES_MIN {
+pub fn inodes(subject: &str, free: u64, total: u64) -> Finding {
+    if total > 0 && free < FREE_INODES_MIN {
         let message = format!("only {free} of {total} file entries (inodes) free; soon no new file can be created");
         return Finding::failed(
             subject,
@@ -143,7 +143,7 @@ pub fn check_rotations(state: &State) -> Vec<Finding> {
 /// Credentials of `cluster.toml` and of webhooks that are in the global scope, where any service can read them.
 pub fn global_credentials(state: &State) -> Vec<Finding> {
     let findings = state.secrets.keys().filter(|name| name.is_global()).filter_map(|name| {
-        let users = state.settings_with(name);
+        let users = state.settings_containing_reference(name);
         if users.is_empty() {
             return None;
         }
@@ -231,47 +231,54 @@ pub(crate) fn node(
     now: Timestamp,
 ) -> Vec<NodeFinding> {
     let subject = format!("node {}", record.name);
-    let Some(observed) = inventory.observed(id).filter(|_| !inventory.is_unreachable(id, now)) else {
+    let Some(node_report) = inventory.node_report(id).filter(|_| !inventory.is_unreachable(id, now)) else {
         return vec![NodeFinding::new(Finding::unknown(subject, "not checked, because it does not report"))];
     };
 
-    let free = observed.facts.disk_available;
-    let checkpoint = observed.facts.error_message.iter().map(|error| {
+    let free = node_report.facts.disk_available;
+    let checkpoint_errors = node_report.facts.error_message.iter().map(|error| {
         let message = format!(
             "it cannot save its instructions to disk; running services are not affected, but nothing new starts: \
              {error}"
         );
         NodeFinding::write_failure(format!("{subject} ledger"), message)
     });
-    let write_errors = observed.facts.write_errors.iter().map(|file| {
+    let write_errors = node_report.facts.write_errors.iter().map(|file| {
         let message = format!("it cannot write {file}; replicas serve without it");
         NodeFinding::write_failure(format!("{subject} files"), message)
     });
 
     let findings = vec![
-        Finding::passed(&subject, format!("it reports, running orca {}", observed.facts.version)),
+        Finding::passed(&subject, format!("it reports, running orca {}", node_report.facts.version)),
         match record.witness {
             true => Finding::passed(format!("{subject} docker"), "not needed on a witness"),
-            false => engine(&format!("{subject} docker"), &observed.facts.containers, needs_engine),
+            false => engine(&format!("{subject} docker"), &node_report.facts.container_engine, needs_engine),
         },
         disk(&format!("{subject} disk"), free, &format!("{free} free")),
     ];
 
-    let names = observed.facts.names.iter().map(|reason| {
+    let dns = node_report.facts.dns_error.iter().map(|reason| {
         let message = format!(
             "its containers find services by name only on the same node, at addresses that change in a deploy: {reason}"
         );
         Finding::note(format!("{subject} names"), message, "then recreate its containers: `orca restart PROJECT/`")
     });
-    let ports = observed.facts.exposes.iter().map(|status| Finding::passed(format!("{subject} exposed ports"), status));
-    let connects =
-        observed.facts.connects.iter().map(|status| Finding::passed(format!("{subject} connections"), status));
+    let ports = node_report
+        .facts
+        .port_forwarding_path
+        .iter()
+        .map(|status| Finding::passed(format!("{subject} exposed ports"), status));
+    let connections = node_report
+        .facts
+        .local_connection_path
+        .iter()
+        .map(|status| Finding::passed(format!("{subject} connections"), status));
     let exports =
-        observed.facts.forwarded.iter().map(|collector| log_export(format!("{subject} log lines"), collector));
+        node_report.facts.log_exports.iter().map(|collector| log_export(format!("{subject} log lines"), collector));
 
     let basic = findings.into_iter().map(NodeFinding::new);
-    let network = names.chain(connects).chain(ports).chain(exports).map(NodeFinding::new);
-    basic.chain(checkpoint).chain(write_errors).chain(network).collect()
+    let network = dns.chain(connections).chain(ports).chain(exports).map(NodeFinding::new);
+    basic.chain(checkpoint_errors).chain(write_errors).chain(network).collect()
 }
 
 /// The status of a node's export to a log collector.
@@ -346,7 +353,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_cannot_build_is_a_failure_only_if_a_needed_build_has_no_node() {
+    fn the_build_check_fails_only_if_a_build_is_needed_and_no_node_can_build() {
         let able = ("n1".to_owned(), None);
         let unable = ("n2".to_owned(), Some("install buildx".to_owned()));
         let check = |nodes: &[&(String, Option<String>)], is_needed| {

@@ -33,8 +33,8 @@ pub enum LineError {
     OldLibrary(String),
     /// The files belong to another major version of the application.
     OtherVersion {
-        of: String,
-        now: Option<String>,
+        data_version: String,
+        running_version: Option<String>,
     },
     /// The server has reached its client limit.
     TooManyClients,
@@ -140,7 +140,9 @@ fn parse(line: &str, lowercase: &str) -> Option<LineError> {
         &["not compatible with this version", "database files are incompatible", "incompatible data version"],
     ) {
         let mut versions = version_numbers(line, "version ");
-        return versions.next().map(|of| LineError::OtherVersion { of, now: versions.next() });
+        return versions
+            .next()
+            .map(|data_version| LineError::OtherVersion { data_version, running_version: versions.next() });
     }
 
     if text::contains_any(
@@ -577,7 +579,7 @@ mod tests {
 
         let line = "The data directory was initialized by PostgreSQL version 16, which is not compatible with this \
                     version 17.5.";
-        let other = LineError::OtherVersion { of: "16".to_owned(), now: Some("17.5".to_owned()) };
+        let other = LineError::OtherVersion { data_version: "16".to_owned(), running_version: Some("17.5".to_owned()) };
         assert_eq!(classify(line), Some(other));
 
         for line in ["FATAL:  database \"shop\" does not exist", "ER_BAD_DB_ERROR: Unknown database 'shop'"] {
@@ -598,7 +600,7 @@ mod tests {
 
     proptest::proptest! {
         #[test]
-        fn any_line_can_be_read(line in "\\PC{0,120}") {
+        fn arbitrary_lines_cause_no_panic(line in "\\PC{0,120}") {
             let _ = (classify(&line), error_score(&line), quote(&format!("pwd={line} token=\"{line}")));
         }
     }

@@ -39,7 +39,7 @@ pub fn status(view: View<'_>, waiting: &BTreeMap<ServiceName, Vec<WaitReason>>) 
         cluster: cluster.map(|cluster| cluster.name.to_string()).unwrap_or_default(),
         cluster_id: cluster.map(|cluster| cluster.id.clone()).unwrap_or_default(),
         generation: view.state.generation,
-        at: view.wall(),
+        at: view.wall_time(),
         nodes: nodes(view),
         services,
         health: None,
@@ -68,7 +68,7 @@ fn node_status(view: View<'_>, id: NodeId, node: &Node) -> NodeStatus {
         }
     }
 
-    let mut facts = view.inventory.observed(id).map(|observed| observed.facts.clone());
+    let mut facts = view.inventory.node_report(id).map(|node_report| node_report.facts.clone());
     let network = facts.as_mut().map(|facts| std::mem::take(&mut facts.network)).unwrap_or_default();
 
     NodeStatus {
@@ -152,8 +152,8 @@ pub fn service(
         backups: backup::of_service(view.state, name, deployed),
         rollout,
         waiting: waiting.to_vec(),
-        why: why::why(view, name, waiting),
-        recent: view.recent.get(name).cloned().unwrap_or_default(),
+        diagnosis: why::why(view, name, waiting),
+        recent_traffic: view.recent_traffic.get(name).cloned().unwrap_or_default(),
         last_receipt: deployed.receipts.back().map(Receipt::without_counters),
         replicas,
     }
@@ -170,8 +170,8 @@ fn replica_status(view: View<'_>, id: ReplicaId, placement: &orca_model::state::
     let is_unknown = is_dead || is_unreachable || view.inventory.last_report_at(placement.node).is_none();
 
     let mut in_flight = InFlight::default();
-    for (_, observed) in view.inventory.all() {
-        if let Some(counts) = observed.traffic.in_flight.get(&id) {
+    for (_, node_report) in view.inventory.all() {
+        if let Some(counts) = node_report.traffic.in_flight.get(&id) {
             in_flight.requests += counts.requests;
             in_flight.upgraded += counts.upgraded;
         }

@@ -260,8 +260,8 @@ fn stuck_replica(view: View<'_>, name: &ServiceName, deployed: &DeployedService)
 fn diagnose_stuck_drain(view: View<'_>, id: ReplicaId, since: Generation, at: Timestamp) -> Option<Diagnosis> {
     let mut nodes = view.state.nodes.iter().filter(|(_, node)| !node.dead).map(|(node, _)| *node);
     let mut diagnosis = nodes.find_map(|node| {
-        let observed = view.inventory.observed(node)?;
-        if observed.acknowledged.1 >= since || view.inventory.is_unreachable(node, view.now) {
+        let node_report = view.inventory.node_report(node)?;
+        if node_report.acknowledged.1 >= since || view.inventory.is_unreachable(node, view.now) {
             return None;
         }
         diagnose_unapplied_instruction(view, node, at)
@@ -316,7 +316,7 @@ fn diagnose_stuck_stop(
 
     // The time of the instruction is not stored, so only a fault reported by the node distinguishes this from a short
     // delay.
-    let error = view.inventory.observed(placement.node)?.facts.error_message.as_ref()?;
+    let error = view.inventory.node_report(placement.node)?.facts.error_message.as_ref()?;
     let diagnosis = checkpoint_error(view, placement.node, error);
     Some(Diagnosis {
         cause: format!("{id} should stop, but its node has not applied this instruction: {}", diagnosis.cause),
@@ -326,8 +326,8 @@ fn diagnose_stuck_stop(
 
 /// A reachable node still follows its previous instructions after enough time to apply the new ones.
 fn diagnose_unapplied_instruction(view: View<'_>, node: NodeId, sent_at: Timestamp) -> Option<Diagnosis> {
-    let observed = view.inventory.observed(node)?;
-    if let Some(error) = &observed.facts.error_message {
+    let node_report = view.inventory.node_report(node)?;
+    if let Some(error) = &node_report.facts.error_message {
         return Some(checkpoint_error(view, node, error));
     }
 
@@ -439,13 +439,13 @@ fn diagnose_rollback(cause: String, failure: &RolloutFailure) -> Diagnosis {
 /// The service is ready but was recently denied memory, which all modules of a node share.
 fn module_memory_shortage(view: View<'_>, name: &ServiceName) -> Option<Diagnosis> {
     view.state.nodes.keys().find_map(|node| {
-        let observed = view.inventory.observed(*node)?;
-        let memory = observed.facts.module_memory.as_ref()?;
+        let node_report = view.inventory.node_report(*node)?;
+        let memory = node_report.facts.module_memory.as_ref()?;
         // Both times come from the node's clock.
         let refused = memory
             .refused
             .get(name)
-            .filter(|refused| observed.at.since(refused.last) < MEMORY_SHORTAGE_REPORT_PERIOD)?;
+            .filter(|refused| node_report.at.since(refused.last) < MEMORY_SHORTAGE_REPORT_PERIOD)?;
 
         let node = view.state.node_name(*node);
         let cause = format!(
@@ -464,7 +464,7 @@ fn module_memory_shortage(view: View<'_>, name: &ServiceName) -> Option<Diagnosi
 
 /// All replicas are ready, but most responses are errors.
 fn high_error_rate(view: View<'_>, name: &ServiceName) -> Option<Diagnosis> {
-    let window = view.recent.get(name)?;
+    let window = view.recent_traffic.get(name)?;
     let spec = view.state.services.get(name)?.spec();
     // Requests that never reached a replica are not the service's errors.
     let requests = window.requests.saturating_sub(window.unserved);
@@ -495,7 +495,7 @@ fn invalid_responses(view: View<'_>, name: &ServiceName, deployed: &DeployedServ
 
     let spec = deployed.revision_for_template(placement.revision).map_or(deployed.spec(), |record| &record.spec);
     let responses = if count == 1 { "a response".to_owned() } else { format!("{count} responses") };
-    let is_partial = matches!(defect, ResponseDefect::BodyCut | ResponseDefect::Chunk);
+    let is_partial = matches!(defect, ResponseDefect::BodyTruncated | ResponseDefect::Chunk);
     let effect = if is_partial { "reached clients incomplete" } else { "could not be passed on" };
     let cause = format!("it is ready, but {responses} of {name}/{id} {effect}: {defect}");
 
@@ -516,8 +516,8 @@ fn invalid_responses(view: View<'_>, name: &ServiceName, deployed: &DeployedServ
 /// The recent response defects of a replica, summed over all proxies.
 fn recent_defects(view: View<'_>, id: ReplicaId) -> ResponseDefects {
     let mut total = ResponseDefects::default();
-    for (_, observed) in view.inventory.all() {
-        if let Some(defects) = observed.traffic.defects.get(&id)
+    for (_, node_report) in view.inventory.all() {
+        if let Some(defects) = node_report.traffic.defects.get(&id)
             && view.now.since(defects.last) < ResponseDefects::RESET_AFTER
         {
             total.add(defects);
@@ -529,7 +529,10 @@ fn recent_defects(view: View<'_>, id: ReplicaId) -> ResponseDefects {
 /// Whether the response was malformed, as opposed to missing, late or truncated.
 fn is_protocol_violation(defect: ResponseDefect) -> bool {
     match defect {
-        ResponseDefect::NoResponse | ResponseDefect::Late | ResponseDefect::HeadCut | ResponseDefect::BodyCut => false,
+        ResponseDefect::NoResponse
+        | ResponseDefect::Late
+        | ResponseDefect::HeadTruncated
+        | ResponseDefect::BodyTruncated => false,
         ResponseDefect::Syntax
         | ResponseDefect::SpaceBeforeColon
         | ResponseDefect::HeadTooLarge
@@ -543,7 +546,7 @@ fn is_protocol_violation(defect: ResponseDefect) -> bool {
 
 fn defect_fix(defect: ResponseDefect, name: &ServiceName, spec: &Service) -> String {
     match defect {
-        ResponseDefect::NoResponse | ResponseDefect::HeadCut | ResponseDefect::BodyCut => {
+        ResponseDefect::NoResponse | ResponseDefect::HeadTruncated | ResponseDefect::BodyTruncated => {
             format!("find out why it closes connections: orca logs {name} --tail 50")
         }
         ResponseDefect::Late if spec.is_module() => "raise `timeout_secs`, or make it respond faster".to_owned(),
@@ -608,9 +611,9 @@ fn route_conflict(view: View<'_>, name: &ServiceName, deployed: &DeployedService
 
 /// An exposed port is not open on a node, so its clients are refused or reach another process.
 fn diagnose_closed_port(view: View<'_>, name: &ServiceName, deployed: &DeployedService) -> Option<Diagnosis> {
-    let nodes = view.state.nodes.iter().filter_map(|(id, node)| Some((node, view.inventory.observed(*id)?)));
-    let mut closed = nodes.flat_map(|(node, observed)| {
-        observed.facts.closed_ports.iter().map(move |(port, reason)| (node, port, reason))
+    let nodes = view.state.nodes.iter().filter_map(|(id, node)| Some((node, view.inventory.node_report(*id)?)));
+    let mut closed = nodes.flat_map(|(node, node_report)| {
+        node_report.facts.closed_ports.iter().map(move |(port, reason)| (node, port, reason))
     });
     let (node, port, reason) = closed.find(|(_, port, _)| deployed.spec().expose.contains_key(*port))?;
 
@@ -621,11 +624,11 @@ fn diagnose_closed_port(view: View<'_>, name: &ServiceName, deployed: &DeployedS
 
 /// Some clients are rejected by the service's configured limits.
 fn diagnose_port_limit(view: View<'_>, name: &ServiceName, deployed: &DeployedService) -> Option<Diagnosis> {
-    let nodes = view.state.nodes.iter().filter_map(|(id, node)| Some((node, view.inventory.observed(*id)?)));
-    let mut limited = nodes.flat_map(|(node, observed)| {
+    let nodes = view.state.nodes.iter().filter_map(|(id, node)| Some((node, view.inventory.node_report(*id)?)));
+    let mut limited = nodes.flat_map(|(node, node_report)| {
         // Both times come from the node's clock.
-        observed.facts.ports.iter().filter_map(move |(port, traffic)| {
-            Some((node, *port, traffic.over_limit(observed.at, PORT_LIMIT_REPORT_PERIOD)?))
+        node_report.facts.ports.iter().filter_map(move |(port, traffic)| {
+            Some((node, *port, traffic.over_limit(node_report.at, PORT_LIMIT_REPORT_PERIOD)?))
         })
     });
     let (node, port, (limit, count)) = limited.find(|(_, port, _)| deployed.spec().expose.contains_key(port))?;
@@ -643,7 +646,7 @@ fn local_only_dns(view: View<'_>, name: &ServiceName) -> Option<Diagnosis> {
         return None;
     }
     view.state.placements_of(name).find_map(|(id, placement)| {
-        view.inventory.observed(placement.node)?.facts.local_dns_replicas.get(&id)?;
+        view.inventory.node_report(placement.node)?.facts.local_dns_replicas.get(&id)?;
         let cause = format!(
             "{id} finds other services by name only if they are on its own node: its container was created before the \
              node's resolver started"
@@ -804,8 +807,8 @@ fn diagnose_waiting(
                 .filter_map(|(id, placement)| Some(view.inventory.replica(placement.node, id)?.since));
             let changed_at = ready.chain(deployed.rollout.as_ref().map(|rollout| rollout.started)).max()?;
             let unapplied = view.state.nodes.keys().find_map(|node| {
-                let (sent, _) = view.sent.get(node)?;
-                let is_behind = view.inventory.observed(*node)?.acknowledged.0 < *sent;
+                let (sent, _) = view.sent_versions.get(node)?;
+                let is_behind = view.inventory.node_report(*node)?.acknowledged.0 < *sent;
                 (is_behind && !view.inventory.is_unreachable(*node, view.now))
                     .then(|| diagnose_unapplied_instruction(view, *node, changed_at))?
             })?;

@@ -21,7 +21,7 @@ use std::time::{Duration, Instant};
 use futures_util::Stream;
 use orca_model::id::ReplicaId;
 use orca_model::time::Timestamp;
-use orca_wire::clock::wall as now;
+use orca_wire::clock::wall_now as now;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
@@ -72,6 +72,7 @@ pub struct Query {
 #[derive(Debug, Clone)]
 pub struct Logs {
     directory: Arc<Path>,
+    /// The logs that currently have a writer.
     open: Arc<Mutex<BTreeMap<ReplicaId, Weak<Log>>>>,
     write_errors: WriteErrors,
 }
@@ -396,7 +397,7 @@ impl Drop for Log {
 struct RateLimit {
     /// The start of the current one-second window.
     window_start: Option<Instant>,
-    used: usize,
+    used_bytes: usize,
     dropped: Option<Dropped>,
 }
 
@@ -421,15 +422,15 @@ impl RateLimit {
             .is_none_or(|window_start| now.saturating_duration_since(window_start) >= Duration::from_secs(1))
         {
             self.window_start = Some(now);
-            self.used = 0;
+            self.used_bytes = 0;
         }
 
-        if self.used + bytes > BYTES_PER_SECOND_MAX {
+        if self.used_bytes + bytes > BYTES_PER_SECOND_MAX {
             self.count_dropped(bytes);
             return RateDecision::Drop;
         }
 
-        self.used += bytes;
+        self.used_bytes += bytes;
         RateDecision::Write { dropped: self.dropped.take() }
     }
 

@@ -20,8 +20,8 @@ use super::{Line, Logs, Paths, Record, Source};
 /// Maximum lines and bytes retained for a container: enough to explain its exit, not its full history.
 const LINES_MAX: u32 = 20_000;
 const LINES_BYTES_MAX: usize = 4 << 20;
-/// The number of lines to read from the end of a container's log. A longer log then exceeds one of the two limits, even
-/// if the tail is counted in Docker's records.
+/// The number of lines to read from the end of a container's log. It exceeds [`LINES_MAX`] by a margin, so that a
+/// longer log is detected as truncated even though Docker splits long lines into several records.
 pub const PAST_LINES_MAX: u32 = LINES_MAX + 1024;
 const DROPPED_NOTICE: &str =
     "orca: an unknown number of lines were lost before this one; only the end of a removed container's log is kept";
@@ -44,7 +44,7 @@ pub struct LogTail {
     lines: VecDeque<(Timestamp, Vec<u8>)>,
     bytes: usize,
     /// The time of the last line that was dropped.
-    dropped: Option<Timestamp>,
+    last_dropped_at: Option<Timestamp>,
 }
 
 impl LogTail {
@@ -57,7 +57,7 @@ impl LogTail {
             && let Some((at, oldest)) = self.lines.pop_front()
         {
             self.bytes -= oldest.len();
-            self.dropped = Some(at);
+            self.last_dropped_at = Some(at);
         }
     }
 
@@ -73,10 +73,10 @@ impl LogTail {
     /// Writes the lines, after a notice if some were dropped. A reader resumes by counting the lines of one millisecond, so a
     /// millisecond is kept whole or not at all.
     fn write(&self, file: &mut impl io::Write) -> io::Result<()> {
-        if let Some(at) = self.dropped {
+        if let Some(at) = self.last_dropped_at {
             file.write_all(&Record { at, source: Source::Orca, text: DROPPED_NOTICE.as_bytes() }.encode())?;
         }
-        let mut lines = self.lines.iter().skip_while(|(at, _)| Some(*at) == self.dropped);
+        let mut lines = self.lines.iter().skip_while(|(at, _)| Some(*at) == self.last_dropped_at);
         lines.try_for_each(|(_, record)| file.write_all(record))
     }
 }

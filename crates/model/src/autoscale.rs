@@ -105,6 +105,7 @@ pub struct AutoscaleStatus {
 }
 
 impl Autoscale {
+    /// The default of `scale_up_after`.
     pub const SCALE_UP_AFTER: Duration = Duration::ZERO;
     /// Long enough that the pauses between bursts remove no replicas.
     pub const SCALE_DOWN_AFTER: Duration = Duration::from_secs(300);

@@ -2,6 +2,8 @@
 //! outside its main loop, one node at a time, and records the result with a [`BackupUpdate`].
 //!
 //! All times are wall-clock times, because schedules use the wall clock.
+//!
+//! A *drill* is a test restore of the newest backup.
 
 pub mod set;
 pub mod state;
@@ -43,12 +45,15 @@ pub struct Snapshot {
     /// The total size of its files.
     pub bytes: u64,
     /// The bytes added to the repository.
-    pub added: u64,
+    #[serde(rename = "added")]
+    pub added_bytes: u64,
     /// After a restore: files that changed while an earlier release read them, so that it recorded a wrong size.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub resized: Vec<String>,
+    #[serde(rename = "resized")]
+    pub resized_files: Vec<String>,
     /// How consistent the files of the copy are.
-    pub copied: CopyConsistency,
+    #[serde(rename = "copied")]
+    pub consistency: CopyConsistency,
     /// Why the copy is not `frozen`, if pausing the containers was attempted. The repository does not store this.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[serde(rename = "why")]
@@ -115,7 +120,8 @@ pub struct Backups {
     pub handled_until: BTreeMap<ScheduledOperation, Timestamp>,
     /// The repository to which each node has written backups since `repository` was set.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub written: BTreeMap<NodeId, Repository>,
+    #[serde(rename = "written")]
+    pub written_repositories: BTreeMap<NodeId, Repository>,
     /// Services that a running restore has stopped or is about to stop. They are restarted regardless of its result.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub stopped: BTreeSet<ServiceName>,
@@ -224,9 +230,9 @@ impl Backups {
     /// repository would be created on another disk.
     pub fn expects_repository(&self, node: NodeId, repository: &Repository) -> bool {
         match repository {
-            Repository::Directory(_) => self.written.get(&node) == Some(repository),
+            Repository::Directory(_) => self.written_repositories.get(&node) == Some(repository),
             // All nodes see the same bucket.
-            Repository::S3 { .. } => self.written.values().any(|written| written == repository),
+            Repository::S3 { .. } => self.written_repositories.values().any(|written| written == repository),
         }
     }
 }
@@ -258,7 +264,7 @@ impl fmt::Display for VolumeName {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum VolumeNameError {
     #[error("`{0}` is not a volume name; use PROJECT/VOLUME, such as shop/data")]
-    Form(String),
+    Malformed(String),
     #[error(transparent)]
     Label(#[from] LabelError),
 }
@@ -266,7 +272,7 @@ pub enum VolumeNameError {
 impl FromStr for VolumeName {
     type Err = VolumeNameError;
     fn from_str(text: &str) -> Result<VolumeName, VolumeNameError> {
-        let (project, volume) = text.split_once('/').ok_or_else(|| VolumeNameError::Form(text.to_owned()))?;
+        let (project, volume) = text.split_once('/').ok_or_else(|| VolumeNameError::Malformed(text.to_owned()))?;
         Ok(VolumeName { project: Label::new(project)?, volume: Label::new(volume)? })
     }
 }
@@ -331,15 +337,15 @@ impl Snapshot {
     /// Describes the copy's consistency, with the reason if it is not a point-in-time copy.
     pub fn describe_consistency(&self) -> String {
         match &self.reason {
-            Some(reason) => format!("{}, because {reason}", self.copied),
-            None => self.copied.to_string(),
+            Some(reason) => format!("{}, because {reason}", self.consistency),
+            None => self.consistency.to_string(),
         }
     }
 
     /// The warning for a copy that is not point-in-time.
     pub fn warning(&self) -> Option<String> {
         let reason = self.reason.as_ref().map(|reason| format!(": {reason}")).unwrap_or_default();
-        (!self.copied.is_point_in_time()).then(|| format!("not a point-in-time copy{reason}"))
+        (!self.consistency.is_point_in_time()).then(|| format!("not a point-in-time copy{reason}"))
     }
 
     /// The ID, shortened for display.

@@ -336,10 +336,14 @@ pub enum Refusal {
     #[error("{0} is the last server and cannot be removed")]
     LastServer(String),
     #[error(
-        "the cluster has changed since the plan was created: it is at index {now}, and the plan is for index {planned}"
+        "the cluster has changed since the plan was created: it is at index {current}, and the plan is for index {planned}"
     )]
     #[serde(rename = "moved")]
-    StalePlan { planned: Generation, now: Generation },
+    StalePlan {
+        planned: Generation,
+        #[serde(rename = "now")]
+        current: Generation,
+    },
     #[error(
         "{service} is being rolled out to {to}; wait for it, undo it with `orca rollback {service}`, or replace it \
          with `orca deploy --replace`"

@@ -3,6 +3,8 @@
 //!
 //! This module defines the types; `orca_cluster::desired` computes them. A session first carries the complete desired
 //! state, and then only deltas.
+//!
+//! A *template* is the revision from which replicas are created; later revisions that need no new replicas share it.
 
 pub mod delta;
 pub mod drill;
@@ -53,7 +55,8 @@ pub struct DesiredState {
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub keys: BTreeMap<KeyName, NodeSealedValue>,
     #[serde(default, skip_serializing_if = "LogDestinations::is_empty")]
-    pub forwarding: LogDestinations,
+    #[serde(rename = "forwarding")]
+    pub log_destinations: LogDestinations,
     /// `[policy] allow_outbound`.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub allow_outbound: BTreeSet<IpNet>,
@@ -64,9 +67,9 @@ pub struct DesiredState {
 impl DesiredState {
     /// The secrets that it refers to.
     pub fn secret_names(&self) -> BTreeSet<&SecretName> {
-        let of_replicas = self.replicas.values().flat_map(|replica| replica.secrets.values());
-        let of_tables = self.tables.services.values().flat_map(|upstream| upstream.secrets.values());
-        of_replicas.chain(of_tables).chain(self.forwarding.secrets.values()).collect()
+        let replica_secrets = self.replicas.values().flat_map(|replica| replica.secrets.values());
+        let table_secrets = self.tables.services.values().flat_map(|upstream| upstream.secrets.values());
+        replica_secrets.chain(table_secrets).chain(self.log_destinations.secrets.values()).collect()
     }
 }
 
@@ -88,7 +91,8 @@ pub struct DesiredReplica {
     pub port: Option<u16>,
     /// Whether that port is UDP only and accepts no connections.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub datagrams: bool,
+    #[serde(rename = "datagrams")]
+    pub is_udp_only: bool,
     pub env: BTreeMap<String, Template>,
     /// The secret that each name in a template resolves to: the project's own, or else the global one. Names that
     /// resolve to no secret are absent.
@@ -213,7 +217,7 @@ impl DesiredReplica {
 
     /// The port that accepts connections once the replica is up.
     pub fn tcp_port(&self) -> Option<u16> {
-        self.port.filter(|_| !self.datagrams)
+        self.port.filter(|_| !self.is_udp_only)
     }
 
     /// The project's network: containers of a project reach each other by service name, and no others.

@@ -18,7 +18,7 @@ use crate::time::Timestamp;
 pub const EVENTS_MAX: usize = 5_000;
 /// The number of user changes that other events cannot evict. Otherwise, a container that crashes all night would erase
 /// the record of who changed a secret.
-const CHANGES_KEPT: usize = EVENTS_MAX / 2;
+const PROTECTED_CHANGES_MAX: usize = EVENTS_MAX / 2;
 
 /// The index of the last event that was processed for each external receiver.
 pub type DeliveryCursors = BTreeMap<String, (u64, u32)>;
@@ -33,7 +33,7 @@ pub struct Events {
     /// The number of events that are [changes](Event::is_change).
     changes: usize,
     /// All events with a lower key are changes, so an eviction does not scan them again.
-    others_from: u64,
+    non_change_scan_start: u64,
 }
 
 pub type EventIter<'a> = Map<Entries<'a, u64, Event>, fn(&'a Entry<u64, Event>) -> &'a Arc<Event>>;
@@ -218,14 +218,18 @@ impl Events {
     }
 
     /// The oldest event that is not a change, with its number.
-    fn oldest_other(&self) -> Option<(&u64, &Event)> {
-        self.all.range(self.others_from..).find(|(_, event)| !event.is_change())
+    fn oldest_non_change(&self) -> Option<(&u64, &Event)> {
+        self.all.range(self.non_change_scan_start..).find(|(_, event)| !event.is_change())
     }
 
-    /// Removes the oldest event that is not a change, or the oldest of all if changes exceed [`CHANGES_KEPT`].
+    /// Removes the oldest event that is not a change, or the oldest of all if changes exceed [`PROTECTED_CHANGES_MAX`].
     fn evict(&mut self) {
-        let other = if self.changes > CHANGES_KEPT { None } else { self.oldest_other().map(|(number, _)| *number) };
-        self.others_from = other.unwrap_or(self.others_from);
+        let other = if self.changes > PROTECTED_CHANGES_MAX {
+            None
+        } else {
+            self.oldest_non_change().map(|(number, _)| *number)
+        };
+        self.non_change_scan_start = other.unwrap_or(self.non_change_scan_start);
         let Some(number) = other.or_else(|| self.all.keys().next().copied()) else { return };
         self.changes -= usize::from(self.all.remove(&number).is_some_and(|event| event.is_change()));
     }
@@ -241,7 +245,7 @@ pub fn append(events: &mut Events, event: Event) {
 
 /// The time since which no event has been evicted, apart from user changes. `None` if the list has never been full.
 pub fn complete_since(events: &Events) -> Option<Timestamp> {
-    let oldest = events.oldest_other().or_else(|| events.all.iter().next());
+    let oldest = events.oldest_non_change().or_else(|| events.all.iter().next());
     oldest.filter(|_| events.len() >= EVENTS_MAX).map(|(_, event)| event.at)
 }
 
@@ -385,7 +389,7 @@ mod tests {
             append(&mut events, event(index, actor, kind));
         }
         let changes = events.iter().filter(|event| event.is_change()).count();
-        assert!(changes > CHANGES_KEPT && changes < EVENTS_MAX, "{changes}");
+        assert!(changes > PROTECTED_CHANGES_MAX && changes < EVENTS_MAX, "{changes}");
         assert!(events.iter().all(|event| event.index.0 > 20_000));
     }
 
@@ -401,8 +405,11 @@ mod tests {
             let event = event(index, actor, EventKind::Deployed);
 
             if list.len() == EVENTS_MAX {
-                let oldest =
-                    if changes > CHANGES_KEPT { None } else { list.iter().position(|event| !event.is_change()) };
+                let oldest = if changes > PROTECTED_CHANGES_MAX {
+                    None
+                } else {
+                    list.iter().position(|event| !event.is_change())
+                };
                 changes -= usize::from(list.remove(oldest.unwrap_or(0)).is_change());
             }
             changes += usize::from(is_change);

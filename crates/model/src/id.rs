@@ -155,7 +155,7 @@ pub struct ServiceName {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ServiceNameError {
     #[error("`{0}` does not have the form project/service")]
-    Form(String),
+    Malformed(String),
     #[error(transparent)]
     Label(#[from] LabelError),
 }
@@ -173,7 +173,7 @@ impl ServiceName {
 impl FromStr for ServiceName {
     type Err = ServiceNameError;
     fn from_str(text: &str) -> Result<ServiceName, ServiceNameError> {
-        let (project, service) = text.split_once('/').ok_or_else(|| ServiceNameError::Form(text.to_owned()))?;
+        let (project, service) = text.split_once('/').ok_or_else(|| ServiceNameError::Malformed(text.to_owned()))?;
         Ok(ServiceName { project: Label::new(project)?, service: Label::new(service)? })
     }
 }

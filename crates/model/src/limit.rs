@@ -52,9 +52,9 @@ impl Default for Limits {
 }
 
 impl Limits {
-    /// The limits that this version applies to new changes. They far exceed the workload of 20 servers. The last three
-    /// together must fit into one message, because any service may use any secret and any node may end up with every
-    /// replica.
+    /// The limits that this version applies to new changes. They far exceed the workload of 20 servers. The desired
+    /// state and all secrets together must fit into one message, because any service may use any secret and any node
+    /// may end up with every replica.
     pub const CURRENT: Limits = Limits {
         projects: 500,
         services: 2_000,
@@ -78,8 +78,8 @@ impl Limits {
     }
 }
 
-/// The fixed overhead of a desired state: the `{"goal": …}` wrapper, its numbers and field names, and the proxies' own
-/// CA and two keys.
+/// The fixed overhead of a desired state: the JSON object that wraps it in a message, its numbers and field names, and
+/// the proxies' own CA and two keys.
 pub const ENVELOPE_BYTES: u64 = 5 << 10;
 
 /// The overhead of sealing a value to a node, plus Base64 padding.

@@ -17,23 +17,23 @@ pub const CIDR_HINT: &str = "for example \"10.90.0.0/16\"";
 pub const CONTAINER_CIDR_HINT: &str = "for example \"10.96.0.0/11\", which has room for 32 nodes";
 
 /// The offset of the resolver on every node.
-const RESOLVER: u32 = 1;
+const RESOLVER_OFFSET: u32 = 1;
 /// The offset of the resolver's second address; see [`direct_resolver`].
-const DIRECT_RESOLVER: u32 = 2;
+const DIRECT_RESOLVER_OFFSET: u32 = 2;
 /// The lowest offset of a service. Lower ones are reserved for node services other than DNS.
-pub const FIRST: u32 = 16;
+pub const FIRST_SERVICE_OFFSET: u32 = 16;
 /// The smallest range has addresses for twice as many services as a cluster may have.
 const PREFIX_MAX: u8 = 20;
 const PREFIX_MIN: u8 = 8;
 
 /// The address of the containers' DNS resolver.
 pub fn resolver(range: Ipv4Net) -> Ipv4Addr {
-    Ipv4Addr::from_bits(range.network().to_bits() + RESOLVER)
+    Ipv4Addr::from_bits(range.network().to_bits() + RESOLVER_OFFSET)
 }
 
 /// The resolver's second address, for queries that do not pass through Docker's DNS server.
 pub fn direct_resolver(range: Ipv4Net) -> Ipv4Addr {
-    Ipv4Addr::from_bits(range.network().to_bits() + DIRECT_RESOLVER)
+    Ipv4Addr::from_bits(range.network().to_bits() + DIRECT_RESOLVER_OFFSET)
 }
 
 /// The address at this offset, or `None` if it is outside the range.
@@ -45,23 +45,23 @@ pub fn address(range: Ipv4Net, index: u32) -> Option<Ipv4Addr> {
 /// Parses a range of service addresses.
 pub fn range(text: &str) -> Result<Ipv4Net, &'static str> {
     let range: Ipv4Net = text.parse().map_err(|_| "this is not a range of IPv4 addresses")?;
-    problem(range).map_or(Ok(range), Err)
+    service_range_problem(range).map_or(Ok(range), Err)
 }
 
 /// Parses a range of container addresses.
 pub fn container_range(text: &str) -> Result<Ipv4Net, &'static str> {
     let range: Ipv4Net = text.parse().map_err(|_| "this is not a range of IPv4 addresses")?;
-    container_problem(range).map_or(Ok(range), Err)
+    container_range_problem(range).map_or(Ok(range), Err)
 }
 
 /// Why the range is unusable for service addresses, if it is.
-pub(crate) fn problem(range: Ipv4Net) -> Option<&'static str> {
+pub(crate) fn service_range_problem(range: Ipv4Net) -> Option<&'static str> {
     let size = "the prefix must have 8 to 20 bits, so that there is an address for every service";
     range_problem(range, PREFIX_MAX, size)
 }
 
 /// Why the range is unusable for container addresses, if it is.
-pub(crate) fn container_problem(range: Ipv4Net) -> Option<&'static str> {
+pub(crate) fn container_range_problem(range: Ipv4Net) -> Option<&'static str> {
     range_problem(range, overlay::BLOCK_PREFIX, "the prefix must have 8 to 16 bits, because each node needs a /16")
 }
 

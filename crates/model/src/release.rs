@@ -35,7 +35,7 @@ pub struct Release {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ReleaseError {
     #[error("this is not a release list: its first line is not `{HEADER}`")]
-    Head,
+    MissingHeader,
     #[error("line {line} of the release list is invalid: {reason}")]
     Line { line: usize, reason: &'static str },
 }
@@ -44,7 +44,7 @@ pub enum ReleaseError {
 pub fn read(text: &str) -> Result<Vec<Release>, ReleaseError> {
     let mut lines = text.lines().enumerate();
     if lines.next().is_none_or(|(_, head)| head != HEADER) {
-        return Err(ReleaseError::Head);
+        return Err(ReleaseError::MissingHeader);
     }
 
     let releases = lines
@@ -144,7 +144,7 @@ mod tests {
 
         assert!(parse_error(&format!("0.2.0 x {sum} ../orca")).contains("line 2"));
         assert!(parse_error(&format!("0.2.0 x {sum} orca-$(id)")).contains("line 2"));
-        assert_eq!(read("<html>"), Err(ReleaseError::Head));
+        assert_eq!(read("<html>"), Err(ReleaseError::MissingHeader));
     }
 
     proptest! {

@@ -27,6 +27,7 @@ pub struct ReplicationReport {
 pub struct ServerReplication {
     pub node: NodeId,
     pub name: String,
+    /// Whether the server is a Raft voter.
     pub votes: bool,
     /// The number of entries in the leader's log that it has not acknowledged.
     pub lag: u64,

@@ -59,11 +59,11 @@ pub const MEMORY_MIN: Memory = Memory(6 << 20);
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum MemoryError {
     #[error("write memory as a whole number and a unit: \"512Mi\"")]
-    Form,
+    Malformed,
     #[error("`{0}` is not a unit of memory; use Ki, Mi, Gi or Ti (or k, M, G, T for powers of 1000)")]
     Unit(String),
     #[error("this amount of memory is too large")]
-    TooMuch,
+    TooLarge,
 }
 
 impl FromStr for Memory {
@@ -72,12 +72,12 @@ impl FromStr for Memory {
         let digits = text.bytes().take_while(u8::is_ascii_digit).count();
         let (number, unit) = text.split_at(digits);
         if number.is_empty() {
-            return Err(MemoryError::Form);
+            return Err(MemoryError::Malformed);
         }
 
-        let number: u64 = number.parse().map_err(|_| MemoryError::TooMuch)?;
+        let number: u64 = number.parse().map_err(|_| MemoryError::TooLarge)?;
         let factor: u64 = match unit {
-            "" => return Err(MemoryError::Form),
+            "" => return Err(MemoryError::Malformed),
             "B" => 1,
             "Ki" | "KiB" => 1 << 10,
             "Mi" | "MiB" => 1 << 20,
@@ -90,7 +90,7 @@ impl FromStr for Memory {
             other => return Err(MemoryError::Unit(other.to_owned())),
         };
 
-        number.checked_mul(factor).map(Memory).ok_or(MemoryError::TooMuch)
+        number.checked_mul(factor).map(Memory).ok_or(MemoryError::TooLarge)
     }
 }
 

@@ -2,8 +2,8 @@
 //! the data plane's only input.
 //!
 //! Tables are specific to one node. A local replica is listed by address; a remote replica is listed by number, which
-//! its own node resolves. Its address is sent too only if it is unique in the cluster ([`Backend::routed`]): an address
-//! that Docker chose identifies a different container on another node.
+//! its own node resolves. Its address is sent too only if it is unique in the cluster ([`Backend::overlay_address`]):
+//! an address that Docker chose identifies a different container on another node.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, SocketAddr};
@@ -109,15 +109,21 @@ impl Tables {
     /// is not exposed.
     pub fn expects_proxy_header(&self, port: ExposedPort, revision: Revision) -> Option<bool> {
         let Exposed { service, exposure, .. } = self.exposed.get(&port)?;
-        let rewrite = self.services.get(service).and_then(|upstream| upstream.rewrites.get(&revision));
-        Some(rewrite.and_then(|rewrite| rewrite.proxy_protocol.get(&port).copied()).unwrap_or(exposure.proxy_protocol))
+        let overrides = self.services.get(service).and_then(|upstream| upstream.revision_overrides.get(&revision));
+        Some(
+            overrides
+                .and_then(|overrides| overrides.proxy_protocol.get(&port).copied())
+                .unwrap_or(exposure.proxy_protocol),
+        )
     }
 
     /// Whether any replica behind an exposed port expects a PROXY header, which the kernel cannot send.
     pub fn needs_proxy_header(&self, port: ExposedPort) -> bool {
         let Some(Exposed { service, exposure, .. }) = self.exposed.get(&port) else { return false };
-        let mut rewrites = self.services.get(service).into_iter().flat_map(|upstream| upstream.rewrites.values());
-        exposure.proxy_protocol || rewrites.any(|rewrite| rewrite.proxy_protocol.get(&port) == Some(&true))
+        let mut revision_overrides =
+            self.services.get(service).into_iter().flat_map(|upstream| upstream.revision_overrides.values());
+        exposure.proxy_protocol
+            || revision_overrides.any(|overrides| overrides.proxy_protocol.get(&port) == Some(&true))
     }
 }
 
@@ -178,7 +184,8 @@ pub struct Upstream {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub unready: Vec<Backend>,
     /// The reason if there are no backends. It is shown on the 503 page.
-    pub absence: NoBackendReason,
+    #[serde(rename = "absence")]
+    pub no_backend_reason: NoBackendReason,
     /// How long a sent request may wait for the first byte of the response head. For a module, slightly longer than its
     /// own timeout.
     pub response_timeout: Duration,
@@ -199,7 +206,8 @@ pub struct Upstream {
     pub edge: Edge,
     /// The revisions among `backends` that expect requests in another form than the target revision.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub rewrites: BTreeMap<Revision, Rewrite>,
+    #[serde(rename = "rewrites")]
+    pub revision_overrides: BTreeMap<Revision, RevisionOverrides>,
     /// The secret that each name in `edge` resolves to.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub secrets: BTreeMap<String, SecretName>,
@@ -211,7 +219,8 @@ pub struct Upstream {
     /// Whether a canary with `auto_promote` is running. HTTP calls by name then go through the proxy, so that they
     /// count toward the decision to promote it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub measured: bool,
+    #[serde(rename = "measured")]
+    pub is_canary_measured: bool,
     /// The service does not set `response_timeout`, so it does not apply to a gRPC call that has a deadline.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     #[serde(rename = "follows_deadlines")]
@@ -230,11 +239,12 @@ impl Upstream {
     }
 }
 
-/// The keys that change a request on its way to a replica, as one revision has them. They follow the replica's revision,
-/// because its code depends on them. Access rules and all other keys follow the target revision immediately.
+/// The proxy settings that change a request on its way to a replica, as one revision has them. They follow the
+/// replica's revision, because its code depends on them. Access rules and all other settings follow the target revision
+/// immediately.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Rewrite {
+pub struct RevisionOverrides {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub strip_prefix: Option<String>,
     /// The rules for request headers.
@@ -247,9 +257,9 @@ pub struct Rewrite {
     pub port_routes: Option<Vec<PortRoute>>,
 }
 
-impl Rewrite {
-    /// The keys of `spec`, if they differ from those of `target`.
-    pub fn between(spec: &Service, target: &Service) -> Option<Rewrite> {
+impl RevisionOverrides {
+    /// The settings of `spec`, if they differ from those of `target`.
+    pub fn between(spec: &Service, target: &Service) -> Option<RevisionOverrides> {
         let ports = spec.expose.iter().map(|(port, exposure)| (*port, exposure.proxy_protocol));
         let proxy_protocol: BTreeMap<ExposedPort, bool> = ports
             .filter(|(port, is_enabled)| {
@@ -264,7 +274,7 @@ impl Rewrite {
             && *headers == target.edge.headers.request
             && proxy_protocol.is_empty()
             && port_routes.is_none();
-        (!is_same).then(|| Rewrite {
+        (!is_same).then(|| RevisionOverrides {
             strip_prefix: strip_prefix.clone(),
             headers: headers.clone(),
             proxy_protocol,
@@ -301,13 +311,15 @@ impl Endpoint {
 pub struct Backend {
     pub replica: ReplicaId,
     pub revision: Revision,
-    pub reach: BackendLocation,
+    #[serde(rename = "reach")]
+    pub location: BackendLocation,
     /// Only with [`BackendLocation::Remote`]: the container's own address, if it is in its node's subnet of its project.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub routed: Option<SocketAddr>,
+    #[serde(rename = "routed")]
+    pub overlay_address: Option<SocketAddr>,
     /// The share of the requests relative to the other backends, 1 to 1000. It differs only while a canary runs.
     pub weight: u16,
-    /// Follows the replica's revision, as the keys of [`Rewrite`] do: during a rollout there may be replicas of both kinds.
+    /// Follows the replica's revision, as the keys of [`RevisionOverrides`] do: during a rollout there may be replicas of both kinds.
     #[serde(default, skip_serializing_if = "Protocol::is_default")]
     pub protocol: Protocol,
 }
@@ -341,9 +353,11 @@ impl BackendLocation {
 struct StoredBackend {
     replica: ReplicaId,
     revision: Revision,
-    reach: Option<BackendLocation>,
+    #[serde(rename = "reach")]
+    location: Option<BackendLocation>,
     address: Option<SocketAddr>,
-    routed: Option<SocketAddr>,
+    #[serde(rename = "routed")]
+    overlay_address: Option<SocketAddr>,
     weight: u16,
     #[serde(default)]
     protocol: Protocol,
@@ -351,9 +365,9 @@ struct StoredBackend {
 
 impl From<StoredBackend> for Backend {
     fn from(stored: StoredBackend) -> Backend {
-        let StoredBackend { replica, revision, reach, address, routed, weight, protocol } = stored;
-        let reach = reach.unwrap_or_else(|| address.map_or(BackendLocation::Module, BackendLocation::Local));
-        Backend { replica, revision, reach, routed, weight, protocol }
+        let StoredBackend { replica, revision, location, address, overlay_address, weight, protocol } = stored;
+        let location = location.unwrap_or_else(|| address.map_or(BackendLocation::Module, BackendLocation::Local));
+        Backend { replica, revision, location, overlay_address, weight, protocol }
     }
 }
 
@@ -417,12 +431,12 @@ mod tests {
     use super::*;
 
     /// The exhaustive match stops compiling if a variant is added.
-    fn serialize_known_variant(absence: NoBackendReason) -> serde_json::Value {
-        match absence {
+    fn serialize_known_variant(no_backend_reason: NoBackendReason) -> serde_json::Value {
+        match no_backend_reason {
             NoBackendReason::Starting
             | NoBackendReason::Stopped
             | NoBackendReason::ScaledToZero
-            | NoBackendReason::Failing => serde_json::to_value(absence).unwrap(),
+            | NoBackendReason::Failing => serde_json::to_value(no_backend_reason).unwrap(),
         }
     }
 

@@ -4,7 +4,7 @@
 //!
 //! ```text
 //!   unseal key ──▶ SealedRoot ──▶ SealedDataKey ──▶ SealedValue        at rest, in State
-//!                                     node's public key ──▶ Sealed     in transit, in a node's DesiredState
+//!                                     node's public key ──▶ NodeSealedValue   in transit, in a node's DesiredState
 //! ```
 
 mod token;

@@ -1,5 +1,9 @@
 //! The replicated cluster state. It is a plain value that only [`Command`](crate::command::Command)s change. The same
 //! commands in the same order must give the same state on every server, in every release.
+//!
+//! The *settled* revision of a service is the newest one whose rollout succeeded. A *template* is the revision from
+//! which replicas are created; later revisions that need no new replicas share it. A *receipt* is the record of a
+//! finished rollout.
 
 mod address;
 pub mod attempt;
@@ -100,7 +104,8 @@ pub struct State {
     pub ended_previews: BTreeMap<Label, Timestamp>,
     /// The projects in which a service was removed without its volumes.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
-    pub kept_volumes: BTreeSet<Label>,
+    #[serde(rename = "kept_volumes")]
+    pub projects_with_kept_volumes: BTreeSet<Label>,
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub volumes: CowMap<VolumeName, VolumeRecord>,
     /// The last allocated [`VolumeId`](crate::volume::VolumeId).
@@ -126,7 +131,8 @@ pub struct State {
     /// The number of milliseconds by which the wall clock is ahead of the timestamps of log entries. Times that are
     /// shown to users include this offset.
     #[serde(default, skip_serializing_if = "is_zero")]
-    pub clock_ahead: i64,
+    #[serde(rename = "clock_ahead")]
+    pub wall_clock_offset_ms: i64,
 }
 
 #[expect(clippy::trivially_copy_pass_by_ref, reason = "serde passes the field by reference")]
@@ -207,7 +213,8 @@ pub struct JoinToken {
     pub expires: Timestamp,
     /// The node that has joined with this token.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub used: Option<NodeId>,
+    #[serde(rename = "used")]
+    pub used_by: Option<NodeId>,
 }
 
 impl NodeRole {
@@ -276,8 +283,9 @@ pub struct RevisionRecord {
     pub digest: Option<String>,
     /// Its image, if no registry has it. From cluster version 2.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub local: Option<crate::spec::image::LocalSource>,
-    /// The nodes that had its image at the deploy, if no registry has it. Without `local`, only these can run it.
+    #[serde(rename = "local")]
+    pub local_image: Option<crate::spec::image::LocalSource>,
+    /// The nodes that had its image at the deploy, if no registry has it. Without `local_image`, only these can run it.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub built_on: BTreeSet<NodeId>,
     /// Query the registry even if the node has an image of that name.
@@ -288,7 +296,8 @@ pub struct RevisionRecord {
     pub note: String,
     /// Only for a template: its release command must succeed before a replica is created from it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub unreleased: bool,
+    #[serde(rename = "unreleased")]
+    pub awaits_release_command: bool,
     /// Its replica count was set by `orca scale`, and survives a rollback. From cluster version 2.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub scaled: bool,
@@ -298,7 +307,8 @@ pub struct RevisionRecord {
     /// The templates of dependencies in the same deploy, which must settle before this revision starts. From cluster
     /// version 2.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub awaits: BTreeMap<Label, Revision>,
+    #[serde(rename = "awaits")]
+    pub awaited_dependencies: BTreeMap<Label, Revision>,
 }
 
 /// A pending removal of a service.
@@ -396,7 +406,7 @@ impl<'a> ClaimedRoutes<'a> {
 impl State {
     /// The latest timestamp from which a duration in the state is measured. The monotonic clock resumes from it, so that
     /// it does not go backwards in a process that starts after the wall clock was set back.
-    pub fn newest(&self) -> Timestamp {
+    pub fn latest_timestamp(&self) -> Timestamp {
         let placements = self.placements.values().flat_map(|placement| {
             let drained = match placement.state {
                 PlacementState::Drain { at, .. } => Some(at),
@@ -549,7 +559,7 @@ impl DeployedService {
 
     /// The revisions that a rollback, to this revision or to any, could restore and whose host access differs from that
     /// of the target, which is already allowed.
-    pub fn specs_to_allow(&self, to: Option<Revision>) -> impl Iterator<Item = &Service> {
+    pub fn rollback_specs_with_other_host_access(&self, to: Option<Revision>) -> impl Iterator<Item = &Service> {
         let candidates = self.revisions.iter().filter(move |(revision, _)| to.is_none_or(|to| to == **revision));
         candidates
             .map(|(_, record)| &record.spec)
@@ -608,7 +618,7 @@ impl DeployedService {
 
     /// Whether the release command of the target has not succeeded yet.
     pub fn is_release_pending(&self) -> bool {
-        self.revisions.get(&self.template()).is_some_and(|record| record.unreleased)
+        self.revisions.get(&self.template()).is_some_and(|record| record.awaits_release_command)
     }
 
     /// Whether a job has succeeded since its template last changed.

@@ -1,4 +1,6 @@
 //! The status of nodes and services, as the API returns it.
+//!
+//! A *receipt* is the record of a finished rollout.
 
 pub mod attempt;
 pub mod backup;
@@ -181,9 +183,11 @@ pub struct ServiceStatus {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub pinned_by: Vec<PinnedBy>,
     /// The diagnosis; null if the service runs as deployed.
-    pub why: Option<Diagnosis>,
+    #[serde(rename = "why")]
+    pub diagnosis: Option<Diagnosis>,
     /// The traffic of the last minute.
-    pub recent: Window,
+    #[serde(rename = "recent")]
+    pub recent_traffic: Window,
     pub last_receipt: Option<Receipt>,
 }
 

@@ -73,15 +73,15 @@ pub struct WallClock {
 }
 
 impl WallClock {
-    /// Records that the system clock shows `wall` at `now`.
-    pub fn read(&mut self, wall: Timestamp, now: Timestamp) {
+    /// Records that the system clock shows `wall_time` at `now`.
+    pub fn read(&mut self, wall_time: Timestamp, now: Timestamp) {
         let expected = self.at(now);
-        match self.offset_millis.map(|_| wall.since(expected).max(expected.since(wall))) {
+        match self.offset_millis.map(|_| wall_time.since(expected).max(expected.since(wall_time))) {
             Some(difference) if difference <= ROUNDING_MAX => return,
-            Some(difference) if difference >= CLOCK_STEP_MIN => self.last_step = Some((expected, wall)),
+            Some(difference) if difference >= CLOCK_STEP_MIN => self.last_step = Some((expected, wall_time)),
             Some(_) | None => {}
         }
-        self.offset_millis = i64::try_from(i128::from(wall.0) - i128::from(now.0)).ok();
+        self.offset_millis = i64::try_from(i128::from(wall_time.0) - i128::from(now.0)).ok();
     }
 
     /// Converts a monotonic time to wall-clock time. Returns it unchanged before the first reading.
@@ -90,8 +90,8 @@ impl WallClock {
     }
 
     /// Converts a wall-clock time to monotonic time, assuming that the clock is not stepped.
-    pub fn to_monotonic(&self, wall: Timestamp) -> Timestamp {
-        Timestamp(wall.0.saturating_add_signed(self.offset_millis.unwrap_or(0).saturating_neg()))
+    pub fn to_monotonic(&self, wall_time: Timestamp) -> Timestamp {
+        Timestamp(wall_time.0.saturating_add_signed(self.offset_millis.unwrap_or(0).saturating_neg()))
     }
 
     /// The offset from the monotonic time in milliseconds.
@@ -100,13 +100,13 @@ impl WallClock {
     }
 
     /// The expected and the actual reading at the last clock step.
-    pub fn set(&self) -> Option<(Timestamp, Timestamp)> {
+    pub fn last_step(&self) -> Option<(Timestamp, Timestamp)> {
         self.last_step
     }
 
     /// The last jump forward, if it went past this time.
-    pub fn jumped_past(&self, wall: Timestamp) -> Option<(Timestamp, Timestamp)> {
-        self.last_step.filter(|(from, to)| *from < wall && wall <= *to)
+    pub fn jumped_past(&self, wall_time: Timestamp) -> Option<(Timestamp, Timestamp)> {
+        self.last_step.filter(|(from, to)| *from < wall_time && wall_time <= *to)
     }
 }
 

@@ -20,10 +20,11 @@ use crate::id::{LABEL_LENGTH_MAX, Label, NodeId, ServiceName};
 use crate::time::Timestamp;
 
 /// How long the image volume of a replaced replica is kept.
-pub const REPLACED_KEPT: Duration = Duration::from_secs(7 * 24 * 60 * 60);
+pub const REPLACED_VOLUME_RETENTION: Duration = Duration::from_secs(7 * 24 * 60 * 60);
 
-/// The generation of a volume that was filled with existing data, until a service mounts it. Another seed may replace it.
-pub const UNUSED_SEED: u32 = 0;
+/// The generation of a volume that was filled with existing data, until a service mounts it. Until then, it may be
+/// filled again.
+pub const UNUSED_SEED_GENERATION: u32 = 0;
 
 /// A volume: its identity, its current copy and its retained copies.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -33,7 +34,7 @@ pub struct VolumeRecord {
     pub kind: VolumeKind,
     pub node: NodeId,
     pub location: Location,
-    /// Starts at 1, and increases when another copy becomes the current one. See also [`UNUSED_SEED`].
+    /// Starts at 1, and increases when another copy becomes the current one. See also [`UNUSED_SEED_GENERATION`].
     pub generation: u32,
     pub status: VolumeStatus,
     pub created: Timestamp,
@@ -125,11 +126,11 @@ pub enum RetainedReason {
 impl VolumeRecord {
     /// Whether the volume has only the data that it was filled with, so that replacing it loses nothing.
     pub fn is_unused_seed(&self) -> bool {
-        self.generation == UNUSED_SEED && self.status == VolumeStatus::Ready
+        self.generation == UNUSED_SEED_GENERATION && self.status == VolumeStatus::Ready
     }
 
     /// The current copy as its node's desired state lists it.
-    pub fn copy_desired_state(&self) -> DesiredCopy {
+    pub fn desired_current_copy(&self) -> DesiredCopy {
         let delete = self.status == VolumeStatus::Deleting;
         DesiredCopy { id: self.id, generation: self.generation, location: self.location.clone(), delete }
     }
@@ -150,7 +151,7 @@ impl RetainedCopy {
 
 impl VolumeKind {
     /// A hint that names the setting with which an image or host volume no longer pins its service.
-    pub fn undo_hint(&self) -> Option<String> {
+    pub fn unpin_hint(&self) -> Option<String> {
         match self {
             VolumeKind::Named => None,
             VolumeKind::Image { path, .. } => {

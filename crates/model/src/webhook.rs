@@ -68,7 +68,7 @@ pub struct PolledRepo {
 }
 
 /// The name under which the polled repository is listed among the webhooks.
-pub const POLLED: &str = "gitops";
+pub const POLLED_REPO_NAME: &str = "gitops";
 
 impl PolledRepo {
     /// The repository of these settings, with no progress yet.
@@ -191,9 +191,11 @@ pub struct PushResult {
     pub at: Timestamp,
     /// The commit; null if the repository could not be read.
     pub commit: Option<Commit>,
-    pub ending: PushOutcome,
+    #[serde(rename = "ending")]
+    pub status: PushOutcome,
     /// The result, in one sentence.
-    pub outcome: String,
+    #[serde(rename = "outcome")]
+    pub summary: String,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -235,7 +237,7 @@ pub enum WebhookUpdate {
         /// A hash of the payload. Unlike the ID of a delivery, a replay cannot change it.
         fingerprint: String,
     },
-    /// An event of a pull request, if it is still new. From cluster version 2, like the next one.
+    /// An event of a pull request, if it is still new. This variant and `FinishPullRequest` need cluster version 2.
     #[serde(rename = "take_pull_request")]
     AcceptPullRequest {
         id: TokenId,
@@ -348,7 +350,7 @@ impl Progress {
             .newest
             .as_ref()
             .is_some_and(|newest| push.before.as_ref() == Some(&newest.id) && push.commit.id != newest.id);
-        leaves_newest && (push.with.is_empty() || self.head.as_ref() == Some(&push.commit.id))
+        leaves_newest && (push.commit_ids.is_empty() || self.head.as_ref() == Some(&push.commit.id))
     }
 
     fn is_older(&self, push: &Push) -> bool {
@@ -361,14 +363,14 @@ impl Progress {
     }
 
     /// Accepts a push: records its delivery and commits, and makes it pending.
-    pub fn take(&mut self, delivery: Option<String>, push: Push, now: Timestamp) {
+    pub fn accept(&mut self, delivery: Option<String>, push: Push, now: Timestamp) {
         self.remember_delivery(delivery.unwrap_or_else(|| push.commit.id.clone()), now);
         // CI may report on a commit after the next one was pushed.
         if self.is_reset(&push) || !self.commits.contains(&push.commit.id) {
             self.newest = Some(push.commit.clone());
         }
-        let Push { before, commit, with, .. } = push;
-        before.into_iter().chain(with).chain([commit.id.clone()]).for_each(|id| self.remember_commit(id));
+        let Push { before, commit, commit_ids, .. } = push;
+        before.into_iter().chain(commit_ids).chain([commit.id.clone()]).for_each(|id| self.remember_commit(id));
         self.pending = Some(PendingPush { since: now, commit: Some(commit) });
     }
 
@@ -417,15 +419,15 @@ impl Progress {
         self.expire_awaited(handled.at);
         // An image does not identify its commit, and a push may pull the image of the previous one. Each new image
         // therefore completes only the oldest commit, so the newest stays open until its own image can have arrived.
-        if handled.ending == PushOutcome::Done {
+        if handled.status == PushOutcome::Done {
             self.awaited.pop_front();
         }
 
         if let Some(commit) = &handled.commit {
             self.remember_commit(commit.id.clone());
-            if handled.ending != PushOutcome::Ignored {
+            if handled.status != PushOutcome::Ignored {
                 self.head = Some(commit.id.clone());
-                self.head_failed = handled.ending == PushOutcome::Failed;
+                self.head_failed = handled.status == PushOutcome::Failed;
             }
 
             // Git chose the commit, and no delivery has arrived since. Commit times can tie or run backwards.
@@ -443,7 +445,7 @@ impl Progress {
         }
 
         let is_new =
-            self.last.as_ref().is_none_or(|last| last.commit != handled.commit || last.outcome != handled.outcome);
+            self.last.as_ref().is_none_or(|last| last.commit != handled.commit || last.summary != handled.summary);
         self.last = Some(handled);
         is_new
     }

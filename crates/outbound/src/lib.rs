@@ -92,17 +92,18 @@ impl std::fmt::Debug for Client {
 }
 
 impl Client {
-    /// Trusts the system's CAs and the certificates in the PEM file `root`. Reads files and the proxy variables.
-    pub fn new(root: Option<&Path>) -> Client {
-        Client::with_proxies(root, Proxies::new(|name| std::env::var(name).ok()))
+    /// Trusts the system's CAs and the certificates in the PEM file `extra_ca_file`. Reads files and the proxy
+    /// variables.
+    pub fn new(extra_ca_file: Option<&Path>) -> Client {
+        Client::with_proxies(extra_ca_file, Proxies::new(|name| std::env::var(name).ok()))
     }
 
-    fn with_proxies(root: Option<&Path>, proxies: Proxies) -> Client {
+    fn with_proxies(extra_ca_file: Option<&Path>, proxies: Proxies) -> Client {
         let mut roots = RootCertStore::empty();
         // Unreadable certificates are skipped. Without any roots, each handshake fails with an error that reports this.
         roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
 
-        if let Some(path) = root {
+        if let Some(path) = extra_ca_file {
             let certificates = CertificateDer::pem_file_iter(path).and_then(Iterator::collect::<Result<Vec<_>, _>>);
             match certificates {
                 Ok(certificates) => _ = roots.add_parsable_certificates(certificates),

@@ -15,8 +15,8 @@ use super::*;
 const LIMITS: Limits = Limits { timeout: Duration::from_secs(30), bytes: 16 };
 const OK: &str = "HTTP/1.1 200 OK\r\ncontent-length: 2\r\n\r\nok";
 
-fn client(root: Option<&Path>, proxy: Option<String>) -> Client {
-    Client::with_proxies(root, Proxies::new(|name| proxy.clone().filter(|_| name == "ALL_PROXY")))
+fn client(extra_ca_file: Option<&Path>, proxy: Option<String>) -> Client {
+    Client::with_proxies(extra_ca_file, Proxies::new(|name| proxy.clone().filter(|_| name == "ALL_PROXY")))
 }
 
 async fn get(client: &Client, url: &str, limits: Limits) -> Result<Bytes, RequestError> {
@@ -54,8 +54,8 @@ async fn spawn_server(response: &'static str) -> (SocketAddr, JoinHandle<String>
 /// A proxy that is also the TLS server `service.test`. Returns its certificate and the heads of both requests.
 async fn spawn_tunnel_proxy() -> (SocketAddr, NamedTempFile, JoinHandle<Option<(String, String)>>) {
     let certified = rcgen::generate_simple_self_signed(["service.test".to_owned()]).unwrap();
-    let root = NamedTempFile::new().unwrap();
-    std::fs::write(root.path(), certified.cert.pem()).unwrap();
+    let extra_ca_file = NamedTempFile::new().unwrap();
+    std::fs::write(extra_ca_file.path(), certified.cert.pem()).unwrap();
     let key = PrivatePkcs8KeyDer::from(certified.signing_key.serialize_der());
 
     let config = ServerConfig::builder_with_provider(Arc::new(aws_lc_rs::default_provider()))
@@ -73,7 +73,7 @@ async fn spawn_tunnel_proxy() -> (SocketAddr, NamedTempFile, JoinHandle<Option<(
         Some((connect_head, exchange(&mut stream, OK).await))
     });
 
-    (address, root, heads)
+    (address, extra_ca_file, heads)
 }
 
 #[tokio::test]
@@ -104,8 +104,8 @@ async fn http_is_forwarded_by_the_proxy() {
 
 #[tokio::test]
 async fn https_is_tunnelled_and_only_the_proxy_gets_its_credentials() {
-    let (address, root, heads) = spawn_tunnel_proxy().await;
-    let client = client(Some(root.path()), Some(format!("http://me:p%40ss@{address}")));
+    let (address, extra_ca_file, heads) = spawn_tunnel_proxy().await;
+    let client = client(Some(extra_ca_file.path()), Some(format!("http://me:p%40ss@{address}")));
     assert_eq!(get(&client, "https://service.test/a", LIMITS).await.unwrap(), "ok");
     let (connect_head, request_head) = heads.await.unwrap().unwrap();
     assert!(

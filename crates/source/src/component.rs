@@ -1,5 +1,5 @@
-//! Recognizes files that are mistaken for a Wasm component. The CLI checks a file before it uploads it, and a node
-//! before it compiles it.
+//! Identifies files that are passed as a Wasm component but are something else. The CLI checks a file before it uploads
+//! it, and a node before it compiles it.
 
 use wasmparser::{Parser, Payload};
 

@@ -17,7 +17,7 @@ use crate::copied;
 use crate::error::SourceError;
 use crate::ignore::Ignore;
 use crate::nixpacks;
-use crate::tree::{self, Modes};
+use crate::tree::{self, PermissionSource};
 
 const DOCKERFILE: &str = "Dockerfile";
 /// The limit for a Dockerfile and for an ignore file.
@@ -54,11 +54,11 @@ pub struct Request<'a> {
 #[derive(Debug)]
 pub struct Context {
     pub manifest: Manifest,
-    /// The plan of nixpacks as text, if it generated the Dockerfile.
+    /// The build plan that nixpacks printed, if it generated the Dockerfile.
     pub generated: Option<String>,
     root: PathBuf,
     /// The files of the manifest that are not on disk.
-    added: BTreeMap<String, Vec<u8>>,
+    in_memory_files: BTreeMap<String, Vec<u8>>,
 }
 
 impl Context {
@@ -67,7 +67,7 @@ impl Context {
         if !matches!(self.manifest.entries.get(path), Some(Entry::File { .. })) {
             return Err(SourceError::new(format!("{path} is not a file of the build context")));
         }
-        if let Some(bytes) = self.added.get(path) {
+        if let Some(bytes) = self.in_memory_files.get(path) {
             return Ok(Box::new(Cursor::new(bytes.clone())));
         }
         Ok(Box::new(tree::open(&self.root.join(path)).map_err(|error| SourceError::unreadable(path, &error))?))
@@ -96,11 +96,11 @@ pub fn read(request: Request<'_>) -> Result<Context, SourceError> {
 
     // Docker reads only the paths that are copied, so an unreadable or huge directory beside them is not an error.
     let mut entries = request.list_entries(&root, name, dockerfile.as_deref(), "").or_else(|error| {
-        let Some(patterns) = dockerfile.as_deref().and_then(copied::patterns) else { return Err(error) };
-        request.list_entries(&root, name, dockerfile.as_deref(), &patterns)
+        let Some(ignore_patterns) = dockerfile.as_deref().and_then(copied::ignore_patterns) else { return Err(error) };
+        request.list_entries(&root, name, dockerfile.as_deref(), &ignore_patterns)
     })?;
 
-    let (dockerfile, mut added, generated) = match dockerfile {
+    let (dockerfile, mut in_memory_files, generated) = match dockerfile {
         Some(text) => (text, BTreeMap::new(), None),
         None => {
             let program = nixpacks::find(&std::env::var_os("PATH").unwrap_or_default())?;
@@ -113,19 +113,19 @@ pub fn read(request: Request<'_>) -> Result<Context, SourceError> {
     };
 
     let copy = format!("{RESERVED_DIRECTORY}/{DOCKERFILE}");
-    added.insert(format!("{copy}.dockerignore"), format!("{RESERVED_DIRECTORY}\n").into_bytes());
-    added.insert(copy.clone(), dockerfile.into_bytes());
+    in_memory_files.insert(format!("{copy}.dockerignore"), format!("{RESERVED_DIRECTORY}\n").into_bytes());
+    in_memory_files.insert(copy.clone(), dockerfile.into_bytes());
 
-    for (path, bytes) in &added {
+    for (path, bytes) in &in_memory_files {
         for (end, _) in path.match_indices('/') {
             entries.insert(path[..end].to_owned(), Entry::Directory { mode: 0o755 });
         }
-        entries.insert(path.clone(), tree::entry_of(bytes));
+        entries.insert(path.clone(), tree::in_memory_entry(bytes));
     }
 
     let manifest = Manifest { dockerfile: copy, entries };
     manifest.check().map_err(SourceError::new)?;
-    Ok(Context { manifest, generated, root, added })
+    Ok(Context { manifest, generated, root, in_memory_files })
 }
 
 /// Docker also accepts the name in lower case.
@@ -163,8 +163,9 @@ impl Request<'_> {
         dockerfile: Option<&str>,
         initial_patterns: &str,
     ) -> Result<tree::Entries, SourceError> {
-        let modes = if self.checkout_root.is_some() { Modes::Git } else { Modes::OnDisk };
-        tree::list(root, &self.ignore_rules(root, name, dockerfile, initial_patterns)?, modes)
+        let permission_source =
+            if self.checkout_root.is_some() { PermissionSource::Git } else { PermissionSource::OnDisk };
+        tree::list(root, &self.ignore_rules(root, name, dockerfile, initial_patterns)?, permission_source)
     }
 
     /// Combines `initial_patterns`, Orca's defaults, the user's patterns and the paths that are never included, in this

@@ -2,7 +2,7 @@
 
 /// Ignore patterns that exclude every other entry. [`None`] if the Dockerfile may read any path. That includes one that
 /// copies nothing, because it probably relies on the `ONBUILD` triggers of its base image.
-pub fn patterns(dockerfile: &str) -> Option<String> {
+pub fn ignore_patterns(dockerfile: &str) -> Option<String> {
     let mut names = Vec::new();
     for line in instructions(dockerfile).lines() {
         let mut words = line.split_whitespace();
@@ -28,8 +28,9 @@ pub fn patterns(dockerfile: &str) -> Option<String> {
 
 /// Whether this flag of `RUN` mounts the build context.
 fn is_context_bind_mount(flag: &str) -> bool {
-    let is_other = ["type=cache", "type=secret", "type=tmpfs", "from="].iter().any(|part| flag.contains(*part));
-    flag.starts_with("--mount") && !is_other
+    let is_other_mount_type =
+        ["type=cache", "type=secret", "type=tmpfs", "from="].iter().any(|part| flag.contains(*part));
+    flag.starts_with("--mount") && !is_other_mount_type
 }
 
 /// The text without comments, with each instruction on one line.
@@ -53,15 +54,15 @@ mod tests {
     fn the_sources_of_every_stage_are_included() {
         let text = "FROM a\r\ncopy --chown=1 package*.json \\\r\n\r\n ./src/app /app/\r\n# COPY . .\r\n\
                     RUN --mount=type=cache,target=/c true\r\nFROM b\r\nCOPY --from=0 . .\r\nADD /lib.tar /";
-        assert_eq!(patterns(text).as_deref(), Some("*\n!package*.json\n!src\n!lib.tar"));
+        assert_eq!(ignore_patterns(text).as_deref(), Some("*\n!package*.json\n!src\n!lib.tar"));
     }
 
     #[test]
     fn nothing_is_excluded_if_any_path_may_be_read() {
-        assert_eq!(patterns("FROM a"), None);
+        assert_eq!(ignore_patterns("FROM a"), None);
         for line in ["COPY ./ .", "COPY $DIR .", "COPY [\"a b\", \".\"]", "COPY a/../b .", "RUN --mount=target=. make"]
         {
-            assert_eq!(patterns(&format!("FROM a\nCOPY src .\n{line}")), None, "{line}");
+            assert_eq!(ignore_patterns(&format!("FROM a\nCOPY src .\n{line}")), None, "{line}");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Recognizes a directory of source code that has no service file, and the port on which its application listens.
+//! Detects whether a directory without a service.toml contains buildable source code, and which port it listens on.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -9,7 +9,7 @@ use crate::{copied, tree};
 
 /// Files by which nixpacks detects a language. It also accepts any directory with a `public` or `dist` in it, which is
 /// too little evidence for uploading that directory.
-const MARKERS: [&str; 20] = [
+const LANGUAGE_MARKER_FILES: [&str; 20] = [
     "nixpacks.toml",
     "nixpacks.json",
     "package.json",
@@ -44,13 +44,13 @@ pub struct Detected {
 #[derive(Debug, Clone, Default)]
 struct Stage {
     name: String,
-    exposed: Option<u16>,
+    exposed_port: Option<u16>,
     variables: BTreeMap<String, String>,
 }
 
 pub fn detect(directory: &Path) -> Option<Detected> {
     let dockerfile = default_dockerfile(directory);
-    let file = [dockerfile].into_iter().chain(MARKERS).find(|name| directory.join(name).is_file())?;
+    let file = [dockerfile].into_iter().chain(LANGUAGE_MARKER_FILES).find(|name| directory.join(name).is_file())?;
     // The build reports a Dockerfile that cannot be read.
     let bytes = fs::canonicalize(directory.join(dockerfile)).and_then(|path| tree::read(&path, DOCKERFILE_BYTES_MAX));
     Some(Detected { file, port: bytes.ok().and_then(|bytes| port(&String::from_utf8_lossy(&bytes))) })
@@ -59,7 +59,7 @@ pub fn detect(directory: &Path) -> Option<Detected> {
 /// The first TCP port that the last stage exposes, or else its variable `PORT`.
 fn port(dockerfile: &str) -> Option<u16> {
     let text = copied::instructions(dockerfile);
-    let mut finished = Vec::<Stage>::new();
+    let mut finished_stages = Vec::<Stage>::new();
     let mut stage = Stage::default();
     for line in text.lines() {
         let mut words = line.split_whitespace().filter(|word| !word.starts_with("--"));
@@ -67,16 +67,18 @@ fn port(dockerfile: &str) -> Option<u16> {
         let words: Vec<&str> = words.collect();
         match (instruction.as_str(), words.as_slice()) {
             ("FROM", [base, rest @ ..]) => {
-                finished.push(std::mem::take(&mut stage));
+                finished_stages.push(std::mem::take(&mut stage));
                 // The first entry has the arguments that are declared before any stage.
-                stage = finished
+                stage = finished_stages
                     .iter()
                     .rfind(|earlier| earlier.name.eq_ignore_ascii_case(base))
-                    .unwrap_or(&finished[0])
+                    .unwrap_or(&finished_stages[0])
                     .clone();
                 stage.name = rest.get(1).copied().unwrap_or_default().to_owned();
             }
-            ("EXPOSE", ports) => stage.exposed = stage.exposed.or(ports.iter().find_map(|port| stage.parse_port(port))),
+            ("EXPOSE", ports) => {
+                stage.exposed_port = stage.exposed_port.or(ports.iter().find_map(|port| stage.parse_port(port)))
+            }
             ("ENV", [name, value]) if !name.contains('=') => stage.set(name, value),
             ("ENV" | "ARG", pairs) => {
                 pairs.iter().filter_map(|pair| pair.split_once('=')).for_each(|(name, value)| stage.set(name, value));
@@ -85,7 +87,7 @@ fn port(dockerfile: &str) -> Option<u16> {
         }
     }
 
-    stage.exposed.or_else(|| stage.parse_port("$PORT"))
+    stage.exposed_port.or_else(|| stage.parse_port("$PORT"))
 }
 
 impl Stage {

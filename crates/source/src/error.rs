@@ -1,4 +1,4 @@
-//! The error of this crate, in the parts in which the CLI shows a failure.
+//! The error type of this crate: a message, its causes and suggested fixes.
 
 use std::io;
 use std::path::Path;

@@ -18,14 +18,14 @@ use serde::Deserialize;
 
 use crate::error::SourceError;
 use crate::ignore::Ignore;
-use crate::tree::{self, Entries, Modes};
+use crate::tree::{self, Entries, PermissionSource};
 
 /// The directory of the context in which the generated Dockerfile expects its files.
 pub const DIRECTORY: &str = ".nixpacks";
-/// The program only reads a few files, which takes milliseconds.
+/// The timeout of one `nixpacks` run. A run only reads a few files, which takes milliseconds.
 const RUN_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
-/// Larger files are copied as empty ones. The program reads only source files, manifests and lock files.
+/// Larger files are empty in the temporary copy. `nixpacks` reads only source files, manifests and lock files.
 const COPIED_BYTES_MAX: u64 = 16 << 20;
 /// The limit on the program's output, and on the total size of the files that it generates.
 const OUTPUT_BYTES_MAX: usize = 4 << 20;
@@ -71,8 +71,8 @@ struct Runner<'a> {
 }
 
 /// Finds the program in a list of directories such as `PATH`.
-pub fn find(search: &OsStr) -> Result<PathBuf, SourceError> {
-    let mut candidates = std::env::split_paths(search).map(|directory| directory.join("nixpacks"));
+pub fn find(search_path: &OsStr) -> Result<PathBuf, SourceError> {
+    let mut candidates = std::env::split_paths(search_path).map(|directory| directory.join("nixpacks"));
     candidates.find(|path| path.is_absolute() && path.is_file()).ok_or_else(|| {
         SourceError::new("there is no Dockerfile, and `nixpacks`, which generates one, is not installed")
             .fix("add a Dockerfile, or install the program: cargo install nixpacks --version 1.41.0 --locked")
@@ -97,19 +97,19 @@ pub fn generate(program: &Path, input: &Input<'_>) -> Result<Generated, SourceEr
     }
 
     let output = runner.run(&["build", "app", "--out", "out", "--cache-key", &input.cache_key])?;
-    // The Dockerfile would be for a context that contains only that directory.
+    // In this case the generated Dockerfile expects the subdirectory as its build context.
     if let Some(directory) = output.lines().find_map(|line| line.strip_prefix("Using subdirectory ")) {
         return Err(SourceError::new(format!("nixpacks found the application in the subdirectory {directory}"))
             .fix("set `path` in `[service.build]` to that directory"));
     }
 
     let mut files = read_generated_files(&temporary.path().join("out"))?;
-    // This script has a random image name, which would change the fingerprint.
+    // This script has a random image name, which would make every build context look changed.
     files.remove(&format!("{DIRECTORY}/build.sh"));
     let dockerfile = files.remove(&format!("{DIRECTORY}/Dockerfile"));
     let dockerfile =
         dockerfile.ok_or_else(|| SourceError::new("nixpacks generated no Dockerfile").fix(OVERRIDE_HINT))?;
-    let dockerfile = with_defaults(&String::from_utf8_lossy(&dockerfile), &plan.variables, input.args)?;
+    let dockerfile = with_arg_defaults(&String::from_utf8_lossy(&dockerfile), &plan.variables, input.args)?;
     let summary = output.split("Saved output to:").next().unwrap_or_default().trim().to_owned();
     Ok(Generated { dockerfile, files, summary })
 }
@@ -207,7 +207,7 @@ impl Runner<'_> {
 fn read_generated_files(directory: &Path) -> Result<BTreeMap<String, Vec<u8>>, SourceError> {
     let mut files = BTreeMap::new();
     let mut remaining = OUTPUT_BYTES_MAX;
-    for (path, entry) in tree::list(directory, &Ignore::default(), Modes::Git)? {
+    for (path, entry) in tree::list(directory, &Ignore::default(), PermissionSource::Git)? {
         if matches!(entry, Entry::File { .. }) && Path::new(&path).starts_with(DIRECTORY) {
             let bytes = tree::read(&directory.join(&path), remaining)
                 .map_err(|error| SourceError::unreadable(&path, &error))?;
@@ -223,9 +223,9 @@ fn read_output(path: &Path) -> io::Result<String> {
     tree::read(path, OUTPUT_BYTES_MAX).map(|bytes| String::from_utf8_lossy(&bytes).into_owned())
 }
 
-/// The program passes its variables to `docker build` as arguments. This writes them into the Dockerfile instead, except
-/// for those that the build passes anyway.
-fn with_defaults(
+/// `nixpacks` would pass its variables to `docker build` as arguments. This writes them into the Dockerfile instead,
+/// except for those that the build passes anyway.
+fn with_arg_defaults(
     dockerfile: &str,
     variables: &BTreeMap<String, String>,
     args: &BTreeMap<String, String>,
@@ -270,8 +270,8 @@ mod tests {
         let variables = string_map(&[("A", r#"$x "y" \"#), ("B", "one\ntwo")]);
         let dockerfile = "FROM base\nARG A B\nENV A=$A B=$B\n";
         let expected = "FROM base\nARG A=\"\\$x \\\"y\\\" \\\\\"\nARG B\nENV A=$A B=$B\n";
-        assert_eq!(with_defaults(dockerfile, &variables, &string_map(&[("B", "")])).unwrap(), expected);
-        assert!(with_defaults(dockerfile, &variables, &string_map(&[])).unwrap_err().message.contains("`B`"));
+        assert_eq!(with_arg_defaults(dockerfile, &variables, &string_map(&[("B", "")])).unwrap(), expected);
+        assert!(with_arg_defaults(dockerfile, &variables, &string_map(&[])).unwrap_err().message.contains("`B`"));
     }
 
     #[test]

@@ -13,16 +13,16 @@ use rustix::fs::{Mode, OFlags};
 use crate::error::SourceError;
 use crate::ignore::{Ignore, Matches};
 
-/// Ignored paths cost time too. A directory is not entered unless something in it can be included.
+/// The maximum number of paths that a walk examines, including ignored ones.
 const VISITED_MAX: usize = 1_000_000;
-/// Bounds the recursion.
+/// The maximum depth of directories, which bounds the recursion.
 const DEPTH_MAX: usize = 100;
 
 pub type Entries = BTreeMap<String, Entry>;
 
 /// The source of the permissions in a manifest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Modes {
+pub enum PermissionSource {
     OnDisk,
     /// Git records only whether a file is executable. The rest depends on the umask of the checkout.
     Git,
@@ -31,7 +31,7 @@ pub enum Modes {
 struct Walk<'a> {
     root: &'a Path,
     ignore: &'a Ignore,
-    modes: Modes,
+    permission_source: PermissionSource,
     entries: Entries,
     bytes: u64,
     visited: usize,
@@ -40,8 +40,8 @@ struct Walk<'a> {
 /// Lists and hashes the paths below `root` that are not ignored.
 ///
 /// No file is read until the whole tree is known to be within the limits.
-pub fn list(root: &Path, ignore: &Ignore, modes: Modes) -> Result<Entries, SourceError> {
-    let mut walk = Walk { root, ignore, modes, entries: Entries::new(), bytes: 0, visited: 0 };
+pub fn list(root: &Path, ignore: &Ignore, permission_source: PermissionSource) -> Result<Entries, SourceError> {
+    let mut walk = Walk { root, ignore, permission_source, entries: Entries::new(), bytes: 0, visited: 0 };
     walk.visit_directory("", &Matches::default(), 0)?;
     let mut buffer = vec![0; 64 << 10];
     for (path, entry) in &mut walk.entries {
@@ -72,7 +72,7 @@ pub fn read(path: &Path, limit: usize) -> io::Result<Vec<u8>> {
 }
 
 /// The entry for a file that exists only in memory.
-pub fn entry_of(bytes: &[u8]) -> Entry {
+pub fn in_memory_entry(bytes: &[u8]) -> Entry {
     Entry::File { mode: 0o644, size: bytes.len() as u64, sha256: hex::encode(digest::digest(&digest::SHA256, bytes)) }
 }
 
@@ -103,10 +103,10 @@ impl Walk<'_> {
             }
 
             let metadata = child.metadata().map_err(|error| unreadable(&path, &error))?;
-            let mode = match (self.modes, metadata.permissions().mode()) {
-                (Modes::OnDisk, mode) => mode & 0o777,
-                (Modes::Git, mode) if mode & 0o100 != 0 => 0o755,
-                (Modes::Git, _) => 0o644,
+            let mode = match (self.permission_source, metadata.permissions().mode()) {
+                (PermissionSource::OnDisk, mode) => mode & 0o777,
+                (PermissionSource::Git, mode) if mode & 0o100 != 0 => 0o755,
+                (PermissionSource::Git, _) => 0o644,
             };
 
             let entry = if kind.is_dir() {

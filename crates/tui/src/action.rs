@@ -12,13 +12,14 @@ pub enum Change {
     Stop,
     Start,
     Scale(u32),
+    /// Promotes the canary revision.
     Promote,
     Rollback,
     /// Removes the service and keeps its volumes.
     Remove,
     /// Starts a run of a job.
     Run,
-    /// Stops the attempt with this number.
+    /// Stops the run of the job that has this number.
     StopAttempt(u64),
 }
 
@@ -33,6 +34,7 @@ pub struct NodeChange {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum BackupAction {
     Create(Option<ServiceName>),
+    /// Tests a restore of the latest backups.
     Drill(Option<ServiceName>),
     /// Restores the backup with this ID, or else the latest.
     Restore(ServiceName, Option<String>),

@@ -1,4 +1,6 @@
 //! The rows of the backups view: a summary of each node, followed by its volumes, and then the cluster state.
+//!
+//! A drill is a test restore of the latest backup.
 
 use std::collections::BTreeMap;
 
@@ -30,6 +32,7 @@ pub struct BackupListing {
 pub enum BackupSubject {
     Node(String),
     Volume(VolumeName),
+    /// The cluster state.
     State,
 }
 
@@ -52,7 +55,7 @@ pub struct BackupRow {
     pub node: String,
     pub state: BackupState,
     /// The time of the latest backup. For a node, the oldest of those of its volumes.
-    pub last: Option<Timestamp>,
+    pub last_backup_at: Option<Timestamp>,
     /// The size of the latest backup.
     pub bytes: u64,
     /// The number of backups in the repository.
@@ -108,7 +111,7 @@ fn volume_row(node: &str, volume: &VolumeBackups) -> BackupRow {
     let latest = record.last.as_ref().or(volume.snapshots.first());
     let (state, details) = if volume.services.is_empty() {
         (BackupState::Unused, "no service of this cluster uses it".to_owned())
-    } else if let Some(reason) = &volume.backup.skipped {
+    } else if let Some(reason) = &volume.backup.skip_reason {
         (BackupState::Skipped, reason.clone())
     } else if let Some(reason) = failure_reason(record) {
         (BackupState::Failed, reason)
@@ -122,7 +125,7 @@ fn volume_row(node: &str, volume: &VolumeBackups) -> BackupRow {
         subject: BackupSubject::Volume(volume.backup.volume.clone()),
         node: node.to_owned(),
         state,
-        last: latest.map(|snapshot| snapshot.at),
+        last_backup_at: latest.map(|snapshot| snapshot.at),
         bytes: latest.map_or(0, |snapshot| snapshot.bytes),
         backup_count: volume.snapshots.len(),
         services: volume.services.clone(),
@@ -141,7 +144,7 @@ fn state_row(state: &StateBackups) -> BackupRow {
         subject: BackupSubject::State,
         node: String::new(),
         state: condition,
-        last: latest.map(|backup| backup.at),
+        last_backup_at: latest.map(|backup| backup.at),
         bytes: latest.map_or(0, |backup| backup.bytes),
         backup_count: state.backups.len(),
         services: Vec::new(),
@@ -185,7 +188,7 @@ fn node_row(node: &str, volumes: &[BackupRow]) -> BackupRow {
         node: node.to_owned(),
         state: volumes.iter().map(|volume| volume.state).max().unwrap_or(BackupState::Unused),
         // A volume without a backup is the oldest.
-        last: active.map(|volume| volume.last).min().flatten(),
+        last_backup_at: active.map(|volume| volume.last_backup_at).min().flatten(),
         bytes: volumes.iter().map(|volume| volume.bytes).sum(),
         backup_count: volumes.iter().map(|volume| volume.backup_count).sum(),
         services: Vec::new(),

@@ -1,4 +1,6 @@
 //! The status labels and colours that the CLI also uses. A test in `orca-client` checks that both agree.
+//!
+//! A witness is a server that votes in Raft but runs no services.
 
 use std::time::Duration;
 

@@ -36,14 +36,14 @@ pub enum Intent {
     /// Send one request. The response is a [`ModelUpdate`].
     Load(Load),
     /// Follow these logs instead of the previous ones.
-    Read(LogSelector),
+    StreamLogs(LogSelector),
     /// Logs are no longer displayed.
-    StopReading,
+    StopLogStream,
     Change(ServiceName, Change),
     Node(NodeChange),
-    /// The responses are [`ModelUpdate::Step`]s, and finally [`ModelUpdate::OperationEnded`].
+    /// The responses are [`ModelUpdate::OperationStep`]s, and finally [`ModelUpdate::OperationEnded`].
     Backup(BackupAction),
-    /// The response to an action from a form is [`ModelUpdate::Saved`].
+    /// The response to an action from a form is [`ModelUpdate::FormResult`].
     Webhook(String, WebhookAction),
     /// Write the displayed TOML of this service into a directory.
     Export(ServiceName, String),

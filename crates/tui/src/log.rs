@@ -20,7 +20,7 @@ pub struct LogSelector {
     pub service: ServiceName,
     pub replica: Option<ReplicaId>,
     /// Include removed replicas, and do not follow new lines.
-    pub past: bool,
+    pub includes_past_replicas: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -41,22 +41,22 @@ pub struct LogRow {
 pub struct Log {
     rows: VecDeque<LogRow>,
     /// The number of lines dropped from the front.
-    dropped: u64,
+    dropped_lines: u64,
     /// The absolute index of the bottom line; `None` while following new lines.
     bottom: Option<u64>,
     /// The width of the longest replica name so far.
     label_width: usize,
-    pub times: bool,
+    pub shows_times: bool,
     /// Long lines are wrapped instead of truncated.
-    pub wraps: bool,
+    pub wraps_lines: bool,
     /// The reason the stream ended.
-    pub ended: Option<String>,
+    pub end_reason: Option<String>,
 }
 
 impl Log {
     /// An empty log with the display settings of the previous one.
     pub fn new(previous: &Log) -> Log {
-        Log { times: previous.times, wraps: previous.wraps, ..Log::default() }
+        Log { shows_times: previous.shows_times, wraps_lines: previous.wraps_lines, ..Log::default() }
     }
 
     pub fn add(&mut self, rows: Vec<LogRow>) {
@@ -64,7 +64,7 @@ impl Log {
             self.label_width = self.label_width.max(row.replica.to_string().len());
             if self.rows.len() >= LINES_MAX {
                 self.rows.pop_front();
-                self.dropped += 1;
+                self.dropped_lines += 1;
             }
             let text = sanitize(row.text.trim_end_matches(['\n', '\r']));
             let text =
@@ -88,11 +88,11 @@ impl Log {
         let bottom = self.bottom_index();
         let position = matching.partition_point(|index| *index <= bottom).saturating_sub(1);
         let target = position.saturating_add_signed(delta).min(last);
-        self.bottom = (target < last).then(|| self.dropped + matching[target] as u64);
+        self.bottom = (target < last).then(|| self.dropped_lines + matching[target] as u64);
     }
 
     pub fn show_first(&mut self) {
-        self.bottom = Some(self.dropped);
+        self.bottom = Some(self.dropped_lines);
     }
 
     pub fn follow(&mut self) {
@@ -101,7 +101,8 @@ impl Log {
 
     fn bottom_index(&self) -> usize {
         let last = self.rows.len().saturating_sub(1);
-        let bottom = self.bottom.map(|bottom| usize::try_from(bottom.saturating_sub(self.dropped)).unwrap_or(last));
+        let bottom =
+            self.bottom.map(|bottom| usize::try_from(bottom.saturating_sub(self.dropped_lines)).unwrap_or(last));
         bottom.map_or(last, |bottom| bottom.min(last))
     }
 
@@ -119,7 +120,7 @@ impl Log {
         filter: &str,
         width: usize,
         height: usize,
-        date: fn(Timestamp) -> String,
+        format_date: fn(Timestamp) -> String,
     ) -> Vec<Line<'static>> {
         if self.rows.is_empty() {
             return Vec::new();
@@ -129,7 +130,7 @@ impl Log {
 
         let mut lines: Vec<Line<'static>> = Vec::new();
         for index in (0..=bottom).rev().filter(|index| self.matches(*index, filter)) {
-            lines.extend(self.screen_rows(index, width, date).into_iter().rev());
+            lines.extend(self.screen_rows(index, width, format_date).into_iter().rev());
             if lines.len() >= height {
                 break;
             }
@@ -141,7 +142,7 @@ impl Log {
             if lines.len() >= height {
                 break;
             }
-            lines.extend(self.screen_rows(index, width, date));
+            lines.extend(self.screen_rows(index, width, format_date));
         }
 
         lines.truncate(height);
@@ -149,15 +150,15 @@ impl Log {
     }
 
     /// The rows that one log line takes on the screen.
-    fn screen_rows(&self, index: usize, width: usize, date: fn(Timestamp) -> String) -> Vec<Line<'static>> {
-        let line = self.line(&self.rows[index], date);
-        if self.wraps { wrap(&line, width) } else { vec![line] }
+    fn screen_rows(&self, index: usize, width: usize, format_date: fn(Timestamp) -> String) -> Vec<Line<'static>> {
+        let line = self.line(&self.rows[index], format_date);
+        if self.wraps_lines { wrap(&line, width) } else { vec![line] }
     }
 
-    fn line(&self, row: &LogRow, date: fn(Timestamp) -> String) -> Line<'static> {
+    fn line(&self, row: &LogRow, format_date: fn(Timestamp) -> String) -> Line<'static> {
         let mut spans = Vec::new();
-        if self.times {
-            spans.push(Span::styled(format!("{} ", date(row.at)), DIM));
+        if self.shows_times {
+            spans.push(Span::styled(format!("{} ", format_date(row.at)), DIM));
         }
 
         spans.push(Span::styled(

@@ -47,7 +47,7 @@ const REFRESH_INTERVAL: Duration = Duration::from_secs(5);
 pub struct DisplayOptions {
     pub colour: bool,
     /// Formats a time as `2026-01-31 14:02:11`, in the user's time zone.
-    pub date: fn(Timestamp) -> String,
+    pub format_date: fn(Timestamp) -> String,
 }
 
 /// The authenticated user.
@@ -71,7 +71,7 @@ pub enum Load {
     Backups,
     Contexts,
     Metrics(MetricSubject),
-    /// Revisions and receipts, for a page.
+    /// The revisions of a service and the records of their rollouts, for its page.
     History(ServiceName),
     Spec(ServiceName),
 }
@@ -92,9 +92,9 @@ pub enum ModelUpdate {
     /// `None` if the server does not report it.
     Health(Option<Health>),
     Events(Vec<Event>),
-    Lines(LogSelector, Vec<LogRow>),
+    LogLines(LogSelector, Vec<LogRow>),
     /// The log stream ended, with the reason.
-    LinesEnded(LogSelector, String),
+    LogStreamEnded(LogSelector, String),
     Secrets(Vec<SecretRow>),
     Certificates(Vec<CertificateRow>),
     Webhooks(Vec<WebhookRow>),
@@ -106,17 +106,17 @@ pub enum ModelUpdate {
     Contexts(Vec<ContextRow>),
     Metrics(MetricSubject, Box<MetricHistory>),
     /// A step of the running backup, drill or restore.
-    Step(OperationStep),
+    OperationStep(OperationStep),
     /// The operation has sent its last step, or its stream was interrupted for this reason.
     OperationEnded(Option<String>),
     /// The server accepted or refused the submitted form.
-    Saved(Result<(), String>),
+    FormResult(Result<(), String>),
     /// Opens a view with this text.
     Report(Report),
     /// The dashboard stays connected to the current cluster.
     SwitchFailed(String),
     /// A load failed, with the server's error message.
-    Refused(Load, String),
+    LoadFailed(Load, String),
     /// The server cannot be reached.
     ConnectionLost(String),
     /// A change was accepted.
@@ -233,12 +233,12 @@ pub struct Model {
     pub(crate) contexts: Loadable<ContextRow>,
     /// The history in the current view, or the reason why there is none.
     pub(crate) metrics: Option<Result<Box<MetricHistory>, String>>,
-    /// The running or the last backup, drill or restore.
+    /// The running or the last backup, drill (test restore) or restore.
     pub(crate) operation: Option<Operation>,
     /// The time of the last periodic request for the current view.
     refreshed_at: Timestamp,
     pub(crate) log: Log,
-    pub(crate) text: PageText,
+    pub(crate) page_text: PageText,
     pub(crate) connection_loss: Option<ConnectionLoss>,
     pub(crate) mode: Mode,
     pub(crate) notice: Option<Notice>,
@@ -274,7 +274,7 @@ impl Model {
             operation: None,
             refreshed_at: now,
             log: Log::default(),
-            text: PageText::default(),
+            page_text: PageText::default(),
             connection_loss: None,
             mode: Mode::Browse,
             notice: None,
@@ -318,7 +318,7 @@ impl Model {
 
     pub fn resize(&mut self, width: u16, height: u16) {
         self.size = (width, height);
-        self.text.rewrap(self.width());
+        self.page_text.rewrap(self.width());
         self.sync_selection();
     }
 
@@ -330,8 +330,8 @@ impl Model {
         }
     }
 
-    pub fn write_page(&mut self, lines: Vec<Line<'static>>) {
-        self.text.set(lines, self.width());
+    pub fn set_page_text(&mut self, lines: Vec<Line<'static>>) {
+        self.page_text.set(lines, self.width());
         self.sync_selection();
     }
 
@@ -377,7 +377,7 @@ impl Model {
             View::Backups | View::Snapshots(_) => Intent::Load(Load::Backups),
             View::Contexts => Intent::Load(Load::Contexts),
             View::Charts(subject) => Intent::Load(Load::Metrics(subject.clone())),
-            View::Logs(selector) => Intent::Read(selector.clone()),
+            View::Logs(selector) => Intent::StreamLogs(selector.clone()),
             View::Page(Page::Service(name)) => Intent::Load(Load::History(name.clone())),
             View::Page(Page::Spec(name)) => Intent::Load(Load::Spec(name.clone())),
             View::Page(Page::Why(_))
@@ -435,13 +435,13 @@ impl Model {
 
     /// The intent that stops the current view's stream, if it has one.
     fn exit_intent(&self) -> Option<Intent> {
-        matches!(self.current_view().view, View::Logs(_)).then_some(Intent::StopReading)
+        matches!(self.current_view().view, View::Logs(_)).then_some(Intent::StopLogStream)
     }
 
     /// Resets the data of the previous view, and requests that of the new one.
     fn enter_view(&mut self, exit_intent: Option<Intent>) -> Vec<Intent> {
         self.log = Log::new(&self.log);
-        self.text = PageText::default();
+        self.page_text = PageText::default();
         self.deliveries = Loadable::Loading;
         self.metrics = None;
         self.refreshed_at = self.now;
@@ -539,7 +539,7 @@ impl Model {
     }
 
     /// The service that keys act on, and the replica if one is selected.
-    pub(crate) fn target(&self) -> Option<(ServiceName, Option<orca_model::id::ReplicaId>)> {
+    pub(crate) fn selected_target(&self) -> Option<(ServiceName, Option<orca_model::id::ReplicaId>)> {
         match &self.current_view().view {
             View::Logs(selector) => return Some((selector.service.clone(), selector.replica)),
             View::Page(page) => return Some((page.service().clone(), None)),
@@ -588,13 +588,13 @@ impl Model {
         };
 
         if let Some(lines) = generated_text {
-            self.text.set(lines, self.width());
+            self.page_text.set(lines, self.width());
         }
 
         let height = usize::from(areas(self, self.size.0, self.size.1).body.height);
         if !self.current_view().view.is_table() {
             let filter = self.current_view().filter.clone();
-            self.text.clamp_scroll(&filter, height);
+            self.page_text.clamp_scroll(&filter, height);
             return;
         }
 

@@ -1,4 +1,4 @@
-//! The progress of a backup, drill or restore that this dashboard started.
+//! The progress of a backup, a drill (a test restore) or a restore that this dashboard started.
 
 use std::collections::VecDeque;
 

@@ -7,7 +7,7 @@ use crate::paint::wrap;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Page {
-    /// A service's status, problems, replicas, revisions and the cost of each rollout.
+    /// A service's status, problems, replicas, revisions and the traffic statistics of each rollout.
     Service(ServiceName),
     /// The diagnosis of a service, as `orca why` shows it.
     Why(ServiceName),

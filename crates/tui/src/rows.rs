@@ -10,9 +10,9 @@ pub struct SecretRow {
     pub name: String,
     pub version: u32,
     /// When the secret was last set.
-    pub at: Timestamp,
+    pub set_at: Timestamp,
     /// The user who last set the secret.
-    pub by: String,
+    pub set_by: String,
     pub used_by: Vec<ServiceName>,
     /// Settings that refer to it, such as `[ai]`.
     pub settings: Vec<String>,
@@ -25,7 +25,7 @@ pub struct CertificateRow {
     pub not_after: Option<Timestamp>,
     pub issuer: Line<'static>,
     /// The certificate's error, or its next renewal or other action.
-    pub next: Line<'static>,
+    pub next_step: Line<'static>,
 }
 
 #[derive(Debug, Clone)]
@@ -35,17 +35,22 @@ pub struct WebhookRow {
     pub url: Option<String>,
     pub settings: WebhookSettings,
     pub kind: WebhookKind,
+    /// A description of what a push deploys.
     pub target: String,
     /// The time of the last delivery.
-    pub last: Option<Timestamp>,
+    pub last_delivery_at: Option<Timestamp>,
+    /// The result of the last delivery.
     pub outcome: String,
     pub failed: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum WebhookKind {
+    /// A push redeploys one service.
     Service,
+    /// A push deploys the projects that the repository defines.
     Infra,
+    /// Each pull request gets a temporary copy of a project.
     Previews,
 }
 

@@ -201,7 +201,7 @@ impl Item<'_> {
                     || any_contains(filter, &[&event.text, &event.kind.to_string(), &event.actor.to_string()])
             }
             Item::Secret(secret) => {
-                any_contains(filter, &[&secret.name, &secret.by])
+                any_contains(filter, &[&secret.name, &secret.set_by])
                     || secret.used_by.iter().any(|service| contains_name(service, filter))
             }
             Item::Certificate(certificate) => any_contains(filter, &[&certificate.host]),
@@ -232,9 +232,9 @@ impl Item<'_> {
             Item::Service(service) | Item::Rollout(service) => match sort {
                 Sort::Name => 0,
                 Sort::State => labels::urgency(service.state),
-                Sort::Requests => service.recent.requests,
-                Sort::Latency => service.recent.p99_us.unwrap_or(0),
-                Sort::Errors => service.recent.errors,
+                Sort::Requests => service.recent_traffic.requests,
+                Sort::Latency => service.recent_traffic.p99_us.unwrap_or(0),
+                Sort::Errors => service.recent_traffic.errors,
                 Sort::Cpu => service.replicas.iter().map(|replica| u64::from(replica.usage.cpu.0)).sum(),
                 Sort::Memory => service.replicas.iter().map(|replica| replica.usage.memory.0).sum(),
                 Sort::Age => cells::last_change_time(service).map_or(0, |time| time.0),

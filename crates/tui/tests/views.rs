@@ -26,7 +26,7 @@ fn name(text: &str) -> ServiceName {
 }
 
 fn model(role: Role) -> Model {
-    let mut model = Model::new(DisplayOptions { colour: false, date }, NOW);
+    let mut model = Model::new(DisplayOptions { colour: false, format_date: date }, NOW);
     model.resize(80, 24);
     model.apply_update(ModelUpdate::CurrentUser(CurrentUser { name: "alice".to_owned(), role, project: None }));
     model.apply_update(ModelUpdate::Status(shop()));
@@ -352,8 +352,8 @@ fn secret(name: &str, used_by: &[&str]) -> SecretRow {
     SecretRow {
         name: name.to_owned(),
         version: 3,
-        at: seconds_ago(7_200),
-        by: "alice".to_owned(),
+        set_at: seconds_ago(7_200),
+        set_by: "alice".to_owned(),
         used_by: used_by.iter().map(|service| self::name(service)).collect(),
         settings: if name == "AI_KEY" { vec!["[ai]".to_owned()] } else { Vec::new() },
     }
@@ -391,7 +391,7 @@ fn secrets_certificates_and_webhooks_are_listed() {
         services: vec![name("shop/api")],
         not_after: Some(NOW + std::time::Duration::from_secs(60 * 86_400)),
         issuer: Line::raw("Let's Encrypt R11"),
-        next: Line::raw("renews in 30d"),
+        next_step: Line::raw("renews in 30d"),
     }]));
 
     check(
@@ -440,12 +440,15 @@ fn log_rows(count: u64) -> Vec<LogRow> {
 #[test]
 fn logs_are_followed_until_the_user_scrolls() {
     let mut model = model(Role::Viewer);
-    let selector = LogSelector { service: name("shop/api"), replica: None, past: false };
-    assert_eq!(press(&mut model, "/api<enter>l"), [Intent::Read(selector.clone())]);
+    let selector = LogSelector { service: name("shop/api"), replica: None, includes_past_replicas: false };
+    assert_eq!(press(&mut model, "/api<enter>l"), [Intent::StreamLogs(selector.clone())]);
 
-    model.apply_update(ModelUpdate::Lines(selector.clone(), log_rows(30)));
+    model.apply_update(ModelUpdate::LogLines(selector.clone(), log_rows(30)));
     // Lines for a previous log selector are ignored.
-    model.apply_update(ModelUpdate::Lines(LogSelector { past: true, ..selector.clone() }, log_rows(1)));
+    model.apply_update(ModelUpdate::LogLines(
+        LogSelector { includes_past_replicas: true, ..selector.clone() },
+        log_rows(1),
+    ));
     check(
         &mut model,
         8,
@@ -462,7 +465,7 @@ fn logs_are_followed_until_the_user_scrolls() {
     );
 
     press(&mut model, "kkt");
-    model.apply_update(ModelUpdate::Lines(selector.clone(), log_rows(3)));
+    model.apply_update(ModelUpdate::LogLines(selector.clone(), log_rows(3)));
     check(
         &mut model,
         8,
@@ -494,18 +497,18 @@ fn logs_are_followed_until_the_user_scrolls() {
         "#]],
     );
 
-    let past = LogSelector { past: true, ..selector };
-    assert_eq!(press(&mut model, "p"), [Intent::Read(past)]);
-    assert_eq!(press(&mut model, "<esc>"), [Intent::StopReading]);
+    let past_selector = LogSelector { includes_past_replicas: true, ..selector };
+    assert_eq!(press(&mut model, "p"), [Intent::StreamLogs(past_selector)]);
+    assert_eq!(press(&mut model, "<esc>"), [Intent::StopLogStream]);
 }
 
 #[test]
 fn long_lines_with_wide_characters_are_truncated_or_wrapped() {
     let mut model = model(Role::Viewer);
     press(&mut model, "l");
-    let selector = LogSelector { service: name("blog/front"), replica: None, past: false };
+    let selector = LogSelector { service: name("blog/front"), replica: None, includes_past_replicas: false };
     let text = format!("日本語のログ {}", "とても長い行です ".repeat(6));
-    model.apply_update(ModelUpdate::Lines(
+    model.apply_update(ModelUpdate::LogLines(
         selector,
         vec![LogRow { at: NOW, replica: ReplicaId(1), stream: Stream::Out, text }],
     ));
@@ -548,7 +551,7 @@ fn a_page_is_scrolled_to_its_end_and_no_further() {
     press(&mut model, "<enter>");
     assert_eq!(model.page(), Some(&Page::Service(name("blog/front"))));
 
-    model.write_page((1..=30).map(|number| Line::raw(format!("line {number}"))).collect());
+    model.set_page_text((1..=30).map(|number| Line::raw(format!("line {number}"))).collect());
     press(&mut model, "<pgdn>");
     check(
         &mut model,
@@ -780,7 +783,7 @@ fn a_selected_row_stays_selected_wherever_it_moves() {
 #[test]
 fn no_size_is_too_small_and_colours_can_be_disabled() {
     let mut model = model(Role::Deployer);
-    let selector = LogSelector { service: name("blog/front"), replica: None, past: false };
+    let selector = LogSelector { service: name("blog/front"), replica: None, includes_past_replicas: false };
     for keys in [
         "",
         ":nodes<enter>",
@@ -793,7 +796,7 @@ fn no_size_is_too_small_and_colours_can_be_disabled() {
         "r",
     ] {
         press(&mut model, keys);
-        model.apply_update(ModelUpdate::Lines(selector.clone(), log_rows(9)));
+        model.apply_update(ModelUpdate::LogLines(selector.clone(), log_rows(9)));
         for width in (1..=30).chain([59, 60, 61, 79, 200]) {
             for height in [1, 2, 3, 4, 5, 7, 8, 24, 60] {
                 render(&mut model, width, height);

@@ -1,4 +1,6 @@
 //! A client with failover: connects to any reachable control node, and switches to another when the connection is lost.
+//!
+//! A *plane* is one of the four application protocols (peer, agent, client, mesh), selected by ALPN.
 
 use std::net::SocketAddr;
 use std::time::Duration;

@@ -13,7 +13,7 @@ use orca_model::time::Timestamp;
 
 /// Readings of the wall clock and of `Instant` at the same moment: the first use of the monotonic clock.
 struct Anchor {
-    wall: Timestamp,
+    wall_time: Timestamp,
     at: Instant,
 }
 
@@ -23,15 +23,15 @@ static ANCHOR: OnceLock<Anchor> = OnceLock::new();
 static ADVANCED_MILLIS: AtomicU64 = AtomicU64::new(0);
 
 /// The system time, for display, certificates, expiries and schedules. A time before 1970 reads as 1970.
-pub fn wall() -> Timestamp {
+pub fn wall_now() -> Timestamp {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     Timestamp::default() + since
 }
 
 /// The clock for deadlines.
 pub fn monotonic_now() -> Timestamp {
-    let anchor = ANCHOR.get_or_init(|| Anchor { wall: wall(), at: Instant::now() });
-    Timestamp(anchor.wall.0 + ADVANCED_MILLIS.load(Ordering::Relaxed)) + anchor.at.elapsed()
+    let anchor = ANCHOR.get_or_init(|| Anchor { wall_time: wall_now(), at: Instant::now() });
+    Timestamp(anchor.wall_time.0 + ADVANCED_MILLIS.load(Ordering::Relaxed)) + anchor.at.elapsed()
 }
 
 /// Advances the monotonic clock to `to`, unless it is already later. Call it at start-up, before any deadline is set.

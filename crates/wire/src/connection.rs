@@ -1,4 +1,6 @@
 //! A connection to one authenticated peer. Either side can send requests, each on its own stream.
+//!
+//! A *plane* is one of the four application protocols (peer, agent, client, mesh), selected by ALPN.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -46,7 +48,7 @@ const UNRESPONSIVE_MAX: u32 = 2;
 /// Statistics of the network path.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Path {
-    /// The number of packets of any kind, like the next two fields.
+    /// `sent`, `received` and `lost` count packets of any kind.
     pub sent: u64,
     pub received: u64,
     pub lost: u64,

@@ -5,6 +5,8 @@
 //!
 //! The dialing side sends keep-alives, and the shorter idle timeout of the two sides applies. A lost server or agent is
 //! therefore detected within seconds, while `orca logs` can tolerate an unreliable network.
+//!
+//! A *plane* is one of the four application protocols (peer, agent, client, mesh), selected by ALPN.
 
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::{Arc, OnceLock};
@@ -516,7 +518,7 @@ async fn accept_connection(
         Some(certificate) => {
             let access = shared.access.read();
             match (certificate_info(&certificate), &*access) {
-                (Some(info), Access::Certificate(own)) if info.cluster == own.cluster() => info.peer,
+                (Some(info), Access::Certificate(identity)) if info.cluster == identity.cluster() => info.peer,
                 _ => {
                     return refuse(
                         &quinn,
@@ -579,7 +581,7 @@ fn refuse(quinn: &quinn::Connection, code: VarInt, reason: String) -> Result<Con
 
 /// Negotiates the protocol version and applies the admission policy. Returns the ID of the token, if one was presented.
 fn check_admission(
-    own: &Hello,
+    own_hello: &Hello,
     opening: &Opening,
     plane: Plane,
     peer: &Peer,
@@ -587,7 +589,7 @@ fn check_admission(
     admit: &impl AdmissionCheck,
 ) -> Result<(NegotiatedProtocol, Option<TokenId>), Rejection> {
     let negotiated =
-        own.negotiate(&opening.hello).map_err(|incompatible| Rejection::Denied(incompatible.to_string()))?;
+        own_hello.negotiate(&opening.hello).map_err(|incompatible| Rejection::Denied(incompatible.to_string()))?;
     let token = match (peer, &opening.token) {
         (Peer::Node { .. } | Peer::User { .. }, _) => None,
         (Peer::Anonymous, None) => return Err(Rejection::Denied("a certificate or a token is required".to_owned())),

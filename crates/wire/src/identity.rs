@@ -7,8 +7,8 @@
 //!   spiffe://<cluster>/user/<token>     a person or a pipeline, identified by a token
 //! ```
 //!
-//! A private key never leaves the machine that generated it. A [`KeyRequest`] is sent to the leader, and the [`IssuedCertificate`]
-//! certificate and the key together form an [`Identity`].
+//! A private key never leaves the machine that generated it. A [`KeyRequest`] is sent to the leader, and the returned
+//! [`IssuedCertificate`] and the key together form an [`Identity`].
 
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -30,7 +30,7 @@ pub mod seal;
 pub mod token;
 
 pub use self::ca::{
-    CertificateAuthority, CertificateAuthorityError, IssuedCertificate, NODE_CERTIFICATE_LIFE, ServerCertificate,
+    CertificateAuthority, CertificateAuthorityError, IssuedCertificate, NODE_CERTIFICATE_LIFETIME, ServerCertificate,
 };
 use self::file::PrivateFileError;
 pub use self::reset::ResetKey;
@@ -145,7 +145,7 @@ pub(crate) fn peer_certificate(quinn: &quinn::Connection) -> Option<CertificateD
 pub(crate) fn has_expired(quinn: &quinn::Connection) -> bool {
     peer_certificate(quinn)
         .and_then(|der| certificate_info(&der))
-        .is_some_and(|found| crate::clock::wall() > found.not_after)
+        .is_some_and(|found| crate::clock::wall_now() > found.not_after)
 }
 
 /// The alternative names, if all of them are URIs.
@@ -234,7 +234,7 @@ pub enum InvalidIdentity {
     MissingCa,
 }
 
-const FILE: &str = "identity.pem";
+const IDENTITY_FILE_NAME: &str = "identity.pem";
 const KEY_TAG: &str = "PRIVATE KEY";
 const CERTIFICATE_TAG: &str = "CERTIFICATE";
 
@@ -262,7 +262,7 @@ impl Identity {
     /// Loads the identity that [`save`](Identity::save) wrote to the directory. If `expected` is set, it must belong to
     /// that cluster.
     pub fn load(directory: &Path, expected: Option<ClusterId>, now: Timestamp) -> Result<Identity, IdentityError> {
-        let path = directory.join(FILE);
+        let path = directory.join(IDENTITY_FILE_NAME);
         let text = match file::read(&path) {
             Ok(text) => text,
             Err(PrivateFileError::Missing { .. }) => return Err(IdentityError::Missing { path }),
@@ -291,7 +291,7 @@ impl Identity {
         let certificates = certificates.map(|der| pem::Pem::new(CERTIFICATE_TAG, der.to_vec()));
         let blocks: Vec<_> = std::iter::once(key).chain(certificates).collect();
         let text = Zeroizing::new(pem::encode_many(&blocks));
-        file::replace(&directory.join(FILE), text.as_bytes()).map_err(IdentityError::File)
+        file::replace(&directory.join(IDENTITY_FILE_NAME), text.as_bytes()).map_err(IdentityError::File)
     }
 
     fn parse(text: &[u8]) -> Result<Identity, InvalidIdentity> {
@@ -389,7 +389,7 @@ mod tests {
         let worker = node(&authority, 3, None);
         assert_eq!(worker.peer(), &Peer::Node { node: NodeId(3), raft: None });
         assert_eq!(worker.cluster(), ClusterId(7));
-        assert_eq!(worker.not_after(), NOW + NODE_CERTIFICATE_LIFE);
+        assert_eq!(worker.not_after(), NOW + NODE_CERTIFICATE_LIFETIME);
         assert!(worker.renew_at() > NOW && worker.renew_at() < worker.not_after());
 
         let voter = node(&authority, 4, Some(9));
@@ -494,15 +494,15 @@ mod tests {
         let voter = node(&CertificateAuthority::create(ClusterId(7), NOW), 4, Some(9));
         voter.save(path).unwrap();
         voter.save(path).unwrap();
-        let mode = std::fs::metadata(path.join(FILE)).unwrap().permissions().mode();
+        let mode = std::fs::metadata(path.join(IDENTITY_FILE_NAME)).unwrap().permissions().mode();
         assert_eq!(mode & 0o777, 0o600);
         assert_eq!(&load(Some(ClusterId(7)), NOW).unwrap(), voter.peer());
         assert!(matches!(load(Some(ClusterId(8)), NOW), Err(IdentityError::OtherCluster { .. })));
         assert!(matches!(load(None, voter.not_after()), Err(IdentityError::Expired { .. })));
 
-        let text = std::fs::read_to_string(path.join(FILE)).unwrap();
+        let text = std::fs::read_to_string(path.join(IDENTITY_FILE_NAME)).unwrap();
         for length in [0, 1, text.len() / 2, text.len() - 40] {
-            std::fs::write(path.join(FILE), &text[..length]).unwrap();
+            std::fs::write(path.join(IDENTITY_FILE_NAME), &text[..length]).unwrap();
             assert!(matches!(load(None, NOW), Err(IdentityError::Corrupt { .. })), "cut at {length}");
         }
     }

@@ -25,7 +25,9 @@ const FEATURES: &[&str] = &[RESTART_NOTICE];
 pub struct Hello {
     /// The software version, for display.
     pub software: String,
+    /// The oldest supported protocol version.
     pub oldest: u32,
+    /// The newest supported protocol version.
     pub newest: u32,
     #[serde(default)]
     pub features: BTreeSet<String>,
@@ -78,7 +80,7 @@ impl NegotiatedProtocol {
     }
 }
 
-/// The cluster versions that this binary supports, except the first, whose releases advertise no feature.
+/// The versions of the cluster's state format that this binary advertises as features. Version 1 is implied.
 fn advertised_cluster_versions() -> impl DoubleEndedIterator<Item = ClusterVersion> {
     (ClusterVersion::V2.0..=ClusterVersion::NEWEST.0).map(ClusterVersion)
 }
@@ -103,7 +105,7 @@ pub(crate) struct Opening {
     pub token: Option<PresentedToken>,
 }
 
-/// A token without its fingerprint. It does not implement `Debug`, because it contains the secret.
+/// A token without its CA fingerprint. It does not implement `Debug`, because it contains the secret.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct PresentedToken {
     pub id: String,

@@ -157,11 +157,11 @@ async fn a_request_gets_a_response_and_both_sides_are_authenticated() {
 }
 
 #[tokio::test]
-async fn every_certificate_opens_its_own_planes_only() {
+async fn each_credential_can_connect_only_to_its_permitted_planes() {
     let authority = authority();
     let other_ca = CertificateAuthority::create(ClusterId(7), now());
     let token = Token::create(authority.fingerprint());
-    let past_lifetime = Duration::from_secs(8 * 24 * 3600);
+    let longer_than_certificate_lifetime = Duration::from_secs(8 * 24 * 3600);
     let (_server, _listener, address) = server(node(&authority, 1, Some(1)));
 
     let credentials = [
@@ -171,12 +171,12 @@ async fn every_certificate_opens_its_own_planes_only() {
         ("token", Access::Token(token), vec![Plane::Client]),
         (
             "expired voter",
-            Access::Certificate(node_at(&authority, 4, Some(4), now() - past_lifetime)),
+            Access::Certificate(node_at(&authority, 4, Some(4), now() - longer_than_certificate_lifetime)),
             vec![Plane::Agent],
         ),
         (
             "expired agent of another authority",
-            Access::Certificate(node_at(&other_ca, 6, None, now() - past_lifetime)),
+            Access::Certificate(node_at(&other_ca, 6, None, now() - longer_than_certificate_lifetime)),
             vec![],
         ),
         ("voter of another authority", Access::Certificate(node(&other_ca, 5, Some(5))), vec![]),
@@ -194,8 +194,9 @@ async fn every_certificate_opens_its_own_planes_only() {
 #[tokio::test]
 async fn a_server_with_an_expired_certificate_is_not_trusted() {
     let authority = authority();
-    let past_lifetime = Duration::from_secs(8 * 24 * 3600);
-    let (_server, _listener, address) = server(node_at(&authority, 1, Some(1), now() - past_lifetime));
+    let longer_than_certificate_lifetime = Duration::from_secs(8 * 24 * 3600);
+    let (_server, _listener, address) =
+        server(node_at(&authority, 1, Some(1), now() - longer_than_certificate_lifetime));
     let token = Access::Token(Token::create(authority.fingerprint()));
     for access in [token, Access::Certificate(user(&authority))] {
         let error = dial(access, address, Plane::Client, ExpectedPeer::AnyNode).await.unwrap_err();
@@ -601,27 +602,28 @@ async fn an_unreachable_agent_is_detected_within_the_idle_timeout() {
 async fn a_stream_becomes_a_pipe_whose_directions_close_independently() {
     let (dialed, accepted, _endpoints) = connected_pair().await;
     // The bytes are sent immediately, so that the first bytes arrive with the message.
-    let mut near = dialed.open(&"an order").await.unwrap().into_pipe();
-    near.write_all(b"bytes that are no frame").await.unwrap();
-    near.shutdown().await.unwrap();
+    let mut dialer_side = dialed.open(&"an order").await.unwrap().into_pipe();
+    dialer_side.write_all(b"bytes that are no frame").await.unwrap();
+    dialer_side.shutdown().await.unwrap();
 
     let mut stream = accepted.accept().await.unwrap();
     assert_eq!(stream.next::<String>().await.unwrap().unwrap(), "an order");
     stream.send(&"go on").await.unwrap();
-    let mut far = stream.into_pipe();
+    let mut acceptor_side = stream.into_pipe();
     let mut received = Vec::new();
-    timeout(TIMEOUT, far.read_to_end(&mut received)).await.unwrap().unwrap();
+    timeout(TIMEOUT, acceptor_side.read_to_end(&mut received)).await.unwrap().unwrap();
     assert_eq!(received, b"bytes that are no frame");
 
     // The other direction is still open, for more than its window.
     let long = vec![7; 3 << 20];
     let sending = async {
-        far.write_all(&long).await.unwrap();
-        far.shutdown().await.unwrap();
+        acceptor_side.write_all(&long).await.unwrap();
+        acceptor_side.shutdown().await.unwrap();
     };
 
     let mut response = Vec::new();
-    let (read, ()) = timeout(TIMEOUT, async { tokio::join!(near.read_to_end(&mut response), sending) }).await.unwrap();
+    let (read, ()) =
+        timeout(TIMEOUT, async { tokio::join!(dialer_side.read_to_end(&mut response), sending) }).await.unwrap();
     read.unwrap();
     assert!(response.ends_with(&long) && response.len() > long.len(), "the message comes first, as it was sent");
 }
@@ -629,19 +631,19 @@ async fn a_stream_becomes_a_pipe_whose_directions_close_independently() {
 #[tokio::test]
 async fn dropping_a_pipe_is_a_reset_and_not_eof() {
     let (dialed, accepted, _endpoints) = connected_pair().await;
-    let mut near = dialed.open(&1).await.unwrap().into_pipe();
-    let mut far = accepted.accept().await.unwrap();
-    assert_eq!(far.next::<u64>().await.unwrap(), Some(1));
+    let mut dialer_side = dialed.open(&1).await.unwrap().into_pipe();
+    let mut acceptor_side = accepted.accept().await.unwrap();
+    assert_eq!(acceptor_side.next::<u64>().await.unwrap(), Some(1));
 
-    let mut far = far.into_pipe();
-    near.write_all(b"half of ").await.unwrap();
-    drop(near);
-    let error = timeout(TIMEOUT, far.read_to_end(&mut Vec::new())).await.unwrap().unwrap_err();
+    let mut acceptor_side = acceptor_side.into_pipe();
+    dialer_side.write_all(b"half of ").await.unwrap();
+    drop(dialer_side);
+    let error = timeout(TIMEOUT, acceptor_side.read_to_end(&mut Vec::new())).await.unwrap().unwrap_err();
     assert_eq!(error.kind(), std::io::ErrorKind::ConnectionReset);
 
     let error = timeout(TIMEOUT, async {
         loop {
-            if let Err(error) = far.write_all(&[0; CHUNK_BYTES]).await {
+            if let Err(error) = acceptor_side.write_all(&[0; CHUNK_BYTES]).await {
                 return error;
             }
         }
@@ -658,14 +660,14 @@ fn mesh_endpoint(authority: &CertificateAuthority, number: u64) -> (Endpoint, Li
 async fn the_mesh_admits_only_cluster_nodes_and_has_its_own_port() {
     let authority = authority();
 
-    let (near, _) = mesh_endpoint(&authority, 1);
-    let (far, mut accepted) = mesh_endpoint(&authority, 2);
-    let address = far.local_address().unwrap();
-    let dialed = near.dial(address, Plane::Mesh, ExpectedPeer::Node(NodeId(2))).await.unwrap();
+    let (dialer_side, _) = mesh_endpoint(&authority, 1);
+    let (acceptor_side, mut accepted) = mesh_endpoint(&authority, 2);
+    let address = acceptor_side.local_address().unwrap();
+    let dialed = dialer_side.dial(address, Plane::Mesh, ExpectedPeer::Node(NodeId(2))).await.unwrap();
     assert_eq!(accepted.accept().await.unwrap().peer(), &Peer::Node { node: NodeId(1), raft: None });
     assert!(!dialed.is_closed());
 
-    let mismatched = near.dial(address, Plane::Mesh, ExpectedPeer::Node(NodeId(3))).await.unwrap_err();
+    let mismatched = dialer_side.dial(address, Plane::Mesh, ExpectedPeer::Node(NodeId(3))).await.unwrap_err();
     assert!(
         matches!(mismatched, DialError::Untrusted { untrusted_peer: UntrustedPeer::Other { .. }, .. }),
         "{mismatched}"
@@ -675,10 +677,10 @@ async fn the_mesh_admits_only_cluster_nodes_and_has_its_own_port() {
         assert!(dial(access, address, Plane::Mesh, ExpectedPeer::Node(NodeId(2))).await.is_err());
     }
     // Each port serves only its own planes.
-    assert!(near.dial(address, Plane::Agent, ExpectedPeer::Node(NodeId(2))).await.is_err());
+    assert!(dialer_side.dial(address, Plane::Agent, ExpectedPeer::Node(NodeId(2))).await.is_err());
 
     let (_control, _listener, address) = server(node(&authority, 2, Some(1)));
-    assert!(near.dial(address, Plane::Mesh, ExpectedPeer::Node(NodeId(2))).await.is_err());
+    assert!(dialer_side.dial(address, Plane::Mesh, ExpectedPeer::Node(NodeId(2))).await.is_err());
 }
 
 #[tokio::test]
@@ -686,13 +688,13 @@ async fn unread_pipes_do_not_block_the_other_streams_of_a_connection() {
     let (dialed, accepted, _endpoints) = connected_pair().await;
     let mut unread_pipes = Vec::new();
     for _ in 0..40 {
-        let mut near = dialed.open(&1).await.unwrap().into_pipe();
-        let mut far = accepted.accept().await.unwrap();
-        assert_eq!(far.next::<u64>().await.unwrap(), Some(1));
-        let far = far.into_pipe();
+        let mut dialer_side = dialed.open(&1).await.unwrap().into_pipe();
+        let mut acceptor_side = accepted.accept().await.unwrap();
+        assert_eq!(acceptor_side.next::<u64>().await.unwrap(), Some(1));
+        let acceptor_side = acceptor_side.into_pipe();
         // Almost fills the stream's window, and none of it is read.
-        timeout(TIMEOUT, near.write_all(&[0; CHUNKS_PER_WINDOW * CHUNK_BYTES])).await.unwrap().unwrap();
-        unread_pipes.push((near, far));
+        timeout(TIMEOUT, dialer_side.write_all(&[0; CHUNKS_PER_WINDOW * CHUNK_BYTES])).await.unwrap().unwrap();
+        unread_pipes.push((dialer_side, acceptor_side));
     }
 
     let mut request = dialed.open(&2).await.unwrap();

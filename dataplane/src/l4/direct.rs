@@ -22,8 +22,8 @@ use orca_ebpf::direct::{
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
 use super::pins::Pins;
-use super::tables::{Layout, Raw, quiesce};
-use super::{Unavailable, load, load_error, refused};
+use super::tables::{Layout, Raw, wait_for_running_programs};
+use super::{Unavailable, load, load_error, rejection_error};
 
 /// The programs, as `cargo xtask ebpf` built them.
 pub(super) static OBJECT: &[u8] = aya::include_bytes_aligned!("direct.o");
@@ -34,8 +34,8 @@ const LAYOUTS: [Layout; 3] = [
     ("REPLICAS", size_of::<Key>(), size_of::<Replicas>(), SERVICES_MAX),
     ("PEERS", size_of::<Peer>(), size_of::<Remote>(), PEERS_MAX),
 ];
-/// The maps that are taken over from an earlier layout. Without them, running containers would lose their admission, and
-/// connected UDP sockets would receive from an address that they did not connect to.
+/// The maps that are taken over from an earlier version of the map layout. Without them, running containers would lose
+/// their admission, and connected UDP sockets would receive from an address that they did not connect to.
 const INHERITED_MAPS: [&str; 2] = ["CALLERS", "PEERS"];
 /// The earlier layout in which those maps have the same format and meaning.
 const INHERITED_LAYOUT: u32 = 2;
@@ -61,7 +61,7 @@ pub struct Service {
     pub network: Ipv4Addr,
     /// The virtual address and the declared port, which is 0 if the service has none.
     pub address: SocketAddrV4,
-    /// Whether the declared port is left to the forwarder.
+    /// Whether connections to the declared port go to the userspace forwarder, which counts or divides them.
     pub is_shared: bool,
     /// Whether the entry applies only to callers that are [attached](Direct::admit_attached) to the tunnel.
     pub needs_tunnel: bool,
@@ -70,8 +70,8 @@ pub struct Service {
 }
 
 impl Service {
-    /// A placeholder network for attached callers whose network has no entry for the service. They reach only its declared
-    /// port.
+    /// A placeholder network for callers that are attached to the tunnel and whose network has no entry for the
+    /// service. They reach only its declared port.
     pub const OTHER_PROJECTS: Ipv4Addr = Ipv4Addr::from_bits(ANY_NETWORK);
 }
 
@@ -82,27 +82,27 @@ impl std::fmt::Debug for Direct {
 }
 
 impl Direct {
-    /// Adopts the state that an earlier process left under these pins, or creates it.
+    /// Adopts the state that an earlier process left in this pin directory, or creates it.
     pub fn open(pins: &Path) -> Result<Direct, Unavailable> {
         namespace_cookie()
             .map_err(|source| Unavailable::Unsupported { feature: "SO_NETNS_COOKIE (Linux 5.14)", source })?;
         let root = cgroup_root()?;
 
         let pins = Pins::open(pins)?;
-        pins.inherit(INHERITED_LAYOUT, INHERITED_MAPS).map_err(refused)?;
+        pins.inherit(INHERITED_LAYOUT, INHERITED_MAPS).map_err(rejection_error)?;
         let mut programs = load(&pins, OBJECT, &LAYOUTS)?;
 
         let mut map = |name| programs.take_map(name).expect("the object has all tables");
-        let callers = map("CALLERS").try_into().map_err(refused)?;
-        let services: HashMap<_, Raw<Key>, Raw<Replicas>> = map("REPLICAS").try_into().map_err(refused)?;
+        let callers = map("CALLERS").try_into().map_err(rejection_error)?;
+        let services: HashMap<_, Raw<Key>, Raw<Replicas>> = map("REPLICAS").try_into().map_err(rejection_error)?;
         let contents = services.iter().map(|entry| entry.map(|(Raw(key), Raw(replicas))| (key, replicas)));
-        let contents = contents.collect::<Result<_, MapError>>().map_err(refused)?;
+        let contents = contents.collect::<Result<_, MapError>>().map_err(rejection_error)?;
 
         for name in PROGRAMS {
             let program = programs.program_mut(name).expect("the object contains the program");
             let program: &mut CgroupSockAddr = program.try_into().expect("the program has this type");
             program.load().map_err(load_error)?;
-            pins.attach_to_sockets(name, &root, program).map_err(refused)?;
+            pins.attach_to_sockets(name, &root, program).map_err(rejection_error)?;
         }
 
         Ok(Direct { callers, services, contents, pins, _programs: programs })
@@ -125,13 +125,17 @@ impl Direct {
                 self.services.remove(&Raw(key))?;
                 self.contents.remove(&key);
             }
-            quiesce();
+            wait_for_running_programs();
         }
 
         // The pins of other versions are no longer needed.
-        let own = self.pins.path("");
-        let others = own.parent().map(directories).unwrap_or_default();
-        others.iter().filter(|other| **other != own).try_for_each(fs::remove_dir_all).map_err(MapError::IoError)
+        let current_directory = self.pins.path("");
+        let all_directories = current_directory.parent().map(directories).unwrap_or_default();
+        all_directories
+            .iter()
+            .filter(|other| **other != current_directory)
+            .try_for_each(fs::remove_dir_all)
+            .map_err(MapError::IoError)
     }
 
     /// Enables direct connections for processes in this network namespace, which must belong to a container.
@@ -205,7 +209,7 @@ fn to_network_order(address: Ipv4Addr) -> u32 {
 
 /// The cgroup v2 root. On some systems Docker uses v1, but every process is in both hierarchies.
 fn cgroup_root() -> Result<File, Unavailable> {
-    let mounts = fs::read_to_string("/proc/self/mounts").map_err(refused)?;
+    let mounts = fs::read_to_string("/proc/self/mounts").map_err(rejection_error)?;
     let path = mounts.lines().find_map(|line| {
         let mut words = line.split(' ').skip(1);
         let path = words.next()?;
@@ -214,7 +218,7 @@ fn cgroup_root() -> Result<File, Unavailable> {
     });
 
     let path = path.ok_or(Unavailable::NoControlGroups)?;
-    File::open(path).map_err(refused)
+    File::open(path).map_err(rejection_error)
 }
 
 /// The cookie of this thread's network namespace, which is unique until reboot.

@@ -19,7 +19,8 @@ const OFFLOAD_SAFE_DRIVERS: [&str; 7] = ["i40e", "ice", "igb", "igc", "ixgbe", "
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Hook {
     pub device: String,
-    /// Whether limits and relaying run in XDP. Delivery to containers always runs in tc.
+    /// Whether limits and relaying run in XDP. Relaying sends a packet on to another node. Delivery to containers
+    /// always runs in tc.
     pub is_xdp: bool,
     pub tc: TcAttachment,
     /// Why XDP is used, or why it is not.

@@ -1,9 +1,10 @@
-//! Decides for which ports the programs must check whether a TCP packet belongs to a socket of the host. That lookup is
-//! their most expensive step, and is needed only while the userspace forwarder has connections on the port.
+//! Decides for which ports the eBPF programs must check whether a TCP packet belongs to a socket of the host. That
+//! lookup is their most expensive step, and is needed only while the userspace forwarder has connections on the port.
 //!
 //! The programs record each SYN that they pass to the host, and do the lookup while that record or the port's
-//! [`Service::HOST_FLOWS`] flag is set. A check moves the record into the flag; later checks clear the flag when the
-//! sockets are gone. Only the programs can start a connection on the host, so none is missed between the two.
+//! [`Service::HOST_FLOWS`] flag is set. [`HostFlows::check`] sets the flag and resets the record; later checks clear
+//! the flag when the sockets are gone. Every connection of the host starts with a SYN that the programs pass, so none
+//! is missed.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -30,8 +31,8 @@ impl HostFlows {
     pub fn check(&mut self, tables: &mut Tables, contents: &mut MapContents) -> Result<(), MapError> {
         let previous = std::mem::take(&mut self.unused);
         let mut flagged = Vec::new();
-        for (port, balanced) in &mut contents.services {
-            let service = &mut balanced.service;
+        for (port, balanced_port) in &mut contents.services {
+            let service = &mut balanced_port.service;
             if port.protocol != Protocol::Tcp.number() || service.flags & Service::LOCAL == 0 {
                 continue;
             }
@@ -58,8 +59,8 @@ impl HostFlows {
         for port in flagged.into_iter().filter(|port| !used.contains(&u16::from_be(port.port))) {
             if !previous.contains(&port) {
                 self.unused.insert(port);
-            } else if let Some(balanced) = contents.services.get_mut(&port) {
-                tables.set_host_flows(port, &mut balanced.service, false)?;
+            } else if let Some(balanced_port) = contents.services.get_mut(&port) {
+                tables.set_host_flows(port, &mut balanced_port.service, false)?;
             }
         }
         Ok(())
@@ -77,8 +78,8 @@ fn used_ports(contents: &MapContents) -> io::Result<BTreeSet<u16>> {
         };
         for line in BufReader::new(file).lines() {
             if let Some([(local, port), (remote, _)]) = connection(&line?)
-                && contents.is_own(local)
-                && !contents.is_own(remote)
+                && contents.is_own_address(local)
+                && !contents.is_own_address(remote)
             {
                 ports.insert(port);
             }

@@ -25,7 +25,7 @@ use orca_ebpf::lookup::{self, ANY_PORT};
 
 use super::direct::{LOOKUP_PINS, OBJECT};
 use super::pins::Pins;
-use super::{Unavailable, load_error, map_error, refused};
+use super::{Unavailable, load_error, map_error, rejection_error};
 
 /// An attached program. Dropping it leaves the program attached; [`Lookup::remove`] unpins it.
 pub struct Lookup {
@@ -78,26 +78,26 @@ impl Lookup {
         let mut object = loaded.map_err(map_error)?;
 
         let mut map = |name| object.take_map(name).expect("the object has all tables");
-        let mut bounds: Array<_, [u32; 2]> = map("RANGE").try_into().map_err(refused)?;
-        let mut socket_table: SockMap<_> = map("SOCKETS").try_into().map_err(refused)?;
-        let mut table: HashMap<_, u64, u32> = map("DESTINATIONS").try_into().map_err(refused)?;
+        let mut bounds: Array<_, [u32; 2]> = map("RANGE").try_into().map_err(rejection_error)?;
+        let mut socket_table: SockMap<_> = map("SOCKETS").try_into().map_err(rejection_error)?;
+        let mut table: HashMap<_, u64, u32> = map("DESTINATIONS").try_into().map_err(rejection_error)?;
 
-        bounds.set(0, [range.network(), range.broadcast()].map(u32::from), 0).map_err(refused)?;
+        bounds.set(0, [range.network(), range.broadcast()].map(u32::from), 0).map_err(rejection_error)?;
         for Sockets { listener, tcp, udp } in sockets {
-            socket_table.set(lookup::socket(*listener as u32, false), tcp, 0).map_err(refused)?;
-            socket_table.set(lookup::socket(*listener as u32, true), udp, 0).map_err(refused)?;
+            socket_table.set(lookup::socket(*listener as u32, false), tcp, 0).map_err(rejection_error)?;
+            socket_table.set(lookup::socket(*listener as u32, true), udp, 0).map_err(rejection_error)?;
         }
         for (destination, listener) in &destinations {
-            table.insert(destination.key(), *listener as u32, 0).map_err(refused)?;
+            table.insert(destination.key(), *listener as u32, 0).map_err(rejection_error)?;
         }
 
         let program = object.program_mut("steer").expect("the object has the program");
         let program: &mut SkLookup = program.try_into().expect("it is an sk_lookup program");
         program.load().map_err(load_error)?;
 
-        let namespace = File::open("/proc/thread-self/ns/net").map_err(refused)?;
-        let link = program.attach(namespace).and_then(|link| program.take_link(link)).map_err(refused)?;
-        let link = pin(link.into(), &pins.join(LOOKUP_PINS), range).map_err(refused)?;
+        let namespace = File::open("/proc/thread-self/ns/net").map_err(rejection_error)?;
+        let link = program.attach(namespace).and_then(|link| program.take_link(link)).map_err(rejection_error)?;
+        let link = pin(link.into(), &pins.join(LOOKUP_PINS), range).map_err(rejection_error)?;
         Ok(Lookup { table, destinations, _link: link })
     }
 
@@ -128,7 +128,8 @@ impl Lookup {
         ignore_missing(fs::remove_dir_all(pins.join(LOOKUP_PINS)))
     }
 
-    /// Unpins the programs that other data directories have left for this range. No other running process may serve the range.
+    /// Unpins the programs that Orca instances with other data directories have left for this range. No other running
+    /// process may serve the range.
     pub fn remove_abandoned(pins: &Path, range: Ipv4Net) -> io::Result<()> {
         let Some(Ok(nodes)) = pins.parent().map(fs::read_dir) else { return Ok(()) };
         let name = pin_name(range)?;

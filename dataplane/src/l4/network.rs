@@ -29,14 +29,14 @@ const POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// The number of neighbours that are probed before the search is abandoned.
 const PROBE_HOSTS_MAX: usize = 4;
 /// The port of the discard protocol. No listener is needed: a packet to it triggers address resolution.
-const DISCARD: u16 = 9;
+const DISCARD_PORT: u16 = 9;
 // From linux/ethtool.h: the command, and the size of `struct ethtool_drvinfo`.
 const ETHTOOL_GDRVINFO: u32 = 3;
 const DRIVER_INFO_SIZE: usize = 196;
 /// The size of `struct rtmsg`, whose second byte is the length of the destination prefix.
 const ROUTE_HEADER_SIZE: usize = 12;
 /// The device through which containers on other nodes are routed.
-const TUNNEL: &str = "orca-tunnel";
+const TUNNEL_DEVICE: &str = "orca-tunnel";
 /// The kinds of virtual devices that act as a network interface of the host.
 const INTERFACE_KINDS: [&str; 5] = ["bond", "macvlan", "team", "veth", "vlan"];
 
@@ -46,7 +46,7 @@ pub struct Network {
     pub devices: BTreeMap<u32, Device>,
     pub addresses: Vec<DeviceAddress>,
     /// The container networks of other nodes.
-    pub tunneled: Vec<IpNet>,
+    pub tunneled_networks: Vec<IpNet>,
 }
 
 /// A subscription to changes of the devices, addresses and routes of the namespace in which it was created.
@@ -68,7 +68,7 @@ pub struct DeviceAddress {
     pub device: u32,
     pub network: IpNet,
     /// Whether it is a primary, global address, which the host uses as the source on this device.
-    pub is_main: bool,
+    pub is_primary: bool,
 }
 
 /// Why no veth device was found for an address.
@@ -92,7 +92,7 @@ struct NeighbourEntry {
     state: NeighbourState,
     bridge: Option<u32>,
     address: Option<IpAddr>,
-    hardware: Vec<u8>,
+    mac_address: Vec<u8>,
 }
 
 impl Network {
@@ -105,11 +105,11 @@ impl Network {
             network.addresses.extend(parse_address(&payload));
         }
 
-        if let Some((tunnel, _)) = network.device(TUNNEL) {
+        if let Some((tunnel, _)) = network.device(TUNNEL_DEVICE) {
             let mut request = RouteMessage::default();
             request.header.address_family = AddressFamily::Inet;
             let routes = netlink::dump(RouteNetlinkMessage::GetRoute(request))?;
-            network.tunneled = routes.iter().filter_map(|payload| parse_route(payload, tunnel)).collect();
+            network.tunneled_networks = routes.iter().filter_map(|payload| parse_route(payload, tunnel)).collect();
         }
         Ok(network)
     }
@@ -117,7 +117,8 @@ impl Network {
     /// The Ethernet interfaces that have a global address, excluding bridges and tunnels.
     pub fn interfaces(&self) -> BTreeMap<u32, &str> {
         let interfaces = self.addresses.iter().filter_map(|assigned| {
-            let device = self.devices.get(&assigned.device).filter(|device| assigned.is_main && device.is_ethernet)?;
+            let device =
+                self.devices.get(&assigned.device).filter(|device| assigned.is_primary && device.is_ethernet)?;
             let is_interface = device.kind.as_deref().is_none_or(|kind| INTERFACE_KINDS.contains(&kind));
             is_interface.then_some((assigned.device, device.name.as_str()))
         });
@@ -167,14 +168,14 @@ impl Network {
             return failure(false, format!("{address} is the host's own address"));
         }
 
-        let host = hosts.iter().find(|host| host.address == Some(address) && !host.hardware.is_empty());
+        let host = hosts.iter().find(|host| host.address == Some(address) && !host.mac_address.is_empty());
         let Some(host) = host else {
             return failure(true, format!("{address} does not respond on any network of this host"));
         };
 
         let device = ports
             .iter()
-            .find(|port| port.bridge == Some(host.device) && port.hardware == host.hardware)
+            .find(|port| port.bridge == Some(host.device) && port.mac_address == host.mac_address)
             .map_or(host.device, |port| port.device);
         match self.devices.get(&device) {
             Some(link) if link.kind.as_deref() == Some("veth") => Ok(device),
@@ -223,7 +224,8 @@ impl ProbeHost {
     pub fn find(device: u32) -> io::Result<Option<ProbeHost>> {
         let mut known = neighbours(AddressFamily::Unspec)?;
         let resolved = [NeighbourState::Reachable, NeighbourState::Stale, NeighbourState::Delay, NeighbourState::Probe];
-        known.retain(|entry| entry.device == device && resolved.contains(&entry.state) && !entry.hardware.is_empty());
+        known
+            .retain(|entry| entry.device == device && resolved.contains(&entry.state) && !entry.mac_address.is_empty());
         // Recently confirmed neighbours are probed first.
         known.sort_by_key(|entry| entry.state != NeighbourState::Reachable);
         known.truncate(PROBE_HOSTS_MAX);
@@ -239,14 +241,16 @@ impl ProbeHost {
 
     /// Whether the host responds to an ARP or neighbour discovery probe in time.
     pub fn responds(&self, timeout: Duration) -> io::Result<bool> {
-        let NeighbourEntry { device, address: Some(address), hardware, .. } = &self.neighbour else { return Ok(false) };
+        let NeighbourEntry { device, address: Some(address), mac_address, .. } = &self.neighbour else {
+            return Ok(false);
+        };
 
         let start = Instant::now();
         let mut probed_at = None;
         while start.elapsed() < timeout {
             // The kernel stops after three probes, and a device reset may take longer.
             if probed_at.is_none_or(|probed_at: Instant| probed_at.elapsed() > RESPONSE_TIMEOUT) {
-                probe(*device, *address, hardware)?;
+                probe(*device, *address, mac_address)?;
                 probed_at = Some(Instant::now());
             }
 
@@ -294,8 +298,8 @@ fn parse_address(payload: &[u8]) -> Option<DeviceAddress> {
 
     // On a point-to-point link, `Address` is the peer's address.
     let network = IpNet::new(local.or(address)?, header.prefix_len).ok()?;
-    let is_main = !header.flags.contains(AddressHeaderFlags::Secondary) && header.scope == AddressScope::Universe;
-    Some(DeviceAddress { device: header.index, network, is_main })
+    let is_primary = !header.flags.contains(AddressHeaderFlags::Secondary) && header.scope == AddressScope::Universe;
+    Some(DeviceAddress { device: header.index, network, is_primary })
 }
 
 /// The destination of an IPv4 route, if the route uses this device and is not a default route.
@@ -315,13 +319,15 @@ fn parse_route(payload: &[u8], device: u32) -> Option<IpNet> {
 }
 
 /// Makes the kernel check that a neighbour is still reachable.
-fn probe(device: u32, address: IpAddr, hardware: &[u8]) -> io::Result<()> {
+fn probe(device: u32, address: IpAddr, mac_address: &[u8]) -> io::Result<()> {
     let mut message = NeighbourMessage::default();
     message.header.family = if address.is_ipv4() { AddressFamily::Inet } else { AddressFamily::Inet6 };
     message.header.ifindex = device;
     message.header.state = NeighbourState::Probe;
-    message.attributes =
-        vec![NeighbourAttribute::Destination(address.into()), NeighbourAttribute::LinkLayerAddress(hardware.to_vec())];
+    message.attributes = vec![
+        NeighbourAttribute::Destination(address.into()),
+        NeighbourAttribute::LinkLayerAddress(mac_address.to_vec()),
+    ];
     netlink::execute(RouteNetlinkMessage::NewNeighbour(message), NLM_F_CREATE | NLM_F_REPLACE)
 }
 
@@ -330,7 +336,7 @@ pub fn source_for(address: IpAddr) -> io::Result<IpAddr> {
     let any: IpAddr = if address.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
     let socket = UdpSocket::bind((any, 0))?;
     // Nothing is sent.
-    socket.connect((address, DISCARD))?;
+    socket.connect((address, DISCARD_PORT))?;
     Ok(socket.local_addr()?.ip())
 }
 
@@ -360,7 +366,7 @@ pub fn driver(device: &str) -> io::Result<String> {
 fn trigger_resolution(address: IpAddr) {
     let any: IpAddr = if address.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
     // An unreachable address is reported when the next lookup does not find it.
-    let _ = UdpSocket::bind((any, 0)).and_then(|socket| socket.send_to(&[], SocketAddr::new(address, DISCARD)));
+    let _ = UdpSocket::bind((any, 0)).and_then(|socket| socket.send_to(&[], SocketAddr::new(address, DISCARD_PORT)));
 }
 
 /// The bridges' forwarding entries for `AddressFamily::Bridge`, or all neighbour tables for `AddressFamily::Unspec`.
@@ -378,7 +384,7 @@ fn parse_neighbour(payload: &[u8]) -> Option<NeighbourEntry> {
         match NeighbourAttribute::parse_with_param(&attribute, header.family) {
             Ok(NeighbourAttribute::Destination(NeighbourAddress::Inet(ip))) => entry.address = Some(ip.into()),
             Ok(NeighbourAttribute::Destination(NeighbourAddress::Inet6(ip))) => entry.address = Some(ip.into()),
-            Ok(NeighbourAttribute::LinkLayerAddress(hardware)) => entry.hardware = hardware,
+            Ok(NeighbourAttribute::LinkLayerAddress(mac_address)) => entry.mac_address = mac_address,
             Ok(NeighbourAttribute::Controller(bridge)) => entry.bridge = Some(bridge),
             _ => {}
         }
@@ -402,7 +408,7 @@ mod tests {
         let network = Network::read().unwrap();
         let (index, device) = network.device("lo").unwrap();
         assert_eq!((index, device.kind.as_deref()), (1, None));
-        let expected = DeviceAddress { device: 1, network: "127.0.0.1/8".parse().unwrap(), is_main: false };
+        let expected = DeviceAddress { device: 1, network: "127.0.0.1/8".parse().unwrap(), is_primary: false };
         assert!(network.addresses.contains(&expected), "{network:?}");
     }
 

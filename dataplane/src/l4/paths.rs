@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use super::plan::NextHop;
-use super::{Exposed, Hook, Node, Protocol, UnreachableBackend};
+use super::{ExposedPortConfig, Hook, Node, Protocol, UnreachableBackend};
 
 /// How new clients of a port are served.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -30,7 +30,7 @@ pub enum PathKind {
     Userspace,
 }
 
-/// A node behind a port: the protocol, the port number and the node's address.
+/// Another node that serves an exposed port: the protocol, the port number and the node's address.
 pub type RelayTarget = (Protocol, u16, IpAddr);
 
 /// The state that determines the paths.
@@ -38,7 +38,7 @@ pub type RelayTarget = (Protocol, u16, IpAddr);
 pub struct Reachability<'a> {
     pub unreachable_backends: &'a [UnreachableBackend],
     pub next_hops: &'a BTreeMap<IpAddr, NextHop>,
-    /// The nodes in the maps, and those among them that did not respond.
+    /// The nodes in the eBPF maps, and those among them that did not respond.
     pub relayed: &'a BTreeSet<RelayTarget>,
     pub unresponsive: &'a BTreeSet<RelayTarget>,
     /// The primary external device.
@@ -59,7 +59,7 @@ enum RelayError {
 }
 
 impl Reachability<'_> {
-    pub fn path(&self, exposed: &Exposed) -> PortPath {
+    pub fn path(&self, exposed: &ExposedPortConfig) -> PortPath {
         let mut has_local = false;
         let mut problem = None;
         for backend in exposed.backends.iter().filter(|backend| !backend.draining && backend.weight > 0) {
@@ -89,7 +89,7 @@ impl Reachability<'_> {
     }
 
     /// The device through which clients are relayed to a node, or the reason why they are not.
-    fn relay_device(&self, exposed: &Exposed, node: &Node) -> Result<u32, RelayError> {
+    fn relay_device(&self, exposed: &ExposedPortConfig, node: &Node) -> Result<u32, RelayError> {
         let address = node.address;
         let target = (exposed.protocol, exposed.port, node.address);
         match self.next_hops.get(&address) {
@@ -131,7 +131,7 @@ mod tests {
             primary: Some((2, &hook)),
         };
 
-        let remote = Exposed {
+        let remote = ExposedPortConfig {
             port: 443,
             protocol: Protocol::Tcp,
             from: Vec::new(),
@@ -142,12 +142,17 @@ mod tests {
             nodes: vec![Node { id: 2, address, weight: 1 }],
         };
         let backend = Backend { id: 1, address: "10.9.0.2:80".parse().unwrap(), weight: 1, draining: false };
-        let local = Exposed { backends: vec![backend], ..remote.clone() };
+        let local = ExposedPortConfig { backends: vec![backend], ..remote.clone() };
 
         assert_path(state.path(&remote), PathKind::Xdp, false, "");
-        assert_path(state.path(&Exposed { nodes: Vec::new(), ..remote.clone() }), PathKind::Userspace, false, "");
         assert_path(
-            state.path(&Exposed { protocol: Protocol::Udp, ..remote.clone() }),
+            state.path(&ExposedPortConfig { nodes: Vec::new(), ..remote.clone() }),
+            PathKind::Userspace,
+            false,
+            "",
+        );
+        assert_path(
+            state.path(&ExposedPortConfig { protocol: Protocol::Udp, ..remote.clone() }),
             PathKind::Userspace,
             true,
             "1450",
@@ -159,6 +164,11 @@ mod tests {
         let state = Reachability { unresponsive: &relayed, ..state };
         assert_path(state.path(&remote), PathKind::Userspace, true, "does not respond on port 443/tcp");
         assert_path(state.path(&local), PathKind::Kernel, false, "");
-        assert_path(state.path(&Exposed { spread: true, ..local }), PathKind::Kernel, true, "does not respond");
+        assert_path(
+            state.path(&ExposedPortConfig { spread: true, ..local }),
+            PathKind::Kernel,
+            true,
+            "does not respond",
+        );
     }
 }

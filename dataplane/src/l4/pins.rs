@@ -25,12 +25,12 @@ use rustix::io::Errno;
 use rustix::mount::{MountFlags, mount};
 
 use super::clsact::Filter;
-use super::unavailable::{Unavailable, denied};
+use super::unavailable::{Unavailable, permission_error};
 
 /// The standard mount point of the BPF file system.
-const FILE_SYSTEM: &str = "/sys/fs/bpf";
+const BPF_MOUNT_POINT: &str = "/sys/fs/bpf";
 /// `BPF_FS_MAGIC` of linux/magic.h.
-const MAGIC: u32 = 0xcafe_4a11;
+const BPF_FS_MAGIC: u32 = 0xcafe_4a11;
 /// Commands of bpf(2).
 const BPF_OBJ_GET: libc::c_long = 7;
 const BPF_LINK_DETACH: libc::c_long = 34;
@@ -64,36 +64,39 @@ pub struct Pins {
     /// The inode number of the network namespace.
     namespace: u64,
     /// The directories of other layouts and namespaces, which are removed once the new maps are filled.
-    others: Vec<PathBuf>,
+    stale_directories: Vec<PathBuf>,
 }
 
 impl Pins {
-    pub fn open(node: &Path) -> Result<Pins, Unavailable> {
-        if node.starts_with(FILE_SYSTEM) && !is_on_bpf_file_system(Path::new(FILE_SYSTEM)) {
-            mount("bpf", FILE_SYSTEM, "bpf", MountFlags::empty(), None).map_err(|error| match error {
-                Errno::PERM => denied(format!("mounting {FILE_SYSTEM}, which needs CAP_SYS_ADMIN,"), error.into()),
-                error => pin_error(node, error.into()),
+    pub fn open(node_directory: &Path) -> Result<Pins, Unavailable> {
+        if node_directory.starts_with(BPF_MOUNT_POINT) && !is_on_bpf_file_system(Path::new(BPF_MOUNT_POINT)) {
+            mount("bpf", BPF_MOUNT_POINT, "bpf", MountFlags::empty(), None).map_err(|error| match error {
+                Errno::PERM => {
+                    permission_error(format!("mounting {BPF_MOUNT_POINT}, which needs CAP_SYS_ADMIN,"), error.into())
+                }
+                error => pin_error(node_directory, error.into()),
             })?;
         }
 
-        let namespace = fs::metadata("/proc/thread-self/ns/net").map_err(|source| pin_error(node, source))?.ino();
-        let directory = node.join(format!("{}-{namespace}", orca_ebpf::LAYOUT));
-        fs::create_dir_all(&directory).map_err(|source| pin_error(node, source))?;
+        let namespace =
+            fs::metadata("/proc/thread-self/ns/net").map_err(|source| pin_error(node_directory, source))?.ino();
+        let directory = node_directory.join(format!("{}-{namespace}", orca_ebpf::LAYOUT));
+        fs::create_dir_all(&directory).map_err(|source| pin_error(node_directory, source))?;
         if !is_on_bpf_file_system(&directory) {
-            return Err(pin_error(node, io::Error::other("the directory is not on a BPF file system")));
+            return Err(pin_error(node_directory, io::Error::other("the directory is not on a BPF file system")));
         }
 
-        let mut others = Vec::new();
-        for entry in fs::read_dir(node).map_err(|source| pin_error(node, source))? {
-            others.push(entry.map_err(|source| pin_error(node, source))?.path());
+        let mut stale_directories = Vec::new();
+        for entry in fs::read_dir(node_directory).map_err(|source| pin_error(node_directory, source))? {
+            stale_directories.push(entry.map_err(|source| pin_error(node_directory, source))?.path());
         }
-        others.retain(|other| *other != directory);
-        Ok(Pins { directory, namespace, others })
+        stale_directories.retain(|other| *other != directory);
+        Ok(Pins { directory, namespace, stale_directories })
     }
 
     /// Removes all pins of a node. `stop` is called for each directory first.
-    pub fn remove(node: &Path, stop: impl Fn(&Path)) -> io::Result<()> {
-        let directories = match fs::read_dir(node) {
+    pub fn remove(node_directory: &Path, stop: impl Fn(&Path)) -> io::Result<()> {
+        let directories = match fs::read_dir(node_directory) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
             directories => directories?,
         };
@@ -102,7 +105,7 @@ impl Pins {
             stop(&directory);
             clear(&directory)?;
         }
-        fs::remove_dir(node)
+        fs::remove_dir(node_directory)
     }
 
     /// Pins the named maps of an earlier layout here too, unless they are absent there or exist here. The programs of
@@ -126,7 +129,7 @@ impl Pins {
 
     /// Removes the pins of other layouts and namespaces.
     pub fn remove_stale(&mut self) -> io::Result<()> {
-        self.others.drain(..).try_for_each(|other| clear(&other))
+        self.stale_directories.drain(..).try_for_each(|other| clear(&other))
     }
 
     pub fn path(&self, name: &str) -> PathBuf {
@@ -138,7 +141,7 @@ impl Pins {
         let mut devices = Vec::new();
         for entry in fs::read_dir(&self.directory)? {
             let name = entry?.file_name();
-            let parts = name.to_str().and_then(|name| name.split_once(LINK));
+            let parts = name.to_str().and_then(|name| name.split_once(LINK_SEPARATOR));
             devices
                 .extend(parts.filter(|(name, _)| *name == program).and_then(|(_, device)| device.parse::<u32>().ok()));
         }
@@ -147,7 +150,7 @@ impl Pins {
 
     /// Where the link of a program to a device is pinned.
     fn link(&self, program: &str, device: u32) -> PathBuf {
-        self.path(&format!("{program}{LINK}{device}"))
+        self.path(&format!("{program}{LINK_SEPARATOR}{device}"))
     }
 
     pub fn detach(&self, program: &str, device: u32) -> io::Result<()> {
@@ -200,8 +203,8 @@ impl Pins {
         }
 
         // A device has only one XDP program, so that of another layout is detached. Limits are briefly not enforced.
-        for other in &self.others {
-            detach(&other.join(format!("{name}{LINK}{device}")))?;
+        for other in &self.stale_directories {
+            detach(&other.join(format!("{name}{LINK_SEPARATOR}{device}")))?;
         }
         let id = program.attach_to_if_index(device, XdpMode::Driver)?;
         FdLink::try_from(program.take_link(id)?)?.pin(path)?;
@@ -210,39 +213,46 @@ impl Pins {
 
     /// Attaches a program to the sockets of a cgroup and its descendants. Another version also runs until it is
     /// replaced, but each ignores addresses that the other has rewritten.
-    pub fn attach_to_sockets(&self, name: &str, group: &File, program: &mut CgroupSockAddr) -> Result<(), AttachError> {
-        let path = self.path(&format!("{name}{LINK}sockets"));
-        let new = self.path(&format!("{name}{LINK}new"));
+    pub fn attach_to_sockets(
+        &self,
+        name: &str,
+        cgroup: &File,
+        program: &mut CgroupSockAddr,
+    ) -> Result<(), AttachError> {
+        let path = self.path(&format!("{name}{LINK_SEPARATOR}sockets"));
+        let new = self.path(&format!("{name}{LINK_SEPARATOR}new"));
         // This pin is left over if a process exited between the two steps below.
         match fs::remove_file(&new) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error.into()),
             _ => {}
         }
         // A link is never exclusive, and the kernel accepts no flag to specify that.
-        let id = program.attach(group, CgroupAttachMode::Single)?;
+        let id = program.attach(cgroup, CgroupAttachMode::Single)?;
         FdLink::try_from(program.take_link(id)?)?.pin(&new)?;
         Ok(fs::rename(new, path)?)
     }
 }
 
-fn pin_error(node: &Path, source: io::Error) -> Unavailable {
+fn pin_error(node_directory: &Path, source: io::Error) -> Unavailable {
     match source.kind() {
-        io::ErrorKind::PermissionDenied => denied(format!("access to `{}`", node.display()), source),
-        _ => Unavailable::NoFileSystem { path: node.to_owned(), source },
+        io::ErrorKind::PermissionDenied => {
+            permission_error(format!("access to `{}`", node_directory.display()), source)
+        }
+        _ => Unavailable::NoFileSystem { path: node_directory.to_owned(), source },
     }
 }
 
 /// Separates the program name from the device index; no map name contains it.
-const LINK: &str = "-at-";
+const LINK_SEPARATOR: &str = "-at-";
 
 fn is_on_bpf_file_system(path: &Path) -> bool {
-    statfs(path).is_ok_and(|stats| stats.f_type as u32 == MAGIC)
+    statfs(path).is_ok_and(|stats| stats.f_type as u32 == BPF_FS_MAGIC)
 }
 
 /// Removes a directory of pins. Programs are detached first, so that none runs without its maps.
 fn clear(directory: &Path) -> io::Result<()> {
     let mut files = fs::read_dir(directory)?.map(|entry| Ok(entry?.path())).collect::<io::Result<Vec<_>>>()?;
-    files.sort_by_key(|file| !file.to_string_lossy().contains(LINK));
+    files.sort_by_key(|file| !file.to_string_lossy().contains(LINK_SEPARATOR));
     files.iter().try_for_each(|file| detach(file))?;
     fs::remove_dir(directory)
 }
@@ -261,7 +271,7 @@ fn detach(path: &Path) -> io::Result<()> {
 }
 
 fn device_of(path: &Path) -> Option<u32> {
-    path.file_name()?.to_str()?.split_once(LINK)?.1.parse().ok()
+    path.file_name()?.to_str()?.split_once(LINK_SEPARATOR)?.1.parse().ok()
 }
 
 fn recorded_filter(path: &Path) -> Option<Filter> {

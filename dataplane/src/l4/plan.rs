@@ -15,7 +15,7 @@ use orca_ebpf::{
 };
 
 use super::network::Network;
-use super::{ApplyError, Backend, Exposed, Node};
+use super::{ApplyError, Backend, ExposedPortConfig, Node};
 
 /// The contents of the eBPF maps, excluding entries that the programs write.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -26,23 +26,24 @@ pub struct MapContents {
     pub draining: BTreeSet<Index>,
     /// The indices of removed backends. Tracked connections may still refer to them, so they are not reused yet.
     pub retired: BTreeSet<Index>,
-    /// The frontend address that most clients of each container see.
+    /// The frontend of each container: the node's address and port that most of its clients connect to.
     pub default_frontends: BTreeMap<Endpoint, Frontend>,
+    /// The source networks in the allow lists of the ports.
     pub allowed: BTreeSet<Prefix<Allowed>>,
-    /// The scope of each known network: `OWN`, `INSIDE` or `NODE`.
+    /// The scope of each known network: `SCOPE_OWN_ADDRESS`, `SCOPE_CONTAINER_NETWORK` or `SCOPE_OTHER_NODE`.
     pub scopes: BTreeMap<Prefix<Address>, u32>,
     /// The bitmap of the IPv4 /16 blocks that contain none of the `scopes`. Missing words are 0.
-    pub distant_blocks: Vec<u64>,
+    pub external_blocks: Vec<u64>,
 }
 
 impl MapContents {
     /// Whether this is an address of the node, other than a loopback address.
-    pub fn is_own(&self, address: Address) -> bool {
-        self.scopes.get(&Prefix { bits: 128, of: address }) == Some(&OWN)
+    pub fn is_own_address(&self, address: Address) -> bool {
+        self.scopes.get(&Prefix { bits: 128, data: address }) == Some(&SCOPE_OWN_ADDRESS)
     }
 }
 
-/// An exposed port with its ring.
+/// An exposed port with its ring, the Maglev table whose slots map flow hashes to backends.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct BalancedPort {
     pub service: Service,
@@ -50,14 +51,14 @@ pub struct BalancedPort {
     /// The division of new clients between this node and others, if [`Service::SPREAD`] is set.
     pub shares: Option<Arc<Shares>>,
     /// The backends whose connections the ring preserves; empty after a restart.
-    pub live: BTreeSet<Index>,
+    pub live_backends: BTreeSet<Index>,
     /// The recipients of new flows. The kernel does not store them, so they are unknown after a restart.
-    pub members: Option<Vec<Share>>,
+    pub members: Option<Vec<RingMember>>,
 }
 
 /// The input to slot assignment. Sorted by the first field, so that every node fills its rings in the same order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Share {
+pub struct RingMember {
     id: u64,
     backend_index: Index,
     weight: u16,
@@ -67,7 +68,7 @@ pub struct Share {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Prefix<T> {
     pub bits: u32,
-    pub of: T,
+    pub data: T,
 }
 
 /// The slots of a port, with the properties that would otherwise require a scan for every port on every change.
@@ -75,6 +76,7 @@ pub struct Prefix<T> {
 pub struct Ring {
     slots: Arc<[Slot; SLOTS]>,
     pub has_backends: bool,
+    /// Whether any slot has changed its backend, while the previous backend may still have connections.
     pub is_moving: bool,
 }
 
@@ -95,16 +97,16 @@ impl Deref for Ring {
 }
 
 /// The scope of an address of the node itself.
-const OWN: u32 = 1;
+const SCOPE_OWN_ADDRESS: u32 = 1;
 /// The scope of an address in a container network.
-const INSIDE: u32 = 2;
+const SCOPE_CONTAINER_NETWORK: u32 = 2;
 /// The scope of an address of another node.
-const NODE: u32 = 3;
+const SCOPE_OTHER_NODE: u32 = 3;
 
 /// The state of the host's network.
 #[derive(Debug, Default)]
 pub struct HostNetwork {
-    /// The scope of each known network: `OWN`, `INSIDE` or `NODE`.
+    /// The scope of each known network: `SCOPE_OWN_ADDRESS`, `SCOPE_CONTAINER_NETWORK` or `SCOPE_OTHER_NODE`.
     pub scopes: BTreeMap<Prefix<Address>, u32>,
     /// The default frontend for clients, keyed by whether it is IPv6. The port is not set.
     pub frontends: BTreeMap<bool, Frontend>,
@@ -144,18 +146,20 @@ impl HostNetwork {
             }
             if !external.contains(&assigned.device) && assigned.network.prefix_len() < assigned.network.max_prefix_len()
             {
-                scopes.entry(prefix(&assigned.network.trunc())).or_insert(INSIDE);
+                scopes.entry(prefix(&assigned.network.trunc())).or_insert(SCOPE_CONTAINER_NETWORK);
             }
-            scopes.insert(prefix(&IpNet::from(address)), OWN);
+            scopes.insert(prefix(&IpNet::from(address)), SCOPE_OWN_ADDRESS);
         }
 
         // Replies to containers on other nodes must not be rewritten either.
-        for tunneled in &network.tunneled {
-            scopes.entry(prefix(tunneled)).or_insert(INSIDE);
+        for tunneled_networks in &network.tunneled_networks {
+            scopes.entry(prefix(tunneled_networks)).or_insert(SCOPE_CONTAINER_NETWORK);
         }
 
         for device in external {
-            for assigned in network.addresses.iter().filter(|assigned| assigned.device == *device && assigned.is_main) {
+            for assigned in
+                network.addresses.iter().filter(|assigned| assigned.device == *device && assigned.is_primary)
+            {
                 let address = assigned.network.addr();
                 frontends.entry(address.is_ipv6()).or_insert(Frontend {
                     address: from_ip(address),
@@ -172,7 +176,7 @@ impl HostNetwork {
     /// `nodes` are the other nodes of the cluster; `next_hops` are the next hops to some of them.
     pub fn with_nodes(mut self, nodes: &BTreeSet<IpAddr>, next_hops: BTreeMap<IpAddr, NextHop>) -> HostNetwork {
         for node in nodes {
-            self.scopes.entry(prefix(&IpNet::from(*node))).or_insert(NODE);
+            self.scopes.entry(prefix(&IpNet::from(*node))).or_insert(SCOPE_OTHER_NODE);
         }
         HostNetwork { next_hops, ..self }
     }
@@ -191,23 +195,23 @@ pub struct TrackedConnections {
 /// moving slot and every relayed port is assumed to still have connections.
 pub fn plan(
     old: &MapContents,
-    exposed: &[Exposed],
+    exposed: &[ExposedPortConfig],
     host: &HostNetwork,
     tracked: Option<&TrackedConnections>,
 ) -> Result<MapContents, ApplyError> {
     let exposed = by_port(exposed)?;
-    let local = exposed.iter().filter(|(port, exposed)| backends(exposed, **port).next().is_some()).count();
+    let local_port_count = exposed.iter().filter(|(port, exposed)| backends(exposed, **port).next().is_some()).count();
     // Local containers take precedence over relaying, which the host can also do.
-    let mut relay_ports_left = (LOCAL_MAX as usize).saturating_sub(local);
+    let mut relay_ports_left = (LOCAL_MAX as usize).saturating_sub(local_port_count);
 
     let frontends = default_frontends(old, &exposed, host);
     let mut new = MapContents {
         scopes: host.scopes.clone(),
-        distant_blocks: distant_blocks(&host.scopes),
+        external_blocks: external_blocks(&host.scopes),
         ..MapContents::default()
     };
     let mut free_services =
-        unused_indices(0..SERVICES_MAX, old.services.values().map(|balanced| balanced.service.index));
+        unused_indices(0..SERVICES_MAX, old.services.values().map(|balanced_port| balanced_port.service.index));
     let mut free_backends =
         unused_indices(1..BACKENDS_MAX, old.backends.keys().chain(&old.retired).map(|index| u32::from(*index)));
     let known: BTreeMap<_, _> = old
@@ -217,12 +221,12 @@ pub fn plan(
         .collect();
 
     for (port, exposed) in exposed {
-        let before = old.services.get(&port);
-        let service_index = before.map(|before| before.service.index).or_else(|| free_services.next());
+        let previous = old.services.get(&port);
+        let service_index = previous.map(|previous| previous.service.index).or_else(|| free_services.next());
         let service_index = service_index.ok_or(ApplyError::TooManyPorts { max: SERVICES_MAX })?;
 
         let mut members = Vec::new();
-        let mut live = BTreeSet::new();
+        let mut live_backends = BTreeSet::new();
         // A backend keeps its index for as long as it stays in the maps.
         let mut assign_index = |id: u64, endpoint: Endpoint| {
             let known = known.get(&(service_index, id, endpoint)).copied();
@@ -247,21 +251,21 @@ pub fn plan(
             };
             new.backends.insert(backend_index, entry);
             new.default_frontends.insert(endpoint, *frontend);
-            live.insert(backend_index);
+            live_backends.insert(backend_index);
 
             if !backend.draining {
-                members.push(Share { id: backend.id, backend_index, weight: backend.weight });
+                members.push(RingMember { id: backend.id, backend_index, weight: backend.weight });
             }
             if backend.draining || backend.weight == 0 {
                 new.draining.insert(backend_index);
             }
         }
 
-        let is_local = !live.is_empty();
+        let is_local = !live_backends.is_empty();
         let has_ready = !members.is_empty();
         let local_weight = members.iter().map(|share| u32::from(share.weight)).sum();
-        let flags_before = before.map_or(0, |before| before.service.flags);
-        let had_nodes = flags_before & Service::RELAYED != 0;
+        let previous_flags = previous.map_or(0, |previous| previous.service.flags);
+        let had_nodes = previous_flags & Service::RELAYED != 0;
         // A relayed UDP flow ends when its node is no longer a backend.
         let keeps_flows = had_nodes && exposed.protocol == Protocol::Udp;
 
@@ -291,8 +295,8 @@ pub fn plan(
                     new.draining.insert(backend_index);
                 }
                 if !has_ready {
-                    live.insert(backend_index);
-                    members.push(Share { id: node.id, backend_index, weight: node.weight });
+                    live_backends.insert(backend_index);
+                    members.push(RingMember { id: node.id, backend_index, weight: node.weight });
                 }
             }
             relay_ports_left -= usize::from(!node_indices.is_empty() && !is_local);
@@ -305,13 +309,13 @@ pub fn plan(
         let shares = is_spread.then(|| Arc::new(shares(local_weight, &exposed.nodes, &node_indices)));
 
         members.sort();
-        let slots = ring(port, before, &members, &live, tracked);
+        let slots = ring(port, previous, &members, &live_backends, tracked);
 
         let flag = |is_set: bool, flag| if is_set { flag } else { 0 };
         let service = Service {
             index: service_index,
-            ring: before.map_or(0, |before| before.service.ring),
-            flags: (flags_before & Service::HOST_FLOWS)
+            ring: previous.map_or(0, |previous| previous.service.ring),
+            flags: (previous_flags & Service::HOST_FLOWS)
                 | flag(is_spread, Service::SPREAD)
                 | flag(!exposed.from.is_empty(), Service::RESTRICTED)
                 | flag(is_local, Service::LOCAL)
@@ -323,20 +327,20 @@ pub fn plan(
                 .get(&(port.version == Family::V6.version()))
                 .map_or(Address::default(), |frontend| frontend.address),
         };
-        new.services.insert(port, BalancedPort { service, slots, shares, live, members: Some(members) });
+        new.services.insert(port, BalancedPort { service, slots, shares, live_backends, members: Some(members) });
 
         // In the encoding of these maps, `::/0` would include every IPv4 address.
         let is_of_family = |network: &&IpNet| network.addr().is_ipv4() == (port.version == Family::V4.version());
         new.allowed.extend(exposed.from.iter().filter(is_of_family).map(|network| {
-            let Prefix { bits, of } = prefix(&network.trunc());
-            Prefix { bits: 32 + bits, of: Allowed { service: service_index, source: of } }
+            let Prefix { bits, data } = prefix(&network.trunc());
+            Prefix { bits: 32 + bits, data: Allowed { service: service_index, source: data } }
         }));
     }
 
     let removed = old.backends.keys().filter(|index| !new.backends.contains_key(index));
     new.retired = removed.chain(&old.retired).copied().collect();
 
-    if new.services.values().filter(|balanced| balanced.slots.has_backends).count() > LOCAL_MAX as usize {
+    if new.services.values().filter(|balanced_port| balanced_port.slots.has_backends).count() > LOCAL_MAX as usize {
         return Err(ApplyError::TooManyPorts { max: LOCAL_MAX });
     }
     if new.allowed.len() > ALLOWED_MAX as usize {
@@ -348,23 +352,23 @@ pub fn plan(
 /// Computes a port's slots from the previous ones.
 fn ring(
     port: Port,
-    before: Option<&BalancedPort>,
-    members: &[Share],
-    live: &BTreeSet<Index>,
+    previous: Option<&BalancedPort>,
+    members: &[RingMember],
+    live_backends: &BTreeSet<Index>,
     tracked: Option<&TrackedConnections>,
 ) -> Ring {
-    let unchanged = before.filter(|before| before.members.as_deref() == Some(members));
-    if let Some(unchanged) =
-        unchanged.filter(|unchanged| !unchanged.slots.is_moving || tracked.is_none() && unchanged.live == *live)
-    {
+    let unchanged = previous.filter(|previous| previous.members.as_deref() == Some(members));
+    if let Some(unchanged) = unchanged.filter(|unchanged| {
+        !unchanged.slots.is_moving || tracked.is_none() && unchanged.live_backends == *live_backends
+    }) {
         return unchanged.slots.clone();
     }
 
     // Whether a tracked connection of a slot belongs to a live backend other than `current`.
-    let is_elsewhere = |slot: usize, current: Index| {
-        let Some(tracked) = tracked else { return !live.is_empty() };
+    let has_connection_to_other_backend = |slot: usize, current: Index| {
+        let Some(tracked) = tracked else { return !live_backends.is_empty() };
         let mut connections = tracked.slots.range((port, slot, 0)..=(port, slot, Index::MAX));
-        connections.any(|(_, _, backend_index)| *backend_index != current && live.contains(backend_index))
+        connections.any(|(_, _, backend_index)| *backend_index != current && live_backends.contains(backend_index))
     };
 
     let current = unchanged.map_or_else(
@@ -377,8 +381,13 @@ fn ring(
     );
 
     let next_slot = |number: usize| {
-        let before: Slot = before.map_or(Slot::default(), |before| before.slots[number]);
-        maglev::next_slot(before, current[number], |index| live.contains(&index), |index| is_elsewhere(number, index))
+        let previous: Slot = previous.map_or(Slot::default(), |previous| previous.slots[number]);
+        maglev::next_slot(
+            previous,
+            current[number],
+            |index| live_backends.contains(&index),
+            |index| has_connection_to_other_backend(number, index),
+        )
     };
     Ring::new(std::array::from_fn(next_slot))
 }
@@ -395,11 +404,11 @@ fn shares(local_weight: u32, nodes: &[Node], node_indices: &BTreeMap<u64, Index>
     Shares::new(&recipients)
 }
 
-/// Computes [`MapContents::distant_blocks`].
-fn distant_blocks(scopes: &BTreeMap<Prefix<Address>, u32>) -> Vec<u64> {
+/// Computes [`MapContents::external_blocks`].
+fn external_blocks(scopes: &BTreeMap<Prefix<Address>, u32>) -> Vec<u64> {
     let mut words = vec![u64::MAX; EXTERNAL_BLOCK_WORDS as usize];
     for prefix in scopes.keys() {
-        let IpAddr::V4(address) = to_ip(prefix.of) else { continue };
+        let IpAddr::V4(address) = to_ip(prefix.data) else { continue };
         let first = u32::from(address) >> 16;
         let blocks = 1_u32 << (96 + 16 - prefix.bits.clamp(96, 96 + 16));
         for block in first..first + blocks {
@@ -409,7 +418,7 @@ fn distant_blocks(scopes: &BTreeMap<Prefix<Address>, u32>) -> Vec<u64> {
     words
 }
 
-fn by_port(exposed: &[Exposed]) -> Result<BTreeMap<Port, &Exposed>, ApplyError> {
+fn by_port(exposed: &[ExposedPortConfig]) -> Result<BTreeMap<Port, &ExposedPortConfig>, ApplyError> {
     let mut ports = BTreeMap::new();
     for entry in exposed {
         for family in [Family::V4, Family::V6] {
@@ -422,7 +431,7 @@ fn by_port(exposed: &[Exposed]) -> Result<BTreeMap<Port, &Exposed>, ApplyError> 
 }
 
 /// The backends that match this port's IP version.
-fn backends(exposed: &Exposed, port: Port) -> impl Iterator<Item = &Backend> {
+fn backends(exposed: &ExposedPortConfig, port: Port) -> impl Iterator<Item = &Backend> {
     exposed.backends.iter().filter(move |backend| ip_version(backend) == port.version)
 }
 
@@ -431,7 +440,7 @@ fn ip_version(backend: &Backend) -> u8 {
 }
 
 /// The nodes that match this port's IP version.
-fn nodes(exposed: &Exposed, port: Port) -> impl Iterator<Item = &Node> {
+fn nodes(exposed: &ExposedPortConfig, port: Port) -> impl Iterator<Item = &Node> {
     exposed.nodes.iter().filter(move |node| node.address.is_ipv4() == (port.version == Family::V4.version()))
 }
 
@@ -439,7 +448,7 @@ fn nodes(exposed: &Exposed, port: Port) -> impl Iterator<Item = &Node> {
 /// clients of the default port are not tracked.
 fn default_frontends(
     old: &MapContents,
-    exposed: &BTreeMap<Port, &Exposed>,
+    exposed: &BTreeMap<Port, &ExposedPortConfig>,
     host: &HostNetwork,
 ) -> BTreeMap<Endpoint, Frontend> {
     let mut frontends = BTreeMap::new();
@@ -486,8 +495,8 @@ pub fn to_ip(Address(words): Address) -> IpAddr {
 }
 
 fn prefix(network: &IpNet) -> Prefix<Address> {
-    let before = if network.addr().is_ipv4() { 96 } else { 0 };
-    Prefix { bits: before + u32::from(network.prefix_len()), of: from_ip(network.addr()) }
+    let mapped_prefix_bits = if network.addr().is_ipv4() { 96 } else { 0 };
+    Prefix { bits: mapped_prefix_bits + u32::from(network.prefix_len()), data: from_ip(network.addr()) }
 }
 
 #[cfg(test)]
@@ -497,13 +506,13 @@ mod tests {
 
     use orca_ebpf::{Frontend, Protocol, Service};
 
-    use super::{HostNetwork, MapContents, NextHop, TrackedConnections, distant_blocks, plan, prefix};
-    use crate::l4::{Backend, Exposed, Node};
+    use super::{HostNetwork, MapContents, NextHop, TrackedConnections, external_blocks, plan, prefix};
+    use crate::l4::{Backend, ExposedPortConfig, Node};
 
     const NODE: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 9);
 
-    fn exposed(backends: &[(u64, bool)]) -> Exposed {
-        Exposed {
+    fn exposed(backends: &[(u64, bool)]) -> ExposedPortConfig {
+        ExposedPortConfig {
             port: 443,
             protocol: Protocol::Tcp,
             from: Vec::new(),
@@ -532,7 +541,7 @@ mod tests {
     }
 
     fn has_moving_slots(contents: &MapContents) -> bool {
-        contents.services.values().any(|balanced| balanced.slots.is_moving)
+        contents.services.values().any(|balanced_port| balanced_port.slots.is_moving)
     }
 
     #[test]
@@ -555,20 +564,20 @@ mod tests {
     #[test]
     fn a_smaller_mtu_prevents_relaying_only_for_udp() {
         for (protocol, mtus) in [(Protocol::Tcp, vec![1450]), (Protocol::Udp, vec![])] {
-            let exposed = [Exposed { protocol, ..exposed(&[]) }];
+            let exposed = [ExposedPortConfig { protocol, ..exposed(&[]) }];
             let contents = plan(&MapContents::default(), &exposed, &host_network(1450), None).unwrap();
             assert_eq!(contents.backends.values().map(|node| node.frontend.mtu).collect::<Vec<_>>(), mtus);
         }
     }
 
     #[test]
-    fn a_block_is_distant_unless_it_overlaps_a_known_network() {
+    fn a_block_is_external_unless_it_overlaps_a_known_network() {
         let scopes = ["10.224.0.0/11", "192.0.2.1/32", "fd00::/8"]
             .map(|network| (prefix(&network.parse::<ipnet::IpNet>().unwrap()), 2));
-        let words = distant_blocks(&BTreeMap::from(scopes));
-        let is_distant = |[a, b]: [usize; 2]| (words[(a * 256 + b) / 64] >> (b % 64)) & 1 != 0;
+        let words = external_blocks(&BTreeMap::from(scopes));
+        let is_external = |[a, b]: [usize; 2]| (words[(a * 256 + b) / 64] >> (b % 64)) & 1 != 0;
         let blocks = [[10, 223], [10, 224], [10, 255], [11, 0], [192, 0], [192, 1]];
-        assert_eq!(blocks.map(is_distant), [true, false, false, true, false, true]);
+        assert_eq!(blocks.map(is_external), [true, false, false, true, false, true]);
     }
 
     /// Plans for these backends. Returns the number of slots of each backend, and the number of moving slots.
@@ -580,8 +589,9 @@ mod tests {
             ..HostNetwork::default()
         };
         *contents = plan(contents, &exposed, &host, Some(&TrackedConnections::default())).unwrap();
-        let balanced = contents.services.values().find(|balanced| balanced.service.flags & Service::LOCAL != 0);
-        let slots = balanced.map(|balanced| &balanced.slots[..]).unwrap_or_default();
+        let balanced_port =
+            contents.services.values().find(|balanced_port| balanced_port.service.flags & Service::LOCAL != 0);
+        let slots = balanced_port.map(|balanced_port| &balanced_port.slots[..]).unwrap_or_default();
         let mut shares: BTreeMap<_, usize> = BTreeMap::new();
         slots.iter().for_each(|slot| *shares.entry(slot.current()).or_default() += 1);
         (shares.into_values().collect(), slots.iter().filter(|slot| slot.is_moving()).count())
@@ -600,9 +610,11 @@ mod tests {
     fn after_a_restart_a_draining_backend_gets_no_new_connections() {
         let mut contents = MapContents::default();
         replan(&mut contents, &[(1, false)]);
-        contents.services.values_mut().for_each(|balanced| balanced.members = None);
+        contents.services.values_mut().for_each(|balanced_port| balanced_port.members = None);
         replan(&mut contents, &[(1, true)]);
-        assert!(contents.services.values().all(|balanced| balanced.slots.iter().all(|slot| slot.current() == 0)));
+        assert!(
+            contents.services.values().all(|balanced_port| balanced_port.slots.iter().all(|slot| slot.current() == 0))
+        );
     }
 
     #[test]
@@ -613,9 +625,9 @@ mod tests {
             let relayed = contents.services.keys().filter(|_| relayed).copied().collect();
             let tracked = TrackedConnections { relayed, ..TrackedConnections::default() };
             contents = plan(&contents, &[exposed(backends)], &host, Some(&tracked)).unwrap();
-            let balanced = contents.services.values().next().unwrap();
-            let nodes = balanced.slots.iter().filter(|slot| contents.backends[&slot.current()].is_node()).count();
-            (nodes, balanced.service.flags & (Service::LOCAL | Service::RELAYED))
+            let balanced_port = contents.services.values().next().unwrap();
+            let nodes = balanced_port.slots.iter().filter(|slot| contents.backends[&slot.current()].is_node()).count();
+            (nodes, balanced_port.service.flags & (Service::LOCAL | Service::RELAYED))
         };
 
         assert_eq!(next(&[(1, false)], false), (0, Service::LOCAL));

@@ -39,6 +39,7 @@ pub struct Tables {
     services: HashMap<MapData, Raw<Port>, Raw<Service>>,
     exposed: Array<MapData, u64>,
     local_ports: Array<MapData, Raw<LocalPort>>,
+    /// The Maglev tables, whose slots map flow hashes to backends.
     rings: Array<MapData, Raw<[Slot; SLOTS]>>,
     backends: Array<MapData, Raw<Backend>>,
     frontends: HashMap<MapData, Raw<Endpoint>, Raw<DefaultFrontend>>,
@@ -48,7 +49,7 @@ pub struct Tables {
     pub(super) relayed: HashMap<MapData, Raw<FlowTuple>, Raw<Relay>>,
     counts: PerCpuArray<MapData, Raw<Counts>>,
     unresponsive: Array<MapData, u32>,
-    distant_blocks: Array<MapData, u64>,
+    external_blocks: Array<MapData, u64>,
     draining: Array<MapData, u32>,
     shares: Array<MapData, Raw<Shares>>,
     passed_syns: Array<MapData, u32>,
@@ -71,16 +72,23 @@ pub const LAYOUTS: [Layout; 21] = [
     ("LOCAL_PORTS", 4, size_of::<LocalPort>(), steady::PORTS_MAX),
     ("RINGS", 4, size_of::<[Slot; SLOTS]>(), RINGS_MAX),
     ("BACKENDS", 4, size_of::<Backend>(), BACKENDS_MAX),
+    // The default frontend (the node's address and port) of each container.
     ("FRONTS", size_of::<Endpoint>(), size_of::<DefaultFrontend>(), BACKENDS_MAX),
+    // The scope of each known network: this node, a container network or another node.
     ("PLACES", 4 + size_of::<Address>(), 4, SCOPE_PREFIXES_MAX),
     ("ALLOWED", 4 + size_of::<Allowed>(), 4, ALLOWED_MAX),
     ("TRACKED", size_of::<Flow>(), 4, TRACKED_MAX),
+    // The frontends of clients that do not use the default one.
     ("OTHER_FRONTS", size_of::<BackendFlow>(), size_of::<Frontend>(), TRACKED_MAX),
     ("RELAYED", size_of::<FlowTuple>(), size_of::<Relay>(), RELAYED_MAX),
+    // Short-lived entries for relayed connections.
     ("FLEETING", size_of::<FlowTuple>(), size_of::<Relay>(), TRANSIENT_MAX),
+    // The nodes that did not respond to relayed packets.
     ("SILENT", 4, 4, BACKENDS_MAX),
+    // The state of the rate limits.
     ("CELLS", 4, 8, gcra::CELLS * gcra::ROWS),
     ("COUNTS", 4, size_of::<Counts>(), SERVICES_MAX),
+    // The bitmap of IPv4 /16 blocks that contain no known network.
     ("DISTANT", 4, 8, EXTERNAL_BLOCK_WORDS),
     ("DRAINING", 4, 4, BACKENDS_MAX),
     ("SHARES", 4, size_of::<Shares>(), SERVICES_MAX),
@@ -105,7 +113,7 @@ pub fn has_layouts(programs: &Ebpf, layouts: &[Layout]) -> Result<bool, MapError
 }
 
 /// Removes all services from the maps in this directory, so that their programs pass every packet.
-pub fn stop(directory: &Path) -> Result<(), MapError> {
+pub fn clear_services(directory: &Path) -> Result<(), MapError> {
     let map = Map::from_map_data(MapData::from_pin(directory.join("SERVICES"))?)?;
     let mut services: HashMap<MapData, Raw<Port>, Raw<Service>> = map.try_into()?;
     let ports = services.keys().collect::<Result<Vec<_>, _>>()?;
@@ -142,7 +150,7 @@ impl Tables {
             relayed: map("RELAYED").try_into()?,
             counts: map("COUNTS").try_into()?,
             unresponsive: map("SILENT").try_into()?,
-            distant_blocks: map("DISTANT").try_into()?,
+            external_blocks: map("DISTANT").try_into()?,
             draining: map("DRAINING").try_into()?,
             shares: map("SHARES").try_into()?,
             passed_syns: map("PASSED_SYNS").try_into()?,
@@ -160,8 +168,8 @@ impl Tables {
                 _ => Some(Arc::new(self.shares.get(&service.index, 0)?.0)),
             };
             let slots = Ring::new(slots);
-            let live = BTreeSet::new();
-            contents.services.insert(port, BalancedPort { service, slots, shares, live, members: None });
+            let live_backends = BTreeSet::new();
+            contents.services.insert(port, BalancedPort { service, slots, shares, live_backends, members: None });
         }
 
         for index in 1..BACKENDS_MAX {
@@ -176,7 +184,7 @@ impl Tables {
 
         let tracked = self.tracked()?.into_iter().map(|(_, _, index)| index);
         contents.retired = tracked.filter(|index| !contents.backends.contains_key(index)).collect();
-        contents.distant_blocks = self.distant_blocks.iter().collect::<Result<_, _>>()?;
+        contents.external_blocks = self.external_blocks.iter().collect::<Result<_, _>>()?;
 
         for entry in self.frontends.iter() {
             let (Raw(endpoint), Raw(value)) = entry?;
@@ -184,16 +192,16 @@ impl Tables {
         }
         for entry in self.scopes.iter() {
             let (key, scope) = entry?;
-            contents.scopes.insert(Prefix { bits: key.prefix_len(), of: key.data().0 }, scope);
+            contents.scopes.insert(Prefix { bits: key.prefix_len(), data: key.data().0 }, scope);
         }
         for key in self.allowed.keys() {
             let key = key?;
-            contents.allowed.insert(Prefix { bits: key.prefix_len(), of: key.data().0 });
+            contents.allowed.insert(Prefix { bits: key.prefix_len(), data: key.data().0 });
         }
         Ok(contents)
     }
 
-    /// The backends that own the tracked connections of each moving slot.
+    /// The backends that own the tracked connections of each slot whose backend has changed.
     pub fn tracked(&self) -> Result<BTreeSet<(Port, usize, Index)>, MapError> {
         let mut tracked = BTreeSet::new();
         // The kernel restarts the iteration if an entry is deleted concurrently, so it must be bounded.
@@ -282,9 +290,9 @@ impl Tables {
         }
 
         // These entries come first, because they take effect only when later writes refer to them.
-        for (word, after) in (0_u32..).zip(&new.distant_blocks) {
-            if old.distant_blocks.get(word as usize) != Some(after) {
-                self.distant_blocks.set(word, after, 0)?;
+        for (word, updated) in (0_u32..).zip(&new.external_blocks) {
+            if old.external_blocks.get(word as usize) != Some(updated) {
+                self.external_blocks.set(word, updated, 0)?;
             }
         }
         for (prefix, scope) in changed(&old.scopes, &new.scopes) {
@@ -306,17 +314,17 @@ impl Tables {
             )?;
         }
 
-        for (port, balanced) in old.services.iter().filter(|(port, _)| !new.services.contains_key(*port)) {
+        for (port, balanced_port) in old.services.iter().filter(|(port, _)| !new.services.contains_key(*port)) {
             self.set_service(*port, None)?;
-            self.retired_rings.insert(balanced.service.ring);
+            self.retired_rings.insert(balanced_port.service.ring);
         }
         self.write_services(old, new)?;
 
-        let before = exposed_bitmap(old);
-        let after = exposed_bitmap(new);
-        for word in before.keys().chain(after.keys()) {
-            let bits = after.get(word).copied().unwrap_or_default();
-            if before.get(word) != Some(&bits) {
+        let previous = exposed_bitmap(old);
+        let updated = exposed_bitmap(new);
+        for word in previous.keys().chain(updated.keys()) {
+            let bits = updated.get(word).copied().unwrap_or_default();
+            if previous.get(word) != Some(&bits) {
                 self.exposed.set(*word, bits, 0)?;
             }
         }
@@ -334,7 +342,7 @@ impl Tables {
         if self.retired_rings.is_empty() && contents.retired.is_empty() {
             return Ok(());
         }
-        quiesce();
+        wait_for_running_programs();
         self.retired_rings.clear();
 
         if !contents.retired.is_empty() {
@@ -350,43 +358,44 @@ impl Tables {
 
     /// Writes each ring to an unused location, then points the service at it.
     fn write_services(&mut self, old: &MapContents, new: &mut MapContents) -> Result<(), MapError> {
-        let used: BTreeSet<u32> = old.services.values().map(|balanced| balanced.service.ring).collect();
+        let used: BTreeSet<u32> = old.services.values().map(|balanced_port| balanced_port.service.ring).collect();
         let mut free: VecDeque<u32> =
             (1..RINGS_MAX).filter(|ring| !used.contains(ring) && !self.retired_rings.contains(ring)).collect();
 
         // A ring must be freed before it is needed, so the ports that give one up come first.
         let mut ports: Vec<_> = new.services.iter_mut().collect();
-        ports.sort_by_key(|(_, balanced)| balanced.slots.has_backends);
-        for (port, balanced) in ports {
-            let before = old.services.get(port);
-            if before == Some(&*balanced) {
+        ports.sort_by_key(|(_, balanced_port)| balanced_port.slots.has_backends);
+        for (port, balanced_port) in ports {
+            let previous = old.services.get(port);
+            if previous == Some(&*balanced_port) {
                 continue;
             }
 
-            if !balanced.slots.has_backends {
-                balanced.service.ring = 0;
-            } else if before.is_none_or(|before| before.slots != balanced.slots) {
+            if !balanced_port.slots.has_backends {
+                balanced_port.service.ring = 0;
+            } else if previous.is_none_or(|previous| previous.slots != balanced_port.slots) {
                 if free.is_empty() {
-                    quiesce();
+                    wait_for_running_programs();
                     free.extend(mem::take(&mut self.retired_rings).into_iter().filter(|ring| *ring != 0));
                 }
-                balanced.service.ring = free.pop_front().expect("there are more rings than services");
-                self.rings.set(balanced.service.ring, Raw(*balanced.slots), 0)?;
+                balanced_port.service.ring = free.pop_front().expect("there are more rings than services");
+                self.rings.set(balanced_port.service.ring, Raw(*balanced_port.slots), 0)?;
             }
 
-            if let Some(shares) = &balanced.shares {
-                self.shares.set(balanced.service.index, Raw(**shares), 0)?;
+            if let Some(shares) = &balanced_port.shares {
+                self.shares.set(balanced_port.service.index, Raw(**shares), 0)?;
             }
-            if before.is_none() {
+            if previous.is_none() {
                 let processors = aya::util::nr_cpus().map_err(|(_, error)| MapError::IoError(error))?;
                 let zeros = PerCpuValues::try_from(vec![Raw(Counts::default()); processors])?;
-                self.counts.set(balanced.service.index, zeros, 0)?;
+                self.counts.set(balanced_port.service.index, zeros, 0)?;
                 // Until now the host received all connections to this port.
-                self.set_passed_syn(&balanced.service, true)?;
+                self.set_passed_syn(&balanced_port.service, true)?;
             }
 
-            self.set_service(*port, Some(balanced.service))?;
-            let replaced = before.map(|before| before.service.ring).filter(|ring| *ring != balanced.service.ring);
+            self.set_service(*port, Some(balanced_port.service))?;
+            let replaced =
+                previous.map(|previous| previous.service.ring).filter(|ring| *ring != balanced_port.service.ring);
             self.retired_rings.extend(replaced);
         }
         Ok(())
@@ -443,7 +452,7 @@ fn changed<'a, K: Ord, V: PartialEq>(
 }
 
 fn key<T: Plain>(prefix: &Prefix<T>) -> Key<Raw<T>> {
-    Key::new(prefix.bits, Raw(prefix.of))
+    Key::new(prefix.bits, Raw(prefix.data))
 }
 
 /// A missing entry is not an error, because the kernel evicts connections automatically.
@@ -457,7 +466,7 @@ fn ignore_missing(removed: Result<(), MapError>) -> Result<(), MapError> {
 }
 
 /// Waits until every program that may have read the old state is done with its packet.
-pub fn quiesce() {
+pub fn wait_for_running_programs() {
     // The barrier waits for each CPU to finish its current work. It fails on systems with tickless CPUs (`nohz_full`).
     if membarrier(MembarrierCommand::Global).is_err() {
         thread::sleep(PACKET_TIME_MAX);

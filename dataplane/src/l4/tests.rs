@@ -1,5 +1,6 @@
 //! Runs single packets through the programs in the kernel and checks the results. Without root, the tests count as
-//! skipped.
+//! skipped. `guard` (XDP) and `limit` enforce the limits, `enter` forwards clients' packets, `guard_and_enter` does
+//! both, and `leave` rewrites replies.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
@@ -14,7 +15,7 @@ use orca_ebpf::{Counts, Service};
 use super::network::{Device, DeviceAddress, Network};
 use super::plan::{HostNetwork, MapContents, NextHop, plan};
 use super::tables::Tables;
-use super::{Backend, CLASSIFIERS, Exposed, Node, OBJECT, Protocol, classifier, guard_program};
+use super::{Backend, ExposedPortConfig, Node, OBJECT, Protocol, TC_PROGRAMS, classifier, guard_program};
 
 mod flows;
 mod fragments;
@@ -46,7 +47,7 @@ struct Harness {
 }
 
 /// A node with an IPv4 and an IPv6 container behind port 443. `None` if the test cannot run.
-fn harness(change: impl Fn(&mut Exposed)) -> Option<Harness> {
+fn harness(change: impl Fn(&mut ExposedPortConfig)) -> Option<Harness> {
     let exposed = [Protocol::Tcp, Protocol::Udp].map(|protocol| {
         let mut exposed = exposed(443, protocol);
         change(&mut exposed);
@@ -56,14 +57,14 @@ fn harness(change: impl Fn(&mut Exposed)) -> Option<Harness> {
 }
 
 /// A port with an IPv4 and an IPv6 container.
-fn exposed(port: u16, protocol: Protocol) -> Exposed {
+fn exposed(port: u16, protocol: Protocol) -> ExposedPortConfig {
     let backends = ["10.9.0.2:8080", "[fd00::2]:8080"].map(|address| Backend {
         id: 1,
         address: address.parse().unwrap(),
         weight: 1,
         draining: false,
     });
-    Exposed {
+    ExposedPortConfig {
         port,
         protocol,
         from: Vec::new(),
@@ -76,20 +77,20 @@ fn exposed(port: u16, protocol: Protocol) -> Exposed {
 }
 
 /// A port that only the other node has containers for.
-fn exposed_on_other_node(port: u16, protocol: Protocol) -> Exposed {
-    Exposed {
+fn exposed_on_other_node(port: u16, protocol: Protocol) -> ExposedPortConfig {
+    ExposedPortConfig {
         backends: Vec::new(),
         nodes: NODES.map(|address: &str| Node { id: 2, address: address.parse().unwrap(), weight: 1 }).into(),
         ..exposed(port, protocol)
     }
 }
 
-fn harness_with(device: u32, exposed: &[Exposed]) -> Option<Harness> {
+fn harness_with(device: u32, exposed: &[ExposedPortConfig]) -> Option<Harness> {
     if skip::should_skip_without_root() {
         return None;
     }
     let mut programs = EbpfLoader::new().load(OBJECT).unwrap();
-    for name in CLASSIFIERS {
+    for name in TC_PROGRAMS {
         classifier(&mut programs, name).load().unwrap();
     }
     guard_program(&mut programs).load().unwrap();
@@ -101,7 +102,7 @@ fn harness_with(device: u32, exposed: &[Exposed]) -> Option<Harness> {
 }
 
 impl Harness {
-    fn apply(&mut self, exposed: &[Exposed]) {
+    fn apply(&mut self, exposed: &[ExposedPortConfig]) {
         let device = self.device;
 
         let network = Network {
@@ -114,7 +115,7 @@ impl Harness {
                 main_address(2, "10.9.0.1/24"),
                 main_address(2, "fd00::1/64"),
             ],
-            tunneled: vec!["10.225.0.0/16".parse().unwrap()],
+            tunneled_networks: vec!["10.225.0.0/16".parse().unwrap()],
         };
 
         let containers = exposed.iter().flat_map(|exposed| &exposed.backends);
@@ -193,7 +194,7 @@ fn ethernet_device(name: &str) -> Device {
 }
 
 fn main_address(device: u32, network: &str) -> DeviceAddress {
-    DeviceAddress { device, network: network.parse().unwrap(), is_main: true }
+    DeviceAddress { device, network: network.parse().unwrap(), is_primary: true }
 }
 
 fn tcp(from: &str, to: &str, flags: u8) -> Packet {
@@ -227,11 +228,11 @@ fn packets_for_an_exposed_port_are_redirected_to_its_container() {
         ("another port", tcp("198.51.100.7:1234", "192.0.2.1:80", SYN)),
         ("another host", tcp("198.51.100.7:1234", "192.0.2.9:443", SYN)),
         ("a source that cannot be outside", tcp("10.9.0.9:1234", "192.0.2.1:443", SYN)),
-        ("a first fragment", tcp("198.51.100.7:1234", "192.0.2.1:443", ACK).byte(20, 0x20)),
-        ("a later fragment", tcp("198.51.100.7:1234", "192.0.2.1:443", ACK).byte(21, 8)),
-        ("with IP options", tcp("198.51.100.7:1234", "192.0.2.1:443", ACK).byte(14, 0x46)),
-        ("ARP", tcp("198.51.100.7:1234", "192.0.2.1:443", ACK).byte(13, 6)),
-        ("for another machine", tcp("198.51.100.7:1234", "192.0.2.1:443", ACK).byte(5, 9)),
+        ("a first fragment", tcp("198.51.100.7:1234", "192.0.2.1:443", ACK).with_byte(20, 0x20)),
+        ("a later fragment", tcp("198.51.100.7:1234", "192.0.2.1:443", ACK).with_byte(21, 8)),
+        ("with IP options", tcp("198.51.100.7:1234", "192.0.2.1:443", ACK).with_byte(14, 0x46)),
+        ("ARP", tcp("198.51.100.7:1234", "192.0.2.1:443", ACK).with_byte(13, 6)),
+        ("for another machine", tcp("198.51.100.7:1234", "192.0.2.1:443", ACK).with_byte(5, 9)),
     ];
 
     expect![[r#"
@@ -354,7 +355,7 @@ fn invalid_and_disallowed_packets_are_dropped_and_counted() {
         .assert_eq(&format!("{:?}", drops.collect::<Vec<_>>()));
 }
 
-fn set_rate_limits(exposed: &mut Exposed) {
+fn set_rate_limits(exposed: &mut ExposedPortConfig) {
     exposed.packets_per_second = Some(10);
     exposed.connections_per_second = Some(5);
 }

@@ -18,8 +18,8 @@ use rustix::thread::{CapabilitySet, capabilities};
 /// is kept short.
 const LOG_LINES_MAX: usize = 3;
 const LOG_LINE_CHARS_MAX: usize = 200;
-/// Lines that follow the reason.
-const STATISTICS: [&str; 3] = ["processed ", "verification time ", "stack depth "];
+/// The beginnings of the statistics lines that follow the reason in the verifier's log.
+const STATISTICS_PREFIXES: [&str; 3] = ["processed ", "verification time ", "stack depth "];
 
 /// Why eBPF is unavailable.
 #[derive(Debug, thiserror::Error)]
@@ -59,36 +59,37 @@ pub fn map_error(error: EbpfError) -> Unavailable {
         EbpfError::MapError(MapError::CreateError { io_error, .. })
             if io_error.kind() == io::ErrorKind::PermissionDenied =>
         {
-            denied("creating an eBPF map".to_owned(), io_error)
+            permission_error("creating an eBPF map".to_owned(), io_error)
         }
-        error => refused(error),
+        error => rejection_error(error),
     }
 }
 
 /// Classifies a failure to load a program.
 pub fn load_error(error: ProgramError) -> Unavailable {
-    let ProgramError::LoadError { io_error, verifier_log } = error else { return refused(error) };
+    let ProgramError::LoadError { io_error, verifier_log } = error else { return rejection_error(error) };
     let log = last_lines(&verifier_log.to_string());
     // Without CAP_PERFMON the verifier also rejects valid programs, so a missing capability takes precedence over its log.
     match (io_error.kind() == io::ErrorKind::PermissionDenied, log.is_empty()) {
-        (true, true) => denied("loading an eBPF program".to_owned(), io_error),
+        (true, true) => permission_error("loading an eBPF program".to_owned(), io_error),
         (true, false) => missing_capabilities().unwrap_or(Unavailable::Rejected { log }),
-        (false, true) => refused(io_error),
+        (false, true) => rejection_error(io_error),
         (false, false) => Unavailable::Rejected { log },
     }
 }
 
 /// Classifies "permission denied".
-pub fn denied(operation: String, source: io::Error) -> Unavailable {
+pub fn permission_error(operation: String, source: io::Error) -> Unavailable {
     missing_capabilities().unwrap_or(Unavailable::Denied { operation, source })
 }
 
-pub fn refused(error: impl Error + Send + Sync + 'static) -> Unavailable {
+/// Wraps any other error from the kernel.
+pub fn rejection_error(error: impl Error + Send + Sync + 'static) -> Unavailable {
     Unavailable::Refused(Box::new(error))
 }
 
 /// An error and its sources in one line.
-pub fn describe(error: &dyn Error) -> String {
+pub fn error_chain(error: &dyn Error) -> String {
     let sources = successors(error.source(), |&source| source.source());
     sources.fold(error.to_string(), |text, source| format!("{text}: {source}"))
 }
@@ -113,5 +114,5 @@ fn last_lines(log: &str) -> String {
 }
 
 fn is_relevant_line(line: &&str) -> bool {
-    !line.is_empty() && !STATISTICS.iter().any(|start| line.starts_with(start))
+    !line.is_empty() && !STATISTICS_PREFIXES.iter().any(|start| line.starts_with(start))
 }

@@ -1,6 +1,6 @@
-//! Connections to a service's name while its canary is measured. Those that begin with an HTTP request are handed to a
-//! proxy worker, which balances and counts each request. The first bytes are only peeked at, so all other connections can
-//! still be forwarded unchanged.
+//! Handles connections from other services to a service's DNS name while a canary rollout measures its error rate.
+//! Those that begin with an HTTP request are handed to a proxy worker, which balances and counts each request. The
+//! first bytes are only peeked at, so all other connections can still be forwarded unchanged.
 
 use std::time::Duration;
 
@@ -65,11 +65,14 @@ fn classify(bytes: &[u8]) -> Preface {
 pub async fn hand_over(
     worker: &WeakUnboundedSender<WorkerCommand>,
     caller: &TcpStream,
-    callee: &ServiceName,
+    called_service: &ServiceName,
 ) -> Option<()> {
     let stream = SockRef::from(caller).try_clone().ok()?.into();
     let (adopted, is_adopted) = oneshot::channel();
-    worker.upgrade()?.send(WorkerCommand::Adopt { stream, callee: Box::new(callee.clone()), adopted }).ok()?;
+    worker
+        .upgrade()?
+        .send(WorkerCommand::Adopt { stream, called_service: Box::new(called_service.clone()), adopted })
+        .ok()?;
     is_adopted.await.ok()
 }
 

@@ -1,4 +1,4 @@
-//! Serves a local module over HTTP/1.1 to the proxy of another node.
+//! Serves a local Wasm module over HTTP/1.1 to the proxy of another node.
 
 use std::convert::Infallible;
 
@@ -32,7 +32,7 @@ async fn call_module(services: &Services, replica: ReplicaId, request: Request<I
     let format = PageFormat {
         accept: request.headers().get(header::ACCEPT).cloned(),
         method: request.method().clone(),
-        call: Call::of(request.headers()),
+        call: Call::from_headers(request.headers()),
     };
     let id = request.headers().get(&X_REQUEST_ID).cloned().unwrap_or(HeaderValue::from_static(""));
 

@@ -1,7 +1,7 @@
 //! Creates or adopts the tunnel device.
 //!
-//! The device's alias records the settings that require a new device, and the pins of the node that owns it. A device is
-//! adopted only if its alias is the expected one.
+//! The device's alias records the settings that require a new device, and the eBPF pin directory of the Orca node that
+//! owns it. A device is adopted only if its alias is the expected one.
 
 use std::io;
 use std::path::Path;
@@ -17,14 +17,14 @@ use super::{Config, DEVICE, Kind, Unavailable, device_error, wireguard};
 use crate::netlink;
 
 /// The text that precedes the owner's pin directory in the alias.
-const OWNER: &str = " pins=";
+const OWNER_MARKER: &str = " pins=";
 
 /// A network device.
 #[derive(Debug, Default)]
 pub struct Link {
     pub index: u32,
     pub name: String,
-    pub hardware: Vec<u8>,
+    pub mac_address: Vec<u8>,
     /// The bridge of which it is a port.
     pub bridge: Option<u32>,
     /// For a veth device: the index of the other end, and the ID of that end's namespace.
@@ -53,9 +53,9 @@ impl Link {
         Link::get(message(index, vec![LinkAttribute::IfNetnsId(namespace.cast_signed())]))
     }
 
-    /// The pins of the node that created this device.
+    /// The eBPF pin directory of the Orca node that created this device.
     pub fn owner(&self) -> Option<&Path> {
-        Some(Path::new(self.alias.split_once(OWNER)?.1))
+        Some(Path::new(self.alias.split_once(OWNER_MARKER)?.1))
     }
 
     pub fn delete(self) -> io::Result<()> {
@@ -77,7 +77,7 @@ impl Link {
             match attribute.kind() {
                 libc::IFLA_IFNAME => link.name = parse_c_string(value),
                 libc::IFLA_IFALIAS => link.alias = parse_c_string(value),
-                libc::IFLA_ADDRESS => link.hardware = value.to_vec(),
+                libc::IFLA_ADDRESS => link.mac_address = value.to_vec(),
                 libc::IFLA_MASTER => link.bridge = parse_u32(value).ok(),
                 libc::IFLA_LINK => link.peer = parse_u32(value).ok(),
                 libc::IFLA_LINK_NETNSID => link.peer_namespace = parse_u32(value).ok(),
@@ -99,7 +99,7 @@ fn parse_c_string(bytes: &[u8]) -> String {
 /// Returns the index of a device with this configuration. A new device is down.
 pub fn ensure(existing: Option<Link>, config: &Config, pins: &Path) -> Result<u32, Unavailable> {
     let Config { kind, port, block, .. } = config;
-    let alias = format!("{} port={port} block={block}{OWNER}{}", kind.driver(), pins.display());
+    let alias = format!("{} port={port} block={block}{OWNER_MARKER}{}", kind.driver(), pins.display());
     match existing {
         Some(link) if link.alias == alias => return Ok(link.index),
         Some(link) => link.delete().map_err(device_error("replace"))?,
@@ -131,7 +131,7 @@ fn create(config: &Config) -> io::Result<()> {
     let info = match config.kind {
         Kind::Wireguard => vec![LinkInfo::Kind(InfoKind::Wireguard)],
         Kind::Vxlan => {
-            // In this mode the programs set and read the outer headers.
+            // In this mode the eBPF programs set and read the outer headers.
             let data = vec![InfoVxlan::CollectMetadata(true), InfoVxlan::Learning(false), InfoVxlan::Port(config.port)];
             vec![LinkInfo::Kind(InfoKind::Vxlan), LinkInfo::Data(InfoData::Vxlan(data))]
         }

@@ -1,4 +1,4 @@
-//! The X25519 keys of nodes, and the secret that two nodes derive from them.
+//! The X25519 keys of nodes, and the secret token that two nodes derive from them to authenticate their VXLAN frames.
 
 use aws_lc_rs::agreement::{self, PrivateKey, UnparsedPublicKey, X25519};
 use aws_lc_rs::hmac;
@@ -12,7 +12,8 @@ pub fn public_key(private: &[u8; 32]) -> [u8; 32] {
     public.as_ref().try_into().expect("an X25519 public key has 32 bytes")
 }
 
-/// The two Ethernet addresses in the VXLAN frames between two nodes. Returns `None` if the public key is invalid.
+/// The token of two nodes. It is sent as the two Ethernet addresses of their VXLAN frames. Returns `None` if the public
+/// key is invalid.
 pub fn token(private: &[u8; 32], public: &[u8; 32]) -> Option<[u8; 12]> {
     let derive = |secret: &[u8]| Ok(hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, secret), LABEL));
     let tag = agreement::agree(&parse(private), UnparsedPublicKey::new(&X25519, public), (), derive).ok()?;

@@ -1,8 +1,8 @@
 //! The host's routes to the containers of other nodes.
 //!
-//! Each peer's block is routed to the tunnel device. It also has an unreachable route, which outlasts the peer and the device.
-//! Without that, packets would follow the default route unencrypted while either is missing. Blocks that no node has used are
-//! left alone, because other hosts may have addresses in them.
+//! Each peer's block, the /16 of its containers, is routed to the tunnel device. It also has an unreachable route,
+//! which outlasts the peer and the device. Without that, packets would follow the default route unencrypted while
+//! either is missing. Blocks that no node has used are left alone, because other hosts may have addresses in them.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -22,7 +22,7 @@ const ROUTE_PROTOCOL: u8 = 85;
 const UNREACHABLE_METRIC: u32 = 6_885_000;
 
 /// Reserves this node's block, and releases the blocks of an earlier range.
-pub fn reserve_own(config: &Config) -> io::Result<()> {
+pub fn reserve_own_block(config: &Config) -> io::Result<()> {
     reserve(config.block)?;
     retain(RouteType::Unreachable, |network| config.is_block(network))
 }

@@ -13,7 +13,7 @@ use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
 use orca_ebpf::tunnel::Container;
 
 use super::device::Link;
-use super::words;
+use super::to_words;
 use crate::netlink;
 
 /// Returns the map entry of a container, and the name of its device.
@@ -35,8 +35,8 @@ pub fn find(address: Ipv4Addr, namespace: &File) -> io::Result<(Container, Strin
     let bridge = links.iter().find(|link| link.index == gateway_index(host_end)).ok_or_else(missing)?;
 
     let ethernet: [u8; 12] =
-        [container_end.hardware.as_slice(), &bridge.hardware].concat().try_into().map_err(|_| missing())?;
-    Ok((Container { device: host_end.index, namespace: id, ethernet: words(&ethernet) }, host_end.name.clone()))
+        [container_end.mac_address.as_slice(), &bridge.mac_address].concat().try_into().map_err(|_| missing())?;
+    Ok((Container { device: host_end.index, namespace: id, ethernet: to_words(&ethernet) }, host_end.name.clone()))
 }
 
 fn gateway_index(link: &Link) -> u32 {

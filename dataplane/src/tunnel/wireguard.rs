@@ -1,7 +1,7 @@
 //! Configures the keys and peers of the WireGuard device through generic netlink.
 //!
 //! The flags that replace all peers or all allowed addresses are not used, because they end sessions and drop packets. Only
-//! peers that no longer exist or have another block are removed.
+//! peers that no longer exist or have another address block are removed.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};

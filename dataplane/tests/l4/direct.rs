@@ -13,8 +13,8 @@ use crate::topology::*;
 
 const SERVICE: Ipv4Addr = Ipv4Addr::new(10, 212, 0, 16);
 const NETWORK: Ipv4Addr = Ipv4Addr::new(10, 9, 0, 0);
-/// The port that callers know; containers listen on another one.
-const KNOWN_PORT: u16 = 5432;
+/// The port that the service declares and callers use; containers listen on another one.
+const DECLARED_PORT: u16 = 5432;
 const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The test's pin directory. Dropping it removes the programs and maps.
@@ -36,7 +36,7 @@ fn service(replicas: &[&Container]) -> Service {
     let replicas = replicas.iter().map(weighted_address).collect();
     Service {
         network: NETWORK,
-        address: SocketAddrV4::new(SERVICE, KNOWN_PORT),
+        address: SocketAddrV4::new(SERVICE, DECLARED_PORT),
         is_shared: false,
         needs_tunnel: false,
         replicas,
@@ -57,8 +57,8 @@ fn connect_and_greet(from: &Host, to: &str) -> (String, IpAddr, SocketAddr) {
     let mut line = String::new();
     stream.set_read_timeout(Some(TIMEOUT)).unwrap();
     BufReader::new(stream).read_line(&mut line).unwrap();
-    let (name, seen) = line.trim().split_once(' ').unwrap();
-    (name.to_owned(), seen.parse().unwrap(), peer)
+    let (name, observed_client) = line.trim().split_once(' ').unwrap();
+    (name.to_owned(), observed_client.parse().unwrap(), peer)
 }
 
 fn open_namespace(host: &Host) -> File {
@@ -75,21 +75,21 @@ fn a_connection_to_a_service_address_reaches_a_replica() {
     direct.admit(open_namespace(&a.host), NETWORK).unwrap();
     assert!(direct.admit(File::open("/proc/self/ns/net").unwrap(), NETWORK).is_err(), "this is the host's own");
 
-    for service_address in [format!("{SERVICE}:{KNOWN_PORT}"), format!("[::ffff:{SERVICE}]:{KNOWN_PORT}")] {
+    for service_address in [format!("{SERVICE}:{DECLARED_PORT}"), format!("[::ffff:{SERVICE}]:{DECLARED_PORT}")] {
         let mut reached = BTreeSet::new();
         for _ in 0..64 {
-            let (name, seen, peer) = connect_and_greet(&a.host, &service_address);
-            assert_eq!((seen, peer), (a.address, service_address.parse().unwrap()));
+            let (name, observed_client, peer) = connect_and_greet(&a.host, &service_address);
+            assert_eq!((observed_client, peer), (a.address, service_address.parse().unwrap()));
             reached.insert(name);
         }
         assert_eq!(reached.len(), 2, "{reached:?}");
     }
-    // Ports other than the service's known ones map to the same port on the replica.
+    // Ports other than the service's declared one map to the same port on the replica.
     direct.apply(&[service(&[b])]).unwrap();
     assert_eq!(connect_and_greet(&a.host, &format!("{SERVICE}:{CONTAINER_PORT}")).0, "b");
 
     // Neither the other container nor the host is redirected.
-    let service_address = SocketAddr::from((SERVICE, KNOWN_PORT));
+    let service_address = SocketAddr::from((SERVICE, DECLARED_PORT));
     for unadmitted in [&b.host, &topology.client] {
         unadmitted
             .run_in_namespace(|| TcpStream::connect_timeout(&service_address, Duration::from_millis(300)))
@@ -115,11 +115,11 @@ fn datagrams_go_to_one_replica_and_replies_come_from_the_service() {
     let mut direct = Direct::open(&pins.0).unwrap();
     direct.apply(&[service(&[b])]).unwrap();
     direct.admit(File::open(a.host.namespace()).unwrap(), NETWORK).unwrap();
-    let service_address = SocketAddr::from((SERVICE, KNOWN_PORT));
-    let mapped: SocketAddr = format!("[::ffff:{SERVICE}]:{KNOWN_PORT}").parse().unwrap();
-    for (own, service_address) in [("0.0.0.0:0", service_address), ("[::]:0", mapped)] {
+    let service_address = SocketAddr::from((SERVICE, DECLARED_PORT));
+    let mapped: SocketAddr = format!("[::ffff:{SERVICE}]:{DECLARED_PORT}").parse().unwrap();
+    for (bind_address, service_address) in [("0.0.0.0:0", service_address), ("[::]:0", mapped)] {
         for is_connected in [false, true] {
-            let socket = a.host.run_in_namespace(|| UdpSocket::bind(own)).unwrap();
+            let socket = a.host.run_in_namespace(|| UdpSocket::bind(bind_address)).unwrap();
             socket.set_read_timeout(Some(TIMEOUT)).unwrap();
             if is_connected {
                 socket.connect(service_address).unwrap();
@@ -155,26 +155,26 @@ fn only_attached_callers_use_entries_that_need_the_tunnel() {
         })
     };
 
-    let own = Service { needs_tunnel: true, ..service(&[b]) };
-    let internal = Service { network: Service::OTHER_PROJECTS, ..own.clone() };
-    for (entry, has_every_port) in [(own, true), (internal, false)] {
+    let same_project = Service { needs_tunnel: true, ..service(&[b]) };
+    let internal = Service { network: Service::OTHER_PROJECTS, ..same_project.clone() };
+    for (entry, has_every_port) in [(same_project, true), (internal, false)] {
         direct.apply(&[entry]).unwrap();
         direct.admit(namespace(), NETWORK).unwrap();
-        assert!(!is_redirected(KNOWN_PORT));
+        assert!(!is_redirected(DECLARED_PORT));
         direct.admit_attached(namespace(), NETWORK).unwrap();
-        assert_eq!([KNOWN_PORT, CONTAINER_PORT].map(is_redirected), [true, has_every_port]);
+        assert_eq!([DECLARED_PORT, CONTAINER_PORT].map(is_redirected), [true, has_every_port]);
     }
 }
 
 #[test]
-fn callers_and_connected_sockets_survive_a_new_layout() {
+fn callers_and_connected_sockets_survive_a_new_map_layout() {
     let Some(topology) = Topology::new() else { return };
     let pins = pins(&topology);
     let [a, b] = &topology.containers[..] else { panic!("there are two") };
     let mut direct = Direct::open(&pins.0).unwrap();
     direct.apply(&[service(&[b])]).unwrap();
     direct.admit(File::open(a.host.namespace()).unwrap(), NETWORK).unwrap();
-    let service_address = SocketAddr::from((SERVICE, KNOWN_PORT));
+    let service_address = SocketAddr::from((SERVICE, DECLARED_PORT));
     let socket = a.host.run_in_namespace(|| UdpSocket::bind("0.0.0.0:0")).unwrap();
     socket.connect(service_address).unwrap();
     drop(direct);

@@ -18,14 +18,15 @@ use std::os::fd::AsFd as _;
 use guest::{Guest, step};
 use orca_dataplane::l4::direct::{Direct, Service};
 use orca_dataplane::l4::lookup::{Destination, Listener, Lookup, Sockets};
-use orca_dataplane::l4::{Config, Exposed, Kernel, Protocol, Reason, TcAttachment, XdpMode};
+use orca_dataplane::l4::{Config, EbpfBalancer, ExposedPortConfig, Protocol, Reason, TcAttachment, XdpMode};
 
 use crate::skip;
 use crate::topology::*;
 
-/// The reason why this test is skipped; `cargo xtask test` sets it where it cannot prepare the guest.
-const SKIP: &str = "ORCA_TEST_SKIP_QEMU";
-const TEST: &str = "qemu::linux_6_1_balances_and_limits_under_clsact";
+/// The environment variable with the reason to skip this test; `cargo xtask test` sets it where it cannot prepare the
+/// guest.
+const SKIP_VARIABLE: &str = "ORCA_TEST_SKIP_QEMU";
+const TEST_NAME: &str = "qemu::linux_6_1_balances_and_limits_under_clsact";
 
 const GUEST: IpAddr = v4([198, 51, 100, 1]);
 const EXTERNAL_CLIENT: IpAddr = v4([198, 51, 100, 2]);
@@ -42,7 +43,7 @@ fn linux_6_1_balances_and_limits_under_clsact() {
     if guest::is_guest() {
         return run_node();
     }
-    match std::env::var(SKIP) {
+    match std::env::var(SKIP_VARIABLE) {
         Ok(reason) => skip::record(&reason),
         Err(_) if skip::should_skip_without_root() => {}
         Err(_) => run_client(),
@@ -56,12 +57,12 @@ fn run_client() {
     host.ip(&format!("addr add {FLOODER}/24 dev tap0"));
     host.ip("link set tap0 up");
 
-    let mut guest = Guest::boot(&host, "tap0", TEST);
+    let mut guest = Guest::boot(&host, "tap0", TEST_NAME);
     let connect = || {
         let mut connection =
             host.try_connect(Some(EXTERNAL_CLIENT), SocketAddr::new(GUEST, PORT), RESPONSE_TIME_MAX).unwrap();
-        let (name, seen) = connection.read_greeting();
-        assert_eq!(seen, EXTERNAL_CLIENT);
+        let (name, observed_client) = connection.read_greeting();
+        assert_eq!(observed_client, EXTERNAL_CLIENT);
         (name, connection)
     };
 
@@ -69,7 +70,7 @@ fn run_client() {
     let (names, mut open): (BTreeSet<_>, Vec<_>) = guest.at_step("balancing", || (0..32).map(|_| connect()).unzip());
     assert_eq!(names.len(), 2, "{names:?}");
     open.truncate(4);
-    // It stays open: the guest would also count the ICMP errors of a closed socket.
+    // The flooding socket stays open: the guest would also count the ICMP errors of a closed socket.
     let _flooder = guest.at_step("limiting", || {
         let socket = host.run_in_namespace(|| UdpSocket::bind((FLOODER, 0))).unwrap();
         for _ in 0..BURST {
@@ -100,52 +101,52 @@ fn run_node() {
     topology.node.ip("link set virtio0 up");
 
     let config = Config { devices: vec!["virtio0".to_owned()], ..topology.config.clone() };
-    let open = || topology.node.run_in_namespace(|| Kernel::open(&config)).unwrap();
+    let open = || topology.node.run_in_namespace(|| EbpfBalancer::open(&config)).unwrap();
     let filters = || {
         ["virtio0", "to-a", "to-b"].map(|device| {
             topology.node.output(&format!("tc filter show dev {device} ingress")).matches("orca-").count()
         })
     };
-    let limited = Exposed { packets_per_second: Some(PACKETS_PER_SECOND), ..topology.exposed(Protocol::Udp) };
+    let limited = ExposedPortConfig { packets_per_second: Some(PACKETS_PER_SECOND), ..topology.exposed(Protocol::Udp) };
     let exposed = [topology.exposed(Protocol::Tcp), limited];
 
-    let mut kernel = open();
-    let hook = &kernel.hooks()[0];
+    let mut balancer = open();
+    let hook = &balancer.hooks()[0];
     assert!(!hook.is_xdp && hook.tc == TcAttachment::Clsact && hook.reason.contains("virtio_net"), "{hook}");
-    topology.apply(&mut kernel, &exposed);
+    topology.apply(&mut balancer, &exposed);
     step("balancing");
     step("limiting");
 
-    let udp = kernel.counters().unwrap().into_iter().find(|counters| counters.protocol == Protocol::Udp).unwrap();
+    let udp = balancer.counters().unwrap().into_iter().find(|counters| counters.protocol == Protocol::Udp).unwrap();
     let (_, dropped) = udp.drops.into_iter().find(|(reason, _)| *reason == Reason::TooManyPackets).unwrap();
     assert!(dropped > 0 && dropped + udp.packets == BURST + 1, "{udp:?}");
 
-    drop(kernel);
+    drop(balancer);
     step("no process");
-    let mut kernel = open();
+    let mut balancer = open();
     assert_eq!(filters(), [1, 1, 1]);
     step("replaced");
     topology.node.output("tc qdisc del dev virtio0 clsact");
-    topology.apply(&mut kernel, &exposed);
+    topology.apply(&mut balancer, &exposed);
     step("qdisc restored");
 
     for (mode, name) in [(XdpMode::On, "xdp on"), (XdpMode::Off, "xdp off")] {
-        topology.node.run_in_namespace(|| kernel.set_xdp(mode)).unwrap();
+        topology.node.run_in_namespace(|| balancer.set_xdp(mode)).unwrap();
         let is_attached = topology.node.output("ip link show dev virtio0").contains("prog/xdp");
-        assert_eq!([is_attached, kernel.hooks()[0].is_xdp], [mode == XdpMode::On; 2], "{}", kernel.summary());
+        assert_eq!([is_attached, balancer.hooks()[0].is_xdp], [mode == XdpMode::On; 2], "{}", balancer.summary());
         step(name);
     }
 
-    // As `orca dataplane off` does it when no server runs.
-    drop(kernel);
-    topology.node.run_in_namespace(|| Kernel::remove(&config.pins)).unwrap();
+    // Remove the programs, as `orca dataplane off` does when no server runs.
+    drop(balancer);
+    topology.node.run_in_namespace(|| EbpfBalancer::remove(&config.pins)).unwrap();
     assert_eq!(filters(), [0, 0, 0]);
     let _host = topology.node.serve("host", GUEST, PORT);
     step("removed");
 
     connect_directly(&topology);
     check_socket_lookup(&topology);
-    wireguard::connection_survives_kill(TEST);
+    wireguard::connection_survives_kill(TEST_NAME);
 }
 
 /// The programs of `direct.o` connect one container to the other by a virtual address.
@@ -162,7 +163,8 @@ fn connect_directly(topology: &Topology) {
     assert_eq!(a.host.connect((*service.ip()).into(), service.port()).read_greeting(), ("b".to_owned(), a.address));
 }
 
-/// Its `sk_lookup` program gives a connection for any port of a virtual address to one socket of the node.
+/// The `sk_lookup` program of `direct.o` gives a connection for any port of a virtual address to one socket of the
+/// node.
 fn check_socket_lookup(topology: &Topology) {
     let range = "10.213.0.0/16";
     let address = Ipv4Addr::new(10, 213, 0, 16);

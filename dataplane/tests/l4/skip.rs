@@ -3,8 +3,8 @@
 use std::fs::OpenOptions;
 use std::io::Write as _;
 
-/// The file to which each skipped test adds a line.
-const SKIPPED: &str = "ORCA_TEST_SKIPPED";
+/// The environment variable that names the file to which each skipped test adds a line.
+const SKIPPED_FILE_VARIABLE: &str = "ORCA_TEST_SKIPPED";
 
 /// Whether the calling test must return because it does not run as root.
 pub fn should_skip_without_root() -> bool {
@@ -21,7 +21,7 @@ pub fn record(reason: &str) {
     let thread = std::thread::current();
     let test = thread.name().unwrap_or("a test");
     eprintln!("{test} skipped: {reason}");
-    if let Ok(file) = std::env::var(SKIPPED) {
+    if let Ok(file) = std::env::var(SKIPPED_FILE_VARIABLE) {
         let mut file = OpenOptions::new().append(true).create(true).open(file).expect("xtask names a file of its own");
         // One write, because other tests append concurrently.
         file.write_all(format!("{test}\n").as_bytes()).expect("a line can be added to it");

@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::thread;
 use std::time::Duration;
 
-use orca_dataplane::l4::{Backend, Config, Exposed, Kernel, Protocol, XdpMode};
+use orca_dataplane::l4::{Backend, Config, EbpfBalancer, ExposedPortConfig, Protocol, XdpMode};
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 use socket2::{Domain, Socket, Type};
 
@@ -19,7 +19,7 @@ pub const CLIENT: IpAddr = v4([192, 0, 2, 2]);
 pub const OTHER_CLIENT: IpAddr = v4([192, 0, 2, 3]);
 pub const CLIENT_V6: IpAddr = v6(1, 2);
 pub const NODE: IpAddr = v4([192, 0, 2, 1]);
-pub const SECOND_NODE: IpAddr = v4([192, 0, 2, 4]);
+pub const NODE_SECOND_ADDRESS: IpAddr = v4([192, 0, 2, 4]);
 pub const NODE_V6: IpAddr = v6(1, 1);
 pub const BRIDGE: IpAddr = v4([10, 9, 0, 1]);
 /// The exposed port, the containers' port and another port of the node.
@@ -120,23 +120,23 @@ impl Topology {
         Some(Topology { client, node, containers: containers.into(), config, nodes: BTreeSet::new() })
     }
 
-    pub fn kernel(&self) -> Kernel {
-        self.node.run_in_namespace(|| Kernel::open(&self.config)).unwrap()
+    pub fn balancer(&self) -> EbpfBalancer {
+        self.node.run_in_namespace(|| EbpfBalancer::open(&self.config)).unwrap()
     }
 
-    pub fn apply(&self, kernel: &mut Kernel, exposed: &[Exposed]) {
-        assert_eq!(self.node.run_in_namespace(|| kernel.apply(exposed, &self.nodes)).unwrap(), []);
+    pub fn apply(&self, balancer: &mut EbpfBalancer, exposed: &[ExposedPortConfig]) {
+        assert_eq!(self.node.run_in_namespace(|| balancer.apply(exposed, &self.nodes)).unwrap(), []);
     }
 
     /// Exposes both containers on both address families.
-    pub fn exposed(&self, protocol: Protocol) -> Exposed {
+    pub fn exposed(&self, protocol: Protocol) -> ExposedPortConfig {
         let backends = self.containers.iter().zip(1..).flat_map(|(container, id)| {
             [container.address, container.address_v6].map(|address| {
                 let address = SocketAddr::new(address, CONTAINER_PORT);
                 Backend { id, address, weight: 1, draining: false }
             })
         });
-        Exposed {
+        ExposedPortConfig {
             port: PORT,
             protocol,
             from: Vec::new(),
@@ -172,7 +172,7 @@ impl Topology {
 
 impl Drop for Topology {
     fn drop(&mut self) {
-        Kernel::remove(&self.config.pins).unwrap();
+        EbpfBalancer::remove(&self.config.pins).unwrap();
     }
 }
 

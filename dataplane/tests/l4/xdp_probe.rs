@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use std::sync::mpsc;
 use std::thread;
 
-use orca_dataplane::l4::{Config, Hook, Kernel, XdpMode};
+use orca_dataplane::l4::{Config, EbpfBalancer, Hook, XdpMode};
 use rustix::ioctl::{Setter, ioctl};
 
 use super::topology::Topology;
@@ -17,7 +17,7 @@ const TUNSETIFF: u32 = 0x4004_54ca;
 const TAP_FLAGS: u16 = 0x1002;
 /// The EtherType of ARP, and the field offsets in an ARP frame.
 const ARP: [u8; 2] = [8, 6];
-const OPERATION: usize = 21;
+const OPERATION_OFFSET: usize = 21;
 
 /// A file for reading and writing the frames of a tap device in this network.
 fn open_tap(name: &str) -> File {
@@ -35,7 +35,7 @@ fn respond_to_arp(mut device: File, should_respond: impl Fn() -> bool, responded
     let mut frame = [0; 2048];
     // The read fails when the device is removed.
     while let Ok(length) = device.read(&mut frame) {
-        if length < 42 || frame[12..14] != ARP || frame[OPERATION] != 1 || !should_respond() {
+        if length < 42 || frame[12..14] != ARP || frame[OPERATION_OFFSET] != 1 || !should_respond() {
             continue;
         }
 
@@ -68,9 +68,9 @@ fn reported_hook(loses_packets: bool) -> Option<Hook> {
     topology.node.run_in_namespace(|| UdpSocket::bind("10.77.0.1:0").unwrap().send_to(&[], "10.77.0.2:9").unwrap());
     responded.recv().unwrap();
 
-    let kernel = topology.node.run_in_namespace(|| Kernel::open(&config)).unwrap();
-    Kernel::remove(&config.pins).unwrap();
-    Some(kernel.hooks()[0].clone())
+    let balancer = topology.node.run_in_namespace(|| EbpfBalancer::open(&config)).unwrap();
+    EbpfBalancer::remove(&config.pins).unwrap();
+    Some(balancer.hooks()[0].clone())
 }
 
 /// Whether a program is attached to the driver, according to the pinned files.

@@ -96,7 +96,7 @@ async fn clients_of_all_speeds_get_their_own_bodies() {
         done.unwrap();
     }
     wait_until("all are counted", || traffic(&dataplane).services[&test_service_name()].total().requests == 48).await;
-    assert_eq!(traffic(&dataplane).services[&test_service_name()].total().cut, 0);
+    assert_eq!(traffic(&dataplane).services[&test_service_name()].total().interrupted, 0);
 }
 
 #[tokio::test]
@@ -112,7 +112,7 @@ async fn a_truncated_large_body_fails_at_the_client() {
     let mut client = Client::connect(&dataplane).await;
     client.send("GET / HTTP/1.1\r\nHost: a\r\n\r\n").await;
     assert!(client.read_reply().await.is_err());
-    wait_until("it is counted", || traffic(&dataplane).services[&test_service_name()].total().cut == 1).await;
+    wait_until("it is counted", || traffic(&dataplane).services[&test_service_name()].total().interrupted == 1).await;
 }
 
 #[tokio::test]

@@ -93,7 +93,8 @@ async fn fifty_changes_under_load_lose_nothing_and_take_effect_when_acknowledged
     for change in 0..50 {
         let (number, address, name) = if change % 2 == 0 { (2, two, "two") } else { (1, one, "one") };
         dataplane.apply(routing_tables(&[(number, address)])).await;
-        // This holds on both an old and a new connection, and the removed replica soon has no requests in flight.
+        // The new tables apply to both an old and a new connection, and the removed replica soon has no requests in
+        // flight.
         for client in [&mut persistent, &mut Client::connect(&dataplane).await] {
             assert_eq!(client.get("/").await.text(), name, "after change {change}");
             probes += 1;
@@ -105,7 +106,7 @@ async fn fifty_changes_under_load_lose_nothing_and_take_effect_when_acknowledged
 
     let sent = load.stop().await + probes;
     let total = traffic(&dataplane).services[&test_service_name()].total();
-    assert_eq!((total.requests, total.statuses[1], total.cut), (sent, sent, 0));
+    assert_eq!((total.requests, total.statuses[1], total.interrupted), (sent, sent, 0));
     let revisions = &traffic(&dataplane).services[&test_service_name()].revisions;
     assert!(revisions[&Revision(1)].requests > 0 && revisions[&Revision(2)].requests > 0);
 }
@@ -296,7 +297,6 @@ async fn a_half_closed_client_is_not_held_for_a_whole_replacement() {
     assert_eq!(dataplane.held(), 1);
     dataplane.apply(routing_tables(&[(1, spawn_named_server("one").await)])).await;
     assert_eq!(waiting.read_reply().await.unwrap().text(), "one");
-    // Another test covers a request that already has a replica, which gets its response however late.
 }
 
 #[tokio::test]
@@ -488,7 +488,7 @@ async fn a_shutdown_completes_the_requests_in_flight() {
     let counters = handover_counters(&counted);
     assert!(counters.is_final && !counters.is_routing && counters.traffic.in_flight.is_empty(), "{counters:?}");
     let total = counters.traffic.services[&test_service_name()].total();
-    assert_eq!((total.requests, total.cut), (1, 0));
+    assert_eq!((total.requests, total.interrupted), (1, 0));
 }
 
 #[tokio::test]
@@ -542,7 +542,7 @@ async fn a_request_that_outlasts_the_grace_period_is_counted_as_cut() {
     dataplane.clone().shutdown(Duration::from_millis(50)).await;
     assert!(client.read_reply().await.is_err());
     let total = traffic(&dataplane).services[&test_service_name()].total();
-    assert_eq!((total.requests, total.cut), (1, 1));
+    assert_eq!((total.requests, total.interrupted), (1, 1));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -551,16 +551,16 @@ async fn one_proxy_takes_over_from_another_without_losing_a_request() {
     let old = start_dataplane(2, test_limits());
     old.apply(routing_tables(&[(1, one)])).await;
     let load = Load::start(old.addresses()[0], 2, 4);
-    let mut planes = vec![old];
+    let mut dataplanes = vec![old];
     for _ in 0..5 {
-        let old = planes.pop().unwrap();
+        let old = dataplanes.pop().unwrap();
         let config = Config { workers: 2, limits: test_limits(), ..Default::default() };
         let new = DataPlane::start_with(config, old.listeners().unwrap(), Arc::new(NoModules)).unwrap();
         new.apply(routing_tables(&[(1, one)])).await;
         old.shutdown(DEADLINE).await;
         let mut probe = Client::connect(&new).await;
         assert_eq!(probe.get("/").await.status, 200);
-        planes.push(new);
+        dataplanes.push(new);
     }
     assert!(load.stop().await > 0);
 }

@@ -37,14 +37,14 @@ pub fn routing_tables(backends: &[(u64, SocketAddr)]) -> Arc<Tables> {
 pub fn upstream(backends: &[(u64, SocketAddr)]) -> Upstream {
     Upstream {
         backends: backends.iter().map(local_backend).collect(),
-        absence: NoBackendReason::Failing,
+        no_backend_reason: NoBackendReason::Failing,
         response_timeout: Duration::from_secs(30),
         response_head_max: None,
-        measured: false,
+        is_canary_measured: false,
         honors_grpc_deadlines: false,
         unready: Vec::new(),
         dotted_aliases: Default::default(),
-        rewrites: Default::default(),
+        revision_overrides: Default::default(),
         edge: Default::default(),
         secrets: Default::default(),
         module: false,
@@ -58,8 +58,8 @@ fn local_backend(&(number, address): &(u64, SocketAddr)) -> Backend {
     Backend {
         replica: ReplicaId(number),
         revision: Revision(number),
-        reach: BackendLocation::Local(address),
-        routed: None,
+        location: BackendLocation::Local(address),
+        overlay_address: None,
         weight: 1,
         protocol: Default::default(),
     }

@@ -24,7 +24,7 @@ async fn one_connection_carries_many_requests_and_each_is_counted_once() {
     }
     let traffic = traffic(&dataplane);
     let counters = &traffic.services[&test_service_name()].revisions[&Revision(1)];
-    assert_eq!((counters.requests, counters.statuses, counters.cut), (100, [0, 100, 0, 0, 0], 0));
+    assert_eq!((counters.requests, counters.statuses, counters.interrupted), (100, [0, 100, 0, 0, 0], 0));
     assert_eq!(counters.latency.total(), 100);
     assert!(traffic.in_flight.is_empty(), "{:?}", traffic.in_flight);
 }
@@ -256,7 +256,7 @@ async fn a_download_is_not_read_faster_than_the_client_takes_it() {
     let mut client = Client::connect(&dataplane).await;
     client.send("GET / HTTP/1.1\r\nHost: a\r\n\r\n").await;
     // The client does not read, so the response is aborted, and most of it is never read from the replica.
-    wait_until("it is cut", || traffic(&dataplane).services[&test_service_name()].total().cut == 1).await;
+    wait_until("it is cut", || traffic(&dataplane).services[&test_service_name()].total().interrupted == 1).await;
     assert!(sent.get() < 2 * KERNEL_BUFFERS_MAX as u64, "{} bytes were read while the client did not read", sent.get());
 }
 
@@ -390,7 +390,7 @@ async fn a_truncated_response_fails_at_the_client_and_is_counted_as_cut() {
         assert!(client.read_reply().await.is_err(), "{head}: a clean end");
         wait_until("it is counted", || traffic(&dataplane).services[&test_service_name()].total().requests == 1).await;
         let total = traffic(&dataplane).services[&test_service_name()].total();
-        assert_eq!((total.cut, total.statuses), (1, [0, 1, 0, 0, 0]));
+        assert_eq!((total.interrupted, total.statuses), (1, [0, 1, 0, 0, 0]));
     }
 }
 
@@ -411,7 +411,7 @@ async fn a_client_disconnect_is_counted_but_not_as_cut() {
     drop(client);
     wait_until("it is counted", || traffic(&dataplane).services[&test_service_name()].total().requests == 1).await;
     let traffic = traffic(&dataplane);
-    assert_eq!(traffic.services[&test_service_name()].total().cut, 0);
+    assert_eq!(traffic.services[&test_service_name()].total().interrupted, 0);
     assert!(traffic.in_flight.is_empty());
 }
 
@@ -433,7 +433,7 @@ async fn a_response_with_two_framings_is_not_forwarded() {
 async fn each_error_page_names_its_cause() {
     let dataplane = start_proxy(&[]).await;
     let mut upstream = upstream(&[]);
-    upstream.absence = NoBackendReason::Stopped;
+    upstream.no_backend_reason = NoBackendReason::Stopped;
     dataplane.apply(Arc::new(tables_with_upstream(upstream.clone()))).await;
     let mut client = Client::connect(&dataplane).await;
     let reply = client.get("/").await;
@@ -451,7 +451,7 @@ async fn each_error_page_names_its_cause() {
     let total = traffic(&dataplane).services[&test_service_name()].unserved.clone();
     assert_eq!((total.requests, total.server_errors()), (3, 3));
 
-    upstream.absence = NoBackendReason::ScaledToZero;
+    upstream.no_backend_reason = NoBackendReason::ScaledToZero;
     dataplane.apply(Arc::new(tables_with_upstream(upstream))).await;
     let reply = client.get("/").await;
     assert_eq!((reply.status, reply.header("retry-after")), (503, None));

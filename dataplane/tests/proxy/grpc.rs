@@ -176,7 +176,7 @@ async fn bodies_and_trailers_are_streamed_in_both_directions() {
     let rest = client.read_bytes("6\r\nsecond\r\n0\r\nx-sum: 1\r\ngrpc-status: 0\r\n\r\n".len()).await.unwrap();
     let rest = String::from_utf8(rest).unwrap();
     assert!(rest.starts_with("6\r\nsecond\r\n0\r\n") && rest.contains("x-sum: 1") && rest.contains("grpc-status: 0"));
-    assert_eq!(traffic(&dataplane).services[&test_service_name()].total().cut, 0);
+    assert_eq!(traffic(&dataplane).services[&test_service_name()].total().interrupted, 0);
 }
 
 #[tokio::test]
@@ -186,7 +186,7 @@ async fn a_refused_stream_is_retried_on_another_replica_with_its_body() {
     let refusing = spawn_h2_replica(&Counter::default(), move |request, mut responder| {
         count.add(1);
         async move {
-            // This also applies after the replica has read the whole body.
+            // The request must be retried even after the replica has read the whole body.
             read_body(request.into_body()).await;
             responder.send_reset(Reason::REFUSED_STREAM);
         }
@@ -344,7 +344,7 @@ async fn a_connection_to_a_removed_replica_closes_after_its_last_request() {
     assert_eq!(client.read_reply().await.unwrap().text(), "old");
     wait_until("its connection has ended", || old.get() == 0).await;
     let counted = &traffic(&dataplane).services[&test_service_name()];
-    assert_eq!((counted.revisions[&Revision(1)].requests, counted.total().cut), (1, 0));
+    assert_eq!((counted.revisions[&Revision(1)].requests, counted.total().interrupted), (1, 0));
 }
 
 #[tokio::test]
@@ -393,7 +393,7 @@ async fn a_replica_without_http2_receives_no_request() {
     assert_eq!(Client::connect(&dataplane).await.get("/").await.status, 503);
     assert_eq!(requests.get(), 0);
 
-    // The proxy does not wait for a server that sends a reply, and `orca why` reports it.
+    // A server that replies in HTTP/1.1 causes an immediate 502, which is counted as a response defect.
     let http1_server = spawn_tcp_server(|mut stream| async move {
         stream.write_all(b"HTTP/1.1 400 Bad Request\r\nContent-Length: 0\r\n\r\n").await.unwrap();
         stream.read_to_end(&mut Vec::new()).await.unwrap();
@@ -581,5 +581,5 @@ async fn a_streaming_call_may_be_idle_and_always_gets_a_final_status() {
 
     wait_until("all are counted", || total_counters(&dataplane).requests == 3).await;
     // One call was aborted, one failed, and one exceeded its client's deadline.
-    assert_eq!((total_counters(&dataplane).statuses, total_counters(&dataplane).cut), ([0, 2, 0, 0, 1], 1));
+    assert_eq!((total_counters(&dataplane).statuses, total_counters(&dataplane).interrupted), ([0, 2, 0, 0, 1], 1));
 }

@@ -180,7 +180,7 @@ async fn a_truncated_response_is_reset_after_its_data() {
     let mut body = client.send_request(request("/")).await.unwrap().into_body();
     assert_eq!(body.data().await.unwrap().unwrap(), "half");
     assert!(body.data().await.unwrap().unwrap_err().is_reset());
-    wait_until("it is counted", || traffic(&dataplane).services[&test_service_name()].total().cut == 1).await;
+    wait_until("it is counted", || traffic(&dataplane).services[&test_service_name()].total().interrupted == 1).await;
 }
 
 #[tokio::test]
@@ -256,7 +256,7 @@ async fn the_stream_of_a_client_that_does_not_read_is_reset() {
         }
     };
     assert!(error.is_reset() && received < 1 << 20);
-    wait_until("it is cut", || traffic(&dataplane).services[&test_service_name()].total().cut == 1).await;
+    wait_until("it is cut", || traffic(&dataplane).services[&test_service_name()].total().interrupted == 1).await;
 }
 
 #[tokio::test]
@@ -297,7 +297,8 @@ async fn an_http2_websocket_is_told_to_reconnect_when_its_replica_drains() {
     assert_eq!((frame[0], u16::from_be_bytes([frame[2], frame[3]])), (0x88, 1012));
     // The stream may end with an empty chunk.
     assert!(response_body.data().await.is_none_or(|rest| rest.unwrap().is_empty()));
-    wait_until("it is counted", || traffic(&dataplane).services[&test_service_name()].total().moved == 1).await;
+    wait_until("it is counted", || traffic(&dataplane).services[&test_service_name()].total().drained_websockets == 1)
+        .await;
     // The client's connection is unaffected by events behind the proxy.
     assert_eq!(client.get("/").await.2, "two");
 }
@@ -325,7 +326,7 @@ async fn a_stopping_proxy_sends_goaway_and_lets_streams_finish() {
     let shutdown = tokio::spawn(dataplane.clone().shutdown(DEADLINE));
     drop(idle.sender);
     idle.connection.await.unwrap().unwrap();
-    // A successor waits for that, and not for the end of the requests in progress.
+    // The next proxy process waits until this one stops routing, not until its requests have finished.
     wait_until("no request is given to a replica any more", || !handover_counters(&dataplane).is_routing).await;
 
     release.send(true).unwrap();
@@ -334,7 +335,7 @@ async fn a_stopping_proxy_sends_goaway_and_lets_streams_finish() {
     busy.connection.await.unwrap().unwrap();
     shutdown.await.unwrap();
     let total = traffic(&dataplane).services[&test_service_name()].total();
-    assert_eq!((total.requests, total.cut), (1, 0));
+    assert_eq!((total.requests, total.interrupted), (1, 0));
 }
 
 #[tokio::test]

@@ -10,7 +10,7 @@ use http::Response;
 use http_body_util::Full;
 use orca_dataplane::DataPlane;
 use orca_model::id::{Label, Revision};
-use orca_model::route::{Ingress, NoBackendReason, Rewrite, Tables, Upstream};
+use orca_model::route::{Ingress, NoBackendReason, RevisionOverrides, Tables, Upstream};
 use orca_model::spec::edge::{Edge, ForwardAuth, PortRoute};
 use orca_model::spec::{Protocol, ProxySettings};
 use rustls::ServerConfig;
@@ -346,7 +346,11 @@ async fn denials_and_failures_of_forward_auth_have_the_headers_and_pages_of_the_
     assert_eq!((denied.status, denied.header("access-control-allow-origin")), (401, Some("*")));
 
     dataplane
-        .apply(Arc::new(with_auth(web, edge, Upstream { absence: NoBackendReason::Stopped, ..upstream(&[]) })))
+        .apply(Arc::new(with_auth(
+            web,
+            edge,
+            Upstream { no_backend_reason: NoBackendReason::Stopped, ..upstream(&[]) },
+        )))
         .await;
     let failed = send_request(&dataplane, "GET /", "Accept: text/html\r\n").await;
     assert_eq!((failed.status, failed.text()), (503, "later"));
@@ -370,10 +374,11 @@ async fn a_replica_receives_requests_on_the_ports_of_its_own_revision() {
     let new = spawn_named_server("new").await;
     let port_routes = vec![port_route(Some("a"), "/ws", new), port_route(None, "/new", new)];
     let edge = Edge { port_routes, ..Edge::default() };
-    let before = Rewrite { port_routes: Some(vec![port_route(None, "/ws/v1", old)]), ..Rewrite::default() };
+    let old_revision_rules =
+        RevisionOverrides { port_routes: Some(vec![port_route(None, "/ws/v1", old)]), ..RevisionOverrides::default() };
     for (revision, expected) in [(1, ["main", "old", "main", "main"]), (2, ["new", "new", "new", "main"])] {
-        let rewrites = BTreeMap::from([(Revision(1), before.clone())]);
-        let web = Upstream { edge: edge.clone(), rewrites, ..upstream(&[(revision, main)]) };
+        let revision_overrides = BTreeMap::from([(Revision(1), old_revision_rules.clone())]);
+        let web = Upstream { edge: edge.clone(), revision_overrides, ..upstream(&[(revision, main)]) };
         let dataplane = proxy_with(tables_with_upstream(web)).await;
         for (line, expected) in ["GET /ws", "GET /ws/v1/x", "GET /new", "GET /"].into_iter().zip(expected) {
             assert_eq!(send_request(&dataplane, line, "").await.text(), expected, "{revision} {line}");

@@ -173,7 +173,7 @@ async fn a_stalled_upload_is_aborted() {
     client.send("POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 10\r\n\r\nhalf").await;
     assert!(client.read_until_closed().await.is_empty());
     wait_until("it is counted", || traffic(&dataplane).services[&test_service_name()].total().requests == 1).await;
-    assert_eq!(traffic(&dataplane).services[&test_service_name()].total().cut, 1);
+    assert_eq!(traffic(&dataplane).services[&test_service_name()].total().interrupted, 1);
 }
 
 #[tokio::test]

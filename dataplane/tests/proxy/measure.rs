@@ -1,4 +1,5 @@
-//! Tests service-to-service calls by name, which the proxy counts while a canary is measured.
+//! Tests calls from one service to another's DNS name. The proxy counts them while a canary rollout measures error
+//! rates.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -15,7 +16,8 @@ use tokio::net::{TcpListener, TcpStream};
 
 use crate::fixtures::*;
 
-/// A service with rules for clients, whose replica responds with 500 and the request's target and header names.
+/// A service with proxy rules that must not apply to such calls. Its replica responds with 500 and the request's target
+/// and header names.
 async fn failing_service(measured: bool) -> DataPlane {
     let replica = spawn_http_server(|request| async move {
         let names: BTreeSet<&str> = request.headers().keys().map(|name| name.as_str()).collect();
@@ -26,7 +28,13 @@ async fn failing_service(measured: bool) -> DataPlane {
     let deny = BTreeSet::from(["0.0.0.0/0".parse().unwrap()]);
     let edge = Edge { strip_prefix: Some("/api".to_owned()), deny, ..Edge::default() };
     let dataplane = start_dataplane(2, test_limits());
-    dataplane.apply(Arc::new(tables_with_upstream(Upstream { measured, edge, ..upstream(&[(1, replica)]) }))).await;
+    dataplane
+        .apply(Arc::new(tables_with_upstream(Upstream {
+            is_canary_measured: measured,
+            edge,
+            ..upstream(&[(1, replica)])
+        })))
+        .await;
     dataplane
 }
 

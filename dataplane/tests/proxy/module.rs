@@ -80,7 +80,7 @@ async fn module_proxy(modules: Arc<dyn Modules>) -> DataPlane {
 fn module_upstream() -> Upstream {
     let mut upstream = upstream(&[(5, "0.0.0.0:0".parse().unwrap())]);
     upstream.module = true;
-    upstream.backends[0].reach = BackendLocation::Module;
+    upstream.backends[0].location = BackendLocation::Module;
     upstream
 }
 

@@ -240,12 +240,14 @@ async fn a_target_that_should_have_been_escaped_is_passed_as_it_is() {
     for target in ["/dump?q=\"a\"", "/\"<>^`{|}", "/x?a=<b>&c=`d`|{e}^", "/caf\u{e9}?\u{e9}"] {
         let request = format!("GET {target} HTTP/1.1\r\nHost: a\r\n\r\n");
         // Sent whole, byte by byte, and pipelined after another request.
-        for (segment_size, before) in [(request.len(), ""), (1, ""), (1000, "GET /1 HTTP/1.1\r\nHost: a\r\n\r\n")] {
+        for (segment_size, preceding_request) in
+            [(request.len(), ""), (1, ""), (1000, "GET /1 HTTP/1.1\r\nHost: a\r\n\r\n")]
+        {
             let mut client = Client::connect(&dataplane).await;
-            for piece in [before.as_bytes(), request.as_bytes()].concat().chunks(segment_size) {
+            for piece in [preceding_request.as_bytes(), request.as_bytes()].concat().chunks(segment_size) {
                 client.send(piece).await;
             }
-            if !before.is_empty() {
+            if !preceding_request.is_empty() {
                 assert!(client.read_reply().await.unwrap().text().starts_with("web GET /1 "));
             }
             let reply = client.read_reply().await.unwrap();

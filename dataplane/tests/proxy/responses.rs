@@ -47,7 +47,8 @@ async fn the_client_receives_all_of_a_truncated_response() {
                 response.len()
             );
         }
-        wait_until("all are counted", || traffic(&dataplane).services[&test_service_name()].total().cut == 30).await;
+        wait_until("all are counted", || traffic(&dataplane).services[&test_service_name()].total().interrupted == 30)
+            .await;
         let defects = traffic(&dataplane).defects[&ReplicaId(1)].clone();
         assert_eq!(defects.counts.values().sum::<u64>(), 30, "{defects:?}");
     }
@@ -71,7 +72,7 @@ async fn an_invalid_response_is_counted_and_becomes_a_502_with_the_reason() {
         ),
         ("HTTP/1.1 200 OK\r\nA : b\r\n\r\n", ResponseDefect::SpaceBeforeColon, "before the colon"),
         ("HTTP/1.1 101 Switching Protocols\r\nUpgrade: x\r\n\r\n", ResponseDefect::Switch, "101"),
-        ("HTTP/1.1 200 OK\r\nConte", ResponseDefect::HeadCut, "ended in the middle of its header"),
+        ("HTTP/1.1 200 OK\r\nConte", ResponseDefect::HeadTruncated, "ended in the middle of its header"),
         ("SSH-2.0-OpenSSH\r\n", ResponseDefect::Syntax, "not valid HTTP"),
         (many.as_str(), ResponseDefect::HeadTooLarge, "`response_head_max`"),
         (large.as_str(), ResponseDefect::HeadTooLarge, "`response_head_max`"),

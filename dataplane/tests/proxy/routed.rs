@@ -1,4 +1,5 @@
-//! Replicas of other nodes that are reached through the tunnel. Loopback addresses stand for their routed addresses.
+//! Replicas of other nodes that are reached through the kernel's tunnel, or else through the mesh, which relays
+//! connections between the nodes' Orca processes. Loopback addresses stand for their routed addresses.
 
 use std::io;
 use std::net::SocketAddr;
@@ -32,8 +33,8 @@ impl MeshConnector for Peer {
 /// Tables with one replica on another node.
 fn tables_with_remote_replica(replica: u64, routed: Option<SocketAddr>) -> Arc<Tables> {
     let mut upstream = upstream(&[(replica, ([0, 0, 0, 0], 0).into())]);
-    upstream.backends[0].reach = BackendLocation::Remote(NodeId(2));
-    upstream.backends[0].routed = routed;
+    upstream.backends[0].location = BackendLocation::Remote(NodeId(2));
+    upstream.backends[0].overlay_address = routed;
     Arc::new(tables_with_upstream(upstream))
 }
 
@@ -102,7 +103,7 @@ async fn a_draining_replica_keeps_only_the_connections_of_requests_in_flight() {
 }
 
 #[tokio::test]
-async fn a_write_uses_the_mesh_if_the_tunnel_drops_or_refuses_the_connection() {
+async fn a_post_uses_the_mesh_if_the_tunnel_drops_or_refuses_the_connection() {
     let (dataplane, listener) = routed_proxy().await;
     drop_packets(SockRef::from(&listener));
     for address in [listener.local_addr().unwrap(), unused_address().await] {

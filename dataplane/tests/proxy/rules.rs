@@ -12,7 +12,7 @@ use orca_dataplane::{Config, DataPlane, DecryptedSecrets, NoModules};
 use orca_model::certificate::KeyName;
 use orca_model::id::Revision;
 use orca_model::resource::Memory;
-use orca_model::route::{Rewrite, Tables, Upstream};
+use orca_model::route::{RevisionOverrides, Tables, Upstream};
 use orca_model::secret::SecretName;
 use orca_model::spec::edge::{Edge, HeaderRules, Headers, RateLimit, Redirect, RedirectFrom, Sticky};
 use tokio::io::AsyncWriteExt;
@@ -55,14 +55,15 @@ fn fields(all: &[(&str, &str)]) -> BTreeMap<String, String> {
     all.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect()
 }
 
-/// Revision 2 is the target; revision 1 has other rules.
+/// Tables in which revision 2 is the service's current revision, and revision 1 has different request rules.
 fn two_revisions(backends: &[(u64, SocketAddr)]) -> Arc<Tables> {
     let request = HeaderRules { set: fields(&[("x-team", "new")]), ..HeaderRules::default() };
     let headers = Headers { request, ..Headers::default() };
     let edge = Edge { strip_prefix: Some("/api".to_owned()), headers, ..Edge::default() };
     let old = HeaderRules { add: fields(&[("x-old", "1")]), ..HeaderRules::default() };
-    let rewrites = BTreeMap::from([(Revision(1), Rewrite { headers: old, ..Rewrite::default() })]);
-    Arc::new(tables_with_upstream(Upstream { edge, rewrites, ..upstream(backends) }))
+    let revision_overrides =
+        BTreeMap::from([(Revision(1), RevisionOverrides { headers: old, ..RevisionOverrides::default() })]);
+    Arc::new(tables_with_upstream(Upstream { edge, revision_overrides, ..upstream(backends) }))
 }
 
 /// The path and the rewritten header fields in a response of [`spawn_mirror_server`].
@@ -411,7 +412,7 @@ async fn a_session_keeps_its_replica_and_is_reassigned_once_when_it_is_removed()
         assert_eq!((&reply.body, session_cookie(&reply)), (&first.body, None));
     }
 
-    // The session's replica is removed, the replicas are replaced in turn, and the session moves to the last.
+    // The session's replica is removed during a rollout, and the session moves to the replica of the newest revision.
     let is_first = first.text() == "one";
     let remaining = [all[usize::from(is_first)], all[2], all[3]];
     dataplane.apply_with(tables_with_rules(&remaining, &edge), secrets()).await;

@@ -76,7 +76,7 @@ async fn the_less_loaded_of_two_replicas_gets_more_requests() {
 }
 
 #[tokio::test]
-async fn connections_and_flows_are_reported_separately_and_as_part_of_requests() {
+async fn tcp_connections_and_udp_flows_have_their_own_counters_and_also_count_as_requests() {
     let dataplane = start_proxy(&[(1, address(1))]).await;
     let services = dataplane.services();
     let l4 = |channel| services.choose_l4(&test_service_name(), &[], channel).unwrap();
@@ -108,8 +108,8 @@ async fn a_connection_waits_longer_than_a_request_only_during_a_replacement() {
 async fn a_module_caller_gets_a_local_replica_regardless_of_its_load() {
     let dataplane = start_proxy(&[]).await;
     let mut both = upstream(&[(1, address(1)), (2, address(2))]);
-    both.backends[0].reach = BackendLocation::Module;
-    both.backends[1].reach = BackendLocation::Remote(NodeId(2));
+    both.backends[0].location = BackendLocation::Module;
+    both.backends[1].location = BackendLocation::Remote(NodeId(2));
     dataplane.apply(Arc::new(tables_with_upstream(both))).await;
     let services = dataplane.services();
     let busy: Vec<_> = (0..20).map(|_| services.choose_local(&test_service_name(), &[]).unwrap()).collect();

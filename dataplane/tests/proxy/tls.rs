@@ -67,7 +67,7 @@ impl TlsTables {
         self.secrets.keys.insert(name, Zeroizing::new(key.serialize_der()));
     }
 
-    /// Adds a certificate from this CA for the host, as if it had been ordered.
+    /// Adds a certificate from this CA for the host, as if it had been ordered through ACME.
     pub fn add_certificate(&mut self, host: &str, authority: &TestCa) {
         let (chain, key) = authority.issue(host);
         self.tables.certificates.chains.insert(host.to_owned(), chain);
@@ -123,13 +123,13 @@ fn refusal_count(dataplane: &DataPlane, reason: &str) -> u64 {
 }
 
 #[tokio::test]
-async fn a_host_without_a_certificate_immediately_gets_one_from_the_edge_ca() {
+async fn a_host_without_a_certificate_immediately_gets_one_from_the_internal_ca() {
     let ca = TestCa::new();
     let dataplane = start_with(config());
     TlsTables::new(tables_with_upstream(upstream(&[(1, echo_client_fields().await)])), &ca).apply(&dataplane).await;
-    let trust = client_config_trusting(&ca, &["http/1.1"]);
+    let client_config = client_config_trusting(&ca, &["http/1.1"]);
     for name in ["a.test", "b.c.test", "localhost"] {
-        let mut client = connect(&dataplane, &trust, name).await.unwrap();
+        let mut client = connect(&dataplane, &client_config, name).await.unwrap();
         assert_eq!(client.get("/").await.text(), "a https 127.0.0.1 a");
         // The connection can be reused.
         assert_eq!(client.get("/").await.status, 200);
@@ -138,7 +138,7 @@ async fn a_host_without_a_certificate_immediately_gets_one_from_the_edge_ca() {
     // Clients that use an address send no name.
     let stream = TcpStream::connect(dataplane.secure_addresses()[0]).await.unwrap();
     let address = ServerName::IpAddress(IpAddr::from(std::net::Ipv4Addr::LOCALHOST));
-    let stream = TlsConnector::from(trust).connect(address, stream).await.unwrap();
+    let stream = TlsConnector::from(client_config).connect(address, stream).await.unwrap();
     assert_eq!(Client::from_stream(stream).get("/").await.status, 200);
 }
 
@@ -156,7 +156,7 @@ async fn the_best_usable_certificate_is_served() {
         tls_tables.tables.routes.insert(RouteKey::try_from(route.to_owned()).unwrap(), test_service_name());
     }
 
-    // A certificate is ordered, but the service's own takes precedence.
+    // The host also has an ACME certificate, but the service's own takes precedence.
     tls_tables.add_certificate("own.test", &edge);
     tls_tables.add_certificate("ordered.test", &public);
     tls_tables.add_certificate("*.wild.test", &public);
@@ -170,14 +170,14 @@ async fn the_best_usable_certificate_is_served() {
     tls_tables.add_key(KeyName::Host("mixed.test".to_owned()), &other);
     tls_tables.apply(&dataplane).await;
 
-    let by_public = client_config_trusting(&public, &[]);
-    let by_edge = client_config_trusting(&edge, &[]);
+    let trusts_public_ca = client_config_trusting(&public, &[]);
+    let trusts_edge_ca = client_config_trusting(&edge, &[]);
     for name in ["own.test", "ordered.test", "a.wild.test"] {
-        assert!(connect(&dataplane, &by_public, name).await.is_ok(), "{name}");
-        assert!(connect(&dataplane, &by_edge, name).await.is_err(), "{name}");
+        assert!(connect(&dataplane, &trusts_public_ca, name).await.is_ok(), "{name}");
+        assert!(connect(&dataplane, &trusts_edge_ca, name).await.is_err(), "{name}");
     }
     for name in ["damaged.test", "keyless.test", "mixed.test", "a.b.wild.test", "wild.test", "other.test"] {
-        assert!(connect(&dataplane, &by_edge, name).await.is_ok(), "{name}");
+        assert!(connect(&dataplane, &trusts_edge_ca, name).await.is_ok(), "{name}");
     }
     wait_until("the failures are counted", || refusal_count(&dataplane, "tls_distrusted") == 3).await;
 }
@@ -186,12 +186,12 @@ async fn the_best_usable_certificate_is_served() {
 async fn a_session_is_resumed_in_another_process() {
     let ca = TestCa::new();
     let one = spawn_named_server("one").await;
-    let planes = [start_with(config()), start_with(Config { workers: 2, ..config() })];
-    let trust = client_config_trusting(&ca, &["http/1.1"]);
+    let dataplanes = [start_with(config()), start_with(Config { workers: 2, ..config() })];
+    let client_config = client_config_trusting(&ca, &["http/1.1"]);
     let mut kinds = Vec::new();
-    for dataplane in [&planes[0], &planes[0], &planes[1], &planes[1]] {
+    for dataplane in [&dataplanes[0], &dataplanes[0], &dataplanes[1], &dataplanes[1]] {
         TlsTables::new(tables_with_upstream(upstream(&[(1, one)])), &ca).apply(dataplane).await;
-        let mut client = connect(dataplane, &trust, "a.test").await.unwrap();
+        let mut client = connect(dataplane, &client_config, "a.test").await.unwrap();
         // The ticket arrives after the handshake.
         assert_eq!(client.get("/").await.text(), "one");
         kinds.push(client.stream.get_ref().1.handshake_kind());
@@ -252,10 +252,10 @@ async fn clients_are_redirected_to_https_once_the_host_has_a_trusted_certificate
     let ca = TestCa::new();
     let trusted = vec!["127.0.0.1/32".parse().unwrap()];
     let dataplane = start_with(config());
-    let behind = start_with(Config { trusted_proxies: trusted, ..config() });
+    let behind_trusted_proxy = start_with(Config { trusted_proxies: trusted, ..config() });
     let mut web = upstream(&[(1, spawn_named_server("one").await)]);
     web.edge = Edge { hsts: Some(Duration::from_secs(9)), ..Edge::default() };
-    for dataplane in [&dataplane, &behind] {
+    for dataplane in [&dataplane, &behind_trusted_proxy] {
         let mut tls_tables = TlsTables::new(tables_with_upstream(web.clone()), &ca);
         tls_tables.add_certificate("a.test", &ca);
         tls_tables.apply(dataplane).await;
@@ -270,11 +270,11 @@ async fn clients_are_redirected_to_https_once_the_host_has_a_trusted_certificate
         421,
         "a redirect would loop"
     );
-    assert_eq!(get_plain(&behind, "a.test", "X-Forwarded-Proto: https\r\n").await.status, 200);
+    assert_eq!(get_plain(&behind_trusted_proxy, "a.test", "X-Forwarded-Proto: https\r\n").await.status, 200);
 
-    let trust = client_config_trusting(&ca, &["http/1.1"]);
+    let client_config = client_config_trusting(&ca, &["http/1.1"]);
     for (name, expected) in [("a.test", Some("max-age=9")), ("b.test", None)] {
-        let mut client = connect(&dataplane, &trust, name).await.unwrap();
+        let mut client = connect(&dataplane, &client_config, name).await.unwrap();
         client.send(format!("GET / HTTP/1.1\r\nHost: {name}\r\n\r\n")).await;
         let reply = client.read_reply().await.unwrap();
         assert_eq!((reply.status, reply.header("strict-transport-security")), (200, expected), "{name}");
@@ -385,8 +385,8 @@ async fn the_http_api_is_reached_under_its_host_and_by_tls_only() {
         .routes
         .insert(RouteKey::try_from("cluster.test/api/mine".to_owned()).unwrap(), test_service_name());
     tls_tables.apply(&dataplane).await;
-    let trust = client_config_trusting(&ca, &["http/1.1"]);
-    let mut client = connect(&dataplane, &trust, "cluster.test").await.unwrap();
+    let client_config = client_config_trusting(&ca, &["http/1.1"]);
+    let mut client = connect(&dataplane, &client_config, "cluster.test").await.unwrap();
     for (path, expected) in
         [("/api/v1/status", "localhost https 127.0.0.1 cluster.test"), ("/api/mine/x", "one"), ("/apis", "")]
     {
@@ -460,7 +460,8 @@ async fn a_tls_websocket_is_closed_gracefully_when_its_replica_leaves() {
     let frame = client.read_bytes(4).await.unwrap();
     assert_eq!((frame[0], u16::from_be_bytes([frame[2], frame[3]])), (0x88, 1012));
     client.read_until_closed().await;
-    wait_until("it is counted", || traffic(&dataplane).services[&test_service_name()].total().moved == 1).await;
+    wait_until("it is counted", || traffic(&dataplane).services[&test_service_name()].total().drained_websockets == 1)
+        .await;
 }
 
 #[tokio::test]

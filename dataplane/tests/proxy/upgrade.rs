@@ -54,12 +54,12 @@ async fn a_websocket_outlives_a_change_of_tables() {
     wait_until("it is counted", || traffic(&dataplane).services[&test_service_name()].total().requests == 1).await;
     let after = traffic(&dataplane);
     let counters = &after.services[&test_service_name()].revisions[&Revision(1)];
-    assert_eq!((counters.statuses, counters.cut), ([1, 0, 0, 0, 0], 0));
+    assert_eq!((counters.statuses, counters.interrupted), ([1, 0, 0, 0, 0], 0));
     wait_until("the replica is free", || traffic(&dataplane).in_flight.is_empty()).await;
 }
 
 #[tokio::test]
-async fn a_websocket_that_ends_because_its_replica_is_stopped_is_cut() {
+async fn a_websocket_that_ends_because_its_replica_is_stopped_is_counted_as_aborted() {
     for (is_stopped, cut) in [(false, 0), (true, 1)] {
         let (stop, stopped) = tokio::sync::watch::channel(false);
         let address = spawn_tcp_server(move |mut stream| {
@@ -85,7 +85,7 @@ async fn a_websocket_that_ends_because_its_replica_is_stopped_is_cut() {
 
         drop(client);
         wait_until("it is counted", || traffic(&dataplane).services[&test_service_name()].total().requests == 1).await;
-        assert_eq!(traffic(&dataplane).services[&test_service_name()].total().cut, cut);
+        assert_eq!(traffic(&dataplane).services[&test_service_name()].total().interrupted, cut);
     }
 }
 
@@ -98,7 +98,7 @@ async fn an_upgraded_connection_is_cut_by_a_shutdown() {
     dataplane.clone().shutdown(Duration::from_millis(20)).await;
     client.read_until_closed().await;
     let total = traffic(&dataplane).services[&test_service_name()].total();
-    assert_eq!((total.requests, total.cut), (1, 1));
+    assert_eq!((total.requests, total.interrupted), (1, 1));
 }
 
 /// Bytes that are invalid HTTP, or that the proxy would alter for hyper.
@@ -122,7 +122,7 @@ async fn data_pipelined_after_an_upgrade_request_reaches_the_replica_unchanged()
 
     let dataplane = start_proxy(&[(1, address)]).await;
     let mut client = Client::connect(&dataplane).await;
-    // This also works when pipelined after another request.
+    // The data follows the upgrade request in the same write.
     client.send([UPGRADE_REQUEST.as_bytes(), NOT_HTTP].concat()).await;
     wait_until("it is in flight", || traffic(&dataplane).in_flight.contains_key(&ReplicaId(1))).await;
 
@@ -157,7 +157,7 @@ async fn data_after_a_declined_upgrade_is_parsed_as_http() {
         assert_eq!(client.read_reply().await.unwrap().body, line);
     }
     assert_eq!(client.read_reply().await.unwrap().status, 400, "without a Host");
-    // This also works if the data arrives after the response, and if the client has half-closed.
+    // The data is also parsed as HTTP if it arrives after the response, and if the client has half-closed.
     let mut client = Client::connect(&dataplane).await;
     client.send(UPGRADE_REQUEST).await;
     assert_eq!(client.read_reply().await.unwrap().status, 200);
@@ -269,7 +269,7 @@ async fn a_draining_replicas_websocket_is_closed_at_a_frame_boundary_even_mid_me
     wait_until("all are counted", || traffic(&dataplane).services[&test_service_name()].total().requests == CLIENTS)
         .await;
     let total = traffic(&dataplane).services[&test_service_name()].total();
-    assert_eq!((total.moved, total.cut, total.statuses), (CLIENTS, 0, [CLIENTS, 0, 0, 0, 0]));
+    assert_eq!((total.drained_websockets, total.interrupted, total.statuses), (CLIENTS, 0, [CLIENTS, 0, 0, 0, 0]));
     for _ in 0..CLIENTS {
         // The client's reply, or the proxy's if the client's had not arrived.
         let received = tokio::time::timeout(DEADLINE, receiver.recv()).await.unwrap().unwrap();
@@ -302,7 +302,7 @@ async fn a_replica_cannot_switch_protocols_without_an_upgrade_request() {
 
     let dataplane = start_proxy(&[(1, address)]).await;
     assert_eq!(Client::connect(&dataplane).await.get("/").await.status, 502);
-    // Nor can HTTP/2 be reached through it.
+    // An upgrade to cleartext HTTP/2 is not forwarded, so the replica's 101 is invalid here too.
     let mut client = Client::connect(&dataplane).await;
     client.send("GET / HTTP/1.1\r\nHost: a\r\nConnection: Upgrade\r\nUpgrade: h2c\r\n\r\n").await;
     assert_eq!(client.read_reply().await.unwrap().status, 502);

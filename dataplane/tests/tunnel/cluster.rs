@@ -13,7 +13,7 @@ use crate::topology::{Host, RESPONSE_TIME_MAX};
 pub const TUNNEL_PORT: u16 = 6885;
 pub const UNDERLAY_MTU: u32 = 1450;
 /// The size of the IPv4 and UDP headers.
-const HEADERS: u32 = 28;
+const HEADER_BYTES: u32 = 28;
 
 pub struct Node {
     pub host: Host,
@@ -108,7 +108,7 @@ impl Node {
     /// Sends a full-size probe, and checks the response.
     pub fn probe(&self, other: &Node) -> io::Result<()> {
         let socket = udp(&self.host, self.address(), 0);
-        let payload = payload((self.config.mtu - HEADERS) as usize);
+        let payload = payload((self.config.mtu - HEADER_BYTES) as usize);
         socket.send_to(&payload, (other.address(), PROBE_PORT))?;
         assert_eq!(receive(&socket), (payload, SocketAddr::new(other.address(), PROBE_PORT)));
         Ok(())

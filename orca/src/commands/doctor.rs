@@ -3,7 +3,7 @@
 use std::net::{Ipv4Addr, TcpListener};
 use std::path::Path;
 
-use orca_client::host::{PORT_PUBLIC, PORT_UNPRIVILEGED};
+use orca_client::host::{DEFAULT_HTTP_PORT, FALLBACK_HTTP_PORT};
 use orca_client::output::format_bytes;
 use orca_diagnose::doctor;
 use orca_model::diagnosis::finding::Finding;
@@ -11,11 +11,11 @@ use orca_model::resource::Memory;
 
 use crate::daemon::data_dir::default_data_dir;
 
-/// Checks the disk and the ports that a server would use. A witness has no proxy.
+/// Checks the disk and the ports that a server would use. A witness, which only votes, has no proxy.
 pub fn check_prerequisites(is_witness: bool) -> Vec<Finding> {
     let mut findings = vec![check_disk(), check_port("API", Ipv4Addr::LOCALHOST, &[6880])];
     if !is_witness {
-        findings.push(check_port("proxy", Ipv4Addr::UNSPECIFIED, &[PORT_PUBLIC, PORT_UNPRIVILEGED]));
+        findings.push(check_port("proxy", Ipv4Addr::UNSPECIFIED, &[DEFAULT_HTTP_PORT, FALLBACK_HTTP_PORT]));
     }
     findings
 }
@@ -41,15 +41,15 @@ fn check_port(purpose: &str, ip: Ipv4Addr, ports: &[u16]) -> Finding {
 
 fn check_disk() -> Finding {
     const SUBJECT: &str = "disk";
-    let data = match default_data_dir() {
-        Ok(data) => data,
+    let data_dir = match default_data_dir() {
+        Ok(data_dir) => data_dir,
         Err(failure) => return Finding::failed(SUBJECT, failure.message.clone(), failure.fixes.join("; ")),
     };
-    let nearest = data.ancestors().find(|path| path.exists()).unwrap_or(Path::new("/"));
+    let nearest = data_dir.ancestors().find(|path| path.exists()).unwrap_or(Path::new("/"));
     match rustix::fs::statvfs(nearest) {
         Ok(space) => {
             let free = space.f_bavail.saturating_mul(space.f_frsize);
-            doctor::disk(SUBJECT, Memory(free), &format!("{} free for {}", format_bytes(free), data.display()))
+            doctor::disk(SUBJECT, Memory(free), &format!("{} free for {}", format_bytes(free), data_dir.display()))
         }
         Err(error) => Finding::failed(SUBJECT, format!("{}: {error}", nearest.display()), "check that it is mounted"),
     }

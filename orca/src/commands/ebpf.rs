@@ -10,14 +10,17 @@ use orca_client::exit::{Exit, Failure};
 use crate::daemon::data_dir;
 
 pub fn set_enabled(data_dir: Option<PathBuf>, enabled: bool) -> Result<(), Failure> {
-    let data = data_dir.map_or_else(data_dir::default_data_dir, Ok)?;
-    let switch = EbpfSwitch::of(data.join("agent"));
-    if !switch.has_node() {
-        let failure = Failure::new(Exit::NotFound, format!("this machine has no node in {}", data.display()));
+    let data_dir = data_dir.map_or_else(data_dir::default_data_dir, Ok)?;
+    let ebpf_switch = EbpfSwitch::in_directory(data_dir.join("agent"));
+    if !ebpf_switch.has_node() {
+        let failure = Failure::new(Exit::NotFound, format!("this machine has no node in {}", data_dir.display()));
         return Err(failure.with_fix("specify the node, or its data directory with --data-dir"));
     }
 
-    switch.set_enabled(enabled).and_then(|()| if enabled { Ok(()) } else { switch.clear() }).map_err(switch_failure)
+    ebpf_switch
+        .set_enabled(enabled)
+        .and_then(|()| if enabled { Ok(()) } else { ebpf_switch.clear() })
+        .map_err(switch_failure)
 }
 
 fn switch_failure(error: io::Error) -> Failure {

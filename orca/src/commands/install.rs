@@ -1,5 +1,8 @@
 //! `install-service`: runs Orca on this machine as a systemd unit. Running it again updates the unit and keeps its
 //! settings. With `--leader`, the machine joins a cluster first.
+//!
+//! A witness is a server that votes in Raft but runs no services. The unseal key is the key that decrypts the cluster's
+//! secrets.
 
 pub mod check;
 mod firewall;
@@ -62,10 +65,12 @@ struct InstallReport {
     /// The arguments of `orca server` in the unit.
     arguments: Vec<String>,
     /// The arguments that were kept from the earlier unit.
-    kept: Vec<String>,
+    #[serde(rename = "kept")]
+    kept_arguments: Vec<String>,
     /// The `systemctl` command that applies the installation, if one is needed.
     #[serde(skip_serializing_if = "Option::is_none")]
-    next: Option<NextStep>,
+    #[serde(rename = "next")]
+    next_step: Option<NextStep>,
     /// The commands that were run to open the firewall.
     firewall_opened: Vec<String>,
     /// The commands that allow the traffic that the firewall may still block.
@@ -93,31 +98,34 @@ pub async fn run(args: InstallArgs, output: &Output) -> Result<ExitCode, Failure
     let existing_args = existing_unit.as_ref().map(InstalledUnit::command).transpose()?.map(|(_, server)| server);
     let has_log_format = std::env::args_os().any(|word| word.as_encoded_bytes().starts_with(b"--log-format"));
     let MergedSettings { mut server, kept } = settings::merge(existing_args.as_ref(), &args, has_log_format)?;
-    let data = set_locations(&mut server)?;
+    let data_dir = set_locations(&mut server)?;
     let process = existing_unit.as_ref().and_then(InstalledUnit::process);
     // A machine that joined has its address in the data directory. An earlier unit without the flag keeps its default.
-    if (existing_args.is_none() || args.reset) && args.leader.is_none() && !data.join(data_dir::LISTEN_FILE).exists() {
+    if (existing_args.is_none() || args.reset)
+        && args.leader.is_none()
+        && !data_dir.join(data_dir::LISTEN_FILE).exists()
+    {
         server.listen.get_or_insert(DEFAULT_LISTEN);
     }
 
     if process.is_none() {
-        prepare_data_dir(&data)?;
+        prepare_data_dir(&data_dir)?;
     }
     let leader_to_join = args.leader.as_ref().filter(|_| process.is_none());
     let token = leader_to_join.map(|_| join::read_token(args.token.as_deref())).transpose()?;
 
     // The firewall is opened before joining, because the leader probes the address of this machine.
     let listen = match leader_to_join {
-        Some(_) if !data.join(data_dir::LISTEN_FILE).exists() => server.listen.unwrap_or(DEFAULT_LISTEN),
-        Some(_) | None => data_dir::listen_address(&server, &data),
+        Some(_) if !data_dir.join(data_dir::LISTEN_FILE).exists() => server.listen.unwrap_or(DEFAULT_LISTEN),
+        Some(_) | None => data_dir::listen_address(&server, &data_dir),
     };
-    let is_witness = (args.witness && leader_to_join.is_some()) || data_dir::is_witness(&data);
-    let needs = match is_witness {
+    let is_witness = (args.witness && leader_to_join.is_some()) || data_dir::is_witness(&data_dir);
+    let requirements = match is_witness {
         true => firewall::required_witness_traffic(listen),
-        false => firewall::required_traffic(&server, listen, load_tables(&data).as_ref()),
+        false => firewall::required_traffic(&server, listen, load_tables(&data_dir).as_ref()),
     };
-    let firewall_opened = if args.open_firewall { open_firewall(&needs, output)? } else { Vec::new() };
-    let firewall_missing = warn_of_missing_rules(&needs, output);
+    let firewall_opened = if args.open_firewall { open_firewall(&requirements, output)? } else { Vec::new() };
+    let firewall_missing = warn_of_missing_rules(&requirements, output);
 
     let mut cluster = None;
     if let Some((leader, token)) = leader_to_join.zip(token) {
@@ -131,12 +139,12 @@ pub async fn run(args: InstallArgs, output: &Output) -> Result<ExitCode, Failure
     }
 
     let unit = Unit {
-        name: if agent_identity(&data).is_some() { unit::AGENT_UNIT } else { unit::SERVER_UNIT },
+        name: if agent_identity(&data_dir).is_some() { unit::AGENT_UNIT } else { unit::SERVER_UNIT },
         program: install_program()?,
         arguments: settings::arguments(&server),
         environment: existing_unit.as_ref().map(InstalledUnit::environment).unwrap_or_default(),
-        migration: migrate::commands(&data),
-        data,
+        migration: migrate::commands(&data_dir),
+        data_dir,
     };
     let mut next = next_step(existing_unit.as_ref().zip(process.as_ref()), &unit, &server);
     create_log_directory(&server)?;
@@ -159,8 +167,17 @@ pub async fn run(args: InstallArgs, output: &Output) -> Result<ExitCode, Failure
     let file = installed::file(unit.name);
     let arguments = unit.arguments;
     let unit = unit.name;
-    let report =
-        InstallReport { unit, file, cluster, arguments, kept, next, firewall_opened, firewall_missing, context };
+    let report = InstallReport {
+        unit,
+        file,
+        cluster,
+        arguments,
+        kept_arguments: kept,
+        next_step: next,
+        firewall_opened,
+        firewall_missing,
+        context,
+    };
     print_report(&report, existing_unit.is_none(), output);
     if !is_witness && !orca_agent::docker::socket_from_environment().exists() {
         output.warn("Docker is not running on this machine; until it is, the node runs Wasm services only");
@@ -175,8 +192,8 @@ pub fn installed_server() -> Option<ClusterTarget> {
 }
 
 /// The routing tables that the node has last received.
-fn load_tables(data: &Path) -> Option<Tables> {
-    Checkpoint::in_directory(&data.join("agent")).read_without_repair().map(|desired| desired.tables)
+fn load_tables(data_dir: &Path) -> Option<Tables> {
+    Checkpoint::in_directory(&data_dir.join("agent")).read_without_repair().map(|desired| desired.tables)
 }
 
 fn repeat_with_sudo(args: &InstallArgs, output: &Output) -> Result<ExitCode, Failure> {
@@ -190,32 +207,36 @@ fn repeat_with_sudo(args: &InstallArgs, output: &Output) -> Result<ExitCode, Fai
 }
 
 /// Adds the missing rules, and returns their commands.
-fn open_firewall(needs: &[firewall::RequiredTraffic], output: &Output) -> Result<Vec<String>, Failure> {
-    let inspection = firewall::inspect(needs)?;
-    if inspection.active.is_empty() {
+fn open_firewall(requirements: &[firewall::RequiredTraffic], output: &Output) -> Result<Vec<String>, Failure> {
+    let inspection = firewall::inspect(requirements)?;
+    if inspection.active_firewalls.is_empty() {
         output.warn("--open-firewall has no effect, because neither ufw nor firewalld is active");
         return Ok(Vec::new());
     }
 
-    let rules: Vec<Rule> = inspection.gaps.into_iter().map(|gap| gap.rule).collect();
-    firewall::add_rules(needs, &rules)?;
+    let rules: Vec<Rule> = inspection.missing_rules.into_iter().map(|missing_rule| missing_rule.rule).collect();
+    firewall::add_rules(requirements, &rules)?;
     Ok(rules.iter().map(Rule::shell_command).collect())
 }
 
 /// Warns about the missing rules, and returns their commands. This precedes a join, which may fail without them.
-fn warn_of_missing_rules(needs: &[firewall::RequiredTraffic], output: &Output) -> Vec<String> {
-    let inspection = firewall::inspect(needs).unwrap_or_else(|failure| {
+fn warn_of_missing_rules(requirements: &[firewall::RequiredTraffic], output: &Output) -> Vec<String> {
+    let inspection = firewall::inspect(requirements).unwrap_or_else(|failure| {
         output.warn(&format!("the firewall was not checked: {}: {}", failure.message, failure.causes.join(" ")));
         firewall::Inspection::default()
     });
-    if !inspection.gaps.is_empty() {
-        let active = inspection.active.join(" and ");
-        output.warn(&format!("{active} blocks traffic that Orca needs; --open-firewall adds these rules:"));
-        inspection.gaps.iter().for_each(|gap| {
-            output.print_to_stderr(&format!("  {}  # {}\n", gap.rule.shell_command(), gap.need.purpose))
+    if !inspection.missing_rules.is_empty() {
+        let active_firewalls = inspection.active_firewalls.join(" and ");
+        output.warn(&format!("{active_firewalls} blocks traffic that Orca needs; --open-firewall adds these rules:"));
+        inspection.missing_rules.iter().for_each(|missing_rule| {
+            output.print_to_stderr(&format!(
+                "  {}  # {}\n",
+                missing_rule.rule.shell_command(),
+                missing_rule.requirement.purpose
+            ))
         });
     }
-    inspection.gaps.iter().map(|gap| gap.rule.shell_command()).collect()
+    inspection.missing_rules.iter().map(|missing_rule| missing_rule.rule.shell_command()).collect()
 }
 
 async fn save_context(
@@ -224,7 +245,7 @@ async fn save_context(
     next: Option<NextStep>,
     output: &Output,
 ) -> Result<Option<String>, Failure> {
-    let Some(server) = up::server_for_data_dir(&unit.data).filter(|_| next != Some(NextStep::Start)) else {
+    let Some(server) = up::server_for_data_dir(&unit.data_dir).filter(|_| next != Some(NextStep::Start)) else {
         let step = match unit.name {
             unit::AGENT_UNIT => "an agent cannot create tokens; use `orca context add` with a token from a server",
             _ => "repeat this command when the updated service is running",
@@ -254,36 +275,40 @@ fn check_machine(server: &ServerArgs) -> Result<(), Failure> {
 
 /// Makes the data directory and the unseal key explicit, and returns the data directory.
 fn set_locations(server: &mut ServerArgs) -> Result<PathBuf, Failure> {
-    let data = server.data_dir.clone().map_or_else(data_dir::default_data_dir, Ok)?;
+    let data_dir = server.data_dir.clone().map_or_else(data_dir::default_data_dir, Ok)?;
     // A server that was started manually with --data-dir has its key next to that directory.
-    server.unseal_key = Some(match data_dir::unseal_source(server, &data)? {
+    server.unseal_key = Some(match data_dir::unseal_source(server, &data_dir)? {
         UnsealSource::File(key) if key.exists() => key,
         UnsealSource::File(_) | UnsealSource::Variable(_) => {
             server.unseal_key.take().unwrap_or_else(|| Path::new(migrate::KEY_DIR).join("unseal.key"))
         }
     });
-    server.data_dir = Some(data.clone());
-    Ok(data)
+    server.data_dir = Some(data_dir.clone());
+    Ok(data_dir)
 }
 
 /// Creates the data directory or gives it to root, unless a server that was started manually uses it.
-fn prepare_data_dir(data: &Path) -> Result<(), Failure> {
-    check_unused(data)
+fn prepare_data_dir(data_dir: &Path) -> Result<(), Failure> {
+    check_unused(data_dir)
         .map_err(|failure| failure.with_fix("pass the flags of that server to `orca install-service`"))?;
-    migrate::transfer_to_root(data);
-    if data.exists() {
-        fs::set_permissions(data, fs::Permissions::from_mode(0o700)).map_err(|error| {
-            Failure::general(format!("cannot set the permissions of {}", data.display())).with_cause(error.to_string())
+    migrate::transfer_to_root(data_dir);
+    if data_dir.exists() {
+        fs::set_permissions(data_dir, fs::Permissions::from_mode(0o700)).map_err(|error| {
+            Failure::general(format!("cannot set the permissions of {}", data_dir.display()))
+                .with_cause(error.to_string())
         })?;
     }
-    data_dir::lock(data).map(drop)
+    data_dir::lock(data_dir).map(drop)
 }
 
-fn check_unused(data: &Path) -> Result<(), Failure> {
-    let lock = fs::File::open(data).map(|directory| directory.try_lock());
+fn check_unused(data_dir: &Path) -> Result<(), Failure> {
+    let lock = fs::File::open(data_dir).map(|directory| directory.try_lock());
     if matches!(lock, Ok(Err(fs::TryLockError::WouldBlock))) {
-        return Err(Failure::general(format!("{} is in use by a server that systemd did not start", data.display()))
-            .with_fix("stop that server (its containers keep running), and repeat this command"));
+        return Err(Failure::general(format!(
+            "{} is in use by a server that systemd did not start",
+            data_dir.display()
+        ))
+        .with_fix("stop that server (its containers keep running), and repeat this command"));
     }
     Ok(())
 }
@@ -320,7 +345,7 @@ fn next_step(running: Option<(&InstalledUnit, &UnitProcess)>, unit: &Unit, serve
     if unit::directives(&existing_unit.text) != unit::directives(&unit.text()) || process.differs_from(server) {
         return Some(NextStep::Restart);
     }
-    (!process.runs(&unit.program)).then_some(NextStep::Reload)
+    (!process.runs_binary(&unit.program)).then_some(NextStep::Reload)
 }
 
 fn write_unit(unit: &Unit, existing_unit: Option<&InstalledUnit>) -> Result<InstalledUnit, Failure> {
@@ -342,8 +367,17 @@ fn print_report(report: &InstallReport, is_new: bool, output: &Output) {
         return output.print_json("service", report);
     }
 
-    let InstallReport { unit, file, cluster, arguments, kept, next, firewall_opened, firewall_missing: _, context } =
-        report;
+    let InstallReport {
+        unit,
+        file,
+        cluster,
+        arguments,
+        kept_arguments: kept,
+        next_step: next,
+        firewall_opened,
+        firewall_missing: _,
+        context,
+    } = report;
 
     firewall_opened.iter().for_each(|command| output.print(&format!("Opened the firewall: {command}\n")));
     if let Some(cluster) = cluster {

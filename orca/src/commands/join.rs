@@ -25,7 +25,7 @@ use orca_model::version::ClusterVersion;
 use orca_wire::cause::error_chain;
 use orca_wire::client::ClientError;
 use orca_wire::endpoint::LocalError;
-use orca_wire::identity::{Identity, IdentityError, KeyRequest, SealingKey, Token, file as private};
+use orca_wire::identity::{Identity, IdentityError, KeyRequest, SealingKey, Token, file as private_file};
 use orca_wire::message::client::{Join, JoinResponse, Request, Response};
 use orca_wire::{Access, Client, Endpoint, Peer, Plane};
 use tokio::net::UdpSocket;
@@ -56,7 +56,7 @@ pub struct Enrollment {
     pub name: Option<String>,
     pub role: NodeRole,
     pub cluster: String,
-    pub data: PathBuf,
+    pub data_dir: PathBuf,
     /// The machine was already a node of this cluster.
     pub was_member: bool,
     /// The reason why the addresses of an existing node were not updated.
@@ -80,20 +80,20 @@ fn join_and_serve(
     output: &Output,
 ) -> Result<ExitCode, Failure> {
     let enrolled = daemon::block_on(enroll(leader, token, kind, args))?;
-    let Enrollment { name, role, cluster, data, was_member, warning } = enrolled;
+    let Enrollment { name, role, cluster, data_dir, was_member, warning } = enrolled;
     if let Some(warning) = warning {
         output.warn(&warning);
     }
 
     let role_name = match role {
-        NodeRole::Server if data_dir::is_witness(&data) => "a witness",
+        NodeRole::Server if data_dir::is_witness(&data_dir) => "a witness",
         NodeRole::Server => "a server",
         NodeRole::Agent => "an agent",
     };
     let joined = if was_member { "this machine is already" } else { "joined as" };
     let name_suffix = name.map(|name| format!(" with the node name {name}")).unwrap_or_default();
     let lines = [
-        format!("{joined} {role_name} of cluster `{cluster}`{name_suffix} (data in {})", data.display()),
+        format!("{joined} {role_name} of cluster `{cluster}`{name_suffix} (data in {})", data_dir.display()),
         "to start this node again later, run `orca server`".to_owned(),
     ];
     lines.into_iter().for_each(|line| output.print_notice(&Text::plain(line)));
@@ -132,19 +132,19 @@ pub async fn enroll(leader: &str, token: &str, kind: JoinAs, args: &ServerArgs) 
     })?;
     let leader = with_port(leader);
 
-    let data = args.data_dir.clone().map_or_else(data_dir::default_data_dir, Ok)?;
-    let _lock = data_dir::lock(&data)?;
-    let layout = Layout::new(&data);
-    if let Some((identity, role)) = existing_identity(&layout, &token, &data)? {
-        if witness && !data_dir::is_witness(&data) {
+    let data_dir = args.data_dir.clone().map_or_else(data_dir::default_data_dir, Ok)?;
+    let _lock = data_dir::lock(&data_dir)?;
+    let layout = Layout::new(&data_dir);
+    if let Some((identity, role)) = existing_identity(&layout, &token, &data_dir)? {
+        if witness && !data_dir::is_witness(&data_dir) {
             return Err(Failure::general("this machine is already a node that runs services").with_fix(
                 "remove the node from the cluster and delete its data directory, or choose another --data-dir DIR",
             ));
         }
         let cluster = identity.cluster().to_string();
-        let updated = Box::pin(update_addresses(&leader, identity, args.listen, &data)).await;
+        let updated = Box::pin(update_addresses(&leader, identity, args.listen, &data_dir)).await;
         let warning = updated.err().map(|error| format!("the address {leader} was not saved: {error}"));
-        return Ok(Enrollment { name: None, role, cluster, data, was_member: true, warning });
+        return Ok(Enrollment { name: None, role, cluster, data_dir, was_member: true, warning });
     }
 
     let addresses = tokio::net::lookup_host(&leader).await.map(Iterator::collect::<Vec<_>>);
@@ -163,8 +163,9 @@ pub async fn enroll(leader: &str, token: &str, kind: JoinAs, args: &ServerArgs) 
             .with_fix("stop the process that uses the port, or choose another with --listen ADDR:PORT")
     })?;
 
-    // Created before the request, so that the same machine can retry if the response is lost.
-    let sealing = SealingKey::load_or_create(&layout.node_dir()).map_err(|error| general_failure(&error))?;
+    // The cluster encrypts secrets for this node with this key. It is created before the request, so that the same
+    // machine can retry if the response is lost.
+    let sealing_key = SealingKey::load_or_create(&layout.node_dir()).map_err(|error| general_failure(&error))?;
     let key = KeyRequest::generate();
     let name = args.name.clone().unwrap_or_else(host_name);
     let request = Request::Join(Box::new(Join {
@@ -173,9 +174,9 @@ pub async fn enroll(leader: &str, token: &str, kind: JoinAs, args: &ServerArgs) 
         role,
         witness,
         key: OpaqueBytes(key.request()),
-        sealing_key: sealing.public().clone(),
+        sealing_key: sealing_key.public().clone(),
         version: env!("CARGO_PKG_VERSION").to_owned(),
-        clock: orca_wire::clock::wall(),
+        clock: orca_wire::clock::wall_now(),
     }));
 
     let endpoint = Endpoint::client(Access::Token(token)).map_err(|error| general_failure(&error))?;
@@ -202,40 +203,40 @@ pub async fn enroll(leader: &str, token: &str, kind: JoinAs, args: &ServerArgs) 
         response => decode(response)?,
     };
     let identity = key.into_identity(&joined.issued).map_err(|error| general_failure(&error))?;
-    save_node(&data, &layout, listen, &joined, &identity)?;
+    save_node(&data_dir, &layout, listen, &joined, &identity)?;
     Ok(Enrollment {
         name: Some(name),
         role: joined.role,
         cluster: joined.cluster,
-        data,
+        data_dir,
         was_member: false,
         warning: None,
     })
 }
 
 /// The identity and role in the data directory, if it belongs to a node. A node of another cluster is refused.
-fn existing_identity(layout: &Layout, token: &Token, data: &Path) -> Result<Option<(Identity, NodeRole)>, Failure> {
+fn existing_identity(layout: &Layout, token: &Token, data_dir: &Path) -> Result<Option<(Identity, NodeRole)>, Failure> {
     let identity = match Identity::load(&layout.node_dir(), None, Timestamp(0)) {
         Ok(identity) => identity,
         Err(IdentityError::Missing { .. }) if !layout.raft_dir().exists() => return Ok(None),
-        Err(error) => return Err(foreign_data_failure(data, &error.to_string())),
+        Err(error) => return Err(foreign_data_failure(data_dir, &error.to_string())),
     };
     if !identity.trusts(token.authority) {
         return Err(foreign_data_failure(
-            data,
+            data_dir,
             "the token was issued by a different cluster than the one this node belongs to",
         ));
     }
     let &Peer::Node { raft, .. } = identity.peer() else {
-        return Err(foreign_data_failure(data, "the stored identity is not a node identity"));
+        return Err(foreign_data_failure(data_dir, "the stored identity is not a node identity"));
     };
 
     let role = if raft.is_some() { NodeRole::Server } else { NodeRole::Agent };
     Ok(Some((identity, role)))
 }
 
-fn foreign_data_failure(data: &Path, reason: &str) -> Failure {
-    Failure::general(format!("{} contains the data of another cluster", data.display()))
+fn foreign_data_failure(data_dir: &Path, reason: &str) -> Failure {
+    Failure::general(format!("{} contains the data of another cluster", data_dir.display()))
         .with_cause(reason)
         .with_fix("choose an empty directory with --data-dir DIR, or move this directory if it is no longer needed")
 }
@@ -259,33 +260,33 @@ async fn update_addresses(
     leader: &str,
     identity: Identity,
     listen: Option<SocketAddr>,
-    data: &Path,
+    data_dir: &Path,
 ) -> Result<(), AddressError> {
     let addresses: Vec<SocketAddr> = tokio::net::lookup_host(leader).await?.collect();
     let endpoint = Endpoint::client(Access::Certificate(identity)).map_err(AddressError::Endpoint)?;
     let server = rejoin::contact(endpoint, addresses).await.map_err(AddressError::Connect)?;
     let &Peer::Node { node, .. } = server.peer() else { return Err(AddressError::NotServer) };
 
-    let file = data.join(data_dir::SERVERS_FILE);
+    let file = data_dir.join(data_dir::SERVERS_FILE);
     let mut servers = Servers::open(file.clone(), None).addresses().clone();
     servers.insert(node, leader.to_owned());
     Servers::save(&file, &servers)?;
     if let Some(listen) = listen {
-        data_dir::write_listen_address(data, listen)?;
+        data_dir::write_listen_address(data_dir, listen)?;
     }
     Ok(())
 }
 
 /// Saves the node's files. The identity is saved last, because its presence marks the machine as a node.
 fn save_node(
-    data: &Path,
+    data_dir: &Path,
     layout: &Layout,
     listen: SocketAddr,
     joined: &JoinResponse,
     identity: &Identity,
 ) -> Result<(), Failure> {
-    write_node_files(data, layout, listen, joined, identity).map_err(|error| {
-        Failure::general(format!("the identity of this node could not be saved in {}", data.display()))
+    write_node_files(data_dir, layout, listen, joined, identity).map_err(|error| {
+        Failure::general(format!("the identity of this node could not be saved in {}", data_dir.display()))
             .with_cause(error.to_string())
             .with_fix(
                 "free disk space or correct the directory's owner, then repeat the command; the token is still \
@@ -295,16 +296,16 @@ fn save_node(
 }
 
 fn write_node_files(
-    data: &Path,
+    data_dir: &Path,
     layout: &Layout,
     listen: SocketAddr,
     joined: &JoinResponse,
     identity: &Identity,
 ) -> std::io::Result<()> {
-    Servers::save(&data.join(data_dir::SERVERS_FILE), &joined.servers)?;
-    data_dir::write_listen_address(data, listen)?;
+    Servers::save(&data_dir.join(data_dir::SERVERS_FILE), &joined.servers)?;
+    data_dir::write_listen_address(data_dir, listen)?;
     if joined.witness {
-        private::replace(&data.join(data_dir::WITNESS_FILE), b"").map_err(std::io::Error::other)?;
+        private_file::replace(&data_dir.join(data_dir::WITNESS_FILE), b"").map_err(std::io::Error::other)?;
     }
     if joined.role == NodeRole::Server {
         fs::write(layout.join_marker_file(), "")?;

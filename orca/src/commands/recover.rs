@@ -14,17 +14,19 @@ use crate::daemon::data_dir;
 pub async fn run(args: &RecoverArgs, output: &Output) -> Result<ExitCode, Failure> {
     #[derive(Serialize)]
     struct RecoverOutput {
-        index: u64,
-        dropped: Vec<String>,
+        #[serde(rename = "index")]
+        log_index: u64,
+        #[serde(rename = "dropped")]
+        dropped_servers: Vec<String>,
     }
 
-    let data = args.data_dir.clone().map_or_else(data_dir::default_data_dir, Ok)?;
-    let address = data_dir::recorded_address(&data).ok_or_else(|| {
-        Failure::general(format!("no server is running in {}", data.display())).with_fix(
+    let data_dir = args.data_dir.clone().map_or_else(data_dir::default_data_dir, Ok)?;
+    let address = data_dir::recorded_address(&data_dir).ok_or_else(|| {
+        Failure::general(format!("no server is running in {}", data_dir.display())).with_fix(
             "run the command as root on a surviving server while Orca is running, with --data-dir DIR if needed",
         )
     })?;
-    let survivor = SurvivingServer::open(&data, address).map_err(|error| recover_failure(&error))?;
+    let survivor = SurvivingServer::open(&data_dir, address).map_err(|error| recover_failure(&error))?;
     let plan = survivor.plan().await.map_err(|error| recover_failure(&error))?;
 
     let effect = format!(
@@ -40,12 +42,12 @@ pub async fn run(args: &RecoverArgs, output: &Output) -> Result<ExitCode, Failur
     let operator = std::env::var("SUDO_USER").or_else(|_| std::env::var("USER")).unwrap_or_else(|_| "root".to_owned());
     let RecoveryPlan { index, dropped } = survivor.recover(operator).await.map_err(|error| recover_failure(&error))?;
     if output.json {
-        output.print_json("recovered", &RecoverOutput { index, dropped });
+        output.print_json("recovered", &RecoverOutput { log_index: index, dropped_servers: dropped });
     } else {
         output.print(&format!(
             "Recovered the cluster at log index {index}. The old store is kept in {}.\nA dropped server rejoins when \
              it starts. Remove one that is lost permanently with `orca node rm NODE --force`.\n",
-            orca_control::Layout::new(&data).raft_dir().display()
+            orca_control::Layout::new(&data_dir).raft_dir().display()
         ));
     }
     exit_success()

@@ -19,10 +19,14 @@ pub async fn restore(args: &SnapshotRestoreArgs, output: &Output) -> Result<Exit
     #[derive(Serialize)]
     struct RestoreOutput<'a> {
         cluster: &'a str,
-        services: usize,
-        nodes: &'a [String],
-        without_data: &'a [ServiceName],
-        without_module: &'a [ServiceName],
+        #[serde(rename = "services")]
+        service_count: usize,
+        #[serde(rename = "nodes")]
+        nodes_to_rejoin: &'a [String],
+        #[serde(rename = "without_data")]
+        services_without_data: &'a [ServiceName],
+        #[serde(rename = "without_module")]
+        services_without_module: &'a [ServiceName],
         local_images: &'a BTreeSet<String>,
     }
 
@@ -31,9 +35,9 @@ pub async fn restore(args: &SnapshotRestoreArgs, output: &Output) -> Result<Exit
         Failure::invalid_input(format!("{} cannot be read", file.display())).with_cause(error.to_string())
     })?;
 
-    let data = server.data_dir.clone().map_or_else(data_dir::default_data_dir, Ok)?;
-    let _lock = data_dir::lock(&data)?;
-    let config = control_config(server, &data)?;
+    let data_dir = server.data_dir.clone().map_or_else(data_dir::default_data_dir, Ok)?;
+    let _lock = data_dir::lock(&data_dir)?;
+    let config = control_config(server, &data_dir)?;
     let restored = orca_control::bootstrap::restore::restore(&config, &snapshot, time::now()).await;
     let restored = restored.map_err(|error| Failure::from_error(Exit::General, &error))?;
 
@@ -46,10 +50,10 @@ pub async fn restore(args: &SnapshotRestoreArgs, output: &Output) -> Result<Exit
             "restored",
             &RestoreOutput {
                 cluster,
-                services,
-                nodes,
-                without_data,
-                without_module: &restored.without_module,
+                service_count: services,
+                nodes_to_rejoin: nodes,
+                services_without_data: without_data,
+                services_without_module: &restored.without_module,
                 local_images: &restored.local_images,
             },
         );
@@ -58,7 +62,7 @@ pub async fn restore(args: &SnapshotRestoreArgs, output: &Output) -> Result<Exit
 
     output.print(&format!(
         "Cluster `{cluster}` is restored in {}, with {}.\n",
-        data.display(),
+        data_dir.display(),
         count(services as u64, "service")
     ));
 

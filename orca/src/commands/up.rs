@@ -56,12 +56,15 @@ pub fn run(args: UpArgs, global: &GlobalOptions, output: &Output) -> Result<Exit
         }
 
         // Never use the current context, which may be a remote cluster that the user did not specify.
-        let data = args.server.data_dir.clone().map_or_else(daemon::data_dir::default_data_dir, Ok)?;
-        if let Some((session, address)) =
-            connect_to_running_server(&data, daemon::data_dir::listen_address(&args.server, &data), global.timeout)
-                .await
+        let data_dir = args.server.data_dir.clone().map_or_else(daemon::data_dir::default_data_dir, Ok)?;
+        if let Some((session, address)) = connect_to_running_server(
+            &data_dir,
+            daemon::data_dir::listen_address(&args.server, &data_dir),
+            global.timeout,
+        )
+        .await
         {
-            let directory = data.display();
+            let directory = data_dir.display();
             let text = format!("a server is already running at {address} (data in {directory}); deploying to it");
             output.print_notice(&Text::plain(text));
             deploy_project(&session, project_files, &args, wait_policy, output).await?;
@@ -69,25 +72,25 @@ pub fn run(args: UpArgs, global: &GlobalOptions, output: &Output) -> Result<Exit
         }
 
         let mut server = Box::pin(Server::start(&args.server)).await?;
-        if let Err(failure) = server.opened().await {
+        if let Err(failure) = server.wait_for_control_plane().await {
             server.stop().await;
             return Err(failure);
         }
-        output.print_notice(&Text::plain(format!("server started; its data is in {}", server.data.display())));
+        output.print_notice(&Text::plain(format!("server started; its data is in {}", server.data_dir.display())));
 
         let identity = match server.bootstrap_info.take() {
             Some(bootstrap) => {
                 daemon::show_bootstrap_info(&server, &bootstrap, output);
                 bootstrap.user
             }
-            None => admin_identity(&server.data)?,
+            None => admin_identity(&server.data_dir)?,
         };
-        // A server whose data names an administrator has a control plane.
+        // A node that has an admin identity runs a control plane, so it has an address.
         let address = server.address().unwrap_or_default();
-        let session = Session::open(local_target(&server.data, address, identity), global.timeout).await?;
+        let session = Session::open(local_target(&server.data_dir, address, identity), global.timeout).await?;
 
         // An interrupt stops the server, so do not report that the deploy continues.
-        let wait_policy = wait_policy.uninterrupted();
+        let wait_policy = wait_policy.without_signals();
         let deployed = tokio::select! {
             signal = server.wait_for_stop() => signal.map(|()| Some(report_interrupted(output))),
             result = deploy_project(&session, project_files, &args, wait_policy, output) => result.map(|()| None),
@@ -111,18 +114,18 @@ pub fn run(args: UpArgs, global: &GlobalOptions, output: &Output) -> Result<Exit
 }
 
 /// Connects to the server that runs on this data directory. Tries the recorded address first, then the address on which
-/// a new server would listen. The record may be from a killed server whose port another process now uses. That process
-/// cannot prove that it belongs to this cluster, so it is rejected.
+/// a new server would listen. The recorded address may be from a killed server whose port another process now uses.
+/// That process cannot prove that it belongs to this cluster, so it is rejected.
 async fn connect_to_running_server(
-    data: &Path,
+    data_dir: &Path,
     listen: SocketAddr,
     timeout: Option<Duration>,
 ) -> Option<(Session, SocketAddr)> {
-    let identity = admin_identity(data).ok()?;
+    let identity = admin_identity(data_dir).ok()?;
     let listen = SocketAddr::new(daemon::reachable_ip(listen.ip()), listen.port());
-    let recorded = daemon::data_dir::recorded_address(data);
+    let recorded = daemon::data_dir::recorded_address(data_dir);
     for address in recorded.into_iter().chain([listen].into_iter().filter(|listen| recorded != Some(*listen))) {
-        let target = local_target(data, address.to_string(), identity.clone());
+        let target = local_target(data_dir, address.to_string(), identity.clone());
         if let Ok(session) = Session::open(target, timeout).await {
             return Some((session, address));
         }
@@ -130,9 +133,9 @@ async fn connect_to_running_server(
     None
 }
 
-fn local_target(data: &Path, address: String, identity: Identity) -> ClusterTarget {
+fn local_target(data_dir: &Path, address: String, identity: Identity) -> ClusterTarget {
     let access = Access::Certificate(identity);
-    ClusterTarget { origin: Origin::Data(data.to_owned()), addresses: vec![address], access }
+    ClusterTarget { origin: Origin::Data(data_dir.to_owned()), addresses: vec![address], access }
 }
 
 /// The server of this machine. A user who can read its data directory needs no context for it.
@@ -141,14 +144,14 @@ pub fn default_server() -> Option<ClusterTarget> {
 }
 
 /// The server that runs on this data directory.
-pub fn server_for_data_dir(data: &Path) -> Option<ClusterTarget> {
-    let identity = admin_identity(data).ok()?;
-    Some(local_target(data, daemon::data_dir::recorded_address(data)?.to_string(), identity))
+pub fn server_for_data_dir(data_dir: &Path) -> Option<ClusterTarget> {
+    let identity = admin_identity(data_dir).ok()?;
+    Some(local_target(data_dir, daemon::data_dir::recorded_address(data_dir)?.to_string(), identity))
 }
 
 /// The identity of the admin who bootstrapped the cluster. Any user who can read the data directory may use it.
-fn admin_identity(data: &Path) -> Result<Identity, Failure> {
-    Identity::load(&Layout::new(data).admin_dir(), None, time::now()).map_err(|error| {
+fn admin_identity(data_dir: &Path) -> Result<Identity, Failure> {
+    Identity::load(&Layout::new(data_dir).admin_dir(), None, time::now()).map_err(|error| {
         Failure::from_error(Exit::Unauthorised, &error).with_fix(
             "start `orca server` on this data directory, and deploy with a context of its cluster: orca up --context NAME",
         )

@@ -1,4 +1,6 @@
 //! The addresses that a server listens on and advertises, derived from its flags and the machine's routes.
+//!
+//! The mesh is the userspace transport that carries service traffic between nodes.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs as _};
 
@@ -41,7 +43,8 @@ fn mesh_port(listen: SocketAddr) -> u16 {
     }
 }
 
-/// A successor without a mesh port would cut this node off from the replicas of all others.
+/// A new server process that takes over without a free mesh port would cut this node off from the replicas of all
+/// others.
 pub fn check_mesh_port(listen: SocketAddr) -> Result<(), Failure> {
     if Mesh::has_free_port(SocketAddr::new(listen.ip(), mesh_port(listen))) {
         return Ok(());

@@ -5,7 +5,7 @@ use std::io::{self, IsTerminal as _};
 use orca_client::context::{Credential, save_bootstrap_context};
 use orca_client::output::Output;
 use orca_control::{BootstrapInfo, Layout};
-use orca_wire::identity::file as private;
+use orca_wire::identity::file as private_file;
 use zeroize::Zeroizing;
 
 use super::Server;
@@ -23,7 +23,7 @@ pub fn show_bootstrap_info(server: &Server, info: &BootstrapInfo, output: &Outpu
 fn show_credentials(server: &Server, info: &BootstrapInfo, output: &Output) -> bool {
     let name = info.name.as_str();
     let verb = if info.is_restored { "restored" } else { "bootstrapped" };
-    output.print_to_stderr(&format!("cluster `{name}` {verb} in {}\n", server.data.display()));
+    output.print_to_stderr(&format!("cluster `{name}` {verb} in {}\n", server.data_dir.display()));
 
     match save_bootstrap_context(name, server.address().into_iter().collect(), Credential::Identity(&info.user)) {
         Ok(contexts) => {
@@ -48,9 +48,9 @@ fn show_credentials(server: &Server, info: &BootstrapInfo, output: &Output) -> b
     }
 
     // The output may be unattended, and a printed token would remain in a journal where other users could find it.
-    let file = Layout::new(&server.data).admin_dir().join("token");
+    let file = Layout::new(&server.data_dir).admin_dir().join("token");
     let text = Zeroizing::new(format!("{}\n", *info.token));
-    match private::replace(&file, text.as_bytes()) {
+    match private_file::replace(&file, text.as_bytes()) {
         Ok(()) => output.print_to_stderr(&format!("  admin token: saved in {}\n", file.display())),
         Err(error) => output.print_to_stderr(&format!("  admin token could not be saved: {error}\n")),
     }

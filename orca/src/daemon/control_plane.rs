@@ -1,4 +1,6 @@
 //! Configures and starts the control plane of a server. On an agent, an idle task takes its place.
+//!
+//! In a handover, a new server process (the successor) takes over the sockets of the running one (the predecessor).
 
 use std::io::ErrorKind;
 use std::net::{SocketAddr, UdpSocket};
@@ -40,6 +42,7 @@ pub struct ControlPlaneHandle {
     /// The local address of the control plane; `None` on an agent.
     pub local_address: Option<SocketAddr>,
     pub bootstrap_info: Option<BootstrapInfo>,
+    /// The task that runs the control plane.
     pub control: JoinHandle<Result<(), Failure>>,
 }
 
@@ -121,24 +124,24 @@ fn is_in_use(address: SocketAddr) -> bool {
 }
 
 /// The identity of a machine that joined as an agent.
-pub fn agent_identity(data: &Path) -> Option<Identity> {
+pub fn agent_identity(data_dir: &Path) -> Option<Identity> {
     // An expired certificate still identifies the node.
-    let identity = Identity::load(&orca_control::Layout::new(data).node_dir(), None, Timestamp(0)).ok()?;
+    let identity = Identity::load(&orca_control::Layout::new(data_dir).node_dir(), None, Timestamp(0)).ok()?;
     matches!(identity.peer(), Peer::Node { raft: None, .. }).then_some(identity)
 }
 
 /// The control plane that these arguments describe.
-pub fn control_config(args: &ServerArgs, data: &Path) -> Result<orca_control::Config, Failure> {
+pub fn control_config(args: &ServerArgs, data_dir: &Path) -> Result<orca_control::Config, Failure> {
     let name = args.name.clone().unwrap_or_else(host_name);
-    let listen = data_dir::listen_address(args, data);
+    let listen = data_dir::listen_address(args, data_dir);
     Ok(orca_control::Config {
-        data_dir: data.to_owned(),
+        data_dir: data_dir.to_owned(),
         listen_quic: listen,
         listen_http: api_address(listen),
         listen_https: Some(listen).filter(|address| !address.ip().to_canonical().is_loopback()),
         cluster_name: Label::new(&name.to_lowercase()).unwrap_or_else(|_| Label::new("orca").expect("a label")),
         node_name: name,
-        unseal: unseal_source(args, data)?,
+        unseal: unseal_source(args, data_dir)?,
         advertise: args.advertise.clone().unwrap_or_else(|| advertised_address(listen)),
         names: server_names(args, listen),
         acme_root: std::env::var_os(ACME_ROOT_VARIABLE).filter(|path| !path.is_empty()).map(PathBuf::from),

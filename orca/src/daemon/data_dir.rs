@@ -1,5 +1,8 @@
 //! The data directory of a server: its default location, its lock and permissions, its address files and the unseal
 //! key.
+//!
+//! The unseal key is the key that decrypts the cluster's secrets. A witness is a server that votes in Raft but runs no
+//! services.
 
 use std::fs::{self, DirBuilder, File, TryLockError};
 use std::io::{self, Read as _};
@@ -11,22 +14,23 @@ use orca_client::exit::{Exit, Failure};
 use orca_client::host::ServerArgs;
 use orca_control::UnsealSource;
 use orca_control::pki::vault::UNSEAL_KEY_VARIABLE;
-use orca_wire::identity::file as private;
+use orca_wire::identity::file as private_file;
 use tracing::warn;
 use zeroize::Zeroizing;
 
 /// Locks the data directory while this process uses it, because two agents would compete for the same containers. The
 /// lock is on the directory itself, so it works on a full disk.
-pub fn lock(data: &Path) -> Result<File, Failure> {
-    let created = DirBuilder::new().recursive(true).mode(0o700).create(data);
-    let directory = created.and_then(|()| File::open(data)).map_err(|error| unusable_directory(data, &error))?;
-    check_permissions(data, &directory)?;
+pub fn lock(data_dir: &Path) -> Result<File, Failure> {
+    let created = DirBuilder::new().recursive(true).mode(0o700).create(data_dir);
+    let directory =
+        created.and_then(|()| File::open(data_dir)).map_err(|error| unusable_directory(data_dir, &error))?;
+    check_permissions(data_dir, &directory)?;
 
     match directory.try_lock() {
         Ok(()) => {}
         Err(TryLockError::WouldBlock) => {
-            let failure = Failure::general(format!("{} is in use by another server", data.display()));
-            let address = recorded_address(data).map(|address| format!("it is listening on {address}"));
+            let failure = Failure::general(format!("{} is in use by another server", data_dir.display()));
+            let address = recorded_address(data_dir).map(|address| format!("it is listening on {address}"));
             return Err(address.into_iter().fold(failure, Failure::with_cause).with_fix(
                 "stop that server, take over from it with `orca server --take-over`, or choose another --data-dir DIR",
             ));
@@ -38,8 +42,8 @@ pub fn lock(data: &Path) -> Result<File, Failure> {
     Ok(directory)
 }
 
-fn unusable_directory(data: &Path, error: &io::Error) -> Failure {
-    Failure::general(format!("the data directory {} cannot be used", data.display()))
+fn unusable_directory(data_dir: &Path, error: &io::Error) -> Failure {
+    Failure::general(format!("the data directory {} cannot be used", data_dir.display()))
         .with_cause(error.to_string())
         .with_fix("change its owner to this user, or choose another with --data-dir DIR")
 }
@@ -54,18 +58,18 @@ const DEFAULT_LISTEN: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOS
 pub const WITNESS_FILE: &str = "witness";
 
 /// Whether the node of this directory joined as a witness.
-pub fn is_witness(data: &Path) -> bool {
-    data.join(WITNESS_FILE).exists()
+pub fn is_witness(data_dir: &Path) -> bool {
+    data_dir.join(WITNESS_FILE).exists()
 }
 
 /// Stores the address that the node listens on when `--listen` is absent.
-pub fn write_listen_address(data: &Path, listen: SocketAddr) -> io::Result<()> {
-    private::replace(&data.join(LISTEN_FILE), format!("{listen}\n").as_bytes()).map_err(io::Error::other)
+pub fn write_listen_address(data_dir: &Path, listen: SocketAddr) -> io::Result<()> {
+    private_file::replace(&data_dir.join(LISTEN_FILE), format!("{listen}\n").as_bytes()).map_err(io::Error::other)
 }
 
 /// The listen address of this directory's server: the argument if given, otherwise the address stored when it joined.
-pub fn listen_address(args: &ServerArgs, data: &Path) -> SocketAddr {
-    args.listen.or_else(|| read_address(&data.join(LISTEN_FILE))).unwrap_or(DEFAULT_LISTEN)
+pub fn listen_address(args: &ServerArgs, data_dir: &Path) -> SocketAddr {
+    args.listen.or_else(|| read_address(&data_dir.join(LISTEN_FILE))).unwrap_or(DEFAULT_LISTEN)
 }
 
 fn read_address(file: &Path) -> Option<SocketAddr> {
@@ -81,8 +85,8 @@ const ADDRESS_BYTES_MAX: u64 = 64;
 
 /// Records the local address of this server's control plane. Running services do not depend on the file, so a full disk
 /// is not fatal.
-pub fn write_address(data: &Path, address: SocketAddr) {
-    if let Err(error) = private::replace(&data.join(ADDRESS_FILE), format!("{address}\n").as_bytes()) {
+pub fn write_address(data_dir: &Path, address: SocketAddr) {
+    if let Err(error) = private_file::replace(&data_dir.join(ADDRESS_FILE), format!("{address}\n").as_bytes()) {
         warn!(%error, "cannot write the file `address`: `orca up` will find this server only with the same \
                        --listen");
     }
@@ -90,31 +94,31 @@ pub fn write_address(data: &Path, address: SocketAddr) {
 
 /// The address recorded by the last server of this directory. It may be stale, so the caller must verify which server
 /// responds.
-pub fn recorded_address(data: &Path) -> Option<SocketAddr> {
-    read_address(&data.join(ADDRESS_FILE))
+pub fn recorded_address(data_dir: &Path) -> Option<SocketAddr> {
+    read_address(&data_dir.join(ADDRESS_FILE))
 }
 
 /// Removes the recorded address, unless another server has replaced it.
-pub fn remove_recorded_address(data: &Path, address: SocketAddr) {
-    if recorded_address(data) == Some(address) {
+pub fn remove_recorded_address(data_dir: &Path, address: SocketAddr) {
+    if recorded_address(data_dir) == Some(address) {
         // A leftover address is detected as stale.
-        let _ = fs::remove_file(data.join(ADDRESS_FILE));
+        let _ = fs::remove_file(data_dir.join(ADDRESS_FILE));
     }
 }
 
 /// Checks that this user may use the directory, if it exists.
-pub fn check_owner(data: &Path) -> Result<(), Failure> {
-    File::open(data).map_or(Ok(()), |directory| check_permissions(data, &directory))
+pub fn check_owner(data_dir: &Path) -> Result<(), Failure> {
+    File::open(data_dir).map_or(Ok(()), |directory| check_permissions(data_dir, &directory))
 }
 
 /// A user with write access could replace the store, a module or the identity, and so control every workload on this
 /// node.
-fn check_permissions(data: &Path, directory: &File) -> Result<(), Failure> {
+fn check_permissions(data_dir: &Path, directory: &File) -> Result<(), Failure> {
     let Ok(metadata) = directory.metadata() else { return Ok(()) };
     let mode = metadata.mode() & 0o7777;
     let owner = metadata.uid();
     let own_uid = rustix::process::geteuid().as_raw();
-    let path = data.display();
+    let path = data_dir.display();
 
     // Ownership by root is accepted, because root has full access anyway.
     if owner != own_uid && owner != 0 {
@@ -151,7 +155,7 @@ pub fn default_data_dir() -> Result<PathBuf, Failure> {
 
 /// The source of the unseal key: the variable, the flag, or a file next to the data directory. The file is never inside
 /// it, or every copy of the data would contain its key.
-pub fn unseal_source(args: &ServerArgs, data: &Path) -> Result<UnsealSource, Failure> {
+pub fn unseal_source(args: &ServerArgs, data_dir: &Path) -> Result<UnsealSource, Failure> {
     if let Ok(value) = std::env::var(UNSEAL_KEY_VARIABLE) {
         return Ok(UnsealSource::Variable(Zeroizing::new(value)));
     }
@@ -162,7 +166,7 @@ pub fn unseal_source(args: &ServerArgs, data: &Path) -> Result<UnsealSource, Fai
         return Ok(UnsealSource::File(PathBuf::from("/etc/orca/unseal.key")));
     }
 
-    let absolute = std::path::absolute(data).map_err(|error| Failure::from_error(Exit::General, &error))?;
+    let absolute = std::path::absolute(data_dir).map_err(|error| Failure::from_error(Exit::General, &error))?;
     let mut name = absolute.file_name().unwrap_or_default().to_owned();
     name.push(".unseal-key");
     Ok(UnsealSource::File(absolute.with_file_name(name)))
@@ -174,46 +178,46 @@ mod tests {
 
     #[test]
     fn only_one_server_can_lock_a_data_directory() {
-        let data = tempfile::tempdir().unwrap();
-        let guard = lock(data.path()).unwrap();
-        let failure = lock(data.path()).unwrap_err();
-        assert!(failure.message.contains(data.path().to_str().unwrap()), "{failure}");
+        let data_dir = tempfile::tempdir().unwrap();
+        let guard = lock(data_dir.path()).unwrap();
+        let failure = lock(data_dir.path()).unwrap_err();
+        assert!(failure.message.contains(data_dir.path().to_str().unwrap()), "{failure}");
         drop(guard);
-        lock(data.path()).unwrap();
+        lock(data_dir.path()).unwrap();
     }
 
     #[test]
     fn a_recorded_address_is_found_and_removed_only_by_its_own_server() {
-        let data = tempfile::tempdir().unwrap();
+        let data_dir = tempfile::tempdir().unwrap();
         let [ours, other]: [SocketAddr; 2] = ["127.0.0.1:7001", "[::1]:7002"].map(|text| text.parse().unwrap());
-        assert_eq!(recorded_address(data.path()), None);
-        write_address(data.path(), ours);
-        assert_eq!(recorded_address(data.path()), Some(ours));
-        write_address(data.path(), other);
-        remove_recorded_address(data.path(), ours);
-        assert_eq!(recorded_address(data.path()), Some(other));
-        remove_recorded_address(data.path(), other);
-        assert_eq!(recorded_address(data.path()), None);
-        fs::write(data.path().join(ADDRESS_FILE), "nonsense").unwrap();
-        assert_eq!(recorded_address(data.path()), None);
+        assert_eq!(recorded_address(data_dir.path()), None);
+        write_address(data_dir.path(), ours);
+        assert_eq!(recorded_address(data_dir.path()), Some(ours));
+        write_address(data_dir.path(), other);
+        remove_recorded_address(data_dir.path(), ours);
+        assert_eq!(recorded_address(data_dir.path()), Some(other));
+        remove_recorded_address(data_dir.path(), other);
+        assert_eq!(recorded_address(data_dir.path()), None);
+        fs::write(data_dir.path().join(ADDRESS_FILE), "nonsense").unwrap();
+        assert_eq!(recorded_address(data_dir.path()), None);
     }
 
     #[test]
     fn a_data_directory_that_others_can_write_is_refused_with_a_fix() {
         use std::os::unix::fs::PermissionsExt as _;
-        let data = tempfile::tempdir().unwrap();
+        let data_dir = tempfile::tempdir().unwrap();
         for mode in [0o777, 0o720, 0o1777, 0o702] {
-            fs::set_permissions(data.path(), fs::Permissions::from_mode(mode)).unwrap();
-            let failure = lock(data.path()).unwrap_err();
+            fs::set_permissions(data_dir.path(), fs::Permissions::from_mode(mode)).unwrap();
+            let failure = lock(data_dir.path()).unwrap_err();
             assert!(failure.message.contains(&format!("(mode {mode:o})")), "{failure}");
             assert!(failure.fixes.iter().any(|fix| fix.starts_with("chmod go-w ")), "{failure}");
         }
 
-        fs::set_permissions(data.path(), fs::Permissions::from_mode(0o755)).unwrap();
-        drop(lock(data.path()).unwrap());
+        fs::set_permissions(data_dir.path(), fs::Permissions::from_mode(0o755)).unwrap();
+        drop(lock(data_dir.path()).unwrap());
         if is_root() {
-            std::os::unix::fs::chown(data.path(), Some(12_345), None).unwrap();
-            let failure = lock(data.path()).unwrap_err();
+            std::os::unix::fs::chown(data_dir.path(), Some(12_345), None).unwrap();
+            let failure = lock(data_dir.path()).unwrap_err();
             assert!(failure.message.contains("uid 12345"), "{failure}");
         }
     }

@@ -25,7 +25,7 @@
 //!
 //! After the commit, only the successor reports for this node. The predecessor sends it its in-flight requests and
 //! traffic counts, which the successor reports as its own. Otherwise a replica could be stopped while it handles
-//! requests from the predecessor, and receipts would miss the requests that finished there.
+//! requests from the predecessor, and rollout statistics would miss the requests that finished there.
 
 use std::fs;
 use std::io::{self, IoSlice, IoSliceMut, Read as _, Write as _};
@@ -81,7 +81,7 @@ pub struct HandoverListener {
 #[derive(Debug)]
 pub struct Successor {
     stream: UnixStream,
-    takes_https: bool,
+    supports_https: bool,
 }
 
 /// The connection to a successor that has committed and may start accepting at any moment.
@@ -120,14 +120,14 @@ impl PredecessorProcess {
 }
 
 impl HandoverListener {
-    pub fn path(data: &Path) -> PathBuf {
-        data.join(SOCKET_FILE)
+    pub fn path(data_dir: &Path) -> PathBuf {
+        data_dir.join(SOCKET_FILE)
     }
 
     /// Opens the socket, accessible only to the owner of the data directory. Replaces a socket left by a killed
     /// process.
-    pub fn open(data: &Path) -> io::Result<HandoverListener> {
-        let path = data.join(SOCKET_FILE);
+    pub fn open(data_dir: &Path) -> io::Result<HandoverListener> {
+        let path = data_dir.join(SOCKET_FILE);
         match fs::remove_file(&path) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
             _ => {}
@@ -152,8 +152,10 @@ impl HandoverListener {
             });
 
             match reading.await {
-                Ok((stream, request)) if request == *REQUEST => return Ok(Successor { stream, takes_https: true }),
-                Ok((stream, request)) if request == *REQUEST_V3 => return Ok(Successor { stream, takes_https: false }),
+                Ok((stream, request)) if request == *REQUEST => return Ok(Successor { stream, supports_https: true }),
+                Ok((stream, request)) if request == *REQUEST_V3 => {
+                    return Ok(Successor { stream, supports_https: false });
+                }
                 Ok(_) | Err(_) => warn!("a process connected but did not request a handover"),
             }
         }
@@ -164,11 +166,11 @@ impl Successor {
     /// Sends the sockets and waits for the successor to commit.
     pub async fn send_listeners(self, listeners: Listeners) -> io::Result<SuccessorConnection> {
         let sending = run_blocking(move || {
-            let Successor { stream, takes_https } = self;
+            let Successor { stream, supports_https } = self;
             let http = listeners.http.iter().take(SOCKETS_PER_KIND_MAX);
-            let https = listeners.https.iter().take(if takes_https { SOCKETS_PER_KIND_MAX } else { 0 });
+            let https = listeners.https.iter().take(if supports_https { SOCKETS_PER_KIND_MAX } else { 0 });
             let counts = [http.len(), https.len()].map(|count| u8::try_from(count).unwrap_or(u8::MAX));
-            let payload = if takes_https { &counts[..] } else { &counts[..1] };
+            let payload = if supports_https { &counts[..] } else { &counts[..1] };
             let descriptors: Vec<_> = http.chain(https).map(|listener| listener.as_fd()).collect();
 
             let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(SOCKETS_MAX))];
@@ -223,8 +225,8 @@ impl SuccessorConnection {
 }
 
 /// Requests a handover from the server of this data directory. Returns `None` if no server is running.
-pub async fn request(data: &Path) -> io::Result<Option<HandedOverSockets>> {
-    let path = data.join(SOCKET_FILE);
+pub async fn request(data_dir: &Path) -> io::Result<Option<HandedOverSockets>> {
+    let path = data_dir.join(SOCKET_FILE);
     run_blocking(move || {
         let response = request_with(REQUEST, &path)?;
         match response {
@@ -409,21 +411,21 @@ mod tests {
 
     #[tokio::test]
     async fn a_process_without_https_support_exchanges_only_http_sockets() {
-        let data = tempfile::tempdir().unwrap();
-        let handover_listener = HandoverListener::open(data.path()).unwrap();
-        let path = data.path().join(SOCKET_FILE);
+        let data_dir = tempfile::tempdir().unwrap();
+        let handover_listener = HandoverListener::open(data_dir.path()).unwrap();
+        let path = data_dir.path().join(SOCKET_FILE);
         let old = tokio::spawn(async move {
             let listener = TcpListener::bind("127.0.0.1:0").unwrap();
             // Like an older release, reject requests for a newer protocol version.
             loop {
                 let successor = handover_listener.accept().await.unwrap();
-                if !successor.takes_https {
+                if !successor.supports_https {
                     return successor.send_listeners(with_https(listener)).await;
                 }
             }
         });
 
-        let (listeners, predecessor) = request(data.path()).await.unwrap().unwrap().into_parts();
+        let (listeners, predecessor) = request(data_dir.path()).await.unwrap().unwrap().into_parts();
         assert_eq!((listeners.http.len(), listeners.https.len(), path.exists()), (1, 0, true));
         drop(predecessor);
         old.await.unwrap().unwrap_err();
@@ -431,9 +433,9 @@ mod tests {
 
     #[tokio::test]
     async fn the_successor_receives_the_same_sockets_and_the_remaining_counts() {
-        let data = tempfile::tempdir().unwrap();
-        assert!(request(data.path()).await.unwrap().is_none());
-        let handover_listener = HandoverListener::open(data.path()).unwrap();
+        let data_dir = tempfile::tempdir().unwrap();
+        assert!(request(data_dir.path()).await.unwrap().is_none());
+        let handover_listener = HandoverListener::open(data_dir.path()).unwrap();
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap();
         let old = tokio::spawn(async move {
@@ -443,7 +445,7 @@ mod tests {
 
         // No process accepts yet, so the connection waits in the backlog for the one that remains.
         let early = std::net::TcpStream::connect(address).unwrap();
-        let (listeners, predecessor) = request(data.path()).await.unwrap().unwrap().into_parts();
+        let (listeners, predecessor) = request(data_dir.path()).await.unwrap().unwrap().into_parts();
         assert_eq!(listeners.http[0].local_addr().unwrap(), address);
         assert_eq!(listeners.https.len(), 1);
 
@@ -476,15 +478,15 @@ mod tests {
 
     #[tokio::test]
     async fn a_killed_predecessor_leaves_its_last_report_and_a_gap() {
-        let data = tempfile::tempdir().unwrap();
-        let handover_listener = HandoverListener::open(data.path()).unwrap();
+        let data_dir = tempfile::tempdir().unwrap();
+        let handover_listener = HandoverListener::open(data_dir.path()).unwrap();
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let old = tokio::spawn(async move {
             let mut connection = handover_listener.accept().await?.send_listeners(with_https(listener)).await?;
             connection.wait_until_serving(|| counters(3)).await
         });
 
-        let (_, predecessor) = request(data.path()).await.unwrap().unwrap().into_parts();
+        let (_, predecessor) = request(data_dir.path()).await.unwrap().unwrap().into_parts();
         let (_connection, mut reports) = predecessor.commit().await.unwrap();
 
         old.abort();
@@ -502,29 +504,29 @@ mod tests {
 
     #[tokio::test]
     async fn a_successor_that_dies_is_an_error_and_the_handover_socket_stays_open() {
-        let data = tempfile::tempdir().unwrap();
-        let handover_listener = HandoverListener::open(data.path()).unwrap();
-        let path = data.path().join(SOCKET_FILE);
+        let data_dir = tempfile::tempdir().unwrap();
+        let handover_listener = HandoverListener::open(data_dir.path()).unwrap();
+        let path = data_dir.path().join(SOCKET_FILE);
         let failing_successor =
             tokio::task::spawn_blocking(move || UnixStream::connect(path).unwrap().write_all(REQUEST));
         let successor = handover_listener.accept().await.unwrap();
         failing_successor.await.unwrap().unwrap();
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         successor.send_listeners(with_https(listener)).await.unwrap_err();
-        assert!(data.path().join(SOCKET_FILE).exists());
+        assert!(data_dir.path().join(SOCKET_FILE).exists());
     }
 
     #[tokio::test]
     async fn a_successor_that_dies_after_the_commit_is_an_error() {
-        let data = tempfile::tempdir().unwrap();
-        let handover_listener = HandoverListener::open(data.path()).unwrap();
+        let data_dir = tempfile::tempdir().unwrap();
+        let handover_listener = HandoverListener::open(data_dir.path()).unwrap();
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let old = tokio::spawn(async move {
             let mut connection = handover_listener.accept().await?.send_listeners(with_https(listener)).await?;
             connection.wait_until_serving(|| counters(3)).await
         });
 
-        let (_, predecessor) = request(data.path()).await.unwrap().unwrap().into_parts();
+        let (_, predecessor) = request(data_dir.path()).await.unwrap().unwrap().into_parts();
         let (connection, _reports) = predecessor.commit().await.unwrap();
         drop(connection);
         timeout(TIMEOUT, old).await.unwrap().unwrap().unwrap_err();
@@ -532,13 +534,13 @@ mod tests {
 
     #[tokio::test]
     async fn a_successor_cannot_commit_after_its_predecessor_has_given_up() {
-        let data = tempfile::tempdir().unwrap();
-        let handover_listener = HandoverListener::open(data.path()).unwrap();
+        let data_dir = tempfile::tempdir().unwrap();
+        let handover_listener = HandoverListener::open(data_dir.path()).unwrap();
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let old = tokio::spawn(async move { handover_listener.accept().await });
         let requesting = tokio::spawn({
-            let data = data.path().to_owned();
-            async move { request(&data).await }
+            let data_dir = data_dir.path().to_owned();
+            async move { request(&data_dir).await }
         });
 
         let Successor { stream, .. } = old.await.unwrap().unwrap();

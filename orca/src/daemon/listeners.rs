@@ -6,12 +6,14 @@
 //!
 //! The default ports have one set of sockets for IPv4 and one for IPv6, so that IPv6 can be added to the sockets of a release
 //! that had none.
+//!
+//! In a handover, a new server process (the successor) takes over the sockets of the running one (the predecessor).
 
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener};
 use std::os::fd::{AsFd, OwnedFd};
 
 use orca_agent::network::discovery::{NamedSockets, SocketStore};
-use orca_client::host::{PORT_PUBLIC, PORT_UNPRIVILEGED, ServerArgs, default_https_address};
+use orca_client::host::{DEFAULT_HTTP_PORT, FALLBACK_HTTP_PORT, ServerArgs, default_https_address};
 use orca_dataplane::{DataPlane, Families, Listeners, StartError, listen_on};
 use rustix::net::{Shutdown, shutdown, sockopt};
 use tokio::sync::mpsc::UnboundedReceiver;
@@ -31,10 +33,10 @@ pub struct Addresses {
 }
 
 /// Stored sockets that no address has claimed.
-struct Sockets {
+struct SocketPool {
     stored: Vec<TcpListener>,
     /// The number of new sockets for one address.
-    count: usize,
+    sockets_per_address: usize,
 }
 
 impl From<&ServerArgs> for Addresses {
@@ -53,14 +55,14 @@ pub fn open(
     let stored =
         stored.into_iter().filter(|(name, _)| name == FD_STORE_NAME).map(|(_, socket)| socket.into()).collect();
     // The sockets of both address families must fit into one handover.
-    let mut sockets = Sockets { stored, count: workers.clamp(1, SOCKETS_PER_KIND_MAX / 2) };
+    let mut sockets = SocketPool { stored, sockets_per_address: workers.clamp(1, SOCKETS_PER_KIND_MAX / 2) };
     let is_successor = handed_over.is_some();
     let Listeners { mut http, mut https } = handed_over.unwrap_or_default();
 
     if http.is_empty() {
-        http = match sockets.claim(addresses.http.unwrap_or(any_ipv4(PORT_PUBLIC)), Families::All) {
+        http = match sockets.claim(addresses.http.unwrap_or(any_ipv4(DEFAULT_HTTP_PORT)), Families::All) {
             Err(StartError::Denied(_)) if addresses.http.is_none() => {
-                sockets.claim(any_ipv4(PORT_UNPRIVILEGED), Families::All)?
+                sockets.claim(any_ipv4(FALLBACK_HTTP_PORT), Families::All)?
             }
             claimed => claimed?,
         };
@@ -112,7 +114,7 @@ pub async fn store_discovery_sockets(mut updates: UnboundedReceiver<NamedSockets
     }
 }
 
-impl Sockets {
+impl SocketPool {
     /// The stored sockets of this address, or new ones.
     fn claim(&mut self, address: SocketAddr, families: Families) -> Result<Vec<TcpListener>, StartError> {
         let claimed: Vec<TcpListener> =
@@ -122,7 +124,7 @@ impl Sockets {
         }
 
         self.shut_down(|bound| bound.port() == address.port());
-        listen_on(address, families, self.count)
+        listen_on(address, families, self.sockets_per_address)
     }
 
     /// Adds sockets for IPv6 to those for all IPv4 addresses, if the machine has IPv6.
@@ -132,7 +134,7 @@ impl Sockets {
         let free_slots = SOCKETS_PER_KIND_MAX.saturating_sub(listeners.len());
         let Some(ipv4) = addresses.first().filter(|_| is_ipv4_only && free_slots > 0) else { return };
 
-        self.count = self.count.min(free_slots);
+        self.sockets_per_address = self.sockets_per_address.min(free_slots);
         match self.claim(SocketAddr::new(Ipv6Addr::UNSPECIFIED.into(), ipv4.port()), Families::Ipv6Only) {
             Ok(claimed) => listeners.extend(claimed),
             Err(error @ StartError::InUse(_)) => warn!(%error, "this port is served for IPv4 only"),

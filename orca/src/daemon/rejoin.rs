@@ -27,15 +27,15 @@ use super::data_dir;
 const CONTACT_TIMEOUT: Duration = Duration::from_millis(4_500);
 
 /// Returns the listen address to use if the stored one is outdated. Does nothing on an ordinary start.
-pub async fn prepare(args: &ServerArgs, data: &Path) -> Option<SocketAddr> {
-    let identity = Identity::load(&Layout::new(data).node_dir(), None, Timestamp(0)).ok()?;
+pub async fn prepare(args: &ServerArgs, data_dir: &Path) -> Option<SocketAddr> {
+    let identity = Identity::load(&Layout::new(data_dir).node_dir(), None, Timestamp(0)).ok()?;
     let &Peer::Node { node, raft } = identity.peer() else { return None };
-    let stored = data_dir::listen_address(args, data);
+    let stored = data_dir::listen_address(args, data_dir);
     if args.listen.is_some() || is_local(stored.ip()) {
         return None;
     }
 
-    let servers = other_servers(data, node).await;
+    let servers = other_servers(data_dir, node).await;
     // The agent needs the same endpoint, and reports the error.
     let endpoint = Endpoint::client(Access::Certificate(identity)).ok()?;
     let contacted = contact(endpoint, servers.clone()).await;
@@ -43,7 +43,7 @@ pub async fn prepare(args: &ServerArgs, data: &Path) -> Option<SocketAddr> {
     if let Some(listen) = responding_server(&contacted).and_then(|server| listen_address_towards(server, stored.port()))
     {
         info!(from = %stored, to = %listen, "the address of this machine has changed");
-        if let Err(error) = data_dir::write_listen_address(data, listen) {
+        if let Err(error) = data_dir::write_listen_address(data_dir, listen) {
             warn!(%error, "cannot save the new listen address; the next start determines it again");
         }
         return Some(listen);
@@ -76,8 +76,8 @@ fn is_local(ip: IpAddr) -> bool {
     !UdpSocket::bind((ip, 0)).is_err_and(|error| error.kind() == io::ErrorKind::AddrNotAvailable)
 }
 
-async fn other_servers(data: &Path, this_node: NodeId) -> Vec<SocketAddr> {
-    let known = Servers::open(data.join(data_dir::SERVERS_FILE), None);
+async fn other_servers(data_dir: &Path, this_node: NodeId) -> Vec<SocketAddr> {
+    let known = Servers::open(data_dir.join(data_dir::SERVERS_FILE), None);
     let mut found = Vec::new();
     for (node, address) in known.addresses() {
         if *node != this_node

@@ -1,5 +1,5 @@
-//! `systemctl reload`: the unit's `ExecReload=` runs the binary on disk, which starts itself as a successor of the main
-//! process and exits when the successor serves.
+//! `systemctl reload`: the unit's `ExecReload=` runs the binary on disk, which starts a new server process (the
+//! successor) to take over from the main process, and exits when the successor serves.
 //!
 //! The main process stops its agent and control plane as soon as a successor requests a handover. If the successor then
 //! fails, a process of the previous binary takes over in its place, so that a failed reload leaves a complete node.
@@ -116,12 +116,12 @@ impl MainProcess {
             command_line.push("--take-over".into());
         }
 
-        let data = args.data_dir.clone().map_or_else(data_dir::default_data_dir, Ok)?;
-        check_mesh_port(data_dir::listen_address(&args, &data))?;
+        let data_dir = args.data_dir.clone().map_or_else(data_dir::default_data_dir, Ok)?;
+        check_mesh_port(data_dir::listen_address(&args, &data_dir))?;
 
         let watchdog = find_variable(&read_process_file(pid, "environ")?, systemd::WATCHDOG_VARIABLE);
 
-        Ok(MainProcess { proc, command_line, watchdog, handover_socket: HandoverListener::path(&data) })
+        Ok(MainProcess { proc, command_line, watchdog, handover_socket: HandoverListener::path(&data_dir) })
     }
 
     /// Starts a successor and waits until it serves. Every release replaces the handover socket at that moment.

@@ -1,8 +1,9 @@
 //! Keeps the sealing key of a joined server outside its data directory.
 //!
-//! That key opens the root key of the vault, so a copy of a data directory that contains it would reveal every secret. The
-//! key moves to the directory of the unseal key, and a symbolic link replaces it. Earlier versions follow the link, so a
-//! node can still be downgraded.
+//! The sealing key is the node's private key. It decrypts the root key that protects the cluster's secrets, so a copy
+//! of a data directory that contains it would reveal every secret. It moves to the directory of `--unseal-key`, which
+//! is outside the data directory, and a symbolic link replaces it. Earlier versions follow the link, so a node can
+//! still be downgraded.
 
 use std::fs;
 use std::io;
@@ -10,28 +11,29 @@ use std::path::{Path, PathBuf};
 
 use orca_control::Layout;
 use orca_model::time::Timestamp;
-use orca_wire::identity::{Identity, Peer, SealingKey, file as private};
+use orca_wire::identity::{Identity, Peer, SealingKey, file as private_file};
 use tracing::{info, warn};
 
 use super::data_dir::LISTEN_FILE;
 
 /// Moves the key of a joined server if necessary, and returns its path outside the data directory. The caller holds the
-/// lock of that directory. `unseal_key` is absent when a variable holds the key; no outside location is known then.
-pub fn secure_key(data: &Path, unseal_key: Option<&Path>) -> Option<PathBuf> {
+/// lock of that directory. `unseal_key` is absent when an environment variable holds that key; no outside location is
+/// known then.
+pub fn secure_key(data_dir: &Path, unseal_key: Option<&Path>) -> Option<PathBuf> {
     let is_server = |identity: Identity| matches!(identity.peer(), Peer::Node { raft: Some(_), .. });
-    let is_joined_server = data.join(LISTEN_FILE).exists()
-        && Identity::load(&Layout::new(data).node_dir(), None, Timestamp(0)).is_ok_and(is_server);
-    move_key_out(data, unseal_key.filter(|_| is_joined_server))
+    let is_joined_server = data_dir.join(LISTEN_FILE).exists()
+        && Identity::load(&Layout::new(data_dir).node_dir(), None, Timestamp(0)).is_ok_and(is_server);
+    move_key_out(data_dir, unseal_key.filter(|_| is_joined_server))
 }
 
 /// A failure leaves the key where it is, because the node works either way.
-fn move_key_out(data: &Path, unseal_key: Option<&Path>) -> Option<PathBuf> {
-    let link = SealingKey::file(&Layout::new(data).node_dir());
+fn move_key_out(data_dir: &Path, unseal_key: Option<&Path>) -> Option<PathBuf> {
+    let link = SealingKey::file(&Layout::new(data_dir).node_dir());
     if let Ok(outside) = fs::read_link(&link) {
         return Some(outside);
     }
 
-    match relocate(&link, data, unseal_key?) {
+    match relocate(&link, data_dir, unseal_key?) {
         Ok(outside) => {
             info!(key = %outside.display(), "moved the sealing key out of the data directory; this node needs both");
             Some(outside)
@@ -43,15 +45,15 @@ fn move_key_out(data: &Path, unseal_key: Option<&Path>) -> Option<PathBuf> {
     }
 }
 
-fn relocate(link: &Path, data: &Path, unseal_key: &Path) -> io::Result<PathBuf> {
-    let key = private::read(link).map_err(io::Error::other)?;
+fn relocate(link: &Path, data_dir: &Path, unseal_key: &Path) -> io::Result<PathBuf> {
+    let key = private_file::read(link).map_err(io::Error::other)?;
     let outside = std::path::absolute(external_path(unseal_key, &key))?;
-    if outside.starts_with(std::path::absolute(data)?) {
+    if outside.starts_with(std::path::absolute(data_dir)?) {
         return Err(io::Error::other(format!("{} is inside the data directory", unseal_key.display())));
     }
 
     // The copy is durable before the rename replaces the original, so the key can be read after a crash at any point.
-    private::replace(&outside, &key).map_err(|error| io::Error::other(orca_wire::cause::error_chain(&error)))?;
+    private_file::replace(&outside, &key).map_err(|error| io::Error::other(orca_wire::cause::error_chain(&error)))?;
 
     let temporary = link.with_extension("link");
     if temporary.is_symlink() {
@@ -78,20 +80,20 @@ mod tests {
     #[test]
     fn moving_the_key_is_idempotent_and_crash_safe_and_never_replaces_it() {
         let root = tempfile::tempdir().unwrap();
-        let data = root.path().join("data");
+        let data_dir = root.path().join("data");
         let unseal = root.path().join("keys/unseal.key");
-        let node = Layout::new(&data).node_dir();
+        let node = Layout::new(&data_dir).node_dir();
         let link = SealingKey::file(&node);
         let load = || SealingKey::load_or_create(&node);
         let public = load().unwrap().public().clone();
-        assert_eq!(move_key_out(&data, Some(&data.join("unseal.key"))), None);
+        assert_eq!(move_key_out(&data_dir, Some(&data_dir.join("unseal.key"))), None);
 
         // Left by a crash before the rename.
         let expected = external_path(&unseal, &fs::read(&link).unwrap());
-        private::replace(&expected, b"incomplete").unwrap();
+        private_file::replace(&expected, b"incomplete").unwrap();
         std::os::unix::fs::symlink(&expected, link.with_extension("link")).unwrap();
         for _ in 0..2 {
-            assert_eq!(move_key_out(&data, Some(&unseal)).as_ref(), Some(&expected));
+            assert_eq!(move_key_out(&data_dir, Some(&unseal)).as_ref(), Some(&expected));
             assert!(link.is_symlink());
             assert_eq!(load().unwrap().public(), &public);
         }

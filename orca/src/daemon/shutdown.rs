@@ -7,6 +7,9 @@
 //! 2. The control plane stops and keep-alive connections are closed. The proxy still accepts.
 //! 3. The listeners close, and recently started requests finish: first those of this node's clients, then those from other
 //!    nodes. The remaining streams are closed.
+//!
+//! In a handover, a new server process (the successor) takes over the sockets of the running one (the predecessor). The
+//! mesh is the userspace transport that carries service traffic between nodes.
 
 use std::path::Path;
 use std::time::Duration;
@@ -47,7 +50,7 @@ pub struct Drain<'a> {
     pub dataplane: &'a DataPlane,
     pub mesh: &'a Mesh,
     pub predecessor: Option<&'a PredecessorProcess>,
-    pub data: &'a Path,
+    pub data_dir: &'a Path,
 }
 
 impl Server {
@@ -61,19 +64,20 @@ impl Server {
             control_stop,
             predecessor,
             lock,
-            data,
+            data_dir,
             control_address,
             _modules,
             ..
         } = self;
 
         agent.forwarded_connections().prepare_stop();
-        let drain = Drain { dataplane: &dataplane, mesh: &mesh, predecessor: predecessor.as_ref(), data: &data };
+        let drain =
+            Drain { dataplane: &dataplane, mesh: &mesh, predecessor: predecessor.as_ref(), data_dir: &data_dir };
         stop_within(STOP_TIMEOUT, drain.run(stop_control(&control_stop, control))).await;
         drop(agent);
 
         if let Some(address) = control_address {
-            data_dir::remove_recorded_address(&data, address);
+            data_dir::remove_recorded_address(&data_dir, address);
         }
         drop(lock);
     }
@@ -82,7 +86,7 @@ impl Server {
 impl Drain<'_> {
     /// Runs the three steps of the shutdown. `leave_cluster` runs in step 2.
     pub async fn run(&self, leave_cluster: impl Future<Output = ()>) {
-        let Drain { dataplane, mesh, predecessor, data } = *self;
+        let Drain { dataplane, mesh, predecessor, data_dir } = *self;
         let deadline = Instant::now() + DRAIN_TIMEOUT;
 
         info!(in_flight = dataplane.unfinished().count, "stopping: waiting for requests in flight");
@@ -97,10 +101,10 @@ impl Drain<'_> {
         self.wait_for_slow_requests(deadline).await;
 
         tokio::spawn(dataplane.clone().shutdown(Duration::MAX));
-        let closed = Instant::now();
+        let listeners_closed_at = Instant::now();
         // The order of the checks matters: the request of a connection that has closed has already been counted.
         let has_clients = || {
-            dataplane.expects_requests() && closed.elapsed() < CLIENT_TIMEOUT
+            dataplane.expects_requests() && listeners_closed_at.elapsed() < CLIENT_TIMEOUT
                 || dataplane.unfinished_in_proxy().has_ordinary
         };
         wait_while(has_clients).await;
@@ -113,10 +117,10 @@ impl Drain<'_> {
         let count = dataplane.unfinished().count;
         if count > 0 {
             warn!(count, "closing streams and connections that are still open");
-            record_closed_streams(data, count);
+            record_closed_streams(data_dir, count);
         }
         dataplane.clone().shutdown(if count > 0 { FLUSH_TIMEOUT } else { CLIENT_TIMEOUT }).await;
-        // A node that misses the packet is reset by the next process.
+        // If another node misses the closing packet, this node's next process resets that connection.
         let _ = timeout(FLUSH_TIMEOUT, mesh.close("Orca is stopping on that node")).await;
     }
 
@@ -144,16 +148,16 @@ async fn wait_while(is_busy: impl Fn() -> bool) {
 }
 
 /// Appends the count, because earlier processes that were still draining stop at the same time.
-fn record_closed_streams(data: &Path, count: usize) {
+fn record_closed_streams(data_dir: &Path, count: usize) {
     use io::Write as _;
-    let file = fs::File::options().create(true).append(true).open(data.join(CLOSED_STREAMS_FILE));
+    let file = fs::File::options().create(true).append(true).open(data_dir.join(CLOSED_STREAMS_FILE));
     // The log has the count too.
     let _ = file.and_then(|mut file| file.write_all(format!("{count}\n").as_bytes()));
 }
 
 /// Shows in the log and in `systemctl status` how many streams the previous stop closed.
-pub fn report_previous_shutdown(data: &Path) {
-    let file = data.join(CLOSED_STREAMS_FILE);
+pub fn report_previous_shutdown(data_dir: &Path) {
+    let file = data_dir.join(CLOSED_STREAMS_FILE);
     let Ok(text) = fs::read_to_string(&file) else { return };
     let count = text.lines().filter_map(|line| line.parse().ok()).fold(0, usize::saturating_add);
     info!(count, "the previous stop closed streams and connections");

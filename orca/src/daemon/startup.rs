@@ -4,8 +4,11 @@
 //! control plane, which opens concurrently and is retried until it succeeds. The same applies to a server that has peers.
 //! On any other node, a control plane that fails to open fails the start, because an operator is likely to be watching.
 //!
-//! A wrong unseal key fails the start in both cases, because only an operator can have put it there. A missing key is
-//! retried like other failures, because its mount may be late.
+//! A wrong unseal key (the key that decrypts the cluster's secrets) fails the start in both cases, because only an
+//! operator can have put it there. A missing key is retried like other failures, because its mount may be late.
+//!
+//! In a handover, a new server process (the successor) takes over the sockets of the running one (the predecessor). The
+//! mesh is the userspace transport that carries service traffic between nodes.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
@@ -56,43 +59,44 @@ impl Server {
         raise_open_file_limit();
         check_open_file_limit()?;
 
-        let data = args.data_dir.clone().map_or_else(default_data_dir, Ok)?;
-        let is_witness = data_dir::is_witness(&data);
-        let changed_listen = Box::pin(rejoin::prepare(args, &data)).await;
+        let data_dir = args.data_dir.clone().map_or_else(default_data_dir, Ok)?;
+        let is_witness = data_dir::is_witness(&data_dir);
+        let changed_listen = Box::pin(rejoin::prepare(args, &data_dir)).await;
         let mut args = ServerArgs { listen: changed_listen.or(args.listen), ..args.clone() };
         if is_witness {
-            // The agent and the handover need a proxy. This one never receives a route.
+            // The agent and the handover need a proxy. That of a witness, which only votes, never receives a route.
             args.http = Some(SocketAddr::from((Ipv4Addr::LOCALHOST, 0)));
             args.https = None;
         }
         let args = &args;
 
-        let config = control_config(args, &data)?;
+        let config = control_config(args, &data_dir)?;
         let listen = config.listen_quic;
         let unseal_file = match &config.unseal {
             UnsealSource::File(path) => Some(path.clone()),
             UnsealSource::Variable(_) => None,
         };
         let machine = AvailableResources::read();
-        let agent_directory = data.join("agent");
+        let agent_directory = data_dir.join("agent");
 
         let mut prepared_modules = None;
         let handed_over = match args.take_over {
             true => {
                 // Check these before the running server stops anything.
-                data_dir::check_owner(&data)?;
+                data_dir::check_owner(&data_dir)?;
                 check_mesh_port(listen)?;
-                // The node sends no heartbeat from the request until this process has an agent.
+                // The Wasm engine is prepared first, because the node sends no heartbeat between the handover request
+                // and the start of this process's agent.
                 if agent_directory.exists() {
                     prepared_modules = Some(start_modules(args, &agent_directory, &machine)?);
                 }
-                handover::request(&data).await.map_err(|error| general_failure(&error))?
+                handover::request(&data_dir).await.map_err(|error| general_failure(&error))?
             }
             false => None,
         };
 
-        let lock = lock(&data)?;
-        let sealing_file = sealing::secure_key(&data, unseal_file.as_deref());
+        let lock = lock(&data_dir)?;
+        let sealing_file = sealing::secure_key(&data_dir, unseal_file.as_deref());
         let (modules_runtime, modules) =
             prepared_modules.map_or_else(|| start_modules(args, &agent_directory, &machine), Ok)?;
         let mesh = modules.mesh.clone();
@@ -129,11 +133,11 @@ impl Server {
         };
 
         let config = orca_agent::Config {
-            keys: data.join("node"),
+            keys: data_dir.join("node"),
             runtime_directory: PathBuf::from("/run/orca"),
-            state_directories: std::iter::once(data.clone()).chain(unseal_file).chain(sealing_file).collect(),
+            state_directories: std::iter::once(data_dir.clone()).chain(unseal_file).chain(sealing_file).collect(),
             docker_socket: socket_from_environment(),
-            servers: Servers::open(data.join(data_dir::SERVERS_FILE), default_server),
+            servers: Servers::open(data_dir.join(data_dir::SERVERS_FILE), default_server),
             address: control_address.map(|_| advertise.clone()),
             identity,
             mesh: (!is_witness).then(|| mesh_config(listen, &advertise)),
@@ -141,7 +145,7 @@ impl Server {
             directory: agent_directory,
             labels: args.labels.iter().cloned().collect(),
             desired,
-            legacy: None,
+            predecessor_counters: None,
             sockets,
             connections: ConnectionStore { store: systemd::descriptor_store(), inherited },
         };
@@ -163,7 +167,7 @@ impl Server {
             }
             .unzip();
 
-            let config = orca_agent::Config { legacy: predecessor_counters.clone(), ..config };
+            let config = orca_agent::Config { predecessor_counters: predecessor_counters.clone(), ..config };
             let mut agent =
                 Agent::start(config, modules, dataplane.clone()).await.map_err(|error| general_failure(&error))?;
 
@@ -199,12 +203,12 @@ impl Server {
         tokio::spawn(listeners::store_discovery_sockets(socket_updates));
         // In a handover, the address is written only after the predecessor has been released.
         if let Some(address) = control_address {
-            data_dir::write_address(&data, address);
+            data_dir::write_address(&data_dir, address);
         }
 
         Ok(Server {
-            proxy: dataplane.addresses(),
-            data,
+            proxy_addresses: dataplane.addresses(),
+            data_dir,
             bootstrap_info,
             control_address,
             dataplane,

@@ -1,5 +1,7 @@
 //! The predecessor's side of a handover. It serves until the successor does, and then drains for as long as any of its
 //! connections is open. The `handover` module defines the protocol.
+//!
+//! The successor is the new server process. The mesh is the userspace transport for service traffic between nodes.
 
 use std::time::Duration;
 
@@ -18,7 +20,7 @@ use super::shutdown::{Drain, STOP_TIMEOUT, stop_control, stop_within};
 use crate::daemon::handover::{HandoverListener, Successor, SuccessorConnection};
 use crate::daemon::systemd;
 
-/// How long both processes serve DNS queries. The successor starts when it has its first tables.
+/// How long both processes serve DNS queries. The successor starts when it has its first routing tables.
 const RESOLVER_OVERLAP: Duration = Duration::from_secs(1);
 /// The time for nodes without a connection to this one to learn the successor's mesh port. Nodes with a connection
 /// close it once they have learned the port.
@@ -39,21 +41,21 @@ impl Server {
             predecessor_counters,
             predecessor,
             lock: data_lock,
-            data,
+            data_dir,
             _modules,
             ..
         } = self;
 
         let mut signals = Signals::install();
         // Containers can resolve services until the successor serves their queries.
-        let resolver = agent.leave();
-        let forwarded = resolver.forwarded_connections();
+        let resolver = agent.stop_except_discovery();
+        let forwarded_connections = resolver.forwarded_connections();
         stop_control(&control_stop, control).await;
 
         let mut data_lock = Some(data_lock);
         let mut state = HandoverState {
             dataplane: dataplane.clone(),
-            forwarded: forwarded.clone(),
+            forwarded_connections: forwarded_connections.clone(),
             predecessor_counters,
             lost_successors: 0,
         };
@@ -86,7 +88,7 @@ impl Server {
                 }
 
                 // No other server may start here while this process serves. Another process may already hold the lock.
-                data_lock = lock(&data).ok();
+                data_lock = lock(&data_dir).ok();
                 match listener.accept().await {
                     Ok(next) => successor = next,
                     Err(error) => {
@@ -97,14 +99,14 @@ impl Server {
             };
 
             systemd::disable_notifications();
-            forwarded.hand_over();
+            forwarded_connections.hand_over();
             // The reports run in a separate task, so that they continue while a signal stops this process.
             reporter = connection.map(|connection| tokio::spawn(report_counters(connection, state)));
 
             let forwarding = async {
                 sleep(RESOLVER_OVERLAP).await;
                 drop(resolver);
-                forwarded.drain(Duration::MAX).await;
+                forwarded_connections.drain(Duration::MAX).await;
             };
             tokio::join!(dataplane.clone().shutdown(Duration::MAX), forwarding, close_when_unused(&mesh, &dataplane));
 
@@ -120,11 +122,16 @@ impl Server {
             () = handed_over => {}
             () = signals.recv() => {
                 systemd::notify_stopping();
-                forwarded.prepare_stop();
+                forwarded_connections.prepare_stop();
                 let shutdown = async {
-                    let drain = Drain { dataplane: &dataplane, mesh: &mesh, predecessor: predecessor.as_ref(), data: &data };
+                    let drain = Drain {
+                        dataplane: &dataplane,
+                        mesh: &mesh,
+                        predecessor: predecessor.as_ref(),
+                        data_dir: &data_dir,
+                    };
                     drain.run(async {}).await;
-                    forwarded.drain(Duration::ZERO).await;
+                    forwarded_connections.drain(Duration::ZERO).await;
                     wait_for_final_report(&mut reporter).await;
                 };
                 stop_within(STOP_TIMEOUT, shutdown).await;
@@ -147,7 +154,7 @@ async fn close_when_unused(mesh: &Mesh, dataplane: &DataPlane) {
 /// The traffic counts that this server passes to its successor.
 struct HandoverState {
     dataplane: DataPlane,
-    forwarded: ForwardedConnections,
+    forwarded_connections: ForwardedConnections,
     /// The counts received from the predecessor.
     predecessor_counters: Option<watch::Receiver<HandoverCounters>>,
     /// The number of successors that committed and then died. Their counts are lost, and may already have been
@@ -158,7 +165,7 @@ struct HandoverState {
 impl HandoverState {
     fn counters(&self) -> HandoverCounters {
         let mut counters = self.dataplane.handover_counters(orca_wire::clock::monotonic_now());
-        self.forwarded.add_to(&mut counters);
+        self.forwarded_connections.add_to(&mut counters);
         counters.traffic.gaps += self.lost_successors;
         if let Some(inherited) = &self.predecessor_counters {
             counters.inherit(&inherited.borrow());

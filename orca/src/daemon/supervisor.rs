@@ -34,8 +34,8 @@ pub struct Supervisor {
 }
 
 impl Supervisor {
-    /// Runs until stopped. Fails at start-up if the key belongs to another cluster, which is an operator error that
-    /// should be visible immediately.
+    /// Runs until stopped. Fails at start-up if the key for decrypting secrets belongs to another cluster, which is an
+    /// operator error that should be visible immediately.
     pub async fn supervise(self, mut opened: Option<(Control, Handle)>) -> Result<(), Failure> {
         let mut backoff = REOPEN_BACKOFF;
         let mut logged_reason = String::new();

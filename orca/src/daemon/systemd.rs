@@ -28,7 +28,8 @@ const DESCRIPTORS_MAX: usize = 250;
 /// The time to wait for space in systemd's queue, which holds as few as ten messages.
 const SEND_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Set once a successor is the main process. A watchdog ping from this process would then hide a hung successor.
+/// Set once a new server process has taken over as the main process. A watchdog ping from this process would then hide
+/// a hang of the new one.
 static IS_NOTIFY_DISABLED: AtomicBool = AtomicBool::new(false);
 
 /// The store at this notification socket. It still works after [`disable_notifications`], during the drain.

@@ -9,7 +9,7 @@ const SIGTERM: i32 = 15;
 const TIOCGWINSZ: u64 = 0x5413;
 
 /// Where the signal handler writes the number of the signal it got.
-static WRITER: AtomicI32 = AtomicI32::new(-1);
+static SIGNAL_PIPE_FD: AtomicI32 = AtomicI32::new(-1);
 
 // SAFETY: these are the C library's, which the standard library links anyway; the types are those of the manual pages
 // signal(2), write(2) and ioctl(2) on Linux.
@@ -25,13 +25,13 @@ extern "C" fn on_signal(number: i32) {
     let byte = number as u8;
     // SAFETY: write(2) is safe in a signal handler, the pointer is to one live byte, and the descriptor is a pipe
     // that is never closed. A full pipe already holds a signal for its reader, so the result does not matter.
-    unsafe { write(WRITER.load(Ordering::SeqCst), &raw const byte, 1) };
+    unsafe { write(SIGNAL_PIPE_FD.load(Ordering::SeqCst), &raw const byte, 1) };
 }
 
 /// The numbers of the signals that arrive from now on: SIGTERM and SIGINT.
 pub fn signals() -> io::Result<impl Iterator<Item = u8>> {
     let (mut reader, writer) = io::pipe()?;
-    WRITER.store(writer.into_raw_fd(), Ordering::SeqCst);
+    SIGNAL_PIPE_FD.store(writer.into_raw_fd(), Ordering::SeqCst);
     for number in [SIGTERM, SIGINT] {
         // SAFETY: `on_signal` is an `extern "C"` function that does only what a signal handler may do.
         unsafe { signal(number, on_signal) };

@@ -7,7 +7,7 @@ use crate::http::{Reader, Request, field};
 use crate::sha1::sha1;
 
 /// Appended to the client's key before hashing (RFC 6455, section 1.3).
-const MAGIC: &str = "258EAFA5-E914-47DA-95CA-C5AB0DC85B11";
+const HANDSHAKE_GUID: &str = "258EAFA5-E914-47DA-95CA-C5AB0DC85B11";
 const CLOSE: u8 = 8;
 const PING: u8 = 9;
 const PONG: u8 = 10;
@@ -19,7 +19,7 @@ pub fn serve(mut stream: &TcpStream, reader: &mut Reader<'_>, request: &Request)
         );
     };
 
-    let accept = base64(&sha1(format!("{key}{MAGIC}").as_bytes()));
+    let accept = base64(&sha1(format!("{key}{HANDSHAKE_GUID}").as_bytes()));
     let head = "HTTP/1.1 101 Switching Protocols\r\nupgrade: websocket\r\nconnection: upgrade\r\n";
     stream.write_all(format!("{head}sec-websocket-accept: {accept}\r\n\r\n").as_bytes())?;
     loop {
@@ -91,7 +91,7 @@ mod tests {
 
     #[test]
     fn the_accept_key_matches_the_example_in_rfc_6455() {
-        let accept_key = base64(&sha1(format!("dGhlIHNhbXBsZSBub25jZQ=={MAGIC}").as_bytes()));
+        let accept_key = base64(&sha1(format!("dGhlIHNhbXBsZSBub25jZQ=={HANDSHAKE_GUID}").as_bytes()));
         assert_eq!(accept_key, "s3pPLMBiTxaQ9kYGzzhZRbK+xOo=");
     }
 }

@@ -1,11 +1,11 @@
-//! A cluster on a test bed, created with the same commands that users run.
+//! A cluster on a testbed, created with the same commands that users run.
 
 use std::path::PathBuf;
 use std::thread;
 
 use anyhow::{Context as _, Result};
 
-use super::{Bed, Init, Machine, MachinePart, wait_for};
+use super::{Init, Machine, MachinePart, Testbed, wait_for};
 
 /// The port of the servers.
 const PORT: u16 = 6880;
@@ -22,18 +22,18 @@ pub struct ClusterSpec {
     pub images: Option<PathBuf>,
 }
 
-impl Bed {
+impl Testbed {
     /// Creates the machines, each with an engine that has the images.
-    pub fn create_machines(&self, plan: &ClusterSpec) -> Result<Vec<Machine<'_>>> {
+    pub fn create_machines(&self, spec: &ClusterSpec) -> Result<Vec<Machine<'_>>> {
         self.up()?;
-        let machines: Vec<Machine<'_>> = (1..=plan.servers + plan.agents).map(|number| self.machine(number)).collect();
+        let machines: Vec<Machine<'_>> = (1..=spec.servers + spec.agents).map(|number| self.machine(number)).collect();
         for machine in &machines {
-            machine.create(plan.init, &plan.orca)?;
+            machine.create(spec.init, &spec.orca)?;
         }
 
         thread::scope(|scope| {
             let starting: Vec<_> =
-                machines.iter().map(|machine| scope.spawn(|| boot_with_images(machine, plan))).collect();
+                machines.iter().map(|machine| scope.spawn(|| boot_with_images(machine, spec))).collect();
             starting.into_iter().try_for_each(|handle| handle.join().expect("starting a machine does not panic"))
         })?;
 
@@ -41,12 +41,12 @@ impl Bed {
     }
 
     /// Creates the machines and the cluster. The first machine bootstraps it, and the others join with tokens.
-    pub fn create_cluster(&self, plan: &ClusterSpec) -> Result<()> {
-        let machines = self.create_machines(plan)?;
+    pub fn create_cluster(&self, spec: &ClusterSpec) -> Result<()> {
+        let machines = self.create_machines(spec)?;
         let Some((first, others)) = machines.split_first() else { return Ok(()) };
         first.bootstrap()?;
         for machine in others {
-            machine.join(first, if machine.number() <= plan.servers { "--server" } else { "--agent" })?;
+            machine.join(first, if machine.number() <= spec.servers { "--server" } else { "--agent" })?;
         }
 
         for machine in &machines {
@@ -63,9 +63,9 @@ impl Bed {
     }
 }
 
-fn boot_with_images(machine: &Machine<'_>, plan: &ClusterSpec) -> Result<()> {
+fn boot_with_images(machine: &Machine<'_>, spec: &ClusterSpec) -> Result<()> {
     machine.boot()?;
-    plan.images.iter().try_for_each(|archive| machine.load_images(archive))
+    spec.images.iter().try_for_each(|archive| machine.load_images(archive))
 }
 
 impl Machine<'_> {

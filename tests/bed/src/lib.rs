@@ -1,9 +1,9 @@
 //! Simulated machines on one host, for cluster tests and manual experiments. Each has its own address, host name, root
 //! file system, disk, processes and Docker engine, and can be killed, paused and partitioned like a real one.
 //!
-//! A test [`Bed`] is a switch in a network namespace, with the host at one port. A [`Machine`] is a network namespace at
+//! A [`Testbed`] is a switch in a network namespace, with the host at one port. A [`Machine`] is a network namespace at
 //! another port, and an init process whose exit stops everything in the machine. All state is read from the kernel and
-//! the bed's directory, never cached, so another process can continue to use a bed, or clean up after a crash.
+//! the testbed's directory, never cached, so another process can continue to use a testbed, or clean up after a crash.
 //!
 //! ```text
 //!   host 10.77.SLOT.1 ──┐
@@ -41,8 +41,8 @@ const RULES: &str = "table bridge part {
 
 /// A switch and the machines connected to it.
 #[derive(Debug)]
-pub struct Bed {
-    /// Distinguishes the beds of a host: the third number of their addresses.
+pub struct Testbed {
+    /// Distinguishes the testbeds of a host: the third number of their addresses.
     slot: u8,
     directory: PathBuf,
     /// `NAME=VALUE` pairs for the Orca processes that are started without systemd.
@@ -59,24 +59,28 @@ pub enum Direction {
     Out,
 }
 
-impl Bed {
-    /// The bed of this slot, whether it exists or not. The directory is on a real disk.
-    pub fn at(slot: u8, directory: &Path) -> Bed {
-        Bed { slot, directory: directory.to_owned(), orca_environment: Vec::new(), _lock: None }
+impl Testbed {
+    /// The testbed of this slot, whether it exists or not. The directory is on a real disk.
+    pub fn at(slot: u8, directory: &Path) -> Testbed {
+        Testbed { slot, directory: directory.to_owned(), orca_environment: Vec::new(), _lock: None }
     }
 
-    /// Reserves a bed for this process until the value is dropped. Slot 0 is for manual use.
-    pub fn reserve(directory: &Path) -> Result<Bed> {
+    /// Reserves a testbed for this process until the value is dropped. Slot 0 is for manual use.
+    pub fn reserve(directory: &Path) -> Result<Testbed> {
         for slot in 1..=u8::MAX {
             let path = format!("/run/lock/orca-test-bed-{slot}");
             let lock = File::create(&path).with_context(|| format!("cannot write {path}"))?;
             match lock.try_lock() {
                 Ok(()) => {
-                    let bed =
-                        Bed { slot, directory: directory.to_owned(), orca_environment: Vec::new(), _lock: Some(lock) };
+                    let testbed = Testbed {
+                        slot,
+                        directory: directory.to_owned(),
+                        orca_environment: Vec::new(),
+                        _lock: Some(lock),
+                    };
                     // Clean up after a killed process.
-                    bed.down()?;
-                    return Ok(bed);
+                    testbed.down()?;
+                    return Ok(testbed);
                 }
                 Err(TryLockError::WouldBlock) => {}
                 Err(TryLockError::Error(error)) => return Err(error).with_context(|| format!("cannot lock {path}")),
@@ -132,7 +136,7 @@ impl Bed {
         self.apply_filter_rules(RULES)
     }
 
-    /// Kills all machines and removes any remaining parts of the bed.
+    /// Kills all machines and removes any remaining parts of the testbed.
     pub fn down(&self) -> Result<()> {
         let pattern = self.name("n");
         let leftovers = fs::read_dir(NAMESPACES).into_iter().flatten().flatten();
@@ -164,19 +168,19 @@ impl Bed {
     }
 
     /// Cuts a machine off from these others; the host still reaches it.
-    pub fn cut(&self, number: u8, from: &[u8], direction: Direction) -> Result<()> {
-        self.change_cuts("add", number, from, direction)
+    pub fn partition(&self, number: u8, from: &[u8], direction: Direction) -> Result<()> {
+        self.change_partitions("add", number, from, direction)
     }
 
     /// Undoes every cut of a machine.
     pub fn heal(&self, number: u8) -> Result<()> {
         let others: Vec<u8> = self.machines().iter().map(Machine::number).filter(|other| *other != number).collect();
         // Removing an element that is not in the set would fail.
-        self.change_cuts("add", number, &others, Direction::Both)?;
-        self.change_cuts("delete", number, &others, Direction::Both)
+        self.change_partitions("add", number, &others, Direction::Both)?;
+        self.change_partitions("delete", number, &others, Direction::Both)
     }
 
-    fn change_cuts(&self, change: &str, number: u8, others: &[u8], direction: Direction) -> Result<()> {
+    fn change_partitions(&self, change: &str, number: u8, others: &[u8], direction: Direction) -> Result<()> {
         let pairs = others.iter().filter(|other| **other != number).flat_map(|other| {
             let outgoing = format!("\"p{number}\" . \"p{other}\"");
             let incoming = (direction == Direction::Both).then(|| format!("\"p{other}\" . \"p{number}\""));

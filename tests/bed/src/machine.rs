@@ -1,4 +1,4 @@
-//! One machine of a bed.
+//! One machine of a testbed.
 
 use std::fs::{self, File};
 use std::net::Ipv4Addr;
@@ -8,7 +8,7 @@ use std::process::{Command, Stdio};
 
 use anyhow::{Context as _, Result, bail, ensure};
 
-use super::{Bed, namespace, run, run_with_input, stdout_if_successful, wait_for};
+use super::{Testbed, namespace, run, run_with_input, stdout_if_successful, wait_for};
 
 /// The script that prepares a machine and becomes its init process.
 const SCRIPT: &str = include_str!("machine.sh");
@@ -44,7 +44,7 @@ pub enum MachinePart {
 /// A machine by its number, whether it exists or not.
 #[derive(Debug, Clone, Copy)]
 pub struct Machine<'a> {
-    bed: &'a Bed,
+    testbed: &'a Testbed,
     number: u8,
 }
 
@@ -54,8 +54,8 @@ struct Process {
 }
 
 impl<'a> Machine<'a> {
-    pub(super) fn new(bed: &'a Bed, number: u8) -> Machine<'a> {
-        Machine { bed, number }
+    pub(super) fn new(testbed: &'a Testbed, number: u8) -> Machine<'a> {
+        Machine { testbed, number }
     }
 
     pub fn number(&self) -> u8 {
@@ -67,12 +67,12 @@ impl<'a> Machine<'a> {
     }
 
     pub fn address(&self) -> Ipv4Addr {
-        let [a, b, c, _] = self.bed.host().octets();
+        let [a, b, c, _] = self.testbed.host().octets();
         Ipv4Addr::new(a, b, c, 10 + self.number)
     }
 
     pub fn directory(&self) -> PathBuf {
-        self.bed.directory().join(self.name())
+        self.testbed.directory().join(self.name())
     }
 
     /// The file with Orca's terminal output. With systemd, the output is in the machine's journal.
@@ -198,7 +198,7 @@ impl<'a> Machine<'a> {
     /// Creates the network namespace and its link to the switch.
     fn connect_network(&self) -> Result<()> {
         let id = self.id();
-        let switch = self.bed.switch();
+        let switch = self.testbed.switch();
         let port = self.port();
         if namespace(&id).exists() {
             self.disconnect_network()?;
@@ -214,7 +214,7 @@ impl<'a> Machine<'a> {
             format!("-n {id} link set lo up"),
             format!("-n {id} addr add {}/24 dev eth0", self.address()),
             format!("-n {id} link set eth0 up"),
-            format!("-n {id} route add default via {}", self.bed.host()),
+            format!("-n {id} route add default via {}", self.testbed.host()),
         ] {
             run("ip", &line.split(' ').collect::<Vec<_>>())?;
         }
@@ -224,7 +224,7 @@ impl<'a> Machine<'a> {
 
     fn disconnect_network(&self) -> Result<()> {
         // The link may have been removed with its peer.
-        let _ = run("ip", &["-n", &self.bed.switch(), "link", "del", &self.port()]);
+        let _ = run("ip", &["-n", &self.testbed.switch(), "link", "del", &self.port()]);
         if namespace(&self.id()).exists() {
             run("ip", &["netns", "del", &self.id()])?;
         }
@@ -259,7 +259,7 @@ impl<'a> Machine<'a> {
 
     /// Starts `orca …` in the background.
     pub fn start_orca(&self, arguments: &[&str]) -> Result<()> {
-        let variables: Vec<&str> = self.bed.orca_environment.iter().map(String::as_str).collect();
+        let variables: Vec<&str> = self.testbed.orca_environment.iter().map(String::as_str).collect();
         self.spawn("env", &[&variables[..], &["orca"], arguments].concat(), &self.orca_log())
     }
 
@@ -329,7 +329,7 @@ impl<'a> Machine<'a> {
         let killed: Vec<Process> = self.processes().into_iter().filter(|process| part.contains(process)).collect();
         if part == MachinePart::Machine {
             // Remove the link, so that the kernel's final packets reach no peer.
-            let _ = run("ip", &["-n", &self.bed.switch(), "link", "del", &self.port()]);
+            let _ = run("ip", &["-n", &self.testbed.switch(), "link", "del", &self.port()]);
             if let Some(init) = self.init_pid() {
                 run("kill", &["-s", "KILL", &init.to_string()])?;
                 // With cgroup v1, a process of a paused container cannot exit.
@@ -383,11 +383,11 @@ impl<'a> Machine<'a> {
         let directory = fs::canonicalize(self.directory()).unwrap_or_else(|_| self.directory());
         let mounts = fs::read_to_string("/proc/self/mounts").unwrap_or_default();
         let mount_points = mounts.lines().filter_map(|line| line.split(' ').nth(1));
-        let mut below: Vec<&str> =
+        let mut nested_mount_points: Vec<&str> =
             mount_points.filter(|mount_point| Path::new(mount_point).starts_with(&directory)).collect();
-        below.reverse();
+        nested_mount_points.reverse();
 
-        for mount_point in below {
+        for mount_point in nested_mount_points {
             run("umount", &["--lazy", mount_point])?;
         }
 
@@ -404,7 +404,7 @@ impl<'a> Machine<'a> {
 
     /// The name of its namespace and control groups.
     fn id(&self) -> String {
-        self.bed.name(&self.name())
+        self.testbed.name(&self.name())
     }
 
     /// Its port on the switch.

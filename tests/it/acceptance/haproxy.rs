@@ -10,7 +10,7 @@ use super::{PROJECT, SHOP, Shop};
 use crate::support::{RunningCommand, WAIT_TIMEOUT, wait_until};
 
 const HEALTH_PATH: &str = "/.orca/health";
-const STATUS: &str = "status.example.test";
+const STATUS_HOST: &str = "status.example.test";
 
 pub(super) struct LoadBalancer {
     pub(super) address: Ipv4Addr,
@@ -22,7 +22,7 @@ pub(super) struct LoadBalancer {
 impl Shop {
     /// Starts HAProxy outside the machines, and makes the cluster accept its PROXY headers.
     pub(super) fn start_load_balancer(&self) -> LoadBalancer {
-        let address = self.machines.bed().host();
+        let address = self.machines.testbed().host();
         let table = format!("\n[proxy]\nproxy_protocol = [\"{address}\"]\nhealth_path = \"{HEALTH_PATH}\"\n");
         let path = format!("{PROJECT}/cluster.toml");
         let settings = self.machines.run(1, &["cat", &path]).assert_success().stdout;
@@ -49,12 +49,12 @@ impl Shop {
             }
         }
 
-        let file = self.machines.bed().directory().join("haproxy.cfg");
+        let file = self.machines.testbed().directory().join("haproxy.cfg");
         std::fs::write(&file, config).unwrap();
         let mut command = Command::new("/usr/sbin/haproxy");
         command.arg("-db").arg("-f").arg(file);
         let balancer = LoadBalancer { address, http_port, https_port, _process: RunningCommand::start(command, b"") };
-        wait_until("HAProxy", WAIT_TIMEOUT, || http(address, http_port, STATUS, "GET /version").is_ok());
+        wait_until("HAProxy", WAIT_TIMEOUT, || http(address, http_port, STATUS_HOST, "GET /version").is_ok());
         balancer
     }
 
@@ -96,11 +96,11 @@ impl Shop {
         });
         self.orca(&["maintenance", "off", "shop/status"]).assert_success();
         for node in self.addresses() {
-            wait_until("the end of maintenance", WAIT_TIMEOUT, || http(node, 80, STATUS, "GET /version").is_ok());
+            wait_until("the end of maintenance", WAIT_TIMEOUT, || http(node, 80, STATUS_HOST, "GET /version").is_ok());
         }
     }
 }
 
 fn request_status_page(balancer: &LoadBalancer) -> std::io::Result<String> {
-    http(balancer.address, balancer.http_port, STATUS, "GET /version")
+    http(balancer.address, balancer.http_port, STATUS_HOST, "GET /version")
 }

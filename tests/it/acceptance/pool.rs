@@ -9,9 +9,9 @@ use super::{NODES, Shop};
 use crate::support::{WAIT_TIMEOUT, wait_for};
 
 /// Lists the application's connections. Probes and `psql` connect locally, so they are excluded.
-const BACKENDS: &str = "SELECT pid, host(client_addr) FROM pg_stat_activity WHERE client_addr <> '127.0.0.1'";
-/// Orca stores a forwarded connection that was not held only after one second.
-const ESTABLISHED: &str = "backend_start < now() - interval '2 seconds'";
+const BACKENDS_QUERY: &str = "SELECT pid, host(client_addr) FROM pg_stat_activity WHERE client_addr <> '127.0.0.1'";
+/// Selects connections that can survive a crash. Orca may take one second to persist a connection that it forwards.
+const ESTABLISHED_CONDITION: &str = "backend_start < now() - interval '2 seconds'";
 /// Larger than any order number that one set of clients uses.
 const ORDERS_PER_CRASH: u64 = 2_000_000;
 
@@ -20,11 +20,11 @@ pub(super) type Backends = BTreeMap<u32, Ipv4Addr>;
 
 impl Shop {
     /// The connections to the database, once every replica of the application has one and Orca forwards at least one.
-    /// Those were opened while the database was replaced.
+    /// Orca forwards in userspace those that were opened while the database was being replaced.
     pub(super) fn pooled_connections(&self) -> Backends {
         let (backends, _) =
             wait_for("a database connection from every replica, and a forwarded one", WAIT_TIMEOUT, || {
-                let backends = self.backends(ESTABLISHED);
+                let backends = self.backends(ESTABLISHED_CONDITION);
                 // Each node has one replica and a /16 block. Orca connects from the first address of a subnet in that block.
                 let nodes: BTreeSet<u8> = backends.values().map(|client| client.octets()[1]).collect();
                 let has_forwarded = backends.values().any(|client| client.octets()[3] == 1);
@@ -71,7 +71,7 @@ impl Shop {
     }
 
     fn backends(&self, condition: &str) -> Backends {
-        let query = format!("{BACKENDS} AND {condition}");
+        let query = format!("{BACKENDS_QUERY} AND {condition}");
         let select = || self.orca(&["exec", "shop/db", "--", "psql", "-At", "-c", &query]);
         // The command fails during an election, and until the database's node has reconnected.
         let (selected, _) =

@@ -10,7 +10,8 @@ use crate::support::{
 const RUNBOOK: &str = include_str!("../../../docs/disaster-recovery.md");
 
 /// Leaves a machine with its images and its backup disk.
-const WIPE: &str = "systemctl disable --now orca; rm -f /etc/systemd/system/orca*.service; systemctl daemon-reload
+const WIPE_SCRIPT: &str =
+    "systemctl disable --now orca; rm -f /etc/systemd/system/orca*.service; systemctl daemon-reload
 docker ps -aq | xargs -r docker rm -f; docker volume ls -q | xargs -r docker volume rm
 find /var/lib/orca -mindepth 1 -delete; rm -rf /etc/orca /root/.config/orca";
 
@@ -42,7 +43,7 @@ fn the_runbook_restores_three_lost_servers() {
     run_shell(&machines, 1, "orca backup create; cp /etc/orca/unseal.key /root/unseal.key; rm -r /root/shop");
     let key = run_shell(&machines, 1, "orca backup key").stdout;
     for machine in 1..=3 {
-        run_shell(&machines, machine, WIPE);
+        run_shell(&machines, machine, WIPE_SCRIPT);
     }
 
     let blocks: Vec<&str> = RUNBOOK.split("```sh\n").skip(1).map(|rest| rest.split("```").next().unwrap()).collect();

@@ -23,7 +23,8 @@ const RELEASED_ADDRESS: &str = "127.0.0.1:6880";
 /// The dynamic loader expands `$LIB`. The `faketime` command is not used: it fails if a killed process with the same id has
 /// left its semaphore behind.
 const FAKETIME_LIBRARY: &str = "/usr/$LIB/faketime/libfaketimeMT.so.1";
-/// The content of these keys depends on the machine or on timing. The samples in `formats` cover their types.
+/// The content of these keys depends on the machine or on timing. The serialization samples in the `formats` module
+/// cover their types.
 const VOLATILE_KEYS: [&str; 7] = ["facts", "details", "trouble", "waiting", "why", "pulled", "pulling"];
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -15,7 +15,7 @@ use serde::de::DeserializeOwned;
 use serde_json::json;
 
 use super::compare::{assert_no_losses, round_trip, to_json_value};
-use super::release::{RECORDED, Release, fixtures};
+use super::release::{RECORDED_RELEASES, Release, fixtures};
 use super::sampler::{Fill, Sampler};
 
 /// One sample per line: the name of the format, a space, and JSON.
@@ -98,7 +98,7 @@ fn record_samples(release: Release) {
 
 #[test]
 fn every_released_field_and_variant_survives_decoding_and_encoding() {
-    RECORDED.into_iter().for_each(check_samples);
+    RECORDED_RELEASES.into_iter().for_each(check_samples);
 }
 
 fn check_samples(release: Release) {
@@ -122,7 +122,7 @@ fn check_samples(release: Release) {
 
 #[test]
 fn every_released_toml_key_keeps_its_meaning() {
-    RECORDED.into_iter().for_each(check_toml_keys);
+    RECORDED_RELEASES.into_iter().for_each(check_toml_keys);
 }
 
 fn check_toml_keys(release: Release) {

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use serde_json::Value;
 
 use super::compare::walk;
-use super::release::RECORDED;
+use super::release::RECORDED_RELEASES;
 use crate::support::{Node, NodeSetup};
 
 /// Adds the subcommands, flags, arguments, defaults and exit codes in the help of `command` and its subcommands.
@@ -73,7 +73,7 @@ fn annotation<'a>(item: &'a str, label: &str) -> Option<&'a str> {
 fn every_released_command_and_flag_exists() {
     let mut lines = BTreeSet::new();
     read_help(&Node::prepare(NodeSetup::default()), &[], &mut lines);
-    for release in RECORDED {
+    for release in RECORDED_RELEASES {
         release.check_lines("command-line.txt", &lines);
     }
 }
@@ -91,7 +91,7 @@ fn the_openapi_document_has_every_released_route_and_field() {
         });
     }
 
-    for release in RECORDED {
+    for release in RECORDED_RELEASES {
         release.check_lines("openapi.txt.zst", &lines);
     }
 }

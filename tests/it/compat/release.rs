@@ -10,7 +10,7 @@ use serde_json::Value;
 use super::compare::{assert_no_losses, losses};
 use crate::support::RunningCommand;
 
-/// Names the release whose records are written instead of checked.
+/// The environment variable that names a release whose fixture files are to be written instead of checked.
 const RECORD_VARIABLE: &str = "ORCA_COMPAT_RECORD";
 
 /// The name of a directory in `fixtures/compat`.
@@ -24,7 +24,7 @@ pub const FORMAT_2: Release = Release("format-2");
 /// Commit 3cd9543e.
 pub const FORMAT_3: Release = Release("format-3");
 /// The releases whose interfaces are recorded. Format 1 has only stored data.
-pub const RECORDED: [Release; 2] = [FORMAT_2, FORMAT_3];
+pub const RECORDED_RELEASES: [Release; 2] = [FORMAT_2, FORMAT_3];
 
 pub fn fixtures() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("fixtures/compat")
@@ -65,7 +65,7 @@ impl Release {
         RunningCommand::start(tar, b"").wait().assert_success();
     }
 
-    /// Requires every line of the record to be in `current`. Recording again keeps only the lines that both runs
+    /// Requires every line of the fixture file to be in `current`. Recording again keeps only the lines that both runs
     /// produced, which removes those that depend on timing.
     #[track_caller]
     pub fn check_lines(self, file: &str, current: &BTreeSet<String>) {
@@ -82,7 +82,7 @@ impl Release {
         assert_no_losses(&format!("{}/{file}", self.0), missing.map(|line| format!("missing: {line}")));
     }
 
-    /// Requires every key and value of the record to be in `current`.
+    /// Requires every key and value of the fixture file to be in `current`.
     #[track_caller]
     pub fn check_value(self, file: &str, current: &Value) {
         if self.is_recording() {

@@ -31,10 +31,10 @@ pub struct Sampler {
     fill: Fill,
     /// Valid values by type name.
     values: BTreeMap<String, Vec<Value>>,
-    /// For each site, the number of alternatives that were not chosen yet.
-    remaining: BTreeMap<ChoicePoint, usize>,
-    /// The sites that were reached through each alternative.
-    below: BTreeMap<(ChoicePoint, usize), BTreeSet<ChoicePoint>>,
+    /// For each choice point, the number of alternatives that were not chosen yet.
+    unchosen_counts: BTreeMap<ChoicePoint, usize>,
+    /// The choice points that were reached through each alternative.
+    reachable_choice_points: BTreeMap<(ChoicePoint, usize), BTreeSet<ChoicePoint>>,
     /// The choices that enclose the current value.
     stack: Vec<(ChoicePoint, usize)>,
     /// Whether the current sample contains a new alternative.
@@ -42,7 +42,7 @@ pub struct Sampler {
     /// The enclosing type and field of the current value.
     field: (&'static str, &'static str),
     /// The type of the current value.
-    expected: &'static str,
+    expected_type: &'static str,
 }
 
 impl Sampler {
@@ -50,12 +50,12 @@ impl Sampler {
         Sampler {
             fill,
             values,
-            remaining: BTreeMap::new(),
-            below: BTreeMap::new(),
+            unchosen_counts: BTreeMap::new(),
+            reachable_choice_points: BTreeMap::new(),
             stack: Vec::new(),
             is_new: false,
             field: ("", ""),
-            expected: "",
+            expected_type: "",
         }
     }
 
@@ -65,11 +65,11 @@ impl Sampler {
         loop {
             self.is_new = false;
             self.field = (type_name::<T>(), "");
-            self.expected = type_name::<T>();
+            self.expected_type = type_name::<T>();
 
             let sample = T::deserialize(&mut *self);
             let sample = sample.unwrap_or_else(|error| {
-                panic!("add a valid {} (field {:?}) to sample-values.json: {error}", self.expected, self.field)
+                panic!("add a valid {} (field {:?}) to sample-values.json: {error}", self.expected_type, self.field)
             });
             if !self.is_new && !samples.is_empty() {
                 return samples;
@@ -81,31 +81,35 @@ impl Sampler {
 
     /// Prefers a new alternative, then one that leads to a new one. The caller pops the stack.
     fn choose(&mut self, name: &'static str, count: usize) -> usize {
-        let site = (self.field.0, self.field.1, name);
+        let choice_point = (self.field.0, self.field.1, name);
         for enclosing in &self.stack {
-            self.below.entry(*enclosing).or_default().insert(site);
+            self.reachable_choice_points.entry(*enclosing).or_default().insert(choice_point);
         }
 
         let is_recursive = self.stack.iter().any(|((.., enclosing), _)| *enclosing == name);
-        let remaining = self.remaining.entry(site).or_insert(count);
+        let unchosen_counts = self.unchosen_counts.entry(choice_point).or_insert(count);
         let index = if is_recursive {
-            *remaining = 0;
+            *unchosen_counts = 0;
             0
-        } else if *remaining > 0 {
+        } else if *unchosen_counts > 0 {
             self.is_new = true;
-            *remaining -= 1;
-            *remaining
+            *unchosen_counts -= 1;
+            *unchosen_counts
         } else {
-            (0..count).find(|index| self.leads_to_new_alternative(site, *index)).unwrap_or(0)
+            (0..count).find(|index| self.leads_to_new_alternative(choice_point, *index)).unwrap_or(0)
         };
-        self.stack.push((site, index));
+        self.stack.push((choice_point, index));
 
         index
     }
 
-    /// Whether a site below this alternative still has alternatives that were not chosen.
-    fn leads_to_new_alternative(&self, site: ChoicePoint, index: usize) -> bool {
-        self.below.get(&(site, index)).into_iter().flatten().any(|site| self.remaining[site] > 0)
+    /// Whether a choice point below this alternative still has alternatives that were not chosen.
+    fn leads_to_new_alternative(&self, choice_point: ChoicePoint, index: usize) -> bool {
+        self.reachable_choice_points
+            .get(&(choice_point, index))
+            .into_iter()
+            .flatten()
+            .any(|choice_point| self.unchosen_counts[choice_point] > 0)
     }
 
     /// One of the values that `sample-values.json` lists for this type, if it has any.
@@ -127,7 +131,7 @@ impl Sampler {
         seed: S,
     ) -> Result<S::Value, Error> {
         self.field = field;
-        self.expected = type_name::<S::Value>();
+        self.expected_type = type_name::<S::Value>();
         seed.deserialize(self)
     }
 
@@ -144,7 +148,7 @@ fn innermost_type_name(name: &str) -> &str {
 macro_rules! numbers {
     ($($method:ident)*) => {$(
         fn $method<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
-            let may_be_zero = self.fill == Fill::Minimal && !self.expected.contains("NonZero");
+            let may_be_zero = self.fill == Fill::Minimal && !self.expected_type.contains("NonZero");
             visitor.visit_u64(if may_be_zero { 0 } else { self.number() })
         }
     )*};
@@ -158,7 +162,7 @@ impl<'de> Deserializer<'de> for &mut Sampler {
     numbers!(deserialize_i8 deserialize_i16 deserialize_i32 deserialize_i64 deserialize_f32 deserialize_f64);
 
     fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
-        match self.predefined_value(innermost_type_name(self.expected)) {
+        match self.predefined_value(innermost_type_name(self.expected_type)) {
             Some(value) => value.deserialize_any(visitor),
             None => visitor.visit_str(&format!("some {}", self.field.1)),
         }

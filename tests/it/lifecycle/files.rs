@@ -6,14 +6,14 @@ use std::path::Path;
 
 use super::project::{Defect, Project, Role};
 
-const STORES: &str = include_str!("../../lifecycle/stores.py");
+const STORES_SOURCE: &str = include_str!("../../lifecycle/stores.py");
 
 pub fn write(project: &Project, directory: &Path) {
     let mut toml = String::new();
     for role in Role::ALL.into_iter().filter(|role| project[*role].is_deployed) {
         let service = &project[role];
         toml += &format!("\n[[service]]\nname = \"{}\"\nreplicas = {}", service.name, service.replicas);
-        toml += &substitute(keys(role), project, role);
+        toml += &substitute(service_keys(role), project, role);
         toml += &environment(project, role);
 
         let source_directory = directory.join(role.to_string());
@@ -49,7 +49,7 @@ fn secret_reference(role: Role) -> String {
 }
 
 /// The stop signals are those of the official images. php-fpm has no `port`, as in most Compose files.
-fn keys(role: Role) -> &'static str {
+fn service_keys(role: Role) -> &'static str {
     match role {
         Role::Nginx => {
             r#"
@@ -137,11 +137,11 @@ fn sources(role: Role) -> &'static [(&'static str, &'static str)] {
         ],
         Role::Api => &[
             ("api.py", include_str!("../../lifecycle/api.py")),
-            ("stores.py", STORES),
+            ("stores.py", STORES_SOURCE),
             ("Dockerfile", "FROM orca-test/gunicorn:1\nCOPY *.py /srv/\n"),
         ],
         Role::Chat => &[("chat.mjs", include_str!("../../lifecycle/chat.mjs"))],
-        Role::Worker => &[("worker.py", include_str!("../../lifecycle/worker.py")), ("stores.py", STORES)],
+        Role::Worker => &[("worker.py", include_str!("../../lifecycle/worker.py")), ("stores.py", STORES_SOURCE)],
         // `syslog-ident` is free text that a client can read.
         Role::Queue => &[("redis.conf", "appendonly yes\nsyslog-ident \"@VERSION@\"\n")],
         Role::Db => &[("version", "@VERSION@")],

@@ -30,6 +30,7 @@ pub struct Service {
     pub name: String,
     pub is_deployed: bool,
     pub replicas: usize,
+    /// This and the next two fields are version numbers, which a step increases to change the code, setting or secret.
     pub code: u32,
     pub setting: u32,
     pub secret: u32,

@@ -6,7 +6,8 @@ use rand::seq::{IndexedRandom as _, SliceRandom as _};
 use super::project::Role;
 use super::steps::{STEPS, Step};
 
-/// Rounds in which every step occurs once. For one seed, a shorter sequence is a prefix of a longer one.
+/// A random sequence, made of rounds in which every step occurs once. For one seed, a shorter sequence is a prefix of a
+/// longer one.
 pub fn random(count: usize, rng: &mut StdRng) -> Vec<(Step, Role)> {
     let mut sequence = Vec::new();
     while sequence.len() < count {

@@ -26,7 +26,7 @@ const DEPLOY: [&str; 3] = ["deploy", "-f", "/srv/shared/shop"];
 #[derive(Debug, Clone, Copy)]
 pub struct Outcome {
     exit_code: i32,
-    interrupted: Option<Role>,
+    interrupted_role: Option<Role>,
 }
 
 pub struct Shop {
@@ -36,18 +36,19 @@ pub struct Shop {
     pub rng: StdRng,
     /// The configuration that `orca rollback` returns to, where that is known and still works.
     pub rollback_targets: BTreeMap<Role, Service>,
+    /// The state of the application that clients must currently observe.
     serving: Project,
     last_number: u32,
 }
 
 impl Outcome {
-    pub const COMPLETE: Outcome = Outcome { exit_code: 0, interrupted: None };
-    pub const REFUSED: Outcome = Outcome { exit_code: 6, interrupted: None };
-    pub const ROLLED_BACK: Outcome = Outcome { exit_code: 7, interrupted: None };
+    pub const COMPLETE: Outcome = Outcome { exit_code: 0, interrupted_role: None };
+    pub const REFUSED: Outcome = Outcome { exit_code: 6, interrupted_role: None };
+    pub const ROLLED_BACK: Outcome = Outcome { exit_code: 7, interrupted_role: None };
 
     /// Allows requests that need this service to fail until the command exits.
     pub fn allow_failures_of(self, role: Role) -> Outcome {
-        Outcome { interrupted: Some(role), ..self }
+        Outcome { interrupted_role: Some(role), ..self }
     }
 }
 
@@ -71,7 +72,7 @@ impl Shop {
 
         files::write(&serving, &machines.shared_directory().join("shop"));
         let deployed = machines.orca(1, &DEPLOY).assert_success();
-        start_visitor(&machines);
+        start_socket_io_client(&machines);
 
         let traffic = Traffic::start(addresses(&machines));
         let mut shop = Shop { traffic, machines, rng, rollback_targets: BTreeMap::new(), serving, last_number: 0 };
@@ -102,7 +103,7 @@ impl Shop {
     /// the clients.
     pub fn run(&mut self, arguments: &[&str], requested: &Project, outcome: Outcome) -> CommandOutput {
         let mut unavailable = self.removed_roles();
-        unavailable.extend(outcome.interrupted);
+        unavailable.extend(outcome.interrupted_role);
 
         let output = self.machines.orca(1, &[&["-y"], arguments].concat());
         match self.serving.after_exit(output.code, requested) {
@@ -153,7 +154,7 @@ impl Shop {
 }
 
 /// Starts the Socket.IO client on the first machine. It connects through the second one.
-fn start_visitor(machines: &Cluster) {
+fn start_socket_io_client(machines: &Cluster) {
     machines.write(1, "/root/visitor/visitor.mjs", include_str!("../../lifecycle/visitor.mjs"));
     let command = format!(
         "docker run --detach --name=visitor --restart=always --network=host --add-host=chat.test:{} \

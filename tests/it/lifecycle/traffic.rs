@@ -11,20 +11,20 @@ use super::violation::Violation;
 use crate::acceptance::clients::{Clients, Request, http};
 use crate::support::{WAIT_TIMEOUT, wait_for};
 
-const ORDERS: Stream = Stream { host: "shop.test", request: "POST /api/orders", needs: &[Nginx, Api, Db] };
-const JOBS: Stream = Stream { host: "api.test", request: "POST /jobs", needs: &[Api, Queue] };
+const ORDERS: Stream = Stream { host: "shop.test", request: "POST /api/orders", required_roles: &[Nginx, Api, Db] };
+const JOBS: Stream = Stream { host: "api.test", request: "POST /jobs", required_roles: &[Api, Queue] };
 const STREAMS: [Stream; 4] = [
     ORDERS,
     JOBS,
-    Stream { host: "shop.test", request: "GET /php", needs: &[Nginx, Php] },
-    Stream { host: "chat.test", request: "GET /page", needs: &[Chat] },
+    Stream { host: "shop.test", request: "GET /php", required_roles: &[Nginx, Php] },
+    Stream { host: "chat.test", request: "GET /page", required_roles: &[Chat] },
 ];
 const TABLES: [Table; 3] = [
-    Table { request: "GET /orders", writer: ORDERS, needs: &[Api, Db] },
-    Table { request: "GET /jobs", writer: JOBS, needs: &[Api, Queue] },
-    Table { request: "GET /results", writer: JOBS, needs: &[Api, Queue, Worker, Db] },
+    Table { request: "GET /orders", writer: ORDERS, required_roles: &[Api, Db] },
+    Table { request: "GET /jobs", writer: JOBS, required_roles: &[Api, Queue] },
+    Table { request: "GET /results", writer: JOBS, required_roles: &[Api, Queue, Worker, Db] },
 ];
-/// Between two requests of a stream through one node.
+/// The pause between two requests of a stream through one node.
 const INTERVAL: Duration = Duration::from_millis(400);
 /// Above the request numbers of [`Clients`], so that request IDs are unique across periods.
 const IDS_PER_PERIOD: u64 = 1_000_000;
@@ -34,14 +34,14 @@ const IDS_PER_PERIOD: u64 = 1_000_000;
 struct Stream {
     host: &'static str,
     request: &'static str,
-    needs: &'static [Role],
+    required_roles: &'static [Role],
 }
 
 /// A list that must contain the ID of each acknowledged request of a stream.
 struct Table {
     request: &'static str,
     writer: Stream,
-    needs: &'static [Role],
+    required_roles: &'static [Role],
 }
 
 /// Traffic is divided into periods, so that a slow request is attributed to the command during which it was sent.
@@ -72,7 +72,7 @@ impl Traffic {
             let ids = results.acknowledged.iter().map(|number| previous_first_id + number);
             self.acknowledged.entry(*stream).or_default().extend(ids);
 
-            let may_fail = stream.needs.iter().any(|role| unavailable.contains(role));
+            let may_fail = stream.required_roles.iter().any(|role| unavailable.contains(role));
             if let Some(first) = results.failures.first().filter(|_| !may_fail) {
                 let failed = results.failures.len();
                 let sent = failed + results.acknowledged.len();
@@ -84,7 +84,7 @@ impl Traffic {
 
     /// Returns a violation for each readable table that lacks acknowledged rows.
     pub fn check_rows(&self, project: &Project) -> Vec<String> {
-        let readable = TABLES.iter().filter(|table| project.has_all(table.needs));
+        let readable = TABLES.iter().filter(|table| project.has_all(table.required_roles));
         readable.filter_map(|table| self.check_table(table).err()).map(|violation| violation.to_string()).collect()
     }
 
@@ -97,7 +97,7 @@ impl Traffic {
         let (missing, _) = wait_for("the queue to be processed", 2 * WAIT_TIMEOUT, || {
             let missing = self.missing_rows(table);
             // Only the worker writes asynchronously.
-            let is_pending = table.needs.contains(&Worker) && matches!(missing, Ok(1..));
+            let is_pending = table.required_roles.contains(&Worker) && matches!(missing, Ok(1..));
             (!is_pending || Instant::now() > deadline).then_some(missing)
         });
 

@@ -9,7 +9,7 @@ use super::project::{Project, Service};
 use super::violation::Violation;
 use crate::acceptance::clients::http;
 
-/// The port of `visitor.mjs` on the first machine.
+/// The port on the first machine at which the Socket.IO test client reports the chat server's version.
 pub const VISITOR_PORT: u16 = 3100;
 /// Three requests through each node.
 const REQUESTS_MIN: usize = 9;
@@ -17,14 +17,14 @@ const REQUESTS_MIN: usize = 9;
 const REQUESTS_MAX: usize = 300;
 
 const ENDPOINTS: [Endpoint; 8] = [
-    Endpoint { role: Nginx, host: "shop.test", path: "/version", needs: &[] },
-    Endpoint { role: Php, host: "shop.test", path: "/php/version", needs: &[Nginx] },
-    Endpoint { role: Api, host: "shop.test", path: "/api/version", needs: &[Nginx] },
-    Endpoint { role: Api, host: "api.test", path: "/version", needs: &[] },
-    Endpoint { role: Chat, host: "chat.test", path: "/version", needs: &[] },
-    Endpoint { role: Db, host: "api.test", path: "/version/db", needs: &[Api] },
-    Endpoint { role: Queue, host: "api.test", path: "/version/queue", needs: &[Api] },
-    Endpoint { role: Worker, host: "api.test", path: "/version/worker", needs: &[Api, Queue, Db] },
+    Endpoint { role: Nginx, host: "shop.test", path: "/version", required_roles: &[] },
+    Endpoint { role: Php, host: "shop.test", path: "/php/version", required_roles: &[Nginx] },
+    Endpoint { role: Api, host: "shop.test", path: "/api/version", required_roles: &[Nginx] },
+    Endpoint { role: Api, host: "api.test", path: "/version", required_roles: &[] },
+    Endpoint { role: Chat, host: "chat.test", path: "/version", required_roles: &[] },
+    Endpoint { role: Db, host: "api.test", path: "/version/db", required_roles: &[Api] },
+    Endpoint { role: Queue, host: "api.test", path: "/version/queue", required_roles: &[Api] },
+    Endpoint { role: Worker, host: "api.test", path: "/version/worker", required_roles: &[Api, Queue, Db] },
 ];
 
 /// A URL that responds with the version of a service, followed by an ID of the replica.
@@ -33,13 +33,13 @@ struct Endpoint {
     host: &'static str,
     path: &'static str,
     /// The other services that a response depends on.
-    needs: &'static [Role],
+    required_roles: &'static [Role],
 }
 
 /// Returns the violations.
 pub fn check(project: &Project, nodes: &[Ipv4Addr]) -> Vec<String> {
     let mut violations = Vec::new();
-    for endpoint in ENDPOINTS.iter().filter(|endpoint| project.has_all(endpoint.needs)) {
+    for endpoint in ENDPOINTS.iter().filter(|endpoint| project.has_all(endpoint.required_roles)) {
         let service = &project[endpoint.role];
         let result =
             if service.is_deployed { endpoint.check_served(service, nodes) } else { endpoint.check_removed(nodes[0]) };
@@ -60,7 +60,7 @@ pub fn check(project: &Project, nodes: &[Ipv4Addr]) -> Vec<String> {
 impl Endpoint {
     fn check_served(&self, service: &Service, nodes: &[Ipv4Addr]) -> Result<(), Violation> {
         // A connection by name prefers replicas on the caller's node, so nginx may not reach all of them.
-        let replicas_min = if self.needs.contains(&Nginx) { 1 } else { service.replicas };
+        let replicas_min = if self.required_roles.contains(&Nginx) { 1 } else { service.replicas };
 
         let mut replicas = BTreeSet::new();
         for (count, node) in (1..=REQUESTS_MAX).zip(nodes.iter().cycle()) {

@@ -1,4 +1,4 @@
-//! The scenario of the tunnel test, on hosts whose packet filters differ.
+//! Tests container traffic between two nodes on hosts whose packet filters differ.
 
 use std::path::Path;
 use std::thread;
@@ -9,17 +9,17 @@ use crate::scenario;
 use crate::support::Cluster;
 
 /// The directory with the unpacked Debian packages of Docker and containerd.
-const DOCKER: &str = "ORCA_TEST_DOCKER_ROOT";
+const DOCKER_ROOT_VARIABLE: &str = "ORCA_TEST_DOCKER_ROOT";
 const DOCKER_PROGRAMS: [&str; 4] =
     ["usr/sbin/dockerd", "usr/sbin/docker-proxy", "usr/bin/containerd", "usr/bin/containerd-shim-runc-v2"];
 
 /// From version 28, Docker drops packets for a container that do not arrive on its bridge.
 #[test]
 fn the_tunnel_works_with_docker_28() {
-    let packages = std::env::var(DOCKER).expect("`cargo xtask long network` sets the variable");
+    let packages = std::env::var(DOCKER_ROOT_VARIABLE).expect("`cargo xtask long network` sets the variable");
     let machines = Cluster::create_machines(2, Init::Systemd);
     thread::scope(|scope| {
-        for machine in machines.bed().machines() {
+        for machine in machines.testbed().machines() {
             let packages = Path::new(&packages);
             scope.spawn(move || {
                 machine.run("systemctl", &["stop", "docker.socket", "docker", "containerd"]).unwrap();

@@ -19,7 +19,7 @@ fn one_node_runs_250_projects() {
     let start_time = Instant::now();
     for first in (0..PROJECTS).step_by(BATCH) {
         for number in first..first + BATCH {
-            let directory = machine.bed().directory().join(format!("shared/{first}/services/p{number}"));
+            let directory = machine.testbed().directory().join(format!("shared/{first}/services/p{number}"));
             fs::create_dir_all(&directory).unwrap();
             let service = format!(
                 "project = \"p{number}\"\n[[service]]\nname = \"web\"\nimage = \"orca-test/app:1\"\nport = 8080\n\
@@ -45,8 +45,8 @@ fn one_node_runs_250_projects() {
         let other = format!("tcp:web.p{next}:8080");
         let reached = machine.run(1, &["docker", "exec", container, "/orca-test-app", "reach", "tcp:web:8080", &other]);
         let words: Vec<&str> = reached.stdout.split_whitespace().collect();
-        let [own, address, other, _] = words[..] else { panic!("{reached}") };
-        assert_eq!([own, other], [number.to_string(), next.to_string()], "{reached}");
+        let [own_version, address, other, _] = words[..] else { panic!("{reached}") };
+        assert_eq!([own_version, other], [number.to_string(), next.to_string()], "{reached}");
         let address: Ipv4Addr = address.parse().unwrap();
         assert!(CONTAINER_CIDR.contains(&address), "{reached}");
         subnets.insert(address.octets()[2]);

@@ -12,7 +12,7 @@ use crate::support::{Cluster, CommandOutput, WAIT_TIMEOUT, orca_binary, request,
 const MACHINES: [u8; 3] = [1, 2, 3];
 const API_CERTIFICATE: &str = "/root/orca.pem";
 
-pub struct Install {
+pub struct Installation {
     pub cluster: Cluster,
     /// An administrator's token.
     token: String,
@@ -20,19 +20,19 @@ pub struct Install {
 
 /// The machine of the node with this name.
 #[track_caller]
-pub fn machine_of(name: &Value) -> u8 {
+pub fn machine_number(name: &Value) -> u8 {
     let number = name.as_str().and_then(|name| name.strip_prefix('n')?.parse::<u8>().ok());
     number.unwrap_or_else(|| panic!("{name} is not the name of a node"))
 }
 
 /// The elements of a JSON array.
 #[track_caller]
-pub fn list(array: &Value) -> Vec<Value> {
+pub fn json_array(array: &Value) -> Vec<Value> {
     array.as_array().unwrap_or_else(|| panic!("{array} is not an array")).clone()
 }
 
-impl Install {
-    pub fn start() -> Install {
+impl Installation {
+    pub fn start() -> Installation {
         let cluster = Cluster::create_machines(3, Init::Systemd).without_min_healthy();
         for machine in MACHINES {
             cluster.install(machine, &[]);
@@ -45,7 +45,7 @@ impl Install {
         cluster.shell(1, &format!("orca certs trust --api >{API_CERTIFICATE}"));
         let token =
             cluster.orca(1, &["--quiet", "token", "create", "operator", "--role", "admin"]).assert_success().stdout;
-        Install { cluster, token: token.trim().to_owned() }
+        Installation { cluster, token: token.trim().to_owned() }
     }
 
     /// Starts the servers that an earlier step stopped, and undrains the nodes that it left drained.
@@ -78,17 +78,17 @@ impl Install {
     }
 
     pub fn nodes(&self) -> Vec<Value> {
-        list(&self.json(&["nodes"])["nodes"])
+        json_array(&self.json(&["nodes"])["nodes"])
     }
 
     pub fn volumes(&self) -> Vec<Value> {
-        list(&self.json(&["volume", "ls"])["volumes"])
+        json_array(&self.json(&["volume", "ls"])["volumes"])
     }
 
     pub fn leader(&self) -> u8 {
         let (leader, _) =
             wait_for("a leader", WAIT_TIMEOUT, || self.nodes().into_iter().find(|node| node["leads"] == true));
-        machine_of(&leader["name"])
+        machine_number(&leader["name"])
     }
 
     pub fn followers(&self) -> [u8; 2] {

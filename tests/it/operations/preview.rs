@@ -2,16 +2,16 @@
 
 use serde_json::{Value, json};
 
-use super::install::{Install, list};
-use super::project::{NOTE, Project};
+use super::install::{Installation, json_array};
+use super::project::{NOTE_PATH, Project};
 use crate::support::{RunningCommand, WAIT_TIMEOUT, signature, wait_for, wait_until};
 
-fn has_preview(install: &Install, project: &str) -> bool {
-    list(&install.json(&["env", "list"])["previews"]).iter().any(|preview| preview["from"] == project)
+fn has_preview(install: &Installation, project: &str) -> bool {
+    json_array(&install.json(&["env", "list"])["previews"]).iter().any(|preview| preview["from"] == project)
 }
 
 /// The number that the application has written to a file of its volume.
-fn read_number(install: &Install, host: &str, file: &str) -> u64 {
+fn read_number(install: &Installation, host: &str, file: &str) -> u64 {
     let (number, _) = wait_for(&format!("a number in the file {file} of {host}"), WAIT_TIMEOUT, || {
         install.get(host, &format!("/file?/data/{file}"))?.parse::<u64>().ok()
     });
@@ -27,14 +27,14 @@ fn identity(project: &Project<'_>) -> Value {
 }
 
 /// Asserts that the source of a preview still receives writes, and has its original data and identity.
-fn assert_undisturbed(install: &Install, source: &Project<'_>, original_identity: &Value) {
+fn assert_undisturbed(install: &Installation, source: &Project<'_>, original_identity: &Value) {
     let written = read_number(install, &source.host, "z");
     wait_until("further writes to the source", WAIT_TIMEOUT, || read_number(install, &source.host, "z") > written);
     source.wait_for_note("original");
     assert_eq!(identity(source), *original_identity);
 }
 
-pub fn with_data(install: &Install) {
+pub fn with_data(install: &Installation) {
     const COPY: &str = "pr-1.shop.test";
     let shop = Project::with_volume(install, "shop", "");
 
@@ -49,7 +49,7 @@ pub fn with_data(install: &Install) {
         .assert_success()
         .assert_stdout_contains(&[COPY])
         .assert_stderr_contains(&["/data is a copy of"]);
-    install.wait_for_body(COPY, NOTE, "original");
+    install.wait_for_body(COPY, NOTE_PATH, "original");
     let first = read_number(install, COPY, "a");
     let last = read_number(install, COPY, "z");
     assert!(first == last || first == last + 1, "the files are from different instants: {first} and {last}");
@@ -57,7 +57,7 @@ pub fn with_data(install: &Install) {
 
     let write = ["exec", "shop-pr-1/shop", "--", "/orca-test-app", "write", "/data/note"];
     install.cluster.orca(1, &write).assert_success();
-    install.wait_for_body(COPY, NOTE, "a line");
+    install.wait_for_body(COPY, NOTE_PATH, "a line");
     assert_undisturbed(install, &shop, &original_identity);
     assert_eq!(read_number(install, COPY, "a"), first, "a write to the source reached the copy");
 
@@ -71,7 +71,7 @@ pub fn with_data(install: &Install) {
     install.cluster.orca(1, &["stop", "-y", &shop.service]).assert_success();
 }
 
-pub fn of_pull_request(install: &Install) {
+pub fn of_pull_request(install: &Installation) {
     const PREVIEW: &str = "pr-2.site.test";
     let site = Project::stateless(install, "site");
     let image = "site=orca-test/app:{number}";
@@ -91,7 +91,7 @@ pub fn of_pull_request(install: &Install) {
 }
 
 /// Sends a signed GitHub event to the webhook at `path`. `second` is the last digit of its timestamp.
-fn deliver_pull_request_event(install: &Install, path: &str, secret: &str, action: &str, second: u8) {
+fn deliver_pull_request_event(install: &Installation, path: &str, secret: &str, action: &str, second: u8) {
     let repo = json!({"id": 1, "full_name": "myorg/site"});
     let pull_request = json!({
         "number": 2, "updated_at": format!("2026-01-02T03:04:0{second}Z"),

@@ -2,14 +2,14 @@
 
 use serde_json::Value;
 
-use super::install::{Install, list, machine_of};
+use super::install::{Installation, json_array, machine_number};
 use crate::support::{CommandOutput, WAIT_TIMEOUT, container_toml, wait_for, wait_until};
 
 /// The path at which the application serves the file that [`Project::write_note`] writes.
-pub const NOTE: &str = "/file?/data/note";
+pub const NOTE_PATH: &str = "/file?/data/note";
 
 pub struct Project<'a> {
-    install: &'a Install,
+    install: &'a Installation,
     name: &'static str,
     /// The full name of the service.
     pub service: String,
@@ -18,23 +18,23 @@ pub struct Project<'a> {
 
 impl<'a> Project<'a> {
     /// Writes the project's directory on machine 1, and deploys it.
-    pub fn from_toml(install: &'a Install, name: &'static str, toml: &str) -> Project<'a> {
+    pub fn from_toml(install: &'a Installation, name: &'static str, toml: &str) -> Project<'a> {
         install.cluster.write(1, &format!("/root/{name}/service.toml"), format!("project = \"{name}\"\n{toml}"));
         let project = Project { install, name, service: format!("{name}/{name}"), host: format!("{name}.test") };
         project.in_directory("orca deploy -y").assert_success();
         project
     }
 
-    pub fn stateless(install: &'a Install, name: &'static str) -> Project<'a> {
+    pub fn stateless(install: &'a Installation, name: &'static str) -> Project<'a> {
         Project::from_toml(install, name, &container_toml(name, "1", ""))
     }
 
-    pub fn pinned(install: &'a Install, name: &'static str, machine: u8) -> Project<'a> {
+    pub fn pinned(install: &'a Installation, name: &'static str, machine: u8) -> Project<'a> {
         Project::from_toml(install, name, &container_toml(name, "1", &format!("placement.node = \"n{machine}\"")))
     }
 
     /// A service with a volume in which the note is `original`. `extra_toml` is appended to the service's definition.
-    pub fn with_volume(install: &'a Install, name: &'static str, extra_toml: &str) -> Project<'a> {
+    pub fn with_volume(install: &'a Installation, name: &'static str, extra_toml: &str) -> Project<'a> {
         let keys = format!("volume = [{{ name = \"data\", path = \"/data\" }}]\n{extra_toml}");
         let project = Project::from_toml(install, name, &container_toml(name, "1", &keys));
         project.write_note("original");
@@ -52,7 +52,7 @@ impl<'a> Project<'a> {
 
     /// The machine of the first replica.
     pub fn machine(&self) -> u8 {
-        machine_of(&self.status()["replicas"][0]["node_name"])
+        machine_number(&self.status()["replicas"][0]["node_name"])
     }
 
     /// Waits until the service is ready, and has no replica on this machine.
@@ -61,7 +61,9 @@ impl<'a> Project<'a> {
         wait_until(&format!("{} to leave n{machine}", self.service), WAIT_TIMEOUT, || {
             let status = self.status();
             status["ready"] == 1
-                && list(&status["replicas"]).iter().all(|replica| machine_of(&replica["node_name"]) != machine)
+                && json_array(&status["replicas"])
+                    .iter()
+                    .all(|replica| machine_number(&replica["node_name"]) != machine)
         });
     }
 
@@ -77,12 +79,12 @@ impl<'a> Project<'a> {
     pub fn write_note(&self, text: &str) {
         let volume = self.volume();
         let path = format!("/var/lib/docker/volumes/{}/_data/note", volume["location"]["docker"].as_str().unwrap());
-        self.install.cluster.write(machine_of(&volume["node"]), &path, text);
+        self.install.cluster.write(machine_number(&volume["node"]), &path, text);
         self.wait_for_note(text);
     }
 
     #[track_caller]
     pub fn wait_for_note(&self, text: &str) {
-        self.install.wait_for_body(&self.host, NOTE, text);
+        self.install.wait_for_body(&self.host, NOTE_PATH, text);
     }
 }

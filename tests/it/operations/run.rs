@@ -1,10 +1,10 @@
-//! `orca run` with its client on one follower and its container on the other.
+//! `orca run` with its client on one Raft follower and its container on the other.
 
-use super::install::{Install, list, machine_of};
+use super::install::{Installation, json_array, machine_number};
 use super::project::Project;
 use crate::support::{Terminal, WAIT_TIMEOUT, orca_binary, wait_for, wait_until};
 
-pub fn with_input(install: &Install) {
+pub fn with_input(install: &Installation) {
     let [client, node] = install.followers();
     let project = Project::pinned(install, "import", node);
     let script = format!(
@@ -17,7 +17,7 @@ pub fn with_input(install: &Install) {
     assert!(matches!(lines[..], ["5000000", sent, received] if sent == received), "{stdout}");
 }
 
-pub fn with_terminal(install: &Install) {
+pub fn with_terminal(install: &Installation) {
     let [client, node] = install.followers();
     let project = Project::pinned(install, "console", node);
     let terminal = Terminal::open(install.client(client));
@@ -25,8 +25,8 @@ pub fn with_terminal(install: &Install) {
     run_in_terminal(&terminal, &project, "cat");
     let (command_node, _) = wait_for("the node of the command", WAIT_TIMEOUT, || {
         let history = install.cluster.orca(1, &["job", "history", &project.service, "--json"]);
-        let attempts = list(Some(history).filter(|output| output.code == 0)?.json().get("attempts")?);
-        attempts.last()?.get("node").map(machine_of)
+        let attempts = json_array(Some(history).filter(|output| output.code == 0)?.json().get("attempts")?);
+        attempts.last()?.get("node").map(machine_number)
     });
     assert_eq!(command_node, node);
 

@@ -2,12 +2,12 @@
 
 use serde_json::Value;
 
-use super::install::{Install, list};
-use super::project::{NOTE, Project};
+use super::install::{Installation, json_array};
+use super::project::{NOTE_PATH, Project};
 use crate::support::{Terminal, WAIT_TIMEOUT, wait_until};
 
 /// The dashboard, connected to a follower.
-fn dashboard(install: &Install) -> Terminal {
+fn dashboard(install: &Installation) -> Terminal {
     Terminal::dashboard(install.client(install.followers()[0]))
 }
 
@@ -19,7 +19,7 @@ fn respond(terminal: &Terminal, command: &str, prompt: &str, key: &str) {
     terminal.type_text(key);
 }
 
-pub fn backup_and_restore(install: &Install) {
+pub fn backup_and_restore(install: &Installation) {
     let project = Project::with_volume(install, "ledger", "");
     let terminal = dashboard(install);
     respond(&terminal, ":backup ledger", "Back up the volumes of ledger/ledger?", "y");
@@ -30,13 +30,13 @@ pub fn backup_and_restore(install: &Install) {
     let prompt = "Stop ledger/ledger and replace the data";
     respond(&terminal, ":restore ledger", prompt, "n");
     terminal.wait_for_text("cancelled");
-    assert_eq!(install.get(&project.host, NOTE).as_deref(), Some("overwritten"));
+    assert_eq!(install.get(&project.host, NOTE_PATH).as_deref(), Some("overwritten"));
     respond(&terminal, ":restore ledger", prompt, "y");
     terminal.wait_for_text("Restore of ledger/ledger finished");
     project.wait_for_note("original");
 }
 
-pub fn findings(install: &Install) {
+pub fn findings(install: &Installation) {
     let project = Project::with_volume(install, "broken", "backup.before = [\"/orca-test-app\", \"exit\", \"1\"]");
     // The dashboard is already open, and another client starts the backup.
     let terminal = dashboard(install);
@@ -47,12 +47,12 @@ pub fn findings(install: &Install) {
     });
 }
 
-fn blog_webhook(install: &Install) -> Option<Value> {
-    let webhooks = list(&install.json(&["webhooks", "list"])["webhooks"]);
+fn blog_webhook(install: &Installation) -> Option<Value> {
+    let webhooks = json_array(&install.json(&["webhooks", "list"])["webhooks"]);
     webhooks.into_iter().find(|webhook| webhook["name"].as_str().is_some_and(|name| name.contains("blog")))
 }
 
-pub fn webhooks(install: &Install) {
+pub fn webhooks(install: &Installation) {
     let project = Project::stateless(install, "blog");
     let terminal = dashboard(install);
     terminal.run_line(":webhooks");
@@ -83,7 +83,7 @@ pub fn webhooks(install: &Install) {
     assert_eq!(blog_webhook(install), None);
 }
 
-pub fn drain(install: &Install) {
+pub fn drain(install: &Installation) {
     let project = Project::stateless(install, "worker");
     let machine = project.machine();
     let terminal = dashboard(install);
@@ -97,7 +97,7 @@ pub fn drain(install: &Install) {
     assert!(install.nodes().iter().all(|node| node["duty"] == "serve"));
 }
 
-pub fn failover(install: &Install) {
+pub fn failover(install: &Installation) {
     let leader = install.leader();
     let [follower, _] = install.followers();
     let project = Project::pinned(install, "search", follower);

@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 
-use super::install::{Install, list};
+use super::install::{Installation, json_array};
 use super::project::Project;
 use crate::support::{Load, Rates, WAIT_TIMEOUT, WebDashboard, wait_for, wait_until};
 
@@ -20,24 +20,29 @@ fn is_complete(sample: &Value) -> bool {
     fields.into_iter().all(|field| sample[field].as_f64().is_some_and(|value| value > 0.0))
 }
 
-pub fn pages_and_scale(install: &Install) {
+pub fn pages_and_scale(install: &Installation) {
     let project = Project::stateless(install, "catalog");
     let [follower, other] = install.followers();
-    let load =
-        Load::start(install.cluster.target(other, "catalog"), Rates { keep_alive: 5, close: 0, ..Rates::http_only() });
+    let load = Load::start(
+        install.cluster.target(other, "catalog"),
+        Rates { keep_alive_rps: 5, new_connection_rps: 0, ..Rates::http_only() },
+    );
     let dashboard = WebDashboard::start(install.client(follower));
     let key = dashboard.sign_in();
     let service = format!("services/{}", project.service);
     let get = |path: &str| response_body(&dashboard, &key, "GET", path);
 
     let overview = get("overview");
-    assert_eq!(list(&overview["sections"][1]["blocks"][0]["table"]["rows"]).len(), 3, "the nodes of {overview}");
-    assert!(list(&overview["services"]["rows"]).iter().any(|row| row["service"] == project.service), "{overview}");
+    assert_eq!(json_array(&overview["sections"][1]["blocks"][0]["table"]["rows"]).len(), 3, "the nodes of {overview}");
+    assert!(
+        json_array(&overview["services"]["rows"]).iter().any(|row| row["service"] == project.service),
+        "{overview}"
+    );
     assert_eq!(get(&service)["replicas"], 1);
 
     let (history, _) = wait_for("a sample with requests, latency and memory", WAIT_TIMEOUT, || {
         let history = get(&format!("{service}/metrics"));
-        list(&history["samples"]).iter().any(is_complete).then_some(history)
+        json_array(&history["samples"]).iter().any(is_complete).then_some(history)
     });
     assert_eq!(history["deploys"][0]["service"], project.service, "{history}");
 
@@ -47,7 +52,7 @@ pub fn pages_and_scale(install: &Install) {
     load.stop();
 }
 
-pub fn failover(install: &Install) {
+pub fn failover(install: &Installation) {
     let leader = install.leader();
     let [follower, _] = install.followers();
     let project = Project::pinned(install, "portal", follower);

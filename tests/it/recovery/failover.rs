@@ -14,12 +14,12 @@ fn a_write_fails_over_from_a_partitioned_leader() {
     requires_machines!();
     let cluster = Cluster::start(3, 0);
     cluster.wait_for_voters(1, 3);
-    let listing = cluster.json_from_here(&["nodes"]);
+    let listing = cluster.json_on_host(&["nodes"]);
     let leader = listing["nodes"].as_array().unwrap().iter().find(|node| node["leads"] == true).unwrap();
     let leader = (1..=3).find(|number| leader["name"] == format!("n{number}")).unwrap();
 
-    cluster.bed().cut(leader, &[1, 2, 3], Direction::Both).unwrap();
-    let write = cluster.orca_from_here(&["secrets", "set", "AFTER_CUT"], "value").assert_success();
+    cluster.testbed().partition(leader, &[1, 2, 3], Direction::Both).unwrap();
+    let write = cluster.orca_on_host(&["secrets", "set", "AFTER_CUT"], "value").assert_success();
     assert!(write.elapsed < WRITE_TIME_MAX, "the write took {:?}", write.elapsed);
-    cluster.orca_from_here(&["secrets", "list"], "").assert_success().assert_stdout_contains(&["AFTER_CUT"]);
+    cluster.orca_on_host(&["secrets", "list"], "").assert_success().assert_stdout_contains(&["AFTER_CUT"]);
 }

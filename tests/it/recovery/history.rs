@@ -3,22 +3,22 @@
 use orca_test_bed::Direction;
 use orca_tests::history::Violation;
 
-use crate::support::{Cluster, Recorder, WAIT_TIMEOUT, requires_machines, wait_until};
+use crate::support::{Cluster, LinearizabilityRecorder, WAIT_TIMEOUT, requires_machines, wait_until};
 
 #[test]
 fn a_client_that_accepts_stale_reads_as_current_is_not_linearizable() {
     requires_machines!();
     let cluster = Cluster::start(3, 0);
     cluster.wait_for_voters(1, 3);
-    let recorder = Recorder::start(&cluster, &[1, 2, 3]);
+    let recorder = LinearizabilityRecorder::start(&cluster, &[1, 2, 3]);
 
-    cluster.bed().cut(3, &[1, 2], Direction::Both).unwrap();
+    cluster.testbed().partition(3, &[1, 2], Direction::Both).unwrap();
     recorder.write_and_read();
     // On the host, the CLI would switch to a server with a quorum.
     wait_until("a stale read on the isolated server", WAIT_TIMEOUT, || {
         recorder.read_with(|arguments| cluster.orca(3, arguments)).stdout.contains(r#""stale":true"#)
     });
-    cluster.bed().heal(3).unwrap();
+    cluster.testbed().heal(3).unwrap();
 
     for mut history in recorder.finish() {
         // The seeded bug: the client ignores the `stale` field and the exit code.

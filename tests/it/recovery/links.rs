@@ -7,7 +7,8 @@ use orca_test_bed::{Direction, MachinePart};
 use serde_json::Value;
 
 use crate::support::{
-    Cause, Cluster, Diagnosis, Load, Rates, WAIT_TIMEOUT, container_toml, request, requires_machines, wait_until,
+    Cluster, DiagnosisChecker, ExpectedCause, Load, Rates, WAIT_TIMEOUT, container_toml, request, requires_machines,
+    wait_until,
 };
 
 const DETECTION_TIME_MAX: Duration = Duration::from_secs(10);
@@ -56,7 +57,7 @@ fn a_blocked_mesh_port_is_reported_and_a_cut_link_to_the_leader_keeps_the_databa
     });
 
     let loads = [3, 2].map(|machine| Load::start(cluster.target(machine, "db"), Rates::http_only()));
-    cluster.bed().cut(2, &[1], Direction::Both).unwrap();
+    cluster.testbed().partition(2, &[1], Direction::Both).unwrap();
     wait_until("n2 to be declared dead", WAIT_TIMEOUT, || node(&cluster, 2)["condition"] == "dead");
     cluster.deploy(1, &web("2")).assert_success();
     for load in loads {
@@ -65,18 +66,23 @@ fn a_blocked_mesh_port_is_reported_and_a_cut_link_to_the_leader_keeps_the_databa
         assert_eq!(tally.failure_count(), 0, "{tally}");
     }
     assert_eq!(db_status(&cluster, 1), Some(503));
-    let mut diagnosis = Diagnosis::default();
-    diagnosis.check_broken(&cluster, "cut link", &[1], &[Cause::new("node-cut-off", "n2 leader").affecting("db")]);
+    let mut diagnosis = DiagnosisChecker::default();
+    diagnosis.check_broken(
+        &cluster,
+        "cut link",
+        &[1],
+        &[ExpectedCause::new("node-cut-off", "n2 leader").affecting("db")],
+    );
 
     cluster.machine(2).pause(MachinePart::Orca).unwrap();
     wait_until("the frozen node to leave the tables", DETECTION_TIME_MAX, || {
         times_out(3, 2) && db_status(&cluster, 3) == Some(503)
     });
-    diagnosis.check_broken(&cluster, "frozen node", &[1], &[Cause::unreachable_node(2).affecting("db")]);
+    diagnosis.check_broken(&cluster, "frozen node", &[1], &[ExpectedCause::unreachable_node(2).affecting("db")]);
     cluster.machine(2).resume(MachinePart::Orca).unwrap();
     wait_until("the database to return over the working link", WAIT_TIMEOUT, || db_status(&cluster, 3) == Some(200));
 
-    cluster.bed().heal(2).unwrap();
+    cluster.testbed().heal(2).unwrap();
     wait_until("the database to return for the leader", WAIT_TIMEOUT, || db_status(&cluster, 1) == Some(200));
     diagnosis.check_healthy(&cluster, "after the cut link", &[1]);
     diagnosis.finish(&[]);

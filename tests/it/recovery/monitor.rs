@@ -8,8 +8,8 @@ use crate::support::{Collector, Node, WAIT_TIMEOUT, wait_until};
 const NOTIFIED_WITHIN: Duration = Duration::from_secs(240);
 
 /// The number of distinct notifications of a kind whose text contains `part`.
-fn count_notifications(hook: &Collector, kind: &str, part: &str) -> usize {
-    let events = hook.requests().into_iter().map(|(_, _, body)| body["event"].clone());
+fn count_notifications(webhook_receiver: &Collector, kind: &str, part: &str) -> usize {
+    let events = webhook_receiver.requests().into_iter().map(|(_, _, body)| body["event"].clone());
     let mut events: Vec<_> =
         events.filter(|event| event["kind"] == kind && event["text"].as_str().unwrap().contains(part)).collect();
     // A new leader can deliver the last event again. It has the same index and time.
@@ -19,7 +19,7 @@ fn count_notifications(hook: &Collector, kind: &str, part: &str) -> usize {
 
 #[test]
 fn a_failed_server_and_a_lost_quorum_are_each_notified_once() {
-    let hook = Collector::start();
+    let webhook_receiver = Collector::start();
     let mut first = Node::start();
     let mut second = first.join("n2", &[]);
     let mut third = first.join("n3", &[]);
@@ -27,9 +27,9 @@ fn a_failed_server_and_a_lost_quorum_are_each_notified_once() {
         first.json(&["nodes"])["nodes"].as_array().unwrap().iter().all(|node| node["votes"] == true)
     });
 
-    let settings = format!("[[notify]]\nwebhook = \"http://{}/hook\"\n", hook.address);
+    let settings = format!("[[notify]]\nwebhook = \"http://{}/hook\"\n", webhook_receiver.address);
     assert_eq!(first.api("PUT", "/api/v1/settings", &settings).status, 200);
-    let count = |kind: &str, part: &str| count_notifications(&hook, kind, part);
+    let count = |kind: &str, part: &str| count_notifications(&webhook_receiver, kind, part);
 
     third.kill9();
     wait_until("the notification about n3", NOTIFIED_WITHIN, || count("problem_found", "n3") > 0);

@@ -8,8 +8,8 @@ use orca_test_bed::{Init, MachinePart};
 use serde_json::Value;
 
 use crate::support::{
-    Cause, Cluster, CommandOutput, Diagnosis, WAIT_TIMEOUT, container_toml, request, requires_machines, wait_for,
-    wait_until,
+    Cluster, CommandOutput, DiagnosisChecker, ExpectedCause, WAIT_TIMEOUT, container_toml, request, requires_machines,
+    wait_for, wait_until,
 };
 
 /// Runs a program with the clock a month ahead. The dynamic loader expands `$LIB`.
@@ -136,13 +136,18 @@ fn two_servers_and_a_witness_survive_the_loss_of_the_leader() {
         (1..=2u8).find(|number| is_leader(&cluster, 1, &format!("n{number}")))
     });
     assert!(cluster.orca(leader, &["doctor"]).stdout.contains("node n3 docker  not needed on a witness"));
-    let mut diagnosis = Diagnosis::default();
+    let mut diagnosis = DiagnosisChecker::default();
     diagnosis.check_healthy(&cluster, "with a witness", &[1, 2, 3]);
 
     let survivor = 3 - leader;
     cluster.machine(leader).kill(MachinePart::Machine).unwrap();
     wait_until("the other server to lead", WAIT_TIMEOUT, || is_leader(&cluster, survivor, &format!("n{survivor}")));
-    diagnosis.check_broken(&cluster, "lost leader with a witness", &[survivor, 3], &[Cause::unreachable_node(leader)]);
+    diagnosis.check_broken(
+        &cluster,
+        "lost leader with a witness",
+        &[survivor, 3],
+        &[ExpectedCause::unreachable_node(leader)],
+    );
 
     cluster.machine(3).kill(MachinePart::Orca).unwrap();
     cluster.machine(3).start_orca(&["server"]).unwrap();

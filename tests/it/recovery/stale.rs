@@ -4,7 +4,8 @@ use orca_test_bed::MachinePart;
 use serde_json::Value;
 
 use crate::support::{
-    Cause, Cluster, Diagnosis, Recorder, WAIT_TIMEOUT, container_toml, requires_machines, wait_until,
+    Cluster, DiagnosisChecker, ExpectedCause, LinearizabilityRecorder, WAIT_TIMEOUT, container_toml, requires_machines,
+    wait_until,
 };
 
 #[test]
@@ -15,8 +16,8 @@ fn the_survivor_of_two_servers_serves_stale_reads() {
     cluster.deploy(2, &container_toml("web", "1", "")).assert_success();
     let current = cluster.orca(2, &["status", "--json"]).assert_success().json();
     assert_eq!(current["stale"], Value::Null);
-    let recorder = Recorder::start(&cluster, &[1, 2]);
-    let mut diagnosis = Diagnosis::default();
+    let recorder = LinearizabilityRecorder::start(&cluster, &[1, 2]);
+    let mut diagnosis = DiagnosisChecker::default();
 
     cluster.machine(1).kill(MachinePart::Machine).unwrap();
     wait_until("the lost server to be unknown", WAIT_TIMEOUT, || {
@@ -49,7 +50,7 @@ fn the_survivor_of_two_servers_serves_stale_reads() {
         .orca(2, &["snapshot", "save", "/var/lib/orca/state"])
         .assert_success()
         .assert_stderr_contains(&["log index"]);
-    diagnosis.check_broken(&cluster, "no quorum", &[2], &[Cause::no_quorum().affecting("web")]);
+    diagnosis.check_broken(&cluster, "no quorum", &[2], &[ExpectedCause::no_quorum().affecting("web")]);
 
     cluster.machine(2).kill(MachinePart::Orca).unwrap();
     cluster.machine(2).restart().unwrap();

@@ -5,12 +5,13 @@ use std::net::SocketAddr;
 use orca_test_bed::MachinePart;
 
 use crate::support::{
-    Cause, Cluster, Collector, Diagnosis, Load, Rates, WAIT_TIMEOUT, container_toml, requires_machines, wait_until,
+    Cluster, Collector, DiagnosisChecker, ExpectedCause, Load, Rates, WAIT_TIMEOUT, container_toml, requires_machines,
+    wait_until,
 };
 
 const SERVERS: [u8; 2] = [1, 2];
 const AGENT: u8 = 3;
-/// The causes that the diagnosis is allowed to miss, as [`Diagnosis::finish`] names them.
+/// The causes that the diagnosis is allowed to miss, as [`DiagnosisChecker::finish`] names them.
 const KNOWN_MISSES: [&str; 0] = [];
 /// The commands of [`repeat`] run while this file exists.
 const REPEAT_MARKER: &str = "/root/repeating";
@@ -51,7 +52,7 @@ fn deploy_file(cluster: &Cluster, path: &str, content: &str) {
 }
 
 fn set_secret(cluster: &Cluster, name: &str, value: &str) {
-    cluster.orca_from_here(&["secrets", "set", name, "--settings"], value).assert_success();
+    cluster.orca_on_host(&["secrets", "set", name, "--settings"], value).assert_success();
 }
 
 fn pinned_service_toml(name: &str, machine: u8, extra_toml: &str) -> String {
@@ -73,12 +74,12 @@ fn every_symptom_is_reported_with_its_cause_and_clears_after_the_repair() {
     cluster.deploy(1, &services.concat()).assert_success();
     let caller = format!("project = \"other\"\n{}", pinned_service_toml("client", 2, ""));
     deploy_file(&cluster, "/root/other/service.toml", &caller);
-    let mut diagnosis = Diagnosis::default();
+    let mut diagnosis = DiagnosisChecker::default();
     diagnosis.check_healthy(&cluster, "new cluster", &SERVERS);
 
     let firewalls = [
-        ("blocked mesh ports", "6881:6884", Cause::new("link-blocked", "n3 mesh 6881").affecting("db")),
-        ("blocked DNS", "53", Cause::new("dns-failing", "n3 resolve")),
+        ("blocked mesh ports", "6881:6884", ExpectedCause::new("link-blocked", "n3 mesh 6881").affecting("db")),
+        ("blocked DNS", "53", ExpectedCause::new("dns-failing", "n3 resolve")),
     ];
     for (state, ports, cause) in firewalls {
         let rule = format!("INPUT -p udp --dport {ports} -j DROP");
@@ -92,20 +93,20 @@ fn every_symptom_is_reported_with_its_cause_and_clears_after_the_repair() {
 
     // This is last, because `why` shows the restart for ten minutes.
     cluster.machine(AGENT).kill(MachinePart::Machine).unwrap();
-    diagnosis.check_broken(&cluster, "power cut", &SERVERS, &[Cause::unreachable_node(AGENT).affecting("db")]);
+    diagnosis.check_broken(&cluster, "power cut", &SERVERS, &[ExpectedCause::unreachable_node(AGENT).affecting("db")]);
     cluster.machine(AGENT).restart().unwrap();
     diagnosis.check_healthy(&cluster, "after the power cut", &SERVERS);
     diagnosis.finish(&KNOWN_MISSES);
 }
 
 /// These faults do not cause each other, so they share the time to be detected and to clear.
-fn test_independent_faults(cluster: &Cluster, diagnosis: &mut Diagnosis) {
-    let hook = Collector::at(SocketAddr::from((cluster.bed().host(), 0)));
-    set_secret(cluster, "HOOK", &format!("http://{}/hook", hook.address));
+fn test_independent_faults(cluster: &Cluster, diagnosis: &mut DiagnosisChecker) {
+    let webhook_receiver = Collector::at(SocketAddr::from((cluster.testbed().host(), 0)));
+    set_secret(cluster, "HOOK", &format!("http://{}/hook", webhook_receiver.address));
     deploy_file(cluster, "/root/settings/cluster.toml", SETTINGS);
     set_secret(cluster, "EVENT", "first");
-    wait_until("the first notification", WAIT_TIMEOUT, || !hook.requests().is_empty());
-    hook.refuse(503);
+    wait_until("the first notification", WAIT_TIMEOUT, || !webhook_receiver.requests().is_empty());
+    webhook_receiver.set_rejection_status(503);
     set_secret(cluster, "EVENT", "refused");
 
     // A file is in the place of the repository's parent directory.
@@ -124,20 +125,23 @@ fn test_independent_faults(cluster: &Cluster, diagnosis: &mut Diagnosis) {
     let client = app_command(cluster, "it/large", "");
     repeat(cluster, &format!("{child}; sleep 1; {client} fetch 127.0.0.1:9000 /eat?512"));
     repeat(cluster, &format!("{} fetch private.it:8080 /version", app_command(cluster, "other/client", "")));
-    let load = Load::start(cluster.target(2, "popular"), Rates { keep_alive: 5, close: 5, ..Rates::http_only() });
+    let load = Load::start(
+        cluster.target(2, "popular"),
+        Rates { keep_alive_rps: 5, new_connection_rps: 5, ..Rates::http_only() },
+    );
 
     let causes = [
-        Cause::new("notification-failed", "sent 503"),
-        Cause::new("backup-failed", "backup failed"),
-        Cause::new("clock-skew", "n3 clock"),
-        Cause::new("cpu-throttled", "cpu limit").affecting("busy"),
-        Cause::new("out-of-memory", "killed memory").affecting("large"),
-        Cause::new("call-denied", "it/private denied"),
-        Cause::new("requests-rejected", "429 rate_limit").affecting("popular"),
+        ExpectedCause::new("notification-failed", "sent 503"),
+        ExpectedCause::new("backup-failed", "backup failed"),
+        ExpectedCause::new("clock-skew", "n3 clock"),
+        ExpectedCause::new("cpu-throttled", "cpu limit").affecting("busy"),
+        ExpectedCause::new("out-of-memory", "killed memory").affecting("large"),
+        ExpectedCause::new("call-denied", "it/private denied"),
+        ExpectedCause::new("requests-rejected", "429 rate_limit").affecting("popular"),
     ];
     diagnosis.check_broken(cluster, "independent faults", &SERVERS, &causes);
 
-    hook.refuse(0);
+    webhook_receiver.set_rejection_status(0);
     load.stop();
     shell(cluster, 2, &format!("rm {REPEAT_MARKER}"));
     cluster.machine(AGENT).kill(MachinePart::Orca).unwrap();
@@ -149,7 +153,8 @@ fn test_independent_faults(cluster: &Cluster, diagnosis: &mut Diagnosis) {
         shell(cluster, machine, "rm /root/backups; mkdir /root/backups");
     }
     wait_until("a successful backup", WAIT_TIMEOUT, || cluster.orca(1, &["backup", "create"]).code == 0);
-    // Once the backlog is delivered, the check of notifications is unknown and suggests this command.
+    // Once the backlog is delivered, the check of notifications has the outcome `unknown`, and suggests `orca notify
+    // test`.
     wait_until("a passed check of notifications", WAIT_TIMEOUT, || {
         cluster.orca(1, &["notify", "test"]).assert_success();
         let status = cluster.orca(1, &["status", "--json"]).json();

@@ -11,7 +11,7 @@ use orca_test_bed::Init;
 use tempfile::TempDir;
 
 use crate::support::{
-    Cluster, CommandOutput, Diagnosis, Load, Rates, RunningCommand, WAIT_TIMEOUT, container_toml, orca_binary,
+    Cluster, CommandOutput, DiagnosisChecker, Load, Rates, RunningCommand, WAIT_TIMEOUT, container_toml, orca_binary,
     requires_machines, wait_for, wait_until,
 };
 
@@ -32,15 +32,15 @@ struct Publisher {
 /// A release directory, and the SHA-256 of its binary.
 struct Release {
     path: String,
-    binary: String,
+    binary_sha256: String,
 }
 
 impl Publisher {
-    /// The binary under test with a suffix, which changes its checksum and nothing else.
-    fn repackage(&self, mark: &str) -> Release {
-        self.publish(mark, |binary| {
+    /// Publishes the binary under test with a suffix appended, which changes its checksum and nothing else.
+    fn repackage(&self, suffix: &str) -> Release {
+        self.publish(suffix, |binary| {
             run(Command::new("strip").arg("-o").arg(binary).arg(orca_binary()));
-            File::options().append(true).open(binary).unwrap().write_all(mark.as_bytes()).unwrap();
+            File::options().append(true).open(binary).unwrap().write_all(suffix.as_bytes()).unwrap();
         })
     }
 
@@ -58,7 +58,7 @@ impl Publisher {
         let signature = minisign::sign(Some(&self.keys.pk), &self.keys.sk, Cursor::new(&index), None, None).unwrap();
         fs::write(directory.join("releases.txt.minisig"), signature.into_string()).unwrap();
         fs::write(directory.join("releases.txt"), index).unwrap();
-        Release { path: directory.display().to_string(), binary: sha256(&binary) }
+        Release { path: directory.display().to_string(), binary_sha256: sha256(&binary) }
     }
 
     fn path(&self, name: &str) -> PathBuf {
@@ -84,7 +84,7 @@ fn shell(cluster: &Cluster, machine: u8, script: &str) -> String {
 
 fn leader(cluster: &Cluster) -> u8 {
     let (leader, _) = wait_for("a leader", WAIT_TIMEOUT, || {
-        let listing = cluster.json_from_here(&["nodes"]);
+        let listing = cluster.json_on_host(&["nodes"]);
         let node = listing["nodes"].as_array()?.iter().find(|node| node["leads"] == true)?;
         node["name"].as_str()?[1..].parse::<u8>().ok()
     });
@@ -143,7 +143,7 @@ fn an_update_and_its_rollback_fail_no_request() {
     let join_token = join["token"].as_str().unwrap();
     cluster.orca(4, &["install-service", "--agent", "--leader", &address, "--token", join_token]).assert_success();
     shell(&cluster, 4, "systemctl start orca-agent");
-    wait_until("the agent", WAIT_TIMEOUT, || cluster.json_from_here(&["nodes"])["nodes"][3]["condition"] == "alive");
+    wait_until("the agent", WAIT_TIMEOUT, || cluster.json_on_host(&["nodes"])["nodes"][3]["condition"] == "alive");
     cluster.wait_for_voters(1, 3);
     cluster.deploy(1, &container_toml("web", "1", "replicas = 4")).assert_success();
 
@@ -167,7 +167,10 @@ fn an_update_and_its_rollback_fail_no_request() {
         cluster.write(machine, "/etc/orca/release.pub", publisher.keys.pk.to_base64());
     }
     let loads = MACHINES.map(|machine| {
-        Load::start(cluster.target(machine, "web"), Rates { keep_alive: 5, close: 5, ..Rates::http_only() })
+        Load::start(
+            cluster.target(machine, "web"),
+            Rates { keep_alive_rps: 5, new_connection_rps: 5, ..Rates::http_only() },
+        )
     });
 
     // A good release, with a second command and a leader change during the update.
@@ -185,12 +188,12 @@ fn an_update_and_its_rollback_fail_no_request() {
     let order = nodes_with_step(&updated, "healthy");
     assert_eq!((order.len(), &order[0]), (4, &cluster.machine(4).name()), "{updated}");
     assert!(publisher.path("before").is_file());
-    assert_installed(&cluster, &good.binary);
+    assert_installed(&cluster, &good.binary_sha256);
 
     // A binary that exits immediately.
     let failed = start(&crashing, "before-crashing").wait();
     assert!(failed.code != 0 && failed.stderr.contains("the new binary failed to take over"), "{failed}");
-    assert_installed(&cluster, &good.binary);
+    assert_installed(&cluster, &good.binary_sha256);
 
     // A release that fails on the servers, after the agent was updated.
     for machine in [1, 2, 3] {
@@ -200,7 +203,7 @@ fn an_update_and_its_rollback_fail_no_request() {
     let failed = start(&bad, "before-bad").wait();
     assert!(failed.code != 0 && failed.stderr.contains("all nodes run their previous binary"), "{failed}");
     assert_eq!(nodes_with_step(&failed, "reverting"), [cluster.machine(4).name()], "{failed}");
-    assert_installed(&cluster, &good.binary);
+    assert_installed(&cluster, &good.binary_sha256);
 
     for load in loads {
         load.wait_for_responses(10);
@@ -213,7 +216,7 @@ fn an_update_and_its_rollback_fail_no_request() {
         .orca(1, &["events", "--json"])
         .assert_success()
         .assert_stdout_contains(&[&completed, "update of Orca failed"]);
-    let mut diagnosis = Diagnosis::default();
+    let mut diagnosis = DiagnosisChecker::default();
     diagnosis.check_healthy(&cluster, "after the rollback", &[1, 2, 3]);
     diagnosis.finish(&[]);
     shell(&cluster, 4, "test -d /var/lib/orca-update; orca uninstall; test ! -e /var/lib/orca-update");

@@ -4,11 +4,12 @@ use orca_test_bed::MachinePart;
 use serde_json::Value;
 
 use crate::support::{
-    Cause, Cluster, Diagnosis, Recorder, WAIT_TIMEOUT, container_toml, requires_machines, wait_for, wait_until,
+    Cluster, DiagnosisChecker, ExpectedCause, LinearizabilityRecorder, WAIT_TIMEOUT, container_toml, requires_machines,
+    wait_for, wait_until,
 };
 
-/// The recorder's writes are events too, so the default number is too small.
-const EVENTS: [&str; 3] = ["events", "--last", "5000"];
+/// Lists many events, because the background writes of the linearizability check also create events.
+const EVENTS_COMMAND: [&str; 3] = ["events", "--last", "5000"];
 
 fn shell(cluster: &Cluster, machine: u8, script: &str) -> String {
     cluster.run(machine, &["sh", "-c", script]).assert_success().stdout
@@ -24,13 +25,13 @@ fn start(cluster: &Cluster, machine: u8) {
 
 fn write_secret(cluster: &Cluster, name: &str) {
     wait_until("an acknowledged change", WAIT_TIMEOUT, || {
-        cluster.orca_from_here(&["secrets", "set", name, "--timeout", "2s"], "value").code == 0
+        cluster.orca_on_host(&["secrets", "set", name, "--timeout", "2s"], "value").code == 0
     });
 }
 
 fn leader(cluster: &Cluster) -> u8 {
     let (leader, _) = wait_for("a leader", WAIT_TIMEOUT, || -> Option<u8> {
-        let nodes = cluster.json_from_here(&["nodes"]);
+        let nodes = cluster.json_on_host(&["nodes"]);
         let leader: &Value = nodes["nodes"].as_array()?.iter().find(|node| node["leads"] == true)?;
         leader["name"].as_str()?[1..].parse().ok()
     });
@@ -43,7 +44,7 @@ fn wait_for_repair(cluster: &Cluster, machine: u8, old_stores: usize) {
         shell(cluster, machine, "ls /var/lib/orca/raft").matches("raft.redb.old-").count() == old_stores
     });
     wait_until("a spare voter", WAIT_TIMEOUT, || {
-        cluster.orca_from_here(&["doctor"], "").stdout.contains("voters: 3, spare: 1")
+        cluster.orca_on_host(&["doctor"], "").stdout.contains("voters: 3, spare: 1")
     });
 }
 
@@ -61,8 +62,8 @@ fn servers_rejoin_after_store_faults_and_after_a_recovery() {
     let faulty = survivor % 3 + 1;
     let other = (survivor + 1) % 3 + 1;
     cluster.orca(faulty, &["recover", "-y"]).assert_exit_code(6).assert_stderr_contains(&["has a quorum"]);
-    let recorder = Recorder::start(&cluster, &[1, 2, 3]);
-    let mut diagnosis = Diagnosis::default();
+    let recorder = LinearizabilityRecorder::start(&cluster, &[1, 2, 3]);
+    let mut diagnosis = DiagnosisChecker::default();
 
     stop(&cluster, faulty);
     shell(&cluster, faulty, "cp -a /var/lib/orca/raft /root/older");
@@ -74,7 +75,8 @@ fn servers_rejoin_after_store_faults_and_after_a_recovery() {
     start(&cluster, other);
     wait_for_repair(&cluster, other, 0);
 
-    // `faulty` may be the leader by now. The others then detect the older copy only with its shared log position.
+    // `faulty` may be the leader by now. The others can then detect its rolled-back store only from the log position
+    // that it has reported to them, which they persist in the file `floors`.
     for machine in [survivor, other] {
         shell(&cluster, machine, "touch /root/written");
         wait_until("the shared log positions", WAIT_TIMEOUT, || {
@@ -92,7 +94,7 @@ fn servers_rejoin_after_store_faults_and_after_a_recovery() {
         shell(&cluster, faulty, fault);
         start(&cluster, faulty);
         wait_until("the rejoin event", WAIT_TIMEOUT, || {
-            cluster.orca_from_here(&EVENTS, "").stdout.matches("rejoins as a learner").count() > earlier_faults
+            cluster.orca_on_host(&EVENTS_COMMAND, "").stdout.matches("rejoins as a learner").count() > earlier_faults
         });
         wait_for_repair(&cluster, faulty, old_stores);
         diagnosis.check_healthy(&cluster, &format!("after `{fault}`"), &[1, 2, 3]);
@@ -107,7 +109,7 @@ fn servers_rejoin_after_store_faults_and_after_a_recovery() {
         stop(&cluster, machine);
     }
     wait_until("the prompt", WAIT_TIMEOUT, || cluster.orca(survivor, &["recover"]).stderr.contains("pass -y"));
-    diagnosis.check_broken(&cluster, "lost majority", &[survivor], &[Cause::no_quorum().affecting("web")]);
+    diagnosis.check_broken(&cluster, "lost majority", &[survivor], &[ExpectedCause::no_quorum().affecting("web")]);
 
     cluster
         .orca(survivor, &["recover", "-y", "--json"])
@@ -115,10 +117,10 @@ fn servers_rejoin_after_store_faults_and_after_a_recovery() {
         .assert_stdout_contains(&[r#""type":"recovered""#, r#""dropped":["n"#]);
     write_secret(&cluster, "THIRD");
     cluster
-        .orca_from_here(&EVENTS, "")
+        .orca_on_host(&EVENTS_COMMAND, "")
         .assert_success()
         .assert_stdout_contains(&["recovered the cluster from the store"]);
-    let absent = Cause::new("node-unreachable", &format!("n{}|n{}", dropped[0], dropped[1]));
+    let absent = ExpectedCause::new("node-unreachable", &format!("n{}|n{}", dropped[0], dropped[1]));
     diagnosis.check_broken(&cluster, "recovered without two servers", &[survivor], &[absent]);
 
     for machine in dropped {
@@ -130,7 +132,7 @@ fn servers_rejoin_after_store_faults_and_after_a_recovery() {
 
     stop(&cluster, survivor);
     write_secret(&cluster, "FOURTH");
-    let secrets = cluster.json_from_here(&["secrets", "list"]).to_string();
+    let secrets = cluster.json_on_host(&["secrets", "list"]).to_string();
     assert!(["FIRST", "SECOND", "THIRD", "FOURTH"].iter().all(|name| secrets.contains(name)), "{secrets}");
     let index = usize::from(survivor - 1);
     assert!(containers(&cluster)[index].contains(running[index].trim()), "the survivor's replica kept running");

@@ -69,7 +69,10 @@ fn autoscaled_count(line: &str) -> Option<u64> {
 }
 
 fn start_load(cluster: &Cluster, machine: u8, rate: u32) -> Load {
-    Load::start(cluster.target(machine, "web"), Rates { keep_alive: rate, close: 0, ..Rates::http_only() })
+    Load::start(
+        cluster.target(machine, "web"),
+        Rates { keep_alive_rps: rate, new_connection_rps: 0, ..Rates::http_only() },
+    )
 }
 
 fn services(version: &str) -> String {

@@ -8,7 +8,7 @@ use serde_json::json;
 use crate::support::{Cluster, Load, Rates, WAIT_TIMEOUT, container_toml, request, wait_until};
 
 /// The directory with the unpacked Debian packages of Docker and containerd.
-const DOCKER: &str = "ORCA_TEST_DOCKER_ROOT";
+const DOCKER_ROOT_VARIABLE: &str = "ORCA_TEST_DOCKER_ROOT";
 const DOCKER_PROGRAMS: [&str; 4] =
     ["usr/sbin/dockerd", "usr/sbin/docker-proxy", "usr/bin/containerd", "usr/bin/containerd-shim-runc-v2"];
 const UUID: &str = "GPU-0a1b2c3d-1111-2222-3333-444455556666";
@@ -22,7 +22,10 @@ fn the_only_gpu_reaches_its_container_through_cdi_and_passes_to_the_successor() 
     assert_eq!((response_status(&cluster, "model", &device), response_status(&cluster, "web", &device)), (200, 404));
     cluster.orca(1, &["nodes"]).assert_success().assert_stdout_contains(&["NVIDIA L4 (23034Mi)", "assigned to r"]);
 
-    let load = Load::start(cluster.target(1, "model"), Rates { keep_alive: 10, close: 5, ..Rates::http_only() });
+    let load = Load::start(
+        cluster.target(1, "model"),
+        Rates { keep_alive_rps: 10, new_connection_rps: 5, ..Rates::http_only() },
+    );
     load.wait_for_responses(20);
     cluster.deploy(1, &services("2")).assert_success();
     load.wait_for_responses(20);
@@ -41,7 +44,7 @@ fn response_status(cluster: &Cluster, service: &str, path: &str) -> u16 {
 }
 
 fn start() -> Cluster {
-    let packages = std::env::var(DOCKER).expect("`cargo xtask long scheduling` sets the variable");
+    let packages = std::env::var(DOCKER_ROOT_VARIABLE).expect("`cargo xtask long scheduling` sets the variable");
     let cluster = Cluster::create_machines(1, Init::Systemd);
     cluster.write(1, "/usr/bin/nvidia-smi", format!("#!/bin/sh\necho '{UUID}, 23034, NVIDIA L4'\n"));
     cluster.run(1, &["chmod", "755", "/usr/bin/nvidia-smi"]).assert_success();

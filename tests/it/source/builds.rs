@@ -11,7 +11,7 @@ use crate::support::{Cluster, CommandOutput, WAIT_TIMEOUT, requires_machines, si
 use crate::webhooks::{Origin, payload};
 
 /// Replaces a second Docker client that the host may have, which may lack buildx.
-const DOCKER: &str = r#"#!/bin/sh
+const DOCKER_WRAPPER_SCRIPT: &str = r#"#!/bin/sh
 case " $* " in *" build "*) printf '%s\n' "$*" >> /srv/shared/builds.log; esac
 exec /usr/bin/docker "$@"
 "#;
@@ -52,10 +52,10 @@ pub struct BuildLog {
 
 impl BuildLog {
     pub fn install(machines: &Cluster) -> BuildLog {
-        for machine in machines.bed().machines() {
+        for machine in machines.testbed().machines() {
             // It may be a link.
             machines.shell(machine.number(), "rm -f /usr/local/bin/docker");
-            machines.write(machine.number(), "/usr/local/bin/docker", DOCKER);
+            machines.write(machine.number(), "/usr/local/bin/docker", DOCKER_WRAPPER_SCRIPT);
             machines.shell(machine.number(), "chmod 755 /usr/local/bin/docker");
         }
         let file = machines.shared_directory().join("builds.log");
@@ -143,7 +143,7 @@ fn check_host_network(machines: &Cluster) {
 
 fn check_push(machines: &Cluster) {
     const SECRET: &str = "the repository signs with this";
-    let host = machines.bed().host();
+    let host = machines.testbed().host();
     let origin = Origin::at(machines.directory().join("git"), host);
     let dockerfile = "FROM orca-test/busybox:1\nCOPY index.html /srv/\nCMD [\"httpd\", \"-f\", \"-h\", \"/srv\"]\n";
     origin.push("Dockerfile", dockerfile.as_bytes());
@@ -171,10 +171,10 @@ fn check_push(machines: &Cluster) {
     post_to_api(machines, &url[url.find("/api/").unwrap()..], &headers, str::from_utf8(&body).unwrap());
     let mut listed = String::new();
     wait_until("the pushed commit", WAIT_TIMEOUT, || {
-        let now = machines.orca(1, &["webhooks", "list"]).stdout;
-        if now != listed {
-            eprintln!("{now}");
-            listed = now;
+        let current_listing = machines.orca(1, &["webhooks", "list"]).stdout;
+        if current_listing != listed {
+            eprintln!("{current_listing}");
+            listed = current_listing;
         }
         get(machines, "pushed", "/").is_ok_and(|body| body == "second")
     });

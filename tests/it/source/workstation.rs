@@ -28,7 +28,7 @@ rm -f /usr/local/bin/docker
 "#;
 
 /// `ssh` does not read HOME. Compressing a debug binary takes longer than sending it.
-const SSH: &str = r#"#!/bin/sh
+const SSH_WRAPPER_SCRIPT: &str = r#"#!/bin/sh
 printf '%s\n' "$*" >> "$0.log"
 exec /usr/bin/ssh -F "$HOME/config" -o Compression=no "$@"
 "#;
@@ -80,7 +80,7 @@ impl Workstation {
             "IdentityFile \"{0}/user_key\"\nUserKnownHostsFile \"{0}/known_hosts\"\nIdentityAgent none\nUser root\n",
             machines.shared_directory().display()
         );
-        for machine in machines.bed().machines() {
+        for machine in machines.testbed().machines() {
             machines.shell(machine.number(), START_SSHD);
             wait_until("the SSH server", WAIT_TIMEOUT, || TcpStream::connect((machine.address(), 22)).is_ok());
             config.push_str(&format!("Host host{}\nHostName {}\n", machine.number(), machine.address()));
@@ -89,7 +89,7 @@ impl Workstation {
         let home = machines.directory().join("workstation");
         fs::create_dir_all(home.join("shop")).unwrap();
         fs::write(home.join("config"), config).unwrap();
-        fs::write(home.join("ssh"), SSH).unwrap();
+        fs::write(home.join("ssh"), SSH_WRAPPER_SCRIPT).unwrap();
         fs::set_permissions(home.join("ssh"), fs::Permissions::from_mode(0o755)).unwrap();
         let workstation = Workstation { home };
 

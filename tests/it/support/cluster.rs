@@ -1,12 +1,12 @@
-//! A cluster on its own machines, created as users would create it. That takes seconds, so one test should make several
-//! assertions.
+//! A cluster on its own simulated machines, created as users would create it. That takes seconds, so one test should
+//! make several assertions.
 
 use std::fs;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use orca_test_bed::{Bed, ClusterSpec, Init, Machine};
+use orca_test_bed::{ClusterSpec, Init, Machine, Testbed};
 use serde_json::Value;
 use tempfile::TempDir;
 
@@ -21,7 +21,7 @@ const LOG_LINES_SHOWN: usize = 60;
 
 #[derive(Debug)]
 pub struct Cluster {
-    bed: Bed,
+    testbed: Testbed,
     directory: TempDir,
 }
 
@@ -39,20 +39,20 @@ impl Cluster {
     }
 
     #[track_caller]
-    fn create(plan: ClusterSpec, forms_cluster: bool) -> Cluster {
+    fn create(spec: ClusterSpec, forms_cluster: bool) -> Cluster {
         let directory = tempfile::Builder::new().prefix("bed-").tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
         let images = directory.path().join("images.tar");
         docker(&[&["save", "--output", images.to_str().unwrap()][..], &IMAGES].concat());
 
-        let mut bed = Bed::reserve(&directory.path().join("machines")).unwrap();
-        bed.orca_environment.push(format!("{MIN_HEALTHY_VARIABLE}=0"));
+        let mut testbed = Testbed::reserve(&directory.path().join("machines")).unwrap();
+        testbed.orca_environment.push(format!("{MIN_HEALTHY_VARIABLE}=0"));
         // From here on, a failure also removes the machines.
-        let cluster = Cluster { bed, directory };
-        let plan = ClusterSpec { images: Some(images), ..plan };
+        let cluster = Cluster { testbed, directory };
+        let spec = ClusterSpec { images: Some(images), ..spec };
         let result = if forms_cluster {
-            cluster.bed.create_cluster(&plan)
+            cluster.testbed.create_cluster(&spec)
         } else {
-            cluster.bed.create_machines(&plan).map(drop)
+            cluster.testbed.create_machines(&spec).map(drop)
         };
         result.unwrap_or_else(|error| panic!("{error:#}"));
 
@@ -65,7 +65,7 @@ impl Cluster {
     #[track_caller]
     pub fn without_min_healthy(self) -> Cluster {
         let drop_in = format!("[Service]\nEnvironment={MIN_HEALTHY_VARIABLE}=0\n");
-        for machine in self.bed.machines() {
+        for machine in self.testbed.machines() {
             self.write(machine.number(), "/etc/systemd/system/orca.service.d/min-healthy.conf", &drop_in);
         }
 
@@ -106,7 +106,7 @@ impl Cluster {
         let archive = self.directory().join("more-images.tar");
         docker(&[&["save", "--output", archive.to_str().unwrap()], tags].concat());
         std::thread::scope(|scope| {
-            for machine in self.bed.machines() {
+            for machine in self.testbed.machines() {
                 let archive = &archive;
                 scope.spawn(move || machine.load_images(archive).unwrap());
             }
@@ -121,12 +121,12 @@ impl Cluster {
         RunningCommand::start(command, content.as_ref()).wait().assert_success();
     }
 
-    pub fn bed(&self) -> &Bed {
-        &self.bed
+    pub fn testbed(&self) -> &Testbed {
+        &self.testbed
     }
 
     pub fn machine(&self, number: u8) -> Machine<'_> {
-        self.bed.machine(number)
+        self.testbed.machine(number)
     }
 
     /// Runs a command on a machine to completion.
@@ -149,9 +149,9 @@ impl Cluster {
         self.run(machine, &[&["orca"], arguments].concat())
     }
 
-    /// Runs `orca …` on this machine, with a context that lists all servers.
+    /// Runs `orca …` on the host, outside the simulated machines, with a context that lists all servers.
     #[track_caller]
-    pub fn orca_from_here(&self, arguments: &[&str], input: &str) -> CommandOutput {
+    pub fn orca_on_host(&self, arguments: &[&str], input: &str) -> CommandOutput {
         let contexts = self.directory().join("contexts.toml");
         if !contexts.exists() {
             let token =
@@ -160,7 +160,7 @@ impl Cluster {
             add.args(["context", "add", "bed", "--address", &self.machine(1).control_address()]);
             RunningCommand::start(add, token.trim().as_bytes()).wait().assert_success();
             // The first command learns the other servers.
-            self.orca_from_here(&["nodes"], "").assert_success();
+            self.orca_on_host(&["nodes"], "").assert_success();
         }
 
         let mut command = local_command(&contexts);
@@ -169,11 +169,11 @@ impl Cluster {
     }
 
     #[track_caller]
-    pub fn json_from_here(&self, arguments: &[&str]) -> Value {
+    pub fn json_on_host(&self, arguments: &[&str]) -> Value {
         let arguments = [arguments, &["--json"]].concat();
         // The command fails while there is no leader.
         wait_for("an answer of the cluster", WAIT_TIMEOUT, || {
-            Some(self.orca_from_here(&arguments, "")).filter(|output| output.code == 0)
+            Some(self.orca_on_host(&arguments, "")).filter(|output| output.code == 0)
         })
         .0
         .json()
@@ -207,7 +207,7 @@ impl Cluster {
 
     /// The directory that every machine has at `/srv/shared`.
     pub fn shared_directory(&self) -> PathBuf {
-        self.bed.directory().join("shared")
+        self.testbed.directory().join("shared")
     }
 
     /// A temporary directory on this machine.
@@ -230,7 +230,7 @@ fn local_command(contexts: &Path) -> Command {
 impl Drop for Cluster {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            for machine in self.bed.machines() {
+            for machine in self.testbed.machines() {
                 let journal = || machine.run("journalctl", &["--no-pager", "--output=short-precise", "--unit=orca*"]);
                 let log = fs::read_to_string(machine.orca_log()).or_else(|_| journal()).unwrap_or_default();
                 let lines: Vec<&str> = log.lines().collect();
@@ -239,7 +239,7 @@ impl Drop for Cluster {
             }
         }
 
-        let removed = self.bed.down();
+        let removed = self.testbed.down();
         if !std::thread::panicking() {
             removed.unwrap();
         }

@@ -59,8 +59,8 @@ impl Collector {
         Collector { address, shared }
     }
 
-    /// Rejects every request with this status.
-    pub fn refuse(&self, status: u16) {
+    /// Rejects every request with this status, or accepts them again if it is 0.
+    pub fn set_rejection_status(&self, status: u16) {
         self.shared.rejection_status.store(status, Ordering::SeqCst);
     }
 

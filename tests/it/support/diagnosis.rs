@@ -1,7 +1,7 @@
 //! Checks that `status`, `why`, `ask` and `doctor` describe the state of a cluster correctly on every server.
 //!
-//! A fault takes time to be detected. After one server has reported it, every healthy verdict is a miss. Misses are
-//! collected, so that one run shows all of them.
+//! A fault takes time to be detected. After one server has reported it, every healthy verdict is a miss, meaning a
+//! wrong verdict. Misses are collected, so that one run shows all of them.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -21,7 +21,7 @@ const CRASH_TERMS: &str = "crash|exited|exits";
 
 /// An expected cause.
 #[derive(Debug, Clone)]
-pub struct Cause {
+pub struct ExpectedCause {
     /// The code of the finding in `status`.
     code: &'static str,
     /// Terms that the description must contain, separated by spaces. A term lists alternatives, separated by `|`.
@@ -32,13 +32,13 @@ pub struct Cause {
 
 /// Collects the misses of a test: the wrong verdicts of the commands.
 #[derive(Debug, Default)]
-pub struct Diagnosis {
+pub struct DiagnosisChecker {
     /// The name of each miss, and the output of the command.
     misses: Vec<(String, String)>,
 }
 
 /// The output of the four commands on one server.
-struct Report {
+struct CommandOutputs {
     status: CommandOutput,
     why: CommandOutput,
     ask: CommandOutput,
@@ -68,21 +68,21 @@ enum MissKind {
     NotHealthy,
 }
 
-impl Cause {
-    pub fn new(code: &'static str, terms: &str) -> Cause {
-        Cause { code, terms: terms.to_owned(), service: None }
+impl ExpectedCause {
+    pub fn new(code: &'static str, terms: &str) -> ExpectedCause {
+        ExpectedCause { code, terms: terms.to_owned(), service: None }
     }
 
-    pub fn unreachable_node(machine: u8) -> Cause {
-        Cause::new("node-unreachable", &format!("n{machine} unreachable|silent|replicate"))
+    pub fn unreachable_node(machine: u8) -> ExpectedCause {
+        ExpectedCause::new("node-unreachable", &format!("n{machine} unreachable|silent|replicate"))
     }
 
-    pub fn no_quorum() -> Cause {
-        Cause::new("no-quorum", "quorum")
+    pub fn no_quorum() -> ExpectedCause {
+        ExpectedCause::new("no-quorum", "quorum")
     }
 
-    pub fn affecting(self, service: &'static str) -> Cause {
-        Cause { service: Some(service), ..self }
+    pub fn affecting(self, service: &'static str) -> ExpectedCause {
+        ExpectedCause { service: Some(service), ..self }
     }
 
     fn matches(&self, description: &str) -> bool {
@@ -90,9 +90,9 @@ impl Cause {
     }
 }
 
-impl Diagnosis {
+impl DiagnosisChecker {
     /// Checks a broken state. Each command must report one of the causes first, and `status` and `doctor` all of them.
-    pub fn check_broken(&mut self, cluster: &Cluster, state: &str, servers: &[u8], causes: &[Cause]) {
+    pub fn check_broken(&mut self, cluster: &Cluster, state: &str, servers: &[u8], causes: &[ExpectedCause]) {
         let mut is_detected = false;
         self.poll(state, DETECTION_TIME_MAX, || {
             let mut definite = Vec::new();
@@ -100,7 +100,7 @@ impl Diagnosis {
             let mut first_keys = BTreeSet::new();
             let mut statuses = String::new();
             for server in servers {
-                let report = Report::collect(cluster, *server);
+                let report = CommandOutputs::collect(cluster, *server);
                 let misses = report.misses_while_broken(causes);
                 let has_detected = misses.iter().all(|miss| miss.command != "status");
                 for miss in misses {
@@ -124,9 +124,10 @@ impl Diagnosis {
     /// Checks that every command returns to a healthy verdict.
     pub fn check_healthy(&mut self, cluster: &Cluster, state: &str, servers: &[u8]) {
         self.poll(state, CLEARING_TIME_MAX, || {
-            let reports: Vec<Report> = servers.iter().map(|server| Report::collect(cluster, *server)).collect();
-            let definite = reports.iter().flat_map(Report::false_crash_reports).collect();
-            (definite, reports.iter().flat_map(Report::misses_while_healthy).collect())
+            let reports: Vec<CommandOutputs> =
+                servers.iter().map(|server| CommandOutputs::collect(cluster, *server)).collect();
+            let definite = reports.iter().flat_map(CommandOutputs::false_crash_reports).collect();
+            (definite, reports.iter().flat_map(CommandOutputs::misses_while_healthy).collect())
         });
     }
 
@@ -162,8 +163,8 @@ impl Diagnosis {
     }
 }
 
-impl Drop for Diagnosis {
-    /// Prints the outputs, also if another assertion fails before [`Diagnosis::finish`].
+impl Drop for DiagnosisChecker {
+    /// Prints the outputs, also if another assertion fails before [`DiagnosisChecker::finish`].
     fn drop(&mut self) {
         for (name, output) in &self.misses {
             eprintln!("=== {name}\n{output}");
@@ -171,10 +172,10 @@ impl Drop for Diagnosis {
     }
 }
 
-impl Report {
+impl CommandOutputs {
     /// The commands run on the server's machine, so that they share its view of a partition.
-    fn collect(cluster: &Cluster, server: u8) -> Report {
-        Report {
+    fn collect(cluster: &Cluster, server: u8) -> CommandOutputs {
+        CommandOutputs {
             status: run_json(cluster, server, &["status"]),
             why: run_json(cluster, server, &["why", "it/"]),
             ask: run_json(cluster, server, &["ask"]),
@@ -225,7 +226,7 @@ impl Report {
         self.verdicts().into_iter().chain(self.services().into_iter().map(|(_, verdict)| verdict))
     }
 
-    fn misses_while_broken(&self, causes: &[Cause]) -> Vec<Miss> {
+    fn misses_while_broken(&self, causes: &[ExpectedCause]) -> Vec<Miss> {
         let mut misses = Vec::new();
         let services = self.services();
         let findings = self.findings();
@@ -295,7 +296,7 @@ impl<'a> Verdict<'a> {
         Verdict { command, output, causes, is_healthy }
     }
 
-    fn starts_with(&self, cause: &Cause) -> bool {
+    fn starts_with(&self, cause: &ExpectedCause) -> bool {
         self.causes.first().is_some_and(|first| cause.matches(first))
     }
 

@@ -162,9 +162,9 @@ impl Drop for Engine {
 fn unmount_below(directory: &Path) {
     let mounts = fs::read_to_string("/proc/self/mounts").unwrap_or_default();
     let points = mounts.lines().filter_map(|line| line.split(' ').nth(1));
-    let mut below: Vec<&str> = points.filter(|point| Path::new(point).starts_with(directory)).collect();
-    below.reverse();
-    for point in below {
+    let mut nested_mount_points: Vec<&str> = points.filter(|point| Path::new(point).starts_with(directory)).collect();
+    nested_mount_points.reverse();
+    for point in nested_mount_points {
         drop(Command::new("umount").args(["--lazy", point]).stderr(Stdio::null()).status());
     }
 }

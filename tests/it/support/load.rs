@@ -50,9 +50,9 @@ impl Target {
 #[derive(Debug, Clone, Copy)]
 pub struct Rates {
     /// Requests per second on keep-alive connections.
-    pub keep_alive: u32,
-    /// Requests a second on connections of their own, with `Connection: close`.
-    pub close: u32,
+    pub keep_alive_rps: u32,
+    /// Requests per second that each open a new connection, with `Connection: close`.
+    pub new_connection_rps: u32,
     /// WebSockets open at any time.
     pub web_sockets: u32,
     /// How long each WebSocket stays open before its client closes it.
@@ -65,8 +65,8 @@ impl Default for Rates {
     /// 250 requests a second and 10 WebSockets of two seconds each.
     fn default() -> Rates {
         Rates {
-            keep_alive: 150,
-            close: 100,
+            keep_alive_rps: 150,
+            new_connection_rps: 100,
             web_sockets: 10,
             web_socket_lifetime: Duration::from_secs(2),
             message_interval: Duration::from_millis(50),
@@ -77,13 +77,18 @@ impl Default for Rates {
 impl Rates {
     /// Rates for modules, which lack WebSockets. On a busy machine, a debug build cannot create 250 instances a second.
     pub fn http_only() -> Rates {
-        Rates { keep_alive: 45, close: 30, web_sockets: 0, ..Rates::default() }
+        Rates { keep_alive_rps: 45, new_connection_rps: 30, web_sockets: 0, ..Rates::default() }
     }
 
     /// Rates for a cluster machine. At the default rates a debug build needs a third of a core there, which is more than
     /// its share on a busy host. The load is open-loop, so its queue would then grow until requests time out.
     pub fn across_nodes() -> Rates {
-        Rates { keep_alive: 30, close: 20, message_interval: Duration::from_millis(250), ..Rates::default() }
+        Rates {
+            keep_alive_rps: 30,
+            new_connection_rps: 20,
+            message_interval: Duration::from_millis(250),
+            ..Rates::default()
+        }
     }
 }
 
@@ -193,8 +198,8 @@ impl Load {
 impl Clients {
     async fn run(self) {
         let mut clients = JoinSet::new();
-        clients.spawn(self.clone().send_at_rate(RequestKind::KeepAlive, self.rates.keep_alive));
-        clients.spawn(self.clone().send_at_rate(RequestKind::Close, self.rates.close));
+        clients.spawn(self.clone().send_at_rate(RequestKind::KeepAlive, self.rates.keep_alive_rps));
+        clients.spawn(self.clone().send_at_rate(RequestKind::Close, self.rates.new_connection_rps));
         for number in 0..self.rates.web_sockets {
             clients.spawn(self.clone().run_web_socket_client(number));
         }

@@ -28,7 +28,7 @@ impl Cluster {
     /// `reason`.
     #[track_caller]
     pub fn wait_for_paths(&self, kind: &str, reason: &str) {
-        let count = self.bed().machines().len();
+        let count = self.testbed().machines().len();
         let mut previous = Vec::new();
         wait_until(&format!("{kind} between all nodes"), WAIT_TIMEOUT, || {
             let listed = self.orca(1, &["nodes", "--json"]);

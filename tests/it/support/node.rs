@@ -190,8 +190,8 @@ impl Node {
         self.process.as_ref().expect("the server runs").id()
     }
 
-    /// A target for the load generator. `web` is reached as `web.test`, the domain that [`container`] and [`probe`]
-    /// give it.
+    /// A target for the load generator. `web` is reached as `web.test`, the domain that [`container_toml`] and
+    /// [`module_toml`] give it.
     pub fn target(&self, service: &str) -> Target {
         Target { address: self.proxy_address(), host: format!("{service}.test"), path: "/version".to_owned() }
     }
@@ -300,7 +300,7 @@ impl Node {
         wait_for("the server's end after SIGTERM", STOP_TIMEOUT, || process.try_wait().unwrap()).1
     }
 
-    /// Hands over to a successor, and returns how long the predecessor took to exit.
+    /// Hands the sockets over to a new server process, and returns how long the predecessor took to exit.
     #[track_caller]
     pub fn hand_over(&mut self) -> Duration {
         let mut predecessor = self.spawn_successor();
@@ -439,7 +439,7 @@ impl Node {
         self.json(&["history", &self.qualified_name(service)])
     }
 
-    /// The receipt of the service's last rollout.
+    /// The receipt of the service's last rollout: the record of its outcome and its effect on traffic.
     #[track_caller]
     pub fn last_receipt(&self, service: &str) -> Value {
         let history = self.history(service);
@@ -509,8 +509,8 @@ impl Drop for Node {
             }
         }
 
-        // A node's pinned kernel objects outlive it. Their path consists of the agent's `PINS` and the checksum of its
-        // directory.
+        // A node's pinned kernel objects outlive it. Their path in the BPF file system contains the checksum of the
+        // agent's directory.
         let number = crc32c::crc32c(self.data_dir().join("agent").as_os_str().as_encoded_bytes());
         // Most nodes have pinned nothing.
         drop(fs::remove_dir_all(format!("/sys/fs/bpf/orca/{number:08x}-direct")));

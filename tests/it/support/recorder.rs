@@ -23,7 +23,7 @@ const REGISTERS: [&str; 2] = ["REGISTER_A", "REGISTER_B"];
 const PAUSE: Duration = Duration::from_millis(400);
 
 /// One client for each server. The clients stop when this is dropped.
-pub struct Recorder {
+pub struct LinearizabilityRecorder {
     shared: Arc<Shared>,
     stops: Vec<mpsc::Sender<()>>,
     clients: Vec<JoinHandle<()>>,
@@ -41,14 +41,14 @@ struct Shared {
     histories: Mutex<[History; REGISTERS.len()]>,
 }
 
-impl Recorder {
+impl LinearizabilityRecorder {
     #[track_caller]
-    pub fn start(cluster: &Cluster, servers: &[u8]) -> Recorder {
+    pub fn start(cluster: &Cluster, servers: &[u8]) -> LinearizabilityRecorder {
         let created = cluster.orca(servers[0], &["--quiet", "token", "create", "recorder", "--role", "admin"]);
         let shared = Arc::new(Shared {
             epoch: Instant::now(),
             token: created.assert_success().stdout.trim().to_owned(),
-            contexts: cluster.bed().directory().join("recorder-contexts.toml"),
+            contexts: cluster.testbed().directory().join("recorder-contexts.toml"),
             next_value: AtomicU64::new(0),
             histories: Mutex::default(),
         });
@@ -59,7 +59,7 @@ impl Recorder {
             .enumerate()
             .map(|(number, address)| spawn_client(Arc::clone(&shared), number, address.clone()))
             .unzip();
-        let recorder = Recorder { shared, stops, clients, addresses: addresses.join(",") };
+        let recorder = LinearizabilityRecorder { shared, stops, clients, addresses: addresses.join(",") };
         recorder.write_and_read();
 
         recorder

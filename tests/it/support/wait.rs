@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 /// The default timeout, sufficient for a loaded machine.
 pub const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
-/// Most conditions start a process. The interval grows with the wait, so that polling does not starve the servers.
+/// Most conditions run a command. The interval grows with the wait, so that polling does not starve the servers.
 const INTERVAL_MIN: Duration = Duration::from_millis(10);
 const INTERVAL_MAX: Duration = Duration::from_millis(200);
 

@@ -243,14 +243,14 @@ impl<'a> Scenario<'a> {
     /// New connections use the mesh while the port is blocked, and an idle connection outlasts the fault.
     fn check_blocked_port(&self) {
         let mut idle = self.connect(&self.web, "db:8080");
-        self.machines.bed().block_udp(Some(DEFAULT_TUNNEL_PORT)).unwrap();
+        self.machines.testbed().block_udp(Some(DEFAULT_TUNNEL_PORT)).unwrap();
         let reason = format!("allow UDP port {DEFAULT_TUNNEL_PORT}");
         self.machines.wait_for_paths("mesh", &reason);
         self.machines.orca(1, &["dataplane"]).assert_success().assert_stdout_contains(&["n1 -> n2  mesh", &reason]);
         self.wait_for_all_ports(Path::Mesh);
         self.wait_for_proxy(Path::Mesh);
 
-        self.machines.bed().block_udp(None).unwrap();
+        self.machines.testbed().block_udp(None).unwrap();
         self.machines.wait_for_paths("vxlan", "");
         self.wait_for_all_ports(Path::Tunnel);
         self.wait_for_proxy(Path::Tunnel);

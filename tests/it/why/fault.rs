@@ -1,11 +1,11 @@
-//! One row of the table: how a fault is injected, and the expected diagnosis.
+//! One test case for `orca why`: how a fault is injected, and the expected diagnosis.
 
 use std::fmt;
 use std::time::{Duration, Instant};
 
 use serde_json::Value;
 
-use super::World;
+use super::Environment;
 use crate::support::{CommandOutput, Node, docker, wait_for};
 
 /// A crash loop is reported after three exits, and on a busy disk Docker takes ten seconds or more for each.
@@ -129,8 +129,8 @@ impl Fault {
         self.expect_exit_code(0)
     }
 
-    pub fn inject(&self, world: &World) -> Finding {
-        let case = Case { node: world.target(self.target_node), service: self.name };
+    pub fn inject(&self, environment: &Environment) -> Finding {
+        let case = Case { node: environment.target(self.target_node), service: self.name };
         let finding = self.try_inject(&case);
         // An engine supports only a few networks, and a node only a few crash loops.
         case.orca(&["rm", "-y", "--detach", &case.name()]);

@@ -2,37 +2,37 @@
 
 use std::fs;
 
-use super::World;
+use super::Environment;
 use super::fault::{Case, Fault, TargetNode};
 use crate::support::{WAIT_TIMEOUT, docker, module_toml, probe_module_toml, wait_until};
 
-pub fn all(world: &World) -> Vec<Fault> {
+pub fn all(environment: &Environment) -> Vec<Fault> {
     let groups = [
-        image_faults(world),
-        command_faults(world),
+        image_faults(environment),
+        command_faults(environment),
         startup_exits(),
         later_exits(),
         listener_faults(),
         readiness_faults(),
         liveness_faults(),
         secret_faults(),
-        host_conflicts(world),
+        host_conflicts(environment),
         placement_faults(),
         lifecycle_faults(),
-        module_faults(world),
+        module_faults(environment),
     ];
 
     groups.into_iter().flatten().collect()
 }
 
 /// Failures to obtain the image.
-fn image_faults(world: &World) -> Vec<Fault> {
-    let private = format!("{}/org/private:1", world.private_registry.address);
+fn image_faults(environment: &Environment) -> Vec<Fault> {
+    let private = format!("{}/org/private:1", environment.private_registry.address);
     let wrong_credentials = "[service.registry]\nusername = \"reader\"\npassword = \"${secrets.WRONG_PASSWORD}\"";
     vec![
         Fault::new(
             "image-missing",
-            image_service("image-missing", &format!("{}/org/gone:1", world.public_registry.address), ""),
+            image_service("image-missing", &format!("{}/org/gone:1", environment.public_registry.address), ""),
         )
         .expect_cause("image-missing", ["/org/gone:1 exists neither on the node nor in its registry"]),
         Fault::new("image-for-members", image_service("image-for-members", &private, ""))
@@ -51,7 +51,7 @@ fn image_service(name: &str, image: &str, tables: &str) -> String {
 }
 
 /// Failures to start the image's command.
-fn command_faults(world: &World) -> Vec<Fault> {
+fn command_faults(environment: &Environment) -> Vec<Fault> {
     vec![
         Fault::new("command-missing", command_service_toml("command-missing", &["/no-such-program"], ""))
             .expect_cause("no-such-command", ["`/no-such-program` cannot be run: no such file in the image"]),
@@ -59,24 +59,24 @@ fn command_faults(world: &World) -> Vec<Fault> {
             .expect_cause("no-such-command", ["`serve` cannot be run", "looked in", "/usr/bin/serve"]),
         Fault::new("command-is-directory", command_service_toml("command-is-directory", &["/tmp"], ""))
             .expect_cause("no-such-command", ["`/tmp` cannot be run: /tmp is a directory"]),
-        unstartable_image(world, "entry-point-missing", "no-file")
+        unstartable_image(environment, "entry-point-missing", "no-file")
             .expect_cause("no-such-command", ["`/run` cannot be run: no such file in the image"]),
-        unstartable_image(world, "not-executable", "no-mode")
+        unstartable_image(environment, "not-executable", "no-mode")
             .expect_cause("no-such-command", ["`/run` cannot be run: /run is not executable"]),
-        unstartable_image(world, "no-interpreter", "no-shell")
+        unstartable_image(environment, "no-interpreter", "no-shell")
             .expect_cause("exec-failed", ["`/run` is in the image but cannot be started: its interpreter"]),
-        unstartable_image(world, "not-a-program", "no-format").expect_cause(
+        unstartable_image(environment, "not-a-program", "no-format").expect_cause(
             "exec-failed",
             ["`/run` is in the image but cannot be started", "or it is built for another kind of machine"],
         ),
-        unstartable_image(world, "library-missing", "no-library")
+        unstartable_image(environment, "library-missing", "no-library")
             .expect_cause("missing-library", ["which is not in the image", "shared libraries"]),
     ]
 }
 
 /// A fault in one of the images that this test builds.
-fn unstartable_image(world: &World, name: &'static str, image: &str) -> Fault {
-    Fault::new(name, service(name, &format!("image = \"{}\"", world.images.tag(image)), ""))
+fn unstartable_image(environment: &Environment, name: &'static str, image: &str) -> Fault {
+    Fault::new(name, service(name, &format!("image = \"{}\"", environment.images.tag(image)), ""))
 }
 
 /// Exits before the replica was ever ready.
@@ -257,8 +257,8 @@ fn app_with_secret(name: &str, secret: &str) -> String {
 }
 
 /// Conflicts over an exclusive resource.
-fn host_conflicts(world: &World) -> Vec<Fault> {
-    let port = world.node.proxy_address().port();
+fn host_conflicts(environment: &Environment) -> Vec<Fault> {
+    let port = environment.node.proxy_address().port();
     let conflicting = service(
         "host-port-taken",
         &format!("image = \"orca-test/app:1\"\nnetwork = \"host\"\nport = {port}"),
@@ -337,22 +337,22 @@ fn app_with_dependency(name: &str, dependency_toml: &str) -> String {
 }
 
 /// Components that cannot run, or fail at each request.
-fn module_faults(world: &World) -> Vec<Fault> {
+fn module_faults(environment: &Environment) -> Vec<Fault> {
     vec![
         // A core module with nothing in it.
-        invalid_module(world, "not-a-component", b"\0asm\x01\0\0\0")
+        invalid_module(environment, "not-a-component", b"\0asm\x01\0\0\0")
             .expect_cause("module-invalid", ["its module cannot be run", "core module"]),
         // A component with nothing in it.
-        invalid_module(world, "no-export", b"\0asm\x0d\0\x01\0")
+        invalid_module(environment, "no-export", b"\0asm\x0d\0\x01\0")
             .expect_cause("module-invalid", ["exports neither `wasi:http/incoming-handler"]),
         // `(component (import "pay" (func)))`
         invalid_module(
-            world,
+            environment,
             "unknown-import",
             b"\0asm\x0d\0\x01\0\x07\x05\x01\x40\0\x01\0\x0a\x08\x01\0\x03pay\x01\0",
         )
         .expect_cause("module-invalid", ["imports `pay`, which Orca does not provide"]),
-        invalid_module(world, "damaged-module", b"\0asm\x0d\0\x01\0\x07\xff\xff")
+        invalid_module(environment, "damaged-module", b"\0asm\x0d\0\x01\0\x07\xff\xff")
             .expect_cause("module-invalid", ["is truncated after 11 bytes"]),
         Fault::new("traps", probe_module_toml("traps", &deploy_table()))
             .after_deploy(|case| (0..20).for_each(|_| case.get("/trap")))
@@ -371,8 +371,8 @@ fn module_faults(world: &World) -> Vec<Fault> {
     ]
 }
 
-fn invalid_module(world: &World, name: &'static str, bytes: &[u8]) -> Fault {
-    let path = world.node.directory().join(format!("{name}.wasm"));
+fn invalid_module(environment: &Environment, name: &'static str, bytes: &[u8]) -> Fault {
+    let path = environment.node.directory().join(format!("{name}.wasm"));
     fs::write(&path, bytes).unwrap();
     Fault::new(name, module_toml(name, &path, &deploy_table()))
 }

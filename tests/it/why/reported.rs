@@ -32,7 +32,7 @@ struct Report {
     service: &'static str,
     behavior: Behavior,
     /// The variable that makes the test application print the log.
-    stream: &'static str,
+    log_variable: &'static str,
     log: &'static str,
     /// The cause must contain each term, in any letter case. A term lists alternatives, separated by `|`.
     required: &'static [&'static str],
@@ -58,7 +58,7 @@ static REPORTS: [Report; 12] = [
     Report {
         service: "billing",
         behavior: Behavior::Exits(1),
-        stream: "STDOUT_AT_START",
+        log_variable: "STDOUT_AT_START",
         log: include_str!("reported/billing.txt"),
         required: &["invoice.sender", "placeholder|not set|missing"],
         forbidden: &["frames omitted"],
@@ -68,7 +68,7 @@ static REPORTS: [Report; 12] = [
     Report {
         service: "catalog",
         behavior: Behavior::Hangs,
-        stream: "STDOUT_AT_START",
+        log_variable: "STDOUT_AT_START",
         log: include_str!("reported/catalog.txt"),
         required: &["settings:8888|172.19.0.4", "refused|cannot connect|cannot reach|unreachable"],
         forbidden: &["exits with", "frames omitted"],
@@ -78,7 +78,7 @@ static REPORTS: [Report; 12] = [
     Report {
         service: "fleet",
         behavior: Behavior::Exits(145),
-        stream: "STDERR_AT_START",
+        log_variable: "STDERR_AT_START",
         log: include_str!("reported/fleet.txt"),
         required: &["fleet.portal.dll", "not exist|missing|not found|no such"],
         forbidden: &["killed by", "sdk-not-found"],
@@ -88,7 +88,7 @@ static REPORTS: [Report; 12] = [
     Report {
         service: "archive",
         behavior: Behavior::Exits(1),
-        stream: "STDERR_AT_START",
+        log_variable: "STDERR_AT_START",
         log: include_str!("reported/archive.txt"),
         required: &["server.pid|pid file"],
         forbidden: &["in use"],
@@ -98,7 +98,7 @@ static REPORTS: [Report; 12] = [
     Report {
         service: "surveys",
         behavior: Behavior::Aborts,
-        stream: "STDERR_AT_START",
+        log_variable: "STDERR_AT_START",
         log: include_str!("reported/surveys.txt"),
         required: &["uv_thread_create|create a thread|create threads|start a thread"],
         forbidden: &["libc.so", "heap"],
@@ -108,7 +108,7 @@ static REPORTS: [Report; 12] = [
     Report {
         service: "notes",
         behavior: Behavior::Exits(1),
-        stream: "STDERR_AT_START",
+        log_variable: "STDERR_AT_START",
         log: include_str!("reported/notes.txt"),
         required: &["syntaxerror|syntax error"],
         forbidden: &["elifecycle", "complete log", "cannot find module"],
@@ -118,7 +118,7 @@ static REPORTS: [Report; 12] = [
     Report {
         service: "storefront",
         behavior: Behavior::Exits(1),
-        stream: "STDERR_AT_START",
+        log_variable: "STDERR_AT_START",
         log: include_str!("reported/storefront.txt"),
         required: &["/run/nginx.pid", "permission|not allowed|not writable"],
         forbidden: &["already running", "not executable"],
@@ -128,7 +128,7 @@ static REPORTS: [Report; 12] = [
     Report {
         service: "relay",
         behavior: Behavior::Exits(101),
-        stream: "STDERR_AT_START",
+        log_variable: "STDERR_AT_START",
         log: include_str!("reported/relay.txt"),
         required: &["parseinterror|invaliddigit|not a number|invalid number"],
         forbidden: &["rust_backtrace"],
@@ -138,7 +138,7 @@ static REPORTS: [Report; 12] = [
     Report {
         service: "chat",
         behavior: Behavior::Exits(1),
-        stream: "STDOUT_AT_START",
+        log_variable: "STDOUT_AT_START",
         log: include_str!("reported/chat.txt"),
         required: &["load_failed|cannot load|failed to load"],
         forbidden: &["node is not running"],
@@ -148,7 +148,7 @@ static REPORTS: [Report; 12] = [
     Report {
         service: "mirror",
         behavior: Behavior::FailsRequests,
-        stream: "STDERR_AT_FAILURE",
+        log_variable: "STDERR_AT_FAILURE",
         log: include_str!("reported/mirror.txt"),
         required: &["package_root"],
         forbidden: &["exits with", "not ready"],
@@ -158,7 +158,7 @@ static REPORTS: [Report; 12] = [
     Report {
         service: "teams",
         behavior: Behavior::FailsRequests,
-        stream: "STDERR_AT_FAILURE",
+        log_variable: "STDERR_AT_FAILURE",
         log: include_str!("reported/teams.txt"),
         required: &["migrat", "pending|not been|not applied"],
         forbidden: &["exits with", "not ready", "cannot connect"],
@@ -168,7 +168,7 @@ static REPORTS: [Report; 12] = [
     Report {
         service: "render",
         behavior: Behavior::ExitsOnRequest,
-        stream: "STDERR_AT_FAILURE",
+        log_variable: "STDERR_AT_FAILURE",
         log: include_str!("reported/render.txt"),
         required: &["no rows"],
         forbidden: &["cannot connect", "refused"],
@@ -185,14 +185,14 @@ impl Report {
         };
 
         let name = self.service;
-        let stream = self.stream;
+        let log_variable = self.log_variable;
         let seconds = ready_timeout.as_secs();
 
         // A JSON string is also a TOML string.
         let log = Value::from(self.log.replace("${", "$${"));
         format!(
             "[[service]]\nname = \"{name}\"\nimage = \"orca-test/bare:1\"\ncommand = [\"/orca-test-app\"{command}]\n\
-             port = 8080\ndomain = \"{name}.test\"\nroutes = [\"/*\"]\n[service.env]\n{stream} = {log}\n\
+             port = 8080\ndomain = \"{name}.test\"\nroutes = [\"/*\"]\n[service.env]\n{log_variable} = {log}\n\
              [service.deploy]\nready_timeout_secs = {seconds}\ndrain_timeout_secs = 1\nstop_grace_secs = 1\n"
         )
     }

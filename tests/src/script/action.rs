@@ -115,18 +115,19 @@ pub(super) fn try_action(world: &mut World, verb: &str, arguments: &str) -> bool
         "delete-anonymous-volumes" => {
             world.nodes.values_mut().for_each(|node| node.runtime.storage.deletes_anonymous = true);
         }
-        // Checks the invariants about data also in a cluster without volume records.
+        // Enables the data-safety invariants even in an old cluster version, which does not track volumes in its state.
         "check-data" => {
             world.invariants.data.is_enforced = true;
         }
-        // Checks the invariants about users' choices, which need a new image in every deploy.
+        // Enables the invariants about promotions, scaling and rollbacks. They identify a configuration by its image,
+        // so every deploy must use a new one.
         "check-intent" => {
             world.invariants.intent.is_enforced = true;
         }
-        // Invariant 18 no longer expects the rows that the service has written.
+        // Allows the service to start without the rows that it has written so far.
         "release-rows" => {
             let name = service(arguments, world);
-            world.invariants.data.release(&name);
+            world.invariants.data.allow_start_without_rows(&name);
         }
         _ => return false,
     }

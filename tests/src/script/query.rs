@@ -25,8 +25,10 @@ pub(super) fn try_query(world: &World, verb: &str, arguments: &str) -> Option<St
             let moves = plan.moves.iter().map(|planned| {
                 format!("{} {} from {} to {}", planned.service, planned.replica, planned.from, planned.to)
             });
-            let fixed =
-                plan.fixed.iter().map(|fixed| format!("{} {} stays: {}", fixed.service, fixed.replica, fixed.reason));
+            let fixed = plan
+                .unmovable
+                .iter()
+                .map(|fixed| format!("{} {} stays: {}", fixed.service, fixed.replica, fixed.reason));
             let after: Vec<String> = plan.nodes.iter().map(|node| node.after.to_string()).collect();
             Some(moves.chain(fixed).chain([after.join("/")]).collect::<Vec<_>>().join("\n  "))
         }
@@ -42,7 +44,7 @@ pub(super) fn try_query(world: &World, verb: &str, arguments: &str) -> Option<St
         "cut" => {
             let receipt =
                 world.state.services[&service(arguments, world)].receipts.back().expect("a rollout has ended");
-            Some(receipt.during.cut.to_string())
+            Some(receipt.during.interrupted.to_string())
         }
         // The cluster version, and why it is not the newest.
         "version" => {
@@ -93,7 +95,7 @@ pub(super) fn try_query(world: &World, verb: &str, arguments: &str) -> Option<St
                 let revisions: BTreeSet<String> =
                     upstream.backends.iter().map(|backend| backend.revision.to_string()).collect();
                 match revisions.is_empty() {
-                    true => format!("{route} by {name}, {:?}", upstream.absence),
+                    true => format!("{route} by {name}, {:?}", upstream.no_backend_reason),
                     false => format!("{route} by {name} {}", revisions.into_iter().collect::<Vec<_>>().join(" and ")),
                 }
             });
@@ -108,12 +110,12 @@ pub(super) fn try_query(world: &World, verb: &str, arguments: &str) -> Option<St
             let state = &*world.state;
             let inventory = leader.inventory();
             let sent = leader.sent_versions();
-            let view = View { state, inventory, sent, recent: &recent, now: world.now };
+            let view = View { state, inventory, sent_versions: sent, recent_traffic: &recent, now: world.now };
             let name = service(arguments, world);
             let waiting = leader.waiting().get(&name).map_or(&[][..], Vec::as_slice);
             let status = status::service(view, &name, &world.state.services[&name], waiting);
 
-            Some(match &status.why {
+            Some(match &status.diagnosis {
                 _ if verb == "state" => format!("{:?}", status.state),
                 Some(diagnosis) => diagnosis.cause.clone(),
                 None => "nothing is wrong".to_owned(),
@@ -127,7 +129,7 @@ pub(super) fn try_query(world: &World, verb: &str, arguments: &str) -> Option<St
             let volumes: Vec<String> = volumes.collect();
             Some(if volumes.is_empty() { "none".to_owned() } else { volumes.join(", ") })
         }
-        // The cluster's volume records.
+        // The volumes that the cluster state tracks, with their retained copies.
         "records" => {
             let records = world.state.volumes.iter().map(|(name, record)| {
                 let retained = record.retained.iter().map(|copy| format!(", {:?} copy", copy.reason));
@@ -145,7 +147,7 @@ pub(super) fn try_query(world: &World, verb: &str, arguments: &str) -> Option<St
                     .runtime
                     .containers
                     .iter()
-                    .filter(|(_, container)| container.service == name && container.running.is_some());
+                    .filter(|(_, container)| container.service == name && container.running_since.is_some());
                 running.map(|(id, _)| format!("{id}: {}", node.runtime.storage.rows(*id).len()))
             });
             let rows: Vec<String> = rows.collect();
@@ -158,7 +160,10 @@ pub(super) fn try_query(world: &World, verb: &str, arguments: &str) -> Option<St
             let mut counts = BTreeMap::<&str, u32>::new();
             let nodes = world.nodes.values().filter(|node| !node.cut_off);
             for container in nodes.flat_map(|node| node.runtime.containers.values()) {
-                if container.service == name && container.running.is_some() && container.once.is_none() {
+                if container.service == name
+                    && container.running_since.is_some()
+                    && container.one_off_exit_code.is_none()
+                {
                     *counts.entry(container.image.as_str()).or_default() += 1;
                 }
             }
@@ -194,7 +199,7 @@ pub(super) fn try_query(world: &World, verb: &str, arguments: &str) -> Option<St
             let interval = world.nodes[&id].reconciler.as_ref().expect("it runs").report_interval();
             Some(format!("every {} ms", interval.as_millis()))
         }
-        // The next due times of the schedules that are still to be decided.
+        // The next due time of each of the service's cron schedules.
         "schedules" => {
             let records = &world.state.services[&service(arguments, world)].schedules;
             let next = records.iter().map(|(cron, record)| {

@@ -17,7 +17,7 @@ impl World {
     pub(super) fn start_agent(&mut self, id: NodeId) {
         let now = self.now;
         let wall = self.wall_clock();
-        // It may have lost power twice before it came back.
+        // Two power cuts in a row schedule two starts, so the agent may already be running.
         let Some(node) = self.nodes.get_mut(&id).filter(|node| node.reconciler.is_none()) else { return };
 
         let now = node.local_time(now);
@@ -146,7 +146,7 @@ impl World {
         let interval = reconciler.report_interval().as_millis() as u64;
         self.send_report(id);
 
-        // A scan may be due.
+        // A scan of the node's volumes may be due.
         self.run_reconciler(id);
         self.schedule(interval, SimEvent::AgentReports { node: id, incarnation });
     }
@@ -175,14 +175,14 @@ impl World {
             architecture: if node.name == "n2" { "arm64" } else { "amd64" }.to_owned(),
             memory: Memory(8 << 30),
             cpu: Cpu(8_000),
-            containers: match node.runtime.engine_down {
+            container_engine: match node.runtime.engine_down {
                 false => Engine::Ready { version: "sim".to_owned() },
                 true => Engine::Unreachable { reason: "connection refused".to_owned() },
             },
             labels: node.labels.clone(),
             gpus: node.gpus.clone(),
             cluster_version_max: node.cluster_version_max,
-            mesh: (!node.peers.is_empty()).then(|| links::mesh_address(id)),
+            mesh_address: (!node.peers.is_empty()).then(|| links::mesh_address(id)),
             peers: node.peers.clone(),
             ..HostFacts::default()
         };
@@ -213,8 +213,8 @@ impl World {
 
         node.last_report = Some(observed.clone());
         let observed = Some(Box::new(observed));
-        let arrival = (sent + Duration::from_millis(self.rng.random_range(1..20))).max(node.report_arrives);
-        node.report_arrives = arrival;
+        let arrival = (sent + Duration::from_millis(self.rng.random_range(1..20))).max(node.last_report_arrival);
+        node.last_report_arrival = arrival;
 
         let delay = arrival.since(sent).as_millis() as u64;
         self.schedule(delay, SimEvent::Report { term, node: id, observed });
@@ -246,7 +246,7 @@ impl World {
             }
         }
 
-        self.schedule(millis, SimEvent::EngineEvent { node: id, incarnation, event: RuntimeEvent::All(found) });
+        self.schedule(millis, SimEvent::EngineEvent { node: id, incarnation, event: RuntimeEvent::ReplicaList(found) });
     }
 
     /// Reports the containers that the kernel shows as running while the engine is unavailable.

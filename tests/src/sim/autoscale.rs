@@ -1,8 +1,8 @@
-//! The workload that raises the load of an autoscaled service tenfold, holds it through a deploy and a change of leader,
-//! and lowers it again. The load varies by a few percent throughout. Odd seeds scale on CPU, and even ones on requests.
-//! Every other odd seed has a CPU limit, at which the step saturates the replica.
+//! The simulator workload that raises the load of an autoscaled service tenfold, holds it through a deploy and a change
+//! of leader, and lowers it again. The load varies by a few percent throughout. Odd seeds scale on CPU, and even ones
+//! on requests. Every other odd seed has a CPU limit, at which the increased load saturates the replica.
 //!
-//! The general invariants check that every replica is drained before it stops.
+//! The simulator's invariants, which run after every event, check that every replica is drained before it stops.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -25,6 +25,7 @@ const TARGET_RATE: u32 = 500;
 /// With a limit of a quarter CPU, a request takes a quarter of that time, so the percentages are the same.
 const CPU_LIMIT: Cpu = Cpu(250);
 
+/// The state of the simulation for one seed.
 struct Run {
     world: World,
     name: ServiceName,
@@ -74,7 +75,7 @@ pub fn run_seed(seed: u64) -> World {
 }
 
 impl Run {
-    fn is_limited(&self) -> bool {
+    fn has_cpu_limit(&self) -> bool {
         self.world.seed % 4 == 3
     }
 
@@ -85,13 +86,13 @@ impl Run {
             format!("requests_per_second = {TARGET_RATE}")
         };
 
-        let limit = if self.is_limited() { "resources.cpu = 0.25" } else { "" };
+        let limit = if self.has_cpu_limit() { "resources.cpu = 0.25" } else { "" };
         let text = format!(
             "[[service]]\nname = \"web\"\nimage = \"ok:{tag}\"\nport = 80\nroutes = [\"/*\"]\n{limit}\n\
              autoscale = {{ max = 20, {target}, scale_down_after_secs = {} }}\n",
             SCALE_DOWN_AFTER.as_secs()
         );
-        self.world.command(workload::put(workload::project(&text), false, false));
+        self.world.command(workload::deploy_command(workload::project(&text), false, false));
     }
 
     /// Applies about `rate` requests per second for this time.
@@ -129,7 +130,7 @@ impl Run {
         };
 
         let share = rate / backends.len() as u32;
-        let cpu = Cpu(if self.is_limited() { (share * CPU_LIMIT.0 / 1_000).min(CPU_LIMIT.0) } else { share });
+        let cpu = Cpu(if self.has_cpu_limit() { (share * CPU_LIMIT.0 / 1_000).min(CPU_LIMIT.0) } else { share });
         let replica_usage = ReplicaUsage { memory: Memory(1 << 20), cpu };
         let usage: BTreeMap<_, _> = backends.iter().map(|backend| (backend.replica, replica_usage)).collect();
         for reconciler in self.world.nodes.values_mut().filter_map(|node| node.reconciler.as_mut()) {

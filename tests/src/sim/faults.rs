@@ -91,7 +91,7 @@ impl World {
         let now = self.now;
         self.record(format!("the clock is set to {}", wall.format_utc_minute()));
 
-        // A time that the clock reaches again is due again.
+        // After the clock is set back, a scheduled run may start again when its due time recurs.
         self.invariants.runs.retain(|(.., due), _| *due <= wall);
         if let Some(leader) = &mut self.leader {
             leader.handle_clock(wall, now);

@@ -1,4 +1,4 @@
-//! The workload that updates a service whose replicas use all GPUs of the cluster, or all but one.
+//! The simulator workload that updates a service whose replicas use all GPUs of the cluster, or all but one.
 //!
 //! Some revisions fail. Every second seed also injects faults, and the others check that at most one replica is missing.
 
@@ -50,6 +50,7 @@ pub fn run_seed(seed: u64) -> World {
 
     let mut serving_image = "ok:0".to_owned();
     for tag in 1..=3 {
+        // The image name selects the simulated container's behaviour. Only `ok` and `slow` stay healthy.
         let kind = ["ok", "slow", "crash", "missing", "unstable"][world.rng.random_range(0..5)];
         let image = format!("{kind}:{tag}");
         deploy(&mut world, &image, replicas);
@@ -96,7 +97,7 @@ fn deploy(world: &mut World, image: &str, replicas: u32) {
         "[[service]]\nname = \"model\"\nimage = \"{image}\"\nport = 80\nreplicas = {replicas}\nroutes = [\"/*\"]\n\
          resources = {{ memory = \"4Gi\", gpu = {{ count = 1 }} }}\ndeploy.ready_timeout_secs = 20\n"
     );
-    world.command(workload::put(workload::project(&text), false, true));
+    world.command(workload::deploy_command(workload::project(&text), false, true));
 }
 
 fn await_rollout(world: &mut World, ready_min: u32) {

@@ -21,7 +21,7 @@
 //! | 21 to 25 promotions, replica counts, rollbacks and the order of dependants are as users chose | [`user_intent`] |
 //! | 26 a replica gets requests in the form that its revision expects | [`path_rewrite_consistency`] |
 //! | 27 a cut link to the leader takes no service away from the peers that reach the node | [`peer_reachability`] |
-//! | 28 blocks and project indexes are unique, and a routed address is in its replica's subnet | [`address_consistency`] |
+//! | 28 the address blocks of nodes and the subnet indexes of projects are unique, and a routed address is in its replica's subnet | [`address_consistency`] |
 //! | 29 two running containers never have the same GPU | [`exclusive_gpu`] |
 //! | 30 a revision that crashes within `min_healthy_secs` never settles | [`min_healthy_time`] |
 //! | no deadline is in the past, and no failed action is retried immediately | [`no_busy_loop`] |
@@ -60,17 +60,17 @@ use orca_model::time::Timestamp;
 #[derive(Debug, Default)]
 pub struct Tracker {
     /// When a proxy could last send a new request to each draining replica.
-    pub drains: BTreeMap<ReplicaId, Timestamp>,
+    pub last_routed_at: BTreeMap<ReplicaId, Timestamp>,
     /// Draining replicas whose node was declared dead meanwhile. Their drain is not awaited.
     pub drains_on_dead_nodes: BTreeSet<ReplicaId>,
     /// Replicas that the leader stopped while no other replica of their service was ready.
     pub stopped_without_replacement: BTreeSet<ReplicaId>,
     /// When a node was last down or unreachable.
     pub last_outage: Timestamp,
-    /// Which service had a ready replica for each route, by the newest tables.
+    /// Which service had a ready replica for each route, according to the newest routing tables.
     pub served_routes: BTreeMap<RouteKey, ServiceName>,
     /// The second in which each node last acted, and its number of actions.
-    pub actions: BTreeMap<NodeId, (u64, usize)>,
+    pub actions_this_second: BTreeMap<NodeId, (u64, usize)>,
     /// The replica that started each scheduled run, by service, schedule and due time.
     pub runs: BTreeMap<(ServiceName, String, Timestamp), ReplicaId>,
     /// The last term in which the leader acted.

@@ -49,7 +49,7 @@ impl World {
         leader.set_default_min_healthy(self.default_min_healthy);
         leader.handle_clock(self.wall_clock(), self.now);
 
-        // Agents follow every control node.
+        // Agents stay in contact with every server, so a new leader knows when each was last seen.
         for node in self.nodes.values() {
             node.last_contact.into_iter().for_each(|at| leader.handle_contact(node.id, at));
         }
@@ -101,9 +101,9 @@ impl World {
                     };
 
                     node.last_sent = Some((term, node.incarnation, *desired));
-                    let arrives =
-                        (now + Duration::from_millis(self.rng.random_range(1..20))).max(node.desired_state_arrives);
-                    node.desired_state_arrives = arrives;
+                    let arrives = (now + Duration::from_millis(self.rng.random_range(1..20)))
+                        .max(node.last_desired_state_arrival);
+                    node.last_desired_state_arrival = arrives;
 
                     let incarnation = node.incarnation;
                     let delay = arrives.since(now).as_millis() as u64;
@@ -140,15 +140,15 @@ impl World {
         let recent = BTreeMap::new();
         let inventory = leader.inventory();
         let sent = leader.sent_versions();
-        Some(read(View { state: &self.state, inventory, sent, recent: &recent, now: self.now }))
+        Some(read(View { state: &self.state, inventory, sent_versions: sent, recent_traffic: &recent, now: self.now }))
     }
 
     pub fn plan_rebalance(&self) -> Rebalance {
         self.with_view(rebalance::plan).unwrap_or_default()
     }
 
-    /// The command that starts the present plan.
-    pub fn rebalance(&self) -> Command {
+    /// The command that executes the current rebalance plan.
+    pub fn rebalance_command(&self) -> Command {
         Command::Rebalance { parent: self.state.generation, targets: self.plan_rebalance().targets() }
     }
 }

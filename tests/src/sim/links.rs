@@ -1,7 +1,9 @@
-//! The workload that cuts the link between the leader's machine and the node of a database, on three to five nodes.
+//! The simulator workload that cuts the link between the leader's machine and the node of a database, on three to five
+//! nodes.
 //!
 //! `web` is deployed again while the link is cut, and in half of the seeds the node then becomes unreachable for all its
-//! peers. Only this workload reports probe results: in the others, a node that is cut off is unreachable for every peer.
+//! peers. Only this workload simulates the reachability probes between nodes: in the others, a node that is cut off is
+//! unreachable for every peer.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -18,7 +20,7 @@ const TICK: Duration = Duration::from_millis(20);
 const WAIT_TIMEOUT: Duration = Duration::from_secs(180);
 /// The time from a new probe result until every proxy uses the resulting tables. It is longer than the time to
 /// declare a node dead.
-const PROPAGATION: Duration = Duration::from_secs(7);
+const PROPAGATION_TIME: Duration = Duration::from_secs(7);
 const MESH_PORT: u16 = 6881;
 const DB: &str = "[[service]]\nname = \"db\"\nimage = \"ok:1\"\nport = 80\n\
                   [[service.volume]]\nname = \"data\"\npath = \"/data\"\n";
@@ -44,7 +46,7 @@ pub fn run_seed(seed: u64) -> World {
     let detection = Duration::from_millis(world.rng.random_range(1_000..3_000));
     advance(&mut world, detection, check);
     report_probes(&mut world, |from, to| (from, to) != (leader, cut_node) && (from, to) != (cut_node, leader));
-    advance(&mut world, PROPAGATION, check);
+    advance(&mut world, PROPAGATION_TIME, check);
     invariant::only_ready_backends::check_suspects(&world);
 
     wait_until(&mut world, cut_node, "the replacement of replicas", check, |world| {
@@ -55,7 +57,7 @@ pub fn run_seed(seed: u64) -> World {
 
     if world.rng.random_bool(0.5) {
         report_probes(&mut world, |from, to| from != cut_node && to != cut_node);
-        world.advance(PROPAGATION);
+        world.advance(PROPAGATION_TIME);
         invariant::only_ready_backends::check_suspects(&world);
     }
 
@@ -99,7 +101,7 @@ fn web_toml(tag: u32, replicas: u32) -> String {
 }
 
 fn deploy(world: &mut World, text: &str) {
-    world.command(workload::put(workload::project(text), false, true));
+    world.command(workload::deploy_command(workload::project(text), false, true));
 }
 
 fn has_settled(world: &World, service: &ServiceName) -> bool {

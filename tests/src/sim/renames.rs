@@ -1,4 +1,5 @@
-//! Simulated users who rename the database service and its volume. Their requests pass the same guard as on a server.
+//! Simulated users who rename the database service and its volume. As on a server, their commands first pass the
+//! data-safety guard, which refuses those that could lose data.
 
 use std::collections::BTreeMap;
 
@@ -43,7 +44,7 @@ pub fn volume_name(world: &World) -> Label {
     found.cloned().unwrap_or_else(|| label(VOLUMES[0]))
 }
 
-/// Renames something after some of the commands, in every second seed.
+/// In runs with an odd seed, randomly renames the database service or its volume, or does nothing.
 pub fn perform_random_action(world: &mut World) {
     if world.seed.is_multiple_of(2) || world.state.version < ClusterVersion::V3 {
         return;
@@ -62,7 +63,7 @@ pub fn perform_random_action(world: &mut World) {
 }
 
 fn rename_service(world: &mut World) -> Option<Command> {
-    let mut put = current_files(world);
+    let mut put = redeploy_current_services(world);
     let mut spec = SERVICES.iter().find_map(|name| put.services.remove(&label(name)))?;
     spec.name = other_name(SERVICES, &spec.name);
 
@@ -76,9 +77,10 @@ fn rename_volume(world: &World) -> Command {
     Command::Volume(VolumeUpdate::Rename { to: other_name(VOLUMES, &volume.volume), volume })
 }
 
-/// Changes the name only in the files. Invariant 18 fails if the guard accepts that.
+/// Changes the volume's name in the service files without `orca volume rename`. The guard must refuse this deploy,
+/// because the database would start on an empty volume.
 fn edit_volume_name(world: &World) -> Option<Command> {
-    let mut put = current_files(world);
+    let mut put = redeploy_current_services(world);
     let spec = put.services.values_mut().find(|spec| SERVICES.contains(&spec.name.as_str()))?;
     let service = ServiceName::new(label("app"), spec.name.clone());
     let volume = volume_name(world);
@@ -93,7 +95,8 @@ fn edit_volume_name(world: &World) -> Option<Command> {
     Some(Command::PutServices(put))
 }
 
-fn current_files(world: &World) -> PutServices {
+/// A deploy of all existing services with their current specifications.
+fn redeploy_current_services(world: &World) -> PutServices {
     let present = world.state.services.iter().filter(|(_, deployed)| deployed.removal.is_none());
     let services: BTreeMap<_, _> =
         present.map(|(name, deployed)| (name.service.clone(), deployed.spec().clone())).collect();

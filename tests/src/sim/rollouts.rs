@@ -1,8 +1,9 @@
-//! The workload that disturbs one rollout: `web`, and in half of the seeds a `worker` that depends on it, on three nodes.
+//! The simulator workload that disturbs one rollout: `web`, and in half of the seeds a `worker` that depends on it, on
+//! three nodes.
 //!
 //! The seed's number selects the strategy, the phase and the first disturbance, so any [`COMBINATIONS`] consecutive seeds
-//! cover them all. Up to two more disturbances follow at random. A seed ends as soon as the services are as deployed, which
-//! keeps it short enough to run 100,000.
+//! cover them all. Up to two more disturbances follow at random. A seed ends as soon as the services have converged,
+//! which keeps it short enough to run 100,000.
 
 use std::time::Duration;
 
@@ -13,7 +14,7 @@ use orca_model::report::waiting::WaitReason;
 use orca_model::state::{Availability, DeployedService, Direction, Placement, PlacementState, State};
 use rand::Rng;
 
-use super::invariant::user_intent::PLACED_WITHIN;
+use super::invariant::user_intent::PLACEMENT_TIMEOUT;
 use super::{Faults, Setup, World, workload};
 
 pub const COMBINATIONS: u64 = (STRATEGIES.len() * PHASES.len() * DISTURBANCES.len()) as u64;
@@ -54,6 +55,7 @@ const NEW_REVISION: Revision = Revision(2);
 enum Phase {
     /// The deploy is in the log, and nothing is placed.
     Accepted,
+    /// The release command, such as a migration, is running.
     Release,
     Starting,
     /// The first new replica is ready.
@@ -80,6 +82,7 @@ enum Disturbance {
     LeaderChange,
 }
 
+/// The state of the simulation for one seed.
 struct Run {
     world: World,
     web: ServiceName,
@@ -204,7 +207,7 @@ impl Run {
             self.wait_until("the loss of the node", |run| run.world.state.nodes[&node].dead);
         }
 
-        let deadline = self.world.now + PLACED_WITHIN + Duration::from_secs(1);
+        let deadline = self.world.now + PLACEMENT_TIMEOUT + Duration::from_secs(1);
         self.wait_until("the end of the rollout", |run| run.deployed().rollout.is_none() || run.world.now >= deadline);
         if let Some(node) = self.lost {
             self.world.heal(node);
@@ -226,7 +229,8 @@ impl Run {
         self.world.check_settled();
     }
 
-    /// Deploys new images for all services, and replaces any rollout in progress.
+    /// Deploys new images for all services, and replaces any rollout in progress. `behaviour` is the image name, which
+    /// selects how the simulated container behaves. `release` is the release command, if any.
     fn deploy(&mut self, behaviour: &str, release: Option<&str>) {
         self.tag += 1;
         let tag = self.tag;
@@ -246,7 +250,7 @@ impl Run {
             );
         }
 
-        self.world.command(workload::put(workload::project(&text), false, true));
+        self.world.command(workload::deploy_command(workload::project(&text), false, true));
     }
 
     fn promote_if_waiting(&mut self) {

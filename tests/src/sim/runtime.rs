@@ -2,9 +2,10 @@
 //! is in its project's subnet if the node had one when it was created, and otherwise on a bridge whose addresses are the same
 //! on every node. It gets the first free address, as with Docker, so that addresses are reused as early as possible.
 //!
-//! The image name selects a container's behaviour: `ok`, `errs`, `slow`, `fades`, `crash`, `deaf`, `missing`, and
-//! `unstable`, which exits three seconds after it is ready. Its volumes are in [`storage`](super::storage). The tag
-//! selects the pull behaviour: `1-large` is slow, and `1-stalls` never completes.
+//! The image name selects a container's behaviour: `ok`, `errs` (fails requests), `slow` (ready after five seconds),
+//! `fades` (ready for only 30 seconds), `crash`, `deaf` (never ready), `missing` (cannot be pulled), and `unstable`,
+//! which exits three seconds after it is ready. Its volumes are in [`storage`](super::storage). The tag selects the
+//! pull behaviour: `1-large` is slow, and `1-stalls` never completes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, SocketAddr};
@@ -26,7 +27,7 @@ use rand::rngs::StdRng;
 use super::storage::Storage;
 
 /// The pull time of a large image, and the timeout of a stalled pull. Both are longer than the ready timeout, and
-/// shorter than the quiet period.
+/// shorter than the time without progress after which the simulator considers the cluster idle.
 const LARGE_PULL_MILLIS: u64 = 25_000;
 const STALLED_PULL_MILLIS: u64 = 30_000;
 /// The subnet that Docker chooses.
@@ -51,7 +52,7 @@ pub struct Runtime {
     fetched: BTreeMap<ReplicaId, String>,
     /// The number of actions on each replica, excluding probes.
     pub action_counts: BTreeMap<ReplicaId, u64>,
-    /// From the tables that were last applied.
+    /// The overlay network in the routing tables that were last applied.
     overlay: Option<Arc<Overlay>>,
 }
 
@@ -62,17 +63,17 @@ pub struct Container {
     pub image: String,
     pub volumes: Vec<String>,
     pub gpus: Vec<GpuId>,
-    /// It runs in the agent's process and exits with it.
-    pub module: bool,
+    /// It is a Wasm module, which runs in the agent's process and exits with it.
+    pub is_module: bool,
     port: Option<u16>,
     /// The network address of its /24.
     subnet: Ipv4Addr,
     /// The last part of its address, while it runs.
-    host: Option<u8>,
+    host_octet: Option<u8>,
     /// The time of its start, while it runs.
-    pub running: Option<Timestamp>,
+    pub running_since: Option<Timestamp>,
     /// The exit code of a one-off container.
-    pub once: Option<i64>,
+    pub one_off_exit_code: Option<i64>,
     /// Counts starts, so that events for an earlier start do not affect the current one.
     pub start_count: u64,
     last_exit_code: i64,
@@ -196,12 +197,12 @@ impl Runtime {
                         Workload::Container(container) => container.gpus.clone(),
                         Workload::Module(_) => Vec::new(),
                     },
-                    module: matches!(desired.workload, Workload::Module(_)),
+                    is_module: matches!(desired.workload, Workload::Module(_)),
                     port: desired.port,
                     subnet: subnet.map_or(BRIDGE, |subnet| subnet.network()),
-                    host: None,
-                    running: None,
-                    once: (desired.phase == DesiredPhase::RunOnce).then(|| exit_code(&desired.workload)),
+                    host_octet: None,
+                    running_since: None,
+                    one_off_exit_code: (desired.phase == DesiredPhase::RunOnce).then(|| exit_code(&desired.workload)),
                     start_count: 0,
                     last_exit_code: 0,
                 };
@@ -214,15 +215,15 @@ impl Runtime {
                 self.storage.discard(*replica);
                 (5, ActionResult::Failed(Cause::RemovedExternally))
             }
-            Task::Start { replica, .. } => match self.containers.get(replica).map(|_| self.free_host()) {
-                Some(host) => {
+            Task::Start { replica, .. } => match self.containers.get(replica).map(|_| self.free_host_octet()) {
+                Some(host_octet) => {
                     let container = self.containers.get_mut(replica).expect("the container was found above");
-                    container.running = Some(now);
-                    container.host = Some(host);
+                    container.running_since = Some(now);
+                    container.host_octet = Some(host_octet);
                     container.start_count += 1;
 
                     let start = container.start_count;
-                    if let Some(code) = container.once {
+                    if let Some(code) = container.one_off_exit_code {
                         events.push((rng.random_range(50..5_000), Event::Exits { replica: *replica, start, code }));
                     } else if container.image.starts_with("crash") {
                         events.push((150, Event::Exits { replica: *replica, start, code: 1 }));
@@ -233,7 +234,7 @@ impl Runtime {
                     }
 
                     let address = container.address();
-                    (rng.random_range(5..200), ActionResult::Started { address, has_check: false })
+                    (rng.random_range(5..200), ActionResult::Started { address, has_healthcheck: false })
                 }
                 None => (5, ActionResult::Failed(Cause::Refused { reason: "no such container".to_owned() })),
             },
@@ -283,7 +284,9 @@ impl Runtime {
     }
 
     fn has_exited(&self, replica: ReplicaId) -> bool {
-        self.containers.get(&replica).is_some_and(|container| container.start_count > 0 && container.running.is_none())
+        self.containers
+            .get(&replica)
+            .is_some_and(|container| container.start_count > 0 && container.running_since.is_none())
     }
 
     /// Applies an event and returns the result as the runtime would report it.
@@ -291,7 +294,7 @@ impl Runtime {
         match event {
             Event::Exits { replica, start, code } => {
                 let container = self.containers.get_mut(&replica)?;
-                if container.start_count != start || container.running.is_none() {
+                if container.start_count != start || container.running_since.is_none() {
                     return None;
                 }
                 container.exit(code);
@@ -311,14 +314,18 @@ impl Runtime {
     }
 
     /// The first unused address of the bridge. The gateway's address precedes those of the containers.
-    fn free_host(&self) -> u8 {
-        let used_hosts: BTreeSet<u8> = self.containers.values().filter_map(|container| container.host).collect();
-        (2..=u8::MAX).find(|host| !used_hosts.contains(host)).expect("a node has fewer containers than addresses")
+    fn free_host_octet(&self) -> u8 {
+        let used_hosts: BTreeSet<u8> = self.containers.values().filter_map(|container| container.host_octet).collect();
+        (2..=u8::MAX)
+            .find(|host_octet| !used_hosts.contains(host_octet))
+            .expect("a node has fewer containers than addresses")
     }
 
     /// The container that responds at this address.
     pub fn container_at(&self, address: SocketAddr) -> Option<&Container> {
-        self.containers.values().find(|container| container.running.is_some() && container.address() == Some(address))
+        self.containers
+            .values()
+            .find(|container| container.running_since.is_some() && container.address() == Some(address))
     }
 
     pub fn start_request(
@@ -367,14 +374,16 @@ impl Runtime {
     pub fn list(&self, _now: Timestamp) -> Vec<DiscoveredReplica> {
         self.containers
             .iter()
-            .filter(|(_, container)| !container.module)
+            .filter(|(_, container)| !container.is_module)
             .map(|(replica, container)| DiscoveredReplica {
                 replica: *replica,
                 service: container.service.clone(),
                 revision: container.revision,
                 digest: Some(format!("sha256:{}", container.image)),
-                condition: match (container.running, container.start_count) {
-                    (Some(since), _) => Condition::Running { address: container.address(), since, has_check: false },
+                condition: match (container.running_since, container.start_count) {
+                    (Some(since), _) => {
+                        Condition::Running { address: container.address(), since, has_healthcheck: false }
+                    }
                     (None, 0) => Condition::Created,
                     (None, _) => Condition::Exited(Exited { code: container.last_exit_code, ..Exited::default() }),
                 },
@@ -395,7 +404,7 @@ impl Runtime {
         self.requests.clear();
         self.connections.clear();
         self.traffic.clear();
-        self.containers.retain(|_, container| !container.module);
+        self.containers.retain(|_, container| !container.is_module);
     }
 
     /// Selects a running container by the random number `pick`, and returns the event that kills it.
@@ -403,7 +412,7 @@ impl Runtime {
         let running: Vec<ReplicaId> = self
             .containers
             .iter()
-            .filter(|(_, container)| container.running.is_some() && !container.module)
+            .filter(|(_, container)| container.running_since.is_some() && !container.is_module)
             .map(|(id, _)| *id)
             .collect();
         let replica = *running.get(usize::try_from(pick % running.len().max(1) as u64).ok()?)?;
@@ -447,19 +456,19 @@ fn named_volumes(desired: &DesiredReplica) -> Vec<String> {
 
 impl Container {
     fn address(&self) -> Option<SocketAddr> {
-        let host = self.host.filter(|_| !self.module)?;
+        let host_octet = self.host_octet.filter(|_| !self.is_module)?;
         let [first, second, third, _] = self.subnet.octets();
-        Some(SocketAddr::from(([first, second, third, host], self.port.unwrap_or(0))))
+        Some(SocketAddr::from(([first, second, third, host_octet], self.port.unwrap_or(0))))
     }
 
     fn exit(&mut self, code: i64) {
-        self.running = None;
-        self.host = None;
+        self.running_since = None;
+        self.host_octet = None;
         self.last_exit_code = code;
     }
 
     pub fn is_ready(&self, now: Timestamp) -> bool {
-        let Some(since) = self.running else { return false };
+        let Some(since) = self.running_since else { return false };
         let uptime = now.since(since);
         match self.image.split(':').next().unwrap_or_default() {
             "deaf" | "crash" => false,

@@ -13,17 +13,18 @@ use orca_model::volume::Location;
 use orca_model::volume::scan::{Content, DataPath, DesiredVolumes, Leftover, Presence, VolumeReport};
 
 /// The one path at which simulated containers have data.
-pub const DATA: &str = "/data";
-const ANONYMOUS: &str = "anonymous-";
+pub const DATA_PATH: &str = "/data";
+const ANONYMOUS_PREFIX: &str = "anonymous-";
 
 #[derive(Debug, Default)]
 pub struct Storage {
     /// The rows in each volume and host directory.
     directories: BTreeMap<Location, BTreeSet<u64>>,
-    /// The storage at [`DATA`] of each container that has any.
+    /// The storage at [`DATA_PATH`] of each container that has any.
     pub mounts: BTreeMap<ReplicaId, Location>,
+    /// Anonymous volumes with data whose container was removed, and which the cluster state does not track yet.
     leftovers: Vec<Leftover>,
-    anonymous_created: u64,
+    anonymous_volume_count: u64,
     /// The volumes with rows that Orca has deleted since the last check of the invariants.
     pub deleted: Vec<(Location, BTreeSet<u64>)>,
     /// Anonymous volumes are deleted with their containers.
@@ -35,7 +36,7 @@ impl Storage {
     pub fn attach(&mut self, replica: ReplicaId, desired: &DesiredReplica) -> Result<(), Cause> {
         let Workload::Container(container) = &desired.workload else { return Ok(()) };
         let declared = container.volumes.first().map(|volume| &volume.source);
-        let location = match (container.mounts.get(DATA), declared) {
+        let location = match (container.mounts.get(DATA_PATH), declared) {
             _ if self.mounts.contains_key(&replica) => return Ok(()),
             (Some(mount), _) if mount.create || self.directories.contains_key(&mount.location) => {
                 mount.location.clone()
@@ -46,8 +47,8 @@ impl Storage {
             }
             (None, Some(VolumeSource::Host(path))) => Location::Host(path.clone()),
             (None, None) if container.image.ends_with("-volume") => {
-                self.anonymous_created += 1;
-                Location::Docker(format!("{ANONYMOUS}{replica}-{}", self.anonymous_created))
+                self.anonymous_volume_count += 1;
+                Location::Docker(format!("{ANONYMOUS_PREFIX}{replica}-{}", self.anonymous_volume_count))
             }
             (None, None) => return Ok(()),
         };
@@ -59,7 +60,7 @@ impl Storage {
 
     pub fn has_mounts(&self, replica: ReplicaId, desired: &DesiredReplica) -> bool {
         let Workload::Container(container) = &desired.workload else { return true };
-        container.mounts.get(DATA).is_none_or(|mount| self.mounts.get(&replica) == Some(&mount.location))
+        container.mounts.get(DATA_PATH).is_none_or(|mount| self.mounts.get(&replica) == Some(&mount.location))
     }
 
     /// Removes the mount of a container that has never run, and deletes its own anonymous volume.
@@ -78,7 +79,7 @@ impl Storage {
         if let Some(location) = self.mounts.remove(&replica).filter(is_anonymous) {
             let is_recorded =
                 container.is_some_and(|container| container.mounts.values().any(|mount| mount.location == location));
-            let is_ephemeral = container.is_some_and(|container| container.options.ephemeral_paths.contains(DATA));
+            let is_ephemeral = container.is_some_and(|container| container.options.ephemeral_paths.contains(DATA_PATH));
             if erase || self.deletes_anonymous {
                 if was_created_for(&location, replica) {
                     self.delete(&location);
@@ -86,7 +87,12 @@ impl Storage {
             } else if !is_recorded && (is_ephemeral || self.is_empty(&location)) {
                 self.delete(&location);
             } else if !is_recorded {
-                self.leftovers.push(Leftover { replica, service: service.clone(), path: DATA.to_owned(), location });
+                self.leftovers.push(Leftover {
+                    replica,
+                    service: service.clone(),
+                    path: DATA_PATH.to_owned(),
+                    location,
+                });
             }
         }
 
@@ -97,6 +103,7 @@ impl Storage {
         }
     }
 
+    /// Deletes the volume copies that the leader has marked for deletion, and reports the state of all volumes.
     pub fn scan(&mut self, desired: &DesiredVolumes) -> VolumeReport {
         let mut report = VolumeReport { rescan: desired.rescan.clone(), ..VolumeReport::default() };
         for copy in &desired.copies {
@@ -120,7 +127,9 @@ impl Storage {
                 Location::Docker(_) if self.is_empty(location) => Content::Empty,
                 Location::Docker(_) | Location::Host(_) => Content::Data,
             };
-            report.paths.insert(*replica, [(DATA.to_owned(), DataPath { location: location.clone(), content })].into());
+            report
+                .paths
+                .insert(*replica, [(DATA_PATH.to_owned(), DataPath { location: location.clone(), content })].into());
         }
 
         let is_recorded = |location: &Location| desired.copies.iter().any(|copy| copy.location == *location);
@@ -180,11 +189,11 @@ impl Storage {
 }
 
 pub fn is_anonymous(location: &Location) -> bool {
-    matches!(location, Location::Docker(name) if name.starts_with(ANONYMOUS))
+    matches!(location, Location::Docker(name) if name.starts_with(ANONYMOUS_PREFIX))
 }
 
 fn was_created_for(location: &Location, replica: ReplicaId) -> bool {
-    matches!(location, Location::Docker(name) if name.starts_with(&format!("{ANONYMOUS}{replica}-")))
+    matches!(location, Location::Docker(name) if name.starts_with(&format!("{ANONYMOUS_PREFIX}{replica}-")))
 }
 
 fn is_socket(path: &str) -> bool {

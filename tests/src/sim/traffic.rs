@@ -24,13 +24,13 @@ impl World {
 
         let containers = self.nodes.values().flat_map(|node| &node.runtime.containers);
         let running: Vec<ReplicaId> =
-            containers.filter(|(_, container)| container.running.is_some()).map(|(id, _)| *id).collect();
+            containers.filter(|(_, container)| container.running_since.is_some()).map(|(id, _)| *id).collect();
         for node in self.nodes.values_mut() {
             node.runtime.connections.retain(|replica, _| running.contains(replica));
         }
     }
 
-    /// Starts some requests at every proxy, and schedules the next round.
+    /// Starts random requests at every proxy, and schedules the next round.
     pub(super) fn start_requests(&mut self) {
         self.close_connections_of_exited();
         let ids: Vec<NodeId> = self.nodes.keys().copied().collect();

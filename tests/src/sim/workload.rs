@@ -16,7 +16,7 @@ use rand::Rng;
 
 use super::{World, renames};
 
-/// Performs one action and returns the milliseconds until the next, or `None` once the faults are over.
+/// Performs one action and returns the milliseconds until the next, or `None` once fault injection has ended.
 pub fn perform_random_action(world: &mut World) -> Option<u64> {
     if world.faults == super::Faults::default() {
         return None;
@@ -69,7 +69,7 @@ pub fn perform_random_action(world: &mut World) -> Option<u64> {
     renames::perform_random_action(world);
     // A rebalance immediately follows another command, so that moves coincide with rollouts and drains.
     if world.state.version >= ClusterVersion::V2 && world.rng.random_bool(0.5) {
-        world.command(world.rebalance());
+        world.command(world.rebalance_command());
     }
     Some(world.rng.random_range(200..15_000))
 }
@@ -83,6 +83,7 @@ fn random_deploy(world: &mut World) -> Command {
             continue;
         }
 
+        // The image name selects the simulated behaviour: `deaf` never becomes ready, and `fades` stops being ready.
         let behaviour = match world.rng.random_range(0..10) {
             0 => "crash",
             1 => "deaf",
@@ -112,7 +113,7 @@ fn random_deploy(world: &mut World) -> Command {
         }
 
         let replicas = if is_exclusive { 1 } else { world.rng.random_range(0..4) };
-        // A canary needs requests to share.
+        // A canary receives a share of the requests, so only a service with routes can use that strategy.
         let routes = random_routes(world, name, &mut used_routes);
         let strategies = if routes.is_empty() { 4 } else { 5 };
         let strategy =
@@ -153,7 +154,7 @@ fn random_deploy(world: &mut World) -> Command {
         text.push_str(&tables);
     }
 
-    put(project(&text), world.rng.random_bool(0.1), world.rng.random_bool(0.3))
+    deploy_command(project(&text), world.rng.random_bool(0.1), world.rng.random_bool(0.3))
 }
 
 /// All services share a few hosts and paths, so that they take over and shadow each other's routes. The routes of one
@@ -187,13 +188,13 @@ fn deploy_job(world: &mut World) -> Command {
          timeout_secs = {timeout}\n{schedule}{volume}"
     );
 
-    put(project(&text), false, world.rng.random_bool(0.3))
+    deploy_command(project(&text), false, world.rng.random_bool(0.3))
 }
 
 /// A command that deploys a module that runs every minute.
 pub fn deploy_scheduled_module(extra_toml: &str) -> Command {
     let job = "[[service]]\nname = \"job\"\nmodule = \"./job.wasm\"\ntriggers = [\"cron:* * * * *\"]";
-    put(project(&format!("{job}\n{extra_toml}\n")), false, false)
+    deploy_command(project(&format!("{job}\n{extra_toml}\n")), false, false)
 }
 
 /// `orca rollback` without `--to`, as the control plane proposes it.
@@ -202,7 +203,7 @@ pub fn rollback(world: &World, service: ServiceName) -> Command {
     Command::Rollback { service, to }
 }
 
-/// Sets the only secret again.
+/// A command that sets a new version of `KEY`, the simulation's only secret.
 pub fn set_secret(world: &World) -> Command {
     let name = SecretName::new(None, "KEY").expect("a name");
     let version = world.state.secrets.get(&name).map_or(0, |record| record.version) + 1;
@@ -211,7 +212,7 @@ pub fn set_secret(world: &World) -> Command {
     Command::SetSecret { name, version, value: SealedValue { key, version, value } }
 }
 
-/// The key that seals the secret.
+/// A command that adds the data key with which that secret is encrypted.
 pub fn data_key(world: &World) -> Command {
     let key = Ciphertext { nonce: OpaqueBytes(Vec::new()), bytes: OpaqueBytes(Vec::new()) };
     Command::AddDataKey(SealedDataKey { id: data_key_id(), root: 1, created: world.now, key })
@@ -221,9 +222,13 @@ fn data_key_id() -> DataKeyId {
     DataKeyId { scope: Scope::Global, version: 1 }
 }
 
-/// Puts one service of a project and leaves the others unchanged.
+/// A command that deploys one service of a project and leaves the others unchanged.
 pub fn put_service(name: &ServiceName, spec: Service) -> Command {
-    put(Project { name: name.project.clone(), services: BTreeMap::from([(name.service.clone(), spec)]) }, false, false)
+    deploy_command(
+        Project { name: name.project.clone(), services: BTreeMap::from([(name.service.clone(), spec)]) },
+        false,
+        false,
+    )
 }
 
 /// Parses a project as if it were a user's file.
@@ -243,7 +248,7 @@ pub fn project(text: &str) -> Project {
 }
 
 /// A command that deploys a project, like `orca deploy` with `--prune` and `--replace` if they are set.
-pub fn put(project: Project, prune: bool, replace: bool) -> Command {
+pub fn deploy_command(project: Project, prune: bool, replace: bool) -> Command {
     Command::PutServices(PutServices {
         project: project.name,
         services: project.services,
@@ -252,9 +257,9 @@ pub fn put(project: Project, prune: bool, replace: bool) -> Command {
         if_generation: None,
         settings: None,
         cancels_removal: true,
-        addresses: true,
+        allocates_addresses: true,
         images: Default::default(),
-        built: Default::default(),
-        resolved: Default::default(),
+        built_images: Default::default(),
+        resolved_images: Default::default(),
     })
 }

@@ -8,7 +8,7 @@ use anyhow::{Context as _, Result};
 
 use crate::cargo::{cargo, run};
 use crate::conda;
-use crate::test::{ORCA, target};
+use crate::test::{ORCA_BINARY_VARIABLE, target};
 
 const MODEL: &str = "HuggingFaceTB/SmolLM2-135M-Instruct";
 const MODEL_FILES: [&str; 4] = ["config.json", "tokenizer.json", "tokenizer_config.json", "model.safetensors"];
@@ -23,7 +23,7 @@ pub fn test(root: &Path) -> Result<()> {
     run(&mut cargo(root, &["build", "--workspace", "--bin", "orca", "--test", "ai"]))?;
     let mut test = cargo(root, &["test", "--workspace", "--test", "ai", "--", "--nocapture"]);
     test.env("ORCA_TEST_LLAMA_SERVER", server).env("ORCA_TEST_LLAMA_MODEL", model);
-    run(test.env(ORCA, output.join("debug/orca")))
+    run(test.env(ORCA_BINARY_VARIABLE, output.join("debug/orca")))
 }
 
 fn install_server(cache: &Path) -> Result<PathBuf> {

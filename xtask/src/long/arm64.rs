@@ -15,10 +15,10 @@ use crate::cargo::{cargo, run};
 use crate::directory::recreate_directory;
 use crate::packages::ensure_package;
 use crate::process::run_quietly;
-use crate::test::{ORCA, target};
+use crate::test::{ORCA_BINARY_VARIABLE, target};
 
 /// The path of an ARM64 `orca`, to use instead of building one.
-const ARM64_ORCA: &str = "ORCA_TEST_ARM64_BINARY";
+const ARM64_BINARY_VARIABLE: &str = "ORCA_TEST_ARM64_BINARY";
 /// The start of a 64-bit, little-endian ELF executable for machine 183. The mask ignores the ABI, and accepts
 /// position-independent executables.
 const MAGIC: &str = r"\x7fELF\x02\x01\x01\x00\x00\x00\x00\x00\x00\x00\x00\x00\x02\x00\xb7\x00";
@@ -33,7 +33,7 @@ pub fn test(root: &Path) -> Result<()> {
     run_quietly(Command::new(&runner).arg("true"))
         .context("cannot register qemu in a user namespace; the test needs Linux 6.7 or later with binfmt_misc")?;
 
-    let arm64_orca = match std::env::var_os(ARM64_ORCA) {
+    let arm64_orca = match std::env::var_os(ARM64_BINARY_VARIABLE) {
         Some(path) => std::path::absolute(path)?,
         // An unoptimized build is too slow under emulation.
         None => arm64::build(root, cargo(root, &["build", "--profile", "dist", "--locked", "--package", "orca"]))?,
@@ -46,7 +46,7 @@ pub fn test(root: &Path) -> Result<()> {
 
     let runner = format!("target.x86_64-unknown-linux-gnu.runner={}", serde_json::to_string(&[runner])?);
     let mut test = cargo(root, &["test", "--config", &runner, "--workspace", "--test", "arm64", "--", "--nocapture"]);
-    run(test.env(ORCA, native_orca).env("ORCA_TEST_RELEASE", release))
+    run(test.env(ORCA_BINARY_VARIABLE, native_orca).env("ORCA_TEST_RELEASE", release))
 }
 
 /// Writes a script that runs its arguments in a namespace where ARM64 binaries are executable.

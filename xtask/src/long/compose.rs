@@ -7,7 +7,7 @@ use anyhow::Result;
 
 use crate::cargo::{cargo, run};
 use crate::conda;
-use crate::test::{ORCA, target};
+use crate::test::{ORCA_BINARY_VARIABLE, target};
 
 pub fn test(root: &Path, corpus: &[PathBuf]) -> Result<()> {
     if corpus.is_empty() {
@@ -19,7 +19,7 @@ pub fn test(root: &Path, corpus: &[PathBuf]) -> Result<()> {
     run(&mut cargo(root, &["build", "--workspace", "--bin", "orca", "--test", "compose_corpus"]))?;
     let mut test = cargo(root, &["test", "--workspace", "--test", "compose_corpus", "--", "--nocapture"]);
     test.env("ORCA_TEST_CORPUS", env::join_paths(directories)?);
-    run(test.env(ORCA, target(root).join("debug/orca")))
+    run(test.env(ORCA_BINARY_VARIABLE, target(root).join("debug/orca")))
 }
 
 /// Installs Compose from conda-forge. Debian's package is version 1, which has other rules.

@@ -13,7 +13,7 @@ use crate::test::target;
 pub const TARGETS: [&str; 3] = ["http_framing", "packet", "wire_frames"];
 
 /// The path of a libFuzzer archive to use instead of Debian 12's.
-const LIBFUZZER: &str = "ORCA_LIBFUZZER";
+const LIBFUZZER_VARIABLE: &str = "ORCA_LIBFUZZER";
 const DEBIAN_LIBFUZZER: &str = "/usr/lib/llvm-14/lib/libFuzzer.a";
 const FLAGS: [&str; 7] = [
     "-Copt-level=1",
@@ -48,10 +48,10 @@ pub fn test(root: &Path, only: Option<&str>, seconds: u32) -> Result<()> {
 }
 
 fn build(root: &Path, fuzzer: &Path) -> Result<()> {
-    let libfuzzer = std::env::var_os(LIBFUZZER).map_or_else(|| PathBuf::from(DEBIAN_LIBFUZZER), PathBuf::from);
+    let libfuzzer = std::env::var_os(LIBFUZZER_VARIABLE).map_or_else(|| PathBuf::from(DEBIAN_LIBFUZZER), PathBuf::from);
     ensure!(
         libfuzzer.is_file(),
-        "{} is missing; run `sudo apt-get install libfuzzer-14-dev g++`, or set {LIBFUZZER} to the path of libFuzzer.a",
+        "{} is missing; run `sudo apt-get install libfuzzer-14-dev g++`, or set {LIBFUZZER_VARIABLE} to the path of libFuzzer.a",
         libfuzzer.display()
     );
 

@@ -1,4 +1,5 @@
-//! Runs the long form of `tests/it/lifecycle.rs`.
+//! Runs the end-to-end test `tests/it/lifecycle.rs` with more steps than the normal suite does. Each step changes a
+//! deployed application under traffic.
 
 use std::path::Path;
 
@@ -8,7 +9,7 @@ use clap::Args;
 use crate::cargo::{cargo, run};
 use crate::image;
 use crate::packages::ensure_machine_programs;
-use crate::test::{ORCA, target};
+use crate::test::{ORCA_BINARY_VARIABLE, target};
 
 const DEFAULT_STEPS: u32 = 60;
 
@@ -29,7 +30,7 @@ pub fn test(root: &Path, arguments: &Arguments) -> Result<()> {
     image::build(root)?;
     ensure_machine_programs()?;
 
-    let orca = match std::env::var_os(ORCA) {
+    let orca = match std::env::var_os(ORCA_BINARY_VARIABLE) {
         Some(path) => path.into(),
         None => {
             run(&mut cargo(root, &["build", "--workspace", "--bin", "orca", "--test", "it"]))?;
@@ -38,7 +39,7 @@ pub fn test(root: &Path, arguments: &Arguments) -> Result<()> {
     };
 
     let mut test = cargo(root, &["test", "--workspace", "--test", "it", "lifecycle::", "--", "--nocapture"]);
-    test.env(ORCA, std::path::absolute(orca)?).env("ORCA_TEST_SEED", arguments.seed.to_string());
+    test.env(ORCA_BINARY_VARIABLE, std::path::absolute(orca)?).env("ORCA_TEST_SEED", arguments.seed.to_string());
     if let Some(selection) = &arguments.only {
         test.env("ORCA_TEST_STEPS", selection);
     }

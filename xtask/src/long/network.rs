@@ -8,7 +8,7 @@ use anyhow::{Context as _, Result};
 use crate::cargo::{cargo, run};
 use crate::directory::recreate_directory;
 use crate::packages::ensure_machine_programs;
-use crate::test::{ORCA, target};
+use crate::test::{ORCA_BINARY_VARIABLE, target};
 use crate::{debian, docker, image};
 
 /// Debian's stable releases have no Docker 28.
@@ -24,7 +24,7 @@ pub fn test(root: &Path, name: &str, filter: &str) -> Result<()> {
     }
 
     let engine = unpack_docker(&output.join("long-network"))?;
-    let orca = match std::env::var_os(ORCA) {
+    let orca = match std::env::var_os(ORCA_BINARY_VARIABLE) {
         Some(path) => std::path::absolute(path)?,
         None => {
             run(&mut cargo(root, &["build", "--workspace", "--bin", "orca", "--test", name]))?;
@@ -33,7 +33,7 @@ pub fn test(root: &Path, name: &str, filter: &str) -> Result<()> {
     };
 
     let mut test = cargo(root, &["test", "--workspace", "--test", name, "--", "--nocapture", "--test-threads=1"]);
-    run(test.arg(filter).env(ORCA, orca).env("ORCA_TEST_DOCKER_ROOT", engine))
+    run(test.arg(filter).env(ORCA_BINARY_VARIABLE, orca).env("ORCA_TEST_DOCKER_ROOT", engine))
 }
 
 /// Unpacks Docker, buildx and containerd from Debian unstable, without changing the host's package lists. They run with

@@ -12,7 +12,7 @@ use crate::cargo::{cargo, run};
 use crate::directory::recreate_directory;
 use crate::docker;
 use crate::packages::{ensure_machine_programs, ensure_package};
-use crate::test::{ORCA, target};
+use crate::test::{ORCA_BINARY_VARIABLE, target};
 
 /// The groups of tests, each with its own images. The name of a test starts with its group.
 pub const GROUPS: [&str; 2] = ["debian", "n8n"];
@@ -30,7 +30,7 @@ const SERVERS: [(&str, &[&str], &str); 4] = [
     ("redis", &["redis-server"], "/data"),
     ("wordpress", &["apache2", "-DFOREGROUND"], "/var/www/html"),
 ];
-const NODE: &str = "nodejs=24";
+const NODE_PACKAGE: &str = "nodejs=24";
 
 pub fn test(root: &Path, only: Option<&str>) -> Result<()> {
     let output = std::path::absolute(root.join(target(root)))?;
@@ -38,7 +38,7 @@ pub fn test(root: &Path, only: Option<&str>) -> Result<()> {
     docker::ensure_engine()?;
     docker::build_app(root)?;
 
-    let orca = match env::var_os(ORCA) {
+    let orca = match env::var_os(ORCA_BINARY_VARIABLE) {
         Some(path) => std::path::absolute(path)?,
         None => {
             run(&mut cargo(root, &["build", "--workspace", "--bin", "orca", "--test", "templates"]))?;
@@ -55,7 +55,8 @@ pub fn test(root: &Path, only: Option<&str>) -> Result<()> {
         }
         // The engine has the images now, and the directory is large.
         recreate_directory(&files)?;
-        run(cargo(root, &["test", "--workspace", "--test", "templates", "--", "--nocapture", group]).env(ORCA, &orca))?;
+        run(cargo(root, &["test", "--workspace", "--test", "templates", "--", "--nocapture", group])
+            .env(ORCA_BINARY_VARIABLE, &orca))?;
     }
     Ok(())
 }
@@ -110,7 +111,7 @@ fn build_n8n(root: &Path, files: &Path) -> Result<()> {
     bootstrap(files, "ca-certificates,libstdc++6")?;
     let node = files.join("opt/node");
     let application = files.join("opt/n8n");
-    crate::conda::program(&node, NODE, "node")?;
+    crate::conda::program(&node, NODE_PACKAGE, "node")?;
 
     recreate_directory(&application)?;
     fs::write(application.join("package.json"), "{}")?;

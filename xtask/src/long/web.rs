@@ -8,7 +8,7 @@ use anyhow::{Context as _, Result};
 use crate::cargo::{cargo, run};
 use crate::lint;
 use crate::packages::ensure_package;
-use crate::test::{ORCA, target};
+use crate::test::{ORCA_BINARY_VARIABLE, target};
 
 pub fn test(root: &Path) -> Result<()> {
     lint::ensure_web_tools(root)?;
@@ -23,8 +23,8 @@ pub fn test(root: &Path) -> Result<()> {
     run(&mut cargo(root, &["build", "--workspace", "--bin", "orca", "--test", "web_browser"]))?;
     // One test at a time, because one of them measures the load time.
     let mut test = cargo(root, &["test", "--workspace", "--test", "web_browser", "--", "--test-threads=1"]);
-    let orca = env::var_os(ORCA).unwrap_or_else(|| target(root).join("debug/orca").into());
-    let result = run(test.env(ORCA, orca).env("ORCA_TEST_SCREENSHOTS", &screenshots));
+    let orca = env::var_os(ORCA_BINARY_VARIABLE).unwrap_or_else(|| target(root).join("debug/orca").into());
+    let result = run(test.env(ORCA_BINARY_VARIABLE, orca).env("ORCA_TEST_SCREENSHOTS", &screenshots));
     eprintln!("the screenshots are in {}", screenshots.display());
     result
 }

@@ -15,7 +15,7 @@ const LINES_MAX: usize = 25;
 /// Lines of each assertion in the summary, which keeps a long assertion from hiding the others.
 const SUMMARY_LINES: usize = 4;
 /// A process that a test left behind can keep the pipe open after the runner has exited.
-const LAST_OUTPUT_MAX: Duration = Duration::from_secs(2);
+const LAST_OUTPUT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The panic messages in a runner's output.
 #[derive(Debug, Default)]
@@ -80,7 +80,7 @@ pub fn run(mut runner: Command, on_line: impl Fn(&str) + Send + 'static) -> Resu
 
     let status = child.wait()?;
     // Either result means that no more output is worth waiting for.
-    let _ = finished.recv_timeout(LAST_OUTPUT_MAX);
+    let _ = finished.recv_timeout(LAST_OUTPUT_TIMEOUT);
     let failures = failures.lock().text();
     ensure!(status.success(), "the test runner failed ({status})\n\n{failures}");
     Ok(())

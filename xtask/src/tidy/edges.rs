@@ -10,39 +10,48 @@ use super::Finding;
 use crate::cargo::cargo;
 
 /// The workspace crates that a crate may depend on.
-struct Edges {
-    of: &'static str,
-    to: &'static [&'static str],
+struct Allowlist {
+    package: &'static str,
+    /// The dependencies allowed in all of its code.
+    dependencies: &'static [&'static str],
     /// Additional dependencies allowed in its tests.
-    in_tests: &'static [&'static str],
+    dev_dependencies: &'static [&'static str],
 }
 
-const EDGES: [Edges; 27] = [
-    Edges { of: "orca-model", to: &[], in_tests: &[] },
-    Edges { of: "orca-config", to: &["orca-model"], in_tests: &[] },
-    Edges { of: "orca-cluster", to: &["orca-model"], in_tests: &["orca-config"] },
-    Edges { of: "orca-diagnose", to: &["orca-cluster", "orca-model"], in_tests: &["orca-config"] },
-    Edges { of: "orca-compose", to: &["orca-config", "orca-model"], in_tests: &[] },
-    Edges { of: "orca-source", to: &["orca-model"], in_tests: &[] },
-    Edges { of: "orca-files", to: &[], in_tests: &[] },
-    Edges { of: "orca-wire", to: &["orca-files", "orca-model"], in_tests: &[] },
-    Edges { of: "orca-logs", to: &["orca-files", "orca-model", "orca-wire"], in_tests: &[] },
-    Edges { of: "orca-transfer", to: &["orca-model", "orca-wire"], in_tests: &[] },
-    Edges { of: "orca-dataplane", to: &["orca-ebpf", "orca-model"], in_tests: &[] },
-    Edges {
-        of: "orca-wasm",
-        to: &["orca-dataplane", "orca-files", "orca-logs", "orca-model", "orca-source", "orca-wire"],
-        in_tests: &["orca-config"],
+const ALLOWLISTS: [Allowlist; 27] = [
+    Allowlist { package: "orca-model", dependencies: &[], dev_dependencies: &[] },
+    Allowlist { package: "orca-config", dependencies: &["orca-model"], dev_dependencies: &[] },
+    Allowlist { package: "orca-cluster", dependencies: &["orca-model"], dev_dependencies: &["orca-config"] },
+    Allowlist {
+        package: "orca-diagnose",
+        dependencies: &["orca-cluster", "orca-model"],
+        dev_dependencies: &["orca-config"],
     },
-    Edges { of: "orca-outbound", to: &[], in_tests: &[] },
-    Edges { of: "orca-backup", to: &["orca-files", "orca-model", "orca-outbound"], in_tests: &[] },
-    Edges { of: "orca-tui", to: &["orca-model"], in_tests: &[] },
-    Edges { of: "orca-ebpf", to: &[], in_tests: &[] },
-    Edges { of: "base2histogram", to: &[], in_tests: &[] },
+    Allowlist { package: "orca-compose", dependencies: &["orca-config", "orca-model"], dev_dependencies: &[] },
+    Allowlist { package: "orca-source", dependencies: &["orca-model"], dev_dependencies: &[] },
+    Allowlist { package: "orca-files", dependencies: &[], dev_dependencies: &[] },
+    Allowlist { package: "orca-wire", dependencies: &["orca-files", "orca-model"], dev_dependencies: &[] },
+    Allowlist { package: "orca-logs", dependencies: &["orca-files", "orca-model", "orca-wire"], dev_dependencies: &[] },
+    Allowlist { package: "orca-transfer", dependencies: &["orca-model", "orca-wire"], dev_dependencies: &[] },
+    Allowlist { package: "orca-dataplane", dependencies: &["orca-ebpf", "orca-model"], dev_dependencies: &[] },
+    Allowlist {
+        package: "orca-wasm",
+        dependencies: &["orca-dataplane", "orca-files", "orca-logs", "orca-model", "orca-source", "orca-wire"],
+        dev_dependencies: &["orca-config"],
+    },
+    Allowlist { package: "orca-outbound", dependencies: &[], dev_dependencies: &[] },
+    Allowlist {
+        package: "orca-backup",
+        dependencies: &["orca-files", "orca-model", "orca-outbound"],
+        dev_dependencies: &[],
+    },
+    Allowlist { package: "orca-tui", dependencies: &["orca-model"], dev_dependencies: &[] },
+    Allowlist { package: "orca-ebpf", dependencies: &[], dev_dependencies: &[] },
+    Allowlist { package: "base2histogram", dependencies: &[], dev_dependencies: &[] },
     // `control` and `agent` are independent of each other. The types that they share belong in `model` or `wire`.
-    Edges {
-        of: "orca-control",
-        to: &[
+    Allowlist {
+        package: "orca-control",
+        dependencies: &[
             "orca-cluster",
             "orca-config",
             "orca-diagnose",
@@ -52,11 +61,11 @@ const EDGES: [Edges; 27] = [
             "orca-source",
             "orca-wire",
         ],
-        in_tests: &["orca-tests"],
+        dev_dependencies: &["orca-tests"],
     },
-    Edges {
-        of: "orca-agent",
-        to: &[
+    Allowlist {
+        package: "orca-agent",
+        dependencies: &[
             "orca-backup",
             "orca-cluster",
             "orca-dataplane",
@@ -68,12 +77,12 @@ const EDGES: [Edges; 27] = [
             "orca-wasm",
             "orca-wire",
         ],
-        in_tests: &["orca-tests"],
+        dev_dependencies: &["orca-tests"],
     },
     // The client must build without the server: it may not depend on `agent`, `backup`, `control`, `dataplane` or `wasm`.
-    Edges {
-        of: "orca-client",
-        to: &[
+    Allowlist {
+        package: "orca-client",
+        dependencies: &[
             "orca-cluster",
             "orca-compose",
             "orca-config",
@@ -86,11 +95,11 @@ const EDGES: [Edges; 27] = [
             "orca-tui",
             "orca-wire",
         ],
-        in_tests: &[],
+        dev_dependencies: &[],
     },
-    Edges {
-        of: "orca",
-        to: &[
+    Allowlist {
+        package: "orca",
+        dependencies: &[
             "orca-agent",
             "orca-backup",
             "orca-client",
@@ -103,17 +112,17 @@ const EDGES: [Edges; 27] = [
             "orca-wasm",
             "orca-wire",
         ],
-        in_tests: &[],
+        dev_dependencies: &[],
     },
-    Edges {
-        of: "orca-tests",
-        to: &["orca-cluster", "orca-config", "orca-diagnose", "orca-model"],
-        in_tests: &["orca-test-bed", "orca-wire"],
+    Allowlist {
+        package: "orca-tests",
+        dependencies: &["orca-cluster", "orca-config", "orca-diagnose", "orca-model"],
+        dev_dependencies: &["orca-test-bed", "orca-wire"],
     },
-    Edges {
-        of: "orca-bench",
-        to: &[],
-        in_tests: &[
+    Allowlist {
+        package: "orca-bench",
+        dependencies: &[],
+        dev_dependencies: &[
             "orca-cluster",
             "orca-config",
             "orca-dataplane",
@@ -125,10 +134,14 @@ const EDGES: [Edges; 27] = [
             "orca-wasm",
         ],
     },
-    Edges { of: "orca-fuzz", to: &["orca-dataplane", "orca-ebpf", "orca-wire"], in_tests: &[] },
-    Edges { of: "orca-test-app", to: &[], in_tests: &[] },
-    Edges { of: "orca-test-bed", to: &[], in_tests: &[] },
-    Edges { of: "xtask", to: &["orca-test-bed"], in_tests: &[] },
+    Allowlist {
+        package: "orca-fuzz",
+        dependencies: &["orca-dataplane", "orca-ebpf", "orca-wire"],
+        dev_dependencies: &[],
+    },
+    Allowlist { package: "orca-test-app", dependencies: &[], dev_dependencies: &[] },
+    Allowlist { package: "orca-test-bed", dependencies: &[], dev_dependencies: &[] },
+    Allowlist { package: "xtask", dependencies: &["orca-test-bed"], dev_dependencies: &[] },
 ];
 
 pub fn check(root: &Path) -> Result<Vec<Finding>> {
@@ -137,29 +150,30 @@ pub fn check(root: &Path) -> Result<Vec<Finding>> {
     ensure!(output.status.success(), "cargo metadata failed");
     let metadata: Value = serde_json::from_slice(&output.stdout).context("cargo metadata printed no JSON")?;
     let packages = metadata["packages"].as_array().context("cargo metadata lists no packages")?;
-    let ours: Vec<&str> = packages.iter().filter_map(|package| package["name"].as_str()).collect();
+    let workspace_crates: Vec<&str> = packages.iter().filter_map(|package| package["name"].as_str()).collect();
 
     let mut findings = Vec::new();
     for package in packages {
         let name = package["name"].as_str().context("a package has a name")?;
         let manifest = package["manifest_path"].as_str().context("a package has a manifest")?;
-        let found = |message| Finding {
+        let finding = |message| Finding {
             file: Path::new(manifest).strip_prefix(root).unwrap_or(Path::new(manifest)).to_owned(),
             line: 0,
             message,
         };
-        let Some(edges) = EDGES.iter().find(|edges| edges.of == name) else {
-            findings.push(found(format!("`{name}` is not in the list of xtask/src/tidy/edges.rs")));
+        let Some(allowlist) = ALLOWLISTS.iter().find(|allowlist| allowlist.package == name) else {
+            findings.push(finding(format!("`{name}` is not in the list of xtask/src/tidy/edges.rs")));
             continue;
         };
         for dependency in package["dependencies"].as_array().into_iter().flatten() {
             let to = dependency["name"].as_str().unwrap_or_default();
             let in_tests = dependency["kind"] == "dev";
-            let is_allowed = edges.to.contains(&to) || in_tests && edges.in_tests.contains(&to);
-            if ours.contains(&to) && !is_allowed {
-                let which = if in_tests { "the tests of " } else { "" };
-                findings.push(found(format!(
-                    "{which}`{name}` may not depend on `{to}`; a new edge changes the design (ARCHITECTURE.md, \
+            let is_allowed =
+                allowlist.dependencies.contains(&to) || in_tests && allowlist.dev_dependencies.contains(&to);
+            if workspace_crates.contains(&to) && !is_allowed {
+                let subject_prefix = if in_tests { "the tests of " } else { "" };
+                findings.push(finding(format!(
+                    "{subject_prefix}`{name}` may not depend on `{to}`; a new edge changes the design (ARCHITECTURE.md, \
                      xtask/src/tidy/edges.rs)"
                 )));
             }

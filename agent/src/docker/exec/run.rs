@@ -83,7 +83,7 @@ async fn read_result(exec: &mut Exec) -> Result<ExecResult, RunError> {
         tail.drain(..tail.len().saturating_sub(PROBE_OUTPUT_RETAINED));
     }
 
-    let code = exec.control.code().await?;
+    let code = exec.control.exit_code().await?;
     let output = String::from_utf8_lossy(&tail).trim().to_owned();
     match start_error_reason(&output) {
         Some(reason) if code != 0 => Err(RunError::Failed(reason.to_owned())),

@@ -1,5 +1,6 @@
 //! Removes the images that Orca added and no longer needs. Only Orca's own tags are removed, and never by force: the
-//! engine deletes an image with its last tag. Any other image only loses the tags of this cluster.
+//! engine deletes an image with its last tag. Any other image only loses the tags of this cluster. These tags are
+//! called markers: they record how Orca obtained or uses an image.
 
 use std::collections::BTreeSet;
 
@@ -44,7 +45,7 @@ impl Docker {
         keep.extend(cleanup.keep.iter().flat_map(|kept| [kept.clone(), name_digest(kept)]));
 
         for image in self.list_images().await? {
-            let Some(removal) = removal(&image, &self.config().cluster, &keep) else { continue };
+            let Some(removal) = plan_removal(&image, &self.config().cluster, &keep) else { continue };
             let Some(inspected) = self.api().inspect_image(&image.id).await? else { continue };
             if changed_at(&inspected).is_some_and(|changed| now().since(changed) < cleanup.age_min) {
                 continue;
@@ -99,7 +100,7 @@ impl Docker {
 
 /// [`None`] for an image that is needed or has no tag of this cluster. `keep` has IDs, digests, content IDs and the
 /// digests of names.
-fn removal(image: &ImageSummary, cluster: &str, keep: &BTreeSet<String>) -> Option<Removal> {
+fn plan_removal(image: &ImageSummary, cluster: &str, keep: &BTreeSet<String>) -> Option<Removal> {
     let (markers, mut names): (Vec<String>, Vec<String>) =
         image.repo_tags.iter().cloned().partition(|tag| is_marker(tag, cluster));
 
@@ -168,16 +169,16 @@ mod tests {
         let keep_none = BTreeSet::new();
 
         let names = vec!["web:1".to_owned(), "web@sha256:2".to_owned()];
-        assert_eq!(removal(&pulled, "one", &keep_none), Some(Removal::Image { names, markers: markers.clone() }));
+        assert_eq!(plan_removal(&pulled, "one", &keep_none), Some(Removal::Image { names, markers: markers.clone() }));
         for kept in ["sha256:1".to_owned(), "sha256:2".to_owned(), name_digest("web:1")] {
-            assert_eq!(removal(&pulled, "one", &[kept].into()), None);
+            assert_eq!(plan_removal(&pulled, "one", &[kept].into()), None);
         }
-        assert_eq!(removal(&pulled, "another", &keep_none), None);
-        assert_eq!(removal(&image(&[], &[]), "one", &keep_none), None);
+        assert_eq!(plan_removal(&pulled, "another", &keep_none), None);
+        assert_eq!(plan_removal(&image(&[], &[]), "one", &keep_none), None);
 
         for foreign in ["mine:1".to_owned(), Marker::Pulled.reference("another", "sha256:1")] {
             let expected = Removal::Markers { markers: markers.clone(), has_name: true };
-            assert_eq!(removal(&image(&markers, &["web:1", foreign.as_str()]), "one", &keep_none), Some(expected));
+            assert_eq!(plan_removal(&image(&markers, &["web:1", foreign.as_str()]), "one", &keep_none), Some(expected));
         }
 
         let copied = vec![marker(Marker::Content, "sha256:3")];
@@ -186,8 +187,8 @@ mod tests {
             (copied.clone(), Removal::Image { names: Vec::new(), markers: copied }),
             (used.clone(), Removal::Markers { markers: used, has_name: false }),
         ] {
-            assert_eq!(removal(&image(&markers, &[]), "one", &["sha256:3".to_owned()].into()), None);
-            assert_eq!(removal(&image(&markers, &[]), "one", &keep_none), Some(expected));
+            assert_eq!(plan_removal(&image(&markers, &[]), "one", &["sha256:3".to_owned()].into()), None);
+            assert_eq!(plan_removal(&image(&markers, &[]), "one", &keep_none), Some(expected));
         }
     }
 }

@@ -49,7 +49,7 @@ impl Docker {
     }
 
     pub async fn export_content(&self, content: &str) -> Result<Export, TransferError> {
-        Export::of(self.find_content(content, None).await?)
+        Export::from_image(self.find_content(content, None).await?)
     }
 
     /// Receives an image, and returns the number of bytes received.
@@ -65,7 +65,7 @@ impl Docker {
             other => return Err(other.into()),
         };
 
-        let download = self.inner.images.downloads.get(&offer.content);
+        let download = self.inner.images.downloads.get(&offer.content_id);
         let mut updates = download.progress.subscribe();
         let mut acquiring = std::pin::pin!(download.lock.lock());
         let _guard = loop {
@@ -73,18 +73,18 @@ impl Docker {
                 guard = &mut acquiring => break guard,
                 Ok(()) = updates.changed() => {
                     let update = *updates.borrow_and_update();
-                    if let Some(pulling) = update {
-                        progress(pulling);
+                    if let Some(pull_progress) = update {
+                        progress(pull_progress);
                     }
                 }
             }
         };
 
-        let mut report = |pulling: PullProgress| {
-            download.progress.send_replace(Some(pulling));
-            progress(pulling);
+        let mut report = |pull_progress: PullProgress| {
+            download.progress.send_replace(Some(pull_progress));
+            progress(pull_progress);
         };
-        let (image, received) = match self.find_content(&offer.content, name).await? {
+        let (image, received) = match self.find_content(&offer.content_id, name).await? {
             Some(image) => (image, 0),
             None => Box::pin(self.download(&offer, stream, &mut report)).await?,
         };
@@ -114,7 +114,7 @@ impl Docker {
         let mut skip = local.iter().map(|image| shared_layer_count(&image.layers, &offer.layers)).max().unwrap_or(0);
 
         let image = loop {
-            stream.send(&ImageMessage::Request { skip }).await?;
+            stream.send(&ImageMessage::Request { skipped_layers: skip }).await?;
             match self.load(offer, stream, &mut bytes, progress).await? {
                 Ok(image) => break image,
                 // The containerd store needs a layer again if it has it only in another compression.
@@ -125,9 +125,9 @@ impl Docker {
             }
             skip = 0;
         };
-        self.mark(&image, Marker::Content, &offer.content).await?;
+        self.mark(&image, Marker::Content, &offer.content_id).await?;
 
-        let content = offer.content.as_str();
+        let content = offer.content_id.as_str();
         let layers = offer.layers.len();
         let millis = u64::try_from(started.elapsed().as_millis()).unwrap_or(u64::MAX);
         info!(content, bytes, layers, layers_skipped = skip, millis, "received an image");
@@ -193,8 +193,8 @@ impl Docker {
             Ok(id) => self.api().inspect_image(&id).await?,
             Err(error) => return Ok(Err(error)),
         };
-        let verified = image.filter(|image| content_id(image).as_ref() == Some(&offer.content));
-        Ok(verified.ok_or_else(|| LoadError::WrongContent(offer.content.clone())))
+        let verified = image.filter(|image| content_id(image).as_ref() == Some(&offer.content_id));
+        Ok(verified.ok_or_else(|| LoadError::WrongContent(offer.content_id.clone())))
     }
 }
 

@@ -28,7 +28,8 @@ pub struct Reader<'a> {
     client: &'a bollard::Docker,
     container: &'a str,
     pieces: &'a mpsc::Sender<Piece>,
-    last: Option<Position>,
+    /// The newest record that has been read.
+    last_read: Option<Position>,
 }
 
 /// Identifies a record. The records of one long line have the same time, so they are counted.
@@ -41,7 +42,7 @@ struct Position {
 
 impl<'a> Reader<'a> {
     pub fn new(client: &'a bollard::Docker, container: &'a str, pieces: &'a mpsc::Sender<Piece>) -> Reader<'a> {
-        Reader { client, container, pieces, last: None }
+        Reader { client, container, pieces, last_read: None }
     }
 
     /// Sends the records that exist now.
@@ -80,9 +81,10 @@ impl<'a> Reader<'a> {
             let records = records(self.client, self.container, None, Some(count), false);
             let ends: Vec<bool> = records.map_ok(|record| record.ends_line()).try_collect().await?;
             // The newest line may be unfinished.
-            let mut last_records = (0_u32..).zip(ends.iter().rev()).filter(|(newer, is_end)| *newer == 0 || **is_end);
-            if let Some((newer, _)) = last_records.nth(lines as usize) {
-                return Ok(Some(newer));
+            let mut last_records =
+                (0_u32..).zip(ends.iter().rev()).filter(|(newer_records, is_end)| *newer_records == 0 || **is_end);
+            if let Some((newer_records, _)) = last_records.nth(lines as usize) {
+                return Ok(Some(newer_records));
             }
             if ends.len() < count as usize {
                 return Ok(None);
@@ -103,8 +105,8 @@ impl<'a> Reader<'a> {
                 }
             };
 
-            match self.last {
-                Some(last) => self.read_after(last).await?,
+            match self.last_read {
+                Some(last_read) => self.read_after(last_read).await?,
                 None => self.read(since, None, None).await?,
             }
             if !is_running {
@@ -114,15 +116,15 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// Sends the records after `last`, preceded by a gap if that record no longer exists.
-    async fn read_after(&mut self, last: Position) -> Result<(), Error> {
+    /// Sends the records after `last_read`, preceded by a gap if that record no longer exists.
+    async fn read_after(&mut self, last_read: Position) -> Result<(), Error> {
         for tail in TAIL_LENGTHS {
             let records: Vec<_> = records(self.client, self.container, None, Some(tail), false).try_collect().await?;
             // A tail that starts with the line may lack its first records.
             let has_whole_line =
-                records.len() < tail as usize || records.first().is_some_and(|first| !last.is_same_line(first));
-            let mut last_line_records = records.iter().enumerate().filter(|(_, record)| last.is_same_line(record));
-            if let Some((index, _)) = last_line_records.nth(last.count - 1).filter(|_| has_whole_line) {
+                records.len() < tail as usize || records.first().is_some_and(|first| !last_read.is_same_line(first));
+            let mut last_line_records = records.iter().enumerate().filter(|(_, record)| last_read.is_same_line(record));
+            if let Some((index, _)) = last_line_records.nth(last_read.count - 1).filter(|_| has_whole_line) {
                 for record in records.into_iter().skip(index + 1) {
                     self.advance(&record);
                     self.send(Piece::Record(record)).await;
@@ -131,15 +133,15 @@ impl<'a> Reader<'a> {
             }
         }
 
-        let since = Timestamp(u64::try_from(last.time.as_millisecond()).unwrap_or_default());
+        let since = Timestamp(u64::try_from(last_read.time.as_millisecond()).unwrap_or_default());
         let mut records = pin!(records(self.client, self.container, Some(since), None, false));
-        let mut to_skip = last.count;
+        let mut to_skip = last_read.count;
         while let Some(record) = records.try_next().await? {
             if to_skip > 0 {
                 // The two streams may be slightly out of order.
-                let tolerance_secs = if record.source == last.source { 0 } else { 1 };
-                if record.time.duration_since(last.time) <= jiff::SignedDuration::from_secs(tolerance_secs) {
-                    to_skip -= usize::from(last.is_same_line(&record));
+                let tolerance_secs = if record.source == last_read.source { 0 } else { 1 };
+                if record.time.duration_since(last_read.time) <= jiff::SignedDuration::from_secs(tolerance_secs) {
+                    to_skip -= usize::from(last_read.is_same_line(&record));
                     continue;
                 }
                 to_skip = 0;
@@ -171,12 +173,14 @@ impl<'a> Reader<'a> {
 
     /// Whether a record belongs to the last line that was read, or precedes `since`.
     fn is_already_read(&self, record: &Record, since: Option<Timestamp>) -> bool {
-        self.last.is_some_and(|last| last.is_same_line(record)) || since.is_some_and(|since| record.at() < since)
+        self.last_read.is_some_and(|last_read| last_read.is_same_line(record))
+            || since.is_some_and(|since| record.at() < since)
     }
 
     fn advance(&mut self, record: &Record) {
-        let previous_count = self.last.filter(|last| last.is_same_line(record)).map_or(0, |last| last.count);
-        self.last = Some(Position { time: record.time, source: record.source, count: previous_count + 1 });
+        let previous_count =
+            self.last_read.filter(|last_read| last_read.is_same_line(record)).map_or(0, |last_read| last_read.count);
+        self.last_read = Some(Position { time: record.time, source: record.source, count: previous_count + 1 });
     }
 
     async fn send(&self, piece: Piece) {

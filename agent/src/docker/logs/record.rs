@@ -25,6 +25,7 @@ pub struct Record {
     pub bytes: Vec<u8>,
 }
 
+/// The unit that a log reader returns.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Piece {
     Record(Record),
@@ -57,11 +58,11 @@ pub enum LogEntry {
 pub struct Assembler {
     since: Option<Timestamp>,
     /// The time of the last record.
-    last: Timestamp,
+    last_record_at: Timestamp,
     /// A gap that waits for the next record.
     gap: Option<Loss>,
     /// The start of a line on each stream, as bytes: a record may end within a character.
-    unfinished: [Option<Record>; 2],
+    unfinished_lines: [Option<Record>; 2],
 }
 
 impl Record {
@@ -106,7 +107,7 @@ impl LogEntry {
 impl Assembler {
     /// Creates an assembler for a log with no records before `created`. Entries before `since` are omitted.
     pub fn new(created: Timestamp, since: Option<Timestamp>) -> Assembler {
-        Assembler { since, last: created, gap: None, unfinished: [None, None] }
+        Assembler { since, last_record_at: created, gap: None, unfinished_lines: [None, None] }
     }
 
     pub fn add(&mut self, piece: Piece) -> Vec<LogEntry> {
@@ -114,8 +115,8 @@ impl Assembler {
             Piece::Record(record) => record,
             Piece::Gap(lines) => {
                 // These lines end in the gap, and are counted there.
-                self.unfinished = [None, None];
-                let from = self.last.max(self.since.unwrap_or_default());
+                self.unfinished_lines = [None, None];
+                let from = self.last_record_at.max(self.since.unwrap_or_default());
                 let gap =
                     Loss { lines: lines.unwrap_or_default(), is_count_incomplete: lines.is_none(), from, until: from };
                 self.gap = Some(gap.with(self.gap));
@@ -123,13 +124,13 @@ impl Assembler {
             }
         };
 
-        self.last = record.at();
-        let mut entries = Vec::from_iter(self.close_gap(self.last));
+        self.last_record_at = record.at();
+        let mut entries = Vec::from_iter(self.close_gap(self.last_record_at));
         let since = self.since;
         let ends_line = record.ends_line();
 
-        let unfinished = &mut self.unfinished[record.source as usize];
-        let line = match unfinished.take() {
+        let unfinished_lines = &mut self.unfinished_lines[record.source as usize];
+        let line = match unfinished_lines.take() {
             Some(mut line) if line.time == record.time => {
                 line.bytes.extend(record.bytes);
                 line
@@ -145,7 +146,7 @@ impl Assembler {
         if ends_line || line.bytes.len() > LINE_LENGTH_MAX {
             entries.extend(line.into_line_since(since));
         } else {
-            *unfinished = Some(line);
+            *unfinished_lines = Some(line);
         }
         entries
     }
@@ -154,7 +155,7 @@ impl Assembler {
     pub fn finish(&mut self, now: Timestamp) -> Vec<LogEntry> {
         let since = self.since;
         let gap = self.close_gap(now);
-        let lines = std::mem::take(&mut self.unfinished).into_iter().flatten();
+        let lines = std::mem::take(&mut self.unfinished_lines).into_iter().flatten();
         lines.filter_map(|line| line.into_line_since(since)).chain(gap).collect()
     }
 

@@ -27,7 +27,7 @@ struct Watcher {
     readers: BTreeMap<i32, Vec<Arc<Backlog>>>,
 }
 
-/// Keeps a backlog up to date until it is dropped.
+/// Adds new log files to a reader's backlog of unread files, until it is dropped.
 #[derive(Debug)]
 pub struct Watch {
     descriptor: i32,
@@ -77,38 +77,40 @@ fn run(instance: &OwnedFd) {
     let mut events = inotify::Reader::new(instance, buffer.spare_capacity_mut());
 
     // The number of log files created in each directory that had events.
-    let mut created = BTreeMap::<i32, usize>::new();
+    let mut created_files = BTreeMap::<i32, usize>::new();
     let mut has_overflowed = false;
     loop {
         match events.next() {
             Ok(event) if event.events().contains(ReadFlags::QUEUE_OVERFLOW) => has_overflowed = true,
             Ok(event) if event.file_name().is_some_and(|name| name.to_bytes().ends_with(b"-json.log")) => {
-                *created.entry(event.wd()).or_default() += usize::from(event.events().contains(ReadFlags::CREATE));
+                *created_files.entry(event.wd()).or_default() +=
+                    usize::from(event.events().contains(ReadFlags::CREATE));
             }
             Ok(_) | Err(Errno::INTR) => {}
             Err(error) => return warn!(%error, "cannot watch container logs; new lines are not followed"),
         }
 
         if events.is_buffer_empty() {
-            notify(&std::mem::take(&mut created), std::mem::take(&mut has_overflowed));
+            notify(&std::mem::take(&mut created_files), std::mem::take(&mut has_overflowed));
             thread::sleep(BATCH_DELAY);
         }
     }
 }
 
-fn notify(created: &BTreeMap<i32, usize>, has_overflowed: bool) {
+fn notify(created_files: &BTreeMap<i32, usize>, has_overflowed: bool) {
     let mut affected = Vec::new();
     for (descriptor, readers) in &WATCHER.lock().readers {
-        let created = created.get(descriptor).copied();
-        if has_overflowed || created.is_some() {
-            affected.extend(readers.iter().map(|backlog| (Arc::clone(backlog), created.filter(|_| !has_overflowed))));
+        let created_files = created_files.get(descriptor).copied();
+        if has_overflowed || created_files.is_some() {
+            affected
+                .extend(readers.iter().map(|backlog| (Arc::clone(backlog), created_files.filter(|_| !has_overflowed))));
         }
     }
 
-    for (backlog, created) in affected {
+    for (backlog, created_files) in affected {
         // After a failure, the next scan opens the files or reports the gap.
-        if created != Some(0)
-            && let Err(error) = backlog.scan(created)
+        if created_files != Some(0)
+            && let Err(error) = backlog.scan(created_files)
         {
             warn!(%error, file = %backlog.path.display(), "cannot open a container log after its rotation");
         }

@@ -46,7 +46,7 @@ pub fn guard() -> ExitCode {
             restore_journal: PathBuf::new(),
         });
 
-        // The next server deletes the list when it takes over.
+        // The next server deletes the list of paused containers when it takes over.
         let pause_list_path = docker.pause_list_path();
         docker.resume_when_paused(docker.recorded_pauses(), || pause_list_path.exists()).await;
     });

@@ -1,4 +1,4 @@
-//! Docker volumes for restored data, and the temporary container in which a drill checks them.
+//! Docker volumes for restored data, and the temporary container in which a drill (a test restore) checks them.
 
 use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
@@ -18,7 +18,7 @@ use tokio::time::timeout;
 use crate::clock::now;
 use crate::docker;
 use crate::docker::create::{PIDS_MAX, saturating_i64};
-use crate::docker::volume::{LABEL_COPY, name};
+use crate::docker::volume::{LABEL_COPY, docker_volume_name};
 use crate::docker::{Docker, LABEL_CLUSTER, cause_message, error};
 
 /// Marks a check container, which is not a replica. Its value is the cluster's ID.
@@ -40,7 +40,7 @@ impl Docker {
     /// Creates an empty Docker volume under a new name. Under the name of a missing volume, it would count as that volume
     /// before it has the data.
     pub async fn create_scratch_volume(&self, volume: &VolumeName) -> Result<Location, Cause> {
-        let name = format!("{}.restore{}", name(&volume.project, &volume.volume), now().0);
+        let name = format!("{}.restore{}", docker_volume_name(&volume.project, &volume.volume), now().0);
         let labels = HashMap::from([
             (LABEL_CLUSTER.to_owned(), self.config().cluster.clone()),
             (LABEL_COPY.to_owned(), volume.to_string()),

@@ -186,22 +186,22 @@ mod tests {
     }
 
     /// The state after a crash that follows this number of renames.
-    fn interrupt(root: &Path, journal: &Path, done: usize) {
-        for Entry { rename, .. } in write_journal(journal, renames(root)).unwrap().iter().take(done) {
+    fn interrupt(root: &Path, journal: &Path, completed_renames: usize) {
+        for Entry { rename, .. } in write_journal(journal, renames(root)).unwrap().iter().take(completed_renames) {
             rename.run(&rename.from, &rename.to).unwrap();
         }
     }
 
     #[test]
     fn a_crash_after_any_rename_is_undone() {
-        for done in 0..=3 {
+        for completed_renames in 0..=3 {
             let directory = tempfile::tempdir().unwrap();
             let root = directory.path();
             let journal = directory.path().join("journal");
-            interrupt(root, &journal, done);
+            interrupt(root, &journal, completed_renames);
 
             undo(&journal).unwrap();
-            assert_eq!(rows(root), ["old", "old", ""], "after {done} renames");
+            assert_eq!(rows(root), ["old", "old", ""], "after {completed_renames} renames");
             assert!(!journal.exists());
         }
     }

@@ -20,7 +20,7 @@ use orca_model::volume::scan::{Content, DataPath, DesiredCopy, DesiredVolumes, L
 use orca_wire::identity::file;
 use tracing::warn;
 
-use crate::docker::create::container;
+use crate::docker::create::container_spec;
 use crate::docker::resolv_conf;
 use crate::docker::volume::{LABEL_COPY, is_anonymous};
 use crate::docker::{Docker, LABEL_CLUSTER, LABEL_REPLICA, LABEL_SERVICE, cause_message};
@@ -68,19 +68,19 @@ impl Docker {
     pub async fn scan_volumes(
         &self,
         desired: DesiredVolumes,
-        leftovers: &AnonymousVolumes,
+        anonymous_volumes: &AnonymousVolumes,
     ) -> Result<VolumeReport, Cause> {
-        let mut undeletable = BTreeMap::new();
+        let mut deletion_errors = BTreeMap::new();
         for copy in desired.copies.iter().filter(|copy| copy.delete) {
             if let Location::Docker(name) = &copy.location
                 && let Err(cause) = self.erase_volume(name).await
             {
-                undeletable.insert(name.clone(), cause_message(&cause));
+                deletion_errors.insert(name.clone(), cause_message(&cause));
             }
         }
 
         // In this order, each volume of a note or of a container is in the list of volumes unless it was deleted.
-        let notes = leftovers.read();
+        let notes = anonymous_volumes.read();
         let containers = self.list(&[]).await?;
         let listed =
             self.client()?.list_volumes(None::<ListVolumesOptions>).await.map_err(|error| self.cause(error))?;
@@ -94,26 +94,26 @@ impl Docker {
             Some((replica, (service, container.mounts.unwrap_or_default())))
         });
 
-        let scan = Scan { desired, undeletable, notes, mounts: mounts.collect(), volumes };
-        let leftovers = leftovers.clone();
+        let scan = Scan { desired, deletion_errors, notes, mounts: mounts.collect(), volumes };
+        let anonymous_volumes = anonymous_volumes.clone();
         // A host directory may be on a network file system that does not respond.
-        let reading = tokio::task::spawn_blocking(move || scan.report(&leftovers));
+        let reading = tokio::task::spawn_blocking(move || scan.report(&anonymous_volumes));
         reading.await.map_err(|error| Cause::Refused { reason: error.to_string() })
     }
 
     /// Removes a replica's container and those of its anonymous volumes that hold no data. With `erase`, removes all of
     /// them.
-    pub async fn retire(
+    pub async fn remove_and_retain_data(
         &self,
         (replica, service): (ReplicaId, &ServiceName),
         desired: Option<&DesiredReplica>,
         erase: bool,
-        leftovers: &AnonymousVolumes,
+        anonymous_volumes: &AnonymousVolumes,
     ) -> ActionResult {
         let mut disposable = Vec::new();
         if !erase {
-            let spec = desired.and_then(|desired| container(desired).ok());
-            match self.retain_anonymous_volumes((replica, service), spec, leftovers).await {
+            let spec = desired.and_then(|desired| container_spec(desired).ok());
+            match self.retain_anonymous_volumes((replica, service), spec, anonymous_volumes).await {
                 Ok(volumes) => disposable = volumes,
                 Err(cause) => return ActionResult::Failed(cause),
             }
@@ -138,7 +138,7 @@ impl Docker {
         &self,
         (replica, service): (ReplicaId, &ServiceName),
         desired: Option<&Container>,
-        leftovers: &AnonymousVolumes,
+        anonymous_volumes: &AnonymousVolumes,
     ) -> Result<Vec<String>, Cause> {
         let Some(id) = self.find(replica).await? else { return Ok(Vec::new()) };
         let mounts = self.inspect(&id).await?.and_then(|inspected| inspected.mounts).unwrap_or_default();
@@ -156,7 +156,7 @@ impl Docker {
             if is_ephemeral || source.is_some_and(|source| content(Path::new(&source)) == Content::Empty) {
                 disposable.push(name);
             } else {
-                leftovers.note(&name, &Leftover { replica, service: service.clone(), path, location })?;
+                anonymous_volumes.note(&name, &Leftover { replica, service: service.clone(), path, location })?;
             }
         }
         Ok(disposable)
@@ -166,14 +166,14 @@ impl Docker {
 /// The state that a scan reads from the engine, before it examines the file system.
 struct Scan {
     desired: DesiredVolumes,
-    undeletable: BTreeMap<String, String>,
+    deletion_errors: BTreeMap<String, String>,
     notes: BTreeMap<String, Leftover>,
     mounts: BTreeMap<ReplicaId, (ServiceName, Vec<MountPoint>)>,
     volumes: HashMap<String, Volume>,
 }
 
 impl Scan {
-    fn report(&self, leftovers: &AnonymousVolumes) -> VolumeReport {
+    fn report(&self, anonymous_volumes: &AnonymousVolumes) -> VolumeReport {
         let recorded: BTreeSet<&Location> = self.desired.copies.iter().map(|copy| &copy.location).collect();
         let mut report = VolumeReport { rescan: self.desired.rescan.clone(), ..VolumeReport::default() };
         report.copies = self.desired.copies.iter().map(|copy| (copy.clone(), self.presence(copy))).collect();
@@ -187,14 +187,14 @@ impl Scan {
 
         for (name, leftover) in &self.notes {
             if recorded.contains(&leftover.location) || !self.volumes.contains_key(name) {
-                leftovers.forget(name);
+                anonymous_volumes.forget(name);
             } else if !self.mounts.contains_key(&leftover.replica) {
                 report.leftovers.push(leftover.clone());
             }
         }
 
         let unrecorded = self.volumes.values().filter_map(|volume| {
-            let name = plain_name(volume).filter(|name| !recorded.contains(&Location::of_named_volume(name)))?;
+            let name = named_volume_of(volume).filter(|name| !recorded.contains(&Location::of_named_volume(name)))?;
             (content(Path::new(&volume.mountpoint)) == Content::Data).then_some(name)
         });
         report.unrecorded = unrecorded.collect();
@@ -205,7 +205,7 @@ impl Scan {
         match &copy.location {
             Location::Docker(name) if !self.volumes.contains_key(name) => Presence::Absent,
             Location::Docker(name) => {
-                let failure = self.undeletable.get(name).filter(|_| copy.delete);
+                let failure = self.deletion_errors.get(name).filter(|_| copy.delete);
                 failure.map_or(Presence::Present, |reason| Presence::Undeletable(reason.clone()))
             }
             Location::Host(path) => match fs::metadata(path) {
@@ -255,7 +255,7 @@ fn content(directory: &Path) -> Content {
 }
 
 /// The name of the named volume for which this Docker volume was created along with a container.
-fn plain_name(volume: &Volume) -> Option<VolumeName> {
+fn named_volume_of(volume: &Volume) -> Option<VolumeName> {
     if !volume.labels.contains_key(LABEL_CLUSTER) || volume.labels.contains_key(LABEL_COPY) {
         return None;
     }
@@ -289,7 +289,7 @@ mod tests {
 
         let scan = Scan {
             desired: DesiredVolumes::default(),
-            undeletable: BTreeMap::new(),
+            deletion_errors: BTreeMap::new(),
             notes: BTreeMap::new(),
             mounts: BTreeMap::from([(ReplicaId(1), (service, mounts))]),
             volumes,

@@ -1,4 +1,4 @@
-//! The Docker volumes at both ends of a move.
+//! The Docker volumes on the source and the target node when a volume is moved.
 
 use std::collections::{BTreeSet, HashMap};
 use std::path::PathBuf;
@@ -9,8 +9,8 @@ use orca_model::desired::DesiredReplica;
 use orca_model::volume::Location;
 use orca_transfer::docker::docker_name;
 
-use crate::docker::create::container;
-use crate::docker::volume::{LABEL_COPY, name};
+use crate::docker::create::container_spec;
+use crate::docker::volume::{LABEL_COPY, docker_volume_name};
 use crate::docker::{Docker, Error, LABEL_CLUSTER};
 
 /// Each copy of a volume that a node retains takes one name.
@@ -19,7 +19,7 @@ const NAMES_MAX: u32 = 1_000;
 impl Docker {
     /// A name for a copy of the volume that is neither `taken` nor in use on this node.
     pub async fn unused_location(&self, volume: &VolumeName, taken: &BTreeSet<Location>) -> Result<Location, Error> {
-        let plain_name = name(&volume.project, &volume.volume);
+        let plain_name = docker_volume_name(&volume.project, &volume.volume);
         for number in 1..=NAMES_MAX {
             let name = if number == 1 { plain_name.clone() } else { format!("{plain_name}.copy{number}") };
             let location = Location::Docker(name.clone());
@@ -50,7 +50,7 @@ impl Docker {
 
     /// Fails if a host path that the replica mounts is missing or forbidden on this node.
     pub fn check_host_paths(&self, replica: &DesiredReplica) -> Result<(), Error> {
-        Ok(self.check_mounts(container(replica)?)?)
+        Ok(self.check_mounts(container_spec(replica)?)?)
     }
 
     /// The directory in which the engine creates volumes.

@@ -22,8 +22,8 @@ pub(super) struct Limits {
 /// The counters of a cgroup since it was created; absent where they cannot be read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(crate) struct CgroupCounters {
-    pub(crate) periods: Option<u64>,
-    pub(crate) throttled: Option<u64>,
+    pub(crate) cpu_periods: Option<u64>,
+    pub(crate) throttled_periods: Option<u64>,
     pub(crate) oom_kills: Option<u64>,
 }
 
@@ -69,9 +69,9 @@ impl Cgroups {
         let memory = read_own(&self.memory, "memory.oom_control").or_else(|| read_own(&self.unified, "memory.events"));
 
         CgroupCounters {
-            periods: field(&cpu, "nr_periods"),
-            throttled: field(&cpu, "nr_throttled"),
-            oom_kills: memory.and_then(|memory| field(&memory, "oom_kill")),
+            cpu_periods: parse_counter(&cpu, "nr_periods"),
+            throttled_periods: parse_counter(&cpu, "nr_throttled"),
+            oom_kills: memory.and_then(|memory| parse_counter(&memory, "oom_kill")),
         }
     }
 
@@ -107,7 +107,7 @@ impl Cgroups {
             let limit = read_number(group.join("memory.limit_in_bytes")).filter(|limit| *limit < UNLIMITED_V1);
             if let Some(limit) = limit {
                 let stat = read(&group.join("memory.stat")).unwrap_or_default();
-                let cache = field(&stat, "total_inactive_file").unwrap_or(0);
+                let cache = parse_counter(&stat, "total_inactive_file").unwrap_or(0);
                 limits.restrict_memory(limit, read_number(group.join("memory.usage_in_bytes")), cache);
             }
         }
@@ -121,7 +121,7 @@ impl Cgroups {
             if let Some(limit) = limit {
                 let stat = read(&group.join("memory.stat")).unwrap_or_default();
                 let used = read_number(group.join("memory.current"));
-                limits.restrict_memory(limit, used, field(&stat, "inactive_file").unwrap_or(0));
+                limits.restrict_memory(limit, used, parse_counter(&stat, "inactive_file").unwrap_or(0));
             }
         }
 
@@ -176,7 +176,7 @@ fn quota_to_cpu(quota: u64, period: u64) -> Option<Cpu> {
 }
 
 /// Reads a counter from the kernel's `name value` lines.
-pub(crate) fn field(stat: &str, name: &str) -> Option<u64> {
+pub(crate) fn parse_counter(stat: &str, name: &str) -> Option<u64> {
     stat.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' ')?.trim().parse().ok())
 }
 
@@ -344,7 +344,7 @@ mod tests {
 
         let v1 = "1 0 0:1 / /cg/cpu rw - cgroup cgroup rw,cpu\n2 0 0:2 / /cg/memory rw - cgroup cgroup rw,memory\n";
         let v2 = "1 0 0:1 / /cg rw - cgroup2 cgroup2 rw\n";
-        let expected = CgroupCounters { periods: Some(90), throttled: Some(60), oom_kills: Some(2) };
+        let expected = CgroupCounters { cpu_periods: Some(90), throttled_periods: Some(60), oom_kills: Some(2) };
         assert_eq!(Cgroups::parse("2:cpu:/c1\n1:memory:/c1\n", v1).counters(read), expected);
         assert_eq!(Cgroups::parse("0::/c1\n", v2).counters(read), expected);
         assert_eq!(Cgroups::parse("0::/../c1\n", v2).counters(read), CgroupCounters::default());

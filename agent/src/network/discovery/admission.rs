@@ -1,5 +1,7 @@
-//! Triggers the admission of containers to [direct connections](super::direct). A query waits briefly for it, so that even a
-//! container's first connection is direct. A forwarded connection triggers it too, because a client may never query again.
+//! Admits a container to [direct connections](super::direct): registers it with the eBPF hooks that redirect its
+//! `connect` calls from a service's address to a replica. A DNS query triggers this and waits briefly, so that even a
+//! container's first connection is direct. A forwarded connection triggers it too, because a client may never query
+//! again.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -19,7 +21,7 @@ pub(super) async fn admit(address: IpAddr, caller: &Caller, state: &DiscoverySta
     let IpAddr::V4(address) = address.to_canonical() else { return };
     let Caller::Project { project, network } = caller else { return };
 
-    // Without tables, admitting a container would remove the kernel's entries of the previous process.
+    // Before the first routing tables, admitting a container would remove the eBPF map entries of the previous process.
     if !state.has_tables.load(Ordering::Relaxed) || !state.direct.needs_admission(address) {
         return;
     }

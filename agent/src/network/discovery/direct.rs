@@ -21,7 +21,7 @@ use std::time::Duration;
 
 use ipnet::Ipv4Net;
 use orca_dataplane::Services;
-use orca_dataplane::l4::direct::{Direct as Kernel, Service};
+use orca_dataplane::l4::direct::{Direct as ConnectHooks, Service};
 use orca_model::id::Label;
 use orca_model::route::Tables;
 use orca_wire::cause::error_chain;
@@ -104,16 +104,16 @@ impl DirectConnections {
         tasks.spawn(stale::run(changes));
 
         let task = DirectTask {
-            pins: switch.pins_of_containers(),
+            pins: switch.direct_connection_pins(),
             legacy: LegacyAddresses::load(directory.join("legacy-addresses.json"), docker.clone()),
-            was_off: switch.is_off(),
+            was_ebpf_disabled: switch.is_ebpf_disabled(),
             switch,
             docker,
             services,
             attached: tunnel.subscribe_to_attached(),
             tunnel,
             status: Arc::clone(&status),
-            kernel: None,
+            connect_hooks: None,
             is_unavailable: false,
             has_tables: false,
             tables: Arc::default(),
@@ -173,13 +173,13 @@ fn is_admitted(status: &RwLock<DirectStatus>, address: Ipv4Addr) -> Option<bool>
 struct DirectTask {
     pins: PathBuf,
     switch: EbpfSwitch,
-    was_off: bool,
+    was_ebpf_disabled: bool,
     docker: Docker,
     services: Services,
     tunnel: TunnelHandle,
     attached: watch::Receiver<AttachedContainers>,
     status: Arc<RwLock<DirectStatus>>,
-    kernel: Option<Kernel>,
+    connect_hooks: Option<ConnectHooks>,
     /// eBPF was tried and is unavailable.
     is_unavailable: bool,
     has_tables: bool,
@@ -216,7 +216,7 @@ impl DirectTask {
             DirectRequest::Apply(tables, done) => {
                 self.tables = tables;
                 let is_first = !std::mem::replace(&mut self.has_tables, true);
-                if is_first && (Kernel::is_pinned(&self.pins) || self.tunnel.is_open()) {
+                if is_first && (ConnectHooks::is_pinned(&self.pins) || self.tunnel.is_open()) {
                     self.resume().await;
                 }
                 let has_legacy_changed = self.legacy.update(&self.tables).await;
@@ -238,13 +238,13 @@ impl DirectTask {
     }
 
     async fn check_switch(&mut self) {
-        let is_off = self.switch.is_off();
-        if std::mem::replace(&mut self.was_off, is_off) == is_off {
+        let is_ebpf_disabled = self.switch.is_ebpf_disabled();
+        if std::mem::replace(&mut self.was_ebpf_disabled, is_ebpf_disabled) == is_ebpf_disabled {
             return;
         }
 
         self.is_unavailable = false;
-        if is_off {
+        if is_ebpf_disabled {
             self.remove().await;
         } else if self.has_tables {
             self.apply().await;
@@ -263,11 +263,11 @@ impl DirectTask {
     /// Resumes from the state that an earlier process left.
     async fn resume(&mut self) {
         self.networks = local_replicas::routed_networks(&self.tables);
-        let Ok(Ok(networks)) = timeout(DOCKER_TIMEOUT, self.docker.projects()).await else { return };
+        let Ok(Ok(networks)) = timeout(DOCKER_TIMEOUT, self.docker.project_subnets()).await else { return };
         self.networks = networks.into_iter().map(|(project, network)| (network, project)).collect();
         // Any replica that is missing from the tables may be draining.
         let Ok(Ok(members)) = timeout(DOCKER_TIMEOUT, self.docker.network_members()).await else { return };
-        self.drains.serving =
+        self.drains.serving_replicas =
             members.into_iter().map(|member| (member.replica, (member.service, member.port.unwrap_or(0)))).collect();
     }
 
@@ -290,7 +290,7 @@ impl DirectTask {
         let has_callers = |network: &Ipv4Net| candidates.iter().any(|(candidate, _)| candidate.network == *network);
         self.networks.retain(|network, project| projects.contains(&*project) || has_callers(network));
 
-        let mut entries = local_replicas::services(&tables, &self.networks, overlay);
+        let mut entries = local_replicas::connect_hook_entries(&tables, &self.networks, overlay);
         entries.extend(self.legacy.entries(&tables));
         let mut remote = local_replicas::remote_replica_ids(&tables, &entries);
         let replicas = entries.iter().flat_map(|entry| &entry.replicas).map(|(address, _)| *address.ip()).collect();
@@ -301,7 +301,7 @@ impl DirectTask {
             self.write(entries).await;
         }
 
-        let local = match self.kernel {
+        let local = match self.connect_hooks {
             Some(_) => local_replicas::directly_reachable_replicas(&tables, &self.networks, overlay),
             None => {
                 remote.clear();
@@ -329,43 +329,43 @@ impl DirectTask {
         let networks = self.networks.keys().copied().chain(self.tables.overlay.iter().map(|overlay| overlay.range));
         // Without a tunnel, the blocks may be the addresses of other hosts.
         let is_open = self.tunnel.is_open();
-        let lost = stale::lost_blocks(&self.tables, |node| !is_open || self.tunnel.reaches(node));
+        let lost_node_ranges = stale::lost_blocks(&self.tables, |node| !is_open || self.tunnel.reaches(node));
 
         self.destinations.send_replace(Destinations {
             callers: callers.collect(),
             networks: networks.collect(),
             replicas,
-            lost,
+            lost_node_ranges,
         });
     }
 
     /// Loads the programs, if the kernel supports them.
     async fn load(&mut self) {
-        if self.kernel.is_some() || self.is_unavailable || self.was_off {
+        if self.connect_hooks.is_some() || self.is_unavailable || self.was_ebpf_disabled {
             return;
         }
 
         let pins = self.pins.clone();
-        let opened = spawn_blocking(move || Kernel::open(&pins).map_err(|error| error_chain(&error))).await;
+        let opened = spawn_blocking(move || ConnectHooks::open(&pins).map_err(|error| error_chain(&error))).await;
         match opened.unwrap_or_else(|panicked| Err(panicked.to_string())) {
-            Ok(kernel) => {
+            Ok(connect_hooks) => {
                 self.set_description("eBPF connects containers directly to replicas".to_owned());
-                self.kernel = Some(kernel);
+                self.connect_hooks = Some(connect_hooks);
             }
             Err(reason) => self.disable(&reason).await,
         }
     }
 
     async fn write(&mut self, entries: Vec<Service>) {
-        let Some(mut kernel) = self.kernel.take() else { return };
+        let Some(mut connect_hooks) = self.connect_hooks.take() else { return };
         let written = spawn_blocking(move || {
-            let written = kernel.apply(&entries).or_else(|_| kernel.apply(&entries));
-            (kernel, written)
+            let written = connect_hooks.apply(&entries).or_else(|_| connect_hooks.apply(&entries));
+            (connect_hooks, written)
         });
 
         let reason = match written.await {
-            Ok((kernel, Ok(()))) => {
-                self.kernel = Some(kernel);
+            Ok((connect_hooks, Ok(()))) => {
+                self.connect_hooks = Some(connect_hooks);
                 return;
             }
             Ok((_, Err(error))) => error_chain(&error),
@@ -388,7 +388,7 @@ impl DirectTask {
     /// Removes all eBPF state from the kernel, including any left by an earlier process.
     async fn remove(&mut self) {
         *self.status.write() = DirectStatus::default();
-        remove_from_kernel(self.kernel.take(), self.pins.clone(), Kernel::detach).await;
+        remove_from_kernel(self.connect_hooks.take(), self.pins.clone(), ConnectHooks::detach).await;
     }
 
     /// Starts redirecting the connections of a client that has sent a query, if it is an Orca container.
@@ -418,7 +418,7 @@ impl DirectTask {
 
     /// The container at this address. `None` without a lookup if it could not be admitted anyway.
     async fn find_container(&mut self, address: Ipv4Addr, project: Label) -> Option<RunningContainer> {
-        self.kernel.as_ref()?;
+        self.connect_hooks.as_ref()?;
         let members = timeout(DOCKER_TIMEOUT, self.docker.network_members()).await.ok()?.ok()?;
         let replica = members.into_iter().find(|member| member.address == address)?.replica;
         let (pid, is_on_host_network) = timeout(DOCKER_TIMEOUT, self.docker.process(replica)).await.ok()?.ok()??;
@@ -426,18 +426,20 @@ impl DirectTask {
     }
 
     async fn admit(&mut self, candidates: Vec<Candidate>) {
-        let Some(mut kernel) = self.kernel.take_if(|_| !candidates.is_empty()) else { return };
+        let Some(mut connect_hooks) = self.connect_hooks.take_if(|_| !candidates.is_empty()) else { return };
         let admitted = spawn_blocking(move || {
-            let results: Vec<_> =
-                candidates.into_iter().map(|candidate| (candidate, admit_container(&mut kernel, candidate))).collect();
-            (kernel, results)
+            let results: Vec<_> = candidates
+                .into_iter()
+                .map(|candidate| (candidate, admit_container(&mut connect_hooks, candidate)))
+                .collect();
+            (connect_hooks, results)
         });
 
-        let (kernel, results) = match admitted.await {
+        let (connect_hooks, results) = match admitted.await {
             Ok(admitted) => admitted,
             Err(panicked) => return self.disable(&panicked.to_string()).await,
         };
-        self.kernel = Some(kernel);
+        self.connect_hooks = Some(connect_hooks);
 
         for (Candidate { address, pid, is_attached, .. }, result) in results {
             // The kernel also denies access to a process that has just exited.
@@ -467,13 +469,13 @@ impl DirectTask {
 }
 
 fn admit_container(
-    kernel: &mut Kernel,
+    connect_hooks: &mut ConnectHooks,
     Candidate { network, pid, is_attached, .. }: Candidate,
 ) -> io::Result<Namespace> {
     let (namespace, file) = Namespace::open(pid)?;
     match is_attached {
-        true => kernel.admit_attached(file, network.network())?,
-        false => kernel.admit(file, network.network())?,
+        true => connect_hooks.admit_attached(file, network.network())?,
+        false => connect_hooks.admit(file, network.network())?,
     }
     Ok(namespace)
 }

@@ -170,7 +170,7 @@ impl ExternalResolver {
         let mut servers = self.servers.lock();
         if servers.loaded_at.is_none_or(|loaded_at| loaded_at.elapsed() > CONFIG_RELOAD_INTERVAL) {
             let configured =
-                Config::of_host().servers.into_iter().filter(|server| *server != IpAddr::V4(self.resolver));
+                Config::for_host().servers.into_iter().filter(|server| *server != IpAddr::V4(self.resolver));
             servers.addresses = configured.map(|server| SocketAddr::new(server, PORT)).collect();
             servers.loaded_at = Some(Instant::now());
         }

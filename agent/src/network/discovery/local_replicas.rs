@@ -31,14 +31,14 @@ pub fn replicas(upstream: &Upstream, network: Ipv4Net) -> impl Iterator<Item = (
 
 /// The address of a replica, if it is on this node and in this network.
 pub fn address_in(backend: &Backend, network: Ipv4Net) -> Option<SocketAddrV4> {
-    match backend.reach.address()? {
+    match backend.location.address()? {
         SocketAddr::V4(address) if network.contains(address.ip()) => Some(address),
         SocketAddr::V4(_) | SocketAddr::V6(_) => None,
     }
 }
 
 /// The entries of the connect hooks for containers in these networks. `overlay` is `None` unless the tunnel is open.
-pub fn services(tables: &Tables, networks: &Networks, overlay: Option<&Overlay>) -> Vec<Service> {
+pub fn connect_hook_entries(tables: &Tables, networks: &Networks, overlay: Option<&Overlay>) -> Vec<Service> {
     let by_project = group_by_project(networks);
     let mut entries = Vec::new();
 
@@ -78,14 +78,14 @@ fn service_entry(upstream: &Upstream, network: Ipv4Net, is_routed: bool) -> Opti
     }
 
     // The forwarder also gets the connections whose requests have to be counted.
-    let is_shared = upstream.measured || (has_canary && !reaches_all);
+    let is_shared = upstream.is_canary_measured || (has_canary && !reaches_all);
     let network = network.network();
     (!selected.is_empty()).then_some(Service { network, address, is_shared, needs_tunnel, replicas: selected })
 }
 
 /// The address of a replica behind a working tunnel.
 pub fn routed_address(backend: &Backend) -> Option<SocketAddrV4> {
-    match backend.routed? {
+    match backend.overlay_address? {
         SocketAddr::V4(address) => Some(address),
         SocketAddr::V6(_) => None,
     }
@@ -138,7 +138,7 @@ pub fn is_from_container(
     range: Option<Ipv4Net>,
 ) -> bool {
     let remote = remote.to_canonical();
-    // Index 0 of a block is the node itself.
+    // The first /24 of a node's /16 is reserved for the node itself.
     let is_routed = |address: Ipv4Addr| range.is_some_and(|range| range.contains(&address)) && address.octets()[2] != 0;
     let is_in_networks = networks.iter().any(|network| network.contains(&remote));
     !remote.is_loopback()
@@ -170,8 +170,8 @@ mod tests {
             let (location, weight) = replica.split_once(" x").unwrap_or((*replica, "1"));
             backend.weight = weight.parse().unwrap();
             match location.split_once(' ') {
-                Some(("here", address)) => backend.reach = BackendLocation::Local(address.parse().unwrap()),
-                Some((_, address)) => backend.routed = Some(address.parse().unwrap()),
+                Some(("here", address)) => backend.location = BackendLocation::Local(address.parse().unwrap()),
+                Some((_, address)) => backend.overlay_address = Some(address.parse().unwrap()),
                 None => {}
             }
         }
@@ -199,7 +199,7 @@ mod tests {
     fn entries(db: Upstream, networks: &[&str], overlay: Option<&Overlay>) -> String {
         let networks = networks.iter().map(|network| (*network, "shop")).chain([("172.19.0.0/16", "blog")]);
         let networks = networks.map(|(network, project)| (network.parse().unwrap(), Label::new(project).unwrap()));
-        let entries = services(&tables(db), &networks.collect(), overlay);
+        let entries = connect_hook_entries(&tables(db), &networks.collect(), overlay);
         let lines = entries.iter().map(|Service { network, address, is_shared, needs_tunnel, replicas }| {
             let replicas: Vec<_> = replicas.iter().map(|(replica, weight)| format!("{replica} x{weight}")).collect();
             let shared = if *is_shared { " shared" } else { "" };
@@ -249,7 +249,10 @@ mod tests {
         assert_eq!(routed_entries(db(&[remote_replica, "mesh"])), "10.224.1.0 attached :80 -> 10.225.1.2:80 x1");
         let tables = tables(db(&["mesh", remote_replica]));
         let networks = [(ROUTED.parse().unwrap(), Label::new("shop").unwrap())].into();
-        assert_eq!(remote_replica_ids(&tables, &services(&tables, &networks, Some(&overlay()))), [ReplicaId(2)].into());
+        assert_eq!(
+            remote_replica_ids(&tables, &connect_hook_entries(&tables, &networks, Some(&overlay()))),
+            [ReplicaId(2)].into()
+        );
     }
 
     fn entries_with_tunnel(replicas: &[&str]) -> String {
@@ -281,7 +284,7 @@ mod tests {
             "10.224.1.0 :80 shared -> 10.224.1.2:80 x8"
         );
         assert_eq!(
-            routed_entries(Upstream { measured: true, ..db(&[local_replica]) }),
+            routed_entries(Upstream { is_canary_measured: true, ..db(&[local_replica]) }),
             "10.224.1.0 :80 shared -> 10.224.1.2:80 x8"
         );
     }

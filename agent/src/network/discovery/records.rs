@@ -22,34 +22,34 @@ pub(super) struct ListenerCoverage {
     /// Neither eBPF nor nftables is available.
     pub only_declared_ports: bool,
     /// Addresses at which another process would respond.
-    pub taken: BTreeSet<Ipv4Addr>,
+    pub occupied_addresses: BTreeSet<Ipv4Addr>,
 }
 
-/// `own` is the caller's address if the caller is a replica of the service.
+/// `caller_address` is the caller's address if the caller is a replica of the service.
 pub(super) fn addresses(
     service: NamedService<'_>,
     caller: &Caller,
-    own: Option<Ipv4Addr>,
+    caller_address: Option<Ipv4Addr>,
     tables: &Tables,
     coverage: &ListenerCoverage,
 ) -> Vec<Ipv4Addr> {
     let upstream = service.upstream;
-    let virtual_address = upstream.endpoint.address.filter(|address| !coverage.taken.contains(address));
+    let virtual_address = upstream.endpoint.address.filter(|address| !coverage.occupied_addresses.contains(address));
     let Caller::Project { network, .. } = *caller else { return Vec::from_iter(virtual_address) };
 
     if service.lists_replicas {
         // The tables do not list a replica that has only just started.
         let mut all = all_replicas(service, network, tables, coverage);
-        all.extend(own);
+        all.extend(caller_address);
         return Vec::from_iter(all);
     }
 
-    if let Some(own) = own {
-        return vec![own];
+    if let Some(caller_address) = caller_address {
+        return vec![caller_address];
     }
 
-    // A call to a replica's own address would not count for the verdict on a canary.
-    let is_measured = upstream.measured && upstream.endpoint.port.is_some();
+    // While a canary is measured, calls must use the virtual address, or they would not count toward its promotion.
+    let is_measured = upstream.is_canary_measured && upstream.endpoint.port.is_some();
     if let Some(address) = virtual_address.filter(|_| !coverage.only_declared_ports || is_measured) {
         return vec![address];
     }

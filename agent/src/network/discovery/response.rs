@@ -113,18 +113,19 @@ pub(super) fn classify_unresolved(
     tables: &Tables,
     caller: &Caller,
 ) -> Option<(Observation, RecordType)> {
-    let Caller::Project { project: own, .. } = caller else { return None };
+    let Caller::Project { project: caller_project, .. } = caller else { return None };
     let query = Message::from_vec(packet).ok()?;
     let question = query.queries.first()?;
     let name = normalized_name(question);
     let name = name::strip_search_domain(&name);
 
     let target = name::qualify(name, caller)?;
-    let is_project = target.project == *own || tables.services.keys().any(|known| known.project == target.project);
+    let is_project =
+        target.project == *caller_project || tables.services.keys().any(|known| known.project == target.project);
     let observation = match name::find_service(name, tables, caller) {
         Some(service) if caller.may_use(service.name, &service.upstream.endpoint) => return None,
-        Some(_) => Observation::Denied { caller: own.clone(), target },
-        None if is_project => Observation::UnknownName { caller: own.clone(), name: name.to_owned() },
+        Some(_) => Observation::Denied { caller: caller_project.clone(), target },
+        None if is_project => Observation::UnknownName { caller: caller_project.clone(), name: name.to_owned() },
         None => return None,
     };
 
@@ -254,9 +255,9 @@ pub(super) mod tests {
     }
 
     /// The addresses that a container of `shop` receives.
-    fn addresses(name: &str, own: Option<Ipv4Addr>, tables: &Tables, coverage: &ListenerCoverage) -> String {
+    fn addresses(name: &str, caller_address: Option<Ipv4Addr>, tables: &Tables, coverage: &ListenerCoverage) -> String {
         let service = address_query(name, tables).service;
-        format!("{:?}", records::addresses(service, &container("shop"), own, tables, coverage))
+        format!("{:?}", records::addresses(service, &container("shop"), caller_address, tables, coverage))
     }
 
     pub fn format_response(response: &[u8]) -> String {
@@ -378,7 +379,7 @@ pub(super) mod tests {
         assert_eq!(addresses("far.", None, &tables, &coverage), "[10.212.0.17]");
 
         for upstream in tables.services.values_mut() {
-            Arc::make_mut(upstream).measured = true;
+            Arc::make_mut(upstream).is_canary_measured = true;
         }
         assert_eq!(addresses("cache.", None, &tables, &coverage), "[10.212.0.16]");
     }

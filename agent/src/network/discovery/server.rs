@@ -140,13 +140,16 @@ async fn respond(query: &[u8], origin: Origin, state: &DiscoveryState, external:
             Some(response)
         }
         Reply::Addresses(query) => {
-            let own = own_address(origin.client, query.service, state).await;
-            if own.is_none() {
+            let caller_address = own_address(origin.client, query.service, state).await;
+            if caller_address.is_none() {
                 admission::admit(origin.client, &caller, state).await;
             }
 
             let coverage = Arc::clone(&state.coverage.read());
-            query.respond(records::addresses(query.service, &caller, own, &tables, &coverage), origin.transport)
+            query.respond(
+                records::addresses(query.service, &caller, caller_address, &tables, &coverage),
+                origin.transport,
+            )
         }
         Reply::Local if origin.server == network::direct_resolver(range) => {
             error_response(query, ResponseCode::Refused)
@@ -169,14 +172,14 @@ async fn respond(query: &[u8], origin: Origin, state: &DiscoveryState, external:
 
 /// The current tables, or the announced ones if the query may be for a service that they add.
 async fn tables_for_query(query: &[u8], caller: &Caller, state: &DiscoveryState) -> Arc<Tables> {
-    let announced = *state.announced.borrow();
+    let announced_version = *state.announced_version.borrow();
     let current = Arc::clone(&state.tables.borrow());
-    if current.number >= announced || classify_unresolved(query, &current, caller).is_none() {
+    if current.number >= announced_version || classify_unresolved(query, &current, caller).is_none() {
         return current;
     }
 
     let mut updates = state.tables.clone();
-    match timeout(TABLES_TIMEOUT, updates.wait_for(|tables| tables.number >= announced)).await {
+    match timeout(TABLES_TIMEOUT, updates.wait_for(|tables| tables.number >= announced_version)).await {
         Ok(Ok(tables)) => Arc::clone(&tables),
         Ok(Err(_)) | Err(_) => current,
     }
@@ -185,12 +188,12 @@ async fn tables_for_query(query: &[u8], caller: &Caller, state: &DiscoveryState)
 /// The client's address, if it is a replica of the service.
 async fn own_address(client: IpAddr, service: NamedService<'_>, state: &DiscoveryState) -> Option<Ipv4Addr> {
     let IpAddr::V4(client) = client.to_canonical() else { return None };
-    let is_listed = service
+    let is_replica_in_tables = service
         .upstream
         .replicas()
-        .any(|backend| backend.reach.address().is_some_and(|address| address.ip() == client));
+        .any(|backend| backend.location.address().is_some_and(|address| address.ip() == client));
 
-    state.docker.address_owners().is_replica_of(client, service.name, is_listed).await.then_some(client)
+    state.docker.address_owners().is_replica_of(client, service.name, is_replica_in_tables).await.then_some(client)
 }
 
 /// Counts a failed lookup for the node's report. Returns whether the query has the form of a service's name.

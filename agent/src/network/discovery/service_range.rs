@@ -1,4 +1,5 @@
-//! Opens the service range on this node: adds its route, checks that no other Orca server uses it, and starts the listeners.
+//! Opens the service range (`service_cidr`, the virtual addresses of services) on this node: adds its route, checks
+//! that no other Orca server uses it, and starts the listeners.
 
 use std::io;
 use std::net::Ipv4Addr;
@@ -21,7 +22,7 @@ use crate::docker::listening;
 pub struct ServiceRange {
     pub range: Ipv4Net,
     /// Whether eBPF was disabled when the range was opened.
-    pub is_off: bool,
+    pub is_ebpf_disabled: bool,
     pub listeners: Listeners,
 }
 
@@ -33,8 +34,8 @@ impl ServiceRange {
         previous: Option<ServiceRange>,
         state: &Arc<DiscoveryState>,
     ) -> (Result<ServiceRange, DiscoveryError>, Option<SteeringUnavailable>) {
-        let is_off = state.switch.is_off();
-        let pins = state.switch.pins_of_containers();
+        let is_ebpf_disabled = state.switch.is_ebpf_disabled();
+        let pins = state.switch.direct_connection_pins();
         let previous = previous.filter(|previous| previous.range == range);
         let _lock = match previous.is_none().then(|| claim(range, state)).transpose() {
             Ok(lock) => lock,
@@ -44,11 +45,11 @@ impl ServiceRange {
             }
         };
 
-        let steered = match is_off {
+        let steered = match is_ebpf_disabled {
             true => Err(SteeringUnavailable::Disabled),
             false => Listeners::steer(range, pins.clone(), state).await,
         };
-        let (listeners, not_steered) = match (steered, previous) {
+        let (listeners, steering_failure) = match (steered, previous) {
             (Ok(listeners), _) => (Ok(listeners), None),
             (Err(reason), Some(previous)) if !previous.listeners.is_steered() => (Ok(previous.listeners), Some(reason)),
             (Err(reason), _previous) => {
@@ -67,13 +68,13 @@ impl ServiceRange {
             warn!(%error, %range, "cannot remove the eBPF program that another data directory left for the range");
         }
 
-        (listeners.map(|listeners| ServiceRange { range, is_off, listeners }), not_steered)
+        (listeners.map(|listeners| ServiceRange { range, is_ebpf_disabled, listeners }), steering_failure)
     }
 }
 
 /// Removes the program of an earlier process, which refuses all traffic to its range.
 pub fn remove_lookup_program(state: &DiscoveryState) {
-    match Lookup::remove(&state.switch.pins_of_containers()) {
+    match Lookup::remove(&state.switch.direct_connection_pins()) {
         // An unprivileged process cannot even see whether there is one.
         Err(error) if error.kind() != io::ErrorKind::PermissionDenied => {
             warn!(error = error_chain(&error), "cannot remove the eBPF program for service addresses");
@@ -86,8 +87,8 @@ pub fn remove_lookup_program(state: &DiscoveryState) {
 fn claim(range: Ipv4Net, state: &DiscoveryState) -> Result<UnixDatagram, DiscoveryError> {
     // Loopback addresses are already local.
     if !range.network().is_loopback() {
-        if let Some(taken) = route::overlapping_route(range) {
-            return Err(DiscoveryError::Overlap { range, taken });
+        if let Some(existing_route) = route::overlapping_route(range) {
+            return Err(DiscoveryError::Overlap { range, existing_route });
         }
         route::make_local(range).map_err(|source| DiscoveryError::from_io(range, source))?;
     }

@@ -37,7 +37,7 @@ impl Directory {
     }
 
     fn switch(&self) -> EbpfSwitch {
-        EbpfSwitch::of(self.0.path().to_owned())
+        EbpfSwitch::in_directory(self.0.path().to_owned())
     }
 }
 
@@ -65,7 +65,7 @@ fn in_namespace<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) ->
 
 /// Runs service discovery for a node with the given tables, and a container beside it that the test controls.
 fn with_node_and_container(
-    is_steered: bool,
+    is_ebpf_enabled: bool,
     tables: impl FnOnce() -> Tables + Send + 'static,
     container: impl FnOnce(&Container) + Send + 'static,
 ) {
@@ -94,7 +94,7 @@ fn with_node_and_container(
         ip("link set n0 master br0 up");
 
         let directory = Directory::new();
-        directory.switch().set_enabled(is_steered).unwrap();
+        directory.switch().set_enabled(is_ebpf_enabled).unwrap();
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
         runtime.block_on(async {
             let mesh: Arc<dyn MeshConnector> = Arc::new(EchoingPeer);
@@ -198,8 +198,8 @@ impl Container {
     }
 }
 
-fn endpoint(last: u8, internal: bool) -> Endpoint {
-    Endpoint { address: Some([10, 212, 0, last].into()), port: Some(6379), internal }
+fn endpoint(last_octet: u8, internal: bool) -> Endpoint {
+    Endpoint { address: Some([10, 212, 0, last_octet].into()), port: Some(6379), internal }
 }
 
 fn tables(services: impl IntoIterator<Item = (&'static str, Arc<Upstream>)>) -> Tables {
@@ -250,8 +250,8 @@ fn containers_reach_services_by_name_wherever_their_replicas_are() {
     }
 }
 
-fn reach_services(is_steered: bool) {
-    with_node_and_container(is_steered, cache_and_remote_services, move |container| {
+fn reach_services(is_ebpf_enabled: bool) {
+    with_node_and_container(is_ebpf_enabled, cache_and_remote_services, move |container| {
         assert_eq!(container.resolve(IN_SHOP, "near."), "NoError 10.212.0.16 1s");
         assert_eq!(container.resolve(IN_SHOP, "cache."), "NoError 10.212.0.17 1s");
         assert_eq!(container.resolve(IN_BLOG, "far.shop."), "NoError 10.212.0.18 1s");
@@ -310,8 +310,8 @@ fn cache_and_remote_services() -> Tables {
     ])
 }
 
-fn web_upstream(last: u8, port: u16) -> Arc<Upstream> {
-    upstream(Endpoint { port: Some(port), ..endpoint(last, false) }, &[replica("web")])
+fn web_upstream(last_octet: u8, port: u16) -> Arc<Upstream> {
+    upstream(Endpoint { port: Some(port), ..endpoint(last_octet, false) }, &[replica("web")])
 }
 
 #[test]
@@ -321,8 +321,8 @@ fn a_project_reaches_every_port_of_its_services() {
     }
 }
 
-fn reach_every_port(is_steered: bool) {
-    with_node_and_container(is_steered, services_with_undeclared_ports, |container| {
+fn reach_every_port(is_ebpf_enabled: bool) {
+    with_node_and_container(is_ebpf_enabled, services_with_undeclared_ports, |container| {
         assert_eq!(container.resolve(IN_SHOP, "far."), "NoError 10.212.0.18 1s");
         assert_eq!(container.request(IN_BLOG, "10.212.0.16:6379", "a").unwrap(), "cache a");
 
@@ -357,8 +357,8 @@ fn services_with_undeclared_ports() -> Tables {
     ])
 }
 
-fn portless_endpoint(last: u8) -> Endpoint {
-    Endpoint { port: None, ..endpoint(last, true) }
+fn portless_endpoint(last_octet: u8) -> Endpoint {
+    Endpoint { port: None, ..endpoint(last_octet, true) }
 }
 
 /// Services whose only replicas are unready. They hold no connections.
@@ -386,8 +386,8 @@ fn only_its_own_project_reaches_an_unready_replica() {
         return;
     }
 
-    for is_steered in [true, false] {
-        with_node_and_container(is_steered, unready_services, |container| {
+    for is_ebpf_enabled in [true, false] {
+        with_node_and_container(is_ebpf_enabled, unready_services, |container| {
             assert_eq!(container.resolve(IN_SHOP, "self."), "NoError 172.30.0.2 1s");
             assert_eq!(container.resolve(IN_SHOP, "tasks.far."), "NoError 10.212.255.252 1s");
             assert!(container.request(IN_SHOP, "10.212.0.16:6379", "a").is_err(), "the declared port needs readiness");
@@ -406,7 +406,7 @@ fn only_its_own_project_reaches_an_unready_replica() {
 
 fn stopped_service() -> Tables {
     let mut stopped = upstream(endpoint(16, false), &[]);
-    Arc::make_mut(&mut stopped).absence = orca_model::route::NoBackendReason::Stopped;
+    Arc::make_mut(&mut stopped).no_backend_reason = orca_model::route::NoBackendReason::Stopped;
     tables([("shop/stopped", stopped)])
 }
 

@@ -97,7 +97,7 @@ fn open_sockets(range: Ipv4Net, state: &DiscoveryState) -> io::Result<(TcpListen
 
 async fn install(range: Ipv4Net, state: &DiscoveryState) -> io::Result<()> {
     let table = state.switch.tproxy_table();
-    let first = network::address(range, network::FIRST).ok_or(io::ErrorKind::InvalidInput)?;
+    let first = network::address(range, network::FIRST_SERVICE_OFFSET).ok_or(io::ErrorKind::InvalidInput)?;
 
     spawn_blocking(move || table.install(&(first..=range.broadcast()), listener_address(range))).await?
 }

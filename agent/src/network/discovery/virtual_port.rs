@@ -173,12 +173,12 @@ fn resolver_addresses(range: Ipv4Net) -> [Ipv4Addr; 2] {
 fn bind_resolver(address: Ipv4Addr, state: &DiscoveryState) -> io::Result<(TcpListener, Datagrams)> {
     // A service may expose this port on all addresses of the node. The resolver's socket takes precedence.
     let is_exposed = state.tables.borrow().exposed.keys().any(|port| port.number.get() == server::PORT);
-    let share =
+    let sharing =
         if state.is_successor || is_exposed { PortSharing::WithOtherOrcaProcess } else { PortSharing::Exclusive };
 
     let address = SocketAddr::from((address, server::PORT));
     let inherited = state.sockets.get(RESOLVER, |local| local == address);
-    let (connections, datagrams) = inherited.map_or_else(|| socket::bind_tcp_and_udp(address, share), Ok)?;
+    let (connections, datagrams) = inherited.map_or_else(|| socket::bind_tcp_and_udp(address, sharing), Ok)?;
 
     Ok((connections, Datagrams::new(datagrams)?))
 }
@@ -231,7 +231,7 @@ fn bind_services(
     let desired: BTreeMap<_, _> = declared_ports(tables).collect();
     bound.retain(|address, _| desired.contains_key(address));
 
-    let mut taken = BTreeSet::new();
+    let mut occupied_addresses = BTreeSet::new();
     for (address, service) in desired {
         if bound.contains_key(&address) {
             continue;
@@ -246,10 +246,10 @@ fn bind_services(
                     "a service is reachable by name only from nodes that run one of its replicas: another process \
                      listens on its port on all addresses of this node"
                 );
-                taken.insert(*address.ip());
+                occupied_addresses.insert(*address.ip());
             }
         }
     }
 
-    taken
+    occupied_addresses
 }

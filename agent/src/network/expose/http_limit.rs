@@ -21,7 +21,7 @@ pub struct HttpLimit {
     proxy_limit: Arc<ConnectionLimit>,
     ports: BTreeSet<ExposedPort>,
     /// The number of rejections that need no further warning; `None` before the first reading.
-    reported: Option<u64>,
+    reported_rejections: Option<u64>,
     warned_at: Option<Instant>,
 }
 
@@ -57,13 +57,15 @@ impl HttpLimit {
     /// The number of rejections to report now, if any.
     fn take_unreported(&mut self, total: u64, now: Instant) -> Option<u64> {
         // The kernel's counters may be older than this process, and restart when the programs are reloaded.
-        let reported = self.reported.map_or(total, |reported| reported.min(total));
-        let is_due = total > reported && self.warned_at.is_none_or(|at| now.duration_since(at) >= WARNING_INTERVAL);
-        self.reported = Some(if is_due { total } else { reported });
+        let reported_rejections =
+            self.reported_rejections.map_or(total, |reported_rejections| reported_rejections.min(total));
+        let is_due =
+            total > reported_rejections && self.warned_at.is_none_or(|at| now.duration_since(at) >= WARNING_INTERVAL);
+        self.reported_rejections = Some(if is_due { total } else { reported_rejections });
         if is_due {
             self.warned_at = Some(now);
         }
-        is_due.then_some(total - reported)
+        is_due.then_some(total - reported_rejections)
     }
 }
 
@@ -95,8 +97,8 @@ mod tests {
         let mut limit = HttpLimit::default();
         let start = Instant::now();
         let readings = [(900, 0), (905, 5), (920, 10), (920, 65), (0, 130), (3, 135)];
-        let reported =
+        let reported_rejections =
             readings.map(|(total, seconds)| limit.take_unreported(total, start + Duration::from_secs(seconds)));
-        assert_eq!(reported, [None, Some(5), None, Some(15), None, Some(3)]);
+        assert_eq!(reported_rejections, [None, Some(5), None, Some(15), None, Some(3)]);
     }
 }

@@ -16,7 +16,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use ipnet::{IpNet, Ipv4Net};
-use orca_dataplane::l4::{self, Exposed, Kernel, Protocol};
+use orca_dataplane::l4::{self, EbpfBalancer, ExposedPortConfig, Protocol};
 use orca_dataplane::{InFlightGuard, Services};
 use orca_model::id::{ReplicaId, ServiceName};
 use orca_model::network::xdp::DeviceHook;
@@ -45,7 +45,7 @@ pub struct KernelForwarder {
     docker: Docker,
     services: Services,
     mesh: Arc<Mesh>,
-    kernel: Option<Kernel>,
+    programs: Option<EbpfBalancer>,
     /// Local containers that have received connections through eBPF and may still have some.
     containers: BTreeMap<ReplicaId, KnownContainer>,
     /// The current and former addresses of the other nodes.
@@ -100,7 +100,7 @@ impl KernelForwarder {
             docker,
             services,
             mesh,
-            kernel: None,
+            programs: None,
             containers: BTreeMap::new(),
             peer_addresses: BTreeSet::new(),
             description: None,
@@ -124,7 +124,7 @@ impl KernelForwarder {
 
     /// The hook of each external device, while eBPF serves the ports.
     pub fn hooks(&self) -> Vec<DeviceHook> {
-        self.kernel.iter().flat_map(Kernel::hooks).map(DeviceHook::from).collect()
+        self.programs.iter().flat_map(EbpfBalancer::hooks).map(DeviceHook::from).collect()
     }
 
     /// Whether the kernel enforces the limits of this port.
@@ -153,7 +153,7 @@ impl KernelForwarder {
 
     /// The traffic that eBPF has handled for the ports.
     pub fn traffic(&self) -> PortsTraffic {
-        let counters = self.kernel.as_ref().map(Kernel::counters);
+        let counters = self.programs.as_ref().map(EbpfBalancer::counters);
         let counters = counters
             .and_then(|read| read.map_err(|error| debug!(%error, "cannot read the eBPF traffic counters")).ok());
         counters
@@ -173,10 +173,10 @@ impl KernelForwarder {
         self.failure = Some(reason.to_owned());
     }
 
-    /// Applies new tables. Only the ports in `open` belong to Orca: another process may hold the others. `proxy` are the
-    /// ports to which the HTTP connection limit applies.
-    pub async fn apply(&mut self, tables: &Tables, open: &BTreeSet<ExposedPort>, proxy: &BTreeSet<ExposedPort>) {
-        self.write(tables, open, proxy).await;
+    /// Applies new tables. Only the ports in `open` belong to Orca: another process may hold the others. `proxy_ports`
+    /// are the ports to which the HTTP connection limit applies.
+    pub async fn apply(&mut self, tables: &Tables, open: &BTreeSet<ExposedPort>, proxy_ports: &BTreeSet<ExposedPort>) {
+        self.write(tables, open, proxy_ports).await;
 
         // The forwarder cannot compensate for exactly the share that the kernel misses, so it takes all new clients.
         let before = self.failed_plans.len();
@@ -189,77 +189,78 @@ impl KernelForwarder {
         }
 
         if self.failed_plans.len() > before {
-            self.write(tables, open, proxy).await;
+            self.write(tables, open, proxy_ports).await;
         }
     }
 
     /// Performs the kernel's periodic work. Returns true if the host's network or a path has changed, and the tables
     /// should be reapplied.
     pub async fn maintain(&mut self) -> bool {
-        let Some(mut kernel) = self.kernel.take() else {
+        let Some(mut programs) = self.programs.take() else {
             // Loading fails without a default route. Other causes do not depend on the network.
             return self.failure.is_some() && routes::default_route_devices() != self.devices;
         };
 
         let maintained = spawn_blocking(move || {
-            let has_changed = kernel.maintain();
-            (kernel, has_changed)
+            let has_changed = programs.maintain();
+            (programs, has_changed)
         });
 
         // After a failure, applying the tables either restores the state or falls back to userspace.
-        let Ok((kernel, has_changed)) = maintained.await else { return true };
-        self.kernel = Some(kernel);
+        let Ok((programs, has_changed)) = maintained.await else { return true };
+        self.programs = Some(programs);
         has_changed.unwrap_or_else(|error| {
             debug!(error = error_chain(&error), "cannot check the state of eBPF forwarding");
             true
         })
     }
 
-    async fn write(&mut self, tables: &Tables, open: &BTreeSet<ExposedPort>, proxy: &BTreeSet<ExposedPort>) {
-        let outgoing = outgoing_ports();
+    async fn write(&mut self, tables: &Tables, open: &BTreeSet<ExposedPort>, proxy_ports: &BTreeSet<ExposedPort>) {
+        let ephemeral_ports = read_ephemeral_ports();
         self.devices = routes::default_route_devices();
-        self.plan(tables, open, &outgoing);
+        self.plan(tables, open, &ephemeral_ports);
 
         let proxy_limits =
             PortLimits { packets_per_second: None, connections_per_second: tables.http_connections_per_second };
         let is_needed =
-            |port: &ExposedPort, limits: PortLimits| !outgoing.contains(&port.number.get()) || !limits.is_none();
+            |port: &ExposedPort, limits: PortLimits| !ephemeral_ports.contains(&port.number.get()) || !limits.is_none();
         let ports: Vec<_> = tables
             .exposed
             .iter()
             .filter(|(port, exposed)| open.contains(*port) && is_needed(port, exposed.exposure.limits))
             .collect();
-        let proxy: Vec<_> = proxy.difference(open).filter(|_| !proxy_limits.is_none()).collect();
+        let proxy_ports: Vec<_> = proxy_ports.difference(open).filter(|_| !proxy_limits.is_none()).collect();
 
-        if ports.is_empty() && proxy.is_empty() {
+        if ports.is_empty() && proxy_ports.is_empty() {
             return self.remove().await;
         }
 
-        if self.kernel.is_none() && !self.open_kernel(tables).await {
+        if self.programs.is_none() && !self.open_kernel(tables).await {
             return;
         }
 
         self.update_containers(tables).await;
-        let mut exposed: Vec<Exposed> = proxy.into_iter().map(|port| limits_only(*port, proxy_limits)).collect();
+        let mut exposed: Vec<ExposedPortConfig> =
+            proxy_ports.into_iter().map(|port| limits_only(*port, proxy_limits)).collect();
         for (port, target) in ports {
             let mut entry = limits_only(*port, target.exposure.limits);
             // A response to an outgoing connection may have this port and any source. The forwarder checks `from`.
-            if !outgoing.contains(&entry.port) {
+            if !ephemeral_ports.contains(&entry.port) {
                 entry.from = target.exposure.from.iter().copied().collect();
             }
             let local_backends = || self.backends(tables, &target.service, target.exposure.to.get());
             exposed.push(match &self.plans[port] {
                 Forwarding::LocalFirst { nodes } => {
-                    Exposed { backends: local_backends(), nodes: nodes.clone(), ..entry }
+                    ExposedPortConfig { backends: local_backends(), nodes: nodes.clone(), ..entry }
                 }
-                Forwarding::LocalOnly { .. } => Exposed { backends: local_backends(), ..entry },
+                Forwarding::LocalOnly { .. } => ExposedPortConfig { backends: local_backends(), ..entry },
                 Forwarding::Weighted { nodes } => {
-                    Exposed { backends: local_backends(), nodes: nodes.clone(), spread: true, ..entry }
+                    ExposedPortConfig { backends: local_backends(), nodes: nodes.clone(), spread: true, ..entry }
                 }
                 Forwarding::OpenConnectionsOnly { .. } => {
                     let draining =
                         local_backends().into_iter().map(|backend| l4::Backend { draining: true, ..backend });
-                    Exposed { backends: draining.collect(), ..entry }
+                    ExposedPortConfig { backends: draining.collect(), ..entry }
                 }
                 Forwarding::LimitsOnly { .. } => entry,
             });
@@ -269,29 +270,29 @@ impl KernelForwarder {
         self.peer_addresses.extend(tables.mesh_peers.values().map(|mesh| mesh.ip().to_canonical()));
         let peer_addresses = self.peer_addresses.clone();
 
-        let Some(mut kernel) = self.kernel.take() else { return };
+        let Some(mut programs) = self.programs.take() else { return };
         let xdp = tables.xdp;
         let devices = self.devices.clone();
         let applied = spawn_blocking(move || {
-            kernel.set_devices(devices);
-            let mut apply = || kernel.set_xdp(xdp).and_then(|()| kernel.apply(&exposed, &peer_addresses));
+            programs.set_devices(devices);
+            let mut apply = || programs.set_xdp(xdp).and_then(|()| programs.apply(&exposed, &peer_addresses));
             let applied = apply().or_else(|_| apply());
-            (kernel, applied)
+            (programs, applied)
         });
 
         match applied.await {
-            Ok((kernel, Ok(unreached))) => {
-                for container in unreached {
+            Ok((programs, Ok(unreachable_containers))) => {
+                for container in unreachable_containers {
                     debug!(id = container.id, why = container.reason, "eBPF forwarding cannot reach a container");
                 }
-                self.set_description(kernel.summary());
-                self.paths = kernel
+                self.set_description(programs.summary());
+                self.paths = programs
                     .paths()
                     .into_iter()
                     .filter_map(|path| Some((exposed_port(path.port, path.protocol)?, path)))
                     .collect();
                 self.failure = None;
-                self.kernel = Some(kernel);
+                self.programs = Some(programs);
             }
             // Stale tables would route clients to containers that are about to be stopped. The sockets serve all
             // clients instead.
@@ -314,9 +315,10 @@ impl KernelForwarder {
     }
 
     /// Plans each open port. A weighted plan that has failed is not tried again until it or its replicas change.
-    fn plan(&mut self, tables: &Tables, open: &BTreeSet<ExposedPort>, outgoing: &RangeInclusive<u16>) {
+    fn plan(&mut self, tables: &Tables, open: &BTreeSet<ExposedPort>, ephemeral_ports: &RangeInclusive<u16>) {
         let ports = tables.exposed.iter().filter(|(port, _)| open.contains(*port));
-        self.plans = ports.map(|(port, exposed)| (*port, Forwarding::plan(tables, *port, exposed, outgoing))).collect();
+        self.plans =
+            ports.map(|(port, exposed)| (*port, Forwarding::plan(tables, *port, exposed, ephemeral_ports))).collect();
         self.failed_plans.retain(|port, failed| {
             self.plans.get(port) == Some(&failed.plan) && ready_replicas(tables, *port) == failed.replicas
         });
@@ -336,7 +338,7 @@ impl KernelForwarder {
         for service in served {
             let Some(upstream) = tables.services.get(service) else { continue };
             for backend in &upstream.backends {
-                let Some(address) = backend.reach.address() else { continue };
+                let Some(address) = backend.location.address() else { continue };
                 ready.insert(backend.replica, backend.weight);
                 let is_known =
                     |container: &KnownContainer| container.address == address && container.pid.is_some_and(is_alive);
@@ -438,13 +440,13 @@ impl KernelForwarder {
             true => {
                 Err("this node has no default route, so the network interface for client traffic is unknown".to_owned())
             }
-            false => match spawn_blocking(move || Kernel::open(&config)).await {
+            false => match spawn_blocking(move || EbpfBalancer::open(&config)).await {
                 Ok(opened) => opened.map_err(|error| error_chain(&error)),
                 Err(panicked) => Err(panicked.to_string()),
             },
         };
-        let kernel = match opened {
-            Ok(kernel) => kernel,
+        let programs = match opened {
+            Ok(programs) => programs,
             Err(reason) => {
                 self.fall_back(&reason).await;
                 return false;
@@ -452,7 +454,7 @@ impl KernelForwarder {
         };
 
         // The containers to which an earlier process forwarded clients, whatever their current state.
-        for (id, address, container_protocol, port) in kernel.containers() {
+        for (id, address, container_protocol, port) in programs.containers() {
             let is_same_port = |exposed: &ExposedPort| {
                 (exposed.number.get(), protocol(exposed.transport)) == (port, container_protocol)
             };
@@ -462,7 +464,7 @@ impl KernelForwarder {
             }
         }
 
-        self.kernel = Some(kernel);
+        self.programs = Some(programs);
         true
     }
 
@@ -489,7 +491,7 @@ impl KernelForwarder {
         self.paths.clear();
         self.description = None;
         self.failure = None;
-        remove_from_kernel(self.kernel.take(), self.pins.clone(), Kernel::remove).await;
+        remove_from_kernel(self.programs.take(), self.pins.clone(), EbpfBalancer::remove).await;
     }
 }
 
@@ -499,8 +501,8 @@ fn ready_replicas(tables: &Tables, port: ExposedPort) -> Vec<ReplicaId> {
 }
 
 /// A port without backends. The kernel passes the packets that are within its limits to the host.
-fn limits_only(port: ExposedPort, limits: PortLimits) -> Exposed {
-    Exposed {
+fn limits_only(port: ExposedPort, limits: PortLimits) -> ExposedPortConfig {
+    ExposedPortConfig {
         port: port.number.get(),
         protocol: protocol(port.transport),
         from: Vec::new(),
@@ -547,7 +549,7 @@ fn is_alive(pid: u32) -> bool {
 }
 
 /// The source ports of outgoing connections from this node and its containers.
-fn outgoing_ports() -> RangeInclusive<u16> {
+fn read_ephemeral_ports() -> RangeInclusive<u16> {
     let range = fs::read_to_string("/proc/sys/net/ipv4/ip_local_port_range").unwrap_or_default();
     let mut bounds = range.split_ascii_whitespace().map(str::parse);
     match (bounds.next(), bounds.next()) {

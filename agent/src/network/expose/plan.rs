@@ -25,14 +25,19 @@ pub enum Forwarding {
 }
 
 impl Forwarding {
-    /// `outgoing` are the source ports of the host's own connections.
-    pub fn plan(tables: &Tables, port: ExposedPort, exposed: &Exposed, outgoing: &RangeInclusive<u16>) -> Forwarding {
+    /// `ephemeral_ports` are the source ports of the host's own connections.
+    pub fn plan(
+        tables: &Tables,
+        port: ExposedPort,
+        exposed: &Exposed,
+        ephemeral_ports: &RangeInclusive<u16>,
+    ) -> Forwarding {
         // A response to an outgoing connection would look like a client's packet.
-        if outgoing.contains(&port.number.get()) {
+        if ephemeral_ports.contains(&port.number.get()) {
             let reason = format!(
                 "the port is in net.ipv4.ip_local_port_range ({}-{}); expose a port outside that range",
-                outgoing.start(),
-                outgoing.end()
+                ephemeral_ports.start(),
+                ephemeral_ports.end()
             );
             return Forwarding::LimitsOnly { reason };
         }
@@ -51,7 +56,7 @@ impl Forwarding {
                 Some(l4::Node { id: id.0, address, weight: *weight })
             })
             .collect();
-        let restriction = relay_restriction(exposed, outgoing);
+        let restriction = relay_restriction(exposed, ephemeral_ports);
 
         // Outside a canary all weights are 1.
         if backends.iter().all(|backend| backend.weight <= 1) {
@@ -95,7 +100,7 @@ impl Forwarding {
 fn node_weights(backends: &[Backend]) -> BTreeMap<NodeId, u16> {
     let mut weights: BTreeMap<NodeId, u16> = BTreeMap::new();
     for backend in backends {
-        if let BackendLocation::Remote(node) = backend.reach {
+        if let BackendLocation::Remote(node) = backend.location {
             let weight = weights.entry(node).or_default();
             *weight = weight.saturating_add(backend.weight);
         }
@@ -104,14 +109,14 @@ fn node_weights(backends: &[Backend]) -> BTreeMap<NodeId, u16> {
 }
 
 /// Why the kernel may not relay the port's clients to other nodes.
-fn relay_restriction(exposed: &Exposed, outgoing: &RangeInclusive<u16>) -> Option<String> {
+fn relay_restriction(exposed: &Exposed, ephemeral_ports: &RangeInclusive<u16>) -> Option<String> {
     // The other node could not check whether the client is allowed.
     if !exposed.exposure.from.is_empty() {
         return Some("a port with `from` is not relayed to other nodes".to_owned());
     }
 
     let relay_ports = l4::RELAY_PORTS;
-    (*outgoing.start() < relay_ports.end && *outgoing.end() >= relay_ports.start).then(|| {
+    (*ephemeral_ports.start() < relay_ports.end && *ephemeral_ports.end() >= relay_ports.start).then(|| {
         format!(
             "net.ipv4.ip_local_port_range overlaps the source ports of relayed connections; start it at {} or higher",
             relay_ports.end
@@ -162,9 +167,9 @@ mod tests {
         tables.exposed.values_mut().next().unwrap()
     }
 
-    fn plan(tables: &Tables, outgoing: RangeInclusive<u16>) -> Forwarding {
+    fn plan(tables: &Tables, ephemeral_ports: RangeInclusive<u16>) -> Forwarding {
         let (port, exposed) = tables.exposed.first_key_value().unwrap();
-        Forwarding::plan(tables, *port, exposed, &outgoing)
+        Forwarding::plan(tables, *port, exposed, &ephemeral_ports)
     }
 
     fn node(id: u8, weight: u16) -> l4::Node {
@@ -199,13 +204,13 @@ mod tests {
         exposed(&mut closed).closed_on.insert(NodeId(2));
         ipv6.mesh_peers.insert(NodeId(2), "[2001:db8::2]:6882".parse().unwrap());
 
-        for (tables, outgoing, cause) in [
+        for (tables, ephemeral_ports, cause) in [
             (restricted, EPHEMERAL_PORTS, "`from`"),
             (closed, EPHEMERAL_PORTS, "has not opened the port"),
             (ipv6, EPHEMERAL_PORTS, "IPv6"),
             (canary_tables(), 10_000..=60_999, "start it at 32768"),
         ] {
-            let Forwarding::OpenConnectionsOnly { reason } = plan(&tables, outgoing) else { panic!("{cause}") };
+            let Forwarding::OpenConnectionsOnly { reason } = plan(&tables, ephemeral_ports) else { panic!("{cause}") };
             assert!(reason.contains("canary") && reason.contains(cause), "{reason}");
         }
     }

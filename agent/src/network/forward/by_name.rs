@@ -32,7 +32,7 @@ impl Forwarder {
             return None;
         }
 
-        // Host processes get no full access, because they include modules with `allow_outbound`.
+        // Host processes get no full access, because they include Wasm modules with `allow_outbound`.
         let has_full_access = caller.is_in(&service.project) && !upstream.module;
         let undeclared_port = Some(to.port()).filter(|port| Some(*port) != upstream.endpoint.port);
         let (eligible, port) = match replica {

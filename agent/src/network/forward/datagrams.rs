@@ -95,7 +95,7 @@ impl Forwarder {
         let forwarder = self.clone();
         tokio::spawn(async move {
             if let Some(target) = forwarder.admit(from, to).await {
-                forwarder.count.fetch_add(1, Ordering::Relaxed);
+                forwarder.assigned_count.fetch_add(1, Ordering::Relaxed);
                 Flow { socket, from, to, queue, tables: forwarder.tables.clone() }.run(&target, &forwarder).await;
             }
         });

@@ -29,8 +29,8 @@ const SEGMENT_BYTES_MIN: usize = 536;
 pub struct PortLimiter {
     clients: Arc<ClientLimiter>,
     is_in_kernel: AtomicBool,
-    over_packet_limit: AtomicU64,
-    over_connection_limit: AtomicU64,
+    packet_limit_drops: AtomicU64,
+    connection_limit_drops: AtomicU64,
 }
 
 /// The limits that apply to one client of a port.
@@ -49,7 +49,7 @@ pub struct ThrottledStream<S> {
     limits: ClientLimits,
     segment_bytes: usize,
     /// Packets that were read and are not charged yet.
-    uncharged: usize,
+    uncharged_packets: usize,
     delay_timer: Option<Pin<Box<Sleep>>>,
 }
 
@@ -73,8 +73,8 @@ impl PortLimiter {
     /// Adds the drops of this process to those of the kernel.
     pub fn add_to(&self, traffic: &mut PortTraffic) {
         let drops = [
-            (DropReason::OverPacketLimit, self.over_packet_limit.load(Relaxed)),
-            (DropReason::OverConnectionLimit, self.over_connection_limit.load(Relaxed)),
+            (DropReason::OverPacketLimit, self.packet_limit_drops.load(Relaxed)),
+            (DropReason::OverConnectionLimit, self.connection_limit_drops.load(Relaxed)),
         ];
         for (reason, count) in drops.into_iter().filter(|(_, count)| *count > 0) {
             *traffic.drops.entry(reason).or_default() += count;
@@ -98,7 +98,7 @@ impl ClientLimits {
     /// Whether a new connection is within the limits. Its first packet counts as a packet too.
     pub fn admits_connection(&self) -> bool {
         if self.charge("connections", self.limits.connections_per_second).is_err() {
-            self.limiter.over_connection_limit.fetch_add(1, Relaxed);
+            self.limiter.connection_limit_drops.fetch_add(1, Relaxed);
             return false;
         }
         self.admits_packet()
@@ -115,13 +115,13 @@ impl ClientLimits {
     /// Applies the packet limit to a connection whose maximum segment size is `segment_bytes`.
     pub fn throttle<S>(self, stream: S, segment_bytes: usize) -> ThrottledStream<S> {
         let segment_bytes = segment_bytes.max(SEGMENT_BYTES_MIN);
-        ThrottledStream { stream, limits: self, segment_bytes, uncharged: 0, delay_timer: None }
+        ThrottledStream { stream, limits: self, segment_bytes, uncharged_packets: 0, delay_timer: None }
     }
 
     fn charge_packet(&self) -> Result<(), Duration> {
         let charged = self.charge("packets", self.limits.packets_per_second);
         if charged.is_err() {
-            self.limiter.over_packet_limit.fetch_add(1, Relaxed);
+            self.limiter.packet_limit_drops.fetch_add(1, Relaxed);
         }
         charged
     }
@@ -136,20 +136,20 @@ impl ClientLimits {
 impl<S: AsyncRead + Unpin> AsyncRead for ThrottledStream<S> {
     fn poll_read(self: Pin<&mut Self>, context: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let this = self.get_mut();
-        while this.uncharged > 0 {
+        while this.uncharged_packets > 0 {
             if let Some(delay_timer) = &mut this.delay_timer {
                 ready!(delay_timer.as_mut().poll(context));
                 this.delay_timer = None;
             }
             match this.limits.charge_packet() {
-                Ok(()) => this.uncharged -= 1,
+                Ok(()) => this.uncharged_packets -= 1,
                 Err(delay) => this.delay_timer = Some(Box::pin(sleep(delay))),
             }
         }
 
         let before = buffer.filled().len();
         ready!(Pin::new(&mut this.stream).poll_read(context, buffer))?;
-        this.uncharged = (buffer.filled().len() - before).div_ceil(this.segment_bytes);
+        this.uncharged_packets = (buffer.filled().len() - before).div_ceil(this.segment_bytes);
         Poll::Ready(Ok(()))
     }
 }

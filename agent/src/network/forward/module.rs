@@ -1,4 +1,4 @@
-//! Serves HTTP for a module that a container calls by name, because a module has no port of its own.
+//! Serves HTTP for a Wasm module that a container calls by name, because a module has no port of its own.
 
 use std::io;
 use std::pin::Pin;
@@ -32,15 +32,15 @@ async fn respond(request: Request<Incoming>, service: &ServiceName, services: &S
     let mut request = request.map(Body::from);
     strip_hop_fields(request.headers_mut());
     let deadline = Instant::now() + services.hold(service);
-    let mut refused = Vec::new();
+    let mut busy_replicas = Vec::new();
 
     loop {
         let changed = services.changed();
-        let Some(selected) = services.choose_local(service, &refused) else {
+        let Some(selected) = services.choose_local(service, &busy_replicas) else {
             if timeout_at(deadline, changed).await.is_err() {
                 return error_response(StatusCode::SERVICE_UNAVAILABLE, "the service has no ready replica");
             }
-            refused.clear();
+            busy_replicas.clear();
             continue;
         };
         if !selected.is_module() {
@@ -49,7 +49,7 @@ async fn respond(request: Request<Incoming>, service: &ServiceName, services: &S
         }
 
         // If all replicas were busy, the request waits for a slot at one of them.
-        let is_retry = refused.contains(&selected.replica());
+        let is_retry = busy_replicas.contains(&selected.replica());
         let when_busy = if is_retry { WhenBusy::Wait } else { WhenBusy::Return };
         match selected.call(request, when_busy) {
             Ok(pending) => {
@@ -77,7 +77,7 @@ async fn respond(request: Request<Incoming>, service: &ServiceName, services: &S
             }
             Err(returned) => request = *returned,
         }
-        refused.push(selected.replica());
+        busy_replicas.push(selected.replica());
     }
 }
 

@@ -116,7 +116,7 @@ struct StorageState {
     /// Set before the descriptors are sent, because the connection may end meanwhile.
     needs_removal: bool,
     /// Makes a stopping process wait for the connection. A stored one needs no such wait.
-    unstored: Option<ActivityGuard>,
+    shutdown_guard: Option<ActivityGuard>,
 }
 
 impl ConnectionStore {
@@ -224,8 +224,8 @@ impl PersistentConnections {
 
         match adopted {
             Ok(connection) => {
-                let unstored = self.store.is_none().then(|| self.start_activity());
-                self.spawn(connection, StorageState { needs_removal: true, unstored }, None);
+                let shutdown_guard = self.store.is_none().then(|| self.start_activity());
+                self.spawn(connection, StorageState { needs_removal: true, shutdown_guard }, None);
             }
             Err(error) => {
                 warn!(name = text, %error, "resetting a forwarded connection that cannot be adopted");
@@ -273,7 +273,7 @@ impl PersistentConnections {
             let descriptors = connection.spliced.descriptors();
             let Err(error) = transfer::send(&self.transfer_socket, &name, &descriptors).await else { return Ok(()) };
             debug!(%error, "the successor did not accept a forwarded connection; it stays in this process");
-            storage.unstored = Some(self.start_activity());
+            storage.shutdown_guard = Some(self.start_activity());
         }
 
         if storage.needs_removal {
@@ -328,7 +328,7 @@ impl PersistentConnections {
         let added =
             self.call_store(move |store| store.add(&connection.name.to_string(), &connection.spliced.descriptors()));
         match added.await {
-            Ok(()) => storage.unstored = None,
+            Ok(()) => storage.shutdown_guard = None,
             Err(error) => warn!(%error, "cannot pass a forwarded connection to systemd; a restart will close it"),
         }
     }
@@ -365,8 +365,8 @@ impl PersistentConnections {
 }
 
 impl Reservation {
-    /// Copies the connection in a new task. A held connection is stored immediately: its client would otherwise have
-    /// connected directly, and a direct connection survives a restart.
+    /// Copies the connection in a new task. One that had to wait for a replica (`was_held`) is stored immediately: its
+    /// client would otherwise have connected directly, and a direct connection survives a restart.
     pub fn spawn_copy(
         self,
         caller: TcpStream,
@@ -377,7 +377,7 @@ impl Reservation {
         let Reservation { connections, pipes, slot } = self;
         let spliced = SplicedConnection::new(caller, replica, pipes)?;
         let name = ConnectionName { destination, cookie: spliced.cookie()? };
-        let storage = StorageState { needs_removal: false, unstored: Some(connections.start_activity()) };
+        let storage = StorageState { needs_removal: false, shutdown_guard: Some(connections.start_activity()) };
         let delay = if was_held { Duration::ZERO } else { STORE_DELAY };
         connections.spawn(Connection { name, spliced, _slot: slot }, storage, Some(delay));
         Ok(())

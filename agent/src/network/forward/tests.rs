@@ -45,7 +45,7 @@ async fn a_held_connection_reaches_a_successor_whose_node_applies_its_tables_lat
         services: dataplane.services(),
         tables: watch::channel(tables(&[])).1,
         forwarded: ForwardedConnections::default(),
-        count: Arc::default(),
+        assigned_count: Arc::default(),
     };
     let target = ForwardTarget {
         service: service.clone(),
@@ -95,7 +95,7 @@ async fn a_connection_without_a_replica_is_counted() {
         services: dataplane.services(),
         tables: watch::channel(Arc::default()).1,
         forwarded: ForwardedConnections::default(),
-        count: Arc::default(),
+        assigned_count: Arc::default(),
     };
     let target = ForwardTarget {
         service: "shop/db".parse().unwrap(),
@@ -117,7 +117,7 @@ async fn forwarder_by_name(reach: BackendLocation, routed: Option<SocketAddr>) -
 
     let mut db =
         upstream(Endpoint { address: Some([10, 212, 0, 16].into()), port: Some(5432), internal: true }, &[reach]);
-    Arc::make_mut(&mut db).backends[0].routed = routed;
+    Arc::make_mut(&mut db).backends[0].overlay_address = routed;
     let services = [("shop/db".parse().unwrap(), db)].into();
     let tables = Arc::new(Tables { services, service_cidr: Some(SERVICE_CIDR), ..Tables::default() });
     dataplane.apply(Arc::clone(&tables)).await;
@@ -129,7 +129,7 @@ async fn forwarder_by_name(reach: BackendLocation, routed: Option<SocketAddr>) -
         services: dataplane.services(),
         tables: watch::channel(tables).1,
         forwarded: ForwardedConnections::default(),
-        count: Arc::default(),
+        assigned_count: Arc::default(),
     };
     (dataplane, forwarder)
 }

@@ -19,24 +19,24 @@ const RECEIVE_BUFFER: usize = 4 << 20;
 
 /// One control message. It has the layout of `CMSG_SPACE` for payloads that are aligned to at most `cmsghdr`.
 #[repr(C)]
-struct Control<T> {
+struct ControlMessage<T> {
     header: libc::cmsghdr,
     payload: T,
 }
 
 /// The socket for replies.
 #[derive(Debug)]
-pub struct Replies(Socket);
+pub struct ReplySocket(Socket);
 
-impl Replies {
-    /// Needs CAP_NET_RAW. A raw socket receives a copy of each datagram for its address, so `unused` is a local address without
-    /// traffic.
-    pub fn open(unused: Ipv4Addr) -> io::Result<Replies> {
+impl ReplySocket {
+    /// Needs CAP_NET_RAW. A raw socket receives a copy of each datagram for its address, so `idle_address` is a local
+    /// address without traffic.
+    pub fn open(idle_address: Ipv4Addr) -> io::Result<ReplySocket> {
         let socket = Socket::new(Domain::IPV4, Type::from(libc::SOCK_RAW), Some(Protocol::UDP))?;
         socket.set_nonblocking(true)?;
         socket.set_recv_buffer_size(0)?;
-        socket.bind(&SocketAddr::from((unused, 0)).into())?;
-        Ok(Replies(socket))
+        socket.bind(&SocketAddr::from((idle_address, 0)).into())?;
+        Ok(ReplySocket(socket))
     }
 
     /// Sends a datagram from a local address and any port. The kernel fragments it if necessary.
@@ -45,11 +45,11 @@ impl Replies {
         // The checksum is optional in IPv4 (RFC 768), and the datagram does not leave this host.
         let header = [source.port(), destination.port(), length, 0].map(u16::to_be_bytes);
 
-        let mut control = [0_u8; size_of::<Control<libc::in_pktinfo>>()];
-        // SAFETY: the buffer has the size of a `Control`, and the writes are unaligned writes of its fields. CMSG_LEN only
-        // computes a length.
+        let mut control = [0_u8; size_of::<ControlMessage<libc::in_pktinfo>>()];
+        // SAFETY: the buffer has the size of a `ControlMessage`, and the writes are unaligned writes of its fields.
+        // CMSG_LEN only computes a length.
         unsafe {
-            let pointer = control.as_mut_ptr().cast::<Control<libc::in_pktinfo>>();
+            let pointer = control.as_mut_ptr().cast::<ControlMessage<libc::in_pktinfo>>();
             (&raw mut (*pointer).header.cmsg_len)
                 .write_unaligned(libc::CMSG_LEN(size_of::<libc::in_pktinfo>() as u32) as _);
             (&raw mut (*pointer).header.cmsg_level).write_unaligned(libc::IPPROTO_IP);
@@ -84,7 +84,7 @@ pub fn prepare(socket: &UdpSocket) -> io::Result<()> {
 /// Receives one datagram from a [prepared](prepare) socket, without blocking.
 pub fn receive(socket: &UdpSocket, bytes: &mut [u8]) -> io::Result<ReceivedDatagram> {
     // SAFETY: these C structures consist of integers and pointers, for which zero is a valid value.
-    let (mut message, mut from, mut control): (libc::msghdr, libc::sockaddr_in, Control<libc::sockaddr_in>) =
+    let (mut message, mut from, mut control): (libc::msghdr, libc::sockaddr_in, ControlMessage<libc::sockaddr_in>) =
         unsafe { std::mem::zeroed() };
     let mut buffer = libc::iovec { iov_base: bytes.as_mut_ptr().cast(), iov_len: bytes.len() };
     message.msg_name = (&raw mut from).cast();

@@ -1,4 +1,5 @@
-//! Attaches containers to an open tunnel, and keeps its list of internal endpoints. All calls block.
+//! Attaches containers to an open tunnel, and keeps its list of internal endpoints: the addresses and ports that other
+//! projects may call. An address is routed if other nodes reach it through the tunnel. All calls block.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;

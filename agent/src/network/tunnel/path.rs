@@ -44,7 +44,7 @@ pub struct PathMonitor {
     /// The consecutive results that count towards another state.
     streak: u8,
     /// When the current round ends; `None` before the first.
-    due: Option<Timestamp>,
+    round_ends_at: Option<Timestamp>,
     /// The largest probe that has returned in this round.
     largest_response: Option<ProbeSize>,
 }
@@ -53,7 +53,7 @@ impl PathMonitor {
     /// `was_working` is the last result of the previous process.
     pub fn new(was_working: bool) -> PathMonitor {
         let state = if was_working { PathState::Working } else { PathState::Undecided };
-        PathMonitor { state, streak: 0, due: None, largest_response: None }
+        PathMonitor { state, streak: 0, round_ends_at: None, largest_response: None }
     }
 
     pub fn state(&self) -> PathState {
@@ -66,7 +66,7 @@ impl PathMonitor {
 
     /// When [`poll_probes`](PathMonitor::poll_probes) has work to do.
     pub fn poll_timeout(&self) -> Timestamp {
-        self.due.unwrap_or(Timestamp(0))
+        self.round_ends_at.unwrap_or(Timestamp(0))
     }
 
     /// Ends the round if it is due, and returns the probes to send.
@@ -75,7 +75,7 @@ impl PathMonitor {
             return &[];
         }
         let response = self.largest_response.take();
-        if self.due.is_some() {
+        if self.round_ends_at.is_some() {
             self.record_result(response);
         }
 
@@ -86,7 +86,7 @@ impl PathMonitor {
         };
         // The nearest multiple of the interval, so that the process wakes once for all peers.
         let interval = interval.as_millis() as u64;
-        self.due = Some(Timestamp((now.0 + interval * 3 / 2) / interval * interval));
+        self.round_ends_at = Some(Timestamp((now.0 + interval * 3 / 2) / interval * interval));
 
         match (self.state, self.streak) {
             (PathState::Working, 0) => &[ProbeSize::Full],

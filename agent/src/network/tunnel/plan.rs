@@ -25,6 +25,7 @@ const SAME_MACHINE: &str = "the peer runs on the same machine";
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct DesiredTunnel {
     pub overlay: Option<Arc<Overlay>>,
+    /// The host address of each other node.
     pub addresses: BTreeMap<NodeId, IpAddr>,
     /// The port of each local replica that other projects may call. Starting replicas are included, because another node
     /// may receive its tables first. Draining replicas are included, because they still have connections.
@@ -56,7 +57,7 @@ impl DesiredTunnel {
 
         let mut backends = tables.services.values().flat_map(|upstream| &upstream.backends);
         let has_routed_replicas = backends.any(|backend| {
-matches!(backend.reach.address(), Some(SocketAddr::V4(address)) if overlay.block.contains(address.ip()))
+matches!(backend.location.address(), Some(SocketAddr::V4(address)) if overlay.block.contains(address.ip()))
 });
 
         let mut udp_ports = tables.exposed.iter().filter(|(port, _)| port.transport == Transport::Udp);
@@ -68,13 +69,13 @@ matches!(backend.reach.address(), Some(SocketAddr::V4(address)) if overlay.block
     }
 
     /// `is_local` tests whether an address belongs to this machine.
-    pub fn peers(&self, known: &KnownPeers, is_local: impl Fn(IpAddr) -> bool) -> PeerPlan {
+    pub fn peers(&self, known_peers: &KnownPeers, is_local: impl Fn(IpAddr) -> bool) -> PeerPlan {
         let reason = if self.overlay.is_some() { NO_PEER_BLOCK } else { NO_OWN_BLOCK };
         let excluded = self.addresses.keys().map(|node| (*node, reason)).collect();
         let mut plan = PeerPlan { eligible: BTreeMap::new(), excluded };
 
         for (node, peer) in self.overlay.iter().flat_map(|overlay| &overlay.peers) {
-            let underlay = self.addresses.get(node).or_else(|| known.get(node).map(|known| &known.underlay));
+            let underlay = self.addresses.get(node).or_else(|| known_peers.get(node).map(|peer| &peer.underlay));
             let Some(&underlay) = underlay else { continue };
             match peer.key {
                 _ if is_local(underlay) => plan.excluded.insert(*node, SAME_MACHINE),
@@ -153,14 +154,15 @@ mod tests {
         let addresses = [2, 3, 4, 7].map(|node: u8| (NodeId(node.into()), address(node))).into();
         let desired = DesiredTunnel { overlay: Some(Arc::new(overlay())), addresses, ..DesiredTunnel::default() };
         // Orca is down on nodes 5 and 6, and node 2 has a new address.
-        let known = [2, 5].map(|node| (NodeId(node), KnownPeer { underlay: address(5), is_reachable: true })).into();
-        let PeerPlan { eligible, excluded } = desired.peers(&known, |underlay| underlay == address(4));
+        let known_peers =
+            [2, 5].map(|node| (NodeId(node), KnownPeer { underlay: address(5), is_reachable: true })).into();
+        let PeerPlan { eligible, excluded } = desired.peers(&known_peers, |underlay| underlay == address(4));
         let eligible: Vec<_> = eligible.into_iter().map(|(node, peer)| (node.0, peer.underlay)).collect();
         assert_eq!(eligible, [(2, address(2)), (5, address(5))]);
         let expected = [(NodeId(3), NO_PEER_KEY), (NodeId(4), SAME_MACHINE), (NodeId(7), NO_PEER_BLOCK)];
         assert_eq!(excluded, BTreeMap::from(expected));
 
-        let plan = DesiredTunnel { overlay: None, ..desired }.peers(&known, |_| false);
+        let plan = DesiredTunnel { overlay: None, ..desired }.peers(&known_peers, |_| false);
         assert_eq!((plan.eligible.len(), plan.excluded[&NodeId(2)]), (0, NO_OWN_BLOCK));
     }
 

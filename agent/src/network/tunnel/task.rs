@@ -61,7 +61,7 @@ pub struct TunnelTask {
     known_peers: watch::Sender<KnownPeers>,
     desired: Option<Arc<DesiredTunnel>>,
     peers: PeerPlan,
-    was_off: bool,
+    was_ebpf_disabled: bool,
     /// The tunnel, or why it is closed.
     tunnel: Result<OpenTunnel, ClosedReason>,
     /// The configuration that failed, and the time of the next attempt.
@@ -94,8 +94,8 @@ impl TunnelTask {
     pub fn new(directory: &Path, switch: EbpfSwitch, docker: Docker, channels: Arc<Channels>) -> TunnelTask {
         let mut task = TunnelTask {
             directory: directory.to_owned(),
-            pins: switch.pins_of_tunnel(),
-            was_off: switch.is_off(),
+            pins: switch.tunnel_pins(),
+            was_ebpf_disabled: switch.is_ebpf_disabled(),
             switch,
             docker,
             channels,
@@ -109,7 +109,7 @@ impl TunnelTask {
             reconcile_at: monotonic_now(),
         };
 
-        if !task.was_off && task.is_in_kernel() {
+        if !task.was_ebpf_disabled && task.is_in_kernel() {
             let known = task.known_peers.borrow();
             let reachable = known.iter().filter(|(_, peer)| peer.is_reachable).map(|(node, _)| *node).collect();
             publish(&task.channels.routing, Routing { is_open: true, reachable });
@@ -172,7 +172,10 @@ impl TunnelTask {
             self.close(ClosedReason::Disabled).await;
         }
 
-        if is_removed || monotonic_now() >= self.reconcile_at || self.switch.is_off() != self.was_off {
+        if is_removed
+            || monotonic_now() >= self.reconcile_at
+            || self.switch.is_ebpf_disabled() != self.was_ebpf_disabled
+        {
             self.reconcile().await;
         }
 
@@ -284,7 +287,7 @@ impl TunnelTask {
 
     fn refresh_host_state(&mut self) {
         self.reconcile_at = monotonic_now() + RECONCILE_INTERVAL;
-        self.was_off = self.switch.is_off();
+        self.was_ebpf_disabled = self.switch.is_ebpf_disabled();
         if self.key.is_err() {
             self.key = store::private_key(&self.directory).map_err(Arc::new);
         }
@@ -300,7 +303,7 @@ impl TunnelTask {
     fn config(&self, desired: &DesiredTunnel) -> Result<(Config, Arc<Overlay>), ClosedReason> {
         let overlay = desired.overlay.clone().filter(|_| !self.peers.eligible.is_empty());
         let overlay = overlay.ok_or(ClosedReason::NoPeers)?;
-        if self.was_off {
+        if self.was_ebpf_disabled {
             return Err(ClosedReason::Disabled);
         }
 
@@ -548,7 +551,7 @@ mod tests {
     #[tokio::test]
     async fn nodes_on_one_machine_report_a_key_and_open_no_tunnel() {
         let directory = tempfile::tempdir().unwrap();
-        let switch = EbpfSwitch::of(directory.path().to_owned());
+        let switch = EbpfSwitch::in_directory(directory.path().to_owned());
         let mut tasks = JoinSet::new();
         let handle = TunnelHandle::start(
             directory.path(),
@@ -578,6 +581,6 @@ mod tests {
         let reported = reports.wait_for(|report| !report.peers.is_empty());
         timeout(Duration::from_secs(20), reported).await.unwrap().unwrap();
         assert_eq!(handle.report().peers[&NodeId(2)], plan::mesh_path("the peer runs on the same machine"));
-        assert!(!handle.is_open() && !switch.pins_of_tunnel().exists());
+        assert!(!handle.is_open() && !switch.tunnel_pins().exists());
     }
 }

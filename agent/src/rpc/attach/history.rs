@@ -12,7 +12,7 @@ const SIZE_MAX: usize = 4 << 20;
 pub struct History {
     chunks: VecDeque<Output>,
     /// The offset of the first chunk, in bytes of both streams together.
-    start: u64,
+    start_offset: u64,
     size: usize,
 }
 
@@ -24,13 +24,13 @@ impl History {
             && let Some(oldest) = self.chunks.pop_front()
         {
             self.size -= size(&oldest);
-            self.start += oldest.bytes.len() as u64;
+            self.start_offset += oldest.bytes.len() as u64;
         }
     }
 
     /// Everything after `offset`; `None` if a part of that is no longer kept, or the output is shorter.
     pub fn after(&self, offset: u64) -> Option<Vec<Output>> {
-        let mut to_skip = usize::try_from(offset.checked_sub(self.start)?).ok()?;
+        let mut to_skip = usize::try_from(offset.checked_sub(self.start_offset)?).ok()?;
         let mut rest = Vec::new();
         for Output { source, bytes } in &self.chunks {
             let skipped = to_skip.min(bytes.len());

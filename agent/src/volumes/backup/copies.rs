@@ -36,9 +36,9 @@ impl Backups<'_> {
         &self,
         copies: BTreeMap<VolumeName, StagedCopyRequest>,
     ) -> Result<(), BackupError> {
-        for (volume, StagedCopyRequest { snapshot, location, in_place, is_elsewhere }) in copies {
+        for (volume, StagedCopyRequest { snapshot, location, in_place, is_recorded_on_other_node }) in copies {
             let staged = match &location {
-                Location::Docker(_) => self.stage_in_docker(&volume, snapshot, is_elsewhere).await,
+                Location::Docker(_) => self.stage_in_docker(&volume, snapshot, is_recorded_on_other_node).await,
                 Location::Host(path) => self.stage_on_host(&volume, snapshot, path, in_place).await,
             };
             let (location, snapshot) =
@@ -91,16 +91,17 @@ impl Backups<'_> {
         }
 
         let target = PathBuf::from(format!("{path}{STAGING_DIRECTORY}"));
-        let spare = if in_place { format!("{path}.orca-replaced-{}", now().0) } else { path.to_owned() };
+        let staged_location = if in_place { format!("{path}.orca-replaced-{}", now().0) } else { path.to_owned() };
         let restored = target.join(volume.volume.hyphenated());
-        STAGED_HOST_DIRECTORIES.lock().insert(spare.clone(), restored);
+        STAGED_HOST_DIRECTORIES.lock().insert(staged_location.clone(), restored);
         let (_, snapshot) = self.restore_into(volume, snapshot_id, target).await?;
 
         if in_place {
-            // The copy is recorded before the commit, and a record of an absent directory would be dropped.
-            fs::create_dir(&spare).map_err(path_error(Path::new(&spare)))?;
+            // The leader records this location before the commit, and would drop the record if the directory were
+            // missing.
+            fs::create_dir(&staged_location).map_err(path_error(Path::new(&staged_location)))?;
         }
-        Ok((Location::Host(spare), snapshot))
+        Ok((Location::Host(staged_location), snapshot))
     }
 
     /// Returns the restored directory, which is inside `target`.
@@ -126,11 +127,11 @@ impl Backups<'_> {
         self.docker.check_no_writers(&current).await?;
 
         let mut planned = Vec::new();
-        for (spare, current) in copies {
-            match (spare, current) {
+        for (staged_location, current) in copies {
+            match (staged_location, current) {
                 (_, Some(current)) => {
                     let to = self.directory_of(current).await?;
-                    planned.push(Rename { from: self.make_permanent(spare).await?, to, is_exchange: true });
+                    planned.push(Rename { from: self.make_permanent(staged_location).await?, to, is_exchange: true });
                 }
                 // A missing host directory counts as found as soon as it exists, and its service can then start.
                 (Location::Host(path), None) => {
@@ -140,7 +141,7 @@ impl Backups<'_> {
                         is_exchange: false,
                     });
                 }
-                (Location::Docker(_), None) => _ = self.make_permanent(spare).await?,
+                (Location::Docker(_), None) => _ = self.make_permanent(staged_location).await?,
             }
         }
 
@@ -148,10 +149,10 @@ impl Backups<'_> {
     }
 
     /// Makes a staged copy permanent, and returns its directory.
-    async fn make_permanent(&self, spare: &Location) -> Result<PathBuf, BackupError> {
-        let directory = match spare {
+    async fn make_permanent(&self, staged_location: &Location) -> Result<PathBuf, BackupError> {
+        let directory = match staged_location {
             Location::Docker(_) => {
-                let directory = self.directory_of(spare).await?;
+                let directory = self.directory_of(staged_location).await?;
                 fs::remove_file(sibling_path(&directory, MARKER)).map_err(path_error(&directory))?;
                 directory
             }
@@ -164,13 +165,13 @@ impl Backups<'_> {
         Ok(directory)
     }
 
-    /// Tests a restore of several volumes together, and runs `command` on the restored copies. With `check`, it also
-    /// checks the integrity of the repository.
+    /// Tests a restore of several volumes together, and runs `command` on the restored copies. With `check_repository`,
+    /// it also checks the integrity of the repository.
     pub(super) async fn test_restore_of_set(
         &self,
         snapshots: BTreeMap<VolumeName, String>,
         command: Option<Box<Check>>,
-        check: bool,
+        check_repository: bool,
     ) -> Result<(), BackupError> {
         let mut drills = Vec::new();
         let mut copies = BTreeMap::new();
@@ -198,7 +199,7 @@ impl Backups<'_> {
             None => None,
         };
         self.with_heartbeats(super::remove_temporary_data(self.docker)).await;
-        if check {
+        if check_repository {
             check_error = check_error.or(self.run_job(None, Task::Check).await.err().map(|error| error_chain(&error)));
         }
 

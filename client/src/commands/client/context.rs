@@ -142,6 +142,7 @@ fn list(output: &Output) -> Result<ExitCode, Failure> {
         name: String,
         current: bool,
         addresses: Vec<String>,
+        /// The fingerprint of the cluster's certificate authority.
         #[serde(skip_serializing_if = "Option::is_none")]
         authority: Option<String>,
     }

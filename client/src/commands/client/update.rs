@@ -47,12 +47,16 @@ pub struct UpdateArgs {
 
 #[derive(Debug, Serialize)]
 struct UpdateOutput<'a> {
+    /// The version of this binary.
     client: &'a str,
+    /// The newest release for this platform.
     newest: &'a Release,
+    /// The URL of that release's archive.
     url: String,
     /// Whether this binary or a node is older than the newest release.
     outdated: bool,
     nodes: Vec<NodeVersion>,
+    /// The shell command that installs it.
     install: String,
 }
 
@@ -124,13 +128,13 @@ fn print_check_result(output: &Output, index: &str, key: &str, newest: &Release,
         .map(|node| NodeVersion { node: node.name, version: node.facts.map(|facts| facts.version) })
         .collect();
     let node_versions = nodes.iter().filter_map(|node| node.version.as_deref());
-    let old_nodes = node_versions.filter(|version| is_older(version, newest)).count();
+    let outdated_node_count = node_versions.filter(|version| is_older(version, newest)).count();
 
     let report = UpdateOutput {
         client,
         newest,
         url: format!("{base}/{}", newest.file),
-        outdated: is_older(client, newest) || old_nodes > 0,
+        outdated: is_older(client, newest) || outdated_node_count > 0,
         nodes,
         install: format!("curl -fsSL {base}/install.sh | sh -s -- --from {base}{key}"),
     };
@@ -140,10 +144,12 @@ fn print_check_result(output: &Output, index: &str, key: &str, newest: &Release,
     }
 
     let version = &newest.version;
-    let line = match (is_older(client, newest), old_nodes) {
+    let line = match (is_older(client, newest), outdated_node_count) {
         (true, _) => format!("Orca {version} is available; this binary is version {client}"),
         (false, 0) => format!("Orca {client} is up to date; the newest release is {version}"),
-        (false, old) => format!("Orca {version} is available; {} run an older version", count(old as u64, "node")),
+        (false, node_count) => {
+            format!("Orca {version} is available; {} run an older version", count(node_count as u64, "node"))
+        }
     };
     output.print(&format!("{line}\n"));
 

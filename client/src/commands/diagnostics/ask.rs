@@ -59,7 +59,7 @@ pub async fn ask(args: AskArgs, global: &GlobalOptions, output: &Output) -> Resu
     let mut conversation: Option<Conversation> = None;
 
     loop {
-        let ask = Ask { question: question.clone(), before: conversation.clone(), without_model: args.no_model };
+        let ask = Ask { question: question.clone(), conversation: conversation.clone(), without_model: args.no_model };
         let response = session.call(call::Ask(Box::new(ask))).await?;
         if output.json {
             output.print_json("answer", &response);
@@ -68,7 +68,7 @@ pub async fn ask(args: AskArgs, global: &GlobalOptions, output: &Output) -> Resu
 
         let screen = output.screen(response.answer.at);
         output.print_lines(&display::render_response(&screen, &response, conversation.is_none()));
-        if let Some(reason) = &response.model_failed {
+        if let Some(reason) = &response.model_error {
             output.warn(&format!("this is the built-in answer, because the model did not write one: {reason}"));
         }
 
@@ -122,14 +122,15 @@ pub async fn generate(args: GenerateArgs, global: &GlobalOptions, output: &Outpu
     struct GenerateOutput<'a> {
         #[serde(flatten)]
         generated: &'a Generated,
-        written: Option<&'a Path>,
+        #[serde(rename = "written")]
+        written_file: Option<&'a Path>,
     }
     if let Some(path) = path {
         init::write(path, &generated.file, args.force)?;
     }
 
     if output.json {
-        output.print_json("generated", &GenerateOutput { generated: &generated, written: path });
+        output.print_json("generated", &GenerateOutput { generated: &generated, written_file: path });
         return exit_success();
     }
 
@@ -137,7 +138,7 @@ pub async fn generate(args: GenerateArgs, global: &GlobalOptions, output: &Outpu
         Some(path) => output.print(&format!("Wrote {}.\n", path.display())),
         None => output.print(&generated.file),
     }
-    if let Some(reason) = &generated.model_failed {
+    if let Some(reason) = &generated.model_error {
         output.warn(&format!("this file is made of templates, because the model did not write one: {reason}"));
     }
     for note in &generated.notes {
@@ -153,5 +154,5 @@ fn generate_from_templates(description: &str, project: &Label) -> Result<Generat
             "name what should run, for example \"postgres and a web app on example.com\"; `orca init` lists templates",
         ));
     };
-    Ok(Generated { file, notes, model: None, model_failed: None })
+    Ok(Generated { file, notes, model: None, model_error: None })
 }

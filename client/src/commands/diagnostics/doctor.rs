@@ -62,9 +62,9 @@ pub async fn run(
         false => check_cluster(global, &environment).await,
     };
 
-    let runs_here = machine.is_running || connection_findings.first().is_some_and(|finding| finding.ok);
+    let is_server_running = machine.is_running || connection_findings.first().is_some_and(|finding| finding.ok);
     findings.extend(connection_findings);
-    if !runs_here {
+    if !is_server_running {
         // A running server reports these checks itself, including those for its data directory.
         findings.extend(host.check_prerequisites(machine.is_witness));
     }

@@ -191,8 +191,8 @@ fn rows(screen: &Screen, webhooks: &[WebhookInfo]) -> Vec<Text> {
             _ if webhook.is_deploying() => Text::styled(TextStyle::Cyan, "a push is being deployed"),
             None => Text::styled(TextStyle::Dim, "no push yet"),
             Some(last) => {
-                let style = if last.ending == PushOutcome::Failed { TextStyle::Red } else { TextStyle::Plain };
-                Text::styled(style, last.outcome.clone())
+                let style = if last.status == PushOutcome::Failed { TextStyle::Red } else { TextStyle::Plain };
+                Text::styled(style, last.summary.clone())
                     .append(TextStyle::Dim, format!(", {} ago", screen.age_of(last.at)))
             }
         };

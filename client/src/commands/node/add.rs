@@ -185,7 +185,7 @@ async fn load_binaries(
     let architectures: BTreeSet<&str> =
         hosts.iter().filter(|host| host.needs_binary()).map(|host| host.facts.architecture.as_str()).collect();
     let (version, settings) = match cluster {
-        // The settings only provide a default for --from, and older servers do not have the request.
+        // An error is ignored: the settings only provide a default for --from, and older servers cannot return them.
         Some((cluster, view)) => (view.version.as_str(), cluster.fetch_update_settings().await.ok().flatten()),
         None => {
             let mut nodes = hosts.iter().filter(|host| !host.needs_binary());
@@ -266,7 +266,7 @@ async fn apply(
     // The cluster may not have responded before its hosts were started.
     let hosts: Vec<Host> = machines.iter().map(|machine| machine.host.clone()).collect();
     plan::check(&hosts, Some(&view), args)?;
-    // This precedes the joins, because a repeated command does not prompt for the address again.
+    // ACME is enabled before the joins, because a repeated command does not prompt for the e-mail address again.
     if let Some(settings) = settings {
         retry(timeout, Failure::is_transient, || acme::enable(&cluster, settings, output)).await?;
     }

@@ -1,4 +1,6 @@
 //! `dataplane`: shows the paths between nodes and of exposed ports, and enables or disables eBPF.
+//!
+//! The mesh is the userspace transport that carries service traffic between nodes.
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -58,6 +60,7 @@ struct NodeForwarding<'a> {
     /// A description of how the ports are forwarded. Absent if the node exposes no ports or has not reported them.
     #[serde(skip_serializing_if = "Option::is_none")]
     exposed_ports: Option<&'a str>,
+    /// The eBPF hook of each network device.
     #[serde(skip_serializing_if = "<[_]>::is_empty")]
     hooks: &'a [DeviceHook],
     /// `peers` and `ports`; each is absent if it is empty.
@@ -74,7 +77,7 @@ async fn status(global: &GlobalOptions, output: &Output) -> Result<ExitCode, Fai
     let nodes = connect_session(global).await?.call(call::Nodes).await?;
     let forwarding = nodes.iter().map(|node| NodeForwarding {
         node: node.name.as_str(),
-        exposed_ports: node.facts.as_ref().and_then(|facts| facts.exposes.as_deref()),
+        exposed_ports: node.facts.as_ref().and_then(|facts| facts.port_forwarding_path.as_deref()),
         hooks: node.facts.as_ref().map(|facts| facts.hooks.as_slice()).unwrap_or_default(),
         paths: &node.paths,
     });

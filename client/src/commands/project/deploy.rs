@@ -1,4 +1,7 @@
 //! `deploy` and `plan`: read the configuration files, show the changes, and apply them to the cluster.
+//!
+//! The index, or generation, is the version number of the cluster state. A service is settled if it is unchanged, has
+//! become ready, and has no rollout in progress.
 
 pub(crate) mod build;
 mod changed;
@@ -136,28 +139,33 @@ impl DeployOptions {
 }
 
 /// The outcome of each service of a deploy.
-type Services = BTreeMap<ServiceName, ServiceOutcome>;
+type ServiceOutcomes = BTreeMap<ServiceName, ServiceOutcome>;
 
 #[derive(Debug, Serialize)]
 struct PlanOutput<'a> {
     index: Generation,
-    changes: bool,
-    services: &'a Services,
+    #[serde(rename = "changes")]
+    has_changes: bool,
+    services: &'a ServiceOutcomes,
     /// The changes to the cluster's settings.
     settings: &'a [String],
     #[serde(skip_serializing_if = "Vec::is_empty")]
     schedules: Vec<NextRuns>,
+    /// Deployed services that are not in the files.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
-    unlisted: &'a BTreeSet<ServiceName>,
+    #[serde(rename = "unlisted")]
+    unlisted_services: &'a BTreeSet<ServiceName>,
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     #[serde(rename = "taken_away")]
     revoked_host_access: &'a BTreeMap<ServiceName, BTreeSet<Allowance>>,
     /// Hosts whose certificate clients will not trust.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    untrusted: &'a BTreeMap<String, UntrustedReason>,
+    #[serde(rename = "untrusted")]
+    untrusted_hosts: &'a BTreeMap<String, UntrustedReason>,
     /// Services that currently have too few eligible nodes.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    unplaced: &'a BTreeMap<ServiceName, orca_model::state::RolloutFailure>,
+    #[serde(rename = "unplaced")]
+    unplaced_services: &'a BTreeMap<ServiceName, orca_model::state::RolloutFailure>,
     /// Changes that put data at risk, and values that have no effect.
     #[serde(skip_serializing_if = "<[_]>::is_empty")]
     warnings: &'a [String],
@@ -234,7 +242,7 @@ async fn resolve_builds(
     files: &mut ProjectFiles,
     options: &DeployOptions,
 ) -> Result<Builds, Failure> {
-    if let Some(text) = &files.assumed {
+    if let Some(text) = &files.assumed_service_file {
         output.print_notice(&Text::plain("There is no service.toml, so this one is assumed. To change it, save it:"));
         text.lines().for_each(|line| output.print_notice(&Text::styled(TextStyle::Dim, format!("  {line}"))));
     }
@@ -285,7 +293,7 @@ pub async fn deploy(
     }
 
     for (name, service_outcome) in &outcome.services {
-        if let ServiceOutcome::Unchanged { rolling_out: false, proven: false, .. } = service_outcome {
+        if let ServiceOutcome::Unchanged { rolling_out: false, is_known_to_become_ready: false, .. } = service_outcome {
             let text = format!("  {name} is unchanged, but has not become ready yet");
             output.print_notice(&Text::styled(TextStyle::Yellow, text));
         }
@@ -324,7 +332,7 @@ pub async fn deploy(
     // Settled services were not sent, so their outcome is that of the plan.
     let settled = outcome.services.into_iter().filter(|(_, service_outcome)| service_outcome.is_settled());
     let generation = generation.max(index);
-    let mut services = settled.collect::<Services>();
+    let mut services = settled.collect::<ServiceOutcomes>();
     services.extend(deployed);
 
     let awaited: Vec<_> = services
@@ -397,7 +405,7 @@ fn has_reported(node: &NodeStatus) -> bool {
         NodeCondition::Dead => true,
         NodeCondition::NotReported | NodeCondition::Unknown => false,
         NodeCondition::Alive | NodeCondition::Suspect => {
-            node.facts.as_ref().is_some_and(|facts| facts.containers != Engine::Unknown)
+            node.facts.as_ref().is_some_and(|facts| facts.container_engine != Engine::Unknown)
         }
     }
 }
@@ -406,7 +414,7 @@ fn has_reported(node: &NodeStatus) -> bool {
 pub fn no_engine_failure(nodes: &[NodeStatus], containers: &[ServiceName]) -> Option<Failure> {
     let mut reasons = Vec::new();
     for node in nodes.iter().filter(|node| node.condition != NodeCondition::Dead) {
-        match node.facts.as_ref().map(|facts| &facts.containers) {
+        match node.facts.as_ref().map(|facts| &facts.container_engine) {
             Some(Engine::Unreachable { reason }) => reasons.push(format!("{}: {reason}", node.name)),
             Some(Engine::Ready { .. } | Engine::Unknown) | None => return None,
         }
@@ -416,8 +424,8 @@ pub fn no_engine_failure(nodes: &[NodeStatus], containers: &[ServiceName]) -> Op
     }
 
     let names: Vec<String> = containers.iter().map(ToString::to_string).collect();
-    let are = if names.len() == 1 { "is a container" } else { "are containers" };
-    let mut failure = Failure::general(format!("no Docker engine is reachable, but {} {are}", names.join(", ")));
+    let predicate = if names.len() == 1 { "is a container" } else { "are containers" };
+    let mut failure = Failure::general(format!("no Docker engine is reachable, but {} {predicate}", names.join(", ")));
     failure.causes = reasons;
     Some(
         failure.with_fix("install Docker (Debian: `apt-get install docker.io`) or start it (`systemctl start docker`)"),
@@ -557,9 +565,9 @@ impl DeployTarget {
     }
 
     /// Applies the deploy and returns each service's outcome.
-    async fn deploy(self, session: &Session) -> Result<(Generation, Services), Failure> {
+    async fn deploy(self, session: &Session) -> Result<(Generation, ServiceOutcomes), Failure> {
         let mut latest = Generation::default();
-        let mut services = Services::new();
+        let mut services = ServiceOutcomes::new();
         let requests = match self {
             DeployTarget::Projects(deploys) => deploys.into_iter().map(Request::Deploy).collect(),
             DeployTarget::Settings(settings) => vec![Request::SetSettings(*settings)],
@@ -611,14 +619,14 @@ fn print_plan(output: &Output, index: Generation, outcome: &PutOutcome, files: &
         let schedules = next_runs(outcome, files);
         let planned = PlanOutput {
             index,
-            changes,
+            has_changes: changes,
             services,
             settings,
             schedules,
-            unlisted,
+            unlisted_services: unlisted,
             revoked_host_access,
-            untrusted,
-            unplaced,
+            untrusted_hosts: untrusted,
+            unplaced_services: unplaced,
             warnings,
         };
         output.print_json("plan", &planned);

@@ -84,9 +84,12 @@ pub fn import_compose(args: ImportComposeArgs, output: &Output) -> Result<ExitCo
 
     let mut lines = Vec::new();
     if !to_stdout {
-        let jobs =
-            if imported.jobs > 0 { format!(" and {}", count(imported.jobs as u64, "job")) } else { String::new() };
-        let services = count(imported.services as u64, "service");
+        let jobs = if imported.job_count > 0 {
+            format!(" and {}", count(imported.job_count as u64, "job"))
+        } else {
+            String::new()
+        };
+        let services = count(imported.service_count as u64, "service");
         lines.push(Text::plain(format!("Wrote {}: {services}{jobs}.", target.display())));
     }
     lines.extend(secrets.map(Text::plain));
@@ -113,11 +116,15 @@ pub fn import_compose(args: ImportComposeArgs, output: &Output) -> Result<ExitCo
 struct ImportOutput<'a> {
     file: &'a Path,
     project: &'a str,
-    services: usize,
-    jobs: usize,
+    #[serde(rename = "services")]
+    service_count: usize,
+    #[serde(rename = "jobs")]
+    job_count: usize,
     notes: &'a [Note],
-    secrets: Vec<&'a str>,
-    next: &'a [String],
+    #[serde(rename = "secrets")]
+    secret_names: Vec<&'a str>,
+    #[serde(rename = "next")]
+    next_commands: &'a [String],
     #[serde(skip_serializing_if = "Option::is_none")]
     text: Option<&'a str>,
 }
@@ -127,11 +134,11 @@ impl<'a> ImportOutput<'a> {
         ImportOutput {
             file,
             project: &imported.project,
-            services: imported.services,
-            jobs: imported.jobs,
+            service_count: imported.service_count,
+            job_count: imported.job_count,
             notes: &imported.notes,
-            secrets: imported.secrets.keys().map(String::as_str).collect(),
-            next,
+            secret_names: imported.secrets.keys().map(String::as_str).collect(),
+            next_commands: next,
             text: with_text.then_some(&imported.text),
         }
     }

@@ -126,7 +126,8 @@ pub fn run(args: &InitArgs, output: &Output) -> Result<ExitCode, Failure> {
         file: &'a Path,
         /// All files that were written, starting with `file`.
         files: &'a [PathBuf],
-        next: &'a [String],
+        #[serde(rename = "next")]
+        next_commands: &'a [String],
     }
 
     let Some(template) = args.template else { return list(output) };
@@ -157,7 +158,7 @@ pub fn run(args: &InitArgs, output: &Output) -> Result<ExitCode, Failure> {
 
     let next = info.next_commands(&project, path);
     if output.json {
-        output.print_json("file", &InitOutput { file: path, files: &written, next: &next });
+        output.print_json("file", &InitOutput { file: path, files: &written, next_commands: &next });
         return exit_success();
     }
     for file in &written {
@@ -234,12 +235,13 @@ fn list(output: &Output) -> Result<ExitCode, Failure> {
     #[derive(Serialize)]
     struct TemplateRow {
         name: String,
-        about: &'static str,
+        #[serde(rename = "about")]
+        description: &'static str,
     }
 
     let rows = Template::value_variants().iter().filter_map(|template| {
         let name = template.to_possible_value()?.get_name().to_owned();
-        Some(TemplateRow { name, about: template_info(*template).description })
+        Some(TemplateRow { name, description: template_info(*template).description })
     });
     let rows: Vec<TemplateRow> = rows.collect();
 
@@ -248,8 +250,10 @@ fn list(output: &Output) -> Result<ExitCode, Failure> {
         return exit_success();
     }
 
-    let rows =
-        rows.into_iter().map(|row| vec![Text::plain(row.name), Text::styled(TextStyle::Dim, row.about)]).collect();
+    let rows = rows
+        .into_iter()
+        .map(|row| vec![Text::plain(row.name), Text::styled(TextStyle::Dim, row.description)])
+        .collect();
     output.print_lines(&table(2, &[Align::Left, Align::Left], rows));
     output.print_notice(&Text::styled(TextStyle::Dim, "Create a service.toml from one of them with `orca init NAME`."));
     exit_success()

@@ -1,4 +1,4 @@
-//! `env`: preview environments.
+//! `env`: preview environments, which are temporary copies of a project.
 
 mod directory;
 
@@ -141,7 +141,7 @@ async fn create(args: EnvCreateArgs, global: &GlobalOptions, output: &Output) ->
         );
     } else {
         // Add a second, so that the time just elapsed does not round three days down to two.
-        let remaining = age(preview.ends.since(time::now()) + Duration::from_secs(1));
+        let remaining = age(preview.expires_at.since(time::now()) + Duration::from_secs(1));
         output.print_notice(
             &Text::styled(TextStyle::Bold, preview.project.as_str())
                 .append(TextStyle::Plain, format!(" expires in {remaining}")),
@@ -211,9 +211,9 @@ fn rows(screen: &Screen, previews: &[PreviewInfo]) -> Vec<Text> {
 }
 
 fn row(screen: &Screen, preview: &PreviewInfo) -> Vec<Text> {
-    let remaining = match preview.ending {
+    let remaining = match preview.is_being_removed {
         true => Text::styled(TextStyle::Yellow, "being removed"),
-        false => Text::plain(format!("{} left", age(preview.ends.since(screen.now)))),
+        false => Text::plain(format!("{} left", age(preview.expires_at.since(screen.now)))),
     };
     vec![
         Text::styled(TextStyle::Bold, preview.name.as_str()),

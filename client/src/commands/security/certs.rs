@@ -233,7 +233,8 @@ async fn trust(session: &Session, args: &CertsTrustArgs, output: &Output) -> Res
     struct TrustOutput<'a> {
         certificate: &'a str,
         /// The file in which the certificate was installed.
-        installed: Option<&'a Path>,
+        #[serde(rename = "installed")]
+        installed_file: Option<&'a Path>,
     }
 
     let certificates = session.call(call::Certificates).await?;
@@ -254,7 +255,7 @@ async fn trust(session: &Session, args: &CertsTrustArgs, output: &Output) -> Res
     let installed = if can_install { Some(install(file.clone(), &authority)?) } else { None };
 
     if output.json {
-        output.print_json("authority", &TrustOutput { certificate: &authority, installed: installed.as_deref() });
+        output.print_json("authority", &TrustOutput { certificate: &authority, installed_file: installed.as_deref() });
         return exit_success();
     }
     match installed {

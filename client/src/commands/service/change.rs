@@ -259,7 +259,7 @@ pub async fn stop(args: ChangeArgs, global: &GlobalOptions, output: &Output) -> 
 pub async fn promote(args: PromoteArgs, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
     let session = connect_session_for_wait(global).await?;
     let (name, _) = session.resolve(&args.service).await?;
-    // Read the revision before it is promoted. Afterwards, its receipt shows the result.
+    // Read the revision before it is promoted. Afterwards, the record of its finished rollout shows the result.
     let status = session.status(Some(name.clone())).await?;
     let rollout =
         status.services.iter().find(|service| service.name == name).and_then(|service| service.rollout.clone());
@@ -311,10 +311,11 @@ pub async fn remove(args: RmArgs, global: &GlobalOptions, output: &Output) -> Re
         if output.json {
             match &target {
                 CommandTarget::Service(name, _) => {
-                    output.print_json("plan", &ServiceRemoval { service: name, replicas, volumes })
+                    output.print_json("plan", &ServiceRemoval { service: name, replicas, deletes_volumes: volumes })
                 }
                 CommandTarget::Project(project, services) => {
-                    output.print_json("plan", &ProjectRemoval { project, services, replicas, volumes });
+                    output
+                        .print_json("plan", &ProjectRemoval { project, services, replicas, deletes_volumes: volumes });
                 }
             }
         }
@@ -330,7 +331,8 @@ pub async fn remove(args: RmArgs, global: &GlobalOptions, output: &Output) -> Re
 struct ServiceRemoval<'a> {
     service: &'a ServiceName,
     replicas: usize,
-    volumes: bool,
+    #[serde(rename = "volumes")]
+    deletes_volumes: bool,
 }
 
 #[derive(Debug, Serialize)]
@@ -338,5 +340,6 @@ struct ProjectRemoval<'a> {
     project: &'a Label,
     services: &'a [ServiceName],
     replicas: usize,
-    volumes: bool,
+    #[serde(rename = "volumes")]
+    deletes_volumes: bool,
 }

@@ -60,14 +60,14 @@ pub async fn run(args: ExecArgs, global: &GlobalOptions) -> Result<ExitCode, Fai
     result
 }
 
-async fn relay(session: &Session, stream: Stream, resizes: bool) -> Result<ExitCode, Failure> {
+async fn relay(session: &Session, stream: Stream, forwards_resizes: bool) -> Result<ExitCode, Failure> {
     let Stream { mut sender, receiver } = stream;
     let mut responses = ResponseStream::new(receiver);
     // These signals would otherwise exit without restoring the terminal.
     let mut terminated = listen(SignalKind::terminate())?;
     let mut hung_up = listen(SignalKind::hangup())?;
 
-    let forwarding = forward_input(&mut sender, resizes);
+    let forwarding = forward_input(&mut sender, forwards_resizes);
     tokio::pin!(forwarding);
     let mut is_input_closed = false;
     loop {
@@ -102,8 +102,8 @@ fn listen(kind: SignalKind) -> Result<Signal, Failure> {
     signal(kind).map_err(|error| Failure::general("cannot install a signal handler").with_cause(error.to_string()))
 }
 
-/// Sends standard input and, if `resizes` is set, each change of the window size.
-async fn forward_input(sender: &mut Sender, resizes: bool) -> io::Result<()> {
+/// Sends standard input and, if `forwards_resizes` is set, each change of the window size.
+async fn forward_input(sender: &mut Sender, forwards_resizes: bool) -> io::Result<()> {
     let mut stdin = tokio::io::stdin();
     let mut resized = signal(SignalKind::window_change())?;
     let mut chunk = vec![0; CHUNK_BYTES];
@@ -113,7 +113,7 @@ async fn forward_input(sender: &mut Sender, resizes: bool) -> io::Result<()> {
                 0 => ExecInput::End,
                 length => ExecInput::Bytes(OpaqueBytes(chunk[..length].to_vec())),
             },
-            _ = resized.recv(), if resizes => ExecInput::Resize(terminal::window_size()),
+            _ = resized.recv(), if forwards_resizes => ExecInput::Resize(terminal::window_size()),
         };
         let is_last = matches!(input, ExecInput::End);
         sender.send(&input).await.map_err(io::Error::other)?;

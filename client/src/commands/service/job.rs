@@ -1,4 +1,6 @@
 //! `job` and `run`: start a job or a one-off command, show its output, and exit with its exit code.
+//!
+//! An attempt is one numbered execution of a job or of a one-off command.
 
 mod attached;
 mod input;

@@ -1,4 +1,6 @@
 //! Read-only commands for services: `status`, `ps`, `top`, `why` and `history`.
+//!
+//! A receipt is the record of a finished rollout: its outcome, and the traffic before, during and after it.
 
 use std::process::ExitCode;
 use std::time::Duration;
@@ -200,7 +202,7 @@ async fn follow(
 fn significant_state(status: &Status) -> Vec<String> {
     let nodes = status.nodes.iter().map(|node| format!("{} {:?}", node.name, node.condition));
     let services = status.services.iter().map(|service| {
-        let cause = service.why.as_ref().map_or("", |diagnosis| &diagnosis.cause);
+        let cause = service.diagnosis.as_ref().map_or("", |diagnosis| &diagnosis.cause);
         let ServiceStatus { name, state, ready, desired_replicas, revision, .. } = service;
         format!("{name} {state:?} {ready}/{desired_replicas} {revision} {cause}")
     });

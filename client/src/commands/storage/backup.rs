@@ -1,4 +1,6 @@
 //! `backup`: backs up volumes and the cluster state to a restic repository, and restores them.
+//!
+//! A drill is a test restore of the latest backup.
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -158,7 +160,8 @@ async fn run_with_limit<T>(
     })?
 }
 
-/// Follows a backup or a drill. Both end with their leader and are safe to repeat, so the next leader starts again.
+/// Follows a backup or a drill. Both are aborted when the leader changes and are safe to repeat, so the next leader
+/// starts again.
 async fn follow_with_restarts(session: &Session, output: &Output, request: &Request) -> Result<BackupSummary, Failure> {
     for _ in 1..ATTEMPTS_MAX {
         match follow(session, output, request).await {
@@ -216,7 +219,7 @@ fn show(output: &Output, step: &BackupStep) {
 
     let line = match step {
         BackupStep::Note(text) => return output.print_notice(&Text::styled(TextStyle::Dim, text.clone())),
-        BackupStep::Progress { volume, done, of } => {
+        BackupStep::Progress { volume, done, total: of } => {
             let total = if *of > 0 { format!(" of {}", format_bytes(*of)) } else { String::new() };
             return output
                 .print_notice(&Text::styled(TextStyle::Dim, format!("{volume}: {}{total}", format_bytes(*done))));
@@ -230,7 +233,7 @@ fn show(output: &Output, step: &BackupStep) {
             .append(TextStyle::Plain, format!("  {}", snapshot.short_id()))
             .append(
                 TextStyle::Dim,
-                format!("  {}, {} new", format_bytes(snapshot.bytes), format_bytes(snapshot.added)),
+                format!("  {}, {} new", format_bytes(snapshot.bytes), format_bytes(snapshot.added_bytes)),
             ),
         BackupStep::StateFailed { reason } => Text::styled(TextStyle::Red, "✘ ")
             .append(TextStyle::Bold, format!("{}  ", display::STATE_LABEL))
@@ -240,7 +243,7 @@ fn show(output: &Output, step: &BackupStep) {
             .append(TextStyle::Plain, "  ")
             .concat(display::render_drill(&screen, drill)),
         BackupStep::Created(snapshot) => {
-            let Snapshot { volume, bytes, added, .. } = snapshot;
+            let Snapshot { volume, bytes, added_bytes: added, .. } = snapshot;
             let size = format!("  {}, {} new", format_bytes(*bytes), format_bytes(*added));
             let line = Text::styled(TextStyle::Green, "✔ ")
                 .append(TextStyle::Bold, volume.to_string())
@@ -257,10 +260,10 @@ fn show(output: &Output, step: &BackupStep) {
             return;
         }
         BackupStep::Staged(snapshot) => {
-            if !snapshot.resized.is_empty() {
+            if !snapshot.resized_files.is_empty() {
                 let warning = format!(
                     "{}: these files changed size during the backup and are restored as they were read: {:?}",
-                    snapshot.volume, snapshot.resized
+                    snapshot.volume, snapshot.resized_files
                 );
                 output.print_lines(&[Text::styled(TextStyle::Yellow, warning)]);
             }

@@ -5,7 +5,7 @@ use std::process::ExitCode;
 
 use clap::{Args, Subcommand};
 use orca_model::time::Timestamp;
-use orca_wire::identity::file as private;
+use orca_wire::identity::file as private_file;
 use orca_wire::message::client::Request;
 use orca_wire::message::output::SnapshotHeader;
 use serde::Serialize;
@@ -99,14 +99,15 @@ struct SnapshotOutput<'a> {
 
 struct DownloadedSnapshot {
     snapshot: Vec<u8>,
-    unseal_key: String,
+    unseal_key_location: String,
     at: Option<Timestamp>,
 }
 
 impl DownloadedSnapshot {
-    /// A reminder of the unseal key, without which the snapshot cannot be restored.
+    /// A reminder of the unseal key, which decrypts the secrets and without which the snapshot cannot be restored.
     fn unseal_key_notice(&self) -> String {
-        let location = if self.unseal_key.is_empty() { "on its first server" } else { &self.unseal_key };
+        let location =
+            if self.unseal_key_location.is_empty() { "on its first server" } else { &self.unseal_key_location };
         format!("A restore requires the cluster's unseal key, which is {location}. Keep a copy outside the cluster.")
     }
 }
@@ -135,13 +136,13 @@ async fn receive(session: &Session, request: &Request) -> Result<DownloadedSnaps
         .with_cause("nothing was written")
         .with_fix("try again"));
     }
-    Ok(DownloadedSnapshot { snapshot, unseal_key, at })
+    Ok(DownloadedSnapshot { snapshot, unseal_key_location: unseal_key, at })
 }
 
-/// Only the owner can read the file, because it contains token hashes and sealed secrets.
+/// Only the owner can read the file, because it contains token hashes and encrypted secrets.
 fn write(file: &Path, received: &DownloadedSnapshot, force: bool) -> Result<u64, Failure> {
     let snapshot = &received.snapshot;
-    let written = if force { private::replace(file, snapshot) } else { private::create(file, snapshot) };
+    let written = if force { private_file::replace(file, snapshot) } else { private_file::create(file, snapshot) };
     written.map_err(|error| Failure::from_error(Exit::General, &error))?;
     Ok(snapshot.len() as u64)
 }

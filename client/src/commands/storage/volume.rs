@@ -1,4 +1,7 @@
 //! `volume ls`, `volume rm`, `volume rename` and `volume move`.
+//!
+//! A volume has one current copy. A move leaves the previous copy behind as a retained copy. Volumes that share a
+//! service form a group and move together.
 
 pub mod output;
 
@@ -112,22 +115,23 @@ async fn list(global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failu
     exit_success()
 }
 
-/// Whether the record has a current copy, whose data may be missing.
-pub fn is_current(volume: &ListedVolume) -> bool {
+/// Whether the volume has a current copy, whose data may be missing.
+pub fn has_current_copy(volume: &ListedVolume) -> bool {
     matches!(volume.status, VolumeStatus::New | VolumeStatus::Ready | VolumeStatus::Missing | VolumeStatus::Lost)
 }
 
-/// The volume with this name, which may lack its project. With `or_service`, a service's name selects one of its volumes.
-fn find<'a>(volumes: &'a [ListedVolume], text: &str, or_service: bool) -> Result<&'a ListedVolume, Failure> {
+/// The volume with this name, which may lack its project. With `accepts_service_name`, a service's name selects one of
+/// its volumes.
+fn find<'a>(volumes: &'a [ListedVolume], text: &str, accepts_service_name: bool) -> Result<&'a ListedVolume, Failure> {
     let mut candidates: Vec<&ListedVolume> = volumes
         .iter()
-        .filter(|volume| or_service && is_current(volume))
+        .filter(|volume| accepts_service_name && has_current_copy(volume))
         .filter(|volume| volume.services.iter().any(|name| matches_name(&name.to_string(), text)))
         .collect();
     candidates.extend(volumes.iter().filter(|volume| matches_name(&volume.name.to_string(), text)));
 
     let Some(first) = candidates.first().copied() else {
-        let kind = if or_service { "volume, or service with a volume," } else { "volume" };
+        let kind = if accepts_service_name { "volume, or service with a volume," } else { "volume" };
         let failure = Failure::new(Exit::NotFound, format!("there is no {kind} named `{text}`"));
         return Err(failure.with_fix("`orca volume ls` lists all volumes"));
     };
@@ -283,14 +287,14 @@ async fn move_group(
     output: &Output,
 ) -> Result<(Vec<ServiceName>, Generation), Failure> {
     let request = Request::Volume(VolumeRequest::Move { volume: volume.clone(), to: plan.to.clone() });
-    let mut starts = 1;
+    let mut start_count = 1;
     loop {
         match follow(session, &request, output).await {
             Ok(moved) => {
                 show_moved(output, volume, &moved);
-                return Ok((moved.restarted.into_iter().collect(), moved.index));
+                return Ok((moved.restarted.into_iter().collect(), moved.generation));
             }
-            Err(failure) if starts == ATTEMPTS_MAX => return Err(failure),
+            Err(failure) if start_count == ATTEMPTS_MAX => return Err(failure),
             Err(failure) => reconnect(session, output, failure).await?,
         }
 
@@ -307,7 +311,7 @@ async fn move_group(
         }
 
         output.print_notice(&Text::plain(format!("The data is still on {}; starting the move again", plan.from)));
-        starts += 1;
+        start_count += 1;
     }
 }
 
@@ -344,8 +348,8 @@ async fn follow(session: &Session, request: &Request, output: &Output) -> Result
             MoveStep::Progress { pass, is_final, done, total } => {
                 let line = display::render_progress(pass, is_final, done, total);
                 if output.can_redraw {
-                    let side = output.stderr_screen(time::now());
-                    live_block.draw(&[line], side.width, side.colour);
+                    let screen = output.stderr_screen(time::now());
+                    live_block.draw(&[line], screen.width, screen.colour);
                 } else if done == total
                     || last_shown.is_none_or(|(last, at)| last != pass || at.elapsed() >= PROGRESS_INTERVAL)
                 {

@@ -1,5 +1,7 @@
 //! Sends the changes that the user has confirmed, and reports their results. No change is repeated after a lost
 //! connection, because the first attempt may have succeeded.
+//!
+//! A drill is a test restore of the latest backup.
 
 use std::fs::{self, OpenOptions};
 use std::io::{self, Write as _};
@@ -137,7 +139,7 @@ pub async fn run_webhook_action(connection: Arc<FeedConnection>, sender: Sender,
 
     if is_form {
         let saved = result.as_ref().map(|_| ()).map_err(failure_line);
-        send(&sender, ModelUpdate::Saved(saved)).await;
+        send(&sender, ModelUpdate::FormResult(saved)).await;
     }
     send(&sender, notice_update(result)).await;
     if let Some(report) = report {
@@ -175,7 +177,7 @@ pub async fn run_backup_action(connection: Arc<FeedConnection>, sender: Sender, 
             match stream.next::<BackupStep>().await {
                 Ok(Some(step)) => {
                     for step in operation_steps(step) {
-                        send(&sender, ModelUpdate::Step(step)).await;
+                        send(&sender, ModelUpdate::OperationStep(step)).await;
                     }
                 }
                 Ok(None) => break Ok(()),
@@ -189,7 +191,7 @@ pub async fn run_backup_action(connection: Arc<FeedConnection>, sender: Sender, 
         // The operation may continue after the server has lost the leader.
         Err(ResponseStreamError::Refused(failure)) if failure.is_transient() => Some(failure_line(&failure)),
         Err(ResponseStreamError::Refused(failure)) => {
-            send(&sender, ModelUpdate::Step(OperationStep::Failed(failure_line(&failure)))).await;
+            send(&sender, ModelUpdate::OperationStep(OperationStep::Failed(failure_line(&failure)))).await;
             None
         }
         Err(ResponseStreamError::Lost(_)) => {
@@ -202,17 +204,18 @@ pub async fn run_backup_action(connection: Arc<FeedConnection>, sender: Sender, 
 fn operation_steps(step: BackupStep) -> Vec<OperationStep> {
     match step {
         BackupStep::Note(text) => vec![OperationStep::Note(text)],
-        BackupStep::Progress { volume, done, of } => {
+        BackupStep::Progress { volume, done, total: of } => {
             vec![OperationStep::Progress { volume: volume.to_string(), done, total: of }]
         }
         BackupStep::Created(snapshot) => {
-            let done = backup_step(&snapshot.volume.to_string(), snapshot.short_id(), snapshot.bytes, snapshot.added);
+            let done =
+                backup_step(&snapshot.volume.to_string(), snapshot.short_id(), snapshot.bytes, snapshot.added_bytes);
             std::iter::once(done).chain(snapshot.warning().map(|text| warning_step(&snapshot, &text))).collect()
         }
         BackupStep::Staged(staged) => {
             let note = format!("{}: downloaded and verified backup {}", staged.volume, staged.short_id());
-            let resized = (!staged.resized.is_empty()).then(|| {
-                warning_step(&staged, &format!("changed size during the backup: {}", staged.resized.join(", ")))
+            let resized = (!staged.resized_files.is_empty()).then(|| {
+                warning_step(&staged, &format!("changed size during the backup: {}", staged.resized_files.join(", ")))
             });
             std::iter::once(OperationStep::Note(note)).chain(resized).collect()
         }
@@ -225,7 +228,7 @@ fn operation_steps(step: BackupStep) -> Vec<OperationStep> {
         }
         BackupStep::Failed { volume: None, reason } => vec![OperationStep::Failed(reason)],
         BackupStep::StateCreated(snapshot) => {
-            vec![backup_step(STATE_LABEL, snapshot.short_id(), snapshot.bytes, snapshot.added)]
+            vec![backup_step(STATE_LABEL, snapshot.short_id(), snapshot.bytes, snapshot.added_bytes)]
         }
         BackupStep::StateFailed { reason } => vec![OperationStep::Failed(format!("{STATE_LABEL}: {reason}"))],
         BackupStep::StateDrilled(drill) => vec![drill_step(STATE_LABEL, drill)],
@@ -327,9 +330,9 @@ mod tests {
             volume: "shop/data".parse().unwrap(),
             at: Timestamp(0),
             bytes: 2 << 20,
-            added: 1 << 10,
-            resized: Vec::new(),
-            copied: CopyConsistency::InUse,
+            added_bytes: 1 << 10,
+            resized_files: Vec::new(),
+            consistency: CopyConsistency::InUse,
             reason: None,
             origin: None,
         };

@@ -1,4 +1,5 @@
-//! The continuous data sources of the dashboard. Streams from the cluster are followed across reconnects.
+//! The feeds: tasks that continuously supply the dashboard with data. Streams from the cluster are followed across
+//! reconnects.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -173,17 +174,17 @@ pub async fn poll_health(connection: Arc<FeedConnection>, sender: Sender) {
     }
 }
 
-/// Streams new log lines or, with `past`, all existing ones.
+/// Streams new log lines or, with `includes_past_replicas`, all existing ones.
 pub async fn stream_logs(connection: Arc<FeedConnection>, sender: Sender, selector: LogSelector) {
     let mut last: Option<Timestamp> = None;
     loop {
-        let tail = if selector.past { PAST_LINES } else { INITIAL_LINES };
+        let tail = if selector.includes_past_replicas { PAST_LINES } else { INITIAL_LINES };
         let query = LogsQuery {
             service: selector.service.clone(),
             replica: selector.replica,
             since: last.map(|last| last + Duration::from_millis(1)),
             tail: last.is_none().then_some(tail),
-            follow: !selector.past,
+            follow: !selector.includes_past_replicas,
             grep: None,
         };
 
@@ -195,7 +196,7 @@ pub async fn stream_logs(connection: Arc<FeedConnection>, sender: Sender, select
                 match next::<LogLine>(&mut responses, &mut server_lost).await {
                     Ok(Some(line)) => {
                         last = Some(line.at);
-                        send(&sender, ModelUpdate::Lines(selector.clone(), vec![log_row(line)])).await;
+                        send(&sender, ModelUpdate::LogLines(selector.clone(), vec![log_row(line)])).await;
                     }
                     Ok(None) => break Some("no more lines".to_owned()),
                     Err(ResponseStreamError::Refused(failure)) => break Some(failure_line(&failure)),
@@ -205,7 +206,7 @@ pub async fn stream_logs(connection: Arc<FeedConnection>, sender: Sender, select
         };
 
         if let Some(reason) = end_reason {
-            return send(&sender, ModelUpdate::LinesEnded(selector, reason)).await;
+            return send(&sender, ModelUpdate::LogStreamEnded(selector, reason)).await;
         }
         sleep(RECONNECT_PAUSE).await;
     }

@@ -1,4 +1,4 @@
-//! Requests the data of a view, and converts the responses to rows.
+//! Requests the data of a view, and converts the responses to rows. One such request is called a load.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -61,7 +61,7 @@ pub async fn load(connection: Arc<FeedConnection>, sender: Sender, load: Load) {
         Err(failure) if matches!(load, Load::History(_) | Load::Spec(_)) => {
             FeedMessage::PageUnavailable(failure_line(&failure))
         }
-        Err(failure) => FeedMessage::Update(ModelUpdate::Refused(load.clone(), failure_line(&failure))),
+        Err(failure) => FeedMessage::Update(ModelUpdate::LoadFailed(load.clone(), failure_line(&failure))),
     };
     for message in [message, FeedMessage::Loaded(load)] {
         // The receiver is dropped only together with this task.
@@ -154,7 +154,7 @@ fn context_rows(active: Option<&str>) -> Result<Vec<ContextRow>, Failure> {
 
 fn secret_row(secret: SecretInfo) -> SecretRow {
     let SecretInfo { name, version, at, by, used_by, settings } = secret;
-    SecretRow { name: name.to_string(), version, at, by, used_by, settings }
+    SecretRow { name: name.to_string(), version, set_at: at, set_by: by, used_by, settings }
 }
 
 fn certificate_row(screen: &Screen, certificate: CertificateStatus) -> CertificateRow {
@@ -162,7 +162,7 @@ fn certificate_row(screen: &Screen, certificate: CertificateStatus) -> Certifica
         certs::last_failure_text(screen, &certificate).unwrap_or_else(|| certs::next_order_text(screen, &certificate));
     CertificateRow {
         issuer: page::to_tui_line(&certs::issuer_text(&certificate)),
-        next: page::to_tui_line(&next),
+        next_step: page::to_tui_line(&next),
         host: certificate.host,
         services: certificate.services,
         not_after: certificate.not_after,
@@ -176,7 +176,7 @@ fn webhook_row(webhook: WebhookInfo) -> WebhookRow {
     let outcome = match (is_deploying, &last) {
         (true, _) => "a push is being deployed".to_owned(),
         (false, None) => "no push yet".to_owned(),
-        (false, Some(last)) => last.outcome.clone(),
+        (false, Some(last)) => last.summary.clone(),
     };
 
     let (kind, path) = match effect {
@@ -191,8 +191,8 @@ fn webhook_row(webhook: WebhookInfo) -> WebhookRow {
         settings: WebhookSettings { repo, branch, path, credential, role },
         kind,
         target,
-        failed: last.as_ref().is_some_and(|last| last.ending == PushOutcome::Failed),
-        last: last.map(|last| last.at),
+        failed: last.as_ref().is_some_and(|last| last.status == PushOutcome::Failed),
+        last_delivery_at: last.map(|last| last.at),
         outcome,
     }
 }

@@ -1,4 +1,6 @@
 //! The text pages of the dashboard, which reuse the output of `status`, `history`, `why` and `job history`.
+//!
+//! A receipt is the record of a finished rollout: its outcome, and the traffic before, during and after it.
 
 use orca_config::export::Export;
 use orca_model::id::ServiceName;
@@ -24,13 +26,13 @@ pub struct Pages {
 }
 
 impl Pages {
-    pub fn write(&self, screen: &Screen, model: &Model, page: &Page) -> Vec<Line<'static>> {
+    pub fn render(&self, screen: &Screen, model: &Model, page: &Page) -> Vec<Line<'static>> {
         let name = page.service();
         let Some(service) = model.service(name) else {
             return vec![Line::raw(format!("there is no service {name}"))];
         };
         let text = match page {
-            Page::Why(_) => why::render_explanation(service, service.why.as_ref()),
+            Page::Why(_) => why::render_explanation(service, service.diagnosis.as_ref()),
             Page::Spec(_) => match self.export_of(name) {
                 Some(export) => return export.text.lines().map(toml_line).collect(),
                 None => vec![self.placeholder()],
@@ -140,9 +142,9 @@ mod tests {
     }
 
     fn render(page: &Page, pages: &Pages) -> String {
-        let mut model = Model::new(DisplayOptions { colour: false, date }, NOW);
+        let mut model = Model::new(DisplayOptions { colour: false, format_date: date }, NOW);
         model.apply_update(ModelUpdate::Status(Box::new(sample::status())));
-        let lines = pages.write(&Screen { width: 80, ..screen() }, &model, page);
+        let lines = pages.render(&Screen { width: 80, ..screen() }, &model, page);
         lines.iter().map(|line| line.to_string().trim_end().to_owned() + "\n").collect()
     }
 
@@ -167,7 +169,7 @@ mod tests {
     fn revision_info(number: u64) -> RevisionInfo {
         RevisionInfo {
             revision: Revision(number),
-            at: sample::timestamp_at(7_200),
+            at: sample::seconds_ago(7_200),
             by: "alice".to_owned(),
             note: "image".to_owned(),
             source: "docker.io/myorg/api:1.4.3".to_owned(),

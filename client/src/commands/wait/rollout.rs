@@ -1,5 +1,7 @@
 //! Waits for the cluster to complete a change. The cluster runs the rollout; the client only watches it, reconnects
 //! after a lost connection, and can be interrupted at any time.
+//!
+//! A receipt is the record of a finished rollout: its outcome, and the traffic before, during and after it.
 
 use std::collections::BTreeMap;
 use std::process::ExitCode;
@@ -30,7 +32,7 @@ use crate::time;
 pub type Urls = BTreeMap<ServiceName, Vec<String>>;
 
 /// The default for `--timeout`. Rollouts have their own timeouts; this covers waits that need an operator, such as a
-/// dependency that never becomes ready. A canary's trial time is added to it.
+/// dependency that never becomes ready. The time for which a canary is observed is added to it.
 pub const WAIT_TIMEOUT: Duration = Duration::from_secs(10 * 60);
 /// The interval of the messages that show in a log that the wait continues.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(10);
@@ -43,24 +45,24 @@ const CONTINUES_MESSAGE: &str = "the cluster continues in the background";
 /// The timeout and signal handling of a wait.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct WaitPolicy {
-    max: Option<Duration>,
+    timeout: Option<Duration>,
     /// Ctrl-C stops more than the wait, and the caller handles it.
-    uninterrupted: bool,
+    without_signals: bool,
 }
 
 impl WaitPolicy {
-    pub fn at_most(max: Option<Duration>) -> WaitPolicy {
-        WaitPolicy { max, uninterrupted: false }
+    pub fn at_most(timeout: Option<Duration>) -> WaitPolicy {
+        WaitPolicy { timeout, without_signals: false }
     }
 
     #[must_use]
-    pub fn uninterrupted(self) -> WaitPolicy {
-        WaitPolicy { uninterrupted: true, ..self }
+    pub fn without_signals(self) -> WaitPolicy {
+        WaitPolicy { without_signals: true, ..self }
     }
 
     /// Starts the wait.
     pub fn limit(self) -> WaitLimit {
-        if self.uninterrupted { WaitLimit::without_signals(self.max) } else { WaitLimit::start(self.max) }
+        if self.without_signals { WaitLimit::without_signals(self.timeout) } else { WaitLimit::start(self.timeout) }
     }
 }
 
@@ -153,7 +155,7 @@ impl RolloutResult {
 
         let first = self.error.clone();
         let outcome = self.outcome;
-        let (before, others) = match first {
+        let (first_failure, others) = match first {
             Some(mut first) => {
                 let others = std::mem::take(&mut first.others);
                 (vec![first], others)
@@ -161,7 +163,7 @@ impl RolloutResult {
             None => (Vec::new(), Vec::new()),
         };
 
-        let error = Failure::combine(before.into_iter().chain(others).chain(refused));
+        let error = Failure::combine(first_failure.into_iter().chain(others).chain(refused));
         let exit_code = error.as_ref().map_or(self.exit_code, |failure| failure.exit.code());
         let outcome = match outcome {
             Outcome::Settled(verdict) if verdict.is_failure() => outcome,
@@ -201,8 +203,10 @@ pub fn awaited_condition(outcome: &ServiceOutcome) -> Option<AwaitedChange> {
         }
         ServiceOutcome::Unchanged { revision, rolling_out: true, .. } => Some(AwaitedChange::Revision(*revision)),
         // Repeating a failed first deploy changes nothing, but must not count as a success.
-        ServiceOutcome::Unchanged { rolling_out: false, proven: false, .. } => Some(AwaitedChange::Settled),
-        ServiceOutcome::Unchanged { rolling_out: false, proven: true, .. } => None,
+        ServiceOutcome::Unchanged { rolling_out: false, is_known_to_become_ready: false, .. } => {
+            Some(AwaitedChange::Settled)
+        }
+        ServiceOutcome::Unchanged { rolling_out: false, is_known_to_become_ready: true, .. } => None,
         ServiceOutcome::Removed => Some(AwaitedChange::Removed),
     }
 }
@@ -278,6 +282,7 @@ pub async fn wait_with_limit(
 /// One report of the cluster, with the history of the services that have changed again since the awaited revision.
 struct Report {
     progress: Progress,
+    /// For each such service, the rollout that decides the result of the awaited change.
     traces: BTreeMap<ServiceName, Trace>,
 }
 
@@ -308,8 +313,8 @@ impl RolloutWatcher<'_> {
         let result = loop {
             tokio::select! {
                 Some(report) = receiver.recv() => {
-                    if let Some(trial) = remaining_trial_time(&report.progress) {
-                        default_timeout = default_timeout.max(now.elapsed() + trial + WAIT_TIMEOUT);
+                    if let Some(observation_time) = remaining_observation_time(&report.progress) {
+                        default_timeout = default_timeout.max(now.elapsed() + observation_time + WAIT_TIMEOUT);
                     }
                     if self.apply_report(report, tracker) {
                         heartbeat.reset();
@@ -373,8 +378,8 @@ impl RolloutWatcher<'_> {
     }
 }
 
-/// The time until the last canary trial or `min_healthy_secs` ends, if that is in the future.
-fn remaining_trial_time(progress: &Progress) -> Option<Duration> {
+/// The time until the last observation of a canary or `min_healthy_secs` ends, if that is in the future.
+fn remaining_observation_time(progress: &Progress) -> Option<Duration> {
     let remaining = progress.services.iter().flat_map(|service| &service.waiting).filter_map(|waiting| {
         let (WaitReason::ForMeasurement { until, .. } | WaitReason::ForMinHealthy { until, .. }) = waiting else {
             return None;
@@ -448,7 +453,7 @@ async fn forward_stream(
     }
 }
 
-/// The exit code is 9 even after a signal, because only the wait was interrupted.
+/// The exit code is `Exit::TimedOut` even after a signal, because only the wait was interrupted.
 fn stop_failure(reason: StopReason, awaited: &[(ServiceName, AwaitedChange)]) -> Failure {
     let failure = match reason {
         StopReason::Interrupted => {
@@ -477,28 +482,28 @@ mod tests {
     use crate::output::sample;
 
     #[test]
-    fn the_default_timeout_is_extended_only_while_a_trial_is_running() {
-        assert_eq!(remaining_time_until(sample::timestamp_at(0)), Some(Duration::from_secs(900)));
-        assert_eq!(remaining_time_until(sample::timestamp_at(901)), None);
+    fn the_default_timeout_is_extended_only_while_a_canary_is_observed() {
+        assert_eq!(remaining_time_until(sample::seconds_ago(0)), Some(Duration::from_secs(900)));
+        assert_eq!(remaining_time_until(sample::seconds_ago(901)), None);
     }
 
     fn remaining_time_until(until: orca_model::time::Timestamp) -> Option<Duration> {
         let mut progress = sample::update_reports().remove(0);
-        progress.at = sample::timestamp_at(900);
+        progress.at = sample::seconds_ago(900);
         let revision = Revision(5);
         progress.services[0].waiting =
             vec![WaitReason::ForMeasurement { revision, weight: 10, until, requests: 0, requests_min: 20 }];
-        remaining_trial_time(&progress)
+        remaining_observation_time(&progress)
     }
 
     #[test]
     fn the_undo_hint_reverses_the_interrupted_command() {
-        assert_eq!(undo_hint(AwaitedChange::Revision(Revision(5))).unwrap(), "undo it: orca rollback shop/api");
-        assert_eq!(undo_hint(AwaitedChange::Stopped).unwrap(), "undo it: orca start shop/api");
-        assert_eq!(undo_hint(AwaitedChange::Removed), None);
+        assert_eq!(unpin_hint(AwaitedChange::Revision(Revision(5))).unwrap(), "undo it: orca rollback shop/api");
+        assert_eq!(unpin_hint(AwaitedChange::Stopped).unwrap(), "undo it: orca start shop/api");
+        assert_eq!(unpin_hint(AwaitedChange::Removed), None);
     }
 
-    fn undo_hint(awaited: AwaitedChange) -> Option<String> {
+    fn unpin_hint(awaited: AwaitedChange) -> Option<String> {
         stop_failure(StopReason::Interrupted, &[(sample::service_name("shop/api"), awaited)]).fixes.get(1).cloned()
     }
 

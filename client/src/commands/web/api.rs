@@ -24,7 +24,7 @@ const LINE_QUEUE_MAX: usize = 64;
 /// A line can have 1 MiB, and a page with thousands of those would become unresponsive.
 const LINE_BYTES_MAX: usize = 8 * 1024;
 
-/// The caller on whose behalf the dashboard acts.
+/// The user on whose behalf the dashboard acts.
 #[derive(Debug, Serialize)]
 pub struct Identity {
     pub cluster: String,

@@ -1,4 +1,8 @@
 //! The result of a rollout: its receipt, its failure, or the work that continues after the command stops waiting.
+//!
+//! A receipt is the record of a finished rollout: its outcome, and the traffic before, during and after it. `cut`
+//! counts the connections that closed before their response ended, and `moved` the WebSockets that were closed so that
+//! their clients reconnect to a new replica.
 
 use orca_cluster::verdict::{AwaitedChange, Verdict};
 use orca_model::diagnosis::Code;
@@ -28,7 +32,7 @@ impl Tracker {
     pub fn explain(&self, mut failure: Failure, screen: &Screen) -> Failure {
         for (name, rollout) in self.rollouts.iter().filter(|(_, rollout)| rollout.verdict == Verdict::InProgress) {
             failure = failure.with_cause(format!("{name} is waiting {}", rollout.reasons(screen)));
-            let diagnosis = rollout.latest.as_ref().and_then(|service| service.why.as_ref());
+            let diagnosis = rollout.latest_status.as_ref().and_then(|service| service.diagnosis.as_ref());
             if let Some(diagnosis) = diagnosis.filter(|diagnosis| diagnosis.code != Code::Starting) {
                 failure = failure.with_cause(format!("{name}: {}", diagnosis.cause)).with_evidence(&diagnosis.evidence);
                 failure.fixes.extend(diagnosis.fix.clone());
@@ -108,13 +112,13 @@ impl Tracker {
 
 impl TrackedRollout {
     fn receipt(&self) -> Option<&Receipt> {
-        self.latest.as_ref()?.receipt_of(self.awaited.revision()?)
+        self.latest_status.as_ref()?.receipt_of(self.awaited.revision()?)
     }
 
     /// Whether the service was changed but remains stopped.
     fn stays_stopped(&self) -> bool {
         let is_intended = matches!(self.awaited, AwaitedChange::Stopped | AwaitedChange::Removed);
-        !is_intended && self.latest.as_ref().is_some_and(|service| service.state == ServiceState::Stopped)
+        !is_intended && self.latest_status.as_ref().is_some_and(|service| service.state == ServiceState::Stopped)
     }
 
     /// The failure in one line: the outcome and its cause.
@@ -130,7 +134,7 @@ impl TrackedRollout {
 
     fn failure(&self, name: &ServiceName) -> Option<Failure> {
         let exit = failure_exit_code(self.verdict)?;
-        let service = self.latest.as_ref();
+        let service = self.latest_status.as_ref();
         if self.verdict == Verdict::Superseded {
             let failure = Failure::new(exit, format!("{name}: another change replaced this one"));
             let reason = match service.map(|service| service.state) {
@@ -153,7 +157,7 @@ impl TrackedRollout {
         let mut failure = Failure::new(exit, self.failure_message(name, exit, was_cancelled))
             .with_see_also(format!("orca {subcommand} {name}"));
 
-        match (cause, service.and_then(|service| service.why.as_ref())) {
+        match (cause, service.and_then(|service| service.diagnosis.as_ref())) {
             (Some(cause), _) => {
                 failure = failure.with_cause(&cause.cause).with_evidence(&cause.evidence);
                 failure.fixes.extend(cause.fix.clone());
@@ -178,7 +182,7 @@ impl TrackedRollout {
             (None, _) => format!("{name} did not become ready"),
         };
 
-        let (Some(service), Exit::RolledBack) = (&self.latest, exit) else {
+        let (Some(service), Exit::RolledBack) = (&self.latest_status, exit) else {
             let is_first_revision = self.receipt().is_some_and(|receipt| receipt.outcome == Outcome::Failed);
             let consequence = if is_first_revision {
                 "there is no earlier version to roll back to"
@@ -214,13 +218,13 @@ fn receipt_lines(name: &ServiceName, prefix: &str, receipt: &Receipt) -> Vec<Tex
     let before = &receipt.before;
 
     let p99 = match (during.p99_us, before.p99_us) {
-        (Some(now), Some(before)) => format!("  p99 {} (before: {}).", latency(now), latency(before)),
-        (Some(now), None) => format!("  p99 {}.", latency(now)),
+        (Some(during), Some(before)) => format!("  p99 {} (before: {}).", latency(during), latency(before)),
+        (Some(during), None) => format!("  p99 {}.", latency(during)),
         (None, _) => String::new(),
     };
     let errors = if during.errors > 0 { TextStyle::Red } else { TextStyle::Plain };
-    let cut = if during.cut > 0 { TextStyle::Red } else { TextStyle::Plain };
-    let moved = match during.moved {
+    let cut = if during.interrupted > 0 { TextStyle::Red } else { TextStyle::Plain };
+    let moved = match during.drained_websockets {
         0 => String::new(),
         moved => format!("  WebSockets moved: {}.", format_thousands(moved)),
     };
@@ -251,16 +255,17 @@ fn receipt_lines(name: &ServiceName, prefix: &str, receipt: &Receipt) -> Vec<Tex
                 format!("  5xx: {} (before: {}).", format_thousands(during.errors), format_thousands(before.errors)),
             )
             .append(TextStyle::Plain, p99)
-            .append(cut, format!("  Cut connections: {}.", format_thousands(during.cut)))
+            .append(cut, format!("  Cut connections: {}.", format_thousands(during.interrupted)))
             .append(TextStyle::Plain, moved),
         Text::styled(TextStyle::Dim, commands),
     ]
 }
 
 fn canary_lines(name: &ServiceName, prefix: &str, rollout: &TrackedRollout) -> Vec<Text> {
-    let revision = rollout.latest.as_ref().and_then(|service| service.rollout.as_ref()).map(|rollout| rollout.to);
+    let revision =
+        rollout.latest_status.as_ref().and_then(|service| service.rollout.as_ref()).map(|rollout| rollout.to);
     let revision = revision.map(|revision| format!("{revision} ")).unwrap_or_default();
-    if rollout.latest.as_ref().is_some_and(|service| service.state == ServiceState::Updating) {
+    if rollout.latest_status.as_ref().is_some_and(|service| service.state == ServiceState::Updating) {
         return vec![Text::plain(format!("{prefix}{revision}starts after the canary that it depends on is promoted."))];
     }
     vec![
@@ -283,7 +288,7 @@ mod tests {
     use orca_wire::message::client::Progress;
 
     use super::super::super::render_failure;
-    use super::super::super::sample::{self, screen, service_name, timestamp_at, to_plain_text};
+    use super::super::super::sample::{self, screen, seconds_ago, service_name, to_plain_text};
     use super::super::ServiceDependencies;
     use super::super::tests::tracker;
     use super::*;
@@ -295,7 +300,7 @@ mod tests {
         service.last_receipt = Some(sample::receipt(5, Outcome::RolledBack, Some(sample::loopback_failure())));
         let finished = Progress {
             generation: Generation(4200),
-            at: timestamp_at(0),
+            at: seconds_ago(0),
             services: vec![service],
             events: Vec::new(),
             removed: None,
@@ -315,7 +320,7 @@ mod tests {
     }
 
     fn report(services: Vec<orca_model::status::ServiceStatus>) -> Progress {
-        Progress { generation: Generation(1), at: timestamp_at(0), services, events: Vec::new(), removed: None }
+        Progress { generation: Generation(1), at: seconds_ago(0), services, events: Vec::new(), removed: None }
     }
 
     #[test]
@@ -340,7 +345,7 @@ mod tests {
     #[test]
     fn a_finished_service_stays_done_while_the_command_waits_for_another() {
         let awaited = ["shop/api", "shop/db"].map(|text| (service_name(text), AwaitedChange::Revision(Revision(5))));
-        let mut tracker = Tracker::new(awaited, ServiceDependencies::new(), timestamp_at(4));
+        let mut tracker = Tracker::new(awaited, ServiceDependencies::new(), seconds_ago(4));
         let mut db = sample::service("shop/db", "myorg/db:1", 5);
         db.rollout = Some(sample::rollout(5, 4));
         tracker.apply(&report(vec![sample::api(), db.clone()]));
@@ -361,7 +366,7 @@ mod tests {
         let tracker = Tracker::new(
             [api, db, worker].map(|name| (name, AwaitedChange::Revision(Revision(1)))),
             dependencies,
-            timestamp_at(4),
+            seconds_ago(4),
         );
 
         let services = vec![
@@ -371,7 +376,7 @@ mod tests {
         ];
         (
             tracker,
-            Progress { generation: Generation(1), at: timestamp_at(0), services, events: Vec::new(), removed: None },
+            Progress { generation: Generation(1), at: seconds_ago(0), services, events: Vec::new(), removed: None },
         )
     }
 
@@ -419,7 +424,7 @@ mod tests {
         service.state = ServiceState::Stopped;
         tracker.apply(&Progress {
             generation: Generation(1),
-            at: timestamp_at(0),
+            at: seconds_ago(0),
             services: vec![service],
             events: Vec::new(),
             removed: None,

@@ -1,4 +1,4 @@
-//! Exports the cluster state as one file. Secrets stay sealed and can be decrypted only with the unseal key.
+//! Exports the cluster state as one file. Secrets stay encrypted, and only the cluster's unseal key decrypts them.
 
 use orca_model::time::Timestamp;
 use orca_wire::Stream;
@@ -25,7 +25,7 @@ pub async fn save(core: &Core, caller: &Caller, stream: Stream) -> Result<(), St
 pub async fn read_backup(core: &Core, caller: &Caller, id: Option<String>, stream: Stream) -> Result<(), StreamError> {
     let read = async {
         core.authorize(caller, Verb::ChangeNodes, Object::Cluster)?;
-        backup::state(core, id.as_deref()).await.map(|(bytes, at)| (bytes, Some(at)))
+        backup::fetch_state(core, id.as_deref()).await.map(|(bytes, at)| (bytes, Some(at)))
     };
     send(core, read.await, stream).await
 }

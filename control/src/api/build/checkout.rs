@@ -21,7 +21,7 @@ use crate::refusal::{invalid_request, operation_failed};
 pub struct Checkout {
     pub commit: Commit,
     /// An announced commit that the branch does not have. `commit` was checked out instead.
-    pub missing: Option<Commit>,
+    pub missing_commit: Option<Commit>,
     pub(super) tree: Arc<Tree>,
     _mirror: ScratchDir,
 }
@@ -29,24 +29,24 @@ pub struct Checkout {
 /// Selects a commit of the branch. The default is its head.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct CommitSelector<'a> {
-    /// The commit that the branch must have, and the progress of the webhook that accepted it.
+    /// The commit that the branch must have, and the delivery history of the webhook that accepted it.
     pub pushed: Option<(&'a Commit, &'a Progress)>,
     /// Whether this is the last attempt to fetch that commit from the Git host.
     pub is_last_attempt: bool,
 }
 
 impl Checkout {
-    /// An error that may be temporary has the reason `Failed`.
+    /// Fetches and checks out the selected commit. An error that may be temporary has the reason `Failed`.
     pub(super) async fn fetch(
         core: &Core,
         project: &Label,
         repo: &BuildRepo,
         selector: CommitSelector<'_>,
-        may_reach_host: bool,
+        has_host_access: bool,
     ) -> Result<Checkout, Refused> {
         let BuildRepo { url, branch, credential } = repo;
         // Without a key, ssh uses those of the server's user.
-        if url.scheme() == Scheme::Ssh && credential.is_none() && !may_reach_host {
+        if url.scheme() == Scheme::Ssh && credential.is_none() && !has_host_access {
             return Err(invalid_request(format!("{url} needs an SSH key"), Some("set `credential` in the build")));
         }
 
@@ -62,10 +62,10 @@ impl Checkout {
         let fetched = Box::pin(mirror.fetch(request, None, pushed_id)).await.map_err(git_refusal)?;
 
         let mut commit = fetched.commit;
-        let mut missing = None;
+        let mut missing_commit = None;
         if let Some((pushed, progress)) = selector.pushed {
             let history = Box::pin(mirror.history()).await.map_err(git_refusal)?;
-            commit = match choose_commit(&history, progress, fetched.has_pushed, selector.is_last_attempt) {
+            commit = match choose_commit(&history, progress, fetched.contains_pushed_commit, selector.is_last_attempt) {
                 Some(id) if id == pushed.id => pushed.clone(),
                 Some(id) => Box::pin(mirror.commit(id)).await.map_err(git_refusal)?,
                 None => {
@@ -75,11 +75,11 @@ impl Checkout {
                     )));
                 }
             };
-            missing = (!fetched.has_pushed).then(|| pushed.clone());
+            missing_commit = (!fetched.contains_pushed_commit).then(|| pushed.clone());
         }
 
         let tree = Arc::new(Box::pin(mirror.check_out(&commit, url)).await.map_err(git_refusal)?);
-        Ok(Checkout { commit, missing, tree, _mirror: scratch })
+        Ok(Checkout { commit, missing_commit, tree, _mirror: scratch })
     }
 }
 
@@ -91,11 +91,11 @@ impl Checkout {
 fn choose_commit<'a>(
     history: &'a [String],
     progress: &Progress,
-    has_pushed: bool,
+    contains_pushed_commit: bool,
     is_last_attempt: bool,
 ) -> Option<&'a str> {
     let latest = history.iter().find(|id| progress.commits.contains(id))?;
-    let is_due = has_pushed || (is_last_attempt && progress.head.as_ref() != Some(latest));
+    let is_due = contains_pushed_commit || (is_last_attempt && progress.head.as_ref() != Some(latest));
     is_due.then_some(latest.as_str())
 }
 
@@ -128,13 +128,13 @@ mod tests {
         ["4", "3", "2", "1"].map(|digit| digit.repeat(40))
     }
 
-    /// The progress after workflows for these commits, which all have the same time.
+    /// The webhook's state after a delivery for each of these commits, which all have the same time.
     fn progress_after(digits: &str) -> Progress {
         let mut progress = Progress::default();
         for digit in digits.chars() {
             let commit = Commit::new(&digit.to_string().repeat(40), "", "", Timestamp(1)).unwrap();
-            let push = Push { branch: Branch::default(), repo: None, before: None, commit, with: Vec::new() };
-            progress.take(None, push, Timestamp(2));
+            let push = Push { branch: Branch::default(), repo: None, before: None, commit, commit_ids: Vec::new() };
+            progress.accept(None, push, Timestamp(2));
         }
         progress
     }

@@ -22,7 +22,7 @@ pub struct Candidate {
     /// The service's placement and volumes allow it to run on this node.
     is_eligible: bool,
     /// The reason why the node cannot build now.
-    unavailable: Option<&'static str>,
+    unavailable_reason: Option<&'static str>,
 }
 
 /// The reason why no node can build a service.
@@ -34,7 +34,7 @@ pub enum NoBuilder {
     Unavailable { architecture: String, reasons: Vec<String> },
 }
 
-/// All nodes except witnesses.
+/// All nodes except witnesses, which only vote in Raft.
 pub fn candidates(
     (state, inventory): (&State, &Inventory),
     service: &ServiceName,
@@ -44,16 +44,16 @@ pub fn candidates(
     let data_node = state.data_node(service);
     let workers = state.nodes.iter().filter(|(_, node)| !node.witness);
     let candidates = workers.map(|(id, node)| {
-        let facts = inventory.observed(*id).map(|observed| &observed.facts);
+        let facts = inventory.node_report(*id).map(|node_report| &node_report.facts);
         let has_labels = facts.is_some_and(|facts| {
             placement.labels.iter().all(|(key, value)| {
                 facts.labels.get(key).or((key == ARCHITECTURE_LABEL).then_some(&facts.architecture)) == Some(value)
             })
         });
-        let unavailable = match facts.filter(|_| !node.dead && !inventory.is_unreachable(*id, now)) {
+        let unavailable_reason = match facts.filter(|_| !node.dead && !inventory.is_unreachable(*id, now)) {
             None => Some("is unreachable"),
             Some(_) if node.availability != Availability::Serve => Some("is drained"),
-            Some(facts) if matches!(facts.containers, Engine::Unreachable { .. }) => Some("has no Docker engine"),
+            Some(facts) if matches!(facts.container_engine, Engine::Unreachable { .. }) => Some("has no Docker engine"),
             Some(_) => None,
         };
 
@@ -64,7 +64,7 @@ pub fn candidates(
             is_eligible: has_labels
                 && placement.node.as_ref().is_none_or(|name| *name == node.name)
                 && data_node.is_none_or(|data_node| data_node == *id),
-            unavailable,
+            unavailable_reason,
         }
     });
     candidates.collect()
@@ -86,13 +86,13 @@ pub fn rank(candidates: &[Candidate], service: &ServiceName) -> Result<Vec<NodeI
     };
 
     let mut nodes: Vec<&Candidate> = candidates.iter().filter(|node| node.architecture == architecture).collect();
-    if nodes.iter().all(|node| node.unavailable.is_some()) {
+    if nodes.iter().all(|node| node.unavailable_reason.is_some()) {
         let reasons: Vec<String> =
-            nodes.iter().map(|node| format!("{} {}", node.name, node.unavailable.unwrap_or_default())).collect();
+            nodes.iter().map(|node| format!("{} {}", node.name, node.unavailable_reason.unwrap_or_default())).collect();
         return Err(NoBuilder::Unavailable { architecture: architecture.to_owned(), reasons });
     }
 
-    nodes.retain(|node| node.unavailable.is_none());
+    nodes.retain(|node| node.unavailable_reason.is_none());
     nodes.sort_by_cached_key(|node| {
         (!node.is_eligible, digest(&SHA256, format!("{service} {}", node.name).as_bytes()).as_ref().to_vec())
     });
@@ -102,7 +102,7 @@ pub fn rank(candidates: &[Candidate], service: &ServiceName) -> Result<Vec<NodeI
 /// The numbers of eligible nodes with this architecture: the available ones, and all of them.
 fn eligible_counts(candidates: &[Candidate], architecture: &str) -> (usize, usize) {
     let nodes = candidates.iter().filter(|node| node.is_eligible && node.architecture == architecture);
-    (nodes.clone().filter(|node| node.unavailable.is_none()).count(), nodes.count())
+    (nodes.clone().filter(|node| node.unavailable_reason.is_none()).count(), nodes.count())
 }
 
 #[cfg(test)]
@@ -117,7 +117,7 @@ mod tests {
             name: format!("n{id}"),
             architecture: (*architecture).to_owned(),
             is_eligible: true,
-            unavailable: None,
+            unavailable_reason: None,
         });
         candidates.collect()
     }
@@ -134,7 +134,7 @@ mod tests {
         assert_eq!(first_choices.len(), 3);
 
         let before = order(&nodes, "shop/api").unwrap();
-        nodes.iter_mut().find(|node| node.id == before[1]).unwrap().unavailable = Some("is drained");
+        nodes.iter_mut().find(|node| node.id == before[1]).unwrap().unavailable_reason = Some("is drained");
         assert_eq!(order(&nodes, "shop/api").unwrap(), [before[0], before[2]]);
     }
 
@@ -149,8 +149,8 @@ mod tests {
         assert_eq!(order(&nodes, "shop/api").unwrap(), [NodeId(4), NodeId(3)]);
         assert!(accepts(&nodes, "arm64") && !accepts(&nodes, "amd64"));
 
-        nodes[3].unavailable = Some("is drained");
-        nodes[4].unavailable = Some("is unreachable");
+        nodes[3].unavailable_reason = Some("is drained");
+        nodes[4].unavailable_reason = Some("is unreachable");
         let refusal = order(&nodes, "shop/api").unwrap_err().to_string();
         assert_eq!(refusal, "no arm64 node is available: n3 is drained, n4 is unreachable");
 

@@ -82,7 +82,7 @@ async fn request_copies(core: &Core, server: &Member, digests: &BTreeSet<String>
         let mut stream = core.peers.open_request(server, &request).await?;
         match stream.next_with_timeout(TRANSFER_TIMEOUT).await? {
             KeepModuleResponse::Stored => {}
-            KeepModuleResponse::Failed { failed } => return Err(CopyError::Failed(failed)),
+            KeepModuleResponse::Failed { reason: failed } => return Err(CopyError::Failed(failed)),
         }
     }
     Ok(())
@@ -92,7 +92,7 @@ async fn request_copies(core: &Core, server: &Member, digests: &BTreeSet<String>
 pub async fn ensure_stored(core: &Core, from: RaftId, digest: &str) -> KeepModuleResponse {
     match fetch_if_missing(core, from, digest).await {
         Ok(()) => KeepModuleResponse::Stored,
-        Err(error) => KeepModuleResponse::Failed { failed: error_chain(&error) },
+        Err(error) => KeepModuleResponse::Failed { reason: error_chain(&error) },
     }
 }
 

@@ -51,7 +51,8 @@ pub async fn attach(
     }
 }
 
-/// The container of an attempt, and its node. A client can block the container, so it needs the permission to start it.
+/// The replica and node of an attempt, which is one execution of a job or command. An attached client can stall the
+/// container by not reading, so it needs the same permission as for starting it.
 async fn find_container(
     core: &Core,
     caller: &Caller,

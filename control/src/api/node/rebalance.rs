@@ -22,7 +22,7 @@ pub async fn plan(core: &Core, caller: &Caller) -> ApiResult {
     Ok(Response::RebalancePlan(Box::new(compute_plan(complete_overview(core).await?).await?)))
 }
 
-/// Starts the confirmed moves, if they are still the plan.
+/// Starts the replica moves that the user confirmed, unless planning again gives different ones.
 pub async fn start(core: &Core, caller: &Caller, targets: BTreeMap<ReplicaId, NodeId>) -> ApiResult {
     core.authorize(caller, Verb::ChangeNodes, Object::Cluster)?;
     for _ in 0..CONFLICT_ATTEMPTS_MAX {
@@ -31,11 +31,11 @@ pub async fn start(core: &Core, caller: &Caller, targets: BTreeMap<ReplicaId, No
             return Err(conflict("another rebalance is in progress".to_owned(), "`orca rebalance` shows its progress"));
         }
 
-        let parent = overview.state.generation;
+        let generation = overview.state.generation;
         if compute_plan(overview).await?.targets() != targets {
             break;
         }
-        match core.apply(caller, Command::Rebalance { parent, targets: targets.clone() }).await? {
+        match core.apply(caller, Command::Rebalance { parent: generation, targets: targets.clone() }).await? {
             Ok(changed) => return Ok(changed.response()),
             Err(Refusal::StalePlan { .. }) => {}
             Err(refusal) => return Err(refusal_to_error(refusal)),
@@ -51,7 +51,8 @@ pub async fn progress(core: &Core, caller: &Caller) -> ApiResult {
     Ok(Response::Moves { moves: moves::moves(core.overview().await?.view(monotonic_now())) })
 }
 
-/// The overview, if all nodes have reported. Until then, a new leader knows of no ready replica and would plan no move.
+/// The leader's view of the cluster, if all nodes have reported. Until then, a new leader knows of no ready replica and
+/// would plan no move.
 async fn complete_overview(core: &Core) -> Result<Overview, Refused> {
     let overview = core.overview().await?;
     if !overview.view(monotonic_now()).has_initial_reports() {

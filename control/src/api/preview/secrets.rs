@@ -1,4 +1,5 @@
-//! The secrets of a preview: its own values, and the check of those that it inherits.
+//! The secrets of a preview environment, which is a temporary copy of a project. This module encrypts the preview's own
+//! values, and checks those that it inherits from the original project.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,7 +18,7 @@ use crate::core::Core;
 use crate::pki::vault::{SealContext, Secret};
 use crate::refusal::{conflict, invalid_request};
 
-/// Seals the values that differ from those that the preview has.
+/// Encrypts the secrets whose values are new or have changed.
 pub async fn seal(
     core: &Core,
     caller: &Caller,

@@ -1,7 +1,8 @@
 //! Copies the volumes of a project for a new preview, while the project keeps running.
 //!
 //! The first passes copy the data in use, and the last one copies the differences while its writers are paused. The copies
-//! have unique names, and the entry that creates the preview adopts them, so no container sees a partial copy.
+//! have unique names and are attached only by the log entry that creates the preview, so no container sees a partial
+//! one.
 
 use std::collections::BTreeMap;
 use std::time::Instant;
@@ -24,7 +25,7 @@ use crate::refusal::{conflict, no_quorum};
 use crate::volume::relay::{LIVE_PASSES_MAX, SHORT_PASS_DURATION, Transfer};
 use crate::volume::{check_space, relay};
 
-/// The copies for one preview, by their name in it. The caller either lets the preview adopt them, or discards them.
+/// The copies for one preview, by their volume name in the preview. The caller must attach them to it or discard them.
 #[derive(Debug, Default)]
 pub struct VolumeCopies(pub BTreeMap<VolumeName, CopiedVolume>);
 
@@ -85,7 +86,7 @@ impl VolumeCopies {
         Ok(())
     }
 
-    /// Schedules the copies for deletion. This changes nothing for those that a preview has adopted after all.
+    /// Schedules the copies for deletion. Those that are already attached to a preview are not affected.
     pub async fn discard(self, core: &Core, caller: &Caller) {
         for (volume, CopiedVolume { kind: _, node, location }) in self.0 {
             let update =

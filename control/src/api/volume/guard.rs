@@ -18,10 +18,12 @@ use crate::core::Core;
 use crate::refusal::conflict;
 use crate::volume::relay;
 
-/// The timeout for measuring a volume. It was empty at the last scan, so only an unreachable node takes longer.
+/// The timeout for measuring a volume. Only volumes that were last reported empty are measured, so it is quick unless
+/// the node is unreachable.
 const MEASURE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The intent of a deploy whose request describes all services of the files.
+/// What the user asked of a deploy beyond its command: whether empty volumes are accepted, and which services of the
+/// configuration files were left out.
 pub fn deploy_intent(deploy: &Deploy) -> Intent {
     let services = deploy.project.services.iter();
     let unselected = services.filter(|(label, _)| !deploy.only.is_empty() && !deploy.only.contains(label));
@@ -75,6 +77,7 @@ fn check(
     guard::check(&state, command, intent).map_err(|hazard| conflict(hazard.message, &hazard.hint))
 }
 
+/// The affected volumes that have data on a node, but no record in the cluster state yet.
 async fn unrecorded_data(core: &Core, command: &Command, intent: &Intent) -> Result<Vec<UnrecordedVolume>, Refused> {
     let overview = core.overview().await?;
     let volumes = guard::unrecorded_volumes(overview.view(monotonic_now()), command, intent);

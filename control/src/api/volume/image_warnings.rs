@@ -1,5 +1,5 @@
-//! Warnings about new images that store their data at another path. The paths of an image are known only to the nodes that
-//! have it.
+//! Warnings about a new image that stores its data at a different path from the previous image, so that the service's
+//! volume may not cover it. The data paths of an image are known only to the nodes that have pulled it.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -21,7 +21,7 @@ pub async fn for_planned_deploy(core: &Core, state: &State, put: &PutServices) -
     collect_warnings(core, state, updates(state, put)).await
 }
 
-/// The warnings for services that were just deployed. Waits until a node has pulled the images of those with data.
+/// The warnings for services that were just deployed. Waits until a node has pulled the images of the stateful ones.
 pub async fn collect_after_pull(core: &Core, services: &[ServiceName]) -> Vec<String> {
     // A linearizable read ensures that the state includes the deploy.
     if services.is_empty() || core.read().await.is_err() {

@@ -1,4 +1,5 @@
-//! The routes of jobs and one-off commands. A run is started in the background, and its output is in the log.
+//! The routes of jobs and one-off commands. Each execution, called an attempt, runs in the background and writes its
+//! output to the log of the service.
 
 use std::sync::Arc;
 

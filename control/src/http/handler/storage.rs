@@ -1,5 +1,5 @@
 //! The routes of backups and volumes. A long operation responds with one line for each step, and its response is complete
-//! only if it succeeded.
+//! only if it succeeded. A drill is a test restore that changes no volume.
 
 use std::sync::Arc;
 
@@ -225,11 +225,11 @@ async fn relay_steps<T>(
 
 fn backup_failure(step: &BackupStep) -> Option<String> {
     match step {
-        BackupStep::Failed { volume: Some(volume), reason: why } => Some(format!("{volume}: {why}")),
-        BackupStep::Failed { volume: None, reason: why } => Some(why.clone()),
-        BackupStep::StateFailed { reason: why } => Some(format!("the cluster state: {why}")),
-        BackupStep::Drilled { volume, drill } => drill.reason.as_ref().map(|why| format!("{volume}: {why}")),
-        BackupStep::StateDrilled(drill) => drill.reason.as_ref().map(|why| format!("the cluster state: {why}")),
+        BackupStep::Failed { volume: Some(volume), reason } => Some(format!("{volume}: {reason}")),
+        BackupStep::Failed { volume: None, reason } => Some(reason.clone()),
+        BackupStep::StateFailed { reason } => Some(format!("the cluster state: {reason}")),
+        BackupStep::Drilled { volume, drill } => drill.reason.as_ref().map(|reason| format!("{volume}: {reason}")),
+        BackupStep::StateDrilled(drill) => drill.reason.as_ref().map(|reason| format!("the cluster state: {reason}")),
         BackupStep::Note(_)
         | BackupStep::KeepAlive
         | BackupStep::Progress { .. }

@@ -77,7 +77,7 @@ fn webhook() -> WebhookUpdate {
         branch: "main".parse().unwrap(),
         repo: Some("myorg/infra".to_owned()),
         before: Some("b2".repeat(20)),
-        with: vec![commit.id.clone()],
+        commit_ids: vec![commit.id.clone()],
         commit,
     };
     WebhookUpdate::AcceptPush { id: "abcd2345".parse().unwrap(), delivery: Some("d1".to_owned()), push }
@@ -97,10 +97,10 @@ fn services() -> PutServices {
         if_generation: None,
         settings: None,
         cancels_removal: false,
-        addresses: false,
+        allocates_addresses: false,
         images: BTreeMap::new(),
-        built: BTreeMap::new(),
-        resolved: BTreeMap::new(),
+        built_images: BTreeMap::new(),
+        resolved_images: BTreeMap::new(),
     }
 }
 
@@ -236,10 +236,10 @@ fn stricter_validation_does_not_prevent_the_store_from_opening() {
         if_generation: None,
         settings: None,
         cancels_removal: false,
-        addresses: false,
+        allocates_addresses: false,
         images: BTreeMap::new(),
-        built: BTreeMap::new(),
-        resolved: BTreeMap::new(),
+        built_images: BTreeMap::new(),
+        resolved_images: BTreeMap::new(),
     };
 
     let mut state = State::default();

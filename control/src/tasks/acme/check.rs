@@ -16,7 +16,7 @@ use tokio::time::timeout;
 const LIMITS: Limits = Limits { timeout: Duration::from_secs(5), bytes: 16 << 10 };
 const ADDRESSES_MAX: usize = 32;
 
-/// Whether every address of the host serves this cluster's check. With `target`, only that address is checked.
+/// Whether every address of the host serves this cluster's test token. With `target`, only that address is checked.
 pub async fn is_reachable(client: &Client, state: &State, host: &str, target: Option<SocketAddr>) -> bool {
     let Some(challenge) = reachability::challenge(state) else { return false };
     if let Some(target) = target {

@@ -133,7 +133,7 @@ impl InfraSource {
     pub async fn sync_with_retries(&self, core: &Core, pushed: Option<&Commit>) -> Option<PushResult> {
         let mut states = core.raft.watch();
         let initial_inputs = self.fetch_inputs(&core.raft.state());
-        let mut last_recorded = self.webhook.progress.last.as_ref().map(|last| last.outcome.clone());
+        let mut last_recorded = self.webhook.progress.last.as_ref().map(|last| last.summary.clone());
         let mut pauses = UNREADABLE_PAUSES.into_iter();
 
         loop {
@@ -170,11 +170,11 @@ impl InfraSource {
 
     /// Deploys the head of the branch if it is due. Fails if the repository cannot be read.
     pub async fn sync(&self, core: &Core, pushed: Option<&Commit>) -> Result<PushResult, GitError> {
-        let FetchedHead { commit, relation, has_pushed } = self.fetch_pushed(core, pushed).await?;
+        let FetchedHead { commit, relation, contains_pushed_commit } = self.fetch_pushed(core, pushed).await?;
         if let Err(reason) = check_deploy_needed(self.trigger, relation, self.webhook.progress.has_failed()) {
             if let Some(pushed) = pushed
                 && relation == CommitRelation::Same
-                && !has_pushed
+                && !contains_pushed_commit
             {
                 let pushed = pushed.short();
                 let name = &self.webhook.name;
@@ -219,7 +219,7 @@ impl InfraSource {
             let fetched = self.fetch(core, pushed).await;
             let should_retry = match &fetched {
                 // After a burst of pushes, the host may have only the first ones so far.
-                Ok(fetched) => !fetched.has_pushed,
+                Ok(fetched) => !fetched.contains_pushed_commit,
                 Err(GitError::Fetch { .. } | GitError::Unresolved { .. }) => self.trigger != SyncTrigger::Manual,
                 Err(_) => false,
             };

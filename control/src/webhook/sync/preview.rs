@@ -55,7 +55,7 @@ pub fn check(state: &State, project: &Label, repo: &Repo, rules: &PreviewRules) 
     let params = preview_params(project, rules, 1, &commit)?;
     let copied = match copy(state, &params) {
         Ok(copied) => Some(copied.project.services),
-        // These depend on the number, or on the previews that exist at the time.
+        // These errors depend on the pull request's number, or on the previews that exist at the time.
         Err(PreviewError::Taken(_) | PreviewError::NameInUse { .. } | PreviewError::TooMany { .. }) => None,
         Err(error) => return Err(refusal_to_error(Refusal::Preview(error))),
     };
@@ -101,8 +101,10 @@ fn preview_params(
 /// The services of the project whose source is in the repository, and that have no image in the rules. A build from a
 /// directory is taken to be of this repository.
 fn built_services(state: &State, project: &Label, repo: &Repo, rules: &PreviewRules) -> Vec<Service> {
-    let own = state.services.iter().filter(|(name, deployed)| name.project == *project && deployed.removal.is_none());
-    let specs = own.map(|(_, deployed)| deployed.settled_record().map_or(deployed.spec(), |record| &record.spec));
+    let project_services =
+        state.services.iter().filter(|(name, deployed)| name.project == *project && deployed.removal.is_none());
+    let specs =
+        project_services.map(|(_, deployed)| deployed.settled_record().map_or(deployed.spec(), |record| &record.spec));
     specs.filter(|spec| is_built_from(spec, repo, rules)).map(Service::clone).collect()
 }
 
@@ -210,7 +212,7 @@ impl PreviewUpdate<'_> {
         let mut pauses = READ_PAUSES.into_iter();
         loop {
             match (Box::pin(mirror.fetch(request, None, Some(head.commit.id.as_str()))).await, pauses.next()) {
-                (Ok(fetched), _) if fetched.has_pushed => break,
+                (Ok(fetched), _) if fetched.contains_pushed_commit => break,
                 (Ok(_) | Err(GitError::Fetch { .. } | GitError::Unresolved { .. }), Some(pause)) => sleep(pause).await,
                 (Ok(_), None) => {
                     let short = head.commit.short();

@@ -33,10 +33,10 @@ pub async fn rebuild(
     let pushed = pushed.map(|pushed| webhook.progress.newest.as_ref().unwrap_or(pushed));
     let builder = webhook_caller(id, webhook, pushed);
     let request = CommitSelector { pushed: pushed.map(|pushed| (pushed, &webhook.progress)), is_last_attempt: false };
-    let (commit, missing, result) = match Box::pin(build_commit(core, &builder, name, request)).await {
-        Ok((commit, missing, built)) => {
+    let (commit, missing_commit, result) = match Box::pin(build_commit(core, &builder, name, request)).await {
+        Ok((commit, missing_commit, built)) => {
             let deployer = webhook_caller(id, webhook, Some(&commit));
-            (Some(commit), missing, Box::pin(deploy_image(core, &deployer, name, &built)).await)
+            (Some(commit), missing_commit, Box::pin(deploy_image(core, &deployer, name, &built)).await)
         }
         Err(refused) => (pushed.cloned(), None, Err(refused)),
     };
@@ -49,9 +49,9 @@ pub async fn rebuild(
         Ok(false) => (PushOutcome::Done, format!("the source of {name} is unchanged")),
         Err(refused) => (PushOutcome::Failed, format!("{name} was not deployed: {}", error_on_one_line(&refused))),
     };
-    let (status, outcome) = match missing {
-        Some(missing) => {
-            (PushOutcome::Failed, format!("{outcome}; the branch does not have the commit {}", missing.short()))
+    let (status, outcome) = match missing_commit {
+        Some(missing_commit) => {
+            (PushOutcome::Failed, format!("{outcome}; the branch does not have the commit {}", missing_commit.short()))
         }
         None => (status, outcome),
     };
@@ -83,7 +83,7 @@ async fn build_commit(
     };
 
     service.source = spec::Source::Image(Box::pin(build.build_commit(&checkout)).await?.image);
-    Ok((checkout.commit.clone(), checkout.missing.clone(), service))
+    Ok((checkout.commit.clone(), checkout.missing_commit.clone(), service))
 }
 
 /// Changes only the image, so that a deploy during the build is not reverted. Returns whether it changed.

@@ -28,7 +28,7 @@ use orca_wire::message::volume::{NodeVolume, Seed, VolumeRequest};
 use serde_json::Value;
 use tokio::time::timeout;
 
-use crate::support::{Client, Node, WAIT_TIMEOUT, deploy_request, now, web};
+use crate::support::{Client, Node, WAIT_TIMEOUT, deploy_request, now, web_service_file};
 
 /// Collects the samples of all arms. The patterns also form a `match`, so a new request does not compile until it has
 /// an arm with at least one sample.
@@ -53,8 +53,8 @@ macro_rules! samples {
 /// At least one sample of each request, with its minimum role.
 fn samples() -> Vec<(Role, Request)> {
     samples! {
-        Request::Plan(_) => (Viewer, Request::Plan(deploy_request(&web("web:1")))),
-        Request::Deploy(_) => (Deployer, Request::Deploy(deploy_request(&web("web:1")))),
+        Request::Plan(_) => (Viewer, Request::Plan(deploy_request(&web_service_file("web:1")))),
+        Request::Deploy(_) => (Deployer, Request::Deploy(deploy_request(&web_service_file("web:1")))),
         Request::PlanSettings(_) => (Viewer, Request::PlanSettings(Settings::default())),
         Request::SetSettings(_) => (Admin, Request::SetSettings(Settings::default())),
 
@@ -173,11 +173,11 @@ fn samples() -> Vec<(Role, Request)> {
 async fn every_request_is_refused_exactly_for_the_roles_below_its_minimum() {
     let node = Node::bootstrap().await;
     let _agent = node.agent().await;
-    node.admin().await.deploy(&web("web:1")).await;
+    node.admin().await.deploy(&web_service_file("web:1")).await;
     node.wait_settled("shop/web").await;
 
     for role in [Viewer, Deployer, Admin] {
-        let (client, _) = node.user(role, None).await;
+        let (client, _) = node.create_user(role, None).await;
         for (minimum_role, request) in samples() {
             let refusal = first_refusal(&client, &request).await;
             let is_denied = refusal.as_ref().is_some_and(|refused| refused.reason == Reason::Unauthorised);

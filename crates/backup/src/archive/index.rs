@@ -1,4 +1,5 @@
-//! The blobs that a backup may refer to instead of storing them again.
+//! The index of a restic repository, which maps blobs to the pack files that contain them. A backup refers to indexed
+//! blobs instead of storing them again.
 //!
 //! An index file can list a pack that no longer exists. The blobs of such a pack count as absent, so the backup stores
 //! them again. Every pack that the backup refers to is recorded, and checked once more before the snapshot is written.
@@ -15,9 +16,9 @@ use serde::Serialize;
 use crate::codec::{Cipher, Encoder, hash};
 use crate::store::{self, Store};
 
-/// Readers hold a whole index file in memory.
+/// An index file is written once this many blobs are pending, because readers hold a whole file in memory.
 const UNSAVED_BLOBS_MAX: usize = 30_000;
-/// After an interrupted backup, the next one reuses only the packs that an index file lists.
+/// An index file is written at least this often, because a backup reuses only the indexed packs of an interrupted one.
 const UNSAVED_AGE_MAX: Duration = Duration::from_secs(5 * 60);
 
 pub struct Index {
@@ -26,16 +27,17 @@ pub struct Index {
     /// The index files that were read or written.
     files: BTreeSet<Id>,
     packs: Vec<PackState>,
-    /// Values are positions in `packs`.
-    data: BTreeMap<Id, u32>,
-    trees: BTreeMap<Id, (u32, Extent)>,
+    /// For each data blob, the position of its pack in `packs`.
+    data_blobs: BTreeMap<Id, u32>,
+    tree_blobs: BTreeMap<Id, (u32, Extent)>,
     /// Whether a tree is readable, for the trees that this backup has read or written.
-    readable: HashMap<Id, bool>,
+    is_tree_readable: HashMap<Id, bool>,
     /// Pairs of a blob and a missing or truncated pack that is listed for it.
     lost_blobs: BTreeSet<(Id, Id)>,
-    /// Lost packs that are listed for a blob of this backup. A restore could choose them over the new copy.
+    /// Missing or truncated packs with a blob that this backup needs. They must be removed from the index files, or a
+    /// restore could choose them over the new copy.
     packs_to_unlist: BTreeSet<Id>,
-    unsaved: NewIndexFile,
+    unsaved_index_file: NewIndexFile,
     saved_at: Instant,
 }
 
@@ -87,12 +89,12 @@ impl Index {
             cipher,
             files: files.clone(),
             packs: Vec::new(),
-            data: BTreeMap::new(),
-            trees: BTreeMap::new(),
-            readable: HashMap::new(),
+            data_blobs: BTreeMap::new(),
+            tree_blobs: BTreeMap::new(),
+            is_tree_readable: HashMap::new(),
             lost_blobs: BTreeSet::new(),
             packs_to_unlist: BTreeSet::new(),
-            unsaved: NewIndexFile::default(),
+            unsaved_index_file: NewIndexFile::default(),
             saved_at: Instant::now(),
         };
 
@@ -113,36 +115,37 @@ impl Index {
         let lost_blobs = self.lost_blobs.range((*id, Id::default())..).take_while(|(blob, _)| blob == id);
         self.packs_to_unlist.extend(lost_blobs.map(|(_, pack)| *pack));
         let pack = match kind {
-            BlobType::Data => self.data.get(id).copied(),
-            BlobType::Tree => self.trees.get(id).map(|(pack, _)| *pack),
+            BlobType::Data => self.data_blobs.get(id).copied(),
+            BlobType::Tree => self.tree_blobs.get(id).map(|(pack, _)| *pack),
         };
         pack.map(|pack| self.packs[pack as usize].is_referenced = true).is_some()
     }
 
     /// The content of a tree, or `None` if it is absent, corrupt or unreadable.
     pub fn read_tree(&mut self, id: &Id) -> Option<Vec<u8>> {
-        let &(pack, extent) = self.trees.get(id)?;
+        let &(pack, extent) = self.tree_blobs.get(id)?;
         let pack = self.packs[pack as usize].id;
         let message = self.store.read_partial(FileType::Pack, &pack, false, extent.offset, extent.length).ok();
         let tree = message.and_then(|message| self.cipher.decode_blob(&message, extent.uncompressed_length).ok());
-        self.readable.insert(*id, tree.is_some());
+        self.is_tree_readable.insert(*id, tree.is_some());
         tree
     }
 
     /// Whether the index lists a tree with this ID that a restore could not read.
     pub fn is_unreadable_tree(&mut self, id: &Id) -> bool {
-        match self.readable.get(id).copied() {
+        match self.is_tree_readable.get(id).copied() {
             Some(is_readable) => !is_readable,
-            None => self.trees.contains_key(id) && self.read_tree(id).is_none(),
+            None => self.tree_blobs.contains_key(id) && self.read_tree(id).is_none(),
         }
     }
 
     /// Adds a pack that this backup has uploaded.
     pub fn add(&mut self, pack: Pack, encoder: &mut Encoder) -> RusticResult<()> {
         self.insert(&pack, true);
-        self.readable.extend(pack.blobs.iter().filter(|blob| blob.kind == BlobType::Tree).map(|blob| (blob.id, true)));
-        self.unsaved.packs.push(pack);
-        let blobs: usize = self.unsaved.packs.iter().map(|pack| pack.blobs.len()).sum();
+        self.is_tree_readable
+            .extend(pack.blobs.iter().filter(|blob| blob.kind == BlobType::Tree).map(|blob| (blob.id, true)));
+        self.unsaved_index_file.packs.push(pack);
+        let blobs: usize = self.unsaved_index_file.packs.iter().map(|pack| pack.blobs.len()).sum();
         if blobs >= UNSAVED_BLOBS_MAX || self.saved_at.elapsed() >= UNSAVED_AGE_MAX {
             self.save(encoder)?;
         }
@@ -151,9 +154,9 @@ impl Index {
 
     /// Writes an index file for the packs that were added.
     pub fn save(&mut self, encoder: &mut Encoder) -> RusticResult<()> {
-        if !self.unsaved.packs.is_empty() {
-            self.write(encoder.encode_file(&self.unsaved)?)?;
-            self.unsaved.packs.clear();
+        if !self.unsaved_index_file.packs.is_empty() {
+            self.write(encoder.encode_file(&self.unsaved_index_file)?)?;
+            self.unsaved_index_file.packs.clear();
         }
         self.saved_at = Instant::now();
         Ok(())
@@ -210,8 +213,8 @@ impl Index {
         self.packs.push(PackState { id: pack.id, size: pack.size, is_referenced });
         for blob in &pack.blobs {
             match blob.kind {
-                BlobType::Data => _ = self.data.insert(blob.id, position),
-                BlobType::Tree => _ = self.trees.insert(blob.id, (position, blob.extent)),
+                BlobType::Data => _ = self.data_blobs.insert(blob.id, position),
+                BlobType::Tree => _ = self.tree_blobs.insert(blob.id, (position, blob.extent)),
             }
         }
     }

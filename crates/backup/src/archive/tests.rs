@@ -65,7 +65,7 @@ impl Fixture {
             region: String::new(),
             access_key: Secret::default(),
             secret_key: Secret::default(),
-            expected: false,
+            repository_must_exist: false,
         };
 
         RepositoryHandle::new(access, ProgressReporter, self.runtime.handle().clone())
@@ -142,7 +142,7 @@ fn a_file_that_shrinks_during_the_backup_is_stored_with_the_size_that_was_read()
     fixture.back_up(&listed);
 
     let restored = fixture.restore();
-    assert_eq!((restored.bytes, restored.resized), (6, Vec::new()));
+    assert_eq!((restored.bytes, restored.resized_files), (6, Vec::new()));
     assert_eq!(fs::read_to_string(fixture.path("restored/data/table")).unwrap(), "page 1");
     assert!(!fixture.path("restored/data/replaced").exists(), "a link was followed");
     fixture.assert_restic_accepts();
@@ -155,12 +155,12 @@ fn a_file_that_is_replaced_by_a_larger_one_during_the_backup_is_not_truncated() 
     fs::write(fixture.path("next"), "page 1, page 2, page 3").unwrap();
     fs::rename(fixture.path("next"), fixture.path("volume/table")).unwrap();
     fixture.back_up(&listed);
-    assert!(fixture.restore().resized.is_empty());
+    assert!(fixture.restore().resized_files.is_empty());
     assert_eq!(fs::read_to_string(fixture.path("restored/data/table")).unwrap(), "page 1, page 2, page 3");
 }
 
 #[test]
-fn a_legacy_backup_is_restored_with_a_size_warning_and_its_blobs_are_reused() {
+fn a_backup_of_an_older_release_is_restored_with_a_size_warning_and_its_blobs_are_reused() {
     let fixture = Fixture::new();
     fs::write(fixture.path("volume/large"), random_bytes(1, 4 << 20)).unwrap();
     for name in ["grown", "was-empty"] {
@@ -183,7 +183,7 @@ fn a_legacy_backup_is_restored_with_a_size_warning_and_its_blobs_are_reused() {
 
     let repository = fixture.open().repository.to_indexed_ids().unwrap();
     repository.archive(&options, &listed, snapshot(), &[fixture.path("volume")]).unwrap();
-    assert_eq!(fixture.restore().resized, ["grown", "table", "was-empty"]);
+    assert_eq!(fixture.restore().resized_files, ["grown", "table", "was-empty"]);
 
     for name in ["grown", "large", "table", "was-empty"] {
         let [restored, original] =

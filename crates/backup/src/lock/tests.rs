@@ -54,25 +54,25 @@ fn only_shared_locks_coexist() {
 
 #[test]
 fn a_lock_is_removed_only_if_it_is_stale() {
-    let own = LockFile::new(Mode::Exclusive, Timestamp::now());
-    let restic = LockFile { orca_pid_scope: None, ..own.clone() };
+    let own_lock = LockFile::new(Mode::Exclusive, Timestamp::now());
+    let restic_lock = LockFile { orca_pid_scope: None, ..own_lock.clone() };
 
     for (other, is_stale) in [
-        (restic.clone(), false),
-        (LockFile { pid: EXITED_PID, ..restic.clone() }, true),
-        (remote_lock(&restic, 20), false),
-        (remote_lock(&restic, 31), true),
-        (LockFile { pid: EXITED_PID, ..own.clone() }, true),
+        (restic_lock.clone(), false),
+        (LockFile { pid: EXITED_PID, ..restic_lock.clone() }, true),
+        (remote_lock(&restic_lock, 20), false),
+        (remote_lock(&restic_lock, 31), true),
+        (LockFile { pid: EXITED_PID, ..own_lock.clone() }, true),
         (
             LockFile {
                 pid: EXITED_PID,
                 orca_pid_scope: Some("a machine with the same name".to_owned()),
-                ..own.clone()
+                ..own_lock.clone()
             },
             false,
         ),
-        (remote_lock(&own, 0), false),
-        (remote_lock(&own, 3), true),
+        (remote_lock(&own_lock, 0), false),
+        (remote_lock(&own_lock, 3), true),
     ] {
         let fixture = Fixture::new();
         // restic compresses its locks.

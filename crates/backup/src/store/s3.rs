@@ -25,7 +25,7 @@ use crate::store::{self, LOCKS, Store};
 
 /// The validity period of a request signature, which allows for clock skew.
 const SIGNATURE_VALIDITY: Duration = Duration::from_secs(15 * 60);
-/// This is long enough to transfer a pack over a slow link.
+/// Long enough to transfer a pack file over a slow link.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10 * 60);
 /// Larger than any repository file that Orca writes. Other tools write packs of up to 128 MiB.
 const BYTES_MAX: usize = 160 << 20;

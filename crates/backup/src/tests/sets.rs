@@ -15,17 +15,17 @@ use crate::worker::{JobError, run_job};
 use crate::{Job, Outcome, Task};
 
 impl Fixture {
-    /// A request for the fixture's volume and `shop/wal`, labelled as prepared by a `before` command.
+    /// A request for the fixture's volume and `shop/wal`, with the consistency of a service that has a pre-backup hook.
     fn two_volumes(&self) -> CreateRequest {
-        let mut creation =
-            CreateRequest { copied: CopyConsistency::Prepared, pause: PAUSE, ..self.create_request(HOST, &[]) };
+        let mut request =
+            CreateRequest { consistency: CopyConsistency::Prepared, pause: PAUSE, ..self.create_request(HOST, &[]) };
         let volume = "shop/wal".parse().unwrap();
-        creation.volumes.push(SetMember { volume, directory: self.path("wal"), lineage: None });
-        creation
+        request.volumes.push(SetMember { volume, directory: self.path("wal"), lineage: None });
+        request
     }
 
-    fn create_set(&self, creation: CreateRequest, mut writers: ScriptedWriters<'_>) -> Result<Vec<Snapshot>, JobError> {
-        match run_job(Job { access: self.access.clone(), task: Task::Create(creation) }, &mut writers)? {
+    fn create_set(&self, request: CreateRequest, mut writers: ScriptedWriters<'_>) -> Result<Vec<Snapshot>, JobError> {
+        match run_job(Job { access: self.access.clone(), task: Task::Create(request) }, &mut writers)? {
             Outcome::Created(snapshots) => Ok(snapshots),
             other => panic!("{other:?}"),
         }
@@ -33,7 +33,7 @@ impl Fixture {
 }
 
 #[test]
-fn all_volumes_have_the_content_of_the_pause_that_succeeded() {
+fn after_a_retried_pause_all_volumes_have_their_content_from_the_second_pause() {
     let fixture = Fixture::in_directory();
     fs::create_dir(fixture.path("wal")).unwrap();
     for name in ["patched", "shrunk", "grown", "holed"] {
@@ -66,7 +66,7 @@ fn all_volumes_have_the_content_of_the_pause_that_succeeded() {
 
     assert_eq!((pauses.get(), snapshots.len(), snapshots[0].at), (2, 2, snapshots[1].at));
     for ((snapshot, expected_tree), name) in snapshots.into_iter().zip(expected_trees).zip(["my-data", "wal"]) {
-        assert_eq!((snapshot.copied, snapshot.reason), (CopyConsistency::Frozen, None));
+        assert_eq!((snapshot.consistency, snapshot.reason), (CopyConsistency::Frozen, None));
         let into = fixture.path(&format!("restored-{name}"));
         let volume = snapshot.volume;
         let host = HOST.to_owned();
@@ -89,13 +89,14 @@ fn a_set_with_an_unreadable_volume_stores_no_snapshot() {
 }
 
 #[test]
-fn a_volume_is_at_rest_only_if_no_container_appeared_during_the_backup() {
+fn a_backup_is_labelled_at_rest_only_if_no_container_started_during_it() {
     let fixture = Fixture::in_directory();
-    let at_rest = CreateRequest { copied: CopyConsistency::AtRest, pause: PAUSE, ..fixture.create_request(HOST, &[]) };
+    let at_rest =
+        CreateRequest { consistency: CopyConsistency::AtRest, pause: PAUSE, ..fixture.create_request(HOST, &[]) };
     fixture.create_set(at_rest.clone(), ScriptedWriters::default()).unwrap();
     fixture.create_set(at_rest, ScriptedWriters { before_pause: Some(Box::new(|| {})), on_resume: None }).unwrap();
     assert_eq!(
-        Vec::from_iter(fixture.list().iter().map(|snapshot| snapshot.copied)),
+        Vec::from_iter(fixture.list().iter().map(|snapshot| snapshot.consistency)),
         [CopyConsistency::AtRest, CopyConsistency::Frozen]
     );
 }
@@ -104,9 +105,9 @@ fn a_volume_is_at_rest_only_if_no_container_appeared_during_the_backup() {
 fn retention_keeps_the_last_backup_of_a_replaced_volume() {
     let fixture = Fixture::in_directory();
     let create = |id: Option<u64>| {
-        let mut creation = CreateRequest { copied: CopyConsistency::AtRest, ..fixture.create_request(HOST, &[]) };
-        creation.volumes[0].lineage = id.map(|id| Lineage { id: VolumeId(id), generation: 1 });
-        fixture.create_set(creation, ScriptedWriters::default()).unwrap().remove(0)
+        let mut request = CreateRequest { consistency: CopyConsistency::AtRest, ..fixture.create_request(HOST, &[]) };
+        request.volumes[0].lineage = id.map(|id| Lineage { id: VolumeId(id), generation: 1 });
+        fixture.create_set(request, ScriptedWriters::default()).unwrap().remove(0)
     };
     let [untagged, _, lost, current] = [None, Some(7), Some(7), Some(9)].map(create);
     fixture.forget(RetentionPolicy { last: 1, ..RetentionPolicy::default() }).unwrap();

@@ -22,27 +22,28 @@ use orca_model::state::{
 use orca_model::time::Timestamp;
 use orca_model::version::ClusterVersion;
 
-use super::Change;
+use super::StateChange;
 
-/// Receipts kept for each service.
+/// The number of receipts (summaries of finished rollouts) kept for each service.
 const RECEIPTS_KEPT: usize = 50;
 /// How often to report a schedule whose outcome does not change.
 const REPEATED_OUTCOME_INTERVAL: Duration = Duration::from_secs(60 * 60);
 
-impl Change<'_> {
-    pub(super) fn adopt(
+impl StateChange<'_> {
+    /// `parent` is the generation of the state that the plan was computed from.
+    pub(super) fn apply_plan(
         &mut self,
         parent: Generation,
         steps: Vec<Step>,
         announcements: Vec<Announcement>,
     ) -> Result<Option<CommandDetail>, Refusal> {
         if parent != self.state.generation {
-            return Err(Refusal::StalePlan { planned: parent, now: self.state.generation });
+            return Err(Refusal::StalePlan { planned: parent, current: self.state.generation });
         }
         for step in steps {
-            let description = cfg!(debug_assertions).then(|| step.clone());
+            let failed_step = cfg!(debug_assertions).then(|| step.clone());
             let result = self.apply_step(step);
-            debug_assert!(result.is_some(), "this step names what its parent does not have: {description:?}");
+            debug_assert!(result.is_some(), "this step names what its parent does not have: {failed_step:?}");
         }
         self.announce(announcements)
     }
@@ -84,11 +85,11 @@ impl Change<'_> {
             Step::FinishRun { service, cron, due, end_reason } => self.finish_run(&service, &cron, due, end_reason),
             Step::Skip { service, cron, due, reason, next } => self.skip_run(&service, &cron, due, reason, next),
             Step::AddAttempt { service, purpose, tries } => self.add_attempt(&service, purpose, tries),
-            Step::RunDue { service, cron, due, next } => self.run_due(&service, &cron, due, next),
+            Step::RunDue { service, cron, due, next } => self.add_scheduled_run(&service, &cron, due, next),
             Step::PlaceAttempt { service, number, node } => self.place_attempt(&service, number, node),
             Step::CancelAttempt { service, number, cancelled } => self.cancel_attempt(&service, number, cancelled),
             Step::EndAttempt { service, number, result } => self.end_attempt(&service, number, result),
-            Step::RecordClock { ahead, set } => self.set_clock(ahead, set),
+            Step::RecordClock { offset_ms: ahead, clock_step: set } => self.set_clock(ahead, set),
             Step::AssignRoute { route, service } => self.set_route(route, service),
             Step::Delete { service } => self.delete(&service),
             Step::AnnouncePreview { project } => self.announce_preview_expiry(&project),
@@ -132,7 +133,7 @@ impl Change<'_> {
     }
 
     fn autoscale(&mut self, service: &ServiceName, replicas: u32, load: ReplicaLoad) -> Option<()> {
-        let at = self.wall();
+        let at = self.wall_time();
         let deployed = self.deployed(service)?;
         let change = ScalingChange { at, from: deployed.desired_replicas(), to: replicas, load };
         deployed.autoscaled = Some(AutoscaledCount { replicas, last_change: Some(change) });
@@ -227,7 +228,7 @@ impl Change<'_> {
     fn record_cut_connections(&mut self, replica: ReplicaId, connections: u32) -> Option<()> {
         let service = self.state.placements.get(&replica)?.service.clone();
         if let Some(rollout) = self.rollout(&service) {
-            rollout.cut = rollout.cut.saturating_add(connections.into());
+            rollout.interrupted = rollout.interrupted.saturating_add(connections.into());
         }
         let text = format!("{replica} is stopped with {}", count(connections, "open connection"));
         self.emit(EventKind::RolloutStep, Some(&service), text);
@@ -258,7 +259,7 @@ impl Change<'_> {
         for record in deployed.revisions.values_mut().filter(|record| record.template == revision) {
             record.digest = Some(digest.to_owned());
             // A pull resolved the tag to a registry image, which supersedes the local one.
-            if record.local.take_if(|local| local.content != digest).is_some() {
+            if record.local_image.take_if(|local| local.content != digest).is_some() {
                 record.built_on.clear();
             }
         }
@@ -391,7 +392,7 @@ impl Change<'_> {
     }
 
     fn set_clock(&mut self, ahead: i64, set: Option<(Timestamp, Timestamp)>) -> Option<()> {
-        self.state.clock_ahead = ahead;
+        self.state.wall_clock_offset_ms = ahead;
         if let Some((from, to)) = set {
             let direction = if to > from { "forward" } else { "back" };
             let text = format!(
@@ -406,7 +407,7 @@ impl Change<'_> {
 
     fn reset_schedule(&mut self, service: &ServiceName, cron: &str, next: Timestamp) -> Option<()> {
         let record = self.schedule_record(service, cron)?;
-        record.decided = record.decided.max(record.next);
+        record.decided_until = record.decided_until.max(record.next);
         record.next = Some(next);
         let text = format!("`{cron}`: the clock was set back; the next run is due at {}", next.format_utc_minute());
         self.emit(EventKind::ScheduleSkipped, Some(service), text);
@@ -500,7 +501,7 @@ impl Change<'_> {
         let deployed = self.state.services.get(service)?;
         let is_erased = self.state.has_volume_records() && deployed.removal.is_some_and(|removal| removal.volumes);
         if deployed.data_node.is_some() && !is_erased {
-            self.state.kept_volumes.insert(service.project.clone());
+            self.state.projects_with_kept_volumes.insert(service.project.clone());
         }
         self.remember_mounts(service);
         self.state.services.remove(service).then_some(())?;

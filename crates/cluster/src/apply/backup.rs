@@ -6,7 +6,7 @@ use orca_model::event::EventKind;
 use orca_model::spec::Settings;
 use orca_model::spec::backup::Repository;
 
-use super::Change;
+use super::StateChange;
 
 const STATE_SUBJECT: &str = "the cluster state";
 
@@ -24,13 +24,13 @@ fn drill_event(subject: &str, drill: &Drill) -> (EventKind, String) {
     }
 }
 
-impl Change<'_> {
+impl StateChange<'_> {
     pub(super) fn update_backups(&mut self, update: BackupUpdate) -> Result<Option<CommandDetail>, Refusal> {
-        let now = self.wall();
+        let now = self.wall_time();
         let has_records = self.state.has_volume_records();
         let backups = &mut self.state.backups;
         match update {
-            BackupUpdate::Written { node, repository } => _ = backups.written.insert(node, repository),
+            BackupUpdate::Written { node, repository } => _ = backups.written_repositories.insert(node, repository),
             BackupUpdate::Stopping(services) => backups.stopped = services,
             BackupUpdate::Resume => self.restart_services_stopped_for_restore(),
             BackupUpdate::Key(key) => backups.key = Some(key),
@@ -118,7 +118,7 @@ impl Change<'_> {
     /// Forgets which nodes have written to the repository when its setting changes, so that the new one may be empty.
     pub(super) fn forget_repositories(&mut self, before: &Settings) {
         if configured_repository(before) != configured_repository(&self.state.settings) {
-            self.state.backups.written.clear();
+            self.state.backups.written_repositories.clear();
         }
     }
 
@@ -126,7 +126,7 @@ impl Change<'_> {
     pub(super) fn reschedule_backups(&mut self, before: &Settings) {
         let old = schedules(before);
         let new = schedules(&self.state.settings);
-        let now = self.wall();
+        let now = self.wall_time();
         for (index, task) in [ScheduledOperation::Backup, ScheduledOperation::Drill].into_iter().enumerate() {
             if old[index] != new[index] {
                 match &new[index] {
@@ -235,7 +235,7 @@ mod tests {
             assert_eq!(state.backup_retry(), Some(due));
         }
 
-        let backup = StateBackup { id: "01".to_owned(), cluster: "prod".to_owned(), at: run, bytes: 1, added: 1 };
+        let backup = StateBackup { id: "01".to_owned(), cluster: "prod".to_owned(), at: run, bytes: 1, added_bytes: 1 };
         update(&mut state, run + 14 * HOUR, BackupUpdate::StateCreated(backup));
         assert_eq!(state.backup_retry(), None);
     }
@@ -272,7 +272,7 @@ mod tests {
     }
 
     #[test]
-    fn a_repository_is_expected_where_one_was_written_until_another_is_set() {
+    fn a_repository_that_was_written_to_must_exist_until_the_setting_changes() {
         let mut state = State::default();
         let disk: Repository = "/mnt/backups".parse().unwrap();
         let bucket: Repository = "s3:https://s3.example.com/orca".parse().unwrap();
@@ -325,9 +325,9 @@ mod tests {
             volume: volume.clone(),
             at: START,
             bytes: 1,
-            added: 1,
-            resized: Vec::new(),
-            copied: CopyConsistency::InUse,
+            added_bytes: 1,
+            resized_files: Vec::new(),
+            consistency: CopyConsistency::InUse,
             reason: None,
             origin: None,
         };
@@ -359,7 +359,7 @@ mod tests {
             cluster: "prod".to_owned(),
             at: START,
             bytes: 1,
-            added: 1,
+            added_bytes: 1,
         };
 
         update(&mut state, START, BackupUpdate::StateCreated(backup.clone()));

@@ -11,16 +11,16 @@ use orca_model::secret::SecretName;
 use orca_model::spec::Settings;
 use orca_model::time::Timestamp;
 
-use super::Change;
+use super::StateChange;
 
-impl Change<'_> {
+impl StateChange<'_> {
     pub(super) fn update_certificates(&mut self, update: CertificateUpdate) -> Result<Option<CommandDetail>, Refusal> {
-        let now = self.wall();
+        let now = self.wall_time();
         // The generation that this change produces, which is the first to contain the challenge.
         let generation = Generation(self.state.generation.0 + 1);
         let certificates = &mut self.state.certificates;
         match update {
-            CertificateUpdate::SetInternalCredentials(own) => certificates.own = Some(own),
+            CertificateUpdate::SetInternalCredentials(own) => certificates.internal_credentials = Some(own),
             CertificateUpdate::Account(account) => certificates.account = Some(account),
             CertificateUpdate::StartOrder { host } => {
                 let record = certificates.hosts.entry(host).or_default();
@@ -112,7 +112,7 @@ impl Change<'_> {
 
     /// Ends the backoff of failed orders when a secret of `[acme]` has been set.
     pub(super) fn retry_certificates_using_secret(&mut self, secret: &SecretName) {
-        if !self.state.secret_settings(secret).iter().any(|table| table == "[acme]") {
+        if !self.state.settings_using_secret(secret).iter().any(|table| table == "[acme]") {
             return;
         }
         for record in self.state.certificates.hosts.values_mut() {

@@ -79,7 +79,7 @@ mod tests {
 
     use super::*;
     use crate::apply::put::tests::put;
-    use crate::apply::put::{CallerScope, preview};
+    use crate::apply::put::{CallerScope, dry_run};
     use crate::apply::service::tests::{deploy, web};
 
     #[test]
@@ -87,9 +87,9 @@ mod tests {
         let mut state = State::default();
         state.settings.domain = Some("orca.test".to_owned());
         let text = "[[service]]\nname = \"web\"\nimage = \"web:1\"\nport = 80\ndomain = \"orca.test\"\n";
-        let refused = preview(&state, &put("blog", text), CallerScope::Project);
+        let refused = dry_run(&state, &put("blog", text), CallerScope::Project);
         assert!(matches!(refused, Err(Refusal::HostReservedForApi { .. })), "{refused:?}");
-        assert!(preview(&state, &put("blog", text), CallerScope::Cluster).is_ok());
+        assert!(dry_run(&state, &put("blog", text), CallerScope::Cluster).is_ok());
     }
 
     fn with_domain(domain: &str, route: &str) -> String {
@@ -122,29 +122,29 @@ mod tests {
         ] {
             let put = request("blog", domain, route);
             let refused = matches!(
-                preview(&state, &put, CallerScope::Project),
+                dry_run(&state, &put, CallerScope::Project),
                 Err(Refusal::HostTaken { owner, .. }) if owner == web()
             );
             assert_eq!(refused, is_taken, "{domain}{route}");
-            assert!(preview(&state, &put, CallerScope::Cluster).is_ok(), "{domain}{route}");
+            assert!(dry_run(&state, &put, CallerScope::Cluster).is_ok(), "{domain}{route}");
         }
         assert!(
-            preview(&state, &request("shop", "www.a.test", "/*"), CallerScope::Project).is_ok(),
+            dry_run(&state, &request("shop", "www.a.test", "/*"), CallerScope::Project).is_ok(),
             "a project may use a host below its own wildcard"
         );
 
         // A longer path also takes requests from a route without a host name. A route with its own host name does not.
         deploy(&mut state, "hello", &without_domain("/*"));
-        let refused = preview(&state, &put("blog", &without_domain("/login/*")), CallerScope::Project).unwrap_err();
+        let refused = dry_run(&state, &put("blog", &without_domain("/login/*")), CallerScope::Project).unwrap_err();
         assert_eq!(
             refused.to_string(),
             "blog/web has no domain, and hello/web already serves requests to any host; a token limited to blog \
              cannot claim them: give blog/web a domain"
         );
-        assert!(preview(&state, &request("blog", "login.test", "/*"), CallerScope::Project).is_ok());
+        assert!(dry_run(&state, &request("blog", "login.test", "/*"), CallerScope::Project).is_ok());
 
         // The project keeps exactly the routes that an authorized caller gave it.
         deploy(&mut state, "blog", &with_domain("www.a.test", "/blog"));
-        assert!(preview(&state, &request("blog", "www.a.test", "/blog"), CallerScope::Project).is_ok());
+        assert!(dry_run(&state, &request("blog", "www.a.test", "/blog"), CallerScope::Project).is_ok());
     }
 }

@@ -5,9 +5,9 @@ use orca_model::command::{CommandDetail, Refusal};
 use orca_model::id::ServiceName;
 use orca_model::spec::container::PullPolicy;
 
-use super::Change;
+use super::StateChange;
 
-impl Change<'_> {
+impl StateChange<'_> {
     pub(super) fn apply_image(&mut self, command: ImageCommand) -> Result<Option<CommandDetail>, Refusal> {
         match command {
             ImageCommand::Redeploy { service, local } => {
@@ -18,7 +18,7 @@ impl Change<'_> {
             ImageCommand::Replicated { service, content, error } => {
                 let records = self.active_service(&service)?.revisions.values_mut();
                 let mut detail = None;
-                for local in records.filter_map(|record| record.local.as_mut()) {
+                for local in records.filter_map(|record| record.local_image.as_mut()) {
                     if local.content == content && !local.is_replicated {
                         local.is_replicated = error.is_none();
                         local.copy_error = error.clone();
@@ -36,9 +36,9 @@ impl Change<'_> {
         let deployed = self.state.services.get_mut(name).expect("it was just deployed");
         let record = deployed.revisions.get_mut(&deployed.target).expect("the target is kept");
         match image {
-            ResolvedImage::Local(local) => record.local = Some(local),
+            ResolvedImage::Local(local) => record.local_image = Some(local),
             ResolvedImage::Registry(digest) => {
-                record.local = None;
+                record.local_image = None;
                 record.digest = (record.spec.container.pull_policy != PullPolicy::Always).then_some(digest);
             }
         }
@@ -70,7 +70,10 @@ mod tests {
         let local = LocalSource { content: content.to_owned(), architecture, is_replicated: false, copy_error: None };
         let resolved = [(name.to_owned(), ResolvedImage::Local(local))].into();
         let text = format!("[[service]]\nname = \"web\"\nimage = \"{name}\"\n");
-        apply(state, Command::PutServices(PutServices { resolved, replace: true, ..put("shop", &text) }));
+        apply(
+            state,
+            Command::PutServices(PutServices { resolved_images: resolved, replace: true, ..put("shop", &text) }),
+        );
     }
 
     /// Records the result of copying an image to a second node, and returns the replication status of `shop/web`.
@@ -80,7 +83,7 @@ mod tests {
         let content = content.to_owned();
         let error = error.map(str::to_owned);
         apply(state, Command::Image(ImageCommand::Replicated { service, content, error }));
-        let local = state.services[&web].target_record().local.clone().unwrap();
+        let local = state.services[&web].target_record().local_image.clone().unwrap();
         (local.is_replicated, local.copy_error)
     }
 
@@ -134,6 +137,6 @@ mod tests {
         next.resolve_images(&state);
         apply(&mut state, Command::PutServices(PutServices { replace: true, ..next }));
         let record = state.services[&web].target_record();
-        assert_eq!((&record.local, record.digest.as_deref()), (&None, Some("pulled")));
+        assert_eq!((&record.local_image, record.digest.as_deref()), (&None, Some("pulled")));
     }
 }

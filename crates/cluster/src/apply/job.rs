@@ -1,5 +1,6 @@
-//! Commands and planner steps for one-off attempts. An attempt is marked `ended` only when its container is known to
-//! have stopped, so it is always safe to start the next attempt after that.
+//! Commands and planner steps for attempts: single executions of a job, a release command or an `orca run` command. An
+//! attempt is marked `ended` only when its container is known to have stopped, so it is always safe to start the next
+//! attempt after that.
 
 use orca_model::command::{CommandDetail, Refusal};
 use orca_model::event::EventKind;
@@ -9,13 +10,13 @@ use orca_model::state::PlacementState;
 use orca_model::state::attempt::{Attempt, AttemptEnd, AttemptPurpose, AttemptResult, CancelReason};
 use orca_model::time::Timestamp;
 
-use super::Change;
-use crate::attempts::is_busy;
+use super::StateChange;
+use crate::attempts::has_unfinished_run;
 
 /// The limit on pending or running attempts of one service. More indicate a runaway client loop.
 const ACTIVE_ATTEMPTS_MAX: usize = 20;
 
-impl Change<'_> {
+impl StateChange<'_> {
     /// Runs a job now, or runs the given command in a separate container with the service's image and settings.
     pub(super) fn run_once(
         &mut self,
@@ -43,7 +44,7 @@ impl Change<'_> {
         if is_job && let Some(active) = deployed.attempts.active().next() {
             return refuse(format!("attempt {} is still active; follow it: orca job logs {name}", active.number));
         }
-        if is_job && is_busy(deployed) {
+        if is_job && has_unfinished_run(deployed) {
             return refuse("its last run failed and is about to be retried".to_owned());
         }
 
@@ -102,7 +103,7 @@ impl Change<'_> {
     }
 
     /// Adds an attempt for a job's scheduled run, and records when the next run is due.
-    pub(super) fn run_due(
+    pub(super) fn add_scheduled_run(
         &mut self,
         name: &ServiceName,
         cron: &str,
@@ -150,7 +151,9 @@ impl Change<'_> {
         let attempt = attempt.clone();
         if attempt.has_succeeded() {
             match attempt.purpose {
-                AttemptPurpose::Release => deployed.revisions.get_mut(&attempt.revision)?.unreleased = false,
+                AttemptPurpose::Release => {
+                    deployed.revisions.get_mut(&attempt.revision)?.awaits_release_command = false
+                }
                 AttemptPurpose::Job { .. } => deployed.attempts.completed = Some(attempt.revision),
                 AttemptPurpose::Command { .. } => {}
             }

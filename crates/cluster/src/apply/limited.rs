@@ -1,5 +1,5 @@
-//! Enforces limits on commands: which commands are subject to them, and the checks during `apply` and before a
-//! proposal.
+//! Enforces the cluster's limits on the number and size of its objects, both when a command is applied and before it
+//! is proposed.
 
 use orca_model::command::{Command, CommandDetail, CommandResult, Entry, Refusal};
 use orca_model::event::Actor;
@@ -7,11 +7,11 @@ use orca_model::limit::Limits;
 use orca_model::state::State;
 use orca_model::time::Timestamp;
 
-use super::Change;
+use super::StateChange;
 use crate::apply::Apply as _;
 use crate::limit::ServiceSizes;
 
-impl Change<'_> {
+impl StateChange<'_> {
     /// Applies the command to a copy, which replaces the state if it is within the limits.
     pub(super) fn execute_within_limits(
         &mut self,
@@ -19,7 +19,7 @@ impl Change<'_> {
         command: Command,
     ) -> Result<Option<CommandDetail>, Refusal> {
         let mut candidate = self.state.clone();
-        let mut change = Change {
+        let mut change = StateChange {
             state: &mut candidate,
             index: self.index,
             at: self.at,

@@ -9,16 +9,16 @@ use orca_model::secret::TokenId;
 use orca_model::state::{Availability, JoinToken, Node, NodeRole, State};
 use orca_model::time::Timestamp;
 
-use super::Change;
+use super::StateChange;
 
-impl Change<'_> {
+impl StateChange<'_> {
     pub(super) fn admit(&mut self, node: NewNode) -> Result<Option<CommandDetail>, Refusal> {
         let id = NodeId(self.index);
         let NewNode { name, address, sealing_key, role, token, root, witness } = node;
         if let Some(token) = &token {
-            let now = self.wall();
+            let now = self.wall_time();
             let record = self.state.join_tokens.get(token).ok_or_else(|| Refusal::NoToken(token.clone()))?;
-            if let Some(used_by) = record.used {
+            if let Some(used_by) = record.used_by {
                 // The node is retrying because the response was lost.
                 return match self.state.nodes.get(&used_by) {
                     Some(known) if known.sealing_key == sealing_key => Ok(Some(CommandDetail::Node(used_by))),
@@ -39,7 +39,7 @@ impl Change<'_> {
         }
 
         if let Some(record) = token.and_then(|token| self.state.join_tokens.get_mut(&token)) {
-            record.used = Some(id);
+            record.used_by = Some(id);
         }
 
         self.emit_change(EventKind::NodeAdmitted, &name, "admitted to the cluster");
@@ -47,7 +47,7 @@ impl Change<'_> {
             name,
             address,
             sealing_key,
-            admitted: self.wall(),
+            admitted: self.wall_time(),
             dead: false,
             role,
             availability: Availability::Serve,
@@ -64,7 +64,7 @@ impl Change<'_> {
         id: TokenId,
         token: JoinToken,
     ) -> Result<Option<CommandDetail>, Refusal> {
-        let now = self.wall();
+        let now = self.wall_time();
         self.state.join_tokens.retain(|_, token| now < token.expires);
         self.emit(EventKind::TokenCreated, None, format!("join token {id} created"));
         self.state.join_tokens.insert(id, token);
@@ -131,7 +131,7 @@ impl Change<'_> {
 
 /// Makes this server the only node of a restored cluster. The other nodes must rejoin, and their replicas are
 /// rescheduled.
-pub fn bootstrap_again(state: &mut State, id: NodeId, node: NewNode, now: Timestamp) {
+pub fn bootstrap_restored_cluster(state: &mut State, id: NodeId, node: NewNode, now: Timestamp) {
     let NewNode { name, address, sealing_key, role, token: _, root, witness } = node;
     let node = Node {
         name,
@@ -153,11 +153,11 @@ pub fn bootstrap_again(state: &mut State, id: NodeId, node: NewNode, now: Timest
     // A version 1 state has no volume records, without which services would start empty.
     super::version::raise_to_newest(state);
     state.allocate_overlay();
-    state.lose_volumes(now);
+    state.mark_all_volumes_lost(now);
 
     // All backups are in the currently configured repository, which must exist for this node.
-    let written = state.backups.written.pop_first();
-    state.backups.written = written.map(|(_, repository)| (id, repository)).into_iter().collect();
+    let written = state.backups.written_repositories.pop_first();
+    state.backups.written_repositories = written.map(|(_, repository)| (id, repository)).into_iter().collect();
 }
 
 #[cfg(test)]
@@ -186,9 +186,9 @@ mod tests {
             volume: "shop/data".parse().unwrap(),
             at: Timestamp(1),
             bytes: 1,
-            added: 1,
-            resized: Vec::new(),
-            copied: CopyConsistency::AtRest,
+            added_bytes: 1,
+            resized_files: Vec::new(),
+            consistency: CopyConsistency::AtRest,
             reason: None,
             origin: None,
         };
@@ -196,7 +196,7 @@ mod tests {
         assert_eq!(services_without_data(&state), []);
 
         let node = NewNode::server("n1", "", SealingPublicKey(OpaqueBytes(vec![])));
-        bootstrap_again(&mut state, NodeId(9), node, Timestamp(2));
+        bootstrap_restored_cluster(&mut state, NodeId(9), node, Timestamp(2));
         let (_, record) = state.unavailable_volume(&db, state.services[&db].spec()).expect("the service waits");
         assert_eq!(record.status, VolumeStatus::Lost, "also from a version 1 state");
         assert_eq!(services_without_data(&state), std::slice::from_ref(&db));

@@ -14,7 +14,7 @@ use orca_model::state::preview::PreviewError;
 use orca_model::version::ClusterVersion;
 use orca_model::volume::{CopiedVolume, VolumeStatus};
 
-use super::Change;
+use super::StateChange;
 use crate::preview::Preview;
 
 /// The number of removed previews that are remembered, which bounds the state. The oldest entry is dropped.
@@ -23,7 +23,7 @@ const ENDED_PREVIEWS_MAX: usize = 2_000;
 /// Also deletes the volumes and their data.
 const WITH_VOLUMES: Removal = Removal { volumes: true, awaits_route_handover: false };
 
-impl Change<'_> {
+impl StateChange<'_> {
     pub(super) fn put_preview(&mut self, preview: PutPreview) -> Result<Option<CommandDetail>, Refusal> {
         // A refusal of the services must also undo the secrets and their events.
         let before = (!preview.secrets.is_empty()).then(|| self.state.clone());
@@ -34,7 +34,8 @@ impl Change<'_> {
         result
     }
 
-    /// Repeats the check of the API, since a preview can be created between that check and this entry.
+    /// Deploys a regular project. The API has already checked that it is not a preview, but a preview can be created
+    /// between that check and this entry.
     pub(super) fn put_project(&mut self, put: PutServices) -> Result<Option<CommandDetail>, Refusal> {
         if self.state.version >= ClusterVersion::V2 {
             self.state.check_not_preview(&put.project, false).map_err(Refusal::Preview)?;
@@ -91,7 +92,7 @@ impl Change<'_> {
         if volumes.is_empty() {
             return;
         }
-        let now = self.wall();
+        let now = self.wall_time();
         for (volume, CopiedVolume { kind, node, location }) in volumes {
             self.state.put_volume(&volume, (node, location), kind, VolumeStatus::Ready, now);
             let text =
@@ -147,7 +148,7 @@ impl Change<'_> {
         self.state.previews.remove(project)?;
         self.state.secrets.retain(|name, _| name.project() != Some(project));
         if self.state.version >= ClusterVersion::V2 {
-            let now = self.wall();
+            let now = self.wall_time();
             self.state.backups.volumes.retain(|volume, _| volume.project != *project);
             self.state.volume_history.renames.remove(project);
             let ended = &mut self.state.ended_previews;
@@ -292,7 +293,7 @@ mod tests {
     }
 
     #[test]
-    fn a_preview_into_which_an_earlier_release_deployed_a_project_becomes_permanent() {
+    fn a_preview_becomes_permanent_if_a_regular_project_was_deployed_over_it_in_version_1() {
         let mut state = shop();
         for name in ["pr-1", "pr-2"] {
             apply(&mut state, preview(name, "shop", 5));

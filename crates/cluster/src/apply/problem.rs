@@ -4,9 +4,9 @@ use orca_model::command::CommandDetail;
 use orca_model::command::problem::ProblemChange;
 use orca_model::event::EventKind;
 
-use super::Change;
+use super::StateChange;
 
-impl Change<'_> {
+impl StateChange<'_> {
     pub(super) fn update_problems(&mut self, changes: Vec<ProblemChange>) -> Option<CommandDetail> {
         let mut detail = None;
         for change in changes {

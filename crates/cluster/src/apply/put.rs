@@ -21,7 +21,7 @@ use orca_model::state::{Direction, Removal, State};
 
 pub use self::certificates::find_untrusted_hosts;
 pub use self::conflict::conflicts_of;
-use self::conflict::{Rules, find_conflicts};
+use self::conflict::{ConflictRules, find_conflicts};
 pub use self::host_access::{forbidden_host_access, revoked_host_access};
 pub use self::locate::{allowance_hint, validation_errors_of};
 use super::service::{busy_refusal, next_revision};
@@ -37,13 +37,13 @@ pub enum CallerScope {
 }
 
 /// Computes the effect of `put` on this state.
-pub fn preview(state: &State, put: &PutServices, scope: CallerScope) -> Result<PutOutcome, Refusal> {
-    let outcome = preview_with_rules(Rules::Current, state, put, scope)?;
+pub fn dry_run(state: &State, put: &PutServices, scope: CallerScope) -> Result<PutOutcome, Refusal> {
+    let outcome = dry_run_with_rules(ConflictRules::Current, state, put, scope)?;
     Ok(PutOutcome { untrusted: find_untrusted_hosts(state, put.settings.as_deref(), Some(put)), ..outcome })
 }
 
-fn preview_with_rules(
-    rules: Rules,
+fn dry_run_with_rules(
+    rules: ConflictRules,
     state: &State,
     put: &PutServices,
     scope: CallerScope,
@@ -51,7 +51,7 @@ fn preview_with_rules(
     if let Some(planned) = put.if_generation
         && planned != state.generation
     {
-        return Err(Refusal::StalePlan { planned, now: state.generation });
+        return Err(Refusal::StalePlan { planned, current: state.generation });
     }
 
     let mut conflicts = find_conflicts(rules, state, put, scope);
@@ -69,7 +69,7 @@ fn preview_with_rules(
 
     for (label, spec) in &put.services {
         let name = ServiceName::new(put.project.clone(), label.clone());
-        outcome.services.insert(name.clone(), preview_service(state, put, &name, spec)?);
+        outcome.services.insert(name.clone(), dry_run_service(state, put, &name, spec)?);
     }
 
     for (name, deployed) in &state.services {
@@ -94,7 +94,7 @@ pub fn dry_run_with_limits(
     scope: CallerScope,
     limits: &Limits,
 ) -> Result<PutOutcome, Refusal> {
-    let outcome = preview(state, put, scope)?;
+    let outcome = dry_run(state, put, scope)?;
     match super::limited::exceeded_limit(
         limits,
         state,
@@ -107,7 +107,7 @@ pub fn dry_run_with_limits(
     }
 }
 
-fn preview_service(
+fn dry_run_service(
     state: &State,
     put: &PutServices,
     name: &ServiceName,
@@ -141,7 +141,11 @@ fn preview_service(
     if difference.is_empty() && !is_rolling_back && !cancels_removal {
         let rolling_out = deployed.rollout.is_some();
         let proven = deployed.target_uses_settled_template();
-        return Ok(ServiceOutcome::Unchanged { revision: deployed.target, rolling_out, proven });
+        return Ok(ServiceOutcome::Unchanged {
+            revision: deployed.target,
+            rolling_out,
+            is_known_to_become_ready: proven,
+        });
     }
     if let Some(rollout) = &deployed.rollout
         && !put.replace
@@ -159,7 +163,7 @@ fn preview_service(
             .chain(difference.describe())
             .collect(),
         stopped: deployed.stopped,
-        gap_ms: deployed.receipts.iter().rev().find_map(|receipt| receipt.gap_ms),
+        downtime_ms: deployed.receipts.iter().rev().find_map(|receipt| receipt.downtime_ms),
         pinned: state.detected_volumes(name, spec).any(|(_, record)| record.kind.is_exclusive(spec)),
     })
 }

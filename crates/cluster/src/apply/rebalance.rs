@@ -9,17 +9,18 @@ use orca_model::id::{Generation, NodeId, ReplicaId, ServiceName};
 use orca_model::state::PlacementState;
 use orca_model::state::moves::{Move, MovePhase};
 
-use super::Change;
+use super::StateChange;
 
-impl Change<'_> {
-    /// Changes nothing while an earlier rebalance has unfinished moves.
+impl StateChange<'_> {
+    /// `parent` is the generation of the state that `targets` was computed from. Changes nothing while an earlier
+    /// rebalance has unfinished moves.
     pub(super) fn rebalance(
         &mut self,
         parent: Generation,
         targets: BTreeMap<ReplicaId, NodeId>,
     ) -> Result<Option<CommandDetail>, Refusal> {
         if parent != self.state.generation {
-            return Err(Refusal::StalePlan { planned: parent, now: self.state.generation });
+            return Err(Refusal::StalePlan { planned: parent, current: self.state.generation });
         }
 
         let mut moves: BTreeMap<ServiceName, Vec<Move>> = BTreeMap::new();

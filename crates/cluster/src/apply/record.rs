@@ -7,9 +7,9 @@ use orca_model::state::State;
 use orca_model::state::backups::declared_name;
 use orca_model::version::ClusterVersion;
 use orca_model::volume::step::VolumeStep;
-use orca_model::volume::{Location, REPLACED_KEPT, RetainedCopy, RetainedReason, VolumeKind, VolumeStatus};
+use orca_model::volume::{Location, REPLACED_VOLUME_RETENTION, RetainedCopy, RetainedReason, VolumeKind, VolumeStatus};
 
-use super::Change;
+use super::StateChange;
 
 /// The migration to version 2: creates a record for each named volume of a service that is pinned to a node.
 pub(super) fn create_volume_records(state: &mut State) {
@@ -37,14 +37,14 @@ pub(super) fn create_volume_records(state: &mut State) {
     }
 }
 
-impl Change<'_> {
+impl StateChange<'_> {
     /// Assigns the named volumes that a new container writes to, and that do not exist yet, to its node.
     pub(super) fn assign_volumes(&mut self, service: &ServiceName, revision: Revision, node: NodeId) {
         let record = self.state.services.get(service).and_then(|deployed| deployed.revisions.get(&revision));
         let Some(record) = record.filter(|_| self.state.has_volume_records()) else { return };
         let written = record.spec.written_volumes().map(|volume| VolumeName::of(service, volume));
         let new: Vec<_> = written.filter(|volume| self.state.current_volume(volume).is_none()).collect();
-        let now = self.wall();
+        let now = self.wall_time();
         for volume in new {
             let default_location = Location::of_named_volume(&volume);
             let is_taken =
@@ -87,7 +87,7 @@ impl Change<'_> {
         self.state.volume_history.removed_mounts = removed;
     }
 
-    /// Makes the proxies hold the requests of the services that wait for the volumes of this draining one.
+    /// If `service` is being removed, makes the proxies hold the requests of the services that wait for its volumes.
     pub(super) fn hold_requests_of_waiting_writers(&mut self, service: &ServiceName) {
         let is_removed = self.state.services.get(service).is_some_and(|deployed| deployed.removal.is_some());
         if !is_removed || self.state.version < ClusterVersion::V3 {
@@ -107,7 +107,7 @@ impl Change<'_> {
             VolumeStep::Adopt { kind, node, location } => self.adopt_volume(name, kind, node, location),
             VolumeStep::Retain { kind, node, location, reason } => {
                 if !self.state.volumes.contains_key(name) {
-                    let now = self.wall();
+                    let now = self.wall_time();
                     self.state.put_volume(name, (node, location.clone()), kind, VolumeStatus::Absent, now);
                 }
                 self.retain_copy(name, node, location, reason)?;
@@ -172,7 +172,7 @@ impl Change<'_> {
 
     fn adopt_volume(&mut self, name: &VolumeName, kind: VolumeKind, node: NodeId, location: Location) {
         let node_name = self.state.node_name(node);
-        let (event, text) = match kind.undo_hint() {
+        let (event, text) = match kind.unpin_hint() {
             Some(hint) => {
                 let path = kind.path().unwrap_or_default();
                 let text = format!(
@@ -184,7 +184,7 @@ impl Change<'_> {
             None => (EventKind::VolumeAdopted, format!("volume {name} was found on {node_name} ({location})")),
         };
 
-        let now = self.wall();
+        let now = self.wall_time();
         self.state.put_volume(name, (node, location), kind, VolumeStatus::Ready, now);
         self.emit_volume_event(event, name, text);
     }
@@ -196,8 +196,8 @@ impl Change<'_> {
         location: Location,
         reason: RetainedReason,
     ) -> Option<()> {
-        let since = self.wall();
-        let expires = (reason == RetainedReason::Replaced).then(|| since + REPLACED_KEPT);
+        let since = self.wall_time();
+        let expires = (reason == RetainedReason::Replaced).then(|| since + REPLACED_VOLUME_RETENTION);
         let copy_location = format!("{location} on {}", self.state.node_name(node));
         let record = self.state.volumes.get_mut(name)?;
         let text = match expires {

@@ -9,9 +9,9 @@ use orca_model::secret::{DataKeyId, SealedDataKey, SealedValue, SecretName};
 use orca_model::state::{DataKey, SecretRecord};
 use orca_model::version::ClusterVersion;
 
-use super::Change;
+use super::StateChange;
 
-impl Change<'_> {
+impl StateChange<'_> {
     pub(super) fn set_secret(
         &mut self,
         name: SecretName,
@@ -31,7 +31,7 @@ impl Change<'_> {
 
         key.uses += 1;
         let last_replica = (self.state.version >= ClusterVersion::V2).then_some(ReplicaId(self.state.replicas_created));
-        let record = SecretRecord { version, value, at: self.wall(), by: self.actor.clone(), last_replica };
+        let record = SecretRecord { version, value, at: self.wall_time(), by: self.actor.clone(), last_replica };
         self.emit_change(EventKind::SecretSet, &name.to_string(), &format!("set, version {version}"));
         self.state.secrets.insert(name.clone(), record);
         self.retry_certificates_using_secret(&name);
@@ -200,7 +200,7 @@ mod tests {
 
     fn referring_settings(state: &State, project: Option<&str>, name: &str) -> Vec<String> {
         let project = project.map(|project| project.parse().unwrap());
-        state.secret_settings(&SecretName::new(project, name).unwrap())
+        state.settings_using_secret(&SecretName::new(project, name).unwrap())
     }
 
     #[test]
@@ -239,7 +239,7 @@ mod tests {
 
         deploy(&mut state, "shop", without_secret);
         assert_eq!(apply(&mut state, remove(true)), in_use, "the rollout may have to go back");
-        // The entry as an earlier version wrote it.
+        // Log entries of earlier releases lack `if_unused`, and must still be accepted.
         assert!(matches!(apply(&mut state.clone(), remove(false)), CommandResult::Done { .. }));
 
         settle(&mut state);

@@ -58,7 +58,7 @@ mod tests {
 
     use super::*;
     use crate::apply::put::tests::put;
-    use crate::apply::put::{CallerScope, preview};
+    use crate::apply::put::{CallerScope, dry_run};
     use crate::apply::service::tests::{apply, deploy, settle, web};
 
     const WEB: &str = "[[service]]\nname = \"web\"\nimage = \"web:1\"\n";
@@ -124,7 +124,7 @@ mod tests {
     }
 
     fn outdated_warnings(state: &State, text: &str) -> Vec<String> {
-        outdated_secret_warnings(state, &preview(state, &put("shop", text), CallerScope::Cluster).unwrap())
+        outdated_secret_warnings(state, &dry_run(state, &put("shop", text), CallerScope::Cluster).unwrap())
     }
 
     #[test]

@@ -1,4 +1,7 @@
 //! Commands about one service. Except for removal, each creates a revision or changes the rollout of the newest one.
+//!
+//! The *settled* revision is the last one whose rollout succeeded. A *template* is the revision from which
+//! containers are created; later revisions that need no new containers share it.
 
 use std::collections::BTreeMap;
 
@@ -11,12 +14,12 @@ use orca_model::state::{
 };
 use orca_model::version::ClusterVersion;
 
-use super::Change;
+use super::StateChange;
 
 /// Why `orca scale` is refused for an autoscaled service.
 const AUTOSCALED: &str = "the autoscaler sets its count; change `min` and `max` in [service.autoscale], and deploy it";
 
-impl Change<'_> {
+impl StateChange<'_> {
     pub(super) fn scale(&mut self, name: &ServiceName, replicas: u32) -> Result<Option<CommandDetail>, Refusal> {
         let scaled = self.state.version >= ClusterVersion::V2;
         let deployed = self.active_service(name)?;
@@ -55,7 +58,7 @@ impl Change<'_> {
 
     pub(super) fn set_stopped(&mut self, name: &ServiceName, stopped: bool) -> Result<Option<CommandDetail>, Refusal> {
         let at = self.at;
-        let from_zero = self.starts_from_zero(name);
+        let had_no_replicas = self.starts_from_zero(name);
         let deployed = self.active_service(name)?;
         if deployed.stopped == stopped {
             return Ok(None);
@@ -69,7 +72,7 @@ impl Change<'_> {
         match &mut deployed.rollout {
             Some(rollout) if !stopped && rollout.direction == Direction::Forward => {
                 rollout.started = at;
-                rollout.from_zero = from_zero;
+                rollout.had_no_replicas = had_no_replicas;
             }
             // The service was deployed while stopped, so its readiness can only be verified now.
             None if !stopped && !has_been_ready => self.start_rollout(name, target),
@@ -111,13 +114,17 @@ impl Change<'_> {
             && deployed.is_unpromoted_canary(record);
         let record = RevisionRecord {
             template: next_revision(deployed),
-            awaits: if deployed.target_uses_settled_template() { BTreeMap::new() } else { record.awaits.clone() },
+            awaited_dependencies: if deployed.target_uses_settled_template() {
+                BTreeMap::new()
+            } else {
+                record.awaited_dependencies.clone()
+            },
             promoted: false,
             digest: if pull { None } else { record.digest.clone() },
             pull,
             note: if pull { "redeploy" } else { "restart" }.to_owned(),
             // A pull may fetch a different image. A plain restart uses the one already released.
-            unreleased: record.spec.release.is_some() && (pull || deployed.is_release_pending()),
+            awaits_release_command: record.spec.release.is_some() && (pull || deployed.is_release_pending()),
             ..record.clone()
         };
 
@@ -197,7 +204,8 @@ impl Change<'_> {
         }
 
         // Requesting an unreleased revision again does not make it released.
-        let unreleased = deployed.revisions.get(&record.template).is_some_and(|template| template.unreleased);
+        let awaits_release_command =
+            deployed.revisions.get(&record.template).is_some_and(|template| template.awaits_release_command);
         // If the revision's replicas still exist, they are reused without a restart.
         let next = next_revision(deployed);
         let mut record = record.clone();
@@ -214,9 +222,9 @@ impl Change<'_> {
             .any(|(_, placement)| placement.revision == record.template && placement.state == PlacementState::Serve);
         let record = RevisionRecord {
             template: if has_replicas { record.template } else { next },
-            unreleased,
+            awaits_release_command,
             pull: false,
-            awaits: BTreeMap::new(),
+            awaited_dependencies: BTreeMap::new(),
             note: format!("rollback to {to}"),
             ..record.clone()
         };
@@ -266,7 +274,7 @@ impl Change<'_> {
 
     /// Makes this the service's newest revision and its target, and starts the rollout to it.
     pub(super) fn add_revision(&mut self, name: &ServiceName, record: RevisionRecord) -> Revision {
-        let record = RevisionRecord { at: self.wall(), by: self.actor.clone(), ..record };
+        let record = RevisionRecord { at: self.wall_time(), by: self.actor.clone(), ..record };
         let deployed = self.state.services.get_mut(name).expect("the caller has looked it up");
         let revision = next_revision(deployed);
         let has_same_template = record.template == deployed.template();
@@ -291,7 +299,7 @@ impl Change<'_> {
     /// Starts the rollout of the target, replacing any active rollout.
     pub(super) fn start_rollout(&mut self, name: &ServiceName, to: Revision) {
         let at = self.at;
-        let from_zero = self.starts_from_zero(name);
+        let had_no_replicas = self.starts_from_zero(name);
         let deployed = self.state.services.get_mut(name).expect("the caller has looked it up");
         let from = deployed.settled;
         let promoted = deployed.is_promoted(deployed.template());
@@ -301,17 +309,17 @@ impl Change<'_> {
             started: at,
             direction: Direction::Forward,
             promoted,
-            from_zero,
+            had_no_replicas,
             baseline: None,
             replaced: 0,
-            cut: 0,
+            interrupted: 0,
             downtime_start: None,
             trial: None,
             verification: None,
         });
     }
 
-    /// Whether a rollout would start with no serving replica. See [`Rollout::from_zero`].
+    /// Whether a rollout would start with no serving replica. See [`Rollout::had_no_replicas`].
     fn starts_from_zero(&self, name: &ServiceName) -> bool {
         self.state.version >= ClusterVersion::V2
             && self.state.placements_of(name).all(|(_, placement)| placement.state != PlacementState::Serve)
@@ -597,7 +605,7 @@ pub(crate) mod tests {
             during: Default::default(),
             after: None,
             failure: None,
-            gap_ms: None,
+            downtime_ms: None,
             was_ready: false,
             proxy_counters: Default::default(),
         }

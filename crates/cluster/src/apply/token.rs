@@ -5,9 +5,9 @@ use orca_model::event::EventKind;
 use orca_model::secret::{TokenId, display_token_name};
 use orca_model::state::{Role, Token};
 
-use super::Change;
+use super::StateChange;
 
-impl Change<'_> {
+impl StateChange<'_> {
     pub(super) fn create_token(&mut self, id: TokenId, token: Token) -> Result<Option<CommandDetail>, Refusal> {
         let name = display_token_name(&token.name, id.as_str());
         let text = format!("token {id} created for {name} ({:?})", token.role).to_lowercase();

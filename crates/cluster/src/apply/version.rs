@@ -6,17 +6,20 @@ use orca_model::id::Generation;
 use orca_model::state::State;
 use orca_model::version::ClusterVersion;
 
-use super::Change;
+use super::StateChange;
 
 /// Converts existing data for a version. It is part of the entry that raises the cluster to that version, so it runs
 /// once, on every server, and only when no node needs the old form. Like every command, it never changes once released.
 type Migration = (ClusterVersion, fn(&mut State));
 
 /// In ascending order. The overlay network needs no migration: [`State::allocate_overlay`] runs after every change.
-const MIGRATIONS: &[Migration] =
-    &[(ClusterVersion::V2, super::record::create_volume_records), (ClusterVersion::V2, State::keep_deployed_previews)];
+const MIGRATIONS: &[Migration] = &[
+    (ClusterVersion::V2, super::record::create_volume_records),
+    (ClusterVersion::V2, State::make_deployed_previews_permanent),
+];
 
-impl Change<'_> {
+impl StateChange<'_> {
+    /// `parent` is the generation of the state in which the leader decided to raise the version.
     pub(super) fn raise_version(
         &mut self,
         parent: Generation,
@@ -24,7 +27,7 @@ impl Change<'_> {
     ) -> Result<Option<CommandDetail>, Refusal> {
         // An older node may have joined since the leader decided.
         if parent != self.state.generation {
-            return Err(Refusal::StalePlan { planned: parent, now: self.state.generation });
+            return Err(Refusal::StalePlan { planned: parent, current: self.state.generation });
         }
         let from = self.state.version;
         if to <= from {
@@ -66,7 +69,7 @@ mod tests {
     }
 
     #[test]
-    fn the_version_only_rises_and_only_from_the_state_that_the_leader_saw() {
+    fn lowering_the_version_or_raising_it_from_a_stale_generation_changes_nothing() {
         let mut state = State::default();
         assert!(matches!(raise_to(&mut state, 7, 2), (CommandResult::Refused(Refusal::StalePlan { .. }), 1)));
         assert!(matches!(raise_to(&mut state, 0, 2), (CommandResult::Done { .. }, 2)));
@@ -74,7 +77,7 @@ mod tests {
     }
 
     #[test]
-    fn a_raise_runs_the_migrations_of_the_versions_that_it_passes_in_order() {
+    fn raising_the_version_runs_the_intermediate_migrations_in_order() {
         let migrations: [Migration; 4] = [
             (ClusterVersion(2), |state| state.replicas_created += 100),
             (ClusterVersion(3), |state| state.replicas_created += 1),

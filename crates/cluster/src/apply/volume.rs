@@ -18,15 +18,16 @@ use orca_model::event::EventKind;
 use orca_model::id::NodeId;
 use orca_model::state::State;
 use orca_model::time::Timestamp;
-use orca_model::volume::{Location, RetainedCopy, RetainedReason, UNUSED_SEED, VolumeKind, VolumeStatus};
+use orca_model::volume::{Location, RetainedCopy, RetainedReason, UNUSED_SEED_GENERATION, VolumeKind, VolumeStatus};
 
-use super::Change;
+use super::StateChange;
 
 /// Protects each seeded volume (one filled from existing data before its first deploy) that a service now mounts. It gets
 /// a regular generation, so that no later seed replaces it. This runs after every change, and therefore before any
 /// container can write to the volume.
 pub(super) fn protect_mounted_seeds(state: &mut State) {
-    let seeds = state.volumes.iter().filter(|(_, record)| record.generation == UNUSED_SEED).map(|(name, _)| name);
+    let seeds =
+        state.volumes.iter().filter(|(_, record)| record.generation == UNUSED_SEED_GENERATION).map(|(name, _)| name);
     let mounted: Vec<VolumeName> = seeds.filter(|name| !state.services_mounting(name).is_empty()).cloned().collect();
     for name in mounted {
         let record = state.volumes.get_mut(&name).expect("it was listed above");
@@ -34,7 +35,7 @@ pub(super) fn protect_mounted_seeds(state: &mut State) {
     }
 }
 
-impl Change<'_> {
+impl StateChange<'_> {
     pub(super) fn update_volumes(&mut self, update: VolumeUpdate) -> Result<Option<CommandDetail>, Refusal> {
         match update {
             VolumeUpdate::Switch { node, copies, reason, expires } => {
@@ -78,7 +79,7 @@ impl Change<'_> {
             return Ok(None);
         }
 
-        let since = self.wall();
+        let since = self.wall_time();
         if is_complete {
             if self.state.current_volume(volume).is_some_and(|record| !record.is_unused_seed()) {
                 return Err(VolumeRefusal::Changed(volume.clone()).into());
@@ -92,7 +93,7 @@ impl Change<'_> {
                 record.retained.push(RetainedCopy {
                     node: record.node,
                     location: record.location.clone(),
-                    generation: UNUSED_SEED,
+                    generation: UNUSED_SEED_GENERATION,
                     reason: RetainedReason::Incomplete,
                     since,
                     expires: None,
@@ -100,7 +101,7 @@ impl Change<'_> {
                 });
             }
             self.state.put_volume(volume, (node, location), VolumeKind::Named, VolumeStatus::Ready, since);
-            self.state.volumes.get_mut(volume).expect("it was just created").generation = UNUSED_SEED;
+            self.state.volumes.get_mut(volume).expect("it was just created").generation = UNUSED_SEED_GENERATION;
             self.state.update_data_nodes();
             let text = format!("volume {volume} was created on {} from existing data", self.state.node_name(node));
             self.emit(EventKind::VolumeAdopted, None, text);
@@ -158,7 +159,7 @@ impl Change<'_> {
                 deployed.data_node = Some(node);
             }
         }
-        let since = self.wall();
+        let since = self.wall_time();
         for (volume, NewCopy { generation, location, previous }) in copies {
             let record = self.state.volumes.get_mut(&volume).expect("it was looked up above");
             let from = std::mem::replace(&mut record.node, node);

@@ -49,7 +49,7 @@ pub fn unshared_data_warnings(view: View<'_>, put: &PutServices) -> Vec<String> 
         let name = ServiceName::new(put.project.clone(), label.clone());
         let mut reported = Vec::new();
         for (id, placement) in view.state.placements_of(&name) {
-            if let Some(report) = view.inventory.observed(placement.node) {
+            if let Some(report) = view.inventory.node_report(placement.node) {
                 reported.extend(report.volumes.paths_of(id));
             }
         }

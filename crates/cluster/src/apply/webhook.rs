@@ -8,13 +8,13 @@ use orca_model::version::ClusterVersion;
 use orca_model::webhook::image::TaggedImage;
 use orca_model::webhook::settings::WebhookSettings;
 use orca_model::webhook::{
-    POLLED, PendingPush, PolledRepo, Progress, PushOutcome, PushResult, WEBHOOKS_MAX, Webhook, WebhookTarget,
+    POLLED_REPO_NAME, PendingPush, PolledRepo, Progress, PushOutcome, PushResult, WEBHOOKS_MAX, Webhook, WebhookTarget,
     WebhookUpdate,
 };
 
-use super::Change;
+use super::StateChange;
 
-impl Change<'_> {
+impl StateChange<'_> {
     pub(super) fn update_webhooks(&mut self, update: WebhookUpdate) -> Result<Option<CommandDetail>, Refusal> {
         match update {
             WebhookUpdate::Add { id, webhook } => self.add_webhook(id, *webhook),
@@ -26,21 +26,21 @@ impl Change<'_> {
             }
             WebhookUpdate::AcceptPush { id, delivery, mut push } => {
                 let at = self.at;
-                let wall = self.wall();
+                let wall_time = self.wall_time();
                 let version = self.state.version;
                 // A commit dated in the future would make all later commits appear older.
-                push.commit.at = push.commit.at.min(wall);
+                push.commit.at = push.commit.at.min(wall_time);
                 let awaits_image = version >= ClusterVersion::V2 && self.follows_tag(&id);
                 let webhook = self.state.webhooks.hooks.get(&id).ok_or_else(|| Refusal::NoWebhook(id.to_string()))?;
                 // Of two concurrent pushes, the second is checked against the result of the first.
-                if self.state.check_webhook_push(webhook, delivery.as_deref(), &push, wall).is_err() {
+                if self.state.check_webhook_push(webhook, delivery.as_deref(), &push, wall_time).is_err() {
                     return Ok(None);
                 }
                 let webhook = self.webhook(&id)?;
                 if awaits_image {
-                    webhook.progress.await_image(push.commit.id.clone(), wall);
+                    webhook.progress.await_image(push.commit.id.clone(), wall_time);
                 }
-                webhook.progress.take(delivery, push, at);
+                webhook.progress.accept(delivery, push, at);
                 Ok(Some(CommandDetail::None))
             }
             WebhookUpdate::Publish { id, fingerprint } => {
@@ -55,7 +55,7 @@ impl Change<'_> {
             WebhookUpdate::AcceptPullRequest { id, event } => {
                 let at = self.at;
                 let Webhook { repo, branch, progress, .. } = self.webhook(&id)?;
-                if progress.pull_requests.take((&*repo, &*branch), event, at).is_err() {
+                if progress.pull_requests.accept((&*repo, &*branch), event, at).is_err() {
                     return Ok(None);
                 }
                 progress.schedule_pull_requests();
@@ -75,7 +75,7 @@ impl Change<'_> {
                 let since = self.at;
                 let progress = match &id {
                     Some(id) => &mut self.webhook(id)?.progress,
-                    None => self.polled_progress().ok_or_else(|| Refusal::NoWebhook(POLLED.to_owned()))?,
+                    None => self.polled_progress().ok_or_else(|| Refusal::NoWebhook(POLLED_REPO_NAME.to_owned()))?,
                 };
                 progress.pending = Some(PendingPush { since, commit: None });
                 Ok(Some(CommandDetail::None))
@@ -101,7 +101,9 @@ impl Change<'_> {
         deployed.is_some_and(|deployed| TaggedImage::of(&deployed.spec().source).is_some())
     }
 
-    /// The progress is reset when `[gitops]` specifies a different repository or different files.
+    /// The sync progress of the polled repository.
+    ///
+    /// It is reset when `[gitops]` specifies a different repository or different files.
     fn polled_progress(&mut self) -> Option<&mut Progress> {
         let configured = PolledRepo::from_settings(self.state.settings.gitops.as_ref()?)?;
         let polled = &mut self.state.webhooks.polled;
@@ -136,7 +138,7 @@ impl Change<'_> {
         Ok(Some(CommandDetail::None))
     }
 
-    /// The webhook may have been removed meanwhile.
+    /// Records the result of handling a pull request. Does nothing if the webhook has been removed meanwhile.
     fn finish_pull_request(
         &mut self,
         id: &TokenId,
@@ -144,10 +146,10 @@ impl Change<'_> {
         since: Timestamp,
         handled: PushResult,
     ) -> Option<CommandDetail> {
-        let handled = PushResult { at: self.wall(), ..handled };
-        let failed = handled.ending == PushOutcome::Failed;
+        let handled = PushResult { at: self.wall_time(), ..handled };
+        let failed = handled.status == PushOutcome::Failed;
         let Webhook { name, progress, .. } = self.state.webhooks.hooks.get_mut(id)?;
-        let text = format!("{name}: {}", handled.outcome);
+        let text = format!("{name}: {}", handled.summary);
         progress.pull_requests.finish(number, since, failed);
         progress.schedule_pull_requests();
         progress.last = Some(handled);
@@ -181,10 +183,10 @@ impl Change<'_> {
         since: Option<Timestamp>,
         handled: PushResult,
     ) -> Result<Option<CommandDetail>, Refusal> {
-        let handled = PushResult { at: self.wall(), ..handled };
-        let text = handled.outcome.clone();
+        let handled = PushResult { at: self.wall_time(), ..handled };
+        let text = handled.summary.clone();
         let version = self.state.version;
-        let kind = if handled.ending == PushOutcome::Failed { EventKind::PushFailed } else { EventKind::Pushed };
+        let kind = if handled.status == PushOutcome::Failed { EventKind::PushFailed } else { EventKind::Pushed };
         let (progress, name): (&mut Progress, String) = match id {
             // It may have been removed meanwhile.
             Some(id) => match self.state.webhooks.hooks.get_mut(id) {
@@ -192,7 +194,7 @@ impl Change<'_> {
                 None => return Ok(None),
             },
             None => match self.polled_progress() {
-                Some(progress) => (progress, POLLED.to_owned()),
+                Some(progress) => (progress, POLLED_REPO_NAME.to_owned()),
                 None => return Ok(None),
             },
         };

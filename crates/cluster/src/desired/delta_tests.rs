@@ -32,14 +32,14 @@ fn replica(revision: u64) -> Arc<DesiredReplica> {
 fn upstream(seconds: u64) -> Upstream {
     Upstream {
         backends: vec![],
-        absence: NoBackendReason::Starting,
+        no_backend_reason: NoBackendReason::Starting,
         response_timeout: Duration::from_secs(seconds),
         response_head_max: None,
-        measured: false,
+        is_canary_measured: false,
         honors_grpc_deadlines: false,
         unready: Vec::new(),
         dotted_aliases: Default::default(),
-        rewrites: Default::default(),
+        revision_overrides: Default::default(),
         edge: Default::default(),
         secrets: Default::default(),
         module: true,
@@ -127,7 +127,7 @@ fn arbitrary_state() -> impl Strategy<Value = DesiredState> {
                     (KeyName::Host(format!("{index}.test")), NodeSealedValue(OpaqueBytes(vec![*value])))
                 })
                 .collect(),
-            forwarding: LogDestinations { node: format!("n{}", generation % 3), ..LogDestinations::default() },
+            log_destinations: LogDestinations { node: format!("n{}", generation % 3), ..LogDestinations::default() },
             allow_outbound: (0..generation % 3).map(|index| format!("10.{index}.0.0/16").parse().unwrap()).collect(),
             secrets: (secrets.into_iter())
                 .map(|(index, value)| (format!("S{index}").parse().unwrap(), NodeSealedValue(OpaqueBytes(vec![value]))))

@@ -27,10 +27,10 @@ pub fn losses(proposal: &Proposal<'_>) -> Vec<Hazard> {
     for (name, spec) in proposal.specs() {
         let comparison = Comparison { proposal, state, name: &name, spec };
         match state.services.get(&name) {
-            Some(deployed) => hazards.extend(comparison.against_current(deployed.spec())),
+            Some(deployed) => hazards.extend(comparison.losses_of_existing_service(deployed.spec())),
             None => {
-                hazards.extend(comparison.against_removed());
-                hazards.extend(comparison.against_renamed());
+                hazards.extend(comparison.losses_of_redeployed_service());
+                hazards.extend(comparison.losses_of_renamed_service());
             }
         }
     }
@@ -39,7 +39,7 @@ pub fn losses(proposal: &Proposal<'_>) -> Vec<Hazard> {
 }
 
 impl Comparison<'_> {
-    fn against_current(&self, current: &Service) -> Vec<Hazard> {
+    fn losses_of_existing_service(&self, current: &Service) -> Vec<Hazard> {
         let mut hazards = Vec::new();
         for (path, old) in self.changed_paths(self.name, &current.volumes) {
             if !current.container.ephemeral_paths.contains(path) && !self.restores_earlier_data(path, Some(old)) {
@@ -54,7 +54,7 @@ impl Comparison<'_> {
     }
 
     /// The service was removed without its volumes, and is deployed again.
-    fn against_removed(&self) -> Vec<Hazard> {
+    fn losses_of_redeployed_service(&self) -> Vec<Hazard> {
         let mut hazards = Vec::new();
         let mounts = self.state.volume_history.removed_mounts.get(self.name).map(Vec::as_slice).unwrap_or_default();
         for (path, old) in self.changed_paths(self.name, mounts) {
@@ -75,7 +75,7 @@ impl Comparison<'_> {
     }
 
     /// The service is new, and one with the same image was deleted from the configuration files.
-    fn against_renamed(&self) -> Vec<Hazard> {
+    fn losses_of_renamed_service(&self) -> Vec<Hazard> {
         let mut hazards = Vec::new();
         for (former, deployed) in &self.state.services {
             if !self.proposal.was_deleted_from_files(former) || !has_same_image(deployed.spec(), self.spec) {
@@ -172,7 +172,7 @@ impl Comparison<'_> {
     fn abandoned_volume(&self, volume: &VolumeName, kind: &VolumeKind) -> Option<Hazard> {
         let path = kind.path()?;
         let is_replicated = self.spec.replicas_max() > 1;
-        let replica_hint = format!("keep one replica, or {}", kind.undo_hint()?);
+        let replica_hint = format!("keep one replica, or {}", kind.unpin_hint()?);
 
         if matches!(kind, VolumeKind::Host { .. }) {
             let is_data = self.spec.data_mounts().any(|mount| declared_name(self.name, &mount.source) == *volume);

@@ -212,9 +212,9 @@ fn snapshot(volume: &str, id: u64, at: u64) -> Snapshot {
         volume: volume.parse().unwrap(),
         at: Timestamp(at),
         bytes: 1,
-        added: 1,
-        resized: Vec::new(),
-        copied: CopyConsistency::Frozen,
+        added_bytes: 1,
+        resized_files: Vec::new(),
+        consistency: CopyConsistency::Frozen,
         reason: None,
         origin: Some(Origin { cluster: "prod".to_owned(), lineage, volumes: Some(1) }),
     }

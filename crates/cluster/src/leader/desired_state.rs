@@ -1,4 +1,7 @@
 //! Builds the desired state of each node, and sends it when it has changed.
+//!
+//! A *template* is the revision from which containers are created; later revisions that need no new containers share
+//! it.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -54,8 +57,14 @@ impl Leader {
             let rescan = volume::rescans(self.view(&BTreeMap::new(), now), *node);
             let volumes = DesiredVolumes { copies: copies_on(&self.state, *node), rescan };
             let allow_outbound = self.state.settings.allow_outbound.clone();
-            let desired =
-                DesiredState { replicas, tables, forwarding, allow_outbound, volumes, ..DesiredState::default() };
+            let desired = DesiredState {
+                replicas,
+                tables,
+                log_destinations: forwarding,
+                allow_outbound,
+                volumes,
+                ..DesiredState::default()
+            };
             // A witness receives no routes, certificates or secrets.
             let desired = if self.state.is_witness(*node) { DesiredState::default() } else { desired };
 
@@ -63,7 +72,7 @@ impl Leader {
             let is_unchanged = self.desired_states.get(node).is_some_and(|last| {
                 last.replicas == desired.replicas
                     && last.tables.has_same_content(&desired.tables)
-                    && last.forwarding == desired.forwarding
+                    && last.log_destinations == desired.log_destinations
                     && last.allow_outbound == desired.allow_outbound
                     && last.volumes == desired.volumes
                     && self.secrets_sent.get(node) == Some(&secrets)

@@ -1,4 +1,7 @@
 //! An upper bound on the serialized size of a desired state, computed from the replicas and routes of every service.
+//!
+//! The *settled* revision is the last one whose rollout succeeded. A *template* is the revision from which
+//! containers are created; later revisions that need no new containers share it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV6};
@@ -10,7 +13,9 @@ use orca_model::desired::{DesiredPhase, Workload};
 use orca_model::gpu::GpuId;
 use orca_model::id::{ReplicaId, Revision, ServiceName};
 use orca_model::resource::Memory;
-use orca_model::route::{Backend, BackendLocation, Endpoint, Exposed, NoBackendReason, Rewrite, RouteKey, Upstream};
+use orca_model::route::{
+    Backend, BackendLocation, Endpoint, Exposed, NoBackendReason, RevisionOverrides, RouteKey, Upstream,
+};
 use orca_model::secret::SecretName;
 use orca_model::spec::{Protocol, Route};
 use orca_model::state::{DeployedService, PlacementState, RevisionRecord, State};
@@ -137,7 +142,7 @@ fn service_bytes(
     // The target's keys are listed too when a failed rollout returns to the settled revision.
     let rewrite = |template: &Revision| {
         let spec = &deployed.revision_for_template(*template)?.spec;
-        let all = retained_records.iter().filter_map(|record| Rewrite::between(spec, &record.spec));
+        let all = retained_records.iter().filter_map(|record| RevisionOverrides::between(spec, &record.spec));
         Some((*template, all.max_by_key(json_bytes)?))
     };
 
@@ -145,7 +150,7 @@ fn service_bytes(
         backends: vec![],
         unready: vec![],
         dotted_aliases: retained_records.iter().flat_map(|record| &record.spec.dotted_aliases).cloned().collect(),
-        absence: NoBackendReason::ScaledToZero,
+        no_backend_reason: NoBackendReason::ScaledToZero,
         response_timeout: Duration::MAX,
         module: false,
         hold: Some(Duration::MAX),
@@ -153,10 +158,10 @@ fn service_bytes(
         leaving: BTreeMap::from([(ReplicaId(u64::MAX), Duration::MAX)]),
         endpoint: Endpoint { address: Some(Ipv4Addr::BROADCAST), port: Some(u16::MAX), internal: true },
         response_head_max: Some(Memory(u64::MAX)),
-        measured: target.spec.deploy.auto_promote.is_some(),
+        is_canary_measured: target.spec.deploy.auto_promote.is_some(),
         honors_grpc_deadlines: target.spec.honors_grpc_deadlines(),
         edge: target.spec.edge.clone(),
-        rewrites: serving.keys().filter_map(rewrite).collect(),
+        revision_overrides: serving.keys().filter_map(rewrite).collect(),
         secrets: target
             .spec
             .edge
@@ -214,9 +219,9 @@ fn replica_bytes(
     let backend = Backend {
         replica: ReplicaId(u64::MAX),
         revision: Revision(u64::MAX),
-        reach: BackendLocation::Local(SocketAddr::V6(address)),
+        location: BackendLocation::Local(SocketAddr::V6(address)),
         // A remote replica with its routed IPv4 address is shorter than this local one.
-        routed: None,
+        overlay_address: None,
         weight: u16::MAX,
         protocol: Protocol::H2c,
     };

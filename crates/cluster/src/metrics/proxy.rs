@@ -36,15 +36,16 @@ impl ProxyCounters {
         ProxyCounters { started: traffic.started, services: services.collect() }
     }
 
-    /// Returns the requests since the last call. `ended` has the final counters of the node's earlier processes.
+    /// Returns the requests since the last call. `exited_proxies` has the final counters of the node's earlier
+    /// processes.
     pub fn advance<'a>(
         &mut self,
-        mut ended: impl Iterator<Item = &'a Traffic>,
+        mut exited_proxies: impl Iterator<Item = &'a Traffic>,
         current: &'a Traffic,
     ) -> Vec<(&'a ServiceName, Requests)> {
         let mut increases = Vec::new();
         if current.started != self.started {
-            if let Some(last) = ended.find(|traffic| traffic.started == self.started) {
+            if let Some(last) = exited_proxies.find(|traffic| traffic.started == self.started) {
                 increases = self.increases(last);
             }
             *self = ProxyCounters { started: current.started, services: BTreeMap::new() };
@@ -60,9 +61,9 @@ impl ProxyCounters {
             let before = self.services.entry(name.clone()).or_default();
             // Most services are idle most of the time.
             if request_count(service) != before.requests {
-                let now = ServiceCounters::of(service);
-                increases.push((name, now.since(before)));
-                *before = now;
+                let latest = ServiceCounters::of(service);
+                increases.push((name, latest.since(before)));
+                *before = latest;
             }
         }
         increases
@@ -80,7 +81,8 @@ impl ServiceCounters {
     fn since(&self, before: &ServiceCounters) -> Requests {
         let count = self.requests.saturating_sub(before.requests);
         let earlier = before.latency.iter().copied().chain(std::iter::repeat(0));
-        let increases = self.latency.iter().zip(earlier).map(|(now, earlier)| now.wrapping_sub(earlier).cast_signed());
+        let increases =
+            self.latency.iter().zip(earlier).map(|(latest, earlier)| latest.wrapping_sub(earlier).cast_signed());
         let buckets = increases.map(|increase| u64::try_from(increase).unwrap_or(0).min(count));
         Requests {
             count,

@@ -79,14 +79,26 @@ impl Fixture {
         nodes.iter().for_each(|node| self.report(*node));
         let sent = BTreeMap::new();
         let recent = BTreeMap::new();
-        let view = View { state: &self.state, inventory: &self.inventory, sent: &sent, recent: &recent, now: self.now };
+        let view = View {
+            state: &self.state,
+            inventory: &self.inventory,
+            sent_versions: &sent,
+            recent_traffic: &recent,
+            now: self.now,
+        };
         self.recorder.record(view);
     }
 
     fn query<T>(&self, query: impl FnOnce(&MetricRecorder, View<'_>) -> T) -> T {
         let sent = BTreeMap::new();
         let recent = BTreeMap::new();
-        let view = View { state: &self.state, inventory: &self.inventory, sent: &sent, recent: &recent, now: self.now };
+        let view = View {
+            state: &self.state,
+            inventory: &self.inventory,
+            sent_versions: &sent,
+            recent_traffic: &recent,
+            now: self.now,
+        };
         query(&self.recorder, view)
     }
 

@@ -116,7 +116,7 @@ impl History {
 
         let demands = [cpu, requests];
         let largest = demands.into_iter().flatten().flatten().max_by_key(|demand| demand.needed(current))?;
-        Some(if demands.contains(&Some(None)) { Demand { at_most: u32::MAX, ..largest } } else { largest })
+        Some(if demands.contains(&Some(None)) { Demand { replicas_max: u32::MAX, ..largest } } else { largest })
     }
 
     fn record(&mut self, now: Timestamp, needed: u32, autoscale: &Autoscale) {

@@ -20,8 +20,8 @@ pub struct Batch {
     pub service: ServiceName,
     pub node: NodeId,
     pub volumes: BTreeSet<VolumeName>,
-    pub copied: CopyConsistency,
-    pub before: Vec<PreBackupCommand>,
+    pub consistency: CopyConsistency,
+    pub pre_backup_commands: Vec<PreBackupCommand>,
     /// The longest time for which containers may be paused for the copy.
     pub pause: Duration,
 }
@@ -43,15 +43,15 @@ pub enum BackupBlocker {
     #[error("{0} has no volume with backups enabled")]
     NoVolume(ServiceName),
     #[error("{0} has never run, so its volumes do not exist yet")]
-    NoHome(ServiceName),
+    NeverPlaced(ServiceName),
     #[error("{0} is being rolled out")]
-    Busy(ServiceName),
+    RolloutInProgress(ServiceName),
     #[error("the node with the volumes of {0} is no longer in the cluster")]
     NoNode(ServiceName),
     #[error("{0} cannot be restored on another node, because it has no record yet or is excluded from backups")]
     Immovable(VolumeName),
     #[error("{0} would stay on its node, and it belongs to a service that shares a volume with this one")]
-    Shared(VolumeName),
+    SharedVolume(VolumeName),
 }
 
 /// The volumes to back up that exist or have existed, and their node.
@@ -81,7 +81,7 @@ pub fn batches(view: View<'_>, only: Option<&ServiceName>) -> Result<Vec<Batch>,
         if state.backed_up_volumes(name).is_empty() {
             return Err(BackupBlocker::NoVolume(name.clone()));
         }
-        placed_volumes(state, name).ok_or_else(|| BackupBlocker::NoHome(name.clone()))?;
+        placed_volumes(state, name).ok_or_else(|| BackupBlocker::NeverPlaced(name.clone()))?;
     }
 
     // An agent of a version 1 cluster runs only one command for each batch.
@@ -153,7 +153,14 @@ fn batch(view: View<'_>, names: &[&ServiceName], node: NodeId, volumes: BTreeSet
         pause.or(state.settings.backup.as_ref().and_then(|settings| settings.pause)).unwrap_or(BackupSettings::PAUSE);
     let service = names[0].clone();
     if are_volumes_unused(state, &volumes) {
-        return Batch { service, node, volumes, copied: CopyConsistency::AtRest, before: Vec::new(), pause };
+        return Batch {
+            service,
+            node,
+            volumes,
+            consistency: CopyConsistency::AtRest,
+            pre_backup_commands: Vec::new(),
+            pause,
+        };
     }
 
     let before = members.into_iter().filter(|(_, deployed)| !deployed.stopped).filter_map(|(name, deployed)| {
@@ -163,7 +170,7 @@ fn batch(view: View<'_>, names: &[&ServiceName], node: NodeId, volumes: BTreeSet
 
     let before: Vec<_> = before.collect();
     let copied = if before.is_empty() { CopyConsistency::InUse } else { CopyConsistency::Prepared };
-    Batch { service, node, volumes, copied, before, pause }
+    Batch { service, node, volumes, consistency: copied, pre_backup_commands: before, pause }
 }
 
 /// A running replica on this node, a ready one if possible.

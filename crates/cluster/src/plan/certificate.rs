@@ -132,13 +132,13 @@ fn is_subdomain(host: &str, domain: &str) -> bool {
 }
 
 /// The hosts whose order should start now, longest waiting first.
-pub fn hosts_due_for_order(state: &State, wall: Timestamp) -> Vec<String> {
+pub fn hosts_due_for_order(state: &State, wall_time: Timestamp) -> Vec<String> {
     // The first order creates the account that all others use.
     let concurrency = if account(state).is_some() { ORDERS_MAX } else { 1 };
     let free_slots = concurrency.saturating_sub(orders_in_progress(state).count());
     let mut due: Vec<_> =
-        desired_hosts(state).into_iter().filter_map(|host| Some((order_at(state, &host, wall)?, host))).collect();
-    due.retain(|(at, _)| *at <= wall);
+        desired_hosts(state).into_iter().filter_map(|host| Some((order_at(state, &host, wall_time)?, host))).collect();
+    due.retain(|(at, _)| *at <= wall_time);
     due.sort();
 
     // A domain and its wildcard use the same TXT record name, which some providers overwrite.
@@ -171,7 +171,7 @@ pub fn account(state: &State) -> Option<&Account> {
 
 /// The proxies' internal credentials, if they are valid for the current settings.
 pub fn internal_credentials(state: &State) -> Option<&InternalCredentials> {
-    state.certificates.own.as_ref().filter(|own| own.domain == state.settings.domain)
+    state.certificates.internal_credentials.as_ref().filter(|own| own.domain == state.settings.domain)
 }
 
 /// The challenge type that proves control over a host.
@@ -221,12 +221,13 @@ pub fn renewable(state: &State) -> impl Iterator<Item = (&str, &IssuedCertificat
 
 /// The hosts to drop: no service uses them, and their certificate has expired. It is kept until then, so that a
 /// redeployed service needs no new order, unless it hides a wildcard that is being renewed.
-pub fn obsolete_hosts(state: &State, wall: Timestamp) -> Vec<&str> {
+pub fn obsolete_hosts(state: &State, wall_time: Timestamp) -> Vec<&str> {
     let needed = desired_hosts(state);
 
     let hosts = state.certificates.hosts.iter();
-    let hosts = hosts
-        .filter(|(host, record)| !needed.contains(host.as_str()) && is_obsolete(state, &needed, host, record, wall));
+    let hosts = hosts.filter(|(host, record)| {
+        !needed.contains(host.as_str()) && is_obsolete(state, &needed, host, record, wall_time)
+    });
     hosts.map(|(host, _)| host.as_str()).collect()
 }
 
@@ -236,15 +237,15 @@ fn is_obsolete(
     needed: &BTreeSet<String>,
     host: &str,
     record: &HostCertificate,
-    wall: Timestamp,
+    wall_time: Timestamp,
 ) -> bool {
-    let has_recent_failure = record.failures.back().is_some_and(|last| wall < last.at + FAILURE_RETENTION);
+    let has_recent_failure = record.failures.back().is_some_and(|last| wall_time < last.at + FAILURE_RETENTION);
     record.order.is_none()
         && !has_recent_failure
         && record
             .issued
             .as_ref()
-            .is_none_or(|issued| issued.not_after <= wall || is_superseded(state, needed, host, issued, wall))
+            .is_none_or(|issued| issued.not_after <= wall_time || is_superseded(state, needed, host, issued, wall_time))
 }
 
 /// Whether a needed wildcard covers the host with a valid certificate that is at least as trusted as `issued`.
@@ -253,23 +254,27 @@ fn is_superseded(
     needed: &BTreeSet<String>,
     host: &str,
     issued: &IssuedCertificate,
-    wall: Timestamp,
+    wall_time: Timestamp,
 ) -> bool {
     let wildcard = wildcard_of(host).filter(|wildcard| needed.contains(wildcard));
     let other = wildcard.and_then(|wildcard| state.certificates.hosts.get(&wildcard)?.issued.as_ref());
-    other.is_some_and(|other| wall < other.not_after && (issued.is_staging() || !other.is_staging()))
+    other.is_some_and(|other| wall_time < other.not_after && (issued.is_staging() || !other.is_staging()))
 }
 
 /// When the next order is due.
-pub fn deadline(state: &State, wall: Timestamp) -> Option<Timestamp> {
-    desired_hosts(state).into_iter().filter_map(|host| order_at(state, &host, wall)).filter(|at| *at > wall).min()
+pub fn deadline(state: &State, wall_time: Timestamp) -> Option<Timestamp> {
+    desired_hosts(state)
+        .into_iter()
+        .filter_map(|host| order_at(state, &host, wall_time))
+        .filter(|at| *at > wall_time)
+        .min()
 }
 
 /// When an order for this host should start, given the wall-clock time `wall`. `None` while an order is in progress.
-pub fn order_at(state: &State, host: &str, wall: Timestamp) -> Option<Timestamp> {
+pub fn order_at(state: &State, host: &str, wall_time: Timestamp) -> Option<Timestamp> {
     let record = state.certificates.hosts.get(host);
-    let at =
-        record.map_or(Some(Timestamp::default()), |record| record.order_at(state.settings.acme_directory(), wall))?;
+    let at = record
+        .map_or(Some(Timestamp::default()), |record| record.order_at(state.settings.acme_directory(), wall_time))?;
     Some(at.max(trusted_certificate_expiry(state, host).unwrap_or_default()))
 }
 
@@ -282,10 +287,10 @@ pub fn trusted_certificate_expiry(state: &State, host: &str) -> Option<Timestamp
 }
 
 /// Whether a valid certificate that is not from a staging environment is served for this host.
-pub fn has_trusted_certificate(state: &State, host: &str, wall: Timestamp) -> bool {
+pub fn has_trusted_certificate(state: &State, host: &str, wall_time: Timestamp) -> bool {
     let names = [Some(host.to_owned()), wildcard_of(host)];
     let served = names.iter().flatten().find_map(|name| state.certificates.hosts.get(name)?.issued.as_ref());
-    served.is_some_and(|issued| !issued.is_staging() && wall < issued.not_after)
+    served.is_some_and(|issued| !issued.is_staging() && wall_time < issued.not_after)
 }
 
 /// Warnings for a deploy plan about an `[acme]` table that cannot work yet.

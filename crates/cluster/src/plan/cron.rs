@@ -43,7 +43,7 @@ pub fn next(
 
     let recorded = deployed.schedules.iter().filter(|(cron, record)| !is_removed_but_running(view, cron, record));
     if !recorded.map(|(cron, _)| cron.as_str()).eq(desired.iter().copied()) {
-        let next = desired.into_iter().map(|cron| (cron.to_owned(), next_after(cron, view.wall()))).collect();
+        let next = desired.into_iter().map(|cron| (cron.to_owned(), next_after(cron, view.wall_time()))).collect();
         return vec![Step::Schedule { service: name.clone(), next }];
     }
     let pass = CronPass { view, name, deployed, leaving, explain };
@@ -52,7 +52,7 @@ pub fn next(
 
 /// A removed schedule is kept until its active run finishes, because it may be added again.
 fn is_removed_but_running(view: View<'_>, cron: &str, record: &ScheduleRecord) -> bool {
-    record.run.is_some() && record.next.is_none() && next_after(cron, view.wall()).is_some()
+    record.run.is_some() && record.next.is_none() && next_after(cron, view.wall_time()).is_some()
 }
 
 /// One planning pass over the schedules of one service.
@@ -67,7 +67,7 @@ struct CronPass<'a> {
 impl CronPass<'_> {
     fn decide(&self, cron: &str, record: &ScheduleRecord) -> Vec<Step> {
         let service = self.name.clone();
-        let now = self.view.wall();
+        let now = self.view.wall_time();
         if let Some(run) = record.run
             && let Some(end_reason) = self.run_outcome(cron, run)
         {
@@ -94,7 +94,7 @@ impl CronPass<'_> {
 
         let clock = self.view.inventory.clock();
         let due = due.filter(|at| {
-            let is_decided = record.decided.is_some_and(|decided| *at < decided);
+            let is_decided = record.decided_until.is_some_and(|decided| *at < decided);
             !(is_decided && clock.jumped_past(*at).is_some())
         });
 
@@ -107,7 +107,7 @@ impl CronPass<'_> {
         }
 
         if self.deployed.spec().job.is_some() {
-            let due = due.filter(|_| !attempts::is_busy(self.deployed));
+            let due = due.filter(|_| !attempts::has_unfinished_run(self.deployed));
             steps.extend(due.map(|due| Step::RunDue { service, cron: cron.to_owned(), due, next }));
             return steps;
         }
@@ -148,8 +148,8 @@ impl CronPass<'_> {
         }
     }
 
-    /// A ready replica that has the schedule. The settled revision is preferred, because a revision in rollout is
-    /// unproven.
+    /// A ready replica that has the schedule. The last successfully rolled out revision is preferred, because one
+    /// in rollout is unproven.
     fn ready_replica(&self, cron: &str) -> Option<ReplicaId> {
         let settled = self.deployed.settled_record();
         let ready = self.view.state.placements_of(self.name).filter(|(id, placement)| {
@@ -175,7 +175,7 @@ impl CronPass<'_> {
             return format!("the previous run was still running on {}", run.replica);
         }
 
-        if attempts::is_busy(self.deployed) {
+        if attempts::has_unfinished_run(self.deployed) {
             return "the previous run had not finished".to_owned();
         }
 
@@ -198,14 +198,16 @@ impl CronPass<'_> {
 
 /// When the result of [`next`] would change with time alone, and why.
 pub fn deadline(view: View<'_>) -> Option<(Timestamp, &'static str)> {
-    let wall = view.wall();
+    let wall_time = view.wall_time();
     let records = view.state.services.values().flat_map(|deployed| &deployed.schedules);
     let deadlines = records.filter_map(|(cron, record)| match record.next? {
-        due if due > wall => Some(due),
+        due if due > wall_time => Some(due),
         // The run waits for a replica, at most until the next run is due.
-        due => {
-            [Some(due + RUN_START_DELAY_MAX), next_after(cron, due)].into_iter().flatten().filter(|at| *at > wall).min()
-        }
+        due => [Some(due + RUN_START_DELAY_MAX), next_after(cron, due)]
+            .into_iter()
+            .flatten()
+            .filter(|at| *at > wall_time)
+            .min(),
     });
     deadlines.min().map(|at| (view.inventory.clock().to_monotonic(at), "a schedule is due"))
 }
@@ -215,9 +217,9 @@ pub fn deadline(view: View<'_>) -> Option<(Timestamp, &'static str)> {
 const CLOCK_RESET_DELAY_MAX: Duration = Duration::from_secs(60 * 60);
 
 /// The new due time of a schedule, if the clock was set back far enough to suspend it for long.
-fn due_after_clock_reset(cron: &str, record: &ScheduleRecord, wall: Timestamp) -> Option<Timestamp> {
-    let due = record.next.filter(|due| *due > wall)?;
-    let next = next_after(cron, wall).filter(|next| *next < due)?;
+fn due_after_clock_reset(cron: &str, record: &ScheduleRecord, wall_time: Timestamp) -> Option<Timestamp> {
+    let due = record.next.filter(|due| *due > wall_time)?;
+    let next = next_after(cron, wall_time).filter(|next| *next < due)?;
     let interval = due.since(last_before(cron, due)?);
-    (due.since(wall) > interval + interval.min(CLOCK_RESET_DELAY_MAX)).then_some(next)
+    (due.since(wall_time) > interval + interval.min(CLOCK_RESET_DELAY_MAX)).then_some(next)
 }

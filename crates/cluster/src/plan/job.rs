@@ -35,7 +35,7 @@ pub fn next<'a>(
     capacity: &mut Capacity<'a>,
     explain: Explain,
 ) -> ServicePlan {
-    let mut pass = JobPass { view, explain, name, deployed, next: ServicePlan::default() };
+    let mut pass = JobPass { view, explain, name, deployed, plan: ServicePlan::default() };
     for attempt in deployed.attempts.active() {
         match attempt.replica {
             None => pass.place(attempt, capacity),
@@ -48,7 +48,7 @@ pub fn next<'a>(
         pass.plan_run();
     }
 
-    pass.next
+    pass.plan
 }
 
 /// One planning pass over the attempts of one service.
@@ -57,7 +57,7 @@ struct JobPass<'a> {
     name: &'a ServiceName,
     deployed: &'a DeployedService,
     explain: Explain,
-    next: ServicePlan,
+    plan: ServicePlan,
 }
 
 impl<'a> JobPass<'a> {
@@ -72,7 +72,7 @@ impl<'a> JobPass<'a> {
             return self
                 .finish(attempt, AttemptResult::NotStarted { reason: "its revision no longer exists".to_owned() });
         };
-        if attempt.is_run() && !record.awaits.is_empty() && attempt.revision != self.deployed.template() {
+        if attempt.is_run() && !record.awaited_dependencies.is_empty() && attempt.revision != self.deployed.template() {
             // Its dependency may have been rolled back.
             let reason = format!("{} is no longer being deployed", attempt.revision);
             return self.finish(attempt, AttemptResult::NotStarted { reason });
@@ -83,7 +83,7 @@ impl<'a> JobPass<'a> {
             && !is_late
             && let Some(dependency) = missing_dependency(self.view, self.name, self.deployed)
         {
-            return self.next.waiting.push(WaitReason::ForDependency { service: dependency });
+            return self.plan.waiting.push(WaitReason::ForDependency { service: dependency });
         }
 
         if is_late {
@@ -93,11 +93,11 @@ impl<'a> JobPass<'a> {
         }
 
         if let Some((volume, _)) = self.view.state.unavailable_volume(self.name, &record.spec) {
-            return self.next.waiting.push(WaitReason::ForVolume { volume: volume.clone() });
+            return self.plan.waiting.push(WaitReason::ForVolume { volume: volume.clone() });
         }
 
         if let Some((replica, _)) = self.view.state.removed_writers(self.name, &record.spec).first() {
-            return self.next.waiting.push(WaitReason::ForStop { replica: *replica });
+            return self.plan.waiting.push(WaitReason::ForStop { replica: *replica });
         }
 
         let mut spec = Cow::Borrowed(&record.spec);
@@ -108,10 +108,10 @@ impl<'a> JobPass<'a> {
 
         match capacity.place(self.name, &spec) {
             Ok(node) => {
-                self.next.steps.push(Step::PlaceAttempt { service, number, node });
-                self.next.steps.extend(capacity.gpu_step());
+                self.plan.steps.push(Step::PlaceAttempt { service, number, node });
+                self.plan.steps.extend(capacity.gpu_step());
             }
-            Err(refused) => self.next.waiting.push(WaitReason::ForCapacity { refused }),
+            Err(refused) => self.plan.waiting.push(WaitReason::ForCapacity { refused }),
         }
     }
 
@@ -126,12 +126,12 @@ impl<'a> JobPass<'a> {
         if let Some(result) = report.and_then(|report| self.result(attempt, report)) {
             // The data that it has written is recorded before the next container is planned.
             if !is_dead && awaits_volume_scan(self.view, placement.node, replica) {
-                return self.next.waiting.push(WaitReason::ForAttempt { number: attempt.number });
+                return self.plan.waiting.push(WaitReason::ForAttempt { number: attempt.number });
             }
             return self.finish(attempt, result);
         }
 
-        self.next.waiting.push(WaitReason::ForAttempt { number: attempt.number });
+        self.plan.waiting.push(WaitReason::ForAttempt { number: attempt.number });
         if attempt.cancelled.is_some() {
             return;
         }
@@ -235,7 +235,7 @@ impl<'a> JobPass<'a> {
             if self.view.now >= at {
                 let purpose = last.purpose.clone();
                 let tries = last.tries + 1;
-                self.next.steps.push(Step::AddAttempt { service, purpose, tries });
+                self.plan.steps.push(Step::AddAttempt { service, purpose, tries });
             }
             return;
         }
@@ -244,7 +244,7 @@ impl<'a> JobPass<'a> {
         let has_run = self.deployed.attempts.all.iter().any(|attempt| attempt.is_run() && attempt.revision == template);
         let runs_on_deploy = self.deployed.spec().job.as_ref().is_some_and(|job| job.run_on_deploy);
         if !has_run && !self.deployed.is_completed() && (runs_on_deploy || self.has_dependents()) {
-            self.next.steps.push(Step::AddAttempt { service, purpose: AttemptPurpose::Job { due: None }, tries: 1 });
+            self.plan.steps.push(Step::AddAttempt { service, purpose: AttemptPurpose::Job { due: None }, tries: 1 });
         }
     }
 
@@ -260,13 +260,13 @@ impl<'a> JobPass<'a> {
     fn cancel(&mut self, attempt: &Attempt, cancelled: CancelReason) {
         let service = self.name.clone();
         let number = attempt.number;
-        self.next.steps.push(Step::CancelAttempt { service, number, cancelled });
+        self.plan.steps.push(Step::CancelAttempt { service, number, cancelled });
     }
 
     fn finish(&mut self, attempt: &Attempt, result: AttemptResult) {
         let service = self.name.clone();
         let number = attempt.number;
-        self.next.steps.push(Step::EndAttempt { service, number, result });
+        self.plan.steps.push(Step::EndAttempt { service, number, result });
     }
 }
 

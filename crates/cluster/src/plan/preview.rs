@@ -18,7 +18,7 @@ fn step(view: View<'_>, project: &Label, preview: &Preview) -> Option<Step> {
         RemainingServices::Empty => Some(Step::ForgetPreview { project: project.clone() }),
         RemainingServices::Terminating => None,
         RemainingServices::Active
-            if view.now < preview.announced_from() || view.state.is_permanent_preview(project) =>
+            if view.now < preview.expiry_notice_at() || view.state.is_permanent_preview(project) =>
         {
             None
         }
@@ -57,7 +57,7 @@ pub fn deadline(view: View<'_>) -> Option<(Timestamp, &'static str)> {
 
     let previews = previews.filter(|(_, preview)| preview.lifetime != Preview::PERMANENT);
     let deadlines = previews.flat_map(|(_, preview)| {
-        let announce_at = (!preview.announced).then(|| preview.announced_from());
+        let announce_at = (!preview.announced).then(|| preview.expiry_notice_at());
         [announce_at, Some(preview.expires_at())].into_iter().flatten()
     });
 

@@ -65,7 +65,7 @@ pub fn plan(view: View<'_>) -> Rebalance {
         let movable_after = movable.iter().filter(|candidate| candidate.node == *id).count();
         NodeReplicas { name: state.node_name(*id), before, after: before - movable_before + movable_after }
     });
-    Rebalance { moves, fixed, nodes: nodes.collect() }
+    Rebalance { moves, unmovable: fixed, nodes: nodes.collect() }
 }
 
 fn unmovable(view: View<'_>, replica: ReplicaId, placement: &Placement, reason: RebalanceBlocker) -> UnmovableReplica {

@@ -83,7 +83,7 @@ struct RolloutPass<'a> {
     removed_writers: Vec<(ReplicaId, &'a Placement)>,
     explain: Explain,
     default_min_healthy: Duration,
-    next: ServicePlan,
+    plan: ServicePlan,
 }
 
 /// The next steps for one service.
@@ -114,7 +114,7 @@ pub fn next<'a>(
         removed_writers,
         explain,
         default_min_healthy,
-        next: ServicePlan::default(),
+        plan: ServicePlan::default(),
     };
 
     pass.classify_replicas();
@@ -122,7 +122,7 @@ pub fn next<'a>(
     pass.advance_terminating(tables);
     pass.complete_receipts();
     if pass.waits_for_scan() {
-        return pass.next;
+        return pass.plan;
     }
 
     pass.advance_moves(capacity);
@@ -133,16 +133,16 @@ pub fn next<'a>(
             Some(waiting) => pass.wait(waiting),
             None => pass.remove(removal.volumes),
         }
-        return pass.next;
+        return pass.plan;
     }
 
     if deployed.rollout.as_ref().is_some_and(|rollout| pass.needs_baseline(rollout)) {
         pass.record_baseline();
-        return pass.next;
+        return pass.plan;
     }
 
     if pass.waits_for_volume() {
-        return pass.next;
+        return pass.plan;
     }
 
     pass.wait_for_removed_writers();
@@ -155,14 +155,14 @@ pub fn next<'a>(
                     .or_else(|| pass.interrupted_canary(rollout))
             {
                 pass.abort(rollout, failure);
-                return pass.next;
+                return pass.plan;
             }
             pass.advance_rollout(rollout, capacity);
         }
         None => pass.maintain_replicas(capacity),
     }
 
-    pass.next
+    pass.plan
 }
 
 impl<'a> RolloutPass<'a> {
@@ -391,7 +391,7 @@ impl<'a> RolloutPass<'a> {
             return;
         }
 
-        if !self.next.steps.iter().any(Step::moves_replicas)
+        if !self.plan.steps.iter().any(Step::moves_replicas)
             && self.updated.len() == desired
             && self.updated.iter().all(|replica| {
                 replica.is_confirmed_ready()
@@ -401,7 +401,8 @@ impl<'a> RolloutPass<'a> {
             && self.outdated.is_empty()
             && self.terminating.is_empty()
         {
-            let unreplicated_image = self.deployed.target_record().local.as_ref().filter(|local| !local.is_replicated);
+            let unreplicated_image =
+                self.deployed.target_record().local_image.as_ref().filter(|local| !local.is_replicated);
             if let Some(local) = unreplicated_image.filter(|_| rollout.direction == Direction::Forward) {
                 self.wait(WaitReason::ForImageCopy { error: local.copy_error.clone() });
             } else if self.view.all_nodes_use_latest_tables() {
@@ -477,7 +478,7 @@ impl<'a> RolloutPass<'a> {
             })
             .collect();
 
-        self.next.waiting.extend(waiting);
+        self.plan.waiting.extend(waiting);
     }
 
     fn missing_dependency(&self) -> Option<Label> {
@@ -494,17 +495,17 @@ impl<'a> RolloutPass<'a> {
     }
 
     fn step(&mut self, step: Step) {
-        self.next.steps.push(step);
+        self.plan.steps.push(step);
     }
 
     /// Adds a step that places the replica for which resources were just reserved.
     fn place(&mut self, step: Step, capacity: &Capacity<'_>) {
-        self.next.steps.push(step);
-        self.next.steps.extend(capacity.gpu_step());
+        self.plan.steps.push(step);
+        self.plan.steps.extend(capacity.gpu_step());
     }
 
     fn wait(&mut self, waiting: WaitReason) {
-        self.next.waiting.push(waiting);
+        self.plan.waiting.push(waiting);
     }
 }
 

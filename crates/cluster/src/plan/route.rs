@@ -7,7 +7,7 @@
 //! Configuration changes immediately, but replicas take time to start. A route that always followed the newest
 //! configuration would return 404 or 503 until a replica is ready, which may never happen. Each route therefore has a
 //! *holder*, stored in [`State::routes`](orca_model::state::State::routes): the last service that had the route in a
-//! settled revision, or the first to serve it.
+//! settled (successfully rolled out) revision, or the first to serve it.
 //!
 //! 1. The holder keeps its route as long as it claims it. Other services that claim the route wait, and `orca why`
 //!    reports this.
@@ -123,7 +123,8 @@ fn exposed(view: View<'_>) -> BTreeMap<ExposedPort, Exposed> {
     }
 
     for node in view.state.nodes.keys() {
-        let closed = view.inventory.observed(*node).into_iter().flat_map(|observed| observed.facts.closed_ports.keys());
+        let closed =
+            view.inventory.node_report(*node).into_iter().flat_map(|node_report| node_report.facts.closed_ports.keys());
         for port in closed {
             if let Some(exposed) = exposed.get_mut(port) {
                 exposed.closed_on.insert(*node);
@@ -145,15 +146,15 @@ pub fn tables_for_node(view: View<'_>, tables: &Tables, node: NodeId) -> Tables 
 
 /// Gives the backends on this node their local addresses.
 fn localize(view: View<'_>, upstream: &mut Arc<Upstream>, node: NodeId) {
-    if !upstream.replicas().any(|backend| backend.reach == BackendLocation::Remote(node)) {
+    if !upstream.replicas().any(|backend| backend.location == BackendLocation::Remote(node)) {
         return;
     }
 
     for backend in Arc::make_mut(upstream).replicas_mut() {
-        if backend.reach == BackendLocation::Remote(node) {
+        if backend.location == BackendLocation::Remote(node) {
             let address = view.inventory.replica(node, backend.replica).and_then(|report| report.address);
-            backend.reach = address.map_or(BackendLocation::Module, BackendLocation::Local);
-            backend.routed = None;
+            backend.location = address.map_or(BackendLocation::Module, BackendLocation::Local);
+            backend.overlay_address = None;
         }
     }
 }
@@ -176,7 +177,7 @@ fn specialize(view: View<'_>, tables: &Tables, node: NodeId) -> Tables {
     let others =
         view.state.nodes.iter().filter(|(id, other)| **id != node && (!other.dead || stays_in_mesh(view, **id)));
     node_tables.mesh_peers =
-        others.filter_map(|(id, _)| Some((*id, view.inventory.observed(*id)?.facts.mesh?))).collect();
+        others.filter_map(|(id, _)| Some((*id, view.inventory.node_report(*id)?.facts.mesh_address?))).collect();
     node_tables.overlay = view.state.overlay_of(node).map(Arc::new);
     if let Some(ingress) = node_tables.ingress.as_mut().filter(|ingress| ingress.settings.health_path.is_some())
         && view.state.nodes.get(&node).is_some_and(|node| node.availability != Availability::Serve)
@@ -188,7 +189,7 @@ fn specialize(view: View<'_>, tables: &Tables, node: NodeId) -> Tables {
 }
 
 fn is_on_any_node(backend: &Backend, nodes: &[NodeId]) -> bool {
-    matches!(backend.reach, BackendLocation::Remote(node) if nodes.contains(&node))
+    matches!(backend.location, BackendLocation::Remote(node) if nodes.contains(&node))
 }
 
 /// Whether a dead node remains a peer of the others. While they reach it, its proxy needs their replicas. While it has
@@ -213,7 +214,7 @@ fn certificates(state: &State) -> Certificates {
 
     let check = reachability::challenge(state).map(|check| (reachability::CHECK_HOST.to_owned(), check));
     Certificates {
-        authority: state.certificates.own.as_ref().map(|own| own.authority.clone()),
+        authority: state.certificates.internal_credentials.as_ref().map(|own| own.authority.clone()),
         chains: hosts
             .iter()
             .filter_map(|(host, record)| Some((host.clone(), record.issued.as_ref()?.chain.clone())))

@@ -200,10 +200,10 @@ impl<'a> Capacity<'a> {
         from: NodeId,
         reason: RelocationReason,
     ) -> Option<NodeId> {
-        let observed = self.view.inventory.observed(from)?;
+        let node_report = self.view.inventory.node_report(from)?;
         self.nodes.get_mut(&from)?.uncount_replica(name, spec, true);
         let usage = &self.nodes[&from];
-        let current = usage.rank(observed, (name, spec), &self.spread(name, spec));
+        let current = usage.rank(node_report, (name, spec), &self.spread(name, spec));
 
         // Without a margin, nodes of almost the same size would exchange replicas for no gain.
         let margin = usage.load_of(spec).div_ceil(2);
@@ -248,8 +248,8 @@ impl<'a> Capacity<'a> {
 
         for (node, usage) in self.nodes.iter().filter(|(node, _)| Some(**node) != except) {
             match self.check_node(*node, usage, (name, spec), &volume_nodes) {
-                Ok(observed) => {
-                    let rank = usage.rank(observed, (name, spec), &label_counts);
+                Ok(node_report) => {
+                    let rank = usage.rank(node_report, (name, spec), &label_counts);
                     best = best.into_iter().chain([(!preferred.contains(node), rank, *node)]).min();
                 }
                 Err(reason) => _ = refused.insert(*node, reason),
@@ -299,11 +299,11 @@ impl<'a> Capacity<'a> {
     fn select_gpus(&self, node: NodeId, spec: &Service) -> Result<Vec<&'a GpuId>, GpuShortage> {
         let Some(request) = spec.resources.gpu else { return Ok(Vec::new()) };
         let View { state, inventory, .. } = self.view;
-        let observed = inventory.observed(node);
+        let node_report = inventory.node_report(node);
 
         // A node that was declared dead still runs its old replicas when it returns, and their devices are not
         // recorded.
-        let has_orphan = observed.into_iter().flat_map(|observed| &observed.replicas).any(|(id, report)| {
+        let has_orphan = node_report.into_iter().flat_map(|node_report| &node_report.replicas).any(|(id, report)| {
             !matches!(report.phase, Phase::Ended | Phase::Gone)
                 && !state.placements.contains_key(id)
                 && state
@@ -313,7 +313,7 @@ impl<'a> Capacity<'a> {
                     .is_none_or(|record| record.spec.resources.gpu.is_some())
         });
 
-        let installed = observed.map_or(&[][..], |observed| observed.facts.gpus.as_slice());
+        let installed = node_report.map_or(&[][..], |node_report| node_report.facts.gpus.as_slice());
         request.select(installed, |gpu: &GpuId| {
             !has_orphan && self.nodes.get(&node).is_some_and(|usage| usage.gpus.iter().all(|assigned| *assigned != gpu))
         })
@@ -376,15 +376,15 @@ impl<'a> Capacity<'a> {
         let mut label_counts = BTreeMap::new();
         let Some(key) = &spec.placement.spread else { return label_counts };
         for (node, usage) in &self.nodes {
-            let value = self.view.inventory.observed(*node).and_then(|observed| label(observed, key));
+            let value = self.view.inventory.node_report(*node).and_then(|node_report| label(node_report, key));
             *label_counts.entry(value).or_default() += usage.replicas.get(name).map_or(0, |count| count.staying);
         }
         label_counts
     }
 
     fn has_node_with_architecture(&self, architecture: &str) -> bool {
-        let mut reports = self.nodes.keys().filter_map(|node| self.view.inventory.observed(*node));
-        reports.any(|observed| observed.facts.architecture == architecture)
+        let mut reports = self.nodes.keys().filter_map(|node| self.view.inventory.node_report(*node));
+        reports.any(|node_report| node_report.facts.architecture == architecture)
     }
 
     /// The node's last report, if it can take the replica.
@@ -398,7 +398,7 @@ impl<'a> Capacity<'a> {
         let View { state, inventory, now, .. } = self.view;
         let node = state.nodes.get(&id).filter(|node| !node.dead && !inventory.is_unreachable(id, now));
         let node = node.ok_or(NodeRejection::Unreachable)?;
-        let observed = inventory.observed(id).ok_or(NodeRejection::Unreachable)?;
+        let node_report = inventory.node_report(id).ok_or(NodeRejection::Unreachable)?;
 
         if let Some(pin) = &spec.placement.node
             && *pin != node.name
@@ -420,7 +420,7 @@ impl<'a> Capacity<'a> {
         }
 
         for (key, required) in &spec.placement.labels {
-            let actual = label(observed, key);
+            let actual = label(node_report, key);
             if actual != Some(required) {
                 return Err(NodeRejection::Label {
                     key: key.clone(),
@@ -430,7 +430,7 @@ impl<'a> Capacity<'a> {
             }
         }
 
-        if let Engine::Unreachable { reason } = &observed.facts.containers
+        if let Engine::Unreachable { reason } = &node_report.facts.container_engine
             && !spec.is_module()
         {
             return Err(NodeRejection::NoEngine { reason: reason.clone() });
@@ -444,9 +444,9 @@ impl<'a> Capacity<'a> {
             let record = record
                 .or_else(|| deployed.target_and_fallback_records().find(|record| record.spec.source == spec.source));
             let record = record.unwrap_or_else(|| deployed.target_record());
-            if let Some(local) = &record.local {
+            if let Some(local) = &record.local_image {
                 let required = &local.architecture;
-                let actual = &observed.facts.architecture;
+                let actual = &node_report.facts.architecture;
                 // Without a suitable node, the replica is placed and fails immediately, instead of waiting for
                 // capacity.
                 if actual != required && self.has_node_with_architecture(required) {
@@ -460,22 +460,22 @@ impl<'a> Capacity<'a> {
 
         self.select_gpus(id, spec).map_err(NodeRejection::Gpu)?;
         if let Some(requested) = spec.resources.memory {
-            let free = Memory(observed.facts.memory.0.saturating_sub(usage.memory));
-            let total = observed.facts.memory;
+            let free = Memory(node_report.facts.memory.0.saturating_sub(usage.memory));
+            let total = node_report.facts.memory;
             if requested > free {
                 return Err(NodeRejection::Memory { required: requested, free, total });
             }
         }
 
         if let Some(requested) = spec.resources.cpu {
-            let total = observed.facts.cpu;
+            let total = node_report.facts.cpu;
             let free = Cpu(u32::try_from(u64::from(total.0).saturating_sub(usage.cpu)).unwrap_or(0));
             if requested > free {
                 return Err(NodeRejection::Cpu { required: requested, free, total });
             }
         }
 
-        Ok(observed)
+        Ok(node_report)
     }
 }
 
@@ -497,15 +497,15 @@ fn share(part: u64, total: u64) -> u64 {
 }
 
 /// The value of a node's label.
-fn label<'a>(observed: &'a NodeReport, key: &str) -> Option<&'a str> {
-    let architecture = observed.facts.architecture.as_str();
+fn label<'a>(node_report: &'a NodeReport, key: &str) -> Option<&'a str> {
+    let architecture = node_report.facts.architecture.as_str();
     let implicit = (key == ARCHITECTURE && !architecture.is_empty()).then_some(architecture);
-    observed.facts.labels.get(key).map(String::as_str).or(implicit)
+    node_report.facts.labels.get(key).map(String::as_str).or(implicit)
 }
 
 impl<'a> NodeUsage<'a> {
     fn empty(view: View<'_>, node: NodeId) -> NodeUsage<'a> {
-        let facts = view.inventory.observed(node).map(|observed| &observed.facts);
+        let facts = view.inventory.node_report(node).map(|node_report| &node_report.facts);
         let capacity = facts.map(|facts| (facts.memory, facts.cpu)).unwrap_or_default();
         NodeUsage { capacity, ..NodeUsage::default() }
     }
@@ -520,14 +520,14 @@ impl<'a> NodeUsage<'a> {
 
     /// The shares of this node's memory, CPU and GPUs that stay unreserved with one more replica. GPUs count only for a
     /// replica that needs some.
-    fn unreserved_with(&self, observed: &NodeReport, spec: &Service) -> u64 {
+    fn unreserved_with(&self, node_report: &NodeReport, spec: &Service) -> u64 {
         let Resources { memory, cpu, gpu } = spec.resources;
         let (Memory(memory_total), Cpu(cpu_total)) = self.capacity;
 
         let memory_share = unreserved_share(self.memory + memory.map_or(0, |memory| memory.0), memory_total);
         let cpu_share = unreserved_share(self.cpu + cpu.map_or(0, |cpu| u64::from(cpu.0)), cpu_total.into());
         let gpu_share = gpu.map_or(0, |request| {
-            unreserved_share(self.gpus.len() as u64 + u64::from(request.count), observed.facts.gpus.len() as u64)
+            unreserved_share(self.gpus.len() as u64 + u64::from(request.count), node_report.facts.gpus.len() as u64)
         });
         memory_share + cpu_share + gpu_share
     }
@@ -535,19 +535,19 @@ impl<'a> NodeUsage<'a> {
     /// Ranks this node for one more replica of this service. `label_counts` is the result of [`Capacity::spread`].
     fn rank<'s>(
         &self,
-        observed: &'s NodeReport,
+        node_report: &'s NodeReport,
         (name, spec): (&ServiceName, &Service),
         label_counts: &BTreeMap<Option<&'s str>, u32>,
     ) -> Rank {
-        let value = spec.placement.spread.as_ref().map(|key| label(observed, key));
+        let value = spec.placement.spread.as_ref().map(|key| label(node_report, key));
         let count = self.replicas.get(name).copied().unwrap_or_default();
         Rank {
-            is_engine_unknown: !spec.is_module() && observed.facts.containers == Engine::Unknown,
+            is_engine_unknown: !spec.is_module() && node_report.facts.container_engine == Engine::Unknown,
             lacks_label: value == Some(None),
             same_label: value.and_then(|value| label_counts.get(&value)).copied().unwrap_or(0),
             unreserved: match spec.placement.strategy {
                 PlacementStrategy::Spread => 0,
-                PlacementStrategy::Binpack => self.unreserved_with(observed, spec),
+                PlacementStrategy::Binpack => self.unreserved_with(node_report, spec),
             },
             same_node: count.staying,
             load: self.load - count.outgoing_load + self.transient_load + self.load_of(spec),

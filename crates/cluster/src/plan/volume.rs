@@ -59,7 +59,7 @@ pub fn next(view: View<'_>) -> Vec<Step> {
 
 /// The last report of a node, however old.
 pub(crate) fn report(view: View<'_>, node: NodeId) -> Option<&VolumeReport> {
-    view.inventory.observed(node).map(|observed| &observed.volumes)
+    view.inventory.node_report(node).map(|node_report| &node_report.volumes)
 }
 
 fn current_report(view: View<'_>, node: NodeId) -> Option<&VolumeReport> {
@@ -73,7 +73,7 @@ pub(crate) fn awaits_volume_scan(view: View<'_>, node: NodeId, replica: ReplicaI
 
 fn status_step(view: View<'_>, name: &VolumeName, record: &VolumeRecord) -> Option<VolumeStep> {
     let state = view.state;
-    let presence = current_report(view, record.node).and_then(|report| report.presence(&record.copy_desired_state()));
+    let presence = current_report(view, record.node).and_then(|report| report.presence(&record.desired_current_copy()));
     let is_host = matches!(record.location, Location::Host(_));
 
     match (record.status, presence) {
@@ -153,7 +153,7 @@ fn retained_copy_step(view: View<'_>, record: &VolumeRecord) -> Option<VolumeSte
         if presence == Some(&Presence::Absent) || copy.deleting && is_unreachable {
             return Some(VolumeStep::ForgetCopy { node, location });
         }
-        let has_expired = !copy.deleting && copy.expires.is_some_and(|expires| view.wall() >= expires);
+        let has_expired = !copy.deleting && copy.expires.is_some_and(|expires| view.wall_time() >= expires);
         has_expired.then_some(VolumeStep::Expire { node, location })
     })
 }

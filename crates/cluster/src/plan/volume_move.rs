@@ -168,7 +168,7 @@ pub fn busy_service<'a>(state: &State, services: &'a BTreeSet<ServiceName>) -> O
 
 /// The replica that the target will run for a service, so that it can pull the image before the service stops. Its
 /// `secrets` are only the registry credentials.
-pub fn future_replica(state: &State, service: &ServiceName) -> Option<DesiredReplica> {
+pub fn replica_to_prefetch(state: &State, service: &ServiceName) -> Option<DesiredReplica> {
     let deployed = state.services.get(service).filter(|deployed| deployed.removal.is_none())?;
     let template = deployed.revisions.get(&deployed.template())?;
     let registry = template.spec.registry.iter().flat_map(|registry| [&registry.username, &registry.password]);

@@ -29,7 +29,7 @@ pub struct Member {
     pub address: String,
     pub votes: bool,
     /// The number of entries in the leader's log that it lacks.
-    pub behind: u64,
+    pub entries_behind: u64,
     /// The time since its last response to the leader.
     pub since_last_response: Duration,
 }
@@ -93,7 +93,7 @@ fn successor_of_witness(state: &State, members: &BTreeMap<NodeId, Member>, leade
 
     let successor = members.iter().find(|(id, member)| {
         let is_full_server = state.nodes.get(id).is_some_and(|node| !node.witness && remains_in_cluster(node));
-        is_full_server && member.votes && member.behind == 0 && member.since_last_response < RESPONSE_AGE_MAX
+        is_full_server && member.votes && member.entries_behind == 0 && member.since_last_response < RESPONSE_AGE_MAX
     });
     successor.map(|(id, _)| *id)
 }
@@ -148,7 +148,7 @@ fn change_voters(
 
     // Only a current voter can become the leader.
     let successors = desired.intersection(&voters).filter(|id| is_reachable(**id));
-    let successor = successors.min_by_key(|id| members.get(id).map(|member| member.behind));
+    let successor = successors.min_by_key(|id| members.get(id).map(|member| member.entries_behind));
 
     match successor {
         Some(to) => Some(MembershipStep::TransferLeadership { to: *to }),
@@ -168,7 +168,7 @@ fn voter_rank(
     let member = members.get(&id)?;
     let rank = match (member.votes, is_reachable) {
         (true, true) => u8::from(id != leader),
-        (false, true) if member.behind <= LAG_MAX => 2,
+        (false, true) if member.entries_behind <= LAG_MAX => 2,
         (true, false) => 3,
         (false, _) => return None,
     };

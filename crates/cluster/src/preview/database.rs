@@ -7,7 +7,7 @@ use orca_model::spec::Service;
 use orca_model::spec::template::Template;
 
 /// URL schemes of databases and queues.
-const SCHEMES: &[&str] = &[
+const DATABASE_SCHEMES: &[&str] = &[
     "amqp",
     "amqps",
     "clickhouse",
@@ -26,10 +26,10 @@ const SCHEMES: &[&str] = &[
 ];
 
 /// Further words that name a database in the name of a variable.
-const WORDS: &[&str] = &["database", "db", "mongo", "pg", "rabbitmq", "sql"];
+const DATABASE_WORDS: &[&str] = &["database", "db", "mongo", "pg", "rabbitmq", "sql"];
 
 /// Default ports of SQL Server, Oracle, MySQL, PostgreSQL, RabbitMQ, Redis, PgBouncer, CockroachDB and MongoDB.
-const PORTS: &[&str] = &["1433", "1521", "3306", "5432", "5672", "6379", "6432", "26257", "27017"];
+const DATABASE_PORTS: &[&str] = &["1433", "1521", "3306", "5432", "5672", "6379", "6432", "26257", "27017"];
 
 const HOST_SUFFIXES: &[&str] = &["HOST", "HOSTS", "HOSTNAME", "HOSTADDR", "SERVER", "ADDR", "ADDRESS"];
 
@@ -64,7 +64,7 @@ fn connection(spec: &Service, variable: &str, host: &Template) -> Option<Connect
 fn host_prefix(variable: &str) -> Option<&str> {
     let prefix = HOST_SUFFIXES.iter().find_map(|suffix| variable.strip_suffix(*suffix))?;
     let word = prefix.trim_end_matches('_').rsplit('_').next()?.to_ascii_lowercase();
-    (SCHEMES.contains(&word.as_str()) || WORDS.contains(&word.as_str())).then_some(prefix)
+    (DATABASE_SCHEMES.contains(&word.as_str()) || DATABASE_WORDS.contains(&word.as_str())).then_some(prefix)
 }
 
 /// The database hosts in a text, in lower case. The host of a local socket is empty.
@@ -73,7 +73,7 @@ pub(super) fn hosts(text: &str) -> Vec<String> {
     for (offset, separator) in text.match_indices("://") {
         let scheme = text[..offset].rsplit(|c: char| !c.is_ascii_alphanumeric() && c != '+').next().unwrap_or_default();
         let scheme = scheme.split('+').next().unwrap_or_default().to_ascii_lowercase();
-        if SCHEMES.contains(&scheme.as_str()) {
+        if DATABASE_SCHEMES.contains(&scheme.as_str()) {
             hosts.push(host(text[offset + separator.len()..].split(char::is_whitespace).next().unwrap_or_default()));
         }
     }
@@ -81,7 +81,7 @@ pub(super) fn hosts(text: &str) -> Vec<String> {
     for (offset, _) in text.match_indices(':') {
         let after = &text[offset + 1..];
         let port = after.split(|c: char| !c.is_ascii_alphanumeric() && c != '@').next().unwrap_or_default();
-        if PORTS.contains(&port) {
+        if DATABASE_PORTS.contains(&port) {
             hosts.push(last_word(&text[..offset]).to_ascii_lowercase());
         }
     }

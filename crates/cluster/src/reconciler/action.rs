@@ -79,7 +79,7 @@ pub enum ActionResult {
     },
     /// Like [`Fetched`](ActionResult::Fetched), but the local image is used although a new pull was requested. Includes
     /// the reason.
-    Kept {
+    UsedCachedImage {
         image: String,
         digest: Option<String>,
         reason: String,
@@ -87,11 +87,12 @@ pub enum ActionResult {
     Created,
     Started {
         address: Option<SocketAddr>,
-        has_check: bool,
+        has_healthcheck: bool,
     },
     Probed(Result<(), ProbeFailure>),
-    /// The probe had no result, so the last known health stays in effect.
-    Unprobed,
+    /// The probe could not be run, so the last known health stays in effect.
+    ProbeNotRun,
+    /// The sockets that the replica's processes listen on, if they could be listed.
     Listening(Option<Vec<SocketAddr>>),
     /// A one-off container was not started, because it has already run and exited.
     Ended(Exited),

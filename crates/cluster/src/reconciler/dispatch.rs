@@ -29,7 +29,8 @@ impl Reconciler {
         let may_serve = matches!(replica.stage, Stage::Running(_) | Stage::Unreadable(_));
         let leaves_service =
             operation == NextOperation::Stop && replica.desired_phase() != DesiredPhase::Run && may_serve;
-        let may_be_routed = self.applied.0 < self.desired.tables.number || self.is_predecessor_routing();
+        // During a handover, the previous Orca process (the predecessor) still routes by its own tables.
+        let may_be_routed = self.applied_tables.0 < self.desired.tables.number || self.is_predecessor_routing();
         if leaves_service && may_be_routed {
             return false;
         }

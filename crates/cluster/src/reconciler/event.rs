@@ -9,7 +9,7 @@ use orca_model::time::Timestamp;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum RuntimeEvent {
     /// All Orca replicas in this runtime. Sent at startup and after any gap in the runtime's events.
-    All(Vec<DiscoveredReplica>),
+    ReplicaList(Vec<DiscoveredReplica>),
     /// A replica that could not be inspected until now. Before the first list, it is a container that kept running while
     /// the runtime is unavailable.
     Found(DiscoveredReplica),
@@ -19,9 +19,9 @@ pub enum RuntimeEvent {
     /// A replica's process has exited.
     Exited { replica: ReplicaId, exited: Exited },
     /// A replica was restarted externally, changed its address, or lost it by being disconnected from its network.
-    Running { replica: ReplicaId, address: Option<SocketAddr>, has_check: bool },
+    Running { replica: ReplicaId, address: Option<SocketAddr>, has_healthcheck: bool },
     /// The status of the image's health check has changed.
-    Checked { replica: ReplicaId },
+    HealthcheckChanged { replica: ReplicaId },
     /// The replica was removed externally.
     Vanished { replica: ReplicaId },
 }
@@ -36,12 +36,12 @@ pub struct DiscoveredReplica {
     pub condition: Condition,
 }
 
-/// The state of a replica in its runtime. `has_check` means that the image defines a health check, which the runtime
+/// The state of a replica in its runtime. `has_healthcheck` means that the image defines a health check, which the runtime
 /// runs. An unreadable replica exists, but the runtime cannot inspect it at the moment; the inspection is retried.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Condition {
     Created,
-    Running { address: Option<SocketAddr>, since: Timestamp, has_check: bool },
+    Running { address: Option<SocketAddr>, since: Timestamp, has_healthcheck: bool },
     Exited(Exited),
     Unreadable { container: String, reason: String },
 }

@@ -29,15 +29,15 @@ pub struct Health {
     /// This probe replaced another while the replica was ready, and has not passed yet. A probe that has never passed
     /// cannot take a replica out of service.
     pub is_probe_unconfirmed: bool,
-    passing: u32,
-    failing: u32,
+    consecutive_passes: u32,
+    consecutive_failures: u32,
     /// The number of consecutive probes that failed or were slow.
     pub tries: u32,
     failing_since: Option<Timestamp>,
     last_result_at: Timestamp,
-    pub last: Option<ProbeFailure>,
+    pub last_failure: Option<ProbeFailure>,
     schedule: Schedule,
-    retry: Duration,
+    retry_delay: Duration,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -81,13 +81,13 @@ impl Health {
             started: now,
             passed_once: false,
             is_probe_unconfirmed: false,
-            passing: 0,
-            failing: 0,
+            consecutive_passes: 0,
+            consecutive_failures: 0,
             tries: 0,
             failing_since: None,
             last_result_at: now,
-            last: None,
-            retry: FIRST_RETRY,
+            last_failure: None,
+            retry_delay: FIRST_RETRY,
         }
     }
 
@@ -119,7 +119,8 @@ impl Health {
 
     /// The timeout of the next probe.
     pub fn timeout(&self, policy: ProbeTimeoutPolicy) -> Duration {
-        let reaches_threshold = self.has_timed_out() && self.failing.saturating_add(1) >= self.failure_threshold();
+        let reaches_threshold =
+            self.has_timed_out() && self.consecutive_failures.saturating_add(1) >= self.failure_threshold();
         if policy != ProbeTimeoutPolicy::Fail && reaches_threshold {
             return self.probe.timeout + TIMEOUT_EXTENSION;
         }
@@ -158,12 +159,16 @@ impl Health {
         match outcome {
             ProbeOutcome::Pass => self.record_pass(),
             ProbeOutcome::Fail(failure) => {
-                self.failing = self.failing.saturating_add(1);
+                self.consecutive_failures = self.consecutive_failures.saturating_add(1);
                 self.record_failure(failure, now);
-                if self.failing < self.failure_threshold() { Verdict::BelowThreshold } else { Verdict::Failed }
+                if self.consecutive_failures < self.failure_threshold() {
+                    Verdict::BelowThreshold
+                } else {
+                    Verdict::Failed
+                }
             }
             ProbeOutcome::Slow => {
-                self.failing = 0;
+                self.consecutive_failures = 0;
                 self.record_failure(ProbeFailure::TimedOut, now);
                 Verdict::BelowThreshold
             }
@@ -179,8 +184,8 @@ impl Health {
             ProbeOutcome::Unknown => self.probe.interval.min(RETRY_MAX),
             _ if is_stale => Duration::ZERO,
             ProbeOutcome::Fail(_) if is_starting => {
-                let delay = self.retry.min(self.probe.interval);
-                self.retry = (self.retry * 3 / 2).min(RETRY_MAX);
+                let delay = self.retry_delay.min(self.probe.interval);
+                self.retry_delay = (self.retry_delay * 3 / 2).min(RETRY_MAX);
                 delay
             }
             ProbeOutcome::Pass | ProbeOutcome::Fail(_) | ProbeOutcome::Slow => self.probe.interval,
@@ -188,12 +193,12 @@ impl Health {
     }
 
     fn record_pass(&mut self) -> Verdict {
-        self.failing = 0;
+        self.consecutive_failures = 0;
         self.tries = 0;
         self.failing_since = None;
-        self.last = None;
-        self.passing = self.passing.saturating_add(1);
-        if self.passing < self.probe.success_threshold {
+        self.last_failure = None;
+        self.consecutive_passes = self.consecutive_passes.saturating_add(1);
+        if self.consecutive_passes < self.probe.success_threshold {
             return Verdict::BelowThreshold;
         }
 
@@ -203,11 +208,11 @@ impl Health {
     }
 
     fn record_failure(&mut self, failure: ProbeFailure, now: Timestamp) {
-        self.passing = 0;
+        self.consecutive_passes = 0;
         self.tries = self.tries.saturating_add(1);
         self.failing_since.get_or_insert(if self.passed_once { now } else { self.started });
         self.last_result_at = now;
-        self.last = Some(failure);
+        self.last_failure = Some(failure);
     }
 
     fn failure_threshold(&self) -> u32 {
@@ -216,12 +221,12 @@ impl Health {
     }
 
     pub fn has_timed_out(&self) -> bool {
-        self.last == Some(ProbeFailure::TimedOut)
+        self.last_failure == Some(ProbeFailure::TimedOut)
     }
 
     /// Whether the consecutive failures have reached the threshold.
     pub fn has_failed(&self) -> bool {
-        self.failing >= self.failure_threshold() && !self.is_probe_unconfirmed
+        self.consecutive_failures >= self.failure_threshold() && !self.is_probe_unconfirmed
     }
 
     /// The current series of failed or slow probes, if there is one.
@@ -230,7 +235,7 @@ impl Health {
         let cause = Cause::ProbeFailing {
             purpose: self.kind,
             check: self.check_text(port),
-            probe_failure: self.last.clone()?,
+            probe_failure: self.last_failure.clone()?,
             tries: self.tries,
             for_ms: u64::try_from(duration.as_millis()).unwrap_or(u64::MAX),
             listening,
@@ -273,10 +278,14 @@ fn image_healthcheck_probe() -> Probe {
 
 /// The readiness probe of a container: the configured one, else the image's own check, else that its port accepts
 /// connections, if it has one.
-pub fn container_readiness_probe(configured: Option<&Probe>, has_check: bool, port: Option<u16>) -> Option<Probe> {
+pub fn container_readiness_probe(
+    configured: Option<&Probe>,
+    has_healthcheck: bool,
+    port: Option<u16>,
+) -> Option<Probe> {
     match (configured, port) {
         (Some(probe), _) => Some(probe.clone()),
-        (None, _) if has_check => Some(image_healthcheck_probe()),
+        (None, _) if has_healthcheck => Some(image_healthcheck_probe()),
         (None, Some(_)) => Some(default_readiness()),
         (None, None) => None,
     }

@@ -44,7 +44,7 @@ pub struct Replica {
     /// The image to create the replica from, once fetched.
     pub image: Option<String>,
     /// The image defines a health check.
-    pub has_check: bool,
+    pub has_healthcheck: bool,
     digest: Option<String>,
     pulled: Option<PullSummary>,
     /// Why the local image is used although a new pull was requested.
@@ -164,7 +164,7 @@ impl Replica {
             stage,
             since: now,
             image: None,
-            has_check: false,
+            has_healthcheck: false,
             digest: None,
             pulled: None,
             pull_skip_reason: None,
@@ -221,8 +221,8 @@ impl Replica {
         let is_container = self.is_container();
         let readiness = self.desired_probe(ProbeKind::Readiness);
         let liveness = self.desired_probe(ProbeKind::Liveness);
-        let steady = !is_container || now.since(since) >= backoff::READY_WITHOUT_PROBE_AFTER;
-        let ready = readiness.is_none() && steady;
+        let has_minimum_uptime = !is_container || now.since(since) >= backoff::READY_WITHOUT_PROBE_AFTER;
+        let ready = readiness.is_none() && has_minimum_uptime;
         let running = Running {
             address,
             detached: false,
@@ -266,8 +266,9 @@ impl Replica {
     /// Marks a replica without a probe as ready once it has been up long enough. Returns whether it became ready.
     pub fn mark_ready_after_uptime(&mut self, now: Timestamp) -> bool {
         let Stage::Running(running) = &mut self.stage else { return false };
-        let is_steady = self.exiting_since.is_none() && now.since(running.since) >= backoff::READY_WITHOUT_PROBE_AFTER;
-        if !running.is_unprobed() || !is_steady {
+        let has_minimum_uptime =
+            self.exiting_since.is_none() && now.since(running.since) >= backoff::READY_WITHOUT_PROBE_AFTER;
+        if !running.is_unprobed() || !has_minimum_uptime {
             return false;
         }
 

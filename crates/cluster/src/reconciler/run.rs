@@ -1,6 +1,7 @@
 //! The scheduled runs assigned to this node's replicas. The leader decides when a run is due, and this module starts it
-//! at most once: a run that is repeated in a later desired state is the same run, and a run in the checkpoint may have
-//! started before the agent restarted. A run that is withdrawn while in progress is allowed to finish.
+//! at most once: a run that is repeated in a later desired state is the same run, and a run in the checkpoint (the
+//! desired state on disk) may have started before the agent restarted. A run that is withdrawn while in progress is
+//! allowed to finish.
 
 use std::collections::BTreeMap;
 
@@ -32,7 +33,7 @@ struct Run {
 impl Runs {
     /// Replaces the runs with those of this desired state. A run's delay is read from the wall clock only when the run
     /// is new, so a later clock change cannot make it late.
-    pub fn set(&mut self, desired: &DesiredState, clock: &WallClock, now: Timestamp) {
+    pub fn set_desired_state(&mut self, desired: &DesiredState, clock: &WallClock, now: Timestamp) {
         let mut previous = std::mem::take(&mut self.all);
         for (replica, desired_replica) in &desired.replicas {
             for (cron, due) in &desired_replica.runs {
@@ -111,11 +112,11 @@ pub(super) mod tests {
     const DUE: Timestamp = Timestamp(600_000);
 
     /// A replica that should run, with these scheduled runs.
-    pub fn job(runs: &[(&str, Timestamp)]) -> DesiredReplica {
+    pub fn module_replica(runs: &[(&str, Timestamp)]) -> DesiredReplica {
         let label = Label::new("job").unwrap();
         let limits = ModuleLimits::default();
         DesiredReplica {
-            datagrams: false,
+            is_udp_only: false,
             service: ServiceName::new(label.clone(), label),
             revision: Revision(1),
             phase: DesiredPhase::Run,
@@ -147,7 +148,7 @@ pub(super) mod tests {
     }
 
     fn desired(runs: &[(&str, Timestamp)]) -> DesiredState {
-        DesiredState { replicas: BTreeMap::from([(R1, Arc::new(job(runs)))]), ..DesiredState::default() }
+        DesiredState { replicas: BTreeMap::from([(R1, Arc::new(module_replica(runs)))]), ..DesiredState::default() }
     }
 
     /// The runs that start now, given the replica's readiness.
@@ -166,20 +167,20 @@ pub(super) mod tests {
     #[test]
     fn a_repeated_run_starts_once_when_its_replica_is_ready() {
         let mut runs = Runs::default();
-        runs.set(&desired(&[("a", DUE)]), &WallClock::default(), DUE);
+        runs.set_desired_state(&desired(&[("a", DUE)]), &WallClock::default(), DUE);
         assert_eq!(start_due_runs(&mut runs, DUE, false), []);
         assert_eq!(start_due_runs(&mut runs, DUE, true), [DUE]);
 
-        runs.set(&desired(&[("a", DUE)]), &WallClock::default(), DUE);
+        runs.set_desired_state(&desired(&[("a", DUE)]), &WallClock::default(), DUE);
         assert_eq!((start_due_runs(&mut runs, DUE, true), states(&runs)), (vec![], vec![RunState::Running]));
 
         let failed = RunState::Failed { reason: "trap".to_owned() };
         runs.record_result(ActionId(DUE.0), failed.clone());
-        runs.set(&desired(&[("a", DUE)]), &WallClock::default(), DUE);
+        runs.set_desired_state(&desired(&[("a", DUE)]), &WallClock::default(), DUE);
         assert_eq!((start_due_runs(&mut runs, DUE, true), states(&runs)), (vec![], vec![failed]));
 
         let next = DUE + Duration::from_secs(60);
-        runs.set(&desired(&[("a", next)]), &WallClock::default(), DUE);
+        runs.set_desired_state(&desired(&[("a", next)]), &WallClock::default(), DUE);
         assert_eq!(start_due_runs(&mut runs, next, true), [next]);
 
         runs.record_result(ActionId(next.0), RunState::Done);
@@ -189,10 +190,10 @@ pub(super) mod tests {
     #[test]
     fn a_run_from_the_checkpoint_is_not_started_again() {
         let mut runs = Runs::default();
-        runs.set(&desired(&[("a", DUE)]), &WallClock::default(), DUE);
+        runs.set_desired_state(&desired(&[("a", DUE)]), &WallClock::default(), DUE);
         runs.mark_restored();
         // The leader repeats the run and adds a new one.
-        runs.set(&desired(&[("a", DUE), ("b", DUE)]), &WallClock::default(), DUE);
+        runs.set_desired_state(&desired(&[("a", DUE), ("b", DUE)]), &WallClock::default(), DUE);
         assert_eq!(start_due_runs(&mut runs, DUE, true).len(), 1);
         assert_eq!(states(&runs), [RunState::Unknown, RunState::Running]);
     }
@@ -200,7 +201,7 @@ pub(super) mod tests {
     #[test]
     fn a_run_whose_replica_is_not_ready_in_time_never_begins() {
         let mut runs = Runs::default();
-        runs.set(&desired(&[("a", DUE)]), &WallClock::default(), DUE);
+        runs.set_desired_state(&desired(&[("a", DUE)]), &WallClock::default(), DUE);
         assert_eq!(runs.deadline().map(|(at, _)| at), Some(DUE + RUN_START_DELAY_MAX));
         assert_eq!(runs.poll_due(DUE + RUN_START_DELAY_MAX, |_| false), (vec![], true));
         assert_eq!(
@@ -218,19 +219,19 @@ pub(super) mod tests {
         let now = Timestamp(9_000_000);
         let hour = Duration::from_secs(3_600);
         clock.read(DUE + Duration::from_secs(60), now);
-        runs.set(&desired(&[("a", DUE)]), &clock, now);
+        runs.set_desired_state(&desired(&[("a", DUE)]), &clock, now);
         clock.read(DUE + hour, now);
         assert_eq!(start_due_runs(&mut runs, now + Duration::from_secs(239), true), [DUE]);
 
         // The clock was set back before the run arrived. The run may wait no longer than any other.
         let next = DUE + hour;
         clock.read(DUE, now);
-        runs.set(&desired(&[("a", next)]), &clock, now);
+        runs.set_desired_state(&desired(&[("a", next)]), &clock, now);
         assert_eq!(runs.deadline().map(|(at, _)| at), Some(now + RUN_START_DELAY_MAX));
 
         // The run was already too late when it arrived.
         let late = DUE - hour;
-        runs.set(&desired(&[("a", late)]), &clock, now);
+        runs.set_desired_state(&desired(&[("a", late)]), &clock, now);
         assert_eq!((start_due_runs(&mut runs, now, true), states(&runs)), (vec![], vec![RunState::TooLate]));
     }
 }

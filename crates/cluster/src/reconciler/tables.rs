@@ -13,7 +13,7 @@ impl Reconciler {
     /// Applies the desired tables unless they are already in use.
     pub(super) fn apply_tables(&mut self, now: Timestamp) {
         self.apply_after = self.apply_after.filter(|at| now < *at);
-        let may_apply = self.applying.is_none() && self.apply_after.is_none();
+        let may_apply = self.apply_action.is_none() && self.apply_after.is_none();
         let may_route = now >= self.tables_deadline() || !(self.waits_for_modules() || self.waits_for_addresses());
         if !may_apply || !may_route {
             return;
@@ -21,19 +21,19 @@ impl Reconciler {
 
         let corrections = self.address_corrections();
         let has_path_changed = std::mem::take(&mut self.has_path_changed);
-        if self.desired.tables.number > self.applied.0 || corrections != self.corrections || has_path_changed {
+        if self.desired.tables.number > self.applied_tables.0 || corrections != self.corrections || has_path_changed {
             let tables = Arc::new(corrected_tables(&self.desired.tables, &corrections));
             let generation = self.desired.generation;
             self.pending_corrections = corrections;
             let secrets = Arc::clone(&self.secrets);
             let keys = Arc::new(self.desired.keys.clone());
-            self.applying = Some(self.queue_action(None, |_| Task::Apply { tables, generation, secrets, keys }));
+            self.apply_action = Some(self.queue_action(None, |_| Task::Apply { tables, generation, secrets, keys }));
         }
     }
 
     /// Whether this process has not yet tried to apply any tables.
     fn awaits_first_tables(&self) -> bool {
-        self.applied == Default::default() && self.applying.is_none() && self.apply_after.is_none()
+        self.applied_tables == Default::default() && self.apply_action.is_none() && self.apply_after.is_none()
     }
 
     /// Whether pending tables are held back. A restarting node's first tables refer to modules, which run in this
@@ -41,7 +41,7 @@ impl Reconciler {
     pub(super) fn waits_for_modules(&self) -> bool {
         let mut modules = self.replicas.values().filter(|replica| !replica.is_container());
         self.awaits_first_tables()
-            && self.desired.tables.number > self.applied.0
+            && self.desired.tables.number > self.applied_tables.0
             && !modules.all(Replica::is_state_known)
     }
 
@@ -56,8 +56,8 @@ impl Reconciler {
                 .any(|id| self.replicas.get(id).is_none_or(|replica| matches!(replica.stage, Stage::Unknown)))
     }
 
-    /// The deadline for holding back tables. Running containers do not wait for modules, unless a predecessor routes to
-    /// both.
+    /// The deadline for holding back tables. Running containers do not wait for modules, unless the previous Orca
+    /// process still routes to both during a handover.
     pub(super) fn tables_deadline(&self) -> Timestamp {
         let containers_are_unrouted =
             !self.is_predecessor_routing() && self.replicas.values().any(Replica::is_container);
@@ -92,7 +92,7 @@ fn corrected_tables(tables: &Tables, corrections: &AddressCorrections) -> Tables
         Arc::make_mut(upstream).backends.retain_mut(|backend| match corrections.get(&backend.replica) {
             None => true,
             Some(Some(address)) => {
-                backend.reach = BackendLocation::Local(*address);
+                backend.location = BackendLocation::Local(*address);
                 true
             }
             Some(None) => false,

@@ -4,7 +4,7 @@ use orca_model::report::replica::ProbeFailure;
 use orca_model::route::{Backend, BackendLocation, NoBackendReason, Tables, Upstream};
 use orca_model::spec::{Check, HostAccess, SecretsAs, Volume, VolumeSource};
 
-use super::run::tests::job;
+use super::run::tests::module_replica;
 use super::*;
 
 fn desired(count: u64) -> DesiredState {
@@ -39,7 +39,7 @@ pub(super) fn container() -> DesiredReplica {
         gpus: Vec::new(),
     });
 
-    DesiredReplica { workload, ..job(&[]) }
+    DesiredReplica { workload, ..module_replica(&[]) }
 }
 
 fn discovered(id: u64, condition: Condition) -> DiscoveredReplica {
@@ -80,11 +80,14 @@ fn a_path_change_applies_the_tables_again_after_those_in_progress() {
 }
 
 #[test]
-fn a_scheduled_run_may_wait_for_its_replica_as_long_as_it_may_be_late() {
+fn the_deadline_of_a_scheduled_run_is_its_due_time_plus_the_maximum_start_delay() {
     let start = Timestamp(1_000) + DISCOVERY_WAIT_MAX;
     let mut node = Reconciler::new(None, Timestamp(1_000));
     node.handle_desired_state(
-        DesiredState { replicas: BTreeMap::from([(ReplicaId(1), Arc::new(job(&[("a", start)])))]), ..desired(1) },
+        DesiredState {
+            replicas: BTreeMap::from([(ReplicaId(1), Arc::new(module_replica(&[("a", start)])))]),
+            ..desired(1)
+        },
         start,
     );
 
@@ -93,7 +96,7 @@ fn a_scheduled_run_may_wait_for_its_replica_as_long_as_it_may_be_late() {
         let result = match task {
             Task::Fetch { .. } => ActionResult::Fetched { image: "m".to_owned(), digest: None, pulled: None },
             Task::Create { .. } => ActionResult::Created,
-            Task::Start { .. } => ActionResult::Started { address: None, has_check: false },
+            Task::Start { .. } => ActionResult::Started { address: None, has_healthcheck: false },
             Task::Apply { tables, generation, .. } => ActionResult::Applied { number: tables.number, generation },
             Task::Run { due, until, .. } => break (due, until),
             other => panic!("{other:?}"),
@@ -124,18 +127,19 @@ fn add_serving_replica(desired: &mut DesiredState, replica: u64, address: &str) 
     let service = ServiceName::new(Label::new("shop").unwrap(), Label::new(&format!("web-{replica}")).unwrap());
     let revision = Revision(1);
     let reach = BackendLocation::Local(address.parse().unwrap());
-    let backend = Backend { replica, revision, reach, routed: None, weight: 1, protocol: Default::default() };
+    let backend =
+        Backend { replica, revision, location: reach, overlay_address: None, weight: 1, protocol: Default::default() };
     let upstream = Upstream {
         backends: vec![backend],
-        absence: NoBackendReason::Failing,
+        no_backend_reason: NoBackendReason::Failing,
         response_timeout: Duration::from_secs(60),
         module: false,
         response_head_max: None,
-        measured: false,
+        is_canary_measured: false,
         honors_grpc_deadlines: false,
         unready: Vec::new(),
         dotted_aliases: Default::default(),
-        rewrites: Default::default(),
+        revision_overrides: Default::default(),
         edge: Default::default(),
         secrets: Default::default(),
         hold: None,
@@ -168,7 +172,7 @@ impl Harness {
                     ActionResult::Probed(if responds { Ok(()) } else { Err(ProbeFailure::Refused) })
                 }
                 Task::Start { replica, .. } => {
-                    ActionResult::Started { address: self.listeners.get(&replica).copied(), has_check: false }
+                    ActionResult::Started { address: self.listeners.get(&replica).copied(), has_healthcheck: false }
                 }
                 other => panic!("{other:?}"),
             };
@@ -186,7 +190,7 @@ impl Harness {
     /// The replicas that the proxy routes to, and their addresses.
     fn routed(&self) -> BTreeMap<u64, String> {
         let backends = self.tables.services.values().flat_map(|upstream| &upstream.backends);
-        backends.map(|backend| (backend.replica.0, backend.reach.address().unwrap().to_string())).collect()
+        backends.map(|backend| (backend.replica.0, backend.location.address().unwrap().to_string())).collect()
     }
 
     fn report(&self, replica: u64) -> ReplicaReport {
@@ -205,7 +209,7 @@ fn a_restart_without_the_engine_keeps_running_containers_in_service() {
 
     let mut node = Reconciler::new(Some(checkpoint), start);
     for (id, address) in [(1, FIRST_ADDRESS), (2, SECOND_ADDRESS)] {
-        let running = Condition::Running { address: socket(address), since: start, has_check: true };
+        let running = Condition::Running { address: socket(address), since: start, has_healthcheck: true };
         node.handle_runtime_event(RuntimeEvent::Found(discovered(id, running)), start);
     }
 
@@ -216,7 +220,7 @@ fn a_restart_without_the_engine_keeps_running_containers_in_service() {
 }
 
 fn running_at(since: Timestamp, address: &str) -> Condition {
-    Condition::Running { address: socket(address), since, has_check: false }
+    Condition::Running { address: socket(address), since, has_healthcheck: false }
 }
 
 /// Two serving replicas, discovered at the addresses in the checkpoint's tables.
@@ -231,7 +235,7 @@ fn two_serving_replicas(start: Timestamp) -> Harness {
     assert_eq!(node.poll_timeout().unwrap().0, start + DISCOVERY_WAIT_MAX);
 
     node.handle_runtime_event(
-        RuntimeEvent::All(vec![
+        RuntimeEvent::ReplicaList(vec![
             discovered(1, running_at(start, FIRST_ADDRESS)),
             discovered(2, running_at(start, SECOND_ADDRESS)),
         ]),
@@ -288,8 +292,10 @@ fn a_container_with_a_reassigned_address_gets_no_requests_for_its_previous_owner
     let mut harness = two_serving_replicas(now);
     // Both are taken off their network, and put back in the other order.
     for replica in [1, 2] {
-        harness
-            .handle_event(RuntimeEvent::Running { replica: ReplicaId(replica), address: None, has_check: false }, now);
+        harness.handle_event(
+            RuntimeEvent::Running { replica: ReplicaId(replica), address: None, has_healthcheck: false },
+            now,
+        );
         assert!(!harness.routed().contains_key(&replica));
         let report = harness.report(replica);
         let container = format!("orca-shop-web-r{replica}-r{replica}");
@@ -306,7 +312,7 @@ fn a_container_with_a_reassigned_address_gets_no_requests_for_its_previous_owner
 
     // The replica has a new address but has not responded there yet.
     harness.handle_event(
-        RuntimeEvent::Running { replica: ReplicaId(2), address: socket(FIRST_ADDRESS), has_check: false },
+        RuntimeEvent::Running { replica: ReplicaId(2), address: socket(FIRST_ADDRESS), has_healthcheck: false },
         later,
     );
     assert!(harness.routed().is_empty());
@@ -320,7 +326,7 @@ fn a_container_with_a_reassigned_address_gets_no_requests_for_its_previous_owner
     // The node corrects its tables without a leader.
     assert_eq!(harness.routed(), BTreeMap::from([(2, FIRST_ADDRESS.to_owned())]));
     harness.handle_event(
-        RuntimeEvent::Running { replica: ReplicaId(1), address: socket(SECOND_ADDRESS), has_check: false },
+        RuntimeEvent::Running { replica: ReplicaId(1), address: socket(SECOND_ADDRESS), has_healthcheck: false },
         retry_at,
     );
     assert_eq!(harness.routed(), BTreeMap::from([(1, SECOND_ADDRESS.to_owned()), (2, FIRST_ADDRESS.to_owned())]));
@@ -339,7 +345,7 @@ fn a_container_that_cannot_be_inspected_after_a_restart_gets_no_requests_until_i
     let node = Reconciler::new(Some(checkpoint), now);
     let mut harness = Harness { node, tables: Arc::default(), listeners: listeners.into() };
     harness.handle_event(
-        RuntimeEvent::All(vec![discovered(1, unreadable()), discovered(2, running_at(now, FIRST_ADDRESS))]),
+        RuntimeEvent::ReplicaList(vec![discovered(1, unreadable()), discovered(2, running_at(now, FIRST_ADDRESS))]),
         now,
     );
     assert_eq!(harness.routed(), BTreeMap::from([(2, FIRST_ADDRESS.to_owned())]));
@@ -372,7 +378,7 @@ fn the_replica_list_reveals_changes_during_a_gap_in_events() {
     let mut harness = two_serving_replicas(now);
     let later = now + Duration::from_secs(9);
     harness.handle_event(
-        RuntimeEvent::All(vec![
+        RuntimeEvent::ReplicaList(vec![
             discovered(1, running_at(now, SECOND_ADDRESS)),
             discovered(2, running_at(now, FIRST_ADDRESS)),
         ]),
@@ -385,7 +391,7 @@ fn the_replica_list_reveals_changes_during_a_gap_in_events() {
     let mut harness = two_serving_replicas(now);
     harness.listeners.clear();
     harness.handle_event(
-        RuntimeEvent::All(vec![
+        RuntimeEvent::ReplicaList(vec![
             discovered(1, running_at(later, FIRST_ADDRESS)),
             discovered(2, running_at(now, SECOND_ADDRESS)),
         ]),
@@ -415,15 +421,16 @@ fn an_address_event_during_a_start_overrides_the_start_result() {
 
     let start = start.expect("the replica restarts immediately");
     harness.node.handle_runtime_event(
-        RuntimeEvent::Running { replica: ReplicaId(1), address: socket(FIRST_ADDRESS), has_check: false },
+        RuntimeEvent::Running { replica: ReplicaId(1), address: socket(FIRST_ADDRESS), has_healthcheck: false },
         now,
     );
-    harness
-        .node
-        .handle_runtime_event(RuntimeEvent::Running { replica: ReplicaId(1), address: None, has_check: false }, now);
+    harness.node.handle_runtime_event(
+        RuntimeEvent::Running { replica: ReplicaId(1), address: None, has_healthcheck: false },
+        now,
+    );
     harness.node.handle_finished(
         start,
-        ActionResult::Started { address: socket(FIRST_ADDRESS), has_check: false },
+        ActionResult::Started { address: socket(FIRST_ADDRESS), has_healthcheck: false },
         now,
     );
     harness.run_actions(now);
@@ -482,7 +489,7 @@ fn tables_are_acknowledged_once_the_predecessor_stops_routing() {
 fn a_restarting_node_loads_its_modules_before_it_applies_tables() {
     let start = Timestamp(1_000);
     let mut checkpoint = desired(1);
-    checkpoint.replicas.insert(ReplicaId(1), Arc::new(job(&[])));
+    checkpoint.replicas.insert(ReplicaId(1), Arc::new(module_replica(&[])));
     let mut node = Reconciler::new(Some(checkpoint), start);
     let action = node.poll_action().expect("the fetch starts immediately");
     assert!(matches!(action.task, Task::Fetch { .. }), "{:?}", action.task);
@@ -505,12 +512,12 @@ fn a_restarting_node_loads_its_modules_before_it_applies_tables() {
     let created = node.poll_action().expect("the module is created");
     node.handle_finished(created.id, ActionResult::Created, later);
     let started = node.poll_action().expect("it is started");
-    node.handle_finished(started.id, ActionResult::Started { address: None, has_check: false }, later);
+    node.handle_finished(started.id, ActionResult::Started { address: None, has_healthcheck: false }, later);
     assert!(next_tables(&mut node).is_some());
 }
 
 #[test]
-fn a_module_that_is_never_loaded_does_not_keep_the_others_from_being_served() {
+fn a_module_that_never_loads_delays_the_tables_only_until_a_timeout() {
     let start = Timestamp(1_000);
     let container = container();
     // Running containers wait for a module no longer than for a first report. Otherwise a longer wait is harmless.
@@ -520,7 +527,7 @@ fn a_module_that_is_never_loaded_does_not_keep_the_others_from_being_served() {
         (Some(container), true, MODULE_WAIT_MAX),
     ] {
         let mut checkpoint = desired(1);
-        checkpoint.replicas.insert(ReplicaId(1), Arc::new(job(&[])));
+        checkpoint.replicas.insert(ReplicaId(1), Arc::new(module_replica(&[])));
         checkpoint.replicas.extend(other_replica.map(|container| (ReplicaId(2), Arc::new(container))));
         let mut node = Reconciler::new(Some(checkpoint), start);
         node.handle_predecessor_counters(
@@ -545,8 +552,8 @@ fn discover_with_check(desired: DesiredReplica, start: Timestamp) -> (Reconciler
     let mut node = Reconciler::new(Some(checkpoint), start);
     let (tables, number) = next_tables(&mut node).unwrap();
     node.handle_finished(tables, ActionResult::Applied { number, generation: Generation(1) }, start);
-    let running = Condition::Running { address: None, since: start, has_check: true };
-    node.handle_runtime_event(RuntimeEvent::All(vec![discovered(1, running)]), start);
+    let running = Condition::Running { address: None, since: start, has_healthcheck: true };
+    node.handle_runtime_event(RuntimeEvent::ReplicaList(vec![discovered(1, running)]), start);
     let probe = next_probe(&mut node).expect("the check is queried immediately");
     (node, probe)
 }
@@ -588,14 +595,14 @@ fn the_check_of_an_image_is_the_readiness_probe_of_a_container_that_has_no_other
     assert_eq!((check.as_str(), observed), (health::IMAGE_HEALTHCHECK_TEXT, check_failure(1)));
 
     // The engine reports that the check passes, and later that it fails. Each event triggers an immediate query.
-    node.handle_runtime_event(RuntimeEvent::Checked { replica: ReplicaId(1) }, start);
+    node.handle_runtime_event(RuntimeEvent::HealthcheckChanged { replica: ReplicaId(1) }, start);
     let probe = next_probe(&mut node).unwrap();
     node.handle_finished(probe, ActionResult::Probed(Ok(())), start);
     assert_eq!(phase(&node), Phase::Ready);
-    node.handle_runtime_event(RuntimeEvent::Checked { replica: ReplicaId(1) }, start);
+    node.handle_runtime_event(RuntimeEvent::HealthcheckChanged { replica: ReplicaId(1) }, start);
     let probe = next_probe(&mut node).unwrap();
     // The status changes again during the query, so the result may be stale.
-    node.handle_runtime_event(RuntimeEvent::Checked { replica: ReplicaId(1) }, start);
+    node.handle_runtime_event(RuntimeEvent::HealthcheckChanged { replica: ReplicaId(1) }, start);
     node.handle_finished(probe, ActionResult::Probed(Err(check_failure(1))), start);
     assert_eq!(phase(&node), Phase::Unready);
     let probe = next_probe(&mut node).expect("the check is queried again");
@@ -616,13 +623,13 @@ fn an_unresponsive_engine_does_not_change_readiness() {
         (now, _) = node.poll_timeout().expect("another query is scheduled");
         node.handle_timeout(now);
         let probe = next_probe(&mut node).unwrap();
-        node.handle_finished(probe, ActionResult::Unprobed, now);
+        node.handle_finished(probe, ActionResult::ProbeNotRun, now);
         assert_eq!(phase(&node), Phase::Ready);
     }
 
     // After a gap in the engine's events, the check is queried immediately.
-    let running = Condition::Running { address: None, since: start, has_check: true };
-    node.handle_runtime_event(RuntimeEvent::All(vec![discovered(1, running)]), now);
+    let running = Condition::Running { address: None, since: start, has_healthcheck: true };
+    node.handle_runtime_event(RuntimeEvent::ReplicaList(vec![discovered(1, running)]), now);
     assert!(next_probe(&mut node).is_some());
 }
 
@@ -635,11 +642,11 @@ fn a_configured_readiness_probe_replaces_the_image_check_until_it_is_removed() {
     let mut node = Reconciler::new(Some(checkpoint), start);
     let (tables, number) = next_tables(&mut node).unwrap();
     node.handle_finished(tables, ActionResult::Applied { number, generation: Generation(1) }, start);
-    let running = Condition::Running { address: None, since: start, has_check: true };
-    node.handle_runtime_event(RuntimeEvent::All(vec![discovered(1, running)]), start);
+    let running = Condition::Running { address: None, since: start, has_healthcheck: true };
+    node.handle_runtime_event(RuntimeEvent::ReplicaList(vec![discovered(1, running)]), start);
     let Action { id, task } = node.poll_action().unwrap();
     assert!(matches!(&task, Task::Probe { probe, .. } if probe.check == Check::Tcp), "{task:?}");
-    node.handle_runtime_event(RuntimeEvent::Checked { replica: ReplicaId(1) }, start);
+    node.handle_runtime_event(RuntimeEvent::HealthcheckChanged { replica: ReplicaId(1) }, start);
     node.handle_finished(id, ActionResult::Probed(Ok(())), start);
     assert!(node.poll_action().is_none(), "the image's check is not queried");
 
@@ -660,7 +667,7 @@ fn an_unreadable_container_does_not_count_as_removed() {
     assert!(next_tables(&mut node).is_some());
 
     node.handle_runtime_event(
-        RuntimeEvent::All(vec![discovered(1, unreadable()), discovered(2, Condition::Created)]),
+        RuntimeEvent::ReplicaList(vec![discovered(1, unreadable()), discovered(2, Condition::Created)]),
         start,
     );
     assert!(node.poll_action().is_none(), "it may run, and have the volume that the other one needs");
@@ -671,12 +678,12 @@ fn an_unreadable_container_does_not_count_as_removed() {
     let busy = Cause::VolumeBusy { volume: "job/data".to_owned(), by: ReplicaId(1) };
     assert_eq!(phase_and_cause(&node, 2).1, Some(busy));
 
-    let running = Condition::Running { address: None, since: Timestamp(1_000), has_check: false };
+    let running = Condition::Running { address: None, since: Timestamp(1_000), has_healthcheck: false };
     node.handle_runtime_event(RuntimeEvent::Found(discovered(1, running)), start);
     assert_eq!(phase_and_cause(&node, 1), (Phase::Ready, None));
     // A replica that is unreadable after a gap is not considered gone either.
     node.handle_runtime_event(
-        RuntimeEvent::All(vec![discovered(1, unreadable()), discovered(2, Condition::Created)]),
+        RuntimeEvent::ReplicaList(vec![discovered(1, unreadable()), discovered(2, Condition::Created)]),
         start,
     );
     assert_eq!(phase_and_cause(&node, 1), (Phase::Ready, None));
@@ -691,7 +698,10 @@ fn an_unreadable_container_is_unrouted_and_stopped_before_its_removal() {
     checkpoint.replicas.insert(ReplicaId(1), Arc::new(DesiredReplica { phase: DesiredPhase::Stop, ..container() }));
     let mut node = Reconciler::new(Some(checkpoint), start);
     let (tables, number) = next_tables(&mut node).unwrap();
-    node.handle_runtime_event(RuntimeEvent::All(vec![discovered(1, unreadable()), discovered(7, unreadable())]), start);
+    node.handle_runtime_event(
+        RuntimeEvent::ReplicaList(vec![discovered(1, unreadable()), discovered(7, unreadable())]),
+        start,
+    );
     assert!(node.poll_action().is_none(), "the proxy may still send it requests");
 
     node.handle_finished(tables, ActionResult::Applied { number, generation: Generation(1) }, start);
@@ -715,7 +725,7 @@ fn run_one_off(checkpoint: bool, condition: Option<Condition>) -> (Reconciler, V
     desired.replicas.insert(ReplicaId(1), Arc::new(DesiredReplica { phase: DesiredPhase::RunOnce, ..container() }));
     let mut node = Reconciler::new(checkpoint.then(|| desired.clone()), now);
     node.handle_runtime_event(
-        RuntimeEvent::All(condition.map(|condition| discovered(1, condition)).into_iter().collect()),
+        RuntimeEvent::ReplicaList(condition.map(|condition| discovered(1, condition)).into_iter().collect()),
         now,
     );
     node.handle_desired_state(desired, now);
@@ -730,7 +740,7 @@ fn run_one_off(checkpoint: bool, condition: Option<Condition>) -> (Reconciler, V
             // The container was created earlier and no longer exists.
             Task::Create { .. } if checkpoint => ("create", ActionResult::Failed(Cause::Lost)),
             Task::Create { .. } => ("create", ActionResult::Created),
-            Task::Start { .. } => ("start", ActionResult::Started { address: None, has_check: true }),
+            Task::Start { .. } => ("start", ActionResult::Started { address: None, has_healthcheck: true }),
             other => panic!("{other:?}"),
         };
         tasks.extend(Some(name.to_owned()).filter(|name| !name.is_empty()));

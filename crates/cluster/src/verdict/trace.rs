@@ -1,4 +1,5 @@
-//! Finds a change in the history of a service that has changed again since.
+//! Finds the rollout that decides a change that a client waits for, if the service has changed again since. A *receipt*
+//! is the stored summary of a finished rollout.
 //!
 //! A status shows only the current rollout and the last receipt. A later `restart` hides the awaited receipt, and a `scale`
 //! during the rollout continues it under a new revision number. Neither undoes the awaited change.
@@ -131,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn a_deploy_ends_as_the_rollout_that_a_scale_continued() {
+    fn a_deploy_gets_the_verdict_of_its_rollout_after_scaling_changed_the_revision_number() {
         assert_eq!(
             verdict(DEPLOY, (6, Some(6)), &SCALES, &[]),
             Verdict::InProgress,
@@ -158,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn a_scale_continues_the_revision_whose_replicas_it_keeps() {
+    fn a_revision_that_changes_only_the_count_is_a_rescale_of_its_predecessor() {
         let mut state = State::default();
         deploy(&mut state, "shop", "[[service]]\nname = \"web\"\nimage = \"web:1\"\n");
         let web: ServiceName = "shop/web".parse().unwrap();

@@ -115,7 +115,7 @@ impl Converter<'_> {
                 continue;
             };
             let reference = self.secrets.reference(name, value.as_deref(), service);
-            self.mounts.unused.remove(&format!("secrets.{source}"));
+            self.mounts.unused_declarations.remove(&format!("secrets.{source}"));
             for option in
                 item.map().unwrap_or_default().iter().filter(|entry| entry.key != "source" && entry.key != "target")
             {

@@ -1,7 +1,7 @@
 //! Converts the process settings, container options and host privileges of a service.
 
 use orca_config::toml::Kind;
-use orca_model::spec::container::is_special;
+use orca_model::spec::container::is_non_default_capability;
 use orca_model::spec::device::Device;
 
 use super::Converter;
@@ -234,8 +234,8 @@ impl Converter<'_> {
             if !names.is_empty() {
                 let names: Vec<String> = names.iter().map(|(text, _)| capability_name(text)).collect();
                 if key == "cap_add" {
-                    let special = names.iter().filter(|name| is_special(name));
-                    self.mounts.allowances.extend(special.map(|name| format!("cap:{name}")));
+                    let special = names.iter().filter(|name| is_non_default_capability(name));
+                    self.mounts.required_host_access.extend(special.map(|name| format!("cap:{name}")));
                 }
                 table.set(key, Item::texts(names));
             }
@@ -243,7 +243,7 @@ impl Converter<'_> {
 
         if fields.bool("privileged", self.report) == Some(true) {
             table.set("privileged", Item::Bool(true));
-            self.mounts.allowances.insert("privileged".to_owned());
+            self.mounts.required_host_access.insert("privileged".to_owned());
         }
 
         let Some(entry) = fields.take("network_mode") else { return };
@@ -251,7 +251,7 @@ impl Converter<'_> {
         match entry.node.text().map(Text::expanded).as_deref() {
             Some("host") => {
                 table.set("network", Item::text("host"));
-                self.mounts.allowances.insert("network".to_owned());
+                self.mounts.required_host_access.insert("network".to_owned());
             }
             Some("bridge" | "default") => {
                 let remark = Section::Service.key("networks").map_or("", |key| key.remark);
@@ -268,7 +268,7 @@ impl Converter<'_> {
         }
     }
 
-    /// Accounts for the keys that [`crate::names`] has read, and for the other network settings.
+    /// Writes the service's aliases, marks the keys that declare them as consumed, and reports other network settings.
     pub(super) fn convert_networks(&mut self, fields: &mut Fields<'_>, service: &str, table: &mut Table) {
         if let Some(aliases) = self.aliases.remove(service) {
             table.set("aliases", Item::texts(aliases));
@@ -300,7 +300,7 @@ impl Converter<'_> {
                     .map_or_else(|| parts.into_iter().flatten().collect::<Vec<_>>().join(":"), Text::expanded);
                 let text = text.replace("/:", ":").trim_end_matches('/').to_owned();
                 if Device::of(&text).is_valid() {
-                    self.mounts.allowances.insert(format!("device:{}", Device::of(&text).host));
+                    self.mounts.required_host_access.insert(format!("device:{}", Device::of(&text).host));
                     devices.push(text);
                 } else {
                     let note = format!("`{}` is omitted: only paths below /dev can be mapped", printable(&text));
@@ -315,7 +315,7 @@ impl Converter<'_> {
 
         if let Some(entry) = fields.take("sysctls") {
             let pairs = self.convert_mapping(entry, &fields.key("sysctls"), "value");
-            self.mounts.allowances.extend(pairs.iter().map(|(name, _)| format!("sysctl:{name}")));
+            self.mounts.required_host_access.extend(pairs.iter().map(|(name, _)| format!("sysctl:{name}")));
             table.set_table("sysctls", pairs);
         }
     }

@@ -42,7 +42,7 @@ impl Converter<'_> {
 
             fields.finish(self.report);
             if !self.names.contains(key) {
-                if self.unselected.contains(key) {
+                if self.unselected_services.contains(key) {
                     let text = "the dependency is ignored: its profile is not selected";
                     self.report.note(NoteSeverity::Changed, &path, *key_span, text);
                 } else if is_required {
@@ -113,7 +113,7 @@ impl Converter<'_> {
         let key = fields.key("healthcheck");
         let mut probe = Fields::new(&entry.node, Section::Probe, &key, self.report);
         let is_disabled = probe.bool("disable", self.report) == Some(true);
-        let test = self.read_test(&mut probe, name);
+        let test = self.read_healthcheck_command(&mut probe, name);
         let mut entries = Vec::new();
 
         if let Some(Some(mut exec)) = test
@@ -123,7 +123,7 @@ impl Converter<'_> {
             entries.push(("exec".to_owned(), Item::texts(exec)));
         }
 
-        let is_off = is_disabled || test_is_none(&entry.node);
+        let is_off = is_disabled || is_test_set_to_none(&entry.node);
 
         let expected = "a duration of up to an hour, such as 30s";
         for (compose_key, orca_key, minimum) in [("interval", "interval_secs", 0.1), ("timeout", "timeout_secs", 0.01)]
@@ -170,8 +170,9 @@ impl Converter<'_> {
         }
     }
 
-    /// Reads the probe's command. Returns `Some(None)` for `NONE`, and `None` if the key is absent or invalid.
-    fn read_test(&mut self, probe: &mut Fields<'_>, name: &str) -> Option<Option<Vec<String>>> {
+    /// Reads the command in `healthcheck.test`. Returns `Some(None)` for `NONE`, and `None` if the key is absent or
+    /// invalid.
+    fn read_healthcheck_command(&mut self, probe: &mut Fields<'_>, name: &str) -> Option<Option<Vec<String>>> {
         let entry = probe.take("test")?;
         if let Some(text) = entry.node.text() {
             let line = self.secrets.convert_argument(text, name);
@@ -200,7 +201,7 @@ fn parse_probe_duration(text: &str) -> Option<f64> {
     seconds(text).filter(|duration| *duration <= DURATION_SECS_MAX)
 }
 
-fn test_is_none(healthcheck: &Node) -> bool {
+fn is_test_set_to_none(healthcheck: &Node) -> bool {
     match healthcheck.get("test").map(|test| &test.value) {
         Some(Value::List(items)) => items.first().and_then(Node::text).is_some_and(|text| text.expanded() == "NONE"),
         _ => false,

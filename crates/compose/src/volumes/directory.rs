@@ -1,8 +1,8 @@
-//! Decides how a project directory that services mount reaches the cluster.
+//! Decides how a bind-mounted directory of a Compose project is deployed: as a volume, or as files in the service spec.
 //!
-//! Whether a directory is data depends only on the Compose file, never on its content, so no deploy hides what
-//! containers have written. The decision covers all of its mounts, because services that share a directory must keep
-//! sharing it.
+//! Whether a directory becomes a writable volume depends only on the Compose file, not on its content, so no deploy
+//! hides what containers have written. The decision covers all of its mounts, because services that share a directory
+//! must keep sharing it.
 
 use std::collections::BTreeMap;
 
@@ -38,22 +38,22 @@ const CONFIGURATION_DIRECTORIES: [&str; 19] = [
 const PLACEHOLDERS: [&str; 3] = [".gitignore", ".gitkeep", ".keep"];
 /// The maximum number of directories that are examined below one mount. Links may form a cycle.
 const DIRECTORIES_MAX: usize = 64;
-/// This leaves space in a volume's name for a checksum and a fingerprint.
+/// The longest part of a volume's name that is derived from the path. It leaves space for a checksum and a digest.
 const STEM_LENGTH_MAX: usize = 40;
 
 #[derive(Debug, PartialEq, Eq)]
-pub enum Placement<'a> {
-    /// A container may write to it. It is part of the volume that replaces `root`.
+pub enum DirectoryStorage<'a> {
+    /// A container may write to the directory. It becomes `subpath` of the volume that replaces the directory `root`.
     Data { root: &'a str, subpath: &'a str },
-    /// Containers only read it, and its files, relative to it, are part of the deploy.
+    /// Containers only read the directory, and these files below it are embedded in the service spec.
     Embedded(Vec<String>),
-    /// Containers only read it, but it does not fit into the deploy.
+    /// Containers only read the directory, but it cannot be embedded, so it becomes a read-only volume.
     ReadOnly,
 }
 
 /// The bind mounts of all services, by their source.
 #[derive(Debug, Default)]
-pub struct Binds(BTreeMap<String, Vec<Access>>);
+pub struct BindMounts(BTreeMap<String, Vec<Access>>);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Access {
@@ -62,7 +62,7 @@ enum Access {
     Writable,
 }
 
-impl Binds {
+impl BindMounts {
     pub fn add(&mut self, source: String, target: &str, read_only: bool) {
         let access = match CONFIGURATION_DIRECTORIES.iter().any(|prefix| format!("{target}/").starts_with(prefix)) {
             _ if read_only => Access::ReadOnly,
@@ -72,19 +72,19 @@ impl Binds {
         self.0.entry(source).or_default().push(access);
     }
 
-    pub fn placement<'a>(&self, path: &'a str, files: &dyn Files) -> Placement<'a> {
+    pub fn storage_for<'a>(&self, path: &'a str, files: &dyn Files) -> DirectoryStorage<'a> {
         let parents = path.match_indices('/').map(|(slash, _)| (&path[..slash], &path[slash + 1..]));
         let mut roots =
             parents.filter(|(root, _)| can_be_volume_root(root) && self.0.contains_key(*root)).chain([(path, "")]);
-        match roots.find(|(root, _)| self.has_data(root)) {
-            Some((root, subpath)) => Placement::Data { root, subpath },
-            None if files.kind(path) == PathKind::Missing => Placement::Embedded(Vec::new()),
-            None => text_files(path, files).map_or(Placement::ReadOnly, Placement::Embedded),
+        match roots.find(|(root, _)| self.needs_writable_volume(root)) {
+            Some((root, subpath)) => DirectoryStorage::Data { root, subpath },
+            None if files.kind(path) == PathKind::Missing => DirectoryStorage::Embedded(Vec::new()),
+            None => text_files(path, files).map_or(DirectoryStorage::ReadOnly, DirectoryStorage::Embedded),
         }
     }
 
     /// Whether a container may write to this directory, or to one that shares its volume.
-    fn has_data(&self, root: &str) -> bool {
+    fn needs_writable_volume(&self, root: &str) -> bool {
         self.0.iter().any(|(path, accesses)| {
             let is_within = path == root || can_be_volume_root(root) && path.starts_with(&format!("{root}/"));
             is_within && may_be_written(accesses)

@@ -9,7 +9,7 @@ fn convert_with_labels(labels: &[&str]) -> (String, String) {
 }
 
 #[test]
-fn a_port_on_one_address_is_not_published() {
+fn a_port_bound_to_a_specific_host_address_is_not_published() {
     for port in ["10.0.0.5:5432:5432", "192.168.1.2:8080:80", "[fd00::1]:53:53/udp", "203.0.113.7:80:80"] {
         let (text, notes) = converted(&format!("services: {{a: {{image: a, ports: ['{port}']}}}}"));
         assert!(!text.contains("expose") && !text.contains("domain"), "{text}");
@@ -51,7 +51,7 @@ fn a_route_keeps_its_session_affinity() {
 }
 
 #[test]
-fn a_route_whose_restriction_cannot_be_converted_is_withheld() {
+fn a_route_is_not_imported_if_its_access_restriction_cannot_be_converted() {
     const RULE: &str = "routers.a.rule=Host(`a.example.com`)";
     const MIDDLEWARE: &str = "routers.a.middlewares=m";
     for labels in [
@@ -72,7 +72,7 @@ fn a_route_whose_restriction_cannot_be_converted_is_withheld() {
 }
 
 #[test]
-fn a_route_that_the_proxy_did_not_publish_is_withheld() {
+fn a_route_is_not_imported_if_traefik_did_not_serve_it_publicly() {
     const WEB: &str = "web: {image: a, expose: [81], labels: ['traefik.http.routers.a.rule=Host(`a.example.com`)']}";
     for (proxy, is_published) in [
         ("ports: ['10.0.0.5:443:443']", false),

@@ -59,7 +59,7 @@ fn configuration_files_are_embedded_and_a_host_directory_is_created() {
 }
 
 #[test]
-fn a_writable_directory_is_the_same_volume_with_any_content() {
+fn a_writable_directory_gets_the_same_volume_whether_or_not_it_is_empty() {
     let file = "services: {a: {image: a, volumes: ['./db:/etc/app/']}}";
     let empty = import_text(file, &MemoryFiles(BTreeMap::from([("db/.gitkeep", "")]))).unwrap();
     let filled = import_text(file, &MemoryFiles(BTreeMap::from([("db/rows", "1")]))).unwrap();
@@ -177,7 +177,7 @@ fn a_long_port_range_needs_cluster_version_2() {
 }
 
 #[test]
-fn a_dependency_on_the_start_of_a_job_is_reported() {
+fn a_dependency_on_a_job_without_a_completion_condition_is_ignored_with_a_note() {
     let (_, notes) = converted("services: {migrate: {image: a, command: up}, web: {image: a, depends_on: [migrate]}}");
     assert_contains(&notes, &["services.web.depends_on.migrate: the dependency is ignored"]);
 }

@@ -12,7 +12,7 @@ fn fixtures() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures")
 }
 
-fn check(name: &str, file: &str) {
+fn assert_fixture_imports(name: &str, file: &str) {
     let path = fixtures().join(name);
     let text = std::fs::read_to_string(path.join(file)).expect("the fixture exists");
     let sources = vec![SourceFile { name: file.to_owned(), text }];
@@ -36,30 +36,30 @@ fn check(name: &str, file: &str) {
 
 #[test]
 fn a_migration_job_and_built_images_are_imported() {
-    check("restaurant", "compose.yaml");
+    assert_fixture_imports("restaurant", "compose.yaml");
 }
 
 #[test]
 fn ssh_and_http_ports_and_an_added_capability_are_imported() {
-    check("radio", "docker-compose.yml");
+    assert_fixture_imports("radio", "docker-compose.yml");
 }
 
 #[test]
 fn anchors_an_executable_file_and_a_shared_volume_are_imported() {
-    check("invoices", "compose.yaml");
+    assert_fixture_imports("invoices", "compose.yaml");
 }
 
 #[test]
 fn configuration_files_ulimits_and_traefik_labels_are_imported() {
-    check("weather", "compose.yml");
+    assert_fixture_imports("weather", "compose.yml");
 }
 
 #[test]
 fn extends_with_override_tags_and_profiles_is_imported() {
-    check("library", "docker-compose.yml");
+    assert_fixture_imports("library", "docker-compose.yml");
 }
 
 #[test]
 fn host_directories_from_variables_and_extends_across_files_are_imported() {
-    check("printshop", "docker-compose.yml");
+    assert_fixture_imports("printshop", "docker-compose.yml");
 }

@@ -3,7 +3,7 @@
 use crate::support::{MemoryFiles, import_text, notes};
 
 #[test]
-fn calling_a_second_port_needs_no_placement() {
+fn a_second_internal_port_is_reported_as_reachable_without_a_placement_constraint() {
     let text = "services:\n  api:\n    image: a\n    ports: ['8080:80']\n    expose: ['9000', '9001']\n  \
                 web:\n    image: a\n    environment:\n      API_URL: http://api:9000\n";
     let imported = import_text(text, &MemoryFiles::default()).unwrap_or_else(|problems| panic!("{problems:#?}"));

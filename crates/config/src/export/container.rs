@@ -93,7 +93,7 @@ fn log_limits_table(LogLimits { max_size, max_files }: LogLimits) -> Section {
 fn file_table(File { path, content, mode, owner }: &File) -> Section {
     let mut table = Section::default();
     table.set("path", path.as_str());
-    table.set_optional("mode", (*mode != File::MODE).then(|| format!("{mode:04o}")));
+    table.set_optional("mode", (*mode != File::DEFAULT_MODE).then(|| format!("{mode:04o}")));
     table.set_unless_default("owner", owner.to_string(), Owner::default().to_string());
     table.set("content", content.as_str());
     table

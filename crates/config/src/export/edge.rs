@@ -9,7 +9,7 @@ use orca_model::spec::edge::{
 use orca_model::spec::{Edge, PortLimits};
 use toml::Value;
 
-use super::section::{Section, prefix, size};
+use super::section::{Section, format_path_prefix, size};
 
 /// `port_limits` are those of the exposed ports, which share the key `rate_limit` with the proxy's limit.
 pub(super) fn write(table: &mut Section, service: &Label, edge: &Edge, port_limits: PortLimits) {
@@ -54,7 +54,7 @@ pub(super) fn write(table: &mut Section, service: &Label, edge: &Edge, port_limi
 
     let mut pages = Section::default();
     for key in error_pages.keys() {
-        pages.set(key, page_file(service, key));
+        pages.set(key, error_page_file_name(service, key));
     }
 
     table.set_inline("error_pages", pages);
@@ -82,7 +82,7 @@ pub(super) fn write(table: &mut Section, service: &Label, edge: &Edge, port_limi
 }
 
 /// The name of an error page's file. The key is a validated status code or `maintenance`.
-pub(super) fn page_file(service: &Label, key: &str) -> String {
+pub(super) fn error_page_file_name(service: &Label, key: &str) -> String {
     format!("{service}.{key}.html")
 }
 
@@ -99,17 +99,17 @@ fn redirect(Redirect { from, to, status }: &Redirect) -> Value {
     let mut table = Section::default();
     match from {
         RedirectFrom::Host(text) | RedirectFrom::Path(text) => table.set("from", text.as_str()),
-        RedirectFrom::Prefix(path) => table.set("from", prefix(path)),
+        RedirectFrom::Prefix(path) => table.set("from", format_path_prefix(path)),
     }
     table.set("to", to.as_str());
-    table.set_unless_default("status", u32::from(*status), u32::from(Redirect::STATUS));
+    table.set_unless_default("status", u32::from(*status), u32::from(Redirect::DEFAULT_STATUS));
     table.into_value()
 }
 
 fn port_route(PortRoute { domain, path, port, protocol }: &PortRoute) -> Value {
     let mut table = Section::default();
     table.set_optional("domain", domain.as_deref());
-    table.set("path", prefix(path));
+    table.set("path", format_path_prefix(path));
     table.set("port", u32::from(*port));
     table.set_unless_default("protocol", protocol.name(), Protocol::default().name());
     table.into_value()

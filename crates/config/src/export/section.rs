@@ -119,6 +119,6 @@ pub(super) fn size(Memory(bytes): Memory) -> String {
 }
 
 /// Formats a stored path prefix as a pattern such as `/api/*`.
-pub(super) fn prefix(path: &str) -> String {
+pub(super) fn format_path_prefix(path: &str) -> String {
     format!("{}/*", path.trim_end_matches('/'))
 }

@@ -14,7 +14,7 @@ use orca_model::spec::{
 };
 use toml::Value;
 
-use super::section::{Section, prefix, seconds, size};
+use super::section::{Section, format_path_prefix, seconds, size};
 use super::{container, edge};
 
 pub(super) fn section(service: &Service) -> Section {
@@ -186,7 +186,7 @@ fn write_routes(table: &mut Section, service: &Service) {
 
     let paths: BTreeSet<&str> = routes.iter().map(|route| route.path.as_str()).collect();
     if domains.is_empty() || paths.iter().any(|path| *path != "/") {
-        table.set_strings("routes", paths.into_iter().map(prefix));
+        table.set_strings("routes", paths.into_iter().map(format_path_prefix));
     }
 }
 
@@ -259,7 +259,7 @@ fn probe_table(probe: &Probe, default_interval: Duration) -> Section {
         Check::Tcp => table.set("tcp", true),
         Check::Exec(command) => table.set_strings("exec", command),
         Check::Grpc => table.set("grpc", true),
-        // Only nodes create this check.
+        // A node derives this check from the image's HEALTHCHECK, so it has no form in a file.
         Check::ImageHealthcheck => return table,
     }
 
@@ -364,7 +364,7 @@ fn volume_table(Volume { source, path, subpath, backup, read_only }: &Volume) ->
     table
 }
 
-fn backup_table(ServiceBackup { before, pause, check, check_timeout }: &ServiceBackup) -> Section {
+fn backup_table(ServiceBackup { pre_backup_command: before, pause, check, check_timeout }: &ServiceBackup) -> Section {
     let mut table = Section::default();
     table.set_strings("before", before);
     table.set_optional("pause_secs", pause.map(seconds));

@@ -126,7 +126,7 @@ const SEPARATORS: &[&str] = &["and", "plus", "also", "behind", "und", "et"];
 const HEALTH_FILLERS: &[&str] = &["check", "checks", "endpoint", "path", "probe", "at", "on", "is"];
 
 /// Words that change nothing.
-const FILLERS: &[&str] = &[
+const FILLER_WORDS: &[&str] = &[
     "just",
     "only",
     "simple",
@@ -535,7 +535,7 @@ pub fn read(description: &str) -> (Vec<DescribedService>, Vec<String>) {
     let words = split_words(&description.to_lowercase());
     let mut parser = DescriptionParser {
         services: Vec::new(),
-        pending: DescribedService::new(Kind::Web, None),
+        leading_attributes: DescribedService::new(Kind::Web, None),
         unrecognized: Vec::new(),
         count: None,
         name: None,
@@ -580,8 +580,8 @@ pub fn read(description: &str) -> (Vec<DescribedService>, Vec<String>) {
         }
 
         // A number is the replica count only of the service directly after it.
-        let is_between = FILLERS.contains(&word) && !SEPARATORS.contains(&word) || parser.name.is_some();
-        if count.is_some() && parser.count == count && !is_between {
+        let keeps_pending_count = FILLER_WORDS.contains(&word) && !SEPARATORS.contains(&word) || parser.name.is_some();
+        if count.is_some() && parser.count == count && !keeps_pending_count {
             parser.unrecognized.extend(parser.count.take().map(|count| count.to_string()));
         }
     }
@@ -702,7 +702,7 @@ fn is_image_char(c: char) -> bool {
 struct DescriptionParser {
     services: Vec<DescribedService>,
     /// The attributes that precede the first service.
-    pending: DescribedService,
+    leading_attributes: DescribedService,
     unrecognized: Vec<String>,
     /// A number that may be the replica count of the next service.
     count: Option<u32>,
@@ -715,7 +715,7 @@ struct DescriptionParser {
 impl DescriptionParser {
     /// Whether the current words describe a job, so that a number may be a time of day.
     fn is_about_job(&self) -> bool {
-        self.pending.schedule_parts.is_specified()
+        self.leading_attributes.schedule_parts.is_specified()
             || self.services.last().is_some_and(|service| service.kind == Kind::Job)
     }
 
@@ -728,7 +728,7 @@ impl DescriptionParser {
     /// Adds a schedule phrase to the last or the next job, as in "a job every night" and "a nightly job".
     fn add_schedule(&mut self, schedule_parts: ScheduleParts, words: &[String]) {
         let job = self.services.last_mut().filter(|service| service.kind == Kind::Job);
-        if !job.unwrap_or(&mut self.pending).schedule_parts.add(schedule_parts) {
+        if !job.unwrap_or(&mut self.leading_attributes).schedule_parts.add(schedule_parts) {
             self.unrecognized.push(words.join(" "));
         }
     }
@@ -767,20 +767,20 @@ impl DescriptionParser {
 
         service.replicas = self.count.take().filter(|count| *count <= REPLICAS_MAX);
         if service.kind == Kind::Job {
-            service.schedule_parts = std::mem::take(&mut self.pending.schedule_parts);
+            service.schedule_parts = std::mem::take(&mut self.leading_attributes.schedule_parts);
         }
 
         service.given_name = self.name.take().or(service.given_name);
         if service.kind.has_routes() {
-            service.domain = self.pending.domain.take();
-            service.path = self.pending.path.take();
+            service.domain = self.leading_attributes.domain.take();
+            service.path = self.leading_attributes.path.take();
         }
 
         self.services.push(service);
     }
 
     fn current_service(&mut self) -> &mut DescribedService {
-        self.services.last_mut().unwrap_or(&mut self.pending)
+        self.services.last_mut().unwrap_or(&mut self.leading_attributes)
     }
 
     /// Reads one word or phrase, and returns the number of words consumed.
@@ -891,9 +891,9 @@ impl DescriptionParser {
                 return 1;
             }
 
-            if self.services.is_empty() && self.pending.domain.is_none() {
-                self.pending.domain = Some(host);
-                self.pending.path = path;
+            if self.services.is_empty() && self.leading_attributes.domain.is_none() {
+                self.leading_attributes.domain = Some(host);
+                self.leading_attributes.path = path;
                 return 1;
             }
         } else if word.starts_with('/')
@@ -905,7 +905,7 @@ impl DescriptionParser {
             return 1;
         }
 
-        if FILLERS.contains(&word) {
+        if FILLER_WORDS.contains(&word) {
             return 1;
         }
 
@@ -951,8 +951,8 @@ impl DescriptionParser {
             self.unrecognized.push(count.to_string());
         }
 
-        self.unrecognized.extend(self.pending.domain.take());
-        if self.pending.schedule_parts.is_specified() {
+        self.unrecognized.extend(self.leading_attributes.domain.take());
+        if self.leading_attributes.schedule_parts.is_specified() {
             self.unrecognized.push("the schedule".to_owned());
         }
 

@@ -9,8 +9,8 @@ use super::number::number;
 
 /// The default time of day, as hour and minute.
 const DEFAULT_TIME: (u32, u32) = (3, 0);
-const HOUR: u32 = 60;
-const DAY: u32 = 24 * HOUR;
+const MINUTES_PER_HOUR: u32 = 60;
+const MINUTES_PER_DAY: u32 = 24 * MINUTES_PER_HOUR;
 
 /// The parts of a schedule that the phrases so far have specified.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -104,13 +104,13 @@ pub fn is_cron(text: &str) -> bool {
 /// Parses "every 15 minutes", "hourly" or "3 times a day". Returns the minutes and the number of words consumed.
 fn parse_interval(words: &[String]) -> Option<(u32, usize)> {
     match word_at(words, 0) {
-        "hourly" => return Some((HOUR, 1)),
+        "hourly" => return Some((MINUTES_PER_HOUR, 1)),
         "every" | "each" | "alle" | "jede" => {}
         first => {
             let times = if first == "twice" { Some(2) } else { number(first).filter(|_| word_at(words, 1) == "times") };
             let period_index = if first == "twice" { 1 } else { 2 };
             let period_minutes = if word_at(words, period_index + 1) == "day" {
-                Some(DAY)
+                Some(MINUTES_PER_DAY)
             } else {
                 unit_minutes(word_at(words, period_index + 1))
             };
@@ -143,7 +143,7 @@ fn word_at(words: &[String], index: usize) -> &str {
 fn unit_minutes(word: &str) -> Option<u32> {
     match word {
         "minute" | "minutes" | "min" | "mins" | "minuten" => Some(1),
-        "hour" | "hours" | "stunde" | "stunden" => Some(HOUR),
+        "hour" | "hours" | "stunde" | "stunden" => Some(MINUTES_PER_HOUR),
         _ => None,
     }
 }
@@ -228,7 +228,7 @@ impl ScheduleParts {
             return self.cron.clone();
         }
 
-        let week = match self.weekdays.iter().map(ToString::to_string).collect::<Vec<_>>().join(",") {
+        let weekday_field = match self.weekdays.iter().map(ToString::to_string).collect::<Vec<_>>().join(",") {
             days if days == "1,2,3,4,5" => "1-5".to_owned(),
             days if !days.is_empty() => days,
             _ if self.frequency == Frequency::Weekly => "0".to_owned(),
@@ -238,7 +238,7 @@ impl ScheduleParts {
         let Some(interval_minutes) = self.interval_minutes else {
             let (hour, minute) = self.time.unwrap_or(DEFAULT_TIME);
             let day = if self.frequency == Frequency::Monthly { "1" } else { "*" };
-            return Some(format!("{minute} {hour} {day} * {week}"));
+            return Some(format!("{minute} {hour} {day} * {weekday_field}"));
         };
 
         // Cron steps restart every hour and every day, so an interval that does not divide them evenly would be
@@ -246,16 +246,20 @@ impl ScheduleParts {
         let times = match interval_minutes {
             _ if self.time.is_some() => return None,
             1 => "* *".to_owned(),
-            2..HOUR if HOUR.is_multiple_of(interval_minutes) => format!("*/{interval_minutes} *"),
-            HOUR => "0 *".to_owned(),
-            DAY => "0 0".to_owned(),
-            HOUR..DAY if interval_minutes % HOUR == 0 && DAY.is_multiple_of(interval_minutes) => {
-                format!("0 */{}", interval_minutes / HOUR)
+            2..MINUTES_PER_HOUR if MINUTES_PER_HOUR.is_multiple_of(interval_minutes) => {
+                format!("*/{interval_minutes} *")
+            }
+            MINUTES_PER_HOUR => "0 *".to_owned(),
+            MINUTES_PER_DAY => "0 0".to_owned(),
+            MINUTES_PER_HOUR..MINUTES_PER_DAY
+                if interval_minutes % MINUTES_PER_HOUR == 0 && MINUTES_PER_DAY.is_multiple_of(interval_minutes) =>
+            {
+                format!("0 */{}", interval_minutes / MINUTES_PER_HOUR)
             }
             _ => return None,
         };
 
-        Some(format!("{times} * * {week}"))
+        Some(format!("{times} * * {weekday_field}"))
     }
 }
 
@@ -288,11 +292,11 @@ mod tests {
             let mut schedule = ScheduleParts::default();
             let mut index = 0;
             while index < words.len() {
-                let Some((more, consumed)) = read(&words[index..], true) else {
+                let Some((phrase, consumed)) = read(&words[index..], true) else {
                     index += 1;
                     continue;
                 };
-                assert!(schedule.add(more), "{description}");
+                assert!(schedule.add(phrase), "{description}");
                 index += consumed;
             }
             assert_eq!(schedule.cron().as_deref(), cron, "{description}");

@@ -12,7 +12,7 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use orca_model::spec::Project;
 
 /// The secrets for which any random text is valid.
-const PASSWORDS: &[&str] = &[
+const RANDOM_TEXT_SECRETS: &[&str] = &[
     "MARIADB_PASSWORD",
     "MARIADB_ROOT_PASSWORD",
     "MYSQL_PASSWORD",
@@ -28,8 +28,8 @@ const PASSWORDS: &[&str] = &[
     "WORDPRESS_DB_ROOT_PASSWORD",
 ];
 
-/// The secrets that need options, with the arguments that generate them.
-const WITH_OPTIONS: &[(&[&str], &str)] = &[
+/// The secrets that need options of `orca secrets generate`, each group with its arguments.
+const SECRETS_WITH_OPTIONS: &[(&[&str], &str)] = &[
     (
         &["SUPABASE_JWT_SECRET", "SUPABASE_ANON_KEY", "SUPABASE_SERVICE_KEY"],
         "SUPABASE_JWT_SECRET --jwt SUPABASE_ANON_KEY=anon --jwt SUPABASE_SERVICE_KEY=service_role",
@@ -41,13 +41,14 @@ const WITH_OPTIONS: &[(&[&str], &str)] = &[
 /// system, so it is not generated. All are scoped to the project, because another one can use the same template.
 pub fn commands(project: &Project) -> Vec<String> {
     let used: BTreeSet<&str> = project.services.values().flat_map(|service| service.secrets()).collect();
-    let (passwords, mut others): (Vec<&str>, Vec<&str>) = used.into_iter().partition(|name| PASSWORDS.contains(name));
+    let (passwords, mut others): (Vec<&str>, Vec<&str>) =
+        used.into_iter().partition(|name| RANDOM_TEXT_SECRETS.contains(name));
     let mut commands = Vec::new();
     if !passwords.is_empty() {
         commands.push(format!("generate {}", passwords.join(" ")));
     }
 
-    for (names, arguments) in WITH_OPTIONS {
+    for (names, arguments) in SECRETS_WITH_OPTIONS {
         if names.iter().all(|name| others.contains(name)) {
             others.retain(|name| !names.contains(name));
             commands.push(format!("generate {arguments}"));
@@ -124,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn a_token_equals_that_of_another_implementation() {
+    fn a_jwt_matches_one_computed_with_python() {
         // Computed with Python's `hmac` and `base64`.
         let expected = "eyJhbGciOiJIUzI1NiIsInR5cCI6IkpXVCJ9.eyJyb2xlIjoiYW5vbiIsImV4cCI6MjAwMDAwMDAwMH0.\
                         -oVpujHFyO4AINZR8rON88iyNiZgRRjssXl9qV0K6oc";

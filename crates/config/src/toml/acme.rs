@@ -11,7 +11,7 @@ const PROVIDER_KEYS: [&str; 6] = ["token", "server", "key_name", "key_algorithm"
 pub(super) fn read(root: &mut Table<'_>) -> Option<Box<Acme>> {
     let acme = root.table("acme", |table| {
         let eab = external_account(table);
-        // Validation errors are located by index, so no zone may take the place of an incomplete one.
+        // Stop at the first invalid zone. Skipping it would shift the indexes by which validation errors are located.
         let dns = table.tables("dns", zone).into_iter().map_while(|zone| zone).collect();
         Acme { eab, dns }
     });
@@ -67,7 +67,7 @@ fn provider(table: &mut Table<'_>) -> Option<DnsProvider> {
             Some(DnsProvider::Exec { program })
         }
         Some(_) | None => {
-            // The provider is already reported. Its keys would be reported as unknown.
+            // The invalid provider has been reported. Reading its keys keeps them from being reported as unknown too.
             for key in PROVIDER_KEYS {
                 table.get(key);
             }

@@ -13,7 +13,7 @@ pub(super) fn read(root: &mut Table<'_>) -> Option<Ai> {
         let key = ai.get("key").and_then(|item| {
             let key = item.parse(str::parse::<Template>, Some(Ai::KEY_HINT))?;
             if key.as_secret().is_none() {
-                item.report_invalid(Ai::NO_REFERENCE, Some(Ai::KEY_HINT));
+                item.report_invalid(Ai::NOT_A_SECRET_REFERENCE, Some(Ai::KEY_HINT));
             }
             Some(key)
         });

@@ -21,6 +21,7 @@ pub(super) fn settings(root: &mut Table<'_>) -> Option<BackupSettings> {
         let [access_key, secret_key] = ["access_key", "secret_key"].map(|key| secret(backup, key));
 
         let mut schedule = cron_expression(backup, "schedule");
+        // `drill` schedules test restores.
         let mut drill = cron_expression(backup, "drill");
         let is_scheduled = backup.get("schedule").is_some() || backup.get("drill").is_some();
         timezone::apply(backup, is_scheduled, schedule.iter_mut().chain(&mut drill));
@@ -65,7 +66,7 @@ fn secret(table: &mut Table<'_>, key: &'static str) -> Option<Template> {
 }
 
 /// Reads `[service.backup]`: the commands that prepare a service for a backup and check the result.
-pub(super) fn preparation(table: &mut Table<'_>) -> Option<ServiceBackup> {
+pub(super) fn service_backup(table: &mut Table<'_>) -> Option<ServiceBackup> {
     table.table("backup", |backup| {
         if !backup.is_present() {
             return None;
@@ -74,12 +75,12 @@ pub(super) fn preparation(table: &mut Table<'_>) -> Option<ServiceBackup> {
             let hint = "add `before = [\"sh\", \"-c\", \"pg_dump … > /data/dump.sql\"]`";
             backup.report_missing("before", "this backup has no `before`, `check` or `pause_secs`", hint);
         }
-        let preparation = ServiceBackup {
-            before: arguments(backup, "before"),
+        let service_backup = ServiceBackup {
+            pre_backup_command: arguments(backup, "before"),
             pause: backup.seconds("pause_secs"),
             check: arguments(backup, "check"),
             check_timeout: backup.seconds("check_timeout_secs"),
         };
-        (preparation != ServiceBackup::default()).then_some(preparation)
+        (service_backup != ServiceBackup::default()).then_some(service_backup)
     })
 }

@@ -5,11 +5,11 @@
 use std::cell::Cell;
 use std::rc::Rc;
 
-/// Four times the desired state that a cluster can hold, which leaves room for comments and overridden values.
+/// Four times the maximum size of a cluster's desired state, which leaves room for comments and overridden values.
 pub const EXPANDED_BYTES_MAX: usize = 32 << 20;
 /// The charge for an entry of a collection in addition to its text, because short entries are mostly overhead.
 pub(super) const ENTRY_BYTES: usize = 64;
-/// The same for a route or exposed port, which is also indexed with its position to find conflicts.
+/// The charge for a route or exposed port, which is also indexed with its position to find conflicts.
 pub(super) const ROUTE_BYTES: usize = 256;
 
 /// The bytes charged so far. Clones share the count.

@@ -18,7 +18,7 @@ pub(super) fn read(table: &mut Table<'_>) -> Option<Box<BuildSpec>> {
             repo: repo(build),
             dockerfile: build.string("dockerfile").map(str::to_owned),
             target: build.string("target").map(str::to_owned),
-            args: string_map(build, "args", |item| item.free_text().map(str::to_owned)),
+            args: string_map(build, "args", |item| item.free_form_string().map(str::to_owned)),
             secrets: string_map(build, "secrets", secret_name),
             timeout: build.seconds("timeout_secs").unwrap_or(BuildSpec::TIMEOUT),
         };

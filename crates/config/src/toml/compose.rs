@@ -7,7 +7,7 @@ use crate::compose_keys::{EXTENSION, Key, LEGACY_SERVICE, Section, UPDATE_CONFIG
 
 /// A table of service.toml that corresponds to one or more Compose mappings.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Counterpart {
+pub(super) enum ComposeEquivalentTable {
     /// The top level.
     File,
     Service,
@@ -20,11 +20,11 @@ pub(super) enum Counterpart {
     Volume,
 }
 
-impl Counterpart {
+impl ComposeEquivalentTable {
     /// The table at this key path, if it corresponds to a Compose mapping.
-    pub fn at(key_path: &[KeySegment]) -> Option<Counterpart> {
+    pub fn at(key_path: &[KeySegment]) -> Option<ComposeEquivalentTable> {
         let rest = match key_path {
-            [] => return Some(Counterpart::File),
+            [] => return Some(ComposeEquivalentTable::File),
             [KeySegment::Key(root_key), KeySegment::Index(_), rest @ ..]
                 if root_key == "service" || root_key == "job" =>
             {
@@ -33,23 +33,25 @@ impl Counterpart {
             _ => return None,
         };
         match rest {
-            [] => Some(Counterpart::Service),
+            [] => Some(ComposeEquivalentTable::Service),
             [KeySegment::Key(table)] => match table.as_ref() {
-                "build" => Some(Counterpart::Build),
-                "deploy" => Some(Counterpart::Deploy),
-                "resources" => Some(Counterpart::Resources),
-                "placement" => Some(Counterpart::Placement),
-                "liveness" | "readiness" => Some(Counterpart::Probe),
+                "build" => Some(ComposeEquivalentTable::Build),
+                "deploy" => Some(ComposeEquivalentTable::Deploy),
+                "resources" => Some(ComposeEquivalentTable::Resources),
+                "placement" => Some(ComposeEquivalentTable::Placement),
+                "liveness" | "readiness" => Some(ComposeEquivalentTable::Probe),
                 _ => None,
             },
-            [KeySegment::Key(table), KeySegment::Index(_)] if table == "volume" => Some(Counterpart::Volume),
+            [KeySegment::Key(table), KeySegment::Index(_)] if table == "volume" => Some(ComposeEquivalentTable::Volume),
             _ => None,
         }
     }
 
     /// The entry for a Compose key in this table.
     pub fn key(self, name: &str) -> Option<&'static Key> {
-        if matches!(self, Counterpart::File | Counterpart::Service) && name.starts_with(EXTENSION.name) {
+        if matches!(self, ComposeEquivalentTable::File | ComposeEquivalentTable::Service)
+            && name.starts_with(EXTENSION.name)
+        {
             return Some(&EXTENSION);
         }
         self.keys().find(|key| key.name == name)
@@ -57,14 +59,14 @@ impl Counterpart {
 
     fn keys(self) -> impl Iterator<Item = &'static Key> {
         let (sections, extra_keys): (&'static [Section], &'static [Key]) = match self {
-            Counterpart::File => (&[Section::File], &[]),
-            Counterpart::Service => (&[Section::Service], LEGACY_SERVICE),
-            Counterpart::Build => (&[Section::Build], &[]),
-            Counterpart::Deploy => (&[Section::Deploy], UPDATE_CONFIG),
-            Counterpart::Resources => (&[Section::Resources, Section::Limits, Section::Reservations], &[]),
-            Counterpart::Placement => (&[Section::Placement], &[]),
-            Counterpart::Probe => (&[Section::Probe], &[]),
-            Counterpart::Volume => (&[Section::Mount, Section::Volume], &[]),
+            ComposeEquivalentTable::File => (&[Section::File], &[]),
+            ComposeEquivalentTable::Service => (&[Section::Service], LEGACY_SERVICE),
+            ComposeEquivalentTable::Build => (&[Section::Build], &[]),
+            ComposeEquivalentTable::Deploy => (&[Section::Deploy], UPDATE_CONFIG),
+            ComposeEquivalentTable::Resources => (&[Section::Resources, Section::Limits, Section::Reservations], &[]),
+            ComposeEquivalentTable::Placement => (&[Section::Placement], &[]),
+            ComposeEquivalentTable::Probe => (&[Section::Probe], &[]),
+            ComposeEquivalentTable::Volume => (&[Section::Mount, Section::Volume], &[]),
         };
         sections.iter().copied().flat_map(Section::keys).chain(extra_keys)
     }
@@ -76,33 +78,35 @@ mod tests {
     use crate::compose_keys::KeySupport;
     use crate::toml::{Kind, Problem, SourceFile, project};
 
-    const ALL: [Counterpart; 8] = [
-        Counterpart::File,
-        Counterpart::Service,
-        Counterpart::Build,
-        Counterpart::Deploy,
-        Counterpart::Resources,
-        Counterpart::Placement,
-        Counterpart::Probe,
-        Counterpart::Volume,
+    const ALL: [ComposeEquivalentTable; 8] = [
+        ComposeEquivalentTable::File,
+        ComposeEquivalentTable::Service,
+        ComposeEquivalentTable::Build,
+        ComposeEquivalentTable::Deploy,
+        ComposeEquivalentTable::Resources,
+        ComposeEquivalentTable::Placement,
+        ComposeEquivalentTable::Probe,
+        ComposeEquivalentTable::Volume,
     ];
 
-    fn file_with_key(table: Counterpart, key: &str) -> String {
+    fn file_with_key(table: ComposeEquivalentTable, key: &str) -> String {
         let service = "[[service]]\nname = \"web\"\nimage = \"web:1\"\n";
         match table {
-            Counterpart::File => format!("{key} = {{}}\n{service}"),
-            Counterpart::Service => format!("{service}{key} = {{}}\n"),
-            Counterpart::Build => format!("{service}[service.build]\npath = \".\"\n{key} = {{}}\n"),
-            Counterpart::Deploy => format!("{service}[service.deploy]\n{key} = {{}}\n"),
-            Counterpart::Resources => format!("{service}[service.resources]\n{key} = {{}}\n"),
-            Counterpart::Placement => format!("{service}[service.placement]\n{key} = {{}}\n"),
-            Counterpart::Probe => format!("{service}[service.readiness]\nexec = [\"true\"]\n{key} = {{}}\n"),
-            Counterpart::Volume => format!("{service}[[service.volume]]\nhost = \"/a\"\npath = \"/b\"\n{key} = {{}}\n"),
+            ComposeEquivalentTable::File => format!("{key} = {{}}\n{service}"),
+            ComposeEquivalentTable::Service => format!("{service}{key} = {{}}\n"),
+            ComposeEquivalentTable::Build => format!("{service}[service.build]\npath = \".\"\n{key} = {{}}\n"),
+            ComposeEquivalentTable::Deploy => format!("{service}[service.deploy]\n{key} = {{}}\n"),
+            ComposeEquivalentTable::Resources => format!("{service}[service.resources]\n{key} = {{}}\n"),
+            ComposeEquivalentTable::Placement => format!("{service}[service.placement]\n{key} = {{}}\n"),
+            ComposeEquivalentTable::Probe => format!("{service}[service.readiness]\nexec = [\"true\"]\n{key} = {{}}\n"),
+            ComposeEquivalentTable::Volume => {
+                format!("{service}[[service.volume]]\nhost = \"/a\"\npath = \"/b\"\n{key} = {{}}\n")
+            }
         }
     }
 
     /// The error for `key` in `table` if the reader does not know that key.
-    fn rejection(table: Counterpart, key: &str) -> Option<Problem> {
+    fn rejection(table: ComposeEquivalentTable, key: &str) -> Option<Problem> {
         let file = SourceFile { name: "service.toml".to_owned(), text: file_with_key(table, key) };
         let offset = file.text.find(&format!("{key} = {{}}")).unwrap();
         let problems = project(&file, &"p".parse().unwrap()).err()?;
@@ -128,16 +132,20 @@ mod tests {
 
     #[test]
     fn the_reader_accepts_the_equivalent_of_every_service_key() {
-        for key in Counterpart::Service.keys().filter(|key| !key.equivalent.is_empty()) {
+        for key in ComposeEquivalentTable::Service.keys().filter(|key| !key.equivalent.is_empty()) {
             // `[[service.file]]` is the key `file`, and `resources.cpu` is in the table `resources`.
             let path = key.equivalent.trim_start_matches("[[service.").trim_end_matches("]]");
             let orca_key = path.split('.').next().unwrap();
-            assert!(rejection(Counterpart::Service, orca_key).is_none(), "{} refers to `{orca_key}`", key.name);
+            assert!(
+                rejection(ComposeEquivalentTable::Service, orca_key).is_none(),
+                "{} refers to `{orca_key}`",
+                key.name
+            );
         }
     }
 
     #[test]
     fn extension_fields_have_a_hint() {
-        assert_eq!(rejection(Counterpart::File, "x-common").unwrap().hint, EXTENSION.hint());
+        assert_eq!(rejection(ComposeEquivalentTable::File, "x-common").unwrap().hint, EXTENSION.hint());
     }
 }

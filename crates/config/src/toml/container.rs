@@ -116,7 +116,7 @@ fn string_map(table: &mut Table<'_>, key: &'static str) -> BTreeMap<String, Stri
         entries
             .entries()
             .into_iter()
-            .filter_map(|(name, item)| Some((name.to_owned(), item.free_text()?.to_owned())))
+            .filter_map(|(name, item)| Some((name.to_owned(), item.free_form_string()?.to_owned())))
             .collect()
     })
 }
@@ -174,8 +174,12 @@ fn read_file_mount(file: &mut Table<'_>) -> Option<(File, KeyPath)> {
     let mode = file.get("mode").and_then(|item| item.parse(parse_mode, Some("for example \"0644\"")));
     let owner = file.get("owner").and_then(|item| item.parse(str::parse::<Owner>, Some("for example \"1000:1000\"")));
 
-    let mount =
-        File { path: path?, content: content?, mode: mode.unwrap_or(File::MODE), owner: owner.unwrap_or_default() };
+    let mount = File {
+        path: path?,
+        content: content?,
+        mode: mode.unwrap_or(File::DEFAULT_MODE),
+        owner: owner.unwrap_or_default(),
+    };
     Some((mount, file.key_path.clone()))
 }
 

@@ -21,11 +21,11 @@ pub(super) fn read(table: &mut Table<'_>) -> (BTreeSet<Label>, BTreeMap<Label, C
             if item.value.is_table() {
                 // This is Compose syntax.
                 let hint = format!("write only the condition: {text} = \"healthy\"");
-                item.report_wrong_type(&check::one_of(&Condition::WORDS), Some(hint));
+                item.report_wrong_type(&check::one_of(&Condition::NAMES), Some(hint));
                 continue;
             }
 
-            let condition = match item.word(&Condition::WORDS) {
+            let condition = match item.word(&Condition::NAMES) {
                 Some("started") => Condition::Started,
                 Some("completed") => Condition::Completed,
                 Some(_) => Condition::Healthy,

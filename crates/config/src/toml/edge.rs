@@ -137,15 +137,15 @@ fn choice(item: &Item<'_>, words: &[&'static str], word_for_true: &str) -> Optio
     item.word(words)
 }
 
-const DAY: u64 = 24 * 60 * 60;
-const YEAR: u64 = 365 * DAY;
+const SECONDS_PER_DAY: u64 = 24 * 60 * 60;
+const SECONDS_PER_YEAR: u64 = 365 * SECONDS_PER_DAY;
 
 /// Reads `1y`, `30d` or `12h`. Unlike other durations this is not in seconds, because 31536000 is hard to read.
 fn hsts(item: &Item<'_>) -> Option<Duration> {
     if let DeValue::Integer(number) = item.value {
         let seconds = number.as_str().parse::<u64>().ok().filter(|seconds| *seconds > 0);
-        let hint = seconds.map(|seconds| match (seconds % YEAR, seconds.div_ceil(DAY)) {
-            (0, _) => format!("write it with a unit: \"{}y\"", seconds / YEAR),
+        let hint = seconds.map(|seconds| match (seconds % SECONDS_PER_YEAR, seconds.div_ceil(SECONDS_PER_DAY)) {
+            (0, _) => format!("write it with a unit: \"{}y\"", seconds / SECONDS_PER_YEAR),
             (_, days) => format!("write it with a unit: \"{days}d\""),
         });
         item.report_wrong_type("a duration such as \"1y\"", hint);
@@ -164,8 +164,8 @@ fn parse_hsts_duration(text: &str) -> Result<Duration, InvalidHstsDuration> {
     let (number, unit) = text.split_at(text.len() - text.chars().next_back().map_or(0, char::len_utf8));
     let unit = match unit {
         "h" => 60 * 60,
-        "d" => DAY,
-        "y" => YEAR,
+        "d" => SECONDS_PER_DAY,
+        "y" => SECONDS_PER_YEAR,
         _ => 0,
     };
 
@@ -207,7 +207,7 @@ fn redirects(table: &mut Table<'_>) -> Vec<(Redirect, KeyPath)> {
         };
 
         let redirect_path = redirect.key_path.clone();
-        Some((Redirect { from, to: to.to_owned(), status: status.unwrap_or(Redirect::STATUS) }, redirect_path))
+        Some((Redirect { from, to: to.to_owned(), status: status.unwrap_or(Redirect::DEFAULT_STATUS) }, redirect_path))
     });
 
     redirects.into_iter().flatten().collect()
@@ -258,7 +258,7 @@ fn header_values(rules: &mut Table<'_>, key: &'static str) -> BTreeMap<String, S
     rules.table(key, |fields| {
         let mut values = BTreeMap::new();
         for (name, item) in fields.entries() {
-            let Some(value) = item.free_text() else { continue };
+            let Some(value) = item.free_form_string() else { continue };
             if values.insert(name.to_ascii_lowercase(), value.to_owned()).is_some() {
                 item.report_invalid(
                     format!("`{name}` is given twice: header names are case-insensitive"),

@@ -1,4 +1,4 @@
-//! The host access that a service file requires, and the policy that allows it.
+//! Tests of the host access that a service requests, and of `[policy] allow_host`, whose entries are [`Allowance`]s.
 
 use std::collections::BTreeSet;
 
@@ -134,8 +134,9 @@ fn the_socket_a_device_and_a_kernel_parameter_each_need_their_own_entry() {
         service.container.devices.insert("/dev/dri/card0:/dev/card:r".to_owned());
         service.container.sysctls.insert("net.ipv4.ip_forward".to_owned(), "1".to_owned());
     });
-    let others = settings(&["privileged", "/var/run", "/dev", "device:/dev", "device:/dev/dr", "sysctl:net"]);
-    assert_eq!(others.forbidden_access(&service).len(), 3);
+    let unrelated_allowances =
+        settings(&["privileged", "/var/run", "/dev", "device:/dev", "device:/dev/dr", "sysctl:net"]);
+    assert_eq!(unrelated_allowances.forbidden_access(&service).len(), 3);
     assert_eq!(
         settings(&["docker-socket", "device:/dev/dri", "sysctl:net.ipv4.ip_forward"]).forbidden_access(&service),
         []

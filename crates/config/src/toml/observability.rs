@@ -81,7 +81,7 @@ pub(super) fn notify(root: &mut Table<'_>) -> Vec<Notify> {
             }
         };
 
-        Some(Notify { to, events: events.unwrap_or_else(|| Notify::EVENTS.into()) })
+        Some(Notify { to, events: events.unwrap_or_else(|| Notify::DEFAULT_EVENTS.into()) })
     })
     .into_iter()
     .flatten()

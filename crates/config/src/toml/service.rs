@@ -145,7 +145,7 @@ pub(super) fn read(table: &mut Table<'_>) -> ServiceDraft {
         response_timeout: table.seconds("response_timeout_secs"),
         init: table.flag("init"),
         main_domain: None,
-        response_head_max: table.get("response_head_max").and_then(|item| head_size(&item)),
+        response_head_max: table.get("response_head_max").and_then(|item| small_size_limit(&item)),
         edge: edge.edge,
         internal: table.flag("internal").unwrap_or_default(),
         aliases: aliases.keys().cloned().collect(),
@@ -155,11 +155,11 @@ pub(super) fn read(table: &mut Table<'_>) -> ServiceDraft {
         release: release::read(table),
         job: None,
         conditions,
-        backup: backup::preparation(table),
+        backup: backup::service_backup(table),
         build: build::read(table),
     };
 
-    // Use the first port in the file, so that adding another later does not change the replicas' identity.
+    // `port` defaults to the first exposed TCP port in the file, so exposing another one later replaces no replicas.
     if service.port.is_none() && !service.is_module() {
         let first = exposed.iter().find(|(port, _)| port.transport == Transport::Tcp);
         service.port = first.and_then(|(port, _)| Some(service.expose.get(port)?.to.get()));
@@ -407,7 +407,7 @@ fn host_limits(module: &mut Table<'_>) -> HostLimits {
 }
 
 fn optional_size(table: &mut Table<'_>, key: &'static str) -> Option<Memory> {
-    table.get(key).and_then(|item| head_size(&item))
+    table.get(key).and_then(|item| small_size_limit(&item))
 }
 
 fn module_path(item: &Item<'_>) -> Option<String> {
@@ -451,7 +451,7 @@ fn read_env(table: &mut Table<'_>) -> BTreeMap<String, Template> {
             };
             if hint.is_some() {
                 item.report_wrong_type("a string", hint);
-            } else if item.free_text().is_some()
+            } else if item.free_form_string().is_some()
                 && let Some(value) = item.parse(str::parse::<Template>, None)
             {
                 values.insert(name.to_owned(), value);
@@ -510,8 +510,8 @@ fn read_resources(table: &mut Table<'_>) -> Resources {
     })
 }
 
-/// Reads an HTTP head size, which uses different units than process memory.
-fn head_size(item: &Item<'_>) -> Option<Memory> {
+/// Reads a small size limit, such as that of HTTP headers. The hint for a bare number suggests KiB instead of MiB.
+fn small_size_limit(item: &Item<'_>) -> Option<Memory> {
     if let DeValue::Integer(number) = item.value
         && let Ok(bytes) = number.as_str().parse::<u64>()
     {
@@ -928,7 +928,7 @@ fn read_placement(table: &mut Table<'_>) -> Placement {
         node: placement.string("node").map(str::to_owned),
         labels: placement.table("labels", |labels| {
             let texts = labels.entries().into_iter();
-            texts.filter_map(|(key, item)| Some((key.to_owned(), item.free_text()?.to_owned()))).collect()
+            texts.filter_map(|(key, item)| Some((key.to_owned(), item.free_form_string()?.to_owned()))).collect()
         }),
         spread: placement.string("spread").map(str::to_owned),
         strategy: match placement.get("strategy").and_then(|item| item.word(&["spread", "binpack"])) {

@@ -12,7 +12,7 @@ use super::{edge, observability};
 
 pub(super) fn read(root: &mut Table<'_>) -> Settings {
     let mut settings = root.table("cluster", |cluster| {
-        // `check` reports that `name` and `log_level` have no effect yet.
+        // `name` and `log_level` are parsed here, but validation rejects them as not supported yet.
         let log_level = cluster.get("log_level").and_then(|item| item.word(&check::LOG_LEVELS));
         Settings {
             name: cluster.get("name").and_then(|item| item.parse(Label::new, Some("for example \"prod\""))),
@@ -53,7 +53,7 @@ pub(super) fn read(root: &mut Table<'_>) -> Settings {
     settings
 }
 
-/// A default value is treated as unset, so that a cluster of an older version accepts it.
+/// Reads `[network]`. A default value is stored as unset, so that a cluster of an older version accepts it.
 fn read_network(table: &mut Table<'_>, settings: &mut Settings) {
     if let Some(item) = table.get("node_interface")
         && item.string().is_some()
@@ -73,7 +73,7 @@ fn read_network(table: &mut Table<'_>, settings: &mut Settings) {
     let hint = Some(network::CONTAINER_CIDR_HINT);
     let range = table.get("container_cidr").and_then(|item| item.parse(network::container_range, hint));
 
-    // An overlapping default is kept, so that `check` reports it at this key.
+    // The default range is stored if it overlaps the service range, so that validation reports the overlap at this key.
     let service_range = settings.service_cidr();
     settings.container_cidr = range.filter(|range| *range != CONTAINER_CIDR || overlaps(*range, service_range));
 

@@ -9,10 +9,10 @@ use std::time::Duration;
 
 use ::toml::de::{DeTable, DeValue};
 use orca_model::spec::check::{KeyPath, KeySegment, Kind, ValidationError};
-use orca_model::spec::template::REFERENCE;
+use orca_model::spec::template::SECRET_REFERENCE_PREFIX;
 
 use super::budget::Budget;
-use super::compose::Counterpart;
+use super::compose::ComposeEquivalentTable;
 use super::problem::{Problem, printable};
 use super::{FileReader, SourceFile, suggestion};
 use crate::compose_keys::{Key, KeySupport};
@@ -126,7 +126,8 @@ impl<'f> Report<'f> {
         }
         match value {
             DeValue::String(text) => {
-                let Some(offset) = text.find(REFERENCE).filter(|offset| !text[..*offset].ends_with('$')) else {
+                let Some(offset) = text.find(SECRET_REFERENCE_PREFIX).filter(|offset| !text[..*offset].ends_with('$'))
+                else {
                     return;
                 };
 
@@ -406,7 +407,7 @@ impl<'r> Table<'r> {
     fn compose_key(&self, key: &str) -> Option<&'static Key> {
         // Compose keys do not apply to `cluster.toml`, which has no services.
         let is_service_file = !self.key_path.steps().is_empty() || self.known_keys.contains(&"service");
-        Counterpart::at(self.key_path.steps()).filter(|_| is_service_file)?.key(key)
+        ComposeEquivalentTable::at(self.key_path.steps()).filter(|_| is_service_file)?.key(key)
     }
 
     /// Suggests the key or table that the user probably meant.
@@ -558,7 +559,7 @@ impl<'r> Item<'r> {
     }
 
     /// A free-form string, such as the value of a variable.
-    pub fn free_text(&self) -> Option<&'r str> {
+    pub fn free_form_string(&self) -> Option<&'r str> {
         if let Some(text) = self.value.as_str() {
             return Some(text);
         }

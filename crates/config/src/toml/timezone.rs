@@ -1,10 +1,12 @@
-//! `timezone` of a job, a module or `[backup]`. It is stored in each schedule of its table; see [`cron`].
+//! Reads the `timezone` key of a job, a Wasm service or `[backup]`. The zone is stored as a `CRON_TZ=` prefix of each
+//! [`cron`] expression in the same table.
 
 use orca_model::spec::cron;
 
 use super::table::Table;
 
-/// `is_scheduled` states whether the table has a schedule, including an invalid one, which is reported separately.
+/// Adds the table's time zone to `schedules`. `is_scheduled` states whether the table has a schedule, including an
+/// invalid one, which is reported separately.
 pub(super) fn apply<'a>(table: &mut Table<'_>, is_scheduled: bool, schedules: impl Iterator<Item = &'a mut String>) {
     let Some(item) = table.get("timezone") else { return };
     if !is_scheduled {

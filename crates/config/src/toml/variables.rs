@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 use ::toml::de::DeValue;
-use orca_model::spec::template::is_secret_name;
+use orca_model::spec::template::is_secret_name as is_valid_name;
 
 use super::SourceFile;
 use super::budget::Budget;
@@ -30,7 +30,7 @@ fn is_referenced(file: &SourceFile, name: &str) -> bool {
 }
 
 /// A reference to a variable that looks like a secret, and so must not be substituted.
-pub(super) struct Secret {
+pub(super) struct SecretVariableUse {
     pub name: String,
     pub span: Range<usize>,
 }
@@ -43,7 +43,7 @@ pub(super) fn substitute(
     variables: &BTreeMap<&str, String>,
     is_command: bool,
     budget: &Budget,
-) -> Vec<Secret> {
+) -> Vec<SecretVariableUse> {
     match value {
         DeValue::String(text) => match substitute_text(text, variables, is_command, budget) {
             Ok(None) => Vec::new(),
@@ -51,7 +51,7 @@ pub(super) fn substitute(
                 *text = Cow::Owned(substituted);
                 Vec::new()
             }
-            Err(name) => vec![Secret { name: name.to_owned(), span }],
+            Err(name) => vec![SecretVariableUse { name: name.to_owned(), span }],
         },
         DeValue::Array(array) => array
             .iter_mut()
@@ -98,7 +98,7 @@ fn substitute_text<'a>(
         let name_length = inner.bytes().take_while(|byte| byte.is_ascii_alphanumeric() || *byte == b'_').count();
         let (name, operator) = inner[..end].split_at(name_length);
         let default = operator.strip_prefix(":-");
-        let is_variable = (operator.is_empty() || default.is_some()) && !before.ends_with('$') && is_secret_name(name);
+        let is_variable = (operator.is_empty() || default.is_some()) && !before.ends_with('$') && is_valid_name(name);
         let entry = variables.get_key_value(name).filter(|(_, value)| default.is_none() || !value.is_empty());
         if is_variable && !budget.charge(entry.map_or(0, |(_, value)| value.len())) {
             return Ok(None);

@@ -6,16 +6,17 @@ use orca_model::spec::{Service, Settings, Strategy};
 
 use crate::{file, label, project, rendered};
 
-const ALL: &str = include_str!("../fixtures/all.toml");
+const ALL_KEYS_FIXTURE: &str = include_str!("../fixtures/all.toml");
 
 #[test]
 fn every_supported_key_is_read() {
-    let project = project(ALL).unwrap_or_else(|problems| panic!("{}", rendered(ALL, &problems)));
+    let project =
+        project(ALL_KEYS_FIXTURE).unwrap_or_else(|problems| panic!("{}", rendered(ALL_KEYS_FIXTURE, &problems)));
     let json = serde_json::to_string_pretty(&project).expect("a project is JSON") + "\n";
     expect_file!["../fixtures/all.json"].assert_eq(&json);
 }
 
-/// The key reference must be correct and complete.
+/// docs/service.toml and docs/cluster.toml document every key, so they must be correct and complete.
 #[test]
 fn the_reference_files_are_valid_and_list_every_key() {
     const SERVICE: &str = include_str!("../../../../docs/service.toml");
@@ -24,11 +25,11 @@ fn the_reference_files_are_valid_and_list_every_key() {
     project(SERVICE).unwrap_or_else(|problems| panic!("{}", rendered(SERVICE, &problems)));
     toml::settings(&file(CLUSTER)).unwrap_or_else(|problems| panic!("{}", rendered(CLUSTER, &problems)));
 
-    // A user-defined variable.
+    // This key is an environment variable of the fixture, so the reference need not list it.
     let omitted = ["\"discovery.type\""];
     let words: Vec<&str> = SERVICE.split(|c: char| !(c.is_ascii_alphanumeric() || c == '_')).collect();
 
-    for line in ALL.lines() {
+    for line in ALL_KEYS_FIXTURE.lines() {
         let key = match (line.split_once(" = "), line.trim_matches(['[', ']']).rsplit_once('.')) {
             (Some((key, _)), _) => key,
             (None, Some((_, table))) if line.starts_with('[') => table,
@@ -109,7 +110,7 @@ fn the_default_strategy_is_recreate_with_a_writable_volume_and_otherwise_rolling
 }
 
 #[test]
-fn the_memory_of_a_module_is_the_memory_of_an_instance() {
+fn resources_memory_sets_the_instance_memory_limit_of_a_module() {
     assert_eq!(service("module = \"a.wasm\"").limits.memory.to_string(), "64Mi");
     assert_eq!(service("module = \"a.wasm\"\nresources.memory = \"1Gi\"").limits.memory.to_string(), "1Gi");
 }
@@ -252,7 +253,7 @@ fn a_timezone_applies_to_every_schedule_of_its_table_and_needs_a_newer_cluster()
 }
 
 #[test]
-fn a_host_limit_is_checked_replaces_replicas_and_needs_a_newer_cluster() {
+fn wasm_host_limits_are_validated_count_as_a_change_and_need_cluster_version_2() {
     use orca_model::command::requirement::spec as required;
     use orca_model::version::ClusterVersion;
 

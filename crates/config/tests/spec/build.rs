@@ -17,7 +17,7 @@ fn service(keys: &str) -> Service {
 }
 
 #[test]
-fn a_job_reads_every_key_and_survives_encoding() {
+fn every_build_key_of_a_job_is_read_and_survives_a_json_round_trip() {
     let project = parsed(
         r#"
         [[job]]
@@ -59,7 +59,7 @@ fn the_short_form_and_an_empty_table_have_the_defaults() {
 }
 
 #[test]
-fn only_a_new_image_name_replaces_replicas() {
+fn changing_only_the_build_settings_replaces_no_replicas() {
     let change = change(&service("build = \".\""), &service("build = { path = \"api\", timeout_secs = 5 }"));
     assert_eq!(change.describe(), ["build path . -> api", "build timeout 1800s -> 5s"]);
     assert!(!change.needs_new_replicas());

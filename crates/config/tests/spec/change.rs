@@ -26,7 +26,7 @@ fn module_service(path: &str, digest: &str) -> Service {
     service
 }
 
-fn check(old: &str, new: &str, expect: Expect) {
+fn assert_change(old: &str, new: &str, expect: Expect) {
     let change = change(&service(old), &service(new));
     let lines: Vec<String> = change
         .differences
@@ -49,7 +49,7 @@ fn the_same_text_is_no_change() {
 
 #[test]
 fn a_new_image_and_more_replicas_are_one_change() {
-    check(
+    assert_change(
         "image = \"redis:6\"",
         "image = \"redis:7\"\nreplicas = 3",
         expect![[r#"
@@ -62,7 +62,7 @@ fn a_new_image_and_more_replicas_are_one_change() {
 
 #[test]
 fn changes_visible_to_the_process_need_new_replicas() {
-    check(
+    assert_change(
         "image = \"a\"\nport = 80\nenv = { A = \"1\", B = \"${secrets.B}\", C = \"x\" }\n[service.volume]\nname = \"d\"\npath = \"/d\"",
         "image = \"a\"\nport = 81\ncommand = [\"run\", \"fast\"]\nprivileged = true\nenv = { A = \"2\", B = \"${secrets.B}\", D = \"x\" }\n\
          [service.volume]\nname = \"d\"\npath = \"/e\"\n[service.resources]\nmemory = \"1Gi\"\n[service.placement]\nlabels = { zone = \"b\" }",
@@ -84,7 +84,7 @@ fn changes_visible_to_the_process_need_new_replicas() {
 
 #[test]
 fn routing_probe_and_deploy_changes_keep_the_replicas() {
-    check(
+    assert_change(
         "image = \"a\"\nport = 80\ndomain = \"a.example.com\"\nhealth = \"/h\"",
         "image = \"a\"\nport = 80\ndomain = \"b.example.com\"\nreplicas = 2\nresponse_timeout_secs = 300\nresponse_head_max = \"128Ki\"\nreadiness.tcp = true\nliveness.path = \"/h\"\n\
          [service.deploy]\nstrategy = \"canary\"\ncanary_weight = 5\nstop_grace_secs = 1\nauto_promote = {}\n\
@@ -108,7 +108,7 @@ fn routing_probe_and_deploy_changes_keep_the_replicas() {
 
 #[test]
 fn an_explicit_default_is_no_change() {
-    check(
+    assert_change(
         "image = \"a\"\nport = 80",
         "image = \"a\"\nport = 80\nresponse_timeout_secs = 60\nresponse_head_max = \"64Ki\"",
         expect![[r#"
@@ -129,7 +129,7 @@ fn a_module_is_compared_by_content_not_by_path() {
 
 #[test]
 fn limits_and_schedules_of_a_module_are_compared() {
-    check(
+    assert_change(
         "module.path = \"a.wasm\"\ntriggers = [\"cron:0 9 * * *\"]",
         "module = { path = \"a.wasm\", timeout_secs = 1, outbound = [\"x.example.com\"] }\ntriggers = [\"cron:0 8 * * *\"]\n\
          resources.memory = \"32Mi\"",
@@ -143,7 +143,7 @@ fn limits_and_schedules_of_a_module_are_compared() {
             new replicas
         "#]],
     );
-    check(
+    assert_change(
         "image = \"a\"",
         "module = \"./a.wasm\"",
         expect![[r#"
@@ -156,7 +156,7 @@ fn limits_and_schedules_of_a_module_are_compared() {
 
 #[test]
 fn init_needs_new_replicas_and_probe_requests_do_not() {
-    check(
+    assert_change(
         "image = \"a\"",
         "image = \"a\"\ninit = false",
         expect![[r#"
@@ -165,7 +165,7 @@ fn init_needs_new_replicas_and_probe_requests_do_not() {
     "#]],
     );
 
-    check(
+    assert_change(
         "image = \"a\"\nport = 80\nhealth = \"/h\"\ndomain = \"a.example.com\"",
         "image = \"a\"\nport = 80\nhealth = \"/h\"\ndomains = [\"c.example.com\", \"a.example.com\"]",
         expect![[r#"
@@ -175,7 +175,7 @@ fn init_needs_new_replicas_and_probe_requests_do_not() {
         "#]],
     );
 
-    check(
+    assert_change(
         "image = \"a\"\nport = 80\nreadiness.path = \"/h\"",
         "image = \"a\"\nport = 80\nreadiness = { path = \"/h\", host = \"a.example.com\", headers = { X = \"${secrets.A}\" }, scheme = \"https\" }",
         expect![[r#"
@@ -199,7 +199,7 @@ allow = ["10.0.0.0/8", "192.168.0.0/16"]
 hsts = "30d"
 tls = { cert = "${secrets.CERT}", key = "${secrets.KEY}" }"#;
 
-    check(
+    assert_change(
         old,
         r#"image = "a"
 port = 80
@@ -246,7 +246,7 @@ rate_limit = { requests_per_second = 100 }"#,
         r#"{ from = "/c/*", to = "/d/*" }, { from = "/a", to = "/b" }"#,
     );
 
-    check(
+    assert_change(
         old,
         &other_order,
         expect![[r#"
@@ -255,7 +255,7 @@ rate_limit = { requests_per_second = 100 }"#,
     "#]],
     );
 
-    check(
+    assert_change(
         old,
         &old.replace("secrets.KEY", "secrets.KEY_2"),
         expect![[r#"

@@ -8,7 +8,7 @@ use crate::{file, label, project, rendered};
 
 const WEB: &str = "[[service]]\nname = \"web\"\nimage = \"nginx\"\nport = 80\n";
 
-fn check(text: &str, expect: Expect) {
+fn assert_errors(text: &str, expect: Expect) {
     match project(text) {
         Ok(project) => panic!("this is accepted: {project:?}"),
         Err(problems) => expect.assert_eq(&rendered(text, &problems)),
@@ -16,13 +16,13 @@ fn check(text: &str, expect: Expect) {
 }
 
 /// Checks the errors that these keys cause in an otherwise valid service.
-fn check_key(keys: &str, expect: Expect) {
-    check(&format!("{WEB}{keys}\n"), expect);
+fn assert_key_errors(keys: &str, expect: Expect) {
+    assert_errors(&format!("{WEB}{keys}\n"), expect);
 }
 
 #[test]
 fn a_misspelled_key() {
-    check_key(
+    assert_key_errors(
         "replica = 3",
         expect![[r#"
         error: unknown key `replica`
@@ -37,7 +37,7 @@ fn a_misspelled_key() {
 
 #[test]
 fn a_compose_key() {
-    check_key(
+    assert_key_errors(
         r#"environment = { A = "1" }"#,
         expect![[r#"
             error: unknown key `environment`
@@ -52,7 +52,7 @@ fn a_compose_key() {
 
 #[test]
 fn a_key_in_the_wrong_table() {
-    check_key(
+    assert_key_errors(
         "max_surge = 2",
         expect![[r#"
         error: unknown key `max_surge`
@@ -67,7 +67,7 @@ fn a_key_in_the_wrong_table() {
 
 #[test]
 fn an_unknown_key_in_a_subtable() {
-    check_key(
+    assert_key_errors(
         "deploy.speed = 1",
         expect![[r#"
         error: unknown key `speed`
@@ -82,7 +82,7 @@ fn an_unknown_key_in_a_subtable() {
 
 #[test]
 fn a_number_instead_of_a_string() {
-    check_key(
+    assert_key_errors(
         "domain = 80",
         expect![[r#"
         error: expected a string, found a whole number
@@ -97,7 +97,7 @@ fn a_number_instead_of_a_string() {
 
 #[test]
 fn a_string_instead_of_a_number() {
-    check_key(
+    assert_key_errors(
         r#"replicas = "3""#,
         expect![[r#"
         error: expected a whole number, found a string
@@ -112,7 +112,7 @@ fn a_string_instead_of_a_number() {
 
 #[test]
 fn a_string_instead_of_a_list() {
-    check_key(
+    assert_key_errors(
         r#"command = "serve""#,
         expect![[r#"
             error: expected an array, found a string
@@ -127,7 +127,7 @@ fn a_string_instead_of_a_list() {
 
 #[test]
 fn a_negative_number() {
-    check_key(
+    assert_key_errors(
         "replicas = -1",
         expect![[r#"
         error: the number is negative
@@ -141,7 +141,7 @@ fn a_negative_number() {
 
 #[test]
 fn too_many_replicas() {
-    check_key(
+    assert_key_errors(
         "replicas = 100000",
         expect![[r#"
         error: a service can have at most 500 replicas, not 100000
@@ -155,7 +155,7 @@ fn too_many_replicas() {
 
 #[test]
 fn a_port_out_of_range() {
-    check(
+    assert_errors(
         r#"[[service]]
 name = "web"
 image = "nginx"
@@ -173,7 +173,7 @@ port = 70000
 
 #[test]
 fn no_name() {
-    check(
+    assert_errors(
         r#"[[service]]
 image = "nginx"
 "#,
@@ -190,7 +190,7 @@ image = "nginx"
 
 #[test]
 fn a_name_that_is_not_a_host_name() {
-    check(
+    assert_errors(
         r#"[[service]]
 name = "My_Shop"
 image = "nginx"
@@ -208,7 +208,7 @@ image = "nginx"
 
 #[test]
 fn no_image_or_module() {
-    check(
+    assert_errors(
         r#"[[service]]
 name = "web"
 "#,
@@ -225,7 +225,7 @@ name = "web"
 
 #[test]
 fn both_an_image_and_a_module() {
-    check(
+    assert_errors(
         r#"[[service]]
 name = "web"
 image = "nginx"
@@ -244,7 +244,7 @@ module = "./web.wasm"
 
 #[test]
 fn a_path_and_a_table_of_limits_for_one_module() {
-    check(
+    assert_errors(
         r#"[[service]]
 name = "web"
 module = "./web.wasm"
@@ -264,7 +264,7 @@ timeout_secs = 5
 
 #[test]
 fn an_image_in_upper_case() {
-    check(
+    assert_errors(
         r#"[[service]]
 name = "web"
 image = "MyOrg/api"
@@ -282,7 +282,7 @@ image = "MyOrg/api"
 
 #[test]
 fn an_image_with_a_scheme() {
-    check(
+    assert_errors(
         r#"[[service]]
 name = "web"
 image = "https://ghcr.io/org/app"
@@ -300,7 +300,7 @@ image = "https://ghcr.io/org/app"
 
 #[test]
 fn no_port_for_requests() {
-    check(
+    assert_errors(
         r#"[[service]]
 name = "web"
 image = "nginx"
@@ -319,7 +319,7 @@ domain = "example.com"
 
 #[test]
 fn no_port_for_a_probe() {
-    check(
+    assert_errors(
         r#"[[service]]
 name = "web"
 image = "nginx"
@@ -338,7 +338,7 @@ health = "/h"
 
 #[test]
 fn a_domain_with_a_scheme() {
-    check_key(
+    assert_key_errors(
         r#"domain = "https://example.com/shop""#,
         expect![[r#"
         error: a domain must be a host name only, without `://`
@@ -353,7 +353,7 @@ fn a_domain_with_a_scheme() {
 
 #[test]
 fn a_wildcard_in_the_middle() {
-    check_key(
+    assert_key_errors(
         r#"domain = "a.*.example.com""#,
         expect![[r#"
         error: `*` is allowed only as the first label of a domain: `*.example.com`
@@ -368,7 +368,7 @@ fn a_wildcard_in_the_middle() {
 
 #[test]
 fn a_domain_that_is_not_ascii() {
-    check_key(
+    assert_key_errors(
         r#"domain = "bücher.example""#,
         expect![[r#"
         error: a domain can contain only a-z, 0-9, hyphens and dots, not `ü`
@@ -383,7 +383,7 @@ fn a_domain_that_is_not_ascii() {
 
 #[test]
 fn a_bare_wildcard_domain() {
-    check_key(
+    assert_key_errors(
         r#"domain = "*""#,
         expect![[r#"
         error: `*` is allowed only as the first label of a domain: `*.example.com`
@@ -398,7 +398,7 @@ fn a_bare_wildcard_domain() {
 
 #[test]
 fn domain_and_domains() {
-    check_key(
+    assert_key_errors(
         r#"domain = "a.example.com"
 domains = ["b.example.com"]"#,
         expect![[r#"
@@ -413,8 +413,8 @@ domains = ["b.example.com"]"#,
 }
 
 #[test]
-fn a_domain_twice() {
-    check_key(
+fn a_duplicate_domain() {
+    assert_key_errors(
         r#"domains = ["a.example.com", "A.example.com"]"#,
         expect![[r#"
         error: `a.example.com` is given twice
@@ -429,7 +429,7 @@ fn a_domain_twice() {
 
 #[test]
 fn a_path_without_a_slash() {
-    check_key(
+    assert_key_errors(
         r#"routes = ["api/*"]"#,
         expect![[r#"
         error: a path must start with `/`
@@ -444,7 +444,7 @@ fn a_path_without_a_slash() {
 
 #[test]
 fn a_wildcard_inside_a_path() {
-    check_key(
+    assert_key_errors(
         r#"routes = ["/a*/b"]"#,
         expect![[r#"
         error: `*` is allowed only at the end of a path, after a `/`: `/api/*`
@@ -459,7 +459,7 @@ fn a_wildcard_inside_a_path() {
 
 #[test]
 fn a_path_with_dots() {
-    check_key(
+    assert_key_errors(
         r#"routes = ["/a/../b"]"#,
         expect![[r#"
         error: a path cannot contain an empty segment, `.` or `..`
@@ -474,7 +474,7 @@ fn a_path_with_dots() {
 
 #[test]
 fn an_empty_list() {
-    check_key(
+    assert_key_errors(
         "domains = []\nroutes = []",
         expect![[r#"
         error: the list is empty
@@ -495,8 +495,8 @@ fn an_empty_list() {
 }
 
 #[test]
-fn a_path_twice() {
-    check_key(
+fn a_duplicate_path() {
+    assert_key_errors(
         r#"routes = ["/a", "/a/*"]"#,
         expect![[r#"
         error: the path prefix `/a` is given twice
@@ -511,7 +511,7 @@ fn a_path_twice() {
 
 #[test]
 fn memory_without_a_unit() {
-    check_key(
+    assert_key_errors(
         "resources.memory = 512",
         expect![[r#"
         error: expected an amount of memory, found a whole number
@@ -526,7 +526,7 @@ fn memory_without_a_unit() {
 
 #[test]
 fn memory_in_a_wrong_unit() {
-    check_key(
+    assert_key_errors(
         r#"resources.memory = "512mb""#,
         expect![[r#"
         error: `mb` is not a unit of memory; use Ki, Mi, Gi or Ti (or k, M, G, T for powers of 1000)
@@ -541,7 +541,7 @@ fn memory_in_a_wrong_unit() {
 
 #[test]
 fn too_little_memory() {
-    check_key(
+    assert_key_errors(
         r#"resources.memory = "1Mi""#,
         expect![[r#"
         error: 1Mi of memory is below the minimum of 6Mi
@@ -555,7 +555,7 @@ fn too_little_memory() {
 
 #[test]
 fn cpu_as_kubernetes_writes_it() {
-    check_key(
+    assert_key_errors(
         r#"resources.cpu = "500m""#,
         expect![[r#"
         error: expected a number of CPUs, found a string
@@ -570,7 +570,7 @@ fn cpu_as_kubernetes_writes_it() {
 
 #[test]
 fn zero_cpus() {
-    check_key(
+    assert_key_errors(
         "resources.cpu = 0",
         expect![[r#"
         error: 0 CPUs is out of range: 0.01 to 1024
@@ -584,7 +584,7 @@ fn zero_cpus() {
 
 #[test]
 fn a_duration_as_a_string() {
-    check_key(
+    assert_key_errors(
         r#"deploy.drain_timeout_secs = "5m""#,
         expect![[r#"
         error: expected a number of seconds, found a string
@@ -599,7 +599,7 @@ fn a_duration_as_a_string() {
 
 #[test]
 fn an_invalid_response_head_max() {
-    check_key(
+    assert_key_errors(
         "response_head_max = \"2Mi\"",
         expect![[r#"
         error: 2Mi is out of range: 4Ki to 1Mi
@@ -610,7 +610,7 @@ fn an_invalid_response_head_max() {
     "#]],
     );
 
-    check_key(
+    assert_key_errors(
         "response_head_max = 65536",
         expect![[r#"
         error: expected an amount of memory, found a whole number
@@ -622,7 +622,7 @@ fn an_invalid_response_head_max() {
     "#]],
     );
 
-    check(
+    assert_errors(
         "[[service]]\nname = \"worker\"\nimage = \"busybox\"\nresponse_head_max = \"64Ki\"\n",
         expect![[r#"
         error: `response_head_max` needs a `port`: without one the service receives no requests
@@ -634,7 +634,7 @@ fn an_invalid_response_head_max() {
     "#]],
     );
 
-    check(
+    assert_errors(
         "[[service]]\nname = \"web\"\nmodule = \"./a.wasm\"\nresponse_head_max = \"64Ki\"\n",
         expect![[r#"
         error: a module cannot have `response_head_max`
@@ -649,7 +649,7 @@ fn an_invalid_response_head_max() {
 
 #[test]
 fn an_invalid_response_timeout() {
-    check_key(
+    assert_key_errors(
         "response_timeout_secs = 7200",
         expect![[r#"
             error: 7200 seconds is out of range: 1 to 3600
@@ -660,7 +660,7 @@ fn an_invalid_response_timeout() {
         "#]],
     );
 
-    check_key(
+    assert_key_errors(
         "response_timeout_secs = \"5m\"",
         expect![[r#"
             error: expected a number of seconds, found a string
@@ -672,7 +672,7 @@ fn an_invalid_response_timeout() {
         "#]],
     );
 
-    check(
+    assert_errors(
         "[[service]]\nname = \"worker\"\nimage = \"busybox\"\nresponse_timeout_secs = 90\n",
         expect![[r#"
             error: `response_timeout_secs` needs a `port`: without one the service receives no requests
@@ -684,7 +684,7 @@ fn an_invalid_response_timeout() {
         "#]],
     );
 
-    check(
+    assert_errors(
         "[[service]]\nname = \"web\"\nmodule = \"./a.wasm\"\nresponse_timeout_secs = 90\n",
         expect![[r#"
             error: a module cannot have `response_timeout_secs`
@@ -699,7 +699,7 @@ fn an_invalid_response_timeout() {
 
 #[test]
 fn a_duration_out_of_range() {
-    check_key(
+    assert_key_errors(
         "deploy.ready_timeout_secs = 86400",
         expect![[r#"
         error: 86400 seconds is out of range: 1 to 3600
@@ -713,7 +713,7 @@ fn a_duration_out_of_range() {
 
 #[test]
 fn an_unknown_strategy() {
-    check_key(
+    assert_key_errors(
         r#"deploy.strategy = "bluegreen""#,
         expect![[r#"
         error: `bluegreen` is not one of "rolling", "canary", "blue-green", "recreate"
@@ -728,7 +728,7 @@ fn an_unknown_strategy() {
 
 #[test]
 fn a_weight_without_a_canary() {
-    check_key(
+    assert_key_errors(
         "deploy.canary_weight = 20",
         expect![[r#"
         error: `canary_weight` needs strategy "canary"
@@ -743,7 +743,7 @@ fn a_weight_without_a_canary() {
 
 #[test]
 fn a_promotion_without_a_canary() {
-    check_key(
+    assert_key_errors(
         "deploy.auto_promote = { after_secs = 60 }",
         expect![[r#"
         error: `auto_promote` needs strategy "canary"
@@ -758,7 +758,7 @@ fn a_promotion_without_a_canary() {
 
 #[test]
 fn auto_promote_out_of_range() {
-    check_key(
+    assert_key_errors(
         r#"domain = "example.com"
 deploy = { strategy = "canary", auto_promote = { after_secs = 0, success_rate = 100.5 } }"#,
         expect![[r#"
@@ -779,7 +779,7 @@ deploy = { strategy = "canary", auto_promote = { after_secs = 0, success_rate = 
 
 #[test]
 fn a_canary_without_requests() {
-    check_key(
+    assert_key_errors(
         r#"deploy.strategy = "canary""#,
         expect![[r#"
         error: a canary needs a share of the requests, but no requests are routed to this service
@@ -794,7 +794,7 @@ fn a_canary_without_requests() {
 
 #[test]
 fn a_canary_weight_out_of_range() {
-    check_key(
+    assert_key_errors(
         r#"domain = "example.com"
 deploy = { strategy = "canary", canary_weight = 100 }"#,
         expect![[r#"
@@ -809,7 +809,7 @@ deploy = { strategy = "canary", canary_weight = 100 }"#,
 
 #[test]
 fn zero_max_surge_and_max_unavailable() {
-    check_key(
+    assert_key_errors(
         "deploy = { max_surge = 0, max_unavailable = 0 }",
         expect![[r#"
         error: with `max_surge` and `max_unavailable` both 0, no replica could ever be replaced
@@ -824,7 +824,7 @@ fn zero_max_surge_and_max_unavailable() {
 
 #[test]
 fn a_probe_without_a_check() {
-    check_key(
+    assert_key_errors(
         "liveness.interval_secs = 5",
         expect![[r#"
         error: `liveness` does not specify a check
@@ -839,7 +839,7 @@ fn a_probe_without_a_check() {
 
 #[test]
 fn a_probe_with_two_checks() {
-    check_key(
+    assert_key_errors(
         r#"liveness = { tcp = true, path = "/h" }"#,
         expect![[r#"
         error: this probe has both `path` and `tcp`
@@ -854,7 +854,7 @@ fn a_probe_with_two_checks() {
 
 #[test]
 fn a_probe_check_set_to_false() {
-    check_key(
+    assert_key_errors(
         "readiness.tcp = false",
         expect![[r#"
         error: `tcp = false` does not define a check
@@ -869,7 +869,7 @@ fn a_probe_check_set_to_false() {
 
 #[test]
 fn probe_settings_out_of_range() {
-    check_key(
+    assert_key_errors(
         "readiness = { tcp = true, failure_threshold = 0, interval_secs = 0 }",
         expect![[r#"
         error: 0 is out of range: 1 to 100
@@ -889,7 +889,7 @@ fn probe_settings_out_of_range() {
 
 #[test]
 fn a_probe_with_an_empty_command() {
-    check_key(
+    assert_key_errors(
         "liveness.exec = []",
         expect![[r#"
         error: `exec` needs a command
@@ -904,7 +904,7 @@ fn a_probe_with_an_empty_command() {
 
 #[test]
 fn an_invalid_health_path() {
-    check_key(
+    assert_key_errors(
         r#"health = "healthz""#,
         expect![[r#"
             error: a path must start with `/`
@@ -919,7 +919,7 @@ fn an_invalid_health_path() {
 
 #[test]
 fn an_invalid_variable_name() {
-    check_key(
+    assert_key_errors(
         r#"env = { "A=B" = "1" }"#,
         expect![[r#"
             error: `A=B` is not a valid variable name
@@ -934,7 +934,7 @@ fn an_invalid_variable_name() {
 
 #[test]
 fn a_number_as_a_variable() {
-    check_key(
+    assert_key_errors(
         "env = { WORKERS = 4 }",
         expect![[r#"
         error: expected a string, found a whole number
@@ -949,7 +949,7 @@ fn a_number_as_a_variable() {
 
 #[test]
 fn a_service_key_in_the_env_table() {
-    check_key(
+    assert_key_errors(
         r#"[service.env]
 A = "1"
 replicas = 3"#,
@@ -966,7 +966,7 @@ replicas = 3"#,
 
 #[test]
 fn an_invalid_secret_reference() {
-    check_key(
+    assert_key_errors(
         r#"env = { TOKEN = "${secret.TOKEN}" }"#,
         expect![[r#"
             error: `${secret.TOKEN}` is not supported; only ${secrets.NAME} is
@@ -980,7 +980,7 @@ fn an_invalid_secret_reference() {
 
 #[test]
 fn an_unclosed_secret_reference() {
-    check_key(
+    assert_key_errors(
         r#"env = { TOKEN = "${secrets.TOKEN" }"#,
         expect![[r#"
         error: `${` is never closed; write `$${` for a literal `${`
@@ -994,7 +994,7 @@ fn an_unclosed_secret_reference() {
 
 #[test]
 fn a_dependency_on_an_unknown_service() {
-    check_key(
+    assert_key_errors(
         r#"depends_on = ["wep"]"#,
         expect![[r#"
         error: there is no service `wep` in this project
@@ -1009,7 +1009,7 @@ fn a_dependency_on_an_unknown_service() {
 
 #[test]
 fn a_dependency_on_itself() {
-    check_key(
+    assert_key_errors(
         r#"depends_on = ["web"]"#,
         expect![[r#"
         error: `web` cannot depend on itself
@@ -1023,7 +1023,7 @@ fn a_dependency_on_itself() {
 
 #[test]
 fn a_dependency_cycle() {
-    check(
+    assert_errors(
         r#"[[service]]
 name = "api"
 image = "api"
@@ -1052,7 +1052,7 @@ depends_on = ["api"]
 
 #[test]
 fn two_services_with_the_same_name() {
-    check(
+    assert_errors(
         r#"[[service]]
 name = "web"
 image = "nginx"
@@ -1074,7 +1074,7 @@ image = "caddy"
 
 #[test]
 fn two_services_with_the_same_route() {
-    check(
+    assert_errors(
         r#"[[service]]
 name = "web"
 image = "nginx"
@@ -1102,7 +1102,7 @@ routes = ["/api/*", "/"]
 
 #[test]
 fn two_modules_that_serve_every_host() {
-    check(
+    assert_errors(
         r#"[[service]]
 name = "a"
 module = "./a.wasm"
@@ -1123,8 +1123,8 @@ module = "./b.wasm"
 }
 
 #[test]
-fn a_volume_twice() {
-    check(
+fn a_volume_that_is_mounted_twice() {
+    assert_errors(
         r#"[[service]]
 name = "db"
 image = "postgres"
@@ -1155,7 +1155,7 @@ path = "/b"
 
 #[test]
 fn two_volumes_at_one_path() {
-    check_key(
+    assert_key_errors(
         r#"[[service.volume]]
 name = "a"
 path = "/data"
@@ -1174,7 +1174,7 @@ path = "/data/""#,
 
 #[test]
 fn a_volume_with_a_relative_path() {
-    check_key(
+    assert_key_errors(
         r#"volume = { name = "a", path = "data" }"#,
         expect![[r#"
         error: the path must be absolute
@@ -1189,7 +1189,7 @@ fn a_volume_with_a_relative_path() {
 
 #[test]
 fn a_volume_with_two_sources() {
-    check_key(
+    assert_key_errors(
         r#"volume = { name = "a", host = "/srv", path = "/data" }"#,
         expect![[r#"
         error: a volume can have `name` or `host`, not both
@@ -1204,7 +1204,7 @@ fn a_volume_with_two_sources() {
 
 #[test]
 fn an_empty_volume_table() {
-    check_key(
+    assert_key_errors(
         "volume = {}",
         expect![[r#"
         error: this volume has no `name`
@@ -1226,7 +1226,7 @@ fn an_empty_volume_table() {
 
 #[test]
 fn a_host_path_with_a_parent_segment() {
-    check_key(
+    assert_key_errors(
         r#"volume = { host = "/srv/../etc", path = "/data" }"#,
         expect![[r#"
         error: the path cannot contain an empty segment, `.`, `..` or a trailing slash
@@ -1241,7 +1241,7 @@ fn a_host_path_with_a_parent_segment() {
 
 #[test]
 fn a_volume_at_a_system_path() {
-    check_key(
+    assert_key_errors(
         r#"volume = { name = "a", path = "/proc/x" }"#,
         expect![[r#"
         error: a volume cannot be mounted at `/proc/x`
@@ -1256,7 +1256,7 @@ fn a_volume_at_a_system_path() {
 
 #[test]
 fn a_volume_shared_by_two_replicas() {
-    check_key(
+    assert_key_errors(
         r#"replicas = 2
 volume = { name = "a", path = "/data" }"#,
         expect![[r#"
@@ -1272,7 +1272,7 @@ volume = { name = "a", path = "/data" }"#,
 
 #[test]
 fn a_volume_shared_by_two_revisions() {
-    check_key(
+    assert_key_errors(
         r#"deploy.strategy = "rolling"
 volume = { name = "a", path = "/data" }"#,
         expect![[r#"
@@ -1288,7 +1288,7 @@ volume = { name = "a", path = "/data" }"#,
 
 #[test]
 fn a_host_port_shared_by_two_revisions() {
-    check_key(
+    assert_key_errors(
         r#"network = "host"
 deploy.strategy = "canary"
 routes = ["/*"]"#,
@@ -1305,7 +1305,7 @@ routes = ["/*"]"#,
 
 #[test]
 fn container_keys_on_a_module() {
-    check(
+    assert_errors(
         r#"[[service]]
 name = "fn"
 module = "./fn.wasm"
@@ -1348,7 +1348,7 @@ secrets_as = "files"
 
 #[test]
 fn an_invalid_trigger() {
-    check(
+    assert_errors(
         r#"[[service]]
 name = "fn"
 module = "./fn.wasm"
@@ -1367,7 +1367,7 @@ triggers = ["timer:5s"]
 
 #[test]
 fn a_schedule_of_six_fields() {
-    check(
+    assert_errors(
         r#"[[service]]
 name = "fn"
 module = "./fn.wasm"
@@ -1386,7 +1386,7 @@ triggers = ["cron:0 0 9 * * *"]
 
 #[test]
 fn an_invalid_schedule() {
-    check(
+    assert_errors(
         r#"[[service]]
 name = "fn"
 module = "./fn.wasm"
@@ -1405,7 +1405,7 @@ triggers = ["cron:61 * * * *"]
 
 #[test]
 fn a_container_with_triggers() {
-    check_key(
+    assert_key_errors(
         r#"triggers = ["http:/x"]"#,
         expect![[r#"
         error: only a module can have `triggers`
@@ -1420,7 +1420,7 @@ fn a_container_with_triggers() {
 
 #[test]
 fn an_invalid_outbound_host() {
-    check(
+    assert_errors(
         r#"[[service]]
 name = "fn"
 module = { path = "./fn.wasm", outbound = ["https://api.example.com"], max_concurrent = 0 }
@@ -1444,7 +1444,7 @@ module = { path = "./fn.wasm", outbound = ["https://api.example.com"], max_concu
 
 #[test]
 fn a_registry_without_a_password() {
-    check_key(
+    assert_key_errors(
         r#"registry.username = "robot""#,
         expect![[r#"
         error: the registry's `password` is missing
@@ -1459,7 +1459,7 @@ fn a_registry_without_a_password() {
 
 #[test]
 fn an_unknown_network() {
-    check_key(
+    assert_key_errors(
         r#"network = "bridge""#,
         expect![[r#"
             error: `bridge` is not "host"
@@ -1473,7 +1473,7 @@ fn an_unknown_network() {
 
 #[test]
 fn an_invalid_node_name() {
-    check_key(
+    assert_key_errors(
         r#"placement = { node = "n 1", labels = { zone = "" } }"#,
         expect![[r#"
             error: this is not a valid node name
@@ -1494,7 +1494,7 @@ fn an_invalid_node_name() {
 
 #[test]
 fn a_table_instead_of_an_array_of_tables() {
-    check(
+    assert_errors(
         r#"[service]
 name = "web"
 image = "nginx"
@@ -1512,7 +1512,7 @@ image = "nginx"
 
 #[test]
 fn keys_without_a_service() {
-    check(
+    assert_errors(
         r#"name = "web"
 image = "nginx"
 "#,
@@ -1543,7 +1543,7 @@ image = "nginx"
 
 #[test]
 fn an_empty_file() {
-    check(
+    assert_errors(
         "",
         expect![[r#"
         error: there is no service in this file
@@ -1558,7 +1558,7 @@ fn an_empty_file() {
 
 #[test]
 fn a_value_without_quotes() {
-    check(
+    assert_errors(
         r#"[[service]]
 name = web
 image = "nginx"
@@ -1583,7 +1583,7 @@ replicaz = 1
 
 #[test]
 fn a_quote_that_is_never_closed() {
-    check(
+    assert_errors(
         r#"[[service]]
 name = "web
 image = "nginx"
@@ -1600,7 +1600,7 @@ image = "nginx"
 
 #[test]
 fn a_bracket_that_is_never_closed() {
-    check(
+    assert_errors(
         r#"[[service]]
 name = "web"
 image = "nginx"
@@ -1619,7 +1619,7 @@ port = 80
 
 #[test]
 fn a_header_that_is_never_closed() {
-    check(
+    assert_errors(
         r#"[[service]
 name = "web"
 image = "nginx"
@@ -1635,8 +1635,8 @@ image = "nginx"
 }
 
 #[test]
-fn a_key_twice() {
-    check(
+fn a_duplicate_key() {
+    assert_errors(
         r#"[[service]]
 name = "web"
 image = "nginx"
@@ -1655,7 +1655,7 @@ image = "caddy"
 
 #[test]
 fn a_tab_and_a_wide_letter_before_the_mistake() {
-    check_key(
+    assert_key_errors(
         "\tcommand = [\"ネコ\", 5]",
         expect![[r#"
         error: expected a string, found a whole number
@@ -1669,8 +1669,8 @@ fn a_tab_and_a_wide_letter_before_the_mistake() {
 }
 
 #[test]
-fn fifteen_mistakes_in_one_file() {
-    check(
+fn all_mistakes_in_one_file_are_reported() {
+    assert_errors(
         include_str!("../fixtures/mistakes.toml"),
         expect![[r#"
             error: a name can contain only a-z, 0-9, hyphens and underscores, not `W`
@@ -1880,7 +1880,7 @@ image = "agent:1"
 expose = ["9002/tcp"]
 rate_limit = { packets_per_second = 0 }
 "#;
-    check(
+    assert_errors(
         text,
         expect![[r#"
             error: `5432` does not specify TCP or UDP
@@ -1997,7 +1997,7 @@ rate_limit = { packets_per_second = 0 }
     );
 }
 
-/// These are recognized and rejected by name, with a workaround.
+/// Keys of planned features are rejected by name, with a workaround.
 #[test]
 fn unsupported_keys() {
     let text = r#"
@@ -2021,7 +2021,7 @@ triggers = ["queue:emails", "event:deploy.*"]
 name = "c"
 template = "postgres"
 "#;
-    check(
+    assert_errors(
         text,
         expect![[r#"
             error: not supported yet: `size` of a volume
@@ -2064,7 +2064,7 @@ template = "postgres"
 
 #[test]
 fn unsupported_keys_with_invalid_values() {
-    check_key(
+    assert_key_errors(
         "build = { repo = \"x\", path = \".\" }",
         expect![[r#"
             error: `web` has both `image` and `build`
@@ -2083,7 +2083,7 @@ fn unsupported_keys_with_invalid_values() {
     );
 }
 
-fn check_settings(text: &str, expect: Expect) {
+fn assert_settings_errors(text: &str, expect: Expect) {
     match toml::settings(&file(text)) {
         Ok(settings) => panic!("this is accepted: {settings:?}"),
         Err(problems) => expect.assert_eq(&rendered(text, &problems)),
@@ -2096,7 +2096,7 @@ fn named_file(name: &str, text: &str) -> (toml::SourceFile, Label) {
 
 #[test]
 fn invalid_settings() {
-    check_settings(
+    assert_settings_errors(
         r#"log_level = "info"
 [cluster]
 name = "Prod"
@@ -2184,7 +2184,7 @@ allow_hosts = []
 
 #[test]
 fn unsupported_settings() {
-    check_settings(
+    assert_settings_errors(
         r#"[cluster]
 name = "prod"
 log_level = "debug"
@@ -2338,7 +2338,7 @@ fn two_files_with_the_same_route() {
 }
 
 #[test]
-fn a_problem_in_colour_and_on_one_line() {
+fn a_problem_is_rendered_in_colour_or_on_one_line() {
     let text = "[[service]]\nname = \"a\"\nimage = 5\n";
     let problems = project(text).expect_err("an image is a string");
     let shown = toml::render(&problems[0], text, true);
@@ -2361,7 +2361,7 @@ fn a_problem_in_colour_and_on_one_line() {
 /// For Compose syntax, the hint gives the Orca equivalent rather than a merely similar form.
 #[test]
 fn values_as_compose_writes_them() {
-    check_key(
+    assert_key_errors(
         r#"command = "serve --dir '/my data' 5"
 entrypoint = ["/init"]
 hostname = "web"
@@ -2555,7 +2555,7 @@ target = "/data""#,
         "#]],
     );
 
-    check(
+    assert_errors(
         "[services.web]\nimage = \"nginx\"\nports = [\"8080:80\"]\n[x-common]\na = 1\n[volumes.data]\n",
         expect![[r#"
             error: there is no service in this file
@@ -2588,7 +2588,7 @@ target = "/data""#,
         "#]],
     );
 
-    check(
+    assert_errors(
         "[[service]]\nname = \"web\"\nbuild = \".\"\nport = \"8080:80/tcp\"\ndomain = [\"a.test\"]\nprivileged = \"yes\"\nvolume = [\"data:/data\"]\n",
         expect![[r#"
             error: expected a whole number, found a string
@@ -2621,7 +2621,7 @@ target = "/data""#,
         "#]],
     );
 
-    check(
+    assert_errors(
         &WEB.replace("\"web\"", "true"),
         expect![[r#"
         error: expected a string, found true or false
@@ -2635,8 +2635,8 @@ target = "/data""#,
 
 /// An unparsable entry does not shift the errors reported for the others.
 #[test]
-fn a_volume_after_one_that_cannot_be_read() {
-    check_key(
+fn errors_after_an_invalid_volume_keep_their_positions() {
+    assert_key_errors(
         r#"[[service.volume]]
 name = "a_b"
 path = "/d"
@@ -2656,7 +2656,7 @@ path = "/y""#,
         "#]],
     );
 
-    check_key(
+    assert_key_errors(
         r#"volume = [5, { name = "ok" }, { name = "data", path = "/a" }, { host = "/srv", path = "/a" }, { name = "x", path = "/proc" }]"#,
         expect![[r#"
             error: expected a table, found a whole number
@@ -2688,7 +2688,7 @@ path = "/y""#,
         "#]],
     );
 
-    check(
+    assert_errors(
         r#"service = [{ name = "a", image = "a:1", volume = [{ path = "/x" }, { name = "data", path = "/data" }] }, 5, { name = "b", image = "b:1", volume = [{ name = "d" }, { name = "data", path = "/data" }], port = 0 }]"#,
         expect![[r#"
             error: this volume has no `name`
@@ -2723,7 +2723,7 @@ path = "/y""#,
 
 #[test]
 fn a_secret_in_a_key_without_substitution() {
-    check_key(
+    assert_key_errors(
         "domain = \"${secrets.HOST}.example.com\"\nhealth = \"/up?${secrets.KEY}\"",
         expect![[r#"
             error: a secret cannot be used in `domain`: `${secrets.HOST}`
@@ -2742,7 +2742,7 @@ fn a_secret_in_a_key_without_substitution() {
         "#]],
     );
 
-    check(
+    assert_errors(
         "[[service]]\nname = \"web\"\nimage = \"app:${secrets.TAG}\"\nvolume = [{ name = \"a\", path = \"/${secrets.A}\" }]\nplacement.labels = { zone = \"${secrets.Z}\" }\n",
         expect![[r#"
             error: a secret cannot be used in `image`: `${secrets.TAG}`
@@ -2768,7 +2768,7 @@ fn a_secret_in_a_key_without_substitution() {
         "#]],
     );
 
-    check_key(
+    assert_key_errors(
         "liveness = { path = \"/\", host = \"${secrets.H}\" }\nroutes = [\"/*\", \"/${secrets.R}/*\"]",
         expect![[r#"
             error: a secret cannot be used in `host`: `${secrets.H}`
@@ -2790,7 +2790,7 @@ fn a_secret_in_a_key_without_substitution() {
 
 #[test]
 fn an_invalid_secret_reference_in_a_command() {
-    check_key(
+    assert_key_errors(
         "command = [\"app\", \"${secrets.A-B}\"]\nreadiness.exec = [\"check\", \"${secrets.A\"]",
         expect![[r#"
         error: `A-B` is not a valid secret name: use letters, digits and underscores, and do not start with a digit
@@ -2812,7 +2812,7 @@ fn an_invalid_secret_reference_in_a_command() {
 
 #[test]
 fn a_secret_visible_in_docker_despite_secrets_as_files() {
-    check_key(
+    assert_key_errors(
         "secrets_as = \"files\"\ncommand = [\"app\", \"${secrets.A}\"]\nreadiness.exec = [\"check\", \"${secrets.A}\"]",
         expect![[r#"
             error: with `secrets_as = "files"` ${secrets.A} cannot be an argument: Docker stores arguments on disk and displays them
@@ -2834,7 +2834,7 @@ fn a_secret_visible_in_docker_despite_secrets_as_files() {
 
 #[test]
 fn an_invalid_probe_host_or_header() {
-    check_key(
+    assert_key_errors(
         "liveness = { tcp = true, host = \"a.example.com\", scheme = \"https\" }",
         expect![[r#"
         error: only a probe with a `path` can have `host`: other probes do not use HTTP
@@ -2853,7 +2853,7 @@ fn an_invalid_probe_host_or_header() {
     "#]],
     );
 
-    check_key(
+    assert_key_errors(
         "health = \"/up\"\nreadiness = { host = \"http://a.example.com\", scheme = \"tls\" }",
         expect![[r#"
         error: `http://a.example.com` is not a valid host or host:port
@@ -2871,7 +2871,7 @@ fn an_invalid_probe_host_or_header() {
     "#]],
     );
 
-    check_key(
+    assert_key_errors(
         "health = \"/up\"\n[service.readiness.headers]\nHost = \"a.example.com\"\n\"X Y\" = \"1\"\nTransfer-Encoding = \"chunked\"\nX-Lines = \"a\\nb\"",
         expect![[r#"
         error: the `Host` header is set with a separate key
@@ -2922,7 +2922,7 @@ fn a_schedule_that_is_never_due() {
             "{cron}"
         );
     }
-    check(
+    assert_errors(
         "[[service]]\nname = \"job\"\nmodule = \"./a.wasm\"\ntriggers = [\"cron:0 0 30 2 *\", \"cron:0 0 31 4,6,9,11 *\"]\n",
         expect![[r#"
         error: `0 0 30 2 *` never occurs: that day does not exist in any of the selected months
@@ -2944,7 +2944,7 @@ fn a_schedule_that_is_never_due() {
 
 #[test]
 fn init_on_a_module() {
-    check(
+    assert_errors(
         "[[service]]\nname = \"web\"\nmodule = \"./a.wasm\"\ninit = true\n",
         expect![[r#"
         error: a module cannot have `init`
@@ -2955,7 +2955,7 @@ fn init_on_a_module() {
           = hint: Orca calls a module directly: it has no process, no port and no files
     "#]],
     );
-    check_key(
+    assert_key_errors(
         "init = \"no\"",
         expect![[r#"
         error: expected true or false, found a string
@@ -2968,10 +2968,10 @@ fn init_on_a_module() {
     );
 }
 
-/// Nodes would reject the path at every start, so the same rule is checked before anything is sent.
+/// Nodes refuse to mount these paths, so the parser rejects them before a deploy starts.
 #[test]
 fn a_forbidden_host_path() {
-    check_key(
+    assert_key_errors(
         r#"[[service.volume]]
 host = "/etc/ssl/certs"
 path = "/certs"
@@ -3005,7 +3005,7 @@ path = "/var/run/docker.sock""#,
                = hint: mount a separate directory, such as "/srv/NAME"; for the socket itself, set `docker_socket`
         "#]],
     );
-    check_settings(
+    assert_settings_errors(
         "[policy]\nallow_host = [\"/etc/ssl/certs\", \"/etc/shadow\", \"/proc\", \"/etc\"]\n",
         expect![[r#"
             error: `/etc/shadow` can never be mounted: it would expose /etc to the container

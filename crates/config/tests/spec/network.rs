@@ -67,7 +67,7 @@ fn changing_aliases_replaces_no_replica() {
 
 #[test]
 fn an_invalid_or_taken_alias_is_reported_at_its_line() {
-    const OTHERS: &str = "[[service]]\nname = \"db\"\nimage = \"a\"\naliases = [\"my_sql\", \"db.local\"]\n\
+    const OTHER_SERVICES: &str = "[[service]]\nname = \"db\"\nimage = \"a\"\naliases = [\"my_sql\", \"db.local\"]\n\
                           [[job]]\nname = \"seed\"\nimage = \"a\"\n";
     for (alias, message) in [
         ("db", "already the name of a service or job"),
@@ -78,7 +78,8 @@ fn an_invalid_or_taken_alias_is_reported_at_its_line() {
         ("a..b", "cannot be empty"),
         ("db.local", "already an alias of `db`"),
     ] {
-        let text = format!("{OTHERS}[[service]]\nname = \"web\"\nimage = \"a\"\naliases = [\"www\",\n\"{alias}\"]\n");
+        let text =
+            format!("{OTHER_SERVICES}[[service]]\nname = \"web\"\nimage = \"a\"\naliases = [\"www\",\n\"{alias}\"]\n");
         assert_only_problem(&project(&text).expect_err(alias), 12, message);
     }
 }

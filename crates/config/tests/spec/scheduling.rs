@@ -36,7 +36,7 @@ fn the_keys_are_read_and_need_cluster_version_2() {
 
 #[test]
 fn each_mistake_is_reported_once() {
-    for (head, keys, cause) in [
+    for (service_header, keys, cause) in [
         (WEB, "resources.gpu = 1", "expected a table"),
         (WEB, "resources.gpu.count = 0", "out of range: 1 to 16"),
         (WEB, "resources.gpu.vendor = \"intel\"", "is not one of \"nvidia\", \"amd\""),
@@ -57,14 +57,14 @@ fn each_mistake_is_reported_once() {
         (MODULE, "autoscale = { max = 3, cpu = 70 }", "is not measured"),
         (JOB, "autoscale = { max = 3, cpu = 70 }", "a job cannot have `autoscale`"),
     ] {
-        let problems = project(&format!("{head}{keys}")).unwrap_err();
+        let problems = project(&format!("{service_header}{keys}")).unwrap_err();
         let [problem] = problems.as_slice() else { panic!("{keys}\n{problems:?}") };
         assert!(problem.message.contains(cause), "{keys}\n{problem:?}");
     }
 }
 
 #[test]
-fn only_another_gpu_request_replaces_the_replicas() {
+fn a_gpu_change_replaces_replicas_but_autoscale_and_strategy_changes_do_not() {
     let scaled = "autoscale = { max = 5, cpu = 70 }";
     for (old, new, expected, replaces) in [
         ("", "resources.gpu.vendor = \"nvidia\"", "gpu none -> 1 NVIDIA GPU", true),

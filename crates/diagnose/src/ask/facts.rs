@@ -36,9 +36,9 @@ pub struct Facts {
     pub events: Vec<Arc<Event>>,
     /// The recent log lines that were fetched, oldest first.
     pub lines: BTreeMap<ServiceName, Vec<Line>>,
-    /// The local checks of the responding server.
+    /// The `orca doctor` checks of the responding server.
     pub findings: Vec<Finding>,
-    /// The result of the diagnosis engine.
+    /// The result of the cluster's health checks.
     pub health: Health,
 }
 

@@ -25,16 +25,16 @@ pub struct Question {
     /// HTTP statuses that clients get.
     pub statuses: BTreeSet<u16>,
     /// Names in the question that match nothing.
-    pub unknown: BTreeSet<String>,
+    pub unknown_names: BTreeSet<String>,
     /// Domains in the question that no service serves.
     pub unknown_hosts: BTreeSet<String>,
     /// Set if the question is about past changes rather than a problem.
-    pub history: Option<History>,
+    pub history: Option<HistoryFilter>,
 }
 
 /// A filter for the requested changes.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct History {
+pub struct HistoryFilter {
     pub from: Timestamp,
     pub until: Timestamp,
     /// Empty means all kinds.
@@ -341,7 +341,7 @@ impl Question {
         }
 
         if question.services.is_empty() && question.history.is_none() {
-            question.unknown = unknown_names(&words);
+            question.unknown_names = unknown_names(&words);
         }
         question
     }
@@ -520,7 +520,7 @@ fn unknown_names(words: &[&str]) -> BTreeSet<String> {
 }
 
 /// Recognizes "what changed yesterday" or "who deployed api", unless the question also mentions a problem.
-fn parse_history(words: &[&str], now: Timestamp) -> Option<History> {
+fn parse_history(words: &[&str], now: Timestamp) -> Option<HistoryFilter> {
     // "Was" is a question word only in German.
     let is_question =
         has_any_word(words, &["who", "what", "when", "wer", "wann", "qui", "quand"]) || words.first() == Some(&"was");
@@ -560,7 +560,7 @@ fn parse_history(words: &[&str], now: Timestamp) -> Option<History> {
         false => actions.concat(),
     };
 
-    Some(History { from: Timestamp(from), until: Timestamp(until), kinds })
+    Some(HistoryFilter { from: Timestamp(from), until: Timestamp(until), kinds })
 }
 
 /// Allows one typo, or two in a long word.

@@ -43,7 +43,7 @@ const SYMPTOM_MIN: u32 = 42;
 
 /// A possible cause of the problem in a question.
 #[derive(Debug, Clone)]
-pub struct Suspect {
+pub struct CandidateCause {
     /// One sentence that states the cause.
     pub text: String,
     pub fix: Option<String>,
@@ -76,9 +76,9 @@ impl Weight {
     }
 }
 
-impl Suspect {
-    fn new(service: &ServiceName, weight: u32, text: impl Into<String>, fix: impl Into<String>) -> Suspect {
-        Suspect {
+impl CandidateCause {
+    fn new(service: &ServiceName, weight: u32, text: impl Into<String>, fix: impl Into<String>) -> CandidateCause {
+        CandidateCause {
             text: text.into(),
             fix: Some(fix.into()),
             service: Some(service.clone()),
@@ -90,7 +90,7 @@ impl Suspect {
         }
     }
 
-    fn with_evidence(mut self, evidence: impl IntoIterator<Item = Evidence>) -> Suspect {
+    fn with_evidence(mut self, evidence: impl IntoIterator<Item = Evidence>) -> CandidateCause {
         self.evidence.extend(evidence);
         self
     }
@@ -99,14 +99,14 @@ impl Suspect {
         self.is_symptom && self.service.as_ref() == Some(service)
     }
 
-    fn with_topic(self, topic: Topic) -> Suspect {
-        Suspect { topic: Some(topic), ..self }
+    fn with_topic(self, topic: Topic) -> CandidateCause {
+        CandidateCause { topic: Some(topic), ..self }
     }
 }
 
 /// A cause in a node or the cluster rather than in a service.
-fn cluster_suspect(weight: u32, text: String, fix: String, evidence: Vec<Evidence>) -> Suspect {
-    Suspect {
+fn cluster_cause(weight: u32, text: String, fix: String, evidence: Vec<Evidence>) -> CandidateCause {
+    CandidateCause {
         text,
         fix: Some(fix),
         service: None,
@@ -119,49 +119,49 @@ fn cluster_suspect(weight: u32, text: String, fix: String, evidence: Vec<Evidenc
 }
 
 /// Returns the possible causes for the question's targets, most likely first.
-pub fn suspects(facts: &Facts, question: &Question, targets: &BTreeSet<ServiceName>) -> Vec<Suspect> {
+pub fn candidates(facts: &Facts, question: &Question, targets: &BTreeSet<ServiceName>) -> Vec<CandidateCause> {
     if let Some(history) = &question.history {
         return lookup::requested_changes(facts, question, history);
     }
 
-    let mut ranked: Vec<Suspect> = Vec::new();
+    let mut ranked: Vec<CandidateCause> = Vec::new();
     for target in targets.iter().filter_map(|name| facts.services.get(name)) {
-        for suspect in explain(facts, target) {
-            add_or_merge(&mut ranked, suspect);
+        for candidate in explain(facts, target) {
+            add_or_merge(&mut ranked, candidate);
         }
     }
-    let others = health::cluster_suspects(facts, question).into_iter().chain(node::node_suspects(facts, question));
-    for suspect in others.chain(lookup::relevant_facts(facts, question)) {
-        add_or_merge(&mut ranked, suspect);
+    let others = health::cluster_causes(facts, question).into_iter().chain(node::node_causes(facts, question));
+    for candidate in others.chain(lookup::relevant_facts(facts, question)) {
+        add_or_merge(&mut ranked, candidate);
     }
 
-    for suspect in &mut ranked {
-        if let Some(topic) = suspect.topic.filter(|topic| question.topics.contains(topic)) {
-            suspect.weight += if topic == Topic::Backup { BACKUP_TOPIC_BONUS } else { TOPIC_BONUS };
+    for candidate in &mut ranked {
+        if let Some(topic) = candidate.topic.filter(|topic| question.topics.contains(topic)) {
+            candidate.weight += if topic == Topic::Backup { BACKUP_TOPIC_BONUS } else { TOPIC_BONUS };
         }
-        suspect.weight = suspect.weight.min(WEIGHT_MAX);
+        candidate.weight = candidate.weight.min(WEIGHT_MAX);
         let others: Vec<&ServiceName> =
-            suspect.affected.iter().filter(|name| suspect.service.as_ref() != Some(*name)).collect();
+            candidate.affected.iter().filter(|name| candidate.service.as_ref() != Some(*name)).collect();
         if !others.is_empty() {
             let need = if others.len() == 1 { "needs" } else { "need" };
-            suspect.text += &format!("; {} {need} it", summarize_names(others.iter().map(ToString::to_string)));
+            candidate.text += &format!("; {} {need} it", summarize_names(others.iter().map(ToString::to_string)));
         }
     }
 
     // The sort is stable, so equal weights keep the order of `why`. A backup fails because its service is down, never
     // the reverse.
-    ranked.sort_by_key(|suspect| (is_off_topic_backup(suspect, question), std::cmp::Reverse(suspect.weight)));
+    ranked.sort_by_key(|candidate| (is_off_topic_backup(candidate, question), std::cmp::Reverse(candidate.weight)));
     lookup::prepend_unknown_names(facts, question, ranked)
 }
 
 /// Merges a cause that several services share.
-fn add_or_merge(suspects: &mut Vec<Suspect>, suspect: Suspect) {
-    let Some(existing) = suspects.iter_mut().find(|existing| existing.text == suspect.text) else {
-        return suspects.push(suspect);
+fn add_or_merge(candidates: &mut Vec<CandidateCause>, candidate: CandidateCause) {
+    let Some(existing) = candidates.iter_mut().find(|existing| existing.text == candidate.text) else {
+        return candidates.push(candidate);
     };
-    existing.weight = existing.weight.max(suspect.weight);
-    existing.affected.extend(suspect.affected);
-    for evidence in suspect.evidence {
+    existing.weight = existing.weight.max(candidate.weight);
+    existing.affected.extend(candidate.affected);
+    for evidence in candidate.evidence {
         if !existing.evidence.contains(&evidence) {
             existing.evidence.push(evidence);
         }
@@ -169,17 +169,19 @@ fn add_or_merge(suspects: &mut Vec<Suspect>, suspect: Suspect) {
 }
 
 /// The possible causes of this service's problems.
-fn explain(facts: &Facts, target: &ServiceFacts) -> Vec<Suspect> {
+fn explain(facts: &Facts, target: &ServiceFacts) -> Vec<CandidateCause> {
     let name = &target.status.name;
-    let own = own_suspects(facts, target);
-    let is_explained = own.iter().any(|suspect| !suspect.is_symptom && suspect.weight >= ROOT_CAUSE_MIN);
-    let worst_symptom = own.iter().filter(|suspect| suspect.is_symptom).map(|suspect| suspect.weight).max();
+    let own_candidates = own_causes(facts, target);
+    let is_explained =
+        own_candidates.iter().any(|candidate| !candidate.is_symptom && candidate.weight >= ROOT_CAUSE_MIN);
+    let worst_symptom =
+        own_candidates.iter().filter(|candidate| candidate.is_symptom).map(|candidate| candidate.weight).max();
 
-    let mut suspects = own;
+    let mut candidates = own_candidates;
     for (dependency, distance) in unhealthy_dependencies(facts, target) {
         let is_named = implicates(facts, target, dependency);
         let is_unavailable = is_unavailable(dependency);
-        for suspect in own_suspects(facts, dependency) {
+        for candidate in own_causes(facts, dependency) {
             let penalty = match (is_named, is_explained, is_unavailable) {
                 (true, ..) => 0,
                 // The service has another, unrelated problem.
@@ -187,42 +189,45 @@ fn explain(facts: &Facts, target: &ServiceFacts) -> Vec<Suspect> {
                 (false, false, true) => 2,
                 (false, false, false) => 25,
             };
-            let mut weight = (suspect.weight + if is_named { 3 } else { 0 }).saturating_sub(penalty + distance);
+            let mut weight = (candidate.weight + if is_named { 3 } else { 0 }).saturating_sub(penalty + distance);
             // An unavailable dependency explains the failure, even if little is known about the outage.
-            if is_unavailable && !is_explained && suspect.weight >= SYMPTOM_MIN {
+            if is_unavailable && !is_explained && candidate.weight >= SYMPTOM_MIN {
                 weight = weight.max(worst_symptom.map_or(0, |worst| worst + 1));
             }
             let affected = BTreeSet::from([name.clone()]);
-            suspects.push(Suspect { weight, affected, ..suspect });
+            candidates.push(CandidateCause { weight, affected, ..candidate });
         }
     }
 
-    let root_causes =
-        suspects.iter().enumerate().filter(|(_, suspect)| !suspect.is_symptom && suspect.weight >= ROOT_CAUSE_MIN);
-    if let Some((index, _)) = root_causes.max_by_key(|(index, suspect)| (suspect.weight, std::cmp::Reverse(*index))) {
+    let root_causes = candidates
+        .iter()
+        .enumerate()
+        .filter(|(_, candidate)| !candidate.is_symptom && candidate.weight >= ROOT_CAUSE_MIN);
+    if let Some((index, _)) = root_causes.max_by_key(|(index, candidate)| (candidate.weight, std::cmp::Reverse(*index)))
+    {
         // Symptoms become evidence for the cause that explains them.
-        let symptoms: Vec<Evidence> = suspects
+        let symptoms: Vec<Evidence> = candidates
             .iter()
-            .filter(|suspect| suspect.is_symptom_of(name))
-            .flat_map(|suspect| {
-                std::iter::once(Evidence::observation(name, &suspect.text)).chain(suspect.evidence.clone())
+            .filter(|candidate| candidate.is_symptom_of(name))
+            .flat_map(|candidate| {
+                std::iter::once(Evidence::observation(name, &candidate.text)).chain(candidate.evidence.clone())
             })
             .collect();
-        suspects[index].evidence.extend(symptoms);
-        suspects.retain(|suspect| !suspect.is_symptom_of(name));
+        candidates[index].evidence.extend(symptoms);
+        candidates.retain(|candidate| !candidate.is_symptom_of(name));
     }
 
     if let Some(change) = change::preceding_change(facts, target)
-        && let Some(likeliest) = suspects.iter_mut().max_by_key(|suspect| suspect.weight)
+        && let Some(likeliest) = candidates.iter_mut().max_by_key(|candidate| candidate.weight)
         && !likeliest.evidence.contains(&change)
     {
         likeliest.evidence.insert(likeliest.evidence.len().min(2), change);
     }
 
-    if suspects.is_empty() {
-        suspects.extend(change::last_change(facts, target));
+    if candidates.is_empty() {
+        candidates.extend(change::last_change(facts, target));
     }
-    suspects
+    candidates
 }
 
 /// The unhealthy dependencies of a service, with their depth.
@@ -296,7 +301,7 @@ fn lines<'a>(facts: &'a Facts, service: &'a ServiceFacts) -> impl Iterator<Item 
 }
 
 /// The problems of the service itself.
-fn own_suspects(facts: &Facts, service: &ServiceFacts) -> Vec<Suspect> {
+fn own_causes(facts: &Facts, service: &ServiceFacts) -> Vec<CandidateCause> {
     let name = &service.status.name;
     // A replica's first diagnosis is its worst, and later ones often repeat it.
     let distinct = service.diagnoses.iter().enumerate().filter(|(index, diagnosis)| {
@@ -304,18 +309,18 @@ fn own_suspects(facts: &Facts, service: &ServiceFacts) -> Vec<Suspect> {
             || service.diagnoses[..*index].iter().all(|earlier| earlier.replica != diagnosis.replica)
     });
 
-    let mut suspects: Vec<Suspect> =
-        distinct.filter_map(|(_, diagnosis)| diagnosis_suspect(facts, service, diagnosis)).collect();
-    suspects.extend(health::service_suspects(facts, name));
-    suspects.extend(logs::log_suspects(facts, service));
-    suspects.extend(change::errors_since_deploy(service));
-    suspects.extend(service.status.waiting.iter().filter_map(|waiting| pending_canary(name, waiting)));
-    suspects.extend(service.status.backups.iter().filter_map(|backup| backup_failure(name, backup)));
-    suspects
+    let mut candidates: Vec<CandidateCause> =
+        distinct.filter_map(|(_, diagnosis)| diagnosis_cause(facts, service, diagnosis)).collect();
+    candidates.extend(health::service_causes(facts, name));
+    candidates.extend(logs::log_causes(facts, service));
+    candidates.extend(change::errors_since_deploy(service));
+    candidates.extend(service.status.waiting.iter().filter_map(|waiting| pending_canary(name, waiting)));
+    candidates.extend(service.status.backups.iter().filter_map(|backup| backup_failure(name, backup)));
+    candidates
 }
 
 /// The last backup of one of its volumes failed, or cannot be restored.
-fn backup_failure(name: &ServiceName, backup: &VolumeBackup) -> Option<Suspect> {
+fn backup_failure(name: &ServiceName, backup: &VolumeBackup) -> Option<CandidateCause> {
     let VolumeBackup { volume, record, .. } = backup;
     let (at, problem, reason) = match (&record.failure, &record.drill) {
         (Some(failure), _) => (failure.at, "failed", failure.reason.as_str()),
@@ -331,10 +336,10 @@ fn backup_failure(name: &ServiceName, backup: &VolumeBackup) -> Option<Suspect> 
     };
     let evidence =
         [Evidence::of(Kind::Event, Some(at), Some(name), reason.trim()), Evidence::observation(name, newest)];
-    Some(Suspect::new(name, 66, text, fix).with_evidence(evidence).with_topic(Topic::Backup))
+    Some(CandidateCause::new(name, 66, text, fix).with_evidence(evidence).with_topic(Topic::Backup))
 }
 
-fn diagnosis_suspect(facts: &Facts, service: &ServiceFacts, diagnosis: &Diagnosis) -> Option<Suspect> {
+fn diagnosis_cause(facts: &Facts, service: &ServiceFacts, diagnosis: &Diagnosis) -> Option<CandidateCause> {
     let name = &service.status.name;
     if diagnosis.code == Code::NodeUnreachable && health::is_on_unreachable_node(facts, name) {
         return None;
@@ -381,7 +386,7 @@ fn diagnosis_suspect(facts: &Facts, service: &ServiceFacts, diagnosis: &Diagnosi
         evidence.push(Evidence::observation(name, format!("{ready} of {desired} replicas are ready")));
     }
 
-    Some(Suspect {
+    Some(CandidateCause {
         text,
         fix: diagnosis.fix.clone(),
         service: Some(name.clone()),
@@ -502,7 +507,7 @@ fn topic(code: Code) -> Option<Topic> {
 }
 
 /// A canary is not a problem, but it may be the reason that a user is waiting.
-fn pending_canary(name: &ServiceName, waiting: &WaitReason) -> Option<Suspect> {
+fn pending_canary(name: &ServiceName, waiting: &WaitReason) -> Option<CandidateCause> {
     let (text, fix) = match waiting {
         WaitReason::ForPromotion { revision, weight } => (
             format!("{name}: its canary {revision} gets {weight} % of the requests until it is promoted"),
@@ -520,7 +525,7 @@ fn pending_canary(name: &ServiceName, waiting: &WaitReason) -> Option<Suspect> {
     };
 
     let evidence = Evidence::observation(name, "it runs two revisions at the same time");
-    Some(Suspect::new(name, 86, text, fix).with_evidence([evidence]).with_topic(Topic::Deploy))
+    Some(CandidateCause::new(name, 86, text, fix).with_evidence([evidence]).with_topic(Topic::Deploy))
 }
 
 /// Evidence of who stopped the service.
@@ -556,6 +561,6 @@ fn event_evidence(event: &event::Event) -> Evidence {
     Evidence::of(Kind::Event, Some(event.at), event.service.as_ref(), format!("{}{by}", event.text))
 }
 
-fn is_off_topic_backup(suspect: &Suspect, question: &Question) -> bool {
-    suspect.topic == Some(Topic::Backup) && !question.topics.contains(&Topic::Backup)
+fn is_off_topic_backup(candidate: &CandidateCause, question: &Question) -> bool {
+    candidate.topic == Some(Topic::Backup) && !question.topics.contains(&Topic::Backup)
 }

@@ -9,27 +9,27 @@ use orca_model::time::Timestamp;
 
 use super::check::{Check, Inputs, warning};
 
-/// The time that a scheduled backup may take.
-const RUN_TIME: Duration = Duration::from_secs(60 * 60);
+/// The time that a scheduled backup may take before it counts as missed.
+const BACKUP_DURATION_MAX: Duration = Duration::from_secs(60 * 60);
 
 pub(super) fn check(inputs: &Inputs<'_>) -> Option<Check> {
     let state = inputs.view.state;
     let settings = state.settings.backup.as_ref()?;
     // A backup from before this time has missed two scheduled runs.
     let overdue_before = settings.schedule.as_deref().and_then(|schedule| {
-        let due = last_before(schedule, inputs.view.wall() - RUN_TIME)?;
+        let due = last_before(schedule, inputs.view.wall_time() - BACKUP_DURATION_MAX)?;
         last_before(schedule, due)
     });
 
     let mut check = Check::new("backups", "no backup has failed or is overdue");
-    let own = &state.backups.state;
+    let state_backups = &state.backups.state;
     check.findings.extend(backup_finding(
         "the cluster's state",
-        own.current_error(),
-        own.last.as_ref().map(|last| last.at),
+        state_backups.current_error(),
+        state_backups.last.as_ref().map(|last| last.at),
         overdue_before,
     ));
-    if own.last.is_none() {
+    if state_backups.last.is_none() {
         check.unknown_reason =
             Some("there is no backup of the cluster's state yet; run `orca backup create`".to_owned());
     }

@@ -1,4 +1,5 @@
-//! The expiry of node certificates and of user-provided certificates. ACME certificates belong to the service check.
+//! The expiry of node certificates and of user-provided certificates. ACME certificates are checked with
+//! their services.
 
 use std::time::Duration;
 
@@ -11,7 +12,7 @@ use super::check::{Check, Inputs, service_cause, severity, warning};
 const WARN_BEFORE: Duration = Duration::from_secs(14 * 24 * 60 * 60);
 
 pub(super) fn check(inputs: &Inputs<'_>) -> Check {
-    let wall = inputs.view.wall();
+    let wall_time = inputs.view.wall_time();
     let mut check = Check::new("certificates", "no node certificate or user-provided certificate expires soon");
 
     for (id, node) in &inputs.view.state.nodes {
@@ -22,12 +23,13 @@ pub(super) fn check(inputs: &Inputs<'_>) -> Check {
             check.unknown_reason = Some(format!("{name} has not reported its certificate"));
             continue;
         };
-        if wall > renew_at + not_after.since(renew_at) / 4 {
+        // The renewal is overdue once a quarter of the time between its due time and the expiry has passed.
+        if wall_time > renew_at + not_after.since(renew_at) / 4 {
             let cause =
                 format!("the certificate of node {name} was not renewed; expiry: {}", not_after.format_utc_minute());
             let fix = format!("check the clock of {name}, and look for renewal errors in its log");
             check.findings.push(HealthFinding {
-                severity: severity(wall >= not_after),
+                severity: severity(wall_time >= not_after),
                 nodes: vec![name.clone()],
                 evidence: vec![format!("the renewal was due at {}", renew_at.format_utc_minute())],
                 ..warning("node-certificate-expiring", name, cause, fix)
@@ -35,16 +37,16 @@ pub(super) fn check(inputs: &Inputs<'_>) -> Check {
         }
     }
 
-    for (name, not_after) in inputs.own_certificates.iter().filter(|(name, _)| inputs.includes(name)) {
+    for (name, not_after) in inputs.supplied_certificates.iter().filter(|(name, _)| inputs.includes(name)) {
         let Some(not_after) = *not_after else {
             check.unknown_reason = Some(format!("the certificate of {name} cannot be read"));
             continue;
         };
-        if not_after.since(wall) >= WARN_BEFORE {
+        if not_after.since(wall_time) >= WARN_BEFORE {
             continue;
         }
 
-        let is_expired = wall >= not_after;
+        let is_expired = wall_time >= not_after;
         let (code, verb) =
             if is_expired { (Code::CertificateExpired, "expired") } else { (Code::CertificateNotRenewed, "expires") };
         let cause = service_cause(name, &format!("its own certificate {verb} at {}", not_after.format_utc_minute()));

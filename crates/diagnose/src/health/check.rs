@@ -23,7 +23,7 @@ pub struct Inputs<'a> {
     pub replication: Option<&'a ReplicationReport>,
     pub disk: &'a DiskProbe,
     /// The expiry time of each user-provided certificate; `None` if it cannot be read.
-    pub own_certificates: &'a BTreeMap<ServiceName, Option<Timestamp>>,
+    pub supplied_certificates: &'a BTreeMap<ServiceName, Option<Timestamp>>,
 }
 
 /// The part of the cluster to report on. A narrower scope has only the findings that affect its services.
@@ -68,9 +68,10 @@ impl<'a> Inputs<'a> {
         inventory.is_unreachable(node, now) && (is_dead || now >= inventory.declared_dead_at(node))
     }
 
+    /// The measurements that a node reports for the health checks, if its report is current.
     pub(super) fn symptoms_of(&self, node: NodeId) -> Option<&'a Symptoms> {
         let inventory = self.view.inventory;
-        inventory.observed(node).filter(|_| self.is_reporting(node))?.symptoms.as_deref()
+        inventory.node_report(node).filter(|_| self.is_reporting(node))?.symptoms.as_deref()
     }
 
     /// The current symptoms of each node that reports them.

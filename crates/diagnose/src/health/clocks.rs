@@ -11,23 +11,23 @@ const SKEW_MAX_MS: u64 = 5_000;
 pub(super) fn check(inputs: &Inputs<'_>) -> Check {
     let inventory = inputs.view.inventory;
     let mut check = Check::new("clocks", "every clock is within 5 s of the leader's");
-    // Without symptoms, only the difference at the node's start is known.
+    // For a node that reports no measurements, only the clock difference at its start is known.
     let unmeasured = Symptoms::default();
 
     for (id, node) in &inputs.view.state.nodes {
         let name = &node.name;
-        let Some((observed, reported_at)) =
-            inventory.observed(*id).zip(inventory.last_report_at(*id)).filter(|_| inputs.is_reporting(*id))
+        let Some((node_report, reported_at)) =
+            inventory.node_report(*id).zip(inventory.last_report_at(*id)).filter(|_| inputs.is_reporting(*id))
         else {
             check.unknown_reason = Some(format!("no current report from {name}"));
             continue;
         };
 
-        let skew = observed
+        let skew = node_report
             .symptoms
             .as_deref()
             .unwrap_or(&unmeasured)
-            .clock_skew_ms(observed.at, inventory.clock().at(reported_at));
+            .clock_skew_ms(node_report.at, inventory.clock().at(reported_at));
         if skew.unsigned_abs() > SKEW_MAX_MS {
             let direction = if skew > 0 { "ahead of" } else { "behind" };
             let cause = format!("the clock of {name} is {} s {direction} the leader's", skew.unsigned_abs() / 1000);

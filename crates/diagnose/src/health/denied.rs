@@ -9,7 +9,7 @@ use orca_model::state::State;
 
 use super::check::{Check, Inputs, warning};
 
-/// One lookup can cause several queries.
+/// The fewest denied calls per minute that are reported. A single name lookup can count as several.
 const CALLS_MIN: u64 = 5;
 
 pub(super) fn check(inputs: &Inputs<'_>) -> Check {

@@ -64,7 +64,7 @@ pub(super) fn check(inputs: &Inputs<'_>) -> Check {
 /// This finding affects the containers that share the node with another service of their project.
 fn unstable_names_finding(inputs: &Inputs<'_>, node: NodeId) -> Option<HealthFinding> {
     let state = inputs.view.state;
-    let reason = inputs.view.inventory.observed(node)?.facts.network.unstable_names.clone()?;
+    let reason = inputs.view.inventory.node_report(node)?.facts.network.virtual_address_error.clone()?;
 
     let mut containers = inputs.services_serving_on(node);
     containers.retain(|name| is_container(state, name));

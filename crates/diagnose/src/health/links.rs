@@ -23,9 +23,9 @@ pub(super) fn check(inputs: &Inputs<'_>) -> Option<Check> {
     let mut check = Check::new("mesh links", "every node reaches every other node");
     let mut failing: BTreeMap<(NodeId, NodeId), Vec<(NodeId, &PeerLink)>> = BTreeMap::new();
     for &from in &workers {
-        let observed = view.inventory.observed(from).filter(|_| inputs.is_reporting(from));
+        let node_report = view.inventory.node_report(from).filter(|_| inputs.is_reporting(from));
         for &to in workers.iter().filter(|to| **to != from) {
-            let link = observed.and_then(|observed| observed.facts.peers.iter().find(|link| link.node == to));
+            let link = node_report.and_then(|node_report| node_report.facts.peers.iter().find(|link| link.node == to));
             match link.map(|link| (link, &link.status)) {
                 Some((_, LinkStatus::Reachable)) => {}
                 Some((link, LinkStatus::Unreachable { since, .. }))

@@ -27,7 +27,7 @@ pub(super) fn check(inputs: &Inputs<'_>) -> Option<Check> {
         };
         let Some(delivered) = state.notified.get(&target.key()) else { continue };
 
-        let backlog = Delivery::after(*delivered).poll(state, target, view.now, view.wall());
+        let backlog = Delivery::after(*delivered).poll(state, target, view.now, view.wall_time());
         let at = failure.at.format_utc_minute();
         if backlog.first().is_some_and(|oldest| oldest.index < failure.index) {
             let fix = "correct the receiver or its entry in cluster.toml, then run `orca notify test`".to_owned();
@@ -35,7 +35,7 @@ pub(super) fn check(inputs: &Inputs<'_>) -> Option<Check> {
                 evidence: vec![format!("deliveries fail since {at}")],
                 ..warning("notification-failed", target, failure.text.clone(), fix)
             });
-        } else if *delivered < failure.index && view.wall().since(failure.at) < UNKNOWN_STATE_PERIOD {
+        } else if *delivered < failure.index && view.wall_time().since(failure.at) < UNKNOWN_STATE_PERIOD {
             check.unknown_reason = Some(format!("a delivery to {target} failed at {at}; `orca notify test` checks it"));
         }
     }

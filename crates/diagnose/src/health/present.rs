@@ -1,4 +1,4 @@
-//! Converts the engine's result into the response types of `why` and `doctor`.
+//! Converts the results of the health checks into the response types of `orca why` and `orca doctor`.
 
 use orca_model::diagnosis::cause::ServiceCause;
 use orca_model::diagnosis::finding::Finding;
@@ -12,17 +12,16 @@ use orca_model::state::Evidence;
 
 use super::{hosts, replication};
 
-/// Returns `own`, the service's diagnosis, unless a finding explains it and replaces it. Other findings become
-/// evidence.
-pub fn diagnosis(health: &Health, service: &ServiceName, own: Option<Diagnosis>) -> Option<Diagnosis> {
+/// Returns `service_diagnosis`, unless a finding explains it and replaces it. Other findings become evidence.
+pub fn diagnosis(health: &Health, service: &ServiceName, service_diagnosis: Option<Diagnosis>) -> Option<Diagnosis> {
     let others = health.findings.iter().filter(|finding| !finding.is_service_diagnosis());
     let mut findings: Vec<(Code, &HealthFinding)> = others
         .filter_map(|finding| Some((finding.diagnosis_code()?, finding)))
         .filter(|(code, finding)| *code == Code::DiskHangs || finding.services.contains(service))
         .collect();
 
-    let own_code = own.as_ref().map(|own| own.code);
-    let mut diagnosis = match findings.iter().position(|(code, _)| takes_precedence(*code, own_code)) {
+    let service_code = service_diagnosis.as_ref().map(|service_diagnosis| service_diagnosis.code);
+    let mut diagnosis = match findings.iter().position(|(code, _)| takes_precedence(*code, service_code)) {
         Some(index) => {
             let (code, finding) = findings.remove(index);
             let fix = finding.fix.clone();
@@ -34,9 +33,9 @@ pub fn diagnosis(health: &Health, service: &ServiceName, own: Option<Diagnosis>)
                 replica: None,
             }
             .with_observations(finding.evidence.iter().cloned())
-            .with_observations(own.map(|own| format!("also: {}", own.cause)))
+            .with_observations(service_diagnosis.map(|service_diagnosis| format!("also: {}", service_diagnosis.cause)))
         }
-        None => own?,
+        None => service_diagnosis?,
     };
 
     let other_causes = findings.iter().map(|(_, finding)| cause_without_service(finding, service));
@@ -45,8 +44,8 @@ pub fn diagnosis(health: &Health, service: &ServiceName, own: Option<Diagnosis>)
 }
 
 /// Whether a finding with this code replaces the service's own diagnosis.
-fn takes_precedence(code: Code, own_code: Option<Code>) -> bool {
-    match own_code {
+fn takes_precedence(code: Code, service_code: Option<Code>) -> bool {
+    match service_code {
         None => true,
         Some(Code::Errors | Code::BadResponse) => matches!(code, Code::DiskHangs | Code::LinkBlocked),
         Some(_) => code == Code::DiskHangs,

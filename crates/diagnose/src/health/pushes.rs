@@ -1,7 +1,7 @@
 //! Git pushes that were not deployed.
 
 use orca_model::diagnosis::health::HealthFinding;
-use orca_model::webhook::{POLLED, PushOutcome, WebhookTarget};
+use orca_model::webhook::{POLLED_REPO_NAME, PushOutcome, WebhookTarget};
 
 use super::check::{Check, Inputs, warning};
 
@@ -17,12 +17,12 @@ pub(super) fn check(inputs: &Inputs<'_>) -> Option<Check> {
         };
         (hook.name.as_str(), &hook.progress, service)
     });
-    let polled = webhooks.polled.iter().map(|polled| (POLLED, &polled.progress, None));
+    let polled = webhooks.polled.iter().map(|polled| (POLLED_REPO_NAME, &polled.progress, None));
 
     let mut check = Check::new("pushes", "no repository has a failed last push");
     for (name, progress, service) in hooks.chain(polled) {
-        let Some(last) = progress.last.as_ref().filter(|last| last.ending == PushOutcome::Failed) else { continue };
-        let cause = format!("the last push for {name} failed: {}", last.outcome);
+        let Some(last) = progress.last.as_ref().filter(|last| last.status == PushOutcome::Failed) else { continue };
+        let cause = format!("the last push for {name} failed: {}", last.summary);
         check.findings.push(HealthFinding {
             services: service.into_iter().cloned().collect(),
             ..warning("push-failed", name, cause, "correct the cause, and push again".to_owned())

@@ -15,7 +15,7 @@ const RULES: [(Rejection, u16, &str, u64, u64); 4] = [
     (Rejection::LoginRequired, 401, "`basic_auth`", 20, 90),
 ];
 
-/// Any client can cause this rejection by sending a header, so a few are not reported.
+/// The fewest redirect loops per minute that are reported. Any client can cause one by sending a header.
 const LOOPS_MIN: u64 = 3;
 
 pub(super) fn check(inputs: &Inputs<'_>) -> Check {

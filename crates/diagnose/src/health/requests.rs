@@ -21,14 +21,14 @@ pub(super) fn check(inputs: &Inputs<'_>, causes: &[HealthFinding]) -> Check {
 
     let nodes = inputs.symptoms();
     for (name, _) in inputs.services().into_iter().filter(|(_, deployed)| deployed.desired_replicas() > 0) {
-        let is_settled = has_served_for_the_window(inputs, name);
+        let has_served_whole_window = has_served_for_the_window(inputs, name);
         let mut failed = 0;
         let mut total = 0;
         let mut failing_nodes = Vec::new();
         let mut evidence = Vec::new();
         for (node, symptoms) in &nodes {
             let Some(service) = symptoms.services.get(name) else { continue };
-            let failures = count_failures(service, is_settled);
+            let failures = count_failures(service, has_served_whole_window);
             let attempts = service.requests.last_minute + count_connections(service, |_| true);
             failed += failures;
             total += attempts;
@@ -69,11 +69,11 @@ fn has_served_for_the_window(inputs: &Inputs<'_>, name: &ServiceName) -> bool {
     serving.any(|report| view.now.since(report.since) >= COUNTING_PERIOD)
 }
 
-/// Until the service has settled, failures to reach a replica belong to an outage that has ended or has its own
-/// finding.
-fn count_failures(symptoms: &ServiceSymptoms, is_settled: bool) -> u64 {
+/// Until a replica has served for the whole window, failures to reach one belong to an outage that has ended or has its
+/// own finding.
+fn count_failures(symptoms: &ServiceSymptoms, has_served_whole_window: bool) -> u64 {
     let requests = symptoms.failures.last_minute.saturating_sub(rejection_count(symptoms, Rejection::Stopped));
-    if is_settled {
+    if has_served_whole_window {
         return requests + count_connections(symptoms, is_connect_failure);
     }
     requests.saturating_sub(

@@ -53,7 +53,7 @@ fn count(count: u64) -> Count {
 }
 
 /// `shop/db` runs on n2, and `blog/web` on n1.
-struct World {
+struct TestCluster {
     state: State,
     reports: BTreeMap<NodeId, NodeReport>,
     recent: BTreeMap<ServiceName, Window>,
@@ -64,9 +64,9 @@ struct World {
     certificates: BTreeMap<ServiceName, Option<Timestamp>>,
 }
 
-impl World {
-    fn new() -> World {
-        let mut world = World {
+impl TestCluster {
+    fn new() -> TestCluster {
+        let mut cluster = TestCluster {
             state: State::default(),
             reports: BTreeMap::new(),
             recent: BTreeMap::new(),
@@ -77,18 +77,18 @@ impl World {
         };
 
         for (node, peer, name) in [(N1, N2, "n1"), (N2, N1, "n2")] {
-            world.apply(Command::Admit(NewNode::server(name, "", SealingPublicKey(OpaqueBytes(vec![])))));
+            cluster.apply(Command::Admit(NewNode::server(name, "", SealingPublicKey(OpaqueBytes(vec![])))));
             let certificate = Some(NodeCertificate { renew_at: NOW + HOUR, not_after: NOW + HOUR * 9 });
             let symptoms = Symptoms { observed_secs: 300, certificate, ..Symptoms::default() };
             let mut report = NodeReport { at: NOW, symptoms: Some(Arc::new(symptoms)), ..NodeReport::default() };
             report.facts.disk_available = Memory(100 << 30);
-            report.facts.containers = Engine::Ready { version: "28".to_owned() };
+            report.facts.container_engine = Engine::Ready { version: "28".to_owned() };
             let address = "10.0.0.9:6881".parse().unwrap();
             report.facts.peers =
                 vec![PeerLink { node: peer, address, local_port: 6881, status: LinkStatus::Reachable }];
-            world.reports.insert(node, report);
+            cluster.reports.insert(node, report);
 
-            world.replication.servers.push(ServerReplication {
+            cluster.replication.servers.push(ServerReplication {
                 node,
                 name: name.to_owned(),
                 votes: true,
@@ -99,9 +99,9 @@ impl World {
             });
         }
 
-        world.deploy(&name("shop/db"), DB, N2);
-        world.deploy(&name("blog/web"), ReplicaId(2), N1);
-        world
+        cluster.deploy(&name("shop/db"), DB, N2);
+        cluster.deploy(&name("blog/web"), ReplicaId(2), N1);
+        cluster
     }
 
     fn apply(&mut self, command: Command) {
@@ -171,7 +171,13 @@ impl World {
             inventory.record(*node, report.clone(), ago(if *node == N2 { self.unreported_secs } else { 0 }));
         }
         let sent = BTreeMap::new();
-        let view = View { state: &self.state, inventory: &inventory, sent: &sent, recent: &self.recent, now: NOW };
+        let view = View {
+            state: &self.state,
+            inventory: &inventory,
+            sent_versions: &sent,
+            recent_traffic: &self.recent,
+            now: NOW,
+        };
 
         let health = evaluate(&Inputs {
             view,
@@ -179,7 +185,7 @@ impl World {
             scope,
             replication: Some(&self.replication),
             disk: &self.disk,
-            own_certificates: &self.certificates,
+            supplied_certificates: &self.certificates,
         });
         let db = name("shop/db");
         let diagnosis = present::diagnosis(&health, &db, why(view, &db, &[]));
@@ -204,12 +210,12 @@ impl World {
 
 #[test]
 fn a_healthy_cluster_passes_every_check_and_a_missing_measurement_is_unknown() {
-    let mut world = World::new();
-    let health = world.health();
+    let mut cluster = TestCluster::new();
+    let health = cluster.health();
     assert!(health.checks.iter().all(|check| check.outcome == CheckOutcome::Passed), "{health:#?}");
 
-    world.report(N2).symptoms = None;
-    let health = world.health();
+    cluster.report(N2).symptoms = None;
+    let health = cluster.health();
     assert_eq!(
         health.check_names_with_outcome(CheckOutcome::Unknown),
         "DNS, resource limits, calls between projects, proxy connections, proxy rules, requests, certificates"
@@ -221,16 +227,22 @@ fn a_healthy_cluster_passes_every_check_and_a_missing_measurement_is_unknown() {
 
 #[test]
 fn the_mesh_fallback_is_no_finding_and_the_status_shows_it_by_node_name() {
-    let mut world = World::new();
+    let mut cluster = TestCluster::new();
     let path = PeerPath { kind: PeerPathKind::Mesh, reason: Some("UDP port 6885 is blocked".to_owned()) };
-    world.report(N2).facts.network.peers = [(N1, path.clone()), (NodeId(99), path.clone())].into();
-    world.db().address = "10.225.1.2:0".parse().ok();
-    world.assert_findings(&[]);
+    cluster.report(N2).facts.network.peers = [(N1, path.clone()), (NodeId(99), path.clone())].into();
+    cluster.db().address = "10.225.1.2:0".parse().ok();
+    cluster.assert_findings(&[]);
 
     let mut inventory = Inventory::new(NOW);
-    inventory.record(N2, world.reports[&N2].clone(), NOW);
+    inventory.record(N2, cluster.reports[&N2].clone(), NOW);
     let sent = BTreeMap::new();
-    let view = View { state: &world.state, inventory: &inventory, sent: &sent, recent: &world.recent, now: NOW };
+    let view = View {
+        state: &cluster.state,
+        inventory: &inventory,
+        sent_versions: &sent,
+        recent_traffic: &cluster.recent,
+        now: NOW,
+    };
     let status = crate::status::status(view, &BTreeMap::new());
     assert_eq!(status.nodes[1].paths.peers, BTreeMap::from([("n1".to_owned(), path)]));
     assert!(status.nodes[1].facts.as_ref().unwrap().network.is_empty());
@@ -239,81 +251,84 @@ fn the_mesh_fallback_is_no_finding_and_the_status_shows_it_by_node_name() {
 
 #[test]
 fn a_blocked_link_and_its_errors_are_one_finding_that_only_the_affected_project_sees() {
-    let mut world = World::new();
-    world.block_link(N1, 3);
-    world.assert_findings(&[]);
-    world.block_link(N1, 20);
-    world.traffic(60, 60);
-    world.assert_findings(&["link-blocked:n1:n2"]);
-    let diagnosis = world.why();
+    let mut cluster = TestCluster::new();
+    cluster.block_link(N1, 3);
+    cluster.assert_findings(&[]);
+    cluster.block_link(N1, 20);
+    cluster.traffic(60, 60);
+    cluster.assert_findings(&["link-blocked:n1:n2"]);
+    let diagnosis = cluster.why();
     assert_eq!(diagnosis.code, Code::LinkBlocked);
     assert_eq!(diagnosis.cause, "n1 and n2 are running, but the mesh link between them fails on UDP port 6881");
-    assert_eq!(world.health().findings[0].severity, HealthSeverity::Critical);
-    assert!(present::doctor(&world.health()).iter().any(|finding| !finding.ok));
+    assert_eq!(cluster.health().findings[0].severity, HealthSeverity::Critical);
+    assert!(present::doctor(&cluster.health()).iter().any(|finding| !finding.ok));
 
-    let visible = |project: &str| world.evaluate(Scope::Project(&Label::new(project).unwrap())).0;
+    let visible = |project: &str| cluster.evaluate(Scope::Project(&Label::new(project).unwrap())).0;
     assert_eq!(visible("shop").findings.len(), 1);
     assert!(visible("blog").findings.is_empty() && !format!("{:?}", visible("blog")).contains("shop"));
-    world.block_link(N2, 20);
-    world.assert_findings(&["link-blocked:n1:n2"]);
+    cluster.block_link(N2, 20);
+    cluster.assert_findings(&["link-blocked:n1:n2"]);
 }
 
 #[test]
 fn a_node_is_unreachable_after_a_delay_and_cut_off_if_a_peer_reaches_it() {
-    let mut world = World::new();
-    world.unreported_secs = 3;
-    world.assert_findings(&[]);
-    world.unreported_secs = 30;
-    world.assert_findings(&["node-cut-off:n2"]);
-    assert!(world.why().cause.starts_with("n2 is running but has no connection to the leader"));
-    world.block_link(N1, 30);
-    world.assert_findings(&["node-unreachable:n2"]);
+    let mut cluster = TestCluster::new();
+    cluster.unreported_secs = 3;
+    cluster.assert_findings(&[]);
+    cluster.unreported_secs = 30;
+    cluster.assert_findings(&["node-cut-off:n2"]);
+    assert!(cluster.why().cause.starts_with("n2 is running but has no connection to the leader"));
+    cluster.block_link(N1, 30);
+    cluster.assert_findings(&["node-unreachable:n2"]);
 }
 
 #[test]
 fn errors_without_a_known_cause_are_reported_with_evidence() {
-    let mut world = World::new();
-    world.traffic(1000, 12);
-    world.assert_findings(&[]);
-    world.traffic(100, 20);
-    world.assert_findings(&["errors:shop/db"]);
-    assert_eq!(world.why().cause, "20 of 100 requests and connections failed in the last minute; the cause is unknown");
-    assert_eq!(world.health().findings[0].evidence, ["20 of 100 failed through n1"]);
-    world.traffic(100, 90);
-    world.assert_findings(&["service:shop/db"]);
+    let mut cluster = TestCluster::new();
+    cluster.traffic(1000, 12);
+    cluster.assert_findings(&[]);
+    cluster.traffic(100, 20);
+    cluster.assert_findings(&["errors:shop/db"]);
+    assert_eq!(
+        cluster.why().cause,
+        "20 of 100 requests and connections failed in the last minute; the cause is unknown"
+    );
+    assert_eq!(cluster.health().findings[0].evidence, ["20 of 100 failed through n1"]);
+    cluster.traffic(100, 90);
+    cluster.assert_findings(&["service:shop/db"]);
 }
 
 #[test]
-fn a_start_and_the_failures_of_an_outage_that_has_ended_are_not_findings() {
-    let mut world = World::new();
-    world.traffic(50, 50).rejections.insert(Rejection::NoReplica, count(50));
-    world.recent.clear();
-    world.db().since = ago(5);
-    world.assert_findings(&[]);
-    world.db().phase = Phase::Starting;
-    world.assert_findings(&[]);
+fn a_starting_replica_and_errors_from_a_past_outage_are_not_findings() {
+    let mut cluster = TestCluster::new();
+    cluster.traffic(50, 50).rejections.insert(Rejection::NoReplica, count(50));
+    cluster.recent.clear();
+    cluster.db().since = ago(5);
+    cluster.assert_findings(&[]);
+    cluster.db().phase = Phase::Starting;
+    cluster.assert_findings(&[]);
 }
 
 #[test]
 fn a_power_failure_is_not_blamed_on_the_application() {
-    let mut world = World::new();
+    let mut cluster = TestCluster::new();
     let last_lines = Vec::new();
     let ending = ExitReason::ProcessExited;
-    world.db().last_exit =
+    cluster.db().last_exit =
         Some(Exit { at: ago(60), code: 255, out_of_memory: false, after_ms: 1, last_lines, end_reason: ending });
-    world.report(N2).traffic.started = ago(58);
-    assert_eq!(world.why().code, Code::EndedWithEngine);
-    world.assert_findings(&[]);
-    world.report(N2).traffic.started = ago(600);
-    assert_eq!(world.why().code, Code::Exited);
+    cluster.report(N2).traffic.started = ago(58);
+    assert_eq!(cluster.why().code, Code::EndedWithEngine);
+    cluster.assert_findings(&[]);
+    cluster.report(N2).traffic.started = ago(600);
+    assert_eq!(cluster.why().code, Code::Exited);
 
     // The same applies while the replica is starting again.
-    world.report(N2).traffic.started = ago(58);
-    (world.db().phase, world.db().failures) = (Phase::Starting, 1);
-    world.db().current_error = Some(ReplicaError { at: ago(60), cause: Cause::Exited, retry_at: None });
-    assert_eq!(world.why().code, Code::EndedWithEngine);
-    world.db().failures = 2;
-    assert_eq!(world.why().code, Code::Exited);
+    cluster.report(N2).traffic.started = ago(58);
+    (cluster.db().phase, cluster.db().failures) = (Phase::Starting, 1);
+    cluster.db().current_error = Some(ReplicaError { at: ago(60), cause: Cause::Exited, retry_at: None });
+    assert_eq!(cluster.why().code, Code::EndedWithEngine);
+    cluster.db().failures = 2;
+    assert_eq!(cluster.why().code, Code::Exited);
 }
 
 #[test]
@@ -321,13 +336,13 @@ fn rejections_throttling_and_denied_calls_are_findings_only_above_their_threshol
     for (amount, expected) in
         [(1, &[][..]), (400, &["cpu-throttled:shop/db", "call-denied:shop:blog/web", "requests-rejected:shop/db:429"])]
     {
-        let mut world = World::new();
-        world.traffic(500, 0).rejections.insert(Rejection::RateLimited, count(amount));
-        let symptoms = world.symptoms(N2);
+        let mut cluster = TestCluster::new();
+        cluster.traffic(500, 0).rejections.insert(Rejection::RateLimited, count(amount));
+        let symptoms = cluster.symptoms(N2);
         let throttling = Some(Throttling { periods: count(600), throttled: count(amount) });
         symptoms.replicas.get_mut(&DB).unwrap().throttling = throttling;
         symptoms.callers.entry(Label::new("shop").unwrap()).or_default().denied.insert(name("blog/web"), count(amount));
-        world.assert_findings(expected);
+        cluster.assert_findings(expected);
     }
 }
 
@@ -336,111 +351,117 @@ fn refusals_at_a_connection_limit_are_a_finding_for_routed_services() {
     for (reason, severity) in
         [("node_connection_limit", HealthSeverity::Critical), ("address_connection_limit", HealthSeverity::Warning)]
     {
-        let mut world = World::new();
-        world.deploy_with(&name("site/web"), ReplicaId(3), N2, "domain = 'site.test'");
-        world.symptoms(N1).refused.insert(reason.to_owned(), count(1));
+        let mut cluster = TestCluster::new();
+        cluster.deploy_with(&name("site/web"), ReplicaId(3), N2, "domain = 'site.test'");
+        cluster.symptoms(N1).refused.insert(reason.to_owned(), count(1));
 
-        world.assert_findings(&[&format!("requests-rejected:n1:{reason}")]);
-        let health = world.health();
+        cluster.assert_findings(&[&format!("requests-rejected:n1:{reason}")]);
+        let health = cluster.health();
         assert_eq!(health.findings[0].severity, severity);
         assert_eq!(health.findings[0].services, [name("site/web")]);
         assert!(present::diagnosis(&health, &name("site/web"), None).unwrap().cause.contains("connection limit"));
 
-        world.symptoms(N1).refused.insert(reason.to_owned(), Count { last_minute: 0, last_5_minutes: 1 });
-        world.assert_findings(&[]);
+        cluster.symptoms(N1).refused.insert(reason.to_owned(), Count { last_minute: 0, last_5_minutes: 1 });
+        cluster.assert_findings(&[]);
     }
 }
 
 #[test]
 fn repeated_redirect_loops_are_a_finding() {
     for (amount, expected) in [(1, &[][..]), (3, &["requests-rejected:shop/db:421"])] {
-        let mut world = World::new();
-        world.traffic(500, 0).rejections.insert(Rejection::RedirectLoop, count(amount));
-        world.assert_findings(expected);
+        let mut cluster = TestCluster::new();
+        cluster.traffic(500, 0).rejections.insert(Rejection::RedirectLoop, count(amount));
+        cluster.assert_findings(expected);
     }
 }
 
 #[test]
 fn unstable_dns_names_are_reported_if_services_of_a_project_share_a_node() {
-    let mut world = World::new();
-    world.report(N2).facts.network.unstable_names = Some("cannot add the nftables rules".to_owned());
-    world.assert_findings(&[]);
+    let mut cluster = TestCluster::new();
+    cluster.report(N2).facts.network.virtual_address_error = Some("cannot add the nftables rules".to_owned());
+    cluster.assert_findings(&[]);
 
-    world.deploy(&name("shop/web"), ReplicaId(3), N2);
-    world.assert_findings(&["names-unstable:n2"]);
+    cluster.deploy(&name("shop/web"), ReplicaId(3), N2);
+    cluster.assert_findings(&["names-unstable:n2"]);
 }
 
 #[test]
 fn each_symptom_of_a_node_has_its_finding() {
     assert_change_causes_finding(
-        |world| world.symptoms(N2).resolver.values_mut().for_each(|check| *check = ResolverCheck::TimedOut),
+        |cluster| cluster.symptoms(N2).resolver.values_mut().for_each(|check| *check = ResolverCheck::TimedOut),
         "dns-failing:n2",
     );
     assert_change_causes_finding(
-        |world| world.symptoms(N2).upstream_dns = [(UpstreamResult::Unreachable, count(10))].into(),
+        |cluster| cluster.symptoms(N2).upstream_dns = [(UpstreamResult::Unreachable, count(10))].into(),
         "upstream-dns-failing:n2",
     );
     assert_change_causes_finding(
-        |world| world.symptoms(N2).replicas.get_mut(&DB).unwrap().oom_kills = Some(count(1)),
+        |cluster| cluster.symptoms(N2).replicas.get_mut(&DB).unwrap().oom_kills = Some(count(1)),
         "out-of-memory:shop/db",
     );
-    assert_change_causes_finding(|world| world.symptoms(N2).wall_ahead_ms = -90_000, "clock-skew:n2");
+    assert_change_causes_finding(|cluster| cluster.symptoms(N2).wall_ahead_ms = -90_000, "clock-skew:n2");
     assert_change_causes_finding(
-        |world| world.symptoms(N2).certificate = Some(NodeCertificate { renew_at: NOW - HOUR, not_after: NOW + HOUR }),
+        |cluster| {
+            cluster.symptoms(N2).certificate = Some(NodeCertificate { renew_at: NOW - HOUR, not_after: NOW + HOUR })
+        },
         "node-certificate-expiring:n2",
     );
     assert_change_causes_finding(
-        |world| world.certificates = [(name("shop/db"), Some(NOW + HOUR))].into(),
+        |cluster| cluster.certificates = [(name("shop/db"), Some(NOW + HOUR))].into(),
         "own-certificate:shop/db",
     );
-    assert_change_causes_finding(|world| world.replication.servers[1].lag = 500, "replication:n2");
-    assert_change_causes_finding(|world| world.report(N2).facts.disk_available = Memory(1 << 20), "host:node n2 disk");
+    assert_change_causes_finding(|cluster| cluster.replication.servers[1].lag = 500, "replication:n2");
     assert_change_causes_finding(
-        |world| world.disk = DiskProbe::Hangs(hung_disk_diagnosis("/data".as_ref(), HOUR)),
+        |cluster| cluster.report(N2).facts.disk_available = Memory(1 << 20),
+        "host:node n2 disk",
+    );
+    assert_change_causes_finding(
+        |cluster| cluster.disk = DiskProbe::Hangs(hung_disk_diagnosis("/data".as_ref(), HOUR)),
         "disk-hangs:leader",
     );
 }
 
-fn assert_change_causes_finding(change: fn(&mut World), key: &str) {
-    let mut world = World::new();
-    change(&mut world);
-    world.assert_findings(&[key]);
+fn assert_change_causes_finding(change: fn(&mut TestCluster), key: &str) {
+    let mut cluster = TestCluster::new();
+    change(&mut cluster);
+    cluster.assert_findings(&[key]);
 }
 
 #[test]
 fn a_backup_is_reported_when_it_fails_or_misses_two_runs() {
-    let mut world = World::new();
-    world.configure("[backup]\nrepository = \"/backups\"\nschedule = \"0 3 * * *\"\n");
-    assert_eq!(world.health().check_names_with_outcome(CheckOutcome::Unknown), "backups");
-    world.state.backups.state.last = state_backup_at(NOW - HOUR * 20);
-    world.assert_findings(&[]);
-    world.state.backups.state.last = state_backup_at(NOW - HOUR * 72);
-    world.assert_findings(&["backup-overdue:the cluster's state"]);
-    world.state.backups.state.failure = Some(BackupFailure { at: NOW, reason: "no space".to_owned() });
-    world.assert_findings(&["backup-failed:the cluster's state"]);
+    let mut cluster = TestCluster::new();
+    cluster.configure("[backup]\nrepository = \"/backups\"\nschedule = \"0 3 * * *\"\n");
+    assert_eq!(cluster.health().check_names_with_outcome(CheckOutcome::Unknown), "backups");
+    cluster.state.backups.state.last = state_backup_at(NOW - HOUR * 20);
+    cluster.assert_findings(&[]);
+    cluster.state.backups.state.last = state_backup_at(NOW - HOUR * 72);
+    cluster.assert_findings(&["backup-overdue:the cluster's state"]);
+    cluster.state.backups.state.failure = Some(BackupFailure { at: NOW, reason: "no space".to_owned() });
+    cluster.assert_findings(&["backup-failed:the cluster's state"]);
 }
 
 fn state_backup_at(at: Timestamp) -> Option<StateBackup> {
-    Some(StateBackup { id: String::new(), cluster: String::new(), at, bytes: 0, added: 0 })
+    Some(StateBackup { id: String::new(), cluster: String::new(), at, bytes: 0, added_bytes: 0 })
 }
 
 #[test]
 fn a_failed_push_is_reported_until_one_succeeds() {
-    let mut world = World::new();
-    world.configure("[gitops]\nrepo = \"https://git.example.com/infra.git\"\n");
-    world.state.webhooks.polled = world.state.settings.gitops.as_ref().and_then(PolledRepo::from_settings);
+    let mut cluster = TestCluster::new();
+    cluster.configure("[gitops]\nrepo = \"https://git.example.com/infra.git\"\n");
+    cluster.state.webhooks.polled = cluster.state.settings.gitops.as_ref().and_then(PolledRepo::from_settings);
     for (ending, expected) in [(PushOutcome::Failed, &["push-failed:gitops"][..]), (PushOutcome::Done, &[])] {
-        let last = Some(PushResult { at: NOW, commit: None, ending, outcome: String::new() });
-        world.state.webhooks.polled.as_mut().unwrap().progress.last = last;
-        world.assert_findings(expected);
+        let last = Some(PushResult { at: NOW, commit: None, status: ending, summary: String::new() });
+        cluster.state.webhooks.polled.as_mut().unwrap().progress.last = last;
+        cluster.assert_findings(expected);
     }
 }
 
 #[test]
 fn a_receiver_is_reported_until_its_backlog_is_delivered() {
-    let mut world = World::new();
-    world.configure("[observability]\nloki_endpoint = \"http://127.0.0.1:3100\"\n");
-    let (key, label) = targets(&world.state.settings).map(|target| (target.key(), target.to_string())).next().unwrap();
+    let mut cluster = TestCluster::new();
+    cluster.configure("[observability]\nloki_endpoint = \"http://127.0.0.1:3100\"\n");
+    let (key, label) =
+        targets(&cluster.state.settings).map(|target| (target.key(), target.to_string())).next().unwrap();
     let failure = Event {
         index: (99, 0),
         at: NOW,
@@ -452,9 +473,9 @@ fn a_receiver_is_reported_until_its_backlog_is_delivered() {
         text: format!("events cannot be sent to {label}: connection refused"),
     };
 
-    world.state.events.push_back(Arc::new(failure));
-    world.state.notified.insert(key.clone(), (0, 0));
-    world.assert_findings(&[&format!("notification-failed:{label}")]);
-    world.state.notified.insert(key, (99, 0));
-    world.assert_findings(&[]);
+    cluster.state.events.push_back(Arc::new(failure));
+    cluster.state.notified.insert(key.clone(), (0, 0));
+    cluster.assert_findings(&[&format!("notification-failed:{label}")]);
+    cluster.state.notified.insert(key, (99, 0));
+    cluster.assert_findings(&[]);
 }

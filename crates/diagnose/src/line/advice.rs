@@ -103,13 +103,16 @@ pub fn advice(name: &ServiceName, others: &[ReachableService], error: &LineError
             format!("the C library of its image is too old: the binary needs {version}"),
             "build the binary in the image that runs it, or base the image on a newer release of its distribution",
         ),
-        LineError::OtherVersion { of, now } => {
-            let now = now.as_ref().map(|now| format!(" and cannot be read by version {now}")).unwrap_or_default();
+        LineError::OtherVersion { data_version, running_version } => {
+            let running_version = running_version
+                .as_ref()
+                .map(|running_version| format!(" and cannot be read by version {running_version}"))
+                .unwrap_or_default();
             Advice::new(
                 Some(94),
-                format!("the data in its volume was written by version {of}{now}"),
+                format!("the data in its volume was written by version {data_version}{running_version}"),
                 format!(
-                    "return to an image of version {of}; to upgrade, dump the data with that version and restore it \
+                    "return to an image of version {data_version}; to upgrade, dump the data with that version and restore it \
                      into an empty volume with the new one"
                 ),
             )

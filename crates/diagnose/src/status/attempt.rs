@@ -1,4 +1,4 @@
-//! The status of jobs and one-off attempts, with wall-clock times.
+//! The status of attempts (single executions of jobs and one-off commands), with wall-clock times.
 
 use orca_cluster::attempts::next_retry_at;
 use orca_cluster::view::View;

@@ -15,7 +15,7 @@ fn volume_backup(state: &State, volume: VolumeName) -> VolumeBackup {
     let skipped = skip_reason(state, &volume);
     let mut record = state.backups.volumes.get(&volume).cloned().unwrap_or_default();
     record.failure = record.failure.filter(|_| skipped.is_none());
-    VolumeBackup { volume, prepared, skipped, record }
+    VolumeBackup { volume, has_pre_backup_command: prepared, skip_reason: skipped, record }
 }
 
 fn skip_reason(state: &State, volume: &VolumeName) -> Option<String> {
@@ -88,9 +88,9 @@ pub fn states(state: &State, backups: Vec<StateBackup>) -> Vec<StateBackups> {
         by_cluster.entry(backup.cluster.clone()).or_default().push(backup);
     }
 
-    let own = by_cluster.remove(&name).unwrap_or_default();
+    let own_backups = by_cluster.remove(&name).unwrap_or_default();
     let others = by_cluster.into_iter().map(|(cluster, backups)| (cluster, Record::default(), backups));
-    let all = [(name, state.backups.state.clone(), own)].into_iter().chain(others);
+    let all = [(name, state.backups.state.clone(), own_backups)].into_iter().chain(others);
     let statuses = all.map(|(cluster, record, mut backups)| {
         backups.sort_by_key(|backup| std::cmp::Reverse(backup.at));
         backups.dedup_by_key(|backup| backup.at);

@@ -14,20 +14,20 @@ use orca_model::time::Timestamp;
 /// The routes of a service whose host has a certificate from the ACME CA or from a service.
 pub fn https_routes(state: &State, spec: &Service) -> Vec<String> {
     let services = state.services.values().filter(|deployed| deployed.removal.is_none());
-    let own = certificate::hosts_with_supplied_certificate(services.map(|deployed| deployed.spec()));
+    let supplied_hosts = certificate::hosts_with_supplied_certificate(services.map(|deployed| deployed.spec()));
     let routes = spec.routes.iter().filter(|route| {
-        spec.edge.tls != Tls::Off && (own.contains(&route.host) || has_acme_certificate(state, &route.host))
+        spec.edge.tls != Tls::Off && (supplied_hosts.contains(&route.host) || has_acme_certificate(state, &route.host))
     });
     routes.map(ToString::to_string).collect()
 }
 
 pub fn certificates(state: &State) -> Vec<CertificateStatus> {
     let services = || state.services.iter().filter(|(_, deployed)| deployed.removal.is_none());
-    let own = certificate::hosts_with_supplied_certificate(services().map(|(_, deployed)| deployed.spec()));
+    let supplied_hosts = certificate::hosts_with_supplied_certificate(services().map(|(_, deployed)| deployed.spec()));
 
     let mut hosts: BTreeMap<Host, Vec<ServiceName>> = BTreeMap::new();
     for (name, deployed) in services().filter(|(_, deployed)| deployed.spec().edge.tls != Tls::Off) {
-        let subjects = deployed.spec().routes.iter().map(|route| match own.contains(&route.host) {
+        let subjects = deployed.spec().routes.iter().map(|route| match supplied_hosts.contains(&route.host) {
             true => route.host.clone(),
             false => certificate::subject(state, &name.project, &route.host),
         });
@@ -40,14 +40,18 @@ pub fn certificates(state: &State) -> Vec<CertificateStatus> {
         hosts.entry(host).or_default();
     }
 
-    hosts.into_iter().filter_map(|(host, services)| host_status(state, &host, own.contains(&host), services)).collect()
+    hosts
+        .into_iter()
+        .filter_map(|(host, services)| host_status(state, &host, supplied_hosts.contains(&host), services))
+        .collect()
 }
 
-/// `is_own` is whether a service provides the host's certificate. Returns `None` for a route that matches all hosts.
-fn host_status(state: &State, host: &Host, is_own: bool, services: Vec<ServiceName>) -> Option<CertificateStatus> {
+/// `is_supplied` is whether a service provides the host's certificate. Returns `None` for a route that matches all
+/// hosts.
+fn host_status(state: &State, host: &Host, is_supplied: bool, services: Vec<ServiceName>) -> Option<CertificateStatus> {
     let name = display_name(host)?;
-    let untrusted = certificate::untrusted_reason(&state.settings, host).filter(|_| !is_own);
-    let origin = if is_own {
+    let untrusted = certificate::untrusted_reason(&state.settings, host).filter(|_| !is_supplied);
+    let origin = if is_supplied {
         Origin::Custom
     } else if untrusted.is_none() && certificate::can_order(&state.settings, host) {
         Origin::Acme

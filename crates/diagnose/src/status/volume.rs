@@ -7,7 +7,7 @@ use orca_model::status::volume::PinnedBy;
 pub fn pinning_volumes(state: &State, name: &ServiceName, deployed: &DeployedService) -> Vec<PinnedBy> {
     let pins = state.detected_volumes(name, deployed.spec()).filter_map(|(volume, record)| {
         let path = record.kind.path()?.to_owned();
-        let hint = record.kind.undo_hint()?;
+        let hint = record.kind.unpin_hint()?;
         Some(PinnedBy { volume: volume.clone(), path, node: state.node_name(record.node), hint })
     });
     pins.collect()

@@ -1,4 +1,4 @@
-//! Explains why a one-off attempt has not finished, or why it failed.
+//! Explains why an attempt (one execution of a job or a release command) has not finished, or why it failed.
 
 use orca_cluster::attempts::next_retry_at;
 use orca_cluster::view::View;

@@ -19,9 +19,9 @@ const RENEWAL_GRACE: Duration = Duration::from_secs(24 * 60 * 60);
 
 /// An expired certificate, which browsers reject regardless of the service's response.
 pub(super) fn diagnose_expiry(view: View<'_>, project: &Label, deployed: &DeployedService) -> Option<Diagnosis> {
-    let wall = view.wall();
+    let wall_time = view.wall_time();
     let expired = records(view, project, deployed).into_iter().filter_map(|(host, record)| {
-        let issued = record.issued.as_ref().filter(|issued| issued.not_after <= wall)?;
+        let issued = record.issued.as_ref().filter(|issued| issued.not_after <= wall_time)?;
         Some((issued.not_after, host, record))
     });
     let (expired_at, host, record) = expired.min_by_key(|(expired_at, ..)| *expired_at)?;
@@ -34,7 +34,9 @@ pub(super) fn diagnose_expiry(view: View<'_>, project: &Label, deployed: &Deploy
                 .to_owned()
         }
         Some(failure) => fix(view, host, failure),
-        None => format!("correct the clock if it is not {}; then: orca certs retry {host}", wall.format_utc_minute()),
+        None => {
+            format!("correct the clock if it is not {}; then: orca certs retry {host}", wall_time.format_utc_minute())
+        }
     };
 
     Some(Diagnosis::new(Code::CertificateExpired, cause, fix).with_observations(evidence(view, record)))
@@ -43,7 +45,7 @@ pub(super) fn diagnose_expiry(view: View<'_>, project: &Label, deployed: &Deploy
 /// A certificate that cannot be obtained or renewed.
 pub(super) fn diagnose_order_failure(view: View<'_>, project: &Label, deployed: &DeployedService) -> Option<Diagnosis> {
     view.state.settings.acme_email.as_ref()?;
-    let wall = view.wall();
+    let wall_time = view.wall_time();
     if let Some(diagnosis) = diagnose_staging_ca(view, project, deployed) {
         return Some(diagnosis);
     }
@@ -52,7 +54,7 @@ pub(super) fn diagnose_order_failure(view: View<'_>, project: &Label, deployed: 
         let failure = record.last_failure()?;
         let from_current_ca =
             record.issued.as_ref().filter(|issued| issued.directory == view.state.settings.acme_directory());
-        from_current_ca.is_none_or(|issued| overdue_at(issued) <= wall).then_some((host, record, failure))
+        from_current_ca.is_none_or(|issued| overdue_at(issued) <= wall_time).then_some((host, record, failure))
     });
     // A host without a certificate is more urgent than one whose certificate is still valid.
     let (host, record, failure) =
@@ -79,7 +81,7 @@ pub(super) fn diagnose_order_failure(view: View<'_>, project: &Label, deployed: 
 fn diagnose_staging_ca(view: View<'_>, project: &Label, deployed: &DeployedService) -> Option<Diagnosis> {
     records(view, project, deployed).into_iter().find_map(|(host, record)| {
         let expires = record.trusted_certificate_expiry(view.state.settings.acme_directory())?.format_utc_minute();
-        record.issued.as_ref().filter(|issued| issued.renew_at <= view.wall())?;
+        record.issued.as_ref().filter(|issued| issued.renew_at <= view.wall_time())?;
         let cause = format!(
             "it serves, but the certificate of {host} expires {expires} and is not renewed: `acme_directory` is a \
              staging environment"
@@ -107,7 +109,7 @@ fn evidence(view: View<'_>, record: &HostCertificate) -> Vec<String> {
     let next_order = match record.order_at(view.state.settings.acme_directory(), Timestamp(u64::MAX)) {
         _ if view.state.settings.acme_email.is_none() => None,
         None => Some("a new order is under way".to_owned()),
-        Some(at) if at <= view.wall() => Some("the next try begins now".to_owned()),
+        Some(at) if at <= view.wall_time() => Some("the next try begins now".to_owned()),
         Some(at) => Some(format!("next try {}", at.format_utc_minute())),
     };
     let port = failure.filter(|failure| failure.problem == Problem::Connection).and_then(|_| wrong_proxy_port(view));
@@ -117,8 +119,11 @@ fn evidence(view: View<'_>, record: &HostCertificate) -> Vec<String> {
 
 /// Reports that no proxy listens on the port that CAs use for validation.
 fn wrong_proxy_port(view: View<'_>) -> Option<String> {
-    let mut ports =
-        view.inventory.all().flat_map(|(_, observed)| &observed.facts.proxy).map(std::net::SocketAddr::port);
+    let mut ports = view
+        .inventory
+        .all()
+        .flat_map(|(_, node_report)| &node_report.facts.http_addresses)
+        .map(std::net::SocketAddr::port);
     let first = ports.next()?;
     let is_elsewhere = first != 80 && ports.all(|port| port != 80);
     is_elsewhere.then(|| format!("the proxy listens on port {first}, and the authority connects to port 80"))
@@ -145,7 +150,7 @@ fn fix(view: View<'_>, host: &str, failure: &CertificateFailure) -> String {
         Problem::Untrusted => format!(
             "correct the control node's clock if it is not {}; for an authority of your own, make the control node \
              trust its root certificate; {retry}",
-            view.wall().format_utc_minute()
+            view.wall_time().format_utc_minute()
         ),
         Problem::RateLimited => {
             "nothing to do: Orca tries again when the authority allows it; for experiments, set `acme_directory` to its staging \
@@ -200,7 +205,7 @@ mod tests {
 
     fn world(record: HostCertificate) -> World {
         let mut world = World::new("domain = \"shop.example.com\"\n");
-        world.wall = NOW;
+        world.wall_time = NOW;
         world.state.settings.acme_email = Some("ops@example.com".to_owned());
         world.state.certificates.hosts.insert(HOST.to_owned(), record);
         world
@@ -324,7 +329,7 @@ mod tests {
             failures: [certificate_failure(Problem::Connection, "")].into(),
             ..HostCertificate::default()
         });
-        world.observed.facts.proxy = vec!["0.0.0.0:8080".parse().unwrap()];
+        world.node_report.facts.http_addresses = vec!["0.0.0.0:8080".parse().unwrap()];
         world.assert_diagnosis(&expect![[r#"
             certificate-missing: it serves, but shop.example.com has no certificate that browsers trust: the certificate authority cannot connect to this name
               the proxy listens on port 8080, and the authority connects to port 80

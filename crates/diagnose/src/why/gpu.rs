@@ -29,7 +29,7 @@ pub(super) fn diagnose_shortage(
     };
 
     let node_reasons = refused.iter().map(|(node, reason)| {
-        let error = view.inventory.observed(*node).and_then(|observed| observed.facts.gpu_error.as_ref());
+        let error = view.inventory.node_report(*node).and_then(|node_report| node_report.facts.gpu_error.as_ref());
         let error = error.map(|error| format!(" ({error})")).unwrap_or_default();
         format!("{}: {reason}{error}", view.state.node_name(*node))
     });

@@ -18,9 +18,12 @@ const DISCOVERY_PERIOD: Duration = Duration::from_secs(10);
 /// SIGTERM or SIGKILL before the node's next start.
 pub fn diagnose_node_shutdown(view: View<'_>, id: ReplicaId, exit: &Exit) -> Option<Diagnosis> {
     let placement = view.state.placements.get(&id)?;
-    let observed =
-        view.inventory.observed(placement.node).filter(|observed| observed.traffic.started != Timestamp::default())?;
-    let uptime = observed.at.since(observed.traffic.started);
+    let node_report = view
+        .inventory
+        .node_report(placement.node)
+        .filter(|node_report| node_report.traffic.started != Timestamp::default())?;
+    // The proxy starts with the node's process, so its start time gives the node's uptime.
+    let uptime = node_report.at.since(node_report.traffic.started);
     let age = view.now.since(exit.at);
     let is_from_before_start = match exit.code {
         255 => age + DISCOVERY_PERIOD >= uptime && view.now.since(placement.since) > uptime + REPORT_INTERVAL,

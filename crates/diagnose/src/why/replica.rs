@@ -91,7 +91,7 @@ pub fn diagnose_start_in_progress(
 /// The container's engine does not respond.
 pub fn engine_outage(view: View<'_>, id: ReplicaId) -> Option<Diagnosis> {
     let node = view.state.placements.get(&id)?.node;
-    let Engine::Unreachable { reason } = &view.inventory.observed(node)?.facts.containers else { return None };
+    let Engine::Unreachable { reason } = &view.inventory.node_report(node)?.facts.container_engine else { return None };
     let node = view.state.node_name(node);
     let cause = format!("Docker on {node} does not answer");
     let mut diagnosis = Diagnosis::new(Code::EngineUnreachable, cause, format!("on {node}: systemctl start docker"));

@@ -38,13 +38,15 @@ const NOW: Timestamp = Timestamp(1_000_000);
 /// `shop/api` with one replica, r7, on node n1.
 pub(super) struct World {
     pub(super) state: State,
-    pub(super) observed: NodeReport,
+    /// The latest report of n1.
+    pub(super) node_report: NodeReport,
+    /// The traffic of the last minute.
     recent: BTreeMap<ServiceName, Window>,
     waiting: Vec<WaitReason>,
     /// The desired state last sent to the node.
     sent: DesiredStateVersion,
     /// The wall-clock time at [`NOW`].
-    pub(super) wall: Timestamp,
+    pub(super) wall_time: Timestamp,
 }
 
 fn name(service: &str) -> ServiceName {
@@ -55,11 +57,11 @@ impl World {
     pub(super) fn new(extra_toml: &str) -> World {
         let mut world = World {
             state: State::default(),
-            observed: NodeReport::default(),
+            node_report: NodeReport::default(),
             recent: BTreeMap::new(),
             waiting: vec![],
             sent: DesiredStateVersion::default(),
-            wall: NOW,
+            wall_time: NOW,
         };
 
         let node = Node {
@@ -91,13 +93,13 @@ impl World {
             template: revision,
             digest: None,
             built_on: BTreeSet::new(),
-            local: None,
+            local_image: None,
             pull: false,
             at: NOW,
             by: Actor::Orca,
             note: "deploy".to_owned(),
-            unreleased: false,
-            awaits: Default::default(),
+            awaits_release_command: false,
+            awaited_dependencies: Default::default(),
             scaled: false,
             promoted: false,
         };
@@ -128,12 +130,12 @@ impl World {
 
     fn report(&mut self, service: &str, replica: ReplicaId, phase: Phase) -> &mut ReplicaReport {
         let report = ReplicaReport::minimal(name(service), Revision(1), phase, Timestamp(NOW.0 - 9_000));
-        self.observed.replicas.insert(replica, Arc::new(report));
+        self.node_report.replicas.insert(replica, Arc::new(report));
         self.replica_report_mut(replica)
     }
 
     fn replica_report_mut(&mut self, replica: ReplicaId) -> &mut ReplicaReport {
-        Arc::make_mut(self.observed.replicas.get_mut(&replica).unwrap())
+        Arc::make_mut(self.node_report.replicas.get_mut(&replica).unwrap())
     }
 
     pub(super) fn api(&mut self) -> &mut DeployedService {
@@ -146,10 +148,16 @@ impl World {
 
     pub(super) fn with_view<T>(&self, inspect: impl FnOnce(View<'_>) -> T) -> T {
         let mut inventory = Inventory::new(NOW);
-        inventory.record(N1, self.observed.clone(), NOW);
-        inventory.record_clock(self.wall, NOW);
+        inventory.record(N1, self.node_report.clone(), NOW);
+        inventory.record_clock(self.wall_time, NOW);
         let sent = BTreeMap::from([(N1, (self.sent, Generation::default()))]);
-        inspect(View { state: &self.state, inventory: &inventory, sent: &sent, recent: &self.recent, now: NOW })
+        inspect(View {
+            state: &self.state,
+            inventory: &inventory,
+            sent_versions: &sent,
+            recent_traffic: &self.recent,
+            now: NOW,
+        })
     }
 
     fn why(&self) -> Option<Diagnosis> {
@@ -215,7 +223,7 @@ fn probe(probe_failure: ProbeFailure, listening: Option<&[&str]>) -> Cause {
     }
 }
 
-/// The receipt of a rollout that was abandoned at `ended`.
+/// The record of a rollout that was abandoned at `ended`.
 fn rollback_receipt(ended: Timestamp) -> Receipt {
     Receipt {
         revision: Revision(2),
@@ -228,7 +236,7 @@ fn rollback_receipt(ended: Timestamp) -> Receipt {
         during: Window::default(),
         after: None,
         failure: Some(rollout_failure()),
-        gap_ms: None,
+        downtime_ms: None,
         was_ready: false,
         proxy_counters: TrafficBaseline::default(),
     }
@@ -788,7 +796,7 @@ fn each_kind_of_exit_has_its_own_diagnosis() {
 fn a_current_or_past_engine_outage_is_reported() {
     let mut world = World::new("");
     let mut unreachable = |reason: &str| {
-        world.observed.facts.containers = Engine::Unreachable { reason: reason.to_owned() };
+        world.node_report.facts.container_engine = Engine::Unreachable { reason: reason.to_owned() };
         render(world.why())
     };
     assert_eq!(unreachable("connection refused"), "nothing", "a module needs no engine");
@@ -817,7 +825,7 @@ fn a_current_or_past_engine_outage_is_reported() {
           fix: on n1: systemctl start docker
     "#]]);
 
-    world.observed.facts.containers = Engine::Ready { version: "28".to_owned() };
+    world.node_report.facts.container_engine = Engine::Ready { version: "28".to_owned() };
     let exit = Exit { end_reason: ExitReason::WithEngine, ..exit(143, &["got signal 15"]) };
     let report = world.report("api", R7, Phase::Ready);
     (report.restarts, report.last_exit) = (1, Some(exit));
@@ -1072,13 +1080,14 @@ fn a_replica_on_an_unreachable_node_has_an_unknown_phase() {
     let world = World::new("");
     let status = |now| {
         let mut inventory = Inventory::new(NOW);
-        inventory.record(N1, world.observed.clone(), NOW);
+        inventory.record(N1, world.node_report.clone(), NOW);
         let sent = BTreeMap::new();
         let recent = BTreeMap::new();
-        let view = View { state: &world.state, inventory: &inventory, sent: &sent, recent: &recent, now };
+        let view =
+            View { state: &world.state, inventory: &inventory, sent_versions: &sent, recent_traffic: &recent, now };
         let status = crate::status::service(view, &name("api"), &world.state.services[&name("api")], &[]);
         let phase = serde_json::to_string(&status.replicas[0].phase).unwrap();
-        format!("{:?}, {} ready, {phase}\n{}", status.state, status.ready, render(status.why))
+        format!("{:?}, {} ready, {phase}\n{}", status.state, status.ready, render(status.diagnosis))
     };
     expect![[r#"
         Running, 1 ready, "ready"
@@ -1096,15 +1105,15 @@ fn a_replica_on_an_unreachable_node_has_an_unknown_phase() {
 fn requests_refused_for_lack_of_memory_are_reported_while_recent() {
     use orca_model::report::module_memory::{ModuleMemoryUse, RefusedMemory};
     let mut world = World::new("");
-    let refused = RefusedMemory { count: 12, last: world.observed.at };
+    let refused = RefusedMemory { count: 12, last: world.node_report.at };
     let memory = |service: &str| {
         let refused = BTreeMap::from([(name(service), refused)]);
         Some(ModuleMemoryUse { total: Memory(96 << 20), used: Memory(90 << 20), refused })
     };
 
-    world.observed.facts.module_memory = memory("other");
+    world.node_report.facts.module_memory = memory("other");
     assert_eq!(render(world.why()), "nothing");
-    world.observed.facts.module_memory = memory("api");
+    world.node_report.facts.module_memory = memory("api");
     expect![[r#"
         module-memory: it is ready, but some of its requests are refused: the modules on n1 have used up the 96Mi of memory they share
           12 of its requests were refused for this since the server on n1 started
@@ -1112,7 +1121,7 @@ fn requests_refused_for_lack_of_memory_are_reported_while_recent() {
     "#]]
     .assert_eq(&render(world.why()));
 
-    world.observed.at = world.observed.at + Duration::from_secs(60);
+    world.node_report.at = world.node_report.at + Duration::from_secs(60);
     assert_eq!(render(world.why()), "nothing");
 }
 
@@ -1145,7 +1154,7 @@ fn invalid_responses_are_reported_with_their_defect() {
           last seen 1970-01-01 00:16 UTC
           also 60 times: it ended in the middle of its body
           fix: make it state the body length exactly once: one Content-Length, or `Transfer-Encoding: chunked`
-    "#]].assert_eq(&diagnose_defects("", 0, &[(ResponseDefect::Length, 6), (ResponseDefect::BodyCut, 60)]));
+    "#]].assert_eq(&diagnose_defects("", 0, &[(ResponseDefect::Length, 6), (ResponseDefect::BodyTruncated, 60)]));
     expect![[r#"
         bad-response: it is ready, but 6 responses of shop/api/r7 could not be passed on: the connection closed before the response started
           last seen 1970-01-01 00:16 UTC
@@ -1164,13 +1173,13 @@ fn invalid_responses_are_reported_with_their_defect() {
         bad-response: it is ready, but 135 responses of shop/api/r7 reached clients incomplete: it ended in the middle of its body
           last seen 1970-01-01 00:16 UTC
           fix: find out why it closes connections: orca logs shop/api --tail 50
-    "#]].assert_eq(&diagnose_defects("", 0, &[(ResponseDefect::BodyCut, 135)]));
+    "#]].assert_eq(&diagnose_defects("", 0, &[(ResponseDefect::BodyTruncated, 135)]));
 }
 
 fn diagnose_defects(extra_toml: &str, ago: u64, counts: &[(ResponseDefect, u64)]) -> String {
     let mut world = World::new(extra_toml);
     let defects = ResponseDefects { counts: counts.iter().copied().collect(), last: Timestamp(NOW.0 - ago) };
-    world.observed.traffic.defects.insert(R7, defects);
+    world.node_report.traffic.defects.insert(R7, defects);
     render(world.why())
 }
 
@@ -1382,10 +1391,10 @@ fn an_abandoned_update_is_reported_until_the_next_one() {
         started: NOW,
         direction: Direction::Back { reason: rollout_failure() },
         promoted: false,
-        from_zero: false,
+        had_no_replicas: false,
         baseline: None,
         replaced: 0,
-        cut: 0,
+        interrupted: 0,
         downtime_start: None,
         trial: None,
         verification: None,
@@ -1521,7 +1530,7 @@ fn a_replica_that_cannot_be_stopped_is_reported_although_none_serves() {
     "#]]);
 
     world.report("api", R7, Phase::Ready);
-    world.observed.facts.error_message = Some("no space left on device".to_owned());
+    world.node_report.facts.error_message = Some("no space left on device".to_owned());
     world.assert_diagnosis(&expect![[r#"
         goal-not-taken: r7 should stop, but its node has not applied this instruction: n1 starts nothing new, because it cannot save its instructions to disk
           no space left on device
@@ -1552,7 +1561,7 @@ fn a_stuck_removal_is_reported_with_its_cause() {
 #[test]
 fn a_node_that_does_not_apply_an_instruction_is_named() {
     let mut world = World::new("");
-    world.observed.replicas.clear();
+    world.node_report.replicas.clear();
     world.assert_diagnosis(&expect![[r#"
         starting: shop/api/r7 is pending
           fix: none
@@ -1564,7 +1573,7 @@ fn a_node_that_does_not_apply_an_instruction_is_named() {
           fix: read the log of `orca server` on n1
     "#]]);
 
-    world.observed.facts.error_message = Some("no space left on device".to_owned());
+    world.node_report.facts.error_message = Some("no space left on device".to_owned());
     world.assert_diagnosis(&expect![[r#"
         goal-not-taken: n1 starts nothing new, because it cannot save its instructions to disk
           no space left on device
@@ -1587,7 +1596,7 @@ fn a_proxy_that_does_not_apply_new_routes_is_named() {
           fix: read the log of `orca server` on n1
     "#]]);
 
-    world.observed.acknowledged.1 = Generation(5);
+    world.node_report.acknowledged.1 = Generation(5);
     world.assert_diagnosis(&expect!["nothing"]);
 
     world.placement().state = PlacementState::Serve;
@@ -1617,7 +1626,7 @@ fn a_schedule_whose_last_run_failed_is_named() {
     "#]]
     .assert_eq(&diagnose_after(RunOutcome::Failed { reason: "it exited with code 3".to_owned() }));
 
-    // It does not depend on any scheduled run.
+    // A failed scheduled run of a dependency does not block its dependants.
     world.waiting = vec![WaitReason::ForDependency { service: Label::new("api").unwrap() }];
     assert!(!render(world.why()).contains("schedule"), "only unreadiness blocks a dependant");
 }
@@ -1638,16 +1647,16 @@ fn the_later_of_an_exit_and_a_rollback_is_reported() {
 fn clients_over_a_port_limit_are_reported_while_recent() {
     let mut world = World::new("expose = [\"5432/tcp\"]\nrate_limit = { packets_per_second = 100 }\n");
     let drops = BTreeMap::from([(DropReason::OverPacketLimit, 1234)]);
-    let traffic = PortTraffic { drops, limited: Some(NOW), ..PortTraffic::default() };
-    world.observed.facts.ports.insert("5432/tcp".to_owned().try_into().unwrap(), traffic);
-    world.observed.at = Timestamp(NOW.0 + 59_000);
+    let traffic = PortTraffic { drops, last_limited_at: Some(NOW), ..PortTraffic::default() };
+    world.node_report.facts.ports.insert("5432/tcp".to_owned().try_into().unwrap(), traffic);
+    world.node_report.at = Timestamp(NOW.0 + 59_000);
     world.assert_diagnosis(&expect![[r#"
         port-limited: it serves, but clients of 5432/tcp on node n1 send more than its `packets_per_second` allows
           1234 packets were dropped for this since the port was exposed
           fix: if they should be served, raise `packets_per_second` in the `rate_limit` of shop/api, and deploy it
     "#]]);
 
-    world.observed.at = Timestamp(NOW.0 + 60_000);
+    world.node_report.at = Timestamp(NOW.0 + 60_000);
     world.assert_diagnosis(&expect!["nothing"]);
 }
 
@@ -1675,9 +1684,9 @@ fn a_service_whose_volume_is_on_a_dead_node_names_its_backup_and_the_restore() {
         volume: volume.clone(),
         at: Timestamp(0),
         bytes: 1,
-        added: 1,
-        resized: Vec::new(),
-        copied: CopyConsistency::Frozen,
+        added_bytes: 1,
+        resized_files: Vec::new(),
+        consistency: CopyConsistency::Frozen,
         reason: None,
         origin: None,
     };

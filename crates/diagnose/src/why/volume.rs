@@ -30,7 +30,8 @@ pub(super) fn diagnose_unavailable(
     Some(diagnose(view, name, volume, record))
 }
 
-/// A node could not create a container without this storage. The record may not reflect that yet.
+/// Explains that a node could not create a container because `location` does not exist. The volume's status in the
+/// cluster state may not reflect that yet.
 pub(super) fn diagnose_not_found(view: View<'_>, name: &ServiceName, spec: &Service, location: &Location) -> Diagnosis {
     match view.state.mounted_volumes(name, spec).find(|(_, record)| record.location == *location) {
         Some((volume, record)) => diagnose(view, name, volume, record),
@@ -67,8 +68,8 @@ pub(super) fn with_restore_advice(
 pub(super) fn diagnose_failed_deletion(view: View<'_>, volume: &VolumeName) -> Option<Diagnosis> {
     let record = view.state.volumes.get(volume)?;
     let retained = record.retained.iter().map(|copy| (copy.node, copy.desired(record.id)));
-    [(record.node, record.copy_desired_state())].into_iter().chain(retained).find_map(|(node, copy)| {
-        let Presence::Undeletable(reason) = view.inventory.observed(node)?.volumes.presence(&copy)? else {
+    [(record.node, record.desired_current_copy())].into_iter().chain(retained).find_map(|(node, copy)| {
+        let Presence::Undeletable(reason) = view.inventory.node_report(node)?.volumes.presence(&copy)? else {
             return None;
         };
         let cause = format!("volume {volume} cannot be deleted on {}: {reason}", view.state.node_name(node));
@@ -121,6 +122,6 @@ fn restore_target<'a>(view: View<'a>, name: &ServiceName) -> &'a str {
 }
 
 fn newest_backup(view: View<'_>, last: &Snapshot) -> String {
-    let age = age(view.wall().since(last.at));
+    let age = age(view.wall_time().since(last.at));
     format!("its newest backup is {}, from {} ({age} ago)", last.short_id(), last.at.format_utc_minute())
 }

@@ -21,7 +21,7 @@ pub struct Fault {
     pub question: &'static str,
     pub build: fn() -> World,
     /// The words that the text or the fix of the first cause must contain.
-    pub words: &'static [&'static str],
+    pub expected_words: &'static [&'static str],
 }
 
 const SHOP: &str = r#"
@@ -68,7 +68,7 @@ name = "worker"
 image = "ghcr.io/acme/worker:9"
 "#;
 
-/// `shop` has been healthy for days.
+/// Three nodes on which the project [`SHOP`] has been healthy for two days.
 pub fn shop() -> World {
     let mut world = World::new(&["n1", "n2", "n3"]);
     world.secret("shop/DB_PASSWORD");
@@ -146,7 +146,7 @@ pub const FAULTS: &[Fault] = &[
             world.advance_minutes(5);
             world
         },
-        words: &["worker:1o", "registry"],
+        expected_words: &["worker:1o", "registry"],
     },
     Fault {
         name: "a private registry without a login",
@@ -156,7 +156,7 @@ pub const FAULTS: &[Fault] = &[
             let image = "registry.acme.dev/billing:3".to_owned();
             single_node(text, "office/billing", Behavior::CannotStart(Cause::ImageDenied { image }))
         },
-        words: &["login", "registry.acme.dev/billing:3"],
+        expected_words: &["login", "registry.acme.dev/billing:3"],
     },
     Fault {
         name: "Docker Hub's rate limit",
@@ -167,7 +167,7 @@ pub const FAULTS: &[Fault] = &[
             let cause = Cause::PullFailed { image: "traefik:3".to_owned(), reason, present: false };
             single_node(text, "edge/proxy", Behavior::CannotStart(cause))
         },
-        words: &["traefik:3", "rate limit"],
+        expected_words: &["traefik:3", "rate limit"],
     },
     Fault {
         name: "built on an Apple machine",
@@ -182,7 +182,7 @@ pub const FAULTS: &[Fault] = &[
             world.advance_minutes(5);
             world
         },
-        words: &["arm64", "amd64"],
+        expected_words: &["arm64", "amd64"],
     },
     // Exits.
     Fault {
@@ -193,7 +193,7 @@ pub const FAULTS: &[Fault] = &[
             let lines = ["  File \"/app/main.py\", line 12, in <module>", "KeyError: 'STRIPE_KEY'"];
             single_node(text, "shop/payments", Behavior::Exits(exit(1, &lines)))
         },
-        words: &["stripe_key"],
+        expected_words: &["stripe_key"],
     },
     Fault {
         name: "a dependency missing from the image",
@@ -203,7 +203,7 @@ pub const FAULTS: &[Fault] = &[
             let lines = ["Error: Cannot find module 'express'", "Require stack:", "- /app/server.js"];
             single_node(text, "site/frontend", Behavior::Exits(exit(1, &lines)))
         },
-        words: &["express"],
+        expected_words: &["express"],
     },
     Fault {
         name: "a database of a newer major version on old files",
@@ -220,7 +220,7 @@ pub const FAULTS: &[Fault] = &[
             world.advance_minutes(1);
             world
         },
-        words: &["version", "16", "data"],
+        expected_words: &["version", "16", "data"],
     },
     Fault {
         name: "a command that is done",
@@ -229,7 +229,7 @@ pub const FAULTS: &[Fault] = &[
             let text = "[[service]]\nname = \"importer\"\nimage = \"acme/importer:5\"\ncommand = [\"./import\"]\n";
             single_node(text, "data/importer", Behavior::Exits(exit(0, &["imported 1204 rows"])))
         },
-        words: &["code 0", "keep"],
+        expected_words: &["code 0", "keep"],
     },
     Fault {
         name: "a configuration that nginx refuses",
@@ -240,7 +240,7 @@ pub const FAULTS: &[Fault] = &[
             let line = "nginx: [emerg] host not found in upstream \"app:9000\" in /etc/nginx/conf.d/default.conf:4";
             single_node(text, "site/gateway", Behavior::Exits(exit(1, &[line])))
         },
-        words: &["app", "backend"],
+        expected_words: &["app", "backend"],
     },
     // Memory.
     Fault {
@@ -252,7 +252,7 @@ pub const FAULTS: &[Fault] = &[
             world.advance_minutes(8);
             world
         },
-        words: &["memory", "512mi"],
+        expected_words: &["memory", "512mi"],
     },
     Fault {
         name: "the heap of Node.js",
@@ -265,7 +265,7 @@ pub const FAULTS: &[Fault] = &[
             ];
             single_node(text, "site/renderer", Behavior::Exits(exit(134, &lines)))
         },
-        words: &["heap"],
+        expected_words: &["heap"],
     },
     Fault {
         name: "no node has the memory",
@@ -280,7 +280,7 @@ pub const FAULTS: &[Fault] = &[
             world.advance_minutes(10);
             world
         },
-        words: &["9gi", "memory"],
+        expected_words: &["9gi", "memory"],
     },
     // Probes and ports.
     Fault {
@@ -291,7 +291,7 @@ pub const FAULTS: &[Fault] = &[
             let cause = probe("connect to port 8501", ProbeFailure::Refused, Some(&["127.0.0.1:8501"]));
             single_node(text, "data/dashboard", Behavior::Unready(cause))
         },
-        words: &["127.0.0.1", "0.0.0.0"],
+        expected_words: &["127.0.0.1", "0.0.0.0"],
     },
     Fault {
         name: "listening on another port",
@@ -301,7 +301,7 @@ pub const FAULTS: &[Fault] = &[
             let cause = probe("connect to port 80", ProbeFailure::Refused, Some(&["0.0.0.0:2368"]));
             single_node(text, "blog/ghost", Behavior::Unready(cause))
         },
-        words: &["2368", "80"],
+        expected_words: &["2368", "80"],
     },
     Fault {
         name: "a health path that does not exist",
@@ -317,7 +317,7 @@ pub const FAULTS: &[Fault] = &[
             world.advance_minutes(6);
             world
         },
-        words: &["/status", "404"],
+        expected_words: &["/status", "404"],
     },
     Fault {
         name: "a liveness probe that kills",
@@ -337,7 +337,7 @@ pub const FAULTS: &[Fault] = &[
             world.advance_secs(30);
             world
         },
-        words: &["liveness", "/health"],
+        expected_words: &["liveness", "/health"],
     },
     Fault {
         name: "an exposed port that another program has",
@@ -349,11 +349,11 @@ pub const FAULTS: &[Fault] = &[
             let node = world.node("srv1");
             let port = "53/udp".to_owned().try_into().unwrap();
             let reason = "systemd-resolved (process 612) uses it".to_owned();
-            world.observed_mut(node).facts.closed_ports.insert(port, reason);
+            world.node_report_mut(node).facts.closed_ports.insert(port, reason);
             world.advance_secs(5);
             world
         },
-        words: &["53/udp", "systemd-resolved"],
+        expected_words: &["53/udp", "systemd-resolved"],
     },
     // Disks.
     Fault {
@@ -362,7 +362,7 @@ pub const FAULTS: &[Fault] = &[
         build: || {
             let mut world = shop();
             let node = world.node_of("shop/db");
-            world.observed_mut(node).facts.disk_available = Memory(3 << 20);
+            world.node_report_mut(node).facts.disk_available = Memory(3 << 20);
             let lines = ["PANIC:  could not write to file \"pg_wal/xlogtemp.31\": No space left on device"];
             world.set_behavior("shop/db", Behavior::Exits(exit(134, &lines)));
             let refused = probe("GET /healthz", ProbeFailure::Status(503), None);
@@ -370,7 +370,7 @@ pub const FAULTS: &[Fault] = &[
             world.advance_minutes(3);
             world
         },
-        words: &["db", "disk", "full"],
+        expected_words: &["db", "disk", "full"],
     },
     Fault {
         name: "a node that cannot write its ledger",
@@ -378,8 +378,8 @@ pub const FAULTS: &[Fault] = &[
         build: || {
             let mut world = World::new(&["n1"]);
             let node = world.node("n1");
-            world.observed_mut(node).facts.error_message = Some("No space left on device (os error 28)".to_owned());
-            world.observed_mut(node).facts.disk_available = Memory(0);
+            world.node_report_mut(node).facts.error_message = Some("No space left on device (os error 28)".to_owned());
+            world.node_report_mut(node).facts.disk_available = Memory(0);
             world.set_next_behavior(
                 "shop/site",
                 Behavior::CannotStart(Cause::DiskFull { reason: "no space left on device".to_owned() }),
@@ -388,7 +388,7 @@ pub const FAULTS: &[Fault] = &[
             world.advance_minutes(1);
             world
         },
-        words: &["disk", "space"],
+        expected_words: &["disk", "space"],
     },
     // Nodes.
     Fault {
@@ -402,7 +402,7 @@ pub const FAULTS: &[Fault] = &[
             world.advance_minutes(4);
             world
         },
-        words: &["unreachable", "db"],
+        expected_words: &["unreachable", "db"],
     },
     Fault {
         name: "api needs a database whose node is gone",
@@ -415,7 +415,7 @@ pub const FAULTS: &[Fault] = &[
             world.advance_minutes(4);
             world
         },
-        words: &["unreachable", "db"],
+        expected_words: &["unreachable", "db"],
     },
     Fault {
         name: "pinned to a node that is drained",
@@ -430,7 +430,7 @@ pub const FAULTS: &[Fault] = &[
             world.advance_minutes(1);
             world
         },
-        words: &["n2", "drained", "undrain"],
+        expected_words: &["n2", "drained", "undrain"],
     },
     // Docker.
     Fault {
@@ -440,11 +440,11 @@ pub const FAULTS: &[Fault] = &[
             let mut world = shop();
             let node = world.node("n3");
             let reason = "connection refused on /run/docker.sock".to_owned();
-            world.observed_mut(node).facts.containers = Engine::Unreachable { reason };
+            world.node_report_mut(node).facts.container_engine = Engine::Unreachable { reason };
             world.advance_secs(20);
             world
         },
-        words: &["docker", "n3"],
+        expected_words: &["docker", "n3"],
     },
     Fault {
         name: "a clean-up script removes containers",
@@ -456,7 +456,7 @@ pub const FAULTS: &[Fault] = &[
             world.advance_secs(10);
             world
         },
-        words: &["removed", "other than orca"],
+        expected_words: &["removed", "other than orca"],
     },
     // Network.
     Fault {
@@ -468,7 +468,7 @@ pub const FAULTS: &[Fault] = &[
             let lines = ["Error: connect ECONNREFUSED 127.0.0.1:5432"];
             single_node(text, "home/notes", Behavior::Exits(exit(1, &lines)))
         },
-        words: &["127.0.0.1", "postgres:5432"],
+        expected_words: &["127.0.0.1", "postgres:5432"],
     },
     Fault {
         name: "a host name from another tool",
@@ -479,7 +479,7 @@ pub const FAULTS: &[Fault] = &[
             let lines = ["getaddrinfo ENOTFOUND mysql.internal mysql.internal:3306"];
             single_node(text, "home/wiki", Behavior::Exits(exit(1, &lines)))
         },
-        words: &["mysql.internal", "db"],
+        expected_words: &["mysql.internal", "db"],
     },
     Fault {
         name: "somebody stopped the cache",
@@ -497,7 +497,7 @@ pub const FAULTS: &[Fault] = &[
             );
             world
         },
-        words: &["cache", "stopped"],
+        expected_words: &["cache", "stopped"],
     },
     // Secrets.
     Fault {
@@ -514,7 +514,7 @@ pub const FAULTS: &[Fault] = &[
             world.advance_minutes(1);
             world
         },
-        words: &["smtp_password", "not set"],
+        expected_words: &["smtp_password", "not set"],
     },
     Fault {
         name: "a password that was changed an hour ago",
@@ -531,7 +531,7 @@ pub const FAULTS: &[Fault] = &[
             world.advance_minutes(58);
             world
         },
-        words: &["db_password", "changed"],
+        expected_words: &["db_password", "changed"],
     },
     // Certificates and domains.
     Fault {
@@ -545,7 +545,7 @@ pub const FAULTS: &[Fault] = &[
             set_certificate(&mut world, "shop.example.com", Some(expired_at), Some(failure));
             world
         },
-        words: &["certificate", "expired", "shop.example.com"],
+        expected_words: &["certificate", "expired", "shop.example.com"],
     },
     Fault {
         name: "a domain that does not point here",
@@ -563,7 +563,7 @@ pub const FAULTS: &[Fault] = &[
             );
             world
         },
-        words: &["acme.example", "resolve", "record"],
+        expected_words: &["acme.example", "resolve", "record"],
     },
     Fault {
         name: "two services with one route",
@@ -593,7 +593,7 @@ pub const FAULTS: &[Fault] = &[
             world.advance_secs(2);
             world
         },
-        words: &["old/legacy", "www.example.net"],
+        expected_words: &["old/legacy", "www.example.net"],
     },
     // Deploys.
     Fault {
@@ -609,7 +609,7 @@ pub const FAULTS: &[Fault] = &[
             world.add_log_lines("shop/web", &["TypeError: Cannot read properties of undefined (reading 'price')"]);
             world
         },
-        words: &["deploy", "v2", "rollback"],
+        expected_words: &["deploy", "v2", "rollback"],
     },
     Fault {
         name: "a deploy that was taken back",
@@ -622,7 +622,7 @@ pub const FAULTS: &[Fault] = &[
             world.advance_minutes(8);
             world
         },
-        words: &["v2", "abandoned"],
+        expected_words: &["v2", "abandoned"],
     },
     Fault {
         name: "a migration that fails",
@@ -637,7 +637,7 @@ pub const FAULTS: &[Fault] = &[
             world.advance_minutes(5);
             world
         },
-        words: &["migrate", "failed"],
+        expected_words: &["migrate", "failed"],
     },
     Fault {
         name: "a canary that nobody promotes",
@@ -648,7 +648,7 @@ pub const FAULTS: &[Fault] = &[
             world.advance_minutes(20);
             world
         },
-        words: &["canary", "promote"],
+        expected_words: &["canary", "promote"],
     },
     // Jobs.
     Fault {
@@ -665,7 +665,7 @@ pub const FAULTS: &[Fault] = &[
             world.advance_minutes(10);
             world
         },
-        words: &["backup", "failed", "version"],
+        expected_words: &["backup", "failed", "version"],
     },
     // Volumes.
     Fault {
@@ -678,7 +678,7 @@ pub const FAULTS: &[Fault] = &[
                           err=\"open /prometheus/queries.active: permission denied\""];
             single_node(text, "ops/prometheus", Behavior::Exits(exit(2, &lines)))
         },
-        words: &["permission", "volume"],
+        expected_words: &["permission", "volume"],
     },
     // Rate limits.
     Fault {
@@ -690,12 +690,12 @@ pub const FAULTS: &[Fault] = &[
             let mut world = single_node(text, "games/minecraft", Behavior::Healthy);
             let limited = Some(Timestamp(world.now.0 + 4_000));
             let drops = BTreeMap::from([(DropReason::OverPacketLimit, 90_210)]);
-            let traffic = PortTraffic { drops, limited, ..PortTraffic::default() };
-            world.observed_mut(NodeId(1)).facts.ports.insert("25565/tcp".to_owned().try_into().unwrap(), traffic);
+            let traffic = PortTraffic { drops, last_limited_at: limited, ..PortTraffic::default() };
+            world.node_report_mut(NodeId(1)).facts.ports.insert("25565/tcp".to_owned().try_into().unwrap(), traffic);
             world.advance_secs(5);
             world
         },
-        words: &["packets_per_second", "25565"],
+        expected_words: &["packets_per_second", "25565"],
     },
     Fault {
         name: "a database that has no connection left",
@@ -710,7 +710,7 @@ pub const FAULTS: &[Fault] = &[
             );
             world
         },
-        words: &["connections", "db"],
+        expected_words: &["connections", "db"],
     },
 ];
 

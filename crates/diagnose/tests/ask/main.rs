@@ -1,4 +1,4 @@
-//! `orca ask`, without a model: the right cause has to come first.
+//! Tests `orca ask` without a language model: for each simulated fault, the correct cause must be ranked first.
 
 #![expect(clippy::unwrap_used, reason = "a test that cannot go on fails")]
 
@@ -14,7 +14,7 @@ use faults::Fault;
 use orca_diagnose::ask::{Question, ask};
 use orca_model::diagnosis::ask::AskResult;
 
-/// The names of the forty faults whose first cause is known to be wrong.
+/// The names of the entries of `faults::FAULTS` whose first cause is known to be wrong.
 const KNOWN_MISSES: &[&str] = &["two services with one route"];
 
 fn render(result: &AskResult) -> String {
@@ -75,7 +75,7 @@ fn check_first_causes(faults: &[Fault], known_misses: &[&str]) {
         let first = result.causes.first();
         let first_text = first.map(|cause| format!("{}; {}", cause.text, cause.fix.as_deref().unwrap_or_default()));
         let first_text = first_text.unwrap_or_default().to_lowercase();
-        let is_correct = first.is_some() && fault.words.iter().all(|word| first_text.contains(word));
+        let is_correct = first.is_some() && fault.expected_words.iter().all(|word| first_text.contains(word));
         if !is_correct {
             misses.insert(fault.name);
         }

@@ -1,5 +1,6 @@
-//! Twelve more faults, written after the rules to test them on unseen cases. They are no longer held out: the rules
-//! first identified 10 of these 12 and 39 of the forty, and were then fixed for the misses.
+//! Twelve more faults, written after the diagnosis rules of `orca ask` to test them on unseen cases. They are no longer
+//! held out: the rules first identified 10 of these 12 and 39 of the 40 in `faults.rs`, and were then fixed for the
+//! misses.
 
 use orca_model::command::Command;
 use orca_model::report::replica::{Cause, ProbeFailure, ProbeKind};
@@ -15,7 +16,7 @@ pub const ADDITIONAL_FAULTS: &[Fault] = &[
             let text = "[[service]]\nname = \"chat\"\nimage = \"acme/chat:3\"\nport = 3000\n";
             single_node(text, "talk/chat", Behavior::Exits(exit(1, &["ReplyError: NOAUTH Authentication required."])))
         },
-        words: &["password", "refused"],
+        expected_words: &["password", "refused"],
     },
     Fault {
         name: "Python lacks a package",
@@ -25,7 +26,7 @@ pub const ADDITIONAL_FAULTS: &[Fault] = &[
             let lines = ["Traceback (most recent call last):", "ModuleNotFoundError: No module named 'torch'"];
             single_node(text, "lab/ml", Behavior::Exits(exit(1, &lines)))
         },
-        words: &["torch", "image"],
+        expected_words: &["torch", "image"],
     },
     Fault {
         name: "a volume that another replica holds",
@@ -35,7 +36,7 @@ pub const ADDITIONAL_FAULTS: &[Fault] = &[
             let cause = Cause::VolumeBusy { volume: "shop/data".to_owned(), by: orca_model::id::ReplicaId(77) };
             single_node(text, "shop/replica-db", Behavior::CannotStart(cause))
         },
-        words: &["volume", "in use"],
+        expected_words: &["volume", "in use"],
     },
     Fault {
         name: "a program without execute permission",
@@ -49,7 +50,7 @@ pub const ADDITIONAL_FAULTS: &[Fault] = &[
                 Behavior::CannotStart(Cause::NoSuchCommand { command: "/run.sh".to_owned(), reason }),
             )
         },
-        words: &["/run.sh", "executable"],
+        expected_words: &["/run.sh", "executable"],
     },
     Fault {
         name: "a worker dies with its queue",
@@ -66,7 +67,7 @@ pub const ADDITIONAL_FAULTS: &[Fault] = &[
             world.advance_minutes(3);
             world
         },
-        words: &["queue", "memory"],
+        expected_words: &["queue", "memory"],
     },
     Fault {
         name: "a health check that wants a login",
@@ -80,7 +81,7 @@ pub const ADDITIONAL_FAULTS: &[Fault] = &[
                 Cause::ProbeFailing { purpose, check, probe_failure, tries: 50, for_ms: 60_000, listening: None };
             single_node(text, "home/nextcloud", Behavior::Unready(cause))
         },
-        words: &["401", "login"],
+        expected_words: &["401", "login"],
     },
     Fault {
         name: "a bug in the new version",
@@ -95,7 +96,7 @@ pub const ADDITIONAL_FAULTS: &[Fault] = &[
             world.advance_minutes(15);
             world
         },
-        words: &["v2", "abandoned"],
+        expected_words: &["v2", "abandoned"],
     },
     Fault {
         name: "somebody stopped it",
@@ -107,7 +108,7 @@ pub const ADDITIONAL_FAULTS: &[Fault] = &[
             world.advance_minutes(5);
             world
         },
-        words: &["stopped", "orca start"],
+        expected_words: &["stopped", "orca start"],
     },
     Fault {
         name: "migrations that nobody ran",
@@ -120,7 +121,7 @@ pub const ADDITIONAL_FAULTS: &[Fault] = &[
             world.add_log_lines("office/crm", &["ERROR:  relation \"leads\" does not exist at character 15"]);
             world
         },
-        words: &["leads", "migrations"],
+        expected_words: &["leads", "migrations"],
     },
     Fault {
         name: "a library that Alpine lacks",
@@ -131,7 +132,7 @@ pub const ADDITIONAL_FAULTS: &[Fault] = &[
                 "Error loading shared library libstdc++.so.6: No such file or directory (needed by /app/transcode)";
             single_node(text, "media/transcoder", Behavior::Exits(exit(127, &[line])))
         },
-        words: &["libstdc++.so.6"],
+        expected_words: &["libstdc++.so.6"],
     },
     Fault {
         name: "a mail provider that throttles",
@@ -140,7 +141,7 @@ pub const ADDITIONAL_FAULTS: &[Fault] = &[
             let text = "[[service]]\nname = \"newsletter\"\nimage = \"acme/newsletter:3\"\n";
             single_node(text, "shop/newsletter", Behavior::Exits(exit(1, &["smtp: 429 Too Many Requests, slow down"])))
         },
-        words: &["429"],
+        expected_words: &["429"],
     },
     Fault {
         name: "the wrong port of a database",
@@ -156,7 +157,7 @@ pub const ADDITIONAL_FAULTS: &[Fault] = &[
             world.advance_minutes(2);
             world
         },
-        words: &["3306", "5432"],
+        expected_words: &["3306", "5432"],
     },
 ];
 

@@ -47,7 +47,7 @@ pub const REPORTED_FAULTS: &[Fault] = &[
             world.advance_minutes(5);
             world
         },
-        words: &["shop/store", "stopped", "orca start"],
+        expected_words: &["shop/store", "stopped", "orca start"],
     },
     Fault {
         name: "a store that ends its connections, because it crashes",
@@ -58,37 +58,37 @@ pub const REPORTED_FAULTS: &[Fault] = &[
             world.advance_minutes(5);
             world
         },
-        words: &["shop/store exits", "search.so"],
+        expected_words: &["shop/store exits", "search.so"],
     },
     Fault {
         name: "of two services with one name, that of a project",
         question: "why is north api down",
         build: two_apis,
-        words: &["north/api", "licence_key"],
+        expected_words: &["north/api", "licence_key"],
     },
     Fault {
         name: "the other one, as services call it",
         question: "api.south down",
         build: two_apis,
-        words: &["south/api", "memory"],
+        expected_words: &["south/api", "memory"],
     },
     Fault {
         name: "a service that does not exist",
         question: "why is api down",
         build: unrelated_failure,
-        words: &["nothing is called `api`"],
+        expected_words: &["nothing is called `api`"],
     },
     Fault {
         name: "a domain that no service has",
         question: "why is nosuch.example.test not found",
         build: unrelated_failure,
-        words: &["no service has a route for nosuch.example.test"],
+        expected_words: &["no service has a route for nosuch.example.test"],
     },
     Fault {
         name: "no words at all",
         question: "asdf qwer",
         build: unrelated_failure,
-        words: &["nothing is called `asdf`"],
+        expected_words: &["nothing is called `asdf`"],
     },
     Fault {
         name: "scaled to nothing",
@@ -100,7 +100,7 @@ pub const REPORTED_FAULTS: &[Fault] = &[
             world.advance_minutes(5);
             world
         },
-        words: &["scaled to 0", "orca scale home/zero 1"],
+        expected_words: &["scaled to 0", "orca scale home/zero 1"],
     },
     Fault {
         name: "a backup whose preparation fails",
@@ -109,13 +109,13 @@ pub const REPORTED_FAULTS: &[Fault] = &[
             let mut world = shop();
             world.set_behavior("shop/worker", Behavior::Exits(out_of_memory()));
             world.settings("[backup]\nrepository = \"/var/backups/orca\"\n");
-            let why = "the command before the backup ended with exit code 3".to_owned();
-            let record = Record { failure: Some(BackupFailure { at: world.now, reason: why }), ..Record::default() };
+            let reason = "the command before the backup ended with exit code 3".to_owned();
+            let record = Record { failure: Some(BackupFailure { at: world.now, reason }), ..Record::default() };
             world.change_state(|state| _ = state.backups.volumes.insert("shop/data".parse().unwrap(), record));
             world.advance_minutes(5);
             world
         },
-        words: &["shop/data", "exit code 3"],
+        expected_words: &["shop/data", "exit code 3"],
     },
     Fault {
         name: "more requests than the file allows",
@@ -125,7 +125,7 @@ pub const REPORTED_FAULTS: &[Fault] = &[
                         \"limit.example.test\"\nrate_limit = { requests_per_second = 5 }\n";
             single_node(text, "home/limit", Behavior::Healthy)
         },
-        words: &["`rate_limit`", "429"],
+        expected_words: &["`rate_limit`", "429"],
     },
     Fault {
         name: "a C library that is too old",
@@ -135,7 +135,7 @@ pub const REPORTED_FAULTS: &[Fault] = &[
             let line = "/app/resizer: /lib/libc.so.6: version `GLIBC_2.38' not found (required by /app/resizer)";
             single_node(text, "media/resizer", Behavior::Exits(exit(1, &[line])))
         },
-        words: &["glibc_2.38", "too old"],
+        expected_words: &["glibc_2.38", "too old"],
     },
     Fault {
         name: "a traceback behind every 500",
@@ -149,7 +149,7 @@ pub const REPORTED_FAULTS: &[Fault] = &[
             world.add_log_lines("home/notes", &traceback);
             world
         },
-        words: &["home/notes", "zerodivisionerror"],
+        expected_words: &["home/notes", "zerodivisionerror"],
     },
     Fault {
         name: "a job that is not due yet",
@@ -158,24 +158,24 @@ pub const REPORTED_FAULTS: &[Fault] = &[
             let text = "[[job]]\nname = \"report\"\nimage = \"acme/report:1\"\nschedule = \"0 3 * * *\"\n";
             single_node(text, "ops/report", Behavior::Healthy)
         },
-        words: &["ops/report runs next", "0 3 * * *"],
+        expected_words: &["ops/report runs next", "0 3 * * *"],
     },
     Fault {
         name: "what was changed",
         question: "what changed yesterday?",
         build: world_scaled_yesterday,
-        words: &["shop/api", "from 2 to 3", "alice"],
+        expected_words: &["shop/api", "from 2 to 3", "alice"],
     },
     Fault {
         name: "who changed it",
         question: "who scaled the api",
         build: world_scaled_yesterday,
-        words: &["shop/api", "from 2 to 3", "alice"],
+        expected_words: &["shop/api", "from 2 to 3", "alice"],
     },
     Fault {
         name: "the last deploy",
         question: "what was deployed last",
         build: world_scaled_yesterday,
-        words: &["deployed", "created as v1"],
+        expected_words: &["deployed", "created as v1"],
     },
 ];

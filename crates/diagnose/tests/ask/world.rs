@@ -1,5 +1,5 @@
 //! A simulated cluster with faults. Commands change the state, the leader's state machine plans, and nodes report on
-//! their replicas, so events, receipts, waiting reasons and diagnoses match those of a real cluster.
+//! their replicas, so events, rollout records, waiting reasons and diagnoses match those of a real cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -51,6 +51,7 @@ pub enum Behavior {
 pub struct World {
     state: Arc<State>,
     leader: Leader,
+    /// The index of the last applied log entry.
     index: u64,
     pub now: Timestamp,
     /// Each behavior with the first revision to which it applies.
@@ -59,6 +60,7 @@ pub struct World {
     load: BTreeMap<ServiceName, Vec<(Revision, u64, u64)>>,
     traffic: BTreeMap<ServiceName, ServiceTraffic>,
     unreachable: BTreeSet<NodeId>,
+    /// The base of each node's reports, to which replicas and traffic are added.
     observed: BTreeMap<NodeId, NodeReport>,
     lines: BTreeMap<ServiceName, Vec<Line>>,
 }
@@ -110,8 +112,8 @@ impl World {
             observed.facts.cpu = Cpu(8_000);
             observed.facts.architecture = "amd64".to_owned();
             observed.facts.version = "0.4.0".to_owned();
-            observed.facts.proxy = vec!["0.0.0.0:80".parse().unwrap()];
-            observed.facts.containers = Engine::Ready { version: "28.0".to_owned() };
+            observed.facts.http_addresses = vec!["0.0.0.0:80".parse().unwrap()];
+            observed.facts.container_engine = Engine::Ready { version: "28.0".to_owned() };
             world.observed.insert(*node, observed);
         }
 
@@ -133,6 +135,7 @@ impl World {
         self.leader.handle_state(Arc::new((*self.state).clone()), self.now);
     }
 
+    /// Sets a new version of a secret.
     pub fn secret(&mut self, name: &str) {
         let name: SecretName = name.parse().unwrap();
         let id = DataKeyId { scope: name.scope(), version: 1 };
@@ -154,6 +157,7 @@ impl World {
         self.apply(Command::PutServices(PutServices::replacing_project(parsed)));
     }
 
+    /// Applies this text as `cluster.toml`.
     pub fn settings(&mut self, text: &str) {
         let file = SourceFile { name: "cluster.toml".to_owned(), text: text.to_owned() };
         self.apply(Command::SetSettings(Box::new(toml::settings(&file).expect("settings"))));
@@ -200,7 +204,7 @@ impl World {
     }
 
     /// A node's own report.
-    pub fn observed_mut(&mut self, node: NodeId) -> &mut NodeReport {
+    pub fn node_report_mut(&mut self, node: NodeId) -> &mut NodeReport {
         self.observed.get_mut(&node).unwrap()
     }
 
@@ -235,7 +239,7 @@ impl World {
 
     fn tick(&mut self, seconds: u64) {
         self.leader.handle_clock(self.now, self.now);
-        self.count(seconds);
+        self.count_requests(seconds);
 
         let reachable: Vec<NodeId> =
             self.state.nodes.keys().filter(|node| !self.unreachable.contains(node)).copied().collect();
@@ -248,14 +252,14 @@ impl World {
         }
 
         self.leader.handle_timeout(self.now);
-        while let Some(order) = self.leader.poll_action() {
-            let LeaderAction::Propose(command) = order else { continue };
+        while let Some(action) = self.leader.poll_action() {
+            let LeaderAction::Propose(command) = action else { continue };
             self.apply_by(Actor::Orca, command);
             self.leader.handle_proposed(self.now);
         }
     }
 
-    fn count(&mut self, seconds: u64) {
+    fn count_requests(&mut self, seconds: u64) {
         for (name, load) in &self.load {
             let serving =
                 self.state.placements_of(name).filter(|(_, placement)| placement.state == PlacementState::Serve);
@@ -313,7 +317,7 @@ impl World {
             runs: BTreeMap::new(),
         };
 
-        let is_once = match placement.state {
+        let is_one_off = match placement.state {
             PlacementState::Stop { .. } => return ReplicaReport { phase: Phase::Gone, ..report },
             PlacementState::Prepare => return ReplicaReport { phase: Phase::Prepared, ..report },
             PlacementState::Drain { .. } | PlacementState::Serve => false,
@@ -322,14 +326,14 @@ impl World {
 
         let error = |cause| Some(ReplicaError { at: self.now, cause, retry_at: None });
         match behavior {
-            Behavior::Healthy if is_once => {
+            Behavior::Healthy if is_one_off => {
                 report.phase = Phase::Ended;
                 report.last_exit = Some(Exit { at: placement.since + SECOND, ..exit(0, &[]) });
             }
             Behavior::Healthy => {}
             Behavior::CannotStart(cause) => (report.phase, report.current_error) = (Phase::BackOff, error(cause)),
             Behavior::Unready(cause) => (report.phase, report.current_error) = (Phase::Starting, error(cause)),
-            Behavior::Exits(exit) if is_once => {
+            Behavior::Exits(exit) if is_one_off => {
                 report.phase = Phase::Ended;
                 report.last_exit = Some(Exit { at: placement.since + SECOND, ..exit });
             }
@@ -351,13 +355,13 @@ impl World {
         report
     }
 
-    /// The current facts.
+    /// The current input of `orca ask`.
     pub fn facts(&self) -> Facts {
         let view = View {
             state: &self.state,
             inventory: self.leader.inventory(),
-            sent: self.leader.sent_versions(),
-            recent: self.leader.recent_traffic(),
+            sent_versions: self.leader.sent_versions(),
+            recent_traffic: self.leader.recent_traffic(),
             now: self.now,
         };
         let mut facts = Facts::of(view, self.leader.waiting(), |_| true);
@@ -368,7 +372,7 @@ impl World {
             scope: Scope::Cluster,
             replication: None,
             disk: &DiskProbe::Responds,
-            own_certificates: &BTreeMap::new(),
+            supplied_certificates: &BTreeMap::new(),
         });
         facts
     }

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::{Snapshot, VolumeName};
 use crate::time::Timestamp;
 
-/// The request of a restore or a drill.
+/// Which snapshots a restore or a test restore needs.
 #[derive(Debug, Clone, Copy)]
 pub struct SnapshotQuery<'a> {
     /// The volumes of the service.
@@ -94,13 +94,13 @@ pub fn select(all: &[Snapshot], query: SnapshotQuery<'_>) -> Result<Selection, U
     let mut snapshots = Vec::new();
     let mut warnings = Vec::new();
     for volume in query.volumes {
-        let of_volume = candidates.iter().copied().filter(|snapshot| snapshot.volume == *volume);
-        let mut in_set = of_volume.clone().filter(|snapshot| set_key(snapshot) == set_key(anchor));
+        let volume_snapshots = candidates.iter().copied().filter(|snapshot| snapshot.volume == *volume);
+        let mut in_set = volume_snapshots.clone().filter(|snapshot| set_key(snapshot) == set_key(anchor));
         let in_set = if anchor.volume == *volume { Some(anchor) } else { in_set.next() };
 
         let is_required = query.required.contains(volume);
         let takes_newest = is_required || (query.id.is_none() && set_size(anchor).is_none());
-        let newest = of_volume
+        let newest = volume_snapshots
             .clone()
             .max_by_key(|snapshot| (is_from_cluster(snapshot, query.cluster), snapshot.at))
             .filter(|_| takes_newest);
@@ -119,8 +119,8 @@ pub fn select(all: &[Snapshot], query: SnapshotQuery<'_>) -> Result<Selection, U
         };
 
         if let Some(warning) = chosen.warning() {
-            let point_in_time =
-                of_volume.filter(|other| other.copied.is_point_in_time() && set_key(other).0 == set_key(chosen).0);
+            let point_in_time = volume_snapshots
+                .filter(|other| other.consistency.is_point_in_time() && set_key(other).0 == set_key(chosen).0);
             let advice = point_in_time.max_by_key(|other| other.at).map(|other| {
                 format!(
                     "; the newest point-in-time copy is `--snapshot {}`, taken {}",
@@ -179,7 +179,7 @@ pub fn protected_snapshot_ids(all: &[Snapshot]) -> BTreeSet<String> {
     for snapshots in generations.values() {
         let newest = snapshots.iter().max_by_key(|snapshot| snapshot.at);
         let good = snapshots.iter().max_by_key(|snapshot| {
-            (snapshot.bytes > 0, sets.is_complete(snapshot), snapshot.copied.is_point_in_time(), snapshot.at)
+            (snapshot.bytes > 0, sets.is_complete(snapshot), snapshot.consistency.is_point_in_time(), snapshot.at)
         });
         protected_sets.extend(newest.into_iter().chain(good).map(|snapshot| set_key(snapshot)));
     }
@@ -204,9 +204,9 @@ mod tests {
             volume: format!("shop/{letter}").parse().unwrap(),
             at: Timestamp(at),
             bytes: 1,
-            added: 1,
-            resized: Vec::new(),
-            copied: CopyConsistency::Frozen,
+            added_bytes: 1,
+            resized_files: Vec::new(),
+            consistency: CopyConsistency::Frozen,
             reason: None,
             origin: Some(Origin { cluster: "prod".to_owned(), lineage, volumes: Some(letters.len()) }),
         });
@@ -223,7 +223,7 @@ mod tests {
     }
 
     fn in_use(set: Vec<Snapshot>) -> Vec<Snapshot> {
-        set.into_iter().map(|snapshot| Snapshot { copied: CopyConsistency::InUse, ..snapshot }).collect()
+        set.into_iter().map(|snapshot| Snapshot { consistency: CopyConsistency::InUse, ..snapshot }).collect()
     }
 
     fn volume_names(letters: &str) -> BTreeSet<VolumeName> {

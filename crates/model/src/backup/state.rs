@@ -22,7 +22,8 @@ pub struct StateBackup {
     pub at: Timestamp,
     pub bytes: u64,
     /// The bytes added to the repository.
-    pub added: u64,
+    #[serde(rename = "added")]
+    pub added_bytes: u64,
 }
 
 impl StateBackup {
@@ -54,7 +55,7 @@ mod tests {
     use super::*;
 
     fn backup(id: &str, cluster: &str, at: u64) -> StateBackup {
-        StateBackup { id: id.to_owned(), cluster: cluster.to_owned(), at: Timestamp(at), bytes: 1, added: 1 }
+        StateBackup { id: id.to_owned(), cluster: cluster.to_owned(), at: Timestamp(at), bytes: 1, added_bytes: 1 }
     }
 
     fn chosen_id(id: Option<&str>, cluster: &str) -> Option<String> {

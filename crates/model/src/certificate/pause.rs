@@ -21,18 +21,18 @@ const FAILURE_BURST: u32 = 5;
 const FAILURE_REFILL: Duration = Duration::from_secs(12 * 60);
 
 impl HostCertificate {
-    /// When to start an order at the CA of `directory`, given the wall-clock time `wall`. `None` while an order is
-    /// pending. A failure dated after `wall` was recorded with a wrong clock and must not delay the order.
-    pub fn order_at(&self, directory: &str, wall: Timestamp) -> Option<Timestamp> {
+    /// When to start an order at the CA of `directory`, given the wall-clock time `wall_now`. `None` while an order is
+    /// pending. A failure dated after `wall_now` was recorded with a wrong clock and must not delay the order.
+    pub fn order_at(&self, directory: &str, wall_now: Timestamp) -> Option<Timestamp> {
         if self.order.is_some() {
             return None;
         }
         let renewal = self.issued.as_ref().filter(|issued| issued.directory == directory).map(|issued| issued.renew_at);
         let due_at = renewal.filter(|_| !self.retry_requested).unwrap_or_default();
-        let skips_backoff = self.retry_requested || self.failures.back().is_some_and(|last| last.at > wall);
+        let skips_backoff = self.retry_requested || self.failures.back().is_some_and(|last| last.at > wall_now);
         let backoff_until = if skips_backoff { Timestamp::default() } else { backoff_end(self) };
         let trusted_certificate_expiry = self.trusted_certificate_expiry(directory).unwrap_or_default();
-        Some(due_at.max(backoff_until).max(allowed_at(self, wall)).max(trusted_certificate_expiry))
+        Some(due_at.max(backoff_until).max(allowed_at(self, wall_now)).max(trusted_certificate_expiry))
     }
 
     /// The expiry time of a trusted certificate that an order at `directory` would replace with a staging one.
@@ -45,7 +45,7 @@ impl HostCertificate {
     pub fn should_try_other_port(&self) -> bool {
         let Some(last) = self.failures.back().filter(|last| last.problem == Problem::Connection) else { return false };
         match consecutive_failures(self) {
-            // The count no longer changes, but the orders are now at least an hour apart.
+            // The stored count has reached its cap, so alternate by the hour: orders are now at least an hour apart.
             STORED_FAILURES_MAX => last.at.since(Timestamp::default()).as_secs() / HOUR.as_secs() % 2 == 1,
             count => count % 2 == 1,
         }
@@ -106,9 +106,9 @@ fn failure_count(record: &HostCertificate, problem: Problem) -> usize {
     record.failures.iter().filter(|failure| failure.problem == problem).count()
 }
 
-/// The delay after the first ones: an hour, growing over months to about a day. Let's Encrypt pauses a name after 1,152
-/// consecutive failures and forgives one per day. Older failures are not kept, so the delay is derived from the
-/// shortest interval between the recent ones. An early order therefore resets it.
+/// The delay once [`FIRST_DELAYS`] are used up: an hour, growing over months to about a day. Let's Encrypt pauses a
+/// name after 1,152 consecutive failures and forgives one per day. Older failures are not kept, so the delay is derived
+/// from the shortest interval between the recent ones. An early order therefore resets it.
 fn long_delay(record: &HostCertificate) -> Duration {
     let pairs = record.failures.iter().zip(record.failures.iter().skip(1));
     let shortest = pairs.map(|(earlier, later)| later.at.since(earlier.at)).min().unwrap_or_default();
@@ -120,9 +120,9 @@ fn long_delay(record: &HostCertificate) -> Duration {
 }
 
 /// The earliest time at which another failure would stay within the limit.
-fn allowed_at(record: &HostCertificate, wall: Timestamp) -> Timestamp {
+fn allowed_at(record: &HostCertificate, wall_now: Timestamp) -> Timestamp {
     let slack = FAILURE_REFILL * (FAILURE_BURST - 1);
-    let past_failures = record.failures.iter().filter(|failure| failure.at <= wall);
+    let past_failures = record.failures.iter().filter(|failure| failure.at <= wall_now);
 
     // If older failures may have been dropped, assume that they had emptied the bucket.
     let oldest = past_failures.clone().next().filter(|_| record.failures.len() >= STORED_FAILURES_MAX);

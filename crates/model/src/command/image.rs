@@ -53,7 +53,7 @@ pub fn replacement_image<'a>(state: &'a State, name: &str, image: &LocalImage) -
     state.services.values().find_map(|deployed| {
         let target = deployed.target_record();
         let has_name = matches!(&target.spec.source, Source::Image(source) if source == name);
-        let current = target.local.as_ref().filter(|local| has_name && local.is_replicated)?;
+        let current = target.local_image.as_ref().filter(|local| has_name && local.is_replicated)?;
         let replaced_at = first_use(deployed, &current.content)?;
 
         // An image that was tagged again after its replacement is the one that the user intends to deploy.
@@ -65,7 +65,9 @@ pub fn replacement_image<'a>(state: &'a State, name: &str, image: &LocalImage) -
 /// The creation time of the service's first revision that runs the local image with this content ID.
 fn first_use(deployed: &DeployedService, content: &str) -> Option<Timestamp> {
     let mut records = deployed.revisions.values();
-    records.find(|record| record.local.as_ref().is_some_and(|local| local.content == content)).map(|record| record.at)
+    records
+        .find(|record| record.local_image.as_ref().is_some_and(|local| local.content == content))
+        .map(|record| record.at)
 }
 
 #[cfg(test)]

@@ -1,4 +1,6 @@
 //! The command that deploys services, and its result.
+//!
+//! A *template* is the revision from which replicas are created; later revisions that need no new replicas share it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -38,14 +40,17 @@ pub struct PutServices {
     pub images: BTreeMap<NodeId, BTreeMap<String, LocalImage>>,
     /// The nodes that have each image that is in no registry, because it was built or loaded on them.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub built: BTreeMap<String, BTreeSet<NodeId>>,
+    #[serde(rename = "built")]
+    pub built_images: BTreeMap<String, BTreeSet<NodeId>>,
     /// The images that new templates run, by name. From cluster version 2.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub resolved: BTreeMap<String, ResolvedImage>,
+    #[serde(rename = "resolved")]
+    pub resolved_images: BTreeMap<String, ResolvedImage>,
     /// Allocates a virtual address to each service without one. Entries of earlier versions allocate none, even when
     /// they are replayed, because servers that start from different positions in the log must reach the same state.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub addresses: bool,
+    #[serde(rename = "addresses")]
+    pub allocates_addresses: bool,
 }
 
 impl PutServices {
@@ -60,13 +65,13 @@ impl PutServices {
             settings: None,
             cancels_removal: true,
             images: BTreeMap::new(),
-            built: BTreeMap::new(),
-            resolved: BTreeMap::new(),
-            addresses: true,
+            built_images: BTreeMap::new(),
+            resolved_images: BTreeMap::new(),
+            allocates_addresses: true,
         }
     }
 
-    /// Sets `built` to the entries of `images` for which no node knows a registry digest.
+    /// Sets `built_images` to the entries of `images` for which no node knows a registry digest.
     pub fn record_built_images(&mut self) {
         let mut by_name: BTreeMap<&String, (bool, BTreeSet<NodeId>)> = BTreeMap::new();
         for (node, images) in &self.images {
@@ -78,13 +83,13 @@ impl PutServices {
         }
 
         let built = by_name.into_iter().filter(|(_, (has_digest, _))| !has_digest);
-        self.built = built.map(|(name, (_, nodes))| (name.clone(), nodes)).collect();
+        self.built_images = built.map(|(name, (_, nodes))| (name.clone(), nodes)).collect();
     }
 
     /// Chooses one image for each name, and drops the others from `images`: an outdated copy on one node would otherwise
     /// make every deploy a change.
     pub fn resolve_images(&mut self, state: &State) {
-        self.resolved.clear();
+        self.resolved_images.clear();
         let names: BTreeSet<String> = self.images.values().flat_map(BTreeMap::keys).cloned().collect();
         for name in names.into_iter().filter(|name| is_mutable_tag(name)) {
             let copies: Vec<&LocalImage> = self.images.values().filter_map(|images| images.get(&name)).collect();
@@ -92,7 +97,7 @@ impl PutServices {
 
             // A revision inherits the local image of the one before it, unless the name is resolved.
             let was_local = state.services.values().map(DeployedService::target_record).any(|record| {
-                record.local.is_some() && matches!(&record.spec.source, Source::Image(image) if *image == name)
+                record.local_image.is_some() && matches!(&record.spec.source, Source::Image(image) if *image == name)
             });
             let pulled = chosen.digests.first().filter(|_| was_local).cloned().map(ResolvedImage::Registry);
             let Some(mut resolved) = resolve(&copies).or(pulled) else { continue };
@@ -102,12 +107,13 @@ impl PutServices {
             }
             if let ResolvedImage::Local(local) = &mut resolved {
                 local.is_replicated |= state.nodes.values().filter(|node| !node.witness).count() < 2;
-                // Every node can copy it, so it is a change wherever the replicas are.
+                // Every node can copy a local image, so list it for all nodes: it then counts as a change wherever the
+                // replicas run.
                 for node in state.nodes.keys() {
                     self.images.entry(*node).or_default().entry(name.clone()).or_insert_with(|| chosen.clone());
                 }
             }
-            self.resolved.insert(name, resolved);
+            self.resolved_images.insert(name, resolved);
         }
     }
 
@@ -217,7 +223,8 @@ pub enum ServiceOutcome {
         stopped: bool,
         /// The downtime of the last rollout that stopped the old replica before starting the new one.
         #[serde(default, skip_serializing_if = "Option::is_none")]
-        gap_ms: Option<u64>,
+        #[serde(rename = "gap_ms")]
+        downtime_ms: Option<u64>,
         /// Data in an image volume or a host directory makes the old replica stop first, whatever the strategy is.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         pinned: bool,
@@ -228,7 +235,8 @@ pub enum ServiceOutcome {
         rolling_out: bool,
         /// Whether the revision is known to become ready. False after a failed first deploy.
         #[serde(default)]
-        proven: bool,
+        #[serde(rename = "proven")]
+        is_known_to_become_ready: bool,
     },
     Removed,
 }
@@ -236,7 +244,7 @@ pub enum ServiceOutcome {
 impl ServiceOutcome {
     /// Whether the service is unchanged, and its rollout has succeeded.
     pub fn is_settled(&self) -> bool {
-        matches!(self, ServiceOutcome::Unchanged { rolling_out: false, proven: true, .. })
+        matches!(self, ServiceOutcome::Unchanged { rolling_out: false, is_known_to_become_ready: true, .. })
     }
 }
 

@@ -3,6 +3,9 @@
 //!
 //! No pattern here has `..` or a `_` arm: see [`version`](crate::version) for what to do when a new field or variant
 //! stops the build.
+//!
+//! A *receipt* is the record of a finished rollout. A *trial* is the measurement of a canary. A *drill* is a test
+//! restore of the newest backup.
 
 pub mod spec;
 
@@ -140,7 +143,7 @@ fn step(value: &Step) -> Requirement {
         | Step::Skip { service: _, cron: _, due: _, reason: _, next: _ }
         | Step::RunDue { service: _, cron: _, due: _, next: _ }
         | Step::PlaceAttempt { service: _, number: _, node: _ }
-        | Step::RecordClock { ahead: _, set: _ }
+        | Step::RecordClock { offset_ms: _, clock_step: _ }
         | Step::AssignRoute { route: _, service: _ }
         | Step::Delete { service: _ }
         | Step::AnnouncePreview { project: _ }
@@ -191,7 +194,7 @@ fn node_availability(value: &Availability) -> Requirement {
 }
 
 fn join_token(value: &JoinToken) -> Requirement {
-    let JoinToken { hash: _, role, created: _, expires: _, used: _ } = value;
+    let JoinToken { hash: _, role, created: _, expires: _, used_by: _ } = value;
     Requirement::all(role.iter().map(node_role))
 }
 
@@ -216,9 +219,9 @@ fn put_services(value: &PutServices) -> Requirement {
         settings,
         cancels_removal: _,
         images: _,
-        built: _,
-        resolved,
-        addresses: _,
+        built_images: _,
+        resolved_images: resolved,
+        allocates_addresses: _,
     } = value;
 
     Requirement::all([
@@ -314,8 +317,17 @@ fn backup_update(value: &backup::BackupUpdate) -> Requirement {
 }
 
 fn snapshot(value: &backup::Snapshot) -> Requirement {
-    let backup::Snapshot { id: _, volume: _, at: _, bytes: _, added: _, resized: _, copied: _, reason: _, origin } =
-        value;
+    let backup::Snapshot {
+        id: _,
+        volume: _,
+        at: _,
+        bytes: _,
+        added_bytes: _,
+        resized_files: _,
+        consistency: _,
+        reason: _,
+        origin,
+    } = value;
     Requirement::when(origin.is_some(), ClusterVersion::V2, "the origin of a backup")
 }
 
@@ -341,7 +353,7 @@ fn receipt(value: &Receipt) -> Requirement {
         during,
         after,
         failure,
-        gap_ms: _,
+        downtime_ms: _,
         was_ready,
         proxy_counters,
     } = value;
@@ -364,8 +376,17 @@ fn outcome(value: &Outcome) -> Requirement {
 }
 
 fn window(value: &Window) -> Requirement {
-    let Window { from: _, to: _, requests: _, errors: _, unserved: _, cut: _, moved: _, p99_us: _, at_least: _ } =
-        value;
+    let Window {
+        from: _,
+        to: _,
+        requests: _,
+        errors: _,
+        unserved: _,
+        interrupted: _,
+        drained_websockets: _,
+        p99_us: _,
+        is_lower_bound: _,
+    } = value;
     Requirement::NONE
 }
 
@@ -384,8 +405,16 @@ fn proxy_count(value: &ProxyCount) -> Requirement {
 }
 
 fn counters(value: &Counters) -> Requirement {
-    let Counters { requests: _, statuses: _, cut: _, moved: _, latency: _, latency_total_us: _, unserved: _, defects } =
-        value;
+    let Counters {
+        requests: _,
+        statuses: _,
+        interrupted: _,
+        drained_websockets: _,
+        latency: _,
+        latency_total_us: _,
+        unserved: _,
+        defects,
+    } = value;
     Requirement::all(defects.keys().map(response_defect))
 }
 
@@ -399,10 +428,10 @@ fn response_defect(value: &ResponseDefect) -> Requirement {
         | ResponseDefect::Length
         | ResponseDefect::LengthAndEncoding
         | ResponseDefect::Encoding
-        | ResponseDefect::HeadCut
+        | ResponseDefect::HeadTruncated
         | ResponseDefect::Switch
         | ResponseDefect::Chunk
-        | ResponseDefect::BodyCut => Requirement::NONE,
+        | ResponseDefect::BodyTruncated => Requirement::NONE,
     }
 }
 

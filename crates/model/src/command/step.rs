@@ -1,4 +1,7 @@
 //! The state changes that the leader plans and proposes.
+//!
+//! A *receipt* is the record of a finished rollout. A *trial* is the period in which the error rate of a canary is
+//! measured. An *attempt* is one run of a job, a release command or a one-off command.
 
 use std::collections::BTreeMap;
 
@@ -124,7 +127,7 @@ pub enum Step {
         service: ServiceName,
         receipt: Box<Receipt>,
     },
-    /// Adds the traffic of the ten seconds after `Settle` to the receipt.
+    /// Completes the receipt with the traffic of the ten seconds after `Settle`.
     Complete {
         service: ServiceName,
         revision: Revision,
@@ -224,8 +227,10 @@ pub enum Step {
     /// it was set.
     #[serde(rename = "clock")]
     RecordClock {
-        ahead: i64,
-        set: Option<(Timestamp, Timestamp)>,
+        #[serde(rename = "ahead")]
+        offset_ms: i64,
+        #[serde(rename = "set")]
+        clock_step: Option<(Timestamp, Timestamp)>,
     },
     /// Assigns a route to a service, or releases it.
     #[serde(rename = "route")]

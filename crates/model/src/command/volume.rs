@@ -1,4 +1,7 @@
 //! The commands that move, rename, replace and delete volumes.
+//!
+//! Services mount only the *current* copy of a volume. A *retained* copy is a former one that is kept until it expires
+//! or a user deletes it.
 
 use std::collections::BTreeMap;
 

@@ -62,7 +62,8 @@ pub struct DesiredStateDelta {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ingress: Option<Replacement<Arc<Ingress>>>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub forwarding: Option<LogDestinations>,
+    #[serde(rename = "forwarding")]
+    pub log_destinations: Option<LogDestinations>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub allow_outbound: Option<BTreeSet<IpNet>>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -92,8 +93,17 @@ pub struct MapDelta<K, V> {
 
 impl DesiredStateDelta {
     pub fn between(before: &DesiredState, after: &DesiredState) -> DesiredStateDelta {
-        let DesiredState { number, generation, replicas, tables, secrets, keys, forwarding, allow_outbound, volumes } =
-            after;
+        let DesiredState {
+            number,
+            generation,
+            replicas,
+            tables,
+            secrets,
+            keys,
+            log_destinations,
+            allow_outbound,
+            volumes,
+        } = after;
         let Tables {
             number: tables_number,
             generation: tables_generation,
@@ -122,7 +132,7 @@ impl DesiredStateDelta {
             keys: MapDelta::between(&before.keys, keys),
             certificates: (before.tables.certificates != *certificates).then(|| certificates.clone()),
             mesh_peers: (before.tables.mesh_peers != *mesh_peers).then(|| mesh_peers.clone()),
-            // The range is never removed, because a leader that supports it always sends it.
+            // `service_cidr` is never removed, because a leader that supports it always sends it.
             service_cidr: service_cidr.filter(|_| before.tables.service_cidr != *service_cidr),
             xdp: (before.tables.xdp != *xdp).then_some(*xdp),
             exposed: MapDelta::between(&before.tables.exposed, exposed),
@@ -133,7 +143,7 @@ impl DesiredStateDelta {
                 http_connections_per_second,
             ),
             ingress: Replacement::between(&before.tables.ingress, ingress),
-            forwarding: (before.forwarding != *forwarding).then(|| forwarding.clone()),
+            log_destinations: (before.log_destinations != *log_destinations).then(|| log_destinations.clone()),
             allow_outbound: (before.allow_outbound != *allow_outbound).then(|| allow_outbound.clone()),
             volumes: (before.volumes != *volumes).then(|| volumes.clone()),
         }
@@ -161,7 +171,7 @@ impl DesiredStateDelta {
             aliases,
             http_connections_per_second,
             ingress,
-            forwarding,
+            log_destinations,
             allow_outbound,
             volumes,
         } = self;
@@ -191,8 +201,8 @@ impl DesiredStateDelta {
         if let Some(mesh_peers) = mesh_peers {
             desired.tables.mesh_peers = mesh_peers;
         }
-        if let Some(forwarding) = forwarding {
-            desired.forwarding = forwarding;
+        if let Some(log_destinations) = log_destinations {
+            desired.log_destinations = log_destinations;
         }
         if let Some(allow_outbound) = allow_outbound {
             desired.allow_outbound = allow_outbound;

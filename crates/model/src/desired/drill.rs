@@ -1,4 +1,4 @@
-//! The container that checks a restored copy during a drill.
+//! The container that checks a restored copy during a drill, which is a test restore of a backup.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

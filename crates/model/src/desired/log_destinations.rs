@@ -14,6 +14,7 @@ use crate::state::State;
 pub struct LogDestinations {
     /// The node name in each exported line.
     pub node: String,
+    /// The collector endpoints and their request headers.
     pub to: Observability,
     /// The secret that each name in `to` resolves to. Names that resolve to no secret are absent.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]

@@ -1,5 +1,8 @@
 //! The volumes in a node's desired state: the storage that each container mounts, and the copies that the node checks
 //! or deletes.
+//!
+//! A *detected* volume is a `VOLUME` path of the image or a host directory in which a node has found data. A *retained*
+//! copy is a former copy that is kept but never mounted.
 
 use super::Container;
 use crate::backup::VolumeName;
@@ -67,7 +70,7 @@ pub fn copies_on(state: &State, node: NodeId) -> Vec<DesiredCopy> {
     let mut copies = Vec::new();
     for record in state.volumes.values() {
         if record.node == node && record.status != VolumeStatus::Absent {
-            copies.push(record.copy_desired_state());
+            copies.push(record.desired_current_copy());
         }
         copies.extend(record.retained.iter().filter(|copy| copy.node == node).map(|copy| copy.desired(record.id)));
     }

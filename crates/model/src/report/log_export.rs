@@ -187,10 +187,10 @@ impl ExportPosition {
 pub struct Outbox {
     bytes_max: usize,
     /// The complete batches, oldest first. The first one may be in flight.
-    full: VecDeque<Arc<Batch>>,
+    full_batches: VecDeque<Arc<Batch>>,
     /// The batch that is being filled.
-    open: Batch,
-    /// When the first line of `open` arrived.
+    open_batch: Batch,
+    /// When the first line of `open_batch` arrived.
     opened_at: Timestamp,
     bytes: usize,
     is_sending: bool,
@@ -212,8 +212,8 @@ impl Outbox {
     pub fn new(bytes_max: usize, settled: BTreeMap<ReplicaId, ExportPosition>, pending_loss: Option<Loss>) -> Outbox {
         Outbox {
             bytes_max,
-            full: VecDeque::new(),
-            open: Batch::default(),
+            full_batches: VecDeque::new(),
+            open_batch: Batch::default(),
             opened_at: Timestamp::default(),
             bytes: 0,
             is_sending: false,
@@ -256,26 +256,26 @@ impl Outbox {
     /// Enqueues a line. If the queue is then too large, its oldest batches are dropped and counted as lost.
     pub fn put(&mut self, line: Line<'_>, now: Timestamp) {
         let Line { at, service, replica, stream, text } = line;
-        if self.open.count() > 0 && self.open.bytes() + LINE_BYTES + text.len() > BATCH_BYTES {
+        if self.open_batch.count() > 0 && self.open_batch.bytes() + LINE_BYTES + text.len() > BATCH_BYTES {
             self.seal();
         }
-        if self.open.count() == 0 {
+        if self.open_batch.count() == 0 {
             self.opened_at = now;
-            self.open.first = self.counts.put;
+            self.open_batch.first = self.counts.put;
         }
 
-        self.open.text.push_str(text);
+        self.open_batch.text.push_str(text);
         // The offset fits, because a line has at most 256 KiB, and so has a batch of several lines.
-        let end = u32::try_from(self.open.text.len()).unwrap_or(u32::MAX);
-        self.open.entries.push(Entry { at, replica, end, stream });
-        self.open.services.entry(replica).or_insert_with(|| service.clone());
+        let end = u32::try_from(self.open_batch.text.len()).unwrap_or(u32::MAX);
+        self.open_batch.entries.push(Entry { at, replica, end, stream });
+        self.open_batch.services.entry(replica).or_insert_with(|| service.clone());
         self.bytes += LINE_BYTES + text.len();
         self.counts.put += 1;
         self.counts.queued += 1;
 
         while self.bytes > self.bytes_max {
             // The batch in flight is not dropped, because it may have arrived.
-            let Some(oldest) = self.full.remove(usize::from(self.is_sending)) else { break };
+            let Some(oldest) = self.full_batches.remove(usize::from(self.is_sending)) else { break };
             self.settle(&oldest);
             self.record_loss(&oldest, oldest.count());
         }
@@ -294,12 +294,12 @@ impl Outbox {
             return None;
         }
 
-        if self.full.is_empty() {
+        if self.full_batches.is_empty() {
             // The batch is empty if there is only a loss to report.
             self.seal();
         }
 
-        let batch = Arc::clone(self.full.front()?);
+        let batch = Arc::clone(self.full_batches.front()?);
         self.is_sending = true;
         if let Some(pending_loss) = self.pending_loss.take() {
             self.loss_in_flight = Some(pending_loss.with(self.loss_in_flight));
@@ -314,8 +314,8 @@ impl Outbox {
             return None;
         }
         let has_loss = self.pending_loss.is_some() || self.loss_in_flight.is_some();
-        let ready = match self.open.count() {
-            _ if !self.full.is_empty() || has_loss => Timestamp::default(),
+        let ready = match self.open_batch.count() {
+            _ if !self.full_batches.is_empty() || has_loss => Timestamp::default(),
             0 => return None,
             _ => self.opened_at + LINGER,
         };
@@ -327,7 +327,7 @@ impl Outbox {
         self.is_sending = false;
         let after = match result {
             ExportResult::Accepted { rejected } => {
-                let Some(batch) = self.full.pop_front() else { return };
+                let Some(batch) = self.full_batches.pop_front() else { return };
                 let rejected = rejected.min(batch.count());
                 self.loss_in_flight = None;
                 self.settle(&batch);
@@ -339,7 +339,7 @@ impl Outbox {
                 return;
             }
             ExportResult::Refused => {
-                let Some(batch) = self.full.pop_front() else { return };
+                let Some(batch) = self.full_batches.pop_front() else { return };
                 self.settle(&batch);
                 self.record_loss(&batch, batch.count());
                 None
@@ -353,10 +353,10 @@ impl Outbox {
 
     /// Moves the open batch to the queue.
     fn seal(&mut self) {
-        let mut batch = std::mem::take(&mut self.open);
+        let mut batch = std::mem::take(&mut self.open_batch);
         batch.text.shrink_to_fit();
         batch.entries.shrink_to_fit();
-        self.full.push_back(Arc::new(batch));
+        self.full_batches.push_back(Arc::new(batch));
     }
 
     /// Accounts for a batch that has left the queue.
@@ -474,7 +474,8 @@ mod tests {
                 let unreported_lost = losses.map(|loss| loss.lines).sum::<u64>();
                 prop_assert_eq!(lost, reported_lost + unreported_lost, "each lost line is reported once");
                 prop_assert!(outbox.bytes() <= MAX + 2 * BATCH_BYTES);
-                let queued: u64 = outbox.full.iter().map(|batch| batch.count()).sum::<u64>() + outbox.open.count();
+                let queued: u64 =
+                    outbox.full_batches.iter().map(|batch| batch.count()).sum::<u64>() + outbox.open_batch.count();
                 prop_assert_eq!(outbox.counts().queued, queued);
             }
 

@@ -26,7 +26,8 @@ pub struct NetworkReport {
     pub ports: BTreeMap<ExposedPort, PortPath>,
     /// Why the resolver returns the addresses of replicas instead of virtual addresses.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub unstable_names: Option<String>,
+    #[serde(rename = "unstable_names")]
+    pub virtual_address_error: Option<String>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

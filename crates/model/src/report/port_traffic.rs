@@ -1,6 +1,8 @@
 //! Traffic counters for the exposed ports of one node. They are separate from the proxy's counters, which each process
 //! passes to its successor: the kernel's counters persist across a handover, so they must not be added to the
 //! predecessor's.
+//!
+//! In a *handover*, a new Orca process takes over the sockets of the running one.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -32,7 +34,8 @@ pub struct PortTraffic {
     pub drops: BTreeMap<DropReason, u64>,
     /// When a client last exceeded a limit of the service, by the node's clock.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub limited: Option<Timestamp>,
+    #[serde(rename = "limited")]
+    pub last_limited_at: Option<Timestamp>,
 }
 
 /// Why a client's packet was dropped.
@@ -82,7 +85,7 @@ impl PortTraffic {
     /// Adds the counters of the same port on another node.
     pub fn add(&mut self, other: &PortTraffic) {
         // The clocks of two nodes are not compared.
-        let PortTraffic { connections, packets, bytes, forwarded, drops, limited: _ } = other;
+        let PortTraffic { connections, packets, bytes, forwarded, drops, last_limited_at: _ } = other;
         self.connections += connections;
         self.packets += packets;
         self.bytes += bytes;
@@ -92,13 +95,13 @@ impl PortTraffic {
         }
     }
 
-    /// Sets `limited` by comparing this reading with the previous one, to detect whether a client exceeded a limit in
-    /// between.
+    /// Sets `last_limited_at` by comparing this reading with the previous one, to detect whether a client exceeded a
+    /// limit in between.
     pub fn after(mut self, before: Option<&PortTraffic>, now: Timestamp) -> PortTraffic {
-        self.limited = match before {
+        self.last_limited_at = match before {
             // Drops from before this process's first reading may be old.
             Some(before) if self.rate_limit_drops() > before.rate_limit_drops() => Some(now),
-            Some(before) => before.limited,
+            Some(before) => before.last_limited_at,
             None => None,
         };
         self
@@ -111,7 +114,7 @@ impl PortTraffic {
 
     /// The limit that has dropped the most packets, with their number, if a limit was exceeded in the last `within`.
     pub fn over_limit(&self, now: Timestamp, within: Duration) -> Option<(&'static str, u64)> {
-        self.limited.filter(|last| now.since(*last) < within)?;
+        self.last_limited_at.filter(|last| now.since(*last) < within)?;
         let limits = self.drops.iter().filter_map(|(reason, count)| Some((reason.limit()?, *count)));
         limits.filter(|(_, count)| *count > 0).max_by_key(|(_, count)| *count)
     }

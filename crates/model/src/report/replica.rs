@@ -120,7 +120,7 @@ impl HostFacts {
             disk_available: before.disk_available,
             module_memory: before.module_memory.clone(),
             ports: before.ports.clone(),
-            forwarded: before.forwarded.clone(),
+            log_exports: before.log_exports.clone(),
             network,
             ..self.clone()
         };
@@ -221,14 +221,18 @@ pub struct HostFacts {
     /// Why GPUs may be missing from `gpus`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub gpu_error: Option<String>,
-    pub containers: Engine,
-    pub proxy: Vec<SocketAddr>,
+    #[serde(rename = "containers")]
+    pub container_engine: Engine,
+    #[serde(rename = "proxy")]
+    pub http_addresses: Vec<SocketAddr>,
     /// The addresses on which the proxy serves HTTPS.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub https: Vec<SocketAddr>,
+    #[serde(rename = "https")]
+    pub https_addresses: Vec<SocketAddr>,
     /// The node's mesh address.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub mesh: Option<SocketAddr>,
+    #[serde(rename = "mesh")]
+    pub mesh_address: Option<SocketAddr>,
     /// The results of its mesh probes, sorted by node.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub peers: Vec<PeerLink>,
@@ -253,10 +257,12 @@ pub struct HostFacts {
     pub module_memory: Option<ModuleMemoryUse>,
     /// Why containers can resolve only the names of services on the same node.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub names: Option<String>,
+    #[serde(rename = "names")]
+    pub dns_error: Option<String>,
     /// How containers connect to replicas of other services on the same node.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub connects: Option<String>,
+    #[serde(rename = "connects")]
+    pub local_connection_path: Option<String>,
     /// The IDs of the replicas whose containers were created while the node's DNS server was unavailable. Such a
     /// container can resolve only the names of services on the same node, until it is replaced. Absent if there are
     /// none.
@@ -268,7 +274,8 @@ pub struct HostFacts {
     pub closed_ports: BTreeMap<ExposedPort, String>,
     /// How the node forwards traffic on its open exposed ports.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub exposes: Option<String>,
+    #[serde(rename = "exposes")]
+    pub port_forwarding_path: Option<String>,
     /// The eBPF hook of each external device; empty if eBPF does not serve exposed ports.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub hooks: Vec<DeviceHook>,
@@ -277,7 +284,8 @@ pub struct HostFacts {
     pub ports: PortsTraffic,
     /// The export status for each log collector.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub forwarded: Vec<ExportStatus>,
+    #[serde(rename = "forwarded")]
+    pub log_exports: Vec<ExportStatus>,
     /// The tunnel key, host routes and paths. A status has the paths in its own fields, by node name.
     #[serde(default, skip_serializing_if = "NetworkReport::is_empty")]
     #[cfg_attr(feature = "openapi", schemars(skip))]

@@ -62,7 +62,7 @@ pub struct ServiceSymptoms {
     /// TCP connections to the service's name, except those that the kernel connects directly.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub by_name: BTreeMap<ConnectResult, Count>,
-    /// The same for its exposed ports.
+    /// TCP connections to the service's exposed ports.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub by_port: BTreeMap<ConnectResult, Count>,
 }

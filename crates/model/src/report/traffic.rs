@@ -1,6 +1,9 @@
 //! The proxy's traffic counters. They are monotonic and continue across a handover, so a window is the difference of
-//! two snapshots, and a receipt computed from two snapshots is exact. If a process exited in between without a
-//! handover, its last report is used, and the window is marked as a lower bound.
+//! two snapshots, and the counts of a rollout that are computed from two snapshots are exact. If a process exited in
+//! between without a handover, its last report is used, and the window is marked as a lower bound.
+//!
+//! In a *handover*, a new Orca process takes over the sockets of the running one. A *template* is the revision from
+//! which replicas are created; later revisions that need no new replicas share it.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -62,13 +65,15 @@ pub enum ResponseDefect {
     #[error("its Transfer-Encoding is not chunked")]
     Encoding,
     #[error("it ended in the middle of its header")]
-    HeadCut,
+    #[serde(rename = "head_cut")]
+    HeadTruncated,
     #[error("it switches protocols (101), although the client did not request an upgrade")]
     Switch,
     #[error("a chunk of its body is malformed")]
     Chunk,
     #[error("it ended in the middle of its body")]
-    BodyCut,
+    #[serde(rename = "body_cut")]
+    BodyTruncated,
 }
 
 /// The recent invalid responses of one replica. The count is reset after a period without any.
@@ -99,10 +104,12 @@ pub struct Counters {
     pub statuses: [u64; 5],
     /// Responses and upgraded connections that the proxy or the replica interrupted. A disconnect by the client does
     /// not count.
-    pub cut: u64,
+    #[serde(rename = "cut")]
+    pub interrupted: u64,
     /// WebSockets that were closed with code 1012 because their replica was draining, so that their clients reconnect.
     #[serde(default, skip_serializing_if = "is_zero")]
-    pub moved: u64,
+    #[serde(rename = "moved")]
+    pub drained_websockets: u64,
     pub latency: Histogram,
     /// The sum of all latencies, in microseconds.
     #[serde(default, skip_serializing_if = "is_zero")]
@@ -177,7 +184,7 @@ pub struct TrafficDelta {
     pub counters: Counters,
     /// The counts are lower bounds, because a proxy exited without a handover or is unreachable. Its counts since its
     /// last report are missing.
-    pub at_least: bool,
+    pub is_lower_bound: bool,
 }
 
 /// A histogram of the time from a request's head to the end of its response. Each power of two of microseconds is
@@ -277,8 +284,8 @@ impl Counters {
         for (total, count) in self.statuses.iter_mut().zip(other.statuses) {
             *total = total.saturating_add(count);
         }
-        self.cut = self.cut.saturating_add(other.cut);
-        self.moved = self.moved.saturating_add(other.moved);
+        self.interrupted = self.interrupted.saturating_add(other.interrupted);
+        self.drained_websockets = self.drained_websockets.saturating_add(other.drained_websockets);
         self.latency.add(&other.latency);
         self.latency_total_us = self.latency_total_us.saturating_add(other.latency_total_us);
         self.unserved = self.unserved.saturating_add(other.unserved);
@@ -296,8 +303,8 @@ impl Counters {
         Counters {
             requests: self.requests.saturating_sub(earlier.requests),
             statuses,
-            cut: self.cut.saturating_sub(earlier.cut),
-            moved: self.moved.saturating_sub(earlier.moved),
+            interrupted: self.interrupted.saturating_sub(earlier.interrupted),
+            drained_websockets: self.drained_websockets.saturating_sub(earlier.drained_websockets),
             latency: self.latency.minus(&earlier.latency),
             latency_total_us: self.latency_total_us.saturating_sub(earlier.latency_total_us),
             unserved: self.unserved.saturating_sub(earlier.unserved),
@@ -377,7 +384,7 @@ impl Traffic {
     }
 
     /// The counters of the replicas of one template.
-    pub fn of_template(&self, service: &ServiceName, template: Revision) -> Counters {
+    pub fn template_counters(&self, service: &ServiceName, template: Revision) -> Counters {
         let counters = self.services.get(service).and_then(|traffic| traffic.revisions.get(&template));
         counters.cloned().unwrap_or_default()
     }
@@ -404,7 +411,7 @@ impl HandoverCounters {
 impl Counters {
     /// The number of requests that received a 5xx or were interrupted. A request with both counts twice.
     pub fn failures(&self) -> u64 {
-        self.server_errors().saturating_add(self.cut).min(self.requests)
+        self.server_errors().saturating_add(self.interrupted).min(self.requests)
     }
 }
 
@@ -448,15 +455,15 @@ mod tests {
         let mut counters = Counters {
             requests: u64::MAX,
             statuses: [u64::MAX; 5],
-            cut: 1,
-            moved: 0,
+            interrupted: 1,
+            drained_websockets: 0,
             latency: saturated,
             latency_total_us: 1,
             unserved: 0,
             defects: BTreeMap::from([(ResponseDefect::Late, u64::MAX)]),
         };
         counters.add(&counters.clone());
-        assert_eq!((counters.requests, counters.cut, counters.latency.total()), (u64::MAX, 2, u64::MAX));
+        assert_eq!((counters.requests, counters.interrupted, counters.latency.total()), (u64::MAX, 2, u64::MAX));
         assert!(counters.latency.quantile(0.5).is_some());
         let late = Histogram::from_counts([vec![0; HISTOGRAM_BUCKETS + 1000], vec![1]].concat());
         assert!(late.quantile(0.5).is_some());

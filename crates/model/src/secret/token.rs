@@ -92,9 +92,9 @@ pub enum TokenNameError {
     #[error("a token name can contain only a-z, 0-9, dots, hyphens and underscores, not {}", describe_character(*.0))]
     Character(char),
     #[error("a token name must start and end with a letter or digit; {0:?} does not")]
-    Edge(String),
+    InvalidFirstOrLastCharacter(String),
     #[error("the token name `{name}` could be mistaken for {owner}")]
-    Taken { name: String, owner: &'static str },
+    ResemblesReserved { name: String, owner: &'static str },
 }
 
 /// The reserved names, each with a description of its owner. Only the token created at bootstrap is called `admin`.
@@ -133,11 +133,11 @@ impl TokenName {
         if !text.starts_with(|c: char| c.is_ascii_alphanumeric())
             || !text.ends_with(|c: char| c.is_ascii_alphanumeric())
         {
-            return Err(TokenNameError::Edge(text.to_owned()));
+            return Err(TokenNameError::InvalidFirstOrLastCharacter(text.to_owned()));
         }
 
         if let Some(owner) = impersonated_owner(text) {
-            return Err(TokenNameError::Taken { name: text.to_owned(), owner });
+            return Err(TokenNameError::ResemblesReserved { name: text.to_owned(), owner });
         }
 
         Ok(TokenName(text.into()))
@@ -215,7 +215,7 @@ mod tests {
         for name in
             ["orca", "admin", "viewer", "deployer", "0rca", "or-ca", "o.r.c.a", "adm1n", "admln", "r00t", "system"]
         {
-            assert!(matches!(TokenName::new(name), Err(TokenNameError::Taken { .. })), "{name}");
+            assert!(matches!(TokenName::new(name), Err(TokenNameError::ResemblesReserved { .. })), "{name}");
         }
 
         for name in [

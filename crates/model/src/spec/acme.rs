@@ -77,6 +77,7 @@ impl fmt::Display for Acme {
 }
 
 impl DnsZone {
+    /// The default of `propagation_timeout`.
     pub const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(120);
     pub const PROPAGATION_TIMEOUT_MAX: Duration = Duration::from_secs(3600);
 

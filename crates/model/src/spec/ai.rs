@@ -20,7 +20,7 @@ pub struct Ai {
 impl Ai {
     pub const ENDPOINT_HINT: &str = "for example \"https://models.example.com/v1\"";
     pub const MODEL_HINT: &str = "use the model name that the provider specifies";
-    pub const NO_REFERENCE: &str = "use a secret reference here, not the key itself";
+    pub const NOT_A_SECRET_REFERENCE: &str = "use a secret reference here, not the key itself";
     pub const KEY_HINT: &str = "write \"${secrets.AI_KEY}\"";
 
     /// The URL to which requests are sent.
@@ -29,7 +29,7 @@ impl Ai {
         if base.ends_with("/chat/completions") { base.to_owned() } else { format!("{base}/chat/completions") }
     }
 
-    /// Each invalid key, with the reason and a hint.
+    /// The path of each invalid setting, with the reason and a hint.
     pub fn validation_errors(&self) -> Vec<(&'static str, &'static str, &'static str)> {
         let mut errors = Vec::new();
         if !is_http_url(&self.endpoint) {
@@ -39,7 +39,7 @@ impl Ai {
             errors.push(("ai.model", "the model name is empty", Ai::MODEL_HINT));
         }
         if self.key.as_ref().is_some_and(|key| key.as_secret().is_none()) {
-            errors.push(("ai.key", Ai::NO_REFERENCE, Ai::KEY_HINT));
+            errors.push(("ai.key", Ai::NOT_A_SECRET_REFERENCE, Ai::KEY_HINT));
         }
 
         errors

@@ -80,7 +80,8 @@ pub struct RetentionPolicy {
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct ServiceBackup {
     /// Runs in a replica before its volumes are read, such as a database's dump into the volume. May be empty.
-    pub before: Vec<String>,
+    #[serde(rename = "before")]
+    pub pre_backup_command: Vec<String>,
     /// Overrides [`BackupSettings::pause`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pause: Option<Duration>,
@@ -94,12 +95,14 @@ pub struct ServiceBackup {
 }
 
 impl ServiceBackup {
+    /// The default of `check_timeout`.
     pub const CHECK_TIMEOUT: Duration = Duration::from_secs(5 * 60);
     /// The check is bounded, because other backups wait until a drill has finished.
     pub const CHECK_TIMEOUT_MAX: Duration = Duration::from_secs(6 * 60 * 60);
 }
 
 impl BackupSettings {
+    /// The default of `pause`.
     pub const PAUSE: Duration = Duration::from_secs(5);
     pub const PAUSE_MAX: Duration = Duration::from_secs(10 * 60);
     /// The default region of S3 repositories, which most non-Amazon servers also use.
@@ -121,7 +124,7 @@ impl Volume {
 impl Service {
     /// The command that runs in a replica before a backup.
     pub fn pre_backup_command(&self) -> Option<&[String]> {
-        self.backup.as_ref().map(|backup| backup.before.as_slice()).filter(|command| !command.is_empty())
+        self.backup.as_ref().map(|backup| backup.pre_backup_command.as_slice()).filter(|command| !command.is_empty())
     }
 }
 

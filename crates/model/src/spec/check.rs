@@ -32,7 +32,7 @@ pub use self::deploy::{NodeLabelError, node_label};
 pub use self::process::is_env_name;
 pub use self::project::{project, service_relations};
 pub use self::settings::{LOG_LEVELS, settings};
-pub use super::paths::{FILE_PATH_LENGTH_MAX, FilePathError, file_path, is_within, request_path};
+pub use super::paths::{FILE_PATH_LENGTH_MAX, FilePathError, check_file_path, is_within, request_path};
 use super::size::{self, TooLong};
 use super::{Host, Service, Source};
 use crate::resource::{Cpu, Memory};

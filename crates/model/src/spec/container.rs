@@ -108,7 +108,7 @@ pub struct File {
 
 impl File {
     /// World-readable, because the process can run as any user.
-    pub const MODE: u32 = 0o444;
+    pub const DEFAULT_MODE: u32 = 0o444;
 
     pub fn secrets(&self) -> impl Iterator<Item = &str> {
         argument_secrets(&self.content)
@@ -215,8 +215,8 @@ impl ContainerOptions {
     }
 
     /// The capabilities beyond the engine's default set.
-    pub fn special_capabilities(&self) -> impl Iterator<Item = &str> {
-        self.cap_add.iter().map(String::as_str).filter(|name| is_special(name))
+    pub fn non_default_capabilities(&self) -> impl Iterator<Item = &str> {
+        self.cap_add.iter().map(String::as_str).filter(|name| is_non_default_capability(name))
     }
 }
 
@@ -271,7 +271,7 @@ const OTHER_CAPABILITIES: [&str; 28] = [
 ];
 
 /// Whether this capability is outside the engine's default set.
-pub fn is_special(capability: &str) -> bool {
+pub fn is_non_default_capability(capability: &str) -> bool {
     !DEFAULT_CAPABILITIES.contains(&capability)
 }
 

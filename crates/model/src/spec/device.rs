@@ -1,6 +1,6 @@
 //! Host devices and kernel parameters of a container. Each needs an entry in `[policy] allow_host`.
 
-use super::paths::file_path;
+use super::paths::check_file_path;
 
 /// A device as written in a file: `HOST[:CONTAINER][:PERMISSIONS]`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -25,13 +25,13 @@ impl<'a> Device<'a> {
 
     pub fn is_valid(&self) -> bool {
         let has_permissions = !self.permissions.is_empty() && self.permissions.chars().all(|c| "rwm".contains(c));
-        is_device_path(self.host) && file_path(self.container).is_ok() && has_permissions
+        is_device_path(self.host) && check_file_path(self.container).is_ok() && has_permissions
     }
 }
 
 /// Whether this is a canonical path below `/dev`.
 pub fn is_device_path(path: &str) -> bool {
-    file_path(path).is_ok() && path.strip_prefix("/dev/").is_some_and(|name| !name.is_empty())
+    check_file_path(path).is_ok() && path.strip_prefix("/dev/").is_some_and(|name| !name.is_empty())
 }
 
 /// Whether a kernel parameter belongs to the container's network or IPC namespace. Any other would change the host.

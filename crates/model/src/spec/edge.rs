@@ -1,6 +1,6 @@
 //! Optional per-service proxy settings. Changing them updates the routing tables and replaces no replicas. If the same
-//! deploy replaces the replicas for another reason, the old ones keep their `protocol` and the keys of
-//! [`Rewrite`](crate::route::Rewrite).
+//! deploy replaces the replicas for another reason, the old ones keep their `protocol` and the settings in
+//! [`RevisionOverrides`](crate::route::RevisionOverrides).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -186,7 +186,7 @@ pub struct RateLimit {
 
 impl Redirect {
     /// Redirects are temporary by default, because browsers cache permanent ones, including mistakes.
-    pub const STATUS: u16 = 307;
+    pub const DEFAULT_STATUS: u16 = 307;
     pub const STATUSES: [u16; 4] = [301, 302, 307, 308];
 }
 

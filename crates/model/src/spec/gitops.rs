@@ -33,6 +33,7 @@ pub struct GitOps {
 }
 
 impl GitOps {
+    /// The default polling interval.
     pub const INTERVAL: Duration = Duration::from_secs(60);
     /// Git hosts limit the request rate.
     pub const INTERVAL_SECS_MIN: u32 = 5;
@@ -67,7 +68,7 @@ pub fn normalize_directory(path: &str) -> Option<&str> {
 }
 
 /// Checks that a path names a directory within a repository.
-pub fn directory(path: &str) -> Result<(), &'static str> {
+pub fn check_directory(path: &str) -> Result<(), &'static str> {
     let has_valid_characters = path.len() <= 500 && !path.contains('\\') && !path.chars().any(char::is_control);
     match has_valid_characters && path.split('/').all(is_directory_name) {
         true => Ok(()),
@@ -94,6 +95,8 @@ mod tests {
         ] {
             assert_eq!(normalize_directory(text), path, "{text}");
         }
-        assert!(directory("services").is_ok() && directory("../x").is_err() && directory("/etc").is_err());
+        assert!(
+            check_directory("services").is_ok() && check_directory("../x").is_err() && check_directory("/etc").is_err()
+        );
     }
 }

@@ -5,7 +5,7 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 use super::device::{Device, is_device_path};
-use super::paths::{file_path, is_within};
+use super::paths::{check_file_path, is_within};
 use super::{Service, VolumeSource};
 
 /// A container's access to the host. Any non-default value requires `admin` and `[policy] allow_host`.
@@ -56,25 +56,25 @@ pub(super) const SYSCTL_PREFIX: &str = "sysctl:";
 impl Service {
     /// The host access that this service requests. Empty for nearly all services.
     pub fn requested_host_access(&self) -> Vec<HostAccessRequest<'_>> {
-        let mut demands = Vec::new();
+        let mut requests = Vec::new();
         if self.host.privileged {
-            demands.push(HostAccessRequest::Privileged);
+            requests.push(HostAccessRequest::Privileged);
         }
         if self.host.network {
-            demands.push(HostAccessRequest::Network);
+            requests.push(HostAccessRequest::Network);
         }
 
         for volume in &self.volumes {
             if let VolumeSource::Host(path) = &volume.source {
-                demands.push(HostAccessRequest::Path(path));
+                requests.push(HostAccessRequest::Path(path));
             }
         }
 
-        demands.extend(self.container.special_capabilities().map(HostAccessRequest::Capability));
-        demands.extend(self.container.devices.iter().map(|device| HostAccessRequest::Device(Device::of(device).host)));
-        demands.extend(self.container.docker_socket.iter().map(|_| HostAccessRequest::DockerSocket));
-        demands.extend(self.container.sysctls.keys().map(|name| HostAccessRequest::Sysctl(name)));
-        demands
+        requests.extend(self.container.non_default_capabilities().map(HostAccessRequest::Capability));
+        requests.extend(self.container.devices.iter().map(|device| HostAccessRequest::Device(Device::of(device).host)));
+        requests.extend(self.container.docker_socket.iter().map(|_| HostAccessRequest::DockerSocket));
+        requests.extend(self.container.sysctls.keys().map(|name| HostAccessRequest::Sysctl(name)));
+        requests
     }
 }
 
@@ -180,12 +180,12 @@ impl UnmountableReason {
 }
 
 impl Allowance {
-    pub(super) fn allows(&self, demand: HostAccessRequest<'_>) -> bool {
-        match (self, demand) {
+    pub(super) fn allows(&self, request: HostAccessRequest<'_>) -> bool {
+        match (self, request) {
             // Compares whole components of canonical paths, so that `/data` allows neither `/database` nor
             // `/data/../etc`.
             (Allowance::PathTree(directory), HostAccessRequest::Path(path)) => {
-                file_path(directory).is_ok() && file_path(path).is_ok() && is_within(path, directory)
+                check_file_path(directory).is_ok() && check_file_path(path).is_ok() && is_within(path, directory)
             }
             (Allowance::Capability(allowed), HostAccessRequest::Capability(requested)) => {
                 allowed.strip_prefix(CAPABILITY_PREFIX) == Some(requested)
@@ -196,10 +196,10 @@ impl Allowance {
             (Allowance::Sysctl(allowed), HostAccessRequest::Sysctl(name)) => {
                 allowed.strip_prefix(SYSCTL_PREFIX) == Some(name)
             }
-            (Allowance::Network, demand) => demand == HostAccessRequest::Network,
-            (Allowance::DockerSocket, demand) => demand == HostAccessRequest::DockerSocket,
-            (Allowance::Privileged, demand) => {
-                matches!(demand, HostAccessRequest::Privileged | HostAccessRequest::Capability(_))
+            (Allowance::Network, request) => request == HostAccessRequest::Network,
+            (Allowance::DockerSocket, request) => request == HostAccessRequest::DockerSocket,
+            (Allowance::Privileged, request) => {
+                matches!(request, HostAccessRequest::Privileged | HostAccessRequest::Capability(_))
             }
             (Allowance::PathTree(_) | Allowance::Capability(_) | Allowance::Device(_) | Allowance::Sysctl(_), _) => {
                 false
@@ -239,8 +239,8 @@ impl Allowance {
 
 /// The narrowest allowance that permits the demand.
 impl From<HostAccessRequest<'_>> for Allowance {
-    fn from(demand: HostAccessRequest<'_>) -> Allowance {
-        match demand {
+    fn from(request: HostAccessRequest<'_>) -> Allowance {
+        match request {
             HostAccessRequest::Privileged => Allowance::Privileged,
             HostAccessRequest::Network => Allowance::Network,
             HostAccessRequest::DockerSocket => Allowance::DockerSocket,

@@ -19,6 +19,7 @@ pub struct Job {
 }
 
 impl Job {
+    /// The default of `timeout`.
     pub const TIMEOUT: Duration = Duration::from_secs(3600);
     pub const RETRIES_MAX: u32 = 100;
     /// Work that takes longer than a week should be a service.
@@ -39,7 +40,7 @@ pub enum Condition {
 }
 
 impl Condition {
-    pub const WORDS: [&str; 3] = ["healthy", "started", "completed"];
+    pub const NAMES: [&str; 3] = ["healthy", "started", "completed"];
 
     pub fn as_str(self) -> &'static str {
         match self {

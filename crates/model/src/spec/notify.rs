@@ -37,7 +37,7 @@ pub struct Email {
 
 impl Notify {
     /// The default events: those that require action, and the one that reports the resolution.
-    pub const EVENTS: [EventKind; 9] = [
+    pub const DEFAULT_EVENTS: [EventKind; 9] = [
         EventKind::NodeDead,
         EventKind::RolloutFailed,
         EventKind::ServiceDown,

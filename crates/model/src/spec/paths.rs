@@ -1,6 +1,6 @@
 //! Syntax of file system paths and probe request paths.
 
-use super::template::REFERENCE;
+use super::template::SECRET_REFERENCE_PREFIX;
 
 /// Maximum bytes of a path on disk (Linux, `PATH_MAX`).
 pub const FILE_PATH_LENGTH_MAX: usize = 4095;
@@ -36,7 +36,7 @@ pub enum RequestPathError {
 }
 
 /// Checks that a path is absolute and canonical. Paths compared with `[policy] allow_host` must have only one spelling.
-pub fn file_path(text: &str) -> Result<(), FilePathError> {
+pub fn check_file_path(text: &str) -> Result<(), FilePathError> {
     if !text.starts_with('/') {
         return Err(FilePathError::Relative);
     }
@@ -46,7 +46,7 @@ pub fn file_path(text: &str) -> Result<(), FilePathError> {
     if text.chars().any(char::is_control) {
         return Err(FilePathError::ControlCharacter);
     }
-    if text.contains(REFERENCE) {
+    if text.contains(SECRET_REFERENCE_PREFIX) {
         return Err(FilePathError::SecretReference);
     }
     // Docker treats `:` as the end of the path.
@@ -73,7 +73,7 @@ pub fn request_path(text: &str) -> Result<(), RequestPathError> {
     if text.len() > super::PATH_LENGTH_MAX {
         return Err(RequestPathError::TooLong);
     }
-    if text.contains(REFERENCE) {
+    if text.contains(SECRET_REFERENCE_PREFIX) {
         return Err(RequestPathError::SecretReference);
     }
 

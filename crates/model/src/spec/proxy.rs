@@ -39,6 +39,7 @@ pub struct ProxySettings {
 }
 
 impl ProxySettings {
+    /// Whether this peer's `X-Forwarded-*` headers are accepted.
     pub fn trusts(&self, peer: IpAddr) -> bool {
         self.trusted_proxies.iter().any(|network| network.contains(&peer))
     }

@@ -14,5 +14,6 @@ pub struct Release {
 }
 
 impl Release {
+    /// The default of `timeout`.
     pub const TIMEOUT: Duration = Duration::from_secs(600);
 }

@@ -37,7 +37,7 @@ pub enum Scheme {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum RepoError {
     #[error("`{0}` is not a Git repository; use `owner/name` for GitHub, or an https:// or ssh:// URL")]
-    Form(String),
+    Malformed(String),
     #[error(
         "a repository URL must not contain a user name or password; store a token as a secret, \
              and refer to that secret"
@@ -139,7 +139,7 @@ fn normalize_name(text: &str) -> String {
 
 /// The error for text that is not a repository. It quotes at most 100 characters, without control characters.
 fn malformed(text: &str) -> RepoError {
-    RepoError::Form(text.chars().filter(|c| !c.is_control()).take(100).collect())
+    RepoError::Malformed(text.chars().filter(|c| !c.is_control()).take(100).collect())
 }
 
 fn is_url_character(c: char) -> bool {

@@ -107,7 +107,7 @@ pub(crate) fn host_name(text: &str) -> Result<String, HostError> {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum PathError {
     #[error("a path must start with `/`")]
-    Start,
+    Relative,
     #[error("`*` is allowed only at the end of a path, after a `/`: `/api/*`")]
     Wildcard,
     #[error("a path can have at most {PATH_LENGTH_MAX} characters, this one has {0}")]
@@ -115,7 +115,7 @@ pub enum PathError {
     #[error("a path cannot contain `{0}`")]
     Character(char),
     #[error("a path cannot contain an empty segment, `.` or `..`")]
-    Dots,
+    DotOrEmptySegment,
     #[error("no request can match this path: {0}")]
     Unreachable(PathProblem),
 }
@@ -123,7 +123,7 @@ pub enum PathError {
 /// Normalizes a path from a configuration file to a prefix: `/api`, `/api/` and `/api/*` all become `/api`.
 pub fn path_prefix(text: &str) -> Result<String, PathError> {
     if !text.starts_with('/') {
-        return Err(PathError::Start);
+        return Err(PathError::Relative);
     }
     if text.len() > PATH_LENGTH_MAX {
         return Err(PathError::TooLong(text.len()));
@@ -137,7 +137,7 @@ pub fn path_prefix(text: &str) -> Result<String, PathError> {
         return Err(PathError::Character(invalid));
     }
     if prefix.split('/').skip(1).any(|part| part.is_empty() || is_dot_segment(part)) {
-        return Err(PathError::Dots);
+        return Err(PathError::DotOrEmptySegment);
     }
 
     // Requests are matched by their normalized path, so routes are stored normalized too.

@@ -136,16 +136,16 @@ impl Settings {
 
     /// The host access that a service requests but is not allowed.
     pub fn forbidden_access<'a>(&self, service: &'a Service) -> Vec<HostAccessRequest<'a>> {
-        service.requested_host_access().into_iter().filter(|demand| !self.allows(*demand)).collect()
+        service.requested_host_access().into_iter().filter(|request| !self.allows(*request)).collect()
     }
 
-    fn allows(&self, demand: HostAccessRequest<'_>) -> bool {
-        self.allow_host.iter().any(|allowance| allowance.allows(demand))
+    fn allows(&self, request: HostAccessRequest<'_>) -> bool {
+        self.allow_host.iter().any(|allowance| allowance.allows(request))
     }
 
     /// The host access that a service has under these settings and would lose under `next`.
     pub fn revoked_access(&self, next: &Settings, service: &Service) -> BTreeSet<Allowance> {
-        let lost = next.forbidden_access(service).into_iter().filter(|demand| self.allows(*demand));
+        let lost = next.forbidden_access(service).into_iter().filter(|request| self.allows(*request));
         lost.map(Allowance::from).collect()
     }
 }

@@ -51,7 +51,7 @@ pub enum TemplateError {
 }
 
 /// The prefix of a secret reference.
-pub const REFERENCE: &str = "${secrets.";
+pub const SECRET_REFERENCE_PREFIX: &str = "${secrets.";
 
 /// The syntax that [`is_secret_name`] accepts, without the length limit.
 pub const SECRET_NAME_PATTERN: &str = "^[A-Za-z_][A-Za-z0-9_]*$";
@@ -235,14 +235,14 @@ enum Piece<'a> {
 fn split_argument(text: &str) -> Result<Vec<Piece<'_>>, TemplateError> {
     let mut pieces = Vec::new();
     let mut rest = text;
-    while let Some(at) = rest.find(REFERENCE) {
+    while let Some(at) = rest.find(SECRET_REFERENCE_PREFIX) {
         let (before, from) = rest.split_at(at);
         if let Some(before) = before.strip_suffix('$') {
-            pieces.extend([Piece::Text(before), Piece::Text(REFERENCE)]);
-            rest = &from[REFERENCE.len()..];
+            pieces.extend([Piece::Text(before), Piece::Text(SECRET_REFERENCE_PREFIX)]);
+            rest = &from[SECRET_REFERENCE_PREFIX.len()..];
             continue;
         }
-        let inner = &from[REFERENCE.len()..];
+        let inner = &from[SECRET_REFERENCE_PREFIX.len()..];
         let end = inner.find('}').ok_or(TemplateError::Unclosed)?;
         let (name, encoding) = parse_reference(&inner[..end])?;
         pieces.extend([Piece::Text(before), Piece::Secret(name, encoding)]);

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use super::State;
 use crate::id::ServiceName;
-use crate::network::FIRST;
+use crate::network::FIRST_SERVICE_OFFSET;
 
 impl State {
     /// Gives every service that has no address the lowest free one.
@@ -16,7 +16,7 @@ impl State {
         }
 
         let taken: BTreeSet<u32> = self.services.values().filter_map(|deployed| deployed.address_index).collect();
-        let mut free = (FIRST..).filter(|index| !taken.contains(index));
+        let mut free = (FIRST_SERVICE_OFFSET..).filter(|index| !taken.contains(index));
         for name in names {
             if let Some(deployed) = self.services.get_mut(&name) {
                 deployed.address_index = free.next();

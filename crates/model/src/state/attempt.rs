@@ -4,6 +4,8 @@
 //! An attempt starts at most once. It has a number that is unique within its service, and one placement, whose replica
 //! number names its container. A retry is a new attempt, which starts only after the previous one is known to have
 //! finished: an unreachable node may still be running it.
+//!
+//! A *template* is the revision from which replicas are created; later revisions that need no new replicas share it.
 
 use std::collections::VecDeque;
 

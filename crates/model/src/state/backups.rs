@@ -1,4 +1,6 @@
 //! The volumes that are backed up, and the time of the next backup.
+//!
+//! A *drill* is a test restore of the newest backup.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

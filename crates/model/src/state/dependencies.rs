@@ -1,5 +1,8 @@
 //! The order of services within one deploy. A dependant's new revision may need the new code or schema of its dependency,
 //! so it starts only after the dependency's new revision has settled, which includes its release command and promotion.
+//!
+//! A revision has *settled* once its rollout has succeeded. A *template* is the revision from which replicas are
+//! created; later revisions that need no new replicas share it.
 
 use std::collections::BTreeMap;
 
@@ -16,8 +19,8 @@ pub struct AwaitedRevision<'a> {
 }
 
 impl State {
-    /// The value of [`RevisionRecord::awaits`] for a service that was just deployed. `is_listed` tells which other
-    /// services were in the same deploy.
+    /// The value of [`RevisionRecord::awaited_dependencies`] for a service that was just deployed. `is_listed` tells
+    /// which other services were in the same deploy.
     pub fn updated_dependencies(
         &self,
         name: &ServiceName,
@@ -46,11 +49,12 @@ impl State {
         deployed: &'a DeployedService,
     ) -> Option<AwaitedRevision<'a>> {
         let target = deployed.target_record();
-        if target.awaits.is_empty() || deployed.target_uses_settled_template() {
+        if target.awaited_dependencies.is_empty() || deployed.target_uses_settled_template() {
             return None;
         }
 
-        let awaits = target.awaits.iter().filter(|(service, _)| target.spec.depends_on.contains(*service));
+        let awaits =
+            target.awaited_dependencies.iter().filter(|(service, _)| target.spec.depends_on.contains(*service));
         let unsettled = awaits.filter_map(|(service, revision)| {
             let dependency = self.services.get(&ServiceName::new(name.project.clone(), service.clone()))?;
             let awaited = dependency.revisions.get(revision)?;

@@ -1,11 +1,14 @@
 //! The repository that the cluster polls, and the pushes that its webhooks accept.
+//!
+//! An `Infra` webhook deploys the project files in its repository. A `Redeploy` webhook replaces the replicas of one
+//! service.
 
 use crate::event::Actor;
 use crate::secret::Role;
 use crate::state::State;
 use crate::time::Timestamp;
 use crate::webhook::delivery::Push;
-use crate::webhook::{IgnoreReason, POLLED, PolledRepo, Webhook, WebhookTarget};
+use crate::webhook::{IgnoreReason, POLLED_REPO_NAME, PolledRepo, Webhook, WebhookTarget};
 
 impl State {
     /// Whether the webhook accepts this push. A build orders commits by the Git history, so its webhook does not
@@ -39,7 +42,7 @@ impl State {
         let cluster = self.cluster.as_ref()?;
 
         Some(Webhook {
-            name: POLLED.to_owned(),
+            name: POLLED_REPO_NAME.to_owned(),
             target: WebhookTarget::Infra { path },
             // The secret is only a placeholder, because nothing is signed with it.
             secret: cluster.ca_key.clone(),

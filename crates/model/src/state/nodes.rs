@@ -1,4 +1,7 @@
 //! Queries on the nodes and their images, and the changes to the state when a restore has lost all nodes.
+//!
+//! The *settled* revision of a service is the newest one whose rollout succeeded. A *template* is the revision from
+//! which replicas are created; later revisions that need no new replicas share it.
 
 use std::collections::BTreeSet;
 
@@ -47,7 +50,7 @@ impl State {
                 let Source::Image(image) = &record.spec.source else { continue };
                 if revisions.contains(revision) || record.has_local_image() {
                     needed.extend(record.digest.clone());
-                    needed.extend(record.local.as_ref().map(|local| local.content.clone()));
+                    needed.extend(record.local_image.as_ref().map(|local| local.content.clone()));
                 }
                 if revisions.contains(revision) {
                     needed.insert(image.clone());
@@ -67,14 +70,14 @@ impl State {
             let templates: BTreeSet<_> = local.map(|record| record.template).collect();
             for record in deployed.revisions.values_mut().filter(|record| templates.contains(&record.template)) {
                 record.built_on.clear();
-                record.local = None;
+                record.local_image = None;
                 record.digest = None;
             }
         }
     }
 
     /// Marks all volumes as lost with their nodes, so that their services wait for a restore.
-    pub fn lose_volumes(&mut self, now: Timestamp) {
+    pub fn mark_all_volumes_lost(&mut self, now: Timestamp) {
         self.mark_volumes_lost(|_| true);
 
         let lost = self.volumes.iter().filter(|(_, record)| record.status == VolumeStatus::Lost);

@@ -17,7 +17,7 @@ use crate::state::State;
 use crate::time::Timestamp;
 
 /// An event announces the expiry this long in advance, or a tenth of the lifetime if that is less.
-const NOTICE: Duration = Duration::from_secs(24 * 3600);
+const EXPIRY_NOTICE_PERIOD: Duration = Duration::from_secs(24 * 3600);
 
 /// The stored record of a preview, keyed by its project name.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -44,8 +44,8 @@ impl Preview {
     }
 
     /// When the expiry is announced.
-    pub fn announced_from(&self) -> Timestamp {
-        self.expires_at() - NOTICE.min(self.lifetime / 10)
+    pub fn expiry_notice_at(&self) -> Timestamp {
+        self.expires_at() - EXPIRY_NOTICE_PERIOD.min(self.lifetime / 10)
     }
 }
 
@@ -81,7 +81,8 @@ pub enum PreviewError {
     #[error("there is no project {0}; `orca ls` lists them")]
     NoProject(Label),
     #[error("{project} is a preview itself; create the new one from {from}")]
-    OfPreview { project: Label, from: Label },
+    #[serde(rename = "of_preview")]
+    SourceIsPreview { project: Label, from: Label },
     #[error("project {0} already exists and is not this preview; choose another name")]
     Taken(Label),
     #[error("the name {project} belongs to another project, which still has {by}; choose another name")]
@@ -140,14 +141,14 @@ impl State {
             None => {}
         }
         if let Some(preview) = self.previews.get(from) {
-            return Err(PreviewError::OfPreview { project: from.clone(), from: preview.from.clone() });
+            return Err(PreviewError::SourceIsPreview { project: from.clone(), from: preview.from.clone() });
         }
 
         // Secrets without services count too: any user who may change the original could read them.
         let is_taken = self.services.keys().any(|name| name.project == *project)
             || self.secrets.keys().any(|name| name.project() == Some(project))
             // The preview would use these volumes and delete them when it expires.
-            || self.kept_volumes.contains(project);
+            || self.projects_with_kept_volumes.contains(project);
         if is_taken {
             return Err(PreviewError::Taken(project.clone()));
         }

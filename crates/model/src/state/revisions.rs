@@ -1,5 +1,9 @@
 //! Queries on a service's revisions: which have served, which have the same configuration, and which one a rollback
 //! returns to.
+//!
+//! The *target* is the desired revision. The *settled* revision of a service is the newest one whose rollout succeeded.
+//! A *template* is the revision from which replicas are created; later revisions that need no new replicas share it. A
+//! *receipt* is the record of a finished rollout.
 
 use super::{DeployedService, Direction, RevisionRecord};
 use crate::id::Revision;
@@ -59,7 +63,7 @@ impl DeployedService {
 impl RevisionRecord {
     /// Whether no registry has its image.
     pub fn has_local_image(&self) -> bool {
-        self.local.is_some() || !self.built_on.is_empty()
+        self.local_image.is_some() || !self.built_on.is_empty()
     }
 
     /// Whether a later revision differs from this one only by restarts and the replica count. An image that was pulled

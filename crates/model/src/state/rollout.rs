@@ -1,4 +1,6 @@
 //! The records of a rollout: its progress while it runs, and the receipt with its outcome and traffic afterwards.
+//!
+//! The *settled* revision of a service is the newest one whose rollout succeeded.
 
 use std::fmt;
 
@@ -21,14 +23,16 @@ pub struct Rollout {
     /// The service had no replicas when it started, so the old revision is not started just for a release command or a
     /// blue-green switch. From cluster version 2.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub from_zero: bool,
+    #[serde(rename = "from_zero")]
+    pub had_no_replicas: bool,
     /// The service's traffic at the start of the rollout; [`None`] until it has been read.
     pub baseline: Option<Baseline>,
     /// The number of old replicas that have been replaced.
     pub replaced: u32,
     /// TCP connections that were open when their replicas were stopped.
     #[serde(default, skip_serializing_if = "crate::report::traffic::is_zero")]
-    pub cut: u64,
+    #[serde(rename = "cut")]
+    pub interrupted: u64,
     /// When the first old replica was instructed to stop, if it must exit before a new one starts. The downtime is
     /// measured from this time.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -140,14 +144,17 @@ pub struct Window {
     pub unserved: u64,
     /// Connections that closed before their response or WebSocket ended. During a rollout, this includes TCP
     /// connections that were open when their replica was stopped.
-    pub cut: u64,
+    #[serde(rename = "cut")]
+    pub interrupted: u64,
     /// WebSockets that were closed with code 1012 because their replica was draining, so that their clients reconnect.
     #[serde(default, skip_serializing_if = "crate::report::traffic::is_zero")]
-    pub moved: u64,
+    #[serde(rename = "moved")]
+    pub drained_websockets: u64,
     pub p99_us: Option<u64>,
     /// Whether the counts are lower bounds, because a proxy was restarted or killed before it reported.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub at_least: bool,
+    #[serde(rename = "at_least")]
+    pub is_lower_bound: bool,
 }
 
 /// The permanent record of a finished rollout.
@@ -167,7 +174,8 @@ pub struct Receipt {
     pub failure: Option<RolloutFailure>,
     /// The downtime, if the old replica had to stop before the new one started.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub gap_ms: Option<u64>,
+    #[serde(rename = "gap_ms")]
+    pub downtime_ms: Option<u64>,
     /// Whether the revision was abandoned after its replicas had become ready.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub was_ready: bool,
@@ -210,17 +218,17 @@ impl Receipt {
 
 impl Window {
     pub fn between(from: Timestamp, to: Timestamp, delta: &TrafficDelta) -> Window {
-        let TrafficDelta { counters, at_least } = delta;
+        let TrafficDelta { counters, is_lower_bound } = delta;
         Window {
             from,
             to,
             requests: counters.requests,
             errors: counters.server_errors(),
             unserved: counters.unserved,
-            cut: counters.cut,
-            moved: counters.moved,
+            interrupted: counters.interrupted,
+            drained_websockets: counters.drained_websockets,
             p99_us: counters.latency.quantile(0.99).map(|p99| u64::try_from(p99.as_micros()).unwrap_or(u64::MAX)),
-            at_least: *at_least,
+            is_lower_bound: *is_lower_bound,
         }
     }
 }
@@ -258,6 +266,6 @@ mod tests {
         let rollout: Rollout = serde_json::from_str(&rollout).unwrap();
         assert!(rollout.baseline.is_some_and(|baseline| baseline.proxy_counters.is_empty()) && rollout.trial.is_none());
         let receipt: Receipt = serde_json::from_str(&receipt).unwrap();
-        assert!(receipt.proxy_counters.is_empty() && !receipt.during.at_least);
+        assert!(receipt.proxy_counters.is_empty() && !receipt.during.is_lower_bound);
     }
 }

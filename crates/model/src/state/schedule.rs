@@ -22,7 +22,8 @@ pub struct ScheduleRecord {
     pub unreported_runs: u32,
     /// Set after the clock was set back: the due times before this one have already been decided.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub decided: Option<Timestamp>,
+    #[serde(rename = "decided")]
+    pub decided_until: Option<Timestamp>,
 }
 
 /// A due time that is assigned to a replica.

@@ -1,4 +1,6 @@
 //! Resolves references to secrets, and finds the services and settings that use a secret.
+//!
+//! A *template* is the revision from which replicas are created; later revisions that need no new replicas share it.
 
 use std::collections::BTreeSet;
 
@@ -48,7 +50,7 @@ impl State {
                 continue;
             }
             let Some(template) = deployed.revisions.get(&placement.revision) else { continue };
-            let placed_at = Timestamp(placement.since.0.saturating_add_signed(self.clock_ahead));
+            let placed_at = Timestamp(placement.since.0.saturating_add_signed(self.wall_clock_offset_ms));
             for name in template.spec.replica_secrets() {
                 let Some((name, record)) = self.secret(&service.project, name) else { continue };
                 if record.last_replica.map_or(placed_at < record.at, |last| replica <= last) {
@@ -62,9 +64,9 @@ impl State {
     /// Resolves a secret reference in `cluster.toml` or in a webhook. A name without a scope is looked up in the
     /// settings scope first, then in the global one.
     pub fn credential(&self, reference: &SecretName) -> Option<(&SecretName, &SecretRecord)> {
-        let to_settings_scope =
+        let in_settings_scope =
             reference.is_global().then(|| self.secrets.get_key_value(&reference.to_settings_scope()));
-        to_settings_scope.flatten().or_else(|| self.secrets.get_key_value(reference))
+        in_settings_scope.flatten().or_else(|| self.secrets.get_key_value(reference))
     }
 
     /// Resolves `${secrets.NAME}` in `cluster.toml`.
@@ -73,17 +75,17 @@ impl State {
     }
 
     /// The tables of `cluster.toml` and the webhooks that read this secret.
-    pub fn secret_settings(&self, name: &SecretName) -> Vec<String> {
+    pub fn settings_using_secret(&self, name: &SecretName) -> Vec<String> {
         let references = [Some(name.clone()), SecretName::new(None, name.name()).ok().filter(|global| global != name)];
         let matching = references
             .into_iter()
             .flatten()
             .filter(|reference| self.credential(reference).map_or(reference, |(resolved, _)| resolved) == name);
-        matching.flat_map(|reference| self.settings_with(&reference)).collect()
+        matching.flat_map(|reference| self.settings_containing_reference(&reference)).collect()
     }
 
     /// The tables of `cluster.toml` and the webhooks that contain this reference.
-    pub fn settings_with(&self, name: &SecretName) -> Vec<String> {
+    pub fn settings_containing_reference(&self, name: &SecretName) -> Vec<String> {
         let webhooks = self.webhooks.hooks.values().filter(|webhook| webhook.credential.as_ref() == Some(name));
         let webhooks = webhooks.map(|webhook| format!("webhook {}", webhook.name));
         self.settings.tables_using(name).into_iter().map(str::to_owned).chain(webhooks).collect()

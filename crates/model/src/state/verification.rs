@@ -1,5 +1,7 @@
 //! The progress of a rollout's `min_healthy_secs`. It is replicated, so that a new leader neither repeats nor skips the
 //! period.
+//!
+//! The *settled* revision of a service is the newest one whose rollout succeeded.
 
 use std::collections::BTreeMap;
 
@@ -20,5 +22,6 @@ pub struct Verification {
     pub new_traffic: TrafficBaseline,
     /// The request counters of the settled revision at the start.
     pub old_traffic: TrafficBaseline,
+    /// The replicas have stayed healthy for the whole period.
     pub passed: bool,
 }

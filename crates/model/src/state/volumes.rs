@@ -1,4 +1,7 @@
 //! The volumes that each service uses, and the restrictions on its placement and rollouts that follow from them.
+//!
+//! A *detected* volume is not declared by name: it is a `VOLUME` path of the image or a writable host directory in
+//! which a node has found data.
 
 use crate::backup::VolumeName;
 use crate::id::{Label, NodeId, ServiceName};

@@ -1,5 +1,7 @@
 //! Finds the services that write to the same files. A renamed service is a new service with the mounts of a removed one,
 //! so exclusion within each service does not protect a volume.
+//!
+//! A revision *settles* when its rollout succeeds.
 
 use std::path::{Path, PathBuf};
 
@@ -46,7 +48,7 @@ impl Service {
 
     /// Whether it writes to the files behind this mount.
     pub fn writes_to(&self, mount: &Volume) -> bool {
-        self.volumes.iter().any(|own| own.conflicts_with(mount))
+        self.volumes.iter().any(|own_mount| own_mount.conflicts_with(mount))
     }
 }
 

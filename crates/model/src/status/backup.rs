@@ -11,10 +11,12 @@ use crate::id::ServiceName;
 pub struct VolumeBackup {
     pub volume: VolumeName,
     /// Whether the service runs a command before the volume is read.
-    pub prepared: bool,
+    #[serde(rename = "prepared")]
+    pub has_pre_backup_command: bool,
     /// Why backups do not include the volume.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub skipped: Option<String>,
+    #[serde(rename = "skipped")]
+    pub skip_reason: Option<String>,
     #[serde(flatten)]
     pub record: Record,
 }

@@ -12,6 +12,7 @@ use crate::id::{NodeId, ReplicaId, ServiceName};
 pub struct MoveStatus {
     pub replica: ReplicaId,
     pub service: ServiceName,
+    /// `from` and `to` are node names.
     pub from: String,
     pub to: String,
     pub state: MoveState,

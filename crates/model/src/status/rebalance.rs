@@ -13,7 +13,8 @@ use crate::report::waiting::NodeRejection;
 pub struct Rebalance {
     pub moves: Vec<PlannedMove>,
     /// Replicas that cannot move. Those that merely have no better node are not listed.
-    pub fixed: Vec<UnmovableReplica>,
+    #[serde(rename = "fixed")]
+    pub unmovable: Vec<UnmovableReplica>,
     pub nodes: Vec<NodeReplicas>,
 }
 
@@ -39,7 +40,9 @@ pub struct UnmovableReplica {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeReplicas {
     pub name: String,
+    /// The count before the planned moves.
     pub before: usize,
+    /// The count after the planned moves.
     pub after: usize,
 }
 

@@ -1,4 +1,7 @@
 //! The status of volumes.
+//!
+//! Services mount only the *current* copy of a volume. A *retained* copy is a former one that is kept but never
+//! mounted.
 
 use std::collections::BTreeSet;
 

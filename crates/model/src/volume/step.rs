@@ -1,4 +1,7 @@
 //! The changes to volume records that the leader decides.
+//!
+//! Services mount only the *current* copy of a volume. A *retained* copy is a former one that is kept until it expires
+//! or a user deletes it.
 
 use serde::{Deserialize, Serialize};
 

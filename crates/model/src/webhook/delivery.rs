@@ -138,7 +138,8 @@ pub struct Push {
     pub before: Option<String>,
     pub commit: Commit,
     /// The IDs of the commits that the push contains, oldest first.
-    pub with: Vec<String>,
+    #[serde(rename = "with")]
+    pub commit_ids: Vec<String>,
 }
 
 /// The content of a delivery.
@@ -167,7 +168,7 @@ pub enum NotAPush {
     #[error("no tag of a container image was published; there is nothing to do")]
     NoImage,
     #[error("the body is not a valid JSON event: {0}")]
-    Form(String),
+    Malformed(String),
 }
 
 #[derive(Deserialize)]
@@ -294,7 +295,7 @@ pub(super) fn event_type<'a>(header: impl Fn(&str) -> Option<&'a str>) -> &'a st
 
 pub(super) fn parse_json<T: DeserializeOwned>(body: &[u8]) -> Result<T, NotAPush> {
     serde_json::from_slice(form_payload(body).as_deref().unwrap_or(body))
-        .map_err(|error| NotAPush::Form(error.to_string().chars().take(200).collect()))
+        .map_err(|error| NotAPush::Malformed(error.to_string().chars().take(200).collect()))
 }
 
 /// The decoded JSON of a form-encoded body. GitHub signs the whole form, but Gitea signs only this value.
@@ -331,8 +332,8 @@ fn parse_workflow(WorkflowPayload { workflow_run: run, repository }: WorkflowPay
 
     let branch = run.head_branch.and_then(|name| name.parse().ok()).ok_or(NotAPush::NoBranch)?;
     let commit = parse_commit(&run.head_sha, run.head_commit.as_ref())
-        .ok_or_else(|| NotAPush::Form("`head_sha` is not a commit ID".to_owned()))?;
-    Ok(Push { branch, repo: repository.full_name, before: None, commit, with: Vec::new() })
+        .ok_or_else(|| NotAPush::Malformed("`head_sha` is not a commit ID".to_owned()))?;
+    Ok(Push { branch, repo: repository.full_name, before: None, commit, commit_ids: Vec::new() })
 }
 
 fn parse_push(payload: Payload) -> Result<Push, NotAPush> {
@@ -345,13 +346,19 @@ fn parse_push(payload: Payload) -> Result<Push, NotAPush> {
 
     let details = payload.head_commit.iter().chain(payload.commits.iter().rev()).find(|commit| commit.id == after);
     let commit =
-        parse_commit(&after, details).ok_or_else(|| NotAPush::Form("`after` is not a commit ID".to_owned()))?;
+        parse_commit(&after, details).ok_or_else(|| NotAPush::Malformed("`after` is not a commit ID".to_owned()))?;
 
     let skipped = payload.commits.len().saturating_sub(PUSH_COMMITS_MAX);
-    let with = payload.commits.into_iter().skip(skipped).map(|commit| commit.id).filter(|id| is_commit_id(id));
+    let commit_ids = payload.commits.into_iter().skip(skipped).map(|commit| commit.id).filter(|id| is_commit_id(id));
     let names = [payload.repository, payload.project].into_iter().flatten();
     let repo = names.filter_map(|repo| repo.full_name.or(repo.path_with_namespace)).next();
-    Ok(Push { branch, repo, before: payload.before.filter(|id| is_commit_id(id)), commit, with: with.collect() })
+    Ok(Push {
+        branch,
+        repo,
+        before: payload.before.filter(|id| is_commit_id(id)),
+        commit,
+        commit_ids: commit_ids.collect(),
+    })
 }
 
 fn parse_commit(id: &str, details: Option<&PayloadCommit>) -> Option<Commit> {
@@ -505,7 +512,7 @@ mod tests {
         assert_eq!(parse(headers(&[]), github_push(&"0".repeat(40)).as_bytes()), Err(NotAPush::Deleted));
         let tag = json.replace("refs/heads/main", "refs/tags/v1");
         assert_eq!(parse(headers(&[]), tag.as_bytes()), Err(NotAPush::NoBranch));
-        assert!(matches!(parse(headers(&[]), github_push("--exec=id").as_bytes()), Err(NotAPush::Form(_))));
+        assert!(matches!(parse(headers(&[]), github_push("--exec=id").as_bytes()), Err(NotAPush::Malformed(_))));
     }
 
     proptest! {

@@ -117,7 +117,7 @@ impl PullRequests {
     }
 
     /// Accepts an event for a webhook of this repository and branch. An ignored event changes nothing.
-    pub fn take(
+    pub fn accept(
         &mut self,
         (repo, branch): (&Repo, &Branch),
         event: PullRequestEvent,
@@ -232,7 +232,7 @@ mod tests {
 
     fn deliver(pull_requests: &mut PullRequests, at: u64, change: PullRequestChange) -> Result<(), IgnoreReason> {
         let event = PullRequestEvent { repo: "myorg/shop".to_owned(), at: Timestamp(at), change };
-        pull_requests.take((&"myorg/shop".parse().unwrap(), &Branch::default()), event, Timestamp(at))
+        pull_requests.accept((&"myorg/shop".parse().unwrap(), &Branch::default()), event, Timestamp(at))
     }
 
     fn workflow_success(digit: char) -> PullRequestChange {

@@ -1,5 +1,7 @@
 //! The settings of a webhook that can be changed without creating a new one, so that its URL and secret stay valid at
 //! the Git host.
+//!
+//! An *infra* webhook deploys the project files in its repository.
 
 use serde::{Deserialize, Serialize};
 

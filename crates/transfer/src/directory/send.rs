@@ -104,7 +104,7 @@ impl TreeSender {
 }
 
 impl FileVersion {
-    fn of(metadata: &Metadata) -> FileVersion {
+    fn from_metadata(metadata: &Metadata) -> FileVersion {
         let inode = (metadata.dev(), metadata.ino());
         let ctime = (metadata.ctime(), metadata.ctime_nsec());
         FileVersion { inode, size: metadata.len(), ctime }
@@ -157,7 +157,7 @@ impl<S: Sink> Pass<'_, S> {
 
     fn send_file(&mut self, name: Name, entry: &Inode) -> io::Result<()> {
         let key = checksum(&self.path.join(&b'/'));
-        let version = FileVersion::of(&entry.metadata);
+        let version = FileVersion::from_metadata(&entry.metadata);
         let size = version.size;
 
         // Another inode starts as a new file: the receiver's old one may have other names, which must keep their content.
@@ -178,7 +178,7 @@ impl<S: Sink> Pass<'_, S> {
         let previous_blocks = previous_blocks.unwrap_or_default();
         let mut blocks = Vec::new();
         let mut next_index = 0;
-        let mut uncounted = stored_bytes(&entry.metadata);
+        let mut unreported_bytes = stored_bytes(&entry.metadata);
         while let Some(index) = if is_sparse { next_block_with_data(&file, next_index)? } else { Some(next_index) } {
             let Some((offset, length)) = block_range(index, size) else { break };
             let block = &mut self.buffer[..length];
@@ -191,9 +191,9 @@ impl<S: Sink> Pass<'_, S> {
                 self.sink.write_all(block)?;
             }
 
-            let counted = uncounted.min(length as u64);
-            uncounted -= counted;
-            self.sink.advance(counted)?;
+            let reported_bytes = unreported_bytes.min(length as u64);
+            unreported_bytes -= reported_bytes;
+            self.sink.advance(reported_bytes)?;
             blocks.push((index, checksum));
             next_index = index + 1;
         }
@@ -202,11 +202,13 @@ impl<S: Sink> Pass<'_, S> {
         blocks.shrink_to_fit();
         self.sent.insert(key, SentFile { version, is_settled: version.ctime.0 < self.settled_before, blocks });
         Frame::End { attributes: entry.attributes()? }.write(self.sink)?;
-        self.sink.advance(uncounted)
+        self.sink.advance(unreported_bytes)
     }
 
     fn check_unchanged(&self, entry: &Inode) -> io::Result<()> {
-        match self.is_final && FileVersion::of(&entry.current_metadata()?) != FileVersion::of(&entry.metadata) {
+        match self.is_final
+            && FileVersion::from_metadata(&entry.current_metadata()?) != FileVersion::from_metadata(&entry.metadata)
+        {
             true => Err(io::Error::other("another process modified it although the services are stopped")),
             false => Ok(()),
         }

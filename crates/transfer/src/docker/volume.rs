@@ -40,8 +40,9 @@ impl DockerApi {
         Ok(all.volumes.into_iter().flatten().map(|volume| volume.name).filter(|name| names.contains(name)).collect())
     }
 
-    /// The directory of a volume that no running container uses, or of a part of it. `None` if that part does not exist.
-    pub async fn seed_directory(&self, name: &str, subpath: &str) -> Result<Option<PathBuf>, Error> {
+    /// The directory from which a new volume gets its initial content: `subpath` in a Docker volume that no running
+    /// container uses. `None` if that path does not exist.
+    pub async fn initial_content_directory(&self, name: &str, subpath: &str) -> Result<Option<PathBuf>, Error> {
         let location = Location::Docker(name.to_owned());
         self.check_unmounted(&location).await?;
         let root = self.source_directory(&location).await?;

@@ -29,6 +29,7 @@ const SPOOL_RETENTION: Duration = Duration::from_secs(60);
 #[derive(Debug)]
 pub struct Export {
     id: String,
+    /// The image's size in bytes, as the engine reports it.
     size: u64,
     pub offer: ImageOffer,
 }
@@ -38,13 +39,13 @@ pub struct ImageSender {
     api: DockerApi,
     /// Holds the saved images.
     directory: PathBuf,
-    /// Keyed by image ID.
+    /// The output of `docker save` in a temporary file, by image ID.
     spools: WeakMap<OnceCell<Spool>>,
 }
 
 impl Export {
     /// Fails if the image is missing or incomplete.
-    pub fn of(image: Option<ImageInspect>) -> Result<Export, TransferError> {
+    pub fn from_image(image: Option<ImageInspect>) -> Result<Export, TransferError> {
         let image = image.ok_or(TransferError::Missing)?;
         let Some(content) = content_id(&image) else {
             return Err(TransferError::Failed(
@@ -53,7 +54,7 @@ impl Export {
         };
         let layers = layers(&image).to_vec();
 
-        let offer = ImageOffer { content, architecture: image.architecture.unwrap_or_default(), layers };
+        let offer = ImageOffer { content_id: content, architecture: image.architecture.unwrap_or_default(), layers };
         let size = image.size.and_then(|size| u64::try_from(size).ok()).unwrap_or_default();
         Ok(Export { id: image.id.unwrap_or_default(), size, offer })
     }
@@ -66,7 +67,7 @@ impl ImageSender {
     }
 
     pub async fn export_by_name(&self, name: &str) -> Result<Export, TransferError> {
-        Export::of(self.api.inspect_image(&Reference::parse(name).to_normalized_string()).await?)
+        Export::from_image(self.api.inspect_image(&Reference::parse(name).to_normalized_string()).await?)
     }
 
     /// Sends an image, and returns the number of bytes sent once the receiver has loaded it.
@@ -82,7 +83,9 @@ impl ImageSender {
         let mut sent = 0;
         for _ in 0..=ARCHIVES_MAX {
             match stream.next_with_timeout(TRANSFER_IDLE_TIMEOUT).await? {
-                ImageMessage::Request { skip } => sent += self.send_archive(export, skip, stream, progress).await?,
+                ImageMessage::Request { skipped_layers: skip } => {
+                    sent += self.send_archive(export, skip, stream, progress).await?
+                }
                 ImageMessage::Loaded => return Ok(sent),
                 other => return Err(other.into()),
             }

@@ -17,7 +17,7 @@ use super::archive::{Index, Part};
 use super::error::TransferError;
 use crate::docker::DockerApi;
 
-const WRITE_LENGTH: usize = 1 << 20;
+const WRITE_BUFFER_BYTES: usize = 1 << 20;
 /// The space that stays free for Orca's state, which is on the same file system.
 const FREE_BYTES_MIN: u64 = 256 << 20;
 
@@ -26,14 +26,15 @@ pub struct Spool {
     /// The file is unlinked, so even a crash does not leave it behind.
     file: Arc<File>,
     length: u64,
-    /// [`None`] if the archive is not understood, and must be sent complete.
+    /// [`None`] if the archive cannot be parsed. It is then sent whole.
     index: Option<Index>,
 }
 
 impl Spool {
-    pub fn select(&self, skip: usize) -> Vec<Part> {
+    /// The parts of the archive to send to a receiver that already has the first `skipped_layers` layers.
+    pub fn select(&self, skipped_layers: usize) -> Vec<Part> {
         match &self.index {
-            Some(index) => index.select(skip),
+            Some(index) => index.select(skipped_layers),
             None => vec![Part::Saved(0..self.length)],
         }
     }
@@ -44,7 +45,7 @@ impl Spool {
         spawn_blocking(move || file.read_exact_at(&mut bytes, offset).map(|()| bytes)).await?
     }
 
-    /// An archive that is saved by ID has no names, so loading it changes none.
+    /// Saves an image by its ID. The archive then contains no tags, so loading it changes no tag on the receiver.
     pub async fn save(
         api: &DockerApi,
         directory: &Path,
@@ -59,8 +60,10 @@ impl Spool {
             ))
         };
 
-        let mut writer =
-            BufWriter::with_capacity(WRITE_LENGTH, create_unlinked_file(directory, size).await.map_err(write_error)?);
+        let mut writer = BufWriter::with_capacity(
+            WRITE_BUFFER_BYTES,
+            create_unlinked_file(directory, size).await.map_err(write_error)?,
+        );
         let client = api.client_with_timeout(TRANSFER_IDLE_TIMEOUT)?;
         let mut chunks = Box::pin(client.export_image(id));
         let mut length = 0;
@@ -80,15 +83,15 @@ impl Spool {
     }
 }
 
-/// The default is not `/tmp`, which can be in memory.
+/// The directory for temporary files. The default is not `/tmp`, which can be in memory.
 pub fn temporary_directory() -> PathBuf {
     std::env::var_os("TMPDIR").map_or_else(|| PathBuf::from("/var/tmp"), PathBuf::from)
 }
 
 /// Creates an unlinked file, if the file system has room for `size` bytes.
 async fn create_unlinked_file(directory: &Path, size: u64) -> io::Result<tokio::fs::File> {
-    let owned = directory.to_owned();
-    let disk = spawn_blocking(move || rustix::fs::statvfs(&owned)).await??;
+    let owned_directory = directory.to_owned();
+    let disk = spawn_blocking(move || rustix::fs::statvfs(&owned_directory)).await??;
     let needed = size.saturating_add(FREE_BYTES_MIN);
     if disk.f_bavail.saturating_mul(disk.f_frsize) < needed {
         return Err(io::Error::other(format!("it needs {} MB of free space", needed / 1_000_000)));

@@ -123,7 +123,9 @@ impl Model {
             "charts" => scope.map_or_else(Command::Invalid, |service| {
                 Command::Open(View::Charts(service.map_or(MetricSubject::Cluster, MetricSubject::Service)))
             }),
-            "logs" => open_view(service, |service| View::Logs(LogSelector { service, replica: None, past: false })),
+            "logs" => open_view(service, |service| {
+                View::Logs(LogSelector { service, replica: None, includes_past_replicas: false })
+            }),
             "why" => open_view(service, |service| View::Page(Page::Why(service))),
             "history" => open_view(service, |service| View::Page(Page::Service(service))),
             "restart" => self.change_command(service, Change::Restart),
@@ -172,7 +174,7 @@ impl Model {
         match arguments.first().filter(|text| text.parse::<u32>().is_err()) {
             Some(name) => self.find_service(name),
             None => self
-                .target()
+                .selected_target()
                 .map(|(service, _)| service)
                 .ok_or_else(|| ActionError(format!("usage: {command} SERVICE"))),
         }

@@ -37,7 +37,7 @@ pub struct Areas {
     banner: Rect,
     title: Rect,
     /// The names of the columns.
-    head: Rect,
+    headings: Rect,
     pub body: Rect,
     /// The selected row in full.
     detail: Rect,
@@ -50,20 +50,21 @@ pub fn areas(model: &Model, width: u16, height: u16) -> Areas {
     let row = |y: u16, rows: u16| Rect::new(margin, y, width - 2 * margin, rows);
     let notice = u16::try_from(notice(model, usize::from(width - 2 * margin)).len()).unwrap_or(0).min(height / 3);
     let title = u16::from(height >= TITLE_HEIGHT_MIN);
-    let head = u16::from(height >= 4 && model.current_view().view.is_table() && !matches!(model.mode, Mode::Form(_)));
+    let headings =
+        u16::from(height >= 4 && model.current_view().view.is_table() && !matches!(model.mode, Mode::Form(_)));
     let header = u16::from(height >= 2);
     let footer = u16::from(height >= 3 || (height == 2 && model.mode != Mode::Browse));
     let banner = u16::try_from(banner(model, usize::from(height / BANNER_HEIGHT_DIVISOR)).len()).unwrap_or(0);
-    let above = header + banner + title + head;
+    let above = header + banner + title + headings;
 
     // These rows are always reserved, so that the layout does not shift when the selection moves.
-    let detail = if height >= DETAIL_HEIGHT_MIN && head > 0 { DETAIL_ROWS } else { 0 };
+    let detail = if height >= DETAIL_HEIGHT_MIN && headings > 0 { DETAIL_ROWS } else { 0 };
     let body = height.saturating_sub(above + detail + notice + footer);
     Areas {
         header: row(0, header),
         banner: row(header, banner),
         title: row(header + banner, title),
-        head: row(header + banner + title, head),
+        headings: row(header + banner + title, headings),
         body: row(above.min(height), body),
         detail: row((above + body).min(height), detail),
         notice: row((above + body + detail).min(height), notice.min(height)),
@@ -85,7 +86,7 @@ pub fn draw(model: &Model, frame: &mut Frame<'_>) {
         (_, View::Logs(_)) => draw_logs(model, buffer, areas.body),
         (_, View::Charts(_)) => draw_charts(model, buffer, areas.body),
         (_, View::Page(_) | View::Report(_) | View::Help) => {
-            let rows = model.text.visible_rows(&model.current_view().filter, usize::from(areas.body.height));
+            let rows = model.page_text.visible_rows(&model.current_view().filter, usize::from(areas.body.height));
             draw_lines(buffer, areas.body, rows);
         }
         _ => draw_table(model, buffer, &areas),
@@ -115,7 +116,7 @@ fn draw_header(model: &Model, buffer: &mut Buffer, area: Rect) {
 
     let name = if model.cluster.is_empty() { "orca" } else { &model.cluster };
     if let Some(connection_loss) = &model.connection_loss {
-        let since = (model.options.date)(connection_loss.since);
+        let since = (model.options.format_date)(connection_loss.since);
         let clock = since.split_once(' ').map_or(since.as_str(), |(_, clock)| clock);
         let text = format!(
             "  no connection since {clock} ({}): {}; reconnecting",
@@ -248,8 +249,8 @@ fn draw_title(model: &Model, buffer: &mut Buffer, area: Rect) {
         View::Report(report) => sanitize(&report.title),
         View::Logs(selector) => {
             let replica = selector.replica.map(|replica| format!("/{replica}")).unwrap_or_default();
-            let past = if selector.past { ", including past replicas" } else { "" };
-            format!("Logs of {}{replica}{past}", selector.service)
+            let past_note = if selector.includes_past_replicas { ", including past replicas" } else { "" };
+            format!("Logs of {}{replica}{past_note}", selector.service)
         }
         // The first line of these pages names the service.
         View::Page(Page::Service(_)) => "Service".to_owned(),
@@ -261,7 +262,7 @@ fn draw_title(model: &Model, buffer: &mut Buffer, area: Rect) {
 
     let mut spans = vec![Span::styled(name, CYAN)];
     let suffix = match &view_state.view {
-        View::Logs(_) if model.log.ended.is_some() => "  ended".to_owned(),
+        View::Logs(_) if model.log.end_reason.is_some() => "  ended".to_owned(),
         View::Logs(_) if model.log.is_followed() => "  following".to_owned(),
         View::Logs(_) => "  paused; press G to follow".to_owned(),
         View::Backups => {
@@ -280,7 +281,7 @@ fn draw_title(model: &Model, buffer: &mut Buffer, area: Rect) {
 }
 
 fn draw_table(model: &Model, buffer: &mut Buffer, areas: &Areas) {
-    let Areas { head, body, detail, .. } = *areas;
+    let Areas { headings, body, detail, .. } = *areas;
     let items = model.items();
     let view_state = model.current_view();
     let columns = view_state.view.columns();
@@ -294,12 +295,12 @@ fn draw_table(model: &Model, buffer: &mut Buffer, areas: &Areas) {
     let longest = items.iter().map(|item| item.name_column_width()).max().unwrap_or(0);
     let spans = lay_out_columns(columns, u16::try_from(longest).unwrap_or(u16::MAX), body.width);
 
-    if head.height > 0 {
+    if headings.height > 0 {
         for (column, span) in columns.iter().zip(&spans) {
             let Some(span) = *span else { continue };
             let sorted = view_state.sort.filter(|(sort, _)| column.sort == Some(*sort));
             let style = if sorted.is_some() { DIM.add_modifier(Modifier::UNDERLINED) } else { DIM };
-            draw_cell(buffer, &Line::from(Span::styled(column.heading, style)), column.align, body.x, span, head.y);
+            draw_cell(buffer, &Line::from(Span::styled(column.heading, style)), column.align, body.x, span, headings.y);
         }
     }
 
@@ -360,9 +361,9 @@ fn draw_charts(model: &Model, buffer: &mut Buffer, area: Rect) {
 fn draw_logs(model: &Model, buffer: &mut Buffer, area: Rect) {
     let width = usize::from(area.width);
     let height = usize::from(area.height);
-    let rows = model.log.visible_rows(&model.current_view().filter, width, height, model.options.date);
+    let rows = model.log.visible_rows(&model.current_view().filter, width, height, model.options.format_date);
     if rows.is_empty() {
-        let text = match &model.log.ended {
+        let text = match &model.log.end_reason {
             Some(reason) => reason.clone(),
             None if model.log.len() > 0 => format!("no lines match `{}`", model.current_view().filter),
             None => "no lines yet".to_owned(),

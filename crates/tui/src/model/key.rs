@@ -159,15 +159,15 @@ impl Model {
     fn handle_letter(&mut self, c: char) -> Vec<Intent> {
         if let View::Logs(selector) = &self.current_view().view {
             match c {
-                't' => self.log.times = !self.log.times,
-                'w' => self.log.wraps = !self.log.wraps,
+                't' => self.log.shows_times = !self.log.shows_times,
+                'w' => self.log.wraps_lines = !self.log.wraps_lines,
                 'l' | 'p' => {
-                    let selector = LogSelector { past: c == 'p', ..selector.clone() };
+                    let selector = LogSelector { includes_past_replicas: c == 'p', ..selector.clone() };
                     if self.current_view().view != View::Logs(selector.clone()) {
                         // Replaces the current view, so Escape leaves both.
                         *self.current_view_mut() = ViewState::new(View::Logs(selector.clone()));
                         self.log = crate::log::Log::new(&self.log);
-                        return vec![Intent::Read(selector)];
+                        return vec![Intent::StreamLogs(selector)];
                     }
                 }
                 _ => return self.handle_service_key(c),
@@ -191,7 +191,7 @@ impl Model {
     /// Handles the letter keys that act on the selected service.
     fn handle_service_key(&mut self, c: char) -> Vec<Intent> {
         if c == 'c' {
-            let subject = match (self.selected(), self.target()) {
+            let subject = match (self.selected(), self.selected_target()) {
                 (Some(Item::Node(node)), _) => MetricSubject::Node(node.name.clone()),
                 (_, Some((service, _))) => MetricSubject::Service(service),
                 (_, None) => MetricSubject::Cluster,
@@ -203,13 +203,13 @@ impl Model {
             return Vec::new();
         }
 
-        let Some((service, replica)) = self.target() else {
+        let Some((service, replica)) = self.selected_target() else {
             self.show_error("no service is selected");
             return Vec::new();
         };
 
         match c {
-            'l' | 'p' => self.open(View::Logs(LogSelector { service, replica, past: c == 'p' })),
+            'l' | 'p' => self.open(View::Logs(LogSelector { service, replica, includes_past_replicas: c == 'p' })),
             's' => vec![Intent::Shell(service, replica)],
             'd' => self.open(View::Page(Page::Why(service))),
             'y' => self.open(View::Page(Page::Spec(service))),
@@ -228,9 +228,11 @@ impl Model {
 
         let Some(item) = self.selected() else { return Vec::new() };
         let view = match item {
-            Item::Replica(service, replica) => {
-                View::Logs(LogSelector { service: service.name.clone(), replica: Some(replica.id), past: false })
-            }
+            Item::Replica(service, replica) => View::Logs(LogSelector {
+                service: service.name.clone(),
+                replica: Some(replica.id),
+                includes_past_replicas: false,
+            }),
             Item::Node(node) => View::Replicas(ReplicaScope::Node(node.id)),
             Item::Webhook(webhook) => View::Deliveries(webhook.name.clone()),
             Item::Job(job) => View::Page(Page::Runs(job.service.clone())),
@@ -264,7 +266,9 @@ impl Model {
                     delta => self.log.scroll(delta, &filter),
                 }
             }
-            View::Page(_) | View::Report(_) | View::Help => self.text.top = self.text.top.saturating_add_signed(delta),
+            View::Page(_) | View::Report(_) | View::Help => {
+                self.page_text.top = self.page_text.top.saturating_add_signed(delta)
+            }
             _ => self.select(|index, _| index.saturating_add_signed(delta)),
         }
     }

@@ -1,5 +1,7 @@
 //! The actions of the views for jobs, backups, nodes, webhooks and contexts. Each action that changes the cluster asks
 //! for confirmation or opens a form.
+//!
+//! A drill is a test restore of the latest backup.
 
 use orca_model::human::count;
 use orca_model::id::ServiceName;
@@ -56,7 +58,7 @@ impl Model {
     }
 
     pub(super) fn selected_service(&self) -> Result<ServiceName, ActionError> {
-        self.target().map(|(service, _)| service).ok_or_else(|| ActionError::new("no service is selected"))
+        self.selected_target().map(|(service, _)| service).ok_or_else(|| ActionError::new("no service is selected"))
     }
 
     pub(super) fn change_prompt(&self, service: ServiceName, change: Change) -> Mode {
@@ -164,7 +166,7 @@ impl Model {
                 let mut snapshots = self.backup_listing.volumes.iter().flat_map(|volume| &volume.snapshots);
                 let backup = match snapshots.find(|snapshot| Some(&snapshot.id) == id.as_ref()) {
                     Some(snapshot) => {
-                        format!("backup {} from {}", snapshot.short_id(), (self.options.date)(snapshot.at))
+                        format!("backup {} from {}", snapshot.short_id(), (self.options.format_date)(snapshot.at))
                     }
                     None => "its latest backup".to_owned(),
                 };

@@ -56,11 +56,11 @@ impl Model {
                 self.events.truncate(EVENTS_MAX);
                 intents.dedup();
             }
-            ModelUpdate::Lines(selector, lines) if self.is_showing_logs(&selector) => self.log.add(lines),
-            ModelUpdate::LinesEnded(selector, reason) if self.is_showing_logs(&selector) => {
-                self.log.ended = Some(sanitize(&reason))
+            ModelUpdate::LogLines(selector, lines) if self.is_showing_logs(&selector) => self.log.add(lines),
+            ModelUpdate::LogStreamEnded(selector, reason) if self.is_showing_logs(&selector) => {
+                self.log.end_reason = Some(sanitize(&reason))
             }
-            ModelUpdate::Lines(..) | ModelUpdate::LinesEnded(..) => {}
+            ModelUpdate::LogLines(..) | ModelUpdate::LogStreamEnded(..) => {}
             ModelUpdate::Secrets(secrets) => self.secrets = Loadable::Loaded(secrets),
             ModelUpdate::Certificates(certificates) => self.certificates = Loadable::Loaded(certificates),
             ModelUpdate::Webhooks(webhooks) => self.webhooks = Loadable::Loaded(webhooks),
@@ -83,35 +83,37 @@ impl Model {
                 self.backup_listing = listing;
             }
             ModelUpdate::Contexts(contexts) => self.contexts = Loadable::Loaded(contexts),
-            ModelUpdate::Step(step) => {
+            ModelUpdate::OperationStep(step) => {
                 if let Some(operation) = &mut self.operation {
                     operation.add(step);
                 }
             }
             ModelUpdate::OperationEnded(interruption) => intents.extend(self.end_operation(interruption.as_deref())),
-            ModelUpdate::Saved(result) => self.end_submission(result),
+            ModelUpdate::FormResult(result) => self.end_submission(result),
             ModelUpdate::Report(report) => intents.extend(self.open(View::Report(report))),
             ModelUpdate::SwitchFailed(reason) => {
                 self.mode = Mode::Browse;
                 self.show_error(reason);
             }
-            ModelUpdate::Refused(Load::Jobs, reason) => self.jobs = Loadable::Refused(sanitize(&reason)),
-            ModelUpdate::Refused(Load::Volumes, reason) => self.volumes = Loadable::Refused(sanitize(&reason)),
-            ModelUpdate::Refused(Load::Contexts, reason) => self.contexts = Loadable::Refused(sanitize(&reason)),
-            ModelUpdate::Refused(Load::Backups, reason) => {
+            ModelUpdate::LoadFailed(Load::Jobs, reason) => self.jobs = Loadable::Refused(sanitize(&reason)),
+            ModelUpdate::LoadFailed(Load::Volumes, reason) => self.volumes = Loadable::Refused(sanitize(&reason)),
+            ModelUpdate::LoadFailed(Load::Contexts, reason) => self.contexts = Loadable::Refused(sanitize(&reason)),
+            ModelUpdate::LoadFailed(Load::Backups, reason) => {
                 self.backups = Loadable::Refused(sanitize(&reason));
                 self.backup_listing = BackupListing::default();
             }
-            ModelUpdate::Refused(load @ (Load::Deliveries(_) | Load::Metrics(_)), _)
+            ModelUpdate::LoadFailed(load @ (Load::Deliveries(_) | Load::Metrics(_)), _)
                 if !self.is_displayed(load.clone()) => {}
-            ModelUpdate::Refused(Load::Deliveries(_), reason) => self.deliveries = Loadable::Refused(sanitize(&reason)),
-            ModelUpdate::Refused(Load::Metrics(_), reason) => self.metrics = Some(Err(sanitize(&reason))),
-            ModelUpdate::Refused(Load::Secrets, reason) => self.secrets = Loadable::Refused(sanitize(&reason)),
-            ModelUpdate::Refused(Load::Certificates, reason) => {
+            ModelUpdate::LoadFailed(Load::Deliveries(_), reason) => {
+                self.deliveries = Loadable::Refused(sanitize(&reason))
+            }
+            ModelUpdate::LoadFailed(Load::Metrics(_), reason) => self.metrics = Some(Err(sanitize(&reason))),
+            ModelUpdate::LoadFailed(Load::Secrets, reason) => self.secrets = Loadable::Refused(sanitize(&reason)),
+            ModelUpdate::LoadFailed(Load::Certificates, reason) => {
                 self.certificates = Loadable::Refused(sanitize(&reason))
             }
-            ModelUpdate::Refused(Load::Webhooks, reason) => self.webhooks = Loadable::Refused(sanitize(&reason)),
-            ModelUpdate::Refused(Load::History(_) | Load::Spec(_), reason) | ModelUpdate::Failed(reason) => {
+            ModelUpdate::LoadFailed(Load::Webhooks, reason) => self.webhooks = Loadable::Refused(sanitize(&reason)),
+            ModelUpdate::LoadFailed(Load::History(_) | Load::Spec(_), reason) | ModelUpdate::Failed(reason) => {
                 self.show_error(reason);
             }
             ModelUpdate::Done(text) => self.show_info(text),

@@ -1,5 +1,7 @@
 //! The cell contents of each view. The last column shows the error, if there is one, so that the cause is always
 //! visible.
+//!
+//! A receipt is the record of a finished rollout: its outcome, and the traffic before, during and after it.
 
 use std::time::Duration;
 
@@ -49,7 +51,7 @@ impl<'a> Item<'a> {
         if let Item::Service(service) | Item::Rollout(service) | Item::Replica(service, _) = *self
             && let Some(cause) = problem(service)
         {
-            let fix = service.why.as_ref().and_then(|diagnosis| diagnosis.fix.as_deref());
+            let fix = service.diagnosis.as_ref().and_then(|diagnosis| diagnosis.fix.as_deref());
             return std::iter::once(labelled_line("why  ", cause))
                 .chain(fix.map(|fix| labelled_line("fix  ", fix)))
                 .collect();
@@ -98,8 +100,8 @@ impl<'a> Item<'a> {
                 vec![
                     text(PLAIN, sanitize(&secret.name)),
                     text(DIM, secret.version.to_string()),
-                    text(DIM, age(now.since(secret.at))),
-                    text(DIM, sanitize(&secret.by)),
+                    text(DIM, age(now.since(secret.set_at))),
+                    text(DIM, sanitize(&secret.set_by)),
                     if users.is_empty() { text(DIM, "unused") } else { text(PLAIN, users.join(", ")) },
                 ]
             }
@@ -112,7 +114,7 @@ impl<'a> Item<'a> {
                     text(PLAIN, sanitize(&certificate.host)),
                     remaining.unwrap_or_default(),
                     certificate.issuer.clone(),
-                    certificate.next.clone(),
+                    certificate.next_step.clone(),
                 ]
             }
             Item::Webhook(webhook) => vec![
@@ -120,7 +122,7 @@ impl<'a> Item<'a> {
                 text(PLAIN, sanitize(webhook.settings.repo.as_str())),
                 text(PLAIN, sanitize(webhook.settings.branch.as_str())),
                 text(PLAIN, sanitize(&webhook.target)),
-                text(DIM, webhook.last.map_or_else(|| "never".to_owned(), |time| age(now.since(time)))),
+                text(DIM, webhook.last_delivery_at.map_or_else(|| "never".to_owned(), |time| age(now.since(time)))),
                 text(if webhook.failed { RED } else { PLAIN }, sanitize(&webhook.outcome)),
             ],
             Item::Delivery(event) => delivery_cells(event, now),
@@ -165,7 +167,7 @@ fn node_cells(node: &NodeStatus, now: Timestamp) -> Vec<Line<'static>> {
     cells.push(text(PLAIN, facts.cpu.to_string()));
     cells.push(text(PLAIN, format!("{} of {}", facts.memory_available, facts.memory)));
     cells.push(text(PLAIN, facts.disk_available.to_string()));
-    cells.push(match (&facts.error_message, facts.write_errors.first(), &facts.containers) {
+    cells.push(match (&facts.error_message, facts.write_errors.first(), &facts.container_engine) {
         (Some(error), _, _) => text(YELLOW, sanitize(&format!("cannot write its local state file: {error}"))),
         (None, Some(file), _) => text(YELLOW, sanitize(&format!("cannot write {file}"))),
         (None, None, Engine::Unreachable { reason }) if !node.witness => {
@@ -212,7 +214,7 @@ fn service_cells(service: &ServiceStatus, now: Timestamp) -> Vec<Line<'_>> {
         ServiceState::Running if service.job => (DIM, "○", "job"),
         state => labels::state(state),
     };
-    let recent = &service.recent;
+    let recent = &service.recent_traffic;
     let has_requests = recent.requests > 0;
     let cpu: u64 = service.replicas.iter().map(|replica| u64::from(replica.usage.cpu.0)).sum();
     let memory: u64 = service.replicas.iter().map(|replica| replica.usage.memory.0).sum();
@@ -252,7 +254,7 @@ fn service_cells(service: &ServiceStatus, now: Timestamp) -> Vec<Line<'_>> {
 
 /// The problem to show instead of the running workload.
 fn problem(service: &ServiceStatus) -> Option<&str> {
-    let diagnosis = service.why.as_ref()?;
+    let diagnosis = service.diagnosis.as_ref()?;
     let is_starting =
         matches!(service.state, ServiceState::Running | ServiceState::Starting) && diagnosis.code == Code::Starting;
     (!is_starting).then_some(&diagnosis.cause)
@@ -270,8 +272,10 @@ fn replica_cells<'a>(service: &'a ServiceStatus, replica: &'a ReplicaStatus, now
     let is_measured = replica.usage.memory.0 > 0;
 
     let is_unready = matches!(replica.phase, Phase::BackOff | Phase::Unready | Phase::Starting | Phase::Pulling);
-    let diagnosis =
-        service.why.as_ref().filter(|diagnosis| is_unready && diagnosis.replica.is_none_or(|id| id == replica.id));
+    let diagnosis = service
+        .diagnosis
+        .as_ref()
+        .filter(|diagnosis| is_unready && diagnosis.replica.is_none_or(|id| id == replica.id));
     let exit = replica.last_exit.as_ref().filter(|_| is_unready).map(|exit| match exit.out_of_memory {
         true => "out of memory".to_owned(),
         false => format!("last exit {}", exit.code),
@@ -323,8 +327,12 @@ fn rollout_cells(service: &ServiceStatus, now: Timestamp) -> Vec<Line<'_>> {
 
         let seconds = receipt.ended.since(receipt.started).as_secs_f64();
         let during = &receipt.during;
-        let traffic =
-            format!("; {} requests, {} 5xx, {} cut", format_thousands(during.requests), during.errors, during.cut);
+        let traffic = format!(
+            "; {} requests, {} 5xx, {} cut",
+            format_thousands(during.requests),
+            during.errors,
+            during.interrupted
+        );
         let failure_cause =
             receipt.failure.as_ref().map(|failure| format!("; {}", sanitize(&failure.cause))).unwrap_or_default();
 
@@ -348,7 +356,7 @@ fn rollout_cells(service: &ServiceStatus, now: Timestamp) -> Vec<Line<'_>> {
     let desired = usize::try_from(service.desired_replicas).unwrap_or(usize::MAX).max(1);
     let filled = (ready * BAR_WIDTH / desired).min(BAR_WIDTH);
     let reason = rollout.reason.as_ref().map(|reason| text(YELLOW, sanitize(reason)));
-    let reason = reason.or_else(|| service.why.as_ref().map(|diagnosis| text(PLAIN, sanitize(&diagnosis.cause))));
+    let reason = reason.or_else(|| service.diagnosis.as_ref().map(|diagnosis| text(PLAIN, sanitize(&diagnosis.cause))));
 
     cells.extend([
         text(PLAIN, format!("{from}{}", rollout.to)),

@@ -1,4 +1,6 @@
 //! The cell contents of the jobs view.
+//!
+//! An attempt is one numbered execution of a job or of a one-off command.
 
 use std::time::Duration;
 

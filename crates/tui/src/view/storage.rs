@@ -1,4 +1,6 @@
 //! The cell contents of the views for volumes and backups.
+//!
+//! A retained copy is an earlier copy of a volume, such as the one that a move leaves behind.
 
 use std::time::Duration;
 
@@ -73,7 +75,7 @@ pub fn backup_cells(row: &BackupRow, now: Timestamp) -> Vec<Line<'static>> {
     vec![
         backup_name(row),
         text(style, label),
-        row.last.map(|time| text(PLAIN, brief_age(now.since(time)))).unwrap_or_default(),
+        row.last_backup_at.map(|time| text(PLAIN, brief_age(now.since(time)))).unwrap_or_default(),
         if row.bytes == 0 { Line::default() } else { text(PLAIN, Memory(row.bytes).to_string()) },
         text(DIM, format_thousands(row.backup_count as u64)),
         text(if row.state > BackupState::Good { style } else { DIM }, sanitize(&row.details)),
@@ -82,16 +84,16 @@ pub fn backup_cells(row: &BackupRow, now: Timestamp) -> Vec<Line<'static>> {
 
 pub fn snapshot_cells(snapshot: &Snapshot, now: Timestamp) -> Vec<Line<'static>> {
     let origin = snapshot.origin.as_ref();
-    let set = origin.and_then(|origin| origin.volumes).filter(|volumes| *volumes > 1);
-    let set = set.map(|volumes| format!("; one of {}", count(volumes as u64, "volume"))).unwrap_or_default();
+    let set_note = origin.and_then(|origin| origin.volumes).filter(|volumes| *volumes > 1);
+    let set_note = set_note.map(|volumes| format!("; one of {}", count(volumes as u64, "volume"))).unwrap_or_default();
     vec![
         text(PLAIN, sanitize(snapshot.short_id())),
         text(PLAIN, brief_age(now.since(snapshot.at))),
         text(PLAIN, Memory(snapshot.bytes).to_string()),
         text(DIM, origin.map(|origin| sanitize(&origin.cluster)).unwrap_or_default()),
         text(
-            if snapshot.copied.is_point_in_time() { DIM } else { YELLOW },
-            sanitize(&(snapshot.describe_consistency() + &set)),
+            if snapshot.consistency.is_point_in_time() { DIM } else { YELLOW },
+            sanitize(&(snapshot.describe_consistency() + &set_note)),
         ),
     ]
 }

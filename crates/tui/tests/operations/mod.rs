@@ -43,7 +43,7 @@ pub fn webhook() -> WebhookRow {
         settings: settings("main"),
         kind: WebhookKind::Infra,
         target: "shop".to_owned(),
-        last: Some(seconds_ago(90)),
+        last_delivery_at: Some(seconds_ago(90)),
         outcome: "deployed 2 services".to_owned(),
         failed: false,
     }
@@ -72,12 +72,12 @@ fn a_webhook_form_keeps_its_input_until_the_server_accepts_it() {
     assert_eq!(press(&mut model, "api<enter>"), add);
     assert_eq!(press(&mut model, "<enter>"), [], "it is sent only once");
 
-    model.apply_update(ModelUpdate::Saved(Err("webhook shop/api already exists".to_owned())));
+    model.apply_update(ModelUpdate::FormResult(Err("webhook shop/api already exists".to_owned())));
     assert_shows(&mut model, &["Branch main", "A push redeploys a service", "Service api", "Role deployer"]);
     assert_shows(&mut model, &["webhook shop/api already exists"]);
     assert_eq!(press(&mut model, "<enter>"), add);
 
-    model.apply_update(ModelUpdate::Saved(Ok(())));
+    model.apply_update(ModelUpdate::FormResult(Ok(())));
     model.apply_update(ModelUpdate::Report(Report { title: "Created".to_owned(), lines: vec!["s3cret".to_owned()] }));
     assert_shows(&mut model, &["Created", "s3cret"]);
     assert_eq!(press(&mut model, "<esc>"), [Intent::Load(Load::Webhooks)]);
@@ -103,7 +103,7 @@ fn a_webhook_is_edited_tested_triggered_and_removed() {
     let edited = WebhookAction::Edit(Box::new(settings("release")));
     assert_eq!(press(&mut model, "e<tab><^u>release<enter>"), infra_intent(edited));
 
-    model.apply_update(ModelUpdate::Saved(Ok(())));
+    model.apply_update(ModelUpdate::FormResult(Ok(())));
     assert_eq!(press(&mut model, "t"), infra_intent(WebhookAction::Test));
     assert_eq!(press(&mut model, "Tn<^d>n"), []);
     assert_eq!(press(&mut model, "Ty"), infra_intent(WebhookAction::Deploy));
@@ -200,9 +200,9 @@ fn a_backup_shows_its_progress_and_keeps_its_first_error() {
     let started = [Intent::Backup(BackupAction::Create(None)), Intent::Load(Load::Backups)];
     assert_eq!(press(&mut model, ":backup<enter>y"), started);
 
-    model.apply_update(ModelUpdate::Step(OperationStep::Failed("shop/queue: the disk is full".to_owned())));
+    model.apply_update(ModelUpdate::OperationStep(OperationStep::Failed("shop/queue: the disk is full".to_owned())));
     for done in [10 << 20, 20 << 20] {
-        model.apply_update(ModelUpdate::Step(OperationStep::Progress {
+        model.apply_update(ModelUpdate::OperationStep(OperationStep::Progress {
             volume: "shop/data".to_owned(),
             done,
             total: 40 << 20,
@@ -222,7 +222,7 @@ fn a_backup_shows_its_progress_and_keeps_its_first_error() {
     press(&mut model, "B");
     assert_shows(&mut model, &["Backup of all volumes is still running"]);
     for number in 0..100 {
-        model.apply_update(ModelUpdate::Step(OperationStep::Done(format!("volume {number}"))));
+        model.apply_update(ModelUpdate::OperationStep(OperationStep::Done(format!("volume {number}"))));
     }
 
     press(&mut model, ":nodes<enter>");
@@ -274,8 +274,9 @@ fn a_job_is_run_and_stopped() {
     assert_shows(&mut model, &["shop/export is not running"]);
     assert_eq!(press(&mut model, "jXy"), [Intent::Change(name("shop/report"), Change::StopAttempt(7))]);
 
-    let logs = LogSelector { service: name("shop/report"), replica: Some(ReplicaId(70)), past: false };
-    assert_eq!(press(&mut model, "l"), [Intent::Read(logs)]);
+    let logs =
+        LogSelector { service: name("shop/report"), replica: Some(ReplicaId(70)), includes_past_replicas: false };
+    assert_eq!(press(&mut model, "l"), [Intent::StreamLogs(logs)]);
     press(&mut model, "<esc><enter>");
     assert_eq!(model.page(), Some(&Page::Runs(name("shop/report"))));
 }
@@ -330,7 +331,7 @@ fn charts_share_one_hour_and_are_refreshed_with_each_sample() {
     model.apply_update(ModelUpdate::Metrics(subject, history(180)));
     // Responses for a view that was closed are ignored.
     model.apply_update(ModelUpdate::Metrics(MetricSubject::Cluster, history(1)));
-    model.apply_update(ModelUpdate::Refused(Load::Metrics(MetricSubject::Cluster), "denied".to_owned()));
+    model.apply_update(ModelUpdate::LoadFailed(Load::Metrics(MetricSubject::Cluster), "denied".to_owned()));
 
     // Half an hour of samples fills half of the 118 columns.
     let full = "█".repeat(59);
@@ -352,7 +353,7 @@ fn charts_share_one_hour_and_are_refreshed_with_each_sample() {
     assert_eq!(press(&mut model, ":nodes<enter>c"), [node]);
     assert_eq!(press(&mut model, ":charts<enter>"), [Intent::Load(Load::Metrics(MetricSubject::Cluster))]);
 
-    model.apply_update(ModelUpdate::Refused(Load::Metrics(MetricSubject::Cluster), "denied".to_owned()));
+    model.apply_update(ModelUpdate::LoadFailed(Load::Metrics(MetricSubject::Cluster), "denied".to_owned()));
     assert_shows(&mut model, &["Last hour of the cluster", "denied"]);
 }
 
@@ -388,7 +389,7 @@ fn the_toml_page_suggests_a_directory() {
 fn no_terminal_is_too_small_for_these_views() {
     let mut model = with_backups();
     press(&mut model, "By");
-    model.apply_update(ModelUpdate::Step(OperationStep::Progress {
+    model.apply_update(ModelUpdate::OperationStep(OperationStep::Progress {
         volume: "shop/data".to_owned(),
         done: 9,
         total: 3,

@@ -27,7 +27,7 @@ pub fn seconds_ago(seconds: u64) -> Timestamp {
     Timestamp(NOW.0 - 1000 * seconds)
 }
 
-/// Uses UTC, the only time zone that every machine has.
+/// Formats a time on the day of [`NOW`]. Uses UTC, the only time zone that every machine has.
 pub fn date(time: Timestamp) -> String {
     let seconds = time.0 / 1000 % 86_400;
     format!("2026-01-31 {:02}:{:02}:{:02}", seconds / 3_600, seconds / 60 % 60, seconds % 60)
@@ -82,8 +82,8 @@ pub fn service(name: &str, source: &str, revision: u64, replicas: Vec<ReplicaSta
         autoscale: None,
         outdated_secrets: Vec::new(),
         backups: Vec::new(),
-        why: None,
-        recent: Window::default(),
+        diagnosis: None,
+        recent_traffic: Window::default(),
         last_receipt: None,
     }
 }
@@ -116,7 +116,7 @@ fn node(id: u64, condition: NodeCondition) -> NodeStatus {
             memory: Memory(16 << 30),
             memory_available: Memory(9 << 30),
             disk_available: Memory(120 << 30),
-            containers: Engine::Ready { version: "29.1".to_owned() },
+            container_engine: Engine::Ready { version: "29.1".to_owned() },
             version: "0.1.0".to_owned(),
             labels: BTreeMap::from([("zone".to_owned(), format!("eu-{id}"))]),
             ..HostFacts::default()
@@ -144,7 +144,7 @@ pub fn shop() -> Box<Status> {
         5,
         (1..=3).map(|id| replica(id, id, 5, Phase::Ready)).collect(),
     );
-    api.recent = window(744, 2);
+    api.recent_traffic = window(744, 2);
 
     api.last_receipt = Some(Receipt {
         revision: Revision(5),
@@ -157,7 +157,7 @@ pub fn shop() -> Box<Status> {
         during: window(48_211, 0),
         after: None,
         failure: None,
-        gap_ms: None,
+        downtime_ms: None,
         was_ready: false,
         proxy_counters: TrafficBaseline::default(),
     });
@@ -180,7 +180,7 @@ pub fn shop() -> Box<Status> {
 
     let mut worker = service("shop/worker", "myorg/worker:2", 2, vec![crashing]);
     worker.state = ServiceState::CrashLooping;
-    worker.why = Some(Diagnosis {
+    worker.diagnosis = Some(Diagnosis {
         code: Code::CrashLooping,
         cause: "it exits with code 1 after 0.3 s, 4 times in a row (crash-looping)".to_owned(),
         evidence: vec![Evidence::LogLine("no DATABASE_URL".to_owned())],
@@ -223,7 +223,7 @@ fn numbered_service(index: u64, replica_count: u64) -> ServiceStatus {
         .collect();
     let name = format!("project-{}/service-{index:03}", index % 25);
     let mut service = service(&name, "ghcr.io/org/service:1.4.2", 3, replicas);
-    service.recent = window(index * 7 % 1_000, index % 3);
+    service.recent_traffic = window(index * 7 % 1_000, index % 3);
     service
 }
 

@@ -61,7 +61,12 @@ pub fn backups(name: &str, node: &str, service: &str, count: u64) -> VolumeBacku
     let snapshots: Vec<Snapshot> = (1..=count).map(|hours_ago| snapshot(name, hours_ago)).collect();
     let record = Record { last: snapshots.first().cloned(), ..Record::default() };
     VolumeBackups {
-        backup: VolumeBackup { volume: name.parse().unwrap(), prepared: false, skipped: None, record },
+        backup: VolumeBackup {
+            volume: name.parse().unwrap(),
+            has_pre_backup_command: false,
+            skip_reason: None,
+            record,
+        },
         services: vec![service.parse().unwrap()],
         node: Some(node.to_owned()),
         snapshots,
@@ -74,9 +79,9 @@ fn snapshot(volume: &str, hours_ago: u64) -> Snapshot {
         volume: volume.parse().unwrap(),
         at: seconds_ago(hours_ago * 3_600),
         bytes: 40 << 20,
-        added: 1 << 20,
-        resized: Vec::new(),
-        copied: CopyConsistency::Frozen,
+        added_bytes: 1 << 20,
+        resized_files: Vec::new(),
+        consistency: CopyConsistency::Frozen,
         reason: None,
         origin: None,
     }

@@ -1,5 +1,7 @@
 //! The TLS configuration of both sides. It allows only TLS 1.3. Resumption is disabled because a resumed session would
 //! skip the certificates, and 0-RTT because its data can be replayed.
+//!
+//! A *plane* is one of the four application protocols (peer, agent, client, mesh), selected by ALPN.
 
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;

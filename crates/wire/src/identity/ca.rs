@@ -23,7 +23,7 @@ const CA_LIFETIME: Duration = Duration::from_secs(10 * 365 * 24 * 60 * 60);
 
 /// The lifetime of a node certificate. It is short because there is no revocation list: an expired certificate is valid
 /// only for its own renewal by a member.
-pub const NODE_CERTIFICATE_LIFE: Duration = Duration::from_secs(7 * 24 * 60 * 60);
+pub const NODE_CERTIFICATE_LIFETIME: Duration = Duration::from_secs(7 * 24 * 60 * 60);
 
 /// Certificates are backdated by this much, so that they are valid on a node whose clock is behind.
 const CLOCK_BEHIND_MAX: Duration = Duration::from_secs(60 * 60);
@@ -135,7 +135,7 @@ impl CertificateAuthority {
         now: Timestamp,
     ) -> Result<IssuedCertificate, CertificateAuthorityError> {
         let usages = [ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
-        self.issue(request, &Peer::Node { node, raft }, &usages, NODE_CERTIFICATE_LIFE, now)
+        self.issue(request, &Peer::Node { node, raft }, &usages, NODE_CERTIFICATE_LIFETIME, now)
     }
 
     /// Issues a certificate for this user token with the request's key. It expires no later than the token.
@@ -155,7 +155,7 @@ impl CertificateAuthority {
         let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).expect("the operating system gives random bytes");
         let names: Vec<_> = names.iter().filter_map(|name| subject_alt_name(name)).collect();
         let params =
-            leaf_params("orca HTTP API", names, &[ExtendedKeyUsagePurpose::ServerAuth], NODE_CERTIFICATE_LIFE, now);
+            leaf_params("orca HTTP API", names, &[ExtendedKeyUsagePurpose::ServerAuth], NODE_CERTIFICATE_LIFETIME, now);
         let certificate = params.signed_by(&key, &self.issuer).expect("a certificate of fixed form can be written");
         let chain = vec![certificate.der().clone(), self.certificate.clone()];
         ServerCertificate { chain, key: PrivatePkcs8KeyDer::from(key.serialize_der()).into() }

@@ -17,7 +17,7 @@ pub enum PrivateFileError {
     #[error("{} already exists and is not replaced", path.display())]
     Exists { path: PathBuf },
     #[error("{} contains a key, and other users can read it (mode {mode:o}); run: chmod 600 {}", path.display(), path.display())]
-    Open { path: PathBuf, mode: u32 },
+    ReadableByOthers { path: PathBuf, mode: u32 },
     #[error("{} exceeds the size limit of {max} bytes", path.display())]
     TooLarge { path: PathBuf, max: u64 },
     #[error("cannot read {}", path.display())]
@@ -45,7 +45,7 @@ pub fn read_with_limit(path: &Path, max: u64) -> Result<Zeroizing<Vec<u8>>, Priv
     // Checks the open file, because the path may be replaced in between.
     let mode = file.metadata().map_err(|source| read_error(path, source))?.permissions().mode() & 0o7777;
     if mode & 0o077 != 0 {
-        return Err(PrivateFileError::Open { path: path.to_owned(), mode });
+        return Err(PrivateFileError::ReadableByOthers { path: path.to_owned(), mode });
     }
 
     let mut bytes = Zeroizing::new(Vec::new());

@@ -15,13 +15,13 @@ use super::file::{self, PrivateFileError};
 use super::reset::ResetKey;
 
 /// The HPKE `info` value, which separates these ciphertexts from any other use of HPKE.
-const INFO: &[u8] = b"orca.seal.v1";
+const HPKE_INFO: &[u8] = b"orca.seal.v1";
 
 /// The length of an X25519 public key, and of the prefix that HPKE adds to the ciphertext.
 const PUBLIC_KEY_LENGTH: usize = 32;
 
-const FILE: &str = "sealing.pem";
-const TAG: &str = "ORCA SEALING KEY";
+const KEY_FILE_NAME: &str = "sealing.pem";
+const PEM_TAG: &str = "ORCA SEALING KEY";
 
 #[derive(Debug, thiserror::Error)]
 pub enum SealError {
@@ -42,7 +42,7 @@ pub fn secret_context(cluster: ClusterId, node: NodeId, name: &SecretName) -> St
     format!("orca.goal.v1|{cluster}|{node}|{name}")
 }
 
-/// The encryption context of an edge private key.
+/// The encryption context of one of the HTTP proxy's TLS private keys.
 pub fn key_context(cluster: ClusterId, node: NodeId, name: &KeyName) -> String {
     format!("orca.goal-key.v1|{cluster}|{node}|{name}")
 }
@@ -53,7 +53,7 @@ pub fn seal(recipient: &SealingPublicKey, context: &[u8], plaintext: &[u8]) -> R
         return Err(SealError::PublicKey);
     }
     let (secret, ciphertext) = SUITE
-        .seal(INFO, context, plaintext, &HpkePublicKey(recipient.0.0.clone()))
+        .seal(HPKE_INFO, context, plaintext, &HpkePublicKey(recipient.0.0.clone()))
         .map_err(|_| SealError::PublicKey)?;
     let mut bytes = secret.0;
     bytes.extend_from_slice(&ciphertext);
@@ -74,7 +74,7 @@ impl SealingKey {
 
     /// The file of the key in a node's directory. It may be a symbolic link to a place outside the data directory.
     pub fn file(directory: &Path) -> PathBuf {
-        directory.join(FILE)
+        directory.join(KEY_FILE_NAME)
     }
 
     /// Loads the key from the directory, or generates it on first use.
@@ -108,7 +108,7 @@ impl SealingKey {
         let bytes = &sealed.0.0;
         let (secret, ciphertext) = bytes.split_at_checked(PUBLIC_KEY_LENGTH).ok_or(SealError::Sealed)?;
         SUITE
-            .open(&EncapsulatedSecret(secret.to_vec()), INFO, context, ciphertext, &self.private)
+            .open(&EncapsulatedSecret(secret.to_vec()), HPKE_INFO, context, ciphertext, &self.private)
             .map(Zeroizing::new)
             .map_err(|_| SealError::Sealed)
     }
@@ -117,13 +117,13 @@ impl SealingKey {
     fn to_pem(&self) -> Zeroizing<String> {
         let mut key_bytes = self.private.secret_bytes().to_vec();
         key_bytes.extend_from_slice(&self.public.0.0);
-        Zeroizing::new(pem::encode(&pem::Pem::new(TAG, key_bytes)))
+        Zeroizing::new(pem::encode(&pem::Pem::new(PEM_TAG, key_bytes)))
     }
 
     fn parse(text: &[u8]) -> Option<SealingKey> {
         let block = pem::parse(text).ok()?;
         let (private, public) = block.contents().split_at_checked(block.contents().len() / 2)?;
-        if block.tag() != TAG || public.len() != PUBLIC_KEY_LENGTH || private.len() != public.len() {
+        if block.tag() != PEM_TAG || public.len() != PUBLIC_KEY_LENGTH || private.len() != public.len() {
             return None;
         }
 
@@ -133,8 +133,8 @@ impl SealingKey {
         };
 
         // A mismatched key pair would lose every secret sealed from now on.
-        let sealed = seal(&key.public, TAG.as_bytes(), b"").ok()?;
-        key.open(TAG.as_bytes(), &sealed).ok()?;
+        let sealed = seal(&key.public, PEM_TAG.as_bytes(), b"").ok()?;
+        key.open(PEM_TAG.as_bytes(), &sealed).ok()?;
         Some(key)
     }
 }
@@ -201,7 +201,7 @@ mod tests {
         assert_eq!(first.public(), second.public());
         let sealed = seal(first.public(), b"c", b"x").unwrap();
         assert_eq!(second.open(b"c", &sealed).unwrap().as_slice(), b"x");
-        file::replace(&directory.path().join(FILE), b"nonsense").unwrap();
+        file::replace(&directory.path().join(KEY_FILE_NAME), b"nonsense").unwrap();
         assert!(matches!(SealingKey::load_or_create(directory.path()), Err(SealError::Corrupt { .. })));
     }
 }

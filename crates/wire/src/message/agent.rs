@@ -22,7 +22,7 @@ use crate::identity::IssuedCertificate;
 /// The prefix of the reason with which a server refuses a node that was removed. The node then stops its replicas.
 pub const REMOVED_PREFIX: &str = "this node was removed from the cluster";
 /// The reason with which a server refuses a second machine that has the identity of a connected node.
-pub const CLONED: &str = "this machine is a clone: another one already uses the identity of this node; stop Orca here, \
+pub const CLONE_REFUSAL_REASON: &str = "this machine is a clone: another one already uses the identity of this node; stop Orca here, \
                           delete its data directory, and join it under another name";
 /// The file that a clone writes next to its identity. While it exists, the machine is not a member.
 pub const CLONE_MARKER: &str = "cloned";
@@ -109,7 +109,10 @@ pub struct RestartAck;
 #[serde(rename_all = "snake_case")]
 pub enum RenewResponse {
     Certificate(IssuedCertificate),
-    Failed { failed: String },
+    Failed {
+        #[serde(rename = "failed")]
+        reason: String,
+    },
 }
 
 /// The header that precedes the bytes of a requested module.
@@ -174,7 +177,8 @@ pub enum PastLogs {
     #[serde(rename = "here")]
     Found(BTreeSet<ReplicaId>),
     Failed {
-        failed: String,
+        #[serde(rename = "failed")]
+        reason: String,
     },
 }
 
@@ -185,7 +189,8 @@ pub enum Images {
     #[serde(rename = "here")]
     Found(BTreeMap<String, LocalImage>),
     Failed {
-        failed: String,
+        #[serde(rename = "failed")]
+        reason: String,
     },
 }
 
@@ -198,7 +203,8 @@ pub enum DataPlaneSwitched {
         description: Option<String>,
     },
     Failed {
-        failed: String,
+        #[serde(rename = "failed")]
+        reason: String,
     },
 }
 
@@ -243,7 +249,8 @@ pub enum LogRead {
     Line(LogLine),
     /// The last item, with the reason why the rest of the log cannot be read.
     Failed {
-        failed: String,
+        #[serde(rename = "failed")]
+        reason: String,
     },
 }
 

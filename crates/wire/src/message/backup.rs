@@ -1,4 +1,7 @@
 //! Backup messages: requests from a control node to the node that has a volume, and progress reports.
+//!
+//! A *drill* is a test restore of the newest backup. A restore first writes a *staged* copy next to the volume, and
+//! replaces the volume only after verifying that copy.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -24,7 +27,8 @@ pub struct Access {
     pub secret_key: OpaqueBytes,
     /// This node has written to the repository before, so a missing one is not recreated.
     #[serde(default)]
-    pub expected: bool,
+    #[serde(rename = "expected")]
+    pub repository_must_exist: bool,
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -43,21 +47,25 @@ pub enum BackupTask {
         /// The cluster's name.
         host: String,
         /// How the volumes are kept consistent while they are copied.
-        copied: CopyConsistency,
+        #[serde(rename = "copied")]
+        consistency: CopyConsistency,
         /// The command to run in a replica before the backup.
-        before: Option<(ReplicaId, Vec<String>)>,
+        #[serde(rename = "before")]
+        pre_backup_command: Option<(ReplicaId, Vec<String>)>,
         exclude: Vec<String>,
-        /// The commands of further services that share the volumes.
+        /// The pre-backup commands of the other services that share the volumes.
         #[serde(default, skip_serializing_if = "Vec::is_empty")]
-        more_before: Vec<(ReplicaId, Vec<String>)>,
+        #[serde(rename = "more_before")]
+        other_pre_backup_commands: Vec<(ReplicaId, Vec<String>)>,
         /// The recorded location and lineage of each volume. A volume without a record is in the Docker volume of its
         /// name.
         #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
         sources: BTreeMap<VolumeName, (Location, Lineage)>,
-        /// The longest pause, if it is not the default.
+        /// The longest time for which containers may be paused, if it is not the default.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         pause: Option<Duration>,
     },
+    /// Lists the snapshots in the repository.
     List,
     /// Restores next to the volumes and reads every byte back. Returns a [`BackupStep::Staged`] for each, or discards
     /// all staged data.
@@ -70,22 +78,18 @@ pub enum BackupTask {
         host: String,
     },
     /// Replaces the volumes, which no container uses at this point, with the staged data.
-    Swap {
-        volumes: BTreeSet<VolumeName>,
-    },
+    Swap { volumes: BTreeSet<VolumeName> },
     /// Restores each snapshot into a new copy and verifies it. The response has a [`BackupStep::Staged`] and a
     /// [`BackupStep::StagedLocation`] for each. The next task deletes the copies unless it is [`BackupTask::Commit`]. This task
     /// and the next two require cluster version 2.
-    StageCopies {
-        copies: BTreeMap<VolumeName, StagedCopyRequest>,
-    },
-    /// Keeps the staged copies. Those with a current location exchange their content with it.
-    Commit {
-        copies: Vec<(Location, Option<Location>)>,
-    },
+    StageCopies { copies: BTreeMap<VolumeName, StagedCopyRequest> },
+    /// Keeps the staged copies. Each pair is a staged copy and, for an in-place restore, the volume's current location,
+    /// with which it exchanges its content.
+    Commit { copies: Vec<(Location, Option<Location>)> },
     /// Restores these snapshots temporarily and runs the check command. The response has a [`BackupStep::Drilled`] for
     /// each.
-    DrillSet {
+    #[serde(rename = "drill_set")]
+    DrillSnapshots {
         snapshots: BTreeMap<VolumeName, String>,
         command: Option<Box<Check>>,
         /// Also read the whole repository.
@@ -118,9 +122,7 @@ pub enum BackupTask {
         bytes: u64,
     },
     /// The response is this backup's file as raw bytes. A message follows only if the file is incomplete.
-    ReadState {
-        id: String,
-    },
+    ReadState { id: String },
 }
 
 /// The source and the target of one staged copy.
@@ -132,8 +134,10 @@ pub struct StagedCopyRequest {
     pub location: Location,
     /// Whether that location has the current data on this node.
     pub in_place: bool,
-    /// The record names another node, so the new copy can have the volume's plain name.
-    pub is_elsewhere: bool,
+    /// The cluster state locates the volume on another node, so its default Docker volume name is free on this one, and
+    /// the new copy can use it.
+    #[serde(rename = "is_elsewhere")]
+    pub is_recorded_on_other_node: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -149,7 +153,8 @@ pub enum BackupStep {
     Progress {
         volume: VolumeName,
         done: u64,
-        of: u64,
+        #[serde(rename = "of")]
+        total: u64,
     },
     #[serde(rename = "made")]
     Created(Snapshot),

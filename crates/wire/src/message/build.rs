@@ -5,8 +5,9 @@
 //!   leader:               Started, Missing                Log ... Done
 //! ```
 //!
-//! The leader skips to `Done` if the cluster has the image. For a repository, it has the files itself. The contents of
-//! the missing files are raw bytes without separators, because the manifest has their sizes.
+//! The leader skips to `Done` if the cluster has the image. If the source is a Git repository, the leader checks it
+//! out, and the client sends no files. The contents of the missing files are raw bytes without separators, because the
+//! manifest has their sizes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;

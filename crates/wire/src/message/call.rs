@@ -435,7 +435,7 @@ requests! {
         routing: Routing::LeaderOrStale,
         version: Requirement::NONE,
     }
-    // It needs a join token, which has no role.
+    // `Join` is authenticated by a join token, which has no role and therefore no permissions.
     Join(join: Box<client::Join>) => {
         response: JoinResponse,
         permissions: [],

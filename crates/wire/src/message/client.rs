@@ -2,6 +2,9 @@
 //!
 //! Each request has its own stream. Most receive one [`Response`]. The others receive a stream of their own message type,
 //! or [`Response::Refused`]. [`call`](super::call) declares the response type and the permissions of each request.
+//!
+//! An *attempt* is one run of a job or a one-off command. A *receipt* is the record of a finished rollout. A *drill* is
+//! a test restore of the newest backup.
 
 use std::collections::BTreeMap;
 
@@ -223,7 +226,7 @@ pub enum Request {
     ReadStateBackup {
         backup: Option<String>,
     },
-    /// The certificates of the edge.
+    /// Lists the TLS certificates of the HTTP proxy.
     Certificates,
     /// Orders a host's certificate now. Without a host, retries all certificates whose last order failed.
     RetryCertificates {
@@ -321,8 +324,8 @@ pub struct Deploy {
     /// Accepts that services start without their data. An older server ignores it, and accepts that anyway.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub allow_empty_volumes: bool,
-    /// The services that are in the files but not in `project`; none of them has a writable mount. An older CLI omits any
-    /// settled service without listing it here, after a plan of all services.
+    /// The services that are in the files but not in `project`; none of them has a writable mount. An older CLI omits
+    /// any unchanged service without listing it here, after a plan of all services.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub omitted: Option<std::collections::BTreeSet<Label>>,
 }
@@ -388,7 +391,7 @@ pub struct Exec {
 /// Where the output of an attempt continues after a lost connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Resume {
-    /// The state no longer has the node of an attempt that has finished.
+    /// The node that ran the attempt. The cluster state no longer records it once the attempt has finished.
     pub node: NodeId,
     /// The bytes received so far, of both streams together.
     pub offset: u64,
@@ -681,7 +684,8 @@ pub struct Ask {
     pub question: String,
     /// The conversation that this question continues. Its evidence is reused.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub before: Option<Conversation>,
+    #[serde(rename = "before")]
+    pub conversation: Option<Conversation>,
     /// Do not use the language model, even if one is configured.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub without_model: bool,
@@ -706,7 +710,8 @@ pub struct AskResponse {
     pub explanation: Option<ModelExplanation>,
     /// Why the configured language model gave no explanation.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub model_failed: Option<String>,
+    #[serde(rename = "model_failed")]
+    pub model_error: Option<String>,
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -741,7 +746,8 @@ pub struct Generated {
     pub model: Option<String>,
     /// Why the configured language model did not write the file.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub model_failed: Option<String>,
+    #[serde(rename = "model_failed")]
+    pub model_error: Option<String>,
 }
 
 /// The status of the watched services. It is sent immediately, and again whenever it changes.
@@ -850,7 +856,7 @@ impl WebhookInfo {
     /// count.
     pub fn is_deploying(&self) -> bool {
         let is_repository_unreadable = matches!(self.target, WebhookTarget::Infra { .. })
-            && self.last.as_ref().is_some_and(|last| last.ending == PushOutcome::Failed && last.commit.is_none());
+            && self.last.as_ref().is_some_and(|last| last.status == PushOutcome::Failed && last.commit.is_none());
         self.busy && !is_repository_unreadable
     }
 
@@ -873,9 +879,11 @@ pub struct PreviewInfo {
     /// The name of the preview's own project.
     pub project: Label,
     /// When the preview expires, in wall-clock time.
-    pub ends: Timestamp,
+    #[serde(rename = "ends")]
+    pub expires_at: Timestamp,
     /// Whether the preview is being removed.
-    pub ending: bool,
+    #[serde(rename = "ending")]
+    pub is_being_removed: bool,
     /// The domains of the preview's services.
     pub hosts: Vec<String>,
 }
@@ -911,8 +919,8 @@ pub(super) mod tests {
             pinned_by: Vec::new(),
             autoscale: None,
             outdated_secrets: Vec::new(),
-            why: None,
-            recent: Window::default(),
+            diagnosis: None,
+            recent_traffic: Window::default(),
             last_receipt: None,
         }
     }

@@ -48,7 +48,7 @@ impl Downgrade for Response {
             service.downgrade_to_v1();
             diagnosis.iter_mut().for_each(Downgrade::downgrade_to_v1);
         } else if let Response::Webhooks { webhooks } = self {
-            // Any known target would claim that a push deploys something.
+            // Version 1 has no webhooks for preview environments, and any substitute would misdescribe them.
             webhooks.retain(|webhook| !webhook.target.targets_previews());
         }
     }
@@ -90,7 +90,7 @@ impl Downgrade for ServiceStatus {
     }
 
     fn downgrade_to_v1(&mut self) {
-        // The diagnosis names the volume.
+        // Version 1 has no equivalent of these wait reasons. The service's diagnosis still explains the wait.
         self.waiting
             .retain(|waiting| !matches!(waiting, WaitReason::ForVolume { .. } | WaitReason::ForImageCopy { .. }));
         for waiting in &mut self.waiting {
@@ -105,7 +105,7 @@ impl Downgrade for ServiceStatus {
             .iter_mut()
             .filter_map(|replica| replica.current_error.as_mut())
             .for_each(Downgrade::downgrade_to_v1);
-        self.why.iter_mut().for_each(Downgrade::downgrade_to_v1);
+        self.diagnosis.iter_mut().for_each(Downgrade::downgrade_to_v1);
     }
 }
 
@@ -187,12 +187,14 @@ mod tests {
         ];
 
         let cause = "its volume is gone".to_owned();
-        db.why = Some(Diagnosis { code: Code::VolumeMissing, cause, evidence: Vec::new(), fix: None, replica: None });
+        db.diagnosis =
+            Some(Diagnosis { code: Code::VolumeMissing, cause, evidence: Vec::new(), fix: None, replica: None });
 
         let events = [EventKind::VolumeMissing, EventKind::BackupWarning, EventKind::Rebalanced, EventKind::Deployed]
             .map(|kind| event(kind, at))
             .to_vec();
-        let response = Response::Why { diagnosis: db.why.clone(), service: Box::new(db.clone()), checks: Vec::new() };
+        let response =
+            Response::Why { diagnosis: db.diagnosis.clone(), service: Box::new(db.clone()), checks: Vec::new() };
         let progress = Progress { generation: Generation(1), at, services: vec![db], events, removed: None };
         assert_eq!(progress.clone().for_client(ClusterVersion::V2), progress);
 

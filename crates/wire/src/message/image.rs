@@ -22,9 +22,12 @@ pub const TRANSFER_IDLE_TIMEOUT: Duration = Duration::from_secs(30 * 60);
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum ImageRpc {
-    /// The node is the sender of the image with this content ID.
-    Send { content: String },
-    /// The node is the receiver, and gives the image this name.
+    /// The node sends the image with this content ID, which identifies an image independently of its name.
+    Send {
+        #[serde(rename = "content")]
+        content_id: String,
+    },
+    /// The node receives an image and tags it with this name.
     Receive { name: Option<String> },
     /// The response is a [`NodeCleanup`].
     Cleanup(Cleanup),
@@ -36,9 +39,10 @@ pub enum ImageMessage {
     Offer(ImageOffer),
     /// Instead of an offer: the sender does not have the image.
     Missing,
-    /// The receiver has the lowest `skip` layers.
+    /// Requests the archive without this many of the lowest layers, which the receiver already has.
     Request {
-        skip: usize,
+        #[serde(rename = "skip")]
+        skipped_layers: usize,
     },
     /// A tar archive follows as raw bytes. Its length is known only if layers are omitted.
     Archive {
@@ -50,26 +54,28 @@ pub enum ImageMessage {
     Failed {
         reason: String,
     },
-    /// To the client of a push: the cluster is copying the image to this node.
+    /// Progress for `orca push`: the cluster is copying the image to this node.
     Copying {
         node: String,
     },
-    /// The last message of a push.
+    /// The last message of `orca push`: these nodes have the image.
     Stored {
         nodes: Vec<String>,
     },
-    /// Encoded like the response of the same name, which any server on the way may send.
+    /// An error. It is encoded like `Response::Refused`, because a server that forwards the request may send that.
     Refused(Box<Refused>),
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ImageOffer {
-    pub content: String,
+    #[serde(rename = "content")]
+    pub content_id: String,
     pub architecture: String,
     /// The digests of the uncompressed layers, lowest first.
     pub layers: Vec<String>,
 }
 
+/// A request to remove a node's unused images.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct Cleanup {
     /// The digests, content IDs and names of the images to keep.
@@ -79,6 +85,7 @@ pub struct Cleanup {
     pub dry_run: bool,
 }
 
+/// The result of a [`Cleanup`] on one node.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeCleanup {
     /// Set by the server.

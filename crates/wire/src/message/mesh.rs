@@ -46,7 +46,8 @@ pub enum ConnectResponse {
     },
 }
 
-/// Sent by the node that accepted a connection, on a stream that it opens. Older releases never accept such a stream.
+/// A notification from the node that accepted a QUIC connection to the node that dialed it. It has its own stream,
+/// which older releases ignore.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Notice {

@@ -18,10 +18,10 @@ pub enum PeerRequest {
     Forward(Box<Forward>),
     /// One exchange of HTTP/1.1 with the leader's API, in bytes, on behalf of a client at this address.
     Http { source: SocketAddr },
-    /// Fetches a module by hex SHA-256. The response is a [`Blob`](super::agent::Blob), then that many raw bytes.
+    /// Fetches a Wasm module by hex SHA-256. The response is a [`Blob`](super::agent::Blob), then that many raw bytes.
     Module { digest: String },
-    /// Fetches this module from the requesting server, unless it is already stored. The response is a
-    /// [`KeepModuleResponse`].
+    /// Asks the receiver to fetch this Wasm module from the sender and store a copy, unless it has one. The response is
+    /// a [`KeepModuleResponse`].
     KeepModule { digest: String },
 }
 
@@ -37,19 +37,19 @@ pub struct Forward {
     pub client_version: ClusterVersion,
 }
 
-/// The response to a forwarded request.
+/// The leader's response to a [`Forward`] request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Forwarded {
-    /// The leader has accepted the request, and waits for the confirmation.
+    /// The leader has accepted the request, and waits for [`Execute`].
     #[serde(rename = "taken")]
     Accepted,
     /// The server is not the leader, and did not execute the request.
     NotLeader,
 }
 
-/// Confirms that this server should execute the request. Until then, it can be sent to another server without running
-/// twice.
+/// Tells the leader to execute a forwarded request. Until then, the request can be sent to another server without
+/// running twice.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Execute;
 
@@ -59,6 +59,7 @@ pub enum KeepModuleResponse {
     #[serde(rename = "here")]
     Stored,
     Failed {
-        failed: String,
+        #[serde(rename = "failed")]
+        reason: String,
     },
 }

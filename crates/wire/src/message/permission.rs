@@ -112,9 +112,10 @@ impl fmt::Display for Verb {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Target<'a> {
     Cluster,
-    /// A project. A preview counts as the project from which it was created.
+    /// A project. A preview environment counts as the project from which it was created.
     Project(&'a Label),
-    /// Any project of this name, for a credential that may outlive a preview.
+    /// A project name, taken literally even if it now names a preview environment. Used for credentials, which remain
+    /// valid after the preview is deleted and its name is reused.
     ProjectName(&'a Label),
     /// The project to which the caller is limited, or the cluster if there is none.
     CallerScope,

@@ -10,9 +10,9 @@ pub struct Refused {
     pub reason: Reason,
     /// Names the affected object and the cause.
     pub message: String,
-    /// The next step.
+    /// What the user can do about the error.
     pub hint: Option<String>,
-    /// Each part of the files that conflicts with the cluster, for a client that has the files and can point into them.
+    /// For a deploy: each setting that conflicts with the cluster's state. The CLI shows its position in service.toml.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[serde(rename = "unfit")]
     pub conflicts: Vec<Refusal>,

@@ -1,4 +1,4 @@
-//! The responses to a [`Seed`](super::volume::Seed) request.
+//! The responses to a [`Seed`](super::volume::Seed) request, which creates a volume with initial content.
 
 use serde::{Deserialize, Serialize};
 
@@ -7,10 +7,10 @@ use super::client::Refused;
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum SeedMessage {
-    /// A client that has the content now sends it, as a node sends a pass of a volume move.
+    /// The volume is being created on this node. A client that uploads the content sends it after this message.
     Started { node: String },
-    /// The volume exists. This is the last message.
+    /// The volume was created with this many bytes of content. This is the last message.
     Done { bytes: u64 },
-    /// Encoded like the response of the same name, which any server on the way may send.
+    /// An error. It is encoded like `Response::Refused`, because a server that forwards the request may send that.
     Refused(Box<Refused>),
 }

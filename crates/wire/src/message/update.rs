@@ -10,7 +10,7 @@ pub enum UpdateRequest {
         node: String,
         rpc: UpdateRpc,
     },
-    /// Adds an event.
+    /// Adds an event to the cluster's event log.
     Record(UpdateEvent),
 }
 
@@ -25,12 +25,14 @@ pub enum UpdateEvent {
 /// The response is one [`UpdateResponse`].
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct UpdateRpc {
-    /// A random number that identifies one run of the command.
-    pub owner: u64,
+    /// A random number that identifies one run of `orca update` as the holder of the node's lease.
+    #[serde(rename = "owner")]
+    pub lease_owner: u64,
     pub operation: UpdateOperation,
 }
 
-/// Each operation can be repeated. All but the first require the node's lease, and renew it.
+/// An idempotent step of an update. A lease on each node keeps concurrent runs of `orca update` apart: every operation
+/// except `Acquire` requires the lease, and renews it.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum UpdateOperation {
@@ -39,15 +41,22 @@ pub enum UpdateOperation {
     Status,
     /// Verifies and unpacks a release. The bytes of the archive follow on the stream.
     Stage {
-        list: String,
+        /// The signed list of release files and their checksums.
+        #[serde(rename = "list")]
+        release_list: String,
         signature: String,
-        file: String,
+        /// The name of the archive in that list.
+        #[serde(rename = "file")]
+        archive_name: String,
     },
+    /// Switches the node to the staged binary.
     Install,
+    /// Confirms that the new binary works, which prevents an automatic rollback.
     Confirm,
     RollBack,
     /// Deletes the files of the update, including the previous binary.
     Finish,
+    /// Releases the lease.
     Release,
 }
 
@@ -58,7 +67,8 @@ pub enum UpdateResponse {
     /// Another run holds the lease.
     Locked,
     Failed {
-        failed: String,
+        #[serde(rename = "failed")]
+        reason: String,
     },
     /// The leader received no response, so the operation may have been performed.
     Unreachable {

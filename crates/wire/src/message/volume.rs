@@ -1,4 +1,7 @@
 //! Messages about volumes: the requests of clients, and the transfer between two nodes that the leader relays.
+//!
+//! A move copies volumes to another node in several passes. The services keep running until the final pass, which
+//! copies the remaining changes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -65,7 +68,7 @@ pub struct NodeVolume {
     pub subpath: String,
 }
 
-/// The node on which a backup is restored, if it is not left to the server.
+/// The node that the user chose for restoring a backup.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct RestoreTarget {
     pub node: String,
@@ -102,7 +105,9 @@ pub struct Moved {
     pub bytes: u64,
     /// The time from the request to stop the services until the request to start them.
     pub stopped_ms: u64,
-    pub index: Generation,
+    // The generation of the cluster state that records the move.
+    #[serde(rename = "index")]
+    pub generation: Generation,
 }
 
 /// A node's part in a move. The response is a stream of [`TransferReply`]s, which ends after a failure.
@@ -111,8 +116,8 @@ pub struct Moved {
 pub enum TransferRpc {
     /// The response is [`TransferReply::Measured`].
     Measure(Vec<Location>),
-    /// Pulls the images of these replicas, checks their host paths, and finds an unused Docker name for each volume
-    /// that is not in its set. Creates no volume. The response is [`TransferReply::Prepared`].
+    /// Pulls the images of these replicas, checks their host paths, and finds for each volume an unused Docker name
+    /// that is not among its listed locations. Creates no volume. The response is [`TransferReply::Prepared`].
     Prepare {
         volumes: BTreeMap<VolumeName, BTreeSet<Location>>,
         replicas: Vec<DesiredReplica>,
@@ -130,13 +135,14 @@ pub enum TransferRpc {
     Receive(Vec<(VolumeName, Location)>),
     /// Looks for Docker volumes with these names. The response is [`TransferReply::Found`].
     Find(BTreeSet<String>),
-    /// The node confirms with [`TransferReply::Progress`] that no container uses this Docker volume, and sends one pass of it.
+    /// Sends this Docker volume as the source of a [`Seed`]. The node first confirms with [`TransferReply::Progress`]
+    /// that no container uses it.
     SendSeed { name: String, subpath: String },
 }
 
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub struct SendPass {
-    /// No container may write to the volumes.
+    /// Whether this is the last pass, during which no container may write to the volumes.
     pub is_final: bool,
 }
 

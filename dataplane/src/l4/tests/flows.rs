@@ -1,4 +1,6 @@
-//! How the programs assign clients to frontends, containers and nodes while the ports change.
+//! How the eBPF programs assign clients to containers and nodes while the exposed ports change. A frontend is the
+//! node's address and port that a client connects to. The program `enter` forwards clients' packets, `guard_and_enter`
+//! also enforces the limits, and `leave` rewrites replies.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -8,7 +10,8 @@ use orca_ebpf::{Flow, Service, UdpFlow, relay};
 
 use super::packet::Packet;
 use super::{
-    ACK, Backend, Exposed, Harness, LOOPBACK, Node, Protocol, SYN, addresses, exposed, harness, harness_with, tcp, udp,
+    ACK, Backend, ExposedPortConfig, Harness, LOOPBACK, Node, Protocol, SYN, addresses, exposed, harness, harness_with,
+    tcp, udp,
 };
 use crate::l4::host_flows::HostFlows;
 use crate::l4::tables::Raw;
@@ -21,9 +24,9 @@ fn container(id: u8, weight: u16) -> Backend {
     Backend { id: id.into(), address: SocketAddr::from(([10, 9, 0, id], 8080)), weight, draining: false }
 }
 
-fn port(protocol: Protocol, backends: Vec<Backend>, node_weight: Option<u16>) -> Exposed {
+fn port(protocol: Protocol, backends: Vec<Backend>, node_weight: Option<u16>) -> ExposedPortConfig {
     let nodes = node_weight.map(|weight| Node { id: 2, address: NODE.into(), weight });
-    Exposed { backends, nodes: nodes.into_iter().collect(), ..exposed(443, protocol) }
+    ExposedPortConfig { backends, nodes: nodes.into_iter().collect(), ..exposed(443, protocol) }
 }
 
 /// Where the first packet of each of 400 clients goes; `None` stands for the host.
@@ -61,7 +64,7 @@ fn a_client_port_can_be_reused_with_another_frontend() {
 }
 
 #[test]
-fn cached_senders_follow_other_frontends_and_removed_containers() {
+fn the_cached_reply_source_is_updated_when_frontends_or_containers_change() {
     let Some(mut harness) = harness_with(LOOPBACK, &[exposed(443, Protocol::Tcp)]) else { return };
 
     assert_eq!(reply_source(&mut harness, CLIENT).unwrap(), FRONTEND);
@@ -78,12 +81,12 @@ fn cached_senders_follow_other_frontends_and_removed_containers() {
 }
 
 #[test]
-fn established_connections_reach_the_container_of_their_syn_on_the_short_path() {
+fn established_connections_reach_the_container_of_their_syn_on_the_fast_path() {
     let ports = [port(Protocol::Tcp, vec![container(2, 1), container(3, 1)], None)];
     let Some(mut harness) = harness_with(LOOPBACK, &ports) else { return };
-    // While the host may have connections, every packet takes the general path.
-    for balanced in harness.contents.services.values() {
-        harness.tables.set_passed_syn(&balanced.service, false).unwrap();
+    // The fast path is used only while no SYN has been passed to the host.
+    for balanced_port in harness.contents.services.values() {
+        harness.tables.set_passed_syn(&balanced_port.service, false).unwrap();
     }
 
     for client in (1000..1064).map(|port| format!("198.51.100.7:{port}")) {
@@ -94,7 +97,7 @@ fn established_connections_reach_the_container_of_their_syn_on_the_short_path() 
     assert_eq!(harness.counts().iter().map(|counts| counts.packets).sum::<u64>(), 2 * 64);
 
     let data = tcp(CLIENT, FRONTEND, ACK);
-    harness.apply(&[Exposed { from: vec!["203.0.113.0/24".parse().unwrap()], ..ports[0].clone() }]);
+    harness.apply(&[ExposedPortConfig { from: vec!["203.0.113.0/24".parse().unwrap()], ..ports[0].clone() }]);
     assert_eq!(harness.verdict("guard_and_enter", &data.bytes()).0, "dropped");
     harness.apply(&ports);
     assert!(harness.forward("guard_and_enter", &data).is_some());
@@ -113,7 +116,7 @@ fn the_checksum_is_valid_if_the_new_address_has_the_same_sum_as_the_old() {
     assert_eq!(source.to_string(), FRONTEND);
 }
 
-fn udp_port(backends: Vec<Backend>) -> [Exposed; 1] {
+fn udp_port(backends: Vec<Backend>) -> [ExposedPortConfig; 1] {
     [port(Protocol::Udp, backends, None)]
 }
 
@@ -164,7 +167,8 @@ fn is_close((actual, expected): (usize, usize)) -> bool {
 #[test]
 fn weights_span_nodes_and_relayed_clients_are_not_divided_again() {
     for protocol in [Protocol::Tcp, Protocol::Udp] {
-        let mut canary = Exposed { spread: true, ..port(protocol, vec![container(2, 20), container(3, 30)], Some(30)) };
+        let mut canary =
+            ExposedPortConfig { spread: true, ..port(protocol, vec![container(2, 20), container(3, 30)], Some(30)) };
         // There is no next hop to this node.
         canary.nodes.push(Node { id: 3, address: [192, 0, 2, 99].into(), weight: 20 });
         let Some(mut harness) = harness_with(LOOPBACK, &[canary]) else { return };

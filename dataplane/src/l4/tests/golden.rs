@@ -1,5 +1,6 @@
 //! Sends every kind of packet to every kind of port. `golden.txt` has the expected results; run the test with
-//! `UPDATE_EXPECT=1` to regenerate it, and review the diff.
+//! `UPDATE_EXPECT=1` to regenerate it, and review the diff. The programs under test are `guard` (XDP) and
+//! `guard_and_enter` (tc).
 
 use std::fmt::Write as _;
 
@@ -8,18 +9,21 @@ use expect_test::expect_file;
 use orca_ebpf::gcra;
 
 use super::packet::{Packet, describe, packet_too_big};
-use super::{ACK, Exposed, LOOPBACK, Protocol, SYN, exposed, exposed_on_other_node, harness_with};
+use super::{ACK, ExposedPortConfig, LOOPBACK, Protocol, SYN, exposed, exposed_on_other_node, harness_with};
 
 const FIN: u8 = 1;
 const RST: u8 = 4;
 
-/// Every source exceeds this limit, because all cells are full.
-fn with_rate_limits(exposed: Exposed) -> Exposed {
-    Exposed { packets_per_second: Some(1), connections_per_second: Some(1), ..exposed }
+/// Every source exceeds this limit, because the test fills all cells of the rate limiter's map.
+fn with_rate_limits(exposed: ExposedPortConfig) -> ExposedPortConfig {
+    ExposedPortConfig { packets_per_second: Some(1), connections_per_second: Some(1), ..exposed }
 }
 
-fn with_allow_list(exposed: Exposed) -> Exposed {
-    Exposed { from: ["203.0.113.0/24", "2001:db8:9::/64"].map(|network| network.parse().unwrap()).into(), ..exposed }
+fn with_allow_list(exposed: ExposedPortConfig) -> ExposedPortConfig {
+    ExposedPortConfig {
+        from: ["203.0.113.0/24", "2001:db8:9::/64"].map(|network| network.parse().unwrap()).into(),
+        ..exposed
+    }
 }
 
 #[test]
@@ -31,7 +35,7 @@ fn verdicts_match_the_golden_file() {
             with_rate_limits(exposed(445, protocol)),
             exposed_on_other_node(446, protocol),
             with_allow_list(exposed_on_other_node(447, protocol)),
-            Exposed { backends: Vec::new(), ..exposed(448, protocol) },
+            ExposedPortConfig { backends: Vec::new(), ..exposed(448, protocol) },
         ]
     });
 
@@ -96,7 +100,7 @@ fn packets(is_v4: bool, protocol: Protocol, port: u16, client_port: &mut u16) ->
             Packet::new(protocol, &format!("{peer}:{}", 20_000 + port), &format!("{node}:{port}")).flags(first).bytes(),
         ),
         ("from port 0", Packet::new(protocol, &format!("{client}:0"), &format!("{node}:{port}")).flags(first).bytes()),
-        ("at its last hop", packet(client, node).flags(first).hops(1).bytes()),
+        ("at its last hop", packet(client, node).flags(first).hop_limit(1).bytes()),
         ("cut in its header", packet(client, node).flags(first).bytes()[..transport + 4].to_vec()),
         ("with a VLAN tag", {
             let mut bytes = packet(client, node).flags(first).bytes();
@@ -107,12 +111,12 @@ fn packets(is_v4: bool, protocol: Protocol, port: u16, client_port: &mut u16) ->
 
     if is_v4 {
         packets.extend([
-            ("with IP options", packet(client, node).flags(first).byte(14, 0x46).bytes()),
-            ("first fragment", packet(client, node).flags(first).byte(20, 0x20).bytes()),
-            ("later fragment", packet(client, node).flags(first).byte(21, 8).bytes()),
+            ("with IP options", packet(client, node).flags(first).with_byte(14, 0x46).bytes()),
+            ("first fragment", packet(client, node).flags(first).with_byte(20, 0x20).bytes()),
+            ("later fragment", packet(client, node).flags(first).with_byte(21, 8).bytes()),
         ]);
     } else {
-        packets.push(("with an extension header", packet(client, node).flags(first).byte(20, 0).bytes()));
+        packets.push(("with an extension header", packet(client, node).flags(first).with_byte(20, 0).bytes()));
     }
 
     if is_tcp {

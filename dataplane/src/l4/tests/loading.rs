@@ -7,13 +7,13 @@ use rustix::thread::{CapabilitySet, capabilities, set_capabilities};
 
 use super::relay::enter_network;
 use super::skip;
-use crate::l4::{Config, Kernel, OBJECT, Unavailable, XdpMode};
+use crate::l4::{Config, EbpfBalancer, OBJECT, Unavailable, XdpMode};
 
 /// `r0 = r5`. No program may read that register before writing it.
-const INVALID: [u8; 8] = [0xbf, 0x50, 0, 0, 0, 0, 0, 0];
+const INVALID_INSTRUCTION: [u8; 8] = [0xbf, 0x50, 0, 0, 0, 0, 0, 0];
 
-/// Loads an object for a tap device in a network namespace of this thread, and returns the summary.
-fn open(name: &str, object: &[u8], without: CapabilitySet) -> Result<String, Unavailable> {
+/// Loads an eBPF object for a tap device in a new network namespace. Returns the description of the attached hooks.
+fn open(name: &str, object: &[u8], dropped_capabilities: CapabilitySet) -> Result<String, Unavailable> {
     enter_network();
     assert!(Command::new("ip").args(["tuntap", "add", "dev", "tap0", "mode", "tap"]).status().unwrap().success());
     let pins = format!("/sys/fs/bpf/orca-loading-{}-{name}", std::process::id()).into();
@@ -22,13 +22,13 @@ fn open(name: &str, object: &[u8], without: CapabilitySet) -> Result<String, Una
     // Capabilities belong to a thread.
     let all = capabilities(None).unwrap();
     let mut reduced = all;
-    reduced.effective.remove(without);
+    reduced.effective.remove(dropped_capabilities);
     set_capabilities(None, reduced).unwrap();
 
-    let opened = Kernel::open_object(&config, object);
+    let opened = EbpfBalancer::open_object(&config, object);
     set_capabilities(None, all).unwrap();
-    Kernel::remove(&config.pins).unwrap();
-    opened.map(|kernel| kernel.summary())
+    EbpfBalancer::remove(&config.pins).unwrap();
+    opened.map(|balancer| balancer.summary())
 }
 
 /// The object with an invalid first instruction in one program.
@@ -37,7 +37,7 @@ fn with_invalid_instruction(program: &str) -> Vec<u8> {
     let symbol = file.symbol_by_name(program).unwrap();
     let (section, _) = file.section_by_index(symbol.section_index().unwrap()).unwrap().file_range().unwrap();
     let mut changed = OBJECT.to_vec();
-    changed[(section + symbol.address()) as usize..][..INVALID.len()].copy_from_slice(&INVALID);
+    changed[(section + symbol.address()) as usize..][..INVALID_INSTRUCTION.len()].copy_from_slice(&INVALID_INSTRUCTION);
     changed
 }
 

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use super::super::Protocol;
 use super::address;
 
-const ETHERNET: usize = 14;
+const ETHERNET_HEADER_BYTES: usize = 14;
 
 #[derive(Debug, Clone)]
 pub struct Packet {
@@ -16,18 +16,28 @@ pub struct Packet {
     payload: usize,
     has_checksum: bool,
     /// The hop limit.
-    hops: u8,
+    hop_limit: u8,
     /// The TCP option for the maximum segment size.
     mss: Option<u16>,
     /// An offset and a byte that is written there in the finished packet.
-    change: Option<(usize, u8)>,
+    byte_override: Option<(usize, u8)>,
 }
 
 impl Packet {
     pub fn new(protocol: Protocol, from: &str, to: &str) -> Packet {
         let from = address(from);
         let to = address(to);
-        Packet { protocol, from, to, flags: 0, payload: 0, has_checksum: true, hops: 64, mss: None, change: None }
+        Packet {
+            protocol,
+            from,
+            to,
+            flags: 0,
+            payload: 0,
+            has_checksum: true,
+            hop_limit: 64,
+            mss: None,
+            byte_override: None,
+        }
     }
 
     pub fn flags(self, flags: u8) -> Packet {
@@ -42,16 +52,16 @@ impl Packet {
         Packet { has_checksum: false, ..self }
     }
 
-    pub fn hops(self, hops: u8) -> Packet {
-        Packet { hops, ..self }
+    pub fn hop_limit(self, hop_limit: u8) -> Packet {
+        Packet { hop_limit, ..self }
     }
 
     pub fn mss(self, mss: u16) -> Packet {
         Packet { mss: Some(mss), ..self }
     }
 
-    pub fn byte(self, offset: usize, value: u8) -> Packet {
-        Packet { change: Some((offset, value)), ..self }
+    pub fn with_byte(self, offset: usize, value: u8) -> Packet {
+        Packet { byte_override: Some((offset, value)), ..self }
     }
 
     pub fn bytes(&self) -> Vec<u8> {
@@ -73,8 +83,8 @@ impl Packet {
             transport[checksum..checksum + 2].copy_from_slice(&sum.to_be_bytes());
         }
 
-        let mut bytes = with_ip(self.from.0, self.to.0, self.protocol.number(), self.hops, &transport);
-        if let Some((offset, value)) = self.change {
+        let mut bytes = with_ip(self.from.0, self.to.0, self.protocol.number(), self.hop_limit, &transport);
+        if let Some((offset, value)) = self.byte_override {
             bytes[offset] = value;
         }
         bytes
@@ -87,20 +97,20 @@ impl Packet {
         let to = self.to.0;
         let protocol = self.protocol.number();
         let whole = self.bytes();
-        let transport = &whole[ETHERNET + if from.is_ipv4() { 20 } else { 40 }..];
+        let transport = &whole[ETHERNET_HEADER_BYTES + if from.is_ipv4() { 20 } else { 40 }..];
 
         let fragment = |(number, part): (usize, &[u8])| {
             let offset = (number * SIZE) as u16;
             let more = u16::from((number + 1) * SIZE < transport.len());
             if from.is_ipv6() {
                 let header = [[protocol, 0], (offset | more).to_be_bytes(), [0, 0], id.to_be_bytes()].concat();
-                return with_ip(from, to, 44, self.hops, &[&header[..], part].concat());
+                return with_ip(from, to, 44, self.hop_limit, &[&header[..], part].concat());
             }
 
-            let mut bytes = with_ip(from, to, protocol, self.hops, part);
+            let mut bytes = with_ip(from, to, protocol, self.hop_limit, part);
             bytes[18..22].copy_from_slice(&[id.to_be_bytes(), ((more << 13) | (offset / 8)).to_be_bytes()].concat());
             bytes[24..26].fill(0);
-            let sum = !sum(&[&bytes[ETHERNET..ETHERNET + 20]]);
+            let sum = !sum(&[&bytes[ETHERNET_HEADER_BYTES..ETHERNET_HEADER_BYTES + 20]]);
             bytes[24..26].copy_from_slice(&sum.to_be_bytes());
             bytes
         };
@@ -113,7 +123,7 @@ pub fn reassemble(fragments: &[Vec<u8>]) -> Vec<u8> {
     let mut addresses = Vec::new();
     let mut transport = Vec::new();
     for fragment in fragments {
-        let ip = &fragment[ETHERNET..];
+        let ip = &fragment[ETHERNET_HEADER_BYTES..];
         let is_v4 = ip[0] == 0x45;
         assert!(!is_v4 || sum(&[&ip[..20]]) == 0xffff, "the checksum of the IP header");
         addresses.push(if is_v4 { (ipv4_at(ip, 12), ipv4_at(ip, 16)) } else { (ipv6_at(ip, 8), ipv6_at(ip, 24)) });
@@ -125,15 +135,16 @@ pub fn reassemble(fragments: &[Vec<u8>]) -> Vec<u8> {
     with_ip(addresses[0].0, addresses[0].1, Protocol::Udp.number(), 64, &transport)
 }
 
-fn with_ip(from: IpAddr, to: IpAddr, protocol: u8, hops: u8, payload: &[u8]) -> Vec<u8> {
+fn with_ip(from: IpAddr, to: IpAddr, protocol: u8, hop_limit: u8, payload: &[u8]) -> Vec<u8> {
     let length = payload.len() as u16;
     let (kind, mut ip) = match (from, to) {
         (IpAddr::V4(from), IpAddr::V4(to)) => {
-            let start = [&[0x45, 0], &(20 + length).to_be_bytes()[..], &[0, 0, 0x40, 0, hops, protocol, 0, 0]].concat();
+            let start =
+                [&[0x45, 0], &(20 + length).to_be_bytes()[..], &[0, 0, 0x40, 0, hop_limit, protocol, 0, 0]].concat();
             ([8, 0], [&start[..], &from.octets(), &to.octets()].concat())
         }
         (IpAddr::V6(from), IpAddr::V6(to)) => {
-            let start = [&[0x60, 0, 0, 0], &length.to_be_bytes()[..], &[protocol, hops]].concat();
+            let start = [&[0x60, 0, 0, 0], &length.to_be_bytes()[..], &[protocol, hop_limit]].concat();
             ([0x86, 0xdd], [&start[..], &from.octets(), &to.octets()].concat())
         }
         _ => panic!("two versions of IP in one packet"),
@@ -149,7 +160,7 @@ fn with_ip(from: IpAddr, to: IpAddr, protocol: u8, hops: u8, payload: &[u8]) -> 
 pub fn packet_too_big(router: &str, packet: &Packet) -> Vec<u8> {
     let router = router.parse::<IpAddr>().unwrap();
     let node = packet.from.0;
-    let quoted = &packet.bytes()[ETHERNET..];
+    let quoted = &packet.bytes()[ETHERNET_HEADER_BYTES..];
     let (kind, protocol) = if node.is_ipv4() { ([3, 4], 1) } else { ([2, 0], 58) };
     let mut message = [&kind[..], &[0, 0], &[0, 0, 4, 0xff], quoted].concat();
     let pseudo_header = if node.is_ipv4() { Vec::new() } else { pseudo_header(router, node, protocol, message.len()) };
@@ -160,7 +171,7 @@ pub fn packet_too_big(router: &str, packet: &Packet) -> Vec<u8> {
 
 /// The source and destination of a packet, if all its checksums are valid.
 pub fn describe(bytes: &[u8]) -> String {
-    describe_ip(&bytes[ETHERNET..], false)
+    describe_ip(&bytes[ETHERNET_HEADER_BYTES..], false)
 }
 
 /// A quoted packet is truncated, so its TCP or UDP checksum cannot be verified.

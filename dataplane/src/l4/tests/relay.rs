@@ -1,4 +1,5 @@
-//! Connections between a client and another node, packet by packet.
+//! Tests, packet by packet, connections that this node relays between a client and another node. The eBPF programs are
+//! `guard` (XDP), and `enter` and `guard_and_enter` (tc).
 
 use std::fs;
 use std::process::Command;
@@ -16,7 +17,7 @@ const DEVICE: u32 = 9;
 const FIN: u8 = 1;
 const RST: u8 = 4;
 
-/// A node that has only a route to another node.
+/// A node without containers, which relays port 443 to another node.
 fn harness() -> Option<Harness> {
     let harness =
         harness_with(DEVICE, &[Protocol::Tcp, Protocol::Udp].map(|protocol| exposed_on_other_node(443, protocol)))?;
@@ -110,7 +111,7 @@ fn icmp_packet_too_big_reaches_both_ends() {
             ("the client", packet_too_big(router, &tcp(&relay_source, peer, ACK).payload(40))),
             ("the other node", packet_too_big(router, &tcp(node, client, ACK).payload(40))),
         ];
-        // The port is arbitrary.
+        // The relay's source port is arbitrary, so the snapshot has a placeholder.
         text += &harness.run_bytes("enter", packets).replace(relay_source.rsplit_once(':').unwrap().1, "PORT");
     }
     expect![[r#"

@@ -39,7 +39,7 @@ pub struct Users(BTreeMap<String, Arc<str>>);
 pub struct Authenticator {
     limiter: Arc<Limiter>,
     key: hmac::Key,
-    known: Mutex<HashSet<[u8; 32]>>,
+    cached_logins: Mutex<HashSet<[u8; 32]>>,
     queue_slots: Semaphore,
     verifier: Arc<Semaphore>,
 }
@@ -79,7 +79,7 @@ impl Authenticator {
         let key = hmac::Key::new(hmac::HMAC_SHA256, &rand::random::<[u8; 32]>());
         let queue_slots = Semaphore::new(WAITING_MAX);
         let verifier = Arc::new(Semaphore::new(1));
-        Authenticator { limiter, key, known: Mutex::default(), queue_slots, verifier }
+        Authenticator { limiter, key, cached_logins: Mutex::default(), queue_slots, verifier }
     }
 
     /// Whether a client may pass with the `Authorization` that it sent.
@@ -98,8 +98,10 @@ impl Authenticator {
             return Ok(());
         }
 
-        let waits = self.limiter.key("login queue", client);
-        self.limiter.admit(Quota::new(&QUEUEING_LIMIT), waits, Instant::now()).map_err(AuthError::TooManyAttempts)?;
+        let queue_key = self.limiter.key("login queue", client);
+        self.limiter
+            .admit(Quota::new(&QUEUEING_LIMIT), queue_key, Instant::now())
+            .map_err(AuthError::TooManyAttempts)?;
         let _slot = self.queue_slots.try_acquire().map_err(|_| AuthError::Busy)?;
         let permit = Arc::clone(&self.verifier).acquire_owned().await.map_err(|_| AuthError::Busy)?;
         // An earlier request in the queue may have had the same credentials.
@@ -111,11 +113,11 @@ impl Authenticator {
         self.limiter.admit(Quota::new(&VERIFICATION_LIMIT), key, Instant::now()).map_err(AuthError::TooManyAttempts)?;
 
         let is_user = user.is_some();
-        let logins = Arc::clone(self);
+        let authenticator = Arc::clone(self);
         let checked = tokio::task::spawn_blocking(move || {
             let is_valid = verify_password(&password, &hash) && is_user;
             if is_valid {
-                logins.cache_login(login);
+                authenticator.cache_login(login);
             }
             // Held until here even if the client has disconnected.
             drop(permit);
@@ -138,15 +140,15 @@ impl Authenticator {
     }
 
     fn is_cached(&self, login: &[u8; 32]) -> bool {
-        self.known.lock().contains(login)
+        self.cached_logins.lock().contains(login)
     }
 
     fn cache_login(&self, login: [u8; 32]) {
-        let mut known = self.known.lock();
-        if known.len() >= CACHED_LOGINS_MAX {
-            known.clear();
+        let mut cached_logins = self.cached_logins.lock();
+        if cached_logins.len() >= CACHED_LOGINS_MAX {
+            cached_logins.clear();
         }
-        known.insert(login);
+        cached_logins.insert(login);
     }
 }
 
@@ -201,15 +203,15 @@ mod tests {
         format!("{name}:{}", bcrypt::hash_with_salt(password, 4, [7; 16]).unwrap())
     }
 
-    fn logins() -> Arc<Authenticator> {
+    fn authenticator() -> Arc<Authenticator> {
         Arc::new(Authenticator::new(Arc::new(Limiter::new())))
     }
 
     #[tokio::test]
     async fn only_a_matching_name_and_password_pass() {
-        let logins = logins();
+        let authenticator = authenticator();
         let users = users(&[("ann", "one:two"), ("bob", "three")]);
-        let check = async |name, password| logins.check(&users, Some(&field(name, password)), CLIENT).await;
+        let check = async |name, password| authenticator.check(&users, Some(&field(name, password)), CLIENT).await;
         // The second attempt uses the cache.
         for _ in 0..2 {
             assert_eq!(check("ann", "one:two").await, Ok(()));
@@ -218,9 +220,9 @@ mod tests {
             assert_eq!(check("eve", "one:two").await, Err(AuthError::InvalidCredentials));
         }
 
-        assert_eq!(logins.check(&users, None, CLIENT).await, Err(AuthError::InvalidCredentials));
+        assert_eq!(authenticator.check(&users, None, CLIENT).await, Err(AuthError::InvalidCredentials));
         let bearer = HeaderValue::from_static("Bearer YW5uOm9uZTp0d28=");
-        assert_eq!(logins.check(&users, Some(&bearer), CLIENT).await, Err(AuthError::InvalidCredentials));
+        assert_eq!(authenticator.check(&users, Some(&bearer), CLIENT).await, Err(AuthError::InvalidCredentials));
     }
 
     #[tokio::test]
@@ -235,22 +237,22 @@ mod tests {
 
         for hash in hashes {
             let (users, _) = Users::new([format!("ann:{hash}")].iter());
-            assert_eq!(logins().check(&users, Some(&field("ann", "secret")), CLIENT).await, Ok(()), "{hash}");
-            assert!(logins().check(&users, Some(&field("ann", "Secret")), CLIENT).await.is_err());
+            assert_eq!(authenticator().check(&users, Some(&field("ann", "secret")), CLIENT).await, Ok(()), "{hash}");
+            assert!(authenticator().check(&users, Some(&field("ann", "Secret")), CLIENT).await.is_err());
         }
     }
 
     #[tokio::test]
     async fn concurrent_requests_with_the_same_login_cost_one_verification() {
-        let logins = logins();
+        let authenticator = authenticator();
         let users = Arc::new(users(&[("ann", "secret")]));
 
         // Exceeds the verification limit of one client.
         let tasks: Vec<_> = (0..100)
             .map(|_| {
-                let logins = Arc::clone(&logins);
+                let authenticator = Arc::clone(&authenticator);
                 let users = Arc::clone(&users);
-                tokio::spawn(async move { logins.check(&users, Some(&field("ann", "secret")), CLIENT).await })
+                tokio::spawn(async move { authenticator.check(&users, Some(&field("ann", "secret")), CLIENT).await })
             })
             .collect();
 
@@ -261,15 +263,19 @@ mod tests {
 
     #[tokio::test]
     async fn a_guessing_client_is_rate_limited_without_locking_out_others() {
-        let logins = logins();
+        let authenticator = authenticator();
         let users = users(&[("ann", "secret")]);
         let mut denied = Vec::new();
         for guess in 0..40 {
-            denied.extend(logins.check(&users, Some(&field("ann", &guess.to_string())), CLIENT).await.err());
+            denied.extend(authenticator.check(&users, Some(&field("ann", &guess.to_string())), CLIENT).await.err());
         }
         assert!(matches!(denied.last(), Some(AuthError::TooManyAttempts(_))), "{denied:?}");
         let other = "10.0.0.1".parse().unwrap();
-        assert_eq!(logins.check(&users, Some(&field("ann", "secret")), other).await, Ok(()));
-        assert_eq!(logins.check(&users, Some(&field("ann", "secret")), CLIENT).await, Ok(()), "it is known by now");
+        assert_eq!(authenticator.check(&users, Some(&field("ann", "secret")), other).await, Ok(()));
+        assert_eq!(
+            authenticator.check(&users, Some(&field("ann", "secret")), CLIENT).await,
+            Ok(()),
+            "it is known by now"
+        );
     }
 }

@@ -35,9 +35,10 @@ pub enum Refusal {
     NoRoute,
     /// The client's address is not allowed.
     Forbidden,
-    /// The client exceeded a rate limit and may retry after this delay. The policy is the service's, if it has one.
+    /// The client exceeded a rate limit and may retry after this delay. `policy` is the value of the `RateLimit-Policy`
+    /// header, if the limit is the service's own.
     RateLimited {
-        after: Duration,
+        retry_after: Duration,
         policy: Option<HeaderValue>,
     },
     /// The required credentials are missing or invalid.
@@ -54,7 +55,7 @@ pub enum Refusal {
     TlsRequired,
     /// A proxy that is not trusted has forwarded an HTTPS request over HTTP.
     RedirectLoop,
-    /// `orca maintenance on`.
+    /// The operator has put the service into maintenance with `orca maintenance on`.
     Maintenance,
     /// The service that `forward_auth` names does not exist, or belongs to another project and is not `internal`.
     NoAuthService,
@@ -212,8 +213,8 @@ impl Refusal {
             Refusal::AmbiguousPath(problem) => problem.to_string(),
             Refusal::NoRoute => "no service has a route for this host and path".to_owned(),
             Refusal::Forbidden => format!("{service} does not accept requests from your address"),
-            Refusal::RateLimited { after, .. } => {
-                format!("too many requests from your address; try again in {} s", seconds(*after))
+            Refusal::RateLimited { retry_after, .. } => {
+                format!("too many requests from your address; try again in {} s", seconds(*retry_after))
             }
             Refusal::Unauthorized => format!("{service} requires a user name and password"),
             Refusal::LoginBusy => "too many logins are in progress; try again soon".to_owned(),
@@ -279,14 +280,14 @@ impl Refusal {
                     headers.insert(header::WWW_AUTHENTICATE, challenge);
                 }
             }
-            Refusal::RateLimited { after, policy } => {
-                let after = seconds(*after);
-                headers.insert(header::RETRY_AFTER, HeaderValue::from(after));
+            Refusal::RateLimited { retry_after, policy } => {
+                let retry_after = seconds(*retry_after);
+                headers.insert(header::RETRY_AFTER, HeaderValue::from(retry_after));
                 // Follows draft-ietf-httpapi-ratelimit-headers-10. Accepted requests do not need these headers.
                 if let Some(policy) = policy
-                    && let Ok(left) = HeaderValue::try_from(format!("\"requests\";r=0;t={after}"))
+                    && let Ok(remaining_quota) = HeaderValue::try_from(format!("\"requests\";r=0;t={retry_after}"))
                 {
-                    headers.insert("ratelimit", left);
+                    headers.insert("ratelimit", remaining_quota);
                     headers.insert("ratelimit-policy", policy.clone());
                 }
             }
@@ -298,7 +299,8 @@ impl Refusal {
 
     /// Whether a prompt retry may succeed.
     fn is_transient(&self) -> bool {
-        let is_permanent = matches!(self, Refusal::NoBackend(absence) if !absence.may_recover_soon());
+        let is_permanent =
+            matches!(self, Refusal::NoBackend(no_backend_reason) if !no_backend_reason.may_recover_soon());
         self.status() == StatusCode::SERVICE_UNAVAILABLE && !is_permanent
     }
 }
@@ -323,7 +325,7 @@ pub fn page(refusal: &Refusal, service: Option<&ServiceName>, id: &HeaderValue, 
     let title = status.canonical_reason().unwrap_or("error");
     let message = refusal.message(service);
     if let Some(call) = &format.call {
-        let mut response = call.error_response(Code::of(status), &message);
+        let mut response = call.error_response(Code::from_status(status), &message);
         response.headers_mut().insert(X_REQUEST_ID.clone(), id.clone());
         return response;
     }
@@ -368,9 +370,14 @@ pub fn page(refusal: &Refusal, service: Option<&ServiceName>, id: &HeaderValue, 
 }
 
 /// Replaces the body of an HTML [`page`] with the service's own page for this refusal, if it has one.
-pub fn customize(pages: &BTreeMap<String, String>, refusal: &Refusal, method: &Method, page: &mut Response<Body>) {
-    let of_maintenance = pages.get(Edge::MAINTENANCE_PAGE).filter(|_| matches!(refusal, Refusal::Maintenance));
-    let Some(html) = of_maintenance.or_else(|| pages.get(refusal.status().as_str())) else { return };
+pub fn apply_custom_page(
+    pages: &BTreeMap<String, String>,
+    refusal: &Refusal,
+    method: &Method,
+    page: &mut Response<Body>,
+) {
+    let maintenance_page = pages.get(Edge::MAINTENANCE_PAGE).filter(|_| matches!(refusal, Refusal::Maintenance));
+    let Some(html) = maintenance_page.or_else(|| pages.get(refusal.status().as_str())) else { return };
     if !page
         .headers()
         .get(header::CONTENT_TYPE)

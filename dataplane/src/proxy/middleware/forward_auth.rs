@@ -17,7 +17,7 @@ static X_REAL_IP: HeaderName = HeaderName::from_static("x-real-ip");
 
 /// The headers that are not sent to the authorization service. Some describe the body or the requested resource. The
 /// others describe the request, and a trusted proxy may have passed them on from its client.
-static WITHHELD: [HeaderName; 15] = [
+static WITHHELD_HEADERS: [HeaderName; 15] = [
     header::CONTENT_LENGTH,
     header::CONTENT_TYPE,
     header::EXPECT,
@@ -41,7 +41,8 @@ pub struct ForwardAuth {
     pub service: ServiceName,
     /// `None` if the stored path is invalid. No request passes then.
     pub target: Option<Uri>,
-    copied: Vec<HeaderName>,
+    /// The rule's `copy_headers`: the headers that identify the user.
+    identity_headers: Vec<HeaderName>,
 }
 
 /// The request that is to be authorized.
@@ -50,7 +51,7 @@ pub struct OriginalRequest<'a> {
     pub method: &'a Method,
     /// The normalized target.
     pub uri: &'a Uri,
-    /// The address that `allow` and `deny` use.
+    /// The client's address, as the service's `allow` and `deny` lists see it.
     pub client: IpAddr,
     /// See [`ForwardAuth::credentials`].
     pub credentials: HeaderMap,
@@ -61,7 +62,7 @@ impl ForwardAuth {
         ForwardAuth {
             service: auth.service_name(&protected.project),
             target: auth.path.parse().ok(),
-            copied: auth.copy_headers.iter().filter_map(|name| name.parse().ok()).collect(),
+            identity_headers: auth.copy_headers.iter().filter_map(|name| name.parse().ok()).collect(),
         }
     }
 
@@ -69,7 +70,9 @@ impl ForwardAuth {
     /// service needs them, for example to exchange a token.
     pub fn credentials(&self, headers: &HeaderMap) -> HeaderMap {
         let mut credentials = HeaderMap::new();
-        for name in self.copied.iter().filter(|name| **name == header::AUTHORIZATION || **name == header::COOKIE) {
+        for name in
+            self.identity_headers.iter().filter(|name| **name == header::AUTHORIZATION || **name == header::COOKIE)
+        {
             for value in headers.get_all(name) {
                 credentials.append(name.clone(), value.clone());
             }
@@ -79,12 +82,12 @@ impl ForwardAuth {
 
     /// Removes the headers or trailers that only the authorization service may set.
     pub fn remove_identity(&self, headers: &mut HeaderMap) {
-        remove_all_spellings(headers, &self.copied);
+        remove_all_spellings(headers, &self.identity_headers);
     }
 
     /// Copies the user's identity from the response of the authorization service.
     pub fn copy_identity(&self, response: &HeaderMap, request: &mut HeaderMap) {
-        for name in &self.copied {
+        for name in &self.identity_headers {
             for value in response.get_all(name) {
                 request.append(name.clone(), value.clone());
             }
@@ -93,9 +96,9 @@ impl ForwardAuth {
 }
 
 /// Turns a copy of a request's headers into those of its authorization request.
-pub fn describe(headers: &mut HeaderMap, subject: OriginalRequest<'_>) -> Option<()> {
-    let OriginalRequest { method, uri, client, credentials } = subject;
-    remove_all_spellings(headers, &WITHHELD);
+pub fn set_auth_request_headers(headers: &mut HeaderMap, original_request: OriginalRequest<'_>) -> Option<()> {
+    let OriginalRequest { method, uri, client, credentials } = original_request;
+    remove_all_spellings(headers, &WITHHELD_HEADERS);
     headers.extend(credentials);
     // Authorization services read the first address of the list, which a client can write behind a trusted proxy.
     let client = HeaderValue::from_str(&client.to_string()).ok()?;

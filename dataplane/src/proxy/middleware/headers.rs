@@ -4,7 +4,7 @@
 use http::header::{HeaderMap, HeaderName, HeaderValue};
 use orca_model::spec::edge::HeaderRules;
 
-use crate::proxy::protocol::header::{folded, is_framing_or_hop_by_hop, is_set_by_proxy};
+use crate::proxy::protocol::header::{hyphenated, is_framing_or_hop_by_hop, is_set_by_proxy};
 
 /// Header rules, applied in the order of the fields.
 #[derive(Debug, Clone, Default)]
@@ -15,11 +15,11 @@ pub struct FieldRules {
 }
 
 impl FieldRules {
-    pub fn of_request(rules: &HeaderRules) -> FieldRules {
+    pub fn for_request(rules: &HeaderRules) -> FieldRules {
         FieldRules::new(rules, |name| !is_framing_or_hop_by_hop(name) && !is_set_by_proxy(name))
     }
 
-    pub fn of_response(rules: &HeaderRules) -> FieldRules {
+    pub fn for_response(rules: &HeaderRules) -> FieldRules {
         FieldRules::new(rules, |name| !is_framing_or_hop_by_hop(name))
     }
 
@@ -29,7 +29,7 @@ impl FieldRules {
         let set: Vec<_> = rules.set.iter().filter_map(field).collect();
         let mut remove: Vec<_> = rules.remove.iter().filter_map(name).collect();
         // A replica may treat both spellings as the same header.
-        let aliases: Vec<_> = remove.iter().chain(set.iter().map(|(name, _)| name)).filter_map(folded).collect();
+        let aliases: Vec<_> = remove.iter().chain(set.iter().map(|(name, _)| name)).filter_map(hyphenated).collect();
         remove.extend(aliases);
         FieldRules { remove, set, add: rules.add.iter().filter_map(field).collect() }
     }
@@ -47,18 +47,18 @@ impl FieldRules {
     /// Applies the rules to a request. Other spellings of headers with a rule are removed, so that a client cannot
     /// bypass the rule with them.
     pub fn apply_to_request(&self, headers: &mut HeaderMap) {
-        self.strip(headers, |name| folded(name).is_some_and(|name| self.has_rule(&name)));
+        self.strip(headers, |name| hyphenated(name).is_some_and(|name| self.has_rule(&name)));
         self.apply(headers);
     }
 
     /// Whether [`apply_to_request`](FieldRules::apply_to_request) can change fields of this name.
     pub fn affects(&self, name: &HeaderName) -> bool {
-        self.names().any(|ruled| ruled == name) || folded(name).is_some_and(|name| self.has_rule(&name))
+        self.names().any(|rule_name| rule_name == name) || hyphenated(name).is_some_and(|name| self.has_rule(&name))
     }
 
     /// Removes request trailers that have a rule, because many servers merge trailers into the headers.
     pub fn apply_to_trailers(&self, trailers: &mut HeaderMap) {
-        self.strip(trailers, |name| self.has_rule(folded(name).as_ref().unwrap_or(name)));
+        self.strip(trailers, |name| self.has_rule(hyphenated(name).as_ref().unwrap_or(name)));
     }
 
     /// Adds a service's response headers, such as CORS headers, to a page that the proxy generated. The page's own
@@ -83,9 +83,9 @@ impl FieldRules {
         }
     }
 
-    /// Whether there is a rule for a [`folded`] name.
+    /// Whether there is a rule for a name whose punctuation is already replaced by hyphens.
     fn has_rule(&self, name: &HeaderName) -> bool {
-        self.names().any(|ruled| ruled == name || folded(ruled).as_ref() == Some(name))
+        self.names().any(|rule_name| rule_name == name || hyphenated(rule_name).as_ref() == Some(name))
     }
 
     fn names(&self) -> impl Iterator<Item = &HeaderName> {
@@ -107,7 +107,7 @@ pub fn remove_all_spellings(headers: &mut HeaderMap, names: &[HeaderName]) {
 
 /// A name with all punctuation replaced by hyphens.
 fn canonical(name: &HeaderName) -> HeaderName {
-    folded(name).unwrap_or_else(|| name.clone())
+    hyphenated(name).unwrap_or_else(|| name.clone())
 }
 
 #[cfg(test)]
@@ -117,7 +117,7 @@ mod tests {
     fn rules(remove: &[&str], set: &[(&str, &str)], add: &[(&str, &str)]) -> FieldRules {
         let fields = |all: &[(&str, &str)]| all.iter().map(|(k, v)| ((*k).to_owned(), (*v).to_owned())).collect();
         let remove = remove.iter().map(|name| (*name).to_owned()).collect();
-        FieldRules::of_request(&HeaderRules { remove, set: fields(set), add: fields(add) })
+        FieldRules::for_request(&HeaderRules { remove, set: fields(set), add: fields(add) })
     }
 
     fn headers(fields: &[(&str, &str)]) -> HeaderMap {

@@ -11,7 +11,7 @@ use orca_model::spec::edge::{Edge, Tls};
 use crate::proxy::protocol::body::Body;
 use crate::proxy::protocol::header::X_FORWARDED_PROTO;
 
-pub const PORT: u16 = 443;
+pub const DEFAULT_PORT: u16 = 443;
 
 /// The HTTPS policy of a service.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -39,7 +39,7 @@ pub struct TransportSecurity {
     /// Clients trust the certificate of its host.
     pub has_trusted_certificate: bool,
     /// The proxy has an HTTPS listener.
-    pub has_port: bool,
+    pub has_https_listener: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -53,7 +53,8 @@ pub enum HttpsDecision {
 }
 
 impl HttpsPolicy {
-    pub fn of(edge: &Edge) -> HttpsPolicy {
+    /// The policy for a service's proxy settings.
+    pub fn for_edge(edge: &Edge) -> HttpsPolicy {
         let tls = match edge.tls {
             Tls::Off => TlsRequirement::Never,
             Tls::Auto | Tls::Custom { .. } => TlsRequirement::Preferred,
@@ -61,8 +62,8 @@ impl HttpsPolicy {
         HttpsPolicy { tls, hsts: edge.hsts.map(hsts_value) }
     }
 
-    pub fn decide(&self, arrival: TransportSecurity) -> HttpsDecision {
-        let TransportSecurity { is_secure, is_forwarded_https, has_trusted_certificate, has_port } = arrival;
+    pub fn decide(&self, security: TransportSecurity) -> HttpsDecision {
+        let TransportSecurity { is_secure, is_forwarded_https, has_trusted_certificate, has_https_listener } = security;
         match self.tls {
             TlsRequirement::Never if is_secure => HttpsDecision::Misdirected,
             TlsRequirement::Never => HttpsDecision::Pass,
@@ -75,7 +76,7 @@ impl HttpsPolicy {
             TlsRequirement::Preferred | TlsRequirement::Always if is_secure || is_forwarded_https => {
                 HttpsDecision::Pass
             }
-            TlsRequirement::Preferred | TlsRequirement::Always if has_trusted_certificate && has_port => {
+            TlsRequirement::Preferred | TlsRequirement::Always if has_trusted_certificate && has_https_listener => {
                 HttpsDecision::Redirect
             }
             TlsRequirement::Preferred => HttpsDecision::Pass,
@@ -93,7 +94,7 @@ pub fn url(host: &str, port: u16, target: Option<&PathAndQuery>) -> String {
     let path = target.map_or("/", PathAndQuery::as_str);
     let slash = if path.starts_with('/') { "" } else { "/" };
     match port {
-        PORT => format!("https://{host}{slash}{path}"),
+        DEFAULT_PORT => format!("https://{host}{slash}{path}"),
         port => format!("https://{host}:{port}{slash}{path}"),
     }
 }
@@ -119,11 +120,11 @@ mod tests {
         is_secure: false,
         is_forwarded_https: false,
         has_trusted_certificate: true,
-        has_port: true,
+        has_https_listener: true,
     };
 
-    fn decide(edge: &Edge, arrival: TransportSecurity) -> HttpsDecision {
-        HttpsPolicy::of(edge).decide(arrival)
+    fn decide(edge: &Edge, security: TransportSecurity) -> HttpsDecision {
+        HttpsPolicy::for_edge(edge).decide(security)
     }
 
     #[test]
@@ -134,7 +135,7 @@ mod tests {
             decide(&auto, TransportSecurity { has_trusted_certificate: false, ..PLAIN_HTTP }),
             HttpsDecision::Pass
         );
-        assert_eq!(decide(&auto, TransportSecurity { has_port: false, ..PLAIN_HTTP }), HttpsDecision::Pass);
+        assert_eq!(decide(&auto, TransportSecurity { has_https_listener: false, ..PLAIN_HTTP }), HttpsDecision::Pass);
         assert_eq!(decide(&auto, TransportSecurity { is_forwarded_https: true, ..PLAIN_HTTP }), HttpsDecision::Pass);
         let off = Edge { tls: Tls::Off, ..Edge::default() };
         assert_eq!(decide(&off, PLAIN_HTTP), HttpsDecision::Pass);
@@ -151,7 +152,7 @@ mod tests {
             decide(&edge, TransportSecurity { is_forwarded_https: true, ..PLAIN_HTTP }),
             HttpsDecision::PassWithHsts
         );
-        assert_eq!(HttpsPolicy::of(&edge).hsts.unwrap(), "max-age=60");
+        assert_eq!(HttpsPolicy::for_edge(&edge).hsts.unwrap(), "max-age=60");
     }
 
     #[test]

@@ -70,7 +70,7 @@ impl Limiter {
 
     /// The key of a client's allowance; `resource` identifies the limited resource.
     pub fn key(&self, resource: impl Hash, client: IpAddr) -> u64 {
-        self.hasher.hash_one((resource, network(client)))
+        self.hasher.hash_one((resource, client_key(client)))
     }
 
     /// Charges one request to an allowance, or returns the delay until one is available.
@@ -82,30 +82,30 @@ impl Limiter {
     fn admit_at(&self, quota: Quota, key: u64, now: u64) -> Result<(), Duration> {
         self.start_period(now >> (TIME_BITS - 1), now);
         let Bucket(entries) = &self.buckets[key as usize % BUCKETS];
-        let tag = key >> TIME_BITS;
+        let fingerprint = key >> TIME_BITS;
 
         for _ in 0..TRIES_MAX {
-            let mut ahead = 0;
-            let mut least = (u64::MAX, &entries[0], 0);
+            let mut time_ahead = 0;
+            let mut chosen = (u64::MAX, &entries[0], 0);
 
             for slot in entries {
                 let entry = slot.load(Relaxed);
-                let entry_ahead = ahead_of(now, entry);
-                if entry >> TIME_BITS == tag {
-                    (ahead, least) = (entry_ahead, (entry_ahead, slot, entry));
+                let entry_ahead = time_ahead_of(now, entry);
+                if entry >> TIME_BITS == fingerprint {
+                    (time_ahead, chosen) = (entry_ahead, (entry_ahead, slot, entry));
                     break;
                 }
-                if entry_ahead < least.0 {
-                    least = (entry_ahead, slot, entry);
+                if entry_ahead < chosen.0 {
+                    chosen = (entry_ahead, slot, entry);
                 }
             }
 
-            if ahead > quota.burst_tolerance {
-                return Err(Duration::from_micros(ahead - quota.burst_tolerance));
+            if time_ahead > quota.burst_tolerance {
+                return Err(Duration::from_micros(time_ahead - quota.burst_tolerance));
             }
 
-            let (_, slot, before) = least;
-            let after = tag << TIME_BITS | (now + ahead + quota.interval) & TIME_MASK;
+            let (_, slot, before) = chosen;
+            let after = fingerprint << TIME_BITS | (now + time_ahead + quota.interval) & TIME_MASK;
             if slot.compare_exchange_weak(before, after, Relaxed, Relaxed).is_ok() {
                 break;
             }
@@ -127,14 +127,14 @@ impl Limiter {
 }
 
 /// How far an entry's time is in the future; zero if it has passed.
-fn ahead_of(now: u64, entry: u64) -> u64 {
+fn time_ahead_of(now: u64, entry: u64) -> u64 {
     let distance = entry.wrapping_sub(now) & TIME_MASK;
     if distance < HALF_PERIOD { distance } else { 0 }
 }
 
 /// Identifies a client by its IPv4 address, or by the IPv6 /64 that is assigned to a household or machine. No such
 /// prefix collides with the IPv4 encoding used here.
-pub fn network(client: IpAddr) -> u64 {
+pub fn client_key(client: IpAddr) -> u64 {
     match client {
         IpAddr::V4(address) => 0xffff << 32 | u64::from(address.to_bits()),
         IpAddr::V6(address) => (address.to_bits() >> 64) as u64,
@@ -196,7 +196,7 @@ mod tests {
             let Bucket(entries) = &limiter.buckets[key as usize % BUCKETS];
             let found =
                 entries.iter().map(|entry| entry.load(Relaxed)).find(|entry| entry >> TIME_BITS == key >> TIME_BITS);
-            found.is_some_and(|entry| ahead_of(1, entry) > quota.burst_tolerance)
+            found.is_some_and(|entry| time_ahead_of(1, entry) > quota.burst_tolerance)
         };
 
         let refused = (1_000_000..2_000_000).filter(is_refused).count();

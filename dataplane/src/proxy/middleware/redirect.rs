@@ -46,8 +46,8 @@ impl Redirects {
         self.0.iter().find_map(|Redirect { from, to, status }| {
             let rest = match from {
                 RedirectFrom::Host(name) => (host == Some(name)).then_some(path)?,
-                RedirectFrom::Path(only) => {
-                    (only.len() == path.len() && covers(only.as_bytes(), path)).then_some(&b""[..])?
+                RedirectFrom::Path(exact_path) => {
+                    (exact_path.len() == path.len() && covers(exact_path.as_bytes(), path)).then_some(&b""[..])?
                 }
                 RedirectFrom::Prefix(prefix) => without_prefix(prefix, path)?,
             };

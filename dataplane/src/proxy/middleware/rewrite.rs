@@ -26,7 +26,7 @@ pub struct Rewrite {
 pub struct Head {
     pub uri: Uri,
     /// The target as it is sent over a connection, if it is not a valid URI.
-    pub raw: Option<Vec<u8>>,
+    pub raw_target: Option<Vec<u8>>,
     pub headers: HeaderMap,
     original: Option<Original>,
 }
@@ -44,7 +44,7 @@ impl Rewrite {
     pub fn new(strip_prefix: Option<&str>, headers: &HeaderRules) -> Option<Rewrite> {
         let strip_prefix = strip_prefix.filter(|prefix| *prefix != "/").map(str::to_owned);
         let is_used = strip_prefix.is_some() || *headers != HeaderRules::default();
-        is_used.then(|| Rewrite { strip_prefix, fields: FieldRules::of_request(headers) })
+        is_used.then(|| Rewrite { strip_prefix, fields: FieldRules::for_request(headers) })
     }
 
     fn affects(&self, name: &HeaderName) -> bool {
@@ -53,14 +53,14 @@ impl Rewrite {
 }
 
 impl Head {
-    pub fn new(uri: Uri, raw: Option<Vec<u8>>, headers: HeaderMap) -> Head {
-        Head { uri, raw, headers, original: None }
+    pub fn new(uri: Uri, raw_target: Option<Vec<u8>>, headers: HeaderMap) -> Head {
+        Head { uri, raw_target, headers, original: None }
     }
 
     /// The request target as it is sent over a connection.
     pub fn target(&self) -> &[u8] {
-        match &self.raw {
-            Some(raw) => raw.as_slice(),
+        match &self.raw_target {
+            Some(raw_target) => raw_target.as_slice(),
             None => self.uri.path_and_query().map_or("/", |path| path.as_str()).as_bytes(),
         }
     }
@@ -89,8 +89,8 @@ impl Head {
 
     fn revert(&mut self) {
         let Some(Original { rewrite, target, fields }) = self.original.take() else { return };
-        if let Some((uri, raw)) = target {
-            (self.uri, self.raw) = (uri, raw);
+        if let Some((uri, raw_target)) = target {
+            (self.uri, self.raw_target) = (uri, raw_target);
         }
 
         let affected: Vec<HeaderName> = self.headers.keys().filter(|name| rewrite.affects(name)).cloned().collect();
@@ -109,21 +109,21 @@ impl Head {
         let (path, query) = split_query(self.target());
         let rest = without_prefix(prefix, path)?;
         let rest = if rest.is_empty() { &b"/"[..] } else { rest };
-        let (uri, raw) = if self.raw.is_some() {
-            let raw = [rest, query].concat();
-            (escape_target(&raw)?, Some(raw))
+        let (uri, raw_target) = if self.raw_target.is_some() {
+            let raw_target = [rest, query].concat();
+            (escape_target(&raw_target)?, Some(raw_target))
         } else {
             (with_path(&self.uri, rest.to_vec()), None)
         };
 
         // A trusted proxy may have removed a prefix before.
-        let before = self.headers.get(&X_FORWARDED_PREFIX).map_or(&b""[..], HeaderValue::as_bytes);
-        let all = [before.strip_suffix(b"/").unwrap_or(before), prefix.as_bytes()].concat();
-        if let Ok(all) = HeaderValue::from_maybe_shared(all) {
-            self.headers.insert(&X_FORWARDED_PREFIX, all);
+        let earlier_prefix = self.headers.get(&X_FORWARDED_PREFIX).map_or(&b""[..], HeaderValue::as_bytes);
+        let full_prefix = [earlier_prefix.strip_suffix(b"/").unwrap_or(earlier_prefix), prefix.as_bytes()].concat();
+        if let Ok(full_prefix) = HeaderValue::from_maybe_shared(full_prefix) {
+            self.headers.insert(&X_FORWARDED_PREFIX, full_prefix);
         }
 
-        Some((std::mem::replace(&mut self.uri, uri), std::mem::replace(&mut self.raw, raw)))
+        Some((std::mem::replace(&mut self.uri, uri), std::mem::replace(&mut self.raw_target, raw_target)))
     }
 }
 
@@ -149,11 +149,11 @@ mod tests {
 
     use super::*;
 
-    fn head(raw: Option<&[u8]>) -> Head {
+    fn head(raw_target: Option<&[u8]>) -> Head {
         let fields =
             [("x-team", "a"), ("x-team", "b"), ("x_team", "c"), ("x-debug", "1"), ("x-forwarded-prefix", "/x")];
         let fields = fields.map(|(name, value)| (HeaderName::from_static(name), HeaderValue::from_static(value)));
-        Head::new(Uri::from_static("/api/%22?q=1"), raw.map(<[u8]>::to_vec), fields.into_iter().collect())
+        Head::new(Uri::from_static("/api/%22?q=1"), raw_target.map(<[u8]>::to_vec), fields.into_iter().collect())
     }
 
     fn new_field(name: &str) -> BTreeMap<String, String> {
@@ -168,16 +168,19 @@ mod tests {
         let second =
             Rewrite::new(None, &HeaderRules { set: new_field("x-other"), ..HeaderRules::default() }).map(Rc::new);
 
-        for (raw, stripped) in [(None, &b"/%22?q=1"[..]), (Some(&b"/api/\"?q=1"[..]), &b"/\"?q=1"[..])] {
+        for (raw_target, stripped) in [(None, &b"/%22?q=1"[..]), (Some(&b"/api/\"?q=1"[..]), &b"/\"?q=1"[..])] {
             for next in [None, first.as_ref(), second.as_ref()] {
-                let mut retried = head(raw);
-                let mut fresh = head(raw);
+                let mut retried = head(raw_target);
+                let mut fresh = head(raw_target);
                 assert!(retried.rewrite(first.as_ref()));
                 assert_eq!(retried.target(), stripped);
                 assert_eq!(retried.headers["x-forwarded-prefix"], "/x/api");
                 assert!(retried.rewrite(next));
                 assert_eq!(fresh.rewrite(next), next.is_some());
-                assert_eq!((retried.uri, retried.raw, retried.headers), (fresh.uri, fresh.raw, fresh.headers));
+                assert_eq!(
+                    (retried.uri, retried.raw_target, retried.headers),
+                    (fresh.uri, fresh.raw_target, fresh.headers)
+                );
             }
         }
     }

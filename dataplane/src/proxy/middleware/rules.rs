@@ -20,7 +20,7 @@ use orca_model::spec::edge::{Edge, RateLimit};
 
 use super::basic_auth::{AuthError, Authenticator, Users, credentials};
 use super::compress::{self, Coding, Encoder, Encoders};
-use super::error_page::{Refusal, customize};
+use super::error_page::{Refusal, apply_custom_page};
 use super::forward_auth::ForwardAuth;
 use super::headers::{FieldRules, remove_all_spellings};
 use super::rate_limit::{Limiter, Quota};
@@ -37,7 +37,7 @@ static X_FORWARDED_USER: HeaderName = HeaderName::from_static("x-forwarded-user"
 #[derive(Debug)]
 pub struct RuleCompiler {
     limiter: Arc<Limiter>,
-    logins: Arc<Authenticator>,
+    authenticator: Arc<Authenticator>,
     encoders: Encoders,
 }
 
@@ -58,8 +58,8 @@ pub struct Rules {
     pub body_max: Option<u64>,
     /// The request rewrite for all revisions that have no entry in `rewrites`.
     rewrite: Option<Rewrite>,
-    rewrites: BTreeMap<Revision, Option<Rewrite>>,
-    response: FieldRules,
+    revision_overrides: BTreeMap<Revision, Option<Rewrite>>,
+    response_headers: FieldRules,
     encoders: Option<Encoders>,
     sticky: Option<Sticky>,
 }
@@ -98,11 +98,15 @@ pub struct ClientInfo {
 impl RuleCompiler {
     pub fn new() -> RuleCompiler {
         let limiter = Arc::new(Limiter::new());
-        RuleCompiler { logins: Arc::new(Authenticator::new(Arc::clone(&limiter))), limiter, encoders: Encoders::new() }
+        RuleCompiler {
+            authenticator: Arc::new(Authenticator::new(Arc::clone(&limiter))),
+            limiter,
+            encoders: Encoders::new(),
+        }
     }
 
     /// The rules of all services that have any.
-    pub fn read(&self, tables: &Tables, decrypted: &DecryptedSecrets) -> HashMap<ServiceName, Arc<Rules>> {
+    pub fn compile(&self, tables: &Tables, decrypted: &DecryptedSecrets) -> HashMap<ServiceName, Arc<Rules>> {
         let with_rules = tables.services.iter().filter(|(_, upstream)| has_rules(upstream));
         with_rules.map(|(name, upstream)| (name.clone(), Arc::new(self.rules(name, upstream, decrypted)))).collect()
     }
@@ -149,19 +153,20 @@ impl RuleCompiler {
                 service: name.clone(),
                 policy: policy(limit),
             }),
-            login: (!basic_auth.is_empty()).then(|| (users(name, upstream, decrypted), Arc::clone(&self.logins))),
+            login: (!basic_auth.is_empty())
+                .then(|| (users(name, upstream, decrypted), Arc::clone(&self.authenticator))),
             forward_auth: forward_auth.as_deref().map(|auth| ForwardAuth::new(name, auth)),
             allows_preflight: *allow_preflight,
             rewrites_location: *rewrite_location,
             error_pages: error_pages.clone(),
             body_max: max_body.map(|size| size.0),
             rewrite: Rewrite::new(strip_prefix.as_deref(), &headers.request),
-            rewrites: upstream
-                .rewrites
+            revision_overrides: upstream
+                .revision_overrides
                 .iter()
-                .map(|(revision, keys)| (*revision, Rewrite::new(keys.strip_prefix.as_deref(), &keys.headers)))
+                .map(|(revision, rules)| (*revision, Rewrite::new(rules.strip_prefix.as_deref(), &rules.headers)))
                 .collect(),
-            response: FieldRules::of_response(&headers.response),
+            response_headers: FieldRules::for_response(&headers.response),
             encoders: compress.then(|| self.encoders.clone()),
             sticky,
         }
@@ -171,7 +176,8 @@ impl RuleCompiler {
 /// Whether a service has settings that affect requests after they arrive.
 fn has_rules(upstream: &Upstream) -> bool {
     let Edge { protocol, tls, hsts, port_routes, .. } = upstream.edge.clone();
-    !upstream.rewrites.is_empty() || upstream.edge != Edge { protocol, tls, hsts, port_routes, ..Edge::default() }
+    !upstream.revision_overrides.is_empty()
+        || upstream.edge != Edge { protocol, tls, hsts, port_routes, ..Edge::default() }
 }
 
 /// The users who may log in. Unreadable entries grant no access.
@@ -212,7 +218,7 @@ impl Rules {
         let Some(Limit { limiter, quota, service, policy }) = &self.limit else { return Ok(()) };
         limiter
             .admit(*quota, limiter.key(service, client), arrived)
-            .map_err(|after| Refusal::RateLimited { after, policy: Some(policy.clone()) })
+            .map_err(|retry_after| Refusal::RateLimited { retry_after, policy: Some(policy.clone()) })
     }
 
     pub fn requires_login(&self) -> bool {
@@ -237,15 +243,15 @@ impl Rules {
         is_exempt: bool,
         headers: &mut HeaderMap,
     ) -> Result<Option<HeaderValue>, Refusal> {
-        let Some((users, logins)) = &self.login else { return Ok(None) };
+        let Some((users, authenticator)) = &self.login else { return Ok(None) };
         let authorization = headers.remove(header::AUTHORIZATION);
         if is_exempt {
             return Ok(None);
         }
 
-        logins.check(users, authorization.as_ref(), client).await.map_err(|denied| match denied {
+        authenticator.check(users, authorization.as_ref(), client).await.map_err(|denied| match denied {
             AuthError::InvalidCredentials => Refusal::Unauthorized,
-            AuthError::TooManyAttempts(after) => Refusal::RateLimited { after, policy: None },
+            AuthError::TooManyAttempts(retry_after) => Refusal::RateLimited { retry_after, policy: None },
             AuthError::Busy => Refusal::LoginBusy,
         })?;
 
@@ -276,7 +282,7 @@ impl Rules {
 
     /// The changes to requests for replicas of this revision.
     pub fn rewrite(&self, revision: Revision) -> Option<&Rewrite> {
-        self.rewrites.get(&revision).unwrap_or(&self.rewrite).as_ref()
+        self.revision_overrides.get(&revision).unwrap_or(&self.rewrite).as_ref()
     }
 
     /// Extracts the request properties on which the response depends.
@@ -303,18 +309,18 @@ impl Rules {
 
     /// Applies the configured header rules to a response.
     pub fn apply_to_response(&self, headers: &mut HeaderMap) {
-        self.response.apply(headers);
+        self.response_headers.apply(headers);
     }
 
     /// Applies the custom error pages and the header rules to a page that the proxy generated.
     pub fn apply_to_page(&self, refusal: &Refusal, method: &Method, page: &mut Response<Body>) {
-        customize(&self.error_pages, refusal, method, page);
-        self.response.apply_to_page(page.headers_mut());
+        apply_custom_page(&self.error_pages, refusal, method, page);
+        self.response_headers.apply_to_page(page.headers_mut());
     }
 
     /// Adds the configured response headers, such as CORS headers, to a denial from the authorization service.
     pub fn apply_to_denial(&self, headers: &mut HeaderMap) {
-        self.response.apply_to_page(headers);
+        self.response_headers.apply_to_page(headers);
     }
 
     /// Sets the session cookie, unless the client's cookie already identifies this replica.
@@ -366,7 +372,7 @@ impl BodyRules for Rules {
 
     /// Removes the fields from a request's trailers for which any revision has a rule.
     fn filter_trailers(&self, trailers: &mut HeaderMap) {
-        for rewrite in self.rewrites.values().flatten().chain(&self.rewrite) {
+        for rewrite in self.revision_overrides.values().flatten().chain(&self.rewrite) {
             rewrite.fields.apply_to_trailers(trailers);
         }
         self.set_user_header(None, trailers);
@@ -381,8 +387,8 @@ impl Networks {
     }
 
     fn contains(&self, address: IpAddr) -> bool {
-        let after = self.0.partition_point(|network| network.network() <= address);
-        after > 0 && self.0[after - 1].contains(&address)
+        let index = self.0.partition_point(|network| network.network() <= address);
+        index > 0 && self.0[index - 1].contains(&address)
     }
 }
 

@@ -16,11 +16,11 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use http::header::{self, HeaderMap, HeaderValue};
 use orca_model::id::{ReplicaId, ServiceName};
 
-use super::rate_limit::network;
+use super::rate_limit::client_key;
 
 const COOKIE_NAME: &[u8] = b"orca_route=";
 /// The lengths in characters of the service code and the following replica code in a cookie part: 48 and 96 bits.
-const SERVICE_LENGTH: usize = 8;
+const SERVICE_CODE_LENGTH: usize = 8;
 const PART_LENGTH: usize = 24;
 /// Maximum services with separate sessions on one host. Beyond this, the least recently used sessions are reset.
 const PARTS_MAX: usize = 8;
@@ -28,6 +28,7 @@ const PARTS_MAX: usize = 8;
 /// The cookie codes of a service's replicas.
 #[derive(Debug)]
 pub struct Sessions {
+    /// The code that starts this service's part of the cookie.
     service: String,
     replicas: Vec<(ReplicaId, String)>,
 }
@@ -49,7 +50,7 @@ pub enum Affinity {
 
 impl Affinity {
     pub fn for_address(client: IpAddr) -> Affinity {
-        Affinity::Client(network(client))
+        Affinity::Client(client_key(client))
     }
 }
 
@@ -62,8 +63,8 @@ impl Sessions {
             code.truncate(length);
             code
         };
-        let replica = |id: ReplicaId| (id, code(&id.0.to_be_bytes(), PART_LENGTH - SERVICE_LENGTH));
-        Sessions { service: code(b"service", SERVICE_LENGTH), replicas: replicas.map(replica).collect() }
+        let replica = |id: ReplicaId| (id, code(&id.0.to_be_bytes(), PART_LENGTH - SERVICE_CODE_LENGTH));
+        Sessions { service: code(b"service", SERVICE_CODE_LENGTH), replicas: replicas.map(replica).collect() }
     }
 
     /// The affinity of a request's session.
@@ -82,16 +83,17 @@ impl Sessions {
     /// The cookie that binds a client's session to this replica; `request` has the previous cookie.
     pub fn cookie(&self, replica: ReplicaId, request: &HeaderMap, is_secure: bool) -> Option<HeaderValue> {
         let (_, code) = self.replicas.iter().find(|(id, _)| *id == replica)?;
-        let mut others: Vec<&[u8]> = Vec::new();
+        let mut other_parts: Vec<&[u8]> = Vec::new();
 
         for part in parts(request).filter(|part| !part.starts_with(self.service.as_bytes())) {
-            if !others.contains(&part) {
-                others.push(part);
+            if !other_parts.contains(&part) {
+                other_parts.push(part);
             }
         }
 
-        let kept = others.len().saturating_sub(PARTS_MAX - 1);
-        let mut cookie = [COOKIE_NAME, &others[kept..].concat(), self.service.as_bytes(), code.as_bytes()].concat();
+        let first_kept = other_parts.len().saturating_sub(PARTS_MAX - 1);
+        let mut cookie =
+            [COOKIE_NAME, &other_parts[first_kept..].concat(), self.service.as_bytes(), code.as_bytes()].concat();
         cookie.extend_from_slice(b"; Path=/; HttpOnly; SameSite=Lax");
         if is_secure {
             cookie.extend_from_slice(b"; Secure");

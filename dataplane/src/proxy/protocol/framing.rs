@@ -41,7 +41,7 @@ pub struct RawTarget {
     /// The complete original targets, with the number of their request.
     pub targets: Vec<(u64, Vec<u8>)>,
     /// The length of the input.
-    fed: usize,
+    input_length: usize,
 }
 
 /// The placeholder for a target byte that hyper rejects.
@@ -219,8 +219,8 @@ impl Framing {
     /// Consumes received bytes until the parser [pauses](Framing::is_paused), and returns their number. After a
     /// violation, the connection is unusable.
     pub fn feed(&mut self, mut bytes: &[u8]) -> Result<usize, Violation> {
-        let fed = bytes.len();
-        self.raw_targets.fed = fed;
+        let input_length = bytes.len();
+        self.raw_targets.input_length = input_length;
 
         while !bytes.is_empty() && !self.is_paused {
             if self.state != FramingState::Head {
@@ -243,7 +243,7 @@ impl Framing {
             }
         }
 
-        Ok(fed - bytes.len())
+        Ok(input_length - bytes.len())
     }
 
     /// Consumes bytes up to the end of a line, or all of them if the line is incomplete.
@@ -295,7 +295,7 @@ impl Framing {
             && self.head.lines == 0
             && piece.iter().any(|byte| is_rejected_by_hyper(*byte))
         {
-            let start = self.raw_targets.fed - remaining;
+            let start = self.raw_targets.input_length - remaining;
             self.raw_targets.ranges.push(start..start + piece.len());
         }
     }
@@ -512,8 +512,8 @@ fn has_control(bytes: &[u8]) -> bool {
     // highest bit, and 0x7f bytes are zero after the XOR.
     let control_bits = |eight: &[u8; 8]| {
         let word = u64::from_le_bytes(*eight);
-        let deleted = word ^ (ONES * 0x7f);
-        (word.wrapping_sub(ONES * 0x20) & !word & HIGH) | (deleted.wrapping_sub(ONES) & !deleted & HIGH)
+        let xor_with_del = word ^ (ONES * 0x7f);
+        (word.wrapping_sub(ONES * 0x20) & !word & HIGH) | (xor_with_del.wrapping_sub(ONES) & !xor_with_del & HIGH)
     };
 
     let (chunks, _) = bytes.as_chunks::<8>();

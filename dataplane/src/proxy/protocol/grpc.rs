@@ -42,7 +42,7 @@ pub enum Code {
 impl Code {
     /// Follows `doc/http-grpc-status-mapping.md` of the gRPC project, which its clients apply to non-gRPC responses.
     /// Three statuses get more specific codes, because `Unavailable` prompts a retry that would not help.
-    pub fn of(status: StatusCode) -> Code {
+    pub fn from_status(status: StatusCode) -> Code {
         match status {
             StatusCode::GATEWAY_TIMEOUT => Code::DeadlineExceeded,
             StatusCode::TOO_MANY_REQUESTS | StatusCode::PAYLOAD_TOO_LARGE => Code::ResourceExhausted,
@@ -58,7 +58,7 @@ impl Code {
 
 impl Call {
     /// Returns `None` if the request is not a gRPC call.
-    pub fn of(headers: &HeaderMap) -> Option<Call> {
+    pub fn from_headers(headers: &HeaderMap) -> Option<Call> {
         let content_type = headers.get(header::CONTENT_TYPE)?;
         let rest = content_type.as_bytes().strip_prefix(b"application/grpc")?;
         // Also `+proto` and `-web`; not `application/grpcsomething`.
@@ -79,9 +79,9 @@ impl Call {
 }
 
 /// The HTTP status to record when a replica reports a server-side failure in its trailers or headers. The codes follow
-/// OpenTelemetry's conventions for gRPC servers, except UNIMPLEMENTED, which any client can trigger. Without this, a
-/// receipt or a canary would see only successes.
-pub fn failure(headers: &HeaderMap) -> Option<StatusCode> {
+/// OpenTelemetry's conventions for gRPC servers, except UNIMPLEMENTED, which any client can trigger. Without this, the
+/// error rates of rollouts and canaries would count every gRPC call as a success.
+pub fn failure_status(headers: &HeaderMap) -> Option<StatusCode> {
     const UNKNOWN: &[u8] = b"2";
     const DEADLINE_EXCEEDED: &[u8] = b"4";
     const INTERNAL: &[u8] = b"13";
@@ -134,7 +134,7 @@ mod tests {
     fn call(fields: &[(&'static str, &'static str)]) -> Option<Call> {
         let fields =
             fields.iter().map(|(name, value)| (HeaderName::from_static(name), HeaderValue::from_static(value)));
-        Call::of(&fields.collect())
+        Call::from_headers(&fields.collect())
     }
 
     #[test]
@@ -169,7 +169,7 @@ mod tests {
     #[test]
     fn a_failure_is_a_header_without_a_body() {
         let call = call(&[("content-type", "application/grpc+proto")]).expect("it is a call");
-        let response = call.error_response(Code::of(StatusCode::SERVICE_UNAVAILABLE), "100 %, für shop/web\n");
+        let response = call.error_response(Code::from_status(StatusCode::SERVICE_UNAVAILABLE), "100 %, für shop/web\n");
         assert_eq!(response.status(), StatusCode::OK);
         assert!(http_body::Body::is_end_stream(response.body()));
         let header_value = |name: &str| response.headers()[name].to_str().expect("ASCII").to_owned();

@@ -44,12 +44,12 @@ impl HopHeaderSet {
     const SUSPECT: HopHeaderSet = HopHeaderSet(1 << 15);
 
     /// Finds the hop-by-hop headers. The bits are in the order of [`HOP_BY_HOP`].
-    fn of(headers: &HeaderMap) -> HopHeaderSet {
+    fn from_headers(headers: &HeaderMap) -> HopHeaderSet {
         HopHeaderSet(headers.keys().fold(0, |found, name| found | HopHeaderSet::name(name.as_str()).0))
     }
 
-    /// Like `of`, and also detects suspect names.
-    fn of_request(headers: &HeaderMap) -> HopHeaderSet {
+    /// Like `from_headers`, and also detects suspect names.
+    fn for_request(headers: &HeaderMap) -> HopHeaderSet {
         HopHeaderSet(headers.keys().map(HeaderName::as_str).fold(0, |found, name| {
             found | HopHeaderSet::name(name).0 | if is_suspect(name) { HopHeaderSet::SUSPECT.0 } else { 0 }
         }))
@@ -74,10 +74,10 @@ impl HopHeaderSet {
     }
 
     fn remove(self, headers: &mut HeaderMap) {
-        let mut left = self.0 & !HopHeaderSet::SUSPECT.0;
-        while left != 0 {
-            headers.remove(&HOP_BY_HOP[left.trailing_zeros() as usize]);
-            left &= left - 1;
+        let mut remaining_bits = self.0 & !HopHeaderSet::SUSPECT.0;
+        while remaining_bits != 0 {
+            headers.remove(&HOP_BY_HOP[remaining_bits.trailing_zeros() as usize]);
+            remaining_bits &= remaining_bits - 1;
         }
     }
 }
@@ -101,8 +101,8 @@ fn has_other_separator(name: &str) -> bool {
     name.bytes().any(|byte| !byte.is_ascii_alphanumeric() && byte != b'-')
 }
 
-/// A name as replicas may see it, if that differs.
-pub fn folded(name: &HeaderName) -> Option<HeaderName> {
+/// The name with all punctuation replaced by hyphens, as replicas may see it. `None` if that changes nothing.
+pub fn hyphenated(name: &HeaderName) -> Option<HeaderName> {
     let name = name.as_str();
     if !has_other_separator(name) {
         return None;
@@ -111,52 +111,52 @@ pub fn folded(name: &HeaderName) -> Option<HeaderName> {
     name.replace(|character: char| !character.is_ascii_alphanumeric(), "-").parse().ok()
 }
 
-fn is_forwarding_header(folded: &str) -> bool {
-    match folded.as_bytes() {
-        [b'x', b'-', b'f' | b'o', ..] => FORWARDING_PREFIXES.iter().any(|start| folded.starts_with(start)),
-        [b'f' | b'x' | b't' | b'c', ..] => FORWARDING_HEADERS.contains(&folded),
+fn is_forwarding_header(hyphenated: &str) -> bool {
+    match hyphenated.as_bytes() {
+        [b'x', b'-', b'f' | b'o', ..] => FORWARDING_PREFIXES.iter().any(|start| hyphenated.starts_with(start)),
+        [b'f' | b'x' | b't' | b'c', ..] => FORWARDING_HEADERS.contains(&hyphenated),
         _ => false,
     }
 }
 
 /// Whether a header is reserved for the proxy or is hop-by-hop. A replica might confuse another spelling with it.
-fn is_reserved(folded: &HeaderName) -> bool {
-    *folded == X_REQUEST_ID || *folded == header::CONTENT_LENGTH || HOP_BY_HOP.contains(folded)
+fn is_reserved(hyphenated: &HeaderName) -> bool {
+    *hyphenated == X_REQUEST_ID || *hyphenated == header::CONTENT_LENGTH || HOP_BY_HOP.contains(hyphenated)
 }
 
 /// Whether a field is a framing or hop-by-hop header. A service's header rules cannot change it.
 pub fn is_framing_or_hop_by_hop(name: &HeaderName) -> bool {
-    let folded = folded(name);
-    let name = folded.as_ref().unwrap_or(name);
+    let hyphenated = hyphenated(name);
+    let name = hyphenated.as_ref().unwrap_or(name);
     let framing = [&header::HOST, &header::CONTENT_LENGTH, &header::TRAILER, &header::EXPECT];
     framing.contains(&name) || HOP_BY_HOP.contains(name)
 }
 
 /// Whether the proxy sets this request header itself.
 pub fn is_set_by_proxy(name: &HeaderName) -> bool {
-    let folded = folded(name);
+    let hyphenated = hyphenated(name);
     let set_by_proxy = [&X_FORWARDED_FOR, &X_FORWARDED_PROTO, &X_FORWARDED_HOST, &X_REQUEST_ID];
-    set_by_proxy.contains(&folded.as_ref().unwrap_or(name))
+    set_by_proxy.contains(&hyphenated.as_ref().unwrap_or(name))
 }
 
 /// Removes headers that a client may not set, and headers that a replica could confuse with others in the request.
 fn strip_suspect(headers: &mut HeaderMap, is_trusted: bool) {
     let mut removed: Vec<HeaderName> = Vec::new();
-    // The folded names of headers with other separators, each with its first original name.
+    // The hyphenated names of headers with other separators, each with its first original name.
     let mut seen: Vec<(HeaderName, &HeaderName)> = Vec::new();
 
     for name in headers.keys().filter(|name| is_suspect(name.as_str())) {
-        let Some(folded) = folded(name) else {
+        let Some(hyphenated) = hyphenated(name) else {
             if !is_trusted && is_forwarding_header(name.as_str()) {
                 removed.push(name.clone());
             }
             continue;
         };
 
-        let collision = seen.iter().find(|(other, _)| *other == folded).map(|(_, first)| (*first).clone());
-        let is_taken = headers.contains_key(&folded)
-            || is_reserved(&folded)
-            || (is_forwarding_header(folded.as_str()) && !is_trusted);
+        let collision = seen.iter().find(|(other, _)| *other == hyphenated).map(|(_, first)| (*first).clone());
+        let is_taken = headers.contains_key(&hyphenated)
+            || is_reserved(&hyphenated)
+            || (is_forwarding_header(hyphenated.as_str()) && !is_trusted);
         if is_taken || collision.is_some() {
             removed.push(name.clone());
         }
@@ -164,11 +164,11 @@ fn strip_suspect(headers: &mut HeaderMap, is_trusted: bool) {
         // Both colliding names are removed.
         removed.extend(collision);
         // The proxy sets these headers regardless of the received values.
-        if [&X_FORWARDED_FOR, &X_FORWARDED_PROTO, &X_FORWARDED_HOST].contains(&&folded) {
+        if [&X_FORWARDED_FOR, &X_FORWARDED_PROTO, &X_FORWARDED_HOST].contains(&&hyphenated) {
             removed.push(name.clone());
         }
 
-        seen.push((folded, name));
+        seen.push((hyphenated, name));
     }
 
     for name in removed {
@@ -188,7 +188,7 @@ pub fn strip_trailers(trailers: &mut HeaderMap, is_trusted: bool) {
 
 /// Removes request headers that must not reach the next hop.
 pub fn strip_request(headers: &mut HeaderMap, is_trusted: bool) -> HopByHopInfo {
-    let found = HopHeaderSet::of_request(headers);
+    let found = HopHeaderSet::for_request(headers);
     let mut hop = HopByHopInfo::default();
     if found.has(HopHeaderSet::TE)
         && let Some(te) = headers.get(header::TE)
@@ -213,8 +213,8 @@ pub fn strip_request(headers: &mut HeaderMap, is_trusted: bool) -> HopByHopInfo 
 }
 
 /// Removes the hop-by-hop headers of a message, including those that `Connection` lists.
-pub fn strip(headers: &mut HeaderMap) {
-    let found = HopHeaderSet::of(headers);
+pub fn strip_hop_fields(headers: &mut HeaderMap) {
+    let found = HopHeaderSet::from_headers(headers);
     remove_hop_headers(headers, found);
 }
 
@@ -309,9 +309,13 @@ mod tests {
     #[test]
     fn each_hop_by_hop_field_has_the_bit_of_its_index() {
         for (index, name) in HOP_BY_HOP.iter().enumerate() {
-            assert_eq!(HopHeaderSet::of(&headers(&[(name.as_str(), "x")])), HopHeaderSet(1 << index), "{name}");
+            assert_eq!(
+                HopHeaderSet::from_headers(&headers(&[(name.as_str(), "x")])),
+                HopHeaderSet(1 << index),
+                "{name}"
+            );
         }
-        assert_eq!(HopHeaderSet::of(&headers(&[("accept", "x"), ("connectiom", "x")])), HopHeaderSet(0));
+        assert_eq!(HopHeaderSet::from_headers(&headers(&[("accept", "x"), ("connectiom", "x")])), HopHeaderSet(0));
     }
 
     #[test]
@@ -343,12 +347,12 @@ mod tests {
         ];
 
         for name in claims {
-            for strip in [
+            for strip_hop_fields in [
                 |all: &mut HeaderMap| drop(strip_request(all, false)),
                 |all: &mut HeaderMap| strip_trailers(all, false),
             ] {
                 let mut all = headers(&[("accept", "x"), (name, "6.6.6.6"), ("x_api_key", "1")]);
-                strip(&mut all);
+                strip_hop_fields(&mut all);
                 assert_eq!(names(&all), BTreeSet::from(["accept", "x_api_key"]), "{name}");
             }
         }

@@ -5,9 +5,9 @@ use http::Uri;
 use http::uri::PathAndQuery;
 use percent_encoding::{AsciiSet, percent_encode};
 
-/// Converts a target to origin form: its path and query. hyper has parsed the same target, except for the bytes
-/// replaced by placeholders.
-pub fn in_origin_form(target: &[u8]) -> Vec<u8> {
+/// Converts the raw bytes of a request target to origin form: its path and query. The target's syntax must already have
+/// been validated.
+pub fn raw_origin_form(target: &[u8]) -> Vec<u8> {
     let end = target.iter().position(|byte| *byte == b'#').unwrap_or(target.len());
     let target = &target[..end];
     let Some(scheme) = target.windows(3).position(|bytes| bytes == b"://").filter(|_| target[0] != b'/') else {
@@ -23,7 +23,7 @@ pub fn split_query(target: &[u8]) -> (&[u8], &[u8]) {
     target.split_at(target.iter().position(|byte| *byte == b'?').unwrap_or(target.len()))
 }
 
-/// The target with standard-conforming escapes, as a module receives it.
+/// The target with standard-conforming escapes, as a Wasm module receives it.
 pub fn escape_target(target: &[u8]) -> Option<Uri> {
     const ESCAPED: &AsciiSet = &AsciiSet::EMPTY.add(b'"').add(b'<').add(b'>').add(b'`');
 

@@ -10,36 +10,36 @@ const CLOSE: u8 = 0x88;
 const SERVICE_RESTART: u16 = 1012;
 /// The close code "Going Away", which a departing client sends.
 const GOING_AWAY: u16 = 1001;
-const REASON: &[u8] = b"this replica is being replaced";
+const CLOSE_REASON: &[u8] = b"this replica is being replaced";
 
 /// Two bytes, at most eight of length, four of mask.
 const HEAD_LENGTH_MAX: usize = 14;
 
 /// Tracks the frames in one direction of a WebSocket, across arbitrary reads.
 #[derive(Debug, Clone, Default)]
-pub struct Frames {
+pub struct FrameTracker {
     head: [u8; HEAD_LENGTH_MAX],
     /// Bytes of the frame header received so far.
-    filled: usize,
+    head_bytes_received: usize,
     /// Bytes of the payload that are still to come.
-    payload: u64,
-    closed: bool,
+    payload_remaining: u64,
+    has_close_frame: bool,
 }
 
-impl Frames {
+impl FrameTracker {
     /// Whether a Close frame has started.
     pub fn is_closed(&self) -> bool {
-        self.closed
+        self.has_close_frame
     }
 
     /// Whether a complete Close frame has been received. Later data is meaningless.
     pub fn has_complete_close(&self) -> bool {
-        self.closed && self.is_at_frame_boundary()
+        self.has_close_frame && self.is_at_frame_boundary()
     }
 
     /// Whether the stream is at a frame boundary.
     pub fn is_at_frame_boundary(&self) -> bool {
-        self.filled == 0 && self.payload == 0
+        self.head_bytes_received == 0 && self.payload_remaining == 0
     }
 
     pub fn read(&mut self, mut bytes: &[u8]) {
@@ -60,18 +60,18 @@ impl Frames {
 
     /// Reads one header byte or the available payload. Returns the number of bytes consumed.
     fn consume(&mut self, bytes: &[u8]) -> usize {
-        if self.payload > 0 {
-            let consumed = usize::try_from(self.payload).unwrap_or(usize::MAX).min(bytes.len());
-            self.payload -= consumed as u64;
+        if self.payload_remaining > 0 {
+            let consumed = usize::try_from(self.payload_remaining).unwrap_or(usize::MAX).min(bytes.len());
+            self.payload_remaining -= consumed as u64;
             return consumed;
         }
 
-        self.head[self.filled] = bytes[0];
-        self.filled += 1;
-        if self.filled >= 2 && self.filled == self.head_length() {
-            self.closed = self.head[0] == CLOSE;
-            self.payload = self.payload_length();
-            self.filled = 0;
+        self.head[self.head_bytes_received] = bytes[0];
+        self.head_bytes_received += 1;
+        if self.head_bytes_received >= 2 && self.head_bytes_received == self.head_length() {
+            self.has_close_frame = self.head[0] == CLOSE;
+            self.payload_remaining = self.payload_length();
+            self.head_bytes_received = 0;
         }
         1
     }
@@ -101,9 +101,9 @@ fn read_big_endian(bytes: &[u8]) -> u64 {
 
 /// The Close frame that prompts a client to reconnect.
 pub fn close_to_client() -> Vec<u8> {
-    let mut frame = vec![CLOSE, (2 + REASON.len()) as u8];
+    let mut frame = vec![CLOSE, (2 + CLOSE_REASON.len()) as u8];
     frame.extend(SERVICE_RESTART.to_be_bytes());
-    frame.extend(REASON);
+    frame.extend(CLOSE_REASON);
     frame
 }
 
@@ -148,7 +148,7 @@ mod tests {
             piece in 1_usize..5_000,
         ) {
             let before: Vec<u8> = frames.iter().flat_map(|(opcode, length)| frame(*opcode, *length)).collect();
-            let mut tracker = Frames::default();
+            let mut tracker = FrameTracker::default();
             before.chunks(piece).for_each(|bytes| tracker.read(bytes));
             prop_assert!(!tracker.is_closed() && tracker.is_at_frame_boundary());
             let close = frame(CLOSE, 2);
@@ -169,7 +169,7 @@ mod tests {
             let mut end = 0;
             let mut ends = frames.iter().map(|frame| { end += frame.len(); end });
             let next = if cut == 0 { 0 } else { ends.find(|end| *end >= cut).unwrap_or(0) };
-            let mut tracker = Frames::default();
+            let mut tracker = FrameTracker::default();
             tracker.read(&all[..cut]);
             prop_assert_eq!(tracker.read_rest(&all[cut..]), next - cut);
         }
@@ -177,7 +177,7 @@ mod tests {
         #[test]
         fn generated_close_frames_are_well_formed(mask in any::<[u8; 4]>()) {
             for frame in [close_to_client(), close_to_replica(mask).to_vec()] {
-                let mut tracker = Frames::default();
+                let mut tracker = FrameTracker::default();
                 tracker.read(&frame);
                 prop_assert!(tracker.has_complete_close());
             }
@@ -185,7 +185,7 @@ mod tests {
 
         #[test]
         fn arbitrary_input_does_not_panic(bytes in prop::collection::vec(any::<u8>(), 0..2_000), piece in 1_usize..64) {
-            let mut tracker = Frames::default();
+            let mut tracker = FrameTracker::default();
             bytes.chunks(piece).for_each(|bytes| tracker.read(bytes));
         }
     }

@@ -1,8 +1,8 @@
 //! The backend entry that the workers' routing tables and the shared service table have in common, and the rules by which
 //! it takes part in load balancing.
 //!
-//! The tables differ in how they own replica state: a worker uses `Rc` and no lock, the shared table `Arc` and a mutex. The
-//! entry is generic over that, so the request path has no dynamic dispatch.
+//! The tables differ in how they own replica state: a worker uses `Rc` and no lock, the shared table `Arc` and a mutex.
+//! The entry is generic over that handle, `R`, so the request path has no dynamic dispatch.
 
 use std::io;
 
@@ -22,7 +22,7 @@ pub struct BackendEntry<R, D> {
     pub replica: R,
     pub revision: Revision,
     pub target: Target,
-    /// Not used for a local module.
+    /// Not used for a Wasm module on this node.
     pub protocol: Protocol,
     pub weight: u16,
     /// Data that only one kind of table needs.
@@ -43,7 +43,7 @@ impl<R: ReplicaHandle, D> BackendEntry<R, D> {
         // A node serves its modules to other nodes over HTTP/1.1.
         let protocol = if upstream.module { Protocol::Http1 } else { backend.protocol };
         let revision = backend.revision;
-        let target = Target::of(backend);
+        let target = Target::for_backend(backend);
         let weight = backend.weight;
         BackendEntry { replica, revision, target, protocol, weight, data }
     }
@@ -53,8 +53,8 @@ impl<R: ReplicaHandle, D> BackendEntry<R, D> {
     }
 
     /// The input to load balancing for this kind of traffic.
-    pub fn candidate(&self, usage: TrafficKind, available: bool) -> Candidate {
-        let load = match usage {
+    pub fn candidate(&self, traffic_kind: TrafficKind, available: bool) -> Candidate {
+        let load = match traffic_kind {
             TrafficKind::Request | TrafficKind::Upgraded => self.replica.replica_traffic().load(),
             TrafficKind::Connection | TrafficKind::Flow => self.replica.replica_traffic().l4_load(),
         };

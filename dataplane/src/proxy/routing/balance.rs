@@ -54,20 +54,20 @@ where
         return Some(0);
     }
     let all = (0..count).map(|index| (index, candidate(index)));
-    let some_available = all.clone().any(|(_, c)| c.available);
-    let usable = all.clone().filter(|(_, c)| c.available || !some_available);
+    let some_available = all.clone().any(|(_, entry)| entry.available);
+    let usable = all.clone().filter(|(_, entry)| entry.available || !some_available);
 
     let first = draw(usable.clone(), random[0])?;
     // Outside a canary all weights are 1.
-    let is_canary = all.clone().any(|(_, c)| c.weight > 1);
-    let peers = usable.filter(|(_, c)| !is_canary || c.revision == first.1.revision);
+    let is_canary = all.clone().any(|(_, entry)| entry.weight > 1);
+    let peers = usable.filter(|(_, entry)| !is_canary || entry.revision == first.1.revision);
 
     let (index, _) = match locality {
-        Locality::Ignored => best_of_draws(first, peers, random[1], |c| c.load),
+        Locality::Ignored => best_of_draws(first, peers, random[1], |entry| entry.load),
         // Locality does not decide between revisions, or a rollout could not verify a new replica on another node.
-        Locality::BreaksTie => {
-            best_of_draws(first, peers, random[1], |c| (c.load, c.revision != first.1.revision, c.is_remote))
-        }
+        Locality::BreaksTie => best_of_draws(first, peers, random[1], |entry| {
+            (entry.load, entry.revision != first.1.revision, entry.is_remote)
+        }),
         Locality::Preferred => local_first(peers, random)?,
     };
     Some(index)
@@ -100,8 +100,8 @@ fn local_first(
     // The high bits of the first number have selected the revision.
     let random = random.map(|number| number.wrapping_mul(0x9E37_79B9));
     let best = |is_remote: bool| {
-        let side = peers.clone().filter(move |(_, c)| c.is_remote == is_remote);
-        Some(best_of_draws(draw(side.clone(), random[0])?, side, random[1], |c| c.load))
+        let side = peers.clone().filter(move |(_, entry)| entry.is_remote == is_remote);
+        Some(best_of_draws(draw(side.clone(), random[0])?, side, random[1], |entry| entry.load))
     };
 
     match (best(false), best(true)) {
@@ -116,11 +116,11 @@ fn local_first(
 
 /// Draws one candidate, with a probability proportional to its weight.
 fn draw(mut all: impl Iterator<Item = (usize, Candidate)> + Clone, random: u32) -> Option<(usize, Candidate)> {
-    let total: u64 = all.clone().map(|(_, c)| u64::from(c.weight.max(1))).sum();
+    let total: u64 = all.clone().map(|(_, entry)| u64::from(entry.weight.max(1))).sum();
     // The high half of the product is uniform below `total`.
     let mut point = (u64::from(random) * total) >> 32;
-    all.find(|(_, c)| {
-        let weight = u64::from(c.weight.max(1));
+    all.find(|(_, entry)| {
+        let weight = u64::from(entry.weight.max(1));
         let hit = point < weight;
         point = point.saturating_sub(weight);
         hit
@@ -264,7 +264,7 @@ mod tests {
         fn an_ejected_replica_is_chosen_only_when_all_are_ejected(all in candidates(), random in any::<[u32; 2]>()) {
             for locality in LOCALITIES {
                 let chosen = choose(all.len(), |index| all[index], locality, random).expect("there are candidates");
-                prop_assert!(all[chosen].available || all.iter().all(|c| !c.available));
+                prop_assert!(all[chosen].available || all.iter().all(|entry| !entry.available));
             }
         }
 

@@ -1,5 +1,6 @@
-//! Selects the port of a replica for a request. `port_routes` follow the replica's revision, because only that revision
-//! is known to listen on those ports.
+//! Selects the port of a replica for a request. A service's `port_routes` send some hosts and paths to other ports.
+//! Each replica uses the `port_routes` of its own revision, because only that revision is known to listen on those
+//! ports.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -20,17 +21,22 @@ impl Scope {
     /// The scopes of a service, most specific first. Requests with the same first matching scope match the same
     /// entries in the `port_routes` of every revision.
     pub fn all(upstream: &Upstream) -> Vec<Scope> {
-        let of_others = upstream.rewrites.values().filter_map(|rewrite| rewrite.port_routes.as_ref()).flatten();
-        let routes: Vec<&PortRoute> = upstream.edge.port_routes.iter().chain(of_others).collect();
+        // Revisions other than the service's target revision may have their own port routes.
+        let revision_routes =
+            upstream.revision_overrides.values().filter_map(|rewrite| rewrite.port_routes.as_ref()).flatten();
+        let routes: Vec<&PortRoute> = upstream.edge.port_routes.iter().chain(revision_routes).collect();
         let mut scopes = BTreeSet::new();
 
-        for outer in &routes {
-            // Every entry matches its own scope.
-            let within = routes.iter().filter(|inner| {
-                (inner.domain.is_none() || inner.domain == outer.domain)
-                    && covers(outer.path.as_bytes(), inner.path.as_bytes())
+        for domain_route in &routes {
+            // Combine this route's domain with the path of every route nested in it, including itself.
+            let nested_routes = routes.iter().filter(|path_route| {
+                (path_route.domain.is_none() || path_route.domain == domain_route.domain)
+                    && covers(domain_route.path.as_bytes(), path_route.path.as_bytes())
             });
-            scopes.extend(within.map(|inner| Scope { domain: outer.domain.clone(), path: inner.path.clone() }));
+            scopes.extend(
+                nested_routes
+                    .map(|path_route| Scope { domain: domain_route.domain.clone(), path: path_route.path.clone() }),
+            );
         }
 
         let mut scopes: Vec<Scope> = scopes.into_iter().collect();
@@ -44,10 +50,11 @@ impl Scope {
 
     /// The entry that applies to replicas of this revision; `None` for the service's own port.
     pub fn route<'a>(&self, upstream: &'a Upstream, revision: Revision) -> Option<&'a PortRoute> {
-        let own = upstream.rewrites.get(&revision).and_then(|rewrite| rewrite.port_routes.as_ref());
+        let revision_routes =
+            upstream.revision_overrides.get(&revision).and_then(|rewrite| rewrite.port_routes.as_ref());
         let host = self.domain.as_deref();
         let path = self.path.as_bytes();
-        let mut routes = own.unwrap_or(&upstream.edge.port_routes).iter();
+        let mut routes = revision_routes.unwrap_or(&upstream.edge.port_routes).iter();
         routes.find(|route| is_match(route.domain.as_deref(), &route.path, host, path))
     }
 }

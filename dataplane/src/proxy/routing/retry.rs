@@ -1,7 +1,7 @@
-//! The retry state of one request, for the proxy and for requests that modules send.
+//! The retry state of one request, for the proxy and for requests that Wasm modules send.
 //!
-//! A request tries replicas in rounds. Within a round it avoids the replicas that did not accept it. Busy modules return it
-//! immediately at first; when all of them have done so, it queues at the next one.
+//! A request tries replicas in rounds. Within a round it avoids the replicas that did not accept it. At first, a busy
+//! module declines the request immediately. Once all modules have declined it, it waits in the queue of the next one.
 
 use orca_model::id::ReplicaId;
 
@@ -36,8 +36,8 @@ impl Attempts {
         self.avoided.push(replica);
     }
 
-    /// Records that a module returned the request. If `all_busy`, the request queues at the next module, which is selected
-    /// by weight as if none had been tried.
+    /// Records that a busy module declined the request. If `all_busy`, the request queues at the next module, which is
+    /// selected by weight as if none had been tried.
     pub fn record_returned(&mut self, replica: ReplicaId, all_busy: bool) {
         if all_busy {
             self.all_busy = true;
@@ -47,7 +47,7 @@ impl Attempts {
         }
     }
 
-    /// Starts a new round after the request has been held.
+    /// Starts a new round after the request has waited for a replica.
     pub fn next_round(&mut self) {
         self.avoided.clear();
         self.all_busy = false;

@@ -16,7 +16,7 @@ pub struct Routes<T> {
     exact: HashMap<Box<str>, Paths<T>>,
     /// Keyed by the name after `*.`.
     wildcard: HashMap<Box<str>, Paths<T>>,
-    any: Paths<T>,
+    any_host: Paths<T>,
 }
 
 /// Prefixes of one host, the longest first.
@@ -36,12 +36,12 @@ impl<T> Routes<T> {
     }
 
     pub fn new<'a>(routes: impl IntoIterator<Item = (&'a RouteKey, T)>) -> Routes<T> {
-        let mut all = Routes { exact: HashMap::new(), wildcard: HashMap::new(), any: Paths::default() };
+        let mut all = Routes { exact: HashMap::new(), wildcard: HashMap::new(), any_host: Paths::default() };
         for (RouteKey(route), target) in routes {
             let paths = match &route.host {
                 Host::Exact(name) => all.exact.entry(name.as_str().into()).or_default(),
                 Host::Wildcard(name) => all.wildcard.entry(name.as_str().into()).or_default(),
-                Host::Any => &mut all.any,
+                Host::Any => &mut all.any_host,
             };
             // The route may have been stored with an unresolved path.
             let path = resolve(route.path.as_bytes())
@@ -51,7 +51,7 @@ impl<T> Routes<T> {
 
         let hosts = all.exact.values_mut().chain(all.wildcard.values_mut());
 
-        for paths in hosts.chain(std::iter::once(&mut all.any)) {
+        for paths in hosts.chain(std::iter::once(&mut all.any_host)) {
             paths.0.sort_by_key(|(prefix, _)| std::cmp::Reverse(prefix.len()));
         }
         all
@@ -64,7 +64,7 @@ impl<T> Routes<T> {
     }
 
     fn paths(&self, host: Option<&str>) -> &Paths<T> {
-        let Some(host) = host else { return &self.any };
+        let Some(host) = host else { return &self.any_host };
         if let Some(paths) = self.exact.get(host) {
             return paths;
         }
@@ -78,7 +78,7 @@ impl<T> Routes<T> {
                 rest = parent;
             }
         }
-        &self.any
+        &self.any_host
     }
 }
 
@@ -107,11 +107,11 @@ pub fn host_name(authority: &str) -> Option<Cow<'_, str>> {
     };
 
     let name = name.strip_suffix('.').unwrap_or(name);
-    let mut upper = false;
+    let mut has_uppercase = false;
 
     for byte in name.bytes() {
         match byte {
-            b'A'..=b'Z' => upper = true,
+            b'A'..=b'Z' => has_uppercase = true,
             b'a'..=b'z' | b'0'..=b'9' | b'-' | b'.' | b'_' | b'[' | b']' | b':' => {}
             _ => return None,
         }
@@ -119,7 +119,7 @@ pub fn host_name(authority: &str) -> Option<Cow<'_, str>> {
 
     match name {
         "" => None,
-        _ if upper => Some(Cow::Owned(name.to_ascii_lowercase())),
+        _ if has_uppercase => Some(Cow::Owned(name.to_ascii_lowercase())),
         _ => Some(Cow::Borrowed(name)),
     }
 }
@@ -188,9 +188,9 @@ mod tests {
 
     /// Reference implementation without an index: compares every matching route.
     fn find_by_scan<'a>(keys: &'a [RouteKey], host: &str, path: &str) -> Option<&'a RouteKey> {
-        let claimed = keys.iter().filter_map(|key| rank(key, host)).max()?;
-        let of_host = keys.iter().filter(|key| rank(key, host) == Some(claimed));
-        of_host
+        let best_rank = keys.iter().filter_map(|key| rank(key, host)).max()?;
+        let host_routes = keys.iter().filter(|key| rank(key, host) == Some(best_rank));
+        host_routes
             .filter(|key| {
                 let prefix_segments: Vec<&str> = key.0.path.split('/').filter(|part| !part.is_empty()).collect();
                 let path_segments: Vec<&str> = path.split('/').skip(1).collect();

@@ -75,13 +75,14 @@ struct Api {
 pub struct Service {
     pub name: ServiceName,
     pub backends: Vec<Backend>,
-    pub absence: NoBackendReason,
+    pub no_backend_reason: NoBackendReason,
     pub response_timeout: Duration,
-    /// See [`Upstream::hold`].
+    /// How long a request may wait while the service's replica is being replaced.
     pub hold: Option<Duration>,
     /// The maximum size of a response head in bytes.
     pub response_head_max: usize,
-    pub unserved: Arc<metrics::Cell>,
+    /// The counters of requests that reached no replica.
+    pub unserved: Arc<metrics::CounterSet>,
     /// Additional request rules from the service's file.
     pub rules: Option<Arc<Rules>>,
     pub https: HttpsPolicy,
@@ -108,7 +109,8 @@ pub type Backend = BackendEntry<Rc<Replica>, BackendData>;
 pub struct BackendData {
     /// The request rules of its revision.
     pub rewrite: Option<Rc<Rewrite>>,
-    pub cell: Arc<metrics::Cell>,
+    /// The request counters of its revision.
+    pub counter_set: Arc<metrics::CounterSet>,
 }
 
 /// A worker's state for a replica, kept while the replica is in the tables or serves a request.
@@ -163,7 +165,7 @@ impl Table {
         registry: &MetricsRegistry,
     ) -> Table {
         let mut services = HashMap::with_capacity(tables.services.len());
-        let before: Vec<_> = replicas.0.values().map(|replica| (Rc::clone(replica), replica.target.take())).collect();
+        let previous: Vec<_> = replicas.0.values().map(|replica| (Rc::clone(replica), replica.target.take())).collect();
         let ingress = tables.ingress.clone().unwrap_or_default();
 
         for (name, upstream) in &tables.services {
@@ -184,7 +186,7 @@ impl Table {
             let mut build_service = |scope: Option<Scope>| {
                 let mut backends = Vec::with_capacity(upstream.backends.len());
                 for backend in &upstream.backends {
-                    let target = Target::of(backend);
+                    let target = Target::for_backend(backend);
                     let route = scope.as_ref().and_then(|scope| scope.route(upstream, backend.revision));
                     let port = route.map(|route| route.port);
                     if target.is_portless() || (port.is_some() && target == Target::Module) {
@@ -194,7 +196,7 @@ impl Table {
                     let replica = replicas.replica(backend.replica, port, registry);
                     replica.target.set(Some(target));
                     let rewrite = rules.and_then(|rules| rules.rewrite(backend.revision)).cloned().map(Rc::new);
-                    let data = BackendData { rewrite, cell: registry.revision(name, backend.revision) };
+                    let data = BackendData { rewrite, counter_set: registry.revision(name, backend.revision) };
                     let mut backend = Backend::new(upstream, backend, replica, data);
                     backend.protocol = route.map_or(backend.protocol, |route| route.protocol);
                     backends.push(backend);
@@ -203,13 +205,13 @@ impl Table {
                 Service {
                     name: name.clone(),
                     backends,
-                    absence: upstream.absence,
+                    no_backend_reason: upstream.no_backend_reason,
                     response_timeout: upstream.response_timeout,
                     hold: upstream.hold,
                     response_head_max: usize::try_from(head_max(upstream).0).unwrap_or(usize::MAX),
                     unserved: registry.unserved(name),
                     rules: rules.cloned(),
-                    https: HttpsPolicy::of(&upstream.edge),
+                    https: HttpsPolicy::for_edge(&upstream.edge),
                     host: None,
                     is_in_maintenance: ingress.maintenance.contains(name),
                     is_internal: upstream.endpoint.internal,
@@ -229,7 +231,7 @@ impl Table {
             services.insert(name.clone(), Rc::new(service));
         }
 
-        for (replica, target) in before {
+        for (replica, target) in previous {
             // The replica has left the tables, or its path has changed. Its node counts open connections during a drain.
             if replica.target.get() != target {
                 replica.disconnect();
@@ -332,12 +334,12 @@ fn api_service(replica: &Rc<Replica>) -> Service {
     let revision = Revision(0);
     let weight = 1;
     let protocol = Protocol::Http1;
-    let data = BackendData { rewrite: None, cell: Arc::default() };
+    let data = BackendData { rewrite: None, counter_set: Arc::default() };
     let target = replica.target.get().unwrap_or(Target::Module);
     Service {
         name: ServiceName::new(static_label("orca"), static_label("api")),
         backends: vec![Backend { replica: Rc::clone(replica), revision, target, protocol, weight, data }],
-        absence: NoBackendReason::Failing,
+        no_backend_reason: NoBackendReason::Failing,
         response_timeout: API_TIME_MAX,
         hold: None,
         response_head_max: usize::try_from(spec::Service::RESPONSE_HEAD_MAX.0).unwrap_or(usize::MAX),
@@ -436,11 +438,11 @@ impl Replica {
     }
 
     fn start_drain(&self, within: Duration) {
-        let before = self.drain.get();
-        if before.is_some_and(|before| before.within <= within) {
+        let previous = self.drain.get();
+        if previous.is_some_and(|previous| previous.within <= within) {
             return;
         }
-        let since = before.map_or_else(Instant::now, |before| before.since);
+        let since = previous.map_or_else(Instant::now, |previous| previous.since);
         self.drain.set(Some(Drain { since, within }));
         // Otherwise pooled connections would stay open for as long as any WebSocket does.
         self.disconnect();
@@ -525,9 +527,9 @@ impl Replicas {
 
     /// Removes idle replicas that are in no table. Returns whether there were any.
     pub fn prune(&mut self) -> bool {
-        let before = self.0.len();
+        let previous = self.0.len();
         self.0.retain(|_, replica| Rc::strong_count(replica) > 1);
-        self.0.len() < before
+        self.0.len() < previous
     }
 
     pub fn iter(&self) -> impl ExactSizeIterator<Item = &Rc<Replica>> {
@@ -557,8 +559,8 @@ mod tests {
             upstream.backends.push(route::Backend {
                 replica: ReplicaId(id),
                 revision: Revision(1),
-                reach: BackendLocation::Local(SocketAddr::from(([127, 0, 0, 1], 1))),
-                routed: None,
+                location: BackendLocation::Local(SocketAddr::from(([127, 0, 0, 1], 1))),
+                overlay_address: None,
                 weight: 1,
                 protocol: Protocol::Http1,
             });
@@ -574,11 +576,11 @@ mod tests {
         let mut replicas = Replicas::default();
         let registry = MetricsRegistry::default();
         let rules = HashMap::new();
-        let before = Table::default().next(&tables(), &rules, None, None, &mut replicas, &registry);
+        let previous = Table::default().next(&tables(), &rules, None, None, &mut replicas, &registry);
         let mut changed = tables();
         change(&mut changed);
-        let after = before.next(&changed, &rules, None, None, &mut replicas, &registry);
-        (before, after)
+        let updated = previous.next(&changed, &rules, None, None, &mut replicas, &registry);
+        (previous, updated)
     }
 
     fn find(table: &Table, host: &str) -> Rc<Service> {
@@ -587,13 +589,13 @@ mod tests {
 
     #[test]
     fn a_readiness_change_rebuilds_only_its_service() {
-        let (before, after) =
+        let (previous, updated) =
             update(|tables| Arc::make_mut(tables.services.get_mut(&name("web")).unwrap()).backends.clear());
-        assert!(Rc::ptr_eq(&before.routes, &after.routes));
-        assert!(Rc::ptr_eq(&find(&before, "api.test"), &find(&after, "api.test")));
-        assert!(find(&after, "api.test").backends[0].replica.target.get().is_some());
-        assert!(find(&after, "web.test").backends.is_empty());
-        assert!(find(&before, "web.test").backends[0].replica.target.get().is_none());
+        assert!(Rc::ptr_eq(&previous.routes, &updated.routes));
+        assert!(Rc::ptr_eq(&find(&previous, "api.test"), &find(&updated, "api.test")));
+        assert!(find(&updated, "api.test").backends[0].replica.target.get().is_some());
+        assert!(find(&updated, "web.test").backends.is_empty());
+        assert!(find(&previous, "web.test").backends[0].replica.target.get().is_none());
     }
 
     #[test]

@@ -43,8 +43,9 @@ pub enum WorkerCommand {
         rules: Arc<HashMap<ServiceName, Arc<Rules>>>,
         done: oneshot::Sender<()>,
     },
-    /// Serve a connection that was made to a service's name. The sender is dropped without a message if it is declined.
-    Adopt { stream: std::net::TcpStream, callee: Box<ServiceName>, adopted: oneshot::Sender<()> },
+    /// Serve a connection that another service has opened to the DNS name of `called_service`. The sender is dropped
+    /// without a message if it is declined.
+    Adopt { stream: std::net::TcpStream, called_service: Box<ServiceName>, adopted: oneshot::Sender<()> },
     /// Disable keep-alive. The sender is dropped when the idle connections are closed.
     EndKeepAlive { done: oneshot::Sender<()> },
     /// Stop accepting, finish open requests, and abort any that remain after the grace period. The sender is dropped
@@ -70,10 +71,10 @@ pub async fn run(
     let worker = Rc::new(Worker::new(config));
     let WorkerListeners { mut listeners, request_source, limit } = worker_listeners;
 
-    let mut accepting = Vec::with_capacity(listeners.len());
+    let mut accept_tasks = Vec::with_capacity(listeners.len());
     let mut ticks = tokio::time::interval(TICK);
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-    let (grace, mut waiting) = loop {
+    let (grace, mut shutdown_waiters) = loop {
         tokio::select! {
             biased;
             command = commands.recv() => match command {
@@ -83,12 +84,12 @@ pub async fn run(
                     let accept = |(listener, scheme)| {
                         spawn_local(accept(Rc::clone(&worker), listener, scheme, Arc::clone(&limit)))
                     };
-                    accepting.extend(listeners.drain(..).map(accept));
+                    accept_tasks.extend(listeners.drain(..).map(accept));
                     // The caller may have given up waiting.
                     let _ = done.send(());
                 }
-                Some(WorkerCommand::Adopt { stream, callee, adopted }) => {
-                    if adopt(&worker, stream, callee).is_some() {
+                Some(WorkerCommand::Adopt { stream, called_service, adopted }) => {
+                    if adopt(&worker, stream, called_service).is_some() {
                         // The caller may have given up waiting.
                         let _ = adopted.send(());
                     }
@@ -114,7 +115,7 @@ pub async fn run(
     worker.enter(Phase::Closing);
     ticks.reset();
 
-    for task in accepting {
+    for task in accept_tasks {
         // The task exits because the phase has changed. The runtime has already reported any panic.
         let _ = task.await;
     }
@@ -135,7 +136,7 @@ pub async fn run(
                 WorkerCommand::Shutdown { grace, done } => {
                     let earliest = deadline.deadline().min(sleep(grace).deadline());
                     deadline.as_mut().reset(earliest);
-                    waiting.push(done);
+                    shutdown_waiters.push(done);
                 }
             },
             _ = ticks.tick() => worker.tick(),
@@ -145,7 +146,7 @@ pub async fn run(
     worker.disconnect();
     // Done first, so that the counters are final when the caller is notified of the exit.
     commands.close();
-    drop(waiting);
+    drop(shutdown_waiters);
 }
 
 /// Drops `done` when the connections that are idle now have been closed.
@@ -267,25 +268,25 @@ fn admit_client(worker: &Rc<Worker>, stream: TcpStream, peer: SocketAddr, scheme
 }
 
 /// `None` if the connection is declined. Nothing has been read from it then.
-fn adopt(worker: &Rc<Worker>, stream: std::net::TcpStream, callee: Box<ServiceName>) -> Option<()> {
+fn adopt(worker: &Rc<Worker>, stream: std::net::TcpStream, called_service: Box<ServiceName>) -> Option<()> {
     worker.resume();
     let peer = stream.peer_addr().ok().filter(|_| !worker.is_closing())?;
     let permit = worker.admission.admit(peer.ip().to_canonical()).ok()?;
     stream.set_nodelay(true).ok()?;
     let stream = TcpStream::from_std(stream).ok()?;
     let mut connection = Connection::new(Rc::clone(worker), peer, permit);
-    connection.callee = Some(callee);
+    connection.called_service = Some(called_service);
     spawn(connection, stream, Scheme::Http);
     Some(())
 }
 
 fn spawn(connection: Connection, stream: TcpStream, scheme: Scheme) {
-    let open = connection.worker.shutdown_guard();
+    let shutdown_guard = connection.worker.shutdown_guard();
     let request_source = connection.worker.metrics.request_source();
     let connection = Box::new(connection);
     spawn_local(async move {
         serve::serve(connection, stream, scheme, request_source).await;
-        drop(open);
+        drop(shutdown_guard);
     });
 }
 

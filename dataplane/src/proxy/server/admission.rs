@@ -35,7 +35,7 @@ const BUSY: u64 = 0;
 /// The slots of all workers.
 #[derive(Debug)]
 pub struct Admission {
-    used: AtomicUsize,
+    used_slots: AtomicUsize,
     node_max: usize,
     address_max: usize,
     evicted_max: usize,
@@ -76,7 +76,7 @@ struct Slot {
 #[derive(Debug)]
 struct Source {
     address: IpAddr,
-    used: AtomicUsize,
+    used_slots: AtomicUsize,
 }
 
 /// The time since which a connection is listed as idle, and its ID.
@@ -90,11 +90,11 @@ struct Registry {
     idle: BTreeMap<IdleKey, (Arc<Slot>, Waker)>,
     idle_by_address: BTreeSet<(IpAddr, IdleKey)>,
     /// Evicted connections that are still open.
-    evicted: usize,
+    evicted_count: usize,
 }
 
 impl LimitReached {
-    /// The label in metrics and symptoms.
+    /// The label in metrics and in the node's reports.
     pub fn reason(self) -> &'static str {
         match self {
             LimitReached::Node => NODE_CONNECTION_LIMIT,
@@ -106,7 +106,7 @@ impl LimitReached {
 impl Admission {
     pub fn new(limits: &Limits) -> Admission {
         Admission {
-            used: AtomicUsize::new(0),
+            used_slots: AtomicUsize::new(0),
             node_max: limits.connections_max,
             address_max: limits.connections_per_source_max as usize,
             evicted_max: (limits.connections_max / SLOTS_PER_EVICTED).max(EVICTED_MIN),
@@ -141,7 +141,7 @@ impl Admission {
     fn take_or_evict(&self, registry: &mut Registry, source: &Source) -> Result<(), LimitReached> {
         // A stream of another worker may take the freed slot first. `evicted_max` bounds the repetitions.
         while let Err(limit) = self.take(source) {
-            if registry.evicted >= self.evicted_max {
+            if registry.evicted_count >= self.evicted_max {
                 return Err(limit);
             }
 
@@ -149,7 +149,7 @@ impl Admission {
             let (slot, waker) = registry.pop_longest_idle(address, self.now()).ok_or(limit)?;
 
             slot.is_evicted.store(true, SeqCst);
-            registry.evicted += 1;
+            registry.evicted_count += 1;
             self.release(&slot.source, 1);
             waker.wake();
         }
@@ -157,20 +157,20 @@ impl Admission {
     }
 
     fn take(&self, source: &Source) -> Result<(), LimitReached> {
-        if !increment_below(&source.used, self.address_max) {
+        if !increment_below(&source.used_slots, self.address_max) {
             return Err(LimitReached::Address);
         }
 
-        if !increment_below(&self.used, self.node_max) {
-            source.used.fetch_sub(1, SeqCst);
+        if !increment_below(&self.used_slots, self.node_max) {
+            source.used_slots.fetch_sub(1, SeqCst);
             return Err(LimitReached::Node);
         }
         Ok(())
     }
 
     fn release(&self, source: &Source, count: usize) {
-        source.used.fetch_sub(count, SeqCst);
-        self.used.fetch_sub(count, SeqCst);
+        source.used_slots.fetch_sub(count, SeqCst);
+        self.used_slots.fetch_sub(count, SeqCst);
     }
 
     /// Nanoseconds since the start. The workers' own clocks are too coarse to order a burst of connections.
@@ -233,7 +233,7 @@ impl Permit {
         let mut registry = self.admission.registry.lock();
         if self.admission.take_or_evict(&mut registry, &self.slot.source).is_ok() {
             self.slot.is_evicted.store(false, SeqCst);
-            registry.evicted -= 1;
+            registry.evicted_count -= 1;
         }
     }
 
@@ -251,7 +251,7 @@ impl Drop for Permit {
 
         let mut slots = self.streams.get();
         if self.is_evicted() {
-            registry.evicted -= 1;
+            registry.evicted_count -= 1;
         } else {
             slots += 1;
         }
@@ -264,7 +264,7 @@ impl Registry {
     fn add_connection(&mut self, address: IpAddr) -> Arc<Source> {
         let entry = self.sources.entry(address);
         let (source, connections) =
-            entry.or_insert_with(|| (Arc::new(Source { address, used: AtomicUsize::new(0) }), 0));
+            entry.or_insert_with(|| (Arc::new(Source { address, used_slots: AtomicUsize::new(0) }), 0));
 
         *connections += 1;
         Arc::clone(source)
@@ -321,5 +321,5 @@ impl Registry {
 }
 
 fn increment_below(count: &AtomicUsize, max: usize) -> bool {
-    count.fetch_update(SeqCst, SeqCst, |used| (used < max).then_some(used + 1)).is_ok()
+    count.fetch_update(SeqCst, SeqCst, |used_slots| (used_slots < max).then_some(used_slots + 1)).is_ok()
 }

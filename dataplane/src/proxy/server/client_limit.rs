@@ -1,9 +1,9 @@
-//! Per-client limits on packets and connections, for traffic that reaches this process. They follow the kernel's rule: a
-//! client is an IPv4 address or an IPv6 /64, and may send a burst of one second's worth.
+//! Per-client limits on packets and connections, for traffic that reaches this process. They follow the same rule as
+//! the eBPF programs: a client is an IPv4 address or an IPv6 /64, and may send a burst of one second's worth.
 //!
-//! They also apply while the kernel enforces the same limit, because its programs are not attached to every device. Each
-//! has its own allowance, so nothing is charged twice. The burst is then doubled here: what the kernel has admitted is not
-//! rejected because it waited in a socket's queue.
+//! They also apply while the kernel enforces the same limit, because the eBPF programs are not attached to every
+//! device. The kernel and this process have separate allowances, so nothing is charged twice. The burst is then doubled
+//! here: what the kernel has admitted is not rejected because it waited in a socket's queue.
 
 use std::hash::Hash;
 use std::net::IpAddr;

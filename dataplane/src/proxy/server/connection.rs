@@ -18,7 +18,7 @@ pub enum Security {
     None,
     Tls(TlsInfo),
     /// Plain HTTP on a TLS port. Every request is rejected with that reason.
-    Missing,
+    PlainOnTlsPort,
 }
 
 #[derive(Debug)]
@@ -30,8 +30,9 @@ pub struct Connection {
     /// The peer is a proxy whose client information is trusted.
     pub is_trusted: bool,
     pub security: Security,
-    /// The service that the client has called by name. Such requests bypass routes and rules.
-    pub callee: Option<Box<ServiceName>>,
+    /// Set if the client is another service that connected to this service's DNS name. Such requests bypass routes and
+    /// rules.
+    pub called_service: Option<Box<ServiceName>>,
     /// When it was accepted, by the worker's clock.
     accepted_at: u64,
     /// It was accepted while the worker was closing, and has not sent its first request.
@@ -52,7 +53,7 @@ impl Connection {
             forwarded_for: address_value(peer),
             is_trusted: worker.trusts(peer),
             security: Security::None,
-            callee: None,
+            called_service: None,
             accepted_at: worker.now(),
             awaits_first_request: Cell::new(worker.is_closing()),
             worker,
@@ -64,8 +65,8 @@ impl Connection {
 
     pub fn tls_info(&self) -> Option<&TlsInfo> {
         match &self.security {
-            Security::Tls(secured) => Some(secured),
-            Security::None | Security::Missing => None,
+            Security::Tls(tls_info) => Some(tls_info),
+            Security::None | Security::PlainOnTlsPort => None,
         }
     }
 

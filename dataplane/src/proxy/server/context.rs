@@ -136,7 +136,7 @@ impl RequestContext {
         &self.channel.connection.worker
     }
 
-    /// The original request target, if hyper was given a different one.
+    /// The original request target, if it had bytes that hyper rejects and that were replaced for parsing.
     pub fn target(&self) -> Option<Vec<u8>> {
         self.channel.side_channel()?.target(self.number)
     }
@@ -163,8 +163,8 @@ impl RequestContext {
     }
 
     /// Sets whether the client waits for the replica before sending its announced body.
-    pub fn set_expecting(&self, expecting: bool) {
-        self.channel.activity.set_expecting(expecting);
+    pub fn set_awaits_continue(&self, awaits_continue: bool) {
+        self.channel.activity.set_awaits_continue(awaits_continue);
     }
 
     /// Sets whether client and replica may both stay idle indefinitely.

@@ -38,21 +38,21 @@ use crate::proxy::upstream::h2;
 #[derive(Debug)]
 pub struct Exchange {
     pub request_context: RequestContext,
-    active: ActivityGuard,
+    activity_guard: ActivityGuard,
     started: Instant,
     status: Option<StatusCode>,
     /// The status to count if the actual status does not show the failure.
     counts_as: Option<StatusCode>,
     /// The counters of the last attempt's revision, or those for unserved requests. `None` without a route.
-    cell: Option<Arc<metrics::Cell>>,
+    counter_set: Option<Arc<metrics::CounterSet>>,
     in_flight: Option<InFlightGuard>,
     /// The replica of the last attempt.
     replica: Option<ReplicaId>,
-    end: Outcome,
+    outcome: Outcome,
     latency: Option<std::time::Duration>,
     bytes: u64,
     /// The reason why the proxy itself responds.
-    refused: Option<&'static str>,
+    refusal_reason: Option<&'static str>,
     target: Option<Vec<u8>>,
     log_entry: Option<Box<LogEntry>>,
 }
@@ -62,9 +62,10 @@ enum Outcome {
     /// The default: an unexplained abort is attributed to the client.
     ClientLeft,
     Done,
-    Cut,
+    /// The proxy or the replica ended the exchange early.
+    Aborted,
     /// A WebSocket of a draining replica, whose client was asked to reconnect.
-    Moved,
+    AskedToReconnect,
 }
 
 impl Exchange {
@@ -96,18 +97,18 @@ impl Exchange {
         });
 
         Exchange {
-            active: client.worker.metrics.activity.begin(Stage::Request),
+            activity_guard: client.worker.metrics.activity.begin(Stage::Request),
             request_context,
             started: Instant::now(),
             status: None,
             counts_as: None,
-            cell: None,
+            counter_set: None,
             in_flight: None,
             replica: None,
-            end: Outcome::ClientLeft,
+            outcome: Outcome::ClientLeft,
             latency: None,
             bytes: 0,
-            refused: None,
+            refusal_reason: None,
             target,
             log_entry,
         }
@@ -131,7 +132,7 @@ impl Exchange {
 
     /// Records the request's service, before a replica is selected.
     pub fn record_route(&mut self, service: &Service) {
-        self.cell = Some(Arc::clone(&service.unserved));
+        self.counter_set = Some(Arc::clone(&service.unserved));
         self.in_flight = None;
         if let Some(log_entry) = &mut self.log_entry {
             log_entry.service = Some(service.name.clone());
@@ -144,7 +145,7 @@ impl Exchange {
     /// Records an attempt at this replica. Called without yielding, so that the table cannot change between selection
     /// and counting.
     pub fn record_attempt(&mut self, backend: &Backend) {
-        self.cell = Some(Arc::clone(&backend.data.cell));
+        self.counter_set = Some(Arc::clone(&backend.data.counter_set));
         self.in_flight = Some(backend.replica.replica_traffic.begin_in_flight(TrafficKind::Request));
         self.replica = Some(backend.replica.id);
         if let Some(log_entry) = &mut self.log_entry {
@@ -163,7 +164,7 @@ impl Exchange {
     /// Records the response. The request is not sent to another replica.
     pub fn record_response(&mut self, status: StatusCode) {
         self.request_context.discard_interim();
-        self.active.record_response_start();
+        self.activity_guard.record_response_start();
         if self.status.replace(status).is_none() {
             self.request_context.record_response();
         }
@@ -176,9 +177,9 @@ impl Exchange {
 
     /// Records that the proxy rejected the request.
     pub fn record_refusal(&mut self, reason: &'static str, rejection: Rejection) {
-        self.refused = Some(reason);
-        if let Some(cell) = &self.cell {
-            cell.reject(rejection);
+        self.refusal_reason = Some(reason);
+        if let Some(counter_set) = &self.counter_set {
+            counter_set.reject(rejection);
         }
         if let Some(log_entry) = &mut self.log_entry {
             log_entry.reason = Some(reason);
@@ -194,8 +195,8 @@ impl Exchange {
 
     /// Records that the last replica's response was not forwarded, or only in part.
     pub fn record_defect(&mut self, defect: ResponseDefect) {
-        if let Some(cell) = &self.cell {
-            cell.record_defect(defect);
+        if let Some(counter_set) = &self.counter_set {
+            counter_set.record_defect(defect);
         }
         if let Some(in_flight) = &self.in_flight {
             in_flight.record_defect(defect, now());
@@ -225,29 +226,29 @@ impl Exchange {
     }
 
     pub fn finish(mut self) {
-        self.end = Outcome::Done;
+        self.outcome = Outcome::Done;
     }
 
     /// Records that the proxy or the replica aborted the exchange.
     pub fn abort(mut self) {
-        self.end = Outcome::Cut;
+        self.outcome = Outcome::Aborted;
     }
 
     /// Records that the client was asked to reconnect and was given the reason.
-    pub fn finish_as_moved(mut self) {
-        self.end = Outcome::Moved;
+    pub fn finish_after_reconnect_request(mut self) {
+        self.outcome = Outcome::AskedToReconnect;
     }
 
     /// Records that the replica aborted the response while the received part is still being sent.
     fn record_interruption(&mut self, error: &BodyError) {
-        self.end = Outcome::Cut;
+        self.outcome = Outcome::Aborted;
         let defect = match error {
             BodyError::Replica(error) if error.kind() == io::ErrorKind::InvalidData => ResponseDefect::Chunk,
             BodyError::Replica(_)
             | BodyError::Broken(_)
             | BodyError::Stream(_)
             | BodyError::Module(_)
-            | BodyError::TooLarge => ResponseDefect::BodyCut,
+            | BodyError::TooLarge => ResponseDefect::BodyTruncated,
         };
 
         self.record_defect(defect);
@@ -259,22 +260,22 @@ impl Exchange {
 
 impl Drop for Exchange {
     fn drop(&mut self) {
-        if self.end == Outcome::ClientLeft && self.request_context.is_aborted_by_proxy() {
-            self.end = Outcome::Cut;
+        if self.outcome == Outcome::ClientLeft && self.request_context.is_aborted_by_proxy() {
+            self.outcome = Outcome::Aborted;
         }
 
         let latency = self.latency.unwrap_or_else(|| self.started.elapsed());
-        if self.cell.is_none()
-            && let Some(reason) = self.refused
+        if self.counter_set.is_none()
+            && let Some(reason) = self.refusal_reason
         {
             self.request_context.worker().metrics.record_refusal(reason);
         }
 
-        if let Some(cell) = &self.cell {
-            let cut = self.end == Outcome::Cut;
-            let moved = self.end == Outcome::Moved;
+        if let Some(counter_set) = &self.counter_set {
+            let cut = self.outcome == Outcome::Aborted;
+            let moved = self.outcome == Outcome::AskedToReconnect;
             let status = self.status.and(self.counts_as).or(self.status);
-            cell.count(FinishedRequest { status, cut, moved, latency });
+            counter_set.count(FinishedRequest { status, cut, moved, latency });
         }
 
         if self.status.is_none() {
@@ -288,11 +289,11 @@ impl Drop for Exchange {
             log_entry.status = self.status.map(|status| status.as_u16());
             log_entry.bytes = self.bytes;
             log_entry.micros = u64::try_from(latency.as_micros()).unwrap_or(u64::MAX);
-            log_entry.end = match self.end {
+            log_entry.end = match self.outcome {
                 Outcome::ClientLeft => "left",
                 Outcome::Done => "done",
-                Outcome::Cut => "cut",
-                Outcome::Moved => "moved",
+                Outcome::Aborted => "cut",
+                Outcome::AskedToReconnect => "moved",
             };
             log.write(log_entry);
         }
@@ -333,12 +334,12 @@ pub struct CountedBody {
     /// body fails.
     pending_error: Option<(BodyError, OutputMark)>,
     /// Set for a gRPC call, whose failure is reported differently.
-    call: Option<Box<Call>>,
+    call: Option<Box<GrpcResponse>>,
 }
 
 /// The response to a gRPC call.
 #[derive(Debug)]
-struct Call {
+struct GrpcResponse {
     /// The deadline for the complete response.
     deadline: Option<Pin<Box<Sleep>>>,
 }
@@ -422,7 +423,7 @@ impl CountedBody {
     /// Creates the response body of a gRPC call.
     pub fn for_grpc_call(content: Content, exchange: Exchange, deadline: Option<Pin<Box<Sleep>>>) -> CountedBody {
         let mut counted = CountedBody::new(content, exchange);
-        counted.call = Some(Box::new(Call { deadline }));
+        counted.call = Some(Box::new(GrpcResponse { deadline }));
         counted
     }
 
@@ -511,8 +512,9 @@ impl http_body::Body for CountedBody {
                     exchange.record_bytes(data.remaining() as u64);
                 }
 
-                let failure = frame.trailers_ref().filter(|_| self.call.is_some()).and_then(grpc::failure);
-                if let Some(status) = failure
+                let failure_status =
+                    frame.trailers_ref().filter(|_| self.call.is_some()).and_then(grpc::failure_status);
+                if let Some(status) = failure_status
                     && let Some(exchange) = &mut self.exchange
                 {
                     exchange.counts_as(status);

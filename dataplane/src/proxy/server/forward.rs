@@ -70,7 +70,7 @@ pub async fn serve(request_context: RequestContext, request: Request<ClientBody>
     let headers = request.headers();
     let accept = headers.get(header::ACCEPT).cloned();
     let method = request.method().clone();
-    let page_format = PageFormat { accept, method, call: Call::of(headers) };
+    let page_format = PageFormat { accept, method, call: Call::from_headers(headers) };
     let mut deadline = page_format.call.as_ref().and_then(|call| call.timeout).map(|timeout| {
         // Boxed, because the timer is large and other requests have none.
         Box::pin(tokio::time::sleep_until(Instant::from(exchange.arrival_time()) + timeout))
@@ -111,7 +111,7 @@ pub async fn serve(request_context: RequestContext, request: Request<ClientBody>
                 return response.map(|content| CountedBody::new(content, exchange));
             }
 
-            if let Some(status) = grpc::failure(response.headers()) {
+            if let Some(status) = grpc::failure_status(response.headers()) {
                 exchange.counts_as(status);
             }
 

@@ -114,7 +114,7 @@ impl H1Io {
             return Poll::Ready(Ok(()));
         }
 
-        self.activity.drained.store(false, Ordering::Relaxed);
+        self.activity.is_input_consumed.store(false, Ordering::Relaxed);
         self.validated = Bytes::copy_from_slice(buffer.filled());
         Poll::Pending
     }
@@ -291,7 +291,7 @@ impl AsyncRead for H1Io {
         let result = this.poll_framed(context, buffer);
         // hyper reads only when its buffer is empty or holds an incomplete message.
         let is_between_requests = !this.framing.is_in_head() && !this.framing.is_in_body() && !this.framing.is_paused();
-        this.activity.drained.store(result.is_pending() && is_between_requests, Ordering::Relaxed);
+        this.activity.is_input_consumed.store(result.is_pending() && is_between_requests, Ordering::Relaxed);
         result
     }
 }
@@ -350,7 +350,7 @@ impl AsyncWrite for H1Io {
         if this.side_channel.needs_flush() {
             ready!(this.poll_side_channel(context))?;
         }
-        if this.activity.is_expecting() {
+        if this.activity.is_awaiting_continue() {
             this.check_for_body(context);
         } else if this.poll_disconnect(context)?.is_ready() {
             return Poll::Ready(Err(io::ErrorKind::UnexpectedEof.into()));

@@ -1,6 +1,6 @@
-//! Releases held requests a few at a time. Releasing all of them together would overload a replica that has just
-//! started and is at its slowest. The next request is released when an earlier one gets its response, or after a short
-//! timeout, so that a slow response does not delay the others.
+//! Releases requests that have waited for a replica, a few at a time. Releasing all of them together would overload a
+//! replica that has just started and is at its slowest. The next request is released when an earlier one gets its
+//! response, or after a short timeout, so that a slow response does not delay the others.
 
 use std::cell::RefCell;
 use std::collections::HashMap;
@@ -43,14 +43,14 @@ impl Pacing {
 
         let permit = timeout_at(until, semaphore.acquire_owned()).await.ok()?.ok()?;
 
-        let (paced, ended) = oneshot::channel::<()>();
+        let (permit_sender, permit_dropped) = oneshot::channel::<()>();
         let time_max = self.time_max;
         spawn_local(async move {
             // Completion and timeout both release the slot.
-            let _ = timeout(time_max, ended).await;
+            let _ = timeout(time_max, permit_dropped).await;
             drop(permit);
         });
 
-        Some(PacingPermit(paced))
+        Some(PacingPermit(permit_sender))
     }
 }

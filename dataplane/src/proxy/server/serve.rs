@@ -33,7 +33,7 @@ pub async fn serve(mut connection: Box<Connection>, stream: TcpStream, scheme: S
     };
 
     let connection: Rc<Connection> = Rc::from(connection);
-    if connection.tls_info().is_some_and(|secured| secured.is_http2) {
+    if connection.tls_info().is_some_and(|tls_info| tls_info.is_http2) {
         let transport = PrefixedStream { stream, prefix: Bytes::new() };
         Box::pin(h2::serve(connection, transport, request_source)).await;
     } else if let Some(h1::H2Handoff { connection, transport, request_source }) =
@@ -54,12 +54,12 @@ async fn accept_tls(connection: &mut Connection, stream: TcpStream) -> Option<So
     };
 
     match handshake {
-        Ok(HandshakeResult::Established(stream, secured)) => {
-            connection.security = Security::Tls(secured);
+        Ok(HandshakeResult::Established(stream, tls_info)) => {
+            connection.security = Security::Tls(tls_info);
             Some(Socket::Tls(stream))
         }
         Ok(HandshakeResult::Plain(stream)) => {
-            connection.security = Security::Missing;
+            connection.security = Security::PlainOnTlsPort;
             Some(Socket::Plain(stream))
         }
         Ok(HandshakeResult::ChallengeServed) => None,

@@ -23,7 +23,7 @@ use super::context::PendingUpgrade;
 use super::exchange::Exchange;
 use super::h1_io::socket_of;
 use super::worker::Worker;
-use crate::proxy::protocol::websocket::{Frames, close_to_client, close_to_replica};
+use crate::proxy::protocol::websocket::{FrameTracker, close_to_client, close_to_replica};
 use crate::proxy::routing::table::Replica;
 use crate::proxy::transport::socket::{PrefixedStream, Socket};
 use crate::proxy::upstream::stream::{ReadHalf, Stream, WriteHalf};
@@ -65,10 +65,10 @@ pub async fn run(
 
     let is_cut = match ended {
         None => true,
-        Some(CloseReason::Moved) => return exchange.finish_as_moved(),
+        Some(CloseReason::AskedToReconnect) => return exchange.finish_after_reconnect_request(),
         Some(CloseReason::DrainTimedOut) => true,
-        Some(CloseReason::Closed { close_initiator, first, clean }) => {
-            match (close_initiator.unwrap_or(first), close_initiator) {
+        Some(CloseReason::Closed { close_initiator, first_closed, clean }) => {
+            match (close_initiator.unwrap_or(first_closed), close_initiator) {
                 (Side::Client, _) => false,
                 // A replica may close a connection normally, but the close is premature if the replica is being stopped.
                 (Side::Replica, Some(_)) => exchange.is_draining(),
@@ -83,13 +83,13 @@ pub async fn run(
 enum CloseReason {
     Closed {
         /// The side whose stream ended first.
-        first: Side,
+        first_closed: Side,
         clean: bool,
         /// The side that sent the first Close frame, if any.
         close_initiator: Option<Side>,
     },
     /// The replica is draining, and the client was asked to reconnect.
-    Moved,
+    AskedToReconnect,
     /// The replica is draining, but no frame boundary was reached in time.
     DrainTimedOut,
 }
@@ -143,7 +143,7 @@ async fn copy(
 
     // Both connections are dropped next, so a failed shutdown does not matter.
     let _ = tokio::join!(client.stream.shutdown(), to_replica.shutdown());
-    CloseReason::Moved
+    CloseReason::AskedToReconnect
 }
 
 /// One side's connection and the bytes already read from it.
@@ -161,9 +161,10 @@ async fn relay<R: AsyncRead + Unpin, W: AsyncWrite + Unpin>(
     state: &RelayState,
 ) -> CloseReason {
     let Halves { read: from_replica, write: to_replica, prefix } = replica;
-    let direction = |side| Direction { side, state, frames: websocket_replica.map(|_| Frames::default()) };
-    let up = copy_direction(worker, client.read, &mut **to_replica, client.prefix, direction(Side::Client));
-    let down = copy_direction(worker, from_replica, client.write, prefix, direction(Side::Replica));
+    let direction = |side| Direction { side, state, frames: websocket_replica.map(|_| FrameTracker::default()) };
+    let client_to_replica =
+        copy_direction(worker, client.read, &mut **to_replica, client.prefix, direction(Side::Client));
+    let replica_to_client = copy_direction(worker, from_replica, client.write, prefix, direction(Side::Replica));
     let draining = async {
         match websocket_replica {
             Some(replica) => replica.wait_for_drain(worker.random() as f64 / u64::MAX as f64).await,
@@ -171,27 +172,27 @@ async fn relay<R: AsyncRead + Unpin, W: AsyncWrite + Unpin>(
         }
     };
 
-    tokio::pin!(up, down);
+    tokio::pin!(client_to_replica, replica_to_client);
     // After one direction closes cleanly, the other continues, because that side may have more to send.
-    let both = async {
-        let (first, result) = tokio::select! {
-            result = &mut up => (Side::Client, result),
-            result = &mut down => (Side::Replica, result),
+    let both_directions = async {
+        let (first_closed, result) = tokio::select! {
+            result = &mut client_to_replica => (Side::Client, result),
+            result = &mut replica_to_client => (Side::Replica, result),
         };
 
         let broken = match result {
             Ok(()) => {
                 // The first direction has closed cleanly, so a failure of the second does not change the result.
-                let _ = match first {
-                    Side::Client => down.await,
-                    Side::Replica => up.await,
+                let _ = match first_closed {
+                    Side::Client => replica_to_client.await,
+                    Side::Replica => client_to_replica.await,
                 };
-                return CloseReason::Closed { first, clean: true, close_initiator: state.close_initiator.get() };
+                return CloseReason::Closed { first_closed, clean: true, close_initiator: state.close_initiator.get() };
             }
             Err(broken) => broken,
         };
 
-        let (at, error) = match (first, broken) {
+        let (failed_side, error) = match (first_closed, broken) {
             (Side::Client, RelayError::Reading(error)) | (Side::Replica, RelayError::Writing(error)) => {
                 (Side::Client, error)
             }
@@ -200,18 +201,18 @@ async fn relay<R: AsyncRead + Unpin, W: AsyncWrite + Unpin>(
             }
         };
 
-        tracing::debug!(?at, %error, "an upgraded connection failed");
-        CloseReason::Closed { first: at, clean: false, close_initiator: state.close_initiator.get() }
+        tracing::debug!(at = ?failed_side, %error, "an upgraded connection failed");
+        CloseReason::Closed { first_closed: failed_side, clean: false, close_initiator: state.close_initiator.get() }
     };
 
-    tokio::pin!(both);
-    let until = tokio::select! {
-        ended = &mut both => return ended,
-        until = draining => until,
+    tokio::pin!(both_directions);
+    let deadline = tokio::select! {
+        ended = &mut both_directions => return ended,
+        deadline = draining => deadline,
     };
 
     state.must_close.set(true);
-    timeout_at(until, both).await.unwrap_or(CloseReason::DrainTimedOut)
+    timeout_at(deadline, both_directions).await.unwrap_or(CloseReason::DrainTimedOut)
 }
 
 /// One direction of a connection.
@@ -220,7 +221,7 @@ struct Direction<'a> {
     side: Side,
     state: &'a RelayState,
     /// Set for a WebSocket.
-    frames: Option<Frames>,
+    frames: Option<FrameTracker>,
 }
 
 impl Direction<'_> {
@@ -262,7 +263,7 @@ impl Direction<'_> {
     fn should_send_close(&self) -> bool {
         let RelayState { close_initiator, must_close, is_forwarding_stopped, is_close_sent, .. } = self.state;
         let is_due = || {
-            let is_at_frame_boundary = self.frames.as_ref().is_some_and(Frames::is_at_frame_boundary);
+            let is_at_frame_boundary = self.frames.as_ref().is_some_and(FrameTracker::is_at_frame_boundary);
             must_close.get() && close_initiator.get().is_none() && is_at_frame_boundary
         };
         self.side == Side::Replica && !is_close_sent.get() && (is_forwarding_stopped.get() || is_due())
@@ -272,7 +273,7 @@ impl Direction<'_> {
     fn has_close_reply(&self) -> bool {
         self.side == Side::Client
             && self.state.is_close_sent.get()
-            && self.frames.as_ref().is_some_and(Frames::has_complete_close)
+            && self.frames.as_ref().is_some_and(FrameTracker::has_complete_close)
     }
 }
 
@@ -375,17 +376,19 @@ mod tests {
     #[test]
     fn nothing_is_forwarded_after_a_dropped_frame() {
         let state = RelayState::default();
-        let mut down = Direction { side: Side::Replica, state: &state, frames: Some(Frames::default()) };
-        let mut up = Direction { side: Side::Client, state: &state, frames: Some(Frames::default()) };
-        assert_eq!(down.inspect(&FRAME[..3]), 3);
+        let mut replica_to_client =
+            Direction { side: Side::Replica, state: &state, frames: Some(FrameTracker::default()) };
+        let mut client_to_replica =
+            Direction { side: Side::Client, state: &state, frames: Some(FrameTracker::default()) };
+        assert_eq!(replica_to_client.inspect(&FRAME[..3]), 3);
         state.must_close.set(true);
         // The input ends one frame and starts another, which must not reach the client.
-        assert_eq!(down.inspect(&[&FRAME[3..], &FRAME[..3]].concat()), 2);
+        assert_eq!(replica_to_client.inspect(&[&FRAME[3..], &FRAME[..3]].concat()), 2);
         // The client sends a Close frame while the first frame is in transit.
-        assert_eq!(up.inspect(CLOSE_OF_CLIENT), CLOSE_OF_CLIENT.len());
-        assert_eq!(down.inspect(&FRAME[3..]), 0);
-        assert!(down.should_send_close(), "the proxy replies to the client's Close frame");
-        assert_eq!(down.inspect(FRAME), 0);
+        assert_eq!(client_to_replica.inspect(CLOSE_OF_CLIENT), CLOSE_OF_CLIENT.len());
+        assert_eq!(replica_to_client.inspect(&FRAME[3..]), 0);
+        assert!(replica_to_client.should_send_close(), "the proxy replies to the client's Close frame");
+        assert_eq!(replica_to_client.inspect(FRAME), 0);
     }
 
     #[test]
@@ -393,12 +396,16 @@ mod tests {
         let close = [0x88, 2, 3, 0xe8];
         for cut in 1..close.len() {
             let state = RelayState::default();
-            let mut down = Direction { side: Side::Replica, state: &state, frames: Some(Frames::default()) };
-            assert_eq!(down.inspect(&close[..cut]), cut);
+            let mut replica_to_client =
+                Direction { side: Side::Replica, state: &state, frames: Some(FrameTracker::default()) };
+            assert_eq!(replica_to_client.inspect(&close[..cut]), cut);
             state.must_close.set(true);
-            assert!(!down.should_send_close());
-            assert_eq!(down.inspect(&close[cut..]), close.len() - cut);
-            assert_eq!((state.close_initiator.get(), down.should_send_close()), (Some(Side::Replica), false));
+            assert!(!replica_to_client.should_send_close());
+            assert_eq!(replica_to_client.inspect(&close[cut..]), close.len() - cut);
+            assert_eq!(
+                (state.close_initiator.get(), replica_to_client.should_send_close()),
+                (Some(Side::Replica), false)
+            );
         }
     }
 }

@@ -64,7 +64,7 @@ pub struct WorkerConfig {
     pub metrics: Arc<MetricsRegistry>,
     pub admission: Arc<Admission>,
     /// The budget for the HTTP/2 receive windows of all workers.
-    pub windows: Arc<WindowBudget>,
+    pub window_budget: Arc<WindowBudget>,
     pub log: Option<Log>,
     /// The port to which clients without TLS are redirected.
     pub https_port: Option<u16>,
@@ -81,7 +81,7 @@ pub struct Worker {
     pub log: Option<Log>,
     pub metrics: Arc<MetricsRegistry>,
     pub admission: Arc<Admission>,
-    windows: Arc<WindowBudget>,
+    window_budget: Arc<WindowBudget>,
     pub https_port: Option<u16>,
     timeouts: Cell<Timeouts>,
     connect_time_max: Cell<Duration>,
@@ -94,7 +94,7 @@ pub struct Worker {
     /// When pooled replica connections were last checked.
     swept_at: Cell<u64>,
     /// Notified when a held request may be deliverable: a new table is in use, or a replica accepts connections again.
-    pub reachable: Notify,
+    pub replica_reachable: Notify,
     /// The release queues for held requests.
     pub pacing: Pacing,
     started: Instant,
@@ -111,12 +111,12 @@ pub struct Worker {
     closing_since: Cell<Option<u64>>,
     phase_changed: Notify,
     /// Open connections, including upgraded ones. A shutdown completes when the last one closes.
-    open: Cell<usize>,
+    open_connections: Cell<usize>,
     connection_closed: Notify,
     /// Connections that hyper currently serves.
-    served: Cell<usize>,
+    buffered_connections: Cell<usize>,
     /// Connections and streams refused because of a connection limit, and when that was last logged.
-    refused: Cell<u64>,
+    refused_count: Cell<u64>,
     refusal_logged_at: Cell<Option<u64>>,
     scratch: RefCell<Vec<u8>>,
     pipes: Arc<Pipes>,
@@ -150,7 +150,10 @@ impl Drop for WatchGuard {
 
 impl std::fmt::Debug for Worker {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Worker").field("open", &self.open).field("phase", &self.phase).finish_non_exhaustive()
+        f.debug_struct("Worker")
+            .field("open", &self.open_connections)
+            .field("phase", &self.phase)
+            .finish_non_exhaustive()
     }
 }
 
@@ -168,7 +171,7 @@ impl Worker {
             log: config.log,
             metrics: config.metrics,
             admission: config.admission,
-            windows: config.windows,
+            window_budget: config.window_budget,
             https_port: config.https_port,
             tls: RefCell::default(),
             api: config.api.map(|address| Rc::new(Replica::for_api(address))),
@@ -176,7 +179,7 @@ impl Worker {
             replicas: RefCell::default(),
             routed_count: Cell::new(0),
             swept_at: Cell::new(0),
-            reachable: Notify::new(),
+            replica_reachable: Notify::new(),
             started: Instant::now(),
             clock: Arc::new(AtomicU64::new(0)),
             is_idle: Cell::new(false),
@@ -186,12 +189,12 @@ impl Worker {
             random: Cell::new(rand::random()),
             phase: Cell::new(Phase::Serving),
             closing_since: Cell::new(None),
-            refused: Cell::new(0),
+            refused_count: Cell::new(0),
             refusal_logged_at: Cell::new(None),
             phase_changed: Notify::new(),
-            open: Cell::new(0),
+            open_connections: Cell::new(0),
             connection_closed: Notify::new(),
-            served: Cell::new(0),
+            buffered_connections: Cell::new(0),
             scratch: RefCell::default(),
             pipes: Arc::default(),
         }
@@ -299,7 +302,7 @@ impl Worker {
     }
 
     pub fn new_receive_window(&self) -> ReceiveWindow {
-        ReceiveWindow::new(Arc::clone(&self.windows))
+        ReceiveWindow::new(Arc::clone(&self.window_budget))
     }
 
     pub fn splicer(&self) -> Splicer {
@@ -307,12 +310,12 @@ impl Worker {
     }
 
     pub fn buffer_guard(self: &Rc<Worker>) -> BufferGuard {
-        self.served.set(self.served.get() + 1);
+        self.buffered_connections.set(self.buffered_connections.get() + 1);
         BufferGuard(Rc::clone(self))
     }
 
     pub fn has_open(&self) -> bool {
-        self.open.get() > 0
+        self.open_connections.get() > 0
     }
 
     /// Completes when an open connection closes.
@@ -321,7 +324,7 @@ impl Worker {
     }
 
     pub fn shutdown_guard(self: &Rc<Worker>) -> ShutdownGuard {
-        self.open.set(self.open.get() + 1);
+        self.open_connections.set(self.open_connections.get() + 1);
         ShutdownGuard(Rc::clone(self))
     }
 
@@ -348,7 +351,7 @@ impl Worker {
 
         self.replicas.borrow().notify_draining(tables);
         self.prune();
-        self.reachable.notify_waiters();
+        self.replica_reachable.notify_waiters();
     }
 
     /// Marks the worker as idle if nothing needs frequent ticks, and returns whether it is idle.
@@ -438,13 +441,13 @@ impl Worker {
         let reason = limit.reason();
         self.metrics.record_refusal(reason);
 
-        let refused = self.refused.get() + 1;
-        self.refused.set(refused);
+        let refused_count = self.refused_count.get() + 1;
+        self.refused_count.set(refused_count);
         let now = self.now();
         if self.refusal_logged_at.get().is_none_or(|logged_at| now.saturating_sub(logged_at) >= REFUSAL_LOG_INTERVAL_MS)
         {
             self.refusal_logged_at.set(Some(now));
-            tracing::warn!(%peer, refused, reason, "refusing connections: a connection limit is reached");
+            tracing::warn!(%peer, refused = refused_count, reason, "refusing connections: a connection limit is reached");
         }
     }
 }
@@ -468,7 +471,7 @@ pub struct ShutdownGuard(Rc<Worker>);
 
 impl Drop for ShutdownGuard {
     fn drop(&mut self) {
-        self.0.open.set(self.0.open.get() - 1);
+        self.0.open_connections.set(self.0.open_connections.get() - 1);
         self.0.connection_closed.notify_waiters();
     }
 }
@@ -478,14 +481,15 @@ pub struct BufferGuard(Rc<Worker>);
 
 impl BufferGuard {
     /// Whether the connection should free its buffers as soon as it is idle.
-    pub fn should_free_buffers(&self, is_frequent: bool) -> bool {
-        self.0.served.get() > if is_frequent { BUFFERED_CONNECTIONS_MAX } else { INFREQUENT_BUFFERED_CONNECTIONS_MAX }
+    pub fn should_free_buffers(&self, has_frequent_requests: bool) -> bool {
+        self.0.buffered_connections.get()
+            > if has_frequent_requests { BUFFERED_CONNECTIONS_MAX } else { INFREQUENT_BUFFERED_CONNECTIONS_MAX }
     }
 }
 
 impl Drop for BufferGuard {
     fn drop(&mut self) {
-        self.0.served.set(self.0.served.get() - 1);
+        self.0.buffered_connections.set(self.0.buffered_connections.get() - 1);
     }
 }
 
@@ -509,7 +513,7 @@ mod tests {
             routed: RoutedReplicas::default(),
             metrics: Arc::default(),
             admission: Arc::new(Admission::new(&Limits::default())),
-            windows: Arc::default(),
+            window_budget: Arc::default(),
             log: None,
             https_port: None,
             api: None,

@@ -50,7 +50,8 @@ pub struct LogEntry {
     pub status: Option<u16>,
     pub bytes: u64,
     pub micros: u64,
-    /// How it ended: `done`, `cut` by us or the replica, or `left` by the client.
+    /// How it ended: `done`, `cut` (aborted by the proxy or the replica), `left` (the client disconnected), or `moved`
+    /// (a WebSocket was asked to reconnect).
     pub end: &'static str,
     pub service: Option<ServiceName>,
     pub revision: Option<Revision>,
@@ -122,7 +123,7 @@ impl Log {
             path,
             file: None,
             pending: Vec::new(),
-            since: None,
+            pending_since: None,
             ends_mid_line: false,
             is_failing: false,
             reported_dropped: 0,
@@ -163,7 +164,7 @@ struct Writer {
     /// Unwritten lines. The first may be the remainder of a partly written line.
     pending: Vec<u8>,
     /// When the first pending line arrived.
-    since: Option<Instant>,
+    pending_since: Option<Instant>,
     /// Whether the file ends inside a line.
     ends_mid_line: bool,
     /// Whether the last write failed. A failure is reported once, not for every line.
@@ -178,7 +179,7 @@ struct Writer {
 impl Writer {
     fn run(mut self, lines: &Receiver<Box<LogEntry>>) {
         loop {
-            let waited = self.since.map_or(Duration::ZERO, |since| since.elapsed());
+            let waited = self.pending_since.map_or(Duration::ZERO, |pending_since| pending_since.elapsed());
             match lines.recv_timeout(FLUSH_AFTER.saturating_sub(waited)) {
                 Ok(line) => self.append(&line),
                 Err(RecvTimeoutError::Timeout) => self.flush(),
@@ -208,13 +209,13 @@ impl Writer {
 
         self.reported_dropped = dropped;
         self.pending.extend_from_slice(&record);
-        self.since.get_or_insert_with(Instant::now);
+        self.pending_since.get_or_insert_with(Instant::now);
     }
 
     /// Writes the pending lines and keeps those that cannot be written.
     fn flush(&mut self) {
         let result = self.follow_path().and_then(|()| self.write_pending());
-        self.since = (!self.pending.is_empty()).then(Instant::now);
+        self.pending_since = (!self.pending.is_empty()).then(Instant::now);
         let log = self.path.display();
         *self.status.lock() = result.as_ref().err().map(|error| format!("the access log {log}: {error}"));
         match result {

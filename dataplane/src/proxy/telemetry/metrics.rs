@@ -28,10 +28,10 @@ const REMOVED_SERVICES_MAX: usize = 200;
 
 /// Counters of the requests that ended at one revision of a service, in one worker.
 #[derive(Debug, Default)]
-pub struct Cell(Mutex<Tally>);
+pub struct CounterSet(Mutex<CounterValues>);
 
 #[derive(Debug)]
-struct Tally {
+struct CounterValues {
     requests: u64,
     statuses: [u64; 5],
     cut: u64,
@@ -43,9 +43,9 @@ struct Tally {
     rejections: BTreeMap<Rejection, u64>,
 }
 
-impl Default for Tally {
-    fn default() -> Tally {
-        Tally {
+impl Default for CounterValues {
+    fn default() -> CounterValues {
+        CounterValues {
             requests: 0,
             statuses: [0; 5],
             cut: 0,
@@ -63,53 +63,54 @@ impl Default for Tally {
 pub struct FinishedRequest {
     /// `None` if the client disconnected before the response.
     pub status: Option<http::StatusCode>,
+    /// The proxy or the replica ended it before the response was complete.
     pub cut: bool,
     /// A WebSocket whose client was asked to connect again.
     pub moved: bool,
     pub latency: Duration,
 }
 
-impl Cell {
+impl CounterSet {
     pub fn count(&self, request: FinishedRequest) {
-        let mut tally = self.0.lock();
-        tally.requests += 1;
-        tally.cut += u64::from(request.cut);
-        tally.moved += u64::from(request.moved);
-        tally.latency[bucket_of(request.latency)] += 1;
+        let mut values = self.0.lock();
+        values.requests += 1;
+        values.cut += u64::from(request.cut);
+        values.moved += u64::from(request.moved);
+        values.latency[bucket_of(request.latency)] += 1;
         let micros = u64::try_from(request.latency.as_micros()).unwrap_or(u64::MAX);
-        tally.latency_total_us = tally.latency_total_us.saturating_add(micros);
+        values.latency_total_us = values.latency_total_us.saturating_add(micros);
         if let Some(status) = request.status {
             let class = usize::from(status.as_u16() / 100).clamp(1, 5);
-            tally.statuses[class - 1] += 1;
+            values.statuses[class - 1] += 1;
         }
     }
 
     pub fn record_defect(&self, defect: ResponseDefect) {
-        let mut tally = self.0.lock();
-        *tally.defects.entry(defect).or_default() += 1;
+        let mut values = self.0.lock();
+        *values.defects.entry(defect).or_default() += 1;
     }
 
     pub fn reject(&self, rejection: Rejection) {
-        let mut tally = self.0.lock();
-        *tally.rejections.entry(rejection).or_default() += 1;
+        let mut values = self.0.lock();
+        *values.rejections.entry(rejection).or_default() += 1;
     }
 
     fn read(&self) -> Counters {
-        let tally = self.0.lock();
+        let values = self.0.lock();
         // Most services on a node are usually idle, and every report reads all of them.
-        if tally.requests == 0 && tally.defects.is_empty() {
+        if values.requests == 0 && values.defects.is_empty() {
             return Counters::default();
         }
 
         Counters {
-            requests: tally.requests,
-            statuses: tally.statuses,
-            cut: tally.cut,
-            moved: tally.moved,
-            latency: Histogram::from_counts(tally.latency.to_vec()),
-            latency_total_us: tally.latency_total_us,
+            requests: values.requests,
+            statuses: values.statuses,
+            interrupted: values.cut,
+            drained_websockets: values.moved,
+            latency: Histogram::from_counts(values.latency.to_vec()),
+            latency_total_us: values.latency_total_us,
             unserved: 0,
-            defects: tally.defects.clone(),
+            defects: values.defects.clone(),
         }
     }
 }
@@ -141,7 +142,7 @@ pub enum TrafficKind {
 #[derive(Debug)]
 pub struct InFlightGuard {
     replica_traffic: Arc<ReplicaTraffic>,
-    usage: TrafficKind,
+    traffic_kind: TrafficKind,
 }
 
 impl TrafficKind {
@@ -156,12 +157,12 @@ impl TrafficKind {
 }
 
 impl ReplicaTraffic {
-    pub fn begin_in_flight(self: &Arc<ReplicaTraffic>, usage: TrafficKind) -> InFlightGuard {
-        self.counter(usage).fetch_add(1, Ordering::Relaxed);
-        if usage.is_load() {
+    pub fn begin_in_flight(self: &Arc<ReplicaTraffic>, traffic_kind: TrafficKind) -> InFlightGuard {
+        self.counter(traffic_kind).fetch_add(1, Ordering::Relaxed);
+        if traffic_kind.is_load() {
             self.load.fetch_add(1, Ordering::Relaxed);
         }
-        InFlightGuard { replica_traffic: Arc::clone(self), usage }
+        InFlightGuard { replica_traffic: Arc::clone(self), traffic_kind }
     }
 
     /// HTTP requests and upgraded connections from the whole node.
@@ -174,8 +175,8 @@ impl ReplicaTraffic {
         self.connections.load(Ordering::Relaxed).saturating_add(self.flows.load(Ordering::Relaxed))
     }
 
-    fn counter(&self, usage: TrafficKind) -> &AtomicU32 {
-        match usage {
+    fn counter(&self, traffic_kind: TrafficKind) -> &AtomicU32 {
+        match traffic_kind {
             TrafficKind::Request => &self.requests,
             TrafficKind::Upgraded => &self.upgraded,
             TrafficKind::Connection => &self.connections,
@@ -193,8 +194,8 @@ impl InFlightGuard {
     /// Recounts the request as an upgraded connection. It always counts as at least one of the two, so a drain cannot
     /// miss it.
     pub fn upgrade(&mut self) {
-        if self.usage == TrafficKind::Request {
-            self.usage = TrafficKind::Upgraded;
+        if self.traffic_kind == TrafficKind::Request {
+            self.traffic_kind = TrafficKind::Upgraded;
             self.replica_traffic.upgraded.fetch_add(1, Ordering::Relaxed);
             self.replica_traffic.requests.fetch_sub(1, Ordering::Release);
         }
@@ -203,8 +204,8 @@ impl InFlightGuard {
 
 impl Drop for InFlightGuard {
     fn drop(&mut self) {
-        self.replica_traffic.counter(self.usage).fetch_sub(1, Ordering::Relaxed);
-        if self.usage.is_load() {
+        self.replica_traffic.counter(self.traffic_kind).fetch_sub(1, Ordering::Relaxed);
+        if self.traffic_kind.is_load() {
             self.replica_traffic.load.fetch_sub(1, Ordering::Relaxed);
         }
     }
@@ -253,32 +254,34 @@ impl Drop for RequestSource {
 
 #[derive(Debug, Default)]
 struct RegistryState {
-    services: BTreeMap<ServiceName, Cells>,
-    flights: BTreeMap<ReplicaId, Arc<ReplicaTraffic>>,
+    services: BTreeMap<ServiceName, ServiceCounters>,
+    replicas: BTreeMap<ReplicaId, Arc<ReplicaTraffic>>,
     /// The number of prunes so far.
     prunes: u64,
 }
 
 #[derive(Debug, Default)]
-struct Cells {
-    revisions: BTreeMap<Revision, Arc<Cell>>,
+struct ServiceCounters {
+    revisions: BTreeMap<Revision, Arc<CounterSet>>,
     /// All other revisions together.
     retired: Counters,
-    unserved: Arc<Cell>,
-    /// The prune at which these counters became unused.
+    /// Requests that reached no replica.
+    unserved: Arc<CounterSet>,
+    /// The value of `prunes` when these counters became unused.
     idle: Option<u64>,
 }
 
-impl Cells {
+impl ServiceCounters {
     /// Merges the counters of unused revisions except the newest ones, or all of them if the service was removed.
     /// Returns whether it was removed.
     fn retire(&mut self) -> bool {
         let is_removed = Arc::strong_count(&self.unserved) == 1 && self.revisions.values().all(is_idle);
         let kept = if is_removed { 0 } else { IDLE_REVISIONS_MAX };
-        let idle = self.revisions.iter().rev().filter(|(_, cell)| is_idle(cell)).map(|(revision, _)| *revision);
+        let idle =
+            self.revisions.iter().rev().filter(|(_, counter_set)| is_idle(counter_set)).map(|(revision, _)| *revision);
         for revision in idle.skip(kept).collect::<Vec<_>>() {
-            if let Some(cell) = self.revisions.remove(&revision) {
-                self.retired.add(&cell.read());
+            if let Some(counter_set) = self.revisions.remove(&revision) {
+                self.retired.add(&counter_set.read());
             }
         }
         is_removed
@@ -286,8 +289,8 @@ impl Cells {
 }
 
 /// Whether no table or request in flight refers to the cell. Only its registry can hand it out again.
-fn is_idle(cell: &Arc<Cell>) -> bool {
-    Arc::strong_count(cell) == 1
+fn is_idle(counter_set: &Arc<CounterSet>) -> bool {
+    Arc::strong_count(counter_set) == 1
 }
 
 impl MetricsRegistry {
@@ -326,20 +329,20 @@ impl MetricsRegistry {
         self.request_sources.load(Ordering::Acquire) > 0
     }
 
-    pub fn revision(&self, service: &ServiceName, revision: Revision) -> Arc<Cell> {
+    pub fn revision(&self, service: &ServiceName, revision: Revision) -> Arc<CounterSet> {
         let mut state = self.state.lock();
-        let cells = state.services.entry(service.clone()).or_default();
-        Arc::clone(cells.revisions.entry(revision).or_default())
+        let service_counters = state.services.entry(service.clone()).or_default();
+        Arc::clone(service_counters.revisions.entry(revision).or_default())
     }
 
-    pub fn unserved(&self, service: &ServiceName) -> Arc<Cell> {
+    pub fn unserved(&self, service: &ServiceName) -> Arc<CounterSet> {
         let mut state = self.state.lock();
         Arc::clone(&state.services.entry(service.clone()).or_default().unserved)
     }
 
     pub fn replica_traffic(&self, replica: ReplicaId) -> Arc<ReplicaTraffic> {
         let mut state = self.state.lock();
-        Arc::clone(state.flights.entry(replica).or_insert_with(|| self.new_traffic(replica)))
+        Arc::clone(state.replicas.entry(replica).or_insert_with(|| self.new_traffic(replica)))
     }
 
     /// Creates this worker's counters for a replica, linked to the load counter that all workers share.
@@ -352,15 +355,15 @@ impl MetricsRegistry {
     /// services.
     pub fn prune(&self) {
         let mut state = self.state.lock();
-        let RegistryState { services, flights, prunes } = &mut *state;
-        flights.retain(|_, replica_traffic| Arc::strong_count(replica_traffic) > 1);
+        let RegistryState { services, replicas, prunes } = &mut *state;
+        replicas.retain(|_, replica_traffic| Arc::strong_count(replica_traffic) > 1);
         self.loads.lock().retain(|_, load| Arc::strong_count(load) > 1);
         *prunes += 1;
         let mut removed = Vec::new();
 
-        for (name, cells) in services.iter_mut() {
-            cells.idle = cells.retire().then(|| cells.idle.unwrap_or(*prunes));
-            removed.extend(cells.idle.map(|since| (since, name.clone())));
+        for (name, service_counters) in services.iter_mut() {
+            service_counters.idle = service_counters.retire().then(|| service_counters.idle.unwrap_or(*prunes));
+            removed.extend(service_counters.idle.map(|since| (since, name.clone())));
         }
 
         removed.sort();
@@ -373,9 +376,9 @@ impl MetricsRegistry {
     /// Moves the rejections since the last call into `observations`.
     pub fn take_rejections(&self, observations: &mut Observations) {
         let state = self.state.lock();
-        for (name, cells) in &state.services {
-            for cell in cells.revisions.values().chain([&cells.unserved]) {
-                let taken = std::mem::take(&mut cell.0.lock().rejections);
+        for (name, service_counters) in &state.services {
+            for counter_set in service_counters.revisions.values().chain([&service_counters.unserved]) {
+                let taken = std::mem::take(&mut counter_set.0.lock().rejections);
                 for (rejection, count) in taken {
                     observations.add(Observation::Rejected(name.clone(), rejection), count);
                 }
@@ -390,16 +393,16 @@ impl MetricsRegistry {
 
         let state = self.state.lock();
 
-        for (name, cells) in &state.services {
+        for (name, service_counters) in &state.services {
             let service = Arc::make_mut(traffic.services.entry(name.clone()).or_default());
-            service.unserved.add(&cells.unserved.read());
-            service.retired.add(&cells.retired);
-            for (revision, cell) in &cells.revisions {
-                service.revisions.entry(*revision).or_default().add(&cell.read());
+            service.unserved.add(&service_counters.unserved.read());
+            service.retired.add(&service_counters.retired);
+            for (revision, counter_set) in &service_counters.revisions {
+                service.revisions.entry(*revision).or_default().add(&counter_set.read());
             }
         }
 
-        for (replica, replica_traffic) in &state.flights {
+        for (replica, replica_traffic) in &state.replicas {
             // The order matters: a request moves from the first counter to the second, so reading the second last may
             // count it twice but never misses it.
             let requests = replica_traffic.requests.load(Ordering::Acquire);
@@ -411,9 +414,9 @@ impl MetricsRegistry {
 
             let connections = replica_traffic.connections.load(Ordering::Acquire);
             let flows = replica_traffic.flows.load(Ordering::Acquire);
-            let busy = InFlight { requests: requests + connections + flows, upgraded, connections, flows };
-            if busy != InFlight::default() {
-                traffic.in_flight.entry(*replica).or_default().add(busy);
+            let in_flight = InFlight { requests: requests + connections + flows, upgraded, connections, flows };
+            if in_flight != InFlight::default() {
+                traffic.in_flight.entry(*replica).or_default().add(in_flight);
             }
         }
     }
@@ -427,9 +430,9 @@ mod tests {
 
     #[test]
     fn the_times_of_all_requests_are_added_up() {
-        let cell = Cell::default();
+        let counter_set = CounterSet::default();
         for millis in [1, 20, 300] {
-            cell.count(FinishedRequest {
+            counter_set.count(FinishedRequest {
                 status: None,
                 cut: false,
                 moved: false,
@@ -437,7 +440,7 @@ mod tests {
             });
         }
 
-        let counted = cell.read();
+        let counted = counter_set.read();
         assert_eq!((counted.latency_total_us, counted.latency.total()), (321_000, 3));
     }
 

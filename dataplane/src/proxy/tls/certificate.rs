@@ -90,9 +90,12 @@ impl Certificates {
         let certificate_info = &tables.certificates;
         let (tickets, tickets_fingerprint) = match decrypted.keys.get(&KeyName::Edge) {
             Some(secret) => {
-                let of = Some(fingerprint(&[secret]));
-                let known = previous.filter(|previous| previous.tickets_fingerprint == of);
-                (known.map_or_else(|| Arc::new(Tickets::new(secret)), |previous| Arc::clone(&previous.tickets)), of)
+                let wanted_fingerprint = Some(fingerprint(&[secret]));
+                let known = previous.filter(|previous| previous.tickets_fingerprint == wanted_fingerprint);
+                (
+                    known.map_or_else(|| Arc::new(Tickets::new(secret)), |previous| Arc::clone(&previous.tickets)),
+                    wanted_fingerprint,
+                )
             }
             None => {
                 let known = previous.map(|previous| (Arc::clone(&previous.tickets), previous.tickets_fingerprint));
@@ -104,20 +107,25 @@ impl Certificates {
             served: HashMap::new(),
             has_trusted_certificate: false,
             challenges: HashMap::new(),
-            internal_ca: InternalCa::of(certificate_info.authority.as_deref(), decrypted, previous, provider),
+            internal_ca: InternalCa::load_or_create(
+                certificate_info.authority.as_deref(),
+                decrypted,
+                previous,
+                provider,
+            ),
             tickets,
             tickets_fingerprint,
             unusable: HashSet::new(),
         };
 
-        // The first entry wins: a service's own certificate takes precedence over an ordered one.
+        // The first entry wins: a service's own certificate takes precedence over one from ACME.
         for (RouteKey(route), name) in &tables.routes {
             if let Some(upstream) = tables.services.get(name)
                 && let Tls::Custom { .. } = upstream.edge.tls
                 && let Some(host) = certificate_name(&route.host)
             {
-                let own = own_certificate(upstream, decrypted);
-                let pair = own.as_ref().map(|(chain, key)| (chain.as_bytes(), key.as_bytes()));
+                let custom = custom_certificate(upstream, decrypted);
+                let pair = custom.as_ref().map(|(chain, key)| (chain.as_bytes(), key.as_bytes()));
                 certificates.add(&host, pair, is_ca_issued, previous, provider);
             }
         }
@@ -125,7 +133,7 @@ impl Certificates {
         for (host, chain) in &certificate_info.chains {
             let key = decrypted.keys.get(&KeyName::Host(host.clone()));
             let pair = key.map(|key| (chain.as_bytes(), key.as_slice())).ok_or(&CertificateError::NoKey);
-            certificates.add(host, pair, |own| !is_staging(own), previous, provider);
+            certificates.add(host, pair, |leaf| !is_staging(leaf), previous, provider);
         }
 
         for (host, challenge) in &certificate_info.challenges {
@@ -212,7 +220,7 @@ fn certificate_name(host: &Host) -> Option<String> {
 }
 
 /// The chain and key that a service supplies.
-fn own_certificate(
+fn custom_certificate(
     upstream: &Upstream,
     decrypted: &DecryptedSecrets,
 ) -> Result<(String, Zeroizing<String>), CertificateError> {
@@ -281,7 +289,7 @@ struct InternalCa {
 
 impl InternalCa {
     /// The CA from these tables, otherwise the previous one, otherwise a new one.
-    fn of(
+    fn load_or_create(
         certificate: Option<&str>,
         decrypted: &DecryptedSecrets,
         previous: Option<&Certificates>,
@@ -290,25 +298,29 @@ impl InternalCa {
         let known = previous.map(|previous| &previous.internal_ca);
         let given = certificate.zip(decrypted.keys.get(&KeyName::Authority));
         if let Some((certificate, key)) = given {
-            let of = Some(fingerprint(&[certificate.as_bytes(), key]));
-            if let Some(known) = known.filter(|known| known.fingerprint == of) {
+            let wanted_fingerprint = Some(fingerprint(&[certificate.as_bytes(), key]));
+            if let Some(known) = known.filter(|known| known.fingerprint == wanted_fingerprint) {
                 return Arc::clone(known);
             }
             let key = private_key(key).ok().and_then(|key| KeyPair::try_from(&key).ok());
             match key.and_then(|key| Issuer::from_ca_cert_pem(certificate, key).ok()) {
-                Some(issuer) => return Arc::new(InternalCa::with(issuer, of, provider)),
+                Some(issuer) => return Arc::new(InternalCa::new(issuer, wanted_fingerprint, provider)),
                 None => tracing::warn!("failed to load the internal CA; using a temporary CA for this process"),
             }
         }
 
-        known.map_or_else(|| Arc::new(InternalCa::with(temporary_ca(), None, provider)), Arc::clone)
+        known.map_or_else(|| Arc::new(InternalCa::new(temporary_ca(), None, provider)), Arc::clone)
     }
 
-    fn with(issuer: Issuer<'static, KeyPair>, of: Option<Fingerprint>, provider: &CryptoProvider) -> InternalCa {
+    fn new(
+        issuer: Issuer<'static, KeyPair>,
+        wanted_fingerprint: Option<Fingerprint>,
+        provider: &CryptoProvider,
+    ) -> InternalCa {
         let key = KeyPair::generate().expect("the operating system gives random bytes");
         let der = PrivatePkcs8KeyDer::from(key.serialize_der()).into();
         let signing_key = provider.key_provider.load_private_key(der).expect("a key of this form can be loaded");
-        InternalCa { issuer, key, signing_key, fingerprint: of, leaves: Mutex::default() }
+        InternalCa { issuer, key, signing_key, fingerprint: wanted_fingerprint, leaves: Mutex::default() }
     }
 
     /// A certificate for a name or an address, if it can have one.

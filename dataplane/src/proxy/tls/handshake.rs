@@ -84,7 +84,7 @@ impl HandshakeError {
         }
     }
 
-    fn of(error: &io::Error) -> HandshakeError {
+    fn from_io_error(error: &io::Error) -> HandshakeError {
         use rustls::{AlertDescription as Alert, Error};
         let Some(error) = error.get_ref().and_then(|error| error.downcast_ref::<Error>()) else {
             return HandshakeError::Disconnected;
@@ -187,7 +187,8 @@ async fn handshake(stream: TcpStream, config: Arc<ServerConfig>) -> Result<Hands
         Ok(_) => {}
     }
 
-    let stream = TlsAcceptor::from(config).accept(stream).await.map_err(|error| HandshakeError::of(&error))?;
+    let stream =
+        TlsAcceptor::from(config).accept(stream).await.map_err(|error| HandshakeError::from_io_error(&error))?;
     let (_, session) = stream.get_ref();
     if session.alpn_protocol() == Some(ACME) {
         return Ok(HandshakeResult::ChallengeServed);
@@ -199,6 +200,6 @@ async fn handshake(stream: TcpStream, config: Arc<ServerConfig>) -> Result<Hands
     };
 
     let is_http2 = session.alpn_protocol() == Some(H2);
-    let secured = TlsInfo { version, name: session.server_name().map(Into::into), is_http2 };
-    Ok(HandshakeResult::Established(Box::new(stream), secured))
+    let tls_info = TlsInfo { version, name: session.server_name().map(Into::into), is_http2 };
+    Ok(HandshakeResult::Established(Box::new(stream), tls_info))
 }

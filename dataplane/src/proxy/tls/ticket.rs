@@ -41,7 +41,7 @@ impl Tickets {
         }
 
         let mut keys = self.keys.lock();
-        if let Some((_, key)) = keys.iter().find(|(of, _)| *of == day) {
+        if let Some((_, key)) = keys.iter().find(|(key_day, _)| *key_day == day) {
             return Some(Arc::clone(key));
         }
 

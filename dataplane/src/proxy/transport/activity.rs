@@ -27,18 +27,18 @@ pub struct ActivityTracker {
     /// The connection has been upgraded: its bytes are no longer HTTP.
     pub upgraded: AtomicBool,
     /// The client waits for `100 Continue` before sending its body.
-    expecting: AtomicBool,
+    awaits_continue: AtomicBool,
     /// The exchange may last indefinitely, so an idle client does not time out.
     is_idle_allowed: AtomicBool,
     /// The client has closed its sending side, but may still be reading.
     pub half_closed: AtomicBool,
     /// hyper has consumed all received bytes, and they formed complete requests.
-    pub drained: AtomicBool,
+    pub is_input_consumed: AtomicBool,
     /// hyper is actively serving the connection, not just waiting for its release.
-    pub served: AtomicBool,
+    pub has_hyper_instance: AtomicBool,
     /// When a wait for a replica's response began, and how long it may take; 0 is no wait.
-    waiting_since: AtomicU64,
-    waiting_max: AtomicU64,
+    response_wait_since: AtomicU64,
+    response_timeout_ms: AtomicU64,
 }
 
 /// Why the proxy closes a connection.
@@ -75,13 +75,13 @@ impl ActivityTracker {
             blocked: AtomicBool::new(false),
             busy: AtomicBool::new(false),
             upgraded: AtomicBool::new(false),
-            expecting: AtomicBool::new(false),
+            awaits_continue: AtomicBool::new(false),
             is_idle_allowed: AtomicBool::new(false),
             half_closed: AtomicBool::new(false),
-            drained: AtomicBool::new(false),
-            served: AtomicBool::new(false),
-            waiting_since: AtomicU64::new(0),
-            waiting_max: AtomicU64::new(0),
+            is_input_consumed: AtomicBool::new(false),
+            has_hyper_instance: AtomicBool::new(false),
+            response_wait_since: AtomicU64::new(0),
+            response_timeout_ms: AtomicU64::new(0),
         }
     }
 
@@ -96,40 +96,41 @@ impl ActivityTracker {
 
     /// Starts the response timeout, measured from the last progress of the request body.
     pub fn start_response_timer(&self, time_max: Duration) {
-        self.waiting_since.store(self.now(), Ordering::Relaxed);
-        self.waiting_max.store(u64::try_from(time_max.as_millis()).unwrap_or(u64::MAX).max(1), Ordering::Relaxed);
+        self.response_wait_since.store(self.now(), Ordering::Relaxed);
+        self.response_timeout_ms
+            .store(u64::try_from(time_max.as_millis()).unwrap_or(u64::MAX).max(1), Ordering::Relaxed);
     }
 
     pub fn stop_response_timer(&self) {
-        self.waiting_max.store(0, Ordering::Relaxed);
+        self.response_timeout_ms.store(0, Ordering::Relaxed);
     }
 
     /// Whether the response timeout has expired. It does not expire while the client is still sending.
     pub fn is_response_overdue(&self) -> bool {
-        let time_max = self.waiting_max.load(Ordering::Relaxed);
+        let time_max = self.response_timeout_ms.load(Ordering::Relaxed);
         if time_max == 0 || self.is_uploading() {
             return false;
         }
-        let since = self.waiting_since.load(Ordering::Relaxed).max(self.last_io_at.load(Ordering::Relaxed));
+        let since = self.response_wait_since.load(Ordering::Relaxed).max(self.last_io_at.load(Ordering::Relaxed));
         self.now().saturating_sub(since) >= time_max
     }
 
     /// Whether the proxy is waiting for the client to send the rest of a request.
     pub fn is_uploading(&self) -> bool {
-        self.uploading.load(Ordering::Relaxed) && !self.is_expecting()
+        self.uploading.load(Ordering::Relaxed) && !self.is_awaiting_continue()
     }
 
     /// Sets whether the client waits for the replica before sending its announced body.
-    pub fn set_expecting(&self, expecting: bool) {
-        self.expecting.store(expecting, Ordering::Relaxed);
+    pub fn set_awaits_continue(&self, awaits_continue: bool) {
+        self.awaits_continue.store(awaits_continue, Ordering::Relaxed);
     }
 
     pub fn allow_idle(&self, is_idle_allowed: bool) {
         self.is_idle_allowed.store(is_idle_allowed, Ordering::Relaxed);
     }
 
-    pub fn is_expecting(&self) -> bool {
-        self.expecting.load(Ordering::Relaxed)
+    pub fn is_awaiting_continue(&self) -> bool {
+        self.awaits_continue.load(Ordering::Relaxed)
     }
 
     /// Records activity if `is_ready`, otherwise that the proxy is waiting for the client to send.
@@ -185,7 +186,7 @@ impl ActivityTracker {
         let idle_ms = now.saturating_sub(self.last_io_at.load(Ordering::Relaxed));
         if self.busy.load(Ordering::Relaxed) {
             // A half-closed client may no longer be reading, so it times out if it is also inactive.
-            let may_be_gone = self.is_half_closed() && self.waiting_max.load(Ordering::Relaxed) == 0;
+            let may_be_gone = self.is_half_closed() && self.response_timeout_ms.load(Ordering::Relaxed) == 0;
             let awaits_upload = self.is_uploading() && !self.is_idle_allowed.load(Ordering::Relaxed);
             let is_overdue = if self.is_blocked() {
                 idle_ms >= timeouts.send
@@ -205,7 +206,7 @@ impl ActivityTracker {
 
     /// Whether no request is in progress and no data is pending.
     pub fn is_idle(&self) -> bool {
-        self.drained.load(Ordering::Relaxed)
+        self.is_input_consumed.load(Ordering::Relaxed)
             && !self.busy.load(Ordering::Relaxed)
             && !self.upgraded.load(Ordering::Relaxed)
             && !self.is_blocked()
@@ -214,7 +215,7 @@ impl ActivityTracker {
 
     /// Whether the connection has been idle long enough to free hyper's buffers.
     pub fn should_free_buffers(&self, timeouts: Timeouts) -> bool {
-        self.served.load(Ordering::Relaxed)
+        self.has_hyper_instance.load(Ordering::Relaxed)
             && self.is_idle()
             && self.now().saturating_sub(self.last_io_at.load(Ordering::Relaxed)) >= timeouts.buffers
     }

@@ -40,7 +40,7 @@ pub struct SideChannel {
     targets: Mutex<VecDeque<(u64, Vec<u8>)>>,
     has_targets: AtomicBool,
     /// The request, if any, after which reading is paused until it finishes.
-    paused: AtomicU64,
+    paused_after_request: AtomicU64,
     /// The end of that request's response. Reading stays paused until it is written, because the next input may close
     /// the connection.
     resume_mark: Mutex<Option<OutputMark>>,
@@ -144,12 +144,12 @@ impl SideChannel {
 
     /// Pauses reading after this request, because the following bytes may not be HTTP.
     pub fn pause(&self, request: u64) {
-        self.paused.store(request, Ordering::Relaxed);
+        self.paused_after_request.store(request, Ordering::Relaxed);
     }
 
     /// Records that this request has finished without an upgrade.
     pub fn finish_request(&self, request: u64) {
-        if self.paused.load(Ordering::Relaxed) == request {
+        if self.paused_after_request.load(Ordering::Relaxed) == request {
             *self.resume_mark.lock() = Some(self.mark());
         }
     }
@@ -188,13 +188,13 @@ impl SideChannel {
         self.has_targets.store(true, Ordering::Relaxed);
     }
 
-    /// The original request target, if hyper was given a different one.
+    /// The original request target, if it had bytes that hyper rejects and that were replaced for parsing.
     pub fn target(&self, request: u64) -> Option<Vec<u8>> {
         if !self.has_targets.load(Ordering::Relaxed) {
             return None;
         }
         let mut targets = self.targets.lock();
-        let (_, target) = targets.pop_front_if(|(of, _)| *of == request)?;
+        let (_, target) = targets.pop_front_if(|(number, _)| *number == request)?;
         self.has_targets.store(!targets.is_empty(), Ordering::Relaxed);
         Some(target)
     }

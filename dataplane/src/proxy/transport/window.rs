@@ -20,9 +20,9 @@ pub const STREAM_BYTES_MAX: u32 = 2 << 20;
 /// The total for all connections of the process.
 const BUDGET_BYTES: u32 = 32 << 20;
 /// A connection gets at most this fraction of the budget that the others leave, so a new upload always gets a part.
-const SHARES: u32 = 8;
+const BUDGET_DIVISOR: u32 = 8;
 /// The window that a body earns for each byte consumed recently. It reaches the maximum in three round trips.
-const GROWTH: u64 = 4;
+const GROWTH_FACTOR: u64 = 4;
 /// How often the count of recently consumed bytes is halved, so that a slow, long-lived stream keeps a small window.
 const HALF_LIFE_MS: u64 = 250;
 
@@ -37,7 +37,7 @@ pub struct ReceiveWindow {
     /// Shared with the bodies, which a module may consume on another thread.
     bodies: Arc<Mutex<Bodies>>,
     /// When the counts were last halved, by the worker's clock.
-    halved: u64,
+    halved_at: u64,
 }
 
 /// A connection's part of the budget. Both sizes exclude [`CONNECTION_BYTES_MIN`].
@@ -70,7 +70,7 @@ struct Demand {
     /// The unconsumed bytes, if the length is known.
     remaining: Option<u64>,
     /// Bytes consumed recently.
-    recent: u64,
+    recent_bytes: u64,
 }
 
 /// The receiving half of a stream. Consuming its data replenishes and grows the connection's window.
@@ -84,22 +84,22 @@ pub struct ReceiveStream {
 
 impl ReceiveWindow {
     pub fn new(budget: Arc<WindowBudget>) -> ReceiveWindow {
-        ReceiveWindow { reservation: Reservation::new(budget), bodies: Arc::default(), halved: 0 }
+        ReceiveWindow { reservation: Reservation::new(budget), bodies: Arc::default(), halved_at: 0 }
     }
 
     /// Registers a request body and its declared length.
     pub fn open(&self, mut stream: RecvStream, length: Option<u64>) -> ReceiveStream {
         let id = stream.stream_id().as_u32();
         let flow = stream.flow_control().clone();
-        self.bodies.lock().open.push(OpenBody { id, flow, demand: Demand { remaining: length, recent: 0 } });
+        self.bodies.lock().open.push(OpenBody { id, flow, demand: Demand { remaining: length, recent_bytes: 0 } });
         ReceiveStream { stream, id, remaining: length, bodies: Arc::clone(&self.bodies) }
     }
 
     /// Returns the new target size of the window if it has changed. Apply it before the connection writes again.
     pub fn adjust(&mut self, now: u64) -> Option<u32> {
-        let halvings = u32::try_from(now.saturating_sub(self.halved) / HALF_LIFE_MS).unwrap_or(u32::MAX);
+        let halvings = u32::try_from(now.saturating_sub(self.halved_at) / HALF_LIFE_MS).unwrap_or(u32::MAX);
         if halvings > 0 {
-            self.halved = now;
+            self.halved_at = now;
         }
 
         let mut bodies = self.bodies.lock();
@@ -107,7 +107,7 @@ impl ReceiveWindow {
         let mut desired = 0;
 
         for OpenBody { flow, demand, .. } in &mut bodies.open {
-            demand.recent = demand.recent.checked_shr(halvings).unwrap_or(0);
+            demand.recent_bytes = demand.recent_bytes.checked_shr(halvings).unwrap_or(0);
             // A body that is not being consumed must not take the window that the other bodies need.
             let unread = if is_shared { flow.used_capacity() as u64 } else { 0 };
             desired += demand.bytes(unread);
@@ -117,7 +117,7 @@ impl ReceiveWindow {
         drop(bodies);
 
         let before = self.reservation.target;
-        self.reservation.resize(saturated(desired), saturated(consumed));
+        self.reservation.resize(saturating_u32(desired), saturating_u32(consumed));
         (self.reservation.target != before).then_some(CONNECTION_BYTES_MIN + self.reservation.target)
     }
 
@@ -132,14 +132,14 @@ impl Reservation {
         Reservation { budget, target: 0, reserved: 0 }
     }
 
-    /// Moves the target as close to `wanted` as the budget allows, after `consumed` bytes of the window were used.
+    /// Moves the target as close to `desired` as the budget allows, after `consumed` bytes of the window were used.
     fn resize(&mut self, desired: u32, consumed: u32) {
         if desired == self.target && (consumed == 0 || self.reserved == 0) {
             return;
         }
         let mut total = self.budget.0.lock();
         let others = *total - self.reserved;
-        self.target = desired.min((BUDGET_BYTES - others) / SHARES);
+        self.target = desired.min((BUDGET_BYTES - others) / BUDGET_DIVISOR);
         self.reserved = self.target.max(self.reserved.saturating_sub(consumed));
         *total = others + self.reserved;
     }
@@ -158,7 +158,7 @@ impl Drop for Reservation {
 impl Demand {
     /// The bytes that the body adds to the connection's window, including `unread` bytes that are buffered.
     fn bytes(self, unread: u64) -> u64 {
-        let desired = self.recent.saturating_mul(GROWTH).max(unread);
+        let desired = self.recent_bytes.saturating_mul(GROWTH_FACTOR).max(unread);
         desired.min(self.remaining.unwrap_or(u64::MAX)).min(u64::from(STREAM_BYTES_MAX))
     }
 }
@@ -193,7 +193,7 @@ impl ReceiveStream {
         let mut bodies = self.bodies.lock();
         bodies.consumed += bytes;
         if let Some(OpenBody { demand, .. }) = bodies.open.iter_mut().find(|body| body.id == self.id) {
-            *demand = Demand { remaining: self.remaining, recent: demand.recent + bytes };
+            *demand = Demand { remaining: self.remaining, recent_bytes: demand.recent_bytes + bytes };
         }
         drop(bodies);
         // This fails only if the stream's capacity has already been released.
@@ -207,7 +207,7 @@ impl Drop for ReceiveStream {
     }
 }
 
-fn saturated(bytes: u64) -> u32 {
+fn saturating_u32(bytes: u64) -> u32 {
     u32::try_from(bytes).unwrap_or(u32::MAX)
 }
 
@@ -240,9 +240,9 @@ mod tests {
 
     #[test]
     fn a_body_earns_no_window_until_it_is_consumed() {
-        assert_eq!(Demand { remaining: Some(1 << 30), recent: 0 }.bytes(0), 0);
-        assert_eq!(Demand { remaining: None, recent: 1000 }.bytes(0), 4000);
-        assert_eq!(Demand { remaining: None, recent: 1 << 30 }.bytes(0), u64::from(STREAM_BYTES_MAX));
+        assert_eq!(Demand { remaining: Some(1 << 30), recent_bytes: 0 }.bytes(0), 0);
+        assert_eq!(Demand { remaining: None, recent_bytes: 1000 }.bytes(0), 4000);
+        assert_eq!(Demand { remaining: None, recent_bytes: 1 << 30 }.bytes(0), u64::from(STREAM_BYTES_MAX));
     }
 
     #[test]
@@ -254,8 +254,8 @@ mod tests {
 
         for done in 1..=frames {
             let demand =
-                Demand { remaining: Some(u64::from((frames - done) * FRAME)), recent: u64::from(done * FRAME) };
-            reservation.resize(saturated(demand.bytes(0)), FRAME);
+                Demand { remaining: Some(u64::from((frames - done) * FRAME)), recent_bytes: u64::from(done * FRAME) };
+            reservation.resize(saturating_u32(demand.bytes(0)), FRAME);
             peak = peak.max(total(&budget));
         }
 

@@ -26,7 +26,7 @@ use super::stream::{Destination, ReadHalf, Stream, WriteHalf, reunite};
 use super::target::Target;
 use crate::mesh::Lease;
 use crate::proxy::protocol::body::BodyError;
-use crate::proxy::protocol::header::strip;
+use crate::proxy::protocol::header::strip_hop_fields;
 use crate::proxy::transport::side_channel::SideChannel;
 use crate::proxy::transport::splice;
 use crate::proxy::transport::splice::{FillResult, Splicer};
@@ -49,9 +49,9 @@ pub struct H1Connection {
     reader: ReadHalf,
     writer: WriteHalf,
     /// Bytes that were read but not consumed yet.
-    read: BytesMut,
+    read_buffer: BytesMut,
     /// The size of the first read of the next response, estimated from the previous one.
-    first_read: usize,
+    first_read_bytes: usize,
     /// Whether the connection has already served a request.
     pub reused: bool,
 }
@@ -103,15 +103,17 @@ impl H1Connection {
             lease,
             reader,
             writer,
-            read: BytesMut::new(),
-            first_read: READ_BYTES_MIN,
+            read_buffer: BytesMut::new(),
+            first_read_bytes: READ_BYTES_MIN,
             reused: false,
         })
     }
 
     /// Whether the connection is reusable: the server has neither closed it nor sent unsolicited data.
     pub fn is_open_and_idle(&mut self) -> bool {
-        self.read.is_empty() && !self.lease.as_ref().is_some_and(Lease::is_revoked) && self.reader.is_open_and_idle()
+        self.read_buffer.is_empty()
+            && !self.lease.as_ref().is_some_and(Lease::is_revoked)
+            && self.reader.is_open_and_idle()
     }
 
     /// Sends a request and waits for the response head. The request is consumed only if there is a response.
@@ -169,7 +171,7 @@ impl H1Connection {
                     status if !status.is_informational() || status == StatusCode::SWITCHING_PROTOCOLS => break head,
                     status => {
                         if let Some((side_channel, _)) = options.side_channel {
-                            strip(&mut head.headers);
+                            strip_hop_fields(&mut head.headers);
                             head.headers.remove(header::CONTENT_LENGTH);
                             interim_mark = Some(side_channel.queue_interim(status, &head.headers));
                         }
@@ -188,27 +190,28 @@ impl H1Connection {
 
     fn read_head(&mut self, options: &ResponseOptions<'_>, context: &mut Context<'_>) -> Poll<Result<Head, H1Error>> {
         // Leave a large body in the socket if it can be spliced.
-        let bytes_max = if options.splicer.is_some() { self.first_read.min(READ_BYTES_MIN) } else { self.first_read };
+        let bytes_max =
+            if options.splicer.is_some() { self.first_read_bytes.min(READ_BYTES_MIN) } else { self.first_read_bytes };
 
         loop {
-            if !self.read.is_empty()
-                && let Some(head) = take_head(&mut self.read, options.head_bytes_max, options.is_head)
+            if !self.read_buffer.is_empty()
+                && let Some(head) = take_head(&mut self.read_buffer, options.head_bytes_max, options.is_head)
                     .map_err(H1Error::InvalidResponse)?
             {
                 return Poll::Ready(Ok(head));
             }
 
-            let error = match ready!(poll_read(&mut self.reader, &mut self.read, bytes_max, context)) {
+            let error = match ready!(poll_read(&mut self.reader, &mut self.read_buffer, bytes_max, context)) {
                 Ok(0) => io::ErrorKind::UnexpectedEof.into(),
                 Ok(_) => continue,
                 Err(error) => error,
             };
 
-            let received_nothing = self.read.is_empty();
+            let received_nothing = self.read_buffer.is_empty();
             return Poll::Ready(Err(if received_nothing {
                 H1Error::Broken(error)
             } else {
-                H1Error::InvalidResponse(ResponseDefect::HeadCut)
+                H1Error::InvalidResponse(ResponseDefect::HeadTruncated)
             }));
         }
     }
@@ -220,10 +223,10 @@ impl H1Connection {
         splicer: Option<&Arc<Splicer>>,
     ) -> Result<UpstreamResponse, H1Error> {
         let Head { status, reason, headers, body_length, keeps_alive } = head;
-        let H1Connection { target, lease, reader, writer, read, .. } = self;
+        let H1Connection { target, lease, reader, writer, read_buffer, .. } = self;
         if status == StatusCode::SWITCHING_PROTOCOLS {
             let stream = reunite(reader, writer).map_err(H1Error::Broken)?;
-            return Ok(UpstreamResponse::Switched(headers, stream, read.freeze()));
+            return Ok(UpstreamResponse::Switched(headers, stream, read_buffer.freeze()));
         }
 
         let remaining = match body_length {
@@ -246,7 +249,7 @@ impl H1Connection {
             target,
             lease,
             reader,
-            read,
+            read_buffer,
             request,
             remaining,
             keeps_alive,
@@ -266,12 +269,12 @@ fn malformed(defect: ResponseDefect) -> io::Error {
 /// Reads the available bytes, up to the given limit or slightly more.
 fn poll_read(
     reader: &mut ReadHalf,
-    read: &mut BytesMut,
+    read_buffer: &mut BytesMut,
     bytes_max: usize,
     context: &mut Context<'_>,
 ) -> Poll<io::Result<usize>> {
-    read.reserve(bytes_max);
-    poll_read_buf(Pin::new(reader), context, read)
+    read_buffer.reserve(bytes_max);
+    poll_read_buf(Pin::new(reader), context, read_buffer)
 }
 
 /// The unsent part of a request whose response has started. It is sent even while the client is not reading, because
@@ -310,7 +313,7 @@ pub struct Incoming {
     lease: Option<Lease>,
     reader: ReadHalf,
     /// Bytes that were read but not consumed yet.
-    read: BytesMut,
+    read_buffer: BytesMut,
     request: Request,
     remaining: Remaining,
     keeps_alive: bool,
@@ -354,7 +357,7 @@ impl Incoming {
     /// The connection, if it is reusable. No other reference to the pending upload may remain.
     pub fn into_connection(self) -> Option<H1Connection> {
         let is_revoked = self.lease.as_ref().is_some_and(Lease::is_revoked);
-        if is_revoked || !self.keeps_alive || !self.is_at_end() || !self.read.is_empty() {
+        if is_revoked || !self.keeps_alive || !self.is_at_end() || !self.read_buffer.is_empty() {
             return None;
         }
 
@@ -365,10 +368,10 @@ impl Incoming {
 
         // Keep capacity for a typical response, not the largest so far. A read fills the whole buffer, so a buffer for
         // heads only is reallocated.
-        let (read, first_read) = match self.splicer {
+        let (read_buffer, first_read_bytes) = match self.splicer {
             Some(_) => (BytesMut::new(), TYPICAL_HEAD_BYTES),
             None if self.is_large => (BytesMut::new(), FIRST_READ_BYTES_MAX),
-            None if self.read.capacity() <= READ_BYTES_MIN => (self.read, READ_BYTES_MIN),
+            None if self.read_buffer.capacity() <= READ_BYTES_MIN => (self.read_buffer, READ_BYTES_MIN),
             None => (BytesMut::new(), READ_BYTES_MIN),
         };
 
@@ -377,8 +380,8 @@ impl Incoming {
             lease: self.lease,
             reader: self.reader,
             writer,
-            read,
-            first_read,
+            read_buffer,
+            first_read_bytes,
             reused: true,
         })
     }
@@ -392,9 +395,9 @@ impl Incoming {
     }
 
     fn poll_sized(&mut self, remaining: u64, context: &mut Context<'_>) -> Poll<io::Result<Bytes>> {
-        let data = if !self.read.is_empty() {
-            let count = self.read.len().min(usize::try_from(remaining).unwrap_or(usize::MAX));
-            self.read.split_to(count).freeze()
+        let data = if !self.read_buffer.is_empty() {
+            let count = self.read_buffer.len().min(usize::try_from(remaining).unwrap_or(usize::MAX));
+            self.read_buffer.split_to(count).freeze()
         } else if remaining >= splice::SPLICE_BYTES_MIN
             && let (Some(splicer), Some(socket)) = (&self.splicer, self.reader.socket())
         {
@@ -408,7 +411,7 @@ impl Incoming {
             }
         } else {
             let bytes_max = usize::try_from(remaining).unwrap_or(usize::MAX).clamp(READ_BYTES_MIN, READ_BYTES_MAX);
-            if ready!(poll_read(&mut self.reader, &mut self.read, bytes_max, context))? == 0 {
+            if ready!(poll_read(&mut self.reader, &mut self.read_buffer, bytes_max, context))? == 0 {
                 return Poll::Ready(Err(io::ErrorKind::UnexpectedEof.into()));
             }
             return self.poll_sized(remaining, context);
@@ -424,11 +427,11 @@ impl Incoming {
         };
 
         loop {
-            match chunks.next(&mut self.read).map_err(malformed)? {
+            match chunks.next(&mut self.read_buffer).map_err(malformed)? {
                 Some(Piece::Data(data)) => return Poll::Ready(Ok(Some(Frame::data(data)))),
                 Some(Piece::Trailers(trailers)) => return Poll::Ready(Ok(Some(Frame::trailers(trailers)))),
                 Some(Piece::End) => return Poll::Ready(Ok(None)),
-                None if ready!(poll_read(&mut self.reader, &mut self.read, READ_BYTES_MAX, context))? == 0 => {
+                None if ready!(poll_read(&mut self.reader, &mut self.read_buffer, READ_BYTES_MAX, context))? == 0 => {
                     return Poll::Ready(Err(io::ErrorKind::UnexpectedEof.into()));
                 }
                 None => {}
@@ -436,12 +439,14 @@ impl Incoming {
         }
     }
 
-    fn poll_open(&mut self, context: &mut Context<'_>) -> Poll<io::Result<Option<Bytes>>> {
-        if self.read.is_empty() && ready!(poll_read(&mut self.reader, &mut self.read, READ_BYTES_MAX, context))? == 0 {
+    fn poll_until_close(&mut self, context: &mut Context<'_>) -> Poll<io::Result<Option<Bytes>>> {
+        if self.read_buffer.is_empty()
+            && ready!(poll_read(&mut self.reader, &mut self.read_buffer, READ_BYTES_MAX, context))? == 0
+        {
             self.remaining = Remaining::Finished;
             return Poll::Ready(Ok(None));
         }
-        Poll::Ready(Ok(Some(self.read.split().freeze())))
+        Poll::Ready(Ok(Some(self.read_buffer.split().freeze())))
     }
 }
 
@@ -464,7 +469,7 @@ impl http_body::Body for Incoming {
                 ready!(this.poll_sized(remaining, context)).map(|data| Some(Frame::data(data)))
             }
             Remaining::Chunked(_) => ready!(this.poll_chunked(context)),
-            Remaining::UntilClose => ready!(this.poll_open(context)).map(|data| data.map(Frame::data)),
+            Remaining::UntilClose => ready!(this.poll_until_close(context)).map(|data| data.map(Frame::data)),
         };
 
         Poll::Ready(frame.map_err(BodyError::Replica).transpose())
@@ -521,13 +526,20 @@ mod tests {
         let (reader, writer) = Stream::Socket(TcpStream::connect(address).await.unwrap()).into_split();
         let (mut server, _) = listener.accept().await.unwrap();
         let target = Target::Address(address);
-        let read = BytesMut::new();
-        let mut connection =
-            H1Connection { target, lease: None, reader, writer, read, first_read: READ_BYTES_MIN, reused: false };
+        let read_buffer = BytesMut::new();
+        let mut connection = H1Connection {
+            target,
+            lease: None,
+            reader,
+            writer,
+            read_buffer,
+            first_read_bytes: READ_BYTES_MIN,
+            reused: false,
+        };
         for (size, next) in [(100_000, FIRST_READ_BYTES_MAX), (40_000, FIRST_READ_BYTES_MAX), (10, READ_BYTES_MIN)] {
             connection = receive(connection, &mut server, size).await;
-            assert_eq!(connection.first_read, next);
-            assert!(connection.read.capacity() <= READ_BYTES_MIN, "an idle connection keeps no large buffer");
+            assert_eq!(connection.first_read_bytes, next);
+            assert!(connection.read_buffer.capacity() <= READ_BYTES_MIN, "an idle connection keeps no large buffer");
         }
     }
 }

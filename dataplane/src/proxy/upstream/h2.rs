@@ -29,7 +29,7 @@ use tokio::task::{JoinHandle, spawn_local};
 use super::stream::{Destination, Stream};
 use crate::mesh::Lease;
 use crate::proxy::protocol::body::{Body, BodyError};
-use crate::proxy::protocol::header::strip;
+use crate::proxy::protocol::header::strip_hop_fields;
 use crate::proxy::transport::side_channel::SideChannel;
 use crate::proxy::upstream::target::Target;
 
@@ -59,12 +59,12 @@ pub struct H2Pool(Rc<State>);
 struct State {
     connections: RefCell<Vec<Rc<H2Connection>>>,
     /// Requests that find no free slot share one connection attempt.
-    opening: RefCell<Option<Opening>>,
+    opening: RefCell<Option<ConnectAttempt>>,
     replay_bytes: Cell<usize>,
 }
 
 #[derive(Debug)]
-struct Opening {
+struct ConnectAttempt {
     target: Target,
     outcome: watch::Receiver<Outcome>,
 }
@@ -176,7 +176,8 @@ impl H2Pool {
         time_max: Duration,
     ) -> io::Result<watch::Receiver<Outcome>> {
         let mut opening = self.0.opening.borrow_mut();
-        if let Some(Opening { outcome, .. }) = opening.as_ref().filter(|opening| opening.target == destination.target)
+        if let Some(ConnectAttempt { outcome, .. }) =
+            opening.as_ref().filter(|opening| opening.target == destination.target)
             && outcome.borrow().is_none()
             && outcome.has_changed().is_ok()
         {
@@ -188,7 +189,7 @@ impl H2Pool {
         }
 
         let (outcome_sender, outcome) = watch::channel(None);
-        *opening = Some(Opening { target: destination.target, outcome: outcome.clone() });
+        *opening = Some(ConnectAttempt { target: destination.target, outcome: outcome.clone() });
         let state = Rc::downgrade(&self.0);
         let destination = destination.clone();
         spawn_local(async move {
@@ -327,16 +328,18 @@ impl StreamSlot {
     ) -> Result<Response<Incoming>, H2Error> {
         let is_body_empty = body.is_end_stream();
         let is_head = head.method() == Method::HEAD;
-        let (mut response_future, to) = match self.connection.requests.clone().send_request(head, is_body_empty) {
-            Ok(sent) => sent,
-            Err(error) if error.is_io() || error.is_go_away() => {
-                return Err(H2Error::Unprocessed(Some(body), Unprocessed::Stale));
-            }
-            // It would fail again on any connection.
-            Err(error) => return Err(H2Error::Broken(io_error(error))),
-        };
+        let (mut response_future, send_stream) =
+            match self.connection.requests.clone().send_request(head, is_body_empty) {
+                Ok(sent) => sent,
+                Err(error) if error.is_io() || error.is_go_away() => {
+                    return Err(H2Error::Unprocessed(Some(body), Unprocessed::Stale));
+                }
+                // It would fail again on any connection.
+                Err(error) => return Err(H2Error::Broken(io_error(error))),
+            };
 
-        let mut upload = Some(Upload { body: ReplayBuffer::new(body, &self.pool), to }).filter(|_| !is_body_empty);
+        let mut upload =
+            Some(Upload { body: ReplayBuffer::new(body, &self.pool), send_stream }).filter(|_| !is_body_empty);
         let mut interim_mark = None;
         let result = poll_fn(|context| {
             let sent = upload.as_mut().map_or(Poll::Pending, |upload| upload.poll(context));
@@ -350,7 +353,7 @@ impl StreamSlot {
                     return Poll::Pending;
                 }
                 let Poll::Ready(Some(Ok(mut interim))) = response_future.poll_informational(context) else { break };
-                strip(interim.headers_mut());
+                strip_hop_fields(interim.headers_mut());
                 interim_mark = channel.map(|channel| channel.queue_interim(interim.status(), interim.headers()));
             }
 
@@ -374,14 +377,14 @@ impl StreamSlot {
                 if let Err(error) = poll_fn(|context| upload.poll(context)).await {
                     tracing::debug!(%error, "a client closed the connection before its request was complete");
                     // Otherwise the replica would wait for the rest.
-                    upload.to.send_reset(Reason::CANCEL);
+                    upload.send_stream.send_reset(Reason::CANCEL);
                 }
             }))
         });
 
-        Ok(response.map(|from| {
+        Ok(response.map(|receive_stream| {
             let slot = self;
-            Incoming { from, is_head, has_data: true, _upload_task: rest, _slot: slot }
+            Incoming { receive_stream, is_head, has_data: true, _upload_task: rest, _slot: slot }
         }))
     }
 
@@ -404,7 +407,7 @@ impl StreamSlot {
 /// Builds the HTTP/2 head of a request.
 pub fn head(method: Method, uri: &Uri, mut headers: HeaderMap) -> Request<()> {
     let takes_trailers = headers.contains_key(header::TE);
-    strip(&mut headers);
+    strip_hop_fields(&mut headers);
     if takes_trailers {
         headers.insert(header::TE, HeaderValue::from_static("trailers"));
     }
@@ -440,7 +443,7 @@ pub fn head(method: Method, uri: &Uri, mut headers: HeaderMap) -> Request<()> {
 #[derive(Debug)]
 struct Upload {
     body: ReplayBuffer,
-    to: SendStream<Bytes>,
+    send_stream: SendStream<Bytes>,
 }
 
 impl Upload {
@@ -451,9 +454,9 @@ impl Upload {
     /// Ready when the whole body is sent or the replica wants no more. Fails if the client aborts the body.
     fn poll(&mut self, context: &mut Context<'_>) -> Poll<Result<(), BodyError>> {
         while !self.body.is_finished {
-            self.to.reserve_capacity(1);
-            while self.to.capacity() == 0 {
-                match ready!(self.to.poll_capacity(context)) {
+            self.send_stream.reserve_capacity(1);
+            while self.send_stream.capacity() == 0 {
+                match ready!(self.send_stream.poll_capacity(context)) {
                     Some(Ok(_)) => {}
                     // The response reports the reason.
                     Some(Err(_)) | None => {
@@ -466,12 +469,12 @@ impl Upload {
             let frame = ready!(self.body.poll_frame(context)).transpose()?;
             let sent = match frame.map(Frame::into_data) {
                 Some(Ok(data)) if data.is_empty() && !self.body.is_finished => continue,
-                Some(Ok(data)) => self.to.send_data(data, self.body.is_finished),
+                Some(Ok(data)) => self.send_stream.send_data(data, self.body.is_finished),
                 Some(Err(frame)) => {
                     self.body.is_finished = true;
-                    self.to.send_trailers(frame.into_trailers().unwrap_or_default())
+                    self.send_stream.send_trailers(frame.into_trailers().unwrap_or_default())
                 }
-                None => self.to.send_data(Bytes::new(), true),
+                None => self.send_stream.send_data(Bytes::new(), true),
             };
 
             if sent.is_err() {
@@ -488,7 +491,7 @@ impl Upload {
 struct ReplayBuffer {
     body: Body,
     is_finished: bool,
-    taken: Option<VecDeque<Piece>>,
+    consumed: Option<VecDeque<Piece>>,
     bytes: usize,
     pool: Rc<State>,
 }
@@ -501,7 +504,7 @@ enum Piece {
 
 impl ReplayBuffer {
     fn new(body: Body, pool: &Rc<State>) -> ReplayBuffer {
-        ReplayBuffer { body, is_finished: false, taken: Some(VecDeque::new()), bytes: 0, pool: Rc::clone(pool) }
+        ReplayBuffer { body, is_finished: false, consumed: Some(VecDeque::new()), bytes: 0, pool: Rc::clone(pool) }
     }
 
     fn poll_frame(&mut self, context: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BodyError>>> {
@@ -530,8 +533,8 @@ impl ReplayBuffer {
             return self.discard_copy();
         }
 
-        if let Some(taken) = &mut self.taken {
-            taken.push_back(piece);
+        if let Some(consumed) = &mut self.consumed {
+            consumed.push_back(piece);
             self.bytes += bytes;
             self.pool.replay_bytes.set(total);
         }
@@ -539,15 +542,15 @@ impl ReplayBuffer {
 
     /// Discards the copy, because the body will not be resent.
     fn discard_copy(&mut self) {
-        self.taken = None;
+        self.consumed = None;
         self.pool.replay_bytes.set(self.pool.replay_bytes.get() - std::mem::take(&mut self.bytes));
     }
 
     /// The body from its start, if the consumed part was fully buffered.
     fn into_replay(mut self) -> Option<Body> {
-        let taken = self.taken.take()?;
+        let consumed = self.consumed.take()?;
         let rest = std::mem::take(&mut self.body);
-        Some(if taken.is_empty() { rest } else { Body::stream(ReplayBody { taken, rest }) })
+        Some(if consumed.is_empty() { rest } else { Body::stream(ReplayBody { consumed, rest }) })
     }
 }
 
@@ -559,7 +562,7 @@ impl Drop for ReplayBuffer {
 
 /// The buffered part of a body, followed by the rest.
 struct ReplayBody {
-    taken: VecDeque<Piece>,
+    consumed: VecDeque<Piece>,
     rest: Body,
 }
 
@@ -571,7 +574,7 @@ impl http_body::Body for ReplayBody {
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, BodyError>>> {
-        match self.taken.pop_front() {
+        match self.consumed.pop_front() {
             Some(Piece::Data(data)) => Poll::Ready(Some(Ok(Frame::data(data)))),
             Some(Piece::Trailers(trailers)) => Poll::Ready(Some(Ok(Frame::trailers(trailers)))),
             None => Pin::new(&mut self.rest).poll_frame(context),
@@ -579,7 +582,7 @@ impl http_body::Body for ReplayBody {
     }
 
     fn is_end_stream(&self) -> bool {
-        self.taken.is_empty() && self.rest.is_end_stream()
+        self.consumed.is_empty() && self.rest.is_end_stream()
     }
 }
 
@@ -597,7 +600,7 @@ impl Drop for UploadTask {
 /// A response's body as it comes from a replica. Dropped before its end, it resets its stream.
 #[derive(Debug)]
 pub struct Incoming {
-    from: RecvStream,
+    receive_stream: RecvStream,
     is_head: bool,
     /// Trailers may follow the data.
     has_data: bool,
@@ -614,21 +617,21 @@ impl http_body::Body for Incoming {
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, BodyError>>> {
         if self.has_data {
-            if let Some(data) = ready!(self.from.poll_data(context)) {
+            if let Some(data) = ready!(self.receive_stream.poll_data(context)) {
                 let data = data.map_err(replica_body_error)?;
                 // A reader that polls for data has consumed the previous data, so the replica may send that much again.
-                self.from.flow_control().release_capacity(data.len()).map_err(replica_body_error)?;
+                self.receive_stream.flow_control().release_capacity(data.len()).map_err(replica_body_error)?;
                 return Poll::Ready(Some(Ok(Frame::data(data))));
             }
             self.has_data = false;
         }
 
-        let trailers = ready!(self.from.poll_trailers(context)).map_err(replica_body_error)?;
+        let trailers = ready!(self.receive_stream.poll_trailers(context)).map_err(replica_body_error)?;
         Poll::Ready(trailers.map(|trailers| Ok(Frame::trailers(trailers))))
     }
 
     fn is_end_stream(&self) -> bool {
-        self.is_head || self.from.is_end_stream()
+        self.is_head || self.receive_stream.is_end_stream()
     }
 
     fn size_hint(&self) -> SizeHint {

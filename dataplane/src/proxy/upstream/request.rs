@@ -16,7 +16,7 @@ use crate::proxy::protocol::header::may_be_trailer;
 use crate::proxy::upstream::stream::WriteHalf;
 
 /// Smaller body chunks are appended to the preceding output. Larger ones are written without copying.
-const COPIED_MAX: usize = 4 << 10;
+const COPIED_BYTES_MAX: usize = 4 << 10;
 const TYPICAL_HEAD_BYTES: usize = 512;
 const TYPICAL_FIELD_BYTES: usize = 64;
 
@@ -32,7 +32,7 @@ pub struct Upload {
     /// The bytes that follow `chunk`.
     tail: &'static [u8],
     body: Body,
-    is_body_touched: bool,
+    has_read_body: bool,
     /// The client waits for the replica's `100 Continue`.
     is_held: bool,
     state: UploadState,
@@ -86,7 +86,7 @@ impl Upload {
         }
 
         head.extend_from_slice(b"\r\n");
-        let is_body_touched = false;
+        let has_read_body = false;
         let is_held = is_held && state != UploadState::Ended;
         Upload {
             head,
@@ -95,7 +95,7 @@ impl Upload {
             chunk: Bytes::new(),
             tail: b"",
             body,
-            is_body_touched,
+            has_read_body,
             is_held,
             state,
             has_started: false,
@@ -139,7 +139,7 @@ impl Upload {
 
     /// The body, if nothing of it has been taken.
     pub fn into_body(self) -> Option<Body> {
-        (!self.is_body_touched).then_some(self.body)
+        (!self.has_read_body).then_some(self.body)
     }
 
     /// Sends the available data and is ready when the request is complete. Errors are final.
@@ -166,12 +166,12 @@ impl Upload {
         loop {
             // Poll the body before the first write, so that a small body is sent with its head. Poll each later chunk
             // once the previous one is written.
-            let is_due = self.chunk.is_empty()
+            let needs_next_chunk = self.chunk.is_empty()
                 && self.tail.is_empty()
-                && (self.written == self.head.len() || !self.is_body_touched);
+                && (self.written == self.head.len() || !self.has_read_body);
             let is_waiting = match self.state {
                 UploadState::Sized | UploadState::Chunked if self.is_held => true,
-                UploadState::Sized | UploadState::Chunked if is_due => {
+                UploadState::Sized | UploadState::Chunked if needs_next_chunk => {
                     self.poll_body(context).map_err(UploadError::Reading)?.is_pending()
                 }
                 _ => false,
@@ -219,7 +219,7 @@ impl Upload {
     /// Takes the next frame of the body.
     fn poll_body(&mut self, context: &mut Context<'_>) -> Poll<Result<(), BodyError>> {
         let frame = ready!(Pin::new(&mut self.body).poll_frame(context)).transpose()?;
-        self.is_body_touched = true;
+        self.has_read_body = true;
         if self.written == self.head.len() {
             self.head.clear();
             self.written = 0;
@@ -239,7 +239,7 @@ impl Upload {
                     self.state = UploadState::Ended;
                 }
 
-                if data.len() <= COPIED_MAX {
+                if data.len() <= COPIED_BYTES_MAX {
                     self.head.extend_from_slice(&data);
                     self.head.extend_from_slice(std::mem::take(&mut self.tail));
                 } else {

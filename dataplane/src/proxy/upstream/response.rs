@@ -42,43 +42,43 @@ pub enum BodyLength {
 
 /// Removes and parses a head from the start of the buffer, if it is complete.
 pub fn take_head(
-    read: &mut BytesMut,
+    buffer: &mut BytesMut,
     bytes_max: usize,
     is_head_response: bool,
 ) -> Result<Option<Head>, ResponseDefect> {
     let mut offsets = [[0_u32; 4]; TYPICAL_FIELD_COUNT];
     let mut fields = [const { MaybeUninit::uninit() }; TYPICAL_FIELD_COUNT];
-    match parse(&read[..read.len().min(bytes_max)], &mut fields, &mut offsets) {
-        Ok(Some(line)) => build_head(read, line, &offsets, is_head_response).map(Some),
-        Ok(None) if read.len() >= bytes_max => Err(ResponseDefect::HeadTooLarge),
+    match parse(&buffer[..buffer.len().min(bytes_max)], &mut fields, &mut offsets) {
+        Ok(Some(line)) => build_head(buffer, line, &offsets, is_head_response).map(Some),
+        Ok(None) if buffer.len() >= bytes_max => Err(ResponseDefect::HeadTooLarge),
         Ok(None) => Ok(None),
-        Err(httparse::Error::TooManyHeaders) => take_large_head(read, bytes_max, is_head_response),
-        Err(_) => Err(classify_syntax_error(read)),
+        Err(httparse::Error::TooManyHeaders) => take_large_head(buffer, bytes_max, is_head_response),
+        Err(_) => Err(classify_syntax_error(buffer)),
     }
 }
 
 /// Parses a head with more fields than usual.
 #[cold]
 fn take_large_head(
-    read: &mut BytesMut,
+    buffer: &mut BytesMut,
     bytes_max: usize,
     is_head_response: bool,
 ) -> Result<Option<Head>, ResponseDefect> {
     let mut offsets = vec![[0_u32; 4]; FIELDS_MAX];
     let mut fields = vec![MaybeUninit::uninit(); FIELDS_MAX];
-    match parse(&read[..read.len().min(bytes_max)], &mut fields, &mut offsets) {
-        Ok(Some(line)) => build_head(read, line, &offsets, is_head_response).map(Some),
-        Ok(None) if read.len() >= bytes_max => Err(ResponseDefect::HeadTooLarge),
+    match parse(&buffer[..buffer.len().min(bytes_max)], &mut fields, &mut offsets) {
+        Ok(Some(line)) => build_head(buffer, line, &offsets, is_head_response).map(Some),
+        Ok(None) if buffer.len() >= bytes_max => Err(ResponseDefect::HeadTooLarge),
         Ok(None) => Ok(None),
         Err(httparse::Error::TooManyHeaders) => Err(ResponseDefect::HeadTooLarge),
-        Err(_) => Err(classify_syntax_error(read)),
+        Err(_) => Err(classify_syntax_error(buffer)),
     }
 }
 
 /// Classifies input that the parser rejected without details, so that the most common mistake is reported by name.
 #[cold]
-fn classify_syntax_error(read: &[u8]) -> ResponseDefect {
-    let mut lines = read.split(|byte| *byte == b'\n');
+fn classify_syntax_error(buffer: &[u8]) -> ResponseDefect {
+    let mut lines = buffer.split(|byte| *byte == b'\n');
     let is_http = lines.next().is_some_and(|line| line.starts_with(b"HTTP/1."));
 
     let has_space = lines.take_while(|line| !line.trim_ascii().is_empty()).filter_map(field_name).any(|name| {
@@ -132,7 +132,7 @@ fn parse<'a>(
 }
 
 fn build_head(
-    read: &mut BytesMut,
+    buffer: &mut BytesMut,
     line: HeadSummary,
     offsets: &[[u32; 4]],
     is_head_response: bool,
@@ -141,7 +141,7 @@ fn build_head(
     let status = status.and_then(|code| StatusCode::from_u16(code).ok()).ok_or(ResponseDefect::Syntax)?;
     let version = if version == Some(0) { Version::HTTP_10 } else { Version::HTTP_11 };
 
-    let head = read.split_to(length).freeze();
+    let head = buffer.split_to(length).freeze();
     // Reserve room for the headers that the proxy adds.
     let mut headers = HeaderMap::with_capacity(count + 4);
     let mut framing = FramingHeaders::default();
@@ -240,31 +240,31 @@ impl Chunks {
     }
 
     /// Removes the next item from the start of the buffer. Returns `None` if more input is needed.
-    pub fn next(&mut self, read: &mut BytesMut) -> Result<Option<Piece>, ResponseDefect> {
+    pub fn next(&mut self, buffer: &mut BytesMut) -> Result<Option<Piece>, ResponseDefect> {
         loop {
             match self.0 {
                 // The parser would treat a line without a size as the last chunk.
-                ChunkState::Size if read.first().is_some_and(|byte| !byte.is_ascii_hexdigit()) => {
+                ChunkState::Size if buffer.first().is_some_and(|byte| !byte.is_ascii_hexdigit()) => {
                     return Err(ResponseDefect::Chunk);
                 }
-                ChunkState::Size => match httparse::parse_chunk_size(read) {
+                ChunkState::Size => match httparse::parse_chunk_size(buffer) {
                     Ok(httparse::Status::Complete((line, size))) => {
-                        read.advance(line);
+                        buffer.advance(line);
                         self.0 = if size == 0 { ChunkState::Trailers } else { ChunkState::Data(size) };
                     }
-                    Ok(httparse::Status::Partial) if read.len() < CHUNK_LINE_BYTES_MAX => return Ok(None),
+                    Ok(httparse::Status::Partial) if buffer.len() < CHUNK_LINE_BYTES_MAX => return Ok(None),
                     Ok(httparse::Status::Partial) | Err(_) => return Err(ResponseDefect::Chunk),
                 },
-                ChunkState::Data(_) if read.is_empty() => return Ok(None),
+                ChunkState::Data(_) if buffer.is_empty() => return Ok(None),
                 ChunkState::Data(left) => {
-                    let count = read.len().min(usize::try_from(left).unwrap_or(usize::MAX));
+                    let count = buffer.len().min(usize::try_from(left).unwrap_or(usize::MAX));
                     let left = left - count as u64;
                     self.0 = if left == 0 { ChunkState::DataEnd } else { ChunkState::Data(left) };
-                    return Ok(Some(Piece::Data(read.split_to(count).freeze())));
+                    return Ok(Some(Piece::Data(buffer.split_to(count).freeze())));
                 }
-                ChunkState::DataEnd => match read.get(..2) {
+                ChunkState::DataEnd => match buffer.get(..2) {
                     Some(b"\r\n") => {
-                        read.advance(2);
+                        buffer.advance(2);
                         self.0 = ChunkState::Size;
                     }
                     Some(_) => return Err(ResponseDefect::Chunk),
@@ -272,12 +272,12 @@ impl Chunks {
                 },
                 ChunkState::Trailers => {
                     let mut fields = [httparse::EMPTY_HEADER; TRAILER_FIELDS_MAX];
-                    let (length, trailers) = match httparse::parse_headers(read, &mut fields) {
+                    let (length, trailers) = match httparse::parse_headers(buffer, &mut fields) {
                         Ok(httparse::Status::Complete((length, fields))) => (length, trailers(fields)?),
-                        Ok(httparse::Status::Partial) if read.len() < TRAILERS_BYTES_MAX => return Ok(None),
+                        Ok(httparse::Status::Partial) if buffer.len() < TRAILERS_BYTES_MAX => return Ok(None),
                         Ok(httparse::Status::Partial) | Err(_) => return Err(ResponseDefect::Chunk),
                     };
-                    read.advance(length);
+                    buffer.advance(length);
                     self.0 = ChunkState::End;
                     return Ok(Some(if trailers.is_empty() { Piece::End } else { Piece::Trailers(trailers) }));
                 }
@@ -347,9 +347,9 @@ mod tests {
             let head = head(&format!("HTTP/1.1 {status} X\r\nContent-Length: 5\r\n\r\n"));
             assert_eq!(head.expect("valid").expect("whole").body_length, BodyLength::Sized(0), "{status}");
         }
-        let mut read = BytesMut::from("HTTP/1.1 200 OK\r\nContent-Length: 5\r\n\r\nrest");
-        let head = take_head(&mut read, HEAD_BYTES_MAX, true).expect("valid").expect("whole");
-        assert_eq!((head.body_length, &read[..]), (BodyLength::Sized(0), &b"rest"[..]));
+        let mut buffer = BytesMut::from("HTTP/1.1 200 OK\r\nContent-Length: 5\r\n\r\nrest");
+        let head = take_head(&mut buffer, HEAD_BYTES_MAX, true).expect("valid").expect("whole");
+        assert_eq!((head.body_length, &buffer[..]), (BodyLength::Sized(0), &b"rest"[..]));
         assert_eq!(head.headers["content-length"], "5");
     }
 
@@ -372,9 +372,9 @@ mod tests {
         for (count, size) in [(1, 60_000), (140, 1), (1000, 40), (8000, 2)] {
             let fields: String = (0..count).map(|number| format!("a{number}:{}\r\n", "x".repeat(size))).collect();
             let text = format!("HTTP/1.1 200 OK\r\n{fields}Content-Length: 4\r\n\r\n");
-            let mut read = BytesMut::from(&text[..]);
-            let head = take_head(&mut read, 1 << 20, false).expect("valid").expect("whole");
-            assert_eq!((head.headers.len(), head.body_length, read.len()), (count + 1, BodyLength::Sized(4), 0));
+            let mut buffer = BytesMut::from(&text[..]);
+            let head = take_head(&mut buffer, 1 << 20, false).expect("valid").expect("whole");
+            assert_eq!((head.headers.len(), head.body_length, buffer.len()), (count + 1, BodyLength::Sized(4), 0));
             assert_eq!(head.headers[format!("a{}", count - 1)].len(), size);
         }
     }
@@ -415,22 +415,22 @@ mod tests {
     /// All pieces of a body that comes in parts of this size.
     fn decode_chunks(bytes: &[u8], size: usize) -> Result<DecodedBody, ResponseDefect> {
         let mut chunks = Chunks::default();
-        let mut read = BytesMut::new();
+        let mut buffer = BytesMut::new();
         let mut body = Vec::new();
         let mut parts = bytes.chunks(size);
         let mut trailers = None;
 
         loop {
-            match chunks.next(&mut read)? {
+            match chunks.next(&mut buffer)? {
                 Some(Piece::Data(data)) => body.extend_from_slice(&data),
                 Some(Piece::Trailers(fields)) => trailers = Some(fields),
                 Some(Piece::End) => {
-                    let rest = parts.fold(read.to_vec(), |rest, part| [&rest, part].concat());
+                    let rest = parts.fold(buffer.to_vec(), |rest, part| [&rest, part].concat());
                     return Ok((body, trailers, rest));
                 }
                 None => match parts.next() {
-                    Some(part) => read.extend_from_slice(part),
-                    None => return Err(ResponseDefect::HeadCut),
+                    Some(part) => buffer.extend_from_slice(part),
+                    None => return Err(ResponseDefect::HeadTruncated),
                 },
             }
         }
@@ -489,17 +489,17 @@ mod tests {
             }
 
             text.push_str("Content-Length: 4\r\n\r\n");
-            let mut read = BytesMut::new();
+            let mut buffer = BytesMut::new();
             let mut found = None;
 
             for part in text.as_bytes().chunks(size) {
                 prop_assert!(found.is_none());
-                read.extend_from_slice(part);
-                found = take_head(&mut read, HEAD_BYTES_MAX, false).expect("valid");
+                buffer.extend_from_slice(part);
+                found = take_head(&mut buffer, HEAD_BYTES_MAX, false).expect("valid");
             }
 
             let head = found.expect("whole");
-            prop_assert!(read.is_empty());
+            prop_assert!(buffer.is_empty());
             prop_assert_eq!(head.headers.len(), fields.len() + 1);
 
             for (name, value) in &fields {

@@ -1,4 +1,5 @@
-//! TCP connections through the kernel's tunnel to replicas on other nodes.
+//! TCP connections to replicas on other nodes that are routed through the kernel's WireGuard or VXLAN tunnel. The
+//! fallback is the mesh, which relays connections through the Orca processes of both nodes.
 //!
 //! Such a connection does not depend on the Orca process of the other node, so it is never closed merely because that
 //! process is unreachable or the replica has left the tables. TCP alone, however, would take minutes to detect a dead
@@ -57,7 +58,7 @@ trait Monitored {
 impl RoutedReplicas {
     pub fn apply(&self, tables: &Tables) {
         let backends = tables.services.values().flat_map(|upstream| &upstream.backends);
-        let addresses: HashSet<IpAddr> = backends.filter_map(|backend| Some(backend.routed?.ip())).collect();
+        let addresses: HashSet<IpAddr> = backends.filter_map(|backend| Some(backend.overlay_address?.ip())).collect();
         if *self.0.borrow() != addresses {
             self.0.send_replace(addresses);
         }

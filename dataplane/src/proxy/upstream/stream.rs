@@ -1,5 +1,5 @@
-//! The byte stream to a replica: a local TCP socket, or a stream to another node through the tunnel or the mesh. Only a
-//! local socket supports splicing of large bodies.
+//! The byte stream to a replica: a local TCP socket, or a stream to another node through the kernel's tunnel or through
+//! the mesh, in which the Orca processes of both nodes relay it. Only a local socket supports splicing of large bodies.
 
 use std::cell::RefCell;
 use std::fmt;
@@ -61,7 +61,8 @@ pub enum WriteHalf {
 pub struct RemoteWriter(Option<Shared>);
 
 impl Destination {
-    /// Also returns the lease of a mesh stream. Other streams do not depend on the Orca process of another node.
+    /// Also returns the lease of a mesh stream, which is revoked when the other node's Orca process stops. Other
+    /// streams do not depend on the Orca process of another node.
     pub async fn connect(&self) -> io::Result<(Stream, Option<Lease>)> {
         let (stream, lease) = self.connect_transport().await?;
         if !self.is_tls {
@@ -81,11 +82,11 @@ impl Destination {
                 Ok((Stream::Socket(stream), None))
             }
             // Boxed, to keep the future small for other requests.
-            Target::Routed(node, address) => match Box::pin(self.routed.connect(at_port(address))).await {
+            Target::Tunnel(node, address) => match Box::pin(self.routed.connect(at_port(address))).await {
                 Some(stream) => Ok((Stream::Remote(stream), None)),
                 None => self.connect_through_mesh(node).await,
             },
-            Target::Via(node) => self.connect_through_mesh(node).await,
+            Target::Mesh(node) => self.connect_through_mesh(node).await,
             Target::Module => Err(io::ErrorKind::Unsupported.into()),
         }
     }

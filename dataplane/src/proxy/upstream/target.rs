@@ -13,19 +13,20 @@ pub enum Target {
     Address(SocketAddr),
     /// A Wasm module, which runs in this process.
     Module,
-    /// A replica on another node, reached through the mesh.
-    Via(NodeId),
-    /// A replica on another node, reached at its address through the tunnel. The mesh is the fallback.
-    Routed(NodeId, SocketAddr),
+    /// A replica on another node, reached through the mesh: the Orca processes of both nodes relay the connection.
+    Mesh(NodeId),
+    /// A replica on another node, reached at its address through the WireGuard or VXLAN tunnel. The mesh is the
+    /// fallback.
+    Tunnel(NodeId, SocketAddr),
 }
 
 impl Target {
-    pub fn of(backend: &route::Backend) -> Target {
-        match backend.reach {
+    pub fn for_backend(backend: &route::Backend) -> Target {
+        match backend.location {
             BackendLocation::Local(address) => Target::Address(address),
             BackendLocation::Module => Target::Module,
             BackendLocation::Remote(node) => {
-                backend.routed.map_or(Target::Via(node), |address| Target::Routed(node, address))
+                backend.overlay_address.map_or(Target::Mesh(node), |address| Target::Tunnel(node, address))
             }
         }
     }
@@ -33,7 +34,7 @@ impl Target {
     /// The replica's node, if it is remote.
     pub fn node(self) -> Option<NodeId> {
         match self {
-            Target::Via(node) | Target::Routed(node, _) => Some(node),
+            Target::Mesh(node) | Target::Tunnel(node, _) => Some(node),
             Target::Address(_) | Target::Module => None,
         }
     }
@@ -41,8 +42,8 @@ impl Target {
     /// The container's address, if packets from this node reach it.
     pub fn address(self) -> Option<SocketAddr> {
         match self {
-            Target::Address(address) | Target::Routed(_, address) => Some(address),
-            Target::Module | Target::Via(_) => None,
+            Target::Address(address) | Target::Tunnel(_, address) => Some(address),
+            Target::Module | Target::Mesh(_) => None,
         }
     }
 
@@ -57,8 +58,8 @@ impl fmt::Display for Target {
         match self {
             Target::Address(address) => address.fmt(f),
             Target::Module => f.write_str("this process"),
-            Target::Via(_) => f.write_str("another node"),
-            Target::Routed(_, address) => write!(f, "{address} on another node"),
+            Target::Mesh(_) => f.write_str("another node"),
+            Target::Tunnel(_, address) => write!(f, "{address} on another node"),
         }
     }
 }

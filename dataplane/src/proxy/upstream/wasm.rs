@@ -17,6 +17,7 @@ pub trait Modules: Send + Sync + 'static {
 pub enum WhenBusy {
     /// The request waits briefly, then fails with [`ModuleError::Busy`].
     Wait,
+    /// The request is returned to the caller, which can try another replica.
     Return,
 }
 

@@ -12,7 +12,8 @@ use std::process::{Command, Stdio};
 use cluster::{exchange, udp};
 use orca_dataplane::tunnel::{Container, DEVICE, Kind, Tunnel};
 
-/// The environment variable of the child process: the node's pins, and the address and namespace of its container.
+/// The environment variable of the child process: the node's eBPF pin directory, and the address and namespace of its
+/// container.
 const CHILD_VARIABLE: &str = "ORCA_TEST_TUNNEL_CHILD";
 const READY: &str = "the tunnel is ready";
 

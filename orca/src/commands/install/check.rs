@@ -24,28 +24,28 @@ pub fn check_installation() -> InstallFindings {
 fn inspect_machine() -> Result<InstallFindings, Failure> {
     let Some(installed) = InstalledUnit::find()? else { return Ok(inspect_without_unit()) };
     let (program, server) = installed.command()?;
-    let data = server.data_dir.clone().unwrap_or_else(|| super::DEFAULT_DATA_DIR.into());
+    let data_dir = server.data_dir.clone().unwrap_or_else(|| super::DEFAULT_DATA_DIR.into());
     let name = installed.name;
     let arguments = settings::arguments(&server);
-    let expected = Unit { name, program, arguments, data, environment: Vec::new(), migration: Vec::new() };
+    let expected = Unit { name, program, arguments, data_dir, environment: Vec::new(), migration: Vec::new() };
 
     let process = installed.process();
     let mut findings = vec![unit_finding(&installed, &expected, &server, process.as_ref())];
-    findings.extend(firewall_findings(&server, &expected.data, true));
+    findings.extend(firewall_findings(&server, &expected.data_dir, true));
 
     let is_agent = name == unit::AGENT_UNIT;
-    let is_witness = data_dir::is_witness(&expected.data);
+    let is_witness = data_dir::is_witness(&expected.data_dir);
     Ok(InstallFindings { findings, is_running: process.is_some(), is_agent, is_witness })
 }
 
 /// Without a unit, the flags of a server are unknown, but it has recorded its address.
 fn inspect_without_unit() -> InstallFindings {
-    let data = std::path::Path::new(super::DEFAULT_DATA_DIR);
-    let is_witness = data_dir::default_data_dir().is_ok_and(|data| data_dir::is_witness(&data));
-    let (Some(address), Ok(server)) = (data_dir::recorded_address(data), settings::parse(&[])) else {
+    let data_dir = std::path::Path::new(super::DEFAULT_DATA_DIR);
+    let is_witness = data_dir::default_data_dir().is_ok_and(|data_dir| data_dir::is_witness(&data_dir));
+    let (Some(address), Ok(server)) = (data_dir::recorded_address(data_dir), settings::parse(&[])) else {
         return InstallFindings { is_witness, ..InstallFindings::default() };
     };
-    let findings = firewall_findings(&ServerArgs { listen: Some(address), ..server }, data, false);
+    let findings = firewall_findings(&ServerArgs { listen: Some(address), ..server }, data_dir, false);
     InstallFindings { findings, is_witness, ..InstallFindings::default() }
 }
 
@@ -91,7 +91,7 @@ fn unit_finding(
             restart_hint,
         ),
         // Only root can read the binary of the process.
-        Some(process) if geteuid().is_root() && !process.runs(&expected.program) => {
+        Some(process) if geteuid().is_root() && !process.runs_binary(&expected.program) => {
             let message = format!("{name} runs another binary than {}", expected.program.display());
             Finding::note(UNIT_SUBJECT, message, format!("systemctl reload {name}"))
         }
@@ -99,55 +99,65 @@ fn unit_finding(
     }
 }
 
-fn firewall_findings(server: &ServerArgs, data: &std::path::Path, has_unit: bool) -> Vec<Finding> {
+fn firewall_findings(server: &ServerArgs, data_dir: &std::path::Path, has_unit: bool) -> Vec<Finding> {
     if !geteuid().is_root() {
         let note =
             Finding::note(FIREWALL_SUBJECT, "not checked, because only root can read its rules", "sudo orca doctor");
         return vec![Finding { unknown: true, ..note }];
     }
 
-    let tables = super::load_tables(data);
-    let listen = data_dir::listen_address(server, data);
-    let needs = match data_dir::is_witness(data) {
+    let tables = super::load_tables(data_dir);
+    let listen = data_dir::listen_address(server, data_dir);
+    let requirements = match data_dir::is_witness(data_dir) {
         true => firewall::required_witness_traffic(listen),
         false => firewall::required_traffic(server, listen, tables.as_ref()),
     };
-    let inspection = match firewall::inspect(&needs) {
+    let inspection = match firewall::inspect(&requirements) {
         Ok(inspection) => inspection,
         Err(failure) => return vec![unchecked_finding(FIREWALL_SUBJECT, &failure)],
     };
 
-    let active = inspection.active.join(" and ");
-    if inspection.gaps.is_empty() {
-        let message = match inspection.active.is_empty() {
+    let active_firewalls = inspection.active_firewalls.join(" and ");
+    if inspection.missing_rules.is_empty() {
+        let message = match inspection.active_firewalls.is_empty() {
             true => "neither ufw nor firewalld is active".to_owned(),
-            false => format!("the rules of {active} allow the traffic of this node"),
+            false => format!("the rules of {active_firewalls} allow the traffic of this node"),
         };
         return vec![Finding::passed(FIREWALL_SUBJECT, message)];
     }
 
     let has_peers =
-        data.join(data_dir::LISTEN_FILE).exists() || tables.is_some_and(|tables| !tables.mesh_peers.is_empty());
-    inspection.gaps.iter().map(|gap| missing_rule_finding(gap, &active, has_peers, has_unit)).collect()
+        data_dir.join(data_dir::LISTEN_FILE).exists() || tables.is_some_and(|tables| !tables.mesh_peers.is_empty());
+    inspection
+        .missing_rules
+        .iter()
+        .map(|missing_rule| missing_rule_finding(missing_rule, &active_firewalls, has_peers, has_unit))
+        .collect()
 }
 
-/// `active` names the active firewalls.
-fn missing_rule_finding(gap: &MissingRule, active: &str, has_peers: bool, has_unit: bool) -> Finding {
-    let MissingRule { need, verdict, rule } = gap;
-    let is_required = match need.purpose {
+fn missing_rule_finding(
+    missing_rule: &MissingRule,
+    active_firewalls: &str,
+    has_peers: bool,
+    has_unit: bool,
+) -> Finding {
+    let MissingRule { requirement, verdict, rule } = missing_rule;
+    let is_required = match requirement.purpose {
         Purpose::Nodes => has_peers,
         Purpose::Proxy => has_unit,
         Purpose::ServiceNames => true,
         Purpose::Api | Purpose::Tunnel | Purpose::ExposedPort => false,
     };
-    let traffic = format!("{} ({})", need.traffic, need.purpose);
+    let traffic = format!("{} ({})", requirement.traffic, requirement.purpose);
     let alternative = if has_unit { "; or for all rules: orca install-service --open-firewall" } else { "" };
     let fix = format!("{}{alternative}", rule.shell_command());
     match verdict {
-        Verdict::Blocked if is_required => Finding::failed(FIREWALL_SUBJECT, format!("{active} blocks {traffic}"), fix),
-        Verdict::Blocked => Finding::note(FIREWALL_SUBJECT, format!("{active} blocks {traffic}"), fix),
+        Verdict::Blocked if is_required => {
+            Finding::failed(FIREWALL_SUBJECT, format!("{active_firewalls} blocks {traffic}"), fix)
+        }
+        Verdict::Blocked => Finding::note(FIREWALL_SUBJECT, format!("{active_firewalls} blocks {traffic}"), fix),
         Verdict::Uncertain | Verdict::Allowed => {
-            Finding::note(FIREWALL_SUBJECT, format!("{active} allows {traffic} only from some sources"), fix)
+            Finding::note(FIREWALL_SUBJECT, format!("{active_firewalls} allows {traffic} only from some sources"), fix)
         }
     }
 }

@@ -1,6 +1,9 @@
 //! The host firewall: which traffic a node needs, whether ufw or firewalld allows it, and the commands that allow it.
 //!
 //! Only IPv4 input rules are evaluated. Traffic that Docker forwards, and packets that eBPF handles, do not pass them.
+//!
+//! The mesh is the userspace transport that carries service traffic between nodes. A witness is a server that votes in
+//! Raft but runs no services.
 
 mod firewalld;
 mod ufw;
@@ -11,7 +14,7 @@ use std::path::Path;
 
 use ipnet::Ipv4Net;
 use orca_client::exit::Failure;
-use orca_client::host::{PORT_PUBLIC, ServerArgs, default_https_address};
+use orca_client::host::{DEFAULT_HTTP_PORT, ServerArgs, default_https_address};
 use orca_client::shell;
 use orca_model::network::SERVICE_CIDR;
 use orca_model::network::overlay::DEFAULT_TUNNEL_PORT;
@@ -38,7 +41,8 @@ pub enum Traffic {
         last: u16,
     },
     /// Any protocol and port, from containers to these addresses.
-    To(Ipv4Net),
+    #[serde(rename = "to")]
+    ToNetwork(Ipv4Net),
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -80,7 +84,7 @@ pub enum Rule {
 /// A requirement that an active firewall does not clearly allow, and the rule that allows it.
 #[derive(Debug)]
 pub struct MissingRule {
-    pub need: RequiredTraffic,
+    pub requirement: RequiredTraffic,
     pub verdict: Verdict,
     pub rule: Rule,
 }
@@ -88,8 +92,8 @@ pub struct MissingRule {
 #[derive(Debug, Default)]
 pub struct Inspection {
     /// The names of the active firewalls.
-    pub active: Vec<&'static str>,
-    pub gaps: Vec<MissingRule>,
+    pub active_firewalls: Vec<&'static str>,
+    pub missing_rules: Vec<MissingRule>,
 }
 
 impl RequiredTraffic {
@@ -112,7 +116,7 @@ impl Traffic {
         match self {
             Traffic::Tcp { first, last } => Some(("tcp", first, last)),
             Traffic::Udp { first, last } => Some(("udp", first, last)),
-            Traffic::To(_) => None,
+            Traffic::ToNetwork(_) => None,
         }
     }
 }
@@ -122,7 +126,7 @@ impl fmt::Display for Traffic {
         let (protocol, first, last) = match *self {
             Traffic::Tcp { first, last } => ("tcp", first, last),
             Traffic::Udp { first, last } => ("udp", first, last),
-            Traffic::To(range) => return write!(f, "{range}"),
+            Traffic::ToNetwork(range) => return write!(f, "{range}"),
         };
         if first == last { write!(f, "{first}/{protocol}") } else { write!(f, "{first}-{last}/{protocol}") }
     }
@@ -175,7 +179,7 @@ pub fn required_traffic(server: &ServerArgs, listen: SocketAddr, tables: Option<
     let any = IpAddr::from(Ipv4Addr::UNSPECIFIED);
 
     let nodes = Traffic::Udp { first: listen.port(), last: listen.port().saturating_add(MESH_PORTS) };
-    let http = server.http.unwrap_or(SocketAddr::new(any, PORT_PUBLIC));
+    let http = server.http.unwrap_or(SocketAddr::new(any, DEFAULT_HTTP_PORT));
     let https = server.https.or_else(|| default_https_address(http));
     let range = tables.and_then(|tables| tables.service_cidr).unwrap_or(SERVICE_CIDR);
     let tunnel = tables.and_then(|tables| tables.overlay.as_ref()).map_or(DEFAULT_TUNNEL_PORT, |overlay| overlay.port);
@@ -184,18 +188,18 @@ pub fn required_traffic(server: &ServerArgs, listen: SocketAddr, tables: Option<
         Transport::Udp => Traffic::udp(port.number.get()),
     });
 
-    let mut needs = vec![
+    let mut requirements = vec![
         RequiredTraffic::new(Purpose::Nodes, nodes, listen.ip()),
         RequiredTraffic::new(Purpose::Api, Traffic::tcp(listen.port()), listen.ip()),
     ];
     for address in [http].into_iter().chain(https) {
-        needs.push(RequiredTraffic::new(Purpose::Proxy, Traffic::tcp(address.port()), address.ip()));
+        requirements.push(RequiredTraffic::new(Purpose::Proxy, Traffic::tcp(address.port()), address.ip()));
     }
-    needs.push(RequiredTraffic::new(Purpose::ServiceNames, Traffic::To(range), any));
-    needs.push(RequiredTraffic::new(Purpose::Tunnel, Traffic::udp(tunnel), listen.ip()));
-    needs.extend(exposed.map(|traffic| RequiredTraffic::new(Purpose::ExposedPort, traffic, any)));
+    requirements.push(RequiredTraffic::new(Purpose::ServiceNames, Traffic::ToNetwork(range), any));
+    requirements.push(RequiredTraffic::new(Purpose::Tunnel, Traffic::udp(tunnel), listen.ip()));
+    requirements.extend(exposed.map(|traffic| RequiredTraffic::new(Purpose::ExposedPort, traffic, any)));
 
-    without_loopback(needs)
+    without_loopback(requirements)
 }
 
 /// A witness has no mesh and no proxy.
@@ -206,42 +210,42 @@ pub fn required_witness_traffic(listen: SocketAddr) -> Vec<RequiredTraffic> {
     ])
 }
 
-fn without_loopback(mut needs: Vec<RequiredTraffic>) -> Vec<RequiredTraffic> {
-    needs.retain(|need| !need.address.to_canonical().is_loopback());
-    needs
+fn without_loopback(mut requirements: Vec<RequiredTraffic>) -> Vec<RequiredTraffic> {
+    requirements.retain(|requirement| !requirement.address.to_canonical().is_loopback());
+    requirements
 }
 
 /// Compares the requirements with the rules of each active firewall. This requires root.
-pub fn inspect(needs: &[RequiredTraffic]) -> Result<Inspection, Failure> {
+pub fn inspect(requirements: &[RequiredTraffic]) -> Result<Inspection, Failure> {
     let mut inspection = Inspection::default();
     if let Some(status) = ufw::Status::read()? {
-        inspection.active.push("ufw");
-        for need in needs {
-            inspection.gaps.push(MissingRule {
-                need: *need,
-                verdict: status.verdict(need),
-                rule: Rule::Ufw { traffic: need.traffic },
+        inspection.active_firewalls.push("ufw");
+        for requirement in requirements {
+            inspection.missing_rules.push(MissingRule {
+                requirement: *requirement,
+                verdict: status.verdict(requirement),
+                rule: Rule::Ufw { traffic: requirement.traffic },
             });
         }
     }
     if let Some(mut zones) = firewalld::Zones::read()? {
-        inspection.active.push("firewalld");
-        for need in needs {
-            let (zone, verdict) = zones.verdict(need)?;
-            inspection.gaps.push(MissingRule {
-                need: *need,
+        inspection.active_firewalls.push("firewalld");
+        for requirement in requirements {
+            let (zone, verdict) = zones.verdict(requirement)?;
+            inspection.missing_rules.push(MissingRule {
+                requirement: *requirement,
                 verdict,
-                rule: Rule::Firewalld { zone, traffic: need.traffic },
+                rule: Rule::Firewalld { zone, traffic: requirement.traffic },
             });
         }
     }
 
-    inspection.gaps.retain(|gap| gap.verdict != Verdict::Allowed);
+    inspection.missing_rules.retain(|missing_rule| missing_rule.verdict != Verdict::Allowed);
     Ok(inspection)
 }
 
 /// Adds the rules, and removes those added earlier that are no longer needed.
-pub fn add_rules(needs: &[RequiredTraffic], rules: &[Rule]) -> Result<(), Failure> {
+pub fn add_rules(requirements: &[RequiredTraffic], rules: &[Rule]) -> Result<(), Failure> {
     let mut recorded = read_added_rules()?;
     for rule in rules {
         // The rule is recorded first, because removing a rule that was never added is harmless.
@@ -252,7 +256,7 @@ pub fn add_rules(needs: &[RequiredTraffic], rules: &[Rule]) -> Result<(), Failur
         rule.apply(Change::Add)?;
     }
 
-    remove(|rule| !needs.iter().any(|need| need.traffic == rule.traffic())).map(drop)
+    remove(|rule| !requirements.iter().any(|requirement| requirement.traffic == rule.traffic())).map(drop)
 }
 
 /// Removes the selected rules among those that Orca added, and returns their number.
@@ -333,8 +337,8 @@ mod tests {
 
     fn needed_traffic(flags: &str, listen: &str) -> String {
         let server = settings::parse(&flags.split_whitespace().map(str::to_owned).collect::<Vec<_>>()).unwrap();
-        let needs = required_traffic(&server, listen.parse().unwrap(), None);
-        needs.iter().map(|need| need.traffic.to_string()).collect::<Vec<_>>().join(" ")
+        let requirements = required_traffic(&server, listen.parse().unwrap(), None);
+        requirements.iter().map(|requirement| requirement.traffic.to_string()).collect::<Vec<_>>().join(" ")
     }
 
     #[test]

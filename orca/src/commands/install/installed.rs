@@ -42,7 +42,7 @@ pub fn file(name: &str) -> PathBuf {
 
 impl InstalledUnit {
     pub fn find() -> Result<Option<InstalledUnit>, Failure> {
-        // The other name is a symbolic link.
+        // The alias of the unit is a symbolic link, which is skipped.
         let is_unit = |name: &&str| fs::symlink_metadata(file(name)).is_ok_and(|metadata| metadata.is_file());
         let Some(name) = unit::UNIT_NAMES.into_iter().find(is_unit) else { return Ok(None) };
         let text = fs::read_to_string(file(name)).map_err(|error| {
@@ -60,7 +60,8 @@ impl InstalledUnit {
         })
     }
 
-    /// The lines with environment variables that an operator added. One of them may hold the unseal key.
+    /// The lines with environment variables that an operator added. One of them may hold the key that decrypts the
+    /// cluster's secrets.
     pub fn environment(&self) -> Vec<String> {
         syntax::logical_lines(&self.text)
             .into_iter()
@@ -97,7 +98,7 @@ impl UnitProcess {
     }
 
     /// Whether its binary has the same content as this one.
-    pub fn runs(&self, program: &Path) -> bool {
+    pub fn runs_binary(&self, program: &Path) -> bool {
         let running = self.directory.join("exe");
         file_id(&running) == file_id(program) || fs::read(&running).ok() == fs::read(program).ok()
     }

@@ -18,29 +18,30 @@ pub const RUNTIME_DIR: &str = "/run/orca";
 pub const EBPF_PIN_DIR: &str = "/sys/fs/bpf/orca";
 /// The default directory for keys.
 pub const KEY_DIR: &str = "/etc/orca";
-/// Earlier installations created the user with the first file, and gave it the pins at each boot with the second.
+/// Earlier installations created the user with the first file, and gave it the pinned eBPF objects at each boot with
+/// the second.
 const OBSOLETE_FILES: [&str; 2] = ["/etc/sysusers.d/orca.conf", "/etc/tmpfiles.d/orca.conf"];
 
 /// The commands that give the files of the node to root; none if root owns the data directory.
-pub fn commands(data: &Path) -> Vec<Vec<String>> {
-    let Some(owner) = fs::metadata(data).ok().map(|metadata| metadata.uid()).filter(|owner| *owner != 0) else {
+pub fn commands(data_dir: &Path) -> Vec<Vec<String>> {
+    let Some(owner) = fs::metadata(data_dir).ok().map(|metadata| metadata.uid()).filter(|owner| *owner != 0) else {
         return Vec::new();
     };
     // With `/.`, a data directory that is a symbolic link is followed.
     let from = format!("--from={owner}");
-    let data = format!("{}/.", data.display());
+    let data_dir = format!("{}/.", data_dir.display());
     let commands: [&[&str]; 3] = [
         // Not recursive: the files below keep their owners, because running containers read them.
         &["chown", "--quiet", &from, "0:0", RUNTIME_DIR],
         &["chmod", "--quiet", "700", RUNTIME_DIR],
-        &["chown", "--quiet", "--recursive", "--no-dereference", &from, "0:0", EBPF_PIN_DIR, KEY_DIR, &data],
+        &["chown", "--quiet", "--recursive", "--no-dereference", &from, "0:0", EBPF_PIN_DIR, KEY_DIR, &data_dir],
     ];
     commands.map(|words| words.iter().map(|word| (*word).to_owned()).collect()).into()
 }
 
 /// Runs the commands now. No server may be running.
-pub fn transfer_to_root(data: &Path) {
-    for command in commands(data) {
+pub fn transfer_to_root(data_dir: &Path) {
+    for command in commands(data_dir) {
         // A command also fails for a path that does not exist. The caller locks the data directory next, which checks its owner.
         let _ = system::run(&command);
     }

@@ -134,12 +134,13 @@ mod tests {
         let alphabet: Vec<char> = "ax0=-/ \t\n\r\"'\\%$#;é".chars().collect();
         for seed in 0..2000_u64 {
             let mut state = seed;
-            let mut below = |bound: usize| {
+            let mut random_below = |bound: usize| {
                 state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
                 (state >> 33) as usize % bound
             };
-            let given: Vec<String> =
-                (0..=below(4)).map(|_| (0..below(8)).map(|_| alphabet[below(alphabet.len())]).collect()).collect();
+            let given: Vec<String> = (0..=random_below(4))
+                .map(|_| (0..random_below(8)).map(|_| alphabet[random_below(alphabet.len())]).collect())
+                .collect();
             let text = format!("[Service]\nExecStart={}\nRestart=always\n", command_line(&given));
             assert_eq!(parse_words(&last_value(&text, "ExecStart").unwrap()), Ok(given.clone()), "seed {seed}");
             if let Ok(read) = parse_words(&given.concat()) {

@@ -28,7 +28,8 @@ struct UninstallReport {
     unit: Option<&'static str>,
     /// The arguments of `orca server` that it had.
     arguments: Vec<String>,
-    data: PathBuf,
+    #[serde(rename = "data")]
+    data_dir: PathBuf,
     purged: bool,
     /// The new name of the unseal key.
     unseal_key: Option<PathBuf>,
@@ -60,46 +61,50 @@ pub fn run(args: &UninstallArgs, output: &Output) -> Result<ExitCode, Failure> {
     }
 
     server.data_dir = server.data_dir.or_else(|| args.data_dir.clone());
-    let data = server.data_dir.clone().unwrap_or_else(|| super::DEFAULT_DATA_DIR.into());
-    let switch = EbpfSwitch::of(data.join("agent"));
-    let cluster =
-        Identity::load(&Layout::new(&data).node_dir(), None, Timestamp(0)).ok().map(|node| node.cluster().to_string());
-    if installed.is_none() && cluster.is_none() && !switch.has_node() && !firewall::has_rules() {
+    let data_dir = server.data_dir.clone().unwrap_or_else(|| super::DEFAULT_DATA_DIR.into());
+    let ebpf_switch = EbpfSwitch::in_directory(data_dir.join("agent"));
+    let cluster = Identity::load(&Layout::new(&data_dir).node_dir(), None, Timestamp(0))
+        .ok()
+        .map(|node| node.cluster().to_string());
+    if installed.is_none() && cluster.is_none() && !ebpf_switch.has_node() && !firewall::has_rules() {
         return Err(Failure::new(Exit::NotFound, "Orca is not installed on this machine")
-            .with_cause(format!("there is no unit, and no node in {}", data.display()))
+            .with_cause(format!("there is no unit, and no node in {}", data_dir.display()))
             .with_fix("if its data is elsewhere, specify --data-dir DIR"));
     }
 
     // A directory without the identity of a node may contain unrelated files.
     let purged = args.purge && cluster.is_some();
     if purged {
-        output
-            .confirm(&format!("Delete {} with this node's copy of the cluster state and secrets?", data.display()))?;
+        output.confirm(&format!(
+            "Delete {} with this node's copy of the cluster state and secrets?",
+            data_dir.display()
+        ))?;
     } else if args.purge {
-        output.warn(&format!("{} contains no node, so it is not deleted", data.display()));
+        output.warn(&format!("{} contains no node, so it is not deleted", data_dir.display()));
     }
 
     if let Some(installed) = &installed {
         system::run(&["systemctl", "--quiet", "disable", "--now", installed.name])?;
     }
-    super::check_unused(&data)?;
+    super::check_unused(&data_dir)?;
 
     orca_agent::update::uninstall()
         .map_err(|error| Failure::general("cannot remove the files of `orca update`").with_cause(error.to_string()))?;
-    switch
+    ebpf_switch
         .clear()
         .map_err(|error| Failure::general("cannot remove the eBPF programs").with_cause(error.to_string()))?;
-    let table = switch.tproxy_table();
+    let table = ebpf_switch.tproxy_table();
     table
         .remove()
         .map_err(|error| Failure::general("cannot remove the nftables table").with_cause(error.to_string()))?;
     // These fail while another node on this machine has files there.
     let _ = (fs::remove_dir(migrate::EBPF_PIN_DIR), fs::remove_dir(migrate::RUNTIME_DIR));
-    remove_route(&data)?;
+    remove_route(&data_dir)?;
 
-    // This comes late, because a repeated run finds the data directory in the unit.
+    // The unit is removed after these steps, because a repeated run finds the data directory in it.
     let firewall_rules_removed = firewall::remove(|_| true)?;
-    let unseal_key = cluster.as_deref().filter(|_| purged).map(|id| purge(&server, &data, id)).transpose()?.flatten();
+    let unseal_key =
+        cluster.as_deref().filter(|_| purged).map(|id| purge(&server, &data_dir, id)).transpose()?.flatten();
     if let Some(installed) = &installed {
         system::remove(&installed::file(installed.name))?;
         migrate::remove_obsolete_files()?;
@@ -109,26 +114,27 @@ pub fn run(args: &UninstallArgs, output: &Output) -> Result<ExitCode, Failure> {
     let unit = installed.map(|installed| installed.name);
     let arguments = settings::arguments(&server);
     print_report(
-        &UninstallReport { unit, arguments, data, purged, unseal_key, firewall_rules_removed, cluster_id: cluster },
+        &UninstallReport { unit, arguments, data_dir, purged, unseal_key, firewall_rules_removed, cluster_id: cluster },
         output,
     );
     exit_success()
 }
 
 /// Removes the route that makes the service range local.
-fn remove_route(data: &Path) -> Result<(), Failure> {
-    let range = super::load_tables(data).and_then(|tables| tables.service_cidr).unwrap_or(SERVICE_CIDR).to_string();
+fn remove_route(data_dir: &Path) -> Result<(), Failure> {
+    let range = super::load_tables(data_dir).and_then(|tables| tables.service_cidr).unwrap_or(SERVICE_CIDR).to_string();
     if system::run(&["ip", "route", "show", "table", "local", "exact", &range, "dev", "lo"])?.trim().is_empty() {
         return Ok(());
     }
     system::run(&["ip", "route", "delete", "local", &range, "dev", "lo", "table", "local"]).map(drop)
 }
 
-/// Deletes the data directory and the sealing key. Backups of the cluster state need the unseal key, so it is only renamed,
-/// which lets a new cluster start here. Returns its new name.
-fn purge(server: &ServerArgs, data: &Path, cluster: &str) -> Result<Option<PathBuf>, Failure> {
+/// Deletes the data directory and the sealing key, which is this node's private key. Backups of the cluster state need
+/// the unseal key, which decrypts their secrets, so it is only renamed, which lets a new cluster start here. Returns
+/// its new name.
+fn purge(server: &ServerArgs, data_dir: &Path, cluster: &str) -> Result<Option<PathBuf>, Failure> {
     let mut renamed = None;
-    if let UnsealSource::File(key) = data_dir::unseal_source(server, data)?
+    if let UnsealSource::File(key) = data_dir::unseal_source(server, data_dir)?
         && key.exists()
     {
         let name = PathBuf::from(format!("{}.{cluster}", key.display()));
@@ -136,14 +142,14 @@ fn purge(server: &ServerArgs, data: &Path, cluster: &str) -> Result<Option<PathB
         renamed = Some(name);
     }
 
-    let node = Layout::new(data).node_dir();
-    if let Ok(sealing) = fs::read_link(SealingKey::file(&node)) {
-        system::remove(&sealing)?;
+    let node = Layout::new(data_dir).node_dir();
+    if let Ok(sealing_key_file) = fs::read_link(SealingKey::file(&node)) {
+        system::remove(&sealing_key_file)?;
     }
 
-    let entries =
-        fs::read_dir(data).and_then(|entries| entries.map(|entry| Ok(entry?.path())).collect::<io::Result<Vec<_>>>());
-    let mut entries = entries.map_err(|error| removal_failure(data, error))?;
+    let entries = fs::read_dir(data_dir)
+        .and_then(|entries| entries.map(|entry| Ok(entry?.path())).collect::<io::Result<Vec<_>>>());
+    let mut entries = entries.map_err(|error| removal_failure(data_dir, error))?;
     // The identity is removed last, so that a repeated run still recognizes the directory.
     entries.sort_by_key(|entry| *entry == node);
     for entry in entries {
@@ -152,7 +158,7 @@ fn purge(server: &ServerArgs, data: &Path, cluster: &str) -> Result<Option<PathB
     }
 
     // These fail if the data directory is a mount point, or if the key directory holds the unseal key.
-    let _ = (fs::remove_dir(data), fs::remove_dir(migrate::KEY_DIR));
+    let _ = (fs::remove_dir(data_dir), fs::remove_dir(migrate::KEY_DIR));
     Ok(renamed)
 }
 
@@ -165,14 +171,14 @@ fn print_report(report: &UninstallReport, output: &Output) {
         return output.print_json("uninstalled", report);
     }
 
-    let UninstallReport { unit, arguments, data, purged, unseal_key, firewall_rules_removed, cluster_id } = report;
+    let UninstallReport { unit, arguments, data_dir, purged, unseal_key, firewall_rules_removed, cluster_id } = report;
     let mut lines: Vec<String> = unit.iter().map(|unit| format!("Stopped and removed the unit {unit}.")).collect();
     lines.push(format!("Removed the service route, the eBPF programs and {firewall_rules_removed} firewall rules."));
     lines.push(match purged {
-        true => format!("Deleted {}.", data.display()),
+        true => format!("Deleted {}.", data_dir.display()),
         false => format!(
             "Kept {} (--purge deletes it). To run this node again: orca install-service {}",
-            data.display(),
+            data_dir.display(),
             shell::quote_command(arguments)
         ),
     });

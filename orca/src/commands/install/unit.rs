@@ -22,7 +22,7 @@ pub struct Unit {
     pub name: &'static str,
     pub program: PathBuf,
     pub arguments: Vec<String>,
-    pub data: PathBuf,
+    pub data_dir: PathBuf,
     /// Complete `Environment=` and `EnvironmentFile=` lines.
     pub environment: Vec<String>,
     /// Commands that transfer the files of an earlier service user to root before the server starts.
@@ -31,14 +31,14 @@ pub struct Unit {
 
 impl Unit {
     pub fn text(&self) -> String {
-        let Unit { name, program, arguments, data, environment, migration } = self;
-        let other = UNIT_NAMES.into_iter().find(|other| other != name).unwrap_or_default();
+        let Unit { name, program, arguments, data_dir, environment, migration } = self;
+        let alias = UNIT_NAMES.into_iter().find(|alias| alias != name).unwrap_or_default();
         let command = [&[program.display().to_string(), "server".to_owned()], arguments.as_slice()].concat();
         let command = syntax::command_line(&command);
         let contexts =
-            syntax::quote_path(format!("{CONTEXTS_VARIABLE}{}", data.join("contexts.toml").display()).as_ref());
+            syntax::quote_path(format!("{CONTEXTS_VARIABLE}{}", data_dir.join("contexts.toml").display()).as_ref());
         let reload = syntax::command_line(&[program.display().to_string(), reload::ARGUMENT.to_owned()]);
-        let data = syntax::quote_path(data);
+        let data_dir = syntax::quote_path(data_dir);
         let migration = migration.iter().map(|words| format!("ExecStartPre=-{}", syntax::command_line(words)));
         let extra: String = environment.iter().cloned().chain(migration).map(|line| line + "\n").collect();
 
@@ -52,7 +52,7 @@ impl Unit {
 Description=Orca runs containers and Wasm services
 After=network-online.target docker.service
 Wants=network-online.target
-RequiresMountsFor={data}
+RequiresMountsFor={data_dir}
 # Keep restarting, so that the node recovers from a long fault such as a full disk.
 StartLimitIntervalSec=0
 
@@ -84,7 +84,7 @@ OOMScoreAdjust=-500
 
 [Install]
 WantedBy=multi-user.target
-Alias={other}.service
+Alias={alias}.service
 "
         )
     }
@@ -105,7 +105,7 @@ mod tests {
             name: AGENT_UNIT,
             program: "/usr/local/bin/orca".into(),
             arguments: vec!["--data-dir".to_owned(), "/srv/my $data".to_owned()],
-            data: "/srv/my $data".into(),
+            data_dir: "/srv/my $data".into(),
             environment: vec!["Environment=ORCA_LOG=debug".to_owned()],
             migration: vec![vec!["chown".to_owned(), "0:0".to_owned(), "/srv/my $data".to_owned()]],
         };

@@ -1,4 +1,4 @@
-//! Addresses of the overlay network are allocated and routed consistently.
+//! Simulator invariant: addresses of the overlay network are allocated and routed consistently.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -9,7 +9,8 @@ use orca_model::state::overlay::OverlayState;
 
 use crate::sim::World;
 
-/// (28) Blocks and project indexes are unique, and a routed address is in the subnet of its replica's node and project.
+/// Each node has a unique address block, each project a unique subnet index within those blocks, and a routed address
+/// is in the subnet of its replica's node and project.
 pub fn check(world: &World) {
     let OverlayState { blocks, projects, .. } = &world.state.overlay;
     if blocks.values().collect::<BTreeSet<_>>().len() < blocks.len() {
@@ -24,15 +25,15 @@ pub fn check(world: &World) {
     for (node, desired) in leader.into_iter().flat_map(|leader| leader.desired_states()) {
         for backend in desired.tables.services.values().flat_map(|upstream| upstream.replicas()) {
             let replica = backend.replica;
-            let Some(address) = backend.routed else { continue };
-            // A missing placement violates invariant 5.
+            let Some(address) = backend.overlay_address else { continue };
+            // `only_ready_backends` reports a backend without a placement.
             let Some(placement) = world.state.placements.get(&replica) else { continue };
 
             let allocation = blocks.get(&placement.node).zip(projects.get(&placement.service.project));
             let is_in_subnet = allocation.is_some_and(
                 |(block, index)| matches!(address.ip(), IpAddr::V4(ip) if subnet(*block, *index).contains(&ip)),
             );
-            if !is_in_subnet || backend.reach != BackendLocation::Remote(placement.node) {
+            if !is_in_subnet || backend.location != BackendLocation::Remote(placement.node) {
                 world.fail(&format!("tables of {node} route {replica} to {address}, which is not in its subnet"));
             }
         }

@@ -1,4 +1,4 @@
-//! Without faults, the cluster converges on the desired state.
+//! Simulator invariant: without faults, the cluster converges on the desired state.
 
 use orca_cluster::leader::Leader;
 use orca_model::id::{Label, ServiceName};
@@ -9,8 +9,9 @@ use orca_model::state::PlacementState;
 
 use crate::sim::World;
 
-/// (8) In a settled world, every service is in its desired state: its rollout has finished, and it has the desired
-/// number of ready replicas of its target. The exception is an image that cannot run, which a scenario must then expect.
+/// Once the simulated cluster is idle, every service is in its desired state: its rollout has finished, and it has the
+/// desired number of ready replicas of its target revision. The exception is an image that cannot run, such as one
+/// whose name makes the simulated container crash or never become ready.
 pub fn check(world: &World) {
     let Some(leader) = &world.leader else {
         world.fail("nobody leads");
@@ -28,6 +29,7 @@ pub fn check(world: &World) {
             orca_model::spec::Source::Image(image) => image.as_str(),
             orca_model::spec::Source::Module(_) => "ok",
         };
+        // The image name selects the simulated behaviour: `deaf` never becomes ready, and `fades` stops being ready.
         let can_run = !deployed.is_release_pending()
             && !["crash", "deaf", "missing", "fades", "unstable"].iter().any(|prefix| image.starts_with(prefix))
             && world.state.awaited_revision(name, deployed).is_none()

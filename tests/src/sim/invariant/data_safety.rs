@@ -1,4 +1,5 @@
-//! The invariants about users' data, judged by the rows that containers have written:
+//! The invariants about users' data, checked in the simulator by means of numbered rows that containers write to their
+//! volumes:
 //!
 //! - (18) A service that had data never starts without it, unless a user asked for that.
 //! - (19) A volume has one writer at a time, unless the files declare its writers together, the path is declared
@@ -31,30 +32,31 @@ pub struct Tracker {
     /// The volume of each row, which keeps its identity when it or its service is renamed.
     volumes: BTreeMap<u64, VolumeId>,
     /// The services of each deploy.
-    declared: BTreeSet<BTreeSet<ServiceName>>,
+    deployed_together: BTreeSet<BTreeSet<ServiceName>>,
     /// The rows that the next replica of each service must see.
-    expected: BTreeMap<ServiceName, BTreeSet<u64>>,
+    required_rows: BTreeMap<ServiceName, BTreeSet<u64>>,
     /// Rows that a user has allowed to be deleted.
-    disposable: BTreeSet<u64>,
+    deletable_rows: BTreeSet<u64>,
     /// The announced expiry of each retained copy.
     expiries: BTreeMap<(NodeId, Location), Timestamp>,
 }
 
 impl Tracker {
     pub fn are_declared_together(&self, first: &ServiceName, second: &ServiceName) -> bool {
-        first != second && self.declared.iter().any(|services| services.contains(first) && services.contains(second))
+        first != second
+            && self.deployed_together.iter().any(|services| services.contains(first) && services.contains(second))
     }
 
     /// Records that a user has accepted that this service starts without its rows.
-    pub fn release(&mut self, service: &ServiceName) {
-        self.expected.remove(service);
+    pub fn allow_start_without_rows(&mut self, service: &ServiceName) {
+        self.required_rows.remove(service);
     }
 
     /// The rows that this service, or another one on the same volume, must see.
     fn expected_rows(&self, service: &ServiceName, volume: Option<VolumeId>) -> BTreeSet<u64> {
-        let own = self.expected.get(service).into_iter().flatten();
-        let inherited = self.expected.values().flatten().filter(|row| self.is_in_volume(**row, volume));
-        own.chain(inherited).copied().collect()
+        let own_rows = self.required_rows.get(service).into_iter().flatten();
+        let inherited_rows = self.required_rows.values().flatten().filter(|row| self.is_in_volume(**row, volume));
+        own_rows.chain(inherited_rows).copied().collect()
     }
 
     fn is_in_volume(&self, row: u64, volume: Option<VolumeId>) -> bool {
@@ -63,8 +65,8 @@ impl Tracker {
 
     /// Allows the deletion of all rows in a volume, whichever service wrote them.
     fn allow_deletion(&mut self, volume: VolumeId) {
-        self.disposable.extend(self.volumes.iter().filter(|(_, id)| **id == volume).map(|(row, _)| *row));
-        for rows in self.expected.values_mut() {
+        self.deletable_rows.extend(self.volumes.iter().filter(|(_, id)| **id == volume).map(|(row, _)| *row));
+        for rows in self.required_rows.values_mut() {
             rows.retain(|row| self.volumes.get(row) != Some(&volume));
         }
     }
@@ -86,7 +88,7 @@ pub fn write(world: &mut World, service: &ServiceName) {
             .runtime
             .containers
             .iter()
-            .filter(|(_, container)| container.service == *service && container.running.is_some());
+            .filter(|(_, container)| container.service == *service && container.running_since.is_some());
 
         for (replica, container) in running {
             tracker.rows_written += 1;
@@ -98,7 +100,7 @@ pub fn write(world: &mut World, service: &ServiceName) {
             tracker.writers.insert(row, service.clone());
             tracker.volumes.extend(named_volume(&world.state, service).map(|volume| (row, volume)));
             if !spec.container.ephemeral_paths.is_empty() || deployed.removal.is_some_and(|removal| removal.volumes) {
-                tracker.disposable.insert(row);
+                tracker.deletable_rows.insert(row);
             }
 
             // Until its node has reported data, a service may be abandoned with that node or be replaced start-first.
@@ -109,8 +111,9 @@ pub fn write(world: &mut World, service: &ServiceName) {
             let is_placed =
                 world.state.placements.get(replica).is_some_and(|placement| placement.state == PlacementState::Serve);
 
-            if is_alone && is_data_known && is_placed && container.once.is_none() && is_single_writer(spec) {
-                tracker.expected.entry(service.clone()).or_default().insert(row);
+            if is_alone && is_data_known && is_placed && container.one_off_exit_code.is_none() && is_single_writer(spec)
+            {
+                tracker.required_rows.entry(service.clone()).or_default().insert(row);
             }
         }
     }
@@ -130,7 +133,7 @@ pub fn record_command(world: &mut World, command: &Command) {
     let tracker = &mut world.invariants.data;
     if let Command::PutServices(put) = command {
         let services = put.services.keys().map(|label| ServiceName::new(put.project.clone(), label.clone()));
-        tracker.declared.insert(services.collect());
+        tracker.deployed_together.insert(services.collect());
     }
 
     if let Command::Remove { service, volumes: true } = command
@@ -139,11 +142,11 @@ pub fn record_command(world: &mut World, command: &Command) {
         tracker.allow_deletion(volume);
     }
 
-    tracker.expected.retain(|service, _| {
+    tracker.required_rows.retain(|service, _| {
         !erases_volumes(command, service) && !waives_data_guarantee(&world.state, command, service)
     });
     tracker
-        .disposable
+        .deletable_rows
         .extend(tracker.writers.iter().filter(|(_, service)| erases_volumes(command, service)).map(|(row, _)| *row));
 }
 
@@ -178,8 +181,10 @@ pub fn check_task(world: &mut World, node: NodeId, task: &Task) {
     check_other_services(world, node, *replica);
 
     let runtime = &world.nodes[&node].runtime;
-    let Some(container) =
-        runtime.containers.get(replica).filter(|container| container.running.is_some() && container.once.is_none())
+    let Some(container) = runtime
+        .containers
+        .get(replica)
+        .filter(|container| container.running_since.is_some() && container.one_off_exit_code.is_none())
     else {
         return;
     };
@@ -205,9 +210,9 @@ pub fn check_task(world: &mut World, node: NodeId, task: &Task) {
         // A one-off command is not a replica, and shares host directories.
         let is_release = deployed.attempts.of(**id).is_some_and(|attempt| attempt.purpose == AttemptPurpose::Release);
         *id != replica
-            && (other.once.is_none() || is_release)
+            && (other.one_off_exit_code.is_none() || is_release)
             && other.service == *service
-            && other.running.is_some()
+            && other.running_since.is_some()
             && runtime.storage.directory(**id) == directory
     });
 
@@ -222,14 +227,14 @@ pub fn check_task(world: &mut World, node: NodeId, task: &Task) {
 /// Checks (19) between different services, for any kind of container that has just started.
 fn check_other_services(world: &World, node: NodeId, replica: ReplicaId) {
     let runtime = &world.nodes[&node].runtime;
-    let Some(started) = runtime.containers.get(&replica).filter(|container| container.running.is_some()) else {
+    let Some(started) = runtime.containers.get(&replica).filter(|container| container.running_since.is_some()) else {
         return;
     };
     let Some(directory) = runtime.storage.directory(replica).filter(|_| is_enforced(world)) else { return };
 
     for (id, other) in &runtime.containers {
         if other.service != started.service
-            && other.running.is_some()
+            && other.running_since.is_some()
             && runtime.storage.directory(*id) == Some(directory)
             && !world.invariants.data.are_declared_together(&started.service, &other.service)
         {
@@ -261,7 +266,7 @@ pub fn check_deletions(world: &mut World, node: NodeId) {
         let tracker = &world.invariants.data;
         let has_expired = is_anonymous(&location)
             && tracker.expiries.get(&(node, location.clone())).is_some_and(|expires| world.wall_clock() >= *expires);
-        if let Some(row) = rows.difference(&tracker.disposable).next().filter(|_| !has_expired) {
+        if let Some(row) = rows.difference(&tracker.deletable_rows).next().filter(|_| !has_expired) {
             world.fail(&format!("row {row} is deleted with the {location}, which nobody asked for"));
         }
     }

@@ -1,11 +1,11 @@
-//! The replicated state is a deterministic function of the log.
+//! Simulator invariant: the replicated state is a deterministic function of the log.
 
 use orca_cluster::apply::Apply as _;
 use orca_model::state::State;
 
 use crate::sim::World;
 
-/// (1) Replaying the log gives the current state, also when the state is serialized and restored halfway.
+/// Replaying the log gives the current state, also when the state is serialized and restored halfway.
 pub fn check(world: &World) {
     let mut state = State::default();
     let middle = world.log.len() / 2;

@@ -1,4 +1,4 @@
-//! A replica is stopped only after its requests have finished or its drain timeout has expired.
+//! Simulator invariant: a replica is stopped only after its requests have finished or its drain timeout has expired.
 
 use std::time::Duration;
 
@@ -15,7 +15,7 @@ use crate::sim::{Node, World};
 /// A decision that the leader made before a node became reachable again may still be executed this much later.
 const DECISION_DELAY_MAX: Duration = Duration::from_secs(1);
 
-/// (11) When a replica that served is stopped, no proxy has a request in flight to it, or none could send it a new one
+/// When a replica that served is stopped, no proxy has a request in flight to it, or none could send it a new one
 /// for the whole drain time. The same holds for TCP connections, unless no other replica was ready.
 pub fn check(world: &World, node_id: NodeId, task: &Task) {
     let Task::Stop { replica, .. } = task else { return };
@@ -31,7 +31,7 @@ pub fn check(world: &World, node_id: NodeId, task: &Task) {
         return;
     }
 
-    let Some(last_routed) = world.invariants.drains.get(replica) else {
+    let Some(last_routed) = world.invariants.last_routed_at.get(replica) else {
         world.fail(&format!("{replica} on {node_id} is stopped and was never drained"));
     };
 
@@ -68,7 +68,7 @@ pub fn record_stops_without_replacement(world: &mut World, command: &Command) {
     }
 }
 
-/// Records until when the relevant proxies send new requests to each draining replica.
+/// Records the last time at which the proxy of an available node could send new requests to each draining replica.
 pub fn record_drains(world: &mut World) {
     if !world.nodes.values().all(|node| is_available(world, node)) {
         world.invariants.last_outage = world.now;
@@ -80,7 +80,7 @@ pub fn record_drains(world: &mut World) {
         }
 
         let is_routed = world.nodes.values().filter(|node| is_available(world, node)).any(|node| routes_to(node, *id));
-        let last_routed = world.invariants.drains.entry(*id).or_insert(world.now);
+        let last_routed = world.invariants.last_routed_at.entry(*id).or_insert(world.now);
         if is_routed {
             *last_routed = world.now;
         }

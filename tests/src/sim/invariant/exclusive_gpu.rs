@@ -1,14 +1,15 @@
-//! A GPU is assigned to one container at a time.
+//! Simulator invariant: a GPU is assigned to one container at a time.
 
 use std::collections::BTreeMap;
 
 use crate::sim::World;
 
-/// (29) Two running containers of one node never have the same GPU, and a container has only GPUs of its node.
+/// Two running containers of one node never have the same GPU, and a container has only GPUs of its node.
 pub fn check(world: &World) {
     for (id, node) in &world.nodes {
         let mut replica_by_gpu = BTreeMap::new();
-        for (replica, container) in node.runtime.containers.iter().filter(|(_, container)| container.running.is_some())
+        for (replica, container) in
+            node.runtime.containers.iter().filter(|(_, container)| container.running_since.is_some())
         {
             for gpu in &container.gpus {
                 if node.gpus.iter().all(|installed| installed.id != *gpu) {

@@ -1,16 +1,18 @@
-//! An exclusive volume has one user at a time.
+//! Simulator invariant: an exclusive volume has one user at a time.
 
 use std::collections::BTreeMap;
 
 use crate::sim::World;
 
-/// (4) Two running containers of one node never hold the same volume, and two replicas in the cluster state never hold
-/// volumes of one name on two nodes: only one of them would have the data. Invariant 19 covers two services.
+/// Two running containers of one node never hold the same volume, and two replicas in the cluster state never hold
+/// volumes of one name on two nodes: only one of them would have the data. Volumes that two different services share
+/// are checked in `data_safety`.
 pub fn check(world: &World) {
     let mut node_by_volume = BTreeMap::new();
     for (id, node) in &world.nodes {
         let mut replica_by_volume = BTreeMap::new();
-        for (replica, container) in node.runtime.containers.iter().filter(|(_, container)| container.running.is_some())
+        for (replica, container) in
+            node.runtime.containers.iter().filter(|(_, container)| container.running_since.is_some())
         {
             for volume in &container.volumes {
                 if let Some(other) = replica_by_volume.insert((&container.service, volume), replica) {

@@ -1,4 +1,4 @@
-//! Operations that change no specification leave running replicas alone.
+//! Simulator invariant: operations that change no specification leave running replicas alone.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -15,7 +15,7 @@ use crate::sim::{World, workload};
 /// The time limit for settling after an operation that should have no effect.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(300);
 
-/// The part of a settled world that must not change.
+/// The part of an idle simulated cluster that must not change.
 struct Baseline {
     placements: Placements,
     /// The number of actions on each ready replica.
@@ -23,7 +23,7 @@ struct Baseline {
 }
 
 impl Baseline {
-    /// Performs the operation, lets the world settle and compares it with the baseline.
+    /// Performs the operation, waits until the cluster is idle and compares it with the baseline.
     fn check_after(&self, world: &mut World, description: &str, operation: impl FnOnce(&mut World)) {
         operation(world);
         settle(world);
@@ -40,7 +40,7 @@ impl Baseline {
     }
 }
 
-/// (6) No ready replica is affected by redeploying unchanged services, a secret rotation, a leader change, an agent
+/// No ready replica is affected by redeploying unchanged services, a secret rotation, a leader change, an agent
 /// restart or a brief node outage.
 pub fn check(world: &mut World) {
     world.record("nothing is to happen from here".to_owned());
@@ -76,7 +76,7 @@ pub fn check(world: &mut World) {
             world.heal(node);
         });
 
-        let has_modules = world.nodes[&node].runtime.containers.values().any(|container| container.module);
+        let has_modules = world.nodes[&node].runtime.containers.values().any(|container| container.is_module);
         if !has_modules {
             baseline.check_after(world, "an agent that restarts", |world| world.kill_agent(node));
         }

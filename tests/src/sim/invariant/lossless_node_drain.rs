@@ -1,4 +1,4 @@
-//! A drained node is emptied without loss of replicas.
+//! Simulator invariant: a drained node is emptied without loss of replicas.
 
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ use crate::sim::World;
 /// The time limit for emptying a node, which covers drain times and slow image pulls.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// (15) Draining a node moves all its replicas to other nodes and costs no service a replica, except for services with
+/// Draining a node moves all its replicas to other nodes and costs no service a replica, except for services with
 /// volumes there. Nothing moves when the node becomes active again.
 pub fn check(world: &mut World) {
     let Some(node) = world.nodes.keys().next_back().copied().filter(|_| world.nodes.len() > 1) else { return };

@@ -1,4 +1,4 @@
-//! A revision is accepted only after it has stayed healthy for its minimum time.
+//! Simulator invariant: a revision is accepted only after it has stayed healthy for its minimum time.
 
 use orca_model::spec::Source;
 use orca_model::state::State;
@@ -6,7 +6,8 @@ use orca_model::version::ClusterVersion;
 
 use crate::sim::World;
 
-/// (30) A revision that crashes within `min_healthy_secs` never settles.
+/// A revision that crashes within `min_healthy_secs` never becomes the service's settled (accepted) revision.
+/// Containers of the simulated image `unstable` crash a few seconds after they become ready.
 pub fn check(world: &World, before: &State) {
     if before.version < ClusterVersion::V3 {
         return;

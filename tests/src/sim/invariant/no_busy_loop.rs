@@ -1,4 +1,4 @@
-//! A reconciler does not retry failed actions in a tight loop.
+//! Simulator invariant: a reconciler does not retry failed actions in a tight loop.
 
 use orca_model::id::NodeId;
 
@@ -10,7 +10,7 @@ const ACTIONS_MAX: usize = 500;
 /// Failures are not retried in a tight loop: a state machine performs a bounded number of actions per second.
 pub fn check(world: &mut World, node: NodeId, actions: usize) {
     let second = world.now.0 / 1_000;
-    let (counted_second, count) = world.invariants.actions.entry(node).or_default();
+    let (counted_second, count) = world.invariants.actions_this_second.entry(node).or_default();
     if *counted_second != second {
         *counted_second = second;
         *count = 0;

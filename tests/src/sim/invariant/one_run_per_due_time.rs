@@ -1,4 +1,4 @@
-//! Each due time of a schedule starts one run, or has a recorded reason why it did not.
+//! Simulator invariant: each due time of a schedule starts one run, or has a recorded reason why it did not.
 
 use std::time::Duration;
 
@@ -8,10 +8,10 @@ use orca_model::state::{DeployedService, RunOutcome};
 
 use crate::sim::World;
 
-/// The world may settle at the exact moment when a run is due.
-const DECIDED_WITHIN: Duration = Duration::from_secs(1);
+/// The time that the leader may take to start or skip a due run. The check can happen at the moment when one is due.
+const DECISION_DELAY_MAX: Duration = Duration::from_secs(1);
 
-/// (12) The run for a due time starts at most once in the whole cluster.
+/// The run for a due time starts at most once in the whole cluster.
 pub fn check(world: &mut World, node_id: NodeId, task: &Task) {
     let Task::Run { replica, cron, due, until: _ } = task else { return };
     let desired =
@@ -31,7 +31,7 @@ pub fn check(world: &mut World, node_id: NodeId, task: &Task) {
     }
 }
 
-/// (12) A skipped run was not started on any node.
+/// A skipped run was not started on any node.
 pub fn check_skipped(world: &World) {
     for (name, deployed) in &world.state.services {
         for (cron, record) in &deployed.schedules {
@@ -47,10 +47,11 @@ pub fn check_skipped(world: &World) {
     }
 }
 
-/// (12) In a settled world with a ready replica, the last due run was started, or the reason was reported.
+/// In an idle cluster in which the service has a ready replica, the last due run was started, or the reason was
+/// reported.
 pub fn check_settled(world: &World, name: &ServiceName, deployed: &DeployedService) {
     for (cron, record) in &deployed.schedules {
-        if record.next.is_some_and(|next| next + DECIDED_WITHIN <= world.wall_clock()) {
+        if record.next.is_some_and(|next| next + DECISION_DELAY_MAX <= world.wall_clock()) {
             world.fail(&format!("{name} is ready, and nobody decided what becomes of `{cron}`"));
         }
 

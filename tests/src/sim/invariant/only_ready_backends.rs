@@ -1,4 +1,4 @@
-//! The routing tables list only replicas that can serve requests.
+//! Simulator invariant: the routing tables list only replicas that can serve requests.
 
 use orca_model::report::peers::LinkStatus;
 use orca_model::report::replica::Phase;
@@ -7,7 +7,7 @@ use orca_model::state::PlacementState;
 
 use crate::sim::World;
 
-/// (5) The newest tables name only replicas that serve and were last reported ready.
+/// The leader's newest routing tables list only replicas that serve and were last reported ready.
 pub fn check(world: &World) {
     let Some(leader) = &world.leader else { return };
     // Decisions based on an older state are corrected when the leader receives the newer one.
@@ -45,12 +45,12 @@ pub fn check(world: &World) {
     }
 }
 
-/// (5) A proxy uses replicas on a node that is cut off from the leader only while it reaches that node. This holds once
-/// the node is suspect and the probe results have propagated.
+/// A proxy uses replicas on a node that is cut off from the leader only while it reaches that node. This holds once
+/// the leader suspects that the node has failed, and the results of the probes between nodes have propagated.
 pub fn check_suspects(world: &World) {
     for node in world.nodes.values().filter(|node| !node.cut_off) {
         for backend in node.tables.services.values().flat_map(|upstream| upstream.replicas()) {
-            let BackendLocation::Remote(peer) = backend.reach else { continue };
+            let BackendLocation::Remote(peer) = backend.location else { continue };
             let is_reached = node.peers.iter().any(|link| link.node == peer && link.status == LinkStatus::Reachable);
             if world.nodes[&peer].cut_off && !is_reached {
                 world.fail(&format!("tables of {} list {} on {peer}, which it cannot reach", node.id, backend.replica));

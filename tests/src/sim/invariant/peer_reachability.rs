@@ -1,11 +1,11 @@
-//! A node that only the leader cannot reach keeps serving its peers.
+//! Simulator invariant: a node that only the leader cannot reach keeps serving its peers.
 
 use orca_model::id::{NodeId, ServiceName};
 
 use crate::sim::World;
 
-/// (27) While only the leader is cut off from a node, the peers that reach the node keep it in their mesh and keep a route
-/// to each service.
+/// While only the leader is cut off from a node, the peers that reach the node keep it among their mesh peers and keep
+/// a route to each service.
 pub fn check(world: &World, peers: &[NodeId], cut_node: NodeId, services: &[&ServiceName]) {
     for peer in peers {
         let tables = &world.nodes[peer].tables;

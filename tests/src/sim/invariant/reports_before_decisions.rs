@@ -1,11 +1,11 @@
-//! A new leader learns the state of the nodes before it acts.
+//! Simulator invariant: a new leader learns the state of the nodes before it acts.
 
 use orca_cluster::inventory::{FIRST_REPORT_TIMEOUT, SUSPECT_AFTER};
 use orca_model::id::NodeId;
 
 use crate::sim::World;
 
-/// (7) A term's first actions come only when every node has reported, is unreachable or has had time to report, and
+/// The leader of a new Raft term acts only when every node has reported, is unreachable or has had time to report, and
 /// never while most nodes are unreachable.
 pub fn check(world: &mut World, action_count: usize) {
     let Some(leader) =

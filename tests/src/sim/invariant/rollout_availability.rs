@@ -1,4 +1,4 @@
-//! A rollout keeps the required number of replicas ready.
+//! Simulator invariant: a rollout keeps the required number of replicas ready.
 
 use orca_cluster::apply::Apply as _;
 use orca_model::command::step::Step;
@@ -11,7 +11,7 @@ use orca_model::state::{PlacementState, State};
 
 use crate::sim::World;
 
-/// (3) Draining ready replicas never leaves fewer than the desired count minus `max_unavailable`, if the strategy
+/// Draining ready replicas never leaves fewer than the desired count minus `max_unavailable`, if the strategy
 /// guarantees that and the service is not being removed or scaled down. Checked against the leader's reports when it
 /// decides, because it cannot know which replicas become ready before the commit.
 pub fn check(world: &World, command: &Command) {
@@ -30,7 +30,7 @@ pub fn check(world: &World, command: &Command) {
         let Some(deployed) = after.services.get(name) else { continue };
 
         let spec = deployed.spec();
-        // The `gpus` workload checks how many replicas are missing in this case.
+        // An old replica that hands its GPU to its successor must stop first, so the minimum does not apply.
         let yields_gpus = before.placements_of(name).any(|(id_a, placement_a)| {
             before
                 .placements_of(name)

@@ -1,4 +1,4 @@
-//! A route stays served during deploys, and while it moves between services.
+//! Simulator invariant: a route stays served during deploys, and while it moves between services.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +11,7 @@ use orca_model::state::PlacementState;
 
 use crate::sim::World;
 
-/// (13) A served route stays served while its service has a ready replica, old or new, regardless of any deploy and
+/// A served route stays served while its service has a ready replica, old or new, regardless of any deploy and
 /// whether it becomes ready.
 pub fn check(world: &mut World) {
     let Some(tables) = newest_tables(world) else { return };
@@ -38,7 +38,7 @@ pub fn check(world: &mut World) {
     world.invariants.served_routes = served;
 }
 
-/// (13) A service whose routes have moved to another is not removed before that one is ready, unless
+/// A service whose routes have moved to another is not removed before that one is ready, unless
 /// a service needs its volume in order to start.
 pub fn check_drains(world: &World, command: &Command) {
     let Command::ApplyPlan { steps, .. } = command else { return };
@@ -57,13 +57,13 @@ pub fn check_drains(world: &World, command: &Command) {
     }
 }
 
-/// The newest tables, if they were built from the newest state.
+/// The leader's newest routing tables, if they were built from the newest state.
 fn newest_tables(world: &World) -> Option<&Tables> {
     let leader = world.leader.as_ref().filter(|leader| leader.state().generation == world.state.generation)?;
     leader.desired_states().values().map(|desired| &desired.tables).max_by_key(|tables| tables.number)
 }
 
-/// Whether the service has a replica that may get requests, and is not meant to have none.
+/// Whether the service has a replica that may get requests, and is neither scaled to zero nor being removed outright.
 fn can_serve(world: &World, service: &ServiceName) -> bool {
     let Some(leader) = &world.leader else { return false };
     let Some(deployed) = world.state.services.get(service) else { return false };

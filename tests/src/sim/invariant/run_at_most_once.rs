@@ -1,4 +1,4 @@
-//! One-off runs start once and do not overlap.
+//! Simulator invariant: one-off runs start once and do not overlap.
 
 use std::collections::BTreeMap;
 
@@ -7,12 +7,14 @@ use orca_model::state::attempt::AttemptPurpose;
 
 use crate::sim::World;
 
-/// (16) A one-off run starts only once, despite any crash. No two attempts of one job, or of one service's release
+/// A one-off run starts only once, despite any crash. No two attempts of one job, or of one service's release
 /// command, run concurrently anywhere.
 pub fn check(world: &World) {
     let mut running: BTreeMap<_, ReplicaId> = BTreeMap::new();
     for (id, node) in &world.nodes {
-        for (replica, container) in node.runtime.containers.iter().filter(|(_, container)| container.once.is_some()) {
+        for (replica, container) in
+            node.runtime.containers.iter().filter(|(_, container)| container.one_off_exit_code.is_some())
+        {
             if container.start_count > 1 {
                 world.fail(&format!(
                     "{replica} on {id} was to run once, and was started {} times",
@@ -23,7 +25,7 @@ pub fn check(world: &World) {
             let deployed = world.state.services.get(&container.service);
             let purpose = deployed.and_then(|deployed| deployed.attempts.of(*replica)).map(|attempt| &attempt.purpose);
             let is_exclusive = matches!(purpose, Some(AttemptPurpose::Release | AttemptPurpose::Job { .. }));
-            if container.running.is_some()
+            if container.running_since.is_some()
                 && is_exclusive
                 && let Some(other) = running.insert(&container.service, *replica)
             {

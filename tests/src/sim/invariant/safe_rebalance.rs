@@ -1,4 +1,4 @@
-//! A rebalance finishes as planned, and starts each successor before it drains the old replica.
+//! Simulator invariant: a rebalance finishes as planned, and starts each successor before it drains the old replica.
 
 use std::time::Duration;
 
@@ -14,7 +14,8 @@ use crate::sim::World;
 
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// (17) A move drains its replica only when the successor was last reported ready.
+/// When a rebalance moves a replica to another node, it drains the old replica only if the new one was last reported
+/// ready.
 pub fn check_proposal(world: &World, command: &Command) {
     let Command::ApplyPlan { steps, .. } = command else { return };
     let Some(leader) = &world.leader else { return };
@@ -34,7 +35,7 @@ fn has_ready_successor(leader: &Leader, replica_move: &Move) -> bool {
     leader.inventory().replica(replica_move.to, successor).is_some_and(|report| report.phase == Phase::Ready)
 }
 
-/// (17) Every move ends. If all of them succeed, the nodes have the planned numbers of replicas and the next plan is empty.
+/// Every move ends. If all of them succeed, the nodes have the planned numbers of replicas and the next plan is empty.
 pub fn check(world: &mut World) {
     if world.state.moves.values().flatten().any(Move::is_open) {
         world.fail(&format!("a move has not ended: {:?}", world.state.moves));
@@ -45,7 +46,7 @@ pub fn check(world: &mut World) {
         return;
     }
 
-    world.command(world.rebalance());
+    world.command(world.rebalance_command());
     if !world.settle(SETTLE_TIMEOUT) {
         world.fail(&format!("it does not settle after a rebalance:\n{}", world.describe()));
     }

@@ -1,4 +1,4 @@
-//! The cluster converges on the configuration that users chose, which is derived here from their commands:
+//! Simulator invariants: the cluster converges on the configuration that users chose, as derived from their commands:
 //!
 //! - (21) Only `promote`, or a passed `auto_promote`, promotes a canary.
 //! - (22) During a canary or a release command, each revision has the replicas that its traffic needs.
@@ -21,7 +21,7 @@ use orca_model::time::Timestamp;
 use crate::sim::World;
 
 /// How long a missing replica may stay unplaced: a new leader first waits for the reports of all nodes.
-pub const PLACED_WITHIN: Duration = Duration::from_secs(5);
+pub const PLACEMENT_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Default)]
 pub struct Tracker {
@@ -30,26 +30,29 @@ pub struct Tracker {
     start_orders: Vec<StartOrder>,
 }
 
+/// What users have requested for one service, as derived from their commands.
 #[derive(Debug, Default)]
 struct Intent {
     /// The images that have settled, oldest first.
-    served: Vec<String>,
+    settled_images: Vec<String>,
+    /// The images whose canary was promoted.
     promoted: BTreeSet<String>,
     /// The count of the last `scale` since the last deploy.
-    scaled: Option<u32>,
+    scaled_count: Option<u32>,
     /// A command of the current rollout found the service without replicas, so its release command runs alone.
     was_empty: bool,
     /// Since when a revision has had too few replicas.
-    short_since: Option<Timestamp>,
+    shortage_since: Option<Timestamp>,
 }
 
-/// An image of a dependant that must not start until the dependency settles on an image that is not in `served`.
+/// An image of a dependant that must not start until the dependency settles on an image that is not in
+/// `settled_images`.
 #[derive(Debug)]
 struct StartOrder {
     dependant: ServiceName,
     image: String,
     dependency: ServiceName,
-    served: Vec<String>,
+    settled_images: Vec<String>,
 }
 
 /// The description of a violated invariant.
@@ -71,8 +74,8 @@ pub fn check_capacity(world: &mut World) {
     let is_cut_off = |node| world.nodes.get(&node).is_some_and(|node| node.cut_off);
     let violation = world.invariants.intent.services.iter_mut().find_map(|(name, intent)| {
         let shortage = intent.shortage(state, name).filter(|_| !awaits_scan(state, name, is_cut_off));
-        intent.short_since = shortage.as_ref().map(|_| intent.short_since.unwrap_or(now));
-        shortage.filter(|_| intent.short_since.is_some_and(|since| now.since(since) > PLACED_WITHIN))
+        intent.shortage_since = shortage.as_ref().map(|_| intent.shortage_since.unwrap_or(now));
+        shortage.filter(|_| intent.shortage_since.is_some_and(|since| now.since(since) > PLACEMENT_TIMEOUT))
     });
 
     if let Some(violation) = violation {
@@ -80,7 +83,8 @@ pub fn check_capacity(world: &mut World) {
     }
 }
 
-/// The successor of a single replica starts only when the old replica's node has reported whether it has data, or is dead.
+/// Whether a service's only replica is on a cut-off node. Its successor starts only when that node has scanned its
+/// volumes and reported whether the replica has data, or is declared dead.
 fn awaits_scan(state: &State, name: &ServiceName, is_cut_off: impl Fn(NodeId) -> bool) -> bool {
     let deployed = &state.services[name];
     deployed.desired_replicas() == 1
@@ -122,13 +126,14 @@ impl Tracker {
                 spec.depends_on.iter().filter(|dependency_label| put.services.contains_key(*dependency_label))
             {
                 let dependency = name(dependency_label.clone());
-                let served = self.services.get(&dependency).map(|intent| intent.served.clone()).unwrap_or_default();
-                if !served.is_empty() && !served.contains(&image(after.services[&dependency].spec())) {
+                let settled_images =
+                    self.services.get(&dependency).map(|intent| intent.settled_images.clone()).unwrap_or_default();
+                if !settled_images.is_empty() && !settled_images.contains(&image(after.services[&dependency].spec())) {
                     self.start_orders.push(StartOrder {
                         dependant: dependant.clone(),
                         image: image(spec),
                         dependency,
-                        served,
+                        settled_images,
                     });
                 }
             }
@@ -137,8 +142,9 @@ impl Tracker {
 
     /// Checks (25): no dependant starts before its dependency has settled.
     fn check_start_orders(&self, before: &State, after: &State) -> Result<(), Violation> {
-        for StartOrder { dependant, image: awaiting_image, dependency, served } in &self.start_orders {
-            let is_early = self.services[dependency].served.iter().all(|settled| served.contains(settled));
+        for StartOrder { dependant, image: awaiting_image, dependency, settled_images } in &self.start_orders {
+            let is_early =
+                self.services[dependency].settled_images.iter().all(|settled| settled_images.contains(settled));
             let mut new = after.placements_of(dependant).filter(|(id, _)| !before.placements.contains_key(id));
             let image_of = |placed: &Placement| image(&after.services[dependant].revisions[&placed.revision].spec);
             if is_early && new.any(|(_, placed)| image_of(placed) == *awaiting_image) {
@@ -174,13 +180,15 @@ impl Intent {
 
         let Some(record) = current.settled_record() else { return Ok(()) };
         let settled = image(&record.spec);
-        let is_allowed = self.served.is_empty() || self.served.contains(&settled) || self.promoted.contains(&settled);
+        let is_allowed = self.settled_images.is_empty()
+            || self.settled_images.contains(&settled)
+            || self.promoted.contains(&settled);
         if !is_allowed && matches!(record.spec.deploy.strategy, Strategy::Canary { .. }) {
             return Err(Violation(format!("the canary {settled} of {name} took over without a promotion")));
         }
 
-        if self.served.last() != Some(&settled) {
-            self.served.push(settled);
+        if self.settled_images.last() != Some(&settled) {
+            self.settled_images.push(settled);
         }
         Ok(())
     }
@@ -194,16 +202,16 @@ impl Intent {
         command: &Command,
     ) -> Result<(), Violation> {
         let count = current.spec().replicas;
-        match (command, self.scaled) {
-            (Command::Scale { service, replicas }, _) if service == name => self.scaled = Some(*replicas),
-            (Command::PutServices(_), _) if previous.target != current.target => self.scaled = None,
+        match (command, self.scaled_count) {
+            (Command::Scale { service, replicas }, _) if service == name => self.scaled_count = Some(*replicas),
+            (Command::PutServices(_), _) if previous.target != current.target => self.scaled_count = None,
             (_, Some(scaled)) if scaled != count && image(previous.spec()) != image(current.spec()) => {
                 return Err(Violation(format!(
                     "{name} was scaled to {scaled} replicas, and a rollback leaves {count}"
                 )));
             }
             // The scaling itself has failed or was cancelled.
-            (_, Some(scaled)) if scaled != count => self.scaled = None,
+            (_, Some(scaled)) if scaled != count => self.scaled_count = None,
             _ => {}
         }
 
@@ -224,9 +232,9 @@ impl Intent {
 
         let from = image(previous.spec());
         let to = image(current.spec());
-        let Some(expected) = self.served.iter().rev().find(|served| **served != from) else { return Ok(()) };
+        let Some(expected) = self.settled_images.iter().rev().find(|settled| **settled != from) else { return Ok(()) };
         // A revision that was deployed while the service was stopped is a configuration too, but has never served.
-        if to == from || to != *expected && self.served.contains(&to) {
+        if to == from || to != *expected && self.settled_images.contains(&to) {
             return Err(Violation(format!("the rollback of {name} from {from} returns to {to} instead of {expected}")));
         }
 
@@ -254,7 +262,7 @@ impl Intent {
             Strategy::Canary { .. } | Strategy::Rolling | Strategy::Recreate | Strategy::BlueGreen => return None,
         };
 
-        let stable = self.scaled.unwrap_or(deployed.settled_record()?.spec.replicas);
+        let stable = self.scaled_count.unwrap_or(deployed.settled_record()?.spec.replicas);
         let usable = || placements().filter(|placement| is_usable(state, placement));
         let new = usable().filter(|placement| placement.revision == deployed.template()).count();
         let old = usable().count() - new;

@@ -20,22 +20,22 @@ use crate::host::routes;
 
 /// The interval between connection counts.
 pub const COUNT_INTERVAL: Duration = Duration::from_millis(250);
-/// How long a remote replica counts as busy after it has been removed from this node's connect hooks. Its own node
-/// needs one count and one report to notice a connection that was opened just before.
+/// How long a remote replica counts as busy after it has been removed from this node's eBPF maps. Its own node needs
+/// one count and one report to notice a connection that was opened just before.
 const REMOTE_HOLD_DURATION: Duration = Duration::from_millis(500);
 
 #[derive(Debug, Default)]
 pub struct Drains {
     /// The local replicas that may have direct connections, with their service and declared port.
-    pub serving: BTreeMap<ReplicaId, (ServiceName, u16)>,
+    pub serving_replicas: BTreeMap<ReplicaId, (ServiceName, u16)>,
     /// The local replicas that receive no new connections but may still have open ones.
     draining: BTreeMap<ReplicaId, DrainingReplica>,
-    /// The remote replicas in the hooks' current entries.
+    /// The remote replicas that this node's eBPF connect hooks currently select.
     remote: BTreeSet<ReplicaId>,
     /// Guards of remote replicas, each with its expiry.
     remote_guards: Vec<(Instant, InFlightGuard)>,
     /// The addresses of all nodes' containers.
-    range: Option<Ipv4Net>,
+    container_range: Option<Ipv4Net>,
 }
 
 #[derive(Debug)]
@@ -65,7 +65,7 @@ impl Drains {
     ) {
         let backends = tables.services.values().flat_map(|upstream| &upstream.backends);
         let ready: BTreeSet<ReplicaId> = backends.map(|backend| backend.replica).collect();
-        self.range = tables.overlay.as_ref().map(|overlay| overlay.range);
+        self.container_range = tables.overlay.as_ref().map(|overlay| overlay.range);
 
         for replica in std::mem::replace(&mut self.remote, remote).difference(&ready) {
             self.remote_guards.push((Instant::now() + REMOTE_HOLD_DURATION, services.delay_drain(*replica)));
@@ -73,10 +73,10 @@ impl Drains {
 
         self.draining.retain(|replica, _| !ready.contains(replica));
         let mut is_docker_responsive = true;
-        for (replica, (service, port)) in std::mem::replace(&mut self.serving, local) {
+        for (replica, (service, port)) in std::mem::replace(&mut self.serving_replicas, local) {
             if ready.contains(&replica) {
                 // It keeps the connections that it had before eBPF was disabled.
-                self.serving.entry(replica).or_insert((service, port));
+                self.serving_replicas.entry(replica).or_insert((service, port));
             } else if is_docker_responsive && tables.services.contains_key(&service) {
                 match timeout(DOCKER_TIMEOUT, docker.process(replica)).await {
                     Ok(Ok(Some((pid, _)))) => {
@@ -98,7 +98,7 @@ impl Drains {
     /// Counts the connections of draining replicas, and drops the replicas that can have none.
     pub fn count(&mut self, services: &Services) {
         let now = Instant::now();
-        let range = self.range;
+        let range = self.container_range;
         self.remote_guards.retain(|(expiry, _)| now < *expiry);
         self.draining.retain(|replica, draining| {
             let Some(connections) = count_direct_connections(draining.pid, draining.port, range) else { return false };

@@ -1,6 +1,6 @@
-//! Keeps the addresses of containers from before an upgrade usable. Earlier releases resolved names to these addresses, and a
-//! client such as nginx uses them until it restarts. When such a container is replaced, the connect hooks redirect its address
-//! to the service's virtual address, until another container receives it.
+//! Keeps the addresses of containers from before an upgrade usable. Earlier releases resolved names to these addresses,
+//! and a client such as nginx uses them until it restarts. When such a container is replaced, the eBPF connect hooks
+//! redirect its address to the service's virtual address, until another container receives it.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -28,7 +28,7 @@ pub struct LegacyAddresses {
     /// Stores the containers, because Docker no longer lists those that were replaced.
     path: PathBuf,
     containers: Containers,
-    listed: oneshot::Receiver<Containers>,
+    listed_containers: oneshot::Receiver<Containers>,
     _listing: AbortOnDropHandle<()>,
 }
 
@@ -40,14 +40,15 @@ struct Container {
     service: ServiceName,
     network: Ipv4Net,
     /// Whether the container was replaced, so that its address is redirected.
-    has_left: bool,
+    #[serde(rename = "has_left")]
+    is_replaced: bool,
 }
 
 impl LegacyAddresses {
     pub fn load(path: PathBuf, docker: Docker) -> LegacyAddresses {
         let stored = fs::read(&path).ok().and_then(|bytes| serde_json::from_slice(&bytes).ok());
 
-        let (sender, listed) = oneshot::channel();
+        let (sender, listed_containers) = oneshot::channel();
         let listing = tokio::spawn(async move {
             // Without a receiver, another process has taken over.
             let _ = sender.send(list_legacy_containers(&docker).await);
@@ -56,17 +57,17 @@ impl LegacyAddresses {
         LegacyAddresses {
             path,
             containers: stored.unwrap_or_default(),
-            listed,
+            listed_containers,
             _listing: AbortOnDropHandle::new(listing),
         }
     }
 
     /// Applies new tables. Returns whether anything has changed.
     pub async fn update(&mut self, tables: &Tables) -> bool {
-        let before = self.containers.clone();
-        self.containers.extend(self.listed.try_recv().unwrap_or_default());
+        let previous_containers = self.containers.clone();
+        self.containers.extend(self.listed_containers.try_recv().unwrap_or_default());
         apply_tables(&mut self.containers, tables);
-        if self.containers == before {
+        if self.containers == previous_containers {
             return false;
         }
 
@@ -82,10 +83,12 @@ impl LegacyAddresses {
         true
     }
 
-    /// The remaining containers that may use a redirected address. They must be admitted, and may never send another query.
+    /// The remaining containers that may use a redirected address. They must be registered with the hooks now, because
+    /// they may never send the DNS query that normally triggers it.
     pub fn clients(&self) -> Vec<(Ipv4Addr, Label, Ipv4Net)> {
         let clients = self.containers.iter().filter(|(_, client)| {
-            !client.has_left && self.containers.values().any(|other| other.has_left && other.network == client.network)
+            !client.is_replaced
+                && self.containers.values().any(|other| other.is_replaced && other.network == client.network)
         });
 
         clients.map(|(address, client)| (*address, client.service.project.clone(), client.network)).collect()
@@ -93,7 +96,7 @@ impl LegacyAddresses {
 
     /// The entries of the connect hooks. Port 0 leaves every port unchanged.
     pub fn entries(&self, tables: &Tables) -> impl Iterator<Item = Service> {
-        let replaced = self.containers.iter().filter(|(_, container)| container.has_left);
+        let replaced = self.containers.iter().filter(|(_, container)| container.is_replaced);
 
         replaced.filter_map(|(address, container)| {
             let virtual_address = tables.services.get(&container.service)?.endpoint.address?;
@@ -110,11 +113,11 @@ impl LegacyAddresses {
 
 async fn list_legacy_containers(docker: &Docker) -> Containers {
     loop {
-        if let (Ok(members), Ok(networks)) = tokio::join!(docker.network_members(), docker.projects()) {
+        if let (Ok(members), Ok(networks)) = tokio::join!(docker.network_members(), docker.project_subnets()) {
             let legacy = members.into_iter().filter(|member| !member.has_resolv_conf);
             let containers = legacy.filter_map(|NetworkMember { replica, service, address, .. }| {
                 let (_, network) = networks.iter().find(|(_, network)| network.contains(&address))?;
-                Some((address, Container { replica, service, network: *network, has_left: false }))
+                Some((address, Container { replica, service, network: *network, is_replaced: false }))
             });
             return containers.collect();
         }
@@ -131,14 +134,14 @@ fn apply_tables(containers: &mut Containers, tables: &Tables) {
 
     let replicas = tables.services.values().flat_map(|upstream| upstream.replicas());
     let owners: BTreeMap<_, _> =
-        replicas.filter_map(|backend| Some((backend.reach.address()?.ip(), backend.replica))).collect();
+        replicas.filter_map(|backend| Some((backend.location.address()?.ip(), backend.replica))).collect();
 
     containers.retain(|address, container| {
         let Some(upstream) = tables.services.get(&container.service) else { return false };
         let owner = owners.get(&(*address).into());
 
-        container.has_left =
-            owner.is_none() && (container.has_left || upstream.leaving.contains_key(&container.replica));
+        container.is_replaced =
+            owner.is_none() && (container.is_replaced || upstream.leaving.contains_key(&container.replica));
         owner.is_none_or(|owner| *owner == container.replica)
     });
 }
@@ -174,7 +177,7 @@ mod tests {
         let mut legacy = LegacyAddresses::load(path.clone(), unreachable_docker());
         let service = "shop/php".parse().unwrap();
         let network = "10.224.1.0/24".parse().unwrap();
-        legacy.containers.insert(ADDRESS, Container { replica: OLD, service, network, has_left: false });
+        legacy.containers.insert(ADDRESS, Container { replica: OLD, service, network, is_replaced: false });
 
         assert!(!is_redirected(&mut legacy, tables(&[], None)).await, "it is only restarting");
         assert!(is_redirected(&mut legacy, tables(&[], Some(OLD))).await);

@@ -1,5 +1,5 @@
-//! Repairs the sockets of containers whose replica is gone. The connect hooks select a replica only once for each socket,
-//! and nothing is between the two containers to notice its loss.
+//! Repairs the sockets of containers whose replica is gone. The eBPF connect hooks select a replica only once for each
+//! socket, and nothing is between the two containers to notice its loss.
 //!
 //! - A connected UDP socket is connected again to the address that the application requested, so that it follows the
 //!   service. Clients such as StatsD's connect once and would never see an error.
@@ -29,25 +29,29 @@ use crate::network::namespace::Namespace;
 /// The containers to examine, and the state of their possible destinations.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Destinations {
+    /// The network namespaces of the client containers.
     pub callers: BTreeSet<Namespace>,
     /// The networks that contain the addresses of replicas.
     pub networks: Vec<Ipv4Net>,
     /// The replicas that the connect hooks select.
     pub replicas: BTreeSet<Ipv4Addr>,
-    /// See [`lost_blocks`].
-    pub lost: BTreeSet<Ipv4Net>,
+    /// The container address ranges of the nodes that are lost; see [`lost_blocks`].
+    pub lost_node_ranges: BTreeSet<Ipv4Net>,
 }
 
 impl Destinations {
-    /// Whether a socket may have become stale since `before`. The first callers are those of the previous process.
-    fn have_shrunk(&self, before: &Destinations) -> bool {
-        before.callers.is_empty() || !before.replicas.is_subset(&self.replicas) || !self.lost.is_subset(&before.lost)
+    /// Whether a socket may have become stale since `previous`. This is assumed at the first update, which has the
+    /// containers of the previous Orca process.
+    fn may_be_stale_since(&self, previous: &Destinations) -> bool {
+        previous.callers.is_empty()
+            || !previous.replicas.is_subset(&self.replicas)
+            || !self.lost_node_ranges.is_subset(&previous.lost_node_ranges)
     }
 
     fn is_stale(&self, transport: Transport, remote: IpAddr) -> bool {
         let IpAddr::V4(remote) = remote.to_canonical() else { return false };
         match transport {
-            Transport::Tcp => self.lost.iter().any(|block| block.contains(&remote)),
+            Transport::Tcp => self.lost_node_ranges.iter().any(|block| block.contains(&remote)),
             Transport::Udp => {
                 self.networks.iter().any(|network| network.contains(&remote)) && !self.replicas.contains(&remote)
             }
@@ -55,35 +59,37 @@ impl Destinations {
     }
 }
 
-/// The blocks of the nodes that fail their probes and also have no replica in the tables. Neither condition alone is enough:
-/// connections outlast a blocked tunnel, and a node on which only Orca is down still responds to probes.
+/// The container address ranges of the nodes that fail their probes and also have no replica in the routing tables.
+/// Neither condition alone is enough: connections outlast a blocked tunnel, and a node on which only Orca is down still
+/// responds to probes.
 pub fn lost_blocks(tables: &Tables, is_reached: impl Fn(NodeId) -> bool) -> BTreeSet<Ipv4Net> {
     let backends = || tables.services.values().flat_map(|upstream| &upstream.backends);
-    let is_lost =
-        |node: NodeId| !is_reached(node) && !backends().any(|backend| backend.reach == BackendLocation::Remote(node));
+    let is_lost = |node: NodeId| {
+        !is_reached(node) && !backends().any(|backend| backend.location == BackendLocation::Remote(node))
+    };
     let peers = tables.overlay.iter().flat_map(|overlay| &overlay.peers);
     peers.filter(|(node, _)| is_lost(**node)).map(|(_, peer)| peer.block).collect()
 }
 
 /// Repairs sockets after each change, until the sender is dropped.
 pub async fn run(mut changes: watch::Receiver<Destinations>) {
-    let mut before = Destinations::default();
+    let mut previous = Destinations::default();
     while changes.changed().await.is_ok() {
         let current = changes.borrow_and_update().clone();
-        if current.have_shrunk(&before) {
+        if current.may_be_stale_since(&previous) {
             let destinations = current.clone();
             if let Err(error) = spawn_blocking(move || repair_all(&destinations)).await {
                 debug!(%error, "cannot examine the sockets of containers");
             }
         }
-        before = current;
+        previous = current;
     }
 }
 
 fn repair_all(destinations: &Destinations) {
     let tables = [("udp", Transport::Udp), ("udp6", Transport::Udp), ("tcp", Transport::Tcp), ("tcp6", Transport::Tcp)];
     // Reading a TCP table walks the connections of the whole machine.
-    let tables = &tables[..if destinations.lost.is_empty() { 2 } else { 4 }];
+    let tables = &tables[..if destinations.lost_node_ranges.is_empty() { 2 } else { 4 }];
 
     for caller in destinations.callers.iter().filter(|caller| caller.is_alive()) {
         let mut stale = BTreeMap::new();
@@ -179,8 +185,8 @@ mod tests {
     fn udp_destinations_are_lost_with_their_replica_and_tcp_only_with_their_node() {
         let replicas = [Ipv4Addr::new(10, 225, 1, 2)].into();
         let networks = vec![CONTAINER_CIDR];
-        let lost = [block(226)].into();
-        let destinations = Destinations { networks, replicas, lost, ..Destinations::default() };
+        let lost_node_ranges = [block(226)].into();
+        let destinations = Destinations { networks, replicas, lost_node_ranges, ..Destinations::default() };
         let is_stale = |remote: &str| {
             [Transport::Udp, Transport::Tcp].map(|transport| destinations.is_stale(transport, remote.parse().unwrap()))
         };
@@ -195,15 +201,15 @@ mod tests {
     fn sockets_are_examined_only_when_a_destination_is_lost() {
         let callers = [Namespace::open(std::process::id()).unwrap().0].into();
         let replicas = [Ipv4Addr::new(10, 225, 1, 2)].into();
-        let before = Destinations { callers, replicas, ..Destinations::default() };
-        assert!(before.have_shrunk(&Destinations::default()));
+        let previous = Destinations { callers, replicas, ..Destinations::default() };
+        assert!(previous.may_be_stale_since(&Destinations::default()));
 
-        let mut grown = before.clone();
+        let mut grown = previous.clone();
         grown.replicas.insert(Ipv4Addr::new(10, 225, 1, 3));
-        assert!(!grown.have_shrunk(&before) && before.have_shrunk(&grown));
+        assert!(!grown.may_be_stale_since(&previous) && previous.may_be_stale_since(&grown));
 
-        let lost = Destinations { lost: [block(226)].into(), ..before.clone() };
-        assert!(lost.have_shrunk(&before) && !before.have_shrunk(&lost));
+        let lost = Destinations { lost_node_ranges: [block(226)].into(), ..previous.clone() };
+        assert!(lost.may_be_stale_since(&previous) && !previous.may_be_stale_since(&lost));
     }
 
     fn connected_pair(address: &str) -> (TcpStream, TcpStream) {
@@ -219,7 +225,7 @@ mod tests {
 
         let callers = [Namespace::open(std::process::id()).unwrap().0].into();
         let blocks = ["127.226.0.0/16".parse().unwrap()].into();
-        repair_all(&Destinations { callers, lost: blocks, ..Destinations::default() });
+        repair_all(&Destinations { callers, lost_node_ranges: blocks, ..Destinations::default() });
 
         lost.set_nonblocking(true).unwrap();
         assert_eq!(lost.read(&mut [0]).unwrap_err().kind(), io::ErrorKind::ConnectionReset);

@@ -166,7 +166,7 @@ fn a_virtual_address_never_reaches_a_host_process() {
 
         drop(orca);
         directory.switch().clear().unwrap();
-        assert!(!directory.switch().pins_of_containers().exists());
+        assert!(!directory.switch().direct_connection_pins().exists());
         wait_until(|| TcpStream::connect(CACHE).is_ok());
     });
 }
@@ -255,9 +255,9 @@ fn a_host_address_in_the_range_stays_reachable() {
 
 #[test]
 fn a_query_sent_while_no_process_runs_is_served_from_the_stored_sockets() {
-    for is_steered in [true, false] {
+    for is_ebpf_enabled in [true, false] {
         with_host(move |directory| {
-            directory.switch().set_enabled(is_steered).unwrap();
+            directory.switch().set_enabled(is_ebpf_enabled).unwrap();
             let (sockets, mut updates) = SocketStore::new(Vec::new());
             let first = Process::without_tables(directory, PreviousProcess { sockets, ..Default::default() });
             first.apply("first");
@@ -274,14 +274,14 @@ fn a_query_sent_while_no_process_runs_is_served_from_the_stored_sockets() {
             let (sockets, mut updates) = SocketStore::new(passed);
             let previous = PreviousProcess { is_serving: false, sockets, tables: cache_tables("first") };
             let second = Process::without_tables(directory, previous);
-            if !is_steered {
+            if !is_ebpf_enabled {
                 second.apply("second");
             }
 
             let mut response = [0; 512];
             let length = client.recv(&mut response).unwrap();
             assert_eq!(format_response(&response[..length]), "NoError 10.212.0.17 1s");
-            if is_steered {
+            if is_ebpf_enabled {
                 second.apply("second");
             }
 

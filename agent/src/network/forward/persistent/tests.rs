@@ -97,7 +97,7 @@ impl Machine {
 }
 
 impl Process {
-    /// The client's and the server's end of a connection that was held.
+    /// The client's and the server's end of a connection that is stored immediately.
     fn connect(&self, destination: Destination) -> (Peer, Peer) {
         let _entered = self.runtime.enter();
         let (client, caller) = socket_pair();

@@ -136,7 +136,7 @@ pub async fn roll_back(session: &Session, output: &Output) -> Result<ExitCode, F
     with_leases(&nodes, Box::pin(work)).await
 }
 
-/// Renews the leases while `work` runs, and releases them afterwards.
+/// Renews the nodes' update leases, which exclude a concurrent update, while `work` runs, and releases them afterwards.
 async fn with_leases(
     nodes: &Nodes<'_>,
     work: impl Future<Output = Result<ExitCode, Failure>>,
@@ -154,16 +154,16 @@ async fn with_leases(
 
 /// Refuses nodes whose binary supports only cluster version 1, because it cannot install a release.
 fn check_versions(status: &Status) -> Result<(), Failure> {
-    let old = status.nodes.iter().filter(|node| {
+    let outdated_nodes = status.nodes.iter().filter(|node| {
         node.cluster_version < ClusterVersion::V2
             && node.facts.as_ref().is_some_and(|facts| facts.cluster_version_max < ClusterVersion::V2)
     });
-    let old: Vec<&str> = old.map(|node| node.name.as_str()).collect();
-    if old.is_empty() {
+    let outdated_nodes: Vec<&str> = outdated_nodes.map(|node| node.name.as_str()).collect();
+    if outdated_nodes.is_empty() {
         return Ok(());
     }
     Err(Failure::new(Exit::Conflict, "this cluster must be upgraded manually once before it supports `orca update`")
-        .with_cause(format!("these nodes do not report support for it: {}", old.join(", ")))
+        .with_cause(format!("these nodes do not report support for it: {}", outdated_nodes.join(", ")))
         .with_fix(
             "on each node in turn, install the new binary and run `sudo orca install-service` and \
              `sudo systemctl restart orca`",
@@ -212,9 +212,9 @@ async fn stage(
     archive: &[u8],
 ) -> Result<(), Failure> {
     let operation = UpdateOperation::Stage {
-        list: list.text.clone(),
+        release_list: list.text.clone(),
         signature: list.signature.clone(),
-        file: release.file.clone(),
+        archive_name: release.file.clone(),
     };
 
     let mut attempts = 1;

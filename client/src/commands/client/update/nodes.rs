@@ -1,4 +1,5 @@
-//! The requests of one run of `orca update`. Servers restart during an update, so a lost connection is not an error.
+//! The requests of one run of `orca update`. Servers restart during an update, so a lost connection is not an error. A
+//! run holds a lease on each node, which excludes other runs.
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;
@@ -154,14 +155,17 @@ impl<'a> Nodes<'a> {
     }
 
     fn request(&self, node: &str, operation: UpdateOperation) -> Request {
-        Request::Update(UpdateRequest::Node { node: node.to_owned(), rpc: UpdateRpc { owner: self.owner, operation } })
+        Request::Update(UpdateRequest::Node {
+            node: node.to_owned(),
+            rpc: UpdateRpc { lease_owner: self.owner, operation },
+        })
     }
 
     fn parse_response(&self, response: Result<Response, Failure>) -> Result<NodeUpdate, NodeError> {
         let response = response.map_err(|failure| self.classify_failure(failure))?;
         match decode::<UpdateResponse>(response).map_err(NodeError::Fatal)? {
             UpdateResponse::Status(status) => Ok(*status),
-            UpdateResponse::Failed { failed } => Err(NodeError::Refused(failed)),
+            UpdateResponse::Failed { reason: failed } => Err(NodeError::Refused(failed)),
             UpdateResponse::Unreachable { cause } => Err(NodeError::Unreachable(cause)),
             UpdateResponse::Locked => Err(NodeError::Fatal(
                 Failure::new(Exit::Conflict, "another `orca update` is in progress").with_fix(format!(

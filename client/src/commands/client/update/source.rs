@@ -178,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn a_check_needs_a_key() {
+    fn verifying_the_release_list_needs_a_public_key() {
         if BUILT_IN_KEY.is_none() {
             let source = Source::new(Some("dist"), None, None).unwrap();
             assert!(source.required_key().unwrap_err().message.contains("no public key"));

@@ -1,4 +1,5 @@
-//! The output of `ask`: the model's text if there is any, the causes with their fixes, and the numbered evidence.
+//! The output of `ask`: the language model's text if there is any, the causes with their fixes, and the numbered
+//! evidence.
 
 use std::time::Duration;
 
@@ -14,7 +15,7 @@ const CLOCK_TIME_AGE_MAX: Duration = Duration::from_secs(12 * 60 * 60);
 
 /// The causes and the evidence are included only in the first response of a conversation.
 pub fn render_response(screen: &Screen, response: &AskResponse, is_first: bool) -> Vec<Text> {
-    let AskResponse { answer, explanation, model_failed: _ } = response;
+    let AskResponse { answer, explanation, model_error: _ } = response;
     let mut lines = Vec::new();
     if let Some(explanation) = explanation {
         lines.extend(paragraphs(&explanation.claims));
@@ -136,7 +137,7 @@ mod tests {
 
     #[test]
     fn causes_cite_their_evidence_and_unsupported_claims_are_marked() {
-        let mut response = AskResponse { answer: sample_result(), explanation: None, model_failed: None };
+        let mut response = AskResponse { answer: sample_result(), explanation: None, model_error: None };
         let screen = sample::screen();
         expect![[r#"
             1. shop/db: the node's disk is full; shop/api needs it [1, 2]

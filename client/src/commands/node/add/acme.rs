@@ -1,6 +1,6 @@
 //! Enables automatic certificates, so that the first deploy to a new cluster is served over HTTPS.
 //!
-//! A request replaces all settings of a cluster, so this applies only while the cluster has the default settings.
+//! `Cluster::set_settings` replaces all settings of a cluster, so it is used only while the cluster has the defaults.
 
 use std::io;
 

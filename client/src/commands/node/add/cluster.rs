@@ -40,7 +40,7 @@ enum Selection {
     Context(String),
     /// The cluster that other commands use, if there is one.
     Current,
-    /// No context applies, so one will be saved.
+    /// No saved context matches, so a new one will be saved.
     Unsaved,
 }
 

@@ -14,6 +14,7 @@ const URI_TAG: u8 = 0x86;
 
 #[derive(Debug, Clone, Default)]
 pub struct HostInfo {
+    /// The output of `uname -s`.
     pub system: String,
     /// As in the platform of a release, such as `x86_64`.
     pub architecture: String,
@@ -70,14 +71,17 @@ pub struct Listener {
 /// The parts of Orca that are present on a host.
 #[derive(Debug, Clone, Default)]
 pub struct Installation {
+    /// The path of the binary.
     pub program: Option<String>,
     pub version: Option<String>,
     /// The SHA-256 of the binary, if the host is not a node.
     pub checksum: Option<String>,
+    /// Whether the systemd unit is enabled.
     pub is_enabled: bool,
     pub is_running: bool,
+    /// Whether the node is a server that votes but runs no services.
     pub is_witness: bool,
-    /// A join creates this key before it sends its request.
+    /// Whether the node's private key for receiving secrets exists. `orca join` creates it before it sends its request.
     pub has_sealing_key: bool,
     /// The port of a running server.
     pub port: Option<u16>,

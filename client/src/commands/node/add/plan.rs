@@ -14,7 +14,7 @@ use super::arguments::NodeAddArgs;
 use super::destination::Destination;
 use super::facts::{DistroFamily, DockerState, HostInfo};
 use crate::exit::{Exit, Failure};
-use crate::host::{PORT_PUBLIC, default_https_address};
+use crate::host::{DEFAULT_HTTP_PORT, default_https_address};
 
 /// The port of the control plane on new nodes.
 pub const CONTROL_PORT: u16 = 6880;
@@ -282,7 +282,7 @@ fn conflict(message: String) -> Failure {
 fn port_conflicts(host: &Host, args: &NodeAddArgs) -> Vec<Failure> {
     let mut needed = vec![("udp", wildcard_address(CONTROL_PORT), ""), ("tcp", wildcard_address(CONTROL_PORT), "")];
     if !args.witness {
-        let http = args.http.unwrap_or(wildcard_address(PORT_PUBLIC));
+        let http = args.http.unwrap_or(wildcard_address(DEFAULT_HTTP_PORT));
         needed.push(("tcp", http, ", or choose another address with --http"));
         let https = args.https.or_else(|| default_https_address(http));
         needed.extend(https.map(|https| ("tcp", https, ", or choose another address with --https")));

@@ -10,7 +10,7 @@ pub fn render_plan(plan: &Rebalance) -> Vec<Text> {
         let route = format!("{} -> {}", planned.from, planned.to);
         vec![Text::plain(planned.service.to_string()), Text::plain(planned.replica.to_string()), Text::plain(route)]
     });
-    let immovable = plan.fixed.iter().map(|fixed| {
+    let immovable = plan.unmovable.iter().map(|fixed| {
         let cells =
             [fixed.service.to_string(), fixed.replica.to_string(), fixed.node.clone(), fixed.reason.to_string()];
         cells.map(Text::plain).to_vec()

@@ -44,7 +44,8 @@ struct Build {
 struct BuildOutput<'a> {
     service: &'a ServiceName,
     image: &'a str,
-    built: bool,
+    #[serde(rename = "built")]
+    was_built: bool,
     bytes_sent: u64,
     #[serde(skip_serializing_if = "Option::is_none")]
     commit: Option<&'a str>,
@@ -134,7 +135,7 @@ impl Builds {
             if output.json {
                 let image = built.image.as_str();
                 let commit = built.commit.as_deref();
-                output.print_json("build", &BuildOutput { service, image, built: is_new, bytes_sent, commit });
+                output.print_json("build", &BuildOutput { service, image, was_built: is_new, bytes_sent, commit });
             } else if is_new {
                 let seconds = started.elapsed().as_secs_f64();
                 let sent = format_bytes(bytes_sent);
@@ -163,7 +164,7 @@ impl Build {
         let mut bytes_sent = 0;
         loop {
             let message = stream.next::<BuildMessage>().await.and_then(|message| message.ok_or(StreamError::Ended));
-            match message.map_err(|error| self.interrupted(session, &error))? {
+            match message.map_err(|error| self.interruption_failure(session, &error))? {
                 BuildMessage::Started { node } => {
                     output.print_notice(&Text::plain(format!("Building {service} on {node}")))
                 }
@@ -173,7 +174,7 @@ impl Build {
                     Err(UploadError::Stream(error)) => {
                         return Err(match stream.next_with_timeout::<BuildMessage>(ERROR_RESPONSE_TIMEOUT).await {
                             Ok(BuildMessage::Refused(refused)) => (*refused).into(),
-                            Ok(_) | Err(_) => self.interrupted(session, &error),
+                            Ok(_) | Err(_) => self.interruption_failure(session, &error),
                         });
                     }
                 },
@@ -185,7 +186,7 @@ impl Build {
                 BuildMessage::Log { line } => output.print_json("build_log", &LogOutput { service, line: &line }),
                 BuildMessage::Done(built) => return Ok((built, bytes_sent)),
                 BuildMessage::Refused(refused) => {
-                    return Err(with_logs((*refused).into(), output.json || output.quiet));
+                    return Err(extract_build_log((*refused).into(), output.json || output.quiet));
                 }
             }
         }
@@ -234,7 +235,7 @@ impl Build {
         UploadError::Source(failure.with_cause(reason).with_fix("run the deploy again"))
     }
 
-    fn interrupted(&self, session: &Session, error: &StreamError) -> Failure {
+    fn interruption_failure(&self, session: &Session, error: &StreamError) -> Failure {
         let cause = session.stream_failure(error);
         Failure::new(cause.exit, format!("the build of {} was interrupted; nothing was deployed", self.service))
             .with_cause(cause.message.clone())
@@ -258,7 +259,7 @@ async fn read_context(service: ServiceName, build: BuildSpec, directory: PathBuf
 }
 
 /// The message of a failed build ends with the last lines of its output. They are omitted if they were just printed.
-fn with_logs(mut failure: Failure, keeps_logs: bool) -> Failure {
+fn extract_build_log(mut failure: Failure, keeps_logs: bool) -> Failure {
     let message = std::mem::take(&mut failure.message);
     let mut lines = message.lines().map(str::to_owned);
     failure.message = lines.next().unwrap_or_default();
@@ -273,7 +274,7 @@ mod tests {
     #[test]
     fn the_output_of_a_failed_build_is_shown_once() {
         for (keeps_logs, lines) in [(true, 2), (false, 0)] {
-            let failure = with_logs(Failure::general("it failed\none\ntwo"), keeps_logs);
+            let failure = extract_build_log(Failure::general("it failed\none\ntwo"), keeps_logs);
             assert_eq!((failure.message.as_str(), failure.logs.len()), ("it failed", lines));
         }
     }

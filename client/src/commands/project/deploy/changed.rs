@@ -87,7 +87,8 @@ mod tests {
 
     /// A plan in which all services except this one are settled.
     fn plan(name: &str, outcome: ServiceOutcome) -> PutOutcome {
-        let settled = ServiceOutcome::Unchanged { revision: Revision(1), rolling_out: false, proven: true };
+        let settled =
+            ServiceOutcome::Unchanged { revision: Revision(1), rolling_out: false, is_known_to_become_ready: true };
         let all = SERVICES.map(|(name, _)| (format!("shop/{name}").parse().unwrap(), settled.clone()));
         let mut planned = PutOutcome { services: all.into(), ..PutOutcome::default() };
         planned.services.insert(name.parse().unwrap(), outcome);
@@ -97,7 +98,8 @@ mod tests {
     #[test]
     fn only_unsettled_services_are_sent_with_the_services_that_they_refer_to() {
         let created = ServiceOutcome::Created { revision: Revision(1), replicas: 1 };
-        let unproven = ServiceOutcome::Unchanged { revision: Revision(1), rolling_out: false, proven: false };
+        let unproven =
+            ServiceOutcome::Unchanged { revision: Revision(1), rolling_out: false, is_known_to_become_ready: false };
         for outcome in [created.clone(), unproven] {
             let reduced = without_settled_services(deploy(), &plan("shop/web", outcome)).unwrap();
             assert_eq!(Vec::from_iter(reduced.only.iter().map(Label::as_str)), ["web"]);

@@ -28,10 +28,12 @@ use crate::session::Session;
 
 /// The plan of a Compose project, with the changes that must precede its deploy.
 pub struct Preparation {
+    /// The version of the cluster state that the plan is based on.
     pub index: Generation,
     pub outcome: PutOutcome,
     allow_host: BTreeSet<Allowance>,
     secrets: Vec<SetSecret>,
+    /// The new volumes that are filled with the existing data of the Compose project.
     seeds: Vec<PlannedSeed>,
 }
 
@@ -85,7 +87,7 @@ pub async fn plan(
             let names = missing_secrets.iter().map(|(_, name)| name);
             missing.extend(names.filter(|name| converted.value(name).is_some()).cloned());
         } else if let Refusal::HostForbidden { required_access: allowance, .. } = refusal
-            // The next deploy of that cluster.toml would revoke the access again.
+            // If the files include a cluster.toml, its next deploy would revoke the access again.
             && files.settings.is_none()
         {
             allow_host.insert(allowance.clone());

@@ -59,7 +59,7 @@ pub fn awaited_jobs(projects: &[Project], outcomes: &BTreeMap<ServiceName, Servi
                 }
             };
             // An unchanged service does not wait for a new run of its dependency.
-            let is_needed = project
+            let has_dependent_service = project
                 .services
                 .values()
                 .any(|dependent| dependent.job.is_none() && dependent.depends_on.contains(label));
@@ -67,7 +67,7 @@ pub fn awaited_jobs(projects: &[Project], outcomes: &BTreeMap<ServiceName, Servi
                 let is_starting = outcomes.get(&project.service_name(&dependent.name)).is_some_and(is_starting);
                 dependent.job.is_none() && dependent.depends_on.contains(label) && is_starting
             });
-            if job.run_on_deploy || is_blocking || (is_needed && revision.is_some()) {
+            if job.run_on_deploy || is_blocking || (has_dependent_service && revision.is_some()) {
                 jobs.push(AwaitedJob { name, revision, is_blocking });
             }
         }
@@ -79,7 +79,7 @@ fn is_starting(outcome: &ServiceOutcome) -> bool {
     match outcome {
         ServiceOutcome::Created { replicas, .. } => *replicas > 0,
         ServiceOutcome::Changed { replaces, stopped, .. } => *replaces && !*stopped,
-        ServiceOutcome::Unchanged { proven, .. } => !*proven,
+        ServiceOutcome::Unchanged { is_known_to_become_ready: proven, .. } => !*proven,
         ServiceOutcome::Removed => false,
     }
 }
@@ -184,12 +184,13 @@ async fn follow(session: &Session, output: &Output, job: &AwaitedJob, timeout: D
     }
 }
 
-/// The state of the newest revision that has a run, if it is not older than `since`. One successful run is enough.
-fn run_state(history: &ServiceAttempts, since: Option<Revision>) -> RunState<'_> {
+/// The state of the newest revision that has a run, if it is not older than `min_revision`. One successful run is
+/// enough.
+fn run_state(history: &ServiceAttempts, min_revision: Option<Revision>) -> RunState<'_> {
     let Some(last) = history.attempts.iter().rfind(|attempt| is_job_run(attempt)) else {
         return RunState::NotRequested;
     };
-    if since.is_some_and(|since| last.revision < since) {
+    if min_revision.is_some_and(|min_revision| last.revision < min_revision) {
         // The new run starts after the previous one.
         return if last.result.is_none() { RunState::Running } else { RunState::NotRequested };
     }
@@ -249,7 +250,8 @@ mod tests {
     #[test]
     fn a_job_blocks_only_a_dependent_service_that_starts() {
         let created = ServiceOutcome::Created { revision: Revision(1), replicas: 1 };
-        let unchanged = ServiceOutcome::Unchanged { revision: Revision(1), rolling_out: false, proven: true };
+        let unchanged =
+            ServiceOutcome::Unchanged { revision: Revision(1), rolling_out: false, is_known_to_become_ready: true };
         assert_eq!(blocking_flags(&unchanged, &created), [true]);
         assert_eq!(blocking_flags(&created, &unchanged), [false]);
         assert!(blocking_flags(&unchanged, &unchanged).is_empty());

@@ -1,5 +1,5 @@
-//! The data paths of an image are unknown until a node has pulled or built it. After a rollout, the services with volumes
-//! are therefore planned again, for the warnings that the first plan could not have.
+//! The paths at which an image stores data are unknown until a node has pulled or built it. After a rollout, the
+//! services with volumes are therefore planned again, for the warnings that the first plan could not have.
 
 use std::time::Duration;
 
@@ -8,7 +8,7 @@ use orca_model::id::Label;
 use orca_model::spec::Project;
 use tokio::time::timeout;
 
-use super::{DeployOptions, DeployTarget, Services};
+use super::{DeployOptions, DeployTarget, ServiceOutcomes};
 use crate::files::ProjectFiles;
 use crate::output::Output;
 use crate::session::Session;
@@ -20,8 +20,8 @@ pub(super) async fn show(
     session: &Session,
     output: &Output,
     files: &ProjectFiles,
-    deployed: &Services,
-    shown: &[String],
+    deployed: &ServiceOutcomes,
+    shown_warnings: &[String],
 ) {
     let Ok(DeployTarget::Projects(mut deploys)) = DeployTarget::of(files, &DeployOptions::default()) else { return };
     for deploy in &mut deploys {
@@ -33,13 +33,13 @@ pub(super) async fn show(
     // If the plan fails, the next `orca plan` or `orca deploy` shows the warnings.
     let target = DeployTarget::Projects(deploys);
     if let Ok(Ok((_, outcome))) = timeout(PLAN_TIMEOUT, target.plan(session)).await {
-        for warning in outcome.warnings.iter().filter(|warning| !shown.contains(warning)) {
+        for warning in outcome.warnings.iter().filter(|warning| !shown_warnings.contains(warning)) {
             output.warn(warning);
         }
     }
 }
 
-fn replaced_services_with_data(project: &Project, deployed: &Services) -> Vec<Label> {
+fn replaced_services_with_data(project: &Project, deployed: &ServiceOutcomes) -> Vec<Label> {
     let replaced = project.services.iter().filter(|(label, spec)| {
         let outcome = deployed.get(&project.service_name(label));
         matches!(outcome, Some(ServiceOutcome::Changed { replaces: true, .. })) && spec.data_mounts().next().is_some()

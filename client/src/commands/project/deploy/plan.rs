@@ -44,9 +44,9 @@ pub fn render_plan(generation: Generation, changes: &Changes<'_>, settings: &[St
     let rows = cluster_row.into_iter().chain(service_rows).collect();
     lines.extend(table(2, &[Align::Left, Align::Left, Align::Left], rows));
 
-    let hold_warnings =
+    let timeout_warnings =
         changes.iter().filter_map(|(name, (outcome, spec))| hold_timeout_warning(name, outcome, (*spec)?));
-    lines.extend(hold_warnings.map(|text| Text::styled(TextStyle::Yellow, format!("  {text}"))));
+    lines.extend(timeout_warnings.map(|text| Text::styled(TextStyle::Yellow, format!("  {text}"))));
     lines.extend(opened_port_notices(changes));
     lines.extend(shared_volume_notices(changes));
     lines
@@ -64,7 +64,7 @@ pub fn unlisted_services_notice(names: &BTreeSet<ServiceName>) -> Option<Text> {
     (!names.is_empty()).then(|| Text::styled(TextStyle::Yellow, text))
 }
 
-/// A notice about allowances that services lose under the new settings, if any.
+/// A notice about the host access (allowances) that services lose under the new settings, if any.
 pub fn revoked_host_access_notice(lost: &BTreeMap<ServiceName, BTreeSet<Allowance>>) -> Option<String> {
     if lost.is_empty() {
         return None;
@@ -210,14 +210,14 @@ fn row(name: &ServiceName, outcome: &ServiceOutcome, spec: Option<&Service>) -> 
         ServiceOutcome::Removed => {
             (TextStyle::Red, "-", "no longer in the files".to_owned(), "drain and stop; volumes are kept".to_owned())
         }
-        ServiceOutcome::Changed { replaces, differences, stopped, gap_ms, .. } => {
+        ServiceOutcome::Changed { replaces, differences, stopped, downtime_ms, .. } => {
             let differences: Vec<String> =
                 differences.iter().map(|difference| shorten_image_change(difference)).collect();
             let method = match (stopped, replaces, spec) {
                 (true, ..) => "stopped; `orca start` runs it".to_owned(),
                 (false, _, Some(spec)) if spec.job.is_some() => describe_job(spec),
                 (false, true, Some(spec)) if stops_first(outcome, spec) => {
-                    describe_stop_first(spec, *gap_ms) + &describe_release_step(spec)
+                    describe_stop_first(spec, *downtime_ms) + &describe_release_step(spec)
                 }
                 (false, true, Some(spec)) => describe_strategy(spec.deploy.strategy) + &describe_release_step(spec),
                 (false, true, None) => "replaced".to_owned(),
@@ -251,32 +251,33 @@ fn describe_source(spec: &Service) -> String {
 }
 
 /// Describes the effect on requests when the old replica stops before the new one starts, based on the last measured
-/// time between the two (`gap_ms`).
-fn describe_stop_first(spec: &Service, gap_ms: Option<u64>) -> String {
+/// time between the two (`downtime_ms`).
+fn describe_stop_first(spec: &Service, downtime_ms: Option<u64>) -> String {
     let hold = spec.deploy.hold.as_secs();
-    let cost = match gap_ms {
+    let cost = match downtime_ms {
         _ if spec.routes.is_empty() => return describe_strategy(Strategy::Recreate),
         _ if hold == 0 => "requests get 503 in the meantime".to_owned(),
-        Some(gap_ms) => format!("requests wait for about {} s", seconds_rounded_up(gap_ms)),
+        Some(downtime_ms) => format!("requests wait for about {} s", seconds_rounded_up(downtime_ms)),
         None => format!("requests wait up to {hold} s in the meantime"),
     };
     format!("{}; {cost}", describe_strategy(Strategy::Recreate))
 }
 
-/// A warning if requests may have to wait longer than their limit.
+/// A warning if requests may have to wait longer than `hold_secs`, the time for which the proxy holds them while no
+/// replica is ready.
 fn hold_timeout_warning(name: &ServiceName, outcome: &ServiceOutcome, spec: &Service) -> Option<String> {
-    let ServiceOutcome::Changed { gap_ms, .. } = outcome else { return None };
+    let ServiceOutcome::Changed { downtime_ms, .. } = outcome else { return None };
     let hold = spec.deploy.hold;
     let grace = spec.deploy.stop_grace;
     if !replaces_replicas(outcome) || !stops_first(outcome, spec) || spec.routes.is_empty() || hold.is_zero() {
         return None;
     }
     let hold = hold.as_secs();
-    match gap_ms {
-        Some(gap_ms) if seconds_rounded_up(*gap_ms) > hold => Some(format!(
+    match downtime_ms {
+        Some(downtime_ms) if seconds_rounded_up(*downtime_ms) > hold => Some(format!(
             "{name}: the last stop and start took {} s, but requests wait for `hold_secs` = {hold} at most, so some \
              will get 503. Raise it, up to {}",
-            seconds_rounded_up(*gap_ms),
+            seconds_rounded_up(*downtime_ms),
             Deploy::HOLD_MAX.as_secs()
         )),
         Some(_) => None,
@@ -360,10 +361,11 @@ mod tests {
             replaces: true,
             differences: vec!["image myorg/api:1.4.2 -> myorg/api:1.4.3".to_owned(), "env LEVEL changed".to_owned()],
             stopped: false,
-            gap_ms: None,
+            downtime_ms: None,
             pinned: false,
         };
-        let unchanged = ServiceOutcome::Unchanged { revision: Revision(1), rolling_out: false, proven: true };
+        let unchanged =
+            ServiceOutcome::Unchanged { revision: Revision(1), rolling_out: false, is_known_to_become_ready: true };
         let created = ServiceOutcome::Created { revision: Revision(1), replicas: 1 };
         let changes: Changes<'_> = BTreeMap::from([
             (&api, (&changed, spec("api"))),
@@ -385,7 +387,7 @@ mod tests {
             replaces: true,
             differences: vec!["replicas 1 -> 2".to_owned()],
             stopped: true,
-            gap_ms: None,
+            downtime_ms: None,
             pinned: false,
         };
         let changes: Changes<'_> = BTreeMap::from([(&api, (&stopped, spec("api")))]);
@@ -410,7 +412,7 @@ mod tests {
     }
 
     /// The rows of a plan that replaces a service with a volume.
-    fn render_replacement(deploy: &str, extra: &str, gap_ms: Option<u64>) -> String {
+    fn render_replacement(deploy: &str, extra: &str, downtime_ms: Option<u64>) -> String {
         let text = format!(
             "[[service]]\nname = \"db\"\nimage = \"db:2\"\n{extra}\nvolume = {{ name = \"d\", path = \"/d\" }}\n\
              [service.deploy]\n{deploy}\n"
@@ -426,7 +428,7 @@ mod tests {
             replaces: true,
             differences,
             stopped: false,
-            gap_ms,
+            downtime_ms,
             pinned: false,
         };
         let db = service_name("shop/db");
@@ -469,7 +471,7 @@ mod tests {
             replaces: true,
             differences: vec!["image db:1 -> db:2".to_owned()],
             stopped: false,
-            gap_ms: None,
+            downtime_ms: None,
             pinned: true,
         };
         let db = service_name("shop/db");

@@ -9,15 +9,16 @@ use serde::Serialize;
 
 use crate::output::text::{Text, TextStyle};
 
-/// Enough to show both the interval and an uneven step.
+/// Enough to show that the intervals of a schedule such as `*/45` are uneven.
 const RUNS_SHOWN: usize = 3;
 
 #[derive(Debug, Serialize)]
 pub struct NextRuns {
-    /// A service, `backup` or `backup drill`.
+    /// A service, `backup`, or `backup drill` (the test restore).
     name: String,
     schedule: String,
-    next: Vec<Timestamp>,
+    #[serde(rename = "next")]
+    run_times: Vec<Timestamp>,
 }
 
 /// The schedules of the services that are part of the plan, then those of `[backup]`.
@@ -47,11 +48,11 @@ pub fn next_runs(
 impl NextRuns {
     fn new(name: String, schedule: &str, now: Timestamp) -> NextRuns {
         let next = successors(cron::next_after(schedule, now), |due| cron::next_after(schedule, *due));
-        NextRuns { name, schedule: schedule.to_owned(), next: next.take(RUNS_SHOWN).collect() }
+        NextRuns { name, schedule: schedule.to_owned(), run_times: next.take(RUNS_SHOWN).collect() }
     }
 
     pub fn line(&self) -> Text {
-        let NextRuns { name, schedule, next } = self;
+        let NextRuns { name, schedule, run_times: next } = self;
         let times: Vec<String> = next.iter().map(|due| cron::local_time(schedule, *due)).collect();
         Text::styled(TextStyle::Dim, format!("  next runs of {name} (`{schedule}`): {}", times.join(", ")))
     }

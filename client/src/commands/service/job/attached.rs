@@ -1,4 +1,6 @@
 //! Receives the output of an attempt directly from its node, sends its input, and resumes after a lost connection.
+//!
+//! An attempt is one numbered execution of a job or of a one-off command.
 
 use std::cell::Cell;
 use std::io;
@@ -30,11 +32,11 @@ const NEVER_CONNECTED: &str = "the container finished before the client had conn
 
 struct Receiver<'a> {
     run: &'a Run<'a>,
-    number: u64,
-    /// Known once the node has attached to the container.
+    attempt_number: u64,
+    /// The position in the output from which a new stream resumes. Known once the node has attached to the container.
     position: &'a Cell<Option<Resume>>,
     container: Option<(ReplicaId, NodeId)>,
-    disconnected: Option<Instant>,
+    disconnected_since: Option<Instant>,
     /// For `--json`: the start of a line on stdout and on stderr.
     unfinished: [Vec<u8>; 2],
 }
@@ -46,49 +48,49 @@ enum StreamEnd {
     Disconnected(String),
 }
 
-pub async fn follow(run: &Run<'_>, number: u64) -> Result<AttemptOutcome, AbandonReason> {
+pub async fn follow(run: &Run<'_>, attempt_number: u64) -> Result<AttemptOutcome, AbandonReason> {
     let position = Cell::new(None);
     let receiver = Receiver {
         run,
-        number,
+        attempt_number,
         position: &position,
         container: None,
-        disconnected: None,
+        disconnected_since: None,
         unfinished: Default::default(),
     };
     let mut receiving = pin!(receiver.receive_all());
-    let mut finishing = pin!(wait_for_result(run, number));
+    let mut finishing = pin!(wait_for_result(run, attempt_number));
 
     let result = tokio::select! {
-        loss = &mut receiving => {
-            let loss = loss?;
+        output_loss = &mut receiving => {
+            let output_loss = output_loss?;
             // The rest of the input cannot be sent either. If the request fails, the result shows whether the node has
             // killed the command.
-            if loss.is_some() && run.has_pending_input() {
-                run.stop(number).await;
+            if output_loss.is_some() && run.has_pending_input() {
+                run.stop(attempt_number).await;
             }
-            return Ok(AttemptOutcome { result: finishing.await?, loss });
+            return Ok(AttemptOutcome { result: finishing.await?, output_loss });
         }
         result = &mut finishing => result?,
     };
     if matches!(result, AttemptResult::NotStarted { .. }) {
-        return Ok(AttemptOutcome { result, loss: None });
+        return Ok(AttemptOutcome { result, output_loss: None });
     }
 
     // The stream of a container that has never run may not end.
     let has_run = || position.get().is_some_and(|position| position.offset > 0 || result.exit_code().is_some());
-    let loss = match timeout(LATE_OUTPUT_MAX, &mut receiving).await {
-        Ok(loss) => loss?,
+    let output_loss = match timeout(LATE_OUTPUT_MAX, &mut receiving).await {
+        Ok(output_loss) => output_loss?,
         Err(_late) if has_run() => receiving.await?,
-        Err(_late) => missed_output_reason(&result).inspect(|loss| warn_of_missing_output(run, loss)),
+        Err(_late) => missed_output_reason(&result).inspect(|output_loss| warn_of_missing_output(run, output_loss)),
     };
-    Ok(AttemptOutcome { result, loss })
+    Ok(AttemptOutcome { result, output_loss })
 }
 
-async fn wait_for_result(run: &Run<'_>, number: u64) -> Result<AttemptResult, AbandonReason> {
+async fn wait_for_result(run: &Run<'_>, attempt_number: u64) -> Result<AttemptResult, AbandonReason> {
     loop {
         sleep(POLL_INTERVAL).await;
-        if let Some(result) = run.attempt(number).await?.result {
+        if let Some(result) = run.attempt(attempt_number).await?.result {
             return Ok(result);
         }
     }
@@ -99,16 +101,16 @@ fn missed_output_reason(result: &AttemptResult) -> Option<String> {
     result.exit_code().map(|_| NEVER_CONNECTED.to_owned())
 }
 
-fn warn_of_missing_output(run: &Run<'_>, loss: &str) {
-    run.output.warn(&format!("output may be missing from here on: {loss}"));
+fn warn_of_missing_output(run: &Run<'_>, output_loss: &str) {
+    run.output.warn(&format!("output may be missing from here on: {output_loss}"));
 }
 
 impl Receiver<'_> {
     /// Shows all output, and returns why it may be incomplete.
     async fn receive_all(mut self) -> Result<Option<String>, AbandonReason> {
-        let loss = loop {
+        let output_loss = loop {
             if self.position.get().is_none() {
-                let status = self.run.attempt(self.number).await?;
+                let status = self.run.attempt(self.attempt_number).await?;
                 if let Some(result) = &status.result {
                     break missed_output_reason(result);
                 }
@@ -121,7 +123,7 @@ impl Receiver<'_> {
                 StreamEnd::Complete => break None,
                 StreamEnd::Incomplete(reason) => break Some(reason),
                 StreamEnd::Disconnected(reason) => {
-                    let since = *self.disconnected.get_or_insert_with(Instant::now);
+                    let since = *self.disconnected_since.get_or_insert_with(Instant::now);
                     if self.position.get().is_some() && since.elapsed() >= RESUME_TIME_MAX {
                         break Some(reason);
                     }
@@ -132,7 +134,7 @@ impl Receiver<'_> {
 
         let partial_lines = [LogStream::Stdout, LogStream::Stderr].into_iter().zip(&self.unfinished);
         partial_lines.filter(|(_, rest)| !rest.is_empty()).for_each(|(stream, rest)| self.print_line(stream, rest));
-        Ok(loss.inspect(|loss| warn_of_missing_output(self.run, loss)))
+        Ok(output_loss.inspect(|output_loss| warn_of_missing_output(self.run, output_loss)))
     }
 
     /// Receives one stream. Returns an error only if this process's own input or output fails.
@@ -140,10 +142,11 @@ impl Receiver<'_> {
         let run = self.run;
         let service = run.service.clone();
         let resume = self.position.get();
-        let mut stream = match run.session.stream(&Request::Attach { service, attempt: self.number, resume }).await {
-            Ok(stream) => stream,
-            Err(failure) => return Ok(StreamEnd::Disconnected(failure.to_string())),
-        };
+        let mut stream =
+            match run.session.stream(&Request::Attach { service, attempt: self.attempt_number, resume }).await {
+                Ok(stream) => stream,
+                Err(failure) => return Ok(StreamEnd::Disconnected(failure.to_string())),
+            };
         // The command may not read its input for a long time.
         stream.allow_long_pauses();
         let Stream { mut sender, receiver } = stream;
@@ -165,8 +168,8 @@ impl Receiver<'_> {
         };
 
         tokio::select! {
-            end = self.read(ResponseStream::new(receiver), &attached) => end.map_err(AbandonReason::Unwritable),
-            error = sending => Err(AbandonReason::Unreadable(error)),
+            end = self.read(ResponseStream::new(receiver), &attached) => end.map_err(AbandonReason::OutputUnwritable),
+            error = sending => Err(AbandonReason::InputUnreadable(error)),
         }
     }
 
@@ -183,7 +186,7 @@ impl Receiver<'_> {
                 Item::Message(AttachOutput::Stderr(bytes)) => self.show(LogStream::Stderr, &bytes.0).await?,
                 Item::Message(AttachOutput::Attached { replica, node }) => {
                     self.container = Some((replica, node));
-                    self.disconnected = None;
+                    self.disconnected_since = None;
                     self.position.set(self.position.get().or(Some(Resume { node, offset: 0 })));
                     attached.notify_one();
                 }

@@ -1,4 +1,6 @@
 //! Shows the output of an attempt from its log, in a cluster of version 1, whose nodes cannot stream it directly.
+//!
+//! An attempt is one numbered execution of a job or of a one-off command.
 
 use std::time::Duration;
 
@@ -23,13 +25,14 @@ struct LogReader<'a> {
     run: &'a Run<'a>,
 }
 
-/// The last line shown, and the number of lines with that timestamp. A repeated read starts with those lines.
+/// The timestamp of the last line shown, and the number of lines with that timestamp. A repeated read starts with those
+/// lines.
 #[derive(Debug, Default)]
 struct LogPosition {
-    last: Option<Timestamp>,
-    count_at_last: usize,
+    last_timestamp: Option<Timestamp>,
+    lines_at_last_timestamp: usize,
     /// Why the output is incomplete.
-    loss: Option<String>,
+    output_loss: Option<String>,
 }
 
 pub async fn follow(run: &Run<'_>, number: u64) -> Result<AttemptOutcome, Failure> {
@@ -65,9 +68,9 @@ impl LogReader<'_> {
                             if let Some(replica) = replica {
                                 self.show_rest(replica, live_log, &mut position).await?;
                             }
-                            return Ok(AttemptOutcome { result, loss: position.loss });
+                            return Ok(AttemptOutcome { result, output_loss: position.output_loss });
                         }
-                        (None, Some(replica)) if live_log.is_none() && position.last.is_none() => {
+                        (None, Some(replica)) if live_log.is_none() && position.last_timestamp.is_none() => {
                             live_log = self.run.session.follow(&self.logs(replica, None, true)).await.ok();
                         }
                         (None, _) => {}
@@ -96,7 +99,7 @@ impl LogReader<'_> {
             if reads == FINAL_READS_MAX {
                 self.catch_up(&mut live_log, Timestamp(u64::MAX), position).await;
                 self.run.output.warn(&format!("the end of the output may be missing: {failure}"));
-                position.loss = Some(format!("its log cannot be read: {failure}"));
+                position.output_loss = Some(format!("its log cannot be read: {failure}"));
                 break;
             }
             reads += 1;
@@ -112,11 +115,11 @@ impl LogReader<'_> {
         position: &mut LogPosition,
     ) -> Result<(), Failure> {
         'request: loop {
-            let mut already_shown = position.count_at_last;
-            let last = position.last;
-            let mut lines = match self.run.session.follow(&self.logs(replica, last, false)).await {
+            let mut already_shown = position.lines_at_last_timestamp;
+            let last_timestamp = position.last_timestamp;
+            let mut lines = match self.run.session.follow(&self.logs(replica, last_timestamp, false)).await {
                 // An attempt that never started has no log.
-                Err(failure) if failure.exit == Exit::NotFound && last.is_none() => return Ok(()),
+                Err(failure) if failure.exit == Exit::NotFound && last_timestamp.is_none() => return Ok(()),
                 lines => lines?,
             };
             loop {
@@ -125,7 +128,7 @@ impl LogReader<'_> {
                         self.catch_up(live_log, line.at, position).await;
                         continue 'request;
                     }
-                    Ok(Some(line)) if Some(line.at) == last && already_shown > 0 && !line.is_gap_notice() => {
+                    Ok(Some(line)) if Some(line.at) == last_timestamp && already_shown > 0 && !line.is_gap_notice() => {
                         already_shown -= 1
                     }
                     Ok(Some(line)) => {
@@ -148,7 +151,7 @@ impl LogReader<'_> {
                 Ok(Ok(Some(line))) => self.show(&line, position),
                 Ok(Ok(None) | Err(_)) | Err(_) => *live_log = None,
             }
-            if position.last > Some(gap) {
+            if position.last_timestamp > Some(gap) {
                 return;
             }
         }
@@ -156,14 +159,15 @@ impl LogReader<'_> {
 
     fn show(&self, line: &LogLine, position: &mut LogPosition) {
         if line.text.contains(char::REPLACEMENT_CHARACTER) {
-            position.loss =
+            position.output_loss =
                 Some("the log has replaced bytes that are not UTF-8; use `orca exec` for binary output".to_owned());
         }
         if line.is_gap_notice() {
-            position.loss = Some("lines are missing from its log".to_owned());
+            position.output_loss = Some("lines are missing from its log".to_owned());
         } else {
-            position.count_at_last = if position.last == Some(line.at) { position.count_at_last + 1 } else { 1 };
-            position.last = Some(line.at);
+            position.lines_at_last_timestamp =
+                if position.last_timestamp == Some(line.at) { position.lines_at_last_timestamp + 1 } else { 1 };
+            position.last_timestamp = Some(line.at);
         }
 
         if self.run.output.json {

@@ -1,4 +1,6 @@
 //! The tables of jobs and their runs.
+//!
+//! An attempt is one numbered execution of a job or of a one-off command.
 
 use orca_model::human::age;
 use orca_model::state::attempt::{AttemptPurpose, AttemptResult};

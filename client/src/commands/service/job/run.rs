@@ -1,4 +1,6 @@
 //! The state of one run of a job or a one-off command, and the status requests that all readers of its output share.
+//!
+//! An attempt is one numbered execution of a job or of a one-off command.
 
 use std::io;
 use std::time::Duration;
@@ -42,7 +44,7 @@ pub enum RunKind {
 pub struct AttemptOutcome {
     pub result: AttemptResult,
     /// Why the output may be incomplete.
-    pub loss: Option<String>,
+    pub output_loss: Option<String>,
 }
 
 /// Why the wait ended before the attempt did.
@@ -50,8 +52,8 @@ pub struct AttemptOutcome {
 pub enum AbandonReason {
     Signal,
     Timeout,
-    Unwritable(io::Error),
-    Unreadable(io::Error),
+    OutputUnwritable(io::Error),
+    InputUnreadable(io::Error),
     Cluster(Failure),
 }
 

@@ -1,4 +1,6 @@
 //! Waits for a job or a one-off command. The exit code is 0 only if it succeeded and all of its output was shown.
+//!
+//! An attempt is one numbered execution of a job or of a one-off command.
 
 use std::process::ExitCode;
 
@@ -40,9 +42,9 @@ impl Run<'_> {
         Err(self.abandon(number, reason).await)
     }
 
-    /// Follows a run to its last try, and returns the number of that attempt.
+    /// Follows a run through its retries, and returns the number of the last attempt.
     async fn follow(&self, mut number: u64) -> Result<(u64, AttemptOutcome), AbandonReason> {
-        let mut earlier_loss = None;
+        let mut earlier_output_loss = None;
         loop {
             let status = self.attempt(number).await?;
             for volume in &status.omitted_volumes {
@@ -53,7 +55,7 @@ impl Run<'_> {
                 ));
             }
 
-            let AttemptOutcome { result, loss } = match status.attached {
+            let AttemptOutcome { result, output_loss } = match status.attached {
                 true => Box::pin(attached::follow(self, number)).await?,
                 false => {
                     if self.input.is_some() {
@@ -63,14 +65,14 @@ impl Run<'_> {
                 }
             };
 
-            let loss = loss.or(earlier_loss);
+            let output_loss = output_loss.or(earlier_output_loss);
             let may_retry = self.kind == RunKind::Job && result.exit_code() != Some(0);
             let next = if may_retry { self.next_try(number).await? } else { None };
-            let Some(next) = next else { return Ok((number, AttemptOutcome { result, loss })) };
+            let Some(next) = next else { return Ok((number, AttemptOutcome { result, output_loss })) };
             self.output
                 .print_notice(&Text::styled(TextStyle::Yellow, format!("Attempt {number} {result}; trying again")));
             number = next;
-            earlier_loss = loss;
+            earlier_output_loss = output_loss;
         }
     }
 
@@ -87,25 +89,25 @@ impl Run<'_> {
     }
 
     fn report_result(&self, attempt: u64, outcome: &AttemptOutcome) -> Result<ExitCode, Failure> {
-        let AttemptOutcome { result, loss } = outcome;
+        let AttemptOutcome { result, output_loss } = outcome;
         let service = &self.service;
         let exit_code = exit_code(outcome);
         if self.output.json {
             let outcome = if exit_code == 0 { "done" } else { "failed" };
-            let output_incomplete = loss.as_deref();
+            let output_incomplete = output_loss.as_deref();
             self.output
                 .print_json("result", &RunResult { service, attempt, outcome, exit_code, result, output_incomplete });
             return Ok(ExitCode::from(exit_code));
         }
 
-        match (result.exit_code(), loss) {
+        match (result.exit_code(), output_loss) {
             (None, _) => return Err(Failure::general(format!("{service} {result}"))),
             (Some(0), None) => {}
-            (Some(0), Some(loss)) => {
+            (Some(0), Some(output_loss)) => {
                 let failure =
                     Failure::general(format!("{service} exited with code 0, but its output may be incomplete"));
                 return Err(failure
-                    .with_cause(loss)
+                    .with_cause(output_loss)
                     .with_fix(format!("read its log: orca job logs {service} --attempt {attempt}")));
             }
             (Some(_), _) => self.output.print_notice(&Text::styled(TextStyle::Red, format!("{service} {result}"))),
@@ -117,7 +119,8 @@ impl Run<'_> {
     /// if it still depends on this process for input.
     async fn abandon(&self, number: u64, reason: AbandonReason) -> Failure {
         let is_command = self.kind == RunKind::Command;
-        let is_cancelled_by_user = is_command && matches!(reason, AbandonReason::Signal | AbandonReason::Unwritable(_));
+        let is_cancelled_by_user =
+            is_command && matches!(reason, AbandonReason::Signal | AbandonReason::OutputUnwritable(_));
         let should_stop = is_cancelled_by_user || self.has_pending_input();
         let is_unknown = matches!(reason, AbandonReason::Cluster(_));
         let mut failure = match reason {
@@ -126,10 +129,10 @@ impl Run<'_> {
             AbandonReason::Timeout => {
                 Failure::new(Exit::TimedOut, format!("stopped waiting after {}", age(self.timeout.unwrap_or_default())))
             }
-            AbandonReason::Unwritable(error) => {
+            AbandonReason::OutputUnwritable(error) => {
                 Failure::general("the output cannot be written").with_cause(error.to_string())
             }
-            AbandonReason::Unreadable(error) => {
+            AbandonReason::InputUnreadable(error) => {
                 Failure::general("the input cannot be read").with_cause(error.to_string())
             }
             AbandonReason::Cluster(failure) => failure,
@@ -156,7 +159,7 @@ impl Run<'_> {
 /// The container's exit code, or 1 if it has none that fits a byte, or if it is 0 and output may be missing.
 fn exit_code(outcome: &AttemptOutcome) -> u8 {
     let code = outcome.result.exit_code().and_then(|code| u8::try_from(code).ok());
-    code.filter(|code| *code != 0 || outcome.loss.is_none()).unwrap_or(Exit::General.code())
+    code.filter(|code| *code != 0 || outcome.output_loss.is_none()).unwrap_or(Exit::General.code())
 }
 
 #[cfg(test)]
@@ -176,8 +179,8 @@ mod tests {
         );
     }
 
-    fn client_exit_code(code: i64, loss: Option<&str>) -> u8 {
+    fn client_exit_code(code: i64, output_loss: Option<&str>) -> u8 {
         let result = AttemptResult::Exited { code, out_of_memory: false, last_lines: Vec::new() };
-        exit_code(&AttemptOutcome { result, loss: loss.map(str::to_owned) })
+        exit_code(&AttemptOutcome { result, output_loss: output_loss.map(str::to_owned) })
     }
 }

@@ -108,14 +108,14 @@ pub fn render_log_line(
     screen: &Screen,
     line: &LogLine,
     service: Option<&Label>,
-    prefix: bool,
+    shows_replica: bool,
     timestamps: bool,
 ) -> String {
     let mut line_prefix = Text::new();
     if timestamps {
         line_prefix = line_prefix.append(TextStyle::Dim, format!("{} ", time::format_rfc3339(line.at)));
     }
-    if prefix {
+    if shows_replica {
         let service = service.map(|service| format!("{service}/")).unwrap_or_default();
         line_prefix = line_prefix.append(replica_style(line.replica), format!("{service}{} ", line.replica));
         let (style, bar) = match line.stream {
@@ -140,7 +140,7 @@ mod tests {
     use expect_test::expect;
 
     use super::*;
-    use crate::output::sample::{screen, service_name, timestamp_at, to_plain_text};
+    use crate::output::sample::{screen, seconds_ago, service_name, to_plain_text};
 
     #[test]
     fn an_event_shows_its_actor_and_source_address() {
@@ -166,7 +166,7 @@ mod tests {
         let text = text.to_owned();
         render_event_line(
             &screen(),
-            &Event { index: (1, 0), at: timestamp_at(9), actor, source, kind, service, replica: None, text },
+            &Event { index: (1, 0), at: seconds_ago(9), actor, source, kind, service, replica: None, text },
         )
     }
 

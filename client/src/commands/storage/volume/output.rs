@@ -1,4 +1,6 @@
 //! The table of `orca volume ls`, and the progress of `orca volume move`.
+//!
+//! A retained copy is an earlier copy of a volume, such as the one that a move leaves behind.
 
 use orca_model::status::volume::{ListedCopy, ListedVolume, StoredAt};
 use orca_model::volume::{Location, VolumeStatus};
@@ -31,11 +33,11 @@ pub fn render_list(screen: &Screen, volumes: &[ListedVolume]) -> Vec<Text> {
     table(0, &[], rows)
 }
 
-fn row(name: Text, stored: &StoredAt, status: Text, generation: u32, last: String) -> Vec<Text> {
+fn row(name: Text, stored: &StoredAt, status: Text, generation: u32, services_or_expiry: String) -> Vec<Text> {
     let (Location::Docker(location) | Location::Host(location)) = &stored.location;
     let generation = Text::plain(generation.to_string());
     let location = Text::plain(location);
-    vec![name, Text::plain(node_label(stored)), status, generation, location, Text::plain(last)]
+    vec![name, Text::plain(node_label(stored)), status, generation, location, Text::plain(services_or_expiry)]
 }
 
 /// The same word as in `--json`.
@@ -56,10 +58,10 @@ fn describe_expiry(screen: &Screen, copy: &ListedCopy) -> String {
 }
 
 pub fn render_progress(pass: u32, is_final: bool, done: u64, total: u64) -> Text {
-    let full = (done.min(total).saturating_mul(BAR_WIDTH).checked_div(total).unwrap_or(0)) as usize;
+    let filled_width = (done.min(total).saturating_mul(BAR_WIDTH).checked_div(total).unwrap_or(0)) as usize;
     let title = if is_final { "final pass".to_owned() } else { format!("pass {pass}") };
     Text::plain(format!("{title:<10} ["))
-        .append(TextStyle::Cyan, "#".repeat(full))
-        .append(TextStyle::Dim, "-".repeat(BAR_WIDTH as usize - full))
+        .append(TextStyle::Cyan, "#".repeat(filled_width))
+        .append(TextStyle::Dim, "-".repeat(BAR_WIDTH as usize - filled_width))
         .append(TextStyle::Plain, format!("] {} of {}", format_bytes(done), format_bytes(total)))
 }

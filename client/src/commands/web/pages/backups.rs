@@ -1,4 +1,6 @@
 //! The backups of volumes and of the cluster state.
+//!
+//! A drill is a test restore of the latest backup.
 
 use orca_model::backup::{Record, Snapshot};
 use orca_model::status::backup::{StateBackups, VolumeBackups};
@@ -45,7 +47,7 @@ fn volume_row(screen: &Screen, volume: &VolumeBackups) -> Row {
     ];
 
     let mut row = complete_row(screen, cells, &volume.backup.record);
-    let skipped = volume.backup.skipped.as_ref().map(|reason| format!("not backed up: {reason}"));
+    let skipped = volume.backup.skip_reason.as_ref().map(|reason| format!("not backed up: {reason}"));
     let warnings = skipped.into_iter().chain(newest.and_then(Snapshot::warning));
     row.notes.extend(warnings.map(|warning| Text::styled(TextStyle::Yellow, warning)));
     row

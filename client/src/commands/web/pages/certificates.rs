@@ -1,4 +1,4 @@
-//! The TLS certificates, with the failure of each host's last order.
+//! The TLS certificates, with the failure of each host's last ACME order.
 
 use orca_model::status::certificate::CertificateStatus;
 

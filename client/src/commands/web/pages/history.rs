@@ -1,4 +1,6 @@
 //! The revisions of a service, newest first, with the receipts of their rollouts.
+//!
+//! A receipt is the record of a finished rollout: its outcome, and the traffic before, during and after it.
 
 use orca_model::human::short_source;
 use orca_model::state::Receipt;

@@ -1,4 +1,4 @@
-//! The overview: findings, nodes with their links, and services.
+//! The overview: health findings, nodes with their network links to other nodes, and services.
 
 use std::collections::BTreeMap;
 
@@ -108,7 +108,7 @@ fn render_links(node: &NodeStatus) -> (Text, Vec<Text>) {
 }
 
 fn service_row(service: &ServiceStatus) -> Row {
-    let recent = &service.recent;
+    let recent = &service.recent_traffic;
     let mut cells = vec![
         Text::plain(service.name.to_string()),
         state_label(service),
@@ -128,7 +128,7 @@ fn service_row(service: &ServiceStatus) -> Row {
     cells.resize(SERVICE_COLUMNS.len(), Text::new());
 
     let notes = service
-        .why
+        .diagnosis
         .iter()
         .filter(|diagnosis| diagnosis.code != Code::Starting)
         .map(|diagnosis| dim(&diagnosis.cause))

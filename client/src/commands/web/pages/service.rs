@@ -1,4 +1,7 @@
 //! The page of a service: its diagnosis, the rollout in progress, its replicas and the receipt of its last rollout.
+//!
+//! A receipt is the record of a finished rollout: its outcome, and the traffic before, during and after it. `cut`
+//! counts the connections that closed before their response ended.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -26,7 +29,8 @@ pub struct ServiceDetails {
     /// The desired number of replicas. A job has none.
     replicas: Option<u32>,
     /// The diagnosis and the rollout in progress, which are shown on every tab.
-    current: Vec<Section>,
+    #[serde(rename = "current")]
+    current_sections: Vec<Section>,
     /// Shown below the plots.
     sections: Vec<Section>,
 }
@@ -45,13 +49,16 @@ pub fn page(screen: &Screen, nodes: &[NodeStatus], service: &ServiceStatus) -> S
         summary: state_label(service).append(TextStyle::Plain, ready).append(TextStyle::Dim, source),
         urls: status::service_urls(service, nodes),
         replicas: (!service.job).then_some(service.desired_replicas),
-        current: diagnosis_section(service).into_iter().chain(rollout_section(screen, nodes, service)).collect(),
+        current_sections: diagnosis_section(service)
+            .into_iter()
+            .chain(rollout_section(screen, nodes, service))
+            .collect(),
         sections,
     }
 }
 
 fn diagnosis_section(service: &ServiceStatus) -> Option<Section> {
-    let diagnosis = service.why.as_ref().filter(|diagnosis| diagnosis.code != Code::Starting)?;
+    let diagnosis = service.diagnosis.as_ref().filter(|diagnosis| diagnosis.code != Code::Starting)?;
     let finding = Finding {
         critical: matches!(service.state, ServiceState::Failing | ServiceState::CrashLooping),
         cause: diagnosis.cause.clone(),
@@ -103,9 +110,11 @@ fn receipt_section(screen: &Screen, receipt: &Receipt) -> Section {
     let revision = Text::styled(TextStyle::Bold, format!("{} ", receipt.revision));
     let mut lines = vec![revision.concat(history::outcome_text(screen, receipt))];
     lines.extend(receipt.failure.iter().flat_map(history::failure_details));
-    if let Some(gap_ms) = receipt.gap_ms {
-        lines
-            .push(Text::plain(format!("Requests waited for {}.", time::format_elapsed(Duration::from_millis(gap_ms)))));
+    if let Some(downtime_ms) = receipt.downtime_ms {
+        lines.push(Text::plain(format!(
+            "Requests waited for {}.",
+            time::format_elapsed(Duration::from_millis(downtime_ms))
+        )));
     }
 
     let rows = vec![
@@ -127,7 +136,7 @@ fn window_row(period: &str, window: Option<&Window>) -> Row {
                 Text::plain(time::format_elapsed(window.to.since(window.from))),
                 Text::plain(format!("{}{}", history::lower_bound_prefix(window), format_thousands(window.requests))),
                 failure_count(window.errors),
-                failure_count(window.cut),
+                failure_count(window.interrupted),
                 Text::plain(window.p99_us.map(latency).unwrap_or_default()),
             ]);
         }
@@ -180,10 +189,10 @@ mod tests {
             v5: 1 ready replica
             progress 1/2
         "#]]
-        .assert_eq(&steps.nth(1).unwrap().current[0].outline());
+        .assert_eq(&steps.nth(1).unwrap().current_sections[0].outline());
 
         let done = steps.next_back().unwrap();
-        assert!(done.current.is_empty());
+        assert!(done.current_sections.is_empty());
         expect![[r#"
             v5 done in 11.6s, 3 replicas replaced, 2h ago
             Before | 1m | 700 | 0 | 0 | 40 ms
@@ -196,7 +205,7 @@ mod tests {
     #[test]
     fn a_failing_service_shows_its_cause_and_its_restarts() {
         let worker = page(&screen(), &[], &sample::worker());
-        assert!(worker.current[0].outline().starts_with("it exits with code 1"));
+        assert!(worker.current_sections[0].outline().starts_with("it exits with code 1"));
         assert!(worker.sections[0].outline().contains("| 4 restarts, last exit 1 |"));
     }
 }

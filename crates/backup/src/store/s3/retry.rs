@@ -38,7 +38,7 @@ pub enum Failure {
 #[derive(Debug, Default)]
 pub struct RetryState {
     attempts: u32,
-    paused: Duration,
+    total_pause: Duration,
 }
 
 impl Failure {
@@ -63,13 +63,13 @@ impl RetryState {
             Failure::Permanent => return None,
         };
 
-        if elapsed.max(self.paused) >= limit {
+        if elapsed.max(self.total_pause) >= limit {
             return None;
         }
 
         self.attempts += 1;
         let pause = BACKOFF.delay_after(self.attempts).mul_f64(0.5 + jitter / 2.0);
-        self.paused += pause;
+        self.total_pause += pause;
         Some(pause)
     }
 }

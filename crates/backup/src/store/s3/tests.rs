@@ -49,7 +49,7 @@ fn mock(responses: Vec<(u16, String)>) -> Mock {
         region: "us-east-1".to_owned(),
         access_key: secret.clone(),
         secret_key: secret,
-        expected: false,
+        repository_must_exist: false,
     };
 
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();

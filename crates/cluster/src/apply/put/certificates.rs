@@ -11,7 +11,7 @@ use orca_model::state::{DeployedService, State};
 
 use crate::plan::certificate;
 
-/// The wildcard hosts that this put adds and that no CA certifies yet. A wildcard that is already served stays
+/// The wildcard hosts that this deploy adds and that no CA certifies yet. A wildcard that is already served stays
 /// available over HTTP, and its owner only gets a warning.
 pub(super) fn uncertified_wildcards(
     state: &State,
@@ -32,7 +32,7 @@ pub(super) fn uncertified_wildcards(
     wildcards.filter(|host| !is_served(host)).cloned().map(Box::new).collect()
 }
 
-/// The hosts whose certificate clients will not trust, with the reason. Covers the services that this put changes, or
+/// The hosts whose certificate clients will not trust, with the reason. Covers the services that `put` changes, or
 /// all services if a setting that affects them all changes.
 pub fn find_untrusted_hosts(
     state: &State,

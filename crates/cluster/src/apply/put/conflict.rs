@@ -1,5 +1,5 @@
-//! Finds the conflicts between the services of a put and the cluster: routes, ports and hosts that are taken, and
-//! secrets, dependencies and certificates that are missing.
+//! Finds the conflicts between the services of a `PutServices` command (a "put") and the cluster: routes, ports and
+//! hosts that are taken, and secrets, dependencies and certificates that are missing.
 
 use orca_model::command::Refusal;
 use orca_model::command::put::PutServices;
@@ -13,15 +13,20 @@ use crate::apply::host;
 
 /// The rule set used to check services for conflicts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Rules {
-    /// The rules of the first version. A log entry must always be accepted or refused as it originally was.
-    First,
+pub(super) enum ConflictRules {
+    /// The rules of the first release. A replayed log entry must be accepted or refused as it originally was.
+    FirstRelease,
     /// All rules of this version, checked before a proposal.
     Current,
 }
 
 /// Returns all conflicts with the cluster, so that they can be reported together.
-pub(super) fn find_conflicts(rules: Rules, state: &State, put: &PutServices, scope: CallerScope) -> Vec<Refusal> {
+pub(super) fn find_conflicts(
+    rules: ConflictRules,
+    state: &State,
+    put: &PutServices,
+    scope: CallerScope,
+) -> Vec<Refusal> {
     let mut conflicts = Vec::new();
     let mut missing = Vec::new();
     // Computed once, because a scan per service would be slow with hundreds of services.
@@ -30,8 +35,8 @@ pub(super) fn find_conflicts(rules: Rules, state: &State, put: &PutServices, sco
     for (label, spec) in &put.services {
         let name = ServiceName::new(put.project.clone(), label.clone());
         let secrets = match rules {
-            Rules::First => spec.env_and_registry_secrets(),
-            Rules::Current => spec.secrets().into_iter().chain(spec.build_secrets()).collect(),
+            ConflictRules::FirstRelease => spec.env_and_registry_secrets(),
+            ConflictRules::Current => spec.secrets().into_iter().chain(spec.build_secrets()).collect(),
         };
         for secret in secrets {
             if state.secret(&put.project, secret).is_none() {
@@ -41,7 +46,7 @@ pub(super) fn find_conflicts(rules: Rules, state: &State, put: &PutServices, sco
 
         let secret_length =
             |secret: &str| state.secret(&put.project, secret).map_or(0, |(_, record)| record.value.length());
-        if rules == Rules::Current
+        if rules == ConflictRules::Current
             && let Some(too_long) = size::find_too_long(spec, secret_length)
         {
             conflicts.push(Refusal::TooLong { service: name.clone(), too_long });
@@ -65,7 +70,7 @@ pub(super) fn find_conflicts(rules: Rules, state: &State, put: &PutServices, sco
             }
         }
 
-        if rules == Rules::Current {
+        if rules == ConflictRules::Current {
             let uncertified = uncertified_wildcards(state, put, &name, spec).into_iter();
             conflicts.extend(uncertified.map(|host| Refusal::NoCertificate { service: name.clone(), host }));
         }

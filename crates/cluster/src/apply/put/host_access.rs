@@ -8,10 +8,10 @@ use orca_model::id::ServiceName;
 use orca_model::spec::{Allowance, Settings};
 use orca_model::state::State;
 
-use super::preview_service;
+use super::dry_run_service;
 
 /// Host access that services request and the settings do not allow. An unchanged service keeps its access. Not checked
-/// when a put is applied, because the effect of a log entry must not change with the rules.
+/// when the command is applied, because the effect of a log entry must not change with the rules.
 pub fn forbidden_host_access(state: &State, put: &PutServices) -> Vec<Refusal> {
     let settings = put.settings.as_deref().unwrap_or(&state.settings);
     let mut refusals = Vec::new();
@@ -19,7 +19,7 @@ pub fn forbidden_host_access(state: &State, put: &PutServices) -> Vec<Refusal> {
         let service = ServiceName::new(put.project.clone(), label.clone());
         let denied: Vec<Allowance> = settings.forbidden_access(spec).into_iter().map(Allowance::from).collect();
         if denied.is_empty()
-            || matches!(preview_service(state, put, &service, spec), Ok(ServiceOutcome::Unchanged { .. }))
+            || matches!(dry_run_service(state, put, &service, spec), Ok(ServiceOutcome::Unchanged { .. }))
         {
             continue;
         }
@@ -33,7 +33,7 @@ pub fn forbidden_host_access(state: &State, put: &PutServices) -> Vec<Refusal> {
     refusals
 }
 
-/// Allowances that new settings revoke from existing services, except those that this put changes or removes.
+/// Allowances that new settings revoke from existing services, except those that `put` changes or removes.
 pub fn revoked_host_access(
     state: &State,
     settings: &Settings,

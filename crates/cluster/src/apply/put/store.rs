@@ -1,4 +1,8 @@
-//! Applies a put: creates, updates and removes the services exactly as its preview describes.
+//! Applies a `PutServices` command (a "put"): creates, updates and removes the services exactly as its dry run
+//! describes.
+//!
+//! A *template* is the revision from which containers are created; later revisions that need no new containers share
+//! it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,14 +14,14 @@ use orca_model::spec::{Service, Source};
 use orca_model::state::{DeployedService, Removal, RevisionRecord};
 use orca_model::version::ClusterVersion;
 
-use super::conflict::Rules;
-use super::{CallerScope, preview_with_rules};
-use crate::apply::Change;
+use super::conflict::ConflictRules;
+use super::{CallerScope, dry_run_with_rules};
+use crate::apply::StateChange;
 
-impl Change<'_> {
+impl StateChange<'_> {
     pub(in crate::apply) fn put_services(&mut self, put: PutServices) -> Result<Option<CommandDetail>, Refusal> {
         // The caller's scope was already checked against this state, because a project-scoped put sets `if_generation`.
-        let outcome = preview_with_rules(Rules::First, self.state, &put, CallerScope::Cluster)?;
+        let outcome = dry_run_with_rules(ConflictRules::FirstRelease, self.state, &put, CallerScope::Cluster)?;
         if !outcome.changes_anything() {
             return Ok(None);
         }
@@ -31,9 +35,9 @@ impl Change<'_> {
             if_generation: _,
             cancels_removal: _,
             images: _,
-            built,
-            resolved,
-            addresses,
+            built_images: built,
+            resolved_images: resolved,
+            allocates_addresses: addresses,
         } = put;
 
         if let Some(settings) = settings {
@@ -88,26 +92,26 @@ impl Change<'_> {
             }
             let awaits = self.state.updated_dependencies(name, |other| outcome.services.contains_key(other));
             let deployed = self.state.services.get_mut(name).expect("it was just deployed");
-            deployed.revisions.get_mut(&deployed.target).expect("the target is kept").awaits = awaits;
+            deployed.revisions.get_mut(&deployed.target).expect("the target is kept").awaited_dependencies = awaits;
         }
     }
 
     fn create(&mut self, name: &ServiceName, revision: Revision, spec: Service, built_on: BTreeSet<NodeId>) {
-        let unreleased = spec.release.is_some();
+        let awaits_release_command = spec.release.is_some();
         let record = RevisionRecord {
             spec,
             template: revision,
             digest: None,
-            local: None,
+            local_image: None,
             built_on,
             pull: false,
-            at: self.wall(),
+            at: self.wall_time(),
             by: self.actor.clone(),
             note: "deploy".to_owned(),
-            unreleased,
+            awaits_release_command,
             scaled: false,
             promoted: false,
-            awaits: BTreeMap::new(),
+            awaited_dependencies: BTreeMap::new(),
         };
 
         let deployed = DeployedService {
@@ -139,31 +143,31 @@ impl Change<'_> {
         spec: Service,
         built_on: BTreeSet<NodeId>,
     ) {
-        let at = self.wall();
+        let at = self.wall_time();
         let deployed = self.state.services.get_mut(name).expect("previewed from this state");
         deployed.removal = None;
         let previous = deployed.target_record();
-        let unreleased = replaces && spec.release.is_some();
+        let awaits_release_command = replaces && spec.release.is_some();
 
         // A local image stays available by its content ID even if no node has it under its name any more.
-        let local = previous.local.clone().filter(|_| previous.spec.source == spec.source);
+        let local = previous.local_image.clone().filter(|_| previous.spec.source == spec.source);
         let record = RevisionRecord {
             spec,
             template: if replaces { revision } else { previous.template },
             digest: if replaces { None } else { previous.digest.clone() },
-            local,
+            local_image: local,
             built_on,
             pull: !replaces && previous.pull,
             at,
             by: self.actor.clone(),
             note: "deploy".to_owned(),
-            unreleased,
+            awaits_release_command,
             scaled: false,
             promoted: false,
-            awaits: if replaces || deployed.target_uses_settled_template() {
+            awaited_dependencies: if replaces || deployed.target_uses_settled_template() {
                 BTreeMap::new()
             } else {
-                previous.awaits.clone()
+                previous.awaited_dependencies.clone()
             },
         };
 

@@ -31,7 +31,13 @@ fn commit(number: u32) -> Commit {
 /// A push from one commit to another. Consecutive commits are one second apart.
 fn push(before: u32, after: u32) -> Push {
     let with = (before + 1..=after).map(commit_id).collect();
-    Push { branch: Branch::default(), repo: None, before: Some(commit_id(before)), commit: commit(after), with }
+    Push {
+        branch: Branch::default(),
+        repo: None,
+        before: Some(commit_id(before)),
+        commit: commit(after),
+        commit_ids: with,
+    }
 }
 
 fn redeploy_target() -> WebhookTarget {
@@ -95,7 +101,7 @@ impl Fixture {
     /// Completes the pending push.
     fn finish(&mut self, at: u64, ending: PushOutcome) {
         let PendingPush { since, commit } = self.webhook().progress.pending.clone().unwrap();
-        let handled = PushResult { at: Timestamp(0), commit, ending, outcome: String::new() };
+        let handled = PushResult { at: Timestamp(0), commit, status: ending, summary: String::new() };
         self.apply(at, WebhookUpdate::Finish { id: Some(self.id.clone()), since: Some(since), handled });
     }
 
@@ -175,7 +181,7 @@ fn a_commit_is_accepted_again_until_a_new_image_is_deployed() {
 }
 
 #[test]
-fn the_image_of_the_previous_commit_does_not_complete_a_commit() {
+fn a_commit_still_awaits_its_image_after_the_previous_commits_image_is_deployed() {
     let mut fixture = Fixture::with_image("myorg/api:main", ClusterVersion::V2);
     assert!(fixture.receive_push(MINUTE, "push 2", push(1, 2)));
     fixture.finish(2 * MINUTE, PushOutcome::Ignored);
@@ -186,7 +192,7 @@ fn the_image_of_the_previous_commit_does_not_complete_a_commit() {
 }
 
 #[test]
-fn an_image_is_awaited_for_a_day_and_only_for_a_tag_from_version_2() {
+fn from_cluster_version_2_a_commit_is_accepted_again_for_a_day_unless_the_image_is_pinned() {
     let pinned = format!("myorg/api@sha256:{}", "0".repeat(64));
     for (image, version, minutes, is_accepted) in [
         ("myorg/api", ClusterVersion::V2, 23 * 60, true),
@@ -249,7 +255,7 @@ fn a_force_push_to_a_known_commit_is_accepted_once() {
     assert!(fixture.receive_push(MINUTE, "a", push(1, 2)));
     assert!(fixture.receive_push(2 * MINUTE, "b", push(2, 3)));
     fixture.finish(3 * MINUTE, PushOutcome::Done);
-    let reset = Push { with: Vec::new(), before: Some(commit_id(3)), ..push(0, 1) };
+    let reset = Push { commit_ids: Vec::new(), before: Some(commit_id(3)), ..push(0, 1) };
     assert!(fixture.receive_push(4 * MINUTE, "c", reset.clone()));
     assert!(!fixture.receive_push(5 * MINUTE, "d", reset));
     assert!(!fixture.receive_push(6 * MINUTE, "e", push(1, 2)), "a replay of the first push");
@@ -280,12 +286,12 @@ fn finishing_an_earlier_commit_does_not_make_it_the_newest() {
         assert!(fixture.receive_push(MINUTE, "push 2", first.clone()));
         assert!(fixture.receive_push(2 * MINUTE, "push 3", push(2, 3)));
         let commit = Some(first.commit.clone());
-        let handled = PushResult { at: Timestamp(0), commit, ending: PushOutcome::Failed, outcome: String::new() };
+        let handled = PushResult { at: Timestamp(0), commit, status: PushOutcome::Failed, summary: String::new() };
         let id = Some(fixture.id.clone());
         let since = Some(Timestamp(MINUTE));
         fixture.apply(3 * MINUTE, WebhookUpdate::Finish { id, since, handled });
         assert_eq!(newest_commit(&fixture), commit_id(3));
-        assert!(fixture.receive_push(4 * MINUTE, "workflow 2", Push { before: None, with: Vec::new(), ..first }));
+        assert!(fixture.receive_push(4 * MINUTE, "workflow 2", Push { before: None, commit_ids: Vec::new(), ..first }));
         assert_eq!(newest_commit(&fixture), commit_id(3));
         fixture.finish(5 * MINUTE, PushOutcome::Done);
         assert_eq!(newest_commit(&fixture), commit_id(3));
@@ -296,7 +302,7 @@ fn finishing_an_earlier_commit_does_not_make_it_the_newest() {
 fn a_service_with_a_build_accepts_a_new_commit_with_an_older_time() {
     let mut fixture = Fixture::with_image("myorg/api:main", ClusterVersion::V2);
     assert!(fixture.receive_push(MINUTE, "a", push(4, 5)));
-    let workflow = Push { before: None, with: Vec::new(), ..push(1, 2) };
+    let workflow = Push { before: None, commit_ids: Vec::new(), ..push(1, 2) };
     assert!(!fixture.receive_push(2 * MINUTE, "b", workflow.clone()));
     let deployed = fixture.state.services.get_mut(&"shop/api".parse().unwrap()).unwrap();
     deployed.revisions.values_mut().for_each(|record| record.spec.build = Some(Box::default()));
@@ -348,7 +354,7 @@ fn a_push_to_an_unreadable_repository_stays_pending_and_is_reported_once() {
     let mut fixture = Fixture::new();
     assert!(fixture.receive_push(MINUTE, "a", push(1, 2)));
     let outcome = "the host is away".to_owned();
-    let handled = PushResult { at: Timestamp(0), commit: None, ending: PushOutcome::Failed, outcome };
+    let handled = PushResult { at: Timestamp(0), commit: None, status: PushOutcome::Failed, summary: outcome };
 
     for later in 1..4 {
         let id = Some(fixture.id.clone());
@@ -378,7 +384,12 @@ fn finish_update(since: u64, number: u32, ending: PushOutcome) -> WebhookUpdate 
     WebhookUpdate::Finish {
         id: Some("abcd2345".parse().unwrap()),
         since: Some(Timestamp(since)),
-        handled: PushResult { at: Timestamp(0), commit: Some(commit(number)), ending, outcome: "deployed".to_owned() },
+        handled: PushResult {
+            at: Timestamp(0),
+            commit: Some(commit(number)),
+            status: ending,
+            summary: "deployed".to_owned(),
+        },
     }
 }
 
@@ -447,7 +458,8 @@ fn set_gitops(repo: &str, path: Option<&str>) -> Command {
 
 fn finish_poll(number: u32) -> Command {
     let outcome = "deployed".to_owned();
-    let handled = PushResult { at: Timestamp(0), commit: Some(commit(number)), ending: PushOutcome::Done, outcome };
+    let handled =
+        PushResult { at: Timestamp(0), commit: Some(commit(number)), status: PushOutcome::Done, summary: outcome };
     Command::Webhook(Box::new(WebhookUpdate::Finish { id: None, since: None, handled }))
 }
 

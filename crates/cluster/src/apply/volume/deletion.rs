@@ -1,4 +1,5 @@
-//! `orca volume rm`. The command only marks copies; their nodes delete them, and the leader then drops their entries.
+//! `orca volume rm`. The command only marks copies of the volume's data for deletion. Their nodes delete them, and the
+//! leader then drops their entries.
 
 use orca_model::command::Refusal;
 use orca_model::command::volume::{Deletion, VolumeRefusal};
@@ -6,9 +7,9 @@ use orca_model::event::EventKind;
 use orca_model::id::NodeId;
 use orca_model::volume::{Location, VolumeRecord, VolumeStatus};
 
-use crate::apply::Change;
+use crate::apply::StateChange;
 
-impl Change<'_> {
+impl StateChange<'_> {
     pub(super) fn delete_volume_copies(&mut self, deletion: Deletion) -> Result<(), Refusal> {
         let Deletion { volume, id, generation, current, copies } = deletion;
         let record = self.state.volumes.get(&volume).ok_or_else(|| VolumeRefusal::NoVolume(volume.clone()))?;

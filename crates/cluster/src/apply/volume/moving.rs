@@ -10,9 +10,9 @@ use orca_model::id::{NodeId, ServiceName};
 use orca_model::state::volume_move::{Destination, VolumeGroup, VolumeMove, VolumeMovePhase};
 use orca_model::volume::{RetainedCopy, RetainedReason, VolumeStatus};
 
-use crate::apply::Change;
+use crate::apply::StateChange;
 
-impl Change<'_> {
+impl StateChange<'_> {
     pub(super) fn begin_volume_move(
         &mut self,
         id: u64,
@@ -84,7 +84,7 @@ impl Change<'_> {
             return false;
         };
         let node = volume_move.to;
-        let since = self.wall();
+        let since = self.wall_time();
         for (volume, Destination { generation, location }) in volume_move.destinations.clone() {
             let Some(record) = self.state.volumes.get_mut(&volume) else { continue };
             if (record.node, &record.location) != (node, &location) {

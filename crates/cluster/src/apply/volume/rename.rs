@@ -12,9 +12,9 @@ use orca_model::state::State;
 use orca_model::volume::history::Rename;
 use orca_model::volume::{VolumeKind, VolumeRecord, VolumeStatus};
 
-use crate::apply::Change;
+use crate::apply::StateChange;
 
-impl Change<'_> {
+impl StateChange<'_> {
     pub(super) fn rename_volume(&mut self, volume: &VolumeName, to: &Label) -> Result<(), VolumeRefusal> {
         check_rename(self.state, volume, to)?;
         self.perform_rename(volume, to);
@@ -35,7 +35,7 @@ impl Change<'_> {
         let renamed = VolumeName { project: volume.project.clone(), volume: to.clone() };
         let mut record = self.state.volumes.remove(volume).expect("the rename was checked");
         let kind = std::mem::replace(&mut record.kind, VolumeKind::Named);
-        let rename = Rename { id: record.id, from: volume.volume.clone(), to: to.clone(), at: self.wall() };
+        let rename = Rename { id: record.id, from: volume.volume.clone(), to: to.clone(), at: self.wall_time() };
         self.state.volumes.insert(renamed.clone(), record);
         self.state.volume_history.record_rename(&volume.project, rename);
 

@@ -86,8 +86,9 @@ impl MoveFixture {
     }
 
     fn step(&mut self, step: Step) {
-        let adopt = Command::ApplyPlan { parent: self.state.generation, steps: vec![step], announcements: Vec::new() };
-        apply(&mut self.state, adopt).unwrap();
+        let command =
+            Command::ApplyPlan { parent: self.state.generation, steps: vec![step], announcements: Vec::new() };
+        apply(&mut self.state, command).unwrap();
     }
 
     fn stopped(&self) -> Vec<bool> {
@@ -156,7 +157,7 @@ fn delete(generation: u32, status: VolumeStatus) -> VolumeUpdate {
 }
 
 #[test]
-fn a_volume_in_use_is_removed_only_if_it_has_no_data_and_is_as_the_user_saw_it() {
+fn a_mounted_volume_is_deleted_only_if_its_data_is_missing_and_the_request_is_up_to_date() {
     let mut fixture = MoveFixture::new();
     fixture.update(VolumeUpdate::FinishMove { id: MOVE_ID }).unwrap();
     assert!(fixture.update(delete(2, VolumeStatus::Ready)).unwrap_err().to_string().contains("in use by shop/db"));

@@ -22,7 +22,7 @@ pub fn service_warnings(state: &State, put: &PutServices) -> Vec<String> {
     let mut all = Vec::new();
     for (label, spec) in &put.services {
         let name = ServiceName::new(put.project.clone(), label.clone());
-        all.extend(of_service(spec, settings).into_iter().map(|text| format!("{name}: {text}")));
+        all.extend(spec_warnings(spec, settings).into_iter().map(|text| format!("{name}: {text}")));
     }
     all
 }
@@ -55,7 +55,7 @@ pub fn settings_warnings(settings: &Settings) -> Vec<String> {
     if let Some(backup) = &settings.backup {
         let is_unused = backup.region.is_some() && backup.repository.is_directory();
         warnings.add_if_ignored(is_unused, "[backup] region", "the repository is a directory");
-        backup.schedule.iter().chain(&backup.drill).for_each(|schedule| warnings.schedule(schedule));
+        backup.schedule.iter().chain(&backup.drill).for_each(|schedule| warnings.check_schedule(schedule));
     }
 
     let has_no_events = settings.notify.iter().any(|notify| notify.events.is_empty());
@@ -67,17 +67,17 @@ pub fn settings_warnings(settings: &Settings) -> Vec<String> {
     warnings.0.into_iter().map(|text| format!("cluster.toml: {text}")).collect()
 }
 
-fn of_service(spec: &Service, settings: &Settings) -> Vec<String> {
+fn spec_warnings(spec: &Service, settings: &Settings) -> Vec<String> {
     let mut warnings = Warnings::default();
-    spec.schedules.iter().for_each(|schedule| warnings.schedule(&schedule.cron));
-    warnings.rollout(spec);
-    warnings.probes(spec);
-    warnings.edge(spec);
-    warnings.api_routes(spec, settings);
-    warnings.volumes(spec, settings);
+    spec.schedules.iter().for_each(|schedule| warnings.check_schedule(&schedule.cron));
+    warnings.check_rollout(spec);
+    warnings.check_probes(spec);
+    warnings.check_edge(spec);
+    warnings.check_api_routes(spec, settings);
+    warnings.check_volumes(spec, settings);
     match &spec.source {
-        Source::Image(image) => warnings.container(spec, image),
-        Source::Module(_) => warnings.module(spec, settings),
+        Source::Image(image) => warnings.check_container(spec, image),
+        Source::Module(_) => warnings.check_module(spec, settings),
     }
 
     let is_pinned = spec.placement.node.is_some() && spec.placement.spread.is_some();
@@ -90,11 +90,11 @@ impl Warnings {
         self.0.extend(is_ignored.then(|| format!("`{key}` has no effect: {reason}")));
     }
 
-    fn schedule(&mut self, schedule: &str) {
+    fn check_schedule(&mut self, schedule: &str) {
         self.0.extend(cron::warnings(schedule).into_iter().map(|text| format!("in schedule `{schedule}`, {text}")));
     }
 
-    fn api_routes(&mut self, spec: &Service, settings: &Settings) {
+    fn check_api_routes(&mut self, spec: &Service, settings: &Settings) {
         for route in &spec.routes {
             let is_api_host = matches!(&route.host, Host::Exact(name) if Some(name) == settings.domain.as_ref());
             if is_api_host && is_api_path(route.path.as_bytes()) {
@@ -106,7 +106,7 @@ impl Warnings {
         }
     }
 
-    fn rollout(&mut self, spec: &Service) {
+    fn check_rollout(&mut self, spec: &Service) {
         let deploy = &spec.deploy;
         if matches!(deploy.strategy, Strategy::BlueGreen | Strategy::Recreate) {
             let reason = "only the strategies \"rolling\" and \"canary\" replace replicas in steps";
@@ -128,7 +128,7 @@ impl Warnings {
         }
     }
 
-    fn probes(&mut self, spec: &Service) {
+    fn check_probes(&mut self, spec: &Service) {
         let is_set = spec.liveness.as_ref().is_some_and(|probe| probe.success_threshold != Probe::SUCCESS_THRESHOLD);
         self.add_if_ignored(is_set, "liveness.success_threshold", "one success resets the count of failures");
         let earliest = spec.readiness.as_ref().map_or(Duration::ZERO, |probe| {
@@ -144,7 +144,7 @@ impl Warnings {
         }
     }
 
-    fn edge(&mut self, spec: &Service) {
+    fn check_edge(&mut self, spec: &Service) {
         let edge = &spec.edge;
         let is_single = edge.sticky != Sticky::Off && spec.writes_named_volume();
         self.add_if_ignored(is_single, "sticky", "a service with a writable named volume has only one replica");
@@ -180,7 +180,7 @@ impl Warnings {
         }
     }
 
-    fn volumes(&mut self, spec: &Service, settings: &Settings) {
+    fn check_volumes(&mut self, spec: &Service, settings: &Settings) {
         if settings.backup.is_none() {
             let reason = "cluster.toml has no [backup] table";
             self.add_if_ignored(spec.backup.is_some(), "[service.backup]", reason);
@@ -195,7 +195,7 @@ impl Warnings {
         }
     }
 
-    fn container(&mut self, spec: &Service, image: &str) {
+    fn check_container(&mut self, spec: &Service, image: &str) {
         let options = &spec.container;
         let has_secrets = spec.env.values().any(|value| value.secrets().next().is_some());
         let is_unused = spec.secrets_as == SecretsAs::Files && !has_secrets;
@@ -222,7 +222,7 @@ impl Warnings {
         }
     }
 
-    fn module(&mut self, spec: &Service, settings: &Settings) {
+    fn check_module(&mut self, spec: &Service, settings: &Settings) {
         if spec.resources.cpu.is_some() {
             self.0.push("`resources.cpu` does not limit a module; it only reserves capacity on the node".to_owned());
         }

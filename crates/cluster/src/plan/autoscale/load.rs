@@ -41,9 +41,9 @@ const SCALE: u64 = 1_000;
 pub(super) struct Demand {
     pub load: ReplicaLoad,
     /// The count for the measured load. It exceeds the current count only if the load exceeds the tolerance.
-    pub at_least: u32,
+    pub replicas_min: u32,
     /// The count if the unmeasured proxies or replicas are busy too.
-    pub at_most: u32,
+    pub replicas_max: u32,
 }
 
 /// A service's request counter on each reachable proxy.
@@ -64,7 +64,7 @@ pub(super) struct CpuHistory {
     /// The replicas that have warmed up, each with its restart count at that time.
     warm: BTreeMap<ReplicaId, u32>,
     /// The last totals that were measured without saturation, oldest first.
-    unsaturated: VecDeque<u64>,
+    unsaturated_totals: VecDeque<u64>,
 }
 
 /// The CPU use of a service's serving replicas.
@@ -87,20 +87,20 @@ impl Demand {
         let is_tolerated = total <= per_replica * u64::from(current) * (100 + TOLERANCE_PERCENT) / 100;
         let needed = if is_tolerated { needed.min(current) } else { needed };
         let value = (total / u64::from(measured.max(1))).saturating_add(SCALE / 2) / SCALE;
-        Demand { load: ReplicaLoad { metric, value, target }, at_least: needed, at_most: needed }
+        Demand { load: ReplicaLoad { metric, value, target }, replicas_min: needed, replicas_max: needed }
     }
 
     /// The count nearest to the current one that the measurement allows.
     pub fn needed(&self, current: u32) -> u32 {
-        current.min(self.at_most).max(self.at_least)
+        current.min(self.replicas_max).max(self.replicas_min)
     }
 }
 
 impl RequestCounts {
     pub fn of(view: View<'_>, name: &ServiceName) -> RequestCounts {
         let reachable = view.inventory.all().filter(|(node, _)| !view.inventory.is_unreachable(*node, view.now));
-        let counts = reachable.map(|(node, observed)| {
-            let traffic = &observed.traffic;
+        let counts = reachable.map(|(node, node_report)| {
+            let traffic = &node_report.traffic;
             // A node reports a changed counter within the interval, so an older report still holds for that time.
             let at = traffic.at.max(view.now - REPORT_INTERVAL);
             (node, RequestCount { started: traffic.started, at, requests: traffic.total(name).requests })
@@ -115,7 +115,7 @@ impl RequestCounts {
         let rates: Vec<Option<u64>> = proxies.map(|(id, _)| self.rate_since(earlier, id)).collect();
         let total = rates.iter().flatten().fold(0_u64, |total, rate| total.saturating_add(*rate));
         let demand = Demand::new(ScalingMetric::Requests, total, current, target, current);
-        if rates.contains(&None) { Demand { at_most: u32::MAX, ..demand } } else { demand }
+        if rates.contains(&None) { Demand { replicas_max: u32::MAX, ..demand } } else { demand }
     }
 
     /// One proxy's rate in thousandths of a request per second. `None` if it has restarted or a count is missing.
@@ -165,21 +165,22 @@ impl CpuHistory {
 
     fn demand(&mut self, usage: CpuUse, target: u32, current: u32) -> Demand {
         let demand = Demand::new(ScalingMetric::Cpu, usage.total, usage.measured, target, current);
-        let mut at_least = demand.at_least;
+        let mut replicas_min = demand.replicas_min;
         if usage.is_limited && demand.load.value >= SATURATED_PERCENT.max(u64::from(target) + SATURATED_MARGIN) {
             // The baseline stays the same during saturation, so the estimate does not grow while new replicas start.
-            let baseline = self.unsaturated.iter().copied().min().unwrap_or(0);
+            let baseline = self.unsaturated_totals.iter().copied().min().unwrap_or(0);
             let estimated_total = baseline.saturating_mul(STEP_FACTOR);
-            let estimate = Demand::new(ScalingMetric::Cpu, estimated_total, usage.measured, target, current).at_least;
-            at_least = at_least.max(estimate).max(2 * usage.measured.min(current));
+            let estimate =
+                Demand::new(ScalingMetric::Cpu, estimated_total, usage.measured, target, current).replicas_min;
+            replicas_min = replicas_min.max(estimate).max(2 * usage.measured.min(current));
         } else {
-            self.unsaturated.push_back(usage.total);
-            if self.unsaturated.len() > BASELINE_MEASUREMENTS {
-                self.unsaturated.pop_front();
+            self.unsaturated_totals.push_back(usage.total);
+            if self.unsaturated_totals.len() > BASELINE_MEASUREMENTS {
+                self.unsaturated_totals.pop_front();
             }
         }
 
-        Demand { at_least, at_most: at_least.saturating_add(usage.uncertain), ..demand }
+        Demand { replicas_min, replicas_max: replicas_min.saturating_add(usage.uncertain), ..demand }
     }
 }
 
@@ -211,7 +212,7 @@ mod tests {
 
     #[test]
     fn an_incomplete_measurement_adds_replicas_but_removes_none() {
-        let counts = [0, 900].map(|rate| Demand { at_most: u32::MAX, ..request_demand(rate) }.needed(4));
+        let counts = [0, 900].map(|rate| Demand { replicas_max: u32::MAX, ..request_demand(rate) }.needed(4));
         assert_eq!(counts, [4, 9]);
     }
 
@@ -238,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn saturation_beyond_the_estimate_or_without_one_doubles_the_count() {
+    fn saturation_doubles_the_count_if_the_load_estimate_is_missing_or_too_low() {
         assert_eq!(cpu_counts(80, 1, &[(1, 80), (1, 100), (10, 100), (10, 100)]), [1, 10, 20, 20]);
         assert_eq!(cpu_counts(80, 2, &[(2, 100), (4, 100)]), [4, 8]);
     }

@@ -38,7 +38,7 @@ pub fn plan(state: &State, name: &ServiceName, node: Option<NodeId>) -> Result<R
     }
     volumes.retain(|volume| volume_node(state, volume).is_some());
     if volumes.is_empty() {
-        return Err(BackupBlocker::NoHome(name.clone()));
+        return Err(BackupBlocker::NeverPlaced(name.clone()));
     }
 
     let pinned = deployed.spec().placement.node.as_ref().map(ToString::to_string);
@@ -64,7 +64,7 @@ pub fn plan(state: &State, name: &ServiceName, node: Option<NodeId>) -> Result<R
     let group = state.volume_group(&volumes);
     let shared = group.volumes.into_iter().find(|volume| stays_on_other_node(state, volume, &volumes, node));
     if let Some(volume) = shared.filter(|_| volumes.iter().any(|volume| is_on_other_node(state, volume, node))) {
-        return Err(BackupBlocker::Shared(volume));
+        return Err(BackupBlocker::SharedVolume(volume));
     }
 
     let required = volumes.iter().filter(|volume| lacks_data_on(state, volume, node)).cloned().collect();
@@ -95,7 +95,7 @@ impl Restore {
             let Some(deployed) = state.services.get(&name) else { continue };
             // A rollout that waits for a volume cannot finish before the restore.
             if deployed.rollout.is_some() && self.required.is_empty() {
-                return Err(BackupBlocker::Busy(name));
+                return Err(BackupBlocker::RolloutInProgress(name));
             }
             if !deployed.stopped && deployed.removal.is_none() {
                 stops.push(name);
@@ -257,9 +257,9 @@ volume = [{ name = "data", path = "/data", read_only = true }, { name = "out", p
             volume: volume(name),
             at: Timestamp(at),
             bytes: 1,
-            added: 1,
-            resized: Vec::new(),
-            copied: CopyConsistency::Frozen,
+            added_bytes: 1,
+            resized_files: Vec::new(),
+            consistency: CopyConsistency::Frozen,
             reason: None,
             origin: None,
         }
@@ -282,7 +282,7 @@ volume = [{ name = "data", path = "/data", read_only = true }, { name = "out", p
     fn a_forced_restore_does_not_separate_the_volumes_of_another_service() {
         let mut state = two_nodes();
         assert_eq!(plan(&state, &db(), None).unwrap().required, BTreeSet::new());
-        assert_eq!(plan(&state, &db(), Some(NodeId(2))), Err(BackupBlocker::Shared(volume("out"))));
+        assert_eq!(plan(&state, &db(), Some(NodeId(2))), Err(BackupBlocker::SharedVolume(volume("out"))));
         state.volumes.get_mut(&volume("out")).unwrap().status = VolumeStatus::Lost;
         let restore = plan(&state, &db(), Some(NodeId(2))).unwrap();
         assert_eq!((restore.node, restore.required), (NodeId(2), BTreeSet::from([volume("data")])));

@@ -25,14 +25,14 @@ const CONCURRENT_CHECKS: usize = 8;
 #[derive(Debug, Default)]
 pub struct Reachability {
     checks: BTreeMap<String, Check>,
-    dead: BTreeSet<NodeId>,
+    dead_nodes: BTreeSet<NodeId>,
 }
 
 #[derive(Debug)]
 struct Check {
-    since: Timestamp,
+    failing_since: Timestamp,
     /// `None` while the check is running.
-    next: Option<Timestamp>,
+    next_at: Option<Timestamp>,
     passed: bool,
     /// When to order once more if the check still passes.
     second_order: Option<Timestamp>,
@@ -45,33 +45,33 @@ impl Reachability {
         let hosts: BTreeSet<&String> = failing_hosts(state).filter(|host| needed_hosts.contains(*host)).collect();
         self.checks.retain(|host, _| hosts.contains(host));
         for host in hosts {
-            let check = Check { since: now, next: Some(now + INTERVAL), passed: false, second_order: None };
+            let check = Check { failing_since: now, next_at: Some(now + INTERVAL), passed: false, second_order: None };
             self.checks.entry(host.clone()).or_insert(check);
         }
 
-        let has_returned = self.dead.iter().any(|id| state.nodes.get(id).is_some_and(|node| !node.dead));
-        self.dead = state.nodes.iter().filter(|(_, node)| node.dead).map(|(id, _)| *id).collect();
+        let has_returned = self.dead_nodes.iter().any(|id| state.nodes.get(id).is_some_and(|node| !node.dead));
+        self.dead_nodes = state.nodes.iter().filter(|(_, node)| node.dead).map(|(id, _)| *id).collect();
         self.checks.keys().filter(|host| has_returned && is_in_backoff(state, host)).cloned().collect()
     }
 
     /// The next host to check now.
     pub fn poll_check(&mut self, now: Timestamp) -> Option<String> {
         let due = self.poll_timeout().filter(|at| *at <= now)?;
-        let (host, check) = self.checks.iter_mut().find(|(_, check)| check.next == Some(due))?;
-        check.next = None;
+        let (host, check) = self.checks.iter_mut().find(|(_, check)| check.next_at == Some(due))?;
+        check.next_at = None;
         Some(host.clone())
     }
 
     pub fn poll_timeout(&self) -> Option<Timestamp> {
-        let running = self.checks.values().filter(|check| check.next.is_none()).count();
-        self.checks.values().filter_map(|check| check.next).min().filter(|_| running < CONCURRENT_CHECKS)
+        let running = self.checks.values().filter(|check| check.next_at.is_none()).count();
+        self.checks.values().filter_map(|check| check.next_at).min().filter(|_| running < CONCURRENT_CHECKS)
     }
 
     /// Records the result of a check, and returns whether to order now. A check that begins to pass starts at most
     /// two orders, because a firewall may block the CA and not this node.
     pub fn handle_result(&mut self, state: &State, host: &str, passed: bool, now: Timestamp) -> bool {
         let Some(check) = self.checks.get_mut(host) else { return false };
-        check.next = Some(now + if now.since(check.since) < SLOW_AFTER { INTERVAL } else { SLOW_INTERVAL });
+        check.next_at = Some(now + if now.since(check.failing_since) < SLOW_AFTER { INTERVAL } else { SLOW_INTERVAL });
         // An order in progress may have been validated before the host became reachable.
         if !is_in_backoff(state, host) {
             return false;

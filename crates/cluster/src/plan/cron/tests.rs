@@ -80,10 +80,10 @@ impl TestCluster {
             if_generation: None,
             settings: None,
             cancels_removal: true,
-            addresses: false,
+            allocates_addresses: false,
             images: BTreeMap::new(),
-            built: BTreeMap::new(),
-            resolved: BTreeMap::new(),
+            built_images: BTreeMap::new(),
+            resolved_images: BTreeMap::new(),
         }));
     }
 
@@ -137,7 +137,7 @@ impl TestCluster {
         let state = &self.state;
         let inventory = &self.inventory;
         let recent = &BTreeMap::new();
-        read(View { state, inventory, sent: &sent, recent, now: self.now })
+        read(View { state, inventory, sent_versions: &sent, recent_traffic: recent, now: self.now })
     }
 
     /// Runs the planner, applies its steps, and returns a summary of those that concern schedules.
@@ -170,8 +170,8 @@ impl TestCluster {
         self
     }
 
-    fn set_wall_clock(&mut self, wall: Timestamp) -> &mut TestCluster {
-        self.inventory.record_clock(wall, self.now);
+    fn set_wall_clock(&mut self, wall_time: Timestamp) -> &mut TestCluster {
+        self.inventory.record_clock(wall_time, self.now);
         self
     }
 
@@ -334,7 +334,7 @@ fn an_active_run_counts_as_a_request_in_flight() {
 }
 
 #[test]
-fn a_schedule_counts_from_its_activation() {
+fn the_first_run_is_due_after_the_schedule_was_deployed_or_started() {
     let mut cluster = TestCluster::new();
     cluster.at(minute(15)).deploy("*/20 * * * *");
     assert_eq!(cluster.decide(), [r#"schedules {"*/20 * * * *": Some(1200.000s)}"#]);
@@ -417,7 +417,7 @@ fn a_clock_that_is_set_back_a_little_runs_nothing_twice() {
     cluster.at(minute(11)).set_wall_clock(minute(5)).report_all(Phase::Ready, &[]);
     assert_eq!(cluster.decide(), [""; 0], "the run at minute 20 is not far away");
 
-    for (cron, due, wall, next) in [
+    for (cron, due, wall_time, next) in [
         ("0 3 * * *", 27 * 60, 2 * 60 + 50, None),
         ("0 3 * * *", 51 * 60, 2 * 60 + 50, Some(3 * 60)),
         ("0 3 * * *", 27 * 60, 3 * 60 + 10, None),
@@ -427,6 +427,6 @@ fn a_clock_that_is_set_back_a_little_runs_nothing_twice() {
         ("0 * * * *", 600, 481, None),
     ] {
         let record = ScheduleRecord { next: Some(minute(due)), ..ScheduleRecord::default() };
-        assert_eq!(due_after_clock_reset(cron, &record, minute(wall)), next.map(minute), "{cron} {wall}");
+        assert_eq!(due_after_clock_reset(cron, &record, minute(wall_time)), next.map(minute), "{cron} {wall_time}");
     }
 }

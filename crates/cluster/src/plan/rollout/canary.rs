@@ -1,4 +1,7 @@
 //! Holds a canary at its share of the requests until it is promoted, manually or by its success rate, or aborted.
+//!
+//! The *settled* revision is the last one whose rollout succeeded. A *template* is the revision from which
+//! containers are created; later revisions that need no new containers share it.
 
 use orca_model::command::step::Step;
 use orca_model::id::Revision;
@@ -52,9 +55,10 @@ impl<'a> RolloutPass<'a> {
         let service = self.name.clone();
         let canary_template = self.deployed.template();
         let settled = self.settled_template();
+        // The trial holds the start of the measurement, and both revisions' counters at that time.
         let Some(trial) = &rollout.trial else {
             let trial = Trial {
-                since: self.view.counted_at(),
+                since: self.view.counters_read_at(),
                 canary_counters: self.view.baseline_of_template(self.name, canary_template),
                 settled: self.view.baseline_of_template(self.name, settled),
             };

@@ -47,9 +47,9 @@ impl<'a> RolloutPass<'a> {
     /// Maintains the replicas of the settled revision. It keeps its own count, so that a rollback needs no new
     /// replicas.
     pub(super) fn maintain_settled_replicas(&mut self, canary_weight: Option<u8>, capacity: &mut Capacity<'a>) {
-        let is_aborted = self.next.steps.iter().any(|step| matches!(step, Step::AbortRollout { .. }));
+        let is_aborted = self.plan.steps.iter().any(|step| matches!(step, Step::AbortRollout { .. }));
         let is_scaled_from_zero =
-            canary_weight.is_none() && self.deployed.rollout.as_ref().is_some_and(|rollout| rollout.from_zero);
+            canary_weight.is_none() && self.deployed.rollout.as_ref().is_some_and(|rollout| rollout.had_no_replicas);
         let Some(settled) = self.replaceable_settled().filter(|_| !is_aborted && !is_scaled_from_zero) else { return };
 
         let (retained, obsolete) = self.partition_outdated(settled);
@@ -66,7 +66,7 @@ impl<'a> RolloutPass<'a> {
         if self.is_stop_first() && !(obsolete.is_empty() && self.terminating.is_empty()) {
             // The old replicas must stop before their successors start, so drain them only if those can be placed.
             if can_start && capacity.clone().place_old(self.name, &settled.spec).is_ok() {
-                self.next.steps.extend(obsolete.iter().map(|replica| Step::Drain { replica: replica.id }));
+                self.plan.steps.extend(obsolete.iter().map(|replica| Step::Drain { replica: replica.id }));
             }
             return;
         }
@@ -149,7 +149,7 @@ impl<'a> RolloutPass<'a> {
     /// The ready replicas of all revisions that this plan does not drain.
     fn remaining_ready(&self) -> usize {
         let ready = self.updated.iter().chain(&self.outdated).filter(|replica| replica.is_ready());
-        ready.filter(|replica| !self.next.steps.contains(&Step::Drain { replica: replica.id })).count()
+        ready.filter(|replica| !self.plan.steps.contains(&Step::Drain { replica: replica.id })).count()
     }
 
     /// The replicas that this percentage of the requests needs.

@@ -16,9 +16,9 @@ const NEW_FAILURES_PERCENT_MIN: u64 = 90;
 /// The previous revision counts as working if it served most of its requests.
 const OLD_FAILURES_PERCENT_MAX: u64 = 50;
 
-/// The requests of the new revision and of the last successful one.
+/// The requests of the new revision and of the last successful ("settled") one.
 #[derive(Debug, Clone, Copy, Default)]
-pub(super) struct Comparison {
+pub(super) struct ErrorComparison {
     pub new: RequestCounts,
     pub old: RequestCounts,
 }
@@ -31,15 +31,15 @@ pub(super) enum ErrorVerdict {
     Failing,
 }
 
-impl Comparison {
+impl ErrorComparison {
     pub fn measure(
         view: View<'_>,
         name: &ServiceName,
         deployed: &DeployedService,
         rollout: &Rollout,
         verification: &Verification,
-    ) -> Comparison {
-        let Some(settled) = deployed.settled_record() else { return Comparison::default() };
+    ) -> ErrorComparison {
+        let Some(settled) = deployed.settled_record() else { return ErrorComparison::default() };
         let new =
             view.template_traffic_since(name, deployed.template(), &verification.new_traffic, verification.started);
         let old = view.template_traffic_since(name, settled.template, &verification.old_traffic, verification.started);
@@ -61,7 +61,7 @@ impl Comparison {
             }
         }
 
-        Comparison { new: counts(&new.counters), old }
+        ErrorComparison { new: counts(&new.counters), old }
     }
 
     pub fn verdict(self) -> ErrorVerdict {
@@ -114,7 +114,7 @@ mod tests {
             ((100, 100), (50, 100), ErrorVerdict::Acceptable),
             ((100, 100), (0, 0), ErrorVerdict::Acceptable),
         ] {
-            let comparison = Comparison { new: request_counts(new), old: request_counts(old) };
+            let comparison = ErrorComparison { new: request_counts(new), old: request_counts(old) };
             assert_eq!(comparison.verdict(), expected, "{comparison:?}");
         }
     }

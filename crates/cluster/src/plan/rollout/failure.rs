@@ -1,5 +1,8 @@
 //! Decides when a rollout has failed: a new replica does not become ready, or the rollout has been blocked for too
 //! long.
+//!
+//! The *settled* revision is the last one whose rollout succeeded. A *template* is the revision from which
+//! containers are created; later revisions that need no new containers share it.
 
 use std::time::Duration;
 
@@ -79,7 +82,7 @@ impl RolloutPass<'_> {
     /// dependency does not become ready.
     pub(super) fn stall_failure(&self, rollout: &Rollout) -> Option<RolloutFailure> {
         let deploy = &self.spec.deploy;
-        let moves_replicas = self.next.steps.iter().any(Step::moves_replicas);
+        let moves_replicas = self.plan.steps.iter().any(Step::moves_replicas);
         let now = self.view.now;
         let release = self.deployed.attempts.latest_release_attempt(self.deployed.template());
         let released = release.and_then(|attempt| Some(attempt.ended.as_ref()?.at));
@@ -93,7 +96,7 @@ impl RolloutPass<'_> {
             return None;
         }
 
-        self.next.waiting.iter().find_map(|waiting| match waiting {
+        self.plan.waiting.iter().find_map(|waiting| match waiting {
             WaitReason::ForCapacity { .. } if stalled_for >= deploy.ready_timeout + deploy.drain_timeout => {
                 let refused = Capacity::new(self.view).place(self.name, self.spec).err();
                 Some(self.describe_failure(FailureCause::NoCapacity { refused: refused.as_ref() }))
@@ -113,7 +116,7 @@ impl RolloutPass<'_> {
         let Some(other) = state.services.get(&name) else { return false };
 
         if other.spec().job.is_some() {
-            return other.rollout.is_some() || attempts::is_busy(other);
+            return other.rollout.is_some() || attempts::has_unfinished_run(other);
         }
 
         let timeout = other.spec().deploy.ready_timeout;

@@ -33,7 +33,7 @@ impl<'a> RolloutPass<'a> {
             self.updated.iter().any(|new| new.could_start() && new.placement.shares_gpu_with(old.placement))
         });
         let released: Vec<PlacedReplica<'a>> = released.collect();
-        self.next.steps.extend(released.iter().map(|old| Step::Drain { replica: old.id }));
+        self.plan.steps.extend(released.iter().map(|old| Step::Drain { replica: old.id }));
         self.terminating.extend(released);
     }
 
@@ -44,7 +44,7 @@ impl<'a> RolloutPass<'a> {
             return;
         }
 
-        let Some(WaitReason::ForCapacity { refused }) = self.next.waiting.last() else { return };
+        let Some(WaitReason::ForCapacity { refused }) = self.plan.waiting.last() else { return };
         let mut outdated = self.outdated.clone();
         outdated.sort_by_key(|replica| (replica.is_ready(), replica.id));
         let after_terminating = self.place_successor(&self.terminating, refused, capacity);
@@ -53,13 +53,13 @@ impl<'a> RolloutPass<'a> {
         else {
             // The placement may succeed once the terminating replicas have released their GPUs.
             if self.terminating.iter().any(|replica| !replica.placement.gpus.is_empty()) {
-                self.next.waiting.pop();
+                self.plan.waiting.pop();
             }
             return;
         };
         // The rollout can continue, so the lack of capacity is not reported.
-        self.next.waiting.pop();
-        let moves_replicas = self.next.steps.iter().any(Step::moves_replicas);
+        self.plan.waiting.pop();
+        let moves_replicas = self.plan.steps.iter().any(Step::moves_replicas);
         let is_steady = self.terminating.is_empty() && self.updated.iter().all(PlacedReplica::is_ready);
         if !moves_replicas && (replaces_terminating || is_steady) {
             capacity.repeat_reservation(&simulated, node, self.name, self.spec);

@@ -17,7 +17,7 @@ impl<'a> RolloutPass<'a> {
         let state = self.view.state;
         let Some(moves) = state.moves.get(self.name) else { return };
 
-        let mut is_busy = !self.terminating.is_empty() || !self.next.steps.is_empty();
+        let mut is_busy = !self.terminating.is_empty() || !self.plan.steps.is_empty();
         // At most one move is starting, and all pending ones come after it.
         for planned_move in moves.iter().filter(|planned_move| planned_move.is_open()) {
             match (self.check_movable(planned_move), &planned_move.phase) {

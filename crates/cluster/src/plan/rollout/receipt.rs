@@ -13,16 +13,16 @@ impl RolloutPass<'_> {
     pub(super) fn needs_baseline(&self, rollout: &Rollout) -> bool {
         let Some(baseline) = &rollout.baseline else { return true };
         baseline.at < rollout.started
-            && self.view.inventory.all().all(|(_, observed)| observed.traffic.at >= rollout.started)
+            && self.view.inventory.all().all(|(_, node_report)| node_report.traffic.at >= rollout.started)
             && self.terminating.is_empty()
             && !self.updated.iter().any(|replica| replica.placement.since >= rollout.started && replica.is_ready())
             && self.view.proxy_counters(self.name) != baseline.proxy_counters
     }
 
     pub(super) fn record_baseline(&mut self) {
-        let at = self.view.counted_at();
+        let at = self.view.counters_read_at();
         let proxy_counters = self.view.proxy_counters(self.name);
-        let before = self.view.recent.get(self.name).cloned().unwrap_or_default();
+        let before = self.view.recent_traffic.get(self.name).cloned().unwrap_or_default();
         self.step(Step::StartRollout { service: self.name.clone(), baseline: Baseline { at, proxy_counters, before } });
     }
 
@@ -37,11 +37,11 @@ impl RolloutPass<'_> {
     }
 
     pub(super) fn receipt(&self, rollout: &Rollout, outcome: Outcome, failure: Option<RolloutFailure>) -> Receipt {
-        let counted_at = self.view.counted_at();
+        let counters_read_at = self.view.counters_read_at();
         let (before, during): (Window, Window) = match &rollout.baseline {
             Some(baseline) => {
-                let counted = self.view.counted_since(self.name, &baseline.proxy_counters, baseline.at);
-                (baseline.before.clone(), Window::between(baseline.at, counted_at, &counted))
+                let counted = self.view.traffic_since(self.name, &baseline.proxy_counters, baseline.at);
+                (baseline.before.clone(), Window::between(baseline.at, counters_read_at, &counted))
             }
             None => Default::default(),
         };
@@ -54,10 +54,10 @@ impl RolloutPass<'_> {
             ended: self.view.now,
             replaced: rollout.replaced,
             before,
-            during: Window { cut: during.cut.saturating_add(rollout.cut), ..during },
+            during: Window { interrupted: during.interrupted.saturating_add(rollout.interrupted), ..during },
             after: None,
             failure,
-            gap_ms: self.gap_ms(rollout, outcome),
+            downtime_ms: self.downtime_ms(rollout, outcome),
             was_ready: outcome != Outcome::Done && rollout.verification.is_some(),
             proxy_counters: self.view.proxy_counters(self.name),
         }
@@ -65,7 +65,7 @@ impl RolloutPass<'_> {
 
     /// The time from the removal of the old replicas until the new ones served, if the new ones had to wait for the
     /// old.
-    fn gap_ms(&self, rollout: &Rollout, outcome: Outcome) -> Option<u64> {
+    fn downtime_ms(&self, rollout: &Rollout, outcome: Outcome) -> Option<u64> {
         let downtime_start = rollout.downtime_start.filter(|_| outcome == Outcome::Done)?;
         let verified_from = rollout.verification.as_ref().map(|verification| verification.started);
         let served_at = verified_from.filter(|started| *started >= downtime_start).unwrap_or(self.view.now);
@@ -77,10 +77,10 @@ impl RolloutPass<'_> {
     pub(super) fn complete_receipts(&mut self) {
         let Some(receipt) = self.deployed.receipts.back() else { return };
         let due = receipt.during.to + AFTER_WINDOW;
-        let counted_at = self.view.counted_at();
-        if receipt.after.is_none() && (counted_at >= due || self.deployed.rollout.is_some()) {
-            let counted = self.view.counted_since(self.name, &receipt.proxy_counters, receipt.during.to);
-            let after = Window::between(receipt.during.to, counted_at, &counted);
+        let counters_read_at = self.view.counters_read_at();
+        if receipt.after.is_none() && (counters_read_at >= due || self.deployed.rollout.is_some()) {
+            let counted = self.view.traffic_since(self.name, &receipt.proxy_counters, receipt.during.to);
+            let after = Window::between(receipt.during.to, counters_read_at, &counted);
             self.step(Step::Complete { service: self.name.clone(), revision: receipt.revision, after });
         }
     }

@@ -1,4 +1,6 @@
 //! Places new replicas and retires old or surplus ones, within the limits on surge and unavailability.
+//!
+//! A *prepared* replica has a container that is created but not started yet.
 
 use std::cmp::Reverse;
 
@@ -28,7 +30,7 @@ impl<'a> RolloutPass<'a> {
             return;
         }
 
-        let draining = self.next.steps.iter().filter(|step| matches!(step, Step::Drain { .. })).count();
+        let draining = self.plan.steps.iter().filter(|step| matches!(step, Step::Drain { .. })).count();
         let serving = self.updated.len() + self.outdated.len() - draining.min(self.outdated.len());
         let missing = desired - self.updated.len();
 

@@ -4,6 +4,9 @@
 //! The period starts once per rollout, when the new replicas that have started are all ready. They receive requests,
 //! and the old replicas are kept until it has passed, so a rollback needs no new container. A crash or a failing probe
 //! rolls back. An interruption that the revision did not cause, such as the loss of a node, restarts the period.
+//!
+//! The *settled* revision is the last one whose rollout succeeded. A *template* is the revision from which
+//! containers are created; later revisions that need no new containers share it.
 
 use std::time::Duration;
 
@@ -17,7 +20,7 @@ use orca_model::state::{DeployedService, Direction, Rollout, RolloutFailure};
 use orca_model::time::Timestamp;
 use orca_model::version::ClusterVersion;
 
-use super::error_rate::{Comparison, ErrorVerdict};
+use super::error_rate::{ErrorComparison, ErrorVerdict};
 use super::{PlacedReplica, RolloutPass};
 use crate::plan::cause::FailureCause;
 
@@ -166,8 +169,8 @@ impl<'a> RolloutPass<'a> {
         (comparison.verdict() == ErrorVerdict::Failing).then(|| self.describe_failure(cause))
     }
 
-    fn compare_errors(&self, rollout: &Rollout, verification: &Verification) -> Comparison {
-        Comparison::measure(self.view, self.name, self.deployed, rollout, verification)
+    fn compare_errors(&self, rollout: &Rollout, verification: &Verification) -> ErrorComparison {
+        ErrorComparison::measure(self.view, self.name, self.deployed, rollout, verification)
     }
 
     fn monitored(&self, verification: &Verification) -> Vec<PlacedReplica<'a>> {

@@ -49,7 +49,7 @@ impl RolloutPass<'_> {
     pub(super) fn wait_for_removed_writers(&mut self) {
         if self.deployed.desired_replicas() > 0 {
             let waiting = self.removed_writers.iter().map(|(replica, _)| WaitReason::ForStop { replica: *replica });
-            self.next.waiting.extend(waiting);
+            self.plan.waiting.extend(waiting);
         }
     }
 

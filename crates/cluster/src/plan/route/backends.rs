@@ -1,11 +1,14 @@
 //! Builds one service's entry in the routing tables: its backends, their weights, and its proxy settings.
+//!
+//! The *settled* revision is the last one whose rollout succeeded. A *template* is the revision from which
+//! containers are created; later revisions that need no new containers share it.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use orca_model::id::{NodeId, Revision, ServiceName};
 use orca_model::network;
-use orca_model::route::{Backend, BackendLocation, Endpoint, NoBackendReason, Rewrite, Upstream};
+use orca_model::route::{Backend, BackendLocation, Endpoint, NoBackendReason, RevisionOverrides, Upstream};
 use orca_model::spec::{Service, Strategy};
 use orca_model::state::{DeployedService, Direction, Placement, PlacementState, Rollout, State};
 use orca_model::version::ClusterVersion;
@@ -48,7 +51,14 @@ pub(super) fn upstream(view: View<'_>, name: &ServiceName, deployed: &DeployedSe
         let protocol =
             deployed.revision_for_template(revision).map_or(spec.edge.protocol, |record| record.spec.edge.protocol);
         let routed = address.filter(|address| is_routed(view.state, placement, *address));
-        let backend = Backend { replica, revision, reach: BackendLocation::Remote(node), routed, weight: 1, protocol };
+        let backend = Backend {
+            replica,
+            revision,
+            location: BackendLocation::Remote(node),
+            overlay_address: routed,
+            weight: 1,
+            protocol,
+        };
         if placement.revision == template { new.push(backend) } else { old.push(backend) }
     }
 
@@ -62,7 +72,7 @@ pub(super) fn upstream(view: View<'_>, name: &ServiceName, deployed: &DeployedSe
     let is_abandoned = deployed.settled.is_none() && deployed.rollout.is_none();
     let stops_before_replacement = deployed.rollout.as_ref().is_some_and(|rollout| rollout.downtime_start.is_some());
     let is_stopped_for_move = view.state.is_stopped_for_move(name) && deployed.removal.is_none();
-    let absence = match deployed.desired_replicas() {
+    let no_backend_reason = match deployed.desired_replicas() {
         _ if is_stopped_for_move => NoBackendReason::Failing,
         _ if deployed.stopped || deployed.removal.is_some() => NoBackendReason::Stopped,
         0 => NoBackendReason::ScaledToZero,
@@ -105,7 +115,7 @@ pub(super) fn upstream(view: View<'_>, name: &ServiceName, deployed: &DeployedSe
     let edge = spec.edge.clone();
     // An older node would ignore these fields, and nodes would disagree.
     let is_v2 = view.state.version >= ClusterVersion::V2;
-    let rewrites = if is_v2 { rewrites(deployed, &backends) } else { BTreeMap::new() };
+    let revision_overrides = if is_v2 { revision_overrides(deployed, &backends) } else { BTreeMap::new() };
     let measured = is_v2 && is_measured(deployed);
     let secrets = edge
         .secrets()
@@ -121,18 +131,18 @@ pub(super) fn upstream(view: View<'_>, name: &ServiceName, deployed: &DeployedSe
     Upstream {
         unready: if is_v2 { unready::replicas(view, name, &backends, hidden) } else { Vec::new() },
         backends,
-        absence,
+        no_backend_reason,
         response_timeout,
         response_head_max,
         module,
         hold,
         leaving,
         edge,
-        rewrites,
+        revision_overrides,
         secrets,
         endpoint,
         dotted_aliases: spec.dotted_aliases.iter().filter(|_| deployed.removal.is_none()).cloned().collect(),
-        measured,
+        is_canary_measured: measured,
         honors_grpc_deadlines: is_v2 && spec.honors_grpc_deadlines(),
     }
 }
@@ -205,11 +215,14 @@ fn lists_portless_replicas(state: &State, name: &ServiceName, deployed: &Deploye
 }
 
 /// For each old revision among the backends, the request settings in which it differs from the target.
-fn rewrites(deployed: &DeployedService, backends: &[Backend]) -> BTreeMap<Revision, Rewrite> {
+fn revision_overrides(deployed: &DeployedService, backends: &[Backend]) -> BTreeMap<Revision, RevisionOverrides> {
     let others = backends.iter().map(|backend| backend.revision).filter(|revision| *revision != deployed.template());
     others
         .filter_map(|revision| {
-            Some((revision, Rewrite::between(&deployed.revision_for_template(revision)?.spec, deployed.spec())?))
+            Some((
+                revision,
+                RevisionOverrides::between(&deployed.revision_for_template(revision)?.spec, deployed.spec())?,
+            ))
         })
         .collect()
 }

@@ -1,7 +1,8 @@
 //! Builds the routing tables incrementally. The leader needs them for every step of a rollout, and a step changes only
 //! one of possibly hundreds of services. An unchanged entry keeps its pointer, so it is also cheap to compare.
 //!
-//! Every input of `upstream` must be compared here. Debug builds check each result against a complete computation.
+//! Every input of `upstream`, which builds one service's entry, must be compared here.
+//! Debug builds check each result against a complete computation.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -102,7 +103,7 @@ impl Entry {
         let mut shared = Arc::new(upstream(view, name, deployed, &[]));
         let mut local: BTreeMap<NodeId, Arc<Upstream>> = BTreeMap::new();
         for backend in shared.replicas() {
-            if let BackendLocation::Remote(node) = backend.reach {
+            if let BackendLocation::Remote(node) = backend.location {
                 local.entry(node).or_insert_with(|| {
                     let mut localized = Arc::clone(&shared);
                     localize(view, &mut localized, node);

@@ -1,4 +1,9 @@
-//! Decides which service serves each route, by the ownership rules in the [parent module](super).
+//! Decides which service serves each route. A service *claims* the routes in its specification. The *holder* of a route
+//! is its recorded owner, and keeps serving it until a new claimant is ready. The [parent module](super) has the full
+//! rules.
+//!
+//! The *settled* revision is the last one whose rollout succeeded. A *template* is the revision from which
+//! containers are created; later revisions that need no new containers share it.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

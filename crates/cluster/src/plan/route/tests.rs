@@ -6,7 +6,7 @@ use orca_model::event::Actor;
 use orca_model::id::{Generation, ReplicaId, Revision};
 use orca_model::network::overlay::WireguardKey;
 use orca_model::report::replica::{NodeReport, Phase, ReplicaReport};
-use orca_model::route::{Endpoint, Rewrite};
+use orca_model::route::{Endpoint, RevisionOverrides};
 use orca_model::secret::{OpaqueBytes, SealingPublicKey};
 use orca_model::spec::Protocol;
 use orca_model::state::PlacementState;
@@ -85,7 +85,13 @@ impl TestCluster {
         report.facts.network.key = self.key;
         inventory.record(NODE, report, NOW);
         let (sent, recent) = Default::default();
-        read(View { state: &self.state, inventory: &inventory, sent: &sent, recent: &recent, now: NOW })
+        read(View {
+            state: &self.state,
+            inventory: &inventory,
+            sent_versions: &sent,
+            recent_traffic: &recent,
+            now: NOW,
+        })
     }
 
     /// A cluster of version 2 with a second node, which has no replicas.
@@ -123,7 +129,7 @@ impl TestCluster {
     }
 
     fn is_measured(&self) -> bool {
-        self.tables().services.values().all(|upstream| upstream.measured)
+        self.tables().services.values().all(|upstream| upstream.is_canary_measured)
     }
 
     /// The nodes that have not acknowledged this generation.
@@ -133,7 +139,7 @@ impl TestCluster {
 
     /// The cluster-wide address of each backend, as this node sees it.
     fn routed_addresses(&self, node: NodeId) -> Vec<Option<SocketAddr>> {
-        self.backends(node).iter().map(|backend| backend.routed).collect()
+        self.backends(node).iter().map(|backend| backend.overlay_address).collect()
     }
 
     fn backends(&self, node: NodeId) -> Vec<Backend> {
@@ -174,7 +180,7 @@ fn cached_tables_follow_changes_and_keep_the_entries_of_other_services() {
     // Only the report changes.
     let address: SocketAddr = "10.224.1.3:80".parse().unwrap();
     Arc::make_mut(cluster.ready.values_mut().next_back().unwrap()).address = Some(address);
-    assert_eq!(cluster.cached_tables(&mut cache).services[&shop].backends[0].reach, BackendLocation::Local(address));
+    assert_eq!(cluster.cached_tables(&mut cache).services[&shop].backends[0].location, BackendLocation::Local(address));
     cluster.ready.pop_last();
     assert!(cluster.cached_tables(&mut cache).services[&shop].backends.is_empty());
 
@@ -203,8 +209,8 @@ fn replicas_without_a_port_are_listed_unless_traffic_could_be_routed_to_them() {
     cluster.apply(Command::PutServices(put("shop", "[[service]]\nname = \"web\"\nimage = \"web:1\"\n")));
     cluster.serve_at("10.224.1.2:0");
     let address = "10.224.1.2:0".parse().unwrap();
-    assert_eq!(cluster.backends(NODE)[0].reach, BackendLocation::Local(address));
-    assert_eq!(cluster.backends(OTHER_NODE)[0].routed, Some(address));
+    assert_eq!(cluster.backends(NODE)[0].location, BackendLocation::Local(address));
+    assert_eq!(cluster.backends(OTHER_NODE)[0].overlay_address, Some(address));
     let Endpoint { address, port, .. } = cluster.tables().services[&"shop/web".parse().unwrap()].endpoint;
     assert_eq!((address.is_some(), port), (true, None));
 
@@ -239,8 +245,8 @@ fn a_running_replica_is_listed_as_unready_until_it_is_ready() {
         assert_eq!((upstream.backends.len(), upstream.unready.len()), expected, "{phase:?}");
     }
 
-    assert_eq!(cluster.tables_for_node(NODE).services[&name].unready[0].reach, BackendLocation::Local(address));
-    assert_eq!(cluster.tables_for_node(OTHER_NODE).services[&name].unready[0].routed, Some(address));
+    assert_eq!(cluster.tables_for_node(NODE).services[&name].unready[0].location, BackendLocation::Local(address));
+    assert_eq!(cluster.tables_for_node(OTHER_NODE).services[&name].unready[0].overlay_address, Some(address));
 }
 
 #[test]
@@ -337,10 +343,10 @@ fn rewrite_settings_follow_the_revision_and_access_rules_apply_immediately() {
         let old = cluster.upstream().backends[0].revision;
         cluster.deploy("shop", &format!("{NEW}\nenv = {{ V = \"2\" }}\ndeploy.strategy = \"{strategy}\""));
         let during = cluster.upstream();
-        assert_eq!(during.rewrites, BTreeMap::from([(old, Rewrite::default())]), "{strategy}");
+        assert_eq!(during.revision_overrides, BTreeMap::from([(old, RevisionOverrides::default())]), "{strategy}");
         assert_eq!((during.edge.strip_prefix.as_deref(), during.edge.deny.len()), (Some("/api"), 1));
         cluster.state.version = ClusterVersion::V1;
-        assert!(cluster.upstream().rewrites.is_empty());
+        assert!(cluster.upstream().revision_overrides.is_empty());
     }
 
     // Without new replicas, the change applies to the running ones.
@@ -349,7 +355,7 @@ fn rewrite_settings_follow_the_revision_and_access_rules_apply_immediately() {
     cluster.deploy("shop", "routes = [\"/api/*\"]");
     cluster.serve("shop/web");
     cluster.deploy("shop", NEW);
-    assert!(cluster.upstream().rewrites.is_empty());
+    assert!(cluster.upstream().revision_overrides.is_empty());
 }
 
 #[test]
@@ -431,7 +437,7 @@ fn old_replicas_keep_their_port_routes_during_a_rollout() {
     cluster.serve("shop/web");
     cluster.deploy("shop", &port_route_toml(82));
     let upstream = cluster.upstream();
-    let old = upstream.rewrites[&upstream.backends[0].revision].port_routes.as_ref().unwrap();
+    let old = upstream.revision_overrides[&upstream.backends[0].revision].port_routes.as_ref().unwrap();
     assert_eq!((old[0].port, upstream.edge.port_routes[0].port), (81, 82));
 }
 

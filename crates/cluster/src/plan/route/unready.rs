@@ -26,8 +26,8 @@ pub(super) fn replicas(view: View<'_>, name: &ServiceName, backends: &[Backend],
         unready.push(Backend {
             replica,
             revision: placement.revision,
-            reach: BackendLocation::Remote(placement.node),
-            routed: is_routed(view.state, placement, address).then_some(address),
+            location: BackendLocation::Remote(placement.node),
+            overlay_address: is_routed(view.state, placement, address).then_some(address),
             weight: 1,
             protocol: Protocol::default(),
         });

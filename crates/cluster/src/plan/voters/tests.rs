@@ -33,8 +33,12 @@ impl TestCluster {
     /// A cluster with this many servers, of which one is initially a voter.
     fn new(servers: u64) -> TestCluster {
         let leader = NodeId(1);
-        let member =
-            Member { address: "n1:6880".to_owned(), votes: true, behind: 0, since_last_response: Duration::ZERO };
+        let member = Member {
+            address: "n1:6880".to_owned(),
+            votes: true,
+            entries_behind: 0,
+            since_last_response: Duration::ZERO,
+        };
         let mut cluster = TestCluster {
             state: State::default(),
             members: BTreeMap::from([(leader, member)]),
@@ -84,14 +88,19 @@ impl TestCluster {
             }
             match next(&self.state, &self.members, self.leader) {
                 Some(step) => self.apply_step(step),
-                None if self.members.iter().all(|(id, member)| member.behind == 0 || !self.alive.contains(id)) => {
+                None if self
+                    .members
+                    .iter()
+                    .all(|(id, member)| member.entries_behind == 0 || !self.alive.contains(id)) =>
+                {
                     return;
                 }
                 None => {}
             }
             // Live members catch up.
             for (id, member) in &mut self.members {
-                member.behind = if self.alive.contains(id) { member.behind / 2 } else { member.behind + 10 };
+                member.entries_behind =
+                    if self.alive.contains(id) { member.entries_behind / 2 } else { member.entries_behind + 10 };
             }
         }
 
@@ -101,7 +110,8 @@ impl TestCluster {
     fn apply_step(&mut self, step: MembershipStep) {
         match step {
             MembershipStep::AddLearner { node, address } => {
-                let member = Member { address, votes: false, behind: 1_000, since_last_response: Duration::ZERO };
+                let member =
+                    Member { address, votes: false, entries_behind: 1_000, since_last_response: Duration::ZERO };
                 assert!(self.members.insert(node, member).is_none());
             }
             MembershipStep::Move { node, address } => self.members.get_mut(&node).unwrap().address = address,
@@ -110,7 +120,7 @@ impl TestCluster {
                 assert!(self.has_quorum(&before) && self.has_quorum(&voters), "{before:?} to {voters:?}: {self:?}");
                 assert!(voters.contains(&self.leader), "the leader must remain a voter");
                 for id in voters.difference(&before) {
-                    assert!(self.members[id].behind <= LAG_MAX && self.alive.contains(id));
+                    assert!(self.members[id].entries_behind <= LAG_MAX && self.alive.contains(id));
                 }
                 for (id, member) in &mut self.members {
                     member.votes = voters.contains(id);
@@ -133,10 +143,10 @@ fn a_witness_leads_only_until_a_full_server_is_up_to_date() {
     cluster.converge();
     cluster.state.nodes.get_mut(&NodeId(1)).unwrap().witness = true;
     cluster.members.get_mut(&NodeId(2)).unwrap().since_last_response = Duration::from_secs(1);
-    cluster.members.get_mut(&NodeId(3)).unwrap().behind = 1;
+    cluster.members.get_mut(&NodeId(3)).unwrap().entries_behind = 1;
     assert_eq!(next(&cluster.state, &cluster.members, NodeId(1)), None);
 
-    cluster.members.get_mut(&NodeId(3)).unwrap().behind = 0;
+    cluster.members.get_mut(&NodeId(3)).unwrap().entries_behind = 0;
     assert_eq!(
         next(&cluster.state, &cluster.members, NodeId(1)),
         Some(MembershipStep::TransferLeadership { to: NodeId(3) })

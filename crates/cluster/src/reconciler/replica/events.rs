@@ -32,22 +32,22 @@ impl Replica {
             // Keep the last known state.
             (_, Condition::Unreadable { .. }) => {}
             // The container restarted during a gap in events, so this is a new process of unknown health.
-            (Stage::Running(running), Condition::Running { address, since, has_check })
+            (Stage::Running(running), Condition::Running { address, since, has_healthcheck })
                 if since.since(running.since) >= RESTART_DETECTION_MIN =>
             {
-                self.has_check = has_check;
+                self.has_healthcheck = has_healthcheck;
                 self.mark_running(address, since, now);
                 self.update_detached(now);
             }
-            (Stage::Running(_), Condition::Running { address, since, has_check: _ }) => {
+            (Stage::Running(_), Condition::Running { address, since, has_healthcheck: _ }) => {
                 self.handle_address_change(address, now);
                 let Stage::Running(running) = &mut self.stage else { return };
                 running.since = since;
                 // A status change of the image's health check may have been missed.
                 self.handle_check_change(now);
             }
-            (_, Condition::Running { address, since, has_check }) => {
-                self.has_check = has_check;
+            (_, Condition::Running { address, since, has_healthcheck }) => {
+                self.has_healthcheck = has_healthcheck;
                 self.mark_running(address, since, now);
                 self.update_detached(now);
             }
@@ -77,12 +77,12 @@ impl Replica {
     }
 
     /// Handles a runtime's report that the replica is running at this address.
-    pub fn handle_running(&mut self, address: Option<SocketAddr>, has_check: bool, now: Timestamp) {
+    pub fn handle_running(&mut self, address: Option<SocketAddr>, has_healthcheck: bool, now: Timestamp) {
         self.exiting_since = None;
         match &self.stage {
             Stage::Running(_) => self.handle_address_change(address, now),
             Stage::BackOff { .. } | Stage::Stopped | Stage::Unknown | Stage::Unreadable(_) => {
-                self.has_check = has_check;
+                self.has_healthcheck = has_healthcheck;
                 self.mark_running(address, now, now);
                 self.update_detached(now);
             }

@@ -147,16 +147,16 @@ impl Replica {
                 self.record_fetch(image, digest, pulled, now);
                 self.pull_skip_reason = None;
             }
-            (PendingOperation::Fetching, ActionResult::Kept { image, digest, reason }) => {
+            (PendingOperation::Fetching, ActionResult::UsedCachedImage { image, digest, reason }) => {
                 self.record_fetch(image, digest, None, now);
                 self.pull_skip_reason = Some(reason);
             }
             (PendingOperation::Creating, ActionResult::Created) => self.enter(Stage::Stopped, now),
-            (PendingOperation::Starting, ActionResult::Started { address, has_check }) => {
+            (PendingOperation::Starting, ActionResult::Started { address, has_healthcheck }) => {
                 if self.last_exit.is_some() {
                     self.restarts = self.restarts.saturating_add(1);
                 }
-                self.has_check = has_check;
+                self.has_healthcheck = has_healthcheck;
                 let early_address = self.early_address.take();
                 self.mark_running(early_address.unwrap_or(address), now, now);
                 if early_address.is_some() {

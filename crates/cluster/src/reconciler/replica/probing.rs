@@ -36,7 +36,7 @@ impl Replica {
             ProbeKind::Liveness => desired.liveness.clone(),
             ProbeKind::Readiness if desired.phase == DesiredPhase::RunOnce => None,
             ProbeKind::Readiness if self.is_container() => {
-                container_readiness_probe(desired.readiness.as_ref(), self.has_check, desired.tcp_port())
+                container_readiness_probe(desired.readiness.as_ref(), self.has_healthcheck, desired.tcp_port())
             }
             ProbeKind::Readiness => desired.readiness.clone(),
         }
@@ -219,7 +219,7 @@ impl Replica {
         if verdict == Verdict::Failed
             && let Stage::Running(running) = &self.stage
             && let Some(health) = &running.liveness
-            && let Some(failure) = &health.last
+            && let Some(failure) = &health.last_failure
         {
             let cause = Cause::NotAlive { check: health.check_text(self.port()), probe_failure: failure.clone() };
             self.error = Some(ReplicaError { at: now, cause, retry_at: None });

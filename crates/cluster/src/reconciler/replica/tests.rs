@@ -11,7 +11,7 @@ fn serving_replica() -> Replica {
     let label = Label::new("web").unwrap();
     let service = ServiceName::new(label.clone(), label);
     let mut replica = Replica::new(ReplicaId(1), service, Revision(1), Stage::Stopped, START);
-    replica.desired = Some(Arc::new(crate::reconciler::run::tests::job(&[])));
+    replica.desired = Some(Arc::new(crate::reconciler::run::tests::module_replica(&[])));
     replica.mark_running(None, START, START);
     replica
 }
@@ -66,7 +66,7 @@ fn a_process_that_listens_late_is_inspected_again() {
     let mut replica = serving_replica();
     replica.desired = Some(Arc::new(DesiredReplica {
         readiness: Some(crate::reconciler::health::default_readiness()),
-        ..crate::reconciler::run::tests::job(&[])
+        ..crate::reconciler::run::tests::module_replica(&[])
     }));
 
     replica.mark_running(None, START, START);
@@ -131,16 +131,16 @@ fn setup_errors_are_cleared_when_the_replica_starts() {
     replica.wait_for_volume("web/data".to_owned(), ReplicaId(7), START);
     set_busy(&mut replica, PendingOperation::Starting);
     assert!(replica.error.is_some());
-    replica.handle_result(ActionId(9), ActionResult::Started { address: None, has_check: false }, START);
+    replica.handle_result(ActionId(9), ActionResult::Started { address: None, has_healthcheck: false }, START);
     assert_eq!(replica.error, None);
     // The previous exit is reported until the replica is ready.
     replica.handle_exit(Exited { code: 1, ..Exited::default() }, START);
     replica.desired = Some(Arc::new(DesiredReplica {
         readiness: Some(crate::reconciler::health::default_readiness()),
-        ..crate::reconciler::run::tests::job(&[])
+        ..crate::reconciler::run::tests::module_replica(&[])
     }));
     set_busy(&mut replica, PendingOperation::Starting);
-    replica.handle_result(ActionId(9), ActionResult::Started { address: None, has_check: false }, START);
+    replica.handle_result(ActionId(9), ActionResult::Started { address: None, has_healthcheck: false }, START);
     assert_eq!(replica.error.map(|error| error.cause), Some(Cause::Exited));
 }
 

@@ -13,7 +13,7 @@ impl Replica {
     /// Whether its process may be running, so that its volumes are not free.
     pub fn holds_volumes(&self) -> bool {
         match &self.stage {
-            // A prepared replica has never been started. Otherwise the checkpoint would record that it should run.
+            // A prepared replica has never been started. Otherwise its saved desired phase would be `Run`.
             Stage::Unknown | Stage::Unreadable(_) => self.desired_phase() != DesiredPhase::Prepare,
             Stage::Running(_) => true,
             Stage::Busy(_, pending) => match pending {

@@ -8,7 +8,7 @@ use orca_model::event::{Event, EventKind};
 use orca_model::state::{Outcome, Window};
 use orca_model::time::Timestamp;
 
-use super::{Suspect, event_evidence};
+use super::{CandidateCause, event_evidence};
 use crate::ask::facts::{Facts, ServiceFacts};
 use crate::ask::question::Topic;
 
@@ -30,12 +30,12 @@ pub fn preceding_change(facts: &Facts, service: &ServiceFacts) -> Option<Evidenc
 }
 
 /// The last change to a healthy service.
-pub fn last_change(facts: &Facts, service: &ServiceFacts) -> Option<Suspect> {
+pub fn last_change(facts: &Facts, service: &ServiceFacts) -> Option<CandidateCause> {
     let change = changes(facts, service).find(|event| facts.now.since(event.at) < CHANGE_AGE_MAX)?;
     let name = &service.status.name;
     let text = format!("{name} runs as deployed; it was last changed {}", change.at.format_utc_minute());
     let fix = format!("if it began then: orca history {name} shows what to go back to");
-    Some(Suspect::new(name, 20, text, fix).with_evidence([event_evidence(change)]).with_topic(Topic::Deploy))
+    Some(CandidateCause::new(name, 20, text, fix).with_evidence([event_evidence(change)]).with_topic(Topic::Deploy))
 }
 
 /// User changes that can affect the service, newest first.
@@ -77,13 +77,13 @@ fn problem_start(facts: &Facts, service: &ServiceFacts) -> Option<Timestamp> {
 }
 
 /// Errors that started with the last deploy.
-pub fn errors_since_deploy(service: &ServiceFacts) -> Option<Suspect> {
+pub fn errors_since_deploy(service: &ServiceFacts) -> Option<CandidateCause> {
     let receipt = service.status.last_receipt.as_ref().filter(|receipt| receipt.outcome == Outcome::Done)?;
     let before = &receipt.before;
     let after = receipt.after.as_ref()?;
-    let now = &service.status.recent;
+    let recent = &service.status.recent_traffic;
     let was_healthy = before.requests >= REQUESTS_MIN && before.errors * 20 < before.requests;
-    if !(was_healthy && fails_often(after) && fails_often(now)) {
+    if !(was_healthy && fails_often(after) && fails_often(recent)) {
         return None;
     }
 
@@ -108,9 +108,14 @@ pub fn errors_since_deploy(service: &ServiceFacts) -> Option<Suspect> {
             Some(name),
             format!("right after it {} failed", failed_share(after)),
         ),
-        Evidence::of(Kind::Observation, None, Some(name), format!("in the last minute {} failed", failed_share(now))),
+        Evidence::of(
+            Kind::Observation,
+            None,
+            Some(name),
+            format!("in the last minute {} failed", failed_share(recent)),
+        ),
     ];
-    Some(Suspect::new(name, 88, text, fix).with_evidence(evidence).with_topic(Topic::Deploy))
+    Some(CandidateCause::new(name, 88, text, fix).with_evidence(evidence).with_topic(Topic::Deploy))
 }
 
 fn fails_often(window: &Window) -> bool {

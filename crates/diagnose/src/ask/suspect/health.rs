@@ -1,4 +1,4 @@
-//! The findings of the diagnosis engine as possible causes. A finding that affects several services is one cause.
+//! The findings of the health checks as possible causes. A finding that affects several services is one cause.
 
 use orca_model::diagnosis::Code;
 use orca_model::diagnosis::ask::{Evidence, Kind};
@@ -8,20 +8,20 @@ use orca_model::diagnosis::health::{
 };
 use orca_model::id::ServiceName;
 
-use super::{Suspect, cluster_suspect, topic};
+use super::{CandidateCause, cluster_cause, topic};
 use crate::ask::facts::Facts;
 use crate::ask::question::Question;
 use crate::ask::summarize_names;
 
-pub fn service_suspects(facts: &Facts, name: &ServiceName) -> Vec<Suspect> {
-    findings(facts).filter(|finding| finding.services.contains(name)).map(suspect).collect()
+pub fn service_causes(facts: &Facts, name: &ServiceName) -> Vec<CandidateCause> {
+    findings(facts).filter(|finding| finding.services.contains(name)).map(candidate).collect()
 }
 
 /// The findings about the nodes in the question; all findings if it names nothing.
-pub fn cluster_suspects(facts: &Facts, question: &Question) -> Vec<Suspect> {
+pub fn cluster_causes(facts: &Facts, question: &Question) -> Vec<CandidateCause> {
     findings(facts)
         .filter(|finding| !question.has_named_target() || is_about_named_node(finding, facts, question))
-        .map(suspect)
+        .map(candidate)
         .collect()
 }
 
@@ -33,12 +33,12 @@ fn is_unreachable_node(finding: &HealthFinding) -> bool {
     [NODE_UNREACHABLE, NODE_CUT_OFF].contains(&finding.code.as_str())
 }
 
-/// The engine's findings, except those that the parent module derives from a service's status.
+/// The health findings, except service diagnoses and volume backups, which are derived from each service's status.
 fn findings(facts: &Facts) -> impl Iterator<Item = &HealthFinding> {
     facts.health.findings.iter().filter(|finding| !(finding.is_service_diagnosis() || is_volume_backup(finding)))
 }
 
-fn suspect(finding: &HealthFinding) -> Suspect {
+fn candidate(finding: &HealthFinding) -> CandidateCause {
     let code = finding.diagnosis_code();
     let is_symptom = code == Some(Code::Errors);
 
@@ -64,8 +64,8 @@ fn suspect(finding: &HealthFinding) -> Suspect {
     let kind = if service.is_some() { Kind::Observation } else { Kind::Node };
     let lines = if finding.evidence.is_empty() { std::slice::from_ref(&finding.cause) } else { &finding.evidence[..] };
     let evidence = lines.iter().map(|line| Evidence::of(kind, None, service, line)).collect();
-    let suspect = cluster_suspect(weight, text, finding.fix.clone().unwrap_or_default(), evidence);
-    Suspect { service: service.cloned(), is_symptom, topic: code.and_then(topic), ..suspect }
+    let candidate = cluster_cause(weight, text, finding.fix.clone().unwrap_or_default(), evidence);
+    CandidateCause { service: service.cloned(), is_symptom, topic: code.and_then(topic), ..candidate }
 }
 
 fn is_about_named_node(finding: &HealthFinding, facts: &Facts, question: &Question) -> bool {

@@ -6,7 +6,7 @@ use std::time::Duration;
 use orca_model::diagnosis::ask::{Evidence, Kind};
 use orca_model::diagnosis::cause::{CauseSentence, ServiceCause};
 
-use super::{LINES_MAX, Suspect, lines};
+use super::{CandidateCause, LINES_MAX, lines};
 use crate::ask::facts::{Facts, ServiceFacts};
 use crate::ask::question::Topic;
 use crate::line::{self, LineError, ReachableService};
@@ -17,28 +17,28 @@ const SECRET_CHANGE_AGE_MAX: Duration = Duration::from_secs(7 * 24 * 60 * 60);
 const HEALTHY_PENALTY: u32 = 45;
 
 /// Returns a possible cause for the latest recognized log line of each kind.
-pub fn log_suspects(facts: &Facts, service: &ServiceFacts) -> Vec<Suspect> {
-    let mut suspects: Vec<(std::mem::Discriminant<LineError>, Suspect)> = Vec::new();
+pub fn log_causes(facts: &Facts, service: &ServiceFacts) -> Vec<CandidateCause> {
+    let mut candidates: Vec<(std::mem::Discriminant<LineError>, CandidateCause)> = Vec::new();
     for (at, line) in lines(facts, service).take(LINES_MAX) {
         let Some(error) = line::classify(line) else { continue };
         let kind = std::mem::discriminant(&error);
-        if suspects.iter().any(|(seen, _)| *seen == kind) {
+        if candidates.iter().any(|(seen, _)| *seen == kind) {
             continue;
         }
 
-        let Some(mut suspect) = interpret(facts, service, &error, line) else { continue };
+        let Some(mut candidate) = interpret(facts, service, &error, line) else { continue };
         if !service.is_unhealthy() {
-            suspect.weight = suspect.weight.saturating_sub(HEALTHY_PENALTY);
+            candidate.weight = candidate.weight.saturating_sub(HEALTHY_PENALTY);
         }
-        suspect
+        candidate
             .evidence
             .insert(0, Evidence::of(Kind::Log, at, Some(&service.status.name), line::sanitize(line).trim()));
-        suspects.push((kind, suspect));
+        candidates.push((kind, candidate));
     }
-    suspects.into_iter().map(|(_, suspect)| suspect).collect()
+    candidates.into_iter().map(|(_, candidate)| candidate).collect()
 }
 
-fn interpret(facts: &Facts, service: &ServiceFacts, error: &LineError, line: &str) -> Option<Suspect> {
+fn interpret(facts: &Facts, service: &ServiceFacts, error: &LineError, line: &str) -> Option<CandidateCause> {
     let name = &service.status.name;
     if *error == LineError::LoginRefused {
         return Some(login_failure(service).with_topic(Topic::Secret));
@@ -58,7 +58,7 @@ fn interpret(facts: &Facts, service: &ServiceFacts, error: &LineError, line: &st
             .filter_map(|dependency| facts.services.get(dependency))
             .find(|dependency| dependency.port.is_some());
         let server = database(facts, service).or(server).map_or(name, |server| &server.status.name);
-        return Some(Suspect::new(server, weight, format!("{server}: {}", advice.cause), advice.fix));
+        return Some(CandidateCause::new(server, weight, format!("{server}: {}", advice.cause), advice.fix));
     }
 
     let text = match CauseSentence::decode(&advice.cause) {
@@ -66,16 +66,16 @@ fn interpret(facts: &Facts, service: &ServiceFacts, error: &LineError, line: &st
         // The sentence may start with the name of another service, so the prefix is always added.
         CauseSentence::Complete(cause) => ServiceCause { service: name, cause }.to_string(),
     };
-    let suspect = Suspect::new(name, weight, text, advice.fix);
+    let candidate = CandidateCause::new(name, weight, text, advice.fix);
     let is_network = matches!(error, LineError::Unreachable(_) | LineError::NoSuchHost(_));
-    Some(if is_network { suspect.with_topic(Topic::Network) } else { suspect })
+    Some(if is_network { candidate.with_topic(Topic::Network) } else { candidate })
 }
 
 /// The other services of its project, and those of other projects that it uses.
 fn reachable_services(facts: &Facts, from: &ServiceFacts) -> Vec<ReachableService> {
-    let own = &from.status.name;
-    let others = facts.services.iter().filter(|(name, _)| *name != own);
-    let others = others.filter(|(name, _)| name.project == own.project || from.dependencies.contains(*name));
+    let own_name = &from.status.name;
+    let others = facts.services.iter().filter(|(name, _)| *name != own_name);
+    let others = others.filter(|(name, _)| name.project == own_name.project || from.dependencies.contains(*name));
     let described = others.map(|(name, service)| ReachableService {
         name: name.clone(),
         image: service.status.source.clone(),
@@ -93,16 +93,18 @@ fn database<'a>(facts: &'a Facts, service: &ServiceFacts) -> Option<&'a ServiceF
 }
 
 /// Identifies the secret behind a rejected login, and whether it was changed.
-fn login_failure(service: &ServiceFacts) -> Suspect {
+fn login_failure(service: &ServiceFacts) -> CandidateCause {
     const DATABASE_HINT: &str = "a database image takes its password from the variables only while its volume is empty";
     let name = &service.status.name;
     let changed =
         service.secrets.iter().filter(|(_, version)| version.is_changed).max_by_key(|(_, version)| version.at);
-    let now = service.status.replicas.iter().map(|replica| replica.placed).max().unwrap_or_default();
-    let Some((secret, version)) = changed.filter(|(_, version)| now.since(version.at) < SECRET_CHANGE_AGE_MAX) else {
+    let last_placed_at = service.status.replicas.iter().map(|replica| replica.placed).max().unwrap_or_default();
+    let Some((secret, version)) =
+        changed.filter(|(_, version)| last_placed_at.since(version.at) < SECRET_CHANGE_AGE_MAX)
+    else {
         let text = format!("{name}: its user name or password is refused by a service that it uses");
         let fix = format!("compare the password in its secrets with that of the other side; {DATABASE_HINT}");
-        return Suspect::new(name, 82, text, fix);
+        return CandidateCause::new(name, 82, text, fix);
     };
 
     let evidence =
@@ -129,5 +131,5 @@ fn login_failure(service: &ServiceFacts) -> Suspect {
             ),
         ),
     };
-    Suspect::new(name, 93, text, fix).with_evidence([evidence])
+    CandidateCause::new(name, 93, text, fix).with_evidence([evidence])
 }

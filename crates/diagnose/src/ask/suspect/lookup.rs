@@ -5,9 +5,9 @@ use orca_model::diagnosis::ask::{Evidence, Kind};
 use orca_model::event::Event;
 use orca_model::status::ServiceState;
 
-use super::{Suspect, cluster_suspect, event_evidence};
+use super::{CandidateCause, cluster_cause, event_evidence};
 use crate::ask::facts::{Facts, ServiceFacts};
-use crate::ask::question::{History, Question, Topic};
+use crate::ask::question::{HistoryFilter, Question, Topic};
 use crate::ask::{CAUSES_MAX, summarize_names};
 
 /// The minimum weight of a likely cause; lower weights are only possible causes.
@@ -16,13 +16,13 @@ const LIKELY_WEIGHT_MIN: u32 = 50;
 const TYPOS_MAX: usize = 2;
 
 /// The requested changes, newest first.
-pub fn requested_changes(facts: &Facts, question: &Question, history: &History) -> Vec<Suspect> {
-    let History { from, until, .. } = history;
+pub fn requested_changes(facts: &Facts, question: &Question, history: &HistoryFilter) -> Vec<CandidateCause> {
+    let HistoryFilter { from, until, .. } = history;
     let changes =
         facts.events.iter().rev().filter(|event| is_requested_change(event, question, history)).take(CAUSES_MAX);
-    let suspects: Vec<Suspect> = changes.map(|event| describe_change(event)).collect();
-    if !suspects.is_empty() {
-        return suspects;
+    let candidates: Vec<CandidateCause> = changes.map(|event| describe_change(event)).collect();
+    if !candidates.is_empty() {
+        return candidates;
     }
 
     let subject = match question.services.is_empty() {
@@ -41,10 +41,10 @@ pub fn requested_changes(facts: &Facts, question: &Question, history: &History) 
 
     let evidence = vec![Evidence::of(Kind::Event, None, None, retention)];
     let text = format!("no such change{subject} is known{span}");
-    vec![cluster_suspect(85, text, "list all events: orca events".to_owned(), evidence)]
+    vec![cluster_cause(85, text, "list all events: orca events".to_owned(), evidence)]
 }
 
-fn describe_change(event: &Event) -> Suspect {
+fn describe_change(event: &Event) -> CandidateCause {
     let evidence = event_evidence(event);
     let kind = event.kind.to_string().replace('-', " ");
     let at = event.at.format_utc_minute();
@@ -54,51 +54,51 @@ fn describe_change(event: &Event) -> Suspect {
         }
         None => (format!("{kind} {at}: {}", evidence.text), "list all events: orca events".to_owned()),
     };
-    let suspect = cluster_suspect(85, text, fix, vec![evidence]);
-    Suspect { service: event.service.clone(), ..suspect }
+    let candidate = cluster_cause(85, text, fix, vec![evidence]);
+    CandidateCause { service: event.service.clone(), ..candidate }
 }
 
 /// Facts that are not problems but may answer the question.
-pub fn relevant_facts(facts: &Facts, question: &Question) -> Vec<Suspect> {
+pub fn relevant_facts(facts: &Facts, question: &Question) -> Vec<CandidateCause> {
     let relevant: Vec<&ServiceFacts> = facts
         .services
         .values()
         .filter(|service| !question.has_named_target() || question.services.contains(&service.status.name))
         .collect();
-    let mut suspects: Vec<Suspect> =
+    let mut candidates: Vec<CandidateCause> =
         relevant.iter().flat_map(|service| configured_rejections(service, question)).collect();
     if question.topics.contains(&Topic::Backup) {
-        suspects.extend(
+        candidates.extend(
             relevant.iter().filter(|service| !service.lacks_backup()).flat_map(|service| backup_status(service)),
         );
     } else if question.topics.contains(&Topic::Job) {
         let has_unhealthy_job =
             relevant.iter().any(|service| !service.status.schedules.is_empty() && service.is_unhealthy());
-        suspects.extend(
+        candidates.extend(
             relevant
                 .iter()
                 .flat_map(|service| next_runs(service, if has_unhealthy_job { LIKELY_WEIGHT_MIN } else { 90 })),
         );
     }
-    suspects
+    candidates
 }
 
 /// The rejections that the service's configuration causes.
-fn configured_rejections(service: &ServiceFacts, question: &Question) -> Vec<Suspect> {
+fn configured_rejections(service: &ServiceFacts, question: &Question) -> Vec<CandidateCause> {
     let name = &service.status.name;
     let rules = service.rejection_rules.iter().filter(|(status, ..)| question.statuses.contains(status));
-    let suspects = rules.map(|(status, key, description)| {
+    let candidates = rules.map(|(status, key, description)| {
         let text = format!("{name}: the proxy answers {status} because of its `{key}`: {description}");
         let fix = format!("if that is too strict, change `{key}` in its file and deploy it; nothing restarts for that");
-        Suspect::new(name, 94, text, fix)
+        CandidateCause::new(name, 94, text, fix)
             .with_evidence([Evidence::observation(name, format!("`{key}`: {description}"))])
     });
-    suspects.collect()
+    candidates.collect()
 }
 
-fn backup_status(service: &ServiceFacts) -> Vec<Suspect> {
+fn backup_status(service: &ServiceFacts) -> Vec<CandidateCause> {
     let name = &service.status.name;
-    let suspects = service.status.backups.iter().map(|backup| {
+    let candidates = service.status.backups.iter().map(|backup| {
         let volume = &backup.volume;
         let (text, evidence) = match &backup.record.last {
             Some(last) => (
@@ -111,16 +111,16 @@ fn backup_status(service: &ServiceFacts) -> Vec<Suspect> {
             ),
         };
         let fix = "to create one now: orca backup create; to see whether it can be restored: orca backup drill";
-        Suspect::new(name, 60, text, fix).with_evidence([evidence]).with_topic(Topic::Backup)
+        CandidateCause::new(name, 60, text, fix).with_evidence([evidence]).with_topic(Topic::Backup)
     });
-    suspects.collect()
+    candidates.collect()
 }
 
 /// Reports when each of the service's schedules runs next.
-fn next_runs(service: &ServiceFacts, weight: u32) -> Vec<Suspect> {
+fn next_runs(service: &ServiceFacts, weight: u32) -> Vec<CandidateCause> {
     let name = &service.status.name;
     let schedules = service.status.schedules.iter().filter(|_| service.status.state != ServiceState::Stopped);
-    let suspects = schedules.filter_map(|(cron, record)| {
+    let candidates = schedules.filter_map(|(cron, record)| {
         let next = record.next?.format_utc_minute();
         let text = format!("{name} runs next {next}: its schedule is `{cron}`, in UTC");
         let last = match &record.last {
@@ -131,32 +131,36 @@ fn next_runs(service: &ServiceFacts, weight: u32) -> Vec<Suspect> {
             true => format!("to run it now: orca job run {name}; to see how its runs ended: orca job history {name}"),
             false => format!("to see how its runs ended: orca events {name}"),
         };
-        Some(Suspect::new(name, weight, text, fix).with_evidence([Evidence::observation(name, last)]))
+        Some(CandidateCause::new(name, weight, text, fix).with_evidence([Evidence::observation(name, last)]))
     });
-    suspects.collect()
+    candidates.collect()
 }
 
 /// Reports unknown names first, because the other problems may then be unrelated to the question.
-pub fn prepend_unknown_names(facts: &Facts, question: &Question, mut suspects: Vec<Suspect>) -> Vec<Suspect> {
-    let hosts = question.unknown_hosts.iter().map(|host| missing_route_suspect(facts, host));
-    let names = question.unknown.iter().map(|name| {
+pub fn prepend_unknown_names(
+    facts: &Facts,
+    question: &Question,
+    mut candidates: Vec<CandidateCause>,
+) -> Vec<CandidateCause> {
+    let hosts = question.unknown_hosts.iter().map(|host| missing_route_cause(facts, host));
+    let names = question.unknown_names.iter().map(|name| {
         let deployed = match facts.services.is_empty() {
             true => "no service is deployed".to_owned(),
             false => format!("there are {}", summarize_names(facts.services.keys().map(ToString::to_string))),
         };
         let text = format!("nothing is called `{name}`: no service, project or node");
         let evidence = vec![Evidence::of(Kind::Observation, None, None, deployed)];
-        cluster_suspect(90, text, "list services and nodes: orca status".to_owned(), evidence)
+        cluster_cause(90, text, "list services and nodes: orca status".to_owned(), evidence)
     });
-    let unmatched: Vec<Suspect> = hosts.chain(names).collect();
+    let unmatched: Vec<CandidateCause> = hosts.chain(names).collect();
 
     if !unmatched.is_empty() {
-        suspects.iter_mut().for_each(|suspect| suspect.weight = suspect.weight.min(LIKELY_WEIGHT_MIN - 1));
+        candidates.iter_mut().for_each(|candidate| candidate.weight = candidate.weight.min(LIKELY_WEIGHT_MIN - 1));
     }
-    unmatched.into_iter().chain(suspects).collect()
+    unmatched.into_iter().chain(candidates).collect()
 }
 
-fn missing_route_suspect(facts: &Facts, host: &str) -> Suspect {
+fn missing_route_cause(facts: &Facts, host: &str) -> CandidateCause {
     let domains: Vec<&String> = facts.services.values().flat_map(|service| &service.hosts).collect();
     let fix = match domains.iter().find(|domain| strsim::osa_distance(domain, host) <= TYPOS_MAX) {
         Some(similar) => format!("is {similar} meant?"),
@@ -168,10 +172,10 @@ fn missing_route_suspect(facts: &Facts, host: &str) -> Suspect {
     };
 
     let text = format!("no service has a route for {host}");
-    cluster_suspect(90, text, fix, vec![Evidence::of(Kind::Observation, None, None, routes)])
+    cluster_cause(90, text, fix, vec![Evidence::of(Kind::Observation, None, None, routes)])
 }
 
-fn is_requested_change(event: &Event, question: &Question, history: &History) -> bool {
+fn is_requested_change(event: &Event, question: &Question, history: &HistoryFilter) -> bool {
     let is_of_named_service = event.service.as_ref().is_some_and(|service| question.services.contains(service));
     event.is_change()
         && (history.from..=history.until).contains(&event.at)

@@ -1,4 +1,4 @@
-//! Facts about nodes that are not findings of the diagnosis engine, and the local checks of the responding server.
+//! Possible causes on nodes that the health checks do not cover, and the `orca doctor` checks of the responding server.
 
 use orca_model::diagnosis::ask::{Evidence, Kind};
 use orca_model::event::text::ChangeText;
@@ -7,7 +7,7 @@ use orca_model::report::replica::Engine;
 use orca_model::state::Availability;
 use orca_model::status::{NodeCondition, NodeStatus};
 
-use super::{Suspect, cluster_suspect};
+use super::{CandidateCause, cluster_cause};
 use crate::ask::facts::Facts;
 use crate::ask::question::Question;
 
@@ -16,50 +16,50 @@ fn last_event(facts: &Facts, node: &str) -> Option<Evidence> {
 }
 
 /// The problems of the nodes in the question, or of all nodes if it names none.
-pub fn node_suspects(facts: &Facts, question: &Question) -> Vec<Suspect> {
+pub fn node_causes(facts: &Facts, question: &Question) -> Vec<CandidateCause> {
     let is_about_all = !question.has_named_target();
     let nodes = facts.nodes.iter().filter(|node| is_about_all || question.nodes.contains(&node.id));
-    let mut suspects: Vec<Suspect> =
+    let mut candidates: Vec<CandidateCause> =
         nodes.flat_map(|node| node_problems(facts, node, question.nodes.contains(&node.id))).collect();
     if is_about_all {
         let failed_checks = facts.findings.iter().filter(|finding| !finding.ok);
-        suspects.extend(failed_checks.map(|finding| {
+        candidates.extend(failed_checks.map(|finding| {
             let evidence = Evidence::of(Kind::Node, None, None, format!("`orca doctor`: {}", finding.subject));
             let text = format!("{}: {}", finding.subject, finding.message);
-            cluster_suspect(60, text, finding.fix.clone().unwrap_or_default(), vec![evidence])
+            cluster_cause(60, text, finding.fix.clone().unwrap_or_default(), vec![evidence])
         }));
     }
-    suspects
+    candidates
 }
 
-fn node_problems(facts: &Facts, node: &NodeStatus, is_named: bool) -> Vec<Suspect> {
+fn node_problems(facts: &Facts, node: &NodeStatus, is_named: bool) -> Vec<CandidateCause> {
     let name = &node.name;
     let bonus = if is_named { 10 } else { 0 };
     if matches!(node.condition, NodeCondition::Suspect | NodeCondition::Dead) {
         return Vec::new();
     }
 
-    let mut suspects = Vec::new();
-    if let Some(Engine::Unreachable { reason }) = node.facts.as_ref().map(|facts| &facts.containers)
+    let mut candidates = Vec::new();
+    if let Some(Engine::Unreachable { reason }) = node.facts.as_ref().map(|facts| &facts.container_engine)
         && !node.witness
         && is_named
     {
         let text = format!("Docker on {name} does not answer");
         let evidence = vec![Evidence::of(Kind::Node, None, None, reason)];
-        suspects.push(cluster_suspect(80 + bonus, text, format!("on {name}: systemctl start docker"), evidence));
+        candidates.push(cluster_cause(80 + bonus, text, format!("on {name}: systemctl start docker"), evidence));
     }
 
     if node.availability != Availability::Serve {
         let text = format!("{name} is drained: its replicas move to other nodes, and it receives no new ones");
         let evidence = last_event(facts, name).into_iter().collect();
-        suspects.push(cluster_suspect(
+        candidates.push(cluster_cause(
             30 + 3 * bonus,
             text,
             format!("if it may take replicas again: orca undrain {name}"),
             evidence,
         ));
     }
-    suspects
+    candidates
 }
 
 fn is_about_node(event: &Event, node: &str) -> bool {

@@ -297,7 +297,7 @@ pub fn service(value: &Service) -> Requirement {
         Requirement::all(release.iter().map(self::release)),
         Requirement::all(job.iter().map(self::job)),
         Requirement::all(conditions.values().map(condition)),
-        Requirement::all(backup.iter().map(preparation)),
+        Requirement::all(backup.iter().map(service_backup)),
         Requirement::when(build.is_some(), ClusterVersion::V2, "`build`"),
     ])
 }
@@ -632,8 +632,8 @@ fn condition(value: &Condition) -> Requirement {
     }
 }
 
-fn preparation(value: &ServiceBackup) -> Requirement {
-    let ServiceBackup { before: _, pause, check, check_timeout } = value;
+fn service_backup(value: &ServiceBackup) -> Requirement {
+    let ServiceBackup { pre_backup_command: _, pause, check, check_timeout } = value;
     Requirement::all([
         Requirement::when(pause.is_some(), ClusterVersion::V2, "`[service.backup] pause_secs`"),
         Requirement::when(!check.is_empty() || check_timeout.is_some(), ClusterVersion::V2, "`[service.backup] check`"),

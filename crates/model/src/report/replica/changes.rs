@@ -144,7 +144,7 @@ mod tests {
         }
     }
 
-    fn observed() -> impl Strategy<Value = NodeReport> {
+    fn any_report() -> impl Strategy<Value = NodeReport> {
         let services = btree_map(0..4u8, 0..3u64, 0..4);
         let in_flight = btree_map(0..3u64, 0..3u32, 0..3);
 
@@ -181,7 +181,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn applying_a_delta_to_its_base_gives_the_next_report(before in observed(), after in observed()) {
+        fn applying_a_delta_to_its_base_gives_the_next_report(before in any_report(), after in any_report()) {
             let sent = serde_json::to_string(&ReportDelta::between(&before, &after)).unwrap();
             let delta: ReportDelta = serde_json::from_str(&sent).unwrap();
             let mut report = before;

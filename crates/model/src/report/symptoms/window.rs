@@ -12,7 +12,7 @@ const SHORT_WINDOW: Duration = Duration::from_secs(60);
 /// Long enough to bridge the restarts of a replica that fails as soon as it starts.
 const LONG_WINDOW: Duration = Duration::from_secs(5 * 60);
 /// The maximum number of distinct observations. Each takes about 1 KiB in a full window.
-const KINDS_MAX: usize = 2048;
+const DISTINCT_OBSERVATIONS_MAX: usize = 2048;
 /// The maximum number of unresolved names per project, so that one project's random names do not displace other
 /// observations.
 const UNKNOWN_NAMES_MAX: usize = 16;
@@ -105,7 +105,8 @@ fn sum_within(samples: &VecDeque<(Timestamp, u64)>, span: Duration, now: Timesta
 
 /// The value for an observation, or that for [`Observation::Omitted`] if a limit is reached.
 fn entry<V: Default>(map: &mut BTreeMap<Observation, V>, observation: Observation) -> &mut V {
-    let fits = map.contains_key(&observation) || (map.len() < KINDS_MAX && is_within_name_limit(map, &observation));
+    let fits = map.contains_key(&observation)
+        || (map.len() < DISTINCT_OBSERVATIONS_MAX && is_within_name_limit(map, &observation));
     map.entry(if fits { observation } else { Observation::Omitted }).or_default()
 }
 

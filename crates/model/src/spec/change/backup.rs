@@ -1,4 +1,6 @@
 //! Changes to backup settings.
+//!
+//! A *drill* is a test restore of the newest backup.
 
 use std::time::Duration;
 
@@ -33,13 +35,13 @@ pub(super) fn compare_settings(change: &mut Change, old: Option<&BackupSettings>
 /// Compares `[service.backup]` and the `backup` key of each volume. Changing them replaces no replica.
 pub(super) fn compare_service(change: &mut Change, old: &Service, volumes: &[Volume], new: Option<&ServiceBackup>) {
     let previous = old.backup.clone().unwrap_or_default();
-    let ServiceBackup { before, pause, check, check_timeout } = new.cloned().unwrap_or_default();
+    let ServiceBackup { pre_backup_command, pause, check, check_timeout } = new.cloned().unwrap_or_default();
 
     change.compare(
         Effect::Remember,
         "pre-backup command",
-        &command_text(&previous.before),
-        &command_text(&before),
+        &command_text(&previous.pre_backup_command),
+        &command_text(&pre_backup_command),
         or_none,
     );
     change.compare(Effect::Remember, "backup pause limit", &previous.pause, &pause, or_default);

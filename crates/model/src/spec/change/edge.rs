@@ -1,5 +1,7 @@
 //! Changes to a service's proxy settings. They affect only routing tables, so no replica is replaced. Descriptions
 //! include user and secret names, but never password hashes.
+//!
+//! [`Edge`] holds those settings.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -1,4 +1,6 @@
 //! Validation of backup settings.
+//!
+//! A *drill* is a test restore of the newest backup.
 
 use std::time::Duration;
 
@@ -8,7 +10,7 @@ use crate::spec::backup::{BackupSettings, Repository, ServiceBackup};
 use crate::spec::template::argument_secrets;
 
 /// The maximum length of file system names and restic paths.
-const TEXT_MAX: usize = 4_096;
+const VALUE_LENGTH_MAX: usize = 4_096;
 
 impl SpecValidator {
     pub(super) fn check_backup_settings(&mut self, backup: &BackupSettings) {
@@ -43,8 +45,8 @@ impl SpecValidator {
 
         self.check_count("backup.exclude", exclude.len(), LABELS_MAX, "patterns");
         let lengths = exclude.iter().map(String::len).chain([repository.to_string().len()]);
-        if lengths.chain(region.iter().map(String::len)).any(|length| length > TEXT_MAX) {
-            self.push("backup", format!("a value is longer than {TEXT_MAX} bytes"));
+        if lengths.chain(region.iter().map(String::len)).any(|length| length > VALUE_LENGTH_MAX) {
+            self.push("backup", format!("a value is longer than {VALUE_LENGTH_MAX} bytes"));
         }
 
         for (index, pattern) in exclude.iter().enumerate().filter(|(_, pattern)| pattern.starts_with('!')) {
@@ -65,12 +67,12 @@ impl SpecValidator {
     }
 
     /// Validates `[service.backup]`. The service need not declare a volume, because its image may have one.
-    pub(super) fn check_service_backup(&mut self, service: &Service, preparation: &ServiceBackup) {
-        let ServiceBackup { before, pause, check, check_timeout } = preparation;
+    pub(super) fn check_service_backup(&mut self, service: &Service, service_backup: &ServiceBackup) {
+        let ServiceBackup { pre_backup_command, pause, check, check_timeout } = service_backup;
         if service.is_module() {
             self.add_at(KeyPath::of("backup"), "a module has no volume to back up".to_owned()).with_hint("remove it");
         }
-        if before.is_empty() && check.is_empty() && pause.is_none() {
+        if pre_backup_command.is_empty() && check.is_empty() && pause.is_none() {
             self.add_at(KeyPath::of("backup").key("before"), "the command is empty".to_owned())
                 .with_hint("for example [\"sh\", \"-c\", \"pg_dump … > /data/dump.sql\"]");
         }
@@ -87,7 +89,7 @@ impl SpecValidator {
         }
 
         let commands = [
-            ("backup.before", before, "put it in `env`: the command inherits the service's environment"),
+            ("backup.before", pre_backup_command, "put it in `env`: the command inherits the service's environment"),
             ("backup.check", check, "the check runs without secrets: read the restored files directly"),
         ];
         for (key, command, hint) in commands {

@@ -8,7 +8,7 @@ use super::{KeyPath, SpecValidator};
 use crate::secret::is_secret_name;
 use crate::spec::build::{BuildRepo, BuildSpec};
 use crate::spec::paths::FILE_PATH_LENGTH_MAX;
-use crate::spec::template::REFERENCE;
+use crate::spec::template::SECRET_REFERENCE_PREFIX;
 use crate::spec::{Service, gitops};
 
 /// The arguments are stored with every revision and passed on one command line.
@@ -52,7 +52,7 @@ impl SpecValidator {
         }
 
         if let Some(BuildRepo { url: _, branch: _, credential }) = repo {
-            if gitops::normalize_directory(path).is_some_and(|path| gitops::directory(path).is_err()) {
+            if gitops::normalize_directory(path).is_some_and(|path| gitops::check_directory(path).is_err()) {
                 self.add("build.path", "this is not a directory within the repository")
                     .with_hint("for example \"services/api\"");
             }
@@ -74,7 +74,7 @@ impl SpecValidator {
                 self.add_at(at, format!("`{name}` is not a valid argument name")).point_at_key();
             } else if value.contains('\0') {
                 self.add_at(at, "a build argument cannot contain a NUL character");
-            } else if value.contains(REFERENCE) {
+            } else if value.contains(SECRET_REFERENCE_PREFIX) {
                 self.add_at(at, "a secret cannot be a build argument, because the image records its arguments")
                     .with_hint(
                         "move it to `secrets`, and read it with `RUN --mount=type=secret,id=ID` in the Dockerfile",

@@ -61,7 +61,7 @@ impl SpecValidator {
             self.add("user", "this is not a valid container user")
                 .with_hint("for example \"1000:1000\" or \"www-data\"");
         }
-        if let Some(problem) = working_dir.as_ref().and_then(|path| super::file_path(path).err()) {
+        if let Some(problem) = working_dir.as_ref().and_then(|path| super::check_file_path(path).err()) {
             self.add("working_dir", problem.to_string())
                 .with_hint("use an absolute path inside the container: \"/app\"");
         }
@@ -189,7 +189,7 @@ impl SpecValidator {
         for path in paths.iter().take(VOLUMES_MAX) {
             let key_path = KeyPath::of(key).key(path.clone());
             let mounted_volume = service.volumes.iter().find(|volume| volume.path == *path);
-            if let Err(problem) = super::file_path(path) {
+            if let Err(problem) = super::check_file_path(path) {
                 self.add_at(key_path, problem.to_string())
                     .with_hint("use an absolute path inside the container: \"/var/cache/app\"");
             } else if let Some(VolumeSource::Named(name)) = mounted_volume.map(|volume| &volume.source) {
@@ -238,7 +238,7 @@ impl SpecValidator {
 
     /// Checks that a mount point is valid and unique. `file` is the index if the mount is a file.
     fn check_mount(&mut self, key_path: KeyPath, path: &str, service: &Service, file: Option<usize>) {
-        if let Err(problem) = super::file_path(path) {
+        if let Err(problem) = super::check_file_path(path) {
             self.add_at(key_path, problem.to_string())
                 .with_hint("use an absolute path inside the container: \"/etc/app.conf\"");
         } else if path == "/" || ["/proc", "/sys", "/dev"].iter().any(|directory| is_within(path, directory)) {

@@ -13,7 +13,7 @@ use crate::resource::Memory;
 use crate::spec::edge::{
     ForwardAuth, HeaderRules, Headers, PortRoute, Protocol, RateLimit, Sticky, Tls, password_hash,
 };
-use crate::spec::template::{REFERENCE, Template};
+use crate::spec::template::{SECRET_REFERENCE_PREFIX, Template};
 use crate::spec::{Edge, Host, Service, path_prefix};
 
 /// Maximum users per service, and maximum length of a user name.
@@ -221,7 +221,7 @@ impl SpecValidator {
                 let key_path = at.key(key).key(name.clone());
                 if let Err((problem, hint)) = check_header_modifiable(name, reserved_headers) {
                     self.add_at(key_path, problem).point_at_key().with_hint(hint);
-                } else if value.contains(REFERENCE) {
+                } else if value.contains(SECRET_REFERENCE_PREFIX) {
                     self.add_at(key_path, "a secret cannot be used in a header").with_hint("write the value itself");
                 } else if let Err(problem) = check_header_value(value) {
                     self.add_at(key_path, problem.to_string()).with_hint("write it on one line");

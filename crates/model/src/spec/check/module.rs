@@ -4,7 +4,7 @@ use super::{
     CONCURRENCY_MAX, DURATION_MAX, KeyPath, Kind, OUTBOUND_MAX, SCHEDULES_MAX, SpecValidator, TIMEOUT_MIN, cron,
 };
 use crate::spec::paths::FILE_PATH_LENGTH_MAX;
-use crate::spec::template::REFERENCE;
+use crate::spec::template::SECRET_REFERENCE_PREFIX;
 use crate::spec::{Host, HostAccess, HostError, HostLimits, Module, ModuleLimits, SecretsAs, Service, image};
 
 #[derive(Debug, thiserror::Error)]
@@ -33,7 +33,11 @@ impl SpecValidator {
 
     pub(super) fn check_module(&mut self, module: &Module) {
         let Module { path, digest } = module;
-        if path.is_empty() || path.contains('\0') || path.contains(REFERENCE) || path.len() > FILE_PATH_LENGTH_MAX {
+        if path.is_empty()
+            || path.contains('\0')
+            || path.contains(SECRET_REFERENCE_PREFIX)
+            || path.len() > FILE_PATH_LENGTH_MAX
+        {
             self.add("module.path", "this is not a valid file path")
                 .with_hint("specify a component: `module = \"./api.wasm\"`");
         }

@@ -6,7 +6,7 @@ use super::syntax::check_authority;
 use super::{KeyPath, Kind, SpecValidator};
 use crate::network::path;
 use crate::spec::edge::{Redirect, RedirectFrom};
-use crate::spec::template::REFERENCE;
+use crate::spec::template::SECRET_REFERENCE_PREFIX;
 use crate::spec::{Host, Route, Service, exact_path, path_prefix};
 
 /// Maximum redirects per service. The service itself should handle larger sets.
@@ -65,7 +65,7 @@ fn check_target(from: &RedirectFrom, to: &str) -> Result<(), (String, String)> {
     if to.len() > TARGET_LENGTH_MAX {
         return Err((format!("the target can have at most {TARGET_LENGTH_MAX} characters"), EXAMPLE.to_owned()));
     }
-    if to.contains(REFERENCE) {
+    if to.contains(SECRET_REFERENCE_PREFIX) {
         return Err(("a secret cannot be used in a redirect".to_owned(), EXAMPLE.to_owned()));
     }
 

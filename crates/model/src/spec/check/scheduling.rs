@@ -7,7 +7,8 @@ use crate::autoscale::Autoscale;
 use crate::resource::{GpuRequest, Resources};
 use crate::spec::{PlacementStrategy, Service};
 
-/// A replica cannot exceed its limit, so a target near it would never be exceeded by the autoscaler's tolerance.
+/// The highest CPU target, in percent of `resources.cpu`. A replica cannot exceed that limit, so with a higher target
+/// its load could never rise far enough above the target to trigger a scale-up.
 const LIMITED_CPU_TARGET_MAX: u32 = 90;
 
 impl SpecValidator {

@@ -10,7 +10,7 @@ use crate::spec::ai::Ai;
 use crate::spec::device::{is_device_path, is_namespaced};
 use crate::spec::gitops::GitOps;
 use crate::spec::host::{DEVICE_PREFIX, SYSCTL_PREFIX, check_allowable};
-use crate::spec::paths::file_path;
+use crate::spec::paths::check_file_path;
 use crate::spec::{Allowance, Host, PATH_LENGTH_MAX, Settings, Update, host_name};
 
 const NAME_HINT: &str = "remove it; to name a node, use `orca server --name`";
@@ -77,11 +77,11 @@ pub fn settings(settings: &Settings) -> Vec<ValidationError> {
     if let Some(acme) = acme {
         acme::check(acme, &mut validator);
     }
-    if let Some(problem) = service_cidr.and_then(network::problem) {
+    if let Some(problem) = service_cidr.and_then(network::service_range_problem) {
         validator.add("network.service_cidr", problem).with_hint(network::CIDR_HINT);
     }
 
-    if let Some(problem) = container_cidr.and_then(network::container_problem) {
+    if let Some(problem) = container_cidr.and_then(network::container_range_problem) {
         validator.add("network.container_cidr", problem).with_hint(network::CONTAINER_CIDR_HINT);
     } else if container_cidr.is_some() && settings.container_cidr().is_none() {
         validator
@@ -138,7 +138,7 @@ pub fn settings(settings: &Settings) -> Vec<ValidationError> {
                 Some((_, name)) if crate::spec::container::capabilities().any(|known| known == name) => continue,
                 _ => format!("`{text}` is not a known capability"),
             },
-            Allowance::PathTree(path) => match file_path(path) {
+            Allowance::PathTree(path) => match check_file_path(path) {
                 Err(problem) => problem.to_string(),
                 Ok(()) if path == "/" => "`/` would allow every host path".to_owned(),
                 Ok(()) => match check_allowable(path) {
@@ -161,7 +161,7 @@ fn check_gitops(gitops: &GitOps, validator: &mut SpecValidator) {
     if let Some(problem) = repo.as_ref().and_then(|repo| gitops.rejection_reason(repo)) {
         validator.push("gitops.repo", problem);
     }
-    if let Some(Err(problem)) = path.as_deref().map(crate::spec::gitops::directory) {
+    if let Some(Err(problem)) = path.as_deref().map(crate::spec::gitops::check_directory) {
         validator.push("gitops.path", problem.to_owned());
     }
 

@@ -2,7 +2,7 @@
 
 use super::{KeyPath, SECRETS_PATH, SpecValidator, VOLUMES_MAX};
 use crate::spec::host::check_mountable;
-use crate::spec::paths::{file_path, is_within};
+use crate::spec::paths::{check_file_path, is_within};
 use crate::spec::{SecretsAs, Volume, VolumeSource};
 
 impl SpecValidator {
@@ -20,14 +20,14 @@ impl SpecValidator {
                 if matches!(source, VolumeSource::Host(_)) {
                     self.add_at(key_path.key("subpath"), "only a named volume can have a `subpath`".to_owned())
                         .with_hint("append it to `host`");
-                } else if subpath.is_empty() || file_path(&format!("/{subpath}")).is_err() {
+                } else if subpath.is_empty() || check_file_path(&format!("/{subpath}")).is_err() {
                     self.add_at(key_path.key("subpath"), "this is not a directory inside the volume".to_owned())
                         .with_hint("use a relative path without `.` or `..`: \"uploads/images\"");
                 }
             }
 
             if let VolumeSource::Host(host) = source {
-                if let Err(problem) = file_path(host) {
+                if let Err(problem) = check_file_path(host) {
                     self.add_at(key_path.key("host"), problem.to_string())
                         .with_hint("use an absolute host path: \"/srv/media\"");
                 } else if let Err(unmountable) = check_mountable(host, *read_only) {
@@ -37,7 +37,7 @@ impl SpecValidator {
             }
 
             let path_key = key_path.key("path");
-            if let Err(problem) = file_path(path) {
+            if let Err(problem) = check_file_path(path) {
                 self.add_at(path_key, problem.to_string())
                     .with_hint("use an absolute path inside the container: \"/data\"");
             } else if path == "/" || ["/proc", "/sys", "/dev"].iter().any(|directory| is_within(path, directory)) {

@@ -1,5 +1,6 @@
-//! Separates the projects that have had the same name. A preview takes its name without an administrator's consent, and
-//! backups, logs and events are stored by name and outlive their project.
+//! Tells apart projects that have had the same name at different times. A preview (a temporary copy of a project) takes
+//! its name without an administrator's consent, and backups, logs and events are stored by name and outlive their
+//! project.
 //!
 //! A preview cannot take a name that anything else still refers to. The state does not know everything that a repository or a
 //! node has under a name, so anything older than [`State::history_start`] also counts as another project's.
@@ -105,7 +106,7 @@ impl State {
     }
 
     /// The migration to version 2 that stores which previews are [permanent](State::is_permanent_preview).
-    pub fn keep_deployed_previews(&mut self) {
+    pub fn make_deployed_previews_permanent(&mut self) {
         let deployed: Vec<Label> =
             self.previews.keys().filter(|project| self.was_deployed_last(project)).cloned().collect();
         for (_, preview) in self.previews.iter_mut().filter(|(project, _)| deployed.contains(project)) {

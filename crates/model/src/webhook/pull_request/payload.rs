@@ -193,7 +193,7 @@ fn parse_gitlab_time(text: &str) -> Option<Timestamp> {
 }
 
 fn invalid(reason: &str) -> PayloadError {
-    NotAPush::Form(reason.to_owned()).into()
+    NotAPush::Malformed(reason.to_owned()).into()
 }
 
 #[cfg(test)]

@@ -79,8 +79,8 @@ fn concurrent_workers_keep_the_limit_and_leak_nothing() {
     });
 
     let registry = admission.registry.lock();
-    assert_eq!(admission.used.load(SeqCst), 0);
-    assert_eq!(registry.evicted, 0);
+    assert_eq!(admission.used_slots.load(SeqCst), 0);
+    assert_eq!(registry.evicted_count, 0);
     assert!(registry.sources.is_empty() && registry.idle.is_empty() && registry.idle_by_address.is_empty());
 }
 
@@ -102,6 +102,6 @@ fn run_random_operations(admission: &Arc<Admission>, mut state: u64) {
             (Some(permit), _) => permit.set_idle(Waker::noop()),
         }
 
-        assert!(admission.used.load(SeqCst) <= admission.node_max);
+        assert!(admission.used_slots.load(SeqCst) <= admission.node_max);
     }
 }

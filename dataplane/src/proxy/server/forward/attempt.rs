@@ -16,7 +16,7 @@ use super::outgoing::OutgoingRequest;
 use super::{ProxyRequest, ProxyResponse};
 use crate::proxy::protocol::body::{Body, BodyError};
 use crate::proxy::protocol::grpc::Call;
-use crate::proxy::protocol::header::strip;
+use crate::proxy::protocol::header::strip_hop_fields;
 use crate::proxy::routing::backend::is_replica_failure;
 use crate::proxy::routing::table::{Backend, Replica, Service};
 use crate::proxy::server::context::RequestContext;
@@ -35,7 +35,7 @@ pub(super) enum AttemptError {
     /// Nothing was sent: the replica accepts no connection.
     Refused(io::Error),
     /// Nothing was sent: the module is busy or not loaded.
-    Returned,
+    ReturnedByModule,
     /// Nothing was sent: a pooled connection was closed, or the replica is no longer at that address.
     Stale,
     /// The request was sent, and the connection failed before any response byte.
@@ -61,14 +61,16 @@ impl ProxyRequest<'_> {
         outgoing: &mut OutgoingRequest,
     ) -> Result<ProxyResponse, AttemptError> {
         self.exchange.record_attempt(backend);
-        outgoing.rewrite(backend.data.rewrite.as_ref().filter(|_| self.request_context.connection().callee.is_none()));
+        outgoing.rewrite(
+            backend.data.rewrite.as_ref().filter(|_| self.request_context.connection().called_service.is_none()),
+        );
         let target = backend.target;
         match target {
             Target::Module => return self.call_module(service, backend, outgoing, when_busy).await,
-            Target::Address(_) | Target::Via(_) | Target::Routed(..) if backend.protocol == Protocol::H2c => {
+            Target::Address(_) | Target::Mesh(_) | Target::Tunnel(..) if backend.protocol == Protocol::H2c => {
                 return self.attempt_h2(service, backend, outgoing).await;
             }
-            Target::Address(_) | Target::Via(_) | Target::Routed(..) => {}
+            Target::Address(_) | Target::Mesh(_) | Target::Tunnel(..) => {}
         }
 
         let replica = &backend.replica;
@@ -104,17 +106,17 @@ impl ProxyRequest<'_> {
             side_channel: self.request_context.side_channel().filter(|_| outgoing.accepts_interim),
         };
 
-        self.request_context.set_expecting(outgoing.expects);
+        self.request_context.set_awaits_continue(outgoing.awaits_continue);
         let result = self
             .request_context
             .await_response(service.response_timeout, connection.exchange(outgoing.upload(), options))
             .await;
-        self.request_context.set_expecting(false);
+        self.request_context.set_awaits_continue(false);
         match result {
             None => Err(AttemptError::TimedOut),
             Some(Ok(response)) => {
                 if replica.record_success() {
-                    worker.reachable.notify_waiters();
+                    worker.replica_reachable.notify_waiters();
                 }
                 convert_response(response, outgoing.may_upgrade.then_some(self.request_context), replica)
             }
@@ -174,7 +176,7 @@ impl ProxyRequest<'_> {
         self.hold.release_slot();
 
         // Both sides of a gRPC call may be idle for long periods. This is never allowed for other requests.
-        let call = Call::of(&outgoing.head.headers);
+        let call = Call::from_headers(&outgoing.head.headers);
         self.request_context.allow_idle(call.is_some());
         let response_timeout = service.call_timeout(call.and_then(|call| call.timeout));
 
@@ -200,10 +202,10 @@ impl ProxyRequest<'_> {
         {
             Ok(mut response) => {
                 if replica.record_success() {
-                    worker.reachable.notify_waiters();
+                    worker.replica_reachable.notify_waiters();
                 }
 
-                strip(response.headers_mut());
+                strip_hop_fields(response.headers_mut());
                 *response.version_mut() = Version::HTTP_11;
                 Ok(ProxyResponse::Response(response.map(|body| Content::Http2(Box::new(body)))))
             }
@@ -238,7 +240,7 @@ impl ProxyRequest<'_> {
         let pending_response =
             self.request_context.worker().modules.call(backend.replica.id, request, when_busy).map_err(|request| {
                 outgoing.restore(*request);
-                AttemptError::Returned
+                AttemptError::ReturnedByModule
             })?;
         self.hold.release_slot();
 
@@ -248,7 +250,7 @@ impl ProxyRequest<'_> {
             return Err(AttemptError::InvalidResponse(ResponseDefect::Switch));
         }
 
-        strip(response.headers_mut());
+        strip_hop_fields(response.headers_mut());
         *response.version_mut() = Version::HTTP_11;
         if is_head {
             *response.body_mut() = Body::empty();
@@ -270,7 +272,7 @@ fn convert_response(
                 .and_then(RequestContext::take_upgrade)
                 .ok_or(AttemptError::InvalidResponse(ResponseDefect::Switch))?;
             let protocol = headers.remove(header::UPGRADE);
-            strip(&mut headers);
+            strip_hop_fields(&mut headers);
             headers.insert(header::CONNECTION, HeaderValue::from_static("upgrade"));
             if let Some(protocol) = protocol {
                 headers.insert(header::UPGRADE, protocol);
@@ -281,7 +283,7 @@ fn convert_response(
             Ok(ProxyResponse::Upgrade { headers, replica, transport, client_upgrade })
         }
         UpstreamResponse::Response(status, reason, mut headers, body) => {
-            strip(&mut headers);
+            strip_hop_fields(&mut headers);
             if body.is_body_withheld {
                 headers.insert(header::CONNECTION, HeaderValue::from_static("close"));
             }

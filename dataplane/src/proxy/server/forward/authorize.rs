@@ -14,7 +14,7 @@ use super::forwarded::ProxyHeaders;
 use super::outgoing::OutgoingRequest;
 use super::{ProxyRequest, ProxyResponse};
 use crate::proxy::middleware::error_page::Refusal;
-use crate::proxy::middleware::forward_auth::{ForwardAuth, OriginalRequest, describe};
+use crate::proxy::middleware::forward_auth::{ForwardAuth, OriginalRequest, set_auth_request_headers};
 use crate::proxy::middleware::rewrite::Head;
 use crate::proxy::protocol::body::Body;
 use crate::proxy::routing::table::Service;
@@ -29,7 +29,7 @@ impl ProxyRequest<'_> {
         &mut self,
         auth: &ForwardAuth,
         protected: &Rc<Service>,
-        subject: OriginalRequest<'_>,
+        original_request: OriginalRequest<'_>,
         headers: &mut HeaderMap,
         proxy_headers: &ProxyHeaders,
     ) -> Result<Option<ProxyResponse>, Refusal> {
@@ -39,21 +39,21 @@ impl ProxyRequest<'_> {
 
         let mut fields = headers.clone();
         fields.extend(proxy_headers.fields().map(|(name, value)| (name.clone(), value.clone())));
-        let is_head = *subject.method == Method::HEAD;
-        describe(&mut fields, subject).ok_or(Refusal::InvalidTarget)?;
+        let is_head = *original_request.method == Method::HEAD;
+        set_auth_request_headers(&mut fields, original_request).ok_or(Refusal::InvalidTarget)?;
         let mut request = OutgoingRequest {
             method: Method::GET,
             head: Head::new(target, None, fields),
             proxy_headers: None,
             body: Body::empty(),
-            expects: false,
+            awaits_continue: false,
             accepts_interim: false,
             may_upgrade: false,
             upload: None,
             is_repeatable: true,
         };
 
-        // The ordinary timeout does not run while the client's body is outstanding.
+        // The usual response timeout is suspended while the client's body is outstanding, so this needs its own.
         let time_max = service.response_timeout;
         let delivered = tokio::time::timeout(time_max, self.deliver(service, &mut request, None)).await;
         // An error page is that of the protected service. The failure still counts for the authorization service.

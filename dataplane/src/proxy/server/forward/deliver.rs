@@ -26,7 +26,7 @@ use crate::proxy::upstream::wasm::{ModuleError, WhenBusy};
 /// The replica and location of the last attempt.
 struct AttemptTarget {
     replica: ReplicaId,
-    at: Target,
+    location: Target,
 }
 
 impl ProxyRequest<'_> {
@@ -53,23 +53,27 @@ impl ProxyRequest<'_> {
             let is_last = chosen.is_none_or(|backend| attempts.is_last(service.tries_max(backend.target)));
 
             let failure = match chosen {
-                None if !service.absence.may_recover_soon() => return Err(Refusal::NoBackend(service.absence)),
+                None if !service.no_backend_reason.may_recover_soon() => {
+                    return Err(Refusal::NoBackend(service.no_backend_reason));
+                }
                 None => None,
                 Some(backend) => match self.attempt(&service, backend, when_busy, outgoing).await {
                     Ok(response) => return Ok(response),
-                    Err(failure) => Some((AttemptTarget { replica: backend.replica.id, at: backend.target }, failure)),
+                    Err(failure) => {
+                        Some((AttemptTarget { replica: backend.replica.id, location: backend.target }, failure))
+                    }
                 },
             };
 
             let is_held = match failure {
                 None => true,
                 Some((_, AttemptError::Stale)) => false,
-                Some((AttemptTarget { replica, at }, AttemptError::Refused(error))) => {
-                    tracing::debug!(%replica, %at, %error, "failed to connect to a replica");
+                Some((AttemptTarget { replica, location }, AttemptError::Refused(error))) => {
+                    tracing::debug!(%replica, at = %location, %error, "failed to connect to a replica");
                     attempts.avoid(replica);
                     self.hold.awaits_restart |= error.kind() == RESTARTING;
                     // The other replicas on that node will fail too.
-                    if let Some(node) = at.node()
+                    if let Some(node) = location.node()
                         && matches!(error.kind(), io::ErrorKind::HostUnreachable | RESTARTING)
                     {
                         for other in service.replicas_on_node(node).filter(|other| *other != replica) {
@@ -78,13 +82,13 @@ impl ProxyRequest<'_> {
                     }
                     is_last
                 }
-                Some((AttemptTarget { replica, .. }, AttemptError::Returned)) => {
+                Some((AttemptTarget { replica, .. }, AttemptError::ReturnedByModule)) => {
                     let all_busy = is_last && when_busy == WhenBusy::Return;
                     attempts.record_returned(replica, all_busy);
                     is_last && !all_busy
                 }
-                Some((AttemptTarget { replica, at }, AttemptError::Broken { reused, error })) => {
-                    tracing::debug!(%replica, %at, reused, %error, "a replica closed the connection before it responded");
+                Some((AttemptTarget { replica, location }, AttemptError::Broken { reused, error })) => {
+                    tracing::debug!(%replica, at = %location, reused, %error, "a replica closed the connection before it responded");
                     if !outgoing.is_repeatable || retries >= worker.limits.retries_max {
                         self.exchange.record_defect(ResponseDefect::NoResponse);
                         return Err(Refusal::ConnectionLost);
@@ -97,14 +101,14 @@ impl ProxyRequest<'_> {
                     }
                     false
                 }
-                Some((AttemptTarget { replica, at }, AttemptError::InvalidResponse(defect))) => {
-                    tracing::warn!(service = %service.name, %replica, %at, why = %defect, "a replica sent a response that cannot be forwarded");
+                Some((AttemptTarget { replica, location }, AttemptError::InvalidResponse(defect))) => {
+                    tracing::warn!(service = %service.name, %replica, at = %location, why = %defect, "a replica sent a response that cannot be forwarded");
                     self.exchange.record_defect(defect);
                     return Err(Refusal::InvalidResponse(defect));
                 }
-                Some((AttemptTarget { replica, at }, AttemptError::TimedOut)) => {
+                Some((AttemptTarget { replica, location }, AttemptError::TimedOut)) => {
                     self.exchange.record_defect(ResponseDefect::Late);
-                    tracing::debug!(%replica, %at, "a replica did not respond within the timeout");
+                    tracing::debug!(%replica, at = %location, "a replica did not respond within the timeout");
                     return Err(Refusal::ResponseTimeout(service.response_timeout));
                 }
                 Some((_, AttemptError::Client(BodyError::TooLarge))) => {
@@ -126,10 +130,14 @@ impl ProxyRequest<'_> {
             };
 
             if is_held {
-                let is_absent = service.backends.is_empty();
+                let has_no_backends = service.backends.is_empty();
                 self.exchange.record_route(&service);
                 if !self.hold.pause(&service, || outgoing.buffered_bytes()).await {
-                    return Err(if is_absent { service.absence_refusal() } else { Refusal::ConnectionRefused });
+                    return Err(if has_no_backends {
+                        service.no_backend_refusal()
+                    } else {
+                        Refusal::ConnectionRefused
+                    });
                 }
                 attempts.next_round();
             }
@@ -142,9 +150,9 @@ impl ProxyRequest<'_> {
 
 impl Service {
     /// The refusal for a service that has no replica.
-    fn absence_refusal(&self) -> Refusal {
-        let is_replacing = self.hold.is_some() && self.absence == NoBackendReason::Failing;
-        if is_replacing { Refusal::Replacing } else { Refusal::NoBackend(self.absence) }
+    fn no_backend_refusal(&self) -> Refusal {
+        let is_replacing = self.hold.is_some() && self.no_backend_reason == NoBackendReason::Failing;
+        if is_replacing { Refusal::Replacing } else { Refusal::NoBackend(self.no_backend_reason) }
     }
 
     fn replicas_on_node(&self, node: NodeId) -> impl Iterator<Item = ReplicaId> {
@@ -155,7 +163,9 @@ impl Service {
     /// How many replicas of this kind a round tries. Trying a module is cheap.
     fn tries_max(&self, target: Target) -> usize {
         match target {
-            Target::Address(_) | Target::Via(_) | Target::Routed(..) => Attempts::CONNECTS_MAX.min(self.backends.len()),
+            Target::Address(_) | Target::Mesh(_) | Target::Tunnel(..) => {
+                Attempts::CONNECTS_MAX.min(self.backends.len())
+            }
             Target::Module => self.backends.len(),
         }
     }

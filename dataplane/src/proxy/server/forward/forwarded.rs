@@ -5,8 +5,8 @@ use http::header::{HeaderMap, HeaderName, HeaderValue};
 
 use crate::proxy::protocol::header::{X_FORWARDED_FOR, X_FORWARDED_HOST, X_FORWARDED_PROTO, X_REQUEST_ID};
 
-/// The headers that the proxy adds. They are merged into the header map only for a module; otherwise they are encoded
-/// directly.
+/// The headers that the proxy adds. They are merged into the header map only for a Wasm module; otherwise they are
+/// encoded directly.
 pub(super) struct ProxyHeaders {
     pub(super) forwarded_for: HeaderValue,
     pub(super) proto: HeaderValue,

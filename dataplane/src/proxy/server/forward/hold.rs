@@ -21,13 +21,13 @@ const HOLD_BACKOFF: Backoff = Backoff::new(Duration::from_millis(10), Duration::
 /// A request that waits until its service can be reached.
 pub(super) struct Hold<'a> {
     request_context: &'a RequestContext,
-    arrived: Instant,
+    arrived_at: Instant,
     /// When the request started waiting, including a wait before it was interrupted.
-    since: Option<Instant>,
+    waiting_since: Option<Instant>,
     /// Held while the request waits.
     slot: Option<HoldSlot>,
     /// Held from the request's release until its response.
-    paced: Option<PacingPermit>,
+    pacing_permit: Option<PacingPermit>,
     /// The number of pauses so far.
     pause_count: u32,
     /// The request is waiting for a replica whose node is restarting.
@@ -35,8 +35,16 @@ pub(super) struct Hold<'a> {
 }
 
 impl<'a> Hold<'a> {
-    pub(super) fn new(request_context: &'a RequestContext, arrived: Instant) -> Hold<'a> {
-        Hold { request_context, arrived, since: None, slot: None, paced: None, pause_count: 0, awaits_restart: false }
+    pub(super) fn new(request_context: &'a RequestContext, arrived_at: Instant) -> Hold<'a> {
+        Hold {
+            request_context,
+            arrived_at,
+            waiting_since: None,
+            slot: None,
+            pacing_permit: None,
+            pause_count: 0,
+            awaits_restart: false,
+        }
     }
 
     /// Frees the slot for another request once a replica has accepted this one.
@@ -44,8 +52,8 @@ impl<'a> Hold<'a> {
         self.slot = None;
     }
 
-    /// Waits for a new table or, if a retry could succeed without one, for a short pause. Then waits until earlier
-    /// requests are released. Returns whether to retry.
+    /// Waits for a new routing table or, if a retry could succeed without one, for a short pause. Then waits until
+    /// earlier requests are released. Returns whether to retry.
     pub(super) async fn pause(&mut self, service: &Service, bytes: impl Fn() -> usize) -> bool {
         let request_context = self.request_context;
         let worker = self.request_context.worker();
@@ -53,7 +61,7 @@ impl<'a> Hold<'a> {
         let now = Instant::now();
         let needs_new_table = service.backends.is_empty();
 
-        self.paced = None;
+        self.pacing_permit = None;
         if self.slot.is_none() {
             self.slot = worker.metrics.hold(bytes(), limits.held_max, limits.held_bytes_max);
             if self.slot.is_none() {
@@ -61,14 +69,15 @@ impl<'a> Hold<'a> {
             }
         }
 
-        let since = *self.since.get_or_insert(now);
-        // A request interrupted by a swap may be older than the hold limit without having waited yet.
+        let waiting_since = *self.waiting_since.get_or_insert(now);
+        // A request that is retried because its replica was replaced may be older than the hold limit without having
+        // waited yet.
         let until = match service.hold {
-            Some(hold) => (self.arrived + hold).max(since + hold.min(limits.hold_time_max)),
-            None => since + limits.hold_time_max,
+            Some(hold) => (self.arrived_at + hold).max(waiting_since + hold.min(limits.hold_time_max)),
+            None => waiting_since + limits.hold_time_max,
         };
 
-        let until = if self.awaits_restart { until.max(since + RESTART_WAIT_MAX) } else { until };
+        let until = if self.awaits_restart { until.max(waiting_since + RESTART_WAIT_MAX) } else { until };
         if now >= until {
             return false;
         }
@@ -76,8 +85,9 @@ impl<'a> Hold<'a> {
         self.pause_count = self.pause_count.saturating_add(1);
         let pause = if needs_new_table { until } else { until.min(now + HOLD_BACKOFF.delay_after(self.pause_count)) };
 
-        // A half-closed client may no longer be reading, so its request is held, but not through a swap.
-        let abandon_at = since + limits.hold_time_max;
+        // A half-closed client may no longer be reading, so its request is held, but not for a whole replica
+        // replacement.
+        let abandon_at = waiting_since + limits.hold_time_max;
         let client_closed = poll_fn(|_| match request_context.is_half_closed() && Instant::now() >= abandon_at {
             true => Poll::Ready(()),
             // The worker's tick ensures that this is polled again.
@@ -85,13 +95,13 @@ impl<'a> Hold<'a> {
         });
 
         let should_retry = tokio::select! {
-            () = worker.reachable.notified() => true,
+            () = worker.replica_reachable.notified() => true,
             () = tokio::time::sleep_until(pause) => !needs_new_table,
             () = client_closed => false,
         };
 
         if should_retry {
-            self.paced = worker.pacing.wait(&service.name, until).await;
+            self.pacing_permit = worker.pacing.wait(&service.name, until).await;
         }
 
         should_retry

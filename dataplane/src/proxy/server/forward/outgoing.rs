@@ -16,11 +16,12 @@ const HELD_BODY_BYTES: usize = 8 << 10;
 pub(super) struct OutgoingRequest {
     pub(super) method: Method,
     pub(super) head: Head,
-    /// `None` for a call by name, and after they are merged into the other headers.
+    /// `None` for a request that another service sent to this service's DNS name, and after they are merged into the
+    /// other headers.
     pub(super) proxy_headers: Option<ProxyHeaders>,
     pub(super) body: Body,
     /// The client waits for `100 Continue` before sending the body.
-    pub(super) expects: bool,
+    pub(super) awaits_continue: bool,
     /// The client accepts interim responses.
     pub(super) accepts_interim: bool,
     /// The client requests a protocol upgrade.
@@ -44,7 +45,7 @@ impl OutgoingRequest {
 
     /// Whether the client still waits for `100 Continue` before it sends the body.
     pub(super) fn is_body_withheld(&self) -> bool {
-        self.expects && self.upload.as_ref().is_none_or(Upload::is_held)
+        self.awaits_continue && self.upload.as_ref().is_none_or(Upload::is_held)
     }
 
     /// The request to send, from its beginning.
@@ -56,14 +57,15 @@ impl OutgoingRequest {
                 let proxy_fields = self.proxy_headers.iter().flat_map(ProxyHeaders::fields);
                 let target = self.head.target();
                 let headers = &self.head.headers;
-                self.upload = Some(Upload::new(&self.method, target, headers, proxy_fields, body, self.expects));
+                self.upload =
+                    Some(Upload::new(&self.method, target, headers, proxy_fields, body, self.awaits_continue));
             }
         }
 
         &mut self.upload
     }
 
-    /// The request for a module call: a copy if it is repeatable, otherwise the original. `None` if part of the body
+    /// The request for a Wasm module: a copy if it is repeatable, otherwise the original. `None` if part of the body
     /// was already sent elsewhere.
     pub(super) fn request(&mut self) -> Option<Request<Body>> {
         let body = self.take_body()?;

@@ -26,7 +26,7 @@ use crate::proxy::protocol::grpc::Call;
 use crate::proxy::protocol::header::{
     HopByHopInfo, X_FORWARDED_FOR, X_FORWARDED_HOST, X_FORWARDED_PROTO, X_REQUEST_ID, strip_request,
 };
-use crate::proxy::protocol::uri::{escape_target, in_origin_form, origin_form, split_query, with_path};
+use crate::proxy::protocol::uri::{escape_target, origin_form, raw_origin_form, split_query, with_path};
 use crate::proxy::routing::route::host_name;
 use crate::proxy::routing::table::{Service, Table};
 use crate::proxy::server::connection::Security;
@@ -51,9 +51,9 @@ impl ProxyRequest<'_> {
         }
 
         let (parts, body) = request.into_parts();
-        if let Some(callee) = &client.callee {
+        if let Some(called_service) = &client.called_service {
             // Boxed, to keep the future small for other requests.
-            return Box::pin(self.route_by_name(callee, parts, body)).await;
+            return Box::pin(self.route_by_name(called_service, parts, body)).await;
         }
 
         let authority = authority(&parts.uri, parts.version, &parts.headers)?;
@@ -69,8 +69,8 @@ impl ProxyRequest<'_> {
 
         let is_named_in_target = parts.uri.authority().is_some();
         let path = request_path(&parts.method, &parts.uri)?;
-        let raw_target = self.exchange.target().map(|target| in_origin_form(&target));
-        if client.security == Security::Missing {
+        let raw_target = self.exchange.target().map(|target| raw_origin_form(&target));
+        if client.security == Security::PlainOnTlsPort {
             let url = self.https_url(host.as_deref(), &parts.uri, raw_target.as_deref());
             return Err(Refusal::PlainHttpOnTlsPort(url.unwrap_or_else(|| "https://".to_owned())));
         }
@@ -156,9 +156,11 @@ impl ProxyRequest<'_> {
             let auth = auth.map(|auth| (auth, auth.credentials(&headers)));
             rules.set_user_header(user, &mut headers);
             if let Some((auth, credentials)) = auth {
-                let subject = OriginalRequest { method: &parts.method, uri: &uri, client: address, credentials };
+                let original_request =
+                    OriginalRequest { method: &parts.method, uri: &uri, client: address, credentials };
                 // Boxed, to keep the future small for other requests.
-                let authorized = Box::pin(self.authorize(auth, &service, subject, &mut headers, &proxy_headers));
+                let authorized =
+                    Box::pin(self.authorize(auth, &service, original_request, &mut headers, &proxy_headers));
                 if let Some(denial) = authorized.await? {
                     return Ok(denial);
                 }
@@ -231,7 +233,7 @@ impl ProxyRequest<'_> {
         match decision {
             HttpsDecision::Pass | HttpsDecision::PassWithHsts => Ok(None),
             // A gRPC client cannot follow a redirect.
-            HttpsDecision::Redirect if Call::of(&parts.headers).is_some() => Err(Refusal::TlsRequired),
+            HttpsDecision::Redirect if Call::from_headers(&parts.headers).is_some() => Err(Refusal::TlsRequired),
             HttpsDecision::Redirect if https::would_loop(&parts.headers) => {
                 self.exchange.record_route(service);
                 Err(Refusal::RedirectLoop)
@@ -263,27 +265,28 @@ impl ProxyRequest<'_> {
         }
     }
 
-    /// A call by name goes through the proxy only to be counted. It keeps the target and the fields that it would have on a
-    /// direct connection, and no rule applies to it.
+    /// A request that another service sends to this service's DNS name goes through the proxy only to be counted. It
+    /// keeps the target and the fields that it would have on a direct connection, and no rule applies to it.
     async fn route_by_name(
         &mut self,
-        callee: &ServiceName,
+        called_service: &ServiceName,
         parts: Parts,
         body: ClientBody,
     ) -> Result<ProxyResponse, Refusal> {
         self.exchange.record_identity(self.id.to_str().unwrap_or_default(), None);
-        let service = self.request_context.worker().table().services.get(callee).cloned().ok_or(Refusal::NoRoute)?;
+        let service =
+            self.request_context.worker().table().services.get(called_service).cloned().ok_or(Refusal::NoRoute)?;
         self.exchange.record_route(&service);
 
         let Parts { method, version, uri, mut headers, .. } = parts;
         let hop = strip_request(&mut headers, true);
         if !headers.contains_key(header::HOST) {
             // HTTP/2 carries the host in the target, and HTTP/1.0 may omit it.
-            let host = uri.authority().map_or(callee.service.as_str(), Authority::as_str);
+            let host = uri.authority().map_or(called_service.service.as_str(), Authority::as_str);
             headers.insert(header::HOST, HeaderValue::from_str(host).map_err(|_| Refusal::InvalidHost)?);
         }
 
-        let raw_target = self.exchange.target().map(|target| in_origin_form(&target));
+        let raw_target = self.exchange.target().map(|target| raw_origin_form(&target));
         let uri = match &raw_target {
             Some(raw_target) => escape_target(raw_target).ok_or(Refusal::InvalidTarget)?,
             None => origin_form(uri),
@@ -313,7 +316,7 @@ impl ProxyRequest<'_> {
         }
 
         let is_empty = body.is_end_stream();
-        let expects = !is_empty && expects_continue(version, headers);
+        let awaits_continue = !is_empty && expects_continue(version, headers);
         let upgrade = hop.upgrade.filter(|_| is_empty && version != Version::HTTP_10);
         let may_upgrade = upgrade.is_some();
         if let Some(protocol) = upgrade {
@@ -327,7 +330,7 @@ impl ProxyRequest<'_> {
             head,
             proxy_headers: None,
             body: self.request_context.track_upload(body),
-            expects,
+            awaits_continue,
             accepts_interim: version == Version::HTTP_11,
             may_upgrade,
             upload: None,
@@ -362,9 +365,9 @@ impl ProxyRequest<'_> {
 
                 ProxyResponse::Response(Response::from_parts(head, content))
             }
-            ProxyResponse::Upgrade { mut headers, replica, transport: end, client_upgrade } => {
+            ProxyResponse::Upgrade { mut headers, replica, transport, client_upgrade } => {
                 rules.set_session_cookie(client_info, replica.id, &mut headers);
-                ProxyResponse::Upgrade { headers, replica, transport: end, client_upgrade }
+                ProxyResponse::Upgrade { headers, replica, transport, client_upgrade }
             }
         }
     }
@@ -379,7 +382,7 @@ impl ProxyRequest<'_> {
             is_secure: client.tls_info().is_some(),
             is_forwarded_https: forwarded.proto.as_ref().is_some_and(|proto| proto == "https"),
             has_trusted_certificate: certificates.is_some_and(|(certificates, host)| certificates.is_trusted_for(host)),
-            has_port: worker.https_port.is_some(),
+            has_https_listener: worker.https_port.is_some(),
         })
     }
 
@@ -456,11 +459,11 @@ fn request_path<'a>(method: &Method, uri: &'a Uri) -> Result<&'a [u8], Refusal> 
 
 /// Whether the client waits for `100 Continue`, which cannot be sent to an HTTP/1.0 client.
 fn expects_continue(version: Version, headers: &mut HeaderMap) -> bool {
-    let expects =
+    let awaits_continue =
         headers.get(header::EXPECT).is_some_and(|value| value.as_bytes().eq_ignore_ascii_case(b"100-continue"));
-    if expects && version != Version::HTTP_11 {
+    if awaits_continue && version != Version::HTTP_11 {
         headers.remove(header::EXPECT);
         return false;
     }
-    expects
+    awaits_continue
 }

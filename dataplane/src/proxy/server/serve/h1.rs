@@ -84,9 +84,9 @@ pub async fn serve(connection: Rc<Connection>, stream: Socket, request_source: R
     let mut request_source = Some(request_source);
     let mut is_new = channel.connection.security == Security::None;
     // When the buffers were last freed.
-    let mut released: Option<u64> = None;
+    let mut released_at: Option<u64> = None;
 
-    while wait_for_request(&channel, &mut h1_io, released.is_some()).await {
+    while wait_for_request(&channel, &mut h1_io, released_at.is_some()).await {
         if std::mem::take(&mut is_new) && h1_io.has_http2_preface() {
             let connection = Rc::clone(&channel.connection);
             return Some(H2Handoff {
@@ -96,14 +96,15 @@ pub async fn serve(connection: Rc<Connection>, stream: Socket, request_source: R
             });
         }
 
-        let is_frequent = released.is_some_and(|at| worker.now().saturating_sub(at) < worker.timeouts().buffers);
+        let has_frequent_requests =
+            released_at.is_some_and(|at| worker.now().saturating_sub(at) < worker.timeouts().buffers);
         // The serving future is boxed, so that an idle connection does not keep its memory.
-        match Box::pin(serve_requests(Rc::clone(&channel), h1_io, &mut request_source, is_frequent)).await {
+        match Box::pin(serve_requests(Rc::clone(&channel), h1_io, &mut request_source, has_frequent_requests)).await {
             Some(idle) => h1_io = idle,
             None => return None,
         }
 
-        released = Some(worker.now());
+        released_at = Some(worker.now());
     }
 
     if let Socket::Tls(stream) = &mut h1_io.stream {
@@ -146,7 +147,7 @@ async fn serve_requests(
     channel: Rc<RequestChannel>,
     h1_io: Box<H1Io>,
     request_source: &mut Option<RequestSource>,
-    is_frequent: bool,
+    has_frequent_requests: bool,
 ) -> Option<Box<H1Io>> {
     let worker = Rc::clone(&channel.connection.worker);
     let activity = Arc::clone(&channel.activity);
@@ -167,8 +168,8 @@ async fn serve_requests(
         }
     });
 
-    let served = worker.buffer_guard();
-    activity.served.store(true, Ordering::Relaxed);
+    let buffer_guard = worker.buffer_guard();
+    activity.has_hyper_instance.store(true, Ordering::Relaxed);
     let mut connection = http_builder(&worker.limits).serve_connection(TokioIo::new(h1_io), service).with_upgrades();
 
     let mut is_closing = false;
@@ -214,7 +215,7 @@ async fn serve_requests(
 
                 permit.set_idle(context.waker());
                 let should_release = activity.should_free_buffers(worker.timeouts())
-                    || served.should_free_buffers(is_frequent)
+                    || buffer_guard.should_free_buffers(has_frequent_requests)
                     || permit.is_evicted();
                 if should_release && !is_closing { Poll::Ready(StopReason::Idle) } else { Poll::Pending }
             }
@@ -222,8 +223,8 @@ async fn serve_requests(
     })
     .await;
 
-    drop(served);
-    activity.served.store(false, Ordering::Relaxed);
+    drop(buffer_guard);
+    activity.has_hyper_instance.store(false, Ordering::Relaxed);
     if !matches!(stop_reason, StopReason::Idle) {
         *request_source = None;
     }

@@ -61,7 +61,7 @@ struct Driver<'a> {
     shared: Rc<SharedState>,
     window: ReceiveWindow,
     /// Held by each admitted request that has not started, because many may arrive together.
-    pending: Rc<()>,
+    pending_token: Rc<()>,
     /// Held while new streams are accepted.
     request_source: Option<RequestSource>,
     /// When the proxy began to close the connection, by the worker's clock.
@@ -83,7 +83,7 @@ pub async fn serve(connection: Rc<Connection>, transport: PrefixedStream<Socket>
         activity: Arc::new(ActivityTracker::new(worker.clock())),
         shared: Rc::new(SharedState::new(waker.clone())),
         window: worker.new_receive_window(),
-        pending: Rc::default(),
+        pending_token: Rc::default(),
         request_source: Some(request_source),
         closing_since: None,
         is_responding: false,
@@ -216,7 +216,7 @@ impl Driver<'_> {
     }
 
     fn has_pending(&self) -> bool {
-        Rc::strong_count(&self.pending) > 1
+        Rc::strong_count(&self.pending_token) > 1
     }
 
     fn adjust_window(&mut self, codec: &mut Codec<'_>) {
@@ -246,8 +246,8 @@ impl Driver<'_> {
                 continue;
             }
 
-            let pending = Rc::clone(&self.pending);
-            if let Some(accepted) = AcceptedStream::new(request, respond, &self.window, pending) {
+            let pending_token = Rc::clone(&self.pending_token);
+            if let Some(accepted) = AcceptedStream::new(request, respond, &self.window, pending_token) {
                 spawn_local(stream::run(Rc::clone(&self.connection), Rc::clone(&self.shared), accepted));
             } else {
                 self.connection.permit.remove_stream();

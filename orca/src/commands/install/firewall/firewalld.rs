@@ -35,7 +35,7 @@ pub fn commands(zone: &str, traffic: Traffic, change: Change) -> Vec<Vec<String>
         Change::Remove => "remove",
     };
     let option = match traffic {
-        Traffic::To(range) => format!("--{verb}-rich-rule=rule family=ipv4 destination address={range} accept"),
+        Traffic::ToNetwork(range) => format!("--{verb}-rich-rule=rule family=ipv4 destination address={range} accept"),
         Traffic::Tcp { .. } | Traffic::Udp { .. } => format!("--{verb}-port={traffic}"),
     };
     let running = vec![COMMAND.to_owned(), format!("--zone={zone}"), option];
@@ -57,11 +57,11 @@ impl Zones {
     }
 
     /// The zone in which the traffic arrives, and whether that zone allows it.
-    pub fn verdict(&mut self, need: &RequiredTraffic) -> Result<(String, Verdict), Failure> {
-        let zone = match need.traffic {
-            Traffic::To(_) if self.zones.contains_key(DOCKER_ZONE) => DOCKER_ZONE.to_owned(),
-            Traffic::To(_) => self.default.clone(),
-            Traffic::Tcp { .. } | Traffic::Udp { .. } => self.zone_of(interface_for(need.address).as_deref()),
+    pub fn verdict(&mut self, requirement: &RequiredTraffic) -> Result<(String, Verdict), Failure> {
+        let zone = match requirement.traffic {
+            Traffic::ToNetwork(_) if self.zones.contains_key(DOCKER_ZONE) => DOCKER_ZONE.to_owned(),
+            Traffic::ToNetwork(_) => self.default.clone(),
+            Traffic::Tcp { .. } | Traffic::Udp { .. } => self.zone_of(interface_for(requirement.address).as_deref()),
         };
         for service in self.zones.get(&zone).into_iter().flat_map(Fields::services) {
             if !self.services.contains_key(service) {
@@ -70,7 +70,7 @@ impl Zones {
                 self.services.insert(service.to_owned(), ports.unwrap_or_default());
             }
         }
-        let verdict = self.zone_verdict(&zone, need.traffic);
+        let verdict = self.zone_verdict(&zone, requirement.traffic);
         Ok((zone, verdict))
     }
 
@@ -83,7 +83,7 @@ impl Zones {
     }
 
     fn zone_verdict(&self, zone: &str, traffic: Traffic) -> Verdict {
-        let allows = |fields: &Fields| fields.get("target") == "ACCEPT" || self.lists(fields, traffic);
+        let allows = |fields: &Fields| fields.get("target") == "ACCEPT" || self.lists_traffic(fields, traffic);
         if self.zones.get(zone).is_some_and(allows) {
             return Verdict::Allowed;
         }
@@ -92,7 +92,7 @@ impl Zones {
     }
 
     /// Whether the ports, services or rich rules of a zone name the traffic.
-    fn lists(&self, zone: &Fields, traffic: Traffic) -> bool {
+    fn lists_traffic(&self, zone: &Fields, traffic: Traffic) -> bool {
         let Some((protocol, first, last)) = traffic.ports() else {
             return zone.accept_rules().any(|rule| covers_destination(rule, traffic));
         };
@@ -166,7 +166,7 @@ fn interface_for(address: IpAddr) -> Option<String> {
 fn covers_destination(rule: &str, traffic: Traffic) -> bool {
     let destination = attribute(rule, "destination address").and_then(parse_network);
     !rule.contains(" port")
-        && destination.is_some_and(|to| matches!(traffic, Traffic::To(range) if to.contains(&range)))
+        && destination.is_some_and(|to| matches!(traffic, Traffic::ToNetwork(range) if to.contains(&range)))
 }
 
 #[cfg(test)]
@@ -206,12 +206,13 @@ trusted
         }
     }
 
-    /// The verdicts for nodes, API, HTTP, HTTPS, service names and the tunnel.
+    /// The verdicts for nodes, API, HTTP, HTTPS, service names and the tunnel, as initials: Allowed, Blocked or
+    /// Uncertain.
     fn verdicts(text: &str, zone: &str) -> String {
         let zones = zones(text);
         default_required_traffic()
             .iter()
-            .map(|need| format!("{:?}", zones.zone_verdict(zone, need.traffic)).remove(0))
+            .map(|requirement| format!("{:?}", zones.zone_verdict(zone, requirement.traffic)).remove(0))
             .collect()
     }
 

@@ -37,7 +37,7 @@ struct Endpoint {
 
 pub fn command(traffic: Traffic, change: Change) -> Vec<String> {
     let rule = match traffic {
-        Traffic::To(range) => format!("to {range}"),
+        Traffic::ToNetwork(range) => format!("to {range}"),
         Traffic::Tcp { .. } | Traffic::Udp { .. } => traffic.to_string().replace('-', ":"),
     };
     let line = match change {
@@ -62,20 +62,21 @@ impl Status {
         Some(Status { allows_by_default, entries: text.lines().filter_map(Entry::parse).collect() })
     }
 
-    pub fn verdict(&self, need: &RequiredTraffic) -> Verdict {
-        let worst = match need.traffic.ports() {
+    pub fn verdict(&self, requirement: &RequiredTraffic) -> Verdict {
+        let worst = match requirement.traffic.ports() {
             Some((protocol, first, last)) => {
-                (first..=last).map(|port| self.first_match(need, ANYWHERE, Some((protocol, port)))).min()
+                (first..=last).map(|port| self.first_match(requirement, ANYWHERE, Some((protocol, port)))).min()
             }
-            None => CONTAINER_NETWORKS.into_iter().map(|sources| self.first_match(need, sources, None)).min(),
+            None => CONTAINER_NETWORKS.into_iter().map(|sources| self.first_match(requirement, sources, None)).min(),
         };
         worst.unwrap_or(Verdict::Allowed)
     }
 
-    fn first_match(&self, need: &RequiredTraffic, sources: Ipv4Net, port: Option<(&str, u16)>) -> Verdict {
+    fn first_match(&self, requirement: &RequiredTraffic, sources: Ipv4Net, port: Option<(&str, u16)>) -> Verdict {
         let mut verdict = if self.allows_by_default { Verdict::Allowed } else { Verdict::Blocked };
         // From the last rule to the first, because an earlier rule takes precedence.
-        for Entry { allows, to, from } in self.entries.iter().rev().filter(|entry| entry.to.matches(need, port)) {
+        for Entry { allows, to, from } in self.entries.iter().rev().filter(|entry| entry.to.matches(requirement, port))
+        {
             let is_general = from.network.contains(&sources) && from.ports.is_none() && !to.has_interface;
             let is_specific = if port.is_some() { to.ports.is_some() } else { to.network != ANYWHERE };
             verdict = match (*allows, is_general) {
@@ -121,9 +122,9 @@ impl Endpoint {
         Some(endpoint)
     }
 
-    fn matches(&self, need: &RequiredTraffic, port: Option<(&str, u16)>) -> bool {
-        let has_address = match (need.traffic, need.address) {
-            (Traffic::To(range), _) => self.network.contains(&range),
+    fn matches(&self, requirement: &RequiredTraffic, port: Option<(&str, u16)>) -> bool {
+        let has_address = match (requirement.traffic, requirement.address) {
+            (Traffic::ToNetwork(range), _) => self.network.contains(&range),
             (_, IpAddr::V4(address)) if !address.is_unspecified() => self.network.contains(&address),
             // A rule that names ports is for an address of this machine; one without may be for the service range.
             _ => self.network == ANYWHERE || self.ports.is_some(),
@@ -150,11 +151,15 @@ mod tests {
 10.212.0.0/16              ALLOW IN    Anywhere
 ";
 
-    /// The verdicts for nodes, API, HTTP, HTTPS, service names and the tunnel.
+    /// The verdicts for nodes, API, HTTP, HTTPS, service names and the tunnel, as initials: Allowed, Blocked or
+    /// Uncertain.
     fn verdicts(policy: &str, rules: &str) -> String {
         let text = format!("Status: active\nDefault: {policy} (incoming), allow (outgoing), deny (routed)\n\n{rules}");
         let status = Status::parse(&text).unwrap();
-        default_required_traffic().iter().map(|need| format!("{:?}", status.verdict(need)).remove(0)).collect()
+        default_required_traffic()
+            .iter()
+            .map(|requirement| format!("{:?}", status.verdict(requirement)).remove(0))
+            .collect()
     }
 
     #[test]

@@ -1,4 +1,5 @@
-//! Copies the existing data of a Compose project into the volumes that the cluster does not have yet.
+//! Copies the existing data of a Compose project into the volumes that the cluster does not have yet. The initial
+//! content of such a volume is called its seed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -9,7 +10,7 @@ use orca_compose::SeedSource;
 use orca_model::backup::VolumeName;
 use orca_model::id::Label;
 use orca_model::spec::Service;
-use orca_model::volume::{UNUSED_SEED, VolumeStatus};
+use orca_model::volume::{UNUSED_SEED_GENERATION, VolumeStatus};
 use orca_transfer::docker::{DockerApi, socket_from_environment};
 use orca_wire::Stream;
 use orca_wire::message::call;
@@ -63,6 +64,7 @@ struct VolumeSearch {
     /// The nodes that have each volume.
     on_nodes: BTreeMap<String, Vec<String>>,
     node_errors: BTreeSet<String>,
+    /// The volumes that exist on this machine.
     local: BTreeSet<String>,
     local_error: Option<String>,
 }
@@ -135,8 +137,9 @@ pub async fn plan(
     let listed = session.call(call::ListVolumes).await.map_err(|failure| failure.with_fix(SKIP_HINT))?;
 
     // A failed deploy left these volumes. They are copied again, because their sources may have changed since.
-    let unused =
-        listed.iter().filter(|volume| volume.generation == UNUSED_SEED && volume.status == VolumeStatus::Ready);
+    let unused = listed
+        .iter()
+        .filter(|volume| volume.generation == UNUSED_SEED_GENERATION && volume.status == VolumeStatus::Ready);
     let unused: BTreeSet<&VolumeName> = unused.map(|volume| &volume.name).collect();
     for existing in
         listed.iter().filter(|volume| volume.status != VolumeStatus::Absent && !unused.contains(&volume.name))
@@ -321,7 +324,7 @@ async fn local_directory(seed: &PlannedSeed) -> Result<Option<PathBuf>, Failure>
     match &seed.origin {
         Origin::Node(_) | Origin::Unknown { .. } => Ok(None),
         Origin::LocalVolume { name, subpath } => {
-            let directory = DockerApi::from_environment().seed_directory(name, subpath).await;
+            let directory = DockerApi::from_environment().initial_content_directory(name, subpath).await;
             directory.map_err(|error| {
                 seed.failure(error.to_string()).with_fix(STOP_HINT).with_fix(PRIVILEGES_HINT).with_fix(SKIP_HINT)
             })

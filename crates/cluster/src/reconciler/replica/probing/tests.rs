@@ -145,7 +145,7 @@ fn the_start_deadline_doubles_until_a_start_succeeds() {
 }
 
 #[test]
-fn a_start_is_not_aborted_with_data_or_without_liveness_or_without_results() {
+fn a_slow_replica_is_not_restarted_if_it_has_data_or_no_liveness_probe_or_the_engine_is_down() {
     for (desired, response) in [
         (database(), Response::Unavailable),
         (DesiredReplica { liveness: None, ..web() }, Response::Unavailable),

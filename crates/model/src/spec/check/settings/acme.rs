@@ -1,4 +1,4 @@
-//! Validation of `[acme]`.
+//! Validation of the `[acme]` table in `cluster.toml`.
 
 use crate::spec::acme::{Acme, DnsProvider, DnsZone};
 use crate::spec::check::syntax::check_authority;

@@ -15,7 +15,7 @@ const BATCH_BYTES_MAX: usize = 64 << 10;
 
 thread_local! {
     /// The buffer of the last batch that was written, for the next connection of this worker that has output.
-    static SPARE: Cell<Vec<u8>> = const { Cell::new(Vec::new()) };
+    static SPARE_BUFFER: Cell<Vec<u8>> = const { Cell::new(Vec::new()) };
 }
 
 /// A client's socket and its unwritten output. `h2` reads and writes through a shared reference, so that the
@@ -58,7 +58,7 @@ impl<S: AsyncWrite + Unpin> BatchedSocket<S> {
         state.is_read_pending = false;
         ready!(state.poll_drain(context))?;
         if state.batch.capacity() > 0 {
-            SPARE.set(std::mem::take(&mut state.batch));
+            SPARE_BUFFER.set(std::mem::take(&mut state.batch));
         }
 
         if std::mem::take(&mut state.is_writer_waiting) {
@@ -149,7 +149,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for &BatchedSocket<S> {
 
         let before = state.batch.len();
         if state.batch.capacity() == 0 {
-            state.batch = SPARE.take();
+            state.batch = SPARE_BUFFER.take();
             state.batch.reserve_exact(BATCH_BYTES_MAX);
         }
 

@@ -20,7 +20,7 @@ use tokio::sync::oneshot;
 
 use super::linger::LingeringStreams;
 use crate::proxy::protocol::body::ClientBody;
-use crate::proxy::protocol::header::strip;
+use crate::proxy::protocol::header::strip_hop_fields;
 use crate::proxy::server::connection::Connection;
 use crate::proxy::server::context::{ChannelKind, PendingUpgrade, RequestChannel, RequestContext};
 use crate::proxy::server::exchange::CountedBody;
@@ -58,7 +58,7 @@ pub struct AcceptedStream {
     websocket: Option<ReceiveStream>,
     respond: SendResponse<Bytes>,
     /// Counts the stream until its connection counts the request.
-    pending: Rc<()>,
+    pending_token: Rc<()>,
 }
 
 impl AcceptedStream {
@@ -67,7 +67,7 @@ impl AcceptedStream {
         request: Request<RecvStream>,
         mut respond: SendResponse<Bytes>,
         window: &ReceiveWindow,
-        pending: Rc<()>,
+        pending_token: Rc<()>,
     ) -> Option<AcceptedStream> {
         let (head, stream) = request.into_parts();
         // `h2` has validated the field, and resets a stream whose data does not match it.
@@ -86,7 +86,7 @@ impl AcceptedStream {
             (ClientBody::Http2(Box::new(window.open(stream, length()))), None)
         };
 
-        Some(AcceptedStream { request: Request::from_parts(head, body), websocket, respond, pending })
+        Some(AcceptedStream { request: Request::from_parts(head, body), websocket, respond, pending_token })
     }
 }
 
@@ -130,9 +130,9 @@ pub async fn run(connection: Rc<Connection>, shared: Rc<SharedState>, stream: Ac
 
 /// Forwards the request and sends the response. Returning before the response is complete cancels the stream.
 async fn serve(channel: &Rc<RequestChannel>, shared: &SharedState, stream: AcceptedStream) {
-    let AcceptedStream { mut request, websocket, mut respond, pending } = stream;
+    let AcceptedStream { mut request, websocket, mut respond, pending_token } = stream;
     let is_upload = !request.body().is_end_stream();
-    let mut is_expecting = is_upload && expects_continue(request.headers());
+    let mut is_awaiting_continue = is_upload && expects_continue(request.headers());
 
     join_cookies(request.headers_mut());
     if is_without_length(&request) {
@@ -147,14 +147,14 @@ async fn serve(channel: &Rc<RequestChannel>, shared: &SharedState, stream: Accep
     });
 
     let request_context = RequestContext::begin(Rc::clone(channel));
-    drop(pending);
+    drop(pending_token);
     let response = {
         let mut forwarding = pin!(forward::serve(request_context, request));
         poll_fn(|context| match forwarding.as_mut().poll(context) {
             Poll::Ready(response) => Poll::Ready(Some(response)),
             Poll::Pending => {
                 // A request that the proxy rejects immediately is not asked for its body.
-                if std::mem::take(&mut is_expecting) && respond.poll_reset(context).is_pending() {
+                if std::mem::take(&mut is_awaiting_continue) && respond.poll_reset(context).is_pending() {
                     let mut interim = Response::new(());
                     *interim.status_mut() = StatusCode::CONTINUE;
                     // A client that gets no interim response sends its body after a timeout.
@@ -240,7 +240,7 @@ fn convert_to_upgrade(request: &mut Request<ClientBody>, random: u64) {
 /// Removes connection-specific fields from a response, and adds `Date` and `Content-Length` if they are missing.
 fn complete_headers(headers: &mut HeaderMap, length: Option<u64>) {
     if headers.keys().any(|name| CONNECTION_FIELDS.contains(&name.as_str())) {
-        strip(headers);
+        strip_hop_fields(headers);
         for name in CONNECTION_FIELDS {
             headers.remove(name);
         }
