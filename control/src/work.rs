@@ -17,7 +17,7 @@ use crate::core::Core;
 use crate::raft::{Member, ProposeError};
 
 /// The cause, for the message about work that was set aside.
-pub const SET_ASIDE_CAUSE: &str = "the leader crashed or was lost twice while working on it";
+pub const SUSPENSION_CAUSE: &str = "the leader crashed or was lost twice while working on it";
 
 /// The delay before retrying a failed proposal.
 const PROPOSAL_PAUSE: Duration = Duration::from_millis(300);
@@ -44,8 +44,8 @@ pub async fn run_counted<T>(
     }
 
     commit(core, WorkUpdate::Start { source: source.clone(), input, process: core.process_id }).await;
-    if core.raft.state().started_work.is_set_aside(&source) {
-        warn!(?source, "work is set aside, because {SET_ASIDE_CAUSE}");
+    if core.raft.state().started_work.is_suspended(&source) {
+        warn!(?source, "work is set aside, because {SUSPENSION_CAUSE}");
         return None;
     }
 

@@ -13,7 +13,7 @@ const CALLERS: [(&str, bool); 6] =
     [("viewer", true), ("viewer", false), ("deployer", true), ("deployer", false), ("admin", true), ("admin", false)];
 
 // A `+` marks a caller whose change takes effect.
-const NOBODY: &str = "------";
+const NO_CALLER: &str = "------";
 const CLUSTER_ADMIN: &str = "-----+";
 const UNLIMITED_DEPLOYERS: &str = "---+-+";
 const DEPLOYERS: &str = "--++++";
@@ -79,10 +79,10 @@ fn resources(fixture: &Fixture) -> Vec<Resource> {
         resource("catch-all traffic", UNLIMITED_DEPLOYERS, "another project", Change::BesideCatchAll),
         resource("Orca's port", CLUSTER_ADMIN, "reserved for Orca", expose(orca_port)),
         resource("a port of the host", CLUSTER_ADMIN, "in use by a process", expose(fixture.host_port())),
-        resource("another's image", NOBODY, "belongs to another project", claim_image(pushed_image, "")),
-        resource("another's image, by ID", NOBODY, "belongs to another project", claim_image(pushed_image_id, "")),
-        resource("another's registry login", NOBODY, "registry", pulls),
-        resource("reading the registry's password", NOBODY, "needs secret", claim(reads_password)),
+        resource("another's image", NO_CALLER, "belongs to another project", claim_image(pushed_image, "")),
+        resource("another's image, by ID", NO_CALLER, "belongs to another project", claim_image(pushed_image_id, "")),
+        resource("another's registry login", NO_CALLER, "registry", pulls),
+        resource("reading the registry's password", NO_CALLER, "needs secret", claim(reads_password)),
         resource("setting the registry's password", CLUSTER_ADMIN, "cannot change settings", password),
         resource("host access", CLUSTER_ADMIN, "requests host access", claim(&host_volume)),
         resource("a host service's volume", CLUSTER_ADMIN, "which has host access", claim(shared_volume)),

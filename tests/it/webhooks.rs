@@ -340,7 +340,7 @@ fn a_broken_push_is_reported_and_changes_nothing_and_polling_follows_the_branch(
 }
 
 #[test]
-fn a_push_is_set_aside_after_two_crashes_and_orderly_restarts_do_not_count() {
+fn a_push_is_suspended_after_two_crashes_and_orderly_restarts_do_not_count() {
     let mut node = Node::start();
     allow_hosts(&node, &["127.0.0.1"]);
     // The Git host never responds, so the push stays in progress.

@@ -19,7 +19,7 @@ use crate::backup::{ProgressSender, RETRY_PAUSE, plan_batches, record_update};
 use crate::clock::now;
 use crate::core::Core;
 use crate::refusal::operation_failed;
-use crate::work::{SET_ASIDE_CAUSE, run_counted};
+use crate::work::{SUSPENSION_CAUSE, run_counted};
 
 /// The longest sleep, which limits how long a change of the system clock goes unnoticed.
 const SLEEP_MAX: Duration = Duration::from_secs(60 * 60);
@@ -52,7 +52,7 @@ async fn lead(core: &Core) {
         let retry = state.backup_retry().map(|at| at.max(retried_at.min(wall_time) + RETRY_MIN));
         if retry.is_some_and(|at| at <= wall_time) {
             // A run that was set aside would crash the leader again. The next scheduled run gets new attempts.
-            if !state.started_work.is_set_aside(&WorkSource::Schedule(ScheduledOperation::Backup)) {
+            if !state.started_work.is_suspended(&WorkSource::Schedule(ScheduledOperation::Backup)) {
                 run_scheduled(core, ScheduledOperation::Backup, true).await;
             }
             retried_at = now();
@@ -94,7 +94,7 @@ async fn run_scheduled(core: &Core, due: ScheduledOperation, is_retry: bool) {
     let result = run_counted(core, WorkSource::Schedule(due), input, operation).await;
     let result = result.unwrap_or_else(|| {
         Err(operation_failed(format!(
-            "the scheduled run was set aside, because {SET_ASIDE_CAUSE}; check the logs of the servers, then run `orca \
+            "the scheduled run was set aside, because {SUSPENSION_CAUSE}; check the logs of the servers, then run `orca \
              backup create`"
         )))
     });

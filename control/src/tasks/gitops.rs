@@ -17,7 +17,7 @@ use crate::clock::monotonic_now;
 use crate::core::Core;
 use crate::git::mirrors_directory;
 use crate::webhook::sync::poll;
-use crate::webhook::sync::set_aside::push_unless_set_aside;
+use crate::webhook::sync::suspension::push_unless_suspended;
 
 /// Runs whenever this node is the leader, until dropped.
 pub async fn run(core: Arc<Core>) -> Infallible {
@@ -57,7 +57,7 @@ async fn lead(core: &Arc<Core>) {
             }
 
             throttle.begin(now);
-            let task = push_unless_set_aside(core.clone(), id.clone(), webhook.clone(), pending);
+            let task = push_unless_suspended(core.clone(), id.clone(), webhook.clone(), pending);
             running.insert(tasks.spawn(task).id(), Some(id.clone()));
         }
 

@@ -6,7 +6,7 @@ mod infra;
 pub mod preview;
 mod rebuild;
 mod redeploy;
-pub mod set_aside;
+pub mod suspension;
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;

@@ -7,10 +7,10 @@ use crate::llm::{Message, Prompt, estimate_tokens};
 
 /// The room for an explanation, and the least room for a file.
 const RESPONSE_TOKENS: usize = 800;
-/// The evidence that earlier turns cannot displace.
+/// The evidence that earlier exchanges cannot displace.
 const EVIDENCE_TOKENS_MIN: usize = 400;
-/// The number of conversation turns sent to the model.
-const TURNS_MAX: usize = 8;
+/// The number of earlier exchanges sent to the model.
+const EXCHANGES_MAX: usize = 8;
 /// The first errors of a file. The next round reports the others.
 const ERRORS_TOKENS_MIN: usize = 150;
 const ERRORS_TOKENS_MAX: usize = 400;
@@ -26,20 +26,25 @@ pub enum Basis<'a> {
     },
 }
 
-/// The evidence gets the room that the question and the latest turns leave.
-pub fn compose_question(evidence: &str, turns: &[(String, String)], question: &str, context_tokens: usize) -> Prompt {
+/// The evidence gets the room that the question and the latest exchanges leave.
+pub fn compose_question(
+    evidence: &str,
+    exchanges: &[(String, String)],
+    question: &str,
+    context_tokens: usize,
+) -> Prompt {
     let instructions = Message::system(format!("{RULES}\n\n{evidence}"));
     let mut messages = vec![instructions.with_tokens_min(estimate_tokens(RULES) + EVIDENCE_TOKENS_MIN)];
 
     let mut history_tokens = 0;
-    for (earlier_question, reply) in turns.iter().rev().take(TURNS_MAX) {
-        let turn = [Message::user(earlier_question), Message::assistant(reply)];
-        let turn = turn.map(|message| message.with_tokens_max(context_tokens / 12));
-        history_tokens += turn.iter().map(Message::tokens).sum::<usize>();
+    for (earlier_question, reply) in exchanges.iter().rev().take(EXCHANGES_MAX) {
+        let exchange = [Message::user(earlier_question), Message::assistant(reply)];
+        let exchange = exchange.map(|message| message.with_tokens_max(context_tokens / 12));
+        history_tokens += exchange.iter().map(Message::tokens).sum::<usize>();
         if history_tokens > context_tokens / 5 {
             break;
         }
-        messages.splice(1..1, turn);
+        messages.splice(1..1, exchange);
     }
 
     let question = if question.trim().is_empty() { "What is wrong in the cluster now?" } else { question };
@@ -131,22 +136,27 @@ mod tests {
     }
 
     #[test]
-    fn the_largest_question_fits_with_its_rules_evidence_and_latest_turn() {
+    fn the_largest_question_fits_with_its_rules_evidence_and_latest_exchange() {
         for filler in ["7", " 7", "数", "word "] {
             let long_text = filler.repeat(20_000);
-            let turns: Vec<_> = (0..20).map(|turn| (format!("turn {turn} {long_text}"), long_text.clone())).collect();
+            let exchanges: Vec<_> =
+                (0..20).map(|exchange| (format!("exchange {exchange} {long_text}"), long_text.clone())).collect();
             let question = filler.repeat(QUESTION_LENGTH_MAX / filler.len());
 
-            let texts = fit_texts(compose_question(&format!("cause {long_text}"), &turns, &question, CONTEXT_TOKENS));
+            let texts =
+                fit_texts(compose_question(&format!("cause {long_text}"), &exchanges, &question, CONTEXT_TOKENS));
             assert!(texts[0].starts_with(&format!("{RULES}\n\ncause ")));
-            assert!(texts.len() == 4 && texts[1].starts_with("turn 19 "), "{}", texts.len());
+            assert!(texts.len() == 4 && texts[1].starts_with("exchange 19 "), "{}", texts.len());
         }
     }
 
     #[test]
-    fn short_turns_are_sent_in_their_order() {
-        let turns = [("a".to_owned(), "b".to_owned()), ("c".to_owned(), "d".to_owned())];
-        assert_eq!(fit_texts(compose_question("none", &turns, "e", CONTEXT_TOKENS))[1..], ["a", "b", "c", "d", "e"]);
+    fn short_exchanges_are_sent_in_their_order() {
+        let exchanges = [("a".to_owned(), "b".to_owned()), ("c".to_owned(), "d".to_owned())];
+        assert_eq!(
+            fit_texts(compose_question("none", &exchanges, "e", CONTEXT_TOKENS))[1..],
+            ["a", "b", "c", "d", "e"]
+        );
     }
 
     #[test]

@@ -24,7 +24,7 @@ use tokio::time::{sleep, timeout};
 
 use super::{
     READ_PAUSES, error_on_one_line, gitops_webhook_id, open_credential, push_result, record_outcome,
-    retry_while_unavailable, set_aside, with_image_warnings,
+    retry_while_unavailable, suspension, with_image_warnings,
 };
 use crate::api::build::Build;
 use crate::api::deploy;
@@ -51,8 +51,8 @@ pub enum InfraError {
     Git(#[from] GitError),
     #[error(transparent)]
     Read(#[from] ReadError),
-    #[error("{}", set_aside::describe(POLLED_REPO_NAME))]
-    SetAside,
+    #[error("{}", suspension::describe(POLLED_REPO_NAME))]
+    Suspended,
     #[error("nothing was deployed: {}", error_on_one_line(.0))]
     Build(Refused),
     #[error("nothing was deployed: {}", .errors.join("; "))]
@@ -202,7 +202,7 @@ impl InfraSource {
             Ok(tree) if self.id == gitops_webhook_id() => {
                 let deploying = Box::pin(self.deploy(core, &caller, tree));
                 let counted = work::run_counted(core, WorkSource::PolledRepo, commit.id.clone(), deploying).await;
-                counted.unwrap_or(Err(InfraError::SetAside))
+                counted.unwrap_or(Err(InfraError::Suspended))
             }
             Ok(tree) => Box::pin(self.deploy(core, &caller, tree)).await,
             Err(error @ GitError::TooLarge) => Err(InfraError::Git(error)),

@@ -10,7 +10,7 @@ pub mod ports;
 mod tests;
 
 use orca_model::command::Refusal;
-use orca_model::command::claim::{Obstacle, RefusedClaim, SharedName};
+use orca_model::command::claim::{ClaimConflict, RefusedClaim, SharedName};
 use orca_model::command::put::PutServices;
 use orca_model::id::{Label, ServiceName};
 use orca_model::rights::Rights;
@@ -54,13 +54,13 @@ impl<'a> Claimant<'a> {
     }
 
     /// Refuses the first of a service's blocked names. The refusal lists all of them, so that one grant is enough.
-    fn refuse(self, service: &ServiceName, blocked: Vec<(SharedName, Obstacle)>) -> Option<Refusal> {
-        let grantable = blocked.iter().filter(|(_, obstacle)| !matches!(obstacle, Obstacle::OrcaPort { .. }));
+    fn refuse(self, service: &ServiceName, blocked: Vec<(SharedName, ClaimConflict)>) -> Option<Refusal> {
+        let grantable = blocked.iter().filter(|(_, conflict)| !matches!(conflict, ClaimConflict::OrcaPort { .. }));
         let missing_grants = grantable.map(|(name, _)| name.to_string()).collect();
 
-        blocked.into_iter().next().map(|(name, obstacle)| {
+        blocked.into_iter().next().map(|(name, conflict)| {
             let project = self.owner().clone();
-            let claim = RefusedClaim { service: service.clone(), project, name, obstacle, missing_grants };
+            let claim = RefusedClaim { service: service.clone(), project, name, conflict, missing_grants };
             Refusal::ClaimRefused(Box::new(claim))
         })
     }

@@ -22,7 +22,7 @@ pub struct RefusedClaim {
     /// The project that needs the grant. For a preview, this is its original.
     pub project: Label,
     pub name: SharedName,
-    pub obstacle: Obstacle,
+    pub conflict: ClaimConflict,
     /// The entries that an admin must grant: this name, and the service's other refused names of the same kind.
     pub missing_grants: Vec<String>,
 }
@@ -30,7 +30,7 @@ pub struct RefusedClaim {
 /// Why a name cannot be claimed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Obstacle {
+pub enum ClaimConflict {
     /// A service of another project has this wildcard or catch-all route, or this parent domain.
     Below { owner: ServiceName, owner_host: Host },
     /// The wildcard matches this domain of another project.
@@ -50,28 +50,30 @@ pub enum Obstacle {
 impl RefusedClaim {
     pub fn cause(&self) -> String {
         let name = &self.name;
-        match &self.obstacle {
-            Obstacle::Below { owner, owner_host: Host::Any } => format!(
+        match &self.conflict {
+            ClaimConflict::Below { owner, owner_host: Host::Any } => format!(
                 "`{name}` would take requests from `{owner}`, a service of another project, which has no domain and \
                  serves every host"
             ),
-            Obstacle::Below { owner, owner_host } => {
+            ClaimConflict::Below { owner, owner_host } => {
                 format!("`{name}` belongs to `{owner}`, a service of another project, which has `{owner_host}`")
             }
-            Obstacle::Covers { owner_host } => format!("`{name}` covers `{owner_host}`, a domain of another project"),
-            Obstacle::PublicSuffix => format!("`{name}` covers a whole top-level domain or public suffix"),
-            Obstacle::NodeAddress => format!("`{name}` can address a node, so it belongs to no project"),
-            Obstacle::Reserved { project } => format!("`{name}` is reserved for project {project}"),
-            Obstacle::HostProcess { node } => {
+            ClaimConflict::Covers { owner_host } => {
+                format!("`{name}` covers `{owner_host}`, a domain of another project")
+            }
+            ClaimConflict::PublicSuffix => format!("`{name}` covers a whole top-level domain or public suffix"),
+            ClaimConflict::NodeAddress => format!("`{name}` can address a node, so it belongs to no project"),
+            ClaimConflict::Reserved { project } => format!("`{name}` is reserved for project {project}"),
+            ClaimConflict::HostProcess { node } => {
                 format!("`{name}` is in use by a process on node {node}, or was in the last few minutes")
             }
-            Obstacle::OrcaPort { purpose } => format!("`{name}` is reserved for Orca's {purpose}"),
+            ClaimConflict::OrcaPort { purpose } => format!("`{name}` is reserved for Orca's {purpose}"),
         }
     }
 
     /// The next step, with the lines for `cluster.toml`.
     pub fn hint(&self) -> String {
-        if matches!(self.obstacle, Obstacle::OrcaPort { .. }) {
+        if matches!(self.conflict, ClaimConflict::OrcaPort { .. }) {
             return Exposure::PORT_CONFLICT_HINT.to_owned();
         }
 

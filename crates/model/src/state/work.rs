@@ -65,7 +65,7 @@ impl StartedWork {
         self.0.is_empty()
     }
 
-    pub fn is_set_aside(&self, source: &WorkSource) -> bool {
+    pub fn is_suspended(&self, source: &WorkSource) -> bool {
         self.find(source).is_some_and(|record| record.crash_count >= CRASHES_MAX)
     }
 
@@ -116,11 +116,11 @@ mod tests {
     fn start(work: &mut StartedWork, input: &str, process: u64) -> bool {
         let source = WorkSource::PolledRepo;
         work.apply(WorkUpdate::Start { source, input: input.to_owned(), process: ProcessId(process) });
-        !work.is_set_aside(&WorkSource::PolledRepo)
+        !work.is_suspended(&WorkSource::PolledRepo)
     }
 
     #[test]
-    fn work_is_set_aside_after_two_crashes_until_its_input_changes() {
+    fn work_is_suspended_after_two_crashes_until_its_input_changes() {
         let mut work = StartedWork::default();
         assert!(start(&mut work, "a", 1) && start(&mut work, "a", 2));
         assert!(!start(&mut work, "a", 3) && !start(&mut work, "a", 4));

@@ -155,7 +155,7 @@ impl Downgrade for Diagnosis {
 
 #[cfg(test)]
 mod tests {
-    use orca_model::command::claim::{Obstacle, RefusedClaim, SharedName};
+    use orca_model::command::claim::{ClaimConflict, RefusedClaim, SharedName};
     use orca_model::event::Actor;
     use orca_model::id::{Generation, ReplicaId};
     use orca_model::time::Timestamp;
@@ -184,7 +184,7 @@ mod tests {
             service: "blog/web".parse().unwrap(),
             project: "blog".parse().unwrap(),
             name: SharedName::Domain("*.com".parse().unwrap()),
-            obstacle: Obstacle::PublicSuffix,
+            conflict: ClaimConflict::PublicSuffix,
             missing_grants: vec!["*.com".to_owned()],
         };
         let text = Refused { reason: Reason::Invalid, message: claim.to_string(), hint: None, conflicts: Vec::new() };

@@ -8,7 +8,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use orca_model::command::Refusal;
-use orca_model::command::claim::{Obstacle, SharedName};
+use orca_model::command::claim::{ClaimConflict, SharedName};
 use orca_model::id::{Label, ServiceName};
 use orca_model::spec::{Host, Route, Service};
 
@@ -74,13 +74,13 @@ impl<'a> DomainOwners<'a> {
                 return Err(Refusal::HostReservedForApi { service: service.clone(), host: Box::new(host.clone()) });
             }
 
-            match self.find_obstacle(host) {
-                Some(Obstacle::Below { owner, owner_host }) if owner_host == *host => {
+            match self.find_conflict(host) {
+                Some(ClaimConflict::Below { owner, owner_host }) if owner_host == *host => {
                     let host = Box::new(host.clone());
                     let owner_host = Box::new(owner_host);
                     return Err(Refusal::HostTaken { service: service.clone(), host, owner, owner_host });
                 }
-                Some(obstacle) => blocked.push((SharedName::Domain(host.clone()), obstacle)),
+                Some(conflict) => blocked.push((SharedName::Domain(host.clone()), conflict)),
                 None => {}
             }
         }
@@ -92,7 +92,7 @@ impl<'a> DomainOwners<'a> {
         matches!(host, Host::Exact(name) if Some(name) == self.claimant.settings.domain.as_ref())
     }
 
-    fn find_obstacle(&self, host: &Host) -> Option<Obstacle> {
+    fn find_conflict(&self, host: &Host) -> Option<ClaimConflict> {
         let is_limited = self.claimant.rights.is_limited();
         let preview_precedence = self.preview_precedence(host);
 
@@ -100,10 +100,10 @@ impl<'a> DomainOwners<'a> {
         for candidate in matching_hosts(host).into_iter().take(preview_precedence.unwrap_or(usize::MAX)) {
             let grantee = self.grants.get(&candidate).copied();
             if let Some(project) = grantee.filter(|project| *project != self.claimant.owner()) {
-                return Some(Obstacle::Reserved { project: project.clone() });
+                return Some(ClaimConflict::Reserved { project: project.clone() });
             }
-            if let Some(obstacle) = self.find_foreign_route(&candidate).filter(|_| grantee.is_none()) {
-                return is_limited.then_some(obstacle);
+            if let Some(conflict) = self.find_foreign_route(&candidate).filter(|_| grantee.is_none()) {
+                return is_limited.then_some(conflict);
             }
             // The project owns these requests, regardless of any wildcard above.
             if grantee.is_some() || self.own_hosts.contains(&candidate) {
@@ -121,9 +121,9 @@ impl<'a> DomainOwners<'a> {
         }
     }
 
-    fn find_foreign_route(&self, host: &Host) -> Option<Obstacle> {
+    fn find_foreign_route(&self, host: &Host) -> Option<ClaimConflict> {
         let owner = self.foreign_hosts.get(host).copied()?;
-        Some(Obstacle::Below { owner: owner.clone(), owner_host: host.clone() })
+        Some(ClaimConflict::Below { owner: owner.clone(), owner_host: host.clone() })
     }
 
     /// For the host of a preview, the number of [matching hosts](matching_hosts) that have precedence over it. A wildcard
@@ -149,12 +149,12 @@ impl<'a> DomainOwners<'a> {
     }
 
     /// Checks a host that no route or grant of the same or a wildcard name matches.
-    fn find_shared_name(&self, host: &Host) -> Option<Obstacle> {
+    fn find_shared_name(&self, host: &Host) -> Option<ClaimConflict> {
         match host {
             Host::Any => return None,
-            Host::Wildcard(name) if is_public_suffix(name) => return Some(Obstacle::PublicSuffix),
+            Host::Wildcard(name) if is_public_suffix(name) => return Some(ClaimConflict::PublicSuffix),
             Host::Exact(name) | Host::Wildcard(name) if self.is_node_address(name) => {
-                return Some(Obstacle::NodeAddress);
+                return Some(ClaimConflict::NodeAddress);
             }
             Host::Exact(_) | Host::Wildcard(_) => {}
         }
@@ -170,7 +170,7 @@ impl<'a> DomainOwners<'a> {
             || nodes.any(|node| node.address.rsplit_once(':').is_some_and(|(host, _)| host.eq_ignore_ascii_case(name)))
     }
 
-    fn find_covered_host(&self, host: &Host) -> Option<Obstacle> {
+    fn find_covered_host(&self, host: &Host) -> Option<ClaimConflict> {
         if !matches!(host, Host::Wildcard(_)) {
             return None;
         }
@@ -178,12 +178,12 @@ impl<'a> DomainOwners<'a> {
         let foreign_grants = self.grants.iter().filter(|(_, project)| **project != self.claimant.owner());
         let mut foreign = self.foreign_hosts.keys().copied().chain(foreign_grants.map(|(granted, _)| granted));
         let covered = foreign.find(|other| host.covers(other))?;
-        Some(Obstacle::Covers { owner_host: covered.clone() })
+        Some(ClaimConflict::Covers { owner_host: covered.clone() })
     }
 
     /// Checks the owner of the nearest domain above the host, among those that `scope` matches. The host of a pull
     /// request's preview always belongs to the owner of its parent.
-    fn find_parent_owner(&self, host: &Host, scope: &Host) -> Option<Obstacle> {
+    fn find_parent_owner(&self, host: &Host, scope: &Host) -> Option<ClaimConflict> {
         let nearest = match host {
             Host::Exact(name) => parent_domain(name),
             Host::Wildcard(name) => Some(name.as_str()),
@@ -201,13 +201,14 @@ impl<'a> DomainOwners<'a> {
             }
 
             if let Some(project) = self.grants.get(&parent).copied() {
-                return (project != self.claimant.owner()).then(|| Obstacle::Reserved { project: project.clone() });
+                return (project != self.claimant.owner())
+                    .then(|| ClaimConflict::Reserved { project: project.clone() });
             }
             if self.own_hosts.contains(&parent) {
                 return None;
             }
-            if let Some(obstacle) = self.find_foreign_route(&parent) {
-                return Some(obstacle);
+            if let Some(conflict) = self.find_foreign_route(&parent) {
+                return Some(conflict);
             }
         }
         None

@@ -7,7 +7,7 @@
 use std::collections::BTreeSet;
 
 use orca_model::command::Refusal;
-use orca_model::command::claim::{Obstacle, SharedName};
+use orca_model::command::claim::{ClaimConflict, SharedName};
 use orca_model::id::ServiceName;
 use orca_model::network::{CONTROL_PORT, MESH_PORTS};
 use orca_model::spec::{ExposedPort, Service, Transport};
@@ -35,7 +35,7 @@ impl<'a> PortOwners<'a> {
     /// Checks the ports that the project does not expose yet.
     pub fn check(&self, service: &ServiceName, spec: &Service) -> Result<(), Refusal> {
         let new_ports = self.new_ports(spec).into_iter();
-        let blocked = new_ports.filter_map(|port| Some((SharedName::Port(port), self.find_obstacle(port)?)));
+        let blocked = new_ports.filter_map(|port| Some((SharedName::Port(port), self.find_conflict(port)?)));
         self.claimant.refuse(service, blocked.collect()).map_or(Ok(()), Err)
     }
 
@@ -62,24 +62,24 @@ impl<'a> PortOwners<'a> {
         spec.expose.keys().copied().filter(|port| !self.own_ports.contains(port)).collect()
     }
 
-    fn find_obstacle(&self, port: ExposedPort) -> Option<Obstacle> {
+    fn find_conflict(&self, port: ExposedPort) -> Option<ClaimConflict> {
         let Claimant { settings, rights, .. } = self.claimant;
         // Not even an admin gets the tunnel's port: a node that opened it first would lose its tunnel.
         if let Some(purpose) = self.find_orca_purpose(port)
             && (!rights.is_cluster_admin() || self.is_tunnel_port(port))
         {
-            return Some(Obstacle::OrcaPort { purpose: purpose.to_owned() });
+            return Some(ClaimConflict::OrcaPort { purpose: purpose.to_owned() });
         }
 
         if settings.grants.get(self.claimant.owner()).is_some_and(|grant| grant.ports.contains(&port)) {
             return None;
         }
         if let Some((project, _)) = settings.grants.iter().find(|(_, grant)| grant.ports.contains(&port)) {
-            return Some(Obstacle::Reserved { project: project.clone() });
+            return Some(ClaimConflict::Reserved { project: project.clone() });
         }
 
         let node = self.find_listening_node(port).filter(|_| !rights.is_cluster_admin())?;
-        Some(Obstacle::HostProcess { node: node.to_owned() })
+        Some(ClaimConflict::HostProcess { node: node.to_owned() })
     }
 
     fn is_tunnel_port(&self, port: ExposedPort) -> bool {

@@ -9,10 +9,10 @@ use orca_model::webhook::{PendingPush, PushOutcome, Webhook, WebhookUpdate};
 use super::{propose_until_committed, push, push_result, record_outcome};
 use crate::core::Core;
 use crate::webhook::webhook_caller;
-use crate::work::{SET_ASIDE_CAUSE, run_counted};
+use crate::work::{SUSPENSION_CAUSE, run_counted};
 
 /// Handles one push or pull request, unless it is set aside.
-pub async fn push_unless_set_aside(core: Arc<Core>, id: TokenId, webhook: Webhook, pending: PendingPush) {
+pub async fn push_unless_suspended(core: Arc<Core>, id: TokenId, webhook: Webhook, pending: PendingPush) {
     let pull_request = webhook.progress.pull_requests.next_pending().map(|(_, request)| request);
     // One event can make several pull requests pending at the same time.
     let input = format!("{}/{}", pending.since.0, pull_request.map_or(0, |request| request.number));
@@ -45,7 +45,7 @@ pub async fn push_unless_set_aside(core: Arc<Core>, id: TokenId, webhook: Webhoo
 /// The cause and the next step.
 pub(super) fn describe(webhook_name: &str) -> String {
     format!(
-        "set aside, because {SET_ASIDE_CAUSE}; check the logs of the servers, then push again or run: orca webhooks test \
+        "set aside, because {SUSPENSION_CAUSE}; check the logs of the servers, then push again or run: orca webhooks test \
          {webhook_name} --deploy"
     )
 }
