@@ -25,6 +25,7 @@ use std::{fs, io};
 use bytes::Bytes;
 use orca_model::build::policy::{self, DOCKERFILE_BYTES_MAX};
 use orca_model::id::ServiceName;
+use orca_model::time::Timestamp;
 use orca_wire::Stream;
 use orca_wire::cause::error_chain;
 use orca_wire::message::build::{BuildCleanup, BuildRpc, BuildsCleaned, Job, NodeMessage, TRANSFER_PAUSE_MAX};
@@ -33,20 +34,20 @@ use parking_lot::Mutex;
 use tokio::sync::{OwnedMutexGuard, mpsc};
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, timeout};
-use tracing::info;
+use tracing::{info, warn};
 
 use self::base_images::BaseImages;
 use self::cache::HistoryFile;
 use self::error::BuildError;
 use self::logins::ClientConfig;
 use self::program::DockerCli;
+use crate::clock::now;
+use crate::docker::disk_reserve::Reserve;
 use crate::docker::{Docker, cause_message};
 use crate::host::facts::image_architecture;
 
 /// The chunks that may wait for the disk. Each has at most 64 KiB.
 const CHUNKS_QUEUED: usize = 16;
-/// The space that a context must leave free, because the node's state is on the same disk.
-const DISK_RESERVE: u64 = 256 << 20;
 
 /// The builds of this node; cheap to clone.
 #[derive(Debug, Clone)]
@@ -121,6 +122,9 @@ impl Builds {
 
         let workspace = Arc::new(Workspace { directory: self.directory_of(&job.service), _guard: guard });
         let started = Instant::now();
+        let started_at = now();
+        docker.check_disk_reserve(Reserve::Full).await.map_err(BuildError::NoSpace)?;
+
         // The limit includes the transfer, so that a slow client cannot hold the lock indefinitely.
         let build = async {
             let bytes = synchronize_context(&workspace, &job, stream).await?;
@@ -131,8 +135,25 @@ impl Builds {
             let _recording = self.history.record();
             cli.build(&job, &workspace.directory, config.path(), docker.socket(), stream).await.map(|()| bytes)
         };
-        let bytes =
-            timeout(job.spec.timeout, Box::pin(build)).await.map_err(|_| BuildError::TimedOut(job.spec.timeout))??;
+        let build = timeout(job.spec.timeout, Box::pin(build));
+        let result = match docker.keep_disk_reserve(Reserve::Full, Some(&workspace.directory), build).await {
+            Ok(Ok(Ok(bytes))) => Ok(bytes),
+            // A step can allocate the rest of the disk, and fail, between two measurements.
+            Ok(Ok(Err(error))) => match docker.check_disk_reserve(Reserve::Full).await {
+                Ok(()) => return Err(error),
+                Err(low_space) => Err(low_space),
+            },
+            Ok(Err(_)) => return Err(BuildError::TimedOut(job.spec.timeout)),
+            Err(low_space) => Err(low_space),
+        };
+        let bytes = match result {
+            Ok(bytes) => bytes,
+            Err(low_space) => {
+                // A task continues if the leader closes the stream. Its failure is logged.
+                let _ = tokio::spawn(discard_build(docker.clone(), workspace, started_at)).await;
+                return Err(BuildError::Aborted(low_space));
+            }
+        };
 
         docker.mark_built(&job.image).await.map_err(BuildError::Engine)?;
         if let Some(user) = &job.image_user {
@@ -196,6 +217,16 @@ impl Builds {
     }
 }
 
+/// Removes the context and the cache records of a build that started at `started_at`.
+async fn discard_build(docker: Docker, workspace: Arc<Workspace>, started_at: Timestamp) {
+    if let Err(cause) = cache::remove_records_since(&docker, started_at).await {
+        warn!(error = cause_message(&cause), "cannot remove the cache of an aborted build");
+    }
+    if let Err(error) = run_blocking(move || fs::remove_dir_all(workspace.directory.join("context"))).await {
+        warn!(%error, "cannot remove the context of an aborted build");
+    }
+}
+
 /// Makes the context equal to the manifest, and returns the number of bytes received.
 async fn synchronize_context(
     workspace: &Arc<Workspace>,
@@ -206,6 +237,9 @@ async fn synchronize_context(
     let task_job = Arc::clone(job);
     let (missing, bytes) =
         run_blocking(move || prepare_context(&task_workspace, &task_job)).await.map_err(BuildError::StoreContext)?;
+    let directory = workspace.directory.clone();
+    let space = run_blocking(move || Ok(Reserve::Full.check(&directory, bytes))).await;
+    space.map_err(BuildError::StoreContext)?.map_err(BuildError::NoSpace)?;
     stream.send(&NodeMessage::Missing { paths: missing.clone() }).await?;
 
     let (sender, mut chunks) = mpsc::channel::<Bytes>(CHUNKS_QUEUED);
@@ -247,12 +281,6 @@ fn prepare_context(workspace: &Workspace, job: &Job) -> io::Result<(Vec<String>,
 
     let missing = context::prepare(&root, &job.manifest)?;
     let bytes = job.manifest.size_of(&missing);
-
-    let disk = rustix::fs::statvfs(&root)?;
-    if disk.f_bavail.saturating_mul(disk.f_frsize) < bytes + DISK_RESERVE {
-        return Err(io::Error::new(io::ErrorKind::StorageFull, "the disk is nearly full; run `orca cleanup`"));
-    }
-
     Ok((missing, bytes))
 }
 

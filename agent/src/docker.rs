@@ -10,6 +10,7 @@ mod addresses;
 mod attach;
 mod build;
 mod create;
+pub(crate) mod disk_reserve;
 mod events;
 mod exec;
 mod gpu;

@@ -9,6 +9,7 @@ use orca_model::report::replica::Cause;
 use orca_model::time::Timestamp;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
+use tokio::time::sleep;
 use tracing::warn;
 
 use crate::blocking::run_in_place;
@@ -17,6 +18,8 @@ use crate::docker::{CacheRecord, Docker};
 
 /// The engine releases a build's records shortly after the client has exited.
 const RELEASE_DELAY: Duration = Duration::from_secs(5);
+/// The records of an aborted build are removed in this many rounds, because the engine releases them one by one.
+const REMOVAL_ROUNDS: u32 = 5;
 /// The records of older builds are left to the engine's own garbage collection.
 const BUILDS_MAX: usize = 10_000;
 
@@ -113,6 +116,17 @@ impl History {
         self.builds.iter().any(|(start, end)| (*start..=*end).contains(&record.created_at))
             && last_build.is_some_and(|(_, end)| *end <= until)
     }
+}
+
+/// Removes the records that were created since `start`, except those that a running build uses.
+pub async fn remove_records_since(docker: &Docker, start: Timestamp) -> Result<(), Cause> {
+    for _ in 0..REMOVAL_ROUNDS {
+        sleep(RELEASE_DELAY / REMOVAL_ROUNDS).await;
+        let records = docker.build_cache().await?;
+        let created: Vec<&CacheRecord> = records.iter().filter(|record| record.created_at >= start).collect();
+        docker.prune_build_cache(&created).await?;
+    }
+    Ok(())
 }
 
 fn is_from_build(record: &CacheRecord, build: (Timestamp, Timestamp)) -> bool {

@@ -11,6 +11,7 @@ use orca_model::report::replica::Cause;
 use orca_wire::stream::StreamError;
 
 use crate::docker::cause_message;
+use crate::docker::disk_reserve::LowDiskSpace;
 
 #[derive(Debug, thiserror::Error)]
 pub enum BuildError {
@@ -23,6 +24,13 @@ pub enum BuildError {
     Engine(Cause),
     #[error("cannot store the build context")]
     StoreContext(#[source] io::Error),
+    #[error("there is no space for it, because {0}; run `orca cleanup`")]
+    NoSpace(LowDiskSpace),
+    #[error(
+        "it was aborted and its cache was removed, because {0}; run `orca cleanup`, make the image smaller, or build \
+         on another node"
+    )]
+    Aborted(LowDiskSpace),
     #[error("cannot store the registry logins")]
     StoreLogins(#[source] io::Error),
     #[error("the Dockerfile is larger than {} MiB", DOCKERFILE_BYTES_MAX >> 20)]

@@ -15,7 +15,7 @@ use std::time::Duration;
 use bollard::models::{ImageInspect, ImageSummary};
 use bollard::query_parameters::{ListImagesOptions, TagImageOptionsBuilder};
 use futures_util::future::join_all;
-use orca_model::image_access::{MARKER_PREFIX, is_engine_reference};
+use orca_model::image_access::{MARKER_PREFIX, is_engine_reference, is_registry_name};
 use orca_model::report::replica::Cause;
 use orca_model::spec::image::{ImageDataPaths, LocalImage, is_mutable_tag, is_rate_limit};
 use orca_model::time::Timestamp;
@@ -153,7 +153,8 @@ impl Docker {
         if is_pulled(image) {
             return true;
         }
-        if self.has_marker(image, Marker::Content) || self.has_marker(image, Marker::Used) {
+        if !is_registry_name(pinned) || self.has_marker(image, Marker::Content) || self.has_marker(image, Marker::Used)
+        {
             return false;
         }
 

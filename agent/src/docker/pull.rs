@@ -9,9 +9,8 @@ use bollard::query_parameters::CreateImageOptionsBuilder;
 use futures_util::StreamExt as _;
 use http::{HeaderValue, Request};
 use orca_cluster::reconciler::ActionResult;
-use orca_model::build::is_built_image;
 use orca_model::desired::{Container, DesiredReplica};
-use orca_model::image_access::{foreign_image_message, is_engine_reference};
+use orca_model::image_access::{foreign_image_message, is_registry_name};
 use orca_model::report::replica::{Cause, PullProgress, PullSummary};
 use orca_model::spec::container::PullPolicy;
 use orca_model::spec::image::{is_mutable_tag, is_rate_limit};
@@ -19,6 +18,7 @@ use tokio::time::timeout;
 use tracing::warn;
 
 use super::create::container_spec;
+use super::disk_reserve::Reserve;
 use super::login::PullLogin;
 use super::reference::Reference;
 use super::registry_error::restore_code;
@@ -51,7 +51,7 @@ impl Docker {
         let reference = Reference::parse(&container.image);
         let requested = requested_name(container, &reference);
         // A digest is immutable, so there is no newer version to check for. An image that Orca built has no registry.
-        let must_check_registry = container.pull && container.digest.is_none() && !is_built_image(&container.image);
+        let must_check_registry = container.pull && container.digest.is_none() && is_registry_name(&container.image);
 
         let mut found = self.find_local_image(container, &requested).await?;
         // Another project's image counts as absent, so the registry decides whether this project gets it.
@@ -76,10 +76,15 @@ impl Docker {
             if container.options.pull_policy == PullPolicy::Never {
                 return Err(image_missing(container.image.clone()));
             }
+            if !is_registry_name(&container.image) {
+                let cause = image_missing(container.image.clone());
+                return Err(self.explain_missing_image(cause, container, &reference).await);
+            }
 
             let previous = self.api().inspect_image(&requested).await?;
             let login = PullLogin::resolve(desired, container, unseal).await?;
-            match self.pull(container, &reference, &login, progress).await {
+            let pull = Box::pin(self.pull(container, &reference, &login, progress));
+            match self.keep_disk_reserve(Reserve::Minimal, None, pull).await? {
                 Ok(result) => {
                     pulled = Some(result);
                     found = self.api().inspect_image(&requested).await?;
@@ -356,8 +361,7 @@ fn image_missing(image: String) -> Cause {
 
 /// Whether the container's image may be pulled.
 fn has_registry(container: &Container) -> bool {
-    let is_local_name = is_built_image(&container.image) || is_engine_reference(&container.image);
-    !is_local_name && container.options.pull_policy != PullPolicy::Never
+    is_registry_name(&container.image) && container.options.pull_policy != PullPolicy::Never
 }
 
 /// The digest of the registry image that the service ran before this container's revision.

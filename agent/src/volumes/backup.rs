@@ -6,6 +6,8 @@
 
 mod copies;
 mod error;
+mod find;
+mod partial;
 mod state;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -69,7 +71,12 @@ pub async fn run(docker: &Docker, rpc: BackupRpc, mut stream: Stream) -> Result<
         BackupTask::CreateState { host, at, bytes } => {
             return state::create(decode_access(access), Task::CreateState { host, at, bytes }, stream).await;
         }
-        BackupTask::ReadState { id } => return state::read(decode_access(access), id, stream).await,
+        BackupTask::ReadState { id } => {
+            return state::read(decode_access(access), Task::ReadState { id }, stream).await;
+        }
+        BackupTask::Export { volume, snapshot, path } => {
+            return state::read(decode_access(access), Task::Export { volume, snapshot, path }, stream).await;
+        }
         task => task,
     };
 
@@ -111,6 +118,8 @@ pub async fn run(docker: &Docker, rpc: BackupRpc, mut stream: Stream) -> Result<
 fn uses_staging_directories(task: &BackupTask) -> bool {
     match task {
         BackupTask::List
+        | BackupTask::Find { .. }
+        | BackupTask::Export { .. }
         | BackupTask::Forget { .. }
         | BackupTask::CreateState { .. }
         | BackupTask::ReadState { .. } => false,
@@ -179,6 +188,11 @@ impl Backups<'_> {
                 self.test_restore_of_set(snapshots, command, check).await
             }
             BackupTask::List => self.list().await,
+            BackupTask::Find { snapshots } => {
+                self.report(BackupStep::Found(find::readable_snapshots(&self.access.repository, snapshots).await))
+                    .await;
+                Ok(())
+            }
             BackupTask::Stage { volumes, snapshot, host } => self.stage(&volumes, snapshot.as_deref(), &host).await,
             BackupTask::Swap { volumes } => self.swap(&volumes).await,
             // `run` deletes the staged data after this request.
@@ -186,7 +200,7 @@ impl Backups<'_> {
             BackupTask::Drill { volumes, check, host } => self.drill(&volumes, check, &host).await,
             BackupTask::Forget { keep, host } => self.run_job(None, Task::Forget { keep, host }).await.map(drop),
             // `run` handles these itself, because they transfer data on the stream.
-            BackupTask::CreateState { .. } | BackupTask::ReadState { .. } => Ok(()),
+            BackupTask::CreateState { .. } | BackupTask::ReadState { .. } | BackupTask::Export { .. } => Ok(()),
         };
 
         if let Err(error) = result {

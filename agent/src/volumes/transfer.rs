@@ -5,17 +5,16 @@
 //! created, and has an incomplete one deleted.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::io::{self, Read};
+use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use bytes::{Buf as _, Bytes};
 use orca_cluster::reconciler::ActionResult;
 use orca_model::backup::VolumeName;
 use orca_model::desired::DesiredReplica;
 use orca_model::secret::{OpaqueBytes, SecretName};
 use orca_model::volume::Location;
-use orca_transfer::directory::{self, QUEUE_LENGTH, TreeSender, receive_pass, send_pass};
+use orca_transfer::directory::{self, ChunkReader, QUEUE_LENGTH, TreeSender, receive_pass, send_pass};
 use orca_wire::Stream;
 use orca_wire::cause::error_chain;
 use orca_wire::message::volume::{SendPass, TransferReply, TransferRpc};
@@ -217,7 +216,7 @@ async fn receive(
     let (queue, queue_receiver) = mpsc::channel(QUEUE_LENGTH);
     let (result_sender, mut result_receiver) = mpsc::channel(1);
     spawn_blocking(move || {
-        let mut reader = ChunkReader { queue_receiver, chunk: Bytes::new() };
+        let mut reader = ChunkReader::new(queue_receiver);
         loop {
             let result = directories.iter().try_for_each(|(volume, directory)| {
                 let result = receive_pass(directory, &mut reader);
@@ -251,23 +250,5 @@ async fn receive(
     tokio::select! {
         result = forward_chunks => result,
         result = report_passes => result,
-    }
-}
-
-/// The receiving thread's end of the queue.
-struct ChunkReader {
-    queue_receiver: mpsc::Receiver<Bytes>,
-    chunk: Bytes,
-}
-
-impl Read for ChunkReader {
-    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        while self.chunk.is_empty() {
-            let Some(chunk) = self.queue_receiver.blocking_recv() else { return Ok(0) };
-            self.chunk = chunk;
-        }
-        let length = buffer.len().min(self.chunk.len());
-        self.chunk.copy_to_slice(&mut buffer[..length]);
-        Ok(length)
     }
 }

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use orca_model::backup::{CopyConsistency, Drill, Record, Snapshot};
 use orca_model::human::count;
 use orca_model::status::ServiceStatus;
-use orca_model::status::backup::{StateBackups, VolumeBackup, VolumeBackups};
+use orca_model::status::backup::{StateBackups, UnprotectedVolume, VolumeBackup, VolumeBackups};
 use orca_wire::message::backup::BackupList;
 
 use super::text::{Align, Text, TextStyle, table};
@@ -151,6 +151,24 @@ pub fn attention_line(services: &[ServiceStatus]) -> Option<Text> {
     Some(Text::styled(TextStyle::Red, text).append(TextStyle::Dim, ": see `orca backup list` for details"))
 }
 
+/// One line for the cluster status, if any data would be lost with its node.
+pub fn unprotected_line(services: &[ServiceStatus]) -> Option<Text> {
+    let service = services.iter().find(|service| !service.unprotected_volumes.is_empty())?;
+    let unprotected = services.iter().flat_map(|service| &service.unprotected_volumes);
+    let volumes: BTreeSet<_> = unprotected.map(|unprotected| &unprotected.volume).collect();
+
+    let text = match volumes.len() {
+        1 => format!("  {} has no backup that another node can read", service.unprotected_volumes[0].volume),
+        several => format!("  {several} volumes have no backup that another node can read"),
+    };
+    Some(Text::styled(TextStyle::Yellow, text).append(TextStyle::Dim, format!(": see `orca status {}`", service.name)))
+}
+
+/// Why a volume would be lost with its node, for the status of its service.
+pub fn render_unprotected(UnprotectedVolume { volume, cause, fix, .. }: &UnprotectedVolume) -> Text {
+    Text::styled(TextStyle::Yellow, format!("{volume}: {cause}")).append(TextStyle::Dim, format!("; {fix}"))
+}
+
 fn backup_warning(backup: &VolumeBackup) -> Option<String> {
     backup.record.last.as_ref().filter(|_| backup.skip_reason.is_none())?.warning()
 }
@@ -168,7 +186,7 @@ fn failure_note(backup: &VolumeBackup) -> Option<Text> {
 /// The backup state of one volume, for the status of its service.
 pub fn render_volume_status(screen: &Screen, backup: &VolumeBackup) -> Text {
     let VolumeBackup { volume, has_pre_backup_command: prepared, skip_reason: skipped, record } = backup;
-    let Record { last, failure, drill: drilled, lost } = record;
+    let Record { last, failure, drill: drilled, lost, readers: _ } = record;
 
     let mut text = Text::plain(format!("{volume}: "));
     if let Some(reason) = skipped {

@@ -91,6 +91,7 @@ pub fn service(text: &str, source: &str, revision: u64) -> ServiceStatus {
         last_receipt: None,
         schedules: BTreeMap::new(),
         backups: Vec::new(),
+        unprotected_volumes: Vec::new(),
     }
 }
 

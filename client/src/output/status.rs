@@ -45,6 +45,7 @@ pub fn render_cluster(screen: &Screen, status: &Status) -> Vec<Text> {
     lines.extend(render_node_resources(screen, &status.nodes));
     lines.extend(status.nodes.iter().flat_map(write_failure_lines));
     lines.extend(backup::attention_line(&status.services));
+    lines.extend(backup::unprotected_line(&status.services));
     lines.extend(render_health(status));
 
     if status.services.is_empty() {
@@ -480,6 +481,9 @@ pub fn render_service(
     }
     for backup in &service.backups {
         push_field("backup", backup::render_volume_status(screen, backup));
+    }
+    for unprotected in &service.unprotected_volumes {
+        push_field("at risk", backup::render_unprotected(unprotected));
     }
 
     if service.recent_traffic.requests > 0 {

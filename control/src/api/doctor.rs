@@ -101,6 +101,7 @@ async fn check_cluster(core: &Core, caller: &Caller) -> Result<Vec<Finding>, Clu
     let mut findings = doctor::nodes(&overview.state, &overview.inventory, monotonic_now());
     findings.extend(Box::pin(check_builders(core, &overview)).await);
     findings.extend(present::doctor(&health));
+    findings.extend(orca_diagnose::protection::doctor_notes(&overview.state));
     Ok(findings)
 }
 

@@ -230,7 +230,7 @@ async fn select_snapshots(
         let location = state.volume_location(&volume);
         let in_place = !plan.required.contains(&volume);
         let is_recorded_on_other_node = state.volumes.get(&volume).is_some_and(|record| record.node != plan.node);
-        (volume, StagedCopyRequest { snapshot: id, location, in_place, is_recorded_on_other_node })
+        (volume, StagedCopyRequest { snapshot: id, location, in_place, is_recorded_on_other_node, path: None })
     });
     Ok((BackupTask::StageCopies { copies: copies.collect() }, warnings))
 }

@@ -8,6 +8,7 @@ mod archive;
 mod chunker;
 mod codec;
 mod create;
+mod export;
 mod first_pass;
 mod frozen;
 mod lock;
@@ -25,6 +26,7 @@ mod worker;
 use std::fmt;
 use std::path::PathBuf;
 
+use orca_model::backup::path::VolumePath;
 use orca_model::backup::state::StateBackup;
 use orca_model::backup::{Snapshot, VolumeName};
 use orca_model::secret::OpaqueBytes;
@@ -35,6 +37,7 @@ use zeroize::Zeroizing;
 
 pub use self::create::{CreateRequest, SetMember};
 pub use self::process::{ProcessError, RunningJob};
+pub use self::repository::check_free_space;
 pub use self::worker::run_worker;
 
 /// The command-line argument that starts the binary as a backup worker.
@@ -81,6 +84,10 @@ pub enum Task {
         /// The directory to restore into.
         into: PathBuf,
     },
+    /// As [`Task::Restore`], for one path of the volume and its parent directories.
+    RestorePath { volume: VolumeName, snapshot: String, path: VolumePath, into: PathBuf },
+    /// Sends the files of a backup in [`WorkerMessage::Bytes`]. Results in [`Outcome::Done`].
+    Export { volume: VolumeName, snapshot: String, path: Option<VolumePath> },
     /// Reads the whole repository. Results in [`Outcome::Done`].
     Check,
     /// Deletes this host's backups that the policy does not keep, and the data that only they needed. Results in

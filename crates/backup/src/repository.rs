@@ -5,6 +5,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use orca_model::backup::path::VolumePath;
 use orca_model::backup::{CopyConsistency, Snapshot, VolumeName};
 use orca_model::resource::Memory;
 use orca_model::spec::backup::{Repository as RepositoryLocation, RetentionPolicy};
@@ -225,7 +226,7 @@ impl OpenRepository {
     }
 
     /// The snapshot whose ID starts with `id`, or else the newest one, preferably of `host`.
-    fn select_snapshot(&self, volume: &VolumeName, id: Option<&str>, host: &str) -> Result<SnapshotFile> {
+    pub fn select_snapshot(&self, volume: &VolumeName, id: Option<&str>, host: &str) -> Result<SnapshotFile> {
         let mut candidates = self.snapshots()?;
         candidates.retain(|snapshot| may_restore(snapshot, volume, id));
 
@@ -246,15 +247,33 @@ impl OpenRepository {
 
     /// Restores a snapshot into the new directory `into`, and verifies the result.
     pub fn restore(self, volume: &VolumeName, id: Option<&str>, host: &str, into: &Path) -> Result<Snapshot> {
+        self.restore_files(volume, id, host, None, into)
+    }
+
+    /// As [`restore`](OpenRepository::restore). `only_path` limits it to one path and its parent directories.
+    pub fn restore_files(
+        self,
+        volume: &VolumeName,
+        id: Option<&str>,
+        host: &str,
+        only_path: Option<&VolumePath>,
+        into: &Path,
+    ) -> Result<Snapshot> {
         let _lock = self.lock_for_reading()?;
         let selected = self.select_snapshot(volume, id, host)?;
         let mut snapshot = parse_snapshot(&selected).ok_or_else(|| BackupError::NoSnapshot(volume.clone()))?;
 
         let repository = self.repository.to_indexed()?;
+        if let Some(path) = only_path {
+            crate::export::find_path(&repository, &selected, path)?;
+        }
+
         // The restore starts at the parent, so that the volume's own directory gets its owner and mode back.
-        let parent = snapshot_path(volume).parent().unwrap_or(Path::new("/")).to_string_lossy().into_owned();
+        let parent = snapshot_path(&snapshot.volume).parent().unwrap_or(Path::new("/")).to_string_lossy().into_owned();
         let node = repository.node_from_snapshot_and_path(&selected, &parent)?;
         let recorded = repository.ls(&node, &LsOptions::default())?;
+        let recorded =
+            recorded.filter(move |entry| entry.as_ref().map_or(true, |(path, _)| is_on_path(path, only_path)));
         snapshot.resized_files = resized_files(&repository, recorded.clone())?;
 
         let files = recorded.map(|entry| {
@@ -378,16 +397,18 @@ fn keep_count(count: u32) -> Option<i32> {
     (count > 0).then(|| i32::try_from(count).unwrap_or(i32::MAX))
 }
 
-/// A snapshot from before a rename has the former name of its volume. Such a snapshot is restored only if `id` is its
-/// complete ID.
+/// A snapshot of another volume, or from before a rename, is restored only if `id` is its complete ID.
 fn may_restore(snapshot: &SnapshotFile, volume: &VolumeName, id: Option<&str>) -> bool {
-    parse_snapshot(snapshot).is_some_and(|backup| {
-        backup.volume == *volume || backup.volume.project == volume.project && id == Some(backup.id.as_str())
-    })
+    parse_snapshot(snapshot).is_some_and(|backup| backup.volume == *volume || id == Some(backup.id.as_str()))
+}
+
+/// Whether an entry, whose path starts with the name of its volume, is inside `only_path` or is one of its parents.
+fn is_on_path(entry: &Path, only_path: Option<&VolumePath>) -> bool {
+    only_path.is_none_or(|path| entry.iter().skip(1).zip(path.as_path()).all(|(name, component)| name == component))
 }
 
 /// The length of a file's stored content. Earlier releases recorded the size from before the file was read.
-fn stored_size(repository: &Repository<IndexedFullStatus>, node: &Node) -> RusticResult<u64> {
+pub fn stored_size(repository: &Repository<IndexedFullStatus>, node: &Node) -> RusticResult<u64> {
     let Some(content) = node.content.as_ref().filter(|_| node.is_file()) else { return Ok(node.meta.size) };
     content.iter().map(|id| Ok(u64::from(repository.get_index_entry(id)?.data_length()))).sum()
 }
@@ -424,6 +445,13 @@ pub fn hole_bytes(entries: impl Iterator<Item = RusticResult<(PathBuf, Node)>>) 
         }
     }
     Ok(blobs * SIZE_MIN as u64)
+}
+
+/// Fails unless the file system of `directory` has room for this many bytes and the reserve.
+pub fn check_free_space(directory: &Path, needed: u64) -> std::io::Result<()> {
+    let disk = rustix::fs::statvfs(directory)?;
+    let free_bytes = disk.f_bavail.saturating_mul(disk.f_frsize);
+    check_space(needed, free_bytes, disk.f_blocks.saturating_mul(disk.f_frsize)).map_err(std::io::Error::other)
 }
 
 fn check_space(needed: u64, free: u64, size: u64) -> Result<()> {

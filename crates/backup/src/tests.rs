@@ -1,5 +1,6 @@
 //! Runs worker jobs against a directory and against a bucket of an in-process server.
 
+mod paths;
 mod sets;
 
 use std::os::unix::fs::{FileExt as _, PermissionsExt as _, symlink};

@@ -151,6 +151,14 @@ fn run_on(job: Job, writers: &mut dyn Writers, runtime: Handle) -> Result<Outcom
         Task::Restore { volume, snapshot, host, into } => {
             Outcome::Restored(with_low_priority(handle.open()?).restore(&volume, snapshot.as_deref(), &host, &into)?)
         }
+        Task::RestorePath { volume, snapshot, path, into } => {
+            let repository = with_low_priority(handle.open()?);
+            Outcome::Restored(repository.restore_files(&volume, Some(&snapshot), "", Some(&path), &into)?)
+        }
+        Task::Export { volume, snapshot, path } => {
+            with_low_priority(handle.open()?).export(&volume, &snapshot, path.as_ref(), MessageWriter)?;
+            Outcome::Done
+        }
         Task::Check => {
             with_low_priority(handle.open()?).check()?;
             Outcome::Done

@@ -116,6 +116,7 @@ impl StateChange<'_> {
             Command::Certificate(update) => self.update_certificates(*update),
             Command::Webhook(update) => self.update_webhooks(*update),
             Command::Work(update) => Ok(self.update_work(update)),
+            Command::Operation(update) => Ok(self.state.operations.apply(*update).then_some(CommandDetail::None)),
             Command::PutPreview(preview) => self.put_preview(*preview),
             Command::RemovePreview { project } => self.remove_preview(&project),
             Command::Backup(update) => self.update_backups(*update),

@@ -243,6 +243,7 @@ pub(crate) mod tests {
             ports: BTreeMap::new(),
             schedules: BTreeMap::new(),
             backups: Vec::new(),
+            unprotected_volumes: Vec::new(),
             rollout: None,
             waiting: Vec::new(),
             pinned_by: Vec::new(),

@@ -6,6 +6,7 @@ mod autoscale;
 pub mod doctor;
 pub mod health;
 mod line;
+pub mod protection;
 pub mod status;
 pub mod unplaced;
 pub mod why;

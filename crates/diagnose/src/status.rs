@@ -150,6 +150,7 @@ pub fn service(
         ports: spec.expose.keys().map(|port| (*port, view.port(*port))).collect(),
         schedules: deployed.schedules.clone(),
         backups: backup::of_service(view.state, name, deployed),
+        unprotected_volumes: crate::protection::unprotected_volumes(view.state, name),
         rollout,
         waiting: waiting.to_vec(),
         diagnosis: why::why(view, name, waiting),

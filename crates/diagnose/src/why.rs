@@ -210,7 +210,7 @@ fn diagnose_blocked_drain(
 
     let others: BTreeMap<NodeId, NodeRejection> =
         refused.iter().filter(|(other, _)| **other != from).map(|(other, reason)| (*other, reason.clone())).collect();
-    let reason = match deployed.spec().placement.node {
+    let reason = match view.state.effective_pin(name, deployed.spec()) {
         Some(_) => {
             let fix = format!("correct `node` in [service.placement], or stop it: orca stop {name}");
             Diagnosis::new(Code::NodeDrained, "the service is pinned to that node", fix)

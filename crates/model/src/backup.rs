@@ -5,6 +5,7 @@
 //!
 //! A *drill* is a test restore of the newest backup.
 
+pub mod path;
 pub mod set;
 pub mod state;
 
@@ -148,6 +149,9 @@ pub struct Record<B = Snapshot> {
     /// would displace the last good one. Never set for the cluster state.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub lost: bool,
+    /// The nodes that have found the newest backup in their repository directory. Empty for a bucket.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub readers: BTreeSet<NodeId>,
 }
 
 /// A failed backup attempt.
@@ -203,6 +207,11 @@ pub enum BackupUpdate {
         #[serde(rename = "why")]
         reason: String,
     },
+    /// These nodes can read the newest backup of the volume.
+    Readers {
+        volume: VolumeName,
+        nodes: BTreeSet<NodeId>,
+    },
     Drilled {
         volume: VolumeName,
         drill: Drill,
@@ -239,13 +248,13 @@ impl Backups {
 
 impl<B> Default for Record<B> {
     fn default() -> Self {
-        Record { last: None, failure: None, drill: None, lost: false }
+        Record { last: None, failure: None, drill: None, lost: false, readers: BTreeSet::new() }
     }
 }
 
 impl<B> Record<B> {
     pub fn is_empty(&self) -> bool {
-        self.last.is_none() && self.failure.is_none() && self.drill.is_none() && !self.lost
+        self.last.is_none() && self.failure.is_none() && self.drill.is_none() && !self.lost && self.readers.is_empty()
     }
 
     /// The failure that needs an operator's attention, if any.

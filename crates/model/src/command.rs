@@ -200,6 +200,8 @@ pub enum Command {
     Webhook(Box<WebhookUpdate>),
     /// Records the start or end of stored work, so that crashes during it are counted.
     Work(crate::state::work::WorkUpdate),
+    /// Stores a new or changed long operation.
+    Operation(Box<crate::operation::OperationUpdate>),
     /// Creates or updates a temporary copy of a project.
     PutPreview(Box<PutPreview>),
     RemovePreview {
@@ -513,6 +515,7 @@ impl Limits {
             | Command::Certificate(_)
             | Command::Webhook(_)
             | Command::Work(_)
+            | Command::Operation(_)
             | Command::Backup(_)
             | Command::Volume(_)
             | Command::Announce(_)

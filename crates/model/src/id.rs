@@ -289,6 +289,9 @@ numeric_id!(
 numeric_id!(
     /// Counts the changes to [`State`](crate::state::State).
     Generation, "");
+numeric_id!(
+    /// A long [operation](crate::operation), such as a restore. Counts up.
+    OperationId, "op");
 
 /// The identity of a volume, unique within a cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]

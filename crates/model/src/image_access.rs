@@ -50,6 +50,12 @@ pub fn is_docker_hub_name(name: &str) -> bool {
     registry_host(name) == DOCKER_HUB
 }
 
+/// Whether a registry can have an image of this name. Orca's own names are below `orca.invalid`, which never resolves.
+pub fn is_registry_name(name: &str) -> bool {
+    let is_own_name = format!(".{}/", registry_host(name)).ends_with(&format!(".{MARKER_PREFIX}"));
+    !is_own_name && !is_engine_reference(name)
+}
+
 /// Whether only an engine can resolve the name, because it is an image ID, a prefix of one or one of Orca's own tags.
 pub fn is_engine_reference(name: &str) -> bool {
     let is_id_prefix = name.strip_prefix("sha256:").is_some_and(|id| id.bytes().all(|byte| byte.is_ascii_hexdigit()));
@@ -65,6 +71,16 @@ pub fn foreign_image_message(name: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_names_that_orca_creates_have_no_registry() {
+        for name in ["build.orca.invalid/shop/web:1", "unbuilt.orca.invalid/image", "orca.invalid/c1/content:1"] {
+            assert!(!is_registry_name(name), "{name}");
+        }
+        for name in ["redis", "example.com/orca.invalid/web", "mallorca.invalid/web"] {
+            assert!(is_registry_name(name), "{name}");
+        }
+    }
 
     #[test]
     fn names_are_classified_in_every_spelling() {

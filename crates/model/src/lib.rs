@@ -20,6 +20,7 @@ pub mod image_access;
 pub mod input;
 pub mod limit;
 pub mod network;
+pub mod operation;
 pub mod release;
 pub mod replication;
 pub mod report;

@@ -76,6 +76,7 @@ macro_rules! described_as {
 described_as!(u64:
     crate::id::Generation,
     crate::id::NodeId,
+    crate::id::OperationId,
     crate::id::ReplicaId,
     crate::id::Revision,
     crate::id::VolumeId,

@@ -18,11 +18,13 @@ mod placements;
 pub mod preview;
 pub mod problem;
 mod registries;
+mod restores;
 mod revisions;
 mod rollout;
 pub mod rotation;
 mod schedule;
 mod secrets;
+mod seeds;
 mod services;
 pub mod verification;
 pub mod volume_move;
@@ -51,6 +53,7 @@ use crate::certificate::Certificates;
 use crate::event::{Actor, DeliveryCursors, Events};
 use crate::gpu::GpuId;
 use crate::id::{Generation, Label, NodeId, ReplicaId, Revision, ServiceName};
+use crate::operation::Operations;
 use crate::route::RouteKey;
 pub use crate::secret::Role;
 use crate::secret::{
@@ -135,6 +138,9 @@ pub struct State {
     /// The stored work that a leader has started and not finished. From cluster version 3.
     #[serde(default, skip_serializing_if = "work::StartedWork::is_empty")]
     pub started_work: work::StartedWork,
+    /// Backups, restores, moves and other long operations. From cluster version 3.
+    #[serde(default, skip_serializing_if = "Operations::is_empty")]
+    pub operations: Operations,
     /// The last allocated replica number.
     #[serde(rename = "replicas_made")]
     pub replicas_created: u64,

@@ -7,6 +7,7 @@ pub mod backup;
 pub mod certificate;
 pub mod metrics;
 pub mod moves;
+pub mod operation;
 pub mod rebalance;
 pub mod traffic;
 pub mod volume;
@@ -179,6 +180,9 @@ pub struct ServiceStatus {
     /// The backup status of each writable volume, if backups are configured.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub backups: Vec<VolumeBackup>,
+    /// The volumes that have no backup, or one that only their own node can read.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub unprotected_volumes: Vec<backup::UnprotectedVolume>,
     /// Image volumes and host directories whose data keeps the service on one node.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub pinned_by: Vec<PinnedBy>,

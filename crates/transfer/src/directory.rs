@@ -3,17 +3,21 @@
 //! The file system work runs on a blocking thread, which exchanges chunks with the stream through a short queue, so memory
 //! does not grow with the size of a file.
 
+mod encode;
+mod extract;
 mod format;
 mod inode;
+mod local;
 mod receive;
 mod send;
 #[cfg(test)]
 mod tests;
 
-use std::io::{self, Write};
+use std::io::{self, Read, Write};
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
+use bytes::{Buf as _, Bytes};
 use orca_wire::Stream;
 use orca_wire::codec::RAW_LENGTH_MAX;
 use orca_wire::message::volume::TransferReply;
@@ -21,6 +25,10 @@ use orca_wire::stream::{Item, StreamError};
 use tokio::sync::mpsc;
 use tokio::task::spawn_blocking;
 
+pub use self::encode::{EntryAttributes, FileEncoder, TreeEncoder};
+pub use self::extract::{ExtractOptions, ExtractSummary, extract};
+pub use self::format::DEPTH_MAX;
+pub use self::local::{check_parents, copy_pass, replace_path};
 pub use self::receive::receive_pass;
 use self::send::Sink;
 pub use self::send::{TreeSender, measure};
@@ -114,5 +122,30 @@ impl Sink for ChunkWriter {
     fn advance(&mut self, bytes: u64) -> io::Result<()> {
         self.bytes_done += bytes;
         if self.reported_at.elapsed() >= PROGRESS_INTERVAL { self.report_progress() } else { Ok(()) }
+    }
+}
+
+/// The receiving thread's end of the queue.
+#[derive(Debug)]
+pub struct ChunkReader {
+    queue_receiver: mpsc::Receiver<Bytes>,
+    chunk: Bytes,
+}
+
+impl ChunkReader {
+    pub fn new(queue_receiver: mpsc::Receiver<Bytes>) -> ChunkReader {
+        ChunkReader { queue_receiver, chunk: Bytes::new() }
+    }
+}
+
+impl Read for ChunkReader {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        while self.chunk.is_empty() {
+            let Some(chunk) = self.queue_receiver.blocking_recv() else { return Ok(0) };
+            self.chunk = chunk;
+        }
+        let length = buffer.len().min(self.chunk.len());
+        self.chunk.copy_to_slice(&mut buffer[..length]);
+        Ok(length)
     }
 }

@@ -42,7 +42,7 @@ const ALLOWLISTS: [Allowlist; 27] = [
     Allowlist { package: "orca-outbound", dependencies: &[], dev_dependencies: &[] },
     Allowlist {
         package: "orca-backup",
-        dependencies: &["orca-files", "orca-model", "orca-outbound"],
+        dependencies: &["orca-files", "orca-model", "orca-outbound", "orca-transfer"],
         dev_dependencies: &[],
     },
     Allowlist { package: "orca-tui", dependencies: &["orca-model"], dev_dependencies: &[] },

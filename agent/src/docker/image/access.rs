@@ -11,7 +11,7 @@ use bollard::models::ImageInspect;
 use orca_model::build::{image_name_component, is_built_image, project_of_built_image};
 use orca_model::desired::Container;
 use orca_model::id::Label;
-use orca_model::image_access::{ImageUser, MARKER_PREFIX, canonical_name, is_engine_reference};
+use orca_model::image_access::{ImageUser, MARKER_PREFIX, canonical_name, is_engine_reference, is_registry_name};
 use orca_model::report::replica::Cause;
 use orca_model::spec::image::{ImageAccess, LocalImage};
 use orca_transfer::image::content_id;
@@ -135,6 +135,10 @@ impl Docker {
     }
 
     async fn is_served(&self, name: &str, credentials: Option<DockerCredentials>, limit: Duration) -> bool {
+        if !is_registry_name(name) {
+            return false;
+        }
+
         let Ok(client) = self.client() else { return false };
         let name = Reference::parse(name).to_normalized_string();
         matches!(timeout(limit, client.inspect_registry_image(&name, credentials)).await, Ok(Ok(_)))

@@ -18,6 +18,7 @@ use tokio::time::timeout;
 use tracing::{debug, info};
 
 use super::{Marker, name_digest};
+use crate::docker::disk_reserve::Reserve;
 use crate::docker::{Docker, cause_message};
 
 /// The number of chunks, of at most 64 KiB each, that can be queued for the engine.
@@ -87,7 +88,10 @@ impl Docker {
         };
         let (image, received) = match self.find_content(&offer.content_id, name).await? {
             Some(image) => (image, 0),
-            None => Box::pin(self.download(&offer, stream, &mut report)).await?,
+            None => {
+                let download = Box::pin(self.download(&offer, stream, &mut report));
+                self.keep_disk_reserve(Reserve::Minimal, None, download).await??
+            }
         };
 
         if let Some(owner) = owner {

@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 use std::time::Instant;
 
 use orca_backup::{Outcome, Task};
+use orca_model::backup::path::VolumePath;
 use orca_model::backup::{Drill, Snapshot, VolumeName};
 use orca_model::desired::drill::Check;
 use orca_model::volume::Location;
@@ -19,7 +20,7 @@ use parking_lot::Mutex;
 use tracing::warn;
 
 use super::error::{BackupError, path_error, unexpected_outcome};
-use super::{Backups, STAGING_DIRECTORY, exchange_directories, remove_directory, sibling_path};
+use super::{Backups, STAGING_DIRECTORY, exchange_directories, partial, remove_directory, sibling_path};
 use crate::clock::now;
 use crate::docker::Docker;
 use crate::docker::storage::renames;
@@ -31,15 +32,36 @@ const MARKER: &str = ".orca-staged";
 /// directory deletes the data.
 static STAGED_HOST_DIRECTORIES: Mutex<BTreeMap<String, PathBuf>> = Mutex::new(BTreeMap::new());
 
+/// The content of a staged copy.
+struct StagedContent {
+    snapshot_id: String,
+    /// The only path that is restored.
+    path: Option<VolumePath>,
+    /// The directory that has the volume's other files.
+    current_directory: Option<PathBuf>,
+}
+
+impl StagedContent {
+    fn whole(snapshot_id: String) -> StagedContent {
+        StagedContent { snapshot_id, path: None, current_directory: None }
+    }
+}
+
 impl Backups<'_> {
     pub(super) async fn stage_copies(
         &self,
         copies: BTreeMap<VolumeName, StagedCopyRequest>,
     ) -> Result<(), BackupError> {
-        for (volume, StagedCopyRequest { snapshot, location, in_place, is_recorded_on_other_node }) in copies {
+        for (volume, StagedCopyRequest { snapshot, location, in_place, is_recorded_on_other_node, path }) in copies {
+            let current_directory = match path.is_some() && in_place {
+                true => Some(self.directory_of(&location).await?),
+                false => None,
+            };
+            let content = StagedContent { snapshot_id: snapshot, path, current_directory };
+
             let staged = match &location {
-                Location::Docker(_) => self.stage_in_docker(&volume, snapshot, is_recorded_on_other_node).await,
-                Location::Host(path) => self.stage_on_host(&volume, snapshot, path, in_place).await,
+                Location::Docker(_) => self.stage_in_docker(&volume, content, is_recorded_on_other_node).await,
+                Location::Host(path) => self.stage_on_host(&volume, content, path, in_place).await,
             };
             let (location, snapshot) =
                 staged.map_err(|error| BackupError::InVolume { volume: volume.clone(), source: Box::new(error) })?;
@@ -52,7 +74,7 @@ impl Backups<'_> {
     async fn stage_in_docker(
         &self,
         volume: &VolumeName,
-        snapshot_id: String,
+        content: StagedContent,
         use_plain_name: bool,
     ) -> Result<(Location, Snapshot), BackupError> {
         let location = match use_plain_name {
@@ -63,7 +85,7 @@ impl Backups<'_> {
         fs::write(sibling_path(&directory, MARKER), "").map_err(path_error(&directory))?;
 
         let (restored, snapshot) =
-            self.restore_into(volume, snapshot_id, sibling_path(&directory, STAGING_DIRECTORY)).await?;
+            self.restore_into(volume, content, sibling_path(&directory, STAGING_DIRECTORY)).await?;
         exchange_directories(&restored, &directory).map_err(path_error(&directory))?;
         Ok((location, snapshot))
     }
@@ -71,7 +93,7 @@ impl Backups<'_> {
     async fn stage_on_host(
         &self,
         volume: &VolumeName,
-        snapshot_id: String,
+        content: StagedContent,
         path: &str,
         in_place: bool,
     ) -> Result<(Location, Snapshot), BackupError> {
@@ -94,7 +116,7 @@ impl Backups<'_> {
         let staged_location = if in_place { format!("{path}.orca-replaced-{}", now().0) } else { path.to_owned() };
         let restored = target.join(volume.volume.hyphenated());
         STAGED_HOST_DIRECTORIES.lock().insert(staged_location.clone(), restored);
-        let (_, snapshot) = self.restore_into(volume, snapshot_id, target).await?;
+        let (_, snapshot) = self.restore_into(volume, content, target).await?;
 
         if in_place {
             // The leader records this location before the commit, and would drop the record if the directory were
@@ -108,22 +130,58 @@ impl Backups<'_> {
     async fn restore_into(
         &self,
         volume: &VolumeName,
-        snapshot_id: String,
+        content: StagedContent,
         target: PathBuf,
     ) -> Result<(PathBuf, Snapshot), BackupError> {
         remove_directory(target.clone()).await?;
         let restored = target.join(volume.volume.hyphenated());
-        let task =
-            Task::Restore { volume: volume.clone(), snapshot: Some(snapshot_id), host: String::new(), into: target };
-        match self.run_job(Some(volume), task).await? {
-            Outcome::Restored(snapshot) => Ok((restored, snapshot)),
-            other => Err(unexpected_outcome(other)),
+
+        let StagedContent { snapshot_id, path, current_directory } = content;
+        let into = target.clone();
+        let task = match path.clone() {
+            Some(path) => Task::RestorePath { volume: volume.clone(), snapshot: snapshot_id, path, into },
+            None => Task::Restore { volume: volume.clone(), snapshot: Some(snapshot_id), host: String::new(), into },
+        };
+        let snapshot = match self.run_job(Some(volume), task).await? {
+            Outcome::Restored(snapshot) => snapshot,
+            other => return Err(unexpected_outcome(other)),
+        };
+
+        if let Some(path) = path
+            && let Some(current) = current_directory
+        {
+            self.report(BackupStep::Note(format!("copying the other files of {volume}"))).await;
+            self.with_heartbeats(partial::copy_other_files(target, restored.clone(), current, path)).await?;
         }
+        Ok((restored, snapshot))
+    }
+
+    /// Brings a staged copy up to date if only one path of it was restored.
+    async fn complete_partial_copy(&self, staged_location: &Location, current: &Location) -> Result<(), BackupError> {
+        let staged = match staged_location {
+            Location::Docker(_) => self.directory_of(staged_location).await?,
+            Location::Host(path) => staged_host_directory(path)?,
+        };
+        let staging = match staged_location {
+            Location::Docker(_) => sibling_path(&staged, STAGING_DIRECTORY),
+            Location::Host(_) => staged.parent().unwrap_or(&staged).to_owned(),
+        };
+
+        let current = self.directory_of(current).await?;
+        self.with_heartbeats(partial::complete_copy(staging, staged, current)).await
     }
 
     /// Puts staged copies into service. Each pair has a staged copy and the current copy that it replaces, if any.
     pub(super) async fn commit(&self, copies: &[(Location, Option<Location>)]) -> Result<(), BackupError> {
         let current: Vec<Location> = copies.iter().filter_map(|(_, current)| current.clone()).collect();
+        self.docker.check_no_writers(&current).await?;
+
+        for (staged_location, current) in copies {
+            if let Some(current) = current {
+                self.complete_partial_copy(staged_location, current).await?;
+            }
+        }
+        // That can take long enough for a new leader to start the services.
         self.docker.check_no_writers(&current).await?;
 
         let mut planned = Vec::new();
@@ -178,7 +236,7 @@ impl Backups<'_> {
         for (volume, snapshot_id) in snapshots {
             let at = now();
             let started = Instant::now();
-            let staged = self.stage_in_docker(&volume, snapshot_id, false).await;
+            let staged = self.stage_in_docker(&volume, StagedContent::whole(snapshot_id), false).await;
             let took_ms = u64::try_from(started.elapsed().as_millis()).unwrap_or(u64::MAX);
             let drill = match staged {
                 Ok((location, snapshot)) => {

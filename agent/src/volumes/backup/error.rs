@@ -44,10 +44,12 @@ pub enum BackupError {
     NotStaged(VolumeName),
     #[error("the restored data for {0} was discarded")]
     Discarded(String),
-    #[error("{0} is a mount point and cannot be replaced; restore it with `restic`")]
+    #[error("{0} is a mount point and cannot be replaced; restore its files with `--to DIR`, and copy them there")]
     MountPoint(String),
     #[error("{0} is not empty on this node; move it away first")]
     NotEmpty(String),
+    #[error("the other files of the volume cannot be kept: {0}")]
+    Copy(io::Error),
     #[error(transparent)]
     Rename(#[from] RenameError),
 

@@ -57,11 +57,13 @@ async fn run_create_job(
     }
 }
 
-/// Sends the cluster state of the snapshot `id` on the stream.
-pub async fn read(access: Access, id: String, mut stream: Stream) -> Result<(), StreamError> {
+/// Sends the output of the task on the stream: a cluster state, or the files of a volume's backup.
+pub async fn read(access: Access, task: Task, mut stream: Stream) -> Result<(), StreamError> {
+    // A download can be as slow as the client's disk.
+    stream.allow_long_pauses();
     let disconnected = stream.closed();
     let work = async {
-        let job = Job { access, task: Task::ReadState { id } };
+        let job = Job { access, task };
         let failure = match RunningJob::start(Path::new(OWN_BINARY), &job).await {
             Ok(worker) => forward_state(worker, &mut stream).await?,
             Err(error) => Some(error_chain(&error)),

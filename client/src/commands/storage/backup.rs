@@ -2,7 +2,8 @@
 //!
 //! A drill is a test restore of the latest backup.
 
-use std::path::PathBuf;
+mod restore;
+
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
@@ -14,10 +15,9 @@ use orca_wire::message::backup::BackupStep;
 use orca_wire::message::call;
 use orca_wire::message::client::Request;
 use orca_wire::message::output::BackupKey;
-use orca_wire::message::volume::RestoreTarget;
 use serde::Serialize;
 
-use super::snapshot::save_from_backup;
+use self::restore::BackupRestoreArgs;
 use crate::commands::wait::{ATTEMPTS_MAX, WaitLimit, reconnect};
 use crate::commands::{exit_success, open_session, terminal};
 use crate::exit::{Exit, Failure};
@@ -74,25 +74,6 @@ pub struct BackupListArgs {
 }
 
 #[derive(Debug, Clone, Args)]
-pub struct BackupRestoreArgs {
-    /// Service whose volumes are restored
-    #[arg(required_unless_present = "state")]
-    pub service: Option<ServiceArg>,
-    /// Write the cluster state to this file instead of restoring volumes; the cluster is not changed
-    #[arg(long, value_name = "FILE", conflicts_with = "service")]
-    pub state: Option<PathBuf>,
-    /// Restore to this node and run the service there [default: the node that holds its volumes]
-    #[arg(long, conflicts_with = "state")]
-    pub node: Option<String>,
-    /// With --node: restore even if the old node was not removed; its copy is kept as superseded
-    #[arg(long, requires = "node")]
-    pub force: bool,
-    /// Backup ID or a prefix of it, as listed by `orca backup list --all` [default: the latest backup]
-    #[arg(long, value_name = "ID")]
-    pub snapshot: Option<String>,
-}
-
-#[derive(Debug, Clone, Args)]
 pub struct BackupKeyArgs {
     /// Replace the key with one from standard input or a prompt, for example to read the repository of another cluster
     #[arg(long)]
@@ -119,7 +100,7 @@ pub async fn run(command: BackupCommand, global: &GlobalOptions, output: &Output
             summary.exit_code()
         }
         BackupCommand::List(args) => list(&session, &args, output).await,
-        BackupCommand::Restore(args) => restore(&session, args, global, output).await,
+        BackupCommand::Restore(args) => restore::run(&session, args, global, output).await,
         BackupCommand::Drill(args) => {
             let service = resolve_service(&session, args.service.as_ref()).await?;
             let request = Request::DrillBackups { service };
@@ -225,6 +206,7 @@ fn show(output: &Output, step: &BackupStep) {
                 .print_notice(&Text::styled(TextStyle::Dim, format!("{volume}: {}{total}", format_bytes(*done))));
         }
         BackupStep::Listed(_)
+        | BackupStep::Found(_)
         | BackupStep::StatesListed(_)
         | BackupStep::StagedLocation { .. }
         | BackupStep::KeepAlive => return,
@@ -317,50 +299,6 @@ async fn list(session: &Session, args: &BackupListArgs, output: &Output) -> Resu
         output.print_lines(&display::render_list(&output.screen(time::now()), &backups, all));
     }
     exit_success()
-}
-
-async fn restore(
-    session: &Session,
-    args: BackupRestoreArgs,
-    global: &GlobalOptions,
-    output: &Output,
-) -> Result<ExitCode, Failure> {
-    let BackupRestoreArgs { service, state, snapshot, node, force } = args;
-    let service = match (service, state) {
-        (_, Some(file)) => {
-            let result = WaitLimit::start(global.timeout)
-                .run(Box::pin(save_from_backup(&file, snapshot, session, output)))
-                .await;
-            return result.map_err(|reason| reason.failure("the download is cancelled"))?;
-        }
-        (Some(service), None) => session.resolve(&service).await?.0,
-        (None, None) => return Err(Failure::invalid_input("specify a service, or a file with --state")),
-    };
-
-    let backup = snapshot.as_ref().map_or_else(|| "the newest backup".to_owned(), |id| format!("backup {id}"));
-    let destination = node.as_ref().map(|node| format!(", restored on {node}")).unwrap_or_default();
-    output.confirm(&format!("Replace the volumes of {service} with {backup}{destination}?"))?;
-
-    let target = node.map(|node| RestoreTarget { node, force });
-    let events = format!("orca events {service}");
-    let request = Request::RestoreBackup { service, snapshot, target };
-
-    // Never repeated: if the first restore finished, a second one would replace the data written since.
-    let restoring = async {
-        follow(session, output, &request).await.map_err(|failure| explain_unknown_restore_outcome(failure, &events))
-    };
-    run_with_limit(global, Box::pin(restoring)).await?.exit_code()
-}
-
-fn explain_unknown_restore_outcome(failure: Failure, events: &str) -> Failure {
-    match failure.is_transient() {
-        true => failure
-            .with_cause(
-                "the restore continues only if the leader has not changed; a new leader starts the stopped services",
-            )
-            .with_fix(format!("repeat the command unless `{events}` shows that the backup was restored")),
-        false => failure,
-    }
 }
 
 async fn show_or_set_key(session: &Session, args: &BackupKeyArgs, output: &Output) -> Result<ExitCode, Failure> {

@@ -246,6 +246,7 @@ fn operation_steps(step: BackupStep) -> Vec<OperationStep> {
         BackupStep::StateDrilled(drill) => vec![drill_step(STATE_LABEL, drill)],
         BackupStep::KeepAlive
         | BackupStep::Listed(_)
+        | BackupStep::Found(_)
         | BackupStep::StatesListed(_)
         | BackupStep::StagedLocation { .. } => Vec::new(),
     }

@@ -88,7 +88,7 @@ async fn create(core: &Core, caller: &Caller, request: &Seed, client: &mut Strea
 
     let state = core.read().await?;
     VOLUME_COMMANDS.check(state.version).map_err(|error| version::unsupported(core, error))?;
-    if state.current_volume(volume).is_some_and(|record| !record.is_unused_seed()) {
+    if !state.accepts_seed(volume) {
         return Err(conflict(format!("volume {volume} already exists"), "deploy again to use its current data"));
     }
     host_access::authorize_volume_changes(core, caller, &state, [volume])?;

@@ -235,6 +235,7 @@ fn backup_failure(step: &BackupStep) -> Option<String> {
         | BackupStep::Progress { .. }
         | BackupStep::Created(_)
         | BackupStep::Listed(_)
+        | BackupStep::Found(_)
         | BackupStep::Staged(_)
         | BackupStep::StagedLocation { .. }
         | BackupStep::Restored(_)

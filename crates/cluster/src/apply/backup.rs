@@ -55,6 +55,11 @@ impl StateChange<'_> {
                 backups.volumes.entry(volume).or_default().failure = Some(BackupFailure { at: now, reason });
                 self.emit(EventKind::BackupFailed, None, text);
             }
+            BackupUpdate::Readers { volume, nodes } => {
+                if let Some(record) = backups.volumes.get_mut(&volume) {
+                    record.readers = nodes;
+                }
+            }
             BackupUpdate::Drilled { volume, mut drill } => {
                 if let Some(reason) = &mut drill.reason {
                     *reason = truncate_reason(reason);
@@ -118,7 +123,11 @@ impl StateChange<'_> {
     /// Forgets which nodes have written to the repository when its setting changes, so that the new one may be empty.
     pub(super) fn forget_repositories(&mut self, before: &Settings) {
         if configured_repository(before) != configured_repository(&self.state.settings) {
-            self.state.backups.written_repositories.clear();
+            let backups = &mut self.state.backups;
+            backups.written_repositories.clear();
+            for volume in Vec::from_iter(backups.volumes.keys().cloned()) {
+                backups.volumes.entry(volume).or_default().readers.clear();
+            }
         }
     }
 
@@ -195,6 +204,7 @@ mod tests {
             keep: Default::default(),
             exclude: Vec::new(),
             pause: None,
+            allow_local: false,
         };
         Settings { backup: Some(backup), ..Settings::default() }
     }

@@ -133,7 +133,7 @@ fn dry_run_service(
 
     if difference.is_empty() && !is_rolling_back && !cancels_removal {
         let rolling_out = deployed.rollout.is_some();
-        let proven = deployed.target_uses_settled_template();
+        let proven = deployed.target_uses_settled_template() && !state.lacks_volume(name);
         return Ok(ServiceOutcome::Unchanged {
             revision: deployed.target,
             rolling_out,

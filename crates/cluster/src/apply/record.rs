@@ -133,7 +133,10 @@ impl StateChange<'_> {
                 let location = record.location.clone();
                 self.retain_copy(name, node, location, RetainedReason::Replaced)?;
             }
-            VolumeStep::Forget => self.state.volumes.get_mut(name)?.status = VolumeStatus::Absent,
+            VolumeStep::Forget => {
+                self.state.volumes.get_mut(name)?.status = VolumeStatus::Absent;
+                self.state.record_volume_deletion(name);
+            }
             VolumeStep::Delete => {
                 let record = self.state.volumes.get_mut(name)?;
                 if record.status != VolumeStatus::Absent {

@@ -6,6 +6,7 @@
 mod deletion;
 mod moving;
 mod rename;
+mod reseed;
 #[cfg(test)]
 mod tests;
 
@@ -81,12 +82,16 @@ impl StateChange<'_> {
 
         let since = self.wall_time();
         if is_complete {
-            if self.state.current_volume(volume).is_some_and(|record| !record.is_unused_seed()) {
+            if !self.state.accepts_seed(volume) {
                 return Err(VolumeRefusal::Changed(volume.clone()).into());
             }
             if self.state.active_move().is_some_and(|active| active.destinations.contains_key(volume)) {
                 return Err(VolumeRefusal::MoveInProgress.into());
             }
+            if self.state.is_lost_seed(volume) {
+                self.replace_lost_seed(volume);
+            }
+
             // An earlier deploy failed after this copy, and the source may have changed since.
             if let Some(record) = self.state.volumes.get_mut(volume).filter(|record| record.is_unused_seed()) {
                 record.status = VolumeStatus::Absent;
@@ -175,6 +180,7 @@ impl StateChange<'_> {
             record.generation += 1;
             record.status = VolumeStatus::Ready;
             if from != node {
+                self.state.override_pins_to_lost_nodes(&volume);
                 let from = self.state.node_name(from);
                 let to = self.state.node_name(node);
                 let text =

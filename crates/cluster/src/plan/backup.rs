@@ -1,5 +1,6 @@
 //! Which backups are due, which node reads which volumes, and which services must stop for a restore.
 
+pub mod drill_node;
 pub mod readers;
 pub mod restore;
 
@@ -124,6 +125,7 @@ pub fn services_without_data(state: &State) -> Vec<ServiceName> {
         state
             .volumes_of(name)
             .into_iter()
+            .chain(state.read_only_volumes(name))
             .any(|volume| state.backups.volumes.get(&volume).is_some_and(|record| record.lost))
     });
     affected.map(|(name, _)| name.clone()).collect()
@@ -153,7 +155,8 @@ fn batch(view: View<'_>, names: &[&ServiceName], node: NodeId, volumes: BTreeSet
     let pause =
         pause.or(state.settings.backup.as_ref().and_then(|settings| settings.pause)).unwrap_or(BackupSettings::PAUSE);
     let service = names[0].clone();
-    if are_volumes_unused(state, &volumes) {
+    let is_read_only = names.iter().all(|name| state.volumes_of(name).is_empty());
+    if is_read_only || are_volumes_unused(state, &volumes) {
         return Batch {
             service,
             node,

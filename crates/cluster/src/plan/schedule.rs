@@ -400,7 +400,7 @@ impl<'a> Capacity<'a> {
         let node = node.ok_or(NodeRejection::Unreachable)?;
         let node_report = inventory.node_report(id).ok_or(NodeRejection::Unreachable)?;
 
-        if let Some(pin) = &spec.placement.node
+        if let Some(pin) = state.effective_pin(name, spec)
             && *pin != node.name
         {
             return Err(NodeRejection::Pinned { to: pin.clone() });

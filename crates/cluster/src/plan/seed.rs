@@ -22,8 +22,9 @@ pub fn node(
     let names: Vec<ServiceName> =
         services.iter().map(|spec| ServiceName::new(project.clone(), spec.name.clone())).collect();
     let data_node = names.iter().zip(services).find_map(|(name, spec)| {
-        let record = spec.named_volumes().find_map(|volume| state.current_volume(&VolumeName::of(name, volume)));
-        record.map(|record| record.node).or_else(|| state.data_node(name))
+        let records = spec.named_volumes().filter_map(|volume| state.current_volume(&VolumeName::of(name, volume)));
+        // The node of a lost volume is no longer a member.
+        records.map(|record| record.node).chain(state.data_node(name)).find(|node| state.nodes.contains_key(node))
     });
 
     if let Some(data_node) = data_node {

@@ -90,7 +90,7 @@ pub fn plan(view: View<'_>, volume: &VolumeName, to: Option<NodeId>) -> Result<M
     Ok(MovePlan { volumes, services, from: state.node_name(from), to: state.node_name(to), from_id: from, to_id: to })
 }
 
-fn is_reachable(view: View<'_>, node: NodeId) -> bool {
+pub(super) fn is_reachable(view: View<'_>, node: NodeId) -> bool {
     view.state.nodes.get(&node).is_some_and(|record| !record.dead) && !view.inventory.is_unreachable(node, view.now)
 }
 

@@ -364,8 +364,10 @@ fn volume_table(Volume { source, path, subpath, backup, read_only }: &Volume) ->
     table
 }
 
-fn backup_table(ServiceBackup { pre_backup_command: before, pause, check, check_timeout }: &ServiceBackup) -> Section {
+fn backup_table(backup: &ServiceBackup) -> Section {
+    let ServiceBackup { pre_backup_command: before, pause, check, check_timeout, is_disabled } = backup;
     let mut table = Section::default();
+    table.set_unless_default("enabled", !is_disabled, true);
     table.set_strings("before", before);
     table.set_optional("pause_secs", pause.map(seconds));
     table.set_strings("check", check);

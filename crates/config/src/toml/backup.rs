@@ -32,8 +32,20 @@ pub(super) fn settings(root: &mut Table<'_>) -> Option<BackupSettings> {
         let keep = backup.table("keep", retention_policy);
 
         let pause = backup.seconds("pause_secs");
+        let allow_local = backup.flag("allow_local").unwrap_or_default();
         let repository = repository?;
-        Some(BackupSettings { repository, region, access_key, secret_key, schedule, drill, keep, exclude, pause })
+        Some(BackupSettings {
+            repository,
+            region,
+            access_key,
+            secret_key,
+            schedule,
+            drill,
+            keep,
+            exclude,
+            pause,
+            allow_local,
+        })
     })
 }
 
@@ -71,7 +83,7 @@ pub(super) fn service_backup(table: &mut Table<'_>) -> Option<ServiceBackup> {
         if !backup.is_present() {
             return None;
         }
-        if ["before", "check", "pause_secs"].map(|key| backup.get(key).is_none()) == [true; 3] {
+        if ["before", "check", "pause_secs", "enabled"].map(|key| backup.get(key).is_none()) == [true; 4] {
             let hint = "add `before = [\"sh\", \"-c\", \"pg_dump … > /data/dump.sql\"]`";
             backup.report_missing("before", "this backup has no `before`, `check` or `pause_secs`", hint);
         }
@@ -80,6 +92,7 @@ pub(super) fn service_backup(table: &mut Table<'_>) -> Option<ServiceBackup> {
             pause: backup.seconds("pause_secs"),
             check: arguments(backup, "check"),
             check_timeout: backup.seconds("check_timeout_secs"),
+            is_disabled: backup.flag("enabled") == Some(false),
         };
         (service_backup != ServiceBackup::default()).then_some(service_backup)
     })

@@ -11,7 +11,7 @@ use orca_model::state::{DeployedService, State};
 use orca_model::status::backup::{StateBackups, VolumeBackup, VolumeBackups};
 
 fn volume_backup(state: &State, volume: VolumeName) -> VolumeBackup {
-    let prepared = writers(state, &volume).any(|(_, deployed)| deployed.spec().pre_backup_command().is_some());
+    let prepared = owners(state, &volume).any(|(_, deployed)| deployed.spec().pre_backup_command().is_some());
     let skipped = skip_reason(state, &volume);
     let mut record = state.backups.volumes.get(&volume).cloned().unwrap_or_default();
     record.failure = record.failure.filter(|_| skipped.is_none());
@@ -19,10 +19,14 @@ fn volume_backup(state: &State, volume: VolumeName) -> VolumeBackup {
 }
 
 fn skip_reason(state: &State, volume: &VolumeName) -> Option<String> {
-    if writers(state, volume).any(|(name, _)| state.backed_up_volumes(name).contains(volume)) {
+    if owners(state, volume).any(|(name, _)| state.backed_up_volumes(name).contains(volume)) {
         return None;
     }
-    let (name, deployed) = writers(state, volume).next()?;
+    let (name, deployed) = owners(state, volume).next()?;
+    if deployed.spec().has_backups_disabled() {
+        return Some("its service has `enabled = false` in [service.backup]".to_owned());
+    }
+
     let declared = deployed.spec().volumes.iter().find(|mount| declared_name(name, &mount.source) == *volume)?;
     Some(match (&declared.source, declared.backup) {
         (VolumeSource::Host(host), None) => format!("{host} is a host path; set `backup = true` on the volume"),
@@ -31,9 +35,10 @@ fn skip_reason(state: &State, volume: &VolumeName) -> Option<String> {
     })
 }
 
-/// The volumes that a service writes to, and its writable host paths even if they have no record.
-fn writable_volumes(state: &State, name: &ServiceName, deployed: &DeployedService) -> Vec<VolumeName> {
+/// The volumes that a service writes to or that have no writer, and its writable host paths even if they have no record.
+fn data_volumes(state: &State, name: &ServiceName, deployed: &DeployedService) -> Vec<VolumeName> {
     let mut volumes = state.volumes_of(name);
+    volumes.extend(state.read_only_volumes(name));
     for volume in deployed.spec().volumes.iter().filter(|volume| !volume.read_only) {
         let declared = declared_name(name, &volume.source);
         if !volumes.contains(&declared) {
@@ -43,12 +48,12 @@ fn writable_volumes(state: &State, name: &ServiceName, deployed: &DeployedServic
     volumes
 }
 
-fn writers<'a>(
+fn owners<'a>(
     state: &'a State,
     volume: &'a VolumeName,
 ) -> impl Iterator<Item = (&'a ServiceName, &'a DeployedService)> {
     let in_project = state.services.iter().filter(move |(name, _)| name.project == volume.project);
-    in_project.filter(move |(name, deployed)| writable_volumes(state, name, deployed).contains(volume))
+    in_project.filter(move |(name, deployed)| data_volumes(state, name, deployed).contains(volume))
 }
 
 /// The backup status of one service. Empty if the cluster has no backups configured.
@@ -56,7 +61,7 @@ pub fn of_service(state: &State, name: &ServiceName, deployed: &DeployedService)
     if state.settings.backup.is_none() {
         return Vec::new();
     }
-    writable_volumes(state, name, deployed).into_iter().map(|volume| volume_backup(state, volume)).collect()
+    data_volumes(state, name, deployed).into_iter().map(|volume| volume_backup(state, volume)).collect()
 }
 
 /// Every volume that is backed up or has snapshots in the repository.
@@ -72,7 +77,7 @@ pub fn all(state: &State, snapshots: Vec<Snapshot>) -> Vec<VolumeBackups> {
         snapshots.dedup();
         VolumeBackups {
             backup: volume_backup(state, volume.clone()),
-            services: writers(state, &volume).map(|(name, _)| name.clone()).collect(),
+            services: owners(state, &volume).map(|(name, _)| name.clone()).collect(),
             node: state.node_of_volume(&volume.project, &volume.volume).map(|node| state.node_name(node)),
             snapshots,
         }

@@ -97,7 +97,10 @@ fn diagnose(view: View<'_>, name: &ServiceName, volume: &VolumeName, record: &Vo
     };
 
     let restore = format!("orca backup restore {name} --node {node}");
-    let start_empty = format!("to start with an empty volume: orca volume rm {volume}");
+    let mut start_empty = format!("to start with an empty volume: orca volume rm {volume}");
+    if state.is_lost_seed(volume) {
+        start_empty = format!("to copy a directory of a Compose project again: orca deploy; {start_empty}");
+    }
     let (backup, fix) =
         match (state.backups.volumes.get(volume).and_then(|backups| backups.last.as_ref()), &record.location) {
             (Some(last), _) => (newest_backup(view, last), format!("{restore}; or, {start_empty}")),

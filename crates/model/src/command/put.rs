@@ -233,7 +233,8 @@ pub enum ServiceOutcome {
     Unchanged {
         revision: Revision,
         rolling_out: bool,
-        /// Whether the revision is known to become ready. False after a failed first deploy.
+        /// Whether the revision is known to become ready. False after a failed first deploy, and while a volume is
+        /// unavailable.
         #[serde(default)]
         #[serde(rename = "proven")]
         is_known_to_become_ready: bool,

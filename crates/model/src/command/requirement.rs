@@ -28,6 +28,7 @@ pub const ATTACH: Requirement = Requirement::new(ClusterVersion::V2, "attaching 
 pub const AUDIT_EVENTS: Requirement =
     Requirement::new(ClusterVersion::V3, "an event for `orca proxy` or a backup request");
 pub const AUTOSCALE: Requirement = Requirement::new(ClusterVersion::V2, "`autoscale`");
+pub const BACKUP_READERS: Requirement = Requirement::new(ClusterVersion::V3, "the nodes that can read a backup");
 pub const BUILDS: Requirement = Requirement::new(ClusterVersion::V2, "building images");
 pub const CONDITIONAL_ROLLBACK: Requirement = Requirement::new(ClusterVersion::V3, "a rollback for one generation");
 pub const GPUS: Requirement = Requirement::new(ClusterVersion::V2, "`resources.gpu`");
@@ -39,6 +40,7 @@ pub const REBALANCE: Requirement = Requirement::new(ClusterVersion::V2, "`orca r
 pub const SECRET_BATCH: Requirement = Requirement::new(ClusterVersion::V3, "setting several secrets in one step");
 const VERIFICATION: Requirement = Requirement::new(ClusterVersion::V3, "verifying a new revision");
 pub const VOLUME_COMMANDS: Requirement = Requirement::new(ClusterVersion::V2, "managing volumes");
+pub const VOLUME_RESTORE: Requirement = Requirement::new(ClusterVersion::V3, "restoring a single volume or path");
 pub const VOLUME_RENAME: Requirement = Requirement::new(ClusterVersion::V3, "`orca volume rename`");
 pub const WEBHOOK_CONFIRMATION: Requirement = Requirement::new(ClusterVersion::V3, "confirming a webhook");
 pub const WEBHOOK_EDIT: Requirement = Requirement::new(ClusterVersion::V2, "editing a webhook");
@@ -78,6 +80,7 @@ pub fn command(value: &Command) -> Requirement {
         Command::Certificate(update) => certificate_update(update),
         Command::Webhook(update) => webhook_update(update),
         Command::Work(_) => Requirement::new(ClusterVersion::V3, "the record of started work"),
+        Command::Operation(_) => Requirement::new(ClusterVersion::V3, "the record of an operation"),
         Command::PutPreview(preview) => put_preview(preview),
         Command::Backup(update) => backup_update(update),
         Command::Volume(VolumeUpdate::Rename { volume: _, to: _ }) => VOLUME_RENAME,
@@ -336,6 +339,7 @@ fn backup_update(value: &backup::BackupUpdate) -> Requirement {
     match value {
         backup::BackupUpdate::Created(created) => snapshot(created),
         backup::BackupUpdate::Restored { service: _, snapshots } => Requirement::all(snapshots.iter().map(snapshot)),
+        backup::BackupUpdate::Readers { volume: _, nodes: _ } => BACKUP_READERS,
         backup::BackupUpdate::Key(_)
         | backup::BackupUpdate::MarkHandled { operation: _, at: _ }
         | backup::BackupUpdate::Written { node: _, repository: _ }

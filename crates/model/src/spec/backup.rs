@@ -2,6 +2,7 @@
 //! preparation in `[service.backup]`.
 
 use std::fmt;
+use std::net::IpAddr;
 use std::str::FromStr;
 use std::time::Duration;
 
@@ -36,6 +37,9 @@ pub struct BackupSettings {
     /// The longest time for which a backup pauses a container. The default is [`PAUSE`](BackupSettings::PAUSE).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pause: Option<Duration>,
+    /// The user accepts backups that only the node with the volume can read.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub allow_local: bool,
 }
 
 /// The location of a restic repository, in `restic` syntax.
@@ -92,6 +96,10 @@ pub struct ServiceBackup {
     /// The default is [`CHECK_TIMEOUT`](ServiceBackup::CHECK_TIMEOUT).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub check_timeout: Option<Duration>,
+    /// `enabled = false`: the user accepts that the volumes are not backed up with this service.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    #[serde(rename = "disabled")]
+    pub is_disabled: bool,
 }
 
 impl ServiceBackup {
@@ -122,6 +130,11 @@ impl Volume {
 }
 
 impl Service {
+    /// Whether `[service.backup]` excludes all volumes of the service.
+    pub fn has_backups_disabled(&self) -> bool {
+        self.backup.as_ref().is_some_and(|backup| backup.is_disabled)
+    }
+
     /// The command that runs in a replica before a backup.
     pub fn pre_backup_command(&self) -> Option<&[String]> {
         self.backup.as_ref().map(|backup| backup.pre_backup_command.as_slice()).filter(|command| !command.is_empty())
@@ -139,6 +152,20 @@ impl Repository {
     /// Whether this is a local directory, in which case each node that writes to it may have a separate repository.
     pub fn is_directory(&self) -> bool {
         matches!(self, Repository::Directory(_))
+    }
+
+    /// Whether this is an S3 server on a loopback address, which is a different server on each node.
+    pub fn is_loopback(&self) -> bool {
+        let Repository::S3 { endpoint, .. } = self else { return false };
+        let authority = endpoint.split_once("://").map_or(endpoint.as_str(), |(_, authority)| authority);
+        let host = match authority.strip_prefix('[') {
+            Some(bracketed) => bracketed.split(']').next(),
+            None => authority.split(':').next(),
+        };
+
+        host.is_some_and(|host| {
+            host.eq_ignore_ascii_case("localhost") || host.parse::<IpAddr>().is_ok_and(|address| address.is_loopback())
+        })
     }
 }
 

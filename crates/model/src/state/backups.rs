@@ -49,11 +49,13 @@ impl State {
 
     /// The volumes of a service that its file does not exclude from backups.
     pub fn backed_up_volumes(&self, name: &ServiceName) -> BTreeSet<VolumeName> {
-        let Some(deployed) = self.services.get(name) else { return BTreeSet::new() };
+        let deployed = self.services.get(name).filter(|deployed| !deployed.spec().has_backups_disabled());
+        let Some(deployed) = deployed else { return BTreeSet::new() };
         let declared = deployed.spec().volumes.iter().filter(|volume| volume.is_backed_up());
         let declared: BTreeSet<_> = declared.map(|volume| declared_name(name, &volume.source)).collect();
         self.volumes_of(name)
             .into_iter()
+            .chain(self.read_only_volumes(name))
             .filter(|volume| declared.contains(volume) || self.is_image_volume(volume))
             .collect()
     }

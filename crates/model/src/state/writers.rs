@@ -91,7 +91,10 @@ impl State {
         let VolumeSource::Host(host) = &mount.source else { return true };
         let Some(record) = self.current_volume(&VolumeName::of_host_path(owner, host)) else { return false };
 
-        spec.placement.node.as_ref().is_none_or(|node| *node == self.node_name(record.node))
+        let overridden_pins = self.volume_history.overridden_pins.get(&record.id);
+        spec.placement.node.as_ref().is_none_or(|node| {
+            *node == self.node_name(record.node) || overridden_pins.is_some_and(|pins| pins.contains(node))
+        })
     }
 
     /// The containers of removed services that must exit before a container with this specification starts. A service that

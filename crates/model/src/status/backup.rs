@@ -21,6 +21,19 @@ pub struct VolumeBackup {
     pub record: Record,
 }
 
+/// A volume that would be lost with its node. It is reported until the configuration accepts that.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
+pub struct UnprotectedVolume {
+    pub volume: VolumeName,
+    /// The kind of cause, for programs: `no-repository`, `excluded`, `no-backup` or `local-backup`. Later releases may
+    /// add codes.
+    pub code: String,
+    /// A sentence without a full stop, which does not name the volume.
+    pub cause: String,
+    pub fix: String,
+}
+
 /// The backups of one volume.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct VolumeBackups {

@@ -1,14 +1,15 @@
 //! Facts about volumes that no current specification or record has: their former names, under which a repository still
 //! stores their backups, and the paths at which removed services mounted them.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
 use crate::backup::{Snapshot, VolumeName};
-use crate::id::{Label, ServiceName, VolumeId};
+use crate::id::{Label, NodeId, ServiceName, VolumeId};
 use crate::spec::Volume;
 use crate::time::Timestamp;
+use crate::volume::VolumeKind;
 
 /// The maximum number of renames that are stored for one project. Backups from before an evicted rename are listed
 /// under their original name.
@@ -22,6 +23,31 @@ pub struct VolumeHistory {
     /// The last mounts of services that were removed without their volumes.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub removed_mounts: BTreeMap<ServiceName, Vec<Volume>>,
+    /// The deleted volumes that have backups.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub deleted: BTreeMap<VolumeName, DeletedVolume>,
+    /// The projects that reuse the name of a removed project with backups.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub project_starts: BTreeMap<Label, ProjectStart>,
+    /// The names of lost nodes. A service of the volume that is pinned to one of them runs on the volume's node.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub overridden_pins: BTreeMap<VolumeId, BTreeSet<String>>,
+}
+
+/// The facts with which a restore creates a volume again.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DeletedVolume {
+    pub kind: VolumeKind,
+    pub node: NodeId,
+}
+
+/// The first deploy of a project.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ProjectStart {
+    /// Wall-clock time.
+    pub at: Timestamp,
+    /// The last ID that had been allocated by then.
+    pub last_volume: VolumeId,
 }
 
 /// One rename of a volume.
@@ -36,7 +62,7 @@ pub struct Rename {
 
 impl VolumeHistory {
     pub fn is_empty(&self) -> bool {
-        self.renames.is_empty() && self.removed_mounts.is_empty()
+        *self == VolumeHistory::default()
     }
 
     pub fn record_rename(&mut self, project: &Label, rename: Rename) {

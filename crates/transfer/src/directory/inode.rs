@@ -34,7 +34,7 @@ impl Inode {
         Inode::from_file(rustix::fs::open(directory, flags, Mode::empty())?.into())
     }
 
-    fn from_file(file: File) -> io::Result<Inode> {
+    pub fn from_file(file: File) -> io::Result<Inode> {
         Ok(Inode { metadata: file.metadata()?, file })
     }
 
@@ -137,17 +137,21 @@ impl Inode {
             fs::set_permissions(&path, Permissions::from_mode(desired.mode & 0o7777))?;
         }
 
-        let times = Timestamps {
-            last_access: Timespec { tv_sec: 0, tv_nsec: UTIME_OMIT },
-            last_modification: Timespec { tv_sec: desired.mtime.0, tv_nsec: desired.mtime.1 },
-        };
-        rustix::fs::utimensat(CWD, &path, &times, AtFlags::empty())?;
+        self.set_modification_time(desired.mtime)?;
 
         // File systems differ in the range and precision of timestamps.
         match (Attributes { mtime: desired.mtime, ..self.attributes()? }) == *desired {
             true => Ok(()),
             false => Err(io::Error::other("the file system did not store its owner, mode or extended attributes")),
         }
+    }
+
+    pub fn set_modification_time(&self, mtime: (i64, i64)) -> io::Result<()> {
+        let times = Timestamps {
+            last_access: Timespec { tv_sec: 0, tv_nsec: UTIME_OMIT },
+            last_modification: Timespec { tv_sec: mtime.0, tv_nsec: mtime.1 },
+        };
+        Ok(rustix::fs::utimensat(CWD, self.path(), &times, AtFlags::empty())?)
     }
 }
 

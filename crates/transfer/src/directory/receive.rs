@@ -177,7 +177,7 @@ fn replace(directory: &Inode, name: &[u8], create: impl FnOnce() -> io::Result<(
     directory.child(name)?.ok_or_else(verification_error)
 }
 
-fn remove(directory: &Inode, name: &[u8]) -> io::Result<()> {
+pub fn remove(directory: &Inode, name: &[u8]) -> io::Result<()> {
     let path = directory.path_of(name)?;
     match fs::remove_file(&path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),

@@ -82,6 +82,7 @@ pub fn service(name: &str, source: &str, revision: u64, replicas: Vec<ReplicaSta
         autoscale: None,
         outdated_secrets: Vec::new(),
         backups: Vec::new(),
+        unprotected_volumes: Vec::new(),
         diagnosis: None,
         recent_traffic: Window::default(),
         last_receipt: None,

@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use orca_model::backup::path::VolumePath;
 use orca_model::backup::state::StateBackup;
 use orca_model::backup::{CopyConsistency, Drill, Lineage, Snapshot, VolumeName};
 use orca_model::desired::drill::Check;
@@ -67,6 +68,9 @@ pub enum BackupTask {
     },
     /// Lists the snapshots in the repository.
     List,
+    /// Looks for the files of these snapshots in a repository directory, without opening it. The response is a
+    /// [`BackupStep::Found`]. Requires cluster version 3.
+    Find { snapshots: BTreeSet<String> },
     /// Restores next to the volumes and reads every byte back. Returns a [`BackupStep::Staged`] for each, or discards
     /// all staged data.
     Stage {
@@ -123,6 +127,9 @@ pub enum BackupTask {
     },
     /// The response is this backup's file as raw bytes. A message follows only if the file is incomplete.
     ReadState { id: String },
+    /// The response is the tree of a backup as raw bytes. A message follows only if the tree is incomplete. Requires
+    /// cluster version 3.
+    Export { volume: VolumeName, snapshot: String, path: Option<VolumePath> },
 }
 
 impl BackupRpc {
@@ -143,10 +150,12 @@ impl BackupTask {
     fn opens_repository(&self) -> bool {
         match self {
             BackupTask::Swap { .. } | BackupTask::Commit { .. } | BackupTask::Discard => false,
+            BackupTask::Find { .. } => false,
             BackupTask::Create { .. }
             | BackupTask::List
             | BackupTask::Stage { .. }
             | BackupTask::StageCopies { .. }
+            | BackupTask::Export { .. }
             | BackupTask::DrillSnapshots { .. }
             | BackupTask::Drill { .. }
             | BackupTask::Forget { .. }
@@ -169,6 +178,9 @@ pub struct StagedCopyRequest {
     /// the new copy can use it.
     #[serde(rename = "is_elsewhere")]
     pub is_recorded_on_other_node: bool,
+    /// Restores only this path. With `in_place`, the copy also has the volume's other files. Requires cluster version 3.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub path: Option<VolumePath>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -191,6 +203,9 @@ pub enum BackupStep {
     Created(Snapshot),
     #[cfg_attr(feature = "openapi", schemars(skip))]
     Listed(Vec<Snapshot>),
+    /// The IDs of the snapshots that the node can read. It is not forwarded to clients.
+    #[cfg_attr(feature = "openapi", schemars(skip))]
+    Found(BTreeSet<String>),
     Staged(Snapshot),
     /// The location of a staged copy. It is not forwarded to clients.
     #[cfg_attr(feature = "openapi", schemars(skip))]

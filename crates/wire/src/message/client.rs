@@ -952,6 +952,7 @@ pub(super) mod tests {
             ports: BTreeMap::new(),
             schedules: BTreeMap::new(),
             backups: Vec::new(),
+            unprotected_volumes: Vec::new(),
             rollout: None,
             waiting: Vec::new(),
             pinned_by: Vec::new(),

@@ -170,6 +170,7 @@ fn details_section(screen: &Screen, service: &ServiceStatus) -> Section {
         fields.push(("Pinned", Text::plain(format!("to {} by the data in {}; {}", pin.node, pin.path, pin.hint))));
     }
     fields.extend(service.backups.iter().map(|volume| ("Backup", backup::render_volume_status(screen, volume))));
+    fields.extend(service.unprotected_volumes.iter().map(|volume| ("At risk", backup::render_unprotected(volume))));
     Section { title: "Details", blocks: vec![Block::Fields(fields)] }
 }
 

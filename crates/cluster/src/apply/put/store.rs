@@ -46,6 +46,11 @@ impl StateChange<'_> {
             self.set_settings(*settings)?;
         }
 
+        if !services.is_empty() {
+            let now = self.wall_time();
+            self.state.record_project_start(&project, now);
+        }
+
         for (name, service_outcome) in &outcome.services {
             match service_outcome {
                 ServiceOutcome::Unchanged { .. } => {}

@@ -42,6 +42,11 @@ pub fn plan(state: &State, name: &ServiceName, node: Option<NodeId>) -> Result<R
         return Err(BackupBlocker::NeverPlaced(name.clone()));
     }
 
+    // A deploy copies such a volume again, so it must not prevent the restore of the others.
+    if !volumes.iter().all(|volume| is_lost_seed_without_backup(state, volume)) {
+        volumes.retain(|volume| !is_lost_seed_without_backup(state, volume));
+    }
+
     let pinned = deployed.spec().placement.node.as_ref().map(ToString::to_string);
     let candidates: Vec<NodeId> = state
         .nodes
@@ -70,6 +75,10 @@ pub fn plan(state: &State, name: &ServiceName, node: Option<NodeId>) -> Result<R
 
     let required = volumes.iter().filter(|volume| lacks_data_on(state, volume, node)).cloned().collect();
     Ok(Restore { node, volumes, required })
+}
+
+fn is_lost_seed_without_backup(state: &State, volume: &VolumeName) -> bool {
+    state.is_lost_seed(volume) && state.backups.volumes.get(volume).is_none_or(|record| record.last.is_none())
 }
 
 fn is_on_other_node(state: &State, volume: &VolumeName, target: NodeId) -> bool {

@@ -130,12 +130,23 @@ fn update(value: &Update) -> Requirement {
 }
 
 fn backup(value: &BackupSettings) -> Requirement {
-    let BackupSettings { repository, region: _, access_key, secret_key, schedule, drill, keep, exclude: _, pause } =
-        value;
+    let BackupSettings {
+        repository,
+        region: _,
+        access_key,
+        secret_key,
+        schedule,
+        drill,
+        keep,
+        exclude: _,
+        pause,
+        allow_local,
+    } = value;
     let pause = Requirement::when(pause.is_some(), ClusterVersion::V2, "`[backup] pause_secs`");
+    let allow_local = Requirement::when(*allow_local, ClusterVersion::V3, "`[backup] allow_local`");
     let keys = Requirement::all(access_key.iter().chain(secret_key).map(template));
     let schedules = Requirement::all(schedule.iter().chain(drill).map(String::as_str).map(cron));
-    Requirement::all([self::repository(repository), retention_policy(keep), pause, keys, schedules])
+    Requirement::all([self::repository(repository), retention_policy(keep), pause, allow_local, keys, schedules])
 }
 
 fn repository(value: &Repository) -> Requirement {
@@ -644,8 +655,9 @@ fn condition(value: &Condition) -> Requirement {
 }
 
 fn service_backup(value: &ServiceBackup) -> Requirement {
-    let ServiceBackup { pre_backup_command: _, pause, check, check_timeout } = value;
+    let ServiceBackup { pre_backup_command: _, pause, check, check_timeout, is_disabled } = value;
     Requirement::all([
+        Requirement::when(*is_disabled, ClusterVersion::V3, "`[service.backup] enabled`"),
         Requirement::when(pause.is_some(), ClusterVersion::V2, "`[service.backup] pause_secs`"),
         Requirement::when(!check.is_empty() || check_timeout.is_some(), ClusterVersion::V2, "`[service.backup] check`"),
     ])

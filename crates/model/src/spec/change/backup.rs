@@ -15,7 +15,18 @@ pub(super) fn compare_settings(change: &mut Change, old: Option<&BackupSettings>
 
     let Some(old) = old else { return };
     let Some(new) = new else { return };
-    let BackupSettings { repository: _, region, access_key, secret_key, schedule, drill, keep, exclude, pause } = new;
+    let BackupSettings {
+        repository: _,
+        region,
+        access_key,
+        secret_key,
+        schedule,
+        drill,
+        keep,
+        exclude,
+        pause,
+        allow_local,
+    } = new;
     change.compare(Effect::Remember, "backup pause limit", &old.pause, pause, or_default);
     change.compare(Effect::Remember, "backup region", &old.region, region, or_none);
     change.compare(Effect::Remember, "backup schedule", &old.schedule, schedule, or_none);
@@ -23,6 +34,10 @@ pub(super) fn compare_settings(change: &mut Change, old: Option<&BackupSettings>
 
     if (&old.access_key, &old.secret_key) != (access_key, secret_key) {
         change.note(Effect::Remember, "backup keys changed");
+    }
+    if old.allow_local != *allow_local {
+        let verb = if *allow_local { "are" } else { "are not" };
+        change.note(Effect::Remember, format!("backups that only their own node can read {verb} accepted"));
     }
     if old.keep != *keep {
         change.note(Effect::Remember, "backup retention changed");
@@ -35,7 +50,8 @@ pub(super) fn compare_settings(change: &mut Change, old: Option<&BackupSettings>
 /// Compares `[service.backup]` and the `backup` key of each volume. Changing them replaces no replica.
 pub(super) fn compare_service(change: &mut Change, old: &Service, volumes: &[Volume], new: Option<&ServiceBackup>) {
     let previous = old.backup.clone().unwrap_or_default();
-    let ServiceBackup { pre_backup_command, pause, check, check_timeout } = new.cloned().unwrap_or_default();
+    let ServiceBackup { pre_backup_command, pause, check, check_timeout, is_disabled } =
+        new.cloned().unwrap_or_default();
 
     change.compare(
         Effect::Remember,
@@ -48,6 +64,9 @@ pub(super) fn compare_service(change: &mut Change, old: &Service, volumes: &[Vol
     change.compare(Effect::Remember, "backup check", &command_text(&previous.check), &command_text(&check), or_none);
     change.compare(Effect::Remember, "backup check timeout", &previous.check_timeout, &check_timeout, or_default);
 
+    if previous.is_disabled != is_disabled {
+        change.note(Effect::Remember, format!("backups are {}", if is_disabled { "disabled" } else { "enabled" }));
+    }
     for volume in volumes {
         if old.volumes.iter().any(|previous| previous.path == volume.path && previous.backup != volume.backup) {
             let verb = if volume.is_backed_up() { "is" } else { "is not" };

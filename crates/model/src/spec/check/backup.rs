@@ -14,8 +14,18 @@ const VALUE_LENGTH_MAX: usize = 4_096;
 
 impl SpecValidator {
     pub(super) fn check_backup_settings(&mut self, backup: &BackupSettings) {
-        let BackupSettings { repository, region, access_key, secret_key, schedule, drill, keep: _, exclude, pause } =
-            backup;
+        let BackupSettings {
+            repository,
+            region,
+            access_key,
+            secret_key,
+            schedule,
+            drill,
+            keep: _,
+            exclude,
+            pause,
+            allow_local: _,
+        } = backup;
         self.check_backup_pause(*pause);
         match repository {
             Repository::Directory(_) => {
@@ -68,13 +78,18 @@ impl SpecValidator {
 
     /// Validates `[service.backup]`. The service need not declare a volume, because its image may have one.
     pub(super) fn check_service_backup(&mut self, service: &Service, service_backup: &ServiceBackup) {
-        let ServiceBackup { pre_backup_command, pause, check, check_timeout } = service_backup;
+        let ServiceBackup { pre_backup_command, pause, check, check_timeout, is_disabled } = service_backup;
         if service.is_module() {
             self.add_at(KeyPath::of("backup"), "a module has no volume to back up".to_owned()).with_hint("remove it");
         }
-        if pre_backup_command.is_empty() && check.is_empty() && pause.is_none() {
+        if pre_backup_command.is_empty() && check.is_empty() && pause.is_none() && !is_disabled {
             self.add_at(KeyPath::of("backup").key("before"), "the command is empty".to_owned())
                 .with_hint("for example [\"sh\", \"-c\", \"pg_dump … > /data/dump.sql\"]");
+        }
+
+        if *is_disabled && service.volumes.iter().any(|volume| volume.backup == Some(true)) {
+            self.add_at(KeyPath::of("backup").key("enabled"), "a volume has `backup = true`".to_owned())
+                .with_hint("remove this key, and set `backup = false` on the other volumes");
         }
 
         self.check_backup_pause(*pause);

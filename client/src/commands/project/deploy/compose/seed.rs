@@ -145,6 +145,13 @@ pub async fn plan(
         listed.iter().filter(|volume| volume.status != VolumeStatus::Absent && !unused.contains(&volume.name))
     {
         let volume = &existing.name;
+        // No container has changed a read-only directory, so a new copy is as good as the lost one.
+        let is_read_only = matches!(new_volumes.get(volume), Some(SeedSource::Directory { is_data: false, .. }));
+        if is_read_only && matches!(existing.status, VolumeStatus::Missing | VolumeStatus::Lost) {
+            output.warn(&format!("volume {volume} no longer exists on its node, so its directory is copied again"));
+            continue;
+        }
+
         let Some(source) = new_volumes.remove(volume) else { continue };
         if existing.status == VolumeStatus::Deleting {
             let message = format!("volume {volume} is being deleted");

@@ -1,0 +1,109 @@
+//! Finds the data that would be lost with its node: volumes without a backup, or with one that no other node can read.
+//!
+//! These are notes, not health findings: nothing is failing, so they change no exit code and send no notification.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use orca_model::backup::VolumeName;
+use orca_model::diagnosis::finding::Finding;
+use orca_model::id::ServiceName;
+use orca_model::spec::BackupSettings;
+use orca_model::state::State;
+use orca_model::state::backups::declared_name;
+use orca_model::status::backup::UnprotectedVolume;
+use orca_model::version::ClusterVersion;
+use orca_model::volume::{VolumeRecord, VolumeStatus};
+
+const ACCEPT_NO_BACKUP: &str = "to accept the risk, set `enabled = false` in [service.backup]";
+
+/// The unprotected volumes of a service. A preview has none, because its data is temporary.
+pub fn unprotected_volumes(state: &State, service: &ServiceName) -> Vec<UnprotectedVolume> {
+    let Some(deployed) = state.services.get(service) else { return Vec::new() };
+    let spec = deployed.spec();
+    if spec.has_backups_disabled() || deployed.removal.is_some() || state.previews.contains_key(&service.project) {
+        return Vec::new();
+    }
+
+    let accepted = spec.volumes.iter().filter(|volume| volume.backup == Some(false));
+    let accepted: BTreeSet<VolumeName> = accepted.map(|volume| declared_name(service, &volume.source)).collect();
+    let mut volumes = state.backed_up_volumes(service);
+    volumes.extend(state.volumes_of(service));
+    volumes.extend(state.read_only_volumes(service));
+
+    volumes.difference(&accepted).filter_map(|volume| check_volume(state, service, volume)).collect()
+}
+
+/// One note for each cause, which names all of its volumes.
+pub fn doctor_notes(state: &State) -> Vec<Finding> {
+    let mut volumes_by_cause: BTreeMap<(String, String), BTreeSet<String>> = BTreeMap::new();
+    for service in state.services.keys() {
+        for UnprotectedVolume { volume, cause, fix, .. } in unprotected_volumes(state, service) {
+            volumes_by_cause.entry((cause, fix)).or_default().insert(volume.to_string());
+        }
+    }
+
+    let notes = volumes_by_cause.into_iter().map(|((cause, fix), volumes)| {
+        Finding::note("unprotected data", format!("{}: {cause}", Vec::from_iter(volumes).join(", ")), fix)
+    });
+    notes.collect()
+}
+
+fn check_volume(state: &State, service: &ServiceName, volume: &VolumeName) -> Option<UnprotectedVolume> {
+    // Any other status means that there is no data yet, or that it is already reported as lost.
+    let record = state.volumes.get(volume).filter(|record| record.status == VolumeStatus::Ready)?;
+
+    let Some(settings) = &state.settings.backup else {
+        let cause = "no backup exists, because the cluster has no repository".to_owned();
+        let fix = format!("add [backup] to cluster.toml; {ACCEPT_NO_BACKUP}");
+        return Some(unprotected(volume, "no-repository", cause, fix));
+    };
+
+    if !state.services_using(volume).iter().any(|user| state.backed_up_volumes(user).contains(volume)) {
+        let cause = "a host directory is not backed up by default".to_owned();
+        let fix = "set `backup = true` on the volume; to accept the risk, set `backup = false`".to_owned();
+        return Some(unprotected(volume, "excluded", cause, fix));
+    }
+
+    if !has_backup(state, volume, record) {
+        let cause = format!("no backup exists in {} yet", settings.repository);
+        return Some(unprotected(volume, "no-backup", cause, format!("run `orca backup create {service}`")));
+    }
+
+    (!settings.allow_local && is_backup_local(state, settings, volume, record)).then(|| {
+        let cause = format!(
+            "no other node has found the backup in {}, so it may exist only on {}",
+            settings.repository,
+            state.node_name(record.node)
+        );
+        let fix = "use a bucket on another machine, or mount one share there on every node, and run `orca backup \
+                   create`; if the backups survive the node anyway, set `allow_local = true` in [backup]";
+        unprotected(volume, "local-backup", cause, fix.to_owned())
+    })
+}
+
+fn unprotected(volume: &VolumeName, code: &str, cause: String, fix: String) -> UnprotectedVolume {
+    UnprotectedVolume { volume: volume.clone(), code: code.to_owned(), cause, fix }
+}
+
+/// Whether the current repository has a backup of this volume, and not only of an earlier one with its name.
+fn has_backup(state: &State, volume: &VolumeName, record: &VolumeRecord) -> bool {
+    let last = state.backups.volumes.get(volume).and_then(|backups| backups.last.as_ref());
+    let is_repository_written = !state.backups.written_repositories.is_empty();
+    is_repository_written && last.is_some_and(|last| last.volume_id().is_none_or(|id| id == record.id))
+}
+
+fn is_backup_local(state: &State, settings: &BackupSettings, volume: &VolumeName, record: &VolumeRecord) -> bool {
+    // An earlier cluster version neither records the readers nor accepts `allow_local`.
+    if state.version < ClusterVersion::V3 {
+        return false;
+    }
+    if !settings.repository.is_directory() {
+        return settings.repository.is_loopback();
+    }
+
+    let mut readers = state.backups.volumes.get(volume).into_iter().flat_map(|backups| &backups.readers);
+    !readers.any(|reader| *reader != record.node && state.nodes.contains_key(reader))
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,46 @@
+//! An [operation](crate::operation) as clients see it. Kinds and steps are text, because releases add to them.
+
+use std::collections::BTreeSet;
+
+use serde::{Deserialize, Serialize};
+
+use crate::backup::VolumeName;
+use crate::id::{Label, OperationId};
+use crate::operation::{OperationError, OperationStatus};
+use crate::time::Timestamp;
+
+/// A long operation, such as a backup, a restore or a volume move.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
+pub struct OperationSummary {
+    pub id: OperationId,
+    /// Such as `backup`, `drill`, `restore`, `move`, `preview_copy` or `seed`.
+    pub kind: String,
+    /// Such as "the restore of shop/db".
+    pub description: String,
+    /// Absent if it concerns the whole cluster.
+    pub project: Option<Label>,
+    pub caller: String,
+    pub status: OperationStatus,
+    /// What it is doing, such as "stopping services". Absent after it has finished.
+    pub step: Option<String>,
+    /// The volumes of the current step.
+    pub volumes: BTreeSet<VolumeName>,
+    pub progress: Option<OperationProgress>,
+    /// The operation that holds a lock that the current step needs.
+    pub waiting_for: Option<OperationId>,
+    pub is_cancellable: bool,
+    pub created_at: Timestamp,
+    pub started_at: Option<Timestamp>,
+    pub finished_at: Option<Timestamp>,
+    pub error: Option<OperationError>,
+}
+
+/// The amount of data that the current step has processed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
+pub struct OperationProgress {
+    pub done_bytes: u64,
+    /// Zero if it is unknown.
+    pub total_bytes: u64,
+}
