@@ -1,9 +1,10 @@
 #!/usr/bin/env bash
 # The CPU time and peak memory of `orca backup create`, beside Debian's restic, for a first backup, for a backup after 1 % has
-# changed, and for many small files. Exits with 1 if Orca needs more than 1.5 times restic's CPU time or more than 150 MB.
+# changed, and for many small files. Exits with 1 if Orca needs more CPU time than restic or more than 150 MB.
 #
-#   ORCA=target/dist/orca bench/backup.sh [MIB [FILES]]      1024 MiB, half of which compresses; 100000 files
+#   bench/backup.sh [MIB [FILES]]      1024 MiB, half of which compresses; 100000 files
 #
+# Runs target/release/orca (`cargo build --release`), or the binary in ORCA.
 # Needs root, Docker and the image orca-test/app:1. The services run during their backups, so Orca makes point-in-time copies.
 # Its CPU time is that of the client, the server and the server's workers; its memory is that of the largest worker.
 set -euo pipefail
@@ -11,7 +12,7 @@ set -euo pipefail
 size=${1:-1024}
 files=${2:-100000}
 here=$(cd "$(dirname "$0")/.." && pwd)
-orca=${ORCA:-$here/target/dist/orca}
+orca=${ORCA:-$here/target/release/orca}
 for tool in restic docker:docker.io python3; do
     if ! command -v "${tool%%:*}" >/dev/null && ! apt-get install -qq -y "${tool##*:}" >/dev/null; then
         echo "${tool%%:*} is missing; install it with: apt-get install ${tool##*:}" >&2
@@ -99,7 +100,7 @@ compare() {
     theirs=$(measure 0 restic -q --no-cache -r "$scratch/other" backup "$(directory "$2")")
     echo "$ours $theirs" | awk -v name="$1" '{
         printf "%-24s %6.2f %8.1f s %8.1f s %7.0f MB %7.0f MB %8.1f s %8.1f s\n", name, $1 / $4, $1, $4, $2, $5, $3, $6
-        exit ($1 > 1.5 * $4 || $2 > 150)
+        exit ($1 > $4 || $2 > 150)
     }' || missed=1
 }
 

@@ -22,10 +22,12 @@ jobs:
           - long upgrade
           - long lifecycle
           - long data
+          - long postgres-backup
           - long stream
           - long node-add
           - long init
           - long templates
+          - long recovery
           - long ai
           - long arm64
           - long compose

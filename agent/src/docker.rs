@@ -65,7 +65,7 @@ pub use self::events::{ContainerEvent, Events};
 pub use self::exec::{Exec, ExecInput, ExecRequest, ExecResult, Output, RunError, Size, StartErrorFilter, output_tail};
 pub use self::logs::{LogEntry, LogLine, LogRequest, Source};
 pub use self::network::{DnsMode, NetworkMember};
-pub use self::pause::{GUARD_ARGUMENT, PauseError, PausedContainers, ResumeGuard, guard};
+pub use self::pause::{GUARD_ARGUMENT, PauseError, PausedContainers, ResumeGuard, WritingReplica, guard};
 pub use self::running::{RunningContainer, StartedContainer};
 pub use self::secrets::{UnsealError, UnsealSecret, arguments, redact_secrets, resolve_all};
 pub use self::stats::Measurements;
@@ -121,6 +121,8 @@ struct Inner {
     resolv_conf: resolv_conf::Settings,
     address_owners: AddressOwners,
     images: image::ImageCache,
+    copy_labels: storage::labels::DesiredLabels,
+    host_label_directory: std::sync::OnceLock<PathBuf>,
     /// When any pull last made progress.
     last_pull_progress: parking_lot::Mutex<tokio::time::Instant>,
     pause_state: watch::Sender<pause::PauseState>,
@@ -147,6 +149,8 @@ impl Docker {
             resolv_conf: resolv_conf::Settings::default(),
             address_owners: AddressOwners::default(),
             images: image::ImageCache::new(image_sender),
+            copy_labels: storage::labels::DesiredLabels::default(),
+            host_label_directory: std::sync::OnceLock::new(),
             last_pull_progress: tokio::time::Instant::now().into(),
             pause_state: watch::Sender::default(),
             attached: watch::Sender::default(),

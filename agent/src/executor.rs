@@ -153,6 +153,7 @@ impl Executor {
     pub fn configure(&self, desired: &DesiredState) {
         self.config.wasm.allow_outbound(&desired.allow_outbound);
         self.config.docker.set_overlay(&desired.tables);
+        self.config.docker.set_copy_labels(&desired.volumes);
         self.config.discovery.announce(desired.tables.number);
         self.configure_log_export(desired);
     }

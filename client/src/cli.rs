@@ -25,6 +25,7 @@ use crate::commands::project::deploy::{DeployArgs, PlanArgs};
 use crate::commands::project::import::ImportCommand;
 use crate::commands::project::init::InitArgs;
 use crate::commands::project::preview::EnvCommand;
+use crate::commands::recovery::BackupRecoverArgs;
 use crate::commands::security::certs::CertsCommand;
 use crate::commands::security::secrets::SecretsCommand;
 use crate::commands::security::token::TokenCommand;
@@ -36,6 +37,7 @@ use crate::commands::service::maintenance::MaintenanceCommand;
 use crate::commands::service::proxy::ProxyArgs;
 use crate::commands::service::status::{PsArgs, StatusArgs, TopArgs, WhyArgs};
 use crate::commands::storage::backup::BackupCommand;
+use crate::commands::storage::operation::OperationCommand;
 use crate::commands::storage::snapshot::SnapshotCommand;
 use crate::commands::storage::volume::VolumeCommand;
 use crate::commands::web::WebArgs;
@@ -199,7 +201,13 @@ pub enum ClientCommand {
     /// Back up and restore volumes and the cluster state
     Backup {
         #[command(subcommand)]
-        command: BackupCommand,
+        command: BackupSubcommand,
+    },
+    /// List, watch and cancel backups, restores and volume moves
+    #[command(alias = "operations")]
+    Operation {
+        #[command(subcommand)]
+        command: OperationCommand,
     },
     /// Save or restore a snapshot of the cluster state
     Snapshot {
@@ -244,6 +252,14 @@ pub enum ClientCommand {
     Web(WebArgs),
     /// Upgrade Orca on all nodes, or check for a newer version
     Update(UpdateArgs),
+}
+
+#[derive(Debug, Subcommand)]
+pub enum BackupSubcommand {
+    #[command(flatten)]
+    Cluster(BackupCommand),
+    /// Rebuild a lost cluster on new machines over SSH, from its backups and its recovery file
+    Recover(BackupRecoverArgs),
 }
 
 impl Command {
@@ -299,6 +315,7 @@ impl Command {
             | ClientCommand::Rebalance(_)
             | ClientCommand::Recover(_)
             | ClientCommand::Volume { .. }
+            | ClientCommand::Operation { .. }
             | ClientCommand::Dataplane { .. }
             | ClientCommand::Backup { .. }
             | ClientCommand::Snapshot { .. }

@@ -7,6 +7,7 @@ pub mod image;
 pub mod integrations;
 pub mod node;
 pub mod project;
+pub mod recovery;
 pub mod security;
 pub mod service;
 pub mod storage;

@@ -5,6 +5,7 @@
 
 mod arguments;
 mod defaults;
+pub mod recovery;
 mod server_arguments;
 
 use std::fmt::Debug;

@@ -2,7 +2,7 @@
 
 use std::process::ExitCode;
 
-use crate::cli::{ClientCommand, Command};
+use crate::cli::{BackupSubcommand, ClientCommand, Command};
 use crate::commands::integrations::webhooks::WebhookCommand;
 use crate::commands::project::preview::EnvCommand;
 use crate::commands::security::secrets::SecretsCommand;
@@ -47,7 +47,7 @@ impl StalePolicy {
             | ClientCommand::Certs { command: None }
             | ClientCommand::Webhooks { command: WebhookCommand::List }
             | ClientCommand::Volume { command: VolumeCommand::Ls }
-            | ClientCommand::Backup { command: BackupCommand::List(_) } => true,
+            | ClientCommand::Backup { command: BackupSubcommand::Cluster(BackupCommand::List(_)) } => true,
             _ => false,
         };
 

@@ -1,22 +1,31 @@
-//! Coordinates backups on the leader. One operation runs at a time in the whole cluster, so that two nodes never create
-//! or prune a repository concurrently. [`orca_model::backup`] decides which node does which work, and the results are
-//! recorded in the cluster state.
+//! The steps of backups, drills and restores, which run as [operations](crate::operation) on the leader.
+//! [`orca_cluster::plan::backup`] decides which node does which work, and the results are recorded in the cluster state.
 
+mod check;
 pub mod create;
+pub mod download;
 pub mod drill;
+mod drill_node;
+pub mod image;
+mod readers;
+pub mod repair;
 pub mod restore;
+mod retention;
+pub mod selection;
 pub mod state;
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use orca_cluster::plan::backup;
 use orca_cluster::plan::backup::readers::repository_readers;
 use orca_cluster::plan::backup::{BackupBlocker, Batch};
 use orca_model::backup::state::StateBackup;
-use orca_model::backup::{BackupUpdate, FAILURE_MESSAGE_LENGTH_MAX, Snapshot};
+use orca_model::backup::{BackupUpdate, FAILURE_MESSAGE_LENGTH_MAX, Snapshot, VolumeName};
 use orca_model::command::{Announcement, Command, Entry};
 use orca_model::event::{Actor, EventKind};
-use orca_model::id::{NodeId, ServiceName};
+use orca_model::id::{NodeId, OperationId, ServiceName};
+use orca_model::operation::Lock;
 use orca_model::secret::{OpaqueBytes, Scope, SealedDataKey};
 use orca_model::spec::BackupSettings;
 use orca_model::spec::template::Template;
@@ -27,13 +36,14 @@ use orca_wire::message::agent::AgentRpc;
 use orca_wire::message::backup::{Access, BackupRpc, BackupStep, BackupTask};
 use orca_wire::message::client::Refused;
 use orca_wire::stream::StreamError;
-use tokio::sync::{MutexGuard, mpsc};
+use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tracing::warn;
 use zeroize::Zeroizing;
 
 use crate::clock::{monotonic_now, now};
 use crate::core::Core;
+use crate::operation::StepContext;
 use crate::pki::vault::{SealContext, Secret};
 use crate::refusal::{conflict, invalid_request, not_found, operation_failed};
 use crate::session::AgentRpcError;
@@ -56,40 +66,36 @@ const NO_RESULT: &str = "its node reported no result";
 /// Sends progress to the client. The operation continues if the client disconnects.
 pub type ProgressSender = mpsc::Sender<Result<BackupStep, Refused>>;
 
-/// Waits for other backup operations to finish, and reports which one is running. The operation is cancelled if the
-/// client has disconnected meanwhile.
-async fn lock_backups<'a>(
-    core: &'a Core,
-    operation: &str,
-    progress: &ProgressSender,
-) -> Result<MutexGuard<'a, ()>, Refused> {
-    let guard = match core.backup_lock.try_lock() {
-        Ok(guard) => guard,
-        Err(_) => {
-            let running = core.backup_lock_holder.lock().clone();
-            report_step(progress, BackupStep::Note(format!("waiting for another operation to finish: {running}")))
-                .await;
-            tokio::select! {
-                guard = core.backup_lock.lock() => guard,
-                () = progress.closed() => return Err(operation_failed("the client disconnected".to_owned())),
-            }
+/// The progress of an operation that has no client.
+pub fn discarded_progress() -> ProgressSender {
+    mpsc::channel(1).0
+}
+
+/// The sets of volumes that a backup or a drill works on. Fails if there is no repository or no such volume.
+async fn plan_volume_sets(core: &Core, only: Option<&ServiceName>) -> Result<Vec<BTreeSet<VolumeName>>, Refused> {
+    backup_settings(&*core.read().await?)?;
+
+    let mut sets = Vec::new();
+    for batch in plan_batches(core, only).await? {
+        if !sets.contains(&batch.volumes) {
+            sets.push(batch.volumes);
         }
-    };
-
-    set_current_operation(core, operation.to_owned());
-    Ok(guard)
+    }
+    Ok(sets)
 }
 
-/// Sets the description of the current operation, which waiting clients see.
-pub fn set_current_operation(core: &Core, operation: String) {
-    *core.backup_lock_holder.lock() = operation;
-}
+/// The batches for the operation's current set. They are planned again, because replicas and volumes can change while
+/// earlier sets are copied.
+async fn current_batches(context: &StepContext<'_>, only: Option<&ServiceName>) -> Result<Vec<Batch>, Refused> {
+    let volumes = context.operation.volumes();
+    let mut batches = plan_batches(context.core, only).await?;
 
-/// Fails before queueing if there is nothing to back up.
-async fn check_has_volumes(core: &Core, only: Option<&ServiceName>) -> Result<(), Refused> {
-    let state = core.read().await?;
-    backup_settings(&state)?;
-    plan_batches(core, only).await.map(drop)
+    // In a version 1 cluster, a volume can also be in the batch of another service.
+    if batches.iter().any(|batch| batch.volumes == volumes) {
+        batches.retain(|batch| batch.volumes == volumes);
+    }
+    backup::exclude_volumes(&mut batches, |volume| !volumes.contains(volume));
+    Ok(batches)
 }
 
 /// Records the repository, so that it is not re-created if it is missing later.
@@ -122,12 +128,21 @@ async fn snapshots_on(core: &Core, node: NodeId, access: &Access) -> Result<Vec<
 
     let mut call = call_node(core, node, access, BackupTask::List).await;
     while let Some(step) = call.next().await {
-        if let BackupStep::Listed(snapshots) = step {
-            all_snapshots.extend(with_current_names(&state, snapshots));
+        match step {
+            BackupStep::Listed(snapshots) => all_snapshots.extend(with_current_names(&state, snapshots)),
+            BackupStep::Note(warning) => all_snapshots.extend(unreadable_newest_backup(&state, &warning)),
+            _ => {}
         }
     }
 
     call.finish().await.map(|()| all_snapshots)
+}
+
+/// The newest backup of a volume, if this warning of a listing names its snapshot file. It stays a candidate, so that a
+/// restore fails and names the file instead of using an older backup.
+fn unreadable_newest_backup(state: &State, warning: &str) -> Option<Snapshot> {
+    let mut newest = state.backups.volumes.values().filter_map(|record| record.last.as_ref());
+    newest.find(|last| warning.contains(&last.id)).map(|last| state.volume_history.with_current_name(last.clone()))
 }
 
 fn with_current_names(state: &State, snapshots: Vec<Snapshot>) -> impl Iterator<Item = Snapshot> {
@@ -156,11 +171,9 @@ fn blocker_to_error(error: BackupBlocker) -> Refused {
         BackupBlocker::NoService(_) => not_found(error.to_string(), Some("`orca status` lists all services")),
         BackupBlocker::NoVolume(_) => invalid_request(error.to_string(), None),
         BackupBlocker::NoNode(_) => conflict(error.to_string(), "name the node to restore on with `--node`"),
-        BackupBlocker::Immovable(_) | BackupBlocker::SharedVolume(_) => conflict(
-            error.to_string(),
-            "`orca volume move` moves a volume with its data; if its node is lost, remove it first: orca node rm NODE \
-             --force",
-        ),
+        BackupBlocker::Immovable(_) | BackupBlocker::SharedVolume(_) => {
+            conflict(error.to_string(), "`orca volume ls` shows the node of each volume")
+        }
         BackupBlocker::NeverPlaced(_) | BackupBlocker::RolloutInProgress(_) => {
             conflict(error.to_string(), "`orca status` shows its current state")
         }
@@ -248,7 +261,7 @@ async fn cluster_key(core: &Core) -> Result<SealedDataKey, Refused> {
 }
 
 /// The location and credentials of the repository, for a request to a node.
-fn repository_access(core: &Core, state: &State) -> Result<Access, Refused> {
+pub fn repository_access(core: &Core, state: &State) -> Result<Access, Refused> {
     backup_settings(state)?;
     let hint = "`orca backup create` generates a key; `orca backup key --set` sets the key of an existing repository";
     let password = repository_password(core, state)?;
@@ -314,12 +327,28 @@ struct BackupCall {
     result: Result<(), TaskError>,
 }
 
+/// Starts a task that belongs to an operation. The node keeps the temporary data of each operation apart.
+async fn call_node_for(context: &StepContext<'_>, node: NodeId, access: &Access, task: BackupTask) -> BackupCall {
+    let operation = Some(context.operation.id).filter(|_| !context.operation.locks.contains(&Lock::Staging));
+    start_call(context.core, node, access, task, operation).await
+}
+
 /// Starts a task on a node. A failure to connect is reported by [`BackupCall::finish`].
 async fn call_node(core: &Core, node: NodeId, access: &Access, task: BackupTask) -> BackupCall {
+    start_call(core, node, access, task, None).await
+}
+
+async fn start_call(
+    core: &Core,
+    node: NodeId,
+    access: &Access,
+    task: BackupTask,
+    operation: Option<OperationId>,
+) -> BackupCall {
     let state = core.raft.state();
     let access =
         Access { repository_must_exist: state.backups.expects_repository(node, &access.repository), ..access.clone() };
-    let rpc = AgentRpc::Backup(Box::new(BackupRpc::new(access, task)));
+    let rpc = AgentRpc::Backup(Box::new(BackupRpc { operation, ..BackupRpc::new(access, task) }));
     let name = state.node_name(node);
 
     match core.call_agent(node, &rpc).await {
@@ -365,9 +394,26 @@ async fn report_step(progress: &ProgressSender, step: BackupStep) {
     let _ = progress.send(Ok(step)).await;
 }
 
+/// Reports a step of a node to the client, and its progress to those who watch the operation.
+async fn forward_step(context: &StepContext<'_>, progress: &ProgressSender, step: BackupStep) {
+    if let BackupStep::Progress { done, total, .. } = step {
+        context.report_progress(done, total);
+    }
+    report_step(progress, step).await;
+}
+
+/// Sends a note without waiting for the client, which may be slow or have disconnected.
+fn report_note(progress: &ProgressSender, text: String) {
+    let _ = progress.try_send(Ok(BackupStep::Note(text)));
+}
+
+fn unexpected_step(context: &StepContext<'_>) -> Refused {
+    operation_failed(format!("{} cannot continue with {}", context.operation.kind, context.operation.step))
+}
+
 /// Distinguishes this cluster's backups from those of other clusters in the same repository.
 fn cluster_name(state: &State) -> String {
-    state.cluster.as_ref().map(|cluster| cluster.name.to_string()).unwrap_or_default()
+    state.backup_host()
 }
 
 /// The readable contents of the repository, and the errors for the rest.
@@ -378,6 +424,28 @@ pub struct RepositoryListing {
     pub states: Vec<(NodeId, StateBackup)>,
     /// One error message for each node whose repository could not be read.
     pub read_errors: Vec<String>,
+    /// One message for each bad file that was skipped.
+    pub warnings: Vec<String>,
+}
+
+impl RepositoryListing {
+    /// Removes the backups that are known only from the cluster's records.
+    pub fn without_unreadable_backups(mut self) -> RepositoryListing {
+        let warnings = self.warnings.join("\n");
+        self.snapshots.retain(|snapshot| !warnings.contains(&snapshot.id));
+        self.states.retain(|(_, backup)| !warnings.contains(&backup.id));
+        self
+    }
+
+    fn add_warning(&mut self, state: &State, node: NodeId, warning: String) {
+        self.snapshots.extend(unreadable_newest_backup(state, &warning));
+        let newest_state = state.backups.state.last.clone().filter(|last| warning.contains(&last.id));
+        self.states.extend(newest_state.map(|backup| (node, backup)));
+
+        if !self.warnings.contains(&warning) {
+            self.warnings.push(warning);
+        }
+    }
 }
 
 pub async fn list(core: &Core) -> Result<RepositoryListing, Refused> {
@@ -406,6 +474,7 @@ pub async fn list(core: &Core) -> Result<RepositoryListing, Refused> {
                 BackupStep::StatesListed(states) => {
                     listing.states.extend(states.into_iter().map(|backup| (node, backup)));
                 }
+                BackupStep::Note(warning) => listing.add_warning(&state, node, warning),
                 _ => {}
             }
         }

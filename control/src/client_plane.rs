@@ -21,8 +21,8 @@ use tracing::{Instrument as _, Span, debug, info_span};
 
 use self::streaming::{reply, send_items, send_mapped_items};
 use crate::api::{
-    ask, backup, build, certificate, deploy, doctor, exec, image, logs, metrics, node, notify, preview, secret,
-    service, status, token, update, volume,
+    ask, backup, build, certificate, deploy, doctor, exec, image, logs, metrics, node, notify, operation, preview,
+    secret, service, status, token, update, volume,
 };
 use crate::auth::{self, Caller};
 use crate::clock::now;
@@ -122,6 +122,10 @@ async fn dispatch(
     let _in_flight = (!request.is_streaming()).then(|| core.in_flight_requests.token());
 
     if let Err(refused) = role::check(core, caller, &request).await {
+        return reply(stream, Err(refused)).await;
+    }
+
+    if let Err(refused) = crate::rehearsal::check_request(&core.raft.state(), &request) {
         return reply(stream, Err(refused)).await;
     }
 
@@ -233,9 +237,17 @@ async fn dispatch(
         Request::Spec { service } => status::spec(core, caller, service).await,
         Request::Ask(question) => ask::ask(core, caller, *question).await,
         Request::Generate(request) => ask::generate(core, caller, request).await,
+        Request::Operations => operation::list(core, caller).await,
+        Request::WatchOperation { id } => {
+            return send_items::<ItemOf<call::WatchOperation>>(stream, operation::watch(core, caller, id).await).await;
+        }
+        Request::CancelOperation { id } => operation::cancel(core, caller, id).await,
         Request::Volume(VolumeRequest::List) => volume::list(core, caller).await,
         Request::Volume(VolumeRequest::Remove(deletion)) => volume::remove(core, caller, deletion).await,
         Request::Volume(VolumeRequest::Rename { volume, to }) => volume::rename(core, caller, volume, to).await,
+        Request::Volume(VolumeRequest::Use { volume, copies }) => {
+            volume::copies::use_copies(core, caller, &volume, &copies).await
+        }
         Request::Volume(VolumeRequest::PlanMove { volume, to }) => {
             volume::plan_move(core, caller, &volume, to.as_deref()).await
         }
@@ -254,8 +266,11 @@ async fn dispatch(
         }
         Request::Backups => backup::list(core, caller).await,
         Request::CreateBackup { service, exclude } => {
-            return send_items::<ItemOf<call::CreateBackup>>(stream, backup::create(core, caller, service, exclude))
-                .await;
+            let steps = backup::create(core, caller, service, exclude);
+            return send_mapped_items::<ItemOf<call::CreateBackup>>(stream, steps, move |step| {
+                step.for_client(client_version)
+            })
+            .await;
         }
         Request::RestoreBackup { service, snapshot, target } => {
             return send_items::<ItemOf<call::RestoreBackup>>(
@@ -264,10 +279,29 @@ async fn dispatch(
             )
             .await;
         }
+        Request::RestoreLostVolumes { service } => {
+            let steps = backup::restore_lost(core, caller, service);
+            return send_items::<ItemOf<call::RestoreLostVolumes>>(stream, steps).await;
+        }
+        Request::RestoreVolume(request) => {
+            let steps = backup::files::restore(core, caller, *request);
+            return send_items::<ItemOf<call::RestoreVolume>>(stream, steps).await;
+        }
+        Request::DownloadBackup(source) => {
+            return Box::pin(backup::files::download(core, caller, *source, stream)).await;
+        }
+        Request::RepairBackups => {
+            return send_items::<ItemOf<call::RepairBackups>>(stream, backup::repair(core, caller)).await;
+        }
         Request::DrillBackups { service } => {
-            return send_items::<ItemOf<call::DrillBackups>>(stream, backup::drill(core, caller, service)).await;
+            let steps = backup::drill(core, caller, service);
+            return send_mapped_items::<ItemOf<call::DrillBackups>>(stream, steps, move |step| {
+                step.for_client(client_version)
+            })
+            .await;
         }
         Request::BackupKey { set } => backup::key(core, caller, set).await,
+        Request::RecoveryFile => crate::api::recovery_file::export(core, caller).await,
     };
 
     reply(stream, Ok(result.unwrap_or_else(Response::Refused).for_client(client_version))).await

@@ -1,6 +1,7 @@
 //! The state that request handlers and background tasks share, and their access to the replicated state.
 
 pub mod leader_client;
+pub mod operations;
 pub mod stale;
 mod state_access;
 pub mod version;
@@ -74,12 +75,7 @@ pub struct Core {
     pub unseal_key_origin: UnsealKeyOrigin,
     /// The number of changes proposed so far.
     pub proposal_count: AtomicU64,
-    /// Held while a backup is created, restored or tested, and while volumes are moved or copied.
-    pub backup_lock: tokio::sync::Mutex<()>,
-    /// A description of the operation that holds [`backup_lock`](Core::backup_lock), for waiting callers.
-    pub backup_lock_holder: Mutex<String>,
-    /// Held by the task that runs a volume move.
-    pub volume_move_lock: tokio::sync::Mutex<()>,
+    pub operations: operations::LocalOperations,
     /// Held from the check of a change to mounts until the change is applied.
     pub mount_change_lock: tokio::sync::Mutex<()>,
     /// Held while a forwarded connection is recorded, so that concurrent connections share one event.

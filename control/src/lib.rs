@@ -16,6 +16,7 @@
 //!   api                         one handler for each client request
 //!   backup                      backups, restores and test restores
 //!   git, llm, volume            repository mirrors, the language model client, and volume transfers
+//!   operation                   the driver of long operations, such as backups and volume moves
 //!   reader, work                the child process that reads checkouts, and the count of crashes during stored work
 //!   core                        shared state, authorization, reads and proposals
 //!   refusal                     the errors that clients receive
@@ -40,10 +41,12 @@ pub mod session;
 pub mod auth;
 pub mod core;
 pub mod refusal;
+mod rehearsal;
 
 mod backup;
 mod git;
 pub mod llm;
+pub mod operation;
 pub mod reader;
 mod volume;
 mod work;

@@ -31,6 +31,8 @@ const QUOTED_LENGTH_MAX: usize = 300;
 
 #[derive(Debug, thiserror::Error)]
 pub enum ModelError {
+    #[error("this cluster is a rehearsal, which contacts no external service")]
+    Rehearsal,
     #[error("its API key, secret {0}, is not set: orca secrets set {0} --settings")]
     NoKey(String),
     #[error("its API key contains characters that are invalid in an HTTP header")]
@@ -100,6 +102,10 @@ struct ChoiceMessage {
 impl Model {
     /// Decrypts every secret and holds it for this value's lifetime, so that it can be redacted from requests.
     pub async fn open(ai: &Ai, state: &State, vault: &Vault) -> Result<Model, ModelError> {
+        if state.recovery.is_rehearsal {
+            return Err(ModelError::Rehearsal);
+        }
+
         let redactor = Redactor::for_cluster(state, vault)?;
         let headers = request_headers(ai, state, vault)?;
 

@@ -38,9 +38,10 @@ use crate::leader::{LeaderDriver, Overview};
 use crate::listener::ApiListener;
 use crate::notify::Notifier;
 use crate::raft::{Fatal, health};
+use crate::rehearsal::run_unless_rehearsal;
 use crate::session::AgentServer;
 use crate::tasks::acme::AcmeIssuer;
-use crate::tasks::{backup, gitops, images, membership, metrics, monitor};
+use crate::tasks::{backup, gitops, image_restores, images, membership, metrics, monitor};
 use crate::{clock, http};
 
 /// How long in-flight requests may take to finish when the control plane stops. A request whose write has failed gets
@@ -115,11 +116,12 @@ impl Control {
             // No shutdown was requested, so these can exit only if their ports have failed.
             () = &mut connections => Err(RunError::Endpoint(api_listener.quic_address())),
             () = &mut http => Err(RunError::Endpoint(api_listener.http_address())),
-            never = acme_issuer.run() => match never {},
+            never = run_unless_rehearsal(&core, Box::pin(acme_issuer.run())) => match never {},
             never = backup::run(core.clone()) => match never {},
-            never = crate::volume::mover::recover(core.clone()) => match never {},
+            never = Box::pin(crate::tasks::operations::run(core.clone())) => match never {},
+            never = crate::tasks::volume_move::run(core.clone()) => match never {},
             () = wait_for_clone_marker(layout.node_dir().join(CLONE_MARKER)) => Err(RunError::Cloned),
-            never = notifier.run() => match never {},
+            never = run_unless_rehearsal(&core, Box::pin(notifier.run())) => match never {},
             never = monitor::run(core.clone()) => match never {},
             never = Box::pin(metrics::run(core.clone())) => match never {},
             never = record_refusals(core.clone(), refused) => match never {},
@@ -127,7 +129,8 @@ impl Control {
             never = health::compare_periodically(raft.clone(), core.peers.clone()) => match never {},
             never = api::deploy::replication::fetch_missing_modules(core.clone()) => match never {},
             never = Box::pin(images::run(core.clone())) => match never {},
-            never = gitops::run(core.clone()) => match never {},
+            never = Box::pin(image_restores::run(core.clone())) => match never {},
+            never = run_unless_rehearsal(&core, Box::pin(gitops::run(core.clone()))) => match never {},
             never = renew_periodically(core.clone(), api_listener.clone(), layout, names) => match never {},
         };
 

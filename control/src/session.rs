@@ -7,6 +7,7 @@ mod clones;
 mod expired;
 pub mod image;
 pub mod inbox;
+pub mod missing_images;
 pub mod reconnect;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -52,6 +53,7 @@ const REFUSAL_PAUSE: Duration = Duration::from_secs(3);
 pub struct Sessions {
     table: Arc<Mutex<SessionTable>>,
     expected_agents: ExpectedAgents,
+    pub missing_images: Arc<missing_images::MissingImages>,
 }
 
 #[derive(Debug, Default)]
@@ -91,7 +93,11 @@ impl Sessions {
     /// to connect.
     pub fn new(state: &State, wait: Duration) -> Sessions {
         let nodes = state.nodes.iter().filter(|(_, node)| !node.dead).map(|(id, _)| *id).collect();
-        Sessions { table: Arc::default(), expected_agents: ExpectedAgents::new(nodes, wait) }
+        Sessions {
+            table: Arc::default(),
+            expected_agents: ExpectedAgents::new(nodes, wait),
+            missing_images: Arc::default(),
+        }
     }
 
     /// Sends a node its desired state. A disconnected node receives it on reconnecting, because the state machine is
@@ -224,7 +230,7 @@ impl AgentServer {
                     AgentRequest::Module { digest } => send_module(&server.blobs, &digest, stream).await,
                     AgentRequest::Image { content } => {
                         let state = server.raft.state();
-                        Box::pin(image::serve(&server.sessions, &state, &content, stream)).await
+                        Box::pin(image::serve(&server.sessions, &state, node, &content, stream)).await
                     }
                     AgentRequest::Renew { request } => stream.respond(&server.renew(node, None, &request)).await,
                     AgentRequest::Restarting { is_handover } => {

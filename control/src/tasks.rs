@@ -3,8 +3,11 @@
 pub mod acme;
 pub mod backup;
 pub(crate) mod gitops;
+pub(crate) mod image_restores;
 pub(crate) mod images;
 pub mod membership;
 pub(crate) mod metrics;
 pub(crate) mod monitor;
 pub(crate) mod notify;
+pub(crate) mod operations;
+pub(crate) mod volume_move;

@@ -1,56 +1,70 @@
 //! Transfers volumes between nodes. This module checks that a move or a restore on another node is possible, [`mover`]
-//! runs a move, and [`relay`] carries the data.
+//! has the steps of a move, and [`relay`] carries the data.
 
 pub mod mover;
 pub mod relay;
 
+use std::collections::BTreeMap;
+
+use orca_cluster::operation::transfers::unlocked_volume;
+use orca_cluster::plan::backup::restore::node::{
+    NodeRefusal, RestoreSubject, check_requested_node, restore_instructions, suitable_nodes,
+};
 use orca_cluster::plan::volume_move;
 use orca_cluster::plan::volume_move::{UnsuitableTarget, VolumeMoveBlocker};
+use orca_cluster::view::View;
 use orca_model::backup::VolumeName;
 use orca_model::command::requirement::VOLUME_COMMANDS;
+use orca_model::desired::DesiredReplica;
 use orca_model::id::{NodeId, ServiceName};
+use orca_model::operation::Operation;
 use orca_model::report::waiting::NodeRejection;
+use orca_model::secret::{OpaqueBytes, SecretName};
+use orca_model::state::State;
 use orca_model::status::moves::MovePlan;
 use orca_model::volume::VolumeStatus;
+use orca_wire::cause::error_chain;
 use orca_wire::message::client::Refused;
 use orca_wire::message::volume::RestoreTarget;
 
 use crate::clock::monotonic_now;
 use crate::core::{Core, find_node, version};
-use crate::refusal::{conflict, not_found};
+use crate::refusal::{conflict, not_found, operation_failed};
 
-/// The node that the user chose for a restore. Fails if it cannot run the service or, without `force`, if the volumes
-/// are on another node that is still a member.
+/// As [`requested_restore_node`], for the volumes of a service.
 pub async fn restore_node(
     core: &Core,
     service: &ServiceName,
     target: Option<RestoreTarget>,
 ) -> Result<Option<NodeId>, Refused> {
-    let Some(RestoreTarget { node, force }) = target else { return Ok(None) };
+    let Some(target) = target else { return Ok(None) };
+    requested_restore_node(core, &RestoreSubject::Service(service.clone()), &target).await.map(Some)
+}
+
+/// The node that the user chose for a restore. Fails if it cannot run the services or, without `force`, if the volumes
+/// are on another node that is still a member.
+pub async fn requested_restore_node(
+    core: &Core,
+    subject: &RestoreSubject,
+    target: &RestoreTarget,
+) -> Result<NodeId, Refused> {
     let state = core.read().await?;
     VOLUME_COMMANDS.check(state.version).map_err(|error| version::unsupported(core, error))?;
-    let target = find_node(&state, &node)?;
+    let node = find_node(&state, &target.node)?;
 
-    let group = state.volume_group(&state.volumes_of(service));
-    let data_nodes = group.volumes.iter().map(|volume| state.volumes[volume].node);
-    let other_nodes: Vec<NodeId> = data_nodes.filter(|data_node| *data_node != target).collect();
-    if let Some(member) = other_nodes.iter().find(|data_node| state.nodes.contains_key(data_node) && !force) {
-        let current_node = state.node_name(*member);
-        let message =
-            format!("the volumes of {service} are on {current_node}, which is still a member and may have newer data");
-        let hint = format!(
-            "if {current_node} is lost, remove it first (orca node rm {current_node} --force) or pass --force; \
-             otherwise: orca volume move {service} --to {node}"
-        );
-        return Err(conflict(message, &hint));
-    }
+    let overview = core.overview().await?;
+    check_requested_node(overview.view(monotonic_now()), subject, node, target.force).map_err(node_refusal)?;
+    Ok(node)
+}
 
-    if !other_nodes.is_empty() {
-        let overview = core.overview().await?;
-        volume_move::check_target(overview.view(monotonic_now()), &group, target)
-            .map_err(|reason| unsuitable_target(&reason))?;
-    }
-    Ok(Some(target))
+/// The nodes that can take restored volumes, best first. There is at least one.
+pub async fn suitable_restore_nodes(core: &Core, subject: &RestoreSubject) -> Result<Vec<NodeId>, Refused> {
+    let overview = core.overview().await?;
+    suitable_nodes(overview.view(monotonic_now()), subject).map_err(node_refusal)
+}
+
+pub fn node_refusal(refusal: NodeRefusal) -> Refused {
+    conflict(refusal.message, &refusal.hint)
 }
 
 pub async fn plan(core: &Core, volume: &VolumeName, to: Option<&str>) -> Result<MovePlan, Refused> {
@@ -58,7 +72,32 @@ pub async fn plan(core: &Core, volume: &VolumeName, to: Option<&str>) -> Result<
     VOLUME_COMMANDS.check(state.version).map_err(|error| version::unsupported(core, error))?;
     let to = to.map(|to| find_node(&state, to)).transpose()?;
     let overview = core.overview().await?;
-    volume_move::plan(overview.view(monotonic_now()), volume, to).map_err(blocker_to_error)
+    let view = overview.view(monotonic_now());
+    volume_move::plan(view, volume, to).map_err(|error| with_restore_hint(view, volume, error))
+}
+
+/// Names the commands that restore a volume whose data cannot be moved.
+fn with_restore_hint(view: View<'_>, volume: &VolumeName, error: VolumeMoveBlocker) -> Refused {
+    let hint = match &error {
+        VolumeMoveBlocker::NoData { volume, status: VolumeStatus::Missing | VolumeStatus::Lost } => {
+            restore_instructions(view, &RestoreSubject::of_volume(view.state, volume))
+        }
+        VolumeMoveBlocker::SourceUnreachable(node) => format!(
+            "bring {node} back; only if it is lost: orca node rm {node} --force, then {}",
+            RestoreSubject::of_volume(view.state, volume).command()
+        ),
+        _ => return blocker_to_error(error),
+    };
+    conflict(error.to_string(), &hint)
+}
+
+/// Fails if a deploy has added a volume since the operation chose its locks.
+pub fn check_locked<'a>(
+    operation: &Operation,
+    volumes: impl IntoIterator<Item = &'a VolumeName>,
+) -> Result<(), Refused> {
+    let Some(volume) = unlocked_volume(operation, volumes) else { return Ok(()) };
+    Err(conflict(format!("volume {volume} was added while {} was queued", operation.kind), "repeat the command"))
 }
 
 /// Fails if a node's disk has too little free space for a copy of this size.
@@ -82,11 +121,8 @@ pub fn blocker_to_error(error: VolumeMoveBlocker) -> Refused {
         }
         VolumeMoveBlocker::Target(reason) => return unsuitable_target(reason),
         VolumeMoveBlocker::HostDirectory { .. } => "see \"Moving a host directory\" in docs/moving-volumes.md",
-        VolumeMoveBlocker::NoData { status: VolumeStatus::Missing | VolumeStatus::Lost, .. }
-        | VolumeMoveBlocker::SourceUnreachable(_) => {
-            "if the data is lost, restore it on another node: orca backup restore SERVICE --node NODE"
-        }
-        VolumeMoveBlocker::NoData { .. } | VolumeMoveBlocker::Scattered { .. } => {
+        VolumeMoveBlocker::SourceUnreachable(_) => "`orca nodes` shows the status of each node",
+        VolumeMoveBlocker::NoData { .. } | VolumeMoveBlocker::Scattered { .. } | VolumeMoveBlocker::Unselected(_) => {
             "`orca volume ls` shows the status of each volume"
         }
         VolumeMoveBlocker::NoTarget { .. } => "add a node, or change an existing node so that it can run the service",
@@ -104,4 +140,20 @@ pub fn unsuitable_target(error: &UnsuitableTarget) -> Refused {
         other => other.next_step(&error.node).unwrap_or_else(|| "choose another node".to_owned()),
     };
     conflict(error.to_string(), &hint)
+}
+
+/// Decrypts the secrets that a node needs to pull the images of these replicas.
+pub fn pull_credentials(
+    core: &Core,
+    state: &State,
+    replicas: &[DesiredReplica],
+) -> Result<BTreeMap<SecretName, OpaqueBytes>, Refused> {
+    let mut opened = BTreeMap::new();
+    for name in replicas.iter().flat_map(DesiredReplica::pull_secret_names) {
+        // The node reports a missing secret if it needs that secret.
+        let value = core.vault.open_secret(state, name).map_err(|error| operation_failed(error_chain(&error)))?;
+        let Some(value) = value else { continue };
+        opened.insert(name.clone(), OpaqueBytes(value.expose().to_vec()));
+    }
+    Ok(opened)
 }

@@ -5,5 +5,6 @@ pub mod ebpf;
 pub mod install;
 pub mod join;
 pub mod recover;
+pub mod recovery_step;
 pub mod restore;
 pub mod up;

@@ -11,6 +11,7 @@ pub(crate) mod bootstrap;
 mod control_plane;
 pub mod data_dir;
 pub mod handover;
+pub mod isolation;
 mod limits;
 mod listeners;
 mod memory;

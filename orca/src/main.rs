@@ -19,6 +19,8 @@ fn main() -> ExitCode {
         Some(orca_backup::WORKER_ARGUMENT) => orca_backup::run_worker(),
         Some(orca_agent::docker::GUARD_ARGUMENT) => orca_agent::docker::guard(),
         Some(daemon::reload::ARGUMENT) => daemon::reload::run(),
+        Some(daemon::isolation::ARGUMENT) => daemon::isolation::run_command(),
+        Some(orca_client::host::recovery::STEP_ARGUMENT) => commands::recovery_step::run(),
         Some(orca_agent::update::guard::GUARD_ARGUMENT) => {
             log::init_for_server(LogFormat::Text, tracing::Level::INFO);
             orca_agent::update::guard::run()

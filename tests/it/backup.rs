@@ -1,6 +1,12 @@
 //! Backups of real volumes: Debian's `restic` can read them, and a corrupt backup never replaces a volume.
 
+mod consistency;
+mod files;
+mod operations;
+pub mod outside;
+mod postgres;
 mod recovery;
+mod rehearsal;
 mod sets;
 mod state;
 
@@ -109,6 +115,35 @@ fn orca_and_restic_restore_a_volume_and_a_corrupt_repository_is_never_restored()
     node.orca(&["backup", "list"]).assert_success().assert_stdout_contains(&["cannot be restored"]);
     node.orca(&["status", &web]).assert_success().assert_stdout_contains(&["cannot be restored"]);
     node.orca(&["events", &web]).assert_success();
+
+    node.orca(&["backup", "repair"]).assert_success().assert_stdout_contains(&["is corrupt", "cannot be restored"]);
+    node.orca(&["backup", "create", &web]).assert_success();
+    fixture.restic(&["check", "--read-data"]).assert_success();
+    node.orca(&["backup", "drill", &web]).assert_success();
+}
+
+#[test]
+fn retention_reports_what_it_deletes_and_a_corrupt_newest_snapshot_is_not_replaced_by_an_older_one() {
+    requires_docker!();
+    let fixture = BackupFixture::start("keep = { last = 2 }\n");
+    let node = &fixture.node;
+    let web = node.qualified_name("web");
+    node.deploy(&container_toml("web", "1", VOLUME)).assert_success();
+    for _ in 0..2 {
+        node.orca(&["backup", "create", &web]).assert_success();
+    }
+    node.orca(&["backup", "create", &web]).assert_success().assert_stderr_contains(&["retention deleted backup"]);
+    node.orca(&["events"]).assert_success().assert_stdout_contains(&["retention deleted"]);
+
+    let snapshots = fs::read_dir(fixture.repository.join("snapshots")).unwrap().map(|entry| entry.unwrap());
+    let newest = snapshots.max_by_key(|entry| entry.metadata().unwrap().modified().unwrap()).unwrap();
+    fs::write(newest.path(), "").unwrap();
+
+    let file = format!("snapshots/{} is corrupt", newest.file_name().display());
+    node.orca(&["backup", "list"]).assert_success().assert_stdout_contains(&[file.as_str()]);
+    node.orca(&["backup", "restore", &web, "-y"])
+        .assert_exit_code(1)
+        .assert_stderr_contains(&[file.as_str(), "orca backup repair"]);
 }
 
 #[test]

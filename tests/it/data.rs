@@ -2,7 +2,9 @@
 //! lost, and every backup that was reported as good must restore to a consistent database.
 //!
 //! PostgreSQL has a named volume. SQLite is in a `VOLUME` of its image, which the service file does not mention. The suite
-//! runs each operation once; `cargo xtask long data` runs 200.
+//! runs each quick operation once; `cargo xtask long data` runs 200, including the slow ones.
+
+mod slow_operations;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -19,6 +21,8 @@ use crate::support::{Cluster, CommandOutput, RunningCommand, WAIT_TIMEOUT, requi
 
 const NODES: [u8; 3] = [1, 2, 3];
 const PROJECT: &str = "/root/shop";
+const REPOSITORY: &str = "/srv/shared/backups";
+/// The databases with their initial names.
 const DATABASES: [Database; 2] =
     [Database { service: "shop/db", host: "web.test" }, Database { service: "shop/lite", host: "lite.test" }];
 /// The minimum share of operations that must complete, and of backups that must be point-in-time.
@@ -37,6 +41,10 @@ enum Operation {
     Backup,
     Kill,
     Reboot,
+    Rename,
+    Recover,
+    Corrupt,
+    Cancel,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -60,11 +68,14 @@ struct Run {
     machines: Cluster,
     rng: StdRng,
     deploys: u32,
+    databases: [Database; 2],
+    /// The name of PostgreSQL's volume.
+    volume: String,
     backups: BTreeMap<String, Backup>,
 }
 
 impl Operation {
-    const ALL: [Operation; 9] = [
+    const QUICK: [Operation; 9] = [
         Operation::Deploy,
         Operation::Restart,
         Operation::Rollback,
@@ -75,16 +86,18 @@ impl Operation {
         Operation::Kill,
         Operation::Reboot,
     ];
+    const SLOW: [Operation; 4] = [Operation::Rename, Operation::Recover, Operation::Corrupt, Operation::Cancel];
 }
 
 #[test]
 fn random_operations_lose_no_acknowledged_row_and_every_backup_restores() {
     requires_machines!();
     let seed = number_from_env("ORCA_TEST_SEED").unwrap_or(1);
-    let count = number_from_env("ORCA_TEST_OPERATIONS").unwrap_or(Operation::ALL.len());
+    let count = number_from_env("ORCA_TEST_OPERATIONS").unwrap_or(Operation::QUICK.len());
     let start_time = Instant::now();
-    let mut run = Run::start(seed as u64, count > Operation::ALL.len());
-    let mut operations: Vec<Operation> = Operation::ALL.into_iter().cycle().take(count).collect();
+    let mut run = Run::start(seed as u64, count > Operation::QUICK.len());
+    let mut operations: Vec<Operation> =
+        Operation::QUICK.into_iter().chain(Operation::SLOW).cycle().take(count).collect();
     operations.shuffle(&mut run.rng);
 
     let mut completed = 0;
@@ -99,12 +112,12 @@ fn random_operations_lose_no_acknowledged_row_and_every_backup_restores() {
     }
 
     let acknowledged: Vec<BTreeSet<u64>> = run.writers.drain(..).map(|writers| writers.finish().acknowledged).collect();
-    for (database, rows) in DATABASES.iter().zip(&acknowledged) {
+    for (database, rows) in run.databases.iter().zip(&acknowledged) {
         run.check_rows(*database, rows, "after the last operation");
     }
 
     for (id, backup) in &run.backups {
-        let database = DATABASES[backup.database];
+        let database = run.databases[backup.database];
         run.orca(&["backup", "restore", database.service, "--snapshot", id]).assert_success();
         run.check_rows(database, &backup.rows, &format!("in backup {id}"));
     }
@@ -123,17 +136,17 @@ fn number_from_env(name: &str) -> Option<usize> {
     std::env::var(name).ok().map(|value| value.parse::<usize>().unwrap())
 }
 
-fn services(deploy: u32) -> String {
+fn services(deploy: u32, postgres: &str, volume: &str) -> String {
     format!(
         r#"
 [[service]]
-name = "db"
+name = "{postgres}"
 image = "orca-test/postgres:15"
 port = 5432
 stop_signal = "SIGINT"
 readiness = {{ exec = ["pg_isready", "--host=127.0.0.1"], timeout_secs = 60 }}
 env = {{ POSTGRES_PASSWORD = "test", DEPLOY = "{deploy}" }}
-volume = [{{ name = "data", path = "/var/lib/postgresql/data" }}]
+volume = [{{ name = "{volume}", path = "/var/lib/postgresql/data" }}]
 
 [[service]]
 name = "web"
@@ -142,7 +155,7 @@ port = 8000
 domain = "web.test"
 tls = "off"
 readiness = {{ path = "/healthz", timeout_secs = 60 }}
-env = {{ DATABASE_URL = "postgres://postgres:test@db/postgres" }}
+env = {{ DATABASE_URL = "postgres://postgres:test@{postgres}/postgres" }}
 
 [[service]]
 name = "lite"
@@ -170,12 +183,20 @@ impl Run {
         NODES.into_iter().for_each(|node| machines.install(node, &[]));
 
         for node in NODES {
-            let settings = format!("[backup]\nrepository = \"/srv/shared/backups\"\n{pause}");
+            let settings = format!("[backup]\nrepository = \"{REPOSITORY}\"\n{pause}");
             machines.write(node, &format!("{PROJECT}/cluster.toml"), settings);
         }
 
         let rng = StdRng::seed_from_u64(seed);
-        let mut run = Run { writers: Vec::new(), machines, rng, deploys: 0, backups: BTreeMap::new() };
+        let mut run = Run {
+            writers: Vec::new(),
+            machines,
+            rng,
+            deploys: 0,
+            databases: DATABASES,
+            volume: "data".to_owned(),
+            backups: BTreeMap::new(),
+        };
         run.machines.wait_for_voters(1, NODES.len());
         run.deploy().assert_success();
         let addresses = NODES.map(|node| run.machines.machine(node).address());
@@ -191,7 +212,8 @@ impl Run {
 
     /// An operation may fail, but must lose nothing either way.
     fn apply(&mut self, operation: Operation) -> Result<(), CommandOutput> {
-        let service = DATABASES[self.rng.random_range(0..DATABASES.len())].service;
+        let database = self.rng.random_range(0..DATABASES.len());
+        let service = self.databases[database].service;
         let current_node = self.node_of(service);
         let other_node = (current_node + self.rng.random_range(0..2_u8)) % 3 + 1;
         let from = format!("n{current_node}");
@@ -234,6 +256,13 @@ impl Run {
                 machine.restart().unwrap();
                 Ok(())
             }
+            Operation::Rename => self.rename(),
+            Operation::Recover => self.recover_from_stale_server(database, current_node, other_node),
+            Operation::Corrupt => self.corrupt_repository(),
+            Operation::Cancel => self.back_up(|run| {
+                run.cancel_operation(service, &to);
+                Ok(())
+            }),
         }
     }
 
@@ -254,7 +283,7 @@ impl Run {
         let result = action(self);
         self.recover();
         for (database, rows) in rows.into_iter().enumerate() {
-            let listed = self.json(&["backup", "list", DATABASES[database].service]);
+            let listed = self.json(&["backup", "list", self.databases[database].service]);
             for snapshot in listed["volumes"][0]["snapshots"].as_array().into_iter().flatten() {
                 let is_point_in_time = matches!(snapshot["copied"].as_str(), Some("frozen" | "at-rest"));
                 let backup = || Backup { database, is_point_in_time, rows: rows.clone() };
@@ -266,14 +295,15 @@ impl Run {
 
     fn deploy(&mut self) -> CommandOutput {
         self.deploys += 1;
-        self.machines.write(1, &format!("{PROJECT}/service.toml"), services(self.deploys));
-        self.orca(&["deploy", "-f", PROJECT])
+        let postgres = self.databases[0].service.trim_start_matches("shop/");
+        self.machines.write(1, &format!("{PROJECT}/service.toml"), services(self.deploys, postgres, &self.volume));
+        self.orca(&["deploy", "--prune", "-f", PROJECT])
     }
 
     /// Waits until all nodes are alive and both databases accept writes again.
     fn recover(&self) {
         self.machines.wait_for_voters(1, NODES.len());
-        for (writers, database) in self.writers.iter().zip(DATABASES) {
+        for (writers, database) in self.writers.iter().zip(self.databases) {
             let before = writers.results().acknowledged.len();
             wait_until(&format!("writes to {}", database.service), RECOVERY_TIME_MAX, || {
                 let is_running = || self.json(&["status", database.service])["services"][0]["ready"] == 1;

@@ -6,9 +6,11 @@
 //! that state and all acknowledged rows. No check relies on Orca's own status.
 //!
 //! The suite runs [`SHORT_SEQUENCE`], and `cargo xtask long lifecycle` runs 60 steps. To add a step, see [`steps`].
+//! `cargo xtask long recovery` ends with the loss of all machines; see [`recovery`].
 
 mod files;
 mod project;
+mod recovery;
 mod sequence;
 mod shop;
 mod steps;
@@ -48,4 +50,9 @@ fn ordinary_changes_leave_the_application_working() {
     }
 
     eprintln!("{:>7.1?} seed {seed}: all {} steps passed", started.elapsed(), sequence.len());
+
+    if let Some(rclone) = env::var_os("ORCA_TEST_RCLONE") {
+        recovery::run(shop, rclone.as_ref());
+        eprintln!("{:>7.1?} the recovery passed", started.elapsed());
+    }
 }

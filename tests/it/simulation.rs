@@ -1,6 +1,6 @@
 //! The seeded simulator in the ordinary test run; `cargo xtask test --seeds N` runs more.
 
-use orca_tests::sim::{autoscale, gpus, links, rollouts, run_seed};
+use orca_tests::sim::{autoscale, gpus, links, operations, rollouts, run_seed};
 
 /// The seeds are split into several tests, so that a test runner can spread them over cores, and a busy machine can
 /// finish each within the runner's time limit.
@@ -60,6 +60,13 @@ fn a_rollout_without_a_spare_gpu_finishes_and_never_shares_a_device() {
 fn a_tenfold_load_is_served_within_30_seconds_and_the_count_does_not_flap() {
     for seed in 0..6 {
         autoscale::run_seed(seed);
+    }
+}
+
+#[test]
+fn concurrent_operations_end_and_undo_their_changes() {
+    for seed in 0..16 {
+        operations::run_seed(seed);
     }
 }
 

@@ -5,7 +5,7 @@
 //! they start with the base images. `node_add.rs` has the other cases of the first command.
 
 mod builds;
-mod workstation;
+pub mod workstation;
 
 use std::collections::BTreeSet;
 use std::fs;

@@ -10,6 +10,7 @@
 //! ```
 
 mod action;
+mod advice;
 mod query;
 mod service_file;
 
@@ -17,7 +18,8 @@ use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::time::Duration;
 
-use orca_cluster::preview;
+use orca_cluster::{copy_selection, preview};
+use orca_model::backup::VolumeName;
 use orca_model::command::image::{ImageCommand, ResolvedImage};
 use orca_model::command::put::PutPreview;
 use orca_model::command::volume::VolumeUpdate;
@@ -28,8 +30,10 @@ use orca_model::spec::image::LocalSource;
 use orca_model::state::Availability;
 use orca_model::state::preview::{PREVIEWS_MAX, PreviewParams};
 use orca_model::version::ClusterVersion;
+use orca_model::volume::label::CopyId;
 
 use self::action::try_action;
+use self::advice::try_advice;
 use self::query::try_query;
 use self::service_file::service_toml;
 use crate::sim::workload::{deploy_command, project, rollback};
@@ -111,6 +115,10 @@ fn run_command(world: &mut World, command: &str) -> Option<String> {
         return Some(output);
     }
 
+    if let Some(output) = try_advice(world, verb, arguments) {
+        return Some(output);
+    }
+
     let command = match verb {
         "rebalance" => world.rebalance_command(),
         // The downtime, in whole seconds, of the last rollout that stopped the old replica before starting the new one.
@@ -122,6 +130,19 @@ fn run_command(world: &mut World, command: &str) -> Option<String> {
         "rename-volume" => {
             let (from, to) = arguments.split_once(' ').expect("rename-volume app/data store");
             Command::Volume(VolumeUpdate::Rename { volume: from.parse().expect("a volume"), to: label(to) })
+        }
+        // `orca volume use` with the oldest retained copy of a volume.
+        "use-retained" => {
+            let volume: VolumeName = arguments.parse().expect("use-retained app/data");
+            let copy = &world.state.volumes[&volume].retained[0];
+            let ids = [CopyId::new(copy.node, &copy.location)];
+            match world
+                .with_view(|view| copy_selection::select(view, &volume.project, &ids))
+                .expect("there is a leader")
+            {
+                Ok(copies) => Command::Volume(VolumeUpdate::Use(copies)),
+                Err(error) => return Some(format!("refused: {error}")),
+            }
         }
         "down" => Command::Remove { service: service(arguments, world), volumes: false },
         "deploy" => {

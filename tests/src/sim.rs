@@ -13,6 +13,7 @@ pub mod autoscale;
 pub mod gpus;
 pub mod invariant;
 pub mod links;
+pub mod operations;
 pub mod renames;
 pub mod rollouts;
 pub mod runtime;

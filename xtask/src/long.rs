@@ -9,6 +9,7 @@ mod lifecycle;
 mod network;
 mod nixpacks;
 mod operations;
+mod postgres_backup;
 mod templates;
 mod web;
 
@@ -47,6 +48,12 @@ pub enum Task {
     /// Apply ordinary changes to a real application under traffic, and check each result as a client. Tests the `orca`
     /// in ORCA_TEST_BINARY if it is set
     Lifecycle(lifecycle::Arguments),
+    /// Recover a real application on new machines from an S3 server, which is downloaded with micromamba. Tests the
+    /// `orca` in ORCA_TEST_BINARY if it is set
+    Recovery,
+    /// Back up a large PostgreSQL database under writes, measure the longest stall and the disk use, and restore and verify
+    /// each backup. Tests the `orca` in ORCA_TEST_BINARY if it is set
+    PostgresBackup(postgres_backup::Arguments),
     /// Test the prompts and roles of `orca node add`, and repeat it after failures
     NodeAdd,
     /// Build the Rust project that `orca init wasm` writes. Needs `rustup target add wasm32-wasip2`
@@ -109,6 +116,8 @@ pub fn run_task(root: &Path, task: Task) -> Result<()> {
         Task::Stream => test_stream(root),
         Task::Data { seed, operations } => test_data(root, seed, operations),
         Task::Lifecycle(arguments) => lifecycle::test(root, &arguments),
+        Task::Recovery => lifecycle::test_recovery(root),
+        Task::PostgresBackup(arguments) => postgres_backup::test(root, &arguments),
         Task::NodeAdd => test_node_add(root),
         Task::Init => test_init(root),
         Task::Templates { only } => templates::test(root, only.as_deref()),

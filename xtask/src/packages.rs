@@ -14,12 +14,15 @@ const PROGRAMS: [&str; 7] = ["docker-registry", "pebble", "curl", "tmux", "resti
 const GRPC: &str = "python3-grpcio";
 /// The package of `knotd`, which accepts dynamic DNS updates.
 const DNS_SERVER: &str = "knot";
+/// The package of `mkfs.xfs`, which creates a file system with reflinks.
+const XFS_TOOLS: &str = "xfsprogs";
 
 /// Installs the missing tools that tests start themselves.
 pub fn ensure_test_programs() -> Result<()> {
     let has_grpc = run_for_text(Command::new("/usr/bin/python3").args(["-c", "import grpc"])).is_ok();
     let missing = PROGRAMS.into_iter().filter(|program| !is_installed(program));
     let missing = missing.chain((!is_installed("knotd")).then_some(DNS_SERVER));
+    let missing = missing.chain((!is_installed("mkfs.xfs")).then_some(XFS_TOOLS));
     for package in missing.chain((!has_grpc).then_some(GRPC)) {
         ensure!(is_root(), "some tests need `{package}`: sudo apt-get install {package}");
         install(package)?;

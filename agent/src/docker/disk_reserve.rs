@@ -120,6 +120,16 @@ impl Docker {
         checking.await.unwrap_or(Ok(()))
     }
 
+    /// Fails if the engine needs a temporary copy to export an image of this size, and has no space for it.
+    pub(super) async fn check_space_for_export(&self, bytes: u64) -> Result<(), Cause> {
+        // The containerd store has a second directory, and needs no copy.
+        let Ok([directory]) = <[PathBuf; 1]>::try_from(self.image_directories().await) else { return Ok(()) };
+        let result = spawn_blocking(move || Reserve::Minimal.check(&directory, bytes)).await.unwrap_or(Ok(()));
+        result.map_err(|error| Cause::DiskFull {
+            reason: format!("Docker needs {} to export it, but {error}; run `orca cleanup`", Memory(bytes)),
+        })
+    }
+
     async fn wait_for_low_space(&self, reserve: Reserve, directory: Option<&Path>) -> LowDiskSpace {
         let mut directories = self.image_directories().await;
         directories.extend(directory.map(Path::to_owned));

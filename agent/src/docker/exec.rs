@@ -107,6 +107,11 @@ impl fmt::Debug for Exec {
 impl Docker {
     /// Starts a command in the replica's container.
     pub async fn exec(&self, replica: ReplicaId, request: ExecRequest) -> Result<Exec, Error> {
+        self.exec_as(replica, None, request).await
+    }
+
+    /// As [`exec`](Docker::exec), with `UID:GID` instead of the container's user.
+    pub async fn exec_as(&self, replica: ReplicaId, user: Option<String>, request: ExecRequest) -> Result<Exec, Error> {
         let container = self.find(replica).await?.ok_or(Error::NoReplica(replica))?;
         let is_terminal = request.terminal.is_some();
 
@@ -117,6 +122,7 @@ impl Docker {
             tty: Some(is_terminal),
             env: Some(request.env),
             cmd: Some(request.argv),
+            user,
             ..Default::default()
         };
         let created = match self.client()?.create_exec(&container, config).await {

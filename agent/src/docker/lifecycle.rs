@@ -127,6 +127,7 @@ impl Docker {
         if !spec.volumes.is_empty() || !spec.mounts.is_empty() {
             crate::docker::storage::renames::undo(self.restore_journal())
                 .map_err(|reason| Cause::Refused { reason })?;
+            Box::pin(self.label_mounted_copies(spec)).await?;
         }
         self.check_mounts(spec)?;
         // The files are written again, because a tmpfs does not survive a reboot.

@@ -15,6 +15,7 @@ use std::time::Duration;
 use bollard::models::{ContainerStateStatusEnum, ContainerSummary, ContainerSummaryStateEnum, MountPoint};
 use bollard::query_parameters::ListContainersOptionsBuilder;
 use futures_util::future::{join_all, try_join_all};
+use orca_model::id::ReplicaId;
 use orca_model::report::replica::Cause;
 use orca_model::volume::Location;
 use orca_wire::cause::error_chain;
@@ -25,7 +26,7 @@ use tokio::time::{Instant, sleep, timeout};
 use tracing::{error, warn};
 
 pub use self::guard::{GUARD_ARGUMENT, guard};
-use super::{Docker, LABEL_CLUSTER, cause_message, error, is_running};
+use super::{Docker, Identity, LABEL_CLUSTER, cause_message, error, is_running};
 
 /// How long a pause waits for the commands that are starting in its containers.
 const EXEC_START_TIMEOUT: Duration = Duration::from_secs(5);
@@ -42,6 +43,9 @@ const RESUME_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// The engine completes a pause request although its sender was killed. Under load that takes seconds.
 const LATE_PAUSE_TIMEOUT: Duration = Duration::from_secs(30);
 const LATE_PAUSE_POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+/// Held during a pause. The state and the list on disk describe one pause, so concurrent operations take turns.
+static PAUSE_LOCK: Mutex<()> = Mutex::const_new(());
 
 /// The containers that this process has paused, with their names by ID.
 #[derive(Debug, Default)]
@@ -61,6 +65,7 @@ pub struct PausedContainers {
     /// The containers that a user has paused.
     paused_by_user: Vec<String>,
     pub deadline: Instant,
+    _pause_lock: MutexGuard<'static, ()>,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -106,9 +111,18 @@ struct Writer {
     is_paused: bool,
 }
 
+/// A running replica that can write to one of the volumes.
+#[derive(Debug, Clone, Copy)]
+pub struct WritingReplica {
+    pub replica: ReplicaId,
+    /// The main process of its container, in the engine's PID namespace.
+    pub pid: i64,
+}
+
 impl Docker {
     /// Pauses every container that can write to these locations. The caller resumes them within `limit`.
     pub async fn pause_writers(&self, locations: &[Location], limit: Duration) -> Result<PausedContainers, PauseError> {
+        let pause_lock = PAUSE_LOCK.lock().await;
         self.resume_leftover_pauses().await?;
 
         let writers = self.writers(locations, false).await.map_err(PauseError::Engine)?;
@@ -137,6 +151,7 @@ impl Docker {
             locations: locations.to_vec(),
             paused_by_user,
             deadline: Instant::now(),
+            _pause_lock: pause_lock,
         };
         let execs_started = try_join_all(containers.keys().map(|id| self.wait_for_starting_execs(id)));
         let execs_started = match timeout(EXEC_START_TIMEOUT, execs_started).await {
@@ -216,6 +231,24 @@ impl Docker {
         writers.first().map_or(Ok(()), |writer| Err(PauseError::StillMounted(writer.name.clone())))
     }
 
+    /// The running replicas of this cluster that can write to these locations.
+    pub async fn writing_replicas(&self, locations: &[Location]) -> Result<Vec<WritingReplica>, PauseError> {
+        let mut replicas = Vec::new();
+        for writer in self.writers(locations, false).await.map_err(PauseError::Engine)? {
+            let Some(inspected) = self.inspect(&writer.id).await.map_err(PauseError::Engine)? else { continue };
+            let labels = inspected.config.and_then(|config| config.labels).unwrap_or_default();
+
+            if let Some(identity) = Identity::from_labels(&labels)
+                && identity.cluster == self.config().cluster
+                && let Some(pid) = inspected.state.and_then(|state| state.pid)
+            {
+                replicas.push(WritingReplica { replica: identity.replica, pid });
+            }
+        }
+
+        Ok(replicas)
+    }
+
     async fn writers(&self, locations: &[Location], include_stopped: bool) -> Result<Vec<Writer>, Cause> {
         let options = ListContainersOptionsBuilder::default().all(include_stopped).build();
         let containers = self.client()?.list_containers(Some(options)).await.map_err(|error| self.cause(error))?;
@@ -267,17 +300,14 @@ impl Docker {
         !self.inner.pause_state.borrow().containers.is_empty()
     }
 
-    /// Repeats [`resume_leftover_pauses`](Docker::resume_leftover_pauses) until it succeeds. Each attempt holds
-    /// `lock`, and the guard of the successful attempt is returned.
-    pub(crate) async fn resume_with_retries<'a>(&self, lock: Option<&'a Mutex<()>>) -> Option<MutexGuard<'a, ()>> {
+    /// Repeats [`resume_leftover_pauses`](Docker::resume_leftover_pauses) until it succeeds. No pause begins during an
+    /// attempt.
+    pub(crate) async fn resume_with_retries(&self) {
         let mut is_logged = false;
         loop {
-            let guard = match lock {
-                Some(lock) => Some(lock.lock().await),
-                None => None,
-            };
-            let Err(error) = self.resume_leftover_pauses().await else { return guard };
-            drop(guard);
+            let pause_lock = PAUSE_LOCK.lock().await;
+            let Err(error) = self.resume_leftover_pauses().await else { return };
+            drop(pause_lock);
 
             if !is_logged {
                 warn!(
@@ -385,7 +415,7 @@ impl Docker {
         let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
         let docker = self.clone();
         runtime.spawn(async move {
-            docker.resume_with_retries(None).await;
+            docker.resume_with_retries().await;
         });
     }
 }

@@ -5,6 +5,7 @@ use std::time::Instant;
 use orca_cluster::reconciler::ActionResult;
 use orca_model::desired::{Container, DesiredReplica};
 use orca_model::report::replica::{Cause, PullProgress, PullSummary};
+use orca_model::spec::image::PEER_COPY_FAILURE;
 use orca_wire::cause::error_chain;
 
 use crate::docker::{Docker, TransferError, UnsealSecret};
@@ -43,7 +44,7 @@ async fn copy_from_peer(
     let Some(content) = docker.missing_content(container).await? else { return Ok(None) };
     let pull_failure = |reason: String| Cause::PullFailed {
         image: container.image.clone(),
-        reason: format!("cannot copy it from another node: {reason}"),
+        reason: format!("{PEER_COPY_FAILURE}: {reason}"),
         present: false,
     };
 

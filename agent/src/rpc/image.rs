@@ -15,6 +15,7 @@ pub async fn serve(docker: &Docker, rpc: ImageRpc, mut stream: Stream) -> Result
             Ok(export) => docker.image_sender().send(&export, &mut stream, &mut ignore).await,
             Err(error) => Err(error),
         },
+        ImageRpc::Stream { content } => Box::pin(docker.stream_content(&content, &mut stream)).await.map(|()| 0),
         ImageRpc::Receive { name, owner } => {
             docker.receive_image(name.as_deref(), owner.as_ref(), &mut stream, &mut ignore).await
         }

@@ -7,8 +7,12 @@
 mod copies;
 mod error;
 mod find;
+mod image;
 mod partial;
+mod postgres;
+mod repository;
 mod state;
+mod workspace;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -18,7 +22,7 @@ use std::{fs, io};
 use orca_backup::{
     Access, CreateRequest, Job, Outcome, RunningJob, Secret, SetMember, Task, WorkerInput, WorkerMessage,
 };
-use orca_model::backup::{Drill, Lineage, Snapshot, VolumeName};
+use orca_model::backup::{CopyConsistency, Drill, Lineage, Snapshot, VolumeName};
 use orca_model::id::ReplicaId;
 use orca_model::secret::OpaqueBytes;
 use orca_model::spec::BackupSettings;
@@ -29,12 +33,14 @@ use orca_wire::message::backup as message;
 use orca_wire::message::backup::{BackupRpc, BackupStep, BackupTask};
 use orca_wire::stream::StreamError;
 use rustix::fs::{CWD, RenameFlags, renameat_with};
-use tokio::sync::{Mutex, mpsc};
+use tokio::sync::mpsc;
 use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout, timeout_at};
 use tracing::warn;
 
 use self::error::{BackupError, unexpected_outcome};
+use self::postgres::BackupMode;
+use self::workspace::{CLEANUP_LOCK, Workspace, is_claimed};
 use crate::clock::now;
 use crate::docker::storage::renames;
 use crate::docker::storage::renames::Rename;
@@ -46,7 +52,7 @@ const OWN_BINARY: &str = "/proc/self/exe";
 const QUEUED_STEPS_MAX: usize = 16;
 /// A longer listing is split into several messages.
 const SNAPSHOTS_PER_MESSAGE_MAX: usize = 1_000;
-/// Dumping a large database is slow, but all other backup work waits for it.
+/// Dumping a large database is slow, but other operations on its volumes wait for it.
 const PRE_BACKUP_TIMEOUT: Duration = Duration::from_secs(60 * 60);
 /// The directory next to a volume that stages its replacement.
 const STAGING_DIRECTORY: &str = ".orca-restore";
@@ -58,18 +64,15 @@ const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(60);
 /// A process that was killed may write a last file within this time.
 const KILLED_PROCESS_GRACE: Duration = Duration::from_secs(2);
 
-/// Locks the directories next to the volumes, which all requests share.
-static STAGING_LOCK: Mutex<()> = Mutex::const_new(());
-
 type StepSender = mpsc::Sender<BackupStep>;
 
 /// Executes one request for as long as the client is connected.
 pub async fn run(docker: &Docker, rpc: BackupRpc, mut stream: Stream) -> Result<(), StreamError> {
     let (steps, mut step_receiver) = mpsc::channel(QUEUED_STEPS_MAX);
-    let BackupRpc { access, task } = rpc;
+    let BackupRpc { access, task, operation } = rpc;
     let task = match task {
-        BackupTask::CreateState { host, at, bytes } => {
-            return state::create(decode_access(access), Task::CreateState { host, at, bytes }, stream).await;
+        BackupTask::CreateState { host, at, images, bytes } => {
+            return state::create(decode_access(access), Task::CreateState { host, at, images, bytes }, stream).await;
         }
         BackupTask::ReadState { id } => {
             return state::read(decode_access(access), Task::ReadState { id }, stream).await;
@@ -77,6 +80,10 @@ pub async fn run(docker: &Docker, rpc: BackupRpc, mut stream: Stream) -> Result<
         BackupTask::Export { volume, snapshot, path } => {
             return state::read(decode_access(access), Task::Export { volume, snapshot, path }, stream).await;
         }
+        BackupTask::CreateImage { host, at, image } => {
+            return image::create(decode_access(access), host, at, image, stream).await;
+        }
+        BackupTask::ReadImage { content } => return image::read(decode_access(access), content, stream).await,
         task => task,
     };
 
@@ -84,7 +91,8 @@ pub async fn run(docker: &Docker, rpc: BackupRpc, mut stream: Stream) -> Result<
     // Staged data is kept for the request that swaps it in. Nothing else is needed after its request.
     let keeps_staged_data = matches!(task, BackupTask::Stage { .. } | BackupTask::StageCopies { .. });
 
-    let backups = Backups { docker, access: decode_access(access), steps };
+    let workspace = if uses_staging_directories { Some(Workspace::open(operation).await) } else { None };
+    let backups = Backups { docker, access: decode_access(access), steps, workspace: workspace.as_ref() };
     let disconnected = stream.closed();
     let forward_steps = async {
         while let Some(step) = step_receiver.recv().await {
@@ -98,30 +106,32 @@ pub async fn run(docker: &Docker, rpc: BackupRpc, mut stream: Stream) -> Result<
     };
 
     let is_delivered = matches!(result, Some(Ok(())));
-    // If another request already holds the lock, that request cleans up.
-    if uses_staging_directories
+    if let Some(workspace) = &workspace
         && !(keeps_staged_data && is_delivered)
-        && let Ok(guard) = STAGING_LOCK.try_lock()
     {
+        workspace.release_claims();
         let docker = docker.clone();
         // Deleting the data that a restore replaced may take long.
-        tokio::spawn(async move {
-            remove_temporary_data(&docker).await;
-            drop(guard);
-        });
+        tokio::spawn(async move { remove_temporary_data(&docker).await });
     }
 
     result.unwrap_or(Ok(()))
 }
 
-/// Whether the task uses the directories next to the volumes. Other tasks may run concurrently.
+/// Whether the task uses the directories next to the volumes.
 fn uses_staging_directories(task: &BackupTask) -> bool {
     match task {
         BackupTask::List
         | BackupTask::Find { .. }
         | BackupTask::Export { .. }
+        | BackupTask::ApplyRetention(_)
+        | BackupTask::CheckRepository
+        | BackupTask::RepairRepository
         | BackupTask::Forget { .. }
         | BackupTask::CreateState { .. }
+        | BackupTask::CheckImages { .. }
+        | BackupTask::CreateImage { .. }
+        | BackupTask::ReadImage { .. }
         | BackupTask::ReadState { .. } => false,
         BackupTask::Create { .. }
         | BackupTask::Stage { .. }
@@ -153,17 +163,20 @@ struct Backups<'a> {
     docker: &'a Docker,
     access: Access,
     steps: StepSender,
+    /// Present if the task [uses the directories next to the volumes](uses_staging_directories).
+    workspace: Option<&'a Workspace>,
 }
 
 impl Backups<'_> {
     async fn execute(self, task: BackupTask) {
-        let _guard = if uses_staging_directories(&task) { Some(STAGING_LOCK.lock().await) } else { None };
-
-        // Requests run one at a time, so any leftovers are from an aborted request or a previous process.
-        if uses_staging_directories(&task)
+        // Leftovers of an aborted request or a previous process may use the disk space that this task needs.
+        if let Some(workspace) = self.workspace
             && !matches!(task, BackupTask::Swap { .. } | BackupTask::Commit { .. } | BackupTask::Discard)
         {
-            self.with_heartbeats(remove_temporary_data(self.docker)).await;
+            workspace.release_claims();
+            if let Ok(_cleanup) = CLEANUP_LOCK.try_lock() {
+                self.with_heartbeats(remove_unclaimed_data(self.docker)).await;
+            }
         }
 
         let result = match task {
@@ -176,9 +189,19 @@ impl Backups<'_> {
                 other_pre_backup_commands,
                 sources,
                 pause,
+                is_preview,
+                has_skipped_command,
             } => {
                 let pause = pause.unwrap_or(BackupSettings::PAUSE);
-                let creation = CreateRequest { volumes: Vec::new(), host, consistency: copied, exclude, pause };
+                let creation = CreateRequest {
+                    volumes: Vec::new(),
+                    host,
+                    consistency: copied,
+                    exclude,
+                    pause,
+                    is_preview,
+                    has_failed_command: has_skipped_command,
+                };
                 self.create(creation, volumes, &sources, before.into_iter().chain(other_pre_backup_commands).collect())
                     .await
             }
@@ -198,14 +221,25 @@ impl Backups<'_> {
             // `run` deletes the staged data after this request.
             BackupTask::Discard => Ok(()),
             BackupTask::Drill { volumes, check, host } => self.drill(&volumes, check, &host).await,
-            BackupTask::Forget { keep, host } => self.run_job(None, Task::Forget { keep, host }).await.map(drop),
+            BackupTask::CheckImages { host, contents, reads_data } => {
+                self.check_images(host, contents, reads_data).await
+            }
+            BackupTask::ApplyRetention(request) => self.apply_retention(request).await,
+            BackupTask::CheckRepository => self.report_findings(Task::Check).await,
+            BackupTask::RepairRepository => self.report_findings(Task::Repair).await,
+            BackupTask::Forget { keep, host } => self.forget(keep, host).await,
             // `run` handles these itself, because they transfer data on the stream.
+            BackupTask::CreateImage { .. } | BackupTask::ReadImage { .. } => Ok(()),
             BackupTask::CreateState { .. } | BackupTask::ReadState { .. } | BackupTask::Export { .. } => Ok(()),
         };
 
         if let Err(error) = result {
             self.report(BackupStep::Failed { volume: None, reason: error_chain(&error) }).await;
         }
+    }
+
+    fn workspace(&self) -> &Workspace {
+        self.workspace.expect("a task that writes temporary data has a workspace")
     }
 
     /// Reports a step. It is lost if the client has disconnected, which cancels the work anyway.
@@ -237,14 +271,19 @@ impl Backups<'_> {
         task: Task,
     ) -> Result<Outcome, BackupError> {
         let pause_limit = if let Task::Create(creation) = &task { creation.pause } else { Duration::ZERO };
+        let members = if let Task::Create(creation) = &task { creation.volumes.clone() } else { Vec::new() };
         let job = Job { access: self.access.clone(), task };
         let mut worker = RunningJob::start(Path::new(OWN_BINARY), &job).await?;
 
+        let mut backup_mode = BackupMode::new(self.docker, members, locations);
         let mut crash_guard = None;
         let mut paused: Option<PausedContainers> = None;
         loop {
             let message = match &paused {
-                None => worker.next().await,
+                None => tokio::select! {
+                    message = worker.next() => message,
+                    () = backup_mode.abort_when_disk_is_low() => continue,
+                },
                 Some(writers) => match timeout_at(writers.deadline, worker.next()).await {
                     Ok(message) => message,
                     Err(_late) => {
@@ -257,7 +296,7 @@ impl Backups<'_> {
             };
 
             let step = match (message?, volume.clone()) {
-                (WorkerMessage::Ended(outcome), _) => return Ok(outcome),
+                (WorkerMessage::Ended(outcome), _) => return Ok(backup_mode.add_failures_to(outcome)),
                 (WorkerMessage::Failed(reason), _) => return Err(BackupError::JobFailed(reason)),
                 (WorkerMessage::Progress { done, total: of }, Some(volume)) => {
                     BackupStep::Progress { volume, done, total: of }
@@ -265,12 +304,24 @@ impl Backups<'_> {
                 (WorkerMessage::Progress { .. } | WorkerMessage::Working | WorkerMessage::Bytes(_), _) => {
                     BackupStep::KeepAlive
                 }
+                (WorkerMessage::Warning(text), _) => {
+                    self.report(BackupStep::Note(format!("warning: {text}"))).await;
+                    continue;
+                }
                 (WorkerMessage::Reading(next), _) => {
                     volume = Some(next);
                     continue;
                 }
                 (WorkerMessage::CheckIdle, _) => {
                     worker.respond(&worker_reply(self.docker.check_no_writers(locations).await)).await;
+                    continue;
+                }
+                (WorkerMessage::BackupMode(request), _) => {
+                    let response = self.with_heartbeats(Box::pin(backup_mode.execute(request))).await;
+                    worker.respond(&response).await;
+                    for note in backup_mode.take_notes() {
+                        self.report(BackupStep::Note(note)).await;
+                    }
                     continue;
                 }
                 (WorkerMessage::Pause, _) => {
@@ -305,21 +356,14 @@ impl Backups<'_> {
         sources: &BTreeMap<VolumeName, (Location, Lineage)>,
         pre_backup_commands: Vec<(ReplicaId, Vec<String>)>,
     ) -> Result<(), BackupError> {
+        // The files are stored even if a command fails, because they may be all that a restore needs.
+        let mut command_errors = Vec::new();
         for (replica, command) in pre_backup_commands {
-            let program = command.first().cloned().unwrap_or_default();
-            match self.with_heartbeats(self.docker.run(replica, &command, PRE_BACKUP_TIMEOUT)).await {
-                Ok(docker::ExecResult { code: 0, .. }) => {}
-                Ok(docker::ExecResult { code, output }) => {
-                    let output = docker::output_tail(&output);
-                    return Err(BackupError::PreBackupExited { program, code, output });
-                }
-                Err(error @ (docker::RunError::Failed(_) | docker::RunError::EngineUnavailable(_))) => {
-                    return Err(BackupError::PreBackupNotRun { program, error });
-                }
-                Err(docker::RunError::TimedOut) => {
-                    return Err(BackupError::PreBackupTimedOut { program });
-                }
-            }
+            command_errors.extend(self.run_pre_backup_command(replica, &command).await.err());
+        }
+        creation.has_failed_command |= !command_errors.is_empty();
+        if creation.has_failed_command && creation.consistency == CopyConsistency::Prepared {
+            creation.consistency = CopyConsistency::InUse;
         }
 
         let mut locations = Vec::new();
@@ -334,11 +378,29 @@ impl Backups<'_> {
         match self.run_job_with_locations(None, &locations, Task::Create(creation)).await? {
             Outcome::Created(snapshots) => {
                 for snapshot in snapshots {
+                    let failure = command_errors.first().map(|error| command_failure(&snapshot, error));
                     self.report(BackupStep::Created(snapshot)).await;
+                    if let Some(failure) = failure {
+                        self.report(failure).await;
+                    }
                 }
                 Ok(())
             }
             other => Err(unexpected_outcome(other)),
+        }
+    }
+
+    async fn run_pre_backup_command(&self, replica: ReplicaId, command: &[String]) -> Result<(), BackupError> {
+        let program = command.first().cloned().unwrap_or_default();
+        match self.with_heartbeats(self.docker.run(replica, command, PRE_BACKUP_TIMEOUT)).await {
+            Ok(docker::ExecResult { code: 0, .. }) => Ok(()),
+            Ok(docker::ExecResult { code, output }) => {
+                Err(BackupError::PreBackupExited { program, code, output: docker::output_tail(&output) })
+            }
+            Err(error @ (docker::RunError::Failed(_) | docker::RunError::EngineUnavailable(_))) => {
+                Err(BackupError::PreBackupNotRun { program, error })
+            }
+            Err(docker::RunError::TimedOut) => Err(BackupError::PreBackupTimedOut { program }),
         }
     }
 
@@ -378,7 +440,9 @@ impl Backups<'_> {
         host: &str,
         sibling_name: &str,
     ) -> Result<(PathBuf, Snapshot), BackupError> {
-        let target = sibling_path(&self.default_directory(volume).await?, sibling_name);
+        let directory = self.default_directory(volume).await?;
+        self.with_heartbeats(self.workspace().claim_existing(docker_volume_at(&directory))).await;
+        let target = sibling_path(&directory, sibling_name);
         remove_directory(target.clone()).await?;
 
         let snapshot = snapshot_id.map(str::to_owned);
@@ -452,7 +516,7 @@ impl Backups<'_> {
         }
 
         let check_error = match check {
-            true => self.run_job(None, Task::Check).await.err().map(|error| error_chain(&error)),
+            true => self.check_for_drill(volumes.first()).await,
             false => None,
         };
 
@@ -464,6 +528,12 @@ impl Backups<'_> {
     }
 }
 
+/// The step that fails a backup whose files were stored although its pre-backup command failed.
+fn command_failure(snapshot: &Snapshot, error: &BackupError) -> BackupStep {
+    let reason = message::command_failure_reason(snapshot, &error_chain(error));
+    BackupStep::Failed { volume: Some(snapshot.volume.clone()), reason }
+}
+
 fn worker_reply(result: Result<(), PauseError>) -> WorkerInput {
     result.map_or_else(|error| WorkerInput::Failed(error_chain(&error)), |()| WorkerInput::Done)
 }
@@ -471,11 +541,9 @@ fn worker_reply(result: Result<(), PauseError>) -> WorkerInput {
 /// Resumes the containers that a backup left paused when the previous server process was killed.
 pub async fn resume_paused_containers(docker: Docker) {
     let recorded_pauses = docker.recorded_pauses();
-    // The lock keeps a new backup from pausing other containers or running a check container in the meantime.
-    let guard = docker.resume_with_retries(Some(&STAGING_LOCK)).await;
+    docker.resume_with_retries().await;
     // After a failure, the next backup tries again.
-    let _ = docker.remove_check_containers().await;
-    drop(guard);
+    let _ = docker.remove_check_containers(is_claimed).await;
 
     docker.resume_when_paused(recorded_pauses, || true).await;
 }
@@ -485,8 +553,18 @@ fn sibling_path(directory: &Path, name: &str) -> PathBuf {
     directory.parent().unwrap_or(directory).join(name)
 }
 
-/// Deletes the leftovers of restores and drills next to this cluster's volumes.
+/// The name of the Docker volume with this data directory. Docker stores a volume in `NAME/_data`.
+fn docker_volume_at(directory: &Path) -> String {
+    directory.parent().and_then(Path::file_name).unwrap_or_default().to_string_lossy().into_owned()
+}
+
 async fn remove_temporary_data(docker: &Docker) {
+    let _cleanup = CLEANUP_LOCK.lock().await;
+    remove_unclaimed_data(docker).await;
+}
+
+/// Deletes the leftovers of restores and drills next to this cluster's volumes. The caller holds [`CLEANUP_LOCK`].
+async fn remove_unclaimed_data(docker: &Docker) {
     // Until an interrupted swap is undone, a staging directory may have the only copy of a volume's data.
     if let Err(reason) = renames::undo(docker.restore_journal()) {
         return warn!(why = reason, "cannot delete temporary restore data");
@@ -499,11 +577,20 @@ async fn remove_temporary_data(docker: &Docker) {
 
     copies::discard(docker, &directories).await;
 
-    let mut leftovers: Vec<PathBuf> = directories
-        .iter()
-        .flat_map(|directory| [STAGING_DIRECTORY, DRILL_DIRECTORY].map(|name| sibling_path(directory, name)))
-        .collect();
-    leftovers.retain(|path| path.is_absolute() && path.symlink_metadata().is_ok());
+    let mut leftovers = Vec::new();
+    for directory in &directories {
+        for path in [STAGING_DIRECTORY, DRILL_DIRECTORY].map(|name| sibling_path(directory, name)) {
+            // A claim precedes its data, so it is checked last.
+            if path.is_absolute() && path.symlink_metadata().is_ok() && !is_claimed(&docker_volume_at(directory)) {
+                leftovers.push(path);
+            }
+        }
+    }
+
+    // A switch that has failed since the check above may have left the only copy of a volume's data here.
+    if docker.restore_journal().exists() {
+        return;
+    }
 
     for path in leftovers {
         let mut removed = remove_directory(path.clone()).await;

@@ -2,7 +2,7 @@
 
 use std::process::ExitCode;
 
-use super::ClientCommand;
+use super::{BackupSubcommand, ClientCommand};
 use crate::commands::client::{completions, context, man, update, version};
 use crate::commands::diagnostics::{ask, doctor};
 use crate::commands::integrations::{notifications, webhooks};
@@ -12,8 +12,8 @@ use crate::commands::project::{deploy, import, init, preview};
 use crate::commands::security::{certs, secrets, token};
 use crate::commands::service::{change, exec, job, logs, maintenance, proxy, status};
 use crate::commands::storage::snapshot::SnapshotCommand;
-use crate::commands::storage::{backup, snapshot, volume};
-use crate::commands::{image, node, project, tui, web};
+use crate::commands::storage::{backup, operation, snapshot, volume};
+use crate::commands::{image, node, project, recovery, tui, web};
 use crate::exit::Failure;
 use crate::host::{Host, HostCommand};
 use crate::options::GlobalOptions;
@@ -58,8 +58,14 @@ pub async fn run(
         ClientCommand::Snapshot { command: SnapshotCommand::Restore(args) } => {
             host.run(HostCommand::RestoreSnapshot(Box::new(args)), output).await
         }
-        ClientCommand::Backup { command } => backup::run(command, global, output).await,
+        ClientCommand::Backup { command: BackupSubcommand::Cluster(command) } => {
+            backup::run(command, global, output).await
+        }
+        ClientCommand::Backup { command: BackupSubcommand::Recover(args) } => {
+            Box::pin(recovery::run(args, host.contains_server(), global, output)).await
+        }
         ClientCommand::Volume { command } => volume::run(command, global, output).await,
+        ClientCommand::Operation { command } => operation::run(command, global, output).await,
         ClientCommand::Top(args) => status::top(args, global, output).await,
         ClientCommand::Why(args) => status::why(args, global, output).await,
         ClientCommand::Ask(args) => ask::ask(args, global, output).await,

@@ -15,7 +15,7 @@ pub const GROUPS: &[(&str, &[&str])] = &[
     ("Job and Access", &["run", "job", "exec", "proxy"]),
     ("Monitoring", &["status", "ps", "logs", "events", "history", "top", "tui", "web"]),
     ("Troubleshooting", &["why", "ask", "doctor"]),
-    ("Storage", &["volume", "backup", "snapshot", "cleanup"]),
+    ("Storage", &["volume", "backup", "operation", "snapshot", "cleanup"]),
     ("Security", &["secrets", "token", "certs"]),
     ("Integration", &["webhooks", "notify"]),
     ("Cluster", &["nodes", "node", "drain", "undrain", "rebalance", "recover", "dataplane"]),
@@ -157,12 +157,19 @@ pub fn exit_codes(path: &str) -> Vec<Exit> {
         "rebalance" | "secrets generate" => exits.extend(connection_exits.into_iter().chain(change_exits)),
         "secrets set" => exits
             .extend(connection_exits.iter().chain(&lookup_exits).chain(&change_exits).chain(&rollout_exits).copied()),
+        "operation ls" => exits.extend(connection_exits.into_iter().chain(lookup_exits).chain([Exit::NoQuorum])),
+        "operation watch" | "operation cancel" => {
+            exits.extend(connection_exits.into_iter().chain(lookup_exits).chain(change_exits))
+        }
+        "backup recover" => {
+            exits.extend(connection_exits.into_iter().chain(lookup_exits).chain(change_exits).chain([Exit::Degraded]))
+        }
         "context use" | "context list" => exits.extend(lookup_exits),
         "plan" => {
             exits.extend(connection_exits.iter().chain(&lookup_exits).copied().chain([Exit::Changes, Exit::Conflict]))
         }
-        "deploy" | "volume move" | "env create" | "up" | "redeploy" | "restart" | "scale" | "rollback" | "promote"
-        | "start" => {
+        "deploy" | "volume move" | "volume use" | "env create" | "up" | "redeploy" | "restart" | "scale"
+        | "rollback" | "promote" | "start" => {
             exits.extend(
                 connection_exits.iter().chain(&lookup_exits).chain(&change_exits).chain(&rollout_exits).copied(),
             );
@@ -170,9 +177,8 @@ pub fn exit_codes(path: &str) -> Vec<Exit> {
         "stop" | "rm" | "env rm" | "down" | "run" | "job run" | "secrets rm" | "secrets import" | "secrets rotate"
         | "token create" | "token revoke" | "webhooks add" | "webhooks confirm" | "webhooks rm" | "webhooks test"
         | "certs retry" | "volume rm" | "drain" | "undrain" | "node rm" | "dataplane off" | "dataplane on"
-        | "backup create" | "backup restore" | "backup drill" | "backup key" | "maintenance on" | "maintenance off" => {
-            exits.extend(connection_exits.iter().chain(&lookup_exits).chain(&change_exits).copied())
-        }
+        | "backup create" | "backup restore" | "backup drill" | "backup repair" | "backup key" | "maintenance on"
+        | "maintenance off" => exits.extend(connection_exits.iter().chain(&lookup_exits).chain(&change_exits).copied()),
         "status" | "ps" | "top" | "ls" | "nodes" | "why" | "ask" | "history" | "events" | "logs" | "job ls"
         | "job logs" | "job history" | "env list" | "secrets list" | "token list" | "certs" | "webhooks list"
         | "volume ls" | "backup list" => {

@@ -1,5 +1,7 @@
 //! Commands for volumes, backups and snapshots of the cluster state.
 
 pub mod backup;
+pub mod operation;
+pub mod recovery_file;
 pub mod snapshot;
 pub mod volume;

@@ -257,6 +257,7 @@ impl<'a> Dashboard<'a> {
             Intent::Backup(operation) => {
                 drop(self.feeds.spawn(action::run_backup_action(connection, sender, operation)))
             }
+            Intent::CancelOperation(id) => drop(self.feeds.spawn(action::cancel_operation(connection, sender, id))),
             Intent::Webhook(name, change) => {
                 drop(self.feeds.spawn(action::run_webhook_action(connection, sender, name, change)))
             }

@@ -63,6 +63,13 @@ pub struct RecoverArgs {
 pub struct SnapshotRestoreArgs {
     /// Snapshot file from `orca snapshot save` or from a backup
     pub file: PathBuf,
+    /// Use the key in this file from `orca backup key --recovery-file` instead of the unseal key
+    #[arg(long, value_name = "FILE")]
+    pub recovery_file: Option<PathBuf>,
+    /// Create an isolated copy that runs no schedules and only reads the backups. It blocks the outgoing connections of
+    /// the whole machine
+    #[arg(long)]
+    pub rehearsal: bool,
     #[command(flatten)]
     pub server: ServerArgs,
 }

@@ -2,6 +2,8 @@
 //!
 //! A drill is a test restore of the latest backup.
 
+pub mod image;
+
 use std::collections::BTreeSet;
 
 use orca_model::backup::{CopyConsistency, Drill, Record, Snapshot};
@@ -53,6 +55,11 @@ pub fn render_list(screen: &Screen, backups_list: &BackupList, shows_all: bool) 
         if let Some(warning) = newest_snapshot(volume).and_then(Snapshot::warning) {
             lines.push(Text::styled(TextStyle::Yellow, format!("  warning: {warning}")));
         }
+        if volume.is_unused() {
+            let text =
+                format!("  no service uses it; to restore it: orca backup restore --volume {}", volume.backup.volume);
+            lines.push(Text::styled(TextStyle::Dim, text));
+        }
         for snapshot in volume.snapshots.iter().filter(|_| shows_all) {
             let at = time::format_date_time(snapshot.at, &screen.zone);
             let text = format!("  {}  {at}  {}", snapshot.short_id(), format_bytes(snapshot.bytes));
@@ -60,6 +67,7 @@ pub fn render_list(screen: &Screen, backups_list: &BackupList, shows_all: bool) 
         }
     }
 
+    lines.extend(backups_list.images.iter().flat_map(|backups| image::list_lines(screen, backups)));
     for state in &backups_list.states {
         lines.extend(state_lines(screen, state, shows_all));
     }
@@ -69,6 +77,7 @@ pub fn render_list(screen: &Screen, backups_list: &BackupList, shows_all: bool) 
             .iter()
             .map(|reason| Text::styled(TextStyle::Red, format!("the repository cannot be read: {reason}"))),
     );
+    lines.extend(backups_list.warnings.iter().map(|warning| Text::styled(TextStyle::Yellow, warning.clone())));
 
     lines
 }

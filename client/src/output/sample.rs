@@ -227,6 +227,7 @@ pub fn status() -> Status {
     Status {
         cluster: "main".to_owned(),
         cluster_id: "0".repeat(32),
+        rehearsal: false,
         generation: Generation(4182),
         at: NOW,
         nodes: vec![node()],

@@ -42,6 +42,10 @@ pub fn render_cluster(screen: &Screen, status: &Status) -> Vec<Text> {
         Text::styled(TextStyle::Bold, cluster_title(status))
             .append(TextStyle::Dim, format!("  {nodes}, {services}, index {}", status.generation)),
     ];
+    if status.rehearsal {
+        let notice = "  This cluster is a rehearsal: it runs no schedules and is isolated from the network";
+        lines.push(Text::styled(TextStyle::Yellow, notice));
+    }
     lines.extend(render_node_resources(screen, &status.nodes));
     lines.extend(status.nodes.iter().flat_map(write_failure_lines));
     lines.extend(backup::attention_line(&status.services));

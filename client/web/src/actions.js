@@ -1,9 +1,17 @@
-// Restart, scale and rollback. Each is sent only after the user has confirmed it in a dialog.
+// Restart, scale, rollback and the cancellation of an operation. Each is sent only after the user has confirmed it.
 
 import { describe, send } from "./api.js";
 import { element } from "./dom.js";
 
-/** @typedef {{title: string, effect: string, confirm: string, input?: HTMLInputElement, path: () => string}} Prompt */
+/**
+ * @typedef {object} Prompt
+ * @property {string} title
+ * @property {string} effect
+ * @property {string} confirm The label of the button that sends the request.
+ * @property {string} [dismiss] The label of the button that closes the dialog, if it is not "Cancel".
+ * @property {HTMLInputElement} [input]
+ * @property {() => string} path
+ */
 
 /**
  * @param {string} service
@@ -11,15 +19,22 @@ import { element } from "./dom.js";
  * @param {number} replicas The desired number of replicas.
  * @returns {Prompt}
  */
-function promptFor(service, { action, revision }, replicas) {
+export function servicePrompt(service, { action, revision }, replicas) {
+  const base = `services/${service}`;
   if (action === "restart") {
     const effect = "All replicas are replaced. A service with a volume is briefly unavailable.";
-    return { title: `Restart ${service}?`, effect, confirm: "Restart", path: () => "restart" };
+    return { title: `Restart ${service}?`, effect, confirm: "Restart", path: () => `${base}/restart` };
   }
   if (action === "scale") {
     const input = element("input", { type: "number", min: 0, value: replicas, required: true });
     const effect = `The desired number of replicas is ${replicas}. With 0, the service serves no requests.`;
-    return { title: `Scale ${service}?`, effect, confirm: "Scale", input, path: () => `scale/${input.valueAsNumber}` };
+    return {
+      title: `Scale ${service}?`,
+      effect,
+      confirm: "Scale",
+      input,
+      path: () => `${base}/scale/${input.valueAsNumber}`,
+    };
   }
   const effect = revision
     ? `The configuration of v${revision} is rolled out. Data in volumes is not changed.`
@@ -29,24 +44,35 @@ function promptFor(service, { action, revision }, replicas) {
     title: revision ? `Roll back ${service} to v${revision}?` : `Roll back ${service}?`,
     effect,
     confirm: "Roll back",
-    path: () => (revision ? `rollback/${revision}` : "rollback"),
+    path: () => (revision ? `${base}/rollback/${revision}` : `${base}/rollback`),
+  };
+}
+
+/**
+ * @param {DOMStringMap} request The data attributes of the button that was pressed.
+ * @returns {Prompt}
+ */
+export function cancellationPrompt({ operation, description }) {
+  return {
+    title: `Cancel ${description}?`,
+    effect: "Its incomplete copies are deleted, and the services that it has stopped start again.",
+    confirm: "Cancel the operation",
+    dismiss: "Keep it",
+    path: () => `operations/${operation}/cancel`,
   };
 }
 
 /**
  * Opens the dialog for an action. A refusal is shown in the dialog, which stays open.
  * @param {HTMLElement} parent The dialog is removed with this element when the user leaves the page.
- * @param {string} service
- * @param {DOMStringMap} request
- * @param {number} replicas
+ * @param {Prompt} prompt
  * @param {(message: string) => void} report Receives the result of an accepted request.
  * @returns {void}
  */
-export function confirmAction(parent, service, request, replicas, report) {
-  const { title, effect, confirm, input, path } = promptFor(service, request, replicas);
+export function confirmAction(parent, { title, effect, confirm, dismiss = "Cancel", input, path }, report) {
   const refusal = element("p", { class: "red", role: "alert" });
   // Without an input, Cancel has the focus, so that pressing Enter twice changes nothing.
-  const cancel = element("button", { type: "button" }, "Cancel");
+  const cancel = element("button", { type: "button" }, dismiss);
   const submit = element("button", { type: "submit", class: "primary" }, confirm);
   const form = element(
     "form",
@@ -70,7 +96,7 @@ export function confirmAction(parent, service, request, replicas, report) {
     // A request that has been sent cannot be cancelled.
     cancel.textContent = "Close";
     try {
-      const response = await send("POST", `services/${service}/${path()}`);
+      const response = await send("POST", path());
       report((await response.json()).message);
       dialog.close();
     } catch (error) {

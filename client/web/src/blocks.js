@@ -3,7 +3,7 @@
 import { element, plain, styled } from "./dom.js";
 
 /** @import { StyledText } from "./dom.js" */
-/** @typedef {{cells: StyledText[], notes?: StyledText[], service?: string, rollback?: number}} Row */
+/** @typedef {{cells: StyledText[], notes?: StyledText[], service?: string, rollback?: number, cancel?: string}} Row */
 /** @typedef {{columns: string[], rows: Row[]}} Table */
 /** @typedef {{critical: boolean, cause: string, evidence: string[], fix: string | null, services: string[]}} Finding */
 /**
@@ -97,13 +97,17 @@ export function renderTable({ columns, rows }) {
  * @param {Row} row
  * @returns {HTMLElement[]} The row, and a second one if it has notes.
  */
-function renderRow(columns, { cells, notes = [], service, rollback }) {
+function renderRow(columns, { cells, notes = [], service, rollback, cancel }) {
   const [first = [], ...others] = cells;
   const heading = element("th", { scope: "row" }, ...(service ? [serviceLink(service)] : styled(first)));
   const data = others.map((cell, index) => element("td", { "data-label": columns[index + 1] }, ...styled(cell)));
   if (rollback !== undefined) {
     const attributes = { type: "button", class: "operate", "data-action": "rollback", "data-revision": rollback };
     data.at(-1)?.append(element("button", attributes, `Roll back to v${rollback}`));
+  }
+  if (cancel !== undefined) {
+    const attributes = { type: "button", class: "operate", "data-operation": plain(first), "data-description": cancel };
+    data.at(-1)?.append(" ", element("button", attributes, `Cancel ${plain(first)}`));
   }
   const main = element("tr", { "data-key": plain(first) }, heading, ...data);
   if (notes.length === 0) return [main];

@@ -2,7 +2,7 @@
 
 import { describe, send, signIn } from "./api.js";
 import { byId, clock, element, patch } from "./dom.js";
-import { heading, links, listPage, overviewPage, servicePage } from "./pages.js";
+import { heading, links, listPage, operationsPage, overviewPage, servicePage } from "./pages.js";
 
 /** @import { PageContext } from "./pages.js" */
 /** @typedef {{cluster: string, name: string, role: string, project: string | null}} Identity */
@@ -10,6 +10,7 @@ import { heading, links, listPage, overviewPage, servicePage } from "./pages.js"
 /** Listing backups reads the repository, which may be remote. */
 const BACKUPS_MS = 60_000;
 const CERTIFICATES_MS = 5000;
+const PAGES = { Overview: "#/", Backups: "#/backups", Operations: "#/operations", Certificates: "#/certificates" };
 
 let currentPage = new AbortController();
 /** @type {Identity | null} */
@@ -27,7 +28,7 @@ async function navigate() {
     return;
   }
   if (signal.aborted) return;
-  patch(byId("navigation"), links({ Overview: "#/", Backups: "#/backups", Certificates: "#/certificates" }));
+  patch(byId("navigation"), links(PAGES));
   /** @type {number | null} */
   let updatedAt = null;
   /** @type {PageContext["report"]} */
@@ -70,6 +71,7 @@ function createPage(fragment, context) {
   const [, service, tab = ""] = /^#\/services\/([\w-]+\/[\w-]+)(\/logs|\/history)?$/.exec(fragment) ?? [];
   if (service) return servicePage(service, tab, context);
   if (fragment === "#/backups") return listPage("Backups", "backups", BACKUPS_MS, context);
+  if (fragment === "#/operations") return operationsPage(context);
   if (fragment === "#/certificates") return listPage("Certificates", "certificates", CERTIFICATES_MS, context);
   if (fragment === "" || fragment === "#/") return overviewPage(context);
   return element("div", {}, heading("Page not found"), element("a", { href: "#/" }, "Open the overview"));

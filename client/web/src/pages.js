@@ -1,6 +1,6 @@
 // The pages. Each creates its elements once, and polls for their contents until the user leaves it.
 
-import { confirmAction } from "./actions.js";
+import { cancellationPrompt, confirmAction, servicePrompt } from "./actions.js";
 import { poll } from "./api.js";
 import { renderSection, renderTable } from "./blocks.js";
 import { element, patch, plain, styled } from "./dom.js";
@@ -25,6 +25,7 @@ const SERVICES_SHOWN = 100;
 const OVERVIEW_MS = 3000;
 const SERVICE_MS = 1000;
 const HISTORY_MS = 3000;
+const OPERATIONS_MS = 1000;
 /** The cluster records one sample in this interval. */
 const METRICS_MS = 10_000;
 
@@ -98,6 +99,23 @@ export function listPage(title, path, intervalMs, context) {
 }
 
 /**
+ * @param {PageContext} context
+ * @returns {HTMLElement}
+ */
+export function operationsPage(context) {
+  const result = element("p", { class: "result", role: "status" });
+  const sections = polledSections("operations", OPERATIONS_MS, context);
+  const root = element("div", { class: "stack" }, heading("Operations"), result, sections);
+
+  root.addEventListener("click", ({ target }) => {
+    if (target instanceof HTMLButtonElement && target.dataset.operation) {
+      confirmAction(root, cancellationPrompt({ ...target.dataset }), (message) => (result.textContent = message));
+    }
+  });
+  return root;
+}
+
+/**
  * @param {string} path
  * @param {number} intervalMs
  * @param {PageContext} context
@@ -158,7 +176,8 @@ export function servicePage(service, tab, { signal, report }) {
 
   root.addEventListener("click", ({ target }) => {
     if (target instanceof HTMLButtonElement && target.dataset.action) {
-      confirmAction(root, service, { ...target.dataset }, replicas, (message) => (result.textContent = message));
+      const prompt = servicePrompt(service, { ...target.dataset }, replicas);
+      confirmAction(root, prompt, (message) => (result.textContent = message));
     }
   });
   return root;

@@ -176,6 +176,9 @@ async function admin(page, newProfile) {
   await anchor("Backups").press("Enter");
   await section(page, "Cluster state").getByText("ago").first().waitFor();
   await capture(page, "backups");
+  await anchor("Operations").press("Enter");
+  await section(page, "Finished").getByText("succeeded").first().waitFor();
+  await capture(page, "operations");
   await anchor("Certificates").press("Enter");
   await page.getByRole("rowheader", { name: "api.test" }).waitFor();
   await capture(page, "certificates");

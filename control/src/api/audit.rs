@@ -7,11 +7,12 @@ use orca_model::command::{Announcement, Command, requirement};
 use orca_model::event::EventKind;
 use orca_model::id::{ReplicaId, ServiceName};
 use orca_model::state::State;
+use orca_model::status::operation::OperationSummary;
 use orca_wire::message::client::Refused;
 
 use crate::auth::Caller;
 use crate::clock::now;
-use crate::core::Core;
+use crate::core::{AppliedChange, Core};
 
 /// How long one event covers further connections of a client to the same port. A client may open hundreds, which would
 /// evict other events.
@@ -29,6 +30,25 @@ pub async fn record_backup_request(
         Announcement { kind, service: service.cloned(), replica: None, text: format!("{operation} requested") };
 
     core.propose(caller, Command::Announce(vec![announcement])).await.map(drop)
+}
+
+/// The operation's record also names the caller, but it is kept for a shorter time than the event.
+pub async fn record_cancellation(
+    core: &Core,
+    caller: &Caller,
+    operation: &OperationSummary,
+) -> Result<AppliedChange, Refused> {
+    let state = core.raft.state();
+    // The event of an operation on the whole cluster belongs to no service.
+    let volume = operation.volumes.first().filter(|_| operation.project.is_some());
+    let announcement = Announcement {
+        kind: storable_kind(&state, EventKind::OperationCancelled),
+        service: volume.and_then(|volume| state.services_using(volume).pop_first()),
+        replica: None,
+        text: format!("{} ({}) cancelled", operation.id, operation.description),
+    };
+
+    core.propose(caller, Command::Announce(vec![announcement])).await
 }
 
 /// Records a connection of `orca proxy`, unless a recent event covers it.

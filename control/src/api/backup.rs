@@ -1,10 +1,12 @@
 //! Backup requests. Creating a backup requires permission to operate the service, and restoring one requires permission
 //! to remove it. Only administrators can access the repository key.
 
+pub mod files;
 pub mod snapshot;
 
 use std::sync::Arc;
 
+use orca_cluster::operation::locks::uses_repository;
 use orca_diagnose::status;
 use orca_model::command::{Announcement, Command};
 use orca_model::event::EventKind;
@@ -21,6 +23,7 @@ use crate::auth::{Action, Caller, Object, Verb};
 pub use crate::backup::state::{fetch as fetch_state, unseal_key_location};
 use crate::backup::{self, ProgressSender, RepositoryListing};
 use crate::core::{ApiResult, Core, ItemStream, STREAM_QUEUE_CAPACITY};
+use crate::operation::table::Table;
 use crate::refusal::{conflict, invalid_request, not_found};
 use crate::volume::restore_node;
 
@@ -29,15 +32,17 @@ const KEY_LENGTH_MIN: usize = 8;
 
 pub async fn list(core: &Core, caller: &Caller) -> ApiResult {
     core.authorize(caller, Verb::See, Object::from(caller.project.as_ref()))?;
-    let RepositoryListing { snapshots, states, read_errors } = match backup::list(core).await {
-        Ok(listing) => listing,
+    let RepositoryListing { snapshots, states, read_errors, warnings } = match backup::list(core).await {
+        Ok(listing) => listing.without_unreadable_backups(),
         // If the repository cannot be read, the backups recorded in the cluster state are still listed.
         Err(refused) => RepositoryListing { read_errors: vec![refused.message], ..RepositoryListing::default() },
     };
 
     let state = core.read().await?;
-    let snapshots =
-        snapshots.into_iter().filter(|snapshot| caller.project.is_none() || state.is_own_backup(snapshot)).collect();
+    let snapshots = snapshots
+        .into_iter()
+        .filter(|snapshot| caller.project.is_none() || !state.is_backup_of_earlier_project(snapshot))
+        .collect();
     let mut volumes = status::backup::all(&state, snapshots);
     volumes.retain(|entry| caller.project.is_none() || !entry.services.is_empty() || !entry.snapshots.is_empty());
     volumes.retain(|entry| caller.can_see(state.owner(&entry.backup.volume.project)));
@@ -49,7 +54,8 @@ pub async fn list(core: &Core, caller: &Caller) -> ApiResult {
         Some(_) => Vec::new(),
     };
 
-    Ok(Response::Backups(Box::new(BackupList { repository, volumes, states, read_errors })))
+    let images = status::backup::images(&state, |service| caller.can_see(state.owner(&service.project)));
+    Ok(Response::Backups(Box::new(BackupList { repository, volumes, states, images, read_errors, warnings })))
 }
 
 fn auth_object(service: Option<&ServiceName>) -> Object<'_> {
@@ -72,9 +78,25 @@ pub fn create(
             audit::record_backup_request(&core, &caller, service.as_ref(), "backup").await?;
 
             let scope = backup::create::BackupScope { only: service.as_ref(), exclude: &exclude, is_retry: false };
-            backup::create::create(&core, scope, &progress).await
+            backup::create::create(&core, caller.actor(), scope, &progress).await.map_err(Refused::from)
         };
         send_error(&progress, created.await).await;
+    });
+    Ok(items)
+}
+
+pub fn repair(core: &Arc<Core>, caller: &Caller) -> Result<ItemStream<BackupStep>, Refused> {
+    core.authorize(caller, Action::REPAIR_BACKUPS, Object::Cluster)?;
+
+    let (progress, items) = mpsc::channel(STREAM_QUEUE_CAPACITY);
+    let core = core.clone();
+    let caller = caller.clone();
+    tokio::spawn(async move {
+        let repaired = async {
+            audit::record_backup_request(&core, &caller, None, "repair of the backup repository").await?;
+            backup::repair::repair(&core, caller.actor(), &progress).await.map_err(Refused::from)
+        };
+        send_error(&progress, repaired.await).await;
     });
     Ok(items)
 }
@@ -93,7 +115,7 @@ pub fn drill(
     tokio::spawn(async move {
         let tested = async {
             audit::record_backup_request(&core, &caller, service.as_ref(), "test restore").await?;
-            backup::drill::drill(&core, service.as_ref(), &progress).await
+            backup::drill::drill(&core, caller.actor(), service.as_ref(), &progress).await.map_err(Refused::from)
         };
         send_error(&progress, tested.await).await;
     });
@@ -126,7 +148,35 @@ pub fn restore(
                 Some(_) => restore_node(&core, &service, target).await?,
                 None => backup::state::recovery_node(&core, &service, snapshot.as_deref()).await?,
             };
-            backup::restore::restore(&core, &caller, &service, snapshot, node, &progress).await
+            backup::restore::restore(&core, &caller, &service, snapshot, node, false, &progress).await
+        };
+        send_error(&progress, restored.await).await;
+    });
+    Ok(items)
+}
+
+/// Restores the volumes of a service that have no data, and succeeds if there are none.
+pub fn restore_lost(
+    core: &Arc<Core>,
+    caller: &Caller,
+    service: ServiceName,
+) -> Result<ItemStream<BackupStep>, Refused> {
+    core.authorize(caller, Action::RESTORE_BACKUPS, Object::Project(&service.project))?;
+
+    let (progress, items) = mpsc::channel(STREAM_QUEUE_CAPACITY);
+    let core = core.clone();
+    let caller = caller.clone();
+    tokio::spawn(async move {
+        let restored = async {
+            authorize_restored_volumes(&core, &caller, &service).await?;
+            let state = core.read().await?;
+            if !backup::restore::lost::is_needed(&state, &service, &progress).await {
+                return Ok(());
+            }
+
+            audit::record_backup_request(&core, &caller, Some(&service), "restore").await?;
+            let node = backup::state::recovery_node(&core, &service, None).await?;
+            Box::pin(backup::restore::restore(&core, &caller, &service, None, node, true, &progress)).await
         };
         send_error(&progress, restored.await).await;
     });
@@ -158,7 +208,7 @@ async fn check_newest_backup_project(core: &Core, service: &ServiceName) -> Resu
 
     let message =
         format!("{service} has no backup of its own; backups of an earlier project with the same name are not used");
-    Err(not_found(message, Some("a token without a project limit can select any backup with `--snapshot ID`")))
+    Err(not_found(message, Some("an admin without a project limit can select any backup with `--snapshot ID`")))
 }
 
 /// Sends the error, if any, after the last step. The client may have disconnected.
@@ -182,13 +232,7 @@ pub async fn key(core: &Core, caller: &Caller, new_key: Option<OpaqueBytes>) -> 
 
     let action = if new_key.is_some() { "set" } else { "displayed" };
     if let Some(key) = new_key {
-        let hint = "try again when it has finished";
-        let _lock = core.backup_lock.try_lock().map_err(|_| {
-            conflict("the key was not changed: a backup, drill or restore is in progress".to_owned(), hint)
-        })?;
-        backup::set_current_operation(core, "a change of the repository key".to_owned());
-        backup::check_password(core, &key).await?;
-        backup::set_password(core, Some(key)).await?;
+        replace_key(core, key).await?;
     }
 
     let state = core.read().await?;
@@ -202,4 +246,25 @@ pub async fn key(core: &Core, caller: &Caller, new_key: Option<OpaqueBytes>) -> 
 
     let repository = state.settings.backup.as_ref().map(|backup| backup.repository.to_string());
     Ok(Response::BackupKey { repository, key: Some(key.to_string()) })
+}
+
+/// Fails if an operation runs at any time during the check, because it may create the repository with the old key.
+async fn replace_key(core: &Core, key: Zeroizing<String>) -> Result<(), Refused> {
+    let before = Table::read(core).operations;
+    if before.active().any(|operation| uses_repository(&operation.kind)) {
+        return Err(key_in_use());
+    }
+    backup::check_password(core, &key).await?;
+
+    let _lock = core.operations.update_lock.lock().await;
+    let after = Table::read(core).operations;
+    if after.records.values().any(|operation| operation.id > before.last_id && uses_repository(&operation.kind)) {
+        return Err(key_in_use());
+    }
+    backup::set_password(core, Some(key)).await
+}
+
+fn key_in_use() -> Refused {
+    let message = "the key was not changed: a backup, drill or restore is in progress";
+    conflict(message.to_owned(), "try again when it has finished")
 }

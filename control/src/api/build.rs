@@ -278,6 +278,7 @@ impl<'a> Build<'a> {
             }
             BuildOutcome::Needed
         } else {
+            crate::rehearsal::check_build(&self.core.raft.state())?;
             for line in files.and_then(|files| files.generated.as_deref()).unwrap_or_default().lines() {
                 self.log(line.replace(char::is_control, " ")).await?;
             }

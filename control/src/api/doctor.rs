@@ -232,7 +232,7 @@ fn check_unseal_key(core: &Core) -> [Finding; 2] {
     let location = match &core.unseal_key_origin {
         UnsealKeyOrigin::Variable => Finding::passed(SUBJECT, "it comes from the environment"),
         UnsealKeyOrigin::Server => {
-            Finding::passed(SUBJECT, "this server has its own; keep a copy of the first server's key")
+            Finding::passed(SUBJECT, "this server has its own; keep a recovery file or the first server's key")
         }
         UnsealKeyOrigin::File(path) => {
             let mode = std::fs::metadata(path).map(|metadata| metadata.permissions().mode());

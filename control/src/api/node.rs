@@ -44,7 +44,8 @@ const PROBE_TIMEOUT: Duration = Duration::from_millis(300);
 pub async fn join(core: &Core, token: &TokenId, source: SocketAddr, join: Join) -> ApiResult {
     core.wait_for_leadership().await?;
     let state = core.read().await?;
-    let Join { name, address, role, witness, key, sealing_key, version, clock } = join;
+    let Join { name, address, role, witness, is_isolated, key, sealing_key, version, clock } = join;
+    crate::rehearsal::check_join(&state, is_isolated)?;
     version::require(core, requirement::witness(witness)).await?;
     let role = if witness { Some(NodeRole::Server) } else { role };
 

@@ -1,5 +1,6 @@
 //! Preview environments: temporary copies of a project. Managing them requires permission to deploy the project.
 
+mod data;
 mod secrets;
 
 use std::collections::BTreeMap;
@@ -55,10 +56,10 @@ pub async fn put(core: &Arc<Core>, caller: &Caller, request: PreviewRequest) -> 
     core.authorize(caller, Verb::Deploy, Object::Project(&request.params.from))?;
     version::require(core, preview_secrets(!request.secrets.is_empty()).max(preview_data(request.with_data))).await?;
     if !request.with_data {
-        return Box::pin(commit(core, caller, &request, &VolumeCopies::default())).await;
+        return Box::pin(commit(core, caller, &request, &VolumeCopies::new())).await;
     }
 
-    // A separate task, so that a client that disconnects leaves no unused copies.
+    // A separate task, so that the copy continues if the client disconnects.
     let core = core.clone();
     let caller = caller.clone();
     let task = tokio::spawn(async move { Box::pin(put_with_data(&core, &caller, &request)).await });
@@ -71,19 +72,10 @@ async fn put_with_data(core: &Core, caller: &Caller, request: &PreviewRequest) -
     // Nothing is copied for a preview that would be refused.
     let Plan { command, .. } = Box::pin(plan(core, caller, request)).await?;
 
-    let mut copies = VolumeCopies::default();
-    let result = async {
-        if find(&core.raft.state(), from, name).is_none() {
-            copies.create(core, from, &command.put).await?;
-        }
-        commit(core, caller, request, &copies).await
-    };
-    let result = Box::pin(result).await;
-
-    if result.is_err() {
-        copies.discard(core, caller).await;
+    if find(&core.raft.state(), from, name).is_some() {
+        return Box::pin(commit(core, caller, request, &VolumeCopies::new())).await;
     }
-    result
+    Box::pin(data::create(core, caller, request, &command.put)).await
 }
 
 /// Waits until an earlier preview of this name no longer exists, if it is being removed.
@@ -187,7 +179,7 @@ async fn commit(core: &Core, caller: &Caller, request: &PreviewRequest, copies: 
         attempts += 1;
         let Plan { command, outcome, notes, inherited_secrets } = Box::pin(plan(core, caller, request)).await?;
         let retry_on_conflict = command.put.if_generation.is_some();
-        let command = Command::PutPreview(Box::new(PutPreview { volumes: copies.0.clone(), ..command }));
+        let command = Command::PutPreview(Box::new(PutPreview { volumes: copies.clone(), ..command }));
         match core.propose(caller, command).await {
             Ok(changed) => break (outcome, notes, inherited_secrets, changed),
             // The state changed for an unrelated reason, and the caller did not request a conflict check.
@@ -197,7 +189,7 @@ async fn commit(core: &Core, caller: &Caller, request: &PreviewRequest, copies: 
     };
 
     let params = &request.params;
-    notes.extend(copies.0.keys().map(|volume| format!("{volume} is a copy of {}/{}", params.from, volume.volume)));
+    notes.extend(copies.keys().map(|volume| format!("{volume} is a copy of {}/{}", params.from, volume.volume)));
     let outcome = match changed.detail {
         Some(CommandDetail::Put(outcome)) => outcome,
         Some(CommandDetail::None | CommandDetail::Node(_) | CommandDetail::Revision(_) | CommandDetail::Attempt(_))

@@ -299,6 +299,7 @@ pub(crate) fn vault_refusal(error: VaultError) -> Refused {
         | VaultError::DataKey { .. }
         | VaultError::NoKey { .. }
         | VaultError::Value { .. }
+        | VaultError::WrongRootKey
         | VaultError::DataKeyMismatch { .. } => operation_failed(error_chain(&error)),
     }
 }

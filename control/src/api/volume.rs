@@ -1,6 +1,7 @@
 //! Requests about volumes. Moving one needs the right to operate its project, renaming one the right to deploy it, and
 //! deleting one the right to remove its services.
 
+pub mod copies;
 pub mod copy;
 pub mod guard;
 pub mod image_warnings;
@@ -9,7 +10,6 @@ pub mod seed;
 use std::sync::Arc;
 
 use orca_cluster::deletion::{DeletionScope, SelectedCopies};
-use orca_diagnose::status::volume_list;
 use orca_model::backup::VolumeName;
 use orca_model::command::Command;
 use orca_model::command::requirement::VOLUME_COMMANDS;
@@ -22,6 +22,7 @@ use tokio::sync::mpsc;
 use super::host_access;
 use crate::auth::{Action, Caller, Object, Verb};
 use crate::core::{ApiResult, Core, ItemStream, STREAM_QUEUE_CAPACITY, version};
+use crate::operation::table::Table;
 use crate::refusal::{conflict, not_found};
 use crate::volume::{mover, plan};
 
@@ -30,7 +31,7 @@ pub async fn list(core: &Core, caller: &Caller) -> ApiResult {
     let state = core.read().await?;
     // Refuse on an old cluster version, where an empty list would wrongly suggest that there is no data.
     VOLUME_COMMANDS.check(state.version).map_err(|error| version::unsupported(core, error))?;
-    let mut volumes = volume_list::list(&state);
+    let mut volumes = copies::list(core, &state).await?;
     volumes.retain(|volume| caller.can_see(state.owner(&volume.name.project)));
     Ok(Response::Volumes { volumes })
 }
@@ -41,7 +42,11 @@ pub async fn remove(core: &Core, caller: &Caller, deletion: Deletion) -> ApiResu
         host_access::authorize_volume_changes(core, caller, &*core.read().await?, [&deletion.volume])?;
     }
 
-    Ok(core.propose(caller, Command::Volume(VolumeUpdate::Delete(deletion))).await?.response())
+    let update = match copies::find_unrecorded(core, &deletion).await? {
+        Some(copy) => VolumeUpdate::DeleteUnrecorded(copy),
+        None => VolumeUpdate::Delete(deletion),
+    };
+    Ok(core.propose(caller, Command::Volume(update)).await?.response())
 }
 
 pub async fn rename(core: &Core, caller: &Caller, volume: VolumeName, to: Label) -> ApiResult {
@@ -49,12 +54,14 @@ pub async fn rename(core: &Core, caller: &Caller, volume: VolumeName, to: Label)
     let renamed = VolumeName { project: volume.project.clone(), volume: to.clone() };
     host_access::authorize_volume_changes(core, caller, &*core.read().await?, [&volume, &renamed])?;
 
-    // These operations record their results under the names with which they started.
-    let Ok(_backups) = core.backup_lock.try_lock() else {
+    let _mounts = core.mount_change_lock.lock().await;
+    // Operations record their results under the names with which they started.
+    let _operations = core.operations.update_lock.lock().await;
+    let operations = Table::read(core).operations;
+    if operations.active().any(|operation| operation.volume_sets.iter().any(|set| set.contains(&volume))) {
         let message = format!("volume {volume} cannot be renamed during a backup, a restore or a volume move");
         return Err(conflict(message, "try again when it has finished"));
-    };
-    let _mounts = core.mount_change_lock.lock().await;
+    }
 
     Ok(core.propose(caller, Command::Volume(VolumeUpdate::Rename { volume, to })).await?.response())
 }
@@ -65,7 +72,7 @@ pub async fn remove_scope(core: &Core, caller: &Caller, volume: &VolumeName, sco
     core.authorize(caller, Action::REMOVE_VOLUMES, Object::Project(&volume.project))?;
     version::require(core, VOLUME_COMMANDS).await?;
 
-    let volumes = volume_list::list(&*core.read().await?);
+    let volumes = copies::list(core, &*core.read().await?).await?;
     let missing = |message: String| not_found(message, Some("`orca volume ls` lists all volumes and their copies"));
     let listed = volumes.iter().find(|listed| listed.name == *volume);
     let listed = listed.ok_or_else(|| missing(format!("there is no volume {volume}")))?;

@@ -2,24 +2,25 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use futures_util::future::BoxFuture;
 use orca_cluster::plan::backup;
 use orca_cluster::plan::backup::{Batch, PreBackupCommand};
-use orca_model::backup::{BackupUpdate, Lineage, VolumeName};
-use orca_model::event::EventKind;
+use orca_model::backup::{BackupUpdate, CopyConsistency, Lineage, VolumeName};
+use orca_model::event::{Actor, EventKind};
 use orca_model::id::{Label, NodeId, ReplicaId, ServiceName};
-use orca_model::spec::BackupSettings;
+use orca_model::operation::{OperationKind, OperationStep};
 use orca_model::state::State;
 use orca_wire::cause::error_chain;
-use orca_wire::message::backup::{Access, BackupStep, BackupTask};
+use orca_wire::message::backup::{Access, BackupStep, BackupTask, command_failure_reason};
 use orca_wire::message::client::Refused;
-use tracing::{instrument, warn};
 
 use super::{
-    NO_RESULT, ProgressSender, announce, backup_settings, call_node, check_has_volumes, cluster_name, lock_backups,
-    plan_batches, record_repository, record_update, report_step, repository_access, set_current_operation,
-    set_password, state, storable_snapshot,
+    NO_RESULT, ProgressSender, announce, backup_settings, call_node_for, cluster_name, current_batches, forward_step,
+    image, plan_volume_sets, record_repository, record_update, report_note, report_step, repository_access,
+    set_password, state, storable_snapshot, unexpected_step,
 };
 use crate::core::Core;
+use crate::operation::{self, OperationFailure, OperationRequest, StepContext, Steps};
 use crate::refusal::invalid_request;
 
 /// The volumes to back up.
@@ -38,66 +39,139 @@ pub struct BackupScope<'a> {
 enum BatchError {
     #[error("{volume} is on a different node from the other volumes of {service}")]
     VolumeOnOtherNode { volume: VolumeName, service: ServiceName },
-    #[error("{service} has no running replica to run its pre-backup command; see `orca why {service}`")]
-    NoReplica { service: ServiceName },
 }
 
-#[instrument(name = "operation", skip_all, fields(kind = "backup", service = scope.only.map(tracing::field::display)))]
-pub async fn create(core: &Core, scope: BackupScope<'_>, progress: &ProgressSender) -> Result<(), Refused> {
-    check_has_volumes(core, scope.only).await?;
-    let _lock = lock_backups(core, "the backup of all volumes", progress).await?;
+/// The steps of a backup.
+#[derive(Debug)]
+pub struct BackupSteps<'a> {
+    progress: &'a ProgressSender,
+    /// The nodes that have written to their repository.
+    nodes: BTreeSet<NodeId>,
+}
 
+impl Steps for BackupSteps<'_> {
+    fn execute<'a>(&'a mut self, context: &'a StepContext<'a>) -> BoxFuture<'a, Result<(), Refused>> {
+        match context.operation.step {
+            OperationStep::BackUpVolumes => Box::pin(self.back_up_volumes(context)),
+            OperationStep::BackUpImages => Box::pin(self.back_up_images(context)),
+            OperationStep::BackUpState => Box::pin(self.back_up_state(context.core)),
+            OperationStep::Prune => Box::pin(self.prune(context)),
+            _ => Box::pin(std::future::ready(Err(unexpected_step(context)))),
+        }
+    }
+
+    fn report_waiting(&mut self, notice: String) {
+        report_note(self.progress, notice);
+    }
+
+    fn wait_for_disconnect(&mut self) -> BoxFuture<'_, ()> {
+        Box::pin(self.progress.closed())
+    }
+}
+
+impl<'a> BackupSteps<'a> {
+    pub fn new(progress: &'a ProgressSender) -> BackupSteps<'a> {
+        BackupSteps { progress, nodes: BTreeSet::new() }
+    }
+
+    async fn back_up_volumes(&mut self, context: &StepContext<'_>) -> Result<(), Refused> {
+        let core = context.core;
+        let OperationKind::Backup { service, is_retry, .. } = &context.operation.kind else {
+            return Err(unexpected_step(context));
+        };
+        let scope = BackupScope { only: service.as_ref(), exclude: &[], is_retry: *is_retry };
+
+        let access = access_for_writing(core).await?;
+        let mut batches = current_batches(context, scope.only).await?;
+        let state = core.raft.state();
+        for (service, volume) in skipped_volumes(&state, &mut batches, scope) {
+            // A retry cannot help, and the first run has reported it.
+            if !scope.is_retry {
+                let reason = skip_reason(&state, &service, &volume, scope).unwrap_or_default();
+                record_failure(core, volume, reason, self.progress).await;
+            }
+        }
+
+        for batch in batches {
+            let node = batch.node;
+            let volumes = batch.volumes.clone();
+            if back_up(context, &state, &access, batch, self.progress).await {
+                self.nodes.insert(node);
+                record_repository(core, node, &access).await;
+                super::readers::update(core, &access, &volumes).await;
+            }
+        }
+        Ok(())
+    }
+
+    async fn back_up_images(&mut self, context: &StepContext<'_>) -> Result<(), Refused> {
+        let OperationKind::Backup { service, is_retry, .. } = &context.operation.kind else {
+            return Err(unexpected_step(context));
+        };
+
+        let access = access_for_writing(context.core).await?;
+        let writers = image::create::create(context, &access, service.as_ref(), *is_retry, self.progress).await;
+        self.nodes.extend(writers);
+        Ok(())
+    }
+
+    async fn back_up_state(&mut self, core: &Core) -> Result<(), Refused> {
+        let access = access_for_writing(core).await?;
+        let nodes_with_state = state::create(core, &access, self.progress).await;
+
+        if !nodes_with_state.is_empty() {
+            report_step(self.progress, BackupStep::Note(state::describe_keys(core))).await;
+        }
+        self.nodes.extend(nodes_with_state);
+        Ok(())
+    }
+
+    async fn prune(&mut self, context: &StepContext<'_>) -> Result<(), Refused> {
+        if self.nodes.is_empty() {
+            return Ok(());
+        }
+        super::retention::apply(context, &self.nodes, self.progress).await
+    }
+}
+
+pub async fn create(
+    core: &Core,
+    caller: Actor,
+    scope: BackupScope<'_>,
+    progress: &ProgressSender,
+) -> Result<(), OperationFailure> {
+    let mut volume_sets = plan_volume_sets(core, scope.only).await?;
+    let excluded = excluded_volumes(&volume_sets, scope)?;
+    let state = core.raft.state();
+
+    for volumes in &mut volume_sets {
+        volumes.retain(|volume| !excluded.contains(volume));
+    }
+    volume_sets.retain(|volumes| volumes.iter().any(|volume| !scope.is_retry || has_failed_backup(&state, volume)));
+
+    let includes_state = scope.only.is_none() && (!scope.is_retry || state.backups.state.failure.is_some());
+    let kind = OperationKind::Backup { service: scope.only.cloned(), includes_state, is_retry: scope.is_retry };
+    operation::run(core, OperationRequest { kind, caller, volume_sets }, &mut BackupSteps::new(progress)).await
+}
+
+/// Generates the key of the repository if there is none.
+async fn access_for_writing(core: &Core) -> Result<Access, Refused> {
     let state = core.read().await?;
-    let settings = backup_settings(&state)?.clone();
-    let planned_batches = plan_batches(core, scope.only).await?;
-    let excluded = excluded_volumes(&planned_batches, scope)?;
-
+    backup_settings(&state)?;
     if state.backups.key.is_none() {
         set_password(core, None).await?;
     }
-    let access = repository_access(core, &core.raft.state())?;
+    repository_access(core, &core.raft.state())
+}
 
-    let mut nodes = BTreeSet::new();
-    for planned in &planned_batches {
-        if scope.is_retry && !planned.volumes.iter().any(|volume| has_failed_backup(&state, volume)) {
-            continue;
-        }
-
-        // Earlier batches take time, in which replicas and volumes can change.
-        let service = scope.only.unwrap_or(&planned.service);
-        let mut current = plan_batches(core, Some(service)).await.unwrap_or_else(|_| vec![planned.clone()]);
-        let state = core.raft.state();
-        backup::exclude_volumes(&mut current, |volume| excluded.contains(volume) || !planned.volumes.contains(volume));
-
-        for (service, volume) in
-            backup::exclude_volumes(&mut current, |volume| skip_reason(&state, service, volume, scope).is_some())
-        {
-            let reason = skip_reason(&state, &service, &volume, scope).unwrap_or_default();
-            // A retry cannot help, and the first run has reported it.
-            if !scope.is_retry {
-                record_failure(core, volume, reason, progress).await;
-            }
-        }
-
-        for batch in current {
-            let node = batch.node;
-            if back_up(core, &state, &access, batch, progress).await && nodes.insert(node) {
-                record_repository(core, node, &access).await;
-            }
-        }
+/// Removes the volumes that must not be backed up from their batches.
+fn skipped_volumes(state: &State, batches: &mut Vec<Batch>, scope: BackupScope<'_>) -> Vec<(ServiceName, VolumeName)> {
+    let mut skipped = BTreeSet::new();
+    for batch in batches.iter() {
+        let volumes = batch.volumes.iter().filter(|volume| skip_reason(state, &batch.service, volume, scope).is_some());
+        skipped.extend(volumes.cloned());
     }
-
-    // The state is saved after the volumes, so that it includes their backups.
-    if scope.only.is_none() && (!scope.is_retry || state.backups.state.failure.is_some()) {
-        let nodes_with_state = state::create(core, &access, progress).await;
-        if !nodes_with_state.is_empty() {
-            report_step(progress, BackupStep::Note(state::describe_keys(core))).await;
-        }
-        nodes.extend(nodes_with_state);
-    }
-
-    apply_retention(core, &settings, &access, nodes, progress).await;
-    Ok(())
+    backup::exclude_volumes(batches, |volume| skipped.contains(volume))
 }
 
 fn has_failed_backup(state: &State, volume: &VolumeName) -> bool {
@@ -105,8 +179,8 @@ fn has_failed_backup(state: &State, volume: &VolumeName) -> bool {
 }
 
 /// Fails for a name that matches no volume, which is probably a typing error.
-fn excluded_volumes(batches: &[Batch], scope: BackupScope<'_>) -> Result<BTreeSet<VolumeName>, Refused> {
-    let all: BTreeSet<&VolumeName> = batches.iter().flat_map(|batch| &batch.volumes).collect();
+fn excluded_volumes(sets: &[BTreeSet<VolumeName>], scope: BackupScope<'_>) -> Result<BTreeSet<VolumeName>, Refused> {
+    let all: BTreeSet<&VolumeName> = sets.iter().flatten().collect();
     let mut excluded = BTreeSet::new();
     for name in scope.exclude {
         let matching = Vec::from_iter(all.iter().copied().filter(|volume| matches_name(volume, name)));
@@ -124,7 +198,7 @@ fn excluded_volumes(batches: &[Batch], scope: BackupScope<'_>) -> Result<BTreeSe
         return Err(invalid_request(message, (!names.is_empty()).then_some(hint.as_str())));
     }
 
-    if scope.only.is_some() && excluded.len() == all.len() {
+    if scope.only.is_some() && !excluded.is_empty() && excluded.len() == all.len() {
         return Err(invalid_request(
             "all volumes of the service are excluded, so there is nothing to back up".to_owned(),
             None,
@@ -161,19 +235,30 @@ async fn record_failure(core: &Core, volume: VolumeName, reason: String, progres
 }
 
 /// Returns whether a snapshot was stored.
-async fn back_up(core: &Core, state: &State, access: &Access, batch: Batch, progress: &ProgressSender) -> bool {
+async fn back_up(
+    context: &StepContext<'_>,
+    state: &State,
+    access: &Access,
+    batch: Batch,
+    progress: &ProgressSender,
+) -> bool {
+    let core = context.core;
     let mut remaining = batch.volumes.clone();
     let mut has_stored = false;
-    set_current_operation(core, describe_batch(&batch));
+    let skipped_command = skipped_command_cause(&batch);
+    let mut incomplete_volumes = BTreeMap::new();
 
     let result = match backup_task(state, &batch) {
         Err(error) => Err(error.to_string()),
         Ok(task) => {
-            let mut call = call_node(core, batch.node, access, task).await;
+            let mut call = call_node_for(context, batch.node, access, task).await;
             while let Some(step) = call.next().await {
                 if let BackupStep::Created(snapshot) = &step {
                     remaining.remove(&snapshot.volume);
                     has_stored = true;
+                    if let Some(cause) = &skipped_command {
+                        incomplete_volumes.insert(snapshot.volume.clone(), command_failure_reason(snapshot, cause));
+                    }
                     record_update(core, BackupUpdate::Created(storable_snapshot(core, snapshot))).await;
                     if let Some(warning) = snapshot.warning().filter(|_| state.has_volume_records()) {
                         let text = format!("backup {} of {} is {warning}", snapshot.short_id(), snapshot.volume);
@@ -183,11 +268,15 @@ async fn back_up(core: &Core, state: &State, access: &Access, batch: Batch, prog
                     remaining.remove(volume);
                     record_update(core, BackupUpdate::Failed { volume: volume.clone(), reason: reason.clone() }).await;
                 }
-                report_step(progress, step).await;
+                forward_step(context, progress, step).await;
             }
             call.finish().await.map_err(|error| error_chain(&error))
         }
     };
+
+    for (volume, reason) in incomplete_volumes {
+        record_failure(core, volume, reason, progress).await;
+    }
 
     let reason = result.err().unwrap_or_else(|| NO_RESULT.to_owned());
     for volume in remaining {
@@ -196,44 +285,9 @@ async fn back_up(core: &Core, state: &State, access: &Access, batch: Batch, prog
     has_stored
 }
 
-/// Deletes the backups that `keep` does not retain from the repositories of these nodes.
-async fn apply_retention(
-    core: &Core,
-    settings: &BackupSettings,
-    access: &Access,
-    nodes: BTreeSet<NodeId>,
-    progress: &ProgressSender,
-) {
-    if settings.keep.keeps_everything() {
-        return;
-    }
-
-    let state = core.raft.state();
-    // Each node has its own directory, but all nodes share a bucket.
-    for node in nodes.into_iter().take(if settings.repository.is_directory() { usize::MAX } else { 1 }) {
-        let task = BackupTask::Forget { keep: settings.keep, host: cluster_name(&state) };
-        if let Err(error) = call_node(core, node, access, task).await.finish().await {
-            let reason = error_chain(&error);
-            warn!(why = reason, "old backups could not be deleted");
-            let text =
-                format!("retention failed on {}: old backups could not be deleted: {reason}", state.node_name(node));
-            announce(core, EventKind::BackupFailed, None, &text).await;
-            report_step(progress, BackupStep::Note(text)).await;
-        }
-    }
-}
-
-/// The description that operations see while they wait for this batch.
-fn describe_batch(batch: &Batch) -> String {
-    match batch.pre_backup_commands.first().and_then(|before| before.command.first()) {
-        Some(program) => format!("the backup of {}, which runs `{program}` first", batch.service),
-        None => format!("the backup of {}", batch.service),
-    }
-}
-
 fn backup_task(state: &State, batch: &Batch) -> Result<BackupTask, BatchError> {
-    let mut commands =
-        batch.pre_backup_commands.iter().map(replica_command).collect::<Result<Vec<_>, _>>()?.into_iter();
+    let mut commands = batch.pre_backup_commands.iter().filter_map(replica_command);
+    let has_skipped_command = skipped_command_cause(batch).is_some();
 
     let mut sources = BTreeMap::new();
     for (volume, record) in batch.volumes.iter().filter_map(|volume| state.volumes.get_key_value(volume)) {
@@ -248,21 +302,24 @@ fn backup_task(state: &State, batch: &Batch) -> Result<BackupTask, BatchError> {
     Ok(BackupTask::Create {
         volumes: batch.volumes.clone(),
         host: cluster_name(state),
-        consistency: batch.consistency,
+        consistency: if has_skipped_command { CopyConsistency::InUse } else { batch.consistency },
         pre_backup_command: commands.next(),
         exclude: state.settings.backup.as_ref().map(|settings| settings.exclude.clone()).unwrap_or_default(),
         other_pre_backup_commands: commands.collect(),
         sources,
         pause: Some(batch.pause),
+        is_preview: state.is_temporary_preview(&batch.service.project),
+        has_skipped_command,
     })
 }
 
 /// The replica that runs a pre-backup command, and the command line.
-fn replica_command(
-    PreBackupCommand { service, replica, command }: &PreBackupCommand,
-) -> Result<(ReplicaId, Vec<String>), BatchError> {
-    match replica {
-        Some(replica) => Ok((*replica, command.clone())),
-        None => Err(BatchError::NoReplica { service: service.clone() }),
-    }
+fn replica_command(before: &PreBackupCommand) -> Option<(ReplicaId, Vec<String>)> {
+    Some((before.replica?, before.command.clone()))
+}
+
+/// Why a pre-backup command of the batch cannot run. The files are stored regardless, and the backup then fails.
+fn skipped_command_cause(batch: &Batch) -> Option<String> {
+    let service = &batch.pre_backup_commands.iter().find(|before| before.replica.is_none())?.service;
+    Some(format!("{service} has no running replica to run its pre-backup command; see `orca why {service}`"))
 }

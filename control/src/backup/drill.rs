@@ -2,22 +2,27 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use futures_util::future::BoxFuture;
 use orca_cluster::plan::backup::{Batch, restore};
+use orca_model::backup::repository::RepositoryReport;
 use orca_model::backup::set::Unavailable;
 use orca_model::backup::{BackupUpdate, Drill, VolumeName};
+use orca_model::command::requirement::REPOSITORY_REPAIR;
+use orca_model::event::Actor;
 use orca_model::id::{NodeId, ServiceName};
+use orca_model::operation::{OperationKind, OperationStep};
 use orca_model::state::State;
 use orca_wire::cause::error_chain;
 use orca_wire::message::backup::{Access, BackupStep, BackupTask};
 use orca_wire::message::client::Refused;
-use tracing::instrument;
 
 use super::{
-    NO_RESULT, ProgressSender, TaskError, call_node, check_has_volumes, cluster_name, lock_backups, plan_batches,
-    record_update, report_step, repository_access, snapshots_on, state,
+    NO_RESULT, ProgressSender, TaskError, call_node_for, check, cluster_name, current_batches, forward_step, image,
+    plan_volume_sets, record_update, report_note, report_step, repository_access, snapshots_on, state, unexpected_step,
 };
 use crate::clock::now;
 use crate::core::Core;
+use crate::operation::{self, OperationFailure, OperationRequest, StepContext, Steps};
 
 /// The reason why a drill cannot select the backups to test.
 #[derive(Debug, thiserror::Error)]
@@ -28,39 +33,83 @@ enum SelectionError {
     Unavailable(Unavailable),
 }
 
-/// Test-restores the newest backups.
-#[instrument(name = "operation", skip_all, fields(kind = "drill", service = only.map(tracing::field::display)))]
-pub async fn drill(core: &Core, only: Option<&ServiceName>, progress: &ProgressSender) -> Result<(), Refused> {
-    check_has_volumes(core, only).await?;
-    let _lock =
-        lock_backups(core, "a drill, which runs a test restore and reads the whole repository", progress).await?;
+/// The steps of a drill.
+#[derive(Debug)]
+pub struct DrillSteps<'a> {
+    progress: &'a ProgressSender,
+    /// The findings in the repositories that were read completely: that of a node, or `None` for a bucket.
+    checked_repositories: BTreeMap<Option<NodeId>, RepositoryReport>,
+}
 
-    let state = core.read().await?;
-    let access = repository_access(core, &state)?;
+impl Steps for DrillSteps<'_> {
+    fn execute<'a>(&'a mut self, context: &'a StepContext<'a>) -> BoxFuture<'a, Result<(), Refused>> {
+        match context.operation.step {
+            OperationStep::DrillVolumes => Box::pin(self.drill_volumes(context)),
+            OperationStep::DrillImages => Box::pin(self.drill_images(context)),
+            OperationStep::DrillState => Box::pin(self.drill_state(context.core)),
+            _ => Box::pin(std::future::ready(Err(unexpected_step(context)))),
+        }
+    }
 
-    let mut checked_repositories = BTreeSet::new();
-    let mut results = BTreeMap::<VolumeName, Drill>::new();
-    for Batch { service, node, volumes, .. } in plan_batches(core, only).await? {
+    fn report_waiting(&mut self, notice: String) {
+        report_note(self.progress, notice);
+    }
+
+    fn wait_for_disconnect(&mut self) -> BoxFuture<'_, ()> {
+        Box::pin(self.progress.closed())
+    }
+}
+
+impl<'a> DrillSteps<'a> {
+    pub fn new(progress: &'a ProgressSender) -> DrillSteps<'a> {
+        DrillSteps { progress, checked_repositories: BTreeMap::new() }
+    }
+
+    async fn drill_volumes(&mut self, context: &StepContext<'_>) -> Result<(), Refused> {
+        let OperationKind::Drill { service } = &context.operation.kind else { return Err(unexpected_step(context)) };
+        let state = context.core.read().await?;
+        let access = repository_access(context.core, &state)?;
+
+        for batch in current_batches(context, service.as_ref()).await? {
+            self.drill_batch(context, &state, &access, batch).await;
+        }
+        Ok(())
+    }
+
+    async fn drill_batch(&mut self, context: &StepContext<'_>, state: &State, access: &Access, batch: Batch) {
+        let core = context.core;
+        let Batch { service, node, volumes, .. } = batch;
         // A lost volume is tested on a node that can restore it.
-        let node = restore::plan(&state, &service, None).map_or(node, |plan| plan.node);
-        let check_repository = checked_repositories.insert(access.repository.is_directory().then_some(node));
-        let (tasks, mut failure) = match drill_tasks(core, &state, &access, node, &volumes, check_repository).await {
-            Ok(tasks) => (tasks, None),
-            Err(error) => (Vec::new(), Some(error_chain(&error))),
-        };
+        let node = restore::plan(state, &service, None).map_or(node, |plan| plan.node);
+        let node = Box::pin(super::drill_node::select(core, access, &volumes, node, self.progress)).await;
+        let repository = repository_reader(&core.raft.state(), access, &volumes, node);
+        let is_unchecked = !self.checked_repositories.contains_key(&repository);
+        // A node of an earlier release checks the repository only as a part of a volume's drill.
+        let has_separate_check = REPOSITORY_REPAIR.check(state.version).is_ok();
+        let tasks = drill_tasks(core, state, access, node, &volumes, is_unchecked && !has_separate_check).await;
 
-        for task in tasks {
-            let mut call = call_node(core, node, &access, task).await;
+        let mut failure = tasks.as_ref().err().map(|error| error_chain(error));
+        let mut results = BTreeMap::<VolumeName, Drill>::new();
+        for task in tasks.unwrap_or_default() {
+            let mut call = call_node_for(context, node, access, task).await;
             while let Some(step) = call.next().await {
                 match step {
                     // If several services check a volume, its first failure is kept.
                     BackupStep::Drilled { volume, .. }
                         if results.get(&volume).is_some_and(|drill| drill.reason.is_some()) => {}
                     BackupStep::Drilled { volume, drill } => _ = results.insert(volume, drill),
-                    step => report_step(progress, step).await,
+                    step => forward_step(context, self.progress, step).await,
                 }
             }
             failure = failure.or(call.finish().await.err().map(|error| error_chain(&error)));
+        }
+
+        if is_unchecked {
+            let report = match has_separate_check {
+                true => Box::pin(check::check_repository(context, node, access, self.progress)).await,
+                false => RepositoryReport::default(),
+            };
+            self.checked_repositories.insert(repository, report);
         }
 
         for volume in volumes {
@@ -68,19 +117,58 @@ pub async fn drill(core: &Core, only: Option<&ServiceName>, progress: &ProgressS
                 true => format!("there is no backup of {volume}"),
                 false => NO_RESULT.to_owned(),
             };
-            let untested =
-                Drill { at: now(), snapshot: None, took_ms: 0, reason: failure.clone().or(Some(missing_result)) };
-            let mut drill = results.remove(&volume).unwrap_or(untested);
+            let mut drill =
+                results.remove(&volume).unwrap_or_else(|| untested(failure.clone().unwrap_or(missing_result)));
             drill.reason = drill.reason.or_else(|| failure.clone());
+            drill.reason =
+                drill.reason.or_else(|| check::volume_failure(&self.checked_repositories[&repository], &volume));
+
+            if let Some(warning) =
+                drill.snapshot.as_ref().and_then(|(_, at)| check::older_backup_warning(state, &volume, *at))
+            {
+                report_step(self.progress, BackupStep::Note(warning)).await;
+            }
             record_update(core, BackupUpdate::Drilled { volume: volume.clone(), drill: drill.clone() }).await;
-            report_step(progress, BackupStep::Drilled { volume, drill }).await;
+            report_step(self.progress, BackupStep::Drilled { volume, drill }).await;
         }
     }
 
-    match only {
-        None => state::drill(core, &access, progress).await,
-        Some(_) => Ok(()),
+    async fn drill_images(&mut self, context: &StepContext<'_>) -> Result<(), Refused> {
+        let OperationKind::Drill { service } = &context.operation.kind else { return Err(unexpected_step(context)) };
+        let access = repository_access(context.core, &context.core.raft.state())?;
+        image::drill::drill(context.core, &access, service.as_ref(), self.progress).await;
+        Ok(())
     }
+
+    async fn drill_state(&mut self, core: &Core) -> Result<(), Refused> {
+        let access = repository_access(core, &core.raft.state())?;
+        state::drill(core, &access, self.progress).await
+    }
+}
+
+/// Test-restores the newest backups.
+pub async fn drill(
+    core: &Core,
+    caller: Actor,
+    only: Option<&ServiceName>,
+    progress: &ProgressSender,
+) -> Result<(), OperationFailure> {
+    let volume_sets = plan_volume_sets(core, only).await?;
+    let kind = OperationKind::Drill { service: only.cloned() };
+    operation::run(core, OperationRequest { kind, caller, volume_sets }, &mut DrillSteps::new(progress)).await
+}
+
+/// Identifies the repository that a node reads: `None` for a bucket, and otherwise the first node that shares its
+/// directory.
+fn repository_reader(state: &State, access: &Access, volumes: &BTreeSet<VolumeName>, node: NodeId) -> Option<NodeId> {
+    let records = volumes.iter().filter_map(|volume| state.backups.volumes.get(volume));
+    let mut readers = records.filter(|record| record.readers.contains(&node)).flat_map(|record| &record.readers);
+    access.repository.is_directory().then(|| readers.next().copied().unwrap_or(node))
+}
+
+/// The result for a backup that could not be tested.
+pub fn untested(reason: String) -> Drill {
+    Drill { at: now(), snapshot: None, took_ms: 0, reason: Some(reason) }
 }
 
 /// One task for each check command of the services that use the volumes, or one without a command. With

@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 
+use orca_cluster::plan::backup::restore::node::RestoreSubject;
 use orca_model::backup::state::{StateBackup, choose};
 use orca_model::backup::{BackupUpdate, Drill, Snapshot, VolumeName};
 use orca_model::id::{NodeId, ServiceName};
@@ -13,7 +14,6 @@ use orca_model::volume::VolumeStatus;
 use orca_wire::cause::error_chain;
 use orca_wire::message::backup::{Access, BackupStep, BackupTask};
 use orca_wire::message::client::Refused;
-use orca_wire::message::volume::RestoreTarget;
 use orca_wire::stream::Item;
 use tokio::time::timeout;
 use tracing::warn;
@@ -105,7 +105,7 @@ pub async fn record_failure(core: &Core, reason: String, progress: &ProgressSend
     report_step(progress, BackupStep::StateFailed { reason }).await;
 }
 
-async fn connected_servers(core: &Core, state: &State) -> Vec<NodeId> {
+pub(super) async fn connected_servers(core: &Core, state: &State) -> Vec<NodeId> {
     let mut servers = core.sessions.workers().await;
     servers.retain(|node| state.nodes.get(node).is_some_and(|node| node.role == NodeRole::Server));
     // This server comes first, which avoids a network transfer.
@@ -137,7 +137,8 @@ async fn write_state(
         }
     }
 
-    let task = BackupTask::CreateState { host: cluster_name.to_owned(), at, bytes: bytes.len() as u64 };
+    let images = core.raft.state().backed_up_images(None).into_keys().collect();
+    let task = BackupTask::CreateState { host: cluster_name.to_owned(), at, images, bytes: bytes.len() as u64 };
     let mut call = call_node(core, node, access, task).await;
     call.send_file(bytes).await;
 
@@ -212,9 +213,12 @@ async fn read_state(
 /// A drill (test restore): reads the newest backup back, in each repository that has one.
 pub async fn drill(core: &Core, access: &Access, progress: &ProgressSender) -> Result<(), Refused> {
     let state = core.read().await?;
-    let cluster = cluster_name(&state);
     let mut newest = BTreeMap::<NodeId, StateBackup>::new();
     let listing = list(core).await?;
+    // A restored cluster depends on the backups of an ancestor until it has its own.
+    let mut hosts = state.backup_hosts().into_iter();
+    let cluster =
+        hosts.rfind(|host| listing.states.iter().any(|(_, backup)| backup.cluster == *host)).unwrap_or_default();
     for (node, backup) in listing.states.into_iter().filter(|(_, backup)| backup.cluster == cluster) {
         if newest.get(&node).is_none_or(|previous| previous.at < backup.at) {
             newest.insert(node, backup);
@@ -259,6 +263,16 @@ pub async fn fetch(core: &Core, id: Option<&str>) -> Result<(Vec<u8>, Timestamp)
         (None, None) => not_found("there is no backup of a cluster's state".to_owned(), hint),
     })?;
 
+    // Only the cluster's record shows that a skipped snapshot is not a newer backup of the state.
+    let is_recorded = state.backups.state.last.as_ref().is_some_and(|last| last.id == backup.id);
+    if let Some(warning) = listing.warnings.iter().find(|warning| warning.contains("snapshots/"))
+        && id.is_none()
+        && !is_recorded
+    {
+        let hint = format!("to use the newest readable backup, add `--snapshot {}`", backup.short_id());
+        return Err(conflict(warning.clone(), &hint));
+    }
+
     let file = read_state(core, &access, node, &backup).await;
     let file = file.map_err(|error| {
         operation_failed(format!("backup {} cannot be restored: {}", backup.short_id(), error_chain(&error)))
@@ -266,16 +280,22 @@ pub async fn fetch(core: &Core, id: Option<&str>) -> Result<(Vec<u8>, Timestamp)
     Ok((file, backup.at))
 }
 
-/// The node for a service whose volumes were lost with all servers: a suitable one whose repository has the newest backup, or
-/// the one with this ID. `None` for any other service, and for one that was never backed up.
+/// The node for a service whose volumes were lost with their node or with all servers: a suitable one whose repository has
+/// the newest backup, or the one with this ID. `None` for any other service.
 pub async fn recovery_node(core: &Core, service: &ServiceName, id: Option<&str>) -> Result<Option<NodeId>, Refused> {
     let state = core.read().await?;
     let volumes = state.backed_up_volumes(service);
-    if volumes.is_empty() || !volumes.iter().all(|volume| is_lost(&state, volume)) {
+    let is_disaster = !volumes.is_empty() && volumes.iter().all(|volume| is_lost(&state, volume));
+    let is_node_removed = state.has_volume_records()
+        && !volumes.is_empty()
+        && state.data_node(service).is_some_and(|node| !state.nodes.contains_key(&node));
+    if !is_disaster && !is_node_removed {
         return Ok(None);
     }
 
     let access = repository_access(core, &state)?;
+    let subject = RestoreSubject::Service(service.clone());
+    let suitable_nodes = volume::suitable_restore_nodes(core, &subject).await?;
 
     // A node that had the volumes earlier has older backups of them.
     let last_backups = volumes.iter().filter_map(|volume| state.backups.volumes.get(volume)?.last.as_ref());
@@ -292,7 +312,7 @@ pub async fn recovery_node(core: &Core, service: &ServiceName, id: Option<&str>)
     let bucket_listing = if access.repository.is_directory() { None } else { Some(list(core).await?) };
     reasons.extend(bucket_listing.iter().flat_map(|listing| listing.read_errors.clone()));
 
-    for node in core.sessions.workers().await {
+    for node in suitable_nodes.iter().copied() {
         let snapshots = match &bucket_listing {
             Some(listing) => Ok(listing.snapshots.clone()),
             None => snapshots_on(core, node, &access).await,
@@ -303,23 +323,24 @@ pub async fn recovery_node(core: &Core, service: &ServiceName, id: Option<&str>)
             Err(error) => reasons.push(format!("{}: {}", state.node_name(node), error_chain(&error))),
         }
     }
-    if candidates.is_empty() && reasons.is_empty() && last_backup_at.is_none() {
-        return Ok(None);
+    // The restore then uses an older backup with a warning, or reports that there is none.
+    if candidates.is_empty() && (!is_disaster || reasons.is_empty() && last_backup_at.is_none()) {
+        return Ok(suitable_nodes.first().copied());
     }
 
     let newest = candidates.iter().map(|(at, _)| *at).max();
     candidates.retain(|(at, _)| Some(*at) == newest);
-    candidates.sort_by_key(|(_, node)| state.services_pinned_to(*node).count());
-    for (_, node) in candidates {
-        let target = RestoreTarget { node: state.node_name(node), force: false };
-        match volume::restore_node(core, service, Some(target)).await {
-            Ok(node) => return Ok(node),
-            Err(refused) => reasons.push(refused.message),
-        }
+    if let Some((_, node)) = candidates.into_iter().min_by_key(|(_, node)| state.services_pinned_to(*node).count()) {
+        return Ok(Some(node));
     }
 
     reasons.insert(0, format!("no connected node both has this backup of {service} and can run the service"));
-    Err(conflict(reasons.join("; "), "join the machine that holds the repository, or select a node with `--node`"))
+    let hint = format!(
+        "join the machine that holds the repository; or, to use an older backup: {} --node {}",
+        subject.command(),
+        state.node_name(suitable_nodes[0])
+    );
+    Err(conflict(reasons.join("; "), &hint))
 }
 
 /// Whether the volume was lost with all servers, and has not been restored since.
@@ -332,7 +353,8 @@ fn is_lost(state: &State, volume: &VolumeName) -> bool {
 pub fn describe_keys(core: &Core) -> String {
     format!(
         "To restore the cluster after losing all servers, you need two keys. Store both outside the cluster: the \
-         repository key, which `orca backup key` displays, and the cluster's unseal key, which is {}.",
+         repository key, which `orca backup key` displays, and the cluster's unseal key, which is {}. \
+         `orca backup key --recovery-file FILE` saves one file that replaces both.",
         unseal_key_location(core)
     )
 }

@@ -1,19 +1,24 @@
-//! Restores a single-server cluster from a snapshot and the unseal key into an empty data directory. Services, secrets,
+//! Restores a single-server cluster from a snapshot and the unseal key, or a recovery file, into an empty data directory. Services, secrets,
 //! tokens and certificates are preserved. Other machines must join again, because the servers that they knew no longer
 //! exist.
 //!
 //! The store is renamed into place last, so an interrupted restore can be repeated.
+
+mod repository;
 
 use std::collections::BTreeSet;
 use std::io;
 use std::path::PathBuf;
 
 use aws_lc_rs::digest::{Context, SHA256};
+use orca_model::backup::incarnation::RestoreKind;
 use orca_model::command::NewNode;
 use orca_model::id::{ClusterId, Label, NodeId, ServiceName};
+use orca_model::state::State;
 use orca_model::time::Timestamp;
 use orca_wire::identity::file::{self, PrivateFileError};
 use orca_wire::identity::{IdentityError, KeyRequest, SealError, SealingKey};
+use orca_wire::message::recovery::RecoveryFile;
 
 use crate::bootstrap::{BootstrapError, clear_directory, create_staging_dir, grant_restorer_access, install_store};
 use crate::config::{Config, Layout};
@@ -32,6 +37,10 @@ pub enum RestoreError {
     UnreadableSnapshot(#[from] CodecError),
     #[error("the snapshot contains no cluster")]
     NoCluster,
+    #[error("the recovery file is for cluster {expected}, but this state belongs to cluster {actual}")]
+    OtherCluster { expected: ClusterId, actual: ClusterId },
+    #[error("`unseal_key` in the recovery file is missing, or is not the key of this cluster")]
+    WrongUnsealKey,
     #[error(transparent)]
     Vault(#[from] VaultError),
     #[error("cannot open the CA in the snapshot")]
@@ -72,12 +81,34 @@ pub struct RestoreSummary {
     pub without_module: Vec<ServiceName>,
     /// Images that were in no registry.
     pub local_images: BTreeSet<String>,
+    /// Those of `local_images` of which the state records no backup.
+    pub images_without_backup: BTreeSet<String>,
 }
 
-pub async fn restore(config: &Config, snapshot: &[u8], now: Timestamp) -> Result<RestoreSummary, RestoreError> {
+/// A snapshot file, and how it is restored.
+#[derive(Clone, Copy)]
+#[expect(missing_debug_implementations, reason = "the snapshot is large")]
+pub struct RestoreInput<'a> {
+    pub snapshot: &'a [u8],
+    pub kind: RestoreKind,
+    /// Replaces the unseal key. The server then keeps the root key as one that has joined does.
+    pub recovery_file: Option<&'a RecoveryFile>,
+    /// The snapshot was read from the repository in the recovery file, with its credentials.
+    pub is_from_repository: bool,
+}
+
+/// The state in a snapshot, if the keys open it. It changes nothing.
+pub fn read_state(config: &Config, input: RestoreInput<'_>) -> Result<State, RestoreError> {
+    let state = Archive::read(input.snapshot)?.store.state;
+    open_vault(config, &state, input.recovery_file)?;
+    Ok(state)
+}
+
+pub async fn restore(config: &Config, input: RestoreInput<'_>, now: Timestamp) -> Result<RestoreSummary, RestoreError> {
+    let RestoreInput { snapshot, kind, recovery_file, is_from_repository } = input;
     let layout = Layout::new(&config.data_dir);
     let staging = layout.restore_staging_dir();
-    let checksum = input_checksum(config, snapshot);
+    let checksum = input_checksum(config, input);
 
     // An earlier run with the same input has finished, and no server has started since.
     let is_complete = layout.raft_dir().exists()
@@ -90,8 +121,7 @@ pub async fn restore(config: &Config, snapshot: &[u8], now: Timestamp) -> Result
     let archive = Archive::read(snapshot)?;
     let store = &archive.store;
     let cluster_record = store.state.cluster.clone().ok_or(RestoreError::NoCluster)?;
-    let cluster: ClusterId = cluster_record.id.parse().map_err(|_| RestoreError::NoCluster)?;
-    let vault = Vault::open(cluster, &UnsealKey::from_source(&config.unseal)?, &cluster_record.root)?;
+    let vault = open_vault(config, &store.state, recovery_file)?;
     let authority =
         open_authority(&store.state, &vault).map_err(|error| RestoreError::CertificateAuthority(Box::new(error)))?;
 
@@ -103,13 +133,21 @@ pub async fn restore(config: &Config, snapshot: &[u8], now: Timestamp) -> Result
 
     let without_module = archive.without_module();
     let local_images = store.state.local_images();
+    let images_without_backup = store.state.local_images_without_backup();
     let mut store = archive.store;
     let id = NodeId(store.fresh_id());
     let sealing_key = SealingKey::load_or_create(&layout.node_dir())?;
-    let node = NewNode::server(config.node_name.clone(), config.advertise.clone(), sealing_key.public().clone());
+    let mut node = NewNode::server(config.node_name.clone(), config.advertise.clone(), sealing_key.public().clone());
+    if recovery_file.is_some() {
+        node.root = Some(vault.seal_root_to(sealing_key.public())?);
+    }
     let nodes =
         store.state.nodes.values().map(|node| node.name.clone()).filter(|name| *name != config.node_name).collect();
     orca_cluster::apply::node::bootstrap_restored_cluster(&mut store.state, id, node, now);
+    store.state.start_incarnation(kind, rand::random());
+    if let Some(file) = recovery_file.filter(|_| is_from_repository) {
+        repository::update_access(&mut store.state, &vault, file)?;
+    }
 
     let without_data = orca_cluster::plan::backup::services_without_data(&store.state);
     let services = store.state.services.len();
@@ -120,6 +158,7 @@ pub async fn restore(config: &Config, snapshot: &[u8], now: Timestamp) -> Result
         without_data,
         without_module,
         local_images,
+        images_without_backup,
     };
     if is_complete {
         return Ok(restored);
@@ -139,9 +178,29 @@ pub async fn restore(config: &Config, snapshot: &[u8], now: Timestamp) -> Result
     Ok(restored)
 }
 
-fn input_checksum(config: &Config, snapshot: &[u8]) -> Vec<u8> {
+fn open_vault(config: &Config, state: &State, recovery_file: Option<&RecoveryFile>) -> Result<Vault, RestoreError> {
+    let record = state.cluster.as_ref().ok_or(RestoreError::NoCluster)?;
+    let cluster: ClusterId = record.id.parse().map_err(|_| RestoreError::NoCluster)?;
+    if let Some(expected) = recovery_file.and_then(|file| file.cluster_id).filter(|expected| *expected != cluster) {
+        return Err(RestoreError::OtherCluster { expected, actual: cluster });
+    }
+
+    // A server does not start with a wrong unseal key, so an existing one must be valid even with a recovery file.
+    let file = match (UnsealKey::from_source(&config.unseal), recovery_file) {
+        (Err(VaultError::UnsealKeyMissing { .. }), Some(file)) => file,
+        (unseal_key, _) => return Ok(Vault::open(cluster, &unseal_key?, &record.root)?),
+    };
+    if let Some(root_key) = &file.root_key {
+        return Ok(Vault::open_with_root(cluster, record.root.version, root_key.expose(), state)?);
+    }
+
+    let unseal_key = file.unseal_key.as_ref().and_then(|key| UnsealKey::from_variable(key.expose()).ok());
+    unseal_key.and_then(|key| Vault::open(cluster, &key, &record.root).ok()).ok_or(RestoreError::WrongUnsealKey)
+}
+
+fn input_checksum(config: &Config, input: RestoreInput<'_>) -> Vec<u8> {
     let mut context = Context::new(&SHA256);
-    context.update(format!("{}\n{}\n", config.node_name, config.advertise).as_bytes());
-    context.update(snapshot);
+    context.update(format!("{}\n{}\n{:?}\n", config.node_name, config.advertise, input.kind).as_bytes());
+    context.update(input.snapshot);
     context.finish().as_ref().to_vec()
 }

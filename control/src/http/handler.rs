@@ -1,6 +1,7 @@
 //! Route handlers. Each parses the request, calls the API operation and encodes the response.
 
 pub mod job;
+pub mod operation;
 pub mod storage;
 
 use std::collections::BTreeMap;

@@ -13,7 +13,7 @@ use axum::response::{IntoResponse as _, Response};
 use axum::routing::{self, MethodRouter};
 
 use super::body::{JSON, NDJSON, TEXT};
-use super::handler::{job, storage};
+use super::handler::{job, operation, storage};
 use super::{handler, webhook};
 use crate::core::Core;
 
@@ -341,6 +341,7 @@ pub fn routes() -> Vec<Route> {
     ];
     routes.extend(job_routes());
     routes.extend(storage_routes());
+    routes.extend(operation_routes());
     routes
 }
 
@@ -365,6 +366,21 @@ fn job_routes() -> Vec<Route> {
     ]
 }
 
+fn operation_routes() -> Vec<Route> {
+    vec![
+        Route::get("/api/v1/operations", "List active and recently finished operations.", operation::list)
+            .returns("Operations"),
+        Route::get(
+            "/api/v1/operations/{operation}/progress",
+            "Stream the progress of an operation until it finishes.",
+            operation::watch,
+        )
+        .returns("OperationSummary")
+        .ndjson(),
+        Route::post("/api/v1/operations/{operation}/cancel", "Start to cancel an operation.", operation::cancel),
+    ]
+}
+
 fn storage_routes() -> Vec<Route> {
     const EXCLUDE: &str = "empty, or `{\"exclude\": [\"cache\"]}`";
     vec![
@@ -374,6 +390,9 @@ fn storage_routes() -> Vec<Route> {
             .returns("BackupStep")
             .ndjson(),
         Route::post("/api/v1/backups/drill", "Test the restore of all newest backups.", storage::drill_all)
+            .returns("BackupStep")
+            .ndjson(),
+        Route::post("/api/v1/backups/repair", "Repair the backup repository.", storage::repair)
             .returns("BackupStep")
             .ndjson(),
         Route::post("/api/v1/services/{project}/{service}/backups", "Back up a service's volumes.", storage::back_up)
@@ -395,6 +414,14 @@ fn storage_routes() -> Vec<Route> {
         .accepts("empty for the newest backup, or `{\"snapshot\": \"4f2a9c1d\"}`", &[(JSON, "NewRestore")])
         .returns("BackupStep")
         .ndjson(),
+        Route::post(
+            "/api/v1/volumes/{project}/{volume}/restore",
+            "Restore the backup of a volume, or one path of it, into that volume or another one.",
+            storage::restore_volume,
+        )
+        .accepts("empty for the newest backup, or `{\"into\": \"staging/data\"}`", &[(JSON, "NewVolumeRestore")])
+        .returns("BackupStep")
+        .ndjson(),
         Route::get("/api/v1/volumes", "List volumes with their retained copies.", storage::volumes).returns("Volumes"),
         Route::delete(
             "/api/v1/volumes/{project}/{volume}",
@@ -405,6 +432,7 @@ fn storage_routes() -> Vec<Route> {
             ("retained", "boolean", "delete only retained copies"),
             ("node", "string", "with `retained`: only the copies on this node"),
             ("generation", "integer", "with `retained`: only the copies of this generation"),
+            ("copy", "string", "delete only the copy with this ID"),
         ]),
         Route::post(
             "/api/v1/volumes/{project}/{volume}/rename",
@@ -412,6 +440,12 @@ fn storage_routes() -> Vec<Route> {
             storage::rename_volume,
         )
         .accepts("`{\"to\": \"pgdata\"}`", &[(JSON, "VolumeRename")]),
+        Route::post(
+            "/api/v1/volumes/{project}/{volume}/use",
+            "Make another copy of a volume current, and restart its services on it.",
+            storage::use_copies,
+        )
+        .accepts("`{\"copies\": [\"copy-1f3a9c07\"]}`", &[(JSON, "CopySelection")]),
         Route::post(
             "/api/v1/volumes/{project}/{volume}/move",
             "Move a volume to another node, with its services and their other volumes.",

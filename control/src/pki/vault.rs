@@ -6,7 +6,8 @@
 //!   data, or a variable      └──────────────── in State: replicated, backed up ────────────┘
 //! ```
 //!
-//! A joining server receives the root key sealed to its own key, so the unseal key does not have to be copied to it.
+//! A joining server receives the root key sealed to its own key, so the unseal key does not have to be copied to it. A
+//! recovery file holds the root key itself, so any server can write one.
 //!
 //! Each layer uses AES-256-GCM with a random nonce. The cluster, scope, name, version and data key are the associated
 //! data, so a ciphertext cannot be decrypted in another context. Values are sealed before a command is proposed;
@@ -83,6 +84,8 @@ pub enum VaultError {
          key; choose another location", path.display(), data.display()
     )]
     UnsealKeyInData { path: PathBuf, data: PathBuf },
+    #[error("`root_key` in the recovery file is not the key of this cluster; use the file that this cluster wrote")]
+    WrongRootKey,
     #[error(transparent)]
     File(PrivateFileError),
     #[error("data key {key} cannot be decrypted: it is corrupt, or belongs to another cluster")]
@@ -250,6 +253,21 @@ impl Vault {
             Some(root) => Ok(Vault { cluster, root, root_version: version }),
             None => Err(VaultError::WrongUnsealKey { origin: UnsealKeyOrigin::Server }),
         }
+    }
+
+    /// Opens the vault with an [exported](Vault::export_root) root key, which must decrypt a data key of the state.
+    pub fn open_with_root(cluster: ClusterId, version: u32, root: &str, state: &State) -> Result<Vault, VaultError> {
+        let bytes = Zeroizing::new(STANDARD.decode(root.trim()).unwrap_or_default());
+        let root = Key::from_bytes(&bytes).ok_or(VaultError::WrongRootKey)?;
+
+        let vault = Vault { cluster, root, root_version: version };
+        let is_valid = state.data_keys.values().any(|record| vault.data_key(&record.key).is_ok());
+        if is_valid { Ok(vault) } else { Err(VaultError::WrongRootKey) }
+    }
+
+    /// The root key in base64, for a recovery file. With a backup of the state, it decrypts every secret.
+    pub fn export_root(&self) -> Zeroizing<String> {
+        Zeroizing::new(STANDARD.encode(*self.root.0))
     }
 
     /// The root key, sealed to another server of the cluster.

@@ -5,7 +5,9 @@ use std::time::Duration;
 
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
+use orca_cluster::plan::backup::image::can_restore;
 use orca_model::id::NodeId;
+use orca_model::report::replica::PullProgress;
 use orca_model::state::State;
 use orca_wire::Stream;
 use orca_wire::cause::error_chain;
@@ -69,14 +71,30 @@ impl Sessions {
     }
 }
 
-/// Serves a node that needs an image. Only the images of revisions are available.
-pub async fn serve(sessions: &Sessions, state: &State, content: &str, mut stream: Stream) -> Result<(), StreamError> {
+/// Serves a node that needs an image. Only the images of revisions are available. If no reachable node has the image,
+/// the request waits for its restore from a backup.
+pub async fn serve(
+    sessions: &Sessions,
+    state: &State,
+    node: NodeId,
+    content: &str,
+    mut stream: Stream,
+) -> Result<(), StreamError> {
     if !state.needed_images().contains(content) {
         // This server may not have applied the revision yet, so the node retries.
         return stream.respond(&ImageMessage::Failed { reason: "no revision uses the image".to_owned() }).await;
     }
 
-    let result = match sessions.find_holders(state, content, 1).await.map(|mut holders| holders.pop()) {
+    let mut holders = sessions.find_holders(state, content, 1).await;
+    if !holders.as_ref().is_ok_and(|holders| !holders.is_empty()) && can_restore(state) {
+        match sessions.missing_images.restore(content, node).await {
+            Some(true) => holders = sessions.find_holders(state, content, 1).await,
+            Some(false) => {}
+            None => holders = Err("no node has the image, and only the leader can load it from a backup".to_owned()),
+        }
+    }
+
+    let result = match holders.map(|mut holders| holders.pop()) {
         Ok(Some(mut holder)) => relay(holder.offer, &mut holder.stream, &mut stream).await,
         Ok(None) => return stream.respond(&ImageMessage::Missing).await,
         Err(reason) => Err(reason),
@@ -89,6 +107,16 @@ pub async fn serve(sessions: &Sessions, state: &State, content: &str, mut stream
 
 /// Runs a transfer from the sender's offer until the receiver has loaded the image.
 pub async fn relay(offer: ImageOffer, sender: &mut Stream, receiver: &mut Stream) -> Result<(), String> {
+    relay_with_progress(offer, sender, receiver, &mut |_| {}).await
+}
+
+/// Like [`relay`], and reports how much of the archive was sent.
+pub async fn relay_with_progress(
+    offer: ImageOffer,
+    sender: &mut Stream,
+    receiver: &mut Stream,
+    report: &mut (dyn FnMut(PullProgress) + Send),
+) -> Result<(), String> {
     sender.allow_long_pauses();
     receiver.allow_long_pauses();
     receiver.send(&ImageMessage::Offer(offer)).await.map_err(interruption_message)?;
@@ -100,15 +128,24 @@ pub async fn relay(offer: ImageOffer, sender: &mut Stream, receiver: &mut Stream
             other => return Err(failure_reason(other)),
         }
 
+        let mut progress = PullProgress { bytes: 0, total: None };
         let mut is_complete = false;
         while !is_complete {
             let item = timeout(TRANSFER_IDLE_TIMEOUT, sender.next_item::<ImageMessage>()).await;
             let item = item.unwrap_or(Err(StreamError::Deadline(TRANSFER_IDLE_TIMEOUT)));
             let forwarded = match item.and_then(|item| item.ok_or(StreamError::Ended)).map_err(interruption_message)? {
-                Item::Bytes(bytes) => receiver.send_bytes(&bytes).await,
-                Item::Message(message @ (ImageMessage::Archive { .. } | ImageMessage::End)) => {
-                    is_complete = matches!(message, ImageMessage::End);
-                    receiver.send(&message).await
+                Item::Bytes(bytes) => {
+                    progress.bytes += bytes.len() as u64;
+                    report(progress);
+                    receiver.send_bytes(&bytes).await
+                }
+                Item::Message(ImageMessage::Archive { bytes }) => {
+                    progress.total = bytes;
+                    receiver.send(&ImageMessage::Archive { bytes }).await
+                }
+                Item::Message(ImageMessage::End) => {
+                    is_complete = true;
+                    receiver.send(&ImageMessage::End).await
                 }
                 Item::Message(other) => return Err(failure_reason(other)),
             };
@@ -124,7 +161,7 @@ fn interruption_message(error: StreamError) -> String {
     format!("the transfer was interrupted: {}", error_chain(&error))
 }
 
-fn failure_reason(message: ImageMessage) -> String {
+pub fn failure_reason(message: ImageMessage) -> String {
     match message {
         ImageMessage::Failed { reason } => reason,
         other => format!("unexpected message in an image transfer: {other:?}"),

@@ -4,21 +4,20 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
-use orca_model::backup::{BackupUpdate, ScheduledOperation};
+use orca_model::backup::{BackupUpdate, ScheduledOperation, VolumeName};
+use orca_model::event::Actor;
 use orca_model::state::backups::RETRY_MIN;
 use orca_model::state::work::WorkSource;
 use orca_model::time::Timestamp;
-use tokio::sync::mpsc;
 use tokio::time::sleep;
 use tracing::warn;
 
 use crate::backup::create::{BackupScope, create};
-use crate::backup::drill::drill;
-use crate::backup::restore::resume;
-use crate::backup::{ProgressSender, RETRY_PAUSE, plan_batches, record_update};
+use crate::backup::drill::{drill, untested};
+use crate::backup::{RETRY_PAUSE, discarded_progress, plan_batches, record_update};
 use crate::clock::now;
 use crate::core::Core;
-use crate::refusal::operation_failed;
+use crate::operation::OperationFailure;
 use crate::work::{SUSPENSION_CAUSE, run_counted};
 
 /// The longest sleep, which limits how long a change of the system clock goes unnoticed.
@@ -31,8 +30,6 @@ pub async fn run(core: Arc<Core>) -> Infallible {
 
 /// Runs for one term. Stops when dropped or when Raft stops.
 async fn lead(core: &Core) {
-    resume(core).await;
-
     let mut states = core.raft.watch();
     // A retry that records no result is not repeated immediately.
     let mut retried_at = Timestamp::default();
@@ -75,16 +72,12 @@ async fn lead(core: &Core) {
 }
 
 async fn run_scheduled(core: &Core, due: ScheduledOperation, is_retry: bool) {
-    // The run has no client, but is cancelled if its channel closes, so a task discards the progress.
-    let (progress, mut receiver): (ProgressSender, _) = mpsc::channel(1);
-    tokio::spawn(async move { while receiver.recv().await.is_some() {} });
-
+    let progress = discarded_progress();
+    let scope = BackupScope { is_retry, ..BackupScope::default() };
     let operation = Box::pin(async {
         match due {
-            ScheduledOperation::Backup => {
-                Box::pin(create(core, BackupScope { is_retry, ..BackupScope::default() }, &progress)).await.map(drop)
-            }
-            ScheduledOperation::Drill => Box::pin(drill(core, None, &progress)).await.map(drop),
+            ScheduledOperation::Backup => Box::pin(create(core, Actor::Orca, scope, &progress)).await,
+            ScheduledOperation::Drill => Box::pin(drill(core, Actor::Orca, None, &progress)).await,
         }
     });
 
@@ -92,20 +85,62 @@ async fn run_scheduled(core: &Core, due: ScheduledOperation, is_retry: bool) {
     // The crashes of a retry must not count against the next scheduled run, which follows the same previous run.
     let input = format!("{} after {}", if is_retry { "retry" } else { "run" }, previous_run.0);
     let result = run_counted(core, WorkSource::Schedule(due), input, operation).await;
-    let result = result.unwrap_or_else(|| {
-        Err(operation_failed(format!(
-            "the scheduled run was set aside, because {SUSPENSION_CAUSE}; check the logs of the servers, then run `orca \
-             backup create`"
-        )))
-    });
-    let Err(refused) = result else { return };
-
-    warn!(error = refused.message, ?due, "scheduled backups failed");
-    for batch in plan_batches(core, None).await.unwrap_or_default() {
-        for volume in batch.volumes {
-            record_update(core, BackupUpdate::Failed { volume, reason: refused.message.clone() }).await;
+    let reason = match result {
+        // A cancelled run is not a failure, which would be retried.
+        Some(Ok(()) | Err(OperationFailure::Cancelled(_))) => return,
+        Some(Err(OperationFailure::Failed(refused))) => refused.message,
+        None => {
+            let command = match due {
+                ScheduledOperation::Backup => "orca backup create",
+                ScheduledOperation::Drill => "orca backup drill",
+            };
+            format!(
+                "the scheduled run was set aside, because {SUSPENSION_CAUSE}; check the logs of the servers, then run \
+                 `{command}`"
+            )
         }
+    };
+
+    warn!(error = reason, ?due, "a scheduled run failed");
+    let mut volumes = Vec::new();
+    for batch in plan_batches(core, None).await.unwrap_or_default() {
+        volumes.extend(batch.volumes);
     }
-    record_update(core, BackupUpdate::StateFailed { reason: refused.message }).await;
+    for update in failure_updates(due, volumes, &reason) {
+        record_update(core, update).await;
+    }
     sleep(RETRY_PAUSE).await;
+}
+
+/// The records of a run that has failed entirely.
+fn failure_updates(due: ScheduledOperation, volumes: Vec<VolumeName>, reason: &str) -> Vec<BackupUpdate> {
+    let mut updates = Vec::new();
+    for volume in volumes {
+        updates.push(match due {
+            ScheduledOperation::Backup => BackupUpdate::Failed { volume, reason: reason.to_owned() },
+            ScheduledOperation::Drill => BackupUpdate::Drilled { volume, drill: untested(reason.to_owned()) },
+        });
+    }
+
+    updates.push(match due {
+        ScheduledOperation::Backup => BackupUpdate::StateFailed { reason: reason.to_owned() },
+        ScheduledOperation::Drill => BackupUpdate::StateDrilled(untested(reason.to_owned())),
+    });
+    updates
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_failed_drill_is_not_recorded_as_a_failed_backup() {
+        let updates = failure_updates(ScheduledOperation::Drill, vec!["shop/data".parse().unwrap()], "no key");
+
+        let [BackupUpdate::Drilled { drill, .. }, BackupUpdate::StateDrilled(state_drill)] = &updates[..] else {
+            panic!("{updates:?}");
+        };
+        assert_eq!(drill.reason.as_deref(), Some("no key"));
+        assert_eq!(state_drill.reason.as_deref(), Some("no key"));
+    }
 }

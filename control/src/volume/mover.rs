@@ -1,54 +1,59 @@
-//! Runs a volume move on the leader, and cleans up after a move whose leader was lost.
+//! The steps of a volume move, which is an [operation](crate::operation).
 //!
-//! The state machine validates each step (`orca_cluster::apply::volume`). Until the last one is committed, the
-//! source has the only authoritative copy.
+//! The cluster state validates each step (`orca_cluster::apply::volume`). Until the switch is committed, the source has
+//! the only authoritative copy.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::convert::Infallible;
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use futures_util::future::BoxFuture;
+use orca_cluster::operation::volumes_to_lock;
 use orca_cluster::plan::volume_move;
 use orca_model::backup::VolumeName;
+use orca_model::command::Command;
 use orca_model::command::volume::VolumeUpdate;
-use orca_model::command::{Command, Entry};
 use orca_model::desired::DesiredReplica;
-use orca_model::event::Actor;
 use orca_model::id::{NodeId, ServiceName};
-use orca_model::secret::{OpaqueBytes, SecretName};
+use orca_model::operation::{OperationKind, OperationStep};
 use orca_model::state::State;
-use orca_model::state::volume_move::{Destination, VolumeMovePhase};
+use orca_model::state::volume_move::Destination;
 use orca_model::status::moves::MovePlan;
 use orca_model::volume::Location;
-use orca_wire::cause::error_chain;
-use orca_wire::message::client::Refused;
+use orca_wire::message::client::{Reason, Refused};
 use orca_wire::message::volume::{MoveStep, Moved, TransferReply, TransferRpc};
-use tokio::sync::{MutexGuard, mpsc};
-use tokio::time::{sleep, timeout};
-use tracing::{info, instrument, warn};
+use tokio::sync::mpsc;
+use tokio::time::timeout;
 
 use super::relay::{self, LIVE_PASSES_MAX, SHORT_PASS_DURATION, Transfer};
 use crate::auth::Caller;
 use crate::clock::monotonic_now;
 use crate::core::Core;
+use crate::operation::{self, OperationRequest, StepContext, Steps};
 use crate::refusal::{conflict, no_quorum, operation_failed};
 
 /// How long a move waits for a rollout or a job to finish, and for the services to drain and stop.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(15 * 60);
-const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
 type ProgressSender = mpsc::Sender<Result<MoveStep, Refused>>;
 
-struct Mover<'a> {
-    core: &'a Core,
+/// A move, and the results of its completed steps.
+struct MoveSteps<'a> {
     caller: &'a Caller,
-    steps: &'a ProgressSender,
+    progress: &'a ProgressSender,
+    volume: &'a VolumeName,
+    to: &'a str,
     id: u64,
-    plan: MovePlan,
+    /// The plan is made again once the move has its locks, because an earlier operation may have moved the volume.
+    plan: Option<MovePlan>,
+    /// Each step takes it, so that a failed or cancelled step closes the transfers before the cleanup starts.
+    copy: Option<OpenCopy>,
+    /// When the services were told to stop.
+    stopping_since: Instant,
+    moved: Option<Moved>,
 }
 
-/// The source, the target and the progress of a move that has started.
-struct CopyProgress {
+/// The source, the target and the progress of a copy that has started.
+struct OpenCopy {
     source: Transfer,
     target: Transfer,
     passes: u32,
@@ -58,36 +63,44 @@ struct CopyProgress {
     sent: u64,
 }
 
-#[instrument(name = "operation", skip_all, fields(kind = "volume_move", %volume))]
+/// The I/O of one step.
+struct Mover<'a> {
+    core: &'a Core,
+    context: &'a StepContext<'a>,
+    caller: &'a Caller,
+    progress: &'a ProgressSender,
+    id: u64,
+    plan: MovePlan,
+}
+
 pub async fn run(
     core: &Core,
     caller: &Caller,
     volume: &VolumeName,
     to: &str,
-    steps: &ProgressSender,
+    progress: &ProgressSender,
 ) -> Result<Moved, Refused> {
-    super::plan(core, volume, Some(to)).await?;
-    let _lock = lock_backups(core, volume, steps).await?;
-    let _running = core.volume_move_lock.lock().await;
-    abort_abandoned(core).await;
-
     let plan = super::plan(core, volume, Some(to)).await?;
-    if plan.from_id == plan.to_id {
-        return Err(conflict(format!("{volume} is already on {}", plan.to), "`orca volume ls` lists all volumes"));
-    }
-
-    let mover = Mover { core, caller, steps, id: rand::random(), plan };
-    let moved = tokio::select! {
-        moved = Box::pin(mover.execute()) => moved,
-        () = core.leadership_lost() => Err(no_quorum("this server is no longer the leader".to_owned())),
+    let id = rand::random();
+    let request = OperationRequest {
+        kind: OperationKind::Move { volume: volume.clone(), to: plan.to_id, move_id: id },
+        caller: caller.actor(),
+        volume_sets: vec![volumes_to_lock(&core.raft.state(), &plan.volumes)],
     };
-    let Err(refused) = moved else { return moved };
 
-    // If this fails too, `recover` repeats it on whichever server leads.
-    let is_aborted =
-        mover.propose(VolumeUpdate::AbortMove { id: mover.id, reason: refused.message.clone() }).await.is_ok();
+    let stopping_since = Instant::now();
+    let mut steps = MoveSteps { caller, progress, volume, to, id, plan: None, copy: None, stopping_since, moved: None };
+    let Err(failure) = operation::run(core, request, &mut steps).await else {
+        return steps.moved.ok_or_else(|| operation_failed("the move has no result".to_owned()));
+    };
+
+    let refused = Refused::from(failure);
+    let Some(plan) = steps.plan else { return Err(refused) };
+    if refused.reason == Reason::NoQuorum {
+        return Err(explain_failure(no_quorum("this server is no longer the leader".to_owned()), volume, &plan, None));
+    }
     let node = core.raft.state().volumes.get(volume).map(|record| record.node);
-    Err(explain_failure(refused, volume, &mover.plan, node.filter(|_| is_aborted)))
+    Err(explain_failure(refused, volume, &plan, node))
 }
 
 /// Adds the location of the data and the next step to an error. `node` has the current copy, if that is certain.
@@ -120,77 +133,84 @@ fn explain_failure(refused: Refused, volume: &VolumeName, plan: &MovePlan, node:
     Refused { message, hint: Some(hint), ..refused }
 }
 
-/// Excludes backups and restores, which pause containers and replace the content of volumes.
-async fn lock_backups<'a>(
-    core: &'a Core,
-    volume: &VolumeName,
-    steps: &ProgressSender,
-) -> Result<MutexGuard<'a, ()>, Refused> {
-    let guard = match core.backup_lock.try_lock() {
-        Ok(guard) => guard,
-        Err(_) => {
-            let waiting = format!("waiting for another operation to finish: {}", *core.backup_lock_holder.lock());
-            report(steps, MoveStep::Note(waiting));
-            tokio::select! {
-                guard = core.backup_lock.lock() => guard,
-                () = steps.closed() => return Err(cancellation_error()),
-            }
-        }
-    };
-
-    *core.backup_lock_holder.lock() = "a volume move".to_owned();
-    info!(%volume, "starting a volume move");
-    Ok(guard)
-}
-
 /// Drops the step if the client is slow or has disconnected, because stopped services must not wait for it.
-fn report(steps: &ProgressSender, step: MoveStep) {
-    let _ = steps.try_send(Ok(step));
+fn report(progress: &ProgressSender, step: MoveStep) {
+    let _ = progress.try_send(Ok(step));
 }
 
-fn cancellation_error() -> Refused {
-    operation_failed("the client disconnected".to_owned())
+impl Steps for MoveSteps<'_> {
+    fn execute<'a>(&'a mut self, context: &'a StepContext<'a>) -> BoxFuture<'a, Result<(), Refused>> {
+        match context.operation.step {
+            OperationStep::Copy => Box::pin(self.copy_live(context)),
+            _ => Box::pin(self.continue_move(context)),
+        }
+    }
+
+    fn report_waiting(&mut self, notice: String) {
+        report(self.progress, MoveStep::Note(notice));
+    }
+
+    fn wait_for_disconnect(&mut self) -> BoxFuture<'_, ()> {
+        Box::pin(self.progress.closed())
+    }
+
+    /// The CLI then starts the move again.
+    fn interruption_reason(&self) -> Reason {
+        Reason::NoQuorum
+    }
+}
+
+impl MoveSteps<'_> {
+    /// The only step that a disconnected client cancels, because the services still run.
+    async fn copy_live(&mut self, context: &StepContext<'_>) -> Result<(), Refused> {
+        let plan = super::plan(context.core, self.volume, Some(self.to)).await?;
+        if plan.from_id == plan.to_id {
+            let message = format!("{} is already on {}", self.volume, plan.to);
+            return Err(conflict(message, "`orca volume ls` lists all volumes"));
+        }
+        super::check_locked(&context.operation, &plan.volumes)?;
+        self.plan = Some(plan.clone());
+
+        let mover =
+            Mover { core: context.core, context, caller: self.caller, progress: self.progress, id: self.id, plan };
+        let copy = tokio::select! {
+            copy = mover.copy_live() => copy?,
+            () = mover.progress.closed() => return context.cancel_for_disconnect().await,
+        };
+        self.copy = Some(copy);
+        Ok(())
+    }
+
+    async fn continue_move(&mut self, context: &StepContext<'_>) -> Result<(), Refused> {
+        let plan = self.plan.clone().ok_or_else(|| context.unexpected_step())?;
+        let mut copy = self.copy.take().ok_or_else(|| context.unexpected_step())?;
+        let mover =
+            Mover { core: context.core, context, caller: self.caller, progress: self.progress, id: self.id, plan };
+
+        match context.operation.step {
+            OperationStep::StopServices => {
+                self.stopping_since = Instant::now();
+                mover.stop_services().await?;
+            }
+            OperationStep::FinalCopy => {
+                mover.copy_pass(&mut copy, true).await?;
+                mover.check_target().await?;
+            }
+            OperationStep::Switch => self.moved = Some(mover.switch(copy.sent, self.stopping_since).await?),
+            _ => return Err(context.unexpected_step()),
+        }
+
+        self.copy = Some(copy);
+        Ok(())
+    }
 }
 
 impl Mover<'_> {
-    async fn execute(&self) -> Result<Moved, Refused> {
-        let mut copy_progress = tokio::select! {
-            copy_progress = self.copy_live() => copy_progress?,
-            () = self.steps.closed() => return Err(cancellation_error()),
-        };
-
-        let stopping = Instant::now();
-        self.propose(VolumeUpdate::StopForMove { id: self.id }).await?;
-        let state = self.core.raft.state();
-        let services = state.volume_group(&self.plan.volumes).services;
-        for service in services.iter().filter(|service| state.is_stopped_for_move(service)) {
-            self.report_note(format!("stopping {service}"));
-        }
-
-        self.wait("the services have not stopped", |state| {
-            !is_placed(state, &services) || is_interrupted(state) || self.has_dead_node(state)
-        })
-        .await?;
-
-        // The state refuses the switch if a container started meanwhile; one that is still running fails the pass.
-        if is_placed(&self.core.raft.state(), &services) && !is_interrupted(&self.core.raft.state()) {
-            return Err(operation_failed("a node became unreachable".to_owned()));
-        }
-
-        self.copy_pass(&mut copy_progress, true).await?;
-        self.check_target().await?;
-        let finish = Command::Volume(VolumeUpdate::FinishMove { id: self.id });
-        let index = self.core.propose(self.caller, finish).await?.generation;
-
-        let state = self.core.raft.state();
-        let MovePlan { volumes, from, to, .. } = self.plan.clone();
-        let restarted = services.iter().filter(|service| state.is_stopped_for_move(service)).cloned().collect();
-        let stopped_ms = u64::try_from(stopping.elapsed().as_millis()).unwrap_or(u64::MAX);
-        Ok(Moved { volumes, from, to, restarted, bytes: copy_progress.sent, stopped_ms, generation: index })
-    }
-
     /// Prepares the target and copies the data while the services are running.
-    async fn copy_live(&self) -> Result<CopyProgress, Refused> {
+    async fn copy_live(&self) -> Result<OpenCopy, Refused> {
+        // A move that an earlier leader ran without a stored operation is about to be aborted.
+        self.wait("another move has not ended", |state| state.active_move().is_none()).await?;
+
         let core = self.core;
         let MovePlan { from_id, to_id, .. } = &self.plan;
         let state = core.raft.state();
@@ -210,10 +230,10 @@ impl Mover<'_> {
         let target = Transfer::open(core, *to_id, TransferRpc::Receive(targets)).await?;
         let source = Transfer::open(core, *from_id, TransferRpc::Send(sources)).await?;
 
-        let mut copy_progress = CopyProgress { source, target, passes: 0, total, sent: 0 };
-        while copy_progress.passes < LIVE_PASSES_MAX {
+        let mut copy = OpenCopy { source, target, passes: 0, total, sent: 0 };
+        while copy.passes < LIVE_PASSES_MAX {
             let started = Instant::now();
-            self.copy_pass(&mut copy_progress, false).await?;
+            self.copy_pass(&mut copy, false).await?;
             if started.elapsed() < SHORT_PASS_DURATION {
                 break;
             }
@@ -225,11 +245,45 @@ impl Mover<'_> {
                 self.busy_service(state).is_none()
             })
             .await?;
-            self.copy_pass(&mut copy_progress, false).await?;
+            self.copy_pass(&mut copy, false).await?;
         }
 
         self.check_target().await?;
-        Ok(copy_progress)
+        Ok(copy)
+    }
+
+    async fn stop_services(&self) -> Result<(), Refused> {
+        self.propose(VolumeUpdate::StopForMove { id: self.id }).await?;
+        let state = self.core.raft.state();
+        let services = state.volume_group(&self.plan.volumes).services;
+        for service in services.iter().filter(|service| state.is_stopped_for_move(service)) {
+            self.report_note(format!("stopping {service}"));
+        }
+
+        self.wait("the services have not stopped", |state| {
+            !is_placed(state, &services) || is_interrupted(state) || self.has_dead_node(state)
+        })
+        .await?;
+
+        // The state refuses the switch if a container started meanwhile; one that is still running fails the pass.
+        let state = self.core.raft.state();
+        if is_placed(&state, &services) && !is_interrupted(&state) {
+            return Err(operation_failed("a node became unreachable".to_owned()));
+        }
+        Ok(())
+    }
+
+    /// Makes the new copies current, and starts the services on them.
+    async fn switch(&self, bytes: u64, stopping_since: Instant) -> Result<Moved, Refused> {
+        let finish = Command::Volume(VolumeUpdate::FinishMove { id: self.id });
+        let generation = self.core.propose(self.caller, finish).await?.generation;
+
+        let state = self.core.raft.state();
+        let MovePlan { volumes, from, to, .. } = self.plan.clone();
+        let mut restarted = state.volume_group(&volumes).services;
+        restarted.retain(|service| state.is_stopped_for_move(service));
+        let stopped_ms = u64::try_from(stopping_since.elapsed().as_millis()).unwrap_or(u64::MAX);
+        Ok(Moved { volumes, from, to, restarted, bytes, stopped_ms, generation })
     }
 
     /// Whether the source or the target is dead, or was removed.
@@ -255,7 +309,7 @@ impl Mover<'_> {
 
         let replicas: Vec<DesiredReplica> =
             services.iter().filter_map(|service| volume_move::replica_to_prefetch(state, service)).collect();
-        let secrets = self.credentials(state, &replicas)?;
+        let secrets = super::pull_credentials(self.core, state, &replicas)?;
         let volumes =
             volumes.iter().map(|volume| (volume.clone(), retained_locations(state, volume, *to_id).collect()));
         let rpc = TransferRpc::Prepare { volumes: volumes.collect(), replicas, secrets };
@@ -267,37 +321,24 @@ impl Mover<'_> {
         Ok((bytes, locations))
     }
 
-    /// Decrypts the secrets that the target needs to pull the images of these replicas.
-    fn credentials(
-        &self,
-        state: &State,
-        replicas: &[DesiredReplica],
-    ) -> Result<BTreeMap<SecretName, OpaqueBytes>, Refused> {
-        let mut opened = BTreeMap::new();
-        for name in replicas.iter().flat_map(DesiredReplica::pull_secret_names) {
-            // The target node reports a missing secret if it needs that secret.
-            let value =
-                self.core.vault.open_secret(state, name).map_err(|error| operation_failed(error_chain(&error)))?;
-            let Some(value) = value else { continue };
-            opened.insert(name.clone(), OpaqueBytes(value.expose().to_vec()));
-        }
-        Ok(opened)
+    async fn copy_pass(&self, copy: &mut OpenCopy, is_final: bool) -> Result<(), Refused> {
+        copy.passes += 1;
+        let OpenCopy { source, target, passes, total, sent } = copy;
+        let estimate = *total;
+
+        self.report_progress(*passes, is_final, 0, estimate);
+        *sent += relay::copy_pass(source, target, is_final, |done| {
+            *total = done;
+            self.report_progress(*passes, is_final, done, estimate);
+        })
+        .await?;
+        Ok(())
     }
 
-    async fn copy_pass(&self, copy_progress: &mut CopyProgress, is_final: bool) -> Result<(), Refused> {
-        copy_progress.passes += 1;
-        let CopyProgress { source, target, passes: pass, total, sent } = copy_progress;
-        let pass = *pass;
-        let estimate = *total;
-        let step = |done: u64, total: u64| MoveStep::Progress { pass, is_final, done, total: total.max(done) };
-
-        report(self.steps, step(0, estimate));
-        let progress = |done| {
-            *total = done;
-            report(self.steps, step(done, estimate));
-        };
-        *sent += relay::copy_pass(source, target, is_final, progress).await?;
-        Ok(())
+    fn report_progress(&self, pass: u32, is_final: bool, done: u64, estimate: u64) {
+        let total = estimate.max(done);
+        self.context.report_progress(done, total);
+        report(self.progress, MoveStep::Progress { pass, is_final, done, total });
     }
 
     /// The services or the node may have changed since the plan was made.
@@ -323,7 +364,7 @@ impl Mover<'_> {
     }
 
     fn report_note(&self, text: String) {
-        report(self.steps, MoveStep::Note(text));
+        report(self.progress, MoveStep::Note(text));
     }
 }
 
@@ -341,55 +382,6 @@ fn is_interrupted(state: &State) -> bool {
 fn retained_locations(state: &State, volume: &VolumeName, node: NodeId) -> impl Iterator<Item = Location> {
     let retained = state.volumes.get(volume).into_iter().flat_map(|record| &record.retained);
     retained.filter(move |copy| copy.node == node).map(|copy| copy.location.clone())
-}
-
-/// Whenever this server leads: aborts a move that no task runs, and deletes the record of a finished one later.
-pub async fn recover(core: Arc<Core>) -> Infallible {
-    core.raft.while_leading(|| recover_in_term(&core)).await
-}
-
-async fn recover_in_term(core: &Core) {
-    let mut states = core.raft.watch();
-    while states.wait_for(|state| state.volume_move.is_some()).await.is_ok() {
-        let running = core.volume_move_lock.lock().await;
-        abort_abandoned(core).await;
-        let state = core.raft.state();
-        drop(running);
-
-        let Some(ended) = state.volume_move.as_ref().filter(|current| current.phase == VolumeMovePhase::Ended) else {
-            sleep(RETRY_PAUSE).await;
-            continue;
-        };
-
-        let stopped = ended.stopped.iter().filter_map(|service| state.services.get(service));
-        let hold = stopped.map(|deployed| deployed.spec().deploy.hold).max().unwrap_or_default();
-        let is_replaced = |state: &Arc<State>| state.volume_move.as_ref().is_none_or(|current| current.id != ended.id);
-        let replaced = async { states.wait_for(is_replaced).await.is_ok() };
-        // While the record exists, a service may return to a node that is drained.
-        if timeout(hold.max(RETRY_PAUSE), replaced).await.is_err()
-            && core.raft.state().restarting_after_move().is_empty()
-        {
-            propose(core, VolumeUpdate::ForgetMove { id: ended.id }).await;
-        }
-    }
-}
-
-/// The caller holds `Core::volume_move_lock`, so no task of this server runs the recorded move.
-async fn abort_abandoned(core: &Core) {
-    if let Some(id) = core.raft.state().active_move().map(|current| current.id) {
-        propose(
-            core,
-            VolumeUpdate::AbortMove { id, reason: "the server that ran the move became unavailable".to_owned() },
-        )
-        .await;
-    }
-}
-
-async fn propose(core: &Core, update: VolumeUpdate) {
-    let entry = Entry { at: monotonic_now(), actor: Actor::Orca, source: None, command: Command::Volume(update) };
-    if let Err(error) = core.raft.propose(entry).await {
-        warn!(error = error_chain(&error), "cannot record the end of a volume move; retrying");
-    }
 }
 
 #[cfg(test)]

@@ -107,8 +107,9 @@ pub async fn copy_initial_content(
     source: (&str, &mut Receiver),
     target: &mut Transfer,
     bytes_max: u64,
+    progress: impl FnMut(u64),
 ) -> Result<u64, TransferError> {
-    forward(source, target, IDLE_TIMEOUT, bytes_max, |_| {}).await
+    forward(source, target, IDLE_TIMEOUT, bytes_max, progress).await
 }
 
 async fn forward(

@@ -50,6 +50,7 @@ async fn forwarded_ports_and_manual_backups_are_recorded_with_their_caller() {
 
 fn join_request(node: &Node, role: Option<NodeRole>, witness: bool) -> Request {
     Request::Join(Box::new(Join {
+        is_isolated: false,
         name: "two".to_owned(),
         address: "127.0.0.1:1".to_owned(),
         role,

@@ -171,6 +171,7 @@ async fn only_a_deployer_of_its_project_moves_or_removes_a_volume() {
     let requests = [
         VolumeRequest::Remove(deletion),
         VolumeRequest::Rename { volume: volume.clone(), to: "renamed".parse().unwrap() },
+        VolumeRequest::Use { volume: volume.clone(), copies: Vec::new() },
         VolumeRequest::PlanMove { volume: volume.clone(), to: None },
         VolumeRequest::Move { volume, to: "one".to_owned() },
     ];

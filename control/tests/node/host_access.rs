@@ -6,6 +6,7 @@ use orca_model::spec::Settings;
 use orca_model::state::Role;
 use orca_model::volume::{VolumeId, VolumeStatus};
 use orca_wire::message::client::{Deploy, Exec, Reason, Request, Response, SetSecret};
+use orca_wire::message::restore::{BackupSource, VolumeRestore};
 use orca_wire::message::seed::SeedMessage;
 use orca_wire::message::volume::{Seed, VolumeRequest};
 
@@ -56,13 +57,22 @@ fn restricted_requests() -> Vec<Request> {
         Request::Redeploy { service: exec.service.clone() },
         Request::RunOnce { service: exec.service.clone(), command, attach: false, input: None },
         Request::RestoreBackup { service: exec.service.clone(), snapshot: None, target: None },
+        Request::RestoreVolume(Box::new(volume_restore("shop/other", "shop/scripts"))),
+        Request::RestoreVolume(Box::new(volume_restore("shop/scripts", "shop/other"))),
+        Request::DownloadBackup(Box::new(volume_restore("shop/scripts", "shop/other").source)),
         Request::Exec(exec),
         Request::Volume(VolumeRequest::Rename {
             volume: "shop/other".parse().unwrap(),
             to: "scripts".parse().unwrap(),
         }),
+        Request::Volume(VolumeRequest::Use { volume: "shop/scripts".parse().unwrap(), copies: Vec::new() }),
         Request::Volume(VolumeRequest::Remove(deletion)),
     ]
+}
+
+fn volume_restore(from: &str, into: &str) -> VolumeRestore {
+    let source = BackupSource { volume: from.parse().unwrap(), snapshot: None, path: None };
+    VolumeRestore { source, into: into.parse().unwrap(), target: None }
 }
 
 #[tokio::test]

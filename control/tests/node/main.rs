@@ -22,4 +22,5 @@ mod restart;
 mod routes;
 mod secret;
 mod support;
+mod transfer;
 mod webhook;

@@ -32,6 +32,7 @@ async fn join(node: &Node, role: NodeRole, witness: bool) -> (NodeId, Identity) 
     let key = KeyRequest::generate();
     let socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
     let request = Request::Join(Box::new(Join {
+        is_isolated: false,
         name: "two".to_owned(),
         address: socket.local_addr().unwrap().to_string(),
         role: Some(role),

@@ -57,6 +57,8 @@ async fn a_failed_storage_operation_never_returns_a_complete_success_response() 
     expect_response(&send("DELETE", "volumes/shop/data?retained=true", "").await, 404, "no such retained copy");
     expect_response(&send("DELETE", "volumes/shop/data?generation=1", "").await, 400, "retained=true");
     expect_response(&send("DELETE", "volumes/shop/other", "").await, 404, "there is no volume");
+    expect_response(&send("DELETE", "volumes/shop/data?copy=copy-0", "").await, 404, "no such retained copy");
+    expect_response(&send("POST", "volumes/shop/data/use", "{\"copies\":[\"x\"]}").await, 404, "there is no copy x");
     expect_response(&send("POST", "volumes/shop/data/move", "{\"to\":\"two\"}").await, 404, "there is no node two");
 
     let renamed = PROJECT.replace("name = \"data\"", "name = \"store\"");
@@ -72,6 +74,11 @@ async fn a_failed_storage_operation_never_returns_a_complete_success_response() 
     let second_writer = renamed.replace("name = \"db\"", "name = \"pg\"");
     expect_response(&send("PUT", "projects/shop?only=pg", &second_writer).await, 409, "would both write");
 
+    expect_response(
+        &send("POST", "volumes/shop/data/restore", "{\"path\":\"../etc\"}").await,
+        400,
+        "root of the volume",
+    );
     expect_response(&send("POST", "services/shop/db/backups/restore?snapshot=ab", "").await, 400, "snapshot");
     expect_response(
         &send("POST", "services/shop/db/backups/restore", "{\"force\":true}").await,
@@ -100,10 +107,12 @@ async fn a_viewer_and_a_token_of_another_project_change_nothing() {
             ("POST", "services/shop/report/attempts/1/stop"),
             ("POST", "backups"),
             ("POST", "backups/drill"),
+            ("POST", "backups/repair"),
             ("POST", "services/shop/db/backups"),
             ("POST", "services/shop/db/backups/drill"),
             ("POST", "services/shop/db/backups/restore"),
             ("DELETE", "volumes/shop/data"),
+            ("POST", "volumes/shop/data/restore"),
             ("POST", "volumes/shop/data/move"),
             ("POST", "nodes/one/drain"),
             ("POST", "nodes/one/undrain"),

@@ -25,6 +25,7 @@ use orca_wire::message::agent::{
 };
 use orca_wire::message::backup::BackupStep;
 use orca_wire::message::client::{CreateToken, Deploy, Request, Response};
+use orca_wire::message::volume::{TransferReply, TransferRpc};
 use orca_wire::{Access, Connection, Endpoint, ExpectedPeer, Plane, Stream};
 use tempfile::TempDir;
 use tokio::sync::watch;
@@ -381,11 +382,10 @@ async fn handle_rpc(rpc: AgentRpc, mut stream: Stream) {
             let failed = BackupStep::Failed { volume: None, reason: "this node keeps no volumes".to_owned() };
             stream.respond(&failed).await.unwrap();
         }
-        AgentRpc::Update(_)
-        | AgentRpc::Build(_)
-        | AgentRpc::Image(_)
-        | AgentRpc::Transfer(_)
-        | AgentRpc::Attach { .. } => stream.finish().await.unwrap(),
+        AgentRpc::Transfer(rpc) => handle_transfer(*rpc, stream).await,
+        AgentRpc::Update(_) | AgentRpc::Build(_) | AgentRpc::Image(_) | AgentRpc::Attach { .. } => {
+            stream.finish().await.unwrap()
+        }
         AgentRpc::Images(_) => stream.respond(&Images::Found(Default::default())).await.unwrap(),
         AgentRpc::Exec(rpc) => {
             let text = rpc.command.join(" ").into_bytes();
@@ -399,6 +399,17 @@ async fn handle_rpc(rpc: AgentRpc, mut stream: Stream) {
             stream.send(&ExecOutput::Exit { code: 0 }).await.unwrap();
             stream.finish().await.unwrap();
         }
+    }
+}
+
+/// Accepts a copy, and never confirms its content.
+async fn handle_transfer(rpc: TransferRpc, mut stream: Stream) {
+    if matches!(rpc, TransferRpc::Prepare { .. }) {
+        stream.respond(&TransferReply::Prepared { locations: BTreeMap::new(), free_bytes: 1 << 40 }).await.unwrap();
+    } else if matches!(rpc, TransferRpc::Receive(_)) {
+        stream.closed().await;
+    } else {
+        stream.finish().await.unwrap();
     }
 }
 

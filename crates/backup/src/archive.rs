@@ -6,6 +6,8 @@
 
 pub(crate) mod index;
 pub(crate) mod pack;
+mod stored;
+mod stream;
 
 use std::cell::RefCell;
 use std::collections::HashMap;
@@ -169,7 +171,7 @@ impl Archiver {
         self.lock.confirm()?;
         let (index, encoder) = &mut *self.writer.borrow_mut();
         index.save(encoder)?;
-        index.repair(encoder)?;
+        index.unlist_replaced_blobs(encoder)?;
         index.verify()?;
         summary.backup_end = Zoned::now();
         summary.backup_duration = summary.backup_end.duration_since(&summary.backup_start).as_secs_f64();
@@ -197,12 +199,9 @@ impl Archiver {
 
     /// The newest snapshot with the same host and paths.
     fn find_parent(&self, snapshot: &SnapshotFile) -> Result<Option<SnapshotFile>> {
-        // An unreadable snapshot is skipped, because a backup does not need a parent.
-        let readable = self.repository.repository.stream_files::<SnapshotFile>()?.flatten();
-        let candidates =
-            readable.filter(|(_, other)| other.hostname == snapshot.hostname && other.paths == snapshot.paths);
-        let newest = candidates.max_by_key(|(_, other)| other.time.timestamp());
-        Ok(newest.map(|(id, other)| SnapshotFile { id, ..other }))
+        let mut candidates = self.repository.all_snapshots()?;
+        candidates.retain(|other| other.hostname == snapshot.hostname && other.paths == snapshot.paths);
+        Ok(candidates.into_iter().max_by_key(|other| other.time.timestamp()))
     }
 }
 
@@ -261,14 +260,7 @@ impl<'a> Pass<'a> {
         drop(previous);
         json.extend_from_slice(TREE_END);
 
-        // A restore could choose a corrupt copy over a new one with the same ID, and its pack has to stay in the index
-        // for older snapshots. Trailing white space gives the tree another ID.
-        let mut id = hash(&json);
-        while self.index.is_unreadable_tree(&id) {
-            json.push(b'\n');
-            id = hash(&json);
-        }
-
+        let id = hash(&json);
         self.store(BlobType::Tree, id, &json)?;
         let id = TreeId::from(id);
         self.summary.total_dirs_processed += 1;

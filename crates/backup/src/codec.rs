@@ -13,11 +13,15 @@ use zstd::bulk::{Compressor, Decompressor};
 
 const NONCE_BYTES: usize = 16;
 const TAG_BYTES: usize = 16;
+/// The number of bytes by which a message is longer than its plaintext.
+pub const MESSAGE_OVERHEAD_BYTES: u32 = (NONCE_BYTES + TAG_BYTES) as u32;
 /// The first byte of a compressed file. An uncompressed one starts with `{` or `[`.
 const COMPRESSED_MARKER: u8 = 2;
 /// N, r and p of scrypt for a new repository. They need 32 MiB, where the library's default needs 128 MiB for similar
 /// work.
 const SCRYPT_PARAMETERS: (u32, u32, u32) = (1 << 15, 8, 3);
+/// Limits the product of N, r and p, which a corrupt key file could raise until memory runs out. It allows 2 GiB.
+const SCRYPT_COST_MAX: u128 = 1 << 24;
 
 /// AES-256-CTR with Poly1305-AES. A message consists of the nonce, the ciphertext and the tag.
 #[derive(Clone)]
@@ -55,7 +59,7 @@ impl Cipher {
         output
     }
 
-    fn decrypt(&self, message: &[u8]) -> io::Result<Vec<u8>> {
+    pub fn decrypt(&self, message: &[u8]) -> io::Result<Vec<u8>> {
         let (nonce, rest) = message.split_first_chunk::<NONCE_BYTES>().ok_or_else(invalid_tag)?;
         let (ciphertext, tag) = rest.split_last_chunk::<TAG_BYTES>().ok_or_else(invalid_tag)?;
         let mut plaintext = ciphertext.to_vec();
@@ -142,6 +146,18 @@ pub fn key_file(key: &MasterKey, password: &str) -> RusticResult<Vec<u8>> {
     let plaintext = Zeroizing::new(serde_json::to_vec(key).map_err(encoding_error)?);
     file.data = Cipher::from_parts([&encrypt, &mac_k, &mac_r]).encrypt(&plaintext);
     serde_json::to_vec(&file).map_err(encoding_error)
+}
+
+/// The master key in a file below `keys/`, or `None` if the password is wrong or the file is corrupt.
+pub fn open_key_file(content: &[u8], password: &str) -> Option<MasterKey> {
+    let file: KeyFile = serde_json::from_slice(content).ok()?;
+    if !(1..=SCRYPT_COST_MAX).contains(&[file.n, file.r, file.p].into_iter().map(u128::from).product::<u128>()) {
+        return None;
+    }
+
+    let (encrypt, mac_k, mac_r) = file.kdf_key(&password).ok()?.to_keys();
+    let plaintext = Zeroizing::new(Cipher::from_parts([&encrypt, &mac_k, &mac_r]).decrypt(&file.data).ok()?);
+    serde_json::from_slice(&plaintext).ok()
 }
 
 pub fn encoding_error(error: impl std::fmt::Display) -> Box<RusticError> {

@@ -1,35 +1,33 @@
 //! Backs up a set of volumes. Volumes in use take two passes: the first runs while services write, and the second
-//! stores the files that [changed](crate::frozen) up to a single point in time.
+//! stores the files that [changed](crate::frozen) up to a single point in time. The files of a
+//! [PostgreSQL server](crate::postgres) are read in the first pass only.
 //!
 //! The snapshots of a set have the same time, and either all of them are stored or none. A snapshot of the first pass
 //! lacks Orca's tag, so an interrupted run leaves nothing that could be restored by mistake.
 
+mod capture;
+
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use orca_model::backup::{CopyConsistency, Lineage, Snapshot, VolumeName};
-use orca_model::resource::Memory;
 use rustic_core::jiff::Zoned;
 use rustic_core::repofile::{SnapshotFile, SnapshotSummary};
 use rustic_core::{ReadSource, SnapshotOptions};
 use serde::{Deserialize, Serialize};
 
+use self::capture::{RecoveryPoint, SetCapture, StoredSet};
 use crate::archive::Archiver;
 use crate::first_pass::FirstPassFiles;
-use crate::frozen::{self, Copies, VolumeCapture};
+use crate::postgres::{AddedFiles, BackupModeResult, BaseBackup, MergedSource, PostgresDirectories, StartedBackup};
 use crate::progress::send_message;
 use crate::repository::{BackupError, OpenRepository, Result, parse_snapshot, snapshot_path};
 use crate::source::{ReadSummary, Volume};
-use crate::{NICE, WorkerMessage, tags};
+use crate::{WorkerMessage, tags};
 
-/// The time limit for one copy of the changed files while services write. The first copy may have to read them from
-/// disk.
-const PRECOPY_TIMEOUT: Duration = Duration::from_secs(5 * 60);
-/// The maximum number of copies without a pause. Each one leaves less work for the next.
-const PRECOPIES_MAX: u32 = 5;
-/// A failed pause is repeated only once, because it has delayed requests, and the next one may fail too.
-const PAUSES_MAX: u32 = 2;
+const PAUSE_DISABLED: &str = "`pause_secs` is 0";
 
 /// The containers that write to the volumes.
 pub trait Writers {
@@ -39,6 +37,19 @@ pub trait Writers {
     fn resume(&mut self) -> Result<()>;
     /// Whether no container can write to the volumes.
     fn are_absent(&mut self) -> bool;
+
+    /// Starts backup mode in the PostgreSQL servers that support it, and returns their directories.
+    fn start_backup_mode(&mut self) -> Vec<PostgresDirectories> {
+        Vec::new()
+    }
+
+    /// Ends backup mode, and returns a result for each server, in the same order. The servers still keep their WAL.
+    fn stop_backup_mode(&mut self) -> Result<Vec<BackupModeResult>> {
+        Ok(Vec::new())
+    }
+
+    /// Lets the servers remove their WAL. With a `failure`, the backup is repeated without backup mode.
+    fn close_sessions(&mut self, _failure: Option<String>) {}
 }
 
 /// A request to back up a set of volumes.
@@ -54,6 +65,10 @@ pub struct CreateRequest {
     pub exclude: Vec<String>,
     /// How long the containers that write to the volumes may be paused. With zero they are never paused.
     pub pause: Duration,
+    /// Whether the volumes belong to a preview.
+    pub is_preview: bool,
+    /// Whether a pre-backup command has failed or could not run.
+    pub has_failed_command: bool,
 }
 
 /// One volume of a set.
@@ -70,6 +85,20 @@ struct FirstPass<'a> {
     member: &'a SetMember,
     files: Arc<FirstPassFiles>,
     snapshot: SnapshotFile,
+    /// The patterns for the second pass, which also exclude the files of PostgreSQL servers.
+    exclude: Vec<String>,
+}
+
+impl SetMember {
+    fn source(&self, exclude: &[String]) -> Result<Volume> {
+        Ok(Volume::new(&self.directory, self.volume.volume.hyphenated(), exclude)?)
+    }
+}
+
+impl FirstPass<'_> {
+    fn second_source(&self) -> Result<Volume> {
+        self.member.source(&self.exclude)
+    }
 }
 
 impl OpenRepository {
@@ -86,30 +115,24 @@ impl OpenRepository {
             consistency = CopyConsistency::InUse;
         }
 
-        if request.pause.is_zero() {
-            return describe_snapshots(&request.single_pass(&archiver, consistency)?, Some("`pause_secs` is 0"));
+        let servers = writers.start_backup_mode();
+        if !servers.is_empty() {
+            match request.two_passes(&archiver, &servers, consistency, writers) {
+                // A server was restarted or has removed WAL, for example. A pause may still work.
+                Err(error @ (BackupError::Volume(_) | BackupError::Incomplete(_) | BackupError::File { .. })) => {
+                    writers.close_sessions(Some(error.to_string()));
+                }
+                result => {
+                    writers.close_sessions(None);
+                    return result;
+                }
+            }
         }
 
-        let mut tracked_files = Vec::new();
-        let partial = store_all_or_none(&archiver, &request.volumes, |member| {
-            let files = Arc::new(FirstPassFiles::start(&member.directory));
-            tracked_files.push(files.clone());
-            request.archive_live(&archiver, member, files, request.snapshot(tags::PARTIAL_TAG, &Zoned::now())?, None)
-        })?;
-
-        let passes = request.volumes.iter().zip(tracked_files).zip(partial);
-        let first_passes: Vec<_> =
-            passes.map(|((member, files), snapshot)| FirstPass { member, files, snapshot }).collect();
-        let result = match request.frozen_pass(&archiver, &first_passes, writers) {
-            Ok(snapshots) => describe_snapshots(&snapshots, None),
-            Err(error) => request
-                .live_pass(&archiver, &first_passes, consistency)
-                .and_then(|snapshots| describe_snapshots(&snapshots, Some(&error.to_string()))),
-        };
-
-        // If the snapshots of the first pass cannot be deleted now, retention deletes them later.
-        let _ = archiver.delete_snapshots(&Vec::from_iter(first_passes.iter().map(|pass| pass.snapshot.id)));
-        result
+        if request.pause.is_zero() {
+            return describe_snapshots(&request.single_pass(&archiver, consistency)?, Some(PAUSE_DISABLED));
+        }
+        request.two_passes(&archiver, &[], consistency, writers)
     }
 }
 
@@ -118,125 +141,100 @@ impl CreateRequest {
         let time = Zoned::now();
         store_all_or_none(archiver, &self.volumes, |member| {
             let snapshot = self.snapshot(&tags::encode(consistency, member.lineage, self.volumes.len()), &time)?;
-            self.archive_live(archiver, member, Arc::new(FirstPassFiles::start(&member.directory)), snapshot, None)
+            let source = member.source(&self.exclude)?.tracked_by(Arc::new(FirstPassFiles::start(&member.directory)));
+            archive(archiver, member, &source, &source.read_summary(), snapshot, None)
         })
+    }
+
+    /// `servers` are in backup mode. `consistency` is recorded if the volumes cannot be captured at one instant.
+    fn two_passes(
+        &self,
+        archiver: &Archiver,
+        servers: &[PostgresDirectories],
+        consistency: CopyConsistency,
+        writers: &mut dyn Writers,
+    ) -> Result<Vec<Snapshot>> {
+        let started_backups = servers.iter().cloned().map(StartedBackup::new).collect::<Result<Vec<_>>>()?;
+        let first_passes = self.first_pass(archiver, servers)?;
+
+        let result = finish_base_backups(archiver, started_backups, &first_passes, writers).and_then(|base_backups| {
+            let set = StoredSet { first_passes: &first_passes, base_backups: &base_backups, pause_limit: self.pause };
+            self.second_pass(archiver, &set, consistency, writers)
+        });
+
+        // If the snapshots of the first pass cannot be deleted now, retention deletes them later.
+        let _ = archiver.delete_snapshots(&Vec::from_iter(first_passes.iter().map(|pass| pass.snapshot.id)));
+        result
+    }
+
+    fn first_pass(&self, archiver: &Archiver, servers: &[PostgresDirectories]) -> Result<Vec<FirstPass<'_>>> {
+        let mut tracked_files = Vec::new();
+        let snapshots = store_all_or_none(archiver, &self.volumes, |member| {
+            let files = Arc::new(FirstPassFiles::start(&member.directory));
+            tracked_files.push(files.clone());
+
+            let omitted = servers.iter().flat_map(|server| server.omitted_patterns(&member.directory));
+            let source = member.source(&self.exclude_with(omitted))?.tracked_by(files);
+            let snapshot = self.snapshot(tags::PARTIAL_TAG, &Zoned::now())?;
+            archive(archiver, member, &source, &source.read_summary(), snapshot, None)
+        })?;
+
+        let passes = self.volumes.iter().zip(tracked_files).zip(snapshots).map(|((member, files), snapshot)| {
+            let server_files = servers.iter().flat_map(|server| server.server_patterns(&member.directory));
+            FirstPass { member, files, snapshot, exclude: self.exclude_with(server_files) }
+        });
+        Ok(passes.collect())
+    }
+
+    fn exclude_with(&self, patterns: impl Iterator<Item = String>) -> Vec<String> {
+        self.exclude.iter().cloned().chain(patterns).collect()
+    }
+
+    fn second_pass(
+        &self,
+        archiver: &Archiver,
+        set: &StoredSet<'_>,
+        consistency: CopyConsistency,
+        writers: &mut dyn Writers,
+    ) -> Result<Vec<Snapshot>> {
+        let error = match set.capture(writers).and_then(|captured| self.frozen_pass(archiver, set, captured)) {
+            Ok(snapshots) => return describe_snapshots(&snapshots, None),
+            Err(error) => error,
+        };
+
+        let reason = match set.base_backups {
+            [] => error.to_string(),
+            _ => format!("{error} (PostgreSQL's own files are consistent)"),
+        };
+        describe_snapshots(&self.live_pass(archiver, set, consistency)?, Some(&reason))
     }
 
     /// The second pass, from a copy of all volumes at one instant.
-    fn frozen_pass(
-        &self,
-        archiver: &Archiver,
-        first_passes: &[FirstPass<'_>],
-        writers: &mut dyn Writers,
-    ) -> Result<Vec<SnapshotFile>> {
-        // The priority is raised because services wait for this thread during the pause. The copies before the pause
-        // run at the same priority, so that their duration predicts that of the pause.
-        let is_priority_raised = rustix::process::nice(-NICE).is_ok();
-        let captured = self.capture(first_passes, writers);
-        if is_priority_raised {
-            let _ = rustix::process::nice(NICE);
-        }
-
-        let (time, captured) = captured?;
-        store_all_or_none(archiver, first_passes.iter().zip(captured), |(pass, captured)| {
-            let snapshot = self.second_snapshot(pass, CopyConsistency::Frozen, &time)?;
-            self.archive(archiver, pass.member, &captured, &captured.read_summary(), snapshot, Some(&pass.snapshot))
+    fn frozen_pass(&self, archiver: &Archiver, set: &StoredSet<'_>, captured: SetCapture) -> Result<Vec<SnapshotFile>> {
+        let SetCapture { recovery_point, volumes } = captured;
+        store_all_or_none(archiver, set.first_passes.iter().zip(volumes), |(pass, volume)| {
+            let snapshot = self.second_snapshot(pass, CopyConsistency::Frozen, &recovery_point.time)?;
+            let read_summary = volume.read_summary();
+            let source = MergedSource::new(volume, server_files(set, pass, &recovery_point), read_summary.clone());
+            archive(archiver, pass.member, &source, &read_summary, snapshot, Some(&pass.snapshot))
         })
     }
 
-    /// The second pass if the writers could not be paused.
+    /// The second pass if the writers could not be paused. It reads the volumes directly.
     fn live_pass(
         &self,
         archiver: &Archiver,
-        first_passes: &[FirstPass<'_>],
+        set: &StoredSet<'_>,
         consistency: CopyConsistency,
     ) -> Result<Vec<SnapshotFile>> {
-        let time = Zoned::now();
-        store_all_or_none(archiver, first_passes, |pass| {
-            let snapshot = self.second_snapshot(pass, consistency, &time)?;
-            self.archive_live(archiver, pass.member, pass.files.clone(), snapshot, Some(&pass.snapshot))
+        let recovery_point = set.current_recovery_point()?;
+        store_all_or_none(archiver, set.first_passes, |pass| {
+            let snapshot = self.second_snapshot(pass, consistency, &recovery_point.time)?;
+            let volume = pass.second_source()?.tracked_by(pass.files.clone());
+            let read_summary = volume.read_summary();
+            let source = MergedSource::new(volume, server_files(set, pass, &recovery_point), read_summary.clone());
+            archive(archiver, pass.member, &source, &read_summary, snapshot, Some(&pass.snapshot))
         })
-    }
-
-    /// Copies the changed files until that is fast enough for a pause, and then once more with the writers paused.
-    fn capture(
-        &self,
-        first_passes: &[FirstPass<'_>],
-        writers: &mut dyn Writers,
-    ) -> Result<(Zoned, Vec<VolumeCapture>)> {
-        let copies = first_passes.iter().map(|pass| Ok(Copies::for_volume(&pass.member.directory)?));
-        let mut copies = copies.collect::<Result<Vec<_>>>()?;
-
-        let mut pause_count = 0;
-        let mut failure = None;
-        for _ in 0..PRECOPIES_MAX {
-            let started = Instant::now();
-            match self.capture_all(first_passes, &mut copies, PRECOPY_TIMEOUT.max(self.pause)) {
-                Ok(_) => {}
-                Err(BackupError::Capture(frozen::CaptureError::Timeout)) => break,
-                Err(error) => return Err(error),
-            }
-
-            // A quarter of the limit is reserved for Docker to pause the containers.
-            if started.elapsed() > self.pause * 3 / 4 {
-                first_passes
-                    .iter()
-                    .zip(&mut copies)
-                    .for_each(|(pass, copies)| copies.skip_settled_files(&pass.member.directory));
-                continue;
-            }
-
-            let paused = writers.pause().and_then(|()| {
-                let time = Zoned::now();
-                let captured = self.capture_all(first_passes, &mut copies, self.pause);
-                let resumed = writers.resume();
-                captured.and_then(|captured| resumed.map(|()| (time, captured)))
-            });
-            pause_count += 1;
-
-            match paused {
-                Err(error) if pause_count < PAUSES_MAX => failure = Some(error),
-                paused => return paused,
-            }
-        }
-
-        Err(match failure {
-            Some(error) => error,
-            None => self.pause_limit_error(first_passes)?,
-        })
-    }
-
-    /// Updates the copies of all volumes, and fails if that takes longer than `timeout`.
-    fn capture_all(
-        &self,
-        first_passes: &[FirstPass<'_>],
-        copies: &mut [Copies],
-        timeout: Duration,
-    ) -> Result<Vec<VolumeCapture>> {
-        let deadline = Instant::now() + timeout;
-        let volumes = first_passes.iter().zip(copies);
-        volumes.map(|(pass, copies)| Ok(copies.capture(&self.source(pass.member)?, &pass.files, deadline)?)).collect()
-    }
-
-    /// The error for changes that are too large to be copied within the pause limit.
-    fn pause_limit_error(&self, first_passes: &[FirstPass<'_>]) -> Result<BackupError> {
-        let mut files = 0;
-        let mut bytes = 0;
-        for pass in first_passes {
-            let (file_count, changed_bytes) = frozen::measure_changes(&pass.files, &self.source(pass.member)?);
-            files += file_count;
-            bytes += changed_bytes;
-        }
-
-        Ok(BackupError::Volume(format!(
-            "checking {files} files and copying {} of changed files would exceed the pause limit of {:?}",
-            Memory(bytes),
-            self.pause
-        )))
-    }
-
-    fn source(&self, member: &SetMember) -> Result<Volume> {
-        Ok(Volume::new(&member.directory, member.volume.volume.hyphenated(), &self.exclude)?)
     }
 
     fn snapshot(&self, tags: &str, time: &Zoned) -> Result<SnapshotFile> {
@@ -244,6 +242,12 @@ impl CreateRequest {
         options.host = Some(self.host.clone());
         options.command = Some("orca backup create".to_owned());
         options.time = Some(time.clone());
+        if self.is_preview {
+            options = options.add_tags(tags::PREVIEW_TAG)?;
+        }
+        if self.has_failed_command {
+            options = options.add_tags(tags::FAILED_COMMAND_TAG)?;
+        }
         Ok(options.add_tags(tags)?.to_snapshot()?)
     }
 
@@ -262,36 +266,58 @@ impl CreateRequest {
         }
         Ok(snapshot)
     }
+}
 
-    /// Stores a snapshot by reading the volume directly instead of a point-in-time copy.
-    fn archive_live(
-        &self,
-        archiver: &Archiver,
-        member: &SetMember,
-        files: Arc<FirstPassFiles>,
-        snapshot: SnapshotFile,
-        parent: Option<&SnapshotFile>,
-    ) -> Result<SnapshotFile> {
-        let source = self.source(member)?.tracked_by(files);
-        self.archive(archiver, member, &source, &source.read_summary(), snapshot, parent)
+/// Ends backup mode, now that the first pass has read the files of the servers.
+fn finish_base_backups(
+    archiver: &Archiver,
+    started_backups: Vec<StartedBackup>,
+    first_passes: &[FirstPass<'_>],
+    writers: &mut dyn Writers,
+) -> Result<Vec<BaseBackup>> {
+    if started_backups.is_empty() {
+        return Ok(Vec::new());
     }
 
-    /// Stores all of `source`, or no snapshot.
-    fn archive<S>(
-        &self,
-        archiver: &Archiver,
-        member: &SetMember,
-        source: &S,
-        read_summary: &ReadSummary,
-        snapshot: SnapshotFile,
-        parent: Option<&SnapshotFile>,
-    ) -> Result<SnapshotFile>
-    where
-        S: ReadSource<Open: Send, Iter: Send> + 'static,
-    {
-        send_message(&WorkerMessage::Reading(member.volume.clone()));
-        archiver.archive(source, read_summary, &member.directory, &snapshot_path(&member.volume), snapshot, parent)
+    let mut results = writers.stop_backup_mode()?.into_iter();
+    let mut base_backups = Vec::new();
+    for started in started_backups {
+        let result = results.next().ok_or_else(|| BackupError::Volume("a session was closed".to_owned()))?;
+
+        let mut stored = BTreeMap::new();
+        for FirstPass { member, snapshot, .. } in first_passes {
+            let path = snapshot_path(&member.volume);
+            stored.extend(archiver.list_stored(snapshot, &member.directory, &path, |path| {
+                started.directories.leads_to_server_file(path)
+            })?);
+        }
+        base_backups.push(started.finish(result, stored)?);
     }
+
+    Ok(base_backups)
+}
+
+/// The files of the set's base backups that are in the volume of `pass`.
+fn server_files(set: &StoredSet<'_>, pass: &FirstPass<'_>, recovery_point: &RecoveryPoint) -> AddedFiles {
+    let mut files = AddedFiles::default();
+    for (base_backup, wal_end) in set.base_backups.iter().zip(&recovery_point.wal_ends) {
+        base_backup.add_files(&pass.member.directory, wal_end, &mut files);
+    }
+
+    files
+}
+
+/// Stores all of `source`, or no snapshot.
+fn archive(
+    archiver: &Archiver,
+    member: &SetMember,
+    source: &impl ReadSource,
+    read_summary: &ReadSummary,
+    snapshot: SnapshotFile,
+    parent: Option<&SnapshotFile>,
+) -> Result<SnapshotFile> {
+    send_message(&WorkerMessage::Reading(member.volume.clone()));
+    archiver.archive(source, read_summary, &member.directory, &snapshot_path(&member.volume), snapshot, parent)
 }
 
 /// Stores a snapshot for each item. If one fails, the earlier ones are deleted.

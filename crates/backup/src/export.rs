@@ -8,10 +8,11 @@ use std::path::PathBuf;
 use orca_model::backup::VolumeName;
 use orca_model::backup::path::VolumePath;
 use orca_transfer::directory::{DEPTH_MAX, EntryAttributes, TreeEncoder};
-use rustic_core::repofile::{Node, NodeType, SnapshotFile};
+use rustic_core::repofile::{Node, NodeType};
 use rustic_core::{IndexedFullStatus, Repository};
 
-use crate::repository::{BackupError, OpenRepository, Result, parse_snapshot, snapshot_path, stored_size};
+use crate::path_lookup::{find_path, read_entries};
+use crate::repository::{BackupError, OpenRepository, Result, find_root, stored_size};
 
 /// Small files are combined into writes of this size.
 const BUFFER_LENGTH: usize = 48 << 10;
@@ -38,7 +39,7 @@ impl OpenRepository {
         let mut export = Export { repository: &repository, encoder, linked_files: HashMap::new(), path: Vec::new() };
         let root = find_root(&repository, &snapshot)?;
         match path {
-            Some(path) => export.write_path(&root, &find_path(&repository, &snapshot, path)?)?,
+            Some(path) => export.write_path(&root, &find_path(&repository, &root, path)?)?,
             None => export.write_entries(&root)?,
         }
 
@@ -104,59 +105,6 @@ impl<W: Write> Export<'_, W> {
         self.repository.dump(node, &mut file)?;
         file.finish(attributes_of(node)).map_err(stream_error)
     }
-}
-
-/// The nodes of a path and its parent directories inside the volume, outermost first. No symbolic link is followed.
-pub fn find_path(
-    repository: &Repository<IndexedFullStatus>,
-    snapshot: &SnapshotFile,
-    path: &VolumePath,
-) -> Result<Vec<Node>> {
-    let root = find_root(repository, snapshot)?;
-    let mut nodes: Vec<Node> = Vec::new();
-
-    for component in path.components() {
-        let entries = read_entries(repository, nodes.last().unwrap_or(&root))?;
-        let Some(node) = entries.iter().find(|node| node.name().as_bytes() == component.as_bytes()) else {
-            return Err(missing_path_error(path, nodes.len(), &entries));
-        };
-        nodes.push(node.clone());
-    }
-
-    Ok(nodes)
-}
-
-/// The directory of the volume, which is stored under the name that it had at that time.
-fn find_root(repository: &Repository<IndexedFullStatus>, snapshot: &SnapshotFile) -> Result<Node> {
-    let backup =
-        parse_snapshot(snapshot).ok_or_else(|| BackupError::Volume("it is not a backup of a volume".to_owned()))?;
-    Ok(repository.node_from_snapshot_and_path(snapshot, &snapshot_path(&backup.volume).to_string_lossy())?)
-}
-
-fn read_entries(repository: &Repository<IndexedFullStatus>, directory: &Node) -> Result<Vec<Node>> {
-    match directory.subtree.as_ref().filter(|_| directory.is_dir()) {
-        Some(tree) => Ok(repository.get_tree(tree)?.nodes),
-        None => Ok(Vec::new()),
-    }
-}
-
-/// `entries` are those of the last parent that exists, which has `depth` components.
-fn missing_path_error(path: &VolumePath, depth: usize, entries: &[Node]) -> BackupError {
-    const NAMES_MAX: usize = 10;
-
-    let parent = match depth {
-        0 => "the root of the volume".to_owned(),
-        _ => format!("`{}`", path.components().take(depth).collect::<Vec<_>>().join("/")),
-    };
-    let mut names: Vec<String> = entries.iter().take(NAMES_MAX).map(|node| format!("{:?}", node.name())).collect();
-    if entries.len() > NAMES_MAX {
-        names.push(format!("and {} more", entries.len() - NAMES_MAX));
-    }
-
-    let content = if names.is_empty() { "no entries".to_owned() } else { names.join(", ") };
-    BackupError::Volume(format!(
-        "the backup has no `{path}`: {parent} has {content}. `--path` is relative to the volume, not to the container"
-    ))
 }
 
 fn attributes_of(node: &Node) -> EntryAttributes {

@@ -3,7 +3,7 @@
 //! already in the repository.
 //!
 //! The changed files are also copied before the pause, so the pause only has to compare them and write the blocks that
-//! differ.
+//! differ. On a file system with [reflinks](crate::reflink), the copies share the blocks of the files instead.
 
 use std::collections::HashMap;
 use std::fs::File;
@@ -20,13 +20,16 @@ use rustic_core::{ErrorKind, ReadSource, ReadSourceEntry, ReadSourceOpen, Rustic
 use rustix::io::Errno;
 
 use crate::first_pass::FirstPassFiles;
+use crate::reflink;
 use crate::source::{ReadSummary, Volume};
 use crate::store::{reserved_space, short_message};
 
 /// Bytes copied between deadline checks.
 const CHUNK_BYTES: u64 = 32 << 20;
-/// Copies are block-aligned, so that a file system that shares blocks can share them.
-const BLOCK_BYTES: u64 = 4096;
+/// Bytes cloned between deadline checks.
+const CLONE_CHUNK_BYTES: u64 = 256 << 20;
+/// Only whole blocks can be cloned. This is the largest block size of XFS and Btrfs.
+const BLOCK_BYTES: u64 = 64 << 10;
 /// Bytes that are compared at a time. Both buffers fit in the processor's cache.
 const COMPARE_BYTES: usize = 128 << 10;
 /// A copy has capacity for its file to double in size, and for at least this many bytes. Unused capacity is a hole.
@@ -86,6 +89,21 @@ impl VolumeCapture {
     pub fn read_summary(&self) -> Arc<ReadSummary> {
         self.read_summary.clone()
     }
+
+    /// Whether any file has changed since the first pass.
+    pub fn has_copies(&self) -> bool {
+        self.entries.lock().iter().any(|entry| entry.copy.is_some())
+    }
+
+    /// Whether both captures list the same entries with the same metadata, and no changed file.
+    pub fn has_same_entries(&self, other: &VolumeCapture) -> bool {
+        let entries = self.entries.lock();
+        let other_entries = other.entries.lock();
+        entries.len() == other_entries.len()
+            && entries.iter().zip(other_entries.iter()).all(|(entry, other)| {
+                entry.copy.or(other.copy).is_none() && entry.path == other.path && entry.node.meta == other.node.meta
+            })
+    }
 }
 
 /// Copies of a volume's changed files, in one unnamed file: creating a file for each takes longer than copying a small
@@ -123,12 +141,17 @@ impl Budget {
 }
 
 impl Copies {
-    /// The copies are stored on the file system of the volume's parent directory.
+    /// Without reflinks, the copies are stored on the file system of the volume's parent directory.
     pub fn for_volume(volume: &Path) -> Result<Copies, CaptureError> {
-        let directory = volume.parent().unwrap_or(volume);
-        let file = tempfile::tempfile_in(directory).map_err(|error| copy_error(volume, error))?;
-        let probe = tempfile::tempfile_in(directory).map_err(|error| copy_error(volume, error))?;
-        let can_clone = rustix::fs::ioctl_ficlone(probe, &file).is_ok();
+        let clone_destination = reflink::create_destination(volume);
+        let can_clone = clone_destination.is_some();
+        let file = match clone_destination {
+            Some(file) => file,
+            None => {
+                tempfile::tempfile_in(volume.parent().unwrap_or(volume)).map_err(|error| copy_error(volume, error))?
+            }
+        };
+
         Ok(Copies { file: file.into(), can_clone, end: 0, slots: HashMap::new(), settled_files: None })
     }
 
@@ -208,8 +231,8 @@ impl Copies {
             Err(error) => return Err(copy_error(path, error)),
         };
 
-        // The copy of a sparse file is not reused, because comparing it would read the holes.
-        let reused = earlier.filter(|slot| !self.can_clone && size <= slot.capacity && is_dense(&file, size));
+        // A comparison would read the holes of a sparse file, so its copy is reused only for a clone.
+        let reused = earlier.filter(|slot| size <= slot.capacity && (self.can_clone || is_dense(&file, size)));
         let (offset, capacity) = match reused {
             Some(slot) => (slot.location.offset, slot.capacity),
             None => self.allocate(size).map_err(|error| copy_error(path, error))?,
@@ -217,10 +240,10 @@ impl Copies {
         let location = EntryLocation { offset, size };
         self.slots.insert(path.clone(), Slot { location, capacity, is_complete: false });
 
-        let copied = match reused {
-            Some(_) => self.update(&file, location, budget),
-            None => self.copy(&file, location, budget),
-        };
+        let copied = self.clone_blocks(&file, location, budget).and_then(|cloned_bytes| match reused {
+            Some(_) => self.update(&file, location, cloned_bytes, budget),
+            None => self.copy(&file, location, cloned_bytes, budget),
+        });
         copied.map_err(|error| match error {
             CopyError::Budget(error) => error,
             CopyError::Io(error) => copy_error(path, error),
@@ -239,16 +262,39 @@ impl Copies {
         Ok((offset, capacity))
     }
 
-    /// Rewrites the parts of an earlier copy that differ from the file.
-    fn update(
+    /// Clones the whole blocks of a file if possible, and returns their length. The rest has to be copied.
+    fn clone_blocks(
         &self,
         file: &File,
         EntryLocation { offset, size }: EntryLocation,
         budget: &mut Budget,
+    ) -> Result<u64, CopyError> {
+        let end = if self.can_clone { size - size % BLOCK_BYTES } else { 0 };
+        let mut position = 0;
+        while position < end {
+            budget.consume(0).map_err(CopyError::Budget)?;
+
+            // This fails if the file was truncated, is on another file system, or has copy-on-write disabled.
+            let length = (end - position).min(CLONE_CHUNK_BYTES);
+            if reflink::clone_range(file, position, &self.file, offset + position, length).is_err() {
+                break;
+            }
+            position += length;
+        }
+
+        Ok(position)
+    }
+
+    /// Rewrites the parts of an earlier copy that differ from the file, starting at `position`.
+    fn update(
+        &self,
+        file: &File,
+        EntryLocation { offset, size }: EntryLocation,
+        mut position: u64,
+        budget: &mut Budget,
     ) -> Result<(), CopyError> {
         let mut new = vec![0; compare_length(size)];
         let mut old = vec![0; compare_length(size)];
-        let mut position = 0;
         while position < size {
             let read = file.read_at(&mut new[..compare_length(size - position)], position)?;
             // The file was truncated, so its writer is not paused yet and a later capture will copy it.
@@ -267,15 +313,15 @@ impl Copies {
         Ok(())
     }
 
-    /// Copies a file to an unused location, and preserves its holes.
+    /// Copies a file to an unused location, starting at `position`, and preserves its holes.
     fn copy(
         &self,
         mut file: &File,
         EntryLocation { offset, size }: EntryLocation,
+        mut position: u64,
         budget: &mut Budget,
     ) -> Result<(), CopyError> {
         let mut copies = &*self.file;
-        let mut position = 0;
         while position < size {
             let data_start = match rustix::fs::seek(file, rustix::fs::SeekFrom::Data(position)) {
                 Ok(data_start) => data_start,

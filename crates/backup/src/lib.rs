@@ -5,38 +5,59 @@
 //! standard input and writes progress and requests to its standard output.
 
 mod archive;
+mod catalog;
+mod check;
 mod chunker;
 mod codec;
+mod corruption;
 mod create;
 mod export;
 mod first_pass;
 mod frozen;
+mod image;
+mod key;
 mod lock;
+mod pack;
+mod path_lookup;
+mod postgres;
 mod process;
 mod progress;
+mod read_only;
+mod reflink;
+mod repair;
 mod repository;
+mod retention;
 mod source;
 mod state;
 mod store;
 mod tags;
+mod tar_parts;
 #[cfg(test)]
 mod tests;
+mod trees;
+mod view;
 mod worker;
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::path::PathBuf;
 
+use orca_model::backup::image::ImageBackup;
 use orca_model::backup::path::VolumePath;
+use orca_model::backup::repository::{BackupReference, RepositoryReport, RetentionRequest};
 use orca_model::backup::state::StateBackup;
 use orca_model::backup::{Snapshot, VolumeName};
 use orca_model::secret::OpaqueBytes;
-use orca_model::spec::backup::{Repository, RetentionPolicy};
+use orca_model::spec::backup::Repository;
 use orca_model::time::Timestamp;
 use serde::{Deserialize, Serialize};
 use zeroize::Zeroizing;
 
 pub use self::create::{CreateRequest, SetMember};
+pub use self::image::{CheckedImage, NewImage};
+pub use self::postgres::{BackupModeRequest, BackupModeResult, PostgresDirectories, WalRange, open_server_file};
 pub use self::process::{ProcessError, RunningJob};
+pub use self::read_only::make_workers_read_only;
 pub use self::repository::check_free_space;
 pub use self::worker::run_worker;
 
@@ -88,16 +109,26 @@ pub enum Task {
     RestorePath { volume: VolumeName, snapshot: String, path: VolumePath, into: PathBuf },
     /// Sends the files of a backup in [`WorkerMessage::Bytes`]. Results in [`Outcome::Done`].
     Export { volume: VolumeName, snapshot: String, path: Option<VolumePath> },
-    /// Reads the whole repository. Results in [`Outcome::Done`].
+    /// Reads the whole repository. Results in [`Outcome::Checked`].
     Check,
+    /// Reads the whole repository, and sets aside what is corrupt. Results in [`Outcome::Checked`].
+    Repair,
     /// Deletes this host's backups that the policy does not keep, and the data that only they needed. Results in
-    /// [`Outcome::Done`].
-    Forget { keep: RetentionPolicy, host: String },
+    /// [`Outcome::Deleted`].
+    ApplyRetention(RetentionRequest),
     /// Backs up the cluster state, which follows on standard input. Creates the repository if there is none. Results in
     /// [`Outcome::StateCreated`].
-    CreateState { host: String, at: Timestamp, bytes: u64 },
+    CreateState { host: String, at: Timestamp, images: BTreeSet<String>, bytes: u64 },
     /// Sends the state in [`WorkerMessage::Bytes`]. Results in [`Outcome::Done`].
     ReadState { id: String },
+    /// Backs up the image whose archive is the rest of standard input. Creates the repository if there is none. Results
+    /// in [`Outcome::ImageCreated`].
+    CreateImage(NewImage),
+    /// Checks this host's backups of the images with these content IDs. Results in [`Outcome::ImagesChecked`].
+    CheckImages { host: String, contents: BTreeSet<String>, reads_data: bool },
+    /// Sends the size of an image's archive in [`WorkerMessage::Progress`] and then the archive in
+    /// [`WorkerMessage::Bytes`], unless the repository lacks it. Results in [`Outcome::Done`].
+    ReadImage { content: String },
 }
 
 /// A message from the worker process.
@@ -111,6 +142,8 @@ pub enum WorkerMessage {
     },
     /// The job is still running but has no measurable progress.
     Working,
+    /// The job continues despite this problem.
+    Warning(String),
     /// The next part of the requested file.
     Bytes(OpaqueBytes),
     /// The following progress messages refer to this volume.
@@ -121,6 +154,8 @@ pub enum WorkerMessage {
     Resume,
     /// Queries whether the volumes are unused. The [`WorkerInput`] is a failure if a container can write to them.
     CheckIdle,
+    /// A request to the PostgreSQL servers in the volumes. The worker waits for a [`WorkerInput`].
+    BackupMode(BackupModeRequest),
     Ended(Outcome),
     Failed(String),
 }
@@ -129,6 +164,8 @@ pub enum WorkerMessage {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum WorkerInput {
     Done,
+    BackupModeStarted(Vec<PostgresDirectories>),
+    BackupModeStopped(Vec<BackupModeResult>),
     Failed(String),
 }
 
@@ -138,9 +175,13 @@ pub enum Outcome {
     Created(Vec<Snapshot>),
     Listed(Vec<Snapshot>, Vec<StateBackup>),
     Restored(Snapshot),
+    Checked(RepositoryReport),
+    Deleted(Vec<BackupReference>),
     Done,
     #[serde(rename = "StateMade")]
     StateCreated(StateBackup),
+    ImageCreated(ImageBackup),
+    ImagesChecked(Vec<CheckedImage>),
 }
 
 /// Text that is never displayed and is wiped on drop.

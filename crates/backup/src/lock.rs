@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 use std::{fs, thread};
 
 use bytes::Bytes;
+use orca_model::backup::repository::REPAIR_ADVICE;
 use parking_lot::Mutex;
 use rustic_core::jiff::Timestamp;
 use rustic_core::{BytesList, ErrorKind, FileType, Id, ReadBackend, RusticError, RusticResult, WriteBackend};
@@ -19,7 +20,7 @@ use rustix::process::{Pid, test_kill_process};
 use serde::{Deserialize, Serialize};
 
 use crate::codec::{Cipher, encoding_error, hash};
-use crate::store::Store;
+use crate::store::{Store, lock_path};
 
 const REFRESH_INTERVAL: Duration = Duration::from_secs(30);
 /// Until a lock is this old, its holder relies on it without reading the repository.
@@ -48,6 +49,8 @@ pub enum LockError {
          it no longer exists"
     )]
     Conflict(String),
+    #[error("the repository is corrupt: {0} is corrupt, and may be the lock of a running backup; {REPAIR_ADVICE}")]
+    Corrupt(String),
     /// The repository may be read-only or full.
     #[error("{}", crate::store::short_message(.0))]
     Unwritable(Box<RusticError>),
@@ -178,12 +181,11 @@ impl Lease {
     }
 
     fn check_other(&self, id: &Id, content: &[u8]) -> Result<(), LockError> {
-        let json = self.cipher.decode_file(content).ok();
-        let Some(other) = json.and_then(|json| serde_json::from_slice::<LockFile>(&json).ok()) else {
+        let Some(other) = LockFile::decode(&self.cipher, content) else {
             // It may be a backup's lock. A backup can proceed, because it verifies its packs.
             return match self.mode {
                 Mode::Shared => Ok(()),
-                Mode::Exclusive => Err(LockError::Conflict(format!("the writer of the unreadable file locks/{id}…"))),
+                Mode::Exclusive => Err(LockError::Corrupt(lock_path(id))),
             };
         };
 
@@ -249,6 +251,17 @@ impl Lease {
     }
 }
 
+/// The lock files that cannot be decoded. An empty one is an interrupted upload, which every program ignores.
+pub fn find_corrupt(store: &dyn Store, cipher: &Cipher) -> RusticResult<Vec<Id>> {
+    let mut corrupt = Vec::new();
+    for (id, _) in store.list_locks()?.into_iter().filter(|(_, size)| *size > 0) {
+        if store.read_lock(&id)?.is_some_and(|content| LockFile::decode(cipher, &content).is_none()) {
+            corrupt.push(id);
+        }
+    }
+    Ok(corrupt)
+}
+
 fn lock_lost_error() -> Box<RusticError> {
     let text = "the lock on the repository expired or was removed, so data may have been pruned meanwhile; run the command again";
     RusticError::new(ErrorKind::Repository, text)
@@ -268,6 +281,10 @@ impl LockFile {
             pid: rustix::process::getpid().as_raw_nonzero().get(),
             orca_pid_scope: Some(scope.unwrap_or_default()),
         }
+    }
+
+    fn decode(cipher: &Cipher, content: &[u8]) -> Option<LockFile> {
+        serde_json::from_slice(&cipher.decode_file(content).ok()?).ok()
     }
 
     /// Whether the lock is too old, or its process ran on this machine and has exited. `own_lock` is a new lock of this

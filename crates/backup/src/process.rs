@@ -27,8 +27,8 @@ pub enum ProcessError {
 pub struct RunningJob {
     child: Child,
     lines: Lines<BufReader<ChildStdout>>,
-    /// Held open, because the worker exits when its input closes.
-    input: ChildStdin,
+    /// Held open, because the worker exits when its input closes, unless it reads an image from it.
+    input: Option<ChildStdin>,
 }
 
 impl RunningJob {
@@ -36,6 +36,7 @@ impl RunningJob {
     pub async fn start(program: &Path, job: &Job) -> Result<RunningJob, ProcessError> {
         let mut command = Command::new(program);
         command.arg(WORKER_ARGUMENT).env_clear().env("RAYON_NUM_THREADS", THREADS);
+        command.envs(crate::read_only::worker_variable());
 
         // The HTTP client reads its CA certificates and proxies from the environment.
         for name in ["SSL_CERT_FILE", "SSL_CERT_DIR"].into_iter().chain(orca_outbound::PROXY_VARIABLES) {
@@ -54,13 +55,18 @@ impl RunningJob {
         stdin.write_all(&line).await.map_err(ProcessError::Start)?;
         stdin.flush().await.map_err(ProcessError::Start)?;
 
-        Ok(RunningJob { child, lines: BufReader::new(stdout).lines(), input: stdin })
+        Ok(RunningJob { child, lines: BufReader::new(stdout).lines(), input: Some(stdin) })
     }
 
     /// Writes input data, such as the cluster state, to the worker. If this fails, the worker's last message has the
     /// cause.
     pub async fn feed(&mut self, bytes: &[u8]) -> io::Result<()> {
-        self.input.write_all(bytes).await
+        self.input.as_mut().ok_or(io::ErrorKind::BrokenPipe)?.write_all(bytes).await
+    }
+
+    /// Ends the input of a task that reads all of it.
+    pub fn close_input(&mut self) {
+        self.input = None;
     }
 
     /// The worker's next message. [`WorkerMessage::Ended`] and [`WorkerMessage::Failed`] are final. Cancel-safe.
@@ -76,8 +82,7 @@ impl RunningJob {
     pub async fn respond(&mut self, response: &WorkerInput) {
         let mut line = serde_json::to_vec(response).unwrap_or_default();
         line.push(b'\n');
-        let _ = self.input.write_all(&line).await;
-        let _ = self.input.flush().await;
+        let _ = self.feed(&line).await;
     }
 
     /// Waits for the worker to exit, and returns an error with its exit status and standard error.

@@ -1,5 +1,6 @@
 //! Writes the worker's messages to standard output and limits the rate of progress reports.
 
+use std::collections::BTreeSet;
 use std::io::{self, Write as _};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
@@ -11,6 +12,8 @@ use crate::WorkerMessage;
 
 /// The interval between progress reports.
 const REPORT_INTERVAL: Duration = Duration::from_millis(500);
+/// A failing disk can have thousands of bad files. A repair lists them.
+const WARNINGS_MAX: usize = 20;
 
 /// Sends a message to the parent process as one line of JSON.
 pub fn send_message(message: &WorkerMessage) {
@@ -19,6 +22,16 @@ pub fn send_message(message: &WorkerMessage) {
     let mut output = io::stdout().lock();
     // A failure means that the parent has exited, which the thread that reads standard input also detects.
     let _ = output.write_all(&line).and_then(|()| output.flush());
+}
+
+/// Sends a warning, unless this process has sent it before.
+pub fn send_warning(text: String) {
+    static SENT_WARNINGS: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
+
+    let mut sent_warnings = SENT_WARNINGS.lock();
+    if sent_warnings.len() < WARNINGS_MAX && sent_warnings.insert(text.clone()) {
+        send_message(&WorkerMessage::Warning(text));
+    }
 }
 
 /// Reports progress in bytes.

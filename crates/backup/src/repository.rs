@@ -5,36 +5,38 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use bytes::Bytes;
 use orca_model::backup::path::VolumePath;
+use orca_model::backup::repository::{BadFile, REPAIR_ADVICE};
 use orca_model::backup::{CopyConsistency, Snapshot, VolumeName};
 use orca_model::resource::Memory;
-use orca_model::spec::backup::{Repository as RepositoryLocation, RetentionPolicy};
+use orca_model::spec::backup::Repository as RepositoryLocation;
 use orca_model::time::Timestamp;
-use rustic_core::jiff::Zoned;
 use rustic_core::repofile::{MasterKey, Node, SnapshotFile};
 use rustic_core::{
-    CheckOptions, ConfigOptions, Credentials, DataId, FileType, IndexedFullStatus, KeepOptions, KeyOptions,
-    LocalDestination, LsOptions, OpenStatus, PruneOptions, Repository, RepositoryBackends, RepositoryOptions,
-    RestoreOptions, RusticError, RusticResult,
+    ConfigOptions, Credentials, DataId, FileType, Id, IndexedFullStatus, KeyOptions, LocalDestination, LsOptions,
+    OpenStatus, Repository, RepositoryBackends, RepositoryOptions, RestoreOptions, RusticError, RusticResult,
 };
 use tokio::runtime::Handle;
 
 use crate::chunker::SIZE_MIN;
 use crate::codec::{self, Cipher};
+use crate::corruption::{SnapshotListing, warn_about};
+use crate::key::{UnlockError, UnlockedKey, has_spare_config};
 use crate::lock::{Lock, LockError, Mode};
-use crate::progress::ProgressReporter;
+use crate::path_lookup::{PathError, find_path};
+use crate::progress::{ProgressReporter, send_warning};
 use crate::source::IncompleteBackup;
 use crate::store::directory::Directory;
 use crate::store::s3::S3;
 use crate::store::{DATA_FILE_TYPES, Store, reserved_space, s3, short_message, unix_millis};
 use crate::tags::ORCA_TAG;
+use crate::view::RepositoryView;
 use crate::{Access, frozen};
 
 /// The target size of a pack file. A few packs are held in memory at a time. This is restic's default.
 const PACK_SIZE: &str = "16MiB";
 const TREE_PACK_SIZE: &str = "4MiB";
-/// Attempts to read all snapshots while other processes delete some.
-const LISTINGS_MAX: usize = 5;
 /// Limits the size of the message that names files with a wrong recorded size.
 const RESIZED_FILE_NAMES_MAX: usize = 100;
 
@@ -42,6 +44,16 @@ const RESIZED_FILE_NAMES_MAX: usize = 100;
 pub enum BackupError {
     #[error("{0}")]
     Repository(String),
+    /// The message names the bad files and the next step.
+    #[error("{0}")]
+    Corrupt(String),
+    #[error(
+        "{0}; make it readable, or move it out of the repository if its content is lost, and run `orca backup repair` \
+         again"
+    )]
+    Unreadable(BadFile),
+    #[error(transparent)]
+    Unlock(#[from] UnlockError),
     #[error(transparent)]
     S3(#[from] s3::S3Error),
     #[error(transparent)]
@@ -87,6 +99,15 @@ impl From<Box<RusticError>> for BackupError {
     }
 }
 
+impl From<PathError> for BackupError {
+    fn from(error: PathError) -> BackupError {
+        match error {
+            PathError::Repository(error) => error.into(),
+            PathError::Missing { .. } => BackupError::Volume(error.to_string()),
+        }
+    }
+}
+
 pub type Result<T> = std::result::Result<T, BackupError>;
 
 /// A repository that may not exist yet.
@@ -105,11 +126,10 @@ impl RepositoryHandle {
             }
         };
 
-        // A cache would keep the names of files on the node, and help little: each process reads the index once.
-        let options = RepositoryOptions::default().no_cache(true);
+        let store = crate::read_only::restrict(store);
         let backends = RepositoryBackends::new(store.clone(), None);
         Ok(RepositoryHandle {
-            repository: Repository::new_with_progress(&options, &backends, reporter)?,
+            repository: Repository::new_with_progress(&library_options(), &backends, reporter)?,
             store,
             access,
         })
@@ -124,14 +144,11 @@ impl RepositoryHandle {
         let location = &self.access.repository;
         for file_type in DATA_FILE_TYPES {
             if !self.store.list_with_size(file_type)?.is_empty() {
-                return Err(BackupError::NoConfig(location.clone()));
+                let has_spare = has_spare_config(&*self.store)?;
+                return if has_spare { Ok(true) } else { Err(BackupError::NoConfig(location.clone())) };
             }
         }
         if self.access.repository_must_exist { Err(BackupError::Disappeared(location.clone())) } else { Ok(false) }
-    }
-
-    fn credentials(&self) -> Credentials {
-        Credentials::password(self.access.password.expose())
     }
 
     pub fn open(self) -> Result<OpenRepository> {
@@ -139,19 +156,26 @@ impl RepositoryHandle {
         if !self.exists()? {
             return Err(BackupError::Missing(location));
         }
-        let credentials = self.credentials();
-        match self.repository.open(&credentials) {
-            Ok(repository) => Ok(OpenRepository { repository, store: self.store }),
-            Err(error) if error.is_incorrect_password() => Err(BackupError::WrongKey(location)),
-            Err(error) => Err(error.into()),
-        }
+
+        let key = match UnlockedKey::unlock(&*self.store, self.access.password.expose()) {
+            Err(UnlockError::WrongPassword) => return Err(BackupError::WrongKey(location)),
+            unlocked => unlocked?,
+        };
+        key.bad_files.iter().for_each(warn_about);
+
+        let view = Arc::new(RepositoryView::new(self.store.clone(), &key));
+        OpenRepository::new(self.store, view, key)
     }
 
     pub fn open_or_create(self) -> Result<OpenRepository> {
-        if self.exists()? {
-            return self.open();
+        let repository = if self.exists()? { self.open()? } else { self.create()? };
+        if let Err(error) = repository.key.store_spares(&*repository.store) {
+            send_warning(format!("the repository has no spare copy of its key file: {}", short_message(&error)));
         }
+        Ok(repository)
+    }
 
+    fn create(self) -> Result<OpenRepository> {
         if let RepositoryLocation::Directory(path) = &self.access.repository
             && !Path::new(path).parent().is_some_and(Path::is_dir)
         {
@@ -171,23 +195,41 @@ impl RepositoryHandle {
         config.set_treepack_size = TREE_PACK_SIZE.parse().ok();
         config.set_treepack_growfactor = Some(0);
 
-        let key = MasterKey::new();
-        let key_file = codec::key_file(&key, self.access.password.expose())?;
-        self.store.write_bytes(FileType::Key, &codec::hash(&key_file), false, key_file.into())?;
+        let master_key = MasterKey::new();
+        let key_file = Bytes::from(codec::key_file(&master_key, self.access.password.expose())?);
+        self.store.write_bytes(FileType::Key, &codec::hash(&key_file), false, key_file.clone().into())?;
+        self.repository.init(&Credentials::Masterkey(master_key.clone()), &KeyOptions::default(), &config)?;
 
-        let repository = self.repository.init(&Credentials::Masterkey(key), &KeyOptions::default(), &config)?;
-        Ok(OpenRepository { repository, store: self.store })
+        let config_file = self.store.read_full(FileType::Config, &Id::default())?;
+        let key = UnlockedKey { master_key, key_file, config_file, bad_files: Vec::new() };
+        let view = Arc::new(RepositoryView::new(self.store.clone(), &key));
+        OpenRepository::new(self.store, view, key)
     }
 }
 
 pub struct OpenRepository {
+    /// The library's repository, which reads through `view`.
     pub(crate) repository: Repository<OpenStatus>,
     pub(crate) store: Arc<dyn Store>,
+    pub(crate) view: Arc<RepositoryView>,
+    pub(crate) key: UnlockedKey,
 }
 
 impl OpenRepository {
+    fn new(store: Arc<dyn Store>, view: Arc<RepositoryView>, key: UnlockedKey) -> Result<OpenRepository> {
+        let backends = RepositoryBackends::new(view.clone(), None);
+        let repository = Repository::new_with_progress(&library_options(), &backends, ProgressReporter)?;
+        let repository = repository.open(&Credentials::Masterkey(key.master_key.clone()))?;
+        Ok(OpenRepository { repository, store, view, key })
+    }
+
+    /// Another handle, for an operation that consumes one. The key is not derived again.
+    pub fn reopen(&self) -> Result<OpenRepository> {
+        OpenRepository::new(self.store.clone(), self.view.clone(), self.key.clone())
+    }
+
     pub fn cipher(&self) -> Cipher {
-        Cipher::new(&self.repository.key())
+        Cipher::new(&self.key.master_key)
     }
 
     pub fn lock(&self, mode: Mode) -> Result<Lock> {
@@ -203,14 +245,20 @@ impl OpenRepository {
         }
     }
 
-    /// All snapshots, including those of other programs. The listing is retried, because a backup deletes the snapshot
-    /// of its first pass under a shared lock, so a listed snapshot may no longer exist when it is read.
+    /// All snapshots, including those of other programs. A bad snapshot file is skipped with a warning.
     pub fn all_snapshots(&self) -> Result<Vec<SnapshotFile>> {
-        let mut result = self.repository.get_all_snapshots();
-        for _ in 1..LISTINGS_MAX {
-            result = result.or_else(|_| self.repository.get_all_snapshots());
-        }
-        Ok(result?)
+        let listing = SnapshotListing::read(&*self.store, &self.cipher())?;
+        listing.bad_files.iter().for_each(warn_about);
+        Ok(listing.snapshots)
+    }
+
+    /// The error for a snapshot that was not listed, if its file is bad. `id` is a prefix of its ID.
+    pub fn unreadable_snapshot_error(&self, id: &str) -> Option<BackupError> {
+        let bad_files = SnapshotListing::read(&*self.store, &self.cipher()).ok()?.bad_files;
+        let file = bad_files.iter().find(|file| file.snapshot_id().is_some_and(|other| other.starts_with(id)))?;
+        Some(BackupError::Corrupt(format!(
+            "the repository is corrupt: {file}; {REPAIR_ADVICE}, or select an older backup with `--snapshot`"
+        )))
     }
 
     /// The snapshots that Orca created, oldest first.
@@ -233,8 +281,8 @@ impl OpenRepository {
         if let Some(id) = id {
             candidates.retain(|snapshot| snapshot.id.to_hex().as_str().starts_with(id));
             let only_match = candidates.pop().filter(|_| candidates.is_empty());
-            return only_match
-                .ok_or_else(|| BackupError::UnknownSnapshot { volume: volume.clone(), id: id.to_owned() });
+            let unknown = BackupError::UnknownSnapshot { volume: volume.clone(), id: id.to_owned() };
+            return only_match.ok_or_else(|| self.unreadable_snapshot_error(id).unwrap_or(unknown));
         }
 
         // Another cluster may have a newer snapshot of an unrelated volume with the same name.
@@ -265,7 +313,7 @@ impl OpenRepository {
 
         let repository = self.repository.to_indexed()?;
         if let Some(path) = only_path {
-            crate::export::find_path(&repository, &selected, path)?;
+            find_path(&repository, &find_root(&repository, &selected)?, path)?;
         }
 
         // The restore starts at the parent, so that the volume's own directory gets its owner and mode back.
@@ -320,86 +368,21 @@ impl OpenRepository {
         rustix::fs::syncfs(&directory).map_err(|error| file_error(error.into()))?;
         Ok(snapshot)
     }
-
-    pub fn check(&self) -> Result<()> {
-        let _lock = self.lock_for_reading()?;
-        let report = self.repository.check(CheckOptions::default().read_data(true))?;
-        if report.is_ok().is_ok() {
-            return Ok(());
-        }
-        let errors: Vec<String> = report.0.iter().map(|(_, error)| error.to_string()).collect();
-        Err(BackupError::Repository(crate::store::summarize_findings(&errors)))
-    }
-
-    /// Deletes the backups of `host` that the policy does not keep, and prunes their data. The newest backup of each
-    /// volume, and of the cluster state, is always kept.
-    pub fn forget(&self, policy: RetentionPolicy, host: &str) -> Result<()> {
-        if policy.keeps_everything() {
-            return Ok(());
-        }
-
-        let mut options = KeepOptions::default();
-        options.keep_last = Some(keep_count(policy.last).unwrap_or(1));
-        options.keep_daily = keep_count(policy.daily);
-        options.keep_weekly = keep_count(policy.weekly);
-        options.keep_monthly = keep_count(policy.monthly);
-        options.keep_yearly = keep_count(policy.yearly);
-
-        let mut by_path = std::collections::BTreeMap::<String, Vec<SnapshotFile>>::new();
-        // Other clusters that share the repository may have volumes of the same name.
-        let backups = self.snapshots()?.into_iter().chain(self.state_snapshots()?);
-        for snapshot in backups.filter(|snapshot| snapshot.hostname == host) {
-            by_path.entry(snapshot.paths.to_string()).or_default().push(snapshot);
-        }
-
-        let mut expired = Vec::new();
-        for snapshots in by_path.into_values() {
-            let decisions = options.apply(snapshots, &Zoned::now())?;
-            expired
-                .extend(decisions.into_iter().filter(|decision| !decision.keep).map(|decision| decision.snapshot.id));
-        }
-
-        let mut own_snapshots = self.all_snapshots()?;
-        own_snapshots.retain(|snapshot| snapshot.hostname == host);
-        let protected = orca_model::backup::set::protected_snapshot_ids(&Vec::from_iter(
-            own_snapshots.iter().filter_map(parse_snapshot),
-        ));
-        expired.retain(|id| !protected.contains(id.to_hex().as_str()));
-
-        // A cluster runs one backup at a time, so these are from interrupted runs.
-        expired.extend(
-            own_snapshots
-                .iter()
-                .filter(|snapshot| snapshot.tags.contains(crate::tags::PARTIAL_TAG))
-                .map(|snapshot| snapshot.id),
-        );
-
-        if expired.is_empty() {
-            return Ok(());
-        }
-
-        let lock = self.lock(Mode::Exclusive)?;
-        let backends = RepositoryBackends::new(lock.guarded_store(), None);
-        let repository = Repository::new(&RepositoryOptions::default().no_cache(true), &backends)?;
-        let repository = repository.open(&Credentials::Masterkey(self.repository.key()))?;
-        repository.delete_snapshots(&expired)?;
-
-        // Unused packs are deleted a day later: an earlier release of Orca may be writing a backup without a lock.
-        let options = PruneOptions::default();
-        let plan = repository.prune_plan(&options)?;
-        repository.prune(&options, plan)?;
-        Ok(())
-    }
 }
 
-/// Converts a count of a retention policy, in which zero disables the rule.
-fn keep_count(count: u32) -> Option<i32> {
-    (count > 0).then(|| i32::try_from(count).unwrap_or(i32::MAX))
+/// A cache would keep the names of files on the node, and help little: each process reads the index once.
+pub fn library_options() -> RepositoryOptions {
+    RepositoryOptions::default().no_cache(true)
 }
 
 /// A snapshot of another volume, or from before a rename, is restored only if `id` is its complete ID.
 fn may_restore(snapshot: &SnapshotFile, volume: &VolumeName, id: Option<&str>) -> bool {
     parse_snapshot(snapshot).is_some_and(|backup| backup.volume == *volume || id == Some(backup.id.as_str()))
+}
+
+/// The directory of the volume, which is stored under the name that the volume had at that time.
+pub fn find_root(repository: &Repository<IndexedFullStatus>, snapshot: &SnapshotFile) -> RusticResult<Node> {
+    repository.node_from_snapshot_and_path(snapshot, &snapshot.paths.to_string())
 }
 
 /// Whether an entry, whose path starts with the name of its volume, is inside `only_path` or is one of its parents.

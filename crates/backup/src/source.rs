@@ -169,15 +169,20 @@ fn exclusion_glob(root: &Path, pattern: &str) -> String {
         return format!("!{pattern}");
     }
 
-    let mut escaped = String::from("!");
-    for character in root.to_string_lossy().chars() {
+    format!("!{}/{}", escape_glob(&root.to_string_lossy()), pattern.trim_start_matches('/'))
+}
+
+/// A glob that matches only this text.
+pub fn escape_glob(text: &str) -> String {
+    let mut escaped = String::new();
+    for character in text.chars() {
         if matches!(character, '*' | '?' | '[' | ']' | '{' | '}' | '\\' | '!') {
             escaped.push('\\');
         }
         escaped.push(character);
     }
 
-    format!("{escaped}/{}", pattern.trim_start_matches('/'))
+    escaped
 }
 
 impl ReadSource for Volume {

@@ -1,6 +1,7 @@
 //! Stores the cluster state as one file in a repository. The data is streamed through the worker's standard input and
 //! output, and is never written to the node's disk.
 
+use std::collections::BTreeSet;
 use std::io::{self, Read, Write};
 use std::iter::{Once, once};
 use std::path::{Path, PathBuf};
@@ -15,10 +16,10 @@ use crate::WorkerMessage;
 use crate::progress::send_message;
 use crate::repository::{BackupError, OpenRepository, Result};
 use crate::store::unix_millis;
-use crate::tags::ORCA_TAG;
+use crate::tags::{self, ORCA_TAG};
 
-/// The mode of the state file, which contains token hashes and encrypted secrets.
-const STATE_FILE_MODE: u32 = 0o600;
+/// The state contains token hashes and encrypted secrets, and an image can contain secrets too.
+const FILE_MODE: u32 = 0o600;
 
 /// Reads the cluster state, which follows the job's JSON line on the worker's standard input.
 pub struct StdinReader {
@@ -83,37 +84,19 @@ fn path() -> PathBuf {
 }
 
 impl OpenRepository {
-    /// `host` is the cluster's name, and `at` is when the state was captured.
+    /// `host` is the cluster's name, and `at` is when the state was captured. `images` are the content IDs of the local
+    /// images that it needs.
     pub fn create_state(
         self,
         host: &str,
         at: Timestamp,
+        images: &BTreeSet<String>,
         bytes: u64,
         reader: impl Read + Send + 'static,
     ) -> Result<StateBackup> {
-        let time = jiff::Timestamp::from_millisecond(i64::try_from(at.0).unwrap_or(i64::MAX));
-        let time = time
-            .map_err(|error| BackupError::Volume(format!("the timestamp of the cluster state is invalid: {error}")))?;
-        let mut options = SnapshotOptions::default();
-        options.host = Some(host.to_owned());
-        options.command = Some("orca backup create".to_owned());
-        options.time = Some(time.to_zoned(jiff::tz::TimeZone::UTC));
-
-        let snapshot = options.add_tags(ORCA_TAG)?.to_snapshot()?;
-        let meta = Metadata {
-            mode: Some(STATE_FILE_MODE),
-            mtime: Some(time),
-            atime: Some(time),
-            ctime: Some(time),
-            uid: Some(0),
-            gid: Some(0),
-            size: bytes,
-            links: 1,
-            ..Metadata::default()
-        };
-
-        let source =
-            SingleFileSource { node: Node::new_node(FILE.as_ref(), NodeType::File, meta), reader: Some(reader).into() };
+        let tags = once(ORCA_TAG.to_owned()).chain(images.iter().map(|content| tags::image_reference(content)));
+        let snapshot = new_snapshot(host, at, &Vec::from_iter(tags).join(","))?;
+        let source = SingleFileSource { node: new_file_node(&path(), &snapshot, bytes), reader: Some(reader).into() };
         let archiver = self.archiver()?;
         let draft = archiver.write(&source, &path(), &path(), snapshot, None)?;
         let received = draft.summary.total_bytes_processed;
@@ -132,7 +115,7 @@ impl OpenRepository {
         let mut snapshots = self.state_snapshots()?;
         snapshots.retain(|snapshot| snapshot.id.to_hex().as_str() == id);
         let not_found = || BackupError::Volume(format!("backup {id} of the cluster state no longer exists"));
-        let snapshot = snapshots.pop().ok_or_else(not_found)?;
+        let snapshot = snapshots.pop().ok_or_else(|| self.unreadable_snapshot_error(id).unwrap_or_else(not_found))?;
         let backup = parse_state_backup(&snapshot).ok_or_else(not_found)?;
         let repository = self.repository.to_indexed()?;
         let node = repository.node_from_snapshot_and_path(&snapshot, &path().to_string_lossy())?;
@@ -151,8 +134,37 @@ impl OpenRepository {
     }
 }
 
+/// A snapshot without content. `tags` are separated by commas.
+pub fn new_snapshot(host: &str, at: Timestamp, tags: &str) -> Result<SnapshotFile> {
+    let time = jiff::Timestamp::from_millisecond(i64::try_from(at.0).unwrap_or(i64::MAX));
+    let time = time.map_err(|error| BackupError::Volume(format!("the time of the backup is invalid: {error}")))?;
+
+    let mut options = SnapshotOptions::default();
+    options.host = Some(host.to_owned());
+    options.command = Some("orca backup create".to_owned());
+    options.time = Some(time.to_zoned(jiff::tz::TimeZone::UTC));
+    Ok(options.add_tags(tags)?.to_snapshot()?)
+}
+
+/// The metadata of a snapshot's only file.
+pub fn new_file_node(path: &Path, snapshot: &SnapshotFile, size: u64) -> Node {
+    let time = Some(snapshot.time.timestamp());
+    let meta = Metadata {
+        mode: Some(FILE_MODE),
+        mtime: time,
+        atime: time,
+        ctime: time,
+        uid: Some(0),
+        gid: Some(0),
+        size,
+        links: 1,
+        ..Metadata::default()
+    };
+    Node::new_node(path.file_name().unwrap_or_default(), NodeType::File, meta)
+}
+
 /// Orca's metadata for a snapshot, if it is a backup of a cluster state.
-fn parse_state_backup(snapshot: &SnapshotFile) -> Option<StateBackup> {
+pub fn parse_state_backup(snapshot: &SnapshotFile) -> Option<StateBackup> {
     if !snapshot.tags.contains(ORCA_TAG) || snapshot.paths.to_string() != path().to_string_lossy() {
         return None;
     }

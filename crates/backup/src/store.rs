@@ -4,6 +4,7 @@ pub(crate) mod directory;
 pub(crate) mod s3;
 
 use bytes::Bytes;
+use orca_model::backup::repository::REPAIR_ADVICE;
 use rustic_core::{ErrorKind, FileType, Id, RusticError, RusticResult, WriteBackend};
 
 /// The types of files that backups add to a repository, as opposed to its config and its keys.
@@ -14,19 +15,40 @@ const ACCESS_ERROR_MARKER: &str = "of the repository cannot be";
 /// The error text of [`rustic_core`] for corrupt data.
 const DECRYPTION_ERROR: &str = "MAC check failed";
 
-/// A backend that also has lock files, which [`FileType`] does not cover.
+/// A backend that also has the files that [`FileType`] does not cover, such as locks. Paths are relative to the
+/// repository.
 pub trait Store: WriteBackend {
-    /// The locks and their sizes.
-    fn list_locks(&self) -> RusticResult<Vec<(Id, u32)>>;
-    /// `None` if the lock does not exist.
-    fn read_lock(&self, id: &Id) -> RusticResult<Option<Bytes>>;
-    fn write_lock(&self, id: &Id, content: Bytes) -> RusticResult<()>;
-    /// Succeeds if the lock does not exist.
-    fn remove_lock(&self, id: &Id) -> RusticResult<()>;
+    /// The files of a directory whose names are IDs, and their sizes.
+    fn list_files(&self, directory: &str) -> RusticResult<Vec<(Id, u32)>>;
+    /// `None` if the file does not exist.
+    fn read_file(&self, path: &str) -> RusticResult<Option<Bytes>>;
+    fn write_file(&self, path: &str, content: Bytes) -> RusticResult<()>;
+    /// Succeeds if the file does not exist.
+    fn remove_file(&self, path: &str) -> RusticResult<()>;
+
+    fn list_locks(&self) -> RusticResult<Vec<(Id, u32)>> {
+        self.list_files(LOCKS)
+    }
+
+    fn read_lock(&self, id: &Id) -> RusticResult<Option<Bytes>> {
+        self.read_file(&lock_path(id))
+    }
+
+    fn write_lock(&self, id: &Id, content: Bytes) -> RusticResult<()> {
+        self.write_file(&lock_path(id), content)
+    }
+
+    fn remove_lock(&self, id: &Id) -> RusticResult<()> {
+        self.remove_file(&lock_path(id))
+    }
 }
 
 pub fn lock_path(id: &Id) -> String {
-    format!("{LOCKS}/{}", id.to_hex().as_str())
+    file_path(LOCKS, id)
+}
+
+pub fn file_path(directory: &str, id: &Id) -> String {
+    format!("{directory}/{}", id.to_hex().as_str())
 }
 
 /// The file's path within the repository.
@@ -56,9 +78,10 @@ pub fn access_error(
     RusticError::new(ErrorKind::Backend, text)
 }
 
-/// The error for a file that has changed since it was written.
-pub fn corruption_error(file_type: FileType, id: &Id) -> Box<RusticError> {
-    RusticError::new(ErrorKind::Repository, corruption_message(&path(file_type, id)))
+/// The cause of an [`access_error`] of a read, without the file's name.
+pub fn access_failure(error: &RusticError) -> String {
+    let message = short_message(error);
+    message.split_once(" be read: ").map_or(message.as_str(), |(_, cause)| cause).to_owned()
 }
 
 /// A short form of the error. The messages of [`rustic_core`] are a page long.
@@ -82,14 +105,11 @@ pub fn short_message(error: &RusticError) -> String {
 /// The file that a library error refers to, if it is corrupt.
 fn corrupt_file(text: &str) -> Option<String> {
     /// The text that precedes a file's ID prefix.
-    const ID_MARKERS: [(&str, FileType); 7] = [
+    const ID_MARKERS: [(&str, FileType); 4] = [
         ("error processing Config:", FileType::Config),
         ("error processing Index:", FileType::Index),
         ("error processing Snapshot:", FileType::Snapshot),
         ("error processing Pack:", FileType::Pack),
-        ("data for key `", FileType::Key),
-        ("error reading pack ", FileType::Pack),
-        ("error checking pack ", FileType::Pack),
     ];
 
     // An unreadable file is not necessarily corrupt.
@@ -109,24 +129,13 @@ fn corrupt_file(text: &str) -> Option<String> {
 }
 
 fn corruption_message(file: &str) -> String {
-    format!("the repository is corrupt: {file}; restore it from a copy of the repository, or set another `repository`")
-}
-
-/// Summarizes the findings of a check. `errors` is not empty.
-pub fn summarize_findings(errors: &[String]) -> String {
-    let more = if errors.len() > 1 { format!(" (and {} more)", errors.len() - 1) } else { String::new() };
-    if let Some(file) = errors.iter().find_map(|text| corrupt_file(text)) {
-        return corruption_message(&format!("{file}{more}"));
-    }
-    let mut lines = errors.iter().flat_map(|text| text.lines()).filter(|line| !line.trim().is_empty());
-    let line = lines.clone().find(|line| line.contains(ACCESS_ERROR_MARKER)).or_else(|| lines.next());
-    format!("the repository is corrupt: {}{more}", line.unwrap_or("unknown"))
+    format!("the repository is corrupt: {file}; {REPAIR_ADVICE}")
 }
 
 /// A plain description of a panic of [`rustic_core`] during a restore. `guidance` is the message field of its error.
 pub fn describe_panic(guidance: &str) -> String {
     match guidance.contains(DECRYPTION_ERROR) {
-        true => corruption_message("a file in data/ (run `restic check --read-data` to identify it)"),
+        true => corruption_message("a file in data/"),
         false => guidance.to_owned(),
     }
 }
@@ -140,27 +149,4 @@ pub fn unix_millis(time: &rustic_core::jiff::Zoned) -> u64 {
 pub fn reserved_space(size: u64) -> u64 {
     const RESERVE_MAX: u64 = 1 << 30;
     (size / 20).min(RESERVE_MAX)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// An error in the library's multi-line format.
-    fn library_error(message: &str) -> String {
-        format!("error checking pack 01ab23cd : `rustic_core` has an error.\n\nMessage:\n{message}\n\nMore:\n")
-    }
-
-    #[test]
-    fn a_check_names_the_file_and_reports_whether_it_is_corrupt_or_unreadable() {
-        let summary =
-            summarize_findings(&[library_error("Data decryption failed, MAC check failed."), "trees".to_owned()]);
-        assert!(summary.contains(": data/01/01ab23cd… (and 1 more); restore it from"), "{summary}");
-        let read_error = access_error("read", "data/01/01ab23cd", std::io::Error::other("the disk is gone"));
-        let summary = summarize_findings(&[library_error(&short_message(&read_error))]);
-        assert!(
-            summary.ends_with(": data/01/01ab23cd of the repository cannot be read: the disk is gone"),
-            "{summary}"
-        );
-    }
 }

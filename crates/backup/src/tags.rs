@@ -5,6 +5,7 @@
 use std::str::FromStr;
 
 use orca_model::backup::{CopyConsistency, Lineage, Origin};
+use orca_model::spec::image::short_digest;
 use orca_model::volume::VolumeId;
 use rustic_core::repofile::SnapshotFile;
 
@@ -12,6 +13,10 @@ use rustic_core::repofile::SnapshotFile;
 pub const ORCA_TAG: &str = "orca";
 /// The only tag of the temporary snapshot that is taken of a volume in use before its containers are paused.
 pub const PARTIAL_TAG: &str = "orca-partial";
+/// Marks the backups of a preview, which are deleted after it.
+pub const PREVIEW_TAG: &str = "preview";
+/// Marks a backup whose pre-backup command failed. Retention does not let it displace other backups.
+pub const FAILED_COMMAND_TAG: &str = "before-failed";
 const VOLUME_COUNT_PREFIX: &str = "volumes:";
 const VOLUME_ID_PREFIX: &str = "volume-id:";
 const GENERATION_PREFIX: &str = "generation:";
@@ -31,6 +36,12 @@ pub fn origin(snapshot: &SnapshotFile) -> Origin {
         lineage: lineage.map(|(id, generation)| Lineage { id: VolumeId(id), generation }),
         volumes: numeric_tag(snapshot, VOLUME_COUNT_PREFIX),
     }
+}
+
+/// The tag by which a backup of the cluster state refers to an image. If two shortened IDs collide, an image is only kept
+/// for longer.
+pub fn image_reference(content: &str) -> String {
+    format!("needs-image:{}", short_digest(content))
 }
 
 fn numeric_tag<T: FromStr>(snapshot: &SnapshotFile, prefix: &str) -> Option<T> {

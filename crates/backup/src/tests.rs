@@ -1,5 +1,8 @@
 //! Runs worker jobs against a directory and against a bucket of an in-process server.
 
+mod capture;
+mod corruption;
+mod images;
 mod paths;
 mod sets;
 
@@ -11,9 +14,11 @@ use std::{fs, thread};
 
 use hyper::server::conn::http1;
 use hyper_util::rt::TokioIo;
+use orca_model::backup::repository::{RepositoryReport, RetentionRequest};
 use orca_model::backup::{CopyConsistency, Snapshot, VolumeName};
 use orca_model::spec::backup::RetentionPolicy;
 use orca_model::time::Timestamp;
+use rustic_core::jiff::Zoned;
 use s3s::auth::SimpleAuth;
 use s3s::service::S3ServiceBuilder;
 use s3s_fs::FileSystem;
@@ -23,6 +28,7 @@ use tokio::net::TcpListener;
 use crate::create::{CreateRequest, SetMember, Writers};
 use crate::progress::ProgressReporter;
 use crate::repository::{BackupError, RepositoryHandle};
+use crate::store::unix_millis;
 use crate::worker::{JobError, run_job};
 use crate::{Access, Job, Outcome, Secret, Task};
 
@@ -134,6 +140,8 @@ impl Fixture {
             consistency: CopyConsistency::InUse,
             exclude: exclude.iter().map(|pattern| (*pattern).to_owned()).collect(),
             pause: std::time::Duration::ZERO,
+            is_preview: false,
+            has_failed_command: false,
         }
     }
 
@@ -151,7 +159,14 @@ impl Fixture {
     }
 
     fn forget(&self, keep: RetentionPolicy) -> Result<Outcome, JobError> {
-        self.job(Task::Forget { keep, host: HOST.to_owned() })
+        self.job(Task::ApplyRetention(retention_request(keep)))
+    }
+
+    fn check(&self) -> RepositoryReport {
+        match self.job(Task::Check) {
+            Ok(Outcome::Checked(report)) => report,
+            other => panic!("{other:?}"),
+        }
     }
 
     fn list(&self) -> Vec<Snapshot> {
@@ -197,6 +212,16 @@ impl Writers for ScriptedWriters<'_> {
 
     fn are_absent(&mut self) -> bool {
         self.before_pause.is_none()
+    }
+}
+
+pub fn retention_request(keep: RetentionPolicy) -> RetentionRequest {
+    RetentionRequest {
+        keep,
+        host: HOST.to_owned(),
+        previews: None,
+        images: None,
+        now: Timestamp(unix_millis(&Zoned::now())),
     }
 }
 
@@ -263,7 +288,7 @@ fn round_trip(fixture: &Fixture) {
     assert_eq!(describe_tree(&fixture.path("back/my-data")), original_tree);
     fixture.restore(None, "newest").unwrap();
     assert_eq!(fs::read_to_string(fixture.path("newest/my-data/later")).unwrap(), "later");
-    assert_eq!(fixture.job(Task::Check), Ok(Outcome::Done));
+    assert_eq!(fixture.check(), RepositoryReport::default());
 
     let unknown_id_error = fixture.restore(Some("ffffffff"), "none").unwrap_err().to_string();
     assert!(unknown_id_error.contains("shop/my_data has no backup ffffffff"), "{unknown_id_error}");
@@ -272,8 +297,8 @@ fn round_trip(fixture: &Fixture) {
     let restore_error = fixture.restore(None, "broken").unwrap_err().to_string();
     assert!(!restore_error.contains("called `Result"), "{restore_error}");
 
-    let check_error = fixture.job(Task::Check).unwrap_err().to_string();
-    assert!(check_error.contains("the repository is corrupt"), "{check_error}");
+    let check_error = fixture.check().describe_corruption(None);
+    assert!(check_error.starts_with("the repository is corrupt: data/"), "{check_error}");
 }
 
 #[test]
@@ -352,13 +377,14 @@ fn a_missing_repository_is_created_only_if_it_never_existed() {
 }
 
 #[test]
-fn a_repository_without_its_config_is_left_as_it_is() {
+fn a_repository_without_any_copy_of_its_config_is_left_as_it_is() {
     for fixture in [Fixture::in_directory(), Fixture::in_bucket()] {
         fixture.create(&[]).unwrap();
         let config = fixture.repository_root.join("config");
         let saved_config = fixture.path("config");
         fs::copy(&config, &saved_config).unwrap();
         fs::remove_file(&config).unwrap();
+        fs::remove_dir_all(fixture.repository_root.join("orca")).unwrap();
         for refused in [fixture.create(&[]).unwrap_err().to_string(), fixture.job(Task::List).unwrap_err().to_string()]
         {
             assert!(refused.contains("the `config` file of the repository"), "{refused}");
@@ -366,30 +392,6 @@ fn a_repository_without_its_config_is_left_as_it_is() {
         assert!(!config.exists());
         fs::copy(&saved_config, &config).unwrap();
         assert_eq!(fixture.list().len(), 1);
-    }
-}
-
-#[test]
-fn corruption_is_reported_in_one_line_that_names_the_file() {
-    for (directory, expected_path) in
-        [("index", "index/"), ("snapshots", "snapshots/"), ("config", "config;"), ("data", "")]
-    {
-        let fixture = Fixture::in_directory();
-        fixture.create(&[]).unwrap();
-        let mut corrupted = Vec::new();
-        match directory {
-            "config" => corrupted.push(fixture.repository_root.join("config")),
-            _ => collect_files(&fixture.repository_root.join(directory), &mut corrupted),
-        }
-        for file in corrupted {
-            let mut bytes = fs::read(&file).unwrap();
-            let middle = bytes.len() / 2;
-            bytes[middle] ^= 0x40;
-            fs::write(&file, bytes).unwrap();
-        }
-        let error = fixture.restore(None, "back").unwrap_err().to_string();
-        assert!(error.starts_with(&format!("the repository is corrupt: {expected_path}")), "{error}");
-        assert!(!error.contains("rustic") && !error.contains("nonce") && error.lines().count() == 1, "{error}");
     }
 }
 
@@ -415,15 +417,22 @@ fn old_backups_are_forgotten_and_the_rest_can_still_be_restored() {
             fixture.create(&[]).unwrap().id
         })
         .collect();
-    assert_eq!(fixture.forget(RetentionPolicy::default()), Ok(Outcome::Done));
+    assert_eq!(fixture.forget(RetentionPolicy::default()), Ok(Outcome::Deleted(Vec::new())));
     assert_eq!(fixture.list().len(), 4, "the default policy deletes nothing");
-    assert_eq!(fixture.forget(RetentionPolicy { last: 2, ..RetentionPolicy::default() }), Ok(Outcome::Done));
+    assert_eq!(
+        fixture.forget(RetentionPolicy { daily: 7, ..RetentionPolicy::default() }),
+        Ok(Outcome::Deleted(Vec::new()))
+    );
+
+    let outcome = fixture.forget(RetentionPolicy { last: 2, ..RetentionPolicy::default() });
+    let Ok(Outcome::Deleted(deleted)) = outcome else { panic!("{outcome:?}") };
+    assert_eq!(Vec::from_iter(deleted.into_iter().map(|backup| backup.id)), ids[..2]);
 
     let remaining: Vec<String> = fixture.list().into_iter().map(|snapshot| snapshot.id).collect();
     assert_eq!(remaining, ids[2..]);
     fixture.restore(Some(&ids[2]), "back").unwrap();
     assert_eq!(fs::read_to_string(fixture.path("back/my-data/round")).unwrap(), "2");
-    assert_eq!(fixture.job(Task::Check), Ok(Outcome::Done));
+    assert_eq!(fixture.check(), RepositoryReport::default());
 }
 
 #[test]
@@ -437,7 +446,7 @@ fn clusters_that_share_a_repository_restore_and_delete_their_own_backups() {
     assert_eq!(fixture.restore(None, "back"), Ok(Outcome::Restored(own_snapshot)));
 
     let newer = fixture.create(&[]).unwrap();
-    assert_eq!(fixture.forget(RetentionPolicy { last: 1, ..RetentionPolicy::default() }), Ok(Outcome::Done));
+    fixture.forget(RetentionPolicy { last: 1, ..RetentionPolicy::default() }).unwrap();
     let remaining = fixture.list();
     assert_eq!(remaining.len(), 4, "this cluster keeps its newest backup, and the other keeps all three");
     assert!(remaining.contains(&newer) && others.iter().all(|snapshot| remaining.contains(snapshot)));
@@ -453,7 +462,7 @@ fn the_cluster_state_is_read_back_unchanged_and_follows_the_retention_policy() {
             || RepositoryHandle::new(fixture.access.clone(), ProgressReporter, runtime.handle().clone()).unwrap();
         let create = |time: u64, bytes: &[u8], declared_size: u64| {
             let reader = std::io::Cursor::new(bytes.to_vec());
-            handle().open_or_create().unwrap().create_state(HOST, Timestamp(time), declared_size, reader)
+            handle().open_or_create().unwrap().create_state(HOST, Timestamp(time), &[].into(), declared_size, reader)
         };
         let older = create(1_700_000_000_000, b"older", 5).unwrap();
         let newer = create(1_700_000_001_000, &state, state.len() as u64).unwrap();
@@ -597,7 +606,7 @@ fn a_frozen_backup_has_exactly_the_content_at_the_time_of_the_pause() {
     fixture.restore(None, "back").unwrap();
     expected_tree.retain(|entry| !entry.contains(".tmp "));
     assert_eq!(describe_tree(&fixture.path("back/my-data")), expected_tree);
-    assert_eq!(fixture.job(Task::Check), Ok(Outcome::Done));
+    assert_eq!(fixture.check(), RepositoryReport::default());
 
     // Files that changed during the backup are read again and found to be already stored.
     let again = fixture.create(&["*.tmp"]).unwrap();

@@ -6,9 +6,12 @@ use std::process::ExitCode;
 use std::sync::mpsc::{self, Receiver};
 use std::time::Duration;
 
+use orca_model::backup::repository::RepositoryReport;
 use tokio::runtime::Handle;
 
+use crate::check::ReadTarget;
 use crate::create::Writers;
+use crate::postgres::{BackupModeRequest, BackupModeResult, PostgresDirectories};
 use crate::progress::{ProgressReporter, send_message};
 use crate::repository::{BackupError, OpenRepository, RepositoryHandle};
 use crate::state::{MessageWriter, StdinReader};
@@ -37,9 +40,14 @@ pub fn run_worker() -> ExitCode {
     let _ = std::fs::write("/proc/self/oom_score_adj", "1000");
     drop(zeroize::Zeroizing::new(line));
 
+    if let Err(error) = crate::read_only::join_cgroup() {
+        send_message(&WorkerMessage::Failed(format!("cannot join the control group of the rehearsal: {error}")));
+        return ExitCode::FAILURE;
+    }
+
     let (response_sender, responses) = mpsc::channel();
-    // `CreateState` reads the cluster state from standard input, so no other thread may read from it.
-    if !matches!(job.task, Task::CreateState { .. }) {
+    // These tasks read their data from standard input, so no other thread may read from it.
+    if !matches!(job.task, Task::CreateState { .. } | Task::CreateImage(_)) {
         std::thread::spawn(move || {
             // The input ends when the caller exits.
             for line in io::stdin().lock().lines().map_while(Result::ok) {
@@ -69,11 +77,11 @@ struct RemoteWriters(Receiver<WorkerInput>);
 
 impl RemoteWriters {
     /// Sends a request to the parent process and waits for its response.
-    fn request(&mut self, message: &WorkerMessage) -> Result<(), BackupError> {
+    fn request(&mut self, message: &WorkerMessage) -> Result<WorkerInput, BackupError> {
         send_message(message);
         match self.0.recv() {
-            Ok(WorkerInput::Done) => Ok(()),
             Ok(WorkerInput::Failed(reason)) => Err(BackupError::Volume(reason)),
+            Ok(response) => Ok(response),
             Err(error) => Err(BackupError::Volume(error.to_string())),
         }
     }
@@ -81,15 +89,30 @@ impl RemoteWriters {
 
 impl Writers for RemoteWriters {
     fn pause(&mut self) -> Result<(), BackupError> {
-        self.request(&WorkerMessage::Pause)
+        self.request(&WorkerMessage::Pause).map(drop)
     }
 
     fn resume(&mut self) -> Result<(), BackupError> {
-        self.request(&WorkerMessage::Resume)
+        self.request(&WorkerMessage::Resume).map(drop)
     }
 
     fn are_absent(&mut self) -> bool {
         self.request(&WorkerMessage::CheckIdle).is_ok()
+    }
+
+    fn start_backup_mode(&mut self) -> Vec<PostgresDirectories> {
+        let response = self.request(&WorkerMessage::BackupMode(BackupModeRequest::Start));
+        if let Ok(WorkerInput::BackupModeStarted(servers)) = response { servers } else { Vec::new() }
+    }
+
+    fn stop_backup_mode(&mut self) -> Result<Vec<BackupModeResult>, BackupError> {
+        let response = self.request(&WorkerMessage::BackupMode(BackupModeRequest::Stop))?;
+        Ok(if let WorkerInput::BackupModeStopped(results) = response { results } else { Vec::new() })
+    }
+
+    fn close_sessions(&mut self, failure: Option<String>) {
+        // The request fails only if the parent has exited, which also closes the sessions.
+        let _ = self.request(&WorkerMessage::BackupMode(BackupModeRequest::Close { failure }));
     }
 }
 
@@ -149,37 +172,71 @@ fn run_on(job: Job, writers: &mut dyn Writers, runtime: Handle) -> Result<Outcom
             Outcome::Listed(repository.list()?, repository.list_states()?)
         }
         Task::Restore { volume, snapshot, host, into } => {
-            Outcome::Restored(with_low_priority(handle.open()?).restore(&volume, snapshot.as_deref(), &host, &into)?)
+            let id = snapshot.as_deref();
+            let target =
+                ReadTarget { snapshot: id.unwrap_or(""), project: Some(&volume.project), directory: Some(&into) };
+            Outcome::Restored(read_backup(handle, target, |repository| repository.restore(&volume, id, &host, &into))?)
         }
         Task::RestorePath { volume, snapshot, path, into } => {
-            let repository = with_low_priority(handle.open()?);
-            Outcome::Restored(repository.restore_files(&volume, Some(&snapshot), "", Some(&path), &into)?)
+            let target = ReadTarget { snapshot: &snapshot, project: Some(&volume.project), directory: Some(&into) };
+            Outcome::Restored(read_backup(handle, target, |repository| {
+                repository.restore_files(&volume, Some(&snapshot), "", Some(&path), &into)
+            })?)
         }
         Task::Export { volume, snapshot, path } => {
-            with_low_priority(handle.open()?).export(&volume, &snapshot, path.as_ref(), MessageWriter)?;
+            let target = ReadTarget { snapshot: &snapshot, project: Some(&volume.project), directory: None };
+            read_backup(handle, target, |repository| {
+                repository.export(&volume, &snapshot, path.as_ref(), MessageWriter)
+            })?;
             Outcome::Done
         }
-        Task::Check => {
-            with_low_priority(handle.open()?).check()?;
-            Outcome::Done
-        }
-        Task::Forget { keep, host } => {
-            with_low_priority(handle.open()?).forget(keep, &host)?;
-            Outcome::Done
-        }
-        Task::CreateState { host, at, bytes } => {
+        Task::Check | Task::Repair if !handle.exists()? => Outcome::Checked(RepositoryReport::default()),
+        Task::Check => Outcome::Checked(with_low_priority(handle.open()?).check()?),
+        Task::Repair => Outcome::Checked(with_low_priority(handle.open()?).repair()?),
+        Task::ApplyRetention(request) => Outcome::Deleted(with_low_priority(handle.open()?).apply_retention(&request)?),
+        Task::CreateState { host, at, images, bytes } => {
             Outcome::StateCreated(with_low_priority(handle.open_or_create()?).create_state(
                 &host,
                 at,
+                &images,
                 bytes,
                 StdinReader { remaining: bytes },
             )?)
         }
+        Task::CreateImage(image) => {
+            Outcome::ImageCreated(with_low_priority(handle.open_or_create()?).create_image(&image, io::stdin())?)
+        }
+        Task::CheckImages { .. } if !handle.exists()? => Outcome::ImagesChecked(Vec::new()),
+        Task::CheckImages { host, contents, reads_data: false } => {
+            Outcome::ImagesChecked(handle.open()?.find_images(&host, &contents)?)
+        }
+        Task::CheckImages { host, contents, reads_data: true } => {
+            Outcome::ImagesChecked(with_low_priority(handle.open()?).verify_images(&host, &contents)?)
+        }
+        Task::ReadImage { content } => {
+            // The priority stays normal, because a service is waiting for the image.
+            if handle.exists()? {
+                let repository = handle.open()?;
+                repository
+                    .read_with_diagnosis(ReadTarget::default(), |copy| copy.read_image(&content, &mut MessageWriter))?;
+            }
+            Outcome::Done
+        }
         Task::ReadState { id } => {
-            with_low_priority(handle.open()?).read_state(&id, &mut MessageWriter)?;
+            let target = ReadTarget { snapshot: &id, ..ReadTarget::default() };
+            read_backup(handle, target, |repository| repository.read_state(&id, &mut MessageWriter))?;
             Outcome::Done
         }
     })
+}
+
+/// Runs a task that reads a backup, so that its error names a corrupt file.
+fn read_backup<T>(
+    handle: RepositoryHandle,
+    target: ReadTarget<'_>,
+    read: impl Fn(OpenRepository) -> Result<T, BackupError>,
+) -> Result<T, BackupError> {
+    with_low_priority(handle.open()?).read_with_diagnosis(target, read)
 }
 
 /// Lowers the CPU priority. This is not done before the repository is open, because deriving the key takes a second of

@@ -64,8 +64,10 @@ impl Apply for State {
 
         match change.execute(command) {
             Ok(Some(detail)) => {
+                let now = change.wall_time();
                 self.allocate_overlay();
                 volume::protect_mounted_seeds(self);
+                volume::record_epochs(self, now);
                 self.generation.0 += 1;
                 CommandResult::Done { generation: self.generation, detail }
             }

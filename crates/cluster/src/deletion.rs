@@ -13,6 +13,8 @@ pub enum DeletionScope<'a> {
         node: Option<&'a str>,
         generation: Option<u32>,
     },
+    /// The current, retained or unrecorded copy with this ID.
+    Copy(&'a str),
 }
 
 /// The copies that a [`DeletionScope`] covers.
@@ -32,11 +34,17 @@ impl<'a> SelectedCopies<'a> {
             (DeletionScope::Retained { node, generation }, _) => (
                 None,
                 all.filter(|copy| {
-                    node.is_none_or(|node| node == copy.stored.node)
+                    node.is_none_or(|node| is_on_node(volume, copy, node))
                         && generation.is_none_or(|generation| generation == copy.generation)
                 })
                 .collect(),
             ),
+            (DeletionScope::Copy(id), status) => {
+                let stored = volume.find_copy(id)?;
+                let is_current = status != VolumeStatus::Absent && *stored == volume.stored;
+                let copies = all.chain(&volume.unrecorded).filter(|copy| copy.stored == *stored);
+                (is_current.then_some(status), copies.collect())
+            }
             (DeletionScope::Volume, VolumeStatus::New | VolumeStatus::Ready) => (Some(volume.status), all.collect()),
             // The retained copies of a missing volume may be all that is left of its data.
             (DeletionScope::Volume, VolumeStatus::Missing | VolumeStatus::Lost) => (Some(volume.status), Vec::new()),
@@ -56,6 +64,16 @@ impl<'a> SelectedCopies<'a> {
             copies: self.retained.iter().map(|copy| (copy.stored.node_id, copy.stored.location.clone())).collect(),
         }
     }
+}
+
+/// A name refers to a removed node only if no member of that name has a retained copy.
+fn is_on_node(volume: &ListedVolume, copy: &ListedCopy, node: &str) -> bool {
+    if !copy.stored.node_removed {
+        return copy.stored.node == node;
+    }
+
+    let names_member = volume.retained.iter().any(|other| !other.stored.node_removed && other.stored.node == node);
+    !names_member && (copy.stored.node == node || copy.stored.node_id.to_string() == node)
 }
 
 #[cfg(test)]

@@ -13,6 +13,7 @@
 //! node's [desired state](desired). Every node runs a [`reconciler`], which turns that desired state into actions.
 
 pub mod apply;
+pub mod copy_selection;
 pub mod deletion;
 pub mod guard;
 pub mod host_inputs;
@@ -21,6 +22,7 @@ pub mod limit;
 pub mod monitor;
 pub mod network;
 pub mod notify;
+pub mod operation;
 pub mod preview;
 
 pub mod inventory;

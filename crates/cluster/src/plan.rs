@@ -22,6 +22,7 @@ pub mod schedule;
 pub mod seed;
 pub mod version;
 pub mod volume;
+pub mod volume_copies;
 pub mod volume_move;
 pub mod voters;
 pub mod webhook;
@@ -34,6 +35,7 @@ use orca_model::id::{Generation, ReplicaId, ServiceName};
 use orca_model::report::waiting::WaitReason;
 use orca_model::route::Tables;
 use orca_model::time::CLOCK_STEP_MIN;
+use orca_model::version::ClusterVersion;
 
 use self::cause::Explain;
 use crate::view::View;
@@ -57,6 +59,7 @@ pub fn plan(view: View<'_>, tables: &Tables, explain: Explain, default_min_healt
     }
     plan.update_clock(view);
     plan.update_tunnel_keys(view);
+    plan.update_node_labels(view);
     let mut volume_steps = volume::next(view);
     if !volume_steps.is_empty() {
         plan.steps.append(&mut volume_steps);
@@ -102,6 +105,20 @@ impl Plan {
             let reported = view.inventory.node_report(node).and_then(|node_report| node_report.facts.network.key);
             if let Some(key) = reported.filter(|key| view.state.overlay.keys.get(&node) != Some(key)) {
                 self.steps.push(Step::SetTunnelKey { node, key });
+            }
+        }
+    }
+
+    /// A recovery gives new machines the labels that are in the backup of the state.
+    fn update_node_labels(&mut self, view: View<'_>) {
+        if view.state.version < ClusterVersion::V3 {
+            return;
+        }
+
+        for node in view.state.nodes.keys().copied() {
+            let Some(labels) = view.inventory.node_report(node).map(|report| &report.facts.labels) else { continue };
+            if view.state.recovery.node_labels.get(&node).map_or(!labels.is_empty(), |recorded| recorded != labels) {
+                self.steps.push(Step::RecordNodeLabels { node, labels: labels.clone() });
             }
         }
     }

@@ -453,6 +453,7 @@ mod tests {
             status: VolumeStatus::Ready,
             created: Timestamp(1),
             retained: Vec::new(),
+            copy_history: orca_model::volume::copy_history::CopyHistory::default(),
         };
         state.volumes.insert("shop-pr-1/web-data".parse().unwrap(), record);
         assert_eq!(copy(&state, &default_params()).unwrap().project.services[&label("web")].replicas, 0);

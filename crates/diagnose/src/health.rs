@@ -22,6 +22,7 @@ mod resources;
 mod services;
 #[cfg(test)]
 mod tests;
+mod volumes;
 
 use orca_model::diagnosis::health::{CheckOutcome, Health, HealthCheck};
 
@@ -44,6 +45,7 @@ pub fn evaluate(inputs: &Inputs<'_>) -> Health {
         record_in_scope(&mut health, inputs, notifications::check(inputs));
     }
 
+    record_in_scope(&mut health, inputs, volumes::check(inputs));
     let services = services::check(inputs, &health.findings);
     record_in_scope(&mut health, inputs, Some(services));
     record_in_scope(&mut health, inputs, Some(resources::check(inputs)));

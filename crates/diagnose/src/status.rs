@@ -38,6 +38,7 @@ pub fn status(view: View<'_>, waiting: &BTreeMap<ServiceName, Vec<WaitReason>>) 
     Status {
         cluster: cluster.map(|cluster| cluster.name.to_string()).unwrap_or_default(),
         cluster_id: cluster.map(|cluster| cluster.id.clone()).unwrap_or_default(),
+        rehearsal: view.state.recovery.is_rehearsal,
         generation: view.state.generation,
         at: view.wall_time(),
         nodes: nodes(view),

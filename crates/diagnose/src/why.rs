@@ -8,6 +8,7 @@ mod attempt;
 mod certificate;
 mod failure;
 mod gpu;
+mod image;
 mod login;
 mod output;
 mod probe;
@@ -16,6 +17,7 @@ mod replica;
 #[cfg(test)]
 mod tests;
 mod volume;
+mod volume_copies;
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -40,6 +42,7 @@ use orca_model::time::Timestamp;
 pub use self::failure::explain_failure;
 pub use self::output::{needs_logs, with_logs};
 pub use self::replica::replica;
+pub(crate) use self::volume_copies::diagnose_conflict;
 use crate::autoscale;
 
 /// How long the exit of a replica that serves again is reported.
@@ -63,8 +66,9 @@ pub fn why(view: View<'_>, name: &ServiceName, waiting: &[WaitReason]) -> Option
 /// Up to `limit` diagnoses of a service, worst first.
 pub fn diagnoses(view: View<'_>, name: &ServiceName, waiting: &[WaitReason], limit: usize) -> Vec<Diagnosis> {
     let Some(deployed) = view.state.services.get(name) else { return Vec::new() };
-    let checks: [&dyn Fn() -> Option<Diagnosis>; 20] = [
+    let checks: [&dyn Fn() -> Option<Diagnosis>; 21] = [
         &|| diagnose_unready(view, name, waiting),
+        &|| volume_copies::diagnose_mounted_conflict(view, name, deployed),
         &|| diagnose_maintenance(name, deployed),
         &|| certificate::diagnose_expiry(view, &name.project, deployed),
         &|| diagnose_forward_auth(view, name, deployed),

@@ -5,7 +5,10 @@
 //!
 //! A *drill* is a test restore of the newest backup.
 
+pub mod image;
+pub mod incarnation;
 pub mod path;
+pub mod repository;
 pub mod set;
 pub mod state;
 
@@ -15,6 +18,7 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
+use self::image::{ImageBackup, ImageUpdate};
 use self::state::StateBackup;
 use crate::id::{Label, LabelError, NodeId, ServiceName, VolumeId};
 use crate::secret::SealedValue;
@@ -131,6 +135,9 @@ pub struct Backups {
     /// The record for the cluster state.
     #[serde(default, skip_serializing_if = "Record::is_empty")]
     pub state: Record<StateBackup>,
+    /// The records of local images, by content ID. From cluster version 3.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub images: CowMap<String, Record<ImageBackup>>,
 }
 
 /// The latest backup results of a volume, or of the cluster state if `B` is [`StateBackup`].
@@ -220,6 +227,11 @@ pub enum BackupUpdate {
         service: ServiceName,
         snapshots: Vec<Snapshot>,
     },
+    /// A single volume was restored. From cluster version 3.
+    VolumeRestored {
+        volume: VolumeName,
+        description: String,
+    },
     /// A backup of the cluster state was created.
     #[serde(rename = "state_made")]
     StateCreated(StateBackup),
@@ -228,6 +240,7 @@ pub enum BackupUpdate {
         reason: String,
     },
     StateDrilled(Drill),
+    Image(ImageUpdate),
 }
 
 impl Backups {

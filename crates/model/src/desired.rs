@@ -20,7 +20,7 @@ use serde::{Deserialize, Serialize};
 
 pub use self::delta::{DesiredStateDelta, MapDelta};
 pub use self::log_destinations::LogDestinations;
-pub use self::volumes::copies_on;
+pub use self::volumes::{copies_on, labels_on};
 use crate::certificate::KeyName;
 use crate::gpu::GpuId;
 use crate::id::{DesiredStateVersion, Generation, Label, ReplicaId, Revision, ServiceName};

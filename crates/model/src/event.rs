@@ -136,6 +136,8 @@ pub enum EventKind {
     BackupCreated,
     /// A user requested a backup, a test restore, a restore or a snapshot of the cluster state.
     BackupRequested,
+    /// A user cancelled a long operation, such as a restore or a volume move.
+    OperationCancelled,
     /// No backup was created, or the newest one cannot be restored.
     BackupFailed,
     /// A backup is not a point-in-time copy.
@@ -144,6 +146,10 @@ pub enum EventKind {
     BackupDrilled,
     /// A user restored a volume from a backup.
     BackupRestored,
+    /// Retention deleted backups.
+    BackupDeleted,
+    /// The backup repository was repaired.
+    BackupRepaired,
     /// A user displayed or replaced the repository's password.
     BackupKeyUsed,
     /// Events cannot be delivered to an external receiver.
@@ -320,10 +326,13 @@ impl fmt::Display for EventKind {
             EventKind::CertificateFailed => "certificate-failed",
             EventKind::BackupCreated => "backup-made",
             EventKind::BackupRequested => "backup-requested",
+            EventKind::OperationCancelled => "operation-cancelled",
             EventKind::BackupFailed => "backup-failed",
             EventKind::BackupWarning => "backup-warning",
             EventKind::BackupDrilled => "backup-drilled",
             EventKind::BackupRestored => "backup-restored",
+            EventKind::BackupDeleted => "backup-deleted",
+            EventKind::BackupRepaired => "backup-repaired",
             EventKind::BackupKeyUsed => "backup-key-used",
             EventKind::NotifyFailed => "notify-failed",
             EventKind::Rebalanced => "rebalanced",

@@ -11,6 +11,7 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 use crate::backup::VolumeName;
+use crate::backup::path::VolumePath;
 use crate::event::Actor;
 use crate::id::{Label, NodeId, OperationId, ServiceName};
 use crate::shared::CowMap;
@@ -81,10 +82,21 @@ pub enum OperationKind {
     },
     /// A test restore. Without a service, it includes the cluster state.
     Drill { service: Option<ServiceName> },
+    /// Repairs the backup repository.
+    Repair,
     Restore {
         service: ServiceName,
         /// A prefix of a snapshot ID. The default is the newest set.
         snapshot: Option<String>,
+        node: NodeId,
+    },
+    /// Restores a backup of any volume into `volume`.
+    RestoreVolume {
+        volume: VolumeName,
+        /// The complete ID of the snapshot.
+        snapshot: String,
+        /// The only path that is restored.
+        path: Option<VolumePath>,
         node: NodeId,
     },
     Move {
@@ -97,6 +109,8 @@ pub enum OperationKind {
     PreviewCopy { project: Label, preview: Label },
     /// Creates a volume with initial content.
     Seed { volume: VolumeName },
+    /// Loads a local image that no node has from the repository. `content` is its content ID.
+    ImageRestore { service: ServiceName, content: String, node: NodeId },
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -107,6 +121,7 @@ pub enum OperationStep {
     BackUpState,
     /// Deletes the backups that the retention policy does not keep.
     Prune,
+    RepairRepository,
     /// Runs once for each set of volumes.
     DrillVolumes,
     DrillState,
@@ -126,6 +141,9 @@ pub enum OperationStep {
     DiscardCopies,
     /// Starts the services of a move on their old copies, and schedules the deletion of the new ones.
     AbortMove,
+    BackUpImages,
+    DrillImages,
+    LoadImage,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -186,6 +204,17 @@ impl Operations {
         self.records.values().filter(|operation| !operation.status.is_finished())
     }
 
+    /// Keeps only the active operations that have changes to undo. A backup of the state contains the operation that
+    /// created it, which must not resume in a cluster that is restored from it.
+    pub fn forget_resumable(&mut self) {
+        self.records.retain(|_, operation| {
+            operation.status.is_finished()
+                || !operation.stopped_services.is_empty()
+                || !operation.new_copies.is_empty()
+                || matches!(operation.kind, OperationKind::Move { .. })
+        });
+    }
+
     /// Returns whether the update was stored.
     pub fn apply(&mut self, update: OperationUpdate) -> bool {
         let OperationUpdate { parent, operation } = update;
@@ -225,10 +254,12 @@ impl OperationKind {
         match self {
             OperationKind::Backup { .. } => "backup",
             OperationKind::Drill { .. } => "drill",
-            OperationKind::Restore { .. } => "restore",
+            OperationKind::Repair => "repair",
+            OperationKind::Restore { .. } | OperationKind::RestoreVolume { .. } => "restore",
             OperationKind::Move { .. } => "move",
             OperationKind::PreviewCopy { .. } => "preview_copy",
             OperationKind::Seed { .. } => "seed",
+            OperationKind::ImageRestore { .. } => "image_restore",
         }
     }
 
@@ -238,9 +269,13 @@ impl OperationKind {
             OperationKind::Backup { service, .. } | OperationKind::Drill { service } => {
                 service.as_ref().map(|service| &service.project)
             }
+            OperationKind::Repair => None,
             OperationKind::Restore { service, .. } => Some(&service.project),
-            OperationKind::Move { volume, .. } | OperationKind::Seed { volume } => Some(&volume.project),
+            OperationKind::RestoreVolume { volume, .. }
+            | OperationKind::Move { volume, .. }
+            | OperationKind::Seed { volume } => Some(&volume.project),
             OperationKind::PreviewCopy { project, .. } => Some(project),
+            OperationKind::ImageRestore { service, .. } => Some(&service.project),
         }
     }
 }
@@ -253,10 +288,13 @@ impl fmt::Display for OperationKind {
             OperationKind::Backup { service: None, .. } => f.write_str("the backup of all volumes"),
             OperationKind::Drill { service: Some(service) } => write!(f, "the drill of {service}"),
             OperationKind::Drill { service: None } => f.write_str("the drill of all backups"),
+            OperationKind::Repair => f.write_str("the repair of the backup repository"),
             OperationKind::Restore { service, .. } => write!(f, "the restore of {service}"),
+            OperationKind::RestoreVolume { volume, .. } => write!(f, "the restore of volume {volume}"),
             OperationKind::Move { volume, .. } => write!(f, "the move of {volume}"),
             OperationKind::PreviewCopy { project, preview } => write!(f, "the copy of {project} for preview {preview}"),
             OperationKind::Seed { volume } => write!(f, "the initial copy of {volume}"),
+            OperationKind::ImageRestore { service, .. } => write!(f, "the restore of the image of {service}"),
         }
     }
 }
@@ -268,6 +306,7 @@ impl fmt::Display for OperationStep {
             OperationStep::BackUpVolumes => "backing up volumes",
             OperationStep::BackUpState => "backing up the cluster state",
             OperationStep::Prune => "deleting old backups",
+            OperationStep::RepairRepository => "repairing the repository",
             OperationStep::DrillVolumes => "testing the backups of volumes",
             OperationStep::DrillState => "testing the backup of the cluster state",
             OperationStep::Stage => "reading the backup",
@@ -280,6 +319,9 @@ impl fmt::Display for OperationStep {
             OperationStep::DiscardStaged => "deleting temporary data",
             OperationStep::DiscardCopies => "deleting incomplete copies",
             OperationStep::AbortMove => "undoing the move",
+            OperationStep::BackUpImages => "backing up images",
+            OperationStep::DrillImages => "testing the backups of images",
+            OperationStep::LoadImage => "loading the image",
         })
     }
 }

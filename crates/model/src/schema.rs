@@ -122,6 +122,7 @@ described_as!(Value:
     crate::spec::observability::Observability,
     crate::spec::registry::ClusterRegistry,
     crate::state::ScheduleRecord,
+    crate::status::backup::ImageBackups,
     crate::status::backup::StateBackups,
     crate::status::backup::VolumeBackup,
     crate::status::backup::VolumeBackups,

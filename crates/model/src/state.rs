@@ -10,6 +10,7 @@ pub mod attempt;
 pub mod backups;
 pub mod dependencies;
 pub mod gitops;
+pub mod image_backups;
 pub mod images;
 pub mod moves;
 pub mod nodes;
@@ -17,6 +18,7 @@ pub mod overlay;
 mod placements;
 pub mod preview;
 pub mod problem;
+pub mod recovery;
 mod registries;
 mod restores;
 mod revisions;
@@ -82,6 +84,9 @@ pub struct State {
     pub cluster: Option<Cluster>,
     pub settings: Settings,
     pub nodes: BTreeMap<NodeId, Node>,
+    /// The names of the most recently removed nodes. From cluster version 3.
+    #[serde(default, skip_serializing_if = "VecDeque::is_empty")]
+    pub removed_nodes: VecDeque<(NodeId, String)>,
     pub services: Services,
     pub placements: Placements,
     /// The container address blocks and tunnel keys. From cluster version 2.
@@ -128,6 +133,9 @@ pub struct State {
     pub pushed_images: CowMap<String, Vec<PushedImage>>,
     #[serde(default, skip_serializing_if = "Backups::is_empty")]
     pub backups: Backups,
+    /// From cluster version 3.
+    #[serde(default, skip_serializing_if = "recovery::RecoveryRecord::is_empty")]
+    pub recovery: recovery::RecoveryRecord,
     pub events: Events,
     /// The last event that was delivered to each external receiver.
     #[serde(default, skip_serializing_if = "DeliveryCursors::is_empty")]
@@ -452,9 +460,12 @@ impl State {
         self.placements.of(service)
     }
 
-    /// The node's name, or its ID if the node is unknown.
+    /// The node's name, or its ID if the node is unknown. A removed node is marked, because another may have its name.
     pub fn node_name(&self, id: NodeId) -> String {
-        self.nodes.get(&id).map_or_else(|| id.to_string(), |node| node.name.clone())
+        match self.removed_node_name(id) {
+            Some(name) => format!("{name} (removed)"),
+            None => self.plain_node_name(id),
+        }
     }
 
     /// The services whose volumes exist only on this node. Their replicas stay on it even if it is drained.

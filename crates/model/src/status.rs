@@ -41,6 +41,9 @@ use crate::version::ClusterVersion;
 pub struct Status {
     pub cluster: String,
     pub cluster_id: String,
+    /// Whether the cluster is an isolated copy that rehearses a recovery.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub rehearsal: bool,
     pub generation: Generation,
     pub at: Timestamp,
     pub nodes: Vec<NodeStatus>,

@@ -1,10 +1,12 @@
 //! Volumes as records in the cluster state. A record outlives its service and names the one copy of the data that services
-//! may use and backups may read. Every other copy is kept under [`VolumeRecord::retained`] and is never used.
+//! may use and backups may read. Every other copy is kept under [`VolumeRecord::retained`] and is used only after it has been selected.
 //!
 //! Records exist from cluster version 2. Before that, the node of a service's volumes is known only from
 //! `DeployedService::data_node`.
 
+pub mod copy_history;
 pub mod history;
+pub mod label;
 pub mod scan;
 pub mod step;
 
@@ -13,6 +15,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use self::copy_history::CopyHistory;
 use self::scan::DesiredCopy;
 use crate::backup::VolumeName;
 pub use crate::id::VolumeId;
@@ -40,6 +43,9 @@ pub struct VolumeRecord {
     pub created: Timestamp,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub retained: Vec<RetainedCopy>,
+    /// From cluster version 3.
+    #[serde(default, skip_serializing_if = "CopyHistory::is_empty")]
+    pub copy_history: CopyHistory,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -137,8 +143,7 @@ impl VolumeRecord {
 
     /// Whether this is the current copy or a retained one.
     pub fn has_copy(&self, node: NodeId, location: &Location) -> bool {
-        self.status != VolumeStatus::Absent && self.node == node && self.location == *location
-            || self.retained.iter().any(|copy| copy.node == node && copy.location == *location)
+        self.is_current_copy(node, location) || self.retained_copy(node, location).is_some()
     }
 }
 
@@ -201,7 +206,7 @@ impl VolumeName {
         let owner = service.service.hyphenated();
         // The suffix is an FNV-1a hash, folded to 24 bits.
         let bytes = [owner, kind, path].join("\0").into_bytes();
-        let hash = bytes.iter().fold(0x811c_9dc5_u32, |hash, byte| (hash ^ u32::from(*byte)).wrapping_mul(0x0100_0193));
+        let hash = fnv1a(&bytes);
         let suffix = format!("-{:06x}", (hash >> 24) ^ (hash & 0x00ff_ffff));
 
         let last = path.rsplit('/').next().unwrap_or_default().to_ascii_lowercase();
@@ -228,4 +233,8 @@ impl fmt::Display for Location {
             Location::Host(path) => write!(f, "host directory {path}"),
         }
     }
+}
+
+fn fnv1a(bytes: &[u8]) -> u32 {
+    bytes.iter().fold(0x811c_9dc5_u32, |hash, byte| (hash ^ u32::from(*byte)).wrapping_mul(0x0100_0193))
 }

@@ -18,7 +18,7 @@ pub mod paint;
 mod rows;
 mod view;
 
-use orca_model::id::{ReplicaId, ServiceName};
+use orca_model::id::{OperationId, ReplicaId, ServiceName};
 
 pub use self::action::{BackupAction, Change, NodeChange, WebhookAction};
 pub use self::backups::BackupListing;
@@ -27,7 +27,7 @@ pub use self::model::draw::draw;
 pub use self::model::{CurrentUser, DisplayOptions, Load, Model, ModelUpdate};
 pub use self::operation::OperationStep;
 pub use self::page::{Page, Report};
-pub use self::rows::{CertificateRow, ContextRow, SecretRow, WebhookKind, WebhookRow};
+pub use self::rows::{CertificateRow, ContextRow, OperationRow, SecretRow, WebhookKind, WebhookRow};
 
 /// An action for the event loop.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -43,6 +43,7 @@ pub enum Intent {
     Node(NodeChange),
     /// The responses are [`ModelUpdate::OperationStep`]s, and finally [`ModelUpdate::OperationEnded`].
     Backup(BackupAction),
+    CancelOperation(OperationId),
     /// The response to an action from a form is [`ModelUpdate::FormResult`].
     Webhook(String, WebhookAction),
     /// Write the displayed TOML of this service into a directory.

@@ -30,7 +30,7 @@ use crate::log::{Log, LogRow, LogSelector};
 use crate::operation::{Operation, OperationStep};
 use crate::page::{Page, PageText, Report};
 use crate::paint::sanitize;
-use crate::rows::{CertificateRow, ContextRow, SecretRow, WebhookRow};
+use crate::rows::{CertificateRow, ContextRow, OperationRow, SecretRow, WebhookRow};
 use crate::view::{Item, ReplicaScope, RowKey, Sort, View};
 
 /// The number of recent events that are kept. `orca events` shows older ones.
@@ -41,6 +41,8 @@ const VIEW_STACK_MAX: usize = 32;
 const ROLLOUT_SHOWN_MS: u64 = 15 * 60 * 1_000;
 /// The refresh interval of lists that can change without an event.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(5);
+/// The refresh interval of the operations view, which shows progress.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Settings that are fixed for the lifetime of the dashboard.
 #[derive(Debug, Clone, Copy)]
@@ -69,6 +71,7 @@ pub enum Load {
     Jobs,
     Volumes,
     Backups,
+    Operations,
     Contexts,
     Metrics(MetricSubject),
     /// The revisions of a service and the records of their rollouts, for its page.
@@ -103,6 +106,7 @@ pub enum ModelUpdate {
     Jobs(Vec<ServiceAttempts>),
     Volumes(Vec<ListedVolume>),
     Backups(BackupListing),
+    Operations(Vec<OperationRow>),
     Contexts(Vec<ContextRow>),
     Metrics(MetricSubject, Box<MetricHistory>),
     /// A step of the running backup, drill or restore.
@@ -230,6 +234,7 @@ pub struct Model {
     pub(crate) backups: Loadable<BackupRow>,
     /// The server's response from which `backups` is computed.
     pub(crate) backup_listing: BackupListing,
+    pub(crate) operations: Loadable<OperationRow>,
     pub(crate) contexts: Loadable<ContextRow>,
     /// The history in the current view, or the reason why there is none.
     pub(crate) metrics: Option<Result<Box<MetricHistory>, String>>,
@@ -269,6 +274,7 @@ impl Model {
             volumes: Loadable::Loading,
             backups: Loadable::Loading,
             backup_listing: BackupListing::default(),
+            operations: Loadable::Loading,
             contexts: Loadable::Loading,
             metrics: None,
             operation: None,
@@ -297,6 +303,7 @@ impl Model {
     pub fn refresh(&mut self) -> Option<Intent> {
         let interval = match self.current_view().view {
             View::Charts(_) => metrics::STEP,
+            View::Operations => PROGRESS_INTERVAL,
             View::Jobs | View::Page(Page::Runs(_)) | View::Volumes | View::Webhooks => REFRESH_INTERVAL,
             _ => return None,
         };
@@ -375,6 +382,7 @@ impl Model {
             View::Jobs | View::Page(Page::Runs(_)) => Intent::Load(Load::Jobs),
             View::Volumes => Intent::Load(Load::Volumes),
             View::Backups | View::Snapshots(_) => Intent::Load(Load::Backups),
+            View::Operations => Intent::Load(Load::Operations),
             View::Contexts => Intent::Load(Load::Contexts),
             View::Charts(subject) => Intent::Load(Load::Metrics(subject.clone())),
             View::Logs(selector) => Intent::StreamLogs(selector.clone()),
@@ -479,6 +487,7 @@ impl Model {
                 Some(volume) => volume.snapshots.iter().map(|snapshot| Item::Snapshot(volume, snapshot)).collect(),
                 None => Vec::new(),
             },
+            View::Operations => self.operations.rows().iter().map(Item::Operation).collect(),
             View::Contexts => self.contexts.rows().iter().map(Item::Context).collect(),
             View::Charts(_) | View::Logs(_) | View::Page(_) | View::Report(_) | View::Help => Vec::new(),
         };
@@ -533,6 +542,7 @@ impl Model {
             }
             View::Backups => "No service has a volume to back up.".to_owned(),
             View::Snapshots(_) => "This volume has no backups.".to_owned(),
+            View::Operations => self.operations.placeholder("There are no operations."),
             View::Contexts => self.contexts.placeholder("There are no contexts. Add one with `orca context add`."),
             View::Charts(_) | View::Logs(_) | View::Page(_) | View::Report(_) | View::Help => String::new(),
         }

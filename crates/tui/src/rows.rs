@@ -1,6 +1,7 @@
 //! Table rows that the caller prepares for display.
 
 use orca_model::id::ServiceName;
+use orca_model::status::operation::OperationSummary;
 use orca_model::time::Timestamp;
 use orca_model::webhook::settings::WebhookSettings;
 use ratatui::text::Line;
@@ -26,6 +27,15 @@ pub struct CertificateRow {
     pub issuer: Line<'static>,
     /// The certificate's error, or its next renewal or other action.
     pub next_step: Line<'static>,
+}
+
+#[derive(Debug, Clone)]
+pub struct OperationRow {
+    pub summary: OperationSummary,
+    pub title: String,
+    pub status: Line<'static>,
+    /// The current step with its progress, or the result.
+    pub detail: Line<'static>,
 }
 
 #[derive(Debug, Clone)]

@@ -8,7 +8,7 @@ mod storage;
 use orca_model::backup::{Snapshot, VolumeName};
 use orca_model::diagnosis::health::HealthFinding;
 use orca_model::event::Event;
-use orca_model::id::{NodeId, ReplicaId, ServiceName};
+use orca_model::id::{NodeId, OperationId, ReplicaId, ServiceName};
 use orca_model::status::attempt::ServiceAttempts;
 use orca_model::status::backup::VolumeBackups;
 use orca_model::status::metrics::MetricSubject;
@@ -21,7 +21,7 @@ use crate::labels;
 use crate::log::LogSelector;
 use crate::page::{Page, Report};
 use crate::paint::contains;
-use crate::rows::{CertificateRow, ContextRow, SecretRow, WebhookRow};
+use crate::rows::{CertificateRow, ContextRow, OperationRow, SecretRow, WebhookRow};
 
 /// A screen of the dashboard.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -42,6 +42,7 @@ pub enum View {
     Backups,
     /// The backups of one volume.
     Snapshots(VolumeName),
+    Operations,
     Contexts,
     Charts(MetricSubject),
     Logs(LogSelector),
@@ -77,6 +78,7 @@ pub enum Item<'a> {
     Volume(&'a ListedVolume),
     Backup(&'a BackupRow),
     Snapshot(&'a VolumeBackups, &'a Snapshot),
+    Operation(&'a OperationRow),
     Context(&'a ContextRow),
 }
 
@@ -90,6 +92,7 @@ pub enum RowKey {
     Name(String),
     Volume(VolumeName),
     Backup(BackupSubject),
+    Operation(OperationId),
 }
 
 /// A sort order, selected with a capital letter. Rows arrive sorted by name.
@@ -135,6 +138,7 @@ impl Item<'_> {
             Item::Volume(volume) => RowKey::Volume(volume.name.clone()),
             Item::Backup(row) => RowKey::Backup(row.subject.clone()),
             Item::Snapshot(_, snapshot) => RowKey::Name(snapshot.id.clone()),
+            Item::Operation(row) => RowKey::Operation(row.summary.id),
             Item::Context(context) => RowKey::Name(context.name.clone()),
         }
     }
@@ -154,6 +158,7 @@ impl Item<'_> {
             (Item::Volume(volume), RowKey::Volume(name)) => volume.name == *name,
             (Item::Backup(row), RowKey::Backup(subject)) => row.subject == *subject,
             (Item::Snapshot(_, snapshot), RowKey::Name(id)) => snapshot.id == *id,
+            (Item::Operation(row), RowKey::Operation(id)) => row.summary.id == *id,
             (Item::Context(context), RowKey::Name(name)) => context.name == *name,
             _ => false,
         }
@@ -171,7 +176,7 @@ impl Item<'_> {
             Item::Volume(volume) => volume.services.first(),
             Item::Backup(row) => row.services.first(),
             Item::Snapshot(volume, _) => volume.services.first(),
-            Item::Node(_) | Item::Webhook(_) | Item::Delivery(_) | Item::Context(_) => None,
+            Item::Node(_) | Item::Webhook(_) | Item::Delivery(_) | Item::Operation(_) | Item::Context(_) => None,
         }
     }
 
@@ -222,6 +227,9 @@ impl Item<'_> {
             Item::Snapshot(_, snapshot) => {
                 any_contains(filter, &[snapshot.short_id(), &snapshot.describe_consistency()])
             }
+            Item::Operation(OperationRow { summary, title, .. }) => {
+                any_contains(filter, &[&summary.id.to_string(), title, &summary.status.to_string(), &summary.caller])
+            }
             Item::Context(context) => any_contains(filter, &[&context.name]),
         }
     }
@@ -264,6 +272,7 @@ impl Item<'_> {
             | Item::Volume(_)
             | Item::Backup(_)
             | Item::Snapshot(..)
+            | Item::Operation(_)
             | Item::Context(_) => 0,
         }
     }
@@ -299,6 +308,7 @@ impl View {
             | View::Volumes
             | View::Backups
             | View::Snapshots(_)
+            | View::Operations
             | View::Contexts
             | View::Charts(_)
             | View::Report(_)

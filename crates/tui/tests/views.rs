@@ -714,16 +714,16 @@ fn help_lists_only_permitted_actions() {
             | N S R P E C M A   sort by name, state, requests, p99, errors, CPU, memory,
             |                   age; repeat to reverse
             | w t               in logs: wrap long lines, show times
-            | x X               in jobs: run now, stop the current run
+            | x X               in jobs: run now, stop the run; X in operations: cancel
             | b B v R           in backups: back up, back up all, drill, restore
             | :services         also :replicas :rollouts :nodes :events :findings :jobs
             | :volumes          also :backups :secrets :certs :webhooks :contexts
+            | :operations       the progress of backups, restores and volume moves
             | :logs NAME        also :why :history :charts, or only the name; tab completes
             | :context NAME     connect to another cluster
             | :scale 3          also :restart :redeploy :stop :start :promote :rollback :rm
             | :backup NAME      also :drill :restore :run
             | :q, ctrl-c        quit
-            |
             | esc back  / filter  : go to  ? help
         "#]],
     );

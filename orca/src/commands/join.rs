@@ -173,6 +173,7 @@ pub async fn enroll(leader: &str, token: &str, kind: JoinAs, args: &ServerArgs) 
         address: args.advertise.clone().unwrap_or_else(|| daemon::advertised_address(listen)),
         role,
         witness,
+        is_isolated: daemon::isolation::is_isolated(&data_dir),
         key: OpaqueBytes(key.request()),
         sealing_key: sealing_key.public().clone(),
         version: env!("CARGO_PKG_VERSION").to_owned(),

@@ -36,7 +36,7 @@ use super::limits::{check_open_file_limit, connections_max, disable_core_dumps, 
 use super::runtime::start_modules;
 use super::shutdown::stop_control;
 use super::supervisor::{ControlPlaneState, wait_for_open_attempt};
-use super::{Server, data_dir, general_failure, listeners, memory, rejoin, reload, sealing};
+use super::{Server, data_dir, general_failure, isolation, listeners, memory, rejoin, reload, sealing};
 use crate::daemon::handover::HandedOverSockets;
 use crate::daemon::{handover, systemd};
 
@@ -60,6 +60,11 @@ impl Server {
         check_open_file_limit()?;
 
         let data_dir = args.data_dir.clone().map_or_else(default_data_dir, Ok)?;
+        if isolation::is_isolated(&data_dir) {
+            isolation::enter(&data_dir)?;
+            tokio::spawn(isolation::reload_periodically(data_dir.clone()));
+        }
+
         let is_witness = data_dir::is_witness(&data_dir);
         let changed_listen = Box::pin(rejoin::prepare(args, &data_dir)).await;
         let mut args = ServerArgs { listen: changed_listen.or(args.listen), ..args.clone() };

@@ -377,7 +377,7 @@ impl<'a> Machine<'a> {
     }
 
     /// Kills the machine and removes all its remaining resources.
-    pub(super) fn remove(&self) -> Result<()> {
+    pub fn remove(&self) -> Result<()> {
         self.kill(MachinePart::Machine)?;
         // The kernel lists mount points without symbolic links.
         let directory = fs::canonicalize(self.directory()).unwrap_or_else(|_| self.directory());

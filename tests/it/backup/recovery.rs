@@ -1,4 +1,4 @@
-//! Runs the commands of docs/disaster-recovery.md on three machines with systemd.
+//! Runs the manual steps of docs/disaster-recovery.md on three machines with systemd.
 
 use orca_test_bed::Init;
 
@@ -46,7 +46,8 @@ fn the_runbook_restores_three_lost_servers() {
         run_shell(&machines, machine, WIPE_SCRIPT);
     }
 
-    let blocks: Vec<&str> = RUNBOOK.split("```sh\n").skip(1).map(|rest| rest.split("```").next().unwrap()).collect();
+    let (_, steps) = RUNBOOK.split_once("## Recover manually").unwrap();
+    let blocks: Vec<&str> = steps.split("```sh\n").skip(1).map(|rest| rest.split("```").next().unwrap()).collect();
     let [extract, create, start, token, join, restore, finish] = blocks[..] else { panic!("{blocks:?}") };
     run_runbook_step(&machines, &key, 1, extract, "");
     run_runbook_step(&machines, &key, 1, create, "");
@@ -73,6 +74,11 @@ fn the_runbook_restores_three_lost_servers() {
     }
     run_runbook_step(&machines, &key, 1, restore, "");
     wait_until("the database", WAIT_TIMEOUT, || get(&machines, "db", "/file?/data/row").as_deref() == Some("precious"));
+
+    // A repeated restore keeps newer data.
+    run_shell(&machines, 1, "orca exec shop/db -- /orca-test-app write /data/new");
+    run_runbook_step(&machines, &key, 1, restore, "");
+    assert_eq!(get(&machines, "db", "/file?/data/new").as_deref(), Some("a line\n"));
 
     run_runbook_step(&machines, &key, 1, finish, "");
     let tokens = run_shell(&machines, 2, "orca token list").stdout;

@@ -57,6 +57,14 @@ fn all_volumes_are_restored_from_one_instant_and_the_replaced_data_is_kept() {
     let kept =
         kept.map(|rest| fs::read_to_string(mount_point(rest.split_whitespace().next().unwrap()).join("row")).unwrap());
     assert_eq!(Vec::from_iter(kept), ["second", "second"], "{restored}");
+
+    let undo = restored.stderr.lines().find_map(|line| line.split_once("to undo the restore: orca ")).unwrap().1;
+    node.orca(&undo.split_whitespace().chain(["-y"]).collect::<Vec<_>>()).assert_success();
+    assert_eq!(node.status("web")["ready"], 1);
+    let listed = node.orca(&["volume", "ls", "--json"]).json();
+    let current = listed["volumes"].as_array().unwrap().iter().map(|volume| &volume["location"]["docker"]);
+    let current = current.map(|name| fs::read_to_string(mount_point(name.as_str().unwrap()).join("row")).unwrap());
+    assert_eq!(Vec::from_iter(current), ["second", "second"], "{listed}");
 }
 
 fn write_all_files(rows: &[PathBuf], text: &str) {

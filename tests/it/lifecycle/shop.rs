@@ -31,7 +31,7 @@ pub struct Outcome {
 
 pub struct Shop {
     /// Declared first, so that it stops before the machines.
-    traffic: Traffic,
+    pub traffic: Traffic,
     pub machines: Cluster,
     pub rng: StdRng,
     /// The configuration that `orca rollback` returns to, where that is known and still works.
@@ -72,7 +72,7 @@ impl Shop {
 
         files::write(&serving, &machines.shared_directory().join("shop"));
         let deployed = machines.orca(1, &DEPLOY).assert_success();
-        start_socket_io_client(&machines);
+        start_socket_io_client(&machines, 1);
 
         let traffic = Traffic::start(addresses(&machines));
         let mut shop = Shop { traffic, machines, rng, rollback_targets: BTreeMap::new(), serving, last_number: 0 };
@@ -153,18 +153,18 @@ impl Shop {
     }
 }
 
-/// Starts the Socket.IO client on the first machine. It connects through the second one.
-fn start_socket_io_client(machines: &Cluster) {
-    machines.write(1, "/root/visitor/visitor.mjs", include_str!("../../lifecycle/visitor.mjs"));
+/// Starts the Socket.IO client on a machine. It connects through the next one.
+pub fn start_socket_io_client(machines: &Cluster, machine: u8) {
+    machines.write(machine, "/root/visitor/visitor.mjs", include_str!("../../lifecycle/visitor.mjs"));
     let command = format!(
         "docker run --detach --name=visitor --restart=always --network=host --add-host=chat.test:{} \
          --volume=/root/visitor:/srv orca-test/node:1 node visitor.mjs http://chat.test {VISITOR_PORT}",
-        machines.machine(2).address()
+        machines.machine(machine + 1).address()
     );
-    machines.shell(1, &command);
+    machines.shell(machine, &command);
 
     wait_until("the Socket.IO client to start", WAIT_TIMEOUT, || {
-        machines.shell(1, "docker logs visitor").contains("listening")
+        machines.shell(machine, "docker logs visitor").contains("listening")
     });
 }
 

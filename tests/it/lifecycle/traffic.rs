@@ -82,6 +82,21 @@ impl Traffic {
         violations
     }
 
+    /// Stops the clients, so that the acknowledged rows are final.
+    pub fn stop(&mut self) {
+        for (stream, clients) in std::mem::take(&mut self.clients) {
+            let ids = clients.finish().acknowledged.into_iter().map(|number| self.first_id + number);
+            self.acknowledged.entry(stream).or_default().extend(ids);
+        }
+    }
+
+    /// Starts stopped clients again, with other nodes. The acknowledged rows are kept.
+    pub fn resume(&mut self, nodes: [Ipv4Addr; 3]) {
+        self.nodes = nodes;
+        self.first_id += IDS_PER_PERIOD;
+        self.clients = STREAMS.map(|stream| (stream, stream.start(nodes, self.first_id))).into();
+    }
+
     /// Returns a violation for each readable table that lacks acknowledged rows.
     pub fn check_rows(&self, project: &Project) -> Vec<String> {
         let readable = TABLES.iter().filter(|table| project.has_all(table.required_roles));

@@ -85,6 +85,7 @@ fn builds_follow_their_options_and_limits_and_a_push_deploys_its_commit() {
     check_time_limit(&machines);
     check_host_network(&machines);
     check_push(&machines);
+    check_image_backup(&machines);
 }
 
 fn check_options(machines: &Cluster, builds: &BuildLog) {
@@ -179,6 +180,24 @@ fn check_push(machines: &Cluster) {
         get(machines, "pushed", "/").is_ok_and(|body| body == "second")
     });
     machines.orca(1, &["history", "it/pushed"]).assert_success().assert_stdout_contains(&[&after[..7]]);
+}
+
+/// The engine loses the images of `web`, and has the revision before the current one only in the repository.
+fn check_image_backup(machines: &Cluster) {
+    deploy(machines, "settings", &[("cluster.toml", "[backup]\nrepository = \"/srv/shared/backups\"\n")])
+        .assert_success();
+    let created = machines.orca(1, &["backup", "create", "it/web"]).assert_success();
+    assert!(created.stdout.matches("image build.orca.invalid/it/web:").count() >= 2, "{created}");
+    machines.orca(1, &["backup", "drill", "it/web"]).assert_success().assert_stdout_contains(&["restorable"]);
+
+    machines.orca(1, &["stop", "it/web"]).assert_success();
+    machines.shell(1, "docker container prune --force; docker image prune --all --force");
+    machines.orca(1, &["start", "it/web"]).assert_success();
+    assert_eq!(get(machines, "web", "/").unwrap(), "welcome");
+
+    machines.orca(1, &["rollback", "it/web"]).assert_success();
+    let events = machines.orca(1, &["events", "it/web"]).assert_success();
+    assert_eq!(events.stdout.matches("restored image").count(), 2, "{events}");
 }
 
 fn post_to_api(machines: &Cluster, path: &str, headers: &[&str], body: &str) -> CommandOutput {

@@ -49,6 +49,8 @@ pub(super) fn service_toml(words: &str) -> String {
             "host_path" => writeln!(tables, "[[service.volume]]\nhost = \"{value}\"\npath = \"/data\""),
             "readiness" | "liveness" => writeln!(tables, "[service.{key}]\npath = \"{value}\"\ninterval_secs = 1"),
             "node" | "spread" => writeln!(tables, "[service.placement]\n{key} = \"{value}\""),
+            // A required label: `disk:ssd`.
+            "label" => writeln!(tables, "[service.placement.labels]\n{}\"", value.replace(':', " = \"")),
             "placement" => writeln!(tables, "[service.placement]\nstrategy = \"{value}\""),
             "gpus" => writeln!(tables, "[service.resources]\ngpu.count = {value}"),
             "memory" => writeln!(tables, "[service.resources]\nmemory = \"{value}\""),

@@ -24,6 +24,7 @@
 //! | 28 the address blocks of nodes and the subnet indexes of projects are unique, and a routed address is in its replica's subnet | [`address_consistency`] |
 //! | 29 two running containers never have the same GPU | [`exclusive_gpu`] |
 //! | 30 a revision that crashes within `min_healthy_secs` never settles | [`min_healthy_time`] |
+//! | 31 to 34 long operations exclude each other, end, and undo their changes | [`operations`] |
 //! | no deadline is in the past, and no failed action is retried immediately | [`no_busy_loop`] |
 
 pub mod address_consistency;
@@ -40,6 +41,7 @@ pub mod monotonic_desired_state;
 pub mod no_busy_loop;
 pub mod one_run_per_due_time;
 pub mod only_ready_backends;
+pub mod operations;
 pub mod path_rewrite_consistency;
 pub mod peer_reachability;
 pub mod reports_before_decisions;

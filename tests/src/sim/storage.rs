@@ -10,6 +10,7 @@ use orca_model::id::{ReplicaId, ServiceName};
 use orca_model::report::replica::Cause;
 use orca_model::spec::VolumeSource;
 use orca_model::volume::Location;
+use orca_model::volume::label::{CopyLabel, FoundCopy};
 use orca_model::volume::scan::{Content, DataPath, DesiredVolumes, Leftover, Presence, VolumeReport};
 
 /// The one path at which simulated containers have data.
@@ -20,6 +21,7 @@ const ANONYMOUS_PREFIX: &str = "anonymous-";
 pub struct Storage {
     /// The rows in each volume and host directory.
     directories: BTreeMap<Location, BTreeSet<u64>>,
+    labels: BTreeMap<Location, CopyLabel>,
     /// The storage at [`DATA_PATH`] of each container that has any.
     pub mounts: BTreeMap<ReplicaId, Location>,
     /// Anonymous volumes with data whose container was removed, and which the cluster state does not track yet.
@@ -120,6 +122,17 @@ impl Storage {
             report.copies.push((copy.clone(), presence));
         }
 
+        self.update_labels(desired);
+        for (location, label) in &self.labels {
+            let volume = label.volume.clone();
+            report.found.push(FoundCopy {
+                volume,
+                location: location.clone(),
+                label: Some(label.clone()),
+                is_staged: false,
+            });
+        }
+
         for (replica, location) in &self.mounts {
             let content = match location {
                 Location::Host(path) if is_socket(path) => Content::NotDirectory,
@@ -132,7 +145,9 @@ impl Storage {
                 .insert(*replica, [(DATA_PATH.to_owned(), DataPath { location: location.clone(), content })].into());
         }
 
-        let is_recorded = |location: &Location| desired.copies.iter().any(|copy| copy.location == *location);
+        let is_recorded = |location: &Location| {
+            self.labels.contains_key(location) || desired.copies.iter().any(|copy| copy.location == *location)
+        };
         self.leftovers
             .retain(|leftover| !is_recorded(&leftover.location) && self.directories.contains_key(&leftover.location));
         report.leftovers.clone_from(&self.leftovers);
@@ -142,9 +157,19 @@ impl Storage {
         report
     }
 
+    /// No simulated state is outdated, so each desired label must include the stored one.
+    fn update_labels(&mut self, desired: &DesiredVolumes) {
+        let labels = desired.labels.iter().filter(|(location, _)| matches!(location, Location::Docker(_)));
+        for (location, label) in labels.filter(|(location, _)| self.directories.contains_key(location)) {
+            let stored = self.labels.insert(location.clone(), label.clone());
+            assert!(stored.as_ref().is_none_or(|stored| label.includes(stored)), "{label:?} replaces {stored:?}");
+        }
+    }
+
     /// Deletes a volume unless a container mounts it, in which case the engine would refuse.
     fn delete(&mut self, location: &Location) {
         if self.mounts.values().all(|mounted| mounted != location) {
+            self.labels.remove(location);
             let rows = self.directories.remove(location).filter(|rows| !rows.is_empty());
             self.deleted.extend(rows.map(|rows| (location.clone(), rows)));
         }
@@ -156,6 +181,7 @@ impl Storage {
         self.directories.retain(|location, _| {
             matches!(location, Location::Host(_)) || mounts.values().any(|mounted| mounted == location)
         });
+        self.labels.retain(|location, _| self.directories.contains_key(location));
     }
 
     /// The directory that a container writes to, if it has one.
@@ -169,8 +195,27 @@ impl Storage {
         location.and_then(|location| self.directories.get_mut(&location)).is_some_and(|rows| rows.insert(row))
     }
 
+    /// Creates a volume with these rows, or replaces its content.
+    pub fn create(&mut self, location: Location, rows: BTreeSet<u64>) {
+        self.directories.insert(location, rows);
+    }
+
+    /// The rows of a volume, if it exists.
+    pub fn read(&self, location: &Location) -> Option<&BTreeSet<u64>> {
+        self.directories.get(location)
+    }
+
     pub fn rows(&self, replica: ReplicaId) -> BTreeSet<u64> {
         self.mounts.get(&replica).and_then(|location| self.directories.get(location)).cloned().unwrap_or_default()
+    }
+
+    pub fn rows_at(&self, location: &Location) -> BTreeSet<u64> {
+        self.directories.get(location).cloned().unwrap_or_default()
+    }
+
+    /// Creates a volume with the rows of a backup.
+    pub fn restore(&mut self, location: Location, rows: BTreeSet<u64>) {
+        self.directories.insert(location, rows);
     }
 
     /// The Docker volumes, named ones as `project/volume`.

@@ -2,14 +2,15 @@
 //! deployed application under traffic.
 
 use std::path::Path;
+use std::process::Command;
 
 use anyhow::Result;
 use clap::Args;
 
 use crate::cargo::{cargo, run};
-use crate::image;
 use crate::packages::ensure_machine_programs;
 use crate::test::{ORCA_BINARY_VARIABLE, target};
+use crate::{conda, image, sshd};
 
 const DEFAULT_STEPS: u32 = 60;
 
@@ -27,6 +28,20 @@ pub struct Arguments {
 }
 
 pub fn test(root: &Path, arguments: &Arguments) -> Result<()> {
+    run(&mut test_command(root, arguments)?)
+}
+
+/// After a new build of the API, loses all machines and recovers the application from `rclone serve s3`.
+pub fn test_recovery(root: &Path) -> Result<()> {
+    let target = root.join(target(root));
+    let rclone = conda::program(&target.join("rclone"), "rclone", "rclone")?;
+    sshd::ensure_unpacked(&target)?;
+
+    let arguments = Arguments { seed: 1, steps: None, only: Some("code:api".to_owned()) };
+    run(test_command(root, &arguments)?.env("ORCA_TEST_RCLONE", rclone))
+}
+
+fn test_command(root: &Path, arguments: &Arguments) -> Result<Command> {
     image::build(root)?;
     ensure_machine_programs()?;
 
@@ -47,5 +62,5 @@ pub fn test(root: &Path, arguments: &Arguments) -> Result<()> {
         test.env("ORCA_TEST_OPERATIONS", count.to_string());
     }
 
-    run(&mut test)
+    Ok(test)
 }

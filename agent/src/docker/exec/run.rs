@@ -27,6 +27,9 @@ pub enum RunError {
     Failed(String),
 }
 
+/// Kills a command whose caller was cancelled.
+struct KillOnDrop(Option<ExecControl>);
+
 impl From<Error> for RunError {
     fn from(error: Error) -> RunError {
         match error {
@@ -53,26 +56,46 @@ impl Docker {
         })
     }
 
-    /// Runs a command to completion. On timeout, it is killed with its children, if this process has permission.
+    /// Runs a command to completion. If it times out or the future is dropped, it is killed with its children, if this
+    /// process has permission.
     pub async fn run(&self, replica: ReplicaId, argv: &[String], limit: Duration) -> Result<ExecResult, RunError> {
         let request = ExecRequest { argv: argv.to_vec(), ..Default::default() };
         let started = timeout(limit.max(ENGINE_TIMEOUT), self.exec(replica, request)).await;
         let mut exec = started.map_err(|_| no_response())??;
 
-        let error = match timeout(limit, read_result(&mut exec)).await {
+        let mut guard = KillOnDrop(Some(exec.control.clone()));
+        let result = timeout(limit, read_result(&mut exec)).await;
+        guard.0.take();
+
+        let error = match result {
             Ok(Ok(result)) => return Ok(result),
             Ok(Err(error)) => error,
             Err(_) => RunError::TimedOut,
         };
 
         // An engine that has stopped or restarted cannot inspect the command, and is then the cause of the error.
-        let inspected = timeout(ENGINE_TIMEOUT, inspect_started(&exec.control)).await.map_err(|_| no_response())??;
-        if let Some((pid, container)) = inspected.pid.zip(inspected.container_id) {
-            // The task fails only if the runtime is shutting down.
-            let _ = in_span::spawn_blocking(move || kill::kill_session(pid, &container)).await;
-        }
+        kill_command(&exec.control).await?;
         Err(error)
     }
+}
+
+impl Drop for KillOnDrop {
+    fn drop(&mut self) {
+        if let Some(control) = self.0.take()
+            && let Ok(runtime) = tokio::runtime::Handle::try_current()
+        {
+            runtime.spawn(async move { kill_command(&control).await });
+        }
+    }
+}
+
+async fn kill_command(control: &ExecControl) -> Result<(), RunError> {
+    let inspected = timeout(ENGINE_TIMEOUT, inspect_started(control)).await.map_err(|_| no_response())??;
+    if let Some((pid, container)) = inspected.pid.zip(inspected.container_id) {
+        // The task fails only if the runtime is shutting down.
+        let _ = in_span::spawn_blocking(move || kill::kill_session(pid, &container)).await;
+    }
+    Ok(())
 }
 
 async fn read_result(exec: &mut Exec) -> Result<ExecResult, RunError> {

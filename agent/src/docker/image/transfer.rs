@@ -53,6 +53,13 @@ impl Docker {
         Export::from_image(self.find_content(content, None).await?)
     }
 
+    /// Sends an image for a backup. The classic store first writes all of it to its own disk, and cannot be interrupted.
+    pub async fn stream_content(&self, content: &str, stream: &mut Stream) -> Result<(), TransferError> {
+        let export = self.export_content(content).await?;
+        self.check_space_for_export(export.size).await?;
+        self.image_sender().stream(&export, stream).await
+    }
+
     /// Receives an image, and returns the number of bytes received.
     pub async fn receive_image(
         &self,

@@ -123,12 +123,15 @@ impl Docker {
         Ok(id)
     }
 
-    /// Removes this cluster's check containers, running or not.
-    pub async fn remove_check_containers(&self) -> Result<(), Cause> {
+    /// Removes this cluster's check containers, running or not, except those that mount a volume that is in use.
+    pub async fn remove_check_containers(&self, is_in_use: fn(&str) -> bool) -> Result<(), Cause> {
         let filters = HashMap::from([("label", vec![format!("{LABEL_CHECK}={}", self.config().cluster)])]);
         let options = ListContainersOptionsBuilder::default().all(true).filters(&filters).build();
         let client = self.client()?;
-        let containers = client.list_containers(Some(options)).await.map_err(|error| self.cause(error))?;
+        let mut containers = client.list_containers(Some(options)).await.map_err(|error| self.cause(error))?;
+        containers.retain(|container| {
+            !container.mounts.iter().flatten().any(|mount| mount.name.as_deref().is_some_and(is_in_use))
+        });
 
         for id in containers.into_iter().filter_map(|container| container.id) {
             let options = RemoveContainerOptionsBuilder::default().force(true).v(true).build();

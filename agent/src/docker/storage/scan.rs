@@ -22,6 +22,8 @@ use tracing::warn;
 
 use crate::docker::create::container_spec;
 use crate::docker::resolv_conf;
+use crate::docker::storage::host_labels::scan_host_copies;
+use crate::docker::storage::labels::scan_copy;
 use crate::docker::volume::{LABEL_COPY, is_anonymous};
 use crate::docker::{Docker, LABEL_CLUSTER, LABEL_REPLICA, LABEL_SERVICE, cause_message};
 use crate::write_error;
@@ -73,7 +75,7 @@ impl Docker {
         let mut deletion_errors = BTreeMap::new();
         for copy in desired.copies.iter().filter(|copy| copy.delete) {
             if let Location::Docker(name) = &copy.location
-                && let Err(cause) = self.erase_volume(name).await
+                && let Err(cause) = self.delete_copy(name, &desired).await
             {
                 deletion_errors.insert(name.clone(), cause_message(&cause));
             }
@@ -94,11 +96,19 @@ impl Docker {
             Some((replica, (service, container.mounts.unwrap_or_default())))
         });
 
-        let scan = Scan { desired, deletion_errors, notes, mounts: mounts.collect(), volumes };
+        let cluster = self.config().cluster.clone();
+        let host_label_directory = self.host_label_directory().await;
+        let scan =
+            Scan { cluster, host_label_directory, desired, deletion_errors, notes, mounts: mounts.collect(), volumes };
         let anonymous_volumes = anonymous_volumes.clone();
         // A host directory may be on a network file system that does not respond.
         let reading = tokio::task::spawn_blocking(move || scan.report(&anonymous_volumes));
         reading.await.map_err(|error| Cause::Refused { reason: error.to_string() })
+    }
+
+    async fn delete_copy(&self, name: &str, desired: &DesiredVolumes) -> Result<(), Cause> {
+        self.check_copy_deletable(name, desired).await?;
+        self.erase_volume(name).await
     }
 
     /// Removes a replica's container and those of its anonymous volumes that hold no data. With `erase`, removes all of
@@ -165,6 +175,8 @@ impl Docker {
 
 /// The state that a scan reads from the engine, before it examines the file system.
 struct Scan {
+    cluster: String,
+    host_label_directory: Option<PathBuf>,
     desired: DesiredVolumes,
     deletion_errors: BTreeMap<String, String>,
     notes: BTreeMap<String, Leftover>,
@@ -177,6 +189,12 @@ impl Scan {
         let recorded: BTreeSet<&Location> = self.desired.copies.iter().map(|copy| &copy.location).collect();
         let mut report = VolumeReport { rescan: self.desired.rescan.clone(), ..VolumeReport::default() };
         report.copies = self.desired.copies.iter().map(|copy| (copy.clone(), self.presence(copy))).collect();
+        report.found =
+            self.volumes.values().filter_map(|volume| scan_copy(volume, &self.cluster, &self.desired)).collect();
+        if let Some(directory) = &self.host_label_directory {
+            report.found.extend(scan_host_copies(directory, &self.cluster, &self.desired));
+        }
+        report.found.sort_by(|one, other| one.location.cmp(&other.location));
 
         for (replica, (service, mounts)) in &self.mounts {
             let paths: BTreeMap<_, _> = mounts.iter().filter_map(|mount| self.data_path(service, mount)).collect();
@@ -186,7 +204,10 @@ impl Scan {
         }
 
         for (name, leftover) in &self.notes {
-            if recorded.contains(&leftover.location) || !self.volumes.contains_key(name) {
+            if recorded.contains(&leftover.location)
+                || report.is_labelled(&leftover.location)
+                || !self.volumes.contains_key(name)
+            {
                 anonymous_volumes.forget(name);
             } else if !self.mounts.contains_key(&leftover.replica) {
                 report.leftovers.push(leftover.clone());
@@ -195,7 +216,8 @@ impl Scan {
 
         let unrecorded = self.volumes.values().filter_map(|volume| {
             let name = named_volume_of(volume).filter(|name| !recorded.contains(&Location::of_named_volume(name)))?;
-            (content(Path::new(&volume.mountpoint)) == Content::Data).then_some(name)
+            let is_labelled = report.is_labelled(&Location::of_named_volume(&name));
+            (!is_labelled && content(Path::new(&volume.mountpoint)) == Content::Data).then_some(name)
         });
         report.unrecorded = unrecorded.collect();
         report
@@ -288,6 +310,8 @@ mod tests {
         }
 
         let scan = Scan {
+            cluster: String::new(),
+            host_label_directory: None,
             desired: DesiredVolumes::default(),
             deletion_errors: BTreeMap::new(),
             notes: BTreeMap::new(),

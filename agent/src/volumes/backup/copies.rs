@@ -1,6 +1,6 @@
 //! Restores snapshots into new copies of their volumes.
 //!
-//! A staged Docker volume has a marker file beside its data, and the next task deletes it. A commit removes the marker before
+//! A staged Docker volume has a marker file beside its data, and is deleted once its operation releases it. A commit removes the marker before
 //! the volume holds anything but the backup. A host directory is staged in a sibling directory.
 
 use std::collections::BTreeMap;
@@ -20,13 +20,15 @@ use parking_lot::Mutex;
 use tracing::warn;
 
 use super::error::{BackupError, path_error, unexpected_outcome};
-use super::{Backups, STAGING_DIRECTORY, exchange_directories, partial, remove_directory, sibling_path};
+use super::workspace::is_claimed;
+use super::{
+    Backups, STAGING_DIRECTORY, docker_volume_at, exchange_directories, partial, remove_directory, sibling_path,
+};
 use crate::clock::now;
 use crate::docker::Docker;
+use crate::docker::storage::labels::STAGED_MARKER as MARKER;
 use crate::docker::storage::renames;
 use crate::docker::storage::renames::{Rename, sync_parent};
-
-const MARKER: &str = ".orca-staged";
 
 /// The staged data of host directories, by the location that a commit gives it. After a crash, the next restore of the same
 /// directory deletes the data.
@@ -82,6 +84,7 @@ impl Backups<'_> {
             false => self.docker.create_scratch_volume(volume).await.map_err(BackupError::Engine)?,
         };
         let directory = self.directory_of(&location).await?;
+        self.workspace().claim_new(docker_volume_at(&directory));
         fs::write(sibling_path(&directory, MARKER), "").map_err(path_error(&directory))?;
 
         let (restored, snapshot) =
@@ -113,6 +116,7 @@ impl Backups<'_> {
         }
 
         let target = PathBuf::from(format!("{path}{STAGING_DIRECTORY}"));
+        self.with_heartbeats(self.workspace().claim_existing(target.to_string_lossy().into_owned())).await;
         let staged_location = if in_place { format!("{path}.orca-replaced-{}", now().0) } else { path.to_owned() };
         let restored = target.join(volume.volume.hyphenated());
         STAGED_HOST_DIRECTORIES.lock().insert(staged_location.clone(), restored);
@@ -256,9 +260,10 @@ impl Backups<'_> {
             Some(_) => Some("the check command did not run, because another volume cannot be restored".to_owned()),
             None => None,
         };
+        self.workspace().release_claims();
         self.with_heartbeats(super::remove_temporary_data(self.docker)).await;
         if check_repository {
-            check_error = check_error.or(self.run_job(None, Task::Check).await.err().map(|error| error_chain(&error)));
+            check_error = check_error.or(self.check_for_drill(drills.first().map(|(volume, _)| volume)).await);
         }
 
         for (volume, mut drill) in drills {
@@ -269,23 +274,42 @@ impl Backups<'_> {
     }
 }
 
-/// Deletes check containers and uncommitted copies. `directories` are those of the cluster's Docker volumes.
+/// Deletes the check containers and uncommitted copies that no operation claims. `directories` are those of the cluster's
+/// Docker volumes.
 pub(super) async fn discard(docker: &Docker, directories: &[PathBuf]) {
-    let mut results = vec![docker.remove_check_containers().await.map_err(BackupError::Engine)];
-    for directory in directories.iter().filter(|directory| sibling_path(directory, MARKER).is_file()) {
-        // Docker stores a volume in `NAME/_data`.
-        let Some(name) = directory.parent().and_then(Path::file_name) else { continue };
-        results.push(docker.remove_scratch_volume(&name.to_string_lossy()).await.map_err(BackupError::Engine));
+    let abandoned: Vec<&PathBuf> = directories.iter().filter(|directory| is_abandoned(directory)).collect();
+    let mut results = vec![docker.remove_check_containers(is_claimed).await.map_err(BackupError::Engine)];
+    for directory in abandoned {
+        results.push(docker.remove_scratch_volume(&docker_volume_at(directory)).await.map_err(BackupError::Engine));
     }
 
-    let host_directories = std::mem::take(&mut *STAGED_HOST_DIRECTORIES.lock());
-    for directory in host_directories.values().filter_map(|restored| restored.parent()) {
-        results.push(remove_directory(directory.to_owned()).await);
+    for directory in take_unclaimed_host_directories() {
+        results.push(remove_directory(directory).await);
     }
 
     for error in results.into_iter().filter_map(Result::err) {
         warn!(error = error_chain(&error), "cannot delete the temporary data of a restore or drill");
     }
+}
+
+/// The claim precedes the marker, and a commit removes the marker before the claim. The marker is therefore checked on
+/// both sides of the claim.
+fn is_abandoned(directory: &Path) -> bool {
+    let marker = sibling_path(directory, MARKER);
+    marker.is_file() && !is_claimed(&docker_volume_at(directory)) && marker.is_file()
+}
+
+fn take_unclaimed_host_directories() -> Vec<PathBuf> {
+    let mut unclaimed = Vec::new();
+    STAGED_HOST_DIRECTORIES.lock().retain(|_, restored| {
+        let Some(staging) = restored.parent() else { return false };
+        let is_kept = is_claimed(&staging.to_string_lossy());
+        if !is_kept {
+            unclaimed.push(staging.to_owned());
+        }
+        is_kept
+    });
+    unclaimed
 }
 
 fn staged_host_directory(path: &str) -> Result<PathBuf, BackupError> {

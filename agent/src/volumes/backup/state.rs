@@ -89,7 +89,9 @@ async fn forward_state(mut worker: RunningJob, stream: &mut Stream) -> Result<Op
             Ok(
                 WorkerMessage::Progress { .. }
                 | WorkerMessage::Working
+                | WorkerMessage::Warning(_)
                 | WorkerMessage::Reading(_)
+                | WorkerMessage::BackupMode(_)
                 | WorkerMessage::Pause
                 | WorkerMessage::Resume
                 | WorkerMessage::CheckIdle,

@@ -6,12 +6,12 @@
 
 mod acme;
 pub mod arguments;
-mod binary;
-mod cluster;
-mod destination;
-mod facts;
-mod plan;
-mod ssh;
+pub(crate) mod binary;
+pub(crate) mod cluster;
+pub(crate) mod destination;
+pub(crate) mod facts;
+pub(crate) mod plan;
+pub(crate) mod ssh;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -23,7 +23,7 @@ use orca_model::state::NodeRole;
 use orca_model::status::NodeStatus;
 use serde::Serialize;
 
-use self::arguments::NodeAddArgs;
+use self::arguments::{NodeAddArgs, SetupArgs};
 use self::binary::{OWN_VERSION, Payload};
 use self::cluster::{Cluster, not_joinable_failure, retry};
 use self::destination::Destination;
@@ -39,16 +39,16 @@ use crate::output::{Output, format_bytes};
 use crate::time;
 
 /// The default time for a started node to report. It normally takes a few seconds.
-const READY_TIMEOUT: Duration = Duration::from_secs(60);
+pub(crate) const READY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The payload for each architecture.
-type Payloads = BTreeMap<String, Payload>;
+pub(crate) type Payloads = BTreeMap<String, Payload>;
 
 /// A host with its connection and its confirmed plan.
-struct Machine {
-    host: Host,
-    ssh: Ssh,
-    plan: HostPlan,
+pub(crate) struct Machine {
+    pub host: Host,
+    pub ssh: Ssh,
+    pub plan: HostPlan,
 }
 
 #[derive(Serialize)]
@@ -110,9 +110,9 @@ pub async fn run(
     }
 
     if plans.iter().any(|plan| !plan.steps().is_empty()) {
-        args.no_docker |=
+        args.setup.no_docker |=
             !confirm_optional_step("Set up Docker", |plan| !plan.docker.is_empty(), &hosts, &plans, output)?;
-        args.no_firewall |=
+        args.setup.no_firewall |=
             !confirm_optional_step("Open the firewall", |plan| plan.firewall.is_some(), &hosts, &plans, output)?;
         plans = plan_hosts(&hosts, view.as_ref(), &payloads, &args);
     }
@@ -138,7 +138,12 @@ pub async fn run(
     exit_success()
 }
 
-fn plan_hosts(hosts: &[Host], cluster: Option<&ClusterView>, payloads: &Payloads, args: &NodeAddArgs) -> Vec<HostPlan> {
+pub(crate) fn plan_hosts(
+    hosts: &[Host],
+    cluster: Option<&ClusterView>,
+    payloads: &Payloads,
+    args: &NodeAddArgs,
+) -> Vec<HostPlan> {
     let plans = hosts.iter().enumerate().map(|(index, host)| {
         let checksum = payloads.get(&host.facts.architecture).map(|payload| payload.checksum.as_str());
         plan::host_plan(hosts, index, cluster, checksum, args)
@@ -147,14 +152,14 @@ fn plan_hosts(hosts: &[Host], cluster: Option<&ClusterView>, payloads: &Payloads
 }
 
 /// Connects to one host at a time, because `ssh` and sudo may prompt. Reports all hosts that fail.
-async fn connect(args: &NodeAddArgs, output: &Output) -> Result<(Vec<Host>, Vec<Ssh>), Failure> {
+pub(crate) async fn connect(args: &NodeAddArgs, output: &Output) -> Result<(Vec<Host>, Vec<Ssh>), Failure> {
     let mut hosts = Vec::new();
     let mut connections = Vec::new();
     let mut failures = Vec::new();
     for destination in &args.hosts {
         show_progress(output, destination, "check the host");
         let connected = async {
-            let ssh = Ssh::connect(destination, args, output.is_interactive).await?;
+            let ssh = Ssh::connect(destination, &args.setup, output.is_interactive).await?;
             let facts = inspect(&ssh, destination).await?;
             Ok::<_, Failure>((ssh, facts))
         };
@@ -176,7 +181,7 @@ async fn inspect(ssh: &Ssh, destination: &Destination) -> Result<HostInfo, Failu
     })
 }
 
-async fn load_binaries(
+pub(crate) async fn load_binaries(
     hosts: &[Host],
     cluster: Option<(&Cluster, &ClusterView)>,
     args: &NodeAddArgs,
@@ -192,10 +197,10 @@ async fn load_binaries(
             (nodes.find_map(|host| host.facts.orca.version.as_deref()).unwrap_or(OWN_VERSION), None)
         }
     };
-    binary::load(architectures, version, args, settings, contains_server).await
+    binary::load(architectures, version, &args.setup, settings, contains_server).await
 }
 
-fn warn_if_unoptimized(hosts: &[Host], plans: &[HostPlan], payloads: &Payloads, output: &Output) {
+pub(crate) fn warn_if_unoptimized(hosts: &[Host], plans: &[HostPlan], payloads: &Payloads, output: &Output) {
     let receivers = hosts.iter().zip(plans).filter(|(_, plan)| plan.copies_binary);
     let architectures: BTreeSet<&String> = receivers.map(|(host, _)| &host.facts.architecture).collect();
 
@@ -239,9 +244,7 @@ async fn apply(
 ) -> Result<AddReport, Failure> {
     let timeout = global.timeout.unwrap_or(READY_TIMEOUT);
     for machine in machines.iter() {
-        machine.install_docker(output).await?;
-        machine.install_git(output).await;
-        machine.copy_binary(payloads, output).await?;
+        machine.install_programs(payloads, output).await?;
     }
 
     for machine in machines.iter_mut().filter(|machine| machine.plan.membership != Membership::Join) {
@@ -276,17 +279,8 @@ async fn apply(
     // Existing nodes come first, because the cluster may need their votes.
     machines.sort_by_key(|machine| machine.plan.membership == Membership::Join);
     for machine in machines {
-        if machine.plan.membership == Membership::Join {
-            Box::pin(machine.join(&cluster, output)).await?;
-        }
-        let NodeStatus { name, role, witness, .. } = Box::pin(machine.wait_until_ready(&cluster, timeout)).await?;
+        let NodeStatus { name, role, witness, .. } = Box::pin(machine.become_node(&cluster, timeout, output)).await?;
 
-        // The addresses that servers advertise may be private, so the context also gets those that SSH uses.
-        if let Some(context) = cluster.context().filter(|_| role == NodeRole::Server)
-            && let Some(address) = machine.public_address().await
-        {
-            ClientEnvironment::read().file()?.add_address(context, address)?;
-        }
         let host = machine.host.destination.to_string();
         let changed = !machine.plan.steps().is_empty();
         nodes.push(AddedNode { host, name, role, witness, changed });
@@ -302,16 +296,52 @@ async fn save_context(
     timeout: Duration,
 ) -> Result<Cluster, Failure> {
     let server = machines.iter().find(|machine| is_server(&machine.host)).ok_or_else(no_server_failure)?;
-    let facts = &server.host.facts;
-    let node_address = args.network.and_then(|network| facts.address_in(network)).or(facts.default_address);
-    let node_address =
-        node_address.map(|address| SocketAddr::new(address, facts.orca.port.unwrap_or(CONTROL_PORT)).to_string());
-    let mut addresses: Vec<String> = server.public_address().await.into_iter().chain(node_address).collect();
-    addresses.dedup();
-    Cluster::save_context(&server.ssh, server.host.program(), server.member()?.cluster, name, addresses, timeout).await
+    let addresses = server.control_addresses(&args.setup).await;
+    let id = server.member()?.cluster;
+    Cluster::save_context(&server.ssh, server.host.program(), id, name, addresses, true, timeout).await
 }
 
 impl Machine {
+    /// Installs Docker, git and the binary.
+    pub async fn install_programs(&self, payloads: &Payloads, output: &Output) -> Result<(), Failure> {
+        self.install_docker(output).await?;
+        self.install_git(output).await;
+        self.copy_binary(payloads, output).await
+    }
+
+    /// The addresses at which the CLI may reach the server on this machine.
+    pub async fn control_addresses(&self, setup: &SetupArgs) -> Vec<String> {
+        let facts = &self.host.facts;
+        let node_address = setup.network.and_then(|network| facts.address_in(network)).or(facts.default_address);
+        let node_address =
+            node_address.map(|address| SocketAddr::new(address, facts.orca.port.unwrap_or(CONTROL_PORT)).to_string());
+
+        let mut addresses: Vec<String> = self.public_address().await.into_iter().chain(node_address).collect();
+        addresses.dedup();
+        addresses
+    }
+
+    /// Joins the cluster if necessary, waits until the node has reported, and adds a server to the context.
+    pub async fn become_node(
+        &mut self,
+        cluster: &Cluster,
+        timeout: Duration,
+        output: &Output,
+    ) -> Result<NodeStatus, Failure> {
+        if self.plan.membership == Membership::Join {
+            Box::pin(self.join(cluster, output)).await?;
+        }
+        let node = Box::pin(self.wait_until_ready(cluster, timeout)).await?;
+
+        // The addresses that servers advertise may be private, so the context also gets those that SSH uses.
+        if let Some(context) = cluster.context().filter(|_| node.role == NodeRole::Server)
+            && let Some(address) = self.public_address().await
+        {
+            ClientEnvironment::read().file()?.add_address(context, address)?;
+        }
+        Ok(node)
+    }
+
     async fn install_docker(&self, output: &Output) -> Result<(), Failure> {
         for step in &self.plan.docker {
             let action = step.description();
@@ -377,7 +407,7 @@ impl Machine {
     }
 
     /// `join` is the address of a server and a join token.
-    async fn install_service(&self, join: Option<(&str, &str)>, output: &Output) -> Result<(), Failure> {
+    pub async fn install_service(&self, join: Option<(&str, &str)>, output: &Output) -> Result<(), Failure> {
         let Some(mut command) = self.plan.install_command.clone() else { return Ok(()) };
         let action = if join.is_some() { "join the cluster" } else { "install the service" };
         show_progress(output, &self.host.destination, action);
@@ -391,7 +421,7 @@ impl Machine {
     }
 
     /// Starts the service, and reads the identity that the host has now.
-    async fn start(&mut self, output: &Output) -> Result<(), Failure> {
+    pub async fn start(&mut self, output: &Output) -> Result<(), Failure> {
         if !self.plan.starts_orca {
             return Ok(());
         }
@@ -454,7 +484,7 @@ impl Machine {
     }
 }
 
-fn is_server(host: &Host) -> bool {
+pub(crate) fn is_server(host: &Host) -> bool {
     host.facts.orca.member.is_some_and(|member| member.is_server)
 }
 
@@ -464,11 +494,17 @@ fn no_server_failure() -> Failure {
         .with_fix("also list one of its servers, or select its context with --context")
 }
 
-fn show_progress(output: &Output, destination: &Destination, step: &str) {
+pub(crate) fn show_progress(output: &Output, destination: &Destination, step: &str) {
     output.print_notice(&Text::styled(TextStyle::Dim, format!("{destination}: {step}")));
 }
 
-fn show_plan(hosts: &[Host], plans: &[HostPlan], cluster: Option<&ClusterView>, is_dry_run: bool, output: &Output) {
+pub(crate) fn show_plan(
+    hosts: &[Host],
+    plans: &[HostPlan],
+    cluster: Option<&ClusterView>,
+    is_dry_run: bool,
+    output: &Output,
+) {
     let planned = hosts.iter().zip(plans).map(|(host, plan)| PlannedHost {
         host: host.destination.to_string(),
         architecture: &host.facts.architecture,

@@ -2,8 +2,10 @@
 //!
 //! A drill is a test restore of the latest backup.
 
+mod repair;
 mod restore;
 
+use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
@@ -11,6 +13,7 @@ use clap::{Args, Subcommand};
 use orca_model::backup::Snapshot;
 use orca_model::id::ServiceName;
 use orca_model::secret::OpaqueBytes;
+use orca_model::status::backup::VolumeBackups;
 use orca_wire::message::backup::BackupStep;
 use orca_wire::message::call;
 use orca_wire::message::client::Request;
@@ -18,6 +21,7 @@ use orca_wire::message::output::BackupKey;
 use serde::Serialize;
 
 use self::restore::BackupRestoreArgs;
+use super::recovery_file;
 use crate::commands::wait::{ATTEMPTS_MAX, WaitLimit, reconnect};
 use crate::commands::{exit_success, open_session, terminal};
 use crate::exit::{Exit, Failure};
@@ -36,15 +40,18 @@ const CONTINUES_MESSAGE: &str = "a running operation continues in the cluster, a
 
 #[derive(Debug, Subcommand)]
 pub enum BackupCommand {
-    /// Back up the volumes of one service, or all volumes and the cluster state
+    /// Back up the volumes and local images of one service, or those of all services and the cluster state
     Create(BackupCreateArgs),
     /// List backups with their time and verification status
     List(BackupListArgs),
-    /// Restore the volumes of a service from a backup, or write the cluster state to a file. The service is stopped
-    /// during the restore and then started again
+    /// Restore the volumes of a service, one volume or one path from a backup, or write the cluster state to a file.
+    /// Services are stopped while their data is replaced, and then started again
     Restore(BackupRestoreArgs),
     /// Test a restore of the latest backups and check the whole repository
     Drill(BackupArgs),
+    /// Read the whole repository, salvage what is intact, set aside what is corrupt, and list the backups that cannot be
+    /// restored
+    Repair,
     /// Show or set the repository key, which is required to read any backup
     Key(BackupKeyArgs),
 }
@@ -78,6 +85,9 @@ pub struct BackupKeyArgs {
     /// Replace the key with one from standard input or a prompt, for example to read the repository of another cluster
     #[arg(long)]
     pub set: bool,
+    /// Write a recovery file instead: all keys and credentials that `orca backup recover` needs
+    #[arg(long, value_name = "FILE", conflicts_with = "set")]
+    pub recovery_file: Option<PathBuf>,
 }
 
 pub async fn run(command: BackupCommand, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
@@ -105,6 +115,13 @@ pub async fn run(command: BackupCommand, global: &GlobalOptions, output: &Output
             let service = resolve_service(&session, args.service.as_ref()).await?;
             let request = Request::DrillBackups { service };
             run_with_limit(global, Box::pin(follow_with_restarts(&session, output, &request))).await?.exit_code()
+        }
+        BackupCommand::Repair => {
+            let request = Request::RepairBackups;
+            run_with_limit(global, Box::pin(follow_with_restarts(&session, output, &request))).await?.exit_code()
+        }
+        BackupCommand::Key(BackupKeyArgs { recovery_file: Some(path), .. }) => {
+            recovery_file::save(&path, &session, output).await
         }
         BackupCommand::Key(args) => show_or_set_key(&session, &args, output).await,
     }
@@ -179,7 +196,8 @@ async fn follow(session: &Session, output: &Output, request: &Request) -> Result
             _ => summary.volumes += 1,
         }
         summary.succeeded &= match &step {
-            BackupStep::Failed { .. } | BackupStep::StateFailed { .. } => false,
+            BackupStep::Failed { .. } | BackupStep::StateFailed { .. } | BackupStep::ImageFailed { .. } => false,
+            BackupStep::ImageDrilled { drill, .. } => drill.reason.is_none(),
             BackupStep::Drilled { drill, .. } | BackupStep::StateDrilled(drill) => drill.reason.is_none(),
             _ => true,
         };
@@ -194,7 +212,7 @@ async fn follow(session: &Session, output: &Output, request: &Request) -> Result
     Ok(summary)
 }
 
-fn show(output: &Output, step: &BackupStep) {
+pub(crate) fn show(output: &Output, step: &BackupStep) {
     let screen = output.screen(time::now());
     let date_of = |snapshot: &Snapshot| time::format_date_time(snapshot.at, &screen.zone);
 
@@ -205,9 +223,12 @@ fn show(output: &Output, step: &BackupStep) {
             return output
                 .print_notice(&Text::styled(TextStyle::Dim, format!("{volume}: {}{total}", format_bytes(*done))));
         }
+        BackupStep::Checked(report) => return output.print_lines(&repair::render_report(report)),
         BackupStep::Listed(_)
         | BackupStep::Found(_)
+        | BackupStep::Deleted(_)
         | BackupStep::StatesListed(_)
+        | BackupStep::ImageChecked { .. }
         | BackupStep::StagedLocation { .. }
         | BackupStep::KeepAlive => return,
         BackupStep::StateCreated(snapshot) => Text::styled(TextStyle::Green, "✔ ")
@@ -224,6 +245,9 @@ fn show(output: &Output, step: &BackupStep) {
             .append(TextStyle::Bold, display::STATE_LABEL)
             .append(TextStyle::Plain, "  ")
             .concat(display::render_drill(&screen, drill)),
+        BackupStep::ImageCreated(backup) => display::image::created_line(backup),
+        BackupStep::ImageFailed { image, reason } => display::image::failure_line(image, reason),
+        BackupStep::ImageDrilled { image, drill } => display::image::drill_line(&screen, image, drill),
         BackupStep::Created(snapshot) => {
             let Snapshot { volume, bytes, added_bytes: added, .. } = snapshot;
             let size = format!("  {}, {} new", format_bytes(*bytes), format_bytes(*added));
@@ -273,8 +297,19 @@ fn show(output: &Output, step: &BackupStep) {
 }
 
 async fn list(session: &Session, args: &BackupListArgs, output: &Output) -> Result<ExitCode, Failure> {
-    let service = resolve_service(session, args.service.as_ref()).await?;
+    let resolved = resolve_service(session, args.service.as_ref()).await;
     let mut backups = session.call(call::Backups).await?;
+
+    let service = match resolved {
+        // The service may have been removed, and a backup does not record its name.
+        Err(failure) if failure.exit == Exit::NotFound && backups.volumes.iter().any(VolumeBackups::is_unused) => {
+            output.warn(&format!("{}; these are the backups that no service uses", failure.message));
+            backups.volumes.retain(VolumeBackups::is_unused);
+            backups.states.clear();
+            None
+        }
+        resolved => resolved?,
+    };
 
     if let Some(service) = &service {
         if backups.volumes.iter().any(|volume| volume.services.contains(service)) {
@@ -286,6 +321,7 @@ async fn list(session: &Session, args: &BackupListArgs, output: &Output) -> Resu
                 .retain(|volume| volume.services.is_empty() && volume.backup.volume.project == service.project);
         }
         backups.states.clear();
+        backups.images.retain(|image| image.services.contains(service));
     }
 
     if output.json {
@@ -295,7 +331,7 @@ async fn list(session: &Session, args: &BackupListArgs, output: &Output) -> Resu
             "Backups are not configured. Add `[backup]` to cluster.toml: see docs/backups.md",
         ));
     } else {
-        let all = service.is_some() || args.all;
+        let all = args.service.is_some() || args.all;
         output.print_lines(&display::render_list(&output.screen(time::now()), &backups, all));
     }
     exit_success()

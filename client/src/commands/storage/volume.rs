@@ -1,9 +1,10 @@
-//! `volume ls`, `volume rm`, `volume rename` and `volume move`.
+//! `volume ls`, `volume rm`, `volume use`, `volume rename` and `volume move`.
 //!
 //! A volume has one current copy. A move leaves the previous copy behind as a retained copy. Volumes that share a
 //! service form a group and move together.
 
 pub mod output;
+mod use_copy;
 
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
@@ -22,6 +23,7 @@ use orca_wire::message::volume::{MoveStep, Moved, VolumeRequest};
 use serde::Serialize;
 
 use self::output as display;
+use self::use_copy::VolumeUseArgs;
 use crate::commands::wait::rollout::RolloutResult;
 use crate::commands::wait::{ATTEMPTS_MAX, WaitLimit, reconnect, rollout};
 use crate::commands::{connect_session, connect_session_for_wait, exit_success, report_change};
@@ -35,18 +37,20 @@ use crate::session::{ResponseStreamError, Session};
 use crate::time;
 
 /// The interval between progress lines if they cannot be redrawn in place.
-const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
+pub const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 const DATA_HINT: &str = "`orca volume ls` shows where the data is, and its services start there automatically; if it \
                          has not moved, repeat the command";
 
 #[derive(Debug, Subcommand)]
 pub enum VolumeCommand {
-    /// List volumes with their node, status and retained copies
+    /// List volumes with their node, status and all of their copies
     #[command(alias = "list")]
     Ls,
     /// Delete an unused volume or retained copies. For a missing or lost volume, let its services start with an empty
     /// one
     Rm(VolumeRmArgs),
+    /// Make another copy of a volume current, for example to undo a restore; its services restart
+    Use(VolumeUseArgs),
     /// Rename a volume, keeping its data and backups; no service restarts
     Rename(VolumeRenameArgs),
     /// Move volumes and their services to another node; the services stop only for the final copy
@@ -55,7 +59,7 @@ pub enum VolumeCommand {
 
 #[derive(Debug, Clone, Args)]
 pub struct VolumeRmArgs {
-    /// Volume, as `volume` or `project/volume`
+    /// Volume, as `volume` or `project/volume`, or the ID of one copy
     pub volume: String,
     /// Delete only retained copies, and keep the current one
     #[arg(long)]
@@ -90,6 +94,7 @@ pub async fn run(command: VolumeCommand, global: &GlobalOptions, output: &Output
     match command {
         VolumeCommand::Ls => list(global, output).await,
         VolumeCommand::Rm(args) => remove(&args, global, output).await,
+        VolumeCommand::Use(args) => use_copy::run(&args, global, output).await,
         VolumeCommand::Rename(args) => rename(&args, global, output).await,
         VolumeCommand::Move(args) => move_to(args, global, output).await,
     }
@@ -151,17 +156,19 @@ fn matches_name(full: &str, text: &str) -> bool {
 async fn remove(args: &VolumeRmArgs, global: &GlobalOptions, output: &Output) -> Result<ExitCode, Failure> {
     let session = connect_session(global).await?;
     let volumes = fetch_volumes(&session).await?;
-    let volume = find(&volumes, &args.volume, false)?;
+    let copy_owner = volumes.iter().find(|volume| !args.retained && volume.find_copy(&args.volume).is_some());
+    let volume = copy_owner.map_or_else(|| find(&volumes, &args.volume, false), Ok)?;
     let name = &volume.name;
 
     let has_no_data = matches!(volume.status, VolumeStatus::Missing | VolumeStatus::Lost);
     let scope = match args.retained {
         true => DeletionScope::Retained { node: args.node.as_deref(), generation: args.generation },
+        false if copy_owner.is_some() => DeletionScope::Copy(&args.volume),
         false => DeletionScope::Volume,
     };
     let Some(selected) = SelectedCopies::new(volume, scope) else {
         return Err(Failure::new(Exit::NotFound, format!("volume {name} has no such retained copy"))
-            .with_fix("`orca volume ls` lists all copies"));
+            .with_fix("`orca volume ls` lists all copies; `orca volume rm COPY` deletes one by its ID"));
     };
 
     let current = selected.current;

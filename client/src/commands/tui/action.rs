@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use orca_config::export::{Export, SERVICE_FILE};
 use orca_model::backup::{Drill, Snapshot};
-use orca_model::id::ServiceName;
+use orca_model::id::{OperationId, ServiceName};
 use orca_model::resource::Memory;
 use orca_model::state::Availability;
 use orca_model::webhook::filter::EventFilter;
@@ -105,6 +105,11 @@ pub async fn change_node(
     if let Ok(nodes) = connection.session.call(call::Nodes).await {
         send(&sender, ModelUpdate::Nodes(nodes)).await;
     }
+}
+
+pub async fn cancel_operation(connection: Arc<FeedConnection>, sender: Sender, id: OperationId) {
+    let result = connection.session.request(&Request::CancelOperation { id }).await;
+    send(&sender, notice_update(result_message(result, &id.to_string(), format!("{id} is being cancelled")))).await;
 }
 
 pub async fn run_webhook_action(connection: Arc<FeedConnection>, sender: Sender, name: String, action: WebhookAction) {
@@ -244,9 +249,17 @@ fn operation_steps(step: BackupStep) -> Vec<OperationStep> {
         }
         BackupStep::StateFailed { reason } => vec![OperationStep::Failed(format!("{STATE_LABEL}: {reason}"))],
         BackupStep::StateDrilled(drill) => vec![drill_step(STATE_LABEL, drill)],
+        BackupStep::ImageCreated(backup) => {
+            vec![backup_step(&format!("image {}", backup.image), backup.short_id(), backup.bytes, backup.added_bytes)]
+        }
+        BackupStep::ImageFailed { image, reason } => vec![OperationStep::Failed(format!("image {image}: {reason}"))],
+        BackupStep::ImageDrilled { image, drill } => vec![drill_step(&format!("image {image}"), drill)],
         BackupStep::KeepAlive
+        | BackupStep::ImageChecked { .. }
         | BackupStep::Listed(_)
         | BackupStep::Found(_)
+        | BackupStep::Deleted(_)
+        | BackupStep::Checked(_)
         | BackupStep::StatesListed(_)
         | BackupStep::StagedLocation { .. } => Vec::new(),
     }

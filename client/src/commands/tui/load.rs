@@ -8,9 +8,12 @@ use orca_model::event::{EVENTS_MAX, Event};
 use orca_model::id::ServiceName;
 use orca_model::spec::Project;
 use orca_model::status::certificate::CertificateStatus;
+use orca_model::status::operation::OperationSummary;
 use orca_model::webhook::settings::WebhookSettings;
 use orca_model::webhook::{PushOutcome, WebhookTarget};
-use orca_tui::{BackupListing, CertificateRow, ContextRow, Load, ModelUpdate, SecretRow, WebhookKind, WebhookRow};
+use orca_tui::{
+    BackupListing, CertificateRow, ContextRow, Load, ModelUpdate, OperationRow, SecretRow, WebhookKind, WebhookRow,
+};
 use orca_wire::message::backup::BackupList;
 use orca_wire::message::call;
 use orca_wire::message::client::{EventsQuery, Request, SecretInfo, WebhookInfo};
@@ -19,7 +22,7 @@ use orca_wire::message::output::{History, Secrets};
 use super::feed::{FeedConnection, FeedMessage, Sender, failure_line};
 use super::page;
 use crate::commands::security::certs;
-use crate::commands::storage::volume;
+use crate::commands::storage::{operation, volume};
 use crate::context::ClientEnvironment;
 use crate::exit::{Exit, Failure};
 use crate::output::Screen;
@@ -88,7 +91,7 @@ async fn request(connection: &FeedConnection, load: &Load) -> Result<FeedMessage
         }
         Load::Jobs => ModelUpdate::Jobs(session.call(call::Attempts { service: None }).await?),
         Load::Backups => {
-            let BackupList { repository, volumes, states, read_errors } = session.call_slow(call::Backups).await?;
+            let BackupList { repository, volumes, states, read_errors, .. } = session.call_slow(call::Backups).await?;
             ModelUpdate::Backups(BackupListing { repository, volumes, states, errors: read_errors })
         }
         Load::Metrics(subject) => {
@@ -96,6 +99,9 @@ async fn request(connection: &FeedConnection, load: &Load) -> Result<FeedMessage
             ModelUpdate::Metrics(subject.clone(), Box::new(history))
         }
         Load::Volumes => ModelUpdate::Volumes(volume::fetch_volumes(session).await?),
+        Load::Operations => {
+            ModelUpdate::Operations(session.call(call::Operations).await?.into_iter().map(operation_row).collect())
+        }
         Load::Contexts => ModelUpdate::Contexts(context_rows(connection.context.as_deref())?),
         Load::Deliveries(webhook) => ModelUpdate::Deliveries(webhook.clone(), stored_events(session).await?),
         Load::History(service) => {
@@ -166,6 +172,15 @@ fn certificate_row(screen: &Screen, certificate: CertificateStatus) -> Certifica
         host: certificate.host,
         services: certificate.services,
         not_after: certificate.not_after,
+    }
+}
+
+fn operation_row(summary: OperationSummary) -> OperationRow {
+    OperationRow {
+        title: operation::output::title(&summary).to_owned(),
+        status: page::to_tui_line(&operation::output::render_status(summary.status)),
+        detail: page::to_tui_line(&operation::output::render_detail(&summary)),
+        summary,
     }
 }
 

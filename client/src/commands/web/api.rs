@@ -12,7 +12,7 @@ use orca_wire::message::output::Whoami;
 use serde::Serialize;
 use tokio::sync::mpsc;
 
-use super::pages::{backups, certificates, history, overview, service};
+use super::pages::{backups, certificates, history, operations, overview, service};
 use crate::commands::service::logs::escape::sanitize_line;
 use crate::exit::{Exit, Failure};
 use crate::output::Screen;
@@ -94,6 +94,7 @@ fn page_json(request: &Request, response: Response) -> Result<Bytes, Failure> {
         Response::Metrics(metrics) => to_json(&metrics),
         Response::Backups(list) => to_json(&backups::page(&screen, &list)),
         Response::Certificates { certificates, .. } => to_json(&certificates::page(&screen, &certificates)),
+        Response::Operations { operations } => to_json(&operations::page(&screen, &operations)),
         Response::Revised { revision, .. } => accepted_json(format!("Created revision {revision}.")),
         Response::Done { .. } => accepted_json("The cluster accepted the change.".to_owned()),
         Response::Unchanged { .. } => accepted_json("Nothing to change.".to_owned()),

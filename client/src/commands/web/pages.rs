@@ -6,6 +6,7 @@
 pub mod backups;
 pub mod certificates;
 pub mod history;
+pub mod operations;
 pub mod overview;
 pub mod service;
 
@@ -52,6 +53,9 @@ struct Row {
     /// The target of a rollback button in the last cell.
     #[serde(skip_serializing_if = "Option::is_none")]
     rollback: Option<Revision>,
+    /// The description of the operation that a button in the last cell cancels. The first cell is its ID.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    cancel: Option<String>,
 }
 
 #[derive(Debug, Serialize)]

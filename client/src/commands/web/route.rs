@@ -58,6 +58,8 @@ impl Route {
             ("GET", ["api", "overview"]) => Request::Status { service: None },
             ("GET", ["api", "backups"]) => Request::Backups,
             ("GET", ["api", "certificates"]) => Request::Certificates,
+            ("GET", ["api", "operations"]) => Request::Operations,
+            ("POST", ["api", "operations", id, "cancel"]) => Request::CancelOperation { id: id.parse().ok()? },
             (_, ["api", "services", project, service, rest @ ..]) => {
                 service_request(method, ServiceName::new(project.parse().ok()?, service.parse().ok()?), rest)?
             }
@@ -108,8 +110,9 @@ mod tests {
 
     #[test]
     fn a_change_needs_post() {
-        for operation in ["restart", "scale/3", "rollback", "rollback/2"] {
-            let path = format!("/api/services/shop/api/{operation}");
+        let actions = ["restart", "scale/3", "rollback", "rollback/2"];
+        let paths = actions.map(|action| format!("/api/services/shop/api/{action}"));
+        for path in paths.into_iter().chain(["/api/operations/op7/cancel".to_owned()]) {
             let route = Route::parse(&Method::POST, &path);
             assert!(matches!(route, Some(Route::Cluster(request)) if request.may_change()), "{path}");
             for method in [Method::GET, Method::HEAD, Method::OPTIONS] {

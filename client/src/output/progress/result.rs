@@ -172,6 +172,20 @@ impl TrackedRollout {
         Some(failure)
     }
 
+    /// The state in which a failed rollout has left the service, if no earlier revision serves.
+    fn consequence_without_rollback(&self) -> String {
+        let Some(receipt) = self.receipt().filter(|receipt| receipt.outcome == Outcome::Failed) else {
+            return "the service is degraded".to_owned();
+        };
+
+        let is_target = self.latest_status.as_ref().is_some_and(|service| service.revision == receipt.revision);
+        match receipt.from {
+            None => "there is no earlier version to roll back to".to_owned(),
+            Some(earlier) if is_target => format!("it stays deployed, because {earlier} cannot run either"),
+            Some(earlier) => format!("it was rolled back to {earlier}, which is not ready either"),
+        }
+    }
+
     fn failure_message(&self, name: &ServiceName, exit: Exit, was_cancelled: bool) -> String {
         let was_ready = self.receipt().is_some_and(|receipt| receipt.was_ready);
         let summary = match (self.awaited.revision(), was_cancelled) {
@@ -183,13 +197,7 @@ impl TrackedRollout {
         };
 
         let (Some(service), Exit::RolledBack) = (&self.latest_status, exit) else {
-            let is_first_revision = self.receipt().is_some_and(|receipt| receipt.outcome == Outcome::Failed);
-            let consequence = if is_first_revision {
-                "there is no earlier version to roll back to"
-            } else {
-                "the service is degraded"
-            };
-            return format!("{summary}; {consequence}");
+            return format!("{summary}; {}", self.consequence_without_rollback());
         };
 
         let serving = format!("{} ({})", short_source(&service.source), service.revision);
@@ -391,6 +399,19 @@ mod tests {
         };
         service.last_receipt = Some(Receipt { from: None, ..sample::receipt(1, Outcome::Failed, Some(failure)) });
         service
+    }
+
+    #[test]
+    fn a_failed_rollback_does_not_deny_the_earlier_version() {
+        let (mut tracker, mut finished) = failed_shop();
+        for service in &mut finished.services {
+            service.last_receipt.as_mut().unwrap().from = Some(Revision(0));
+        }
+
+        tracker.apply(&finished);
+
+        let message = &tracker.failure().unwrap().message;
+        assert_eq!(message, "shop/db v1 did not become ready; it stays deployed, because v0 cannot run either");
     }
 
     #[test]

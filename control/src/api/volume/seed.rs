@@ -2,40 +2,50 @@
 //!
 //! The content is written to a Docker volume with a unique name, and one log entry then makes it the volume's first copy,
 //! unless the volume exists by then. Only earlier initial content (a seed) that no service has mounted is replaced. No
-//! container can therefore see a partial copy, and no written data is lost.
+//! container can therefore see a partial copy, and no written data is lost. It runs as an [operation](crate::operation).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use futures_util::future::join_all;
+use futures_util::future::{BoxFuture, join_all};
 use orca_cluster::plan::seed;
 use orca_model::backup::VolumeName;
 use orca_model::command::Command;
 use orca_model::command::requirement::VOLUME_COMMANDS;
 use orca_model::command::volume::VolumeUpdate;
 use orca_model::id::NodeId;
+use orca_model::operation::{OperationKind, OperationStep, PendingCopy};
 use orca_model::spec::Service;
+use orca_model::state::State;
 use orca_model::volume::Location;
 use orca_wire::Stream;
 use orca_wire::cause::error_chain;
-use orca_wire::message::client::Refused;
+use orca_wire::message::client::{Reason, Refused};
 use orca_wire::message::seed::SeedMessage;
 use orca_wire::message::volume::{FoundVolumes, NodeVolume, Seed, TransferReply, TransferRpc};
 use orca_wire::stream::StreamError;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
-use tracing::warn;
 
 use crate::api::host_access;
 use crate::auth::{self, Action, Caller, Object, Verb};
 use crate::clock::monotonic_now;
 use crate::core::{Core, ItemStream, find_node, version};
+use crate::operation::{self, OperationRequest, StepContext, Steps};
 use crate::refusal::{conflict, operation_failed};
 use crate::volume::relay;
 use crate::volume::relay::{FREE_BYTES_MIN, Transfer};
 
 /// The timeout for a node to list its Docker volumes, which normally takes milliseconds.
 const FIND_TIMEOUT: Duration = Duration::from_secs(10);
+
+struct SeedSteps<'a> {
+    caller: &'a Caller,
+    request: &'a Seed,
+    client: &'a mut Stream,
+    /// The bytes that the target has verified and written to disk.
+    bytes: u64,
+}
 
 /// Looks for Docker volumes on every node.
 pub async fn find(core: &Core, caller: &Caller, names: &BTreeSet<String>) -> Result<ItemStream<FoundVolumes>, Refused> {
@@ -80,39 +90,71 @@ pub async fn run(core: &Core, caller: &Caller, request: &Seed, mut client: Strea
 }
 
 async fn create(core: &Core, caller: &Caller, request: &Seed, client: &mut Stream) -> Result<u64, Refused> {
-    let Seed { volume, services, source } = request;
+    let volume = &request.volume;
     core.authorize(caller, Verb::Deploy, Object::Project(&volume.project))?;
-    if source.is_some() {
+    if request.source.is_some() {
         core.authorize(caller, Action::COPY_NODE_VOLUME, Object::Cluster)?;
     }
 
     let state = core.read().await?;
     VOLUME_COMMANDS.check(state.version).map_err(|error| version::unsupported(core, error))?;
+    check_target_volume(core, caller, &state, volume)?;
+
+    let kind = OperationKind::Seed { volume: volume.clone() };
+    let volume_sets = vec![BTreeSet::from([volume.clone()])];
+    let mut steps = SeedSteps { caller, request, client, bytes: 0 };
+    operation::run(core, OperationRequest { kind, caller: caller.actor(), volume_sets }, &mut steps).await?;
+    Ok(steps.bytes)
+}
+
+fn check_target_volume(core: &Core, caller: &Caller, state: &State, volume: &VolumeName) -> Result<(), Refused> {
     if !state.accepts_seed(volume) {
         return Err(conflict(format!("volume {volume} already exists"), "deploy again to use its current data"));
     }
-    host_access::authorize_volume_changes(core, caller, &state, [volume])?;
+    host_access::authorize_volume_changes(core, caller, state, [volume])
+}
 
-    let from = source.as_ref().map(|source| find_node(&state, &source.node)).transpose()?;
-    let node = choose_node(core, volume, services, from).await?;
-    let location = unique_location(volume);
-    let seed_command = |is_complete| {
-        Command::Volume(VolumeUpdate::Seed { volume: volume.clone(), node, location: location.clone(), is_complete })
-    };
-
-    let rpc = TransferRpc::Receive(vec![(volume.clone(), location.clone())]);
-    let created = match copy(core, from.zip(source.as_ref()), (node, rpc), client).await {
-        Ok(bytes) => core.propose(caller, seed_command(true)).await.map(|_| bytes),
-        Err(refused) => Err(refused),
-    };
-
-    // This changes nothing if the first entry was committed after all.
-    if created.is_err()
-        && let Err(refused) = core.propose(caller, seed_command(false)).await
-    {
-        warn!(%volume, %location, error = refused.message, "cannot have an incomplete copy deleted");
+impl Steps for SeedSteps<'_> {
+    fn execute<'a>(&'a mut self, context: &'a StepContext<'a>) -> BoxFuture<'a, Result<(), Refused>> {
+        match context.operation.step {
+            OperationStep::Copy => Box::pin(self.copy(context)),
+            OperationStep::Switch => Box::pin(self.switch(context)),
+            _ => Box::pin(std::future::ready(Err(context.unexpected_step()))),
+        }
     }
-    created
+
+    fn wait_for_disconnect(&mut self) -> BoxFuture<'_, ()> {
+        Box::pin(self.client.closed())
+    }
+
+    fn interruption_reason(&self) -> Reason {
+        Reason::NoQuorum
+    }
+}
+
+impl SeedSteps<'_> {
+    async fn copy(&mut self, context: &StepContext<'_>) -> Result<(), Refused> {
+        let core = context.core;
+        let Seed { volume, services, source } = self.request;
+
+        // The volume may have changed while the operation was queued.
+        let state = core.read().await?;
+        check_target_volume(core, self.caller, &state, volume)?;
+
+        let from = source.as_ref().map(|source| find_node(&state, &source.node)).transpose()?;
+        let node = choose_node(core, volume, services, from).await?;
+        let target = PendingCopy { volume: volume.clone(), node, location: unique_location(volume) };
+        self.bytes = copy_content(context, from.zip(source.as_ref()), target, self.client).await?;
+        Ok(())
+    }
+
+    async fn switch(&mut self, context: &StepContext<'_>) -> Result<(), Refused> {
+        for PendingCopy { volume, node, location } in context.operation.new_copies.clone() {
+            let update = VolumeUpdate::Seed { volume, node, location, is_complete: true };
+            context.core.propose(self.caller, Command::Volume(update)).await?;
+        }
+        Ok(())
+    }
 }
 
 /// The node for a new volume and the services that will use it.
@@ -138,13 +180,27 @@ pub(super) fn unique_location(volume: &VolumeName) -> Location {
     Location::Docker(format!("orca-{project}.{name}.seed{:016x}", rand::random::<u64>()))
 }
 
+/// Stores the copies in the operation before their node creates them, so that any leader can have them deleted.
+pub(super) async fn open_target(
+    context: &StepContext<'_>,
+    node: NodeId,
+    copies: Vec<PendingCopy>,
+) -> Result<Transfer, Refused> {
+    context.record(|operation| operation.new_copies.extend_from_slice(&copies)).await?;
+
+    let targets = copies.into_iter().map(|copy| (copy.volume, copy.location)).collect();
+    Ok(Transfer::open(context.core, node, TransferRpc::Receive(targets)).await?)
+}
+
 /// Returns the number of bytes when the target has verified them and written them to disk.
-async fn copy(
-    core: &Core,
+async fn copy_content(
+    context: &StepContext<'_>,
     source: Option<(NodeId, &NodeVolume)>,
-    (to, receive): (NodeId, TransferRpc),
+    copy: PendingCopy,
     client: &mut Stream,
 ) -> Result<u64, Refused> {
+    let core = context.core;
+    let to = copy.node;
     let node = core.raft.state().node_name(to);
     let prepare = TransferRpc::Prepare { volumes: BTreeMap::new(), replicas: Vec::new(), secrets: BTreeMap::new() };
     let TransferReply::Prepared { free_bytes, .. } = relay::request(core, to, prepare).await? else {
@@ -159,16 +215,22 @@ async fn copy(
         sender.insert(Transfer::open(core, from, rpc).await?).reply().await?;
     }
 
-    let mut target = Transfer::open(core, to, receive).await?;
+    let mut target = open_target(context, to, vec![copy]).await?;
     client.allow_long_pauses();
     client.send(&SeedMessage::Started { node }).await.map_err(|error| operation_failed(error_chain(&error)))?;
 
-    let Some(mut sender) = sender else {
-        return Ok(relay::copy_initial_content(("the client", &mut client.receiver), &mut target, bytes_max).await?);
+    // If the client sends the content, its disconnection fails the transfer itself.
+    let is_from_node = sender.is_some();
+    let disconnected = client.closed();
+    let incoming = match &mut sender {
+        Some(sender) => sender.name_and_receiver(),
+        None => ("the client", &mut client.receiver),
     };
-    let cancelled = client.closed();
+    let copying =
+        relay::copy_initial_content(incoming, &mut target, bytes_max, |done| context.report_progress(done, 0));
+
     tokio::select! {
-        copied = relay::copy_initial_content(sender.name_and_receiver(), &mut target, bytes_max) => Ok(copied?),
-        () = cancelled => Err(operation_failed("the client disconnected".to_owned())),
+        copied = copying => Ok(copied?),
+        () = disconnected, if is_from_node => Err(operation_failed("the client disconnected".to_owned())),
     }
 }

@@ -7,9 +7,12 @@ use axum::extract::State;
 use axum::response::Response;
 use orca_cluster::deletion::DeletionScope;
 use orca_model::backup::VolumeName;
+use orca_model::backup::path::VolumePath;
 use orca_model::id::Label;
+use orca_model::volume::label::CopyId;
 use orca_wire::message::backup::BackupStep;
 use orca_wire::message::client::Refused;
+use orca_wire::message::restore::{BackupSource, VolumeRestore};
 use orca_wire::message::volume::RestoreTarget;
 use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
@@ -49,6 +52,24 @@ pub struct NewRestore {
 #[derive(Deserialize, Default)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
+pub struct NewVolumeRestore {
+    /// The ID of the backup, or a prefix of it. The default is the newest backup.
+    snapshot: Option<String>,
+    /// The only file or directory to restore, relative to the root of the volume.
+    #[cfg_attr(test, schemars(with = "Option<String>"))]
+    path: Option<VolumePath>,
+    /// The volume that receives the files, which is created if necessary. The default is the volume itself.
+    into: Option<VolumeName>,
+    /// The node to restore on. The default is the node that has the volume.
+    node: Option<String>,
+    /// Restore on `node` even if the volume is on another node that is still a member.
+    #[serde(default)]
+    force: bool,
+}
+
+#[derive(Deserialize, Default)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(deny_unknown_fields)]
 pub struct NewMove {
     /// The name or ID of the target node. Without it, the server chooses one.
     to: Option<String>,
@@ -63,12 +84,21 @@ pub struct VolumeRename {
 }
 
 #[derive(Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(deny_unknown_fields)]
+pub struct CopySelection {
+    /// The ID of a copy of the volume, and optionally those of other volumes that are switched with it.
+    copies: Vec<CopyId>,
+}
+
+#[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct VolumeRemoval {
     #[serde(default)]
     retained: bool,
     node: Option<String>,
     generation: Option<u32>,
+    copy: Option<String>,
 }
 
 /// The query of a route that has no parameters. A misplaced `?snapshot=ID` must not restore the newest backup.
@@ -103,6 +133,11 @@ pub async fn back_up(
     stream_steps(core, caller, steps, backup_failure).await
 }
 
+pub async fn repair(State(core): State<Arc<Core>>, Authenticated(caller): Authenticated) -> StepsResult {
+    let steps = backup::repair(&core, &caller)?;
+    stream_steps(core, caller, steps, backup_failure).await
+}
+
 pub async fn drill_all(State(core): State<Arc<Core>>, Authenticated(caller): Authenticated) -> StepsResult {
     let steps = backup::drill(&core, &caller, None)?;
     stream_steps(core, caller, steps, backup_failure).await
@@ -125,12 +160,32 @@ pub async fn restore(
     BufferedBody(body): BufferedBody,
 ) -> StepsResult {
     let NewRestore { snapshot, node, force } = optional_json(&body)?;
-    if force && node.is_none() {
-        return Err(invalid_request("`force` requires `node`".to_owned(), None).into());
-    }
-    let target = node.map(|node| RestoreTarget { node, force });
-    let steps = backup::restore(&core, &caller, service_name(path), snapshot, target)?;
+    let steps = backup::restore(&core, &caller, service_name(path), snapshot, restore_target(node, force)?)?;
     stream_steps(core, caller, steps, backup_failure).await
+}
+
+pub async fn restore_volume(
+    State(core): State<Arc<Core>>,
+    Authenticated(caller): Authenticated,
+    PathParams((project, label)): PathParams<(Label, Label)>,
+    _: QueryParams<NoQuery>,
+    BufferedBody(body): BufferedBody,
+) -> StepsResult {
+    let NewVolumeRestore { snapshot, path, into, node, force } = optional_json(&body)?;
+    let volume = VolumeName { project, volume: label };
+    let into = into.unwrap_or_else(|| volume.clone());
+
+    let source = BackupSource { volume, snapshot, path };
+    let request = VolumeRestore { source, into, target: restore_target(node, force)? };
+    let steps = backup::files::restore(&core, &caller, request)?;
+    stream_steps(core, caller, steps, backup_failure).await
+}
+
+fn restore_target(node: Option<String>, force: bool) -> Result<Option<RestoreTarget>, Refused> {
+    if force && node.is_none() {
+        return Err(invalid_request("`force` requires `node`".to_owned(), None));
+    }
+    Ok(node.map(|node| RestoreTarget { node, force }))
 }
 
 pub async fn volumes(State(core): State<Arc<Core>>, Authenticated(caller): Authenticated) -> JsonResult {
@@ -141,17 +196,32 @@ pub async fn remove_volume(
     State(core): State<Arc<Core>>,
     Authenticated(caller): Authenticated,
     PathParams((project, label)): PathParams<(Label, Label)>,
-    QueryParams(VolumeRemoval { retained, node, generation }): QueryParams<VolumeRemoval>,
+    QueryParams(VolumeRemoval { retained, node, generation, copy }): QueryParams<VolumeRemoval>,
 ) -> JsonResult {
     if !retained && (node.is_some() || generation.is_some()) {
         let message = "`node` and `generation` select retained copies".to_owned();
         return Err(invalid_request(message, Some("add `retained=true`")).into());
     }
-    let scope = match retained {
-        true => DeletionScope::Retained { node: node.as_deref(), generation },
-        false => DeletionScope::Volume,
+    let scope = match (retained, &copy) {
+        (true, Some(_)) => {
+            let message = "`copy` and `retained` both select copies".to_owned();
+            return Err(invalid_request(message, Some("omit one of them")).into());
+        }
+        (true, None) => DeletionScope::Retained { node: node.as_deref(), generation },
+        (false, Some(id)) => DeletionScope::Copy(id),
+        (false, None) => DeletionScope::Volume,
     };
     json_response(volume::remove_scope(&core, &caller, &VolumeName { project, volume: label }, scope).await)
+}
+
+pub async fn use_copies(
+    State(core): State<Arc<Core>>,
+    Authenticated(caller): Authenticated,
+    PathParams((project, label)): PathParams<(Label, Label)>,
+    _: QueryParams<NoQuery>,
+    JsonBody(CopySelection { copies }): JsonBody<CopySelection>,
+) -> JsonResult {
+    json_response(volume::copies::use_copies(&core, &caller, &VolumeName { project, volume: label }, &copies).await)
 }
 
 pub async fn rename_volume(
@@ -230,8 +300,14 @@ fn backup_failure(step: &BackupStep) -> Option<String> {
         BackupStep::StateFailed { reason } => Some(format!("the cluster state: {reason}")),
         BackupStep::Drilled { volume, drill } => drill.reason.as_ref().map(|reason| format!("{volume}: {reason}")),
         BackupStep::StateDrilled(drill) => drill.reason.as_ref().map(|reason| format!("the cluster state: {reason}")),
+        BackupStep::ImageFailed { image, reason } => Some(format!("image {image}: {reason}")),
+        BackupStep::ImageDrilled { image, drill } => {
+            drill.reason.as_ref().map(|reason| format!("image {image}: {reason}"))
+        }
         BackupStep::Note(_)
         | BackupStep::KeepAlive
+        | BackupStep::ImageCreated(_)
+        | BackupStep::ImageChecked { .. }
         | BackupStep::Progress { .. }
         | BackupStep::Created(_)
         | BackupStep::Listed(_)
@@ -240,6 +316,8 @@ fn backup_failure(step: &BackupStep) -> Option<String> {
         | BackupStep::StagedLocation { .. }
         | BackupStep::Restored(_)
         | BackupStep::StateCreated(_)
+        | BackupStep::Deleted(_)
+        | BackupStep::Checked(_)
         | BackupStep::StatesListed(_) => None,
     }
 }

@@ -75,7 +75,7 @@ fn path_parameter(name: &str) -> Value {
         "id" => "TokenId",
         "digest" => "Digest",
         "host" | "node" => "string",
-        "attempt" => "integer",
+        "attempt" | "operation" => "integer",
         other => panic!("add the type of the path parameter {{{other}}}"),
     })
 }

@@ -26,6 +26,7 @@ const VARIANTS: &[(&str, &[&str])] = &[
     ("History", &["history"]),
     ("Jobs", &["attempts"]),
     ("Nodes", &["nodes"]),
+    ("Operations", &["operations"]),
     ("Previewed", &["previewed"]),
     ("Previews", &["previews"]),
     ("Run", &["asked"]),
@@ -74,9 +75,11 @@ fn requests() -> Schemas {
     generator.subschema_for::<handler::RollbackBody>();
     generator.subschema_for::<handler::Scaling>();
     generator.subschema_for::<handler::job::NewRun>();
+    generator.subschema_for::<handler::storage::CopySelection>();
     generator.subschema_for::<handler::storage::NewBackup>();
     generator.subschema_for::<handler::storage::NewMove>();
     generator.subschema_for::<handler::storage::NewRestore>();
+    generator.subschema_for::<handler::storage::NewVolumeRestore>();
     generator.subschema_for::<handler::storage::VolumeRename>();
     generator.take_definitions(true)
 }

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use orca_model::backup::VolumeName;
 use orca_model::command::volume::Deletion;
-use orca_model::id::{Label, ServiceName};
+use orca_model::id::{Label, OperationId, ServiceName};
 use orca_model::secret::{OpaqueBytes, SealingPublicKey, SecretName};
 use orca_model::spec::{BuildSpec, Placement, Settings};
 use orca_model::state::Role::{Admin, Deployer, Viewer};
@@ -24,6 +24,7 @@ use orca_wire::message::client::{
     Ask, Connect, CreateToken, EventsQuery, Exec, Generate, Join, LogsQuery, NewWebhook, PreviewRequest, Reason,
     Refused, Request, SetSecret,
 };
+use orca_wire::message::restore::{BackupSource, VolumeRestore};
 use orca_wire::message::update::{UpdateEvent, UpdateRequest};
 use orca_wire::message::volume::{NodeVolume, Seed, VolumeRequest};
 use serde_json::Value;
@@ -145,10 +146,16 @@ fn samples() -> Vec<(Role, Request)> {
         Request::RemovePreview { .. } => (Deployer, Request::RemovePreview { project: label() }),
         Request::TestNotify => (Admin, Request::TestNotify),
 
+        Request::Operations => (Viewer, Request::Operations),
+        Request::WatchOperation { .. } => (Viewer, Request::WatchOperation { id: OperationId(u64::MAX) }),
+        Request::CancelOperation { .. } => (Deployer, Request::CancelOperation { id: OperationId(u64::MAX) }),
+
         Request::Volume(VolumeRequest::List) => (Viewer, Request::Volume(VolumeRequest::List)),
         Request::Volume(VolumeRequest::Remove(_)) => (Deployer, remove_volume()),
         Request::Volume(VolumeRequest::Rename { .. }) =>
             (Deployer, Request::Volume(VolumeRequest::Rename { volume: volume(), to: label() })),
+        Request::Volume(VolumeRequest::Use { .. }) =>
+            (Deployer, Request::Volume(VolumeRequest::Use { volume: volume(), copies: Vec::new() })),
         Request::Volume(VolumeRequest::PlanMove { .. }) =>
             (Deployer, Request::Volume(VolumeRequest::PlanMove { volume: volume(), to: None })),
         Request::Volume(VolumeRequest::Move { .. }) =>
@@ -164,8 +171,14 @@ fn samples() -> Vec<(Role, Request)> {
             (Deployer, Request::CreateBackup { service: Some(service()), exclude: Vec::new() }),
         Request::RestoreBackup { .. } =>
             (Deployer, Request::RestoreBackup { service: service(), snapshot: None, target: None }),
+        Request::RestoreVolume(_) =>
+            (Deployer, Request::RestoreVolume(Box::new(VolumeRestore { source: backup_source(), into: volume(), target: None }))),
+        Request::DownloadBackup(_) => (Deployer, Request::DownloadBackup(Box::new(backup_source()))),
         Request::DrillBackups { .. } => (Deployer, Request::DrillBackups { service: Some(service()) }),
+        Request::RepairBackups => (Admin, Request::RepairBackups),
         Request::BackupKey { .. } => (Admin, Request::BackupKey { set: None }),
+        Request::RestoreLostVolumes { .. } => (Deployer, Request::RestoreLostVolumes { service: service() }),
+        Request::RecoveryFile => (Admin, Request::RecoveryFile),
         Request::SaveSnapshot => (Admin, Request::SaveSnapshot),
         Request::ReadStateBackup { .. } => (Admin, Request::ReadStateBackup { backup: None }),
     }
@@ -228,6 +241,10 @@ fn service() -> ServiceName {
     "shop/missing".parse().unwrap()
 }
 
+fn backup_source() -> BackupSource {
+    BackupSource { volume: volume(), snapshot: None, path: None }
+}
+
 fn volume() -> VolumeName {
     "shop/missing".parse().unwrap()
 }
@@ -287,6 +304,7 @@ fn create_token() -> Request {
 
 fn join() -> Request {
     Request::Join(Box::new(Join {
+        is_isolated: false,
         name: "two".to_owned(),
         address: String::new(),
         role: None,

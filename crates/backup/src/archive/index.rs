@@ -1,23 +1,23 @@
 //! The index of a restic repository, which maps blobs to the pack files that contain them. A backup refers to indexed
 //! blobs instead of storing them again.
 //!
-//! An index file can list a pack that no longer exists. The blobs of such a pack count as absent, so the backup stores
-//! them again. Every pack that the backup refers to is recorded, and checked once more before the snapshot is written.
+//! The blobs of a pack that is missing or [known to be corrupt](crate::corruption), and those of a bad index file, count
+//! as absent, so the backup stores them again. Every pack that the backup refers to is recorded, and checked once more
+//! before the snapshot is written.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
-use std::num::NonZeroU32;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use orca_model::backup::repository::FileProblem;
 use rustic_core::repofile::{BlobType, IndexFile, IndexPack};
 use rustic_core::{ErrorKind, FileType, Id, RusticError, RusticResult};
-use serde::Serialize;
 
 use crate::codec::{Cipher, Encoder, hash};
+use crate::corruption::{self, StoredPacks, bad_file, warn_about};
+use crate::pack::{Extent, NewIndexFile, Pack};
 use crate::store::{self, Store};
 
-/// An index file is written once this many blobs are pending, because readers hold a whole file in memory.
-const UNSAVED_BLOBS_MAX: usize = 30_000;
 /// An index file is written at least this often, because a backup reuses only the indexed packs of an interrupted one.
 const UNSAVED_AGE_MAX: Duration = Duration::from_secs(5 * 60);
 
@@ -30,13 +30,8 @@ pub struct Index {
     /// For each data blob, the position of its pack in `packs`.
     data_blobs: BTreeMap<Id, u32>,
     tree_blobs: BTreeMap<Id, (u32, Extent)>,
-    /// Whether a tree is readable, for the trees that this backup has read or written.
-    is_tree_readable: HashMap<Id, bool>,
-    /// Pairs of a blob and a missing or truncated pack that is listed for it.
-    lost_blobs: BTreeSet<(Id, Id)>,
-    /// Missing or truncated packs with a blob that this backup needs. They must be removed from the index files, or a
-    /// restore could choose them over the new copy.
-    packs_to_unlist: BTreeSet<Id>,
+    /// The listed packs that the backup must not depend on.
+    bad_packs: BTreeSet<Id>,
     unsaved_index_file: NewIndexFile,
     saved_at: Instant,
 }
@@ -45,108 +40,86 @@ struct PackState {
     id: Id,
     size: u32,
     is_referenced: bool,
-}
-
-#[derive(Default, Serialize)]
-struct NewIndexFile {
-    packs: Vec<Pack>,
-}
-
-/// A pack as an index file lists it.
-#[derive(Serialize)]
-pub struct Pack {
-    pub id: Id,
-    pub blobs: Vec<Blob>,
-    #[serde(skip)]
-    pub size: u32,
-}
-
-#[derive(Serialize)]
-pub struct Blob {
-    pub id: Id,
-    #[serde(rename = "type")]
-    pub kind: BlobType,
-    #[serde(flatten)]
-    pub extent: Extent,
-}
-
-/// The position of a blob in its pack.
-#[derive(Clone, Copy, Serialize)]
-pub struct Extent {
-    pub offset: u32,
-    pub length: u32,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub uncompressed_length: Option<NonZeroU32>,
+    /// Whether this backup has written the pack, or read all of it.
+    is_verified: bool,
 }
 
 impl Index {
     pub fn load(store: Arc<dyn Store>, cipher: Cipher) -> RusticResult<Index> {
         // A pack is written before its index file. In the other order, a concurrent backup's packs could appear lost.
-        let files: BTreeSet<Id> = store.list(FileType::Index)?.into_iter().collect();
-        let sizes = pack_sizes(&*store)?;
+        let files = store.list(FileType::Index)?;
+        let stored = StoredPacks::list(&*store)?;
         let mut index = Index {
-            store,
-            cipher,
-            files: files.clone(),
+            store: store.clone(),
+            cipher: cipher.clone(),
+            files: BTreeSet::new(),
             packs: Vec::new(),
             data_blobs: BTreeMap::new(),
             tree_blobs: BTreeMap::new(),
-            is_tree_readable: HashMap::new(),
-            lost_blobs: BTreeSet::new(),
-            packs_to_unlist: BTreeSet::new(),
+            bad_packs: BTreeSet::new(),
             unsaved_index_file: NewIndexFile::default(),
             saved_at: Instant::now(),
         };
 
-        for file in &files {
-            for pack in index.read(file)?.packs.iter().map(Pack::from) {
-                if is_intact(&sizes, &pack.id, pack.size) {
-                    index.insert(&pack, false);
-                } else {
-                    index.lost_blobs.extend(pack.blobs.iter().map(|blob| (blob.id, pack.id)));
+        let bad_files = corruption::read_files(&*store, &cipher, FileType::Index, files, |id, file: IndexFile| {
+            index.files.insert(id);
+            for pack in file.packs.iter().map(Pack::from) {
+                match stored.problem(&pack.id, pack.size) {
+                    None => index.insert(&pack, false),
+                    Some(problem) => index.add_bad_pack(pack.id, problem),
                 }
             }
-        }
+        })?;
+
+        bad_files.iter().for_each(warn_about);
         Ok(index)
     }
 
     /// Records that the backup needs this blob. Returns false if it has to be stored.
     pub fn reference(&mut self, kind: BlobType, id: &Id) -> bool {
-        let lost_blobs = self.lost_blobs.range((*id, Id::default())..).take_while(|(blob, _)| blob == id);
-        self.packs_to_unlist.extend(lost_blobs.map(|(_, pack)| *pack));
         let pack = match kind {
             BlobType::Data => self.data_blobs.get(id).copied(),
-            BlobType::Tree => self.tree_blobs.get(id).map(|(pack, _)| *pack),
+            BlobType::Tree => self.locate_tree(id).map(|(pack, _)| pack),
         };
         pack.map(|pack| self.packs[pack as usize].is_referenced = true).is_some()
     }
 
     /// The content of a tree, or `None` if it is absent, corrupt or unreadable.
     pub fn read_tree(&mut self, id: &Id) -> Option<Vec<u8>> {
-        let &(pack, extent) = self.tree_blobs.get(id)?;
+        let (pack, extent) = self.locate_tree(id)?;
         let pack = self.packs[pack as usize].id;
-        let message = self.store.read_partial(FileType::Pack, &pack, false, extent.offset, extent.length).ok();
-        let tree = message.and_then(|message| self.cipher.decode_blob(&message, extent.uncompressed_length).ok());
-        self.is_tree_readable.insert(*id, tree.is_some());
-        tree
+        let message = self.store.read_partial(FileType::Pack, &pack, false, extent.offset, extent.length).ok()?;
+        self.cipher.decode_blob(&message, extent.uncompressed_length).ok()
     }
 
-    /// Whether the index lists a tree with this ID that a restore could not read.
-    pub fn is_unreadable_tree(&mut self, id: &Id) -> bool {
-        match self.is_tree_readable.get(id).copied() {
-            Some(is_readable) => !is_readable,
-            None => self.tree_blobs.contains_key(id) && self.read_tree(id).is_none(),
+    /// The position of a tree in an intact pack. The whole pack is verified before its first use: if a later read found
+    /// it corrupt, the backup would already depend on it.
+    fn locate_tree(&mut self, id: &Id) -> Option<(u32, Extent)> {
+        let &(position, extent) = self.tree_blobs.get(id)?;
+        let pack = &mut self.packs[position as usize];
+        if std::mem::replace(&mut pack.is_verified, true) {
+            return Some((position, extent));
         }
+
+        let pack_id = pack.id;
+        let problem = match self.store.read_full(FileType::Pack, &pack_id) {
+            Ok(content) if hash(&content) == pack_id => return Some((position, extent)),
+            Ok(_) => FileProblem::Corrupt,
+            Err(error) => FileProblem::Unreadable(store::access_failure(&error)),
+        };
+
+        corruption::mark_pack(&*self.store, &pack_id);
+        self.add_bad_pack(pack_id, problem);
+        self.tree_blobs.retain(|_, (other, _)| *other != position);
+        self.data_blobs.retain(|_, other| *other != position);
+        None
     }
 
     /// Adds a pack that this backup has uploaded.
     pub fn add(&mut self, pack: Pack, encoder: &mut Encoder) -> RusticResult<()> {
         self.insert(&pack, true);
-        self.is_tree_readable
-            .extend(pack.blobs.iter().filter(|blob| blob.kind == BlobType::Tree).map(|blob| (blob.id, true)));
         self.unsaved_index_file.packs.push(pack);
-        let blobs: usize = self.unsaved_index_file.packs.iter().map(|pack| pack.blobs.len()).sum();
-        if blobs >= UNSAVED_BLOBS_MAX || self.saved_at.elapsed() >= UNSAVED_AGE_MAX {
+        if self.unsaved_index_file.is_full() || self.saved_at.elapsed() >= UNSAVED_AGE_MAX {
             self.save(encoder)?;
         }
         Ok(())
@@ -162,55 +135,72 @@ impl Index {
         Ok(())
     }
 
-    /// Removes lost packs from the index files if this backup has stored one of their blobs again.
-    pub fn repair(&mut self, encoder: &mut Encoder) -> RusticResult<()> {
-        let packs_to_unlist = std::mem::take(&mut self.packs_to_unlist);
-        if packs_to_unlist.is_empty() {
+    /// Removes the blobs of bad packs from the index files if another pack has them. restic could otherwise choose the bad
+    /// copy. The other blobs stay listed, because older snapshots may need them.
+    pub fn unlist_replaced_blobs(&mut self, encoder: &mut Encoder) -> RusticResult<()> {
+        if self.bad_packs.is_empty() {
             return Ok(());
         }
 
-        for id in self.store.list(FileType::Index)? {
-            let mut file = self.read(&id)?;
-            let count = file.packs.len();
-            file.packs.retain(|pack| !packs_to_unlist.contains(&*pack.id));
-            if file.packs.len() < count {
-                self.write(encoder.encode_file(&file)?)?;
-                self.store.remove(FileType::Index, &id, false)?;
-                self.files.remove(&id);
+        let mut outdated_files = Vec::new();
+        self.read_current_files(|id, mut file| {
+            let unlisted_count: usize = file.packs.iter_mut().map(|pack| self.remove_replaced_blobs(pack)).sum();
+            file.packs.retain(|pack| !pack.blobs.is_empty());
+            if unlisted_count > 0 {
+                outdated_files.push((id, file));
             }
-        }
+        })?;
 
-        self.lost_blobs.retain(|(_, pack)| !packs_to_unlist.contains(pack));
+        for (id, file) in outdated_files {
+            self.write(encoder.encode_file(&file)?)?;
+            self.store.remove(FileType::Index, &id, false)?;
+            self.files.remove(&id);
+        }
         Ok(())
     }
 
-    /// Fails unless every referenced pack exists and is listed in an index file. Locks do not ensure this: older
-    /// versions of Orca and other programs prune without them.
+    /// Returns the number of blobs that were removed.
+    fn remove_replaced_blobs(&self, pack: &mut IndexPack) -> usize {
+        let count = pack.blobs.len();
+        if self.bad_packs.contains(&*pack.id) {
+            pack.blobs.retain(|blob| match blob.tpe {
+                BlobType::Data => !self.data_blobs.contains_key(&*blob.id),
+                BlobType::Tree => !self.tree_blobs.contains_key(&*blob.id),
+            });
+        }
+        count - pack.blobs.len()
+    }
+
+    /// Fails unless every referenced pack exists, is listed in an index file, and is not known to be corrupt. Locks do not
+    /// ensure this: older versions of Orca and other programs prune without them, and a drill may be running.
     pub fn verify(&self) -> RusticResult<()> {
-        let sizes = pack_sizes(&*self.store)?;
-        let mut missing = self.referenced_packs().find(|pack| !is_intact(&sizes, &pack.id, pack.size));
+        let stored = StoredPacks::list(&*self.store)?;
+        let mut bad = self.referenced_packs().find_map(|pack| Some((pack.id, stored.problem(&pack.id, pack.size)?)));
+
         let files: BTreeSet<Id> = self.store.list(FileType::Index)?.into_iter().collect();
-        if missing.is_none() && !self.files.is_subset(&files) {
+        if bad.is_none() && !self.files.is_subset(&files) {
             let mut listed = BTreeSet::new();
-            for file in &files {
-                listed.extend(self.read(file)?.packs.iter().map(|pack| *pack.id));
-            }
-            missing = self.referenced_packs().find(|pack| !listed.contains(&pack.id));
+            self.read_current_files(|_, file| listed.extend(file.packs.iter().map(|pack| *pack.id)))?;
+            let unlisted = self.referenced_packs().find(|pack| !listed.contains(&pack.id));
+            bad = unlisted.map(|pack| (pack.id, FileProblem::Missing));
         }
 
-        let Some(pack) = missing else { return Ok(()) };
-        let path = store::path(FileType::Pack, &pack.id);
-        let text = format!("{path} was removed from the repository during the backup; run the backup again");
-        Err(RusticError::new(ErrorKind::Repository, text))
+        let Some((pack, problem)) = bad else { return Ok(()) };
+        let path = store::path(FileType::Pack, &pack);
+        let event = if problem == FileProblem::Missing { "removed from the repository" } else { "found to be corrupt" };
+        Err(RusticError::new(
+            ErrorKind::Repository,
+            format!("{path} was {event} during the backup; run the backup again"),
+        ))
     }
 
     fn referenced_packs(&self) -> impl Iterator<Item = &PackState> {
         self.packs.iter().filter(|pack| pack.is_referenced)
     }
 
-    fn insert(&mut self, pack: &Pack, is_referenced: bool) {
+    fn insert(&mut self, pack: &Pack, is_new: bool) {
         let position = u32::try_from(self.packs.len()).expect("memory runs out before 2^32 packs");
-        self.packs.push(PackState { id: pack.id, size: pack.size, is_referenced });
+        self.packs.push(PackState { id: pack.id, size: pack.size, is_referenced: is_new, is_verified: is_new });
         for blob in &pack.blobs {
             match blob.kind {
                 BlobType::Data => _ = self.data_blobs.insert(blob.id, position),
@@ -219,10 +209,15 @@ impl Index {
         }
     }
 
-    fn read(&self, id: &Id) -> RusticResult<IndexFile> {
-        let json = self.cipher.decode_file(&self.store.read_full(FileType::Index, id)?).ok();
-        json.and_then(|json| serde_json::from_slice(&json).ok())
-            .ok_or_else(|| store::corruption_error(FileType::Index, id))
+    fn add_bad_pack(&mut self, id: Id, problem: FileProblem) {
+        warn_about(&bad_file(FileType::Pack, &id, problem));
+        self.bad_packs.insert(id);
+    }
+
+    /// Bad files are skipped. They were reported when the index was loaded.
+    fn read_current_files(&self, visit: impl FnMut(Id, IndexFile)) -> RusticResult<()> {
+        let ids = self.store.list(FileType::Index)?;
+        corruption::read_files(&*self.store, &self.cipher, FileType::Index, ids, visit).map(drop)
     }
 
     fn write(&mut self, content: Vec<u8>) -> RusticResult<()> {
@@ -231,27 +226,4 @@ impl Index {
         self.files.insert(id);
         Ok(())
     }
-}
-
-impl From<&IndexPack> for Pack {
-    fn from(pack: &IndexPack) -> Pack {
-        let blobs = pack.blobs.iter().map(|blob| {
-            let location = blob.location;
-            let extent = Extent {
-                offset: location.offset,
-                length: location.length,
-                uncompressed_length: location.uncompressed_length,
-            };
-            Blob { id: *blob.id, kind: blob.tpe, extent }
-        });
-        Pack { id: *pack.id, blobs: blobs.collect(), size: pack.pack_size() }
-    }
-}
-
-fn pack_sizes(store: &dyn Store) -> RusticResult<HashMap<Id, u32>> {
-    Ok(store.list_with_size(FileType::Pack)?.into_iter().collect())
-}
-
-fn is_intact(sizes: &HashMap<Id, u32>, pack: &Id, size: u32) -> bool {
-    sizes.get(pack).is_some_and(|actual_size| *actual_size >= size)
 }

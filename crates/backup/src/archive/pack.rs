@@ -8,8 +8,8 @@ use std::thread::{self, JoinHandle};
 use rustic_core::repofile::{BlobType, ConfigFile};
 use rustic_core::{FileType, Id, RusticResult};
 
-use crate::archive::index::{Blob, Extent, Pack};
 use crate::codec::{Encoder, encoding_error, hash};
+use crate::pack::{Blob, Extent, Pack, encode_header};
 use crate::store::Store;
 
 /// Limits the size of a pack's header and of its entry in the index.
@@ -27,6 +27,13 @@ pub struct Packer {
     /// Blobs that were added and are not in a returned pack yet.
     pending: HashSet<Id>,
     upload: Option<JoinHandle<RusticResult<Pack>>>,
+}
+
+/// Writes blobs of both types, for a caller that writes the index itself.
+pub struct PackWriter {
+    data: Packer,
+    trees: Packer,
+    uploaded: Vec<Pack>,
 }
 
 impl Packer {
@@ -67,7 +74,7 @@ impl Packer {
 
         let mut content = std::mem::take(&mut self.content);
         let blobs = std::mem::take(&mut self.blobs);
-        let header = encoder.cipher().encrypt(&header(&blobs));
+        let header = encoder.cipher().encrypt(&encode_header(&blobs));
         content.extend_from_slice(&header);
         content.extend_from_slice(&to_u32(header.len())?.to_le_bytes());
 
@@ -83,6 +90,36 @@ impl Packer {
     }
 }
 
+impl PackWriter {
+    pub fn new(store: &Arc<dyn Store>, config: &ConfigFile) -> PackWriter {
+        let [data, trees] = [BlobType::Data, BlobType::Tree].map(|kind| Packer::new(store.clone(), kind, config));
+        PackWriter { data, trees, uploaded: Vec::new() }
+    }
+
+    pub fn add(&mut self, encoder: &mut Encoder, kind: BlobType, id: Id, blob: &[u8]) -> RusticResult<()> {
+        let packer = match kind {
+            BlobType::Data => &mut self.data,
+            BlobType::Tree => &mut self.trees,
+        };
+
+        packer.add(encoder, id, blob)?;
+        if packer.is_full() {
+            self.uploaded.extend(packer.rotate(encoder)?);
+        }
+        Ok(())
+    }
+
+    /// Returns all packs when they are uploaded.
+    pub fn finish(mut self, encoder: &Encoder) -> RusticResult<Vec<Pack>> {
+        // The first round starts the last uploads, and the second waits for them.
+        for _ in 0..2 {
+            self.uploaded.extend(self.data.rotate(encoder)?);
+            self.uploaded.extend(self.trees.rotate(encoder)?);
+        }
+        Ok(self.uploaded)
+    }
+}
+
 fn to_u32(length: usize) -> RusticResult<u32> {
     u32::try_from(length).map_err(encoding_error)
 }
@@ -90,19 +127,4 @@ fn to_u32(length: usize) -> RusticResult<u32> {
 /// Waits for an upload, and propagates a panic of its thread.
 fn join_upload(upload: JoinHandle<RusticResult<Pack>>) -> RusticResult<Pack> {
     upload.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
-}
-
-/// The pack's header, which lists each blob's type, length, uncompressed length if it is compressed, and ID.
-fn header(blobs: &[Blob]) -> Vec<u8> {
-    let mut header = Vec::new();
-    for Blob { id, kind, extent } in blobs {
-        header.push(u8::from(*kind == BlobType::Tree) + 2 * u8::from(extent.uncompressed_length.is_some()));
-        header.extend_from_slice(&extent.length.to_le_bytes());
-        if let Some(length) = extent.uncompressed_length {
-            header.extend_from_slice(&length.get().to_le_bytes());
-        }
-        // `Id` exposes its bytes only as hexadecimal digits.
-        header.extend(hex::decode(id.to_hex().as_str()).expect("an ID is formatted as hexadecimal digits"));
-    }
-    header
 }

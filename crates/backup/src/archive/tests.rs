@@ -19,6 +19,7 @@ use crate::chunker::Chunker;
 use crate::progress::ProgressReporter;
 use crate::repository::{OpenRepository, RepositoryHandle, hole_bytes, snapshot_path};
 use crate::source::{UnopenedFile, Volume};
+use crate::tests::retention_request;
 use crate::{Access, Secret};
 
 const PASSWORD: &str = "correct horse";
@@ -279,8 +280,8 @@ fn a_running_backup_blocks_every_prune_and_fails_if_its_lock_is_removed() {
     assert!(String::from_utf8_lossy(&pruned.stderr).contains("already locked"), "{pruned:?}");
 
     let other_client = fixture.open();
-    let policy = RetentionPolicy { last: 1, ..RetentionPolicy::default() };
-    let error = other_client.forget(policy, HOST).unwrap_err().to_string();
+    let request = retention_request(RetentionPolicy { last: 1, ..RetentionPolicy::default() });
+    let error = other_client.apply_retention(&request).unwrap_err().to_string();
     assert!(error.starts_with("the repository is locked by PID"), "{error}");
 
     assert!(fixture.restic(&["unlock", "--remove-all"]).status.success());
@@ -288,7 +289,7 @@ fn a_running_backup_blocks_every_prune_and_fails_if_its_lock_is_removed() {
     assert!(error.contains("expired or was removed"), "{error}");
     assert_eq!(other_client.list().unwrap().len(), 2);
 
-    other_client.forget(policy, HOST).unwrap();
+    other_client.apply_retention(&request).unwrap();
     assert_eq!((other_client.list().unwrap().len(), other_client.store.list_locks().unwrap().len()), (1, 0));
 }
 

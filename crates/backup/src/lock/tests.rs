@@ -115,6 +115,6 @@ fn an_unreadable_lock_blocks_a_prune_but_not_a_backup() {
         let content = vec![7; length];
         fixture.store.write_lock(&hash(&content), content.into()).unwrap();
     }
-    assert!(matches!(fixture.acquire(Mode::Exclusive), Err(LockError::Conflict(_))));
+    assert!(matches!(fixture.acquire(Mode::Exclusive), Err(LockError::Corrupt(_))));
     assert!(fixture.acquire(Mode::Shared).is_ok());
 }

@@ -124,28 +124,25 @@ impl WriteBackend for Directory {
 }
 
 impl Store for Directory {
-    fn list_locks(&self) -> RusticResult<Vec<(Id, u32)>> {
+    fn list_files(&self, directory: &str) -> RusticResult<Vec<(Id, u32)>> {
         let mut files = Vec::new();
-        Directory::collect_files(&self.root.join(LOCKS), &mut files)
-            .map_err(|error| store::access_error("listed", LOCKS, error))?;
+        Directory::collect_files(&self.root.join(directory), &mut files)
+            .map_err(|error| store::access_error("listed", directory, error))?;
         Ok(files)
     }
 
-    fn read_lock(&self, id: &Id) -> RusticResult<Option<Bytes>> {
-        let path = store::lock_path(id);
-        let read = none_if_not_found(fs::read(self.root.join(&path)).map(Bytes::from));
-        read.map_err(|error| store::access_error("read", &path, error))
+    fn read_file(&self, path: &str) -> RusticResult<Option<Bytes>> {
+        let read = none_if_not_found(fs::read(self.root.join(path)).map(Bytes::from));
+        read.map_err(|error| store::access_error("read", path, error))
     }
 
-    fn write_lock(&self, id: &Id, content: Bytes) -> RusticResult<()> {
-        let path = store::lock_path(id);
-        Directory::write(&self.root.join(&path), &content.into())
-            .map_err(|error| store::access_error("written", &path, error))
+    fn write_file(&self, path: &str, content: Bytes) -> RusticResult<()> {
+        Directory::write(&self.root.join(path), &content.into())
+            .map_err(|error| store::access_error("written", path, error))
     }
 
-    fn remove_lock(&self, id: &Id) -> RusticResult<()> {
-        let path = store::lock_path(id);
-        let removed = none_if_not_found(fs::remove_file(self.root.join(&path)));
-        removed.map(drop).map_err(|error| store::access_error("removed", &path, error))
+    fn remove_file(&self, path: &str) -> RusticResult<()> {
+        let removed = none_if_not_found(fs::remove_file(self.root.join(path)));
+        removed.map(drop).map_err(|error| store::access_error("removed", path, error))
     }
 }

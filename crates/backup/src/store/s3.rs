@@ -21,7 +21,7 @@ use tokio::runtime::Handle;
 
 use self::retry::{Failure, RetryState};
 use crate::Access;
-use crate::store::{self, LOCKS, Store};
+use crate::store::{self, Store};
 
 /// The validity period of a request signature, which allows for clock skew.
 const SIGNATURE_VALIDITY: Duration = Duration::from_secs(15 * 60);
@@ -87,11 +87,11 @@ impl S3 {
     }
 
     fn key(&self, file_type: FileType, id: &Id) -> String {
-        format!("{}{}", self.prefix, store::path(file_type, id))
+        self.key_of_path(&store::path(file_type, id))
     }
 
-    fn lock_key(&self, id: &Id) -> String {
-        format!("{}{}", self.prefix, store::lock_path(id))
+    fn key_of_path(&self, path: &str) -> String {
+        format!("{}{path}", self.prefix)
     }
 
     /// Sends a request, and repeats it after transient errors. Each attempt is signed again.
@@ -296,21 +296,20 @@ impl WriteBackend for S3 {
 }
 
 impl Store for S3 {
-    fn list_locks(&self) -> RusticResult<Vec<(Id, u32)>> {
-        self.list(LOCKS).map_err(|error| store::access_error("listed", LOCKS, error))
+    fn list_files(&self, directory: &str) -> RusticResult<Vec<(Id, u32)>> {
+        self.list(directory).map_err(|error| store::access_error("listed", directory, error))
     }
 
-    fn read_lock(&self, id: &Id) -> RusticResult<Option<Bytes>> {
-        self.get(&self.lock_key(id)).map_err(|error| store::access_error("read", &store::lock_path(id), error))
+    fn read_file(&self, path: &str) -> RusticResult<Option<Bytes>> {
+        self.get(&self.key_of_path(path)).map_err(|error| store::access_error("read", path, error))
     }
 
-    fn write_lock(&self, id: &Id, content: Bytes) -> RusticResult<()> {
-        self.put(&self.lock_key(id), &content)
-            .map_err(|error| store::access_error("written", &store::lock_path(id), error))
+    fn write_file(&self, path: &str, content: Bytes) -> RusticResult<()> {
+        self.put(&self.key_of_path(path), &content).map_err(|error| store::access_error("written", path, error))
     }
 
-    fn remove_lock(&self, id: &Id) -> RusticResult<()> {
-        self.delete(&self.lock_key(id)).map_err(|error| store::access_error("removed", &store::lock_path(id), error))
+    fn remove_file(&self, path: &str) -> RusticResult<()> {
+        self.delete(&self.key_of_path(path)).map_err(|error| store::access_error("removed", path, error))
     }
 }
 

@@ -98,6 +98,10 @@ impl StateChange<'_> {
             Step::MarkNodeDead { node } => self.mark_dead(node),
             Step::MarkNodeAlive { node } => self.mark_alive(node),
             Step::SetTunnelKey { node, key } => self.set_tunnel_key(node, key),
+            Step::RecordNodeLabels { node, labels } => {
+                self.state.record_node_labels(node, labels);
+                Some(())
+            }
             Step::Remove { node } => self.remove_node(node).ok().map(|_| ()),
         }
     }

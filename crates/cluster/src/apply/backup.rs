@@ -1,5 +1,7 @@
 //! Records the results of backup operations.
 
+mod image;
+
 use orca_model::backup::{BackupFailure, BackupUpdate, Drill, FAILURE_MESSAGE_LENGTH_MAX, ScheduledOperation};
 use orca_model::command::{CommandDetail, Refusal};
 use orca_model::event::EventKind;
@@ -32,6 +34,7 @@ impl StateChange<'_> {
         match update {
             BackupUpdate::Written { node, repository } => _ = backups.written_repositories.insert(node, repository),
             BackupUpdate::Stopping(services) => backups.stopped = services,
+            BackupUpdate::Image(update) => self.update_image_backup(update),
             BackupUpdate::Resume => self.restart_services_stopped_for_restore(),
             BackupUpdate::Key(key) => backups.key = Some(key),
             BackupUpdate::MarkHandled { operation: task, at } => _ = backups.handled_until.insert(task, at),
@@ -82,6 +85,13 @@ impl StateChange<'_> {
                     }
                 }
                 self.emit(EventKind::BackupRestored, Some(&service), format!("restored {}", restored.join(", ")));
+            }
+            BackupUpdate::VolumeRestored { volume, description } => {
+                if let Some(record) = backups.volumes.get_mut(&volume) {
+                    record.lost = false;
+                    record.failure = None;
+                }
+                self.emit_volume_event(EventKind::BackupRestored, &volume, truncate_reason(&description));
             }
             BackupUpdate::StateCreated(backup) => {
                 let text = format!("{STATE_SUBJECT} backed up as {}", backup.short_id());

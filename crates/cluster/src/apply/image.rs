@@ -294,16 +294,13 @@ mod tests {
     }
 
     #[test]
-    fn a_restore_keeps_the_content_id_only_of_a_pushed_image() {
+    fn a_restore_keeps_the_content_id_of_a_local_image() {
         let web: ServiceName = "shop/web".parse().unwrap();
-        for (pushed, expected) in [("a", Some("a")), ("other", None)] {
-            let mut state = State::default();
-            record_push(&mut state, "web:1", pushed);
-            deploy(&mut state, "web:1", "a");
+        let mut state = State::default();
+        deploy(&mut state, "web:1", "a");
 
-            state.unpin_local_images();
-            assert_eq!(state.services[&web].target_record().image_digest(), expected);
-        }
+        state.unpin_local_images();
+        assert_eq!(state.services[&web].target_record().image_digest(), Some("a"));
     }
 
     #[test]

@@ -122,6 +122,7 @@ impl StateChange<'_> {
         }
 
         self.state.nodes.remove(&id);
+        self.state.record_removed_node(id, name.clone());
         self.state.mark_volumes_lost(|node| node == id);
         self.emit(EventKind::NodeRemoved, None, format!("node {name} removed"));
         Ok(Some(CommandDetail::None))
@@ -152,7 +153,7 @@ pub fn bootstrap_restored_cluster(state: &mut State, id: NodeId, node: NewNode, 
         root,
         witness,
     };
-    state.nodes = BTreeMap::from([(id, node)]);
+    let previous_nodes = std::mem::replace(&mut state.nodes, BTreeMap::from([(id, node)]));
     state.placements = orca_model::state::Placements::default();
     state.join_tokens = BTreeMap::new();
     state.moves.clear();
@@ -162,6 +163,9 @@ pub fn bootstrap_restored_cluster(state: &mut State, id: NodeId, node: NewNode, 
     super::version::raise_to_newest(state);
     state.allocate_overlay();
     state.mark_all_volumes_lost(now);
+    for (previous_id, previous) in previous_nodes {
+        state.record_removed_node(previous_id, previous.name);
+    }
 
     // All backups are in the currently configured repository, which must exist for this node.
     let written = state.backups.written_repositories.pop_first();

@@ -142,7 +142,10 @@ impl StateChange<'_> {
                 if record.status != VolumeStatus::Absent {
                     record.status = VolumeStatus::Deleting;
                 }
-                record.retained.iter_mut().for_each(|copy| copy.deleting = true);
+                record.copy_history.selection = None;
+                for copy in &mut record.retained {
+                    copy.deleting |= !record.copy_history.has_conflict_at(copy.node, &copy.location);
+                }
             }
             VolumeStep::Expire { node, location } => {
                 let retained = &mut self.state.volumes.get_mut(name)?.retained;
@@ -152,12 +155,12 @@ impl StateChange<'_> {
                 self.emit_volume_event(EventKind::VolumeRemoved, name, text);
             }
             VolumeStep::ForgetCopy { node, location } => {
-                self.state
-                    .volumes
-                    .get_mut(name)?
-                    .retained
-                    .retain(|copy| copy.node != node || copy.location != location);
+                self.report_vanished_copy(name, node, &location);
+                let record = self.state.volumes.get_mut(name)?;
+                record.retained.retain(|copy| copy.node != node || copy.location != location);
+                record.copy_history.remove_conflict(node, &location);
             }
+            VolumeStep::Copy(step) => self.apply_copy_step(name, *step)?,
         }
 
         if self
@@ -189,6 +192,7 @@ impl StateChange<'_> {
 
         let now = self.wall_time();
         self.state.put_volume(name, (node, location), kind, VolumeStatus::Ready, now);
+        self.resume_backups(name);
         self.emit_volume_event(event, name, text);
     }
 

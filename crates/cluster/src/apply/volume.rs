@@ -3,6 +3,8 @@
 //! A copy becomes current in a single log entry ([`VolumeUpdate::Switch`]), so a crash at any other moment leaves the
 //! previous copy authoritative.
 
+mod copies;
+mod creation;
 mod deletion;
 mod moving;
 mod rename;
@@ -21,6 +23,7 @@ use orca_model::state::State;
 use orca_model::time::Timestamp;
 use orca_model::volume::{Location, RetainedCopy, RetainedReason, UNUSED_SEED_GENERATION, VolumeKind, VolumeStatus};
 
+pub(super) use self::copies::record_epochs;
 use super::StateChange;
 
 /// Protects each seeded volume (one filled from existing data before its first deploy) that a service now mounts. It gets
@@ -32,7 +35,8 @@ pub(super) fn protect_mounted_seeds(state: &mut State) {
     let mounted: Vec<VolumeName> = seeds.filter(|name| !state.services_mounting(name).is_empty()).cloned().collect();
     for name in mounted {
         let record = state.volumes.get_mut(&name).expect("it was listed above");
-        record.generation = record.retained.iter().map(|copy| copy.generation).max().unwrap_or(0) + 1;
+        let after_retained = record.retained.iter().map(|copy| copy.generation).max().unwrap_or(0) + 1;
+        record.generation = after_retained.max(record.next_generation());
     }
 }
 
@@ -45,7 +49,10 @@ impl StateChange<'_> {
             VolumeUpdate::Seed { volume, node, location, is_complete } => {
                 return self.seed_volume(&volume, node, location, is_complete);
             }
+            VolumeUpdate::Create { volume, node, location } => self.create_volume(&volume, node, location)?,
             VolumeUpdate::Delete(deletion) => self.delete_volume_copies(deletion)?,
+            VolumeUpdate::DeleteUnrecorded(copy) => self.delete_unrecorded_copy(&copy)?,
+            VolumeUpdate::Use(copies) => return self.use_copies(copies),
             VolumeUpdate::Rename { volume, to } => self.rename_volume(&volume, &to)?,
             VolumeUpdate::BeginMove { id, to, destinations } => self.begin_volume_move(id, to, destinations)?,
             VolumeUpdate::StopForMove { id } => self.stop_for_volume_move(id)?,
@@ -177,14 +184,14 @@ impl StateChange<'_> {
             }
             // An entry for the current copy would let its deletion or expiry destroy the data.
             record.retained.retain(|copy| (copy.node, &copy.location) != (node, &record.location));
-            record.generation += 1;
+            let next_generation = record.next_generation();
+            record.generation = next_generation;
             record.status = VolumeStatus::Ready;
             if from != node {
                 self.state.override_pins_to_lost_nodes(&volume);
                 let from = self.state.node_name(from);
                 let to = self.state.node_name(node);
-                let text =
-                    format!("volume {volume} is now on {to} instead of {from}, as generation {}", generation + 1);
+                let text = format!("volume {volume} is now on {to} instead of {from}, as generation {next_generation}");
                 self.emit(EventKind::VolumeMoved, None, text);
             }
         }

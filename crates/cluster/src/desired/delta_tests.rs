@@ -76,7 +76,7 @@ fn arbitrary_state() -> impl Strategy<Value = DesiredState> {
         move |((count, generation, tables), replicas, routes, services, secrets)| DesiredState {
             number: DesiredStateVersion { term: 1, count },
             generation: Generation(generation),
-            volumes: DesiredVolumes { rescan: [(ReplicaId(tables), Revision(1))].into(), copies: Vec::new() },
+            volumes: DesiredVolumes { rescan: [(ReplicaId(tables), Revision(1))].into(), ..DesiredVolumes::default() },
             replicas: replicas.into_iter().map(|(id, index)| (ReplicaId(id.into()), replica(index.into()))).collect(),
             tables: Tables {
                 number: DesiredStateVersion { term: 1, count: tables },

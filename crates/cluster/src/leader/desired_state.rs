@@ -7,7 +7,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use orca_model::backup::VolumeName;
-use orca_model::desired::{DesiredPhase, DesiredReplica, DesiredState, LogDestinations, Workload, copies_on};
+use orca_model::desired::{
+    DesiredPhase, DesiredReplica, DesiredState, LogDestinations, Workload, copies_on, labels_on,
+};
 use orca_model::id::{DesiredStateVersion, NodeId, ReplicaId};
 use orca_model::route::Tables;
 use orca_model::secret::SecretName;
@@ -56,7 +58,8 @@ impl Leader {
             let tables = self.table_cache.tables_for_node(self.view(&BTreeMap::new(), now), tables, *node);
             let forwarding = LogDestinations::of(&self.state, *node);
             let rescan = volume::rescans(self.view(&BTreeMap::new(), now), *node);
-            let volumes = DesiredVolumes { copies: copies_on(&self.state, *node), rescan };
+            let volumes =
+                DesiredVolumes { copies: copies_on(&self.state, *node), labels: labels_on(&self.state, *node), rescan };
             let allow_outbound = self.state.settings.allow_outbound.clone();
             let desired = DesiredState {
                 replicas,

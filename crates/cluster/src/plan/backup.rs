@@ -1,6 +1,7 @@
 //! Which backups are due, which node reads which volumes, and which services must stop for a restore.
 
 pub mod drill_node;
+pub mod image;
 pub mod readers;
 pub mod restore;
 
@@ -78,7 +79,8 @@ fn is_new(state: &State, volume: &VolumeName) -> bool {
 /// The batches of all services, or the one that has this service's volumes.
 pub fn batches(view: View<'_>, only: Option<&ServiceName>) -> Result<Vec<Batch>, BackupBlocker> {
     let state = view.state;
-    if let Some(name) = only {
+    // A service with a local image has something to back up, even without a batch.
+    if let Some(name) = only.filter(|_| state.backed_up_images(only).is_empty()) {
         state.services.get(name).ok_or_else(|| BackupBlocker::NoService(name.clone()))?;
         if state.backed_up_volumes(name).is_empty() {
             return Err(BackupBlocker::NoVolume(name.clone()));
@@ -129,6 +131,17 @@ pub fn services_without_data(state: &State) -> Vec<ServiceName> {
             .any(|volume| state.backups.volumes.get(&volume).is_some_and(|record| record.lost))
     });
     affected.map(|(name, _)| name.clone()).collect()
+}
+
+/// The volumes of a service that a restore can bring back without replacing any data. Diverged copies are data.
+pub fn volumes_without_data(state: &State, service: &ServiceName) -> BTreeSet<VolumeName> {
+    let mut volumes = state.backed_up_volumes(service);
+    volumes.retain(|volume| {
+        state.volumes.get(volume).is_some_and(|record| {
+            matches!(record.status, VolumeStatus::Lost | VolumeStatus::Missing) && !record.copy_history.is_blocked
+        })
+    });
+    volumes
 }
 
 /// Removes volumes from their batches, and returns them with their services.

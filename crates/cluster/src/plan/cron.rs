@@ -36,7 +36,7 @@ pub fn next(
     leaving: &BTreeSet<ReplicaId>,
     explain: Explain,
 ) -> Vec<Step> {
-    let desired: BTreeSet<&str> = match deployed.is_scheduled() {
+    let desired: BTreeSet<&str> = match deployed.is_scheduled() && !view.state.recovery.is_rehearsal {
         false => BTreeSet::new(),
         true => deployed.spec().schedules.iter().map(|schedule| schedule.cron.as_str()).collect(),
     };

@@ -415,7 +415,8 @@ impl<'a> Capacity<'a> {
             Availability::Serve => {}
             // A volume move off this node has failed, and its services return to their data.
             Availability::Drain | Availability::Leave
-                if volume_nodes.contains(&id) && state.is_stopped_for_move(name) => {}
+                if volume_nodes.contains(&id) && (state.is_stopped_for_move(name) || state.is_switching_copy(name)) => {
+            }
             Availability::Drain | Availability::Leave => return Err(NodeRejection::Drained),
         }
 

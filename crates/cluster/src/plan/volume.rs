@@ -24,7 +24,9 @@ pub fn next(view: View<'_>) -> Vec<Step> {
         return Vec::new();
     }
 
-    let mut steps = BTreeMap::new();
+    // The labels come first, because they may show that the records are outdated.
+    let copy_steps = super::volume_copies::next(view).into_iter();
+    let mut steps: BTreeMap<_, _> = copy_steps.map(|(name, step)| (name, VolumeStep::Copy(Box::new(step)))).collect();
     let record_steps = view.state.volumes.iter().filter_map(|(name, record)| {
         Some((name.clone(), status_step(view, name, record).or_else(|| retained_copy_step(view, record))?))
     });

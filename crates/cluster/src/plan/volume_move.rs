@@ -24,6 +24,8 @@ pub enum VolumeMoveBlocker {
     HostDirectory { volume: VolumeName, path: String, node: String },
     #[error("volume {volume} has no data to move: {}", no_data_reason(*.status))]
     NoData { volume: VolumeName, status: VolumeStatus },
+    #[error("volume {0} is waiting for a switch to another copy")]
+    Unselected(VolumeName),
     #[error("{one} and {other} are used together but are on different nodes")]
     Scattered { one: VolumeName, other: VolumeName },
     #[error("the data is on {0}, which is unreachable")]
@@ -66,6 +68,9 @@ pub fn plan(view: View<'_>, volume: &VolumeName, to: Option<NodeId>) -> Result<M
         let record = &state.volumes[name];
         if record.status != VolumeStatus::Ready {
             return Err(VolumeMoveBlocker::NoData { volume: name.clone(), status: record.status });
+        }
+        if record.copy_history.prevents_start() {
+            return Err(VolumeMoveBlocker::Unselected(name.clone()));
         }
         if record.node != from {
             return Err(VolumeMoveBlocker::Scattered { one: volume.clone(), other: name.clone() });

@@ -33,12 +33,9 @@ pub enum CopyError {
 
 /// The volumes of `from` that these services of its preview mount. One that was not created yet has nothing to copy.
 pub fn groups(state: &State, from: &Label, services: &BTreeMap<Label, Service>) -> Result<Vec<CopyGroup>, CopyError> {
-    let mut pending = BTreeSet::new();
-    for (label, spec) in services {
-        let original = ServiceName::new(from.clone(), label.clone());
-        let mounted = state.mounted_volumes(&original, spec).filter(|(_, record)| has_content(record));
-        pending.extend(mounted.map(|(volume, _)| volume.clone()));
-    }
+    // A new volume has no data yet.
+    let mut pending = mounted_originals(state, from, services);
+    pending.retain(|volume| state.volumes[volume].status != VolumeStatus::New);
 
     let mut groups = Vec::new();
     while let Some(first) = pending.pop_first() {
@@ -69,9 +66,16 @@ pub fn groups(state: &State, from: &Label, services: &BTreeMap<Label, Service>) 
     Ok(groups)
 }
 
-/// A new volume has no data yet, and host directories are never copied.
-fn has_content(record: &VolumeRecord) -> bool {
-    record.status != VolumeStatus::New && !matches!(record.kind, VolumeKind::Host { .. })
+/// The volumes of `from` that these services of its preview mount, except host directories, which are never copied.
+pub fn mounted_originals(state: &State, from: &Label, services: &BTreeMap<Label, Service>) -> BTreeSet<VolumeName> {
+    let mut originals = BTreeSet::new();
+    for (label, spec) in services {
+        let original = ServiceName::new(from.clone(), label.clone());
+        let mounted = state.mounted_volumes(&original, spec);
+        let copied = mounted.filter(|(_, record)| !matches!(record.kind, VolumeKind::Host { .. }));
+        originals.extend(copied.map(|(volume, _)| volume.clone()));
+    }
+    originals
 }
 
 #[cfg(test)]

@@ -92,7 +92,7 @@ impl Reconciler {
             let mut volume = replica.contended_volume(other).or_else(|| replica.contended_mount(other));
             // The leader forgets the replicas of an unreachable node, so only the node knows that this one still runs.
             if volume.is_none() && !self.desired.replicas.contains_key(&other.id) {
-                volume = replica.common_storage(other);
+                volume = replica.common_storage(other).or_else(|| replica.storage_shared_with_orphan(other));
             }
             Some((volume?, other.id))
         })

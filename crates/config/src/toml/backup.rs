@@ -1,6 +1,6 @@
 //! `[backup]` of `cluster.toml`, and `[service.backup]`.
 
-use orca_model::spec::backup::{BackupSettings, Repository, RetentionPolicy, ServiceBackup};
+use orca_model::spec::backup::{BackupSettings, Repository, RetentionPeriod, RetentionPolicy, ServiceBackup};
 use orca_model::spec::check;
 use orca_model::spec::template::Template;
 
@@ -9,6 +9,7 @@ use super::timezone;
 use super::value::arguments;
 
 const REPOSITORY_HINT: &str = "for example \"/mnt/backups\" or \"s3:https://s3.example.com/BUCKET/orca\"";
+const PERIOD_HINT: &str = "for example \"12h\", \"7d\" or \"1y6m\"";
 
 pub(super) fn settings(root: &mut Table<'_>) -> Option<BackupSettings> {
     root.table("backup", |backup| {
@@ -52,10 +53,12 @@ pub(super) fn settings(root: &mut Table<'_>) -> Option<BackupSettings> {
 fn retention_policy(keep: &mut Table<'_>) -> RetentionPolicy {
     RetentionPolicy {
         last: keep.count("last").unwrap_or_default(),
+        hourly: keep.count("hourly").unwrap_or_default(),
         daily: keep.count("daily").unwrap_or_default(),
         weekly: keep.count("weekly").unwrap_or_default(),
         monthly: keep.count("monthly").unwrap_or_default(),
         yearly: keep.count("yearly").unwrap_or_default(),
+        within: keep.get("within").and_then(|item| item.parse(str::parse::<RetentionPeriod>, Some(PERIOD_HINT))),
     }
 }
 

@@ -47,6 +47,14 @@ pub(super) fn check(inputs: &Inputs<'_>) -> Option<Check> {
             check.findings.push(HealthFinding { services, ..finding });
         }
     }
+
+    // An image does not change, so its backup is never overdue.
+    for image in state.backed_up_images(None).into_values() {
+        let failure = state.backups.images.get(&image.content).and_then(|record| record.current_error());
+        if let Some(finding) = backup_finding(&format!("image {}", image.name), failure, None, None) {
+            check.findings.push(HealthFinding { services: image.services.into_iter().collect(), ..finding });
+        }
+    }
     Some(check)
 }
 

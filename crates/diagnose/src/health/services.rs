@@ -1,6 +1,6 @@
 //! The per-service diagnoses of [`why`](mod@crate::why), except those of normal operation.
 
-use orca_model::diagnosis::health::{HealthFinding, NODE_CUT_OFF, NODE_UNREACHABLE};
+use orca_model::diagnosis::health::{HealthFinding, NODE_CUT_OFF, NODE_UNREACHABLE, VOLUME_DIVERGED};
 use orca_model::diagnosis::{Code, Diagnosis};
 use orca_model::state::Evidence;
 use orca_model::status::{ServiceState, ServiceStatus};
@@ -89,6 +89,7 @@ fn finding(service: &ServiceStatus, diagnosis: Diagnosis) -> HealthFinding {
 fn explains(cause: &HealthFinding, code: Code) -> bool {
     match code {
         Code::NodeUnreachable => [NODE_UNREACHABLE, NODE_CUT_OFF].contains(&cause.code.as_str()),
+        Code::VolumeElsewhere => cause.code == VOLUME_DIVERGED,
         Code::Errors | Code::BadResponse => cause.diagnosis_code() == Some(Code::LinkBlocked),
         _ => false,
     }

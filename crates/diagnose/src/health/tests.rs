@@ -226,6 +226,32 @@ fn a_healthy_cluster_passes_every_check_and_a_missing_measurement_is_unknown() {
 }
 
 #[test]
+fn a_newer_copy_beside_a_serving_volume_is_critical_and_why_names_both() {
+    use orca_model::volume::label::{CopyId, CopyLabel, Epoch, LabelledCopy};
+    use orca_model::volume::{Location, VolumeKind, VolumeStatus};
+
+    let mut cluster = TestCluster::new();
+    cluster.deploy_with(&name("shop/db"), DB, N2, "volume = { name = \"data\", path = \"/data\" }");
+    let volume = "shop/data".parse().unwrap();
+    let location = Location::of_named_volume(&volume);
+    cluster.state.put_volume(&volume, (N2, location.clone()), VolumeKind::Named, VolumeStatus::Ready, ago(600));
+
+    let record = cluster.state.volumes.get_mut(&volume).unwrap();
+    let epochs = vec![Epoch { generation: 2, since: ago(60), node: "n1".to_owned() }];
+    let label = CopyLabel { generation: 2, epochs, ..record.current_label(&volume) };
+    record.copy_history.conflicts.push(LabelledCopy { node: N1, location: location.clone(), label });
+
+    cluster.assert_findings(&["volume-diverged:shop/data"]);
+    let health = cluster.health();
+    assert_eq!(health.findings[0].severity, HealthSeverity::Critical);
+    assert!(present::doctor(&health).iter().any(|finding| !finding.ok));
+
+    let commands =
+        format!("orca volume use {}; or orca volume use {}", CopyId::new(N1, &location), CopyId::new(N2, &location));
+    assert!(cluster.why().fix.unwrap().ends_with(&commands), "{:?}", cluster.why());
+}
+
+#[test]
 fn the_mesh_fallback_is_no_finding_and_the_status_shows_it_by_node_name() {
     let mut cluster = TestCluster::new();
     let path = PeerPath { kind: PeerPathKind::Mesh, reason: Some("UDP port 6885 is blocked".to_owned()) };

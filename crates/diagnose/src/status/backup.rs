@@ -8,7 +8,7 @@ use orca_model::id::ServiceName;
 use orca_model::spec::VolumeSource;
 use orca_model::state::backups::declared_name;
 use orca_model::state::{DeployedService, State};
-use orca_model::status::backup::{StateBackups, VolumeBackup, VolumeBackups};
+use orca_model::status::backup::{ImageBackups, StateBackups, VolumeBackup, VolumeBackups};
 
 fn volume_backup(state: &State, volume: VolumeName) -> VolumeBackup {
     let prepared = owners(state, &volume).any(|(_, deployed)| deployed.spec().pre_backup_command().is_some());
@@ -85,9 +85,20 @@ pub fn all(state: &State, snapshots: Vec<Snapshot>) -> Vec<VolumeBackups> {
     statuses.collect()
 }
 
+/// The local images that backups include, each with the services for which `is_visible` holds.
+pub fn images(state: &State, is_visible: impl Fn(&ServiceName) -> bool) -> Vec<ImageBackups> {
+    let images = state.backed_up_images(None).into_values().map(|image| ImageBackups {
+        record: state.backups.images.get(&image.content).cloned().unwrap_or_default(),
+        services: image.services.into_iter().filter(&is_visible).collect(),
+        image: image.name,
+        content: image.content,
+    });
+    images.filter(|image| !image.services.is_empty()).collect()
+}
+
 /// The state backups of this cluster, followed by those of every other cluster in the repository.
 pub fn states(state: &State, backups: Vec<StateBackup>) -> Vec<StateBackups> {
-    let name = state.cluster.as_ref().map(|cluster| cluster.name.to_string()).unwrap_or_default();
+    let name = state.backup_host();
     let mut by_cluster: BTreeMap<String, Vec<StateBackup>> = BTreeMap::new();
     for backup in backups {
         by_cluster.entry(backup.cluster.clone()).or_default().push(backup);

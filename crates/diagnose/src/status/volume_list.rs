@@ -1,13 +1,51 @@
 //! The entries of `orca volume ls`.
 
+use std::collections::BTreeMap;
+
+use orca_cluster::copy_selection::unrecorded_copies;
+use orca_cluster::view::View;
 use orca_model::backup::VolumeName;
 use orca_model::id::NodeId;
 use orca_model::state::State;
 use orca_model::status::volume::{ListedCopy, ListedVolume, StoredAt};
-use orca_model::volume::{Location, RetainedCopy, RetainedReason, VolumeRecord};
+use orca_model::time::Timestamp;
+use orca_model::volume::label::{CopyAddress, CopyId};
+use orca_model::volume::{Location, RetainedCopy, RetainedReason, VolumeId, VolumeKind, VolumeRecord, VolumeStatus};
 
-pub fn list(state: &State) -> Vec<ListedVolume> {
-    state.volumes.iter().map(|(name, record)| listed_volume(state, name, record)).collect()
+pub fn list(view: View<'_>) -> Vec<ListedVolume> {
+    let state = view.state;
+    let recorded = state.volumes.iter().map(|(name, record)| (name.clone(), listed_volume(state, name, record)));
+    let mut volumes: BTreeMap<VolumeName, ListedVolume> = recorded.collect();
+
+    for address in unrecorded_copies(view) {
+        let volume = volumes.entry(address.volume.clone()).or_insert_with(|| volume_without_record(state, &address));
+        volume.unrecorded.push(ListedCopy {
+            stored: storage_location(state, address.node, &address.location),
+            status: RetainedReason::Incomplete,
+            generation: 0,
+            since: None,
+            expires: None,
+            deleting: false,
+        });
+    }
+    volumes.into_values().collect()
+}
+
+fn volume_without_record(state: &State, copy: &CopyAddress) -> ListedVolume {
+    ListedVolume {
+        name: copy.volume.clone(),
+        id: VolumeId(0),
+        kind: VolumeKind::Named,
+        stored: storage_location(state, copy.node, &copy.location),
+        status: VolumeStatus::Absent,
+        generation: 0,
+        services: state.services_mounting(&copy.volume),
+        created: Timestamp::default(),
+        retained: Vec::new(),
+        unrecorded: Vec::new(),
+        diverged: Vec::new(),
+        switching: false,
+    }
 }
 
 fn listed_volume(state: &State, name: &VolumeName, record: &VolumeRecord) -> ListedVolume {
@@ -22,6 +60,9 @@ fn listed_volume(state: &State, name: &VolumeName, record: &VolumeRecord) -> Lis
         services: state.services_mounting(name),
         created: record.created,
         retained: retained.chain(incomplete_copy(state, name)).collect(),
+        unrecorded: Vec::new(),
+        diverged: record.copy_history.conflicts.iter().map(|copy| CopyId::new(copy.node, &copy.location)).collect(),
+        switching: record.copy_history.is_switching(),
     }
 }
 
@@ -52,7 +93,8 @@ fn incomplete_copy(state: &State, name: &VolumeName) -> Option<ListedCopy> {
 
 fn storage_location(state: &State, node: NodeId, location: &Location) -> StoredAt {
     StoredAt {
-        node: state.node_name(node),
+        copy_id: CopyId::new(node, location),
+        node: state.plain_node_name(node),
         node_id: node,
         node_removed: !state.nodes.contains_key(&node),
         location: location.clone(),

@@ -13,7 +13,7 @@ use orca_model::spec::size::TooLong;
 
 use super::login::{diagnose_denied_pull, diagnose_login_problem};
 use super::output::{DecisiveLine, find_decisive_line, reachable_services};
-use super::{Evidence, describe_probe_failure, probe, reboot};
+use super::{Evidence, describe_probe_failure, image, probe, reboot};
 use crate::line::sanitize;
 
 /// Lines of a replica's output that are quoted.
@@ -41,6 +41,12 @@ pub fn replica(
     if matches!(report.phase, Phase::Ready | Phase::Stopping | Phase::Gone) {
         return None;
     }
+    if report.phase == Phase::Pulling
+        && let Some(diagnosis) = image::diagnose_restore(view, name, id)
+    {
+        return Some(diagnosis);
+    }
+
     let Some(error) = &report.current_error else {
         return Some(diagnose_start_in_progress(name, id, report.phase, report.pulling));
     };
@@ -121,6 +127,10 @@ pub fn diagnose_cause(
     report: &ReplicaReport,
     cause: &Cause,
 ) -> Diagnosis {
+    if let Some(diagnosis) = image::diagnose_unavailable(view, name, cause) {
+        return diagnosis;
+    }
+
     match cause {
         Cause::NoEngine { reason } => Diagnosis::new(
             Code::NoEngine,

@@ -40,6 +40,8 @@ pub(super) struct World {
     pub(super) state: State,
     /// The latest report of n1.
     pub(super) node_report: NodeReport,
+    /// The other nodes that have reported.
+    idle_nodes: Vec<NodeId>,
     /// The traffic of the last minute.
     recent: BTreeMap<ServiceName, Window>,
     waiting: Vec<WaitReason>,
@@ -58,6 +60,7 @@ impl World {
         let mut world = World {
             state: State::default(),
             node_report: NodeReport::default(),
+            idle_nodes: Vec::new(),
             recent: BTreeMap::new(),
             waiting: vec![],
             sent: DesiredStateVersion::default(),
@@ -149,6 +152,9 @@ impl World {
     pub(super) fn with_view<T>(&self, inspect: impl FnOnce(View<'_>) -> T) -> T {
         let mut inventory = Inventory::new(NOW);
         inventory.record(N1, self.node_report.clone(), NOW);
+        for node in &self.idle_nodes {
+            inventory.record(*node, NodeReport::default(), NOW);
+        }
         inventory.record_clock(self.wall_time, NOW);
         let sent = BTreeMap::from([(N1, (self.sent, Generation::default()))]);
         inspect(View {
@@ -1686,6 +1692,7 @@ fn a_service_whose_volume_is_on_a_dead_node_names_its_backup_and_the_restore() {
         status: VolumeStatus::Ready,
         created: NOW,
         retained: Vec::new(),
+        copy_history: orca_model::volume::copy_history::CopyHistory::default(),
     };
     world.state.volumes.insert(volume.clone(), record);
 
@@ -1704,6 +1711,7 @@ fn a_service_whose_volume_is_on_a_dead_node_names_its_backup_and_the_restore() {
 
     let other = Node { name: "n2".to_owned(), ..world.state.nodes[&N1].clone() };
     world.state.nodes.insert(NodeId(2), other);
+    world.idle_nodes.push(NodeId(2));
     world.waiting = vec![WaitReason::ForNode { node: N1, last_contact_at: None }];
     assert!(!render(world.why()).contains("backup"), "the node may only be slow");
 
@@ -1711,4 +1719,8 @@ fn a_service_whose_volume_is_on_a_dead_node_names_its_backup_and_the_restore() {
     let diagnosis = render(world.why());
     assert!(diagnosis.contains("its newest backup is 01234567"), "{diagnosis}");
     assert!(diagnosis.contains("orca node rm n1 --force, then orca backup restore shop/api --node n2"), "{diagnosis}");
+
+    world.state.backups.volumes.get_mut(&"shop/data".parse().unwrap()).unwrap().readers.insert(N1);
+    let diagnosis = render(world.why());
+    assert!(diagnosis.contains("no other node has the data or can read its backup"), "{diagnosis}");
 }

@@ -1,12 +1,13 @@
 //! Why a service waits for a volume, and the commands that end the wait.
 
+use orca_cluster::plan::backup::restore::node::{RestoreSubject, restore_instructions};
 use orca_cluster::view::View;
 use orca_model::backup::{Snapshot, VolumeName};
 use orca_model::diagnosis::{Code, Diagnosis};
 use orca_model::human::age;
 use orca_model::id::ServiceName;
 use orca_model::spec::Service;
-use orca_model::state::{Availability, DeployedService, RolloutFailure};
+use orca_model::state::{DeployedService, RolloutFailure, State};
 use orca_model::volume::scan::Presence;
 use orca_model::volume::{Location, VolumeRecord, VolumeStatus};
 
@@ -49,18 +50,20 @@ pub(super) fn with_restore_advice(
     let state = view.state;
     let backed_up = state.mounted_volumes(name, deployed.spec()).find_map(|(volume, record)| {
         let node = state.nodes.get(&record.node).filter(|node| node.dead)?;
-        Some((node, state.backups.volumes.get(volume)?.last.as_ref()?))
+        Some((volume, node, state.backups.volumes.get(volume)?.last.as_ref()?))
     });
-    let Some((node, snapshot)) = backed_up.filter(|_| diagnosis.code == Code::NodeUnreachable) else {
+    let Some((volume, node, snapshot)) = backed_up.filter(|_| diagnosis.code == Code::NodeUnreachable) else {
         return diagnosis;
     };
 
     let dead_node = &node.name;
-    let target = restore_target(view, name);
-    let fix = format!(
-        "bring {dead_node} back; only if it is lost: orca node rm {dead_node} --force, then orca backup restore \
-         {name} --node {target}"
-    );
+    let fix = match is_backup_unreachable(state, volume) {
+        true => format!("bring {dead_node} back: no other node has the data or can read its backup"),
+        false => format!(
+            "bring {dead_node} back; only if it is lost: orca node rm {dead_node} --force, then {}",
+            restore_advice(view, name, volume)
+        ),
+    };
     Diagnosis { fix: Some(fix), ..diagnosis }.with_observations([newest_backup(view, snapshot)])
 }
 
@@ -87,16 +90,17 @@ fn diagnose(view: View<'_>, name: &ServiceName, volume: &VolumeName, record: &Vo
         });
     }
 
-    let (cause, node) = match state.nodes.get(&record.node).filter(|_| record.status != VolumeStatus::Lost) {
-        Some(node) => {
-            (format!("its volume {volume} is missing: {} has no {}", node.name, record.location), node.name.as_str())
-        }
-        None => {
-            (format!("its volume {volume} was on a node that is no longer in the cluster"), restore_target(view, name))
-        }
+    if let Some(diagnosis) = super::volume_copies::diagnose_wait(view, volume, record) {
+        return diagnosis;
+    }
+
+    let node = state.node_name(record.node);
+    let cause = match state.nodes.contains_key(&record.node) && record.status != VolumeStatus::Lost {
+        true => format!("its volume {volume} is missing: {node} has no {}", record.location),
+        false => format!("its volume {volume} was on a node that is no longer in the cluster"),
     };
 
-    let restore = format!("orca backup restore {name} --node {node}");
+    let restore = restore_advice(view, name, volume);
     let mut start_empty = format!("to start with an empty volume: orca volume rm {volume}");
     if state.is_lost_seed(volume) {
         start_empty = format!("to copy a directory of a Compose project again: orca deploy; {start_empty}");
@@ -113,15 +117,31 @@ fn diagnose(view: View<'_>, name: &ServiceName, volume: &VolumeName, record: &Vo
             ),
             (None, _) => ("it has no backup".to_owned(), start_empty),
         };
-    Diagnosis::new(Code::VolumeMissing, cause, fix).with_observations([backup])
+    let diagnosis = Diagnosis::new(Code::VolumeMissing, cause, fix).with_observations([backup]);
+    super::volume_copies::with_copy_advice(view, volume, record, diagnosis)
 }
 
-/// The name of a node that can take the restored volumes, or a placeholder.
-fn restore_target<'a>(view: View<'a>, name: &ServiceName) -> &'a str {
+/// The steps that restore a volume of this service.
+fn restore_advice(view: View<'_>, name: &ServiceName, volume: &VolumeName) -> String {
     let state = view.state;
-    let usable = state.nodes.values().filter(|node| !node.dead && node.availability == Availability::Serve);
-    let pinned = state.services.get(name).and_then(|deployed| deployed.spec().placement.node.as_ref());
-    usable.min_by_key(|node| Some(&node.name) != pinned).map_or("NODE", |node| node.name.as_str())
+    let subject = RestoreSubject::of_mount(state, name, volume);
+
+    match state.settings.backup.as_ref().filter(|_| is_backup_unreachable(state, volume)) {
+        Some(settings) => format!(
+            "no remaining node has found its backup; mount or copy the lost node's {} on another node, then {}",
+            settings.repository,
+            subject.command()
+        ),
+        None => restore_instructions(view, &subject),
+    }
+}
+
+/// Whether the newest backup is in a repository directory that only dead or removed nodes could read.
+fn is_backup_unreachable(state: &State, volume: &VolumeName) -> bool {
+    state.backups.volumes.get(volume).is_some_and(|record| {
+        let mut readers = record.readers.iter().filter_map(|node| state.nodes.get(node));
+        !record.lost && !record.readers.is_empty() && readers.all(|node| node.dead)
+    })
 }
 
 fn newest_backup(view: View<'_>, last: &Snapshot) -> String {

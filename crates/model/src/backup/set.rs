@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{Snapshot, VolumeName};
+use super::{Snapshot, VolumeName, incarnation};
 use crate::time::Timestamp;
 
 /// Which snapshots a restore or a test restore needs.
@@ -18,7 +18,7 @@ pub struct SnapshotQuery<'a> {
     pub required: &'a BTreeSet<VolumeName>,
     /// A prefix of the ID of any snapshot in the set. The default is the newest set.
     pub id: Option<&'a str>,
-    /// The cluster's name.
+    /// The cluster's [restic host name](incarnation).
     pub cluster: &'a str,
 }
 
@@ -105,7 +105,7 @@ pub fn select(all: &[Snapshot], query: SnapshotQuery<'_>) -> Result<Selection, U
         let takes_newest = is_required || (query.id.is_none() && set_size(anchor).is_none());
         let newest = volume_snapshots
             .clone()
-            .max_by_key(|snapshot| (is_from_cluster(snapshot, query.cluster), snapshot.at))
+            .max_by_key(|snapshot| (host_preference(snapshot, query.cluster), snapshot.at))
             .filter(|_| takes_newest);
 
         let chosen = match (in_set, newest) {
@@ -144,15 +144,15 @@ pub fn select(all: &[Snapshot], query: SnapshotQuery<'_>) -> Result<Selection, U
 }
 
 /// Orders snapshots by how suitable their set is for a restore. The greatest is the best.
-fn rank<'a>(snapshot: &'a Snapshot, sets: &Sets<'a>, query: SnapshotQuery<'_>) -> (bool, bool, bool, Timestamp) {
+fn rank<'a>(snapshot: &'a Snapshot, sets: &Sets<'a>, query: SnapshotQuery<'_>) -> (u32, bool, bool, Timestamp) {
     let has_required = set_size(snapshot).is_none() || sets.has_all(snapshot, query.required);
-    (is_from_cluster(snapshot, query.cluster), has_required, sets.is_complete(snapshot), snapshot.at)
+    (host_preference(snapshot, query.cluster), has_required, sets.is_complete(snapshot), snapshot.at)
 }
 
-/// Whether this cluster created the snapshot, which is assumed if it has no origin. Another cluster may have newer
+/// Greatest if this cluster created the snapshot, which is assumed if it has no origin. Another cluster may have newer
 /// backups of a volume that only has the same name.
-fn is_from_cluster(snapshot: &Snapshot, cluster: &str) -> bool {
-    snapshot.origin.as_ref().is_none_or(|origin| origin.cluster == cluster)
+fn host_preference(snapshot: &Snapshot, cluster: &str) -> u32 {
+    incarnation::preference(snapshot.origin.as_ref().map_or(cluster, |origin| &origin.cluster), cluster)
 }
 
 fn find_by_id<'a>(all: &'a [Snapshot], id: &str, volumes: &BTreeSet<VolumeName>) -> Result<&'a Snapshot, Unavailable> {

@@ -3,7 +3,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::SHORT_ID_LENGTH;
+use super::{SHORT_ID_LENGTH, incarnation};
 use crate::time::Timestamp;
 
 /// The file's name in a repository. It cannot collide with a volume, because volumes are stored below project
@@ -33,18 +33,20 @@ impl StateBackup {
     }
 }
 
-/// Selects the backup with the ID prefix `id`. The default is the newest backup of this cluster, or of another cluster
-/// if this one has none.
+/// Selects the backup with the ID prefix `id`. The default is the newest backup of this cluster, or of an ancestor or
+/// another cluster if this one has none.
 pub fn choose<T>(
     candidates: Vec<T>,
     id: Option<&str>,
     cluster: &str,
     backup_of: impl Fn(&T) -> &StateBackup,
 ) -> Option<T> {
-    let cluster_has_backup = candidates.iter().any(|candidate| backup_of(candidate).cluster == cluster);
+    let preferences =
+        candidates.iter().map(|candidate| incarnation::preference(&backup_of(candidate).cluster, cluster));
+    let best = preferences.max().filter(|best| *best > 0);
     let eligible = candidates.into_iter().filter(|candidate| match id {
         Some(id) => backup_of(candidate).id.starts_with(id),
-        None => !cluster_has_backup || backup_of(candidate).cluster == cluster,
+        None => Some(incarnation::preference(&backup_of(candidate).cluster, cluster)) == best,
     });
 
     eligible.max_by_key(|candidate| backup_of(candidate).at)

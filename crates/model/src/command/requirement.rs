@@ -22,6 +22,7 @@ use crate::state::{
     Availability, Baseline, JoinToken, NodeRole, Outcome, Receipt, RolloutFailure, RunOutcome, Token, Trial, Window,
 };
 use crate::version::{ClusterVersion, Requirement};
+use crate::volume::step::VolumeStep;
 use crate::{backup, certificate, webhook};
 
 pub const ATTACH: Requirement = Requirement::new(ClusterVersion::V2, "attaching to a job or a command");
@@ -37,10 +38,13 @@ pub const IMAGE_OWNERS: Requirement = Requirement::new(ClusterVersion::V3, "an i
 pub const MAINTENANCE: Requirement = Requirement::new(ClusterVersion::V2, "`orca maintenance`");
 pub const PULL_REQUESTS: Requirement = Requirement::new(ClusterVersion::V2, "a webhook for pull requests");
 pub const REBALANCE: Requirement = Requirement::new(ClusterVersion::V2, "`orca rebalance`");
+pub const REPOSITORY_REPAIR: Requirement = Requirement::new(ClusterVersion::V3, "`orca backup repair`");
+pub const RETENTION_REPORTS: Requirement = Requirement::new(ClusterVersion::V3, "reporting deleted backups");
 pub const SECRET_BATCH: Requirement = Requirement::new(ClusterVersion::V3, "setting several secrets in one step");
 const VERIFICATION: Requirement = Requirement::new(ClusterVersion::V3, "verifying a new revision");
 pub const VOLUME_COMMANDS: Requirement = Requirement::new(ClusterVersion::V2, "managing volumes");
 pub const VOLUME_RESTORE: Requirement = Requirement::new(ClusterVersion::V3, "restoring a single volume or path");
+pub const VOLUME_COPIES: Requirement = Requirement::new(ClusterVersion::V3, "selecting a copy of a volume");
 pub const VOLUME_RENAME: Requirement = Requirement::new(ClusterVersion::V3, "`orca volume rename`");
 pub const WEBHOOK_CONFIRMATION: Requirement = Requirement::new(ClusterVersion::V3, "confirming a webhook");
 pub const WEBHOOK_EDIT: Requirement = Requirement::new(ClusterVersion::V2, "editing a webhook");
@@ -84,6 +88,8 @@ pub fn command(value: &Command) -> Requirement {
         Command::PutPreview(preview) => put_preview(preview),
         Command::Backup(update) => backup_update(update),
         Command::Volume(VolumeUpdate::Rename { volume: _, to: _ }) => VOLUME_RENAME,
+        Command::Volume(VolumeUpdate::Use(_) | VolumeUpdate::DeleteUnrecorded(_)) => VOLUME_COPIES,
+        Command::Volume(VolumeUpdate::Create { volume: _, node: _, location: _ }) => VOLUME_RESTORE,
         Command::Volume(_) => VOLUME_COMMANDS,
         Command::SetMaintenance { service: _, enabled: _ } => MAINTENANCE,
         Command::UpdateProblems(_) => Requirement::new(ClusterVersion::V2, "the monitor"),
@@ -121,8 +127,10 @@ fn step(value: &Step) -> Requirement {
         Step::CutConnections { replica: _, connections: _ } => {
             Requirement::new(ClusterVersion::V2, "counting cut connections")
         }
+        Step::Volume { volume: _, step: VolumeStep::Copy(_) } => VOLUME_COPIES,
         Step::Volume { volume: _, step: _ } => Requirement::new(ClusterVersion::V2, "volume records"),
         Step::SetTunnelKey { node: _, key: _ } => Requirement::new(ClusterVersion::V2, "tunnel keys"),
+        Step::RecordNodeLabels { node: _, labels: _ } => Requirement::new(ClusterVersion::V3, "stored node labels"),
         Step::PlaceSettled { service: _, node: _ } => {
             Requirement::new(ClusterVersion::V2, "replacing an old replica during a rollout")
         }
@@ -338,8 +346,10 @@ fn webhook_update(value: &webhook::WebhookUpdate) -> Requirement {
 fn backup_update(value: &backup::BackupUpdate) -> Requirement {
     match value {
         backup::BackupUpdate::Created(created) => snapshot(created),
+        backup::BackupUpdate::VolumeRestored { volume: _, description: _ } => VOLUME_RESTORE,
         backup::BackupUpdate::Restored { service: _, snapshots } => Requirement::all(snapshots.iter().map(snapshot)),
         backup::BackupUpdate::Readers { volume: _, nodes: _ } => BACKUP_READERS,
+        backup::BackupUpdate::Image(_) => Requirement::new(ClusterVersion::V3, "the backup of an image"),
         backup::BackupUpdate::Key(_)
         | backup::BackupUpdate::MarkHandled { operation: _, at: _ }
         | backup::BackupUpdate::Written { node: _, repository: _ }

@@ -269,6 +269,11 @@ pub enum Step {
         node: NodeId,
         key: WireguardKey,
     },
+    /// Records the labels that a node has reported. From cluster version 3.
+    RecordNodeLabels {
+        node: NodeId,
+        labels: BTreeMap<String, String>,
+    },
     /// Removes a leaving node that is now empty.
     Remove {
         node: NodeId,
@@ -324,6 +329,7 @@ impl Step {
             | Step::MarkNodeDead { .. }
             | Step::MarkNodeAlive { .. }
             | Step::SetTunnelKey { .. }
+            | Step::RecordNodeLabels { .. }
             | Step::Remove { .. } => false,
         }
     }

@@ -11,6 +11,7 @@ use crate::backup::VolumeName;
 use crate::id::{Label, NodeId, ServiceName};
 use crate::state::volume_move::Destination;
 use crate::time::Timestamp;
+use crate::volume::label::CopyAddress;
 use crate::volume::{Location, RetainedReason, VolumeId, VolumeStatus};
 
 /// A change to the volume records that a user has requested.
@@ -36,7 +37,17 @@ pub enum VolumeUpdate {
         location: Location,
         is_complete: bool,
     },
+    /// Makes a restored copy the first one of a volume, unless the volume exists. From cluster version 3.
+    Create {
+        volume: VolumeName,
+        node: NodeId,
+        location: Location,
+    },
     Delete(Deletion),
+    /// Deletes a copy that a node reports and no record names. From cluster version 3.
+    DeleteUnrecorded(CopyAddress),
+    /// Makes these copies current as soon as their services have stopped. From cluster version 3.
+    Use(Vec<CopyAddress>),
     /// Changes the name of a volume in its record, its backups and all revisions. From cluster version 3.
     Rename {
         volume: VolumeName,
@@ -116,4 +127,8 @@ pub enum VolumeRefusal {
     StoppedForMove(ServiceName),
     #[error("volume {volume} cannot be renamed: {reason}")]
     CannotRename { volume: VolumeName, reason: String },
+    #[error("volume {volume} is in use by {operation}; try again when it has finished")]
+    Held { volume: VolumeName, operation: String },
+    #[error("copies of volume {0} have diverged; select one with `orca volume use` before you delete the other")]
+    Diverged(VolumeName),
 }

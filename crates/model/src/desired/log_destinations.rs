@@ -28,7 +28,8 @@ impl LogDestinations {
 
     /// The destinations that the cluster settings configure for this node.
     pub fn of(state: &State, node: NodeId) -> LogDestinations {
-        let Some(to) = &state.settings.observability else { return LogDestinations::default() };
+        let to = state.settings.observability.as_ref().filter(|_| !state.recovery.is_rehearsal);
+        let Some(to) = to else { return LogDestinations::default() };
         let names = to.headers.values().flat_map(|header| header.secrets());
         // Cluster settings cannot use project secrets.
         let secrets =

@@ -9,8 +9,10 @@ use crate::backup::VolumeName;
 use crate::id::{Label, NodeId, ServiceName};
 use crate::spec::{Service, VolumeSource};
 use crate::state::State;
+use crate::version::ClusterVersion;
+use crate::volume::label::CopyLabel;
 use crate::volume::scan::{DesiredCopy, Mount};
-use crate::volume::{VolumeKind, VolumeRecord, VolumeStatus};
+use crate::volume::{Location, VolumeKind, VolumeRecord, VolumeStatus};
 
 impl Container {
     /// Replaces these named volumes with empty read-only directories. A write then fails, where it would otherwise succeed
@@ -75,4 +77,18 @@ pub fn copies_on(state: &State, node: NodeId) -> Vec<DesiredCopy> {
         copies.extend(record.retained.iter().filter(|copy| copy.node == node).map(|copy| copy.desired(record.id)));
     }
     copies
+}
+
+/// The labels of the copies on a node.
+pub fn labels_on(state: &State, node: NodeId) -> Vec<(Location, CopyLabel)> {
+    let mut labels = Vec::new();
+    for (name, record) in state.volumes.iter().filter(|_| state.version >= ClusterVersion::V3) {
+        if record.node == node && !matches!(record.status, VolumeStatus::Absent | VolumeStatus::Lost) {
+            labels.push((record.location.clone(), record.current_label(name)));
+        }
+        for copy in record.retained.iter().filter(|copy| copy.node == node) {
+            labels.push((copy.location.clone(), record.retained_label(name, copy)));
+        }
+    }
+    labels
 }

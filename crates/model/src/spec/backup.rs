@@ -1,6 +1,8 @@
 //! Backup configuration: the repository, schedule and retention in `[backup]` of cluster.toml, and the per-service
 //! preparation in `[service.backup]`.
 
+mod period;
+
 use std::fmt;
 use std::net::IpAddr;
 use std::str::FromStr;
@@ -8,6 +10,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+pub use self::period::{InvalidPeriod, RetentionPeriod};
 use super::template::Template;
 use super::{Service, Volume, VolumeSource};
 
@@ -74,10 +77,15 @@ pub enum RepositoryError {
 pub struct RetentionPolicy {
     /// The number of newest snapshots that are kept regardless of their age.
     pub last: u32,
+    #[serde(skip_serializing_if = "is_zero")]
+    pub hourly: u32,
     pub daily: u32,
     pub weekly: u32,
     pub monthly: u32,
     pub yearly: u32,
+    /// Keeps all snapshots of this period, which ends at the newest one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub within: Option<RetentionPeriod>,
 }
 
 /// `[service.backup]`: the commands and limits for backing up the volumes of one service.
@@ -130,7 +138,7 @@ impl Volume {
 }
 
 impl Service {
-    /// Whether `[service.backup]` excludes all volumes of the service.
+    /// Whether `[service.backup]` excludes all volumes and images of the service.
     pub fn has_backups_disabled(&self) -> bool {
         self.backup.as_ref().is_some_and(|backup| backup.is_disabled)
     }
@@ -142,9 +150,32 @@ impl Service {
 }
 
 impl RetentionPolicy {
+    /// A backup of corrupt data would otherwise replace the good one of the same day before an operator notices.
+    const AGE_MIN: Duration = Duration::from_secs(48 * 60 * 60);
+
     /// Whether nothing is to be deleted.
     pub fn keeps_everything(&self) -> bool {
-        *self == RetentionPolicy::default()
+        RetentionPolicy { within: self.within.filter(|period| !period.is_zero()), ..*self }
+            == RetentionPolicy::default()
+    }
+
+    /// Whether `last` is the only rule. Only such a policy has the same result on a node of an earlier release.
+    pub fn has_only_last(&self) -> bool {
+        self.last > 0 && *self == RetentionPolicy { last: self.last, ..RetentionPolicy::default() }
+    }
+
+    /// The age below which no backup is deleted. `within` replaces the default.
+    pub fn age_min(&self) -> Duration {
+        match self.within {
+            None if self.has_only_last() => Duration::ZERO,
+            None => RetentionPolicy::AGE_MIN,
+            // Calendar units count as their shortest length.
+            Some(RetentionPeriod { years, months, days, hours, seconds }) => {
+                let days = u64::from(years) * 365 + u64::from(months) * 28 + u64::from(days);
+                let period = Duration::from_secs((days * 24 + u64::from(hours)) * 60 * 60 + u64::from(seconds));
+                period.min(RetentionPolicy::AGE_MIN)
+            }
+        }
     }
 }
 
@@ -222,6 +253,10 @@ impl From<Repository> for String {
     fn from(repository: Repository) -> String {
         repository.to_string()
     }
+}
+
+fn is_zero(count: &u32) -> bool {
+    *count == 0
 }
 
 #[cfg(test)]

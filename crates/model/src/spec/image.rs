@@ -60,6 +60,9 @@ pub struct ImageDataPaths {
     pub pgdata: Option<String>,
 }
 
+/// The start of the reason for which a node did not get a [`LocalSource`].
+pub const PEER_COPY_FAILURE: &str = "cannot copy it from another node";
+
 /// An image that no registry has. Nodes copy it from each other.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LocalSource {

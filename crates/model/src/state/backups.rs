@@ -33,13 +33,15 @@ impl State {
     /// When to retry the backups that have failed since the last scheduled run started.
     pub fn backup_retry(&self) -> Option<Timestamp> {
         // A run records its start time when it finishes, even if the schedule was removed meanwhile.
-        let is_scheduled = self.settings.backup.as_ref().is_some_and(|settings| settings.schedule.is_some());
+        let is_scheduled = self.settings.backup.as_ref().is_some_and(|settings| settings.schedule.is_some())
+            && !self.recovery.is_rehearsal;
         let started_at = *self.backups.handled_until.get(&ScheduledOperation::Backup).filter(|_| is_scheduled)?;
 
         let volumes = self.services.keys().flat_map(|name| self.backed_up_volumes(name));
         let volumes = volumes.filter(|volume| self.backup_skip_reason(volume).is_none());
         let records = volumes.filter_map(|volume| self.backups.volumes.get(&volume));
         let failures = records.filter(|record| !record.lost).filter_map(|record| record.failure.as_ref());
+        let failures = failures.chain(self.image_backup_failures());
         // `started_at` is from the leader's wall clock. The state's clock, which dates a failure, can be behind by
         // `CLOCK_STEP_MIN`.
         let recent =
@@ -66,6 +68,10 @@ impl State {
 
     /// Why a volume has no data that a backup may read.
     pub fn backup_skip_reason(&self, volume: &VolumeName) -> Option<&'static str> {
+        if self.volumes.get(volume).is_some_and(|record| record.copy_history.is_blocked) {
+            return Some("its copies have diverged, and none has been selected");
+        }
+
         match self.volumes.get(volume).map(|record| record.status) {
             Some(VolumeStatus::Missing) => Some("it is missing on its node"),
             Some(VolumeStatus::Lost) => Some("its node is no longer in the cluster"),
@@ -76,7 +82,7 @@ impl State {
 
     /// The next due time of each scheduled operation.
     fn backup_due_times(&self, now: Timestamp) -> impl Iterator<Item = (ScheduledOperation, Timestamp)> {
-        let settings = self.settings.backup.as_ref();
+        let settings = self.settings.backup.as_ref().filter(|_| !self.recovery.is_rehearsal);
         let schedules = settings.map(|settings| {
             [
                 (ScheduledOperation::Backup, settings.schedule.as_deref()),

@@ -7,17 +7,49 @@ use std::collections::BTreeSet;
 
 use crate::id::NodeId;
 use crate::spec::Source;
-use crate::state::{NodeRole, State};
+use crate::state::{NodeRole, RevisionRecord, State};
 use crate::time::Timestamp;
+use crate::version::ClusterVersion;
 use crate::volume::VolumeStatus;
 
 /// The number of servers to create when no role is specified. Three tolerate the loss of one.
 const DEFAULT_SERVER_COUNT: usize = 3;
+/// The number of removed nodes whose names are kept. Those that still have a copy of a volume are evicted last.
+const REMOVED_NODES_MAX: usize = 100;
 
 impl State {
     /// Whether the node is a server without workloads.
     pub fn is_witness(&self, node: NodeId) -> bool {
         self.nodes.get(&node).is_some_and(|node| node.witness)
+    }
+
+    /// As [`node_name`](State::node_name), without the mark of a removed node.
+    pub fn plain_node_name(&self, id: NodeId) -> String {
+        let name = self.nodes.get(&id).map(|node| node.name.as_str()).or_else(|| self.removed_node_name(id));
+        name.map_or_else(|| id.to_string(), str::to_owned)
+    }
+
+    pub(super) fn removed_node_name(&self, id: NodeId) -> Option<&str> {
+        if self.nodes.contains_key(&id) {
+            return None;
+        }
+        self.removed_nodes.iter().rev().find(|(removed, _)| *removed == id).map(|(_, name)| name.as_str())
+    }
+
+    pub fn record_removed_node(&mut self, id: NodeId, name: String) {
+        if self.version < ClusterVersion::V3 {
+            return;
+        }
+
+        if self.removed_nodes.len() >= REMOVED_NODES_MAX {
+            let evicted = self.removed_nodes.iter().position(|(removed, _)| !self.has_copies_on(*removed));
+            self.removed_nodes.remove(evicted.unwrap_or(0));
+        }
+        self.removed_nodes.push_back((id, name));
+    }
+
+    fn has_copies_on(&self, node: NodeId) -> bool {
+        self.volumes.values().any(|record| record.node == node || record.retained.iter().any(|copy| copy.node == node))
     }
 
     /// The default role of the next node that joins.
@@ -28,7 +60,19 @@ impl State {
 
     /// The images of current revisions that no registry has.
     pub fn local_images(&self) -> BTreeSet<String> {
-        let records = self.services.values().map(|deployed| deployed.target_record());
+        self.local_images_where(|_| true)
+    }
+
+    /// Those of the [local images](State::local_images) of which no backup is recorded.
+    pub fn local_images_without_backup(&self) -> BTreeSet<String> {
+        self.local_images_where(|record| {
+            let backups = record.local_image.as_ref().and_then(|local| self.backups.images.get(&local.content));
+            backups.is_none_or(|backups| backups.last.is_none())
+        })
+    }
+
+    fn local_images_where(&self, matches: impl Fn(&RevisionRecord) -> bool) -> BTreeSet<String> {
+        let records = self.services.values().map(|deployed| deployed.target_record()).filter(|record| matches(record));
         let images = records.filter_map(|record| match &record.spec.source {
             Source::Image(image) if record.has_local_image() => Some(image.clone()),
             Source::Image(_) | Source::Module(_) => None,
@@ -41,11 +85,7 @@ impl State {
     pub fn needed_images(&self) -> BTreeSet<String> {
         let mut needed = BTreeSet::new();
         for (name, deployed) in &self.services {
-            let mut revisions: BTreeSet<_> =
-                self.placements_of(name).map(|(_, placement)| placement.revision).collect();
-            revisions
-                .extend([Some(deployed.target), deployed.settled, deployed.previous_revision()].into_iter().flatten());
-
+            let revisions = self.revisions_in_use(name, deployed);
             for (revision, record) in &deployed.revisions {
                 let Source::Image(image) = &record.spec.source else { continue };
                 if revisions.contains(revision) || record.has_local_image() {
@@ -60,10 +100,9 @@ impl State {
         needed
     }
 
-    /// Clears the IDs of images that no registry has. The nodes that had them are lost, and a rebuilt image has another
-    /// ID. A pushed image keeps its ID, because a node would otherwise pull a public image of the same name.
+    /// Forgets the nodes that had the local images. An image keeps its content ID, by which it is found in a backup or
+    /// on a node that joins again. One from cluster version 1 has none, so its name is resolved again.
     pub fn unpin_local_images(&mut self) {
-        let pushed: BTreeSet<String> = self.pushed_images.values().flatten().map(|push| push.content.clone()).collect();
         let names: Vec<_> = self.services.keys().cloned().collect();
         for name in names {
             let Some(deployed) = self.services.get_mut(&name) else { continue };
@@ -71,8 +110,7 @@ impl State {
             let templates: BTreeSet<_> = local.map(|record| record.template).collect();
             for record in deployed.revisions.values_mut().filter(|record| templates.contains(&record.template)) {
                 record.built_on.clear();
-                if record.local_image.as_ref().is_none_or(|local| !pushed.contains(&local.content)) {
-                    record.local_image = None;
+                if record.local_image.is_none() {
                     record.digest = None;
                 }
             }
@@ -93,5 +131,6 @@ impl State {
 
         // Runs missed while the cluster was down are not caught up.
         self.backups.handled_until.values_mut().for_each(|handled_until| *handled_until = now);
+        self.operations.forget_resumable();
     }
 }

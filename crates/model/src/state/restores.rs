@@ -12,8 +12,8 @@ use crate::spec::Service;
 use crate::state::State;
 use crate::time::Timestamp;
 use crate::version::ClusterVersion;
-use crate::volume::VolumeId;
 use crate::volume::history::{DeletedVolume, ProjectStart};
+use crate::volume::{VolumeId, VolumeKind};
 
 impl State {
     /// Whether the project of a backup has been removed, even if another project now has its name. A project that was
@@ -61,6 +61,13 @@ impl State {
             .insert(volume.clone(), DeletedVolume { kind: record.kind.clone(), node: record.node });
 
         self.volume_history.deleted.retain(|name, _| self.backups.volumes.contains_key(name));
+    }
+
+    /// The kind of a volume, also after its deletion. Any other name is that of a named volume.
+    pub fn volume_kind(&self, volume: &VolumeName) -> &VolumeKind {
+        let recorded = self.volumes.get(volume).map(|record| &record.kind);
+        let deleted = self.volume_history.deleted.get(volume).map(|deleted| &deleted.kind);
+        recorded.or(deleted).unwrap_or(&VolumeKind::Named)
     }
 
     /// The node that a service is pinned to, unless a restore has overridden the pin.

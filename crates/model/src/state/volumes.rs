@@ -5,10 +5,13 @@
 
 use crate::backup::VolumeName;
 use crate::id::{Label, NodeId, ServiceName};
+use crate::operation::Lock;
 use crate::spec::{Service, VolumeSource};
 use crate::state::State;
 use crate::time::Timestamp;
 use crate::version::ClusterVersion;
+use crate::volume::copy_history::CopyHistory;
+use crate::volume::label::CopyId;
 use crate::volume::{Location, VolumeId, VolumeKind, VolumeRecord, VolumeStatus};
 
 impl State {
@@ -102,8 +105,30 @@ impl State {
     ) -> Option<(&'a VolumeName, &'a VolumeRecord)> {
         self.mounted_volumes(service, spec).find(|(_, record)| match record.status {
             VolumeStatus::Missing | VolumeStatus::Lost | VolumeStatus::Deleting => true,
-            VolumeStatus::New | VolumeStatus::Ready | VolumeStatus::Absent => false,
+            VolumeStatus::New | VolumeStatus::Ready | VolumeStatus::Absent => record.copy_history.prevents_start(),
         })
+    }
+
+    /// Whether the service is stopping for a switch to another copy of a volume, or starting after one.
+    pub fn is_switching_copy(&self, service: &ServiceName) -> bool {
+        let mut switching = self.volumes.iter().filter(|(_, record)| record.copy_history.is_switching());
+        switching.any(|(volume, _)| self.services_using(volume).contains(service))
+    }
+
+    /// The operation that is changing or reading a volume, as a noun phrase.
+    pub fn operation_holding(&self, volume: &VolumeName) -> Option<String> {
+        let lock = Lock::Volume(volume.clone());
+        if let Some(operation) = self.operations.active().find(|operation| operation.locks.contains(&lock)) {
+            return Some(operation.kind.to_string());
+        }
+
+        let is_moving = self.active_move().is_some_and(|active| active.destinations.contains_key(volume));
+        is_moving.then(|| format!("the move of {volume}"))
+    }
+
+    /// A copy's ID, location and node, for messages.
+    pub fn describe_copy(&self, node: NodeId, location: &Location) -> String {
+        format!("{} ({location} on {})", CopyId::new(node, location), self.node_name(node))
     }
 
     /// Whether a service writes data that only one node has.
@@ -178,13 +203,17 @@ impl State {
             return;
         }
 
-        let retained = self.volumes.remove(name).map(|record| record.retained).unwrap_or_default();
-        let generation = retained.iter().map(|copy| copy.generation).max().unwrap_or(0) + 1;
+        // The labels of the remaining copies have the epochs of the previous volume.
+        let previous = self.volumes.remove(name);
+        let copy_history: CopyHistory = previous.as_ref().map(|record| record.copy_history.clone()).unwrap_or_default();
+        let retained = previous.map(|record| record.retained).unwrap_or_default();
+        let generation = retained.iter().map(|copy| copy.generation).max().unwrap_or(0);
+        let generation = generation.max(copy_history.highest_generation()).saturating_add(1);
         self.volumes_created += 1;
         let id = VolumeId(self.volumes_created);
         self.volumes.insert(
             name.clone(),
-            VolumeRecord { id, kind, node, location, generation, status, created: now, retained },
+            VolumeRecord { id, kind, node, location, generation, status, created: now, retained, copy_history },
         );
     }
 

@@ -2,6 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::backup::image::ImageBackup;
 use crate::backup::state::StateBackup;
 use crate::backup::{Record, Snapshot, VolumeName};
 use crate::id::ServiceName;
@@ -56,4 +57,22 @@ pub struct StateBackups {
     pub record: Record<StateBackup>,
     /// All its backups in the repository, newest first. Copies with the same time count once.
     pub backups: Vec<StateBackup>,
+}
+
+/// The backup of a local image that a service runs, or that its rollback needs.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct ImageBackups {
+    pub image: String,
+    /// The image's content ID.
+    pub content: String,
+    pub services: Vec<ServiceName>,
+    #[serde(flatten)]
+    pub record: Record<ImageBackup>,
+}
+
+impl VolumeBackups {
+    /// Whether the volume has backups, but no service.
+    pub fn is_unused(&self) -> bool {
+        self.services.is_empty() && !self.snapshots.is_empty()
+    }
 }

@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 use crate::backup::VolumeName;
 use crate::id::{NodeId, ServiceName};
 use crate::time::Timestamp;
+use crate::volume::label::CopyId;
 use crate::volume::{Location, RetainedReason, VolumeId, VolumeKind, VolumeStatus};
 
 /// An image volume or a host directory whose data keeps a service on one node.
@@ -39,6 +40,15 @@ pub struct ListedVolume {
     pub services: BTreeSet<ServiceName>,
     pub created: Timestamp,
     pub retained: Vec<ListedCopy>,
+    /// Copies that nodes report and that have no record, such as those of a running or interrupted operation.
+    #[serde(default)]
+    pub unrecorded: Vec<ListedCopy>,
+    /// The copies that have changes which the cluster state lacks. `orca volume use` resolves the conflict.
+    #[serde(default)]
+    pub diverged: Vec<CopyId>,
+    /// Its services are restarting on another copy.
+    #[serde(default)]
+    pub switching: bool,
 }
 
 /// A retained copy of a volume.
@@ -58,8 +68,19 @@ pub struct ListedCopy {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub struct StoredAt {
+    #[serde(default)]
+    pub copy_id: CopyId,
     pub node: String,
     pub node_id: NodeId,
     pub node_removed: bool,
     pub location: Location,
+}
+
+impl ListedVolume {
+    /// The current, retained or unrecorded copy with this ID.
+    pub fn find_copy(&self, id: &str) -> Option<&StoredAt> {
+        let current = Some(&self.stored).filter(|_| self.status != VolumeStatus::Absent);
+        let others = self.retained.iter().chain(&self.unrecorded).map(|copy| &copy.stored);
+        current.into_iter().chain(others).find(|stored| !id.is_empty() && stored.copy_id.0 == id)
+    }
 }

@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
+use super::label::{CopyLabel, FoundCopy};
 use super::{Location, VolumeId};
 use crate::backup::VolumeName;
 use crate::id::{ReplicaId, Revision, ServiceName};
@@ -27,6 +28,9 @@ pub struct Mount {
 #[serde(default)]
 pub struct DesiredVolumes {
     pub copies: Vec<DesiredCopy>,
+    /// The label of each copy. From cluster version 3.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub labels: Vec<(Location, CopyLabel)>,
     /// Replicas that are about to be replaced, with the target revision. The report repeats the entries, which proves that
     /// its scan began after the replacement was requested.
     pub rescan: BTreeMap<ReplicaId, Revision>,
@@ -56,6 +60,10 @@ pub struct VolumeReport {
     /// Named volumes that are not empty and that the desired state does not list, such as those of a service that was
     /// removed before the cluster had records.
     pub unrecorded: BTreeSet<VolumeName>,
+    /// Everything that has a label or was created as a copy, whether or not a record names it. A copy with a label
+    /// is in neither `leftovers` nor `unrecorded`.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub found: Vec<FoundCopy>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -98,6 +106,10 @@ impl DesiredVolumes {
     pub fn is_empty(&self) -> bool {
         *self == DesiredVolumes::default()
     }
+
+    pub fn label(&self, location: &Location) -> Option<&CopyLabel> {
+        self.labels.iter().find(|(labelled, _)| labelled == location).map(|(_, label)| label)
+    }
 }
 
 impl VolumeReport {
@@ -107,6 +119,10 @@ impl VolumeReport {
 
     pub fn presence(&self, copy: &DesiredCopy) -> Option<&Presence> {
         self.copies.iter().find(|(scanned, _)| scanned == copy).map(|(_, presence)| presence)
+    }
+
+    pub fn is_labelled(&self, location: &Location) -> bool {
+        self.found.iter().any(|copy| copy.location == *location && copy.label.is_some())
     }
 
     pub fn paths_of(&self, replica: ReplicaId) -> impl Iterator<Item = (&String, &DataPath)> {

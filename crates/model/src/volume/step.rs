@@ -5,6 +5,7 @@
 
 use serde::{Deserialize, Serialize};
 
+use super::label::LabelledCopy;
 use super::{Location, RetainedReason, VolumeKind};
 use crate::id::NodeId;
 
@@ -29,4 +30,24 @@ pub enum VolumeStep {
     Expire { node: NodeId, location: Location },
     /// A retained copy no longer exists.
     ForgetCopy { node: NodeId, location: Location },
+    /// From cluster version 3.
+    Copy(Box<CopyStep>),
+}
+
+/// A step that follows from the labels of copies, or that continues a switch to another copy.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum CopyStep {
+    /// The copy is retained without an expiry.
+    Retain(LabelledCopy),
+    /// The copy has an epoch that the record lacks. With `blocks`, no service starts until a copy is selected.
+    RecordConflict { copy: LabelledCopy, blocks: bool },
+    /// The copy is selected, and continues its epoch.
+    Adopt(LabelledCopy),
+    /// The services have stopped, so the selected copy becomes current.
+    Switch,
+    /// The selected copy no longer exists.
+    Cancel,
+    /// The services have restarted after a switch.
+    Finish,
 }

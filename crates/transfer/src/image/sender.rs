@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bollard::models::ImageInspect;
+use futures_util::StreamExt as _;
 use orca_model::report::replica::PullProgress;
 use orca_wire::Stream;
 use orca_wire::message::image::{ImageMessage, ImageOffer, TRANSFER_IDLE_TIMEOUT};
@@ -30,7 +31,7 @@ const SPOOL_RETENTION: Duration = Duration::from_secs(60);
 pub struct Export {
     id: String,
     /// The image's size in bytes, as the engine reports it.
-    size: u64,
+    pub size: u64,
     pub offer: ImageOffer,
 }
 
@@ -91,6 +92,28 @@ impl ImageSender {
             }
         }
         Err(TransferError::Failed("the receiver requested the image too often".to_owned()))
+    }
+
+    /// Sends all layers as the engine writes them, without a temporary file. The receiver can request them only once.
+    pub async fn stream(&self, export: &Export, stream: &mut Stream) -> Result<(), TransferError> {
+        stream.allow_long_pauses();
+        stream.send(&ImageMessage::Offer(export.offer.clone())).await?;
+        match stream.next_with_timeout(TRANSFER_IDLE_TIMEOUT).await? {
+            ImageMessage::Request { .. } => stream.send(&ImageMessage::Archive { bytes: None }).await?,
+            other => return Err(other.into()),
+        }
+
+        let client = self.api.client_with_timeout(TRANSFER_IDLE_TIMEOUT)?;
+        let mut chunks = Box::pin(client.export_image(&export.id));
+        while let Some(chunk) = chunks.next().await {
+            stream.send_bytes(&chunk.map_err(|error| self.api.cause(error))?).await?;
+        }
+
+        stream.send(&ImageMessage::End).await?;
+        match stream.next_with_timeout(TRANSFER_IDLE_TIMEOUT).await? {
+            ImageMessage::Loaded => Ok(()),
+            other => Err(other.into()),
+        }
     }
 
     async fn send_archive(

@@ -64,6 +64,7 @@ const COMMANDS: &[CommandSpec] = &[
     command("jobs", &["cronjobs"], Argument::Nothing),
     command("volumes", &["vol"], Argument::Nothing),
     command("backups", &[], Argument::Nothing),
+    command("operations", &["ops"], Argument::Nothing),
     command("contexts", &["context", "ctx"], Argument::Nothing),
     command("restart", &[], Argument::ServiceToChange),
     command("redeploy", &[], Argument::ServiceToChange),
@@ -116,6 +117,7 @@ impl Model {
             "jobs" => Command::Open(View::Jobs),
             "volumes" => Command::Open(View::Volumes),
             "backups" => Command::Open(View::Backups),
+            "operations" => Command::Open(View::Operations),
             "contexts" => match arguments.first() {
                 Some(name) => Command::SwitchContext((*name).to_owned()),
                 None => Command::Open(View::Contexts),

@@ -242,6 +242,7 @@ fn draw_title(model: &Model, buffer: &mut Buffer, area: Rect) {
         View::Volumes => "Volumes".to_owned(),
         View::Backups => "Backups".to_owned(),
         View::Snapshots(volume) => format!("Backups of {volume}"),
+        View::Operations => "Operations".to_owned(),
         View::Contexts => "Contexts".to_owned(),
         View::Charts(MetricSubject::Cluster) => "Last hour of the cluster".to_owned(),
         View::Charts(MetricSubject::Service(service)) => format!("Last hour of {service}"),

@@ -28,12 +28,13 @@ const HELP: &[(Role, &str, &str)] = &[
         "sort by name, state, requests, p99, errors, CPU, memory, age; repeat to reverse",
     ),
     (Role::Viewer, "w t", "in logs: wrap long lines, show times"),
-    (Role::Deployer, "x X", "in jobs: run now, stop the current run"),
+    (Role::Deployer, "x X", "in jobs: run now, stop the run; X in operations: cancel"),
     (Role::Deployer, "b B v R", "in backups: back up, back up all, drill, restore"),
     (Role::Admin, "D U", "in nodes: drain, undrain"),
     (Role::Admin, "a e t T ctrl-d", "in webhooks: add, edit, test, trigger, remove"),
     (Role::Viewer, ":services", "also :replicas :rollouts :nodes :events :findings :jobs"),
     (Role::Viewer, ":volumes", "also :backups :secrets :certs :webhooks :contexts"),
+    (Role::Viewer, ":operations", "the progress of backups, restores and volume moves"),
     (Role::Viewer, ":logs NAME", "also :why :history :charts, or only the name; tab completes"),
     (Role::Viewer, ":context NAME", "connect to another cluster"),
     (Role::Deployer, ":scale 3", "also :restart :redeploy :stop :start :promote :rollback :rm"),
@@ -97,7 +98,12 @@ fn navigation_hints(view: &View) -> &'static [Hint] {
         View::Jobs => &[("enter", "runs"), ("l", "logs")],
         View::Volumes | View::Backups => &[("enter", "backups")],
         View::Contexts => &[("enter", "connect")],
-        View::Deliveries(_) | View::Snapshots(_) | View::Charts(_) | View::Report(_) | View::Help => &[],
+        View::Deliveries(_)
+        | View::Snapshots(_)
+        | View::Operations
+        | View::Charts(_)
+        | View::Report(_)
+        | View::Help => &[],
     }
 }
 
@@ -109,6 +115,7 @@ fn change_hints(view: &View, is_admin: bool) -> &'static [Hint] {
         View::Volumes | View::Backups | View::Snapshots(_) => {
             &[("b", "back up"), ("B", "all"), ("v", "drill"), ("R", "restore")]
         }
+        View::Operations => &[("X", "cancel")],
         View::Nodes if is_admin => &[("D", "drain"), ("U", "undrain")],
         View::Webhooks if is_admin => &[("a", "add"), ("e", "edit"), ("t", "test"), ("T", "trigger"), ("^d", "remove")],
         _ => &[],

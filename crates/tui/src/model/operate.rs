@@ -1,5 +1,5 @@
-//! The actions of the views for jobs, backups, nodes, webhooks and contexts. Each action that changes the cluster asks
-//! for confirmation or opens a form.
+//! The actions of the views for jobs, backups, operations, nodes, webhooks and contexts. Each action that changes the
+//! cluster asks for confirmation or opens a form.
 //!
 //! A drill is a test restore of the latest backup.
 
@@ -29,6 +29,7 @@ impl Model {
             (View::Webhooks, 'T') => self.selected_webhook().map(deploy_prompt),
             (View::Nodes, 'D') => self.node_prompt(None, Availability::Drain),
             (View::Nodes, 'U') => self.node_prompt(None, Availability::Serve),
+            (View::Operations, 'X') => self.cancellation_prompt(),
             (View::Page(Page::Spec(service)), 'w') => {
                 Ok(Mode::Command(format!("write {}-{}", service.project, service.service)))
             }
@@ -91,6 +92,7 @@ impl Model {
             View::Backups | View::Snapshots(_) => {
                 Err(ActionError::new("`[backup] keep` determines which backups are deleted"))
             }
+            View::Operations => self.cancellation_prompt(),
             View::Findings => Err(ActionError::new("a finding disappears when its cause is fixed")),
             _ => self.selected_service().map(|service| self.change_prompt(service, Change::Remove)),
         }
@@ -101,6 +103,18 @@ impl Model {
         let running = self.job(&job).and_then(|job| job.attempts.iter().rfind(|attempt| attempt.ended.is_none()));
         let number = running.ok_or_else(|| ActionError(format!("{job} is not running")))?.number;
         Ok(self.change_prompt(job, Change::StopAttempt(number)))
+    }
+
+    fn cancellation_prompt(&self) -> Result<Mode, ActionError> {
+        let Some(Item::Operation(row)) = self.selected() else {
+            return Err(ActionError::new("no operation is selected"));
+        };
+
+        let operation = &row.summary;
+        if !operation.is_cancellable {
+            return Err(ActionError(format!("{} can no longer be cancelled", operation.description)));
+        }
+        Ok(Mode::Confirm(format!("Cancel {}?", operation.description), Intent::CancelOperation(operation.id)))
     }
 
     /// The prompt to drain or undrain the node with this name, or else the selected one.
@@ -170,11 +184,30 @@ impl Model {
                     }
                     None => "its latest backup".to_owned(),
                 };
-                format!("Stop {service} and replace the data in all its volumes with {backup}?")
+                let warning = self.consistency_warning(service, id.as_deref()).unwrap_or_default();
+                format!("{warning}Stop {service} and replace the data in all its volumes with {backup}?")
             }
         };
 
         Ok(Mode::Confirm(question, Intent::Backup(action)))
+    }
+
+    /// The text that precedes the question if a restore would use a backup that is not a point-in-time copy.
+    fn consistency_warning(&self, service: &ServiceName, id: Option<&str>) -> Option<String> {
+        let volumes = self.backup_listing.volumes.iter().filter(|volume| volume.services.contains(service));
+        let mut listed = volumes.flat_map(|volume| &volume.snapshots);
+        let snapshot = match id {
+            Some(id) => listed.find(|snapshot| snapshot.id == id)?,
+            None => {
+                // The listing is loaded only in its own view, but the status has the last backup of each volume.
+                let backups = self.service(service).into_iter().flat_map(|status| &status.backups);
+                let recorded = backups.filter_map(|backup| backup.record.last.as_ref());
+                recorded.max_by_key(|snapshot| snapshot.at).or_else(|| listed.max_by_key(|snapshot| snapshot.at))?
+            }
+        };
+
+        let warning = format!("Backup {} is not consistent, so a database in it may be corrupt. ", snapshot.short_id());
+        (!snapshot.consistency.is_point_in_time()).then_some(warning)
     }
 
     fn selected_webhook(&self) -> Result<&WebhookRow, ActionError> {

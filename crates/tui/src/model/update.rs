@@ -82,6 +82,7 @@ impl Model {
                 self.backups = Loadable::Loaded(listing.rows());
                 self.backup_listing = listing;
             }
+            ModelUpdate::Operations(operations) => self.operations = Loadable::Loaded(operations),
             ModelUpdate::Contexts(contexts) => self.contexts = Loadable::Loaded(contexts),
             ModelUpdate::OperationStep(step) => {
                 if let Some(operation) = &mut self.operation {
@@ -97,6 +98,7 @@ impl Model {
             }
             ModelUpdate::LoadFailed(Load::Jobs, reason) => self.jobs = Loadable::Refused(sanitize(&reason)),
             ModelUpdate::LoadFailed(Load::Volumes, reason) => self.volumes = Loadable::Refused(sanitize(&reason)),
+            ModelUpdate::LoadFailed(Load::Operations, reason) => self.operations = Loadable::Refused(sanitize(&reason)),
             ModelUpdate::LoadFailed(Load::Contexts, reason) => self.contexts = Loadable::Refused(sanitize(&reason)),
             ModelUpdate::LoadFailed(Load::Backups, reason) => {
                 self.backups = Loadable::Refused(sanitize(&reason));

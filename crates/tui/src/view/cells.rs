@@ -40,9 +40,12 @@ impl<'a> Item<'a> {
             Item::Job(job) => job.service.project.as_str().len() + 1 + job.service.service.as_str().len(),
             Item::Volume(volume) => volume.name.project.as_str().len() + 1 + volume.name.volume.as_str().len(),
             Item::Backup(row) => storage::backup_name(row).width(),
-            Item::Node(_) | Item::Secret(_) | Item::Certificate(_) | Item::Webhook(_) | Item::Context(_) => {
-                self.cells(Timestamp(0))[0].width()
-            }
+            Item::Node(_)
+            | Item::Secret(_)
+            | Item::Certificate(_)
+            | Item::Webhook(_)
+            | Item::Operation(_)
+            | Item::Context(_) => self.cells(Timestamp(0))[0].width(),
         }
     }
 
@@ -62,6 +65,10 @@ impl<'a> Item<'a> {
         match *self {
             Item::Finding(finding) => lines.extend(finding.fix.as_deref().map(|fix| labelled_line("fix  ", fix))),
             Item::Webhook(webhook) => lines.extend(webhook.url.as_deref().map(|url| labelled_line("URL  ", url))),
+            Item::Operation(row) => {
+                let hint = row.summary.error.as_ref().and_then(|error| error.hint.as_deref());
+                lines.extend(hint.map(|hint| labelled_line("fix  ", hint)));
+            }
             Item::Volume(volume) => lines = storage::volume_detail(volume, now),
             Item::Node(node) if node.availability != Availability::Serve && !node.pinned_services.is_empty() => {
                 let services: Vec<String> = node.pinned_services.iter().map(ToString::to_string).collect();
@@ -137,6 +144,7 @@ impl<'a> Item<'a> {
             Item::Volume(volume) => storage::volume_cells(volume, now),
             Item::Backup(row) => storage::backup_cells(row, now),
             Item::Snapshot(_, snapshot) => storage::snapshot_cells(snapshot, now),
+            Item::Operation(row) => storage::operation_cells(row, now),
             Item::Context(context) => {
                 let mark = Span::styled(if context.is_active { "● " } else { "  " }, GREEN);
                 let name = Line::from(vec![mark, Span::raw(sanitize(&context.name))]);

@@ -155,6 +155,15 @@ const SNAPSHOTS: &[Column] = &[
     left_column("CONSISTENCY", 0, 0),
 ];
 
+const OPERATIONS: &[Column] = &[
+    left_column("ID", 10, 0),
+    left_column("OPERATION", 28, 0),
+    left_column("STATUS", 10, 1),
+    right_column("AGE", 4, 2),
+    left_column("CALLER", 12, 3),
+    left_column("PROGRESS OR RESULT", 0, 0),
+];
+
 const CONTEXTS: &[Column] = &[left_column("CONTEXT", 32, 0), left_column("ADDRESSES", 0, 0)];
 
 impl View {
@@ -174,6 +183,7 @@ impl View {
             View::Volumes => VOLUMES,
             View::Backups => BACKUPS,
             View::Snapshots(_) => SNAPSHOTS,
+            View::Operations => OPERATIONS,
             View::Contexts => CONTEXTS,
             View::Charts(_) | View::Logs(_) | View::Page(_) | View::Report(_) | View::Help => &[],
         }

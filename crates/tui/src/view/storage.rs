@@ -1,4 +1,4 @@
-//! The cell contents of the views for volumes and backups.
+//! The cell contents of the views for volumes, backups and operations.
 //!
 //! A retained copy is an earlier copy of a volume, such as the one that a move leaves behind.
 
@@ -15,6 +15,7 @@ use ratatui::text::Line;
 use crate::backups::{BackupRow, BackupState, BackupSubject};
 use crate::labels::brief_age;
 use crate::paint::{BOLD, DIM, GREEN, PLAIN, RED, YELLOW, sanitize, text};
+use crate::rows::OperationRow;
 
 pub fn volume_cells(volume: &ListedVolume, now: Timestamp) -> Vec<Line<'static>> {
     let (style, status) = match volume.status {
@@ -95,5 +96,16 @@ pub fn snapshot_cells(snapshot: &Snapshot, now: Timestamp) -> Vec<Line<'static>>
             if snapshot.consistency.is_point_in_time() { DIM } else { YELLOW },
             sanitize(&(snapshot.describe_consistency() + &set_note)),
         ),
+    ]
+}
+
+pub fn operation_cells(row: &OperationRow, now: Timestamp) -> Vec<Line<'static>> {
+    vec![
+        text(PLAIN, row.summary.id.to_string()),
+        text(PLAIN, sanitize(&row.title)),
+        row.status.clone(),
+        text(DIM, brief_age(now.since(row.summary.created_at))),
+        text(DIM, sanitize(&row.summary.caller)),
+        row.detail.clone(),
     ]
 }

@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use orca_model::backup::BackupFailure;
+use orca_model::backup::{BackupFailure, CopyConsistency};
 use orca_model::diagnosis::health::{BACKUP_FAILED, BACKUP_OVERDUE, Health};
 use orca_model::event::{Actor, Event, EventKind};
-use orca_model::id::ReplicaId;
+use orca_model::id::{OperationId, ReplicaId};
 use orca_model::state::{Availability, Role};
 use orca_model::status::metrics::MetricSubject;
 use orca_model::webhook::settings::WebhookSettings;
@@ -14,7 +14,7 @@ use orca_tui::{
     OperationStep, Page, Report, WebhookAction, WebhookKind, WebhookRow,
 };
 
-use crate::world::resources::{backups, finding, history, job, listing, volume};
+use crate::world::resources::{backups, finding, history, job, listing, operation, volume};
 use crate::world::{NOW, event, seconds_ago, shop};
 use crate::{model, name, press, render};
 
@@ -175,6 +175,19 @@ fn backups_are_listed_by_node_and_volume() {
 }
 
 #[test]
+fn the_confirmation_of_a_restore_warns_if_the_backup_is_not_consistent() {
+    let mut model = with_backups();
+    let mut volume = backups("shop/data", "n1", "shop/api", 2);
+    volume.snapshots[1].consistency = CopyConsistency::InUse;
+    model.apply_update(ModelUpdate::Backups(listing(vec![volume])));
+
+    press(&mut model, "j<enter>R");
+    assert!(rows(&mut model).iter().any(|row| row.starts_with("Stop shop/api and replace")));
+    press(&mut model, "njR");
+    assert_shows(&mut model, &["Backup 00000002 is not consistent, so a database in it may be corrupt. Stop"]);
+}
+
+#[test]
 fn a_restore_names_its_backup_and_needs_a_confirmation() {
     let mut model = with_backups();
     assert_eq!(press(&mut model, "R"), []);
@@ -292,6 +305,24 @@ fn opening_a_volume_shows_its_backups() {
     model.apply_update(ModelUpdate::Backups(listing(vec![backups("shop/data", "n1", "shop/api", 1)])));
     assert_shows(&mut model, &["00000001 1h 40Mi copied at a single point in time"]);
     assert_eq!(press(&mut model, "vy"), [Intent::Backup(BackupAction::Drill(Some(name("shop/api"))))]);
+}
+
+#[test]
+fn an_operation_shows_its_progress_and_is_cancelled_after_confirmation() {
+    let mut model = model(Role::Deployer);
+    assert_eq!(press(&mut model, ":operations<enter>"), [Intent::Load(Load::Operations)]);
+    model.apply_update(ModelUpdate::Operations(vec![operation(7, true), operation(6, false)]));
+    assert_shows(&mut model, &["op7 move of shop/data running 30s alice copying data"]);
+
+    model.tick(NOW + Duration::from_secs(1));
+    assert_eq!(model.refresh(), Some(Intent::Load(Load::Operations)));
+
+    assert_eq!(press(&mut model, "X"), []);
+    assert_shows(&mut model, &["Cancel the move of shop/data? y/n"]);
+    assert_eq!(press(&mut model, "y"), [Intent::CancelOperation(OperationId(7))]);
+
+    assert_eq!(press(&mut model, "jX"), []);
+    assert_shows(&mut model, &["the move of shop/data can no longer be cancelled"]);
 }
 
 fn node_change(node: &str, availability: Availability) -> [Intent; 1] {

@@ -129,6 +129,7 @@ fn status(nodes: Vec<NodeStatus>, services: Vec<ServiceStatus>) -> Box<Status> {
     Box::new(Status {
         cluster: "main".to_owned(),
         cluster_id: "0".repeat(32),
+        rehearsal: false,
         generation: Generation(4182),
         at: NOW,
         nodes,

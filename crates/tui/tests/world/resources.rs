@@ -4,14 +4,16 @@ use std::collections::BTreeSet;
 
 use orca_model::backup::{CopyConsistency, Record, Snapshot};
 use orca_model::diagnosis::health::{HealthFinding, HealthSeverity};
-use orca_model::id::{NodeId, ReplicaId, Revision, VolumeId};
+use orca_model::id::{NodeId, OperationId, ReplicaId, Revision, VolumeId};
+use orca_model::operation::OperationStatus;
 use orca_model::state::attempt::{AttemptPurpose, AttemptResult};
 use orca_model::status::attempt::{AttemptStatus, ServiceAttempts};
 use orca_model::status::backup::{StateBackups, VolumeBackup, VolumeBackups};
 use orca_model::status::metrics::{DeployMarker, MetricHistory, MetricSample};
+use orca_model::status::operation::OperationSummary;
 use orca_model::status::volume::{ListedVolume, StoredAt};
 use orca_model::volume::{Location, VolumeKind, VolumeStatus};
-use orca_tui::BackupListing;
+use orca_tui::{BackupListing, OperationRow};
 
 use super::{NOW, seconds_ago};
 
@@ -47,13 +49,45 @@ pub fn volume(name: &str, node: &str, service: &str) -> ListedVolume {
         name: name.parse().unwrap(),
         id: VolumeId(1),
         kind: VolumeKind::Named,
-        stored: StoredAt { node: node.to_owned(), node_id: NodeId(1), node_removed: false, location },
+        stored: StoredAt {
+            copy_id: orca_model::volume::label::CopyId::default(),
+            node: node.to_owned(),
+            node_id: NodeId(1),
+            node_removed: false,
+            location,
+        },
         status: VolumeStatus::Ready,
         generation: 1,
         services: BTreeSet::from([service.parse().unwrap()]),
         created: seconds_ago(86_400),
         retained: Vec::new(),
+        unrecorded: Vec::new(),
+        diverged: Vec::new(),
+        switching: false,
     }
+}
+
+/// A running move.
+pub fn operation(id: u64, is_cancellable: bool) -> OperationRow {
+    let summary = OperationSummary {
+        id: OperationId(id),
+        kind: "move".to_owned(),
+        description: "the move of shop/data".to_owned(),
+        project: None,
+        caller: "alice".to_owned(),
+        status: OperationStatus::Running,
+        step: None,
+        volumes: BTreeSet::new(),
+        progress: None,
+        waiting_for: None,
+        is_cancellable,
+        created_at: seconds_ago(30),
+        started_at: None,
+        finished_at: None,
+        error: None,
+    };
+    let title = "move of shop/data".to_owned();
+    OperationRow { summary, title, status: "running".into(), detail: "copying data".into() }
 }
 
 /// A volume with hourly backups. The ID of the newest is `00000001…`.

@@ -6,14 +6,16 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use orca_model::backup::image::ImageBackup;
 use orca_model::backup::path::VolumePath;
+use orca_model::backup::repository::{BackupReference, RepositoryReport, RetentionRequest};
 use orca_model::backup::state::StateBackup;
 use orca_model::backup::{CopyConsistency, Drill, Lineage, Snapshot, VolumeName};
 use orca_model::desired::drill::Check;
-use orca_model::id::ReplicaId;
+use orca_model::id::{OperationId, ReplicaId};
 use orca_model::secret::OpaqueBytes;
 use orca_model::spec::backup::{Repository, RetentionPolicy};
-use orca_model::status::backup::{StateBackups, VolumeBackups};
+use orca_model::status::backup::{ImageBackups, StateBackups, VolumeBackups};
 use orca_model::time::Timestamp;
 use orca_model::volume::Location;
 use serde::{Deserialize, Serialize};
@@ -36,6 +38,9 @@ pub struct Access {
 pub struct BackupRpc {
     pub access: Access,
     pub task: BackupTask,
+    /// The node keeps the temporary data of each operation apart, and runs their tasks concurrently. From cluster version 3.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub operation: Option<OperationId>,
 }
 
 /// The response to each task is a stream of [`BackupStep`]s.
@@ -65,6 +70,12 @@ pub enum BackupTask {
         /// The longest time for which containers may be paused, if it is not the default.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         pause: Option<Duration>,
+        /// Whether the volumes belong to a preview, whose backups are deleted after it.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        is_preview: bool,
+        /// Whether a pre-backup command was left out because its service has no running replica.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        has_skipped_command: bool,
     },
     /// Lists the snapshots in the repository.
     List,
@@ -84,7 +95,7 @@ pub enum BackupTask {
     /// Replaces the volumes, which no container uses at this point, with the staged data.
     Swap { volumes: BTreeSet<VolumeName> },
     /// Restores each snapshot into a new copy and verifies it. The response has a [`BackupStep::Staged`] and a
-    /// [`BackupStep::StagedLocation`] for each. The next task deletes the copies unless it is [`BackupTask::Commit`]. This task
+    /// [`BackupStep::StagedLocation`] for each. The operation's next task deletes the copies unless it is [`BackupTask::Commit`]. This task
     /// and the next two require cluster version 2.
     StageCopies { copies: BTreeMap<VolumeName, StagedCopyRequest> },
     /// Keeps the staged copies. Each pair is a staged copy and, for an in-place restore, the volume's current location,
@@ -110,7 +121,14 @@ pub enum BackupTask {
         #[serde(default, skip_serializing_if = "String::is_empty")]
         host: String,
     },
-    /// Deletes the snapshots that the retention policy does not keep.
+    /// Deletes the backups that the retention policy does not keep, and reports them in [`BackupStep::Deleted`]. This task
+    /// and the next two require cluster version 3.
+    ApplyRetention(RetentionRequest),
+    /// Reads the whole repository. The response has a [`BackupStep::Checked`].
+    CheckRepository,
+    /// Reads the whole repository, and sets aside what is corrupt. The response has a [`BackupStep::Checked`].
+    RepairRepository,
+    /// The retention of earlier releases, whose nodes delete backups of any age and do not report them.
     Forget {
         keep: RetentionPolicy,
         /// The cluster's name. Backups of other clusters are not deleted.
@@ -123,10 +141,22 @@ pub enum BackupTask {
         /// The cluster's name.
         host: String,
         at: Timestamp,
+        /// The content IDs of the local images that the state needs. Retention keeps them as long as the state.
+        #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+        images: BTreeSet<String>,
         bytes: u64,
     },
     /// The response is this backup's file as raw bytes. A message follows only if the file is incomplete.
     ReadState { id: String },
+    /// Looks for the backups of the images with these content IDs. With `reads_data`, each
+    /// is read completely. The response has a [`BackupStep::ImageChecked`] for each backup that was found.
+    /// This task and the next two require cluster version 3, and go only to servers.
+    CheckImages { host: String, contents: BTreeSet<String>, reads_data: bool },
+    /// The node is the receiver of an [image transfer](super::image), and stores the archive in the repository. A
+    /// [`BackupStep::ImageCreated`] follows the transfer.
+    CreateImage { host: String, at: Timestamp, image: String },
+    /// The node is the sender of an [image transfer](super::image), and reads the archive from the repository.
+    ReadImage { content: String },
     /// The response is the tree of a backup as raw bytes. A message follows only if the tree is incomplete. Requires
     /// cluster version 3.
     Export { volume: VolumeName, snapshot: String, path: Option<VolumePath> },
@@ -142,7 +172,7 @@ impl BackupRpc {
             access.access_key.0.clear();
             access.secret_key.0.clear();
         }
-        BackupRpc { access, task }
+        BackupRpc { access, task, operation: None }
     }
 }
 
@@ -158,8 +188,14 @@ impl BackupTask {
             | BackupTask::Export { .. }
             | BackupTask::DrillSnapshots { .. }
             | BackupTask::Drill { .. }
+            | BackupTask::ApplyRetention(_)
+            | BackupTask::CheckRepository
+            | BackupTask::RepairRepository
             | BackupTask::Forget { .. }
             | BackupTask::CreateState { .. }
+            | BackupTask::CheckImages { .. }
+            | BackupTask::CreateImage { .. }
+            | BackupTask::ReadImage { .. }
             | BackupTask::ReadState { .. } => true,
         }
     }
@@ -225,6 +261,11 @@ pub enum BackupStep {
         #[serde(rename = "why")]
         reason: String,
     },
+    /// Backups that retention has deleted. Clients receive notes instead.
+    #[cfg_attr(feature = "openapi", schemars(skip))]
+    Deleted(Vec<BackupReference>),
+    /// The findings in one repository. Only the client of a repair receives them.
+    Checked(RepositoryReport),
     /// The cluster's own state is backed up.
     #[serde(rename = "state_made")]
     StateCreated(StateBackup),
@@ -236,6 +277,24 @@ pub enum BackupStep {
         reason: String,
     },
     StateDrilled(Drill),
+    /// A local image is backed up. If the repository already had it, no bytes were added.
+    #[serde(rename = "image_made")]
+    ImageCreated(ImageBackup),
+    ImageFailed {
+        image: String,
+        #[serde(rename = "why")]
+        reason: String,
+    },
+    ImageDrilled {
+        image: String,
+        drill: Drill,
+    },
+    /// The backup of an image, and why it cannot be restored. It is not forwarded to clients.
+    #[cfg_attr(feature = "openapi", schemars(skip))]
+    ImageChecked {
+        backup: ImageBackup,
+        error: Option<String>,
+    },
 }
 
 /// All known backups.
@@ -248,10 +307,22 @@ pub struct BackupList {
     /// State backups of this cluster, then of other clusters that share the repository.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub states: Vec<StateBackups>,
+    /// The local images that services need.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub images: Vec<ImageBackups>,
     /// One message for each place where a repository could not be read, with the reason.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[serde(rename = "unread")]
     pub read_errors: Vec<String>,
+    /// One message for each bad file of a repository that was read without it.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub warnings: Vec<String>,
+}
+
+/// The reason that a backup fails although its files were stored. `cause` is the failure of its pre-backup command.
+pub fn command_failure_reason(snapshot: &Snapshot, cause: &str) -> String {
+    let id = snapshot.short_id();
+    format!("backup {id} has the files, but its pre-backup output may be missing or incomplete: {cause}")
 }
 
 #[cfg(test)]

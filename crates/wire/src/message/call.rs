@@ -21,7 +21,7 @@ use orca_model::command::requirement;
 use orca_model::command::volume::Deletion;
 use orca_model::diagnosis::finding::Finding;
 use orca_model::event::Event;
-use orca_model::id::{Label, NodeId, ReplicaId, Revision, ServiceName};
+use orca_model::id::{Label, NodeId, OperationId, ReplicaId, Revision, ServiceName};
 use orca_model::input::InputMode;
 use orca_model::secret::{OpaqueBytes, SecretName, TokenId};
 use orca_model::spec::{self, Project, Settings};
@@ -29,10 +29,12 @@ use orca_model::state::{Availability, NodeRole, Role};
 use orca_model::status::attempt::ServiceAttempts;
 use orca_model::status::metrics::{MetricHistory, MetricSubject};
 use orca_model::status::moves::{MovePlan, MoveStatus};
+use orca_model::status::operation::OperationSummary;
 use orca_model::status::volume::ListedVolume;
 use orca_model::status::{self, NodeStatus};
 use orca_model::time::Timestamp;
 use orca_model::version::{ClusterVersion, Requirement};
+use orca_model::volume::label::CopyId;
 use orca_model::webhook::settings::WebhookSettings;
 
 use self::table_macros::{request_struct, request_variant, requests};
@@ -49,9 +51,12 @@ use super::output::{
     RequestedAttempt, Secrets, SnapshotHeader, WebhookTested,
 };
 use super::permission::{Action, Permission, Target, Verb};
+use super::restore::{BackupSource, DownloadMessage, VolumeRestore};
 use super::seed::SeedMessage;
 use super::update::{UpdateRequest, UpdateResponse};
 use super::volume::{FoundVolumes, MoveStep, RestoreTarget, Seed, VolumeRequest};
+
+const OPERATION_COMMANDS: Requirement = Requirement::new(ClusterVersion::V3, "`orca operation`");
 
 /// A request that has one response.
 pub trait Call: Into<Request> {
@@ -600,6 +605,30 @@ requests! {
         version: Requirement::NONE,
     }
 
+    // Long operations
+
+    Operations => {
+        response: Vec<OperationSummary>,
+        permissions: [Verb::See.on(Target::CallerScope)],
+        effect: Effect::Reads,
+        routing: Routing::Leader,
+        version: OPERATION_COMMANDS,
+    }
+    WatchOperation { id: OperationId } => {
+        items: OperationSummary,
+        permissions: [Verb::See.on(Target::CallerScope)],
+        effect: Effect::Streams,
+        routing: Routing::Leader,
+        version: OPERATION_COMMANDS,
+    }
+    CancelOperation { id: OperationId } => {
+        response: Change,
+        permissions: [Action::CANCEL_OPERATIONS.on(Target::CallerScope)],
+        effect: Effect::Changes,
+        routing: Routing::Leader,
+        version: OPERATION_COMMANDS,
+    }
+
     // Volumes
 
     ListVolumes as VolumeRequest::List => {
@@ -622,6 +651,13 @@ requests! {
         effect: Effect::Changes,
         routing: Routing::Leader,
         version: requirement::VOLUME_RENAME,
+    }
+    UseVolumeCopies { volume: VolumeName, copies: Vec<CopyId> } as VolumeRequest::Use => {
+        response: Change,
+        permissions: [Action::SWITCH_VOLUMES.on(&volume.project)],
+        effect: Effect::Changes,
+        routing: Routing::Leader,
+        version: requirement::VOLUME_COPIES,
     }
     PlanVolumeMove { volume: VolumeName, to: Option<String> } as VolumeRequest::PlanMove => {
         response: MovePlan,
@@ -675,6 +711,23 @@ requests! {
         routing: Routing::Leader,
         version: if target.is_some() { requirement::VOLUME_COMMANDS } else { Requirement::NONE },
     }
+    RestoreVolume(restore: Box<VolumeRestore>) => {
+        items: BackupStep,
+        permissions: [
+            Action::RESTORE_BACKUPS.on(&restore.into.project),
+            Action::READ_BACKUPS.on(&restore.source.volume.project),
+        ],
+        effect: Effect::Runs,
+        routing: Routing::Leader,
+        version: requirement::VOLUME_RESTORE,
+    }
+    DownloadBackup(source: Box<BackupSource>) => {
+        items: DownloadMessage,
+        permissions: [Action::READ_BACKUPS.on(&source.volume.project)],
+        effect: Effect::Runs,
+        routing: Routing::Leader,
+        version: requirement::VOLUME_RESTORE,
+    }
     DrillBackups { service: Option<ServiceName> } => {
         items: BackupStep,
         permissions: [Action::DRILL_BACKUPS.on(Target::or_cluster(service.as_ref()))],
@@ -682,12 +735,33 @@ requests! {
         routing: Routing::Leader,
         version: Requirement::NONE,
     }
+    RepairBackups => {
+        items: BackupStep,
+        permissions: [Action::REPAIR_BACKUPS.on(Target::Cluster)],
+        effect: Effect::Runs,
+        routing: Routing::Leader,
+        version: requirement::REPOSITORY_REPAIR,
+    }
     BackupKey { set: Option<OpaqueBytes> } => {
         response: output::BackupKey,
         permissions: [Action::MANAGE_BACKUP_KEY.on(Target::Cluster)],
         effect: Effect::Changes,
         routing: Routing::Leader,
         version: Requirement::NONE,
+    }
+    RestoreLostVolumes { service: ServiceName } => {
+        items: BackupStep,
+        permissions: [Action::RESTORE_BACKUPS.on(service)],
+        effect: Effect::Runs,
+        routing: Routing::Leader,
+        version: Requirement::new(ClusterVersion::V3, "`--if-lost`"),
+    }
+    RecoveryFile => {
+        response: super::recovery::RecoveryFile,
+        permissions: [Action::MANAGE_BACKUP_KEY.on(Target::Cluster)],
+        effect: Effect::Changes,
+        routing: Routing::Leader,
+        version: Requirement::new(ClusterVersion::V3, "a recovery file"),
     }
     SaveSnapshot => {
         response: SnapshotHeader,

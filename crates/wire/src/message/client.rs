@@ -14,7 +14,7 @@ use orca_model::diagnosis::ask::{AskResult, Claim};
 use orca_model::diagnosis::finding::Finding;
 use orca_model::diagnosis::health::HealthCheck;
 use orca_model::event::Event;
-use orca_model::id::{Generation, Label, NodeId, ReplicaId, Revision, ServiceName};
+use orca_model::id::{Generation, Label, NodeId, OperationId, ReplicaId, Revision, ServiceName};
 use orca_model::input::InputMode;
 use orca_model::secret::{OpaqueBytes, SealingPublicKey, SecretName, TokenId};
 use orca_model::spec::{Project, Service, Settings, Update};
@@ -24,6 +24,7 @@ use orca_model::status::attempt::ServiceAttempts;
 use orca_model::status::certificate::CertificateStatus;
 use orca_model::status::metrics::{MetricHistory, MetricSubject};
 use orca_model::status::moves::{MovePlan, MoveStatus};
+use orca_model::status::operation::OperationSummary;
 use orca_model::status::rebalance::Rebalance;
 use orca_model::status::volume::ListedVolume;
 use orca_model::status::{NodeStatus, ServiceStatus, Status};
@@ -39,6 +40,7 @@ use serde::{Deserialize, Serialize};
 use super::agent::Size;
 use super::backup::BackupList;
 pub use super::refused::{Reason, Refused};
+use super::restore::{BackupSource, VolumeRestore};
 use super::volume::{RestoreTarget, VolumeRequest};
 use crate::identity::IssuedCertificate;
 
@@ -284,6 +286,16 @@ pub enum Request {
     /// Generates a service.toml from a description.
     Generate(Generate),
     Volume(VolumeRequest),
+    /// Lists the active and the recently finished long operations.
+    Operations,
+    /// Sends an [`OperationSummary`] whenever the operation changes. The last one has its result.
+    WatchOperation {
+        id: OperationId,
+    },
+    /// Starts to undo an operation, and responds without waiting for that.
+    CancelOperation {
+        id: OperationId,
+    },
     /// A step of `orca update`. It has no HTTP route.
     Update(super::update::UpdateRequest),
     /// Lists the backups.
@@ -303,14 +315,26 @@ pub enum Request {
         #[serde(default, skip_serializing_if = "Option::is_none")]
         target: Option<RestoreTarget>,
     },
+    /// Restores one volume or one path. The response is as for [`Request::RestoreBackup`].
+    RestoreVolume(Box<VolumeRestore>),
+    /// Sends the files of a volume's backup; see [`DownloadMessage`](super::restore::DownloadMessage).
+    DownloadBackup(Box<BackupSource>),
     /// Tests the newest backups by restoring them temporarily.
     DrillBackups {
         service: Option<ServiceName>,
     },
+    /// Reads the whole backup repository, and sets aside what is corrupt.
+    RepairBackups,
     /// Returns the key of the backup repository. With `set`, uses that key from now on.
     BackupKey {
         set: Option<OpaqueBytes>,
     },
+    /// Like [`Request::RestoreBackup`], but only for the volumes that have no data. It is safe to repeat.
+    RestoreLostVolumes {
+        service: ServiceName,
+    },
+    /// Returns the keys and the repository's credentials, which restore the cluster without any of its machines.
+    RecoveryFile,
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -424,6 +448,9 @@ pub struct Join {
     /// Join as a server that runs no workloads.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub witness: bool,
+    /// The machine has the firewall rules of a rehearsal.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_isolated: bool,
     /// The certificate request; see [`KeyRequest`](crate::identity::KeyRequest).
     pub key: OpaqueBytes,
     pub sealing_key: SealingPublicKey,
@@ -563,6 +590,10 @@ pub enum Response {
     Moves {
         moves: Vec<MoveStatus>,
     },
+    /// Newest first.
+    Operations {
+        operations: Vec<OperationSummary>,
+    },
     /// A description of how the node now serves exposed ports.
     DataPlane {
         #[serde(rename = "how")]
@@ -671,6 +702,8 @@ pub enum Response {
         /// The repository key. It is absent until one is created.
         key: Option<String>,
     },
+    #[cfg_attr(feature = "openapi", schemars(skip))]
+    RecoveryFile(Box<super::recovery::RecoveryFile>),
     /// Precedes the response to the read in a [`Request::Stale`].
     #[cfg_attr(feature = "openapi", schemars(skip))]
     Stale(Staleness),

@@ -10,6 +10,7 @@ use orca_model::report::waiting::{NodeRejection, WaitReason};
 use orca_model::status::ServiceStatus;
 use orca_model::version::ClusterVersion;
 
+use super::backup::BackupStep;
 use super::client::{Progress, Response};
 
 /// A message that can contain variants of a newer [cluster version](orca_model::version).
@@ -72,9 +73,29 @@ impl Downgrade for Progress {
     }
 }
 
+impl Downgrade for BackupStep {
+    fn downgrade_to_v2(&mut self) {
+        if let BackupStep::ImageCreated(backup) = self {
+            *self = BackupStep::Note(format!("image {} is backed up as {}", backup.image, backup.short_id()));
+        } else if let BackupStep::ImageFailed { image, reason } = self {
+            *self = BackupStep::Failed { volume: None, reason: format!("image {image}: {reason}") };
+        } else if let BackupStep::ImageDrilled { image, drill } = self {
+            *self = match &drill.reason {
+                Some(reason) => BackupStep::Failed { volume: None, reason: format!("image {image}: {reason}") },
+                None => BackupStep::Note(format!("image {image} can be restored")),
+            };
+        }
+    }
+
+    fn downgrade_to_v1(&mut self) {}
+}
+
 impl Downgrade for Event {
     fn downgrade_to_v2(&mut self) {
-        if matches!(self.kind, EventKind::PortForwarded | EventKind::BackupRequested) {
+        if matches!(self.kind, EventKind::BackupDeleted | EventKind::BackupRepaired) {
+            self.kind = EventKind::Executed;
+        }
+        if matches!(self.kind, EventKind::PortForwarded | EventKind::BackupRequested | EventKind::OperationCancelled) {
             self.kind = EventKind::Executed;
         }
     }
@@ -214,7 +235,7 @@ mod tests {
 
     #[test]
     fn a_client_of_version_2_receives_audit_events_as_executed_commands() {
-        for kind in [EventKind::PortForwarded, EventKind::BackupRequested] {
+        for kind in [EventKind::PortForwarded, EventKind::BackupRequested, EventKind::OperationCancelled] {
             assert_eq!(event(kind, Timestamp(1)).for_client(ClusterVersion::V3).kind, kind);
             assert_eq!(event(kind, Timestamp(1)).for_client(ClusterVersion::V2).kind, EventKind::Executed);
         }

@@ -30,6 +30,9 @@ pub enum ImageRpc {
         #[serde(rename = "content")]
         content_id: String,
     },
+    /// Like `Send`, but the node sends all layers as the engine writes them, and keeps no temporary copy. From cluster
+    /// version 3.
+    Stream { content: String },
     /// The node receives an image and tags it with this name.
     Receive {
         name: Option<String>,

@@ -13,6 +13,7 @@ use orca_model::status::attempt::ServiceAttempts;
 use orca_model::status::certificate::CertificateStatus;
 use orca_model::status::metrics::MetricHistory;
 use orca_model::status::moves::{MovePlan, MoveStatus};
+use orca_model::status::operation::OperationSummary;
 use orca_model::status::rebalance::Rebalance;
 use orca_model::status::volume::ListedVolume;
 use orca_model::status::{NodeStatus, ServiceStatus, Status};
@@ -24,6 +25,7 @@ use super::client::{
     AskResponse, Generated, JoinResponse, JoinTokenInfo, PreviewInfo, Response, RevisionInfo, SecretInfo, Staleness,
     TokenInfo, WebhookInfo,
 };
+use super::recovery::RecoveryFile;
 use super::update::UpdateResponse;
 
 /// The content of a successful response.
@@ -105,6 +107,7 @@ from_response! {
     MovePlan { Response::MovePlan(plan) => *plan }
     Option<Update> { Response::UpdateSource { update } => update }
     Rebalance { Response::RebalancePlan(plan) => *plan }
+    RecoveryFile { Response::RecoveryFile(file) => *file }
     Staleness { Response::Stale(staleness) => staleness }
     Status { Response::Status(status) => *status }
     UpdateResponse { Response::Update(response) => response }
@@ -112,6 +115,7 @@ from_response! {
     Vec<ListedVolume> { Response::Volumes { volumes } => volumes }
     Vec<MoveStatus> { Response::Moves { moves } => moves }
     Vec<NodeStatus> { Response::Nodes { nodes } => nodes }
+    Vec<OperationSummary> { Response::Operations { operations } => operations }
     Vec<PreviewInfo> { Response::Previews { previews } => previews }
     Vec<ServiceAttempts> { Response::Attempts { services } => services }
     Vec<WebhookInfo> { Response::Webhooks { webhooks } => webhooks }

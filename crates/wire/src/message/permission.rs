@@ -118,6 +118,7 @@ impl fmt::Display for Verb {
 }
 
 impl Action {
+    pub const CANCEL_OPERATIONS: Action = Action::new(Verb::Operate, "cancel operations of");
     pub const CHANGE_WEBHOOKS: Action = Action::new(Verb::ChangeTokens, "change webhooks of");
     pub const CLEAN_UP: Action = Action::new(Verb::ChangeNodes, "clean up images of");
     pub const CONFIRM_WEBHOOKS: Action = Action::new(Verb::ReachHost, "confirm webhooks of");
@@ -131,13 +132,17 @@ impl Action {
     pub const MANAGE_BACKUP_KEY: Action = Action::new(Verb::ChangeNodes, "read or set the backup key of");
     pub const MOVE_VOLUMES: Action = Action::new(Verb::Operate, "move volumes of");
     pub const PUSH_IMAGES: Action = Action::new(Verb::ChangeNodes, "push images to");
+    pub const READ_BACKUPS: Action = Action::new(Verb::Exec, "read the files in backups of");
+    pub const READ_REMOVED_BACKUPS: Action = Action::new(Verb::ChangeNodes, "use backups of removed projects of");
     pub const READ_SNAPSHOTS: Action = Action::new(Verb::ChangeNodes, "read snapshots of");
     pub const REMOVE_PREVIEWS: Action = Action::new(Verb::Remove, "remove previews of");
     pub const REMOVE_VOLUMES: Action = Action::new(Verb::Remove, "remove volumes of");
     pub const RENAME_VOLUMES: Action = Action::new(Verb::Deploy, "rename volumes of");
     pub const RENEW_CERTIFICATES: Action = Action::new(Verb::ChangeSettings, "renew valid certificates of");
+    pub const REPAIR_BACKUPS: Action = Action::new(Verb::ChangeNodes, "repair the backup repository of");
     pub const RESTORE_BACKUPS: Action = Action::new(Verb::Remove, "restore backups of");
     pub const RETRY_CERTIFICATES: Action = Action::new(Verb::Operate, "order certificates for");
+    pub const SWITCH_VOLUMES: Action = Action::new(Verb::Remove, "select copies of volumes of");
     pub const TEST_NOTIFICATIONS: Action = Action::new(Verb::ChangeSettings, "test notifications of");
     pub const TRIGGER_CONFIRMED_WEBHOOKS: Action =
         Action::new(Verb::ReachHost, "trigger a webhook that acts as an admin of");

@@ -13,6 +13,7 @@ use orca_model::id::{Generation, Label, ServiceName};
 use orca_model::secret::{OpaqueBytes, SecretName};
 use orca_model::spec::Service;
 use orca_model::volume::Location;
+use orca_model::volume::label::CopyId;
 use serde::{Deserialize, Serialize};
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -23,6 +24,11 @@ pub enum VolumeRequest {
     Rename {
         volume: VolumeName,
         to: Label,
+    },
+    /// Makes a copy of `volume` current, with any copies of the project's other volumes.
+    Use {
+        volume: VolumeName,
+        copies: Vec<CopyId>,
     },
     /// Without a node, the server chooses one.
     PlanMove {

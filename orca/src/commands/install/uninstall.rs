@@ -20,7 +20,7 @@ use serde::Serialize;
 
 use super::installed::InstalledUnit;
 use super::{firewall, installed, migrate, settings, sudo, system};
-use crate::daemon::data_dir;
+use crate::daemon::{data_dir, isolation};
 
 #[derive(Serialize)]
 struct UninstallReport {
@@ -66,7 +66,8 @@ pub fn run(args: &UninstallArgs, output: &Output) -> Result<ExitCode, Failure> {
     let cluster = Identity::load(&Layout::new(&data_dir).node_dir(), None, Timestamp(0))
         .ok()
         .map(|node| node.cluster().to_string());
-    if installed.is_none() && cluster.is_none() && !ebpf_switch.has_node() && !firewall::has_rules() {
+    let is_isolated = isolation::is_isolated(&data_dir);
+    if installed.is_none() && cluster.is_none() && !is_isolated && !ebpf_switch.has_node() && !firewall::has_rules() {
         return Err(Failure::new(Exit::NotFound, "Orca is not installed on this machine")
             .with_cause(format!("there is no unit, and no node in {}", data_dir.display()))
             .with_fix("if its data is elsewhere, specify --data-dir DIR"));
@@ -87,6 +88,11 @@ pub fn run(args: &UninstallArgs, output: &Output) -> Result<ExitCode, Failure> {
         system::run(&["systemctl", "--quiet", "disable", "--now", installed.name])?;
     }
     super::check_unused(&data_dir)?;
+    if is_isolated && args.purge {
+        isolation::remove(&data_dir)?;
+    } else if is_isolated {
+        output.warn("this machine stays isolated for its rehearsal; `orca uninstall --purge` ends that");
+    }
 
     orca_agent::update::uninstall()
         .map_err(|error| Failure::general("cannot remove the files of `orca update`").with_cause(error.to_string()))?;

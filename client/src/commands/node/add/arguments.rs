@@ -38,6 +38,16 @@ pub struct NodeAddArgs {
     /// Label for the new nodes, such as zone=eu-1; can be repeated
     #[arg(long = "label", value_name = "KEY=VALUE", value_parser = node_label)]
     pub labels: Vec<(String, String)>,
+    #[command(flatten)]
+    pub setup: SetupArgs,
+    /// Check the machines and print the plan, without changing anything
+    #[arg(long)]
+    pub dry_run: bool,
+}
+
+// How machines are reached and set up. No doc comment: clap would use it as the description of the command.
+#[derive(Debug, Clone, Default, Args)]
+pub struct SetupArgs {
     /// Network for the traffic between nodes, such as 10.0.0.0/24 [default: the network of the first server's default
     /// route]
     #[arg(long, value_name = "CIDR", value_parser = parse_network)]
@@ -75,7 +85,4 @@ pub struct NodeAddArgs {
     /// SSH option, such as StrictHostKeyChecking=accept-new; can be repeated
     #[arg(short = 'o', long = "ssh-option", value_name = "OPTION")]
     pub ssh_options: Vec<String>,
-    /// Check the machines and print the plan, without changing anything
-    #[arg(long)]
-    pub dry_run: bool,
 }

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use orca_model::release::Release;
 use orca_model::spec::Update;
 
-use super::arguments::NodeAddArgs;
+use super::arguments::SetupArgs;
 use crate::commands::client::update::source::Source;
 use crate::exit::Failure;
 
@@ -49,7 +49,7 @@ impl Payload {
 pub async fn load(
     architectures: BTreeSet<&str>,
     version: &str,
-    args: &NodeAddArgs,
+    args: &SetupArgs,
     configured: Option<Update>,
     contains_server: bool,
 ) -> Result<BTreeMap<String, Payload>, Failure> {
@@ -83,7 +83,7 @@ pub async fn load(
     Ok(payloads)
 }
 
-fn can_use_own_binary(architecture: &str, version: &str, args: &NodeAddArgs) -> bool {
+fn can_use_own_binary(architecture: &str, version: &str, args: &SetupArgs) -> bool {
     architecture == ARCH && version == OWN_VERSION && args.from.is_none()
 }
 
@@ -108,7 +108,7 @@ fn architecture_of(binary: &[u8]) -> Option<&'static str> {
 async fn download(
     architecture: &str,
     version: &str,
-    args: &NodeAddArgs,
+    args: &SetupArgs,
     configured: Option<Update>,
 ) -> Result<Payload, Failure> {
     let source = Source::new(args.from.as_deref(), args.key.as_deref(), configured)?;
@@ -147,10 +147,10 @@ mod tests {
 
     #[test]
     fn this_binary_is_used_only_for_its_own_architecture_and_version() {
-        let args = NodeAddArgs::default();
+        let args = SetupArgs::default();
         assert!(can_use_own_binary(ARCH, OWN_VERSION, &args));
         assert!(!can_use_own_binary("s390x", OWN_VERSION, &args) && !can_use_own_binary(ARCH, "0.0.0", &args));
-        assert!(!can_use_own_binary(ARCH, OWN_VERSION, &NodeAddArgs { from: Some("dist".to_owned()), ..args }));
+        assert!(!can_use_own_binary(ARCH, OWN_VERSION, &SetupArgs { from: Some("dist".to_owned()), ..args }));
     }
 
     #[tokio::test]
@@ -161,7 +161,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_client_without_the_server_does_not_send_itself() {
-        let args = NodeAddArgs::default();
+        let args = SetupArgs::default();
         let failure = load([ARCH].into(), OWN_VERSION, &args, None, false).await.unwrap_err();
         assert!(failure.fixes.iter().any(|fix| fix.contains("--binary")), "{failure:?}");
     }

@@ -19,7 +19,7 @@ use zeroize::Zeroizing;
 use super::plan::{ClusterView, KnownNode};
 use super::ssh::Ssh;
 use crate::commands::selected_cluster;
-use crate::context::{ClientEnvironment, ClusterTarget, Credential, Origin, check_name, parse_token};
+use crate::context::{ClientEnvironment, ClusterTarget, Credential, Origin, check_name, parse_token, select_cluster};
 use crate::exit::{Exit, Failure};
 use crate::options::GlobalOptions;
 use crate::session::Session;
@@ -84,13 +84,14 @@ impl Cluster {
         }
     }
 
-    /// Creates an admin token with `program` on a server, and saves it as the current context.
+    /// Creates an admin token with `program` on a server, and saves it as a context.
     pub async fn save_context(
         server: &Ssh,
         program: &str,
         id: ClusterId,
         name: Option<&str>,
         addresses: Vec<String>,
+        make_current: bool,
         timeout: Duration,
     ) -> Result<Cluster, Failure> {
         #[derive(Deserialize)]
@@ -123,8 +124,17 @@ impl Cluster {
         let token = parse_token(&Zeroizing::new(token))?;
 
         // Saved before the first connection, so that a repeated command does not create another token.
-        ClientEnvironment::read().file()?.add(&name, addresses.clone(), Credential::Token(&token), true)?;
+        ClientEnvironment::read().file()?.add(&name, addresses.clone(), Credential::Token(&token), make_current)?;
         Ok(Cluster { target: ClusterTarget { origin: Origin::Context(name), addresses, access: Access::Token(token) } })
+    }
+
+    /// The cluster of a saved context, which is not contacted.
+    pub fn saved(name: &str) -> Option<Cluster> {
+        select_cluster(Some(name), &ClientEnvironment::read()).ok().map(|target| Cluster { target })
+    }
+
+    pub fn addresses(&self) -> &[String] {
+        &self.target.addresses
     }
 
     pub fn context(&self) -> Option<&str> {
@@ -188,12 +198,17 @@ impl Cluster {
         })
     }
 
-    async fn call<C: Call>(&self, call: C) -> Result<C::Output, Failure> {
+    pub async fn call<C: Call>(&self, call: C) -> Result<C::Output, Failure> {
         let session = self.session().await?;
         Box::pin(session.call(call)).await
     }
 
-    async fn session(&self) -> Result<Session, Failure> {
+    /// Repeats a read during an election, which a joining server can cause.
+    pub async fn read<C: Call>(&self, request: impl Fn() -> C) -> Result<C::Output, Failure> {
+        retry(super::READY_TIMEOUT, Failure::is_transient, || self.call(request())).await
+    }
+
+    pub async fn session(&self) -> Result<Session, Failure> {
         let ClusterTarget { origin, addresses, access } = &self.target;
         let target = ClusterTarget { origin: origin.clone(), addresses: addresses.clone(), access: access.clone() };
         Box::pin(Session::open(target, None)).await
@@ -270,7 +285,7 @@ fn select(
 }
 
 /// Includes a part of the ID, by which a repeated command finds the context. `install-service` uses the same name.
-fn context_name(cluster: &str, id: ClusterId) -> String {
+pub fn context_name(cluster: &str, id: ClusterId) -> String {
     let id = id.to_string();
     format!("{cluster:.50}-{id:.6}")
 }

@@ -7,6 +7,8 @@ use ipnet::IpNet;
 use orca_model::id::{ClusterId, NodeId};
 use orca_model::time::Timestamp;
 
+use crate::host::recovery::RecoveryMarker;
+
 /// From this version on, the Docker client needs the buildx plugin to use BuildKit.
 const BUILDX_REQUIRED_FROM: u32 = 23;
 /// The first engine that can mount a part of a volume.
@@ -91,6 +93,10 @@ pub struct Installation {
     /// The port of a running server.
     pub port: Option<u16>,
     pub member: Option<Member>,
+    /// Present if `orca backup recover` has prepared the host.
+    pub recovery: Option<Box<RecoveryMarker>>,
+    /// Whether the host has the firewall rules of a rehearsal.
+    pub is_isolated: bool,
 }
 
 /// The identity of a host that is a node.
@@ -162,6 +168,8 @@ impl HostInfo {
                     .and_then(|text| text.parse::<SocketAddr>().ok())
                     .map(|listen| listen.port()),
                 member,
+                recovery: report.last_value("recovery").and_then(|marker| serde_json::from_str(marker).ok()),
+                is_isolated: report.has("isolated"),
             },
         })
     }

@@ -1,6 +1,6 @@
 # shellcheck shell=sh
-# The steps of `orca node add` on a host. The CLI sends this file, followed by one quoted call. Every function can be
-# repeated after an interruption.
+# The steps of `orca node add` and `orca backup recover` on a host. The CLI sends this file, followed by one quoted call.
+# Every function can be repeated after an interruption.
 set -eu
 # The search path of systemd services, so that the checks find the programs that Orca will run.
 export PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin:/snap/bin LC_ALL=C
@@ -90,6 +90,8 @@ inspect_orca() {
     flag running systemctl is-active orca.service
     flag witness test -e "$data/witness"
     flag sealing_key test -e "$data/node/sealing.pem"
+    flag isolated test -e "$data/rehearsal.json"
+    fact recovery cat "$data/recovery.json"
     fact listen cat "$data/address"
     if [ -x "$program" ]; then
         printf 'program=%s\n' "$program"
@@ -201,6 +203,19 @@ packages_suse() {
     fi
     if [ "$1" = engine ]; then set -- docker; else set --; fi
     zypper --non-interactive install "$@" docker-buildx
+}
+
+# A rehearsal needs the nft command. Every distribution has it in a package of this name.
+install_nftables() {
+    if has nft; then return; fi
+    if has apt-get; then
+        apt-get update || true
+        DEBIAN_FRONTEND=noninteractive apt-get -o DPkg::Lock::Timeout=300 install --yes --no-remove nftables
+    elif has zypper; then
+        zypper --non-interactive install nftables
+    else
+        yum install -y nftables
+    fi
 }
 
 # start_unit UNIT

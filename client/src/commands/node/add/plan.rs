@@ -57,6 +57,8 @@ pub struct KnownNode {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Membership {
     Bootstrap,
+    /// The host becomes the first server of a recovered cluster.
+    Restore,
     Join,
     /// The host is already a node.
     Existing,
@@ -118,6 +120,7 @@ impl HostPlan {
         let docker = self.docker.iter().map(|step| step.description().to_owned());
         let membership = match self.membership {
             Membership::Bootstrap => Some("create the cluster"),
+            Membership::Restore => Some("restore the cluster"),
             Membership::Join => Some("join the cluster"),
             Membership::Existing => None,
         };
@@ -169,12 +172,29 @@ pub fn check(hosts: &[Host], cluster: Option<&ClusterView>, args: &NodeAddArgs) 
     for (index, host) in hosts.iter().enumerate() {
         failures.extend(check_system(host).err());
         failures.extend(check_membership(host, &hosts[..index], cluster).err());
-        if host.facts.orca.member.is_none() {
-            failures.extend(port_conflicts(host, args));
-            failures.extend(check_address(hosts, index, membership(hosts, index, cluster), args.network).err());
-        }
+        failures.extend(network_failures(hosts, index, cluster, args));
     }
     Failure::combine(failures).map_or(Ok(()), Err)
+}
+
+/// The part of [`check`] that does not depend on the cluster and the node names.
+pub fn check_machines(hosts: &[Host], args: &NodeAddArgs) -> Result<(), Failure> {
+    let mut failures = Vec::new();
+    for (index, host) in hosts.iter().enumerate() {
+        failures.extend(check_system(host).err());
+        failures.extend(network_failures(hosts, index, None, args));
+    }
+    Failure::combine(failures).map_or(Ok(()), Err)
+}
+
+fn network_failures(hosts: &[Host], index: usize, cluster: Option<&ClusterView>, args: &NodeAddArgs) -> Vec<Failure> {
+    if hosts[index].facts.orca.member.is_some() {
+        return Vec::new();
+    }
+
+    let mut failures = port_conflicts(&hosts[index], args);
+    failures.extend(check_address(hosts, index, membership(hosts, index, cluster), args.setup.network).err());
+    failures
 }
 
 /// The steps for `hosts[index]`. `checksum` is that of the file that would be copied to it.
@@ -192,20 +212,20 @@ pub fn host_plan(
     let is_witness = facts.orca.is_witness || (args.witness && membership == Membership::Join);
 
     let mut warnings = if is_installed { Vec::new() } else { resource_warnings(facts) };
-    let docker = if is_witness { Vec::new() } else { docker_steps(facts, args.no_docker, &mut warnings) };
+    let docker = if is_witness { Vec::new() } else { docker_steps(facts, args.setup.no_docker, &mut warnings) };
     warnings.extend(facts.old_engine_warning().filter(|_| !is_witness && !is_installed));
 
     // Any server but a witness can become the leader, which reads the repositories.
     let is_agent = facts.orca.member.map_or(args.agent && membership == Membership::Join, |member| !member.is_server);
     let needs_git = facts.is_git_missing && !is_agent && !is_witness;
-    let git = facts.family.filter(|_| needs_git && !args.no_docker);
+    let git = facts.family.filter(|_| needs_git && !args.setup.no_docker);
     if needs_git && git.is_none() {
         warnings.push(GIT_WARNING.to_owned());
     }
 
     // The rules are added before the unit, so an installed node that has some of them has all of them.
     let is_open = is_installed && facts.is_firewall_opened;
-    let firewall = facts.firewall.clone().filter(|_| !args.no_firewall && !is_open);
+    let firewall = facts.firewall.clone().filter(|_| !args.setup.no_firewall && !is_open);
     let install_command = (!is_installed || firewall.is_some()).then(|| {
         let mut words = [host.program(), "install-service", "--quiet"].map(str::to_owned).to_vec();
         words.extend(firewall.as_ref().map(|_| "--open-firewall".to_owned()));
@@ -296,9 +316,9 @@ fn conflict(message: String) -> Failure {
 fn port_conflicts(host: &Host, args: &NodeAddArgs) -> Vec<Failure> {
     let mut needed = vec![("udp", wildcard_address(CONTROL_PORT), ""), ("tcp", wildcard_address(CONTROL_PORT), "")];
     if !args.witness {
-        let http = args.http.unwrap_or(wildcard_address(DEFAULT_HTTP_PORT));
+        let http = args.setup.http.unwrap_or(wildcard_address(DEFAULT_HTTP_PORT));
         needed.push(("tcp", http, ", or choose another address with --http"));
-        let https = args.https.or_else(|| default_https_address(http));
+        let https = args.setup.https.or_else(|| default_https_address(http));
         needed.extend(https.map(|https| ("tcp", https, ", or choose another address with --https")));
     }
 
@@ -390,13 +410,13 @@ fn docker_steps(facts: &HostInfo, is_declined: bool, warnings: &mut Vec<String>)
 }
 
 /// The flags of `orca install-service` for a host that has no unit yet.
-fn install_flags(host: &Host, membership: Membership, args: &NodeAddArgs) -> Vec<String> {
+pub fn install_flags(host: &Host, membership: Membership, args: &NodeAddArgs) -> Vec<String> {
     let mut words = Vec::new();
     words.extend(host.destination.name.iter().map(|name| format!("--name={name}")));
     words.extend(args.labels.iter().map(|(key, value)| format!("--label={key}={value}")));
-    words.extend(args.http.map(|address| format!("--http={address}")));
-    words.extend(args.https.map(|address| format!("--https={address}")));
-    if let Some(address) = args.network.and_then(|network| host.facts.address_in(network)) {
+    words.extend(args.setup.http.map(|address| format!("--http={address}")));
+    words.extend(args.setup.https.map(|address| format!("--https={address}")));
+    if let Some(address) = args.setup.network.and_then(|network| host.facts.address_in(network)) {
         // On all interfaces, because the CLI usually connects from outside that network.
         let any: IpAddr = if address.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
         words.push(format!("--listen={}", SocketAddr::new(any, CONTROL_PORT)));
@@ -411,6 +431,7 @@ fn install_flags(host: &Host, membership: Membership, args: &NodeAddArgs) -> Vec
 
 #[cfg(test)]
 mod tests {
+    use super::super::arguments::SetupArgs;
     use super::super::facts::{Installation, Listener, Member};
     use super::*;
 
@@ -499,7 +520,7 @@ mod tests {
         let args = NodeAddArgs {
             agent: true,
             labels: vec![("zone".to_owned(), "a".to_owned())],
-            network: "10.0.0.0/24".parse().ok(),
+            setup: SetupArgs { network: "10.0.0.0/24".parse().ok(), ..SetupArgs::default() },
             ..NodeAddArgs::default()
         };
         let named = Host { destination: "db=h2".parse().unwrap(), ..host(2) };
@@ -516,7 +537,11 @@ mod tests {
             plan(with_facts(existing.clone(), |facts| facts.is_firewall_opened = true), &args).install_command,
             None
         );
-        assert_eq!(plan(existing, &NodeAddArgs { no_firewall: true, ..args }).install_command, None);
+        assert_eq!(
+            plan(existing, &NodeAddArgs { setup: SetupArgs { no_firewall: true, ..args.setup.clone() }, ..args })
+                .install_command,
+            None
+        );
     }
 
     /// The Docker steps and the number of warnings for a host that cannot build images.
@@ -541,7 +566,11 @@ mod tests {
         assert_eq!(docker_plan(DockerState::Running, debian, &args), (vec![buildx], 0));
         assert_eq!(docker_plan(DockerState::Missing, None, &args), (vec![], 1));
         assert_eq!(
-            docker_plan(DockerState::Stopped, debian, &NodeAddArgs { no_docker: true, ..args.clone() }),
+            docker_plan(
+                DockerState::Stopped,
+                debian,
+                &NodeAddArgs { setup: SetupArgs { no_docker: true, ..args.setup.clone() }, ..args.clone() }
+            ),
             (vec![], 1)
         );
         assert_eq!(docker_plan(DockerState::Missing, debian, &NodeAddArgs { witness: true, ..args }), (vec![], 0));
@@ -552,7 +581,10 @@ mod tests {
         let without_git = with_facts(host(2), |facts| facts.is_git_missing = true);
         assert!(steps(without_git.clone()).starts_with("install git, copy the binary"));
 
-        let declined = plan(without_git.clone(), &NodeAddArgs { no_docker: true, ..NodeAddArgs::default() });
+        let declined = plan(
+            without_git.clone(),
+            &NodeAddArgs { setup: SetupArgs { no_docker: true, ..SetupArgs::default() }, ..NodeAddArgs::default() },
+        );
         assert_eq!((declined.git, declined.warnings), (None, vec![GIT_WARNING.to_owned()]));
 
         let agent = plan(without_git, &NodeAddArgs { agent: true, ..NodeAddArgs::default() });
@@ -574,7 +606,10 @@ mod tests {
         assert_eq!(error_with(|facts| facts.host_name = "web2".to_owned()), "h1 and h2 would both be named `web2`");
         assert_eq!(error_with(|facts| facts.default_address = None), "h1 has no IPv4 default route");
         assert!(error_with(|facts| facts.default_address = "192.0.2.2".parse().ok()).contains("the same address"));
-        let elsewhere = NodeAddArgs { network: "10.1.0.0/16".parse().ok(), ..NodeAddArgs::default() };
+        let elsewhere = NodeAddArgs {
+            setup: SetupArgs { network: "10.1.0.0/16".parse().ok(), ..SetupArgs::default() },
+            ..NodeAddArgs::default()
+        };
         let failure = check(&[host(1), host(2)], None, &elsewhere).unwrap_err();
         assert_eq!((failure.message.as_str(), failure.others.len()), ("h1 has no address in 10.1.0.0/16", 1));
     }
@@ -584,7 +619,10 @@ mod tests {
         let nginx = Listener { protocol: "tcp".to_owned(), address: None, port: 80, process: Some("nginx".to_owned()) };
         let hosts = [with_facts(host(1), |facts| facts.listeners = vec![nginx])];
         assert_eq!(check_error(&hosts, None, &NodeAddArgs::default()), "port 80/tcp on h1 is in use by nginx");
-        let moved = NodeAddArgs { http: "0.0.0.0:8080".parse().ok(), ..NodeAddArgs::default() };
+        let moved = NodeAddArgs {
+            setup: SetupArgs { http: "0.0.0.0:8080".parse().ok(), ..SetupArgs::default() },
+            ..NodeAddArgs::default()
+        };
         assert_eq!(check_error(&hosts, None, &moved), "");
     }
 

@@ -21,7 +21,7 @@ use tokio::process::Command;
 use tokio::time::timeout;
 use zeroize::Zeroizing;
 
-use super::arguments::NodeAddArgs;
+use super::arguments::SetupArgs;
 use super::destination::Destination;
 use crate::commands::terminal;
 use crate::exit::{Exit, Failure};
@@ -78,7 +78,7 @@ pub struct Reply {
 
 impl Ssh {
     /// Connects, and determines how to become root. Nothing prompts unless `is_interactive` is set.
-    pub async fn connect(destination: &Destination, args: &NodeAddArgs, is_interactive: bool) -> Result<Ssh, Failure> {
+    pub async fn connect(destination: &Destination, args: &SetupArgs, is_interactive: bool) -> Result<Ssh, Failure> {
         let directory = private_directory()?;
         let arguments = arguments(destination, args, &directory.join("control").to_string_lossy(), is_interactive);
         let mut ssh = Ssh { destination: destination.clone(), arguments, directory, privilege: Privilege::Login };
@@ -204,7 +204,7 @@ fn private_directory() -> Result<PathBuf, Failure> {
     Ok(directory)
 }
 
-fn arguments(destination: &Destination, args: &NodeAddArgs, socket: &str, is_interactive: bool) -> Vec<OsString> {
+fn arguments(destination: &Destination, args: &SetupArgs, socket: &str, is_interactive: bool) -> Vec<OsString> {
     // These flags disable the terminal, which would alter the data, and the forwarding of the agent and of X11.
     let mut words: Vec<OsString> = vec!["-T".into(), "-a".into(), "-x".into()];
     let flags = [
@@ -308,7 +308,7 @@ mod tests {
     }
 
     fn command_line(is_interactive: bool) -> String {
-        let args = NodeAddArgs { ssh_options: vec!["ConnectTimeout=1".to_owned()], ..NodeAddArgs::default() };
+        let args = SetupArgs { ssh_options: vec!["ConnectTimeout=1".to_owned()], ..SetupArgs::default() };
         let words = arguments(&"anna@web1:2222".parse().unwrap(), &args, "/tmp/s", is_interactive);
         words.iter().map(|word| word.to_str().unwrap()).collect::<Vec<_>>().join(" ")
     }

@@ -57,6 +57,7 @@ pub fn render_event_line(screen: &Screen, event: &Event) -> Text {
         | EventKind::Executed
         | EventKind::PortForwarded
         | EventKind::BackupRequested
+        | EventKind::OperationCancelled
         | EventKind::SecretSet
         | EventKind::SecretRemoved
         | EventKind::SecretsRotated
@@ -72,6 +73,8 @@ pub fn render_event_line(screen: &Screen, event: &Event) -> Text {
         | EventKind::BackupCreated
         | EventKind::BackupDrilled
         | EventKind::BackupRestored
+        | EventKind::BackupDeleted
+        | EventKind::BackupRepaired
         | EventKind::BackupKeyUsed => TextStyle::Plain,
         EventKind::PushFailed
         | EventKind::ClockSet

@@ -1,10 +1,17 @@
 //! `backup restore`: restores volumes from a backup, or writes the cluster state to a file.
 
+mod consistency;
+mod download;
+mod source;
+mod volume;
+
 use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::Args;
+use orca_model::backup::path::VolumePath;
 use orca_wire::message::client::Request;
+use orca_wire::message::restore::{BackupSource, VolumeRestore};
 use orca_wire::message::volume::RestoreTarget;
 
 use super::{follow, run_with_limit};
@@ -18,8 +25,23 @@ use crate::session::Session;
 #[derive(Debug, Clone, Args)]
 pub struct BackupRestoreArgs {
     /// Service whose volumes are restored
-    #[arg(required_unless_present = "state")]
+    #[arg(required_unless_present_any = ["state", "volume"])]
     pub service: Option<ServiceArg>,
+    /// Restore only this volume, as VOLUME or PROJECT/VOLUME. It needs no service, and may have been deleted
+    #[arg(long, conflicts_with_all = ["service", "state", "if_lost"])]
+    pub volume: Option<String>,
+    /// Restore only this file or directory, relative to the root of the volume. The other files stay as they are
+    #[arg(long, conflicts_with_all = ["state", "if_lost"])]
+    pub path: Option<VolumePath>,
+    /// Restore into this volume, as VOLUME or PROJECT/VOLUME. It is created if it does not exist
+    #[arg(long, value_name = "VOLUME", conflicts_with_all = ["state", "to", "if_lost"])]
+    pub into: Option<String>,
+    /// Write the files to this directory on this machine; the cluster is not changed
+    #[arg(long, value_name = "DIR", conflicts_with_all = ["state", "node", "if_lost"])]
+    pub to: Option<PathBuf>,
+    /// With --to: replace existing files that have the same names
+    #[arg(long, requires = "to")]
+    pub overwrite: bool,
     /// Write the cluster state to this file instead of restoring volumes; the cluster is not changed
     #[arg(long, value_name = "FILE", conflicts_with = "service")]
     pub state: Option<PathBuf>,
@@ -32,6 +54,9 @@ pub struct BackupRestoreArgs {
     /// Backup ID or a prefix of it, as listed by `orca backup list --all` [default: the latest backup]
     #[arg(long, value_name = "ID")]
     pub snapshot: Option<String>,
+    /// Restore only the service's volumes that are lost or missing, and never replace data
+    #[arg(long, requires = "service", conflicts_with_all = ["state", "node", "snapshot"])]
+    pub if_lost: bool,
 }
 
 pub(super) async fn run(
@@ -40,7 +65,29 @@ pub(super) async fn run(
     global: &GlobalOptions,
     output: &Output,
 ) -> Result<ExitCode, Failure> {
-    let BackupRestoreArgs { service, state, snapshot, node, force } = args;
+    if let Some(directory) = &args.to {
+        let source = backup_source(session, &args).await?;
+        let download = Box::pin(download::run(session, source, directory, args.overwrite, output));
+        let result = WaitLimit::start(global.timeout).run(download).await;
+        return result
+            .map_err(|reason| reason.failure("the download is cancelled, and the directory is incomplete"))?;
+    }
+
+    if args.volume.is_some() || args.into.is_some() || args.path.is_some() {
+        let source = backup_source(session, &args).await?;
+        let into = source::resolve_target(&source.volume, args.into.as_deref())?;
+        let target = args.node.map(|node| RestoreTarget { node, force: args.force });
+
+        let request = VolumeRestore { source, into, target };
+        let BackupSource { volume: name, snapshot, .. } = &request.source;
+        consistency::warn_if_inconsistent(session, output, snapshot.as_deref(), |volume| volume.backup.volume == *name)
+            .await;
+        volume::confirm(session, &request, output).await?;
+        return follow_restore(session, &Request::RestoreVolume(Box::new(request)), "orca events", global, output)
+            .await;
+    }
+
+    let BackupRestoreArgs { service, state, snapshot, node, force, if_lost, .. } = args;
     let service = match (service, state) {
         (_, Some(file)) => {
             let result = WaitLimit::start(global.timeout)
@@ -48,23 +95,54 @@ pub(super) async fn run(
                 .await;
             return result.map_err(|reason| reason.failure("the download is cancelled"))?;
         }
-        (Some(service), None) => session.resolve(&service).await?.0,
+        (Some(service), None) => source::resolve_service(session, &service).await?,
         (None, None) => return Err(Failure::invalid_input("specify a service, or a file with --state")),
     };
 
+    if if_lost {
+        let request = Request::RestoreLostVolumes { service };
+        return run_with_limit(global, Box::pin(follow(session, output, &request))).await?.exit_code();
+    }
+
     let backup = snapshot.as_ref().map_or_else(|| "the newest backup".to_owned(), |id| format!("backup {id}"));
     let destination = node.as_ref().map(|node| format!(", restored on {node}")).unwrap_or_default();
+    consistency::warn_if_inconsistent(session, output, snapshot.as_deref(), |volume| {
+        volume.services.contains(&service)
+    })
+    .await;
     output.confirm(&format!("Replace the volumes of {service} with {backup}{destination}?"))?;
 
     let target = node.map(|node| RestoreTarget { node, force });
     let events = format!("orca events {service}");
     let request = Request::RestoreBackup { service, snapshot, target };
+    follow_restore(session, &request, &events, global, output).await
+}
 
-    // Never repeated: if the first restore finished, a second one would replace the data written since.
+/// Never repeats the request: if the first restore finished, a second one would replace the data written since.
+async fn follow_restore(
+    session: &Session,
+    request: &Request,
+    events_command: &str,
+    global: &GlobalOptions,
+    output: &Output,
+) -> Result<ExitCode, Failure> {
     let restoring = async {
-        follow(session, output, &request).await.map_err(|failure| explain_unknown_restore_outcome(failure, &events))
+        follow(session, output, request)
+            .await
+            .map_err(|failure| explain_unknown_restore_outcome(failure, events_command))
     };
     run_with_limit(global, Box::pin(restoring)).await?.exit_code()
+}
+
+/// The backup of the one volume that the arguments select.
+async fn backup_source(session: &Session, args: &BackupRestoreArgs) -> Result<BackupSource, Failure> {
+    let volume = match (&args.volume, &args.service) {
+        (Some(volume), _) => source::resolve_volume(session, volume).await?,
+        (None, Some(service)) => source::volume_of_service(session, service).await?,
+        (None, None) => return Err(Failure::invalid_input("specify a service, or a volume with --volume")),
+    };
+
+    Ok(BackupSource { volume, snapshot: args.snapshot.clone(), path: args.path.clone() })
 }
 
 fn explain_unknown_restore_outcome(failure: Failure, events: &str) -> Failure {

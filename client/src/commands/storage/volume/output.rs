@@ -13,10 +13,11 @@ use crate::time;
 const BAR_WIDTH: u64 = 24;
 
 pub fn render_list(screen: &Screen, volumes: &[ListedVolume]) -> Vec<Text> {
-    let heading = ["VOLUME", "NODE", "STATUS", "GENERATION", "LOCATION", "SERVICES OR EXPIRY"];
+    let heading = ["VOLUME", "NODE", "STATUS", "GENERATION", "LOCATION", "COPY", "SERVICES OR EXPIRY"];
     let mut rows = vec![heading.map(|text| Text::styled(TextStyle::Dim, text)).to_vec()];
     for volume in volumes {
         let status = match volume.status {
+            _ if !volume.diverged.is_empty() => Text::styled(TextStyle::Red, "diverged"),
             VolumeStatus::Ready if volume.services.is_empty() => Text::styled(TextStyle::Yellow, "unused"),
             VolumeStatus::Missing | VolumeStatus::Lost => Text::styled(TextStyle::Red, status_label(&volume.status)),
             _ => Text::plain(status_label(&volume.status)),
@@ -26,8 +27,15 @@ pub fn render_list(screen: &Screen, volumes: &[ListedVolume]) -> Vec<Text> {
         rows.push(row(name, &volume.stored, status, volume.generation, services.join(", ")));
         for copy in &volume.retained {
             let name = Text::styled(TextStyle::Dim, "  retained copy");
-            let status = Text::plain(status_label(&copy.status));
+            let status = match volume.diverged.contains(&copy.stored.copy_id) {
+                true => Text::styled(TextStyle::Red, "diverged"),
+                false => Text::plain(status_label(&copy.status)),
+            };
             rows.push(row(name, &copy.stored, status, copy.generation, describe_expiry(screen, copy)));
+        }
+        for copy in &volume.unrecorded {
+            let name = Text::styled(TextStyle::Dim, "  other copy");
+            rows.push(row(name, &copy.stored, Text::plain("unrecorded"), copy.generation, String::new()));
         }
     }
     table(0, &[], rows)
@@ -37,7 +45,8 @@ fn row(name: Text, stored: &StoredAt, status: Text, generation: u32, services_or
     let (Location::Docker(location) | Location::Host(location)) = &stored.location;
     let generation = Text::plain(generation.to_string());
     let location = Text::plain(location);
-    vec![name, Text::plain(node_label(stored)), status, generation, location, Text::plain(services_or_expiry)]
+    let copy_id = Text::plain(stored.copy_id.to_string());
+    vec![name, Text::plain(node_label(stored)), status, generation, location, copy_id, Text::plain(services_or_expiry)]
 }
 
 /// The same word as in `--json`.

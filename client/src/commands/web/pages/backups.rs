@@ -107,7 +107,14 @@ mod tests {
         };
         let repository = Some("/mnt/backups".to_owned());
         let read_errors = vec!["n2 is not connected".to_owned()];
-        let list = BackupList { repository, volumes: vec![volume], states: Vec::new(), read_errors };
+        let list = BackupList {
+            repository,
+            volumes: vec![volume],
+            states: Vec::new(),
+            images: Vec::new(),
+            read_errors,
+            warnings: Vec::new(),
+        };
         expect![[r#"
             /mnt/backups
             Cannot be read: n2 is not connected

@@ -40,5 +40,5 @@ fn revision_row(screen: &Screen, info: &RevisionInfo, receipts: &[Receipt]) -> R
         notes.extend(receipt.failure.iter().flat_map(history::failure_details));
     }
 
-    Row { cells, notes, service: None, rollback: (!info.is_target).then_some(info.revision) }
+    Row { cells, notes, rollback: (!info.is_target).then_some(info.revision), ..Row::default() }
 }

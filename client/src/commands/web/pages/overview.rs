@@ -133,7 +133,7 @@ fn service_row(service: &ServiceStatus) -> Row {
         .filter(|diagnosis| diagnosis.code != Code::Starting)
         .map(|diagnosis| dim(&diagnosis.cause))
         .collect();
-    Row { cells, notes, service: Some(service.name.clone()), rollback: None }
+    Row { cells, notes, service: Some(service.name.clone()), ..Row::default() }
 }
 
 #[cfg(test)]

@@ -4,8 +4,7 @@
 use orca_model::command::Refusal;
 use orca_model::command::volume::{Deletion, VolumeRefusal};
 use orca_model::event::EventKind;
-use orca_model::id::NodeId;
-use orca_model::volume::{Location, VolumeRecord, VolumeStatus};
+use orca_model::volume::VolumeStatus;
 
 use crate::apply::StateChange;
 
@@ -15,13 +14,23 @@ impl StateChange<'_> {
         let record = self.state.volumes.get(&volume).ok_or_else(|| VolumeRefusal::NoVolume(volume.clone()))?;
         let matches_confirmation = (record.id, record.generation) == (id, generation)
             && current.is_none_or(|status| status == record.status)
-            && copies.iter().all(|(node, location)| is_retained(record, *node, location));
+            && copies.iter().all(|(node, location)| record.retained_copy(*node, location).is_some());
         if !matches_confirmation {
             return Err(VolumeRefusal::Changed(volume).into());
         }
         if self.state.active_move().is_some_and(|active| active.destinations.contains_key(&volume)) {
             return Err(VolumeRefusal::MoveInProgress.into());
         }
+        let history = &record.copy_history;
+        let deletes_conflict = current == Some(VolumeStatus::Ready) && !history.conflicts.is_empty()
+            || copies.iter().any(|(node, location)| history.has_conflict_at(*node, location));
+        if deletes_conflict {
+            return Err(VolumeRefusal::Diverged(volume).into());
+        }
+        if history.selection.is_some() {
+            return Err(VolumeRefusal::Held { volume, operation: "a switch to another copy".to_owned() }.into());
+        }
+
         let mut deleted: Vec<String> =
             copies.iter().map(|(node, location)| format!("{location} on {}", self.state.node_name(*node))).collect();
         if current.is_some() {
@@ -43,8 +52,4 @@ impl StateChange<'_> {
         self.emit(EventKind::VolumeRemoved, None, format!("{subject} {volume} removed: {}", deleted.join(", ")));
         Ok(())
     }
-}
-
-fn is_retained(record: &VolumeRecord, node: NodeId, location: &Location) -> bool {
-    record.retained.iter().any(|copy| copy.node == node && copy.location == *location)
 }

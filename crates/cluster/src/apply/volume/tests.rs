@@ -70,6 +70,7 @@ impl MoveFixture {
             status: VolumeStatus::Ready,
             created: Timestamp(0),
             retained: Vec::new(),
+            copy_history: orca_model::volume::copy_history::CopyHistory::default(),
         };
 
         state.volumes.insert(data_volume(), record);

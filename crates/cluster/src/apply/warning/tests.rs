@@ -47,6 +47,7 @@ fn data_in_an_image_volume_is_reported_when_its_service_or_project_is_renamed() 
         status: VolumeStatus::Ready,
         created: Timestamp(1),
         retained: Vec::new(),
+        copy_history: orca_model::volume::copy_history::CopyHistory::default(),
     };
 
     state.volumes.insert("shop/db-data".parse().unwrap(), record);

@@ -1,6 +1,12 @@
 //! The node and the volumes of a restore, the services that it stops, and the check container of a drill
 //! (a test restore).
 
+pub mod node;
+#[cfg(test)]
+mod removal_tests;
+pub mod selection;
+pub mod volume;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -47,7 +53,7 @@ pub fn plan(state: &State, name: &ServiceName, node: Option<NodeId>) -> Result<R
         volumes.retain(|volume| !is_lost_seed_without_backup(state, volume));
     }
 
-    let pinned = deployed.spec().placement.node.as_ref().map(ToString::to_string);
+    let pinned = state.effective_pin(name, deployed.spec()).cloned();
     let candidates: Vec<NodeId> = state
         .nodes
         .keys()
@@ -135,6 +141,23 @@ impl Restore {
         warnings.collect()
     }
 
+    /// A notice for each service that runs on the node of the restore although it is pinned to another one.
+    pub fn overridden_pin_notices(&self, state: &State) -> Vec<String> {
+        let node = state.node_name(self.node);
+        let mut notices = Vec::new();
+        for name in services_using_any(state, &self.volumes) {
+            let Some(spec) = state.services.get(&name).map(|deployed| deployed.spec()) else { continue };
+            if let Some(pin) = spec.placement.node.as_ref().filter(|_| state.effective_pin(&name, spec).is_none()) {
+                notices.push(format!(
+                    "{name} is pinned to the lost node {pin}, and now runs with its data on {node}; set `node = \"{node}\"` \
+                     in [service.placement] when convenient"
+                ));
+            }
+        }
+
+        notices
+    }
+
     /// Whether the volumes can be replaced. Replicas on another node that is dead are ignored.
     pub fn can_replace_volumes(&self, state: &State) -> bool {
         services_using_any(state, &self.volumes).iter().all(|name| {
@@ -173,7 +196,7 @@ pub fn drill_snapshots(
     volumes: &BTreeSet<VolumeName>,
     cluster: &str,
 ) -> Result<BTreeMap<VolumeName, String>, Unavailable> {
-    snapshots.retain(|snapshot| state.is_own_backup(snapshot));
+    snapshots.retain(|snapshot| !state.is_backup_of_earlier_project(snapshot));
     let required: BTreeSet<_> =
         snapshots.iter().map(|snapshot| &snapshot.volume).filter(|volume| volumes.contains(*volume)).cloned().collect();
     let selection = set::select(&snapshots, SnapshotQuery { volumes, required: &required, id: None, cluster })?;
@@ -217,7 +240,7 @@ mod tests {
     use crate::apply::Apply as _;
     use crate::apply::service::tests::deploy;
 
-    const FILE: &str = r#"
+    pub(super) const FILE: &str = r#"
 [[service]]
 name = "db"
 image = "db:1"
@@ -229,7 +252,7 @@ volume = [{ name = "data", path = "/data", read_only = true }, { name = "out", p
 "#;
 
     /// Two nodes, of which the first has all volumes.
-    fn two_nodes() -> State {
+    pub(super) fn two_nodes() -> State {
         let mut state = State { version: ClusterVersion::V2, ..State::default() };
         for (index, name) in [(1, "a"), (2, "b")] {
             let command = Command::Admit(NewNode::server(name, "", SealingPublicKey(OpaqueBytes(vec![]))));
@@ -247,6 +270,7 @@ volume = [{ name = "data", path = "/data", read_only = true }, { name = "out", p
                 status: VolumeStatus::Ready,
                 created: Timestamp(0),
                 retained: Vec::new(),
+                copy_history: orca_model::volume::copy_history::CopyHistory::default(),
             };
             state.volumes.insert(volume(name), record);
         }
@@ -254,15 +278,15 @@ volume = [{ name = "data", path = "/data", read_only = true }, { name = "out", p
         state
     }
 
-    fn db() -> ServiceName {
+    pub(super) fn db() -> ServiceName {
         "shop/db".parse().unwrap()
     }
 
-    fn volume(name: &str) -> VolumeName {
+    pub(super) fn volume(name: &str) -> VolumeName {
         format!("shop/{name}").parse().unwrap()
     }
 
-    fn snapshot(name: &str, at: u64) -> Snapshot {
+    pub(super) fn snapshot(name: &str, at: u64) -> Snapshot {
         Snapshot {
             id: format!("{name}{at}"),
             volume: volume(name),

@@ -5,7 +5,8 @@ use orca_model::command::step::Step;
 use orca_model::id::{NodeId, ServiceName};
 use orca_model::report::replica::Phase;
 use orca_model::report::waiting::WaitReason;
-use orca_model::state::{DeployedService, Direction, Outcome, PlacementState, State};
+use orca_model::state::{DeployedService, Direction, Outcome, PlacementState, Rollout, RolloutFailure, State};
+use orca_model::version::ClusterVersion;
 use orca_model::volume::VolumeStatus;
 use orca_model::volume::step::VolumeStep;
 
@@ -23,11 +24,16 @@ impl RolloutPass<'_> {
         let Some((volume, record)) = unavailable.filter(|_| self.deployed.desired_replicas() > 0) else { return false };
 
         self.wait(WaitReason::ForVolume { volume: volume.clone() });
-        let is_deleting = record.status == VolumeStatus::Deleting;
+        let must_stop = record.status == VolumeStatus::Deleting || record.copy_history.selection.is_some();
         match &self.deployed.rollout {
-            Some(rollout) if !is_deleting => match rollout.direction {
+            Some(rollout) if !must_stop => match rollout.direction {
                 Direction::Forward => {
-                    self.abort(rollout, self.describe_failure(FailureCause::VolumeUnavailable { volume, record }))
+                    let failure = self.describe_failure(FailureCause::VolumeUnavailable { volume, record });
+                    if self.has_settled_revision_lost_volume() {
+                        self.fail_without_rollback(rollout, failure);
+                    } else {
+                        self.abort(rollout, failure);
+                    }
                 }
                 Direction::Back { .. } => self.settle(rollout, Outcome::Failed),
             },
@@ -36,7 +42,7 @@ impl RolloutPass<'_> {
                     let replica = placed.id;
                     if placed.is_prepared() {
                         self.step(Step::Stop { replica, erase: false });
-                    } else if is_deleting || !placed.is_ready() && !placed.is_node_unreachable {
+                    } else if must_stop || !placed.is_ready() && !placed.is_node_unreachable {
                         self.step(Step::Drain { replica });
                     }
                 }
@@ -44,6 +50,21 @@ impl RolloutPass<'_> {
         }
 
         true
+    }
+
+    /// Whether a rollback would return to a revision that cannot run either.
+    fn has_settled_revision_lost_volume(&self) -> bool {
+        let state = self.view.state;
+        let Some(settled) = self.deployed.settled_record() else { return false };
+
+        state.version >= ClusterVersion::V3
+            && state.mounted_volumes(self.name, &settled.spec).any(|(_, record)| record.status == VolumeStatus::Lost)
+    }
+
+    /// Ends the rollout, and keeps its revision as the target. It may have the placement that the restore needs.
+    fn fail_without_rollback(&mut self, rollout: &Rollout, failure: RolloutFailure) {
+        let receipt = Some(Box::new(self.receipt(rollout, Outcome::Failed, Some(failure.clone()))));
+        self.step(Step::AbortRollout { service: self.name.clone(), failure, receipt });
     }
 
     pub(super) fn wait_for_removed_writers(&mut self) {
@@ -75,10 +96,12 @@ impl RolloutPass<'_> {
         let mut must_wait = false;
 
         for (volume, record) in volumes_deleted_with(state, self.name, self.deployed) {
+            let deleted = record.retained.iter();
+            let mut deleted = deleted.filter(|copy| !record.copy_history.has_conflict_at(copy.node, &copy.location));
             let is_marked = matches!(record.status, VolumeStatus::Deleting | VolumeStatus::Absent)
-                && record.retained.iter().all(|copy| copy.deleting);
+                && deleted.clone().all(|copy| copy.deleting);
             let is_pending = record.status == VolumeStatus::Deleting && is_alive(state, record.node)
-                || record.retained.iter().any(|copy| is_alive(state, copy.node));
+                || deleted.any(|copy| is_alive(state, copy.node));
             if !is_marked {
                 self.step(Step::Volume { volume: volume.clone(), step: VolumeStep::Delete });
             } else if is_pending {

@@ -71,7 +71,8 @@ pub(super) fn upstream(view: View<'_>, name: &ServiceName, deployed: &DeployedSe
 
     let is_abandoned = deployed.settled.is_none() && deployed.rollout.is_none();
     let stops_before_replacement = deployed.rollout.as_ref().is_some_and(|rollout| rollout.downtime_start.is_some());
-    let is_stopped_for_move = view.state.is_stopped_for_move(name) && deployed.removal.is_none();
+    let is_switching = deployed.desired_replicas() > 0 && view.state.is_switching_copy(name);
+    let is_stopped_for_move = (view.state.is_stopped_for_move(name) || is_switching) && deployed.removal.is_none();
     let no_backend_reason = match deployed.desired_replicas() {
         _ if is_stopped_for_move => NoBackendReason::Failing,
         _ if deployed.stopped || deployed.removal.is_some() => NoBackendReason::Stopped,

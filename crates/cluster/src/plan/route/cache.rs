@@ -156,4 +156,5 @@ fn has_same_cluster_inputs(previous: &State, current: &State) -> bool {
         && previous.previews == current.previews
         && previous.overlay == current.overlay
         && previous.volume_move == current.volume_move
+        && previous.volumes.is_shared_with(&current.volumes)
 }

@@ -73,6 +73,14 @@ impl Replica {
         common.map(|(Location::Docker(name) | Location::Host(name))| name.clone())
     }
 
+    /// The storage that a container of the same service may write to, if the node has no specification of it. Such a
+    /// container remains after the data directory was replaced.
+    pub fn storage_shared_with_orphan(&self, other: &Replica) -> Option<String> {
+        let location =
+            self.exclusive_mounts().next().filter(|_| other.desired.is_none() && self.service == other.service);
+        location.map(|(Location::Docker(name) | Location::Host(name))| name.clone())
+    }
+
     fn exclusive_mounts(&self) -> impl Iterator<Item = &Location> {
         let mounts = self.container().into_iter().flat_map(|container| container.mounts.values());
         mounts.filter(|mount| mount.exclusive).map(|mount| &mount.location)

@@ -156,8 +156,8 @@ fn repository(value: &Repository) -> Requirement {
 }
 
 fn retention_policy(value: &RetentionPolicy) -> Requirement {
-    let RetentionPolicy { last: _, daily: _, weekly: _, monthly: _, yearly: _ } = value;
-    Requirement::NONE
+    let RetentionPolicy { last: _, hourly, daily: _, weekly: _, monthly: _, yearly: _, within } = value;
+    Requirement::when(*hourly > 0 || within.is_some(), ClusterVersion::V3, "`hourly` or `within` in `[backup] keep`")
 }
 
 fn observability(value: &Observability) -> Requirement {
@@ -182,6 +182,8 @@ fn receiver(value: &Receiver) -> Requirement {
 pub(super) fn event_kind(value: &EventKind) -> Requirement {
     match value {
         EventKind::BackupWarning => Requirement::new(ClusterVersion::V2, "the event `backup-warning`"),
+        EventKind::BackupDeleted => Requirement::new(ClusterVersion::V3, "the event `backup-deleted`"),
+        EventKind::BackupRepaired => Requirement::new(ClusterVersion::V3, "the event `backup-repaired`"),
         EventKind::Rebalanced => Requirement::new(ClusterVersion::V2, "the event `rebalanced`"),
         EventKind::VolumePinned => Requirement::new(ClusterVersion::V2, "the event `volume_pinned`"),
         EventKind::VolumeAdopted => Requirement::new(ClusterVersion::V2, "the event `volume_adopted`"),
@@ -193,7 +195,7 @@ pub(super) fn event_kind(value: &EventKind) -> Requirement {
         EventKind::ClusterRecovered => Requirement::new(ClusterVersion::V2, "the event `cluster_recovered`"),
         EventKind::ProblemFound => Requirement::new(ClusterVersion::V2, "the event `problem_found`"),
         EventKind::ProblemCleared => Requirement::new(ClusterVersion::V2, "the event `problem_cleared`"),
-        EventKind::PortForwarded | EventKind::BackupRequested => super::AUDIT_EVENTS,
+        EventKind::PortForwarded | EventKind::BackupRequested | EventKind::OperationCancelled => super::AUDIT_EVENTS,
         EventKind::NodeCloned => Requirement::new(ClusterVersion::V2, "the event `node_cloned`"),
         EventKind::ClusterBootstrapped
         | EventKind::NodeAdmitted

@@ -5,7 +5,7 @@
 //! A preview cannot take a name that anything else still refers to. The state does not know everything that a repository or a
 //! node has under a name, so anything older than [`State::history_start`] also counts as another project's.
 
-use crate::backup::Snapshot;
+use crate::backup::{Snapshot, incarnation};
 use crate::event::EventKind;
 use crate::id::Label;
 use crate::state::preview::PreviewError;
@@ -35,12 +35,18 @@ impl State {
         })
     }
 
-    /// Whether a backup belongs to the project that currently has its name.
+    /// Whether a backup belongs to the project that currently has its name. The backups of a restored copy of this
+    /// cluster do not.
     pub fn is_own_backup(&self, snapshot: &Snapshot) -> bool {
+        if snapshot.origin.as_ref().is_some_and(|origin| self.is_copy_host(&origin.cluster)) {
+            return false;
+        }
+
         let Some(start) = self.history_start(&snapshot.volume.project) else { return true };
         // Another cluster can write to the same repository.
         let origins = snapshot.origin.as_ref().zip(self.cluster.as_ref());
-        if origins.is_some_and(|(origin, cluster)| origin.cluster != cluster.name.as_str()) {
+        if origins.is_some_and(|(origin, cluster)| incarnation::cluster_name(&origin.cluster) != cluster.name.as_str())
+        {
             return false;
         }
 
@@ -91,6 +97,11 @@ impl State {
     pub fn is_permanent_preview(&self, project: &Label) -> bool {
         let Some(preview) = self.previews.get(project) else { return false };
         preview.lifetime == Preview::PERMANENT || (self.version < ClusterVersion::V2 && self.was_deployed_last(project))
+    }
+
+    /// Whether the project is a preview whose data ends with it.
+    pub fn is_temporary_preview(&self, project: &Label) -> bool {
+        self.previews.contains_key(project) && !self.is_permanent_preview(project)
     }
 
     /// Whether the last deploy into a project was a normal one, after which `orca env create` has not run. That command

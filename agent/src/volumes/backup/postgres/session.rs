@@ -1,0 +1,139 @@
+//! A `psql` session in a server's container that starts and stops a non-exclusive base backup. Each request prints one
+//! line of JSON. After an error, `psql` prints it and exits.
+
+use std::time::Duration;
+
+use futures_util::StreamExt as _;
+use orca_backup::BackupModeResult;
+use serde::Deserialize;
+use serde::de::DeserializeOwned;
+use tokio::io::AsyncWriteExt as _;
+use tokio::time::timeout;
+
+use super::BackupModeError;
+use super::discovery::Server;
+use crate::docker::{Docker, Exec, ExecRequest, Source, output_tail};
+
+const CONNECT_SCRIPT: &str = include_str!("connect.sh");
+/// The slowest request waits for a checkpoint, which writes all modified buffers.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(15 * 60);
+/// The longest response has a label and a line for each tablespace.
+const RESPONSE_BYTES_MAX: usize = 1 << 20;
+/// PostgreSQL 15 renamed the functions and removed exclusive backups.
+const RENAMED_FUNCTIONS_VERSION: u32 = 150_000;
+
+/// The session is idle while the files are read. Older releases lack some of these settings.
+const DESCRIBE_SERVER: &str = "\
+    SELECT count(set_config(name, '0', false)) FROM pg_settings \
+    WHERE name IN ('idle_session_timeout', 'lock_timeout', 'transaction_timeout') \\gset\n\
+    SELECT json_build_object('version', current_setting('server_version_num')::int, 'is_standby', pg_is_in_recovery());";
+
+/// Dropping the session ends backup mode and drops the slot.
+pub(super) struct Session {
+    psql: Exec,
+    stop_request: String,
+}
+
+#[derive(Deserialize)]
+struct ServerDescription {
+    version: u32,
+    is_standby: bool,
+}
+
+impl Session {
+    pub async fn start_backup(docker: &Docker, server: &Server) -> Result<Session, BackupModeError> {
+        let mut psql = docker.exec_as(server.replica, Some(server.user.clone()), connect_request(server)).await?;
+
+        let description: ServerDescription = request(&mut psql, DESCRIBE_SERVER).await?;
+        if description.is_standby {
+            return Err(BackupModeError::Standby);
+        }
+
+        // The slot is created first, so that it keeps all WAL since the checkpoint that starts the backup.
+        let slot = format!("orca_backup_{:016x}", rand::random::<u64>());
+        let create_slot = format!("SELECT count(*) FROM pg_create_physical_replication_slot('{slot}', true, true);");
+        request::<u64>(&mut psql, &create_slot).await?;
+        if !server.directories.data.join("pg_replslot").join(&slot).is_dir() {
+            return Err(BackupModeError::OtherServer);
+        }
+
+        let start_position = request(&mut psql, &start_request(description.version)).await?;
+        Ok(Session { psql, stop_request: stop_request(description.version, start_position) })
+    }
+
+    pub async fn stop_backup(&mut self) -> Result<BackupModeResult, BackupModeError> {
+        request(&mut self.psql, &self.stop_request).await
+    }
+}
+
+fn connect_request(server: &Server) -> ExecRequest {
+    let mut argv = Vec::from(["/bin/sh", "-c", CONNECT_SCRIPT, "orca-backup"].map(str::to_owned));
+    argv.extend([
+        server.psql.to_string_lossy().into_owned(),
+        server.pid_file.port.to_string(),
+        server.pid_file.socket_directory.clone().unwrap_or_default(),
+        server.pid_file.loopback_address.unwrap_or_default().to_owned(),
+    ]);
+
+    ExecRequest { argv, stdin: true, ..ExecRequest::default() }
+}
+
+/// Requests an immediate checkpoint, because a scheduled one takes minutes.
+fn start_request(version: u32) -> String {
+    let call = match version {
+        ..RENAMED_FUNCTIONS_VERSION => "pg_start_backup('orca', true, false)",
+        _ => "pg_backup_start('orca', true)",
+    };
+
+    format!("SELECT {call} - '0/0'::pg_lsn;")
+}
+
+/// Does not wait for WAL archiving, because the backup includes its WAL.
+fn stop_request(version: u32, start_position: u64) -> String {
+    let call = match version {
+        ..RENAMED_FUNCTIONS_VERSION => "pg_stop_backup(false, false)",
+        _ => "pg_backup_stop(false)",
+    };
+
+    format!(
+        "SELECT json_build_object('label', labelfile, 'tablespace_map', coalesce(spcmapfile, ''), \
+         'wal', json_build_object(\
+         'timeline', ('x' || left(pg_walfile_name(lsn), 8))::bit(32)::bigint, \
+         'segment_bytes', pg_size_bytes(current_setting('wal_segment_size')), \
+         'page_bytes', current_setting('wal_block_size')::int, \
+         'start_position', {start_position}, 'stop_position', lsn - '0/0'::pg_lsn)) FROM {call};"
+    )
+}
+
+async fn request<T: DeserializeOwned>(psql: &mut Exec, sql: &str) -> Result<T, BackupModeError> {
+    let response = timeout(REQUEST_TIMEOUT, exchange(psql, sql)).await.map_err(|_| BackupModeError::TimedOut)??;
+    serde_json::from_slice(&response).map_err(|_| BackupModeError::InvalidResponse)
+}
+
+/// Sends the statements, and returns their line of output.
+async fn exchange(psql: &mut Exec, sql: &str) -> Result<Vec<u8>, BackupModeError> {
+    // If `psql` has exited, its output has the cause.
+    let _ = psql.input.write_all(format!("{sql}\n").as_bytes()).await;
+    let _ = psql.input.flush().await;
+
+    let mut response = Vec::new();
+    let mut all_output = Vec::new();
+    while let Some(Ok(chunk)) = psql.output.next().await {
+        all_output.extend_from_slice(&chunk.bytes);
+        if chunk.source == Source::Stdout {
+            response.extend_from_slice(&chunk.bytes);
+        }
+
+        // The engine reports a command that cannot start on standard output, in a line that ends with CRLF.
+        if response.ends_with(b"\n") && !response.ends_with(b"\r\n") {
+            return Ok(response);
+        }
+        if all_output.len() > RESPONSE_BYTES_MAX {
+            return Err(BackupModeError::InvalidResponse);
+        }
+    }
+
+    let output = String::from_utf8_lossy(&all_output);
+    let message = output_tail(&Vec::from_iter(output.split_whitespace()).join(" "));
+    Err(BackupModeError::Psql(if message.is_empty() { "the session was closed".to_owned() } else { message }))
+}

@@ -1,0 +1,157 @@
+//! Brings the services of a recovered cluster back, and waits until they are ready.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use orca_model::backup::VolumeName;
+use orca_model::id::ServiceName;
+use orca_model::status::moves::{MoveState, MoveStatus};
+use orca_model::status::{NodeCondition, ServiceState, ServiceStatus, Status};
+use orca_wire::message::call;
+use tokio::time::{Instant, sleep};
+
+use super::volumes;
+use crate::commands::node::add::cluster::Cluster;
+use crate::exit::{Exit, Failure};
+use crate::output::Output;
+use crate::output::text::{Text, TextStyle};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// The default wait after the last service has become ready, which allows for a large image.
+const PROGRESS_TIMEOUT: Duration = Duration::from_secs(5 * 60);
+/// The wait if some services cannot start, because others may depend on them.
+const INCOMPLETE_PROGRESS_TIMEOUT: Duration = Duration::from_secs(20);
+/// A service without a readiness probe is ready when it starts, and may still crash.
+const STABLE_DURATION: Duration = Duration::from_secs(5);
+
+/// Succeeds when all services are ready, and returns the restored volumes. One failure does not keep the other
+/// services from returning.
+pub async fn restore(
+    cluster: &Cluster,
+    unplaceable: &BTreeMap<ServiceName, String>,
+    timeout: Option<Duration>,
+    output: &Output,
+) -> Result<Vec<VolumeName>, Failure> {
+    let mut failures = BTreeMap::new();
+    for (service, requirement) in unplaceable {
+        let failure = Failure::new(Exit::Degraded, format!("{service} cannot be placed: it needs {requirement}"))
+            .with_fix("list another machine too, or deploy the service with another `[service.placement]`");
+        failures.insert(service.clone(), failure);
+    }
+
+    let lost = volumes::list_lost(cluster).await?;
+    for service in lost.iter().flat_map(|volume| &volume.services).collect::<BTreeSet<_>>() {
+        if !failures.contains_key(service)
+            && let Err(failure) = Box::pin(volumes::restore_service(cluster, service, output)).await
+        {
+            failures.insert(service.clone(), failure);
+        }
+    }
+    let unused_failures = Box::pin(volumes::restore_unused(cluster, output)).await?;
+
+    let default_timeout = if failures.is_empty() { PROGRESS_TIMEOUT } else { INCOMPLETE_PROGRESS_TIMEOUT };
+    let failed: BTreeSet<ServiceName> = failures.keys().cloned().collect();
+    let unready = Box::pin(wait_until_ready(cluster, &failed, timeout.unwrap_or(default_timeout), output)).await?;
+
+    // An earlier run or the operator may have solved a problem meanwhile.
+    let status = cluster.read(|| call::Status { service: None }).await?;
+    failures.retain(|name, _| status.services.iter().any(|service| service.name == *name && !is_ready(service)));
+
+    let still_lost = volumes::list_lost(cluster).await?;
+    let names = lost.into_iter().map(|volume| volume.name);
+    let restored = names.filter(|name| still_lost.iter().all(|volume| volume.name != *name)).collect();
+    Failure::combine(failures.into_values().chain(unready).chain(unused_failures)).map_or(Ok(restored), Err)
+}
+
+/// Spreads the replicas, which started on the first server before the other machines had joined.
+pub async fn rebalance(cluster: &Cluster, timeout: Option<Duration>, output: &Output) -> Result<(), Failure> {
+    let plan = cluster.read(|| call::PlanRebalance).await?;
+    if plan.moves.is_empty() {
+        return Ok(());
+    }
+
+    show_progress(output, "spreading the replicas over the nodes");
+    if let Err(failure) = Box::pin(cluster.call(call::Rebalance { targets: plan.targets() })).await {
+        output.warn(&format!("the replicas were not spread: {}; run `orca rebalance`", failure.message));
+    }
+
+    let mut moves = cluster.read(|| call::Moves).await?;
+    while moves.iter().any(MoveStatus::is_running) {
+        sleep(POLL_INTERVAL).await;
+        moves = cluster.read(|| call::Moves).await?;
+    }
+    if moves.iter().any(|status| status.state == MoveState::Failed) {
+        output.warn("some replicas were not moved; `orca rebalance` tries again");
+    }
+
+    let unready =
+        Box::pin(wait_until_ready(cluster, &BTreeSet::new(), timeout.unwrap_or(PROGRESS_TIMEOUT), output)).await?;
+    Failure::combine(unready).map_or(Ok(()), Err)
+}
+
+/// Returns a failure for each service or node that is not ready when nothing has improved for `timeout`.
+async fn wait_until_ready(
+    cluster: &Cluster,
+    ignored: &BTreeSet<ServiceName>,
+    timeout: Duration,
+    output: &Output,
+) -> Result<Vec<Failure>, Failure> {
+    let mut fewest_problems = usize::MAX;
+    let mut progress_at = Instant::now();
+    let mut problem_at = Instant::now();
+    loop {
+        let status = cluster.read(|| call::Status { service: None }).await?;
+        let problems = find_problems(&status, ignored);
+        if problems.len() < fewest_problems {
+            fewest_problems = problems.len();
+            progress_at = Instant::now();
+
+            let ready_count = status.services.iter().filter(|service| is_ready(service)).count();
+            show_progress(output, &format!("{ready_count} of {} services are ready", status.services.len()));
+        }
+
+        if !problems.is_empty() {
+            problem_at = Instant::now();
+        }
+        if problem_at.elapsed() >= STABLE_DURATION || (!problems.is_empty() && progress_at.elapsed() >= timeout) {
+            return Ok(problems);
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
+fn find_problems(status: &Status, ignored: &BTreeSet<ServiceName>) -> Vec<Failure> {
+    let services = status.services.iter().filter(|service| !is_ready(service) && !ignored.contains(&service.name));
+    let services = services.map(|service| {
+        let ServiceStatus { name, ready, desired_replicas, .. } = service;
+        Failure::new(Exit::Degraded, format!("{name} is not ready: {ready} of {desired_replicas} replicas serve"))
+            .with_fix(format!("`orca why {name}` shows the cause"))
+    });
+
+    let nodes = status.nodes.iter().filter(|node| node.condition != NodeCondition::Alive);
+    let nodes = nodes.map(|node| {
+        Failure::new(Exit::Degraded, format!("node {} does not report", node.name))
+            .with_fix("check `journalctl -u orca` on it")
+    });
+    services.chain(nodes).collect()
+}
+
+/// The state of a job reflects its last run, which may predate the backup.
+fn is_ready(service: &ServiceStatus) -> bool {
+    match service.state {
+        ServiceState::Stopped | ServiceState::Removing => true,
+        _ if service.job => service.waiting.is_empty(),
+        ServiceState::Running | ServiceState::Canary => service.ready >= service.desired_replicas,
+        ServiceState::Starting
+        | ServiceState::Updating
+        | ServiceState::RollingBack
+        | ServiceState::Degraded
+        | ServiceState::Failing
+        | ServiceState::CrashLooping
+        | ServiceState::Unknown => false,
+    }
+}
+
+fn show_progress(output: &Output, text: &str) {
+    output.print_notice(&Text::styled(TextStyle::Dim, text.to_owned()));
+}

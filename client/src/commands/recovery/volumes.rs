@@ -1,0 +1,92 @@
+//! Restores the lost volumes of a recovered cluster. A restore of an interrupted run may still be in progress, and a node may
+//! report an intact copy, so the status of the volumes decides the result, and not that of the request.
+
+use std::time::{Duration, Instant};
+
+use orca_model::id::ServiceName;
+use orca_model::status::volume::ListedVolume;
+use orca_model::volume::VolumeStatus;
+use orca_wire::message::backup::BackupStep;
+use orca_wire::message::call;
+use orca_wire::message::client::Request;
+use orca_wire::message::restore::{BackupSource, VolumeRestore};
+
+use crate::commands::node::add::cluster::Cluster;
+use crate::commands::storage::backup;
+use crate::exit::{Exit, Failure};
+use crate::output::Output;
+
+/// The minimum interval between progress lines.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
+
+pub async fn list_lost(cluster: &Cluster) -> Result<Vec<ListedVolume>, Failure> {
+    let mut volumes = Box::pin(cluster.read(|| call::ListVolumes)).await?;
+    volumes.retain(|volume| volume.status == VolumeStatus::Lost);
+    Ok(volumes)
+}
+
+/// Fails if the service still has a lost volume afterwards.
+pub async fn restore_service(cluster: &Cluster, service: &ServiceName, output: &Output) -> Result<(), Failure> {
+    let request = Request::RestoreLostVolumes { service: service.clone() };
+    let result = Box::pin(follow_restore(cluster, &request, output)).await;
+
+    let lost = list_lost(cluster).await?;
+    let Some(volume) = lost.iter().find(|volume| volume.services.contains(service)) else { return Ok(()) };
+    let name = &volume.name;
+    let failure =
+        Failure::new(Exit::Degraded, format!("{service} waits for its volume {name}, which was not restored"));
+
+    Err(match result {
+        Ok(()) => {
+            failure.with_fix(format!("`orca why {service}` shows how to restore it, or to start without its data"))
+        }
+        Err(cause) => cause.fixes.iter().fold(failure.with_cause(&cause.message), Failure::with_fix),
+    })
+}
+
+/// Restores the volumes that were kept after their services were removed, and returns the failures.
+pub async fn restore_unused(cluster: &Cluster, output: &Output) -> Result<Vec<Failure>, Failure> {
+    let mut failures = Vec::new();
+    for volume in list_lost(cluster).await?.into_iter().filter(|volume| volume.services.is_empty()) {
+        let name = volume.name;
+        if list_lost(cluster).await?.iter().all(|volume| volume.name != name) {
+            continue;
+        }
+
+        let source = BackupSource { volume: name.clone(), snapshot: None, path: None };
+        let request = Request::RestoreVolume(Box::new(VolumeRestore { source, into: name.clone(), target: None }));
+        match Box::pin(follow_restore(cluster, &request, output)).await {
+            Ok(()) => {}
+            Err(failure) if failure.exit == Exit::NotFound => {
+                output.warn(&format!("the unused volume {name} stays lost: {}", failure.message));
+            }
+            Err(failure) => failures.push(failure.with_cause(format!("the unused volume {name} was not restored"))),
+        }
+    }
+    Ok(failures)
+}
+
+/// Returns when the data is current. It does not wait for the services, which may depend on one that is restored later.
+async fn follow_restore(cluster: &Cluster, request: &Request, output: &Output) -> Result<(), Failure> {
+    let session = Box::pin(cluster.session()).await?;
+    let mut stream = session.follow(request).await?;
+
+    let mut last_progress = Instant::now();
+    while let Some(step) = stream.next::<BackupStep>().await.map_err(|error| error.into_wait_failure(&session))? {
+        match &step {
+            BackupStep::Progress { .. } if last_progress.elapsed() < PROGRESS_INTERVAL => continue,
+            BackupStep::Progress { .. } => last_progress = Instant::now(),
+            BackupStep::Failed { reason, .. } => return Err(Failure::general(reason.clone())),
+            _ => {}
+        }
+
+        if !output.json {
+            backup::show(output, &step);
+        }
+        // All volumes of a restore become current together.
+        if matches!(step, BackupStep::Restored(_)) {
+            break;
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,51 @@
+//! Warns before the confirmation prompt if a restore would use a backup that is not consistent. The leader reports the
+//! same, but only after the restore has started.
+
+use std::collections::BTreeSet;
+
+use orca_model::backup::set::{self, SnapshotQuery};
+use orca_model::status::backup::VolumeBackups;
+use orca_wire::message::call;
+
+use crate::output::Output;
+use crate::session::Session;
+
+/// `is_restored` selects the volumes, and `id` is the value of `--snapshot`.
+pub(super) async fn warn_if_inconsistent(
+    session: &Session,
+    output: &Output,
+    id: Option<&str>,
+    is_restored: impl Fn(&VolumeBackups) -> bool,
+) {
+    if output.assume_yes {
+        return;
+    }
+
+    match session.call(call::Backups).await {
+        Ok(mut backups) => {
+            backups.volumes.retain(is_restored);
+            consistency_warnings(&backups.volumes, id).iter().for_each(|warning| output.warn(warning));
+        }
+        Err(_) => output.warn("the backups cannot be listed, so it is not known whether this one is consistent"),
+    }
+}
+
+/// There are none if no backup can be selected, which the leader explains.
+fn consistency_warnings(volumes: &[VolumeBackups], id: Option<&str>) -> Vec<String> {
+    let names = BTreeSet::from_iter(volumes.iter().map(|volume| volume.backup.volume.clone()));
+    let snapshots = Vec::from_iter(volumes.iter().flat_map(|volume| &volume.snapshots).cloned());
+
+    // The last backup that the cluster has recorded has its host name.
+    let recorded = volumes.iter().filter_map(|volume| volume.backup.record.last.as_ref());
+    let origin = recorded.max_by_key(|snapshot| snapshot.at).and_then(|snapshot| snapshot.origin.as_ref());
+    let cluster = origin.map_or("", |origin| &origin.cluster);
+
+    let query = SnapshotQuery { volumes: &names, required: &BTreeSet::new(), id, cluster };
+    let Ok(selection) = set::select(&snapshots, query) else { return Vec::new() };
+    if selection.snapshots.iter().all(|snapshot| snapshot.consistency.is_point_in_time()) {
+        return Vec::new();
+    }
+
+    let summary = "this backup is not consistent, so a database in it may be corrupt".to_owned();
+    std::iter::once(summary).chain(selection.warnings).collect()
+}

@@ -1,0 +1,33 @@
+//! The confirmation for the restore of a single volume or path.
+
+use orca_wire::message::restore::VolumeRestore;
+
+use super::consistency::warn_if_inconsistent;
+use crate::commands::storage::volume::{fetch_volumes, has_current_copy};
+use crate::exit::Failure;
+use crate::output::Output;
+use crate::session::Session;
+
+/// Names the data that is replaced, and the services that stop.
+pub(super) async fn confirm(session: &Session, request: &VolumeRestore, output: &Output) -> Result<(), Failure> {
+    let VolumeRestore { source, into, target } = request;
+    warn_if_inconsistent(session, output, source.snapshot.as_deref(), |volume| volume.backup.volume == source.volume)
+        .await;
+
+    let volumes = fetch_volumes(session).await?;
+    let existing = volumes.iter().find(|volume| volume.name == *into && has_current_copy(volume));
+
+    let backup = source.snapshot.as_ref().map_or_else(|| "the newest backup".to_owned(), |id| format!("backup {id}"));
+    let backup = format!("{backup} of {}", source.volume);
+    let destination = target.as_ref().map(|target| format!(" on {}", target.node)).unwrap_or_default();
+
+    let Some(existing) = existing else {
+        let content = source.path.as_ref().map(|path| format!("only `{path}` of ")).unwrap_or_default();
+        return output.confirm(&format!("Create volume {into}{destination} from {content}{backup}?"));
+    };
+
+    let files = source.path.as_ref().map_or_else(|| "all files".to_owned(), |path| format!("`{path}`"));
+    let services: Vec<String> = existing.services.iter().map(ToString::to_string).collect();
+    let restart = if services.is_empty() { String::new() } else { format!(", and restart {}", services.join(", ")) };
+    output.confirm(&format!("Replace {files} in volume {into}{destination} from {backup}{restart}?"))
+}

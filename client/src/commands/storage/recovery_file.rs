@@ -1,0 +1,190 @@
+//! Reads and writes the recovery file. It is TOML, so that an operator can update changed credentials. It may have been
+//! stored in a password manager or on Windows, so its encoding, line endings and mode are not restricted.
+
+use std::fs::File;
+use std::io::Read as _;
+use std::path::Path;
+use std::process::ExitCode;
+
+use orca_wire::identity::file as private_file;
+use orca_wire::message::call;
+use orca_wire::message::recovery::{RECOVERY_FILE_VERSION, RecoveryFile};
+use serde::{Deserialize, Serialize};
+use zeroize::Zeroizing;
+
+use crate::commands::exit_success;
+use crate::exit::{Exit, Failure};
+use crate::output::Output;
+use crate::session::Session;
+
+const HEADER: &str = "# An Orca recovery file. It decrypts every backup and every secret of the cluster, so store it
+# as you store a root password, and outside the cluster. To use it:
+#   orca backup recover --recovery-file FILE root@HOST...
+";
+/// Far more than any keys need.
+const FILE_BYTES_MAX: u64 = 1 << 20;
+const BYTE_ORDER_MARK: char = '\u{feff}';
+
+/// The messages never quote the file, because it contains keys.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+enum ParseError {
+    #[error("it is not text in UTF-8 or UTF-16")]
+    Encoding,
+    #[error("line {0} is not valid")]
+    InvalidLine(usize),
+    #[error("it lacks `{0}`")]
+    MissingKey(String),
+    #[error("it has version {0}, which needs a newer release of Orca")]
+    Version(u32),
+}
+
+#[derive(Deserialize)]
+struct VersionField {
+    version: u32,
+}
+
+/// Implements `orca backup key --recovery-file`. Only an earlier file of the same cluster is replaced.
+pub async fn save(path: &Path, session: &Session, output: &Output) -> Result<ExitCode, Failure> {
+    #[derive(Serialize)]
+    struct SavedFile<'a> {
+        file: &'a Path,
+        cluster: &'a str,
+    }
+
+    let file = session.call(call::RecoveryFile).await?;
+    if path.exists() && !read(path).is_ok_and(|earlier| has_same_keys(&earlier, &file)) {
+        return Err(Failure::new(Exit::Conflict, format!("{} already exists", path.display()))
+            .with_cause("it is not a recovery file with the same keys, and may still be needed")
+            .with_fix("choose another file"));
+    }
+
+    let text = format_file(&file).map_err(|error| Failure::from_error(Exit::General, &error))?;
+    private_file::replace(path, text.as_bytes()).map_err(|error| Failure::from_error(Exit::General, &error))?;
+
+    if output.json {
+        output.print_json("recovery_file", &SavedFile { file: path, cluster: &file.cluster });
+    } else {
+        output.print(&format!(
+            "Saved the recovery file of cluster `{}` in {}.\nIt decrypts every backup and secret. Store it outside the \
+             cluster, and save it again when the repository, its credentials or its key change.\n",
+            file.cluster,
+            path.display()
+        ));
+    }
+    exit_success()
+}
+
+pub fn read(path: &Path) -> Result<RecoveryFile, Failure> {
+    let mut bytes = Zeroizing::new(Vec::new());
+    File::open(path).and_then(|file| file.take(FILE_BYTES_MAX).read_to_end(&mut bytes)).map_err(|error| {
+        Failure::invalid_input(format!("cannot read {}", path.display())).with_cause(error.to_string())
+    })?;
+
+    parse(&bytes).map_err(|error| {
+        Failure::invalid_input(format!("{} is not a usable recovery file", path.display()))
+            .with_cause(error.to_string())
+            .with_fix("use the file from `orca backup key --recovery-file`; docs/disaster-recovery.md lists its keys")
+    })
+}
+
+fn has_same_keys(earlier: &RecoveryFile, file: &RecoveryFile) -> bool {
+    earlier.root_key == file.root_key && earlier.repository_key == file.repository_key
+}
+
+fn format_file(file: &RecoveryFile) -> Result<Zeroizing<String>, toml::ser::Error> {
+    let keys = Zeroizing::new(toml::to_string(file)?);
+    Ok(Zeroizing::new(format!("{HEADER}{}", keys.as_str())))
+}
+
+fn parse(bytes: &[u8]) -> Result<RecoveryFile, ParseError> {
+    let text = Zeroizing::new(decode(bytes).ok_or(ParseError::Encoding)?);
+    let text = text.trim_start_matches(BYTE_ORDER_MARK);
+
+    // A later version may have other keys.
+    let VersionField { version } = toml::from_str(text).map_err(|error| describe_error(text, &error))?;
+    if version > RECOVERY_FILE_VERSION {
+        return Err(ParseError::Version(version));
+    }
+
+    let file: RecoveryFile = toml::from_str(text).map_err(|error| describe_error(text, &error))?;
+    if file.root_key.is_none() && file.unseal_key.is_none() {
+        return Err(ParseError::MissingKey("root_key".to_owned()));
+    }
+    Ok(file)
+}
+
+/// Windows PowerShell and Notepad write UTF-16 with a byte order mark.
+fn decode(bytes: &[u8]) -> Option<String> {
+    let decode_unit: fn([u8; 2]) -> u16 = match bytes {
+        [0xff, 0xfe, ..] => u16::from_le_bytes,
+        [0xfe, 0xff, ..] => u16::from_be_bytes,
+        _ => return str::from_utf8(bytes).ok().map(str::to_owned),
+    };
+
+    let units = bytes.chunks(2).map(|pair| pair.try_into().ok().map(decode_unit));
+    String::from_utf16(&Zeroizing::new(units.collect::<Option<Vec<u16>>>()?)).ok()
+}
+
+fn describe_error(text: &str, error: &toml::de::Error) -> ParseError {
+    if let Some(key) = error.message().strip_prefix("missing field ") {
+        return ParseError::MissingKey(key.trim_matches('`').to_owned());
+    }
+
+    let offset = error.span().map_or(0, |span| span.start);
+    ParseError::InvalidLine(text.bytes().take(offset).filter(|byte| *byte == b'\n').count() + 1)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MINIMAL: &str =
+        "version = 1\ncluster = \"n1\"\nrepository = \"/mnt/b\"\nrepository_key = \"CANARY\"\nunseal_key = \"u\"\n";
+
+    /// A seeded sequence of numbers.
+    fn next_number(seed: &mut u64) -> usize {
+        *seed = seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+        (*seed >> 33) as usize
+    }
+
+    #[test]
+    fn any_key_survives_the_encodings_and_line_endings_of_windows() {
+        let characters = ['a', '"', '\'', '\\', ' ', '#', '=', 'ü', '🐋', '$'];
+        let mut seed = 1;
+        for _ in 0..200 {
+            let key: String = (0..12).map(|_| characters[next_number(&mut seed) % characters.len()]).collect();
+            let file = RecoveryFile { secret_key: Some(key.into()), ..parse(MINIMAL.as_bytes()).unwrap() };
+
+            let text = format_file(&file).unwrap();
+            let windows = format!("{BYTE_ORDER_MARK}{}", text.replace('\n', "\r\n"));
+            let little_endian: Vec<u8> = windows.encode_utf16().flat_map(u16::to_le_bytes).collect();
+            let big_endian: Vec<u8> = windows.encode_utf16().flat_map(u16::to_be_bytes).collect();
+            for bytes in [text.as_bytes(), windows.as_bytes(), little_endian.as_slice(), big_endian.as_slice()] {
+                assert_eq!(parse(bytes).unwrap(), file);
+            }
+        }
+    }
+
+    #[test]
+    fn an_error_names_the_problem_and_never_quotes_a_key() {
+        let cases = [
+            (MINIMAL.replace("version = 1", "version = 2"), ParseError::Version(2)),
+            (MINIMAL.replace("cluster", "name"), ParseError::MissingKey("cluster".to_owned())),
+            (MINIMAL.replace("unseal_key", "key"), ParseError::MissingKey("root_key".to_owned())),
+            (MINIMAL.replace("\"CANARY\"", "CANARY"), ParseError::InvalidLine(4)),
+        ];
+        for (text, expected) in cases {
+            assert_eq!(parse(text.as_bytes()).unwrap_err(), expected);
+        }
+
+        let mut seed = 2;
+        for _ in 0..2_000 {
+            let mut bytes = MINIMAL.as_bytes().to_vec();
+            let position = next_number(&mut seed) % bytes.len();
+            bytes[position] = next_number(&mut seed) as u8;
+
+            let message = parse(&bytes).err().map(|error| error.to_string()).unwrap_or_default();
+            assert!(!message.contains("CANARY"), "{message}");
+        }
+    }
+}

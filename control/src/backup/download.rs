@@ -1,0 +1,123 @@
+//! Finds a node that can read a backup, and relays the backup's files from it to a client. A download changes nothing
+//! and stores nothing, so it is not an operation: it ends with the client's connection.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use orca_cluster::plan::backup::readers::repository_readers;
+use orca_cluster::plan::backup::restore::recreated_volume_warning;
+use orca_model::backup::Snapshot;
+use orca_model::backup::path::VolumePath;
+use orca_model::backup::set::{Selection, SnapshotQuery};
+use orca_model::id::NodeId;
+use orca_wire::Stream;
+use orca_wire::cause::error_chain;
+use orca_wire::message::backup::{BackupStep, BackupTask};
+use orca_wire::message::client::Refused;
+use orca_wire::message::restore::BackupSource;
+use orca_wire::stream::Item;
+use tokio::time::timeout;
+
+use super::{IDLE_TIMEOUT, call_node, cluster_name, repository_access, selection, snapshots_on};
+use crate::auth::Caller;
+use crate::core::Core;
+use crate::refusal::{conflict, operation_failed};
+
+/// A backup that the caller may read.
+#[derive(Debug)]
+pub struct LocatedBackup {
+    pub snapshot: Snapshot,
+    /// A node that can read it.
+    pub node: NodeId,
+    pub warnings: Vec<String>,
+}
+
+/// Selects the backup of a volume from the repositories of all nodes. `preferred` is asked first.
+pub async fn locate(
+    core: &Core,
+    caller: &Caller,
+    source: &BackupSource,
+    preferred: Option<NodeId>,
+) -> Result<LocatedBackup, Refused> {
+    selection::check_id(source.snapshot.as_deref())?;
+    let state = core.read().await?;
+    let access = repository_access(core, &state)?;
+
+    let mut nodes = repository_readers(&state, &access.repository, &core.sessions.workers().await);
+    nodes.retain(|node| Some(*node) != preferred);
+
+    let mut all: Vec<Snapshot> = Vec::new();
+    let mut readers = BTreeMap::new();
+    let mut read_errors = Vec::new();
+    for node in preferred.into_iter().chain(nodes) {
+        match snapshots_on(core, node, &access).await {
+            Ok(snapshots) => {
+                for snapshot in snapshots {
+                    if *readers.entry(snapshot.id.clone()).or_insert(node) == node {
+                        all.push(snapshot);
+                    }
+                }
+                // All nodes see the same bucket.
+                if !access.repository.is_directory() {
+                    break;
+                }
+            }
+            Err(error) => read_errors.push(format!("{}: {}", state.node_name(node), error_chain(&error))),
+        }
+    }
+    if all.is_empty() && !read_errors.is_empty() {
+        let message = format!("the repository cannot be read: {}", read_errors.join("; "));
+        return Err(conflict(message, "`orca doctor` checks the nodes; repeat the command when one can read it"));
+    }
+
+    let volumes = BTreeSet::from([source.volume.clone()]);
+    let cluster = cluster_name(&state);
+    let query =
+        SnapshotQuery { volumes: &volumes, required: &volumes, id: source.snapshot.as_deref(), cluster: &cluster };
+    let Selection { mut snapshots, mut warnings } = selection::select(core, caller, &state, &all, query)?;
+    let snapshot = snapshots.pop().ok_or_else(|| operation_failed("no backup was selected".to_owned()))?;
+
+    if source.snapshot.is_none() {
+        warnings.extend(recreated_volume_warning(&snapshot, &all));
+        warnings.extend(read_errors.iter().map(|error| format!("a newer backup may be unreadable on {error}")));
+    }
+    Ok(LocatedBackup { node: readers[&snapshot.id], snapshot, warnings })
+}
+
+/// Sends the files of the backup to the client as raw bytes.
+pub async fn relay(
+    core: &Core,
+    backup: &LocatedBackup,
+    path: Option<VolumePath>,
+    client: &mut Stream,
+) -> Result<(), Refused> {
+    let access = repository_access(core, &core.raft.state())?;
+    let snapshot = &backup.snapshot;
+    let task = BackupTask::Export { volume: snapshot.volume.clone(), snapshot: snapshot.id.clone(), path };
+
+    let mut call = call_node(core, backup.node, &access, task).await;
+    let Some(mut source) = call.stream.take() else {
+        return call.finish().await.map_err(|error| read_failure(snapshot, &error_chain(&error)));
+    };
+    source.allow_long_pauses();
+
+    loop {
+        let Ok(item) = timeout(IDLE_TIMEOUT, source.next_item::<BackupStep>()).await else {
+            return Err(read_failure(snapshot, &format!("{} has stopped sending it", call.node)));
+        };
+
+        match item.map_err(|error| read_failure(snapshot, &error_chain(&error)))? {
+            Some(Item::Bytes(bytes)) => {
+                client.send_bytes(&bytes).await.map_err(|error| operation_failed(error_chain(&error)))?;
+            }
+            Some(Item::Message(BackupStep::Failed { reason, .. })) => return Err(read_failure(snapshot, &reason)),
+            Some(Item::Message(_)) => {}
+            None => return Ok(()),
+        }
+    }
+}
+
+fn read_failure(snapshot: &Snapshot, reason: &str) -> Refused {
+    let message = format!("backup {} of {} cannot be read: {reason}", snapshot.short_id(), snapshot.volume);
+    let hint = "`orca backup list --all` shows other backups; select one with `--snapshot`";
+    Refused { hint: Some(hint.to_owned()), ..operation_failed(message) }
+}

@@ -1,0 +1,132 @@
+//! Applies the retention policy after a backup, and reports the backups that it deletes.
+
+use std::collections::BTreeSet;
+
+use orca_model::backup::repository::{BackupReference, RetentionRequest, list_first};
+use orca_model::command::requirement::RETENTION_REPORTS;
+use orca_model::event::EventKind;
+use orca_model::id::NodeId;
+use orca_model::spec::backup::RetentionPolicy;
+use orca_model::state::State;
+use orca_wire::cause::error_chain;
+use orca_wire::message::backup::{BackupStep, BackupTask};
+use orca_wire::message::client::Refused;
+use tracing::{info, warn};
+
+use super::{ProgressSender, announce, backup_settings, call_node, cluster_name, report_step, repository_access};
+use crate::clock::{monotonic_now, now};
+use crate::core::Core;
+use crate::operation::StepContext;
+
+/// Keeps the text of an event short. The server's log names every deleted backup.
+const ANNOUNCED_BACKUPS_MAX: usize = 10;
+
+/// Deletes the backups that `keep` does not retain from the repositories of these nodes.
+pub async fn apply(
+    context: &StepContext<'_>,
+    nodes: &BTreeSet<NodeId>,
+    progress: &ProgressSender,
+) -> Result<(), Refused> {
+    let core = context.core;
+    let state = core.raft.state();
+    let keep = backup_settings(&state)?.keep;
+    let access = repository_access(core, &state)?;
+
+    for &node in nodes {
+        let name = state.node_name(node);
+        let Some(task) = retention_task(&state, keep, is_upgraded(core, &state, node).await) else {
+            let text = format!("retention is postponed until {name} is upgraded: its release deletes recent backups");
+            report_step(progress, BackupStep::Note(text)).await;
+            continue;
+        };
+
+        let mut deleted = Vec::new();
+        let mut call = call_node(core, node, &access, task).await;
+        while let Some(step) = call.next().await {
+            match step {
+                BackupStep::Deleted(backups) => deleted.extend(backups),
+                step => report_step(progress, step).await,
+            }
+        }
+        report_deleted(context, &deleted, progress).await;
+
+        if let Err(error) = call.finish().await {
+            let reason = error_chain(&error);
+            warn!(why = reason, "old backups could not be deleted");
+            let text = format!("retention failed on {name}: old backups could not be deleted: {reason}");
+            announce(core, EventKind::BackupFailed, None, &text).await;
+            report_step(progress, BackupStep::Note(text)).await;
+        }
+
+        // Each node has its own directory, but all nodes share a bucket.
+        if !access.repository.is_directory() {
+            break;
+        }
+    }
+    Ok(())
+}
+
+/// Whether the node knows the minimum age of a deleted backup.
+async fn is_upgraded(core: &Core, state: &State, node: NodeId) -> bool {
+    if RETENTION_REPORTS.check(state.version).is_ok() {
+        return true;
+    }
+
+    let Ok(overview) = core.overview().await else { return false };
+    let support = overview.view(monotonic_now()).inventory.version_support(node);
+    support.is_some_and(|support| support.version >= RETENTION_REPORTS.version)
+}
+
+/// `None` if the node would delete backups that the policy keeps.
+fn retention_task(state: &State, keep: RetentionPolicy, is_upgraded: bool) -> Option<BackupTask> {
+    let host = cluster_name(state);
+    if !is_upgraded {
+        return (keep.has_only_last() || keep.keeps_everything()).then_some(BackupTask::Forget { keep, host });
+    }
+
+    let previews = Some(state.previews.keys().cloned().collect());
+    let images = Some(state.backed_up_images(None).into_keys().collect());
+    Some(BackupTask::ApplyRetention(RetentionRequest { keep, host, previews, images, now: now() }))
+}
+
+async fn report_deleted(context: &StepContext<'_>, deleted: &[BackupReference], progress: &ProgressSender) {
+    if deleted.is_empty() {
+        return;
+    }
+
+    // The caller of one service's backup may be limited to its project.
+    let mut hidden_count = 0;
+    for backup in deleted {
+        info!(%backup, "retention deleted a backup");
+        if backup.is_visible_to(context.operation.kind.project()) {
+            report_step(progress, BackupStep::Note(format!("retention deleted backup {backup}"))).await;
+        } else {
+            hidden_count += 1;
+        }
+    }
+    if hidden_count > 0 {
+        let text = format!("retention deleted {hidden_count} outside this project; `orca events` lists them");
+        report_step(progress, BackupStep::Note(text)).await;
+    }
+
+    if RETENTION_REPORTS.check(context.core.raft.state().version).is_ok() {
+        let text = format!("retention deleted {}", list_first(deleted.iter(), ANNOUNCED_BACKUPS_MAX, deleted.len()));
+        announce(context.core, EventKind::BackupDeleted, None, &text).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_node_of_an_earlier_release_applies_only_a_policy_without_a_minimum_age() {
+        let state = State::default();
+        let last = RetentionPolicy { last: 3, ..RetentionPolicy::default() };
+        let daily = RetentionPolicy { daily: 7, ..last };
+
+        assert!(matches!(retention_task(&state, last, false), Some(BackupTask::Forget { .. })));
+        assert!(retention_task(&state, daily, false).is_none());
+        assert!(matches!(retention_task(&state, daily, true), Some(BackupTask::ApplyRetention(_))));
+    }
+}

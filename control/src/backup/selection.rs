@@ -1,0 +1,60 @@
+//! Selects backups for a caller, and explains why there is none.
+
+use orca_cluster::plan::backup::restore::selection::{self, SelectionError};
+use orca_model::backup::Snapshot;
+use orca_model::backup::set::{Selection, SnapshotQuery, Unavailable};
+use orca_model::state::State;
+use orca_wire::message::client::Refused;
+
+use crate::auth::{Action, Caller, Object};
+use crate::core::Core;
+use crate::refusal::{invalid_request, not_found};
+
+const LIST_HINT: &str = "`orca backup list --all` shows all backups";
+
+pub fn check_id(id: Option<&str>) -> Result<(), Refused> {
+    let Some(id) = id.filter(|id| !Snapshot::is_id(id)) else { return Ok(()) };
+
+    let hint = format!("{LIST_HINT}; without `--snapshot`, the newest is used");
+    Err(invalid_request(format!("`{id}` is not a valid backup ID prefix"), Some(&hint)))
+}
+
+pub fn select(
+    core: &Core,
+    caller: &Caller,
+    state: &State,
+    all: &[Snapshot],
+    query: SnapshotQuery<'_>,
+) -> Result<Selection, Refused> {
+    selection::select(state, all, query, &caller.rights()).map_err(|error| to_refusal(core, caller, query, &error))
+}
+
+pub fn to_refusal(core: &Core, caller: &Caller, query: SnapshotQuery<'_>, error: &SelectionError) -> Refused {
+    let message = error.to_string();
+    match error {
+        SelectionError::RemovedProject(_) => {
+            let hint = "ask an admin without a project limit to run this command";
+            match core.authorize(caller, Action::READ_REMOVED_BACKUPS, Object::Cluster) {
+                Err(refused) => Refused {
+                    message: format!("{message}; {}", refused.message),
+                    hint: Some(hint.to_owned()),
+                    ..refused
+                },
+                Ok(()) => not_found(message, Some(hint)),
+            }
+        }
+        SelectionError::Unavailable(Unavailable::NoBackup(_) | Unavailable::UnknownId(_)) => {
+            not_found(message, Some(LIST_HINT))
+        }
+        SelectionError::Unavailable(Unavailable::AmbiguousId(_)) => invalid_request(message, Some(LIST_HINT)),
+        SelectionError::Unavailable(Unavailable::OtherVolume { id, volume }) => {
+            let hint = match query.volumes.first().filter(|_| query.volumes.len() == 1) {
+                Some(requested) => format!(
+                    "to replace {requested} with it: orca backup restore --volume {volume} --snapshot {id} --into {requested}"
+                ),
+                None => format!("to restore that volume: orca backup restore --volume {volume} --snapshot {id}"),
+            };
+            invalid_request(message, Some(&hint))
+        }
+    }
+}

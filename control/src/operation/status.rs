@@ -1,0 +1,115 @@
+//! Lists, watches and cancels operations. The caller of these functions checks permissions.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use orca_cluster::operation::{self as machine, check_cancellable};
+use orca_model::event::Actor;
+use orca_model::id::OperationId;
+use orca_model::operation::{Operation, OperationStatus};
+use orca_model::status::operation::OperationSummary;
+use orca_wire::message::client::Refused;
+use tokio::sync::mpsc;
+use tokio::time::sleep;
+
+use super::table::{self, Changes, Table};
+use crate::core::{Core, ItemStream};
+use crate::refusal::{conflict, no_quorum};
+
+/// The shortest time between two updates for a client.
+const WATCH_INTERVAL: Duration = Duration::from_millis(100);
+
+/// The active operations and the most recent finished ones, oldest first.
+pub async fn list(core: &Core) -> Result<Vec<OperationSummary>, Refused> {
+    core.read().await?;
+    let table = Table::read(core);
+    Ok(table.operations.records.values().map(|operation| summarize(core, &table, operation)).collect())
+}
+
+pub fn get(core: &Core, id: OperationId) -> Result<OperationSummary, Refused> {
+    let table = Table::read(core);
+    Ok(summarize(core, &table, &table.find(core, id)?))
+}
+
+/// Sends the operation whenever it changes. The last item is the finished operation, or an error.
+pub fn watch(core: &Arc<Core>, id: OperationId) -> ItemStream<OperationSummary> {
+    let (sender, items) = mpsc::channel(1);
+    let core = core.clone();
+    tokio::spawn(async move {
+        let result = tokio::select! {
+            result = send_changes(&core, id, &sender) => result,
+            () = core.leadership_lost() => Err(no_quorum("this server is no longer the leader".to_owned())),
+            () = sender.closed() => Ok(()),
+        };
+        if let Err(refused) = result {
+            // The client may have disconnected.
+            let _ = sender.send(Err(refused)).await;
+        }
+    });
+    items
+}
+
+/// Starts the cancellation. The operation then stops its step and cleans up.
+pub async fn cancel(core: &Core, id: OperationId, caller: &Actor) -> Result<OperationSummary, Refused> {
+    core.read().await?;
+    let reason = format!("by {caller}");
+    let cancelled = table::update(core, id, &|_, operation| {
+        machine::cancel(operation, &reason).map_err(|error| {
+            conflict(
+                format!("{id} cannot be cancelled: {error}"),
+                &format!("`orca operation watch {id}` shows its result"),
+            )
+        })
+    })
+    .await?;
+
+    Ok(summarize(core, &Table::read(core), &cancelled))
+}
+
+async fn send_changes(
+    core: &Core,
+    id: OperationId,
+    sender: &mpsc::Sender<Result<OperationSummary, Refused>>,
+) -> Result<(), Refused> {
+    let mut changes = Changes::subscribe(core);
+    let mut previous = None;
+    loop {
+        let summary = get(core, id)?;
+        let is_finished = summary.status.is_finished();
+        if previous.as_ref() != Some(&summary) {
+            // The caller notices a client that has disconnected.
+            let _ = sender.send(Ok(summary.clone())).await;
+            previous = Some(summary);
+        }
+        if is_finished {
+            return Ok(());
+        }
+
+        sleep(WATCH_INTERVAL).await;
+        changes.wait().await?;
+    }
+}
+
+fn summarize(core: &Core, table: &Table, operation: &Operation) -> OperationSummary {
+    let blocker = if operation.is_waiting { table.planner().blocker(operation) } else { None };
+    let progress = core.operations.running.borrow().get(&operation.id).copied().flatten();
+    let is_active = !operation.status.is_finished();
+
+    OperationSummary {
+        id: operation.id,
+        kind: operation.kind.name().to_owned(),
+        description: operation.kind.to_string(),
+        project: operation.kind.project().cloned(),
+        caller: operation.caller.to_string(),
+        status: operation.status,
+        step: is_active.then(|| operation.step.to_string()),
+        volumes: operation.volumes(),
+        progress: progress.filter(|_| is_active),
+        waiting_for: blocker.map(|blocker| blocker.id),
+        is_cancellable: operation.status != OperationStatus::Cancelling && check_cancellable(operation).is_ok(),
+        created_at: operation.created_at,
+        started_at: operation.started_at,
+        finished_at: operation.finished_at,
+        error: operation.error.clone(),
+    }
+}

@@ -1,0 +1,312 @@
+//! Deletes the backups that the retention policy does not keep, and the data that only they needed.
+//!
+//! Nothing is deleted while any file is known to be bad: the backups that would remain may not be restorable, and the
+//! data that a bad snapshot or index file refers to would appear unused.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use orca_model::backup::repository::{BackupReference, RepositoryReport, RetentionRequest};
+use orca_model::backup::set::protected_snapshot_ids;
+use orca_model::spec::backup::{RetentionPeriod, RetentionPolicy};
+use rustic_core::jiff::{Span, Timestamp, Zoned};
+use rustic_core::repofile::{BlobType, SnapshotFile, SnapshotId};
+use rustic_core::{Credentials, Id, KeepOptions, PruneOptions, Repository, RepositoryBackends, RusticError};
+
+use crate::catalog::Catalog;
+use crate::check::{PackSelection, reference};
+use crate::corruption::SnapshotListing;
+use crate::image::parse_image_backup;
+use crate::lock::{Lock, Mode};
+use crate::progress::send_warning;
+use crate::repository::{BackupError, OpenRepository, Result, library_options, parse_snapshot};
+use crate::state::parse_state_backup;
+use crate::store::unix_millis;
+use crate::tags::{FAILED_COMMAND_TAG, PARTIAL_TAG, PREVIEW_TAG, image_reference};
+
+impl OpenRepository {
+    /// Returns the deleted backups, oldest first.
+    pub fn apply_retention(&self, request: &RetentionRequest) -> Result<Vec<BackupReference>> {
+        // Most runs delete nothing, and need no lock.
+        if select_expired(&self.all_snapshots()?, request)?.is_empty() {
+            return Ok(Vec::new());
+        }
+
+        let lock = self.lock(Mode::Exclusive)?;
+        let cipher = self.cipher();
+        let SnapshotListing { snapshots, mut bad_files } = SnapshotListing::read(&*self.store, &cipher)?;
+        let catalog = Catalog::load(&*self.store, &cipher)?;
+        bad_files.extend(catalog.bad_files());
+        bad_files.extend(self.key.bad_files.iter().cloned());
+        if !bad_files.is_empty() {
+            let report = RepositoryReport { bad_files, ..RepositoryReport::default() };
+            return Err(BackupError::Corrupt(report.describe_corruption(None)));
+        }
+
+        let tree_packs =
+            catalog.indexed.values().filter(|pack| pack.blobs.iter().any(|blob| blob.kind == BlobType::Tree));
+        let tree_packs = tree_packs.map(|pack| pack.id).collect();
+        drop(catalog);
+
+        let mut expired = select_expired(&snapshots, request)?;
+        self.delete_and_prune(&lock, expired.iter().map(|snapshot| snapshot.id).collect(), tree_packs)?;
+
+        expired.retain(|snapshot| !snapshot.tags.contains(PARTIAL_TAG));
+        expired.sort_by_key(|snapshot| snapshot.time.timestamp());
+        Ok(expired.into_iter().map(reference).collect())
+    }
+
+    /// Fails only if the snapshots were not deleted. Data that cannot be pruned now is pruned by a later run.
+    fn delete_and_prune(&self, lock: &Lock, expired: Vec<SnapshotId>, tree_packs: BTreeSet<Id>) -> Result<()> {
+        let backends = RepositoryBackends::new(lock.guarded_store(), None);
+        let repository = Repository::new(&library_options(), &backends)?;
+        let repository = repository.open(&Credentials::Masterkey(self.key.master_key.clone()))?;
+
+        // The plan is made first, because it fails unless the index has every blob of the remaining snapshots. Unused
+        // packs are deleted a day later: an earlier release of Orca may be writing a backup without a lock.
+        let mut options = PruneOptions::default();
+        options.ignore_snaps = expired;
+        let plan = repository.prune_plan(&options).map_err(|error| self.diagnose_prune(error, tree_packs))?;
+        repository.delete_snapshots(&options.ignore_snaps)?;
+
+        let repacked = plan.repack_packs().iter().map(|id| **id).collect();
+        if let Err(error) = repository.prune(&options, plan) {
+            let reason = self.diagnose_prune(error, repacked);
+            send_warning(format!("the space of the deleted backups was not freed: {reason}"));
+        }
+        Ok(())
+    }
+
+    /// Replaces the library's error if one of the packs that it has read is the cause.
+    fn diagnose_prune(&self, error: Box<RusticError>, packs: BTreeSet<Id>) -> BackupError {
+        match self.inspect(PackSelection::Only(packs)) {
+            // Any deployer may read this message, so it does not name the backups.
+            Ok(report) if !report.is_clean() => {
+                BackupError::Corrupt(RepositoryReport { lost_backups: Vec::new(), ..report }.describe_corruption(None))
+            }
+            Ok(_) | Err(_) => error.into(),
+        }
+    }
+}
+
+/// The snapshots to delete. Those of other programs and other clusters are never among them.
+fn select_expired<'a>(all: &'a [SnapshotFile], request: &RetentionRequest) -> Result<Vec<&'a SnapshotFile>> {
+    // Other clusters that share the repository may have volumes of the same name.
+    let own = Vec::from_iter(all.iter().filter(|snapshot| snapshot.hostname == request.host));
+    let protected = protected_snapshot_ids(&Vec::from_iter(own.iter().copied().filter_map(parse_snapshot)));
+
+    let mut expired = Vec::new();
+    let mut by_path = BTreeMap::<String, Vec<&SnapshotFile>>::new();
+    for snapshot in own {
+        if is_of_removed_preview(snapshot, request) {
+            expired.extend(is_old_enough(snapshot, request).then_some(snapshot));
+        } else if snapshot.tags.contains(PARTIAL_TAG) {
+            // No backup is running while the lock is held, so it is from an interrupted one.
+            expired.push(snapshot);
+        } else if parse_snapshot(snapshot).is_some() || parse_state_backup(snapshot).is_some() {
+            by_path.entry(snapshot.paths.to_string()).or_default().push(snapshot);
+        }
+    }
+
+    for mut snapshots in by_path.into_values().filter(|_| !request.keep.keeps_everything()) {
+        // Failed backups are retried, so those that lack the output of `before` would soon displace all that have it.
+        let mut complete = snapshots.clone();
+        complete.retain(|snapshot| !snapshot.tags.contains(FAILED_COMMAND_TAG));
+        let kept = &select_kept(&snapshots, request)? | &select_kept(&complete, request)?;
+        snapshots.retain(|snapshot| !kept.contains(&snapshot.id) && !protected.contains(snapshot.id.to_hex().as_str()));
+        expired.extend(snapshots.into_iter().filter(|snapshot| is_old_enough(snapshot, request)));
+    }
+
+    let images = select_unused_images(all, &expired, request);
+    expired.extend(images);
+    Ok(expired)
+}
+
+/// The cluster's images that it does not need, and that no remaining state backup of any cluster refers to.
+fn select_unused_images<'a>(
+    all: &'a [SnapshotFile],
+    expired: &[&SnapshotFile],
+    request: &RetentionRequest,
+) -> Vec<&'a SnapshotFile> {
+    let Some(needed) = request.images.as_ref().filter(|_| !request.keep.keeps_everything()) else { return Vec::new() };
+    let expired: BTreeSet<SnapshotId> = expired.iter().map(|snapshot| snapshot.id).collect();
+    let remaining = all.iter().filter(|snapshot| !expired.contains(&snapshot.id));
+    let tags: BTreeSet<&String> = remaining.flat_map(|snapshot| snapshot.tags.iter()).collect();
+
+    let candidates =
+        all.iter().filter(|snapshot| snapshot.hostname == request.host && is_old_enough(snapshot, request));
+    let unused = candidates.filter(|snapshot| {
+        parse_image_backup(snapshot)
+            .is_some_and(|image| !needed.contains(&image.content) && !tags.contains(&image_reference(&image.content)))
+    });
+    unused.collect()
+}
+
+fn is_of_removed_preview(snapshot: &SnapshotFile, request: &RetentionRequest) -> bool {
+    let Some(previews) = request.previews.as_ref().filter(|_| snapshot.tags.contains(PREVIEW_TAG)) else {
+        return false;
+    };
+    // The preview of a later backup may have been created after the request.
+    parse_snapshot(snapshot).is_some_and(|backup| !previews.contains(&backup.volume.project) && backup.at < request.now)
+}
+
+fn is_old_enough(snapshot: &SnapshotFile, request: &RetentionRequest) -> bool {
+    let age = request.now.since(orca_model::time::Timestamp(unix_millis(&snapshot.time)));
+    age >= request.keep.age_min()
+}
+
+/// The snapshots of one volume, or of the cluster state, that a rule of the policy keeps. The newest is always kept.
+fn select_kept(snapshots: &[&SnapshotFile], request: &RetentionRequest) -> Result<BTreeSet<SnapshotId>> {
+    let RetentionPolicy { last, hourly, daily, weekly, monthly, yearly, within } = request.keep;
+    let mut options = KeepOptions::default();
+    options.keep_last = keep_count(last.max(1));
+    options.keep_hourly = keep_count(hourly);
+    options.keep_daily = keep_count(daily);
+    options.keep_weekly = keep_count(weekly);
+    options.keep_monthly = keep_count(monthly);
+    options.keep_yearly = keep_count(yearly);
+
+    let decisions = options.apply(snapshots.iter().copied().cloned().collect(), &Zoned::now())?;
+    let mut kept =
+        BTreeSet::from_iter(decisions.iter().filter(|decision| decision.keep).map(|decision| decision.snapshot.id));
+
+    if let Some(period) = within {
+        // As in restic, the period ends at the newest snapshot that is not in the future.
+        let past = snapshots.iter().filter(|snapshot| unix_millis(&snapshot.time) <= request.now.0);
+        let end = past.map(|snapshot| &snapshot.time).max();
+        let start = end.and_then(|end| subtract_period(end, period)).unwrap_or(Timestamp::MIN);
+        kept.extend(snapshots.iter().filter(|snapshot| snapshot.time.timestamp() > start).map(|snapshot| snapshot.id));
+    }
+    Ok(kept)
+}
+
+/// Converts a count of a retention policy, in which zero disables the rule.
+fn keep_count(count: u32) -> Option<i32> {
+    (count > 0).then(|| i32::try_from(count).unwrap_or(i32::MAX))
+}
+
+/// `None` if the period is longer than the calendar.
+fn subtract_period(end: &Zoned, period: RetentionPeriod) -> Option<Timestamp> {
+    let dates = Span::new().try_years(i64::from(period.years)).ok()?.try_months(i64::from(period.months)).ok()?;
+    let days = dates.try_days(i64::from(period.days)).ok()?;
+    let span = days.try_hours(i64::from(period.hours)).ok()?.try_seconds(i64::from(period.seconds)).ok()?;
+    Some(end.checked_sub(span).ok()?.timestamp())
+}
+
+#[cfg(test)]
+mod tests {
+    use orca_model::id::Label;
+    use rustic_core::SnapshotOptions;
+    use rustic_core::jiff::tz::TimeZone;
+
+    use super::*;
+    use crate::codec::hash;
+
+    /// 2024-03-31 12:30 UTC.
+    const NOW: u64 = 1_711_888_200_000;
+    const HOUR: u64 = 3_600_000;
+    const VOLUME: [&str; 2] = ["/shop/data", "orca,frozen"];
+    const STATE: [&str; 2] = ["/cluster.orca", "orca"];
+    const PREVIEW: [&str; 2] = ["/shop-pr-1/data", "orca,frozen,preview"];
+
+    fn snapshot([path, tags]: [&str; 2], age_hours: u64) -> SnapshotFile {
+        let time = Timestamp::from_millisecond((NOW - age_hours * HOUR) as i64).unwrap();
+        let mut options = SnapshotOptions::default();
+        options.host = Some("prod".to_owned());
+        options.time = Some(time.to_zoned(TimeZone::UTC));
+
+        let mut snapshot = options.add_tags(tags).unwrap().to_snapshot().unwrap();
+        snapshot.paths.add(path.to_owned());
+        snapshot.id = hash(&age_hours.to_le_bytes()).into();
+        snapshot
+    }
+
+    fn request(keep: RetentionPolicy) -> RetentionRequest {
+        let now = orca_model::time::Timestamp(NOW);
+        RetentionRequest { keep, host: "prod".to_owned(), previews: Some(BTreeSet::new()), images: None, now }
+    }
+
+    /// The ages of the deleted snapshots, in hours.
+    fn expired_ages(kind: [&str; 2], ages: &[u64], request: &RetentionRequest) -> Vec<u64> {
+        let snapshots = Vec::from_iter(ages.iter().map(|age| snapshot(kind, *age)));
+        let expired = select_expired(&snapshots, request).unwrap();
+        expired.iter().map(|snapshot| (NOW - unix_millis(&snapshot.time)) / HOUR).collect()
+    }
+
+    fn within(period: &str) -> RetentionPolicy {
+        RetentionPolicy { within: Some(period.parse().unwrap()), ..RetentionPolicy::default() }
+    }
+
+    #[test]
+    fn no_backup_younger_than_48_hours_is_deleted_unless_the_policy_allows_it() {
+        let daily = RetentionPolicy { daily: 1, ..RetentionPolicy::default() };
+        let last = RetentionPolicy { last: 2, ..RetentionPolicy::default() };
+
+        for kind in [VOLUME, STATE] {
+            let ages = [0, 1, 5, 47, 49];
+            assert_eq!(expired_ages(kind, &ages, &request(daily)), [49]);
+            assert_eq!(expired_ages(kind, &ages, &request(RetentionPolicy { last: 1, ..daily })), [49]);
+            assert_eq!(expired_ages(kind, &ages, &request(last)), [5, 47, 49]);
+            assert_eq!(expired_ages(kind, &ages, &request(RetentionPolicy { daily: 1, ..within("2h") })), [5, 47, 49]);
+            assert!(expired_ages(kind, &ages, &request(RetentionPolicy::default())).is_empty());
+        }
+    }
+
+    #[test]
+    fn backups_whose_command_failed_displace_no_others() {
+        let failed = ["/shop/data", "orca,frozen,before-failed"];
+        let snapshots = [snapshot(failed, 0), snapshot(failed, 1), snapshot(VOLUME, 2), snapshot(VOLUME, 3)];
+
+        let request = request(RetentionPolicy { last: 1, ..RetentionPolicy::default() });
+        let expired = select_expired(&snapshots, &request).unwrap();
+        assert_eq!(Vec::from_iter(expired.iter().map(|snapshot| snapshot.id)), [snapshots[1].id, snapshots[3].id]);
+    }
+
+    #[test]
+    fn an_image_is_kept_while_the_cluster_or_a_kept_state_backup_needs_it() {
+        let snapshots = [
+            snapshot([STATE[0], "orca,needs-image:sha256:aa"], 1),
+            snapshot([STATE[0], "orca,needs-image:sha256:aa,needs-image:sha256:bb"], 100),
+            snapshot(["/images.orca/aa.tar", "orca-image"], 101),
+            snapshot(["/images.orca/bb.tar", "orca-image"], 102),
+            snapshot(["/images.orca/cc.tar", "orca-image"], 103),
+            snapshot(["/images.orca/dd.tar", "orca-image"], 2),
+        ];
+        let daily = RetentionPolicy { daily: 1, ..RetentionPolicy::default() };
+        let needed = Some(BTreeSet::from(["sha256:cc".to_owned()]));
+
+        for (keep, images, expected) in [
+            (daily, needed.clone(), vec![100, 102]),
+            (daily, None, vec![100]),
+            (RetentionPolicy::default(), needed, vec![]),
+        ] {
+            let expired = select_expired(&snapshots, &RetentionRequest { images, ..request(keep) }).unwrap();
+            let ages = Vec::from_iter(expired.iter().map(|snapshot| (NOW - unix_millis(&snapshot.time)) / HOUR));
+            assert_eq!(ages, expected);
+        }
+    }
+
+    #[test]
+    fn hourly_and_within_count_from_the_newest_backup() {
+        let hourly = RetentionPolicy { hourly: 2, ..RetentionPolicy::default() };
+        assert_eq!(expired_ages(VOLUME, &[100, 110, 120], &request(hourly)), [120]);
+        assert_eq!(expired_ages(VOLUME, &[100, 123, 124], &request(within("1d"))), [124]);
+
+        // A month before March 31 is February 29.
+        assert_eq!(expired_ages(VOLUME, &[0, 30 * 24, 32 * 24], &request(within("1m"))), [32 * 24]);
+        for period in ["4000000000y", "0h"] {
+            assert!(expired_ages(VOLUME, &[0, 9_000], &request(within(period))).is_empty(), "{period}");
+        }
+    }
+
+    #[test]
+    fn the_backups_of_a_removed_preview_are_deleted_even_without_a_policy() {
+        let removed = request(RetentionPolicy::default());
+        assert_eq!(expired_ages(PREVIEW, &[47, 49], &removed), [49]);
+        assert_eq!(expired_ages(PREVIEW, &[50, 60], &removed), [50, 60]);
+        assert!(expired_ages([PREVIEW[0], VOLUME[1]], &[50], &removed).is_empty(), "a project had the same name");
+
+        for previews in [None, Some(BTreeSet::from([Label::new("shop-pr-1").unwrap()]))] {
+            assert!(expired_ages(PREVIEW, &[50, 60], &RetentionRequest { previews, ..removed.clone() }).is_empty());
+        }
+    }
+}

@@ -1,0 +1,260 @@
+//! Corrupt and missing files of every type. restic checks each repository after its repair.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use orca_model::backup::repository::RepositoryReport;
+use orca_model::spec::backup::RetentionPolicy;
+use rand::rngs::StdRng;
+use rand::{RngCore as _, SeedableRng as _};
+
+use super::{Fixture, HOST, KEYS, collect_files, describe_tree, retention_request};
+use crate::create::CreateRequest;
+use crate::{Outcome, Task};
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Fault {
+    FlippedBit,
+    Truncated,
+    Empty,
+    Missing,
+}
+
+impl Fault {
+    const ALL: [Fault; 4] = [Fault::FlippedBit, Fault::Truncated, Fault::Empty, Fault::Missing];
+
+    fn apply(self, path: &Path) {
+        let mut content = fs::read(path).unwrap();
+        let middle = content.len() / 2;
+        match self {
+            Fault::FlippedBit => content[middle] ^= 1,
+            Fault::Truncated => content.truncate(middle),
+            Fault::Empty => content.clear(),
+            Fault::Missing => return fs::remove_file(path).unwrap(),
+        }
+        fs::write(path, content).unwrap();
+    }
+}
+
+impl Fixture {
+    /// Replaces the volume's large file with three of one blob each. `b` is in the middle of their pack.
+    fn with_three_files(self) -> Fixture {
+        fs::remove_file(self.path("volume/data")).unwrap();
+        for (seed, name) in (0..).zip(["a", "b", "c"]) {
+            let mut content = vec![0; 20_000];
+            StdRng::seed_from_u64(seed).fill_bytes(&mut content);
+            fs::write(self.path("volume").join(name), content).unwrap();
+        }
+        self
+    }
+
+    /// The files below a directory of the repository, largest first.
+    fn files(&self, directory: &str) -> Vec<PathBuf> {
+        let mut files = Vec::new();
+        collect_files(&self.repository_root.join(directory), &mut files);
+        files.sort_by_key(|path| std::cmp::Reverse(path.metadata().unwrap().len()));
+        files
+    }
+
+    fn relative_path(&self, path: &Path) -> String {
+        path.strip_prefix(&self.repository_root).unwrap().to_str().unwrap().to_owned()
+    }
+
+    fn repair(&self) -> RepositoryReport {
+        match self.job(Task::Repair) {
+            Ok(Outcome::Checked(report)) => report,
+            other => panic!("{other:?}"),
+        }
+    }
+
+    fn run_restic(&self, arguments: &[&str]) {
+        let mut command = Command::new("restic");
+        command.env_clear().env("PATH", std::env::var_os("PATH").unwrap());
+        command.env("RESTIC_PASSWORD", self.access.password.expose()).env("AWS_DEFAULT_REGION", &self.access.region);
+        command.env("AWS_ACCESS_KEY_ID", KEYS[0]).env("AWS_SECRET_ACCESS_KEY", KEYS[1]);
+        command.args(["--no-cache", "--repo", &self.access.repository.to_string()]).args(arguments);
+
+        let output = command.output().expect("`cargo xtask test` installs restic");
+        assert!(output.status.success(), "{output:?}");
+    }
+
+    fn assert_restic_restores_the_volume(&self) {
+        let target = self.path("by-restic");
+        self.run_restic(&["restore", "latest", "--target", target.to_str().unwrap()]);
+        for name in ["a", "b", "c"] {
+            let restored = fs::read(target.join("shop/my-data").join(name)).unwrap();
+            assert!(restored == fs::read(self.path("volume").join(name)).unwrap(), "{name}");
+        }
+        fs::remove_dir_all(target).unwrap();
+    }
+
+    fn assert_orca_restores_the_volume(&self, id: &str) {
+        self.restore(Some(id), "by-orca").unwrap();
+        assert_eq!(describe_tree(&self.path("by-orca/my-data")), describe_tree(&self.path("volume")));
+        fs::remove_dir_all(self.path("by-orca")).unwrap();
+    }
+
+    fn assert_restic_accepts(&self) {
+        self.run_restic(&["check", "--read-data"]);
+        self.assert_restic_restores_the_volume();
+    }
+}
+
+fn bad_paths(report: &RepositoryReport) -> Vec<&str> {
+    report.bad_files.iter().map(|file| file.path.as_str()).collect()
+}
+
+/// One repository gets a bad file of each type, and a restore needs none of them.
+fn survive_bad_metadata(fixture: Fixture, faults: &[Fault]) {
+    let fixture = fixture.with_three_files();
+    let id = fixture.create(&[]).unwrap().id;
+
+    for fault in faults {
+        let other_id = fixture.create(&[]).unwrap().id;
+        let other_snapshot = fixture.repository_root.join("snapshots").join(&other_id);
+        let lock = fixture.repository_root.join("locks").join("1".repeat(64));
+        fs::create_dir_all(lock.parent().unwrap()).unwrap();
+        fs::copy(&other_snapshot, &lock).unwrap();
+
+        let mut files = vec![fixture.repository_root.join("config"), other_snapshot.clone(), lock];
+        files.extend(fixture.files("keys").into_iter().chain(fixture.files("index")));
+        files.iter().for_each(|file| fault.apply(file));
+
+        fixture.assert_orca_restores_the_volume(&id);
+        let error = fixture.restore(Some(&other_id), "failed").unwrap_err().to_string();
+        assert_eq!(error.contains(&format!("snapshots/{other_id} is corrupt")), *fault != Fault::Missing, "{error}");
+
+        let found = fixture.check();
+        let repaired = fixture.repair();
+        for report in [&found, &repaired] {
+            let paths = bad_paths(report);
+            for prefix in ["config", "keys/", "index/"] {
+                assert!(paths.iter().any(|path| path.starts_with(prefix)), "{fault:?}: {paths:?}");
+            }
+            assert_eq!(paths.contains(&fixture.relative_path(&other_snapshot).as_str()), *fault != Fault::Missing);
+            assert_eq!(report.lost_backups, [], "{fault:?}");
+        }
+        fixture.assert_restic_accepts();
+    }
+
+    assert_eq!(fixture.repair(), RepositoryReport::default());
+}
+
+#[test]
+fn bad_metadata_in_a_directory_affects_no_other_backup_and_is_repaired() {
+    survive_bad_metadata(Fixture::in_directory(), &Fault::ALL);
+}
+
+#[test]
+fn bad_metadata_in_a_bucket_affects_no_other_backup_and_is_repaired() {
+    survive_bad_metadata(Fixture::in_bucket(), &[Fault::FlippedBit, Fault::Missing]);
+}
+
+fn heal_bad_pack(fixture: Fixture, fault: Fault) {
+    let fixture = fixture.with_three_files();
+    let older = fixture.create(&[]).unwrap();
+    let pack = fixture.files("data").remove(0);
+    fault.apply(&pack);
+
+    let error = fixture.restore(Some(&older.id), "failed").unwrap_err().to_string();
+    for expected in [fixture.relative_path(&pack).as_str(), older.short_id(), "`orca backup repair`"] {
+        assert!(error.starts_with("the repository is corrupt: ") && error.contains(expected), "{fault:?}: {error}");
+    }
+
+    // No file of the volume has changed.
+    fixture.create(&[]).unwrap();
+    fixture.assert_orca_restores_the_volume(&older.id);
+    fixture.assert_restic_restores_the_volume();
+
+    assert_eq!(fixture.repair().lost_backups, [], "{fault:?}");
+    fixture.run_restic(&["check", "--read-data"]);
+}
+
+#[test]
+fn the_backup_after_a_failed_restore_heals_older_backups() {
+    for fault in Fault::ALL {
+        heal_bad_pack(Fixture::in_directory(), fault);
+    }
+    heal_bad_pack(Fixture::in_bucket(), Fault::FlippedBit);
+}
+
+#[test]
+fn a_repair_keeps_the_intact_files_of_a_lost_backup_until_that_can_be_restored_again() {
+    let fixture = Fixture::in_directory().with_three_files();
+    let lost = fixture.create(&[]).unwrap();
+    let pack = fixture.files("data").remove(0);
+    Fault::FlippedBit.apply(&pack);
+
+    let report = fixture.repair();
+    assert_eq!(bad_paths(&report), [fixture.relative_path(&pack)]);
+    assert!(report.has_lost(&lost.id) && report.salvaged_blobs == 3, "{report:?}");
+    assert!(fixture.repository_root.join("orca/quarantine").join(fixture.relative_path(&pack)).exists());
+    assert_eq!(fixture.list(), []);
+    assert_eq!(fixture.repair().lost_backups, report.lost_backups);
+
+    let salvaged = report.lost_backups[0].salvaged_snapshot.as_deref().unwrap();
+    fixture.run_restic(&["check", "--read-data"]);
+    fixture.run_restic(&["restore", salvaged, "--target", fixture.path("salvaged").to_str().unwrap()]);
+    let restored = ["a", "b", "c"].map(|name| fixture.path("salvaged/shop/my-data").join(name).exists());
+    assert_eq!(restored, [true, false, true]);
+
+    fixture.create(&[]).unwrap();
+    let report = fixture.repair();
+    assert!(report.is_clean() && report.recovered_backups[0].id == lost.id, "{report:?}");
+    fixture.assert_orca_restores_the_volume(&lost.id);
+    assert_eq!(fixture.files("snapshots").len(), 2);
+    fixture.assert_restic_accepts();
+}
+
+#[test]
+fn a_repair_that_stopped_at_any_write_is_completed_by_the_next() {
+    // A file in place of a directory makes the writes below it fail.
+    for blocked in ["snapshots", "index", "data"] {
+        let fixture = Fixture::in_directory().with_three_files();
+        let id = fixture.create(&[]).unwrap().id;
+        let other_snapshot = fixture.repository_root.join("snapshots").join(fixture.create(&[]).unwrap().id);
+        let pack = fixture.files("data").remove(0);
+        fs::write(&pack, [fs::read(&pack).unwrap(), vec![0]].concat()).unwrap();
+        Fault::FlippedBit.apply(&other_snapshot);
+        fs::write(fixture.repository_root.join("index").join("1".repeat(64)), "").unwrap();
+
+        let obstacle = fixture.repository_root.join("orca/quarantine").join(blocked);
+        fs::create_dir_all(obstacle.parent().unwrap()).unwrap();
+        fs::write(&obstacle, "").unwrap();
+        assert!(fixture.job(Task::Repair).is_err(), "{blocked}");
+        fixture.assert_orca_restores_the_volume(&id);
+
+        fs::remove_file(&obstacle).unwrap();
+        assert_eq!(fixture.repair().lost_backups, [], "{blocked}");
+        fixture.run_restic(&["check", "--read-data"]);
+    }
+}
+
+#[test]
+fn retention_deletes_nothing_while_a_file_is_bad() {
+    let keep = RetentionPolicy { last: 1, ..RetentionPolicy::default() };
+    for (directory, fault) in [("snapshots", Fault::Empty), ("index", Fault::Missing), ("data", Fault::Truncated)] {
+        let fixture = Fixture::in_directory().with_three_files();
+        for _ in 0..3 {
+            fixture.create(&[]).unwrap();
+        }
+        fault.apply(&fixture.files(directory)[0]);
+
+        let error = fixture.forget(keep).unwrap_err().to_string();
+        assert!(error.contains(&format!("{directory}/")) && error.ends_with("`orca backup repair`"), "{error}");
+        assert_eq!(fixture.files("snapshots").len(), 3);
+    }
+}
+
+#[test]
+fn the_last_backup_of_a_removed_preview_is_deleted() {
+    let fixture = Fixture::in_directory().with_three_files();
+    fixture.job(Task::Create(CreateRequest { is_preview: true, ..fixture.create_request(HOST, &[]) })).unwrap();
+
+    let mut request = retention_request(RetentionPolicy::default());
+    request.previews = Some(Default::default());
+    request.now.0 += 49 * 3_600_000;
+    fixture.job(Task::ApplyRetention(request)).unwrap();
+    assert_eq!(fixture.list(), []);
+}

@@ -1,0 +1,82 @@
+//! Selects the backups that a caller may restore. A backup belongs to the project that created it, so only a cluster
+//! admin can use that of a removed project, even if a new project has its name.
+
+use std::collections::BTreeSet;
+
+use orca_model::backup::set::{self, Selection, SnapshotQuery, Unavailable};
+use orca_model::backup::{Snapshot, VolumeName};
+use orca_model::rights::Rights;
+use orca_model::state::State;
+
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum SelectionError {
+    #[error(transparent)]
+    Unavailable(Unavailable),
+    #[error("backup {} of {} belongs to a project that was removed", .0.short_id(), .0.volume)]
+    RemovedProject(Box<Snapshot>),
+}
+
+/// As [`set::select`], among the backups that the caller may read.
+pub fn select(
+    state: &State,
+    all: &[Snapshot],
+    query: SnapshotQuery<'_>,
+    rights: &Rights,
+) -> Result<Selection, SelectionError> {
+    let visible: Vec<Snapshot> =
+        all.iter().filter(|snapshot| is_candidate(state, snapshot, query, rights)).cloned().collect();
+    let permitted: Vec<Snapshot> = visible
+        .iter()
+        .filter(|snapshot| rights.is_cluster_admin() || !state.is_backup_of_removed_project(snapshot))
+        .cloned()
+        .collect();
+
+    let unavailable = match set::select(&permitted, query) {
+        Ok(selection) => return Ok(selection),
+        Err(unavailable) => unavailable,
+    };
+
+    let admin_selection = set::select(&visible, query).map(|selection| selection.snapshots).unwrap_or_default();
+    match admin_selection.into_iter().find(|snapshot| state.is_backup_of_removed_project(snapshot)) {
+        Some(snapshot) => Err(SelectionError::RemovedProject(Box::new(snapshot))),
+        None => Err(SelectionError::Unavailable(unavailable)),
+    }
+}
+
+/// The backup of an earlier preview is never the default for the project that now has its name.
+fn is_candidate(state: &State, snapshot: &Snapshot, query: SnapshotQuery<'_>, rights: &Rights) -> bool {
+    let project = &snapshot.volume.project;
+    if state.is_own_backup(snapshot) {
+        return rights.can_see(state.owner(project));
+    }
+
+    let is_name_unused = state.services.keys().all(|name| name.project != *project);
+    let is_from_copy = snapshot.origin.as_ref().is_some_and(|origin| state.is_copy_host(&origin.cluster));
+    !rights.is_limited() && (query.id.is_some() || (is_name_unused && !is_from_copy))
+}
+
+/// Warns about the secrets of the volume's services that were set after the backup. A database stores its passwords in
+/// its data, so a restore brings back the old ones.
+pub fn changed_secrets_warning(state: &State, volume: &VolumeName, snapshot: &Snapshot) -> Option<String> {
+    let mut changed = BTreeSet::new();
+    for service in state.services_using(volume) {
+        let Some(deployed) = state.services.get(&service) else { continue };
+        for name in deployed.spec().secrets() {
+            if state.secret(&service.project, name).is_some_and(|(_, record)| record.at > snapshot.at) {
+                changed.insert(name.to_owned());
+            }
+        }
+    }
+
+    let names = Vec::from_iter(changed);
+    let subject = match names.as_slice() {
+        [] => return None,
+        [name] => format!("secret {name} was"),
+        names => format!("secrets {} were", names.join(", ")),
+    };
+    Some(format!(
+        "{subject} set after backup {} was taken. If {volume} stores a password, it has the earlier one again: change it \
+         in the restored data, or set the secret to its earlier value",
+        snapshot.short_id()
+    ))
+}

@@ -1,0 +1,460 @@
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use orca_model::command::step::Step;
+use orca_model::command::volume::{Deletion, NewCopy, VolumeUpdate};
+use orca_model::command::{Command, CommandResult, Entry, NewNode};
+use orca_model::desired::{copies_on, labels_on};
+use orca_model::event::Actor;
+use orca_model::id::Revision;
+use orca_model::report::replica::{NodeReport, Phase, ReplicaReport};
+use orca_model::secret::{OpaqueBytes, SealingPublicKey};
+use orca_model::time::Timestamp;
+use orca_model::volume::RetainedReason;
+use orca_model::volume::label::CopyId;
+use orca_model::volume::scan::Presence;
+use proptest::prelude::*;
+
+use super::*;
+use crate::apply::Apply as _;
+use crate::apply::node::bootstrap_restored_cluster;
+use crate::apply::service::tests::deploy;
+use crate::copy_selection::{SelectionError, select};
+use crate::inventory::Inventory;
+
+const DB: &str = "[[service]]\nname = \"db\"\nimage = \"db:1\"\nvolume = { name = \"data\", path = \"/data\" }\n";
+const MACHINES: [&str; 3] = ["a", "b", "c"];
+/// Bounds the plans that follow one change, so that a planner that never finishes fails the test.
+const PLANS_MAX: usize = 30;
+
+/// A Docker volume.
+#[derive(Debug, Clone, Default)]
+struct Disk {
+    label: Option<CopyLabel>,
+    rows: BTreeSet<u64>,
+}
+
+/// A cluster with one volume, whose nodes follow the agent's rules for labels.
+struct Fixture {
+    state: State,
+    now: Timestamp,
+    disks: BTreeMap<(&'static str, Location), Disk>,
+    offline: BTreeSet<&'static str>,
+}
+
+fn data() -> VolumeName {
+    "shop/data".parse().unwrap()
+}
+
+fn db() -> ServiceName {
+    "shop/db".parse().unwrap()
+}
+
+fn new_node(name: &str) -> NewNode {
+    NewNode::server(name, format!("{name}:1"), SealingPublicKey(OpaqueBytes(name.as_bytes().to_vec())))
+}
+
+impl Fixture {
+    /// The volume is on `a` and has one row.
+    fn new() -> Fixture {
+        let state = State { version: ClusterVersion::V3, ..State::default() };
+        let mut fixture = Fixture { state, now: Timestamp(1_000), disks: BTreeMap::new(), offline: BTreeSet::new() };
+        for name in MACHINES {
+            fixture.apply(Command::Admit(new_node(name)));
+        }
+
+        let location = Location::of_named_volume(&data());
+        let address = (fixture.node("a"), location.clone());
+        fixture.state.put_volume(&data(), address, VolumeKind::Named, VolumeStatus::Ready, fixture.now);
+        deploy(&mut fixture.state, "shop", DB);
+        fixture.disks.insert(("a", location), Disk::default());
+        fixture.settle();
+        assert!(fixture.write());
+        fixture
+    }
+
+    fn node(&self, name: &str) -> NodeId {
+        *self.state.nodes.iter().find(|(_, node)| node.name == name).unwrap().0
+    }
+
+    fn machine(&self, node: NodeId) -> Option<&'static str> {
+        MACHINES.into_iter().find(|name| self.state.nodes.get(&node).is_some_and(|node| node.name == *name))
+    }
+
+    fn record(&self) -> &VolumeRecord {
+        &self.state.volumes[&data()]
+    }
+
+    fn try_apply(&mut self, command: Command) -> CommandResult {
+        self.now.0 += 1;
+        self.state.apply(self.now.0, Entry { at: self.now, actor: Actor::Orca, source: None, command })
+    }
+
+    fn apply(&mut self, command: Command) {
+        let result = self.try_apply(command);
+        assert!(matches!(result, CommandResult::Done { .. }), "{result:?}");
+    }
+
+    fn apply_steps(&mut self, steps: Vec<Step>) {
+        self.apply(Command::ApplyPlan { parent: self.state.generation, steps, announcements: Vec::new() });
+    }
+
+    fn scan(&mut self, node: NodeId, machine: &'static str) -> NodeReport {
+        let mut report = NodeReport { at: self.now, ..NodeReport::default() };
+        let labels: BTreeMap<_, _> = labels_on(&self.state, node).into_iter().collect();
+        for copy in copies_on(&self.state, node) {
+            let key = (machine, copy.location.clone());
+            if let Some(desired) = labels.get(&copy.location)
+                && let Some(disk) = self.disks.get_mut(&key)
+                && disk.label.as_ref().is_none_or(|stored| desired.includes(stored))
+            {
+                disk.label = Some(desired.clone());
+                if copy.delete {
+                    self.disks.remove(&key);
+                }
+            }
+            let presence = if self.disks.contains_key(&key) { Presence::Present } else { Presence::Absent };
+            report.volumes.copies.push((copy, presence));
+        }
+
+        for ((_, location), disk) in self.disks.iter().filter(|((name, _), _)| *name == machine) {
+            let label = disk.label.clone();
+            report.volumes.found.push(FoundCopy {
+                volume: data(),
+                location: location.clone(),
+                label,
+                is_staged: false,
+            });
+        }
+        for (id, _) in self.state.placements.iter().filter(|(_, placement)| placement.node == node) {
+            report.replicas.insert(*id, Arc::new(ReplicaReport::minimal(db(), Revision(1), Phase::Ready, self.now)));
+        }
+        report
+    }
+
+    fn with_view<T>(&mut self, read: impl FnOnce(View<'_>) -> T) -> T {
+        let mut inventory = Inventory::new(self.now);
+        for node in self.state.nodes.keys().copied().collect::<Vec<_>>() {
+            if let Some(machine) = self.machine(node).filter(|machine| !self.offline.contains(machine)) {
+                let report = self.scan(node, machine);
+                inventory.record(node, report, self.now);
+            }
+        }
+
+        let sent_versions = BTreeMap::new();
+        let recent_traffic = BTreeMap::new();
+        read(View {
+            state: &self.state,
+            inventory: &inventory,
+            sent_versions: &sent_versions,
+            recent_traffic: &recent_traffic,
+            now: self.now,
+        })
+    }
+
+    fn settle(&mut self) {
+        for _ in 0..PLANS_MAX {
+            let steps = self.with_view(crate::plan::volume::next);
+            if steps.is_empty() {
+                return;
+            }
+            self.apply_steps(steps);
+        }
+        panic!("the plans do not end: {:?}", self.record());
+    }
+
+    /// The key of the copy on which a container can start now.
+    fn usable_copy(&self) -> Option<(&'static str, Location)> {
+        let record = self.record();
+        let machine = self.machine(record.node).filter(|machine| !self.offline.contains(machine))?;
+        let key = (machine, record.location.clone());
+        let is_refused = self.disks.get(&key)?.label.as_ref()?.forbids_start(&record.current_label(&data()));
+        (!is_refused && self.state.unavailable_volume(&db(), self.state.services[&db()].spec()).is_none())
+            .then_some(key)
+    }
+
+    fn write(&mut self) -> bool {
+        self.now.0 += 1;
+        let row = self.now.0;
+        self.usable_copy().is_some_and(|key| self.disks.get_mut(&key).unwrap().rows.insert(row))
+    }
+
+    fn rows(&self) -> Option<BTreeSet<u64>> {
+        Some(self.disks[&self.usable_copy()?].rows.clone())
+    }
+
+    /// A move, or a restore of an up-to-date backup if the source is offline.
+    fn move_to(&mut self, machine: &'static str) {
+        let record = self.record().clone();
+        let rows = self.disks[&(self.machine(record.node).unwrap(), record.location)].rows.clone();
+        let location = Location::Docker(format!("copy{}", self.now.0));
+        self.disks.insert((machine, location.clone()), Disk { label: None, rows });
+
+        let copies = [(data(), NewCopy { generation: record.generation, location, previous: None })].into();
+        let reason = RetainedReason::Superseded;
+        self.apply(Command::Volume(VolumeUpdate::Switch { node: self.node(machine), copies, reason, expires: None }));
+        self.settle();
+    }
+
+    /// Restores an empty backup, and returns the ID of the replaced data.
+    fn restore_in_place(&mut self) -> CopyId {
+        let record = self.record().clone();
+        let key = self.usable_copy().unwrap();
+        let previous = Location::Docker(format!("restore{}", self.now.0));
+        let rows = std::mem::take(&mut self.disks.get_mut(&key).unwrap().rows);
+        self.disks.insert((key.0, previous.clone()), Disk { label: None, rows });
+
+        let id = CopyId::new(record.node, &previous);
+        let copy = NewCopy { generation: record.generation, location: record.location, previous: Some(previous) };
+        let copies = [(data(), copy)].into();
+        let expires = Some(Timestamp(u64::MAX / 4));
+        let reason = RetainedReason::Restored;
+        self.apply(Command::Volume(VolumeUpdate::Switch { node: record.node, copies, reason, expires }));
+        self.settle();
+        id
+    }
+
+    /// Selects a copy without the checks of its node's capacity.
+    fn use_copy(&mut self, node: NodeId, location: Location) {
+        let copy = orca_model::volume::label::CopyAddress { volume: data(), node, location };
+        self.apply(Command::Volume(VolumeUpdate::Use(vec![copy])));
+        self.settle();
+    }
+
+    /// `orca snapshot restore` on one machine. The others are not members.
+    fn restore_snapshot(&mut self, snapshot: State, machine: &'static str) {
+        self.state = snapshot;
+        self.now.0 += 1;
+        bootstrap_restored_cluster(&mut self.state, NodeId(self.now.0), new_node(machine), self.now);
+        self.settle();
+    }
+
+    fn join(&mut self, machine: &'static str) {
+        self.offline.remove(machine);
+        if self.state.nodes.values().all(|node| node.name != machine) {
+            self.apply(Command::Admit(new_node(machine)));
+        }
+        self.settle();
+    }
+}
+
+#[test]
+fn a_restored_cluster_adopts_a_volume_of_any_generation_and_backs_it_up_again() {
+    for restores_after_snapshot in [0, 2] {
+        let mut fixture = Fixture::new();
+        fixture.restore_in_place();
+        fixture.state.backups.volumes.entry(data()).or_default();
+        let snapshot = fixture.state.clone();
+        for _ in 0..restores_after_snapshot {
+            fixture.restore_in_place();
+        }
+        fixture.write();
+        let rows = fixture.rows();
+
+        fixture.restore_snapshot(snapshot, "a");
+        assert_eq!(fixture.rows(), rows);
+        assert_eq!(fixture.record().generation, 2 + restores_after_snapshot);
+        assert!(!fixture.state.backups.volumes[&data()].lost);
+
+        // Each replaced copy is listed once, under the node's new ID.
+        let retained = &fixture.record().retained;
+        assert_eq!(retained.len(), 1 + restores_after_snapshot as usize);
+        assert!(retained.iter().all(|copy| copy.node == fixture.node("a") && copy.expires.is_none()));
+    }
+}
+
+#[test]
+fn a_recovered_cluster_waits_for_the_copy_that_superseded_the_recorded_one() {
+    let mut fixture = Fixture::new();
+    let outdated = fixture.state.clone();
+    fixture.move_to("b");
+    fixture.write();
+    let rows = fixture.rows();
+
+    fixture.state = outdated;
+    fixture.offline.insert("b");
+    assert_eq!(fixture.rows(), None, "the node refuses before the leader has planned");
+    fixture.settle();
+    assert!(fixture.record().copy_history.is_blocked);
+
+    fixture.join("b");
+    assert_eq!(fixture.rows(), rows);
+    assert_eq!(fixture.record().generation, 2);
+    assert_eq!(fixture.record().copy_history.conflicts, []);
+}
+
+#[test]
+fn a_newer_copy_that_appears_after_the_start_is_a_conflict_and_generations_do_not_collide() {
+    let mut fixture = Fixture::new();
+    let outdated = fixture.state.clone();
+    fixture.offline.insert("a");
+    fixture.move_to("b");
+    fixture.write();
+    let newer_rows = fixture.rows();
+    let newer = fixture.record().clone();
+
+    fixture.state = outdated;
+    fixture.offline = ["b"].into();
+    fixture.apply_steps(vec![Step::Place { service: db(), node: fixture.node("a") }]);
+    assert!(fixture.write());
+    fixture.join("b");
+    assert!(fixture.record().copy_history.has_conflict_at(newer.node, &newer.location));
+    assert!(fixture.write(), "the service keeps running");
+    let older_rows = fixture.rows().unwrap();
+
+    let record = fixture.record();
+    let copies = vec![(newer.node, newer.location.clone())];
+    let deletion = Deletion { volume: data(), id: record.id, generation: record.generation, current: None, copies };
+    assert!(matches!(fixture.try_apply(Command::Volume(VolumeUpdate::Delete(deletion))), CommandResult::Refused(_)));
+
+    fixture.use_copy(newer.node, newer.location);
+    assert_eq!(fixture.record().node, fixture.node("a"), "the switch waits for the replica");
+    fixture.state.placements = orca_model::state::Placements::default();
+    fixture.settle();
+
+    assert_eq!(fixture.rows(), newer_rows);
+    assert_eq!(fixture.record().generation, 3);
+    assert!(fixture.record().retained.iter().all(|copy| copy.expires.is_none()));
+    assert_eq!(fixture.disks[&("a", Location::of_named_volume(&data()))].rows, older_rows);
+}
+
+#[test]
+fn two_copies_that_may_both_have_writes_make_the_service_wait() {
+    let mut fixture = Fixture::new();
+    let outdated = fixture.state.clone();
+    let rows = fixture.rows();
+    fixture.offline.insert("a");
+    fixture.move_to("b");
+
+    fixture.state = outdated;
+    fixture.join("a");
+    assert_eq!(fixture.rows(), None);
+
+    fixture.use_copy(fixture.node("a"), Location::of_named_volume(&data()));
+    assert_eq!(fixture.rows(), rows);
+    assert_eq!(fixture.record().generation, 3);
+}
+
+#[test]
+fn an_outdated_expiry_does_not_delete_a_copy_that_became_current() {
+    let mut fixture = Fixture::new();
+    fixture.restore_in_place();
+    let mut outdated = fixture.state.clone();
+    outdated.volumes.get_mut(&data()).unwrap().retained[0].deleting = true;
+    let replaced = fixture.record().retained[0].clone();
+    fixture.use_copy(replaced.node, replaced.location);
+    fixture.write();
+    let rows = fixture.rows();
+
+    fixture.state = outdated;
+    fixture.settle();
+    assert_eq!(fixture.rows(), rows);
+}
+
+#[test]
+fn an_unlabelled_copy_is_neither_adopted_nor_deleted_and_can_be_selected() {
+    let mut fixture = Fixture::new();
+    let snapshot = fixture.state.clone();
+    let location = Location::Docker("orca-shop.data.copy2".to_owned());
+    fixture.disks.insert(("b", location.clone()), Disk { label: None, rows: [7].into() });
+    fixture.restore_snapshot(snapshot, "b");
+    assert_eq!(fixture.record().status, VolumeStatus::Lost);
+    assert_eq!(fixture.state.node_name(fixture.record().node), "a (removed)");
+    assert_eq!(fixture.with_view(crate::copy_selection::unrecorded_copies).len(), 1);
+
+    fixture.use_copy(fixture.node("b"), location);
+    assert_eq!(fixture.rows(), Some([7].into()));
+}
+
+#[test]
+fn a_host_directory_is_adopted_only_by_the_lost_volume_that_its_label_names() {
+    let mut fixture = Fixture::new();
+    let location = Location::Host("/srv/data".to_owned());
+    fixture.state.volumes.get_mut(&data()).unwrap().location = location.clone();
+    fixture.disks = [(("a", location.clone()), Disk::default())].into();
+    fixture.settle();
+
+    let snapshot = fixture.state.clone();
+    fixture.restore_snapshot(snapshot, "a");
+    assert!(fixture.record().is_current_copy(fixture.node("a"), &location));
+    assert_eq!(fixture.record().status, VolumeStatus::Ready);
+
+    fixture.state.volumes.remove(&data());
+    fixture.settle();
+    assert!(fixture.state.volumes.is_empty());
+}
+
+#[test]
+fn a_restore_can_be_undone_by_the_id_of_the_replaced_copy() {
+    let mut fixture = Fixture::new();
+    let rows = fixture.rows();
+    let ids = [fixture.restore_in_place()];
+
+    let other_project = "blog".parse().unwrap();
+    let refused = fixture.with_view(|view| select(view, &other_project, &ids));
+    assert_eq!(refused, Err(SelectionError::NoCopy(ids[0].clone())));
+
+    let copies = fixture.with_view(|view| select(view, &data().project, &ids)).unwrap();
+    fixture.apply(Command::Volume(VolumeUpdate::Use(copies)));
+    fixture.settle();
+    assert_eq!(fixture.rows(), rows);
+}
+
+#[test]
+fn a_retained_copy_that_disappears_raises_an_event() {
+    let mut fixture = Fixture::new();
+    fixture.move_to("b");
+    fixture.disks.retain(|(machine, _), _| *machine != "a");
+    fixture.settle();
+
+    assert_eq!(fixture.record().retained, []);
+    assert!(fixture.state.events.iter().any(|event| event.text.contains("was deleted outside Orca")));
+}
+
+proptest! {
+    /// Each change is a target machine and whether the source misses the change.
+    #[test]
+    fn an_outdated_state_ends_on_the_newest_data_or_reports_a_conflict(
+        changes in prop::collection::vec((0..MACHINES.len(), any::<bool>()), 1..8),
+        snapshot_index in 0..8_usize,
+        order in Just(MACHINES.to_vec()).prop_shuffle(),
+        is_snapshot_restore in any::<bool>(),
+    ) {
+        let mut fixture = Fixture::new();
+        let mut snapshot = fixture.state.clone();
+        for (index, (target, is_source_offline)) in changes.iter().enumerate() {
+            let source = fixture.machine(fixture.record().node).unwrap();
+            fixture.join(MACHINES[*target]);
+            if MACHINES[*target] == source {
+                fixture.restore_in_place();
+            } else {
+                fixture.offline.extend(is_source_offline.then_some(source));
+                fixture.move_to(MACHINES[*target]);
+            }
+            prop_assert!(fixture.write());
+            prop_assert!(fixture.record().copy_history.conflicts.is_empty());
+            if index == snapshot_index {
+                snapshot = fixture.state.clone();
+            }
+        }
+        let newest_rows = fixture.rows().unwrap();
+        let has_informed_all = changes.iter().all(|(_, is_source_offline)| !is_source_offline);
+        let disk_count = fixture.disks.len();
+
+        fixture.offline = order[1..].iter().copied().collect();
+        if is_snapshot_restore {
+            fixture.restore_snapshot(snapshot, order[0]);
+        } else {
+            fixture.state = snapshot;
+        }
+        for machine in order {
+            fixture.join(machine);
+            fixture.write();
+        }
+
+        prop_assert_eq!(fixture.disks.len(), disk_count);
+        if has_informed_all || fixture.record().copy_history.conflicts.is_empty() {
+            prop_assert!(fixture.rows().is_some_and(|rows| rows.is_superset(&newest_rows)), "{:?}", fixture.record());
+        }
+    }
+}

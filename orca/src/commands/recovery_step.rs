@@ -1,0 +1,194 @@
+//! Performs a step of `orca backup recover` on this machine. The request is read from standard input, because it contains
+//! keys, and the result is printed as JSON. Every step can be repeated.
+
+use std::io::{self, Read as _};
+use std::net::IpAddr;
+use std::path::Path;
+use std::process::ExitCode;
+
+use clap::{Args as _, FromArgMatches as _};
+use orca_backup::{Access, Job, Outcome, RunningJob, Secret, Task, WorkerMessage};
+use orca_client::exit::{Exit, Failure};
+use orca_client::host::ServerArgs;
+use orca_client::host::recovery::{BackupContents, MARKER_FILE, NodeStep, RecoveryMarker};
+use orca_client::options::GlobalOptions;
+use orca_client::output::Output;
+use orca_control::Layout;
+use orca_control::bootstrap::restore::{self as restoring, RestoreInput};
+use orca_model::backup::incarnation::{self, RestoreKind, StateSelectionError};
+use orca_model::spec::BackupSettings;
+use orca_wire::message::recovery::{KeyText, RecoveryFile};
+use zeroize::Zeroizing;
+
+use super::restore::create_server;
+use crate::daemon::{block_on, control_config, data_dir, general_failure, isolation};
+
+/// The result of a job of the backup worker.
+struct JobOutput {
+    outcome: Outcome,
+    bytes: Vec<u8>,
+    warnings: Vec<String>,
+}
+
+pub fn run() -> ExitCode {
+    let output = Output::new(&GlobalOptions::default());
+    match block_on(Box::pin(perform_step(&output))) {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(failure) => {
+            output.print_failure(&failure);
+            failure.exit.into()
+        }
+    }
+}
+
+async fn perform_step(output: &Output) -> Result<(), Failure> {
+    let mut request = Zeroizing::new(Vec::new());
+    io::stdin().read_to_end(&mut request).map_err(|error| general_failure(&error))?;
+    // The parser's message could quote a key.
+    let step: NodeStep = serde_json::from_slice(&request).map_err(|_| {
+        Failure::general("this binary does not understand the request").with_fix("use the same release as the CLI")
+    })?;
+
+    let data_dir = data_dir::default_data_dir()?;
+    if isolation::is_isolated(&data_dir) {
+        isolation::enter(&data_dir)?;
+    }
+    orca_backup::make_workers_read_only(None);
+
+    match step {
+        NodeStep::ReadBackup { file, snapshot } => {
+            let contents = Box::pin(read_backup(&file, snapshot.as_deref(), &data_dir)).await?;
+            output.print(&serde_json::to_string(&contents).map_err(|error| general_failure(&error))?);
+            Ok(())
+        }
+        NodeStep::Prepare { marker, peers } => prepare(&marker, peers, &data_dir),
+        NodeStep::Restore { file, marker, arguments } => Box::pin(restore(&file, &marker, &arguments, &data_dir)).await,
+    }
+}
+
+async fn read_backup(file: &RecoveryFile, id: Option<&str>, data_dir: &Path) -> Result<BackupContents, Failure> {
+    let JobOutput { outcome: Outcome::Listed(_, backups), warnings, .. } = run_job(file, Task::List).await? else {
+        return Err(Failure::general("the backup process returned no list"));
+    };
+    let backup = incarnation::select_state(&backups, &file.backup_hosts(), id).map_err(selection_failure)?;
+
+    let earlier = backups.iter().filter(|other| other.cluster == backup.cluster && other.at < backup.at);
+    let fallback = earlier
+        .max_by_key(|other| other.at)
+        .map(|other| format!("if this backup is corrupt, use the previous one with --snapshot {}", other.short_id()));
+    let read = run_job(file, Task::ReadState { id: backup.id.clone() }).await;
+    let snapshot = read.map_err(|failure| fallback.into_iter().fold(failure, Failure::with_fix))?.bytes;
+
+    let input = RestoreInput {
+        snapshot: &snapshot,
+        kind: RestoreKind::Recovery,
+        recovery_file: Some(file),
+        is_from_repository: true,
+    };
+    let config = control_config(&parse_arguments(&[])?, data_dir)?;
+    let state = restoring::read_state(&config, input).map_err(|error| general_failure(&error))?;
+
+    let contents = BackupContents::from_state(&state, backup);
+    Ok(BackupContents { warnings, ..contents.ok_or_else(|| Failure::general("the backup contains no cluster"))? })
+}
+
+fn selection_failure(error: StateSelectionError) -> Failure {
+    let failure = Failure::new(Exit::NotFound, error.to_string());
+    match error {
+        StateSelectionError::NoBackup(_) => failure.with_fix(
+            "check `repository` in the recovery file; a directory must be mounted on the first machine, at its old path",
+        ),
+        StateSelectionError::UnknownId(_) | StateSelectionError::AmbiguousId(_) => {
+            failure.with_fix("omit --snapshot to use the newest backup")
+        }
+        StateSelectionError::SeveralIncarnations(candidates) => {
+            let choices = candidates.into_iter().map(|backup| {
+                let at = backup.at.format_utc_minute();
+                format!("for `{}` as of {at}, pass --snapshot {}", backup.cluster, backup.short_id())
+            });
+            choices.fold(failure, Failure::with_fix)
+        }
+    }
+}
+
+/// Marks the machine as a part of the recovery before it becomes a node, and isolates it for a rehearsal.
+fn prepare(marker: &RecoveryMarker, peers: Vec<IpAddr>, data_dir: &Path) -> Result<(), Failure> {
+    let path = data_dir.join(MARKER_FILE);
+    let has_store = Layout::new(data_dir).raft_dir().exists();
+    if has_store && !path.exists() {
+        return Err(Failure::new(Exit::Conflict, format!("{} contains the data of a cluster", data_dir.display()))
+            .with_fix("move that directory away"));
+    }
+    if !data_dir.exists() {
+        drop(data_dir::lock(data_dir)?);
+    }
+
+    if marker.is_rehearsal {
+        isolation::check_spare_machine(data_dir)?;
+        isolation::install(data_dir, peers)?;
+    }
+
+    let text = serde_json::to_vec(marker).map_err(|error| general_failure(&error))?;
+    orca_wire::identity::file::replace(&path, &text).map_err(|error| general_failure(&error))
+}
+
+async fn restore(
+    file: &RecoveryFile,
+    marker: &RecoveryMarker,
+    arguments: &[String],
+    data_dir: &Path,
+) -> Result<(), Failure> {
+    let server = parse_arguments(arguments)?;
+    let _lock = data_dir::lock(data_dir)?;
+
+    // The store is renamed into place last, so an earlier run has restored it.
+    if Layout::new(data_dir).raft_dir().exists() {
+        let listen = data_dir::listen_address(&server, data_dir);
+        return data_dir::write_listen_address(data_dir, listen).map_err(|error| general_failure(&error));
+    }
+
+    let snapshot = run_job(file, Task::ReadState { id: marker.contents.backup.id.clone() }).await?.bytes;
+    let kind = if marker.is_rehearsal { RestoreKind::Rehearsal } else { RestoreKind::Recovery };
+    let input = RestoreInput { snapshot: &snapshot, kind, recovery_file: Some(file), is_from_repository: true };
+    Box::pin(create_server(&server, data_dir, input)).await.map(drop)
+}
+
+fn parse_arguments(arguments: &[String]) -> Result<ServerArgs, Failure> {
+    let command = ServerArgs::augment_args(clap::Command::new("server").no_binary_name(true));
+    let parsed = command.try_get_matches_from(arguments).and_then(|matches| ServerArgs::from_arg_matches(&matches));
+    parsed.map_err(|error| general_failure(&error))
+}
+
+async fn run_job(file: &RecoveryFile, task: Task) -> Result<JobOutput, Failure> {
+    let access = Access {
+        repository: file.repository.clone(),
+        password: worker_secret(Some(&file.repository_key)),
+        region: file.region.clone().unwrap_or_else(|| BackupSettings::REGION.to_owned()),
+        access_key: worker_secret(file.access_key.as_ref()),
+        secret_key: worker_secret(file.secret_key.as_ref()),
+        repository_must_exist: false,
+    };
+    let job = Job { access, task };
+    let mut worker =
+        RunningJob::start(Path::new("/proc/self/exe"), &job).await.map_err(|error| general_failure(&error))?;
+
+    let mut bytes = Vec::new();
+    let mut warnings = Vec::new();
+    loop {
+        match worker.next().await.map_err(|error| general_failure(&error))? {
+            WorkerMessage::Bytes(part) => bytes.extend_from_slice(&part.0),
+            WorkerMessage::Warning(text) => warnings.push(text),
+            WorkerMessage::Ended(outcome) => return Ok(JobOutput { outcome, bytes, warnings }),
+            WorkerMessage::Failed(reason) => {
+                return Err(Failure::general(format!("cannot read the repository {}", file.repository))
+                    .with_cause(reason)
+                    .with_fix("if its address, credentials or key have changed, edit the recovery file"));
+            }
+            _ => {}
+        }
+    }
+}
+
+fn worker_secret(key: Option<&KeyText>) -> Secret {
+    key.map_or("", KeyText::expose).to_owned().into()
+}
