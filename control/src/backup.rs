@@ -407,10 +407,6 @@ fn report_note(progress: &ProgressSender, text: String) {
     let _ = progress.try_send(Ok(BackupStep::Note(text)));
 }
 
-fn unexpected_step(context: &StepContext<'_>) -> Refused {
-    operation_failed(format!("{} cannot continue with {}", context.operation.kind, context.operation.step))
-}
-
 /// Distinguishes this cluster's backups from those of other clusters in the same repository.
 fn cluster_name(state: &State) -> String {
     state.backup_host()

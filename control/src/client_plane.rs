@@ -6,6 +6,7 @@ mod role;
 mod streaming;
 
 use std::net::SocketAddr;
+use std::pin::Pin;
 use std::sync::Arc;
 
 use orca_model::secret::TokenId;
@@ -121,7 +122,7 @@ async fn dispatch(
     // Shutdown does not wait for requests that run until the client disconnects.
     let _in_flight = (!request.is_streaming()).then(|| core.in_flight_requests.token());
 
-    if let Err(refused) = role::check(core, caller, &request).await {
+    if let Err(refused) = boxed(|| role::check(core, caller, &request)).await {
         return reply(stream, Err(refused)).await;
     }
 
@@ -130,141 +131,158 @@ async fn dispatch(
     }
 
     let result = match request {
-        Request::Plan(deploy) => deploy::plan(core, caller, deploy).await,
-        Request::Deploy(deploy) => deploy::deploy(core, caller, deploy).await,
+        Request::Plan(deploy) => boxed(|| deploy::plan(core, caller, deploy)).await,
+        Request::Deploy(deploy) => boxed(|| deploy::deploy(core, caller, deploy)).await,
         Request::MissingModules { digests } => deploy::missing_modules(core, caller, digests),
         Request::PutModule { digest, size } => return receive_module(core, caller, &digest, size, stream).await,
         Request::PushImage { name, project } => {
-            return Box::pin(image::push(core, caller, &name, project, stream)).await;
+            return boxed(|| image::push(core, caller, &name, project, stream)).await;
         }
-        Request::Build(request) => return Box::pin(build::serve(core, caller, *request, stream)).await,
+        Request::Build(request) => return boxed(|| build::serve(core, caller, *request, stream)).await,
         Request::Cleanup { dry_run, recent } => {
-            return send_items::<ItemOf<call::Cleanup>>(stream, image::cleanup(core, caller, dry_run, recent).await)
-                .await;
+            return send_items::<ItemOf<call::Cleanup>>(
+                stream,
+                boxed(|| image::cleanup(core, caller, dry_run, recent)).await,
+            )
+            .await;
         }
-        Request::PlanSettings(settings) => service::plan_settings(core, caller, settings).await,
-        Request::SetSettings(settings) => service::set_settings(core, caller, settings).await,
-        Request::Status { service } => status::status(core, caller, service).await,
+        Request::PlanSettings(settings) => boxed(|| service::plan_settings(core, caller, settings)).await,
+        Request::SetSettings(settings) => boxed(|| service::set_settings(core, caller, settings)).await,
+        Request::Status { service } => boxed(|| status::status(core, caller, service)).await,
         Request::Watch { services, changes } => {
-            let progress = status::watch(core, caller, services, changes).await;
+            let progress = boxed(|| status::watch(core, caller, services, changes)).await;
             return send_mapped_items::<ItemOf<call::Watch>>(stream, progress, move |progress| {
                 progress.for_client(client_version)
             })
             .await;
         }
-        Request::Why { service } => status::why(core, caller, service).await,
-        Request::History { service } => status::history(core, caller, service).await,
-        Request::Metrics { subject } => metrics::history(core, caller, subject).await,
-        Request::Nodes => status::nodes(core, caller).await,
+        Request::Why { service } => boxed(|| status::why(core, caller, service)).await,
+        Request::History { service } => boxed(|| status::history(core, caller, service)).await,
+        Request::Metrics { subject } => boxed(|| metrics::history(core, caller, subject)).await,
+        Request::Nodes => boxed(|| status::nodes(core, caller)).await,
         Request::Events(query) => {
-            let events = status::events::events(core, caller, query).await;
+            let events = boxed(|| status::events::events(core, caller, query)).await;
             return send_mapped_items::<ItemOf<call::Events>>(stream, events, move |event| {
                 event.for_client(client_version)
             })
             .await;
         }
         Request::Logs(query) => {
-            return send_items::<ItemOf<call::Logs>>(stream, logs::logs(core, caller, query).await).await;
+            return send_items::<ItemOf<call::Logs>>(stream, boxed(|| logs::logs(core, caller, query)).await).await;
         }
-        Request::Exec(exec) => return exec::exec(core, caller, exec, stream).await,
-        Request::Connect(connect) => return exec::connect(core, caller, connect, stream).await,
+        Request::Exec(exec) => return boxed(|| exec::exec(core, caller, exec, stream)).await,
+        Request::Connect(connect) => return boxed(|| exec::connect(core, caller, connect, stream)).await,
         Request::Scale { service, replicas, allow_empty_volumes } => {
-            service::scale(core, caller, service, replicas, allow_empty_volumes).await
+            boxed(|| service::scale(core, caller, service, replicas, allow_empty_volumes)).await
         }
-        Request::Stop { service } => service::stop(core, caller, service).await,
-        Request::Start { service } => service::start(core, caller, service).await,
-        Request::SetMaintenance { service, enabled } => service::set_maintenance(core, caller, service, enabled).await,
-        Request::Restart { service } => service::restart(core, caller, service).await,
-        Request::Redeploy { service } => service::redeploy(core, caller, service).await,
-        Request::Remove { service, volumes } => service::remove(core, caller, service, volumes).await,
+        Request::Stop { service } => boxed(|| service::stop(core, caller, service)).await,
+        Request::Start { service } => boxed(|| service::start(core, caller, service)).await,
+        Request::SetMaintenance { service, enabled } => {
+            boxed(|| service::set_maintenance(core, caller, service, enabled)).await
+        }
+        Request::Restart { service } => boxed(|| service::restart(core, caller, service)).await,
+        Request::Redeploy { service } => boxed(|| service::redeploy(core, caller, service)).await,
+        Request::Remove { service, volumes } => boxed(|| service::remove(core, caller, service, volumes)).await,
         Request::RunOnce { service, command, attach, input } => {
-            service::run_once(core, caller, service, command, attach, input).await
+            boxed(|| service::run_once(core, caller, service, command, attach, input)).await
         }
         Request::Attach { service, attempt, resume } => {
-            return exec::attach::attach(core, caller, &service, attempt, resume, stream).await;
+            return boxed(|| exec::attach::attach(core, caller, &service, attempt, resume, stream)).await;
         }
-        Request::StopAttempt { service, attempt } => service::stop_attempt(core, caller, service, attempt).await,
-        Request::Attempts { service } => status::attempts(core, caller, service).await,
-        Request::Promote { service } => service::promote(core, caller, service).await,
+        Request::StopAttempt { service, attempt } => {
+            boxed(|| service::stop_attempt(core, caller, service, attempt)).await
+        }
+        Request::Attempts { service } => boxed(|| status::attempts(core, caller, service)).await,
+        Request::Promote { service } => boxed(|| service::promote(core, caller, service)).await,
         Request::Rollback { service, to, allow_empty_volumes } => {
-            service::rollback(core, caller, service, to, allow_empty_volumes).await
+            boxed(|| service::rollback(core, caller, service, to, allow_empty_volumes)).await
         }
-        Request::SetSecrets { secrets } => secret::set(core, caller, secrets).await,
-        Request::SetBinarySecret { name, value } => secret::set_bytes(core, caller, name, value.0).await,
-        Request::ListSecrets { project } => secret::list(core, caller, project).await,
-        Request::RemoveSecret { name } => secret::remove(core, caller, name).await,
-        Request::RotateSecrets { project } => secret::rotate(core, caller, project).await,
-        Request::CreateToken(create) => token::create(core, caller, create).await,
-        Request::ListTokens => token::list(core, caller).await,
-        Request::RevokeToken { id } => token::revoke(core, caller, id).await,
+        Request::SetSecrets { secrets } => boxed(|| secret::set(core, caller, secrets)).await,
+        Request::SetBinarySecret { name, value } => boxed(|| secret::set_bytes(core, caller, name, value.0)).await,
+        Request::ListSecrets { project } => boxed(|| secret::list(core, caller, project)).await,
+        Request::RemoveSecret { name } => boxed(|| secret::remove(core, caller, name)).await,
+        Request::RotateSecrets { project } => boxed(|| secret::rotate(core, caller, project)).await,
+        Request::CreateToken(create) => boxed(|| token::create(core, caller, create)).await,
+        Request::ListTokens => boxed(|| token::list(core, caller)).await,
+        Request::RevokeToken { id } => boxed(|| token::revoke(core, caller, id)).await,
         Request::Join(_) => Err(invalid_request("joining a machine requires a join token".to_owned(), None)),
-        Request::CreateJoinToken { role, expires } => node::create_join_token(core, caller, role, expires).await,
+        Request::CreateJoinToken { role, expires } => {
+            boxed(|| node::create_join_token(core, caller, role, expires)).await
+        }
         Request::SetNodeAvailability { node, availability } => {
-            node::set_availability(core, caller, &node, availability).await
+            boxed(|| node::set_availability(core, caller, &node, availability)).await
         }
-        Request::PlanRebalance => node::rebalance::plan(core, caller).await,
-        Request::Rebalance { targets } => node::rebalance::start(core, caller, targets).await,
-        Request::Moves => node::rebalance::progress(core, caller).await,
-        Request::SetDataPlane { node, on } => node::switch_dataplane(core, caller, &node, on).await,
-        Request::RemoveNode { node } => node::remove(core, caller, &node).await,
-        Request::SaveSnapshot => return backup::snapshot::save(core, caller, stream).await,
+        Request::PlanRebalance => boxed(|| node::rebalance::plan(core, caller)).await,
+        Request::Rebalance { targets } => boxed(|| node::rebalance::start(core, caller, targets)).await,
+        Request::Moves => boxed(|| node::rebalance::progress(core, caller)).await,
+        Request::SetDataPlane { node, on } => boxed(|| node::switch_dataplane(core, caller, &node, on)).await,
+        Request::RemoveNode { node } => boxed(|| node::remove(core, caller, &node)).await,
+        Request::SaveSnapshot => return boxed(|| backup::snapshot::save(core, caller, stream)).await,
         Request::ReadStateBackup { backup } => {
-            return backup::snapshot::read_backup(core, caller, backup, stream).await;
+            return boxed(|| backup::snapshot::read_backup(core, caller, backup, stream)).await;
         }
-        Request::Certificates => certificate::list(core, caller).await,
-        Request::RetryCertificates { host } => certificate::retry(core, caller, host).await,
-        Request::AddWebhook(new) => webhook::add(core, caller, *new).await,
-        Request::ListWebhooks => webhook::list(core, caller).await,
-        Request::EditWebhook { webhook, settings } => webhook::edit::edit(core, caller, &webhook, *settings).await,
-        Request::ConfirmWebhook { webhook } => webhook::confirmation::confirm(core, caller, &webhook).await,
-        Request::RemoveWebhook { webhook } => webhook::remove(core, caller, &webhook).await,
-        Request::TestWebhook { webhook, deploy } => webhook::test(core, caller, &webhook, deploy).await,
+        Request::Certificates => boxed(|| certificate::list(core, caller)).await,
+        Request::RetryCertificates { host } => boxed(|| certificate::retry(core, caller, host)).await,
+        Request::AddWebhook(new) => boxed(|| webhook::add(core, caller, *new)).await,
+        Request::ListWebhooks => boxed(|| webhook::list(core, caller)).await,
+        Request::EditWebhook { webhook, settings } => {
+            boxed(|| webhook::edit::edit(core, caller, &webhook, *settings)).await
+        }
+        Request::ConfirmWebhook { webhook } => boxed(|| webhook::confirmation::confirm(core, caller, &webhook)).await,
+        Request::RemoveWebhook { webhook } => boxed(|| webhook::remove(core, caller, &webhook)).await,
+        Request::TestWebhook { webhook, deploy } => boxed(|| webhook::test(core, caller, &webhook, deploy)).await,
         Request::Update(request) => {
             let mut stream = stream;
-            let response = Box::pin(update::handle(core, caller, request, &mut stream)).await;
+            let response = boxed(|| update::handle(core, caller, request, &mut stream)).await;
             return reply(stream, response).await;
         }
         Request::UpdateSource => status::update_source(core, caller),
-        Request::Previews => preview::list(core, caller).await,
-        Request::PutPreview(request) => preview::put(core, caller, request).await,
-        Request::RemovePreview { project } => preview::remove(core, caller, project).await,
-        Request::TestNotify => notify::test(core, caller).await,
+        Request::Previews => boxed(|| preview::list(core, caller)).await,
+        Request::PutPreview(request) => boxed(|| preview::put(core, caller, request)).await,
+        Request::RemovePreview { project } => boxed(|| preview::remove(core, caller, project)).await,
+        Request::TestNotify => boxed(|| notify::test(core, caller)).await,
         Request::Stale(_) => {
             Err(invalid_request("this request needs a leader".to_owned(), Some("send it as an ordinary request")))
         }
         Request::Whoami => token::whoami(core, caller),
-        Request::Doctor => doctor::doctor(core, caller).await,
-        Request::Spec { service } => status::spec(core, caller, service).await,
-        Request::Ask(question) => ask::ask(core, caller, *question).await,
-        Request::Generate(request) => ask::generate(core, caller, request).await,
-        Request::Operations => operation::list(core, caller).await,
+        Request::Doctor => boxed(|| doctor::doctor(core, caller)).await,
+        Request::Spec { service } => boxed(|| status::spec(core, caller, service)).await,
+        Request::Ask(question) => boxed(|| ask::ask(core, caller, *question)).await,
+        Request::Generate(request) => boxed(|| ask::generate(core, caller, request)).await,
+        Request::Operations => boxed(|| operation::list(core, caller)).await,
         Request::WatchOperation { id } => {
-            return send_items::<ItemOf<call::WatchOperation>>(stream, operation::watch(core, caller, id).await).await;
+            return send_items::<ItemOf<call::WatchOperation>>(
+                stream,
+                boxed(|| operation::watch(core, caller, id)).await,
+            )
+            .await;
         }
-        Request::CancelOperation { id } => operation::cancel(core, caller, id).await,
-        Request::Volume(VolumeRequest::List) => volume::list(core, caller).await,
-        Request::Volume(VolumeRequest::Remove(deletion)) => volume::remove(core, caller, deletion).await,
-        Request::Volume(VolumeRequest::Rename { volume, to }) => volume::rename(core, caller, volume, to).await,
+        Request::CancelOperation { id } => boxed(|| operation::cancel(core, caller, id)).await,
+        Request::Volume(VolumeRequest::List) => boxed(|| volume::list(core, caller)).await,
+        Request::Volume(VolumeRequest::Remove(deletion)) => boxed(|| volume::remove(core, caller, deletion)).await,
+        Request::Volume(VolumeRequest::Rename { volume, to }) => {
+            boxed(|| volume::rename(core, caller, volume, to)).await
+        }
         Request::Volume(VolumeRequest::Use { volume, copies }) => {
-            volume::copies::use_copies(core, caller, &volume, &copies).await
+            boxed(|| volume::copies::use_copies(core, caller, &volume, &copies)).await
         }
         Request::Volume(VolumeRequest::PlanMove { volume, to }) => {
-            volume::plan_move(core, caller, &volume, to.as_deref()).await
+            boxed(|| volume::plan_move(core, caller, &volume, to.as_deref())).await
         }
         Request::Volume(VolumeRequest::Find { names }) => {
             return send_items::<ItemOf<call::FindVolumes>>(
                 stream,
-                Box::pin(volume::seed::find(core, caller, &names)).await,
+                boxed(|| volume::seed::find(core, caller, &names)).await,
             )
             .await;
         }
         Request::Volume(VolumeRequest::Seed(seed)) => {
-            return Box::pin(volume::seed::run(core, caller, &seed, stream)).await;
+            return boxed(|| volume::seed::run(core, caller, &seed, stream)).await;
         }
         Request::Volume(VolumeRequest::Move { volume, to }) => {
             return send_items::<ItemOf<call::MoveVolume>>(stream, volume::start_move(core, caller, volume, to)).await;
         }
-        Request::Backups => backup::list(core, caller).await,
+        Request::Backups => boxed(|| backup::list(core, caller)).await,
         Request::CreateBackup { service, exclude } => {
             let steps = backup::create(core, caller, service, exclude);
             return send_mapped_items::<ItemOf<call::CreateBackup>>(stream, steps, move |step| {
@@ -288,7 +306,7 @@ async fn dispatch(
             return send_items::<ItemOf<call::RestoreVolume>>(stream, steps).await;
         }
         Request::DownloadBackup(source) => {
-            return Box::pin(backup::files::download(core, caller, *source, stream)).await;
+            return boxed(|| backup::files::download(core, caller, *source, stream)).await;
         }
         Request::RepairBackups => {
             return send_items::<ItemOf<call::RepairBackups>>(stream, backup::repair(core, caller)).await;
@@ -300,11 +318,17 @@ async fn dispatch(
             })
             .await;
         }
-        Request::BackupKey { set } => backup::key(core, caller, set).await,
-        Request::RecoveryFile => crate::api::recovery_file::export(core, caller).await,
+        Request::BackupKey { set } => boxed(|| backup::key(core, caller, set)).await,
+        Request::RecoveryFile => boxed(|| crate::api::recovery_file::export(core, caller)).await,
     };
 
     reply(stream, Ok(result.unwrap_or_else(Response::Refused).for_client(client_version))).await
+}
+
+/// Creates a handler's future on the heap. An unoptimized build would otherwise reserve space for the futures of all
+/// handlers in the stack frame of [`dispatch`].
+fn boxed<F: Future>(create: impl FnOnce() -> F) -> Pin<Box<F>> {
+    Box::pin(create())
 }
 
 async fn receive_module(

@@ -116,6 +116,7 @@ fn random_operations_lose_no_acknowledged_row_and_every_backup_restores() {
         run.check_rows(*database, rows, "after the last operation");
     }
 
+    run.check_drill_on_other_node();
     for (id, backup) in &run.backups {
         let database = run.databases[backup.database];
         run.orca(&["backup", "restore", database.service, "--snapshot", id]).assert_success();
@@ -319,6 +320,17 @@ impl Run {
         let stored: BTreeSet<u64> = body.split_whitespace().map(|id| id.parse().unwrap()).collect();
         let lost: Vec<&u64> = expected.difference(&stored).collect();
         assert!(lost.is_empty(), "{} lacks acknowledged rows {context}: {lost:?}", database.service);
+    }
+
+    /// All nodes share the repository, so the backup of a volume counts as protected and is tested on another node.
+    fn check_drill_on_other_node(&self) {
+        let service = self.databases[1].service;
+        let drilled = self.orca(&["backup", "drill", service]).assert_success().to_string();
+        let note = drilled.lines().find(|line| line.contains("testing shop/")).unwrap_or_else(|| panic!("{drilled}"));
+        assert!(!note.ends_with(&format!(" on n{}", self.node_of(service))), "{drilled}");
+
+        let status = self.json(&["status", service]);
+        assert!(status["services"][0]["unprotected_volumes"].is_null(), "{status}");
     }
 
     /// The machine that runs the service's replica.

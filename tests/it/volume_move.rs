@@ -104,7 +104,8 @@ fn a_volume_keeps_its_data_through_moves_a_lost_node_and_its_return() {
     cluster.orca(1, &["volume", "move", "db", "--to", "n2", "-y"]).assert_success();
     cluster.machine(2).kill(MachinePart::Machine).unwrap();
     let restore = ["backup", "restore", "db", "--node", "n1", "-y"];
-    cluster.orca(1, &restore).assert_exit_code(6).assert_stderr_contains(&["orca node rm n2 --force"]);
+    // The next step in the message depends on whether n2 has been declared dead yet.
+    cluster.orca(1, &restore).assert_exit_code(6).assert_stderr_contains(&["n2, which is still a member", "--force"]);
     cluster.orca(1, &["node", "rm", "n2", "--force", "-y"]).assert_success();
     assert_eq!(copies(&cluster)[0], "removed lost 4");
 

@@ -123,7 +123,7 @@ pub async fn run(
     let context = cluster.context();
     let restored = Box::pin(services::restore(&cluster, &unplaceable, global.timeout, output)).await;
     let restored = restored.map_err(|failure| {
-        add_retry_hint(failure.with_see_also(format!("orca --context {} status", context.unwrap_or_default())))
+        add_retry_hint(failure.with_see_also(format!("orca status --context {}", context.unwrap_or_default())))
     })?;
     if has_new_nodes && hosts.len() > 1 {
         Box::pin(services::rebalance(&cluster, global.timeout, output)).await.map_err(add_retry_hint)?;
@@ -206,7 +206,7 @@ fn show_result(report: &RecoveryReport<'_>, output: &Output) {
     let cluster = report.cluster;
     let context = report.context.unwrap_or_default();
     if report.rehearsal {
-        output.print(&format!("The rehearsal of cluster `{cluster}` is ready: orca --context {context} status\n"));
+        output.print(&format!("The rehearsal of cluster `{cluster}` is ready (context `{context}`).\n"));
         return;
     }
 

@@ -17,7 +17,7 @@ use orca_wire::message::client::Refused;
 use super::{
     NO_RESULT, ProgressSender, announce, backup_settings, call_node_for, cluster_name, current_batches, forward_step,
     image, plan_volume_sets, record_repository, record_update, report_note, report_step, repository_access,
-    set_password, state, storable_snapshot, unexpected_step,
+    set_password, state, storable_snapshot,
 };
 use crate::core::Core;
 use crate::operation::{self, OperationFailure, OperationRequest, StepContext, Steps};
@@ -56,7 +56,7 @@ impl Steps for BackupSteps<'_> {
             OperationStep::BackUpImages => Box::pin(self.back_up_images(context)),
             OperationStep::BackUpState => Box::pin(self.back_up_state(context.core)),
             OperationStep::Prune => Box::pin(self.prune(context)),
-            _ => Box::pin(std::future::ready(Err(unexpected_step(context)))),
+            _ => Box::pin(std::future::ready(Err(context.unexpected_step()))),
         }
     }
 
@@ -77,7 +77,7 @@ impl<'a> BackupSteps<'a> {
     async fn back_up_volumes(&mut self, context: &StepContext<'_>) -> Result<(), Refused> {
         let core = context.core;
         let OperationKind::Backup { service, is_retry, .. } = &context.operation.kind else {
-            return Err(unexpected_step(context));
+            return Err(context.unexpected_step());
         };
         let scope = BackupScope { only: service.as_ref(), exclude: &[], is_retry: *is_retry };
 
@@ -106,7 +106,7 @@ impl<'a> BackupSteps<'a> {
 
     async fn back_up_images(&mut self, context: &StepContext<'_>) -> Result<(), Refused> {
         let OperationKind::Backup { service, is_retry, .. } = &context.operation.kind else {
-            return Err(unexpected_step(context));
+            return Err(context.unexpected_step());
         };
 
         let access = access_for_writing(context.core).await?;

@@ -18,7 +18,7 @@ use orca_wire::message::client::Refused;
 
 use super::{
     NO_RESULT, ProgressSender, TaskError, call_node_for, check, cluster_name, current_batches, forward_step, image,
-    plan_volume_sets, record_update, report_note, report_step, repository_access, snapshots_on, state, unexpected_step,
+    plan_volume_sets, record_update, report_note, report_step, repository_access, snapshots_on, state,
 };
 use crate::clock::now;
 use crate::core::Core;
@@ -47,7 +47,7 @@ impl Steps for DrillSteps<'_> {
             OperationStep::DrillVolumes => Box::pin(self.drill_volumes(context)),
             OperationStep::DrillImages => Box::pin(self.drill_images(context)),
             OperationStep::DrillState => Box::pin(self.drill_state(context.core)),
-            _ => Box::pin(std::future::ready(Err(unexpected_step(context)))),
+            _ => Box::pin(std::future::ready(Err(context.unexpected_step()))),
         }
     }
 
@@ -66,7 +66,7 @@ impl<'a> DrillSteps<'a> {
     }
 
     async fn drill_volumes(&mut self, context: &StepContext<'_>) -> Result<(), Refused> {
-        let OperationKind::Drill { service } = &context.operation.kind else { return Err(unexpected_step(context)) };
+        let OperationKind::Drill { service } = &context.operation.kind else { return Err(context.unexpected_step()) };
         let state = context.core.read().await?;
         let access = repository_access(context.core, &state)?;
 
@@ -134,7 +134,7 @@ impl<'a> DrillSteps<'a> {
     }
 
     async fn drill_images(&mut self, context: &StepContext<'_>) -> Result<(), Refused> {
-        let OperationKind::Drill { service } = &context.operation.kind else { return Err(unexpected_step(context)) };
+        let OperationKind::Drill { service } = &context.operation.kind else { return Err(context.unexpected_step()) };
         let access = repository_access(context.core, &context.core.raft.state())?;
         image::drill::drill(context.core, &access, service.as_ref(), self.progress).await;
         Ok(())

@@ -32,7 +32,7 @@ use self::switch::{ReplaceError, STOP_TIMEOUT, StagedData, replace_volumes};
 use self::volume::PreparedRestore;
 use super::{
     ProgressSender, announce, call_node_for, cluster_name, forward_step, report_note, report_step, repository_access,
-    selection, snapshots_on, storable_snapshot, unexpected_step,
+    selection, snapshots_on, storable_snapshot,
 };
 use crate::auth::{Caller, Object, Verb};
 use crate::core::Core;
@@ -75,7 +75,7 @@ impl Steps for RestoreSteps<'_> {
             OperationStep::StartServices => Box::pin(self.start_services(context)),
             OperationStep::WaitUntilReady => Box::pin(self.wait_until_ready(context.core)),
             OperationStep::DiscardStaged => Box::pin(discard_staged(context)),
-            _ => Box::pin(std::future::ready(Err(unexpected_step(context)))),
+            _ => Box::pin(std::future::ready(Err(context.unexpected_step()))),
         }
     }
 
@@ -104,9 +104,9 @@ impl<'a> RestoreSteps<'a> {
 
     async fn stage(&mut self, context: &StepContext<'_>) -> Result<(), Refused> {
         let core = context.core;
-        let caller = self.caller.ok_or_else(|| unexpected_step(context))?;
+        let caller = self.caller.ok_or_else(|| context.unexpected_step())?;
         let OperationKind::Restore { service, snapshot, .. } = &context.operation.kind else {
-            return Err(unexpected_step(context));
+            return Err(context.unexpected_step());
         };
 
         let state = core.read().await?;
@@ -141,7 +141,7 @@ impl<'a> RestoreSteps<'a> {
 
     async fn stage_single_volume(&mut self, context: &StepContext<'_>) -> Result<(), Refused> {
         let core = context.core;
-        let prepared = self.single_volume.ok_or_else(|| unexpected_step(context))?;
+        let prepared = self.single_volume.ok_or_else(|| context.unexpected_step())?;
 
         let state = core.read().await?;
         let access = repository_access(core, &state)?;
@@ -162,8 +162,8 @@ impl<'a> RestoreSteps<'a> {
     /// Stops the services, and waits until the volumes are free.
     async fn stop_services(&mut self, context: &StepContext<'_>) -> Result<(), Refused> {
         let core = context.core;
-        let caller = self.caller.ok_or_else(|| unexpected_step(context))?;
-        let StagedRestore { subject, plan, .. } = self.staged.as_ref().ok_or_else(|| unexpected_step(context))?;
+        let caller = self.caller.ok_or_else(|| context.unexpected_step())?;
+        let StagedRestore { subject, plan, .. } = self.staged.as_ref().ok_or_else(|| context.unexpected_step())?;
 
         // The services may have changed while the backup was read.
         let state = core.read().await?;
@@ -193,9 +193,9 @@ impl<'a> RestoreSteps<'a> {
 
     async fn switch(&mut self, context: &StepContext<'_>) -> Result<(), Refused> {
         let core = context.core;
-        let caller = self.caller.ok_or_else(|| unexpected_step(context))?;
+        let caller = self.caller.ok_or_else(|| context.unexpected_step())?;
         let StagedRestore { subject, state, access, plan, data } =
-            self.staged.take().ok_or_else(|| unexpected_step(context))?;
+            self.staged.take().ok_or_else(|| context.unexpected_step())?;
 
         let replaced = replace_volumes(context, caller, &state, &plan, &data, &access).await;
         let retention_notices = replaced.map_err(|error| not_restored(&subject, &error))?;
@@ -409,7 +409,7 @@ async fn stage_data(
 async fn discard_staged(context: &StepContext<'_>) -> Result<(), Refused> {
     let (OperationKind::Restore { node, .. } | OperationKind::RestoreVolume { node, .. }) = context.operation.kind
     else {
-        return Err(unexpected_step(context));
+        return Err(context.unexpected_step());
     };
     let Ok(access) = repository_access(context.core, &context.core.raft.state()) else { return Ok(()) };
 

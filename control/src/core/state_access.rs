@@ -111,7 +111,8 @@ impl Core {
 
     /// Commits a command through Raft and returns its result.
     pub async fn propose(&self, caller: &Caller, command: Command) -> Result<AppliedChange, Refused> {
-        let applied = self.apply(caller, command).await?;
+        // Unboxed, this large future would be part of most handlers.
+        let applied = Box::pin(self.apply(caller, command)).await?;
         applied.map_err(refusal_to_error)
     }
 

@@ -124,7 +124,10 @@ impl Driver<'_, '_> {
 
         let result = tokio::select! {
             result = execution => result,
-            stopped = wait_until_stopped(&context) => return stopped,
+            stopped = wait_until_stopped(&context) => {
+                self.registration.clear_progress();
+                return stopped;
+            }
         };
         self.registration.clear_progress();
 

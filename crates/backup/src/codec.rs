@@ -18,8 +18,8 @@ pub const MESSAGE_OVERHEAD_BYTES: u32 = (NONCE_BYTES + TAG_BYTES) as u32;
 /// The first byte of a compressed file. An uncompressed one starts with `{` or `[`.
 const COMPRESSED_MARKER: u8 = 2;
 /// N, r and p of scrypt for a new repository. They need 32 MiB, where the library's default needs 128 MiB for similar
-/// work.
-const SCRYPT_PARAMETERS: (u32, u32, u32) = (1 << 15, 8, 3);
+/// work. Unit tests open hundreds of repositories, and would spend most of their time on it.
+const SCRYPT_PARAMETERS: (u32, u32, u32) = if cfg!(test) { (1 << 7, 8, 1) } else { (1 << 15, 8, 3) };
 /// Limits the product of N, r and p, which a corrupt key file could raise until memory runs out. It allows 2 GiB.
 const SCRYPT_COST_MAX: u128 = 1 << 24;
 

@@ -83,7 +83,7 @@ pub fn bad_file(file_type: FileType, id: &Id, problem: FileProblem) -> BadFile {
 pub fn warn_about(file: &BadFile) {
     let consequence =
         if file.snapshot_id().is_some() { "; this backup is skipped, and it may be the newest" } else { "" };
-    send_warning(format!("the repository's file {file}{consequence}; {REPAIR_ADVICE}"));
+    send_warning(format!("the repository has a bad file: {file}{consequence}; {REPAIR_ADVICE}"));
 }
 
 /// Passes each of these snapshot or index files to `visit`, and returns the bad ones. If another process has removed a

@@ -11,6 +11,7 @@ pub mod path;
 pub mod repository;
 pub mod set;
 pub mod state;
+pub mod state_selection;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;

@@ -15,7 +15,8 @@ use orca_client::options::GlobalOptions;
 use orca_client::output::Output;
 use orca_control::Layout;
 use orca_control::bootstrap::restore::{self as restoring, RestoreInput};
-use orca_model::backup::incarnation::{self, RestoreKind, StateSelectionError};
+use orca_model::backup::incarnation::RestoreKind;
+use orca_model::backup::state_selection::{StateSelectionError, select_state};
 use orca_model::spec::BackupSettings;
 use orca_wire::message::recovery::{KeyText, RecoveryFile};
 use zeroize::Zeroizing;
@@ -70,7 +71,7 @@ async fn read_backup(file: &RecoveryFile, id: Option<&str>, data_dir: &Path) -> 
     let JobOutput { outcome: Outcome::Listed(_, backups), warnings, .. } = run_job(file, Task::List).await? else {
         return Err(Failure::general("the backup process returned no list"));
     };
-    let backup = incarnation::select_state(&backups, &file.backup_hosts(), id).map_err(selection_failure)?;
+    let backup = select_state(&backups, &file.backup_hosts(), id).map_err(selection_failure)?;
 
     let earlier = backups.iter().filter(|other| other.cluster == backup.cluster && other.at < backup.at);
     let fallback = earlier

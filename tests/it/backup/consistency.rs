@@ -70,10 +70,13 @@ fn with_reflinks_a_changing_file_is_captured_without_space_for_a_copy() {
 
     let mut backup = node.start_orca(&["backup", "create", &node.qualified_name("web"), "--json"]);
     touch_until_exit(&large, &mut backup);
-    backup.wait().assert_success().assert_stdout_contains(&["\"frozen\""]);
+    let steps = backup.wait().assert_success().json_lines();
+    let snapshot = steps.iter().find_map(|step| step.get("made")).unwrap();
+    assert_eq!(snapshot["copied"], "frozen", "{snapshot}");
 
     let target = node.directory().join("by-restic");
-    fixture.restic(&["restore", "latest", "--target", target.to_str().unwrap()]).assert_success();
+    let id = snapshot["id"].as_str().unwrap();
+    fixture.restic(&["restore", id, "--target", target.to_str().unwrap()]).assert_success();
     let restored = fs::read_dir(target.join(node.project())).unwrap().next().unwrap().unwrap().path();
     assert_same_files(&restored, &host);
 }

@@ -139,6 +139,12 @@ fn a_killed_backup_leaves_nothing_in_the_server_and_a_fallback_is_explained() {
     node.deploy(&service_toml(&["data"], "")).assert_success();
     let database = running_database(node);
 
+    database.query("ALTER ROLE shop PASSWORD 'changed'");
+    let created = node.orca(&["backup", "create", &service]).assert_success();
+    assert!(!created.stdout.contains("not a point-in-time copy"), "{created}");
+    created.assert_stderr_contains(&["backup mode is unavailable", "password authentication failed"]);
+    database.run_script("PGPASSWORD=changed psql -Xc \"ALTER ROLE shop PASSWORD 'test'\"");
+
     // Backup mode cannot start before its checkpoint, so the session is open when Orca is killed.
     let checkpointer = database.number("SELECT pid FROM pg_stat_activity WHERE backend_type = 'checkpointer'");
     database.run_script(&format!("kill -STOP {checkpointer}"));
@@ -150,10 +156,4 @@ fn a_killed_backup_leaves_nothing_in_the_server_and_a_fallback_is_explained() {
 
     let sessions = "SELECT count(*) FROM pg_stat_activity WHERE application_name = 'orca-backup'";
     wait_until("no slot and no session", WAIT_TIMEOUT, || database.number(SLOT_COUNT) + database.number(sessions) == 0);
-
-    database.query("ALTER ROLE shop PASSWORD 'changed'");
-    node.boot();
-    let created = node.orca(&["backup", "create", &service]).assert_success();
-    assert!(!created.stdout.contains("warning"), "{created}");
-    created.assert_stderr_contains(&["backup mode is unavailable", "password authentication failed"]);
 }

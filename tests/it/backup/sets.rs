@@ -63,7 +63,8 @@ fn all_volumes_are_restored_from_one_instant_and_the_replaced_data_is_kept() {
     assert_eq!(node.status("web")["ready"], 1);
     let listed = node.orca(&["volume", "ls", "--json"]).json();
     let current = listed["volumes"].as_array().unwrap().iter().map(|volume| &volume["location"]["docker"]);
-    let current = current.map(|name| fs::read_to_string(mount_point(name.as_str().unwrap()).join("row")).unwrap());
+    // The cache volume has no row.
+    let current = current.filter_map(|name| fs::read_to_string(mount_point(name.as_str()?).join("row")).ok());
     assert_eq!(Vec::from_iter(current), ["second", "second"], "{listed}");
 }
 

@@ -39,9 +39,11 @@ impl Run {
             return Err(moved);
         }
 
-        let count_rows = || self.writers[database].results().acknowledged.len();
-        let expected_rows = count_rows() + ROWS_AFTER_MOVE;
-        wait_until("writes to the new copy", RECOVERY_TIME_MAX, || count_rows() >= expected_rows);
+        let writers = &self.writers[database];
+        let expected_rows = writers.results().acknowledged.len() + ROWS_AFTER_MOVE;
+        wait_until("writes to the new copy", RECOVERY_TIME_MAX, || {
+            writers.results().acknowledged.len() >= expected_rows
+        });
         for node in [from, to] {
             self.machines.machine(node).kill(MachinePart::Machine).unwrap();
         }

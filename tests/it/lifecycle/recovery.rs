@@ -5,6 +5,7 @@ use std::fs;
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::path::Path;
 use std::process::Command;
+use std::time::Duration;
 
 use orca_test_bed::{Init, MachinePart};
 
@@ -15,12 +16,14 @@ use crate::backup::outside::{Outside, modification_times};
 use crate::source::workstation::{REMOVE_ORCA, Workstation};
 use crate::support::{Cluster, RunningCommand, WAIT_TIMEOUT, orca_binary, wait_until};
 
+/// Backup workers have a low priority, so the images take minutes on a busy host.
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(20 * 60);
 const OLD_MACHINES: [u8; 3] = [1, 2, 3];
 const NEW_MACHINES: [u8; 3] = [4, 5, 6];
 const SPARE_MACHINE: u8 = 7;
 const SECRET_KEY: &str = "secret-key-of-the-bucket";
 const NEW_SECRET_KEY: &str = "secret-key-of-the-bucket-after-the-incident";
-const RECOVER: &str = "backup recover -y --timeout 200s --recovery-file recovery.toml";
+const RECOVER: &str = "backup recover -y --timeout 600s --recovery-file recovery.toml";
 /// The first machine gets the binary over SSH. Sending a debug binary to each would only take longer.
 const BARE_MACHINE: u8 = 4;
 
@@ -47,7 +50,7 @@ pub fn run(mut shop: Shop, rclone: &Path) {
     for number in NEW_MACHINES.into_iter().chain([SPARE_MACHINE]) {
         create_machine(&shop.machines, number);
     }
-    let workstation = Workstation::connect(&shop.machines);
+    let workstation = Workstation { command_timeout: Some(COMMAND_TIMEOUT), ..Workstation::connect(&shop.machines) };
     fs::write(workstation.project().join("recovery.toml"), recovery_file).unwrap();
 
     rehearse(&shop.machines, &workstation, &bucket);
@@ -81,7 +84,11 @@ fn back_up(machines: &Cluster, server: SocketAddr) -> String {
     machines.write(1, "/root/cluster.toml", settings);
     machines.shell(1, "printf orca | orca secrets set ACCESS_KEY --settings");
     machines.shell(1, &format!("printf {SECRET_KEY} | orca secrets set SECRET_KEY --settings"));
-    eprintln!("{}", machines.shell(1, "orca deploy -y -f cluster.toml; orca backup create"));
+    machines.shell(1, "orca deploy -y -f cluster.toml");
+
+    let mut create = machines.machine(1).command("orca").unwrap();
+    create.args(["backup", "create"]);
+    eprintln!("{}", RunningCommand::start(create, b"").wait_with_timeout(COMMAND_TIMEOUT).assert_success());
 
     machines.shell(2, "orca backup key --recovery-file recovery.toml >&2; cat recovery.toml")
 }

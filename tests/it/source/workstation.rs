@@ -5,6 +5,7 @@ use std::net::TcpStream;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::time::Duration;
 
 use crate::support::{Cluster, CommandOutput, RunningCommand, WAIT_TIMEOUT, orca_binary, wait_until};
 
@@ -65,6 +66,8 @@ touch /root/offline
 /// An operator's machine. It has no Docker engine, and its `ssh` records its arguments.
 pub struct Workstation {
     pub home: PathBuf,
+    /// Replaces the default limit for each command.
+    pub command_timeout: Option<Duration>,
 }
 
 impl Workstation {
@@ -91,7 +94,7 @@ impl Workstation {
         fs::write(home.join("config"), config).unwrap();
         fs::write(home.join("ssh"), SSH_WRAPPER_SCRIPT).unwrap();
         fs::set_permissions(home.join("ssh"), fs::Permissions::from_mode(0o755)).unwrap();
-        let workstation = Workstation { home };
+        let workstation = Workstation { home, command_timeout: None };
 
         // There must be no context yet. An Orca that is installed on this machine would act as one.
         workstation.orca("nodes").assert_exit_code(10);
@@ -116,7 +119,12 @@ impl Workstation {
         command.current_dir(self.project()).env_clear();
         command.env("HOME", &self.home).env("PATH", format!("{}:/usr/bin:/bin", self.home.display()));
         command.env("DOCKER_HOST", format!("unix://{}/docker.sock", self.home.display()));
-        let output = RunningCommand::start(command, input.as_bytes()).wait();
+
+        let running = RunningCommand::start(command, input.as_bytes());
+        let output = match self.command_timeout {
+            Some(timeout) => running.wait_with_timeout(timeout),
+            None => running.wait(),
+        };
         eprintln!("{output}");
         output
     }

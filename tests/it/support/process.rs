@@ -87,9 +87,14 @@ impl RunningCommand {
 
     /// Waits for the process to exit.
     #[track_caller]
-    pub fn wait(mut self) -> CommandOutput {
+    pub fn wait(self) -> CommandOutput {
+        self.wait_with_timeout(EXIT_TIMEOUT)
+    }
+
+    #[track_caller]
+    pub fn wait_with_timeout(mut self, timeout: Duration) -> CommandOutput {
         let description = format!("the end of {}", self.command);
-        let (status, _): (ExitStatus, _) = wait_for(&description, EXIT_TIMEOUT, || self.child.try_wait().unwrap());
+        let (status, _): (ExitStatus, _) = wait_for(&description, timeout, || self.child.try_wait().unwrap());
         let elapsed = self.started.elapsed();
         let stdout = self.stdout.finish();
         let stderr = self.stderr.finish();

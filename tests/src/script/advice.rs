@@ -15,6 +15,9 @@ use orca_model::volume::{Location, RetainedReason};
 use super::{node, service};
 use crate::sim::World;
 
+/// The start of each command in an advice.
+const PROGRAM: &str = "orca ";
+
 /// Runs the command that `verb` names, and returns its output. Returns `None` if it names none.
 pub(super) fn try_advice(world: &mut World, verb: &str, arguments: &str) -> Option<String> {
     match verb {
@@ -72,11 +75,11 @@ fn with_view<T>(world: &World, inspect: impl FnOnce(View<'_>) -> T) -> T {
 }
 
 fn execute_commands(world: &mut World, advice: &str) -> Vec<String> {
-    let commands = advice.split("orca ").skip(1).filter_map(|text| text.split([',', ';', '`']).next());
+    let commands = advice.split(PROGRAM).skip(1).filter_map(|text| text.split([',', ';', '`']).next());
     let mut executed = Vec::new();
 
     for command in commands {
-        executed.push(format!("orca {command}"));
+        executed.push([PROGRAM, command].concat());
         match command.split(' ').collect::<Vec<_>>().as_slice() {
             ["node", "rm", name, "--force"] => {
                 let node = node(world, name);
@@ -91,7 +94,7 @@ fn execute_commands(world: &mut World, advice: &str) -> Vec<String> {
                 restore(world, &name.parse().expect("a service"), None);
                 break;
             }
-            _ => panic!("`orca {command}` cannot be executed; the advice is: {advice}"),
+            _ => panic!("`{command}` cannot be executed; the advice is: {advice}"),
         }
     }
 
@@ -111,7 +114,7 @@ fn restore(world: &mut World, name: &ServiceName, requested: Option<NodeId>) {
     let mut copies = BTreeMap::new();
     for volume in &restore.required {
         let record = &world.state.volumes[volume];
-        let location = Location::Docker(format!("restored-{}", record.generation));
+        let location = Location::Docker(format!("restored-{}-{}", record.id.0, record.generation));
         let rows = world.nodes[&record.node].runtime.storage.rows_at(&record.location);
 
         world.nodes.get_mut(&target).expect("it is a member").runtime.storage.restore(location.clone(), rows);

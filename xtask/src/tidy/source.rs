@@ -8,13 +8,14 @@ use anyhow::{Context as _, Result};
 
 use super::Finding;
 
-/// Test code that may sleep: the test application simulates delays, the load generator paces its requests, the
+/// Test code that may sleep: the test application simulates delays, the load generators pace their requests, the
 /// quorum search is tested on a paused clock, and the rest poll until a condition holds or a deadline passes.
-const MAY_SLEEP: [&str; 8] = [
+const MAY_SLEEP: [&str; 9] = [
     "client/src/session/quorum.rs",
     "tests/app/src/",
     "tests/bed/src/",
     "tests/src/pebble.rs",
+    "tests/it/backup/postgres/database.rs",
     "tests/it/support/load.rs",
     "tests/it/support/wait.rs",
     "dataplane/tests/proxy/limits.rs",

@@ -113,11 +113,20 @@ async fn wait_until_ready(
         if !problems.is_empty() {
             problem_at = Instant::now();
         }
+        // A service may wait for the restore of its image, which takes as long as its size requires.
+        if progress_at.elapsed() >= timeout && has_active_operation(cluster).await? {
+            progress_at = Instant::now();
+        }
         if problem_at.elapsed() >= STABLE_DURATION || (!problems.is_empty() && progress_at.elapsed() >= timeout) {
             return Ok(problems);
         }
         sleep(POLL_INTERVAL).await;
     }
+}
+
+async fn has_active_operation(cluster: &Cluster) -> Result<bool, Failure> {
+    let operations = Box::pin(cluster.read(|| call::Operations)).await?;
+    Ok(operations.iter().any(|operation| !operation.status.is_finished()))
 }
 
 fn find_problems(status: &Status, ignored: &BTreeSet<ServiceName>) -> Vec<Failure> {

@@ -15,7 +15,6 @@ use orca_wire::message::image::{ImageOffer, ImageRpc};
 use super::{CheckedBackup, ImageError, check_backups, open_repository, receive_offer, record, transfer};
 use crate::backup::state::connected_servers;
 use crate::backup::{IDLE_TIMEOUT, ProgressSender, cluster_name, record_repository, report_step};
-use crate::clock::now;
 use crate::core::Core;
 use crate::operation::StepContext;
 
@@ -133,7 +132,9 @@ async fn store(
         }
     };
 
-    let task = BackupTask::CreateImage { host: cluster_name(&state), at: now(), image: image.name.clone() };
+    // The snapshot is dated before those of the volumes, so that `restic restore latest` does not select an image.
+    let at = context.operation.created_at;
+    let task = BackupTask::CreateImage { host: cluster_name(&state), at, image: image.name.clone() };
     let mut repository = open_repository(core, node, access, task).await?;
     transfer(context, offer, &mut sender, &mut repository).await?;
 

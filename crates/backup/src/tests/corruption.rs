@@ -69,11 +69,20 @@ impl Fixture {
     }
 
     fn run_restic(&self, arguments: &[&str]) {
+        self.run_restic_at(&self.access.repository.to_string(), arguments);
+    }
+
+    /// Reads a bucket from the test server's directory, because that server lists no packs for restic's empty delimiter.
+    fn run_restic_check(&self) {
+        self.run_restic_at(self.repository_root.to_str().unwrap(), &["check", "--read-data", "--no-lock"]);
+    }
+
+    fn run_restic_at(&self, repository: &str, arguments: &[&str]) {
         let mut command = Command::new("restic");
         command.env_clear().env("PATH", std::env::var_os("PATH").unwrap());
         command.env("RESTIC_PASSWORD", self.access.password.expose()).env("AWS_DEFAULT_REGION", &self.access.region);
         command.env("AWS_ACCESS_KEY_ID", KEYS[0]).env("AWS_SECRET_ACCESS_KEY", KEYS[1]);
-        command.args(["--no-cache", "--repo", &self.access.repository.to_string()]).args(arguments);
+        command.args(["--no-cache", "--repo", repository]).args(arguments);
 
         let output = command.output().expect("`cargo xtask test` installs restic");
         assert!(output.status.success(), "{output:?}");
@@ -96,7 +105,7 @@ impl Fixture {
     }
 
     fn assert_restic_accepts(&self) {
-        self.run_restic(&["check", "--read-data"]);
+        self.run_restic_check();
         self.assert_restic_restores_the_volume();
     }
 }
@@ -106,11 +115,11 @@ fn bad_paths(report: &RepositoryReport) -> Vec<&str> {
 }
 
 /// One repository gets a bad file of each type, and a restore needs none of them.
-fn survive_bad_metadata(fixture: Fixture, faults: &[Fault]) {
+fn survive_bad_metadata(fixture: Fixture) {
     let fixture = fixture.with_three_files();
     let id = fixture.create(&[]).unwrap().id;
 
-    for fault in faults {
+    for fault in Fault::ALL {
         let other_id = fixture.create(&[]).unwrap().id;
         let other_snapshot = fixture.repository_root.join("snapshots").join(&other_id);
         let lock = fixture.repository_root.join("locks").join("1".repeat(64));
@@ -123,7 +132,7 @@ fn survive_bad_metadata(fixture: Fixture, faults: &[Fault]) {
 
         fixture.assert_orca_restores_the_volume(&id);
         let error = fixture.restore(Some(&other_id), "failed").unwrap_err().to_string();
-        assert_eq!(error.contains(&format!("snapshots/{other_id} is corrupt")), *fault != Fault::Missing, "{error}");
+        assert_eq!(error.contains(&format!("snapshots/{other_id} is corrupt")), fault != Fault::Missing, "{error}");
 
         let found = fixture.check();
         let repaired = fixture.repair();
@@ -132,7 +141,7 @@ fn survive_bad_metadata(fixture: Fixture, faults: &[Fault]) {
             for prefix in ["config", "keys/", "index/"] {
                 assert!(paths.iter().any(|path| path.starts_with(prefix)), "{fault:?}: {paths:?}");
             }
-            assert_eq!(paths.contains(&fixture.relative_path(&other_snapshot).as_str()), *fault != Fault::Missing);
+            assert_eq!(paths.contains(&fixture.relative_path(&other_snapshot).as_str()), fault != Fault::Missing);
             assert_eq!(report.lost_backups, [], "{fault:?}");
         }
         fixture.assert_restic_accepts();
@@ -143,12 +152,12 @@ fn survive_bad_metadata(fixture: Fixture, faults: &[Fault]) {
 
 #[test]
 fn bad_metadata_in_a_directory_affects_no_other_backup_and_is_repaired() {
-    survive_bad_metadata(Fixture::in_directory(), &Fault::ALL);
+    survive_bad_metadata(Fixture::in_directory());
 }
 
 #[test]
 fn bad_metadata_in_a_bucket_affects_no_other_backup_and_is_repaired() {
-    survive_bad_metadata(Fixture::in_bucket(), &[Fault::FlippedBit, Fault::Missing]);
+    survive_bad_metadata(Fixture::in_bucket());
 }
 
 fn heal_bad_pack(fixture: Fixture, fault: Fault) {
@@ -168,15 +177,35 @@ fn heal_bad_pack(fixture: Fixture, fault: Fault) {
     fixture.assert_restic_restores_the_volume();
 
     assert_eq!(fixture.repair().lost_backups, [], "{fault:?}");
-    fixture.run_restic(&["check", "--read-data"]);
+    fixture.run_restic_check();
 }
 
 #[test]
 fn the_backup_after_a_failed_restore_heals_older_backups() {
     for fault in Fault::ALL {
         heal_bad_pack(Fixture::in_directory(), fault);
+        heal_bad_pack(Fixture::in_bucket(), fault);
     }
-    heal_bad_pack(Fixture::in_bucket(), Fault::FlippedBit);
+}
+
+#[test]
+fn a_restore_that_meets_a_corrupt_copy_of_a_blob_uses_the_other() {
+    let fixture = Fixture::in_directory().with_three_files();
+    let id = fixture.create(&[]).unwrap().id;
+    // Without the index, the next backup stores every blob again.
+    let index = fixture.files("index").remove(0);
+    fs::rename(&index, fixture.path("index")).unwrap();
+    fixture.create(&[]).unwrap();
+    fs::rename(fixture.path("index"), &index).unwrap();
+
+    for pack in &fixture.files("data")[..2] {
+        let content = fs::read(pack).unwrap();
+        Fault::FlippedBit.apply(pack);
+        fixture.assert_orca_restores_the_volume(&id);
+
+        fs::write(pack, content).unwrap();
+        fixture.repair();
+    }
 }
 
 #[test]
@@ -194,7 +223,7 @@ fn a_repair_keeps_the_intact_files_of_a_lost_backup_until_that_can_be_restored_a
     assert_eq!(fixture.repair().lost_backups, report.lost_backups);
 
     let salvaged = report.lost_backups[0].salvaged_snapshot.as_deref().unwrap();
-    fixture.run_restic(&["check", "--read-data"]);
+    fixture.run_restic_check();
     fixture.run_restic(&["restore", salvaged, "--target", fixture.path("salvaged").to_str().unwrap()]);
     let restored = ["a", "b", "c"].map(|name| fixture.path("salvaged/shop/my-data").join(name).exists());
     assert_eq!(restored, [true, false, true]);
@@ -219,15 +248,15 @@ fn a_repair_that_stopped_at_any_write_is_completed_by_the_next() {
         Fault::FlippedBit.apply(&other_snapshot);
         fs::write(fixture.repository_root.join("index").join("1".repeat(64)), "").unwrap();
 
-        let obstacle = fixture.repository_root.join("orca/quarantine").join(blocked);
-        fs::create_dir_all(obstacle.parent().unwrap()).unwrap();
-        fs::write(&obstacle, "").unwrap();
+        let blocking_file = fixture.repository_root.join("orca/quarantine").join(blocked);
+        fs::create_dir_all(blocking_file.parent().unwrap()).unwrap();
+        fs::write(&blocking_file, "").unwrap();
         assert!(fixture.job(Task::Repair).is_err(), "{blocked}");
         fixture.assert_orca_restores_the_volume(&id);
 
-        fs::remove_file(&obstacle).unwrap();
+        fs::remove_file(&blocking_file).unwrap();
         assert_eq!(fixture.repair().lost_backups, [], "{blocked}");
-        fixture.run_restic(&["check", "--read-data"]);
+        fixture.run_restic_check();
     }
 }
 

@@ -6,6 +6,8 @@ use orca_model::backup::VolumeName;
 use orca_model::id::{Label, NodeId, ServiceName};
 use orca_model::report::waiting::NodeRejection;
 use orca_model::spec::Service;
+use orca_model::state::State;
+use orca_model::volume::VolumeStatus;
 
 use super::schedule::Capacity;
 use crate::view::View;
@@ -18,13 +20,13 @@ pub fn node(
     services: &[Service],
     preferred: Option<NodeId>,
 ) -> Result<NodeId, BTreeMap<NodeId, NodeRejection>> {
-    let state = view.state;
+    let state = &without_lost_volumes(view.state);
+    let view = View { state, ..view };
     let names: Vec<ServiceName> =
         services.iter().map(|spec| ServiceName::new(project.clone(), spec.name.clone())).collect();
     let data_node = names.iter().zip(services).find_map(|(name, spec)| {
-        let records = spec.named_volumes().filter_map(|volume| state.current_volume(&VolumeName::of(name, volume)));
-        // The node of a lost volume is no longer a member.
-        records.map(|record| record.node).chain(state.data_node(name)).find(|node| state.nodes.contains_key(node))
+        let record = spec.named_volumes().find_map(|volume| state.current_volume(&VolumeName::of(name, volume)));
+        record.map(|record| record.node).or_else(|| state.data_node(name))
     });
 
     if let Some(data_node) = data_node {
@@ -51,4 +53,12 @@ pub fn node(
     }
 
     Err(rejections)
+}
+
+/// A lost volume is seeded or restored on another node, so it does not bind its services to the removed one.
+fn without_lost_volumes(state: &State) -> State {
+    let mut state = state.clone();
+    state.volumes.retain(|_, record| record.status != VolumeStatus::Lost);
+    state.update_data_nodes();
+    state
 }

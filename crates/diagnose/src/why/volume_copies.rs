@@ -62,7 +62,7 @@ pub(crate) fn diagnose_conflict(view: View<'_>, volume: &VolumeName, record: &Vo
         false => commands.join("; or "),
     };
     let effect = match history.is_blocked || !has_data {
-        true => "no service starts on it until a copy is selected".to_owned(),
+        true => "its services wait".to_owned(),
         false => format!("services use the copy on {}, which may lack data", state.node_name(record.node)),
     };
 

@@ -45,7 +45,7 @@ pub struct BadFile {
 /// Why a file of the repository cannot be used.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema), schemars(rename = "RepositoryFileProblem"))]
 pub enum FileProblem {
     Corrupt,
     Missing,

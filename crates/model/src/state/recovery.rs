@@ -61,3 +61,51 @@ impl State {
         self.recovery.node_labels.retain(|node, labels| self.nodes.contains_key(node) && !labels.is_empty());
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::backup::{Origin, Snapshot};
+    use crate::secret::{Ciphertext, DataKeyId, OpaqueBytes, Scope, SealedRoot, SealedValue};
+    use crate::state::Cluster;
+    use crate::time::Timestamp;
+
+    fn original() -> State {
+        let sealed = Ciphertext { nonce: OpaqueBytes(Vec::new()), bytes: OpaqueBytes(Vec::new()) };
+        let cluster = Cluster {
+            id: String::new(),
+            name: "n1".parse().unwrap(),
+            created_at: Timestamp(0),
+            ca_certificate: String::new(),
+            ca_key: SealedValue {
+                key: DataKeyId { scope: Scope::Cluster, version: 1 },
+                version: 1,
+                value: sealed.clone(),
+            },
+            root: SealedRoot { version: 1, key: sealed },
+        };
+        State { cluster: Some(cluster), ..State::default() }
+    }
+
+    fn restored(parent: &State, id: u32) -> State {
+        let mut state = parent.clone();
+        state.start_incarnation(RestoreKind::Snapshot, id);
+        state
+    }
+
+    fn backup_of(state: &State) -> Snapshot {
+        let snapshot = r#"{"id":"01","volume":"shop/data","at":1,"bytes":1,"added":1,"copied":"frozen"}"#;
+        let origin = Origin { cluster: state.backup_host(), lineage: None, volumes: None };
+        Snapshot { origin: Some(origin), ..serde_json::from_str(snapshot).unwrap() }
+    }
+
+    #[test]
+    fn a_cluster_uses_the_backups_of_its_ancestors_and_not_those_of_its_copies() {
+        let original = original();
+        let recovered = restored(&original, 1);
+        let backups = [&original, &recovered, &restored(&original, 2), &restored(&recovered, 3)].map(backup_of);
+
+        assert_eq!(backups.each_ref().map(|backup| original.is_own_backup(backup)), [true, false, false, false]);
+        assert_eq!(backups.each_ref().map(|backup| recovered.is_own_backup(backup)), [true, true, false, false]);
+    }
+}

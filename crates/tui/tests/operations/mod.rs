@@ -184,7 +184,8 @@ fn the_confirmation_of_a_restore_warns_if_the_backup_is_not_consistent() {
     press(&mut model, "j<enter>R");
     assert!(rows(&mut model).iter().any(|row| row.starts_with("Stop shop/api and replace")));
     press(&mut model, "njR");
-    assert_shows(&mut model, &["Backup 00000002 is not consistent, so a database in it may be corrupt. Stop"]);
+    let warning = "Backup 00000002 is not consistent, so a database in it may be corrupt. Stop shop/api";
+    assert!(rows(&mut model).iter().any(|row| row.starts_with(warning)));
 }
 
 #[test]

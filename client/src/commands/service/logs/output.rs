@@ -87,7 +87,7 @@ pub fn render_event_line(screen: &Screen, event: &Event) -> Text {
 
     let service = event.service.as_ref().map(|service| format!("{service}: ")).unwrap_or_default();
     Text::styled(TextStyle::Dim, time::format_date_time(event.at, &screen.zone))
-        .append(style, format!("  {:<18}", event.kind.to_string()))
+        .append(style, format!("  {:<17} ", event.kind.to_string()))
         .append(TextStyle::Bold, service)
         .append(TextStyle::Plain, event.text.clone())
         .append(TextStyle::Dim, format!("  ({})", describe_author(event)))

@@ -168,6 +168,7 @@ pub async fn plan(
     for other in listed.iter().filter(|volume| volume.status != VolumeStatus::Absent) {
         let is_new = new_volumes.contains_key(&volume_name(deploy, &other.name.volume));
         if is_new
+            && other.name.project != deploy.project.name
             && !other.services.is_empty()
             && other.services.iter().all(|user| project_services.contains_key(&user.service))
         {
