@@ -199,7 +199,7 @@ impl Shop {
     fn deploy_first(&self) {
         let settings = format!(
             "[cluster]\nacme_email = \"ops@example.test\"\nacme_directory = \"{}\"\n\n\
-             [backup]\nrepository = \"/var/backups/orca\"\n\n[network]\ntunnel = \"vxlan\"\n\n{}",
+             [backup]\nrepository = \"/var/backups/orca\"\nimages = false\n\n[network]\ntunnel = \"vxlan\"\n\n{}",
             self.pebble.directory(),
             self.dns.settings()
         );

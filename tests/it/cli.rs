@@ -247,6 +247,7 @@ fn every_command_supports_json_output() {
         (&["generate", "redis"], "generated"),
         (&["backup", "list"], "backups"),
         (&["volume", "ls"], "volumes"),
+        (&["operation", "ls"], "operations"),
         (&["env", "list"], "previews"),
         (&["notify", "test"], "notify"),
         (&["webhooks", "list"], "webhooks"),

@@ -175,10 +175,10 @@ fn require_success(output: CommandOutput) -> Result<(), CommandOutput> {
 }
 
 impl Run {
-    /// The run in the normal test suite must not depend on the machine's speed, so it has fewer writers, and lets
-    /// backups pause a database for longer.
+    /// The run in the normal test suite must not depend on the machine's speed, so it has fewer writers, lets
+    /// backups pause a database for longer, and leaves the images out of them.
     fn start(seed: u64, is_long: bool) -> Run {
-        let (writers, pause) = if is_long { (NODES.len(), "") } else { (1, "pause_secs = 120\n") };
+        let (writers, pause) = if is_long { (NODES.len(), "") } else { (1, "pause_secs = 120\nimages = false\n") };
         let machines = Cluster::create_machines(3, Init::Systemd).without_min_healthy();
         machines.load_images(&["orca-test/postgres:15", "orca-test/ledger:1"]);
         NODES.into_iter().for_each(|node| machines.install(node, &[]));

@@ -116,7 +116,7 @@ fn install(images: &[&str]) -> Cluster {
         machines.install(node, &[]);
     }
     machines.wait_for_voters(3, NODES.len());
-    machines.write(1, "/root/cluster.toml", "[backup]\nrepository = \"/var/backups/orca\"\n");
+    machines.write(1, "/root/cluster.toml", "[backup]\nrepository = \"/var/backups/orca\"\nimages = false\n");
     machines.orca(1, &["deploy", "-y", "-f", "/root/cluster.toml"]).assert_success();
     machines
 }

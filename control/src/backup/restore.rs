@@ -55,6 +55,8 @@ pub struct RestoreSteps<'a> {
     /// Absent if the operation was taken over. It then only cleans up or starts the services.
     caller: Option<&'a Caller>,
     requested_node: Option<NodeId>,
+    /// The state at the time of the request.
+    requested_state: Option<Arc<State>>,
     /// Volumes that have data are not replaced.
     is_lost_only: bool,
     /// Present if a single volume is restored.
@@ -73,7 +75,7 @@ impl Steps for RestoreSteps<'_> {
             OperationStep::StopServices => Box::pin(self.stop_services(context)),
             OperationStep::Switch => Box::pin(self.switch(context)),
             OperationStep::StartServices => Box::pin(self.start_services(context)),
-            OperationStep::WaitUntilReady => Box::pin(self.wait_until_ready(context.core)),
+            OperationStep::WaitUntilReady => Box::pin(self.wait_until_ready(context)),
             OperationStep::DiscardStaged => Box::pin(discard_staged(context)),
             _ => Box::pin(std::future::ready(Err(context.unexpected_step()))),
         }
@@ -94,6 +96,7 @@ impl<'a> RestoreSteps<'a> {
             progress,
             caller: None,
             requested_node: None,
+            requested_state: None,
             is_lost_only: false,
             single_volume: None,
             staged: None,
@@ -128,7 +131,9 @@ impl<'a> RestoreSteps<'a> {
         let kind = OperationKind::Restore { service: service.clone(), snapshot: snapshot.clone(), node: plan.node };
         context.record(|operation| operation.kind.clone_from(&kind)).await?;
 
-        let (task, warnings) = select_snapshots(core, caller, &state, &access, &mut plan, snapshot.clone()).await?;
+        let requested = self.requested_state.as_deref().unwrap_or(&state);
+        let (task, warnings) =
+            select_snapshots(core, caller, requested, &state, &access, &mut plan, snapshot.clone()).await?;
         for warning in warnings {
             report_step(self.progress, BackupStep::Note(format!("warning: {warning}"))).await;
         }
@@ -163,7 +168,8 @@ impl<'a> RestoreSteps<'a> {
     async fn stop_services(&mut self, context: &StepContext<'_>) -> Result<(), Refused> {
         let core = context.core;
         let caller = self.caller.ok_or_else(|| context.unexpected_step())?;
-        let StagedRestore { subject, plan, .. } = self.staged.as_ref().ok_or_else(|| context.unexpected_step())?;
+        let StagedRestore { subject, plan, state: planned, .. } =
+            self.staged.as_ref().ok_or_else(|| context.unexpected_step())?;
 
         // The services may have changed while the backup was read.
         let state = core.read().await?;
@@ -178,6 +184,11 @@ impl<'a> RestoreSteps<'a> {
         if let Some(prepared) = self.single_volume {
             prepared.plan(&state)?;
         }
+        if let Some(volume) = plan.recovered_volume(planned, &state) {
+            let hint = "nothing was changed; to replace that data with the backup, repeat the command";
+            return Err(conflict(format!("the data of {volume} was found during the restore"), hint));
+        }
+
         services::stop(context, caller, &services_to_stop, self.progress)
             .await
             .map_err(|refused| not_restored(subject, &ReplaceError::Refused(refused)))?;
@@ -241,7 +252,15 @@ impl<'a> RestoreSteps<'a> {
         if errors.is_empty() { Ok(()) } else { Err(operation_failed(errors.join("; "))) }
     }
 
-    async fn wait_until_ready(&mut self, core: &Core) -> Result<(), Refused> {
+    async fn wait_until_ready(&mut self, context: &StepContext<'_>) -> Result<(), Refused> {
+        let core = context.core;
+        // The leader that knew the started services is lost.
+        if self.caller.is_none() {
+            let state = core.raft.state();
+            let volumes = context.operation.volumes();
+            self.started_services.extend(volumes.iter().flat_map(|volume| state.services_using(volume)));
+        }
+
         for service in &self.started_services {
             services::wait_until_ready(core, service).await?;
         }
@@ -273,6 +292,7 @@ pub async fn restore(
     let mut steps = RestoreSteps {
         caller: Some(caller),
         requested_node: node,
+        requested_state: Some(state),
         is_lost_only,
         ..RestoreSteps::for_recovery(progress)
     };
@@ -320,6 +340,7 @@ fn not_restored(subject: &RestoreSubject, error: &ReplaceError) -> Refused {
 async fn select_snapshots(
     core: &Core,
     caller: &Caller,
+    requested: &State,
     state: &State,
     access: &Access,
     plan: &mut Restore,
@@ -331,8 +352,10 @@ async fn select_snapshots(
         return Ok((BackupTask::Stage { volumes: plan.volumes.clone(), snapshot: None, host: cluster }, Vec::new()));
     }
 
-    let all =
+    let mut all =
         snapshots_on(core, plan.node, access).await.map_err(|error| failed_without_changes(error_chain(&error)))?;
+    all.retain(|snapshot| id.is_some() || !planning::is_newer_than_request(snapshot, requested, state));
+
     let query =
         SnapshotQuery { volumes: &plan.volumes, required: &plan.required, id: id.as_deref(), cluster: &cluster };
     let Selection { snapshots, mut warnings } =
@@ -355,7 +378,7 @@ async fn select_snapshots(
 
     plan.volumes = snapshots.iter().map(|snapshot| snapshot.volume.clone()).collect();
     if id.is_none() {
-        warnings.extend(plan.missing_backup_warnings(state, &all));
+        warnings.extend(plan.missing_backup_warnings(requested, &all));
         warnings.extend(snapshots.iter().filter_map(|snapshot| planning::recreated_volume_warning(snapshot, &all)));
     }
     warnings.extend(snapshots.iter().filter_map(|snapshot| changed_secrets_warning(state, &snapshot.volume, snapshot)));

@@ -38,6 +38,7 @@ async fn the_document_and_the_router_have_the_same_routes() {
             .replace("{volume}", "data")
             .replace("{node}", "one")
             .replace("{attempt}", "1")
+            .replace("{operation}", "1")
             .replace("{digest}", &"0".repeat(64));
         assert!(!path.contains('{'), "{path}");
         for (method, operation) in item.as_object().unwrap() {

@@ -60,7 +60,8 @@ pub struct Snapshot {
     /// How consistent the files of the copy are.
     #[serde(rename = "copied")]
     pub consistency: CopyConsistency,
-    /// Why the copy is not `frozen`, if pausing the containers was attempted. The repository does not store this.
+    /// Why the copy is not `frozen`, if pausing the containers was attempted, or why a `frozen` copy is incomplete. The
+    /// repository does not store this.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[serde(rename = "why")]
     pub reason: Option<String>,
@@ -360,15 +361,22 @@ impl Snapshot {
     /// Describes the copy's consistency, with the reason if it is not a point-in-time copy.
     pub fn describe_consistency(&self) -> String {
         match &self.reason {
+            Some(reason) if self.consistency.is_point_in_time() => {
+                format!("{}, but incomplete: {reason}", self.consistency)
+            }
             Some(reason) => format!("{}, because {reason}", self.consistency),
             None => self.consistency.to_string(),
         }
     }
 
-    /// The warning for a copy that is not point-in-time.
+    /// The warning for a copy that is not point-in-time, or that lacks files which its service needs.
     pub fn warning(&self) -> Option<String> {
+        if self.consistency.is_point_in_time() {
+            return self.reason.as_ref().map(|reason| format!("incomplete: {reason}"));
+        }
+
         let reason = self.reason.as_ref().map(|reason| format!(": {reason}")).unwrap_or_default();
-        (!self.consistency.is_point_in_time()).then(|| format!("not a point-in-time copy{reason}"))
+        Some(format!("not a point-in-time copy{reason}"))
     }
 
     /// The ID, shortened for display.

@@ -51,7 +51,7 @@ fn a_database_under_writes_is_backed_up_consistently_without_a_second_copy() {
     let megabytes = large_megabytes.unwrap_or(SMALL_MEGABYTES);
     let rounds = number_from_env("ORCA_TEST_ROUNDS").unwrap_or(1);
 
-    let fixture = BackupFixture::start("");
+    let fixture = BackupFixture::start("images = false\n");
     let node = &fixture.node;
     let service = node.qualified_name("db");
     node.deploy(&service_toml(&["data"], "")).assert_success();
@@ -91,7 +91,7 @@ fn a_database_under_writes_is_backed_up_consistently_without_a_second_copy() {
 #[test]
 fn wal_tablespaces_and_files_in_other_volumes_are_from_one_instant_after_a_restic_restore() {
     requires_docker!();
-    let fixture = BackupFixture::start("pause_secs = 60\n");
+    let fixture = BackupFixture::start("pause_secs = 60\nimages = false\n");
     let node = &fixture.node;
     node.deploy(&service_toml(&["data", "wal", "files"], "--waldir=/wal")).assert_success();
 
@@ -133,7 +133,7 @@ fn start_standalone(volumes: &Path) -> StandaloneServer {
 #[test]
 fn a_killed_backup_leaves_nothing_in_the_server_and_a_fallback_is_explained() {
     requires_docker!();
-    let mut fixture = BackupFixture::start("pause_secs = 60\n");
+    let mut fixture = BackupFixture::start("pause_secs = 60\nimages = false\n");
     let node = &mut fixture.node;
     let service = node.qualified_name("db");
     node.deploy(&service_toml(&["data"], "")).assert_success();

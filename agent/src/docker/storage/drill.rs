@@ -13,6 +13,7 @@ use orca_model::backup::VolumeName;
 use orca_model::desired::drill::Check;
 use orca_model::report::replica::Cause;
 use orca_model::volume::Location;
+use parking_lot::Mutex;
 use tokio::time::timeout;
 
 use crate::clock::now;
@@ -23,6 +24,8 @@ use crate::docker::{Docker, LABEL_CLUSTER, cause_message, error};
 
 /// Marks a check container, which is not a replica. Its value is the cluster's ID.
 const LABEL_CHECK: &str = "orca.backup-check";
+
+static LAST_SCRATCH_NUMBER: Mutex<u64> = Mutex::new(0);
 
 #[derive(Debug, thiserror::Error)]
 pub enum CheckError {
@@ -40,7 +43,7 @@ impl Docker {
     /// Creates an empty Docker volume under a new name. Under the name of a missing volume, it would count as that volume
     /// before it has the data.
     pub async fn create_scratch_volume(&self, volume: &VolumeName) -> Result<Location, Cause> {
-        let name = format!("{}.restore{}", docker_volume_name(&volume.project, &volume.volume), now().0);
+        let name = format!("{}.restore{}", docker_volume_name(&volume.project, &volume.volume), next_scratch_number());
         let labels = HashMap::from([
             (LABEL_CLUSTER.to_owned(), self.config().cluster.clone()),
             (LABEL_COPY.to_owned(), volume.to_string()),
@@ -144,6 +147,14 @@ impl Docker {
     }
 }
 
+/// The current time, but never the same number twice. A drill and a restore of one volume can start together, and the
+/// engine would give both the same Docker volume.
+fn next_scratch_number() -> u64 {
+    let mut last = LAST_SCRATCH_NUMBER.lock();
+    *last = now().0.max(*last + 1);
+    *last
+}
+
 /// Mounts a restored copy at `path`, with the service's subpath. Returns `None` for a host directory.
 fn copy_mount(check: &Check, path: &str, copy: &Location) -> Option<Mount> {
     let name = match copy {
@@ -160,4 +171,15 @@ fn copy_mount(check: &Check, path: &str, copy: &Location) -> Option<Mount> {
         volume_options: Some(MountVolumeOptions { no_copy: Some(true), subpath, ..Default::default() }),
         ..Default::default()
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn scratch_volumes_of_one_millisecond_get_different_numbers() {
+        let numbers: Vec<u64> = (0..100).map(|_| next_scratch_number()).collect();
+        assert!(numbers.windows(2).all(|pair| pair[0] < pair[1]), "{numbers:?}");
+    }
 }

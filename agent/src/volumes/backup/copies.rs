@@ -177,6 +177,15 @@ impl Backups<'_> {
 
     /// Puts staged copies into service. Each pair has a staged copy and the current copy that it replaces, if any.
     pub(super) async fn commit(&self, copies: &[(Location, Option<Location>)]) -> Result<(), BackupError> {
+        // Claims do not outlast a restart, so the cleanup of another operation may be deleting a staged copy.
+        for (staged_location, _) in copies {
+            if let Location::Docker(name) = staged_location
+                && !is_claimed(name)
+            {
+                self.with_heartbeats(self.workspace().claim_existing(name.clone())).await;
+            }
+        }
+
         let current: Vec<Location> = copies.iter().filter_map(|(_, current)| current.clone()).collect();
         self.docker.check_no_writers(&current).await?;
 

@@ -58,6 +58,8 @@ pub struct BackupMode<'a> {
     /// Whether the sessions were closed because the retained WAL was filling a disk.
     is_disk_low: bool,
     failures: Vec<String>,
+    /// The volumes with a server that has files outside the set, which no pause can add to the backup.
+    incomplete_volumes: Vec<VolumeName>,
     reported_failure_count: usize,
 }
 
@@ -76,6 +78,7 @@ impl<'a> BackupMode<'a> {
             servers: Vec::new(),
             is_disk_low: false,
             failures: Vec::new(),
+            incomplete_volumes: Vec::new(),
             reported_failure_count: 0,
         }
     }
@@ -129,6 +132,9 @@ impl<'a> BackupMode<'a> {
         let reason = error_chain(error);
         warn!(%volume, why = reason, "PostgreSQL's backup mode is unavailable");
         self.failures.push(format!("PostgreSQL's backup mode is unavailable for {volume}: {reason}"));
+        if matches!(error, BackupModeError::OutsideVolumes(_)) {
+            self.incomplete_volumes.push(volume.clone());
+        }
     }
 
     async fn stop(&mut self) -> WorkerInput {
@@ -168,13 +174,19 @@ impl<'a> BackupMode<'a> {
         failures.map(|failure| format!("{failure}; its files are copied like those of any other service")).collect()
     }
 
-    /// Extends the reason why snapshots are not point-in-time copies. Notes are not shown for a scheduled backup.
+    /// Extends the reason why snapshots are not point-in-time copies, and gives a reason to those that lack files of their
+    /// server. Notes are not shown for a scheduled backup.
     pub fn add_failures_to(&self, mut outcome: Outcome) -> Outcome {
         if let Outcome::Created(snapshots) = &mut outcome
             && !self.failures.is_empty()
         {
-            for reason in snapshots.iter_mut().filter_map(|snapshot| snapshot.reason.as_mut()) {
-                *reason = format!("{reason}; {}", self.failures.join("; "));
+            let failures = self.failures.join("; ");
+            for snapshot in snapshots {
+                if let Some(reason) = &mut snapshot.reason {
+                    *reason = format!("{reason}; {failures}");
+                } else if self.incomplete_volumes.contains(&snapshot.volume) {
+                    snapshot.reason = Some(failures.clone());
+                }
             }
         }
 

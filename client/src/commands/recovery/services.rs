@@ -53,11 +53,15 @@ pub async fn restore(
     let failed: BTreeSet<ServiceName> = failures.keys().cloned().collect();
     let unready = Box::pin(wait_until_ready(cluster, &failed, timeout.unwrap_or(default_timeout), output)).await?;
 
-    // An earlier run or the operator may have solved a problem meanwhile.
+    // An earlier run or the operator may have solved a problem meanwhile. A stopped service or an idle job counts as ready
+    // even without its data.
     let status = cluster.read(|| call::Status { service: None }).await?;
-    failures.retain(|name, _| status.services.iter().any(|service| service.name == *name && !is_ready(service)));
-
     let still_lost = volumes::list_lost(cluster).await?;
+    failures.retain(|name, _| {
+        still_lost.iter().any(|volume| volume.services.contains(name))
+            || status.services.iter().any(|service| service.name == *name && !is_ready(service))
+    });
+
     let names = lost.into_iter().map(|volume| volume.name);
     let restored = names.filter(|name| still_lost.iter().all(|volume| volume.name != *name)).collect();
     Failure::combine(failures.into_values().chain(unready).chain(unused_failures)).map_or(Ok(restored), Err)

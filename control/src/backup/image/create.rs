@@ -58,7 +58,11 @@ pub async fn create(
             }
         }
         for image in images.values() {
-            let result = results.remove(&image.content).unwrap_or_default();
+            let mut result = results.remove(&image.content).unwrap_or_default();
+            // Only the backup of the whole cluster needs a repository on every server.
+            if only.is_some() && result.backup.is_some() {
+                result.errors.clear();
+            }
             Box::pin(report_result(core, access, image, result, progress)).await;
         }
     }

@@ -4,6 +4,7 @@
 //! cluster keeps its operations in memory.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::Duration;
 
 use orca_diagnose::status;
@@ -11,6 +12,7 @@ use orca_model::backup::BackupUpdate;
 use orca_model::command::{Command, CommandResult};
 use orca_model::event::{Actor, EventKind};
 use orca_model::id::ServiceName;
+use orca_model::state::State;
 use orca_model::status::ServiceState;
 use orca_wire::message::client::Refused;
 use tokio::time::{Instant, sleep};
@@ -47,7 +49,7 @@ pub async fn stop(
 pub async fn start(context: &StepContext<'_>, progress: &ProgressSender) -> Result<Vec<String>, Refused> {
     let core = context.core;
     let operation = &context.operation;
-    let state = core.read().await?;
+    let state = latest_state(core).await;
     let mut errors = Vec::new();
 
     // Another leader may have started them already, and a user may have stopped them since.
@@ -73,11 +75,17 @@ pub async fn start(context: &StepContext<'_>, progress: &ProgressSender) -> Resu
 /// Adds services to the list that all restores share, or removes them.
 async fn update_stopped_list(core: &Core, services: &BTreeSet<ServiceName>, is_stopped: bool) -> Result<(), Refused> {
     let _lock = core.operations.update_lock.lock().await;
-    let state = core.read().await?;
+    let state = latest_state(core).await;
     let current = &state.backups.stopped;
     let stopped = if is_stopped { current | services } else { current - services };
 
     commit(core, Actor::Orca, Command::Backup(Box::new(BackupUpdate::Stopping(stopped)))).await.map(drop)
+}
+
+/// A read fails during a brief loss of the quorum, which the operation outlasts. That must not leave a service stopped,
+/// and the local state has every change that this server has committed.
+async fn latest_state(core: &Core) -> Arc<State> {
+    core.read().await.unwrap_or_else(|_| core.raft.state())
 }
 
 /// Fails if the service keeps crashing, or is not ready within its `ready_timeout`.

@@ -215,6 +215,7 @@ mod tests {
             exclude: Vec::new(),
             pause: None,
             allow_local: false,
+            skips_images: false,
         };
         Settings { backup: Some(backup), ..Settings::default() }
     }

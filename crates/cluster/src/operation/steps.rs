@@ -12,11 +12,12 @@ pub fn of_kind(kind: &OperationKind) -> Vec<OperationStep> {
         OperationKind::Backup { includes_state: true, .. } => {
             vec![Step::BackUpVolumes, Step::BackUpImages, Step::BackUpState, Step::Prune]
         }
+        // Without the state, the volumes come last, because programs read the last result of the output.
         OperationKind::Backup { includes_state: false, .. } => {
-            vec![Step::BackUpVolumes, Step::BackUpImages, Step::Prune]
+            vec![Step::BackUpImages, Step::BackUpVolumes, Step::Prune]
         }
         OperationKind::Drill { service: None } => vec![Step::DrillVolumes, Step::DrillImages, Step::DrillState],
-        OperationKind::Drill { service: Some(_) } => vec![Step::DrillVolumes, Step::DrillImages],
+        OperationKind::Drill { service: Some(_) } => vec![Step::DrillImages, Step::DrillVolumes],
         OperationKind::ImageRestore { .. } => vec![Step::LoadImage],
         OperationKind::Restore { .. } | OperationKind::RestoreVolume { .. } => {
             vec![Step::Stage, Step::StopServices, Step::Switch, Step::StartServices, Step::WaitUntilReady]

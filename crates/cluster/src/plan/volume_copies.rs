@@ -33,6 +33,11 @@ pub(super) fn next(view: View<'_>) -> BTreeMap<VolumeName, CopyStep> {
     }
 
     for (name, copies) in unreconciled_copies(view) {
+        if let Some(copy) = copies.iter().find(|copy| is_left_from_deleted_volume(view.state, &name, copy)) {
+            steps.insert(name, CopyStep::Retain(copy.clone()));
+            continue;
+        }
+
         let step = match view.state.current_volume(&name) {
             Some(record) if record.copy_history.selection.is_some() => None,
             Some(record) => reconcile(view, &name, record, &copies),
@@ -86,6 +91,15 @@ fn unreconciled_copies(view: View<'_>) -> BTreeMap<VolumeName, Vec<LabelledCopy>
         }
     }
     copies
+}
+
+/// Whether this is an unrecorded copy of a volume that was deleted while the copy's machine was not a member. It neither
+/// becomes current nor conflicts with a later volume of that name.
+fn is_left_from_deleted_volume(state: &State, name: &VolumeName, copy: &LabelledCopy) -> bool {
+    let label = &copy.label;
+    state.volume_history.on_removed_nodes.get(&label.id) == Some(&label.created)
+        && !state.volumes.values().any(|record| record.status != VolumeStatus::Absent && record.is_named_by(label))
+        && !state.volumes.get(name).is_some_and(|record| record.has_copy(copy.node, &copy.location))
 }
 
 /// Whether the label identifies this host directory as the current copy of a lost volume.

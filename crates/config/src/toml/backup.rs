@@ -34,6 +34,7 @@ pub(super) fn settings(root: &mut Table<'_>) -> Option<BackupSettings> {
 
         let pause = backup.seconds("pause_secs");
         let allow_local = backup.flag("allow_local").unwrap_or_default();
+        let skips_images = backup.flag("images") == Some(false);
         let repository = repository?;
         Some(BackupSettings {
             repository,
@@ -46,6 +47,7 @@ pub(super) fn settings(root: &mut Table<'_>) -> Option<BackupSettings> {
             exclude,
             pause,
             allow_local,
+            skips_images,
         })
     })
 }

@@ -43,6 +43,9 @@ pub struct BackupSettings {
     /// The user accepts backups that only the node with the volume can read.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub allow_local: bool,
+    /// `images = false`: local images are not backed up.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub skips_images: bool,
 }
 
 /// The location of a restic repository, in `restic` syntax.

@@ -23,7 +23,8 @@ impl State {
     /// The images of one service, or of all, by content ID.
     pub fn backed_up_images(&self, only: Option<&ServiceName>) -> BTreeMap<String, BackedUpImage> {
         let mut images = BTreeMap::new();
-        if self.version < ClusterVersion::V3 {
+        let is_disabled = self.settings.backup.as_ref().is_some_and(|settings| settings.skips_images);
+        if self.version < ClusterVersion::V3 || is_disabled {
             return images;
         }
 

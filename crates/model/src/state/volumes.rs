@@ -233,6 +233,15 @@ impl State {
         if !self.has_volume_records() {
             return;
         }
+
+        for record in self.volumes.values() {
+            let has_data = !matches!(record.status, VolumeStatus::New | VolumeStatus::Absent);
+            let is_affected = is_removed(record.node) || record.retained.iter().any(|copy| is_removed(copy.node));
+            if has_data && is_affected && self.version >= ClusterVersion::V3 {
+                self.volume_history.record_copy_on_removed_node(record.id, record.created);
+            }
+        }
+
         for record in self.volumes.values_mut().filter(|record| is_removed(record.node)) {
             record.status = match record.status {
                 VolumeStatus::Ready | VolumeStatus::Missing | VolumeStatus::Lost => VolumeStatus::Lost,

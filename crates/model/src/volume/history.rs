@@ -14,6 +14,8 @@ use crate::volume::VolumeKind;
 /// The maximum number of renames that are stored for one project. Backups from before an evicted rename are listed
 /// under their original name.
 const RENAMES_MAX: usize = 100;
+/// The maximum length of [`VolumeHistory::on_removed_nodes`]. The oldest volumes are evicted first.
+const ON_REMOVED_NODES_MAX: usize = 1_000;
 
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct VolumeHistory {
@@ -32,6 +34,10 @@ pub struct VolumeHistory {
     /// The names of lost nodes. A service of the volume that is pinned to one of them runs on the volume's node.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub overridden_pins: BTreeMap<VolumeId, BTreeSet<String>>,
+    /// The creation time of each volume that had a copy on a removed node. A deletion does not reach that copy, and its
+    /// machine may join again.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub on_removed_nodes: BTreeMap<VolumeId, Timestamp>,
 }
 
 /// The facts with which a restore creates a volume again.
@@ -70,6 +76,13 @@ impl VolumeHistory {
         renames.push(rename);
         if renames.len() > RENAMES_MAX {
             renames.remove(0);
+        }
+    }
+
+    pub fn record_copy_on_removed_node(&mut self, id: VolumeId, created: Timestamp) {
+        self.on_removed_nodes.insert(id, created);
+        if self.on_removed_nodes.len() > ON_REMOVED_NODES_MAX {
+            self.on_removed_nodes.pop_first();
         }
     }
 

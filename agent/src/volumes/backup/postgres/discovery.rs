@@ -185,7 +185,9 @@ impl Process {
         data: &Path,
     ) -> Result<PathBuf, BackupModeError> {
         let mut path = self.working_directory().join(name);
-        if let Ok(target) = fs::read_link(&path) {
+        // Releases before 10 have no `pg_wal`, and their backups do not lack it.
+        if fs::symlink_metadata(&path)?.is_symlink() {
+            let target = fs::read_link(&path)?;
             path = match target.strip_prefix("/") {
                 Ok(absolute) => self.container_root.join(absolute),
                 Err(_) => path.with_file_name(target),

@@ -79,9 +79,6 @@ pub(super) async fn run(
         let target = args.node.map(|node| RestoreTarget { node, force: args.force });
 
         let request = VolumeRestore { source, into, target };
-        let BackupSource { volume: name, snapshot, .. } = &request.source;
-        consistency::warn_if_inconsistent(session, output, snapshot.as_deref(), |volume| volume.backup.volume == *name)
-            .await;
         volume::confirm(session, &request, output).await?;
         return follow_restore(session, &Request::RestoreVolume(Box::new(request)), "orca events", global, output)
             .await;

@@ -159,9 +159,14 @@ impl StateChange<'_> {
 
     fn retain_reported_copy(&mut self, name: &VolumeName, copy: &LabelledCopy) {
         let record = self.record_labelled_copy(name, copy);
-        // The planner retains a copy with unknown epochs only if the volume has no current epoch to displace.
         if !record.includes(&copy.label) {
+            // The copy may be of a deleted volume of the same name, whose epochs must not displace the current one.
+            let has_current_copy = record.status != VolumeStatus::Absent;
+            let current_epoch = record.copy_history.epochs.last().filter(|_| has_current_copy).cloned();
             record.copy_history.merge_epochs(&copy.label);
+            if let Some(epoch) = current_epoch {
+                record.copy_history.push_epoch(epoch);
+            }
         }
         record.copy_history.remove_conflict(copy.node, &copy.location);
 

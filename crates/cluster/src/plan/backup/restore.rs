@@ -158,6 +158,14 @@ impl Restore {
         notices
     }
 
+    /// A volume that was lost in `planned`, and whose own data has been found since. That data is newer than the backup.
+    pub fn recovered_volume(&self, planned: &State, current: &State) -> Option<&VolumeName> {
+        self.required.iter().find(|volume| {
+            planned.backup_skip_reason(volume).is_some()
+                && current.volumes.get(*volume).is_some_and(|record| record.status == VolumeStatus::Ready)
+        })
+    }
+
     /// Whether the volumes can be replaced. Replicas on another node that is dead are ignored.
     pub fn can_replace_volumes(&self, state: &State) -> bool {
         services_using_any(state, &self.volumes).iter().all(|name| {
@@ -166,6 +174,20 @@ impl Restore {
             })
         })
     }
+}
+
+/// Whether a backup was stored after a restore was requested in the state `requested`, while that restore was queued. It
+/// has the data that the user wants to replace.
+pub fn is_newer_than_request(snapshot: &Snapshot, requested: &State, current: &State) -> bool {
+    let Some(newest) = newest_backup(current, &snapshot.volume) else { return false };
+    match newest_backup(requested, &snapshot.volume) {
+        Some(known) => known.id != newest.id && snapshot.at > known.at,
+        None => snapshot.at >= newest.at,
+    }
+}
+
+fn newest_backup<'a>(state: &'a State, volume: &VolumeName) -> Option<&'a Snapshot> {
+    state.backups.volumes.get(volume)?.last.as_ref()
 }
 
 /// Warns if the newest backup is of a volume that was created after another one of the same name was deleted.
@@ -276,6 +298,29 @@ volume = [{ name = "data", path = "/data", read_only = true }, { name = "out", p
         }
 
         state
+    }
+
+    #[test]
+    fn a_queued_restore_ignores_the_backup_that_it_waited_for() {
+        let mut requested = two_nodes();
+        requested.backups.volumes.entry(volume("data")).or_default().last = Some(snapshot("data", 1));
+        let mut current = requested.clone();
+        assert!(!is_newer_than_request(&snapshot("data", 2), &requested, &current));
+
+        current.backups.volumes.entry(volume("data")).or_default().last = Some(snapshot("data", 2));
+        assert!(is_newer_than_request(&snapshot("data", 2), &requested, &current));
+        assert!(!is_newer_than_request(&snapshot("data", 1), &requested, &current));
+    }
+
+    #[test]
+    fn a_lost_volume_that_is_found_during_its_restore_is_detected() {
+        let intact = two_nodes();
+        let mut lost = intact.clone();
+        lost.volumes.get_mut(&volume("data")).unwrap().status = VolumeStatus::Missing;
+        let restore = plan(&lost, &db(), None).unwrap();
+
+        assert_eq!(restore.recovered_volume(&lost, &lost), None);
+        assert_eq!(restore.recovered_volume(&lost, &intact), Some(&volume("data")));
     }
 
     pub(super) fn db() -> ServiceName {

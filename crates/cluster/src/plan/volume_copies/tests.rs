@@ -385,6 +385,39 @@ fn a_host_directory_is_adopted_only_by_the_lost_volume_that_its_label_names() {
 }
 
 #[test]
+fn a_deleted_volume_neither_returns_with_its_machine_nor_blocks_its_successor() {
+    for has_successor in [false, true] {
+        let mut fixture = Fixture::new();
+        let snapshot = fixture.state.clone();
+        fixture.restore_snapshot(snapshot, "b");
+
+        let record = fixture.record();
+        let current = Some(VolumeStatus::Lost);
+        let deletion =
+            Deletion { volume: data(), id: record.id, generation: record.generation, current, copies: Vec::new() };
+        fixture.apply(Command::Volume(VolumeUpdate::Delete(deletion)));
+        fixture.settle();
+        assert!(fixture.state.volumes.is_empty());
+
+        let location = Location::of_named_volume(&data());
+        if has_successor {
+            let address = (fixture.node("b"), location.clone());
+            fixture.state.put_volume(&data(), address, VolumeKind::Named, VolumeStatus::Ready, fixture.now);
+            fixture.disks.insert(("b", location.clone()), Disk::default());
+        }
+        fixture.join("a");
+
+        assert!(fixture.record().retained_copy(fixture.node("a"), &location).is_some());
+        assert_eq!(fixture.record().copy_history.conflicts, []);
+        if has_successor {
+            assert_eq!(fixture.rows(), Some(BTreeSet::new()));
+        } else {
+            assert_eq!(fixture.record().status, VolumeStatus::Absent);
+        }
+    }
+}
+
+#[test]
 fn a_restore_can_be_undone_by_the_id_of_the_replaced_copy() {
     let mut fixture = Fixture::new();
     let rows = fixture.rows();

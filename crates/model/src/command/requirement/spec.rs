@@ -141,12 +141,22 @@ fn backup(value: &BackupSettings) -> Requirement {
         exclude: _,
         pause,
         allow_local,
+        skips_images,
     } = value;
     let pause = Requirement::when(pause.is_some(), ClusterVersion::V2, "`[backup] pause_secs`");
     let allow_local = Requirement::when(*allow_local, ClusterVersion::V3, "`[backup] allow_local`");
+    let images = Requirement::when(*skips_images, ClusterVersion::V3, "`[backup] images`");
     let keys = Requirement::all(access_key.iter().chain(secret_key).map(template));
     let schedules = Requirement::all(schedule.iter().chain(drill).map(String::as_str).map(cron));
-    Requirement::all([self::repository(repository), retention_policy(keep), pause, allow_local, keys, schedules])
+    Requirement::all([
+        self::repository(repository),
+        retention_policy(keep),
+        pause,
+        allow_local,
+        images,
+        keys,
+        schedules,
+    ])
 }
 
 fn repository(value: &Repository) -> Requirement {

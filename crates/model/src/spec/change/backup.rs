@@ -26,6 +26,7 @@ pub(super) fn compare_settings(change: &mut Change, old: Option<&BackupSettings>
         exclude,
         pause,
         allow_local,
+        skips_images,
     } = new;
     change.compare(Effect::Remember, "backup pause limit", &old.pause, pause, or_default);
     change.compare(Effect::Remember, "backup region", &old.region, region, or_none);
@@ -38,6 +39,12 @@ pub(super) fn compare_settings(change: &mut Change, old: Option<&BackupSettings>
     if old.allow_local != *allow_local {
         let verb = if *allow_local { "are" } else { "are not" };
         change.note(Effect::Remember, format!("backups that only their own node can read {verb} accepted"));
+    }
+    if old.skips_images != *skips_images {
+        change.note(
+            Effect::Remember,
+            format!("local images {} backed up", if *skips_images { "are not" } else { "are" }),
+        );
     }
     if old.keep != *keep {
         change.note(Effect::Remember, "backup retention changed");

@@ -25,6 +25,7 @@ impl SpecValidator {
             exclude,
             pause,
             allow_local: _,
+            skips_images: _,
         } = backup;
         self.check_backup_pause(*pause);
         match repository {
