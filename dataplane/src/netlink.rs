@@ -45,6 +45,14 @@ pub(crate) fn execute(request: RouteNetlinkMessage, flags: u16) -> io::Result<()
     exchange(NETLINK_ROUTE, request.into(), NLM_F_ACK | flags).map(drop)
 }
 
+/// Requests the deletion of a device or a route, which another process may have deleted already.
+pub(crate) fn delete(request: RouteNetlinkMessage) -> io::Result<()> {
+    match execute(request, 0) {
+        Err(error) if matches!(error.raw_os_error(), Some(libc::ENODEV | libc::ESRCH)) => Ok(()),
+        deleted => deleted,
+    }
+}
+
 /// Returns the payload of one object.
 pub(crate) fn get(request: RouteNetlinkMessage) -> io::Result<Vec<u8>> {
     exchange(NETLINK_ROUTE, request.into(), NLM_F_ACK)?.pop().ok_or_else(|| io::ErrorKind::UnexpectedEof.into())

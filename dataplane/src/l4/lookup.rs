@@ -24,7 +24,7 @@ use ipnet::Ipv4Net;
 use orca_ebpf::lookup::{self, ANY_PORT};
 
 use super::direct::{LOOKUP_PINS, OBJECT};
-use super::pins::Pins;
+use super::pins::{Pins, ignore_missing};
 use super::{Unavailable, load_error, map_error, rejection_error};
 
 /// An attached program. Dropping it leaves the program attached; [`Lookup::remove`] unpins it.
@@ -171,11 +171,4 @@ fn pin(link: FdLink, directory: &Path, range: Ipv4Net) -> io::Result<PinnedLink>
 fn pin_name(range: Ipv4Net) -> io::Result<PathBuf> {
     let namespace = fs::metadata("/proc/thread-self/ns/net")?.ino();
     Ok(format!("steer-at-{namespace}-{:08x}-{}", u32::from(range.network()), range.prefix_len()).into())
-}
-
-fn ignore_missing(removed: io::Result<()>) -> io::Result<()> {
-    match removed {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-        removed => removed,
-    }
 }

@@ -94,18 +94,13 @@ impl Pins {
         Ok(Pins { directory, namespace, stale_directories })
     }
 
-    /// Removes all pins of a node. `stop` is called for each directory first.
+    /// Removes all pins of a node. `stop` is called for each directory first. `orca dataplane off` and the server both do
+    /// this, possibly at the same time.
     pub fn remove(node_directory: &Path, stop: impl Fn(&Path)) -> io::Result<()> {
-        let directories = match fs::read_dir(node_directory) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
-            directories => directories?,
-        };
-        for directory in directories {
-            let directory = directory?.path();
-            stop(&directory);
-            clear(&directory)?;
-        }
-        fs::remove_dir(node_directory)
+        remove_directory(node_directory, |directory| {
+            stop(directory);
+            clear(directory)
+        })
     }
 
     /// Pins the named maps of an earlier layout here too, unless they are absent there or exist here. The programs of
@@ -222,10 +217,7 @@ impl Pins {
         let path = self.path(&format!("{name}{LINK_SEPARATOR}sockets"));
         let new = self.path(&format!("{name}{LINK_SEPARATOR}new"));
         // This pin is left over if a process exited between the two steps below.
-        match fs::remove_file(&new) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error.into()),
-            _ => {}
-        }
+        ignore_missing(fs::remove_file(&new))?;
         // A link is never exclusive, and the kernel accepts no flag to specify that.
         let id = program.attach(cgroup, CgroupAttachMode::Single)?;
         FdLink::try_from(program.take_link(id)?)?.pin(&new)?;
@@ -249,12 +241,36 @@ fn is_on_bpf_file_system(path: &Path) -> bool {
     statfs(path).is_ok_and(|stats| stats.f_type as u32 == BPF_FS_MAGIC)
 }
 
-/// Removes a directory of pins. Programs are detached first, so that none runs without its maps.
+/// Removes a directory of pins.
 fn clear(directory: &Path) -> io::Result<()> {
-    let mut files = fs::read_dir(directory)?.map(|entry| Ok(entry?.path())).collect::<io::Result<Vec<_>>>()?;
-    files.sort_by_key(|file| !file.to_string_lossy().contains(LINK_SEPARATOR));
-    files.iter().try_for_each(|file| detach(file))?;
-    fs::remove_dir(directory)
+    remove_directory(directory, detach)
+}
+
+/// Removes a directory whose entries another process may be adding or removing. Links are removed first, so that no
+/// program runs without its maps.
+fn remove_directory(directory: &Path, remove_entry: impl Fn(&Path) -> io::Result<()>) -> io::Result<()> {
+    loop {
+        let removed = list_links_first(directory)
+            .and_then(|entries| entries.iter().try_for_each(|entry| remove_entry(entry)))
+            .and_then(|()| fs::remove_dir(directory));
+        match removed {
+            Err(error) if error.kind() == io::ErrorKind::DirectoryNotEmpty => {}
+            removed => return ignore_missing(removed),
+        }
+    }
+}
+
+fn list_links_first(directory: &Path) -> io::Result<Vec<PathBuf>> {
+    let mut entries = fs::read_dir(directory)?.map(|entry| Ok(entry?.path())).collect::<io::Result<Vec<_>>>()?;
+    entries.sort_by_key(|entry| !entry.to_string_lossy().contains(LINK_SEPARATOR));
+    Ok(entries)
+}
+
+pub(super) fn ignore_missing(removed: io::Result<()>) -> io::Result<()> {
+    match removed {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        removed => removed,
+    }
 }
 
 /// Removes a pin, and detaches the program if it is that of a link or a filter.
@@ -264,10 +280,7 @@ fn detach(path: &Path) -> io::Result<()> {
         None if device_of(path).is_some() => detach_link(path),
         None => {}
     }
-    match fs::remove_file(path) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
-        _ => Ok(()),
-    }
+    ignore_missing(fs::remove_file(path))
 }
 
 fn device_of(path: &Path) -> Option<u32> {
@@ -346,4 +359,44 @@ fn open_pinned_link(path: &Path) -> Result<Option<FdLink>, LinkError> {
 fn errno(error: &ProgramError) -> Option<Errno> {
     let ProgramError::SyscallError(SyscallError { io_error, .. }) = error else { return None };
     Errno::from_io_error(io_error)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+
+    use super::*;
+
+    fn create_pins(node_directory: &Path) {
+        for layout in ["1-7", "2-7"] {
+            fs::create_dir_all(node_directory.join(layout)).unwrap();
+            fs::write(node_directory.join(layout).join("services"), "").unwrap();
+        }
+    }
+
+    #[test]
+    fn removal_succeeds_if_another_process_removes_the_pins_first() {
+        let root = tempfile::tempdir().unwrap();
+        let node_directory = root.path().join("node");
+        create_pins(&node_directory);
+
+        Pins::remove(&node_directory, |_| Pins::remove(&node_directory, |_| {}).unwrap()).unwrap();
+        assert!(!node_directory.exists());
+    }
+
+    #[test]
+    fn removal_includes_the_pins_that_another_process_adds_meanwhile() {
+        let root = tempfile::tempdir().unwrap();
+        let node_directory = root.path().join("node");
+        create_pins(&node_directory);
+
+        let is_added = Cell::new(false);
+        let removed = Pins::remove(&node_directory, |_| {
+            if !is_added.replace(true) {
+                fs::create_dir(node_directory.join("3-7")).unwrap();
+            }
+        });
+        removed.unwrap();
+        assert!(!node_directory.exists());
+    }
 }

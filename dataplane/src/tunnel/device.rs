@@ -59,7 +59,7 @@ impl Link {
     }
 
     pub fn delete(self) -> io::Result<()> {
-        netlink::execute(RouteNetlinkMessage::DelLink(message(self.index, Vec::new())), 0)
+        netlink::delete(RouteNetlinkMessage::DelLink(message(self.index, Vec::new())))
     }
 
     fn get(request: LinkMessage) -> io::Result<Option<Link>> {

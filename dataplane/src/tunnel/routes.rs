@@ -62,7 +62,7 @@ fn retain(kind: RouteType, keep: impl Fn(Ipv4Net) -> bool) -> io::Result<()> {
         let mut route = message(network, kind);
         // This matches any scope.
         route.header.scope = RouteScope::NoWhere;
-        netlink::execute(RouteNetlinkMessage::DelRoute(route), 0)?;
+        netlink::delete(RouteNetlinkMessage::DelRoute(route))?;
     }
     Ok(())
 }
