@@ -63,7 +63,7 @@ pub(super) struct NetworkSettings {
 pub(super) struct Allocations {
     /// The most recently assigned address of each subnet.
     latest: BTreeMap<Ipv4Net, Ipv4Addr>,
-    /// The subnet that Docker refused for each project. It is not requested again while the project has a network.
+    /// The subnet that was unavailable for each project. It is not requested again while the project has a network.
     refused: BTreeMap<Label, Ipv4Net>,
 }
 
@@ -155,7 +155,7 @@ impl Docker {
                     }
                     tracing::info!(
                         %project, %subnet, reason = error::cause_message(&cause),
-                        "Docker refused the project's subnet; other nodes reach its containers through the mesh"
+                        "the project's subnet is unavailable; other nodes reach its containers through the mesh"
                     );
                     allocations.refused.insert(project.clone(), subnet);
                 }
@@ -225,6 +225,11 @@ impl Docker {
     }
 
     async fn create_network(&self, name: &str, subnet: Option<Ipv4Net>) -> Result<ProjectNetwork, Cause> {
+        // Docker checks only its own networks, not a bridge of another engine or one that an earlier engine left.
+        if let Some(device) = subnet.and_then(routes::device_of) {
+            return Err(Cause::Refused { reason: format!("the device {device} has that subnet") });
+        }
+
         let mut labels = HashMap::from([(LABEL_CLUSTER.to_owned(), self.config().cluster.clone())]);
         labels.extend(subnet.map(|subnet| (LABEL_SUBNET.to_owned(), subnet.to_string())));
         let request = NetworkCreateRequest {

@@ -42,6 +42,11 @@ pub fn first_overlapping_route(range: Ipv4Net) -> Option<HostRoute> {
     foreign_routes().into_iter().find(|route| overlaps(route.network, range))
 }
 
+/// The device that has a route to exactly this subnet.
+pub fn device_of(subnet: Ipv4Net) -> Option<String> {
+    parse(&read()).find(|(_, network)| *network == subnet).map(|(device, _)| device.to_owned())
+}
+
 /// The first of these nodes, or of the host's DNS servers, that the nodes' container subnets would hide. It may have no
 /// other route than the default one.
 pub fn first_shadowed_address(overlay: &Overlay, nodes: impl IntoIterator<Item = IpAddr>) -> Option<IpAddr> {
@@ -69,8 +74,7 @@ fn parse_foreign(text: &str) -> Vec<HostRoute> {
 
 /// Whether the route belongs to the tunnel or to a project's subnet.
 fn is_own_route(device: &str, network: &Ipv4Net) -> bool {
-    // Docker itself refuses a project's subnet that is in use. A network of another size may hide all containers of a
-    // node.
+    // A subnet that is in use affects only its project. A network of another size may hide all containers of a node.
     device == tunnel::DEVICE || (is_container_device(device) && network.prefix_len() == PROJECT_PREFIX)
 }
 

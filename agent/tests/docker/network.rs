@@ -161,3 +161,24 @@ async fn docker_chooses_the_subnet_if_another_cluster_has_taken_it() {
     assert!(!is_in_subnet(subnet, other.create_and_start(ReplicaId(1), &other.desired()).await));
     assert!(other.network_exists());
 }
+
+#[tokio::test]
+async fn docker_chooses_the_subnet_if_a_bridge_of_another_engine_has_it() {
+    const BRIDGE: &str = "br-000000000206";
+
+    requires_docker!();
+    // Like a test machine, a bridge needs root.
+    if orca_tests::machines::is_skipped() {
+        return;
+    }
+
+    let bed = TestBed::new("bridge");
+    let subnet = enable_overlay(&bed, 206);
+    // A killed run of this test leaves the bridge.
+    let _ = run("ip", &["link", "add", BRIDGE, "up", "type", "bridge"]);
+    run("ip", &["address", "replace", "198.19.206.1/24", "dev", BRIDGE]).unwrap();
+
+    let address = bed.create_and_start(ReplicaId(1), &bed.desired()).await;
+    run("ip", &["link", "delete", BRIDGE]).unwrap();
+    assert!(!is_in_subnet(subnet, address), "{address}");
+}
