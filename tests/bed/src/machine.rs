@@ -1,6 +1,7 @@
 //! One machine of a testbed.
 
 use std::fs::{self, File};
+use std::io::Read as _;
 use std::net::Ipv4Addr;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
@@ -472,9 +473,13 @@ impl MachinePart {
     }
 }
 
-/// Whether the init process has finished its preparation.
+/// Whether the init process has finished its preparation. Until then, a command in the machine would see the host's files
+/// and use the host's engine.
 fn is_booted(init: u32) -> bool {
-    let words = fs::read_to_string(format!("/proc/{init}/cmdline")).unwrap_or_default();
+    // A read of several parts could span the start of a program, and so lack the script's name.
+    let mut buffer = [0; 4096];
+    let length = File::open(format!("/proc/{init}/cmdline")).and_then(|mut file| file.read(&mut buffer));
+    let words = String::from_utf8_lossy(&buffer[..length.unwrap_or_default()]);
     !words.is_empty() && !words.contains("machine.sh")
 }
 
