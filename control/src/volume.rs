@@ -31,21 +31,11 @@ use crate::clock::monotonic_now;
 use crate::core::{Core, find_node, version};
 use crate::refusal::{conflict, not_found, operation_failed};
 
-/// As [`requested_restore_node`], for the volumes of a service.
-pub async fn restore_node(
-    core: &Core,
-    service: &ServiceName,
-    target: Option<RestoreTarget>,
-) -> Result<Option<NodeId>, Refused> {
-    let Some(target) = target else { return Ok(None) };
-    requested_restore_node(core, &RestoreSubject::Service(service.clone()), &target).await.map(Some)
-}
-
 /// The node that the user chose for a restore. Fails if it cannot run the services or, without `force`, if the volumes
 /// are on another node that is still a member.
 pub async fn requested_restore_node(
     core: &Core,
-    subject: &RestoreSubject,
+    service: &ServiceName,
     target: &RestoreTarget,
 ) -> Result<NodeId, Refused> {
     let state = core.read().await?;
@@ -53,7 +43,8 @@ pub async fn requested_restore_node(
     let node = find_node(&state, &target.node)?;
 
     let overview = core.overview().await?;
-    check_requested_node(overview.view(monotonic_now()), subject, node, target.force).map_err(node_refusal)?;
+    let subject = RestoreSubject::Service(service.clone());
+    check_requested_node(overview.view(monotonic_now()), &subject, node, target.force).map_err(node_refusal)?;
     Ok(node)
 }
 

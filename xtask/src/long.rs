@@ -36,7 +36,8 @@ pub enum Task {
     Upgrade,
     /// Send 1 GiB through `orca run`, compare every byte, and check that no Orca process grows by more than 32 MB
     Stream,
-    /// Apply random operations to PostgreSQL and SQLite under writes, then check every row and every backup
+    /// Apply random operations to PostgreSQL and SQLite under writes, then check every row and every backup. Tests the
+    /// `orca` in ORCA_TEST_BINARY if it is set
     Data {
         /// Seed for the random operations
         #[arg(long, default_value_t = 1)]
@@ -135,6 +136,16 @@ pub fn run_task(root: &Path, task: Task) -> Result<()> {
     }
 }
 
+/// The absolute path of the `orca` in the environment, or else of one that is built together with this test target.
+fn orca_under_test(root: &Path, test_target: &str) -> Result<PathBuf> {
+    if let Some(path) = std::env::var_os(ORCA_BINARY_VARIABLE) {
+        return Ok(std::path::absolute(path)?);
+    }
+
+    run(&mut cargo(root, &["build", "--workspace", "--bin", "orca", "--test", test_target]))?;
+    Ok(std::path::absolute(root.join(target(root)).join("debug/orca"))?)
+}
+
 fn test_node_add(root: &Path) -> Result<()> {
     ensure_machine_programs()?;
     docker::ensure_engine()?;
@@ -183,12 +194,12 @@ fn test_stream(root: &Path) -> Result<()> {
 fn test_data(root: &Path, seed: u32, operations: u32) -> Result<()> {
     image::build(root)?;
     ensure_machine_programs()?;
-    run(&mut cargo(root, &["build", "--workspace", "--bin", "orca", "--test", "it"]))?;
+    let orca = orca_under_test(root, "it")?;
 
     let mut test =
         cargo(root, &["test", "--workspace", "--test", "it", "data::random_operations", "--", "--nocapture"]);
     test.env("ORCA_TEST_SEED", seed.to_string()).env("ORCA_TEST_OPERATIONS", operations.to_string());
-    run(test.env(ORCA_BINARY_VARIABLE, target(root).join("debug/orca")))
+    run(test.env(ORCA_BINARY_VARIABLE, orca))
 }
 
 fn test_upgrade(root: &Path) -> Result<()> {

@@ -201,6 +201,7 @@ impl Backups<'_> {
                     pause,
                     is_preview,
                     has_failed_command: has_skipped_command,
+                    lacks_database_files: false,
                 };
                 self.create(creation, volumes, &sources, before.into_iter().chain(other_pre_backup_commands).collect())
                     .await
@@ -375,10 +376,14 @@ impl Backups<'_> {
             locations.push(location);
         }
 
+        let search = postgres::find_missing_directory(self.docker, creation.volumes.clone(), &locations);
+        let missing_directory = self.with_heartbeats(Box::pin(search)).await;
+        creation.lacks_database_files = missing_directory.is_some();
+
         match self.run_job_with_locations(None, &locations, Task::Create(creation)).await? {
             Outcome::Created(snapshots) => {
                 for snapshot in snapshots {
-                    let failure = command_errors.first().map(|error| command_failure(&snapshot, error));
+                    let failure = failure_of_stored(&snapshot, missing_directory.as_deref(), command_errors.first());
                     self.report(BackupStep::Created(snapshot)).await;
                     if let Some(failure) = failure {
                         self.report(failure).await;
@@ -528,10 +533,24 @@ impl Backups<'_> {
     }
 }
 
-/// The step that fails a backup whose files were stored although its pre-backup command failed.
-fn command_failure(snapshot: &Snapshot, error: &BackupError) -> BackupStep {
-    let reason = message::command_failure_reason(snapshot, &error_chain(error));
-    BackupStep::Failed { volume: Some(snapshot.volume.clone()), reason }
+/// The step that fails a stored backup if it lacks a directory of PostgreSQL, or if its pre-backup command failed.
+fn failure_of_stored(
+    snapshot: &Snapshot,
+    missing_directory: Option<&str>,
+    command_error: Option<&BackupError>,
+) -> Option<BackupStep> {
+    let directory_reason = missing_directory.map(|name| {
+        format!(
+            "backup {} cannot rebuild its PostgreSQL database, because {name} is in no volume of the backup; put it in a \
+             volume that is backed up",
+            snapshot.short_id()
+        )
+    });
+    let command_reason = command_error.map(|error| message::command_failure_reason(snapshot, &error_chain(error)));
+
+    let reasons = Vec::from_iter(directory_reason.into_iter().chain(command_reason));
+    (!reasons.is_empty())
+        .then(|| BackupStep::Failed { volume: Some(snapshot.volume.clone()), reason: reasons.join("; ") })
 }
 
 fn worker_reply(result: Result<(), PauseError>) -> WorkerInput {

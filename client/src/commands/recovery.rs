@@ -5,13 +5,16 @@
 //! finds the remaining steps on the hosts and in the cluster.
 
 mod nodes;
+mod original;
 mod plan;
+mod readiness;
 mod services;
 mod volumes;
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::process::ExitCode;
+use std::time::Duration;
 
 use clap::Args;
 use orca_model::backup::state::StateBackup;
@@ -21,6 +24,7 @@ use serde::Serialize;
 
 use self::nodes::Recovery;
 use self::plan::Assignment;
+use self::readiness::Readiness;
 use crate::commands::exit_success;
 use crate::commands::node::add::arguments::{NodeAddArgs, SetupArgs};
 use crate::commands::node::add::destination::Destination;
@@ -29,11 +33,14 @@ use crate::commands::node::add::{self, Machine};
 use crate::commands::storage::recovery_file;
 use crate::context::check_name;
 use crate::exit::{Exit, Failure};
-use crate::host::recovery::BackupContents;
+use crate::host::recovery::{BackupContents, SelectedBackup};
 use crate::options::GlobalOptions;
 use crate::output::Output;
 use crate::output::text::{Text, TextStyle};
 use crate::time;
+
+/// The interval between the requests of a wait.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 #[derive(Debug, Clone, Args)]
 pub struct BackupRecoverArgs {
@@ -101,10 +108,16 @@ pub async fn run(
     Box::pin(recovery.install_programs(&payloads)).await.map_err(add_retry_hint)?;
 
     let is_new = started.is_none();
-    let contents = match started {
-        Some(contents) => contents,
+    let SelectedBackup { contents, activity } = match started {
+        Some(contents) => SelectedBackup { contents, activity: None },
         None => Box::pin(recovery.read_backup()).await?,
     };
+    if let Some(activity) = &activity
+        && let Some(warning) = original::check_stopped(&contents.cluster, activity, time::now())?
+    {
+        output.warn(&warning);
+    }
+
     let assignments = plan::assign_nodes(&hosts, &contents);
     let unplaceable = plan::unplaceable_services(&hosts, &assignments, &contents);
     recovery.apply_assignments(&assignments)?;
@@ -118,15 +131,15 @@ pub async fn run(
         output.confirm(&format!("Restore this cluster?{condition}"))?;
     }
 
-    let has_new_nodes = hosts.iter().any(|host| host.facts.orca.member.is_none());
     let cluster = Box::pin(recovery.create_cluster(&contents, &assignments)).await.map_err(add_retry_hint)?;
     let context = cluster.context();
-    let restored = Box::pin(services::restore(&cluster, &unplaceable, global.timeout, output)).await;
+    let readiness = Readiness { min_healthy: &contents.min_healthy };
+    let restored = Box::pin(services::restore(&cluster, &unplaceable, readiness, global.timeout, output)).await;
     let restored = restored.map_err(|failure| {
         add_retry_hint(failure.with_see_also(format!("orca status --context {}", context.unwrap_or_default())))
     })?;
-    if has_new_nodes && hosts.len() > 1 {
-        Box::pin(services::rebalance(&cluster, global.timeout, output)).await.map_err(add_retry_hint)?;
+    if hosts.len() > 1 {
+        Box::pin(services::rebalance(&cluster, readiness, global.timeout, output)).await.map_err(add_retry_hint)?;
     }
 
     let nodes = assignments.iter().zip(&hosts).map(|(node, host)| (node.name.as_str(), host.destination.to_string()));

@@ -2,11 +2,13 @@
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
+use std::time::Duration;
 
 use orca_model::backup::state::StateBackup;
 use orca_model::id::{ClusterId, ServiceName};
 use orca_model::spec::Placement;
 use orca_model::state::{Availability, NodeRole, State};
+use orca_model::time::Timestamp;
 use orca_wire::message::recovery::RecoveryFile;
 use serde::{Deserialize, Serialize};
 
@@ -18,8 +20,8 @@ pub const MARKER_FILE: &str = "recovery.json";
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum NodeStep {
-    /// Selects a backup of the state, checks the keys, and prints the [`BackupContents`]. It changes nothing.
-    ReadBackup { file: Box<RecoveryFile>, snapshot: Option<String> },
+    /// Selects a backup of the state, checks the keys, and prints a [`SelectedBackup`]. It changes nothing.
+    ReadBackup { file: Box<RecoveryFile>, snapshot: Option<String>, is_rehearsal: bool },
     /// Stores the marker. For a rehearsal, it also isolates the machine from all but `peers`.
     Prepare { marker: Box<RecoveryMarker>, peers: Vec<IpAddr> },
     /// Creates the first server, with these arguments of `orca server`.
@@ -37,6 +39,23 @@ pub struct RecoveryMarker {
     pub is_rehearsal: bool,
 }
 
+/// The response to [`NodeStep::ReadBackup`].
+#[derive(Debug, Serialize, Deserialize)]
+pub struct SelectedBackup {
+    pub contents: BackupContents,
+    /// `None` for a rehearsal, which does not contact the original cluster.
+    pub activity: Option<ClusterActivity>,
+}
+
+/// The evidence that the cluster in a backup still runs.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct ClusterActivity {
+    /// The address of each of its servers that responds, by name.
+    pub running_servers: BTreeMap<String, String>,
+    /// The time of the newest backup of the cluster, or of any restored copy.
+    pub last_backup_at: Timestamp,
+}
+
 /// The parts of a backup of the state that the plan of a recovery needs.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct BackupContents {
@@ -47,6 +66,9 @@ pub struct BackupContents {
     pub nodes: Vec<FormerNode>,
     /// The services that require a node or labels.
     pub placements: BTreeMap<ServiceName, Placement>,
+    /// The `min_healthy_secs` of the services that set it.
+    #[serde(default)]
+    pub min_healthy: BTreeMap<ServiceName, Duration>,
     /// One message for each bad file of the repository. A skipped snapshot may be a newer backup.
     #[serde(default)]
     pub warnings: Vec<String>,
@@ -74,6 +96,8 @@ impl BackupContents {
         });
 
         let services = state.services.iter().filter(|(_, deployed)| deployed.removal.is_none());
+        let min_healthy =
+            services.clone().filter_map(|(name, deployed)| Some((name.clone(), deployed.spec().deploy.min_healthy?)));
         let placements = services.map(|(name, deployed)| (name.clone(), deployed.spec().placement.clone()));
         let placements = placements.filter(|(_, placement)| placement.node.is_some() || !placement.labels.is_empty());
 
@@ -84,6 +108,7 @@ impl BackupContents {
             backup,
             nodes: nodes.collect(),
             placements: placements.collect(),
+            min_healthy: min_healthy.collect(),
         })
     }
 }

@@ -20,12 +20,13 @@ use zeroize::Zeroizing;
 
 use super::{audit, host_access};
 use crate::auth::{Action, Caller, Object, Verb};
+use crate::backup::restore::RequestedNode;
 pub use crate::backup::state::{fetch as fetch_state, unseal_key_location};
 use crate::backup::{self, ProgressSender, RepositoryListing};
 use crate::core::{ApiResult, Core, ItemStream, STREAM_QUEUE_CAPACITY};
 use crate::operation::table::Table;
 use crate::refusal::{conflict, invalid_request, not_found};
-use crate::volume::restore_node;
+use crate::volume::requested_restore_node;
 
 /// The minimum length of a repository password. Shorter ones are too easy to guess.
 const KEY_LENGTH_MIN: usize = 8;
@@ -70,35 +71,21 @@ pub fn create(
 ) -> Result<ItemStream<BackupStep>, Refused> {
     core.authorize(caller, Action::CREATE_BACKUPS, auth_object(service.as_ref()))?;
 
-    let (progress, items) = mpsc::channel(STREAM_QUEUE_CAPACITY);
-    let core = core.clone();
-    let caller = caller.clone();
-    tokio::spawn(async move {
-        let created = async {
-            audit::record_backup_request(&core, &caller, service.as_ref(), "backup").await?;
+    Ok(spawn_steps(core, caller, move |core, caller, progress| async move {
+        audit::record_backup_request(&core, &caller, service.as_ref(), "backup").await?;
 
-            let scope = backup::create::BackupScope { only: service.as_ref(), exclude: &exclude, is_retry: false };
-            backup::create::create(&core, caller.actor(), scope, &progress).await.map_err(Refused::from)
-        };
-        send_error(&progress, created.await).await;
-    });
-    Ok(items)
+        let scope = backup::create::BackupScope { only: service.as_ref(), exclude: &exclude, is_retry: false };
+        backup::create::create(&core, caller.actor(), scope, &progress).await.map_err(Refused::from)
+    }))
 }
 
 pub fn repair(core: &Arc<Core>, caller: &Caller) -> Result<ItemStream<BackupStep>, Refused> {
     core.authorize(caller, Action::REPAIR_BACKUPS, Object::Cluster)?;
 
-    let (progress, items) = mpsc::channel(STREAM_QUEUE_CAPACITY);
-    let core = core.clone();
-    let caller = caller.clone();
-    tokio::spawn(async move {
-        let repaired = async {
-            audit::record_backup_request(&core, &caller, None, "repair of the backup repository").await?;
-            backup::repair::repair(&core, caller.actor(), &progress).await.map_err(Refused::from)
-        };
-        send_error(&progress, repaired.await).await;
-    });
-    Ok(items)
+    Ok(spawn_steps(core, caller, move |core, caller, progress| async move {
+        audit::record_backup_request(&core, &caller, None, "repair of the backup repository").await?;
+        backup::repair::repair(&core, caller.actor(), &progress).await.map_err(Refused::from)
+    }))
 }
 
 /// Starts a restore drill, which tests that backups can be restored.
@@ -109,17 +96,10 @@ pub fn drill(
 ) -> Result<ItemStream<BackupStep>, Refused> {
     core.authorize(caller, Action::DRILL_BACKUPS, auth_object(service.as_ref()))?;
 
-    let (progress, items) = mpsc::channel(STREAM_QUEUE_CAPACITY);
-    let core = core.clone();
-    let caller = caller.clone();
-    tokio::spawn(async move {
-        let tested = async {
-            audit::record_backup_request(&core, &caller, service.as_ref(), "test restore").await?;
-            backup::drill::drill(&core, caller.actor(), service.as_ref(), &progress).await.map_err(Refused::from)
-        };
-        send_error(&progress, tested.await).await;
-    });
-    Ok(items)
+    Ok(spawn_steps(core, caller, move |core, caller, progress| async move {
+        audit::record_backup_request(&core, &caller, service.as_ref(), "test restore").await?;
+        backup::drill::drill(&core, caller.actor(), service.as_ref(), &progress).await.map_err(Refused::from)
+    }))
 }
 
 pub fn restore(
@@ -129,30 +109,15 @@ pub fn restore(
     snapshot: Option<String>,
     target: Option<RestoreTarget>,
 ) -> Result<ItemStream<BackupStep>, Refused> {
-    core.authorize(caller, Action::RESTORE_BACKUPS, Object::Project(&service.project))?;
+    spawn_restore(core, caller, service, move |core, caller, service, progress| async move {
+        audit::record_backup_request(&core, &caller, Some(&service), "restore").await?;
 
-    let (progress, items) = mpsc::channel(STREAM_QUEUE_CAPACITY);
-    let core = core.clone();
-    let caller = caller.clone();
-
-    // The restore has its own task, so that a client that disconnects leaves no service stopped.
-    tokio::spawn(async move {
-        let restored = async {
-            authorize_restored_volumes(&core, &caller, &service).await?;
-            audit::record_backup_request(&core, &caller, Some(&service), "restore").await?;
-
-            if snapshot.is_none() {
-                check_newest_backup_project(&core, &service).await?;
-            }
-            let node = match target {
-                Some(_) => restore_node(&core, &service, target).await?,
-                None => backup::state::recovery_node(&core, &service, snapshot.as_deref()).await?,
-            };
-            backup::restore::restore(&core, &caller, &service, snapshot, node, false, &progress).await
-        };
-        send_error(&progress, restored.await).await;
-    });
-    Ok(items)
+        if snapshot.is_none() {
+            check_newest_backup_project(&core, &service).await?;
+        }
+        let node = select_node(&core, &service, snapshot.as_deref(), target).await?;
+        backup::restore::restore(&core, &caller, &service, snapshot, node, false, &progress).await
+    })
 }
 
 /// Restores the volumes of a service that have no data, and succeeds if there are none.
@@ -161,32 +126,50 @@ pub fn restore_lost(
     caller: &Caller,
     service: ServiceName,
 ) -> Result<ItemStream<BackupStep>, Refused> {
-    core.authorize(caller, Action::RESTORE_BACKUPS, Object::Project(&service.project))?;
+    spawn_restore(core, caller, service, move |core, caller, service, progress| async move {
+        let state = core.read().await?;
+        if !backup::restore::lost::is_needed(&state, &service, &progress).await {
+            return Ok(());
+        }
 
-    let (progress, items) = mpsc::channel(STREAM_QUEUE_CAPACITY);
-    let core = core.clone();
-    let caller = caller.clone();
-    tokio::spawn(async move {
-        let restored = async {
-            authorize_restored_volumes(&core, &caller, &service).await?;
-            let state = core.read().await?;
-            if !backup::restore::lost::is_needed(&state, &service, &progress).await {
-                return Ok(());
-            }
-
-            audit::record_backup_request(&core, &caller, Some(&service), "restore").await?;
-            let node = backup::state::recovery_node(&core, &service, None).await?;
-            Box::pin(backup::restore::restore(&core, &caller, &service, None, node, true, &progress)).await
-        };
-        send_error(&progress, restored.await).await;
-    });
-    Ok(items)
+        audit::record_backup_request(&core, &caller, Some(&service), "restore").await?;
+        let node = select_node(&core, &service, None, None).await?;
+        Box::pin(backup::restore::restore(&core, &caller, &service, None, node, true, &progress)).await
+    })
 }
 
-/// Checks the volumes that a restore of the service may replace.
-async fn authorize_restored_volumes(core: &Core, caller: &Caller, service: &ServiceName) -> Result<(), Refused> {
-    let state = core.read().await?;
-    host_access::authorize_volume_changes(core, caller, &state, &state.backed_up_volumes(service))
+/// As [`spawn_steps`], if the caller may restore the service and replace each of its volumes.
+fn spawn_restore<F: Future<Output = Result<(), Refused>> + Send + 'static>(
+    core: &Arc<Core>,
+    caller: &Caller,
+    service: ServiceName,
+    run: impl FnOnce(Arc<Core>, Caller, ServiceName, ProgressSender) -> F + Send + 'static,
+) -> Result<ItemStream<BackupStep>, Refused> {
+    core.authorize(caller, Action::RESTORE_BACKUPS, Object::Project(&service.project))?;
+
+    Ok(spawn_steps(core, caller, move |core, caller, progress| async move {
+        let state = core.read().await?;
+        host_access::authorize_volume_changes(&core, &caller, &state, &state.backed_up_volumes(&service))?;
+        drop(state);
+
+        Box::pin(run(core, caller, service, progress)).await
+    }))
+}
+
+/// `None` if the volumes are restored on the node that has them when the operation starts.
+async fn select_node(
+    core: &Core,
+    service: &ServiceName,
+    snapshot: Option<&str>,
+    target: Option<RestoreTarget>,
+) -> Result<Option<RequestedNode>, Refused> {
+    let Some(target) = target else {
+        let node = backup::state::recovery_node(core, service, snapshot).await?;
+        return Ok(node.map(|id| RequestedNode { id, is_forced: false }));
+    };
+
+    let id = requested_restore_node(core, service, &target).await?;
+    Ok(Some(RequestedNode { id, is_forced: target.force }))
 }
 
 /// Refuses a restore whose newest backup belongs to a removed project with the same name. Only clusters without volume
@@ -211,11 +194,23 @@ async fn check_newest_backup_project(core: &Core, service: &ServiceName) -> Resu
     Err(not_found(message, Some("an admin without a project limit can select any backup with `--snapshot ID`")))
 }
 
-/// Sends the error, if any, after the last step. The client may have disconnected.
-async fn send_error(progress: &ProgressSender, result: Result<(), Refused>) {
-    if let Err(refused) = result {
-        let _ = progress.send(Err(refused)).await;
-    }
+/// Runs a request in its own task, so that a client that disconnects leaves no service stopped. An error follows the last
+/// step.
+fn spawn_steps<F: Future<Output = Result<(), Refused>> + Send + 'static>(
+    core: &Arc<Core>,
+    caller: &Caller,
+    run: impl FnOnce(Arc<Core>, Caller, ProgressSender) -> F,
+) -> ItemStream<BackupStep> {
+    let (progress, items) = mpsc::channel(STREAM_QUEUE_CAPACITY);
+    let running = Box::pin(run(core.clone(), caller.clone(), progress.clone()));
+
+    tokio::spawn(async move {
+        if let Err(refused) = running.await {
+            // The client may have disconnected.
+            let _ = progress.send(Err(refused)).await;
+        }
+    });
+    items
 }
 
 /// Returns the key that opens the repository without this cluster. With `new_key`, replaces it first.

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use futures_util::future::BoxFuture;
+use orca_cluster::operation::steps::has_work;
 use orca_cluster::plan::backup;
 use orca_cluster::plan::backup::{Batch, PreBackupCommand};
 use orca_model::backup::{BackupUpdate, CopyConsistency, Lineage, VolumeName};
@@ -15,9 +16,9 @@ use orca_wire::message::backup::{Access, BackupStep, BackupTask, command_failure
 use orca_wire::message::client::Refused;
 
 use super::{
-    NO_RESULT, ProgressSender, announce, backup_settings, call_node_for, cluster_name, current_batches, forward_step,
-    image, plan_volume_sets, record_repository, record_update, report_note, report_step, repository_access,
-    set_password, state, storable_snapshot,
+    NO_RESULT, ProgressSender, announce, backup_settings, call_node_for, cluster_name, current_batches,
+    discarded_progress, forward_step, image, plan_volume_sets, record_repository, record_update, report_note,
+    report_step, repository_access, set_password, state, storable_snapshot,
 };
 use crate::core::Core;
 use crate::operation::{self, OperationFailure, OperationRequest, StepContext, Steps};
@@ -47,6 +48,8 @@ pub struct BackupSteps<'a> {
     progress: &'a ProgressSender,
     /// The nodes that have written to their repository.
     nodes: BTreeSet<NodeId>,
+    /// The snapshots of the last volumes, which are reported after the images: programs read the last result.
+    deferred_results: Vec<BackupStep>,
 }
 
 impl Steps for BackupSteps<'_> {
@@ -71,12 +74,12 @@ impl Steps for BackupSteps<'_> {
 
 impl<'a> BackupSteps<'a> {
     pub fn new(progress: &'a ProgressSender) -> BackupSteps<'a> {
-        BackupSteps { progress, nodes: BTreeSet::new() }
+        BackupSteps { progress, nodes: BTreeSet::new(), deferred_results: Vec::new() }
     }
 
     async fn back_up_volumes(&mut self, context: &StepContext<'_>) -> Result<(), Refused> {
         let core = context.core;
-        let OperationKind::Backup { service, is_retry, .. } = &context.operation.kind else {
+        let OperationKind::Backup { service, is_retry, includes_state } = &context.operation.kind else {
             return Err(context.unexpected_step());
         };
         let scope = BackupScope { only: service.as_ref(), exclude: &[], is_retry: *is_retry };
@@ -92,10 +95,13 @@ impl<'a> BackupSteps<'a> {
             }
         }
 
+        let is_last_set = context.operation.volume_sets.len() == 1;
+        let ends_with_images = !includes_state && has_work(&state, &context.operation, OperationStep::BackUpImages);
         for batch in batches {
+            let deferred_results = (is_last_set && ends_with_images).then_some(&mut self.deferred_results);
             let node = batch.node;
             let volumes = batch.volumes.clone();
-            if back_up(context, &state, &access, batch, self.progress).await {
+            if back_up(context, &state, &access, batch, self.progress, deferred_results).await {
                 self.nodes.insert(node);
                 record_repository(core, node, &access).await;
                 super::readers::update(core, &access, &volumes).await;
@@ -112,7 +118,14 @@ impl<'a> BackupSteps<'a> {
         let access = access_for_writing(context.core).await?;
         let writers = image::create::create(context, &access, service.as_ref(), *is_retry, self.progress).await;
         self.nodes.extend(writers);
+        self.report_deferred_results().await;
         Ok(())
+    }
+
+    async fn report_deferred_results(&mut self) {
+        for result in std::mem::take(&mut self.deferred_results) {
+            report_step(self.progress, result).await;
+        }
     }
 
     async fn back_up_state(&mut self, core: &Core) -> Result<(), Refused> {
@@ -151,7 +164,24 @@ pub async fn create(
 
     let includes_state = scope.only.is_none() && (!scope.is_retry || state.backups.state.failure.is_some());
     let kind = OperationKind::Backup { service: scope.only.cloned(), includes_state, is_retry: scope.is_retry };
-    operation::run(core, OperationRequest { kind, caller, volume_sets }, &mut BackupSteps::new(progress)).await
+    let mut steps = BackupSteps::new(progress);
+    let result = operation::run(core, OperationRequest { kind, caller, volume_sets }, &mut steps).await;
+
+    // The operation may have ended before its images were stored.
+    steps.report_deferred_results().await;
+    result
+}
+
+/// Runs an [interim backup](backup::image::next_interim_backup) of all volumes.
+pub async fn create_interim(core: &Core) -> Result<(), OperationFailure> {
+    let volume_sets = plan_volume_sets(core, None).await?;
+    if volume_sets.is_empty() {
+        return Ok(());
+    }
+
+    let kind = OperationKind::Backup { service: None, includes_state: false, is_retry: false };
+    let request = OperationRequest { kind, caller: Actor::Orca, volume_sets };
+    operation::run(core, request, &mut BackupSteps::new(&discarded_progress())).await
 }
 
 /// Generates the key of the repository if there is none.
@@ -234,13 +264,14 @@ async fn record_failure(core: &Core, volume: VolumeName, reason: String, progres
     report_step(progress, BackupStep::Failed { volume: Some(volume), reason }).await;
 }
 
-/// Returns whether a snapshot was stored.
+/// Returns whether a snapshot was stored. With `deferred_results`, the snapshots are added to it instead of reported.
 async fn back_up(
     context: &StepContext<'_>,
     state: &State,
     access: &Access,
     batch: Batch,
     progress: &ProgressSender,
+    mut deferred_results: Option<&mut Vec<BackupStep>>,
 ) -> bool {
     let core = context.core;
     let mut remaining = batch.volumes.clone();
@@ -268,7 +299,11 @@ async fn back_up(
                     remaining.remove(volume);
                     record_update(core, BackupUpdate::Failed { volume: volume.clone(), reason: reason.clone() }).await;
                 }
-                forward_step(context, progress, step).await;
+
+                match &mut deferred_results {
+                    Some(results) if matches!(step, BackupStep::Created(_)) => results.push(step),
+                    Some(_) | None => forward_step(context, progress, step).await,
+                }
             }
             call.finish().await.map_err(|error| error_chain(&error))
         }

@@ -12,7 +12,7 @@ use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
 use orca_cluster::operation::volumes_to_lock;
-use orca_cluster::plan::backup::restore::node::RestoreSubject;
+use orca_cluster::plan::backup::restore::node::{RestoreSubject, check_no_data_elsewhere};
 use orca_cluster::plan::backup::restore::selection::{self as selecting, SelectionError, changed_secrets_warning};
 use orca_cluster::plan::backup::restore::{self as planning, Restore};
 use orca_model::backup::set::{Selection, SnapshotQuery, Unavailable};
@@ -38,6 +38,15 @@ use crate::auth::{Caller, Object, Verb};
 use crate::core::Core;
 use crate::operation::{self, OperationRequest, StepContext, Steps};
 use crate::refusal::{conflict, operation_failed};
+use crate::volume::node_refusal;
+
+/// The node that the user or the leader chose for a restore before it was queued.
+#[derive(Debug, Clone, Copy)]
+pub struct RequestedNode {
+    pub id: NodeId,
+    /// Whether the restore may supersede data on another member.
+    pub is_forced: bool,
+}
 
 /// The result of the first step.
 struct StagedRestore {
@@ -54,7 +63,7 @@ pub struct RestoreSteps<'a> {
     progress: &'a ProgressSender,
     /// Absent if the operation was taken over. It then only cleans up or starts the services.
     caller: Option<&'a Caller>,
-    requested_node: Option<NodeId>,
+    requested_node: Option<RequestedNode>,
     /// The state at the time of the request.
     requested_state: Option<Arc<State>>,
     /// Volumes that have data are not replaced.
@@ -114,7 +123,7 @@ impl<'a> RestoreSteps<'a> {
 
         let state = core.read().await?;
         let access = repository_access(core, &state)?;
-        let mut plan = planning::plan(&state, service, self.requested_node)
+        let mut plan = planning::plan(&state, service, self.requested_node.map(|node| node.id))
             .map_err(|blocker| refusal::of_service(&state, blocker))?;
         if self.is_lost_only {
             lost::limit_plan(&state, service, &mut plan)?;
@@ -122,9 +131,13 @@ impl<'a> RestoreSteps<'a> {
         plan.services_to_stop(&state).map_err(|blocker| refusal::of_service(&state, blocker))?;
         core.authorize(caller, Verb::Operate, Object::Project(&service.project))?;
         check_locked(context, &state, &plan)?;
+
+        let subject = RestoreSubject::Service(service.clone());
+        if self.requested_node.is_some_and(|node| !node.is_forced) {
+            check_no_data_elsewhere(&state, &subject, plan.node).map_err(node_refusal)?;
+        }
         if !core.sessions.workers().await.contains(&plan.node) {
-            let command = RestoreSubject::Service(service.clone()).command();
-            return Err(refusal::disconnected_node(&state, plan.node, &command));
+            return Err(refusal::disconnected_node(&state, plan.node, &subject.command()));
         }
 
         // The volumes may have moved while the operation was queued.
@@ -139,7 +152,6 @@ impl<'a> RestoreSteps<'a> {
         }
 
         let data = stage_data(context, &access, &plan, task, self.progress).await?;
-        let subject = RestoreSubject::Service(service.clone());
         self.staged = Some(StagedRestore { subject, state, access, plan, data });
         Ok(())
     }
@@ -275,14 +287,15 @@ pub async fn restore(
     caller: &Caller,
     service: &ServiceName,
     id: Option<String>,
-    node: Option<NodeId>,
+    node: Option<RequestedNode>,
     is_lost_only: bool,
     progress: &ProgressSender,
 ) -> Result<(), Refused> {
     selection::check_id(id.as_deref())?;
 
     let state = core.read().await?;
-    let plan = planning::plan(&state, service, node).map_err(|blocker| refusal::of_service(&state, blocker))?;
+    let plan = planning::plan(&state, service, node.map(|node| node.id))
+        .map_err(|blocker| refusal::of_service(&state, blocker))?;
     let request = OperationRequest {
         kind: OperationKind::Restore { service: service.clone(), snapshot: id, node: plan.node },
         caller: caller.actor(),

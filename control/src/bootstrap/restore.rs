@@ -4,6 +4,7 @@
 //!
 //! The store is renamed into place last, so an interrupted restore can be repeated.
 
+pub mod original;
 mod repository;
 
 use std::collections::BTreeSet;

@@ -4,15 +4,17 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
+use orca_cluster::plan::backup::image::next_interim_backup;
 use orca_model::backup::{BackupUpdate, ScheduledOperation, VolumeName};
 use orca_model::event::Actor;
 use orca_model::state::backups::RETRY_MIN;
 use orca_model::state::work::WorkSource;
 use orca_model::time::Timestamp;
 use tokio::time::sleep;
+use tokio_util::sync::CancellationToken;
 use tracing::warn;
 
-use crate::backup::create::{BackupScope, create};
+use crate::backup::create::{BackupScope, create, create_interim};
 use crate::backup::drill::{drill, untested};
 use crate::backup::{RETRY_PAUSE, discarded_progress, plan_batches, record_update};
 use crate::clock::now;
@@ -37,7 +39,7 @@ async fn lead(core: &Core) {
         let state = states.borrow_and_update().clone();
         let wall_time = now();
         if let Some(due) = state.due_backup(wall_time) {
-            run_scheduled(core, due, false).await;
+            run_with_interim_backups(core, due, false).await;
             // Recorded only afterwards: if this leader is lost during the run, the next one repeats it, which is
             // harmless.
             while !record_update(core, BackupUpdate::MarkHandled { operation: due, at: wall_time }).await {
@@ -50,7 +52,7 @@ async fn lead(core: &Core) {
         if retry.is_some_and(|at| at <= wall_time) {
             // A run that was set aside would crash the leader again. The next scheduled run gets new attempts.
             if !state.started_work.is_suspended(&WorkSource::Schedule(ScheduledOperation::Backup)) {
-                run_scheduled(core, ScheduledOperation::Backup, true).await;
+                run_with_interim_backups(core, ScheduledOperation::Backup, true).await;
             }
             retried_at = now();
             continue;
@@ -67,6 +69,43 @@ async fn lead(core: &Core) {
                 return;
             },
             () = sleep(delay) => {}
+        }
+    }
+}
+
+/// Storing an image can take longer than the interval of the schedule, and the volumes must not wait for it.
+async fn run_with_interim_backups(core: &Core, due: ScheduledOperation, is_retry: bool) {
+    let last_start = (due == ScheduledOperation::Backup && !is_retry).then(now);
+    let finished = CancellationToken::new();
+    let run = async {
+        run_scheduled(core, due, is_retry).await;
+        finished.cancel();
+    };
+
+    tokio::join!(run, run_interim_backups(core, last_start, &finished));
+}
+
+async fn run_interim_backups(core: &Core, mut last_start: Option<Timestamp>, finished: &CancellationToken) {
+    let mut states = core.raft.watch();
+    while !finished.is_cancelled() {
+        let state = states.borrow_and_update().clone();
+        let wall_time = now();
+        let due_at = next_interim_backup(&state, last_start);
+        if due_at.is_some_and(|at| at <= wall_time) {
+            last_start = Some(wall_time);
+            // A complete run is due when the current one has finished.
+            if let Err(OperationFailure::Failed(refused)) = Box::pin(create_interim(core)).await {
+                warn!(error = refused.message, "a scheduled backup of the volumes failed");
+            }
+            continue;
+        }
+
+        tokio::select! {
+            changed = states.changed() => if changed.is_err() {
+                return;
+            },
+            () = sleep(due_at.map_or(SLEEP_MAX, |at| at.since(wall_time).min(SLEEP_MAX))) => {}
+            () = finished.cancelled() => {}
         }
     }
 }

@@ -102,14 +102,14 @@ impl<'a> Catalog<'a> {
                 }
                 (Some(_), _) => self.read_pack(id)?.map(|pack| pack.intact_blobs).unwrap_or_default(),
             };
-            packs.push(Pack { id: *id, blobs, size });
+            packs.push(Pack { id: *id, blobs, size, written_at: None });
         }
 
         packs.retain(|pack| !pack.blobs.is_empty());
         Ok(packs)
     }
 
-    /// Reads a pack, and marks it in the repository if it is bad. Returns its blobs if it is intact.
+    /// Reads a pack, and marks it in the repository if its content is wrong. Returns its blobs if it is intact.
     pub fn verify_pack(&mut self, id: &Id) -> RusticResult<Option<Vec<Blob>>> {
         let problem = match self.read_pack(id)? {
             Ok(pack) if pack.is_intact => return Ok(Some(pack.intact_blobs)),
@@ -117,7 +117,8 @@ impl<'a> Catalog<'a> {
             Err(problem) => problem,
         };
 
-        if self.stored.marked.insert(*id) {
+        // A read error may be temporary, but a marker lasts until the next repair.
+        if problem == FileProblem::Corrupt && self.stored.marked.insert(*id) {
             corruption::mark_pack(self.store, id);
         }
         self.verified_problems.insert(*id, problem);

@@ -69,6 +69,10 @@ pub struct CreateRequest {
     pub is_preview: bool,
     /// Whether a pre-backup command has failed or could not run.
     pub has_failed_command: bool,
+    /// Whether a directory of a PostgreSQL server is in none of the volumes. The snapshots are then never recorded as
+    /// point-in-time copies.
+    #[serde(default)]
+    pub lacks_database_files: bool,
 }
 
 /// One volume of a set.
@@ -140,7 +144,7 @@ impl CreateRequest {
     fn single_pass(&self, archiver: &Archiver, consistency: CopyConsistency) -> Result<Vec<SnapshotFile>> {
         let time = Zoned::now();
         store_all_or_none(archiver, &self.volumes, |member| {
-            let snapshot = self.snapshot(&tags::encode(consistency, member.lineage, self.volumes.len()), &time)?;
+            let snapshot = self.snapshot(&self.member_tags(member, consistency), &time)?;
             let source = member.source(&self.exclude)?.tracked_by(Arc::new(FirstPassFiles::start(&member.directory)));
             archive(archiver, member, &source, &source.read_summary(), snapshot, None)
         })
@@ -237,6 +241,11 @@ impl CreateRequest {
         })
     }
 
+    fn member_tags(&self, member: &SetMember, consistency: CopyConsistency) -> String {
+        let consistency = if self.lacks_database_files { CopyConsistency::InUse } else { consistency };
+        tags::encode(consistency, member.lineage, self.volumes.len())
+    }
+
     fn snapshot(&self, tags: &str, time: &Zoned) -> Result<SnapshotFile> {
         let mut options = SnapshotOptions::default();
         options.host = Some(self.host.clone());
@@ -245,7 +254,10 @@ impl CreateRequest {
         if self.is_preview {
             options = options.add_tags(tags::PREVIEW_TAG)?;
         }
-        if self.has_failed_command {
+        if self.lacks_database_files {
+            options = options.add_tags(tags::MISSING_DATABASE_FILES_TAG)?;
+        }
+        if self.has_failed_command || self.lacks_database_files {
             options = options.add_tags(tags::FAILED_COMMAND_TAG)?;
         }
         Ok(options.add_tags(tags)?.to_snapshot()?)
@@ -257,7 +269,7 @@ impl CreateRequest {
         consistency: CopyConsistency,
         time: &Zoned,
     ) -> Result<SnapshotFile> {
-        let mut snapshot = self.snapshot(&tags::encode(consistency, pass.member.lineage, self.volumes.len()), time)?;
+        let mut snapshot = self.snapshot(&self.member_tags(pass.member, consistency), time)?;
         // Both passes belong to one backup, so its statistics include the data that the first pass added.
         if let Some(summary) = &mut snapshot.summary
             && let Some(first_summary) = &pass.snapshot.summary
@@ -347,7 +359,9 @@ fn describe_snapshots(files: &[SnapshotFile], reason: Option<&str>) -> Result<Ve
     for file in files {
         let snapshot = parse_snapshot(file)
             .ok_or_else(|| BackupError::Volume("the repository did not store the snapshot's name".to_owned()))?;
-        snapshots.push(Snapshot { reason: reason.map(str::to_owned), ..snapshot });
+        let reasons = Vec::from_iter(snapshot.reason.as_deref().into_iter().chain(reason));
+        let reason = (!reasons.is_empty()).then(|| reasons.join("; "));
+        snapshots.push(Snapshot { reason, ..snapshot });
     }
     Ok(snapshots)
 }

@@ -4,9 +4,11 @@
 //! A backup of the cluster state has a tag for each image that it needs. Retention keeps an image while a state backup
 //! has its tag, or the cluster needs it.
 
+pub(crate) mod verify;
+
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
-use std::io::{self, Read, Write};
+use std::io::{Read, Write};
 use std::path::PathBuf;
 
 use orca_model::backup::image::ImageBackup;
@@ -17,6 +19,7 @@ use rustic_core::repofile::SnapshotFile;
 use rustic_core::{IndexedFullStatus, Repository};
 use serde::{Deserialize, Serialize};
 
+use self::verify::{Tee, verify_archive};
 use crate::WorkerMessage;
 use crate::archive::Draft;
 use crate::progress::send_message;
@@ -54,7 +57,8 @@ struct ImageSnapshot {
 }
 
 impl OpenRepository {
-    /// Stores the image, and deletes the cluster's earlier snapshots of it, which a caller has found to be corrupt.
+    /// Stores the image if the archive has its content ID, and deletes the cluster's earlier snapshots of it, which a
+    /// caller has found to be corrupt.
     pub fn create_image(self, image: &NewImage, archive: impl Read) -> Result<ImageBackup> {
         let path = archive_path(&image.content)?;
         let snapshot = new_snapshot(&image.host, image.at, &image_tags(&image.name))?;
@@ -63,7 +67,11 @@ impl OpenRepository {
         let archiver = self.archiver()?;
         let mut earlier = archiver.repository().image_snapshots(Some(&image.host), &[image.content.clone()].into())?;
         earlier.retain(|snapshot| snapshot.file.hostname == image.host);
-        let stored = archiver.commit(archiver.write_tar(TarParts::new(archive), &path, node, snapshot)?)?;
+
+        let draft = verify_archive(&image.content, |copy| {
+            archiver.write_tar(TarParts::new(Tee { source: archive, copy }), &path, node, snapshot)
+        })?;
+        let stored = archiver.commit(draft)?;
         // If they remain, the new snapshot still takes precedence.
         let _ = archiver.delete_snapshots(&Vec::from_iter(earlier.iter().map(|snapshot| snapshot.file.id)));
         describe_stored(&stored)
@@ -87,7 +95,7 @@ impl OpenRepository {
         Ok(checked)
     }
 
-    /// Reads the snapshots completely.
+    /// Reads the snapshots completely, and verifies their content IDs.
     pub fn verify_images(self, host: &str, contents: &BTreeSet<String>) -> Result<Vec<CheckedImage>> {
         let _lock = self.lock_for_reading()?;
         let snapshots = self.image_snapshots(Some(host), contents)?;
@@ -95,13 +103,17 @@ impl OpenRepository {
 
         let mut checked = Vec::new();
         for snapshot in snapshots {
-            let error = self.dump_image(&repository, &snapshot, &mut io::sink()).err().map(|error| error.to_string());
+            let result = verify_archive(&snapshot.backup.content, |mut writer| {
+                self.dump_image(&repository, &snapshot, &mut writer)
+            });
+            let error = result.err().map(|error| error.to_string());
             checked.push(CheckedImage { backup: snapshot.backup, error });
         }
         Ok(checked)
     }
 
-    /// Writes the newest archive of the image, from any cluster. Writes nothing if there is none.
+    /// Writes the newest archive of the image, from any cluster. Writes nothing if there is none. The node that
+    /// loads the archive verifies its content ID.
     pub fn read_image(self, content: &str, writer: &mut impl Write) -> Result<()> {
         let _lock = self.lock_for_reading()?;
         let Some(snapshot) = self.image_snapshots(None, &[content.to_owned()].into())?.pop() else { return Ok(()) };

@@ -22,6 +22,7 @@ mod path_lookup;
 mod postgres;
 mod process;
 mod progress;
+mod quarantine;
 mod read_only;
 mod reflink;
 mod repair;

@@ -10,16 +10,16 @@ use std::sync::mpsc::{self, RecvTimeoutError, Sender};
 use std::time::{Duration, Instant};
 use std::{fs, thread};
 
-use bytes::Bytes;
 use orca_model::backup::repository::REPAIR_ADVICE;
 use parking_lot::Mutex;
 use rustic_core::jiff::Timestamp;
-use rustic_core::{BytesList, ErrorKind, FileType, Id, ReadBackend, RusticError, RusticResult, WriteBackend};
+use rustic_core::{ErrorKind, Id, RusticError, RusticResult};
 use rustix::io::Errno;
 use rustix::process::{Pid, test_kill_process};
 use serde::{Deserialize, Serialize};
 
 use crate::codec::{Cipher, encoding_error, hash};
+use crate::store::layer::{Layer, layered_store};
 use crate::store::{Store, lock_path};
 
 const REFRESH_INTERVAL: Duration = Duration::from_secs(30);
@@ -88,10 +88,6 @@ pub struct LockFile {
     pub orca_pid_scope: Option<String>,
 }
 
-/// A store that refuses changes once the lock is lost. It protects against a prune that was suspended for longer than
-/// its lock was valid.
-struct GuardedStore(Arc<Lease>);
-
 impl Mode {
     /// How long to wait for conflicting locks. A backup outlasts the lock of a crashed prune. Retention gives up
     /// sooner, because it runs again after the next backup.
@@ -138,9 +134,10 @@ impl Lock {
         self.lease.check(now, TRUSTED_AGE_MAX)
     }
 
-    /// The store, writable only while the lock is held.
-    pub fn guarded_store(&self) -> Arc<dyn WriteBackend> {
-        Arc::new(GuardedStore(self.lease.clone()))
+    /// The store, writable only while the lock is held. It protects against a prune that was suspended for longer than
+    /// its lock was valid.
+    pub fn guarded_store(&self) -> Arc<dyn Store> {
+        layered_store(self.lease.clone())
     }
 }
 
@@ -308,45 +305,18 @@ fn is_zombie(pid: i32) -> bool {
     fs::read_to_string(format!("/proc/{pid}/status")).is_ok_and(|text| text.contains("\nState:\tZ"))
 }
 
-impl ReadBackend for GuardedStore {
-    fn location(&self) -> String {
-        self.0.store.location()
+impl Layer for Lease {
+    fn inner(&self) -> &dyn Store {
+        &*self.store
     }
 
-    fn list_with_size(&self, file_type: FileType) -> RusticResult<Vec<(Id, u32)>> {
-        self.0.store.list_with_size(file_type)
+    fn check_write(&self) -> RusticResult<()> {
+        self.check_if_old()
     }
 
-    fn read_full(&self, file_type: FileType, id: &Id) -> RusticResult<Bytes> {
-        self.0.store.read_full(file_type, id)
-    }
-
-    fn read_partial(
-        &self,
-        file_type: FileType,
-        id: &Id,
-        cacheable: bool,
-        offset: u32,
-        length: u32,
-    ) -> RusticResult<Bytes> {
-        self.0.store.read_partial(file_type, id, cacheable, offset, length)
-    }
-
-    fn warmup_path(&self, file_type: FileType, id: &Id) -> String {
-        self.0.store.warmup_path(file_type, id)
-    }
-}
-
-impl WriteBackend for GuardedStore {
-    fn write_bytes(&self, file_type: FileType, id: &Id, cacheable: bool, content: BytesList) -> RusticResult<()> {
-        self.0.check_if_old()?;
-        self.0.store.write_bytes(file_type, id, cacheable, content)
-    }
-
-    fn remove(&self, file_type: FileType, id: &Id, cacheable: bool) -> RusticResult<()> {
-        // A deletion cannot be undone, so the lock's file is read each time.
-        self.0.check(Timestamp::now(), TRUSTED_AGE_MAX)?;
-        self.0.store.remove(file_type, id, cacheable)
+    /// A deletion cannot be undone, so the lock's file is read each time.
+    fn check_removal(&self) -> RusticResult<()> {
+        self.check(Timestamp::now(), TRUSTED_AGE_MAX)
     }
 }
 

@@ -3,6 +3,7 @@
 
 use std::num::NonZeroU32;
 
+use rustic_core::jiff::Timestamp;
 use rustic_core::repofile::{BlobType, IndexPack};
 use rustic_core::{FileType, Id, RusticResult};
 use serde::Serialize;
@@ -31,6 +32,9 @@ pub struct Pack {
     pub blobs: Vec<Blob>,
     #[serde(skip)]
     pub size: u32,
+    /// Shows retention that no earlier snapshot needs the pack. restic ignores it.
+    #[serde(rename = "time", skip_serializing_if = "Option::is_none")]
+    pub written_at: Option<Timestamp>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
@@ -86,7 +90,7 @@ impl From<&IndexPack> for Pack {
 
         let mut blobs: Vec<Blob> = blobs.collect();
         blobs.sort_by_key(|blob| blob.extent.offset);
-        Pack { id: *pack.id, blobs, size: pack.pack_size() }
+        Pack { id: *pack.id, blobs, size: pack.pack_size(), written_at: pack.time }
     }
 }
 

@@ -6,17 +6,28 @@ use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
 use std::{env, fs, io};
 
-use bytes::Bytes;
-use rustic_core::{BytesList, ErrorKind, FileType, Id, ReadBackend, RusticError, RusticResult, WriteBackend};
+use rustic_core::{ErrorKind, RusticError, RusticResult};
 
 use crate::store::Store;
+use crate::store::layer::{Layer, layered_store};
 
 /// Marks a worker as read-only. Its value is the control group that the worker joins, or empty.
 const READ_ONLY_VARIABLE: &str = "ORCA_BACKUP_READ_ONLY";
 
 static WORKER_CGROUP: OnceLock<PathBuf> = OnceLock::new();
 
-struct ReadOnlyStore(Arc<dyn Store>);
+struct ReadOnlyLayer(Arc<dyn Store>);
+
+impl Layer for ReadOnlyLayer {
+    fn inner(&self) -> &dyn Store {
+        &*self.0
+    }
+
+    fn check_write(&self) -> RusticResult<()> {
+        let text = "this machine is part of a rehearsal, which does not change the repository";
+        Err(RusticError::new(ErrorKind::Backend, text))
+    }
+}
 
 /// Makes all later workers of this process read-only. They join `cgroup`, by which a firewall can identify them. Only the
 /// first call has an effect.
@@ -40,70 +51,5 @@ pub(crate) fn restrict(store: Arc<dyn Store>) -> Arc<dyn Store> {
     if env::var_os(READ_ONLY_VARIABLE).is_none() {
         return store;
     }
-    Arc::new(ReadOnlyStore(store))
-}
-
-fn read_only_error() -> Box<RusticError> {
-    RusticError::new(ErrorKind::Backend, "this machine is part of a rehearsal, which does not change the repository")
-}
-
-impl ReadBackend for ReadOnlyStore {
-    fn location(&self) -> String {
-        self.0.location()
-    }
-
-    fn list_with_size(&self, file_type: FileType) -> RusticResult<Vec<(Id, u32)>> {
-        self.0.list_with_size(file_type)
-    }
-
-    fn read_full(&self, file_type: FileType, id: &Id) -> RusticResult<Bytes> {
-        self.0.read_full(file_type, id)
-    }
-
-    fn read_partial(
-        &self,
-        file_type: FileType,
-        id: &Id,
-        cacheable: bool,
-        offset: u32,
-        length: u32,
-    ) -> RusticResult<Bytes> {
-        self.0.read_partial(file_type, id, cacheable, offset, length)
-    }
-
-    fn warmup_path(&self, file_type: FileType, id: &Id) -> String {
-        self.0.warmup_path(file_type, id)
-    }
-}
-
-impl WriteBackend for ReadOnlyStore {
-    fn create(&self) -> RusticResult<()> {
-        Err(read_only_error())
-    }
-
-    fn write_bytes(&self, _: FileType, _: &Id, _: bool, _: BytesList) -> RusticResult<()> {
-        Err(read_only_error())
-    }
-
-    fn remove(&self, _: FileType, _: &Id, _: bool) -> RusticResult<()> {
-        Err(read_only_error())
-    }
-}
-
-impl Store for ReadOnlyStore {
-    fn list_files(&self, directory: &str) -> RusticResult<Vec<(Id, u32)>> {
-        self.0.list_files(directory)
-    }
-
-    fn read_file(&self, path: &str) -> RusticResult<Option<Bytes>> {
-        self.0.read_file(path)
-    }
-
-    fn write_file(&self, _: &str, _: Bytes) -> RusticResult<()> {
-        Err(read_only_error())
-    }
-
-    fn remove_file(&self, _: &str) -> RusticResult<()> {
-        Err(read_only_error())
-    }
+    layered_store(Arc::new(ReadOnlyLayer(store)))
 }

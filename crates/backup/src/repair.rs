@@ -11,7 +11,7 @@ use orca_model::backup::repository::{BadFile, FileProblem, LostBackup, Repositor
 use rustic_core::repofile::{BlobType, SnapshotFile};
 use rustic_core::{FileType, Id};
 
-use self::salvage::{SALVAGED_TAG, TreeSalvage, salvaged_snapshot};
+use self::salvage::{TreeSalvage, salvaged_snapshot};
 use crate::archive::pack::PackWriter;
 use crate::catalog::Catalog;
 use crate::check::{REPORT_ENTRIES_MAX, find_incomplete, missing_index_file, reference};
@@ -19,13 +19,11 @@ use crate::codec::{Cipher, Encoder, hash};
 use crate::corruption::{self, SnapshotListing};
 use crate::lock::{Lock, Mode};
 use crate::pack::{NewIndexFile, Pack};
+use crate::quarantine;
 use crate::repository::{BackupError, OpenRepository, Result};
 use crate::store::{self, Store};
-use crate::tags::PARTIAL_TAG;
+use crate::tags::{PARTIAL_TAG, SALVAGED_TAG};
 use crate::trees::TreeReader;
-
-/// A file that is set aside keeps its path below this directory.
-const QUARANTINE_DIRECTORY: &str = "orca/quarantine";
 
 /// A running repair, which holds the exclusive lock.
 struct Repair<'a> {
@@ -49,7 +47,7 @@ impl OpenRepository {
         // A corrupt lock would block the repair. If one of Orca's backups holds it, that backup notices the removal.
         let corrupt_locks = self.find_corrupt_locks()?;
         for lock in &corrupt_locks {
-            move_file(&*self.store, &lock.path, &quarantine_path(&lock.path))?;
+            quarantine::add_file(&*self.store, &lock.path)?;
         }
 
         let cipher = self.cipher();
@@ -230,16 +228,8 @@ impl Repair<'_> {
 
     /// The backups that this repair or an earlier one has set aside, newest first.
     fn read_quarantined_snapshots(&self) -> Result<Vec<SnapshotFile>> {
-        let directory = quarantine_path(FileType::Snapshot.dirname());
-        let mut snapshots = Vec::new();
-        for (id, _) in self.store.list_files(&directory)? {
-            let content = self.store.read_file(&store::file_path(&directory, &id))?.unwrap_or_default();
-            if let Ok(snapshot) = corruption::decode_file::<SnapshotFile>(self.cipher, &id, &content) {
-                snapshots.push(SnapshotFile { id: id.into(), ..snapshot });
-            }
-        }
-
-        snapshots.retain(|snapshot| !snapshot.tags.contains(PARTIAL_TAG) && !snapshot.tags.contains(SALVAGED_TAG));
+        let quarantined = quarantine::load_snapshots(self.store, self.cipher)?;
+        let mut snapshots = Vec::from_iter(quarantined.into_iter().filter_map(|snapshot| snapshot.backup));
         snapshots.sort_by(|left, right| right.time.cmp(&left.time));
         Ok(snapshots)
     }
@@ -247,8 +237,7 @@ impl Repair<'_> {
     /// Moves a snapshot out of the quarantine. Its salvaged form is then redundant.
     fn recover_snapshot(&mut self, snapshot: &SnapshotFile, salvaged: Option<&SnapshotFile>) -> Result<()> {
         self.lock.confirm()?;
-        let path = store::path(FileType::Snapshot, &snapshot.id);
-        move_file(self.store, &quarantine_path(&path), &path)?;
+        quarantine::recover_snapshot(self.store, &snapshot.id)?;
         if let Some(salvaged) = salvaged {
             self.store.remove(FileType::Snapshot, &salvaged.id, false)?;
         }
@@ -275,7 +264,7 @@ impl Repair<'_> {
 
     fn quarantine(&self, path: &str) -> Result<()> {
         self.lock.confirm()?;
-        move_file(self.store, path, &quarantine_path(path))
+        Ok(quarantine::add_file(self.store, path)?)
     }
 }
 
@@ -283,7 +272,7 @@ fn verify_packs(catalog: &mut Catalog<'_>) -> Result<VerifiedPacks> {
     let mut packs = VerifiedPacks::default();
     for (id, size) in catalog.stored.sizes.clone() {
         match catalog.verify_pack(&id)? {
-            Some(blobs) => packs.intact.push(Pack { id, blobs, size }),
+            Some(blobs) => packs.intact.push(Pack { id, blobs, size, written_at: None }),
             None => packs.corrupt.push(id),
         }
     }
@@ -300,16 +289,4 @@ fn check_readable(files: &[BadFile]) -> Result<()> {
 
 fn find_salvaged<'a>(salvaged_snapshots: &'a [SnapshotFile], original: &SnapshotFile) -> Option<&'a SnapshotFile> {
     salvaged_snapshots.iter().find(|salvaged| salvaged.original == Some(original.id))
-}
-
-fn quarantine_path(path: &str) -> String {
-    format!("{QUARANTINE_DIRECTORY}/{path}")
-}
-
-fn move_file(store: &dyn Store, from: &str, to: &str) -> Result<()> {
-    if let Some(content) = store.read_file(from)? {
-        store.write_file(to, content)?;
-        store.remove_file(from)?;
-    }
-    Ok(())
 }

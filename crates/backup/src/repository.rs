@@ -28,6 +28,7 @@ use crate::path_lookup::{PathError, find_path};
 use crate::progress::{ProgressReporter, send_warning};
 use crate::source::IncompleteBackup;
 use crate::store::directory::Directory;
+use crate::store::layer::layered_store;
 use crate::store::s3::S3;
 use crate::store::{DATA_FILE_TYPES, Store, reserved_space, s3, short_message, unix_millis};
 use crate::tags::ORCA_TAG;
@@ -217,7 +218,7 @@ pub struct OpenRepository {
 
 impl OpenRepository {
     fn new(store: Arc<dyn Store>, view: Arc<RepositoryView>, key: UnlockedKey) -> Result<OpenRepository> {
-        let backends = RepositoryBackends::new(view.clone(), None);
+        let backends = RepositoryBackends::new(layered_store(view.clone()), None);
         let repository = Repository::new_with_progress(&library_options(), &backends, ProgressReporter)?;
         let repository = repository.open(&Credentials::Masterkey(key.master_key.clone()))?;
         Ok(OpenRepository { repository, store, view, key })
@@ -469,7 +470,7 @@ pub fn parse_snapshot(snapshot: &SnapshotFile) -> Option<Snapshot> {
         added_bytes: summary.map_or(0, |summary| summary.data_added_packed),
         resized_files: Vec::new(),
         consistency: CopyConsistency::ALL.into_iter().find(|copied| snapshot.tags.contains(copied.as_str()))?,
-        reason: None,
+        reason: crate::tags::incompleteness_reason(snapshot).map(str::to_owned),
         origin: Some(crate::tags::origin(snapshot)),
     })
 }

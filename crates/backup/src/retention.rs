@@ -1,9 +1,14 @@
 //! Deletes the backups that the retention policy does not keep, and the data that only they needed.
 //!
 //! Nothing is deleted while any file is known to be bad: the backups that would remain may not be restorable, and the
-//! data that a bad snapshot or index file refers to would appear unused.
+//! data that a bad snapshot or index file refers to would appear unused. For the same reason, the data of a
+//! [quarantined](crate::quarantine) snapshot is kept for as long as the policy would keep that snapshot.
+
+mod pack_hold;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
 
 use orca_model::backup::repository::{BackupReference, RepositoryReport, RetentionRequest};
 use orca_model::backup::set::protected_snapshot_ids;
@@ -12,16 +17,30 @@ use rustic_core::jiff::{Span, Timestamp, Zoned};
 use rustic_core::repofile::{BlobType, SnapshotFile, SnapshotId};
 use rustic_core::{Credentials, Id, KeepOptions, PruneOptions, Repository, RepositoryBackends, RusticError};
 
+use self::pack_hold::PackHold;
 use crate::catalog::Catalog;
 use crate::check::{PackSelection, reference};
 use crate::corruption::SnapshotListing;
 use crate::image::parse_image_backup;
-use crate::lock::{Lock, Mode};
+use crate::lock::Mode;
 use crate::progress::send_warning;
+use crate::quarantine::{self, QuarantinedSnapshot};
 use crate::repository::{BackupError, OpenRepository, Result, library_options, parse_snapshot};
 use crate::state::parse_state_backup;
+use crate::store::layer::layered_store;
 use crate::store::unix_millis;
 use crate::tags::{FAILED_COMMAND_TAG, PARTIAL_TAG, PREVIEW_TAG, image_reference};
+
+/// The time that an admin has to return missing files after a repair, regardless of the policy.
+const QUARANTINE_AGE_MIN: Duration = Duration::from_secs(30 * 24 * 60 * 60);
+
+/// What one run deletes.
+struct RetentionPlan<'a> {
+    expired: Vec<&'a SnapshotFile>,
+    expired_in_quarantine: Vec<&'a SnapshotFile>,
+    /// The time of the last repair that quarantined a snapshot whose data is kept.
+    hold_cutoff: Option<Timestamp>,
+}
 
 impl OpenRepository {
     /// Returns the deleted backups, oldest first.
@@ -45,19 +64,29 @@ impl OpenRepository {
         let tree_packs =
             catalog.indexed.values().filter(|pack| pack.blobs.iter().any(|blob| blob.kind == BlobType::Tree));
         let tree_packs = tree_packs.map(|pack| pack.id).collect();
+
+        let store = lock.guarded_store();
+        let quarantined = quarantine::load_snapshots(&*store, &cipher)?;
+        let RetentionPlan { mut expired, expired_in_quarantine, hold_cutoff } =
+            plan_retention(&snapshots, &quarantined, request)?;
+        let hold = PackHold::new(store.clone(), cipher.clone(), &catalog, hold_cutoff);
         drop(catalog);
 
-        let mut expired = select_expired(&snapshots, request)?;
-        self.delete_and_prune(&lock, expired.iter().map(|snapshot| snapshot.id).collect(), tree_packs)?;
+        self.delete_and_prune(hold, expired.iter().map(|snapshot| snapshot.id).collect(), tree_packs)?;
+        for snapshot in &expired_in_quarantine {
+            quarantine::delete_snapshot(&*store, &snapshot.id)?;
+        }
 
+        expired.extend(expired_in_quarantine);
         expired.retain(|snapshot| !snapshot.tags.contains(PARTIAL_TAG));
-        expired.sort_by_key(|snapshot| snapshot.time.timestamp());
+        expired.sort_by_key(|snapshot| (snapshot.time.timestamp(), snapshot.id));
+        expired.dedup_by_key(|snapshot| snapshot.id);
         Ok(expired.into_iter().map(reference).collect())
     }
 
     /// Fails only if the snapshots were not deleted. Data that cannot be pruned now is pruned by a later run.
-    fn delete_and_prune(&self, lock: &Lock, expired: Vec<SnapshotId>, tree_packs: BTreeSet<Id>) -> Result<()> {
-        let backends = RepositoryBackends::new(lock.guarded_store(), None);
+    fn delete_and_prune(&self, hold: PackHold, expired: Vec<SnapshotId>, tree_packs: BTreeSet<Id>) -> Result<()> {
+        let backends = RepositoryBackends::new(layered_store(Arc::new(hold)), None);
         let repository = Repository::new(&library_options(), &backends)?;
         let repository = repository.open(&Credentials::Masterkey(self.key.master_key.clone()))?;
 
@@ -86,6 +115,34 @@ impl OpenRepository {
             Ok(_) | Err(_) => error.into(),
         }
     }
+}
+
+/// Applies the policy as if the quarantined backups were in the repository, except that they displace no restorable one.
+fn plan_retention<'a>(
+    snapshots: &'a [SnapshotFile],
+    quarantined: &'a [QuarantinedSnapshot],
+    request: &RetentionRequest,
+) -> Result<RetentionPlan<'a>> {
+    // A snapshot file that was copied back is in both places.
+    let backups = quarantined.iter().filter_map(|snapshot| snapshot.backup.as_ref());
+    let mut all = snapshots.to_vec();
+    all.extend(backups.filter(|backup| snapshots.iter().all(|other| other.id != backup.id)).cloned());
+    let expired_ids = BTreeSet::from_iter(select_expired(&all, request)?.iter().map(|snapshot| snapshot.id));
+
+    let mut expired = select_expired(snapshots, request)?;
+    expired.retain(|snapshot| expired_ids.contains(&snapshot.id));
+
+    let mut plan = RetentionPlan { expired, expired_in_quarantine: Vec::new(), hold_cutoff: None };
+    for QuarantinedSnapshot { backup, quarantined_at } in quarantined {
+        let millis = u64::try_from(quarantined_at.as_millisecond()).unwrap_or(0);
+        let is_recent = request.now.since(orca_model::time::Timestamp(millis)) < QUARANTINE_AGE_MIN;
+        if is_recent || backup.as_ref().is_some_and(|backup| !expired_ids.contains(&backup.id)) {
+            plan.hold_cutoff = plan.hold_cutoff.max(Some(*quarantined_at));
+        } else {
+            plan.expired_in_quarantine.extend(backup);
+        }
+    }
+    Ok(plan)
 }
 
 /// The snapshots to delete. Those of other programs and other clusters are never among them.
@@ -282,6 +339,29 @@ mod tests {
             let expired = select_expired(&snapshots, &RetentionRequest { images, ..request(keep) }).unwrap();
             let ages = Vec::from_iter(expired.iter().map(|snapshot| (NOW - unix_millis(&snapshot.time)) / HOUR));
             assert_eq!(ages, expected);
+        }
+    }
+
+    #[test]
+    fn a_quarantined_snapshot_keeps_its_data_for_30_days_and_while_the_policy_keeps_it() {
+        const DAY: u64 = 24;
+        let snapshots = [snapshot(VOLUME, 0), snapshot(VOLUME, 50 * DAY)];
+        let backup = Some(snapshot(VOLUME, 40 * DAY));
+
+        for (backup, last, age_days, is_held, deleted_count) in [
+            (backup.clone(), 2, 31, true, 0),
+            (backup.clone(), 1, 29, true, 1),
+            (backup, 1, 31, false, 2),
+            (None, 2, 29, true, 0),
+            (None, 2, 31, false, 0),
+        ] {
+            let quarantined_at = snapshot(VOLUME, age_days * DAY).time.timestamp();
+            let quarantined = [QuarantinedSnapshot { backup, quarantined_at }];
+            let request = request(RetentionPolicy { last, ..RetentionPolicy::default() });
+
+            let plan = plan_retention(&snapshots, &quarantined, &request).unwrap();
+            assert_eq!(plan.hold_cutoff, is_held.then_some(quarantined_at), "{last} {age_days}");
+            assert_eq!(plan.expired.len() + plan.expired_in_quarantine.len(), deleted_count, "{last} {age_days}");
         }
     }
 

@@ -1,6 +1,7 @@
 //! The storage backend of a repository. Directories and buckets both use restic's default layout.
 
 pub(crate) mod directory;
+pub(crate) mod layer;
 pub(crate) mod s3;
 
 use bytes::Bytes;

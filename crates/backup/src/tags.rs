@@ -4,7 +4,7 @@
 
 use std::str::FromStr;
 
-use orca_model::backup::{CopyConsistency, Lineage, Origin};
+use orca_model::backup::{CopyConsistency, Lineage, Origin, Snapshot};
 use orca_model::spec::image::short_digest;
 use orca_model::volume::VolumeId;
 use rustic_core::repofile::SnapshotFile;
@@ -13,10 +13,14 @@ use rustic_core::repofile::SnapshotFile;
 pub const ORCA_TAG: &str = "orca";
 /// The only tag of the temporary snapshot that is taken of a volume in use before its containers are paused.
 pub const PARTIAL_TAG: &str = "orca-partial";
+/// The only tag of the snapshot in which a repair keeps the remaining files of a lost backup.
+pub const SALVAGED_TAG: &str = "orca-salvaged";
 /// Marks the backups of a preview, which are deleted after it.
 pub const PREVIEW_TAG: &str = "preview";
 /// Marks a backup whose pre-backup command failed. Retention does not let it displace other backups.
 pub const FAILED_COMMAND_TAG: &str = "before-failed";
+/// Marks a backup that lacks a directory of a PostgreSQL server. It also has [`FAILED_COMMAND_TAG`], for retention.
+pub const MISSING_DATABASE_FILES_TAG: &str = "database-incomplete";
 const VOLUME_COUNT_PREFIX: &str = "volumes:";
 const VOLUME_ID_PREFIX: &str = "volume-id:";
 const GENERATION_PREFIX: &str = "generation:";
@@ -36,6 +40,14 @@ pub fn origin(snapshot: &SnapshotFile) -> Origin {
         lineage: lineage.map(|(id, generation)| Lineage { id: VolumeId(id), generation }),
         volumes: numeric_tag(snapshot, VOLUME_COUNT_PREFIX),
     }
+}
+
+/// What the tags show that a snapshot lacks.
+pub fn incompleteness_reason(snapshot: &SnapshotFile) -> Option<&'static str> {
+    if snapshot.tags.contains(MISSING_DATABASE_FILES_TAG) {
+        return Some(Snapshot::MISSING_DATABASE_FILES);
+    }
+    snapshot.tags.contains(FAILED_COMMAND_TAG).then_some("its pre-backup command failed")
 }
 
 /// The tag by which a backup of the cluster state refers to an image. If two shortened IDs collide, an image is only kept

@@ -133,7 +133,7 @@ fn invalid_archive(reason: &str) -> io::Error {
 }
 
 #[cfg(test)]
-pub mod tests {
+mod tests {
     use rand::rngs::StdRng;
     use rand::{Rng as _, SeedableRng as _};
 
@@ -153,7 +153,7 @@ pub mod tests {
     }
 
     /// An archive with these layers and a manifest.
-    pub fn image_archive(layers: &[&[u8]]) -> Vec<u8> {
+    fn image_archive(layers: &[&[u8]]) -> Vec<u8> {
         let mut archive = Vec::new();
         for (index, layer) in layers.iter().enumerate() {
             archive.extend(entry(&format!("{index}/layer.tar"), b'0', layer.len(), layer));

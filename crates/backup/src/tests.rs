@@ -142,6 +142,7 @@ impl Fixture {
             pause: std::time::Duration::ZERO,
             is_preview: false,
             has_failed_command: false,
+            lacks_database_files: false,
         }
     }
 

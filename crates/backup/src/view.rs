@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use rustic_core::{BytesList, FileType, Id, ReadBackend, RusticResult, WriteBackend};
+use rustic_core::{FileType, Id, RusticResult};
 
 use crate::catalog::Catalog;
 use crate::codec::{Cipher, encoding_error};
@@ -14,6 +14,7 @@ use crate::corruption::warn_about;
 use crate::key::UnlockedKey;
 use crate::pack::NewIndexFile;
 use crate::store::Store;
+use crate::store::layer::Layer;
 
 pub struct RepositoryView {
     store: Arc<dyn Store>,
@@ -56,9 +57,9 @@ impl RepositoryView {
     }
 }
 
-impl ReadBackend for RepositoryView {
-    fn location(&self) -> String {
-        self.store.location()
+impl Layer for RepositoryView {
+    fn inner(&self) -> &dyn Store {
+        &*self.store
     }
 
     fn list_with_size(&self, file_type: FileType) -> RusticResult<Vec<(Id, u32)>> {
@@ -77,31 +78,9 @@ impl ReadBackend for RepositoryView {
         }
     }
 
-    fn read_partial(
-        &self,
-        file_type: FileType,
-        id: &Id,
-        cacheable: bool,
-        offset: u32,
-        length: u32,
-    ) -> RusticResult<Bytes> {
+    fn record_partial_read(&self, file_type: FileType, id: &Id) {
         if file_type == FileType::Pack {
             self.accessed_packs.lock().insert(*id);
         }
-        self.store.read_partial(file_type, id, cacheable, offset, length)
-    }
-
-    fn warmup_path(&self, file_type: FileType, id: &Id) -> String {
-        self.store.warmup_path(file_type, id)
-    }
-}
-
-impl WriteBackend for RepositoryView {
-    fn write_bytes(&self, file_type: FileType, id: &Id, cacheable: bool, content: BytesList) -> RusticResult<()> {
-        self.store.write_bytes(file_type, id, cacheable, content)
-    }
-
-    fn remove(&self, file_type: FileType, id: &Id, cacheable: bool) -> RusticResult<()> {
-        self.store.remove(file_type, id, cacheable)
     }
 }

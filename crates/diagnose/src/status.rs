@@ -129,6 +129,10 @@ pub fn service(
         ready_timeout_secs: spec.deploy.ready_timeout.as_secs(),
     });
 
+    // The replicas of a restored cluster start without a rollout, which would wait for the proxies.
+    let is_restored = !view.state.recovery.incarnations.is_empty();
+    let awaits_proxies = is_restored && rollout.is_none() && ready > 0 && !view.all_nodes_use_latest_tables();
+
     ServiceStatus {
         name: name.clone(),
         state: service_state(deployed, &replicas, ready, waiting, has_unreachable_node),
@@ -153,7 +157,7 @@ pub fn service(
         backups: backup::of_service(view.state, name, deployed),
         unprotected_volumes: crate::protection::unprotected_volumes(view.state, name),
         rollout,
-        waiting: waiting.to_vec(),
+        waiting: waiting.iter().cloned().chain(awaits_proxies.then_some(WaitReason::ForProxies)).collect(),
         diagnosis: why::why(view, name, waiting),
         recent_traffic: view.recent_traffic.get(name).cloned().unwrap_or_default(),
         last_receipt: deployed.receipts.back().map(Receipt::without_counters),

@@ -60,8 +60,8 @@ pub struct Snapshot {
     /// How consistent the files of the copy are.
     #[serde(rename = "copied")]
     pub consistency: CopyConsistency,
-    /// Why the copy is not `frozen`, if pausing the containers was attempted, or why a `frozen` copy is incomplete. The
-    /// repository does not store this.
+    /// Why the copy is not `frozen`, if pausing the containers was attempted, or why it is incomplete. The repository
+    /// stores only the latter.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[serde(rename = "why")]
     pub reason: Option<String>,
@@ -348,6 +348,9 @@ impl fmt::Display for CopyConsistency {
 }
 
 impl Snapshot {
+    /// The start of `reason` if a directory of a PostgreSQL server was in no volume of the set.
+    pub const MISSING_DATABASE_FILES: &str = "its PostgreSQL database lacks `pg_wal` or a tablespace";
+
     /// Whether the text is a valid ID prefix.
     pub fn is_id(text: &str) -> bool {
         !text.is_empty() && text.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'))
@@ -358,10 +361,16 @@ impl Snapshot {
         Some(self.origin.as_ref()?.lineage?.id)
     }
 
+    /// Whether `reason` names files that the copy lacks, which a longer pause would not add.
+    pub fn is_incomplete(&self) -> bool {
+        let Some(reason) = &self.reason else { return false };
+        self.consistency.is_point_in_time() || reason.starts_with(Snapshot::MISSING_DATABASE_FILES)
+    }
+
     /// Describes the copy's consistency, with the reason if it is not a point-in-time copy.
     pub fn describe_consistency(&self) -> String {
         match &self.reason {
-            Some(reason) if self.consistency.is_point_in_time() => {
+            Some(reason) if self.is_incomplete() => {
                 format!("{}, but incomplete: {reason}", self.consistency)
             }
             Some(reason) => format!("{}, because {reason}", self.consistency),
@@ -371,7 +380,7 @@ impl Snapshot {
 
     /// The warning for a copy that is not point-in-time, or that lacks files which its service needs.
     pub fn warning(&self) -> Option<String> {
-        if self.consistency.is_point_in_time() {
+        if self.consistency.is_point_in_time() || self.is_incomplete() {
             return self.reason.as_ref().map(|reason| format!("incomplete: {reason}"));
         }
 

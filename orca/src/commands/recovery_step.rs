@@ -1,28 +1,40 @@
 //! Performs a step of `orca backup recover` on this machine. The request is read from standard input, because it contains
 //! keys, and the result is printed as JSON. Every step can be repeated.
 
+use std::fs::File;
 use std::io::{self, Read as _};
 use std::net::IpAddr;
 use std::path::Path;
 use std::process::ExitCode;
+use std::time::Duration;
 
 use clap::{Args as _, FromArgMatches as _};
 use orca_backup::{Access, Job, Outcome, RunningJob, Secret, Task, WorkerMessage};
 use orca_client::exit::{Exit, Failure};
 use orca_client::host::ServerArgs;
-use orca_client::host::recovery::{BackupContents, MARKER_FILE, NodeStep, RecoveryMarker};
+use orca_client::host::recovery::{
+    BackupContents, ClusterActivity, MARKER_FILE, NodeStep, RecoveryMarker, SelectedBackup,
+};
 use orca_client::options::GlobalOptions;
 use orca_client::output::Output;
 use orca_control::Layout;
-use orca_control::bootstrap::restore::{self as restoring, RestoreInput};
-use orca_model::backup::incarnation::RestoreKind;
+use orca_control::bootstrap::restore::{self as restoring, RestoreInput, original};
+use orca_model::backup::Snapshot;
+use orca_model::backup::incarnation::{RestoreKind, cluster_name};
+use orca_model::backup::state::StateBackup;
 use orca_model::backup::state_selection::{StateSelectionError, select_state};
 use orca_model::spec::BackupSettings;
+use orca_model::time::Timestamp;
 use orca_wire::message::recovery::{KeyText, RecoveryFile};
+use tokio::time::{Instant, sleep};
 use zeroize::Zeroizing;
 
 use super::restore::create_server;
 use crate::daemon::{block_on, control_config, data_dir, general_failure, isolation};
+
+/// The step of an interrupted command continues on this machine, and holds the lock while it reads the repository.
+const LOCK_TIMEOUT: Duration = Duration::from_secs(60);
+const LOCK_RETRY_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The result of a job of the backup worker.
 struct JobOutput {
@@ -57,9 +69,9 @@ async fn perform_step(output: &Output) -> Result<(), Failure> {
     orca_backup::make_workers_read_only(None);
 
     match step {
-        NodeStep::ReadBackup { file, snapshot } => {
-            let contents = Box::pin(read_backup(&file, snapshot.as_deref(), &data_dir)).await?;
-            output.print(&serde_json::to_string(&contents).map_err(|error| general_failure(&error))?);
+        NodeStep::ReadBackup { file, snapshot, is_rehearsal } => {
+            let selected = Box::pin(read_backup(&file, snapshot.as_deref(), is_rehearsal, &data_dir)).await?;
+            output.print(&serde_json::to_string(&selected).map_err(|error| general_failure(&error))?);
             Ok(())
         }
         NodeStep::Prepare { marker, peers } => prepare(&marker, peers, &data_dir),
@@ -67,8 +79,14 @@ async fn perform_step(output: &Output) -> Result<(), Failure> {
     }
 }
 
-async fn read_backup(file: &RecoveryFile, id: Option<&str>, data_dir: &Path) -> Result<BackupContents, Failure> {
-    let JobOutput { outcome: Outcome::Listed(_, backups), warnings, .. } = run_job(file, Task::List).await? else {
+async fn read_backup(
+    file: &RecoveryFile,
+    id: Option<&str>,
+    is_rehearsal: bool,
+    data_dir: &Path,
+) -> Result<SelectedBackup, Failure> {
+    let JobOutput { outcome: Outcome::Listed(snapshots, backups), warnings, .. } = run_job(file, Task::List).await?
+    else {
         return Err(Failure::general("the backup process returned no list"));
     };
     let backup = select_state(&backups, &file.backup_hosts(), id).map_err(selection_failure)?;
@@ -90,7 +108,26 @@ async fn read_backup(file: &RecoveryFile, id: Option<&str>, data_dir: &Path) -> 
     let state = restoring::read_state(&config, input).map_err(|error| general_failure(&error))?;
 
     let contents = BackupContents::from_state(&state, backup);
-    Ok(BackupContents { warnings, ..contents.ok_or_else(|| Failure::general("the backup contains no cluster"))? })
+    let contents = contents.ok_or_else(|| Failure::general("the backup contains no cluster"))?;
+
+    let activity = match is_rehearsal {
+        true => None,
+        false => Some(ClusterActivity {
+            running_servers: Box::pin(original::find_running_servers(&state)).await,
+            last_backup_at: find_last_backup_time(&contents.cluster, &snapshots, &backups),
+        }),
+    };
+    Ok(SelectedBackup { contents: BackupContents { warnings, ..contents }, activity })
+}
+
+fn find_last_backup_time(cluster: &str, snapshots: &[Snapshot], backups: &[StateBackup]) -> Timestamp {
+    let snapshots = snapshots
+        .iter()
+        .filter(|snapshot| snapshot.origin.as_ref().is_some_and(|origin| cluster_name(&origin.cluster) == cluster));
+    let backups = backups.iter().filter(|backup| cluster_name(&backup.cluster) == cluster);
+
+    let times = snapshots.map(|snapshot| snapshot.at).chain(backups.map(|backup| backup.at));
+    times.max().unwrap_or(Timestamp(0))
 }
 
 fn selection_failure(error: StateSelectionError) -> Failure {
@@ -140,7 +177,7 @@ async fn restore(
     data_dir: &Path,
 ) -> Result<(), Failure> {
     let server = parse_arguments(arguments)?;
-    let _lock = data_dir::lock(data_dir)?;
+    let _lock = wait_for_lock(data_dir).await?;
 
     // The store is renamed into place last, so an earlier run has restored it.
     if Layout::new(data_dir).raft_dir().exists() {
@@ -152,6 +189,16 @@ async fn restore(
     let kind = if marker.is_rehearsal { RestoreKind::Rehearsal } else { RestoreKind::Recovery };
     let input = RestoreInput { snapshot: &snapshot, kind, recovery_file: Some(file), is_from_repository: true };
     Box::pin(create_server(&server, data_dir, input)).await.map(drop)
+}
+
+async fn wait_for_lock(data_dir: &Path) -> Result<File, Failure> {
+    let started = Instant::now();
+    loop {
+        match data_dir::lock(data_dir) {
+            Err(_) if started.elapsed() < LOCK_TIMEOUT => sleep(LOCK_RETRY_INTERVAL).await,
+            result => return result,
+        }
+    }
 }
 
 fn parse_arguments(arguments: &[String]) -> Result<ServerArgs, Failure> {

@@ -3,6 +3,7 @@
 //! Neither Orca nor Docker starts unless the table is loaded, so no container runs without it after a reboot. The server
 //! also reloads it regularly, because other programs flush the rules, and a restarted service has a new control group.
 
+mod docker_dns;
 mod rules;
 
 use std::fs;
@@ -31,7 +32,7 @@ const SYSTEMD_RUNTIME_DIR: &str = "/run/systemd/system";
 const CGROUP_MOUNT: &str = "/sys/fs/cgroup";
 /// The control group of the processes that read the backup repository.
 const WORKER_CGROUP: &str = "orca-rehearsal";
-/// Docker pulls images. The others provide the machine's addresses, names and time.
+/// Docker pulls images; see also [`docker_dns`]. The others provide the machine's addresses, names and time.
 const ALLOWED_SERVICES: [&str; 8] = [
     "docker",
     "systemd-resolved",
@@ -80,7 +81,7 @@ pub fn install(data_dir: &Path, peers: Vec<IpAddr>) -> Result<(), Failure> {
     load_rules(&peers)?;
 
     let marker = serde_json::to_vec(&Marker { peers }).map_err(|error| general_failure(&error))?;
-    write_file(&data_dir.join(MARKER_FILE), &marker)?;
+    write_file(&data_dir.join(MARKER_FILE), orca_files::PUBLIC, &marker)?;
     if !Path::new(SYSTEMD_RUNTIME_DIR).exists() {
         return Ok(());
     }
@@ -91,8 +92,11 @@ pub fn install(data_dir: &Path, peers: Vec<IpAddr>) -> Result<(), Failure> {
         quote_for_unit(&program),
         quote_for_unit(&data_dir)
     );
-    write_file(Path::new(DOCKER_DROP_IN), drop_in.as_bytes())?;
-    run("systemctl", &["daemon-reload"], "").map(drop)
+    write_file(Path::new(DOCKER_DROP_IN), orca_files::PUBLIC, drop_in.as_bytes())?;
+    run("systemctl", &["daemon-reload"], "")?;
+
+    // A node is created only after this step, and a restart of Docker would interrupt its work.
+    if Layout::new(&data_dir).node_dir().exists() { Ok(()) } else { docker_dns::block() }
 }
 
 /// Ends the isolation. Running containers could then reach the network, so there must be none.
@@ -106,6 +110,10 @@ pub fn remove(data_dir: &Path) -> Result<(), Failure> {
         fs::remove_file(DOCKER_DROP_IN).map_err(|error| general_failure(&error))?;
         run("systemctl", &["daemon-reload"], "")?;
     }
+    if Path::new(SYSTEMD_RUNTIME_DIR).exists() {
+        docker_dns::unblock()?;
+    }
+
     // Deleting a missing table would fail.
     run("nft", &["-f", "-"], &format!("add table {TABLE}\ndelete table {TABLE}\n"))?;
     // An empty control group that remains is harmless.
@@ -191,9 +199,9 @@ fn quote_for_unit(path: &Path) -> String {
     format!("\"{}\"", text.replace('\\', "\\\\").replace('"', "\\\"").replace('%', "%%").replace('$', "$$"))
 }
 
-fn write_file(path: &Path, content: &[u8]) -> Result<(), Failure> {
+fn write_file(path: &Path, mode: u32, content: &[u8]) -> Result<(), Failure> {
     fs::create_dir_all(path.parent().unwrap_or(Path::new("/")))
-        .and_then(|()| orca_files::replace(path, orca_files::PUBLIC, content))
+        .and_then(|()| orca_files::replace(path, mode, content))
         .map_err(|error| Failure::general(format!("cannot write {}", path.display())).with_cause(error.to_string()))
 }
 

@@ -6,7 +6,9 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use super::{BackupFixture, VOLUME, assert_same_files};
-use crate::support::{RunningCommand, WAIT_TIMEOUT, container_toml, requires_docker, requires_machines, wait_until};
+use crate::support::{
+    Node, RunningCommand, WAIT_TIMEOUT, container_toml, requires_docker, requires_machines, wait_until,
+};
 
 /// The smallest size that `mkfs.xfs` accepts. About 220 MB of it are free.
 const XFS_BYTES: u64 = 300 << 20;
@@ -100,8 +102,17 @@ fn a_failed_command_still_stores_the_files_and_a_restore_warns_before_its_prompt
         .assert_success()
         .assert_stdout_contains(&["first"]);
 
-    // Without a terminal, the prompt is an error.
-    let refused = node.orca(&["backup", "restore", &web]).assert_exit_code(2);
+    assert_warning_before_prompt(node, &web, "this backup is not consistent");
+
+    // With a pause, the files are a point-in-time copy.
+    node.deploy(&container_toml("web", "1", &format!("{VOLUME}{before}pause_secs = 60\n"))).assert_success();
+    node.orca(&["backup", "create", &web]).assert_exit_code(1);
+    assert_warning_before_prompt(node, &web, "is incomplete: its pre-backup command failed");
+}
+
+/// Without a terminal, the prompt of a restore is an error.
+pub(super) fn assert_warning_before_prompt(node: &Node, service: &str, warning: &str) {
+    let refused = node.orca(&["backup", "restore", service]).assert_exit_code(2);
     let (before_prompt, _) = refused.stderr.split_once("confirmation is required").unwrap();
-    assert!(before_prompt.contains("this backup is not consistent"), "{refused}");
+    assert!(before_prompt.contains(warning), "{refused}");
 }

@@ -1,4 +1,4 @@
-//! Listeners on the test's own side of the switch, which stand for the network outside a rehearsal.
+//! Listeners that stand for the network outside a rehearsal: on the test's own side of the switch, and a local resolver.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -6,7 +6,10 @@ use std::net::{TcpListener, UdpSocket};
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
-use crate::support::Cluster;
+use crate::support::{Cluster, WAIT_TIMEOUT, wait_until};
+
+/// Selects a resolver on the machine itself, as systemd-resolved does.
+pub const USE_LOCAL_RESOLVER: &str = "rm -f /etc/resolv.conf; echo nameserver 127.0.0.53 >/etc/resolv.conf";
 
 pub struct Outside {
     tcp: TcpListener,
@@ -36,6 +39,15 @@ impl Outside {
         let connections = std::iter::from_fn(|| self.tcp.accept().ok()).count();
         connections + std::iter::from_fn(|| self.udp.recv(&mut [0; 512]).ok()).count()
     }
+}
+
+/// Starts the resolver of [`USE_LOCAL_RESOLVER`], and waits until it responds to the lookup for an image pull. It reports that
+/// names do not exist, so a temporary failure means that a query has not reached it.
+pub fn start_local_resolver(machines: &Cluster, machine: u8) {
+    machines.shell(machine, "docker run --detach --network=host orca-test/app:1 resolver 127.0.0.53:53");
+    wait_until("the lookup of a registry", WAIT_TIMEOUT, || {
+        machines.shell(machine, "docker pull registry.example.test/app 2>&1 || true").contains("no such host")
+    });
 }
 
 /// The modification times of a directory and of everything in it. Those of the directories also reveal a file that existed

@@ -13,6 +13,7 @@ use serde_json::Value;
 use self::database::{Database, IMAGE, START_SCRIPT, service_toml, wait_for_exit};
 use self::disk_use::DiskUse;
 use super::BackupFixture;
+use super::consistency::assert_warning_before_prompt;
 use crate::support::{Node, WAIT_TIMEOUT, container_ids, docker, requires_docker, wait_until};
 
 /// The size of the database in the normal suite.
@@ -117,6 +118,12 @@ fn wal_tablespaces_and_files_in_other_volumes_are_from_one_instant_after_a_resti
     let receipts = names.filter(|name| name.to_string_lossy().starts_with("receipt-")).count() as u64;
     let transfers = start_standalone(&volumes).0.verify(1);
     assert!(transfers == receipts || transfers == receipts + 1, "{transfers} transfers and {receipts} receipts");
+
+    let service = node.qualified_name("db");
+    node.orca(&["backup", "create", &service, "--exclude", "wal"])
+        .assert_exit_code(1)
+        .assert_stdout_contains(&["`pg_wal` is in no volume of the backup"]);
+    assert_warning_before_prompt(node, &service, "is incomplete: its PostgreSQL database lacks `pg_wal`");
 }
 
 fn start_standalone(volumes: &Path) -> StandaloneServer {

@@ -5,7 +5,7 @@ use std::fs;
 
 use orca_test_bed::Init;
 
-use super::outside::{Outside, modification_times};
+use super::outside::{Outside, USE_LOCAL_RESOLVER, modification_times, start_local_resolver};
 use crate::source::workstation::Workstation;
 use crate::support::{Cluster, container_toml, request, requires_machines};
 
@@ -21,6 +21,7 @@ const RECOVER: &str = "backup recover -y --recovery-file recovery.toml";
 fn one_command_restores_an_isolated_copy_and_can_be_repeated() {
     requires_machines!();
     let machines = Cluster::create_machines(2, Init::Systemd).without_min_healthy();
+    machines.shell(2, USE_LOCAL_RESOLVER);
     machines.install(1, &["--label", "disk=ssd"]);
     machines.write(1, "/root/shop/cluster.toml", SETTINGS);
     machines.write(1, "/root/shop/service.toml", container_toml("db", "1", SERVICE_KEYS));
@@ -39,6 +40,10 @@ fn one_command_restores_an_isolated_copy_and_can_be_repeated() {
         .orca(&format!("{RECOVER} host2 host1"))
         .assert_exit_code(6)
         .assert_stderr_contains(&["host1 is a node"]);
+    workstation
+        .orca(&format!("{RECOVER} host2"))
+        .assert_exit_code(6)
+        .assert_stderr_contains(&["its server n1 responds", "--rehearsal"]);
     workstation.orca(&format!("{RECOVER} --rehearsal host2")).assert_success();
     assert_eq!(get(&machines, "/file?/data/old"), "a line\n");
     assert_eq!(get(&machines, "/env?WORD").trim(), "kept");
@@ -56,6 +61,18 @@ fn one_command_restores_an_isolated_copy_and_can_be_repeated() {
     let outside = Outside::listen(&machines);
     assert_eq!(outside.count_arrivals(&machines, 1), 4);
     assert_eq!(outside.count_arrivals(&machines, 2), 0);
+    check_lookups_are_refused(&machines);
+}
+
+/// Docker's resolver serves the container that Orca has not created, and Orca's serves the replica.
+fn check_lookups_are_refused(machines: &Cluster) {
+    start_local_resolver(machines, 2);
+    machines.shell(2, "docker network create lookups");
+
+    for program in ["docker run --rm --network=lookups orca-test/app:1", "orca exec shop/db -- /orca-test-app"] {
+        let result = machines.shell(2, &format!("{program} reach tcp:outside.example.test.:80"));
+        assert!(result.contains("Temporary failure in name resolution"), "{program}: {result}");
+    }
 }
 
 fn get(machines: &Cluster, path: &str) -> String {

@@ -45,16 +45,10 @@ fn test_command(root: &Path, arguments: &Arguments) -> Result<Command> {
     image::build(root)?;
     ensure_machine_programs()?;
 
-    let orca = match std::env::var_os(ORCA_BINARY_VARIABLE) {
-        Some(path) => path.into(),
-        None => {
-            run(&mut cargo(root, &["build", "--workspace", "--bin", "orca", "--test", "it"]))?;
-            root.join(target(root)).join("debug/orca")
-        }
-    };
+    let orca = super::orca_under_test(root, "it")?;
 
     let mut test = cargo(root, &["test", "--workspace", "--test", "it", "lifecycle::", "--", "--nocapture"]);
-    test.env(ORCA_BINARY_VARIABLE, std::path::absolute(orca)?).env("ORCA_TEST_SEED", arguments.seed.to_string());
+    test.env(ORCA_BINARY_VARIABLE, orca).env("ORCA_TEST_SEED", arguments.seed.to_string());
     if let Some(selection) = &arguments.only {
         test.env("ORCA_TEST_STEPS", selection);
     }

@@ -24,13 +24,7 @@ pub fn test(root: &Path, name: &str, filter: &str) -> Result<()> {
     }
 
     let engine = unpack_docker(&output.join("long-network"))?;
-    let orca = match std::env::var_os(ORCA_BINARY_VARIABLE) {
-        Some(path) => std::path::absolute(path)?,
-        None => {
-            run(&mut cargo(root, &["build", "--workspace", "--bin", "orca", "--test", name]))?;
-            output.join("debug/orca")
-        }
-    };
+    let orca = super::orca_under_test(root, name)?;
 
     let mut test = cargo(root, &["test", "--workspace", "--test", name, "--", "--nocapture", "--test-threads=1"]);
     run(test.arg(filter).env(ORCA_BINARY_VARIABLE, orca).env("ORCA_TEST_DOCKER_ROOT", engine))

@@ -8,7 +8,7 @@ use clap::Args;
 
 use crate::cargo::{cargo, run};
 use crate::image;
-use crate::test::{ORCA_BINARY_VARIABLE, target};
+use crate::test::ORCA_BINARY_VARIABLE;
 
 const TEST: &str = "backup::postgres::a_database_under_writes";
 
@@ -25,16 +25,10 @@ pub struct Arguments {
 pub fn test(root: &Path, arguments: &Arguments) -> Result<()> {
     image::build(root)?;
 
-    let orca = match std::env::var_os(ORCA_BINARY_VARIABLE) {
-        Some(path) => path.into(),
-        None => {
-            run(&mut cargo(root, &["build", "--workspace", "--bin", "orca", "--test", "it"]))?;
-            root.join(target(root)).join("debug/orca")
-        }
-    };
+    let orca = super::orca_under_test(root, "it")?;
 
     let mut test = cargo(root, &["test", "--workspace", "--test", "it", TEST, "--", "--nocapture"]);
     test.env("ORCA_TEST_MEGABYTES", arguments.megabytes.to_string());
     test.env("ORCA_TEST_ROUNDS", arguments.rounds.to_string());
-    run(test.env(ORCA_BINARY_VARIABLE, std::path::absolute(orca)?))
+    run(test.env(ORCA_BINARY_VARIABLE, orca))
 }

@@ -38,13 +38,7 @@ pub fn test(root: &Path, only: Option<&str>) -> Result<()> {
     docker::ensure_engine()?;
     docker::build_app(root)?;
 
-    let orca = match env::var_os(ORCA_BINARY_VARIABLE) {
-        Some(path) => std::path::absolute(path)?,
-        None => {
-            run(&mut cargo(root, &["build", "--workspace", "--bin", "orca", "--test", "templates"]))?;
-            output.join("debug/orca")
-        }
-    };
+    let orca = super::orca_under_test(root, "templates")?;
 
     let files = output.join("images/templates");
     for group in GROUPS.into_iter().filter(|group| only.is_none_or(|only| only == *group)) {

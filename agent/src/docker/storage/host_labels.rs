@@ -1,7 +1,8 @@
 //! Stores the [labels](super::labels) of host directories. A host directory and its parent belong to the user, so the
 //! labels are in Docker's data directory, which outlives that of Orca.
 //!
-//! Such a label is not deleted with its record. It therefore only identifies the directory of a lost volume.
+//! Such a label is not deleted with its record, so that of another volume is replaced. One of the same volume is kept if
+//! the desired state does not include it.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -13,6 +14,7 @@ use orca_model::volume::scan::DesiredVolumes;
 use serde::{Deserialize, Serialize};
 use tracing::debug;
 
+use super::labels::LABEL_LOCK;
 use crate::docker::Docker;
 
 const DIRECTORY: &str = "orca-host-labels";
@@ -39,11 +41,8 @@ impl Docker {
 /// Updates the labels in `directory`, and returns those whose host directories exist.
 pub(super) fn scan_host_copies(directory: &Path, cluster: &str, desired: &DesiredVolumes) -> Vec<FoundCopy> {
     for (location, label) in &desired.labels {
-        let Location::Host(path) = location else { continue };
-        let file = directory.join(format!("{cluster}-{}.json", CopyId::new(NodeId(0), location)));
-        let label = HostLabel { cluster: cluster.to_owned(), path: path.clone(), label: label.clone() };
-        if let Err(error) = update(&file, &label) {
-            debug!(path, %error, "cannot write the label of a host directory");
+        if let Location::Host(path) = location {
+            update_host_label(directory, cluster, path, label);
         }
     }
 
@@ -59,11 +58,29 @@ pub(super) fn scan_host_copies(directory: &Path, cluster: &str, desired: &Desire
     copies.collect()
 }
 
-fn update(file: &Path, label: &HostLabel) -> std::io::Result<()> {
-    if read(file).as_ref() == Some(label) {
-        return Ok(());
-    }
+/// Stores `desired`, unless the directory has a label of the same volume that it does not include. Returns that label.
+pub(super) fn update_host_label(directory: &Path, cluster: &str, path: &str, desired: &CopyLabel) -> Option<CopyLabel> {
+    let _lock = LABEL_LOCK.lock();
+    let file = directory.join(format!("{cluster}-{}.json", CopyId::new(NodeId(0), &Location::Host(path.to_owned()))));
+    let label = HostLabel { cluster: cluster.to_owned(), path: path.to_owned(), label: desired.clone() };
 
+    match read(&file) {
+        Some(stored) if stored == label => {}
+        Some(HostLabel { label: stored, .. })
+            if stored.id == desired.id && stored.created == desired.created && !desired.includes(&stored) =>
+        {
+            return Some(stored);
+        }
+        Some(_) | None => {
+            if let Err(error) = write(&file, &label) {
+                debug!(path, %error, "cannot write the label of a host directory");
+            }
+        }
+    }
+    None
+}
+
+fn write(file: &Path, label: &HostLabel) -> std::io::Result<()> {
     if let Some(directory) = file.parent().filter(|directory| !directory.exists()) {
         fs::create_dir(directory)?;
     }

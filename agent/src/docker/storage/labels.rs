@@ -18,6 +18,7 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tracing::warn;
 
+use super::host_labels::update_host_label;
 use crate::docker::volume::LABEL_COPY;
 use crate::docker::{Docker, cause_message};
 use crate::write_error;
@@ -27,7 +28,7 @@ const LABEL_FILE: &str = "orca-copy.json";
 pub(crate) const STAGED_MARKER: &str = ".orca-staged";
 
 /// Held from reading a label until it is replaced, because a scan and a start may have different desired states.
-static LABEL_LOCK: Mutex<()> = Mutex::new(());
+pub(super) static LABEL_LOCK: Mutex<()> = Mutex::new(());
 
 /// The labels of the newest desired state.
 #[derive(Debug, Default)]
@@ -54,20 +55,32 @@ impl Docker {
     /// Labels the copies that a container is about to use. Fails for one that the node knows to be superseded.
     pub(crate) async fn label_mounted_copies(&self, container: &Container) -> Result<(), Cause> {
         for mount in container.mounts.values() {
-            let Location::Docker(name) = &mount.location else { continue };
             let Some(desired) = self.inner.copy_labels.0.lock().get(&mount.location).cloned() else { continue };
-            let Some(volume) = self.inspect_volume(name).await? else { continue };
 
-            let label_file = LabelFile::of(&volume, &self.config().cluster);
-            let updating = tokio::task::spawn_blocking(move || {
-                label_file.update(&desired).is_some_and(|stored| stored.forbids_start(&desired))
-            });
-            if updating.await.map_err(|error| Cause::Refused { reason: error.to_string() })? {
+            let stored = self.update_label(&mount.location, desired.clone()).await?;
+            if stored.is_some_and(|stored| stored.forbids_start(&desired)) {
                 let reason = format!("the {} was superseded by a newer copy; see `orca volume ls`", mount.location);
                 return Err(Cause::Refused { reason });
             }
         }
         Ok(())
+    }
+
+    /// Labels a copy. If it keeps a label that `desired` does not include, the result is that label.
+    async fn update_label(&self, location: &Location, desired: CopyLabel) -> Result<Option<CopyLabel>, Cause> {
+        let cluster = self.config().cluster.clone();
+        let updating = match location {
+            Location::Docker(name) => {
+                let Some(volume) = self.inspect_volume(name).await? else { return Ok(None) };
+                tokio::task::spawn_blocking(move || LabelFile::of(&volume, &cluster).update(&desired))
+            }
+            Location::Host(path) => {
+                let Some(directory) = self.host_label_directory().await else { return Ok(None) };
+                let path = path.clone();
+                tokio::task::spawn_blocking(move || update_host_label(&directory, &cluster, &path, &desired))
+            }
+        };
+        updating.await.map_err(|error| Cause::Refused { reason: error.to_string() })
     }
 
     /// Fails if the copy has changes that the desired state does not know of.
@@ -185,6 +198,22 @@ mod tests {
         assert!(superseded.forbids_start(&current));
         assert_eq!(scan(&volume, "prod", None), Some(superseded));
         assert_eq!(scan(&volume, "other", None), None);
+    }
+
+    #[test]
+    fn the_newer_label_of_a_host_directory_is_replaced_only_by_that_of_another_volume() {
+        let directory = tempfile::tempdir().unwrap();
+        let labels = directory.path();
+        let current = label(CopyRole::Current, 1);
+        let superseded = label(CopyRole::Superseded, 2);
+
+        assert_eq!(update_host_label(labels, "prod", "/srv/data", &current), None);
+        assert_eq!(update_host_label(labels, "prod", "/srv/data", &superseded), None);
+        assert_eq!(update_host_label(labels, "prod", "/srv/data", &current), Some(superseded));
+
+        let successor = CopyLabel { id: VolumeId(2), ..current.clone() };
+        assert_eq!(update_host_label(labels, "prod", "/srv/data", &successor), None);
+        assert_eq!(update_host_label(labels, "prod", "/srv/data", &current), None);
     }
 
     #[test]

@@ -13,6 +13,7 @@ use orca_backup::{Outcome, Task};
 use orca_model::backup::path::VolumePath;
 use orca_model::backup::{Drill, Snapshot, VolumeName};
 use orca_model::desired::drill::Check;
+use orca_model::time::Timestamp;
 use orca_model::volume::Location;
 use orca_wire::cause::error_chain;
 use orca_wire::message::backup::{BackupStep, StagedCopyRequest};
@@ -33,6 +34,10 @@ use crate::docker::storage::renames::{Rename, sync_parent};
 /// The staged data of host directories, by the location that a commit gives it. After a crash, the next restore of the same
 /// directory deletes the data.
 static STAGED_HOST_DIRECTORIES: Mutex<BTreeMap<String, PathBuf>> = Mutex::new(BTreeMap::new());
+
+/// The file, inside the staging directory of a host directory, with the time in the name of the empty directory that
+/// reserves the place of the replaced data. A commit removes it.
+const PLACEHOLDER_FILE: &str = ".orca-placeholder";
 
 /// The content of a staged copy.
 struct StagedContent {
@@ -117,15 +122,19 @@ impl Backups<'_> {
 
         let target = PathBuf::from(format!("{path}{STAGING_DIRECTORY}"));
         self.with_heartbeats(self.workspace().claim_existing(target.to_string_lossy().into_owned())).await;
-        let staged_location = if in_place { format!("{path}.orca-replaced-{}", now().0) } else { path.to_owned() };
+        // A process that crashed may have left one.
+        remove_placeholder(&target);
+
+        let time = now();
+        let staged_location = if in_place { replaced_location(path, time) } else { path.to_owned() };
         let restored = target.join(volume.volume.hyphenated());
         STAGED_HOST_DIRECTORIES.lock().insert(staged_location.clone(), restored);
-        let (_, snapshot) = self.restore_into(volume, content, target).await?;
+        let (_, snapshot) = self.restore_into(volume, content, target.clone()).await?;
 
         if in_place {
             // The leader records this location before the commit, and would drop the record if the directory were
             // missing.
-            fs::create_dir(&staged_location).map_err(path_error(Path::new(&staged_location)))?;
+            create_placeholder(path, &target, time)?;
         }
         Ok((Location::Host(staged_location), snapshot))
     }
@@ -228,7 +237,10 @@ impl Backups<'_> {
                 directory
             }
             Location::Host(path) => {
-                fs::rename(staged_host_directory(path)?, path).map_err(path_error(Path::new(path)))?;
+                let staged = staged_host_directory(path)?;
+                fs::rename(&staged, path).map_err(path_error(Path::new(path)))?;
+                // The replaced data is a retained copy even if it is empty.
+                fs::remove_file(staged.with_file_name(PLACEHOLDER_FILE)).map_err(path_error(&staged))?;
                 PathBuf::from(path)
             }
         };
@@ -293,6 +305,7 @@ pub(super) async fn discard(docker: &Docker, directories: &[PathBuf]) {
     }
 
     for directory in take_unclaimed_host_directories() {
+        remove_placeholder(&directory);
         results.push(remove_directory(directory).await);
     }
 
@@ -321,6 +334,31 @@ fn take_unclaimed_host_directories() -> Vec<PathBuf> {
     unclaimed
 }
 
+/// The sibling of a host directory that receives its replaced data.
+fn replaced_location(path: &str, time: Timestamp) -> String {
+    format!("{path}.orca-replaced-{}", time.0)
+}
+
+fn create_placeholder(path: &str, staging: &Path, time: Timestamp) -> Result<(), BackupError> {
+    fs::write(staging.join(PLACEHOLDER_FILE), time.0.to_string()).map_err(path_error(staging))?;
+
+    let placeholder = PathBuf::from(replaced_location(path, time));
+    fs::create_dir(&placeholder).map_err(path_error(&placeholder))
+}
+
+/// Removes the placeholder of a staging directory that was not committed.
+fn remove_placeholder(staging: &Path) {
+    let time = fs::read_to_string(staging.join(PLACEHOLDER_FILE)).ok().and_then(|text| text.parse().ok());
+    let path = staging.to_str().and_then(|staging| staging.strip_suffix(STAGING_DIRECTORY));
+
+    if let Some(time) = time
+        && let Some(path) = path
+    {
+        // This fails if the directory has data, which must stay.
+        let _ = fs::remove_dir(replaced_location(path, Timestamp(time)));
+    }
+}
+
 fn staged_host_directory(path: &str) -> Result<PathBuf, BackupError> {
     let staged = STAGED_HOST_DIRECTORIES.lock().get(path).cloned();
     staged.ok_or_else(|| BackupError::Discarded(path.to_owned()))
@@ -328,4 +366,27 @@ fn staged_host_directory(path: &str) -> Result<PathBuf, BackupError> {
 
 fn device_of(path: &Path) -> Result<u64, BackupError> {
     fs::metadata(path).map(|metadata| metadata.dev()).map_err(path_error(path))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_discarded_restore_removes_only_its_own_empty_placeholder() {
+        let root = tempfile::tempdir().unwrap();
+        let path = root.path().join("db").to_str().unwrap().to_owned();
+        let staging = PathBuf::from(format!("{path}{STAGING_DIRECTORY}"));
+        let [earlier, own] = [1, 2].map(|time| PathBuf::from(replaced_location(&path, Timestamp(time))));
+        fs::create_dir(&staging).unwrap();
+        fs::create_dir(&earlier).unwrap();
+        create_placeholder(&path, &staging, Timestamp(2)).unwrap();
+
+        fs::write(own.join("row"), "").unwrap();
+        remove_placeholder(&staging);
+        fs::remove_file(own.join("row")).unwrap();
+
+        remove_placeholder(&staging);
+        assert!(earlier.exists() && !own.exists());
+    }
 }

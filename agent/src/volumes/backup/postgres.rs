@@ -4,6 +4,7 @@
 //! container. `psql` exits when its input closes, so nothing remains in a server if the backup is cancelled or this
 //! process is killed. If a server cannot use backup mode, its files are backed up like any others.
 
+mod completeness;
 mod discovery;
 mod session;
 
@@ -58,8 +59,6 @@ pub struct BackupMode<'a> {
     /// Whether the sessions were closed because the retained WAL was filling a disk.
     is_disk_low: bool,
     failures: Vec<String>,
-    /// The volumes with a server that has files outside the set, which no pause can add to the backup.
-    incomplete_volumes: Vec<VolumeName>,
     reported_failure_count: usize,
 }
 
@@ -78,7 +77,6 @@ impl<'a> BackupMode<'a> {
             servers: Vec::new(),
             is_disk_low: false,
             failures: Vec::new(),
-            incomplete_volumes: Vec::new(),
             reported_failure_count: 0,
         }
     }
@@ -132,9 +130,6 @@ impl<'a> BackupMode<'a> {
         let reason = error_chain(error);
         warn!(%volume, why = reason, "PostgreSQL's backup mode is unavailable");
         self.failures.push(format!("PostgreSQL's backup mode is unavailable for {volume}: {reason}"));
-        if matches!(error, BackupModeError::OutsideVolumes(_)) {
-            self.incomplete_volumes.push(volume.clone());
-        }
     }
 
     async fn stop(&mut self) -> WorkerInput {
@@ -174,8 +169,7 @@ impl<'a> BackupMode<'a> {
         failures.map(|failure| format!("{failure}; its files are copied like those of any other service")).collect()
     }
 
-    /// Extends the reason why snapshots are not point-in-time copies, and gives a reason to those that lack files of their
-    /// server. Notes are not shown for a scheduled backup.
+    /// Extends the reason why snapshots are not point-in-time copies. Notes are not shown for a scheduled backup.
     pub fn add_failures_to(&self, mut outcome: Outcome) -> Outcome {
         if let Outcome::Created(snapshots) = &mut outcome
             && !self.failures.is_empty()
@@ -184,8 +178,6 @@ impl<'a> BackupMode<'a> {
             for snapshot in snapshots {
                 if let Some(reason) = &mut snapshot.reason {
                     *reason = format!("{reason}; {failures}");
-                } else if self.incomplete_volumes.contains(&snapshot.volume) {
-                    snapshot.reason = Some(failures.clone());
                 }
             }
         }
@@ -198,6 +190,17 @@ impl ServerInBackup {
     fn is_disk_low(&self) -> bool {
         free_bytes(&self.wal_directory).is_some_and(|free_bytes| free_bytes < self.free_bytes_min)
     }
+}
+
+/// Names a directory of a PostgreSQL server that is in none of the volumes, so that no backup of them can rebuild it.
+pub async fn find_missing_directory(
+    docker: &Docker,
+    members: Vec<SetMember>,
+    locations: &[Location],
+) -> Option<String> {
+    // If Docker is unavailable, the servers are checked like stopped ones.
+    let replicas = docker.writing_replicas(locations).await.unwrap_or_default();
+    in_span::spawn_blocking(move || completeness::find_missing_directory(&members, &replicas)).await.ok()?
 }
 
 fn free_bytes(path: &Path) -> Option<u64> {

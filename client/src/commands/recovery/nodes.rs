@@ -14,7 +14,7 @@ use crate::commands::node::add::cluster::{Cluster, context_name, retry};
 use crate::commands::node::add::plan::{self, CONTROL_PORT, Host, Membership};
 use crate::commands::node::add::{Machine, Payloads, READY_TIMEOUT, is_server, show_progress};
 use crate::exit::{Exit, Failure};
-use crate::host::recovery::{BackupContents, NodeStep, RecoveryMarker, STEP_ARGUMENT};
+use crate::host::recovery::{BackupContents, NodeStep, RecoveryMarker, STEP_ARGUMENT, SelectedBackup};
 use crate::options::GlobalOptions;
 use crate::output::Output;
 
@@ -50,9 +50,13 @@ impl Recovery<'_> {
         Ok(())
     }
 
-    pub async fn read_backup(&self) -> Result<BackupContents, Failure> {
+    pub async fn read_backup(&self) -> Result<SelectedBackup, Failure> {
         let machine = &self.machines[0];
-        let step = NodeStep::ReadBackup { file: Box::new(self.file.clone()), snapshot: self.args.snapshot.clone() };
+        let step = NodeStep::ReadBackup {
+            file: Box::new(self.file.clone()),
+            snapshot: self.args.snapshot.clone(),
+            is_rehearsal: self.args.rehearsal,
+        };
         let response = self.run_step(machine, "read the backup", &step).await?;
 
         serde_json::from_str(&response).map_err(|error| {

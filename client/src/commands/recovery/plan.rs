@@ -193,7 +193,15 @@ mod tests {
             ("shop/ml".parse().unwrap(), Placement { labels: gpu, ..Placement::default() }),
         ]);
         let backup = StateBackup { id: "01".into(), cluster: "a".into(), at: Timestamp(1), bytes: 1, added_bytes: 1 };
-        BackupContents { cluster: "a".to_owned(), cluster_id: CLUSTER, backup, nodes, placements, warnings: Vec::new() }
+        BackupContents {
+            cluster: "a".to_owned(),
+            cluster_id: CLUSTER,
+            backup,
+            nodes,
+            placements,
+            min_healthy: BTreeMap::new(),
+            warnings: Vec::new(),
+        }
     }
 
     /// Each machine's host name is its address.

@@ -6,29 +6,27 @@ use std::time::Duration;
 use orca_model::backup::VolumeName;
 use orca_model::id::ServiceName;
 use orca_model::status::moves::{MoveState, MoveStatus};
-use orca_model::status::{NodeCondition, ServiceState, ServiceStatus, Status};
 use orca_wire::message::call;
 use tokio::time::{Instant, sleep};
 
-use super::volumes;
+use super::readiness::Readiness;
+use super::{POLL_INTERVAL, volumes};
 use crate::commands::node::add::cluster::Cluster;
 use crate::exit::{Exit, Failure};
 use crate::output::Output;
 use crate::output::text::{Text, TextStyle};
 
-const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// The default wait after the last service has become ready, which allows for a large image.
 const PROGRESS_TIMEOUT: Duration = Duration::from_secs(5 * 60);
 /// The wait if some services cannot start, because others may depend on them.
 const INCOMPLETE_PROGRESS_TIMEOUT: Duration = Duration::from_secs(20);
-/// A service without a readiness probe is ready when it starts, and may still crash.
-const STABLE_DURATION: Duration = Duration::from_secs(5);
 
 /// Succeeds when all services are ready, and returns the restored volumes. One failure does not keep the other
 /// services from returning.
 pub async fn restore(
     cluster: &Cluster,
     unplaceable: &BTreeMap<ServiceName, String>,
+    readiness: Readiness<'_>,
     timeout: Option<Duration>,
     output: &Output,
 ) -> Result<Vec<VolumeName>, Failure> {
@@ -51,7 +49,8 @@ pub async fn restore(
 
     let default_timeout = if failures.is_empty() { PROGRESS_TIMEOUT } else { INCOMPLETE_PROGRESS_TIMEOUT };
     let failed: BTreeSet<ServiceName> = failures.keys().cloned().collect();
-    let unready = Box::pin(wait_until_ready(cluster, &failed, timeout.unwrap_or(default_timeout), output)).await?;
+    let unready =
+        Box::pin(wait_until_ready(cluster, &failed, readiness, timeout.unwrap_or(default_timeout), output)).await?;
 
     // An earlier run or the operator may have solved a problem meanwhile. A stopped service or an idle job counts as ready
     // even without its data.
@@ -59,7 +58,7 @@ pub async fn restore(
     let still_lost = volumes::list_lost(cluster).await?;
     failures.retain(|name, _| {
         still_lost.iter().any(|volume| volume.services.contains(name))
-            || status.services.iter().any(|service| service.name == *name && !is_ready(service))
+            || status.services.iter().any(|service| service.name == *name && !readiness.is_ready(&status, service))
     });
 
     let names = lost.into_iter().map(|volume| volume.name);
@@ -68,60 +67,71 @@ pub async fn restore(
 }
 
 /// Spreads the replicas, which started on the first server before the other machines had joined.
-pub async fn rebalance(cluster: &Cluster, timeout: Option<Duration>, output: &Output) -> Result<(), Failure> {
+pub async fn rebalance(
+    cluster: &Cluster,
+    readiness: Readiness<'_>,
+    timeout: Option<Duration>,
+    output: &Output,
+) -> Result<(), Failure> {
+    // The moves of an interrupted run may still be in progress.
+    Box::pin(wait_for_moves(cluster)).await?;
+
     let plan = cluster.read(|| call::PlanRebalance).await?;
-    if plan.moves.is_empty() {
-        return Ok(());
-    }
+    if !plan.moves.is_empty() {
+        show_progress(output, "spreading the replicas over the nodes");
+        if let Err(failure) = Box::pin(cluster.call(call::Rebalance { targets: plan.targets() })).await {
+            output.warn(&format!("the replicas were not spread: {}; run `orca rebalance`", failure.message));
+        }
 
-    show_progress(output, "spreading the replicas over the nodes");
-    if let Err(failure) = Box::pin(cluster.call(call::Rebalance { targets: plan.targets() })).await {
-        output.warn(&format!("the replicas were not spread: {}; run `orca rebalance`", failure.message));
-    }
-
-    let mut moves = cluster.read(|| call::Moves).await?;
-    while moves.iter().any(MoveStatus::is_running) {
-        sleep(POLL_INTERVAL).await;
-        moves = cluster.read(|| call::Moves).await?;
-    }
-    if moves.iter().any(|status| status.state == MoveState::Failed) {
-        output.warn("some replicas were not moved; `orca rebalance` tries again");
+        let moves = Box::pin(wait_for_moves(cluster)).await?;
+        if moves.iter().any(|status| status.state == MoveState::Failed) {
+            output.warn("some replicas were not moved; `orca rebalance` tries again");
+        }
     }
 
     let unready =
-        Box::pin(wait_until_ready(cluster, &BTreeSet::new(), timeout.unwrap_or(PROGRESS_TIMEOUT), output)).await?;
+        Box::pin(wait_until_ready(cluster, &BTreeSet::new(), readiness, timeout.unwrap_or(PROGRESS_TIMEOUT), output))
+            .await?;
     Failure::combine(unready).map_or(Ok(()), Err)
 }
 
-/// Returns a failure for each service or node that is not ready when nothing has improved for `timeout`.
+async fn wait_for_moves(cluster: &Cluster) -> Result<Vec<MoveStatus>, Failure> {
+    loop {
+        let moves = cluster.read(|| call::Moves).await?;
+        if !moves.iter().any(MoveStatus::is_running) {
+            return Ok(moves);
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Returns a failure for each problem that remains when nothing has improved for `timeout`.
 async fn wait_until_ready(
     cluster: &Cluster,
     ignored: &BTreeSet<ServiceName>,
+    readiness: Readiness<'_>,
     timeout: Duration,
     output: &Output,
 ) -> Result<Vec<Failure>, Failure> {
+    let timeout = timeout.saturating_add(readiness.longest_period());
     let mut fewest_problems = usize::MAX;
     let mut progress_at = Instant::now();
-    let mut problem_at = Instant::now();
     loop {
         let status = cluster.read(|| call::Status { service: None }).await?;
-        let problems = find_problems(&status, ignored);
+        let problems = readiness.find_problems(&status, ignored);
         if problems.len() < fewest_problems {
             fewest_problems = problems.len();
             progress_at = Instant::now();
 
-            let ready_count = status.services.iter().filter(|service| is_ready(service)).count();
+            let ready_count = status.services.iter().filter(|service| readiness.is_ready(&status, service)).count();
             show_progress(output, &format!("{ready_count} of {} services are ready", status.services.len()));
         }
 
-        if !problems.is_empty() {
-            problem_at = Instant::now();
-        }
         // A service may wait for the restore of its image, which takes as long as its size requires.
         if progress_at.elapsed() >= timeout && has_active_operation(cluster).await? {
             progress_at = Instant::now();
         }
-        if problem_at.elapsed() >= STABLE_DURATION || (!problems.is_empty() && progress_at.elapsed() >= timeout) {
+        if problems.is_empty() || progress_at.elapsed() >= timeout {
             return Ok(problems);
         }
         sleep(POLL_INTERVAL).await;
@@ -131,38 +141,6 @@ async fn wait_until_ready(
 async fn has_active_operation(cluster: &Cluster) -> Result<bool, Failure> {
     let operations = Box::pin(cluster.read(|| call::Operations)).await?;
     Ok(operations.iter().any(|operation| !operation.status.is_finished()))
-}
-
-fn find_problems(status: &Status, ignored: &BTreeSet<ServiceName>) -> Vec<Failure> {
-    let services = status.services.iter().filter(|service| !is_ready(service) && !ignored.contains(&service.name));
-    let services = services.map(|service| {
-        let ServiceStatus { name, ready, desired_replicas, .. } = service;
-        Failure::new(Exit::Degraded, format!("{name} is not ready: {ready} of {desired_replicas} replicas serve"))
-            .with_fix(format!("`orca why {name}` shows the cause"))
-    });
-
-    let nodes = status.nodes.iter().filter(|node| node.condition != NodeCondition::Alive);
-    let nodes = nodes.map(|node| {
-        Failure::new(Exit::Degraded, format!("node {} does not report", node.name))
-            .with_fix("check `journalctl -u orca` on it")
-    });
-    services.chain(nodes).collect()
-}
-
-/// The state of a job reflects its last run, which may predate the backup.
-fn is_ready(service: &ServiceStatus) -> bool {
-    match service.state {
-        ServiceState::Stopped | ServiceState::Removing => true,
-        _ if service.job => service.waiting.is_empty(),
-        ServiceState::Running | ServiceState::Canary => service.ready >= service.desired_replicas,
-        ServiceState::Starting
-        | ServiceState::Updating
-        | ServiceState::RollingBack
-        | ServiceState::Degraded
-        | ServiceState::Failing
-        | ServiceState::CrashLooping
-        | ServiceState::Unknown => false,
-    }
 }
 
 fn show_progress(output: &Output, text: &str) {

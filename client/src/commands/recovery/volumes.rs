@@ -10,7 +10,9 @@ use orca_wire::message::backup::BackupStep;
 use orca_wire::message::call;
 use orca_wire::message::client::Request;
 use orca_wire::message::restore::{BackupSource, VolumeRestore};
+use tokio::time::sleep;
 
+use super::POLL_INTERVAL;
 use crate::commands::node::add::cluster::Cluster;
 use crate::commands::storage::backup;
 use crate::exit::{Exit, Failure};
@@ -18,6 +20,8 @@ use crate::output::Output;
 
 /// The minimum interval between progress lines.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
+/// The `kind` of an operation that restores volumes.
+const RESTORE_KIND: &str = "restore";
 
 pub async fn list_lost(cluster: &Cluster) -> Result<Vec<ListedVolume>, Failure> {
     let mut volumes = Box::pin(cluster.read(|| call::ListVolumes)).await?;
@@ -48,6 +52,8 @@ pub async fn restore_service(cluster: &Cluster, service: &ServiceName, output: &
 pub async fn restore_unused(cluster: &Cluster, output: &Output) -> Result<Vec<Failure>, Failure> {
     let mut failures = Vec::new();
     for volume in list_lost(cluster).await?.into_iter().filter(|volume| volume.services.is_empty()) {
+        // This request replaces any data, including that from a restore which an interrupted run has started.
+        Box::pin(wait_for_restores(cluster)).await?;
         let name = volume.name;
         if list_lost(cluster).await?.iter().all(|volume| volume.name != name) {
             continue;
@@ -64,6 +70,16 @@ pub async fn restore_unused(cluster: &Cluster, output: &Output) -> Result<Vec<Fa
         }
     }
     Ok(failures)
+}
+
+async fn wait_for_restores(cluster: &Cluster) -> Result<(), Failure> {
+    loop {
+        let operations = Box::pin(cluster.read(|| call::Operations)).await?;
+        if operations.iter().all(|operation| operation.kind != RESTORE_KIND || operation.status.is_finished()) {
+            return Ok(());
+        }
+        sleep(POLL_INTERVAL).await;
+    }
 }
 
 /// Returns when the data is current. It does not wait for the services, which may depend on one that is restored later.

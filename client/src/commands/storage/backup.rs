@@ -257,11 +257,14 @@ pub(crate) fn show(output: &Output, step: &BackupStep) {
                 .append(TextStyle::Dim, size);
             output.print_lines(&[line]);
             if let Some(warning) = snapshot.warning() {
-                let advice = format!(
-                    "  warning: {warning}. A database may be inconsistent after a restore. Raise `pause_secs` in \
-                     `[service.backup]`, or write a dump with `before`"
-                );
-                output.print_lines(&[Text::styled(TextStyle::Yellow, advice)]);
+                let advice = match snapshot.is_incomplete() {
+                    true => "",
+                    false => {
+                        ". A database may be inconsistent after a restore. Raise `pause_secs` in `[service.backup]`, or \
+                         write a dump with `before`"
+                    }
+                };
+                output.print_lines(&[Text::styled(TextStyle::Yellow, format!("  warning: {warning}{advice}"))]);
             }
             return;
         }

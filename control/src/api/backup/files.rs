@@ -17,31 +17,22 @@ use orca_wire::message::backup::BackupStep;
 use orca_wire::message::client::{Refused, Response};
 use orca_wire::message::restore::{BackupSource, DownloadMessage, VolumeRestore};
 use orca_wire::stream::StreamError;
-use tokio::sync::mpsc;
 
+use super::spawn_steps;
 use crate::api::{audit, host_access};
 use crate::auth::{Action, Caller, Object};
 use crate::backup::restore::{restore_volume, volume};
 use crate::backup::{ProgressSender, download};
-use crate::core::{Core, ItemStream, STREAM_QUEUE_CAPACITY, version};
+use crate::core::{Core, ItemStream, version};
 use crate::refusal::operation_failed;
 
 pub fn restore(core: &Arc<Core>, caller: &Caller, request: VolumeRestore) -> Result<ItemStream<BackupStep>, Refused> {
     core.authorize(caller, Action::RESTORE_BACKUPS, Object::Project(&request.into.project))?;
     core.authorize(caller, Action::READ_BACKUPS, Object::Project(&request.source.volume.project))?;
 
-    let (progress, items) = mpsc::channel(STREAM_QUEUE_CAPACITY);
-    let core = core.clone();
-    let caller = caller.clone();
-
-    // The restore has its own task, so that a client that disconnects leaves no service stopped.
-    tokio::spawn(async move {
-        if let Err(refused) = Box::pin(run_restore(&core, &caller, request, &progress)).await {
-            // The client may have disconnected.
-            let _ = progress.send(Err(refused)).await;
-        }
-    });
-    Ok(items)
+    Ok(spawn_steps(core, caller, move |core, caller, progress| async move {
+        Box::pin(run_restore(&core, &caller, request, &progress)).await
+    }))
 }
 
 async fn run_restore(

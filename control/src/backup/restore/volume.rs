@@ -5,7 +5,9 @@ use std::collections::BTreeSet;
 
 use orca_cluster::operation::volumes_to_lock;
 use orca_cluster::plan::backup::restore::Restore;
-use orca_cluster::plan::backup::restore::node::{RestoreSubject, check_requested_node, suitable_nodes};
+use orca_cluster::plan::backup::restore::node::{
+    RestoreSubject, check_no_data_elsewhere, check_requested_node, suitable_nodes,
+};
 use orca_cluster::plan::backup::restore::selection::changed_secrets_warning;
 use orca_cluster::plan::backup::restore::volume::{self as planning, with_missing_volume};
 use orca_cluster::view::View;
@@ -126,12 +128,17 @@ impl PreparedRestore {
         OperationRequest { kind, caller: caller.actor(), volume_sets: vec![volumes_to_lock(state, &volumes)] }
     }
 
-    /// Fails if the volume was created, moved or deleted since the restore was requested.
+    /// Fails if the volume was created, moved or deleted since the restore was requested, or if its data has returned on
+    /// another node.
     pub(super) fn plan(&self, state: &State) -> Result<Restore, Refused> {
         let volume = &self.request.into;
         if state.current_volume(volume).map(|record| record.node) != self.data_node {
             let message = format!("volume {volume} was created, moved or deleted in the meantime");
             return Err(conflict(message, "nothing was changed; check `orca volume ls`, and repeat the command"));
+        }
+
+        if self.request.target.as_ref().is_none_or(|target| !target.force) {
+            check_no_data_elsewhere(state, &subject_of(&self.request), self.node).map_err(node_refusal)?;
         }
 
         planning::plan(state, volume, self.node, self.request.source.path.is_some())

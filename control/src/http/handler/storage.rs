@@ -26,6 +26,7 @@ use crate::http::problem::{Authenticated, PathParams, Problem, QueryParams};
 use crate::refusal::{invalid_request, operation_failed};
 
 type StepsResult = Result<Response, Problem>;
+type VolumePathParams = PathParams<(Label, Label)>;
 
 #[derive(Deserialize, Default)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
@@ -167,18 +168,22 @@ pub async fn restore(
 pub async fn restore_volume(
     State(core): State<Arc<Core>>,
     Authenticated(caller): Authenticated,
-    PathParams((project, label)): PathParams<(Label, Label)>,
+    volume_path: VolumePathParams,
     _: QueryParams<NoQuery>,
     BufferedBody(body): BufferedBody,
 ) -> StepsResult {
     let NewVolumeRestore { snapshot, path, into, node, force } = optional_json(&body)?;
-    let volume = VolumeName { project, volume: label };
+    let volume = volume_name(volume_path);
     let into = into.unwrap_or_else(|| volume.clone());
 
     let source = BackupSource { volume, snapshot, path };
     let request = VolumeRestore { source, into, target: restore_target(node, force)? };
     let steps = backup::files::restore(&core, &caller, request)?;
     stream_steps(core, caller, steps, backup_failure).await
+}
+
+fn volume_name(PathParams((project, volume)): VolumePathParams) -> VolumeName {
+    VolumeName { project, volume }
 }
 
 fn restore_target(node: Option<String>, force: bool) -> Result<Option<RestoreTarget>, Refused> {
@@ -195,7 +200,7 @@ pub async fn volumes(State(core): State<Arc<Core>>, Authenticated(caller): Authe
 pub async fn remove_volume(
     State(core): State<Arc<Core>>,
     Authenticated(caller): Authenticated,
-    PathParams((project, label)): PathParams<(Label, Label)>,
+    volume_path: VolumePathParams,
     QueryParams(VolumeRemoval { retained, node, generation, copy }): QueryParams<VolumeRemoval>,
 ) -> JsonResult {
     if !retained && (node.is_some() || generation.is_some()) {
@@ -211,43 +216,43 @@ pub async fn remove_volume(
         (false, Some(id)) => DeletionScope::Copy(id),
         (false, None) => DeletionScope::Volume,
     };
-    json_response(volume::remove_scope(&core, &caller, &VolumeName { project, volume: label }, scope).await)
+    json_response(volume::remove_scope(&core, &caller, &volume_name(volume_path), scope).await)
 }
 
 pub async fn use_copies(
     State(core): State<Arc<Core>>,
     Authenticated(caller): Authenticated,
-    PathParams((project, label)): PathParams<(Label, Label)>,
+    volume_path: VolumePathParams,
     _: QueryParams<NoQuery>,
     JsonBody(CopySelection { copies }): JsonBody<CopySelection>,
 ) -> JsonResult {
-    json_response(volume::copies::use_copies(&core, &caller, &VolumeName { project, volume: label }, &copies).await)
+    json_response(volume::copies::use_copies(&core, &caller, &volume_name(volume_path), &copies).await)
 }
 
 pub async fn rename_volume(
     State(core): State<Arc<Core>>,
     Authenticated(caller): Authenticated,
-    PathParams((project, label)): PathParams<(Label, Label)>,
+    volume_path: VolumePathParams,
     _: QueryParams<NoQuery>,
     JsonBody(VolumeRename { to }): JsonBody<VolumeRename>,
 ) -> JsonResult {
-    json_response(volume::rename(&core, &caller, VolumeName { project, volume: label }, to).await)
+    json_response(volume::rename(&core, &caller, volume_name(volume_path), to).await)
 }
 
 pub async fn move_volume(
     State(core): State<Arc<Core>>,
     Authenticated(caller): Authenticated,
-    PathParams((project, label)): PathParams<(Label, Label)>,
+    volume_path: VolumePathParams,
     _: QueryParams<NoQuery>,
     BufferedBody(body): BufferedBody,
 ) -> StepsResult {
     let NewMove { to } = optional_json(&body)?;
-    let volume_name = VolumeName { project, volume: label };
+    let name = volume_name(volume_path);
     let to = match to {
         Some(to) => to,
-        None => volume::move_target(&core, &caller, &volume_name).await?,
+        None => volume::move_target(&core, &caller, &name).await?,
     };
-    let steps = volume::start_move(&core, &caller, volume_name, to)?;
+    let steps = volume::start_move(&core, &caller, name, to)?;
     // A move reports a failure only as its final error.
     stream_steps(core, caller, steps, |_| None).await
 }

@@ -16,6 +16,7 @@ use rustic_core::{ErrorKind, FileType, Id, RusticError, RusticResult};
 use crate::codec::{Cipher, Encoder, hash};
 use crate::corruption::{self, StoredPacks, bad_file, warn_about};
 use crate::pack::{Extent, NewIndexFile, Pack};
+use crate::progress::send_warning;
 use crate::store::{self, Store};
 
 /// An index file is written at least this often, because a backup reuses only the indexed packs of an interrupted one.
@@ -30,7 +31,7 @@ pub struct Index {
     /// For each data blob, the position of its pack in `packs`.
     data_blobs: BTreeMap<Id, u32>,
     tree_blobs: BTreeMap<Id, (u32, Extent)>,
-    /// The listed packs that the backup must not depend on.
+    /// The listed packs that are missing or corrupt.
     bad_packs: BTreeSet<Id>,
     unsaved_index_file: NewIndexFile,
     saved_at: Instant,
@@ -102,14 +103,16 @@ impl Index {
         }
 
         let pack_id = pack.id;
-        let problem = match self.store.read_full(FileType::Pack, &pack_id) {
+        match self.store.read_full(FileType::Pack, &pack_id) {
             Ok(content) if hash(&content) == pack_id => return Some((position, extent)),
-            Ok(_) => FileProblem::Corrupt,
-            Err(error) => FileProblem::Unreadable(store::access_failure(&error)),
-        };
+            Ok(_) => {
+                corruption::mark_pack(&*self.store, &pack_id);
+                self.add_bad_pack(pack_id, FileProblem::Corrupt);
+            }
+            // The pack may be intact, so it gets no marker and stays in the index files. Only this backup avoids it.
+            Err(error) => send_warning(format!("{}; this backup does not use it", store::short_message(&error))),
+        }
 
-        corruption::mark_pack(&*self.store, &pack_id);
-        self.add_bad_pack(pack_id, problem);
         self.tree_blobs.retain(|_, (other, _)| *other != position);
         self.data_blobs.retain(|_, other| *other != position);
         None

@@ -5,6 +5,7 @@ use std::num::NonZeroU32;
 use std::sync::Arc;
 use std::thread::{self, JoinHandle};
 
+use rustic_core::jiff::Timestamp;
 use rustic_core::repofile::{BlobType, ConfigFile};
 use rustic_core::{FileType, Id, RusticResult};
 
@@ -83,7 +84,7 @@ impl Packer {
         self.upload = Some(thread::spawn(move || {
             let id = hash(&content);
             store.write_bytes(FileType::Pack, &id, false, content.into())?;
-            Ok(Pack { id, blobs, size })
+            Ok(Pack { id, blobs, size, written_at: Some(Timestamp::now()) })
         }));
 
         Ok(uploaded)

@@ -41,7 +41,7 @@ impl Archiver {
         let summary = snapshot.summary.take().unwrap_or_default();
         let (index, encoder) = &mut *self.writer.borrow_mut();
         let mut pass = Pass::new(&self.repository.repository, &self.repository.store, index, encoder, summary);
-        // The parent process counts the bytes itself, and reads no messages while it sends them.
+        // The parent process counts the bytes itself.
         pass.progress = Progress::hidden();
         pass.push(implied_directory("".as_ref()), None);
         pass.enter(path.parent().unwrap_or(path))?;

@@ -1,3 +1,4 @@
+use rustic_core::FileType;
 use rustic_core::repofile::MasterKey;
 use tempfile::TempDir;
 

@@ -11,10 +11,9 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use crate::codec::{encoding_error, hash};
+use crate::tags::SALVAGED_TAG;
 use crate::trees::{NodeReferences, TreeReader};
 
-/// The only tag of a salvaged snapshot.
-pub const SALVAGED_TAG: &str = "orca-salvaged";
 /// Is appended to the name of a file that has lost a part of its content.
 const INCOMPLETE_SUFFIX: &str = ".incomplete";
 

@@ -1,16 +1,22 @@
 //! Corrupt and missing files of every type. restic checks each repository after its repair.
 
 use std::fs;
+use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use orca_model::backup::repository::RepositoryReport;
+use orca_model::backup::repository::{BadFile, FileProblem, RepositoryReport};
 use orca_model::spec::backup::RetentionPolicy;
 use rand::rngs::StdRng;
 use rand::{RngCore as _, SeedableRng as _};
+use rustic_core::FileType;
 
 use super::{Fixture, HOST, KEYS, collect_files, describe_tree, retention_request};
+use crate::catalog::Catalog;
 use crate::create::CreateRequest;
+use crate::progress::ProgressReporter;
+use crate::repository::RepositoryHandle;
+use crate::store;
 use crate::{Outcome, Task};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -66,6 +72,34 @@ impl Fixture {
             Ok(Outcome::Checked(report)) => report,
             other => panic!("{other:?}"),
         }
+    }
+
+    /// Replaces the content of all three files, and returns the files that a backup of it adds to `data/`.
+    fn back_up_new_content(&self, content: &str) -> Vec<PathBuf> {
+        for name in ["a", "b", "c"] {
+            fs::write(self.path("volume").join(name), content).unwrap();
+        }
+
+        let earlier_packs = self.files("data");
+        self.create(&[]).unwrap();
+        self.files("data").into_iter().filter(|pack| !earlier_packs.contains(pack)).collect()
+    }
+
+    /// Keeps only the last backup, and returns the packs that a prune would delete a day later.
+    fn prune_after_days(&self, days: u64) -> Vec<PathBuf> {
+        let mut request = retention_request(RetentionPolicy { last: 1, ..RetentionPolicy::default() });
+        request.now.0 += days * 24 * 3_600_000;
+        self.job(Task::ApplyRetention(request)).unwrap();
+
+        let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
+        let handle = RepositoryHandle::new(self.access.clone(), ProgressReporter, runtime.handle().clone()).unwrap();
+        let repository = handle.open().unwrap();
+        let cipher = repository.cipher();
+        let catalog = Catalog::load(&*repository.store, &cipher).unwrap();
+
+        let unused = catalog.stored.sizes.keys().filter(|id| !catalog.indexed.contains_key(*id));
+        let expiring = unused.filter(|id| catalog.unindexed_packs().all(|other| other != *id));
+        expiring.map(|id| self.repository_root.join(store::path(FileType::Pack, id))).collect()
     }
 
     fn run_restic(&self, arguments: &[&str]) {
@@ -189,6 +223,35 @@ fn the_backup_after_a_failed_restore_heals_older_backups() {
 }
 
 #[test]
+fn a_read_error_does_not_mark_a_pack_as_corrupt() {
+    let fixture = Fixture::in_directory().with_three_files();
+    let id = fixture.create(&[]).unwrap().id;
+    let packs = fixture.files("data");
+    let index = fixture.files("index").remove(0);
+
+    // A link is listed with the length of its target as its size. Reading it fails, because the target is a directory.
+    let tree_pack = &packs[1];
+    let content = fs::read(tree_pack).unwrap();
+    fs::remove_file(tree_pack).unwrap();
+    symlink(format!(".{}", "/".repeat(content.len() - 1)), tree_pack).unwrap();
+
+    let report = fixture.check();
+    assert!(matches!(report.bad_files[..], [BadFile { problem: FileProblem::Unreadable(_), .. }]), "{report:?}");
+    assert!(fixture.restore(Some(&id), "failed").is_err());
+    assert!(fixture.job(Task::Repair).is_err());
+    let later_id = fixture.create(&[]).unwrap().id;
+    assert!(index.exists(), "the blobs of the pack are still listed");
+    assert!(!fixture.repository_root.join("orca/corrupt").exists());
+
+    fs::remove_file(tree_pack).unwrap();
+    fs::write(tree_pack, content).unwrap();
+    assert_eq!(fixture.check(), RepositoryReport::default());
+    fixture.assert_orca_restores_the_volume(&id);
+    fixture.assert_orca_restores_the_volume(&later_id);
+    fixture.run_restic_check();
+}
+
+#[test]
 fn a_restore_that_meets_a_corrupt_copy_of_a_blob_uses_the_other() {
     let fixture = Fixture::in_directory().with_three_files();
     let id = fixture.create(&[]).unwrap().id;
@@ -234,6 +297,59 @@ fn a_repair_keeps_the_intact_files_of_a_lost_backup_until_that_can_be_restored_a
     fixture.assert_orca_restores_the_volume(&lost.id);
     assert_eq!(fixture.files("snapshots").len(), 2);
     fixture.assert_restic_accepts();
+}
+
+#[test]
+fn a_quarantined_backup_survives_prunes_and_returns_with_its_files() {
+    // Positions among the pack with the data, the pack with the trees, and the index file.
+    for missing in [&[0_usize][..], &[1], &[0, 1, 2]] {
+        let fixture = Fixture::in_directory().with_three_files();
+        let id = fixture.create(&[]).unwrap().id;
+        let original_tree = describe_tree(&fixture.path("volume"));
+        let files = [fixture.files("data"), fixture.files("index")].concat();
+        for position in missing {
+            fs::rename(&files[*position], fixture.path(&position.to_string())).unwrap();
+        }
+        assert!(fixture.repair().has_lost(&id), "{missing:?}");
+
+        let later_packs = fixture.back_up_new_content("second");
+        fixture.back_up_new_content("third");
+        let expiring = fixture.prune_after_days(1);
+        assert!(later_packs.iter().any(|pack| expiring.contains(pack)), "later backups are still pruned: {missing:?}");
+
+        for position in missing {
+            fs::rename(fixture.path(&position.to_string()), &files[*position]).unwrap();
+        }
+        fixture.back_up_new_content("fourth");
+        let expiring = fixture.prune_after_days(29);
+        assert!(files.iter().all(|file| !expiring.contains(file)), "{missing:?}");
+        fixture.run_restic_check();
+
+        let report = fixture.repair();
+        assert!(report.is_clean() && report.recovered_backups[0].id == id, "{missing:?}: {report:?}");
+        fixture.restore(Some(&id), "restored").unwrap();
+        assert_eq!(describe_tree(&fixture.path("restored/my-data")), original_tree);
+        fixture.run_restic_check();
+    }
+}
+
+#[test]
+fn the_data_of_a_quarantined_backup_is_pruned_when_that_expires() {
+    let fixture = Fixture::in_directory().with_three_files();
+    fixture.create(&[]).unwrap();
+    let packs = fixture.files("data");
+    Fault::Missing.apply(&packs[1]);
+    fixture.repair();
+    // The data pack also has this file's blob, and must become entirely unused.
+    fs::write(fixture.path("volume/same"), "other text").unwrap();
+    fixture.back_up_new_content("first");
+
+    for (days, is_kept) in [(29, true), (31, false)] {
+        fixture.back_up_new_content(&days.to_string());
+        assert_eq!(fixture.prune_after_days(days).contains(&packs[0]), !is_kept, "{days}");
+        assert_eq!(fixture.files("orca/quarantine").is_empty(), !is_kept, "{days}");
+    }
+    fixture.run_restic_check();
 }
 
 #[test]

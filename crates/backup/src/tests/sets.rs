@@ -113,3 +113,21 @@ fn retention_keeps_the_last_backup_of_a_replaced_volume() {
     fixture.forget(RetentionPolicy { last: 1, ..RetentionPolicy::default() }).unwrap();
     assert_eq!(fixture.list(), [untagged, lost, current]);
 }
+
+#[test]
+fn a_backup_without_the_files_of_its_database_is_inconsistent_and_displaces_no_other() {
+    let fixture = Fixture::in_directory();
+    for lacks_database_files in [false, false, true, true] {
+        let request = CreateRequest {
+            consistency: CopyConsistency::AtRest,
+            lacks_database_files,
+            ..fixture.create_request(HOST, &[])
+        };
+        fixture.create_set(request, ScriptedWriters::default()).unwrap();
+    }
+    fixture.forget(RetentionPolicy { last: 2, ..RetentionPolicy::default() }).unwrap();
+
+    let listed = fixture.list();
+    assert_eq!(Vec::from_iter(listed.iter().map(Snapshot::is_incomplete)), [false, false, true, true]);
+    assert_eq!(listed[3].consistency, CopyConsistency::InUse);
+}

@@ -50,6 +50,7 @@ impl StateChange<'_> {
             let is_taken =
                 self.state.volumes.get(&volume).is_some_and(|record| record.has_copy(node, &default_location))
                     || self.state.volume_at(&default_location).is_some_and(|owner| *owner != volume)
+                    || self.state.volume_history.locations_on_removed_nodes.contains(&default_location)
                     || self
                         .state
                         .volume_history

@@ -3,18 +3,19 @@
 use orca_model::operation::{Operation, OperationKind, OperationStep};
 use orca_model::state::State;
 
+use crate::plan::backup::image::is_image_step_active;
+
 /// The steps of an operation that succeeds. Every kind has at least one.
 pub fn of_kind(kind: &OperationKind) -> Vec<OperationStep> {
     use OperationStep as Step;
 
     match kind {
-        // The state is saved after the volumes and images, so that it includes their backups.
+        // Volumes come first, because an image can take long. The state comes last, so that it includes their backups.
         OperationKind::Backup { includes_state: true, .. } => {
             vec![Step::BackUpVolumes, Step::BackUpImages, Step::BackUpState, Step::Prune]
         }
-        // Without the state, the volumes come last, because programs read the last result of the output.
         OperationKind::Backup { includes_state: false, .. } => {
-            vec![Step::BackUpImages, Step::BackUpVolumes, Step::Prune]
+            vec![Step::BackUpVolumes, Step::BackUpImages, Step::Prune]
         }
         OperationKind::Drill { service: None } => vec![Step::DrillVolumes, Step::DrillImages, Step::DrillState],
         OperationKind::Drill { service: Some(_) } => vec![Step::DrillImages, Step::DrillVolumes],
@@ -56,6 +57,11 @@ pub fn repeats(step: OperationStep) -> bool {
 }
 
 pub fn has_work(state: &State, operation: &Operation, step: OperationStep) -> bool {
+    if is_interim_backup(operation)
+        && (step == OperationStep::BackUpImages || step == OperationStep::Prune && is_image_step_active(state))
+    {
+        return false;
+    }
     if step == OperationStep::Prune {
         // The backups of removed previews are deleted even without a policy.
         let has_policy = state.settings.backup.as_ref().is_some_and(|settings| !settings.keep.keeps_everything());
@@ -67,6 +73,12 @@ pub fn has_work(state: &State, operation: &Operation, step: OperationStep) -> bo
         return !state.backed_up_images(service.as_ref()).is_empty();
     }
     !repeats(step) || !operation.volume_sets.is_empty()
+}
+
+/// Whether it is an [interim backup](crate::plan::backup::image::next_interim_backup), which must not wait for images.
+fn is_interim_backup(operation: &Operation) -> bool {
+    operation.is_scheduled()
+        && operation.kind == OperationKind::Backup { service: None, includes_state: false, is_retry: false }
 }
 
 /// Whether the current step is skipped if it would have to wait. A user's backup leaves retention to the next backup. A

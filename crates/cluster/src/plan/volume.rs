@@ -252,7 +252,7 @@ fn leftover_step(state: &State, node: NodeId, leftover: &Leftover) -> Option<(Vo
     let location = location.clone();
     let step = match state.current_volume(&volume) {
         None if is_needed => VolumeStep::Adopt { kind, node, location },
-        Some(record) if has_returned(record, &location) => VolumeStep::Adopt { kind, node, location },
+        Some(record) if has_returned(record, &location) => returned_copy_step(state, &volume, kind, node, location),
         Some(_) | None => VolumeStep::Retain { kind, node, location, reason: RetainedReason::Replaced },
     };
 
@@ -264,12 +264,26 @@ fn has_returned(record: &VolumeRecord, location: &Location) -> bool {
     record.status == VolumeStatus::Lost && record.location == *location
 }
 
+/// Adopts the unlabelled copy of a lost volume, unless the other volumes of its services are now on another node.
+fn returned_copy_step(
+    state: &State,
+    name: &VolumeName,
+    kind: VolumeKind,
+    node: NodeId,
+    location: Location,
+) -> VolumeStep {
+    match super::volume_copies::is_group_elsewhere(state, name, node, &BTreeMap::new()) {
+        true => VolumeStep::Retain { kind, node, location, reason: RetainedReason::Superseded },
+        false => VolumeStep::Adopt { kind, node, location },
+    }
+}
+
 fn unrecorded_step(state: &State, node: NodeId, name: &VolumeName, location: Location) -> Option<VolumeStep> {
     let kind = VolumeKind::Named;
     match state.volumes.get(name) {
         Some(record) if record.has_copy(node, &location) => None,
         Some(record) if has_returned(record, &location) && record.generation == 1 => {
-            Some(VolumeStep::Adopt { kind, node, location })
+            Some(returned_copy_step(state, name, kind, node, location))
         }
         Some(_) => Some(VolumeStep::Retain { kind, node, location, reason: RetainedReason::Superseded }),
         // Services that only read a volume have one on each of their nodes, filled from the image.

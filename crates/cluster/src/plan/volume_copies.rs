@@ -4,6 +4,9 @@
 //! A copy is adopted only if it was current, its history includes that of the record and of all other copies, and no
 //! container can have written to the recorded copy since. Any other copy with an unknown epoch is a *conflict*, which a
 //! user resolves with `orca volume use`. No step deletes data.
+//!
+//! A service starts only if all of its volumes are on one node, so they are adopted on another node together or not at
+//! all.
 
 #[cfg(test)]
 mod tests;
@@ -32,17 +35,25 @@ pub(super) fn next(view: View<'_>) -> BTreeMap<VolumeName, CopyStep> {
         return steps;
     }
 
-    for (name, copies) in unreconciled_copies(view) {
-        if let Some(copy) = copies.iter().find(|copy| is_left_from_deleted_volume(view.state, &name, copy)) {
-            steps.insert(name, CopyStep::Retain(copy.clone()));
+    let unreconciled = unreconciled_copies(view);
+    for (name, copies) in &unreconciled {
+        if let Some(copy) = copies.iter().find(|copy| is_left_from_deleted_volume(view.state, name, copy)) {
+            steps.insert(name.clone(), CopyStep::Retain(copy.clone()));
             continue;
         }
 
-        let step = match view.state.current_volume(&name) {
+        let step = match view.state.current_volume(name) {
             Some(record) if record.copy_history.selection.is_some() => None,
-            Some(record) => reconcile(view, &name, record, &copies),
-            None => reconcile_without_current_copy(view.state, &name, &copies),
+            Some(record) => adoption_step(name, record, copies).or_else(|| recording_step(view, name, record, copies)),
+            None => reconcile_without_current_copy(view.state, name, copies),
         };
+        steps.extend(step.map(|step| (name.clone(), step)));
+    }
+
+    // The service then waits, and a user can select a copy or restore a backup.
+    for name in scattering_adoptions(view.state, &steps) {
+        steps.remove(&name);
+        let step = recording_step(view, &name, &view.state.volumes[&name], &unreconciled[&name]);
         steps.extend(step.map(|step| (name, step)));
     }
 
@@ -79,10 +90,9 @@ fn unreconciled_copies(view: View<'_>) -> BTreeMap<VolumeName, Vec<LabelledCopy>
             record.status != VolumeStatus::Lost && record.has_copy(node, &found.location) && record.includes(label)
         });
 
-        // The label of a host directory outlives its record, so it is evidence only for that record's current epoch.
         let is_evidence = match &found.location {
             Location::Docker(_) => true,
-            Location::Host(_) => is_lost_directory(view.state, name, &found.location, label),
+            Location::Host(_) => is_host_label_evidence(view.state, name, &found.location, label),
         };
 
         if is_evidence && !is_reconciled {
@@ -102,13 +112,15 @@ fn is_left_from_deleted_volume(state: &State, name: &VolumeName, copy: &Labelled
         && !state.volumes.get(name).is_some_and(|record| record.has_copy(copy.node, &copy.location))
 }
 
-/// Whether the label identifies this host directory as the current copy of a lost volume.
-fn is_lost_directory(state: &State, name: &VolumeName, location: &Location, label: &CopyLabel) -> bool {
-    state.volumes.get(name).is_some_and(|record| {
-        record.status == VolumeStatus::Lost
+/// The label of a host directory outlives its record. It counts only if it has an unknown epoch of a recorded volume, or
+/// identifies the current copy of a lost one.
+fn is_host_label_evidence(state: &State, name: &VolumeName, location: &Location, label: &CopyLabel) -> bool {
+    state.current_volume(name).is_some_and(|record| {
+        let is_lost_directory = record.status == VolumeStatus::Lost
             && record.location == *location
             && label.role == CopyRole::Current
-            && label.includes(&record.current_label(name))
+            && label.includes(&record.current_label(name));
+        is_lost_directory || record.is_named_by(label) && !record.includes(label)
     })
 }
 
@@ -125,16 +137,21 @@ fn volume_of<'a>(state: &'a State, node: NodeId, location: &Location, label: &'a
     owner.map_or(&label.volume, |(name, _)| name)
 }
 
-fn reconcile(view: View<'_>, name: &VolumeName, record: &VolumeRecord, copies: &[LabelledCopy]) -> Option<CopyStep> {
-    let history = &record.copy_history;
+fn adoption_step(name: &VolumeName, record: &VolumeRecord, copies: &[LabelledCopy]) -> Option<CopyStep> {
     let unknown: Vec<&LabelledCopy> =
-        copies.iter().filter(|copy| !record.includes(&copy.label)).chain(&history.conflicts).collect();
+        copies.iter().filter(|copy| !record.includes(&copy.label)).chain(&record.copy_history.conflicts).collect();
+    copies.iter().find(|copy| is_adoptable(name, record, copy, &unknown)).cloned().map(CopyStep::Adopt)
+}
 
-    if let Some(copy) = copies.iter().find(|copy| is_adoptable(name, record, copy, &unknown)) {
-        return Some(CopyStep::Adopt(copy.clone()));
-    }
-
-    if let Some(copy) = unknown.iter().copied().find(|copy| !history.has_conflict_at(copy.node, &copy.location)) {
+/// Records a copy that is not adopted: as a conflict if it has an unknown epoch, and otherwise as a retained copy.
+fn recording_step(
+    view: View<'_>,
+    name: &VolumeName,
+    record: &VolumeRecord,
+    copies: &[LabelledCopy],
+) -> Option<CopyStep> {
+    let mut unknown = copies.iter().filter(|copy| !record.includes(&copy.label));
+    if let Some(copy) = unknown.find(|copy| !record.copy_history.has_conflict_at(copy.node, &copy.location)) {
         let is_serving = view.state.services_using(name).iter().any(|service| has_ready_replica(view, service));
         return Some(CopyStep::RecordConflict { copy: copy.clone(), blocks: !is_serving });
     }
@@ -183,6 +200,38 @@ pub(crate) fn is_kept_by_service(state: &State, name: &VolumeName, kind: &Volume
     let VolumeKind::Image { service, path } = kind else { return true };
     let service = ServiceName::new(name.project.clone(), service.clone());
     state.services.get(&service).is_none_or(|deployed| deployed.spec().keeps_image_path(path))
+}
+
+/// The volumes whose planned adoption would leave the volumes of a service on two nodes. A volume without a current copy
+/// is adopted regardless, because its service would otherwise start with an empty one.
+fn scattering_adoptions(state: &State, planned: &BTreeMap<VolumeName, CopyStep>) -> Vec<VolumeName> {
+    let scattering = planned.iter().filter(|(name, step)| {
+        let CopyStep::Adopt(copy) = step else { return false };
+        state.current_volume(name).is_some_and(|record| record.node != copy.node)
+            && is_group_elsewhere(state, name, copy.node, planned)
+    });
+    scattering.map(|(name, _)| name.clone()).collect()
+}
+
+/// Whether a volume that must be on the same node as this one has its data on another node than `node`, after the
+/// `planned` steps and any pending switch.
+pub(super) fn is_group_elsewhere(
+    state: &State,
+    name: &VolumeName,
+    node: NodeId,
+    planned: &BTreeMap<VolumeName, CopyStep>,
+) -> bool {
+    state.volume_group([name]).volumes.iter().filter(|other| *other != name).any(|other| {
+        let record = &state.volumes[other];
+        if let Some(CopyStep::Adopt(copy)) = planned.get(other) {
+            return copy.node != node;
+        }
+
+        match &record.copy_history.selection {
+            Some(selection) => selection.node != node,
+            None => matches!(record.status, VolumeStatus::New | VolumeStatus::Ready) && record.node != node,
+        }
+    })
 }
 
 fn advance_selection(

@@ -252,6 +252,24 @@ fn a_newer_copy_beside_a_serving_volume_is_critical_and_why_names_both() {
 }
 
 #[test]
+fn why_names_the_copies_of_a_service_whose_volumes_are_on_two_nodes() {
+    use orca_model::volume::{Location, VolumeKind, VolumeStatus};
+
+    let mut cluster = TestCluster::new();
+    let volumes = "volume = [{ name = \"data\", path = \"/data\" }, { name = \"wal\", path = \"/wal\" }]";
+    cluster.deploy_with(&name("shop/db"), DB, N2, volumes);
+    for (volume, node) in [("shop/data", N2), ("shop/wal", N1)] {
+        let volume = volume.parse().unwrap();
+        let copy = (node, Location::of_named_volume(&volume));
+        cluster.state.put_volume(&volume, copy, VolumeKind::Named, VolumeStatus::Ready, ago(600));
+    }
+
+    let diagnosis = cluster.why();
+    assert!(diagnosis.cause.contains("orca-shop.data on n2), and shop/wal is copy-"), "{diagnosis:?}");
+    assert!(diagnosis.fix.unwrap().contains("then orca volume move shop/wal --to n2;"));
+}
+
+#[test]
 fn the_mesh_fallback_is_no_finding_and_the_status_shows_it_by_node_name() {
     let mut cluster = TestCluster::new();
     let path = PeerPath { kind: PeerPathKind::Mesh, reason: Some("UDP port 6885 is blocked".to_owned()) };

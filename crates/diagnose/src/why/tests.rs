@@ -1092,6 +1092,23 @@ fn a_changed_liveness_probe_is_reported_as_a_liveness_probe() {
 }
 
 #[test]
+fn a_service_of_a_restored_cluster_waits_until_the_proxies_have_its_routes() {
+    let mut world = World::new("");
+    world.sent.count = 1;
+    assert_eq!(waiting_in_status(&world), []);
+
+    world.state.recovery.incarnations.push("n1+recovered-1-0000000a".to_owned());
+    assert_eq!(waiting_in_status(&world), [WaitReason::ForProxies]);
+
+    world.node_report.acknowledged.0 = world.sent;
+    assert_eq!(waiting_in_status(&world), []);
+}
+
+fn waiting_in_status(world: &World) -> Vec<WaitReason> {
+    world.with_view(|view| crate::status::service(view, &name("api"), &world.state.services[&name("api")], &[]).waiting)
+}
+
+#[test]
 fn a_replica_on_an_unreachable_node_has_an_unknown_phase() {
     let world = World::new("");
     let status = |now| {

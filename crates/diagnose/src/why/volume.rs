@@ -27,8 +27,10 @@ pub(super) fn diagnose_unavailable(
     name: &ServiceName,
     deployed: &DeployedService,
 ) -> Option<Diagnosis> {
-    let (volume, record) = view.state.unavailable_volume(name, deployed.spec())?;
-    Some(diagnose(view, name, volume, record))
+    match view.state.unavailable_volume(name, deployed.spec()) {
+        Some((volume, record)) => Some(diagnose(view, name, volume, record)),
+        None => super::volume_copies::diagnose_scattered(view, name, deployed),
+    }
 }
 
 /// Explains that a node could not create a container because `location` does not exist. The volume's status in the

@@ -7,7 +7,7 @@ use orca_model::diagnosis::{Code, Diagnosis};
 use orca_model::id::ServiceName;
 use orca_model::state::{DeployedService, State};
 use orca_model::volume::label::{CopyAddress, CopyRole, LabelledCopy};
-use orca_model::volume::{VolumeRecord, VolumeStatus};
+use orca_model::volume::{Location, VolumeRecord, VolumeStatus};
 
 /// A volume of the service has a conflict, although the service may be serving.
 pub(super) fn diagnose_mounted_conflict(
@@ -18,6 +18,37 @@ pub(super) fn diagnose_mounted_conflict(
     let mounted = view.state.mounted_volumes(name, deployed.spec());
     let mut usable = mounted.filter(|(_, record)| !record.copy_history.prevents_start());
     usable.find_map(|(volume, record)| diagnose_conflict(view, volume, record))
+}
+
+/// The service's volumes are on several nodes, so no node can run it.
+pub(super) fn diagnose_scattered(view: View<'_>, name: &ServiceName, deployed: &DeployedService) -> Option<Diagnosis> {
+    let state = view.state;
+    let mounted = state.mounted_volumes(name, deployed.spec());
+    let copies: Vec<CopyAddress> = mounted
+        .map(|(volume, record)| CopyAddress {
+            volume: volume.clone(),
+            node: record.node,
+            location: record.location.clone(),
+        })
+        .collect();
+
+    // A host directory cannot be moved.
+    let target = copies.iter().find(|copy| matches!(copy.location, Location::Host(_))).or(copies.first())?;
+    let elsewhere = copies.iter().filter(|copy| copy.node != target.node);
+    let moves: Vec<String> = elsewhere
+        .map(|copy| format!("orca volume move {} --to {}", copy.volume, state.node_name(target.node)))
+        .collect();
+    if moves.is_empty() {
+        return None;
+    }
+
+    let described: Vec<String> = copies
+        .iter()
+        .map(|copy| format!("{} is {}", copy.volume, state.describe_copy(copy.node, &copy.location)))
+        .collect();
+    let cause = format!("its volumes are on different nodes: {}", described.join(", and "));
+    let fix = format!("orca rm {name}, which keeps the volumes; then {}; then deploy it again", moves.join("; "));
+    Some(Diagnosis::new(Code::VolumeElsewhere, cause, fix))
 }
 
 /// Why no container starts with this volume, if a switch or a conflict is the reason.

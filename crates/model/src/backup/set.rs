@@ -122,8 +122,8 @@ pub fn select(all: &[Snapshot], query: SnapshotQuery<'_>) -> Result<Selection, U
         };
 
         if let Some(warning) = chosen.warning() {
-            let point_in_time = volume_snapshots
-                .filter(|other| other.consistency.is_point_in_time() && set_key(other).0 == set_key(chosen).0);
+            let point_in_time =
+                volume_snapshots.filter(|other| other.warning().is_none() && set_key(other).0 == set_key(chosen).0);
             let advice = point_in_time.max_by_key(|other| other.at).map(|other| {
                 format!(
                     "; the newest point-in-time copy is `--snapshot {}`, taken {}",
@@ -169,8 +169,8 @@ fn find_by_id<'a>(all: &'a [Snapshot], id: &str, volumes: &BTreeSet<VolumeName>)
 /// volume, identity and generation, with the rest of their sets. The snapshots of a volume that have no identity count
 /// as one generation.
 ///
-/// A good snapshot has data, belongs to a complete set and is a point-in-time copy, in that order of importance. An empty
-/// one may be an accident: a host directory whose disk is not mounted keeps its identity.
+/// A good snapshot has data, belongs to a complete set, lacks no files and is a point-in-time copy, in that order of
+/// importance. An empty one may be an accident: a host directory whose disk is not mounted keeps its identity.
 pub fn protected_snapshot_ids(all: &[Snapshot]) -> BTreeSet<String> {
     let sets = Sets::from_snapshots(all);
     let mut generations = BTreeMap::<_, Vec<&Snapshot>>::new();
@@ -183,7 +183,14 @@ pub fn protected_snapshot_ids(all: &[Snapshot]) -> BTreeSet<String> {
     for snapshots in generations.values() {
         let newest = snapshots.iter().max_by_key(|snapshot| snapshot.at);
         let good = snapshots.iter().max_by_key(|snapshot| {
-            (snapshot.bytes > 0, sets.is_complete(snapshot), snapshot.consistency.is_point_in_time(), snapshot.at)
+            let is_point_in_time = snapshot.consistency.is_point_in_time();
+            (
+                snapshot.bytes > 0,
+                sets.is_complete(snapshot),
+                snapshot.warning().is_none(),
+                is_point_in_time,
+                snapshot.at,
+            )
         });
         protected_sets.extend(newest.into_iter().chain(good).map(|snapshot| set_key(snapshot)));
     }
@@ -295,6 +302,18 @@ mod tests {
         let warned = selected(&[set(1, "ab"), in_use(set(2, "ab"))], "", None);
         assert!(warned.starts_with("a2, b2, backup a2 of shop/a is not a point-in-time copy"), "{warned}");
         assert!(warned.contains("`--snapshot a1`"), "{warned}");
+    }
+
+    #[test]
+    fn an_incomplete_backup_is_not_recommended_and_does_not_displace_the_last_good_one() {
+        let mut incomplete = set(2, "a");
+        incomplete[0].reason = Some("its pre-backup command failed".to_owned());
+        let sets = [set(1, "a"), incomplete];
+
+        let warned = selected(&sets, "", None);
+        assert!(warned.contains("backup a2 of shop/a is incomplete: its pre-backup command failed"), "{warned}");
+        assert!(warned.contains("`--snapshot a1`"), "{warned}");
+        assert_eq!(protected_ids(&sets), "a1 a2");
     }
 
     #[test]

@@ -234,11 +234,18 @@ impl State {
             return;
         }
 
-        for record in self.volumes.values() {
+        for record in self.volumes.values().filter(|_| self.version >= ClusterVersion::V3) {
             let has_data = !matches!(record.status, VolumeStatus::New | VolumeStatus::Absent);
-            let is_affected = is_removed(record.node) || record.retained.iter().any(|copy| is_removed(copy.node));
-            if has_data && is_affected && self.version >= ClusterVersion::V3 {
-                self.volume_history.record_copy_on_removed_node(record.id, record.created);
+            let current = (has_data && is_removed(record.node)).then_some(&record.location);
+            let retained = record.retained.iter().filter(|copy| is_removed(copy.node)).map(|copy| &copy.location);
+
+            for location in current.into_iter().chain(retained) {
+                if has_data {
+                    self.volume_history.record_copy_on_removed_node(record.id, record.created);
+                }
+                if record.kind == VolumeKind::Named {
+                    self.volume_history.record_location_on_removed_node(location);
+                }
             }
         }
 

@@ -9,12 +9,13 @@ use crate::backup::{Snapshot, VolumeName};
 use crate::id::{Label, NodeId, ServiceName, VolumeId};
 use crate::spec::Volume;
 use crate::time::Timestamp;
-use crate::volume::VolumeKind;
+use crate::volume::{Location, VolumeKind};
 
 /// The maximum number of renames that are stored for one project. Backups from before an evicted rename are listed
 /// under their original name.
 const RENAMES_MAX: usize = 100;
-/// The maximum length of [`VolumeHistory::on_removed_nodes`]. The oldest volumes are evicted first.
+/// The maximum length of [`VolumeHistory::on_removed_nodes`] and of [`VolumeHistory::locations_on_removed_nodes`]. The
+/// oldest entries are evicted first.
 const ON_REMOVED_NODES_MAX: usize = 1_000;
 
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -38,6 +39,10 @@ pub struct VolumeHistory {
     /// machine may join again.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub on_removed_nodes: BTreeMap<VolumeId, Timestamp>,
+    /// The locations of the copies of named volumes on removed nodes, oldest first. A new volume gets none of them,
+    /// because it can be placed on a rejoined machine before that machine has reported its copies.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub locations_on_removed_nodes: Vec<Location>,
 }
 
 /// The facts with which a restore creates a volume again.
@@ -83,6 +88,15 @@ impl VolumeHistory {
         self.on_removed_nodes.insert(id, created);
         if self.on_removed_nodes.len() > ON_REMOVED_NODES_MAX {
             self.on_removed_nodes.pop_first();
+        }
+    }
+
+    pub fn record_location_on_removed_node(&mut self, location: &Location) {
+        let locations = &mut self.locations_on_removed_nodes;
+        locations.retain(|recorded| recorded != location);
+        locations.push(location.clone());
+        if locations.len() > ON_REMOVED_NODES_MAX {
+            locations.remove(0);
         }
     }
 

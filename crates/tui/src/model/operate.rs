@@ -192,7 +192,7 @@ impl Model {
         Ok(Mode::Confirm(question, Intent::Backup(action)))
     }
 
-    /// The text that precedes the question if a restore would use a backup that is not a point-in-time copy.
+    /// The text that precedes the question if a restore would use a backup that is inconsistent or incomplete.
     fn consistency_warning(&self, service: &ServiceName, id: Option<&str>) -> Option<String> {
         let volumes = self.backup_listing.volumes.iter().filter(|volume| volume.services.contains(service));
         let mut listed = volumes.flat_map(|volume| &volume.snapshots);
@@ -205,6 +205,10 @@ impl Model {
                 recorded.max_by_key(|snapshot| snapshot.at).or_else(|| listed.max_by_key(|snapshot| snapshot.at))?
             }
         };
+
+        if snapshot.is_incomplete() {
+            return Some(format!("Backup {} is incomplete. ", snapshot.short_id()));
+        }
 
         let warning = format!("Backup {} is not consistent, so a database in it may be corrupt. ", snapshot.short_id());
         (!snapshot.consistency.is_point_in_time()).then_some(warning)

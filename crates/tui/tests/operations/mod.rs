@@ -189,6 +189,17 @@ fn the_confirmation_of_a_restore_warns_if_the_backup_is_not_consistent() {
 }
 
 #[test]
+fn the_confirmation_of_a_restore_warns_if_the_backup_is_incomplete() {
+    let mut model = with_backups();
+    let mut volume = backups("shop/data", "n1", "shop/api", 2);
+    volume.snapshots[1].reason = Some("its pre-backup command failed".to_owned());
+    model.apply_update(ModelUpdate::Backups(listing(vec![volume])));
+
+    press(&mut model, "j<enter>jR");
+    assert!(rows(&mut model).iter().any(|row| row.starts_with("Backup 00000002 is incomplete. Stop shop/api")));
+}
+
+#[test]
 fn a_restore_names_its_backup_and_needs_a_confirmation() {
     let mut model = with_backups();
     assert_eq!(press(&mut model, "R"), []);

@@ -20,7 +20,7 @@ use crate::docker::WritingReplica;
 /// Images put the data directory up to three levels below the volume's root, as in `18/docker`.
 const DEPTH_MAX: usize = 5;
 /// Bounds the search in a volume. Directories near its root are found first.
-const DIRECTORIES_MAX: usize = 50_000;
+pub(super) const DIRECTORIES_MAX: usize = 50_000;
 /// The file has eight short lines.
 const PID_FILE_BYTES_MAX: u64 = 8 << 10;
 
@@ -81,7 +81,7 @@ pub(super) fn find_servers(members: &[SetMember], replicas: &[WritingReplica]) -
 }
 
 /// The root and the directories below it. Symbolic links are not followed.
-fn list_directories(root: &Path) -> Vec<PathBuf> {
+pub(super) fn list_directories(root: &Path) -> Vec<PathBuf> {
     let mut directories = Vec::new();
     let mut pending = VecDeque::from([(root.to_owned(), 0)]);
 
@@ -102,7 +102,7 @@ fn is_searchable_directory(entry: &DirEntry) -> bool {
     entry.file_type().is_ok_and(|file_type| file_type.is_dir()) && entry.file_name().to_str().is_some()
 }
 
-fn read_pid_file(directory: &Path) -> Option<PidFile> {
+pub(super) fn read_pid_file(directory: &Path) -> Option<PidFile> {
     let file = open_server_file(&directory.join("postmaster.pid")).ok()?;
     let mut bytes = Vec::new();
     file.take(PID_FILE_BYTES_MAX).read_to_end(&mut bytes).ok()?;
@@ -132,7 +132,7 @@ impl PidFile {
     }
 }
 
-fn inspect_server(
+pub(super) fn inspect_server(
     data: &Path,
     pid_file: PidFile,
     replicas: &[WritingReplica],

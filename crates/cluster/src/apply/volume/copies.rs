@@ -135,8 +135,14 @@ impl StateChange<'_> {
 
     /// Ends the wait for a restore that a snapshot restore has announced, because the volume has its data again.
     pub(in crate::apply) fn resume_backups(&mut self, name: &VolumeName) {
-        let backups = self.state.backups.volumes.get_mut(name);
-        if let Some(backups) = backups.filter(|backups| backups.lost && self.state.version >= ClusterVersion::V3) {
+        let is_lost = self.state.backups.volumes.get(name).is_some_and(|backups| backups.lost);
+        if is_lost && self.state.version >= ClusterVersion::V3 {
+            self.clear_backup_failure(name);
+        }
+    }
+
+    pub(super) fn clear_backup_failure(&mut self, name: &VolumeName) {
+        if let Some(backups) = self.state.backups.volumes.get_mut(name) {
             backups.lost = false;
             backups.failure = None;
         }
@@ -331,7 +337,7 @@ impl StateChange<'_> {
     }
 }
 
-fn superseded_copy(node: NodeId, location: Location, generation: u32, since: Timestamp) -> RetainedCopy {
+pub(super) fn superseded_copy(node: NodeId, location: Location, generation: u32, since: Timestamp) -> RetainedCopy {
     RetainedCopy {
         node,
         location,

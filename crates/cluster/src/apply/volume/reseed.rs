@@ -1,8 +1,9 @@
 //! Replaces a lost volume that services only read with a new copy of its initial content.
 
 use orca_model::backup::VolumeName;
-use orca_model::volume::{RetainedCopy, RetainedReason, VolumeStatus};
+use orca_model::volume::VolumeStatus;
 
+use super::copies::superseded_copy;
 use crate::apply::StateChange;
 
 impl StateChange<'_> {
@@ -11,21 +12,10 @@ impl StateChange<'_> {
         let since = self.wall_time();
         let record = self.state.volumes.get_mut(volume).expect("a lost volume has a record");
         if std::mem::replace(&mut record.status, VolumeStatus::Absent) == VolumeStatus::Lost {
-            record.retained.push(RetainedCopy {
-                node: record.node,
-                location: record.location.clone(),
-                generation: record.generation,
-                reason: RetainedReason::Superseded,
-                since,
-                expires: None,
-                deleting: false,
-            });
+            record.retained.push(superseded_copy(record.node, record.location.clone(), record.generation, since));
         }
 
-        if let Some(backups) = self.state.backups.volumes.get_mut(volume) {
-            backups.lost = false;
-            backups.failure = None;
-        }
+        self.clear_backup_failure(volume);
 
         for service in self.state.services_mounting(volume) {
             if self.state.services.get(&service).is_some_and(|deployed| deployed.desired_replicas() > 0) {

@@ -1,13 +1,16 @@
 //! Decides whether a local image that no node has is loaded from the repository, and which name and owner it gets.
+//! Also keeps slow images from delaying the scheduled backups of volumes.
 
 use std::time::Duration;
 
 use orca_model::backoff::Backoff;
+use orca_model::backup::ScheduledOperation;
 use orca_model::build::is_built_for;
 use orca_model::id::{Label, NodeId};
 use orca_model::image_access::{canonical_name, is_engine_reference};
-use orca_model::operation::{Operation, OperationKind, OperationStatus};
+use orca_model::operation::{Operation, OperationKind, OperationStatus, OperationStep};
 use orca_model::spec::Source;
+use orca_model::spec::cron::next_after;
 use orca_model::spec::image::is_mutable_tag;
 use orca_model::state::{DeployedService, RevisionRecord, State};
 use orca_model::time::Timestamp;
@@ -21,6 +24,25 @@ const RESTORE_BACKOFF: Backoff = Backoff::new(Duration::from_secs(5), Duration::
 pub enum RecordedOwner {
     AllProjects,
     Project(Label),
+}
+
+/// When the volumes are due for an interim backup, which replaces a scheduled backup that cannot start because the
+/// previous run is waiting for images. `last_start` is when that run or the last interim backup started to copy volumes.
+pub fn next_interim_backup(state: &State, last_start: Option<Timestamp>) -> Option<Timestamp> {
+    let mut scheduled = state.operations.active().filter(|operation| operation.is_scheduled());
+    if !is_image_step_active(state) || scheduled.any(|operation| operation.step == OperationStep::BackUpVolumes) {
+        return None;
+    }
+
+    let schedule = state.settings.backup.as_ref()?.schedule.as_deref()?;
+    let handled_until = state.backups.handled_until.get(&ScheduledOperation::Backup).copied();
+    next_after(schedule, last_start.max(handled_until)?)
+}
+
+/// Whether an operation is storing or testing images.
+pub fn is_image_step_active(state: &State) -> bool {
+    let mut steps = state.operations.active().map(|operation| operation.step);
+    steps.any(|step| matches!(step, OperationStep::BackUpImages | OperationStep::DrillImages))
 }
 
 /// Whether the cluster has a repository from which it can load images.

@@ -313,6 +313,19 @@ volume = [{ name = "data", path = "/data", read_only = true }, { name = "out", p
     }
 
     #[test]
+    fn a_queued_restore_is_refused_if_the_data_has_returned_on_another_node() {
+        let subject = node::RestoreSubject::Service(db());
+        let restored = two_nodes();
+        let mut lost = restored.clone();
+        lost.volumes.values_mut().for_each(|record| record.status = VolumeStatus::Missing);
+
+        assert_eq!(node::check_no_data_elsewhere(&lost, &subject, NodeId(2)), Ok(()));
+        assert_eq!(node::check_no_data_elsewhere(&restored, &subject, NodeId(1)), Ok(()));
+        let refusal = node::check_no_data_elsewhere(&restored, &subject, NodeId(2)).unwrap_err();
+        assert!(refusal.hint.ends_with("orca backup restore shop/db --node b --force"), "{refusal:?}");
+    }
+
+    #[test]
     fn a_lost_volume_that_is_found_during_its_restore_is_detected() {
         let intact = two_nodes();
         let mut lost = intact.clone();

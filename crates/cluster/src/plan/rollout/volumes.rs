@@ -18,7 +18,8 @@ use crate::view::View;
 
 impl RolloutPass<'_> {
     /// Whether nothing may be started because a volume is unavailable. Replicas that are not ready are removed, since a
-    /// restore requires that no container uses the volume.
+    /// restore requires that no container uses the volume. If a conflict blocks the volume, all are removed: a node that
+    /// is off would otherwise return and serve data that is known to be outdated.
     pub(super) fn waits_for_volume(&mut self) -> bool {
         let unavailable = self.view.state.unavailable_volume(self.name, self.spec);
         let Some((volume, record)) = unavailable.filter(|_| self.deployed.desired_replicas() > 0) else { return false };
@@ -42,7 +43,10 @@ impl RolloutPass<'_> {
                     let replica = placed.id;
                     if placed.is_prepared() {
                         self.step(Step::Stop { replica, erase: false });
-                    } else if must_stop || !placed.is_ready() && !placed.is_node_unreachable {
+                    } else if must_stop
+                        || record.copy_history.is_blocked
+                        || !placed.is_ready() && !placed.is_node_unreachable
+                    {
                         self.step(Step::Drain { replica });
                     }
                 }

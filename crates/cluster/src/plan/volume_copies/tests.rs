@@ -46,6 +46,10 @@ fn data() -> VolumeName {
     "shop/data".parse().unwrap()
 }
 
+fn wal() -> VolumeName {
+    "shop/wal".parse().unwrap()
+}
+
 fn db() -> ServiceName {
     "shop/db".parse().unwrap()
 }
@@ -71,6 +75,26 @@ impl Fixture {
         fixture.settle();
         assert!(fixture.write());
         fixture
+    }
+
+    fn with_host_directory() -> Fixture {
+        let mut fixture = Fixture::new();
+        let location = Location::Host("/srv/data".to_owned());
+        fixture.state.volumes.get_mut(&data()).unwrap().location = location.clone();
+        fixture.disks = [(("a", location), Disk::default())].into();
+        fixture.settle();
+        fixture
+    }
+
+    /// Gives the service a second volume on `a`.
+    fn add_wal_volume(&mut self) {
+        let location = Location::of_named_volume(&wal());
+        let address = (self.node("a"), location.clone());
+        self.state.put_volume(&wal(), address, VolumeKind::Named, VolumeStatus::Ready, self.now);
+        let volumes = "[{ name = \"data\", path = \"/data\" }, { name = \"wal\", path = \"/wal\" }]";
+        deploy(&mut self.state, "shop", &format!("[[service]]\nname = \"db\"\nimage = \"db:1\"\nvolume = {volumes}\n"));
+        self.disks.insert(("a", location), Disk::default());
+        self.settle();
     }
 
     fn node(&self, name: &str) -> NodeId {
@@ -185,12 +209,19 @@ impl Fixture {
 
     /// A move, or a restore of an up-to-date backup if the source is offline.
     fn move_to(&mut self, machine: &'static str) {
-        let record = self.record().clone();
-        let rows = self.disks[&(self.machine(record.node).unwrap(), record.location)].rows.clone();
-        let location = Location::Docker(format!("copy{}", self.now.0));
+        self.move_volume(&data(), machine);
+    }
+
+    fn move_volume(&mut self, volume: &VolumeName, machine: &'static str) {
+        let record = self.state.volumes[volume].clone();
+        let rows = self.disks[&(self.machine(record.node).unwrap(), record.location.clone())].rows.clone();
+        let location = match record.location {
+            Location::Docker(_) => Location::Docker(format!("copy{}", self.now.0)),
+            Location::Host(path) => Location::Host(path),
+        };
         self.disks.insert((machine, location.clone()), Disk { label: None, rows });
 
-        let copies = [(data(), NewCopy { generation: record.generation, location, previous: None })].into();
+        let copies = [(volume.clone(), NewCopy { generation: record.generation, location, previous: None })].into();
         let reason = RetainedReason::Superseded;
         self.apply(Command::Volume(VolumeUpdate::Switch { node: self.node(machine), copies, reason, expires: None }));
         self.settle();
@@ -227,6 +258,19 @@ impl Fixture {
         self.now.0 += 1;
         bootstrap_restored_cluster(&mut self.state, NodeId(self.now.0), new_node(machine), self.now);
         self.settle();
+    }
+
+    /// Leaves `b` as the only member, and deletes the volume while its data is still on `a`.
+    fn lose_and_delete_volume(&mut self) {
+        self.restore_snapshot(self.state.clone(), "b");
+
+        let record = self.record();
+        let current = Some(VolumeStatus::Lost);
+        let deletion =
+            Deletion { volume: data(), id: record.id, generation: record.generation, current, copies: Vec::new() };
+        self.apply(Command::Volume(VolumeUpdate::Delete(deletion)));
+        self.settle();
+        assert!(self.state.volumes.is_empty());
     }
 
     fn join(&mut self, machine: &'static str) {
@@ -368,11 +412,8 @@ fn an_unlabelled_copy_is_neither_adopted_nor_deleted_and_can_be_selected() {
 
 #[test]
 fn a_host_directory_is_adopted_only_by_the_lost_volume_that_its_label_names() {
-    let mut fixture = Fixture::new();
-    let location = Location::Host("/srv/data".to_owned());
-    fixture.state.volumes.get_mut(&data()).unwrap().location = location.clone();
-    fixture.disks = [(("a", location.clone()), Disk::default())].into();
-    fixture.settle();
+    let mut fixture = Fixture::with_host_directory();
+    let location = fixture.record().location.clone();
 
     let snapshot = fixture.state.clone();
     fixture.restore_snapshot(snapshot, "a");
@@ -388,16 +429,7 @@ fn a_host_directory_is_adopted_only_by_the_lost_volume_that_its_label_names() {
 fn a_deleted_volume_neither_returns_with_its_machine_nor_blocks_its_successor() {
     for has_successor in [false, true] {
         let mut fixture = Fixture::new();
-        let snapshot = fixture.state.clone();
-        fixture.restore_snapshot(snapshot, "b");
-
-        let record = fixture.record();
-        let current = Some(VolumeStatus::Lost);
-        let deletion =
-            Deletion { volume: data(), id: record.id, generation: record.generation, current, copies: Vec::new() };
-        fixture.apply(Command::Volume(VolumeUpdate::Delete(deletion)));
-        fixture.settle();
-        assert!(fixture.state.volumes.is_empty());
+        fixture.lose_and_delete_volume();
 
         let location = Location::of_named_volume(&data());
         if has_successor {
@@ -414,6 +446,126 @@ fn a_deleted_volume_neither_returns_with_its_machine_nor_blocks_its_successor() 
         } else {
             assert_eq!(fixture.record().status, VolumeStatus::Absent);
         }
+    }
+}
+
+#[test]
+fn a_service_that_is_placed_on_a_rejoined_machine_before_its_report_does_not_get_the_deleted_data() {
+    let mut fixture = Fixture::new();
+    fixture.lose_and_delete_volume();
+
+    fixture.apply(Command::Admit(new_node("a")));
+    fixture.apply_steps(vec![Step::Place { service: db(), node: fixture.node("a") }]);
+    fixture.disks.entry(("a", fixture.record().location.clone())).or_default();
+    fixture.settle();
+
+    assert_eq!(fixture.rows(), Some(BTreeSet::new()));
+    assert!(fixture.record().retained_copy(fixture.node("a"), &Location::of_named_volume(&data())).is_some());
+    assert_eq!(fixture.record().copy_history.conflicts, []);
+}
+
+#[test]
+fn a_lost_volume_is_not_adopted_apart_from_the_other_volumes_of_its_service() {
+    for report_together in [false, true] {
+        let mut fixture = Fixture::new();
+        fixture.add_wal_volume();
+        let snapshot = fixture.state.clone();
+        fixture.offline.insert("a");
+        fixture.move_to("b");
+
+        fixture.restore_snapshot(snapshot, "c");
+        if report_together {
+            fixture.apply(Command::Admit(new_node("a")));
+            fixture.offline.clear();
+            fixture.join("b");
+        } else {
+            fixture.join("b");
+            fixture.join("a");
+        }
+
+        let location = Location::of_named_volume(&wal());
+        assert_eq!((fixture.record().node, fixture.record().status), (fixture.node("b"), VolumeStatus::Ready));
+        assert_eq!(fixture.state.volumes[&wal()].status, VolumeStatus::Lost);
+
+        let ids = [&wal(), &data()].map(|volume| CopyId::new(fixture.node("a"), &Location::of_named_volume(volume)));
+        let copy = orca_model::volume::label::CopyAddress { volume: wal(), node: fixture.node("a"), location };
+        let command = fixture.with_view(|view| crate::copy_selection::use_command(view, &copy));
+        assert_eq!(command, format!("orca volume use {} {}", ids[0], ids[1]));
+
+        let copies = fixture.with_view(|view| select(view, &data().project, &ids)).unwrap();
+        fixture.apply(Command::Volume(VolumeUpdate::Use(copies)));
+        fixture.settle();
+        assert!(fixture.state.volumes.values().all(|record| record.node == fixture.node("a")));
+        assert!(fixture.write());
+    }
+}
+
+#[test]
+fn newer_copies_are_adopted_only_when_one_node_has_all_volumes_of_the_service() {
+    let mut fixture = Fixture::new();
+    fixture.add_wal_volume();
+    let outdated = fixture.state.clone();
+    fixture.move_to("b");
+    fixture.move_volume(&wal(), "b");
+    fixture.write();
+    let rows = fixture.rows();
+
+    let key = ("b", fixture.state.volumes[&wal()].location.clone());
+    let disk = fixture.disks.remove(&key).unwrap();
+    fixture.state = outdated;
+    fixture.settle();
+    assert!(fixture.state.volumes.values().all(|record| record.node == fixture.node("a")));
+    assert!(fixture.record().copy_history.conflicts.iter().any(|conflict| conflict.node == fixture.node("b")));
+    assert_eq!(fixture.rows(), None);
+
+    fixture.disks.insert(key, disk);
+    fixture.settle();
+    assert!(fixture.state.volumes.values().all(|record| record.node == fixture.node("b")));
+    assert_eq!(fixture.rows(), rows);
+}
+
+#[test]
+fn a_node_that_is_off_loses_its_replica_when_another_node_reports_a_newer_copy() {
+    let mut fixture = Fixture::new();
+    let outdated = fixture.state.clone();
+    fixture.offline.insert("a");
+    fixture.move_to("b");
+
+    fixture.state = outdated;
+    fixture.apply_steps(vec![Step::Place { service: db(), node: fixture.node("a") }]);
+    fixture.state.services.get_mut(&db()).unwrap().rollout = None;
+    fixture.settle();
+    assert!(fixture.record().copy_history.is_blocked);
+
+    // The node returns with the container that it has restarted from its saved desired state.
+    fixture.offline.clear();
+    let replica = *fixture.state.placements.keys().next().unwrap();
+    let tables = orca_model::route::Tables::default();
+    let plan = fixture.with_view(|view| crate::plan::plan(view, &tables, |_, _, _| unreachable!(), Duration::ZERO));
+    assert!(plan.steps.contains(&Step::Drain { replica }), "{:?}", plan.steps);
+}
+
+#[test]
+fn a_newer_host_directory_is_adopted_if_the_recorded_one_is_superseded_and_is_a_conflict_otherwise() {
+    for is_source_offline in [false, true] {
+        let mut fixture = Fixture::with_host_directory();
+        let outdated = fixture.state.clone();
+        fixture.offline.extend(is_source_offline.then_some("a"));
+        fixture.move_to("b");
+        fixture.write();
+        let rows = fixture.rows();
+        let newer = fixture.record().clone();
+
+        fixture.state = outdated;
+        fixture.join("a");
+        if is_source_offline {
+            assert!(fixture.record().copy_history.has_conflict_at(newer.node, &newer.location));
+            assert_eq!(fixture.rows(), None);
+            fixture.use_copy(newer.node, newer.location);
+        }
+
+        assert_eq!(fixture.rows(), rows);
+        assert_eq!(fixture.record().copy_history.conflicts, []);
     }
 }
 

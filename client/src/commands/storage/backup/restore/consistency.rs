@@ -1,5 +1,5 @@
-//! Warns before the confirmation prompt if a restore would use a backup that is not consistent. The leader reports the
-//! same, but only after the restore has started.
+//! Warns before the confirmation prompt if a restore would use a backup that is inconsistent or incomplete. The leader
+//! reports the same, but only after the restore has started.
 
 use std::collections::BTreeSet;
 
@@ -42,10 +42,13 @@ fn consistency_warnings(volumes: &[VolumeBackups], id: Option<&str>) -> Vec<Stri
 
     let query = SnapshotQuery { volumes: &names, required: &BTreeSet::new(), id, cluster };
     let Ok(selection) = set::select(&snapshots, query) else { return Vec::new() };
-    if selection.snapshots.iter().all(|snapshot| snapshot.consistency.is_point_in_time()) {
+    if selection.snapshots.iter().all(|snapshot| snapshot.warning().is_none()) {
         return Vec::new();
     }
 
-    let summary = "this backup is not consistent, so a database in it may be corrupt".to_owned();
-    std::iter::once(summary).chain(selection.warnings).collect()
+    let summary = match selection.snapshots.iter().all(|snapshot| snapshot.consistency.is_point_in_time()) {
+        true => "this backup is incomplete",
+        false => "this backup is not consistent, so a database in it may be corrupt",
+    };
+    std::iter::once(summary.to_owned()).chain(selection.warnings).collect()
 }

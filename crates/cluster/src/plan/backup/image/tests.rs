@@ -58,6 +58,47 @@ fn record_failed_restore(state: &mut State, id: u64, now: Timestamp) {
     state.operations.records.insert(failed.id, failed);
 }
 
+/// Submits a scheduled backup of one volume.
+fn submit_backup(state: &mut State, id: u64, kind: OperationKind) -> Operation {
+    let planner = OperationPlanner { state, operations: &state.operations, now: Timestamp(0) };
+    let volume_sets = vec![["shop/data".parse().unwrap()].into()];
+    let operation = planner.submit(OperationId(id), OperationRequest { kind, caller: Actor::Orca, volume_sets });
+    state.operations.records.insert(operation.id, operation.clone());
+    operation
+}
+
+fn complete_step(state: &mut State, operation: &Operation) -> Operation {
+    let planner = OperationPlanner { state, operations: &state.operations, now: Timestamp(0) };
+    let operation = planner.advance(operation, StepOutcome::Completed);
+    state.operations.records.insert(operation.id, operation.clone());
+    operation
+}
+
+#[test]
+fn volumes_are_backed_up_before_images_and_on_schedule_while_images_are_stored() {
+    const HOUR_MILLIS: u64 = 3_600_000;
+    let mut state = empty_state();
+    deploy(&mut state, "shop", "web:1", "a");
+    configure_repository(&mut state);
+    let settings = state.settings.backup.as_mut().unwrap();
+    settings.schedule = Some("0 * * * *".to_owned());
+    settings.keep.last = 1;
+
+    let retry =
+        submit_backup(&mut state, 1, OperationKind::Backup { service: None, includes_state: false, is_retry: true });
+    assert_eq!(retry.step, OperationStep::BackUpVolumes);
+    assert_eq!(next_interim_backup(&state, Some(Timestamp(1))), None);
+
+    assert_eq!(complete_step(&mut state, &retry).step, OperationStep::BackUpImages);
+    assert_eq!(next_interim_backup(&state, Some(Timestamp(1))), Some(Timestamp(HOUR_MILLIS)));
+    assert_eq!(next_interim_backup(&state, Some(Timestamp(HOUR_MILLIS))), Some(Timestamp(2 * HOUR_MILLIS)));
+
+    let interim =
+        submit_backup(&mut state, 2, OperationKind::Backup { service: None, includes_state: false, is_retry: false });
+    assert_eq!((interim.step, interim.is_waiting), (OperationStep::BackUpVolumes, false));
+    assert_eq!(complete_step(&mut state, &interim).status, OperationStatus::Succeeded);
+}
+
 #[test]
 fn backups_include_the_target_and_the_revision_that_a_rollback_returns_to() {
     let mut state = empty_state();

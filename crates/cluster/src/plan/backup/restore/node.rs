@@ -129,13 +129,12 @@ pub fn check_requested_node(
 ) -> Result<(), NodeRefusal> {
     let state = view.state;
     let group = subject.group(state);
-    let elsewhere: Vec<&VolumeRecord> = records_of(state, &group).filter(|record| record.node != node).collect();
-    if elsewhere.is_empty() && !group.volumes.is_empty() {
+    if records_of(state, &group).all(|record| record.node == node) && !group.volumes.is_empty() {
         return Ok(());
     }
 
-    if let Some(record) = elsewhere.iter().find(|record| has_data(record) && !force) {
-        return Err(member_refusal(state, subject, record.node, node));
+    if !force {
+        check_no_data_elsewhere(state, subject, node)?;
     }
 
     let Err(rejection) = check_placement(view, &group, node) else { return Ok(()) };
@@ -149,6 +148,14 @@ pub fn check_requested_node(
         Err(refusal) => refusal.hint,
     };
     Err(NodeRefusal { message, hint })
+}
+
+/// Fails if a restore on `node` would supersede data on another member. A queued restore checks this again when it starts,
+/// because an earlier operation may have restored or moved the volumes.
+pub fn check_no_data_elsewhere(state: &State, subject: &RestoreSubject, node: NodeId) -> Result<(), NodeRefusal> {
+    let group = subject.group(state);
+    let holder = records_of(state, &group).find(|record| record.node != node && has_data(record));
+    holder.map_or(Ok(()), |record| Err(member_refusal(state, subject, record.node, node)))
 }
 
 fn records_of<'a>(state: &'a State, group: &'a VolumeGroup) -> impl Iterator<Item = &'a VolumeRecord> {
