@@ -75,6 +75,13 @@ impl<'a> Catalog<'a> {
         bad_packs.chain(self.bad_index_files.iter().cloned()).collect()
     }
 
+    /// The packs that were removed before a prune could delete them. No backup needs them, but a prune may read them.
+    pub fn missing_expiring_packs(&self) -> Vec<BadFile> {
+        let missing = self.expiring.iter().filter(|id| !self.stored.sizes.contains_key(*id));
+        let unindexed = missing.filter(|id| !self.indexed.contains_key(*id));
+        unindexed.map(|id| bad_file(FileType::Pack, id, FileProblem::Missing)).collect()
+    }
+
     fn problem(&self, id: &Id) -> Option<FileProblem> {
         let recorded_problem = match self.indexed.get(id) {
             Some(pack) => self.stored.problem(id, pack.size),

@@ -19,7 +19,9 @@ pub const MESSAGE_OVERHEAD_BYTES: u32 = (NONCE_BYTES + TAG_BYTES) as u32;
 const COMPRESSED_MARKER: u8 = 2;
 /// N, r and p of scrypt for a new repository. They need 32 MiB, where the library's default needs 128 MiB for similar
 /// work. Unit tests open hundreds of repositories, and would spend most of their time on it.
-const SCRYPT_PARAMETERS: (u32, u32, u32) = if cfg!(test) { (1 << 7, 8, 1) } else { (1 << 15, 8, 3) };
+const SCRYPT_PARAMETERS: (u32, u32, u32) = if cfg!(test) { (1 << 5, 8, 3) } else { (1 << 15, 8, 3) };
+/// The length of a password that Orca has generated. Its 160 random bits cannot be guessed, so p is 1 for it.
+const GENERATED_PASSWORD_DIGITS: usize = 40;
 /// Limits the product of N, r and p, which a corrupt key file could raise until memory runs out. It allows 2 GiB.
 const SCRYPT_COST_MAX: u128 = 1 << 24;
 
@@ -139,6 +141,8 @@ pub fn hash(content: &[u8]) -> Id {
 /// The content of a file below `keys/` that protects `key` with `password`.
 pub fn key_file(key: &MasterKey, password: &str) -> RusticResult<Vec<u8>> {
     let (n, r, p) = SCRYPT_PARAMETERS;
+    let p = if has_generated_form(password) { 1 } else { p };
+
     let kdf = "scrypt".to_owned();
     let salt = rand::random::<[u8; 64]>().to_vec();
     let mut file = KeyFile { hostname: None, username: None, created: None, kdf, n, r, p, data: Vec::new(), salt };
@@ -164,6 +168,11 @@ pub fn encoding_error(error: impl std::fmt::Display) -> Box<RusticError> {
     RusticError::new(ErrorKind::Internal, format!("cannot encode data for the repository: {error}"))
 }
 
+fn has_generated_form(password: &str) -> bool {
+    password.len() == GENERATED_PASSWORD_DIGITS
+        && password.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'))
+}
+
 fn verify_round_trip(decoded: io::Result<Vec<u8>>, original: &[u8]) -> RusticResult<()> {
     match decoded {
         Ok(decoded) if decoded == original => Ok(()),
@@ -177,4 +186,20 @@ fn invalid_tag() -> io::Error {
 
 fn zstd_contexts(level: i32) -> io::Result<(Compressor<'static>, Decompressor<'static>)> {
     Ok((Compressor::new(level)?, Decompressor::new()?))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_generated_password_gets_the_cheaper_key_derivation() {
+        let generated = "0123456789abcdef".repeat(3);
+        let chosen = "p".repeat(40);
+        for (password, expected) in [(&generated[..40], 1), (&generated[..39], 3), (chosen.as_str(), 3)] {
+            let content = key_file(&MasterKey::new(), password).unwrap();
+            assert_eq!(serde_json::from_slice::<KeyFile>(&content).unwrap().p, expected);
+            assert!(open_key_file(&content, password).is_some());
+        }
+    }
 }

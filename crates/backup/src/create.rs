@@ -257,7 +257,7 @@ impl CreateRequest {
         if self.lacks_database_files {
             options = options.add_tags(tags::MISSING_DATABASE_FILES_TAG)?;
         }
-        if self.has_failed_command || self.lacks_database_files {
+        if self.has_failed_command {
             options = options.add_tags(tags::FAILED_COMMAND_TAG)?;
         }
         Ok(options.add_tags(tags)?.to_snapshot()?)

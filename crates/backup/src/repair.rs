@@ -102,7 +102,8 @@ impl Repair<'_> {
     fn repair_packs(&mut self, snapshots: &[SnapshotFile]) -> Result<Vec<Pack>> {
         let mut catalog = Catalog::load(self.store, self.cipher)?;
         let VerifiedPacks { intact: mut packs, corrupt } = verify_packs(&mut catalog)?;
-        let bad_files = catalog.bad_files();
+        let mut bad_files = catalog.bad_files();
+        bad_files.extend(catalog.missing_expiring_packs());
         check_readable(&bad_files)?;
 
         let indexed_packs = packs.iter().filter(|pack| catalog.indexed.contains_key(&pack.id));

@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use orca_model::backup::repository::{BackupReference, RepositoryReport, RetentionRequest};
+use orca_model::backup::repository::{BackupReference, BadFile, RepositoryReport, RetentionRequest};
 use orca_model::backup::set::protected_snapshot_ids;
 use orca_model::spec::backup::{RetentionPeriod, RetentionPolicy};
 use rustic_core::jiff::{Span, Timestamp, Zoned};
@@ -29,7 +29,7 @@ use crate::repository::{BackupError, OpenRepository, Result, library_options, pa
 use crate::state::parse_state_backup;
 use crate::store::layer::layered_store;
 use crate::store::unix_millis;
-use crate::tags::{FAILED_COMMAND_TAG, PARTIAL_TAG, PREVIEW_TAG, image_reference};
+use crate::tags::{PARTIAL_TAG, PREVIEW_TAG, image_reference, incompleteness_reason};
 
 /// The time that an admin has to return missing files after a repair, regardless of the policy.
 const QUARANTINE_AGE_MIN: Duration = Duration::from_secs(30 * 24 * 60 * 60);
@@ -57,8 +57,7 @@ impl OpenRepository {
         bad_files.extend(catalog.bad_files());
         bad_files.extend(self.key.bad_files.iter().cloned());
         if !bad_files.is_empty() {
-            let report = RepositoryReport { bad_files, ..RepositoryReport::default() };
-            return Err(BackupError::Corrupt(report.describe_corruption(None)));
+            return Err(corruption_error(bad_files));
         }
 
         let tree_packs =
@@ -70,9 +69,11 @@ impl OpenRepository {
         let RetentionPlan { mut expired, expired_in_quarantine, hold_cutoff } =
             plan_retention(&snapshots, &quarantined, request)?;
         let hold = PackHold::new(store.clone(), cipher.clone(), &catalog, hold_cutoff);
+        let missing_packs = catalog.missing_expiring_packs();
         drop(catalog);
 
-        self.delete_and_prune(hold, expired.iter().map(|snapshot| snapshot.id).collect(), tree_packs)?;
+        self.delete_and_prune(hold, expired.iter().map(|snapshot| snapshot.id).collect(), tree_packs)
+            .map_err(|error| if missing_packs.is_empty() { error } else { corruption_error(missing_packs) })?;
         for snapshot in &expired_in_quarantine {
             quarantine::delete_snapshot(&*store, &snapshot.id)?;
         }
@@ -115,6 +116,10 @@ impl OpenRepository {
             Ok(_) | Err(_) => error.into(),
         }
     }
+}
+
+fn corruption_error(bad_files: Vec<BadFile>) -> BackupError {
+    BackupError::Corrupt(RepositoryReport { bad_files, ..RepositoryReport::default() }.describe_corruption(None))
 }
 
 /// Applies the policy as if the quarantined backups were in the repository, except that they displace no restorable one.
@@ -165,9 +170,9 @@ fn select_expired<'a>(all: &'a [SnapshotFile], request: &RetentionRequest) -> Re
     }
 
     for mut snapshots in by_path.into_values().filter(|_| !request.keep.keeps_everything()) {
-        // Failed backups are retried, so those that lack the output of `before` would soon displace all that have it.
+        // Failed backups are retried, so incomplete ones would soon displace all complete ones.
         let mut complete = snapshots.clone();
-        complete.retain(|snapshot| !snapshot.tags.contains(FAILED_COMMAND_TAG));
+        complete.retain(|snapshot| incompleteness_reason(snapshot).is_none());
         let kept = &select_kept(&snapshots, request)? | &select_kept(&complete, request)?;
         snapshots.retain(|snapshot| !kept.contains(&snapshot.id) && !protected.contains(snapshot.id.to_hex().as_str()));
         expired.extend(snapshots.into_iter().filter(|snapshot| is_old_enough(snapshot, request)));

@@ -17,9 +17,9 @@ pub const PARTIAL_TAG: &str = "orca-partial";
 pub const SALVAGED_TAG: &str = "orca-salvaged";
 /// Marks the backups of a preview, which are deleted after it.
 pub const PREVIEW_TAG: &str = "preview";
-/// Marks a backup whose pre-backup command failed. Retention does not let it displace other backups.
+/// Marks a backup whose pre-backup command failed.
 pub const FAILED_COMMAND_TAG: &str = "before-failed";
-/// Marks a backup that lacks a directory of a PostgreSQL server. It also has [`FAILED_COMMAND_TAG`], for retention.
+/// Marks a backup that lacks a directory of a PostgreSQL server.
 pub const MISSING_DATABASE_FILES_TAG: &str = "database-incomplete";
 const VOLUME_COUNT_PREFIX: &str = "volumes:";
 const VOLUME_ID_PREFIX: &str = "volume-id:";
@@ -42,7 +42,7 @@ pub fn origin(snapshot: &SnapshotFile) -> Origin {
     }
 }
 
-/// What the tags show that a snapshot lacks.
+/// What the tags show that a snapshot lacks. Retention does not let such a snapshot displace complete ones.
 pub fn incompleteness_reason(snapshot: &SnapshotFile) -> Option<&'static str> {
     if snapshot.tags.contains(MISSING_DATABASE_FILES_TAG) {
         return Some(Snapshot::MISSING_DATABASE_FILES);

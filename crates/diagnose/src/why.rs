@@ -993,11 +993,11 @@ fn diagnose_unschedulable_on_node(
             let code = if *reason == NodeRejection::Drained { Code::NodeDrained } else { Code::NoEngine };
             Diagnosis::new(code, cause(reason), reason.next_step(node).unwrap_or_default())
         }
-        Some(
-            reason @ (NodeRejection::Pinned { .. }
-            | NodeRejection::Label { .. }
-            | NodeRejection::VolumeElsewhere { .. }),
-        ) => {
+        Some(reason @ NodeRejection::VolumeElsewhere { .. }) => {
+            let fix = "move its volumes to one node with `orca volume move`; `orca volume ls` shows where they are";
+            Diagnosis::new(Code::VolumeElsewhere, cause(reason), fix)
+        }
+        Some(reason @ (NodeRejection::Pinned { .. } | NodeRejection::Label { .. })) => {
             let fix = match has_data {
                 true => format!("allow `{node}` in [service.placement]: no other node has their data"),
                 false => "correct [service.placement]".to_owned(),

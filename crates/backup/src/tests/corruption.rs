@@ -334,6 +334,25 @@ fn a_quarantined_backup_survives_prunes_and_returns_with_its_files() {
 }
 
 #[test]
+fn a_repair_unlists_the_packs_that_were_removed_before_their_prune() {
+    let fixture = Fixture::in_directory();
+    fixture.back_up_new_content("first");
+    fixture.back_up_new_content("second");
+    let expiring = fixture.prune_after_days(1);
+    assert!(!expiring.is_empty());
+    for pack in &expiring {
+        fs::remove_file(pack).unwrap();
+    }
+
+    let report = fixture.repair();
+    assert_eq!((report.bad_files.len(), report.lost_backups.len()), (expiring.len(), 0));
+
+    fixture.back_up_new_content("third");
+    fixture.prune_after_days(2);
+    fixture.run_restic_check();
+}
+
+#[test]
 fn the_data_of_a_quarantined_backup_is_pruned_when_that_expires() {
     let fixture = Fixture::in_directory().with_three_files();
     fixture.create(&[]).unwrap();

@@ -17,6 +17,11 @@ use crate::docker::WritingReplica;
 /// The name of the first missing directory, for an error message.
 pub(super) fn find_missing_directory(members: &[SetMember], replicas: &[WritingReplica]) -> Option<String> {
     let directories = Vec::from_iter(members.iter().flat_map(|member| list_directories(&member.directory)));
+    // A truncated listing proves no absence.
+    if directories.len() >= DIRECTORIES_MAX {
+        return None;
+    }
+
     let data_directories = Vec::from_iter(directories.iter().filter_map(|directory| data_directory_of(directory)));
 
     let mut has_running_server = false;
@@ -29,8 +34,8 @@ pub(super) fn find_missing_directory(members: &[SetMember], replicas: &[WritingR
         }
     }
 
-    // Other data directories beside a running server are old copies. A truncated listing proves no absence.
-    if has_running_server || directories.len() >= DIRECTORIES_MAX {
+    // Other data directories beside a running server are old copies.
+    if has_running_server {
         return None;
     }
     data_directories.into_iter().find_map(|data| find_missing_by_content(data, &directories)).map(str::to_owned)
