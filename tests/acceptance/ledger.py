@@ -46,7 +46,8 @@ def column(cursor: Any, query: str) -> list[Any]:
 
 
 def entries(cursor: Any) -> list[int]:
-    """Reads the table and compares it with its index and the total. No writer may be running."""
+    """Reads the table and compares it with its index and the total, all in one snapshot."""
+    cursor.execute("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ" if DATABASE_URL else "BEGIN")
     ids: list[int] = sorted(column(cursor, "SELECT id FROM entries WHERE filler IS NOT NULL"))
     if DATABASE_URL:
         cursor.execute("SET enable_seqscan = off")

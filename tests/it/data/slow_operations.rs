@@ -79,8 +79,9 @@ impl Run {
         let created = self.back_up(|run| require_success(run.orca(&["backup", "create"])));
 
         let repaired = self.orca(&["backup", "repair"]);
-        let listed = self.orca(&["backup", "list", "--json"]).assert_success().stdout;
+        let listed = self.listed_backups();
         let lost: BTreeSet<String> = self.backups.keys().filter(|id| !listed.contains(*id)).cloned().collect();
+        eprintln!("corrupted {file}, which cost {} of {} backups", lost.len(), self.backups.len());
         let is_loss_expected = match directory {
             "data" => lost.is_subset(&earlier),
             "snapshots" => lost.iter().all(|id| file.ends_with(id)),
@@ -93,6 +94,14 @@ impl Run {
             format!("RESTIC_PASSWORD=$(orca -q backup key) restic --no-cache -r {REPOSITORY} check --read-data");
         self.machines.shell(1, &check);
         created
+    }
+
+    /// The IDs of the backups of all volumes. The result of a drill may also name a backup that no longer exists.
+    fn listed_backups(&self) -> BTreeSet<String> {
+        let listed = self.json(&["backup", "list"]);
+        let volumes = listed["volumes"].as_array().unwrap().iter();
+        let snapshots = volumes.flat_map(|volume| volume["snapshots"].as_array().into_iter().flatten());
+        snapshots.map(|snapshot| snapshot["id"].as_str().unwrap().to_owned()).collect()
     }
 
     /// Returns the path of the file, which is selected at random.

@@ -335,8 +335,8 @@ fn a_quarantined_backup_survives_prunes_and_returns_with_its_files() {
 
 #[test]
 fn a_repair_unlists_the_packs_that_were_removed_before_their_prune() {
-    let fixture = Fixture::in_directory();
-    fixture.back_up_new_content("first");
+    let fixture = Fixture::in_directory().with_three_files();
+    fixture.create(&[]).unwrap();
     fixture.back_up_new_content("second");
     let expiring = fixture.prune_after_days(1);
     assert!(!expiring.is_empty());
