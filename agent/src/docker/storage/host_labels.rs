@@ -11,13 +11,16 @@ use orca_model::id::NodeId;
 use orca_model::volume::Location;
 use orca_model::volume::label::{CopyId, CopyLabel, FoundCopy};
 use orca_model::volume::scan::DesiredVolumes;
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tracing::debug;
 
-use super::labels::LABEL_LOCK;
 use crate::docker::Docker;
 
 const DIRECTORY: &str = "orca-host-labels";
+
+/// Serializes the updates of a scan and a start.
+static UPDATE_LOCK: Mutex<()> = Mutex::new(());
 
 #[derive(Debug, PartialEq, Serialize, Deserialize)]
 struct HostLabel {
@@ -60,7 +63,7 @@ pub(super) fn scan_host_copies(directory: &Path, cluster: &str, desired: &Desire
 
 /// Stores `desired`, unless the directory has a label of the same volume that it does not include. Returns that label.
 pub(super) fn update_host_label(directory: &Path, cluster: &str, path: &str, desired: &CopyLabel) -> Option<CopyLabel> {
-    let _lock = LABEL_LOCK.lock();
+    let _lock = UPDATE_LOCK.lock();
     let file = directory.join(format!("{cluster}-{}.json", CopyId::new(NodeId(0), &Location::Host(path.to_owned()))));
     let label = HostLabel { cluster: cluster.to_owned(), path: path.to_owned(), label: desired.clone() };
 

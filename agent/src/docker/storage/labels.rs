@@ -28,7 +28,7 @@ const LABEL_FILE: &str = "orca-copy.json";
 pub(crate) const STAGED_MARKER: &str = ".orca-staged";
 
 /// Held from reading a label until it is replaced, because a scan and a start may have different desired states.
-pub(super) static LABEL_LOCK: Mutex<()> = Mutex::new(());
+static LABEL_LOCK: Mutex<()> = Mutex::new(());
 
 /// The labels of the newest desired state.
 #[derive(Debug, Default)]
