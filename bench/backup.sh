@@ -93,10 +93,14 @@ print(cpu, (peak or usage.ru_maxrss) * 1024 / 1e6, time.monotonic() - started)
 sys.exit(client.returncode)
 PYTHON
 }
+# Otherwise the first program might read the files from the disk, and the second from the page cache.
+warm() { find "$(directory "$1")" -type f -exec cat {} + >/dev/null; }
 missed=0
 compare() {
     local ours theirs
+    warm "$2"
     ours=$(measure "$server" "$orca" backup create "$2" 2>"$scratch/out") || { cat "$scratch/out" >&2; exit 1; }
+    warm "$2"
     theirs=$(measure 0 restic -q --no-cache -r "$scratch/other" backup "$(directory "$2")")
     echo "$ours $theirs" | awk -v name="$1" '{
         printf "%-24s %6.2f %8.1f s %8.1f s %7.0f MB %7.0f MB %8.1f s %8.1f s\n", name, $1 / $4, $1, $4, $2, $5, $3, $6
