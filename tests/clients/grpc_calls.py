@@ -55,9 +55,10 @@ class Calls:
         """Says one thing, and waits for its client to leave."""
         left = threading.Event()
         context.add_callback(left.set)
+        # The library does not resume this generator if the call is cancelled while the message is being sent.
+        context.add_callback(self.given_up.release)
         yield b"began"
-        left.wait(DEADLINE)
-        self.given_up.release()
+        left.wait(3 * DEADLINE)
 
     def was_given_up(self, request, context):
         return b"yes" if self.given_up.acquire(timeout=0.1) else b"no"
@@ -162,15 +163,21 @@ def check(channel):
                 return True
         return False
 
-    call = never(b"", timeout=DEADLINE)
+    call = never(b"", timeout=3 * DEADLINE)
     equal("the beginning of a stream", next(call), b"began")
     call.cancel()
     equal("the server hears of a cancelled call", was_given_up(), True)
-    try:
-        list(never(b"", timeout=0.5))
-        raise AssertionError("a deadline was not kept")
-    except grpc.RpcError as error:
-        equal("a deadline", error.code(), grpc.StatusCode.DEADLINE_EXCEEDED)
+
+    # A call that expires before the server has started it tests nothing, so the next one gets more time.
+    received, timeout = [], 0.5
+    while not received and timeout < DEADLINE:
+        try:
+            for message in never(b"", timeout=timeout):
+                received.append(message)
+            raise AssertionError("a deadline was not kept")
+        except grpc.RpcError as error:
+            equal("a deadline", error.code(), grpc.StatusCode.DEADLINE_EXCEEDED)
+        timeout *= 2
     equal("the server hears of a deadline", was_given_up(), True)
 
 
